@@ -14,8 +14,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// BenchmarkKeys has a region ask for 100,000 new keys of 16 bytes. It reports what one of them costs,
-// without logs and networks. docs/scale.md computes with these figures.
+// BenchmarkKeys makes a region request credits for 100,000 new keys of 16 bytes each. It reports
+// the cost per key, excluding the Raft log and the network. docs/scale.md uses these figures.
 func BenchmarkKeys(b *testing.B) {
 	const keys = 100_000
 	must := (&tree{t: b}).must
@@ -60,7 +60,7 @@ func BenchmarkKeys(b *testing.B) {
 	}
 }
 
-// freed returns how much memory only a pointer keeps, and sets it to nil.
+// freed sets *p to nil, and returns how many bytes of memory that frees.
 //
 //go:noinline
 func freed[T any](p **T) float64 {
@@ -73,7 +73,7 @@ func freed[T any](p **T) float64 {
 	return float64(before.HeapAlloc) - float64(after.HeapAlloc)
 }
 
-// BenchmarkRegionLease is one ask of an edge, at a root and in a region.
+// BenchmarkRegionLease measures one lease request of an edge, at a root and in a region.
 func BenchmarkRegionLease(b *testing.B) {
 	root := newRoot(b, federated(1e15, "1m", 0.5))
 	us := root.region("us")

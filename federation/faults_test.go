@@ -14,7 +14,7 @@ import (
 
 var seeds = flag.Int("seeds", 6, "runs of TestFaults")
 
-// A guard is an edge that has as many requests in flight as it may and wants.
+// A guard simulates an edge that keeps as many requests in flight as it wants and its share allows.
 type guard struct {
 	share.Holding
 	at               *cluster
@@ -23,7 +23,8 @@ type guard struct {
 	want             int64
 }
 
-// inFlight starts requests, or ends all at the deadline.
+// inFlight starts as many requests as possible, and returns how many are in flight. It aborts all
+// of them if the share's deadline has passed.
 func (g *guard) inFlight() int64 {
 	for g.Word.InUse() < g.want && g.Take(nanos(g.at.now), 1) {
 	}
@@ -33,7 +34,7 @@ func (g *guard) inFlight() int64 {
 	return g.Word.InUse()
 }
 
-// report ends one request, and reports.
+// report completes one request, sends a concurrency report, and applies the response.
 func (g *guard) report() {
 	g.Word = g.Word.Free(min(1, g.inFlight()))
 	g.seq++
@@ -76,7 +77,9 @@ func TestShares(t *testing.T) {
 	us.cut = true
 	root.want("when it is cut off", work(8000, a, b), []int{0, 20})
 	us.cut = false
-	for range 2 { // what others say of themselves cannot cut a region off
+	for range 2 {
+		// Extreme reports from other holders must not make the parent's replies invalid for a
+		// region.
 		root.do(&fsm.Exchange{
 			EdgeID: fmt.Sprint(root.Machine().Index()), Incarnation: 1, Seq: 1,
 			ConcurrencyReports: []fsm.ConcurrencyReport{{Policy: "db", Report: share.Report{InUse: share.MaxShare}}},
@@ -87,8 +90,8 @@ func TestShares(t *testing.T) {
 	root.advance(20_000)
 }
 
-// All kinds of limits hold under random faults at three levels, replicas stay equal, and all serve again
-// at the end.
+// Under random faults in a tree of three levels, all kinds of limits hold, replicas stay equal, and
+// every cluster serves requests again at the end.
 func TestFaults(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { faults(t, rand.New(rand.NewPCG(seed, 0))) })
@@ -144,7 +147,7 @@ func faults(t *testing.T, rnd *rand.Rand) {
 	root.want("in flight at the end", work(10_000, guards...), []int{1, 1, 1, 1, 1, 1, 1, 1})
 }
 
-// injectFault mostly does nothing.
+// injectFault injects a random fault into the cluster with a probability of 5%.
 func (c *cluster) injectFault(rnd *rand.Rand, backup []byte) {
 	switch n := rnd.IntN(3000); {
 	case n < 30:
@@ -160,7 +163,7 @@ func (c *cluster) injectFault(rnd *rand.Rand, backup []byte) {
 		c.restart()
 	case n < 82:
 		c.restore(backup)
-	case n < 150 && len(c.asked) > 0: // an old question arrives
+	case n < 150 && len(c.asked) > 0: // A delayed request arrives at the parent.
 		c.parent.reply(c.asked[max(0, len(c.asked)-1-rnd.IntN(20))])
 	}
 }

@@ -61,7 +61,7 @@ func (a *Agent) Lead(ctx context.Context, term uint64) {
 	for ctx.Err() == nil {
 		if err := l.step(); err != nil && sleep(ctx, 10*retryPause) {
 			l.lastError.Store(new(err.Error()))
-			l.cfg.Log.Debug("the link to the parent is held up", "err", err)
+			l.cfg.Log.Debug("the exchange with the parent failed and will be retried", "err", err)
 		}
 	}
 	a.loop.Store(nil)
@@ -122,7 +122,7 @@ func (l *leaderLoop) exchange(q *Request) error {
 	l.lastError.Store(l.mirrorError)
 	if l.warnedUnreachable {
 		l.warnedUnreachable = false
-		l.cfg.Log.Info("the parent answers again")
+		l.cfg.Log.Info("the parent is reachable again")
 	}
 	if l.Now() >= l.mirrorAt && l.leader.HasStalePolicies() {
 		l.recordMirrorResult(l.mirrorPolicies(to))
@@ -173,16 +173,16 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 	}
 	problem := fmt.Sprintf("%s: %s", to.address, status.Convert(err).Message())
 	if reason.Of(err) == reason.OtherCluster {
-		problem += "; correct --parent or, if the old parent is gone for good, run here: tkcoord region leave"
+		problem += "; correct --parent or, if the old parent is permanently lost, run here: tkcoord region leave"
 	}
 	l.failed.Add(1)
 	l.lastError.Store(&problem)
 	l.peers.markFailed(to)
 	if g, ok := errors.AsType[*fsm.GenerationError](err); ok && g.Learns {
-		l.cfg.Log.Warn("the parent was recovered: starting over as a new holder", "generation", g.Current)
+		l.cfg.Log.Warn("the parent was recovered: starting a new session", "generation", g.Current)
 		l.sendFinalReport(to, q)
 	} else if errors.Is(err, fsm.ErrSession) || errors.Is(err, ErrTotalsMismatch) {
-		l.cfg.Log.Warn("starting over as a new holder of the parent", "err", err)
+		l.cfg.Log.Warn("starting a new session at the parent", "err", err)
 	}
 	if errors.Is(err, fsm.ErrRegion) {
 		if l.refusal != err.Error() {
@@ -195,7 +195,7 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 		}
 	} else if since := l.leader.failingSince; since != 0 && l.Now()-since >= unreachableAfter && !l.warnedUnreachable {
 		l.warnedUnreachable = true
-		l.cfg.Log.Warn("the parent is away: this region lends what it holds, and then only reserves", "err", problem)
+		l.cfg.Log.Warn("the parent is unreachable: this region serves from the credits that it holds, and then only from its guaranteed minimums", "err", problem)
 	}
 	return l.leader.HandleFailure(q, err)
 }
@@ -221,7 +221,7 @@ func (l *leaderLoop) sendFinalReport(to *peer, last *Request) {
 		}
 		q.Leases, q.ConcurrencyReports, reports = reports[:n], nil, reports[n:]
 		if _, _, err := l.send(to, &q); !errors.Is(err, fsm.ErrGeneration) {
-			l.cfg.Log.Warn("the parent was not told all that this region has used", "keys", n+len(reports), "err", err)
+			l.cfg.Log.Warn("could not report all credits that this region has used to the recovered parent", "keys", n+len(reports), "err", err)
 			return
 		}
 	}

@@ -25,7 +25,7 @@ func TestOneLimit(t *testing.T) {
 	paris := eu.region("paris")
 	d := us.call(check("api", 30, "k")).Decisions[0]
 	root.want("the end of the window, by the root's clock", d.ResetAt, start+minute)
-	root.advance(20_000) // us gives back what it does not need
+	root.advance(20_000) // The region us returns the credits that it does not need.
 	root.want("admitted two levels down", paris.drain("api"), 70)
 	root.want("admitted after that", us.drain("api")+eu.drain("api")+root.drain("api"), 0)
 	root.nextWindow(minute)
@@ -38,7 +38,8 @@ func TestOneLimit(t *testing.T) {
 	}
 }
 
-// Nothing of the root is counted in a region alone.
+// A region forwards every command on a policy of the root that it cannot serve from its escrow, and
+// never counts it locally.
 func TestWhatIsForwarded(t *testing.T) {
 	root := newRoot(t, federated(9, "1m", 0)+
 		`, plain: {strategy: fixedWindow, limit: 9, period: 1m}, rate: {strategy: gcra, limit: 9, period: 1m},
@@ -59,16 +60,17 @@ func TestNewLeaderLeasesAfterOneRequest(t *testing.T) {
 	us := newRoot(t, federated(1000, "1m", 0)).region("us")
 	us.call(check("api", 1, "a", "b"))
 	us.elect()
-	us.want("before the question", us.Commit(check("api", 1, "a")), region.ErrPending)
+	us.want("before the request", us.Commit(check("api", 1, "a")), region.ErrPending)
 	us.elect()
 	us.exchange()
-	us.want("asks in the question", len(us.asked[len(us.asked)-1].Leases), 0)
+	us.want("lease requests in the request", len(us.asked[len(us.asked)-1].Leases), 0)
 	us.must(us.Commit(check("api", 1, "a", "b")))
 	us.must(us.Commit(fsm.ParentLost{Lost: fsm.LostClockSample}))
-	us.want("without the anchor", us.Commit(check("api", 1, "a")), region.ErrPending)
+	us.want("without the clock sample", us.Commit(check("api", 1, "a")), region.ErrPending)
 }
 
-// A command that waits for one key charges no other, since it will be repeated.
+// A command that must wait for one key charges none of its other keys, because the whole command
+// will be retried.
 func TestAllKeysOrNone(t *testing.T) {
 	us := newRoot(t, "api: {fairEscrow: {limit: 100, windowMs: 60000}}").region("us")
 	us.call(check("api", 1, "k"))
@@ -83,14 +85,14 @@ func TestFailClosed(t *testing.T) {
 	us.call(check("api", 1, "k"))
 	us.cut = true
 	root.advance(25_000)
-	root.want("within the longest lease", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
+	root.want("within the maximum lease TTL", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
 	root.want("a new key", us.Commit(check("api", 1, "new")), region.ErrParentUnreachable)
 	root.advance(5000)
 	root.want("after it", us.Commit(check("api", 1, "k")), region.ErrParentUnreachable)
 
 	session := us.Machine().Parent().Session
 	root.advance(hour)
-	for range 100 { // a whole sweep
+	for range 100 { // enough entries for a complete sweep
 		root.do(fsm.Digest{})
 	}
 	us.cut = false
@@ -102,7 +104,7 @@ func TestFailClosed(t *testing.T) {
 func TestMinimum(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0.2))
 	us, eu := root.region("us"), root.region("eu")
-	root.want("in the window of the handover", us.drain("api"), 100)
+	root.want("in the window of the minimum update", us.drain("api"), 100)
 	eu.cut = true
 	for range 3 {
 		root.nextWindow(minute)
@@ -114,11 +116,11 @@ func TestMinimum(t *testing.T) {
 	root.want("another period", root.put(federated(100, "1h", 0)), fsm.ErrRegion)
 	root.must(root.put(federated(100, "1m", 0)))
 	root.nextWindow(minute)
-	root.want("while eu has not heard", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
+	root.want("while eu has not received the update", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
 	root.want("deleting it", root.Commit(fsm.Policies{Delete: []string{"api"}}), fsm.ErrRegion)
 	eu.cut = false
 	root.advance(3000)
-	root.want("in the window in which it hears", us.drain("api"), 0)
+	root.want("in the window in which it receives the update", us.drain("api"), 0)
 	root.nextWindow(minute)
 	root.want("after that", us.drain("api")+eu.drain("api"), 100)
 	root.must(root.put(federated(100, "1h", 0)))
@@ -132,14 +134,15 @@ func TestMinimumsStayWithinTheLimit(t *testing.T) {
 	root.want("admitted", all[0].drain("api")+all[1].drain("api")+all[2].drain("api"), 100)
 }
 
-// A reserve does not keep granted credits alive: the limit may have been lowered meanwhile.
+// A guaranteed minimum does not extend the lease of granted credits, because the limit may have
+// been lowered in the meantime.
 func TestGrantsExpireDespiteMinimum(t *testing.T) {
 	root := newRoot(t, federated(10_000, "10m", 0.001))
 	us := root.region("us")
 	root.nextWindow(10 * minute)
 	us.call(check("api", 50, "k"))
 	us.deaf = true
-	us.leader.failingSince = us.Now() // so it gives nothing back
+	us.leader.failingSince = us.Now() // This keeps the region from returning credits.
 	root.advance(minute)
 	root.want("admitted", us.drain("api"), 10)
 }
@@ -171,8 +174,8 @@ func TestRemovedAndAdded(t *testing.T) {
 
 func TestTwoClustersWithOneName(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0.2))
-	old, twin := root.region("us"), root.region("us")
-	root.want("the second one", twin.problem, fsm.ErrRegion)
+	old, duplicate := root.region("us"), root.region("us")
+	root.want("the second one", duplicate.problem, fsm.ErrRegion)
 	destroy := fsm.ChangeRegion{Action: fsm.DestroyRegion, Name: "us"}
 	root.want("destroying one that runs", root.Commit(destroy), fsm.ErrRegion)
 	old.cut = true
@@ -182,7 +185,7 @@ func TestTwoClustersWithOneName(t *testing.T) {
 	root.advance(2000)
 	old.cut = false // the operator was wrong
 	root.advance(2 * minute)
-	root.want("admitted", []int{old.drain("api"), twin.drain("api")}, []int{0, 100})
+	root.want("admitted", []int{old.drain("api"), duplicate.drain("api")}, []int{0, 100})
 }
 
 func TestWrongParent(t *testing.T) {
@@ -224,7 +227,7 @@ func TestPoliciesOfTheRoot(t *testing.T) {
 	us := root.region("us")
 	root.must(us.putLocal(federated(1000, "1m", 0) + ", own: {strategy: fixedWindow, limit: 3, period: 1m}"))
 	many := federated(5, "1m", 0)
-	for i := range 1500 { // more than one entry takes
+	for i := range 1500 { // more policies than fit into one log entry
 		many += fmt.Sprintf(", p%0250d: {concurrency: {}}", i)
 	}
 	for half := range slices.Chunk(root.parse(many), 751) {
@@ -242,7 +245,7 @@ func TestPoliciesOfTheRoot(t *testing.T) {
 	root.want("alarms after that", len(us.Machine().Alarms()), 0)
 }
 
-// One debit of all regions may cross the budget, and its repeat counts nothing.
+// Only one debit among all regions may cross the budget, and retrying that debit counts nothing.
 func TestOnlyOneDebitCrossesTheBudget(t *testing.T) {
 	root := newRoot(t, "llm: {fleetBudget: {budget: 1000, windowMs: 60000}}")
 	us, eu := root.region("us"), root.region("eu")
@@ -257,7 +260,7 @@ func TestOnlyOneDebitCrossesTheBudget(t *testing.T) {
 	root.want("what it took of the next window", eu.Machine().Escrow("llm", "k").Outstanding, 0)
 }
 
-// Weights hold over regions, and a tenant has no more for being in two.
+// Weights hold across regions, and a tenant gains nothing by being active in two regions.
 func TestTenantsOverRegions(t *testing.T) {
 	root := newRoot(t, "api: {federatedFairEscrow: {limit: 400, windowMs: 10000, weights: {gold: 3, tin: 1}}}")
 	us, eu := root.region("us"), root.region("eu")
@@ -284,16 +287,16 @@ func TestKeysThatTheRootRefuses(t *testing.T) {
 	us.want("the second key", err, fsm.ErrExhausted)
 }
 
-// A proxy may answer anything.
+// A proxy between the region and its parent may forge or replay any reply.
 func TestInvalidRepliesAreRefused(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
 	us.do(check("api", 1, "k"))
 	q, _, _ := us.leader.Next()
 	for name, forge := range map[string]func(*escrow.Holder, *fsm.Result){
-		"an older question": func(h *escrow.Holder, _ *fsm.Result) { h.Seq-- },
+		"an older request": func(h *escrow.Holder, _ *fsm.Result) { h.Seq-- },
 		"another holder":    func(h *escrow.Holder, _ *fsm.Result) { h.Incarnation++ },
-		"no answers":        func(_ *escrow.Holder, r *fsm.Result) { r.Leases = nil },
+		"no lease responses":        func(_ *escrow.Holder, r *fsm.Result) { r.Leases = nil },
 		"a long ttl":        func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TTL = hour },
 		"a negative number": func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TenantShare = -1 },
 		"an early clock":    func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.Latest-- },
@@ -309,7 +312,8 @@ func TestInvalidRepliesAreRefused(t *testing.T) {
 	root.want("the same again", us.leader.HandleReply(q, to, r), escrow.ErrUnexpectedResponse)
 }
 
-// Regions that have a burst, one right after the other, leave each other the budget.
+// If several regions have a burst one after another, none of them keeps so many credits that the
+// next one is denied.
 func TestBurstsInTurn(t *testing.T) {
 	root := newRoot(t, federated(300, "1m", 0))
 	regions := []*cluster{root.region("us"), root.region("eu"), root.region("ap")}
@@ -330,7 +334,8 @@ func TestBurstsInTurn(t *testing.T) {
 	}
 }
 
-// lease has an edge of the cluster ask until it has an answer.
+// lease makes an edge of the cluster request credits, and retries while the region waits for its
+// parent.
 func (c *cluster) lease(name string, need escrow.Credits) fsm.LeaseResponse {
 	for range 400 {
 		a := c.do(&fsm.Exchange{
@@ -345,7 +350,8 @@ func (c *cluster) lease(name string, need escrow.Credits) fsm.LeaseResponse {
 	return fsm.LeaseResponse{}
 }
 
-// A region that got the last credits denies when it is cut off later. The fail policy could admit.
+// A region that got the last credits of a budget keeps denying requests if it is partitioned later.
+// If it returned an error instead, the edge's fail policy could admit them.
 func TestExhaustedBeforePartition(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
@@ -376,7 +382,8 @@ func TestRecalledCreditsAreNotLeased(t *testing.T) {
 	root.must(root.put(federated(5, "1h", 0)))
 	for n := 0; n < 1000 && !us.Machine().Escrow("api", "k").Recalled; n++ {
 		root.now += 10
-		us.exchange() // only once: with its next question the region gives the credits back
+		// Only one exchange runs, because the region returns the credits with its next request.
+		us.exchange()
 	}
 	e := us.Machine().Escrow("api", "k")
 	root.want("it holds recalled credits", e.Recalled && e.Granted-e.Returned > e.Outstanding, true)
@@ -388,7 +395,8 @@ func TestEdgeOverspendsInRegion(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
 	ask := fsm.LeaseRequest{Policy: "api", Key: "k", Window: us.lease("api", 100).Window.Start, Used: 107}
-	m := us.load(us.Snapshot()) // a copy, since any overshoot in the tree fails a test
+	// The test uses a copy, because any overshoot in the tree's own machines fails the test.
+	m := us.load(us.Snapshot())
 	b := fsm.Batch{Term: us.term}
 	b.Add(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Leases: []fsm.LeaseRequest{ask}})
 	out, err := m.Apply(m.Index()+1, b.Finish(us.Now(), 1), true)

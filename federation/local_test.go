@@ -10,7 +10,8 @@ import (
 // reported returns the local policies that the first region of c has reported.
 func (c *cluster) reported() []fsm.LocalPolicy { return c.Machine().Regions()[0].Local.Policies }
 
-// One file that is applied to the regions before the root admits its limit once.
+// If one policy file is applied to the regions before the root, the tree still admits its limit
+// only once.
 func TestFileAppliedToRegionsFirst(t *testing.T) {
 	root := newRoot(t, "other: {concurrency: {}}")
 	eu := root.region("eu")
@@ -40,7 +41,8 @@ func TestLocalPolicyIsChangedOnlyIfDeclared(t *testing.T) {
 	us.want("adding it again undeclared", us.put(federated(22, "1d", 0)), fsm.ErrRegion)
 }
 
-// The root learns of a local policy two levels down, and raises an alarm when it takes that name.
+// The root learns of a local policy two levels below it, and raises an alarm when it gets a policy
+// with the same name.
 func TestRootTakesLocalName(t *testing.T) {
 	root := newRoot(t, "other: {concurrency: {}}")
 	eu := root.region("eu")

@@ -12,10 +12,10 @@ func TestClusterThatWasNotAdded(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0.2))
 	us := root.applicant("us")
 	root.nextWindow(minute)
-	root.want("the parent's answer", us.problem, fsm.ErrRegion)
+	root.want("the parent's reply", us.problem, fsm.ErrRegion)
 	root.want("it names the command", strings.Contains(us.problem.Error(), "tkcoord region add us"), true)
 	root.want("a check in that cluster", us.do(check("api", 1, "k")).Err, fsm.ErrUnknownPolicy)
-	root.want("admitted at the root, which holds no reserve back", root.drain("api"), 100)
+	root.want("admitted at the root, which withholds no minimum", root.drain("api"), 100)
 	root.want("regions and applicants", []int{len(root.Machine().Regions()), len(root.Machine().Applicants())}, []int{0, 1})
 	root.restart()
 
@@ -25,7 +25,7 @@ func TestClusterThatWasNotAdded(t *testing.T) {
 	root.want("admitted after it was added", us.drain("api"), 100)
 }
 
-// Applicants take none of the places of regions, and are forgotten when they stop asking.
+// Applicants do not count against MaxRegions, and are forgotten when they stop sending requests.
 func TestApplicantsAreBounded(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	for i := range 2 * fsm.MaxRegions {
@@ -39,7 +39,8 @@ func TestApplicantsAreBounded(t *testing.T) {
 	root.want("applicants a minute later", len(root.Machine().Applicants()), 0)
 }
 
-// destroyedByMistake returns a root, and a region that was declared destroyed while it was only cut off.
+// destroyedByMistake returns a root, and a region that was declared destroyed although it was only
+// partitioned.
 func destroyedByMistake(t *testing.T) (root, us *cluster) {
 	root = newRoot(t, federated(20, "1m", 0.25))
 	us = root.region("us")
@@ -52,12 +53,13 @@ func destroyedByMistake(t *testing.T) (root, us *cluster) {
 	return root, us
 }
 
-// reconnect ends the cut of a destroyed region, and checks that it is refused with an alarm on both sides.
+// reconnect heals the partition of a destroyed region, and checks that the region is refused, with
+// an alarm on both sides.
 func (c *cluster) reconnect() {
 	c.t.Helper()
 	c.cut = false
 	c.advance(3000)
-	c.want("the parent's answer", c.problem, fsm.ErrDestroyed)
+	c.want("the parent's reply", c.problem, fsm.ErrDestroyed)
 	c.want("alarms at the parent", c.parent.alarms(), []string{fsm.AlarmReturned})
 	c.want("alarms in the region", c.alarms(), []string{fsm.AlarmDestroyed})
 	c.parent.restart()
@@ -76,7 +78,7 @@ func TestDestroyedRegionIsTakenBack(t *testing.T) {
 	root.want("admitted after it was added", []int{us.drain("api"), root.drain("api")}, []int{20, 0})
 }
 
-// Adding the name for a replacement does not let the destroyed cluster in.
+// Adding the name again for a replacement does not readmit the destroyed cluster.
 func TestDestroyedRegionReturnsBeforeItsReplacement(t *testing.T) {
 	root, us := destroyedByMistake(t)
 	root.must(root.change(fsm.AddRegion, "us"))

@@ -17,7 +17,7 @@ func (l *Leader) HasStalePolicies() (outdated bool) {
 // is the version of the parent's policies. A large change is split into several log entries.
 func (l *Leader) Mirror(version uint64, all []policy.Policy) error {
 	if version < l.parentVersion {
-		return fmt.Errorf("the node of the parent has version %d of the policies, and its leader %d", version, l.parentVersion)
+		return fmt.Errorf("the parent's node has policy version %d, but its leader has version %d", version, l.parentVersion)
 	}
 	var have []fsm.PolicyStatus
 	l.log.Query(func(m *fsm.Machine) { _, have = m.Policies() })

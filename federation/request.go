@@ -58,7 +58,7 @@ func (q *Request) ValidateReply(to escrow.Holder, r *fsm.Result) (*fsm.ParentRep
 	root := &r.ParentStatus.Root
 	if len(r.Leases) != len(q.Leases) || len(r.Shares) != len(q.ConcurrencyReports) ||
 		root.Latest != 0 && (root.Latest < root.RootStamp || root.SteppedAt > root.RootStamp || root.ID == "") {
-		return nil, fmt.Errorf("%w: it has %d answers, %d shares and the clock %+v",
+		return nil, fmt.Errorf("%w: it has %d lease responses, %d shares and the clock %+v",
 			escrow.ErrUnexpectedResponse, len(r.Leases), len(r.Shares), *root)
 	}
 	reply := &fsm.ParentReply{Term: q.Term, SentAt: q.SentAt, To: to, ParentStatus: *r.ParentStatus}
@@ -92,7 +92,7 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 		case a.Err != nil:
 			continue
 		case !response.ValidFor(escrow.Report{Window: req.Window, Used: req.Used, Returned: req.Returned}):
-			return fmt.Errorf("%w: %+v is impossible for a budget", escrow.ErrUnexpectedResponse, response)
+			return fmt.Errorf("%w: %+v is not a valid lease response", escrow.ErrUnexpectedResponse, response)
 		}
 		g := region.Grant{
 			Policy: req.Policy, Key: req.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
@@ -113,7 +113,7 @@ func (q *Request) addShares(reply *fsm.ParentReply, shares []fsm.ShareResponse) 
 		switch u, s := &q.ConcurrencyReports[i], &shares[i]; {
 		case s.Err != nil || u.Leave:
 		case s.Holder != reply.To.Session || s.Generation < max(1, u.Applied) || s.Share.Share > concurrency.MaxMaxLimit:
-			return fmt.Errorf("%w: %+v is impossible for a share", escrow.ErrUnexpectedResponse, s.Share)
+			return fmt.Errorf("%w: %+v is not a valid share", escrow.ErrUnexpectedResponse, s.Share)
 		default:
 			p := fsm.ShareGrant{Policy: u.Policy, Key: u.Key, Share: s.Share}
 			// These sums come from the reports of other holders, which must not invalidate the

@@ -6,7 +6,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// shared returns a budget of 1,000 a minute that three regions share. This one needs about 2 more in the window.
+// shared returns the view of a budget of 1,000 credits per minute that three regions share. This
+// region needs about 2 more credits in the window.
 func shared() view {
 	v := view{budget: &budget{}, now: 59_000, trip: 10, rest: 1000, length: 60_000, expect: 120, rate: 0.002}
 	v.Limit, v.ParentLeft, v.Others = 1000, 480, escrow.Outlook{Demand: 1000, Holders: 3}
@@ -18,7 +19,7 @@ func TestNoTripToReturnNegligibleSurplus(t *testing.T) {
 		v := shared()
 		v.spare = spare
 		if v.keep() < spare != returns {
-			t.Errorf("keeps %d of %d, and a trifle is %d", v.keep(), spare, v.trifle())
+			t.Errorf("keeps %d of %d, and a negligible surplus is %d", v.keep(), spare, v.trifle())
 		}
 	}
 }
@@ -36,7 +37,7 @@ func TestNoTripAfterAnUnusedWindow(t *testing.T) {
 		v := shared()
 		v.ended, v.Outstanding = true, out
 		if _, ok := v.ask(); ok != asks {
-			t.Errorf("with %d out, asks for the next window: %t", out, ok)
+			t.Errorf("with %d outstanding, asks for the next window: %t", out, ok)
 		}
 	}
 }

@@ -16,7 +16,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A tree is a root with regions, on virtual time. Messages take no time.
+// A tree is a root cluster and its regions, running on virtual time. Messages are delivered
+// instantly.
 type tree struct {
 	t    testing.TB
 	now  clock.Millis
@@ -24,22 +25,27 @@ type tree struct {
 	draw uint64
 }
 
-// A cluster has the state of its leader, and that of a follower, which must be the same.
+// A cluster simulates one cluster with the state machines of a leader and a follower, which must
+// stay equal.
 type cluster struct {
 	*tree
 	*fakecluster.Cluster
-	name      string
-	follower  *fsm.Machine
-	ahead     clock.Millis // of its clock
-	term      uint64
-	parent    *cluster
-	leader    *Leader
-	cut, deaf bool // its questions are lost; the answers are
+	name     string
+	follower *fsm.Machine
+	// ahead is the offset of the cluster's clock from the tree's virtual time.
+	ahead  clock.Millis
+	term   uint64
+	parent *cluster
+	leader *Leader
+	// If cut is true, the cluster's requests to its parent are lost. If deaf is true, the replies
+	// are lost.
+	cut, deaf bool
 	asked     []*Request
-	problem   error // of the newest question
+	// problem is the error of the newest request to the parent, or nil.
+	problem error
 }
 
-const start clock.Millis = 86_400_000_000 // of a day
+const start clock.Millis = 86_400_000_000 // the start of a day
 
 func newRoot(t testing.TB, policies string) *cluster {
 	root := (&tree{t: t, now: start}).bootstrap("root")
@@ -64,7 +70,7 @@ func (tr *tree) bootstrap(name string) *cluster {
 	return c
 }
 
-// region returns a new region of c, which has asked for a while.
+// region adds a new region to c, and lets it run until it has joined.
 func (c *cluster) region(name string) *cluster {
 	c.must(c.change(fsm.AddRegion, name))
 	return c.applicant(name)
@@ -135,7 +141,8 @@ func (c *cluster) do(cmd fsm.Command) fsm.Result {
 	return *a.Result
 }
 
-// onEntry passes a log entry to the follower, and its outcome to the leaders that wait for it.
+// onEntry applies a log entry to the follower. It passes the entry's demand to the cluster's
+// Leader, and its share pushes to the Leaders of the regions.
 func (c *cluster) onEntry(entry []byte, out *fsm.Outcome) {
 	_, err := c.follower.Apply(out.Index, entry, false)
 	c.must(err)
@@ -155,7 +162,7 @@ func (c *cluster) load(backup []byte) *fsm.Machine {
 	return m
 }
 
-// restart compares the follower with the leader, and starts it again from a snapshot.
+// restart compares the follower with the leader, and then restores the follower from a snapshot.
 func (c *cluster) restart() {
 	c.must(c.Machine().Check())
 	c.want("the digest of the follower of "+c.name, c.follower.Freeze().Digest(), c.Machine().Freeze().Digest())
@@ -167,7 +174,7 @@ func (c *cluster) restart() {
 	}
 }
 
-// restore makes the cluster anew from a backup. Its terms begin again.
+// restore recovers the cluster from a backup. Its Raft terms restart at 1.
 func (c *cluster) restore(backup []byte) {
 	generation := c.Machine().NextGeneration(c.Now())
 	c.follower, c.term = c.load(backup), 0
@@ -180,7 +187,7 @@ func (c *cluster) step(by clock.Millis) {
 	c.ahead += by
 }
 
-// advance lets time pass, and regions ask.
+// advance advances the virtual time by d, and runs the exchanges of all regions that become due.
 func (tr *tree) advance(d clock.Millis) {
 	for end := tr.now + d; tr.now < end; {
 		tr.now += min(end-tr.now, max(10, d/200))
@@ -194,7 +201,7 @@ func (tr *tree) advance(d clock.Millis) {
 	}
 }
 
-// exchange makes the next exchange of a region, if there is one.
+// exchange runs the region's next exchange with its parent, and reports whether one was due.
 func (c *cluster) exchange() bool {
 	q, _, err := c.leader.Next()
 	c.must(err)
@@ -238,7 +245,8 @@ func (c *cluster) policies() (version uint64, all []policy.Policy) {
 	return version, all
 }
 
-// call does what the door does: it asks again while the region waits, and forwards.
+// call runs a command as the server does: it retries while the region waits for its parent, and
+// forwards a debit that the root must decide.
 func (c *cluster) call(cmd fsm.Command) fsm.Result {
 	for end := c.now + 4000; c.now < end; c.advance(10) {
 		r := c.do(cmd)
@@ -258,7 +266,7 @@ func check(name string, cost int64, keys ...string) *fsm.Check {
 	return &fsm.Check{Policy: name, Keys: keys, Cost: cost}
 }
 
-// drain returns how many checks of the key k are allowed.
+// drain checks the key "k" until a check is denied or fails, and returns how many were allowed.
 func (c *cluster) drain(name string) (n int) {
 	for r := c.call(check(name, 1, "k")); r.Err == nil && r.Decisions[0].Allowed; r = c.call(check(name, 1, "k")) {
 		n++
@@ -266,5 +274,6 @@ func (c *cluster) drain(name string) (n int) {
 	return n
 }
 
-// nextWindow lets time pass until a second after the next multiple of a length.
+// nextWindow advances the time until one second after the next multiple of length on the root's
+// clock.
 func (tr *tree) nextWindow(length clock.Millis) { tr.advance(length - tr.all[0].Now()%length + 1000) }

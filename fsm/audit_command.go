@@ -90,10 +90,10 @@ func (*Audited) kind() Kind { return KindAudited }
 func (c *Audited) Validate() error {
 	if c.Command != nil {
 		if !commands[c.Command.kind()].allowsAudited {
-			return fieldError("do", fmt.Sprintf("%T", c.Command), "a change that a person asks for")
+			return fieldError("do", fmt.Sprintf("%T", c.Command), "a command that can be audited")
 		}
 		if c.Note.Outcome != 0 || c.Note.Reason != "" {
-			return fieldError("outcome", c.Note.Outcome, "none: the command decides")
+			return fieldError("outcome", c.Note.Outcome, "none: the result of the command determines it")
 		}
 		if err := c.Command.Validate(); err != nil {
 			return err
@@ -120,7 +120,7 @@ func (n AuditNote) Validate() error {
 	case n.Wall < 0 || n.Wall > clock.MaxInstant:
 		return fieldError("wall", n.Wall, "0 to %d", clock.MaxInstant)
 	case n.Outcome >= numAuditOutcomes:
-		return fieldError("outcome", n.Outcome, "one that there is")
+		return fieldError("outcome", n.Outcome, "a known outcome")
 	}
 	return nil
 }
@@ -179,7 +179,7 @@ func (r *reader) auditedCommand() *Audited {
 		r.u8()
 	} else if row := r.command(); row != nil {
 		if !row.allowsAudited {
-			r.fail("a command that has no audit record")
+			r.fail("a command that cannot be audited")
 			return c
 		}
 		c.Command = row.read(r)

@@ -183,7 +183,7 @@ func (e *auditEngine) rebuildRings() {
 
 func (e *auditEngine) checkRecord(key string, a *AuditRecord) error {
 	if key != string(numberKey(a.Number)) || a.Number == 0 || a.ringSeq == 0 || a.ringSeq > a.Number || a.Index > e.m.index {
-		return fmt.Errorf("audit record %d, the %d. of its ring, of entry %d at %d, lies under %x", a.Number, a.ringSeq, a.Index, a.At, key)
+		return fmt.Errorf("audit record %d (number %d in its ring, from entry %d at %d) is invalid or stored under the wrong key %x", a.Number, a.ringSeq, a.Index, a.At, key)
 	}
 	return nil
 }

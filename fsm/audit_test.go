@@ -10,18 +10,17 @@ import (
 	"pgregory.net/rapid"
 )
 
-func (j *journal) audits(after uint64) (all []AuditRecord, stock AuditLogStats) {
-	stock = j.m.Audits(after, func(a *AuditRecord) bool { all = append(all, *a); return true })
-	return all, stock
+func (j *journal) audits(after uint64) (all []AuditRecord, stats AuditLogStats) {
+	stats = j.m.Audits(after, func(a *AuditRecord) bool { all = append(all, *a); return true })
+	return all, stats
 }
 
 func auditTail(all []AuditRecord) *AuditRecord { return &all[len(all)-1] }
 
 var ann = AuditNote{Who: "ann", Role: "operator", Auth: "certificate", From: "10.0.0.1:5", Node: "n1", Wall: 70, What: "policies"}
 
-// TestAuditOfPolicies: a change and its record are one command. The record says what each
-// policy was before and after, also if the change was refused. What changes nothing has no
-// record.
+// A policy change and its audit record are one command. The record has the old and new definition
+// of each policy, even if the change was refused. A command that changes nothing writes no record.
 func TestAuditOfPolicies(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000), fixed("q", 1, 1000))
 	j.now = 50
@@ -54,8 +53,8 @@ func TestAuditOfPolicies(t *testing.T) {
 	}
 }
 
-// TestAuditOfManyPolicies: a record is bounded however much a change does, and says how much
-// it leaves out.
+// The size of a record is bounded however many policies change, and the record says how many
+// changes it omits.
 func TestAuditOfManyPolicies(t *testing.T) {
 	j := newJournal(t, DefaultSettings())
 	var many []policy.Policy
@@ -69,15 +68,16 @@ func TestAuditOfManyPolicies(t *testing.T) {
 	}
 }
 
-// TestAuditRings: whatever is asked for, the newest records are kept, as many as the settings
-// allow, and those who are denied push out nobody else. A snapshot has them all.
+// For any sequence of requests, each ring keeps as many of its newest records as the settings
+// allow, and denied requests never evict the records of authorized ones. A snapshot preserves all
+// records.
 func TestAuditRings(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		s := DefaultSettings()
 		s.MaxAudits, s.MaxAuditBytes = rapid.IntRange(1, 40).Draw(t, "records"), rapid.IntRange(1, 5000).Draw(t, "bytes")
 		m := New()
 		one(t, m, 0, Bootstrap{ClusterID: "c", Settings: s})
-		var granted, denied []uint64 // all numbers that ever were
+		var granted, denied []uint64 // the numbers of all records that were ever written
 		for i := range rapid.IntRange(1, 60).Draw(t, "requests") {
 			n := AuditNote{
 				What: "member remove", On: string(make([]byte, rapid.IntRange(0, 100).Draw(t, "length"))),
@@ -94,7 +94,7 @@ func TestAuditRings(t *testing.T) {
 		for range 2 {
 			var kept [2][]uint64
 			last, bytesOf := uint64(0), [2]int{}
-			stock := m.Audits(0, func(a *AuditRecord) bool {
+			stats := m.Audits(0, func(a *AuditRecord) bool {
 				ring := 0
 				if a.Denied {
 					ring = 1
@@ -116,8 +116,8 @@ func TestAuditRings(t *testing.T) {
 				}
 			}
 			dropped := [2]uint64{uint64(len(granted) - len(kept[0])), uint64(len(denied) - len(kept[1]))}
-			if want := (AuditLogStats{uint64(len(granted) + len(denied)), dropped[0], dropped[1], dropped[0] + dropped[1]}); stock != want {
-				t.Fatalf("got %+v, want %+v", stock, want)
+			if want := (AuditLogStats{uint64(len(granted) + len(denied)), dropped[0], dropped[1], dropped[0] + dropped[1]}); stats != want {
+				t.Fatalf("got %+v, want %+v", stats, want)
 			}
 			if err := m.Check(); err != nil {
 				t.Fatal(err)
@@ -135,7 +135,8 @@ func TestAuditRings(t *testing.T) {
 	})
 }
 
-// TestAuditedRaise: an entry above the level that raises it may do so for somebody.
+// An entry whose format is above the cluster version is accepted if it raises the cluster version,
+// even if that command is wrapped in Audited.
 func TestAuditedRaise(t *testing.T) {
 	m := New()
 	b := Batch{}
@@ -143,10 +144,10 @@ func TestAuditedRaise(t *testing.T) {
 	if _, err := m.Apply(1, b.Finish(0, 1), true); err != nil {
 		t.Fatal(err)
 	}
-	m.clusterVersion = 0 // older than the entry that follows
+	m.clusterVersion = 0 // older than the format of the next entry
 	b.Reset()
 	b.Add(&Audited{Command: RaiseClusterVersion{}, Note: ann})
 	if out, err := m.Apply(2, b.Finish(0, 1), true); err != nil || out.Results[0].Audit != 2 || m.ClusterVersion() != OldestFormat {
-		t.Errorf("got %+v, %v, level %d", out, err, m.ClusterVersion())
+		t.Errorf("got %+v, %v, cluster version %d", out, err, m.ClusterVersion())
 	}
 }

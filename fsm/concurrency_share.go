@@ -35,7 +35,7 @@ type sharedLimit struct {
 
 // sharedLimitTable describes the table of the concurrency limits of which edges have shares.
 var sharedLimitTable = tableSpec[sharedLimit]{
-	name: "ceiling", record: recordSharedLimit, shards: edgeShards,
+	name: "shared limit", record: recordSharedLimit, shards: edgeShards,
 	table:       func(s *state) **cow.Table[sharedLimit] { return &s.concurrency.sharedLimits },
 	clone:       func(c *sharedLimit) { c.Pool = c.Clone() },
 	append:      appendSharedLimit,
@@ -181,18 +181,18 @@ func (e *concurrencyEngine) dropRegionShares() {
 
 func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
 	if p := e.m.owner(c.guard); p == nil || p.guard == nil || p.guard.id != c.guard {
-		return fmt.Errorf("ceiling %q: id %d is not that of a guard", c.key, c.guard)
+		return fmt.Errorf("shared limit %q: id %d is not that of a guard", c.key, c.guard)
 	}
 	if len(c.Members()) == 0 {
-		return fmt.Errorf("ceiling %q has no edges", c.key)
+		return fmt.Errorf("shared limit %q has no edges", c.key)
 	}
 	for _, x := range c.Members() {
 		if x.ExpiresAt <= e.m.now || x.ExpiresAt > e.m.now+concurrency.MaxShareTTL {
-			return fmt.Errorf("ceiling %q: the share of %q until %d is over or lasts too long at %d", c.key, x.Name, x.ExpiresAt, e.m.now)
+			return fmt.Errorf("shared limit %q: the share of %q until %d has expired or lasts too long at %d", c.key, x.Name, x.ExpiresAt, e.m.now)
 		}
 	}
 	if err := c.Check(share.Generation(e.m.token)); err != nil {
-		return fmt.Errorf("ceiling %q: %w", c.key, err)
+		return fmt.Errorf("shared limit %q: %w", c.key, err)
 	}
 	return nil
 }

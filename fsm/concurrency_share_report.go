@@ -174,7 +174,7 @@ func (r *reader) concurrencyReports() (all []ConcurrencyReport) {
 		all = append(all, u)
 	}
 	if len(all) == 0 {
-		r.fail("an exchange with uses has none")
+		r.fail("an exchange that should carry concurrency reports has none")
 	}
 	return all
 }

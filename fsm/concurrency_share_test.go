@@ -13,8 +13,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// Whatever edges report and operators change: nothing is given out above the limit, a replica that was restored
-// stays equal, and in the end nothing is left.
+// For any sequence of edge reports and policy changes, nothing is granted above the limit, a
+// restored replica stays equal to the original, and no records remain after everything has expired.
 func TestSharesBesideSlotsAndPermits(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := func(below int) int { return rapid.IntRange(0, below-1).Draw(t, "n") }
@@ -27,7 +27,7 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 			}
 			return []policy.Policy{p}
 		}
-		m, twin, now := New(), New(), clock.Millis(5000)
+		m, replica, now := New(), New(), clock.Millis(5000)
 		var lease string
 		for i := range 50 {
 			now += []clock.Millis{1, 1, 0, 300, 1100, 4000}[n(6)]
@@ -54,28 +54,28 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 			}
 			before, _ := totalInUse(m, key)
 			res := applyOne(t, m, now, c)
-			if other := applyOne(t, twin, now, c); !reflect.DeepEqual(res.Shares, other.Shares) {
-				t.Fatalf("a replica answers %+v, and another one %+v", res.Shares, other.Shares)
+			if other := applyOne(t, replica, now, c); !reflect.DeepEqual(res.Shares, other.Shares) {
+				t.Fatalf("a replica responds %+v, and another one %+v", res.Shares, other.Shares)
 			}
 			now = m.now
 			if res.Admission != nil {
 				lease = res.Admission.LeaseID
 			}
-			_, changed := c.(Policies) // then other keys may count
+			_, changed := c.(Policies) // After a policy change, other keys may count against the limit.
 			if after, limit := totalInUse(m, key); after > max(before, limit) && !changed {
-				t.Fatalf("after %+v: %d are given out of %d", c, after, limit)
+				t.Fatalf("after %+v: %d are granted of %d", c, after, limit)
 			}
 			if i == 25 {
 				var b bytes.Buffer
 				_, _ = m.Freeze().WriteTo(&b)
 				var err error
-				twin, err = Restore(&b)
+				replica, err = Restore(&b)
 				if err != nil {
 					t.Fatal(err)
 				}
 			}
 		}
-		if err := m.Check(); err != nil || m.Freeze().Digest() != twin.Freeze().Digest() {
+		if err := m.Check(); err != nil || m.Freeze().Digest() != replica.Freeze().Digest() {
 			t.Fatalf("the replicas differ, or: %v", err)
 		}
 		one(t, m, now+concurrency.MaxShareTTL, Digest{})
@@ -111,7 +111,7 @@ func totalInUse(m *Machine, key string) (n, limit int64) {
 	return n + m.concurrency.heldPermits(p, key), int64(p.Guard.MaxLimit)
 }
 
-// A report that arrives after the edge has left takes no share.
+// A delayed report that arrives after the edge has left does not give the edge a share.
 func TestLateReportAfterLeave(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 9, false))
 	for _, seq := range []uint64{1, 3, 2} {
@@ -124,7 +124,7 @@ func TestLateReportAfterLeave(t *testing.T) {
 	}
 }
 
-// One iteration is an entry with one report.
+// Each iteration applies one log entry with one report.
 func BenchmarkApplyConcurrencyReport(b *testing.B) {
 	for _, edges := range []int{64, 1000, 10_000} {
 		b.Run(fmt.Sprint("edges=", edges), func(b *testing.B) {

@@ -159,7 +159,7 @@ func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {
 	case s.start > e.m.now || s.expiresAt <= e.m.now || s.expiresAt > e.m.now+SlotTTL:
 		return fmt.Errorf("slot %x from %d to %d has not begun, is over or lasts too long at %d", fence, s.start, s.expiresAt, e.m.now)
 	case s.inflightAtStart < 1:
-		return fmt.Errorf("slot %x was one of %d", fence, s.inflightAtStart)
+		return fmt.Errorf("slot %x has an in-flight count of %d, want at least 1", fence, s.inflightAtStart)
 	case s.guard == 0 || s.guard >= e.m.nextPolicy:
 		return fmt.Errorf("slot %x: id %d was never handed out", fence, s.guard)
 	}

@@ -82,7 +82,7 @@ func (e *concurrencyEngine) checkTicket(_ string, t *ticket) error {
 	case t.token > e.m.token:
 		return fmt.Errorf("ticket %x has the token %d, the newest is %d", t.order, t.token, e.m.token)
 	case t.expiresAt <= e.m.now || t.expiresAt > e.m.now+MaxTicketTTL:
-		return fmt.Errorf("ticket %x until %d is over or lasts too long at %d", t.order, t.expiresAt, e.m.now)
+		return fmt.Errorf("ticket %x until %d has expired or lasts too long at %d", t.order, t.expiresAt, e.m.now)
 	}
 	return nil
 }

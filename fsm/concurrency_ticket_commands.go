@@ -66,7 +66,7 @@ func (r *reader) acquire() Acquire {
 	c := Acquire{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen), N: r.permits(), Ticket: r.nonce(), Token: r.uvarint()}
 	c.TTL = clock.Millis(r.count(uint64(MaxTicketTTL)))
 	if c.TTL < MinTicketTTL {
-		r.fail("a ticket is too short")
+		r.fail("the TTL of a ticket is too short")
 	}
 	c.Wait, c.Holder = r.bool(), r.string(MaxEdgeIDLen)
 	return c
@@ -77,7 +77,7 @@ func (r *reader) releaseTicket() ReleaseTicket { return ReleaseTicket{Ticket: r.
 func (r *reader) permits() int64 {
 	n := int64(r.count(concurrency.MaxMaxLimit))
 	if n < 1 {
-		r.fail("a ticket is for no permits")
+		r.fail("a ticket requests no permits")
 	}
 	return n
 }

@@ -26,7 +26,8 @@ func TestTicketCostIsIndependentOfQueueLength(t *testing.T) {
 	}
 }
 
-// ticketCosts returns the processor time of operations on maxTickets tickets that wait for so many keys.
+// ticketCosts returns the CPU time of several operations on maxTickets tickets that are spread over
+// the given number of keys.
 func ticketCosts(t *testing.T, keys int) map[string]time.Duration {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 1, true))
 	costs := map[string]time.Duration{}
@@ -51,7 +52,7 @@ func ticketCosts(t *testing.T, keys int) map[string]time.Duration {
 	acquire := func(id TicketID, key string) Command {
 		return Acquire{Policy: "p", Key: key, Ticket: id, N: 1, TTL: MaxTicketTTL, Wait: true}
 	}
-	giveUp := func(id TicketID, _ string) Command { return ReleaseTicket{id} }
+	release := func(id TicketID, _ string) Command { return ReleaseTicket{id} }
 	var snapshot bytes.Buffer
 	restore := func() {
 		m, err := Restore(bytes.NewReader(snapshot.Bytes()))
@@ -66,8 +67,8 @@ func ticketCosts(t *testing.T, keys int) map[string]time.Duration {
 		t.Fatal(err)
 	}
 	measure("restoring", restore)
-	measure("releasing and granting", func() { forTickets(0, maxTickets/5, 1, giveUp) })
-	measure("leaving the queue", func() { forTickets(maxTickets/4, maxTickets*3/4, 3, giveUp) })
+	measure("releasing and granting", func() { forTickets(0, maxTickets/5, 1, release) })
+	measure("leaving the queue", func() { forTickets(maxTickets/4, maxTickets*3/4, 3, release) })
 	measure("finding positions", func() { forTickets(maxTickets*3/4, maxTickets, 1, acquire) })
 	measure("deleting the policy", func() { j.apply(Policies{Delete: []string{"p"}}) })
 	restore()

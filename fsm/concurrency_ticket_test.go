@@ -14,15 +14,16 @@ import (
 	"pgregory.net/rapid"
 )
 
-// lockPolicy is a policy with a fixed number of permits, perhaps for each key.
+// lockPolicy returns a policy with a fixed number of permits, which applies to each key if perKey
+// is true.
 func lockPolicy(name string, permits int, perKey bool) policy.Policy {
 	c := concurrency.DefaultConfig()
 	c.MinLimit, c.InitialLimit, c.MaxLimit, c.PerKey = permits, permits, permits, perKey
 	return policy.Policy{Name: name, Kind: policy.Guarded, MaxKeys: 9, Guard: c}
 }
 
-// A modelQueue is what the tickets of one policy are to do, written as simply as possible: one list
-// of all, in the order in which they came.
+// A modelQueue is the reference model for the tickets of one policy: a single list of all tickets,
+// in the order of their arrival.
 type modelQueue struct {
 	limit int64
 	all   []*modelTicket
@@ -47,7 +48,7 @@ func (q *modelQueue) find(id TicketID) *modelTicket {
 
 func (q *modelQueue) drop(gone func(*modelTicket) bool) { q.all = slices.DeleteFunc(q.all, gone) }
 
-// serve gives permits to the first who waits for each key, as long as there are enough.
+// serve grants permits to the waiting tickets of each key in order, until a ticket does not fit.
 func (q *modelQueue) serve() {
 	taken, blocked := map[string]int64{}, map[string]bool{}
 	for _, t := range q.all {
@@ -68,7 +69,7 @@ func (q *modelQueue) serve() {
 	}
 }
 
-// ahead returns how many wait for the key before a ticket.
+// ahead returns how many tickets for the same key wait in front of t.
 func (q *modelQueue) ahead(t *modelTicket) (n int64) {
 	for _, other := range q.all {
 		if other == t {
@@ -81,8 +82,8 @@ func (q *modelQueue) ahead(t *modelTicket) (n int64) {
 	return n
 }
 
-// Whatever callers do, permits are given out first come, first served, never more than there are, and
-// with tokens that only grow.
+// For any sequence of client commands, permits are granted first come, first served, never exceed
+// the limit, and have increasing fencing tokens.
 func TestPermitsAreServedInOrder(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		perKey := rapid.Bool().Draw(t, "perKey")
@@ -96,17 +97,17 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 		one(t, m, now, Policies{Put: []policy.Policy{lockPolicy("p", int(want.limit), perKey)}})
 		tokens := map[TicketID]uint64{}
 		newest := uint64(0)
-		var givenUp [9]byte // how many tickets each caller has given up; it uses a new ID after each
+		var released [9]byte // how many tickets each caller has released; it uses a new id after each
 		for range rapid.IntRange(1, 60).Draw(t, "entries") {
 			now += rapid.SampledFrom([]clock.Millis{0, 0, 1, 300, 999, 1000, 2500}).Draw(t, "pause")
 			caller := rapid.IntRange(1, 8).Draw(t, "caller")
-			id := TicketID{byte(caller), givenUp[caller]}
+			id := TicketID{byte(caller), released[caller]}
 			want.drop(func(x *modelTicket) bool { return x.end <= now })
 			want.serve()
 			have := want.find(id)
 			if rapid.IntRange(0, 3).Draw(t, "giveUp") == 0 {
 				one(t, m, now, ReleaseTicket{id})
-				givenUp[caller]++
+				released[caller]++
 				want.drop(func(x *modelTicket) bool { return x == have })
 				want.serve()
 				delete(tokens, id)
@@ -137,12 +138,13 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 			have.end = max(have.end, now+c.TTL)
 			want.serve()
 			got := one(t, m, now, c).Permit
-			if !have.held && !c.Wait && got.TTL == 0 { // one who does not wait leaves nothing
+			if !have.held && !c.Wait && got.TTL == 0 {
+				// A caller that does not wait leaves no ticket behind.
 				want.drop(func(x *modelTicket) bool { return x == have })
 				continue
 			}
 			if (got.Token != 0) != have.held || got.TTL != have.end-now-1 || !have.held && got.Ahead != want.ahead(have) {
-				t.Fatalf("%+v at %d is answered %+v; held should be %v, until %d, behind %d",
+				t.Fatalf("%+v at %d got %+v; held should be %v, until %d, behind %d",
 					c, now, got, have.held, have.end, want.ahead(have))
 			}
 			if tokens[id] != 0 && got.Token != tokens[id] && have.held && renews {
@@ -157,12 +159,12 @@ func TestPermitsAreServedInOrder(t *testing.T) {
 			}
 		}
 		if m.token < newest {
-			t.Fatalf("token %d was given out after %d", newest, m.token)
+			t.Fatalf("token %d was granted after %d", newest, m.token)
 		}
 	})
 }
 
-// acquire asks for one permit, and returns the answer.
+// acquire requests one permit for the ticket with the given id, and returns the result.
 func (j *journal) acquire(name string, id byte, ttl clock.Millis) *Permit {
 	j.t.Helper()
 	r := j.apply(Acquire{Policy: name, Ticket: TicketID{id}, N: 1, TTL: ttl, Wait: true, Holder: fmt.Sprint("edge-", id)}).Results[0]
@@ -172,7 +174,7 @@ func (j *journal) acquire(name string, id byte, ttl clock.Millis) *Permit {
 	return r.Permit
 }
 
-// Slots and permits draw on one ceiling, and no slot overtakes those who wait.
+// Slots and permits count against one limit, and a new slot does not overtake waiting tickets.
 func TestSlotsAndPermitsShareTheLimit(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 2, false))
 	j.now = 1000
@@ -182,14 +184,14 @@ func TestSlotsAndPermitsShareTheLimit(t *testing.T) {
 		t.Fatalf("a slot and a permit of 2: %+v, %+v", slot, p)
 	}
 	if a := admit(); a.Allowed {
-		t.Error("a slot was given out beyond the ceiling")
+		t.Error("a slot was granted beyond the limit")
 	}
 	if p := j.acquire("p", 2, 5000); p.Token != 0 || p.Holder != "edge-1" {
-		t.Errorf("a permit was given out beyond the ceiling, or its holder is not told: %+v", p)
+		t.Errorf("a permit was granted beyond the limit, or its holder is not named: %+v", p)
 	}
 	out := j.apply(&Release{LeaseID: slot.LeaseID})
 	if p := j.acquire("p", 2, 5000); p.Token == 0 || !out.TicketServed {
-		t.Errorf("the slot went back, and who waited has %+v, told: %v", p, out.TicketServed)
+		t.Errorf("after the slot was released, the waiting ticket has %+v, served: %v", p, out.TicketServed)
 	}
 	j.apply(ReleaseTicket{TicketID{1}})
 	j.acquire("p", 3, 5000)
@@ -198,11 +200,12 @@ func TestSlotsAndPermitsShareTheLimit(t *testing.T) {
 	}
 	j.apply(ReleaseTicket{TicketID{3}})
 	if a := admit(); a.Allowed {
-		t.Error("a slot overtook one who waits")
+		t.Error("a slot overtook a waiting ticket")
 	}
 }
 
-// A recovered cluster gives no permit out while the lost one's may be held, and its tokens are larger.
+// A recovered cluster grants no permit while permits of the lost cluster may still be held, and its
+// fencing tokens are larger than those of the lost cluster.
 func TestRecoveryKeepsPermitsApart(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 1, false))
 	j.now = 1_800_000_000_000
@@ -221,7 +224,7 @@ func TestRecoveryKeepsPermitsApart(t *testing.T) {
 	}
 	for end := c.To + MaxTicketTTL; j.now < end; j.now += 500 {
 		if p := j.acquire("p", 2, 1000); p.Token != 0 {
-			t.Fatalf("a permit was given out at %d, before %d", j.now, end)
+			t.Fatalf("a permit was granted at %d, before %d", j.now, end)
 		}
 	}
 	j.now += 2
@@ -230,7 +233,8 @@ func TestRecoveryKeepsPermitsApart(t *testing.T) {
 	}
 }
 
-// What becomes of tickets when their policy changes.
+// Raising a limit serves waiting tickets. Deleting the policy drops them, and ends the renewal of
+// held permits.
 func TestTicketsFollowTheirPolicy(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 1, false))
 	j.now = 1000
@@ -253,10 +257,10 @@ func TestTicketsFollowTheirPolicy(t *testing.T) {
 	if j.m.concurrency.tickets.Len() != 2 {
 		t.Errorf("%d tickets are left, want the 2 that hold permits", j.m.concurrency.tickets.Len())
 	}
-	// Made again, it counts what is still held.
+	// The recreated policy counts the permits that are still held.
 	j.apply(Policies{Put: []policy.Policy{lockPolicy("p", 2, false)}})
 	if p := j.acquire("p", 4, 5000); p.Token != 0 {
-		t.Error("a third permit of 2 was given out")
+		t.Error("a third permit of 2 was granted")
 	}
 	for _, c := range []struct {
 		cmd  Acquire
@@ -305,7 +309,7 @@ func TestAcquireAfterReleaseGetsNothing(t *testing.T) {
 	j.now += tombstoneTTL - 1
 	for id := byte(1); id <= 3; id++ {
 		if p := j.acquire("p", id, 5000); *p != (Permit{}) {
-			t.Errorf("ticket %d was given up, and a late Acquire got %+v", id, p)
+			t.Errorf("ticket %d was released, and a late Acquire got %+v", id, p)
 		}
 	}
 	if p := j.acquire("p", 4, 5000); p.Token == 0 {
@@ -325,7 +329,7 @@ func TestTombstonesAreBounded(t *testing.T) {
 		binary.BigEndian.PutUint64(id[:], uint64(2*maxTombstones-i))
 		return id
 	}
-	giveUp := func(from, to int) {
+	release := func(from, to int) {
 		var b Batch
 		for i := from; i < to; i++ {
 			b.Add(ReleaseTicket{ticket(i)})
@@ -335,7 +339,7 @@ func TestTombstonesAreBounded(t *testing.T) {
 		}
 	}
 	for i := 0; i < maxTombstones; i += 512 {
-		giveUp(i, i+512)
+		release(i, i+512)
 	}
 	var snapshot bytes.Buffer
 	if _, err := m.Freeze().WriteTo(&snapshot); err != nil {
@@ -345,7 +349,7 @@ func TestTombstonesAreBounded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	giveUp(maxTombstones, maxTombstones+3)
+	release(maxTombstones, maxTombstones+3)
 	for i, want := range map[int]bool{0: false, 2: false, 3: true, maxTombstones + 2: true} {
 		id := ticket(i)
 		if got := m.concurrency.tombstones.Get(id[:]) != nil; got != want {

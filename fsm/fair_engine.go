@@ -24,10 +24,10 @@ type fairEngine struct {
 	// m is the machine that owns the engine. It is nil in a View.
 	m *Machine
 
-	// accounts holds the account of each tenant, by policyState.states and tenant name.
+	// accounts holds the account of each tenant, by policyState.statesID and tenant name.
 	accounts *cow.Table[account]
 
-	// allocators holds the allocator of each policy, by policyState.states. It is derived from the
+	// allocators holds the allocator of each policy, by policyState.statesID. It is derived from the
 	// accounts, and is not in snapshots.
 	allocators map[uint32]allocator
 
@@ -42,7 +42,7 @@ func newFairEngine(m *Machine) fairEngine {
 // An account records one tenant's use of the budget of a Fair policy.
 type account struct {
 	fair.Account
-	// policy is the policyState.states id of the account's policy.
+	// policy is the policyState.statesID of the account's policy.
 	policy uint32
 	// expiresAt is the time from which the account no longer affects any decision, and may be
 	// removed. It is computed from the other fields.
@@ -283,7 +283,7 @@ func (e *fairEngine) checkAllocators() error {
 	var errs []error
 	for id := range accounts { // any order: every mismatch is reported
 		if e.allocators[id] == nil {
-			errs = append(errs, fmt.Errorf("policy %q has accounts and no pot", e.m.names[id]))
+			errs = append(errs, fmt.Errorf("policy %q has accounts and no allocator", e.m.names[id]))
 		}
 	}
 	for key, b := range e.m.ledgers.all() {
@@ -292,7 +292,7 @@ func (e *fairEngine) checkAllocators() error {
 			continue
 		}
 		if a := e.accounts.Get(e.m.tableKey(p.statesID, []byte(key[4:]))); a == nil || a.Credits < b.Outstanding() {
-			errs = append(errs, fmt.Errorf("tenant %q has lent %d and its account is %+v", key[4:], b.Outstanding(), a))
+			errs = append(errs, fmt.Errorf("tenant %q has leased %d and its account is %+v", key[4:], b.Outstanding(), a))
 		}
 	}
 	for id, x := range e.allocators { // any order: every mismatch is reported

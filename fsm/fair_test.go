@@ -12,8 +12,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestSharedBudgetHolds: whatever tenants ask, policies become and replicas restore, no window
-// admits more than the largest limit that it had, by the answers alone.
+// For any sequence of checks, policy changes and restores, no window admits more than the largest
+// limit that it had. The test counts only what the decisions say.
 func TestSharedBudgetHolds(outer *testing.T) {
 	rapid.Check(outer, func(t *rapid.T) {
 		m, now := New(), clock.Millis(1000)
@@ -58,8 +58,8 @@ func TestSharedBudgetHolds(outer *testing.T) {
 	})
 }
 
-// TestLeasedSharesHold: what checks took of a shared budget and what edges hold for its tenants is
-// in each window at most its largest limit, by the answers alone.
+// In each window, the credits that checks have spent plus those leased to edges are at most the
+// window's largest limit. The test counts only what the responses say.
 func TestLeasedSharesHold(outer *testing.T) {
 	rapid.Check(outer, func(t *rapid.T) {
 		m, now := New(), clock.Millis(1000)
@@ -73,8 +73,9 @@ func TestLeasedSharesHold(outer *testing.T) {
 			edge, tenant string
 			window       clock.Millis
 		}
-		lent := map[holding]escrow.Allotment{}
-		taken, largest := map[clock.Millis]escrow.Credits{}, map[clock.Millis]escrow.Credits{} // by the window's end in the cadence
+		leased := map[holding]escrow.Allotment{}
+		// by the end of the window in the policy's cadence
+		taken, largest := map[clock.Millis]escrow.Credits{}, map[clock.Millis]escrow.Credits{}
 		end := func(at clock.Millis) clock.Millis { return p.Cadence.At(at).End }
 		limit := func() { largest[end(now)] = max(largest[end(now)], p.Limit) }
 		t.Repeat(map[string]func(*rapid.T){
@@ -83,29 +84,29 @@ func TestLeasedSharesHold(outer *testing.T) {
 					rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "tenant")
 				a := LeaseRequest{Policy: "p", Key: tenant}
 				var h holding
-				for x := range lent {
+				for x := range leased {
 					if x.edge == edge && x.tenant == tenant && x.window > h.window {
 						h = x
 					}
 				}
-				had := lent[h]
+				had := leased[h]
 				a.Window, a.Used = h.window, had.Used+escrow.Credits(rapid.Int64Range(0, int64(had.Unspent())).Draw(t, "used"))
 				a.Returned = had.Returned + escrow.Credits(rapid.Int64Range(0, int64(had.Granted-had.Returned-a.Used)).Draw(t, "returned"))
 				a.Need = a.Used + a.Returned + escrow.Credits(rapid.IntRange(0, 9).Draw(t, "need"))
 				a.Want = a.Need + escrow.Credits(rapid.IntRange(0, 20).Draw(t, "want"))
 				r := one(t, m, now, &Exchange{EdgeID: edge, Incarnation: 1, Seq: m.index + 1, Leases: []LeaseRequest{a}})
 				if r.Err != nil || r.Leases[0].Err != nil {
-					t.Fatalf("an honest ask %+v: %v, %+v", a, r.Err, r.Leases)
+					t.Fatalf("a valid lease request %+v: %v, %+v", a, r.Err, r.Leases)
 				}
 				limit()
 				if h.window > 0 {
 					had.Used, had.Returned = a.Used, a.Returned
-					lent[h] = had
+					leased[h] = had
 				}
 				resp := r.Leases[0]
-				x := lent[holding{edge, tenant, resp.Window.Start}]
+				x := leased[holding{edge, tenant, resp.Window.Start}]
 				x.Granted = max(x.Granted, resp.Granted)
-				lent[holding{edge, tenant, resp.Window.Start}] = x
+				leased[holding{edge, tenant, resp.Window.Start}] = x
 			},
 			"check": func(t *rapid.T) {
 				c := &Check{
@@ -132,14 +133,14 @@ func TestLeasedSharesHold(outer *testing.T) {
 			"restore": func(*rapid.T) { m = thaw(outer, m.Freeze()) },
 			"": func(t *rapid.T) {
 				out := maps.Clone(taken)
-				for h, a := range lent {
+				for h, a := range leased {
 					if h.window > 0 {
 						out[end(h.window)] += a.Granted - a.Returned
 					}
 				}
 				for w, n := range out {
 					if n > largest[w] {
-						t.Fatalf("%d are out of the window until %d, whose limit was %d: %v and %v", n, w, largest[w], taken, lent)
+						t.Fatalf("%d are outstanding in the window until %d, whose limit was %d: %v and %v", n, w, largest[w], taken, leased)
 					}
 				}
 				if err := m.CheckConsistency(); err != nil {
@@ -150,8 +151,8 @@ func TestLeasedSharesHold(outer *testing.T) {
 	})
 }
 
-// TestNamedTenantsAreExpected: who is named in the weights has its part for the rest of the first
-// window, whatever others did before it came.
+// A tenant that the weights list by name gets its share of the rest of the first window, whatever
+// other tenants have spent before its first request.
 func TestNamedTenantsAreExpected(t *testing.T) {
 	for _, begins := range []clock.Millis{0, 5000} {
 		p := fixed("p", 100, 1000)
@@ -178,8 +179,8 @@ func TestNamedTenantsAreExpected(t *testing.T) {
 	}
 }
 
-// TestEdgesLearnDemandOfAllTenants: an edge is told the demand for the whole budget, that of the last
-// window for tenants that have not asked yet.
+// A lease response reports the demand of all tenants. For a tenant that has made no request in this
+// window yet, it uses the demand of the previous window.
 func TestEdgesLearnDemandOfAllTenants(t *testing.T) {
 	p := fixed("p", 100, 1000)
 	p.Kind = policy.Fair
@@ -196,15 +197,15 @@ func TestEdgesLearnDemandOfAllTenants(t *testing.T) {
 	ask("e1", "b", 50, 1000)
 	for _, now := range []clock.Millis{1000, 2000} {
 		if o := ask("e0", "b", 20, now).Outlook; o.Demand != 110 || o.Holders != 4 {
-			t.Errorf("at %d an edge hears of a demand of %d by %d, want 110 by 4", now, o.Demand, o.Holders)
+			t.Errorf("at %d an edge is told of a demand of %d by %d, want 110 by 4", now, o.Demand, o.Holders)
 		}
 	}
 	if a := ask("e0", "c", 1, 2000); a.Left != 100-a.Granted-5 {
-		t.Errorf("an edge hears that %d are left, %d and 5 of 100 are out", a.Left, a.Granted)
+		t.Errorf("an edge is told that %d are left, %d and 5 of 100 are outstanding", a.Left, a.Granted)
 	}
 }
 
-// TestLoweredLimitEndsTenantLeases: while more is out than a lowered limit allows, the lease of a tenant is not renewed.
+// A tenant's lease is not renewed while more credits are outstanding than a lowered limit allows.
 func TestLoweredLimitEndsTenantLeases(t *testing.T) {
 	p := fixed("p", 100, 3_600_000)
 	p.Kind = policy.Fair
@@ -226,8 +227,8 @@ func TestLoweredLimitEndsTenantLeases(t *testing.T) {
 	}
 }
 
-// TestSharingBeginsAfterFleetLeases: what Fleet.Reserve gave away under the policy as it was before
-// keeps its window, and nothing of the shared budget is lent in that.
+// If a policy becomes Fair while it has Fleet leases, their window keeps its end, and no credits of
+// the shared budget are leased in that window.
 func TestSharingBeginsAfterFleetLeases(t *testing.T) {
 	p := fixed("p", 10, 200)
 	p.Kind, p.Batch = policy.Federated, 1

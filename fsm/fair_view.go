@@ -81,7 +81,7 @@ func (v *View) newTenantUsage(p *policyState) *TenantUsage {
 }
 
 // collectTenants adds the tenants of several policies to their TenantUsage values. The keys of byID
-// are the policyState.states ids of the policies.
+// are the policyState.statesID values of the policies.
 func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
 	if len(byID) == 0 {
 		return

@@ -143,7 +143,7 @@ func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 		}
 	}
 	if n != t.Len() {
-		return fmt.Errorf("the image names %d records of kind %s that exist, the machine has %d", n, e.name, t.Len())
+		return fmt.Errorf("the image lists %d records of kind %s that exist, the machine has %d", n, e.name, t.Len())
 	}
 	return nil
 }

@@ -8,7 +8,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// imageListing returns an image that names every record that a story may make.
+// imageListing returns an image that lists every record that the command generator can create.
 func imageListing(m *Machine) *Image {
 	img := &Image{}
 	for i := range 3 {
@@ -44,8 +44,8 @@ func imageListing(m *Machine) *Image {
 	return img
 }
 
-// TestLoadedImageBehavesTheSame: a machine that loads an image, whatever it held before,
-// goes on like the one whose image it is.
+// A machine that loads an image behaves like the machine from which the image was saved, whatever
+// state it had before.
 func TestLoadedImageBehavesTheSame(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m, other := New(), New()
@@ -68,7 +68,7 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 			if err := other.CheckConsistency(); err != nil {
 				t.Fatal(err)
 			}
-			m.sweepCursor, other.policyVersion = 0, m.policyVersion // no part of an image
+			m.sweepCursor, other.policyVersion = 0, m.policyVersion // These fields are not part of an image.
 			got, want := one(t, other, stamp, c), one(t, m, stamp, c)
 			if got, want := inFull(c, got), inFull(c, want); got != want {
 				t.Fatalf("%+v at %d: got %s, want %s", c, stamp, got, want)
@@ -88,12 +88,12 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 	})
 }
 
-// inFull prints a result with what it points to.
+// inFull formats a result, including the values that it points to.
 func inFull(c Command, r Result) string {
 	return fmt.Sprintf("%v, session %d, answers %+v, version %d, %q", r.Err, r.Session, r.Leases, r.Version, describeRequest(c, r))
 }
 
-// An image that does not name all records is of no use.
+// Save fails if the machine has a record that the image does not list.
 func TestImageMustListAllRecords(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 100))
 	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Want: 1}}})

@@ -89,7 +89,7 @@ type topology struct {
 // Errors that concern regions. A command that fails with one of them has spent no credits.
 var (
 	// ErrForward means that a region cannot decide the request, and must forward it to the root.
-	ErrForward = errors.New("the root decides this")
+	ErrForward = errors.New("only the root cluster can decide this request")
 	// ErrRegion means that the command conflicts with the cluster's position in the tree of
 	// clusters, for example because it changes an inherited policy or comes from an unknown region.
 	ErrRegion = errors.New("refused")

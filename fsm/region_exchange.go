@@ -60,7 +60,7 @@ func (*RegionExchange) kind() Kind { return KindRegionExchange }
 // Validate returns an error if a field is out of range, including the fields of the Exchange.
 func (x *RegionExchange) Validate() error {
 	if x.ClusterID == "" {
-		return fieldError("cluster_id", "", "that of the region")
+		return fieldError("cluster_id", "", "the id of the region's cluster")
 	}
 	return cmp.Or(checkRegionName(x.EdgeID), x.Exchange.Validate(), validateByDecoding(x, (*reader).regionExchange))
 }
@@ -118,7 +118,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	err = run(e.m, &reader{buf: x.Exchange.append(nil), format: e.m.format}, &res)
 	e.m.wantResults = wanted
 	if err != nil {
-		panic(fmt.Sprintf("fsm: the exchange of region %q was read before: %v", r.Name, err))
+		panic(fmt.Sprintf("fsm: the exchange of region %q failed to decode a second time: %v", r.Name, err))
 	}
 	if res.Err != nil {
 		return res
@@ -144,7 +144,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 // registered under that name.
 func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 	if x.ClusterID == e.m.clusterID || x.ClusterID == e.parent.Owner || x.ClusterID == e.parent.Root.ID {
-		return RegionState{}, fmt.Errorf("%w: cluster %q would be a region of itself: take --parent away from it", ErrRegion, x.EdgeID)
+		return RegionState{}, fmt.Errorf("%w: cluster %q would be a region of itself: remove its --parent flag", ErrRegion, x.EdgeID)
 	}
 	if err := e.refuseDestroyed(x); err != nil {
 		return RegionState{}, err
@@ -156,10 +156,10 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 	r := e.regions[i]
 	switch {
 	case r.ClusterID != "" && r.ClusterID != x.ClusterID:
-		return r, fmt.Errorf("%w: region %q is cluster %s, not %s; if that one is gone for good, run at the parent: "+
+		return r, fmt.Errorf("%w: region %q is cluster %s, not %s; if the former is permanently lost, run at the parent: "+
 			"tkcoord region remove %[2]s --destroyed, and then tkcoord region add %[2]s", ErrRegion, r.Name, r.ClusterID, x.ClusterID)
 	case x.OwnGeneration < r.Generation:
-		return r, fmt.Errorf("%w: region %q was recovered, and this node is of the cluster before: stop it", ErrRegion, r.Name)
+		return r, fmt.Errorf("%w: region %q was recovered, and this node belongs to the cluster from before the recovery: stop it", ErrRegion, r.Name)
 	}
 	if x.OwnGeneration > r.Generation { // A recovered region restarts its sequence numbers.
 		r.localSeq = 0

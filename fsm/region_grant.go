@@ -231,7 +231,7 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 //
 // A token budget allows one debit to exceed what is left of it. Only the root can pick that one
 // debit among all regions. So if the debit is larger than the tokens that remain in the tree, the
-// region returns its free tokens to the parent and sets Crossing in the result. The caller must
+// region returns its free tokens to the parent and sets ForwardToRoot in the result. The caller must
 // then forward the debit to the root.
 func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	n := escrow.Credits(c.n)
@@ -259,7 +259,7 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	return Result{Decisions: list}
 }
 
-// crossingReply stores the Crossing result of a debit that has an idempotency key. A retry of the
+// crossingReply stores the ForwardToRoot result of a debit that has an idempotency key. A retry of the
 // debit is then forwarded to the root again, which recognizes the key.
 var crossingReply = replyCodec{
 	matches: func(r *Result) bool { return r.ForwardToRoot },

@@ -159,7 +159,7 @@ func (e *regionEngine) addRegion(name, authority string) Result {
 func (e *regionEngine) removeRegion(name string, destroyed bool) Result {
 	i, known := e.findRegion(name)
 	if !known {
-		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; tkcoord regions shows those that it has", ErrRegion, name)}
+		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; run tkcoord regions to list its regions", ErrRegion, name)}
 	}
 	r := e.regions[i]
 	if !destroyed {
@@ -180,7 +180,7 @@ func (e *regionEngine) removeRegion(name string, destroyed bool) Result {
 // stillRunningError returns the error for a command that requires the nodes of a region to be
 // stopped, when the region has sent a request within livenessTimeout.
 func (e *regionEngine) stillRunningError(r *RegionState) error {
-	return fmt.Errorf("%w: region %q asked %d ms ago, so it still runs: stop its nodes, and try again %d s later",
+	return fmt.Errorf("%w: region %q sent a request %d ms ago, so it is still running: stop its nodes, and try again %d s later",
 		ErrRegion, r.Name, e.m.now-r.LastSeen, livenessTimeout/1000)
 }
 

@@ -80,7 +80,7 @@ func (e *regionEngine) refuseDestroyed(x *RegionExchange) error {
 	if k, known := e.findRegion(x.EdgeID); known && e.regions[k].ClusterID != "" {
 		return fmt.Errorf("%w, and cluster %s has its name now: stop the nodes of this cluster", ErrDestroyed, e.regions[k].ClusterID)
 	}
-	return fmt.Errorf("%w; stop its nodes, or take it back at the parent: tkcoord region add %s", ErrDestroyed, x.EdgeID)
+	return fmt.Errorf("%w; stop its nodes, or readmit it at the parent: tkcoord region add %s", ErrDestroyed, x.EdgeID)
 }
 
 // rememberDestroyed records that an operator has declared a region destroyed.
@@ -149,7 +149,7 @@ func (e *regionEngine) updateReturnedAlarm() {
 	}
 	const maxNamed = 16 // keeps the text within maxDetailLen
 	e.m.applyAlarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
-		"region %s was declared destroyed and has returned, so limits with a reserve may have been exceeded; "+
+		"region %s was declared destroyed and has returned, so limits with a guaranteed minimum may have been exceeded; "+
 			"run tkcoord regions for the next steps", strings.Join(names[:min(len(names), maxNamed)], ", "))})
 }
 

@@ -79,11 +79,11 @@ func (r *reader) rootClock() region.RootClock {
 func (e *regionEngine) applyReply(c *ParentReply) Result {
 	p := &e.parent
 	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {
-		return Result{Err: fmt.Errorf("%w: it is to question %d of term %d", escrow.ErrUnexpectedResponse, c.To.Seq, c.Term)}
+		return Result{Err: fmt.Errorf("%w: the reply is to request %d of term %d", escrow.ErrUnexpectedResponse, c.To.Seq, c.Term)}
 	}
 	if p.Owner == "" && e.hasDependents() {
 		return Result{
-			Err: fmt.Errorf("%w: this cluster is the root of other regions: take --parent away from it, or remove them first", ErrRegion),
+			Err: fmt.Errorf("%w: this cluster is the root of other regions: remove its --parent flag, or remove those regions first", ErrRegion),
 		}
 	}
 	h := p.Holder

@@ -17,7 +17,7 @@ type tokenEngine struct {
 	// m is the machine that owns the engine. It is nil in a View.
 	m *Machine
 
-	// meters holds the meters of policies without a pool, by policyState.states and key.
+	// meters holds the meters of policies without a pool, by policyState.statesID and key.
 	meters *cow.Table[meter]
 	// poolMeters holds the meters of pools, by poolID and key.
 	poolMeters *cow.Table[poolMeter]
@@ -35,7 +35,7 @@ func newTokenEngine(m *Machine) tokenEngine { return tokenEngine{m: m, pools: ma
 // A meter counts the tokens of one key of a Meter policy.
 type meter struct {
 	escrow.Meter
-	// policy is the policyState.states id of the meter's policy.
+	// policy is the policyState.statesID of the meter's policy.
 	policy uint32
 }
 

@@ -123,7 +123,7 @@ func (e *tokenEngine) countLeased(p *policyState, key []byte, n escrow.Credits) 
 func (e *tokenEngine) countLeasedIn(p *policyState, pool string, key []byte, n escrow.Credits) {
 	x, err := e.editMeter(p, pool, key)
 	if err != nil {
-		panic(fmt.Sprintf("fsm: a ledger of policy %q lends without a meter: %v", p.Name, err))
+		panic(fmt.Sprintf("fsm: a ledger of policy %q leases tokens without a meter: %v", p.Name, err))
 	}
 	x.AddLeased(n)
 }

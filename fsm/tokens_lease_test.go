@@ -11,16 +11,16 @@ import (
 	"pgregory.net/rapid"
 )
 
-// tokens returns a policy with a budget of its own.
+// tokens returns a token budget policy without a pool.
 func tokens(name string, budget escrow.Credits) policy.Policy {
 	p := fleet(name, "", budget)
 	p.Meter = policy.TokenBudget
 	return p
 }
 
-// TestLeasedTokensAreCounted: edges and debits share the budget of a key, under all policies of a pool.
-// Edges are lent what is left and no more, a debit is allowed as long as anything is left, and what
-// comes back can be had by all. So a window is overshot by less than its largest debit.
+// Leases and debits share the budget of a key, across all policies of a pool. Edges are granted at
+// most what is left, a debit is allowed as long as anything is left, and returned tokens become
+// available to all. So a window's overshoot is less than its largest debit.
 func TestLeasedTokensAreCounted(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const budget = 20
@@ -36,12 +36,14 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 		type place struct{ edge, policy string }
 		type block struct {
 			escrow.Holding
-			told escrow.Credits // of Returned, to the cluster
+			told escrow.Credits // the part of Returned that was reported to the cluster
 		}
 		held := map[place]*block{}
-		end := clock.Millis(0)                    // of the window that is counted
-		var debited, largest, late escrow.Credits // in it. What comes back late stays lent
-		lent := func() escrow.Credits {
+		end := clock.Millis(0) // the end of the current window
+		// These totals are for the current window. Tokens that are returned late stay counted as
+		// leased.
+		var debited, largest, late escrow.Credits
+		leased := func() escrow.Credits {
 			n := late
 			for _, h := range held {
 				n += h.Granted - h.told
@@ -59,11 +61,11 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 			"wait": func(t *rapid.T) { now += clock.Millis(rapid.IntRange(1, 40).Draw(t, "ms")) },
 			"step": func(t *rapid.T) {
 				roll()
-				n, left := lent(), end-now
+				n, left := leased(), end-now
 				one(t, m, now, Step{To: now + clock.Millis(rapid.IntRange(1, 250).Draw(t, "by"))})
 				now = m.Now()
 				if n > 0 && left > 0 {
-					end = max(end, now+left) // edges may still use what they have
+					end = max(end, now+left) // edges may still spend their tokens
 				}
 			},
 			"exchange": func(t *rapid.T) {
@@ -94,22 +96,22 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 				if now >= end {
 					end = a.Window.End
 				}
-				free := max(0, budget-lent()-debited)
+				free := max(0, budget-leased()-debited)
 				if more := a.Granted - h.Granted; more != max(0, min(free, q.Want-h.Granted)) {
 					t.Fatalf("%v with %+v wants %d in all at %d and gets %d more of %d: %+v", at, h, q.Want, now, more, free, a)
 				}
 				h.Granted = a.Granted
-				if a.Left != max(0, budget-lent()-debited) || a.Limit != budget {
-					t.Fatalf("%d lent and %d debited of %d: %+v", lent(), debited, budget, a)
+				if a.Left != max(0, budget-leased()-debited) || a.Limit != budget {
+					t.Fatalf("%d leased and %d debited of %d: %+v", leased(), debited, budget, a)
 				}
 			},
 			"debit": func(t *rapid.T) {
 				roll()
 				n := rapid.Int64Range(1, 12).Draw(t, "tokens")
-				all := lent()
+				all := leased()
 				d := one(t, m, now, &Debit{Policy: name.Draw(t, "policy"), Key: "k", Tokens: n}).Decisions[0]
 				if d.Allowed != (all+debited < budget) {
-					t.Fatalf("a debit with %d lent and %d debited of %d: %+v", all, debited, budget, d)
+					t.Fatalf("a debit with %d leased and %d debited of %d: %+v", all, debited, budget, d)
 				}
 				if d.Allowed {
 					debited += escrow.Credits(n)
@@ -129,8 +131,8 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 				}
 			},
 			"": func(t *rapid.T) {
-				if all := lent(); now < end && all+debited > budget+max(0, largest-1) {
-					t.Fatalf("%d lent and %d debited of %d, the largest debit was %d", all, debited, budget, largest)
+				if all := leased(); now < end && all+debited > budget+max(0, largest-1) {
+					t.Fatalf("%d leased and %d debited of %d, the largest debit was %d", all, debited, budget, largest)
 				}
 				if err := m.Check(); err != nil {
 					t.Fatal(err)
@@ -140,8 +142,8 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 	})
 }
 
-// TestLeasedTokensAndChanges: a policy that gets another pool or another kind, or is deleted and made again,
-// lends nothing of its old window any more, and what comes back of that opens no budget.
+// A policy that changes its pool or kind, or is deleted and recreated, leases nothing more from its
+// old window. Tokens that are returned from that window do not become available again.
 func TestLeasedTokensAndChanges(t *testing.T) {
 	for name, change := range map[string][]Command{
 		"pool":    {Policies{Put: []policy.Policy{fleet("p", "y", 10)}}},
@@ -169,14 +171,14 @@ func TestLeasedTokensAndChanges(t *testing.T) {
 			}
 			a := ask(LeaseRequest{Window: first.Window.Start, Used: 3, Returned: 5})
 			if d := j.apply(&Debit{Policy: "q", Key: "k", Tokens: 1}).Results[0].Decisions[0]; d.Allowed {
-				t.Errorf("after %+v the others got %+v of a budget that was given out", a, d)
+				t.Errorf("after %+v the others got %+v of a budget that was granted", a, d)
 			}
 		})
 	}
 }
 
-// TestLeasedTokensOutliveChanges: whatever becomes of a policy while edges hold tokens of it, its meters
-// count them until nobody can use them any more. Check knows that rule, see checkLeased.
+// However a policy changes while edges hold its tokens, its meters count those tokens until no edge
+// can spend them any more. Machine.Check verifies that rule; see checkLeased.
 func TestLeasedTokensOutliveChanges(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m, now, seq := New(), clock.Millis(0), uint64(0)
@@ -234,8 +236,8 @@ func TestLeasedTokensOutliveChanges(t *testing.T) {
 	})
 }
 
-// TestFleetLeasesOutliveATokenBudget: whoever reserved credits was told when their window ends. It
-// lasts until then, also if the policy was a token budget for a while.
+// The client of a Fleet lease is told when the lease's window ends. The window must last until
+// then, even if the policy was a token budget in the meantime.
 func TestFleetLeasesOutliveATokenBudget(t *testing.T) {
 	const hour = 3_600_000
 	p := fixed("p", 10, hour)
@@ -254,11 +256,11 @@ func TestFleetLeasesOutliveATokenBudget(t *testing.T) {
 	j.apply(Policies{Put: []policy.Policy{p}})
 	j.now = hour / 2
 	if second := reserve(); first != 7 || a.Granted != 0 || second != 3 {
-		t.Errorf("%d and %d were reserved of 10 in one window, and %d lent in between", first, second, a.Granted)
+		t.Errorf("%d and %d were reserved of 10 in one window, and %d leased in between", first, second, a.Granted)
 	}
 }
 
-// TestTokenLeasingIsBounded: a key of which tokens are lent counts once.
+// A key with leased tokens counts only once against maxKeys, although it has a meter and a ledger.
 func TestTokenLeasingIsBounded(t *testing.T) {
 	p := tokens("p", 10)
 	p.MaxKeys = 2

@@ -19,21 +19,23 @@ func fleet(name, pool string, budget escrow.Credits) policy.Policy {
 	}
 }
 
-// TestPoolIsOneBudget: policies of one pool answer as the contract does, which has one counter
-// for each prefix, key and window. It does not matter which of them are deleted and made again
-// meanwhile, nor whether the replica was restored. Debits of 1 never exceed the largest
-// budget together. A policy that changes its pool also counts in the old one until the
-// window ends.
+// The policies of one pool behave as the ThrottleKit contract specifies, with one counter for each
+// pool, key and window. This holds even if policies are deleted and recreated, or the replica is
+// restored. Debits of 1 never exceed the largest budget in total. A policy that changes its pool
+// also counts in the old pool until the window ends.
 func TestPoolIsOneBudget(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := New()
 		now := clock.Millis(0)
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		type counter struct{ pool, key string }
-		served := map[counter]int64{} // in the window that runs
+		served := map[counter]int64{} // in the current window
 		type place struct{ now, before string }
-		at := map[string]place{}    // pools of the policies; before is "" unless it moved in this window
-		gone := map[string]string{} // of deleted policies, in which they began the window
+		// at holds the pool of each policy. The field before is "" unless the policy has moved in
+		// this window.
+		at := map[string]place{}
+		// gone holds, for each deleted policy, the pool in which it began the window.
+		gone := map[string]string{}
 		window := clock.Millis(0)
 		var budget int64 = 10
 		name := rapid.SampledFrom([]string{"a", "b", "c"})
@@ -67,7 +69,7 @@ func TestPoolIsOneBudget(t *testing.T) {
 					gone[n] = cmp.Or(in.before, in.now)
 					delete(at, n)
 					one(t, m, now, Policies{Delete: []string{n}})
-					for range 70 { // until it is forgotten
+					for range 70 { // until the sweep has removed the policy
 						one(t, m, now, Digest{})
 					}
 				}
@@ -114,7 +116,7 @@ func TestPoolIsOneBudget(t *testing.T) {
 	})
 }
 
-// TestPoolIsBounded: maxKeys bounds the keys of a pool, and they make room when their window ends.
+// maxKeys bounds the keys of a pool, and a key stops counting when its window ends.
 func TestPoolIsBounded(t *testing.T) {
 	p, q := fleet("p", "x", 10), fleet("q", "x", 10)
 	p.MaxKeys, q.MaxKeys = 1, 2
@@ -132,9 +134,9 @@ func TestPoolIsBounded(t *testing.T) {
 	}
 }
 
-// TestPoolIsNotRebuiltAfterRecovery: after a recovery nobody reports what policies have counted together. So
-// they serve again with their next window, also if edges report what they used, and never
-// exceed their limit. Tokens may be lent for as long as a window lasts.
+// After a recovery, no edge can report what the policies of a pool have counted together. So token
+// budgets stay on hold until every lease of the lost cluster has ended, even if edges report their
+// usage, and never exceed their limit. A lease of tokens may last as long as a window.
 func TestPoolIsNotRebuiltAfterRecovery(t *testing.T) {
 	alone := fleet("alone", "", 10)
 	alone.Meter = policy.TokenBudget
@@ -150,8 +152,8 @@ func TestPoolIsNotRebuiltAfterRecovery(t *testing.T) {
 	}
 }
 
-// TestRecoveryEndsThePastPool: until when a policy counts in two pools is an instant of the
-// lost cluster's clock, which may have been years ahead.
+// A recovery drops the previous pool of a policy, because the end of that pool's window is a time
+// on the lost cluster's clock, which may have been years ahead.
 func TestRecoveryEndsThePastPool(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fleet("p", "x", 10), fleet("q", "x", 10))
 	j.now = 1_000_000
@@ -164,8 +166,8 @@ func TestRecoveryEndsThePastPool(t *testing.T) {
 	}
 }
 
-// TestPastPoolHasOnePeriod: a policy that left a pool, and is made again with other windows, has
-// nothing to do with those that have these windows in the pool that it left.
+// A policy that has left a pool and is recreated with another window length does not count against
+// the policies that have that window length in the old pool.
 func TestPastPoolHasOnePeriod(t *testing.T) {
 	longer := func(name, pool string) policy.Policy {
 		p := fleet(name, pool, 10)

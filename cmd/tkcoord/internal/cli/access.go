@@ -32,17 +32,17 @@ const (
 
 func (o *accessOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.roles, "roles", o.roles, "`enforce or warn`: "+
-		"whether callers are refused what their certificate or token does not allow, or only counted, see tkcoord refused")
-	f.StringVar(&o.callersFile, "callers", "", "`file` that gives roles to tokens, and to certificates that name none; see docs/security.md")
+		"reject calls that the caller's role does not permit, or only record them; see tkcoord refused")
+	f.StringVar(&o.callersFile, "callers", "", "`file` that assigns roles to tokens, and to certificates without a role; see docs/security.md")
 	f.BoolVar(&o.plainGRPC, "tls-ends-before", false,
-		"a proxy or mesh ends TLS before --grpc, which is plaintext then; callers and nodes show tokens, see --callers")
-	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the keys of gossip, each 16, 24 or 32 bytes in base64, "+
-		"one a line: the first encrypts, all are accepted. "+
-		"Required unless --gossip is a loopback address. "+envName("gossip-key")+" may have a key itself")
+		"a proxy or mesh terminates TLS, so --grpc is plaintext; callers and nodes authenticate with tokens, see --callers")
+	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the gossip keys, each 16, 24 or 32 bytes in base64, "+
+		"one per line: the first is used to encrypt, and all are accepted. "+
+		"Required unless --gossip is a loopback address. "+envName("gossip-key")+" can hold the key instead")
 	f.StringVar(&o.fleetSecretFile, "fleet-secret-file", "",
-		"`file` with the secrets of Fleet, one a line: callers must show one of them. "+secretEnvHelp("fleet-secret"))
+		"`file` with the secrets of the Fleet service, one per line; callers must present one. "+secretEnvHelp("fleet-secret"))
 	f.StringVar(&o.monitorSecretFile, "monitor-secret-file", "",
-		"`file` with the secrets of Monitor, one a line: callers must show one of them, and nodes show the first. "+
+		"`file` with the secrets of the Monitor service, one per line; callers must present one, and nodes present the first. "+
 			secretEnvHelp("monitor-secret"))
 }
 
@@ -63,7 +63,7 @@ func (o *accessOptions) validate(hasTLS bool) error {
 			errs = append(errs, fmt.Errorf("--callers: %w", err))
 		} else if (o.plainGRPC || !hasTLS) && c.NodeToken() == "" {
 			errs = append(errs,
-				fmt.Errorf("--callers: %s has no token of the role node, which nodes show each other without TLS", o.callersFile))
+				fmt.Errorf("--callers: %s has no token with the role node, which nodes need to authenticate without TLS", o.callersFile))
 		}
 	}
 	if _, err := openGossipKeys("", o.gossipKeyFile, quiet); err != nil {
@@ -109,7 +109,7 @@ func openGossipKeys(setting, path string, log *slog.Logger) (func() [][]byte, er
 			all = append(all, key)
 		}
 		if len(all) == 0 {
-			return nil, errors.New("no key in it")
+			return nil, errors.New("the file contains no key")
 		}
 		return all, nil
 	}
@@ -145,11 +145,11 @@ func openSecrets(setting, path string, log *slog.Logger) (func() []string, error
 			}
 		}
 		if len(all) == 0 {
-			return nil, errors.New("no secret in it")
+			return nil, errors.New("the file contains no secret")
 		}
 		for i, s := range all {
 			if !isSendableSecret(s) {
-				return nil, fmt.Errorf("secret %d is one that no client could send, want at most %d printable ASCII characters",
+				return nil, fmt.Errorf("secret %d cannot be sent in gRPC metadata, want at most %d printable ASCII characters",
 					i+1, maxSecretLength)
 			}
 		}

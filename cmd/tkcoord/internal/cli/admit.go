@@ -38,17 +38,18 @@ func newAdmitCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "admit POLICY [KEY]",
 		GroupID: groupPolicies,
-		Short:   "Take a slot of a policy with concurrency, hold it, and give it back",
-		Long: `Take a slot of a policy that limits concurrency and, if it also has a rate, one
-unit of KEY. Keep the slot for --hold with a heartbeat each second, then give it
-back. Ctrl-C gives it back at once.
+		Short:   "Acquire a slot of a concurrency policy, hold it, and release it",
+		Long: `Acquire a slot of a policy that limits concurrency. If the policy also has a
+rate limit, one unit is charged to KEY. The command holds the slot for --hold,
+sending a heartbeat every second, and then releases it. Ctrl-C releases the slot
+immediately.
 
-Without heartbeats, as when this command is killed, the slot ends after two
-seconds. The exit code is 3 if the request was denied.`,
+If the heartbeats stop, for example because the command is killed, the slot
+expires after two seconds. The exit code is 3 if the request was denied.`,
 		Example: `  tkcoord admit checkout
   tkcoord admit checkout user-17 --hold 30s
   tkcoord admit checkout --hold 5s --dropped`,
-		Args:              wantArgs(1, 2, "POLICY and perhaps KEY"),
+		Args:              wantArgs(1, 2, "POLICY and an optional KEY"),
 		ValidArgsFunction: a.completePolicies(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if flags.hold < 0 {
@@ -62,8 +63,8 @@ seconds. The exit code is 3 if the request was denied.`,
 			return a.admit(cmd.Context(), c, append(args, "")[:2], flags)
 		},
 	}
-	cmd.Flags().DurationVar(&flags.hold, "hold", 0, "how long to keep the slot")
-	cmd.Flags().BoolVar(&flags.dropped, "dropped", false, "say that the request failed, which lowers the limit")
+	cmd.Flags().DurationVar(&flags.hold, "hold", 0, "how long to hold the slot")
+	cmd.Flags().BoolVar(&flags.dropped, "dropped", false, "report the request as failed, which lowers an adaptive limit")
 	return cmd
 }
 
@@ -122,13 +123,13 @@ func (r *admitReport) holdAndRelease(ctx context.Context, c *client, f admitFlag
 			return l.Release(ctx, &throttlekitv1.ReleaseRequest{LeaseId: r.LeaseID, Dropped: f.dropped})
 		})
 	if err != nil {
-		err = fmt.Errorf("release the slot, which is taken back within two seconds: %w", err)
+		err = fmt.Errorf("release the slot, which will expire within two seconds: %w", err)
 	}
 	r.Released = err == nil && holdErr == nil
 	return errors.Join(holdErr, err)
 }
 
-var errReclaimed = errors.New("the slot was taken back: no heartbeat arrived for two seconds")
+var errReclaimed = errors.New("the slot expired: no heartbeat arrived for two seconds")
 
 // sendHeartbeats renews the slot every heartbeatInterval until d has passed or ctx is done. It
 // returns errReclaimed if the slot has expired.

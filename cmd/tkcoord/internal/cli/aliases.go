@@ -26,8 +26,8 @@ type contractAddress struct {
 }
 
 func (c *contractAddress) register(f *pflag.FlagSet) {
-	f.StringVar(&c.host, "host", "127.0.0.1", "with --port, what --grpc is here")
-	f.IntVarP(&c.port, "port", "p", contractPort, "with --host, what --grpc is here")
+	f.StringVar(&c.host, "host", "127.0.0.1", "with --port, an alias of --grpc")
+	f.IntVarP(&c.port, "port", "p", contractPort, "with --host, an alias of --grpc")
 	_ = errors.Join(f.MarkHidden("host"), f.MarkHidden("port")) // fails only for undefined flags
 }
 
@@ -49,8 +49,8 @@ func (c *contractAddress) overrideGRPC(flags *pflag.FlagSet, grpc *string) (line
 
 // registerContractFlags defines --port and --config as aliases of flags of tkcoord dev.
 func (o *devOptions) registerContractFlags(f *pflag.FlagSet) {
-	f.IntVarP(&o.basePort, "port", "p", o.basePort, "another name of --base-port")
-	f.StringArrayVarP(&o.policies, "config", "c", o.policies, "another name of --policies, with port 50051 unless one is given")
+	f.IntVarP(&o.basePort, "port", "p", o.basePort, "alias of --base-port")
+	f.StringArrayVarP(&o.policies, "config", "c", o.policies, "alias of --policies, with port 50051 unless one is given")
 	_ = errors.Join(f.MarkHidden("port"), f.MarkHidden("config")) // fails only for undefined flags
 }
 
@@ -88,6 +88,6 @@ var policyFilePattern = regexp.MustCompile(`\blimiters["']?\s*:`)
 // errPoliciesAsSettings returns the error for a policy file that was passed to tkcoord serve
 // --config, which is how the ThrottleKit server takes its policies.
 func errPoliciesAsSettings(file string) error {
-	return fmt.Errorf("--config: %s has policies, and this is for settings of a node. Policies belong to the cluster: "+
-		"give them to tkcoord init --policies %[1]s, or to tkcoord policy apply -f %[1]s once there is one", file)
+	return fmt.Errorf("--config: %s contains policies, but this flag is for the settings of a node. Policies belong to the cluster: "+
+		"give them to tkcoord init --policies %[1]s, or to tkcoord policy apply -f %[1]s once the cluster exists", file)
 }

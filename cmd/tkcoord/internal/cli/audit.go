@@ -26,14 +26,15 @@ func newAuditCommand(a *cli) *cobra.Command {
 		Use:     "audit",
 		GroupID: groupCluster,
 		Short:   "Show who changed policies, members and the cluster, or tried to",
-		Long: `Shows the audit records of a cluster, the newest last: who asked for a change, from
-where, what it changed, and whether it was done.
+		Long: `Show the audit records of a cluster, oldest first. Each record says who
+requested a change and from where, what it changed, and whether it succeeded.
 
-A cluster keeps a bounded number of records, see tkcoord init --audit-records. Each
-node also writes every record to its log, with the message "audit".
+A cluster keeps a limited number of records; see tkcoord init --audit-records.
+Each node also writes every record to its log, with the message "audit".
 
-With --follow it goes on with new records until it is interrupted. It misses none and
-repeats none, also if nodes fail. With --output json it then writes a record a line.`,
+With --follow, the command prints new records until it is interrupted. It
+neither skips nor repeats records when nodes fail. With --follow and
+--output json, it writes one record per line.`,
 		Example: `  tkcoord audit
   tkcoord audit --what policy --since 24h
   tkcoord audit --who ann --follow --output json`,
@@ -55,10 +56,10 @@ repeats none, also if nodes fail. With --output json it then writes a record a l
 	}
 	f := cmd.Flags()
 	f.StringVar(&req.Action, "what", "",
-		"only changes whose `name` begins so, such as policy or \"member remove\", or that are about this node")
-	f.StringVar(&req.Caller, "who", "", "only those of the caller with this `name`")
-	f.StringVar(&since, "since", "", "only those since this `time`: 2006-01-02T15:04:05Z, or how long ago, such as 24h")
-	f.BoolVar(&follow, "follow", false, "go on with new records until interrupted")
+		"only operations whose `name` has this prefix, such as policy or \"member remove\", or that concern the node with this name")
+	f.StringVar(&req.Caller, "who", "", "only records of the caller with this `name`")
+	f.StringVar(&since, "since", "", "only records since this `time`: 2006-01-02T15:04:05Z, or how long ago, such as 24h")
+	f.BoolVar(&follow, "follow", false, "keep printing new records until interrupted")
 	return cmd
 }
 
@@ -174,7 +175,7 @@ func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAudi
 			return err
 		case err != nil:
 			if !warned {
-				fmt.Fprintf(a.stderr, "no answer, will go on when there is one: %s\n", oneLine(err.Error()))
+				fmt.Fprintf(a.stderr, "the cluster is unavailable, retrying: %s\n", oneLine(err.Error()))
 			}
 			warned = true
 			select {
@@ -183,7 +184,7 @@ func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAudi
 			}
 			continue
 		case res.ClusterId != "" && res.ClusterId != cluster:
-			return fmt.Errorf("another cluster answers now: %s, it was %s", res.ClusterId, cluster)
+			return fmt.Errorf("the cluster ID changed to %s; it was %s", res.ClusterId, cluster)
 		}
 		warned = false
 		if res.Missed > 0 {
@@ -275,14 +276,14 @@ func (a *cli) showAudit(r *auditRecord) error {
 		b.WriteString(changeText("    ", c))
 	}
 	if r.More > 0 {
-		fmt.Fprintf(&b, "    and %d policies more\n", r.More)
+		fmt.Fprintf(&b, "    and %d more policies\n", r.More)
 	}
 	return a.print("%s", b.String())
 }
 
 // callerText returns the caller's name and role.
 func (r *auditRecord) callerText() string {
-	who := cmp.Or(r.Who, "somebody")
+	who := cmp.Or(r.Who, "anonymous")
 	if r.Role != "" {
 		who += " (" + r.Role + ")"
 	}

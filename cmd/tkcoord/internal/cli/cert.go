@@ -27,29 +27,30 @@ type certFlags struct {
 func newCertCommand(a *cli) *cobra.Command {
 	f := &certFlags{dir: ".", cluster: transport.DefaultNodeConfig().Cluster, days: 365}
 	cmd := newGroupCommand("cert", "Issue and revoke certificates", newCertCACommand(a, f), newCertNodeCommand(a, f),
-		newCertRoleCommand(a, f, access.Operator, "Certify somebody who changes policies and members"),
-		newCertRoleCommand(a, f, access.Reader, "Certify somebody who only looks"),
-		newCertRoleCommand(a, f, access.Client, "Certify a client of the public contract"),
-		newCertRoleCommand(a, f, access.Edge, "Certify edges, which hold credits of their own"),
+		newCertRoleCommand(a, f, access.Operator, "Issue a certificate for an operator"),
+		newCertRoleCommand(a, f, access.Reader, "Issue a certificate for read-only access"),
+		newCertRoleCommand(a, f, access.Client, "Issue a certificate for a ThrottleKit client"),
+		newCertRoleCommand(a, f, access.Edge, "Issue a certificate for edges"),
 		newCertRevokeCommand(a, f), newCertConnectedCommand(a))
 	cmd.GroupID = groupNodes
-	cmd.Long = `Make certificates for trying TLS, and for clusters that have no authority of
-their own. The authority's key lies unprotected in the directory: where that
-matters, issue certificates with your own authority. A node's certificate has to
-carry NODE.CLUSTER.tkcoord and the addresses that clients dial. All others carry
-a URI that says what they may do, such as tkcoord://CLUSTER/operator.
+	cmd.Long = `Create certificates for trying out TLS, or for a cluster that has no other
+certificate authority. The authority's key is stored unencrypted in the
+directory. If that is not acceptable, issue the certificates with your own
+authority. A node's certificate must contain the name NODE.CLUSTER.tkcoord and
+the addresses that clients dial. Every other certificate contains a URI with its
+role, such as tkcoord://CLUSTER/operator.
 
-A certificate that is there already is replaced. What no flag says stays as it was:
-its cluster, the hosts of a node, and the policies of a client or an edge. The old
-certificate stays valid until it expires or is revoked: revoke it before you
-replace its file.`
+An existing certificate is replaced. Unless flags override them, the new
+certificate keeps the old one's cluster, hosts (for a node) and policies (for a
+client or an edge). The old certificate stays valid until it expires or is
+revoked, so revoke it before you replace its file.`
 	cmd.Example = `  tkcoord cert ca --dir certs
   tkcoord cert node n1 --dir certs --host 10.0.0.1,n1.example.com
   tkcoord cert operator ops --dir certs
   tkcoord status --tls-dir certs --addr 10.0.0.1`
 	p := cmd.PersistentFlags()
-	p.StringVar(&f.dir, "dir", f.dir, "`directory` of the authority, where the new files go too")
-	p.IntVar(&f.days, "days", f.days, "for how many days the certificate is valid, at most as long as the authority")
+	p.StringVar(&f.dir, "dir", f.dir, "`directory` of the certificate authority; new files are written there")
+	p.IntVar(&f.days, "days", f.days, "days for which the certificate is valid, capped by the authority's expiry")
 	p.StringVar(&f.cluster, "cluster", f.cluster, "`name` of the cluster that the certificate is for")
 	_ = cmd.MarkPersistentFlagDirname("dir")
 	return cmd
@@ -58,7 +59,7 @@ replace its file.`
 func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
 	return &cobra.Command{
 		Use:               "ca",
-		Short:             "Make a certificate authority: ca.pem and ca-key.pem",
+		Short:             "Create a certificate authority: ca.pem and ca-key.pem",
 		Example:           "  tkcoord cert ca --dir certs --days 3650",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -68,7 +69,7 @@ func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
 			}
 			err := ca.Create(f.dir, f.validity())
 			if errors.Is(err, os.ErrExist) {
-				return hint(err, "it is kept: with a new one, all certificates would have to be made anew")
+				return hint(err, "the existing authority is kept: replacing it would invalidate all certificates")
 			}
 			if err != nil {
 				return err
@@ -79,9 +80,9 @@ func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
 }
 
 func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
-	cmd := newIssueCommand(a, f, "node", "Certify a node: node-NAME.pem and node-NAME-key.pem", ca.IssueNode)
+	cmd := newIssueCommand(a, f, "node", "Issue a certificate for a node: node-NAME.pem and node-NAME-key.pem", ca.IssueNode)
 	cmd.Example = "  tkcoord cert node n1 --dir certs --host 10.0.0.1,n1.example.com"
-	cmd.Flags().StringSliceVar(&f.hosts, "host", nil, "DNS `names` and IP addresses at which clients reach the node, beside localhost")
+	cmd.Flags().StringSliceVar(&f.hosts, "host", nil, "DNS `names` and IP addresses at which clients reach the node, besides localhost")
 	return cmd
 }
 
@@ -95,7 +96,7 @@ func newCertRoleCommand(a *cli, f *certFlags, r access.Role, short string) *cobr
 	if r == access.Client || r == access.Edge {
 		cmd.Example += "\n  tkcoord cert " + string(r) + " shop --dir certs --cluster prod --policy 'orders,login-*'"
 		cmd.Flags().StringSliceVar(&f.policy, "policy", nil,
-			"`names` of the policies that it may use, all that begin so for a name that ends in *; without any it may use all")
+			"`names` of the policies that the certificate may use, where a trailing * matches any suffix; the default is all policies")
 	}
 	return cmd
 }
@@ -114,7 +115,7 @@ func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(ca.Requ
 			inheritFromExisting(cmd, &req, access.Role(use))
 			files, err := issue(req)
 			if errors.Is(err, os.ErrNotExist) {
-				return hint(err, "make an authority first: tkcoord cert ca --dir %s", f.dir)
+				return hint(err, "create an authority first: tkcoord cert ca --dir %s", f.dir)
 			}
 			if err != nil {
 				return err

@@ -19,7 +19,7 @@ func newCertConnectedCommand(a *cli) *cobra.Command {
 serial numbers that tkcoord cert revoke takes, and the state of each node's deny
 list. The JSON form also has the fingerprints.
 
-The exit code is 3 if a node does not answer or its deny list is invalid.`,
+The exit code is 3 if a node is unreachable or its deny list is invalid.`,
 		Example:           "  tkcoord cert connected\n  tkcoord cert connected -o json | jq .certificates",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,

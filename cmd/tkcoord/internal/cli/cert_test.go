@@ -20,7 +20,7 @@ func TestCert(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "certs")
 	q := regexp.QuoteMeta(dir)
 	tkcoord(t, "cert", "node", "n1", "--dir", dir).wants(t, exitFailed,
-		`tkcoord: cert node: .*no such file or directory.* \(make an authority first: tkcoord cert ca --dir `+q+`\)\n`)
+		`tkcoord: cert node: .*no such file or directory.* \(create an authority first: tkcoord cert ca --dir `+q+`\)\n`)
 	tkcoord(t, "cert", "ca", "--dir", dir).wants(t, exitDone, "")
 	tkcoord(t, "cert", "ca", "--dir", dir).wants(t, exitFailed,
 		`tkcoord: cert ca: certificate authority in `+q+`: file already exists \(.*\)\n`)

@@ -25,19 +25,20 @@ func newCheckCommand(a *cli) *cobra.Command {
 		Use:     "check POLICY KEY [POLICY KEY]...",
 		GroupID: groupPolicies,
 		Short:   "Check a request against a policy, and show the decision",
-		Long: `Have a request decided by the cluster, and show the decision. What is allowed
+		Long: `Ask the cluster to decide a request, and show the decision. An allowed request
 counts against the limit.
 
-With several policies the request is charged to all of them or to none. BOUND BY
-names the one that refused, or that has the least left.
+With several policies, the request is charged to all of them or to none. BOUND
+BY names the policy that denied the request, or else the one with the least
+capacity left.
 
-With --local this command acts as an edge: it leases credits and decides by
-itself. That works for policies with fixedWindow or quota. Credits that it did not
-spend are given back when it ends.
+With --local, the command acts as an edge: it leases credits and decides
+locally. This works for fixedWindow and quota policies. Unspent credits are
+returned when the command exits.
 
-The exit code is 0 if every request was allowed and 3 if one was denied. The
-command fails if the cluster could not decide, whatever the node's --fail answers
-then.`,
+The exit code is 0 if every request was allowed, and 3 if any was denied. If the
+cluster could not decide, the command fails, regardless of the node's --fail
+setting.`,
 		Example: `  tkcoord check api user-17
   tkcoord check api user-17 -n 5 --repeat 30
   tkcoord check user ann team red tokens acme -n 1,1,500
@@ -52,7 +53,7 @@ then.`,
 			}
 			r.Any = anyOf
 			if anyOf && local {
-				return usagef("--any: not with --local, only the cluster decides that")
+				return usagef("--any: cannot be combined with --local, because only the cluster can decide such a request")
 			}
 			if repeat < 1 || repeat > maxRepeat {
 				return usagef("--repeat: got %d, want 1 to %d", repeat, maxRepeat)
@@ -68,9 +69,9 @@ then.`,
 			return a.showChecks(r, r.checkAtCluster(cmd.Context(), c, repeat))
 		},
 	}
-	cmd.Flags().Int64SliceVarP(&costs, "cost", "n", costs, "`units` that a request costs, or a list by policy")
-	cmd.Flags().BoolVar(&anyOf, "any", false, "allow what at least one of the policies allows")
-	cmd.Flags().IntVar(&repeat, "repeat", repeat, "how many requests to decide on, one after the other")
+	cmd.Flags().Int64SliceVarP(&costs, "cost", "n", costs, "`units` that a request costs, or a list with one cost per policy")
+	cmd.Flags().BoolVar(&anyOf, "any", false, "allow the request if at least one of the policies allows it")
+	cmd.Flags().IntVar(&repeat, "repeat", repeat, "number of requests to send, one after the other")
 	cmd.Flags().BoolVar(&local, "local", false, "decide as an edge, from leased credits")
 	return cmd
 }
@@ -163,7 +164,7 @@ func (a *cli) checkLocal(ctx context.Context, c *client, r *checkReport, repeat 
 	}
 	failed := r.checkAtEdge(ctx, e, c.timeout, repeat)
 	if err := e.Close(); err != nil && failed == nil {
-		failed = fmt.Errorf("end the edge: %w", err)
+		failed = fmt.Errorf("close the edge: %w", err)
 	}
 	return a.showChecks(r, failed)
 }

@@ -213,7 +213,7 @@ func (n *unavailableError) Error() string {
 	text := strings.Join(parts, "; ")
 	switch {
 	case len(n.addrs) > 1 && n.nodeResponded:
-		text = "no node can do it now: " + text
+		text = "no node can serve the request now: " + text
 	case len(n.addrs) > 1:
 		text = "no node answered: " + text
 	}
@@ -221,7 +221,7 @@ func (n *unavailableError) Error() string {
 		return errUnknownOutcome.Error() + ": " + text
 	}
 	if _, hinted := errors.AsType[hintedError](errors.Join(n.errors...)); !n.nodeResponded && !hinted {
-		return text + " (is a node running there? --addr names others)"
+		return text + " (is a node running there? use --addr for other nodes)"
 	}
 	if n.nodeResponded && len(n.addrs) > 1 {
 		return text + " (tkcoord status shows more)"

@@ -28,7 +28,7 @@ func TestUnreachable(t *testing.T) {
 	tests := []struct {
 		name, addr, want string
 	}{
-		{"refused", refused, refused + `: connection refused \(is a node running there\? --addr names others\)`},
+		{"refused", refused, refused + `: connection refused \(is a node running there\? use --addr for other nodes\)`},
 		{"two", refused + "," + mute, `no node answered: ` + refused + `: connection refused; ` + mute + `: no answer in 200ms \(is .*`},
 		{"unknown host", "host.invalid", `host.invalid:7700: .*`},
 	}
@@ -112,7 +112,7 @@ func TestOutcomes(t *testing.T) {
 		{"empty", status.Error(codes.Aborted, ""), retrySafe, "Aborted", false},
 		{"not allowed", status.Error(codes.PermissionDenied, "nodes only"), retrySafe, "not allowed: nodes only", false},
 		{"too old", status.Error(codes.Unimplemented, "unknown method"), retrySafe,
-			"A: the node does not know this call (is its version older than " + buildVersion() + "?)", false},
+			"A: the node does not support this call (is its version older than " + buildVersion() + "?)", false},
 		{"late, repeats", status.Error(codes.DeadlineExceeded, "x"), retrySafe, "A: no answer in 1s (try a longer --timeout)", false},
 		{"late, changes", status.Error(codes.DeadlineExceeded, "x"), retryUnsafe,
 			"A: the outcome is not known: the change may have been made: no answer in time", true},
@@ -186,10 +186,10 @@ func TestTLS(t *testing.T) {
 		{"directory", secure, "--tls-dir " + dir, ""},
 		{"files", secure, "--tls-ca " + dir + "/ca.pem --tls-cert " + dir + "/client-ops.pem --tls-key " + dir + "/client-ops-key.pem", ""},
 		{"plaintext client", secure, "",
-			`it does not speak plain gRPC \(use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS\)`},
+			`it does not accept plaintext gRPC \(use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS\)`},
 		{"plaintext node", plaintext, "--tls-dir " + dir, `the node does not use TLS \(leave out the --tls flags\)`},
 		{"other authority", secure, "--tls-dir " + stranger,
-			`its certificate is of an authority that is not in --tls-ca \(take the ca.pem of this cluster\)`},
+			`its certificate was issued by an authority that is not in --tls-ca \(use the ca.pem of this cluster\)`},
 		{"certificate refused", secure,
 			"--tls-ca " + dir + "/ca.pem --tls-cert " + stranger + "/client-ops.pem --tls-key " + stranger + "/client-ops-key.pem",
 			`it refuses the certificate: tls: unknown certificate authority \(--tls-cert and --tls-dir choose another one\)|it closed the connection.*`},
@@ -220,7 +220,7 @@ func TestConnectErrors(t *testing.T) {
 		{"closed", true, io.EOF, "it closed the connection (it is not a gRPC server, or refuses the certificate)"},
 		{"reset", false, &net.OpError{
 			Op: "read", Err: os.NewSyscallError("read", syscall.ECONNRESET),
-		}, "it does not speak plain gRPC (use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS)"},
+		}, "it does not accept plaintext gRPC (use the port of the node's --grpc, usually 7700, and --tls-dir if the node has TLS)"},
 		{"unreachable", false, &net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.EHOSTUNREACH)}, "no route to host"},
 		{"no such host", false, &net.OpError{Op: "dial", Err: &net.DNSError{Name: "db", Err: "no such host"}}, "no such host"},
 	}

@@ -14,10 +14,10 @@ func newClusterVersionCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "level",
 		GroupID: groupCluster,
-		Short:   "Show the level of a cluster, and raise it after an upgrade",
-		Long: `Show the level of a cluster: the newest log format that is in use. New
-features that need the log work once the level is raised. Until then nodes can go
-back to the version before.`,
+		Short:   "Show the cluster version, and raise it after an upgrade",
+		Long: `Show the cluster version, which is the newest log format that the cluster may
+write. New features that change the log format work only after the cluster
+version is raised. Until then, nodes can be rolled back to the previous release.`,
 		Example: `  tkcoord level
   tkcoord level raise`,
 		Args:              unknownCommand,
@@ -67,7 +67,7 @@ func (a *cli) showClusterVersion(res *tkcoordv1.GetClusterVersionResponse) error
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, r)
 	}
-	if err := a.print("level %d: %s\n", res.ClusterVersion, raiseAdvice(res)); err != nil {
+	if err := a.print("cluster version %d: %s\n", res.ClusterVersion, raiseAdvice(res)); err != nil {
 		return err
 	}
 	return t.write(a.stdout)
@@ -77,20 +77,21 @@ func (a *cli) showClusterVersion(res *tkcoordv1.GetClusterVersionResponse) error
 func raiseAdvice(res *tkcoordv1.GetClusterVersionResponse) string {
 	switch {
 	case res.MaxClusterVersion == 0:
-		return "it cannot be raised while a voter does not answer"
+		return "it cannot be raised while a voter is unreachable"
 	case res.MaxClusterVersion > res.ClusterVersion:
-		return fmt.Sprintf("tkcoord level raise raises it to %d", res.MaxClusterVersion)
+		return fmt.Sprintf("to raise it to %d, run: tkcoord cluster-version raise", res.MaxClusterVersion)
 	}
-	return "the newest that all voters read"
+	return "the newest that all voters support"
 }
 
 func newClusterVersionRaiseCommand(a *cli) *cobra.Command {
 	var to uint32
 	cmd := &cobra.Command{
 		Use:   "raise",
-		Short: "Raise the level, once every voter is upgraded",
-		Long: `Raise the level to the newest log format that every voter reads, or to the one given.
-This cannot be undone, and nodes of an older version can take part no more.`,
+		Short: "Raise the cluster version after every voter is upgraded",
+		Long: `Raise the cluster version to the newest log format that every voter can read, or
+to the version given with --to. This cannot be undone. Afterwards, nodes that
+cannot read that format can no longer be members of the cluster.`,
 		Example: `  tkcoord level raise
   tkcoord level raise --to 3`,
 		Args:              wantArgs(0, 0, ""),
@@ -113,9 +114,9 @@ This cannot be undone, and nodes of an older version can take part no more.`,
 					Level uint32 `json:"level"`
 				}{res.ClusterVersion})
 			}
-			return a.print("level %d\n", res.ClusterVersion)
+			return a.print("cluster version %d\n", res.ClusterVersion)
 		},
 	}
-	cmd.Flags().Uint32Var(&to, "to", 0, "`level` to raise to; 0 is the newest that every voter reads")
+	cmd.Flags().Uint32Var(&to, "to", 0, "cluster `version` to raise to; 0 means the newest that every voter supports")
 	return cmd
 }

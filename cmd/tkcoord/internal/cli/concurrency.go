@@ -16,14 +16,14 @@ func newConcurrencyCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "concurrency POLICY [KEY]",
 		GroupID: groupPolicies,
-		Short:   "Show who has how much of a concurrency limit",
-		Long: `Show who has how much of a concurrency limit. KEY is for policies with perKey.
+		Short:   "Show how a concurrency limit is divided among its holders",
+		Long: `Show how a concurrency limit is divided. KEY is needed for policies with perKey.
 
-Slots are held by callers of Admit, and permits by those who queue for them. An
+Callers of Admit hold slots, and users of semaphores queue for permits. Each
 edge has a SHARE, and counts its own requests against it. IN USE, WANTS and
-WAITING are from its last report. RECALLED is what it still has to give back.
-An edge that stays silent is fenced: it stops by itself, and then others get
-its share.`,
+WAITING come from the edge's last report. RECALLED is the part of its share that
+the edge still has to return. An edge that stops reporting is fenced: it stops
+admitting requests by itself, and its share then goes to other edges.`,
 		Example: `  tkcoord concurrency db
   tkcoord concurrency db --watch
   tkcoord concurrency db --most 1000 -o json | jq '.shares[].in_use'`,
@@ -51,14 +51,14 @@ its share.`,
 			})
 		},
 	}
-	cmd.Flags().Int32Var(&req.MaxResults, "most", req.MaxResults, "`number` of edges to show, those that have most; at most 10000")
+	cmd.Flags().Int32Var(&req.MaxResults, "most", req.MaxResults, "`number` of edges to show, largest shares first; at most 10000")
 	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
 	return cmd
 }
 
 func concurrencyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 	var b strings.Builder
-	fmt.Fprintf(&b, "ceiling %d, %s\n", res.Limit, limitKindText(key, res))
+	fmt.Fprintf(&b, "limit %d, %s\n", res.Limit, limitKindText(key, res))
 	fmt.Fprintf(&b, "slots %d, permits %d, shares %d (%d in use, %d recalled), free %d\n",
 		res.Slots, res.Permits, res.Shared, res.InUse, res.Recalled, max(0, res.Limit-res.Slots-res.Permits-res.Shared))
 	fmt.Fprintf(&b, "%d waiting, %s, %d fenced so far\n", res.Waiting, pluralize(res.Edges, "edge"), res.Fenced)
@@ -92,7 +92,7 @@ func concurrencyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 func limitKindText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 	switch t := res.GetTerms(); {
 	case res.PerKey && key == "":
-		return "for each key: name one after the policy"
+		return "per key: give a KEY after the policy"
 	case t.GetMinLimit() == t.GetMaxLimit():
 		return "fixed"
 	case t.Estimator != nil && res.Edges > 0:

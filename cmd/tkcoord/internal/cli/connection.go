@@ -98,7 +98,7 @@ func (l *nodeConn) connectError() error {
 		return hint(rootCause(l.lastErr), "the node's certificate has to list the address, see tkcoord cert node --host")
 	}
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](l.lastErr); ok {
-		return hint(errors.New("its certificate is of an authority that is not in --tls-ca"), "take the ca.pem of this cluster")
+		return hint(errors.New("its certificate was issued by an authority that is not in --tls-ca"), "use the ca.pem of this cluster")
 	}
 	if op, ok := errors.AsType[*net.OpError](l.lastErr); ok && op.Op == "remote error" { // a TLS alert
 		return hint(fmt.Errorf("it refuses the certificate: %w", rootCause(op)), "--tls-cert and --tls-dir choose another one")
@@ -113,7 +113,7 @@ func (l *nodeConn) connectError() error {
 	case closed && l.secure:
 		return hint(errors.New("it closed the connection"), "it is not a gRPC server, or refuses the certificate")
 	case closed:
-		return hint(errors.New("it does not speak plain gRPC"), wrongPortHint+", and --tls-dir if the node has TLS")
+		return hint(errors.New("it does not accept plaintext gRPC"), wrongPortHint+", and --tls-dir if the node has TLS")
 	}
 	return rootCause(l.lastErr)
 }

@@ -52,7 +52,7 @@ func newDecisionReport(d *throttlekitv1.Decision) (decisionReport, error) {
 		if r.Allowed {
 			verb = "allows"
 		}
-		return r, hint(fmt.Errorf("%w; the node %s then", errUndecided, verb), "tkcoord status shows whether there is a leader")
+		return r, hint(fmt.Errorf("%w; in that case the node %s", errUndecided, verb), "tkcoord status shows whether there is a leader")
 	}
 	r.ResetAfterMs = max(0, r.ResetAtMs-time.Now().UnixMilli())
 	return r, nil
@@ -123,7 +123,7 @@ func validateAmount(flag string, n int64) error {
 }
 
 func newPeekCommand(a *cli) *cobra.Command {
-	return newPolicyKeyCommand(a, "peek POLICY KEY", "Show what is left for a key, and take nothing",
+	return newPolicyKeyCommand(a, "peek POLICY KEY", "Show the remaining limit of a key without consuming any",
 		`Show whether a request for one unit would be allowed now, and how many units are
 left, without taking any.
 
@@ -158,9 +158,9 @@ type forecastReport struct {
 
 func newForecastCommand(a *cli) *cobra.Command {
 	n := int64(1)
-	cmd := newPolicyKeyCommand(a, "forecast POLICY KEY", "Show when there will be more for a key",
-		`Show how many requests of a cost would be allowed now, one after the other, when
-at least one unit more is there, and when all of it is.`,
+	cmd := newPolicyKeyCommand(a, "forecast POLICY KEY", "Show when the limit of a key replenishes",
+		`Show how many consecutive requests of a given cost would be allowed now, when at
+least one more unit becomes available, and when the full limit is available.`,
 		`  tkcoord forecast api user-17
   tkcoord forecast api user-17 -n 5`,
 		func(ctx context.Context, c *client, policy, key string) error {
@@ -197,12 +197,13 @@ at least one unit more is there, and when all of it is.`,
 
 func newDebitCommand(a *cli) *cobra.Command {
 	n := int64(1)
-	cmd := newPolicyKeyCommand(a, "debit POLICY KEY", "Count tokens that were used against a budget",
-		`Count tokens that were used against the budget of a policy with tokenBudget or
-fleetBudget. A debit is allowed while any budget is left, and the one that
-crosses the limit is counted in full.
+	cmd := newPolicyKeyCommand(a, "debit POLICY KEY", "Charge used tokens to a token budget",
+		`Charge tokens that were already used to the budget of a tokenBudget or
+fleetBudget policy. A debit is allowed as long as any budget is left, and the
+debit that crosses the limit is counted in full.
 
-The exit code is 0 if it was counted and 3 if the budget was used up before.`,
+The exit code is 0 if the debit was counted, and 3 if the budget was already
+exhausted.`,
 		`  tkcoord debit tokens tenant-3 -n 1500
   tkcoord debit tokens tenant-3 -n 1500 >/dev/null || echo "budget is used up"`,
 		func(ctx context.Context, c *client, policy, key string) error {

@@ -166,7 +166,7 @@ func TestAdmit(t *testing.T) {
 	}
 	c.on("admit", "api").wants(t, exitFailed, `tkcoord: admit: policy "api" does not support admit\n`)
 	c.on("admit", "slots", "--hold", "-1s").wants(t, exitUsage, `tkcoord: admit: --hold: got -1s, .*\n`)
-	c.on("admit").wants(t, exitUsage, `tkcoord: admit: want POLICY and perhaps KEY, .*\n`)
+	c.on("admit").wants(t, exitUsage, `tkcoord: admit: want POLICY and an optional KEY, .*\n`)
 }
 
 func TestReserveWithoutFederated(t *testing.T) {

@@ -42,8 +42,8 @@ func (o *demoOptions) register(f *pflag.FlagSet) {
 	f.Float64Var(&o.skew, "skew", o.skew, "with --demo: Zipf exponent of the keys' popularity, above 1")
 	f.IntVar(&o.rate, "rate", o.rate, "with --demo: requests per second of each edge")
 	f.StringVar(&o.policy, "demo-policy", "", "with --demo: `name` of the policy; the default is the first one that edges can lease")
-	f.DurationVar(&o.killLeader, "kill-leader", 0, "with --demo: how often to kill the leader and start it again; 0 never")
-	f.DurationVar(&o.duration, "for", 0, "with --demo: stop after so long; 0 runs until Ctrl-C")
+	f.DurationVar(&o.killLeader, "kill-leader", 0, "with --demo: how often to kill the leader and start it again; 0 means never")
+	f.DurationVar(&o.duration, "for", 0, "with --demo: stop after this time; 0 runs until Ctrl-C")
 }
 
 func (o *demoOptions) validate(nodes int) error {
@@ -58,7 +58,7 @@ func (o *demoOptions) validate(nodes int) error {
 	want(o.skew > 1 && o.skew <= 10, "skew", o.skew, "above 1, to 10")
 	want(o.rate >= 1 && o.rate <= 1_000_000, "rate", o.rate, "1 to 1000000")
 	want(o.killLeader == 0 || o.killLeader >= time.Second, "kill-leader", o.killLeader, "0 or at least 1s")
-	want(o.killLeader == 0 || nodes > 1, "kill-leader", o.killLeader, "0 with a single node: there would be nobody left")
+	want(o.killLeader == 0 || nodes > 1, "kill-leader", o.killLeader, "0 with a single node: no other node could take over")
 	want(o.duration >= 0, "for", o.duration, "0 or more")
 	return errors.Join(errs...)
 }

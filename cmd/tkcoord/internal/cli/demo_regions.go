@@ -150,14 +150,14 @@ func (t *regionDemo) render() (screen, line string) {
 	text, limit := t.phase.Load().text, t.policy.Limit
 	fmt.Fprintf(&b, "policy %s: %d per %s, for %s together\nnow: %s\n\n",
 		t.policy.Name, limit, windowText(&t.policy), pluralize(len(t.regions), "region"), text)
-	fmt.Fprintf(&b, "%-8s %-7s %10s %9s  %s\n", "REGION", "PARENT", "ADMITTED/S", "DENIED/S", "ESCROW: # lent, + at hand")
+	fmt.Fprintf(&b, "%-8s %-7s %10s %9s  %s\n", "REGION", "PARENT", "ADMITTED/S", "DENIED/S", "ESCROW: # granted, + available")
 	for _, s := range t.regions {
 		var e fsm.EscrowState
-		parent := "answers"
+		parent := "up"
 		s.query(func(m *fsm.Machine) {
 			e = m.Escrow(t.policy.Name, regionDemoKey)
 			if m.Parent().Unreachable {
-				parent = "away"
+				parent = "cut off"
 			}
 		})
 		admitted, held := s.admitted.Swap(0), e.Minimum+e.Granted-e.Returned

@@ -132,7 +132,7 @@ func (d *demo) screen(a, b frame) string {
 	row("exchanges/s  %-9.0f with %.0f admissions each", exch, per)
 	row("leader       %-9s killed %-11d term %d (one per election)", leader, d.kills.Load(), term)
 	row("limit        reached %s by a key in a window; exceeded by Δ = %d", pluralize(full, "time"), worst)
-	row("no leader    %d denied because nobody could be asked", d.tally.deniedUnavailable.Load())
+	row("no leader    %d denied because the cluster was unavailable", d.tally.deniedUnavailable.Load())
 	row("")
 	row("Ctrl-C stops it")
 	return s.String()

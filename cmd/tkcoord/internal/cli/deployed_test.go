@@ -56,7 +56,7 @@ func becomesCluster(t *testing.T, nodes []deployed, init []string) {
 	for i, arg := range init {
 		init[i] = here.Replace(arg)
 	}
-	for _, want := range []string{"founded cluster ", "nothing to do: cluster "} {
+	for _, want := range []string{"initialized cluster ", "nothing to do: cluster "} {
 		r := tkcoord(t, init...)
 		r.wants(t, exitDone, "")
 		if !strings.HasPrefix(r.stdout, want) || !strings.Contains(r.stdout, " of "+strings.Join(ids, ", ")) {

@@ -42,17 +42,18 @@ func newDevCommand(a *cli) *cobra.Command {
 		Short:   "Run a whole cluster in one process, with sample policies",
 		GroupID: groupNodes,
 		Args:    wantArgs(0, 0, ""),
-		Long: `Runs a cluster of one, three or five nodes in this process until Ctrl-C: real
-gRPC, raft over mutually authenticated TLS with certificates made on the spot,
-logs on disk, gossip and HTTP. gRPC itself is plaintext here and listens on
-127.0.0.1 only, so that every command works without further flags.
+		Long: `Run a cluster of one, three or five nodes in this process until Ctrl-C. The
+nodes use real gRPC, gossip and HTTP listeners, logs on disk, and Raft over
+mutual TLS with generated certificates. gRPC is plaintext and listens only on
+127.0.0.1, so that every tkcoord command works without further flags.
 
-With --demo a fleet of edges sends traffic, and a live view shows what is
-admitted and denied. With --kill-leader the leader is killed again and again, and
-the view shows that no limit is exceeded and nobody is denied because of it.
+With --demo, a fleet of edges sends traffic, and a live view shows what is
+admitted and denied. With --kill-leader, the leader is killed repeatedly, and
+the view shows that no limit is exceeded and no request is denied as a result.
 
-With --regions the cluster is the root of regions that share its limits. Their
-demo shows how escrow follows demand, and a region that is cut off and is back.`,
+With --regions, the cluster is the root of regions that share its limits. The
+demo then shows how escrow follows demand, and what happens when a region is
+partitioned from its parent and reconnects.`,
 		Example: `  tkcoord dev
   tkcoord dev --nodes 5 --data ./cluster --policies limits.yaml
   tkcoord dev --demo --edges 20 --rate 5000 --kill-leader 5s
@@ -90,7 +91,7 @@ demo shows how escrow follows demand, and a region that is cut off and is back.`
 	}
 	f := cmd.Flags()
 	f.IntVar(&o.nodes, "nodes", o.nodes, "`number` of nodes: 1, 3 or 5")
-	f.StringVar(&o.data, "data", "", "`directory` of the nodes' data, kept; the default is a temporary one")
+	f.StringVar(&o.data, "data", "", "`directory` for the nodes' data, kept after exit; the default is a temporary directory")
 	f.IntVar(&o.basePort, "base-port", o.basePort, "first `port`: node i uses four ports from base + 10·i; 0 picks free ones")
 	f.StringArrayVar(&o.policies, "policies", nil, "`file` or directory of policies instead of the samples; may be repeated")
 	o.registerContractFlags(f)

@@ -31,8 +31,8 @@ const maxDevRegions = 8
 
 func (o *devRegionOptions) register(f *pflag.FlagSet) {
 	f.StringSliceVar(&o.names, "regions", nil,
-		"`names` of regions with one node each, whose root the cluster is; eu/paris is a region of eu")
-	f.DurationVar(&o.roundTrip, "round-trip", 0, "with --regions: the time from a region to its parent and back")
+		"`names` of single-node regions to start below the cluster; eu/paris is a region of eu")
+	f.DurationVar(&o.roundTrip, "round-trip", 0, "with --regions: simulated round-trip time between a region and its parent")
 }
 
 func (o *devRegionOptions) validate() error {
@@ -157,7 +157,7 @@ func (c *devCluster) checkSyncedWithParent() (err error) {
 	c.parent.query(func(m *fsm.Machine) { version = m.PolicyVersion() })
 	c.query(func(m *fsm.Machine) {
 		if p := m.Parent(); p.Session == 0 || p.MirroredVersion < version {
-			err = fmt.Errorf("region %s has not heard from its parent", c.name)
+			err = fmt.Errorf("region %s has not synchronized with its parent", c.name)
 		}
 	})
 	return err

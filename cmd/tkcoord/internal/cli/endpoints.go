@@ -36,11 +36,11 @@ var contractEnv = map[string]string{
 }
 
 func (o *serviceOptions) register(f *pflag.FlagSet) {
-	f.StringVar(&o.fail, "fail", o.fail, "`answer` of Check and CheckMany while the cluster cannot decide: closed denies, "+
+	f.StringVar(&o.fail, "fail", o.fail, "`mode` of Check and CheckMany while the cluster cannot decide: closed denies, "+
 		"so that no limit is ever exceeded; open allows everything")
-	f.StringVar(&o.monitor, "monitor", o.monitor, "serve Monitor, which shows keys of requests: `on or off`")
-	f.StringVar(&o.monitorSecret, "monitor-secret", "", "`secret` that callers of Monitor must show")
-	f.StringVar(&o.fleetSecret, "fleet-secret", "", "`secret` that callers of Fleet must show")
+	f.StringVar(&o.monitor, "monitor", o.monitor, "serve the Monitor service, which exposes the keys of requests: `on or off`")
+	f.StringVar(&o.monitorSecret, "monitor-secret", "", "`secret` that callers of Monitor must present")
+	f.StringVar(&o.fleetSecret, "fleet-secret", "", "`secret` that callers of Fleet must present")
 	// These flags are hidden because they expose secrets; see checkSecretFlags. MarkHidden fails
 	// only for undefined flags.
 	_ = errors.Join(f.MarkHidden("monitor-secret"), f.MarkHidden("fleet-secret"))
@@ -49,7 +49,7 @@ func (o *serviceOptions) register(f *pflag.FlagSet) {
 // resolveFromEnv fills the service flags that were not given from the environment, and never from a
 // settings file. It is for tkcoord dev, whose other flags are not read from the environment.
 func (o *serviceOptions) resolveFromEnv(flags *pflag.FlagSet) error {
-	some := pflag.NewFlagSet("doors", pflag.ContinueOnError)
+	some := pflag.NewFlagSet("services", pflag.ContinueOnError)
 	for _, name := range []string{"fail", "monitor", "monitor-secret", "fleet-secret"} {
 		some.AddFlag(flags.Lookup(name))
 	}
@@ -73,7 +73,7 @@ func (o *serviceOptions) validate() error {
 	for _, s := range []struct{ flag, secret string }{{"monitor-secret", o.monitorSecret}, {"fleet-secret", o.fleetSecret}} {
 		if !isSendableSecret(s.secret) {
 			errs = append(errs, fmt.Errorf("--%s: got a secret that no client could send, want at most %d printable ASCII characters, "+
-				"the first and the last no space", s.flag, maxSecretLength))
+				"without leading or trailing spaces", s.flag, maxSecretLength))
 		}
 	}
 	return errors.Join(errs...)
@@ -91,12 +91,12 @@ func isSendableSecret(secret string) bool {
 // nor tokens, and exposed is true if other machines can reach them.
 func (o *serviceOptions) logWarnings(log *slog.Logger, plaintext, exposed bool) {
 	if o.fail == string(rpc.FailOpen) {
-		log.Warn("checks are allowed while the cluster cannot decide: limits do not hold then", "setting", "--fail open")
+		log.Warn("checks are allowed while the cluster cannot decide: limits are not enforced during an outage", "setting", "--fail open")
 	}
 	if !plaintext || !exposed {
 		return
 	}
-	log.Warn("other machines can connect without TLS: everyone who does may change limits", "setting", "--insecure")
+	log.Warn("other machines can connect without TLS: anyone who connects can change limits", "setting", "--insecure")
 	if o.monitorSecret != "" || o.fleetSecret != "" {
 		log.Warn("secrets are sent without encryption", "setting", "--insecure")
 	}

@@ -122,7 +122,7 @@ func TestServiceWarnings(t *testing.T) {
 	}{
 		{"nothing", serviceOptions{fail: "closed", fleetSecret: "f"}, true, false, nil},
 		{"TLS", serviceOptions{fail: "closed", fleetSecret: "f"}, false, true, nil},
-		{"open", serviceOptions{fail: "open"}, false, false, []string{"limits do not hold then"}},
+		{"open", serviceOptions{fail: "open"}, false, false, []string{"limits are not enforced during an outage"}},
 		{"beyond, plain", serviceOptions{fail: "closed"}, true, true, []string{"other machines can connect without TLS"}},
 		{"beyond, plain, secret", serviceOptions{fail: "closed", monitorSecret: "s3cret"}, true, true, []string{
 			"other machines can connect without TLS", "secrets are sent without encryption",

@@ -23,7 +23,7 @@ func (o *envoyOptions) register(f *pflag.FlagSet, usageSuffix string) {
 	f.StringVar(&o.address, "envoy", "", "`address` for Envoy's rate limit services, such as 127.0.0.1:7704; "+usageSuffix)
 	f.BoolVar(&o.insecure, "envoy-insecure", false, "serve --envoy without TLS and roles: anyone who reaches it may use up budgets")
 	f.DurationVar(&o.deliveryTime, "envoy-handover", quota.DefaultConfig().DeliveryDelay,
-		"how long a quota assignment may take to reach an Envoy; one that takes longer can be spent after its window")
+		"how long a quota assignment may take to reach an Envoy; a slower assignment may be spent after its window has ended")
 }
 
 // validate reports the first invalid setting. exposed is true if the node is allowed to listen on

@@ -16,7 +16,7 @@ const (
 )
 
 // errNo makes a command exit with exitNo. The command has already written its result to stdout.
-var errNo = errors.New("the answer is no")
+var errNo = errors.New("negative result")
 
 // An exitError makes the program exit with a specific code. If the wrapped error is nil, no message
 // is printed.

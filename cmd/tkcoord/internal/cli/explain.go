@@ -19,7 +19,7 @@ var errUnknownOutcome = errors.New("the outcome is not known: the change may hav
 var errInterrupted = errors.New("interrupted")
 
 // errPoliciesChanged means that another caller changed the policies after the command read them.
-var errPoliciesChanged = errors.New("the policies changed meanwhile")
+var errPoliciesChanged = errors.New("the policies were changed concurrently")
 
 // hintsByReason maps the reason of a node's error to advice for the user.
 var hintsByReason = map[string]string{
@@ -44,7 +44,7 @@ func explainRPCError(ctx context.Context, addr string, timeout time.Duration, e 
 	case canceled:
 		return errInterrupted
 	case code == codes.Unimplemented && why == "":
-		return hint(fmt.Errorf("%s: the node does not know this call", addr), "is its version older than %s?", buildVersion())
+		return hint(fmt.Errorf("%s: the node does not support this call", addr), "is its version older than %s?", buildVersion())
 	}
 	if h := hintsByReason[why]; h != "" {
 		return hint(describeRPCError(err), "%s", h)

@@ -17,15 +17,19 @@ func newFairCommand(a *cli) *cobra.Command {
 		Use:     "fair POLICY",
 		GroupID: groupPolicies,
 		Short:   "Show how tenants share the budget of a fairEscrow policy",
-		Long: `Show how the tenants of a fairEscrow policy share its budget in the present window.
+		Long: `Show how the tenants of a fairEscrow policy share its budget in the current
+window.
 
-GUARANTEED is the part of each by its weight. What it used beyond that is BORROWED
-from those who did not want theirs. OWED is what it was let have in earlier windows
-beyond its part, and counts as if it were used now. REFUSED is how many of its
-requests were denied; those that were denied FOR OTHERS had to wait because other
-tenants have less, and the rest came when the budget was used up. A tenant that was
-there in the last windows and has not asked in this one is EXPECTED: something is
-held back for it, less with each moment.`,
+  GUARANTEED  the tenant's share of the budget, according to its weight
+  BORROWED    what it used beyond that, from shares that others did not need
+  DEBT        what it was granted beyond its share in earlier windows; this
+              counts as usage in the current window
+  REFUSED     the number of its requests that were denied
+  FOR OTHERS  how many of those were denied in favor of tenants that have less;
+              the rest were denied because the budget was exhausted
+
+A tenant is "expected" if it was active in recent windows but has made no
+request in this one. Credits are held back for it, fewer as the window goes on.`,
 		Example: `  tkcoord fair tenants
   tkcoord fair tenants --watch
   tkcoord fair tenants --most 1000 -o json | jq '.shares[] | select(.refused > 0)'`,
@@ -41,7 +45,7 @@ held back for it, less with each moment.`,
 			return a.fair(cmd.Context(), c, &req, watch)
 		},
 	}
-	cmd.Flags().Int32Var(&req.MaxResults, "most", req.MaxResults, "`number` of tenants to show, those that used most; at most 10000")
+	cmd.Flags().Int32Var(&req.MaxResults, "most", req.MaxResults, "`number` of tenants to show, highest usage first; at most 10000")
 	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
 	return cmd
 }
@@ -70,7 +74,7 @@ func tenantUsageText(res *tkcoordv1.GetSharesResponse) string {
 		return b.String()
 	}
 	var t table
-	t.row("TENANT", "WEIGHT", "GUARANTEED", "USED", "BORROWED", "OWED", "REFUSED", "FOR OTHERS", "STATE")
+	t.row("TENANT", "WEIGHT", "GUARANTEED", "USED", "BORROWED", "DEBT", "REFUSED", "FOR OTHERS", "STATE")
 	for _, s := range res.Shares {
 		state := "active"
 		if s.Expected {

@@ -35,12 +35,12 @@ func defaultClusterOptions() clusterOptions {
 }
 
 func (o *clusterOptions) register(f *pflag.FlagSet) {
-	f.DurationVar(&o.maxLeaseTTL, "max-lease-ttl", o.maxLeaseTTL, "longest time an edge may spend a grant without renewing it")
-	f.DurationVar(&o.sessionIdle, "session-idle", o.sessionIdle, "how long an edge may be silent before its session ends")
-	f.Int64Var(&o.drift, "clock-drift-ppm", o.drift, "how far any machine's clock rate may be off")
-	f.Int64Var(&o.slew, "clock-slew-ppm", o.slew, "how fast the cluster clock follows the wall clocks")
+	f.DurationVar(&o.maxLeaseTTL, "max-lease-ttl", o.maxLeaseTTL, "maximum time for which an edge may spend a grant without renewing it")
+	f.DurationVar(&o.sessionIdle, "session-idle", o.sessionIdle, "how long an edge may be idle before its session expires")
+	f.Int64Var(&o.drift, "clock-drift-ppm", o.drift, "maximum error in the rate of any machine's clock, in ppm")
+	f.Int64Var(&o.slew, "clock-slew-ppm", o.slew, "maximum rate at which the cluster clock slews towards the wall clocks, in ppm")
 	f.Int64Var(&o.auditRecords, "audit-records", o.auditRecords, "how many audit records the cluster keeps, see tkcoord audit")
-	f.Int64Var(&o.auditBytes, "audit-bytes", o.auditBytes, "how many bytes of them it keeps at most")
+	f.Int64Var(&o.auditBytes, "audit-bytes", o.auditBytes, "maximum total size of the audit records, in bytes")
 }
 
 func (o *clusterOptions) validate() error {
@@ -77,18 +77,19 @@ func newInitCommand(a *cli) *cobra.Command {
 	var strict, local bool
 	cmd := &cobra.Command{
 		Use:     "init HOST:PORT...",
-		Short:   "Found a cluster, once",
+		Short:   "Bootstrap a new cluster",
 		GroupID: groupNodes,
-		Long: `Makes one cluster of the nodes at these gRPC addresses. They must run and be
-empty. Three is the usual number: then one may fail. Do this once for a cluster.
-Nodes that are started later with --join are added by themselves.
+		Long: `Bootstrap a cluster from the nodes at these gRPC addresses. The nodes must be
+running and have empty data directories. Three nodes is the usual number, and
+tolerates one failure. Run this once for each cluster. Nodes that are started
+later with --join are added automatically.
 
-Nothing is changed unless every named node answers, is empty, and sees no node of
-a cluster. So it is safe to run the command again: if the nodes are one cluster
-already, it only says so.
+Nothing is changed unless every named node responds, is empty, and sees no node
+of an existing cluster. It is therefore safe to run the command again: if the
+nodes already form a cluster, it only reports that.
 
-The settings below are for the whole cluster and cannot be changed later.
---addr has no effect here.`,
+The settings below apply to the whole cluster and cannot be changed later.
+This command ignores --addr.`,
 		Example: `  tkcoord init 10.0.0.1:7700 10.0.0.2:7700 10.0.0.3:7700 --policies limits.yaml --tls-dir tls
   tkcoord init 127.0.0.1`,
 		Args:              wantArgs(1, -1, "the gRPC addresses of the first nodes"),
@@ -129,15 +130,15 @@ The settings below are for the whole cluster and cannot be changed later.
 			return a.bootstrap(cmd.Context(), c, req)
 		},
 	}
-	cmd.Flags().StringArrayVar(&files, "policies", nil, "`file` or directory with the first policies, - for stdin; may be repeated")
-	cmd.Flags().BoolVar(&local, "local", false, "for a region: --policies are meant to count only the requests of this region")
+	cmd.Flags().StringArrayVar(&files, "policies", nil, "`file` or directory with the initial policies, - for stdin; may be repeated")
+	cmd.Flags().BoolVar(&local, "local", false, "in a region: confirm that --policies count only the requests of this region")
 	registerStrict(cmd.Flags(), "strict-policies", &strict)
 	o.register(cmd.Flags())
 	return cmd
 }
 
 func (a *cli) bootstrap(ctx context.Context, c *client, req *tkcoordv1.BootstrapRequest) error {
-	stopNotice := a.notifyIfSlow("waiting until all %d nodes answer and see each other ...", len(req.Nodes))
+	stopNotice := a.notifyIfSlow("waiting until all %d nodes respond and see each other ...", len(req.Nodes))
 	res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.BootstrapResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).Bootstrap(ctx, req)
 	})
@@ -157,14 +158,14 @@ func (a *cli) bootstrap(ctx context.Context, c *client, req *tkcoordv1.Bootstrap
 	}
 	nodes := strings.Join(res.NodeIds, ", ")
 	if res.AlreadyBootstrapped {
-		return a.print("nothing to do: cluster %s of %s was founded before\n", res.ClusterId, nodes)
+		return a.print("nothing to do: cluster %s of %s is already initialized\n", res.ClusterId, nodes)
 	}
 	advice := ""
 	if len(res.NodeIds) == 2 {
 		// One node of two is not a majority, so the survivor could not even add a replacement.
 		advice = "if either of the two loses its disk the cluster is lost: start a third node with --join\n"
 	}
-	return a.print("founded cluster %s of %s\n%s", res.ClusterId, nodes, advice)
+	return a.print("initialized cluster %s of %s\n%s", res.ClusterId, nodes, advice)
 }
 
 // notifyIfSlow prints a message to stderr after two seconds, if stderr is a terminal. The caller

@@ -35,7 +35,7 @@ func TestInit(t *testing.T) {
 	// of each other before.
 	first := tkcoord(t, append([]string{"init", "--policies", limits}, at...)...)
 	first.wants(t, exitDone, `warning: .*did you mean burst\?.*\n`)
-	if !strings.HasPrefix(first.stdout, "founded cluster ") || !strings.HasSuffix(first.stdout, " of a, b, c\n") {
+	if !strings.HasPrefix(first.stdout, "initialized cluster ") || !strings.HasSuffix(first.stdout, " of a, b, c\n") {
 		t.Fatalf("init said %q", first.stdout)
 	}
 	if r := tkcoord(t, "status", "--addr", strings.Join(at, ",")); strings.Contains(r.stdout, "NOT SERVING") {
@@ -56,7 +56,7 @@ func TestInit(t *testing.T) {
 		again := tkcoord(t, append([]string{"init"}, some...)...)
 		again.wants(t, exitDone, "")
 		if id := strings.Fields(first.stdout)[2]; !strings.HasPrefix(again.stdout, "nothing to do: cluster "+id+" of ") ||
-			!strings.HasSuffix(again.stdout, " was founded before\n") {
+			!strings.HasSuffix(again.stdout, " is already initialized\n") {
 			t.Errorf("init %v said %q", some, again.stdout)
 		}
 	}

@@ -28,11 +28,11 @@ func newLeaseCommand(a *cli) *cobra.Command {
 		Short:   "Take a lease on a budget, as an edge would",
 		Long: `Take a lease on a budget, as an edge would, and show what was granted.
 
-The command acts as a new edge. Its credits count as spent in this window unless
-they are given back: at once with --return, or later with --hold.
+The command acts as a new edge. Its credits count as spent in the current window
+unless it returns them: immediately with --return, or later with --hold.
 
-When little is left the grant may be less than --want, so that others get some,
-too. The exit code is 3 if it is less than --need, because so much is not left.`,
+When the budget is low, the grant may be smaller than --want, to leave credits
+for other edges. The exit code is 3 if the grant is smaller than --need.`,
 		Example: `  tkcoord lease api user-17 --want 100
   tkcoord lease api user-17 --want 100 --need 100 --return
   tkcoord lease api user-17 --want 100 --hold 10s`,
@@ -50,10 +50,10 @@ too. The exit code is 3 if it is less than --need, because so much is not left.`
 			return a.lease(cmd.Context(), c, args[0], args[1], flags)
 		},
 	}
-	cmd.Flags().Int64Var(&flags.want, "want", 0, "credits to ask for")
-	cmd.Flags().Int64Var(&flags.need, "need", 1, "fewest credits that are of use, at most --want")
-	cmd.Flags().BoolVar(&flags.returnCredits, "return", false, "give the credits back at once, or after --hold")
-	cmd.Flags().DurationVar(&flags.hold, "hold", 0, "keep the credits for this long, then give them back")
+	cmd.Flags().Int64Var(&flags.want, "want", 0, "credits to request")
+	cmd.Flags().Int64Var(&flags.need, "need", 1, "smallest useful grant, at most --want")
+	cmd.Flags().BoolVar(&flags.returnCredits, "return", false, "return the credits immediately, or after --hold")
+	cmd.Flags().DurationVar(&flags.hold, "hold", 0, "hold the credits for this long, then return them")
 	return cmd
 }
 
@@ -103,7 +103,7 @@ func (t *tempEdge) exchange(ctx context.Context, c *client, lease *tkcoordv1.Lea
 		return nil, nil, err
 	}
 	if n := len(res.LeaseResponses); n != 1 {
-		return nil, nil, fmt.Errorf("the node gave %d answers to one question", n)
+		return nil, nil, fmt.Errorf("the node sent %d responses to one lease request", n)
 	}
 	t.session = res.Session
 	if p := res.LeaseResponses[0].Problem; p != nil {
@@ -140,7 +140,7 @@ func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseF
 	if returnCredits {
 		after, err := holdAndReturn(ctx, c, edge, r, f.hold)
 		if err != nil {
-			return fmt.Errorf("give back %d credits: %w", r.Granted, err)
+			return fmt.Errorf("return %d credits: %w", r.Granted, err)
 		}
 		r.Returned, r.LeftAfter = r.Granted, &after.Available
 		if after.WindowStartMs != r.WindowStartMs {

@@ -41,14 +41,14 @@ func newLockCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "lock POLICY -- COMMAND [ARGUMENT...]",
 		GroupID: groupPolicies,
-		Short:   "Run a command while no other one runs, or only a few",
-		Long: `Wait for a permit of a policy with concurrency, run COMMAND, and give the permit
-back. With a limit of 1 the policy is a lock. Whoever came first is served first,
-wherever it waits.
+		Short:   "Run a command under a distributed lock or semaphore",
+		Long: `Wait for a permit of a concurrency policy, run COMMAND, and release the permit.
+A policy with a limit of 1 is a lock. Waiters are served in order of arrival,
+across all machines.
 
-COMMAND has the fencing token in ` + lockTokenVariable + `: a number that is larger than
-that of everybody who had a permit before. What COMMAND changes should refuse
-smaller ones than it has seen.
+COMMAND receives a fencing token in ` + lockTokenVariable + `. The token is larger than
+that of every earlier holder. A resource that COMMAND changes should reject
+tokens that are smaller than the largest one it has seen.
 
 The permit is held until COMMAND and all processes that it started have exited.
 Processes that COMMAND leaves behind get SIGTERM, and SIGKILL after --kill-after.
@@ -58,9 +58,14 @@ answered in time, or tkcoord lock is killed, SIGKILL follows SIGTERM after a
 sixteenth of --ttl. A job that is suspended with Ctrl-Z keeps its permit. On
 macOS, a process that detaches from COMMAND quickly can be missed.
 
-The exit code is that of COMMAND, or 128 and the number of the signal that ended
-it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
---wait was over, 125 another reason, 126 it cannot be run, 127 it was not found.`,
+The exit code is that of COMMAND, or 128 plus the number of the signal that
+terminated it, or one of these:
+
+  123  the permit was lost, and COMMAND was terminated
+  124  --wait expired before a permit was available
+  125  COMMAND did not run for another reason
+  126  COMMAND could not be started
+  127  COMMAND was not found`,
 		Example: `  tkcoord lock deploy -- ./deploy.sh production
   tkcoord lock deploy --wait 1m -- sh -c 'echo "my token is $` + lockTokenVariable + `"'`,
 		Args: func(cmd *cobra.Command, args []string) error {
@@ -94,10 +99,10 @@ it. 123: the permit was lost, and COMMAND was ended. COMMAND did not run: 124
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&flags.key, "key", "", "the lock's `name` under a policy that has one for each key (perKey)")
+	f.StringVar(&flags.key, "key", "", "`name` of the lock, for a policy with perKey")
 	f.Int64VarP(&flags.permits, "permits", "n", flags.permits, "how many permits to take")
-	f.DurationVar(&flags.wait, "wait", flags.wait, "how long to wait; 0 is not at all, and without this flag there is no end")
-	f.DurationVar(&flags.ttl, "ttl", flags.ttl, "how long others wait after this process has died, 1s to 30s")
+	f.DurationVar(&flags.wait, "wait", flags.wait, "how long to wait for a permit; 0 means not at all, and the default is forever")
+	f.DurationVar(&flags.ttl, "ttl", flags.ttl, "how long the permit stays held after this process has died, 1s to 30s")
 	f.DurationVar(&flags.killAfter, "kill-after", flags.killAfter, "how long processes of COMMAND have between SIGTERM and SIGKILL")
 	f.Lookup("wait").DefValue = "0s" // NB: help omits a default of zero, and -1ns would be confusing.
 	return cmd
@@ -170,10 +175,10 @@ func (a *cli) printWaiting(policy string, q edge.Queue) {
 		text += "/" + q.Key
 	}
 	if q.Holder != "" {
-		text += ", which " + q.Holder + " has"
+		text += ", held by " + q.Holder
 	}
 	if q.Ahead > 0 {
-		text += fmt.Sprintf("; %d before this one", q.Ahead)
+		text += fmt.Sprintf("; %d ahead in the queue", q.Ahead)
 	}
 	fmt.Fprintln(a.stderr, "tkcoord: lock: "+oneLine(text))
 }

@@ -13,7 +13,7 @@ import (
 )
 
 func newMemberCommand(a *cli) *cobra.Command {
-	cmd := newGroupCommand("member", "List the nodes of a cluster, hand over leadership, take a node down or out",
+	cmd := newGroupCommand("member", "List, stop or remove the nodes of a cluster, or transfer leadership",
 		newMemberListCommand(a),
 		newMemberSafeCommand(a),
 		newMemberTransferCommand(a),
@@ -31,11 +31,12 @@ func newMemberListCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
 		Short: "List the nodes of a cluster with their addresses",
-		Long: `List the nodes of a cluster with their addresses, as the first node that answers
-sees them. 'tkcoord status' also asks each of them; -o json has more of each.
+		Long: `List the nodes of a cluster with their addresses, as seen by the first node that
+responds. -o json shows more details. To query every node, use 'tkcoord status'.
 
-A node that lost its disk comes back as a new server. Until that one votes both are
-listed, and told apart by their server ids: other commands take those, too.`,
+A node that lost its disk rejoins as a new Raft server. Until the new server is
+a voter, both servers are listed, with different server IDs. Other commands
+accept a server ID in place of a node name.`,
 		Example:           "  tkcoord member list -o json",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -99,12 +100,12 @@ func newMemberRemoveCommand(a *cli) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
 		Use:   "remove NODE",
-		Short: "Take a node out of a cluster for good",
-		Long: `Take a node out of a cluster for good. It cannot come back with its data
-directory. The removal has to be confirmed, unless --yes is given.
+		Short: "Remove a node from a cluster permanently",
+		Long: `Remove a node from a cluster permanently. The node cannot rejoin with its
+current data directory. The command asks for confirmation unless --yes is given.
 
-If it is not known whether a removal was done, repeat the command: it is no error
-that the node is out already.`,
+If you do not know whether a removal succeeded, run the command again. Removing
+a node that was already removed is not an error.`,
 		Example: `  tkcoord member remove n3
   tkcoord member remove n3 --yes`,
 		Args:              wantArgs(1, 1, "one NODE"),
@@ -138,7 +139,7 @@ func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool
 			err = nil
 		}
 		if errors.Is(err, errNotConfirmed) {
-			return hint(err, "--yes does not ask")
+			return hint(err, "--yes skips the confirmation")
 		}
 		if err != nil {
 			return err
@@ -175,9 +176,9 @@ func removalText(members []*tkcoordv1.Member, node string) (string, error) {
 	}
 	switch {
 	case m.Replaced:
-		return fmt.Sprintf("%s was replaced, and leaves by itself when the new server votes.", node), nil
+		return fmt.Sprintf("%s was replaced, and is removed automatically when the new server becomes a voter.", node), nil
 	case !m.Voter:
-		return fmt.Sprintf("%s has no vote.", node), nil
+		return fmt.Sprintf("%s is not a voter.", node), nil
 	}
 	voters := 0
 	for _, m := range members {

@@ -12,13 +12,14 @@ import (
 func newMemberSafeCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:   "safe NODE",
-		Short: "Say whether a node may be taken down now",
-		Long: fmt.Sprintf(`Say whether a node may be taken down now, to restart it, upgrade it or give it a
-new disk. It may, if the other voters that answer and have caught up are a majority,
-no change of the members is under way, and no new server waits to vote.
+		Short: "Check whether it is safe to stop a node",
+		Long: fmt.Sprintf(`Check whether it is safe to stop a node now, for example to restart it, upgrade
+it or replace its disk. It is safe if the other voters that are reachable and up
+to date form a majority, no membership change is in progress, and no new server
+is waiting to become a voter.
 
-The exit code is 0 if it may and %d if it may not; then the reason is printed. The
-node itself answers the same at /safez.`, exitNo),
+The exit code is 0 if it is safe. Otherwise the exit code is %d, and the reason
+is printed. Each node serves the same check for itself at /safez.`, exitNo),
 		Example: `  tkcoord member safe n2
   until tkcoord member safe n2; do sleep 1; done`,
 		Args:              wantArgs(1, 1, "one NODE"),

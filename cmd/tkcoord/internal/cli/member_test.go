@@ -35,7 +35,7 @@ func TestMemberRemove(t *testing.T) {
 	}{
 		{"unknown", "y\n", "n9", exitFailed, `tkcoord: member remove: node "n9": no such member\n`},
 		{"not confirmed", "no\n", "n3", exitFailed,
-			question + `tkcoord: member remove: not confirmed: nothing was changed \(--yes does not ask\)\n`},
+			question + `tkcoord: member remove: not confirmed: nothing was changed \(--yes skips the confirmation\)\n`},
 		{"nobody there", "", "n3", exitFailed, question + `\ntkcoord: member remove: not confirmed: .*\n`},
 		{"no vote", "y\n", "n4", exitDone, `n4 has no vote. Remove it\? \[y/N\] `},
 		{"confirmed", "y\n", "n3", exitDone, question},
@@ -70,7 +70,7 @@ func TestMemberAmbiguous(t *testing.T) {
 	remove("n3").wants(t, exitFailed,
 		`tkcoord: member remove: several servers are named "n3": n3/3 \(voter\), n3/0 \(replaced\) \(name one of them by its id\)\n`)
 	remove("n3/0").wants(t, exitFailed,
-		`n3/0 was replaced, and leaves by itself when the new server votes. Remove it\? \[y/N\] .*no such member\n`)
+		`n3/0 was replaced, and is removed automatically when the new server becomes a voter. Remove it\? \[y/N\] .*no such member\n`)
 }
 
 func TestDigest(t *testing.T) {

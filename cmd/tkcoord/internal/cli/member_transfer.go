@@ -12,7 +12,7 @@ import (
 func newMemberTransferCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:   "transfer [NODE]",
-		Short: "Hand leadership to a voter, or to one that is up to date",
+		Short: "Transfer leadership to a given voter, or to any that is up to date",
 		Example: `  tkcoord member transfer
   tkcoord member transfer n2`,
 		Args:              wantArgs(0, 1, "at most one NODE"),
@@ -86,7 +86,7 @@ func (a *cli) showTransfer(l *tkcoordv1.Leader) error {
 		return writeJSON(a.stdout, report)
 	}
 	if l == nil {
-		return a.print("leadership was handed over\n")
+		return a.print("leadership was transferred\n")
 	}
 	return a.print("leader: %s at %s, term %d\n", l.NodeId, l.Address, l.Term)
 }

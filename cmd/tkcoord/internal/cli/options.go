@@ -49,14 +49,14 @@ var globalFlags = []string{"addr", "output", "timeout", "tls-dir", "tls-ca", "tl
 func (o *options) register(root *cobra.Command) {
 	f := root.PersistentFlags()
 	f.StringSliceVar(&o.addrs, "addr", o.addrs, "gRPC `addresses` of nodes, tried in this order; the port may be left out")
-	f.StringVarP(&o.output, "output", "o", o.output, "`form` of the answer: table or json")
-	f.DurationVar(&o.timeout, "timeout", o.timeout, "how long to wait for each answer of the cluster")
+	f.StringVarP(&o.output, "output", "o", o.output, "output `format`: table or json")
+	f.DurationVar(&o.timeout, "timeout", o.timeout, "timeout of each request to the cluster")
 	f.StringVar(&o.tls.dir, "tls-dir", "", "use TLS with the ca.pem, client.pem and client-key.pem of this `directory`")
-	f.StringVar(&o.tls.ca, "tls-ca", "", "use TLS; `file` with the certificates that nodes are checked against")
-	f.StringVar(&o.tls.cert, "tls-cert", "", "use TLS; `file` with the certificate to show")
-	f.StringVar(&o.tls.key, "tls-key", "", "use TLS; `file` with the key of the certificate to show")
+	f.StringVar(&o.tls.ca, "tls-ca", "", "use TLS; `file` with the CA certificates for verifying nodes")
+	f.StringVar(&o.tls.cert, "tls-cert", "", "use TLS; `file` with the client certificate")
+	f.StringVar(&o.tls.key, "tls-key", "", "use TLS; `file` with the key of the client certificate")
 	f.StringVar(&o.tokenFile, "token-file", "",
-		"`file` with the token to show, where TLS ends before the node; "+tokenVariable+" may have the token itself")
+		"`file` with an access token, for nodes behind a proxy that terminates TLS; "+tokenVariable+" can hold the token instead")
 	_ = root.MarkPersistentFlagFilename("token-file")
 	for _, name := range []string{"tls-ca", "tls-cert", "tls-key"} {
 		_ = root.MarkPersistentFlagFilename(name, "pem")

@@ -16,7 +16,7 @@ func writeJSON(w io.Writer, v any) error {
 	enc.SetEscapeHTML(false)
 	enc.SetIndent("", "  ")
 	if err := enc.Encode(v); err != nil {
-		return fmt.Errorf("write the answer: %w", err)
+		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil
 }
@@ -50,7 +50,7 @@ func (t *table) write(w io.Writer) error {
 		_, _ = fmt.Fprintln(tw, strings.Join(row, "\t")) // Flush reports write errors
 	}
 	if err := tw.Flush(); err != nil {
-		return fmt.Errorf("write the answer: %w", err)
+		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil
 }
@@ -79,7 +79,7 @@ func wrapText(indent, text string) string {
 // print writes formatted text to stdout.
 func (a *cli) print(format string, args ...any) error {
 	if _, err := fmt.Fprintf(a.stdout, format, args...); err != nil {
-		return fmt.Errorf("write the answer: %w", err)
+		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil
 }

@@ -23,10 +23,10 @@ type parentOptions struct {
 }
 
 func (o *parentOptions) register(f *pflag.FlagSet) {
-	f.StringSliceVar(&o.addresses, "parent", nil, "gRPC `addresses` of nodes of another cluster: this one is a region of it, "+
-		"under the name of --cluster, once 'tkcoord region add' was run there. Give it to all nodes; see docs/regions.md")
+	f.StringSliceVar(&o.addresses, "parent", nil, "gRPC `addresses` of the parent cluster; this cluster becomes its region, "+
+		"named by --cluster, after 'tkcoord region add' is run there. Set it on all nodes; see docs/regions.md")
 	f.StringVar(&o.ca, "parent-ca", "",
-		"`file` with the certificates that the parent is checked against, if they are not those of --tls-ca")
+		"`file` with the CA certificates for verifying the parent; the default is --tls-ca")
 	f.StringVar(&o.tokenFile, "parent-token-file", "", "`file` with this region's token, for a parent that has no TLS of its own")
 }
 
@@ -43,7 +43,7 @@ func (o *serveOptions) validateParent() error {
 			errs = append(errs, fmt.Errorf("--parent: %s is this node itself", a))
 		case host != "localhost" && !net.ParseIP(host).IsLoopback() && !secure && !o.insecure:
 			errs = append(errs, fmt.Errorf("--parent: %s is on another machine: give --tls-cert, --tls-key and --tls-ca, "+
-				"or --insecure if everyone on the way may change limits", a))
+				"or --insecure if you trust everyone on the network path", a))
 		}
 	}
 	switch {

@@ -18,19 +18,20 @@ func newPolicyApplyCommand(a *cli) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
 		Use:   "apply -f FILE",
-		Short: "Make the policies of a cluster those of a file",
-		Long: `Make the policies of a cluster those of a file, all or nothing.
+		Short: "Apply the policies of a file to a cluster",
+		Long: `Apply the policies of a file to a cluster, in one atomic change.
 
-The plan is shown first. On a terminal it has to be confirmed, unless --yes is
-given. If the policies change between the plan and its application, nothing is
-applied. Policies that are not in the file stay, unless --prune is given.
+The plan is shown first. On a terminal, the command asks for confirmation unless
+--yes is given. If the cluster's policies change after the plan was made,
+nothing is applied. Policies that are not in the file are kept unless --prune is
+given.
 
 ` + severalFilesHelp + `
 
 ` + localHelp + `
 
-Keys of the file that are unknown or have no effect are warned about. In files of
-version 2, or with --strict, they are problems, and nothing is applied.`,
+Keys in the file that are unknown or have no effect cause warnings. In files of
+version 2, or with --strict, they are errors, and nothing is applied.`,
 		Example: `  tkcoord policy apply -f limits.yaml
   tkcoord policy apply -f limits.yaml --prune --yes
   tkcoord policy apply -f limits.yaml -f policies.d
@@ -41,7 +42,7 @@ version 2, or with --strict, they are problems, and nothing is applied.`,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if slices.Contains(flags.files, stdinPath) && !yes && a.isInteractive() {
-				return usagef("-f - takes stdin, where the confirmation would come from: add --yes")
+				return usagef("-f - reads stdin, so the command cannot ask for confirmation: add --yes")
 			}
 			c, err := a.connect(cmd)
 			if err != nil {

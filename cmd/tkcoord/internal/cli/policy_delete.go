@@ -15,10 +15,10 @@ func newPolicyDeleteCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "delete NAME...",
 		Short: "Delete policies",
-		Long: `Delete policies, all of those named or none.
+		Long: `Delete the named policies in one atomic change.
 
-The plan is shown first. On a terminal it has to be confirmed, unless --yes is
-given.`,
+The plan is shown first. On a terminal, the command asks for confirmation unless
+--yes is given.`,
 		Example: `  tkcoord policy delete api
   tkcoord policy delete api uploads --yes`,
 		Args:              wantArgs(1, -1, "NAME..."),

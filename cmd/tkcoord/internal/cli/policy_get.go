@@ -15,18 +15,18 @@ func newPolicyGetCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "get [NAME]...",
 		Short: "Print policies as a file, or with their counters",
-		Long: `Print policies, all or those named.
+		Long: `Print the named policies, or all policies.
 
-The answer is a policy file in YAML, which policy apply takes back, unless
---output or --counters ask for another form. The table has the counters of each
-policy, in credits: KEYS, OUT and USED are sums over its windows that have a
-record now, the other columns count since the policy was made. WORST is the
-largest use of a window minus its limit: it never goes above 0. For a tokenBucket
-LIMIT and WINDOW are its capacity and refill, and for a policy that limits only
-concurrency its slots. JSON has more counters.
+By default the output is a YAML policy file, which 'tkcoord policy apply'
+accepts. With --counters it is a table of each policy's counters. KEYS, OUT
+(outstanding credits) and USED are sums over the policy's live windows. USED
+TOTAL and REFUSED count from the policy's creation. WORST is the highest usage
+of any window minus its limit, and never exceeds 0. For a tokenBucket, LIMIT and
+WINDOW show the capacity and the refill rate. For a policy that limits only
+concurrency, LIMIT shows the slots. -o json has more counters.
 
-With --stale the first node that answers says what it has, also without a leader.
-That may be old, or never have come into force.`,
+With --stale, the first node that responds returns its own copy, even if there
+is no leader. That copy may be out of date, or may never have taken effect.`,
 		Example: `  tkcoord policy get > limits.yaml
   tkcoord policy get api --counters
   tkcoord policy get --stale --addr 10.0.0.2 > limits.yaml
@@ -40,7 +40,7 @@ That may be old, or never have come into force.`,
 			defer c.Close()
 			res, err := fetchPolicies(cmd.Context(), c, &tkcoordv1.GetPoliciesRequest{Names: names, Stale: stale})
 			if unavailable, ok := errors.AsType[*unavailableError](err); ok && unavailable.nodeResponded && !stale {
-				err = hint(err, "--stale shows what a node has without a leader")
+				err = hint(err, "--stale reads a node's own copy without a leader")
 			}
 			if err != nil {
 				return err
@@ -56,7 +56,7 @@ That may be old, or never have come into force.`,
 		},
 	}
 	cmd.Flags().BoolVar(&counters, "counters", false, "print a table with the counters, as -o table does")
-	cmd.Flags().BoolVar(&stale, "stale", false, "take what the node has, also if it knows no leader")
+	cmd.Flags().BoolVar(&stale, "stale", false, "read the node's own copy, even if there is no leader")
 	return cmd
 }
 
@@ -70,16 +70,16 @@ func writePolicies(w io.Writer, format string, res *tkcoordv1.GetPoliciesRespons
 	}
 	old := ""
 	if s := res.Stale; s != nil {
-		old = fmt.Sprintf("# Stale: what node %s has, as of %s on the cluster clock.\n", s.NodeId, formatMillis(s.ClockMs))
+		old = fmt.Sprintf("# Stale: the copy of node %s, as of %s on the cluster clock.\n", s.NodeId, formatMillis(s.ClockMs))
 	}
 	if format == formatTable {
 		if _, err := io.WriteString(w, old); err != nil {
-			return fmt.Errorf("write the answer: %w", err)
+			return fmt.Errorf("write the output: %w", err)
 		}
 		return countersTable(res, all).write(w)
 	}
 	if _, err := w.Write(append([]byte(old), policy.Format(all)...)); err != nil {
-		return fmt.Errorf("write the answer: %w", err)
+		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil
 }

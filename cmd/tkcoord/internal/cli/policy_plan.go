@@ -23,14 +23,14 @@ type planFlags struct {
 func (f *planFlags) register(cmd *cobra.Command) {
 	cmd.Flags().StringArrayVarP(&f.files, "file", "f", nil, "policy `file` or directory, - for stdin; may be repeated")
 	cmd.Flags().BoolVar(&f.prune, "prune", false, "delete the policies that are in none of the files")
-	cmd.Flags().BoolVar(&f.local, "local", false, "in a region: the policies are meant to count only the requests of this region")
+	cmd.Flags().BoolVar(&f.local, "local", false, "in a region: confirm that the policies count only the requests of this region")
 	registerStrict(cmd.Flags(), "strict", &f.strict)
 	_ = cmd.MarkFlagFilename("file", "yaml", "yml", "json")
 }
 
 // registerStrict defines the flag that turns warnings about a policy file into errors.
 func registerStrict(f *pflag.FlagSet, name string, strict *bool) {
-	f.BoolVar(strict, name, false, "refuse keys of the policy file that are unknown or have no effect, as in files of version 2")
+	f.BoolVar(strict, name, false, "reject keys in the policy file that are unknown or have no effect, as in files of version 2")
 }
 
 func newPolicyPlanCommand(a *cli) *cobra.Command {
@@ -45,11 +45,11 @@ func newPolicyPlanCommand(a *cli) *cobra.Command {
 
 ` + localHelp + `
 
-Keys of the file that are unknown or have no effect are warned about. In files of
-version 2, or with --strict, they are problems, and the file is refused.
+Keys in the file that are unknown or have no effect cause warnings. In files of
+version 2, or with --strict, they are errors, and the file is rejected.
 
-With --detailed-exitcode the exit code is 0 if there is nothing to change and 3
-if there is, for scripts; without it both are 0.`,
+With --detailed-exitcode, the exit code is 3 if the plan has changes and 0 if it
+has none. Without that flag, it is 0 in both cases.`,
 		Example: `  tkcoord policy plan -f limits.yaml
   tkcoord policy plan -f limits.yaml -f policies.d
   tkcoord policy plan -f limits.yaml --prune --detailed-exitcode`,

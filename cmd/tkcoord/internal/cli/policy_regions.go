@@ -13,8 +13,8 @@ import (
 
 // localHelp is the part of the help of policy plan and policy apply that is about regions.
 const localHelp = `Policies for a tree of regions are applied at the root. A policy that is applied
-in a region counts only the requests of that region, so it is refused unless
---local says that this is meant.`
+in a region counts only the requests of that region, so it is rejected unless
+you confirm that with --local.`
 
 // checkRegions adapts a plan to its cluster's position in a tree of regions. It adds warnings, and
 // fails if the cluster would reject the plan. wanted are the policies in the files.
@@ -127,7 +127,7 @@ func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 		}
 		if int(q.RegionMinimum)*len(regions) > int(policy.Whole) {
 			c.Notes = append(c.Notes,
-				fmt.Sprintf("warning: the reserves of %d regions are more than the limit: those that ask last get less", len(regions)))
+				fmt.Sprintf("warning: the guaranteed minimums of %d regions exceed the limit: the last regions get less", len(regions)))
 		}
 	}
 }

@@ -106,7 +106,7 @@ func TestPolicyApply(t *testing.T) {
 			return copy(p, "y\n"), nil
 		})}
 		r := tkcoordStdin(t, change, "policy", "apply", "-f", file, "--addr", addr)
-		r.wants(t, exitFailed, `Apply this\? \[y/N\] tkcoord: policy apply: nothing was applied: the policies changed meanwhile `+
+		r.wants(t, exitFailed, `Apply this\? \[y/N\] tkcoord: policy apply: nothing was applied: the policies were changed concurrently `+
 			`\(the plan was made on version 1: run the command again for a new one\)\n`)
 	})
 	t.Run("confirmed", func(t *testing.T) {

@@ -18,28 +18,32 @@ func newRecoverCommand(a *cli) *cobra.Command {
 	var stopBefore uint64
 	cmd := &cobra.Command{
 		Use:     "recover",
-		Short:   "Make a cluster out of the node that is left, when the majority is gone for good",
+		Short:   "Rebuild a cluster from a surviving node after losing the majority",
 		GroupID: groupCluster,
-		Long: `Make a cluster out of the node that is left, when the majority is gone for good.
-Run it on the machine of that node, while the node is stopped. If several are left,
-take the one with the newest log: --dry-run shows it, and changes nothing.
+		Long: `Rebuild a cluster from a surviving node after the majority is permanently lost.
+Run the command on that node's machine while the node is stopped. If several
+nodes survive, choose the one with the newest log. --dry-run shows a node's log
+position and changes nothing.
 
-The node becomes a cluster of its own, with the id and all policies of the old one.
-Start it then; the others join it with empty data directories. With their old ones
-they are refused.
+The node becomes a single-node cluster with the ID and all policies of the old
+cluster. Start it, and then start the other nodes with empty data directories.
+Nodes that keep their old data directories are rejected.
 
-What the lost nodes granted last is not known. So a budget that may have credits out
-serves again when its window has ended, which the command prints. With --learn that
-is after one longest lease: edges report what they used by then, and those that
-cannot be heard may exceed the limit by what is printed. A fleetBudget waits for its
-next window all the same.
+The last grants of the lost nodes are unknown. A budget that may have
+outstanding credits therefore denies requests until its window ends; the command
+prints these times. With --learn, a budget serves again after one maximum lease
+TTL, by which time the edges have reported their usage. Unreachable edges may
+then exceed the limit by the printed amount. A fleetBudget waits for its next
+window even with --learn.
 
-If a log entry halts every node, stop all nodes and give its index, which a halting
-node logs, to --stop-before. That entry and all later ones are discarded, and
-limits are protected as after any other recovery. It also works for a damaged entry.
+If a log entry halts every node, stop all nodes and pass the entry's index,
+which the halting node logs, to --stop-before. That entry and all later ones are
+discarded, and limits are protected as after any other recovery. This also works
+for a damaged entry.
 
-It refuses while the node runs, while others have a leader or a majority, and if one of
-them has a newer log. --addr names nodes to ask beside those that this one knew.`,
+The command refuses to run if the node is running, if other nodes have a leader
+or could form a majority with it, or if another node has a newer log. It queries
+the members that this node knew, and any nodes given with --addr.`,
 		Example: `  tkcoord recover --data tkcoord-data --dry-run
   tkcoord recover --data tkcoord-data
   tkcoord recover --data tkcoord-data --learn --yes
@@ -63,7 +67,7 @@ them has a newer log. --addr names nodes to ask beside those that this one knew.
 		},
 	}
 	r.register(cmd.Flags())
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "only show what is there and what would be done")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the node's state and the plan, and change nothing")
 	cmd.Flags().Uint64Var(&stopBefore, "stop-before", 0, "discard the log entry with this `index` and all later ones")
 	registerYes(cmd, &r.yes)
 	return cmd
@@ -112,14 +116,14 @@ func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefor
 		return nil
 	case len(objections) > 0 && !r.force:
 		return hint(errors.New(strings.Join(objections, "; ")),
-			"nothing was changed. --force does it all the same: then two clusters may grant the same budgets, "+
-				"and what this node does not have is lost")
+			"nothing was changed. --force proceeds anyway, but two clusters may then grant the same budgets, "+
+				"and any entries that this node lacks are lost")
 	}
 	for _, o := range objections {
-		fmt.Fprintf(a.stderr, "in spite of this: %s\n", o)
+		fmt.Fprintf(a.stderr, "overridden by --force: %s\n", o)
 	}
 	if err := a.confirmRecovery(ctx, r,
-		fmt.Sprintf("Make node %s a cluster of its own? The old one must be gone for good.", offline.Node)); err != nil {
+		fmt.Sprintf("Make node %s a single-node cluster? The old cluster must be permanently lost.", offline.Node)); err != nil {
 		return err
 	}
 	if err := offline.Recover(); err != nil {
@@ -138,7 +142,7 @@ func (a *cli) confirmRecovery(ctx context.Context, r *recoveryPlan, question str
 	}
 	err := a.confirm(ctx, "%s", question)
 	if errors.Is(err, errNotConfirmed) {
-		return hint(err, "--yes does not ask")
+		return hint(err, "--yes skips the confirmation")
 	}
 	return err
 }
@@ -152,9 +156,9 @@ func explainRecoveryError(err error) error {
 	case errors.Is(err, transport.ErrCannotStop):
 		return hint(err, "check the index, and run this on a node that halted at the entry")
 	case errors.Is(err, transport.ErrNoNode):
-		return hint(err, "--data names the directory that tkcoord serve has")
+		return hint(err, "--data must be the data directory of tkcoord serve")
 	case errors.Is(err, transport.ErrRuns):
-		return hint(err, "stop it first, if its cluster is really lost: tkcoord status tells")
+		return hint(err, "check with tkcoord status that the cluster is really lost, then stop the node")
 	}
 	return explainStartError(err)
 }

@@ -32,9 +32,9 @@ func (o peerState) String() string {
 		if o.res.Leader != nil {
 			leader = "leader " + o.res.Leader.NodeId
 		}
-		return fmt.Sprintf("runs, and has entry %d of term %d and %s", o.res.LastIndex, o.res.LastTerm, leader)
+		return fmt.Sprintf("running, with entry %d of term %d and %s", o.res.LastIndex, o.res.LastTerm, leader)
 	case o.running:
-		return fmt.Sprintf("runs, and did not say what it has: %v", o.err)
+		return fmt.Sprintf("running, but did not report its status: %v", o.err)
 	}
 	return "does not answer at " + o.raftAddress
 }
@@ -99,7 +99,7 @@ func recoveryObjections(offline *transport.Remains, generation uint64, others []
 	object := func(format string, args ...any) { why = append(why, fmt.Sprintf(format, args...)) }
 	member := slices.ContainsFunc(offline.Members, func(m transport.BackupMember) bool { return m.ServerID == offline.Server })
 	if !member {
-		object("node %s was no member of the cluster any more when it was stopped: its log may be old", offline.Node)
+		object("node %s was no longer a member of the cluster when it stopped: its log may be out of date", offline.Node)
 	}
 	voters := 1
 	var running []string

@@ -28,9 +28,9 @@ type recoveryPlan struct {
 }
 
 func (r *recoveryPlan) register(f *pflag.FlagSet) {
-	f.StringVar(&r.data, "data", "tkcoord-data", "data `directory` of the node, as tkcoord serve has it")
-	f.BoolVar(&r.learn, "learn", false, "let budgets serve again after one longest lease, with what edges report by then")
-	f.BoolVar(&r.force, "force", false, "do it in spite of what speaks against it")
+	f.StringVar(&r.data, "data", "tkcoord-data", "data `directory` of the node, the same as for tkcoord serve")
+	f.BoolVar(&r.learn, "learn", false, "let budgets serve again after one maximum lease TTL, based on the usage that edges report by then")
+	f.BoolVar(&r.force, "force", false, "proceed even if the safety checks fail")
 	// Accept --data-dir for --data, so that an operator need not recall the exact name during an
 	// outage.
 	f.SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
@@ -94,7 +94,7 @@ func (r *recoveryPlan) table() *table {
 		t.row("POLICY", "SERVES AGAIN")
 	}
 	for _, p := range r.reopenings {
-		when := "at once"
+		when := "immediately"
 		if p.At > r.clockAfter {
 			when = fmt.Sprintf("%s, in %v", formatSeconds(int64(p.At)+999), (time.Duration(p.At-r.clockAfter) * time.Millisecond).Round(time.Second))
 		}
@@ -114,7 +114,7 @@ func (r *recoveryPlan) regionsText() string {
 		return ""
 	}
 	return wrapText("", "Regions must reach this cluster by then, or be stopped. "+
-		"One that is cut off may spend a reserve that this state does not know.")
+		"A region that is cut off may spend a guaranteed minimum that this state does not record.")
 }
 
 // A reopeningReport says, in JSON output, when a policy serves again after a recovery.

@@ -13,12 +13,12 @@ func newRefusedCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:     "refused",
 		GroupID: groupCluster,
-		Short:   "Show who may not do what it tried",
-		Long: `Show callers whose role did not allow what they tried, with what to change.
+		Short:   "Show callers whose role did not permit their calls",
+		Long: `Show the callers whose role did not permit a call, and what to change.
 
-Nodes remember them since their start. Those with --roles warn let such calls
-pass; set --roles enforce once nobody is listed any more who should be served. The
-exit code is 3 if somebody is listed.`,
+Each node remembers these calls since it started. A node with --roles warn
+records such calls but still serves them. Switch to --roles enforce once no
+legitimate caller is listed. The exit code is 3 if any caller is listed.`,
 		Example:           "  tkcoord refused\n  tkcoord refused -o json | jq -r '.refused[].name'",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -99,14 +99,14 @@ func (a *cli) showRefused(r *refusedReport) error {
 		}
 	}
 	if len(r.Refused) == 0 {
-		return a.print("nobody was refused\n")
+		return a.print("no calls were refused\n")
 	}
 	for _, x := range r.Refused { // NB: a table would not fit into 80 columns.
 		passed := ""
 		if x.Passed {
 			passed = ", let through"
 		}
-		err := a.print("%s  %s (%s) from %s at %s, %s%s\n    %s\n", formatSeconds(x.LastMs), cmp.Or(x.Name, "somebody"), cmp.Or(x.Role, "no role"),
+		err := a.print("%s  %s (%s) from %s at %s, %s%s\n    %s\n", formatSeconds(x.LastMs), cmp.Or(x.Name, "anonymous"), cmp.Or(x.Role, "no role"),
 			x.Address, x.Node, pluralize(x.Calls, "call"), passed, x.Reason)
 		if err != nil {
 			return err

@@ -29,13 +29,14 @@ func newRegionAddCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "add NAME",
 		Short: "Let a cluster join as a region",
-		Long: `Let the cluster with this name join as a region. Run it at the parent, before or
-after that cluster is started with --parent. Until then the cluster gets nothing
-from the parent, and 'tkcoord regions' lists it there. It joins by itself within
-about a second. From then on it can draw on all budgets of the root.
+		Long: `Allow the cluster with this name to join as a region. Run the command at the
+parent, before or after that cluster is started with --parent. Until it is
+added, the cluster gets nothing from the parent, and 'tkcoord regions' at the
+parent lists it as waiting. Once added, it joins within about a second, and can
+then lease credits from all budgets of the root.
 
-The command also takes back a region that was removed, or that was declared
-destroyed and has returned since.`,
+The command also readmits a region that was removed, or that was declared
+destroyed and has since returned.`,
 		Example: `  tkcoord region add eu
   tkcoord region add eu --ca eu-ca.pem`,
 		Args: wantArgs(1, 1, "one NAME"),
@@ -90,20 +91,22 @@ func newRegionRemoveCommand(a *cli) *cobra.Command {
 	var yes, destroyed bool
 	cmd := &cobra.Command{
 		Use:   "remove NAME",
-		Short: "Grant a region nothing more",
-		Long: `Grant a region nothing more, until 'tkcoord region add'. Run it at the parent.
+		Short: "Stop granting credits to a region",
+		Long: `Stop granting credits to a region, until 'tkcoord region add' readmits it. Run
+the command at the parent.
 
-What the region holds stays counted until the windows end. Its reserves are held
-back until it has heard of this, so the command never exceeds a limit.
+The credits that the region holds stay counted until their windows end. Its
+guaranteed minimums stay set aside until the region has acknowledged the
+removal, so the command never causes a limit to be exceeded.
 
---destroyed can exceed limits. With it you declare that no node of the region
-will ever run again, and the parent frees the region's reserves and its name.
-The parent cannot tell a destroyed region from one that is cut off. A region
-that is only cut off goes on spending its reserves: with a limit of 20 and a
-reserve of 5, up to 25 are admitted for each key in every window. The command
-shows these figures for your policies and asks for confirmation; without a
-terminal it needs --yes. If the region returns, it is refused and both clusters
-raise an alarm.`,
+--destroyed can cause limits to be exceeded. With it you declare that no node of
+the region will ever run again, and the parent frees the region's guaranteed
+minimums and its name. The parent cannot distinguish a destroyed region from one
+that is cut off. A region that is only cut off keeps spending its minimums: with
+a limit of 20 and a minimum of 5, up to 25 are admitted for each key in every
+window. The command shows these figures for your policies and asks for
+confirmation; without a terminal it needs --yes. If the region returns, it is
+refused and both clusters raise an alarm.`,
 		Example: `  tkcoord region remove eu
   tkcoord region remove eu --destroyed`,
 		Args: wantArgs(1, 1, "one NAME"),
@@ -113,7 +116,7 @@ raise an alarm.`,
 				req := &tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: name, ConfirmDestroyed: true}
 				return a.changeRegion(cmd, req, "region "+name+" is declared destroyed", a.confirmDestroyed(name, yes))
 			}
-			ask := a.confirmRegionChange(yes, "Region "+name+" will deny all requests under the root's policies. Go on?")
+			ask := a.confirmRegionChange(yes, "Region "+name+" will deny all requests under the root's policies. Continue?")
 			return a.changeRegion(cmd, &tkcoordv1.RegionsChangeRequest{Change: "remove", Region: name}, "region "+name+" is removed", ask)
 		},
 	}
@@ -153,9 +156,9 @@ func (a *cli) confirmDestroyed(name string, yes bool) regionPreflight {
 // destroyRiskText says by how much each limit can be exceeded if a region that is declared
 // destroyed is still running. Only the direct regions of a root have guaranteed minimums.
 func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, atRoot bool) string {
-	lastContact := "has not been heard from"
+	lastContact := "has not been seen"
 	if region.SilentMs >= 0 {
-		lastContact = "was last heard from " + formatDuration(region.SilentMs) + " ago"
+		lastContact = "was last seen " + formatDuration(region.SilentMs) + " ago"
 	}
 	text := wrapText("", fmt.Sprintf("warning: region %s %s. The parent cannot tell whether it is destroyed or only cut off.",
 		region.Name, lastContact))
@@ -175,17 +178,17 @@ func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, a
 		}
 	}
 	if risks.Len() == 0 {
-		return text + wrapText("", "It has no reserves, so no limit is exceeded if it still runs. It will be refused when it returns.")
+		return text + wrapText("", "It has no guaranteed minimums, so no limit is exceeded if it still runs. It will be refused when it returns.")
 	}
-	return text + wrapText("", "If it still runs, it goes on spending its reserves while the parent grants the same credits to others. "+
+	return text + wrapText("", "If it still runs, it keeps spending its guaranteed minimums while the parent grants the same credits to others. "+
 		"These limits are then exceeded for each key, in every window, until it reaches the parent again:") + risks.String()
 }
 
 func newRegionClearAlarmCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:   "clear-alarm NAME",
-		Short: "End the alarm about a destroyed region that has returned",
-		Long: `End the alarm about a region that was declared destroyed and has returned. Run it
+		Short: "Clear the alarm about a destroyed region that has returned",
+		Long: `Clear the alarm about a region that was declared destroyed and has returned. Run it
 at the parent, at least 10 seconds after you have stopped the region's nodes. The
 region stays destroyed, and the alarm is raised again if it returns again.
 
@@ -206,13 +209,13 @@ func newRegionLeaveCommand(a *cli) *cobra.Command {
 		Short: "Make a region forget its parent and the root's policies",
 		Long: `Make a region forget its parent and the root's policies. Run it in the region.
 
-A region believes only the cluster that answered it first. After this command it
-joins the one that --parent names now, once it has been added there. Without
---parent it is a root.`,
+A region trusts only the first parent that accepted it. After this command, it
+joins the cluster that --parent names now, once it has been added there. If its
+nodes have no --parent, it becomes a root.`,
 		Example: `  tkcoord region leave --addr eu-1:7700`,
 		Args:    wantArgs(0, 0, ""),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			ask := a.confirmRegionChange(yes, "It will lose all policies of the root. Go on?")
+			ask := a.confirmRegionChange(yes, "It will lose all policies of the root. Continue?")
 			return a.changeRegion(cmd, &tkcoordv1.RegionsChangeRequest{Change: "leave"}, "the parent is forgotten", ask)
 		},
 	}
@@ -228,7 +231,7 @@ func (a *cli) confirmRegionChange(yes bool, question string) regionPreflight {
 			return nil
 		}
 		if err := a.confirm(ctx, "This is cluster %s.\n%s", now.Cluster, question); err != nil {
-			return hint(err, "--yes goes on without the question")
+			return hint(err, "--yes skips the confirmation")
 		}
 		return nil
 	}

@@ -19,14 +19,16 @@ func newRegionsCommand(a *cli) *cobra.Command {
 		Short:   "Show the parent and the regions of a cluster, and what they hold",
 		Long: `Show the parent and the regions of a cluster, and what they hold.
 
-In a region: HELD is what it has of the root's budgets, and LENT what it has
-given out of that. OUTAGE is what it does while its parent is away. The anchor
-is the newest answer of the parent: credits end at most one lease after it.
+In a region, HELD is the number of credits that the region holds of the root's
+budgets, and GRANTED is how many of those it has granted in turn. OUTAGE is how
+a policy behaves while the parent is unreachable. The clock sample comes from
+the parent's latest response. The region's credits expire at most one lease TTL
+after that sample.
 
-At a parent: HELD is what each region has in the current windows, USED what it
-last reported, and RESERVE what it owns of each key without asking. Clusters that
-wait for 'tkcoord region add', and destroyed regions that have returned, are
-listed at the end.`,
+At a parent, HELD is what each region holds in the current windows, USED is the
+usage that it last reported, and MINIMUM is its guaranteed minimum for each key.
+Clusters that are waiting for 'tkcoord region add', and destroyed regions that
+have returned, are listed at the end.`,
 		Example: `  tkcoord regions
   tkcoord regions --watch --addr eu-1:7700`,
 		Args: wantArgs(0, 0, ""),
@@ -68,7 +70,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		fmt.Fprintf(&b, "cluster %s is a root with %s\n", res.Cluster, pluralize(len(res.Regions), "region"))
 	} else {
 		b.WriteString(parentText(res.Cluster, p))
-		escrows.row("POLICY", "CALLS", "OUTAGE", "KEYS", "HELD", "LENT", "RESERVE", "REFUSED")
+		escrows.row("POLICY", "CALLS", "OUTAGE", "KEYS", "HELD", "GRANTED", "MINIMUM", "REFUSED")
 		for _, e := range p.Escrows {
 			calls := "here"
 			if e.Forwarded {
@@ -79,7 +81,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		write(&escrows, len(p.Escrows))
 	}
 	regions.row("REGION", "STATE", "ROUND TRIP", "EXCHANGES", "REFUSED")
-	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED", "RESERVE")
+	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED", "MINIMUM")
 	rows := 0
 	for _, r := range res.Regions {
 		regions.row(r.Name, regionState(r), formatDuration(r.RoundTripMs), r.Exchanges, r.Refused)
@@ -146,7 +148,7 @@ func nonmembersText(res *tkcoordv1.RegionsGetResponse) string {
 			continue
 		}
 		b.WriteString("\n" + wrapText("", fmt.Sprintf("!!! ALARM: region %s (%s) was declared destroyed and has returned; "+
-			"it last asked %s ago. It is refused. Limits with a reserve may have been exceeded.",
+			"it last asked %s ago. It is refused. Limits with a guaranteed minimum may have been exceeded.",
 			r.Name, oneLine(r.ClusterId), formatDuration(r.SilentMs))))
 		if findRegion(res.Regions, r.Name).GetClusterId() == "" {
 			fmt.Fprintf(&b, "  to take it back: tkcoord region add %s\n", r.Name)
@@ -167,7 +169,7 @@ func findRegion(all []*tkcoordv1.RegionStatus, name string) *tkcoordv1.RegionSta
 }
 
 func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
-	state, sample := "answers", "no anchor"
+	state, sample := "is reachable", "no clock sample"
 	switch {
 	case p.ClusterId == "":
 		state = "has not accepted it yet"
@@ -176,10 +178,10 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 	case p.Removed:
 		state = "has removed it"
 	case p.Unreachable:
-		state = "is away"
+		state = "is unreachable"
 	}
 	if p.ClockSampleAgeMs >= 0 {
-		sample = "anchor " + formatDuration(p.ClockSampleAgeMs) + " old"
+		sample = "clock sample " + formatDuration(p.ClockSampleAgeMs) + " old"
 	}
 	text := wrapText("", fmt.Sprintf("cluster %s is a region of %s",
 		cluster, cmp.Or(strings.Join(p.Addresses, ", "), "cluster "+p.ClusterId))) +
@@ -188,10 +190,10 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 		text += wrapText("", "problem: "+p.Problem)
 	}
 	if p.Destroyed {
-		text += wrapText("", "!!! ALARM: limits with a reserve may have been exceeded while this region was cut off")
+		text += wrapText("", "!!! ALARM: limits with a guaranteed minimum may have been exceeded while this region was cut off")
 	}
 	if p.ClusterId == "" {
-		text += fmt.Sprintf("it joins after this was run at the parent: tkcoord region add %s\n", cluster) +
+		text += fmt.Sprintf("to let it join, run this at the parent: tkcoord region add %s\n", cluster) +
 			"  with --ca FILE if this cluster has a certificate authority of its own\n"
 	}
 	return text
@@ -206,7 +208,7 @@ func regionState(r *tkcoordv1.RegionStatus) string {
 	case r.Removed:
 		return "removed"
 	case r.SilentMs < 0:
-		return "not heard yet"
+		return "not seen yet"
 	case r.SilentMs > regionSilentAfterMs:
 		return "silent for " + formatDuration(r.SilentMs/1000*1000)
 	}

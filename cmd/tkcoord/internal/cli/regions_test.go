@@ -357,7 +357,7 @@ func cutOff(t *testing.T, eu, paris *realCluster) {
 	if err := serves(); err == nil || strings.Count(err.Error(), "cut off from its parent") != 2 {
 		t.Errorf("an edge that fails closed: %v", err)
 	}
-	if r := eu.on("regions"); !strings.Contains(r.stdout, "the parent is away") {
+	if r := eu.on("regions"); !strings.Contains(r.stdout, "the parent is unreachable") {
 		t.Errorf("regions says:\n%s", r.stdout)
 	}
 	if r := eu.on("status"); !strings.Contains(r.stdout, "cut off from its parent") {

@@ -36,13 +36,14 @@ func newReserveCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "reserve POLICY",
 		GroupID: groupPolicies,
-		Short:   "Take units of a federated policy for good",
-		Long: `Take up to --want units out of the current window of a federated policy, as a
-client that decides by itself would. What is not spent by the end of the window
-is lost: nothing can be given back.
+		Short:   "Take a Fleet lease from a federated policy",
+		Long: `Take a Fleet lease of up to --want units from the current window of a federated
+policy, as a ThrottleKit client that decides locally would. A Fleet lease cannot
+be returned: units that are unspent at the end of the window are lost.
 
-Nodes serve this to callers on their own machine or, where they have a secret, to
-those who show it. The exit code is 3 if nothing was left.`,
+A node serves this call to callers on its own machine or, if it has a Fleet
+secret, to callers that present the secret. The exit code is 3 if no units were
+left.`,
 		Example: `  tkcoord reserve global --want 64
   tkcoord reserve global --domain tenant-3 --want 64 --addr 10.0.0.1 --fleet-secret-file fleet.secret`,
 		Args:              wantArgs(1, 1, "POLICY"),
@@ -67,8 +68,8 @@ those who show it. The exit code is 3 if nothing was left.`,
 			return a.reserve(ctx, c, args[0], f)
 		},
 	}
-	cmd.Flags().Int64Var(&f.want, "want", f.want, "units to ask for")
-	cmd.Flags().StringVar(&f.domain, "domain", "", "`key` of the budget; without one it is the policy's name")
+	cmd.Flags().Int64Var(&f.want, "want", f.want, "units to request")
+	cmd.Flags().StringVar(&f.domain, "domain", "", "`key` of the budget; the default is the policy's name")
 	registerSecret(cmd.Flags(), &f.secretFile, "fleet-secret", "fleet-secret")
 	return cmd
 }

@@ -88,13 +88,14 @@ func newRootCommand(a *cli) *cobra.Command {
 		Long: `tkcoord grants leases on rate budgets to edges, from a cluster that replicates
 its state with Raft.
 
-Commands ask the node at --addr; with several addresses the first that answers.
-Each global flag can be set in the environment instead: --tls-dir is
-TKCOORD_TLS_DIR. A flag wins over the environment.
+Commands contact the node at --addr, or the first that responds if there are
+several addresses. Each global flag can also be set in the environment, such as
+TKCOORD_TLS_DIR for --tls-dir. A flag takes precedence over the environment.
 
-Exit codes: 0 done, 1 failed, 2 the command line is wrong, 3 the answer is no
-(of check, peek, debit, admit, reserve, lease, member safe, and of policy plan
---detailed-exitcode). lock has those of the command that it runs.`,
+The exit code is 0 for success, 1 for a failure, 2 for an invalid command line,
+and 3 for a negative result (of check, peek, debit, admit, reserve, lease,
+member safe, refused, cert connected, and policy plan --detailed-exitcode).
+tkcoord lock exits with the code of the command that it runs.`,
 		Example: `  tkcoord status
   tkcoord policy apply -f limits.yaml --addr 10.0.0.1,10.0.0.2,10.0.0.3
   tkcoord check api user-17`,
@@ -116,7 +117,7 @@ Exit codes: 0 done, 1 failed, 2 the command line is wrong, 3 the answer is no
 	root.SetFlagErrorFunc(explainFlagError)
 	root.AddGroup(
 		&cobra.Group{ID: groupNodes, Title: "Run nodes:"},
-		&cobra.Group{ID: groupCluster, Title: "Look after a cluster:"},
+		&cobra.Group{ID: groupCluster, Title: "Manage a cluster:"},
 		&cobra.Group{ID: groupPolicies, Title: "Set limits and try them:"},
 	)
 	a.opts.register(root)

@@ -42,9 +42,9 @@ func TestCommandLines(t *testing.T) {
 		{"lease without want", "lease api k", exitUsage, `tkcoord: lease: --want is missing: how many credits?`},
 		{"lease flags", "lease api k --want 5 --need 6 --hold -1s", exitUsage, `--need: got 6, want 0 to --want (5); --hold: got -1s,`},
 		{"a secret for all to read", "top --secret s3cret", exitUsage,
-			`tkcoord: top: --secret: everybody on this machine can read command lines: put the secret into a file and give --monitor-secret-file, or set TKCOORD_MONITOR_SECRET (see`},
+			`tkcoord: top: --secret: other users of this machine can read command lines: put the secret into a file and give --monitor-secret-file, or set TKCOORD_MONITOR_SECRET (see`},
 		{"another one", "reserve p --fleet-secret=s3cret", exitUsage,
-			`tkcoord: reserve: --fleet-secret: everybody on this machine can read command lines`},
+			`tkcoord: reserve: --fleet-secret: other users of this machine can read command lines`},
 		{"files without their flag", "policy apply -f a b c", exitUsage, `got "b c", want the file as -f b -f c`},
 		{"short and long name", "status -o json --output=table", exitUsage, `tkcoord: status: --output is given more than once`},
 		{"before and after the command", "--timeout 1s status --timeout 2s", exitUsage, `--timeout is given more than once`},
@@ -158,7 +158,7 @@ func TestHelp(t *testing.T) {
 	for _, cmd := range root.Commands() {
 		visit(cmd)
 	}
-	if r := tkcoord(t); r.code != exitDone || !strings.Contains(r.stdout, "Look after a cluster:") {
+	if r := tkcoord(t); r.code != exitDone || !strings.Contains(r.stdout, "Manage a cluster:") {
 		t.Errorf("without arguments: %d, %s", r.code, r.stdout)
 	}
 	if r := tkcoord(t, "--version"); !strings.HasPrefix(r.stdout, "tkcoord ") {

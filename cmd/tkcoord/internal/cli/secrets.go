@@ -39,21 +39,21 @@ func checkSecretFlags(flags *pflag.FlagSet) (advice []string, err error) {
 
 // errSecretOnCommandLine returns an error that tells the user how to pass a secret safely.
 func errSecretOnCommandLine(setting string) error {
-	return fmt.Errorf("everybody on this machine can read command lines: put the secret into a file and give --%s-file, or set %s",
+	return fmt.Errorf("other users of this machine can read command lines: put the secret into a file and give --%s-file, or set %s",
 		setting, envName(setting))
 }
 
 // secretEnvHelp returns the sentence of a flag's help that names the environment variables for a
 // secret.
 func secretEnvHelp(setting string) string {
-	return envName(setting) + " or " + contractEnv[setting] + " may have one itself"
+	return envName(setting) + " or " + contractEnv[setting] + " can hold the secret instead"
 }
 
 // registerSecret defines the flag --SETTING-file, which names a file with a secret that the command
 // sends. It also defines the hidden flag that users might try instead, which always fails with
 // advice.
 func registerSecret(f *pflag.FlagSet, path *string, setting, flag string) {
-	f.StringVar(path, setting+"-file", "", "`file` with the secret to show in its first line. "+secretEnvHelp(setting))
+	f.StringVar(path, setting+"-file", "", "`file` whose first line is the secret to present. "+secretEnvHelp(setting))
 	f.Var(rejectedFlag{errSecretOnCommandLine(setting)}, flag, "")
 	f.Lookup(flag).NoOptDefVal = "true" // The flag is also refused if it has no value.
 	f.Lookup(flag).Hidden = true

@@ -68,17 +68,17 @@ func defaultServeOptions() serveOptions {
 func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.nodeID, "node-id", o.nodeID, "`name` of this node, unique in the cluster and the same at every start")
 	f.StringVar(&o.cluster, "cluster", o.cluster, "`name` of the cluster; nodes of another one are refused")
-	f.StringVar(&o.region, "region", o.region, "`name` of the place where this node runs; it is only shown, see --parent")
+	f.StringVar(&o.region, "region", o.region, "`name` of this node's location, for display only; see --parent for regions")
 	f.StringVar(&o.data, "data", o.data, "`directory` of this node's log and snapshots")
 	f.StringVar(&o.grpc, "grpc", o.grpc, "`address` for edges, operators and forwarding")
 	f.StringVar(&o.raft, "raft", o.raft, "`address` for raft")
 	f.StringVar(&o.gossip, "gossip", o.gossip, "`address` for gossip, TCP and UDP")
 	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz, /readyz, /safez")
 	f.StringVar(&o.advertise, "advertise", "", "`host` at which others reach this node; needed when it listens on all interfaces")
-	f.StringSliceVar(&o.join, "join", nil, "gossip `addresses` of other nodes; any one that answers is enough")
+	f.StringSliceVar(&o.join, "join", nil, "gossip `addresses` of other nodes; one reachable node is enough")
 	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operations.md")
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
-	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the certificates that nodes and clients are checked against")
+	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the CA certificates for verifying nodes and clients")
 	f.BoolVar(&o.insecure, "insecure", false,
 		"listen beyond this machine without TLS or a gossip key: anyone who reaches the ports is trusted")
 	f.StringVar(&o.denyList, "tls-deny-list", "", "`file` that lists revoked certificates, see tkcoord cert revoke; "+
@@ -96,19 +96,19 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.logFormat, "log-format", o.logFormat, "text or json")
 	o.contract.register(f)
 	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat,
-		"time without a leader's heartbeat after which nodes elect; a failover takes about twice this")
+		"time without a heartbeat from the leader after which nodes start an election; a failover takes about twice this")
 	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "how long the leader waits without commands before it writes an empty log entry")
 	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "entries after which a snapshot is taken")
 	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "entries kept after a snapshot for nodes that are behind")
-	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval, "how often the threshold is checked")
-	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery, "how often all replicas are compared; 0 never")
+	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval, "how often --snapshot-threshold is checked")
+	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery, "how often all replicas are compared; 0 means never")
 	f.DurationVar(&o.tuning.DeadAfter, "dead-after", o.tuning.DeadAfter,
-		"how long a node must be gone before it is removed from the cluster")
+		"how long a node must be unreachable before it is removed from the cluster")
 	f.DurationVar(&o.tuning.RaiseLevelAfter, "raise-level-after", o.tuning.RaiseLevelAfter,
-		"once all voters have been able to read a newer log format for so long, the leader raises the level by itself, "+
-			"and older versions can take part no more; 0 leaves it to an operator")
-	f.IntVar(&o.tuning.Proposer.InFlight, "proposals-in-flight", o.tuning.Proposer.InFlight, "log entries on their way at once")
-	f.IntVar(&o.tuning.Proposer.MaxCommands, "batch-commands", o.tuning.Proposer.MaxCommands, "most commands in one log entry")
+		"raise the cluster version automatically once all voters have supported a newer one for this long; "+
+			"older releases can then no longer join. 0 leaves it to an operator")
+	f.IntVar(&o.tuning.Proposer.InFlight, "proposals-in-flight", o.tuning.Proposer.InFlight, "maximum number of uncommitted log entries in flight")
+	f.IntVar(&o.tuning.Proposer.MaxCommands, "batch-commands", o.tuning.Proposer.MaxCommands, "maximum number of commands in one log entry")
 }
 
 // validate reports every setting that is out of range.
@@ -180,7 +180,7 @@ func (o *serveOptions) validateListener(flag, address string, secure bool) error
 	ip := net.ParseIP(host)
 	switch {
 	case (host == "" || ip != nil && ip.IsUnspecified()) && o.advertise == "" && flag != "http":
-		return fmt.Errorf("--%s: got %q, which listens everywhere: say with --advertise where others reach this node", flag, address)
+		return fmt.Errorf("--%s: got %q, which listens on all interfaces: set --advertise to the host at which others reach this node", flag, address)
 	case !isLoopbackHost(host) && !secure && !o.insecure && flag != "http":
 		return fmt.Errorf("--%s: %q is reachable from other machines: give --tls-cert, --tls-key and --tls-ca, "+
 			"or --insecure if everyone who reaches it may change limits", flag, address)
@@ -202,16 +202,16 @@ func newServeCommand(a *cli) *cobra.Command {
 		Short:   "Run one node",
 		GroupID: groupNodes,
 		Args:    wantArgs(0, 0, ""),
-		Long: `Runs one node until it is told to stop (Ctrl-C or SIGTERM), which it does after
-handing leadership over.
+		Long: `Run one node. On Ctrl-C or SIGTERM, the node transfers leadership and stops.
 
-Each setting can be given as a flag, as a variable (TKCOORD_NODE_ID for
---node-id), or in the file named by --config (node-id: a). A flag wins over the
-variable, the variable over the file, the file over the default.
+Each setting can be given as a flag, as an environment variable (TKCOORD_NODE_ID
+for --node-id), or in the file named by --config (node-id: a). A flag takes
+precedence over the variable, and the variable over the file.
 
-A node with an empty --data directory waits: until 'tkcoord init' founds a cluster
-of it and others, or until a cluster that it finds through --join adds it. A node
-that was a member rejoins from its --data directory, whatever the flags say.`,
+A node with an empty --data directory waits until 'tkcoord init' bootstraps a
+cluster that includes it, or until a cluster that it finds through --join adds
+it. A node that is already a member rejoins its cluster from its --data
+directory, regardless of the flags.`,
 		Example: `  tkcoord serve --node-id a
   tkcoord serve --config /etc/tkcoord/node.yaml
   tkcoord serve --node-id a --join 10.0.0.1:7702,10.0.0.2:7702,10.0.0.3:7702 \
@@ -275,7 +275,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Info(o.aliasNotice)
 	}
 	if len(o.unknownEnv) > 0 {
-		log.Warn("variables have no effect: they look like settings and are not", "variables", strings.Join(o.unknownEnv, " "))
+		log.Warn("ignoring environment variables that are not settings", "variables", strings.Join(o.unknownEnv, " "))
 	}
 	for _, line := range o.secretWarnings {
 		log.Warn(line)
@@ -285,7 +285,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Warn("gossip has no key: anyone who reaches its port can read it and forge the health of nodes", "setting", "--gossip-key-file")
 	}
 	if o.access.roles == rolesWarn {
-		log.Warn("callers may do what their roles do not allow, which is only counted: tkcoord refused shows them",
+		log.Warn("roles are not enforced: calls that a role does not permit are served, and listed by tkcoord refused",
 			"setting", "--roles warn")
 	}
 	at := s.Node().Addresses()

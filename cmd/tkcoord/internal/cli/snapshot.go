@@ -12,7 +12,7 @@ import (
 )
 
 func newSnapshotCommand(a *cli) *cobra.Command {
-	cmd := newGroupCommand("snapshot", "Save the state of a cluster to a file, look into one, make a cluster out of one",
+	cmd := newGroupCommand("snapshot", "Save, inspect and restore snapshots of a cluster's state",
 		newSnapshotSaveCommand(a),
 		newSnapshotInspectCommand(a),
 		newSnapshotRestoreCommand(a),
@@ -37,18 +37,19 @@ func newSnapshotSaveCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "save FILE|DIRECTORY",
 		Short: "Save the state of a running cluster to a file",
-		Long: `Save the state of a running cluster to a file: policies, and what is used and
-granted. The nodes go on serving meanwhile.
+		Long: `Save the state of a running cluster to a file: its policies, usage and grants.
+The nodes keep serving in the meantime.
 
 The command verifies the snapshot by restoring it in memory, which takes as much
-memory as the state takes in a node. Only then does the file appear, under its
-name or, in a directory, under one with the time. A file that exists is left as it
-is, unless --overwrite is given. Keep copies on other machines than the nodes.
+memory as the state takes in a node. The file appears only after that. If the
+argument is a directory, the file's name contains the current time. An existing
+file is not replaced unless --overwrite is given. Keep copies on machines other
+than the nodes.
 
-With --every the command goes on until it is told to stop, and also after
-failures, which it reports. After a restart it continues where it was. --keep
-deletes the oldest snapshots of the same cluster after each new one. --timeout is
-how long to wait for the next piece of the answer.`,
+With --every, the command runs until it is stopped. It reports failures and
+retries, and keeps its schedule across restarts. After each new snapshot, --keep
+deletes the oldest snapshots of the same cluster. --timeout is how long to wait
+for the next chunk of the snapshot.`,
 		Example: `  tkcoord snapshot save backup.snap
   tkcoord snapshot save --every 1h --keep 48 backups`,
 		Args: wantArgs(1, 1, "one FILE or DIRECTORY"),
@@ -61,9 +62,9 @@ how long to wait for the next piece of the answer.`,
 			case k.keep < 0:
 				return usagef("--keep: got %d, want 1 or more, or 0 for all", k.keep)
 			case (k.every > 0 || k.keep > 0) && errors.Is(err, fs.ErrNotExist):
-				return hint(fmt.Errorf("there is no directory %s", args[0]), "make it first: a disk that is not mounted must not be missed")
+				return hint(fmt.Errorf("there is no directory %s", args[0]), "it is not created automatically, so that an unmounted disk is noticed")
 			case (k.every > 0 || k.keep > 0) && !directory:
-				return usagef("--every and --keep need a directory, and %s is none", args[0])
+				return usagef("--every and --keep need a directory, and %s is not one", args[0])
 			}
 			c, err := a.connect(cmd)
 			if err != nil {
@@ -80,8 +81,8 @@ how long to wait for the next piece of the answer.`,
 		},
 	}
 	f := cmd.Flags()
-	f.DurationVar(&k.every, "every", 0, "save one so often, into a directory")
-	f.IntVar(&k.keep, "keep", 0, "`number` of snapshots of this cluster that stay in the directory; 0 is all")
+	f.DurationVar(&k.every, "every", 0, "save a snapshot into the directory at this interval")
+	f.IntVar(&k.keep, "keep", 0, "`number` of this cluster's snapshots to keep in the directory; 0 keeps all")
 	f.BoolVar(&k.overwrite, "overwrite", false, "replace the file if it exists")
 	return cmd
 }

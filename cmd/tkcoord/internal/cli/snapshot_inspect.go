@@ -53,7 +53,7 @@ func readSnapshot(path string) (transport.BackupHead, *fsm.Machine, int64, error
 	}
 	head, m, err := transport.ReadBackup(f)
 	if errors.Is(err, transport.ErrBackup) {
-		err = hint(fmt.Errorf("%s: %w", path, err), "take an older one")
+		err = hint(fmt.Errorf("%s: %w", path, err), "use an older snapshot")
 	}
 	return head, m, info.Size(), err
 }
@@ -90,7 +90,7 @@ func (r *snapshotReport) table(now time.Time) *table {
 		formatSeconds(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
 	t.row("clock", formatMillis(int64(r.Clock)))
 	t.row("entry", r.Index)
-	t.row("level", r.Level)
+	t.row("version", r.Level)
 	t.row("members", memberNames(r.Members))
 	t.row("holds", fmt.Sprintf("%d budgets, %d edges", r.Budgets, r.Edges))
 	t.row("policies", strings.Join(r.Policies, ", "))

@@ -18,20 +18,22 @@ func newSnapshotRestoreCommand(a *cli) *cobra.Command {
 	node := defaultServeOptions().nodeID
 	cmd := &cobra.Command{
 		Use:   "restore FILE",
-		Short: "Make a new cluster out of a snapshot, when all nodes are gone for good",
-		Long: `Make a new cluster out of a snapshot, when all nodes are gone for good.
+		Short: "Rebuild a cluster from a snapshot after losing all nodes",
+		Long: `Rebuild a cluster from a snapshot after all nodes are permanently lost.
 
-It writes the data directory of the first node, which must be empty. Start the node
-then; the others join it with empty data directories. The cluster has the id of the
-old one.
+The command writes the data directory of the first node, which must be empty.
+Start that node, and then start the other nodes with empty data directories. The
+new cluster has the ID of the old one.
 
-What was granted after the snapshot is not known. So a budget that may have credits
-out serves again when its window has ended, which the command prints. With --learn
-that is after one longest lease: edges report what they used by then, and those that
-cannot be heard may exceed the limit by what is printed. A fleetBudget waits for its
-next window all the same.
+Grants that were made after the snapshot are unknown. A budget that may have
+outstanding credits therefore denies requests until its window ends; the command
+prints these times. With --learn, a budget serves again after one maximum lease
+TTL, by which time the edges have reported their usage. Unreachable edges may
+then exceed the limit by the printed amount. A fleetBudget waits for its next
+window even with --learn.
 
-If one node is left, take tkcoord recover: it has newer data.`,
+If any node survives, use 'tkcoord recover' instead, because the node has newer
+data than the snapshot.`,
 		Example: `  tkcoord snapshot restore backup.snap --data tkcoord-data --node-id a`,
 		Args:    wantArgs(1, 1, "one FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -49,7 +51,7 @@ If one node is left, take tkcoord recover: it has newer data.`,
 		},
 	}
 	r.register(cmd.Flags())
-	cmd.Flags().StringVar(&node, "node-id", node, "`name` of the node, as tkcoord serve has it")
+	cmd.Flags().StringVar(&node, "node-id", node, "`name` of the node, the same as for tkcoord serve")
 	registerYes(cmd, &r.yes)
 	return cmd
 }
@@ -83,11 +85,11 @@ func (a *cli) restore(ctx context.Context, path, node string, r *recoveryPlan) e
 		}
 	}
 	if len(running) > 0 && !r.force {
-		return hint(fmt.Errorf("nodes of the old cluster run: %s", strings.Join(running, ", ")),
-			"nothing was changed. Stop them first. --force does it all the same: then two clusters may grant the same budgets")
+		return hint(fmt.Errorf("nodes of the old cluster are running: %s", strings.Join(running, ", ")),
+			"nothing was changed. Stop them first. --force proceeds anyway, but two clusters may then grant the same budgets")
 	}
 	if err := a.confirmRecovery(ctx, r,
-		fmt.Sprintf("Make node %s in %s a cluster out of this? The old one must be gone for good.", node, r.data)); err != nil {
+		fmt.Sprintf("Restore this snapshot as node %s in %s? The old cluster must be permanently lost.", node, r.data)); err != nil {
 		return err
 	}
 	if err := transport.RestoreBackup(r.data, node, m, slog.New(slog.DiscardHandler)); err != nil {

@@ -57,11 +57,11 @@ func TestSnapshotFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	half := fileOf(t, "half.snap", string(whole[:len(whole)/2]))
-	tkcoord(t, "snapshot", "inspect", half).wants(t, exitFailed, `.*not a whole snapshot: .*\(take an older one\)\n`)
+	tkcoord(t, "snapshot", "inspect", half).wants(t, exitFailed, `.*not a whole snapshot: .*\(use an older snapshot\)\n`)
 
 	data := filepath.Join(t.TempDir(), "data")
 	restore := []string{"snapshot", "restore", file, "--data-dir", data, "--node-id", "b"}
-	tkcoord(t, append(restore, "--yes")...).wants(t, exitFailed, `.*nodes of the old cluster run: .*--force.*\n`)
+	tkcoord(t, append(restore, "--yes")...).wants(t, exitFailed, `.*nodes of the old cluster are running: .*--force.*\n`)
 	if _, err := os.Stat(data); !os.IsNotExist(err) {
 		t.Errorf("after a refusal: %v, want no directory", err)
 	}

@@ -16,14 +16,14 @@ var startErrorHints = []struct {
 	with string // text that the message must also contain
 	hint string
 }{
-	{syscall.EADDRINUSE, "", "another process has that port: end it, or choose another port"},
+	{syscall.EADDRINUSE, "", "another process is using that port: stop it, or choose another port"},
 	{syscall.EADDRNOTAVAIL, "",
-		"this machine has no such address: listen on one that it has, and say with --advertise how others reach it"},
-	{fs.ErrPermission, "listen", "ports below 1024 need more rights: choose another port"},
+		"this machine has no such address: listen on a local address, and set --advertise to the host at which others reach it"},
+	{fs.ErrPermission, "listen", "ports below 1024 need privileges: choose another port"},
 	{fs.ErrPermission, "", "give the user that runs the node access to it, or choose another one"},
 	{syscall.EROFS, "", "the disk is read-only: mount it for writing, or name another directory with --data"},
-	{syscall.ENOSPC, "", "make room, or name another directory with --data"},
-	{syscall.EDQUOT, "", "make room, or name another directory with --data"},
+	{syscall.ENOSPC, "", "free some space, or name another directory with --data"},
+	{syscall.EDQUOT, "", "free some space, or name another directory with --data"},
 	{syscall.ENOTDIR, "", "--data must be a directory"},
 	{store.ErrDamaged, "", damagedDiskHint},
 	{errors.New("timeout"), "open log", "another process runs on this --data directory: each node needs its own"},

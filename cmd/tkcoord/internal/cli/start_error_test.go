@@ -49,7 +49,7 @@ func TestStartErrors(t *testing.T) {
 		}
 		return " --tls-cert " + f.Cert + " --tls-key " + f.Key + " --tls-ca " + f.CA
 	}
-	taken := "address already in use (another process has that port: end it, or choose another port)"
+	taken := "address already in use (another process is using that port: stop it, or choose another port)"
 	denied := "permission denied (give the user that runs the node access to it, or choose another one)"
 	broken := t.TempDir()
 	if err := errors.Join(os.Mkdir(filepath.Join(broken, "raft"), 0o700),
@@ -82,7 +82,7 @@ func TestStartErrors(t *testing.T) {
 		{"certificate of another cluster", tls("a", "prod"), "", exitUsage, "this node needs one for a.tkcoord.tkcoord"},
 		{"certificate of another authority", tls("a", "tkcoord") + " --tls-ca " + strangersCertificate(t).CA, "",
 			exitUsage, "was not issued by an authority in"},
-		{"misspelt variable", "", "TKCOORD_NOD_ID=b", exitUsage, "TKCOORD_NOD_ID is no setting: did you mean TKCOORD_NODE_ID?"},
+		{"misspelt variable", "", "TKCOORD_NOD_ID=b", exitUsage, "TKCOORD_NOD_ID is not a setting: did you mean TKCOORD_NODE_ID?"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

@@ -20,9 +20,9 @@ func newStatusCommand(a *cli) *cobra.Command {
 		Short:   "Show the members, the leader, the clock and the alarms of a cluster",
 		Long: `Show the members, the leader, the clock and the alarms of a cluster.
 
-All addresses are asked, and all members that the first answer names. Nodes that
-are down are shown as such; the command fails only if no node answers. What is
-wrong is listed above the members, and as problems in JSON.`,
+The command queries all addresses, and then all members that the first response
+lists. Unreachable nodes are marked; the command fails only if no node responds.
+Problems are listed at the top, or under "problems" in JSON output.`,
 		Example: `  tkcoord status
   tkcoord status --addr 10.0.0.1,10.0.0.2 --timeout 2s
   tkcoord status -o json | jq .problems`,

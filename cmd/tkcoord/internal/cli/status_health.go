@@ -18,7 +18,7 @@ const maxClockLag = time.Second
 func (r *statusReport) findProblems(results []statusResult) {
 	problem := func(format string, args ...any) { r.Problems = append(r.Problems, fmt.Sprintf(format, args...)) }
 	if r.Leader == nil && len(r.Members) > 0 {
-		problem("no leader is known: nothing new is granted, and what is shown may be old")
+		problem("no leader is known: no new credits are granted, and this status may be out of date")
 	}
 	if slices.ContainsFunc(results, func(a statusResult) bool { return a.res.GetParentUnreachable() && !a.res.Stale && r.isMember(a) }) {
 		problem("this region is cut off from its parent: tkcoord regions says why")
@@ -50,7 +50,7 @@ func (r *statusReport) findProblems(results []statusResult) {
 			problem("node %s is not healthy", m.NodeID)
 		}
 		if r.Leader != nil && m.Node.LeaderID != "" && m.Node.LeaderID != r.Leader.NodeID {
-			problem("node %s says that %s leads, in term %d", m.NodeID, m.Node.LeaderID, m.Node.Term)
+			problem("node %s says that %s is the leader, in term %d", m.NodeID, m.Node.LeaderID, m.Node.Term)
 		}
 	}
 	for _, a := range results {
@@ -115,6 +115,6 @@ func lagText(d time.Duration) string {
 	case d < 0:
 		return (-d).String() + " ahead of"
 	default:
-		return "level with"
+		return "in sync with"
 	}
 }

@@ -33,15 +33,16 @@ func newTopCommand(a *cli) *cobra.Command {
 		Use:     "top",
 		GroupID: groupCluster,
 		Short:   "Show what a cluster admits and denies, and which keys are denied most",
-		Long: `Show what a cluster admits and denies in the present minute, which keys are
-denied most, its guards and the newest denials.
+		Long: `Show what a cluster has admitted and denied in the current minute, the most
+frequently denied keys, the concurrency guards, and the latest denials.
 
-Any node answers for all nodes; those that did not answer it are named at the top.
-The view is drawn again each second until Ctrl-C; it is drawn once where the
-output is not a terminal, with --once, and with -o json.
+Any node can report for the whole cluster. Nodes that it could not reach are
+listed at the top. The view is redrawn every second until Ctrl-C. It is printed
+only once with --once, with -o json, or if the output is not a terminal.
 
-It shows keys of requests. Without a secret a node shows them only to its own
-machine and to those whose role allows it; with one, to those who show it.`,
+The view contains the keys of requests. A node without a Monitor secret serves
+it only to callers on its own machine and to callers whose role permits it. A
+node with a secret serves it to callers that present the secret.`,
 		Example: `  tkcoord top
   tkcoord top -o json | jq '.policies[] | {name, denied: .analytics.denied}'`,
 		Args:              wantArgs(0, 0, ""),
@@ -50,7 +51,7 @@ machine and to those whose role allows it; with one, to those who show it.`,
 	}
 	f := cmd.Flags()
 	registerSecret(f, &o.secretFile, "monitor-secret", "secret")
-	f.DurationVar(&o.every, "every", o.every, "how often the view is drawn again, at least 200ms")
+	f.DurationVar(&o.every, "every", o.every, "how often to redraw the view, at least 200ms")
 	f.BoolVar(&o.once, "once", false, "draw the view once")
 	return cmd
 }
@@ -168,7 +169,7 @@ func newTopView(raw string, size screenSize) (string, error) {
 		window = max(window, p.Analytics.WindowStartedAt)
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s  %s heard through %s, %s into the minute\n", formatMillis(s.Meta.GeneratedAt), pluralize(len(s.Meta.Nodes), "node"),
+	fmt.Fprintf(&b, "%s  %s reporting through %s, %s into the minute\n", formatMillis(s.Meta.GeneratedAt), pluralize(len(s.Meta.Nodes), "node"),
 		s.Meta.NodeID, formatDuration((s.Meta.GeneratedAt-window)/1000*1000))
 	for _, w := range s.Meta.Warnings {
 		fmt.Fprintf(&b, "! %s\n", oneLine(w))

@@ -37,7 +37,7 @@ func unknownEnvVars(flags *pflag.FlagSet, environ []string) (others []string, er
 		}
 		near := slices.MinFunc(known, func(a, b string) int { return spelling.Distance(name, a) - spelling.Distance(name, b) })
 		if d := spelling.Distance(name, near); d == 1 || d == 2 && len(near) > len("TKCOORD_GOSSIP") {
-			errs = append(errs, fmt.Errorf("%s is no setting: did you mean %s?", name, near))
+			errs = append(errs, fmt.Errorf("%s is not a setting: did you mean %s?", name, near))
 			continue
 		}
 		others = append(others, name)

@@ -14,7 +14,8 @@ func newVersionCommand(a *cli) *cobra.Command {
 		GroupID: groupNodes,
 		Short:   "Show the version of this program and the log formats that it reads",
 		Long: `Show the version of this program, the commit that it was built from, and the log
-formats that it reads. The level of a cluster, tkcoord level, must be one of them.`,
+formats that it can read. The cluster version, which 'tkcoord cluster-version'
+shows, must be one of these formats.`,
 		Example:           "  tkcoord version -o json",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -35,7 +36,7 @@ func (a *cli) showVersion() error {
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, r)
 	}
-	return a.print("tkcoord %s\ncommit %s\nlog formats %s, up to level %d\n",
+	return a.print("tkcoord %s\ncommit %s\nlog formats %s, up to cluster version %d\n",
 		r.Version, cmp.Or(r.Commit, "unknown"), fsm.Formats(), r.NewestFormat)
 }
 

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-const watchUsage = "draw it again each second until Ctrl-C; with -o json print a document each second"
+const watchUsage = "redraw every second until Ctrl-C; with -o json, print one document per second"
 
 // showEachSecond prints the result of fetch, as text or as JSON. If watch is set, it repeats that
 // every second until ctx is done.
