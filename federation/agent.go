@@ -67,8 +67,8 @@ func (a *Agent) Close() (err error) {
 	return err
 }
 
-// Drawn implements transport.Agent. It passes the demand in one log entry to the Leader.
-func (a *Agent) Drawn(now clock.Millis, demands []fsm.Demand) {
+// RecordDemand implements transport.Agent. It passes the demand in one log entry to the Leader.
+func (a *Agent) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 	for i := range demands {
 		if demands[i].Waits {
 			a.waits.Add(1)

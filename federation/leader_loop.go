@@ -249,7 +249,7 @@ func (l *leaderLoop) adoptEscrows() {
 	})
 	for some := range slices.Chunk(held, fsm.MaxLeaseRequests) {
 		if sleep(l.ctx, retryPause) {
-			l.Drawn(l.Now(), some)
+			l.RecordDemand(l.Now(), some)
 		}
 	}
 }

@@ -194,11 +194,11 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 		o.ObserveInt64(unrestorable, int64(s.Unrestorable))
 		o.ObserveInt64(serving, boolToInt(n.Ready() == nil))
 		o.ObserveInt64(deciding, boolToInt(s.NotServing == nil))
-		if s.Timed {
+		if s.ClockValid {
 			o.ObserveInt64(offset, int64(s.Wall-s.Clock))
 		}
-		if s.Saved > 0 {
-			o.ObserveInt64(saved, int64(s.Saved/1000))
+		if s.LastBackup > 0 {
+			o.ObserveInt64(saved, int64(s.LastBackup/1000))
 		}
 		if s.Leading {
 			o.ObserveInt64(behind, int64(s.MedianLag))

@@ -13,22 +13,22 @@ import (
 const (
 	AlarmDigest = "digest" // a replica's state differs
 	AlarmClock  = "clock"  // the cluster clock is ahead of the voters' median
-	// AlarmNamesake: there is another cluster with the name of this one.
-	AlarmNamesake = "namesake"
+	// AlarmNameConflict: there is another cluster with the name of this one.
+	AlarmNameConflict = "namesake"
 	// AlarmSnapshot: the leader's newest snapshot could not be restored.
 	AlarmSnapshot = "snapshot"
 )
 
-// alarmed reports whether an alarm is in force.
-func (n *Node) alarmed(kind, node string) bool {
+// hasAlarm reports whether an alarm is in force.
+func (n *Node) hasAlarm(kind, node string) bool {
 	return slices.ContainsFunc(n.replica.Notice().Alarms, func(a fsm.RaisedAlarm) bool { return a.Kind == kind && a.Node == node })
 }
 
-// alarmClock raises an alarm while the cluster clock is far ahead, and clears it
+// updateClockAlarm raises an alarm while the cluster clock is far ahead, and clears it
 // when it no longer is.
-func (n *Node) alarmClock(ctx context.Context, ahead clock.Millis) {
-	raise := ahead > 5*stepBeyond
-	if raise == n.alarmed(AlarmClock, "") {
+func (n *Node) updateClockAlarm(ctx context.Context, ahead clock.Millis) {
+	raise := ahead > 5*stepThreshold
+	if raise == n.hasAlarm(AlarmClock, "") {
 		return
 	}
 	a := fsm.Alarm{Kind: AlarmClock, Clear: !raise}
@@ -42,19 +42,19 @@ func (n *Node) alarmClock(ctx context.Context, ahead clock.Millis) {
 	}
 }
 
-// alarmNamesake raises an alarm while this node or another voter meets a namesake, and
+// updateNameConflictAlarm raises an alarm while this node or another voter meets a namesake, and
 // clears it when none does any more.
-func (n *Node) alarmNamesake(ctx context.Context) {
-	other := n.gossip.Load().Namesake()
-	for _, h := range n.heardStats() {
+func (n *Node) updateNameConflictAlarm(ctx context.Context) {
+	other := n.gossip.Load().NameConflict()
+	for _, h := range n.lastVoterStats() {
 		if other == "" {
-			other = h.Namesake
+			other = h.NameConflict
 		}
 	}
-	if (other != "") == n.alarmed(AlarmNamesake, "") {
+	if (other != "") == n.hasAlarm(AlarmNameConflict, "") {
 		return
 	}
-	a := fsm.Alarm{Kind: AlarmNamesake, Clear: other == ""}
+	a := fsm.Alarm{Kind: AlarmNameConflict, Clear: other == ""}
 	if other != "" {
 		a.Detail = fmt.Sprintf("there is another cluster named %s: %s. Both grant the same budgets: stop one of them, "+
 			"or give it another --cluster", n.cfg.Cluster, other)
@@ -68,11 +68,11 @@ func (n *Node) alarmNamesake(ctx context.Context) {
 // maxAlarmCause bounds the error text in an alarm, in characters.
 const maxAlarmCause = 500
 
-// alarmSnapshot raises an alarm while the leader's newest snapshot cannot be restored, and clears
+// updateSnapshotAlarm raises an alarm while the leader's newest snapshot cannot be restored, and clears
 // it after one that can. All replicas have the same state, so the leader speaks for all of them.
-func (n *Node) alarmSnapshot(ctx context.Context) {
+func (n *Node) updateSnapshotAlarm(ctx context.Context) {
 	result := n.snapshots.newest.Load()
-	if result == nil || (*result != nil) == n.alarmed(AlarmSnapshot, "") {
+	if result == nil || (*result != nil) == n.hasAlarm(AlarmSnapshot, "") {
 		return
 	}
 	a := fsm.Alarm{Kind: AlarmSnapshot, Clear: *result == nil}

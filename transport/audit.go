@@ -22,8 +22,8 @@ const (
 	AuditTransfer = "member transfer"
 )
 
-// settleAudits ends the records of changes that an earlier leader began.
-func (n *Node) settleAudits(ctx context.Context) error {
+// finishOpenAudits ends the records of changes that an earlier leader began.
+func (n *Node) finishOpenAudits(ctx context.Context) error {
 	open := map[uint64]fsm.AuditNote{}
 	n.replica.Query(func(m *fsm.Machine) {
 		m.Audits(0, func(a *fsm.AuditRecord) bool {
@@ -36,7 +36,7 @@ func (n *Node) settleAudits(ctx context.Context) error {
 	})
 	for number, note := range open { // any order: each is about something else
 		note.Ends = number
-		n.outcomeOf(&note)
+		n.fillOutcome(&note)
 		if _, err := n.Propose(ctx, &fsm.Audited{Note: note}); err != nil && ctx.Err() == nil {
 			n.log.Warn("audit record not ended", "number", number, "err", err)
 		}
@@ -44,9 +44,9 @@ func (n *Node) settleAudits(ctx context.Context) error {
 	return nil
 }
 
-// outcomeOf says what became of a change that an earlier leader began. All that it did is
+// fillOutcome says what became of a change that an earlier leader began. All that it did is
 // in the log by now, or never will be.
-func (n *Node) outcomeOf(note *fsm.AuditNote) {
+func (n *Node) fillOutcome(note *fsm.AuditNote) {
 	note.Outcome = fsm.AuditDone
 	if note.What == AuditTransfer {
 		note.After = n.cfg.ID
@@ -55,7 +55,7 @@ func (n *Node) outcomeOf(note *fsm.AuditNote) {
 		}
 		return
 	}
-	if _, err := n.server(cmp.Or(note.Before, note.On), true); !errors.Is(err, membership.ErrUnknownMember) {
+	if _, err := n.resolveServer(cmp.Or(note.Before, note.On), true); !errors.Is(err, membership.ErrUnknownMember) {
 		note.Outcome, note.Reason = fsm.AuditRefused, "the leader changed before it was done"
 	}
 }

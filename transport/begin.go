@@ -9,19 +9,19 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// begin gives a new cluster its first entry, see F5. In a cluster that has one it
+// proposeBootstrap gives a new cluster its first entry, see F5. In a cluster that has one it
 // does nothing.
-func (n *Node) begin(ctx context.Context) error {
-	born := false
-	n.replica.Query(func(m *fsm.Machine) { born = m.ClusterID() != "" })
-	if born {
+func (n *Node) proposeBootstrap(ctx context.Context) error {
+	initialized := false
+	n.replica.Query(func(m *fsm.Machine) { initialized = m.ClusterID() != "" })
+	if initialized {
 		return nil
 	}
-	p := &n.pledging
+	p := &n.bootstrap
 	p.mu.Lock()
-	g, format := p.genesis, p.format
-	if p.at != 0 { // the time has gone on since
-		g.At += clock.Millis((n.cfg.Clocks.Monotonic() - p.at) / clock.NanosPerMilli)
+	g, format := p.staged, p.format
+	if p.stagedAt != 0 { // the time has gone on since
+		g.At += clock.Millis((n.cfg.Clocks.Monotonic() - p.stagedAt) / clock.NanosPerMilli)
 	}
 	p.mu.Unlock()
 	if g.ClusterID == "" {

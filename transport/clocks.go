@@ -35,34 +35,34 @@ func SystemClocks() Clocks {
 type ClusterClock struct {
 	clocks Clocks
 
-	mu     sync.Mutex // guards the rest
-	slews  clock.PPM  // bound of the cluster, 0 until it is known
-	source clock.Source
-	stamps clock.Millis // newest stamp handed out under this leadership
+	mu        sync.Mutex // guards the rest
+	maxSlew   clock.PPM  // bound of the cluster, 0 until it is known
+	source    clock.Source
+	lastStamp clock.Millis // newest stamp handed out under this leadership
 }
 
 // NewClusterClock returns a clock that has seen no entry.
 func NewClusterClock(c Clocks) *ClusterClock { return &ClusterClock{clocks: c} }
 
-// Bound sets the rates that the cluster was founded with. Lemma 1 needs every
+// SetRates sets the rates that the cluster was founded with. Lemma 1 needs every
 // leader to keep to the same ones.
-func (c *ClusterClock) Bound(r clock.Rates) {
+func (c *ClusterClock) SetRates(r clock.Rates) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.slews = r.Slew
+	c.maxSlew = r.Slew
 }
 
-// Note records the state machine's clock after an entry was applied.
-func (c *ClusterClock) Note(now clock.Millis) {
+// RecordApplied records the state machine's clock after an entry was applied.
+func (c *ClusterClock) RecordApplied(now clock.Millis) {
 	at := c.clocks.Monotonic() // NB: after the entry was applied, so after it was stamped
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.source.RecordApplied(now, at)
 }
 
-// Lead continues the clock from the newest applied entry. The barrier of the new
+// BecomeLeader continues the clock from the newest applied entry. The barrier of the new
 // term must have been applied.
-func (c *ClusterClock) Lead() {
+func (c *ClusterClock) BecomeLeader() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if mutant.Active(mutant.WallClock) {
@@ -72,11 +72,11 @@ func (c *ClusterClock) Lead() {
 	// NB: stamps of an earlier leadership may not have been committed. A clock
 	// that continues from them could be ahead of those of the leaders since then,
 	// and so run faster than it may.
-	c.stamps = 0
+	c.lastStamp = 0
 }
 
-// Follow ends leadership.
-func (c *ClusterClock) Follow() {
+// BecomeFollower ends leadership.
+func (c *ClusterClock) BecomeFollower() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.source.BecomeFollower()
@@ -86,8 +86,8 @@ func (c *ClusterClock) Follow() {
 func (c *ClusterClock) Stamp() clock.Millis {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.stamps = max(c.stamps, min(c.source.At(c.clocks.Monotonic()), clock.MaxInstant))
-	return c.stamps
+	c.lastStamp = max(c.lastStamp, min(c.source.At(c.clocks.Monotonic()), clock.MaxInstant))
+	return c.lastStamp
 }
 
 // Now returns the cluster clock as this process knows it. On a follower it is
@@ -101,14 +101,14 @@ func (c *ClusterClock) Now() clock.Millis {
 // WallOffset returns this process's wall clock minus its cluster clock.
 func (c *ClusterClock) WallOffset() clock.Millis { return c.clocks.Wall() - c.Now() }
 
-// stepBeyond is how far the cluster clock may lag the voters' median wall clock
+// stepThreshold is how far the cluster clock may lag the voters' median wall clock
 // before the leader proposes a step instead of slewing.
-const stepBeyond clock.Millis = 1000
+const stepThreshold clock.Millis = 1000
 
-// stepIdle is the same for a cluster that holds nothing, such as a new one. A
+// idleStepThreshold is the same for a cluster that holds nothing, such as a new one. A
 // step does no harm there, and by slewing half a second would take a quarter of
 // an hour. It is longer than a step itself takes.
-const stepIdle clock.Millis = 50
+const idleStepThreshold clock.Millis = 50
 
 // stepRounds is how many rounds in a row must find the clock late before it is
 // stepped, by the smallest lag of them. A step cannot be undone: in a test,
@@ -132,7 +132,7 @@ func (c *ClusterClock) steer(
 	var late []clock.Millis // lags of the latest rounds, as long as all find the clock late
 	for {
 		lag, ok := median()
-		if ok && (lag > stepBeyond || lag > stepIdle && idle()) {
+		if ok && (lag > stepThreshold || lag > idleStepThreshold && idle()) {
 			late = append(late[max(0, len(late)-stepRounds+1):], lag)
 		} else {
 			late = nil
@@ -157,5 +157,5 @@ func (c *ClusterClock) steer(
 func (c *ClusterClock) slew(lag clock.Millis) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.source.Steer(lag, c.slews, c.clocks.Monotonic())
+	c.source.Steer(lag, c.maxSlew, c.clocks.Monotonic())
 }

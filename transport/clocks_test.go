@@ -25,7 +25,7 @@ func newTestClock() *testClock {
 		Monotonic: func() clock.Nanos { return clock.Nanos(c.mono.Load()) },
 		Wall:      func() clock.Millis { return clock.Millis(c.wall.Load()) },
 	})
-	c.Bound(clock.DefaultRates())
+	c.SetRates(clock.DefaultRates())
 	return c
 }
 
@@ -41,17 +41,17 @@ func (c *testClock) pass(ms clock.Millis) {
 // that asked the other leader would spend credits of a window that has ended.
 func TestClockForgetsStampsOfAnEarlierTerm(t *testing.T) {
 	c := newTestClock()
-	c.Note(10_000)
-	c.Lead()
+	c.RecordApplied(10_000)
+	c.BecomeLeader()
 	c.pass(1000)
 	if got := c.Stamp(); got != 11_000 {
 		t.Fatalf("Stamp = %d, want 11000", got)
 	}
-	c.Follow()
+	c.BecomeFollower()
 	c.pass(10)
-	c.Note(10_700) // by a leader that was late by 310 ms
+	c.RecordApplied(10_700) // by a leader that was late by 310 ms
 	c.pass(10)
-	c.Lead()
+	c.BecomeLeader()
 	if got := c.Stamp(); got != 10_710 {
 		t.Errorf("Stamp = %d, want 10710: 10 ms after 10700", got)
 	}
@@ -66,8 +66,8 @@ func TestClockForgetsStampsOfAnEarlierTerm(t *testing.T) {
 func steering(t *testing.T, f func(c *testClock, run func(time.Duration), did *steered)) {
 	synctest.Test(t, func(t *testing.T) {
 		c, did := newTestClock(), &steered{}
-		c.Note(1_000_000)
-		c.Lead()
+		c.RecordApplied(1_000_000)
+		c.BecomeLeader()
 		c.wall.Store(1_000_000)
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan error, 1)
@@ -78,7 +78,7 @@ func steering(t *testing.T, f func(c *testClock, run func(time.Duration), did *s
 				func(_ context.Context, to clock.Millis) {
 					did.steps.Add(1)
 					if !did.failing.Load() {
-						c.Note(to)
+						c.RecordApplied(to)
 					}
 				},
 				func(ahead clock.Millis) { did.ahead.Store(int64(ahead)) })

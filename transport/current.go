@@ -5,17 +5,17 @@ import (
 	"time"
 )
 
-// stayCurrent finds out, after each change of leader, when the replica has
+// trackCatchUp finds out, after each change of leader, when the replica has
 // caught up with the new leader. Raft's commit index does not tell that: a
 // follower that has just started, or was cut off, has not heard of the newest
 // one.
-func (n *Node) stayCurrent(ctx context.Context) error {
+func (n *Node) trackCatchUp(ctx context.Context) error {
 	for ctx.Err() == nil {
 		changed := n.LeaderChanged()
-		n.current.Store(false)
+		n.caughtUp.Store(false)
 		pause := n.cfg.Tick
-		if n.caughtUp(ctx, changed) {
-			n.current.Store(true)
+		if n.awaitCatchUp(ctx, changed) {
+			n.caughtUp.Store(true)
 			pause = time.Hour
 		}
 		again := time.NewTimer(pause)
@@ -29,9 +29,9 @@ func (n *Node) stayCurrent(ctx context.Context) error {
 	return nil
 }
 
-// caughtUp waits until the replica holds what the leader holds now. It reports
+// awaitCatchUp waits until the replica holds what the leader holds now. It reports
 // false if there is no leader, if the leader does not answer, or if it changes.
-func (n *Node) caughtUp(ctx context.Context, changed <-chan struct{}) bool {
+func (n *Node) awaitCatchUp(ctx context.Context, changed <-chan struct{}) bool {
 	if n.leading.Load() {
 		return true
 	}
@@ -48,7 +48,7 @@ func (n *Node) caughtUp(ctx context.Context, changed <-chan struct{}) bool {
 		case <-ctx.Done():
 		}
 	}()
-	actx, done := context.WithTimeout(ctx, askTimeout)
+	actx, done := context.WithTimeout(ctx, peerTimeout)
 	defer done()
 	s, err := n.peers.Stats(actx, l.Address)
 	if err != nil {

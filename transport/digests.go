@@ -29,12 +29,12 @@ type NodeDigest struct {
 var errNoDigest = errors.New("no digest in time")
 
 const (
-	// digestWait is how long nodes may take to hash their state, which they do at
+	// digestTimeout is how long nodes may take to hash their state, which they do at
 	// leisure: a million budgets take some six seconds, and twice as long beside a snapshot.
-	digestWait = 4 * time.Minute
-	// digestErrors is for how long a node may answer with errors: one that has
+	digestTimeout = 4 * time.Minute
+	// digestErrorGrace is for how long a node may answer with errors: one that has
 	// just restarted is not reached at once.
-	digestErrors = 3 * time.Second
+	digestErrorGrace = 3 * time.Second
 )
 
 // CompareDigests makes all replicas compute the digest of their state at one
@@ -43,7 +43,7 @@ const (
 // those alarms. It fails with ErrNotLeader on a node that does not lead.
 func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
 	if fsm.HasNextFormat { // a call that makes use of a new level, and does without until it is there
-		if _, err := n.Propose(ctx, fsm.UpgradeProbe{}); err != nil && !errors.Is(err, ErrLevel) {
+		if _, err := n.Propose(ctx, fsm.UpgradeProbe{}); err != nil && !errors.Is(err, ErrClusterVersion) {
 			return DigestReport{}, err
 		}
 	}
@@ -51,7 +51,7 @@ func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
 	if err != nil {
 		return DigestReport{}, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, digestWait)
+	ctx, cancel := context.WithTimeout(ctx, digestTimeout)
 	defer cancel()
 	r := DigestReport{Index: applied.Index}
 	members := slices.DeleteFunc(n.Members(), func(m MemberStatus) bool { return m.Replaced })
@@ -59,7 +59,7 @@ func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
 	done := make(chan struct{})
 	for i, m := range members {
 		go func() {
-			d, err := n.digestOf(ctx, m, applied.Index)
+			d, err := n.awaitDigest(ctx, m, applied.Index)
 			r.Nodes[i] = NodeDigest{ID: m.ID, Server: m.ServerID, Digest: d, Err: err}
 			done <- struct{}{}
 		}()
@@ -67,11 +67,11 @@ func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
 	for range members {
 		<-done
 	}
-	return r, n.judge(context.WithoutCancel(ctx), &r)
+	return r, n.updateDigestAlarms(context.WithoutCancel(ctx), &r)
 }
 
-// digestOf waits for one node's digest.
-func (n *Node) digestOf(ctx context.Context, m MemberStatus, index uint64) (string, error) {
+// awaitDigest waits for one node's digest.
+func (n *Node) awaitDigest(ctx context.Context, m MemberStatus, index uint64) (string, error) {
 	for begin := time.Now(); ; {
 		var d string
 		var err error
@@ -80,7 +80,7 @@ func (n *Node) digestOf(ctx context.Context, m MemberStatus, index uint64) (stri
 		} else {
 			d, err = n.peers.Digest(ctx, m.GRPCAddress, index)
 		}
-		if d != "" || err != nil && time.Since(begin) > digestErrors {
+		if d != "" || err != nil && time.Since(begin) > digestErrorGrace {
 			return d, err
 		}
 		select {
@@ -91,11 +91,11 @@ func (n *Node) digestOf(ctx context.Context, m MemberStatus, index uint64) (stri
 	}
 }
 
-// judge raises or clears alarms by the majority's digest. Without a majority it is not
+// updateDigestAlarms raises or clears alarms by the majority's digest. Without a majority it is not
 // known which are wrong: the report says so, and an operator must decide. Alarms are
 // about servers, not nodes: a node with a new disk is a new server without an alarm, and
 // the alarms of a server that left are cleared.
-func (n *Node) judge(ctx context.Context, r *DigestReport) error {
+func (n *Node) updateDigestAlarms(ctx context.Context, r *DigestReport) error {
 	votes := map[string]int{}
 	for _, d := range r.Nodes {
 		if d.Digest != "" {
@@ -105,15 +105,15 @@ func (n *Node) judge(ctx context.Context, r *DigestReport) error {
 	r.Equal = len(votes) == 1
 	var errs []error
 	for _, d := range r.Nodes {
-		odd := false
+		diverged := false
 		for digest, count := range votes {
-			odd = odd || digest != d.Digest && count > len(r.Nodes)/2
+			diverged = diverged || digest != d.Digest && count > len(r.Nodes)/2
 		}
-		if d.Digest == "" || !odd && !r.Equal || odd == n.alarmed(AlarmDigest, d.Server) {
+		if d.Digest == "" || !diverged && !r.Equal || diverged == n.hasAlarm(AlarmDigest, d.Server) {
 			continue
 		}
-		alarm := fsm.Alarm{Kind: AlarmDigest, Node: d.Server, Clear: !odd}
-		if odd {
+		alarm := fsm.Alarm{Kind: AlarmDigest, Node: d.Server, Clear: !diverged}
+		if diverged {
 			alarm.Detail = fmt.Sprintf("state differs from the majority's at index %d: digest %.16s", r.Index, d.Digest)
 			n.log.Error("replica differs", "replica", d.ID, "index", r.Index, "digest", d.Digest)
 		}

@@ -28,11 +28,11 @@ import (
 //
 // Safe for concurrent use.
 type directory struct {
-	self    raft.ServerID
-	initial gossip.NodeInfo       // this node's own, until gossip is open
-	gossip  func() *gossip.Gossip // returns nil until gossip is open
-	stream  *stream.Layer         // set before the first connection is accepted
-	quiet   *loglimit.Logger
+	self       raft.ServerID
+	initial    gossip.NodeInfo       // this node's own, until gossip is open
+	gossip     func() *gossip.Gossip // returns nil until gossip is open
+	stream     *stream.Layer         // set before the first connection is accepted
+	limitedLog *loglimit.Logger
 
 	mu       sync.Mutex // guards the rest; never held while calling gossip
 	entries  map[raft.ServerID]*directoryEntry
@@ -61,7 +61,7 @@ const (
 
 func newDirectory(self raft.ServerID, initial gossip.NodeInfo, getGossip func() *gossip.Gossip, log *slog.Logger) *directory {
 	d := &directory{
-		self: self, initial: initial, gossip: getGossip, quiet: loglimit.New(log),
+		self: self, initial: initial, gossip: getGossip, limitedLog: loglimit.New(log),
 		entries: map[raft.ServerID]*directoryEntry{}, changed: make(chan struct{}),
 	}
 	if initial.Removed {
@@ -96,12 +96,12 @@ func (d *directory) entry(id raft.ServerID) (directoryEntry, bool) {
 
 // lookup returns the authenticated NodeInfo of a node of this cluster, which may be this node.
 func (d *directory) lookup(id raft.ServerID) (gossip.NodeInfo, bool) {
-	own := d.ownInfo()
+	ownID := d.ownInfo()
 	if id == d.self {
-		return own, true
+		return ownID, true
 	}
 	e, ok := d.entry(id)
-	if !ok || own.CheckPeer(e.info) != nil {
+	if !ok || ownID.CheckPeer(e.info) != nil {
 		return gossip.NodeInfo{}, false
 	}
 	return e.info, true

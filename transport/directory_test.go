@@ -96,7 +96,7 @@ func TestForgedAddressesAreIgnored(t *testing.T) {
 		for _, n := range c.nodes {
 			leader, _ := n.Leader()
 			used := []any{
-				leader, n.Members(), n.members.Configuration(), n.introduceSelf(), readDoors(n.cfg.DataDir), n.directory.Members(),
+				leader, n.Members(), n.members.Configuration(), n.describeSelf(), readEndpoints(n.cfg.DataDir), n.directory.Members(),
 			}
 			for _, o := range c.nodes {
 				address, _ := n.directory.ServerAddr(o.id)
@@ -167,7 +167,7 @@ func TestUnauthenticatedNodeIsIgnored(t *testing.T) {
 			eventually(t, "the leader has judged the intruder", func() bool {
 				return n.out.Count("does not authenticate", "intruder") > 0 || len(n.Members()) > len(c.nodes)
 			})
-			if used := fmt.Sprint(n.Members(), n.introduceSelf(), n.directory.Members()); strings.Contains(used, "forged") {
+			if used := fmt.Sprint(n.Members(), n.describeSelf(), n.directory.Members()); strings.Contains(used, "forged") {
 				t.Errorf("the leader uses the intruder's address: %s", used)
 			}
 

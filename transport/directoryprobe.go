@@ -18,9 +18,9 @@ const (
 	// While a node needs probing, the delay between its probes doubles from minProbeDelay to maxProbeDelay.
 	minProbeDelay = 100 * time.Millisecond
 	maxProbeDelay = 2 * time.Second
-	// maxStrangerProbes bounds the concurrent probes of nodes that only gossip knows, since forged gossip can name any
+	// maxUnknownProbes bounds the concurrent probes of nodes that only gossip knows, since forged gossip can name any
 	// number of them. Further nodes wait. Servers and authenticated nodes never wait.
-	maxStrangerProbes = 16
+	maxUnknownProbes = 16
 	// probesBeforeWarning is the number of probes after which a disagreement with gossip is logged. Until then,
 	// gossip may merely be late.
 	probesBeforeWarning = 5
@@ -30,7 +30,7 @@ const (
 type probeTarget struct {
 	gossiped   *gossip.NodeInfo // nil unless gossip shows the node as present
 	configured string           // the address in the raft configuration; "" if the node is not a server
-	stranger   bool             // the node is neither a server nor in the directory
+	unknown    bool             // the node is neither a server nor in the directory
 }
 
 // A probeSchedule is the backoff of one target.
@@ -62,7 +62,7 @@ func (d *directory) Run(ctx context.Context, configuration func() raft.Configura
 				schedules[id] = &probeSchedule{}
 			}
 			s := schedules[id]
-			if s.running || time.Now().Before(s.next) || target.stranger && running >= maxStrangerProbes {
+			if s.running || time.Now().Before(s.next) || target.unknown && running >= maxUnknownProbes {
 				continue
 			}
 			s.running = true
@@ -119,7 +119,7 @@ func (d *directory) probeTargets(conf raft.Configuration) map[raft.ServerID]prob
 		e := d.entries[id]
 		switch {
 		case e == nil:
-			target.stranger = target.configured == ""
+			target.unknown = target.configured == ""
 			all[id] = target
 		case e.claimed == "" && target.gossiped != nil && *target.gossiped == e.info:
 			delete(all, id)
@@ -159,13 +159,13 @@ func (d *directory) probe(ctx context.Context, id raft.ServerID, target probeTar
 	case !warn || g == nil || ctx.Err() != nil:
 	case err != nil:
 		key := "unauthenticated"
-		if !target.stranger { // forged gossip must not flood the log with names
+		if !target.unknown { // forged gossip must not flood the log with names
 			key += string(id)
 		}
-		d.quiet.Log(slog.LevelWarn, key, "gossip: a node does not authenticate at its raft address, so its gossip is ignored",
+		d.limitedLog.Log(slog.LevelWarn, key, "gossip: a node does not authenticate at its raft address, so its gossip is ignored",
 			"peer", string(id), "address", g.RaftAddress, "err", err)
 	case g.GRPCAddress != info.GRPCAddress || g.RaftAddress != info.RaftAddress:
-		d.quiet.Log(slog.LevelWarn, "unconfirmed"+string(id),
+		d.limitedLog.Log(slog.LevelWarn, "unconfirmed"+string(id),
 			"gossip: ignoring addresses that their node does not confirm; the gossip is outdated or forged",
 			"peer", string(id), "grpc", g.GRPCAddress, "raft", g.RaftAddress)
 	}

@@ -15,9 +15,9 @@ var (
 	// confirm that it still does.
 	ErrNotLeader = hraft.ErrNotLeader
 
-	// ErrLevel: the command needs a higher level than the cluster has. It works
+	// ErrClusterVersion: the command needs a higher level than the cluster has. It works
 	// once all nodes are upgraded and the level is raised.
-	ErrLevel = errors.New("the cluster's level is too low for this: upgrade all nodes, then see `tkcoord level`")
+	ErrClusterVersion = errors.New("the cluster's level is too low for this: upgrade all nodes, then see `tkcoord level`")
 
 	// After proposing.
 

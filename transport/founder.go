@@ -20,65 +20,65 @@ import (
 )
 
 const (
-	// foundAgain is how often a founder asks again those that are not ready yet.
-	foundAgain = 100 * time.Millisecond
-	// foundPatience is for how long it does so: nodes may be starting, and have yet
+	// prepareRetryInterval is how often a founder asks again those that are not ready yet.
+	prepareRetryInterval = 100 * time.Millisecond
+	// prepareTimeout is for how long it does so: nodes may be starting, and have yet
 	// to find each other. It is shorter if the caller waits less.
-	foundPatience = 10 * time.Second
+	prepareTimeout = 10 * time.Second
 )
 
-// Found founds a cluster, see founding.go. It may be called again if the answer
+// Bootstrap founds a cluster, see founding.go. It may be called again if the answer
 // was lost: if the nodes are one cluster already, it returns that one, with
-// Before set. ErrNotFounded means that nothing was changed. After any other
+// Before set. ErrBootstrapAborted means that nothing was changed. After any other
 // error the cluster may still be founded.
-func (n *Node) Found(ctx context.Context, f Founding) (Founded, error) {
-	if err := n.check(&f); err != nil {
-		return Founded{}, fmt.Errorf("%w: %w", ErrNotFounded, err)
+func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResult, error) {
+	if err := n.validateBootstrap(&f); err != nil {
+		return BootstrapResult{}, fmt.Errorf("%w: %w", ErrBootstrapAborted, err)
 	}
 	select {
-	case n.founds <- struct{}{}:
-		defer func() { <-n.founds }()
+	case n.initiating <- struct{}{}:
+		defer func() { <-n.initiating }()
 	case <-ctx.Done():
-		return Founded{}, fmt.Errorf("%w: this node is founding one", ErrNotFounded)
+		return BootstrapResult{}, fmt.Errorf("%w: this node is founding one", ErrBootstrapAborted)
 	}
-	r := &founder{n: n, id: newClusterID(), named: f.Nodes, pledges: map[string]pledged{}, asked: map[string]bool{}, begun: time.Now()}
-	done, err := r.gather(ctx)
-	if err == nil && !done.Before {
+	r := &initiator{n: n, clusterID: newClusterID(), named: f.Nodes, promises: map[string]timedPromise{}, contacted: map[string]bool{}, startedAt: time.Now()}
+	done, err := r.collectPromises(ctx)
+	if err == nil && !done.AlreadyExisted {
 		err = r.checkPolicyScope(&f)
 	}
-	if err != nil || done.Before {
-		r.giveUp()
+	if err != nil || done.AlreadyExisted {
+		r.abort()
 	}
 	if err != nil {
-		return Founded{}, fmt.Errorf("%w: %w", ErrNotFounded, err)
+		return BootstrapResult{}, fmt.Errorf("%w: %w", ErrBootstrapAborted, err)
 	}
-	if !done.Before {
-		done = Founded{ClusterID: r.id, Nodes: r.names()}
-		g := fsm.Bootstrap{ClusterID: r.id, Settings: f.Settings, Policies: f.Policies, Local: f.Local, At: r.time(), AuditNote: f.By}
-		if err := r.begin(ctx, g); err != nil {
-			return Founded{}, err
+	if !done.AlreadyExisted {
+		done = BootstrapResult{ClusterID: r.clusterID, Nodes: r.voterNames()}
+		g := fsm.Bootstrap{ClusterID: r.clusterID, Settings: f.Settings, Policies: f.Policies, Local: f.Local, At: r.medianWallClock(), AuditNote: f.By}
+		if err := r.commit(ctx, g); err != nil {
+			return BootstrapResult{}, err
 		}
-		n.firstElection(ctx)
+		n.startFirstElection(ctx)
 	}
-	if err := n.awaitBirth(ctx); err != nil {
-		return Founded{}, fmt.Errorf("cluster %s was founded and has not begun yet: does a majority of %s run? %w",
+	if err := n.awaitInitialized(ctx); err != nil {
+		return BootstrapResult{}, fmt.Errorf("cluster %s was founded and has not begun yet: does a majority of %s run? %w",
 			done.ClusterID, strings.Join(done.Nodes, ", "), err)
 	}
 	return done, nil
 }
 
-// firstElection calls the first election at once. Without it the cluster would wait for
+// startFirstElection calls the first election at once. Without it the cluster would wait for
 // as long as for a leader that is silent. If it fails, that is what happens.
-func (n *Node) firstElection(ctx context.Context) {
+func (n *Node) startFirstElection(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.Heartbeat)
 	defer cancel()
 	if self, votes := hraft.FindServer(n.members.Configuration(), n.id); votes {
-		_ = hraft.AwaitCall(ctx, func() error { return n.elect(self) })
+		_ = hraft.AwaitCall(ctx, func() error { return n.triggerElection(self) })
 	}
 }
 
-// check reports what is wrong with a founding whoever takes part in it.
-func (n *Node) check(f *Founding) error {
+// validateBootstrap reports what is wrong with a founding whoever takes part in it.
+func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 	slices.Sort(f.Nodes)
 	f.Nodes = slices.Compact(f.Nodes)
 	if most := membership.DefaultConfig().MaxVoters; len(f.Nodes) == 0 || len(f.Nodes) > most {
@@ -101,138 +101,138 @@ func (n *Node) check(f *Founding) error {
 	return out.Results[0].Err
 }
 
-// A founder asks the others on behalf of one call of Found.
-type founder struct {
-	n       *Node
-	id      string // of the new cluster
-	named   []string
-	pledges map[string]pledged // newest answers, by the address that was asked
-	asked   map[string]bool    // all addresses that ever were
-	begun   time.Time
+// A initiator asks the others on behalf of one call of Found.
+type initiator struct {
+	n         *Node
+	clusterID string // of the new cluster
+	named     []string
+	promises  map[string]timedPromise // newest answers, by the address that was asked
+	contacted map[string]bool         // all addresses that ever were
+	startedAt time.Time
 }
 
-// A pledged is an answer, with the time at which it was given by our own clock.
-type pledged struct {
-	Pledge
+// A timedPromise is an answer, with the time at which it was given by our own clock.
+type timedPromise struct {
+	Promise
 	at clock.Nanos
 }
 
-// gather asks until all have pledged and see each other. If the named nodes are
+// collectPromises asks until all have pledged and see each other. If the named nodes are
 // one cluster already, it returns that one.
-func (r *founder) gather(ctx context.Context) (Founded, error) {
-	patience := foundPatience
+func (r *initiator) collectPromises(ctx context.Context) (BootstrapResult, error) {
+	timeout := prepareTimeout
 	if end, ok := ctx.Deadline(); ok { // NB: so the caller still hears which node is missing
-		patience = min(patience, time.Until(end)*3/4)
+		timeout = min(timeout, time.Until(end)*3/4)
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	var waits error
+	var pending error
 	for {
-		silent := r.ask(ctx)
-		if ctx.Err() != nil && waits != nil { // the last round was cut short
-			return Founded{}, waits
+		unreachable := r.prepareAll(ctx)
+		if ctx.Err() != nil && pending != nil { // the last round was cut short
+			return BootstrapResult{}, pending
 		}
-		if done := r.already(); done.Before {
+		if done := r.existingCluster(); done.AlreadyExisted {
 			return done, nil
 		}
-		if err := r.refused(); err != nil {
-			return Founded{}, err
+		if err := r.checkRefusals(); err != nil {
+			return BootstrapResult{}, err
 		}
-		waits = silent
-		if waits == nil {
-			waits = r.strangers()
+		pending = unreachable
+		if pending == nil {
+			pending = r.checkVisibility()
 		}
-		if waits == nil {
-			return Founded{}, nil
+		if pending == nil {
+			return BootstrapResult{}, nil
 		}
 		select {
 		case <-ctx.Done():
-			return Founded{}, waits
-		case <-time.After(foundAgain):
+			return BootstrapResult{}, pending
+		case <-time.After(prepareRetryInterval):
 		}
 	}
 }
 
-// ask asks all named nodes, and those that they see, and returns who did not answer.
-func (r *founder) ask(ctx context.Context) error {
-	req := PledgeRequest{ClusterID: r.id, Founder: string(r.n.id)}
+// prepareAll asks all named nodes, and those that they see, and returns who did not answer.
+func (r *initiator) prepareAll(ctx context.Context) error {
+	req := PrepareRequest{ClusterID: r.clusterID, Initiator: string(r.n.id)}
 	addresses := slices.Clone(r.named)
-	for _, p := range r.pledges {
-		req.Meet = append(req.Meet, p.GossipAddress)
-		for _, s := range p.Sees {
+	for _, p := range r.promises {
+		req.GossipAddresses = append(req.GossipAddresses, p.GossipAddress)
+		for _, s := range p.Visible {
 			if s.GRPCAddress == "" {
-				continue // The node has not authenticated yet, which founder.strangers reports.
+				continue // The node has not authenticated yet, which founder.checkVisibility reports.
 			}
-			if !slices.ContainsFunc(addresses, func(a string) bool { return a == s.GRPCAddress || r.pledges[a].ServerID == s.ServerID }) {
+			if !slices.ContainsFunc(addresses, func(a string) bool { return a == s.GRPCAddress || r.promises[a].ServerID == s.ServerID }) {
 				addresses = append(addresses, s.GRPCAddress)
 			}
 		}
 	}
 	type answer struct {
 		address string
-		pledged
+		timedPromise
 		err error
 	}
 	answers := make(chan answer)
 	for _, a := range addresses {
-		r.asked[a] = true
+		r.contacted[a] = true
 		go func() {
-			ctx, cancel := context.WithTimeout(ctx, askTimeout)
+			ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 			defer cancel()
 			before := r.n.cfg.Clocks.Monotonic()
-			p, err := r.pledge(ctx, a, req)
+			p, err := r.prepareOne(ctx, a, req)
 			// The answer was made about half way between.
-			answers <- answer{a, pledged{p, (before + r.n.cfg.Clocks.Monotonic()) / 2}, err}
+			answers <- answer{a, timedPromise{p, (before + r.n.cfg.Clocks.Monotonic()) / 2}, err}
 		}()
 	}
-	var silent []error
+	var unreachable []error
 	for range addresses {
 		if a := <-answers; a.err == nil {
-			r.pledges[a.address] = a.pledged
+			r.promises[a.address] = a.timedPromise
 		} else {
-			delete(r.pledges, a.address)
-			silent = append(silent, fmt.Errorf("%s does not answer (%w): start the node there, or leave it out: "+
+			delete(r.promises, a.address)
+			unreachable = append(unreachable, fmt.Errorf("%s does not answer (%w): start the node there, or leave it out: "+
 				"later ones join by themselves", a.address, a.err))
 		}
 	}
-	return errors.Join(silent...)
+	return errors.Join(unreachable...)
 }
 
-// pledge asks one node, which may be this one.
-func (r *founder) pledge(ctx context.Context, address string, req PledgeRequest) (Pledge, error) {
+// prepareOne asks one node, which may be this one.
+func (r *initiator) prepareOne(ctx context.Context, address string, req PrepareRequest) (Promise, error) {
 	if address == r.n.cfg.GRPCAddress {
-		return r.n.Pledge(req), nil
+		return r.n.PrepareBootstrap(req), nil
 	}
 	if !r.n.running.Load() {
-		return Pledge{}, errors.New("this node is starting")
+		return Promise{}, errors.New("this node is starting")
 	}
-	return r.n.peers.Pledge(ctx, address, req)
+	return r.n.peers.PrepareBootstrap(ctx, address, req)
 }
 
-// already returns the cluster that all named nodes that answer are of.
-func (r *founder) already() (f Founded) {
+// existingCluster returns the cluster that all named nodes that answer are of.
+func (r *initiator) existingCluster() (f BootstrapResult) {
 	var members []string
 	for _, a := range r.named {
-		if p, ok := r.pledges[a]; ok && p.ClusterID != "" {
+		if p, ok := r.promises[a]; ok && p.ClusterID != "" {
 			f.ClusterID, members = p.ClusterID, append(members, p.Members...)
 		}
 	}
 	for _, a := range r.named {
-		p, ok := r.pledges[a]
+		p, ok := r.promises[a]
 		if ok && (p.ClusterID != "" && p.ClusterID != f.ClusterID || !slices.Contains(members, p.ServerID)) {
-			return Founded{}
+			return BootstrapResult{}
 		}
 	}
-	f.Nodes, f.Before = r.names(), f.ClusterID != ""
+	f.Nodes, f.AlreadyExisted = r.voterNames(), f.ClusterID != ""
 	return f
 }
 
-// refused reports reasons against the founding that will not go away by
+// checkRefusals reports reasons against the founding that will not go away by
 // waiting.
-func (r *founder) refused() error {
+func (r *initiator) checkRefusals() error {
 	var errs []error
 	by := map[string]string{} // address asked, by what must differ
-	differ := func(a, what, value, change string) {
+	requireUnique := func(a, what, value, change string) {
 		if other, ok := by[what+value]; ok {
 			errs = append(errs, fmt.Errorf("%s and %s have one %s, %s: %s", other, a, what, value, change))
 		}
@@ -240,7 +240,7 @@ func (r *founder) refused() error {
 	}
 	self := false
 	for _, a := range r.named {
-		p, ok := r.pledges[a]
+		p, ok := r.promises[a]
 		if !ok {
 			continue
 		}
@@ -260,13 +260,13 @@ func (r *founder) refused() error {
 			continue
 		}
 		by["server"+p.ServerID] = a
-		differ(a, "name", ident.NodeName(raft.ServerID(p.ServerID)), "give each node a --node-id of its own")
-		differ(a, "raft address", p.RaftAddress, "say with --advertise where others reach each of them")
+		requireUnique(a, "name", ident.NodeName(raft.ServerID(p.ServerID)), "give each node a --node-id of its own")
+		requireUnique(a, "raft address", p.RaftAddress, "say with --advertise where others reach each of them")
 	}
-	if !self && len(r.pledges) >= len(r.named) {
+	if !self && len(r.promises) >= len(r.named) {
 		errs = append(errs, fmt.Errorf("node %s was called, and is not one of %s", r.n.cfg.ID, strings.Join(r.named, ", ")))
 	}
-	for a, p := range r.pledges {
+	for a, p := range r.promises {
 		if !slices.Contains(r.named, a) && p.Refusal != "" {
 			errs = append(errs,
 				fmt.Errorf("node %s (%s), which they see, refuses: %s", ident.NodeName(raft.ServerID(p.ServerID)), a, p.Refusal))
@@ -277,12 +277,12 @@ func (r *founder) refused() error {
 
 // checkPolicyScope refuses to bootstrap a region with policies that are not declared local. One node
 // with a parent is enough, because the cluster joins that parent as soon as this node leads.
-func (r *founder) checkPolicyScope(f *Founding) error {
+func (r *initiator) checkPolicyScope(f *BootstrapConfig) error {
 	if len(f.Policies) == 0 || f.Local {
 		return nil
 	}
 	for _, a := range r.named {
-		if r.pledges[a].HasParent {
+		if r.promises[a].HasParent {
 			return fmt.Errorf("%s was started with --parent, so these policies would count only the requests of this region, and each "+
 				"region would admit their whole limits: leave --policies out and apply them at the root, or add --local if that is meant",
 				a)
@@ -291,16 +291,16 @@ func (r *founder) checkPolicyScope(f *Founding) error {
 	return nil
 }
 
-// strangers reports named nodes that do not see each other, and nodes that were
+// checkVisibility reports named nodes that do not see each other, and nodes that were
 // not asked yet.
-func (r *founder) strangers() error {
+func (r *initiator) checkVisibility() error {
 	asked := map[string]bool{}
-	for _, p := range r.pledges {
+	for _, p := range r.promises {
 		asked[p.ServerID] = true
 	}
 	for _, a := range r.named {
-		p := r.pledges[a]
-		for _, s := range p.Sees {
+		p := r.promises[a]
+		for _, s := range p.Visible {
 			if !asked[s.ServerID] && s.GRPCAddress == "" {
 				return fmt.Errorf("node %s, which %s sees in gossip, does not authenticate at its raft address: "+
 					"check its --raft address and its certificate, or stop it", ident.NodeName(raft.ServerID(s.ServerID)), a)
@@ -310,8 +310,8 @@ func (r *founder) strangers() error {
 			}
 		}
 		for _, b := range r.named {
-			o := r.pledges[b]
-			if a != b && !slices.ContainsFunc(p.Sees, func(s Sight) bool { return s.ServerID == o.ServerID }) {
+			o := r.promises[b]
+			if a != b && !slices.ContainsFunc(p.Visible, func(s VisibleNode) bool { return s.ServerID == o.ServerID }) {
 				return fmt.Errorf("%s does not find %s by gossip, at %s: do --gossip-key and --cluster agree, "+
 					"and does TCP and UDP get there?", a, b, o.GossipAddress)
 			}
@@ -320,9 +320,9 @@ func (r *founder) strangers() error {
 	return nil
 }
 
-func (r *founder) names() (all []string) {
+func (r *initiator) voterNames() (all []string) {
 	for _, a := range r.named {
-		if p, ok := r.pledges[a]; ok {
+		if p, ok := r.promises[a]; ok {
 			all = append(all, ident.NodeName(raft.ServerID(p.ServerID)))
 		}
 	}
@@ -330,13 +330,13 @@ func (r *founder) names() (all []string) {
 	return all
 }
 
-// time returns the median of the voters' wall clocks. Of three, one may be
+// medianWallClock returns the median of the voters' wall clocks. Of three, one may be
 // wrong.
-func (r *founder) time() clock.Millis {
+func (r *initiator) medianWallClock() clock.Millis {
 	now := r.n.cfg.Clocks.Monotonic()
 	var walls []clock.Millis
 	for _, a := range r.named {
-		p := r.pledges[a]
+		p := r.promises[a]
 		walls = append(walls, p.Wall+clock.Millis((now-p.at)/clock.NanosPerMilli))
 	}
 	if mutant.Active(mutant.FounderTime) {
@@ -345,70 +345,70 @@ func (r *founder) time() clock.Millis {
 	return max(0, min(median(walls), clock.MaxInstant))
 }
 
-// level returns the level that the cluster begins with: the newest format that all
+// clusterVersion returns the level that the cluster begins with: the newest format that all
 // its voters read.
-func (r *founder) level() fsm.Format {
-	level := fsm.NewestFormat
+func (r *initiator) clusterVersion() fsm.Format {
+	version := fsm.NewestFormat
 	for _, a := range r.named {
-		level = min(level, fsm.Format(min(r.pledges[a].LogVersion, uint32(fsm.NewestFormat))))
+		version = min(version, fsm.Format(min(r.promises[a].LogVersion, uint32(fsm.NewestFormat))))
 	}
-	return level
+	return version
 }
 
-// begin is F3 and F4.
-func (r *founder) begin(ctx context.Context, g fsm.Bootstrap) error {
-	first := fsm.Batch{Format: r.level()}
+// commit is F3 and F4.
+func (r *initiator) commit(ctx context.Context, g fsm.Bootstrap) error {
+	first := fsm.Batch{Format: r.clusterVersion()}
 	first.Add(g)
 	entry := first.Finish(g.At, 1)
 	var conf raft.Configuration
 	for _, a := range r.named {
-		p := r.pledges[a]
+		p := r.promises[a]
 		conf.Servers = append(conf.Servers, raft.Server{ID: raft.ServerID(p.ServerID), Address: raft.ServerAddress(p.RaftAddress)})
-		if err := r.entrust(ctx, a, entry); err != nil {
-			r.giveUp()
-			return fmt.Errorf("%w: %s: %w: try again", ErrNotFounded, a, err)
+		if err := r.stageOne(ctx, a, entry); err != nil {
+			r.abort()
+			return fmt.Errorf("%w: %s: %w: try again", ErrBootstrapAborted, a, err)
 		}
 	}
-	if time.Since(r.begun) > pledgeTime/2 {
-		r.giveUp()
-		return fmt.Errorf("%w: the nodes took too long to answer: try again", ErrNotFounded)
+	if time.Since(r.startedAt) > promiseTTL/2 {
+		r.abort()
+		return fmt.Errorf("%w: the nodes took too long to answer: try again", ErrBootstrapAborted)
 	}
 	if err := r.n.raft.BootstrapCluster(conf).Error(); err != nil {
-		r.giveUp()
-		return fmt.Errorf("%w: %w", ErrNotFounded, err)
+		r.abort()
+		return fmt.Errorf("%w: %w", ErrBootstrapAborted, err)
 	}
-	r.n.log.Info("cluster founded", "cluster", r.n.cfg.Cluster, "cluster_id", g.ClusterID, "voters", r.names())
+	r.n.log.Info("cluster founded", "cluster", r.n.cfg.Cluster, "cluster_id", g.ClusterID, "voters", r.voterNames())
 	return nil
 }
 
-func (r *founder) entrust(ctx context.Context, address string, entry []byte) error {
-	if r.pledges[address].ServerID == string(r.n.id) {
-		return r.n.Entrust(entry)
+func (r *initiator) stageOne(ctx context.Context, address string, entry []byte) error {
+	if r.promises[address].ServerID == string(r.n.id) {
+		return r.n.StageBootstrap(entry)
 	}
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
-	return r.n.peers.Entrust(ctx, address, entry)
+	return r.n.peers.StageBootstrap(ctx, address, entry)
 }
 
-// giveUp frees the nodes that have pledged. One that is not reached is free after
-// pledgeTime.
-func (r *founder) giveUp() {
-	ctx, cancel := context.WithTimeout(context.Background(), askTimeout)
+// abort frees the nodes that have pledged. One that is not reached is free after
+// promiseTTL.
+func (r *initiator) abort() {
+	ctx, cancel := context.WithTimeout(context.Background(), peerTimeout)
 	defer cancel()
 	var all sync.WaitGroup
-	for a := range r.asked {
-		all.Go(func() { _, _ = r.pledge(ctx, a, PledgeRequest{ClusterID: r.id, Release: true}) })
+	for a := range r.contacted {
+		all.Go(func() { _, _ = r.prepareOne(ctx, a, PrepareRequest{ClusterID: r.clusterID, Release: true}) })
 	}
 	all.Wait()
 }
 
-// awaitBirth waits until this node has the cluster's first entry.
-func (n *Node) awaitBirth(ctx context.Context) error {
+// awaitInitialized waits until this node has the cluster's first entry.
+func (n *Node) awaitInitialized(ctx context.Context) error {
 	for {
 		changed := n.replica.Changed()
-		born := false
-		n.replica.Query(func(m *fsm.Machine) { born = m.ClusterID() != "" })
-		if born {
+		initialized := false
+		n.replica.Query(func(m *fsm.Machine) { initialized = m.ClusterID() != "" })
+		if initialized {
 			return nil
 		}
 		select {

@@ -18,7 +18,7 @@ import (
 //
 //	F1  It draws the id of the new cluster and asks every named node, and every
 //	    node that one of them sees, for a pledge: to take part in this founding
-//	    and in no other for the next pledgeTime.
+//	    and in no other for the next promiseTTL.
 //	F2  A node pledges only if it is empty, sees nobody, present or gone, that
 //	    holds state or is of a cluster, and has pledged itself to no other
 //	    founding. Until its time is up it talks raft only to nodes that say the
@@ -26,7 +26,7 @@ import (
 //	F3  When all have pledged, and the named ones see each other, the founder
 //	    hands each of them the Genesis: what the cluster begins with.
 //	F4  Then it bootstraps raft, alone, with the named nodes as voters, unless
-//	    half of pledgeTime has gone by. The others are elected from and get their
+//	    half of promiseTTL has gone by. The others are elected from and get their
 //	    log from it.
 //	F5  Whoever leads first puts the Genesis into the log. Each voter has the same
 //	    one, so it does not matter who, nor whether the founder is still there.
@@ -37,18 +37,18 @@ import (
 // or it pledges here, and refuses the other one.
 //
 // Pledges are kept in memory, so a node that restarts may pledge to somebody
-// else. Then the first founder gives up after half of pledgeTime. If it was
+// else. Then the first founder gives up after half of promiseTTL. If it was
 // paused and bootstraps later, it finds no majority: nodes that have pledged to
 // somebody else refuse its streams.
 //
 // Nothing can prevent two foundings on two sides of a partition. Both clusters
 // raise an alarm when they meet, see gossip/nameconflict.go.
 
-// pledgeTime is for how long a pledge binds a node.
-const pledgeTime = 30 * time.Second
+// promiseTTL is for how long a pledge binds a node.
+const promiseTTL = 30 * time.Second
 
-// A Founding describes a new cluster.
-type Founding struct {
+// A BootstrapConfig describes a new cluster.
+type BootstrapConfig struct {
 	Nodes    []string // gRPC addresses of the first voters, including the node that is called
 	Settings fsm.Settings
 	Policies []policy.Policy
@@ -57,26 +57,26 @@ type Founding struct {
 	By    fsm.AuditNote // who founds it, for the first audit record; zero for nobody
 }
 
-// A Founded is the result of a founding.
-type Founded struct {
-	ClusterID string
-	Nodes     []string // names of the voters
-	Before    bool     // it had been founded by an earlier call
+// A BootstrapResult is the result of a founding.
+type BootstrapResult struct {
+	ClusterID      string
+	Nodes          []string // names of the voters
+	AlreadyExisted bool     // it had been founded by an earlier call
 }
 
-// ErrNotFounded says that no cluster was founded, and nothing was changed.
-var ErrNotFounded = errors.New("no cluster was founded")
+// ErrBootstrapAborted says that no cluster was founded, and nothing was changed.
+var ErrBootstrapAborted = errors.New("no cluster was founded")
 
-// A PledgeRequest asks a node to take part in a founding.
-type PledgeRequest struct {
-	ClusterID string   // that the new cluster will have
-	Founder   string   // server id of the founder
-	Meet      []string // gossip addresses of the others
-	Release   bool     // the founder gave up: the pledge ends
+// A PrepareRequest asks a node to take part in a founding.
+type PrepareRequest struct {
+	ClusterID       string   // that the new cluster will have
+	Initiator       string   // server id of the founder
+	GossipAddresses []string // gossip addresses of the others
+	Release         bool     // the founder gave up: the pledge ends
 }
 
-// A Pledge is the answer to a PledgeRequest.
-type Pledge struct {
+// A Promise is the answer to a PrepareRequest.
+type Promise struct {
 	ServerID, Cluster, Region string
 	GRPCAddress, RaftAddress  string
 	GossipAddress             string
@@ -89,11 +89,11 @@ type Pledge struct {
 	// the server ids in its configuration, if it has one.
 	ClusterID string
 	Members   []string
-	Sees      []Sight
+	Visible   []VisibleNode
 }
 
-// A Sight is a node that another one sees now.
-type Sight struct {
+// A VisibleNode is a node that another one sees now.
+type VisibleNode struct {
 	ServerID    string
 	GRPCAddress string // empty until that node has authenticated itself
 }

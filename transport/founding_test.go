@@ -88,11 +88,11 @@ func TestFoundedTwiceAtOnce(t *testing.T) {
 	for i, n := range c.nodes[:2] {
 		both.Go(func() {
 			for {
-				_, err := n.Found(t.Context(), c.founding())
+				_, err := n.Bootstrap(t.Context(), c.founding())
 				if err == nil {
 					return
 				}
-				if !errors.Is(err, ErrNotFounded) {
+				if !errors.Is(err, ErrBootstrapAborted) {
 					t.Errorf("Found = %v", err)
 					return
 				}
@@ -130,13 +130,13 @@ func TestTwinsAreRefused(t *testing.T) {
 		cfg.ID, cfg.GRPCAddress = "web", "grpc-"+string(rune('a'+i))
 		i++
 	})
-	_, err := c.nodes[0].Found(t.Context(), c.founding())
-	if !errors.Is(err, ErrNotFounded) || !strings.Contains(err.Error(), "have one name, web: give each node a --node-id") {
+	_, err := c.nodes[0].Bootstrap(t.Context(), c.founding())
+	if !errors.Is(err, ErrBootstrapAborted) || !strings.Contains(err.Error(), "have one name, web: give each node a --node-id") {
 		t.Errorf("Found = %v; want a refusal that names the name", err)
 	}
 	f := c.founding()
 	f.Nodes = f.Nodes[:1]
-	if _, err := c.nodes[0].Found(t.Context(), f); err != nil {
+	if _, err := c.nodes[0].Bootstrap(t.Context(), f); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, "the second one says what to change", func() bool {
@@ -154,10 +154,10 @@ func TestNamesakesRaiseAlarms(t *testing.T) {
 	quick := func(cfg *NodeConfig) { cfg.Gossip.Rejoin = 100 * time.Millisecond }
 	a, b := newTestNodes(t, 1, quick), newTestNodes(t, 1, quick)
 	one, other := a.ready(), b.ready()
-	one.gossip.Load().Meet([]string{other.Addresses().Gossip})
+	one.gossip.Load().JoinSoon([]string{other.Addresses().Gossip})
 	for _, n := range []*testNode{one, other} {
-		eventually(t, "an alarm", func() bool { return n.alarmed(AlarmNamesake, "") })
+		eventually(t, "an alarm", func() bool { return n.hasAlarm(AlarmNameConflict, "") })
 	}
 	other.halt()
-	eventually(t, "the alarm is cleared", func() bool { return !one.alarmed(AlarmNamesake, "") })
+	eventually(t, "the alarm is cleared", func() bool { return !one.hasAlarm(AlarmNameConflict, "") })
 }

@@ -53,7 +53,7 @@ func TestOpenRemainsStopsBefore(t *testing.T) {
 	rafttest.DamageEntry(t, filepath.Join(dir, raftDirectory, store.LogFileName), fourth)
 
 	for stopBefore, want := range map[uint64]error{0: store.ErrDamaged, fourth + 1: store.ErrDamaged, compacted: ErrCannotStop} {
-		if _, err := OpenRemains(dir, stopBefore, quiet); !errors.Is(err, want) {
+		if _, err := OpenOfflineStore(dir, stopBefore, quiet); !errors.Is(err, want) {
 			t.Fatalf("stopping before %d: %v, want %v", stopBefore, err, want)
 		}
 	}
@@ -62,7 +62,7 @@ func TestOpenRemainsStopsBefore(t *testing.T) {
 		policies   int
 		halts      error
 	}{{third, 2, nil}, {fourth, 3, store.ErrDamaged}} {
-		r, err := OpenRemains(dir, tc.stopBefore, quiet)
+		r, err := OpenOfflineStore(dir, tc.stopBefore, quiet)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -75,7 +75,7 @@ func TestOpenRemainsStopsBefore(t *testing.T) {
 		}
 		if tc.halts != nil {
 			wall := n.Wall()
-			err = errors.Join(Renew(r.Machine, r.LastIndex, fsm.Recover{Generation: r.Machine.NextGeneration(wall), To: wall}), r.Recover())
+			err = errors.Join(ApplyRecovery(r.Machine, r.LastIndex, fsm.Recover{Generation: r.Machine.NextGeneration(wall), To: wall}), r.Recover())
 		}
 		if err := errors.Join(err, r.Close()); err != nil {
 			t.Fatal(err)

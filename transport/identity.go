@@ -47,11 +47,11 @@ func openDirectory(dir, name string) error {
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
-	return parseIdentity(string(text)).named(dir, name)
+	return parseIdentity(string(text)).checkName(dir, name)
 }
 
-// named reports that a directory belongs to a node of another name.
-func (id nodeIdentity) named(dir, name string) error {
+// checkName reports that a directory belongs to a node of another name.
+func (id nodeIdentity) checkName(dir, name string) error {
 	if got := ident.NodeName(id.server); id.server != "" && got != name {
 		return fmt.Errorf("%s belongs to node %q, not to %q", dir, got, name)
 	}
@@ -78,10 +78,10 @@ func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nod
 	switch {
 	case inFile.server == "" && inStore.server == "" && !hasState:
 		id := nodeIdentity{server: raft.ServerID(name + "/" + randomHex(4))}
-		return id, id.keep(dir, stable)
+		return id, id.save(dir, stable)
 	case inFile.server == "" && !hasState: // the first start was interrupted between the two
 	case inStore.server == "" && mutant.Active(mutant.VoteForgotten):
-		return inFile, inFile.keep(dir, stable)
+		return inFile, inFile.save(dir, stable)
 	case inStore.server == "":
 		return incomplete("it was in use, and the log is gone: is %s mounted?", filepath.Join(dir, "raft"))
 	case inFile.server == "":
@@ -91,18 +91,18 @@ func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nod
 	case inFile.cluster != "" && inFile.cluster != inStore.cluster && !ident.Supersedes(inStore.cluster, inFile.cluster):
 		return incomplete("%s says cluster %s, and the log says %q", path, inFile.cluster, inStore.cluster)
 	}
-	if err := inStore.named(dir, name); err != nil {
+	if err := inStore.checkName(dir, name); err != nil {
 		return nodeIdentity{}, err
 	}
 	if inFile != inStore {
-		return inStore, inStore.keep(dir, stable)
+		return inStore, inStore.save(dir, stable)
 	}
 	return inStore, nil
 }
 
-// keep writes the identity down. NB: to the store first, so that a file without
+// save writes the identity down. NB: to the store first, so that a file without
 // its counterpart means that the store was lost.
-func (id nodeIdentity) keep(dir string, stable raft.StableStore) error {
+func (id nodeIdentity) save(dir string, stable raft.StableStore) error {
 	text := fmt.Appendf(nil, "%s\n%s\n", id.server, id.cluster)
 	if err := stable.Set(identityKey, text); err != nil {
 		return err

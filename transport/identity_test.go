@@ -92,7 +92,7 @@ func TestIdentityAfterRecovery(t *testing.T) {
 		want        error
 	}{{"c", "c+5", nil}, {"c+4", "c+5", nil}, {"c+5", "c", store.ErrIncomplete}, {"c", "d+5", store.ErrIncomplete}} {
 		dir, stable := t.TempDir(), raft.NewInmemStore()
-		if err := (nodeIdentity{"a/1", tt.file}).keep(dir, stable); err != nil {
+		if err := (nodeIdentity{"a/1", tt.file}).save(dir, stable); err != nil {
 			t.Fatal(err)
 		}
 		if err := stable.Set(identityKey, []byte("a/1\n"+tt.store+"\n")); err != nil {

@@ -38,21 +38,21 @@ import (
 
 const (
 	// A process that ends does not close everything at the same instant. So the
-	// leader is looked at up to goneTries times, with gonePause between them.
-	goneTries = 5
-	gonePause = 5 * time.Millisecond
-	// goneDial bounds one attempt to connect.
-	goneDial = 100 * time.Millisecond
-	// firstWord is how long a proxy in front of the leader may take to notice that
+	// leader is looked at up to exitCheckAttempts times, with exitCheckInterval between them.
+	exitCheckAttempts = 5
+	exitCheckInterval = 5 * time.Millisecond
+	// exitDialTimeout bounds one attempt to connect.
+	exitDialTimeout = 100 * time.Millisecond
+	// proxyCloseTimeout is how long a proxy in front of the leader may take to notice that
 	// it is gone and close the connection.
-	firstWord = 50 * time.Millisecond
+	proxyCloseTimeout = 50 * time.Millisecond
 	// yieldTime is for how long a voter leaves the election to another one.
 	yieldTime = 300 * time.Millisecond
-	// agreeTime bounds one round of questions to the other voters.
-	agreeTime = 200 * time.Millisecond
-	// askAgain is the pause before the others are asked again, if too few had
+	// exitPollTimeout bounds one round of questions to the other voters.
+	exitPollTimeout = 200 * time.Millisecond
+	// exitPollInterval is the pause before the others are asked again, if too few had
 	// noticed.
-	askAgain = 10 * time.Millisecond
+	exitPollInterval = 10 * time.Millisecond
 )
 
 // A Candidate is a voter that wants to call an election because the leader is
@@ -62,10 +62,10 @@ type Candidate struct {
 	LastTerm, LastIndex uint64 // of its log
 }
 
-// A GoneAnswer is the answer of Node.LeaderGone.
-type GoneAnswer struct {
-	Gone  bool // the leader's process has ended
-	First bool // the candidate has the newer log; this node calls no election for yieldTime
+// A LeaderGoneReply is the answer of Node.LeaderGone.
+type LeaderGoneReply struct {
+	Gone    bool // the leader's process has ended
+	Yielded bool // the candidate has the newer log; this node calls no election for yieldTime
 }
 
 // LeaderGone reports whether the process of the leader of a term has ended, as far
@@ -74,23 +74,23 @@ type GoneAnswer struct {
 //
 // Two voters that call an election at once may both lose it. So the one with the newer
 // log goes first.
-func (n *Node) LeaderGone(ctx context.Context, id string, term uint64, c Candidate) GoneAnswer {
+func (n *Node) LeaderGone(ctx context.Context, id string, term uint64, c Candidate) LeaderGoneReply {
 	if id == string(n.id) {
-		return GoneAnswer{Gone: n.raft.State() != raft.Leader || n.raft.CurrentTerm() != term}
+		return LeaderGoneReply{Gone: n.raft.State() != raft.Leader || n.raft.CurrentTerm() != term}
 	}
 	_, leader := n.raft.LeaderWithID()
 	if !n.running.Load() || n.raft.CurrentTerm() != term || leader != "" && leader != raft.ServerID(id) ||
-		!n.ended(ctx, raft.ServerID(id), term) {
-		return GoneAnswer{}
+		!n.leaderExited(ctx, raft.ServerID(id), term) {
+		return LeaderGoneReply{}
 	}
 	self := n.candidate()
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	first := c.before(self) && time.Since(n.candidacy) > yieldTime
+	first := c.precedes(self) && time.Since(n.candidateAt) > yieldTime
 	if first {
-		n.yielded = time.Now()
+		n.yieldedAt = time.Now()
 	}
-	return GoneAnswer{Gone: true, First: first}
+	return LeaderGoneReply{Gone: true, Yielded: first}
 }
 
 func (n *Node) candidate() Candidate {
@@ -98,40 +98,40 @@ func (n *Node) candidate() Candidate {
 	return Candidate{string(n.id), s.LastTerm, s.LastIndex}
 }
 
-// before orders candidates. The newest log comes first: no other could win.
-func (c Candidate) before(o Candidate) bool {
+// precedes orders candidates. The newest log comes first: no other could win.
+func (c Candidate) precedes(o Candidate) bool {
 	return cmp.Or(cmp.Compare(o.LastTerm, c.LastTerm), cmp.Compare(o.LastIndex, c.LastIndex), cmp.Compare(c.ID, o.ID)) < 0
 }
 
-// stand makes this node a candidate, unless it lets another one go first.
-func (n *Node) stand() bool {
+// claimCandidacy makes this node a candidate, unless it lets another one go first.
+func (n *Node) claimCandidacy() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if time.Since(n.yielded) <= yieldTime {
+	if time.Since(n.yieldedAt) <= yieldTime {
 		return false
 	}
-	n.candidacy = time.Now()
+	n.candidateAt = time.Now()
 	return true
 }
 
-// ended reports whether the process of a leader has ended: it has no connection
+// leaderExited reports whether the process of a leader has ended: it has no connection
 // to this node, and its port refuses new ones or belongs to a process that does
 // not lead.
-func (n *Node) ended(ctx context.Context, id raft.ServerID, term uint64) bool {
+func (n *Node) leaderExited(ctx context.Context, id raft.ServerID, term uint64) bool {
 	p, ok := n.directory.lookup(id)
-	for range goneTries {
+	for range exitCheckAttempts {
 		if !ok || ctx.Err() != nil {
 			return false
 		}
 		if !n.stream.HasInbound(id) {
-			c, err := n.cfg.RaftDial(p.RaftAddress, goneDial)
+			c, err := n.cfg.RaftDial(p.RaftAddress, exitDialTimeout)
 			if errors.Is(err, syscall.ECONNREFUSED) {
 				return true
 			}
 			if err != nil {
 				return false // not reached: it may be well
 			}
-			if hungUp(c) {
+			if closedByPeer(c) {
 				return true
 			}
 			if b, err := n.peers.LeaderGone(ctx, p.GRPCAddress, string(id), term, Candidate{}); err == nil {
@@ -140,18 +140,18 @@ func (n *Node) ended(ctx context.Context, id raft.ServerID, term uint64) bool {
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(gonePause):
+		case <-time.After(exitCheckInterval):
 		}
 	}
 	return false
 }
 
-// hungUp reports whether the other end of a new connection closed it without a word, as
+// closedByPeer reports whether the other end of a new connection closed it without a word, as
 // a proxy does whose backend is gone. It closes the connection. A node would speak
 // first, or wait for TLS.
-func hungUp(c net.Conn) bool {
+func closedByPeer(c net.Conn) bool {
 	defer c.Close()
-	if c.SetReadDeadline(time.Now().Add(firstWord)) != nil {
+	if c.SetReadDeadline(time.Now().Add(proxyCloseTimeout)) != nil {
 		return false
 	}
 	n, err := c.Read(make([]byte, 1))
@@ -165,7 +165,7 @@ func (n *Node) watchLeaderProcess(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-n.severed:
+		case <-n.inboundClosed:
 		}
 		if n.replaceLeader(ctx) {
 			n.log.Info("the leader's process is gone: calling an election", "term", n.raft.CurrentTerm())
@@ -180,49 +180,49 @@ func (n *Node) replaceLeader(ctx context.Context) bool {
 	term := n.raft.CurrentTerm()
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.Heartbeat) // from then on raft does it
 	defer cancel()
-	self, ok := mayReplace(n.members.Configuration(), leader, n.id)
-	if !ok || !n.ended(ctx, leader, term) {
+	self, ok := mayReplaceLeader(n.members.Configuration(), leader, n.id)
+	if !ok || !n.leaderExited(ctx, leader, term) {
 		return false
 	}
 	for {
-		agreed := n.agreed(ctx, leader, term) && n.stand()
+		agreed := n.quorumConfirmsExit(ctx, leader, term) && n.claimCandidacy()
 		// NB: only if it is still a follower of that leader. A leader would step
 		// down.
 		if _, now := n.raft.LeaderWithID(); now != leader || n.raft.CurrentTerm() != term || n.raft.State() != raft.Follower {
 			return false
 		}
 		if agreed {
-			return hraft.AwaitCall(ctx, func() error { return n.elect(self) }) == nil
+			return hraft.AwaitCall(ctx, func() error { return n.triggerElection(self) }) == nil
 		}
 		select {
 		case <-ctx.Done():
 			return false
-		case <-time.After(askAgain):
+		case <-time.After(exitPollInterval):
 		}
 	}
 }
 
-// mayReplace returns the server id, if it votes and so may call an election
+// mayReplaceLeader returns the server id, if it votes and so may call an election
 // when the leader is gone.
-func mayReplace(conf raft.Configuration, leader, id raft.ServerID) (self raft.Server, ok bool) {
+func mayReplaceLeader(conf raft.Configuration, leader, id raft.ServerID) (self raft.Server, ok bool) {
 	self, ok = hraft.FindServer(conf, id)
 	return self, ok && self.Suffrage == raft.Voter && leader != "" && leader != id
 }
 
-// agreed asks the other voters whether the leader is gone. It reports whether this node
+// quorumConfirmsExit asks the other voters whether the leader is gone. It reports whether this node
 // and those that say so are a majority, and all of them let it go first.
-func (n *Node) agreed(ctx context.Context, leader raft.ServerID, term uint64) bool {
-	ctx, cancel := context.WithTimeout(ctx, agreeTime)
+func (n *Node) quorumConfirmsExit(ctx context.Context, leader raft.ServerID, term uint64) bool {
+	ctx, cancel := context.WithTimeout(ctx, exitPollTimeout)
 	defer cancel()
 	count, others := n.voters()
 	others = slices.DeleteFunc(others, func(m MemberStatus) bool { return m.ServerID == string(leader) })
 	self := n.candidate()
 	gone := 1
-	for _, b := range askVoters(ctx, others, func(ctx context.Context, m MemberStatus) (GoneAnswer, error) {
+	for _, b := range queryVoters(ctx, others, func(ctx context.Context, m MemberStatus) (LeaderGoneReply, error) {
 		return n.peers.LeaderGone(ctx, m.GRPCAddress, string(leader), term, self)
 	}) {
 		switch {
-		case b.Gone && !b.First:
+		case b.Gone && !b.Yielded:
 			return false
 		case b.Gone:
 			gone++

@@ -135,7 +135,7 @@ func TestHeirTo(t *testing.T) {
 		leader, id raft.ServerID
 		want       bool
 	}{{"a", "b", true}, {"a", "c", false}, {"a", "d", false}, {"a", "a", false}, {"", "b", false}} {
-		if _, ok := mayReplace(conf, tt.leader, tt.id); ok != tt.want {
+		if _, ok := mayReplaceLeader(conf, tt.leader, tt.id); ok != tt.want {
 			t.Errorf("%q may replace %q: %v, want %v", tt.id, tt.leader, ok, tt.want)
 		}
 	}

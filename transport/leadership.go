@@ -24,30 +24,30 @@ type LeadershipLoop struct {
 	changes chan bool
 }
 
-// A candidate is what is needed of raft to give leadership up.
-type candidate interface {
+// A leadershipRaft is what is needed of raft to give leadership up.
+type leadershipRaft interface {
 	State() raft.RaftState
 	CurrentTerm() uint64
 	// Transfer hands leadership to whoever takes it, as membership.Controller.Transfer does.
 	Transfer(ctx context.Context, to raft.ServerID) error
 }
 
-// ourTransfer is raft with another way to hand leadership over than its own.
-type ourTransfer struct {
+// controllerTransfer is raft with another way to hand leadership over than its own.
+type controllerTransfer struct {
 	*raft.Raft
 	members *membership.Controller
 }
 
-func (t ourTransfer) Transfer(ctx context.Context, to raft.ServerID) error {
+func (t controllerTransfer) Transfer(ctx context.Context, to raft.ServerID) error {
 	return t.members.Transfer(ctx, to)
 }
 
 const (
 	// bufferedChanges of leadership may happen before Run is called.
 	bufferedChanges = 1024
-	// leadAgain is when a leader that failed to begin, and could not hand over,
+	// leadRetryInterval is when a leader that failed to begin, and could not hand over,
 	// tries again.
-	leadAgain = time.Second
+	leadRetryInterval = time.Second
 )
 
 var (
@@ -75,14 +75,14 @@ func (l *LeadershipLoop) Configure(c *raft.Config) { c.NotifyCh = l.changes }
 // If lead returns an error while this node leads, leadership is handed to
 // another node. If that fails, as in a cluster of one, lead is called again
 // after a second. If lead returns nil, it is not called again in this term.
-func (l *LeadershipLoop) Run(ctx context.Context, r candidate, lead func(ctx context.Context, term uint64) error) error {
-	var now *tenure // whose lead has not returned
-	leads := false  // as far as raft announced
+func (l *LeadershipLoop) Run(ctx context.Context, r leadershipRaft, lead func(ctx context.Context, term uint64) error) error {
+	var current *leaderLoop // whose lead has not returned
+	leads := false          // as far as raft announced
 	var retry <-chan time.Time
 	stop := ctx.Done()
 	for {
-		if leads && now == nil && retry == nil {
-			now = newTenure(ctx, r.CurrentTerm(), lead)
+		if leads && current == nil && retry == nil {
+			current = startLeaderLoop(ctx, r.CurrentTerm(), lead)
 		}
 		select {
 		case <-stop:
@@ -90,29 +90,29 @@ func (l *LeadershipLoop) Run(ctx context.Context, r candidate, lead func(ctx con
 		case leads = <-l.changes:
 			// NB: gained after gained means that a loss went unseen. Whatever the
 			// change is, it ends what went before.
-			now.end(leads)
+			current.end(leads)
 			retry = nil
 			leads = leads && stop != nil
-		case err := <-now.done():
-			if err != nil && now.ctx.Err() == nil {
-				l.giveUp(ctx, r, now.term, err)
-				retry = time.After(leadAgain)
-			} else if now.ctx.Err() == nil {
+		case err := <-current.done():
+			if err != nil && current.ctx.Err() == nil {
+				l.stepDown(ctx, r, current.term, err)
+				retry = time.After(leadRetryInterval)
+			} else if current.ctx.Err() == nil {
 				leads = false
 			}
-			now.end(false)
-			now = nil
+			current.end(false)
+			current = nil
 		case <-retry:
 			retry = nil
 		}
-		if stop == nil && now == nil {
+		if stop == nil && current == nil {
 			return context.Cause(ctx)
 		}
 	}
 }
 
-// giveUp hands leadership over, unless it has changed hands already.
-func (l *LeadershipLoop) giveUp(ctx context.Context, r candidate, term uint64, why error) {
+// stepDown hands leadership over, unless it has changed hands already.
+func (l *LeadershipLoop) stepDown(ctx context.Context, r leadershipRaft, term uint64, why error) {
 	l.log.Error("could not lead, handing over", "term", term, "err", why)
 	if len(l.changes) > 0 || r.State() != raft.Leader || r.CurrentTerm() != term {
 		return
@@ -124,29 +124,29 @@ func (l *LeadershipLoop) giveUp(ctx context.Context, r candidate, term uint64, w
 	}()
 }
 
-// A tenure is one call of lead. A nil one has not begun and never returns.
-type tenure struct {
+// A leaderLoop is one call of lead. A nil one has not begun and never returns.
+type leaderLoop struct {
 	ctx      context.Context
 	cancel   context.CancelCauseFunc
 	term     uint64
 	returned chan error
 }
 
-func newTenure(ctx context.Context, term uint64, lead func(context.Context, uint64) error) *tenure {
-	t := &tenure{term: term, returned: make(chan error, 1)}
+func startLeaderLoop(ctx context.Context, term uint64, lead func(context.Context, uint64) error) *leaderLoop {
+	t := &leaderLoop{term: term, returned: make(chan error, 1)}
 	t.ctx, t.cancel = context.WithCancelCause(ctx)
 	go func() { t.returned <- lead(t.ctx, term) }()
 	return t
 }
 
-func (t *tenure) done() <-chan error {
+func (t *leaderLoop) done() <-chan error {
 	if t == nil {
 		return nil
 	}
 	return t.returned
 }
 
-func (t *tenure) end(regained bool) {
+func (t *leaderLoop) end(regained bool) {
 	switch {
 	case t == nil:
 	case regained:

@@ -212,7 +212,7 @@ func TestLeadershipGivesUp(t *testing.T) {
 			lt.announce(t, true)
 			for i := range 5 {
 				lt.seen()[i].answer <- broken
-				time.Sleep(leadAgain - time.Millisecond)
+				time.Sleep(leadRetryInterval - time.Millisecond)
 				if n := len(lt.seen()); n != i+1 {
 					t.Fatalf("%d calls before it is time, want %d", n, i+1)
 				}
@@ -295,7 +295,7 @@ func TestLeadershipCluster(t *testing.T) {
 	var leading [3]atomic.Uint64 // the term whose barrier was applied, 0 after it ended
 	for i, n := range c {
 		running.Go(func() {
-			loops[i].Run(ctx, ourTransfer{Raft: n.Raft}, func(ctx context.Context, term uint64) error {
+			loops[i].Run(ctx, controllerTransfer{Raft: n.Raft}, func(ctx context.Context, term uint64) error {
 				if err := hraft.Await(ctx, n.Barrier(0)); err != nil {
 					return err
 				}

@@ -15,10 +15,10 @@ import (
 // did not answer. Nothing was changed.
 var ErrOldVoter = errors.New("the level stays as it is")
 
-// A LevelReport is what the leader knows about the level of its cluster.
-type LevelReport struct {
-	Level  fsm.Format
-	Voters []VoterFormat // by name
+// A ClusterVersionReport is what the leader knows about the level of its cluster.
+type ClusterVersionReport struct {
+	ClusterVersion fsm.Format
+	Voters         []VoterFormat // by name
 }
 
 // A VoterFormat is the newest log format that a voter reads, or in Err why it
@@ -31,24 +31,24 @@ type VoterFormat struct {
 
 // Common returns the newest format that all voters read. It fails with ErrOldVoter if
 // one did not answer.
-func (r *LevelReport) Common() (fsm.Format, error) {
+func (r *ClusterVersionReport) Common() (fsm.Format, error) {
 	newest := fsm.NewestFormat
-	var silent []string
+	var unreachable []string
 	for _, v := range r.Voters {
 		if v.Err != nil {
-			silent = append(silent, fmt.Sprintf("%s does not answer", v.ID))
+			unreachable = append(unreachable, fmt.Sprintf("%s does not answer", v.ID))
 			continue
 		}
 		newest = min(newest, v.Newest)
 	}
-	if len(silent) > 0 {
-		return 0, fmt.Errorf("%w: %s", ErrOldVoter, strings.Join(silent, ", "))
+	if len(unreachable) > 0 {
+		return 0, fmt.Errorf("%w: %s", ErrOldVoter, strings.Join(unreachable, ", "))
 	}
 	return newest, nil
 }
 
-// reads reports ErrOldVoter unless every voter reads a format.
-func (r *LevelReport) reads(f fsm.Format) error {
+// checkAllRead reports ErrOldVoter unless every voter reads a format.
+func (r *ClusterVersionReport) checkAllRead(f fsm.Format) error {
 	if _, err := r.Common(); err != nil {
 		return err
 	}
@@ -64,19 +64,19 @@ func (r *LevelReport) reads(f fsm.Format) error {
 	return nil
 }
 
-// Level asks every voter for the newest format that it reads. It fails with
+// ClusterVersion asks every voter for the newest format that it reads. It fails with
 // ErrNotLeader on a node that does not lead.
-func (n *Node) Level(ctx context.Context) (LevelReport, error) {
+func (n *Node) ClusterVersion(ctx context.Context) (ClusterVersionReport, error) {
 	if !n.leading.Load() {
-		return LevelReport{}, ErrNotLeader
+		return ClusterVersionReport{}, ErrNotLeader
 	}
-	return n.askLevel(ctx), nil
+	return n.collectVoterFormats(ctx), nil
 }
 
-func (n *Node) askLevel(ctx context.Context) LevelReport {
+func (n *Node) collectVoterFormats(ctx context.Context) ClusterVersionReport {
 	_, others := n.voters()
-	r := LevelReport{Level: n.replica.Level(), Voters: []VoterFormat{{ID: n.cfg.ID, Newest: fsm.NewestFormat}}}
-	answers := askVoters(ctx, others, func(ctx context.Context, m MemberStatus) (VoterFormat, error) {
+	r := ClusterVersionReport{ClusterVersion: n.replica.ClusterVersion(), Voters: []VoterFormat{{ID: n.cfg.ID, Newest: fsm.NewestFormat}}}
+	answers := queryVoters(ctx, others, func(ctx context.Context, m MemberStatus) (VoterFormat, error) {
 		s, err := n.peers.Stats(ctx, m.GRPCAddress)
 		return VoterFormat{m.ID, s.Newest, err}, nil
 	})
@@ -85,20 +85,20 @@ func (n *Node) askLevel(ctx context.Context) LevelReport {
 	return r
 }
 
-// RaiseLevel raises the level of the cluster to a format that every voter reads, 0 for
+// RaiseClusterVersion raises the level of the cluster to a format that every voter reads, 0 for
 // the newest one. That cannot be undone, and older versions of the program can then
 // take part no more. It fails with ErrOldVoter, and with ErrNotLeader on a node that
 // does not lead. If the cluster has the level already, nothing changes.
 //
 // by is who asks for it, for the audit record; zero for nobody.
-func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.AuditNote) (LevelReport, error) {
+func (n *Node) RaiseClusterVersion(ctx context.Context, to fsm.Format, by fsm.AuditNote) (ClusterVersionReport, error) {
 	if !n.leading.Load() {
-		return LevelReport{}, ErrNotLeader
+		return ClusterVersionReport{}, ErrNotLeader
 	}
-	var r LevelReport
+	var r ClusterVersionReport
 	// NB: no server may get a vote between the question and the answer of the log.
 	err := n.members.WithoutChanges(ctx, func() (err error) {
-		r, err = n.Level(ctx)
+		r, err = n.ClusterVersion(ctx)
 		if err != nil {
 			return err
 		}
@@ -108,16 +108,16 @@ func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.AuditNote) 
 				return err
 			}
 		}
-		if to <= r.Level {
+		if to <= r.ClusterVersion {
 			return nil
 		}
-		err = r.reads(to)
+		err = r.checkAllRead(to)
 		if err != nil {
 			return err
 		}
 		raise := fsm.Command(fsm.RaiseClusterVersion{})
 		if by != (fsm.AuditNote{}) {
-			by.Before, by.After = fmt.Sprint(r.Level), fmt.Sprint(to)
+			by.Before, by.After = fmt.Sprint(r.ClusterVersion), fmt.Sprint(to)
 			raise = &fsm.Audited{Command: raise, Note: by}
 		}
 		applied, err := n.proposer.proposeIn(ctx, to, raise)
@@ -125,26 +125,26 @@ func (n *Node) RaiseLevel(ctx context.Context, to fsm.Format, by fsm.AuditNote) 
 		if err != nil {
 			return fmt.Errorf("raise the level to %d: %w", to, err)
 		}
-		n.log.Info("level raised", "from", r.Level, "to", to)
-		r.Level = to
+		n.log.Info("level raised", "from", r.ClusterVersion, "to", to)
+		r.ClusterVersion = to
 		return nil
 	})
 	return r, err
 }
 
-// lookForLevel is how often a leader looks whether the level can be raised.
-const lookForLevel = time.Minute
+// versionCheckInterval is how often a leader looks whether the level can be raised.
+const versionCheckInterval = time.Minute
 
-// raiseInTime raises the level once all voters have been able to read a newer format
-// for RaiseLevelAfter. Until then the upgrade can be undone. A new leader starts to
+// autoRaiseVersion raises the level once all voters have been able to read a newer format
+// for RaiseClusterVersionAfter. Until then the upgrade can be undone. A new leader starts to
 // wait anew.
-func (n *Node) raiseInTime(ctx context.Context) error {
-	wait := n.cfg.RaiseLevelAfter
+func (n *Node) autoRaiseVersion(ctx context.Context) error {
+	wait := n.cfg.RaiseClusterVersionAfter
 	if wait <= 0 {
 		<-ctx.Done()
 		return nil
 	}
-	t := time.NewTicker(min(wait, lookForLevel))
+	t := time.NewTicker(min(wait, versionCheckInterval))
 	defer t.Stop()
 	var since time.Time // all voters can be raised; zero while not
 	for {
@@ -153,31 +153,31 @@ func (n *Node) raiseInTime(ctx context.Context) error {
 			return nil
 		case <-t.C:
 		}
-		r, err := n.Level(ctx)
+		r, err := n.ClusterVersion(ctx)
 		if err != nil {
 			continue
 		}
 		common, err := r.Common()
 		switch {
-		case err != nil || common <= r.Level: // a voter that is away may come back as an older version
+		case err != nil || common <= r.ClusterVersion: // a voter that is away may come back as an older version
 			since = time.Time{}
 		case since.IsZero():
 			since = time.Now()
-			n.log.Info("all voters read a newer log format; the level will be raised by itself", "level", r.Level,
+			n.log.Info("all voters read a newer log format; the level will be raised by itself", "level", r.ClusterVersion,
 				"to", common, "after", wait)
 		case time.Since(since) >= wait:
-			if _, err := n.RaiseLevel(ctx, common, fsm.AuditNote{}); err != nil && ctx.Err() == nil {
+			if _, err := n.RaiseClusterVersion(ctx, common, fsm.AuditNote{}); err != nil && ctx.Err() == nil {
 				n.log.Warn("level not raised, will try again", "err", err)
 			}
 		}
 	}
 }
 
-// tooOld notes that the cluster has a level that this version does not read.
+// markTooOld notes that the cluster has a level that this version does not read.
 // The other nodes refuse this one. Its own log may not have reached that level
 // yet.
-func (n *Node) tooOld(level fsm.Format) {
-	if n.beyond.Swap(uint32(level)) != uint32(level) {
-		n.log.Error("this node takes no part in the cluster any more: upgrade it", "level", level, "reads", fsm.NewestFormat)
+func (n *Node) markTooOld(version fsm.Format) {
+	if n.unsupportedVersion.Swap(uint32(version)) != uint32(version) {
+		n.log.Error("this node takes no part in the cluster any more: upgrade it", "level", version, "reads", fsm.NewestFormat)
 	}
 }

@@ -11,7 +11,7 @@ import (
 // TestCommonFormat: one voter that is older, or does not answer, holds the level back.
 func TestCommonFormat(t *testing.T) {
 	const newest = fsm.NewestFormat
-	old, silent := VoterFormat{ID: "b", Newest: newest - 1}, VoterFormat{ID: "c", Err: errDown}
+	old, unreachable := VoterFormat{ID: "b", Newest: newest - 1}, VoterFormat{ID: "c", Err: errDown}
 	for _, tc := range []struct {
 		name   string
 		voters []VoterFormat
@@ -20,11 +20,11 @@ func TestCommonFormat(t *testing.T) {
 	}{
 		{"all", []VoterFormat{{ID: "a", Newest: newest}, {ID: "b", Newest: newest + 1}}, newest, ""},
 		{"an older one", []VoterFormat{{ID: "a", Newest: newest}, old}, newest - 1, "b reads log formats up to"},
-		{"a silent one", []VoterFormat{{ID: "a", Newest: newest}, silent}, 0, "c does not answer"},
+		{"a silent one", []VoterFormat{{ID: "a", Newest: newest}, unreachable}, 0, "c does not answer"},
 	} {
-		r := LevelReport{Voters: tc.voters}
+		r := ClusterVersionReport{Voters: tc.voters}
 		common, _ := r.Common()
-		err := r.reads(newest)
+		err := r.checkAllRead(newest)
 		if common != tc.common || (err == nil) != (tc.says == "") ||
 			err != nil && !(errors.Is(err, ErrOldVoter) && strings.Contains(err.Error(), tc.says)) {
 			t.Errorf("%s: common %d, %v; want %d and %q", tc.name, common, err, tc.common, tc.says)
@@ -38,20 +38,20 @@ func TestRaiseLevel(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
 	lead := c.ready()
-	if _, err := lead.RaiseLevel(t.Context(), fsm.NewestFormat+1, fsm.AuditNote{}); !errors.Is(err, ErrOldVoter) ||
+	if _, err := lead.RaiseClusterVersion(t.Context(), fsm.NewestFormat+1, fsm.AuditNote{}); !errors.Is(err, ErrOldVoter) ||
 		!strings.Contains(err.Error(), "upgrade it") {
 		t.Errorf("to a format that nobody reads: %v", err)
 	}
-	if r, err := lead.RaiseLevel(t.Context(), 0, fsm.AuditNote{}); err != nil || r.Level != fsm.NewestFormat {
-		t.Errorf("to the newest that all read: level %d, %v; want %d, as founded", r.Level, err, fsm.NewestFormat)
+	if r, err := lead.RaiseClusterVersion(t.Context(), 0, fsm.AuditNote{}); err != nil || r.ClusterVersion != fsm.NewestFormat {
+		t.Errorf("to the newest that all read: level %d, %v; want %d, as founded", r.ClusterVersion, err, fsm.NewestFormat)
 	}
 	away := c.followers(lead)[0]
 	c.silence(away, true)
-	if _, err := lead.RaiseLevel(t.Context(), 0, fsm.AuditNote{}); !errors.Is(err, ErrOldVoter) ||
+	if _, err := lead.RaiseClusterVersion(t.Context(), 0, fsm.AuditNote{}); !errors.Is(err, ErrOldVoter) ||
 		!strings.Contains(err.Error(), away.cfg.ID+" does not answer") {
 		t.Errorf("while a voter does not answer: %v", err)
 	}
-	if _, err := away.RaiseLevel(t.Context(), 0, fsm.AuditNote{}); !errors.Is(err, ErrNotLeader) {
+	if _, err := away.RaiseClusterVersion(t.Context(), 0, fsm.AuditNote{}); !errors.Is(err, ErrNotLeader) {
 		t.Errorf("at a follower: %v, want ErrNotLeader", err)
 	}
 }

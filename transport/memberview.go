@@ -36,7 +36,7 @@ type MemberStatus struct {
 // Members returns the servers of the cluster by id.
 func (n *Node) Members() []MemberStatus {
 	_, leader := n.raft.LeaderWithID()
-	heard := n.heardStats()
+	stats := n.lastVoterStats()
 	var all []MemberStatus
 	for _, s := range n.raft.GetConfiguration().Configuration().Servers {
 		m := MemberStatus{
@@ -54,7 +54,7 @@ func (n *Node) Members() []MemberStatus {
 		if m.Replaced { // NB: its addresses are its heir's now
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress, m.Healthy = "", "", "", false
 		}
-		if st, ok := heard[string(s.ID)]; ok {
+		if st, ok := stats[string(s.ID)]; ok {
 			m.Lag, m.WallOffset = max(0, int64(n.raft.AppliedIndex())-int64(st.AppliedIndex)), int64(st.offset)
 			m.Healthy = m.Healthy && m.Lag <= readyLag
 		}
@@ -92,9 +92,9 @@ func (n *Node) Addresses() Addresses {
 	return Addresses{GRPC: n.cfg.GRPCAddress, Raft: n.cfg.RaftAddress, Gossip: n.gossip.Load().Address(), HTTP: n.cfg.HTTPAddress}
 }
 
-// server returns the raft id of a member named by its node or by its server id. With
+// resolveServer returns the raft id of a member named by its node or by its server id. With
 // replaced, servers that were replaced by another one of the same name count too.
-func (n *Node) server(name string, replaced bool) (raft.ServerID, error) {
+func (n *Node) resolveServer(name string, replaced bool) (raft.ServerID, error) {
 	var found []MemberStatus
 	for _, m := range n.Members() {
 		if m.ServerID == name {
@@ -131,7 +131,7 @@ func (m *MemberStatus) state() string {
 
 // ServerID returns the id of the server that a name means, "" if it means none or several.
 func (n *Node) ServerID(name string) string {
-	id, _ := n.server(name, true)
+	id, _ := n.resolveServer(name, true)
 	return string(id)
 }
 
@@ -142,7 +142,7 @@ func (n *Node) Remove(ctx context.Context, name string) error {
 	if !n.leading.Load() {
 		return ErrNotLeader
 	}
-	id, err := n.server(name, true)
+	id, err := n.resolveServer(name, true)
 	if errors.Is(err, membership.ErrUnknownMember) && slices.ContainsFunc(n.removedServers(), func(id raft.ServerID) bool {
 		return string(id) == name || ident.NodeName(id) == name
 	}) {
@@ -163,7 +163,7 @@ func (n *Node) Transfer(ctx context.Context, name string) error {
 	var id raft.ServerID
 	if name != "" {
 		var err error
-		id, err = n.server(name, false)
+		id, err = n.resolveServer(name, false)
 		if err != nil {
 			return err
 		}
@@ -171,13 +171,13 @@ func (n *Node) Transfer(ctx context.Context, name string) error {
 	return n.members.Transfer(ctx, id)
 }
 
-// holdUp is membership.Config.Pause.
-func (n *Node) holdUp(ctx context.Context) (resume func(), err error) {
+// pauseProposals is membership.Config.Pause.
+func (n *Node) pauseProposals(ctx context.Context) (resume func(), err error) {
 	return n.proposer.resume, n.proposer.pause(ctx)
 }
 
-// elect is membership.Config.Elect.
-func (n *Node) elect(s raft.Server) error {
+// triggerElection is membership.Config.Elect.
+func (n *Node) triggerElection(s raft.Server) error {
 	req := &raft.TimeoutNowRequest{
 		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(n.id), Addr: []byte(n.cfg.RaftAddress)},
 	}
@@ -188,8 +188,8 @@ func (n *Node) elect(s raft.Server) error {
 // hands leadership over and waits until that one leads. Then it tells the
 // others that this node shuts down.
 func (n *Node) HandOver(ctx context.Context) error {
-	err := n.yield(ctx)
-	if left := n.gossip.Load().Leave(leaveTime); left != nil {
+	err := n.transferWithRetry(ctx)
+	if left := n.gossip.Load().Leave(leaveTimeout); left != nil {
 		// The others were told one by one, too; who missed both notices soon.
 		n.log.Debug("gossip: not everybody heard that this node leaves", "err", left)
 	}
@@ -197,13 +197,13 @@ func (n *Node) HandOver(ctx context.Context) error {
 }
 
 const (
-	leaveTime  = time.Second
-	yieldAgain = 50 * time.Millisecond
+	leaveTimeout          = time.Second
+	transferRetryInterval = 50 * time.Millisecond
 )
 
-// yield hands leadership over until another node has it: the first that is asked
+// transferWithRetry hands leadership over until another node has it: the first that is asked
 // may be too busy to win an election in time.
-func (n *Node) yield(ctx context.Context) error {
+func (n *Node) transferWithRetry(ctx context.Context) error {
 	if count, _ := n.voters(); count < 2 || !n.leading.Load() {
 		return nil
 	}
@@ -220,7 +220,7 @@ func (n *Node) yield(ctx context.Context) error {
 		case <-ctx.Done():
 			return errors.Join(context.Cause(ctx), last)
 		case <-changed:
-		case <-time.After(yieldAgain):
+		case <-time.After(transferRetryInterval):
 		}
 	}
 }

@@ -9,8 +9,8 @@ import (
 // What planted bugs do, see package bug. Nothing here is reached in an ordinary
 // build.
 
-// guess returns what an entry does if it is the next one that is committed.
-func (n *Node) guess(entry []byte) (fsm.Outcome, error) {
+// predictOutcome returns what an entry does if it is the next one that is committed.
+func (n *Node) predictOutcome(entry []byte) (fsm.Outcome, error) {
 	var state bytes.Buffer
 	if _, err := n.replica.Freeze().WriteTo(&state); err != nil {
 		return fsm.Outcome{}, err
@@ -25,16 +25,16 @@ func (n *Node) guess(entry []byte) (fsm.Outcome, error) {
 // ackEarly answers the calls of an entry that is yet to be proposed, and returns
 // calls that nobody waits for in their place.
 func (p *Proposer) ackEarly(entry []byte, calls []*call) []*call {
-	out, err := p.guess(entry)
+	out, err := p.predictOutcome(entry)
 	if err != nil {
 		return calls
 	}
 	nobody := &proposal{calls: make([]call, len(calls)), done: make(chan struct{})}
-	silent := make([]*call, len(calls))
+	unreachable := make([]*call, len(calls))
 	for i, c := range calls {
-		c.answer(Reply{Applied: Applied{Result: out.Results[i], Index: out.Index, Now: out.Now}})
-		silent[i] = &nobody.calls[i]
-		silent[i].of = nobody
+		c.complete(Reply{Applied: Applied{Result: out.Results[i], Index: out.Index, Now: out.Now}})
+		unreachable[i] = &nobody.calls[i]
+		unreachable[i].proposal = nobody
 	}
-	return silent
+	return unreachable
 }

@@ -69,10 +69,10 @@ type NodeConfig struct {
 	DigestEvery time.Duration
 	// DeadAfter is how long a voter must be gone before it is removed.
 	DeadAfter time.Duration
-	// RaiseLevelAfter: once all voters have been able to read a newer log format
+	// RaiseClusterVersionAfter: once all voters have been able to read a newer log format
 	// for so long, the leader raises the level by itself. From then on older
 	// versions of the program can take part no more. 0 leaves it to an operator.
-	RaiseLevelAfter time.Duration
+	RaiseClusterVersionAfter time.Duration
 
 	Clocks Clocks
 	// Timed adds a Timing to each answer, for traces.
@@ -109,7 +109,7 @@ func DefaultNodeConfig() NodeConfig {
 		DigestEvery: time.Minute,
 		DeadAfter:   5 * time.Minute,
 
-		RaiseLevelAfter: 24 * time.Hour,
+		RaiseClusterVersionAfter: 24 * time.Hour,
 
 		Clocks: SystemClocks(),
 		Fatal:  func(error) {},
@@ -122,70 +122,70 @@ func DefaultNodeConfig() NodeConfig {
 // A Node is one member of a cluster: raft with its stores, the replica, gossip,
 // and while it leads the proposer, the cluster clock and the membership.
 type Node struct {
-	cfg           NodeConfig
-	who           nodeIdentity  // as the data directory had it
-	id            raft.ServerID // name/incarnation
-	storedCluster string        // identity of the cluster as the data directory has it, "" if not known yet
-	log           *slog.Logger
-	stores        *store.Store
-	snapshots     *verifiedSnapshots // wraps stores.Snapshots; raft uses this store
-	stream        *stream.Layer
-	trans         *stream.Transport
-	raft          *raft.Raft
-	gossip        atomic.Pointer[gossip.Gossip] // nil until it is open
-	directory     *directory
-	hadState      bool // the log was not empty at start
-	begun         bool // and it was that of a cluster which had begun
-	members       *membership.Controller
-	replica       *Replica
-	clock         *ClusterClock
-	proposer      *Proposer
-	loop          *LeadershipLoop
-	reads         *ReadIndexer
-	peers         Peers
-	running       atomic.Bool // peers is set
-	pledging      pledging
-	founds        chan struct{} // holds a token while this node is a founder
+	cfg            NodeConfig
+	identity       nodeIdentity  // as the data directory had it
+	id             raft.ServerID // name/incarnation
+	storedCluster  string        // identity of the cluster as the data directory has it, "" if not known yet
+	log            *slog.Logger
+	stores         *store.Store
+	snapshots      *verifiedSnapshots // wraps stores.Snapshots; raft uses this store
+	stream         *stream.Layer
+	trans          *stream.Transport
+	raft           *raft.Raft
+	gossip         atomic.Pointer[gossip.Gossip] // nil until it is open
+	directory      *directory
+	hadState       bool // the log was not empty at start
+	wasInitialized bool // and it was that of a cluster which had begun
+	members        *membership.Controller
+	replica        *Replica
+	clock          *ClusterClock
+	proposer       *Proposer
+	loop           *LeadershipLoop
+	reads          *ReadIndexer
+	peers          Peers
+	running        atomic.Bool // peers is set
+	bootstrap      bootstrapState
+	initiating     chan struct{} // holds a token while this node is a founder
 
-	leading   atomic.Bool   // the term is established: barrier applied, proposals flow
-	current   atomic.Bool   // the replica has caught up with this leader
-	arrived   atomic.Bool   // the node was ready once
-	placed    atomic.Uint64 // see settled
-	severed   chan struct{} // holds a token when a connection from a peer has ended
-	elections atomic.Uint64 // leader changes seen
-	saved     atomic.Int64  // wall clock when somebody was sent a backup last; 0 for never
-	lag       atomic.Int64  // of the cluster clock behind the median, while leading
-	closed    atomic.Bool
-	beyond    atomic.Uint32          // level of the cluster, if this version does not read it
-	outlived  atomic.Pointer[string] // lineage of the cluster, if it was recovered without this node
+	leading            atomic.Bool   // the term is established: barrier applied, proposals flow
+	caughtUp           atomic.Bool   // the replica has caught up with this leader
+	wasReady           atomic.Bool   // the node was ready once
+	configIndex        atomic.Uint64 // see settled
+	inboundClosed      chan struct{} // holds a token when a connection from a peer has ended
+	elections          atomic.Uint64 // leader changes seen
+	lastBackup         atomic.Int64  // wall clock when somebody was sent a backup last; 0 for never
+	lag                atomic.Int64  // of the cluster clock behind the median, while leading
+	closed             atomic.Bool
+	unsupportedVersion atomic.Uint32          // level of the cluster, if this version does not read it
+	supersededBy       atomic.Pointer[string] // lineage of the cluster, if it was recovered without this node
 
-	rereading sync.Mutex // see Stale
+	replayMu sync.Mutex // see Stale
 
 	mu            sync.Mutex // guards the rest
 	leaderChanged chan struct{}
-	yielded       time.Time        // when it let another candidate go first, see replaceLeader
-	candidacy     time.Time        // when it called an election itself
-	heard         map[string]heard // what the voters said last; nil unless leading
+	yieldedAt     time.Time              // when it let another candidate go first, see replaceLeader
+	candidateAt   time.Time              // when it called an election itself
+	voterStats    map[string]voterSample // what the voters said last; nil unless leading
 }
 
 // OpenNode opens a node's data directory and starts raft and gossip. Close
 // undoes it. The node does its work while Run runs.
 func OpenNode(cfg NodeConfig) (_ *Node, err error) {
-	n := &Node{cfg: cfg, log: cfg.Log, leaderChanged: make(chan struct{}), severed: make(chan struct{}, 1), founds: make(chan struct{}, 1)}
+	n := &Node{cfg: cfg, log: cfg.Log, leaderChanged: make(chan struct{}), inboundClosed: make(chan struct{}, 1), initiating: make(chan struct{}, 1)}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, n.Close())
 		}
 	}()
-	own := rand.Uint64() | 1
+	ownID := rand.Uint64() | 1
 	n.clock = NewClusterClock(cfg.Clocks)
-	n.replica = NewReplica(n.log, n.clock, own, cfg.Fatal)
+	n.replica = NewReplica(n.log, n.clock, ownID, cfg.Fatal)
 	n.replica.timed = cfg.Timed
 	if err := n.openRaft(); err != nil {
 		return n, err
 	}
-	n.proposer = NewProposer(cfg.Proposer, own, n.raft.Apply, n.clock.Stamp)
-	n.proposer.guess, n.proposer.level = n.guess, n.replica.Level
+	n.proposer = NewProposer(cfg.Proposer, ownID, n.raft.Apply, n.clock.Stamp)
+	n.proposer.predictOutcome, n.proposer.clusterVersion = n.predictOutcome, n.replica.ClusterVersion
 	if cfg.Timed {
 		n.proposer.times = n.replica.timesOf
 	}
@@ -193,8 +193,8 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 		return n, err
 	}
 	mc := membership.DefaultConfig()
-	mc.ID, mc.DeadAfter, mc.StableFor, mc.Stats = n.id, cfg.DeadAfter, cfg.stableFor, n.peerLog
-	mc.Elect, mc.Pause, mc.Told, mc.Removed = n.elect, n.holdUp, n.keepRemoved, n.removedServers
+	mc.ID, mc.DeadAfter, mc.StableFor, mc.Stats = n.id, cfg.DeadAfter, cfg.stableFor, n.peerLastEntry
+	mc.Elect, mc.Pause, mc.SaveRemoved, mc.Removed = n.triggerElection, n.pauseProposals, n.saveRemoved, n.removedServers
 	n.members, err = membership.New(mc, n.raft, n.directory, n.log)
 	if err != nil {
 		return n, fmt.Errorf("membership: %w", err)
@@ -216,7 +216,7 @@ func (n *Node) openRaft() (err error) {
 	if err != nil {
 		return fmt.Errorf("open stores: %w", err)
 	}
-	if err := n.recognise(); err != nil {
+	if err := n.loadIdentity(); err != nil {
 		return err
 	}
 	gc, err := n.gossipConfig()
@@ -243,7 +243,7 @@ func (n *Node) openRaft() (err error) {
 	}
 	// A recovery is in the snapshot, which raft has restored, and perhaps nowhere else.
 	n.replica.Query(func(m *fsm.Machine) {
-		if l := lineageOf(m); n.storedCluster == "" || ident.Supersedes(l, n.storedCluster) {
+		if l := clusterIdentity(m); n.storedCluster == "" || ident.Supersedes(l, n.storedCluster) {
 			n.storedCluster = l
 		}
 	})
@@ -251,28 +251,28 @@ func (n *Node) openRaft() (err error) {
 	return nil
 }
 
-// recognise finds out who this node is and whether what it has is whole.
-func (n *Node) recognise() (err error) {
+// loadIdentity finds out who this node is and whether what it has is whole.
+func (n *Node) loadIdentity() (err error) {
 	s := n.stores
 	n.hadState, err = raft.HasExistingState(s.Log, s.Stable, s.Snapshots)
 	if err != nil {
 		return fmt.Errorf("look at the log: %w", err)
 	}
-	who, err := openIdentity(n.cfg.DataDir, n.cfg.ID, s.Stable, n.hadState)
+	identity, err := openIdentity(n.cfg.DataDir, n.cfg.ID, s.Stable, n.hadState)
 	if err != nil {
 		return err
 	}
 	if err := cmp.Or(s.VerifyComplete(), s.VerifyLog()); err != nil {
 		return fmt.Errorf("%s: %w", n.cfg.DataDir, err)
 	}
-	n.who, n.id, n.storedCluster, n.begun = who, who.server, who.cluster, who.cluster != ""
-	if err := n.recall(); err != nil {
+	n.identity, n.id, n.storedCluster, n.wasInitialized = identity, identity.server, identity.cluster, identity.cluster != ""
+	if err := n.loadStagedBootstrap(); err != nil {
 		return err
 	}
 	if n.storedCluster == "" {
-		n.storedCluster = n.pledging.genesis.ClusterID // it was being born
+		n.storedCluster = n.bootstrap.staged.ClusterID // it was being born
 	}
-	return n.recallOutlived()
+	return n.loadSuperseded()
 }
 
 // streamConfig connects the stream layer to the node and to its directory.
@@ -281,10 +281,10 @@ func (n *Node) streamConfig() stream.Config {
 	c.ID, c.Cluster, c.ClusterID, c.Log = n.id, n.cfg.Cluster, n.storedCluster, n.log
 	c.Listener, c.Advertise, c.Dial, c.Secrets = n.cfg.RaftListener, n.cfg.RaftAddress, n.cfg.RaftDial, n.cfg.Secrets
 	c.OwnInfo, c.OnHandshake = n.directory.encodedOwnInfo, n.directory.acceptHello
-	c.Level, c.TooOld, c.Outlived = n.replica.Level, n.tooOld, n.outlive
-	c.Ended = func() {
+	c.ClusterVersion, c.OnTooOld, c.OnSuperseded = n.replica.ClusterVersion, n.markTooOld, n.markSuperseded
+	c.OnInboundClosed = func() {
 		select {
-		case n.severed <- struct{}{}:
+		case n.inboundClosed <- struct{}{}:
 		default:
 		}
 	}
@@ -328,7 +328,7 @@ func (n *Node) raftConfig() *raft.Config {
 	rc.LocalID = n.id
 	rc.HeartbeatTimeout, rc.ElectionTimeout = c.Heartbeat, c.Heartbeat
 	rc.LeaderLeaseTimeout = c.Heartbeat // nothing relies on it: a read asks a majority
-	rc.CommitTimeout = min(c.Heartbeat/10, longestCommit)
+	rc.CommitTimeout = min(c.Heartbeat/10, maxCommitTimeout)
 	rc.MaxAppendEntries = 512
 	rc.SnapshotThreshold, rc.TrailingLogs, rc.SnapshotInterval = c.SnapshotThreshold, c.TrailingLogs, c.SnapshotInterval
 	rc.ShutdownOnRemove = false // a removed node says so instead of going silent
@@ -337,9 +337,9 @@ func (n *Node) raftConfig() *raft.Config {
 	return rc
 }
 
-// longestCommit is how long a follower may take to hear that the newest entry is
+// maxCommitTimeout is how long a follower may take to hear that the newest entry is
 // committed, while no other follows.
-const longestCommit = 25 * time.Millisecond
+const maxCommitTimeout = 25 * time.Millisecond
 
 // Run does the node's work until ctx ends. It returns when everything that it
 // started has ended.
@@ -349,12 +349,12 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return n.gossip.Load().Run(gctx) })
 	g.Go(func() error { return n.directory.Run(gctx, n.members.Configuration) })
-	g.Go(func() error { return n.keepSeeds(gctx) })
-	g.Go(func() error { return n.watchBirth(gctx) })
+	g.Go(func() error { return n.persistSeeds(gctx) })
+	g.Go(func() error { return n.watchInitialization(gctx) })
 	g.Go(func() error { return n.members.Run(gctx) })
-	g.Go(func() error { return n.loop.Run(gctx, ourTransfer{n.raft, n.members}, n.lead) })
+	g.Go(func() error { return n.loop.Run(gctx, controllerTransfer{n.raft, n.members}, n.lead) })
 	g.Go(func() error { return n.watchLeader(gctx) })
-	g.Go(func() error { return n.stayCurrent(gctx) })
+	g.Go(func() error { return n.trackCatchUp(gctx) })
 	g.Go(func() error { return n.watchLeaderProcess(gctx) })
 	if n.cfg.TLS != nil {
 		// After a renewal, streams are opened again so that peers see the new certificate before the old one expires.
@@ -378,16 +378,16 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	if err := hraft.Await(ctx, n.raft.Barrier(barrierTimeout)); err != nil {
 		return fmt.Errorf("barrier of term %d: %w", term, err)
 	}
-	if err := n.dropOwnAnchor(ctx, term); err != nil {
+	if err := n.dropOwnClockSample(ctx, term); err != nil {
 		return err
 	}
-	n.clock.Lead()
+	n.clock.BecomeLeader()
 	n.reads.Established(term)
 	n.log.Info("leading", "term", term, "clock", int64(n.clock.Now()))
 	ctx, cancel := context.WithCancel(ctx)
 	var work sync.WaitGroup
 	n.proposer.term = term
-	n.proposer.accept(true)
+	n.proposer.setAccepting(true)
 	work.Go(func() { n.proposer.lead(ctx, n.cfg.Tick) })
 	defer func() {
 		n.leading.Store(false)
@@ -395,34 +395,34 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 		cancel()
 		work.Wait()
 		n.mu.Lock()
-		n.heard = nil
+		n.voterStats = nil
 		n.mu.Unlock()
-		n.clock.Follow()
+		n.clock.BecomeFollower()
 		n.log.Info("no longer leading", "term", term)
 	}()
-	if err := n.begin(ctx); err != nil {
+	if err := n.proposeBootstrap(ctx); err != nil {
 		return fmt.Errorf("begin the cluster: %w", err)
 	}
 	n.leading.Store(true)
 	n.notifyLeader()
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return n.members.Lead(gctx) })
-	g.Go(func() error { return n.steer(gctx) })
-	g.Go(func() error { return n.speakForRegion(gctx, term) })
-	g.Go(func() error { return n.compareNowAndThen(gctx) })
-	g.Go(func() error { return n.raiseInTime(gctx) })
-	g.Go(func() error { return n.settleAudits(gctx) })
-	g.Go(func() error { return n.whileServing(gctx) })
+	g.Go(func() error { return n.steerClock(gctx) })
+	g.Go(func() error { return n.runAgent(gctx, term) })
+	g.Go(func() error { return n.compareDigestsPeriodically(gctx) })
+	g.Go(func() error { return n.autoRaiseVersion(gctx) })
+	g.Go(func() error { return n.finishOpenAudits(gctx) })
+	g.Go(func() error { return n.watchServing(gctx) })
 	if err := g.Wait(); err != nil && ctx.Err() == nil {
 		return err
 	}
 	return nil
 }
 
-// whileServing returns an error as soon as this node must not serve. A leader
+// watchServing returns an error as soon as this node must not serve. A leader
 // that does not serve would keep the others from serving too, since they
 // forward to it.
-func (n *Node) whileServing(ctx context.Context) error {
+func (n *Node) watchServing(ctx context.Context) error {
 	for {
 		changed := n.replica.Changed()
 		if err := n.Serving(); err != nil {
@@ -436,7 +436,7 @@ func (n *Node) whileServing(ctx context.Context) error {
 	}
 }
 
-func (n *Node) steer(ctx context.Context) error {
+func (n *Node) steerClock(ctx context.Context) error {
 	return n.clock.steer(ctx, n.cfg.steerEvery,
 		func() (clock.Millis, bool) {
 			lag, ok := n.medianLag(ctx)
@@ -451,7 +451,7 @@ func (n *Node) steer(ctx context.Context) error {
 		},
 		func(ctx context.Context, to clock.Millis) {
 			level, now := slog.LevelWarn, n.clock.Now()
-			if to-now <= stepBeyond {
+			if to-now <= stepThreshold {
 				level = slog.LevelInfo
 			}
 			n.log.Log(ctx, level, "cluster clock steps forward", "from", int64(now), "to", int64(to))
@@ -460,14 +460,14 @@ func (n *Node) steer(ctx context.Context) error {
 			}
 		},
 		func(ahead clock.Millis) {
-			n.alarmClock(ctx, ahead)
-			n.alarmNamesake(ctx)
-			n.alarmSnapshot(ctx)
+			n.updateClockAlarm(ctx, ahead)
+			n.updateNameConflictAlarm(ctx)
+			n.updateSnapshotAlarm(ctx)
 		})
 }
 
-// compareNowAndThen compares the replicas' digests at the configured interval.
-func (n *Node) compareNowAndThen(ctx context.Context) error {
+// compareDigestsPeriodically compares the replicas' digests at the configured interval.
+func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
 	if n.cfg.DigestEvery <= 0 {
 		<-ctx.Done()
 		return nil
@@ -509,9 +509,9 @@ func (n *Node) Close() error {
 	if n.closed.Swap(true) {
 		return nil
 	}
-	n.pledging.close()
+	n.bootstrap.close()
 	if n.replica != nil {
-		n.replica.Hurry()
+		n.replica.StopPacing()
 	}
 	var errs []error
 	if g := n.gossip.Load(); g != nil {

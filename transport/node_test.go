@@ -83,7 +83,7 @@ func TestNodeStepsOnceAfterRestart(t *testing.T) {
 	// Each round of steering asks all peers.
 	for range 2 {
 		forgetHeard(c.leader())
-		eventually(t, "another round of steering", func() bool { return len(c.leader().heardStats()) == 2 })
+		eventually(t, "another round of steering", func() bool { return len(c.leader().lastVoterStats()) == 2 })
 	}
 	steps := 0
 	for _, e := range c.leader().entries() {
@@ -105,7 +105,7 @@ func TestNodeStepsOnceAfterRestart(t *testing.T) {
 func forgetHeard(n *testNode) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.heard = nil
+	n.voterStats = nil
 }
 
 // The median counts only when a majority of the voters answered.
@@ -118,9 +118,9 @@ func TestNodeMedianNeedsMajority(t *testing.T) {
 	check := func(name string, majority bool) {
 		t.Helper()
 		got, ok := leader.medianLag(t.Context())
-		own := leader.clock.WallOffset()
-		if ok != majority || ok && (got < own-300 || got > own+300) {
-			t.Errorf("%s: medianLag = %d, %v; want about %d, as two of the clocks say, %v", name, got, ok, own, majority)
+		ownID := leader.clock.WallOffset()
+		if ok != majority || ok && (got < ownID-300 || got > ownID+300) {
+			t.Errorf("%s: medianLag = %d, %v; want about %d, as two of the clocks say, %v", name, got, ok, ownID, majority)
 		}
 	}
 	check("all", true)
@@ -138,7 +138,7 @@ func TestNodeClockAheadAlarm(t *testing.T) {
 	n := c.ready()
 	now := n.replica.Clock()
 	n.wall.Store(-60_000)
-	eventually(t, "an alarm", func() bool { return n.alarmed(AlarmClock, "") })
+	eventually(t, "an alarm", func() bool { return n.hasAlarm(AlarmClock, "") })
 	if after := n.replica.Clock(); after < now {
 		t.Errorf("the clock went from %d back to %d", now, after)
 	}
@@ -146,7 +146,7 @@ func TestNodeClockAheadAlarm(t *testing.T) {
 		t.Errorf("Serving = %v: the alarm is for people", err)
 	}
 	n.wall.Store(0)
-	eventually(t, "the alarm is cleared", func() bool { return !n.alarmed(AlarmClock, "") })
+	eventually(t, "the alarm is cleared", func() bool { return !n.hasAlarm(AlarmClock, "") })
 }
 
 // generous is what a replica makes of its log if it believes that one edge asked
@@ -173,13 +173,13 @@ func TestNodeOddReplicaStopsServing(t *testing.T) {
 	if r := c.compare(); r.Equal {
 		t.Fatalf("CompareDigests = %+v, want a difference", r)
 	}
-	eventually(t, "the odd replica stops serving", func() bool { return errors.Is(odd.Serving(), errOddReplica) })
+	eventually(t, "the odd replica stops serving", func() bool { return errors.Is(odd.Serving(), errDiverged) })
 	for _, n := range c.followers(odd) {
 		if err := n.Serving(); err != nil {
 			t.Errorf("%s does not serve either: %v", n.cfg.ID, err)
 		}
 	}
-	if !errors.Is(odd.Ready(), errOddReplica) {
+	if !errors.Is(odd.Ready(), errDiverged) {
 		t.Errorf("Ready = %v, want errOddReplica", odd.Ready())
 	}
 	odd.rewrite(func(c fsm.Command) fsm.Command { return c })
@@ -200,7 +200,7 @@ func TestNodeOddReplicaIsReplaced(t *testing.T) {
 	odd := c.followers(leader)[0]
 	odd.rewrite(generous)
 	c.compare()
-	eventually(t, "the odd replica stops serving", func() bool { return errors.Is(odd.Serving(), errOddReplica) })
+	eventually(t, "the odd replica stops serving", func() bool { return errors.Is(odd.Serving(), errDiverged) })
 	odd.halt()
 	odd.cfg.DataDir = t.TempDir()
 	odd.start()
@@ -230,7 +230,7 @@ func TestNodeOddLeaderStepsDown(t *testing.T) {
 	if len(a.Leases) != 1 || a.Leases[0].Granted != 10 {
 		t.Errorf("granted %+v, want 10", a.Leases)
 	}
-	if !errors.Is(odd.Serving(), errOddReplica) {
+	if !errors.Is(odd.Serving(), errDiverged) {
 		t.Errorf("Serving = %v, want errOddReplica", odd.Serving())
 	}
 }
@@ -390,7 +390,7 @@ func TestNodeAloneAfterRestart(t *testing.T) {
 	c.ready()
 	c.stop()
 	c.nodes[0].start()
-	if err := c.nodes[0].Ready(); !errors.Is(err, errNobody) || !strings.Contains(err.Error(), "n0, n1, n2 must run") {
+	if err := c.nodes[0].Ready(); !errors.Is(err, errNoLeader) || !strings.Contains(err.Error(), "n0, n1, n2 must run") {
 		t.Errorf("Ready() = %v, want that no leader is known and who must run", err)
 	}
 }

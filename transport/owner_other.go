@@ -2,4 +2,4 @@
 
 package transport
 
-func leaveToOwner(string) error { return nil }
+func chownToDirOwner(string) error { return nil }

@@ -10,9 +10,9 @@ import (
 	"syscall"
 )
 
-// leaveToOwner gives all files of a data directory to the user whose directory it is. Root
+// chownToDirOwner gives all files of a data directory to the user whose directory it is. Root
 // repairs it, and another user runs the node.
-func leaveToOwner(dir string) error {
+func chownToDirOwner(dir string) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Getuid() != 0 {
 		return err

@@ -13,19 +13,19 @@ import (
 func (p *Proposer) pause(ctx context.Context) error {
 	p.mu.Lock()
 	p.paused = true
-	var landed chan struct{}
-	if p.flying > 0 {
-		if p.landed == nil {
-			p.landed = make(chan struct{})
+	var drained chan struct{}
+	if p.inFlight > 0 {
+		if p.drained == nil {
+			p.drained = make(chan struct{})
 		}
-		landed = p.landed
+		drained = p.drained
 	}
 	p.mu.Unlock()
-	if landed == nil {
+	if drained == nil {
 		return nil
 	}
 	select {
-	case <-landed:
+	case <-drained:
 		return nil
 	case <-ctx.Done():
 		return fmt.Errorf("commands are still under way: %w", context.Cause(ctx))
@@ -46,13 +46,13 @@ func (p *Proposer) isPaused() bool {
 	return p.paused
 }
 
-// land counts a batch that was taken off the queue as settled.
-func (p *Proposer) land() {
+// finishBatch counts a batch that was taken off the queue as settled.
+func (p *Proposer) finishBatch() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.flying--
-	if p.flying == 0 && p.landed != nil {
-		close(p.landed)
-		p.landed = nil
+	p.inFlight--
+	if p.inFlight == 0 && p.drained != nil {
+		close(p.drained)
+		p.drained = nil
 	}
 }

@@ -20,11 +20,11 @@ type Peers interface {
 	// yet.
 	Digest(ctx context.Context, address string, index uint64) (string, error)
 	// LeaderGone calls Node.LeaderGone of a node.
-	LeaderGone(ctx context.Context, address, id string, term uint64, c Candidate) (GoneAnswer, error)
-	// Pledge and Entrust call the methods of Node with these names, see
+	LeaderGone(ctx context.Context, address, id string, term uint64, c Candidate) (LeaderGoneReply, error)
+	// PrepareBootstrap and Entrust call the methods of Node with these names, see
 	// founding.go.
-	Pledge(ctx context.Context, address string, req PledgeRequest) (Pledge, error)
-	Entrust(ctx context.Context, address string, entry []byte) error
+	PrepareBootstrap(ctx context.Context, address string, req PrepareRequest) (Promise, error)
+	StageBootstrap(ctx context.Context, address string, entry []byte) error
 }
 
 // PeerStats is what a node says about itself.
@@ -32,17 +32,17 @@ type PeerStats struct {
 	ID                                string
 	LastTerm, LastIndex, AppliedIndex uint64
 	Wall                              clock.Millis
-	Namesake                          string     // see Gossip.Namesake
+	NameConflict                      string     // see Gossip.NameConflict
 	Newest                            fsm.Format // newest log format that it reads
 }
 
-// askTimeout bounds one round of questions to the other voters.
-const askTimeout = time.Second
+// peerTimeout bounds one round of questions to the other voters.
+const peerTimeout = time.Second
 
-// askVoters puts a question to all voters other than this node at once and
+// queryVoters puts a question to all voters other than this node at once and
 // returns the answers that came in time.
-func askVoters[A any](ctx context.Context, voters []MemberStatus, ask func(context.Context, MemberStatus) (A, error)) []A {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+func queryVoters[A any](ctx context.Context, voters []MemberStatus, ask func(context.Context, MemberStatus) (A, error)) []A {
+	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
 	var mu sync.Mutex
 	var answers []A
@@ -60,8 +60,8 @@ func askVoters[A any](ctx context.Context, voters []MemberStatus, ask func(conte
 	return answers
 }
 
-// A heard is what a voter said last.
-type heard struct {
+// A voterSample is what a voter said last.
+type voterSample struct {
 	PeerStats
 	offset clock.Millis // its wall clock minus the cluster clock
 }
@@ -73,36 +73,36 @@ func (n *Node) medianLag(ctx context.Context) (clock.Millis, bool) {
 	voters, others := n.voters()
 	type answer struct {
 		id string
-		heard
+		voterSample
 	}
-	answers := askVoters(ctx, others, func(ctx context.Context, m MemberStatus) (answer, error) {
+	answers := queryVoters(ctx, others, func(ctx context.Context, m MemberStatus) (answer, error) {
 		before := n.clock.Now()
 		s, err := n.peers.Stats(ctx, m.GRPCAddress)
 		// The answer was made about half way between.
-		return answer{m.ServerID, heard{s, s.Wall - (before+n.clock.Now())/2}}, err
+		return answer{m.ServerID, voterSample{s, s.Wall - (before+n.clock.Now())/2}}, err
 	})
 	lags := []clock.Millis{n.clock.WallOffset()}
-	news := make(map[string]heard, len(answers))
+	samples := make(map[string]voterSample, len(answers))
 	for _, a := range answers {
 		lags = append(lags, a.offset)
-		news[a.id] = a.heard
+		samples[a.id] = a.voterSample
 	}
 	n.mu.Lock()
-	n.heard = news
+	n.voterStats = samples
 	n.mu.Unlock()
 	return median(lags), len(lags) > voters/2
 }
 
-// heardStats returns what the voters said last, by server id; nothing unless
+// lastVoterStats returns what the voters said last, by server id; nothing unless
 // this node leads.
-func (n *Node) heardStats() map[string]heard {
+func (n *Node) lastVoterStats() map[string]voterSample {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.heard
+	return n.voterStats
 }
 
-// peerLog asks a node for its newest log entry.
-func (n *Node) peerLog(ctx context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error) {
+// peerLastEntry asks a node for its newest log entry.
+func (n *Node) peerLastEntry(ctx context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error) {
 	s, err := n.peers.Stats(ctx, p.GRPCAddress)
 	return s.LastIndex, s.LastTerm, err
 }

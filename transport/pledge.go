@@ -15,57 +15,57 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// A pledging is a node's part in a founding: the one it has pledged to, and the
+// A bootstrapState is a node's part in a founding: the one it has pledged to, and the
 // Genesis that it was given.
-type pledging struct {
-	mu      sync.Mutex // guards the rest
-	to      PledgeRequest
-	until   time.Time
-	expiry  *time.Timer
-	genesis fsm.Bootstrap // ClusterID "" for none
-	format  fsm.Format    // of the entry that it came in
-	at      clock.Nanos   // when it was given; 0 if that was before a restart
+type bootstrapState struct {
+	mu         sync.Mutex // guards the rest
+	promisedTo PrepareRequest
+	until      time.Time
+	expiry     *time.Timer
+	staged     fsm.Bootstrap // ClusterID "" for none
+	format     fsm.Format    // of the entry that it came in
+	stagedAt   clock.Nanos   // when it was given; 0 if that was before a restart
 }
 
-// genesisKey is what the store keeps the Genesis under until the cluster is born.
-var genesisKey = []byte("tkcoord/genesis")
+// stagedBootstrapKey is what the store keeps the Genesis under until the cluster is born.
+var stagedBootstrapKey = []byte("tkcoord/genesis")
 
-// Pledge answers the request of a founder, see F2 in founding.go.
-func (n *Node) Pledge(req PledgeRequest) Pledge {
-	p := &n.pledging
+// PrepareBootstrap answers the request of a founder, see F2 in founding.go.
+func (n *Node) PrepareBootstrap(req PrepareRequest) Promise {
+	p := &n.bootstrap
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if req.Release {
-		if p.to.ClusterID == req.ClusterID {
-			n.release()
+		if p.promisedTo.ClusterID == req.ClusterID {
+			n.releasePromise()
 		}
-		return Pledge{}
+		return Promise{}
 	}
-	a := n.introduceSelf()
-	a.Refusal = n.unfit(req)
+	a := n.describeSelf()
+	a.Refusal = n.bootstrapRefusal(req)
 	if a.Refusal != "" {
 		return a
 	}
-	n.gossip.Load().Meet(req.Meet)
+	n.gossip.Load().JoinSoon(req.GossipAddresses)
 	if p.expiry != nil {
 		p.expiry.Stop()
 	}
-	p.to, p.until = req, time.Now().Add(pledgeTime)
-	p.expiry = time.AfterFunc(pledgeTime, func() {
+	p.promisedTo, p.until = req, time.Now().Add(promiseTTL)
+	p.expiry = time.AfterFunc(promiseTTL, func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
 		if !time.Now().Before(p.until) {
-			n.release()
+			n.releasePromise()
 		}
 	})
 	n.stream.SetClusterID(req.ClusterID)
 	return a
 }
 
-// introduceSelf says who this node is and whom it sees.
-func (n *Node) introduceSelf() Pledge {
+// describeSelf says who this node is and whom it sees.
+func (n *Node) describeSelf() Promise {
 	g := n.gossip.Load()
-	a := Pledge{
+	a := Promise{
 		ServerID: string(n.id), Cluster: n.cfg.Cluster, Region: n.cfg.Region, Wall: n.cfg.Clocks.Wall(),
 		LogVersion:  uint32(fsm.NewestFormat),
 		GRPCAddress: n.cfg.GRPCAddress, RaftAddress: n.cfg.RaftAddress, GossipAddress: g.Address(), ClusterID: n.clusterID(),
@@ -77,15 +77,15 @@ func (n *Node) introduceSelf() Pledge {
 	for _, o := range g.Members() {
 		if o.Present() && o.ID != string(n.id) {
 			info, _ := n.directory.lookup(raft.ServerID(o.ID))
-			a.Sees = append(a.Sees, Sight{o.ID, info.GRPCAddress})
+			a.Visible = append(a.Visible, VisibleNode{o.ID, info.GRPCAddress})
 		}
 	}
 	return a
 }
 
-// unfit returns why this node takes no part in a founding, or "". The caller holds
+// bootstrapRefusal returns why this node takes no part in a founding, or "". The caller holds
 // the lock of the pledging.
-func (n *Node) unfit(req PledgeRequest) string {
+func (n *Node) bootstrapRefusal(req PrepareRequest) string {
 	if id := n.clusterID(); id != "" {
 		return fmt.Sprintf("it belongs to cluster %s, which adds new nodes by itself", id)
 	}
@@ -101,35 +101,35 @@ func (n *Node) unfit(req PledgeRequest) string {
 		}
 	}
 	// NB: a founder that asks for another founding has given up the one before.
-	if p := &n.pledging; p.to.ClusterID != "" && p.to.Founder != req.Founder {
+	if p := &n.bootstrap; p.promisedTo.ClusterID != "" && p.promisedTo.Initiator != req.Initiator {
 		return fmt.Sprintf("it takes part in another founding, which node %s began; that ends within %v",
-			ident.NodeName(raft.ServerID(p.to.Founder)), time.Until(p.until).Round(time.Second))
+			ident.NodeName(raft.ServerID(p.promisedTo.Initiator)), time.Until(p.until).Round(time.Second))
 	}
 	return ""
 }
 
-// Entrust gives this node the first entry of the cluster that it has pledged
+// StageBootstrap gives this node the first entry of the cluster that it has pledged
 // to, see F3 in founding.go. It fails if the pledge has ended.
-func (n *Node) Entrust(entry []byte) error {
-	g, format, err := genesisIn(entry)
+func (n *Node) StageBootstrap(entry []byte) error {
+	g, format, err := decodeBootstrap(entry)
 	if err != nil {
 		return err
 	}
-	p := &n.pledging
+	p := &n.bootstrap
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.to.ClusterID != g.ClusterID {
+	if p.promisedTo.ClusterID != g.ClusterID {
 		return fmt.Errorf("node %s is no longer pledged to this founding", n.cfg.ID)
 	}
-	if err := n.stores.Stable.Set(genesisKey, entry); err != nil {
+	if err := n.stores.Stable.Set(stagedBootstrapKey, entry); err != nil {
 		return err
 	}
-	p.genesis, p.format, p.at = g, format, n.cfg.Clocks.Monotonic()
+	p.staged, p.format, p.stagedAt = g, format, n.cfg.Clocks.Monotonic()
 	return nil
 }
 
-// genesisIn returns the Genesis that an entry consists of, and its format.
-func genesisIn(entry []byte) (fsm.Bootstrap, fsm.Format, error) {
+// decodeBootstrap returns the Genesis that an entry consists of, and its format.
+func decodeBootstrap(entry []byte) (fsm.Bootstrap, fsm.Format, error) {
 	e, err := fsm.Decode(entry)
 	if err != nil {
 		return fsm.Bootstrap{}, 0, fmt.Errorf("first entry of a cluster: %w", err)
@@ -142,7 +142,7 @@ func genesisIn(entry []byte) (fsm.Bootstrap, fsm.Format, error) {
 	return fsm.Bootstrap{}, 0, errors.New("first entry of a cluster: it is no Genesis")
 }
 
-func (p *pledging) close() {
+func (p *bootstrapState) close() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.expiry != nil {
@@ -150,33 +150,33 @@ func (p *pledging) close() {
 	}
 }
 
-// release ends this node's pledge, unless the cluster has come to be. The caller
+// releasePromise ends this node's pledge, unless the cluster has come to be. The caller
 // holds the lock of the pledging.
-func (n *Node) release() {
-	p := &n.pledging
-	if p.to.ClusterID == "" || n.closed.Load() || n.members.HasState() {
+func (n *Node) releasePromise() {
+	p := &n.bootstrap
+	if p.promisedTo.ClusterID == "" || n.closed.Load() || n.members.HasState() {
 		return
 	}
-	if p.genesis.ClusterID != "" {
-		if err := n.stores.Stable.Set(genesisKey, nil); err != nil {
+	if p.staged.ClusterID != "" {
+		if err := n.stores.Stable.Set(stagedBootstrapKey, nil); err != nil {
 			return // the node is coming down
 		}
 	}
-	p.to, p.genesis, p.at = PledgeRequest{}, fsm.Bootstrap{}, 0
+	p.promisedTo, p.staged, p.stagedAt = PrepareRequest{}, fsm.Bootstrap{}, 0
 	n.stream.SetClusterID("")
 }
 
-// recall reads the Genesis that this node was given before a restart. If raft
+// loadStagedBootstrap reads the Genesis that this node was given before a restart. If raft
 // holds nothing, that founding failed for this node.
-func (n *Node) recall() error {
-	entry, err := store.ReadValue(n.stores.Stable, genesisKey)
+func (n *Node) loadStagedBootstrap() error {
+	entry, err := store.ReadValue(n.stores.Stable, stagedBootstrapKey)
 	if err != nil || entry == "" {
 		return err
 	}
 	if !n.hadState {
-		return n.stores.Stable.Set(genesisKey, nil)
+		return n.stores.Stable.Set(stagedBootstrapKey, nil)
 	}
-	n.pledging.genesis, n.pledging.format, err = genesisIn([]byte(entry))
+	n.bootstrap.staged, n.bootstrap.format, err = decodeBootstrap([]byte(entry))
 	return err
 }
 
@@ -187,7 +187,7 @@ func (n *Node) clusterID() string {
 	id := n.storedCluster
 	n.replica.Query(func(m *fsm.Machine) { id = cmp.Or(m.ClusterID(), id) })
 	if id == "" && n.members.HasState() {
-		id = n.pledging.genesis.ClusterID
+		id = n.bootstrap.staged.ClusterID
 	}
 	return id
 }

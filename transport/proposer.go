@@ -63,36 +63,36 @@ func DefaultProposerConfig() ProposerConfig {
 // Propose is safe for concurrent use. Commands are accepted from accept(true)
 // until lead returns.
 type Proposer struct {
-	cfg   ProposerConfig
-	apply func(entry []byte, timeout time.Duration) raft.ApplyFuture
-	stamp func() clock.Millis
-	level func() fsm.Format                       // in which arriving commands are encoded
-	term  uint64                                  // of the leadership that lead is for; 0 for any
-	id    uint64                                  // in every entry, so that the replica builds results for it
-	guess func(entry []byte) (fsm.Outcome, error) // for a planted bug, see ackEarly
-	times func(index uint64) applyTimes           // makes answers carry a Timing; nil does not
+	cfg            ProposerConfig
+	apply          func(entry []byte, timeout time.Duration) raft.ApplyFuture
+	stamp          func() clock.Millis
+	clusterVersion func() fsm.Format                       // in which arriving commands are encoded
+	term           uint64                                  // of the leadership that lead is for; 0 for any
+	id             uint64                                  // in every entry, so that the replica builds results for it
+	predictOutcome func(entry []byte) (fsm.Outcome, error) // for a planted bug, see ackEarly
+	times          func(index uint64) applyTimes           // makes answers carry a Timing; nil does not
 
-	mu     sync.Mutex // guards the rest
-	leads  bool
-	queue  []*call
-	bytes  int
-	due    time.Time     // the earliest in the queue
-	arrive chan struct{} // holds one token while the queue may be non-empty
-	paused bool          // nothing is taken off the queue
-	flying int           // batches that were taken and are not settled
-	landed chan struct{} // closed when none is any more; nil while nobody waits for it
+	mu        sync.Mutex // guards the rest
+	accepting bool
+	queue     []*call
+	bytes     int
+	flushAt   time.Time     // the earliest in the queue
+	wakeup    chan struct{} // holds one token while the queue may be non-empty
+	paused    bool          // nothing is taken off the queue
+	inFlight  int           // batches that were taken and are not settled
+	drained   chan struct{} // closed when none is any more; nil while nobody waits for it
 }
 
 // NewProposer returns a proposer that accepts nothing yet. id must
 // not be 0 and differ from those of all other processes.
 func NewProposer(cfg ProposerConfig, id uint64, apply func([]byte, time.Duration) raft.ApplyFuture, stamp func() clock.Millis) *Proposer {
 	oldest := func() fsm.Format { return fsm.OldestFormat }
-	return &Proposer{cfg: cfg, id: id, apply: apply, stamp: stamp, level: oldest, arrive: make(chan struct{}, 1)}
+	return &Proposer{cfg: cfg, id: id, apply: apply, stamp: stamp, clusterVersion: oldest, wakeup: make(chan struct{}, 1)}
 }
 
 func (p *Proposer) signal() {
 	select {
-	case p.arrive <- struct{}{}:
+	case p.wakeup <- struct{}{}:
 	default:
 	}
 }
@@ -105,10 +105,10 @@ func (p *Proposer) signal() {
 // not proposed by then are refused.
 func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 	slots := make(chan struct{}, p.cfg.InFlight)
-	var flying sync.WaitGroup
+	var inFlight sync.WaitGroup
 	defer func() {
-		p.accept(false)
-		flying.Wait()
+		p.setAccepting(false)
+		inFlight.Wait()
 	}()
 	idle := time.NewTimer(tick)
 	defer idle.Stop()
@@ -125,13 +125,13 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 			early := p.stamp()
 			stamp = func() clock.Millis { return early }
 		}
-		calls, ok := p.next(ctx, idle.C)
+		calls, ok := p.nextBatch(ctx, idle.C)
 		if !ok {
 			return
 		}
 		batch.Reset()
 		batch.Term = p.term
-		batch.Format = p.level()
+		batch.Format = p.clusterVersion()
 		if len(calls) > 0 {
 			batch.Format = calls[0].format
 		}
@@ -145,35 +145,35 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 		if mutant.Active(mutant.AckEarly) {
 			calls = p.ackEarly(entry, calls)
 		}
-		sealed := sealing{commands: len(calls), bytes: len(entry)}
+		submitted := submission{commands: len(calls), bytes: len(entry)}
 		if p.times != nil {
-			sealed.at = time.Now()
+			submitted.at = time.Now()
 		}
 		future := p.apply(entry, p.cfg.EnqueueTimeout)
-		flying.Go(func() {
-			p.settle(ctx, future, calls, sealed)
+		inFlight.Go(func() {
+			p.completeCalls(ctx, future, calls, submitted)
 			if taken {
-				p.land()
+				p.finishBatch()
 			}
 			<-slots
 		})
 	}
 }
 
-// next waits for the next batch. When silence ends first it is empty: such an
+// nextBatch waits for the next batch. When silence ends first it is empty: such an
 // entry carries only its stamp. During a pause there is neither. It reports false
 // when ctx ends.
-func (p *Proposer) next(ctx context.Context, silence <-chan time.Time) ([]*call, bool) {
-	for silent := false; ; {
-		calls, rest := p.take(silent)
+func (p *Proposer) nextBatch(ctx context.Context, tick <-chan time.Time) ([]*call, bool) {
+	for unreachable := false; ; {
+		calls, rest := p.takeBatch(unreachable)
 		if len(calls) > 0 {
 			if ctx.Err() == nil {
 				return calls, true
 			}
-			p.land()
+			p.finishBatch()
 			return calls, p.refuse(calls)
 		}
-		if silent && !p.isPaused() {
+		if unreachable && !p.isPaused() {
 			return nil, true
 		}
 		var due <-chan time.Time
@@ -183,10 +183,10 @@ func (p *Proposer) next(ctx context.Context, silence <-chan time.Time) ([]*call,
 		select {
 		case <-ctx.Done():
 			return nil, false
-		case <-silence:
-			silent = true
+		case <-tick:
+			unreachable = true
 		case <-due:
-		case <-p.arrive:
+		case <-p.wakeup:
 		}
 	}
 }
@@ -194,31 +194,31 @@ func (p *Proposer) next(ctx context.Context, silence <-chan time.Time) ([]*call,
 // refuse answers calls that were taken and not proposed. It reports false.
 func (p *Proposer) refuse(calls []*call) bool {
 	for _, c := range calls {
-		c.answer(Reply{Err: ErrNotLeader})
+		c.complete(Reply{Err: ErrNotLeader})
 	}
 	return false
 }
 
-// accept opens or closes the queue. Closing refuses what waits in it.
-func (p *Proposer) accept(leads bool) {
+// setAccepting opens or closes the queue. Closing refuses what waits in it.
+func (p *Proposer) setAccepting(accepting bool) {
 	p.mu.Lock()
 	refused := p.queue
-	p.leads, p.queue, p.bytes = leads, nil, 0
+	p.accepting, p.queue, p.bytes = accepting, nil, 0
 	p.mu.Unlock()
 	p.refuse(refused)
 }
 
-// take removes a batch from the front of the queue: commands of one format, as the
+// takeBatch removes a batch from the front of the queue: commands of one format, as the
 // entry has only one, and at most one that must be the first. While all in the queue may
 // wait it takes none, unless there will be an entry anyway, and returns for how long.
-func (p *Proposer) take(anyway bool) (calls []*call, rest time.Duration) {
+func (p *Proposer) takeBatch(force bool) (calls []*call, rest time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.paused || len(p.queue) == 0 {
 		return nil, 0
 	}
-	if !p.due.IsZero() && !anyway {
-		rest = time.Until(p.due)
+	if !p.flushAt.IsZero() && !force {
+		rest = time.Until(p.flushAt)
 		if rest > 0 {
 			return nil, rest
 		}
@@ -234,29 +234,29 @@ func (p *Proposer) take(anyway bool) (calls []*call, rest time.Duration) {
 		if c.state.CompareAndSwap(callQueued, callTaken) {
 			calls = append(calls, c)
 			size += len(c.encoded)
-			if !c.patient.IsZero() {
-				c.waited = time.Since(c.patient)
+			if !c.lingerSince.IsZero() {
+				c.waited = time.Since(c.lingerSince)
 			}
 		}
 	}
 	p.queue = p.queue[n:]
 	if len(p.queue) > 0 {
-		p.due = time.Time{}
+		p.flushAt = time.Time{}
 		p.signal()
 	} else {
 		p.queue = nil
 	}
 	if len(calls) > 0 {
-		p.flying++
+		p.inFlight++
 	}
 	return calls, 0
 }
 
-// settle answers the calls of one entry. A future that raft never answers, as
+// completeCalls answers the calls of one entry. A future that raft never answers, as
 // happens when it shuts down under load, becomes an unknown outcome once
 // leadership has ended and a grace has passed.
-func (p *Proposer) settle(ctx context.Context, future raft.ApplyFuture, calls []*call, sealed sealing) {
-	out, err := p.outcome(ctx, future)
+func (p *Proposer) completeCalls(ctx context.Context, future raft.ApplyFuture, calls []*call, submitted submission) {
+	out, err := p.awaitOutcome(ctx, future)
 	if err == nil && len(out.Results) != len(calls) {
 		panic(fmt.Sprintf("transport: entry %d has %d results for %d commands", out.Index, len(out.Results), len(calls)))
 	}
@@ -266,18 +266,18 @@ func (p *Proposer) settle(ctx context.Context, future raft.ApplyFuture, calls []
 	}
 	for i, c := range calls {
 		if err != nil {
-			c.answer(Reply{Err: err})
+			c.complete(Reply{Err: err})
 			continue
 		}
 		applied := Applied{Result: out.Results[i], Index: out.Index, Now: out.Now, Waited: c.waited}
 		if p.times != nil {
-			applied.Timing = sealed.timing(c, times)
+			applied.Timing = submitted.timing(c, times)
 		}
-		c.answer(Reply{Applied: applied})
+		c.complete(Reply{Applied: applied})
 	}
 }
 
-func (p *Proposer) outcome(ctx context.Context, future raft.ApplyFuture) (fsm.Outcome, error) {
+func (p *Proposer) awaitOutcome(ctx context.Context, future raft.ApplyFuture) (fsm.Outcome, error) {
 	answered := make(chan error, 1)
 	go func() { answered <- future.Error() }()
 	var err error

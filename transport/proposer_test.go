@@ -67,7 +67,7 @@ func newProposing(t testing.TB, n int, setup func(*rafttest.Node, *ProposerConfi
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan struct{})
-		p.accept(true)
+		p.setAccepting(true)
 		go func() {
 			defer close(ended)
 			p.Proposer.lead(ctx, time.Hour)
@@ -234,7 +234,7 @@ func queueing(t *testing.T, cfg ProposerConfig, stamp func() clock.Millis, f fun
 		p := NewProposer(cfg, 1, h.apply, stamp)
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan struct{})
-		p.accept(true)
+		p.setAccepting(true)
 		go func() {
 			defer close(ended)
 			p.lead(ctx, time.Hour)
@@ -567,7 +567,7 @@ func TestTicks(t *testing.T) {
 		}, func() clock.Millis { return clock.Millis(time.Since(begin).Milliseconds()) })
 		ctx, cancel := context.WithCancel(t.Context())
 		var lead sync.WaitGroup
-		p.accept(true)
+		p.setAccepting(true)
 		lead.Go(func() { p.lead(ctx, 500*time.Millisecond) })
 		time.Sleep(time.Minute + time.Millisecond)
 		e := h.seen()
@@ -599,9 +599,9 @@ func TestPatience(t *testing.T) {
 	queueing(t, DefaultProposerConfig(), fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
 		h.release(0)
 		var wait sync.WaitGroup
-		propose := func(edge string, patience, waits time.Duration) {
+		propose := func(edge string, linger, waits time.Duration) {
 			wait.Go(func() {
-				r := p.ProposeAll(t.Context(), []fsm.Command{session(edge)}, patience)[0]
+				r := p.ProposeAll(t.Context(), []fsm.Command{session(edge)}, linger)[0]
 				if r.Err != nil || r.Applied.Waited != waits {
 					t.Errorf("%s: waited %v, %v, want %v", edge, r.Applied.Waited, r.Err, waits)
 				}

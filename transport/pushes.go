@@ -20,8 +20,8 @@ type Mailbox struct {
 
 // mailboxes are those of the edges that watch this node.
 type mailboxes struct {
-	mu sync.Mutex // guards the rest
-	of map[string][]*Mailbox
+	mu     sync.Mutex // guards the rest
+	byEdge map[string][]*Mailbox
 }
 
 // OpenMailbox returns a mailbox for what entries change from now on. Call Close at the end.
@@ -30,10 +30,10 @@ func (r *Replica) OpenMailbox(edge string) *Mailbox {
 	b := &Mailbox{all: all, edge: edge, filled: make(chan struct{}, 1), newest: make(map[[2]string]fsm.SharePush)}
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	if all.of == nil {
-		all.of = make(map[string][]*Mailbox)
+	if all.byEdge == nil {
+		all.byEdge = make(map[string][]*Mailbox)
 	}
-	all.of[edge] = append(all.of[edge], b)
+	all.byEdge[edge] = append(all.byEdge[edge], b)
 	return b
 }
 
@@ -52,10 +52,10 @@ func (b *Mailbox) Take() []fsm.SharePush {
 func (b *Mailbox) Close() {
 	b.all.mu.Lock()
 	defer b.all.mu.Unlock()
-	others := slices.DeleteFunc(b.all.of[b.edge], func(x *Mailbox) bool { return x == b })
-	b.all.of[b.edge] = others
+	others := slices.DeleteFunc(b.all.byEdge[b.edge], func(x *Mailbox) bool { return x == b })
+	b.all.byEdge[b.edge] = others
 	if len(others) == 0 {
-		delete(b.all.of, b.edge)
+		delete(b.all.byEdge, b.edge)
 	}
 }
 
@@ -63,7 +63,7 @@ func (all *mailboxes) deliver(pushes []fsm.SharePush) {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	for _, p := range pushes {
-		for _, b := range all.of[p.Edge] {
+		for _, b := range all.byEdge[p.Edge] {
 			limit := [2]string{p.Policy, p.Key}
 			if _, has := b.newest[limit]; has || len(b.newest) < fsm.MaxConcurrencyReports {
 				b.newest[limit] = p

@@ -68,9 +68,9 @@ type ReadIndexer struct {
 	cfg         ReadConfig
 	established atomic.Uint64 // term
 
-	// asking holds one token while a call of VerifyLeader has not answered. If
+	// verifying holds one token while a call of VerifyLeader has not answered. If
 	// raft hangs it never does, and no second one is made.
-	asking chan struct{}
+	verifying chan struct{}
 
 	mu      sync.Mutex // guards the rest
 	running bool       // a round is, or is about to
@@ -90,7 +90,7 @@ type readRound struct {
 
 // NewReadIndexer returns a ReadIndexer that refuses until Established is called.
 func NewReadIndexer(c ReadConfig) *ReadIndexer {
-	return &ReadIndexer{cfg: c, asking: make(chan struct{}, 1)}
+	return &ReadIndexer{cfg: c, verifying: make(chan struct{}, 1)}
 }
 
 // Established allows reads in a term. Call it when this node leads in that
@@ -154,7 +154,7 @@ func (r *ReadIndexer) confirm() (index, command uint64, err error) {
 	defer cancel()
 	round := r.cfg.Peers.Begin()
 	term := r.cfg.Raft.CurrentTerm()
-	if err := r.leads(term); err != nil {
+	if err := r.checkLeader(term); err != nil {
 		return 0, 0, err
 	}
 	index = r.cfg.Raft.CommitIndex()
@@ -162,10 +162,10 @@ func (r *ReadIndexer) confirm() (index, command uint64, err error) {
 		if err := r.verify(ctx); err != nil {
 			return 0, 0, fmt.Errorf("%w in term %d: %w", ErrNotLeader, term, err)
 		}
-		if err := r.leads(term); err != nil {
+		if err := r.checkLeader(term); err != nil {
 			return 0, 0, err
 		}
-		if r.quorum(term, round) {
+		if r.hasQuorum(term, round) {
 			break
 		}
 		// Raft was content with answers to older requests. It has made new ones,
@@ -175,8 +175,8 @@ func (r *ReadIndexer) confirm() (index, command uint64, err error) {
 	return index, command, err
 }
 
-// leads checks that this node leads in term and has established it.
-func (r *ReadIndexer) leads(term uint64) error {
+// checkLeader checks that this node leads in term and has established it.
+func (r *ReadIndexer) checkLeader(term uint64) error {
 	switch {
 	case r.cfg.Raft.State() != raft.Leader || r.cfg.Raft.CurrentTerm() != term:
 		return fmt.Errorf("%w in term %d", ErrNotLeader, term)
@@ -189,19 +189,19 @@ func (r *ReadIndexer) leads(term uint64) error {
 // verify has raft send heartbeats at once and waits for a quorum of answers.
 func (r *ReadIndexer) verify(ctx context.Context) error {
 	select {
-	case r.asking <- struct{}{}:
+	case r.verifying <- struct{}{}:
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
 	return hraft.AwaitCall(ctx, func() error {
-		defer func() { <-r.asking }()
+		defer func() { <-r.verifying }()
 		return r.cfg.Raft.VerifyLeader().Error()
 	})
 }
 
-// quorum reports whether a majority of the voters acknowledged a request that
+// hasQuorum reports whether a majority of the voters acknowledged a request that
 // was sent in round or later.
-func (r *ReadIndexer) quorum(term, round uint64) bool {
+func (r *ReadIndexer) hasQuorum(term, round uint64) bool {
 	voters, agree := 0, 0
 	for _, s := range r.cfg.Raft.GetConfiguration().Configuration().Servers {
 		if s.Suffrage != raft.Voter {

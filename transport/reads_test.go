@@ -70,7 +70,7 @@ func (f fakeConfiguration) Configuration() raft.Configuration { return f.c }
 
 // acknowledge is a request to peer and its answer, both now.
 func (f *fakeReads) acknowledge(peer raft.ServerID) {
-	f.Note(peer, &raft.AppendEntriesRequest{Term: f.CurrentTerm()}, &raft.AppendEntriesResponse{Term: f.CurrentTerm()},
+	f.Track(peer, &raft.AppendEntriesRequest{Term: f.CurrentTerm()}, &raft.AppendEntriesResponse{Term: f.CurrentTerm()},
 		func() error { return nil })
 }
 
@@ -371,7 +371,7 @@ func TestReadsAfterAPause(t *testing.T) {
 	}
 	answer := make(chan error, 1)
 	go func() { _, err := r.Await(soon(t)); answer <- err }()
-	rafttest.PollUntil(t, "a round has begun", func() bool { return len(r.asking) > 0 })
+	rafttest.PollUntil(t, "a round has begun", func() bool { return len(r.verifying) > 0 })
 	release()
 	if err := fooled.Error(); err != nil {
 		t.Errorf("VerifyLeader = %v: raft does better now, acks may be needed no more", err)

@@ -10,13 +10,13 @@ import (
 
 // Reasons for not serving.
 var (
-	errOddReplica = errors.New("its state differs from the other replicas': replace its disk")
-	errRemoved    = errors.New("it was removed from the cluster")
-	errUnfounded  = errors.New("it is in no cluster yet")
-	errNobody     = errors.New("no leader is known")
-	errNowhere    = errors.New("the leader's address is not known")
-	errBehind     = errors.New("it is behind the leader")
-	errVoteless   = errors.New("it does not vote yet")
+	errDiverged        = errors.New("its state differs from the other replicas': replace its disk")
+	errRemoved         = errors.New("it was removed from the cluster")
+	errNotInitialized  = errors.New("it is in no cluster yet")
+	errNoLeader        = errors.New("no leader is known")
+	errNoLeaderAddress = errors.New("the leader's address is not known")
+	errBehind          = errors.New("it is behind the leader")
+	errNotVoter        = errors.New("it does not vote yet")
 )
 
 // Serving returns nil if this node may answer requests, and otherwise why not.
@@ -24,17 +24,17 @@ func (n *Node) Serving() error {
 	if err := n.replica.Halted(); err != nil {
 		return err
 	}
-	if level := n.beyond.Load(); level > 0 {
-		return fmt.Errorf("the cluster has level %d, this node reads log formats up to %d: upgrade it", level, fsm.NewestFormat)
+	if version := n.unsupportedVersion.Load(); version > 0 {
+		return fmt.Errorf("the cluster has level %d, this node reads log formats up to %d: upgrade it", version, fsm.NewestFormat)
 	}
-	if now := n.outlived.Load(); now != nil {
-		return errors.New(ident.SupersededMessage(n.id, *now))
+	if identity := n.supersededBy.Load(); identity != nil {
+		return errors.New(ident.SupersededMessage(n.id, *identity))
 	}
 	if n.members.Removed() {
 		return errRemoved
 	}
-	if n.alarmed(AlarmDigest, string(n.id)) {
-		return errOddReplica
+	if n.hasAlarm(AlarmDigest, string(n.id)) {
+		return errDiverged
 	}
 	return nil
 }
@@ -42,22 +42,22 @@ func (n *Node) Serving() error {
 // readyLag is how many committed entries a ready node may have to apply.
 const readyLag = 5000
 
-// Deciding returns nil if this node can have requests decided now: it serves,
+// CheckAvailable returns nil if this node can have requests decided now: it serves,
 // it knows a leader, and its replica has caught up with that leader. Otherwise
 // it returns why not. It changes with each election.
-func (n *Node) Deciding() error {
+func (n *Node) CheckAvailable() error {
 	if err := n.Serving(); err != nil {
 		return err
 	}
-	if err := n.Unfounded(); err != nil {
+	if err := n.CheckInitialized(); err != nil {
 		return err
 	}
 	if l, ok := n.Leader(); !ok {
-		return errNobody
+		return errNoLeader
 	} else if l.Address == "" { // nothing could be forwarded to it
-		return errNowhere
+		return errNoLeaderAddress
 	}
-	if !n.current.Load() {
+	if !n.caughtUp.Load() {
 		return errBehind
 	}
 	if commit, applied := n.raft.CommitIndex(), n.raft.AppliedIndex(); commit > applied+readyLag {
@@ -80,32 +80,32 @@ func (n *Node) Deciding() error {
 func (n *Node) Ready() error {
 	if err := n.Serving(); err != nil {
 		if errors.Is(err, errRemoved) {
-			n.arrived.Store(false)
+			n.wasReady.Store(false)
 		}
 		return err
 	}
-	if n.arrived.Load() {
+	if n.wasReady.Load() {
 		return nil
 	}
-	if err := n.Deciding(); err != nil {
+	if err := n.CheckAvailable(); err != nil {
 		return err
 	}
 	if n.members.AwaitsVote(n.id) {
-		n.placed.Store(0)
-		return errVoteless
+		n.configIndex.Store(0)
+		return errNotVoter
 	}
-	if !n.settled() {
-		return errVoteless
+	if !n.isConfigCommitted() {
+		return errNotVoter
 	}
-	n.arrived.Store(true)
+	n.wasReady.Store(true)
 	return nil
 }
 
-// settled reports whether the configuration that this node has is committed;
+// isConfigCommitted reports whether the configuration that this node has is committed;
 // otherwise it may still be undone. Raft does not say in which entry it stands. So
 // everything has to be committed that was in the log when the node first saw itself
 // in the configuration.
-func (n *Node) settled() bool {
-	n.placed.CompareAndSwap(0, n.raft.LastIndex())
-	return n.raft.CommitIndex() >= n.placed.Load()
+func (n *Node) isConfigCommitted() bool {
+	n.configIndex.CompareAndSwap(0, n.raft.LastIndex())
+	return n.raft.CommitIndex() >= n.configIndex.Load()
 }

@@ -26,18 +26,18 @@ import (
 // from it. So the one step that counts is the rename that completes the snapshot. A crash
 // before it leaves the node as it was, and one after it leaves the new cluster.
 
-// nowhere is the raft address of a server that is known by its gossip alone. The leader
+// unknownAddress is the raft address of a server that is known by its gossip alone. The leader
 // replaces it by the real one.
-const nowhere = "unknown"
+const unknownAddress = "unknown"
 
-// ErrNothing: the node was never in a cluster, so there is nothing to recover.
-var ErrNothing = errors.New("it holds no cluster")
+// ErrNoCluster: the node was never in a cluster, so there is nothing to recover.
+var ErrNoCluster = errors.New("it holds no cluster")
 
-// Renew applies c to the state of a lost cluster. Nothing is written. last is the last
+// ApplyRecovery applies c to the state of a lost cluster. Nothing is written. last is the last
 // index that the lost cluster is known to have used.
-func Renew(m *fsm.Machine, last uint64, c fsm.Recover) error {
+func ApplyRecovery(m *fsm.Machine, last uint64, c fsm.Recover) error {
 	if m.ClusterID() == "" {
-		return ErrNothing
+		return ErrNoCluster
 	}
 	if err := c.Validate(); err != nil {
 		return err
@@ -53,21 +53,21 @@ func Renew(m *fsm.Machine, last uint64, c fsm.Recover) error {
 // Recover makes a cluster of this node alone, with the state in Machine, to which Renew was
 // applied. The node can then be started. After an error the disk has the old state, or the
 // new one as a whole.
-func (r *Remains) Recover() error {
+func (r *OfflineStore) Recover() error {
 	self, ok := hraft.FindServer(r.conf, r.id)
 	if _, replaced := ident.Replacement(self); !ok || replaced {
-		self = raft.Server{ID: r.id, Address: nowhere}
+		self = raft.Server{ID: r.id, Address: unknownAddress}
 	}
-	for _, key := range [][]byte{removedKey, outlivedKey} { // what it was told by the old cluster
+	for _, key := range [][]byte{removedKey, supersededKey} { // what it was told by the old cluster
 		if err := r.stores.Stable.Set(key, nil); err != nil {
 			return err
 		}
 	}
-	return r.write(self, max(r.LastTerm, 1))
+	return r.writeSnapshot(self, max(r.LastTerm, 1))
 }
 
-// write writes the snapshot with which the new cluster begins.
-func (r *Remains) write(self raft.Server, term uint64) error {
+// writeSnapshot writes the snapshot with which the new cluster begins.
+func (r *OfflineStore) writeSnapshot(self raft.Server, term uint64) error {
 	index := r.Machine.Index()
 	if index <= r.LastIndex {
 		return fmt.Errorf("the state ends at entry %d, the log at %d: it was not renewed", index, r.LastIndex)
@@ -80,10 +80,10 @@ func (r *Remains) write(self raft.Server, term uint64) error {
 	if err != nil {
 		return fmt.Errorf("write the new state: %w", err)
 	}
-	if err := (&persister{view: r.Machine.Freeze(), log: r.log}).Persist(sink); err != nil {
+	if err := (&snapshotWriter{view: r.Machine.Freeze(), log: r.log}).Persist(sink); err != nil {
 		return err
 	}
-	return leaveToOwner(r.dir)
+	return chownToDirOwner(r.dir)
 }
 
 // RestoreBackup makes the data directory of a new node, which is a cluster of its own with the
@@ -93,27 +93,27 @@ func RestoreBackup(dir, node string, m *fsm.Machine, log *slog.Logger) (err erro
 	if err := access.CheckLabel("node", node); err != nil {
 		return err
 	}
-	if err := Vacant(dir); err != nil {
+	if err := CheckVacant(dir); err != nil {
 		return err
 	}
 	if err := openDirectory(dir, node); err != nil {
 		return err
 	}
-	r := &Remains{dir: dir, log: log, Machine: m}
+	r := &OfflineStore{dir: dir, log: log, Machine: m}
 	if err := r.open(); err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, r.Close()) }()
-	who, err := openIdentity(dir, node, r.stores.Stable, false)
+	identity, err := openIdentity(dir, node, r.stores.Stable, false)
 	if err != nil {
 		return err
 	}
 	// NB: the first election has term 1, and a snapshot must not be of a later one.
-	return r.write(raft.Server{ID: who.server, Address: nowhere}, 1)
+	return r.writeSnapshot(raft.Server{ID: identity.server, Address: unknownAddress}, 1)
 }
 
-// Vacant returns ErrInUse if a directory has data of a node.
-func Vacant(dir string) error {
+// CheckVacant returns ErrInUse if a directory has data of a node.
+func CheckVacant(dir string) error {
 	for _, name := range []string{identityFile, raftDirectory} {
 		if _, err := os.Lstat(filepath.Join(dir, name)); err == nil {
 			return fmt.Errorf("%s: %w", dir, ErrInUse)

@@ -30,12 +30,12 @@ var quiet = slog.New(slog.DiscardHandler)
 // recoverNow recovers a stopped node as an operator would.
 func recoverNow(t *testing.T, dir string) {
 	t.Helper()
-	r, err := OpenRemains(dir, 0, quiet)
+	r, err := OpenOfflineStore(dir, 0, quiet)
 	if err != nil {
 		t.Fatal(err)
 	}
 	wall := clock.Millis(time.Now().UnixMilli())
-	if err := Renew(r.Machine, r.LastIndex, fsm.Recover{Generation: r.Machine.NextGeneration(wall), To: wall}); err != nil {
+	if err := ApplyRecovery(r.Machine, r.LastIndex, fsm.Recover{Generation: r.Machine.NextGeneration(wall), To: wall}); err != nil {
 		t.Fatal(err)
 	}
 	if err := errors.Join(r.Recover(), r.Close()); err != nil {
@@ -51,7 +51,7 @@ func TestRecoverFromOneNode(t *testing.T) {
 	c := newTestNodes(t, 3, nil, weekly)
 	c.ready()
 	n := c.nodes[0]
-	if _, err := OpenRemains(n.cfg.DataDir, 0, quiet); !errors.Is(err, ErrRuns) {
+	if _, err := OpenOfflineStore(n.cfg.DataDir, 0, quiet); !errors.Is(err, ErrNodeRunning) {
 		t.Errorf("a node that runs: %v, want ErrRuns", err)
 	}
 	c.stop()
@@ -148,7 +148,7 @@ func TestRecoverIsOneStep(t *testing.T) {
 	_, dir := remainsOf(t)
 	look := func(dir string) (generation, last uint64) {
 		t.Helper()
-		r, err := OpenRemains(dir, 0, quiet)
+		r, err := OpenOfflineStore(dir, 0, quiet)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -158,11 +158,11 @@ func TestRecoverIsOneStep(t *testing.T) {
 	_, before := look(dir)
 	t.Run("before the snapshot is complete", func(t *testing.T) {
 		dir := copyOf(t, dir)
-		r, err := OpenRemains(dir, 0, quiet)
+		r, err := OpenOfflineStore(dir, 0, quiet)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := Renew(r.Machine, r.LastIndex, fsm.Recover{Generation: 5}); err != nil {
+		if err := ApplyRecovery(r.Machine, r.LastIndex, fsm.Recover{Generation: 5}); err != nil {
 			t.Fatal(err)
 		}
 		r.stores.Snapshots = &dyingStore{SnapshotStore: r.stores.Snapshots}
@@ -207,7 +207,7 @@ func TestRestoreBackup(t *testing.T) {
 	if err != nil || head.Cluster != "test" || len(head.Members) != 2 || head.Index != m.Index() {
 		t.Fatalf("ReadBackup = %+v, %v", head, err)
 	}
-	if err := Renew(m, head.Index, fsm.Recover{Generation: 7, To: clock.Millis(time.Now().UnixMilli())}); err != nil {
+	if err := ApplyRecovery(m, head.Index, fsm.Recover{Generation: 7, To: clock.Millis(time.Now().UnixMilli())}); err != nil {
 		t.Fatal(err)
 	}
 	n := c.nodes[0]
@@ -240,7 +240,7 @@ func TestDamagedBackup(t *testing.T) {
 		t.Fatal(err)
 	}
 	var out bytes.Buffer
-	b := &Backup{BackupHead{Version: backupVersion, ClusterID: "c"}, persister{view: m.Freeze(), log: quiet}}
+	b := &Backup{BackupHeader{Version: backupVersion, ClusterID: "c"}, snapshotWriter{view: m.Freeze(), log: quiet}}
 	if _, err := b.WriteTo(&out); err != nil {
 		t.Fatal(err)
 	}
@@ -277,7 +277,7 @@ func TestDamagedSnapshot(t *testing.T) {
 	if err := os.WriteFile(found[0], state, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := OpenRemains(dir, 0, quiet); err == nil {
+	if _, err := OpenOfflineStore(dir, 0, quiet); err == nil {
 		t.Error("a damaged snapshot can be recovered")
 	}
 	n.cfg.RaftListener = listenAgain(t, n.cfg.RaftAddress)

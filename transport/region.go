@@ -13,8 +13,8 @@ import (
 type Agent interface {
 	// Lead works while this node leads in a term. It returns when ctx ends.
 	Lead(ctx context.Context, term uint64)
-	// Drawn is told the draws of each entry that this node has proposed. It must not wait.
-	Drawn(now clock.Millis, draws []fsm.Demand)
+	// RecordDemand is told the draws of each entry that this node has proposed. It must not wait.
+	RecordDemand(now clock.Millis, draws []fsm.Demand)
 }
 
 // UseAgent makes the cluster a region whenever this node leads. Call it before Run.
@@ -25,8 +25,8 @@ func (n *Node) isRegion() (is bool) {
 	return is
 }
 
-// speakForRegion runs the agent. A region whose leader has none is cut off.
-func (n *Node) speakForRegion(ctx context.Context, term uint64) error {
+// runAgent runs the agent. A region whose leader has none is cut off.
+func (n *Node) runAgent(ctx context.Context, term uint64) error {
 	if a := n.replica.agent.Load(); a != nil {
 		(*a).Lead(ctx, term)
 		return nil
@@ -40,15 +40,15 @@ func (n *Node) speakForRegion(ctx context.Context, term uint64) error {
 	return err
 }
 
-// dropOwnAnchor is for a node that begins to lead for the second time in one term. Its clock starts
+// dropOwnClockSample is for a node that begins to lead for the second time in one term. Its clock starts
 // anew from the last entry, so an anchor from the first time would be too early.
-func (n *Node) dropOwnAnchor(ctx context.Context, term uint64) error {
-	own := false
-	n.replica.Query(func(m *fsm.Machine) { own = m.Parent().Term == term })
-	if !own {
+func (n *Node) dropOwnClockSample(ctx context.Context, term uint64) error {
+	ownID := false
+	n.replica.Query(func(m *fsm.Machine) { ownID = m.Parent().Term == term })
+	if !ownID {
 		return nil
 	}
-	b := fsm.Batch{Format: n.replica.Level(), Term: term}
+	b := fsm.Batch{Format: n.replica.ClusterVersion(), Term: term}
 	b.Add(fsm.ParentLost{Lost: fsm.LostClockSample})
 	if err := hraft.Await(ctx, n.raft.Apply(b.Finish(n.replica.Clock(), n.proposer.id), barrierTimeout)); err != nil {
 		return fmt.Errorf("drop the anchor of term %d: %w", term, err)

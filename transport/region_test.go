@@ -21,7 +21,7 @@ func TestSecondLeadOfATermDropsItsAnchor(t *testing.T) {
 		ParentStatus: fsm.ParentStatus{Root: region.RootClock{ID: "root", RootStamp: 1000, Latest: 1000, Rates: clock.DefaultRates()}},
 	})
 	for _, leads := range []uint64{term + 1, term} {
-		if err := n.dropOwnAnchor(t.Context(), leads); err != nil {
+		if err := n.dropOwnClockSample(t.Context(), leads); err != nil {
 			t.Fatal(err)
 		}
 		n.replica.Query(func(m *fsm.Machine) {

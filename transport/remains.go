@@ -21,8 +21,8 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// Remains are what a node that does not run has on its disk. Close frees it.
-type Remains struct {
+// OfflineStore are what a node that does not run has on its disk. Close frees it.
+type OfflineStore struct {
 	Node      string // its name
 	Server    string // name/incarnation
 	LastIndex uint64 // of its log, or of its newest snapshot
@@ -30,8 +30,8 @@ type Remains struct {
 	// StopBefore is the first entry that Machine does not have, or 0 if it has all.
 	StopBefore uint64
 	Members    []BackupMember // of the cluster, as far as this node knows
-	// Doors are the gRPC addresses at which other nodes were seen last, by name.
-	Doors map[string]string
+	// Endpoints are the gRPC addresses at which other nodes were seen last, by name.
+	Endpoints map[string]string
 	// Machine has every entry of the log, also those of which the node never learnt
 	// whether they were committed, except those from StopBefore on.
 	Machine *fsm.Machine
@@ -46,22 +46,22 @@ type Remains struct {
 var (
 	// ErrNoNode: there is no data of a node in the directory.
 	ErrNoNode = errors.New("no node has its data there")
-	// ErrRuns: the node, or another process, has its log open.
-	ErrRuns = errors.New("the node runs")
+	// ErrNodeRunning: the node, or another process, has its log open.
+	ErrNodeRunning = errors.New("the node runs")
 	// ErrInUse: there is data of a node where a new one was to be made.
 	ErrInUse = errors.New("it is not empty")
 	// ErrCannotStop: the entry before which a recovery should stop is not in the node's log.
 	ErrCannotStop = errors.New("cannot stop before that entry")
 )
 
-// OpenRemains reads the data directory of a node that does not run. It changes nothing
-// that the next start of the node would not change. It fails with ErrNoNode, ErrRuns or
+// OpenOfflineStore reads the data directory of a node that does not run. It changes nothing
+// that the next start of the node would not change. It fails with ErrNoNode, ErrNodeRunning or
 // store.ErrIncomplete, and with a *store.DamagedEntryError or a *HaltError at an entry that it cannot read or
 // apply.
 //
 // If stopBefore is not 0, the entry with that index and all later ones are not applied. It fails
 // with ErrCannotStop if the node lacks that entry or the state before it.
-func OpenRemains(dir string, stopBefore uint64, log *slog.Logger) (_ *Remains, err error) {
+func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *OfflineStore, err error) {
 	text, err := os.ReadFile(filepath.Join(dir, identityFile))
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("%s: %w", dir, ErrNoNode)
@@ -72,7 +72,7 @@ func OpenRemains(dir string, stopBefore uint64, log *slog.Logger) (_ *Remains, e
 	if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.LogFileName)); err != nil { // NB: to open it would make it
 		return nil, fmt.Errorf("%s: %w: %w", dir, store.ErrIncomplete, err)
 	}
-	r := &Remains{dir: dir, log: log, StopBefore: stopBefore}
+	r := &OfflineStore{dir: dir, log: log, StopBefore: stopBefore}
 	if err := r.open(); err != nil {
 		return nil, err
 	}
@@ -86,14 +86,14 @@ func OpenRemains(dir string, stopBefore uint64, log *slog.Logger) (_ *Remains, e
 	if err != nil {
 		return nil, fmt.Errorf("look at the log: %w", err)
 	}
-	who, err := openIdentity(dir, ident.NodeName(parseIdentity(string(text)).server), s.Stable, hasState)
+	identity, err := openIdentity(dir, ident.NodeName(parseIdentity(string(text)).server), s.Stable, hasState)
 	if err != nil {
 		return nil, err
 	}
 	if err := s.VerifyComplete(); err != nil {
 		return nil, fmt.Errorf("%s: %w", dir, err)
 	}
-	r.id, r.Server, r.Node = who.server, string(who.server), ident.NodeName(who.server)
+	r.id, r.Server, r.Node = identity.server, string(identity.server), ident.NodeName(identity.server)
 	p, err := replay(s, stopBefore)
 	if err != nil {
 		return nil, err
@@ -101,34 +101,34 @@ func OpenRemains(dir string, stopBefore uint64, log *slog.Logger) (_ *Remains, e
 	if stopBefore > p.index {
 		return nil, fmt.Errorf("%w: the log ends at entry %d", ErrCannotStop, p.index)
 	}
-	r.Doors = readDoors(dir)
+	r.Endpoints = readEndpoints(dir)
 	r.Machine, r.conf, r.LastIndex, r.LastTerm, r.Members = p.machine, p.conf, p.index, p.term, backupMembers(p.conf)
 	return r, nil
 }
 
 // open opens the stores, which no other process may have.
-func (r *Remains) open() (err error) {
+func (r *OfflineStore) open() (err error) {
 	c := store.DefaultConfig(filepath.Join(r.dir, raftDirectory), time.Second)
 	c.Log, c.Deadline = r.log, time.Hour // nobody waits but a person
 	r.stores, err = store.Open(c)
 	if errors.Is(err, bolterrors.ErrTimeout) {
-		return fmt.Errorf("%w: another process has %s open", ErrRuns, r.dir)
+		return fmt.Errorf("%w: another process has %s open", ErrNodeRunning, r.dir)
 	}
 	return err
 }
 
 // ReplayThrough applies the log up to and including an entry to a separate copy of the state, and
 // returns the *store.DamagedEntryError or *HaltError of the first entry that fails.
-func (r *Remains) ReplayThrough(index uint64) error {
+func (r *OfflineStore) ReplayThrough(index uint64) error {
 	_, err := replay(r.stores, index+1)
 	return err
 }
 
 // Close frees the data directory.
-func (r *Remains) Close() error { return r.stores.Close() }
+func (r *OfflineStore) Close() error { return r.stores.Close() }
 
-// A replayed is the state after the last entry of a log.
-type replayed struct {
+// A replayResult is the state after the last entry of a log.
+type replayResult struct {
 	index, term uint64 // of the last entry
 	machine     *fsm.Machine
 	conf        raft.Configuration
@@ -136,7 +136,7 @@ type replayed struct {
 
 // replay makes the state from the newest snapshot and the log after it. If stopBefore is not 0, the
 // entries from that index on only count for the last index and term and for the configuration.
-func replay(s *store.Store, stopBefore uint64) (*replayed, error) {
+func replay(s *store.Store, stopBefore uint64) (*replayResult, error) {
 	stopBefore = cmp.Or(stopBefore, math.MaxUint64)
 	first, last, covered, err := s.Bounds()
 	if err != nil {
@@ -170,7 +170,7 @@ func replay(s *store.Store, stopBefore uint64) (*replayed, error) {
 
 // newestSnapshot reads the newest snapshot that can be read and ends before an index. Without any
 // it returns an empty state.
-func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayed, error) {
+func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayResult, error) {
 	metas, err := snaps.List()
 	if err != nil {
 		return nil, err
@@ -186,11 +186,11 @@ func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayed, error) 
 		state, err := readState(in)
 		err = errors.Join(err, in.Close())
 		if err == nil {
-			return &replayed{m.Index, m.Term, state, m.Configuration}, nil
+			return &replayResult{m.Index, m.Term, state, m.Configuration}, nil
 		}
 		errs = append(errs, fmt.Errorf("snapshot %s: %w", m.ID, err))
 	}
-	return &replayed{machine: fsm.New()}, errors.Join(errs...)
+	return &replayResult{machine: fsm.New()}, errors.Join(errs...)
 }
 
 // readState reads the state from a snapshot.

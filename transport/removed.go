@@ -14,8 +14,8 @@ func (n *Node) wasRemoved() (bool, error) {
 	return v != "", err
 }
 
-// keepRemoved is membership.Config.Told.
-func (n *Node) keepRemoved(told bool) {
+// saveRemoved is membership.Config.SaveRemoved.
+func (n *Node) saveRemoved(told bool) {
 	var v []byte
 	if told {
 		v = []byte{1}

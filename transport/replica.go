@@ -22,25 +22,25 @@ import (
 // A Replica is the state machine of this node as raft sees it: a thin adapter
 // that applies entries, notes the cluster clock, and tells others what changed.
 type Replica struct {
-	log   *slog.Logger
-	clock *ClusterClock
-	own   uint64      // proposer number of this process
-	fatal func(error) // the node must stop
-	timed bool        // the entries of this process; set before anything is applied
+	log        *slog.Logger
+	clock      *ClusterClock
+	proposerID uint64      // proposer number of this process
+	fatal      func(error) // the node must stop
+	timed      bool        // the entries of this process; set before anything is applied
 
-	mu      sync.RWMutex // Apply, Restore and Freeze write; queries read
-	machine *fsm.Machine
-	born    bool          // the cluster has its identity
-	changed chan struct{} // closed at the next change that subscribers care about
-	changes []policyChange
-	served  chan struct{} // closed when a ticket next gets its permits
-	digests []StateDigest // newest last
-	times   [keptTimes]applyTimes
+	mu          sync.RWMutex // Apply, Restore and Freeze write; queries read
+	machine     *fsm.Machine
+	initialized bool          // the cluster has its identity
+	changed     chan struct{} // closed at the next change that subscribers care about
+	changes     []policyChange
+	served      chan struct{} // closed when a ticket next gets its permits
+	digests     []StateDigest // newest last
+	times       [keptTimes]applyTimes
 
 	// For those who ask at each call and must not wait while an entry is applied.
-	level  atomic.Uint32          // the machine's
-	notice atomic.Pointer[Notice] // of the last change
-	halted atomic.Pointer[error]  // why no entry is applied any more
+	clusterVersion atomic.Uint32          // the machine's
+	notice         atomic.Pointer[Notice] // of the last change
+	halted         atomic.Pointer[error]  // why no entry is applied any more
 
 	firstAudit atomic.Uint64         // see FirstAudit
 	agent      atomic.Pointer[Agent] // nil unless the node has a parent
@@ -82,20 +82,20 @@ const (
 
 // NewReplica returns an empty replica. fatal is called once if the log holds an
 // entry that this version cannot apply; the process must then end.
-func NewReplica(log *slog.Logger, c *ClusterClock, own uint64, fatal func(error)) *Replica {
+func NewReplica(log *slog.Logger, c *ClusterClock, ownID uint64, fatal func(error)) *Replica {
 	r := &Replica{
-		log:     log,
-		clock:   c,
-		own:     own,
-		fatal:   fatal,
-		machine: fsm.New(),
-		changed: make(chan struct{}),
-		served:  make(chan struct{}),
-		pausing: make(chan struct{}, 1),
-		closing: make(chan struct{}),
+		log:        log,
+		clock:      c,
+		proposerID: ownID,
+		fatal:      fatal,
+		machine:    fsm.New(),
+		changed:    make(chan struct{}),
+		served:     make(chan struct{}),
+		pausing:    make(chan struct{}, 1),
+		closing:    make(chan struct{}),
 	}
 	r.recalls = make(chan fsm.Recall, maxQueuedRecalls)
-	r.wake()
+	r.notifyChanged()
 	return r
 }
 
@@ -110,9 +110,9 @@ func (r *Replica) Apply(l *raft.Log) any {
 		r.applied.Advance(l.Index)
 		return errVoid
 	}
-	own := fsm.Proposer(l.Data) == r.own
+	ownID := fsm.Proposer(l.Data) == r.proposerID
 	t := applyTimes{index: l.Index}
-	if own && r.timed {
+	if ownID && r.timed {
 		t.begun = time.Now()
 	}
 	r.mu.Lock()
@@ -120,7 +120,7 @@ func (r *Replica) Apply(l *raft.Log) any {
 		r.mu.Unlock()
 		return err
 	}
-	out, err := applyEntry(r.machine, l, own)
+	out, err := applyEntry(r.machine, l, ownID)
 	if err != nil {
 		r.halted.Store(&err)
 		r.mu.Unlock()
@@ -128,14 +128,14 @@ func (r *Replica) Apply(l *raft.Log) any {
 		return err
 	}
 	r.announce(out)
-	if own && r.timed {
+	if ownID && r.timed {
 		t.ended = time.Now()
 		r.times[l.Index%keptTimes] = t
 	}
 	r.mu.Unlock()
-	r.clock.Note(out.Now)
-	if a := r.agent.Load(); a != nil && own && len(out.Demands) > 0 {
-		(*a).Drawn(out.Now, out.Demands)
+	r.clock.RecordApplied(out.Now)
+	if a := r.agent.Load(); a != nil && ownID && len(out.Demands) > 0 {
+		(*a).RecordDemand(out.Now, out.Demands)
 	}
 	r.applied.Advance(l.Index)
 	return out
@@ -143,11 +143,11 @@ func (r *Replica) Apply(l *raft.Log) any {
 
 // announce wakes subscribers and starts a digest that is due. mu is held.
 func (r *Replica) announce(out fsm.Outcome) {
-	r.level.Store(uint32(r.machine.ClusterVersion()))
-	born := r.machine.ClusterID() != "" && !r.born
-	if born {
-		r.born = true
-		r.clock.Bound(r.machine.Settings().Rates)
+	r.clusterVersion.Store(uint32(r.machine.ClusterVersion()))
+	initialized := r.machine.ClusterID() != "" && !r.initialized
+	if initialized {
+		r.initialized = true
+		r.clock.SetRates(r.machine.Settings().Rates)
 	}
 	if len(out.ChangedPolicies) > 0 {
 		r.changes = append(r.changes, policyChange{r.machine.PolicyVersion(), out.ChangedPolicies})
@@ -168,14 +168,14 @@ func (r *Replica) announce(out fsm.Outcome) {
 		}
 	}
 	if out.TicketServed {
-		r.wakeServed()
+		r.notifyServed()
 	}
-	if born || len(out.ChangedPolicies) > 0 || out.AlarmsChanged || out.Audited {
-		r.wake()
+	if initialized || len(out.ChangedPolicies) > 0 || out.AlarmsChanged || out.Audited {
+		r.notifyChanged()
 	}
 }
 
-func (r *Replica) wake() {
+func (r *Replica) notifyChanged() {
 	m := r.machine
 	r.notice.Store(&Notice{
 		ClusterID:     m.ClusterID(),
@@ -188,7 +188,7 @@ func (r *Replica) wake() {
 	r.changed = make(chan struct{})
 }
 
-func (r *Replica) wakeServed() {
+func (r *Replica) notifyServed() {
 	close(r.served)
 	r.served = make(chan struct{})
 }
@@ -219,7 +219,7 @@ func (r *Replica) startDigest() {
 		if len(r.digests) > keptDigests {
 			r.digests = slices.Delete(r.digests, 0, 1)
 		}
-		r.wake()
+		r.notifyChanged()
 	})
 }
 
@@ -294,13 +294,13 @@ func (r *Replica) freeze() *fsm.View {
 	return v
 }
 
-// leisure is the pause after each piece of a view that is written or hashed.
+// viewPause is the pause after each piece of a view that is written or hashed.
 //
 // Without pauses a large state delays all exchanges by much more than its share of the
 // processors. The Go runtime looks for messages from the network when a processor is
 // idle, and else only every 10 ms. If one of two processors hashes and the other waits
 // for the disk, each step of an exchange takes that long.
-const leisure = time.Millisecond
+const viewPause = time.Millisecond
 
 // pause lets others have the processor, unless the node closes. Several views pause one after the other, so that together
 // they take about as much of it as one.
@@ -309,7 +309,7 @@ func (r *Replica) pause() {
 	defer func() { <-r.pausing }()
 	select {
 	case <-r.closing:
-	case <-time.After(leisure):
+	case <-time.After(viewPause):
 	}
 }
 
@@ -319,7 +319,7 @@ func (r *Replica) Snapshot() (raft.FSMSnapshot, error) {
 	if err := r.Halted(); err != nil {
 		return nil, err
 	}
-	return &persister{view: r.Freeze(), log: r.log, of: r}, nil
+	return &snapshotWriter{view: r.Freeze(), log: r.log, replica: r}, nil
 }
 
 // Restore implements raft.FSM. It replaces the state only if the whole snapshot
@@ -335,26 +335,26 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 		r.firstAudit.Store(m.Audits(math.MaxUint64-1, nil).Last)
 	}
 	r.machine = m
-	r.level.Store(uint32(m.ClusterVersion()))
-	r.born = m.ClusterID() != ""
-	r.clock.Bound(m.Settings().Rates)
+	r.clusterVersion.Store(uint32(m.ClusterVersion()))
+	r.initialized = m.ClusterID() != ""
+	r.clock.SetRates(m.Settings().Rates)
 	r.changes = nil
-	r.wake()
-	r.wakeServed()
+	r.notifyChanged()
+	r.notifyServed()
 	r.mu.Unlock()
-	r.clock.Note(m.Now())
+	r.clock.RecordApplied(m.Now())
 	r.applied.Advance(m.Index())
 	r.log.Info("restored from snapshot", "index", m.Index(), "clock", int64(m.Now()))
 	return nil
 }
 
-// Level returns the level of the cluster as far as this replica has applied the log,
+// ClusterVersion returns the level of the cluster as far as this replica has applied the log,
 // 0 while there is no cluster.
-func (r *Replica) Level() fsm.Format { return fsm.Format(r.level.Load()) }
+func (r *Replica) ClusterVersion() fsm.Format { return fsm.Format(r.clusterVersion.Load()) }
 
-// Hurry makes digests and snapshots under way end soon: they pause no more. Call it
+// StopPacing makes digests and snapshots under way end soon: they pause no more. Call it
 // once, before raft shuts down.
-func (r *Replica) Hurry() { close(r.closing) }
+func (r *Replica) StopPacing() { close(r.closing) }
 
 // Close waits for digests under way.
 func (r *Replica) Close() { r.hashing.Wait() }
@@ -376,19 +376,19 @@ func (r *Replica) Clock() (now clock.Millis) {
 	return now
 }
 
-// A persister streams one frozen view into a snapshot file.
-type persister struct {
-	view *fsm.View
-	log  *slog.Logger
-	of   *Replica // nil if the view is not to be released
+// A snapshotWriter streams one frozen view into a snapshot file.
+type snapshotWriter struct {
+	view    *fsm.View
+	log     *slog.Logger
+	replica *Replica // nil if the view is not to be released
 }
 
 // Persist implements raft.FSMSnapshot.
-func (p *persister) Persist(sink raft.SnapshotSink) error {
+func (p *snapshotWriter) Persist(sink raft.SnapshotSink) error {
 	if verified, ok := sink.(*verifiedSink); ok {
 		verified.pause = p.view.Pause
 	}
-	n, err := p.stream(sink)
+	n, err := p.writeCompressed(sink)
 	if err != nil {
 		return errors.Join(fmt.Errorf("persist snapshot %s: %w", sink.ID(), err), sink.Cancel())
 	}
@@ -399,14 +399,14 @@ func (p *persister) Persist(sink raft.SnapshotSink) error {
 	return nil
 }
 
-// compressAtOnce is the window of zstd in bytes, and so its block. Records resemble their neighbours, so a larger one
+// zstdWindowSize is the window of zstd in bytes, and so its block. Records resemble their neighbours, so a larger one
 // gains little. It takes megabytes of memory, and the processor for a millisecond at a time.
-const compressAtOnce = 16 << 10
+const zstdWindowSize = 16 << 10
 
-// stream returns the size before compression.
-func (p *persister) stream(w io.Writer) (int64, error) {
+// writeCompressed returns the size before compression.
+func (p *snapshotWriter) writeCompressed(w io.Writer) (int64, error) {
 	z, err := zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1),
-		zstd.WithWindowSize(compressAtOnce))
+		zstd.WithWindowSize(zstdWindowSize))
 	if err != nil {
 		return 0, err
 	}
@@ -415,4 +415,4 @@ func (p *persister) stream(w io.Writer) (int64, error) {
 }
 
 // Release implements raft.FSMSnapshot.
-func (p *persister) Release() { p.of.Release(p.view) }
+func (p *snapshotWriter) Release() { p.replica.Release(p.view) }

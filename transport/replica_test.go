@@ -43,12 +43,12 @@ func newTestReplica() (*Replica, *ClusterClock) {
 // persisted returns the snapshot of a cluster with one policy, and its clock.
 func persisted(t *testing.T) (*fullDisk, clock.Millis) {
 	t.Helper()
-	const born = 4_000_000_000_000 // beyond every wall clock
+	const initialized = 4_000_000_000_000 // beyond every wall clock
 	from, _ := newTestReplica()
 	var b fsm.Batch
 	b.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings()})
 	b.Add(fsm.Policies{Put: []policy.Policy{testPolicy}})
-	if out, ok := from.Apply(&raft.Log{Index: 7, Data: b.Finish(born, 1)}).(fsm.Outcome); !ok || out.Now != born {
+	if out, ok := from.Apply(&raft.Log{Index: 7, Data: b.Finish(initialized, 1)}).(fsm.Outcome); !ok || out.Now != initialized {
 		t.Fatalf("applied: %+v", out)
 	}
 	snap, err := from.Snapshot()
@@ -59,14 +59,14 @@ func persisted(t *testing.T) (*fullDisk, clock.Millis) {
 	if err := snap.Persist(disk); err != nil || !disk.closed {
 		t.Fatalf("Persist = %v, closed %v", err, disk.closed)
 	}
-	return disk, born
+	return disk, initialized
 }
 
 // A node that gets its state as a snapshot has heard of no entry. Whoever waits for
 // one, for policies or for the cluster's identity hears of them nevertheless, and the
 // node's clock goes on from the state's.
 func TestRestoreIsNoticed(t *testing.T) {
-	disk, born := persisted(t)
+	disk, initialized := persisted(t)
 	synctest.Test(t, func(t *testing.T) {
 		r, c := newTestReplica()
 		changed, waited := r.Changed(), make(chan error, 1)
@@ -83,8 +83,8 @@ func TestRestoreIsNoticed(t *testing.T) {
 		if err := <-waited; err != nil {
 			t.Errorf("who waits for an entry hears %v", err)
 		}
-		if now := c.Now(); now < born {
-			t.Errorf("the cluster clock shows %d, want at least %d", now, born)
+		if now := c.Now(); now < initialized {
+			t.Errorf("the cluster clock shows %d, want at least %d", now, initialized)
 		}
 		if _, _, known := r.ChangedSince(0); known {
 			t.Error("it claims to know what changed before the snapshot")
@@ -135,10 +135,10 @@ func TestLargeStatesAtLeisure(t *testing.T) {
 			d, _ := r.DigestAt(index)
 			return d, time.Since(begin)
 		}
-		if d, took := digest(2); d == "" || took < 5*leisure {
+		if d, took := digest(2); d == "" || took < 5*viewPause {
 			t.Errorf("the digest %q took %v, without pauses", d, took)
 		}
-		r.Hurry()
+		r.StopPacing()
 		if d, took := digest(3); d == "" || took > 0 {
 			t.Errorf("the digest %q took %v, with pauses, while the node closes", d, took)
 		}

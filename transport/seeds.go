@@ -19,23 +19,23 @@ import (
 // look for a node that left.
 const seedsFile = "gossip-seeds"
 
-// doorsFile is a file in the data directory with the names and gRPC addresses of the
+// endpointsFile is a file in the data directory with the names and gRPC addresses of the
 // other nodes, one a line, for whoever has to recover this one.
-const doorsFile = "doors"
+const endpointsFile = "doors"
 
-// readDoors returns the gRPC addresses that were kept in dir, by name.
-func readDoors(dir string) map[string]string {
-	data, err := os.ReadFile(filepath.Join(dir, doorsFile))
+// readEndpoints returns the gRPC addresses that were kept in dir, by name.
+func readEndpoints(dir string) map[string]string {
+	data, err := os.ReadFile(filepath.Join(dir, endpointsFile))
 	if err != nil {
 		return nil
 	}
-	doors := map[string]string{}
+	endpoints := map[string]string{}
 	for line := range strings.Lines(string(data)) {
 		if f := strings.Fields(line); len(f) == 2 {
-			doors[f[0]] = f[1]
+			endpoints[f[0]] = f[1]
 		}
 	}
-	return doors
+	return endpoints
 }
 
 // maxSeeds bounds the addresses that are kept.
@@ -50,14 +50,14 @@ func readSeeds(dir string) []string {
 	return strings.Fields(string(data))
 }
 
-// keepSeeds writes down where other nodes are until ctx ends. While there are none
+// persistSeeds writes down where other nodes are until ctx ends. While there are none
 // it leaves those of before.
-func (n *Node) keepSeeds(ctx context.Context) error {
+func (n *Node) persistSeeds(ctx context.Context) error {
 	kept := map[string][]string{seedsFile: readSeeds(n.cfg.DataDir)}
 	for {
 		changed := n.directory.Changed()
-		seeds, doors := n.seeds()
-		for file, now := range map[string][]string{seedsFile: seeds, doorsFile: doors} {
+		seeds, endpoints := n.seeds()
+		for file, now := range map[string][]string{seedsFile: seeds, endpointsFile: endpoints} {
 			if len(now) == 0 || slices.Equal(now, kept[file]) {
 				continue
 			}
@@ -74,19 +74,19 @@ func (n *Node) keepSeeds(ctx context.Context) error {
 	}
 }
 
-// seeds returns where other nodes gossip, and the lines of doorsFile. That has those that
+// seeds returns where other nodes gossip, and the lines of endpointsFile. That has those that
 // are gone, too.
-func (n *Node) seeds() (at, doors []string) {
+func (n *Node) seeds() (at, endpoints []string) {
 	for _, p := range n.directory.Members() {
-		if p.ID == string(n.id) || p.Address == "" || len(doors) >= maxSeeds {
+		if p.ID == string(n.id) || p.Address == "" || len(endpoints) >= maxSeeds {
 			continue
 		}
-		doors = append(doors, ident.NodeName(raft.ServerID(p.ID))+" "+p.GRPCAddress)
+		endpoints = append(endpoints, ident.NodeName(raft.ServerID(p.ID))+" "+p.GRPCAddress)
 		if p.Present() {
 			at = append(at, p.Address)
 		}
 	}
 	slices.Sort(at)
-	slices.Sort(doors)
-	return at, doors
+	slices.Sort(endpoints)
+	return at, endpoints
 }

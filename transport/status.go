@@ -56,8 +56,8 @@ func (n *Node) notifyLeader() {
 
 // watchLeader counts leaders and tells those who wait for a new one.
 func (n *Node) watchLeader(ctx context.Context) error {
-	news := make(chan raft.Observation, 64)
-	o := raft.NewObserver(news, false, func(o *raft.Observation) bool {
+	observations := make(chan raft.Observation, 64)
+	o := raft.NewObserver(observations, false, func(o *raft.Observation) bool {
 		_, ok := o.Data.(raft.LeaderObservation)
 		return ok
 	})
@@ -67,7 +67,7 @@ func (n *Node) watchLeader(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case e := <-news:
+		case e := <-observations:
 			if l := e.Data.(raft.LeaderObservation); l.LeaderID != "" {
 				n.elections.Add(1)
 				n.log.Info("leader elected", "leader", string(l.LeaderID), "term", n.raft.CurrentTerm())
@@ -77,20 +77,20 @@ func (n *Node) watchLeader(ctx context.Context) error {
 	}
 }
 
-// watchBirth waits until the log tells the id of the cluster. From then on
+// watchInitialization waits until the log tells the id of the cluster. From then on
 // streams and gossip refuse nodes of another cluster, even of one with the same
 // name.
-func (n *Node) watchBirth(ctx context.Context) error {
+func (n *Node) watchInitialization(ctx context.Context) error {
 	said := ""
-	settled := time.After(settleTime)
+	settled := time.After(startupLogDelay)
 	for {
 		changed, seen := n.replica.Changed(), n.directory.Changed()
 		id := ""
-		n.replica.Query(func(m *fsm.Machine) { id = lineageOf(m) })
+		n.replica.Query(func(m *fsm.Machine) { id = clusterIdentity(m) })
 		if id != "" {
-			return n.born(id)
+			return n.adoptClusterIdentity(id)
 		}
-		if why := n.unfounded().Error(); n.storedCluster == "" && settled == nil && why != said {
+		if why := n.notInitializedError().Error(); n.storedCluster == "" && settled == nil && why != said {
 			said = why
 			n.log.Info("this node waits", "why", why)
 		}
@@ -105,18 +105,18 @@ func (n *Node) watchBirth(ctx context.Context) error {
 	}
 }
 
-// settleTime is how long after its start a node logs what it waits for. Most
+// startupLogDelay is how long after its start a node logs what it waits for. Most
 // have found their cluster by then, and log nothing.
-const settleTime = time.Second
+const startupLogDelay = time.Second
 
-// born keeps the identity of the cluster, and refuses a log of another one than
+// adoptClusterIdentity keeps the identity of the cluster, and refuses a log of another one than
 // the data directory says.
-func (n *Node) born(id string) error {
+func (n *Node) adoptClusterIdentity(id string) error {
 	if n.storedCluster != "" && n.storedCluster != id && !ident.Supersedes(id, n.storedCluster) {
 		return fmt.Errorf("the log is of cluster %s, the data directory %s of %s", id, n.cfg.DataDir, n.storedCluster)
 	}
-	if who := (nodeIdentity{n.id, id}); who != n.who {
-		if err := who.keep(n.cfg.DataDir, n.stores.Stable); err != nil {
+	if identity := (nodeIdentity{n.id, id}); identity != n.identity {
+		if err := identity.save(n.cfg.DataDir, n.stores.Stable); err != nil {
 			return fmt.Errorf("keep the cluster's identity: %w", err)
 		}
 	}
@@ -132,13 +132,13 @@ type NodeStatus struct {
 	Term, LastTerm                       uint64
 	LastIndex, CommitIndex, AppliedIndex uint64
 	Clock, Wall                          clock.Millis
-	Timed                                bool         // Clock is that of the cluster, not of an old log or an empty one
+	ClockValid                           bool         // Clock is that of the cluster, not of an old log or an empty one
 	MedianLag                            clock.Millis // leader only
 	Leading                              bool
 	Elections                            uint64 // leader changes seen since start
-	Namesake                             string // see Gossip.Namesake
+	NameConflict                         string // see Gossip.NameConflict
 	// wall clock when somebody was sent a whole backup last; 0 if nobody was since the start
-	Saved        clock.Millis
+	LastBackup   clock.Millis
 	Unrestorable uint64 // snapshots that were discarded since the start because they could not be restored
 	NotServing   error  // the error of Ready, or else of Deciding
 }
@@ -147,18 +147,18 @@ type NodeStatus struct {
 func (n *Node) Status() NodeStatus {
 	stats := n.raft.Stats()
 	lastTerm, _ := strconv.ParseUint(stats["last_log_term"], 10, 64)
-	born := false
-	n.replica.Query(func(m *fsm.Machine) { born = m.ClusterID() != "" })
+	initialized := false
+	n.replica.Query(func(m *fsm.Machine) { initialized = m.ClusterID() != "" })
 	id, _ := ident.SplitCluster(n.storedCluster)
 	return NodeStatus{
 		ClusterID: id,
 		ID:        n.cfg.ID, Cluster: n.cfg.Cluster, Region: n.cfg.Region, Version: n.cfg.Version,
 		RaftState: n.raft.State().String(), Term: n.raft.CurrentTerm(), LastTerm: lastTerm,
 		LastIndex: n.raft.LastIndex(), CommitIndex: n.raft.CommitIndex(), AppliedIndex: n.raft.AppliedIndex(),
-		Clock: n.clock.Now(), Wall: n.cfg.Clocks.Wall(), Timed: born && n.current.Load(), MedianLag: clock.Millis(n.lag.Load()),
-		Namesake: n.gossip.Load().Namesake(),
-		Leading:  n.leading.Load(), Elections: n.elections.Load(), Saved: clock.Millis(n.saved.Load()),
-		NotServing:   cmp.Or(n.Ready(), n.Deciding()),
+		Clock: n.clock.Now(), Wall: n.cfg.Clocks.Wall(), ClockValid: initialized && n.caughtUp.Load(), MedianLag: clock.Millis(n.lag.Load()),
+		NameConflict: n.gossip.Load().NameConflict(),
+		Leading:      n.leading.Load(), Elections: n.elections.Load(), LastBackup: clock.Millis(n.lastBackup.Load()),
+		NotServing:   cmp.Or(n.Ready(), n.CheckAvailable()),
 		Unrestorable: n.snapshots.failures.Load(),
 	}
 }

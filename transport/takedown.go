@@ -12,10 +12,10 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// errKeep begins each reason not to take a node down.
-var errKeep = errors.New("not now")
+// errUnsafeToStop begins each reason not to take a node down.
+var errUnsafeToStop = errors.New("not now")
 
-// TakeDown returns nil if a server may be taken down now, for a restart or for a new
+// CheckSafeToStop returns nil if a server may be taken down now, for a restart or for a new
 // disk, and otherwise why not. It may be taken down if
 //
 //   - the other voters that answer and have caught up are a majority of all;
@@ -23,43 +23,43 @@ var errKeep = errors.New("not now")
 //
 // name is that of a node or of a server, "" for this node. Any node can answer for
 // all. The answer holds only for the moment, so take down one node at a time.
-func (n *Node) TakeDown(ctx context.Context, name string) error {
-	ctx, cancel := context.WithTimeout(ctx, 2*askTimeout)
+func (n *Node) CheckSafeToStop(ctx context.Context, name string) error {
+	ctx, cancel := context.WithTimeout(ctx, 2*peerTimeout)
 	defer cancel()
 	id := n.id
 	if name != "" {
 		var err error
-		id, err = n.server(name, false)
+		id, err = n.resolveServer(name, false)
 		if err != nil {
 			return err
 		}
 	}
 	if _, ok := n.Leader(); !ok || !n.running.Load() {
-		return fmt.Errorf("%w: no leader is known", errKeep)
+		return fmt.Errorf("%w: no leader is known", errUnsafeToStop)
 	}
 	conf := n.members.Configuration()
 	for _, s := range conf.Servers {
-		if heir, replaced := ident.Replacement(s); replaced {
-			return fmt.Errorf("%w: %s replaces %s and does not vote yet", errKeep, heir, s.ID)
+		if replacement, replaced := ident.Replacement(s); replaced {
+			return fmt.Errorf("%w: %s replaces %s and does not vote yet", errUnsafeToStop, replacement, s.ID)
 		}
 		if n.members.Present(s.ID) && n.members.AwaitsVote(s.ID) {
-			return fmt.Errorf("%w: %s does not vote yet", errKeep, s.ID)
+			return fmt.Errorf("%w: %s does not vote yet", errUnsafeToStop, s.ID)
 		}
 	}
-	if err := n.othersSuffice(ctx, conf, id); err != nil {
+	if err := n.checkQuorumWithout(ctx, conf, id); err != nil {
 		return err
 	}
 	// What was in the log when the servers were looked at is committed: so are they.
 	last := n.raft.LastIndex()
 	if hraft.Poll(ctx, func() bool { return n.raft.CommitIndex() >= last }) != nil {
-		return fmt.Errorf("%w: nothing is committed at present", errKeep)
+		return fmt.Errorf("%w: nothing is committed at present", errUnsafeToStop)
 	}
 	return nil
 }
 
-// othersSuffice returns an error unless the other voters are a majority without one
+// checkQuorumWithout returns an error unless the other voters are a majority without one
 // server. A server without a vote is not needed.
-func (n *Node) othersSuffice(ctx context.Context, conf raft.Configuration, without raft.ServerID) error {
+func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, without raft.ServerID) error {
 	if s, _ := hraft.FindServer(conf, without); s.Suffrage != raft.Voter {
 		return nil
 	}
@@ -68,7 +68,7 @@ func (n *Node) othersSuffice(ctx context.Context, conf raft.Configuration, witho
 		id string
 		PeerStats
 	}
-	answers := askVoters(ctx, others, func(ctx context.Context, m MemberStatus) (answer, error) {
+	answers := queryVoters(ctx, others, func(ctx context.Context, m MemberStatus) (answer, error) {
 		s, err := n.peers.Stats(ctx, m.GRPCAddress)
 		return answer{m.ServerID, s}, err
 	})
@@ -97,13 +97,13 @@ func (n *Node) othersSuffice(ctx context.Context, conf raft.Configuration, witho
 		return nil
 	}
 	why := fmt.Sprintf("without it %d of %d voters would be left, and %d are needed", left, count, hraft.Majority(count))
-	return fmt.Errorf("%w: %s", errKeep, strings.Join(append([]string{why}, lacking...), "; "))
+	return fmt.Errorf("%w: %s", errUnsafeToStop, strings.Join(append([]string{why}, lacking...), "; "))
 }
 
-// Safe splits the result of TakeDown into a reason not to take the server down,
+// UnsafeReason splits the result of CheckSafeToStop into a reason not to take the server down,
 // "" for none, and an error if there is no answer.
-func Safe(err error) (reason string, _ error) {
-	if errors.Is(err, errKeep) {
+func UnsafeReason(err error) (reason string, _ error) {
+	if errors.Is(err, errUnsafeToStop) {
 		return err.Error(), nil
 	}
 	return "", err

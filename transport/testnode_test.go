@@ -77,8 +77,8 @@ func newTestNodes(t testing.TB, n int, setup func(*NodeConfig), policies ...poli
 }
 
 // founding is that of all nodes.
-func (c *testNodes) founding(policies ...policy.Policy) Founding {
-	f := Founding{Settings: fsm.DefaultSettings(), Policies: policies}
+func (c *testNodes) founding(policies ...policy.Policy) BootstrapConfig {
+	f := BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: policies}
 	for _, n := range c.nodes {
 		f.Nodes = append(f.Nodes, n.cfg.GRPCAddress)
 	}
@@ -88,7 +88,7 @@ func (c *testNodes) founding(policies ...policy.Policy) Founding {
 // found makes a cluster of all nodes.
 func (c *testNodes) found(policies ...policy.Policy) {
 	c.t.Helper()
-	if _, err := c.nodes[0].Found(c.t.Context(), c.founding(policies...)); err != nil {
+	if _, err := c.nodes[0].Bootstrap(c.t.Context(), c.founding(policies...)); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -257,34 +257,34 @@ func (c *testNodes) Stats(_ context.Context, address string) (PeerStats, error) 
 	s := n.Status()
 	return PeerStats{
 		ID: s.ID, LastTerm: s.LastTerm, LastIndex: s.LastIndex, AppliedIndex: s.AppliedIndex, Wall: s.Wall, Newest: fsm.NewestFormat,
-		Namesake: s.Namesake,
+		NameConflict: s.NameConflict,
 	}, nil
 }
 
 // LeaderGone implements Peers.
-func (c *testNodes) LeaderGone(ctx context.Context, address, id string, term uint64, who Candidate) (GoneAnswer, error) {
+func (c *testNodes) LeaderGone(ctx context.Context, address, id string, term uint64, identity Candidate) (LeaderGoneReply, error) {
 	n, err := c.at(address)
 	if err != nil {
-		return GoneAnswer{}, err
+		return LeaderGoneReply{}, err
 	}
-	return n.LeaderGone(ctx, id, term, who), nil
+	return n.LeaderGone(ctx, id, term, identity), nil
 }
 
-// Pledge implements Peers, as does Entrust.
-func (c *testNodes) Pledge(_ context.Context, address string, req PledgeRequest) (Pledge, error) {
+// PrepareBootstrap implements Peers, as does Entrust.
+func (c *testNodes) PrepareBootstrap(_ context.Context, address string, req PrepareRequest) (Promise, error) {
 	n, err := c.at(address)
 	if err != nil {
-		return Pledge{}, err
+		return Promise{}, err
 	}
-	return n.Pledge(req), nil
+	return n.PrepareBootstrap(req), nil
 }
 
-func (c *testNodes) Entrust(_ context.Context, address string, entry []byte) error {
+func (c *testNodes) StageBootstrap(_ context.Context, address string, entry []byte) error {
 	n, err := c.at(address)
 	if err != nil {
 		return err
 	}
-	return n.Entrust(entry)
+	return n.StageBootstrap(entry)
 }
 
 // Digest implements Peers.

@@ -6,23 +6,23 @@ import "time"
 // of this process's clock.
 type Timing struct {
 	Queued    time.Time // Propose was called
-	Sealed    time.Time // its entry was closed and handed to raft
+	Submitted time.Time // its entry was closed and handed to raft
 	Committed time.Time // a majority has the entry, and this node began to apply it
 	Applied   time.Time // this node had applied it
 	Commands  int       // in its entry
 	Bytes     int       // of its entry
 }
 
-// A sealing is what is known of an entry when it is handed to raft.
-type sealing struct {
+// A submission is what is known of an entry when it is handed to raft.
+type submission struct {
 	at              time.Time
 	commands, bytes int
 }
 
 // timing returns that of a call in an entry. Committed and Applied are zero if the
 // entry was applied too long ago.
-func (s *sealing) timing(c *call, t applyTimes) *Timing {
-	return &Timing{Queued: time.Unix(0, c.queued), Sealed: s.at, Committed: t.begun, Applied: t.ended, Commands: s.commands, Bytes: s.bytes}
+func (s *submission) timing(c *call, t applyTimes) *Timing {
+	return &Timing{Queued: time.Unix(0, c.queued), Submitted: s.at, Committed: t.begun, Applied: t.ended, Commands: s.commands, Bytes: s.bytes}
 }
 
 // keptTimes is how many entries' times are remembered: as many as may be in flight.

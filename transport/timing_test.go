@@ -22,7 +22,7 @@ func TestTiming(t *testing.T) {
 	timed.times = timed.replica.timesOf
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan struct{})
-	timed.accept(true)
+	timed.setAccepting(true)
 	go func() {
 		defer close(ended)
 		timed.Proposer.lead(ctx, 1<<40)
@@ -34,7 +34,7 @@ func TestTiming(t *testing.T) {
 		if x == nil || x.Commands != 1 || x.Bytes == 0 {
 			t.Fatalf("entry %d: %+v", a.Index, x)
 		}
-		if x.Queued.After(x.Sealed) || x.Sealed.After(x.Committed) || x.Committed.After(x.Applied) || x.Applied.IsZero() {
+		if x.Queued.After(x.Submitted) || x.Submitted.After(x.Committed) || x.Committed.After(x.Applied) || x.Applied.IsZero() {
 			t.Fatalf("entry %d: not in order: %+v", a.Index, x)
 		}
 	}

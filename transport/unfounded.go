@@ -11,38 +11,38 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// Unfounded returns nil once this node has applied the first entry of a cluster. Until
+// CheckInitialized returns nil once this node has applied the first entry of a cluster. Until
 // then it returns what the node waits for, and what an operator can do. After a restart
 // it needs a leader for that.
-func (n *Node) Unfounded() error {
-	born := false
-	n.replica.Query(func(m *fsm.Machine) { born = m.ClusterID() != "" })
-	if born {
+func (n *Node) CheckInitialized() error {
+	initialized := false
+	n.replica.Query(func(m *fsm.Machine) { initialized = m.ClusterID() != "" })
+	if initialized {
 		return nil
 	}
-	return n.unfounded()
+	return n.notInitializedError()
 }
 
-func (n *Node) unfounded() error {
-	if n.begun { // NB: nobody must be led to found it again, or to clear its disk
-		return fmt.Errorf("%w: a majority of %s must run", errNobody, strings.Join(n.namesOf(n.members.Configuration()), ", "))
+func (n *Node) notInitializedError() error {
+	if n.wasInitialized { // NB: nobody must be led to found it again, or to clear its disk
+		return fmt.Errorf("%w: a majority of %s must run", errNoLeader, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
 	if n.members.HasState() {
 		return fmt.Errorf("%w: its cluster has not begun: a majority of %s must run",
-			errUnfounded, strings.Join(n.namesOf(n.members.Configuration()), ", "))
+			errNotInitialized, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
 	empty, all := []string{n.cfg.GRPCAddress}, n.gossip.Load().Members()
 	for _, p := range all {
 		if self, _ := n.gossip.Load().Peer(string(n.id)); p.DuplicatesNameOf(self) {
 			return fmt.Errorf("%w: another node named %s runs at %s: start this one with another --node-id",
-				errUnfounded, n.cfg.ID, p.Address)
+				errNotInitialized, n.cfg.ID, p.Address)
 		}
 	}
 	for _, p := range all {
 		switch {
 		case p.ID == string(n.id) || !p.Present():
 		case p.HasState || p.ClusterID != "":
-			return fmt.Errorf("%w: waiting to be added to the cluster of node %s", errUnfounded, ident.NodeName(raft.ServerID(p.ID)))
+			return fmt.Errorf("%w: waiting to be added to the cluster of node %s", errNotInitialized, ident.NodeName(raft.ServerID(p.ID)))
 		default:
 			if info, ok := n.directory.lookup(raft.ServerID(p.ID)); ok { // the operator's token goes to these addresses
 				empty = append(empty, info.GRPCAddress)
@@ -52,7 +52,7 @@ func (n *Node) unfounded() error {
 	slices.Sort(empty)
 	empty = slices.Compact(empty) // one that lost its disk is seen twice for a while
 	return fmt.Errorf("%w: found one, once, with: tkcoord init %s; "+
-		"or start this node with --join and the gossip address of a node of the cluster to join", errUnfounded, strings.Join(empty, " "))
+		"or start this node with --join and the gossip address of a node of the cluster to join", errNotInitialized, strings.Join(empty, " "))
 }
 
 func (n *Node) namesOf(conf raft.Configuration) (names []string) {

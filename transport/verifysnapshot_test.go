@@ -49,7 +49,7 @@ func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
 	if got := n.Status().Unrestorable; got != 1 {
 		t.Errorf("%d snapshots are counted as unrestorable, want 1", got)
 	}
-	eventually(t, "the alarm is raised", func() bool { return n.alarmed(AlarmSnapshot, "") })
+	eventually(t, "the alarm is raised", func() bool { return n.hasAlarm(AlarmSnapshot, "") })
 
 	setSession(false)
 	c.must(fsm.Digest{})
@@ -59,5 +59,5 @@ func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
 	if f, s := bounds(); f <= first || s <= covered {
 		t.Errorf("the log begins at %d and the snapshot ends at %d, want more than %d and %d", f, s, first, covered)
 	}
-	eventually(t, "the alarm is cleared", func() bool { return !n.alarmed(AlarmSnapshot, "") })
+	eventually(t, "the alarm is cleared", func() bool { return !n.hasAlarm(AlarmSnapshot, "") })
 }

@@ -251,11 +251,11 @@ func (c *cluster) shutDown() {
 
 // bootstrap makes one cluster of all members.
 func (c *cluster) bootstrap(ctx context.Context) {
-	f := transport.Founding{Settings: c.swarm.settings, Policies: c.swarm.policies, Nodes: c.addresses(grpcPort)}
+	f := transport.BootstrapConfig{Settings: c.swarm.settings, Policies: c.swarm.policies, Nodes: c.addresses(grpcPort)}
 	ctx, cancel := context.WithTimeout(ctx, recoveryTimeout)
 	defer cancel()
 	for {
-		_, err := c.members[0].running().node.Found(ctx, f)
+		_, err := c.members[0].running().node.Bootstrap(ctx, f)
 		if err == nil {
 			return
 		}

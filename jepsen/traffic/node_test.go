@@ -78,8 +78,8 @@ func startLossyNode(t *testing.T, policies []policy.Policy) *lossyNode {
 		}
 	})
 
-	bootstrap := transport.Founding{Nodes: []string{n.address}, Settings: fsm.DefaultSettings(), Policies: policies}
-	if _, err := n.server.Node().Found(t.Context(), bootstrap); err != nil {
+	bootstrap := transport.BootstrapConfig{Nodes: []string{n.address}, Settings: fsm.DefaultSettings(), Policies: policies}
+	if _, err := n.server.Node().Bootstrap(t.Context(), bootstrap); err != nil {
 		t.Fatal(err)
 	}
 	if err := n.server.WaitReady(t.Context()); err != nil {

@@ -73,7 +73,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		Leader: wireLeader(a.node), Term: s.Term, RaftState: s.RaftState,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
 		ClockMs: int64(s.Clock), WallMs: int64(s.Wall), MedianLagMs: int64(s.MedianLag),
-		Elections: s.Elections, Serving: s.NotServing == nil, ClusterVersion: uint32(a.node.Replica().Level()), LastTerm: s.LastTerm,
+		Elections: s.Elections, Serving: s.NotServing == nil, ClusterVersion: uint32(a.node.Replica().ClusterVersion()), LastTerm: s.LastTerm,
 	}
 	res.Stale = res.Leader == nil
 	if s.NotServing != nil {
@@ -109,18 +109,18 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 
 // FoundCluster bootstraps a new cluster, with this node as the initiator.
 func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
-	f := transport.Founding{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: wire.SettingsFromProto(req.Settings)}
+	f := transport.BootstrapConfig{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: wire.SettingsFromProto(req.Settings)}
 	var err error
 	f.Policies, err = wire.PoliciesFromProto("policies", req.Policies)
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
 	}
 	f.By = a.audit.newNote(ctx, Change{What: changeBootstrap, After: strings.Join(req.Nodes, ", ")})
-	done, err := a.node.Found(ctx, f)
+	done, err := a.node.Bootstrap(ctx, f)
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
 	}
-	return &tkcoordv1.BootstrapResponse{ClusterId: done.ClusterID, NodeIds: done.Nodes, AlreadyBootstrapped: done.Before}, nil
+	return &tkcoordv1.BootstrapResponse{ClusterId: done.ClusterID, NodeIds: done.Nodes, AlreadyBootstrapped: done.AlreadyExisted}, nil
 }
 
 // GetPolicies returns policies with their counters. The read is linearizable unless the request
@@ -154,7 +154,7 @@ func (a *Admin) getPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 
 // stalePolicies reads the policies from this node's replica without contacting the leader.
 func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1.GetPoliciesResponse, err error) {
-	serr := a.node.Stale(func(m *fsm.Machine) {
+	serr := a.node.QueryStale(func(m *fsm.Machine) {
 		version, all := m.Policies()
 		res, err = wire.GetPoliciesResponse(req, version, all)
 		if err == nil {
@@ -236,9 +236,9 @@ func (a *Admin) RemoveMember(ctx context.Context, req *tkcoordv1.RemoveMemberReq
 	})
 }
 
-// TakeDown reports whether, in this node's view, the given node can safely be stopped now.
+// CheckSafeToStop reports whether, in this node's view, the given node can safely be stopped now.
 func (a *Admin) CheckSafeToStop(ctx context.Context, req *tkcoordv1.CheckSafeToStopRequest) (*tkcoordv1.CheckSafeToStopResponse, error) {
-	reason, err := transport.Safe(a.node.TakeDown(ctx, req.NodeId))
+	reason, err := transport.UnsafeReason(a.node.CheckSafeToStop(ctx, req.NodeId))
 	if err != nil {
 		return nil, toStatus(err, leaderAddress(a.node), a.log)
 	}

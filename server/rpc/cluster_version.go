@@ -11,13 +11,13 @@ import (
 // GetLevel returns the cluster version, and the newest log format that each voter can read.
 func (a *Admin) GetClusterVersion(ctx context.Context, req *tkcoordv1.GetClusterVersionRequest) (*tkcoordv1.GetClusterVersionResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetClusterVersion, func() (*tkcoordv1.GetClusterVersionResponse, error) {
-		r, err := a.node.Level(ctx)
+		r, err := a.node.ClusterVersion(ctx)
 		if err != nil {
 			return nil, err
 		}
 		// possible is 0 if a voter did not respond.
 		possible, _ := r.Common()
-		res := &tkcoordv1.GetClusterVersionResponse{ClusterVersion: uint32(r.Level), MaxClusterVersion: uint32(possible)}
+		res := &tkcoordv1.GetClusterVersionResponse{ClusterVersion: uint32(r.ClusterVersion), MaxClusterVersion: uint32(possible)}
 		for _, v := range r.Voters {
 			w := &tkcoordv1.VoterFormat{NodeId: v.ID, NewestFormat: uint32(v.Newest)}
 			if v.Err != nil {
@@ -29,13 +29,13 @@ func (a *Admin) GetClusterVersion(ctx context.Context, req *tkcoordv1.GetCluster
 	})
 }
 
-// RaiseLevel raises the cluster version.
+// RaiseClusterVersion raises the cluster version.
 func (a *Admin) RaiseClusterVersion(ctx context.Context, req *tkcoordv1.RaiseClusterVersionRequest) (*tkcoordv1.RaiseClusterVersionResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RaiseClusterVersion, func() (*tkcoordv1.RaiseClusterVersionResponse, error) {
-		r, err := a.node.RaiseLevel(ctx, fsm.Format(min(req.To, math.MaxUint8)), a.audit.newNote(ctx, Change{What: changeClusterVersion}))
+		r, err := a.node.RaiseClusterVersion(ctx, fsm.Format(min(req.To, math.MaxUint8)), a.audit.newNote(ctx, Change{What: changeClusterVersion}))
 		if err != nil {
 			return nil, err
 		}
-		return &tkcoordv1.RaiseClusterVersionResponse{ClusterVersion: uint32(r.Level)}, nil
+		return &tkcoordv1.RaiseClusterVersionResponse{ClusterVersion: uint32(r.ClusterVersion)}, nil
 	})
 }

@@ -112,7 +112,7 @@ func (d *dispatcher) dispatchOnce(ctx context.Context, c *call, leaderChanged <-
 	case ok && l.Address != "":
 		return d.forwardToLeader(ctx, l.Address, c, leaderChanged)
 	}
-	if why := d.node.Unfounded(); why != nil {
+	if why := d.node.CheckInitialized(); why != nil {
 		return notInitializedError{why}
 	}
 	return errLeaderless

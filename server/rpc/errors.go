@@ -32,9 +32,9 @@ var codeOf = slices.Concat(wire.ErrorTable{
 	{Err: transport.ErrNotProposed, Code: codes.Unavailable, Reason: reason.NotLeader},
 	{Err: errNotServing, Code: codes.Unavailable, Reason: reason.NotServing},
 }, wire.MachineErrors, wire.ErrorTable{
-	{Err: transport.ErrLevel, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
+	{Err: transport.ErrClusterVersion, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
 	{Err: transport.ErrOldVoter, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
-	{Err: transport.ErrNotFounded, Code: codes.FailedPrecondition},
+	{Err: transport.ErrBootstrapAborted, Code: codes.FailedPrecondition},
 	{Err: membership.ErrUnknownMember, Code: codes.NotFound},
 	{Err: membership.ErrTransferring, Code: codes.FailedPrecondition, Reason: reason.Transferring},
 	{Err: transport.ErrAmbiguous, Code: codes.InvalidArgument, Reason: reason.Ambiguous},

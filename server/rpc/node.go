@@ -34,7 +34,7 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		AppliedIndex: s.AppliedIndex,
 		WallMs:       int64(s.Wall),
 		NewestFormat: uint32(fsm.NewestFormat),
-		NameConflict: s.Namesake,
+		NameConflict: s.NameConflict,
 	}, nil
 }
 
@@ -54,20 +54,20 @@ func (n *Node) LeaderGone(ctx context.Context, req *tkcoordv1.LeaderGoneRequest)
 		LastTerm:  req.LastTerm,
 		LastIndex: req.LastIndex,
 	})
-	return &tkcoordv1.LeaderGoneResponse{Gone: b.Gone, CandidateGoesFirst: b.First}, nil
+	return &tkcoordv1.LeaderGoneResponse{Gone: b.Gone, CandidateGoesFirst: b.Yielded}, nil
 }
 
 // Pledge handles the first phase of a bootstrap, in which the initiator asks this node for its
 // promise to join the new cluster.
 func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstrapRequest) (*tkcoordv1.PrepareBootstrapResponse, error) {
-	p := n.node.Pledge(transport.PledgeRequest{ClusterID: req.ClusterId, Founder: req.Initiator, Meet: req.JoinAddresses, Release: req.Release})
+	p := n.node.PrepareBootstrap(transport.PrepareRequest{ClusterID: req.ClusterId, Initiator: req.Initiator, GossipAddresses: req.JoinAddresses, Release: req.Release})
 	res := &tkcoordv1.PrepareBootstrapResponse{
 		ServerId: p.ServerID, Cluster: p.Cluster, Region: p.Region, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
 		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID,
 		Members:   p.Members,
 		HasParent: p.HasParent,
 	}
-	for _, s := range p.Sees {
+	for _, s := range p.Visible {
 		res.GossipPeers = append(res.GossipPeers, &tkcoordv1.GossipPeer{ServerId: s.ServerID, GrpcAddress: s.GRPCAddress})
 	}
 	return res, nil
@@ -75,7 +75,7 @@ func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstr
 
 // Entrust stages the first log entry of a new cluster on this node.
 func (n *Node) StageBootstrap(_ context.Context, req *tkcoordv1.StageBootstrapRequest) (*tkcoordv1.StageBootstrapResponse, error) {
-	if err := n.node.Entrust(req.Entry); err != nil {
+	if err := n.node.StageBootstrap(req.Entry); err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
 	return &tkcoordv1.StageBootstrapResponse{}, nil
@@ -102,7 +102,7 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 		AppliedIndex: s.AppliedIndex,
 		Wall:         clock.Millis(s.WallMs),
 		Newest:       fsm.Format(min(s.NewestFormat, math.MaxUint8)),
-		Namesake:     s.NameConflict,
+		NameConflict: s.NameConflict,
 	}, nil
 }
 
@@ -123,10 +123,10 @@ func (p Peers) Digest(ctx context.Context, address string, index uint64) (string
 }
 
 // LeaderGone implements transport.Peers.
-func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, c transport.Candidate) (transport.GoneAnswer, error) {
+func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, c transport.Candidate) (transport.LeaderGoneReply, error) {
 	conn, err := p.Forwarder.ConnTo(address)
 	if err != nil {
-		return transport.GoneAnswer{}, err
+		return transport.LeaderGoneReply{}, err
 	}
 	b, err := tkcoordv1.NewNodeClient(conn).LeaderGone(ctx, &tkcoordv1.LeaderGoneRequest{
 		ServerId:  id,
@@ -136,9 +136,9 @@ func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, 
 		LastIndex: c.LastIndex,
 	})
 	if err != nil {
-		return transport.GoneAnswer{}, fmt.Errorf("ask %s after the leader: %w", address, err)
+		return transport.LeaderGoneReply{}, fmt.Errorf("ask %s after the leader: %w", address, err)
 	}
-	return transport.GoneAnswer{Gone: b.Gone, First: b.CandidateGoesFirst}, nil
+	return transport.LeaderGoneReply{Gone: b.Gone, Yielded: b.CandidateGoesFirst}, nil
 }
 
 // simplifyDialError reduces the error of an unreachable node to its cause, such as "connection
@@ -157,35 +157,35 @@ func simplifyDialError(err error) error {
 	return errors.New(text)
 }
 
-// Pledge implements transport.Peers.
-func (p Peers) Pledge(ctx context.Context, address string, req transport.PledgeRequest) (transport.Pledge, error) {
+// PrepareBootstrap implements transport.Peers.
+func (p Peers) PrepareBootstrap(ctx context.Context, address string, req transport.PrepareRequest) (transport.Promise, error) {
 	conn, err := p.Forwarder.ConnTo(address)
 	if err != nil {
-		return transport.Pledge{}, err
+		return transport.Promise{}, err
 	}
 	res, err := tkcoordv1.NewNodeClient(conn).PrepareBootstrap(ctx, &tkcoordv1.PrepareBootstrapRequest{
 		ClusterId:     req.ClusterID,
-		Initiator:     req.Founder,
-		JoinAddresses: req.Meet,
+		Initiator:     req.Initiator,
+		JoinAddresses: req.GossipAddresses,
 		Release:       req.Release,
 	})
 	if err != nil {
-		return transport.Pledge{}, simplifyDialError(err)
+		return transport.Promise{}, simplifyDialError(err)
 	}
-	a := transport.Pledge{
+	a := transport.Promise{
 		ServerID: res.ServerId, Cluster: res.Cluster, Region: res.Region, GRPCAddress: res.GrpcAddress, RaftAddress: res.RaftAddress,
 		GossipAddress: res.GossipAddress, Wall: clock.Millis(res.WallMs), LogVersion: res.LogVersion, Refusal: res.Refusal,
 		ClusterID: res.ClusterId, Members: res.Members,
 		HasParent: res.HasParent,
 	}
 	for _, s := range res.GossipPeers {
-		a.Sees = append(a.Sees, transport.Sight{ServerID: s.ServerId, GRPCAddress: s.GrpcAddress})
+		a.Visible = append(a.Visible, transport.VisibleNode{ServerID: s.ServerId, GRPCAddress: s.GrpcAddress})
 	}
 	return a, nil
 }
 
-// Entrust implements transport.Peers.
-func (p Peers) Entrust(ctx context.Context, address string, entry []byte) error {
+// StageBootstrap implements transport.Peers.
+func (p Peers) StageBootstrap(ctx context.Context, address string, entry []byte) error {
 	conn, err := p.Forwarder.ConnTo(address)
 	if err != nil {
 		return err

@@ -129,11 +129,11 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 		c.nodes = append(c.nodes, node)
 		node.start(setup)
 	}
-	founding := transport.Founding{Settings: fsm.DefaultSettings(), Policies: f.Policies}
+	founding := transport.BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: f.Policies}
 	for _, n := range c.nodes {
 		founding.Nodes = append(founding.Nodes, n.cfg.GRPCAddress)
 	}
-	if _, err := c.nodes[0].node.Found(t.Context(), founding); err != nil {
+	if _, err := c.nodes[0].node.Bootstrap(t.Context(), founding); err != nil {
 		t.Fatal(err)
 	}
 	within(t, "all nodes serve, with all policies", func() bool {

@@ -38,8 +38,8 @@ func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.Serve
 	if err != nil {
 		return toStatus(err, "", a.log)
 	}
-	a.node.NoteSaved()
-	a.log.Info("snapshot saved", "index", b.Head.Index, "bytes", n, "caller", CallerOf(ctx))
+	a.node.RecordBackup()
+	a.log.Info("snapshot saved", "index", b.Header.Index, "bytes", n, "caller", CallerOf(ctx))
 	return nil
 }
 

@@ -94,7 +94,7 @@ func (t *tracing) recordProposal(ctx context.Context, begun time.Time, a *transp
 	for _, e := range []struct {
 		name string
 		at   time.Time
-	}{{"queued", x.Queued}, {"sealed", x.Sealed}, {"committed", x.Committed}, {"applied", x.Applied}} {
+	}{{"queued", x.Queued}, {"sealed", x.Submitted}, {"committed", x.Committed}, {"applied", x.Applied}} {
 		if !e.at.IsZero() {
 			span.AddEvent(e.name, trace.WithTimestamp(e.at))
 		}

@@ -39,7 +39,7 @@ func TestProposalSpan(t *testing.T) {
 	tr, made := spans(t)
 	ctx, call := tr.tracer.Start(t.Context(), "call")
 	at := time.Now()
-	timing := &transport.Timing{Queued: at, Sealed: at.Add(1), Committed: at.Add(2), Applied: at.Add(3), Commands: 7, Bytes: 99}
+	timing := &transport.Timing{Queued: at, Submitted: at.Add(1), Committed: at.Add(2), Applied: at.Add(3), Commands: 7, Bytes: 99}
 	tr.recordProposal(ctx, at, &transport.Applied{Index: 5, Timing: timing}, nil)
 	remote := tr.withRemoteSpan(t.Context(), tr.encodeSpan(ctx))
 	tr.recordProposal(remote, at, nil, errors.New("no leader"))

@@ -118,8 +118,8 @@ func (c *Cluster) start(policies []policy.Policy, opts []Option) {
 
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
-	bootstrap := transport.Founding{Nodes: c.addresses(grpcPort), Settings: fsm.DefaultSettings(), Policies: policies}
-	if _, err := c.Nodes[0].server.Node().Found(ctx, bootstrap); err != nil {
+	bootstrap := transport.BootstrapConfig{Nodes: c.addresses(grpcPort), Settings: fsm.DefaultSettings(), Policies: policies}
+	if _, err := c.Nodes[0].server.Node().Bootstrap(ctx, bootstrap); err != nil {
 		c.t.Fatalf("servertest: bootstrap cluster %s: %v", c.name, err)
 	}
 	c.awaitPolicies()

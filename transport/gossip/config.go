@@ -79,7 +79,7 @@ func (c Config) Validate() error {
 	need(c.JoinRetry > 0 && c.Rejoin > 0, "join retry must be positive")
 	need(c.Timing != nil, "no timing")
 	info := c.NodeInfo()
-	return errors.Join(errors.Join(errs...), info.fits())
+	return errors.Join(errors.Join(errs...), info.checkSize())
 }
 
 func (c Config) keys() [][]byte {
@@ -123,7 +123,7 @@ func (g *Gossip) listConfig() (*memberlist.Config, error) {
 	mc.DeadNodeReclaimTime = mc.ProbeInterval
 	d := delegate{g}
 	mc.Delegate, mc.Events, mc.Conflict, mc.Merge, mc.Alive, mc.Ping = d, d, d, d, d, d
-	mc.LogOutput, mc.Logger = nil, log.New(logWriter{g.log, g.quiet}, "", 0)
+	mc.LogOutput, mc.Logger = nil, log.New(logWriter{g.log, g.limitedLog}, "", 0)
 	return mc, nil
 }
 

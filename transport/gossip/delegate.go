@@ -33,17 +33,17 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	if n.Name == d.cfg.NodeID {
 		return nil // about us, or about an impostor: then NotifyConflict
 	}
-	info, err := d.vet(n)
+	info, err := d.checkNode(n)
 	if err != nil {
 		d.refuse(n, err)
 	} else if info.Leaving {
-		d.farewell(n.Name)
+		d.markLeft(n.Name)
 	}
 	return err
 }
 
-// vet reads what a node says of itself, and whether it may be here at all.
-func (d delegate) vet(n *memberlist.Node) (NodeInfo, error) {
+// checkNode reads what a node says of itself, and whether it may be here at all.
+func (d delegate) checkNode(n *memberlist.Node) (NodeInfo, error) {
 	info, err := DecodeNodeInfo(n.Meta)
 	if err != nil {
 		return NodeInfo{}, err
@@ -51,13 +51,13 @@ func (d delegate) vet(n *memberlist.Node) (NodeInfo, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	err = d.info.CheckPeer(info)
-	d.meetNamesake(err, info, n.Address())
+	d.recordNameConflict(err, info, n.Address())
 	return info, err
 }
 
-// farewell notes that a node said that it leaves, when the word came after the
+// markLeft notes that a node said that it leaves, when the word came after the
 // news that it was gone. memberlist then takes it for old.
-func (d delegate) farewell(id string) {
+func (d delegate) markLeft(id string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if r, ok := d.peers[id]; ok && r.State == Dead {
@@ -67,14 +67,14 @@ func (d delegate) farewell(id string) {
 }
 
 func (d delegate) refuse(n *memberlist.Node, err error) {
-	d.quiet.Log(slog.LevelWarn, "refused "+n.Name+" "+err.Error(), "gossip: node refused", "peer", n.Name, "address",
+	d.limitedLog.Log(slog.LevelWarn, "refused "+n.Name+" "+err.Error(), "gossip: node refused", "peer", n.Name, "address",
 		n.Address(), "err", err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	// NB: an older, acceptable message about it may still come by; only one that
 	// memberlist takes for news, see learn, undoes this.
-	if r, ok := d.peers[n.Name]; ok && !r.stranger {
-		r.stranger = true
+	if r, ok := d.peers[n.Name]; ok && !r.refused {
+		r.refused = true
 		d.notify()
 	}
 }
@@ -86,7 +86,7 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 		if n.State != memberlist.StateAlive || n.Name == d.cfg.NodeID {
 			continue
 		}
-		if _, err := d.vet(n); err != nil {
+		if _, err := d.checkNode(n); err != nil {
 			d.refuse(n, err)
 			return fmt.Errorf("node %s: %w", n.Name, err)
 		}
@@ -98,7 +98,7 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 // existing node. Raft's voters are told apart by id alone, so two of one name
 // could vote twice.
 func (d delegate) NotifyConflict(existing, other *memberlist.Node) {
-	d.quiet.Log(slog.LevelError, "conflict "+other.Name+" "+other.Address(),
+	d.limitedLog.Log(slog.LevelError, "conflict "+other.Name+" "+other.Address(),
 		"gossip: two nodes have one id, the second is refused: stop one of them, and never copy a data directory",
 		"peer", other.Name, "address", existing.Address(), "refused", other.Address(),
 		"hint", "if the node has only moved, this ends when its old address is found dead")
@@ -106,16 +106,16 @@ func (d delegate) NotifyConflict(existing, other *memberlist.Node) {
 
 // NotifyJoin implements memberlist.EventDelegate.
 func (d delegate) NotifyJoin(n *memberlist.Node) {
-	if d.learn(n) {
+	if d.recordNode(n) {
 		d.log.Info("gossip: node joined", "peer", n.Name, "address", n.Address())
 	}
 }
 
 // NotifyUpdate implements memberlist.EventDelegate.
-func (d delegate) NotifyUpdate(n *memberlist.Node) { d.learn(n) }
+func (d delegate) NotifyUpdate(n *memberlist.Node) { d.recordNode(n) }
 
-// learn records what an accepted message says of another node.
-func (d delegate) learn(n *memberlist.Node) bool {
+// recordNode records what an accepted message says of another node.
+func (d delegate) recordNode(n *memberlist.Node) bool {
 	info, err := DecodeNodeInfo(n.Meta)
 	if n.Name == d.cfg.NodeID || err != nil { // NotifyAlive decoded it already
 		return false
@@ -128,8 +128,8 @@ func (d delegate) learn(n *memberlist.Node) bool {
 		since = r.Since
 	}
 	d.peers[n.Name] = &peerRecord{
-		Peer:  Peer{ID: n.Name, State: Alive, Since: since, Address: n.Address(), NodeInfo: info},
-		heard: now,
+		Peer:        Peer{ID: n.Name, State: Alive, Since: since, Address: n.Address(), NodeInfo: info},
+		lastContact: now,
 	}
 	d.notify()
 	return true
@@ -148,12 +148,12 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 		r.State = Left
 	}
 	d.log.Info("gossip: node gone", "peer", n.Name, "address", r.Address, "state", r.State.String())
-	d.forget()
+	d.evictOldestGone()
 	d.notify()
 }
 
-// forget drops the node that is gone longest if there are too many. mu is held.
-func (d delegate) forget() {
+// evictOldestGone drops the node that is gone longest if there are too many. mu is held.
+func (d delegate) evictOldestGone() {
 	gone := 0
 	var oldest *peerRecord
 	for _, r := range d.peers {
@@ -178,6 +178,6 @@ func (d delegate) NotifyPingComplete(n *memberlist.Node, _ time.Duration, _ []by
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if r, ok := d.peers[n.Name]; ok {
-		r.heard = time.Now()
+		r.lastContact = time.Now()
 	}
 }

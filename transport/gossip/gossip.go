@@ -57,37 +57,37 @@ func (p Peer) DuplicatesNameOf(o Peer) bool {
 // Safe for concurrent use. Only while Run runs does the node join others and
 // publish changes.
 type Gossip struct {
-	cfg   Config
-	log   *slog.Logger
-	quiet *loglimit.Logger
-	list  *memberlist.Memberlist
-	ring  *memberlist.Keyring // nil if gossip is not encrypted
-	probe time.Duration       // how often memberlist probes one node
-	dirty chan struct{}       // holds a token while info is to be published
+	cfg        Config
+	log        *slog.Logger
+	limitedLog *loglimit.Logger
+	list       *memberlist.Memberlist
+	ring       *memberlist.Keyring // nil if gossip is not encrypted
+	probe      time.Duration       // how often memberlist probes one node
+	dirty      chan struct{}       // holds a token while info is to be published
 
 	address string // of our gossip
 	opened  time.Time
 
-	told chan []string // addresses given to Meet
+	joinRequests chan []string // addresses given to Meet
 
-	// life holds a token while the list is told something, which takes its time;
+	// listLock holds a token while the list is told something, which takes its time;
 	// it guards left and closed.
-	life   chan struct{}
-	left   bool
-	closed bool
+	listLock chan struct{}
+	left     bool
+	closed   bool
 
-	mu       sync.Mutex             // guards the rest; never held while calling into list
-	info     NodeInfo               // our own
-	peers    map[string]*peerRecord // others only
-	changed  chan struct{}          // closed at the next change
-	namesake namesake               // met last
+	mu           sync.Mutex             // guards the rest; never held while calling into list
+	info         NodeInfo               // our own
+	peers        map[string]*peerRecord // others only
+	changed      chan struct{}          // closed at the next change
+	nameConflict nameConflict           // met last
 }
 
 // A peerRecord is what is remembered of another node.
 type peerRecord struct {
 	Peer
-	heard    time.Time // last direct sign of life
-	stranger bool      // its newest metadata was refused; the rest is what it said before
+	lastContact time.Time // last direct sign of life
+	refused     bool      // its newest metadata was refused; the rest is what it said before
 }
 
 // maxGone bounds the dead and left nodes that are remembered; beyond it the one
@@ -100,12 +100,12 @@ func Open(cfg Config, log *slog.Logger) (*Gossip, error) {
 		return nil, err
 	}
 	g := &Gossip{
-		cfg: cfg, log: log, quiet: loglimit.New(log), info: cfg.NodeInfo(), opened: time.Now(),
-		dirty:   make(chan struct{}, 1),
-		life:    make(chan struct{}, 1),
-		told:    make(chan []string, 1),
-		peers:   map[string]*peerRecord{},
-		changed: make(chan struct{}),
+		cfg: cfg, log: log, limitedLog: loglimit.New(log), info: cfg.NodeInfo(), opened: time.Now(),
+		dirty:        make(chan struct{}, 1),
+		listLock:     make(chan struct{}, 1),
+		joinRequests: make(chan []string, 1),
+		peers:        map[string]*peerRecord{},
+		changed:      make(chan struct{}),
 	}
 	mc, err := g.listConfig()
 	if err != nil {
@@ -130,10 +130,10 @@ func (g *Gossip) Members() []Peer {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	all := []Peer{g.self()}
-	silence := g.silence(slowness)
+	silence := g.maxSilence(slowness)
 	for _, r := range g.peers {
-		if !r.stranger {
-			all = append(all, r.seen(silence))
+		if !r.refused {
+			all = append(all, r.toPeer(silence))
 		}
 	}
 	slices.SortFunc(all, func(a, b Peer) int { return cmp.Compare(a.ID, b.ID) })
@@ -149,10 +149,10 @@ func (g *Gossip) Peer(id string) (Peer, bool) {
 		return g.self(), true
 	}
 	r, ok := g.peers[id]
-	if !ok || r.stranger {
+	if !ok || r.refused {
 		return Peer{}, false
 	}
-	return r.seen(g.silence(slowness)), true
+	return r.toPeer(g.maxSilence(slowness)), true
 }
 
 // OwnInfo returns what this node tells the others about itself.
@@ -175,10 +175,10 @@ func (g *Gossip) self() Peer {
 // slow itself. NB: mu must not be held, since memberlist calls us with its locks.
 func (g *Gossip) slowness() int { return 1 + g.list.GetHealthScore() }
 
-// silence is how long a node that is well may go without answering a probe. In
+// maxSilence is how long a node that is well may go without answering a probe. In
 // two rounds each is probed twice, one per interval, in a random order. mu is
 // held.
-func (g *Gossip) silence(slowness int) time.Duration {
+func (g *Gossip) maxSilence(slowness int) time.Duration {
 	present := 1
 	for _, r := range g.peers {
 		if r.Present() {
@@ -188,9 +188,9 @@ func (g *Gossip) silence(slowness int) time.Duration {
 	return g.probe * time.Duration(slowness*(2*present+1))
 }
 
-func (r *peerRecord) seen(silence time.Duration) Peer {
+func (r *peerRecord) toPeer(silence time.Duration) Peer {
 	p := r.Peer
-	if p.Present() && time.Since(r.heard) > silence {
+	if p.Present() && time.Since(r.lastContact) > silence {
 		p.State = Suspect
 	}
 	return p
@@ -205,12 +205,12 @@ func (g *Gossip) Changed() <-chan struct{} {
 	return g.changed
 }
 
-// Meet makes the node look for others at these gossip addresses soon. It does
+// JoinSoon makes the node look for others at these gossip addresses soon. It does
 // not wait for them. A call is ignored while the node still looks for the
 // addresses of an earlier one.
-func (g *Gossip) Meet(addresses []string) {
+func (g *Gossip) JoinSoon(addresses []string) {
 	select {
-	case g.told <- addresses:
+	case g.joinRequests <- addresses:
 	default:
 	}
 }
@@ -225,9 +225,9 @@ func (g *Gossip) notify() {
 // The node can be reached until Close. It stays a member of the cluster, so
 // call Leave before a restart, too.
 func (g *Gossip) Leave(timeout time.Duration) error {
-	g.edit(func(n *NodeInfo) { n.Leaving = true })
-	g.life <- struct{}{}
-	defer func() { <-g.life }()
+	g.updateInfo(func(n *NodeInfo) { n.Leaving = true })
+	g.listLock <- struct{}{}
+	defer func() { <-g.listLock }()
 	if g.left || g.closed {
 		return nil
 	}
@@ -236,12 +236,12 @@ func (g *Gossip) Leave(timeout time.Duration) error {
 	// one that died; the metadata tells them apart, if it arrives first. So each
 	// node is told on a connection of its own.
 	err := g.list.UpdateNode(timeout / 3)
-	g.sayGoodbye(timeout / 3)
+	g.pushStateToAll(timeout / 3)
 	return errors.Join(err, g.list.Leave(timeout/3))
 }
 
-// sayGoodbye exchanges state with all that are present.
-func (g *Gossip) sayGoodbye(timeout time.Duration) {
+// pushStateToAll exchanges state with all that are present.
+func (g *Gossip) pushStateToAll(timeout time.Duration) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -262,8 +262,8 @@ func (g *Gossip) sayGoodbye(timeout time.Duration) {
 // Close stops gossip. Without Leave the others take the node for dead. It may
 // be called twice. Run must have returned.
 func (g *Gossip) Close() error {
-	g.life <- struct{}{}
-	defer func() { <-g.life }()
+	g.listLock <- struct{}{}
+	defer func() { <-g.listLock }()
 	if g.closed {
 		return nil
 	}
@@ -277,7 +277,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	var all sync.WaitGroup
 	all.Go(func() { g.keepJoined(ctx) })
 	all.Go(func() { g.keepPublished(ctx) })
-	all.Go(func() { g.keepKeys(ctx) })
+	all.Go(func() { g.watchKeys(ctx) })
 	all.Wait()
 	return nil
 }

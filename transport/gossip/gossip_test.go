@@ -329,10 +329,10 @@ func TestGossipForgetsTheLongestGone(t *testing.T) {
 	for i := range maxGone + 2 {
 		id := fmt.Sprint(i)
 		g.peers[id] = &peerRecord{Peer: Peer{ID: id, State: Dead, Since: start.Add(time.Duration(i))}}
-		delegate{g}.forget()
+		delegate{g}.evictOldestGone()
 	}
 	g.peers["here"] = &peerRecord{Peer: Peer{ID: "here"}}
-	delegate{g}.forget()
+	delegate{g}.evictOldestGone()
 	_, first := g.peers["0"]
 	_, third := g.peers["2"]
 	if len(g.peers) != maxGone+1 || first || !third {

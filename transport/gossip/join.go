@@ -18,7 +18,7 @@ const maxJoinRetry = 30 * time.Second
 func (g *Gossip) keepJoined(ctx context.Context) {
 	retry := g.cfg.JoinRetry
 	for ctx.Err() == nil {
-		absent := g.absent(g.seeds(ctx))
+		absent := g.absentAddresses(g.resolveSeeds(ctx))
 		wait := g.cfg.Rejoin
 		if g.alone() {
 			g.contact(ctx, absent)
@@ -30,29 +30,29 @@ func (g *Gossip) keepJoined(ctx context.Context) {
 		if !g.alone() {
 			wait, retry = g.cfg.Rejoin, g.cfg.JoinRetry
 		}
-		g.rest(ctx, wait/2+rand.N(wait/2+1))
+		g.waitToRejoin(ctx, wait/2+rand.N(wait/2+1))
 	}
 }
 
-// rest returns after d, or as soon as a node that had company has lost it. Meanwhile
+// waitToRejoin returns after d, or as soon as a node that had company has lost it. Meanwhile
 // it looks for those that it is told to meet.
-func (g *Gossip) rest(ctx context.Context, d time.Duration) {
+func (g *Gossip) waitToRejoin(ctx context.Context, d time.Duration) {
 	t := time.NewTimer(d)
 	defer t.Stop()
-	company := !g.alone()
+	hadPeers := !g.alone()
 	for {
 		changed := g.Changed()
-		if company && g.alone() {
+		if hadPeers && g.alone() {
 			return
 		}
-		company = company || !g.alone()
+		hadPeers = hadPeers || !g.alone()
 		select {
 		case <-ctx.Done():
 			return
 		case <-t.C:
 			return
-		case them := <-g.told:
-			g.contact(ctx, g.absent(them))
+		case addresses := <-g.joinRequests:
+			g.contact(ctx, g.absentAddresses(addresses))
 		case <-changed:
 		}
 	}
@@ -63,23 +63,23 @@ func (g *Gossip) alone() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for _, r := range g.peers {
-		if r.Present() && !r.stranger {
+		if r.Present() && !r.refused {
 			return false
 		}
 	}
 	return true
 }
 
-// absent returns the addresses of seeds and of known nodes that are not present.
-func (g *Gossip) absent(seeds []string) []string {
+// absentAddresses returns the addresses of seeds and of known nodes that are not present.
+func (g *Gossip) absentAddresses(seeds []string) []string {
 	skip := map[string]bool{g.address: true}
 	var lost []string
 	g.mu.Lock()
-	if g.namesake.address != "" { // to see whether it is still there
-		lost = append(lost, g.namesake.address)
+	if g.nameConflict.address != "" { // to see whether it is still there
+		lost = append(lost, g.nameConflict.address)
 	}
 	for _, r := range g.peers {
-		if r.State == Dead || r.stranger {
+		if r.State == Dead || r.refused {
 			lost = append(lost, r.Address)
 		} else {
 			skip[r.Address] = true // those that left do not want to be found
@@ -96,14 +96,14 @@ func (g *Gossip) absent(seeds []string) []string {
 	return absent
 }
 
-// seeds resolves the configured seeds. One that cannot be may be a machine that does
+// resolveSeeds resolves the configured seeds. One that cannot be may be a machine that does
 // not exist yet.
-func (g *Gossip) seeds(ctx context.Context) (found []string) {
+func (g *Gossip) resolveSeeds(ctx context.Context) (found []string) {
 	for _, seed := range g.cfg.Join {
 		host, port := g.seedAddress(seed)
 		ips, err := net.DefaultResolver.LookupHost(ctx, host)
 		if err != nil {
-			g.quiet.Log(slog.LevelWarn, "seed "+seed, "gossip: seed not resolved, will try again", "seed", seed, "err", err)
+			g.limitedLog.Log(slog.LevelWarn, "seed "+seed, "gossip: seed not resolved, will try again", "seed", seed, "err", err)
 		}
 		for _, ip := range ips {
 			found = append(found, net.JoinHostPort(ip, port))
@@ -137,7 +137,7 @@ func (g *Gossip) contact(ctx context.Context, addresses []string) {
 			if strings.HasSuffix(err.Error(), "EOF") || strings.HasSuffix(err.Error(), "reset by peer") {
 				args = append(args, "hint", "it hung up: do cluster name and secret key agree?")
 			}
-			g.quiet.Log(slog.LevelWarn, "join "+a, "gossip: node not reached, will try again", args...)
+			g.limitedLog.Log(slog.LevelWarn, "join "+a, "gossip: node not reached, will try again", args...)
 		}
 	}
 }

@@ -22,9 +22,9 @@ func newKeyring(keys [][]byte) (*memberlist.Keyring, error) {
 	return ring, nil
 }
 
-// keepKeys takes over keys that change, until ctx ends. Gossip that began without a key goes on
+// watchKeys takes over keys that change, until ctx ends. Gossip that began without a key goes on
 // without one.
-func (g *Gossip) keepKeys(ctx context.Context) {
+func (g *Gossip) watchKeys(ctx context.Context) {
 	if g.ring == nil {
 		return
 	}

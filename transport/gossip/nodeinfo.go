@@ -34,11 +34,11 @@ func (n *NodeInfo) CheckPeer(peer NodeInfo) error {
 	case peer.Cluster != n.Cluster:
 		return fmt.Errorf("it is of cluster %q, this one of %q", peer.Cluster, n.Cluster)
 	case ident.Supersedes(n.ClusterID, peer.ClusterID):
-		return fmt.Errorf("%w: clear its data directory, and it joins as a new server", errEarlier)
+		return fmt.Errorf("%w: clear its data directory, and it joins as a new server", errOlderGeneration)
 	case ident.Supersedes(peer.ClusterID, n.ClusterID):
-		return fmt.Errorf("%w: clear the data directory of this node, and it joins as a new server", errLater)
+		return fmt.Errorf("%w: clear the data directory of this node, and it joins as a new server", errNewerGeneration)
 	case peer.ClusterID != n.ClusterID && peer.ClusterID != "" && n.ClusterID != "":
-		return fmt.Errorf("%w: id %s, here %s", errNamesake, peer.ClusterID, n.ClusterID)
+		return fmt.Errorf("%w: id %s, here %s", errNameConflict, peer.ClusterID, n.ClusterID)
 	case peer.Region != n.Region:
 		return fmt.Errorf("it is of region %q, this one of %q: nodes of one cluster share their region", peer.Region, n.Region)
 	}
@@ -93,9 +93,9 @@ func (n *NodeInfo) Encode() []byte {
 // maxNumbers is the most that Encode needs beside the texts and their lengths.
 const maxNumbers = 2 + binary.MaxVarintLen32
 
-// fits reports whether the metadata will fit into a gossip message whatever the
+// checkSize reports whether the metadata will fit into a gossip message whatever the
 // fields that change become.
-func (n *NodeInfo) fits() error {
+func (n *NodeInfo) checkSize() error {
 	size := maxNumbers
 	for _, s := range n.strings() {
 		size += len(binary.AppendUvarint(nil, uint64(len(*s)))) + len(*s)

@@ -27,7 +27,7 @@ func TestNodeInfoRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		n := drawNodeInfo(t)
 		b := n.Encode()
-		if n.fits() == nil && len(b) > memberlist.MetaMaxSize {
+		if n.checkSize() == nil && len(b) > memberlist.MetaMaxSize {
 			t.Fatalf("%d bytes, and fits", len(b))
 		}
 		later := append(b, "fields of a later version"...)
@@ -56,10 +56,10 @@ func TestNodeInfoOtherVersion(t *testing.T) {
 // that there is no room.
 func TestNodeInfoFits(t *testing.T) {
 	n := NodeInfo{Cluster: "c", RaftAddress: strings.Repeat("r", 400)}
-	for n.fits() == nil {
+	for n.checkSize() == nil {
 		n.RaftAddress += "r"
 	}
-	if err := n.fits(); !strings.Contains(err.Error(), "raft address 4") {
+	if err := n.checkSize(); !strings.Contains(err.Error(), "raft address 4") {
 		t.Errorf("fits() = %v, does not name the culprit", err)
 	}
 	n.RaftAddress = n.RaftAddress[1:]

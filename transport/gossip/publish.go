@@ -13,13 +13,13 @@ func (g *Gossip) SetClusterID(id string) error {
 	if len(id) > maxClusterID {
 		return fmt.Errorf("cluster id of %d bytes, at most %d", len(id), maxClusterID)
 	}
-	g.edit(func(n *NodeInfo) { n.ClusterID = id })
+	g.updateInfo(func(n *NodeInfo) { n.ClusterID = id })
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for id, r := range g.peers {
-		if err := g.info.CheckPeer(r.NodeInfo); err != nil && !r.stranger {
-			r.stranger = true
-			g.meetNamesake(err, r.NodeInfo, r.Address)
+		if err := g.info.CheckPeer(r.NodeInfo); err != nil && !r.refused {
+			r.refused = true
+			g.recordNameConflict(err, r.NodeInfo, r.Address)
 			g.log.Warn("gossip: node of another cluster", "peer", id, "address", r.Address, "err", err)
 		}
 	}
@@ -29,10 +29,10 @@ func (g *Gossip) SetClusterID(id string) error {
 // SetRaftState sets what this node tells the others: whether raft holds
 // anything on it, and whether it was told that it was removed from the cluster.
 func (g *Gossip) SetRaftState(hasState, removed bool) {
-	g.edit(func(n *NodeInfo) { n.HasState, n.Removed = hasState, removed })
+	g.updateInfo(func(n *NodeInfo) { n.HasState, n.Removed = hasState, removed })
 }
 
-func (g *Gossip) edit(change func(*NodeInfo)) {
+func (g *Gossip) updateInfo(change func(*NodeInfo)) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	before := g.info
@@ -63,8 +63,8 @@ func (g *Gossip) keepPublished(ctx context.Context) {
 
 // publish has memberlist send the current metadata to everyone.
 func (g *Gossip) publish() {
-	g.life <- struct{}{}
-	defer func() { <-g.life }()
+	g.listLock <- struct{}{}
+	defer func() { <-g.listLock }()
 	if g.left || g.closed {
 		return
 	}

@@ -22,8 +22,8 @@ func (m *Controller) newAutopilot(ctx context.Context, l *leadership) *autopilot
 		pilotRaft{m.raft, m, l, ctx}, pilotDelegate{m, l, ctx},
 		autopilot.WithLogger(hraft.NewLogger(slog.New(asDebug{m.log.Handler()}))),
 		autopilot.WithPromoter(promoter{autopilot.DefaultPromoter(), m.cfg.MaxVoters}),
-		autopilot.WithUpdateInterval(m.cfg.Every),
-		autopilot.WithReconcileInterval(m.cfg.Every),
+		autopilot.WithUpdateInterval(m.cfg.Interval),
+		autopilot.WithReconcileInterval(m.cfg.Interval),
 	)
 }
 
@@ -58,40 +58,40 @@ type pilotRaft struct {
 // it returns.
 func (p pilotRaft) AddVoter(id raft.ServerID, _ raft.ServerAddress, _ uint64, _ time.Duration) raft.IndexFuture {
 	err := p.promote(id)
-	if err != nil && !errors.Is(err, errSettled) && p.ctx.Err() == nil {
-		p.l.quiet.Log(slog.LevelWarn, "promote "+string(id), "membership: server not promoted", "server", id, "err", err)
+	if err != nil && !errors.Is(err, errObsolete) && p.ctx.Err() == nil {
+		p.l.limitedLog.Log(slog.LevelWarn, "promote "+string(id), "membership: server not promoted", "server", id, "err", err)
 	}
-	return settled{err}
+	return doneFuture{err}
 }
 
-// errSettled: what autopilot asks for was done, or became needless, while it asked.
-var errSettled = errors.New("the configuration has changed")
+// errObsolete: what autopilot asks for was done, or became needless, while it asked.
+var errObsolete = errors.New("the configuration has changed")
 
 func (p pilotRaft) promote(id raft.ServerID) error {
-	if err := p.m.take(p.ctx); err != nil {
+	if err := p.m.lockConfig(p.ctx); err != nil {
 		return err
 	}
-	defer p.m.release()
+	defer p.m.unlockConfig()
 	conf := p.m.Configuration()
 	s, ok := hraft.FindServer(conf, id)
-	if places, heirs := electorate(conf); !ok || s.Suffrage != raft.Nonvoter || places >= p.m.cfg.MaxVoters && !slices.Contains(heirs, id) {
-		return fmt.Errorf("promote %s: %w", id, errSettled)
+	if seats, replacements := voterSeats(conf); !ok || s.Suffrage != raft.Nonvoter || seats >= p.m.cfg.MaxVoters && !slices.Contains(replacements, id) {
+		return fmt.Errorf("promote %s: %w", id, errObsolete)
 	}
 	// One voter more may need one answer more for each entry.
-	if answering := p.m.answering(hraft.Voters(conf), p.l); answering+1 < hraft.Majority(len(hraft.Voters(conf))+1) {
-		return fmt.Errorf("promote %s: %d of %d voters answer: %w", id, answering, len(hraft.Voters(conf)), ErrQuorum)
+	if reachable := p.m.countReachable(hraft.Voters(conf), p.l); reachable+1 < hraft.Majority(len(hraft.Voters(conf))+1) {
+		return fmt.Errorf("promote %s: %d of %d voters answer: %w", id, reachable, len(hraft.Voters(conf)), ErrQuorum)
 	}
 	defer p.l.wake() // whom it replaces can leave
-	return p.m.change(p.ctx, p.l, "voter set", s, "it keeps up", func(prev uint64) raft.IndexFuture {
+	return p.m.submitChange(p.ctx, p.l, "voter set", s, "it keeps up", func(prev uint64) raft.IndexFuture {
 		return p.m.raft.AddVoter(id, s.Address, prev, enqueueTimeout)
 	})
 }
 
-// settled is a future that has its answer.
-type settled struct{ err error }
+// doneFuture is a future that has its answer.
+type doneFuture struct{ err error }
 
-func (s settled) Error() error { return s.err }
-func (settled) Index() uint64  { return 0 }
+func (s doneFuture) Error() error { return s.err }
+func (doneFuture) Index() uint64  { return 0 }
 
 // pilotDelegate tells autopilot what it cannot see itself.
 type pilotDelegate struct {
@@ -123,7 +123,7 @@ func (d pilotDelegate) KnownServers() map[raft.ServerID]*autopilot.Server {
 	known := map[raft.ServerID]*autopilot.Server{}
 	for _, s := range d.m.Configuration().Servers {
 		status := autopilot.NodeAlive
-		if d.l.gone(s.ID, d.m.cfg.DeadAfter) {
+		if d.l.isGoneFor(s.ID, d.m.cfg.DeadAfter) {
 			status = autopilot.NodeFailed
 		}
 		known[s.ID] = &autopilot.Server{
@@ -178,7 +178,7 @@ func (d pilotDelegate) fetch(ctx context.Context, id raft.ServerID) autopilot.Se
 	if err != nil {
 		return autopilot.ServerStats{LastContact: noContact}
 	}
-	return autopilot.ServerStats{LastContact: d.l.contact.lostFor(id), LastTerm: term, LastIndex: index}
+	return autopilot.ServerStats{LastContact: d.l.contact.unreachableFor(id), LastTerm: term, LastIndex: index}
 }
 
 // ServerHealth is what the leader knows about the health of a server.
@@ -189,7 +189,7 @@ type ServerHealth struct {
 }
 
 // Health returns the health of all servers. It is at most
-// Config.Every old, and nil unless Lead runs.
+// Config.Interval old, and nil unless Lead runs.
 func (m *Controller) Health() map[raft.ServerID]ServerHealth {
 	l := m.lead.Load()
 	if l == nil {

@@ -30,16 +30,16 @@ const (
 // voters that answer are no majority. If the server is the leader itself, it
 // hands leadership over and returns ErrNotLeader: ask the next leader.
 func (m *Controller) Remove(ctx context.Context, id raft.ServerID) error {
-	l, err := m.begin(ctx)
+	l, err := m.lockAsLeader(ctx)
 	if err != nil {
 		return err
 	}
-	defer m.release()
+	defer m.unlockConfig()
 	conf := m.Configuration()
 	if _, ok := hraft.FindServer(conf, id); !ok {
 		return fmt.Errorf("remove %s: %w", id, ErrUnknownMember)
 	}
-	if err := m.spare(conf, id, l); err != nil {
+	if err := m.checkRemovable(conf, id, l); err != nil {
 		return fmt.Errorf("remove %s: %w", id, err)
 	}
 	if id == m.cfg.ID {
@@ -48,36 +48,36 @@ func (m *Controller) Remove(ctx context.Context, id raft.ServerID) error {
 		}
 		return fmt.Errorf("remove %s, which led until now: %w", id, hraft.ErrNotLeader)
 	}
-	if err := m.standIn(ctx, l, conf, id); err != nil {
+	if err := m.promoteSpare(ctx, l, conf, id); err != nil {
 		return fmt.Errorf("%w: nothing was removed: %w", hraft.ErrNotLeader, err)
 	}
-	l.expel(id, true)
-	err = m.drop(ctx, l, id, "asked for")
+	l.setExpelled(id, true)
+	err = m.removeServer(ctx, l, id, "asked for")
 	switch {
 	case err == nil:
-		m.tell(ctx, l)
+		m.notifyRemoved(ctx, l)
 	case !errors.Is(err, hraft.ErrOutcomeUnknown):
-		l.expel(id, false)
+		l.setExpelled(id, false)
 	}
 	return err
 }
 
-// standIn promotes a spare server that keeps up, if there is one that would vote once this
+// promoteSpare promotes a spare server that keeps up, if there is one that would vote once this
 // voter is gone.
-func (m *Controller) standIn(ctx context.Context, l *leadership, conf raft.Configuration, leaving raft.ServerID) error {
-	places, heirs := electorate(conf)
+func (m *Controller) promoteSpare(ctx context.Context, l *leadership, conf raft.Configuration, leaving raft.ServerID) error {
+	seats, replacements := voterSeats(conf)
 	old, _ := hraft.FindServer(conf, leaving)
 	if _, replaced := ident.Replacement(old); replaced || old.Suffrage != raft.Voter {
 		return nil
 	}
 	health := m.Health()
 	spare := slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool {
-		return s.Suffrage == raft.Voter || slices.Contains(heirs, s.ID) || !health[s.ID].Healthy
+		return s.Suffrage == raft.Voter || slices.Contains(replacements, s.ID) || !health[s.ID].Healthy
 	})
-	if promotions(places-1, len(spare), m.cfg.MaxVoters) == 0 {
+	if promotions(seats-1, len(spare), m.cfg.MaxVoters) == 0 {
 		return nil
 	}
-	return m.change(ctx, l, "voter set", spare[0], "it votes in place of "+string(leaving), func(prev uint64) raft.IndexFuture {
+	return m.submitChange(ctx, l, "voter set", spare[0], "it votes in place of "+string(leaving), func(prev uint64) raft.IndexFuture {
 		return m.raft.AddVoter(spare[0].ID, spare[0].Address, prev, enqueueTimeout)
 	})
 }
@@ -85,21 +85,21 @@ func (m *Controller) standIn(ctx context.Context, l *leadership, conf raft.Confi
 // Add adds a node that gossip knows, as a non-voter. It is needed only for one
 // that was removed: the leader adds new nodes by itself.
 func (m *Controller) Add(ctx context.Context, id raft.ServerID) error {
-	l, err := m.begin(ctx)
+	l, err := m.lockAsLeader(ctx)
 	if err != nil {
 		return err
 	}
-	defer m.release()
+	defer m.unlockConfig()
 	p, ok := m.gossip.Peer(string(id))
 	if !ok || !p.Present() {
 		return fmt.Errorf("add %s: %w", id, ErrUnknownMember)
 	}
-	l.expel(id, false)
+	l.setExpelled(id, false)
 	if _, ok := hraft.FindServer(m.Configuration(), id); ok {
 		return nil
 	}
 	s := raft.Server{Suffrage: raft.Nonvoter, ID: id, Address: raft.ServerAddress(p.RaftAddress)}
-	return m.change(ctx, l, "non-voter set", s, "asked for", func(prev uint64) raft.IndexFuture {
+	return m.submitChange(ctx, l, "non-voter set", s, "asked for", func(prev uint64) raft.IndexFuture {
 		return m.raft.AddNonvoter(id, s.Address, prev, enqueueTimeout)
 	})
 }
@@ -107,11 +107,11 @@ func (m *Controller) Add(ctx context.Context, id raft.ServerID) error {
 // Promote makes a non-voter a voter, also beyond MaxVoters. Up to MaxVoters the
 // leader does that by itself once a server keeps up.
 func (m *Controller) Promote(ctx context.Context, id raft.ServerID) error {
-	l, err := m.begin(ctx)
+	l, err := m.lockAsLeader(ctx)
 	if err != nil {
 		return err
 	}
-	defer m.release()
+	defer m.unlockConfig()
 	s, ok := hraft.FindServer(m.Configuration(), id)
 	if !ok {
 		return fmt.Errorf("promote %s: %w", id, ErrUnknownMember)
@@ -119,7 +119,7 @@ func (m *Controller) Promote(ctx context.Context, id raft.ServerID) error {
 	if s.Suffrage == raft.Voter {
 		return nil
 	}
-	return m.change(ctx, l, "voter set", s, "asked for", func(prev uint64) raft.IndexFuture {
+	return m.submitChange(ctx, l, "voter set", s, "asked for", func(prev uint64) raft.IndexFuture {
 		return m.raft.AddVoter(id, s.Address, prev, enqueueTimeout)
 	})
 }
@@ -127,76 +127,76 @@ func (m *Controller) Promote(ctx context.Context, id raft.ServerID) error {
 // WithoutChanges calls f, and delays all changes to the configuration until f returns. It fails with
 // ErrNotLeader unless Lead is running.
 func (m *Controller) WithoutChanges(ctx context.Context, f func() error) error {
-	if _, err := m.begin(ctx); err != nil {
+	if _, err := m.lockAsLeader(ctx); err != nil {
 		return err
 	}
-	defer m.release()
+	defer m.unlockConfig()
 	return f()
 }
 
-// begin takes the turn, see take, and returns this node's leadership.
-func (m *Controller) begin(ctx context.Context) (*leadership, error) {
-	if err := m.take(ctx); err != nil {
+// lockAsLeader takes the turn, see take, and returns this node's leadership.
+func (m *Controller) lockAsLeader(ctx context.Context) (*leadership, error) {
+	if err := m.lockConfig(ctx); err != nil {
 		return nil, err
 	}
 	l := m.lead.Load()
 	if l == nil || m.raft.State() != raft.Leader {
-		m.release()
+		m.unlockConfig()
 		return nil, hraft.ErrNotLeader
 	}
 	return l, nil
 }
 
-// take waits for the turn. Who has it may change the configuration, so that
+// lockConfig waits for the turn. Who has it may change the configuration, so that
 // only one change is decided and made at a time.
-func (m *Controller) take(ctx context.Context) error {
+func (m *Controller) lockConfig(ctx context.Context) error {
 	select {
-	case m.turn <- struct{}{}:
+	case m.configLock <- struct{}{}:
 		return nil
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
 }
 
-func (m *Controller) release() { <-m.turn }
+func (m *Controller) unlockConfig() { <-m.configLock }
 
-// spare reports why a server cannot be removed, or nil. Non-voters always can.
-func (m *Controller) spare(conf raft.Configuration, id raft.ServerID, l *leadership) error {
+// checkRemovable reports why a server cannot be removed, or nil. Non-voters always can.
+func (m *Controller) checkRemovable(conf raft.Configuration, id raft.ServerID, l *leadership) error {
 	v := hraft.Voters(conf)
 	rest := slices.DeleteFunc(slices.Clone(v), func(s raft.Server) bool { return s.ID == id })
 	if len(rest) == len(v) {
 		return nil
 	}
-	if answering := m.answering(rest, l); answering < hraft.Majority(len(rest)) {
-		return fmt.Errorf("%d of %d remaining voters answer: %w", answering, len(rest), ErrQuorum)
+	if reachable := m.countReachable(rest, l); reachable < hraft.Majority(len(rest)) {
+		return fmt.Errorf("%d of %d remaining voters answer: %w", reachable, len(rest), ErrQuorum)
 	}
 	return nil
 }
 
-// answering counts the servers that answer raft, this one included.
-func (m *Controller) answering(servers []raft.Server, l *leadership) (count int) {
+// countReachable counts the servers that answer raft, this one included.
+func (m *Controller) countReachable(servers []raft.Server, l *leadership) (count int) {
 	for _, s := range servers {
-		if s.ID == m.cfg.ID || l.contact.lostFor(s.ID) == 0 {
+		if s.ID == m.cfg.ID || l.contact.unreachableFor(s.ID) == 0 {
 			count++
 		}
 	}
 	return count
 }
 
-func (m *Controller) drop(ctx context.Context, l *leadership, id raft.ServerID, why string) error {
-	return m.change(ctx, l, "server removed", raft.Server{ID: id}, why, func(prev uint64) raft.IndexFuture {
+func (m *Controller) removeServer(ctx context.Context, l *leadership, id raft.ServerID, why string) error {
+	return m.submitChange(ctx, l, "server removed", raft.Server{ID: id}, why, func(prev uint64) raft.IndexFuture {
 		return m.raft.RemoveServer(id, prev, enqueueTimeout)
 	})
 }
 
-// change has raft make one change. The caller has the turn and decided on the
+// submitChange has raft make one change. The caller has the turn and decided on the
 // newest configuration.
 //
 // NB: raft refuses a change if the configuration has another index than the one
 // given here. But a leader learns that index only from its own changes:
 // GetConfiguration leaves it 0. Its first change is therefore made without that
 // check.
-func (m *Controller) change(
+func (m *Controller) submitChange(
 	ctx context.Context, l *leadership, what string, s raft.Server, why string, request func(prev uint64) raft.IndexFuture,
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
@@ -209,15 +209,15 @@ func (m *Controller) change(
 		return future.Error()
 	})
 	if err != nil {
-		return fmt.Errorf("change server %s: %w", s.ID, refusal(err))
+		return fmt.Errorf("change server %s: %w", s.ID, classifyError(err))
 	}
 	l.index = future.Index()
 	m.log.Info("membership: "+what, "server", s.ID, "address", s.Address, "why", why, "index", l.index)
 	return nil
 }
 
-// refusal sorts raft's errors into those that changed nothing and the others.
-func refusal(err error) error {
+// classifyError sorts raft's errors into those that changed nothing and the others.
+func classifyError(err error) error {
 	for _, e := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress, raft.ErrEnqueueTimeout} {
 		if errors.Is(err, e) {
 			return fmt.Errorf("%w: %w", hraft.ErrNotLeader, err)

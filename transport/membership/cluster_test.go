@@ -89,7 +89,7 @@ func newClub(t testing.TB) *club {
 
 func quickMembership() Config {
 	c := DefaultConfig()
-	c.Every = 20 * time.Millisecond
+	c.Interval = 20 * time.Millisecond
 	c.StableFor = 100 * time.Millisecond
 	c.MaxSilence = 500 * time.Millisecond
 	c.DeadAfter = 800 * time.Millisecond
@@ -441,7 +441,7 @@ func (c *club) follower(except ...string) *clubNode {
 func (c *club) lost(id raft.ServerID) bool {
 	for _, n := range c.nodes {
 		if l := n.lead.Load(); l != nil {
-			return l.contact.lostFor(id) > 0
+			return l.contact.unreachableFor(id) > 0
 		}
 	}
 	return false

@@ -39,9 +39,9 @@ type Config struct {
 	// RemovedAfter: a server that is not in its own configuration takes itself for
 	// removed once it has heard from no leader for so long.
 	RemovedAfter time.Duration
-	// Every is how often a node looks at what gossip shows when gossip does not
+	// Interval is how often a node looks at what gossip shows when gossip does not
 	// announce a change, and how often the leader asks servers for Stats.
-	Every time.Duration
+	Interval time.Duration
 
 	// Stats asks another server for its newest log entry.
 	Stats func(ctx context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error)
@@ -53,9 +53,9 @@ type Config struct {
 	// Removed returns the servers that earlier leaders removed on purpose, as far as that
 	// is known. It may be nil.
 	Removed func() []raft.ServerID
-	// Told stores whether this node was removed on purpose, for its next start. It
+	// SaveRemoved stores whether this node was removed on purpose, for its next start. It
 	// may be nil.
-	Told func(removed bool)
+	SaveRemoved func(removed bool)
 }
 
 // DefaultConfig suits a local network.
@@ -68,7 +68,7 @@ func DefaultConfig() Config {
 		MaxSilence:   2 * time.Second,
 		MaxLag:       250,
 		RemovedAfter: 5 * time.Second,
-		Every:        250 * time.Millisecond,
+		Interval:     250 * time.Millisecond,
 	}
 }
 
@@ -83,7 +83,7 @@ func (c Config) Validate() error {
 	need(c.ID != "", "no server id")
 	need(c.MaxVoters > 0 && c.MaxVoters%2 == 1, "max voters %d, want an odd number", c.MaxVoters)
 	need(c.MinServers >= 0, "min servers %d is negative", c.MinServers)
-	need(c.DeadAfter > 0 && c.StableFor > 0 && c.MaxSilence > 0 && c.RemovedAfter > 0 && c.Every > 0, "durations must be positive")
+	need(c.DeadAfter > 0 && c.StableFor > 0 && c.MaxSilence > 0 && c.RemovedAfter > 0 && c.Interval > 0, "durations must be positive")
 	need(c.Stats != nil && c.Elect != nil && c.Pause != nil, "no way to ask servers for stats or elections, or to pause")
 	return errors.Join(errs...)
 }

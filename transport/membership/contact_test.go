@@ -13,7 +13,7 @@ import (
 
 func TestContact(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newContact(slog.New(slog.DiscardHandler))
+		c := newContactTracker(slog.New(slog.DiscardHandler))
 		tell := func(data any) {
 			if c.observe(&raft.Observation{Data: data}) {
 				t.Errorf("%T is passed on", data)
@@ -21,18 +21,18 @@ func TestContact(t *testing.T) {
 		}
 		want := func(lost time.Duration) {
 			t.Helper()
-			if got := c.lostFor("a"); got != lost {
+			if got := c.unreachableFor("a"); got != lost {
 				t.Errorf("lostFor(a) = %v, want %v", got, lost)
 			}
 		}
 		want(0)
-		heard := time.Now()
+		lastContact := time.Now()
 		for range 4 { // since the first of them
-			time.Sleep(silenceHolds / 2)
-			tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: heard})
-			want(time.Since(heard))
+			time.Sleep(failureTTL / 2)
+			tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: lastContact})
+			want(time.Since(lastContact))
 		}
-		want(2 * silenceHolds)
+		want(2 * failureTTL)
 		tell(raft.ResumedHeartbeatObservation{PeerID: "a"})
 		want(0)
 		for _, removed := range []bool{true, false} {
@@ -43,9 +43,9 @@ func TestContact(t *testing.T) {
 		}
 		// A server was removed and added again; then a request to its old self
 		// fails. Raft tells of no success, since the new self never failed.
-		tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: heard})
-		want(time.Since(heard))
-		time.Sleep(silenceHolds + 1)
+		tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: lastContact})
+		want(time.Since(lastContact))
+		time.Sleep(failureTTL + 1)
 		want(0)
 		later := time.Now()
 		tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: later})
@@ -59,20 +59,20 @@ func TestContact(t *testing.T) {
 func TestContactTells(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
-		c := newContact(slog.New(slog.NewTextHandler(&log, nil)))
-		away := func(d time.Duration) {
-			heard := time.Now()
-			for time.Since(heard) < d {
+		c := newContactTracker(slog.New(slog.NewTextHandler(&log, nil)))
+		elapsed := func(d time.Duration) {
+			lastContact := time.Now()
+			for time.Since(lastContact) < d {
 				time.Sleep(125 * time.Millisecond)
-				c.observe(&raft.Observation{Data: raft.FailedHeartbeatObservation{PeerID: "a", LastContact: heard}})
+				c.observe(&raft.Observation{Data: raft.FailedHeartbeatObservation{PeerID: "a", LastContact: lastContact}})
 			}
 			c.observe(&raft.Observation{Data: raft.ResumedHeartbeatObservation{PeerID: "a"}})
 		}
-		away(sayAfter / 2)
+		elapsed(logAfter / 2)
 		if log.Len() != 0 {
 			t.Errorf("after half a second: %s", log.String())
 		}
-		away(time.Hour)
+		elapsed(time.Hour)
 		if gone, back := strings.Count(log.String(), "does not answer"),
 			strings.Count(log.String(), "answers again"); gone != 6 || back != 1 {
 			t.Errorf("after an hour it told %d times that a peer is away and %d times that it is back, want 6 and 1:\n%s",

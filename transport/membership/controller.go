@@ -49,11 +49,11 @@ type Controller struct {
 
 	// For Run's goroutine only.
 	wasMember bool // the configuration contained this node once
-	stands    standing
+	status    removalStatus
 
-	removed atomic.Bool
-	lead    atomic.Pointer[leadership] // nil unless Lead runs
-	turn    chan struct{}              // holds a token while somebody changes the configuration
+	removed    atomic.Bool
+	lead       atomic.Pointer[leadership] // nil unless Lead runs
+	configLock chan struct{}              // holds a token while somebody changes the configuration
 
 	transferring atomic.Bool
 }
@@ -67,7 +67,7 @@ func New(cfg Config, r *raft.Raft, g Directory, log *slog.Logger) (*Controller, 
 }
 
 func newController(cfg Config, r raftServer, g Directory, log *slog.Logger) *Controller {
-	m := &Controller{cfg: cfg, raft: r, gossip: g, log: log, started: time.Now(), turn: make(chan struct{}, 1)}
+	m := &Controller{cfg: cfg, raft: r, gossip: g, log: log, started: time.Now(), configLock: make(chan struct{}, 1)}
 	m.wasMember = m.HasState()
 	return m
 }
@@ -75,11 +75,11 @@ func newController(cfg Config, r raftServer, g Directory, log *slog.Logger) *Con
 // Run tells the others whether this node belongs to the cluster, until ctx ends.
 // Then it returns nil.
 func (m *Controller) Run(ctx context.Context) error {
-	t := time.NewTicker(m.cfg.Every)
+	t := time.NewTicker(m.cfg.Interval)
 	defer t.Stop()
 	for {
 		changed := m.gossip.Changed()
-		m.assess()
+		m.updateRemovalStatus()
 		select {
 		case <-ctx.Done():
 			return nil
@@ -97,7 +97,7 @@ func (m *Controller) Configuration() raft.Configuration {
 	return m.raft.GetConfiguration().Configuration()
 }
 
-// assess finds out whether this node is still a server of the cluster, and
+// updateRemovalStatus finds out whether this node is still a server of the cluster, and
 // tells the others.
 //
 // It is not if it hears from no leader, and either its configuration no longer
@@ -108,39 +108,39 @@ func (m *Controller) Configuration() raft.Configuration {
 //
 // Only a server that was told was removed on purpose. Any other may have been
 // removed because it was down, and is added again.
-func (m *Controller) assess() {
+func (m *Controller) updateRemovalStatus() {
 	conf := m.Configuration()
 	_, member := hraft.FindServer(conf, m.cfg.ID)
 	m.wasMember = m.wasMember || member
-	heard := m.raft.LastContact()
-	told := m.gossip.Expelled().After(heard)
-	out := told || len(conf.Servers) > 0 && !member && m.wasMember
-	if heard.Before(m.started) {
-		heard = m.started
+	lastContact := m.raft.LastContact()
+	notified := m.gossip.Expelled().After(lastContact)
+	out := notified || len(conf.Servers) > 0 && !member && m.wasMember
+	if lastContact.Before(m.started) {
+		lastContact = m.started
 	}
-	removed := out && time.Since(heard) > m.cfg.RemovedAfter && m.raft.State() != raft.Leader
-	if now := (standing{removed, told}); now != m.stands {
-		if m.cfg.Told != nil && told != m.stands.told {
-			m.cfg.Told(told)
+	removed := out && time.Since(lastContact) > m.cfg.RemovedAfter && m.raft.State() != raft.Leader
+	if now := (removalStatus{removed, notified}); now != m.status {
+		if m.cfg.SaveRemoved != nil && notified != m.status.notified {
+			m.cfg.SaveRemoved(notified)
 		}
-		m.stands = now
+		m.status = now
 		now.log(m.log)
 	}
 	m.removed.Store(removed)
-	m.gossip.SetRaftState(m.HasState(), told)
+	m.gossip.SetRaftState(m.HasState(), notified)
 }
 
-// A standing says whether a node was removed from its cluster, and whether a
+// A removalStatus says whether a node was removed from its cluster, and whether a
 // leader told it so.
-type standing struct{ removed, told bool }
+type removalStatus struct{ removed, notified bool }
 
-func (s standing) log(log *slog.Logger) {
+func (s removalStatus) log(log *slog.Logger) {
 	switch {
-	case s.removed && s.told:
+	case s.removed && s.notified:
 		log.Error("this node was removed from the cluster: stop it, or clear its data directory to have it join anew")
 	case s.removed:
 		log.Warn("this node is no longer in the cluster, perhaps because it was away: waiting to be added again")
-	case !s.told:
+	case !s.notified:
 		log.Info("this node is in the cluster again")
 	}
 }

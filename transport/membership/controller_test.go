@@ -126,13 +126,13 @@ func TestMembershipGone(t *testing.T) {
 		after := func(peers []gossip.Peer, seconds int) bool {
 			for range seconds {
 				v.peers = peers
-				l.watch(v)
-				if l.contact.lostFor("b") > 0 {
+				l.trackPresence(v)
+				if l.contact.unreachableFor("b") > 0 {
 					silent() // again
 				}
 				time.Sleep(time.Second)
 			}
-			return l.gone("b", 5*time.Second)
+			return l.isGoneFor("b", 5*time.Second)
 		}
 		for _, step := range []struct {
 			name    string
@@ -158,18 +158,18 @@ func TestMembershipGone(t *testing.T) {
 		}
 		// It is removed, and comes back with and without its state.
 		v.conf.Servers = v.conf.Servers[:1]
-		l.watch(v)
-		if len(l.absent) != 0 || l.backFor("b") != 0 {
-			t.Errorf("remembers %v and %v, which are no servers", l.absent, l.back)
+		l.trackPresence(v)
+		if len(l.absent) != 0 || l.returnedFor("b") != 0 {
+			t.Errorf("remembers %v and %v, which are no servers", l.absent, l.returned)
 		}
 		here[1].HasState = true
 		after(here, 3)
-		if got := l.backFor("b"); got != 3*time.Second || l.backFor("a") != 0 {
+		if got := l.returnedFor("b"); got != 3*time.Second || l.returnedFor("a") != 0 {
 			t.Errorf("back for %v, want 3s", got)
 		}
 		here[1].HasState = false
 		after(here, 3)
-		if got := l.backFor("b"); got != 0 {
+		if got := l.returnedFor("b"); got != 0 {
 			t.Errorf("back for %v without state", got)
 		}
 	})

@@ -16,31 +16,31 @@ import (
 
 // A leadership is what Lead remembers. Each term begins with an empty one.
 type leadership struct {
-	contact *contact
-	pilot   *autopilot.Autopilot
-	quiet   *loglimit.Logger
-	dead    chan raft.ServerID // one server for which autopilot wants removal
-	again   chan struct{}      // holds a token when there may be a step to take
+	contact    *contactTracker
+	pilot      *autopilot.Autopilot
+	limitedLog *loglimit.Logger
+	dead       chan raft.ServerID // one server for which autopilot wants removal
+	wakeup     chan struct{}      // holds a token when there may be a step to take
 
 	index uint64 // of the newest configuration, 0 if not known; for who has the turn
 
 	mu       sync.Mutex                  // guards the rest
 	absent   map[raft.ServerID]time.Time // servers that gossip does not show, and since when
-	back     map[raft.ServerID]time.Time // nodes that hold state and are no servers, and since when gossip shows them
+	returned map[raft.ServerID]time.Time // nodes that hold state and are no servers, and since when gossip shows them
 	expelled map[raft.ServerID]bool      // removed on purpose
 }
 
 func newLeadership(log *slog.Logger) *leadership {
 	return &leadership{
-		contact: newContact(log), quiet: loglimit.New(log), dead: make(chan raft.ServerID, 1), again: make(chan struct{}, 1),
-		absent: map[raft.ServerID]time.Time{}, back: map[raft.ServerID]time.Time{}, expelled: map[raft.ServerID]bool{},
+		contact: newContactTracker(log), limitedLog: loglimit.New(log), dead: make(chan raft.ServerID, 1), wakeup: make(chan struct{}, 1),
+		absent: map[raft.ServerID]time.Time{}, returned: map[raft.ServerID]time.Time{}, expelled: map[raft.ServerID]bool{},
 	}
 }
 
 // wake makes Lead look for changes at once.
 func (l *leadership) wake() {
 	select {
-	case l.again <- struct{}{}:
+	case l.wakeup <- struct{}{}:
 	default:
 	}
 }
@@ -56,7 +56,7 @@ func (m *Controller) Lead(ctx context.Context) error {
 	l := newLeadership(m.log)
 	if m.cfg.Removed != nil {
 		for _, id := range m.cfg.Removed() {
-			l.expel(id, true)
+			l.setExpelled(id, true)
 		}
 	}
 	observer := raft.NewObserver(nil, false, l.contact.observe)
@@ -69,19 +69,19 @@ func (m *Controller) Lead(ctx context.Context) error {
 
 	m.lead.Store(l)
 	defer m.lead.Store(nil)
-	t := time.NewTicker(m.cfg.Every)
+	t := time.NewTicker(m.cfg.Interval)
 	defer t.Stop()
 	for {
 		changed := m.gossip.Changed()
 		m.reconcile(ctx, l)
-		m.tell(ctx, l)
+		m.notifyRemoved(ctx, l)
 		select {
 		case <-ctx.Done():
 			return nil
 		case id := <-l.dead:
-			m.retire(ctx, l, id)
+			m.removeDead(ctx, l, id)
 		case <-changed:
-		case <-l.again:
+		case <-l.wakeup:
 		case <-t.C:
 		}
 	}
@@ -90,23 +90,23 @@ func (m *Controller) Lead(ctx context.Context) error {
 // reconcile takes steps until there is none left, or one fails; the next round
 // tries again.
 func (m *Controller) reconcile(ctx context.Context, l *leadership) {
-	if m.take(ctx) != nil {
+	if m.lockConfig(ctx) != nil {
 		return
 	}
-	defer m.release()
+	defer m.unlockConfig()
 	for range maxServers {
 		v := m.view(l)
-		l.watch(v)
+		l.trackPresence(v)
 		c, obstacles := v.next()
 		for _, o := range obstacles {
-			l.quiet.Log(slog.LevelWarn, o, "membership: "+o)
+			l.limitedLog.Log(slog.LevelWarn, o, "membership: "+o)
 		}
 		if c.kind == noChange {
 			return
 		}
-		if err := m.step(ctx, l, v, c); err != nil {
+		if err := m.applyChange(ctx, l, v, c); err != nil {
 			if ctx.Err() == nil {
-				l.quiet.Log(slog.LevelWarn, string(c.server.ID)+err.Error(), "membership: step not taken", "step",
+				l.limitedLog.Log(slog.LevelWarn, string(c.server.ID)+err.Error(), "membership: step not taken", "step",
 					c.kind.String(), "server", c.server.ID, "err", err)
 			}
 			return
@@ -118,59 +118,59 @@ func (m *Controller) view(l *leadership) clusterView {
 	self, _ := m.gossip.Peer(string(m.cfg.ID))
 	return clusterView{
 		conf: m.Configuration(), peers: m.gossip.Members(), clusterID: self.ClusterID,
-		lost:     func(id raft.ServerID) bool { return l.contact.lostFor(id) > 0 },
-		expelled: l.isExpelled,
-		returned: func(id raft.ServerID) bool { return l.backFor(id) > patience*m.cfg.RemovedAfter },
+		unreachable: func(id raft.ServerID) bool { return l.contact.unreachableFor(id) > 0 },
+		expelled:    l.isExpelled,
+		returned:    func(id raft.ServerID) bool { return l.returnedFor(id) > readdDelayFactor*m.cfg.RemovedAfter },
 	}
 }
 
-// patience times RemovedAfter is how long a node that holds the cluster's state
+// readdDelayFactor times RemovedAfter is how long a node that holds the cluster's state
 // waits to be added again. A new leader may not know all nodes that were removed
 // on purpose. They know it themselves, and need that time to tell.
-const patience = 2
+const readdDelayFactor = 2
 
-// step carries out one change. The caller has the turn.
-func (m *Controller) step(ctx context.Context, l *leadership, v clusterView, c serverChange) error {
+// applyChange carries out one change. The caller has the turn.
+func (m *Controller) applyChange(ctx context.Context, l *leadership, v clusterView, c serverChange) error {
 	s := c.server
 	switch {
 	case c.kind == dropServer:
-		if err := m.spare(v.conf, s.ID, l); err != nil {
+		if err := m.checkRemovable(v.conf, s.ID, l); err != nil {
 			return err
 		}
-		return m.drop(ctx, l, s.ID, c.why)
+		return m.removeServer(ctx, l, s.ID, c.why)
 	case s.Suffrage == raft.Voter:
-		return m.change(ctx, l, "voter moved", s, c.why, func(prev uint64) raft.IndexFuture {
+		return m.submitChange(ctx, l, "voter moved", s, c.why, func(prev uint64) raft.IndexFuture {
 			return m.raft.AddVoter(s.ID, s.Address, prev, enqueueTimeout)
 		})
 	default:
-		return m.change(ctx, l, "non-voter set", s, c.why, func(prev uint64) raft.IndexFuture {
+		return m.submitChange(ctx, l, "non-voter set", s, c.why, func(prev uint64) raft.IndexFuture {
 			return m.raft.AddNonvoter(s.ID, s.Address, prev, enqueueTimeout)
 		})
 	}
 }
 
-// retire removes a server that is dead, if it still is and can be spared.
-func (m *Controller) retire(ctx context.Context, l *leadership, id raft.ServerID) {
-	if m.take(ctx) != nil {
+// removeDead removes a server that is dead, if it still is and can be spared.
+func (m *Controller) removeDead(ctx context.Context, l *leadership, id raft.ServerID) {
+	if m.lockConfig(ctx) != nil {
 		return
 	}
-	defer m.release()
+	defer m.unlockConfig()
 	conf := m.Configuration()
-	if s, ok := hraft.FindServer(conf, id); !ok || keepsPlace(conf, s) || !l.gone(id, m.cfg.DeadAfter) {
+	if s, ok := hraft.FindServer(conf, id); !ok || awaitsReplacement(conf, s) || !l.isGoneFor(id, m.cfg.DeadAfter) {
 		return
 	}
-	err := m.spare(conf, id, l)
+	err := m.checkRemovable(conf, id, l)
 	if err == nil {
-		err = m.drop(ctx, l, id, fmt.Sprintf("dead for %v", m.cfg.DeadAfter))
+		err = m.removeServer(ctx, l, id, fmt.Sprintf("dead for %v", m.cfg.DeadAfter))
 	}
 	if err != nil && ctx.Err() == nil {
-		l.quiet.Log(slog.LevelWarn, "retire "+string(id), "membership: dead server not removed", "server", id, "err", err)
+		l.limitedLog.Log(slog.LevelWarn, "retire "+string(id), "membership: dead server not removed", "server", id, "err", err)
 	}
 }
 
-// tell lets servers that were removed on purpose know, until they say so
+// notifyRemoved lets servers that were removed on purpose know, until they say so
 // themselves.
-func (m *Controller) tell(ctx context.Context, l *leadership) {
+func (m *Controller) notifyRemoved(ctx context.Context, l *leadership) {
 	conf := m.Configuration()
 	for _, p := range m.gossip.Members() {
 		id := raft.ServerID(p.ID)
@@ -178,14 +178,14 @@ func (m *Controller) tell(ctx context.Context, l *leadership) {
 			continue
 		}
 		if err := m.gossip.Expel(ctx, p.ID); err != nil && ctx.Err() == nil {
-			l.quiet.Log(slog.LevelWarn, "tell "+p.ID, "membership: server does not know yet that it was removed", "server", id, "err", err)
+			l.limitedLog.Log(slog.LevelWarn, "tell "+p.ID, "membership: server does not know yet that it was removed", "server", id, "err", err)
 		}
 	}
 }
 
-// watch notes which servers gossip does not show, and which nodes it shows that
+// trackPresence notes which servers gossip does not show, and which nodes it shows that
 // once were servers.
-func (l *leadership) watch(v clusterView) {
+func (l *leadership) trackPresence(v clusterView) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	absent, back := map[raft.ServerID]time.Time{}, map[raft.ServerID]time.Time{}
@@ -202,31 +202,31 @@ func (l *leadership) watch(v clusterView) {
 	}
 	for _, p := range v.peers {
 		if _, ok := hraft.FindServer(v.conf, raft.ServerID(p.ID)); !ok && p.Present() && p.HasState {
-			keep(back, l.back, raft.ServerID(p.ID))
+			keep(back, l.returned, raft.ServerID(p.ID))
 		}
 	}
-	l.absent, l.back = absent, back
+	l.absent, l.returned = absent, back
 }
 
-// backFor returns how long gossip has shown a node that holds state and is no
+// returnedFor returns how long gossip has shown a node that holds state and is no
 // server, 0 for others.
-func (l *leadership) backFor(id raft.ServerID) time.Duration {
+func (l *leadership) returnedFor(id raft.ServerID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if since, ok := l.back[id]; ok {
+	if since, ok := l.returned[id]; ok {
 		return max(time.Since(since), 1)
 	}
 	return 0
 }
 
-// gone reports whether a server has been missing for d both in gossip and in
+// isGoneFor reports whether a server has been missing for d both in gossip and in
 // raft. Gossip alone would be wrong in a network that loses UDP, and raft alone
 // in one that is cut in one direction.
-func (l *leadership) gone(id raft.ServerID, d time.Duration) bool {
+func (l *leadership) isGoneFor(id raft.ServerID, d time.Duration) bool {
 	l.mu.Lock()
 	since, absent := l.absent[id]
 	l.mu.Unlock()
-	return absent && time.Since(since) >= d && l.contact.lostFor(id) >= d
+	return absent && time.Since(since) >= d && l.contact.unreachableFor(id) >= d
 }
 
 func (l *leadership) isExpelled(id raft.ServerID) bool {
@@ -235,7 +235,7 @@ func (l *leadership) isExpelled(id raft.ServerID) bool {
 	return l.expelled[id]
 }
 
-func (l *leadership) expel(id raft.ServerID, on bool) {
+func (l *leadership) setExpelled(id raft.ServerID, on bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if !on {

@@ -35,13 +35,13 @@ func (p promoter) CalculatePromotionsAndDemotions(c *autopilot.Config, s *autopi
 		}
 		conf.Servers = append(conf.Servers, r)
 	}
-	places, heirs := electorate(conf)
+	seats, replacements := voterSeats(conf)
 	now := time.Now()
 	var back, spare []raft.ServerID
 	for id, srv := range s.Servers {
 		switch {
 		case srv.State != autopilot.RaftNonVoter || !srv.Health.IsStable(now, c.ServerStabilizationTime):
-		case slices.Contains(heirs, id):
+		case slices.Contains(replacements, id):
 			back = append(back, id)
 		default:
 			spare = append(spare, id)
@@ -49,13 +49,13 @@ func (p promoter) CalculatePromotionsAndDemotions(c *autopilot.Config, s *autopi
 	}
 	slices.Sort(back)
 	slices.Sort(spare)
-	return autopilot.RaftChanges{Promotions: append(back, spare[:promotions(places, len(spare), p.maxVoters)]...)}
+	return autopilot.RaftChanges{Promotions: append(back, spare[:promotions(seats, len(spare), p.maxVoters)]...)}
 }
 
 // promotions returns how many of the candidates become voters beside those that
 // there are: as many as make the largest odd number that is not above most.
-func promotions(voters, candidates, most int) int {
-	target := min(voters+candidates, most)
+func promotions(voters, candidates, maxVoters int) int {
+	target := min(voters+candidates, maxVoters)
 	if target%2 == 0 {
 		target--
 	}

@@ -17,12 +17,12 @@ const maxServers = 15
 // A clusterView is what the leader compares: the configuration, and the nodes
 // that gossip shows.
 type clusterView struct {
-	conf      raft.Configuration
-	peers     []gossip.Peer
-	clusterID string
-	lost      func(raft.ServerID) bool // the server does not answer raft
-	expelled  func(raft.ServerID) bool // somebody removed it
-	returned  func(raft.ServerID) bool // it has been back for long enough to say that it was removed on purpose
+	conf        raft.Configuration
+	peers       []gossip.Peer
+	clusterID   string
+	unreachable func(raft.ServerID) bool // the server does not answer raft
+	expelled    func(raft.ServerID) bool // somebody removed it
+	returned    func(raft.ServerID) bool // it has been back for long enough to say that it was removed on purpose
 }
 
 // A serverChange is one step that brings the configuration closer to the nodes
@@ -47,7 +47,7 @@ func (k changeKind) String() string { return [...]string{"none", "add", "move", 
 // next returns the first step to take, and what prevents others, as sentences
 // for the log.
 func (v clusterView) next() (c serverChange, obstacles []string) {
-	if c := v.succeeded(); c.kind != noChange {
+	if c := v.planReplacement(); c.kind != noChange {
 		return c, nil
 	}
 	for _, p := range v.peers {
@@ -56,11 +56,11 @@ func (v clusterView) next() (c serverChange, obstacles []string) {
 		}
 		var obstacle string
 		if s, ok := hraft.FindServer(v.conf, raft.ServerID(p.ID)); ok {
-			c, obstacle = v.moved(s, p)
+			c, obstacle = v.planMove(s, p)
 		} else {
-			obstacle = v.unplaced(p)
+			obstacle = v.unknownClusterObstacle(p)
 			if obstacle == "" && v.mayJoin(p) {
-				c, obstacle = v.joins(p)
+				c, obstacle = v.planJoin(p)
 			}
 		}
 		if c.kind != noChange {
@@ -73,14 +73,14 @@ func (v clusterView) next() (c serverChange, obstacles []string) {
 	return serverChange{}, obstacles
 }
 
-// moved handles a server that is at another address than the configuration says.
-func (v clusterView) moved(s raft.Server, p gossip.Peer) (serverChange, string) {
+// planMove handles a server that is at another address than the configuration says.
+func (v clusterView) planMove(s raft.Server, p gossip.Peer) (serverChange, string) {
 	to := raft.ServerAddress(p.RaftAddress)
 	if s.Address == to {
 		return serverChange{}, ""
 	}
-	if other, ok := v.at(to); ok {
-		if v.gone(other.ID) {
+	if other, ok := v.serverAt(to); ok {
+		if v.isGone(other.ID) {
 			return replace(other, s.ID), ""
 		}
 		return serverChange{}, fmt.Sprintf("server %s moved to %s, which is server %s's address", s.ID, to, other.ID)
@@ -90,9 +90,9 @@ func (v clusterView) moved(s raft.Server, p gossip.Peer) (serverChange, string) 
 	return serverChange{moveServer, s, why}, ""
 }
 
-// unplaced returns why a node that nobody removed is not added, if somebody should
+// unknownClusterObstacle returns why a node that nobody removed is not added, if somebody should
 // know: it holds state of some cluster, and cannot tell of which.
-func (v clusterView) unplaced(p gossip.Peer) string {
+func (v clusterView) unknownClusterObstacle(p gossip.Peer) string {
 	if p.HasState && p.ClusterID == "" && !p.Removed {
 		return fmt.Sprintf("node %s is not added: it holds raft state and does not know of which cluster; "+
 			"clear its data directory if it shall join", p.ID)
@@ -109,19 +109,19 @@ func (v clusterView) mayJoin(p gossip.Peer) bool {
 	return ours && !p.Removed && !p.Leaving && !v.expelled(id) && (!p.HasState || v.returned(id))
 }
 
-// joins handles a new node. Where another server has its address, that one has
+// planJoin handles a new node. Where another server has its address, that one has
 // lost its disk and become this one, or gossip is wrong.
-func (v clusterView) joins(p gossip.Peer) (serverChange, string) {
+func (v clusterView) planJoin(p gossip.Peer) (serverChange, string) {
 	s := raft.Server{Suffrage: raft.Nonvoter, ID: raft.ServerID(p.ID), Address: raft.ServerAddress(p.RaftAddress)}
-	other, taken := v.at(s.Address)
-	if twin, ok := v.twin(p); ok && !mutant.Active(mutant.TwinJoins) {
+	other, taken := v.serverAt(s.Address)
+	if duplicate, ok := v.duplicateName(p); ok && !mutant.Active(mutant.TwinJoins) {
 		return serverChange{}, fmt.Sprintf("node %s is not added: %s is in the cluster and runs at %s: give one of them another --node-id",
-			s.ID, twin.ID, twin.Address)
+			s.ID, duplicate.ID, duplicate.Address)
 	}
 	switch {
 	case taken && v.present(other.ID):
 		return serverChange{}, fmt.Sprintf("node %s is not added: server %s has its raft address %s", s.ID, other.ID, s.Address)
-	case taken && !v.lost(other.ID):
+	case taken && !v.unreachable(other.ID):
 		return serverChange{},
 			fmt.Sprintf("node %s is not added: server %s still answers at its raft address %s", s.ID, other.ID, s.Address)
 	case taken:
@@ -132,9 +132,9 @@ func (v clusterView) joins(p gossip.Peer) (serverChange, string) {
 	return serverChange{addServer, s, "it is new"}, ""
 }
 
-// twin returns a server that has the name of a new node and runs elsewhere. One that
+// duplicateName returns a server that has the name of a new node and runs elsewhere. One that
 // is gone, or was at the same address, is what the node was before it lost its disk.
-func (v clusterView) twin(p gossip.Peer) (gossip.Peer, bool) {
+func (v clusterView) duplicateName(p gossip.Peer) (gossip.Peer, bool) {
 	for _, o := range v.peers {
 		_, server := hraft.FindServer(v.conf, raft.ServerID(o.ID))
 		if server && o.DuplicatesNameOf(p) {
@@ -144,8 +144,8 @@ func (v clusterView) twin(p gossip.Peer) (gossip.Peer, bool) {
 	return gossip.Peer{}, false
 }
 
-// at returns the server that the configuration has at an address.
-func (v clusterView) at(a raft.ServerAddress) (raft.Server, bool) {
+// serverAt returns the server that the configuration has at an address.
+func (v clusterView) serverAt(a raft.ServerAddress) (raft.Server, bool) {
 	for _, s := range v.conf.Servers {
 		if s.Address == a {
 			return s, true
@@ -154,8 +154,8 @@ func (v clusterView) at(a raft.ServerAddress) (raft.Server, bool) {
 	return raft.Server{}, false
 }
 
-// gone reports whether a server answers neither gossip nor raft.
-func (v clusterView) gone(id raft.ServerID) bool { return !v.present(id) && v.lost(id) }
+// isGone reports whether a server answers neither gossip nor raft.
+func (v clusterView) isGone(id raft.ServerID) bool { return !v.present(id) && v.unreachable(id) }
 
 func (v clusterView) present(id raft.ServerID) bool {
 	for _, p := range v.peers {

@@ -120,7 +120,7 @@ func TestReconcileNext(t *testing.T) {
 			v := clusterView{
 				conf:  raft.Configuration{Servers: []raft.Server{server("a"), server("b")}},
 				peers: append([]gossip.Peer{peer("a", nil)}, tc.peers...), clusterID: "ours",
-				lost: in(tc.lost), expelled: in(tc.expelled), returned: in(tc.returned),
+				unreachable: in(tc.lost), expelled: in(tc.expelled), returned: in(tc.returned),
 			}
 			if tc.servers != nil {
 				v.conf.Servers = tc.servers

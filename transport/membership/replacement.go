@@ -23,11 +23,11 @@ import (
 // All of that stands in the configuration, so any leader can continue from any
 // step, and each node can tell whether it will vote.
 
-// keepsPlace reports whether a server was replaced and its heir does not vote yet. Then
+// awaitsReplacement reports whether a server was replaced and its heir does not vote yet. Then
 // it stays, however long that takes: the heir may need time for a large state.
-func keepsPlace(conf raft.Configuration, s raft.Server) bool {
-	heir, replaced := ident.Replacement(s)
-	h, member := hraft.FindServer(conf, heir)
+func awaitsReplacement(conf raft.Configuration, s raft.Server) bool {
+	replacement, replaced := ident.Replacement(s)
+	h, member := hraft.FindServer(conf, replacement)
 	return replaced && member && h.Suffrage != raft.Voter
 }
 
@@ -41,19 +41,19 @@ func replace(old raft.Server, by raft.ServerID) serverChange {
 	return serverChange{moveServer, old, why}
 }
 
-// succeeded finds servers whose node is back as another one, at whatever address,
+// planReplacement finds servers whose node is back as another one, at whatever address,
 // and those whose heir votes by now.
-func (v clusterView) succeeded() serverChange {
+func (v clusterView) planReplacement() serverChange {
 	for _, s := range v.conf.Servers {
-		heir, replaced := ident.Replacement(s)
-		if h, ok := hraft.FindServer(v.conf, heir); replaced && ok {
+		replacement, replaced := ident.Replacement(s)
+		if h, ok := hraft.FindServer(v.conf, replacement); replaced && ok {
 			if h.Suffrage == raft.Voter && !v.present(s.ID) {
-				return serverChange{dropServer, s, fmt.Sprintf("node %s votes in its place", heir)}
+				return serverChange{dropServer, s, fmt.Sprintf("node %s votes in its place", replacement)}
 			}
 			continue
 		}
-		if i := slices.IndexFunc(v.peers, func(p gossip.Peer) bool { return v.isHeir(p, s) }); i >= 0 && v.gone(s.ID) {
-			if id := raft.ServerID(v.peers[i].ID); id != heir {
+		if i := slices.IndexFunc(v.peers, func(p gossip.Peer) bool { return v.isReplacement(p, s) }); i >= 0 && v.isGone(s.ID) {
+			if id := raft.ServerID(v.peers[i].ID); id != replacement {
 				return replace(s, id)
 			}
 		}
@@ -61,39 +61,39 @@ func (v clusterView) succeeded() serverChange {
 	return serverChange{}
 }
 
-// isHeir reports whether a node is one of the same name as a server, and may be in
+// isReplacement reports whether a node is one of the same name as a server, and may be in
 // the cluster.
-func (v clusterView) isHeir(p gossip.Peer, s raft.Server) bool {
+func (v clusterView) isReplacement(p gossip.Peer, s raft.Server) bool {
 	id := raft.ServerID(p.ID)
 	_, member := hraft.FindServer(v.conf, id)
 	return id != s.ID && ident.NodeName(id) == ident.NodeName(s.ID) && p.Present() && (member || v.mayJoin(p))
 }
 
-// electorate returns how many voters the cluster has or will have, and the heirs,
+// voterSeats returns how many voters the cluster has or will have, and the heirs,
 // with a vote or still without. A server that was replaced and its heir count as
 // one. So no spare server gets the vote of an heir, and the number of voters stays
 // as it was, even if it is even.
-func electorate(conf raft.Configuration) (places int, heirs []raft.ServerID) {
+func voterSeats(conf raft.Configuration) (seats int, replacements []raft.ServerID) {
 	for _, s := range hraft.Voters(conf) {
-		heir, replaced := ident.Replacement(s)
+		replacement, replaced := ident.Replacement(s)
 		if replaced {
-			heirs = append(heirs, heir)
+			replacements = append(replacements, replacement)
 		}
-		if h, ok := hraft.FindServer(conf, heir); !replaced || !ok || h.Suffrage != raft.Voter {
-			places++
+		if h, ok := hraft.FindServer(conf, replacement); !replaced || !ok || h.Suffrage != raft.Voter {
+			seats++
 		}
 	}
-	return places, heirs
+	return seats, replacements
 }
 
 // awaitsVote reports whether a server will get a vote, or has one while the
 // server that it replaced is still in the configuration: that dead one counts
 // in each majority until it is removed. present tells which other servers are
 // there.
-func awaitsVote(conf raft.Configuration, id raft.ServerID, most int, present func(raft.ServerID) bool) bool {
-	places, heirs := electorate(conf)
+func awaitsVote(conf raft.Configuration, id raft.ServerID, maxVoters int, present func(raft.ServerID) bool) bool {
+	seats, replacements := voterSeats(conf)
 	s, member := hraft.FindServer(conf, id)
-	if !member || slices.Contains(heirs, id) {
+	if !member || slices.Contains(replacements, id) {
 		return true
 	}
 	if s.Suffrage == raft.Voter {
@@ -101,9 +101,9 @@ func awaitsVote(conf raft.Configuration, id raft.ServerID, most int, present fun
 	}
 	candidates := 0
 	for _, o := range conf.Servers {
-		if o.Suffrage != raft.Voter && !slices.Contains(heirs, o.ID) && (o.ID == id || present(o.ID)) {
+		if o.Suffrage != raft.Voter && !slices.Contains(replacements, o.ID) && (o.ID == id || present(o.ID)) {
 			candidates++
 		}
 	}
-	return promotions(places, candidates, most) > 0
+	return promotions(seats, candidates, maxVoters) > 0
 }

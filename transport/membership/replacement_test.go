@@ -33,7 +33,7 @@ func TestReplacedSteps(t *testing.T) {
 			for _, s := range rafttest.ParseConfiguration(tc.here).Servers {
 				v.peers = append(v.peers, gossip.Peer{ID: string(s.ID), NodeInfo: gossip.NodeInfo{RaftAddress: string(s.Address)}})
 			}
-			v.lost = func(id raft.ServerID) bool { return !v.present(id) }
+			v.unreachable = func(id raft.ServerID) bool { return !v.present(id) }
 			v.expelled = func(raft.ServerID) bool { return false }
 			got := ""
 			if c, _ := v.next(); c.kind != noChange {
@@ -55,7 +55,7 @@ func TestKeepsPlace(t *testing.T) {
 		"a/1@replaced-by:a/2 b@B c@C a/2@A":     false,
 		"(a/1@replaced-by:a/2) b@B c@C (a/2@A)": true,
 	} {
-		if c := rafttest.ParseConfiguration(conf); keepsPlace(c, c.Servers[0]) != want {
+		if c := rafttest.ParseConfiguration(conf); awaitsReplacement(c, c.Servers[0]) != want {
 			t.Errorf("%s: want %v", conf, want)
 		}
 	}
@@ -96,7 +96,7 @@ func TestReplacedTakesItsPlace(t *testing.T) {
 		v := clusterView{
 			conf: rafttest.ParseConfiguration(tc.before), clusterID: "ours", expelled: func(raft.ServerID) bool { return false },
 		}
-		v.lost = func(id raft.ServerID) bool { return !v.present(id) }
+		v.unreachable = func(id raft.ServerID) bool { return !v.present(id) }
 		for _, s := range v.conf.Servers {
 			id := strings.Replace(string(s.ID), "a/1", "a/2", 1)
 			v.peers = append(v.peers, gossip.Peer{ID: id, NodeInfo: gossip.NodeInfo{RaftAddress: string(s.Address)}})

@@ -20,12 +20,12 @@ import (
 // it refuses all commands, and a second transfer may never end (see
 // TestRaftForgetsTransfer). So an operator's mistake could stop the cluster.
 // Here commands wait only once the target has answered and is close behind, and
-// for at most handOverTime.
+// for at most handOverTimeout.
 
 const (
-	// handOverTime bounds how long commands may wait for a new leader. An election
+	// handOverTimeout bounds how long commands may wait for a new leader. An election
 	// takes two writes to a disk and a round trip.
-	handOverTime = time.Second
+	handOverTimeout = time.Second
 	// statsTimeout is how long the candidates for a transfer may take to report their last log index.
 	statsTimeout = time.Second
 )
@@ -49,10 +49,10 @@ func (m *Controller) Transfer(ctx context.Context, id raft.ServerID) error {
 		return ErrTransferring
 	}
 	defer m.transferring.Store(false)
-	if err := m.take(ctx); err != nil { // NB: a change of servers would put the target behind
+	if err := m.lockConfig(ctx); err != nil { // NB: a change of servers would put the target behind
 		return fmt.Errorf("%w: %w", ErrNotHandedOver, err)
 	}
-	defer m.release()
+	defer m.unlockConfig()
 	return m.handOver(ctx, id)
 }
 
@@ -66,7 +66,7 @@ func (m *Controller) handOver(ctx context.Context, id raft.ServerID) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, handOverTime)
+	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
 	resume, err := m.cfg.Pause(ctx)
 	defer resume()
@@ -136,7 +136,7 @@ func (m *Controller) firstReady(ctx context.Context, candidates []successor) (su
 	}
 	answers := make(chan answer, len(candidates))
 	for _, c := range candidates {
-		go func() { answers <- answer{c, m.follows(ctx, c)} }() // ends with ctx
+		go func() { answers <- answer{c, m.checkCaughtUp(ctx, c)} }() // ends with ctx
 	}
 	var errs []error
 	for range candidates {
@@ -149,8 +149,8 @@ func (m *Controller) firstReady(ctx context.Context, candidates []successor) (su
 	return successor{}, fmt.Errorf("%w, no command had to wait: %w", ErrNotHandedOver, errors.Join(errs...))
 }
 
-// follows reports why a server cannot take over now, or nil.
-func (m *Controller) follows(ctx context.Context, c successor) error {
+// checkCaughtUp reports why a server cannot take over now, or nil.
+func (m *Controller) checkCaughtUp(ctx context.Context, c successor) error {
 	if !c.peer.Present() || c.peer.RaftAddress == "" {
 		return fmt.Errorf("%s is down", c.server.ID)
 	}

@@ -91,10 +91,10 @@ func (s *failStop) write(op string, f func() error) error {
 	defer s.writes.Add(-1)
 	start := s.now()
 	var done atomic.Bool
-	dog := s.watch(op, &done)
+	watchdog := s.watch(op, &done)
 	defer func() { // NB: also if f ends the goroutine, as a test's disk does in a process that crashed
 		done.Store(true)
-		dog.Stop()
+		watchdog.Stop()
 	}()
 	if s.delay != nil {
 		s.delay(op)

@@ -9,16 +9,16 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// looksBack is how many of the newest entries are checked at a start. That is enough to
+// formatCheckEntries is how many of the newest entries are checked at a start. That is enough to
 // see that the level was raised: after the entry that raises it, at most the commands
 // of one queue are still in the older format. If a replica finds such an entry later,
 // it halts there with the same error.
-const looksBack = 4096
+const formatCheckEntries = 4096
 
-// readable returns fsm.ErrOldFormat or fsm.ErrNewFormat if this version of the
+// checkFormats returns fsm.ErrOldFormat or fsm.ErrNewFormat if this version of the
 // program cannot read the log or the newest snapshot. It writes nothing, so the right
 // version can still start from them.
-func readable(d Disk) error {
+func checkFormats(d Disk) error {
 	last, err := d.Log.LastIndex()
 	if err != nil {
 		return fmt.Errorf("look at the log: %w", err)
@@ -27,7 +27,7 @@ func readable(d Disk) error {
 	if err != nil {
 		return fmt.Errorf("look at the log: %w", err)
 	}
-	for i, n := last, 0; i >= max(first, 1) && n < looksBack; i, n = i-1, n+1 {
+	for i, n := last, 0; i >= max(first, 1) && n < formatCheckEntries; i, n = i-1, n+1 {
 		var l raft.Log
 		if err := d.Log.GetLog(i, &l); err != nil {
 			break // the entry is missing or damaged, which VerifyLog reports
@@ -39,12 +39,12 @@ func readable(d Disk) error {
 			return fmt.Errorf("entry %d has %w", i, err)
 		}
 	}
-	return readableSnapshot(d.Snapshots)
+	return checkSnapshotFormat(d.Snapshots)
 }
 
-// readableSnapshot looks at the newest snapshot. One that cannot be read for another
+// checkSnapshotFormat looks at the newest snapshot. One that cannot be read for another
 // reason is raft's to judge, which has older ones.
-func readableSnapshot(store raft.SnapshotStore) error {
+func checkSnapshotFormat(store raft.SnapshotStore) error {
 	all, err := store.List()
 	if err != nil || len(all) == 0 {
 		return err

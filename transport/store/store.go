@@ -147,7 +147,7 @@ func Open(c Config) (*Store, error) {
 		return nil, errors.Join(err, disk.Log.Close())
 	}
 	disk.Log = file
-	if err := readable(disk); err != nil {
+	if err := checkFormats(disk); err != nil {
 		return nil, errors.Join(err, disk.Log.Close())
 	}
 	if err := dropDamagedPrefix(disk, c.Log); err != nil {

@@ -29,15 +29,15 @@ type Config struct {
 	// name. Empty means not known yet.
 	ClusterID string
 
-	// Level returns the level of the cluster as far as this node knows it, 0 if it does
+	// ClusterVersion returns the level of the cluster as far as this node knows it, 0 if it does
 	// not. Peers that read less are refused.
-	Level func() fsm.Format
-	// TooOld is called when a peer says that the cluster has a level which this
+	ClusterVersion func() fsm.Format
+	// OnTooOld is called when a peer says that the cluster has a level which this
 	// node does not read. It may be nil.
-	TooOld func(level fsm.Format)
-	// Outlived is called when a peer says that the cluster was recovered without this
+	OnTooOld func(level fsm.Format)
+	// OnSuperseded is called when a peer says that the cluster was recovered without this
 	// node, with the lineage that it has since. It may be nil.
-	Outlived func(lineage string)
+	OnSuperseded func(lineage string)
 
 	// ServerTLS and ClientTLS secure the streams; both nil mean plain TCP, where
 	// anyone who can reach the port can pose as a node. ServerTLS must demand a
@@ -62,9 +62,9 @@ type Config struct {
 	// connection, and even if the connection is then refused. It must not block, and may be nil.
 	OnHandshake func(Handshake)
 
-	// Ended is called whenever a stream that a peer opened has ended. It must not
+	// OnInboundClosed is called whenever a stream that a peer opened has ended. It must not
 	// block, and may be nil.
-	Ended func()
+	OnInboundClosed func()
 
 	// HandshakeTimeout is how long TLS and the preface may take together.
 	HandshakeTimeout time.Duration
@@ -80,7 +80,7 @@ type Config struct {
 func DefaultConfig() Config {
 	return Config{
 		Dial:             DialTCP,
-		Level:            func() fsm.Format { return 0 },
+		ClusterVersion:   func() fsm.Format { return 0 },
 		HandshakeTimeout: 5 * time.Second,
 		MaxHandshakes:    64,
 		MaxStreams:       1024,
@@ -97,7 +97,7 @@ func (c Config) Validate() error {
 	}{
 		{c.Listener == nil, "no listener"},
 		{c.Dial == nil, "no way to dial"},
-		{c.Level == nil, "nobody to ask for the level"},
+		{c.ClusterVersion == nil, "nobody to ask for the level"},
 		{len(c.ID) > maxPrefaceText || strings.Contains(string(c.ID), "@"), "a server id must not contain @, nor be longer than 255 bytes"},
 		{len(c.ClusterID) > maxPrefaceText, "the cluster id is longer than 255 bytes"},
 		{(c.ServerTLS == nil) != (c.ClientTLS == nil), "TLS for one end only"},

@@ -20,11 +20,11 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// shake secures a new connection and establishes who is at its ends. want is
+// handshake secures a new connection and establishes who is at its ends. want is
 // empty at the accepting end. The connection is closed if that fails.
-func (s *Layer) shake(raw net.Conn, want raft.ServerID, why purpose) (_ net.Conn, theirs hello, err error) {
+func (s *Layer) handshake(raw net.Conn, want raft.ServerID, why purpose) (_ net.Conn, theirs hello, err error) {
 	c := &stream{Conn: raw, raw: raw, layer: s, accepted: want == ""}
-	mine := hello{newest: fsm.NewestFormat, level: s.cfg.Level(), cluster: s.cfg.Cluster, from: s.cfg.ID, to: want, purpose: why}
+	mine := hello{newest: fsm.NewestFormat, clusterVersion: s.cfg.ClusterVersion(), cluster: s.cfg.Cluster, from: s.cfg.ID, to: want, purpose: why}
 	if s.cfg.OwnInfo != nil {
 		mine.info = string(s.cfg.OwnInfo())
 	}
@@ -57,14 +57,14 @@ func (s *Layer) shake(raw net.Conn, want raft.ServerID, why purpose) (_ net.Conn
 			return
 		}
 		theirs.authentic = true
-		if s.cfg.TooOld != nil && theirs.level > mine.newest {
-			s.cfg.TooOld(theirs.level)
+		if s.cfg.OnTooOld != nil && theirs.clusterVersion > mine.newest {
+			s.cfg.OnTooOld(theirs.clusterVersion)
 		}
-		if s.cfg.Outlived != nil && ident.Supersedes(theirs.clusterID, mine.clusterID) {
-			s.cfg.Outlived(theirs.clusterID)
+		if s.cfg.OnSuperseded != nil && ident.Supersedes(theirs.clusterID, mine.clusterID) {
+			s.cfg.OnSuperseded(theirs.clusterID)
 		}
 	}()
-	theirs, err = introduce(c.Conn, mine, func(theirs hello) string { return judge(mine, theirs, cert) })
+	theirs, err = negotiate(c.Conn, mine, func(theirs hello) string { return refusalReason(mine, theirs, cert) })
 	if err != nil {
 		return nil, theirs, err
 	}
@@ -117,7 +117,7 @@ func (s *Layer) exchangeHellos(ctx context.Context, id raft.ServerID, hostport s
 		return hello{}, err
 	}
 	defer context.AfterFunc(ctx, func() { _ = raw.Close() })()
-	c, theirs, err := s.shake(raw, id, why)
+	c, theirs, err := s.handshake(raw, id, why)
 	if err == nil {
 		_ = c.Close() // nothing is left to send
 	}
@@ -159,9 +159,9 @@ func (s *Layer) secure(c *stream, want raft.ServerID) (*x509.Certificate, error)
 	return peer[0], nil
 }
 
-// judge returns why this node will not talk to a peer, or "". cert is nil
+// refusalReason returns why this node will not talk to a peer, or "". cert is nil
 // without TLS.
-func judge(mine, theirs hello, cert *x509.Certificate) string {
+func refusalReason(mine, theirs hello, cert *x509.Certificate) string {
 	if err := access.CheckLabel("node", ident.NodeName(theirs.from)); err != nil {
 		return err.Error()
 	}
@@ -169,17 +169,17 @@ func judge(mine, theirs hello, cert *x509.Certificate) string {
 	case theirs.cluster != mine.cluster:
 		return fmt.Sprintf("%s is of cluster %q, %s of %q", theirs.from, theirs.cluster, mine.from, mine.cluster)
 	case theirs.clusterID != "" && mine.clusterID != "" && theirs.clusterID != mine.clusterID:
-		return differ(mine, theirs)
+		return identityMismatchMessage(mine, theirs)
 	case theirs.from == mine.from:
 		return fmt.Sprintf("both ends are %s", mine.from)
 	case mine.to != "" && theirs.from != mine.to:
 		return fmt.Sprintf("this is %s, not %s", theirs.from, mine.to)
 	case mine.to == "" && theirs.to != mine.from:
 		return fmt.Sprintf("this is %s, not %s", mine.from, theirs.to)
-	case theirs.newest < mine.level:
-		return outdated(theirs.from, theirs.newest, mine.level)
-	case mine.newest < theirs.level:
-		return outdated(mine.from, mine.newest, theirs.level)
+	case theirs.newest < mine.clusterVersion:
+		return outdatedMessage(theirs.from, theirs.newest, mine.clusterVersion)
+	case mine.newest < theirs.clusterVersion:
+		return outdatedMessage(mine.from, mine.newest, theirs.clusterVersion)
 	case !certified(theirs, cert):
 		return fmt.Sprintf("the certificate of %s is for %s, not for %s",
 			theirs.from, strings.Join(cert.DNSNames, ", "), access.NodeName(ident.NodeName(theirs.from), theirs.cluster))
@@ -193,13 +193,13 @@ func certified(theirs hello, cert *x509.Certificate) bool {
 	return cert == nil || slices.Contains(cert.DNSNames, access.NodeName(ident.NodeName(theirs.from), theirs.cluster))
 }
 
-// outdated says that a node cannot take part any more.
-func outdated(who raft.ServerID, newest, level fsm.Format) string {
-	return fmt.Sprintf("%s reads log formats up to %d, the cluster has level %d: upgrade it", who, newest, level)
+// outdatedMessage says that a node cannot take part any more.
+func outdatedMessage(who raft.ServerID, newest, version fsm.Format) string {
+	return fmt.Sprintf("%s reads log formats up to %d, the cluster has level %d: upgrade it", who, newest, version)
 }
 
-// differ says why nodes of two lineages do not talk to each other.
-func differ(mine, theirs hello) string {
+// identityMismatchMessage says why nodes of two lineages do not talk to each other.
+func identityMismatchMessage(mine, theirs hello) string {
 	switch {
 	case ident.Supersedes(mine.clusterID, theirs.clusterID):
 		return ident.SupersededMessage(theirs.from, mine.clusterID)

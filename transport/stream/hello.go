@@ -20,15 +20,15 @@ import (
 // not. Strings have a length byte before them, the numbers are one byte each.
 // Only info has two length bytes, in big-endian order.
 type hello struct {
-	newest    fsm.Format    // log format that the speaker reads
-	level     fsm.Format    // of the cluster, as far as the speaker knows; 0 if it does not
-	cluster   string        // the name that people gave
-	clusterID string        // the one in the first entry of the log; empty while not known
-	from      raft.ServerID // who speaks
-	to        raft.ServerID // whom the dialler wants; empty from the other end
-	purpose   purpose       // why the connection was opened; only the dialler sets it
-	signature string        // see hello.sign; empty without Config.Secrets
-	info      string        // the result of the speaker's Config.OwnInfo
+	newest         fsm.Format    // log format that the speaker reads
+	clusterVersion fsm.Format    // of the cluster, as far as the speaker knows; 0 if it does not
+	cluster        string        // the name that people gave
+	clusterID      string        // the one in the first entry of the log; empty while not known
+	from           raft.ServerID // who speaks
+	to             raft.ServerID // whom the dialler wants; empty from the other end
+	purpose        purpose       // why the connection was opened; only the dialler sets it
+	signature      string        // see hello.sign; empty without Config.Secrets
+	info           string        // the result of the speaker's Config.OwnInfo
 
 	// authentic is not sent. The handshake sets it if the speaker is a node of a cluster with this name, and has the
 	// certificate or the secret that this node demands. The connection may still be refused, for example because the
@@ -60,7 +60,7 @@ var errNotPeer = errors.New("not a tkcoord node, or one of another protocol vers
 
 func (h hello) appendTo(b []byte) []byte {
 	b = append(b, prefaceMagic...)
-	b = append(b, prefaceVersion, byte(h.newest), byte(h.level), byte(h.purpose))
+	b = append(b, prefaceVersion, byte(h.newest), byte(h.clusterVersion), byte(h.purpose))
 	for _, s := range []string{h.cluster, h.clusterID, string(h.from), string(h.to), h.signature} {
 		b = appendText(b, s)
 	}
@@ -113,7 +113,7 @@ func readHello(r io.Reader) (hello, error) {
 		return hello{}, err
 	}
 	return hello{
-		newest: fsm.Format(numbers[0]), level: fsm.Format(numbers[1]), purpose: purpose(numbers[2]),
+		newest: fsm.Format(numbers[0]), clusterVersion: fsm.Format(numbers[1]), purpose: purpose(numbers[2]),
 		cluster: text[0], clusterID: text[1], from: raft.ServerID(text[2]), to: raft.ServerID(text[3]),
 		signature: text[4], info: string(info),
 	}, nil
@@ -131,14 +131,14 @@ func readText(r io.Reader) (string, error) {
 	return string(text), nil
 }
 
-// introduce exchanges hellos and refusals with the other end, and returns its
+// negotiate exchanges hellos and refusals with the other end, and returns its
 // hello, also with an error. judge returns why this end refuses the other, or
 // "".
 //
 // NB: both ends write before they read, so the connection must have a buffer
 // for both messages. Each end reads the other's refusal even if it refuses
 // itself: closing the connection earlier could destroy that message on its way.
-func introduce(conn io.ReadWriter, mine hello, judge func(hello) string) (hello, error) {
+func negotiate(conn io.ReadWriter, mine hello, check func(hello) string) (hello, error) {
 	if _, err := conn.Write(mine.appendTo(nil)); err != nil {
 		return hello{}, err
 	}
@@ -146,7 +146,7 @@ func introduce(conn io.ReadWriter, mine hello, judge func(hello) string) (hello,
 	if err != nil {
 		return hello{}, err
 	}
-	reason := judge(theirs)
+	reason := check(theirs)
 	if _, err := conn.Write(appendText(nil, reason)); err != nil {
 		return theirs, err
 	}

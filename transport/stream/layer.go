@@ -30,11 +30,11 @@ type Layer struct {
 	addr  net.Addr
 	slots chan struct{} // one token per handshake under way
 
-	ready  chan net.Conn // to Accept
-	failed chan error    // likewise, from the listener
-	done   chan struct{} // closed by Close
-	work   sync.WaitGroup
-	noise  rate.Sometimes // refusals in the log
+	ready      chan net.Conn // to Accept
+	failed     chan error    // likewise, from the listener
+	done       chan struct{} // closed by Close
+	work       sync.WaitGroup
+	refusalLog rate.Sometimes // refusals in the log
 
 	mu        sync.Mutex // guards the rest
 	accepting bool
@@ -50,15 +50,15 @@ func NewLayer(c Config) (*Layer, error) {
 		return nil, fmt.Errorf("raft streams: %w", err)
 	}
 	s := &Layer{
-		cfg:       c,
-		addr:      c.Listener.Addr(),
-		slots:     make(chan struct{}, c.MaxHandshakes),
-		ready:     make(chan net.Conn),
-		failed:    make(chan error),
-		done:      make(chan struct{}),
-		noise:     rate.Sometimes{First: 10, Interval: time.Second},
-		clusterID: c.ClusterID,
-		streams:   make(map[*stream]struct{}),
+		cfg:        c,
+		addr:       c.Listener.Addr(),
+		slots:      make(chan struct{}, c.MaxHandshakes),
+		ready:      make(chan net.Conn),
+		failed:     make(chan error),
+		done:       make(chan struct{}),
+		refusalLog: rate.Sometimes{First: 10, Interval: time.Second},
+		clusterID:  c.ClusterID,
+		streams:    make(map[*stream]struct{}),
 	}
 	if c.Advertise != "" {
 		s.addr = advertised(c.Advertise)
@@ -102,11 +102,11 @@ func (c *stream) Close() error {
 	if c.stopWatch != nil {
 		c.stopWatch()
 	}
-	told := open && c.accepted && c.peer != nil && c.layer.cfg.Ended != nil
+	notify := open && c.accepted && c.peer != nil && c.layer.cfg.OnInboundClosed != nil
 	c.layer.mu.Unlock()
 	err := c.Conn.Close()
-	if told {
-		c.layer.cfg.Ended()
+	if notify {
+		c.layer.cfg.OnInboundClosed()
 	}
 	return err
 }
@@ -123,12 +123,12 @@ func (s *Layer) HasInbound(id raft.ServerID) bool {
 	return false
 }
 
-// itself is the address of a node for itself.
-const itself = "itself"
+// selfAddress is the address of a node for itself.
+const selfAddress = "itself"
 
-// toSelf opens a stream from this node to itself, without a network. The node uses
+// dialSelf opens a stream from this node to itself, without a network. The node uses
 // it to make its own raft call an election.
-func (s *Layer) toSelf() (net.Conn, error) {
+func (s *Layer) dialSelf() (net.Conn, error) {
 	here, there := net.Pipe()
 	ends := [2]*stream{{Conn: here, raw: here, layer: s}, {Conn: there, raw: there, layer: s}}
 	for _, c := range ends {
@@ -171,8 +171,8 @@ func (s *Layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 	if _, replaced := ident.Replacement(raft.Server{Address: raft.ServerAddress(hostport)}); replaced {
 		return nil, fmt.Errorf("dial %s: %s", id, hostport)
 	}
-	if hostport == itself {
-		return s.toSelf()
+	if hostport == selfAddress {
+		return s.dialSelf()
 	}
 	if timeout <= 0 || timeout > dialTimeout {
 		timeout = dialTimeout
@@ -181,7 +181,7 @@ func (s *Layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 	if err != nil {
 		return nil, err
 	}
-	c, _, err := s.shake(raw, id, purposeRaft)
+	c, _, err := s.handshake(raw, id, purposeRaft)
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w", address, err)
 	}
@@ -217,17 +217,17 @@ func (s *Layer) acceptLoop() {
 			case <-s.done:
 				return
 			}
-		case !s.room():
-			s.refused(raw, hello{}, errors.New("too many connections"))
+		case !s.acquireSlot():
+			s.logRefusal(raw, hello{}, errors.New("too many connections"))
 			raw.Close()
 		default:
-			s.work.Go(func() { s.receive(raw) })
+			s.work.Go(func() { s.handleInbound(raw) })
 		}
 	}
 }
 
-// room takes a slot for a handshake, if there is one and a stream may be added.
-func (s *Layer) room() bool {
+// acquireSlot takes a slot for a handshake, if there is one and a stream may be added.
+func (s *Layer) acquireSlot() bool {
 	s.mu.Lock()
 	full := len(s.streams) >= s.cfg.MaxStreams
 	s.mu.Unlock()
@@ -242,12 +242,12 @@ func (s *Layer) room() bool {
 	}
 }
 
-// receive shakes hands with a peer that dialled, and gives up its slot.
-func (s *Layer) receive(raw net.Conn) {
+// handleInbound shakes hands with a peer that dialled, and gives up its slot.
+func (s *Layer) handleInbound(raw net.Conn) {
 	if tcp, ok := raw.(*net.TCPConn); ok {
 		_ = tcp.SetKeepAliveConfig(keepAlive)
 	}
-	c, theirs, err := s.shake(raw, "", purposeRaft)
+	c, theirs, err := s.handshake(raw, "", purposeRaft)
 	<-s.slots
 	if theirs.authentic && s.cfg.OnHandshake != nil {
 		// NB: before raft gets the connection, so that a new leader's address is already known
@@ -263,7 +263,7 @@ func (s *Layer) receive(raw net.Conn) {
 		return
 	}
 	if err != nil {
-		s.refused(raw, theirs, err)
+		s.logRefusal(raw, theirs, err)
 		return
 	}
 	select {
@@ -273,14 +273,14 @@ func (s *Layer) receive(raw net.Conn) {
 	}
 }
 
-// refused logs a connection that came to nothing. The other end has the reason
+// logRefusal logs a connection that came to nothing. The other end has the reason
 // from its Dial. A peer that leaves without a word is a probe.
-func (s *Layer) refused(raw net.Conn, theirs hello, err error) {
+func (s *Layer) logRefusal(raw net.Conn, theirs hello, err error) {
 	if errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
 		s.cfg.Log.Debug("raft connection without a handshake", "remote", raw.RemoteAddr().String())
 		return
 	}
-	s.noise.Do(func() {
+	s.refusalLog.Do(func() {
 		s.cfg.Log.Warn("raft connection refused", "remote", raw.RemoteAddr().String(), "peer", string(theirs.from), "err", err)
 	})
 }

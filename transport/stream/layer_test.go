@@ -182,16 +182,16 @@ func TestStreamJudge(t *testing.T) {
 		{"dialler, all well", hello{cluster: "test", from: "n1", to: "n2"}, with(func(h *hello) { h.to = "" }), ""},
 		{"dialler, another answers", hello{cluster: "test", from: "n1", to: "n3"}, with(func(h *hello) { h.to = "" }),
 			"this is n2, not n3"},
-		{"too old for the level", hello{cluster: "test", from: "n1", newest: 3, level: 3}, with(func(h *hello) { h.newest = 2 }),
+		{"too old for the level", hello{cluster: "test", from: "n1", newest: 3, clusterVersion: 3}, with(func(h *hello) { h.newest = 2 }),
 			"n2 reads log formats up to 2, the cluster has level 3: upgrade it"},
-		{"this node is too old", hello{cluster: "test", from: "n1", newest: 2, level: 2}, with(func(h *hello) { h.newest, h.level = 3, 3 }),
+		{"this node is too old", hello{cluster: "test", from: "n1", newest: 2, clusterVersion: 2}, with(func(h *hello) { h.newest, h.clusterVersion = 3, 3 }),
 			"n1 reads log formats up to 2, the cluster has level 3: upgrade it"},
-		{"newer than the level", hello{cluster: "test", from: "n1", newest: 2, level: 2},
-			with(func(h *hello) { h.newest, h.level = 3, 2 }), ""},
+		{"newer than the level", hello{cluster: "test", from: "n1", newest: 2, clusterVersion: 2},
+			with(func(h *hello) { h.newest, h.clusterVersion = 3, 2 }), ""},
 		{"no name", n1, with(func(h *hello) { h.from = "" }), `node "": use`},
 		{"no proper name", n1, with(func(h *hello) { h.from = "n2.prod" }), `node "n2.prod": use`},
 	} {
-		if got := judge(tt.mine, tt.theirs, nil); !strings.HasPrefix(got, tt.want) || tt.want == "" && got != "" {
+		if got := refusalReason(tt.mine, tt.theirs, nil); !strings.HasPrefix(got, tt.want) || tt.want == "" && got != "" {
 			t.Errorf("%s: judge = %q, want %q", tt.name, got, tt.want)
 		}
 	}

@@ -65,9 +65,9 @@ func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logg
 	}
 }
 
-// dialled is the address under which the inner transport knows a server; its
+// dialAddress is the address under which the inner transport knows a server; its
 // pool of connections is by these.
-func (t *Transport) dialled(id raft.ServerID, configured raft.ServerAddress) raft.ServerAddress {
+func (t *Transport) dialAddress(id raft.ServerID, configured raft.ServerAddress) raft.ServerAddress {
 	if _, replaced := ident.Replacement(raft.Server{Address: configured}); t.addresses != nil && !replaced {
 		if a, err := t.addresses.ServerAddr(id); err == nil {
 			configured = a
@@ -76,9 +76,9 @@ func (t *Transport) dialled(id raft.ServerID, configured raft.ServerAddress) raf
 	return target(id, configured)
 }
 
-// errStandIn: the log was compacted while the leader read entries to send. Raft
+// errBoundaryEntry: the log was compacted while the leader read entries to send. Raft
 // tries again, finds the entry before gone as well, and sends the snapshot.
-var errStandIn = errors.New("entry is in the snapshot only")
+var errBoundaryEntry = errors.New("entry is in the snapshot only")
 
 // AppendEntries implements raft.Transport, as do the methods below.
 func (t *Transport) AppendEntries(
@@ -86,12 +86,12 @@ func (t *Transport) AppendEntries(
 ) error {
 	for _, e := range args.Entries {
 		if e.Type == store.BoundaryEntry {
-			return errStandIn
+			return errBoundaryEntry
 		}
 	}
 	trim(args)
-	return t.Note(id, args, resp, func() error {
-		return t.NetworkTransport.AppendEntries(id, t.dialled(id, address), args, resp)
+	return t.Track(id, args, resp, func() error {
+		return t.NetworkTransport.AppendEntries(id, t.dialAddress(id, address), args, resp)
 	})
 }
 
@@ -120,28 +120,28 @@ func trim(args *raft.AppendEntriesRequest) {
 func (t *Transport) RequestVote(
 	id raft.ServerID, address raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse,
 ) error {
-	return t.NetworkTransport.RequestVote(id, t.dialled(id, address), args, resp)
+	return t.NetworkTransport.RequestVote(id, t.dialAddress(id, address), args, resp)
 }
 
 // RequestPreVote implements raft.WithPreVote.
 func (t *Transport) RequestPreVote(
 	id raft.ServerID, address raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse,
 ) error {
-	return t.NetworkTransport.RequestPreVote(id, t.dialled(id, address), args, resp)
+	return t.NetworkTransport.RequestPreVote(id, t.dialAddress(id, address), args, resp)
 }
 
 func (t *Transport) InstallSnapshot(
 	id raft.ServerID, address raft.ServerAddress, args *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader,
 ) error {
-	return t.NetworkTransport.InstallSnapshot(id, t.dialled(id, address), args, resp, data)
+	return t.NetworkTransport.InstallSnapshot(id, t.dialAddress(id, address), args, resp, data)
 }
 
 func (t *Transport) TimeoutNow(
 	id raft.ServerID, address raft.ServerAddress, args *raft.TimeoutNowRequest, resp *raft.TimeoutNowResponse,
 ) error {
-	at := t.dialled(id, address)
+	at := t.dialAddress(id, address)
 	if id == t.stream.cfg.ID {
-		at = target(id, itself)
+		at = target(id, selfAddress)
 	}
 	return t.NetworkTransport.TimeoutNow(id, at, args, resp)
 }

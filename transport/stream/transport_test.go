@@ -183,7 +183,7 @@ func TestRaftTransportKeepsStandIn(t *testing.T) {
 		}
 		return n1.AppendEntries("n2", n2.LocalAddr(), req, &raft.AppendEntriesResponse{})
 	}
-	if err := send(raft.LogCommand, store.BoundaryEntry, raft.LogCommand); err != errStandIn || n1.Acknowledged("n2", 3, round) {
+	if err := send(raft.LogCommand, store.BoundaryEntry, raft.LogCommand); err != errBoundaryEntry || n1.Acknowledged("n2", 3, round) {
 		t.Errorf("AppendEntries with the stand-in = %v, want errStandIn and no acknowledgement", err)
 	}
 	if err := send(raft.LogCommand, raft.LogNoop); err != nil || !n1.Acknowledged("n2", 3, round) {

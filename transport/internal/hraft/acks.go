@@ -24,17 +24,17 @@ type Acks struct {
 
 	mu    sync.Mutex // guards the rest
 	term  uint64
-	heard map[raft.ServerID]uint64 // in term, the newest round in which a request was sent that was acknowledged
+	acked map[raft.ServerID]uint64 // in term, the newest round in which a request was sent that was acknowledged
 }
 
 // Begin starts a round: a request that is sent from now on belongs to it, or to
 // a later one.
 func (a *Acks) Begin() uint64 { return a.round.Add(1) }
 
-// Note runs send, which sends one request to append to a peer, and takes note
+// Track runs send, which sends one request to append to a peer, and takes note
 // of the answer. A peer that answers in the request's term has not voted in a
 // later one. It does not matter whether it could append.
-func (a *Acks) Note(peer raft.ServerID, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse, send func() error) error {
+func (a *Acks) Track(peer raft.ServerID, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse, send func() error) error {
 	round := a.round.Load() // NB: before sending
 	if err := send(); err != nil {
 		return err
@@ -45,10 +45,10 @@ func (a *Acks) Note(peer raft.ServerID, req *raft.AppendEntriesRequest, resp *ra
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if req.Term > a.term {
-		a.term, a.heard = req.Term, make(map[raft.ServerID]uint64)
+		a.term, a.acked = req.Term, make(map[raft.ServerID]uint64)
 	}
 	if req.Term == a.term {
-		a.heard[peer] = max(a.heard[peer], round)
+		a.acked[peer] = max(a.acked[peer], round)
 	}
 	return nil
 }
@@ -58,5 +58,5 @@ func (a *Acks) Note(peer raft.ServerID, req *raft.AppendEntriesRequest, resp *ra
 func (a *Acks) Acknowledged(peer raft.ServerID, term, round uint64) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.term == term && a.heard[peer] >= round
+	return a.term == term && a.acked[peer] >= round
 }

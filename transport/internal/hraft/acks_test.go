@@ -19,21 +19,21 @@ func TestAcks(t *testing.T) {
 		want bool // that n2 acknowledged the last round in term 4
 	}{
 		{"nothing sent", func(a *Acks) error { a.Begin(); return nil }, false},
-		{"acknowledged", func(a *Acks) error { a.Begin(); return a.Note("n2", req(4), &resp, answer(&resp, 4)) }, true},
+		{"acknowledged", func(a *Acks) error { a.Begin(); return a.Track("n2", req(4), &resp, answer(&resp, 4)) }, true},
 		{"refused for its log, in our term", func(a *Acks) error {
 			a.Begin()
-			return a.Note("n2", req(4), &resp, func() error { resp = raft.AppendEntriesResponse{Term: 4, Success: false}; return nil })
+			return a.Track("n2", req(4), &resp, func() error { resp = raft.AppendEntriesResponse{Term: 4, Success: false}; return nil })
 		}, true},
-		{"refused for a newer term", func(a *Acks) error { a.Begin(); return a.Note("n2", req(4), &resp, answer(&resp, 5)) }, false},
-		{"acknowledged another leadership", func(a *Acks) error { a.Begin(); return a.Note("n2", req(3), &resp, answer(&resp, 3)) }, false},
-		{"by another peer", func(a *Acks) error { a.Begin(); return a.Note("n3", req(4), &resp, answer(&resp, 4)) }, false},
-		{"before the round", func(a *Acks) error { defer a.Begin(); return a.Note("n2", req(4), &resp, answer(&resp, 4)) }, false},
+		{"refused for a newer term", func(a *Acks) error { a.Begin(); return a.Track("n2", req(4), &resp, answer(&resp, 5)) }, false},
+		{"acknowledged another leadership", func(a *Acks) error { a.Begin(); return a.Track("n2", req(3), &resp, answer(&resp, 3)) }, false},
+		{"by another peer", func(a *Acks) error { a.Begin(); return a.Track("n3", req(4), &resp, answer(&resp, 4)) }, false},
+		{"before the round", func(a *Acks) error { defer a.Begin(); return a.Track("n2", req(4), &resp, answer(&resp, 4)) }, false},
 		{"sent before the round, answered in it", func(a *Acks) error {
-			return a.Note("n2", req(4), &resp, func() error { a.Begin(); return answer(&resp, 4)() })
+			return a.Track("n2", req(4), &resp, func() error { a.Begin(); return answer(&resp, 4)() })
 		}, false},
 		{"a late answer of an older term", func(a *Acks) error {
 			a.Begin()
-			return errors.Join(a.Note("n2", req(4), &resp, answer(&resp, 4)), a.Note("n2", req(3), &resp, answer(&resp, 3)))
+			return errors.Join(a.Track("n2", req(4), &resp, answer(&resp, 4)), a.Track("n2", req(3), &resp, answer(&resp, 3)))
 		}, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -49,7 +49,7 @@ func TestAcks(t *testing.T) {
 	var a Acks
 	a.Begin()
 	lost := errors.New("lost")
-	if err := a.Note("n2", req(4), &resp, func() error { resp.Term = 4; return lost }); err != lost || a.Acknowledged("n2", 4, 1) {
+	if err := a.Track("n2", req(4), &resp, func() error { resp.Term = 4; return lost }); err != lost || a.Acknowledged("n2", 4, 1) {
 		t.Errorf("note of a request that failed = %v, acknowledged; want its error and nothing noted", err)
 	}
 }

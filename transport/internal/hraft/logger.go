@@ -46,8 +46,8 @@ var routine = map[string]bool{
 	"failed to decode incoming command":         true,
 }
 
-// about are the attributes of raft's log lines that name a peer.
-var about = map[string]bool{"target": true, "from": true, "candidate": true, "peer": true}
+// peerAttrs are the attributes of raft's log lines that name a peer.
+var peerAttrs = map[string]bool{"target": true, "from": true, "candidate": true, "peer": true}
 
 // raftLevel maps raft's levels to ours. Raft logs as errors what it will try
 // again by itself, such as a peer that does not answer. Nobody has to act on
@@ -73,7 +73,7 @@ func (s raftSink) Accept(_ string, level hclog.Level, msg string, args ...any) {
 	key := msg
 	for i, a := range args {
 		if i%2 == 1 {
-			if k, _ := args[i-1].(string); about[k] {
+			if k, _ := args[i-1].(string); peerAttrs[k] {
 				key += fmt.Sprint(" ", a)
 			}
 		}

@@ -98,7 +98,7 @@ func (m *Transport) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (ra
 func (m *Transport) AppendEntries(
 	id raft.ServerID, target raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
 ) error {
-	return m.Acks.Note(id, args, resp, func() error {
+	return m.Acks.Track(id, args, resp, func() error {
 		err := m.InmemTransport.AppendEntries(id, target, args, resp)
 		m.mu.Lock()
 		hold := m.held[id]

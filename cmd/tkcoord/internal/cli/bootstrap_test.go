@@ -89,11 +89,11 @@ func (n *realNode) start() *realNode {
 // bootstrapNodes makes one cluster of nodes, with some policies.
 func bootstrapNodes(t testing.TB, policies []policy.Policy, nodes ...*realNode) {
 	t.Helper()
-	f := transport.Founding{Settings: fsm.DefaultSettings(), Policies: policies}
+	f := transport.BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: policies}
 	for _, n := range nodes {
 		f.Nodes = append(f.Nodes, n.cfg.GRPCAddress)
 	}
-	if _, err := nodes[0].Node().Found(t.Context(), f); err != nil {
+	if _, err := nodes[0].Node().Bootstrap(t.Context(), f); err != nil {
 		t.Fatal(err)
 	}
 }

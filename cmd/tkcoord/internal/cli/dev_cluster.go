@@ -106,8 +106,8 @@ func startDevCluster(ctx context.Context, o *devOptions, place devPosition, dir 
 func (c *devCluster) bootstrap(ctx context.Context, policies []policy.Policy) error {
 	ctx, cancel := context.WithTimeout(ctx, bootstrapTimeout)
 	defer cancel()
-	f := transport.Founding{Settings: fsm.DefaultSettings(), Policies: policies, Nodes: c.addresses()}
-	_, err := c.members[0].server.Node().Found(ctx, f)
+	f := transport.BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: policies, Nodes: c.addresses()}
+	_, err := c.members[0].server.Node().Bootstrap(ctx, f)
 	return err
 }
 

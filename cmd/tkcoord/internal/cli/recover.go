@@ -82,7 +82,7 @@ func (r *recoveryPlan) resolveDataDir(cmd *cobra.Command) {
 }
 
 func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefore uint64, dryRun bool) (err error) {
-	offline, err := transport.OpenRemains(r.data, stopBefore, slog.New(slog.DiscardHandler))
+	offline, err := transport.OpenOfflineStore(r.data, stopBefore, slog.New(slog.DiscardHandler))
 	if err != nil {
 		return explainRecoveryError(err)
 	}
@@ -157,13 +157,13 @@ func explainRecoveryError(err error) error {
 		return hint(err, "check the index, and run this on a node that halted at the entry")
 	case errors.Is(err, transport.ErrNoNode):
 		return hint(err, "--data must be the data directory of tkcoord serve")
-	case errors.Is(err, transport.ErrRuns):
+	case errors.Is(err, transport.ErrNodeRunning):
 		return hint(err, "check with tkcoord status that the cluster is really lost, then stop the node")
 	}
 	return explainStartError(err)
 }
 
-func (a *cli) showRecovery(offline *transport.Remains, r *recoveryPlan, generation uint64, others []peerState) error {
+func (a *cli) showRecovery(offline *transport.OfflineStore, r *recoveryPlan, generation uint64, others []peerState) error {
 	t := &table{minWidth: labelWidth}
 	t.row("this node", offline.Server)
 	t.row("cluster", fmt.Sprintf("%s, generation %s", offline.Machine.ClusterID(), generationText(generation)))
@@ -203,7 +203,7 @@ type recoverReport struct {
 	Policies   []reopeningReport `json:"policies"`
 }
 
-func newRecoverReport(offline *transport.Remains, r *recoveryPlan, objections []string, done bool) recoverReport {
+func newRecoverReport(offline *transport.OfflineStore, r *recoveryPlan, objections []string, done bool) recoverReport {
 	return recoverReport{
 		Node: offline.Server, ClusterID: offline.Machine.ClusterID(), Generation: r.generation, LastIndex: offline.LastIndex,
 		LastTerm: offline.LastTerm,

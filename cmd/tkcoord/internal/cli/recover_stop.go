@@ -31,7 +31,7 @@ func haltHint(index uint64) string {
 
 // objectionToStopping returns why a recovery should not stop before the entry that --stop-before
 // names, or "" if the entry really halts this node. A mistyped index would discard good entries.
-func objectionToStopping(offline *transport.Remains) string {
+func objectionToStopping(offline *transport.OfflineStore) string {
 	if _, halts := haltingEntry(offline.ReplayThrough(offline.StopBefore)); halts {
 		return ""
 	}

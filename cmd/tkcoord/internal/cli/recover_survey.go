@@ -41,7 +41,7 @@ func (o peerState) String() string {
 
 // surveyPeers requests the status of all other members of the lost cluster, and of the nodes at the
 // client's addresses.
-func surveyPeers(ctx context.Context, c *client, offline *transport.Remains) []peerState {
+func surveyPeers(ctx context.Context, c *client, offline *transport.OfflineStore) []peerState {
 	var all []peerState
 	for _, m := range offline.Members {
 		if m.ServerID != offline.Server && m.RaftAddress != "" {
@@ -54,7 +54,7 @@ func surveyPeers(ctx context.Context, c *client, offline *transport.Remains) []p
 		o := &all[i]
 		asked.Go(func() {
 			o.running = isListening(ctx, o.raftAddress)
-			if grpc := offline.Doors[o.name]; grpc != "" {
+			if grpc := offline.Endpoints[o.name]; grpc != "" {
 				o.record(statusOfEach(ctx, c, []string{grpc})[0])
 			}
 		})
@@ -95,7 +95,7 @@ func isListening(ctx context.Context, address string) bool {
 
 // recoveryObjections returns the reasons why recovering the cluster from this node would be unsafe
 // or unnecessary. generation is the generation of the node's state before the recovery.
-func recoveryObjections(offline *transport.Remains, generation uint64, others []peerState) (why []string) {
+func recoveryObjections(offline *transport.OfflineStore, generation uint64, others []peerState) (why []string) {
 	object := func(format string, args ...any) { why = append(why, fmt.Sprintf(format, args...)) }
 	member := slices.ContainsFunc(offline.Members, func(m transport.BackupMember) bool { return m.ServerID == offline.Server })
 	if !member {

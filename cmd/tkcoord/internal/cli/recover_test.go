@@ -65,7 +65,7 @@ func TestObjections(t *testing.T) {
 		{name: "another cluster has the address", voters: "b c", others: map[string]*tkcoordv1.StatusResponse{"b": {ClusterId: "d"}}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			left := &transport.Remains{
+			left := &transport.OfflineStore{
 				Node: "a", Server: "a/1", LastIndex: 10, LastTerm: 3, Machine: m,
 				Members: []transport.BackupMember{{ServerID: "a/1", Voter: true}},
 			}

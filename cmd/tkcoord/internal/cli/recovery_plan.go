@@ -57,7 +57,7 @@ func (r *recoveryPlan) auditNote(what, node string) fsm.AuditNote {
 func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) error {
 	r.wall, r.clockBefore = clock.Millis(time.Now().UnixMilli()), m.Now()
 	r.generation = m.NextGeneration(r.wall)
-	if err := transport.Renew(m, last, fsm.Recover{
+	if err := transport.ApplyRecovery(m, last, fsm.Recover{
 		Generation: r.generation,
 		To:         r.wall,
 		Learn:      r.learn,

@@ -24,7 +24,7 @@ func errExists(path string) error {
 // temporary file.
 type downloadedSnapshot struct {
 	file *os.File
-	head transport.BackupHead
+	head transport.BackupHeader
 	size int64
 }
 

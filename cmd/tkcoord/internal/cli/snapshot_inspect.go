@@ -41,15 +41,15 @@ The whole file is read. The exit code is 1 if it is damaged.`,
 
 // readSnapshot reads and verifies a file that tkcoord snapshot save wrote. It returns the header,
 // the restored state and the size in bytes.
-func readSnapshot(path string) (transport.BackupHead, *fsm.Machine, int64, error) {
+func readSnapshot(path string) (transport.BackupHeader, *fsm.Machine, int64, error) {
 	f, err := os.Open(path)
 	if err != nil {
-		return transport.BackupHead{}, nil, 0, err
+		return transport.BackupHeader{}, nil, 0, err
 	}
 	defer f.Close()
 	info, err := f.Stat()
 	if err != nil {
-		return transport.BackupHead{}, nil, 0, err
+		return transport.BackupHeader{}, nil, 0, err
 	}
 	head, m, err := transport.ReadBackup(f)
 	if errors.Is(err, transport.ErrBackup) {
@@ -62,7 +62,7 @@ func readSnapshot(path string) (transport.BackupHead, *fsm.Machine, int64, error
 type snapshotReport struct {
 	File string `json:"file"`
 	Size int64  `json:"bytes"`
-	transport.BackupHead
+	transport.BackupHeader
 	// Checksum is always "right", because a damaged snapshot causes an error instead of a report.
 	Checksum string   `json:"checksum"`
 	Policies []string `json:"policies,omitempty"`
@@ -70,8 +70,8 @@ type snapshotReport struct {
 	Edges    int      `json:"edges,omitempty"`
 }
 
-func newSnapshotReport(path string, h transport.BackupHead, size int64) *snapshotReport {
-	return &snapshotReport{File: path, Size: size, BackupHead: h, Checksum: "right"}
+func newSnapshotReport(path string, h transport.BackupHeader, size int64) *snapshotReport {
+	return &snapshotReport{File: path, Size: size, BackupHeader: h, Checksum: "right"}
 }
 
 // addContents adds the policy names and the numbers of budgets and edges in m to the report.
@@ -90,7 +90,7 @@ func (r *snapshotReport) table(now time.Time) *table {
 		formatSeconds(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
 	t.row("clock", formatMillis(int64(r.Clock)))
 	t.row("entry", r.Index)
-	t.row("version", r.Level)
+	t.row("version", r.ClusterVersion)
 	t.row("members", memberNames(r.Members))
 	t.row("holds", fmt.Sprintf("%d budgets, %d edges", r.Budgets, r.Edges))
 	t.row("policies", strings.Join(r.Policies, ", "))

@@ -57,7 +57,7 @@ data than the snapshot.`,
 }
 
 func (a *cli) restore(ctx context.Context, path, node string, r *recoveryPlan) error {
-	if err := transport.Vacant(r.data); errors.Is(err, transport.ErrInUse) {
+	if err := transport.CheckVacant(r.data); errors.Is(err, transport.ErrInUse) {
 		return hint(err, "if a node is left, see tkcoord recover; if not, clear the directory")
 	} else if err != nil {
 		return err

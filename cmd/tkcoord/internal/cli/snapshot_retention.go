@@ -22,7 +22,7 @@ const snapshotSuffix = ".snap"
 // A storedSnapshot is a snapshot file in a directory.
 type storedSnapshot struct {
 	path    string
-	head    transport.BackupHead
+	head    transport.BackupHeader
 	modTime time.Time
 }
 
