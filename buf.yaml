@@ -3,6 +3,6 @@ modules:
   - path: api/proto
 lint:
   use: [STANDARD]
-  except: [SERVICE_SUFFIX] # the doors are named by what they are for
+  except: [SERVICE_SUFFIX] # services are named after their purpose, without a suffix
 breaking:
   use: [WIRE_JSON]

@@ -124,7 +124,7 @@ func TestRestoreChecksContent(t *testing.T) {
 		}, "account \"x\" of policy \"tokens\""},
 		{"a meter that lent more than it served", func(m *Machine) {
 			m.tokens.meters.Edit(m.tableKey(policyOf(m, "tokens").statesID, []byte("k"))).Leased = 100
-		}, "of which 100 are lent"},
+		}, "of which 100 are leased"},
 		{"a slot that has ended", func(m *Machine) { slotOf(m).expiresAt = m.now }, "is over"},
 		{"a slot that lasts too long", func(m *Machine) { slotOf(m).expiresAt = m.now + SlotTTL + 1 }, "lasts too long"},
 		{"a slot of the future", func(m *Machine) { slotOf(m).start = m.now + 1 }, "has not begun"},
@@ -133,7 +133,7 @@ func TestRestoreChecksContent(t *testing.T) {
 			m.concurrency.slots.Put(m.concurrency.slotKey((m.index+1)<<positionBits), &s)
 		}, "entry to come"},
 		{"a slot of no guard", func(m *Machine) { slotOf(m).guard = policyOf(m, "rate").id }, "is not that of a guard"},
-		{"a slot out of none", func(m *Machine) { slotOf(m).inflightAtStart = 0 }, "one of 0"},
+		{"a slot out of none", func(m *Machine) { slotOf(m).inflightAtStart = 0 }, "in-flight count of 0"},
 		{"an answer that has ended", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now }, "is over"},
 		{"an answer for too long", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now + IdempotencyTTL + 1 }, "is kept too long"},
 		{"an answer of an entry to come", func(m *Machine) {

@@ -53,7 +53,7 @@ var meterTable = keyStateTable(tableSpec[meter]{
 	},
 	validate: func(_ *Machine, key string, x *meter) error {
 		if x.Leased < 0 || x.Leased > x.Served {
-			return fmt.Errorf("meter %q has served %d, of which %d are lent", key[4:], x.Served, x.Leased)
+			return fmt.Errorf("meter %q has served %d, of which %d are leased", key[4:], x.Served, x.Leased)
 		}
 		return nil
 	},

@@ -160,7 +160,7 @@ func (e *tokenEngine) checkLeased() error {
 			}
 			leased[at] += b.Outstanding()
 			if leased[at] > x.Leased || b.Window().End > x.End {
-				errs = append(errs, fmt.Errorf("budget %q of policy %q: %d are lent until %d, and its meter has %d until %d",
+				errs = append(errs, fmt.Errorf("budget %q of policy %q: %d are leased until %d, and its meter has %d until %d",
 					key, p.Name, leased[at], b.Window().End, x.Leased, x.End))
 			}
 		}

@@ -49,7 +49,7 @@ var poolTable = tableSpec[poolMeter]{
 	},
 	validate: func(_ *Machine, key string, x *poolMeter) error {
 		if id, ok := poolIDOf([]byte(key)); !ok || string(id) != x.pool.id || x.Leased < 0 || x.Leased > x.Served {
-			return fmt.Errorf("shared meter %q of pool %q has served %d, of which %d are lent", key, x.pool.id, x.Served, x.Leased)
+			return fmt.Errorf("shared meter %q of pool %q has served %d, of which %d are leased", key, x.pool.id, x.Served, x.Leased)
 		}
 		return nil
 	},

@@ -25,7 +25,7 @@ type client struct {
 	noCases bool
 	slow    bool     // each call is a process
 	lanes   []string // of shared traffic, by name
-	// run does the job and tells of what happens, line by line, until it is done.
+	// run does the job and reports what happens, line by line, until it is done.
 	run func(ctx context.Context, s *suite) error
 }
 
@@ -146,7 +146,7 @@ func (s *suite) addLine(l line) {
 	}
 }
 
-// answered returns how many calls had an answer, and a channel that is closed when
+// answered returns how many calls had a response, and a channel that is closed when
 // there are more.
 func (s *suite) answered() (int, <-chan struct{}) {
 	s.mu.Lock()

@@ -21,7 +21,7 @@ type lane struct {
 	Hold   int64  `json:"hold"`   // ms that a slot is held
 
 	limit int64
-	// counter: each reply tells how much of the budget is left after it, so that the
+	// counter: each reply reports how much of the budget is left after it, so that the
 	// replies can be put into an order.
 	counter bool
 }
@@ -49,7 +49,7 @@ type tally struct {
 	policy   string
 	limit    int64
 	admitted int64 // units that some client was told it may use
-	unknown  int64 // units of calls without an answer
+	unknown  int64 // units of calls without a response
 	denied   int   // calls
 	wrong    []string
 }
@@ -192,7 +192,7 @@ func (t *tally) ordered(allowed, denied []*call) {
 	}
 }
 
-// slots judges admissions and releases: never more are held than the ceiling, and
+// slots judges admissions and releases: never more are held than the limit, and
 // fencing tokens grow.
 func (t *tally) slots(calls []*call) {
 	releases := make(map[string]*call)

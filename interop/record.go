@@ -43,7 +43,7 @@ type decision struct {
 	Retry   int64 `json:"retry"` // ms
 }
 
-// A reply is the answer to any operation; those fields are set that the operation
+// A reply is the response to any operation; those fields are set that the operation
 // has.
 type reply struct {
 	Decision *decision  `json:"decision,omitempty"`
@@ -109,7 +109,7 @@ type event struct {
 // unavailable is the code of errors that say that nobody answered.
 const unavailable = "UNAVAILABLE"
 
-// interrupted reports whether a call got no answer from the cluster, so that it
+// interrupted reports whether a call got no response from the cluster, so that it
 // may or may not have taken effect: the client says so, or the node made a denial
 // up, which has no instant of reset.
 func (c *call) interrupted() bool {

@@ -18,13 +18,13 @@ type verdict struct {
 	calls         int
 	interrupted   int // calls
 	longest       time.Duration
-	outage        time.Duration // longest time from a call without an answer to the next with one
+	outage        time.Duration // longest time from a call without a response to the next with one
 	problems      []string
 	slow          []string // cases that this machine was too slow for
 }
 
 // Bounds of what a client may see while leaders are killed. A node waits up to 4 s
-// for an answer.
+// for a response.
 const (
 	longestCall   = 6 * time.Second
 	longestOutage = 10 * time.Second

@@ -405,7 +405,7 @@ func (j *judge) snapshot(c *call, w *wantSnapshot) error {
 	if err != nil || w.Allowed+w.Denied == 0 {
 		return err
 	}
-	// Counts begin anew with each window, so they are comparable only within one.
+	// Counts start over with each window, so they are comparable only within one.
 	if begin := j.calls[0]; begin != nil && floorDiv(begin.Wall[0]-tolerance, s.Window) != floorDiv(c.Wall[1]+tolerance, s.Window) {
 		return errUnsettled
 	}

@@ -56,7 +56,7 @@ func (s *Server) envoyReadiness(isRegion bool) func() error {
 		}
 		s.node.Replica().Query(func(m *fsm.Machine) { mirrored.Store(m.Parent().MirroredVersion != 0) })
 		if !mirrored.Load() {
-			return errors.New("the policies of the root have not come yet")
+			return errors.New("the region has not received the root's policies yet")
 		}
 		return nil
 	}

@@ -69,7 +69,7 @@ type metricsHandler struct {
 func (s *metricsHandler) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
 	var b bytes.Buffer // Buffer the output, so that a failure can still set the status code.
 	if err := s.write(&b); err != nil {
-		s.log.Error("metrics not shown", "err", err)
+		s.log.Error("failed to gather metrics", "err", err)
 		plainText(w, http.StatusInternalServerError, "internal error, see the node's log")
 		return
 	}

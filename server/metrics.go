@@ -88,25 +88,25 @@ func (m *metrics) Close() error {
 // createInstruments creates the synchronous instruments, which are updated as events happen.
 func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	m.store, err = meter.Float64Histogram("tkcoord.log_store.write",
-		metric.WithUnit("s"), metric.WithDescription("Time of one write to the log store, with its sync."),
+		metric.WithUnit("s"), metric.WithDescription("Duration of a write to the Raft log store, including the sync."),
 		metric.WithExplicitBucketBoundaries(.0001, .0002, .0005, .001, .002, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5))
 	if err != nil {
 		return err
 	}
 	m.calls, err = meter.Float64Histogram("tkcoord.rpc.server",
-		metric.WithUnit("s"), metric.WithDescription("Time of one gRPC call at this node."),
+		metric.WithUnit("s"), metric.WithDescription("Duration of a unary gRPC call at this node."),
 		metric.WithExplicitBucketBoundaries(.0002, .0005, .001, .002, .005, .01, .025, .05, .1, .25, .5, 1, 2.5))
 	if err != nil {
 		return err
 	}
 	m.undecided, err = meter.Int64Counter("tkcoord.undecided",
-		metric.WithDescription("Checks that the fail mode answered because the cluster could not decide; each key of a batch counts."))
+		metric.WithDescription("Checks that the cluster could not decide, so that the fail mode applied. Each key of a batch counts as one check."))
 	if err != nil {
 		return err
 	}
 	m.refused, err = meter.Int64Counter("tkcoord.refused",
-		metric.WithDescription("Calls that the role of their caller does not allow. "+
-			"enforced is false for those that were let through, since --roles is warn."))
+		metric.WithDescription("Calls that the caller's role does not allow. "+
+			"The label enforced is false for calls that were let through because of --roles warn."))
 	if err != nil {
 		return err
 	}
@@ -162,24 +162,24 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 // watchNode registers the metrics for the state of the Raft node, and those of watchPolicies.
 func watchNode(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
-	index := r.gauge("tkcoord.raft.index", "", "Log indexes of this node: last, commit, applied.")
-	term := r.gauge("tkcoord.raft.term", "", "Current term.")
-	leads := r.gauge("tkcoord.raft.leading", "", "1 on the node that leads.")
-	elections := r.counter("tkcoord.raft.leader_changes", "", "Changes of leader that this node saw.")
-	serving := r.gauge("tkcoord.node.ready", "", "1 while the node should be sent traffic, as /readyz says.")
-	deciding := r.gauge("tkcoord.node.deciding", "", "1 while the node can have requests decided: "+
-		"it knows a leader and has caught up with it. 0 in each election, and without a majority.")
+	index := r.gauge("tkcoord.raft.index", "", "Last, commit and applied index of this node's Raft log.")
+	term := r.gauge("tkcoord.raft.term", "", "Current Raft term.")
+	leads := r.gauge("tkcoord.raft.leading", "", "1 if this node is the leader, otherwise 0.")
+	elections := r.counter("tkcoord.raft.leader_changes", "", "Leader changes that this node has observed.")
+	serving := r.gauge("tkcoord.node.ready", "", "1 while the node is ready for traffic, as reported by /readyz.")
+	deciding := r.gauge("tkcoord.node.deciding", "", "1 while the node can get requests decided, because "+
+		"it knows a leader and has caught up with it. 0 during elections and without a quorum.")
 	missing := r.gauge("tkcoord.voters.missing", "",
-		"Voters that do not answer the leader, or are behind, or wait for the new server of their name to vote; leader only.")
-	behind := r.gauge("tkcoord.clock.lag", "ms", "How far the cluster clock is behind the voters' median wall clock; leader only.")
+		"Voters that are unreachable, lagging, or waiting for their replacement to become a voter. Only the leader reports it.")
+	behind := r.gauge("tkcoord.clock.lag", "ms", "How far the cluster clock is behind the voters' median wall clock. Only the leader reports it.")
 	offset := r.gauge("tkcoord.clock.wall_offset", "ms",
-		"This node's wall clock minus the cluster clock; missing while the node does not know the latter.")
+		"This node's wall clock minus the cluster clock. Absent while the node does not know the cluster clock.")
 	saved := r.gauge("tkcoord.snapshot.saved", "s",
-		"Unix time at which somebody saved a snapshot of this node last; missing if nobody did since it started.")
+		"Unix time at which a snapshot was last saved from this node. Absent if none was saved since the node started.")
 	unrestorable := r.counter("tkcoord.snapshot.unrestorable", "", "Snapshots that this node discarded because it could not restore them.")
-	budgets := r.gauge("tkcoord.budgets", "", "Budgets that the cluster keeps a record of.")
-	edges := r.gauge("tkcoord.edges", "", "Sessions of edges.")
-	alarms := r.gauge("tkcoord.alarms", "", "Alarms in force, by kind.")
+	budgets := r.gauge("tkcoord.budgets", "", "Number of budgets in the replicated state.")
+	edges := r.gauge("tkcoord.edges", "", "Number of edge sessions.")
+	alarms := r.gauge("tkcoord.alarms", "", "Active alarms, by kind.")
 	if r.err != nil {
 		return r.err
 	}
@@ -240,30 +240,30 @@ func missingVoters(all []transport.MemberStatus) (n int64) {
 // exceeded, by comparing the capacity of the current windows with the outstanding and used credits.
 func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
-	limit := r.gauge("tkcoord.policy.limit", "{credit}", "Limit of one window of one key.")
+	limit := r.gauge("tkcoord.policy.limit", "{credit}", "Limit of the policy, per key and window.")
 	keys := r.gauge("tkcoord.policy.keys", "", "Keys with a current window.")
-	maxKeys := r.gauge("tkcoord.policy.max_keys", "", "Keys that the policy may have at once (maxKeys).")
+	maxKeys := r.gauge("tkcoord.policy.max_keys", "", "Maximum number of keys that the policy may have at once (maxKeys).")
 	capacity := r.gauge("tkcoord.policy.capacity", "{credit}", "Sum of the limits of the current windows.")
 	outstanding := r.gauge("tkcoord.policy.outstanding", "{credit}",
-		"Granted minus returned in the current windows. No more than that can be admitted.")
-	used := r.gauge("tkcoord.policy.used", "{credit}", "Reported as spent in the current windows.")
-	granted := r.counter("tkcoord.policy.granted", "{credit}", "Credits ever granted.")
-	returned := r.counter("tkcoord.policy.returned", "{credit}", "Credits ever returned.")
-	spent := r.counter("tkcoord.policy.spent", "{credit}", "Credits ever reported as spent.")
-	refused := r.counter("tkcoord.policy.refused", "", "Requests of edges for credits that were not granted what they needed.")
+		"Credits granted minus credits returned in the current windows. This is an upper bound on the admitted cost.")
+	used := r.gauge("tkcoord.policy.used", "{credit}", "Credits reported as spent in the current windows.")
+	granted := r.counter("tkcoord.policy.granted", "{credit}", "Total credits granted.")
+	returned := r.counter("tkcoord.policy.returned", "{credit}", "Total credits returned.")
+	spent := r.counter("tkcoord.policy.spent", "{credit}", "Total credits reported as spent.")
+	refused := r.counter("tkcoord.policy.refused", "", "Lease requests of edges that were granted less than they needed.")
 	over := r.gauge("tkcoord.policy.worst_overshoot", "{credit}",
-		"Largest use of a window minus its limit. Above 0 the limit was exceeded.")
+		"Largest usage of any window minus that window's limit. A value above 0 means that the limit was exceeded.")
 	heldBack := r.gauge("tkcoord.policy.held_back", "{credit}",
-		"Of the budget that tenants share: kept for those that were there in the last windows and may still come.")
+		"Credits of a fair policy that are held back for tenants that were active in recent windows and may return.")
 	others := r.counter("tkcoord.policy.refused_for_others", "",
-		"Requests of tenants that were denied because others had less; the rest of those refused came when the budget was used up.")
-	slots := r.gauge("tkcoord.guard.limit", "{slot}", "Slots that may be held, by policy.")
+		"Requests of tenants that were denied to protect the shares of other tenants, and not because the budget was exhausted.")
+	slots := r.gauge("tkcoord.guard.limit", "{slot}", "Concurrency limit, by policy.")
 	held := r.gauge("tkcoord.guard.inflight", "{slot}",
-		"Slots and permits that are held, and requests that edges last reported in flight, by policy.")
-	shared := r.gauge("tkcoord.guard.shared", "{slot}", "Requests that edges may have in flight under their shares, by policy.")
-	recalled := r.gauge("tkcoord.guard.recalled", "{slot}", "Of what is shared, what edges were asked to give back, by policy.")
-	waiting := r.gauge("tkcoord.guard.waiting", "{slot}", "Requests that wait for room, at edges and for permits, by policy.")
-	reclaimed := r.counter("tkcoord.guard.reclaimed", "", "Shares that ended because their edge was silent, by policy.")
+		"Held slots and permits, plus the requests that edges last reported as in flight, by policy.")
+	shared := r.gauge("tkcoord.guard.shared", "{slot}", "Sum of the shares of the concurrency limit that edges hold, by policy.")
+	recalled := r.gauge("tkcoord.guard.recalled", "{slot}", "Slots in the shares of edges that have been recalled, by policy.")
+	waiting := r.gauge("tkcoord.guard.waiting", "{slot}", "Requests that are waiting for a slot at an edge or for a permit, by policy.")
+	reclaimed := r.counter("tkcoord.guard.reclaimed", "", "Shares that expired because their edge stopped reporting, by policy.")
 	if r.err != nil {
 		return r.err
 	}
@@ -305,9 +305,9 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 // round-trip time is the minimum. All nodes report the same values.
 func watchGuards(contract metric.Meter, n *transport.Node) error {
 	r := registrar{meter: contract}
-	limit := r.gauge("throttlekit.concurrency.limit", "1", "Slots that may be held, of all guards of the cluster.")
-	inflight := r.gauge("throttlekit.concurrency.inflight", "1", "Slots that are held, of all guards of the cluster.")
-	noload := r.gauge("throttlekit.concurrency.rtt_noload", "ms", "Lowest round trip in the window of any guard of the cluster.")
+	limit := r.gauge("throttlekit.concurrency.limit", "1", "Sum of the concurrency limits of all guards in the cluster.")
+	inflight := r.gauge("throttlekit.concurrency.inflight", "1", "Sum of the in-flight counts of all guards in the cluster.")
+	noload := r.gauge("throttlekit.concurrency.rtt_noload", "ms", "Lowest round-trip time in the sample window of any guard in the cluster.")
 	if r.err != nil {
 		return r.err
 	}

@@ -15,7 +15,7 @@ import (
 func watchCertificates(meter metric.Meter, t *pki.TLS) error {
 	r := registrar{meter: meter}
 	left := r.gauge("tkcoord.certificate.left", "s",
-		"Time until a certificate of this node ends: its own, or that of the authority that issued it. Below 0 it has ended.")
+		"Time until this node's certificate, or that of its issuing authority, expires. Negative after the expiry.")
 	invalid := r.gauge("tkcoord.deny_list.invalid", "", "1 while the deny list is malformed, unreadable or missing, otherwise 0.")
 	if r.err != nil {
 		return r.err

@@ -47,8 +47,8 @@ limiters:
     fairEscrow: {limit: 10, windowMs: 3600000}
 `
 
-// The page lists every metric that the code makes, and no other, with the type,
-// unit and text of its instrument, and the name and labels that Prometheus sees.
+// docs/metrics.md lists exactly the metrics that the code creates, with the type, unit and
+// description of each instrument, and with the name and labels that Prometheus sees.
 func TestMetricsPage(t *testing.T) {
 	t.Parallel()
 	node := newInstruments(noop.Meter{})
@@ -113,7 +113,7 @@ func TestMetricsPage(t *testing.T) {
 	}
 }
 
-// generateTraffic makes a node and an edge do what each of their metrics counts.
+// generateTraffic exercises a node and an edge, so that each of their metrics has a value.
 func generateTraffic(t *testing.T, c *servertest.Cluster, m metric.Meter) {
 	t.Helper()
 	conn := c.Conn()
@@ -131,7 +131,7 @@ func generateTraffic(t *testing.T, c *servertest.Cluster, m metric.Meter) {
 		if res.LeaseId == "" {
 			continue
 		}
-		defer func() { // one that was released makes the first round trip
+		defer func() { // Releasing a slot produces the first round-trip sample.
 			if _, err := limiter.Release(t.Context(), &throttlekitv1.ReleaseRequest{LeaseId: res.LeaseId}); err != nil {
 				t.Fatal(err)
 			}
@@ -177,7 +177,8 @@ func nodeTLS(t testing.TB, authority, id, cluster string) *pki.TLS {
 	return tls
 }
 
-// certifiedEdge opens an edge with a certificate, for what it measures of that.
+// certifiedEdge opens an edge with a certificate, so that the edge's certificate metrics have
+// values.
 func certifiedEdge(t testing.TB, authority string, m metric.Meter) {
 	t.Helper()
 	files, err := ca.IssueClient(ca.Request{Dir: authority, Cluster: "test", Name: "edge", Validity: time.Hour})
@@ -206,7 +207,7 @@ func saveSnapshot(t testing.TB, admin tkcoordv1.AdminClient) {
 	}
 }
 
-// Instruments are what a meter was asked for.
+// instruments is a meter that records which instruments are created with it.
 type instruments struct {
 	metric.Meter
 	made map[string]instrument
@@ -252,13 +253,13 @@ func (r *instruments) Int64ObservableGauge(name string, o ...metric.Int64Observa
 	return r.Meter.Int64ObservableGauge(name, o...)
 }
 
-// What Prometheus shows of a metric.
+// A shown is the name and the labels of a metric in Prometheus.
 type shown struct {
 	name   string
 	labels []string
 }
 
-// labelsOf returns what Prometheus shows, by name.
+// labelsOf returns the metrics that g gathers, by their Prometheus names.
 func labelsOf(t *testing.T, g prometheus.Gatherer) map[string]shown {
 	t.Helper()
 	families, err := g.Gather()
@@ -319,7 +320,7 @@ func seriesTable(all []monitor.Series) string {
 	return b.String()
 }
 
-// replaced puts a table between the marks of its part of the page.
+// replaced returns page with table between the begin and end markers of the given part.
 func replaced(t *testing.T, page, part, table string) string {
 	t.Helper()
 	begin, end := "<!-- begin "+part+" -->\n", "<!-- end "+part+" -->\n"

@@ -13,10 +13,10 @@ import (
 // watchRegions registers the metrics that a parent cluster has for its regions.
 func watchRegions(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
-	silence := r.gauge("tkcoord.region.silence", "ms", "Time since the last exchange of a region that is not removed, by region.")
-	exchanges := r.counter("tkcoord.region.exchanges", "", "Exchanges of a region, by region.")
-	refused := r.counter("tkcoord.region.refused", "", "Asks of a region that were not granted what they needed, by region.")
-	applicants := r.gauge("tkcoord.region.applicants", "", "Clusters that ask to be regions of this one and have not been added.")
+	silence := r.gauge("tkcoord.region.silence", "ms", "Time since the region's last exchange, by region. Absent for removed regions.")
+	exchanges := r.counter("tkcoord.region.exchanges", "", "Exchanges that the region has made, by region.")
+	refused := r.counter("tkcoord.region.refused", "", "Lease requests of the region that were granted less than they needed, by region.")
+	applicants := r.gauge("tkcoord.region.applicants", "", "Clusters that have asked to join this cluster as regions and have not been added.")
 	if r.err != nil {
 		return r.err
 	}
@@ -41,16 +41,16 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 // the node was started without --parent.
 func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent) error {
 	r := registrar{meter: meter}
-	unreachable := r.gauge("tkcoord.parent.away", "", "1 while the parent of this region does not answer, has never answered, or has removed it.")
-	age := r.gauge("tkcoord.parent.anchor_age", "ms", "Age of the parent's newest answer, by which this region lends.")
-	trip := r.gauge("tkcoord.parent.round_trip", "ms", "From a question to the parent until its answer is in the log; leader only.")
-	exchanges := r.counter("tkcoord.parent.exchanges", "", "Exchanges of this node with the parent, by whether they were answered.")
-	waits := r.counter("tkcoord.parent.waits", "", "How often this node told an edge or a call to wait for the parent.")
-	returns := r.counter("tkcoord.parent.returns", "", "How often this node gave credits of a key back to the parent.")
+	unreachable := r.gauge("tkcoord.parent.away", "", "1 while this region's parent is unreachable, has never responded, or has removed the region.")
+	age := r.gauge("tkcoord.parent.anchor_age", "ms", "Age of the latest clock sample from the parent. The region needs a recent sample to grant leases.")
+	trip := r.gauge("tkcoord.parent.round_trip", "ms", "Time from sending a request to the parent until its response is committed. Only the leader reports it.")
+	exchanges := r.counter("tkcoord.parent.exchanges", "", "Exchanges of this node with the parent, by whether the parent responded.")
+	waits := r.counter("tkcoord.parent.waits", "", "Number of times that this node made an edge or a call wait for the parent.")
+	returns := r.counter("tkcoord.parent.returns", "", "Number of times that this node returned the credits of a key to the parent.")
 	forwarded := r.counter("tkcoord.parent.forwarded", "", "Calls that this node forwarded to the parent.")
-	termsWithoutReply := r.counter("tkcoord.parent.terms_without_anchor", "", "Terms in which this node led and the parent never answered.")
+	termsWithoutReply := r.counter("tkcoord.parent.terms_without_anchor", "", "Raft terms in which this node was the leader and got no response from the parent.")
 	minimum := r.gauge("tkcoord.policy.reserve", "{credit}",
-		"What this region owns of each key in the present window, for policies with a reserve.")
+		"This region's guaranteed minimum per key in the current window, for policies that have one.")
 	if r.err != nil {
 		return r.err
 	}

@@ -189,10 +189,10 @@ func (s *Server) prepareShutdown() {
 	ctx, cancel := context.WithTimeout(s.killed, TransferTimeout)
 	defer cancel()
 	if err := s.node.HandOver(ctx); err != nil && s.killed.Err() == nil {
-		s.log.Warn("leadership not handed over", "err", err)
+		s.log.Warn("failed to transfer leadership", "err", err)
 	}
 	if err := s.tier.Close(); err != nil {
-		s.log.Warn("some credits of this node were not given back", "err", err)
+		s.log.Warn("failed to return some credits of this node", "err", err)
 	}
 }
 

@@ -9,7 +9,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A machineClock is set by hand.
+// A machineClock is a fake clock that the test sets.
 type machineClock struct{ at time.Time }
 
 func (m *machineClock) now() time.Time { return m.at }

@@ -119,8 +119,7 @@ func TestDelay(t *testing.T) {
 	})
 }
 
-// A clock that is read by many goroutines while its rate changes must not go
-// back for any order in which their readings can be compared.
+// The monotonic clock never runs backwards, even if many goroutines read it while its rate changes.
 func TestMonotonicUnderConcurrency(t *testing.T) {
 	c := newClocks(time.Now)
 	var stop, readers sync.WaitGroup

@@ -73,8 +73,8 @@ descriptors:
   - { key: instead, rate_limit: { unit: week, requests_per_unit: 9, replaces: [ { name: real } ] } }
 `
 
-// The requests of ratelimit's tests of its service and of the whole program, with the answers that they expect. With
-// -long ratelimit itself is asked, too, which shows that these are its answers.
+// The requests of ratelimit's tests of its service and of the whole program, with the responses that they expect. With
+// -long ratelimit itself is asked, too, which shows that these are its responses.
 func TestTheirRequests(t *testing.T) {
 	paths, err := filepath.Glob(ratelimitDir(t) + "/test/integration/runtime/current/ratelimit/config/*.yaml")
 	check(t, err)

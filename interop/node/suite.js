@@ -16,7 +16,7 @@ const monotonic = () => Number(process.hrtime.bigint())
 const axes = { '': 'AXIS_RATE', token_budget: 'AXIS_TOKEN_BUDGET', concurrency: 'AXIS_CONCURRENCY' }
 
 // A call waits at most this long, which the server is told.
-const patience = 5000
+const callTimeoutMs = 5000
 
 // The clock of the cluster may be behind by this many ms.
 const lag = 1200
@@ -29,7 +29,7 @@ const decision = (d) => ({
   retry: Number(d.retry_after_ms),
 })
 
-class Door {
+class Driver {
   constructor(job) {
     this.secret = job.secret
     const files = ['rate_limiter', 'fleet', 'monitor'].map((f) => `throttlekit/v1/${f}.proto`)
@@ -55,7 +55,7 @@ class Door {
     if (shown && service === 'Monitor') metadata.set('authorization', 'bearer ' + shown)
     const stub = (step.at ? this.guarded : this.any)[service]
     return new Promise((resolve, reject) => {
-      stub[method](request, metadata, { deadline: Date.now() + patience }, (err, reply) => (err ? reject(err) : resolve(reply)))
+      stub[method](request, metadata, { deadline: Date.now() + callTimeoutMs }, (err, reply) => (err ? reject(err) : resolve(reply)))
     })
   }
 
@@ -129,7 +129,7 @@ class Door {
   watch(s) {
     const metadata = new grpc.Metadata()
     metadata.set('x-monitor-secret', this.secret)
-    const stream = this.any.Monitor.Watch({ policy: s.policy }, metadata, { deadline: Date.now() + 2 * patience })
+    const stream = this.any.Monitor.Watch({ policy: s.policy }, metadata, { deadline: Date.now() + 2 * callTimeoutMs })
     const watched = (this.watched = { stream, events: [], failed: null, moved: () => {} })
     stream.on('data', (e) => {
       watched.events.push(e.denial)
@@ -188,9 +188,9 @@ async function measured(line, ask) {
 }
 
 class Runner {
-  constructor(job, door) {
+  constructor(job, driver) {
     this.job = job
-    this.door = door
+    this.driver = driver
     this.stopped = false
   }
 
@@ -217,7 +217,7 @@ class Runner {
       if (s.op === 'heartbeat') s.ids = [...leases.filter(Boolean), ...(s.ids ?? [])]
       const line = { case: test.name, step: s.index, pass: number, op: s.op, policy: s.policy, key: s.key }
       line.amount = s.op === 'reserve' ? s.wants : s.cost
-      replies[s.index] = await measured(line, () => this.door[s.op](s))
+      replies[s.index] = await measured(line, () => this.driver[s.op](s))
     }
   }
 
@@ -239,10 +239,10 @@ class Runner {
       else drained = Math.min(drained, Date.now() + 15000)
       const line = { lane: lane.name, op: lane.op, policy: lane.policy, key: lane.key, amount: lane.amount }
       const step = { policy: lane.policy, key: lane.key, cost: lane.amount, wants: lane.amount }
-      const reply = await measured(line, () => this.door[op](step))
+      const reply = await measured(line, () => this.driver[op](step))
       if (lane.op === 'hold' && reply?.lease) {
         await sleep(lane.hold)
-        await measured({ lane: lane.name, op: 'release', policy: lane.policy, key: reply.lease }, () => this.door.release({ key: reply.lease }))
+        await measured({ lane: lane.name, op: 'release', policy: lane.policy, key: reply.lease }, () => this.driver.release({ key: reply.lease }))
       }
       if (drained !== Infinity && (lane.op === 'hold' || denied(reply) || Date.now() > drained)) return
     }
@@ -260,14 +260,14 @@ async function main() {
   const lines = input[Symbol.asyncIterator]()
   const job = JSON.parse((await lines.next()).value)
   emit({ version: require('@grpc/grpc-js/package.json').version })
-  const door = new Door(job)
-  const runner = new Runner(job, door)
+  const driver = new Driver(job)
+  const runner = new Runner(job, driver)
   lines.next().then(() => (runner.stopped = true))
   const endless = job.lanes.length > 0
   const work = job.lanes.map((l) => runner.lane(l))
   work.push(runner.cases(endless ? Infinity : 2))
   await Promise.all(work)
-  door.close()
+  driver.close()
   process.stdout.write('', () => process.exit(0)) // once everything before is written
 }
 

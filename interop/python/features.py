@@ -11,8 +11,8 @@ from report import Interrupted, real
 class Features:
     """Checks by name. Each gets a number that makes its keys new."""
 
-    def __init__(self, job, door):
-        self.job, self.door = job, door
+    def __init__(self, job, driver):
+        self.job, self.driver = job, driver
         self.held = f"held-{job['client']}"  # one slot
 
     def key(self, name, number):
@@ -32,7 +32,7 @@ class Features:
     @contextlib.asynccontextmanager
     async def block_of(self, adm):
         """The handle's own block, of either kind."""
-        if self.door.sync:
+        if self.driver.sync:
             with adm:
                 yield adm
         else:
@@ -40,7 +40,7 @@ class Features:
                 yield adm
 
     async def admit(self, service=None, **kwargs):
-        adm = await self.door.run((service or self.door.service).admit, self.held, "k", **kwargs)
+        adm = await self.driver.run((service or self.driver.service).admit, self.held, "k", **kwargs)
         real(adm.decision)
         return adm
 
@@ -59,35 +59,35 @@ class Features:
                 raise ZeroDivisionError
         again = await self.admit()
         assert again.allowed, again.decision
-        await self.door.run(again.release)
-        await self.door.run(again.release)
+        await self.driver.run(again.release)
+        await self.driver.run(again.release)
         again = await self.admit()
         assert again.allowed, again.decision
-        await self.door.run(again.release, dropped=True)
+        await self.driver.run(again.release, dropped=True)
 
     async def heartbeats(self, number):
-        service = self.door.own(self.door.Service(self.door.target, heartbeat_interval=0.5))
+        service = self.driver.own(self.driver.Service(self.driver.target, heartbeat_interval=0.5))
         adm = await self.admit(service, heartbeat=True)
         assert adm.allowed, adm.decision
         await asyncio.sleep(3)  # a slot lasts 2 s without
         assert not adm.reclaimed
         other = await self.admit()
         assert not other.allowed, other.decision
-        await self.door.run(adm.release)
+        await self.driver.run(adm.release)
 
     async def reclaimed(self, number):
-        service = self.door.own(self.door.Service(self.door.target, heartbeat_interval=2.6))
+        service = self.driver.own(self.driver.Service(self.driver.target, heartbeat_interval=2.6))
         adm = await self.admit(service, heartbeat=True)
         assert adm.allowed, adm.decision
         await asyncio.sleep(3.2)
         assert adm.reclaimed
         other = await self.admit()
         assert other.allowed, other.decision
-        await self.door.run(other.release)
+        await self.driver.run(other.release)
 
     async def decorator(self, number):
-        limit = throttlekit.rate_limit(throttlekit.bind_policy(self.door.service, "window"), key=lambda user: user, cost=2)
-        if self.door.sync:
+        limit = throttlekit.rate_limit(throttlekit.bind_policy(self.driver.service, "window"), key=lambda user: user, cost=2)
+        if self.driver.sync:
             handle = limit(lambda user: f"hello {user}")
         else:
 
@@ -99,7 +99,7 @@ class Features:
 
         async def call():
             try:
-                return await self.door.run(handle, user)
+                return await self.driver.run(handle, user)
             except throttlekit.RateLimited as err:
                 real(err.decision)
                 raise
@@ -116,7 +116,7 @@ class Features:
             raise AssertionError("the third call went through")
 
     async def headers(self, number):
-        d = real(await self.door.run(self.door.service.check, "window", self.key("headers", number), 5))
+        d = real(await self.driver.run(self.driver.service.check, "window", self.key("headers", number), 5))
         now = d.reset_at - 90_500
         assert throttlekit.decision_headers(d, "both", now_ms=now) == {
             "RateLimit-Limit": "5",
@@ -126,12 +126,12 @@ class Features:
             "X-RateLimit-Remaining": "0",
             "X-RateLimit-Reset": str(d.reset_at // 1000),
         }
-        d = real(await self.door.run(self.door.service.check, "window", self.key("headers", number), 1))
+        d = real(await self.driver.run(self.driver.service.check, "window", self.key("headers", number), 1))
         h = throttlekit.decision_headers(d)
         assert h["RateLimit-Remaining"] == "0" and h["Retry-After"] == str(math.ceil(d.retry_after_ms / 1000)), h
 
     async def leased(self, number):
-        fleet, asked = self.door.fleet, []
+        fleet, asked = self.driver.fleet, []
 
         class Counted:
             """The same client, with the calls counted."""
@@ -142,7 +142,7 @@ class Features:
 
         limiter = fleet.leased("fleet", domain=self.key("leased", number), batch=30)
         limiter._backend = Counted()
-        got = [await self.door.run(limiter.check) for _ in range(101)]
+        got = [await self.driver.run(limiter.check) for _ in range(101)]
         last = got.pop()
         assert all(d.allowed and d.limit == 100 for d in got)
         assert [d.remaining for d in got[:31]] == list(range(29, -1, -1)) + [29]
@@ -155,8 +155,8 @@ class Features:
         key = self.key("any", number)
         left = []
         for target in self.job["targets"]:
-            one = self.door.own(self.door.Service(target))
-            left.append(real(await self.door.run(one.check, "window", key)).remaining)
+            one = self.driver.own(self.driver.Service(target))
+            left.append(real(await self.driver.run(one.check, "window", key)).remaining)
         assert left == [4, 3, 2], left
 
 

@@ -33,14 +33,14 @@ async def run(kind, job):
 
         versions = ", ".join(f"{p} {importlib.metadata.version(p)}" for p in ("fastapi", "starlette", "flask"))
         emit({"version": versions})
-        door = features = Web(job, "ipv4:" + ",".join(job["targets"]))
+        driver = features = Web(job, "ipv4:" + ",".join(job["targets"]))
     else:
-        from door import Door
+        from driver import Driver
         from features import Features
 
         emit({"version": importlib.metadata.version("throttlekit-py")})
-        door = Door(kind, job)
-        features = Features(job, door)
+        driver = Driver(kind, job)
+        features = Features(job, driver)
 
     async def all_features():
         number = 0
@@ -53,12 +53,12 @@ async def run(kind, job):
             if not endless:
                 return
 
-    runner = Runner(job, door, watch, stop)
+    runner = Runner(job, driver, watch, stop)
     work = [all_features()] + [runner.lane(lane) for lane in job["lanes"]]
     if job["cases"]:
         work.append(runner.cases(None if endless else 2))
     await asyncio.gather(*work)
-    await door.close()
+    await driver.close()
 
 
 if __name__ == "__main__":

@@ -7,15 +7,15 @@ import traceback
 import throttlekit
 from report import Interrupted, decision, real
 
-PATIENCE = 20  # seconds for one call, more than any may take
+CALL_TIMEOUT = 20  # seconds for one call, more than any may take
 LAG = 1200  # ms by which the cluster's clock may be behind
 
 
 class Runner:
     """One client's traffic. stop is set when the suite is to end."""
 
-    def __init__(self, job, door, watch, stop):
-        self.job, self.door, self.watch, self.stop = job, door, watch, stop
+    def __init__(self, job, driver, watch, stop):
+        self.job, self.driver, self.watch, self.stop = job, driver, watch, stop
 
     def key(self, case, number, step, name):
         if step.get("bare"):
@@ -41,8 +41,8 @@ class Runner:
             if s["op"] == "heartbeat":
                 s["ids"] = [x for x in leases if x] + (s["ids"] or [])
             line["amount"] = s["wants"] if s["op"] == "reserve" else s["cost"]
-            ask = getattr(self.door, s["op"])
-            replies[s["index"]] = await self.watch.call(line, lambda: asyncio.wait_for(ask(s), PATIENCE))
+            ask = getattr(self.driver, s["op"])
+            replies[s["index"]] = await self.watch.call(line, lambda: asyncio.wait_for(ask(s), CALL_TIMEOUT))
 
     async def wait(self, window, replies):
         """Wait until a window begins or slots have ended, also by a clock that lags."""
@@ -63,7 +63,7 @@ class Runner:
 
     async def lane(self, lane):
         """Send a lane's calls until stop, then without pauses until denied."""
-        ask = getattr(self, lane["op"], None) or getattr(self.door, lane["op"])
+        ask = getattr(self, lane["op"], None) or getattr(self.driver, lane["op"])
         step = {"policy": lane["policy"], "key": lane["key"], "cost": lane["amount"], "wants": lane["amount"]}
         drained = None
         while True:
@@ -72,22 +72,22 @@ class Runner:
             else:
                 drained = drained or time.monotonic() + 15
             line = {"lane": lane["name"], "op": lane["op"], "policy": lane["policy"], "key": lane["key"], "amount": lane["amount"]}
-            reply = await self.watch.call(line, lambda: asyncio.wait_for(ask(step), PATIENCE))
+            reply = await self.watch.call(line, lambda: asyncio.wait_for(ask(step), CALL_TIMEOUT))
             if lane["op"] == "hold" and reply and reply["lease"]:
                 await asyncio.sleep(lane["hold"] / 1000)
                 line = {"lane": lane["name"], "op": "release", "policy": lane["policy"], "key": reply["lease"]}
-                await self.watch.call(line, lambda: asyncio.wait_for(self.door.release({"key": line["key"]}), PATIENCE))
+                await self.watch.call(line, lambda: asyncio.wait_for(self.driver.release({"key": line["key"]}), CALL_TIMEOUT))
             if drained and (lane["op"] == "hold" or denied(reply) or time.monotonic() > drained):
                 return
 
     async def hold(self, s):
-        return await self.door.admit(s)
+        return await self.driver.admit(s)
 
     async def spend(self, s):
         """Spend one unit of what was reserved, which asks the cluster once per batch."""
         if not hasattr(self, "limiter"):
-            self.limiter = self.door.fleet.leased(s["policy"], domain=s["key"], batch=s["cost"])
-        return {"decision": decision(await self.door.run(self.limiter.check))}
+            self.limiter = self.driver.fleet.leased(s["policy"], domain=s["key"], batch=s["cost"])
+        return {"decision": decision(await self.driver.run(self.limiter.check))}
 
 
 def denied(reply):
@@ -110,7 +110,7 @@ async def feature(watch, emit, name, f, attempts, stop):
             return
         begin = time.monotonic()
         try:
-            await asyncio.wait_for(f(number), 3 * PATIENCE)
+            await asyncio.wait_for(f(number), 3 * CALL_TIMEOUT)
         except (Interrupted, throttlekit.ServiceUnavailableError) as err:
             watch.notice()
             last = repr(err)

@@ -87,10 +87,10 @@ const (
 	busyCallers = 2
 )
 
-// A counter tells how many leader changes the nodes of a cluster have seen, at most.
+// A counter reports how many leader changes the nodes of a cluster have seen, at most.
 type counter func(ctx context.Context) (int, error)
 
-// patiently asks until there is an answer.
+// patiently asks until there is a response.
 func patiently(ctx context.Context, count counter) (n int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()

@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-// A demand is requests that come at a steady rate, however long the answers take.
+// A demand is requests that come at a steady rate, however long the responses take.
 type demand struct {
 	name  string
 	edges int
@@ -30,7 +30,7 @@ var demands = []demand{
 }
 
 const (
-	// askers make the requests of one edge, since some wait for an answer.
+	// askers make the requests of one edge, since some wait for a response.
 	askers = 128
 	// askEvery is how often each of them makes those that have come.
 	askEvery = 100 * time.Millisecond

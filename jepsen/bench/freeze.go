@@ -129,7 +129,7 @@ func (c *caller) steadily(ctx context.Context) (all []span, err error) {
 	}
 }
 
-// watchSnapshots tells when some node under dir was writing a snapshot.
+// watchSnapshots reports when some node under dir was writing a snapshot.
 func watchSnapshots(ctx context.Context, dir string) (all []span) {
 	begun := map[string]time.Time{}
 	for ctx.Err() == nil {

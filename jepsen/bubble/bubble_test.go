@@ -93,7 +93,7 @@ func inBubble(t *testing.T, seed uint64, run func(*cluster)) (c *cluster) {
 	return c
 }
 
-// forgotten are goroutines that raft leaves behind: those that wait for an answer
+// forgotten are goroutines that raft leaves behind: those that wait for a response
 // that it forgot to give (hashicorp/raft#498), and a transfer of leadership to a
 // server that it stopped replicating to.
 var forgotten = []string{"raft.(*deferError).Error", "raft.(*Raft).leadershipTransfer", "raft.(*Raft).leaderLoop.func2", "synctest.Run"}

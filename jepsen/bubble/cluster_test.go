@@ -58,7 +58,7 @@ type cluster struct {
 	stats       stats
 	violations  []string
 	records     []*record
-	lastReplyAt []time.Time // newest answer to each client
+	lastReplyAt []time.Time // newest response to each client
 	digests     map[uint64]raftlog.Seen
 
 	// Of the goroutine that runs the cluster:
@@ -177,7 +177,7 @@ func (c *cluster) violated(format string, args ...any) {
 // time is the clock of all records, and starts at 1.
 func (c *cluster) time() history.Time { return history.Time(time.Since(c.began)) + 1 }
 
-// replied takes down that a client had an answer about an entry.
+// replied takes down that a client had a response about an entry.
 func (c *cluster) replied(client int, index uint64) {
 	c.mu.Lock()
 	c.stats.Exchanges++
@@ -259,9 +259,9 @@ func (c *cluster) bootstrap(ctx context.Context) {
 		if err == nil {
 			return
 		}
-		c.log.Info("not founded yet", "err", err)
+		c.log.Info("not bootstrapped yet", "err", err)
 		if sleep(ctx, time.Second) != nil {
-			c.violated("the cluster is not founded: %v", err)
+			c.violated("the cluster is not bootstrapped: %v", err)
 			return
 		}
 	}
@@ -279,7 +279,7 @@ func (c *cluster) weather() {
 }
 
 // Patience in a calm, in which everything is whole. Gossip looks for those it
-// lost every 30 s, and nodes need it to know where the leader's door is.
+// lost every 30 s, and nodes need it to know where the leader's endpoint is.
 const recoveryTimeout = 90 * time.Second
 
 // calm heals everything and waits until all is well: every node is ready and has

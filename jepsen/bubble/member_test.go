@@ -38,7 +38,7 @@ type member struct {
 	busy bool     // one opens or closes its disk; such a process does not crash
 }
 
-// A process is one node with its doors.
+// A process is one node with its services.
 type process struct {
 	m      *member
 	host   *memnet.Host
@@ -172,7 +172,7 @@ func (p *process) fatal(err error) {
 	p.logger().Error("node stops", "err", err)
 	p.m.c.count(&p.m.c.stats.Fatal)
 	if !errors.Is(err, store.ErrFailed) {
-		p.m.c.violated("%s stops for good: %v", p.m.id, err)
+		p.m.c.violated("%s stops permanently: %v", p.m.id, err)
 	}
 	p.abandon()
 	p.m.c.after(time.Second, p.m.start)

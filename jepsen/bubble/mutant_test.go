@@ -4,13 +4,13 @@ package bubble
 
 import "testing"
 
-// maxMutantSeeds is how many seeds a planted bug may survive.
+// maxMutantSeeds is how many seeds a mutant may survive.
 const maxMutantSeeds = 60
 
-// TestMutant requires that the planted bug of this build is found. Without one it
+// TestMutant requires that the mutant of this build is found. Without one it
 // fails, as it should:
 //
-//	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=ack-early" ./jepsen/bubble -run Planted -v
+//	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=ack-early" ./jepsen/bubble -run Mutant -v
 func TestMutant(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+maxMutantSeeds; seed++ {
 		if c := inBubble(t, seed, (*cluster).run); len(c.violations) > 0 {
@@ -18,5 +18,5 @@ func TestMutant(t *testing.T) {
 			return
 		}
 	}
-	t.Fatalf("%d seeds found nothing, or nothing is planted", maxMutantSeeds)
+	t.Fatalf("%d seeds found nothing, or this build has no mutant", maxMutantSeeds)
 }

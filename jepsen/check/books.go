@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// books are a second set of ledgers, kept from questions and answers alone and
+// books are a second set of ledgers, kept from requests and responses alone and
 // in the dumbest way: the rules of the contract, spelled out, with a map and a
 // loop. They accept any answer that the contract allows and report the others.
 type books struct {
@@ -106,7 +106,7 @@ func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, r
 		w.Start, w.guessed = start, false
 	}
 	if (w == nil || w.Start != start) && want == 0 && ans.Granted == 0 {
-		return // a question that opens nothing: the window may yet become another one
+		return // a request that opens nothing: the window may yet become another one
 	}
 	if w == nil || w.Start != start {
 		w = b.begin(budget, w, ans, e, at)
@@ -178,7 +178,7 @@ func aRepeat(repeated bool) string {
 	return ""
 }
 
-// deadline checks the window of an answer and how long its holder may spend.
+// deadline checks the window of a response and how long its holder may spend.
 func (b *books) deadline(ans *fsm.LeaseResponse, e *effect, at Problem) {
 	if !ans.Window.Contains(e.now) {
 		b.clock.add(at, "the answer at %d is about window %v", e.now, ans.Window)
@@ -189,7 +189,7 @@ func (b *books) deadline(ans *fsm.LeaseResponse, e *effect, at Problem) {
 	}
 }
 
-// begin opens the window that an answer is about, after the one before.
+// begin opens the window that a response is about, after the one before.
 func (b *books) begin(budget history.Budget, before *Window, ans *fsm.LeaseResponse, e *effect, at Problem) *Window {
 	if before != nil { // otherwise end would have closed it
 		b.clock.add(at, "window %v at %d begins before the one of [%d, %d) has ended", ans.Window, e.now, before.Start, before.End)
@@ -212,7 +212,7 @@ func (b *books) enter(w *Window) {
 	b.soonest = min(b.soonest, w.End)
 }
 
-// audit checks an answer against the window as it is after it. out is what is gone of the budget.
+// audit checks a response against the window as it is after it. out is what is gone of the budget.
 func (b *books) audit(w *Window, ans *fsm.LeaseResponse, out, need escrow.Credits, at Problem) {
 	if limit, known := b.limits[w.Policy]; known && limit != ans.Limit {
 		b.conserve.add(at, "the answer says that the limit is %d, it is %d", ans.Limit, limit)
@@ -226,7 +226,7 @@ func (b *books) audit(w *Window, ans *fsm.LeaseResponse, out, need escrow.Credit
 		b.conserve.add(at, "the answer says that %d are left; %d of %d are out", ans.Left, out, ans.Limit)
 	}
 	if out > ans.Limit && w.Out() > 0 && ans.TTL > 0 {
-		b.clock.add(at, "a lease is prolonged by %d ms while %d are out of %d", ans.TTL, out, ans.Limit)
+		b.clock.add(at, "a lease is extended by %d ms while %d are out of %d", ans.TTL, out, ans.Limit)
 	}
 	if refused := ans.Granted < need; refused != (ans.RetryAfter > 0) {
 		b.conserve.add(at, "a grant of %d for a need of %d is answered with retry after %d ms", ans.Granted, need, ans.RetryAfter)

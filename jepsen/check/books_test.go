@@ -63,7 +63,7 @@ func TestBooks(t *testing.T) {
 				left: 9, limit: 10, ttl: 999,
 			},
 		}, ""},
-		{"a question opens nothing", []entered{
+		{"a request opens nothing", []entered{
 			{now: 1100, holder: 1, start: 1000, end: 2000, left: 10, limit: 10, ttl: 899},
 			{now: 1500, holder: 1, need: 1, want: 1, start: 1500, end: 2500, granted: 1, left: 9, limit: 10, ttl: 999},
 		}, ""},
@@ -101,7 +101,7 @@ func TestBooks(t *testing.T) {
 		{"a ttl to the very end", []entered{
 			{now: 1100, holder: 1, need: 4, want: 6, start: 1000, end: 2000, granted: 6, left: 4, limit: 10, ttl: 900},
 		}, "a ttl of 900 ms"},
-		{"a ttl beyond the longest lease", []entered{
+		{"a ttl beyond the maximum lease TTL", []entered{
 			{now: 1100, holder: 1, need: 4, want: 6, start: 1000, end: 9000, granted: 6, left: 4, limit: 10, ttl: 5001},
 		}, "want at most 5000"},
 		{"a window that is over", []entered{

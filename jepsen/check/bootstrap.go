@@ -8,7 +8,7 @@ import (
 )
 
 // How far the cluster clock may be from the time of day, in milliseconds. A clock that
-// was believed at the founding is wrong by any amount.
+// was accepted at the bootstrap is wrong by any amount.
 const (
 	mostOffAtFirst clock.Millis = 5_000
 	// Each leader that dies costs the clock up to the time since its last entry, which is
@@ -17,7 +17,7 @@ const (
 )
 
 // misled reports whether somebody may have lied to a majority about the time of day by an
-// entry, without the clock having begun anew since.
+// entry, without the clock having started over since.
 func (x *Case) misled(s *Step) bool {
 	life := x.Story.life(s.Index)
 	for _, f := range x.Faults {

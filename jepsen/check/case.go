@@ -18,7 +18,7 @@ type Case struct {
 	Lines   []LogLine
 
 	ops []*history.Op // of all clients, by the time of their call
-	// effectOf is what an exchange did: of one that is ok where its answer says,
+	// effectOf is what an exchange did: of one that is ok where its response says,
 	// of one with an unknown outcome what is left over in the log. An exchange
 	// that is not in it had no effect.
 	effectOf map[*history.Op]*effect

@@ -123,7 +123,7 @@ func TestBadRuns(t *testing.T) {
 		{"another clock was answered", func(p *play) {
 			p.first.Reply.Clock += 3
 		}, []string{"I3 acknowledged"}, "says that the clock was"},
-		{"another question is in the log", func(p *play) {
+		{"another request is in the log", func(p *play) {
 			p.first.Exchange.Asks[0].Want++
 		}, []string{"I3 acknowledged"}, "was sent as"},
 		{"the clock of replies runs back", func(p *play) {
@@ -167,7 +167,7 @@ func TestBadRuns(t *testing.T) {
 		{"a promise that a nemesis saw broken", func(p *play) {
 			p.faults[0].Broken = []string{"n1 started without its log"}
 		}, []string{"identity"}, "pause of [n1]: n1 started without its log"},
-		{"a cluster that was founded ten years ahead", func(p *play) {
+		{"a cluster that was bootstrapped ten years ahead", func(p *play) {
 			for i := range p.log.Entries {
 				p.log.Entries[i].Wall -= int64(10 * 365 * 24 * time.Hour)
 			}

@@ -17,7 +17,7 @@ import (
 //
 //	cⱼ − cᵢ < (1+σ)(1+ρ)(Aⱼ − Sᵢ) + 1 ms,
 //
-// or a stamp was made before its batch was sealed, or by a clock that nobody
+// or a stamp was made before its batch was closed, or by a clock that nobody
 // vouched for. Steps are taken out by subtracting what they added.
 func clocks(x *Case, p *problems) {
 	p.take(x.Story.skews)
@@ -75,7 +75,7 @@ func (x *Case) lastSent() map[uint64]history.Time {
 	return sent
 }
 
-// brokenBetween reports whether the clock began anew between two entries, or is not known all
+// brokenBetween reports whether the clock started over between two entries, or is not known all
 // the way.
 func (s *Story) brokenBetween(a, b uint64) bool {
 	for _, g := range s.Bridged {

@@ -110,7 +110,7 @@ func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 	}
 }
 
-// answerOf puts an answer of the state machine into the words of the wire. The
+// answerOf puts a response of the state machine into the words of the wire. The
 // reasons of problems have other names there.
 func answerOf(a *fsm.LeaseResponse) history.Answer {
 	if a.Err != nil {

@@ -12,7 +12,7 @@ import (
 
 // ledgerModel is one budget in one window as its clients may rely on it: a pure
 // step function over the totals of its holders. What a grant amounts to between
-// need and want is the owner's choice, so an answer is checked and not computed.
+// need and want is the owner's choice, so a response is checked and not computed.
 func ledgerModel() porcupine.Model {
 	return porcupine.Model{
 		Init: func() any { return ledgerState{} },
@@ -41,7 +41,7 @@ func (s ledgerState) out() (out escrow.Credits) {
 	return out
 }
 
-// step returns whether an answer is possible in a state, and the state after it.
+// step returns whether a response is possible in a state, and the state after it.
 func (s ledgerState) step(in linearOp, a linearAnswer) (bool, ledgerState) {
 	i, known := slices.BinarySearchFunc(s, in.holder, func(h share, id escrow.HolderID) int { return cmp.Compare(h.holder, id) })
 	before := share{holder: in.holder}

@@ -12,14 +12,14 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// Bounds of porcupine's work. An answer that it does not find in time is a
+// Bounds of porcupine's work. A response that it does not find in time is a
 // failure: nothing is known then.
 const (
 	linearTime = 20 * time.Second
 	linearOps  = 2000 // of one cell
 )
 
-// A linearOp is an ask about one cell, and its answer. Need and Want are totals
+// A linearOp is an ask about one cell, and its response. Need and Want are totals
 // of the cell's window.
 type linearOp struct {
 	cell           WindowID
@@ -91,8 +91,8 @@ func (x *Case) knownBy() func(index uint64) history.Time {
 	}
 }
 
-// linearize puts an ask into terms of the window that its answer is about. The
-// client's own answer counts where there is one.
+// linearize puts an ask into terms of the window that its response is about. The
+// client's own response counts where there is one.
 func linearize(cell WindowID, ask history.Ask, o *history.Op, e *effect) (linearOp, linearAnswer) {
 	a := answerOf(&e.result.Leases[0])
 	if o.Outcome == history.OK {

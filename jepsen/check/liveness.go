@@ -57,7 +57,7 @@ func liveness(x *Case, p *problems) {
 const asksEnough = 5
 
 // following checks that no client is left behind: one that was answered before the faults, and
-// goes on asking, is answered after them. It may have to begin anew for that.
+// goes on asking, is answered after them. It may have to start over for that.
 func (x *Case) following(p *problems) {
 	for _, c := range x.History {
 		before, asked, answered := false, 0, 0

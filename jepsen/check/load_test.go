@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-var update = flag.Bool("update", false, "make the stored run in testdata anew")
+var update = flag.Bool("update", false, "make the stored run in testdata again")
 
 // stored is a run that breaks two rules: it admits a unit too many, and a read
 // misses what was acknowledged before it.

@@ -56,7 +56,7 @@ type Phases struct {
 type Digests struct {
 	Index uint64            `json:"index"`
 	Nodes map[string]string `json:"nodes"` // digest, or "error: ..."
-	Took  time.Duration     `json:"took"`  // from the first attempt to the answer of all nodes
+	Took  time.Duration     `json:"took"`  // from the first attempt to the response of all nodes
 }
 
 // LastWrite is the exchange that ends a run.

@@ -78,7 +78,7 @@ type publicCalls struct {
 // nodeEdge begins the edge ids of nodes that are edges of their own cluster.
 const nodeEdge = "node:"
 
-// indexOf returns the entry that an answer names, 0 if there is no answer.
+// indexOf returns the entry that a response names, 0 if there is no response.
 func indexOf(o *history.Op) uint64 {
 	switch {
 	case o.Outcome != history.OK:
@@ -145,7 +145,7 @@ func replyOf(e *publicEffect) history.PublicReply {
 	return r
 }
 
-// alike reports whether an answer says what a command gave.
+// alike reports whether a response says what a command gave.
 func alike(e *publicEffect, r *history.PublicReply) bool {
 	want, got := replyOf(e), *r
 	want.Index, want.Clock, got.Index, got.Clock, got.Other = 0, 0, 0, 0, nil
@@ -622,7 +622,7 @@ func publicDebits(x *Case, p *problems) {
 			debitOps[m] = append(debitOps[m], o)
 		}
 	}
-	// What edges debited from blocks that they were lent.
+	// What edges debited from blocks that they leased.
 	blocks, peak, leased := make(map[meter]int64), make(map[meter]int64), int64(0)
 	for id, s := range x.admissions() {
 		if of, w := x.Story.Policies[id.Policy], x.Story.Windows[id]; of.Kind == policy.Meter && w != nil && !w.draining {

@@ -78,7 +78,7 @@ func (s *stage) call(name string, m history.Method, policy string, amount int64,
 	return &c.Ops[len(c.Ops)-1]
 }
 
-// debitWithRetry makes a debit with an idempotency key, whose first answer is lost.
+// debitWithRetry makes a debit with an idempotency key, whose first response is lost.
 func (s *stage) debitWithRetry(name, policy string, tokens int64) {
 	s.Helper()
 	c := s.client(name, history.RolePublic)
@@ -168,9 +168,9 @@ func newPublicPlay(t testing.TB) *publicPlay {
 	p.local("leased", granted-3, strategy.Decision{Allowed: true, Limit: 20, ResetAt: p.end})
 	p.local("paced", 4, strategy.Decision{Allowed: true, Limit: 5, ResetAt: p.end})
 
-	p.call("passed on", history.Check, "paced", 1, "a") // by a node that ends
+	p.call("forwarded", history.Check, "paced", 1, "a") // by a node that ends
 	p.pass(100 * time.Millisecond)
-	p.call("passed on", history.Check, "paced", 1, "a")
+	p.call("forwarded", history.Check, "paced", 1, "a")
 
 	a := p.call("slots", history.Admit, "narrow", 0, "x").Answer.Lease
 	from := p.at
@@ -355,7 +355,7 @@ func TestBadPublicRuns(t *testing.T) {
 	}
 }
 
-// TestUnknownPublicOutcomes: calls whose answers were lost are looked up in the
+// TestUnknownPublicOutcomes: calls whose responses were lost are looked up in the
 // log, where they may stand or not.
 func TestUnknownPublicOutcomes(t *testing.T) {
 	p := newPublicPlay(t)
@@ -430,7 +430,7 @@ func TestSlotBook(t *testing.T) {
 			{now: 3900, a: given(3900, 2, "2")},
 		}, ""},
 		{"given back", []line{{a: given(0, 1, "1")}, {drop: "1-00"}, {a: given(0, 2, "2")}}, ""},
-		{"given above the ceiling", []line{{a: given(0, 1, "1")}, {now: 1, a: given(1, 2, "2")}}, "while 1 of 1 are held"},
+		{"given above the limit", []line{{a: given(0, 1, "1")}, {now: 1, a: given(1, 2, "2")}}, "while 1 of 1 are held"},
 		{"denied although one is free", []line{{a: deny}}, "while 0 of 1 are held"},
 		{"not free in time", []line{{a: given(0, 1, "1")}, {now: 2000, a: deny}}, "is denied at 2000, while 0 of 1"},
 		{"a fence that does not grow", []line{{a: given(0, 2, "2")}, {drop: "2-00"}, {a: given(0, 1, "1")}}, "after one with fence 2"},
@@ -440,7 +440,7 @@ func TestSlotBook(t *testing.T) {
 		{"a wrong end", []line{{now: 5, a: given(4, 1, "1")}}, "ends at 2004"},
 		{"kept by a clock that stands", []line{{a: given(0, 1, "1")}, {at: 3001 * ms, now: 1999, a: deny}},
 			"was kept 3.001s ago and is not free"},
-		{"another ceiling", []line{{a: fsm.Admission{Decision: strategy.Decision{Limit: 1}, Axis: fsm.AxisRate}}}, ""},
+		{"another concurrency limit", []line{{a: fsm.Admission{Decision: strategy.Decision{Limit: 1}, Axis: fsm.AxisRate}}}, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			b := newSlotBook()
@@ -532,18 +532,18 @@ func TestStrictBooks(t *testing.T) {
 	}
 }
 
-// TestLeasedTokensBook: what edges are lent of a token budget is gone for debits, and for other edges.
+// TestLeasedTokensBook: what edges lease of a token budget is gone for debits, and for other edges.
 func TestLeasedTokensBook(t *testing.T) {
 	for _, tt := range []struct {
 		name          string
-		granted, left escrow.Credits // to the second edge, after 4 lent and 3 debited of 10
+		granted, left escrow.Credits // to the second edge, after 4 leased and 3 debited of 10
 		remaining     int64          // of a debit of 1 after that
 		want          string
 	}{
 		{"good", 3, 0, 0, ""},
-		{"lent twice", 4, 0, 0, "given 4 more while 3 of 10 were free"},
+		{"leased twice", 4, 0, 0, "given 4 more while 3 of 10 were free"},
 		{"debits do not count", 3, 3, 0, "says that 3 are left"},
-		{"lent tokens do not count", 3, 0, 6, "a debit of 1"},
+		{"leased tokens do not count", 3, 0, 6, "a debit of 1"},
 	} {
 		b := newBooks()
 		b.longest = 1000

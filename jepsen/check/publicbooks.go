@@ -105,11 +105,11 @@ func (b *books) strict(p *policy.Policy, key string, cost escrow.Credits, d *str
 		out = w.Out()
 	}
 	left := max(0, p.Limit-out)
-	told := escrow.Credits(d.Remaining)
+	replied := escrow.Credits(d.Remaining)
 	if d.Allowed {
-		told += cost
+		replied += cost
 	}
-	left = min(left, max(told, left-b.regionMinimums(p.Name)))
+	left = min(left, max(replied, left-b.regionMinimums(p.Name)))
 	if d.Allowed != (cost <= left) {
 		b.conserve.add(at, "a check of %d is answered %+v, while %d of %d are left", cost, *d, left, p.Limit)
 	}
@@ -176,7 +176,7 @@ type meterBook struct{ served map[meterID]*served }
 
 type served struct {
 	end    clock.Millis
-	tokens escrow.Credits // debited, and lent to edges
+	tokens escrow.Credits // debited, and leased to edges
 	leased   escrow.Credits
 }
 
@@ -198,7 +198,7 @@ func (s *served) addLeased(n escrow.Credits) {
 	s.leased += n
 }
 
-// step keeps windows of which tokens are lent for what they had left.
+// step keeps windows of which tokens are leased for what they had left.
 func (b *meterBook) step(before, to, longest clock.Millis) {
 	for _, s := range b.served {
 		if s.leased > 0 && s.end > before {
@@ -291,8 +291,8 @@ func (b *slotBook) inUse(policy string) (n int64) {
 	return n
 }
 
-// concurrencyLimitOf returns how many slots a policy had when it gave an answer: what it is
-// made to have, or what an answer that no rate has a part in says.
+// concurrencyLimitOf returns how many slots a policy had when it gave a response: what it is
+// made to have, or what a response that no rate has a part in says.
 func concurrencyLimitOf(p *policy.Policy, a *fsm.Admission) (n int64, known bool) {
 	if p.Guard.MinLimit == p.Guard.MaxLimit {
 		return int64(p.Guard.MaxLimit), true
@@ -305,7 +305,7 @@ func (b *slotBook) admit(p *policy.Policy, a *fsm.Admission, now clock.Millis, a
 	maxSlots, known := concurrencyLimitOf(p, a)
 	at.Budget = p.Name
 	if known && (maxSlots < int64(p.Guard.MinLimit) || maxSlots > int64(p.Guard.MaxLimit)) {
-		bad.add(at, "the ceiling is %d, it is to be from %d to %d", maxSlots, p.Guard.MinLimit, p.Guard.MaxLimit)
+		bad.add(at, "the limit is %d, it is to be from %d to %d", maxSlots, p.Guard.MinLimit, p.Guard.MaxLimit)
 	}
 	if !a.Allowed {
 		if known && a.Axis == fsm.AxisConcurrency && n < maxSlots {
@@ -379,7 +379,7 @@ func publicSlots(x *Case, p *problems) {
 		most, at := together(held[name])
 		maxSlots := x.Story.Policies[name].Guard.MaxLimit
 		if most > maxSlots {
-			p.add(Problem{At: at, Budget: name}, "%d slots of %s are held at once, as their holders see it, the ceiling is never above %d",
+			p.add(Problem{At: at, Budget: name}, "%d slots of %s are held at once, as their holders see it, the limit is never above %d",
 				most, name, maxSlots)
 		}
 		p.stat("slots of "+name, "%d held, at most %d at once of %d", len(held[name]), most, maxSlots)

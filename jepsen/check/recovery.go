@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A Recovery is where a cluster that was lost begins anew, from an older state. What the lost
+// A Recovery is where a cluster that was lost starts over, from an older state. What the lost
 // one had acknowledged after that state is forgotten, and no credits of it may be in use when
 // any are given out again; see docs/guarantees.md.
 type Recovery struct {
@@ -117,7 +117,7 @@ type lostWindow struct {
 	until clock.Millis
 }
 
-// recover begins anew with the policies of an older state. before is what the clock of the
+// recover starts over with the policies of an older state. before is what the clock of the
 // lost cluster showed.
 func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	lost, was := b.open, b.policy
@@ -148,11 +148,11 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 		if !w.draining {
 			left = min(left, w.longest)
 		}
-		// A window that was called in has leases of an earlier period, as far as the older state knows.
+		// A window that was revoked has leases of an earlier period, as far as the older state knows.
 		if p, known := b.policy[budget.Policy]; known && !r.Backup && w.draining && w.spendable() && p.Serves(policy.Lease) &&
 			b.reopens[p.Name] < r.Clock+left {
 			b.conserve.add(Problem{At: r.At, Index: r.Index, Budget: budget.String()},
-				"%s serves again at %d after the recovery at %d, while a window that was called in lasts for %d ms more",
+				"%s serves again at %d after the recovery at %d, while a window that was revoked lasts for %d ms more",
 				p.Name, b.reopens[p.Name], r.Clock, left)
 		}
 		if w.leased() > 0 {

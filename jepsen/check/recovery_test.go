@@ -20,7 +20,7 @@ func (s *stage) backup() raftlog.Snapshot {
 	return b
 }
 
-// recover loses the cluster and makes it anew from an older state.
+// recover loses the cluster and restores it from an older state.
 func (s *stage) recover(from raftlog.Snapshot) {
 	s.Helper()
 	m, err := from.Restore()

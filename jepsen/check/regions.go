@@ -99,7 +99,7 @@ func regionLimits(x *Case, p *problems) {
 }
 
 // regionEscrows holds each region to the books of the root: how much it had of a window, and until when.
-// This shows a credit that is lent twice also where the limit is far away.
+// This shows a credit that is leased twice also where the limit is far away.
 func regionEscrows(x *Case, p *problems) {
 	for _, r := range x.clusters[1:] {
 		sums, closest, alone := make(map[WindowID]escrow.Credits), time.Hour, 0
@@ -128,12 +128,12 @@ func regionEscrows(x *Case, p *problems) {
 			}
 			if own := of.RegionMinimum.Of(of.Limit); sums[id] > kept[id]+own {
 				p.add(Problem{Budget: id.String()}, "%s admitted %d units in window %d; it was granted %d more than it returned, "+
-					"and its reserve is %d", r.Name, sums[id], id.Start, kept[id], own)
+					"and its minimum is %d", r.Name, sums[id], id.Start, kept[id], own)
 			} else if kept[id] == 0 {
 				alone++
 			}
 		}
-		p.stat(r.Name, "%d windows, %d of them from the reserve alone; closest to an end: %v before it",
+		p.stat(r.Name, "%d windows, %d of them from the minimum alone; closest to an end: %v before it",
 			len(sums), alone, closest.Round(time.Microsecond))
 	}
 }

@@ -24,8 +24,8 @@ func TestRegionVerdicts(t *testing.T) {
 		{"more than the limit", "0", 71, 30, 0, 1, "F1"},
 		{"more than the escrow", "0", 1, 31, 0, 1, "F2"},
 		{"too late", "0", 1, 29, 1, 1, "F2"},
-		{"late with a reserve", "0.2", 1, 49, 1, 1, ""},
-		{"more than the reserve", "0.2", 1, 51, 0, 1, "F2"},
+		{"late with a minimum", "0.2", 1, 49, 1, 1, ""},
+		{"more than the minimum", "0.2", 1, 51, 0, 1, "F2"},
 		{"never again", "0", 1, 30, 0, 0, "F3"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -37,7 +37,7 @@ func replicas(x *Case, p *problems) {
 		}
 		switch {
 		case strings.HasPrefix(got, "error"), got == "":
-			p.add(Problem{Index: x.Digests.Index}, "%s did not tell its digest at entry %d: %s", node, x.Digests.Index, got)
+			p.add(Problem{Index: x.Digests.Index}, "%s did not report its digest at entry %d: %s", node, x.Digests.Index, got)
 		case got != want:
 			p.add(Problem{Index: x.Digests.Index}, "%s has digest %.16s at entry %d, the replay %.16s", node, got, x.Digests.Index, want)
 		}

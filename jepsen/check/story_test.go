@@ -43,7 +43,7 @@ func TestUnknownOutcomes(t *testing.T) {
 }
 
 // TestSameRequestTwiceInOneEntry: two copies of a request may be settled by one
-// entry, each with its own answer.
+// entry, each with its own response.
 func TestSameRequestTwiceInOneEntry(t *testing.T) {
 	p := newPlay(t)
 	x := &fsm.Exchange{EdgeID: "d3", Incarnation: 7, Seq: 1, Leases: []fsm.LeaseRequest{ask(cell, 0, 0, 0, 2, 9)}}
@@ -52,7 +52,7 @@ func TestSameRequestTwiceInOneEntry(t *testing.T) {
 	out := p.entry(x, x)
 	p.at += ms
 	for i := range 2 {
-		a := answerOf(&out.Results[1-i].Leases[0]) // the answers overtake each other
+		a := answerOf(&out.Results[1-i].Leases[0]) // the responses overtake each other
 		c.Ops = append(c.Ops, history.Op{
 			Client: "d3", Call: history.Call{Op: int64(i + 1), Lane: i, At: from, Kind: history.KindExchange, Exchange: &history.Exchange{
 				Edge: "d3", Incarnation: 7, Seq: 1, Asks: []history.Ask{{Key: key(c, cell), Need: 2, Want: 9}},
@@ -75,7 +75,7 @@ func TestLemma(t *testing.T) {
 		text string
 	}{
 		{"a leader that continues from a wall clock that is ahead", func(p *play) { p.epoch += 5 }, "more than Lemma 1 allows"},
-		{"a stamp from before the batch was sealed", func(p *play) {
+		{"a stamp from before the batch was closed", func(p *play) {
 			p.epoch -= 40 // made 40 ms before the exchange was even sent
 			p.exchange("e2", history.RoleEdge, ask(hot, p.window, 0, 0, 0, 0))
 			p.epoch += 40

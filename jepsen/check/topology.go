@@ -146,7 +146,7 @@ type ending struct {
 	end clock.Millis
 }
 
-// named notes the start of a window that a cluster has heard or told of. After a step of the clock two
+// named notes the start of a window that a cluster has received or sent. After a step of the clock two
 // windows may have the same end: then it is 0.
 func (s *Story) named(policy, key string, w escrow.Window) {
 	id := ending{history.Budget{Policy: policy, Key: key}, w.End}

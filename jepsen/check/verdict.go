@@ -112,7 +112,7 @@ func Checkers() []Checker {
 			"it never raises a grant beyond the total that it asks for", repeats, eachCluster},
 		{"I7 clock", "the cluster clock never runs back, and between any two stamps no faster than Lemma 1 allows; " +
 			"no ttl reaches the end of its window", clocks, eachCluster},
-		{"cluster time", "the cluster clock shows the time of day, whatever the clock of one founder showed", timeOfDay, eachCluster},
+		{"cluster time", "the cluster clock shows the time of day, whatever the clock of one initiator showed", timeOfDay, eachCluster},
 		{"I9 replicas", "all replicas have the same state at the same index, which is the state of a replay; so do snapshots",
 			replicas, eachCluster},
 		{"I10 liveness", "after the faults the cluster answers soon, as fast as before, and all nodes catch up", liveness, eachCluster},
@@ -126,7 +126,7 @@ func Checkers() []Checker {
 		{"P3 order", "a call that was sent after another was answered comes after it; " +
 			"calls on each key have an order in which the strategy gives their answers", publicOrder, theRoot},
 		{"P4 debits", "a meter is overdrawn by less than one debit, and no acknowledged one is forgotten", publicDebits, theRoot},
-		{"P5 slots", "never are more slots held than the ceiling, as their holders see it; fences grow; " +
+		{"P5 slots", "never are more slots held than the limit, as their holders see it; fences grow; " +
 			"a slot that was given up is free in time, and none comes back", publicSlots, theWhole},
 		{"P6 shares", "tenants that share a budget are together admitted at most its limit; " +
 			"who was there in the window before is not denied its part of what is left of this one", publicShares, theRoot},
@@ -134,12 +134,12 @@ func Checkers() []Checker {
 			"and refuses nobody who holds the lock", guards, theWhole},
 		{"F1 regions", "the root and all regions together admit at most the limit in the window of each number; " +
 			"a meter is overdrawn by less than one debit", withRegions(regionLimits), theWhole},
-		{"F2 escrow", "a region admits at most its reserve and what it was granted and did not return; without a reserve, " +
+		{"F2 escrow", "a region admits at most its minimum and what it was granted and did not return; without a minimum, " +
 			"nothing after the window has ended at the root", withRegions(regionEscrows), theWhole},
 		{"F3 service", "after the faults each region admits, has shares and forwards calls again", withRegions(regionService), theWhole},
 		{"traffic", "the run saw enough traffic to mean something", traffic, theWhole},
 		{"faults", "every fault really hit operations", faults, theWhole},
-		{"identity", "no node comes back as who it was without its log, none takes the name of another, and a cluster is founded once",
+		{"identity", "no node comes back as who it was without its log, none takes the name of another, and a cluster is bootstrapped once",
 			identity, theWhole},
 		{"last write", "a write at the end of the run succeeded", lastWrite, eachCluster},
 	}

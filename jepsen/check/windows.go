@@ -34,9 +34,9 @@ type Window struct {
 	Loaded, Partial bool
 	// Continues is a window that was lost before it had ended, if this one began within it.
 	Continues *Window
-	// guessed: no answer told the start yet.
+	// guessed: no response told the start yet.
 	guessed bool
-	// The longest lease of the window, and whether it was called in: nothing is leased
+	// The maximum lease TTL of the window, and whether it was revoked: nothing is leased
 	// of it any more, and it ends when nobody can spend what was.
 	longest  clock.Millis
 	draining bool
@@ -82,7 +82,7 @@ func (b *books) callIn(policy string, now clock.Millis) {
 	}
 }
 
-// conclude ends a window that was called in, if an ask says that its last credits
+// conclude ends a window that was revoked, if an ask says that its last credits
 // are spent or come back.
 func (b *books) conclude(w *Window, e *effect, a *fsm.LeaseRequest) {
 	if h, known := w.Holders[e.result.Session]; known && a.Window == w.Start {

@@ -40,7 +40,7 @@ func (s Shape) demand(t *simulation) func(edge int) (clock.Nanos, bool) {
 			if d := wait(shares[(i+turn*t.Edges/3)%t.Edges]); d < change {
 				return d, true
 			}
-			return change, false // requests have no memory: its next one is drawn anew
+			return change, false // requests have no memory: its next one is drawn again
 		}
 	case Burst:
 		const part = 5 // of the time it is silent for the other parts

@@ -32,7 +32,7 @@ type RootResult struct {
 	Waited       float64 // the part of the requests that waited for half a round trip to the root, or longer
 }
 
-// A region is a cluster below the owner of a town, with its real leader.
+// A region is a cluster below the owner of a simulation, with its real leader.
 type region struct {
 	*fakecluster.Cluster
 	leader *federation.Leader
@@ -40,7 +40,7 @@ type region struct {
 	wakeAt clock.Nanos
 }
 
-// A regionSimulation is a town with regions.
+// A regionSimulation is a simulation with regions.
 type regionSimulation struct {
 	*simulation
 	spread             Spread
@@ -149,7 +149,7 @@ func (c *regionSimulation) lead(r *region) {
 	})
 }
 
-// serve has the root answer a question. The result makes the region hear that.
+// serve has the root answer a request. The result makes the region learn that.
 func (c *regionSimulation) serve(r *region, q *federation.Request) (deliverReply func()) {
 	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
 	res, err := c.owner.RegionExchange(context.Background(), req)
@@ -163,7 +163,7 @@ func (c *regionSimulation) serve(r *region, q *federation.Request) (deliverReply
 	}
 }
 
-// must panics: nothing fails in a town.
+// must panics: nothing fails in a simulation.
 func must(err error) {
 	if err != nil {
 		panic(err)

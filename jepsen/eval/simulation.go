@@ -45,7 +45,7 @@ type window struct {
 	askers   map[int]bool // edges with a request that a central counter would admit
 }
 
-// A simEdge is one edge of a town.
+// A simEdge is one edge of a simulation.
 type simEdge struct {
 	edgehook.Steps
 	cluster *fakecluster.Cluster
@@ -59,7 +59,7 @@ const (
 	begin = clock.Millis(1_000_000_000)
 )
 
-// newSimulation returns the town of a case, in which nothing has happened yet.
+// newSimulation returns the simulation of a case, in which nothing has happened yet.
 func newSimulation(c Case, r Rule) (*simulation, error) {
 	t := &simulation{
 		Case: c, rnd: rand.New(rand.NewPCG(c.Seed, uint64(c.Edges))), roads: rand.New(rand.NewPCG(c.Seed, 1<<32+uint64(c.Edges))),

@@ -33,7 +33,7 @@ type Public struct {
 	Once string `json:"once,omitempty"`
 }
 
-// PublicReply is its answer. One that the cluster did not make, because nobody
+// PublicReply is its response. One that the cluster did not make, because nobody
 // could decide, is recorded as an outcome that is unknown.
 type PublicReply struct {
 	// Index is that of the entry that decided, and Clock the clock of the cluster
@@ -51,7 +51,7 @@ type PublicReply struct {
 	Granted   escrow.Credits      `json:"g,omitempty"` // by a Reserve
 	Limit     escrow.Credits      `json:"l,omitempty"`
 	End       escrow.Millis       `json:"e,omitempty"` // of its window
-	// Other is the answer to a repeat with the same idempotency key, if it was another.
+	// Other is the response to a repeat with the same idempotency key, if it was another.
 	Other *PublicReply `json:"other,omitempty"`
 }
 

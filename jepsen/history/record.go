@@ -64,7 +64,7 @@ const (
 type Outcome string
 
 const (
-	OK   Outcome = "ok"   // it took effect, and Return has its answer
+	OK   Outcome = "ok"   // it took effect, and Return has its response
 	Fail Outcome = "fail" // it certainly had no effect
 	Info Outcome = "info" // unknown: it may take effect, now or later
 )
@@ -97,7 +97,7 @@ type Return struct {
 	Public  *PublicReply `json:"public,omitempty"` // of a public call that is OK
 }
 
-// An Exchange is the request of the Edge door.
+// An Exchange is the request of the Edge service.
 type Exchange struct {
 	Edge        string `json:"edge"`
 	Incarnation uint64 `json:"inc"`
@@ -117,7 +117,7 @@ type Ask struct {
 	Expect   escrow.Credits `json:"d,omitempty"`
 }
 
-// A Reply is the answer to an exchange.
+// A Reply is the response to an exchange.
 type Reply struct {
 	Session uint64        `json:"session"`
 	Index   uint64        `json:"index"`

@@ -8,7 +8,7 @@ import (
 // Validate reports what breaks the assumptions under which a history means
 // something, so that no checker draws conclusions from a broken record:
 // operations that return before they are called, overlapping operations of one
-// lane, answers that do not fit their questions, sums that cannot be.
+// lane, answers that do not fit their requests, sums that cannot be.
 func (h History) Validate() error {
 	var errs []error
 	names := make(map[string]bool)
@@ -63,7 +63,7 @@ func (c *Client) validate() error {
 	return errors.Join(errs...)
 }
 
-// fits reports whether an answer of the public contract fits its question.
+// fits reports whether a response of the public contract fits its request.
 func (r *PublicReply) fits(call *Public) error {
 	want := 0
 	switch call.Method {
@@ -85,7 +85,7 @@ func (r *PublicReply) fits(call *Public) error {
 	return nil
 }
 
-// fits reports whether an answer fits its question.
+// fits reports whether a response fits its request.
 func (c *Client) fits(o *Op) error {
 	switch {
 	case o.Outcome != OK && o.Outcome != Fail && o.Outcome != Info:

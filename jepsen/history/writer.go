@@ -99,8 +99,8 @@ func (w *Writer) Call(c Call) int64 {
 	return c.Op
 }
 
-// Return records how an operation ended. The time is that of the answer's
-// arrival: read it before anything else is done with the answer.
+// Return records how an operation ended. The time is that of the response's
+// arrival: read it before anything else is done with the response.
 func (w *Writer) Return(r Return) {
 	w.mu.Lock()
 	defer w.mu.Unlock()

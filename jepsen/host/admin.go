@@ -16,10 +16,10 @@ import (
 	"google.golang.org/grpc/keepalive"
 )
 
-// askTime bounds a question to one node: one that is paused does not answer.
+// askTime bounds a request to one node: one that is paused does not answer.
 const askTime = time.Second
 
-// Conn returns the harness's connection to a node's public doors. It comes back
+// Conn returns the harness's connection to a node's public services. It comes back
 // by itself after the node was away.
 func (n *Node) Conn() (*grpc.ClientConn, error) {
 	n.mu.Lock()
@@ -92,7 +92,7 @@ func (c *Cluster) Leader(ctx context.Context) (*Node, error) {
 	done := make(chan struct{})
 	for i, n := range c.nodes {
 		go func() {
-			answers[i], _ = n.Status(ctx) // no answer is nil
+			answers[i], _ = n.Status(ctx) // no response is nil
 			done <- struct{}{}
 		}()
 	}

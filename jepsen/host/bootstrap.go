@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// bootstrapRetryInterval is the pause between attempts to found the cluster. Nodes may take their
-// time on a busy machine, and founding twice is harmless.
+// bootstrapRetryInterval is the pause between attempts to bootstrap the cluster. Nodes may take their
+// time on a busy machine, and bootstrapping twice is harmless.
 const bootstrapRetryInterval = 200 * time.Millisecond
 
 // bootstrap makes one cluster of all nodes, as `tkcoord init` does.
@@ -40,8 +40,8 @@ func (c *Cluster) bootstrap(ctx context.Context) error {
 	}
 }
 
-// Bootstrap asks this node to found one cluster of some nodes, as `tkcoord init` does. The
-// cluster has been founded when it started: this is for those who do it again.
+// Bootstrap asks this node to bootstrap one cluster of some nodes, as `tkcoord init` does. The
+// cluster has been bootstrapped when it started: this is for those who do it again.
 func (n *Node) Bootstrap(ctx context.Context, nodes ...*Node) (*tkcoordv1.BootstrapResponse, error) {
 	req, err := n.cluster.bootstrapRequest()
 	if err != nil {
@@ -79,7 +79,7 @@ func (c *Cluster) bootstrapRequest() (*tkcoordv1.BootstrapRequest, error) {
 	return req, err
 }
 
-// Policies returns those that the cluster is founded with.
+// Policies returns those that the cluster is bootstrapped with.
 func (c *Cluster) Policies() ([]policy.Policy, error) {
 	if c.cfg.Policies == "" {
 		return nil, nil

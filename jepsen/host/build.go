@@ -16,7 +16,7 @@ const Program = "github.com/tkcoord/tkcoord/cmd/tkcoord"
 // BuildOptions say how to build a program of this module.
 type BuildOptions struct {
 	Package string   // import path
-	Tags    []string // beside faults, without which a program has no seams
+	Tags    []string // beside faults, without which a program has no fault hooks
 	LDFlags string   // for the linker, as in -X importpath.name=value
 	Race    bool     // with the race detector, which makes it several times slower
 	// NoFaults leaves out the faults tag, so that the program is built as it is released.

@@ -126,7 +126,7 @@ func (c *Cluster) process(name, dir string, p place, argv func(int) []string, en
 }
 
 func (c *Cluster) ended(e Exit) {
-	c.cfg.Log.Debug("process ended", "host", e.Name, "state", e.State, "told", e.Expected)
+	c.cfg.Log.Debug("process ended", "host", e.Name, "state", e.State, "expected", e.Expected)
 	if !e.Expected {
 		c.mu.Lock()
 		c.died = append(c.died, e)
@@ -176,7 +176,7 @@ func (c *Cluster) seeds() []string {
 	return all
 }
 
-// Start starts the network and all nodes, founds the cluster, and returns when every
+// Start starts the network and all nodes, bootstraps the cluster, and returns when every
 // node serves. So it does for its regions.
 // The edges are left to the caller. ctx bounds the start only.
 func (c *Cluster) Start(ctx context.Context) error {

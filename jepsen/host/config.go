@@ -31,13 +31,13 @@ type Config struct {
 	Edges int // e1, e2, ...
 
 	// Regions names more clusters, which have this one as their parent. They are like it, with
-	// hosts such as us-n1, but have RegionEdges edges and are founded with the file RegionPolicies, or with none.
+	// hosts such as us-n1, but have RegionEdges edges and are bootstrapped with the file RegionPolicies, or with none.
 	Regions        []string
 	RegionPolicies string
 	RegionEdges    int
 	RoundTrip      time.Duration // between two clusters
 
-	// What the cluster is founded with. The faults are measured by it: a long
+	// What the cluster is bootstrapped with. The faults are measured by it: a long
 	// pause is longer than MaxLease, a clock drifts by up to DriftPPM.
 	Heartbeat   time.Duration
 	Tick        time.Duration
@@ -55,7 +55,7 @@ type Config struct {
 	Flags []string
 	Env   []string // of every node
 
-	// Ended is told when a process has ended, by a fault or by itself; may be nil.
+	// Ended is notified when a process has ended, by a fault or by itself; may be nil.
 	Ended func(Exit)
 	Log   *slog.Logger
 }

@@ -45,7 +45,7 @@ type probe struct {
 
 func probes() []probe {
 	return []probe{
-		{CanBuild, "building tkcoord with its seams", probeBuild},
+		{CanBuild, "building tkcoord with its fault hooks", probeBuild},
 		{CanLoopback, "hosts as processes, without root", func(context.Context) error { return probeLoopback() }},
 		{CanNetns, "hosts as network namespaces (--netns)", func(context.Context) error { return probeNetns() }},
 		{CanPackets, "losing, doubling and reordering all packets", func(context.Context) error { return probePackets() }},

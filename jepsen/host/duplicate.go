@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/faulthook"
 )
 
-// duplicatePortOffset is how far the ports of a twin are from those of its node.
+// duplicatePortOffset is how far the ports of a duplicate are from those of its node.
 const duplicatePortOffset = 10
 
 // Duplicate returns an empty node under the name of this one, as when a unit file is copied:
@@ -17,7 +17,7 @@ const duplicatePortOffset = 10
 // and clears its directory.
 func (n *Node) Duplicate() (duplicate *Node, remove func() error, err error) {
 	c, p := n.cluster, n.place
-	dir, err := c.hostDir(n.Name() + "-twin")
+	dir, err := c.hostDir(n.Name() + "-dup")
 	if err != nil {
 		return nil, nil, err
 	}
@@ -29,7 +29,7 @@ func (n *Node) Duplicate() (duplicate *Node, remove func() error, err error) {
 	}
 	t.SetFlags("--node-id="+n.Name(), "--grpc="+t.Calls, "--raft="+port(portRaft), "--gossip="+t.gossip, "--http="+t.HTTP,
 		"--advertise="+p.listen.String())
-	t.Process, err = c.process(n.Name()+"-twin", dir, p, t.argv, c.cfg.Env)
+	t.Process, err = c.process(n.Name()+"-dup", dir, p, t.argv, c.cfg.Env)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -15,7 +15,7 @@ import (
 )
 
 // loopback connects hosts on addresses of 127.0.0.0/8. Node i listens on
-// 127.A.B.(101+i) and tells others 127.A.B.(1+i), where relays take its
+// 127.A.B.(101+i) and advertises 127.A.B.(1+i), where relays take its
 // connections. A and B are of the run, so that runs do not meet.
 type loopback struct {
 	table  *netfault.Table
@@ -63,7 +63,7 @@ func (l *loopback) node(i int, name string) (place, error) {
 	}
 }
 
-// relay opens the doors that others find a node behind.
+// relay opens the endpoints that others find a node behind.
 func (l *loopback) relay(name string, p place) error {
 	for _, d := range []struct {
 		port  int

@@ -17,7 +17,7 @@ const (
 	portHTTP   = 7703
 )
 
-// classes tells what a flow is about. HTTP is the harness's own business and is
+// classes reports what a flow is about. HTTP is the harness's own business and is
 // never mistreated.
 func classes() netfault.Ports {
 	return netfault.Ports{portCalls: netfault.Calls, portRaft: netfault.Raft, portGossip: netfault.Gossip}
@@ -28,7 +28,7 @@ type place struct {
 	thread *netfault.Thread
 	listen netip.Addr // what the process listens on, and the harness connects to
 	public netip.Addr // what the other hosts connect to
-	// starting and ended are told of the host's processes, see Spec.
+	// starting and ended are notified of the host's processes, see Spec.
 	starting func() (started func(pid int))
 	ended    func(pid int)
 }

@@ -33,7 +33,7 @@ type Node struct {
 	cluster *Cluster
 	disk    *disk // nil if Data is a directory like any other
 	place   place
-	gossip  string // address that others are told
+	gossip  string // address that is advertised
 	tls     []string
 
 	mu     sync.Mutex // guards the rest
@@ -137,7 +137,7 @@ func (n *Node) argv(int) []string {
 }
 
 // Serving returns when the node of the present life serves. It fails if the node
-// ends before, or tells others an address at which no fault would reach it.
+// ends before, or advertises an address at which no fault would reach it.
 func (n *Node) Serving(ctx context.Context) error {
 	line, err := n.AwaitListening(ctx)
 	if err != nil {
@@ -145,7 +145,7 @@ func (n *Node) Serving(ctx context.Context) error {
 	}
 	for _, part := range []string{"grpc=" + n.Calls, "raft=" + at(n.place.public, portRaft), "gossip=" + n.gossip} {
 		if !strings.Contains(line+" ", " "+part+" ") {
-			return fmt.Errorf("%s tells others %q, want %s in it: faults would pass it by", n.Name(), line, part)
+			return fmt.Errorf("%s advertises %q, want %s in it: faults would pass it by", n.Name(), line, part)
 		}
 	}
 	_, err = n.AwaitReady(ctx)

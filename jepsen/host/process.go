@@ -41,7 +41,7 @@ type Spec struct {
 	// the process is there, with its number, or 0 if it could not be started. Both
 	// must not wait for anything. It may be nil.
 	Starting func() (started func(pid int))
-	// Started and Ended are told of each life of the process; both may be nil.
+	// Started and Ended are notified of each life of the process; both may be nil.
 	Started func(pid int)
 	Ended   func(Exit)
 }

@@ -98,7 +98,7 @@ func (c *Cluster) addRegions(ctx context.Context) error {
 			select {
 			case <-ctx.Done():
 				return fmt.Errorf("add region %s: %w", r.region, errors.Join(err, ctx.Err()))
-			case <-time.After(foundAgain):
+			case <-time.After(bootstrapRetryInterval):
 			}
 		}
 	}
@@ -125,7 +125,7 @@ func (c *Cluster) linked(ctx context.Context) error {
 		case <-ctx.Done():
 			return fmt.Errorf("region %s has no policies of the root: %s: %w",
 				c.region, t.GetParent().GetProblem(), errors.Join(err, ctx.Err()))
-		case <-time.After(foundAgain):
+		case <-time.After(bootstrapRetryInterval):
 		}
 	}
 	return nil

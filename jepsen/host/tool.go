@@ -65,7 +65,7 @@ func (n *Node) KeepLog() error {
 	return n.keep(map[string][]byte{file: log})
 }
 
-// KeepBackup copies a backup from which the cluster is made anew. It is laid out as a snapshot
+// KeepBackup copies a backup from which the cluster is restored. It is laid out as a snapshot
 // of raft, under a name that begins with raftlog.BackupPrefix.
 func (n *Node) KeepBackup(path string) error {
 	data, err := os.ReadFile(path)

@@ -122,7 +122,7 @@ func moving(l *lab) {
 func cutOff(l *lab) {
 	states := []string{"whole", "cut in the middle", "cut", "cut", "cut", "whole from the middle", "whole"}
 	edges := l.openEdges(3)
-	l.until(time.Now().Add(time.Second)) // a new cluster has its reserves from the next window on
+	l.until(time.Now().Add(time.Second)) // a new cluster has its minimums from the next window on
 	begin, us := l.nextWindow(), l.root.Regions()[0].Prefix()
 	for _, name := range []string{"reserved", "batch8"} {
 		l.send(begin, &load{decider: edges, policy: name, windows: len(states), demand: skewed(offered, 0)})
@@ -149,8 +149,8 @@ func cutOff(l *lab) {
 		a, b, c, d := with.in(w, 0), with.in(w, anyRegion), without.in(w, 0), without.in(w, anyRegion)
 		l.row("%d | %s | %d | %d | %d | %d", w, state, a, b, c, d)
 		l.point(float64(w), float64(a), float64(b), float64(c), float64(d))
-		l.want(state != "cut" || a == regionMinimum*limit && c == 0, "exactly the reserve in window %d", w)
-		l.want(state != "whole" || min(a, c) > regionMinimum*limit, "more than the reserve in window %d", w)
+		l.want(state != "cut" || a == regionMinimum*limit && c == 0, "exactly the minimum in window %d", w)
+		l.want(state != "whole" || min(a, c) > regionMinimum*limit, "more than the minimum in window %d", w)
 	}
 }
 

@@ -52,7 +52,7 @@ type load struct {
 type request struct {
 	region int
 	took   time.Duration
-	end    int64 // see door
+	end    int64 // see endpoint
 }
 
 // run sends a load from the next window on, and counts the root's trips until its last window ends.

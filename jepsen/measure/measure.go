@@ -26,7 +26,7 @@ import (
 // Options say what to measure.
 type Options struct {
 	Dir      string   // for what the nodes write
-	Binary   string   // tkcoord, with its seams
+	Binary   string   // tkcoord, with its fault hooks
 	Loopback bool     // instead of network namespaces
 	Only     []string // of Names; none for all
 	Docs     string   // directory of evaluation.md; "" writes to Out only

@@ -65,7 +65,7 @@ type Model[S fmt.Stringer] interface {
 	Actions(dst []Action, s S) []Action
 
 	// Apply takes a step that Actions has listed for s, in place: Explore decodes s
-	// anew for each action. An error is a step that must never happen, whatever
+	// again for each action. An error is a step that must never happen, whatever
 	// state it leads to; that state is not visited. A panic, as of real code that
 	// the model drives, is reported in the same way.
 	Apply(s S, a Action) error

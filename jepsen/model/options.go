@@ -43,7 +43,7 @@ type Options struct {
 	Every    time.Duration
 }
 
-// Progress tells how far an exploration has come.
+// Progress reports how far an exploration has come.
 type Progress struct {
 	Distinct  uint64
 	Generated uint64

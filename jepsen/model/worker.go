@@ -7,7 +7,7 @@ import (
 	"runtime/debug"
 )
 
-// A worker expands blocks. It has one state to work in, which it decodes anew
+// A worker expands blocks. It has one state to work in, which it decodes again
 // for every action, and only reads the visited set.
 type worker[S fmt.Stringer] struct {
 	m     Model[S]

@@ -71,7 +71,7 @@ func rateWithin(rng *rand.Rand, bound int64) int64 {
 	}
 }
 
-// clocks are wrong in single processes, through their seams; the machine's own
+// clocks are wrong in single processes, through their fault hooks; the machine's own
 // clocks are never touched. Edges are lied to as well.
 func clocks() []Nemesis {
 	var all []Nemesis
@@ -101,7 +101,7 @@ func startStep(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, err
 	}
 	ahead := func(ctx context.Context) (most int64) {
 		for _, n := range nodes {
-			s, _ := n.Status(ctx) // no answer is 0
+			s, _ := n.Status(ctx) // no response is 0
 			most = max(most, s.GetClockMs()-time.Now().UnixMilli())
 		}
 		return most
@@ -122,7 +122,7 @@ func startStep(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, err
 	return f, err
 }
 
-// A clocked host has a seam.
+// A clocked host has a fault file.
 type clocked struct {
 	name      string
 	faultFile *faulthook.File

@@ -14,14 +14,14 @@ import (
 // duplicates are nodes under a name that another one has, as when a machine is copied.
 func duplicates() []Nemesis {
 	return []Nemesis{{
-		Name:  "twin-init",
+		Name:  "duplicate-init",
 		About: "start an empty node under the name of one that runs, and found a cluster once more: of it, of the members, of both",
-		Alone: true, // if the node that has the name is down, its twin takes its place by right
+		Alone: true, // if the node that has the name is down, its duplicate takes its place by right
 		Start: startDuplicate,
 	}}
 }
 
-// startDuplicate has the twin run for a while. Stop asks what became of it.
+// startDuplicate has the duplicate run for a while. Stop asks what became of it.
 func startDuplicate(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 	arrived, cancel := context.WithTimeout(ctx, replaceTime)
 	defer cancel()
@@ -47,7 +47,7 @@ func startDuplicate(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault
 	harm := make(chan error, 1)
 	go func() { harm <- watchReady(wctx, c) }()
 	return Fault{
-		Targets: []string{n.Name()}, Detail: "twin at " + duplicate.Calls, Hold: between(rng, time.Second, 3*time.Second),
+		Targets: []string{n.Name()}, Detail: "duplicate at " + duplicate.Calls, Hold: between(rng, time.Second, 3*time.Second),
 		Stop: func(ctx context.Context) error {
 			err := errors.Join(refusesDuplicate(ctx, duplicate), bootstrapsNothing(ctx, c, duplicate, status.ClusterId))
 			unwatch()
@@ -62,7 +62,7 @@ func watchReady(ctx context.Context, c *host.Cluster) error {
 	for {
 		for _, n := range c.Nodes() {
 			if err := n.Ready(ctx); errors.Is(err, host.ErrNotReady) {
-				return fmt.Errorf("%w: beside a twin %w", ErrBroken, err)
+				return fmt.Errorf("%w: beside a duplicate %w", ErrBroken, err)
 			}
 		}
 		select {
@@ -73,8 +73,8 @@ func watchReady(ctx context.Context, c *host.Cluster) error {
 	}
 }
 
-// refusesDuplicate returns when the twin has said that its name is taken. It may first have to
-// hear of the other one.
+// refusesDuplicate returns when the duplicate has said that its name is taken. It may first have to
+// learn of the other one.
 func refusesDuplicate(ctx context.Context, duplicate *host.Node) error {
 	ctx, cancel := context.WithTimeout(ctx, listenTime)
 	defer cancel()
@@ -103,14 +103,14 @@ func bootstrapsNothing(ctx context.Context, c *host.Cluster, duplicate *host.Nod
 	var errs []error
 	for _, nodes := range [][]*host.Node{{duplicate}, {duplicate, member}} {
 		if res, err := duplicate.Bootstrap(ctx, nodes...); err == nil {
-			errs = append(errs, fmt.Errorf("%w: asked to found a cluster of %v, %s says that they are %s",
+			errs = append(errs, fmt.Errorf("%w: asked to bootstrap a cluster of %v, %s says that they are %s",
 				ErrBroken, names(nodes), duplicate.Name(), res.ClusterId))
 		}
 	}
-	// NB: no answer proves nothing; that there is still one cluster, the log does.
+	// NB: no response proves nothing; that there is still one cluster, the log does.
 	if res, err := member.Bootstrap(ctx, c.Nodes()...); err == nil && (!res.AlreadyBootstrapped || res.ClusterId != id) {
 		errs = append(errs,
-			fmt.Errorf("%w: asked again, %s founded %s, and the cluster is %s", ErrBroken, member.Name(), res.ClusterId, id))
+			fmt.Errorf("%w: asked again, %s bootstrapped %s, and the cluster is %s", ErrBroken, member.Name(), res.ClusterId, id))
 	}
 	return errors.Join(errs...)
 }

@@ -12,7 +12,7 @@ import (
 )
 
 // A grudge is the set of directed links that are cut: grudge[a][b] is set if b
-// does not hear a.
+// does not receive from a.
 type grudge map[string]map[string]bool
 
 func (g grudge) cut(from, to string) {
@@ -44,16 +44,16 @@ func splits() []split {
 	return []split{
 		{"one", "a node from the others", 2, func(n []string) grudge { return apart(n[:1], n[1:]) }},
 		{"halves", "a majority from the rest", 2, func(n []string) grudge { return apart(n[:len(n)/2+1], n[len(n)/2+1:]) }},
-		{"ring", "so that every node hears a majority, and no two the same one", 3, ring},
-		{"bridge", "two halves that only one node hears both of", 3, bridge},
-		{"deaf", "a node that hears nobody, and is heard", 2, func(n []string) grudge {
+		{"ring", "so that every node receives from a majority, and no two the same one", 3, ring},
+		{"bridge", "two halves that only one node receives both of", 3, bridge},
+		{"deaf", "a node that receives from nobody, and is received", 2, func(n []string) grudge {
 			g := make(grudge)
 			for _, other := range n[1:] {
 				g.cut(other, n[0])
 			}
 			return g
 		}},
-		{"mute", "a node that nobody hears, and that hears all", 2, func(n []string) grudge {
+		{"mute", "a node that nobody receives, and that receives from all", 2, func(n []string) grudge {
 			g := make(grudge)
 			for _, other := range n[1:] {
 				g.cut(n[0], other)
@@ -69,7 +69,7 @@ func apart(as, bs []string) grudge {
 	return g
 }
 
-// ring lets each node hear a majority of neighbours on a circle, itself in the
+// ring lets each node receive from a majority of neighbours on a circle, itself in the
 // middle. With an even window the links between some are one-way.
 func ring(nodes []string) grudge {
 	n, g := len(nodes), make(grudge)
@@ -181,7 +181,7 @@ func cutClients(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, erro
 }
 
 // String lists what is cut: "n1|n2" is both ways, "n1>n2" means that n2 does not
-// hear n1.
+// receive from n1.
 func (g grudge) String() string {
 	var parts []string
 	for _, from := range sortedKeys(g) {

@@ -14,7 +14,7 @@ func someNames(n int) []string {
 	return out
 }
 
-// receivesFrom returns whom a node hears under a grudge, itself among them.
+// receivesFrom returns whom a node receives under a grudge, itself among them.
 func receivesFrom(g grudge, nodes []string, node string) []string {
 	return slices.DeleteFunc(slices.Clone(nodes), func(from string) bool { return g[from][node] })
 }
@@ -27,11 +27,11 @@ func TestRing(t *testing.T) {
 		for _, node := range nodes {
 			senders := receivesFrom(g, nodes, node)
 			if len(senders) != n/2+1 || !slices.Contains(senders, node) {
-				t.Errorf("%d nodes: %s hears %v, want a majority and itself", n, node, senders)
+				t.Errorf("%d nodes: %s receives from %v, want a majority and itself", n, node, senders)
 			}
 			key := fmt.Sprint(senders)
 			if other := seen[key]; other != "" {
-				t.Errorf("%d nodes: %s and %s hear the same majority", n, node, other)
+				t.Errorf("%d nodes: %s and %s receive from the same majority", n, node, other)
 			}
 			seen[key] = node
 		}
@@ -45,10 +45,10 @@ func TestBridge(t *testing.T) {
 		for _, node := range nodes {
 			senders := receivesFrom(g, nodes, node)
 			if node == nodes[0] && len(senders) != n {
-				t.Errorf("%d nodes: the bridge hears %v, want all", n, senders)
+				t.Errorf("%d nodes: the bridge receives from %v, want all", n, senders)
 			}
 			if node != nodes[0] && (len(senders) == n || !slices.Contains(senders, nodes[0])) {
-				t.Errorf("%d nodes: %s hears %v, want the bridge and its own half", n, node, senders)
+				t.Errorf("%d nodes: %s receives from %v, want the bridge and its own half", n, node, senders)
 			}
 		}
 	}

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// A pauseLength is measured by the longest lease: whoever is paused for longer
+// A pauseLength is measured by the maximum lease TTL: whoever is paused for longer
 // wakes up with leases that are over, and must notice before it uses them.
 type pauseLength struct {
 	name, about string

@@ -57,8 +57,8 @@ func wans() (all []Nemesis) {
 	cut := netfault.Effect{Cut: true}
 	for _, w := range []wan{
 		{"cut", "cut a region from the root", false, 1, 1, cut},
-		{"mute", "cut a region so that the root does not hear it", false, 1, 0, cut},
-		{"deaf", "cut a region so that it does not hear the root", false, 0, 1, cut},
+		{"mute", "cut a region so that the root does not receive from it", false, 1, 0, cut},
+		{"deaf", "cut a region so that it does not receive from the root", false, 0, 1, cut},
 		{"root", "cut the root from all regions", true, 1, 1, cut},
 		{"links", "cut some directed links between the root and all regions", true, 0.4, 0.4, cut},
 		{"late", "delay the root's answers to all regions by up to 0.4 s", true, 0, 1, netfault.Effect{
@@ -76,7 +76,7 @@ func (w wan) start(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, e
 	if err != nil {
 		return Fault{}, err
 	}
-	// A region takes its parent for away after 2 s. Then it should open a window or two.
+	// A region considers its parent unreachable after 2 s. Then it should open a window or two.
 	f, g := Fault{Hold: between(rng, 3500*time.Millisecond, 5*time.Second)}, make(grudge)
 	for _, r := range c.Regions() {
 		if w.all || r == one {

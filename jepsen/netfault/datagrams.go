@@ -8,13 +8,13 @@ import (
 	"net/netip"
 )
 
-// DatagramRelayConfig says which door of which host a relay of datagrams stands
+// DatagramRelayConfig says which endpoint of which host a relay of datagrams stands
 // in front of.
 type DatagramRelayConfig struct {
 	Table  *Table
 	To     string // host behind the relay
 	Class  Class
-	Listen string // host:port that others are told
+	Listen string // host:port that is advertised
 	Target netip.AddrPort
 	// Who names the host that sends from an address, "" if it is none of the
 	// cluster.
@@ -22,7 +22,7 @@ type DatagramRelayConfig struct {
 	Seed uint64
 }
 
-// A DatagramRelay passes the datagrams to one UDP door of a host through the
+// A DatagramRelay passes the datagrams to one UDP endpoint of a host through the
 // table. The host sees the relay as their source, so it is for protocols that
 // carry the address to answer to, as memberlist's does.
 type DatagramRelay struct {
@@ -43,7 +43,7 @@ func ListenDatagrams(c DatagramRelayConfig) (*DatagramRelay, error) {
 	return &DatagramRelay{cfg: c, conn: conn}, nil
 }
 
-// Addr is what others are told.
+// Addr is the advertised address.
 func (r *DatagramRelay) Addr() netip.AddrPort {
 	return r.conn.LocalAddr().(*net.UDPAddr).AddrPort()
 }

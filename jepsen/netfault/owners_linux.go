@@ -24,7 +24,7 @@ func peerInode(c net.Conn) (uint32, error) {
 const (
 	diagRequestLen = 56
 	diagAnswerLen  = 72
-	diagInode      = 68 // where the inode lies in an answer
+	diagInode      = 68 // where the inode lies in a response
 )
 
 // inodeOf asks the kernel for the IPv4 socket with the given ends. It is one
@@ -67,7 +67,7 @@ func diagRequest(local, remote netip.AddrPort) []byte {
 	return native.AppendUint64(b, ^uint64(0)) // no cookie is known
 }
 
-// diagAnswer returns the inode that an answer tells.
+// diagAnswer returns the inode that a response tells.
 func diagAnswer(b []byte) (uint32, error) {
 	if len(b) < unix.SizeofNlMsghdr+4 {
 		return 0, errors.New("socket diagnostics: a short answer")

@@ -40,7 +40,7 @@ func newPipe(l *Link, from, to *net.TCPConn, seed uint64) *pipe {
 	return &pipe{link: l, from: from, to: to, rng: rand.New(rand.NewPCG(seed, 0)), pieces: make(chan piece, maxPieces)}
 }
 
-// run copies until the connection ends and that was passed on, or ctx ends.
+// run copies until the connection ends and that was forwarded, or ctx ends.
 func (p *pipe) run(ctx context.Context) {
 	go p.read(ctx)
 	for piece := range p.pieces {

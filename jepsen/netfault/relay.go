@@ -9,12 +9,12 @@ import (
 	"time"
 )
 
-// RelayConfig says which door of which host a relay stands in front of.
+// RelayConfig says which endpoint of which host a relay stands in front of.
 type RelayConfig struct {
 	Table  *Table
 	To     string // host behind the relay
 	Class  Class
-	Listen string // host:port that others are told
+	Listen string // host:port that is advertised
 	Target string // host:port that the host listens on
 	// Who names the host that a connection comes from, "" if it is none of the
 	// cluster. It is called once for each connection.
@@ -26,7 +26,7 @@ type RelayConfig struct {
 // maxRelayed bounds the connections of one relay; more are refused.
 const maxRelayed = 1024
 
-// A Relay passes the connections to one door of a host on loopback through the
+// A Relay passes the connections to one endpoint of a host on loopback through the
 // table. What one end sends is held while its flow is cut, and arrives after the
 // cut unless an end gave up, as with TCP over a link that comes back. That a
 // cut keeps a connection from being made shows as a connection that stays
@@ -46,7 +46,7 @@ func ListenRelay(c RelayConfig) (*Relay, error) {
 	return &Relay{cfg: c, listener: l, slots: make(chan struct{}, maxRelayed)}, nil
 }
 
-// Addr is what others are told.
+// Addr is the advertised address.
 func (r *Relay) Addr() net.Addr { return r.listener.Addr() }
 
 // Run relays until ctx ends. Then it closes the listener and all connections.
@@ -97,7 +97,7 @@ func (r *Relay) serve(ctx context.Context, from *net.TCPConn) {
 	back := r.cfg.Table.Link(Flow{r.cfg.To, who, r.cfg.Class})
 	to, err := r.dial(ctx, there, back)
 	if err != nil {
-		back.wait(ctx) // a refusal is an answer too
+		back.wait(ctx) // a refusal is a response too
 		reset(from)
 		return
 	}

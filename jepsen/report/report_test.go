@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/check"
 )
 
-var update = flag.Bool("update", false, "write the golden page anew")
+var update = flag.Bool("update", false, "write the golden page again")
 
 const (
 	stored = "../check/testdata/run"

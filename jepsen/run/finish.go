@@ -115,7 +115,7 @@ func (r *runner) exchange(ctx context.Context, n *host.Node, req *tkcoordv1.Exch
 	return res, err
 }
 
-// compare asks for the digests of all replicas until each node has told its own:
+// compare asks for the digests of all replicas until each node has reported its own:
 // one that is still catching up has none in time.
 func (r *runner) compare(ctx context.Context) (*check.Digests, error) {
 	ctx, cancel := context.WithTimeout(ctx, digestTime)
@@ -158,7 +158,7 @@ func (r *runner) digests(ctx context.Context) (*check.Digests, error) {
 	return d, nil
 }
 
-// complete reports whether all nodes told their digest.
+// complete reports whether all nodes reported their digest.
 func complete(d *check.Digests, nodes []string) bool {
 	for _, n := range nodes {
 		if s := d.Nodes[n]; s == "" || strings.HasPrefix(s, "error") {

@@ -16,21 +16,20 @@ import (
 
 var (
 	declares = regexp.MustCompile(`(?m)^\t(\w+) +Name = "([a-z-]+)"`)
-	asks     = regexp.MustCompile(`bug\.Planted\(bug\.(\w+)\)`)
+	asks     = regexp.MustCompile(`mutant\.Active\(mutant\.(\w+)\)`)
 )
 
-// TestMutants: every bug that internal/mutant names is asked about in the program, so
-// that it is not lost when its place is rewritten, and has a run that must find
-// it.
+// TestMutants: the product checks for every mutant that internal/mutant declares, so that none
+// is lost in a rewrite, and every mutant has a scenario that must catch it.
 func TestMutants(t *testing.T) {
-	src, err := os.ReadFile("../../internal/mutant/bug.go")
+	src, err := os.ReadFile("../../internal/mutant/mutant.go")
 	if err != nil {
 		t.Fatal(err)
 	}
 	asked := askedAbout(t)
 	declared := declares.FindAllStringSubmatch(string(src), -1)
 	if len(declared) != len(Mutants()) {
-		t.Errorf("internal/mutant names %d bugs, %d have a run", len(declared), len(Mutants()))
+		t.Errorf("internal/mutant declares %d mutants, %d have a run", len(declared), len(Mutants()))
 	}
 	for _, m := range declared {
 		constant, name := m[1], m[2]
@@ -53,7 +52,7 @@ func TestMutants(t *testing.T) {
 	}
 }
 
-// askedAbout returns the names of the bugs that the program asks for.
+// askedAbout returns the names of the mutants that the product passes to mutant.Active.
 func askedAbout(t *testing.T) map[string]bool {
 	t.Helper()
 	found := make(map[string]bool)
@@ -85,7 +84,7 @@ func TestCaught(t *testing.T) {
 		return r
 	}
 	if p.Caught(result()) || p.Caught(result("I10 liveness")) || !p.Caught(result("I10 liveness", "I1 limit")) {
-		t.Error("a bug counts as found by the wrong verdicts")
+		t.Error("a mutant counts as found by the wrong verdicts")
 	}
 }
 

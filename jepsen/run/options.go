@@ -15,10 +15,10 @@ import (
 // Options say where and with what a run is done.
 type Options struct {
 	Dir     string // of the run; made, and must not hold another run
-	Node    string // tkcoord, built with its seams
+	Node    string // tkcoord, built with its fault hooks
 	Client  string // tkjepsen, whose edge command the clients are
 	Version string // of the source
-	Mutant  string // planted in both, for the report
+	Mutant  string // active in both programs, for the report
 	// KeepData keeps the nodes' data directories also if the run passes.
 	KeepData bool
 	// Progress is told what happens, line by line.
@@ -31,7 +31,7 @@ type Programs struct{ Node, Client string }
 // clientProgram is the package that clients are built from.
 const clientProgram = "github.com/tkcoord/tkcoord/jepsen/cmd/tkjepsen"
 
-// BuildMutant builds the programs of a run with a bug into a directory. Nodes,
+// BuildMutant builds the programs of a run with a mutant into a directory. Nodes,
 // clients and checkers have it alike, as they would if nobody had noticed.
 func BuildMutant(ctx context.Context, dir string, name mutant.Name) (Programs, error) {
 	p := Programs{Node: filepath.Join(dir, "tkcoord"), Client: filepath.Join(dir, "tkjepsen")}

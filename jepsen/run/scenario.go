@@ -32,7 +32,7 @@ type Scenario struct {
 	// DriftPPM is what the cluster is formed to bear of clocks that run fast or
 	// slow. The guard grows with it: at 500 it hides errors of a millisecond.
 	DriftPPM int64
-	// InitiatorClock is by how much the wall clock of n1, which founds the cluster, is
+	// InitiatorClock is by how much the wall clock of n1, which bootstraps the cluster, is
 	// wrong until the faults begin.
 	InitiatorClock time.Duration
 	// Compact makes most nodes keep little log and take many snapshots.
@@ -80,7 +80,7 @@ func (s Scenario) Validate() error {
 		errs = append(errs, fmt.Errorf("drift %d ppm, want 0 to 300000", s.DriftPPM))
 	}
 	if s.InitiatorClock != 0 && s.Nodes < 3 {
-		errs = append(errs, fmt.Errorf("a founder with a wrong clock among %d nodes, want 3: fewer cannot tell who is right", s.Nodes))
+		errs = append(errs, fmt.Errorf("an initiator with a wrong clock among %d nodes, want 3: fewer cannot tell who is right", s.Nodes))
 	}
 	return errors.Join(errs...)
 }
@@ -123,7 +123,7 @@ func (s Scenario) Flags() []string {
 		flags = append(flags, "--nemesis", strings.Join(s.Nemeses, ","))
 	}
 	if s.InitiatorClock != 0 {
-		flags = append(flags, "--founder-clock", s.InitiatorClock.String())
+		flags = append(flags, "--initiator-clock", s.InitiatorClock.String())
 	}
 	for _, f := range []struct {
 		on   bool
@@ -232,7 +232,7 @@ func CI() []Scenario {
 		make("slow", "returns", nil, "link-jitter", "store-slow-leader", "cpu-leader"),
 		make("operators", "churn", func(s *Scenario) { s.TLS = true }, "restart-rolling", "member-remove-leader"),
 		make("disks", "mixed", func(s *Scenario) { s.InitiatorClock = 10 * year },
-			"disk-rolling", "disk-lose-log", "disk-flip-record", "twin-init"),
+			"disk-rolling", "disk-lose-log", "disk-flip-record", "duplicate-init"),
 		make("recovery", "long", nil, "recover-backup"),
 		make("ahead", "mixed", nil, "recover-clock"),
 		make("far-clocks", "regions", far, "region-recover-backup", "region-clock-step", "wan-links+clock-step"),

@@ -74,7 +74,7 @@ func (b *books) executed(n *node, e *entry, out fsm.Outcome) {
 	}
 	b.now, b.newest, b.newestClock = out.Now, e.made, max(b.newestClock, out.Now)
 	if b.generation == 0 {
-		b.generation = n.machine.Generation() // it was founded
+		b.generation = n.machine.Generation() // it was bootstrapped
 	}
 	b.closeUntil(e.stamp, e.made)
 	for i, c := range e.calls {
@@ -100,12 +100,12 @@ func (b *books) executed(n *node, e *entry, out fsm.Outcome) {
 	}
 }
 
-// seen opens the window that an answer is about, or compares it with what is
+// seen opens the window that a response is about, or compares it with what is
 // known.
 func (b *books) seen(id int, a *fsm.LeaseResponse, e *entry) {
 	switch {
 	case a.Granted == 0 && a.Window.Start == b.at:
-		return // sealed, or as good as that
+		return // on hold, or as good as that
 	case a.Granted > 0 && b.now < b.opens[b.w.cfg.keys[id].policy]:
 		b.w.fail("budget %d: %d are granted at %d, and nothing should be since the recovery at %d", id, a.Granted, b.now, b.at)
 	case a.Granted > 0 && b.barred != nil && a.Window.Start < b.barred[id]:

@@ -27,7 +27,7 @@ func (w *world) calm() {
 
 // alive checks what must hold once everything was whole for a while: one node
 // leads and commits, all have applied what was committed a moment ago, and every
-// edge has had an answer, unless it was waiting to take its name back.
+// edge has had a response, unless it was waiting to take its name back.
 func (w *world) alive(since time.Duration) {
 	w.res.Calms++
 	leads := 0

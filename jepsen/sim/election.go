@@ -7,7 +7,7 @@ import "time"
 type election struct {
 	role    role
 	leader  int           // -1 if it knows none
-	quiet   time.Duration // when it stands, unless it hears from a leader before
+	quiet   time.Duration // when it stands, unless it gets a message from a leader before
 	votes   int
 	commit  uint64
 	next    [replicas]uint64
@@ -31,7 +31,7 @@ func (n *node) awaitElection() {
 	n.quiet = n.w.now + span(n.w.rnd, n.w.cfg.election, 2*n.w.cfg.election)
 }
 
-// watchElection stands for election whenever nothing was heard for long enough.
+// watchElection stands for election whenever nothing was received for long enough.
 func (n *node) watchElection() {
 	n.in(max(n.quiet-n.w.now, time.Millisecond), func() {
 		if n.role == leader {

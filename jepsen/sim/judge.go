@@ -30,7 +30,7 @@ func (b *books) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) {
 }
 
 // checkAnswers checks that the cluster refused no ask of an exchange (G3), and granted no less than in
-// its earlier answers (G2). It reports whether the SDK should accept the answers. The SDK must reject
+// its earlier answers (G2). It reports whether the SDK should accept the responses. The SDK must reject
 // them if their entry also stepped the clock past the end of a window.
 func (w *world) checkAnswers(e *edge, x *exchange, o *outcome) (possible bool) {
 	possible = true
@@ -116,7 +116,7 @@ func (w *world) compareHolders(n *node) {
 	for _, e := range w.edges {
 		holder := e.steps.Holder()
 		if holder.Generation != n.machine.Generation() {
-			continue // it has not heard of the recovery
+			continue // it has not learned of the recovery
 		}
 		for _, a := range e.accounts {
 			s := known[a.policy+"\x00"+a.key]

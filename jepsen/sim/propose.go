@@ -18,7 +18,7 @@ type proposer struct {
 	uncommitted []*entry
 	stamps      clock.Millis   // newest under this leadership
 	late        []clock.Millis // what the latest rounds found, as long as all found the clock late
-	early       clock.Millis   // read when the last batch was sealed; see Rules
+	early       clock.Millis   // read when the last batch was closed; see Rules
 	spoke       time.Duration
 	batch       fsm.Batch
 }

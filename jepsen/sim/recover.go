@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// loseCluster loses the cluster for good, and makes it anew from an older state: from what is
+// loseCluster loses the cluster permanently, and restores it from an older state: from what is
 // on the disk of one node, or from a backup. Its edges live on.
 func (w *world) loseCluster() {
 	for _, n := range w.nodes { // R1 of docs/guarantees.md
@@ -102,8 +102,8 @@ type finalReport struct {
 	counted     bool  // by the books
 }
 
-// finalReportIn returns the farewell that a request carries, or nil for an ordinary request. Retries of
-// a farewell have the same result, so that the books count it once.
+// finalReportIn returns the final report that a request carries, or nil for an ordinary request. Retries of
+// a final report have the same result, so that the books count it once.
 func (e *edge) finalReportIn(req *tkcoordv1.ExchangeRequest, ids []int) *finalReport {
 	if req.Generation == e.steps.Holder().Generation {
 		return nil
@@ -116,7 +116,7 @@ func (e *edge) finalReportIn(req *tkcoordv1.ExchangeRequest, ids []int) *finalRe
 
 // A recovery is what the books know of the last one.
 type recovery struct {
-	at     clock.Millis            // where the cluster clock began anew
+	at     clock.Millis            // where the cluster clock started over
 	opens  map[string]clock.Millis // from when each policy gives something out
 	lost   []*window               // whose credits may still be spent until then
 	barred []clock.Millis          // of each budget: no window begins before, since one of the lost cluster ended then
@@ -175,7 +175,7 @@ func (b *books) closeLost(stamp millis, made time.Duration) {
 	b.lost = kept
 }
 
-// hear counts the last totals of a holder of a lost cluster, if they come before the policy
+// receive counts the last totals of a holder of a lost cluster, if they come before the policy
 // opens again. Such a cluster counts them, too, if the window goes on. It stops counting at the
 // regular end of the recovery's window, even if a clock step has stretched the window beyond it.
 func (b *books) hear(f *finalReport, now millis) {

@@ -39,7 +39,7 @@ func (n *node) append(e *entry) {
 }
 
 // replicate sends a follower what it lacks. One message is under way at a time;
-// an idle follower gets an empty one if it must hear from the leader.
+// an idle follower gets an empty one if it must get a message from the leader.
 func (n *node) replicate(to *node, beat bool) {
 	if n.sending[to.id] > n.w.now || !beat && n.next[to.id] > n.last() {
 		return
@@ -157,7 +157,7 @@ func (n *node) answered(from int, number, term uint64, agreed bool, index uint64
 		n.advance()
 	}
 	n.next[from] = max(n.next[from], n.match[from]+1)
-	// NB: only the answer to the message under way sends the next one. With
+	// NB: only the response to the message under way sends the next one. With
 	// others, such as those that come twice, messages would multiply.
 	if number == 0 || n.awaits[from] != number {
 		return

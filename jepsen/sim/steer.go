@@ -45,7 +45,7 @@ func (n *node) watchWalls(term uint64) {
 }
 
 // median returns how far the cluster clock lags the middle of the voters' wall
-// clocks, if a majority told theirs. Of two the earlier one counts.
+// clocks, if a majority reported theirs. Of two the earlier one counts.
 func (n *node) median() (clock.Millis, bool) {
 	offsets := []clock.Millis{n.wallClock() - n.monoMillis()}
 	for i, o := range n.offsets {

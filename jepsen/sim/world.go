@@ -28,7 +28,7 @@ type Options struct {
 // The zero value is all of them in force.
 type Rules struct {
 	NoMargin          bool // edges use the whole ttl
-	ReadAfterReply    bool // edges count the ttl from when they have the answer
+	ReadAfterReply    bool // edges count the ttl from when they have the response
 	StampBeforeFinish bool // the stamp is read before commands join the batch
 	WallClockLeader   bool // stamps are the leader's wall clock
 	NoStretch         bool // the clock steps without keeping windows alive

@@ -18,7 +18,7 @@ import (
 type AdminLoad struct {
 	Every    time.Duration   `json:"every"`
 	Policies []policy.Policy `json:"policies"` // as they were in the beginning
-	// Churn deletes policies and makes them anew, beside changing limits. Periods are
+	// Churn deletes policies and recreates them, beside changing limits. Periods are
 	// lengths of windows that it gives them, none to leave these.
 	Churn   bool            `json:"churn,omitempty"`
 	Periods []escrow.Millis `json:"periods,omitempty"`

@@ -39,7 +39,7 @@ func (b *budget) next(random *rand.Rand, limit int64) *tkcoordv1.LeaseRequest {
 	return a
 }
 
-// learn takes over an answer, which may be older than what is known.
+// learn takes over a response, which may be older than what is known.
 func (b *budget) learn(a *tkcoordv1.LeaseResponse) {
 	switch {
 	case a.WindowStartMs > b.window:

@@ -102,7 +102,7 @@ func (h *holder) turn(ctx context.Context) {
 		return
 	}
 	switch h.random.IntN(4) {
-	case 0: // the newest again: its answer may have been lost
+	case 0: // the newest again: its response may have been lost
 		s := h.sent[len(h.sent)-1]
 		h.repeat(ctx, s, h.lane)
 	case 1: // an old one again, as a network that kept it
@@ -156,7 +156,7 @@ func (h *holder) repeat(ctx context.Context, s sentRequest, lane int) {
 	h.send(ctx, s.req, lane, s.op)
 }
 
-// send makes one exchange through some node and takes over its answer. repeat
+// send makes one exchange through some node and takes over its response. repeat
 // is the operation that it repeats, 0 for none, and -1 for one that is under
 // way.
 func (h *holder) send(ctx context.Context, req *tkcoordv1.ExchangeRequest, lane int, repeat int64) int64 {

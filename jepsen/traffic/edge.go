@@ -144,7 +144,7 @@ func Recorder(w *history.Writer) grpc.UnaryClientInterceptor {
 }
 
 // edgeDebits records debits that an edge sends until they are answered, under one idempotency key.
-// Together that is one operation, and one without an answer has an unknown outcome.
+// Together that is one operation, and one without a response has an unknown outcome.
 type edgeDebits struct {
 	record *history.Writer
 	mu     sync.Mutex // guards the rest
@@ -178,7 +178,7 @@ func (e *edgeDebits) call(
 	// A node that has just started passes answers on before it knows the id of its cluster.
 	nameless := slices.Contains(header.Get(reason.ResponseToHeader), " "+d.IdempotencyKey)
 	if !decided(header, reply) || reply.Local || nameless {
-		return nil // the edge does not believe it either
+		return nil // the edge does not accept it either
 	}
 	e.mu.Lock()
 	delete(e.open, d.IdempotencyKey)

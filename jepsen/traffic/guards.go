@@ -33,7 +33,7 @@ func guards() Workload {
 		{Policy: "lock", Callers: 1, Longest: 200 * time.Millisecond, Counts: true},
 	}
 	return Workload{
-		Name: "guards", About: "edges have shares of a fixed ceiling, beside holders of slots, and of adaptive ones; " +
+		Name: "guards", About: "edges have shares of a fixed concurrency limit, beside holders of slots, and of adaptive ones; " +
 			"under a lock they write to a resource that checks fencing tokens",
 		Policies: append(parsed(`version: 2
 limiters:

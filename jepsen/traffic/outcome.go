@@ -33,7 +33,7 @@ func quickConnect() []grpc.DialOption {
 	}
 }
 
-// outcome classifies how a call ended, by the contract of the doors: a refusal
+// outcome classifies how a call ended, by the contract of the services: a refusal
 // that a node explains had no effect, and everything else may have had one.
 func outcome(err error) history.Outcome {
 	if err == nil {

@@ -160,7 +160,7 @@ func (c *caller) call(call history.Public) *history.PublicReply {
 const retryTimeout = 5 * time.Second
 
 // callWithRetry repeats a call with an idempotency key at other nodes until one answers. Some
-// that were answered are sent again, as if the answer had been lost.
+// that were answered are sent again, as if the response had been lost.
 func (c *caller) callWithRetry(call *history.Public, ret *history.Return) {
 	doubt := ret.Outcome == history.Info
 	for end := time.Now().Add(retryTimeout); ret.Public == nil && time.Now().Before(end); {

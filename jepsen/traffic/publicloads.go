@@ -70,8 +70,8 @@ limiters:
 	edges := aside()
 	edges.Meters, edges.Block, edges.Debits, edges.Tokens = []string{"fleet", "part", "tokens"}, 12, 40, 5
 	return Workload{
-		Name: "debits", About: "clients and edges, which are lent blocks, debit tokens from meters that run dry in every window; " +
-			"two policies share one, and an operator deletes one of them and makes it anew",
+		Name: "debits", About: "clients and edges, which lease blocks, debit tokens from meters that run dry in every window; " +
+			"two policies share one, and an operator deletes one of them and recreates it",
 		Policies: append(policies, window("aside", 300, 1000)),
 		Edge:     edges,
 		Public: &PublicLoad{Clients: 8, Rate: 20, Keys: 2, Once: []string{"fleet"}, Calls: []PublicCall{
@@ -84,7 +84,7 @@ limiters:
 
 func slots() Workload {
 	return Workload{
-		Name: "slots", About: "holders take, keep, release and abandon slots: of a fixed ceiling, of one that adapts, " +
+		Name: "slots", About: "holders take, keep, release and abandon slots: of a fixed concurrency limit, of one that adapts, " +
 			"and of one with a rate beside it; others queue for permits",
 		Policies: append(parsed(`version: 2
 limiters:
@@ -116,11 +116,11 @@ limiters:
   tenants: { fairEscrow: { limit: 80, windowMs: 1000 } }
   weighted: { fairEscrow: { limit: 60, windowMs: 700, weights: { ka00: 3, "k*": 0.5 } } }
   contract: { fairEscrow: { limit: 60, windowMs: 500, mode: reference } }
-  lent: { fairEscrow: { limit: 300, windowMs: 1000 } }
+  leased: { fairEscrow: { limit: 300, windowMs: 1000 } }
   late: { fairEscrow: { limit: 300, windowMs: 4000 } }
 `), window("aside", 300, 1000)),
 		Edge: EdgeLoad{
-			Policies:  []string{"lent", "aside"},
+			Policies:  []string{"leased", "aside"},
 			Keys:      3,
 			Rate:      600,
 			Units:     3,
@@ -132,7 +132,7 @@ limiters:
 		},
 		Public: &PublicLoad{Clients: 10, Rate: 25, Keys: 4, Hog: "late", Once: []string{"weighted"}, Calls: []PublicCall{
 			{history.Check, "tenants", 2}, {history.Check, "tenants", 2}, {history.CheckMany, "tenants", 1}, {history.Check, "weighted", 3},
-			{history.Check, "contract", 3}, {history.Check, "lent", 8},
+			{history.Check, "contract", 3}, {history.Check, "leased", 8},
 		}},
 		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied = 800, 50 }),
 	}

@@ -18,7 +18,7 @@ func (w Workload) InRegion() Workload {
 
 func regions() Workload {
 	return Workload{
-		Name: "regions", About: "a root and two regions spend from the same budgets: leases, checks with and without a reserve, " +
+		Name: "regions", About: "a root and two regions spend from the same budgets: leases, checks with and without a minimum, " +
 			"debits and tenants",
 		Regions: []string{"us", "eu"},
 		// Credits of ample are left when its windows end. A window of long outlasts the restore of a region.
@@ -52,7 +52,7 @@ func regionsGuards() Workload {
 	edges.Guards = append(edges.Guards, GuardLoad{Policy: "lock", Callers: 1, Longest: 200 * time.Millisecond, Counts: true, Permits: true})
 	return Workload{
 		Name: "regions-guards",
-		About: "edges of a root and two regions have shares of the same ceilings; strict checks, peeks, " +
+		About: "edges of a root and two regions have shares of the same concurrency limits; strict checks, peeks, " +
 			"slots and permits are forwarded to the root",
 		Regions: []string{"us", "eu"},
 		Policies: append(parsed(`version: 2

@@ -17,19 +17,19 @@ import (
 // the largest that it has seen. Callers read the number and later write the next one. It outlives
 // being killed, and no fault of the network cuts anybody off from it.
 
-// A resourceState is what the resource keeps, and a question to it. One with a Count of 0 only reads.
+// A resourceState is what the resource keeps, and a request to it. One with a Count of 0 only reads.
 type resourceState struct {
 	Token uint64
 	Count int64
 }
 
-// A resourceAnswer has the state after a question. It is zero if there was no answer.
+// A resourceAnswer has the state after a request. It is zero if there was no response.
 type resourceAnswer struct {
 	resourceState
 	Accepted bool
 }
 
-const resourceTime = time.Second // for one question
+const resourceTime = time.Second // for one request
 
 // resourceSocket is not in the directory of the run, whose name may be too long for a socket.
 func (r *running) resourceSocket() string {
@@ -45,7 +45,7 @@ func (r *running) askResource(q resourceState) (a resourceAnswer) {
 	if errors.Join(conn.SetDeadline(time.Now().Add(resourceTime)), json.NewEncoder(conn).Encode(q)) != nil {
 		return a
 	}
-	_ = json.NewDecoder(conn).Decode(&a) // without an answer the outcome is not known
+	_ = json.NewDecoder(conn).Decode(&a) // without a response the outcome is not known
 	return a
 }
 
@@ -79,7 +79,7 @@ func runResource(ctx context.Context, r *running) error {
 	return err
 }
 
-// answer answers one question. It fails only if the state cannot be stored.
+// answer answers one request. It fails only if the state cannot be stored.
 func (s *resourceState) answer(conn net.Conn, file string) error {
 	defer conn.Close()
 	var q resourceState

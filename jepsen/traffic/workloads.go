@@ -204,7 +204,7 @@ func limits() Workload {
 func churn() Workload {
 	base := []policy.Policy{window("one", 400, 500), window("two", 800, 1000), window("three", 200, 250)}
 	return Workload{
-		Name: "churn", About: "policies are deleted, made anew and given other windows while edges spend under them",
+		Name: "churn", About: "policies are deleted, recreated and given other windows while edges spend under them",
 		Policies: base,
 		Edge: EdgeLoad{
 			Policies:  []string{"one", "two", "three"},

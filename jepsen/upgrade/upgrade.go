@@ -32,7 +32,7 @@ type Options struct {
 type run struct {
 	Options
 	cluster        *host.Cluster
-	clusterVersion uint32 // as founded
+	clusterVersion uint32 // as bootstrapped
 }
 
 // Run does it, and reports everything that was wrong: replicas that differ, a limit
@@ -45,7 +45,7 @@ func Run(ctx context.Context, o Options) error {
 	return underLoad(ctx, o, time.Second, (*run).unattended, "eu")
 }
 
-// underLoad takes a new cluster one way. It raises its level by itself after a delay, or never for 0.
+// underLoad takes a new cluster one way. It raises its cluster version by itself after a delay, or never for 0.
 // If it has regions they follow it, and the edges are those of the last one.
 func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*run, context.Context) error, regions ...string) (err error) {
 	file := filepath.Join(o.Dir, "policies.yaml")
@@ -93,7 +93,7 @@ func (r *run) way(ctx context.Context) error {
 		}
 	}
 	if err := r.raise(ctx); err != nil {
-		return fmt.Errorf("raise the level: %w", err)
+		return fmt.Errorf("raise the cluster version: %w", err)
 	}
 	if err := r.refused(ctx); err != nil {
 		return fmt.Errorf("the old build after the raise: %w", err)
@@ -101,7 +101,7 @@ func (r *run) way(ctx context.Context) error {
 	return r.equal(ctx)
 }
 
-// unattended is an upgrade that waits for nothing but each node to be ready, and raises no level.
+// unattended is an upgrade that waits for nothing but each node to be ready, and raises no cluster version.
 func (r *run) unattended(ctx context.Context) error {
 	before, err := r.cluster.Nodes()[0].Status(ctx)
 	if err != nil {
@@ -151,7 +151,7 @@ func (r *run) replace(ctx context.Context, n *host.Node, binary string) error {
 	return n.Ensure(ctx)
 }
 
-// admin calls f with the door of a node until it works or the step's time is over: a
+// admin calls f with the endpoint of a node until it works or the step's time is over: a
 // new leader is not there at once.
 func (r *run) admin(ctx context.Context, f func(context.Context, tkcoordv1.AdminClient) error) error {
 	ctx, cancel := context.WithTimeout(ctx, r.StepTimeout)
@@ -192,7 +192,7 @@ func (r *run) equal(ctx context.Context) error {
 	return err
 }
 
-// raise raises the level by one.
+// raise raises the cluster version by one.
 func (r *run) raise(ctx context.Context) error {
 	var clusterVersion uint32
 	err := r.admin(ctx, func(ctx context.Context, c tkcoordv1.AdminClient) error {

@@ -29,17 +29,18 @@ import (
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 )
 
-// An edge can neither take the name of one with another certificate, nor draw from a
-// policy that is not its own. What it may do goes on beside that.
+// An edge can neither impersonate an edge with another certificate nor lease credits under a policy
+// that its certificate does not allow. The permitted requests in the same exchange still succeed.
 func TestEdgeOfACertificate(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
-	for _, n := range startSecure(t, certs, 2, contractPolicies, nil).nodes { // one leads, one passes on
+	for _, n := range startSecure(t, certs, 2, contractPolicies, nil).nodes {
+		// One node is the leader, and the other forwards.
 		t.Run(n.cfg.ID, func(t *testing.T) { edgeOfACertificate(t, certs, n) })
 	}
 }
 
-// startSecure starts nodes with certificates, whose names are those of startNodes.
+// startSecure is like startNodes, but gives each node a certificate for its name.
 func startSecure(t *testing.T, certs certificates, n int, policies string, setup func(*Config)) *testNodes {
 	t.Helper()
 	i := 0
@@ -52,7 +53,7 @@ func startSecure(t *testing.T, certs certificates, n int, policies string, setup
 	})
 }
 
-// exchangeWithRetry answers exchanges once there is a leader.
+// exchangeWithRetry makes an exchange, and retries until there is a leader.
 func exchangeWithRetry(t *testing.T, c tkcoordv1.EdgeClient, req *tkcoordv1.ExchangeRequest) (res *tkcoordv1.ExchangeResponse) {
 	t.Helper()
 	within(t, "an exchange is answered", func() bool {
@@ -80,16 +81,17 @@ func edgeOfACertificate(t *testing.T, certs certificates, n *testNode) {
 	}
 	first := exchangeWithRetry(t, shop, ask(1, 1, 0))
 	if len(first.LeaseResponses) != 3 || first.LeaseResponses[1].GetGranted() != 1 {
-		t.Fatalf("answers %v, want a grant of the second", first.LeaseResponses)
+		t.Fatalf("responses %v, want a grant of the second", first.LeaseResponses)
 	}
 	for _, i := range []int{0, 2} {
 		if p := first.LeaseResponses[i].GetProblem(); p.GetReason() != tkcoordv1.Reason_REASON_UNKNOWN_POLICY ||
 			!strings.Contains(p.Message, "shop may not use the policy") {
-			t.Errorf("answer %d is %v, want that it is not its policy", i, first.LeaseResponses[i])
+			t.Errorf("response %d is %v, want that it is not its policy", i, first.LeaseResponses[i])
 		}
 	}
 	exchangeWithRetry(t, other, ask(2, 1, 0))
-	exchangeWithRetry(t, shop, ask(1, 2, first.Session)) // though somebody else came with its edge_id
+	// The session survives, although another caller has used the same edge_id.
+	exchangeWithRetry(t, shop, ask(1, 2, first.Session))
 
 	checks := throttlekitv1.NewRateLimiterClient(n.as(certs.of("shop", access.Client, "window")))
 	if _, err := checks.Check(ctx, &throttlekitv1.CheckRequest{Policy: "window", Key: "k"}); err != nil {
@@ -118,14 +120,14 @@ func TestEdgeID(t *testing.T) {
 		}
 		seen[got] = true
 	}
-	for _, wrong := range []string{"", long + "x"} { // the state machine says what is wrong
+	for _, wrong := range []string{"", long + "x"} { // Invalid IDs are left for the state machine to reject.
 		if got := id(ByCertificate, "a", wrong); got != wrong {
 			t.Errorf("%q is %q", wrong, got)
 		}
 	}
 }
 
-// Whoever says that it speaks for somebody is believed only if it is a node.
+// The caller header is trusted only if a node sends it.
 func TestOnlyNodesMayNameACaller(t *testing.T) {
 	certs := newCertificates(t)
 	ann := &Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:1"}
@@ -142,31 +144,33 @@ func TestOnlyNodesMayNameACaller(t *testing.T) {
 		}
 		t.Cleanup(func() { _, _ = dialled.Close(), conn.Close() })
 		ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{Addr: &net.TCPAddr{}, AuthInfo: info})
-		if c, vouched, _ := n.identify(ctx); c.Name != want || vouched != (role == access.Node) {
-			t.Errorf("as %q it is %+v, vouched %v; want %s", role, c, vouched, want)
+		if c, forwardedByNode, _ := n.identify(ctx); c.Name != want || forwardedByNode != (role == access.Node) {
+			t.Errorf("as %q it is %+v, forwardedByNode %v; want %s", role, c, forwardedByNode, want)
 		}
 	}
-	// An open node knows nobody, and puts no names on record.
+	// A node without authentication does not trust the name in the header.
 	ctx := peer.NewContext(metadata.NewIncomingContext(t.Context(), sent), &peer.Peer{AuthInfo: peerAuthInfo{caller: &Caller{}}})
 	if c, _, _ := (&Server{}).identify(ctx); c.Name != "" || c.Role != access.None || c.Via != "" || c.Address != ann.Address ||
 		c.Node != "n9" {
-		t.Errorf("an open node believes in %+v", c)
+		t.Errorf("a node without authentication trusts %+v", c)
 	}
 }
 
-// A node that only warns is no way around the leader, which judges what is passed on as well. Its
-// audit records name who asked, from where and of whom, whichever node took the call. Nobody
-// else but a node may say for whom he calls.
+// A lenient node cannot be used to bypass the leader, because the leader also authorizes forwarded
+// calls. The audit records name the caller, its address and the node that received the request.
+// Only nodes may forward on behalf of another caller.
 func TestLeaderAuthorizesRelayedCalls(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
 	warns := false
-	c := startSecure(t, certs, 2, contractPolicies, func(c *Config) { c.Lenient, warns = warns, true }) // the second one
+	// Only the second node is lenient.
+	c := startSecure(t, certs, 2, contractPolicies, func(c *Config) { c.Lenient, warns = warns, true })
 	strict, lenient := c.nodes[0], c.nodes[1]
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	within(t, "the strict node leads", func() bool {
-		_ = lenient.node.Transfer(ctx, strict.cfg.ID) // it fails if that is so, or is tried again
+		// This fails if the strict node already leads. Other failures are retried.
+		_ = lenient.node.Transfer(ctx, strict.cfg.ID)
 		return strict.node.Status().Leading
 	})
 	ann := &Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:1"}
@@ -222,10 +226,10 @@ func TestLeaderAuthorizesRelayedCalls(t *testing.T) {
 	}
 }
 
-// Where TLS ends before the nodes, tokens say who calls, also from node to node. Nobody else
-// gets in, least of all through the doors between nodes.
+// If TLS is terminated in front of the nodes, tokens authenticate the callers, including other
+// nodes. Callers without a valid token are refused, and only nodes may use the Relay service.
 func TestTokens(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	path := filepath.Join(t.TempDir(), "callers.yaml")
 	if err := os.WriteFile(path, []byte(`
 - {name: nodes, role: node, token: nodes-0123456789}
@@ -252,7 +256,8 @@ func TestTokens(t *testing.T) {
 		t.Cleanup(func() { conn.Close() })
 		return conn
 	}
-	for token, want := range map[string][3]codes.Code{ // of Check, ApplyPolicies and Relay
+	for token, want := range map[string][3]codes.Code{
+		// The codes are those of Check, ApplyPolicies and Relay.Run.
 		"":                 {codes.Unauthenticated, codes.Unauthenticated, codes.Unauthenticated},
 		"ann-0123456789":   {codes.Unauthenticated, codes.Unauthenticated, codes.Unauthenticated},
 		"shop-0123456789a": {codes.OK, codes.PermissionDenied, codes.PermissionDenied},
@@ -273,10 +278,10 @@ func TestTokens(t *testing.T) {
 	}
 }
 
-// A node that only warns lets everybody do all but what is for nodes, and remembers who would
-// be refused.
+// A lenient node allows every method except those reserved for nodes, and records the calls that it
+// would have refused.
 func TestOnlyWarns(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
 	counted := make(chan bool, 100)
 	n := startNodes(t, 1, failoverPolicies, func(c *Config) {
@@ -308,7 +313,7 @@ func TestOnlyWarns(t *testing.T) {
 	}
 }
 
-// What is remembered of refused callers is bounded.
+// The number of recorded refusals is bounded.
 func TestRefusalsAreBounded(t *testing.T) {
 	r := &refusals{observe: func(string, bool) {}, log: slog.New(slog.DiscardHandler), all: map[refusedCaller]*tkcoordv1.Refusal{}}
 	for i := range maxRefusals + 10 {

@@ -107,7 +107,7 @@ func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
 	defer cancel()
 	if _, endErr := commit(ctx, note); endErr != nil && !errors.Is(endErr, transport.ErrNotLeader) {
-		a.logger.Warn("audit record not ended", "number", number, "outcome", note.Outcome.String(), "err", endErr)
+		a.logger.Warn("failed to commit the outcome of an audited change", "number", number, "outcome", note.Outcome.String(), "err", endErr)
 	}
 	return err
 }
@@ -131,7 +131,7 @@ func (a *Auditor) Record(ctx context.Context, c Change, err error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
 	defer cancel()
 	if _, err := a.commit(ctx, note); err != nil {
-		a.logger.Warn("audit record not kept", "what", note.What, "on", note.On, "who", note.Who, "from", note.From,
+		a.logger.Warn("failed to commit an audit record", "what", note.What, "on", note.On, "who", note.Who, "from", note.From,
 			"outcome", note.Outcome.String(), "err", err)
 	}
 }
@@ -167,7 +167,7 @@ func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
 		defer cancel()
 		if _, err := a.commit(ctx, note); err != nil {
 			a.skipped.Add(1 + note.Skipped)
-			a.logger.Warn("audit record of a denied request not kept", "what", what, "err", err)
+			a.logger.Warn("failed to commit the audit record of a denied request", "what", what, "err", err)
 		}
 	}()
 }

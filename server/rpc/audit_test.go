@@ -20,13 +20,13 @@ func summarizeRecord(r *tkcoordv1.AuditRecord) string {
 	return strings.TrimSpace(r.Action+" "+r.Target) + ": " + r.Outcome
 }
 
-// TestAuditSurvivesALeader: changes are asked of a follower. Their records say who took them
-// and what came of them, also of the change that ends the leadership of the one who wrote its
-// beginning. A reader at another node misses none and sees none twice.
+// TestAuditSurvivesALeader sends changes to a follower. The audit records name the receiving node
+// and the outcome, even for a leadership transfer, whose first and second record are written by
+// different leaders. A reader at another node sees every record exactly once.
 func TestAuditSurvivesALeader(t *testing.T) {
 	t.Parallel()
 	c := startNodes(t, 3, `{"version": 2, "limiters": {"a": {"strategy": "gcra", "limit": 1, "period": "1s"}}}`, nil)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // only ends a test that would not end
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // The timeout only ends a test that hangs.
 	defer cancel()
 	lead := slices.IndexFunc(c.nodes, func(n *testNode) bool { return n.node.Status().Leading })
 	asked, reader := c.nodes[(lead+1)%3], c.nodes[(lead+2)%3]
@@ -100,7 +100,7 @@ func TestAuditSurvivesALeader(t *testing.T) {
 	})
 }
 
-// Whoever edits the file of callers changes roles: the cluster has a record of it.
+// Editing the callers file to change a role produces an audit record.
 func TestRolesAreAudited(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "callers.yaml")
@@ -123,7 +123,7 @@ func TestRolesAreAudited(t *testing.T) {
 		n.node.Replica().Query(func(m *fsm.Machine) {
 			m.Audits(0, func(r *fsm.AuditRecord) bool {
 				if r.What == changeRoles {
-					found = new(*r) // the state machine keeps r
+					found = new(*r) // Copy r, which belongs to the state machine.
 				}
 				return true
 			})

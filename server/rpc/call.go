@@ -108,7 +108,7 @@ func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies = w.GetScope(), w.GetPolicies()
 	if int(c.number) >= len(operations) || operations[c.number] == nil {
-		c.err = fmt.Errorf("%w: it is of another version and has no operation %d", transport.ErrNotLeader, c.number)
+		c.err = fmt.Errorf("%w: this node runs another version and does not support operation %d", transport.ErrNotLeader, c.number)
 		return
 	}
 	c.operation = operations[c.number]
@@ -125,7 +125,7 @@ func (c *call) decodeReply(r *tkcoordv1.Reply) error {
 	}
 	c.res, c.index, c.clock = c.newResponse(), r.GetIndex(), clock.Millis(r.GetClockMs())
 	if err := proto.Unmarshal(r.GetResponse(), c.res); err != nil {
-		return fmt.Errorf("%w: unreadable answer: %w", transport.ErrOutcomeUnknown, err)
+		return fmt.Errorf("%w: cannot decode the reply: %w", transport.ErrOutcomeUnknown, err)
 	}
 	return nil
 }
@@ -135,7 +135,7 @@ func (c *call) decodeReply(r *tkcoordv1.Reply) error {
 func decodeStatus(encoded []byte) error {
 	var s spb.Status
 	if err := proto.Unmarshal(encoded, &s); err != nil || s.Code == 0 {
-		return fmt.Errorf("%w: unreadable answer: %v", transport.ErrOutcomeUnknown, err)
+		return fmt.Errorf("%w: cannot decode the reply: %v", transport.ErrOutcomeUnknown, err)
 	}
 	return codeOf.FromStatus(status.ErrorProto(&s))
 }

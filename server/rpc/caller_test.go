@@ -8,7 +8,8 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// A node that passes a call on says who makes it, and not more than once.
+// A forwarding node names the original caller in a header. A request with two such headers is
+// treated as anonymous.
 func TestCallerIsForwarded(t *testing.T) {
 	want := Caller{Identity: access.Identity{Name: "ann", Role: access.Operator}, Via: ByCertificate, Address: "10.0.0.9:4711"}
 	out := withCallerHeader(withCaller(t.Context(), &want), "n2", 77)

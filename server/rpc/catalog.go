@@ -144,7 +144,7 @@ func (p *catalogSnapshot) requireOne(c *call, name string) error {
 		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; policies with permits: "+p.permitNames(),
 			reason.UnknownPolicy, nil)
 	case c.needs == policy.Acquire:
-		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" has no permits; those that have some: "+p.permitNames(),
+		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" has no permits; policies with permits: "+p.permitNames(),
 			reason.Unsupported, nil)
 	case e == nil:
 		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.checkNames(),

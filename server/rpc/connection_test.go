@@ -240,7 +240,7 @@ func TestGoAwayIsWrittenBetweenFrames(t *testing.T) {
 
 // Idle streams end when the token, the role, the policies or the secret that they depend on change.
 func TestStreamsEndWithTheirAuthorisation(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	path := filepath.Join(t.TempDir(), "callers.yaml")
 	const unchanged = `
 - {name: nodes, role: node, token: nodes-0123456789abcdef}

@@ -11,9 +11,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// The public contract's names, numbers and types are those of the table in
-// testdata/contract.txt, and there are no others but the additions. Clients that were
-// made from another text of the same contract rely on each of them.
+// The names, numbers and types in the throttlekit.v1 protos are exactly those in
+// testdata/contract.txt plus the additions. Clients that were generated from another copy of the
+// contract depend on each of them.
 func TestContract(t *testing.T) {
 	var got []string
 	for _, file := range []protoreflect.FileDescriptor{
@@ -40,8 +40,8 @@ func TestContract(t *testing.T) {
 	}
 }
 
-// additions are what only this server knows. Their numbers are far from those that the
-// contract would take next.
+// additions lists tkcoord's extensions of the contract. Their field numbers are far above those
+// that the contract would assign next.
 var additions = []string{
 	"message CheckRequest: 100 idempotency_key string",
 	"message CheckRequest: 101 also repeated Part",
@@ -62,8 +62,8 @@ var additions = []string{
 	"message ReserveRequest: 100 idempotency_key string",
 }
 
-// readContract returns the lines of the table, each below the message that it is
-// of with the name of that before it.
+// readContract returns the lines of testdata/contract.txt. Each indented line is prefixed with the
+// heading of the message or enum that it belongs to.
 func readContract(t *testing.T) (all []string) {
 	data, err := os.ReadFile("testdata/contract.txt")
 	if err != nil {

@@ -132,7 +132,7 @@ func (d *dispatcher) forwardToLeader(ctx context.Context, address string, c *cal
 		}
 	}
 	if len(w.Request) > maxForwardedBytes {
-		return fmt.Errorf("request of %d bytes, at most %d are passed on to the leader: %w",
+		return fmt.Errorf("request of %d bytes, at most %d can be forwarded to the leader: %w",
 			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
 	r, err := d.relay.roundTrip(ctx, address, w, c.isRepeatable(), leaderChanged)

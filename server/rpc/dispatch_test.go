@@ -29,19 +29,19 @@ limiters:
 `
 )
 
-// counted is what callers saw of one policy.
+// counted tallies the responses that callers got under one policy.
 type counted struct {
-	allowed   atomic.Int64
-	undecided atomic.Int64 // answers that nobody decided
+	allowed atomic.Int64
+	// undecided counts responses from the fail mode.
+	undecided atomic.Int64
 }
 
-// When the leader goes, checks pause and go on. None that was acknowledged is
-// forgotten, and none is counted twice: what the cluster counted is what callers
-// were allowed, give or take those whose outcome nobody knows. A leader that goes
-// in good order leaves none of these, and callers with idempotency keys ask until they
-// know.
+// When the leader stops, checks pause and then resume. No acknowledged check is lost and none is
+// counted twice: the cluster's count equals the allowed checks, plus at most those with an unknown
+// outcome. A graceful shutdown leaves no unknown outcomes, and callers with idempotency keys retry
+// until they get a decision.
 func TestFailoverKeepsCounts(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	for _, c := range []struct {
 		name string
 		end  func(*testNode)
@@ -103,8 +103,8 @@ func TestFailoverKeepsCounts(t *testing.T) {
 	}
 }
 
-// keepChecking checks one key at a node until stop. Under the policy once each check
-// has an idempotency key, and is sent until it is decided.
+// keepChecking checks one key at a node until stop is closed. Under the policy "once", each check
+// has an idempotency key and is retried until it is decided.
 func keepChecking(t *testing.T, n *testNode, policy string, count *counted, stop <-chan struct{}) {
 	req := &throttlekitv1.CheckRequest{Policy: policy, Key: "k"}
 	for decided := true; ; {
@@ -118,7 +118,8 @@ func keepChecking(t *testing.T, n *testNode, policy string, count *counted, stop
 		if decided && policy == "once" {
 			req.IdempotencyKey = rand.Text()
 		}
-		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second) // a busy machine takes its time to find a leader
+		// An election can be slow on a busy machine.
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		res, err := n.rate().Check(ctx, req)
 		cancel()
 		decided = res.GetDecision().GetResetAt() != 0
@@ -134,10 +135,10 @@ func keepChecking(t *testing.T, n *testNode, policy string, count *counted, stop
 	}
 }
 
-// A node that reaches no leader waits for one, and then answers checks as its fail
-// mode says, before the client's deadline. Everything else is UNAVAILABLE.
+// A node that cannot reach a leader waits for one, and then applies its fail mode to checks before
+// the client's deadline. All other methods return UNAVAILABLE.
 func TestFailMode(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	c := startNodes(t, 3, contractPolicies, nil)
 	alone := c.follower()
 	for _, n := range c.nodes {
@@ -148,7 +149,7 @@ func TestFailMode(t *testing.T) {
 	within(t, "no leader is known", func() bool { _, ok := alone.node.Leader(); return !ok })
 	d := &dispatcher{node: alone.node, relay: alone.relay, catalog: alone.catalog, log: alone.cfg.Log}
 	limit := map[string]int64{"window": 5, "spaced": 3, "bucket": 4, "global": 20, "leased": 50}
-	var asking sync.WaitGroup // all at once, since each call takes its time
+	var asking sync.WaitGroup // The calls run concurrently, because each one waits for its timeout.
 	var undecided atomic.Int64
 	for _, fail := range []FailMode{FailClosed, FailOpen} {
 		r := &RateLimiter{dispatcher: d, failMode: fail, countUndecided: func(n int) { undecided.Add(int64(n)) }, log: alone.cfg.Log}
@@ -174,7 +175,7 @@ func TestFailMode(t *testing.T) {
 				}
 			})
 		}
-		// Never an allow.
+		// A stack with a federated part is never allowed.
 		asking.Go(func() {
 			r := &RateLimiter{dispatcher: d, failMode: fail, countUndecided: func(int) {}, log: alone.cfg.Log}
 			res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "spaced", Also: []*throttlekitv1.Part{{Policy: "global"}}})
@@ -239,7 +240,7 @@ func TestFailMode(t *testing.T) {
 			t.Errorf("%v, %v, want what the fail mode says", res, err)
 		}
 	})
-	t.Run("patience", func(t *testing.T) {
+	t.Run("default timeout", func(t *testing.T) {
 		r := &RateLimiter{dispatcher: d, failMode: FailClosed, countUndecided: func(int) {}, log: alone.cfg.Log}
 		begin := time.Now()
 		if _, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil {
@@ -251,17 +252,17 @@ func TestFailMode(t *testing.T) {
 	})
 }
 
-// shortContext is the context of a client with little time.
+// shortContext returns a context with a timeout of two seconds.
 func shortContext(t *testing.T) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// What is out of bounds is refused with the name of the field, its size and what is
-// allowed; that a policy does not have the operation is said first.
+// A request that exceeds a bound is rejected with the field's name, its size and the bound. An
+// unsupported operation is reported in preference to an exceeded bound.
 func TestBounds(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	c := startNodes(t, 1, contractPolicies, nil)
 	n := c.nodes[0]
 	long, many := strings.Repeat("k", fsm.MaxKeyLen+1), make([]string, fsm.MaxCheckKeys+1)
@@ -318,7 +319,7 @@ func TestBounds(t *testing.T) {
 	}
 }
 
-// distinct returns n of the longest keys.
+// distinct returns n distinct keys of the maximum length.
 func distinct(n int) (all []string) {
 	for i := range n {
 		all = append(all, fmt.Sprintf("%0*d", fsm.MaxKeyLen, i))
@@ -326,7 +327,7 @@ func distinct(n int) (all []string) {
 	return all
 }
 
-// Errors list as many policies as clients can take, and say how many more there are.
+// An error message lists only as many policies as clients accept, and gives the number of the rest.
 func TestListIsBounded(t *testing.T) {
 	var all []fsm.PolicyStatus
 	for i := range 200 {
@@ -341,14 +342,14 @@ func TestListIsBounded(t *testing.T) {
 	}
 }
 
-// A policy that is made at the leader can be used at a follower at once, even if the
-// follower has not heard of it; one that is deleted is gone.
+// A new policy can be used through a follower at once, even if the follower's catalog does not have
+// it yet. A policy that the leader does not have either is NOT_FOUND.
 func TestNewPolicyAtAFollower(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	c := startNodes(t, 3, contractPolicies, nil)
 	n := c.follower()
 	d := &dispatcher{node: n.node, relay: n.relay, catalog: &catalog{replica: n.node.Replica()}, log: slog.New(slog.DiscardHandler)}
-	d.catalog.current.Store(newCatalogSnapshot(0, nil)) // it has heard of nothing
+	d.catalog.current.Store(newCatalogSnapshot(0, nil)) // Start with an empty catalog.
 	r := &RateLimiter{dispatcher: d, failMode: FailClosed, countUndecided: func(int) {}, log: d.log}
 	res, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window", Key: "k"})
 	if err != nil || !res.Decision.Allowed {

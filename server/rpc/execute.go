@@ -107,7 +107,7 @@ func (d *dispatcher) readAfterBarrier(ctx context.Context, calls []*call) {
 		case c.err != nil:
 		case c.read == nil:
 			// The retry will find the policy in the catalog.
-			c.err = fmt.Errorf("%w: the policy is new here", transport.ErrNotLeader)
+			c.err = fmt.Errorf("%w: the leader has only just learned of the policy", transport.ErrNotLeader)
 		default:
 			c.err = d.readReplica(c)
 		}

@@ -9,21 +9,20 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A node that was just started knows of no policy until it has heard what is
-// committed. Clients take "there is no such service" for an answer that lasts, so it
-// must not be said before.
+// A node that has just started knows no policies until it learns the commit index. Clients treat
+// "unknown service" as permanent, so the node must not return that error for Fleet before then.
 func TestFleetAtANodeThatKnowsNothing(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	c := startNodes(t, 3, contractPolicies, nil)
 	n := c.follower()
 	for _, n := range c.nodes {
 		n.crash()
 	}
-	n.start(nil) // alone, so there is no leader to hear from
+	n.start(nil) // The node runs alone, so there is no leader.
 	if n.Configured("global") {
 		t.Fatal("the node knows the policies already: the test is about one that does not")
 	}
-	var asking sync.WaitGroup // both at once, since each call is given its time
+	var asking sync.WaitGroup // The calls run concurrently, because each one waits for its timeout.
 	for _, axis := range []throttlekitv1.Axis{throttlekitv1.Axis_AXIS_RATE, throttlekitv1.Axis_AXIS_CONCURRENCY} {
 		asking.Go(func() {
 			_, err := n.fleetClient().Reserve(t.Context(), &throttlekitv1.ReserveRequest{Policy: "global", Axis: axis})

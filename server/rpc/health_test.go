@@ -19,10 +19,10 @@ limiters:
   window: { strategy: fixedWindow, limit: 5, period: 10s }
 `
 
-// The health service knows the services that are served. Fleet is one of them while
-// some policy is federated; without one its calls go nowhere.
+// The health service reports the services that the node offers. Fleet is offered only while a
+// policy is federated; otherwise its calls are UNIMPLEMENTED.
 func TestHealth(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 1, withoutFederated, func(c *Config) { c.Monitor = false }).nodes[0]
 	h := grpc_health_v1.NewHealthClient(n.conn)
 	check := func(service string) (grpc_health_v1.HealthCheckResponse_ServingStatus, error) {
@@ -87,7 +87,8 @@ limiters:
 	unknown("throttlekit.v1.Fleet", `unknown service "throttlekit.v1.Fleet"`)
 }
 
-// watchHealth sends on what a stream brings until the test ends.
+// watchHealth returns a channel with the statuses of a health stream that stays open until the test
+// ends.
 func watchHealth(t *testing.T, h grpc_health_v1.HealthClient, service string) <-chan grpc_health_v1.HealthCheckResponse_ServingStatus {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -110,9 +111,9 @@ func watchHealth(t *testing.T, h grpc_health_v1.HealthClient, service string) <-
 	return out
 }
 
-// A stream that nobody ends does not keep a node from shutting down.
+// An open stream does not prevent a node from shutting down.
 func TestHealthWatchEndsWithTheNode(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 1, withoutFederated, nil).nodes[0]
 	stream, err := grpc_health_v1.NewHealthClient(n.conn).Watch(t.Context(), &grpc_health_v1.HealthCheckRequest{})
 	if err != nil {
@@ -121,18 +122,18 @@ func TestHealthWatchEndsWithTheNode(t *testing.T) {
 	if _, err := stream.Recv(); err != nil {
 		t.Fatal(err)
 	}
-	close(n.drain) // as the shutdown does first
+	close(n.drain) // This is the first step of a shutdown.
 	for err == nil {
 		_, err = stream.Recv()
 	}
 	if status.Code(err) != codes.Unavailable {
 		t.Errorf("the stream ended with %v, want Unavailable", err)
 	}
-	n.drain = make(chan struct{}) // so that the shutdown can close it
+	n.drain = make(chan struct{}) // The real shutdown closes the channel again.
 }
 
 func TestReflection(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 1, withoutFederated, nil).nodes[0]
 	stream, err := grpc_reflection_v1.NewServerReflectionClient(n.conn).ServerReflectionInfo(t.Context())
 	if err != nil {

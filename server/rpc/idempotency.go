@@ -35,7 +35,7 @@ func idempotencyKeyOf(ctx context.Context, field string) (string, error) {
 		case k == "":
 			return "", badIdempotencyKey(k, "1 to 64 printable ASCII characters")
 		case key != "" && key != k:
-			return "", badIdempotencyKey(k, fmt.Sprintf("the one key that the call has elsewhere, %.64q", key))
+			return "", badIdempotencyKey(k, fmt.Sprintf("the same key as elsewhere in the request, %.64q", key))
 		}
 		key = k
 	}
@@ -69,7 +69,7 @@ func (c *call) makeIdempotent(cmd fsm.Command) fsm.Command {
 func keepOutcomeUnknown(err error) error {
 	for _, notExecuted := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded} {
 		if errors.Is(err, notExecuted) {
-			return fmt.Errorf("%w: of an earlier try; the last one: %w", transport.ErrOutcomeUnknown, err)
+			return fmt.Errorf("%w: an earlier attempt may have taken effect, and the last attempt failed: %w", transport.ErrOutcomeUnknown, err)
 		}
 	}
 	return err

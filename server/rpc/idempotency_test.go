@@ -17,10 +17,10 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Each call that counts takes effect once under its idempotency key, whichever node
-// is asked and wherever the key is, and is answered alike.
+// A call with an idempotency key takes effect once, and every repetition gets the same response,
+// regardless of which node receives it and whether the key is in the request or in the metadata.
 func TestIdempotencyKeys(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	c := startNodes(t, 3, contractPolicies, nil)
 	type caller struct {
 		throttlekitv1.RateLimiterClient
@@ -75,7 +75,7 @@ func TestIdempotencyKeys(t *testing.T) {
 				want string
 			}{
 				{t.Context(), "same for all methods", 2, "was used for another request"},
-				{inHeader("x"), "y", 1, "the one key that the call has elsewhere"},
+				{inHeader("x"), "y", 1, "the same key as elsewhere in the request"},
 				{inHeader(""), "", 1, "1 to 64"},
 				{t.Context(), strings.Repeat("x", 65), 1, "at most 64"},
 				{t.Context(), "ключ", 1, "printable ASCII"},
@@ -89,10 +89,9 @@ func TestIdempotencyKeys(t *testing.T) {
 	}
 }
 
-// The answer to a call with a key says whose it is and to what, and one that was made up
-// does not.
+// The response to a call with an idempotency key has a header that names the cluster and the key.
 func TestAnswersHeader(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	c := startNodes(t, 3, contractPolicies, nil)
 	for i, n := range c.nodes {
 		for policy, once := range map[string]string{"window": fmt.Sprint("a b", i), "leased": fmt.Sprint("c", i), "tokens": ""} {
@@ -114,7 +113,7 @@ func TestAnswersHeader(t *testing.T) {
 	}
 }
 
-// What nothing came of last says nothing about an earlier try.
+// A retry that had no effect does not resolve the unknown outcome of an earlier attempt.
 func TestUnknownOutcomeSurvivesRetries(t *testing.T) {
 	for _, err := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded} {
 		if got := keepOutcomeUnknown(fmt.Errorf("x: %w", err)); !errors.Is(got, transport.ErrOutcomeUnknown) {
@@ -122,6 +121,6 @@ func TestUnknownOutcomeSurvivesRetries(t *testing.T) {
 		}
 	}
 	if keepOutcomeUnknown(nil) != nil || errors.Is(keepOutcomeUnknown(errNotServing), transport.ErrOutcomeUnknown) {
-		t.Error("an answer is in doubt")
+		t.Error("a definite result became an unknown outcome")
 	}
 }

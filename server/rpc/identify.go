@@ -94,7 +94,7 @@ func (s *Server) authDisabled() bool { return s.cfg.TLS == nil && s.cfg.Callers 
 
 var (
 	errNoToken    = errors.New("show a token as a bearer token in authorization")
-	errWrongToken = errors.New("the token is none of this cluster's")
+	errWrongToken = errors.New("the token is not known to this cluster")
 )
 
 // identify returns the caller of the request in ctx. If the caller has no role, why gives the

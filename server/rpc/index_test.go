@@ -10,10 +10,10 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// Whoever asks for it is told which entry decided, by every node, and nobody else.
-// A read that comes after is told of no earlier entry.
+// Every node sends the index of the deciding log entry to the clients that ask for it, and only to
+// those. A later read never reports an earlier index.
 func TestIndexHeaders(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	nodes := startNodes(t, 3, "version: 1\nlimiters:\n  p: { strategy: gcra, limit: 10, period: 1s }\n", nil)
 	var last uint64
 	for _, n := range nodes.nodes {
@@ -31,18 +31,18 @@ func TestIndexHeaders(t *testing.T) {
 		}
 		decided, read := indexIn(t, of), indexIn(t, after)
 		if len(none.Get(reason.IndexHeader)) > 0 || decided <= last || read < decided {
-			t.Errorf("%s: entry %d after %d decided, entry %d was read, and %v was told to one who did not ask",
+			t.Errorf("%s: entry %d after %d decided, entry %d was read, and %v was sent to a client that did not ask",
 				n.cfg.ID, decided, last, read, none)
 		}
 		if len(of.Get(reason.ClockHeader)) != 1 || of.Get(reason.ClockHeader)[0] != strconv.FormatInt(int64(noon), 10) {
-			t.Errorf("%s: the clock is told as %v, want %d", n.cfg.ID, of.Get(reason.ClockHeader), noon)
+			t.Errorf("%s: the clock header is %v, want %d", n.cfg.ID, of.Get(reason.ClockHeader), noon)
 		}
 		last = decided
 	}
 }
 
-// An ordinary call pays for the header that it does not want with a look at its
-// metadata.
+// BenchmarkIndexNotWanted measures the metadata lookup that a call pays if it does not ask for the
+// index.
 func BenchmarkIndexNotWanted(b *testing.B) {
 	md := metadata.Pairs(":authority", "127.0.0.1:7400", "content-type", "application/grpc", "user-agent", "grpc-go/1.80.0",
 		"grpc-accept-encoding", "gzip")

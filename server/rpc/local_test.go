@@ -13,17 +13,18 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A slowTier counts what was spent of each key, and waits for the log when it
-// first hears of one.
+// A slowTier counts the cost spent on each key. The first check of a key is delayed, as if it
+// waited for the log.
 type slowTier struct {
 	localTier
 	wait time.Duration
-	bad  string // a key that fails
+	bad  string // Checks of the key bad fail.
 
-	mu      sync.Mutex // guards the rest
+	mu      sync.Mutex // guards the fields below
 	used    map[string]int64
 	waiting int
-	most    int // keys that waited at once
+	// most is the largest number of checks that waited concurrently.
+	most int
 }
 
 var errTier = errors.New("the tier failed")
@@ -68,9 +69,9 @@ func numbered(n int) (keys []string) {
 	return keys
 }
 
-// A batch of keys that were new to the node took one entry of the log after the
-// other. Of a thousand keys the client then heard that nobody could decide, although
-// they had been charged.
+// Regression test: each new key in a batch used to wait for its own log entry in turn. With a
+// thousand keys the check timed out and the fail mode responded, although the keys had been
+// charged.
 func TestBatchOfNewKeysIsQuick(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &slowTier{wait: 5 * time.Millisecond, used: map[string]int64{}}
@@ -90,8 +91,7 @@ func TestBatchOfNewKeysIsQuick(t *testing.T) {
 	})
 }
 
-// What goes wrong with one key ends the batch, and nobody goes on for a client that
-// has left.
+// A batch stops when one key fails or the client's context ends.
 func TestBatchEndsEarly(t *testing.T) {
 	for _, c := range []struct {
 		name, bad string

@@ -8,10 +8,11 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A key of any length has a budget of its own, the same one at every door. The hash that it
-// has inside names another one, so who reads it in a report cannot use up that of the key.
+// A key of any length has its own budget, which is the same for all methods. The hash that replaces
+// a long key internally names a different budget when it is sent as a key, so someone who reads the
+// hash in a report cannot exhaust the key's budget.
 func TestLongKeys(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 1, contractPolicies, nil).nodes[0]
 	ctx, rate := t.Context(), n.rate()
 	allowed := func(r interface {
@@ -55,8 +56,9 @@ func TestLongKeys(t *testing.T) {
 	}
 	long := strings.Repeat("k", 100_000)
 	for _, tt := range []struct {
-		name      string
-		use, left func(key string) bool // takes all of a budget; whether there is any
+		name string
+		// use exhausts the budget of a key, and left reports whether any of it remains.
+		use, left func(key string) bool
 	}{
 		{"Check and Peek", check("window", 5), func(key string) bool {
 			return allowed(rate.Peek(ctx, &throttlekitv1.PeekRequest{Policy: "window", Key: key}))

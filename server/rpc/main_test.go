@@ -8,6 +8,6 @@ import (
 
 func TestMain(m *testing.M) {
 	flag.Parse()
-	_ = flag.Set("test.parallel", "4") // tests of whole nodes mostly wait
+	_ = flag.Set("test.parallel", "4") // Tests with whole nodes mostly wait.
 	os.Exit(m.Run())
 }

@@ -14,11 +14,11 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A watching is a client's stream.
+// A watching is a fake Monitor.Watch stream that records what is sent to it.
 type watching struct {
 	grpc.ServerStream
 	header bool
-	full   chan struct{} // Send waits for it to be closed, if there is one
+	full   chan struct{} // If full is not nil, Send blocks until it is closed.
 	sent   []*throttlekitv1.DenialEvent
 }
 
@@ -32,8 +32,8 @@ func (w *watching) Send(r *throttlekitv1.WatchResponse) error {
 	return nil
 }
 
-// At most 500 events go out in each second since the stream was opened, wherever they
-// come from. The header goes first. The stream ends with its client or the node.
+// A stream sends at most 500 events per second, counting local and remote denials together. The
+// header is sent first. The stream ends when the client cancels it or the node shuts down.
 func TestWatchRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		drain := make(chan struct{})
@@ -70,7 +70,7 @@ func TestWatchRate(t *testing.T) {
 	})
 }
 
-// A client that takes nothing keeps nobody up, and misses what came meanwhile.
+// A client that does not read blocks no decisions, and misses the denials that occur meanwhile.
 func TestWatchBackPressure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hub := monitor.New(monitor.Config{Now: func() int64 { return 5 }})
@@ -84,7 +84,7 @@ func TestWatchBackPressure(t *testing.T) {
 		ended := make(chan error)
 		go func() { ended <- (&Monitor{}).sendDenials(ctx, w, watcher.C, nil, nil) }()
 		for range 10_000 {
-			hub.RecordDecision("p", "gcra", "k", 1, denied, 0) // would block for ever
+			hub.RecordDecision("p", "gcra", "k", 1, denied, 0) // This must not block.
 		}
 		close(w.full)
 		synctest.Wait()

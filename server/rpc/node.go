@@ -136,7 +136,7 @@ func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, 
 		LastIndex: c.LastIndex,
 	})
 	if err != nil {
-		return transport.LeaderGoneReply{}, fmt.Errorf("ask %s after the leader: %w", address, err)
+		return transport.LeaderGoneReply{}, fmt.Errorf("ask %s whether the leader is gone: %w", address, err)
 	}
 	return transport.LeaderGoneReply{Gone: b.Gone, Yielded: b.CandidateGoesFirst}, nil
 }

@@ -27,12 +27,12 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// noon is what the clocks of test nodes show at first: 2026-08-01T12:00:00Z. It is
-// a boundary of windows of every length that the tests have.
+// noon is the initial time of the test nodes' clocks, 2026-08-01T12:00:00Z. It is a window boundary
+// for every window length that the tests use.
 const noon clock.Millis = 1_785_585_600_000
 
-// within waits for something that happens in its own time. On a busy machine that
-// can take long: the bound only ends a test that would not end.
+// within polls cond until it is true. Its timeout is generous, for busy machines, and only ends a
+// test that would otherwise hang.
 func within(t testing.TB, what string, cond func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(30 * time.Second); !cond(); time.Sleep(2 * time.Millisecond) {
@@ -42,8 +42,7 @@ func within(t testing.TB, what string, cond func() bool) {
 	}
 }
 
-// testNodes form a cluster of whole nodes with their doors, whose clocks stand
-// still until they are told otherwise.
+// testNodes is a cluster of whole nodes. Their clocks stand still until advanceClock is called.
 type testNodes struct {
 	t       testing.TB
 	nodes   []*testNode
@@ -60,7 +59,7 @@ type WholeNode interface {
 	RPC() *Server
 }
 
-// OpenWholeNode calls server.Open. It is set in wholenode_test.go, to avoid an import cycle.
+// OpenWholeNode calls server.Open. It is set in whole_node_test.go, to avoid an import cycle.
 var OpenWholeNode func(transport.NodeConfig, Config) (WholeNode, error)
 
 // A testNode is one node of a testNodes cluster.
@@ -91,15 +90,16 @@ func (s *logBuffer) String() string {
 	return s.buf.String()
 }
 
-// localTiming calls nobody dead who is only slow.
+// localTiming returns a gossip configuration that spreads news quickly but does not declare slow
+// nodes dead.
 func localTiming() *memberlist.Config {
 	c := memberlist.DefaultLANConfig()
 	c.GossipInterval = 20 * time.Millisecond
 	return c
 }
 
-// startNodes starts n nodes with the policies of a file, and waits until all serve.
-// setup may change the doors of each; it may be nil.
+// startNodes starts n nodes with the policies in the text of a policy file, and waits until all are
+// ready. setup, if not nil, may change the Config of each node.
 func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *testNodes {
 	t.Helper()
 	f, err := policy.Parse("test", []byte(policies))
@@ -107,7 +107,9 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 		t.Fatal(err)
 	}
 	c := &testNodes{t: t}
-	dir := t.TempDir() // NB: before the cleanup, so that it is removed after it
+	// NB: Create the directory before registering the cleanup, so that the nodes stop before it is
+	// removed.
+	dir := t.TempDir()
 	t.Cleanup(c.stop)
 	for i := range n {
 		cfg := transport.DefaultNodeConfig()
@@ -144,7 +146,7 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 	return c
 }
 
-// start opens a node with its doors and runs it.
+// start opens the node and runs it.
 func (n *testNode) start(setup func(*Config)) {
 	t := n.of.t
 	t.Helper()
@@ -185,8 +187,7 @@ func (n *testNode) start(setup func(*Config)) {
 	})
 }
 
-// crash ends a node without any farewell: connections break, nothing is handed
-// over.
+// crash stops a node abruptly: its connections break, and it does not transfer leadership.
 func (n *testNode) crash() {
 	n.Server.grpc.Stop()
 	n.halt()
@@ -203,7 +204,7 @@ func (c *testNodes) stop() {
 	}
 }
 
-// leader waits for a node that leads.
+// leader waits until a node is the leader, and returns that node.
 func (c *testNodes) leader() (lead *testNode) {
 	c.t.Helper()
 	within(c.t, "a leader", func() bool {
@@ -229,7 +230,8 @@ func (c *testNodes) follower() *testNode {
 	return nil
 }
 
-// advanceClock moves all clocks on, and waits until the log has noticed.
+// advanceClock advances all clocks by d, and waits until every replica has applied an entry with
+// the new time.
 func (c *testNodes) advanceClock(d time.Duration) {
 	c.t.Helper()
 	to := noon + clock.Millis(c.elapsed.Add(d.Milliseconds()))

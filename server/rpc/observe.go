@@ -197,11 +197,11 @@ func (s *clusterObserver) logMissing(missing []monitor.MissingNode) {
 		return
 	}
 	if now == "" {
-		s.log.Info("monitor hears all nodes again")
+		s.log.Info("monitor reaches all nodes again")
 		return
 	}
 	for _, m := range missing {
-		s.log.Warn("monitor misses a node", "peer", m.Node, "err", m.Error)
+		s.log.Warn("monitor cannot get the report of a node", "peer", m.Node, "err", m.Error)
 	}
 }
 
@@ -279,7 +279,7 @@ func (s *clusterObserver) followDenials(ctx context.Context, to observedNode, po
 		}
 		if !lost {
 			lost = true
-			s.log.Warn("monitor misses the denials of a node", "peer", to.name, "err", err)
+			s.log.Warn("monitor cannot stream the denials of a node", "peer", to.name, "err", err)
 		}
 		select {
 		case <-ctx.Done():

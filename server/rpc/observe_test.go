@@ -31,7 +31,7 @@ type observed struct {
 	hub *monitor.Hub
 }
 
-// observe serves a node's observations to those who show a secret.
+// observe starts an Observe service that requires the given secret.
 func observe(t *testing.T, name, secret string) observed {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -57,13 +57,13 @@ func newClusterObserver(t *testing.T, list ...observedNode) *clusterObserver {
 	return &clusterObserver{list: func() []observedNode { return list }, forwarder: f, secrets: theSecret("s3cret"), log: slog.New(slog.DiscardHandler)}
 }
 
-// Those that answer are heard; each other one is named, with the reason, in the
-// time that there is.
+// collect returns the reports of the nodes that respond, and lists every other node with the
+// reason, before the caller's deadline.
 func TestCollect(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	a, b := observe(t, "a", "s3cret"), observe(t, "b", "s3cret")
 	stranger, other := observe(t, "stranger", "s3cret"), observe(t, "other", "another secret")
-	mute, err := net.Listen("tcp", "127.0.0.1:0") // takes connections and says nothing
+	mute, err := net.Listen("tcp", "127.0.0.1:0") // This listener accepts connections and never responds.
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,11 +76,11 @@ func TestCollect(t *testing.T) {
 	defer cancel()
 	reports, missing := s.collect(ctx)
 	if ctx.Err() != nil {
-		t.Error("the asker's time was used up")
+		t.Error("the caller's deadline passed")
 	}
 	all := monitor.Merge(reports...)
 	if len(reports) != 2 || all.Policies[0].Denied != 2 || all.Denials[1].Node != "b" {
-		t.Errorf("heard %+v", reports)
+		t.Errorf("got reports %+v", reports)
 	}
 	want := map[string]string{
 		"mute": "", "down": "connection refused", "lost": "its address is not known", "renamed": `node "stranger" answers`,
@@ -97,8 +97,8 @@ func TestCollect(t *testing.T) {
 	}
 }
 
-// What other nodes deny arrives, of the policy that is asked for and from the
-// beginning on; a node that comes back is heard again; all ends with the context.
+// watch delivers the denials of other nodes for the requested policy, starting when it subscribes,
+// and returns when its context ends.
 func TestWatchOtherNodes(t *testing.T) {
 	a, b := observe(t, "a", "s3cret"), observe(t, "b", "s3cret")
 	s := newClusterObserver(t, a.observedNode, b.observedNode, observedNode{"down", "127.0.0.1:1"})
@@ -131,9 +131,9 @@ func TestWatchOtherNodes(t *testing.T) {
 	}
 }
 
-// Nodes that join later are followed, those that left are not.
+// watch picks up nodes that join after it has started.
 func TestWatchFollowsMembers(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	a, b := observe(t, "a", "s3cret"), observe(t, "b", "s3cret")
 	var now atomic.Pointer[[]observedNode]
 	now.Store(&[]observedNode{a.observedNode})
@@ -153,7 +153,8 @@ func TestWatchFollowsMembers(t *testing.T) {
 				if d.Node == o.name {
 					return
 				}
-			case <-time.After(10 * time.Millisecond): // not yet: deny again
+			case <-time.After(10 * time.Millisecond):
+				// The stream is not open yet, so record another denial.
 			}
 		}
 	}
@@ -164,7 +165,7 @@ func TestWatchFollowsMembers(t *testing.T) {
 	<-ended
 }
 
-// A report is the same after it went over the wire.
+// A report survives a round trip through its wire format.
 func TestReportWire(t *testing.T) {
 	h := monitor.New(monitor.Config{Now: func() int64 { return 60_500 }})
 	for i := range 30 {
@@ -181,7 +182,7 @@ func TestReportWire(t *testing.T) {
 	}
 }
 
-// What is wrong or too much in a report of another node does no harm.
+// A malformed or oversized report from another node is truncated to the bounds.
 func TestReportBounds(t *testing.T) {
 	in := &tkcoordv1.ReportResponse{Denials: make([]*tkcoordv1.ObservedDenial, 1000)}
 	for i := range 2000 {
@@ -197,10 +198,10 @@ func TestReportBounds(t *testing.T) {
 	}
 }
 
-// Too many policies for one message are left out, the least busy first, and that
-// is said.
+// If the policies do not fit into one message, the least busy ones are omitted and the snapshot has
+// a warning.
 func TestLargeSnapshot(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	v := monitor.View{Node: "n"}
 	for i := range 10_000 {
 		v.Policies = append(v.Policies, monitor.ConfiguredPolicy{Name: fmt.Sprintf("%s%05d", strings.Repeat("x", 200), i)})

@@ -9,8 +9,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// Each method that the log decides, or that reads what it decided, can be passed on, under
-// the number that nodes of other versions know it by.
+// Every method that the leader executes can be forwarded, and keeps the number by which nodes of
+// other versions know it.
 func TestOperations(t *testing.T) {
 	numbers := map[protoreflect.Name]uint32{
 		"Check": 1, "Peek": 2, "Forecast": 3, "Debit": 4, "Admit": 5, "Release": 6, "Heartbeat": 7, "Reserve": 8,
@@ -35,7 +35,7 @@ func TestOperations(t *testing.T) {
 			}
 			o := operations[n]
 			if want := fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()); o.fullMethod != want {
-				t.Errorf("%s is judged as %s", want, o.fullMethod)
+				t.Errorf("%s is authorized as %s", want, o.fullMethod)
 			}
 			if got := typeName(o.newResponse()); got != m.Output().FullName() {
 				t.Errorf("%s answers with a %s, want %s", m.FullName(), got, m.Output().FullName())

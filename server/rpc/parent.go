@@ -117,7 +117,7 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 			return d.forwardToParent(ctx, c)
 		}
 		if why == reason.UnknownPolicy && d.parentState().Owner == "" {
-			text := status.Convert(err).Message() + "; this cluster has not joined its parent: tkcoord regions says why"
+			text := status.Convert(err).Message() + "; this cluster has not joined its parent: run tkcoord regions for the reason"
 			return wire.Error(codes.NotFound, text, why, nil)
 		}
 		if why != reason.Pending {

@@ -23,9 +23,10 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ca"
 )
 
-// The node of another cluster is only a region here, though one authority certified both.
+// A node of another cluster has only the role of a region, even if the same authority issued both
+// certificates.
 func TestNodeOfAnotherCluster(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
 	n := startNodes(t, 1, failoverPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
 	conn := n.as(certs.issue(ca.IssueNode, ca.Request{Cluster: "other", Name: "n1"}))
@@ -39,8 +40,7 @@ func TestNodeOfAnotherCluster(t *testing.T) {
 	}
 }
 
-// callEmpty calls any method with one empty message, and returns the error of its
-// first answer.
+// callEmpty calls any method with one empty message, and returns the error of the first response.
 func callEmpty(t *testing.T, conn *grpc.ClientConn, method string) error {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
@@ -48,22 +48,22 @@ func callEmpty(t *testing.T, conn *grpc.ClientConn, method string) error {
 	if err != nil {
 		return err
 	}
-	_ = s.SendMsg(&emptypb.Empty{}) // if it fails, what is received says why
+	_ = s.SendMsg(&emptypb.Empty{}) // If this fails, RecvMsg returns the reason.
 	_ = s.CloseSend()
-	if header, err := s.Header(); err != nil || header != nil { // a stream that was let in may stay silent
+	if header, err := s.Header(); err != nil || header != nil { // An accepted stream may send no message.
 		return err
 	}
 	return s.RecvMsg(&emptypb.Empty{})
 }
 
-// Without TLS anybody can pass calls on as a node does. Those of Fleet want its secret
-// then, too, each its own.
+// Without TLS, anyone can relay calls as if it were a node. Each relayed Fleet call must therefore
+// carry the Fleet secret itself.
 func TestRelayWantsTheSecretOfFleet(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 1, contractPolicies, func(c *Config) { c.FleetSecrets = theSecret("f") }).nodes[0]
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	passed := func(req proto.Message, shown []byte) *tkcoordv1.Call {
+	encode := func(req proto.Message, shown []byte) *tkcoordv1.Call {
 		c, err := newCall(ctx, req)
 		if err != nil {
 			t.Fatal(err)
@@ -76,11 +76,11 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 		return w
 	}
 	reservation := &throttlekitv1.ReserveRequest{Policy: "global"}
-	// The secret of a stream says nothing about its calls.
+	// A secret in the stream's metadata does not authorize the calls on the stream.
 	calls := []*tkcoordv1.Call{
-		passed(&throttlekitv1.CheckRequest{Policy: "window"}, nil), passed(reservation, nil), passed(reservation, digestOf("g")),
-		passed(reservation, digestOf("f")),
-		passed(reservation, []byte("f")), passed(&throttlekitv1.CheckRequest{Policy: "spaced"}, nil),
+		encode(&throttlekitv1.CheckRequest{Policy: "window"}, nil), encode(reservation, nil), encode(reservation, digestOf("g")),
+		encode(reservation, digestOf("f")),
+		encode(reservation, []byte("f")), encode(&throttlekitv1.CheckRequest{Policy: "spaced"}, nil),
 	}
 	replies := relayCalls(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"), t, n, calls...)
 	var got []codes.Code
@@ -97,12 +97,12 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 	if first, last := all[0].(*throttlekitv1.CheckResponse), all[5].(*throttlekitv1.CheckResponse); first.Decision.Limit != 5 ||
 		last.Decision.Limit != 3 ||
 		all[3].(*throttlekitv1.ReserveResponse).Lease.Capacity != 1 {
-		t.Errorf("answers are in another order than their calls: %v", all)
+		t.Errorf("replies are in another order than their calls: %v", all)
 	}
 }
 
-// Without TLS, tokens and a secret of Fleet, a reservation that is passed on has to come from
-// this machine, as one that is not.
+// Without TLS, tokens and a Fleet secret, a relayed Reserve must come from this machine, just like
+// a direct one.
 func TestRemoteFleetLease(t *testing.T) {
 	s := &Server{fleetGate: secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(nil)}}
 	for ip, want := range map[string]codes.Code{"127.0.0.1": codes.OK, "10.0.0.9": codes.Unauthenticated} {
@@ -113,8 +113,8 @@ func TestRemoteFleetLease(t *testing.T) {
 	}
 }
 
-// While the secret of Fleet is given to one node after the other, some have it and
-// some do not. Who shows it is served by all of them, whoever leads.
+// While the Fleet secret is being rolled out, only some nodes have it. A caller that presents the
+// secret is served by every node, whichever one is the leader.
 func TestFleetSecretOfSomeNodes(t *testing.T) {
 	secrets := []string{"f", ""}
 	c := startNodes(t, 2, contractPolicies, func(c *Config) { c.FleetSecrets, secrets = theSecret(secrets[0]), secrets[1:] })
@@ -123,11 +123,13 @@ func TestFleetSecretOfSomeNodes(t *testing.T) {
 	for i, lead := range c.nodes {
 		asked := c.nodes[1-i]
 		within(t, "the other node leads", func() bool {
-			_ = asked.node.Transfer(ctx, lead.cfg.ID) // it fails if that is so, or is tried again
+			// This fails if lead is already the leader. Other failures are retried.
+			_ = asked.node.Transfer(ctx, lead.cfg.ID)
 			l, _ := asked.node.Leader()
 			return l.ID == lead.cfg.ID
 		})
-		within(t, asked.cfg.ID+" passes on a call to "+lead.cfg.ID, func() bool { // it may stop leading for a moment
+		within(t, asked.cfg.ID+" forwards a call to "+lead.cfg.ID, func() bool {
+			// The leader may briefly lose leadership.
 			_, err := asked.fleetClient().Reserve(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"),
 				&throttlekitv1.ReserveRequest{Policy: "global"})
 			if err != nil && status.Code(err) != codes.Unavailable {
@@ -138,7 +140,7 @@ func TestFleetSecretOfSomeNodes(t *testing.T) {
 	}
 }
 
-// relayCalls passes calls on as a node does, in one batch.
+// relayCalls sends calls to a node in one batch, as a follower does.
 func relayCalls(ctx context.Context, t *testing.T, to *testNode, calls ...*tkcoordv1.Call) []*tkcoordv1.Reply {
 	t.Helper()
 	s, err := tkcoordv1.NewRelayClient(to.conn).Run(ctx)

@@ -55,12 +55,12 @@ func NewRecorder(hub *monitor.Hub, m metric.Meter) (*Recorder, error) {
 	}
 	var errs [4]error
 	r.checks, errs[0] = m.Int64Counter("throttlekit.checks", metric.WithUnit("1"),
-		metric.WithDescription("Checks answered; each key of a batch counts."))
+		metric.WithDescription("Number of checks. Each key of a batch counts as one check."))
 	r.remaining, errs[1] = m.Int64Histogram("throttlekit.remaining", metric.WithUnit("1"),
-		metric.WithDescription("What was left after a check."),
+		metric.WithDescription("Credits that remained after a check."),
 		metric.WithExplicitBucketBoundaries(0, 1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 10_000, 100_000, 1_000_000))
 	r.latency, errs[2] = m.Float64Histogram("throttlekit.store.latency", metric.WithUnit("ms"),
-		metric.WithDescription("Time of a check; each key of a batch has an equal share."),
+		metric.WithDescription("Duration of a check. The duration of a batch is divided equally among its keys."),
 		metric.WithExplicitBucketBoundaries(.01, .05, .1, .25, .5, 1, 2.5, 5, 10, 25, 50, 100, 250, 500, 1000, 2500))
 	r.denies, errs[3] = m.Int64Counter("throttlekit.denies_by_axis", metric.WithUnit("1"),
 		metric.WithDescription("Admissions denied, by the limit that denied them."))

@@ -12,8 +12,8 @@ import (
 	"go.opentelemetry.io/otel/sdk/metric/metricdata"
 )
 
-// Every check counts, under its strategy and outcome; a strategy that the contract
-// does not have counts as other. Without a recorder nothing happens.
+// Every check is counted under its strategy and outcome. A strategy that the contract does not
+// define is counted as "other". A nil Recorder does nothing.
 func TestRecorder(t *testing.T) {
 	reader := sdkmetric.NewManualReader()
 	r, err := NewRecorder(nil, sdkmetric.NewMeterProvider(sdkmetric.WithReader(reader)).Meter("test"))
@@ -22,7 +22,7 @@ func TestRecorder(t *testing.T) {
 	}
 	ctx := t.Context()
 	r.Decision(ctx, "p", strategy.GCRA, "secret-key", 1, strategy.Decision{Allowed: true, Remaining: 3}, 5*time.Millisecond)
-	// Of a denied request only the part that refused counts.
+	// For a denied stack, only the denying part is counted.
 	parts := []policy.Part{{Policy: &policy.Policy{Strategy: strategy.Quota}}, {Policy: &policy.Policy{Strategy: strategy.GCRA}}}
 	r.StackDecision(ctx, parts, strategy.Combine(strategy.All, []strategy.Decision{{Allowed: true}, {Remaining: 3}}), 5*time.Millisecond)
 	r.Decision(ctx, "p", "unheard-of", "secret-key", 1, strategy.Decision{}, 0)
@@ -76,7 +76,7 @@ func TestRecorder(t *testing.T) {
 	}
 }
 
-// One iteration tells the hub and the instruments of one decision.
+// Each iteration records one decision in the hub and the instruments.
 func BenchmarkRecord(b *testing.B) {
 	b.ReportAllocs()
 	hub := monitor.New(monitor.Config{Now: func() int64 { return time.Now().UnixMilli() }})

@@ -31,12 +31,12 @@ func (r *Region) authorize(ctx context.Context, who *tkcoordv1.RegionIdentity) e
 		return toStatus(&fsm.FieldError{Field: "who", Value: "none", Want: "the region that calls"}, "", d.log)
 	}
 	if c := CallerOf(ctx); c.Via != "" && c.Name != who.GetRegion() {
-		return wire.Error(codes.PermissionDenied, fmt.Sprintf("%s may not ask for region %s", c.Name, quoted(who.GetRegion())),
+		return wire.Error(codes.PermissionDenied, fmt.Sprintf("%s may not act for region %s", c.Name, quoted(who.GetRegion())),
 			reason.Forbidden, nil)
 	}
 	if d.parent != nil && d.parentState().Owner == "" {
 		// Until this cluster has joined its own parent, the caller would mistake it for the root.
-		return toStatus(fmt.Errorf("%w: it has not heard from its own parent yet", errNotServing), "", d.log)
+		return toStatus(fmt.Errorf("%w: it has not joined its own parent yet", errNotServing), "", d.log)
 	}
 	return d.checkClusterID(who.GetParentId())
 }

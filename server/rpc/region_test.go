@@ -50,9 +50,9 @@ func expectRefusedAsRegion(t *testing.T, conn *grpc.ClientConn, region string) {
 	expectCode(t, "Watch", err, codes.FailedPrecondition)
 }
 
-// A region may ask only for itself, also at a node that only warns of other callers.
+// A region may act only under its own name, even at a lenient node.
 func TestWhoIsARegion(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
 	n := startSecure(t, certs, 1, contractPolicies, func(c *Config) {
 		c.Lenient, c.FleetSecrets = true, func() []string { return []string{"secret"} }
@@ -84,16 +84,16 @@ func TestWhoIsARegion(t *testing.T) {
 		codes.FailedPrecondition)
 	expectCode(t, "that of another region", forward(&tkcoordv1.RegionExchangeRequest{Identity: &tkcoordv1.RegionIdentity{Region: "eu"}}),
 		codes.FailedPrecondition)
-	expectCode(t, "a reservation without the secret", forward(&throttlekitv1.ReserveRequest{Policy: "global"}), codes.Unauthenticated)
+	expectCode(t, "a Fleet lease without the secret", forward(&throttlekitv1.ReserveRequest{Policy: "global"}), codes.Unauthenticated)
 	unconfirmed := &tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: "us"}
 	expectCode(t, "destroying it unconfirmed", change(unconfirmed), codes.InvalidArgument)
 	expectCode(t, "removing it", change(&tkcoordv1.RegionsChangeRequest{Change: "remove", Region: "us"}), codes.OK)
 	expectCode(t, "a check after that", forward(check), codes.FailedPrecondition)
 }
 
-// The authority of one region can name nobody else.
+// The certificate authority of a region cannot certify any other identity.
 func TestAuthorityOfARegion(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	ours, theirs := newCertificates(t), newCertificates(t)
 	n := startSecure(t, ours, 1, contractPolicies, nil).nodes[0]
 	guest := func(how func(ca.Request) (pki.Files, error), r ca.Request) *grpc.ClientConn {

@@ -110,7 +110,7 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 			}
 			if do == fsm.DestroyRegion && !req.ConfirmDestroyed {
 				return nil, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +
-					"of the region will run again: a region that is only cut off goes on spending its reserves, " +
+					"of the region will run again: a region that is only cut off goes on spending its guaranteed minimums, " +
 					"and limits are exceeded by that much"}
 			}
 			if _, err := parseAuthorities(req.Authority); err != nil {
@@ -138,7 +138,7 @@ func parseAuthorities(text string) (all []*x509.Certificate, err error) {
 		var block *pem.Block
 		block, rest = pem.Decode(rest)
 		if block == nil || block.Type != "CERTIFICATE" {
-			return nil, fmt.Errorf("something else after %d certificates", len(all))
+			return nil, fmt.Errorf("data that is not a certificate after %d certificates", len(all))
 		}
 		c, err := x509.ParseCertificate(block.Bytes)
 		if err != nil {

@@ -25,7 +25,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 )
 
-// emptyLeaseRequests returns an encoded ExchangeRequest with n asks of two bytes each.
+// emptyLeaseRequests returns an encoded ExchangeRequest with n lease requests of two bytes each.
 func emptyLeaseRequests(n int) []byte { return bytes.Repeat([]byte{5<<3 | 2, 0}, n) }
 
 // A caller without the role is refused although it has not sent a request, so the node cannot have

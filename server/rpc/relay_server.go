@@ -71,7 +71,7 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 				sending.Lock()
 				defer sending.Unlock()
 				if err := stream.Send(res); err != nil {
-					r.log.Debug("answer not sent", "err", err)
+					r.log.Debug("failed to send a relay response", "err", err)
 				}
 				return nil
 			})

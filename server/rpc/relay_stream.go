@@ -86,7 +86,7 @@ func (l *relayStream) enqueue(w *pendingCall) bool {
 	select {
 	case l.queue <- w:
 	default:
-		w.done <- relayResult{err: fmt.Errorf("%d calls wait: %w", maxQueuedCalls, transport.ErrOverloaded)}
+		w.done <- relayResult{err: fmt.Errorf("%d calls are waiting to be forwarded: %w", maxQueuedCalls, transport.ErrOverloaded)}
 	}
 	return true
 }
@@ -199,7 +199,7 @@ func (l *relayStream) receiveReplies(stream tkcoordv1.Relay_RunClient) error {
 		delete(l.inFlight, res.Id)
 		l.mu.Unlock()
 		if len(res.Replies) != len(batch) {
-			err = fmt.Errorf("%w: %d answers to %d calls", transport.ErrOutcomeUnknown, len(res.Replies), len(batch))
+			err = fmt.Errorf("%w: got %d replies for %d calls", transport.ErrOutcomeUnknown, len(res.Replies), len(batch))
 			failCalls(batch, err)
 			return err
 		}
@@ -217,7 +217,7 @@ func (l *relayStream) failPending(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.ended = true
-	why := fmt.Errorf("%w: the node that leads ended the stream", transport.ErrNotLeader)
+	why := fmt.Errorf("%w: the leader closed the relay stream", transport.ErrNotLeader)
 	for len(l.queue) > 0 {
 		failCalls([]*pendingCall{<-l.queue}, why)
 	}

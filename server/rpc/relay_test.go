@@ -22,12 +22,11 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A fakeLeader serves Relay. It gives each batch to the test and answers when it is
-// told to.
+// A fakeLeader serves Relay. It hands each batch to the test, which decides when to respond.
 type fakeLeader struct {
 	tkcoordv1.UnimplementedRelayServer
 	batches chan *batch
-	hangUp  chan error // ends the stream
+	hangUp  chan error // Sending on hangUp ends the stream with that error.
 	streams atomic.Int32
 }
 
@@ -36,7 +35,7 @@ type batch struct {
 	stream tkcoordv1.Relay_RunServer
 }
 
-// respond answers every call with its request.
+// respond replies to every call with the call's own request.
 func (b *batch) respond(t testing.TB) {
 	res := &tkcoordv1.RunResponse{Id: b.Id}
 	for _, c := range b.Calls {
@@ -91,7 +90,7 @@ func relayTo(t *testing.T) (f *fakeLeader, r *relay, address string) {
 	return f, r, l.Addr().String()
 }
 
-// startCall passes a call on and returns where what became of it will be.
+// startCall relays a call in the background, and returns the channel that receives its result.
 func (r *relay) startCall(ctx context.Context, address, request string, repeatable bool, leaderChanged <-chan struct{}) <-chan relayResult {
 	done := make(chan relayResult, 1)
 	go func() {
@@ -119,7 +118,7 @@ func (r *relay) awaitQueued(t *testing.T, address string, n int) {
 	})
 }
 
-// fill has as many batches under way as may be.
+// fill starts calls until the maximum number of batches is in flight.
 func fill(t *testing.T, f *fakeLeader, r *relay, address string) (under []*batch, done []<-chan relayResult) {
 	t.Helper()
 	for range maxBatchesInFlight {
@@ -129,8 +128,8 @@ func fill(t *testing.T, f *fakeLeader, r *relay, address string) (under []*batch
 	return under, done
 }
 
-// While batches are under way what arrives collects for the next one, and every
-// answer reaches the one who asked.
+// Calls that arrive while batches are in flight are collected into the next batch, and every reply
+// reaches its own caller.
 func TestRelayBatchesCalls(t *testing.T) {
 	f, r, at := relayTo(t)
 	under, first := fill(t, f, r, at)
@@ -158,8 +157,8 @@ func TestRelayBatchesCalls(t *testing.T) {
 	}
 }
 
-// A stream that breaks leaves open what became of what was sent. What was not, was
-// certainly not carried out.
+// When a stream breaks, the calls that were sent have an unknown outcome, and the queued calls are
+// known not to have been executed.
 func TestRelayBreaks(t *testing.T) {
 	f, r, at := relayTo(t)
 	_, sent := fill(t, f, r, at)
@@ -175,8 +174,8 @@ func TestRelayBreaks(t *testing.T) {
 	(<-again).expect(t, "after that", nil)
 }
 
-// A leader that shuts down answers what it has begun and then ends the stream in
-// good order. What it did not answer may be asked of another.
+// A leader that shuts down replies to the calls that it has started and then closes the stream
+// gracefully. The other calls may be retried at another node.
 func TestRelayEndsGracefully(t *testing.T) {
 	f, r, at := relayTo(t)
 	under, sent := fill(t, f, r, at)
@@ -188,8 +187,8 @@ func TestRelayEndsGracefully(t *testing.T) {
 	}
 }
 
-// Who stops waiting, or hears that somebody else leads, gets to know whether the
-// call may have been sent. Nobody else waits for that.
+// A caller that gives up, or sees the leader change, learns whether its call may have been sent.
+// Withdrawn calls are not sent, and other calls are unaffected.
 func TestRelayWithdraws(t *testing.T) {
 	f, r, at := relayTo(t)
 	leaderChanged := make(chan struct{})
@@ -251,8 +250,8 @@ func TestRelayInvalidRequests(t *testing.T) {
 	}
 }
 
-// The largest batch that there may be reaches a leader as nodes are configured, and neither
-// it nor its answer ends the stream that others use.
+// The largest possible batch fits within the leader's message size limit, and neither the batch nor
+// its response breaks the shared stream.
 func TestLargestBatch(t *testing.T) {
 	f, r, at := relayTo(t)
 	under, _ := fill(t, f, r, at)
@@ -273,16 +272,17 @@ func TestLargestBatch(t *testing.T) {
 	}
 }
 
-// A follower refuses what is larger than that, and no other request that the leader takes.
+// A follower forwards requests of up to maxForwardedBytes, and rejects larger ones.
 func TestLargestRequest(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	edge := tkcoordv1.NewEdgeClient(startNodes(t, 3, contractPolicies, nil).follower().conn)
 	for size, want := range map[int]codes.Code{maxForwardedBytes: codes.OK, maxForwardedBytes + 1: codes.InvalidArgument} {
 		req := &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: make([]*tkcoordv1.LeaseRequest, fsm.MaxLeaseRequests)}
 		for i := range req.LeaseRequests {
 			req.LeaseRequests[i] = &tkcoordv1.LeaseRequest{}
 		}
-		req.Traffic = []*tkcoordv1.Traffic{{Key: strings.Repeat("k", size-proto.Size(req)-8)}} // 8 bytes around it
+		// The encoding adds 8 bytes.
+		req.Traffic = []*tkcoordv1.Traffic{{Key: strings.Repeat("k", size-proto.Size(req)-8)}}
 		if got := proto.Size(req); got != size {
 			t.Fatalf("the request has %d bytes, want %d", got, size)
 		}
@@ -293,13 +293,14 @@ func TestLargestRequest(t *testing.T) {
 	}
 }
 
-// What another node says of a call is what it would say to a client of its own: whether the
-// call was carried out, code, reason and details.
+// An error keeps its meaning when it is relayed: whether the call was executed, the code, the
+// reason and the details are the same as for a direct client.
 func TestErrorsAreForwarded(t *testing.T) {
 	log := slog.New(slog.DiscardHandler)
 	for _, c := range []struct {
-		err  error
-		want error // that callers here can test for
+		err error
+		// want is the error that errors.Is must find after relaying.
+		want error
 		code codes.Code
 	}{
 		{transport.ErrNotLeader, transport.ErrNotLeader, codes.Unavailable},
@@ -330,12 +331,13 @@ func TestErrorsAreForwarded(t *testing.T) {
 	}
 }
 
-// Calls are sealed into batches by number and size.
+// Batches are bounded by their number of calls and by their size.
 func TestRelayStreamBoundsBatches(t *testing.T) {
 	for _, c := range []struct {
-		name               string
-		many, bytes        int
-		wantFirst, wantAll int // calls in the first batch, batches
+		name        string
+		many, bytes int
+		// wantFirst is the number of calls in the first batch, and wantAll the number of batches.
+		wantFirst, wantAll int
 	}{
 		{"few", 3, 1, 3, 1},
 		{"calls", maxBatchCalls + 1, 1, maxBatchCalls, 2},
@@ -351,7 +353,7 @@ func TestRelayStreamBoundsBatches(t *testing.T) {
 				IdempotencyKey: strings.Repeat("k", maxIdempotencyKey), Trace: make([]byte, encodedSpanLen), SecretHash: digestOf(""),
 			}})
 		}
-		var sizes []int // of the batches, in calls
+		var sizes []int // sizes holds the number of calls in each batch.
 		for all := 0; all < c.many; all += sizes[len(sizes)-1] {
 			batch := l.nextBatch(t.Context())
 			if size := proto.Size(batchRequest(1, batch)); size > MaxMessage {

@@ -18,8 +18,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// rolesInDocs reads the table of docs/security.md: for each call, in words of gRPC, the
-// roles that may make it.
+// rolesInDocs parses the table in docs/security.md, and returns the permitted roles by full gRPC
+// method name.
 func rolesInDocs(t *testing.T) map[string][]access.Role {
 	t.Helper()
 	text, err := os.ReadFile("../../docs/security.md")
@@ -61,7 +61,7 @@ func rolesInDocs(t *testing.T) map[string][]access.Role {
 	return all
 }
 
-// certificates of one authority, for one cluster unless they say otherwise.
+// certificates issues certificates from one authority, by default for the cluster "test".
 type certificates struct {
 	t   testing.TB
 	dir string
@@ -93,7 +93,7 @@ func (c certificates) issue(how func(ca.Request) (pki.Files, error), r ca.Reques
 	return open
 }
 
-// of returns the certificate of somebody with a role.
+// of returns a certificate with the given name, role and policies.
 func (c certificates) of(name string, r access.Role, policies ...string) *pki.TLS {
 	c.t.Helper()
 	if r == access.Region {
@@ -105,7 +105,7 @@ func (c certificates) of(name string, r access.Role, policies ...string) *pki.TL
 	return c.issue(ca.IssueClient, ca.Request{Name: name, Role: r, Policies: policies})
 }
 
-// as returns a connection to a node with a certificate.
+// as returns a connection to the node that authenticates with cert.
 func (n *testNode) as(cert *pki.TLS) *grpc.ClientConn {
 	t := n.of.t
 	t.Helper()
@@ -117,10 +117,10 @@ func (n *testNode) as(cert *pki.TLS) *grpc.ClientConn {
 	return conn
 }
 
-// Each call of each service is for the roles that docs/security.md names, and for no other,
-// over real connections with certificates. A call that is not in that table is an error.
+// Every method of every service accepts exactly the roles that docs/security.md lists, over real
+// TLS connections. The test fails for a method that the table lacks.
 func TestRolesOfEachCall(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	certs := newCertificates(t)
 	n := startNodes(t, 1, contractPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
 	want := rolesInDocs(t)

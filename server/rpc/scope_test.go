@@ -21,7 +21,8 @@ limiters:
   lock: { concurrency: { minLimit: 1, maxLimit: 1 } }
 `
 
-// Callers cannot reach each other's answers, tickets and slots, whether they ask the leader, a follower or a region.
+// Callers cannot reach each other's cached responses, tickets and slots, whether they call the
+// leader, a follower or a region.
 func TestCallersAreIsolated(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)

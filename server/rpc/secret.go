@@ -51,14 +51,14 @@ func (g *secretGate) authorize(ctx context.Context) error {
 // checkDigest returns nil if presented is the digest of one of the accepted secrets.
 func (g *secretGate) checkDigest(presented []byte) error {
 	if len(presented) == 0 {
-		return status.Errorf(codes.Unauthenticated, "%s: a secret is wanted, in %s or as a bearer token in authorization", g.name, g.header)
+		return status.Errorf(codes.Unauthenticated, "%s: a secret is required, in %s or as a bearer token in authorization", g.name, g.header)
 	}
 	right := 0
 	for _, s := range g.secrets() {
 		right |= subtle.ConstantTimeCompare(presented, digestOf(s))
 	}
 	if right != 1 {
-		return status.Errorf(codes.Unauthenticated, "%s: the secret is not the right one", g.name)
+		return status.Errorf(codes.Unauthenticated, "%s: the secret is incorrect", g.name)
 	}
 	return nil
 }

@@ -57,7 +57,7 @@ func TestOnThisMachine(t *testing.T) {
 		"ipv6:[::ffff:127.0.0.1]:80": true,
 	} {
 		if got := isLocalAddress("tcp", address); got != want {
-			t.Errorf("onThisMachine(tcp, %q) = %v", address, got)
+			t.Errorf("isLocalAddress(tcp, %q) = %v", address, got)
 		}
 	}
 	if !isLocalAddress("unix", "@") || !isLocalAddress("unix", "") {
@@ -68,7 +68,7 @@ func TestOnThisMachine(t *testing.T) {
 func TestSecretGate(t *testing.T) {
 	near, far := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 9}, &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 9}
 	open := &secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(nil)}
-	// while one takes the place of the other
+	// During a rotation, two secrets are valid.
 	locked := &secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: func() []string {
 		return []string{"pass word", "next"}
 	}}
@@ -116,10 +116,10 @@ func TestSecretGate(t *testing.T) {
 	}
 }
 
-// Fleet and Monitor ask for their own secrets, in calls and in streams; the other
-// services ask for none.
+// Fleet and Monitor each require their own secret, for unary calls and for streams. The other
+// services require none.
 func TestServicesRequireSecrets(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 1, contractPolicies, func(c *Config) { c.FleetSecrets, c.MonitorSecrets = theSecret("f"), theSecret("m") }).nodes[0]
 	with := func(header, secret string) context.Context {
 		return metadata.AppendToOutgoingContext(t.Context(), header, secret)
@@ -173,7 +173,7 @@ func TestServicesRequireSecrets(t *testing.T) {
 	}
 }
 
-// theSecret returns one secret, none if it is "".
+// theSecret returns a function that yields the secret s, or no secret if s is empty.
 func theSecret(s string) func() []string {
 	return func() []string { return strings.Fields(s) }
 }

@@ -10,9 +10,10 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// A follower tells an edge at once that its share is recalled. A use that is out of range harms no other.
+// A follower notifies an edge at once when its share is recalled. An invalid concurrency report
+// does not affect the other reports in the exchange.
 func TestSharesArePushed(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 3, "version: 2\nlimiters:\n  db: { concurrency: { minLimit: 10, maxLimit: 10 } }\n", nil).follower()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
@@ -43,7 +44,7 @@ func TestSharesArePushed(t *testing.T) {
 	}
 	if s := m.Shares[0]; a.Share != 10 || b.Share != 0 || s.Policy != "db" || s.Session != a.Session || s.Share != 5 || !s.Recalls ||
 		s.TtlMs != 0 {
-		t.Errorf("a was told %v, b %v, and then a %v", a, b, s)
+		t.Errorf("a got %v, b %v, and then a %v", a, b, s)
 	}
 	if _, err := n.adminClient().GetShares(ctx, &tkcoordv1.GetSharesRequest{Policy: "db"}); !strings.Contains(fmt.Sprint(err),
 		"without tenants") {

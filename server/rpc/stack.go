@@ -68,7 +68,7 @@ func mustFailClosed(parts []policy.Part, anyOf bool) bool {
 func stackResponse(c *call) (*throttlekitv1.CheckResponse, error) {
 	req, res := c.req.(*throttlekitv1.CheckRequest), c.res.(*throttlekitv1.CheckResponse)
 	if wire.IsStack(req) && (len(res.Parts) != 1+len(req.Also) || int(res.BindingPart) > len(req.Also)) {
-		return nil, fmt.Errorf("the leader answered for %d of %d parts: %w", len(res.Parts), 1+len(req.Also), fsm.ErrUnsupported)
+		return nil, fmt.Errorf("the leader decided only %d of %d parts: %w", len(res.Parts), 1+len(req.Also), fsm.ErrUnsupported)
 	}
 	return res, nil
 }

@@ -22,13 +22,15 @@ limiters:
 `
 
 func TestStackedCheck(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 3, stackedPolicies, nil).follower()
 	also := []*throttlekitv1.Part{{Policy: "team", Key: strings.Repeat("long", 1000)}, {Policy: "slow"}}
 	for i, c := range []struct {
 		user, once string
 		anyOf      bool
-		want       string // allowed, delayed, by what, and what each part has left
+		// want lists: allowed, delayed, the binding part and policy, and the remainder of each
+		// part.
+		want string
 	}{
 		{"ann", "", false, "true false 0 user [1 2 3]"},
 		{"ann", "x", false, "true true 0 user [0 1 2]"},

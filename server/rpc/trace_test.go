@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/stats"
 )
 
-// spans returns a tracing and what it has made so far.
+// spans returns a tracing and the recorder of its spans.
 func spans(t *testing.T, o ...sdktrace.TracerProviderOption) (*tracing, *tracetest.SpanRecorder) {
 	t.Helper()
 	r := tracetest.NewSpanRecorder()
@@ -33,8 +33,8 @@ func attributes(all []attribute.KeyValue) string {
 	return strings.Join(text, " ")
 }
 
-// A proposal's span says how large its batch was and when what happened, below the
-// call's span, also if the call came by way of another node.
+// A proposal's span has the size of its batch and the times of its stages. It is a child of the
+// call's span, even if another node forwarded the call.
 func TestProposalSpan(t *testing.T) {
 	tr, made := spans(t)
 	ctx, call := tr.tracer.Start(t.Context(), "call")
@@ -43,7 +43,8 @@ func TestProposalSpan(t *testing.T) {
 	tr.recordProposal(ctx, at, &transport.Applied{Index: 5, Timing: timing}, nil)
 	remote := tr.withRemoteSpan(t.Context(), tr.encodeSpan(ctx))
 	tr.recordProposal(remote, at, nil, errors.New("no leader"))
-	tr.recordProposal(tr.withRemoteSpan(ctx, nil), at, nil, nil) // the relay's own span is not the call's
+	// The relay's own span must not become the parent.
+	tr.recordProposal(tr.withRemoteSpan(ctx, nil), at, nil, nil)
 	all := made.Ended()
 	if len(all) != 2 {
 		t.Fatalf("%d spans", len(all))
@@ -72,8 +73,8 @@ func TestProposalSpan(t *testing.T) {
 	}
 }
 
-// The attributes of the contract are on the check's span. The axis is there only
-// where one denied.
+// A check's span has the attributes of the contract. The binding axis is present only if an axis
+// denied the request.
 func TestCheckSpan(t *testing.T) {
 	tr, made := spans(t)
 	rec, err := NewRecorder(nil, noop.NewMeterProvider().Meter("")) // no hub: spans do not need one
@@ -109,8 +110,8 @@ func TestCheckSpan(t *testing.T) {
 	}
 }
 
-// Without a provider, and for calls that are not sampled, nothing is made and
-// nothing is allocated.
+// Without a provider, and for calls that are not sampled, tracing creates no spans and allocates
+// nothing.
 func TestNoTracing(t *testing.T) {
 	none := newTracing(nil)
 	unsampled, made := spans(t, sdktrace.WithSampler(sdktrace.NeverSample()))

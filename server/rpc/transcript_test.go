@@ -21,7 +21,7 @@ import (
 
 var update = flag.Bool("update", false, "rewrite the golden files")
 
-// contractPolicies are of every kind and shape that there is.
+// contractPolicies has a policy of each kind that these tests use.
 const contractPolicies = `version: 1
 limiters:
   bucket: { strategy: tokenBucket, capacity: 4, refillPerSec: 2 }
@@ -66,11 +66,11 @@ limiters:
     concurrency: { minLimit: 4, maxLimit: 4 }
 `
 
-// The file testdata/calls.txt is a script of calls with the replies that they get,
-// to the letter: wrappers and defaults included. The clocks stand still between
-// them. A follower gives the same replies as the leader.
+// The file testdata/calls.txt is a script of calls with their exact replies, including wrappers and
+// default values. The clocks stand still between calls. A follower must give the same replies as
+// the leader.
 func TestCalls(t *testing.T) {
-	t.Parallel() // it mostly waits
+	t.Parallel() // The test mostly waits.
 	t.Run("one node", func(t *testing.T) {
 		c := startNodes(t, 1, contractPolicies, nil)
 		runScript(t, c.nodes[0], *update)
@@ -132,17 +132,17 @@ func compareLines(t *testing.T, got, want string) {
 	}
 }
 
-// A player makes calls and remembers the slots it has: they are called L1, L2, ...
-// in the script.
+// A player executes the script. It gives the lease IDs of slots the stable names L1, L2 and so on.
 type player struct {
-	node   *testNode
-	leases map[string]string // by id
+	node *testNode
+	// leases maps lease IDs to their names.
+	leases map[string]string
 }
 
 var leaseIDs = regexp.MustCompile(`[0-9a-f]+-[0-9a-f]{32}`)
 
-// play makes one call, METHOD and a request in JSON, and returns the reply, indented.
-// "pass 1s" moves the clock instead.
+// play executes one line of the script, which is a method name followed by a JSON request, and
+// returns the indented reply. A line such as "pass 1s" advances the clock instead.
 func (p *player) play(t *testing.T, line string) string {
 	t.Helper()
 	method, arg, _ := strings.Cut(line, " ")
@@ -196,7 +196,7 @@ func compact(t *testing.T, m proto.Message) string {
 		t.Fatal(err)
 	}
 	var out bytes.Buffer
-	if err := json.Compact(&out, b); err != nil { // protojson's blanks differ from build to build
+	if err := json.Compact(&out, b); err != nil { // The whitespace of protojson varies between builds.
 		t.Fatal(err)
 	}
 	return strings.NewReplacer(`,"delay_ms":"0"`, "", `,"parts":[],"binding_part":0,"binding_policy":""`, "").Replace(out.String())

@@ -15,7 +15,7 @@ import (
 func newCheckCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "check DIR...",
-		Short: "Judge stored runs again and write their reports anew",
+		Short: "Judge stored runs again and write their reports again",
 		Args:  cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, dirs []string) error {
 			failed := 0

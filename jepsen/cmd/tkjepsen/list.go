@@ -14,7 +14,7 @@ import (
 func newListCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List workloads, scenarios of the gate, planted bugs and nemeses",
+		Short: "List workloads, scenarios of the gate, mutants and nemeses",
 		Long: `List shows what there is with what it does. Names of nemeses joined by plus signs
 are a combination: kill-leader+link-delay. In a workload with regions a nemesis
 hits the root, and with region- before its name it hits one region.`,
@@ -28,7 +28,7 @@ hits the root, and with region- before its name it hits one region.`,
 				fmt.Fprintf(t, "scenario\t%s\t%s with %s\n", s.Name, s.Workload, strings.Join(s.Nemeses, ", "))
 			}
 			for _, p := range run.Mutants() {
-				fmt.Fprintf(t, "bug\t%s\t%s\n", p.Name, p.About)
+				fmt.Fprintf(t, "mutant\t%s\t%s\n", p.Name, p.About)
 			}
 			for _, n := range append(nemesis.All(), nemesis.OverRegions()...) {
 				fmt.Fprintf(t, "nemesis\t%s\t%s", n.Name, n.About)

@@ -19,7 +19,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/run"
 )
 
-// mutantsFlags are those of the command planted.
+// mutantsFlags holds the flags of the mutants command.
 type mutantsFlags struct {
 	out     string
 	verbose bool
@@ -28,13 +28,13 @@ type mutantsFlags struct {
 func newMutantsCommand() *cobra.Command {
 	var f mutantsFlags
 	c := &cobra.Command{
-		Use:   "planted [NAME...]",
-		Short: "Build tkcoord with known bugs, and make sure that the suite finds them",
-		Long: `Planted builds tkcoord and the suite with one bug at a time and does the run that
-must find it. A bug that is not found is a hole in the suite: the command then
-fails with status 1.
+		Use:   "mutants [NAME...]",
+		Short: "Build tkcoord with deliberate bugs, and check that the suite catches them",
+		Long: `Mutants builds tkcoord and the suite with one deliberate bug (a mutant) at a time, and
+runs the scenario that must catch it. A mutant that is not caught shows a gap in the
+suite, and the command then exits with status 1.
 
-Without names it takes all bugs.`,
+Without arguments it runs all mutants.`,
 		RunE: func(cmd *cobra.Command, names []string) error {
 			mutants, err := chooseMutants(names)
 			if err != nil {
@@ -48,7 +48,7 @@ Without names it takes all bugs.`,
 	return c
 }
 
-// chooseMutants returns the planted bugs with the given names, or all of them if there are no names.
+// chooseMutants returns the mutants with the given names, or all of them if there are no names.
 func chooseMutants(names []string) ([]run.Mutant, error) {
 	all := run.Mutants()
 	if len(names) == 0 {
@@ -58,19 +58,20 @@ func chooseMutants(names []string) ([]run.Mutant, error) {
 	for _, name := range names {
 		i := slices.IndexFunc(all, func(p run.Mutant) bool { return string(p.Name) == name })
 		if i < 0 {
-			return nil, fmt.Errorf("bug %q is not known, see tkjepsen list", name)
+			return nil, fmt.Errorf("unknown mutant %q; see tkjepsen list", name)
 		}
 		chosen = append(chosen, all[i])
 	}
 	return chosen, nil
 }
 
-// maxMutantRuns is in how many runs a bug must be found. Some do harm only if a fault meets the right instant.
+// maxMutantRuns is how many runs the suite gets to catch a mutant. Some mutants do harm only if a
+// fault happens at the right moment.
 const maxMutantRuns = 3
 
 func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mutant) (err error) {
 	if f.out == "" {
-		f.out, err = os.MkdirTemp("", "tkjepsen-planted-")
+		f.out, err = os.MkdirTemp("", "tkjepsen-mutants-")
 		if err != nil {
 			return err
 		}
@@ -106,13 +107,13 @@ func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mut
 		fmt.Fprintf(out, "%-14s found in %.0fs by %s\n", p.Name, took, strings.Join(res.Failed(), ", "))
 	}
 	if missed > 0 {
-		fmt.Fprintf(out, "\n%d of %d planted bugs were not found\n", missed, len(mutants))
+		fmt.Fprintf(out, "\n%d of %d mutants were not found\n", missed, len(mutants))
 		return errFound
 	}
 	return nil
 }
 
-// runMutant builds the programs with a bug and has them do the run.
+// runMutant builds the programs with the mutant and runs its scenario.
 func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Mutant) (report.Result, error) {
 	dir := filepath.Join(f.out, string(p.Name))
 	programs, err := run.BuildMutant(ctx, filepath.Join(dir, "bin"), p.Name)
@@ -120,7 +121,7 @@ func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Mutan
 		return report.Result{}, err
 	}
 	s := p.Scenario
-	args := append(s.Flags(), "--name", s.Name, "--node-binary", programs.Node, "--bug", string(p.Name), "--out", dir)
+	args := append(s.Flags(), "--name", s.Name, "--node-binary", programs.Node, "--mutant", string(p.Name), "--out", dir)
 	cmd := exec.CommandContext(ctx, programs.Client, append([]string{"run"}, args...)...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
 	log, err := os.Create(filepath.Join(dir, "run.log"))

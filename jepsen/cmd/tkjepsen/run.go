@@ -62,8 +62,8 @@ done.`,
 	c.Flags().IntVar(&s.Nodes, "nodes", s.Nodes, "`number` of nodes")
 	c.Flags().IntVar(&s.Edges, "edges", s.Edges, "`number` of edges with the SDK")
 	c.Flags().Int64Var(&s.DriftPPM, "drift-ppm", s.DriftPPM, "`rate` by which clocks may be off, in millionths")
-	c.Flags().DurationVar(&s.InitiatorClock, "founder-clock", 0,
-		"`duration` by which the wall clock of the founding node is wrong, such as 87600h for ten years")
+	c.Flags().DurationVar(&s.InitiatorClock, "initiator-clock", 0,
+		"`duration` by which the wall clock of the bootstrapping node is wrong, such as 87600h for ten years")
 	c.Flags().BoolVar(&s.Netns, "netns", false, "hosts are network namespaces: needs root, and packets can be mistreated")
 	c.Flags().BoolVar(&s.TLS, "tls", false, "secure all connections")
 	c.Flags().BoolVar(&s.Compact, "compact", false, "most nodes keep little log and take many snapshots")
@@ -72,10 +72,10 @@ done.`,
 	c.Flags().StringVar(&f.out, "out", "", "`directory` for runs (default: a new temporary one)")
 	c.Flags().BoolVar(&f.keep, "keep", false, "keep the nodes' data also if the run passes")
 	c.Flags().StringVar(&f.node, "node-binary", "", "tkcoord built with -tags faults; `file` instead of building it")
-	c.Flags().StringVar(&f.mutantName, "bug", "", "`name` of the bug that the programs are built with")
+	c.Flags().StringVar(&f.mutantName, "mutant", "", "`name` of the mutant that the programs are built with")
 	c.Flags().StringVar(&s.Name, "name", "", "`name` of the run and its directory")
 	_ = c.Flags().MarkHidden("node-binary") // fails only for a flag that is not defined
-	_ = c.Flags().MarkHidden("bug")
+	_ = c.Flags().MarkHidden("mutant")
 	return c
 }
 
@@ -168,13 +168,13 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 			{"time", func() { mix.Time = s.Time }}, {"nodes", func() { mix.Nodes = s.Nodes }}, {"edges", func() { mix.Edges = s.Edges }},
 			{"drift-ppm", func() { mix.DriftPPM = s.DriftPPM }}, {"tls", func() { mix.TLS = s.TLS }},
 			{"compact", func() { mix.Compact = s.Compact }},
-			{"founder-clock", func() { mix.InitiatorClock = s.InitiatorClock }},
+			{"initiator-clock", func() { mix.InitiatorClock = s.InitiatorClock }},
 		} {
 			if cmd.Flags().Changed(flag.name) {
 				flag.keep()
 			}
 		}
-		if mix.Nodes < 3 && !cmd.Flags().Changed("founder-clock") {
+		if mix.Nodes < 3 && !cmd.Flags().Changed("initiator-clock") {
 			mix.InitiatorClock = 0 // two nodes cannot tell whose clock is right
 		}
 		if _, why := lacks(cmd.Context(), mix); why != "" {
@@ -200,7 +200,7 @@ func (f *runFlags) programs(ctx context.Context, out io.Writer) (run.Programs, e
 	}
 	began := time.Now()
 	node := filepath.Join(f.out, "bin", "tkcoord")
-	fmt.Fprintln(out, "building tkcoord with its seams")
+	fmt.Fprintln(out, "building tkcoord with its fault hooks")
 	err = host.Build(ctx, host.BuildOptions{Package: host.Program, Race: f.scenario.Race, Out: node})
 	fmt.Fprintf(out, "built in %.1fs\n", time.Since(began).Seconds())
 	return run.Programs{Node: node, Client: self}, err

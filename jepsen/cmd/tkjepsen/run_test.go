@@ -29,7 +29,7 @@ func TestRunRefuses(t *testing.T) {
 	for _, line := range []string{
 		"run --workload nothing", "run --nemesis nothing", "run --workload hot --time 1s", "run --workload hot --nodes 0",
 		"run --workload hot --edges 0", "run --workload hot --drift-ppm -1", "run surplus",
-		"planted nothing",
+		"mutants nothing",
 	} {
 		if out, err := execute(t, line); exitCode(err) != 2 {
 			t.Errorf("%s: %v\n%s", line, err, out)

@@ -21,8 +21,8 @@ func newUpgradeCommand() *cobra.Command {
 		Short: "Replace the program of a running cluster by one with a next log format, and back",
 		Long: `Upgrade builds tkcoord twice, as it is and with a made-up next log format. It then
 replaces the nodes of a cluster one by one, back, and forward again, and raises the
-level, while edges admit requests. Replicas must stay equal, no limit may be exceeded
-and nothing forgotten. Then it upgrades a root, and after it a region.`,
+cluster version, while edges admit requests. Replicas must stay equal, no limit may be
+exceeded and nothing forgotten. Then it upgrades a root, and after it a region.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			dir, err := os.MkdirTemp("", "tkjepsen-upgrade-")
@@ -36,8 +36,8 @@ and nothing forgotten. Then it upgrades a root, and after it a region.`,
 			return os.RemoveAll(dir)
 		},
 	}
-	c.Flags().BoolVar(&withMutant, "planted", false,
-		"give the next build a bug that must be found: a changed rule holds for older entries, too")
+	c.Flags().BoolVar(&withMutant, "mutant", false,
+		"build the next version as a mutant that the test must catch: it applies a changed rule to older entries too")
 	c.Flags().StringVar(&this, "this", "", "`program` to begin with, instead of one that is built; with the tag faults")
 	c.Flags().StringVar(&next, "next", "", "`program` to upgrade to, likewise; its newest log format must be one above")
 	return c

@@ -21,7 +21,7 @@ var rules = []struct {
 }{
 	{"margin", func(r *sim.Rules) { r.NoMargin = true }},
 	{"read-before-sending", func(r *sim.Rules) { r.ReadAfterReply = true }},
-	{"stamp-after-seal", func(r *sim.Rules) { r.StampBeforeFinish = true }},
+	{"stamp-after-finish", func(r *sim.Rules) { r.StampBeforeFinish = true }},
 	{"own-clock", func(r *sim.Rules) { r.WallClockLeader = true }},
 	{"stretch", func(r *sim.Rules) { r.NoStretch = true }},
 	{"recovery", func(r *sim.Rules) { r.NoRecovery = true }},

@@ -129,7 +129,7 @@ func serve(args []string) error {
 	s := grpc.NewServer()
 	hosts := filepath.Join(o.faults, "..", "..")
 	a := &admin{
-		name: o.name, leader: filepath.Join(hosts, "leader"), bootstrapFile: filepath.Join(hosts, "founded"),
+		name: o.name, leader: filepath.Join(hosts, "leader"), bootstrapFile: filepath.Join(hosts, "bootstrapped"),
 		wall: func() int64 { return int64(faults.Wall()) },
 		// All nodes have their data at the same place below their directories.
 		removed: func(name string) string {
@@ -210,7 +210,7 @@ type admin struct {
 	removed               func(name string) string // the file that says so
 }
 
-// members are the addresses of the cluster's nodes, nil before it is founded.
+// members are the addresses of the cluster's nodes, nil before it is bootstrapped.
 func (a *admin) members() []string {
 	data, err := os.ReadFile(a.bootstrapFile)
 	if err != nil {

@@ -32,7 +32,7 @@ worlds that the other flags start from. docs/verification.md explains them.`,
 
 func servicesSystem() system {
 	return system{
-		name:  "doors",
+		name:  "services",
 		short: "The same world under the public calls",
 		long: `Clients without identity take slots, check, reserve and debit, beside the lease of an
 edge, in the world of "run real", with the same flags. Replicas are restored from
@@ -44,7 +44,7 @@ share a budget, and are changed, deleted and made again.`,
 			{"ci", "start from the world that is explored with every change", real.CICalls},
 			{"long", "start from a larger world, for hours", real.LongCalls},
 			{"pools", "start from a world in which policies share a budget", real.Pools},
-			{"blocks", "start from a world in which edges are lent tokens beside debits", real.Blocks},
+			{"blocks", "start from a world in which edges lease tokens beside debits", real.Blocks},
 			{"", "", real.SmallCalls},
 		}.define,
 		flags: worldFlagNames(),
@@ -64,7 +64,7 @@ var worldFlags = []worldFlag{
 	{"leaders", "nodes that can lead", func(w *real.World) any { return &w.Leaders }},
 	{"windows", "windows that a fast clock passes", func(w *real.World) any { return &w.Windows }},
 	{"length", "ms of a window", func(w *real.World) any { return (*int64)(&w.Length) }},
-	{"longest", "longest lease in ms", func(w *real.World) any { return (*int64)(&w.MaxLeaseTTL) }},
+	{"max-lease-ttl", "maximum lease TTL in ms", func(w *real.World) any { return (*int64)(&w.MaxLeaseTTL) }},
 	{"limit", "credits or tokens of a window, or slots", func(w *real.World) any { return &w.Limit }},
 	{"wants", "how many unspent credits an edge may ask for", func(w *real.World) any { return &w.Wants }},
 	{"debits", "tokens that a debit may be for", func(w *real.World) any { return &w.Debits }},
@@ -74,7 +74,7 @@ var worldFlags = []worldFlag{
 	{"clocks", "worst (slow clients, fast nodes) or all assignments", func(w *real.World) any { return (*string)(&w.Clocks) }},
 	{"requests", "requests of a client under way", func(w *real.World) any { return &w.Requests }},
 	{"answers", "answers to a client under way", func(w *real.World) any { return &w.Answers }},
-	{"pipeline", "entries sealed and not committed; 0 commits at once", func(w *real.World) any { return &w.Pipeline }},
+	{"pipeline", "entries stamped and not committed; 0 commits at once", func(w *real.World) any { return &w.Pipeline }},
 	{"faults", "how many of the following in one run", func(w *real.World) any { return &w.Any }},
 	{"duplicates", "messages delivered again", func(w *real.World) any { return &w.Duplicates }},
 	{"elections", "elections", func(w *real.World) any { return &w.Elections }},

@@ -11,11 +11,11 @@ import (
 func recoverySystem() system {
 	return system{
 		name:  "recovery",
-		short: "A cluster that is lost and made anew from an older state",
+		short: "A cluster that is lost and restored from an older state",
 		long: `Edges live on while their cluster is lost, and recovered from a state that it had
 before. What is left of the lost one answers them, too. --rule breaks one rule, which
 must be refuted.`,
-		example: "--rule no-seal",
+		example: "--rule no-hold",
 		define: func(c *cobra.Command) func() (model.Runner, error) {
 			w, f := recovery.Small(), c.Flags()
 			f.IntVar(&w.Ticks, "ticks", w.Ticks, "how long time goes on, in steps of 10 ms")

@@ -73,7 +73,7 @@ func refutations() []refutation {
 	return all
 }
 
-// A refuted row tells what became of a rule.
+// A refuted row reports what became of a rule.
 type refuted struct {
 	Rule   string        `json:"rule"`
 	Trace  *model.Trace  `json:"trace,omitempty"` // nil if breaking the rule broke nothing

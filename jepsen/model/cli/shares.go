@@ -11,9 +11,9 @@ import (
 func sharesSystem() system {
 	return system{
 		name:  "shares",
-		short: "Edges that count their own requests against a share of one ceiling",
-		long: `Edges hold shares of one ceiling of requests in flight, and clients take slots of it.
-Messages are lost, late, repeated and overtaken, and holders that are not heard of are
+		short: "Edges that count their own requests against a share of one concurrency limit",
+		long: `Edges hold shares of one concurrency limit of requests in flight, and clients take slots of it.
+Messages are lost, late, repeated and overtaken, and holders that are not reported are
 forgotten. The flags from --lags on say what else may happen, and how often. --rule breaks
 one rule, which must be refuted.`,
 		example: "--rule any-order --overtakes --ticks 0",
@@ -22,7 +22,7 @@ one rule, which must be refuted.`,
 			f.IntVar(&w.Edges, "edges", w.Edges, "number of edges")
 			f.Int8Var(&w.Ticks, "ticks", w.Ticks, "how long time goes on")
 			f.Int8Var(&w.Limit, "limit", w.Limit, "requests in flight")
-			f.Int8Var(&w.TTL, "ttl", w.TTL, "ticks for which an edge may go on that hears nothing")
+			f.Int8Var(&w.TTL, "ttl", w.TTL, "ticks for which an edge may go on that receives nothing")
 			f.Int8Var(&w.Abort, "abort", w.Abort, "ticks for which a request goes on after it was cancelled")
 			f.BoolVar(&w.Overtakes, "overtakes", w.Overtakes, "messages overtake each other")
 			f.BoolVar(&w.Slots, "slots", w.Slots, "clients ask for slots")
@@ -31,10 +31,10 @@ one rule, which must be refuted.`,
 			f.Int8Var(&w.Lags, "lags", w.Lags, "ticks by which the owner's clock falls behind")
 			f.Int8Var(&w.Jumps, "jumps", w.Jumps, "steps of the owner's clock")
 			f.Int8Var(&w.Sessions, "sessions", w.Sessions, "edges that become another holder")
-			f.Int8Var(&w.Restores, "restores", w.Restores, "times that the owner is made anew from an older state")
+			f.Int8Var(&w.Restores, "restores", w.Restores, "times that the owner is restored from an older state")
 			f.Int8Var(&w.Remakes, "remakes", w.Remakes, "times that the policy is deleted and made again")
 			f.Int8Var(&w.Shortens, "shortens", w.Shortens, "ticks by which the ttl gets shorter")
-			f.Int8Var(&w.Lowers, "lowers", w.Lowers, "requests by which the ceiling comes down")
+			f.Int8Var(&w.Lowers, "lowers", w.Lowers, "requests by which the limit comes down")
 			rule := f.String("rule", "", fmt.Sprint("rule to break, one of ", shares.Rules()))
 			return func() (model.Runner, error) {
 				w.Rule = shares.Rule(*rule)
@@ -51,15 +51,15 @@ one rule, which must be refuted.`,
 func regionsSystem() system {
 	return system{
 		name:  "regions",
-		short: "A region that divides its share of a ceiling among others",
-		long: `A region holds a share of the root's ceiling, and gives it to an edge and to slots of its
+		short: "A region that divides its share of a concurrency limit among others",
+		long: `A region holds a share of the root's concurrency limit, and gives it to an edge and to slots of its
 own. The root has slots, too. --rule breaks one rule, which must be refuted.`,
 		example: "--rule reports-uses --ticks 0",
 		define: func(c *cobra.Command) func() (model.Runner, error) {
 			w, f := shares.Regions{Ticks: 1, Limit: 1, TTL: 1, Below: 1, Edge: true}, c.Flags()
 			f.Int8Var(&w.Ticks, "ticks", w.Ticks, "how long time goes on")
 			f.Int8Var(&w.Limit, "limit", w.Limit, "requests in flight")
-			f.Int8Var(&w.TTL, "ttl", w.TTL, "ticks for which the region may go on that hears nothing")
+			f.Int8Var(&w.TTL, "ttl", w.TTL, "ticks for which the region may go on that receives nothing")
 			f.Int8Var(&w.Below, "below", w.Below, "the same for its edge and its slots")
 			f.Int8Var(&w.Lags, "lags", w.Lags, "ticks by which the clock of the region falls behind")
 			f.BoolVar(&w.Edge, "edge", w.Edge, "there is an edge")

@@ -12,10 +12,10 @@ func treeSystem() system {
 	return system{
 		name:  "tree",
 		short: "One budget over a root and its regions, with the real state machines",
-		long: `A root grants credits to regions, and each cluster lends them to an edge. The flags
+		long: `A root grants credits to regions, and each cluster leases them to an edge. The flags
 from --ticks on say what may happen, and how often. --rule takes one shortcut, which must
 be refuted.`,
-		example: "--rule anchor-kept --elections 1",
+		example: "--rule sample-kept --elections 1",
 		define: func(c *cobra.Command) func() (model.Runner, error) {
 			w, f := &tree.World{}, c.Flags()
 			f.IntVar(&w.Regions, "regions", 2, "number of regions, 1 or 2")
@@ -23,19 +23,19 @@ be refuted.`,
 			f.BoolVar(&w.Slow, "slow", false, "messages between clusters are late, lost, repeated and overtaken")
 			f.Int8Var(&w.Limit, "limit", 1, "credits of a window")
 			f.Int8Var(&w.Window, "window", 1, "ticks of a window")
-			f.Int8Var(&w.MaxLeaseTTL, "longest", 2, "ticks of the longest lease")
-			f.Int8Var(&w.Minimum, "reserve", 0, "credits that each region owns")
+			f.Int8Var(&w.MaxLeaseTTL, "max-lease-ttl", 2, "maximum lease TTL in ticks")
+			f.Int8Var(&w.Minimum, "minimum", 0, "guaranteed minimum of each region, in credits")
 			f.Int8Var(&w.Ticks, "ticks", 1, "how long time goes on")
-			f.Int8Var(&w.Requests, "questions", 2, "questions of regions")
+			f.Int8Var(&w.Requests, "requests", 2, "requests that regions send to their parents")
 			f.Int8Var(&w.Returns, "returns", 0, "returns of edges and regions")
 			f.Int8Var(&w.Elections, "elections", 0, "elections in regions, after which the clock lags")
 			f.Int8Var(&w.RootElections, "root-elections", 0, "the same at the root")
 			f.Int8Var(&w.Steps, "steps", 0, "steps of a region's clock")
 			f.Int8Var(&w.RootSteps, "root-steps", 0, "steps of the root's clock")
 			f.Int8Var(&w.Corrections, "corrections", 0, "changes of the period")
-			f.Int8Var(&w.Resizes, "resizes", 0, "changes of the reserve")
-			f.Int8Var(&w.Outages, "outages", 0, "times that a region takes its parent for away")
-			f.Int8Var(&w.Restores, "restores", 0, "regions that are made anew from an older state")
+			f.Int8Var(&w.Resizes, "resizes", 0, "changes of the minimum")
+			f.Int8Var(&w.Outages, "outages", 0, "times that a region considers its parent unreachable")
+			f.Int8Var(&w.Restores, "restores", 0, "regions that are restored from an older state")
 			f.Int8Var(&w.RootRestores, "root-restores", 0, "the same for the root")
 			rule := f.String("rule", "", fmt.Sprint("shortcut to take, one of ", tree.Rules()))
 			return func() (model.Runner, error) {
@@ -44,7 +44,7 @@ be refuted.`,
 			}
 		},
 		flags: []string{
-			"regions", "deep", "slow", "limit", "window", "longest", "reserve", "ticks", "questions", "returns", "elections",
+			"regions", "deep", "slow", "limit", "window", "max-lease-ttl", "minimum", "ticks", "requests", "returns", "elections",
 			"root-elections",
 			"steps", "root-steps", "corrections", "resizes", "outages", "restores", "root-restores", "rule",
 		},

@@ -39,11 +39,11 @@ type kind struct{ name, text string }
 var kinds = []kind{
 	tick:      {"tick", "time passes"},
 	call:      {"call", "% asks for #"},
-	receive:      {"hear", "% hears answer #"},
+	receive:      {"receive", "% receives response #"},
 	spend:     {"spend", "% spends 1"},
 	serve:     {"serve", "serve request # of %"},
 	die:       {"restart client", "% crashes and starts again"},
-	stamp:     {"stamp", "seal nothing"},
+	stamp:     {"stamp", "stamp nothing"},
 	commit:    {"commit", "commit"},
 	note:      {"note", "% applies the log"},
 	elect:     {"elect", "% leads"},
@@ -67,7 +67,7 @@ func (w *World) kinds() []kind {
 	return all
 }
 
-// own returns how far the engine's own kinds are from where it believes them.
+// own returns how far the engine's own kinds are from where it accepts them.
 func (w *World) own(engine int) (shift uint8) {
 	for _, name := range w.Traffic {
 		t := traffic(name)
@@ -154,7 +154,7 @@ func (s *state) nodeActions(dst []model.Action) []model.Action {
 	return dst
 }
 
-// canFinishBatch reports whether the leader can seal an entry.
+// canFinishBatch reports whether the leader can stamp an entry.
 func (s *state) canFinishBatch() bool {
 	return s.leader >= 0 && (s.w.Pipeline == 0 || len(s.pending) < s.w.Pipeline)
 }
@@ -266,7 +266,7 @@ func (s *state) doNode(kind uint8, c choice) {
 		if s.w.Rule == WallClock || s.w.Rule == SlotWallClock {
 			ahead = s.w.Length
 		}
-		// Entries that the predecessor sealed and that were not committed by now are
+		// Entries that the predecessor stamped and that were not committed by now are
 		// overwritten.
 		s.elect(c.process, ahead)
 		s.pending, s.read = s.pending[:0], 0
@@ -291,7 +291,7 @@ func (s *state) doNode(kind uint8, c choice) {
 // steers are the slews that a leader may have, in units of the largest.
 var steers = [...]clock.PPM{0, 1, -1}
 
-// An entry is a sealed batch of one command at most.
+// An entry is a stamped batch of one command at most.
 type entry struct {
 	what   content
 	stamp  clock.Millis
@@ -333,7 +333,7 @@ func (s *state) finishBatch(e entry, c choice) error {
 	return nil
 }
 
-// commit puts the oldest sealed entry into the log for good and has the state
+// commit puts the oldest stamped entry into the log permanently and has the state
 // machine apply it.
 func (s *state) commit(e *entry, c choice) error {
 	var cmd fsm.Command
@@ -352,7 +352,7 @@ func (s *state) commit(e *entry, c choice) error {
 	return err
 }
 
-// propose has the leader seal and commit a call at once.
+// propose has the leader stamp and commit a call at once.
 func (s *state) propose(cmd fsm.Command) (fsm.Result, error) {
 	return s.apply(cmd, &entry{what: aCall, stamp: s.leading()})
 }

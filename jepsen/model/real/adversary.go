@@ -8,21 +8,21 @@ import (
 )
 
 // An adversary is a proxy between edges and their cluster. Any network loses,
-// delays, repeats and reorders messages; the adversary also answers a question that
-// is under way itself: with the newest answer that the cluster gave to this edge or
+// delays, repeats and reorders messages; the adversary also answers a request that
+// is under way itself: with the newest response that the cluster gave to this edge or
 // to another one, with what another cluster says, or with an error that a cluster
-// once made. The question may reach the cluster all the same.
+// once made. The request may reach the cluster all the same.
 //
-// The edge believes what escrow.Holder and escrow.LeaseResponse let it believe, as the SDK
+// The edge accepts what escrow.Holder and escrow.LeaseResponse let it accept, as the SDK
 // does, and starts over when it is told that its session has ended.
 
-// Places of lies besides the answers to edges, which have those of the edges.
+// Places of lies besides the responses to edges, which have those of the edges.
 const (
 	otherCluster = maxProcesses + iota
 	oldError
 )
 
-// Credulous: an edge takes whatever comes for the answer to its question.
+// Credulous: an edge takes whatever comes for the response to its request.
 const Credulous Rule = "credulous"
 
 // lies appends what the adversary may answer to an edge.
@@ -38,7 +38,7 @@ func (r *leases) lies(dst []model.Action, i int) []model.Action {
 	return append(dst, choice{process: i, place: otherCluster}.of(lie), choice{process: i, place: oldError}.of(lie))
 }
 
-// receiveLie has an edge hear a lie.
+// receiveLie has an edge receive a lie.
 func (r *leases) receiveLie(i, what int) error {
 	e := &r.edges[i]
 	q := slices.MaxFunc(e.requests, compareRequests) // what was just asked
@@ -55,7 +55,7 @@ func (r *leases) receiveLie(i, what int) error {
 		from.Owner, a.Granted = "other", q.Want
 		a.Now = r.now - r.now%r.state.policy.length
 		a.Window = escrow.Window{Start: a.Now, End: a.Now + r.state.policy.length}
-	case i: // to an earlier question
+	case i: // to an earlier request
 		from.Seq--
 		a.Granted = e.allotment.Granted
 	default: // incarnations are random numbers

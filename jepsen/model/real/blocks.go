@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Lending: edges that are lent tokens of a budget, as credits are in leases, and debits that draw
+// Lending: edges that lease tokens of a budget, as credits are in leases, and debits that draw
 // on the same budget at any time.
 var blockLeasing = engine{
 	name: "blocks",
@@ -23,7 +23,7 @@ var blockLeasing = engine{
 	room: func(s *state) room {
 		return &blocks{leases: leases{plain: plain{s}, edges: make([]edge, s.w.Clients)}}
 	},
-	rules: lendingRules,
+	rules: blockRules,
 }
 
 const debitBesideBlocks = lie + 1
@@ -47,7 +47,7 @@ func (r *blocks) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-// changes: only the limit. With other windows, or made again, a budget begins anew.
+// changes: only the limit. With other windows, or made again, a budget starts over.
 func (r *blocks) changes(c change) bool { return r.plain.changes(c) }
 
 func (r *blocks) form(f *form) {
@@ -118,7 +118,7 @@ func (r *blocks) account(tokens int) error {
 	return nil
 }
 
-// applied keeps the account. It follows a window that a step has stretched, since tokens of it were lent.
+// applied keeps the account. It follows a window that a step has stretched, since tokens of it were leased.
 func (r *blocks) applied(e *entry) error {
 	switch {
 	case r.w.Rule == BlockUncounted:
@@ -135,11 +135,11 @@ func (r *blocks) applied(e *entry) error {
 	return r.leases.applied(e)
 }
 
-// check: what edges were lent is counted for as long as they may use it.
+// check: what edges leased is counted for as long as they may use it.
 func (r *blocks) check() error {
 	if r.w.Rule == Intact && r.open && !r.called && r.now < r.window.End && r.out() > 0 &&
 		(!r.exists || r.meter.End < r.window.End || r.meter.Leased < r.out() || r.meter.Served < r.meter.Leased) {
-		return fmt.Errorf("Blocks: %d are lent in %s, the meter has %d of %d before %d",
+		return fmt.Errorf("Blocks: %d are leased in %s, the meter has %d of %d before %d",
 			r.out(), r.span(r.window), r.meter.Leased, r.meter.Served, r.rel(r.meter.End))
 	}
 	return r.leases.check()
@@ -177,7 +177,7 @@ func (r *blocks) normalise() {
 func (r *blocks) describe(b *strings.Builder) {
 	r.leases.describe(b)
 	if r.exists {
-		fmt.Fprintf(b, " served %d, lent %d, before %d", r.meter.Served, r.meter.Leased, r.rel(r.meter.End))
+		fmt.Fprintf(b, " served %d, leased %d, before %d", r.meter.Served, r.meter.Leased, r.rel(r.meter.End))
 	}
 	if r.used > 0 {
 		fmt.Fprintf(b, " used=%d", r.used)
@@ -185,13 +185,13 @@ func (r *blocks) describe(b *strings.Builder) {
 }
 
 const (
-	// BlockUncounted: what edges are lent is not counted before they report it as used.
-	BlockUncounted Rule = "lend-uncounted"
+	// BlockUncounted: what edges lease is not counted before they report it as used.
+	BlockUncounted Rule = "block-uncounted"
 	// BlockNoStretch: a step of the clock ends the window of a budget although edges may still use tokens.
-	BlockNoStretch Rule = "lend-no-stretch"
+	BlockNoStretch Rule = "block-no-stretch"
 )
 
-func lendingRules() []Refutation {
+func blockRules() []Refutation {
 	return []Refutation{
 		refuted("blocks", BlockUncounted, 5, "Blocks: 2 used", func(w *World) { w.Clients = 1 }),
 		refuted("blocks", BlockNoStretch, 5, "Blocks: used at 3000, when their window had ended", func(w *World) {

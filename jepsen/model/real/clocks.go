@@ -71,7 +71,7 @@ func (c *cluster) note(n *node, now clock.Millis) {
 	n.source, n.fresh = src.State(), true
 }
 
-// committed tells that an entry was: nobody has applied it yet.
+// committed reports that an entry was: nobody has applied it yet.
 func (c *cluster) committed() {
 	for i := range c.nodes {
 		c.nodes[i].fresh = false
@@ -123,7 +123,7 @@ func (c *cluster) steer(slew, limit clock.PPM) {
 	n.source = src.State()
 }
 
-// normaliseNodes brings them into normal form: a pair that a node must note anew
+// normaliseNodes brings them into normal form: a pair that a node must note again
 // before it may lead is never used, unless stale, and a follower runs from its
 // newest pair only. A clock that is not slewed goes on in the same way from any
 // point that it has passed. Now is the clock of the state machine, and elections

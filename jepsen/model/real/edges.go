@@ -14,7 +14,7 @@ import (
 // Holders are numbered within the edge: 1 is that of its session in the state
 // machine, larger ones are what it had before, 0 is none.
 type edge struct {
-	escrow.Holder // without Seq, since it may hear the answers to all that it asked
+	escrow.Holder // without Seq, since it may receive the responses to all that it asked
 	lease         lease
 	promised      escrow.Credits // ReportFirst: reported as returned, not yet taken away
 
@@ -41,13 +41,13 @@ type request struct {
 	more escrow.Credits // Increments: by how much the grant is to grow
 }
 
-// An answer is what came of a request.
+// A response is what came of a request.
 type answer struct {
 	refused bool // the session is not current
 	session escrow.HolderID
 	window  clock.Millis // its start
 	granted escrow.Credits
-	// Until which tick, exclusive, the credits may be spent if it is heard before:
+	// Until which tick, exclusive, the credits may be spent if it is received before:
 	// that of the deadline that escrow.Lease makes of the ttl and the sending. 0 if
 	// that has passed.
 	until int
@@ -55,7 +55,7 @@ type answer struct {
 	ttl   clock.Millis // LateReading: which needs it at the hearing
 }
 
-// wake returns the edge's real lease, nil before its first answer.
+// wake returns the edge's real lease, nil before its first response.
 func (r *leases) wake(i int) *escrow.Lease {
 	l := &r.edges[i].lease
 	if l.Window.Start == 0 {
@@ -101,7 +101,7 @@ func (r *leases) nextSeq(i int) uint64 {
 	return newest + 1
 }
 
-// receive takes over an answer.
+// receive takes over a response.
 func (r *leases) receive(i int, c choice) error {
 	e := &r.edges[i]
 	a := e.receive(c)
@@ -141,7 +141,7 @@ func (r *leases) receive(i int, c choice) error {
 	return r.checkHolding(e)
 }
 
-// checkHolding reports whether an edge believes to have been granted more than
+// checkHolding reports whether an edge accepts to have been granted more than
 // it was.
 func (r *leases) checkHolding(e *edge) error {
 	if r.w.Rule == ForgetUsed || e.Session != e.record.holder || !r.open || e.lease.Window.Start != r.window.Start {

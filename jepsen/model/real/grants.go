@@ -24,8 +24,8 @@ func holder(edge int, n escrow.HolderID) escrow.HolderID {
 	return escrow.HolderID(edge)*holdersPerEdge + n
 }
 
-// commit has an ask applied, checks what became of it and sends the answer. The
-// leader answers, if there is one: an answer that is sent later, when the leader has
+// commit has an ask applied, checks what became of it and sends the response. The
+// leader answers, if there is one: a response that is sent later, when the leader has
 // applied the entry, is one that took longer to arrive.
 func (r *leases) commit(e *entry, c choice) error {
 	ask := r.requests[0]
@@ -65,7 +65,7 @@ func (r *leases) commit(e *entry, c choice) error {
 	}
 	received := escrow.LeaseResponse{Window: a.Window, Now: r.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
 	if r.w.Rule == Intact && !received.ValidFor(q.Report) {
-		return fmt.Errorf("an edge does not believe %+v, the answer to %+v", received, q.LeaseRequest)
+		return fmt.Errorf("an edge does not accept %+v, the answer to %+v", received, q.LeaseRequest)
 	}
 	back := received.IsRecall()
 	if back && r.w.Rule == ExtendOverLimit {
@@ -116,7 +116,7 @@ func (r *leases) forgetUsed() {
 }
 
 // applied keeps the world's account of what a corrected policy must lead to, and
-// reports a window that outlives its correction by more than the longest lease.
+// reports a window that outlives its correction by more than the maximum lease TTL.
 func (r *leases) applied(e *entry) error {
 	copy(r.requests[:], r.requests[1:])
 	was := &r.previous
@@ -130,7 +130,7 @@ func (r *leases) applied(e *entry) error {
 		r.due += r.now - max(r.was.now, e.stamp)
 	case e.what != aChange:
 	case r.called && !was.called && r.window.End > latest:
-		return fmt.Errorf("%s was called in at %d and must end by %d", r.span(r.window), r.rel(r.now), r.rel(latest))
+		return fmt.Errorf("%s was revoked at %d and must end by %d", r.span(r.window), r.rel(r.now), r.rel(latest))
 	case r.called && r.w.Rule == CutAtOnce:
 		r.window.End = r.now
 	case limit < r.was.limit && r.open && r.now < r.window.End:
@@ -150,7 +150,7 @@ func (r *leases) applied(e *entry) error {
 // granted of the window.
 func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotment, a *fsm.LeaseResponse) error {
 	if !r.open {
-		return nil // a question only
+		return nil // a request only
 	}
 	want, now, limit := q.Want, x.allotment, escrow.Credits(r.state.policy.limit)
 	if q.Window != a.Window.Start {
@@ -190,7 +190,7 @@ func (r *leases) out() escrow.Credits {
 }
 
 // check: most of what must hold is checked where it could be broken: at an
-// admission, at a commit, when an answer is heard.
+// admission, at a commit, when a response is received.
 func (r *leases) check() error {
 	if !r.open {
 		return nil

@@ -166,7 +166,7 @@ func (r *leases) actions(dst []model.Action) []model.Action {
 				dst = choice{process: i, place: k}.sending(dst, call, len(e.requests), r.w.Requests, false)
 			}
 		}
-		dst = e.arrivals(dst, r.state, i, func(int) bool { return r.w.Pipeline == 0 }) // else the answer comes with the commit
+		dst = e.arrivals(dst, r.state, i, func(int) bool { return r.w.Pipeline == 0 }) // else the response comes with the commit
 		if r.canSpend(i) {
 			dst = append(dst, by(spend, i))
 		}
@@ -209,7 +209,7 @@ func (r *leases) do(kind uint8, c choice) error {
 	return nil
 }
 
-// asks calls f with each request of an edge that is under way or sealed.
+// asks calls f with each request of an edge that is under way or stamped.
 func (r *leases) asks(i int, f func(*request)) {
 	for k := range r.edges[i].requests {
 		f(&r.edges[i].requests[k])
@@ -310,14 +310,14 @@ func (r *leases) show(img *fsm.Image) {
 
 // Rules of leases, and of time where leases show it.
 const (
-	// LateReading: a holder counts the ttl from the arrival of the answer.
+	// LateReading: a holder counts the ttl from the arrival of the response.
 	LateReading Rule = "late-reading"
 	// NoStretch: a step leaves the ends of windows where they are.
 	NoStretch Rule = "no-stretch"
 	// KeptDeadline: a holder that returned everything keeps its deadline for what
 	// it is granted next.
 	KeptDeadline Rule = "kept-deadline"
-	// Increments: asks and answers carry increments instead of totals.
+	// Increments: asks and responses carry increments instead of totals.
 	Increments Rule = "increments"
 	// ReportFirst: a holder reports credits as returned while it may still spend
 	// them.
@@ -331,8 +331,8 @@ const (
 	// CutAtOnce: a corrected period ends the window that runs although credits of it
 	// are out.
 	CutAtOnce Rule = "cut-at-once"
-	// ExtendOverLimit: leases are prolonged while more is out than a lowered limit allows.
-	ExtendOverLimit Rule = "prolong"
+	// ExtendOverLimit: leases are extended while more is out than a lowered limit allows.
+	ExtendOverLimit Rule = "extend-over-limit"
 	// SameIncarnation: an edge that starts again goes on as the same holder.
 	SameIncarnation Rule = "same-incarnation"
 )

@@ -139,7 +139,7 @@ func (l *ledger) describe(s *state, b *strings.Builder) {
 	}
 	b.WriteString(" " + s.span(l.window))
 	if l.called {
-		b.WriteString(" called in")
+		b.WriteString(" revoked")
 	}
 	if l.admitted > 0 {
 		fmt.Fprintf(b, " admitted=%d", l.admitted)

@@ -7,7 +7,7 @@ import (
 )
 
 // A link is what is under way between one client and the cluster: requests of type
-// Q and answers of type A. Messages are lost in two ways: a newer one takes their
+// Q and responses of type A. Messages are lost in two ways: a newer one takes their
 // place, or they never arrive. One that never arrives may as well stay under way to
 // the end.
 type link[Q, A any] struct {
@@ -32,7 +32,7 @@ func (l *link[Q, A]) arrive(c choice) Q {
 	return q
 }
 
-// reply puts an answer under way.
+// reply puts a response under way.
 func (l *link[Q, A]) reply(a A, c choice) {
 	switch {
 	case c.victim > len(l.answers):
@@ -43,7 +43,7 @@ func (l *link[Q, A]) reply(a A, c choice) {
 	l.answers = append(l.answers, a)
 }
 
-// receive returns the answer that reaches the client.
+// receive returns the response that reaches the client.
 func (l *link[Q, A]) receive(c choice) A {
 	a := l.answers[c.place]
 	if !c.keep {
@@ -52,8 +52,8 @@ func (l *link[Q, A]) receive(c choice) A {
 	return a
 }
 
-// arrivals appends what client i may hear, and what the leader may serve of it.
-// Answered says that request k will have an answer that the client listens for.
+// arrivals appends what client i may receive, and what the leader may serve of it.
+// Answered says that request k will have a response that the client listens for.
 func (l *link[Q, A]) arrivals(dst []model.Action, s *state, i int, answered func(k int) bool) []model.Action {
 	copies := []bool{false, true}[:1+min(1, s.left.Duplicates)]
 	for _, keep := range copies {

@@ -9,7 +9,7 @@ import (
 // together are what makes the state space finite and small.
 //
 // The start of a window to come is the boundary before it or since, whichever is
-// later, and a change of the cadence sets since anew; so an earlier since is like
+// later, and a change of the cadence sets since again; so an earlier since is like
 // none. When a policy was last forgotten matters only while there is none.
 func (s *state) normalise() {
 	if p := &s.policy; p.exists {

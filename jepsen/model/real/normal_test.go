@@ -212,7 +212,7 @@ func TestOvertakenRequest(t *testing.T) {
 	w := busy()["units"]
 	s := w.begin("units", func(int) bool { return false })
 	for _, label := range []string{
-		"a asks for 1", "serve request 1 of a", "a hears answer 1", "a asks for 1",
+		"a asks for 1", "serve request 1 of a", "a receives response 1", "a asks for 1",
 		"a spends 1", "a asks for 1", "serve request 2 of a", "serve request 1 of a",
 	} {
 		actions := w.Actions(nil, s)

@@ -72,7 +72,7 @@ func Pools() World {
 	return w
 }
 
-// Blocks returns the world in which edges are lent tokens beside debits: two of them, any fault, and
+// Blocks returns the world in which edges lease tokens beside debits: two of them, any fault, and
 // one window. With one edge, more windows can be explored to their end.
 func Blocks() World {
 	w := CICalls()

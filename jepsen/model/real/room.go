@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// An engine is one kind of traffic with all that the explorer knows about it: who
+// An engine is one kind of traffic with all that the model checker knows about it: who
 // asks for what, what the state machine keeps of it, what must hold, and which
 // rules can be broken. Another engine is another file, and a line in this list.
 type engine struct {
@@ -42,7 +42,7 @@ type room interface {
 	// actions appends what clients may do, and what the leader may do for them.
 	actions([]model.Action) []model.Action
 	do(kind uint8, c choice) error
-	// commit has the call applied that is in a sealed entry.
+	// commit has the call applied that is in a stamped entry.
 	commit(*entry, choice) error
 
 	// policy is the one under which everybody asks, and changes reports whether a

@@ -31,7 +31,7 @@ type slots struct {
 	plain
 	clients []slotClient
 	orphans []clock.Millis // ends of slots that no client and no message names, in order
-	most    int            // highest ceiling that counts
+	most    int            // highest concurrency limit that counts
 
 	// No part of the state: the slots in the machine, in the order of their fences,
 	// when they were to end, and which of them a command is about.
@@ -77,7 +77,7 @@ const (
 type slotAnswer struct {
 	outcome outcome
 	slot    int
-	until   int // that the client has if this is heard before
+	until   int // that the client has if this is received before
 }
 
 func (r *slots) begin() { r.most = r.w.Limit }
@@ -246,7 +246,7 @@ func (r *slots) admit(i int, q slotRequest, ch choice) error {
 	case !a.Allowed:
 		return nil
 	case n > limit && r.w.Rule == Intact:
-		return fmt.Errorf("Slots: the cluster gave %d, the ceiling is %d", n, limit)
+		return fmt.Errorf("Slots: the cluster gave %d, the limit is %d", n, limit)
 	case len(r.orphans) != orphans+1:
 		return fmt.Errorf("Slots: there are %d nobody speaks for, want %d", len(r.orphans), orphans+1)
 	case a.ExpiresAt != r.now+fsm.SlotTTL || a.ExpiresAt != r.orphans[orphans]:
@@ -337,7 +337,7 @@ func (r *slots) sweepable() bool { return false }
 // check: the clients that take themselves for holding a slot are not too many.
 func (r *slots) check() error {
 	if n := r.believers(); n > r.most {
-		return fmt.Errorf("Slots: %d hold one, the ceiling is %d", n, r.most)
+		return fmt.Errorf("Slots: %d hold one, the limit is %d", n, r.most)
 	}
 	return nil
 }
@@ -445,10 +445,10 @@ func (r *slots) take(img *fsm.Image) error {
 const (
 	// NoGrain: a client forgets that stamps are rounded down to a millisecond.
 	NoGrain Rule = "slot-no-grain"
-	// SlotLateReading: a client counts the ttl from the arrival of the answer.
+	// SlotLateReading: a client counts the ttl from the arrival of the response.
 	SlotLateReading Rule = "slot-late-reading"
-	// UnackedHeartbeat: a client takes a heartbeat for heard when it has sent it.
-	UnackedHeartbeat Rule = "slot-unheard-beat"
+	// UnackedHeartbeat: a client takes a heartbeat for received when it has sent it.
+	UnackedHeartbeat Rule = "slot-unacked-heartbeat"
 	// ReleaseFirst: a client gives its slot back and then ends its work.
 	ReleaseFirst Rule = "slot-release-first"
 	// StepReclaims: a step leaves the ends of slots where they are.

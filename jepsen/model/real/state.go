@@ -18,7 +18,7 @@ type state struct {
 	policy terms
 	left   Faults
 
-	// Entries that the leader sealed and that are not committed, oldest first.
+	// Entries that the leader stamped and that are not committed, oldest first.
 	pending []entry
 	read    clock.Millis // EarlyStamp: the stamp for the next batch, 0 for none
 
@@ -72,7 +72,7 @@ func (s *state) enter(traffic int) {
 	s.traffic, s.room, s.own = traffic, s.rooms[traffic], s.w.own(traffic)
 }
 
-// Init implements model.Model. A cluster was founded, all nodes have applied its
+// Init implements model.Model. A cluster was bootstrapped, all nodes have applied its
 // log, the first of them leads, and a window begins. There is one such state for
 // each traffic and each way to assign rates to the processes.
 func (w *World) Init(emit func(*state)) {
@@ -189,7 +189,7 @@ func (s *state) formClient(f *form, i int) {
 //     them. It compares the fences of slots with each other only to reclaim those
 //     of one instant in an order, and of a fixed limit that order does not matter.
 //   - Everything that is about one client is encoded with it: its process, its
-//     session, its allotment, its messages, its place among sealed entries. So
+//     session, its allotment, its messages, its place among stamped entries. So
 //     two states that differ by exchanging clients have the same set of encodings.
 //
 // So Encode sorts these encodings from now on, until the state is decoded.

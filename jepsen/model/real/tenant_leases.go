@@ -16,7 +16,7 @@ import (
 // client is a tenant. An exchange is answered at once: what may become of messages, and until when
 // credits may be spent, is the business of leases.
 var tenantLeasing = engine{
-	name: "lent",
+	name: "tenant-leases",
 	kinds: []kind{
 		{"check as a tenant", "% checks 1"},
 		{"lease for a tenant", "the edge leases 1 for %"},
@@ -37,7 +37,7 @@ type tenantLeases struct {
 	tenants []borrower
 	edge    bool // it has a session
 
-	// The world's own account of the window until end, by the answers alone.
+	// The world's own account of the window until end, by the responses alone.
 	checked int
 	most    int // highest limit under which something was asked for
 	end     clock.Millis
@@ -213,7 +213,7 @@ func (r *tenantLeases) show(img *fsm.Image) {
 		if !t.open {
 			continue
 		}
-		out := t.Granted - t.Returned // the capacity is made anew with each ask
+		out := t.Granted - t.Returned // the capacity is recreated with each ask
 		b.Exists, b.Policy, b.Window, b.Capacity, b.Peak = true, policyName, t.window, out, out
 		b.MaxLeaseTTL = escrow.Cadence{Kind: escrow.Fixed, Period: r.state.policy.length}.MaxLeaseTTL(r.w.MaxLeaseTTL)
 		if t.known {
@@ -280,6 +280,6 @@ const ReturnsTwice Rule = "share-returned-twice"
 
 func borrowingRules() []Refutation {
 	return []Refutation{
-		refuted("lent", ReturnsTwice, 5, "G1: 3 are out", func(w *World) { w.Limit = 2 }),
+		refuted("tenant-leases", ReturnsTwice, 5, "G1: 3 are out", func(w *World) { w.Limit = 2 }),
 	}
 }

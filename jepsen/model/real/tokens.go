@@ -32,7 +32,7 @@ type tokens struct {
 	meter  escrow.Meter
 
 	// What became of the one debit that has a key. Somebody sends it again whenever it
-	// pleases them. No run is as long as the answer is remembered.
+	// pleases them. No run is as long as the response is remembered.
 	remembered bool // by the state machine
 	counted    bool // by the account
 
@@ -230,10 +230,10 @@ const (
 	// ForgetMeters: meters are no part of snapshots.
 	ForgetMeters Rule = "debit-forgotten"
 	// ForgetAnswers: nor is what is remembered of calls with an idempotency key.
-	ForgetAnswers Rule = "once-forgotten"
+	ForgetAnswers Rule = "idempotency-forgotten"
 	// CutDebit: the debit that crosses the budget is counted up to the budget only.
 	CutDebit Rule = "debit-cut"
-	// RestartMeters: a changed budget begins a window anew.
+	// RestartMeters: a changed budget begins a window again.
 	RestartMeters Rule = "debit-change-restarts"
 )
 

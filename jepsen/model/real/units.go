@@ -56,7 +56,7 @@ type unitRequest struct {
 type unitAnswer struct {
 	start   clock.Millis
 	granted escrow.Credits
-	until   int // that the client has if this is heard before
+	until   int // that the client has if this is received before
 }
 
 func (r *units) begin() {
@@ -166,7 +166,7 @@ func (c *unitClient) giveUp() {
 	c.answers = c.answers[:0]
 }
 
-// take takes over an answer.
+// take takes over a response.
 func (c *unitClient) take(a unitAnswer) {
 	switch {
 	case !c.edge:
@@ -233,7 +233,7 @@ func (r *units) reserve(i int, q unitRequest, ch choice) error {
 
 // check1 has somebody check for a unit. It does not matter who, or how often and
 // when that was sent: there is nothing in it that could be old. It counts as admitted
-// whether or not the answer arrives.
+// whether or not the response arrives.
 func (r *units) check1() error {
 	res, err := r.propose(&fsm.Check{Policy: policyName, Keys: []string{budgetKey}, Cost: 1})
 	if err == nil {
@@ -404,10 +404,10 @@ const (
 	// FreeChecks: strict checks are counted by themselves, not against leases.
 	FreeChecks Rule = "check-uncounted"
 	// FleetUncounted: what was reserved is not counted against others.
-	FleetUncounted Rule = "reserve-uncounted"
+	FleetUncounted Rule = "fleet-uncounted"
 	// FleetNoStretch: a step leaves windows where they are in which credits were
 	// given away.
-	FleetNoStretch Rule = "reserve-no-stretch"
+	FleetNoStretch Rule = "fleet-no-stretch"
 )
 
 func sharingRules() []Refutation {

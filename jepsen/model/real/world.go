@@ -29,8 +29,8 @@ type World struct {
 	Time
 	Clocks Clocks
 
-	// What may be under way: requests and answers of each client, and entries that
-	// are sealed and not committed; 0 commits an entry as it is sealed.
+	// What may be under way: requests and responses of each client, and entries that
+	// are stamped and not committed; 0 commits an entry as it is stamped.
 	Requests, Answers, Pipeline int
 
 	Faults
@@ -117,7 +117,7 @@ func (w *World) Validate() error {
 	within("leaders", 1, maxProcesses, w.Leaders)
 	within("windows", 0, 10, w.Windows)
 	within("length", 2, 100_000, int(w.Length))
-	within("longest", 1, 100_000, int(w.MaxLeaseTTL))
+	within("max-lease-ttl", 1, 100_000, int(w.MaxLeaseTTL))
 	within("limit", 1, 100, append(w.Limits, w.Limit)...)
 	within("want", 0, 100, w.Wants...)
 	within("debit", 1, 100, w.Debits...)

@@ -9,10 +9,10 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// An edge follows package edge in what it takes from an answer and says in a request.
+// An edge follows package edge in what it takes from a response and says in a request.
 type edge struct {
 	identity
-	Knew      int64 // highest generation of the cluster that it heard of
+	Knew      int64 // highest generation of the cluster that it learned of
 	GrantedIn int64 // generation of the cluster that granted what it holds
 	Held      escrow.Holding
 	Until     int64    // real time at which the lease ends
@@ -47,7 +47,7 @@ type request struct {
 	Sent int64
 }
 
-// An answer is what came of a request.
+// A response is what came of a request.
 type answer struct {
 	identity
 	escrow.LeaseResponse
@@ -134,7 +134,7 @@ func (s *state) serve(i int, by *owner) error {
 	return nil
 }
 
-// receive has an edge hear the newest answer.
+// receive has an edge receive the newest response.
 func (s *state) receive(i int) {
 	e := &s.Edges[i]
 	a := e.Answer
@@ -158,7 +158,7 @@ func (s *state) receive(i int) {
 	}
 }
 
-// news has an edge hear that the cluster has another generation.
+// news has an edge learn that the cluster has another generation.
 func (s *state) news(i int, a *answer) {
 	e := &s.Edges[i]
 	h := e.holder()

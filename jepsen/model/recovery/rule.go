@@ -7,14 +7,14 @@ type Rule string
 const (
 	Intact Rule = ""
 	// NoHold: budgets are open at once.
-	NoHold Rule = "no-seal"
-	// KnownKeys: only budgets that the older state knows are sealed.
+	NoHold Rule = "no-hold"
+	// KnownKeys: only budgets that the older state knows are on hold.
 	KnownKeys Rule = "known-keys"
 	// WindowOnly: a budget opens with its next window, also while leases last.
 	WindowOnly Rule = "window-only"
 	// AnyGeneration: an edge follows any other generation, not only a higher one.
 	AnyGeneration Rule = "any-generation"
-	// LateStop: an edge tells its last totals, and goes on spending.
+	// LateStop: an edge reports its last totals, and goes on spending.
 	LateStop Rule = "late-stop"
 	// SameHolders: sessions are counted from where the older state was.
 	SameHolders Rule = "same-holders"

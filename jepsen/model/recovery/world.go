@@ -66,7 +66,7 @@ const (
 
 var kinds = [...]struct{ name, text string }{
 	tick: {"tick", "time passes"}, ask: {"ask", "%c asks for 1"}, serve: {"serve", "the cluster serves %c"},
-	receive: {"hear", "%c hears the answer"},
+	receive: {"receive", "%c receives the response"},
 	spend:   {"spend", "%c spends 1"}, save: {"save", "the state is saved"}, recover: {"recover", "the cluster is lost, and recovered"},
 	stray: {"stray", "a node of the lost cluster serves %c"},
 }
@@ -174,7 +174,7 @@ func (w *World) Apply(s *state, a model.Action) error {
 }
 
 // normalise makes states alike that behave alike. While nothing of an edge is under way, the
-// number of its next question only has to be higher; and all that a node of the lost cluster
+// number of its next request only has to be higher; and all that a node of the lost cluster
 // does is to refuse who knows the new one.
 func (s *state) normalise() {
 	for i := range s.Edges {
@@ -214,14 +214,14 @@ func (s *state) do(a model.Action) error {
 	return nil
 }
 
-// turn begins the account anew with each window.
+// turn begins the account again with each window.
 func (s *state) turn() {
 	if start := int64(s.clock()/s.w.Length) * int64(s.w.Length); start != s.Start {
 		s.Start, s.Admitted, s.Unreported = start, 0, [edges]int64{}
 	}
 }
 
-// recover loses the cluster, and makes it anew from the state that was saved.
+// recover loses the cluster, and restores it from the state that was saved.
 func (s *state) recover(jump clock.Millis) error {
 	s.Lost = true
 	s.Ahead += int64(jump)
@@ -255,7 +255,7 @@ func (s *state) spend(i int) error {
 		}
 	}
 	if len(s.w.Jumps) == 1 && s.w.Jumps[0] == 0 && s.Admitted > allowed {
-		return fmt.Errorf("G1: %d admitted from %d on, with limit %d and %d that were not heard of",
+		return fmt.Errorf("G1: %d admitted from %d on, with limit %d and %d that were not reported",
 			s.Admitted, s.rel(s.Start), s.w.Limit, allowed-int64(s.w.Limit))
 	}
 	return nil
@@ -287,7 +287,7 @@ func (s *state) String() string {
 	c := &s.Cluster
 	text := fmt.Sprintf("clock %d, generation %d", s.rel(int64(s.clock())), c.Recovery.Generation)
 	if c.Since > int64(s.clock()) {
-		text += fmt.Sprintf(" sealed until %d", s.rel(c.Since))
+		text += fmt.Sprintf(" on hold until %d", s.rel(c.Since))
 	}
 	if b := &c.Budget; b.Exists {
 		text += fmt.Sprintf(", [%d, %d)", s.rel(b.Start), s.rel(b.End))
@@ -300,5 +300,5 @@ func (s *state) String() string {
 	for i := range s.Edges {
 		text += fmt.Sprintf(" | %c %v", 'a'+rune(i), &s.Edges[i])
 	}
-	return text + fmt.Sprintf(" | admitted %d, unheard %v", s.Admitted, s.Unreported)
+	return text + fmt.Sprintf(" | admitted %d, unreported %v", s.Admitted, s.Unreported)
 }

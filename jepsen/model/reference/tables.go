@@ -12,7 +12,7 @@ import (
 type Source string
 
 const (
-	Published Source = "published"  // by the reference, from TLC or its exhaustive twin
+	Published Source = "published"  // by the reference, from TLC or its exhaustive counterpart
 	Derived   Source = "re-derived" // from the published actions; at most the maxima were published
 )
 

@@ -1,7 +1,7 @@
 // Package shares model-checks how one concurrency limit is divided between edges, which count their
 // own requests in flight, and slots, which the limit's owner grants.
 //
-// The rules are the real code of package share: a Ceiling at the owner, and a Holding at each edge.
+// The rules are the real code of package share: a Pool at the owner, and a Holding at each edge.
 // Reports, responses and pushed updates may be lost, delayed, duplicated and reordered. Time
 // passes, the owner's clock may lag after a failover or may step, and holders that stop reporting
 // expire. Sessions end, policies are deleted and recreated, and the owner may be recovered from an

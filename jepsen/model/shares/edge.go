@@ -47,7 +47,7 @@ func (e *edge) leave(w *World, tick int8) {
 	send(w, &e.Reports, report{Holder: e.Holder, Seq: e.Seq, Applied: int8(u.Applied), Sent: tick, Leave: true})
 }
 
-// receive delivers an answer or a push to an edge.
+// receive delivers a response or a push to an edge.
 func (e *edge) receive(w *World, tick int8, m shareMessage) error {
 	h, first := e.holding(), e.First
 	x := share.Share{Holder: escrow.HolderID(m.Holder), Generation: share.Generation(m.Generation), Share: int64(m.Share)}

@@ -10,11 +10,11 @@ import (
 
 // Regions is a world with a region between the owner, which is called the root here, and an edge. To
 // the root the region is a holder; to the edge it is the owner of what it holds. Both take slots
-// from what they have. The replicas of the region have its holding and its ceiling in one log.
+// from what they have. The replicas of the region have its holding and its limit in one log.
 type Regions struct {
 	Ticks int8 // until time ends
 	Limit int8 // requests in flight
-	TTL   int8 // for how long the region may go on that hears nothing
+	TTL   int8 // for how long the region may go on that receives nothing
 	Below int8 // the same for edges and slots of the region, as long as the region may
 	Lags  int8 // ticks by which the clock of the region falls behind, after failovers
 	Edge  bool // there is an edge
@@ -61,9 +61,9 @@ var regionKinds = [...]struct{ name, text string }{
 	passTime: {"tick", "time passes"}, regionLag: {"lag", "time passes, but not on the clock of the region"},
 	regionAsk: {"ask-root", "the region reports"}, regionWant: {"want-root", "the region reports that it wants all"},
 	regionNote: {"note", "the leader of the region reads an answer, which its log does not have yet"},
-	rootServe:  {"serve-region", "the root serves the region"}, regionReceive: {"hear-root", "the region hears the root"},
+	rootServe:  {"serve-region", "the root serves the region"}, regionReceive: {"receive-root", "the region receives from the root"},
 	edgeAsk: {"ask", "the edge reports"}, edgeWant: {"want", "the edge reports that it wants all"},
-	regionServe: {"serve", "the region serves the edge"}, edgeReceive: {"hear", "the edge hears the region"},
+	regionServe: {"serve", "the region serves the edge"}, edgeReceive: {"receive", "the edge receives from the region"},
 	edgeBegin: {"begin", "the edge starts a request"}, edgeEnd: {"end", "a request of the edge ends"},
 	rootAdmit: {"admit-root", "a client asks the root for a slot"}, rootRelease: {"release-root", "a slot of the root comes back"},
 	regionAdmit: {"admit", "a client asks the region for a slot"}, regionRelease: {"release", "the slot of the region comes back"},
@@ -182,7 +182,7 @@ func (w *Regions) Apply(s *nested, a model.Action) error {
 		n++
 	}
 	if n > w.Limit {
-		return fmt.Errorf("Ceiling: %d requests are in flight, the ceiling is %d", n, w.Limit)
+		return fmt.Errorf("InFlight: %d requests are in flight, the limit is %d", n, w.Limit)
 	}
 	if s.Noted <= r.Applied {
 		s.Noted = 0

@@ -8,7 +8,7 @@ const (
 	Intact Rule = ""
 
 	// PushExtends: a push that arrives lets its holder go on.
-	PushExtends Rule = "push-prolongs"
+	PushExtends Rule = "push-extends"
 	// Torn: what is in use is read before the generation that is in force.
 	Torn Rule = "torn-report"
 	// AnyOrder: a report counts that was overtaken by a newer one.
@@ -43,7 +43,7 @@ const (
 	AnyName Rule = "any-name"
 	// OldDeadline: a holder uses its share until the deadline of the one that it was.
 	OldDeadline Rule = "old-deadline"
-	// OpensAtOnce: an owner that was made anew gives out all at once.
+	// OpensAtOnce: an owner that was restored gives out all at once.
 	OpensAtOnce Rule = "opens-at-once"
 	// SameNumbers: it gives the holders of before, and new changes, the same numbers again.
 	SameNumbers Rule = "same-numbers"
@@ -51,7 +51,7 @@ const (
 	Forgotten Rule = "forgotten"
 	// AnswerAfterLeave: a holder that left listens to answers from before.
 	AnswerAfterLeave Rule = "answer-after-leave"
-	// LowerIfAsked: shares are lowered if somebody lacks something, and not because the ceiling
+	// LowerIfAsked: shares are lowered if somebody lacks something, and not because the limit
 	// came down.
 	LowerIfAsked Rule = "lower-if-asked"
 	// NoStretch: a step of the owner's clock ends holders.

@@ -28,8 +28,8 @@ type facts struct {
 	Left    budgets
 	Owner   owner
 	Edges   [edges]edge
-	Allowed int8 // requests in flight: the ceiling, or what it was
-	Lowered int8 // tick from which it is the ceiling again
+	Allowed int8 // requests in flight: the limit, or what it was
+	Lowered int8 // tick from which it is the limit again
 }
 
 // budgets say what may still happen.
@@ -66,7 +66,7 @@ type report struct {
 	Leave                                   bool
 }
 
-// shareMessage is an answer, or a push if it answers no report.
+// shareMessage is a response, or a push if it answers no report.
 type shareMessage struct{ Holder, Generation, Share, TTL, Seq, Sent int8 }
 
 func (s *state) now() clock.Millis { return instant(s.Clock) }

@@ -18,7 +18,7 @@ func (w *World) Apply(s *state, a model.Action) error {
 		s.Allowed = min(s.Allowed, max(s.Owner.Limit, s.running()))
 	}
 	if n := s.running(); n > s.Allowed {
-		return fmt.Errorf("Ceiling: %d requests are in flight, the ceiling is %d", n, s.Allowed)
+		return fmt.Errorf("InFlight: %d requests are in flight, the limit is %d", n, s.Allowed)
 	}
 	normalise(w, s.Tick, &s.Owner, s.Edges[:])
 	return nil

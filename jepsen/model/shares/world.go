@@ -8,12 +8,12 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
-// A World is a ceiling with a few edges, and what may happen to them. Time is counted in ticks.
+// A World is a concurrency limit with a few edges, and what may happen to them. Time is counted in ticks.
 type World struct {
 	Edges int  // one or two
 	Ticks int8 // until time ends
 	Limit int8 // requests in flight
-	TTL   int8 // for how long a holder may go on that hears nothing
+	TTL   int8 // for how long a holder may go on that receives nothing
 	Abort int8 // for how long a request uses the resource after it was cancelled
 	// Overtakes says that of each kind two messages are under way to and from an edge. One of them
 	// may always arrive late, again, or never.
@@ -26,10 +26,10 @@ type World struct {
 	Lags     int8 // ticks by which the owner's clock falls behind, after failovers
 	Jumps    int8 // times that it steps forward, by two ticks
 	Sessions int8 // times that an edge gets another number
-	Restores int8 // times that the owner is made anew from an older state
+	Restores int8 // times that the owner is restored from an older state
 	Remakes  int8 // times that the policy is deleted and made again
 	Shortens int8 // ticks by which the ttl gets shorter
-	Lowers   int8 // by how much the ceiling may come down
+	Lowers   int8 // by how much the limit may come down
 	Rule     Rule // that is broken
 }
 
@@ -78,12 +78,12 @@ var kinds = [...]struct{ name, text string }{
 	jump: {"jump", "the owner's clock steps forward"},
 	ask:  {"ask", "%c reports"}, want: {"want", "%c reports that it wants all"}, peek: {"peek", "%c reads what is in use"},
 	leave: {"leave", "%c leaves"},
-	serve: {"serve", "the owner serves %c"}, receive: {"hear", "%c hears the owner"}, begin: {"begin", "%c starts a request"},
+	serve: {"serve", "the owner serves %c"}, receive: {"receive", "%c receives from the owner"}, begin: {"begin", "%c starts a request"},
 	proceed: {"proceed", "%c takes a step to start a request"}, end: {"end", "a request of %c ends"},
 	admit: {"admit", "a client asks for a slot"}, release: {"release", "a slot comes back"},
-	session: {"session", "%c gets another number"}, restore: {"restore", "the owner is made anew"},
+	session: {"session", "%c gets another number"}, restore: {"restore", "the owner is restored"},
 	remake:  {"remake", "the policy is deleted and made again"},
-	shorten: {"shorten", "the ttl gets shorter"}, lower: {"lower", "the ceiling comes down"},
+	shorten: {"shorten", "the ttl gets shorter"}, lower: {"lower", "the limit comes down"},
 }
 
 // Kinds implements model.Model.

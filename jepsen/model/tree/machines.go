@@ -101,7 +101,7 @@ func (ms *machines) apply(from ref, entry []byte) (ref, *fsm.Result) {
 	return known.(outcome).to, known.(outcome).result
 }
 
-// must panics, which the explorer reports as a violation.
+// must panics, which the model checker reports as a violation.
 func must(err error) {
 	if err != nil {
 		panic(err)

@@ -45,11 +45,11 @@ var kinds = []kind{
 	{"report", "X reports its totals", requests, func(s *State, i int) bool {
 		return s.at(i).escrow.Granted > 0
 	}, func(s *State, i int) { s.ask(i, true, 0) }},
-	{"anchor", "X asks about nothing", requests, inRegion, func(s *State, i int) { s.ask(i, false, 0) }},
-	mail("serve", "the parent answers the newest question of X", 0, false), mail("hear", "X hears that answer", 0, true),
-	mail("serve-old", "the parent answers an older question of X", 1, false),
-	mail("hear-old", "X hears the answer to an older question", 1, true),
-	{"give-back", "X gives back what it has not lent", returns, func(s *State, i int) bool {
+	{"sample", "X asks about nothing", requests, inRegion, func(s *State, i int) { s.ask(i, false, 0) }},
+	mail("serve", "the parent answers the newest request of X", 0, false), mail("receive", "X receives that response", 0, true),
+	mail("serve-old", "the parent answers an older request of X", 1, false),
+	mail("receive-old", "X receives the response to an older request", 1, true),
+	{"give-back", "X gives back what it has not leased", returns, func(s *State, i int) bool {
 		return spare(s.at(i).escrow) > 0
 	}, func(s *State, i int) {
 		s.commit(i, fsm.ReturnCredits{Returns: []fsm.CreditReturn{{Policy: thePolicy, Key: theKey, Window: s.at(i).escrow.Window.Start}}})
@@ -62,10 +62,10 @@ var kinds = []kind{
 	{"correct", "the period is corrected", func(b *Budget, _ int) *int8 { return &b.Corrections }, atRoot, func(s *State, _ int) {
 		s.change(func(p *policy.Policy) { p.Cadence.Period = p.Cadence.Period%(2*tick) + tick })
 	}},
-	{"resize", "the reserve is changed", func(b *Budget, _ int) *int8 { return &b.Resizes }, atRoot, func(s *State, _ int) {
+	{"resize", "the minimum is changed", func(b *Budget, _ int) *int8 { return &b.Resizes }, atRoot, func(s *State, _ int) {
 		s.change(func(p *policy.Policy) { p.RegionMinimum = (1 - min(p.RegionMinimum, 1)) * s.w.fraction(1) })
 	}},
-	{"away", "X takes its parent for away", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion, func(s *State, i int) {
+	{"unreachable", "X considers its parent unreachable", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion, func(s *State, i int) {
 		s.commit(i, fsm.ParentLost{Lost: fsm.LostContact})
 	}},
 	{"save", "a backup of X is taken", nil, func(s *State, i int) bool {
@@ -76,7 +76,7 @@ var kinds = []kind{
 	{"restore", "X is restored", restores, func(s *State, i int) bool { return s.Clusters[i].Backup != 0 }, (*State).restore},
 }
 
-// mail returns the kind that delivers a question or its answer. They stay under way, to come again.
+// mail returns the kind that delivers a request or its response. They stay under way, to come again.
 func mail(name, text string, slot int, answer bool) kind {
 	if answer {
 		return kind{name, text, nil, func(s *State, i int) bool {
@@ -150,7 +150,7 @@ func (s *State) change(f func(*policy.Policy)) {
 	if s.w.Rule == TakenAtOnce {
 		s.assumeAcknowledged()
 	}
-	s.Clusters[root].Backup = 0 // a recovery assumes that periods and reserves are those of the backup
+	s.Clusters[root].Backup = 0 // a recovery assumes that periods and minimums are those of the backup
 }
 
 func (s *State) sweep(i int) {
@@ -173,7 +173,7 @@ func (s *State) restore(i int) {
 	}
 }
 
-// ask sends a question of a region: about the budget or about nothing.
+// ask sends a request of a region: about the budget or about nothing.
 func (s *State) ask(i int, about bool, need escrow.Credits) {
 	if s.at(i).parentRequest.Incarnation == 0 {
 		s.startOver(i, 0)
@@ -197,7 +197,7 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 	}
 }
 
-// deliver carries the newest question and its answer, unless that was done.
+// deliver carries the newest request and its response, unless that was done.
 func (s *State) deliver(i int) {
 	if c := &s.Clusters[i]; c.Mail[0].Question != 0 {
 		s.serve(i, 0)
@@ -206,7 +206,7 @@ func (s *State) deliver(i int) {
 	}
 }
 
-// An answer is a Link, or why there is none.
+// A response is a Link, or why there is none.
 type answer struct {
 	link *fsm.ParentReply
 	err  error
@@ -226,7 +226,7 @@ func (s *State) serve(i, slot int) {
 			Seq:         q.Seq,
 		}, r)
 		if errors.Is(a.err, escrow.ErrUnexpectedResponse) && s.w.Rule == Intact && slot == 0 {
-			panic(fmt.Sprintf("a true answer is not believed: %v", a.err))
+			panic(fmt.Sprintf("a valid response is rejected: %v", a.err))
 		}
 	}
 	if a.err != nil {
@@ -331,7 +331,7 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 		case errors.Is(a.Err, region.ErrPending), errors.Is(a.Err, region.ErrParentUnreachable), errors.Is(a.Err, fsm.ErrUnknownPolicy):
 			return
 		case a.Err == nil && !response.ValidFor(q.Report) && s.w.Rule == Intact && i != root:
-			panic(fmt.Sprintf("a true answer is not believed: %+v to %+v", response, q))
+			panic(fmt.Sprintf("a valid response is rejected: %+v to %+v", response, q))
 		case a.Err == nil && !l.Holding().ConflictsWith(response):
 			e.store(cmp.Or(l.Apply(response, clock.Nanos(s.Now)*clock.NanosPerMilli, clock.Rates{}), l))
 			return

@@ -32,7 +32,7 @@ type World struct {
 	Window      int8 // its length in ticks
 	MaxLeaseTTL int8 // lease, in ticks
 	Minimum     int8 // credits that each region of the root owns at first
-	Slow        bool // questions and answers of regions are late, lost, repeated and overtaken
+	Slow        bool // requests and responses of regions are late, lost, repeated and overtaken
 	Budget           // of the whole run
 	Rule        Rule // that is broken
 
@@ -46,8 +46,8 @@ type Budget struct {
 	// Elections and Steps are in regions. A new leader's clock goes on from the last entry.
 	Elections, RootElections, Steps, RootSteps int8
 	Corrections                                int8 // of the period
-	Resizes                                    int8 // of the reserve
-	Outages                                    int8 // a region takes its parent for away
+	Resizes                                    int8 // of the minimum
+	Outages                                    int8 // a region considers its parent unreachable
 	Restores, RootRestores                     int8 // from any earlier state
 }
 
@@ -65,9 +65,9 @@ func (w *World) Validate() error {
 	case w.Regions < 1 || w.Regions >= clusters || w.Deep && w.Regions < 2:
 		return errors.New("want 1 or 2 regions, and 2 if one is below the other")
 	case !slices.Contains([]int8{1, 2, 4, 5}, w.Limit) || w.Minimum < 0 || w.Minimum > w.Limit:
-		return fmt.Errorf("limit %d and reserve %d: want 1, 2, 4 or 5, and at most that", w.Limit, w.Minimum)
+		return fmt.Errorf("limit %d and minimum %d: want 1, 2, 4 or 5, and at most that", w.Limit, w.Minimum)
 	case w.Window < 1 || w.Window > 6 || w.MaxLeaseTTL < 1 || w.Ticks < 0 || w.Ticks > 20:
-		return errors.New("want a window of 1 to 6 ticks, a longest lease of 1 or more, and at most 20 ticks")
+		return errors.New("want a window of 1 to 6 ticks, a maximum lease TTL of 1 or more, and at most 20 ticks")
 	case w.Rule != Intact && !slices.Contains(Rules(), w.Rule):
 		return fmt.Errorf("rule %q: want one of %v", w.Rule, Rules())
 	}
@@ -97,7 +97,7 @@ type facts struct {
 
 type cluster struct {
 	Machine, Backup ref
-	Mail            [2]struct{ Question, Answer ref } // the newest question, and the one before
+	Mail            [2]struct{ Question, Answer ref } // the newest request, and the one before
 	Clock, Term     int16                             // of its leader
 	Edge            edge
 }
@@ -127,7 +127,7 @@ func (w *World) Label(a model.Action) string {
 // New implements model.Model.
 func (w *World) New() *State { return &State{w: w} }
 
-// Init implements model.Model. The regions know the policy and their reserves, and a window begins.
+// Init implements model.Model. The regions know the policy and their minimums, and a window begins.
 func (w *World) Init(emit func(*State)) {
 	s := w.New()
 	s.found()

@@ -15,7 +15,7 @@ import (
 )
 
 var (
-	long  = flag.Bool("long", false, "also build the planted bugs")
+	long  = flag.Bool("long", false, "also build the mutants")
 	seeds = flag.Int("seeds", 30, "runs of TestFaults")
 )
 
@@ -73,7 +73,7 @@ func (w *world) fault(r *rand.Rand, kind int) {
 	}
 }
 
-func TestPlanted(t *testing.T) {
+func TestMutants(t *testing.T) {
 	if !*long {
 		t.Skip("builds this package three times; run it with -long")
 	}

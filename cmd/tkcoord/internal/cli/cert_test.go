@@ -68,7 +68,7 @@ func TestExpiredCertificate(t *testing.T) {
 		t.Fatal(err)
 	}
 	tkcoord(t, "status", "--tls-dir", dir).wants(t, exitFailed,
-		`tkcoord: status: certificate .*client-ops.pem ended at .*: issue a new one\)\n`)
+		`tkcoord: status: certificate .*client-ops.pem expired at .*: issue a new one\)\n`)
 }
 
 // Whoever renews a certificate with nothing but its name gets one for the same cluster, hosts and

@@ -67,7 +67,7 @@ func TestFailOver(t *testing.T) {
 		c.set(func() { c.leader = -1 })
 		defer c.set(func() { c.leader = 0 })
 		r := tkcoord(t, "policy", "get", "--timeout", "1s", "--addr", c.nodes[0].addr)
-		r.wants(t, exitFailed, "tkcoord: policy get: "+c.nodes[0].addr+": not the leader \\(--stale shows what a node has without a "+
+		r.wants(t, exitFailed, "tkcoord: policy get: "+c.nodes[0].addr+": not the leader \\(--stale reads a node's own copy without a "+
 			"leader\\)\n")
 		c.set(func() {
 			if c.nodes[0].calls < 2 {

@@ -9,7 +9,7 @@ func TestClusterVersion(t *testing.T) {
 	c := startCluster(t, 2)
 	c.golden(c.on("level"), "level")
 	c.golden(c.on("level", "-o", "json"), "level.json")
-	if r := c.on("level", "raise"); r.stdout != "level 3\n" {
+	if r := c.on("level", "raise"); r.stdout != "cluster version 3\n" {
 		t.Errorf("raise: %q, %q", r.stdout, r.stderr)
 	}
 	c.on("level", "raise", "--to", "4").wants(t, exitFailed,

@@ -183,7 +183,7 @@ func TestLock(t *testing.T) {
 		second.exits(t, exitLockFailed)
 		third := startLock(t, c, "deploy", "--", "echo", "third")
 		third.says(t, "waiting for deploy, which ") // and nobody before it: the second left no ticket
-		if strings.Contains(third.out.String(), "before this one") {
+		if strings.Contains(third.out.String(), "ahead in the queue") {
 			t.Errorf("it waits for one who is gone: %s", third.out)
 		}
 		if err := first.Process.Signal(syscall.SIGTERM); err != nil { // goes on to sleep

@@ -37,7 +37,7 @@ func TestMemberRemove(t *testing.T) {
 		{"not confirmed", "no\n", "n3", exitFailed,
 			question + `tkcoord: member remove: not confirmed: nothing was changed \(--yes skips the confirmation\)\n`},
 		{"nobody there", "", "n3", exitFailed, question + `\ntkcoord: member remove: not confirmed: .*\n`},
-		{"no vote", "y\n", "n4", exitDone, `n4 has no vote. Remove it\? \[y/N\] `},
+		{"no vote", "y\n", "n4", exitDone, `n4 is not a voter. Remove it\? \[y/N\] `},
 		{"confirmed", "y\n", "n3", exitDone, question},
 		{"without asking", "", "n2 --yes", exitDone, ""},
 	}

@@ -128,7 +128,7 @@ func TestPolicyApply(t *testing.T) {
 	})
 	t.Run("from a terminal", func(t *testing.T) {
 		r := tkcoordStdin(t, terminal{strings.NewReader(onePolicy)}, "policy", "apply", "-f", "-", "--addr", addr)
-		r.wants(t, exitUsage, `tkcoord: policy apply: -f - takes stdin, .*\n`)
+		r.wants(t, exitUsage, `tkcoord: policy apply: -f - reads stdin, .*\n`)
 	})
 	t.Run("the null device is no terminal", func(t *testing.T) {
 		null, err := os.Open(os.DevNull)

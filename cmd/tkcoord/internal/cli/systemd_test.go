@@ -82,7 +82,7 @@ func TestSystemdEnvironment(t *testing.T) {
 	}
 	c.start()
 	defer c.kill()
-	if said := c.out.String(); strings.Contains(said, "variables have no effect") || len(c.env) < 10 {
+	if said := c.out.String(); strings.Contains(said, "variables that are not settings") || len(c.env) < 10 {
 		t.Errorf("of %d variables some are no settings:\n%s", len(c.env), said)
 	}
 	if _, err := os.Stat(dir + "/data"); err != nil {

@@ -41,7 +41,7 @@ func TestTopView(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	const want = `1970-01-01T00:01:30.500Z  2 nodes heard through a, 30s into the minute
+	const want = `1970-01-01T00:01:30.500Z  2 nodes reporting through a, 30s into the minute
 ! node c did not answer�[2J
 
 POLICY  KIND      ALLOWED  DENIED  SHARE    LIMIT  P50      P99       BY
@@ -113,7 +113,7 @@ func TestTop(t *testing.T) {
 	at := c.members[0].addresses().GRPC
 	r := tkcoord(t, "top", "--addr", at)
 	r.wants(t, exitDone, "")
-	if !strings.Contains(r.stdout, "1 node heard through n1") || !strings.Contains(r.stdout, "\nann ") {
+	if !strings.Contains(r.stdout, "1 node reporting through n1") || !strings.Contains(r.stdout, "\nann ") {
 		t.Errorf("%s", r.stdout)
 	}
 	r = tkcoord(t, "top", "--addr", at, "-o", "json")

@@ -14,7 +14,7 @@ from throttlekit._grpc import map_rpc_error, pb, pb_grpc
 AXES = {"": "rate", "token_budget": "token_budget", "concurrency": "concurrency"}
 
 
-class Door:
+class Driver:
     """Operations by their names in cases.json. Each returns the reply of a line."""
 
     def __init__(self, kind, job):
