@@ -74,9 +74,9 @@ func TestShares(t *testing.T) {
 	root.want("together", work(3000, a, b), []int{10, 10})
 	a.want = 2
 	root.want("when one needs little", work(3000, a, b), []int{2, 18})
-	us.cut = true
+	us.requestsLost = true
 	root.want("when it is cut off", work(8000, a, b), []int{0, 20})
-	us.cut = false
+	us.requestsLost = false
 	for range 2 {
 		// Extreme reports from other holders must not make the parent's replies invalid for a
 		// region.
@@ -137,7 +137,7 @@ func faults(t *testing.T, rnd *rand.Rand) {
 		c.injectFault(rnd, backups[c])
 	}
 	for _, c := range root.all {
-		c.cut, c.deaf = false, false
+		c.requestsLost, c.repliesLost = false, false
 	}
 	root.advance(minute)
 	for i, c := range root.all {
@@ -151,7 +151,7 @@ func faults(t *testing.T, rnd *rand.Rand) {
 func (c *cluster) injectFault(rnd *rand.Rand, backup []byte) {
 	switch n := rnd.IntN(3000); {
 	case n < 30:
-		c.cut, c.deaf = rnd.IntN(4) == 0, rnd.IntN(4) == 0
+		c.requestsLost, c.repliesLost = rnd.IntN(4) == 0, rnd.IntN(4) == 0
 	case n < 60:
 		c.ahead = c.Machine().Now() - c.now // the new leader's clock lags
 		c.elect()
@@ -163,7 +163,7 @@ func (c *cluster) injectFault(rnd *rand.Rand, backup []byte) {
 		c.restart()
 	case n < 82:
 		c.restore(backup)
-	case n < 150 && len(c.asked) > 0: // A delayed request arrives at the parent.
-		c.parent.reply(c.asked[max(0, len(c.asked)-1-rnd.IntN(20))])
+	case n < 150 && len(c.requests) > 0: // A delayed request arrives at the parent.
+		c.parent.reply(c.requests[max(0, len(c.requests)-1-rnd.IntN(20))])
 	}
 }

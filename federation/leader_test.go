@@ -63,7 +63,7 @@ func TestNewLeaderLeasesAfterOneRequest(t *testing.T) {
 	us.want("before the request", us.Commit(check("api", 1, "a")), region.ErrPending)
 	us.elect()
 	us.exchange()
-	us.want("lease requests in the request", len(us.asked[len(us.asked)-1].Leases), 0)
+	us.want("lease requests in the request", len(us.requests[len(us.requests)-1].Leases), 0)
 	us.must(us.Commit(check("api", 1, "a", "b")))
 	us.must(us.Commit(fsm.ParentLost{Lost: fsm.LostClockSample}))
 	us.want("without the clock sample", us.Commit(check("api", 1, "a")), region.ErrPending)
@@ -83,7 +83,7 @@ func TestFailClosed(t *testing.T) {
 	root := newRoot(t, federated(100_000, "10m", 0))
 	us := root.region("us")
 	us.call(check("api", 1, "k"))
-	us.cut = true
+	us.requestsLost = true
 	root.advance(25_000)
 	root.want("within the maximum lease TTL", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
 	root.want("a new key", us.Commit(check("api", 1, "new")), region.ErrParentUnreachable)
@@ -95,7 +95,7 @@ func TestFailClosed(t *testing.T) {
 	for range 100 { // enough entries for a complete sweep
 		root.do(fsm.Digest{})
 	}
-	us.cut = false
+	us.requestsLost = false
 	root.advance(300)
 	root.must(us.call(check("api", 1, "k")).Err)
 	root.want("the session after a long silence", us.Machine().Parent().Session, session)
@@ -105,7 +105,7 @@ func TestMinimum(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0.2))
 	us, eu := root.region("us"), root.region("eu")
 	root.want("in the window of the minimum update", us.drain("api"), 100)
-	eu.cut = true
+	eu.requestsLost = true
 	for range 3 {
 		root.nextWindow(minute)
 		root.want("admitted in us and eu", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
@@ -118,7 +118,7 @@ func TestMinimum(t *testing.T) {
 	root.nextWindow(minute)
 	root.want("while eu has not received the update", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
 	root.want("deleting it", root.Commit(fsm.Policies{Delete: []string{"api"}}), fsm.ErrRegion)
-	eu.cut = false
+	eu.requestsLost = false
 	root.advance(3000)
 	root.want("in the window in which it receives the update", us.drain("api"), 0)
 	root.nextWindow(minute)
@@ -141,7 +141,7 @@ func TestGrantsExpireDespiteMinimum(t *testing.T) {
 	us := root.region("us")
 	root.nextWindow(10 * minute)
 	us.call(check("api", 50, "k"))
-	us.deaf = true
+	us.repliesLost = true
 	us.leader.failingSince = us.Now() // This keeps the region from returning credits.
 	root.advance(minute)
 	root.want("admitted", us.drain("api"), 10)
@@ -178,12 +178,12 @@ func TestTwoClustersWithOneName(t *testing.T) {
 	root.want("the second one", duplicate.problem, fsm.ErrRegion)
 	destroy := fsm.ChangeRegion{Action: fsm.DestroyRegion, Name: "us"}
 	root.want("destroying one that runs", root.Commit(destroy), fsm.ErrRegion)
-	old.cut = true
+	old.requestsLost = true
 	root.advance(11_000)
 	root.must(root.Commit(destroy))
 	root.must(root.change(fsm.AddRegion, "us"))
 	root.advance(2000)
-	old.cut = false // the operator was wrong
+	old.requestsLost = false // the operator was wrong
 	root.advance(2 * minute)
 	root.want("admitted", []int{old.drain("api"), duplicate.drain("api")}, []int{0, 100})
 }
@@ -294,14 +294,14 @@ func TestInvalidRepliesAreRefused(t *testing.T) {
 	us.do(check("api", 1, "k"))
 	q, _, _ := us.leader.Next()
 	for name, forge := range map[string]func(*escrow.Holder, *fsm.Result){
-		"an older request": func(h *escrow.Holder, _ *fsm.Result) { h.Seq-- },
-		"another holder":    func(h *escrow.Holder, _ *fsm.Result) { h.Incarnation++ },
-		"no lease responses":        func(_ *escrow.Holder, r *fsm.Result) { r.Leases = nil },
-		"a long ttl":        func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TTL = hour },
-		"a negative number": func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TenantShare = -1 },
-		"an early clock":    func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.Latest-- },
-		"a clock gone back": func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.RootStamp = start },
-		"wild rates":        func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.Rates.Drift = 1_000_000 },
+		"an older request":   func(h *escrow.Holder, _ *fsm.Result) { h.Seq-- },
+		"another holder":     func(h *escrow.Holder, _ *fsm.Result) { h.Incarnation++ },
+		"no lease responses": func(_ *escrow.Holder, r *fsm.Result) { r.Leases = nil },
+		"a long ttl":         func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TTL = hour },
+		"a negative number":  func(_ *escrow.Holder, r *fsm.Result) { r.Leases[0].TenantShare = -1 },
+		"an early clock":     func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.Latest-- },
+		"a clock gone back":  func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.RootStamp = start },
+		"wild rates":         func(_ *escrow.Holder, r *fsm.Result) { r.ParentStatus.Root.Rates.Drift = 1_000_000 },
 	} {
 		to, r := root.reply(q)
 		forge(&to, r)
@@ -358,7 +358,7 @@ func TestExhaustedBeforePartition(t *testing.T) {
 	root.lease("api", 90)
 	root.want("granted", us.lease("api", 10).Granted, 10)
 	root.advance(400)
-	us.cut = true
+	us.requestsLost = true
 	root.advance(4500)
 	a := us.lease("api", 11)
 	root.want("the errors, and whether it is denied", []any{a.Err, a.ParentErr, a.RetryAfter > 0}, []any{nil, nil, true})
@@ -369,9 +369,9 @@ func TestOnlyFederatedPoliciesRetry(t *testing.T) {
 	us := root.region("us")
 	for name, trips := range map[string]int{"plain": 1, "api": 1 + maxRetries} {
 		root.lease(name, 100)
-		us.asked = nil
+		us.requests = nil
 		us.lease(name, 1)
-		root.want("trips before a denial of "+name, len(us.asked), trips)
+		root.want("trips before a denial of "+name, len(us.requests), trips)
 	}
 }
 

@@ -93,12 +93,12 @@ func TestLocalReportSurvivesFaults(t *testing.T) {
 	root := newRoot(t, "other: {concurrency: {}}")
 	us := root.region("us")
 	ofRoot, ofRegion := root.Snapshot(), us.Snapshot()
-	us.cut = true
+	us.requestsLost = true
 	root.must(us.putLocal("a: {concurrency: {}}"))
 	root.advance(100)
-	delayed := us.asked[len(us.asked)-1]
+	delayed := us.requests[len(us.requests)-1]
 	root.must(us.putLocal("b: {concurrency: {}}"))
-	us.cut = false
+	us.requestsLost = false
 	root.advance(1000)
 	root.reply(delayed)
 	both := []fsm.LocalPolicy{{Name: "a"}, {Name: "b"}}

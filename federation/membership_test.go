@@ -45,7 +45,7 @@ func destroyedByMistake(t *testing.T) (root, us *cluster) {
 	root = newRoot(t, federated(20, "1m", 0.25))
 	us = root.region("us")
 	root.nextWindow(minute)
-	us.cut = true
+	us.requestsLost = true
 	root.advance(11_000)
 	root.must(root.change(fsm.DestroyRegion, "us"))
 	root.nextWindow(minute)
@@ -57,7 +57,7 @@ func destroyedByMistake(t *testing.T) (root, us *cluster) {
 // an alarm on both sides.
 func (c *cluster) reconnect() {
 	c.t.Helper()
-	c.cut = false
+	c.requestsLost = false
 	c.advance(3000)
 	c.want("the parent's reply", c.problem, fsm.ErrDestroyed)
 	c.want("alarms at the parent", c.parent.alarms(), []string{fsm.AlarmReturned})
@@ -93,7 +93,7 @@ func TestDestroyedRegionReturnsAfterItsReplacement(t *testing.T) {
 	old.reconnect()
 	root.want("clearing the alarm while it runs", root.change(fsm.ClearRegionAlarm, "us"), fsm.ErrRegion)
 
-	old.cut = true
+	old.requestsLost = true
 	root.advance(11_000)
 	root.want("alarms after it was stopped", root.alarms(), []string{fsm.AlarmReturned})
 	root.want("clearing the alarm of another name", root.change(fsm.ClearRegionAlarm, "eu"), fsm.ErrRegion)
@@ -110,7 +110,7 @@ func TestDestroyedRegionReturnsAfterItsReplacement(t *testing.T) {
 func TestDestroyedRegionIsRestored(t *testing.T) {
 	root, us := destroyedByMistake(t)
 	us.restore(us.Snapshot())
-	us.cut = false
+	us.requestsLost = false
 	root.advance(3000)
 	root.want("applicants", len(root.Machine().Applicants()), 1)
 	root.must(root.change(fsm.AddRegion, "us"))

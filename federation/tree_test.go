@@ -19,10 +19,10 @@ import (
 // A tree is a root cluster and its regions, running on virtual time. Messages are delivered
 // instantly.
 type tree struct {
-	t    testing.TB
-	now  clock.Millis
-	all  []*cluster // the root first
-	draw uint64
+	t               testing.TB
+	now             clock.Millis
+	all             []*cluster // the root first
+	lastIncarnation uint64
 }
 
 // A cluster simulates one cluster with the state machines of a leader and a follower, which must
@@ -39,8 +39,8 @@ type cluster struct {
 	leader *Leader
 	// If cut is true, the cluster's requests to its parent are lost. If deaf is true, the replies
 	// are lost.
-	cut, deaf bool
-	asked     []*Request
+	requestsLost, repliesLost bool
+	requests                  []*Request
 	// problem is the error of the newest request to the parent, or nil.
 	problem error
 }
@@ -126,7 +126,7 @@ func (c *cluster) parse(policies string) []policy.Policy {
 func (c *cluster) elect() {
 	c.term++
 	c.SetTerm(c.term)
-	c.leader = NewLeader(c.name, c.term, c, func() uint64 { c.draw++; return c.draw })
+	c.leader = NewLeader(c.name, c.term, c, func() uint64 { c.lastIncarnation++; return c.lastIncarnation })
 }
 
 // Commit overrides that of the fake cluster, so that an invalid command of the Leader fails the test.
@@ -149,7 +149,7 @@ func (c *cluster) onEntry(entry []byte, out *fsm.Outcome) {
 	c.leader.RecordDemand(out.Now, out.Demands)
 	for _, p := range out.Pushes {
 		for _, r := range c.all {
-			if r.parent == c && p.Edge == fsm.RegionEdgeID(r.name) && !r.deaf {
+			if r.parent == c && p.Edge == fsm.RegionEdgeID(r.name) && !r.repliesLost {
 				r.leader.HandleSharePush(p.Policy, p.Key)
 			}
 		}
@@ -194,7 +194,7 @@ func (tr *tree) advance(d clock.Millis) {
 		for _, c := range tr.all {
 			for n := 0; c.parent != nil && c.exchange(); n++ {
 				if n > 10 {
-					tr.t.Fatalf("%s asks without a pause: %+v", c.name, c.asked[len(c.asked)-1])
+					tr.t.Fatalf("%s asks without a pause: %+v", c.name, c.requests[len(c.requests)-1])
 				}
 			}
 		}
@@ -208,9 +208,9 @@ func (c *cluster) exchange() bool {
 	if q == nil {
 		return false
 	}
-	c.asked, c.problem = append(c.asked, q), errors.New("lost")
-	if !c.cut {
-		if to, r := c.parent.reply(q); !c.deaf {
+	c.requests, c.problem = append(c.requests, q), errors.New("lost")
+	if !c.requestsLost {
+		if to, r := c.parent.reply(q); !c.repliesLost {
 			c.problem = r.Err
 			if r.Err == nil {
 				c.problem = c.leader.HandleReply(q, to, r)

@@ -30,7 +30,7 @@ type replyCodec struct {
 
 // replyCodecs are the forms in which answers are remembered, by number. Numbers are
 // never reused.
-var replyCodecs = [...]replyCodec{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: crossingReply, 6: consumedReply}
+var replyCodecs = [...]replyCodec{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply}
 
 var decisionsReply = replyCodec{
 	matches: func(r *Result) bool { return r.ResultDetails == ResultDetails{} },

@@ -66,13 +66,13 @@ func (m *Machine) Save(img *Image) error {
 
 // Images lists the records of the engines in an Image, with one slice for each table.
 type Images struct {
-	Budgets  []BudgetImage
-	Cells    []CellImage
-	Meters   []MeterImage
-	Slots    []SlotImage
-	Replies  []ReplyImage
-	Accounts []AccountImage
-	Pools    []PoolImage
+	Budgets    []BudgetImage
+	RateStates []RateStateImage
+	Meters     []MeterImage
+	Slots      []SlotImage
+	Replies    []ReplyImage
+	Accounts   []AccountImage
+	Pools      []PoolImage
 }
 
 // An imageOf is the representation in an Image of one table record of type V.

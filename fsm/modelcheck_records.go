@@ -181,9 +181,9 @@ func (img *BudgetImage) save(m *Machine, b *budget) error {
 	return b.Check()
 }
 
-// A CellImage represents the rate limiter state of one key in an Image. States is the
+// A RateStateImage represents the rate limiter state of one key in an Image. States is the
 // PolicyImage.States of its policy.
-type CellImage struct {
+type RateStateImage struct {
 	States uint32
 	Key    string
 	Exists bool
@@ -191,17 +191,17 @@ type CellImage struct {
 	State []byte
 }
 
-func (img *CellImage) key(m *Machine) []byte { return m.tableKey(img.States, []byte(img.Key)) }
+func (img *RateStateImage) key(m *Machine) []byte { return m.tableKey(img.States, []byte(img.Key)) }
 
-func (img *CellImage) exists() bool { return img.Exists }
+func (img *RateStateImage) exists() bool { return img.Exists }
 
-func (img *CellImage) load(m *Machine, c *rateState) error {
+func (img *RateStateImage) load(m *Machine, c *rateState) error {
 	s, _, err := strategy.Decode(img.State)
 	*c = rateState{s, img.States}
 	return err
 }
 
-func (img *CellImage) save(_ *Machine, c *rateState) error {
+func (img *RateStateImage) save(_ *Machine, c *rateState) error {
 	img.Exists, img.State = c != nil, img.State[:0]
 	if c != nil {
 		img.State = c.Append(img.State)

@@ -51,7 +51,7 @@ var rateTable = keyStateTable(tableSpec[rateState]{
 		return nil
 	},
 	owner: func(c *rateState) uint32 { return c.policy },
-	image: images[rateState](func(img *Image) []CellImage { return img.Cells }),
+	image: images[rateState](func(img *Image) []RateStateImage { return img.RateStates }),
 }, stateRule{
 	has:        func(p *policy.Policy) bool { return p.Rate.Name != "" },
 	compatible: func(before, after *policy.Policy) bool { return before.Rate.Name == after.Rate.Name }, // whatever the parameters

@@ -239,8 +239,8 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	if err == nil && n > o.Available {
 		err = o.Undecided(n - o.Available)
 	}
-	crosses := err == nil && n > o.Available && (o.TTL == 0 || o.Available+o.ParentLeft > 0)
-	if crosses && e.parent.Unreachable {
+	crossesBudget := err == nil && n > o.Available && (o.TTL == 0 || o.Available+o.ParentLeft > 0)
+	if crossesBudget && e.parent.Unreachable {
 		err = region.ErrParentUnreachable
 	}
 	switch {
@@ -249,7 +249,7 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 		return Result{Err: &PendingError{p.Name, string(c.key), err}}
 	case err != nil:
 		return Result{Err: err}
-	case crosses:
+	case crossesBudget:
 		o.returnAllBut(0)
 		e.reportDemand(p, c.key, Demand{Waits: true})
 		return Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
@@ -259,9 +259,9 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	return Result{Decisions: list}
 }
 
-// crossingReply stores the ForwardToRoot result of a debit that has an idempotency key. A retry of the
+// forwardToRootReply stores the ForwardToRoot result of a debit that has an idempotency key. A retry of the
 // debit is then forwarded to the root again, which recognizes the key.
-var crossingReply = replyCodec{
+var forwardToRootReply = replyCodec{
 	matches: func(r *Result) bool { return r.ForwardToRoot },
 	append:  func(b []byte, _ *Result) []byte { return b },
 	read:    func(_ *reader, res *Result) { res.ForwardToRoot = true },
