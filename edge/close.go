@@ -52,7 +52,7 @@ func (e *Edge) shutdown(graceful bool) error {
 	} else {
 		e.stopLeases()
 	}
-	if graceful { // The connections must outlive the GiveUp requests that are under way.
+	if graceful { // The connections must outlive the ReleaseTicket requests that are under way.
 		awaitRemoval(ctx, slices.DeleteFunc(tickets, func(t *ticket) bool { return t.inUse.Load() }))
 	}
 	e.unregisterMetrics()

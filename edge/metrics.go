@@ -34,9 +34,9 @@ func (e *Edge) instrument(m metric.Meter) error {
 	held := gauge("tkcoord.edge.held", "{credit}", "Credits in hand, by policy.")
 	exchanges := counter("tkcoord.edge.exchanges", "{exchange}", "Exchanges with the coordinator, by whether they were answered.")
 	keys := gauge("tkcoord.edge.keys", "{key}", "Keys in the table.")
-	away := gauge("tkcoord.edge.away", "1", "1 while the coordinator is away.")
+	away := gauge("tkcoord.edge.cluster_unreachable", "1", "1 while the coordinator is away.")
 	crowded := counter("tkcoord.edge.too_many_keys", "{request}", "Requests for whose key there was no room.")
-	left := gauge("tkcoord.edge.certificate.left", "s",
+	left := gauge("tkcoord.edge.certificate.expires_in", "s",
 		"Time until a certificate of this edge ends: its own, or that of the authority that issued it. Below 0 it has ended.")
 	share := gauge("tkcoord.edge.guard.share", "{request}", "Requests that may be in flight at this edge, by policy.")
 	inUse := gauge("tkcoord.edge.guard.in_use", "{request}", "Requests in flight, by policy.")

@@ -31,7 +31,7 @@ func TestMetrics(t *testing.T) {
 			{"tkcoord.edge.failed", []attribute.KeyValue{attribute.String("outcome", "closed"), attribute.String("policy", "p")}, 1},
 			{"tkcoord.edge.held", []attribute.KeyValue{attribute.String("policy", "p")}, 0},
 			{"tkcoord.edge.keys", nil, 2},
-			{"tkcoord.edge.away", nil, 1},
+			{"tkcoord.edge.cluster_unreachable", nil, 1},
 		} {
 			if got, ok := collected(t, reader, want.name, attribute.NewSet(want.attrs...)); !ok || got != want.value {
 				t.Errorf("%s%v = %d, %v, want %d", want.name, want.attrs, got, ok, want.value)

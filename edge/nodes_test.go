@@ -36,7 +36,7 @@ type fleet struct {
 	lone  atomic.Pointer[string] // the edge whose permits nobody hears of; nil for none
 	ahead atomic.Int64           // of the cluster clock, in ms
 
-	giveUpDelay func() time.Duration // of GiveUp on its way to the log; by default that of Acquire
+	giveUpDelay func() time.Duration // of ReleaseTicket on its way to the log; by default that of Acquire
 
 	mu      sync.Mutex // guards the rest
 	leader  string     // named to edges

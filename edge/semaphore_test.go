@@ -262,7 +262,7 @@ func TestCloseRemovesWaitersFromTheQueue(t *testing.T) {
 	})
 }
 
-// The caller stops waiting at each moment of an Acquire, and its GiveUp overtakes the request that is under way.
+// The caller stops waiting at each moment of an Acquire, and its ReleaseTicket overtakes the request that is under way.
 func TestAbandonedAcquireLeavesLockFree(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
 		w.delay = func() time.Duration { return 4 * time.Millisecond }

@@ -102,7 +102,7 @@ func (k *Key) setRefillMarks(low, piggyback int64) {
 }
 
 // lingerFor returns how long the answer to an ask may take longer than it must, so that the cluster can put
-// exchanges of several edges into one entry: see ExchangeRequest.patience_ms. It is 0 if a request waits.
+// exchanges of several edges into one entry: see ExchangeRequest.linger_ms. It is 0 if a request waits.
 func (e *Edge) lingerFor(k *Key, held escrow.Credits, now clock.Nanos) clock.Nanos {
 	if k.urgent || held == 0 || e.closing {
 		return 0

@@ -16,7 +16,7 @@ import (
 const minute, hour clock.Millis = 60_000, 3_600_000
 
 func federated(limit int, period string, minimum float64) string {
-	return fmt.Sprintf("api: {strategy: fixedWindow, limit: %d, period: %s, federated: {reserve: %v}}", limit, period, minimum)
+	return fmt.Sprintf("api: {strategy: fixedWindow, limit: %d, period: %s, federated: {regionMinimum: %v}}", limit, period, minimum)
 }
 
 func TestOneLimit(t *testing.T) {

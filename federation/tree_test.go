@@ -37,8 +37,7 @@ type cluster struct {
 	term   uint64
 	parent *cluster
 	leader *Leader
-	// If cut is true, the cluster's requests to its parent are lost. If deaf is true, the replies
-	// are lost.
+	// requestsLost drops the cluster's requests to its parent, and repliesLost drops the replies.
 	requestsLost, repliesLost bool
 	requests                  []*Request
 	// problem is the error of the newest request to the parent, or nil.

@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Alarm raises an alarm, or clears it.
+// Alarm is the command that raises or clears an alarm. An alarm is identified by its Kind and Node.
 type Alarm struct {
 	Kind   string // such as "digest" or "clock"
 	Node   string
@@ -41,13 +41,14 @@ func (r *reader) alarm() Alarm {
 	return Alarm{Kind: r.string(maxAlarmKind), Node: r.string(maxNodeIDLen), Detail: r.string(maxDetailLen), Clear: r.bool()}
 }
 
-// A RaisedAlarm is an alarm in force.
+// A RaisedAlarm is an active alarm. At is when it was first raised, on the cluster clock.
 type RaisedAlarm struct {
 	Kind, Node, Detail string
 	At                 clock.Millis
 }
 
-// applyAlarm raises or clears an alarm. One that is raised again keeps its age.
+// applyAlarm raises or clears an alarm. Raising an active alarm again updates its Detail and keeps
+// the time at which it was first raised.
 func (m *Machine) applyAlarm(c Alarm) Result {
 	i := slices.IndexFunc(m.alarms, func(a RaisedAlarm) bool { return a.Kind == c.Kind && a.Node == c.Node })
 	switch {
@@ -66,10 +67,10 @@ func (m *Machine) applyAlarm(c Alarm) Result {
 	return Result{}
 }
 
-// Alarms returns the alarms in force, oldest first.
+// Alarms returns the active alarms, oldest first.
 func (m *Machine) Alarms() []RaisedAlarm { return slices.Clone(m.alarms) }
 
-// HasAlarm reports whether an alarm of this kind is in force.
+// HasAlarm reports whether an alarm of the given kind is active for any node.
 func (m *Machine) HasAlarm(kind string) bool {
 	return slices.ContainsFunc(m.alarms, func(a RaisedAlarm) bool { return a.Kind == kind })
 }

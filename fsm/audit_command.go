@@ -116,7 +116,7 @@ func (n AuditNote) Validate() error {
 	}
 	switch {
 	case n.What == "":
-		return fieldError("what", n.What, "a name of the change")
+		return fieldError("action", n.What, "a name of the change")
 	case n.Wall < 0 || n.Wall > clock.MaxInstant:
 		return fieldError("wall", n.Wall, "0 to %d", clock.MaxInstant)
 	case n.Outcome >= numAuditOutcomes:

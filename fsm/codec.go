@@ -9,40 +9,42 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// An entry of the log is laid out as
+// A log entry has the layout
 //
-//	format u8 | term uvarint | stamp uvarint | proposer u64 | count uvarint | commands | crc32c u32
+//		format u8 | term uvarint | stamp uvarint | proposer u64 | count uvarint | commands | crc32c u32
 //
-// with numbers little endian, and a command as kind u8 followed by its fields
-// in the order of its type. Strings and lists carry their length in front.
-// Signed numbers that are never negative are uvarints.
+// Fixed-size numbers are little endian. A command is encoded as its kind (u8), followed by its
+// fields. Strings and lists are prefixed with their length. Signed numbers that are never negative
+// are encoded as uvarints.
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 var errCorrupt = errors.New("entry is damaged")
 
-// A Batch builds one log entry. Add the commands first and then call Seal with
-// a stamp that was read after the last one: it must be later than the sending
-// of everything in the batch. The zero Batch is empty and ready for use.
+// A Batch builds one log entry. Add the commands first, then read the clock and pass the reading to
+// Finish: the stamp must be later than the time at which any request in the batch was sent. The
+// zero Batch is empty and ready for use.
 type Batch struct {
-	// Format is that of the entry, and of the commands in it. 0 is OldestFormat,
-	// which every replica reads.
+	// Format is the log format of the entry and its commands. 0 means OldestFormat, which every
+	// replica can read.
 	Format Format
-	// Term is the term of raft in which the proposer leads, see Void. 0 is any.
+	// Term is the Raft term in which the proposer is the leader. Replicas skip the entry if it is
+	// committed in another term; see IsVoid. 0 means that any term is acceptable.
 	Term uint64
 
-	buf      []byte
-	count    int
-	verifier reader // checks what is added
+	buf   []byte
+	count int
+	// verifier decodes each added command, to check that replicas can read it.
+	verifier reader
 }
 
-// Len returns the number of commands.
+// Len returns the number of commands in the batch.
 func (b *Batch) Len() int { return b.count }
 
-// Size returns the bytes of the commands.
+// Size returns the total size of the encoded commands, in bytes.
 func (b *Batch) Size() int { return len(b.buf) }
 
-// Add appends a command, see Encode.
+// Add appends a command to the batch. Like Format.Encode, it panics if the command is invalid.
 func (b *Batch) Add(c Command) {
 	n := len(b.buf)
 	b.buf = appendCommand(b.buf, c)
@@ -52,18 +54,18 @@ func (b *Batch) Add(c Command) {
 
 func (b *Batch) format() Format { return max(b.Format, OldestFormat) }
 
-// AddEncoded appends a command that Encode encoded in the format of the batch.
+// AddEncoded appends a command that Format.Encode has encoded in the batch's format.
 func (b *Batch) AddEncoded(c []byte) {
 	b.buf = append(b.buf, c...)
 	b.count++
 }
 
-// Encode returns the encoding of one command in the oldest format, for AddEncoded.
+// Encode encodes one command in OldestFormat, for Batch.AddEncoded.
 func Encode(c Command) []byte { return OldestFormat.Encode(c) }
 
-// Encode returns the encoding of one command, for AddEncoded. The command must be
-// valid, and the format must have it, see Since. Otherwise it panics: in the log such
-// a command would halt all replicas, again after each restart.
+// Encode encodes one command in format f, for Batch.AddEncoded. It panics if the command is invalid
+// or does not exist in f (see MinFormat), because such a command in the log would halt every
+// replica, and halt it again after each restart.
 func (f Format) Encode(c Command) []byte {
 	b := appendCommand(nil, c)
 	new(reader).mustRead(f, c, b)
@@ -78,13 +80,13 @@ func (r *reader) mustRead(f Format, c Command, encoded []byte) {
 	}
 }
 
-// Reset empties the batch and keeps its memory and its format.
+// Reset empties the batch. It keeps the batch's buffer, Format and Term.
 func (b *Batch) Reset() { b.buf, b.count = b.buf[:0], 0 }
 
-// Finish returns the entry: the commands under one stamp. proposer is the number
-// of the process that waits for the results, not 0. It panics if no replica
-// could read the entry: with more than MaxBatchCmds commands, or a stamp
-// outside [0, clock.MaxInstant].
+// Finish returns the encoded log entry, in which all commands share one stamp. proposer is the
+// nonzero ID of the process that waits for the results. Finish panics if replicas could not read
+// the entry, that is, if it has more than MaxBatchCmds commands or a stamp outside [0,
+// clock.MaxInstant].
 func (b *Batch) Finish(stamp clock.Millis, proposer uint64) []byte {
 	if b.count > MaxBatchCmds || stamp < 0 || stamp > clock.MaxInstant {
 		panic(fmt.Sprintf("fsm: %d commands at %d are no entry", b.count, stamp))
@@ -99,11 +101,11 @@ func (b *Batch) Finish(stamp clock.Millis, proposer uint64) []byte {
 	return binary.LittleEndian.AppendUint32(e, crc32.Checksum(e, castagnoli))
 }
 
-// IsVoid reports whether an entry must not be applied, on any replica, because it
-// is in the log in another term than its proposer meant. Then leadership was
-// lost and regained while raft accepted the entry, and the clock of its stamp
-// did not know the stamps of other leaders in between. A damaged entry is never
-// void, so that Apply reports it.
+// IsVoid reports whether every replica must skip an entry, because it was appended to the log in a
+// different Raft term than Batch.Term. That happens if the proposer loses and regains leadership
+// while Raft accepts the entry. The entry's stamp then comes from a clock that did not account for
+// the stamps of the leaders in between. A corrupt entry is never void, so that Apply reports the
+// corruption.
 func IsVoid(entry []byte, term uint64) bool {
 	if len(entry) == 0 {
 		return false
@@ -112,22 +114,23 @@ func IsVoid(entry []byte, term uint64) bool {
 	return n > 0 && proposedTerm != 0 && proposedTerm != term && hasValidChecksum(entry)
 }
 
-// hasValidChecksum reports whether the checksum of an entry is right.
+// hasValidChecksum reports whether the checksum at the end of an entry matches its contents.
 func hasValidChecksum(e []byte) bool {
 	n := len(e) - 4
 	return n > 0 && crc32.Checksum(e[:n], castagnoli) == binary.LittleEndian.Uint32(e[n:])
 }
 
-// A header is what precedes the commands of an entry.
+// A header holds the fields that precede the commands in a log entry.
 type header struct {
 	format   Format
-	term     uint64 // see Void
+	term     uint64 // see IsVoid
 	stamp    clock.Millis
 	proposer uint64
 	count    int
 }
 
-// openEntry checks an entry as a whole and returns a reader at its commands.
+// openEntry verifies an entry's checksum and format. It returns the entry's header and a reader
+// that is positioned at the first command.
 func openEntry(e []byte) (header, reader, error) {
 	var h header
 	if len(e) < 1+1+1+8+1+4 {
@@ -163,7 +166,7 @@ func appendBool(b []byte, v bool) []byte {
 	return append(b, 0)
 }
 
-// appendNumbers appends numbers that are not negative.
+// appendNumbers appends non-negative numbers as uvarints.
 func appendNumbers[N ~int | ~int64 | ~uint32 | ~uint64](b []byte, all ...N) []byte {
 	for _, n := range all {
 		b = binary.AppendUvarint(b, uint64(n))
@@ -179,9 +182,8 @@ func appendStrings(b []byte, list []string) []byte {
 	return b
 }
 
-// Proposer returns the number of the process that proposed an entry, see
-// Batch.Finish. It returns 0 if the entry is too short. It does not check the
-// rest.
+// Proposer returns the ID of the process that proposed an entry (see Batch.Finish), or 0 if the
+// entry is too short. It does not verify the entry.
 func Proposer(entry []byte) uint64 {
 	r := reader{buf: entry}
 	r.u8()
@@ -190,7 +192,8 @@ func Proposer(entry []byte) uint64 {
 	return r.u64()
 }
 
-// validateByDecoding is Validate for a command whose reader checks all ranges.
+// validateByDecoding implements Validate for a command whose decoder checks the range of every
+// field: it encodes the command and reports whether decoding fails.
 func validateByDecoding[C Command](c C, read func(*reader) C) error {
 	r := reader{buf: c.append(nil), format: NewestFormat}
 	read(&r)

@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Kind identifies a command in the log. Numbers are never reused.
+// Kind identifies the type of a command in the log. The numbers are never reused.
 type Kind uint8
 
 const (
@@ -43,50 +43,53 @@ const (
 	KindStack   Kind = 24
 	KindConsume Kind = 40
 
-	KindUpgradeProbe Kind = 255 // see Trial
+	KindUpgradeProbe Kind = 255 // only for upgrade tests
 )
 
-// A Command is one thing that the state machine is told to do. A log entry holds a
-// batch of them. The types are those below and those of the engines.
+// A Command is one operation on the state machine. A log entry holds a batch of commands. This file
+// declares the commands that concern the whole machine, and each engine declares its own.
 //
-// Propose a command only if Validate returns nil: values out of range in the
-// log would halt every replica.
+// Propose a command only if Validate returns nil, because an out-of-range value in the log would
+// halt every replica.
 type Command interface {
 	kind() Kind
-	append(b []byte) []byte // its fields
+	append(b []byte) []byte // appends the encoded fields
 	Validate() error
 }
 
-// Bootstrap is the first command of a cluster. It sets the identity, the time and
-// the first policies together, so that no command is ever executed without
-// them. A second one is refused with ErrAlreadyInitialized. If its policies are refused,
-// nothing changes.
+// Bootstrap is the first command in a cluster's log. It sets the cluster's identity, clock and
+// initial policies atomically, so that no other command ever runs without them. A second Bootstrap
+// is refused with ErrAlreadyInitialized. If the policies are refused, nothing changes.
 //
-// The format of its entry becomes the level of the new cluster, so all its
-// voters must read it.
+// The format of its entry becomes the cluster version, so every voter must be able to read that
+// format.
 type Bootstrap struct {
-	ClusterID string // random; differs between clusters of the same name
+	// ClusterID is random, so it distinguishes clusters that have the same name.
+	ClusterID string
 	Settings  Settings
-	// At is where the cluster clock begins: the median of the founders' wall
-	// clocks. With 0 it begins at the stamp of the entry.
-	At        clock.Millis
-	Policies  []policy.Policy // the first policies; may be empty
-	AuditNote AuditNote       // who founds the cluster, for its first audit record; zero for none
-	Local     bool            // see Policies.Local
+	// At is the initial value of the cluster clock: the median of the initial voters' wall clocks.
+	// If it is 0, the clock starts at the entry's stamp.
+	At clock.Millis
+	// Policies are the initial policies. There may be none.
+	Policies []policy.Policy
+	// AuditNote says who bootstrapped the cluster. If it is zero, no audit record is written.
+	AuditNote AuditNote
+	// Local has the same meaning as Policies.Local.
+	Local bool
 }
 
-// Step moves the cluster clock forward to To. It is for a cluster that was
-// down, or whose clock is behind the median of the voters' wall clocks. Windows
-// with credits out are stretched, see clock.Stretch. A To that is not after now
-// changes nothing.
+// Step is the command for a clock step: it moves the cluster clock forward to To. The leader
+// proposes it when the cluster clock lags the median of the voters' wall clocks, typically because
+// the cluster was down. Windows with outstanding credits are extended; see clock.Stretch. If To is
+// not later than the cluster clock, nothing changes.
 type Step struct{ To clock.Millis }
 
-// Digest asks every replica for the digest of its state after this command. It
-// changes nothing; the caller of Apply computes the digest from a frozen view.
+// Digest asks every replica to compute the digest of its state. The command only sets
+// Outcome.DigestDue; the caller of Apply then computes the digest from a frozen view.
 type Digest struct{}
 
-// RaiseClusterVersion raises the level of the cluster to the format of its entry, in which it
-// comes first. An entry of a format that the cluster has already changes nothing.
+// RaiseClusterVersion raises the cluster version to the format of its entry. It must be the first
+// command in that entry. If the cluster version is already that high, nothing changes.
 type RaiseClusterVersion struct{}
 
 func (Bootstrap) kind() Kind           { return KindBootstrap }
@@ -126,7 +129,7 @@ func (c Bootstrap) Validate() error {
 	return c.Settings.Validate()
 }
 
-// Validate reports an instant that is out of range.
+// Validate returns an error if To is out of range.
 func (c Step) Validate() error {
 	if c.To < 0 || c.To > clock.MaxInstant {
 		return fieldError("to", c.To, "0 to %d", clock.MaxInstant)
@@ -134,10 +137,10 @@ func (c Step) Validate() error {
 	return nil
 }
 
-// Validate has nothing to report.
+// Validate always returns nil.
 func (Digest) Validate() error { return nil }
 
-// Validate has nothing to report.
+// Validate always returns nil.
 func (RaiseClusterVersion) Validate() error { return nil }
 
 func (c Bootstrap) append(b []byte) []byte {
@@ -158,7 +161,7 @@ func (c Step) append(b []byte) []byte              { return binary.AppendUvarint
 func (Digest) append(b []byte) []byte              { return b }
 func (RaiseClusterVersion) append(b []byte) []byte { return b }
 
-// applyBootstrap sets the identity, the clock, the settings and the first policies.
+// applyBootstrap sets the cluster's ID, clock, settings and initial policies.
 func (m *Machine) applyBootstrap(c Bootstrap) Result {
 	if m.clusterID != "" {
 		return Result{Err: fmt.Errorf("cluster_id: %q, this one is %q: %w", c.ClusterID, m.clusterID, ErrAlreadyInitialized)}

@@ -8,37 +8,42 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Counters are sums over the keys of one policy, in credits. A sum above
-// math.MaxInt64 is shown as that.
+// Counters are statistics of one policy, summed over its keys. A sum that exceeds math.MaxInt64 is
+// reported as math.MaxInt64.
 type Counters struct {
-	// Sums over the keys that have a record now. Policies that do not count on a
-	// ledger have only LiveKeys. Those of a token budget are about what is lent of it.
+	// LiveKeys is the number of keys that currently have a record. LiveCapacity, LiveOutstanding
+	// and LiveUsed are sums over the ledgers of those keys, so they are 0 for a policy without
+	// ledgers. For a token budget, they cover only the leased tokens.
 	LiveKeys                                int64
 	LiveCapacity, LiveOutstanding, LiveUsed escrow.Credits
-	GrantedTotal, ReturnedTotal, Used       escrow.Credits // since the policy was made
-	Refused                                 int64          // asks that were granted less than their need, and denials
-	RefusedForOthers                        int64          // those of them that had to wait for other tenants
-	// WorstOvershoot is the largest used − capacity of any window, with the
-	// highest capacity that the window had. It is at most 0 unless a limit was
-	// exceeded. used is what holders reported, even if it is more than they were
-	// granted.
+	// GrantedTotal, ReturnedTotal and Used are cumulative since the policy was created.
+	GrantedTotal, ReturnedTotal, Used escrow.Credits
+	// Refused counts denials, and lease requests that were granted less than they needed.
+	Refused int64
+	// RefusedForOthers counts the refusals that happened because the remaining credits were held
+	// back for other tenants.
+	RefusedForOthers int64
+	// WorstOvershoot is the largest value of used − capacity in any window, where capacity is the
+	// highest that the window ever had. It is positive only if a limit was exceeded. used is the
+	// usage that holders reported, even if that is more than they were granted.
 	WorstOvershoot escrow.Credits
 }
 
-// counters are the Counters as replicas keep them.
+// counters is the replicated form of Counters.
 //
-// Invariant: the first four are the sums over the ledgers of the policy, and
-// states counts its cells and meters.
+// Invariant: keys, capacity, outstanding and used are the sums over the policy's ledgers, and
+// states is the number of its per-key state records (see policyState.statesID).
 type counters struct {
-	keys                         int64
-	capacity, outstanding, used  sum128
-	granted, returned, usedTotal escrow.Credits // stay at the largest number once there
+	keys                        int64
+	capacity, outstanding, used sum128
+	// granted, returned and usedTotal are cumulative, and saturate at math.MaxInt64.
+	granted, returned, usedTotal escrow.Credits
 	refused, refusedForOthers    int64
 	overshoot                    escrow.Credits
 	states                       int64
 }
 
-// add counts a ledger.
+// add adds a ledger to the sums.
 func (c *counters) add(l *escrow.Ledger) {
 	c.keys++
 	c.capacity.add(l.Capacity())
@@ -46,8 +51,8 @@ func (c *counters) add(l *escrow.Ledger) {
 	c.used.add(l.Used())
 }
 
-// remove subtracts what add counted. The ledger must not change between the
-// two.
+// remove subtracts a ledger from the sums. To change a ledger, call remove, make the change, and
+// call add.
 func (c *counters) remove(l *escrow.Ledger) {
 	c.keys--
 	c.capacity.sub(l.Capacity())
@@ -55,20 +60,21 @@ func (c *counters) remove(l *escrow.Ledger) {
 	c.used.sub(l.Used())
 }
 
-// addAllotmentChange adds the changes by one ask to the totals.
+// addAllotmentChange adds the change in one holder's totals to the cumulative counters.
 func (c *counters) addAllotmentChange(before, after escrow.Allotment) {
 	c.granted = saturatingAdd(c.granted, after.Granted-before.Granted)
 	c.returned = saturatingAdd(c.returned, after.Returned-before.Returned)
 	c.usedTotal = saturatingAdd(c.usedTotal, after.Used-before.Used)
 }
 
-// addWithoutHolder adds credits that were taken or given away without a holder.
+// addWithoutHolder adds credits that have no holder to the cumulative counters. taken credits were
+// spent by a strict check, and given credits were granted as a Fleet lease.
 func (c *counters) addWithoutHolder(taken, given escrow.Credits) {
 	c.granted = saturatingAdd(c.granted, taken+given)
 	c.usedTotal = saturatingAdd(c.usedTotal, taken)
 }
 
-// saturatingAdd is a + b for numbers that are not negative, at most the largest.
+// saturatingAdd returns a + b, or math.MaxInt64 if the sum overflows. a and b must not be negative.
 func saturatingAdd(a, b escrow.Credits) escrow.Credits { return a + min(b, math.MaxInt64-a) }
 
 func (c *counters) export() Counters {
@@ -102,8 +108,8 @@ func (r *reader) counters() counters {
 	}
 }
 
-// A sum128 adds up credits in 128 bits: a thousand keys with the largest limit are
-// more than 64 hold.
+// A sum128 is a 128-bit sum of credits. 64 bits are not enough, because the limits of about a
+// thousand keys with the largest limit would overflow them.
 type sum128 struct{ hi, lo uint64 }
 
 func (s *sum128) add(n escrow.Credits) {
@@ -124,7 +130,7 @@ func (s *sum128) addSigned(n escrow.Credits) {
 	s.hi += uint64(n >> 63)
 }
 
-// credits returns the sum, at most math.MaxInt64.
+// credits returns the sum, or math.MaxInt64 if the sum is larger.
 func (s sum128) credits() escrow.Credits {
 	if s.hi > 0 || s.lo > math.MaxInt64 {
 		return math.MaxInt64

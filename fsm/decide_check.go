@@ -10,11 +10,11 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Check spends Cost on each of the Keys, in their order and all at one instant.
-// Each key has a decision of its own: one that is denied spends nothing, and
-// the others may still be allowed. A key that is listed twice is charged twice.
+// Check is the command for a strict check. It charges Cost to each of the Keys, in order and at the
+// same instant. Each key is decided independently: a denied key is charged nothing, and the other
+// keys may still be allowed. A key that is listed twice is charged twice.
 //
-// It is for policies with a strategy, except those with a guard.
+// The policy must have a rate-limiting strategy and no concurrency guard.
 type Check struct {
 	Policy string
 	Keys   []string // at most MaxCheckKeys; each may be ""
@@ -63,7 +63,8 @@ func (c *Check) append(b []byte) []byte {
 	return appendStrings(b, c.Keys)
 }
 
-// A checkView is a Check whose strings lie in the entry. Its keys follow.
+// A checkView is the decoded header of a Check. policy points into the entry, and keys is the
+// number of encoded keys that follow the header.
 type checkView struct {
 	policy []byte
 	cost   int64
@@ -74,14 +75,14 @@ func (r *reader) checkHead() checkView {
 	return checkView{policy: r.bytes(policy.MaxNameLen), cost: r.amount(), keys: int(r.count(MaxCheckKeys))}
 }
 
-// A locatedKey is a key to charge, and the place of its record.
+// A locatedKey is a key to charge, together with the location of its record in a table.
 type locatedKey struct {
-	key []byte // in the entry
+	key []byte // points into the entry
 	at  cow.Location
 }
 
-// runCheck charges the keys of a Check. It reads all of them, also if the policy
-// refuses, since the next command follows them.
+// runCheck executes a Check. It reads all keys even if the command is refused, so that r ends up at
+// the next command.
 func (m *Machine) runCheck(r *reader, res *Result) error {
 	c := r.checkHead()
 	if r.err != nil {
@@ -122,14 +123,15 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 	return nil
 }
 
-// A finder is a table, whatever its values are.
+// A finder locates and prefetches records in a cow.Table of any value type.
 type finder interface {
 	Locate(key []byte) cow.Location
 	Expect(cow.Location)
 	Prefetch()
 }
 
-// finderOf returns the table with the records of a policy that has a strategy, and their id.
+// finderOf returns the table that holds the per-key records of a policy with a strategy, and the ID
+// that prefixes the policy's keys in that table.
 func (m *Machine) finderOf(p *policyState) (finder, uint32) {
 	switch {
 	case p.hasLedgers:
@@ -140,13 +142,13 @@ func (m *Machine) finderOf(p *policyState) (finder, uint32) {
 	return m.rates.finder(), p.statesID
 }
 
-// locateKey returns the place of the record of a key.
+// locateKey returns the location of the record for one key of a policy.
 func (m *Machine) locateKey(p *policyState, key []byte) cow.Location {
 	t, id := m.finderOf(p)
 	return t.Locate(m.tableKey(id, key))
 }
 
-// locateKeys looks up where the keys of a policy belong, and prefetches their records.
+// locateKeys sets the location of each key, and prefetches the keys' records.
 func (m *Machine) locateKeys(p *policyState, keys []locatedKey) {
 	t, id := m.finderOf(p)
 	for i := range keys {
@@ -158,7 +160,8 @@ func (m *Machine) locateKeys(p *policyState, keys []locatedKey) {
 	t.Prefetch()
 }
 
-// expectCheck implements command.expect. With several keys Machine.locateKeys reads ahead.
+// expectCheck implements commandSpec.expect for a Check with one key. For a Check with several
+// keys, Machine.locateKeys does the prefetching.
 func (m *Machine) expectCheck(r *reader) bool {
 	c := r.checkHead()
 	p := m.policies.Edit(c.policy)
@@ -170,8 +173,9 @@ func (m *Machine) expectCheck(r *reader) bool {
 	return true
 }
 
-// charge spends a cost on a key of a policy that has a strategy, or denies it, and stores that in d.
-// An error means that there is no room for the key: nothing was spent.
+// charge decides whether a key of a policy with a strategy can pay cost, charges the key if so, and
+// stores the decision in d. It returns an error, and charges nothing, if the key is new and the
+// maximum number of keys is reached.
 func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) (err error) {
 	switch {
 	case p.hasLedgers:
@@ -187,12 +191,13 @@ func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.
 	return err
 }
 
-// allocDecisions returns memory for n decisions.
+// allocDecisions returns a slice of n zero decisions.
 func (m *Machine) allocDecisions(n int) []strategy.Decision {
 	return allocFromSlab(&m.scratch.decisionSlab, n, 64)
 }
 
-// allocFromSlab returns memory for n values. It cuts them off a piece for at least so many, to allocate less often.
+// allocFromSlab returns a slice of n zero values from the front of *slab. If the slab is too short,
+// it is replaced by a new one of at least minSlab values, so that most calls do not allocate.
 func allocFromSlab[T any](slab *[]T, n, minSlab int) []T {
 	if n > len(*slab) {
 		*slab = make([]T, max(n, minSlab))

@@ -10,16 +10,16 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Consume counts costs that may already be spent. It charges each part in full and
-// independently of the others, in order, even if that puts the key into debt. The decision
-// for a part says whether its cost was within the limit. A part with a cost of 0 charges
-// nothing, and is allowed if at least one unit is left.
+// Consume is the command that records costs that may already have been incurred. It charges each
+// part in full, in order and independently of the other parts, even if that puts the key into debt.
+// The decision for a part says whether its cost was within the limit. A part with a cost of 0
+// charges nothing, and is allowed if at least one unit is left.
 //
-// The policies must serve policy.Consume; otherwise nothing is charged. The Result has
-// Decisions, KeyErrs and Consumed, see Result.Consumptions.
+// Every policy must serve policy.Consume; otherwise nothing is charged. The Result has Decisions,
+// KeyErrs and Consumed; see Result.Consumptions.
 //
-// A region executes the command for a policy of the root only against its own reserve, see
-// regionEngine.consume. The caller forwards the rest of the cost to the root.
+// For a policy inherited from the root, a region charges only its own guaranteed minimum (see
+// regionEngine.consume). The caller forwards the rest of the cost to the root.
 type Consume struct {
 	Parts []Part // 1 to MaxParts; a Cost may be 0
 }
@@ -34,9 +34,10 @@ type Consumed struct {
 // the number of leased credits that may be unspent.
 type Balance struct{ Net, Leased escrow.Credits }
 
-// A Recall names a budget that denied a part of a Consume while holders may have unspent
-// credits of it. Every replica produces the same recalls, so that each node can return the
-// credits that it holds. A recall is not state: if it is lost, the credits return later.
+// A Recall identifies a budget that denied a part of a Consume while holders may have unspent
+// credits of it. Every replica produces the same recalls, so that each node can return the credits
+// that it holds. Recalls are not replicated state: if one is lost, the credits are merely returned
+// later.
 type Recall struct{ Policy, Key string }
 
 // Consumptions returns the result of each part of a Consume whose Err is nil.
@@ -143,7 +144,7 @@ func (m *Machine) consume(c *Consume) Result {
 	return res
 }
 
-// denial returns the decision for a budget that has nothing left until end.
+// denial returns the decision for a budget that is exhausted until end, on the cluster clock.
 func (m *Machine) denial(limit escrow.Credits, end clock.Millis) strategy.Decision {
 	return strategy.Decision{Limit: int64(limit), ResetAt: int64(end), RetryAfter: int64(end - m.now)}
 }

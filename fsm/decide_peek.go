@@ -6,13 +6,12 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Peek says whether a cost of 1 would be allowed for a key at now, or at the
-// time of the machine if that is later. It changes nothing. It fails with
-// ErrUnknownPolicy, and with ErrUnsupported if the policy does not serve
-// policy.Peek.
+// Peek returns the decision that a request of cost 1 would get for a key, without changing any
+// state. It evaluates the key at now, or at the cluster clock if that is later. It returns
+// ErrUnknownPolicy if the policy does not exist, ErrUnsupported if the policy does not serve
+// policy.Peek, and ErrForward if this region inherited the policy from the root.
 //
-// Several goroutines may call Peek and Forecast at once, but not while Apply
-// runs.
+// Peek and Forecast may be called concurrently with each other, but not with Apply.
 func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, error) {
 	now = max(now, m.now)
 	p, err := m.localPolicyForRead(name, policy.Peek)
@@ -30,8 +29,9 @@ func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, e
 	return d, nil
 }
 
-// Forecast says how many requests of a cost, in [1, strategy.MaxCost], a key
-// could make now, and when more. The time and the errors are as in Peek.
+// Forecast returns how many requests of the given cost a key could make now, and when its budget is
+// replenished. cost must be in [1, strategy.MaxCost]. The meaning of now and the errors are the
+// same as for Peek.
 func (m *Machine) Forecast(name, key string, cost int64, now clock.Millis) (strategy.Forecast, error) {
 	now = max(now, m.now)
 	p, err := m.localPolicyForRead(name, policy.Forecast)

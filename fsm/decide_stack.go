@@ -12,27 +12,29 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Stack decides one request under several policies at one instant. It charges all of its parts, or none. Its Result has a
-// decision for each, see strategy.StackDecision. With an error nothing was charged.
+// Stack is the command that decides one request under several policies at the same instant. Unless
+// Any is set, it charges either all of its parts or none. Its Result has one decision for each
+// part; see strategy.StackDecision. If the Result has an error, nothing was charged.
 //
-// The policies must serve policy.Check. Parts with the same policy and key count as one, with the sum of their costs
-// and the lowest of their limits.
+// Every policy must serve policy.Check. Parts with the same policy and key are merged into one
+// part, which has the sum of their costs and the lowest of their limits.
 type Stack struct {
 	Parts []Part // 1 to MaxParts
-	// Any admits the request if at least one part has enough, and charges those that have.
+	// Any admits the request if at least one part can pay its cost, and charges only the parts that
+	// can.
 	Any bool
 }
 
-// A Part is what a request costs under one policy.
+// A Part is the cost of a request for one key of one policy.
 type Part struct {
 	Policy, Key string
 	Cost        int64 // in [1, strategy.MaxCost]
-	// Limit lowers that of the policy for this request alone, in [0, strategy.MaxCost]; 0 leaves it. It is for Plain
-	// policies that count on a ledger.
+	// Limit lowers the policy's limit for this request only. It is in [0, strategy.MaxCost], where
+	// 0 means the policy's limit. Only Plain policies that use ledgers accept a Limit.
 	Limit int64
 }
 
-// MaxParts bounds the parts of a Stack.
+// MaxParts is the maximum number of parts in a Stack or a Consume.
 const MaxParts = strategy.MaxDimensions
 
 func (*Stack) kind() Kind { return KindStack }
@@ -84,7 +86,7 @@ var stackCommand = allowIdempotent(commandSpec{
 	},
 })
 
-// stack reads a Stack, and calls each for its parts.
+// stack decodes a Stack. It calls each for every part, and returns Stack.Any.
 func (r *reader) stack(each func(v amountView, limit int64)) (anyOf bool) {
 	anyOf = r.bool()
 	n := r.count(MaxParts)
@@ -97,20 +99,23 @@ func (r *reader) stack(each func(v amountView, limit int64)) (anyOf bool) {
 	return anyOf
 }
 
-// A stackPart is a part that is being decided.
+// A stackPart is the working state of one part while a Stack is decided.
 type stackPart struct {
-	policyName []byte // in the entry
+	policyName []byte // points into the entry
 	locatedKey
-	cost        int64
-	limit       int64 // see Part
-	policy      *policyState
-	first       int  // the first part with this policy and key, which has the cost of all
-	needsRecord bool // to charge it makes a record
+	cost   int64
+	limit  int64 // Part.Limit
+	policy *policyState
+	// first is the index of the first part with the same policy and key. That part carries the
+	// summed cost of all of them.
+	first int
+	// needsRecord is true if the key has no record yet, so that charging the part creates one.
+	needsRecord bool
 	strategy.Decision
 }
 
-// decideStack tests all parts, and then charges them. No two of them draw from the same credits, so each charge
-// does what its test said.
+// decideStack first tests all parts and then charges them. After merging, no two parts draw on the
+// same credits, so each charge has the outcome that its test predicted.
 func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 	if err := m.resolveParts(parts); err != nil {
 		return Result{Err: err}
@@ -130,7 +135,9 @@ func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 		}
 		m.chargeParts(parts, true)
 	}
-	m.chargeParts(parts, false) // takes nothing: it counts the refusals, and says when to ask again
+	// Charging the denied parts spends nothing. It counts their refusals and sets their retry
+	// times.
+	m.chargeParts(parts, false)
 	if !m.wantResults {
 		return Result{}
 	}
@@ -141,7 +148,8 @@ func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 	return res
 }
 
-// resolveParts looks up the policies, and adds up the costs of parts that are the same.
+// resolveParts looks up the policy and the record location of each part, and merges parts that have
+// the same policy and key.
 func (m *Machine) resolveParts(parts []stackPart) (err error) {
 	for i := range parts {
 		x := &parts[i]
@@ -160,7 +168,9 @@ func (m *Machine) resolveParts(parts []stackPart) (err error) {
 			continue
 		}
 		first := &parts[x.first]
-		if !bytes.Equal(first.key, x.key) { // what one may have depends on what the other took
+		if !bytes.Equal(first.key, x.key) {
+			// Two tenants of one Fair policy cannot be tested independently, because what one
+			// tenant may use depends on what the other was charged.
 			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", x.policyName), "one for a request")
 		}
 		first.limit = min(cmp.Or(first.limit, x.limit), cmp.Or(x.limit, first.limit))
@@ -172,7 +182,8 @@ func (m *Machine) resolveParts(parts []stackPart) (err error) {
 	return nil
 }
 
-// checkPartLimit returns an error if a Part under this policy cannot have this Limit.
+// checkPartLimit returns an error if limit, a Part.Limit, is set although the policy does not
+// support it.
 func (p *policyState) checkPartLimit(limit int64) error {
 	if limit > 0 && (!p.hasLedgers || p.Kind != policy.Plain) {
 		return fieldError("limit", limit, "none: policy %q is no plain fixedWindow or quota with windows", p.Name)
@@ -180,8 +191,9 @@ func (p *policyState) checkPartLimit(limit int64) error {
 	return nil
 }
 
-// testPart finds out whether a part has enough, and what it has left. It charges nothing. But a tenant
-// has asked, as after a denial, and an error says that there is no room for it.
+// testPart sets the decision that a part would get, without charging it. For a Fair policy, the
+// test still records that the tenant made a request, as a denial does, and returns an error if the
+// maximum number of tenants is reached.
 func (m *Machine) testPart(x *stackPart) (err error) {
 	switch p := x.policy; {
 	case p.hasLedgers:
@@ -194,7 +206,8 @@ func (m *Machine) testPart(x *stackPart) (err error) {
 	return err
 }
 
-// checkPartsCapacity returns an error unless there is room for all new keys together.
+// checkPartsCapacity returns an error if creating records for all new keys of the allowed parts
+// would exceed a maximum number of keys.
 func (m *Machine) checkPartsCapacity(parts []stackPart) error {
 	all := 0
 	for i := range parts {
@@ -210,7 +223,7 @@ func (m *Machine) checkPartsCapacity(parts []stackPart) error {
 			}
 		}
 		if err := m.checkKeyCapacityAfter(x.policy, own, all); err != nil {
-			m.newKeys++ // so that the sweep makes room
+			m.newKeys++ // makes the sweep free more records
 			return err
 		}
 		all++
@@ -218,14 +231,17 @@ func (m *Machine) checkPartsCapacity(parts []stackPart) error {
 	return nil
 }
 
-// chargeParts charges the parts whose test had this outcome.
+// chargeParts charges the parts that testPart allowed if allowed is true, and otherwise the parts
+// that it denied.
 func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 	for i := range parts {
 		switch x := &parts[i]; {
 		case x.first != i || x.Allowed != allowed:
 		case x.limit == 0:
-			_ = m.charge(x.policy, &x.locatedKey, x.cost, &x.Decision) // there is room for the key, or it needs none
-		case allowed: // charge does not know the limit, so the decision is that of the test
+			// charge cannot fail here: checkPartsCapacity succeeded, or the part is denied and
+			// needs no new record.
+			_ = m.charge(x.policy, &x.locatedKey, x.cost, &x.Decision)
+		case allowed: // charge ignores Part.Limit, so keep the decision from testPart.
 			_ = m.charge(x.policy, &x.locatedKey, x.cost, new(strategy.Decision))
 			x.Remaining -= x.cost
 		default:

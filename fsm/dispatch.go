@@ -2,25 +2,33 @@ package fsm
 
 import "fmt"
 
-// A commandSpec describes one kind of Command for the machine.
+// A commandSpec tells the machine how to decode and execute one kind of Command.
 type commandSpec struct {
-	kind             Kind
-	since            Format // the first format that has it; 0 is OldestFormat
-	allowsIdempotent bool   // it may be in a Once
-	allowsAudited    bool   // it may be in an Audited
-	nonceLen         int    // how many of its last bytes are random, and differ each time it is tried
-	read             func(*reader) Command
-	skip             func(*reader) // reads it without executing it
-	// run executes it, and fills in a zero Result. An error means that it cannot be read. If the command is
-	// refused, that is in the Result.
+	kind Kind
+	// since is the first log format that has the command. 0 means OldestFormat.
+	since Format
+	// allowsIdempotent is true if the command may be wrapped in an Idempotent.
+	allowsIdempotent bool
+	// allowsAudited is true if the command may be wrapped in an Audited.
+	allowsAudited bool
+	// nonceLen is the number of random bytes at the end of the encoded command. They differ between
+	// retries, so they are ignored when an Idempotent compares requests.
+	nonceLen int
+	// read decodes the command.
+	read func(*reader) Command
+	// skip advances the reader past the command without executing it.
+	skip func(*reader)
+	// run decodes and executes the command, and fills in a zero Result. It returns an error only if
+	// the command cannot be decoded. A refusal is reported in Result.Err.
 	run func(*Machine, *reader, *Result) error
-	// expect reads it before its turn, and tells tables which records it will need, see readAhead. It reports
-	// false if it has not read all of it. It may be nil.
+	// expect decodes the command ahead of its execution, and tells the tables which records to
+	// prefetch; see Machine.readAhead. It returns false if it did not read the whole command. It
+	// may be nil.
 	expect func(*Machine, *reader) bool
 }
 
-// newCommandSpec returns the row of a command that is read as a V and then executed.
-// The strings of a V may be part of the entry. whole makes a Command of it.
+// newCommandSpec returns the spec of a command that read decodes into a V and run executes. A V may
+// point into the entry. toCommand converts a V to a Command, for Decode.
 func newCommandSpec[V any](k Kind, read func(*reader) V, toCommand func(V) Command, run func(*Machine, V) Result) commandSpec {
 	return commandSpec{
 		kind: k,
@@ -37,22 +45,23 @@ func newCommandSpec[V any](k Kind, read func(*reader) V, toCommand func(V) Comma
 	}
 }
 
-// asCommand is whole for commands that are read as a Command.
+// asCommand is the toCommand argument of newCommandSpec for a V that already is a Command.
 func asCommand[C Command](c C) Command { return c }
 
-// allowIdempotent marks a command that may be in a Once.
+// allowIdempotent returns c with allowsIdempotent set.
 func allowIdempotent(c commandSpec) commandSpec {
 	c.allowsIdempotent = true
 	return c
 }
 
-// allowAudited marks a command that a person may ask for, so that it may be in an Audited.
+// allowAudited returns c with allowsAudited set. It is for commands that an operator can request.
 func allowAudited(c commandSpec) commandSpec {
 	c.allowsAudited = true
 	return c
 }
 
-// commands are the rows of all commands, by kind. Those without a run do not exist.
+// commands holds the spec of every command, indexed by Kind. The spec of an unused Kind has a nil
+// run.
 var commands = func() (all [256]commandSpec) {
 	for _, c := range commandList {
 		if all[c.kind].run != nil {
@@ -64,8 +73,8 @@ var commands = func() (all [256]commandSpec) {
 	return all
 }()
 
-// command reads the kind of a command and returns its row. It returns nil if
-// the format does not have it.
+// command reads the kind of the next command and returns its spec. If the kind is unknown or does
+// not exist in the reader's format, command sets r.err and returns nil.
 func (r *reader) command() *commandSpec {
 	k := Kind(r.u8())
 	if r.err != nil {
@@ -82,14 +91,14 @@ func (r *reader) command() *commandSpec {
 	return nil
 }
 
-// skip reads one command and drops it.
+// skip advances the reader past one command.
 func (r *reader) skip() {
 	if c := r.command(); c != nil {
 		c.skip(r)
 	}
 }
 
-// decodeCommand reads one command.
+// decodeCommand decodes the next command.
 func (r *reader) decodeCommand() (Command, error) {
 	c := r.command()
 	if c == nil {
@@ -99,8 +108,8 @@ func (r *reader) decodeCommand() (Command, error) {
 	return whole, r.err
 }
 
-// MinFormat returns the first format that has a command. The level of a cluster
-// must be at least that before the command is proposed.
+// MinFormat returns the first log format that has the command c, and any command that c wraps.
+// Propose c only if the cluster version is at least that format.
 func MinFormat(c Command) Format {
 	if once, ok := c.(*Idempotent); ok {
 		return max(commands[KindIdempotent].since, MinFormat(once.Command))

@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// This file has every place where the machine calls all engines. The package comment says how to
-// add an engine.
+// This file contains every place where the machine calls all engines. The package comment explains
+// how to add an engine.
 
 // engines are the parts of the state machine. Each engine owns its tables, the state that it derives
 // from them, and its scratch memory. Only the files with an engine's prefix use its fields, which
@@ -60,8 +60,9 @@ var commandList = slices.Concat(
 	regionCommands,
 )
 
-// expireRecords ends the records that expire at an exact time. It runs before the commands of each
-// entry, so that no command sees an expired record. Machine.sweep removes other records lazily.
+// expireRecords removes the records that expire at an exact time. It runs before the commands of
+// each entry, so that no command sees an expired record. Machine.sweep removes other records
+// lazily.
 func (m *Machine) expireRecords() {
 	m.concurrency.expireRecords()
 	m.idempotency.expireResponses()
@@ -79,8 +80,8 @@ func (m *Machine) prepareEngines(p *policyState) error {
 	)
 }
 
-// applyPolicyToEngines lets each engine follow a change of a policy. p is the policy from now on, and before is
-// what it was.
+// applyPolicyToEngines lets each engine update its state after a policy was changed or deleted. p
+// is the policy after the change, and before is the policy before it.
 func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 	m.updateKeyStates(p, before)
 	m.concurrency.applyPolicy(p)

@@ -5,51 +5,48 @@ import (
 	"fmt"
 )
 
-// A Format is a version of the log: which commands there are, how they are
-// encoded and what they do. Each entry names its format, and every version of
-// the program executes it by the rules of that format. So replicas that run
-// different versions stay equal.
+// A Format is a version of the log format. It determines which commands exist, how they are encoded
+// and what they do. Each entry carries its format, and every release of tkcoord executes the entry
+// by the rules of that format. Replicas that run different releases therefore keep identical
+// states.
 //
-// The level of a cluster is the newest format that may be in its log. It is part of
-// the replicated state: Genesis and Raise set it to the format of their entry. Raise
-// is proposed once every voter reads that format. So the first byte of an entry
-// tells whether a version of the program can go on.
+// The cluster version is the newest format that may appear in a cluster's log. It is part of the
+// replicated state: Bootstrap and RaiseClusterVersion set it to the format of their entry.
+// RaiseClusterVersion is proposed only once every voter can read that format. The first byte of an
+// entry thus tells a release whether it can continue.
 //
-// To change what is in the log, or what it does:
+// To change the encoding or the behavior of a command, follow these rules:
 //
-//	F1  Raise newest by one, once for each release.
-//	F2  A new command says so in its row, see command; a rule that changes, or a field
-//	    that is added, gets a method here that names it, such as
-//
-//	    	// refundsOvertaken: from format 3 on an overtaken exchange ...
-//	    	func (f Format) refundsOvertaken() bool { return f >= 3 }
-//
-//	    and the code asks the entry in hand: m.format, or format of a reader.
-//	F3  What the new format adds to the state is written to a snapshot only from
-//	    that level on, and is zero before.
+//   - F1: Increase currentFormat by one, at most once per release.
+//   - F2: For a new command, set commandSpec.since. For a changed rule or an added field, declare a
+//     method on Format that names the change, like Format.shrinksGrants, and call it on the format
+//     of the entry that is being applied: Machine.format or reader.format.
+//   - F3: State that the new format adds must stay zero, and must not be written to snapshots,
+//     until the cluster version has reached that format.
 type Format uint8
 
-// OldestFormat is the oldest format that this version reads. Until 1.0 a release
-// may begin a new log; from then on this number stays.
+// OldestFormat is the oldest log format that this release can read. Before version 1.0, a release
+// may raise it and thereby require a new log. From 1.0 on it will not change.
 const OldestFormat Format = 3
 
-// currentFormat is the format to raise for a release that changes the log; others use
-// NewestFormat.
+// currentFormat is the constant to increase in a release that changes the log format. Other code
+// should use NewestFormat, which is higher in builds for upgrade tests.
 const currentFormat Format = 3
 
-// Errors about a log or a snapshot of another version of the program. Apply
-// returns them wrapped with ErrHalt.
+// Errors for a log or a snapshot that this release cannot read. Apply returns them wrapped together
+// with ErrHalt.
 var (
-	// ErrOldFormat: an older version wrote it, in a format that this version no
+	// ErrOldFormat means that an older release wrote the data, in a format that this release no
 	// longer reads.
 	ErrOldFormat = errors.New("an earlier version of tkcoord wrote it, and this one begins a new log; " +
 		"to bring the policies over, save them with `tkcoord policy get` of the earlier version, " +
 		"start this one with an empty data directory, and give them to `tkcoord policy apply`")
-	// ErrNewFormat: the level of the cluster is newer than this version.
+	// ErrNewFormat means that the cluster version is higher than the newest format that this
+	// release reads.
 	ErrNewFormat = errors.New("upgrade this node")
 )
 
-// Check returns ErrOldFormat or ErrNewFormat if this version does not read f.
+// Check returns an error that wraps ErrOldFormat or ErrNewFormat if this release cannot read f.
 func (f Format) Check() error {
 	switch {
 	case f < OldestFormat:
@@ -60,7 +57,7 @@ func (f Format) Check() error {
 	return nil
 }
 
-// Formats names the formats that this version reads.
+// Formats describes the range of formats that this release reads, for messages.
 func Formats() string {
 	if OldestFormat == NewestFormat {
 		return fmt.Sprint(NewestFormat)
@@ -68,8 +65,9 @@ func Formats() string {
 	return fmt.Sprintf("%d to %d", OldestFormat, NewestFormat)
 }
 
-// CheckEntryFormat returns ErrOldFormat or ErrNewFormat if this version does not read the
-// format of an entry. For a damaged entry it returns nil: Apply reports those.
+// CheckEntryFormat returns an error that wraps ErrOldFormat or ErrNewFormat if this release cannot
+// read the format of an entry. For a corrupt entry it returns nil, and leaves it to Apply to report
+// the corruption.
 func CheckEntryFormat(entry []byte) error {
 	if !hasValidChecksum(entry) {
 		return nil
@@ -77,14 +75,15 @@ func CheckEntryFormat(entry []byte) error {
 	return Format(entry[0]).Check()
 }
 
-// ClusterVersion returns the newest format that may be in the log, 0 before Genesis.
+// ClusterVersion returns the newest format that may appear in the log, or 0 before Bootstrap.
 func (m *Machine) ClusterVersion() Format { return m.clusterVersion }
 
-// checkClusterVersion returns an error if an entry is of a format above the level and does
-// not begin with a Raise.
+// checkClusterVersion returns an error if an entry's format is higher than the cluster version,
+// unless the entry begins with a RaiseClusterVersion.
 func (m *Machine) checkClusterVersion(h header, commands reader) error {
 	first := commands.buf
-	if h.count > 0 && len(first) > 1 && Kind(first[0]) == KindAudited { // its own command comes first in it
+	if h.count > 0 && len(first) > 1 && Kind(first[0]) == KindAudited {
+		// The encoding of an Audited begins with the command that it wraps.
 		first = first[1:]
 	}
 	raises := h.count > 0 && len(first) > 0 && Kind(first[0]) == KindRaiseClusterVersion
@@ -94,7 +93,7 @@ func (m *Machine) checkClusterVersion(h header, commands reader) error {
 	return nil
 }
 
-// raiseClusterVersion raises the level. Nothing lowers it.
+// raiseClusterVersion executes a RaiseClusterVersion. The cluster version never decreases.
 func (m *Machine) raiseClusterVersion(RaiseClusterVersion) Result {
 	m.clusterVersion = max(m.clusterVersion, m.format)
 	return Result{}

@@ -9,23 +9,24 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Idempotent executes a command at most once for an ID. The first Once with an ID
-// executes it, and the answer is remembered for IdempotencyTTL. During that time every
-// other Once with this ID gets the same answer and changes nothing.
+// Idempotent wraps a command so that it is executed at most once per idempotency key. The first
+// Idempotent with a given Key executes the command, and the response is stored for IdempotencyTTL.
+// During that time, every other Idempotent with the same Key changes nothing and gets the stored
+// response, or ErrOtherRequest if it wraps a different command.
 //
-// A command that was refused is not remembered: the next Once with its ID
-// executes it again.
+// The response to a refused command is not stored, so the next Idempotent with the same Key
+// executes the command again.
 type Idempotent struct {
 	Key     IdempotencyKey
 	Command Command // a *Check, *Stack, *Consume, *Reserve, *Debit or *Admit
 }
 
-// A IdempotencyKey identifies a request that must take effect once. Callers must not
-// use the same id for two different requests.
+// An IdempotencyKey identifies a request that must take effect at most once. Callers must not use
+// the same key for two different requests.
 type IdempotencyKey [16]byte
 
-// IdempotencyTTL is how long an answer is remembered, on the cluster clock, after the
-// entry that gave it. A step of the clock does not shorten it.
+// IdempotencyTTL is how long a response is stored after the entry that produced it, on the cluster
+// clock. A clock step does not shorten that time.
 const IdempotencyTTL clock.Millis = 60_000
 
 // Validate reports the first field of the command that is out of range.
@@ -50,8 +51,8 @@ var idempotentCommand = commandSpec{
 	},
 }
 
-// append writes the length before the command, so that a command that was
-// executed before can be compared without decoding it.
+// append prefixes the wrapped command with its length, so that a reader can find the end of the
+// command without decoding it.
 func (c *Idempotent) append(b []byte) []byte {
 	b = append(b, c.Key[:]...)
 	do := appendCommand(nil, c.Command)
@@ -59,11 +60,14 @@ func (c *Idempotent) append(b []byte) []byte {
 	return append(b, do...)
 }
 
-// A idempotentView is a Once that is part of the entry.
+// An idempotentView is a decoded Idempotent that points into the entry.
 type idempotentView struct {
-	key         []byte
-	command     *reader // the command with its kind; good until the next Once is read
-	requestHash uint64  // hash of what the command asks for
+	key []byte
+	// command reads the wrapped command, starting at its kind. It is valid until the next
+	// Idempotent is decoded.
+	command *reader
+	// requestHash is the hash of the encoded command without its nonce.
+	requestHash uint64
 }
 
 func (r *reader) idempotent() idempotentView {
@@ -101,7 +105,8 @@ func (r *reader) decodeIdempotent() *Idempotent {
 	return c
 }
 
-// runIdempotent executes a command, or repeats the answer that it had before.
+// runIdempotent executes the wrapped command and stores its response. If a response is already
+// stored for the idempotency key, it replays that response instead.
 func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	o := r.idempotent()
 	if r.err != nil {
@@ -120,7 +125,7 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		return nil
 	}
 	wanted := e.m.wantResults
-	e.m.wantResults = true // NB: followers remember the answer, too
+	e.m.wantResults = true // NB: Every replica stores the response, so followers need the result too.
 	err := o.command.command().run(e.m, o.command, res)
 	e.m.wantResults = wanted
 	if err != nil || res.isRefused() {
@@ -131,11 +136,12 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	return nil
 }
 
-// isRefused reports whether a command was refused and has no decision.
+// isRefused reports whether the command produced no decision at all, because it failed as a whole
+// or for every key.
 func (r *Result) isRefused() bool {
 	return r.Err != nil || len(r.KeyErrs) > 0 && !slices.Contains(r.KeyErrs, nil)
 }
 
-// weight is how much an answer counts for MaxResponses: the number of its decisions, at
-// least 1.
+// weight returns how much a stored response counts against Settings.MaxResponses: the number of its
+// decisions, but at least 1.
 func (r *Result) weight() uint32 { return uint32(max(1, len(r.Decisions))) }

@@ -11,35 +11,36 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// idempotencyEngine remembers the answer to each command in a Once for IdempotencyTTL, so that a retried
-// request gets the same answer and is not executed again.
+// idempotencyEngine stores the response to each Idempotent command for IdempotencyTTL, so that a
+// retried request gets the same response and is not executed again.
 type idempotencyEngine struct {
 	m *Machine // nil in a View
 
 	responses *cow.Table[storedResponse] // by IdempotencyKey
 
-	// Derived from the answers.
-	queue     responseQueue // their ids, in the order in which they expire
-	decisions int           // the number of decisions in all of them
+	// State that is derived from responses.
+	queue     responseQueue // their keys, in order of expiry
+	decisions int           // the sum of their weights
 
 	// Scratch memory.
-	reply  []byte           // an encoded answer
+	reply  []byte           // an encoded response
 	reader reader           // reads reply
-	result Result           // receives an answer that is only weighed
-	firsts []FirstExecution // allocated, and not yet part of a Result
+	result Result           // the response that setWeight decodes
+	firsts []FirstExecution // slab for Result.First
 }
 
 func newIdempotencyEngine(m *Machine) idempotencyEngine { return idempotencyEngine{m: m} }
 
-// An storedResponse is what is remembered of a command that was in a Once.
+// A storedResponse is the record for one executed Idempotent command.
 type storedResponse struct {
-	requestHash uint64       // hash of the command
-	expiresAt   clock.Millis // when it is forgotten
-	reply       string       // see appendReply
-	weight      uint32
+	requestHash uint64       // detects reuse of the key for another command
+	expiresAt   clock.Millis // on the cluster clock
+	reply       string       // the Result, encoded by appendReply
+	// weight is Result.weight of the reply. It is derived, and not written to snapshots.
+	weight uint32
 }
 
-// responseTable remembers the answers to commands in a Once.
+// responseTable describes the table of stored responses.
 var responseTable = tableSpec[storedResponse]{
 	name: "answer", record: recordResponse, shards: edgeShards,
 	table: func(s *state) **cow.Table[storedResponse] { return &s.idempotency.responses },
@@ -65,7 +66,7 @@ var responseTable = tableSpec[storedResponse]{
 	},
 }
 
-// count returns the number of remembered answers.
+// count returns the number of stored responses.
 func (e *idempotencyEngine) count() int { return e.responses.Len() }
 
 func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
@@ -74,11 +75,13 @@ func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
 	e.queue.push(IdempotencyKey(id))
 }
 
-// expireResponses drops the answers that have ended. It runs before the commands of an entry,
-// so that none of them finds such an answer.
+// expireResponses deletes the stored responses that have expired. It runs before the commands of an
+// entry, so that no command finds an expired response.
 func (e *idempotencyEngine) expireResponses() {
 	for n := 0; e.queue.next < len(e.queue.list); n++ {
-		if rest := e.queue.list[e.queue.next:]; n%cow.PrefetchBatch == 4 { // after four, more will probably end
+		if rest := e.queue.list[e.queue.next:]; n%cow.PrefetchBatch == 4 {
+			// Once four responses have expired, more are likely to follow, so prefetch the next
+			// ones.
 			for i := range min(len(rest), cow.PrefetchBatch) {
 				e.responses.ExpectKey(rest[i][:])
 			}
@@ -95,17 +98,17 @@ func (e *idempotencyEngine) expireResponses() {
 	}
 }
 
-// An responseQueue is a queue of the answers in the order in which they end. That is
-// the order in which they were given, since all are kept for the same time.
+// A responseQueue lists the keys of the stored responses in order of expiry. That is also the order
+// in which they were stored, because all responses have the same TTL.
 //
-// Invariant: list[next:] has the id of each answer once.
+// Invariant: list[next:] contains the key of each stored response exactly once.
 type responseQueue struct {
 	list []IdempotencyKey
-	next int // list[:next] is forgotten
+	next int // the responses in list[:next] have expired
 }
 
-// push appends an id. If the list is full and half of it is forgotten, it
-// reuses that room.
+// push appends a key. If the slice is full and at least half of its keys have expired, push
+// compacts the slice instead of growing it.
 func (q *responseQueue) push(id IdempotencyKey) {
 	if len(q.list) == cap(q.list) && 2*q.next >= len(q.list) {
 		q.list, q.next = q.list[:copy(q.list, q.list[q.next:])], 0
@@ -113,7 +116,7 @@ func (q *responseQueue) push(id IdempotencyKey) {
 	q.list = append(q.list, id)
 }
 
-// rebuildQueue makes the queue and the sum of the answers that there are.
+// rebuildQueue recomputes e.queue and e.decisions from the stored responses.
 func (e *idempotencyEngine) rebuildQueue() {
 	if e.responses.Len() == 0 && len(e.queue.list) == 0 {
 		return
@@ -128,7 +131,7 @@ func (e *idempotencyEngine) rebuildQueue() {
 	})
 }
 
-// checkQueue checks the queue and the sum.
+// checkQueue returns an error if e.queue or e.decisions does not match the stored responses.
 func (e *idempotencyEngine) checkQueue() error {
 	var errs []error
 	weight := 0

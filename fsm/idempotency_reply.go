@@ -9,27 +9,29 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A reply is what is remembered of the Result of a Check, Debit, Reserve or Admit:
+// The Result of a command in an Idempotent is stored in an encoded form, called a reply:
 //
-//	kind u8 | index uvarint | now uvarint | the kind's fields
+//		kind u8 | index uvarint | now uvarint | the kind's fields
 //
-// Decisions are most of it. One takes about 12 bytes.
+// kind is an index into replyCodecs. Most of a reply consists of decisions, which take about 12
+// bytes each.
 
-// FirstExecution says when a command was first executed, in an answer that is repeated.
+// FirstExecution identifies the log entry that originally produced a replayed response.
 type FirstExecution struct {
 	Index uint64
 	Now   clock.Millis // the cluster clock after that entry
 }
 
-// A replyCodec says how one kind of Result is remembered.
+// A replyCodec encodes and decodes one kind of Result. matches reports whether a Result is of that
+// kind.
 type replyCodec struct {
 	matches func(*Result) bool
 	append  func(b []byte, r *Result) []byte
 	read    func(*reader, *Result)
 }
 
-// replyCodecs are the forms in which answers are remembered, by number. Numbers are
-// never reused.
+// replyCodecs holds the codec for each kind of reply. The indexes are stored in snapshots, so they
+// are never reused.
 var replyCodecs = [...]replyCodec{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply}
 
 var decisionsReply = replyCodec{
@@ -55,11 +57,11 @@ var decisionsReply = replyCodec{
 	},
 }
 
-// Flags of a decision.
+// Flags of an encoded decision.
 const (
 	flagAllowed   = 1
-	flagExhausted = 2 // it is none: there was no room for the key
-	flagDelayed   = 4 // its Delay follows
+	flagExhausted = 2 // no decision: the maximum number of keys was reached
+	flagDelayed   = 4 // the encoding includes Decision.Delay
 )
 
 func appendReply(b []byte, f FirstExecution, r *Result) []byte {
@@ -91,7 +93,7 @@ func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
 	return b
 }
 
-// replayResponse fills in a zero Result with a remembered answer.
+// replayResponse decodes a stored response into res, which must be zero.
 func (e *idempotencyEngine) replayResponse(a *storedResponse, res *Result) {
 	e.reply = append(e.reply[:0], a.reply...)
 	e.reader.buf, e.reader.err = e.reply, nil
@@ -99,14 +101,14 @@ func (e *idempotencyEngine) replayResponse(a *storedResponse, res *Result) {
 	e.reader.reply(res)
 }
 
-// setWeight sets the weight of an answer that was loaded.
+// setWeight computes the weight of a response that was loaded from a snapshot.
 func (e *idempotencyEngine) setWeight(a *storedResponse) {
 	e.result = Result{}
 	e.replayResponse(a, &e.result)
 	a.weight = e.result.weight()
 }
 
-// reply reads a remembered answer into res, which has memory for First.
+// reply decodes a reply into res. res.First must not be nil.
 func (r *reader) reply(res *Result) {
 	kind := int(r.u8())
 	*res.First = FirstExecution{Index: r.uvarint(), Now: r.millis()}
@@ -129,6 +131,6 @@ func (r *reader) decision() (d strategy.Decision, err error) {
 	return d, nil
 }
 
-// errReplayedExhausted is the repeated answer for a key for which there was no room the
-// first time.
+// errReplayedExhausted is the error in a replayed response for a key that was originally refused
+// because the maximum number of keys was reached.
 var errReplayedExhausted = fmt.Errorf("key: there was no room for it when this was first asked: %w", ErrExhausted)

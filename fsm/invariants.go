@@ -6,12 +6,13 @@ import (
 	"slices"
 )
 
-// Check reports every broken invariant of the machine, and every holder that says
-// it spent more than it had, for tests, simulations and audits. It visits every
-// holder of every budget.
+// Check reports every violated invariant of the machine, every exceeded limit, and every holder
+// that reported spending more than it was granted. It is meant for tests, simulations and audits,
+// because it visits every holder of every budget.
 func (m *Machine) Check() error { return errors.Join(m.CheckConsistency(), m.checkOvershoot()) }
 
-// checkOvershoot reports holders that said they spent more than they had.
+// checkOvershoot reports the policies whose limit was exceeded, and the holders that reported
+// spending more than they were granted.
 func (m *Machine) checkOvershoot() error {
 	var errs []error
 	for name, p := range m.policies.Sorted() {
@@ -22,11 +23,12 @@ func (m *Machine) checkOvershoot() error {
 	return errors.Join(append(errs, m.ledgers.checkReportedUse())...)
 }
 
-// CheckConsistency reports every broken invariant that does not depend on what holders say. After a recovery
-// with Recover.Learn, holders may report more use than the limit allows.
+// CheckConsistency is like Check, but omits the invariants that depend on the usage that holders
+// report. Use it after a recovery with Recover.Learn, when holders may report more usage than the
+// limit allows.
 func (m *Machine) CheckConsistency() error {
 	errs := []error{m.checkHead()}
-	sums := make(map[uint32]*counters) // of all that has an id
+	sums := make(map[uint32]*counters) // recomputed from the records, by owner ID
 	ids := 0
 	for _, p := range m.policies.Sorted() {
 		for _, id := range p.ids() {

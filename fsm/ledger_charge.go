@@ -10,8 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Reserve gives up to Wants credits of a key away for the rest of the window,
-// as many as are left. It is for Federated policies.
+// Reserve is the command that grants a Fleet lease: Wants credits of a key, or as many as are left.
+// The credits are valid for the rest of the window and cannot be returned. The policy must be
+// Federated.
 type Reserve struct {
 	Policy, Key string
 	Wants       int64 // in [1, strategy.MaxCost]
@@ -28,12 +29,12 @@ var reserveCommand = allowIdempotent(newCommandSpec(KindReserve, (*reader).amoun
 	return &Reserve{Policy: string(v.policy), Key: string(v.key), Wants: v.n}
 }, func(m *Machine, c amountView) Result { return m.ledgers.reserve(c) }))
 
-// Reserved is the answer to a Reserve.
+// Reserved is the response to a Reserve.
 type Reserved struct {
-	Granted escrow.Credits // from 0 to what was wanted
-	Left    escrow.Credits // of the window, for others
-	Limit   escrow.Credits // the policy's
-	Window  escrow.Window  // in which they may be spent
+	Granted escrow.Credits // in [0, Reserve.Wants]
+	Left    escrow.Credits // credits of the window that can still be granted
+	Limit   escrow.Credits // the policy's limit
+	Window  escrow.Window  // the window in which the credits may be spent
 }
 
 var reservedReply = replyCodec{
@@ -53,7 +54,7 @@ var reservedReply = replyCodec{
 	},
 }
 
-// reserve gives credits of a key away for the rest of the window.
+// reserve executes a Reserve.
 func (e *ledgerEngine) reserve(c amountView) Result {
 	p, err := e.m.localPolicy(c.policy, policy.Reserve)
 	if err != nil {
@@ -75,9 +76,9 @@ func (e *ledgerEngine) reserve(c amountView) Result {
 	return Result{ResultDetails: ResultDetails{Reserved: res}}
 }
 
-// charge spends a cost on a key from the ledger from which leases are granted,
-// too. Without leases the decisions are those of the strategies fixedWindow and
-// quota.
+// charge decides a strict check against the key's ledger, which is the same ledger that grants
+// leases. As long as no credits are leased, the decisions equal those of the fixedWindow and quota
+// strategies.
 func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision) error {
 	b, w, left, err := e.findCredits(p, k, cost)
 	*d = strategy.Decision{Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
@@ -98,8 +99,9 @@ func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits
 	return nil
 }
 
-// findCredits returns the budget of a key in the current window, that window, and how
-// many credits are left. If that is less than need, the budget is nil.
+// findCredits returns a key's budget for writing, its current window, and the number of credits
+// that are left in the window. If at least need credits are left, findCredits opens the window if
+// necessary. Otherwise it returns a nil budget.
 func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Credits) (*budget, escrow.Window, escrow.Credits, error) {
 	key := e.m.tableKey(p.id, k.key)
 	b := e.budgets.EditAt(k.at, key)
@@ -123,8 +125,8 @@ func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Cr
 	return b, from.Window, left, nil
 }
 
-// consume charges a key that counts on a ledger. The credits that are left pay for
-// the cost as far as they can, and the rest becomes debt. ownLimit is Part.Limit.
+// consume executes one part of a Consume for a policy that uses ledgers. The remaining credits pay
+// for as much of the cost as possible, and the rest becomes debt. ownLimit is Part.Limit.
 func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance, error) {
 	at, tableKey := e.m.locateKey(p, key), e.m.tableKey(p.id, key)
 	b := e.budgets.EditAt(at, tableKey)
@@ -164,14 +166,14 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 	return e.m.denial(limit, from.End), balance, nil
 }
 
-// creditsLeft returns what a key has left, and until when.
+// creditsLeft returns how many credits a key has left at now, and the window to which they belong.
 func (e *ledgerEngine) creditsLeft(p *policyState, key string, now clock.Millis) (escrow.Credits, escrow.Window) {
 	b := e.budgets.Get(newTableKey(p.id, key))
 	from := p.supplyOf(b, now)
 	return from.left(b), from.Window
 }
 
-// testPart implements Machine.testPart for a policy that counts on ledgers.
+// testPart implements Machine.testPart for a policy that uses ledgers.
 func (e *ledgerEngine) testPart(x *stackPart) {
 	p := x.policy
 	b := e.budgets.Get(e.m.tableKey(p.id, x.key))
@@ -179,7 +181,9 @@ func (e *ledgerEngine) testPart(x *stackPart) {
 	limit := p.Limit
 	if x.limit > 0 {
 		limit = min(limit, escrow.Credits(x.limit))
-		from.capacity = max(0, from.capacity-(p.Limit-limit)) // what regions have in reserve counts against it
+		// Subtract the difference, so that the regions' guaranteed minimums also count against the
+		// lower limit.
+		from.capacity = max(0, from.capacity-(p.Limit-limit))
 	}
 	left := int64(from.left(b))
 	x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(limit), Remaining: left, ResetAt: int64(from.End)}

@@ -20,12 +20,13 @@ import (
 type ledgerEngine struct {
 	m *Machine // nil in a View
 
-	budgets *cow.Table[budget] // by policy id and key
+	budgets *cow.Table[budget] // by policy ID and key
 
 	// Scratch memory, reused for each exchange.
 	requests     [cow.PrefetchBatch]locatedRequest
-	responseSlab []LeaseResponse // allocated, and not yet part of a Result
-	discarded    LeaseResponse   // receives the answers that the caller of Apply does not need
+	responseSlab []LeaseResponse // slab for Result.Leases
+	// discarded receives the responses when the caller of Apply does not need results.
+	discarded LeaseResponse
 }
 
 func newLedgerEngine(m *Machine) ledgerEngine { return ledgerEngine{m: m} }
@@ -33,17 +34,17 @@ func newLedgerEngine(m *Machine) ledgerEngine { return ledgerEngine{m: m} }
 // A budget is the ledger of one key of a policy.
 type budget struct {
 	escrow.Ledger
-	policy uint32 // id
-	// maxLeaseTTL is the longest lease of the window in ms. It is 0 once the window is
-	// called in: then there are no more leases, and the window ends early.
+	policy uint32 // policyState.id
+	// maxLeaseTTL is the maximum TTL of a lease in this window, in ms. It is 0 once the window is
+	// revoked: no more leases are granted or renewed, and the window ends early.
 	maxLeaseTTL uint32
-	// debt is what Consume counted in this window when no credits were left, at most
-	// escrow.MaxCredits. It lowers the capacity, so returned credits pay it off first.
+	// debt is the cost that Consume commands charged in this window after the credits ran out, at
+	// most escrow.MaxCredits. It lowers the capacity, so returned credits pay it off first.
 	debt escrow.Credits
 }
 
-// budgetTable counts what holders, checks and reservations take from the windows of
-// a key.
+// budgetTable describes the table of budgets. A budget counts the credits that holders, strict
+// checks and Fleet leases take from the current window of one key.
 var budgetTable = tableSpec[budget]{
 	name: "budget", record: recordBudget, shards: budgetShards, clone: func(b *budget) { b.Ledger = b.Clone() },
 	table: func(s *state) **cow.Table[budget] { return &s.ledgers.budgets },
@@ -77,13 +78,13 @@ func (*ledgerEngine) preparePolicy(p *policyState) error {
 	return nil
 }
 
-// finder returns the finder for the keys of ledgers.
+// finder returns the table of budgets as a finder.
 func (e *ledgerEngine) finder() finder { return e.budgets }
 
 // all yields every budget with its key in the table, for reading only.
 func (e *ledgerEngine) all() iter.Seq2[string, *budget] { return e.budgets.Sorted() }
 
-// checkWindows reports a limit or a cadence that nobody could count by.
+// checkWindows returns an error if the policy's limit or cadence is invalid.
 func (p *policyState) checkWindows() error {
 	if p.Limit < 1 {
 		return fmt.Errorf("limit %d is below 1", p.Limit)
@@ -91,23 +92,27 @@ func (p *policyState) checkWindows() error {
 	return p.Cadence.Validate()
 }
 
-// A supply is what a ledger may give out: a number of credits in a window. It comes from a source.
+// A supply is the window and the capacity from which the ledger of one key may grant credits. A
+// source provides it.
 type supply struct {
 	escrow.Window
 	capacity escrow.Credits
-	live     bool // the key has a ledger that counts in this window
-	draining bool // that ledger lends nothing more
-	onHold   bool // nothing is given out
+	// live is true if the key's ledger is already open for this window.
+	live bool
+	// draining is true if the window was revoked, so that the ledger grants no more leases.
+	draining bool
+	// onHold is true during a recovery hold, when nothing is granted or admitted.
+	onHold bool
 }
 
-// supplyOf returns the supply of a key at an instant, by the limit less the reserves of regions. b is its
-// ledger, nil if it has none yet.
+// supplyOf returns a key's supply at now. Its capacity is the policy's limit, minus the regions'
+// guaranteed minimums and the key's debt. b is the key's budget, or nil if the key has none yet.
 func (p *policyState) supplyOf(b *budget, now clock.Millis) (s supply) {
 	s.set(p, b, now)
 	return s
 }
 
-// set is supplyOf in place.
+// set is like policyState.supplyOf, but stores the result in s.
 func (s *supply) set(p *policyState, b *budget, now clock.Millis) {
 	*s = supply{}
 	switch {
@@ -127,7 +132,7 @@ func (s *supply) set(p *policyState, b *budget, now clock.Millis) {
 	}
 }
 
-// left returns what is left of the supply. b is the key's ledger.
+// left returns how many credits of the supply can still be granted. b is the key's budget.
 func (s *supply) left(b *budget) escrow.Credits {
 	if s.onHold {
 		return 0
@@ -142,7 +147,8 @@ func (s *supply) left(b *budget) escrow.Credits {
 	return max(0, s.capacity-b.Outstanding())
 }
 
-// openWindow begins a window of a key. b is its ledger, nil if it has none yet.
+// openWindow opens a ledger for the window of s, and returns the key's budget for writing. b is the
+// key's budget from an earlier window, or nil if the key has none.
 func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b *budget, s *supply) *budget {
 	if b == nil {
 		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
@@ -155,12 +161,15 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	return b
 }
 
-// checkHolderCapacity returns an error that names the bound if the budget cannot have one
-// more holder. The budget may have no record yet.
+// checkHolderCapacity returns an error if adding a holder to a budget would exceed the maximum
+// number of holders, or of keys if the budget is new. b is nil if the budget has no record yet, and
+// live is supply.live.
 func (e *ledgerEngine) checkHolderCapacity(p *policyState, b *budget, live bool) error {
 	switch {
 	case b == nil && (p.Kind == policy.Fair || p.Kind == policy.Meter):
-		return e.m.checkRecordCapacity() // what counts as its key is the account of the tenant, or the meter
+		// The key already counts against the policy's maxKeys through the tenant's account or the
+		// meter, so check only the cluster-wide bound.
+		return e.m.checkRecordCapacity()
 	case b == nil:
 		return e.m.checkKeyCapacity(p)
 	case live:
@@ -178,10 +187,10 @@ func (e *ledgerEngine) checkHolderLimit(l *escrow.Ledger) error {
 	return nil
 }
 
-// forgetBudget notes where the window of a forgotten budget ended, so that
-// later windows of the policy begin after it. That matters if the window did
-// not end at a boundary of the cadence: it was stretched, or the cadence has
-// changed.
+// forgetBudget is called when the sweep removes a budget. It records the end of the budget's window
+// in the policy, so that the policy's later windows do not start before it. That matters if the
+// window did not end on a boundary of the cadence, because a clock step extended it or the cadence
+// has changed.
 func (e *ledgerEngine) forgetBudget(b *budget) {
 	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 	p.Counters.remove(&b.Ledger)
@@ -212,7 +221,8 @@ func appendBudget(b []byte, x *budget) []byte {
 	return b
 }
 
-// appendDebt ends the record of a budget. It appends nothing for a debt of 0, which most budgets have.
+// appendDebt appends the optional last field of a budget's record. It appends nothing for a debt of
+// 0, which most budgets have.
 func appendDebt(b []byte, debt escrow.Credits) []byte {
 	if debt == 0 {
 		return b
@@ -259,7 +269,8 @@ func (r *reader) budget(id uint32) *budget {
 	return b
 }
 
-// checkBudget checks a budget, but not the invariant of its ledger.
+// checkBudget checks that a budget is consistent with the rest of the state. It does not check the
+// ledger's own invariants.
 func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 	w := b.Window()
 	switch {
@@ -279,7 +290,8 @@ func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 	return err
 }
 
-// checkReportedUse reports the holders that said they spent more than they had.
+// checkReportedUse returns an error for every holder that reported spending more than it was
+// granted.
 func (e *ledgerEngine) checkReportedUse() error {
 	var errs []error
 	for key, b := range e.budgets.Sorted() {

@@ -11,26 +11,33 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Exchange settles the budgets of one edge. The fields mean the same as in
-// ExchangeRequest of tkcoord.v1. Each budget should have only one ask; a second
-// one is settled as if it came in an exchange right after.
+// Exchange is the command in which one edge reports its totals and requests credits. The fields
+// have the same meaning as in ExchangeRequest of tkcoord.v1. There should be at most one
+// LeaseRequest per budget; a second one is processed as if it had arrived in the next exchange.
 type Exchange struct {
-	EdgeID             string
-	Incarnation        uint64
-	Session            escrow.HolderID
-	Seq                uint64
-	Generation         uint64 // of the cluster as the edge knows it, 0 if it does not
+	EdgeID      string
+	Incarnation uint64
+	Session     escrow.HolderID
+	Seq         uint64
+	// Generation is the cluster's generation as far as the edge knows, or 0 if it is unknown.
+	Generation         uint64
 	Leases             []LeaseRequest
 	ConcurrencyReports []ConcurrencyReport
 }
 
-// LeaseRequest reports the totals of one budget, and asks for more credits of it.
+// A LeaseRequest reports an edge's totals for one budget, and requests more credits of that budget.
 type LeaseRequest struct {
-	Policy, Key    string
-	Window         clock.Millis // start of the window the totals are about; 0 for none
+	Policy, Key string
+	// Window is the start of the window to which the totals refer, or 0 if the edge has no window
+	// yet.
+	Window         clock.Millis
 	Used, Returned escrow.Credits
-	Need, Want     escrow.Credits
-	Expect         escrow.Credits // that the edge expects to need in the whole window; 0 if it does not say
+	// Need is the smallest grant that is useful to the edge, and Want is the grant that it would
+	// like. Both are totals for the window.
+	Need, Want escrow.Credits
+	// Expect is how many credits the edge expects to need in the whole window, or 0 if it gives no
+	// estimate.
+	Expect escrow.Credits
 }
 
 func (x *Exchange) kind() Kind {
@@ -40,9 +47,9 @@ func (x *Exchange) kind() Kind {
 	return KindExchange
 }
 
-// Validate reports the first field of the header that is out of range. It does
-// not check Asks and Uses: call Validate for each, so that one that is wrong does
-// not prevent the others.
+// Validate reports the first field of the header that is out of range. It does not validate the
+// elements of Leases and ConcurrencyReports. The caller validates each of them separately, so that
+// one invalid element does not fail the others.
 func (x *Exchange) Validate() error {
 	switch {
 	case x.EdgeID == "" || len(x.EdgeID) > MaxEdgeIDLen:
@@ -54,9 +61,9 @@ func (x *Exchange) Validate() error {
 	case x.Seq == 0:
 		return fieldError("seq", x.Seq, "a count that starts at 1")
 	case len(x.Leases) > MaxLeaseRequests:
-		return fieldError("asks", fmt.Sprintf("%d of them", len(x.Leases)), "at most %d", MaxLeaseRequests)
+		return fieldError("lease_requests", fmt.Sprintf("%d of them", len(x.Leases)), "at most %d", MaxLeaseRequests)
 	case len(x.ConcurrencyReports) > MaxConcurrencyReports:
-		return fieldError("uses", fmt.Sprintf("%d of them", len(x.ConcurrencyReports)), "at most %d", MaxConcurrencyReports)
+		return fieldError("concurrency_reports", fmt.Sprintf("%d of them", len(x.ConcurrencyReports)), "at most %d", MaxConcurrencyReports)
 	}
 	return nil
 }
@@ -66,7 +73,7 @@ func (a *LeaseRequest) Validate() error {
 	switch {
 	case a.Policy == "" || len(a.Policy) > policy.MaxNameLen:
 		return fieldError("policy", abbreviate(a.Policy), "the name of a policy, 1 to %d bytes", policy.MaxNameLen)
-	case len(a.Key) > MaxKeyLen: // the empty one is an ordinary key in the contract
+	case len(a.Key) > MaxKeyLen: // the ThrottleKit contract allows an empty key
 		return fieldError("key", abbreviate(a.Key), "at most %d bytes", MaxKeyLen)
 	case !utf8.ValidString(a.Key):
 		return fieldError("key", a.Key, "valid UTF-8")
@@ -81,7 +88,7 @@ func (a *LeaseRequest) Validate() error {
 	case a.Need < 0 || a.Need > a.Want:
 		return fieldError("need", a.Need, "0 to want (%d)", a.Want)
 	case creditsOutOfRange(a.Expect):
-		return fieldError("expect", a.Expect, "0 to %d", escrow.MaxCredits)
+		return fieldError("expected_demand", a.Expect, "0 to %d", escrow.MaxCredits)
 	case a.Window == 0 && (a.Used != 0 || a.Returned != 0):
 		return fieldError("window_start_ms", a.Window, "the window that used (%d) and returned (%d) are about", a.Used, a.Returned)
 	}
@@ -104,7 +111,8 @@ var exchangeCommand = commandSpec{
 }
 
 func (x *Exchange) append(b []byte) []byte {
-	size := 64 + len(x.EdgeID) // about; to grow step by step would leave three times as much garbage
+	// Estimate the size. Growing the buffer step by step would produce three times as much garbage.
+	size := 64 + len(x.EdgeID)
 	for i := range x.Leases {
 		size += 20 + len(x.Leases[i].Policy) + len(x.Leases[i].Key)
 	}
@@ -135,7 +143,8 @@ func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
 	return binary.AppendUvarint(b, uint64(a.Expect))
 }
 
-// An exchangeView is an Exchange whose strings lie in the entry. Its asks follow.
+// An exchangeView is the decoded header of an Exchange. edgeID points into the entry, and leases is
+// the number of encoded lease requests that follow the header.
 type exchangeView struct {
 	edgeID      []byte
 	incarnation uint64
@@ -152,7 +161,7 @@ func (r *reader) exchangeHead() exchangeView {
 	}
 }
 
-// An leaseRequestView is an Ask whose strings lie in the entry.
+// A leaseRequestView is a decoded LeaseRequest whose policy and key point into the entry.
 type leaseRequestView struct {
 	policy, key    []byte
 	window         clock.Millis
@@ -161,7 +170,8 @@ type leaseRequestView struct {
 	expect         escrow.Credits
 }
 
-// leaseRequest reads an ask. Most of the log consists of them, so it reads the usual ones in one pass.
+// leaseRequest decodes a LeaseRequest into a. Lease requests make up most of the log, so the common
+// case has a fast path.
 func (r *reader) leaseRequest(a *leaseRequestView) {
 	if n := a.readFast(r.buf); n > 0 {
 		r.buf = r.buf[n:]
@@ -175,8 +185,8 @@ func (r *reader) leaseRequestSlow(a *leaseRequestView) {
 	a.used, a.returned, a.need, a.want, a.expect = r.credits(), r.credits(), r.credits(), r.credits(), r.credits()
 }
 
-// readFast reads a valid ask whose policy and key are shorter than 128 bytes, and returns its length in
-// bytes. For anything else it returns 0.
+// readFast decodes a valid LeaseRequest whose policy and key are each shorter than 128 bytes, and
+// returns its encoded length. For any other input it returns 0.
 func (a *leaseRequestView) readFast(b []byte) int {
 	if len(b) == 0 || b[0] > min(policy.MaxNameLen, 0x7f) {
 		return 0
@@ -207,7 +217,8 @@ func (a *leaseRequestView) readFast(b []byte) int {
 	return at
 }
 
-// decodeExchange reads an exchange with its asks.
+// decodeExchange decodes an Exchange with its lease requests. The result does not point into the
+// entry.
 func (r *reader) decodeExchange() *Exchange {
 	x := &Exchange{
 		EdgeID: r.string(MaxEdgeIDLen), Incarnation: r.u64(),

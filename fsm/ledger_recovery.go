@@ -6,9 +6,9 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// learnUsage counts what a holder of an earlier generation has used, if that was in a window
-// that lasts longer than the recovery. It does so whether the cluster learns or not, see
-// keepBudgets.
+// learnUsage records the usage that a holder from before the last recovery reports, if the usage
+// belongs to a window that continues after the recovery. It does so even if Recover.Learn was not
+// set; see keepBudgets for the reason.
 func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 	p, r := a.state, &e.m.recovery
 	w, open := e.m.learningWindow(p)
@@ -32,31 +32,36 @@ func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 	before := b.Used()
 	if have, known := b.AllotmentOf(x.session); known || b.Holders() < e.m.settings.MaxHolders {
 		if all := b.Outstanding() + a.used - have.Used; e.m.now < p.notBefore && all > p.Limit {
-			// The lost cluster granted all of it, so it had a higher limit than this state knows.
-			// That is no overshoot, and it must count in full if the limit is raised again.
+			// The lost cluster granted all of these credits, so its limit was higher than the limit
+			// in the recovered state. Raise the capacity temporarily: the usage is not an
+			// overshoot, and it must count in full if the limit is raised again.
 			b.SetCapacity(min(all, escrow.MaxCredits))
 		}
 		b.RecordUsed(x.session, a.used)
 		b.SetCapacity(p.Limit)
 	} else if left := b.Left(); left > 0 {
-		b.Take(left) // nobody could tell how much of it this holder has used
+		// The ledger cannot track another holder, so assume that this holder used all remaining
+		// credits.
+		b.Take(left)
 	}
 	c.add(&b.Ledger)
 	c.usedTotal = saturatingAdd(c.usedTotal, b.Used()-before)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 }
 
-// recoverFrom carries over what must outlast a recovery. old is the engine as it was before the
-// recovery, when the cluster clock showed before.
+// recoverFrom carries over the state that must survive a recovery. old is the engine before the
+// recovery, and before is the cluster clock at that time.
 func (e *ledgerEngine) recoverFrom(old *ledgerEngine, before clock.Millis) {
 	e.holdRevoked(old.budgets, before)
 	e.keepBudgets(old.budgets)
 }
 
-// holdRevoked keeps policies sealed while credits may be in use of windows that had been called
-// in. Such a window was of another cadence, so maxSpendTime does not know how long its leases are.
+// holdRevoked extends the recovery hold of each policy that had revoked windows, for as long as
+// holders may still spend credits of those windows. A revoked window may belong to an earlier
+// cadence, so policyState.maxSpendTime does not cover its leases.
 func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Millis) {
-	left := make(map[uint32]clock.Millis) // of the longest one, by policy
+	// left is the longest remaining lifetime of a revoked window, by policy ID.
+	left := make(map[uint32]clock.Millis)
 	for _, b := range budgets.Sorted() {
 		if b.maxLeaseTTL == 0 {
 			left[b.policy] = max(left[b.policy], b.Window().End-before)
@@ -69,13 +74,14 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 	})
 }
 
-// keepBudgets keeps what a state before the recovery knew to be used in windows that have
-// not ended. A cluster that does not learn has no use for it, unless it is recovered once
-// more and then learns.
+// keepBudgets carries over the usage that the state before the recovery had recorded for windows
+// that have not ended. A recovery without Recover.Learn does not need that usage, but a second
+// recovery with Learn would.
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range before.Sorted() {
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
-		if w, open := e.m.learningWindow(p); open && p.hasLedgers && b.Window().End > e.m.now { // meters have counted theirs
+		if w, open := e.m.learningWindow(p); open && p.hasLedgers && b.Window().End > e.m.now {
+			// Token budgets are skipped, because their meters already count this usage.
 			kept := e.budgets.Put([]byte(key), &budget{
 				Ledger: b.CopySpent(w, p.Limit), policy: p.id, maxLeaseTTL: uint32(p.maxLeaseTTL(e.m.settings)),
 			})

@@ -6,16 +6,16 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// maxLeaseTTL returns the longest lease of the windows that the policy opens. It
-// fits in 32 bits.
+// maxLeaseTTL returns the maximum lease TTL for new windows of the policy. The result fits in 32
+// bits.
 func (p *policyState) maxLeaseTTL(s Settings) clock.Millis {
 	return p.Cadence.MaxLeaseTTL(s.MaxLeaseTTL)
 }
 
-// ttl returns for how long holders may spend what they have of the budget. It is 0
-// while more is out than a lowered limit allows, and once the window is called in.
-// Then holders return what they did not spend, and those that cannot be reached stop
-// when their leases end.
+// ttl returns the TTL for a lease on the budget that is granted or renewed at now. It is 0 if the
+// window is revoked, or while more credits are outstanding than a lowered limit allows. Holders
+// that receive a TTL of 0 return their unspent credits, and unreachable holders stop spending when
+// their leases expire.
 func (b *budget) ttl(now clock.Millis) clock.Millis {
 	if b.Outstanding() > b.Capacity() {
 		return 0
@@ -23,10 +23,10 @@ func (b *budget) ttl(now clock.Millis) clock.Millis {
 	return b.Window().TTL(now, clock.Millis(b.maxLeaseTTL))
 }
 
-// revokeWindows ends the current windows of some policies, given by their ids, as soon as
-// nobody may spend credits of them. Their leases are not renewed any more, so that
-// takes at most the longest lease of the window. It visits all budgets, which is
-// seldom needed.
+// revokeWindows revokes the current windows of the policies with the given IDs. The leases of a
+// revoked window are no longer renewed, and the window ends as soon as no holder can spend its
+// credits, after one maximum lease TTL at the latest. revokeWindows visits every budget in the
+// table, which is acceptable because revocations are rare.
 func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 	if len(ids) == 0 {
 		return
@@ -36,15 +36,19 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 		if b.Untracked() == 0 {
 			b.Shorten(e.revokedWindowEnd(b))
 		} else if e.m.owner(b.policy).Kind != policy.Meter {
-			return // NB: those who reserved credits were told when the window ends
+			// NB: The window has Fleet leases, whose clients were told its end, so it must run to
+			// that end.
+			return
 		}
-		b.maxLeaseTTL = 0 // a token budget must not lend of it
+		// Mark the window as revoked. If it has Fleet leases, it keeps its end, but a token budget
+		// must not lease from it.
+		b.maxLeaseTTL = 0
 	})
 	e.budgets.ResetExpiry()
 }
 
-// revokedWindowEnd returns when a window that is called in ends. That is now if nobody
-// holds credits of it.
+// revokedWindowEnd returns the new end of a window that is being revoked: now if no holder has
+// unspent credits, and otherwise the time by which all of its leases have expired.
 func (e *ledgerEngine) revokedWindowEnd(b *budget) clock.Millis {
 	if !b.HasUnspent() {
 		return e.m.now
@@ -52,8 +56,8 @@ func (e *ledgerEngine) revokedWindowEnd(b *budget) clock.Millis {
 	return e.m.now + clock.Millis(b.maxLeaseTTL) + clock.Resolution
 }
 
-// stretch moves the end of a window when the clock steps, so that holders can
-// still use the time that they had left.
+// stretch extends the window when the cluster clock steps from before to after, so that its leases
+// keep their remaining lifetime.
 func (b *budget) stretch(before, after clock.Millis) {
 	maxTTL := clock.Millis(b.maxLeaseTTL)
 	if maxTTL == 0 {

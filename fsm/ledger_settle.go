@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// runExchange settles the asks of one edge. It reads all of them, also if the
-// session is refused, since the next command follows them.
+// runExchange executes an Exchange. It reads all lease requests even if the session is refused, so
+// that r ends up at the next command.
 func (e *ledgerEngine) runExchange(r *reader, res *Result) error {
 	x := r.exchangeHead()
 	if r.err != nil {
@@ -25,7 +25,8 @@ func (e *ledgerEngine) runExchange(r *reader, res *Result) error {
 	}
 	res.Err, res.Session = err, c.holder
 	if e.m.wantResults && err == nil {
-		res.Leases = allocFromSlab(&e.responseSlab, x.leases, x.leases*min(16, 512/max(1, x.leases))) // for several exchanges of this size
+		// Size a new slab for up to 16 exchanges like this one.
+		res.Leases = allocFromSlab(&e.responseSlab, x.leases, x.leases*min(16, 512/max(1, x.leases)))
 	}
 	for done := 0; done < x.leases; {
 		requests := e.requests[:min(x.leases-done, len(e.requests))]
@@ -55,8 +56,8 @@ func (e *ledgerEngine) runExchange(r *reader, res *Result) error {
 	return nil
 }
 
-// settleRequests settles asks in their order and stores the answers, unless there is
-// no room for them.
+// settleRequests processes lease requests in order, and stores the response to requests[i] in
+// responses[i]. responses is empty if the caller of Apply does not need results.
 func (e *ledgerEngine) settleRequests(c caller, requests []locatedRequest, responses []LeaseResponse) {
 	for i := range requests {
 		resp := &e.discarded
@@ -68,21 +69,27 @@ func (e *ledgerEngine) settleRequests(c caller, requests []locatedRequest, respo
 	}
 }
 
-// An locatedRequest is an ask with the policy and the place of its budget.
+// A locatedRequest is a lease request together with its policy and the location of its budget.
 type locatedRequest struct {
 	leaseRequestView
-	state    *policyState // for writing, nil if unknown; policies stay while an exchange is settled
-	at       cow.Location // of the budget
-	tableKey []byte       // its key in the table; the memory is used again
+	// state is the request's policy, for writing, or nil if the policy is unknown. The pointer
+	// stays valid because no policy is added or removed during an exchange.
+	state *policyState
+	// at is the location of the budget in its table.
+	at cow.Location
+	// tableKey is the budget's key in the table. Its buffer is reused for later requests.
+	tableKey []byte
 
-	// Set while it is settled.
+	// The remaining fields are set while the request is processed.
 	caller
 	supply supply
-	have   escrow.Allotment // of the caller in that window, before the ask
-	known  bool             // the ledger of that window knows the caller
+	// have holds the caller's totals in the supply's window before this request.
+	have escrow.Allotment
+	// known is true if the ledger of the supply's window has an entry for the caller.
+	known bool
 }
 
-// locateRequests finds the policies of some asks, and prefetches their budgets.
+// locateRequests looks up the policy of each request, and prefetches the requests' budgets.
 func (e *ledgerEngine) locateRequests(requests []locatedRequest) {
 	var p *policyState
 	for i := range requests {
@@ -90,14 +97,18 @@ func (e *ledgerEngine) locateRequests(requests []locatedRequest) {
 		if i == 0 || string(a.policy) != string(requests[i-1].policy) {
 			p = e.m.policies.Edit(a.policy)
 		}
-		if a.state != p { // mostly it stays as it is, and to write a pointer is slow while the garbage collector runs
+		if a.state != p {
+			// The policy is usually unchanged. Skip the pointer write, whose write barrier is slow
+			// while the garbage collector runs.
 			a.state = p
 		}
 		if p != nil {
 			setTableKey(&a.tableKey, p.id, a.key)
 		}
 	}
-	for i := range requests { // a hash is slower right after its bytes were written
+	for i := range requests {
+		// Hash the keys in a separate loop, because hashing bytes immediately after writing them is
+		// slower.
 		if a := &requests[i]; a.state != nil {
 			a.at = e.budgets.Locate(a.tableKey)
 			if len(requests) > 1 {
@@ -108,7 +119,8 @@ func (e *ledgerEngine) locateRequests(requests []locatedRequest) {
 	e.budgets.Prefetch()
 }
 
-// expectExchange implements command.expect. With several asks locateRequests reads ahead.
+// expectExchange implements commandSpec.expect for an Exchange with at most one lease request. For
+// a larger Exchange, locateRequests prefetches the budgets.
 func (e *ledgerEngine) expectExchange(r *reader) bool {
 	x, a := r.exchangeHead(), &e.requests[0]
 	e.m.sessions.expect(x.edgeID)
@@ -122,8 +134,9 @@ func (e *ledgerEngine) expectExchange(r *reader) bool {
 	return true
 }
 
-// settleRequest records what a holder reports about one budget and raises its grant.
-// If the answer is an error, nothing changed but what is recorded by countOverspent.
+// settleRequest records the totals that a holder reports for one budget, raises the holder's grant,
+// and fills in resp. If it sets resp.Err, no state has changed, except for what countOverspent
+// records.
 func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	p := a.state
 	switch {
@@ -171,21 +184,25 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	src.grant(a, b, resp)
 }
 
-// dropStale takes out of an ask what is out of date. current says that its totals are about the current window.
+// dropStale clears the parts of a request that are out of date. current is true if the request's
+// totals refer to the current window.
 func (a *locatedRequest) dropStale(current bool) {
 	if !a.newest {
-		// The holder has sent a newer exchange since. It may not know this one's
-		// answer, and then nobody would spend or return what is granted here.
+		// The holder has since sent a newer exchange, so it may never see the response to this one.
+		// Credits that were granted here would then be neither spent nor returned.
 		a.need, a.want = 0, 0
 	}
-	if !current { // only the wish for more counts
+	if !current {
+		// The totals belong to an earlier window. Keep only the request for credits beyond those
+		// that were used or returned.
 		gone := a.used + a.returned
 		a.used, a.returned, a.need, a.want = 0, 0, max(0, a.need-gone), max(0, a.want-gone)
 	}
 }
 
-// checkTotals returns an error if the totals in the ask cannot be right. have is
-// what the ledger says that the holder has in w.
+// checkTotals returns an error if the totals in the request are impossible. have holds the holder's
+// totals in window w according to the ledger. newest is true if the request is the holder's latest
+// for w, so that its totals must not be lower than those in have.
 func (a *leaseRequestView) checkTotals(have escrow.Allotment, w escrow.Window, newest bool) error {
 	if max(a.used, have.Used)+max(a.returned, have.Returned) > have.Granted {
 		return fmt.Errorf("used: %d + returned: %d > granted: %d in window %v: %w",
@@ -198,8 +215,8 @@ func (a *leaseRequestView) checkTotals(have escrow.Allotment, w escrow.Window, n
 	return nil
 }
 
-// countOverspent counts what a holder says it used, although it never had that much,
-// so that an exceeded limit is seen.
+// countOverspent records usage that a holder reports beyond its grant, so that an exceeded limit
+// shows in the policy's counters.
 func (e *ledgerEngine) countOverspent(a *locatedRequest, b *budget) {
 	if a.used <= a.have.Granted-a.have.Returned {
 		return
@@ -213,9 +230,9 @@ func (e *ledgerEngine) countOverspent(a *locatedRequest, b *budget) {
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 }
 
-// checkFinalReport checks what a holder says it used after its session has ended. Its
-// credits stay counted as they are. If it used more than it had, that is
-// counted, see countOverspent.
+// checkFinalReport checks the usage that a holder reports after its session has ended. It does not
+// change the ledger. If the holder used more than its grant, the excess counts towards the policy's
+// worst overshoot, as in countOverspent.
 func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *locatedRequest) {
 	p := a.state
 	if p == nil || p.deleted || !p.servesLeases {
@@ -230,8 +247,8 @@ func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *locatedRequest) {
 	}
 }
 
-// raiseGrant records totals that are acceptable, raises the grant of the caller, and
-// returns it.
+// raiseGrant records the totals of a request that has passed checkTotals, and grants the caller
+// more credits if it wants them. It returns the caller's total grant in the window.
 func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	c, h, have, capacity := &a.state.Counters, a.holder, a.have, a.supply.capacity
 	c.capacity.addSigned(capacity - b.Capacity())
@@ -256,19 +273,22 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	return now.Granted
 }
 
-// respondWithoutGrant answers an ask without a grant.
+// respondWithoutGrant fills in the response to a lease request that is granted nothing.
 func (e *ledgerEngine) respondWithoutGrant(resp *LeaseResponse, p *policyState, from *supply, left escrow.Credits) {
 	resp.setBudget(p, from.Window, left)
 	resp.TTL = from.TTL(e.m.now, p.maxLeaseTTL(e.m.settings))
 }
 
-// setBudget fills in what is the same for all holders.
+// setBudget fills in the fields of the response that describe the budget, and so are the same for
+// all holders.
 func (resp *LeaseResponse) setBudget(p *policyState, w escrow.Window, left escrow.Credits) {
 	resp.Window, resp.Limit, resp.Left = w, p.Limit, left
-	if p.adaptiveTier != nil { // to write a pointer is slow while the garbage collector runs
+	if p.adaptiveTier != nil {
+		// Skip a needless pointer write, whose write barrier is slow while the garbage collector
+		// runs.
 		resp.Tier = p.adaptiveTier
 	}
 	if p.Cadence.Kind == escrow.Fixed {
-		resp.Length = p.Cadence.Period // 0 for calendar windows
+		resp.Length = p.Cadence.Period // stays 0 for calendar windows
 	}
 }

@@ -6,17 +6,18 @@ import (
 )
 
 // A source is the engine from which the ledgers of a policy get their credits. The ledger engine
-// supplies the policy's limit, the token engine what a meter has left, the fair engine a tenant's
-// share, and the region engine what the parent has granted. ledgerEngine.settleRequest treats all
-// sources alike, and Machine.sourceOf selects one.
+// supplies the policy's limit, the token engine the rest of a token budget, the fair engine a
+// tenant's share, and the region engine the credits that the parent has granted.
+// ledgerEngine.settleRequest treats all sources alike, and Machine.sourceOf selects one.
 type source interface {
-	// findSupply sets a.from, and returns the key's ledger for writing, or nil if the key has none.
-	// An error refuses the ask.
+	// findSupply sets a.supply, and returns the key's budget for writing, or nil if the key has
+	// none. If it returns an error, the lease request is refused.
 	findSupply(a *locatedRequest) (*budget, error)
-	// grant records the totals of an acceptable ask, raises its grant within a.from, and fills in
-	// the answer.
+	// grant records the totals of a request that has passed checkTotals, raises the holder's grant
+	// within a.supply, and fills in resp.
 	grant(a *locatedRequest, b *budget, resp *LeaseResponse)
-	// countOverspent counts the use that a known holder reports in an ask that is not acceptable.
+	// countOverspent records the usage that a known holder reports in a request that has failed
+	// checkTotals.
 	countOverspent(a *locatedRequest, b *budget)
 }
 
@@ -35,7 +36,8 @@ func (e *ledgerEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) 
 	}
 }
 
-// prepareGrant reports whether an ask may get credits. If not, it has settled the ask and filled in the answer.
+// prepareGrant reports whether a lease request may be granted credits. If it returns false, it has
+// already processed the request and filled in resp.
 func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseResponse) bool {
 	if !a.known && a.want > 0 {
 		resp.Err = e.checkHolderCapacity(a.state, b, a.supply.live)
@@ -43,7 +45,7 @@ func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseRes
 			return false
 		}
 	}
-	if a.want == 0 && b == nil { // an ask for nothing makes no budget
+	if a.want == 0 && b == nil { // Do not create a budget for a request that wants no credits.
 		e.respondWithoutGrant(resp, a.state, &a.supply, a.supply.capacity)
 		return false
 	}
@@ -57,7 +59,8 @@ func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseRes
 	return true
 }
 
-// settleRevoked records the totals of a window that is called in, and grants nothing of it.
+// settleRevoked processes a lease request for a revoked window. It records the totals, and grants
+// no credits of that window.
 func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	want := a.want
 	a.want = 0
@@ -66,14 +69,16 @@ func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseRe
 		e.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)
 		return
 	}
-	// Nobody can spend credits of the window any more, so the next one can begin.
+	// No holder can spend credits of the window any more. End it now, and process the request again
+	// in the next window.
 	b.Shorten(e.m.now)
 	e.budgets.NoteExpiry(a.at, e.m.now)
 	a.want = want
 	e.settleRequest(a, resp)
 }
 
-// currentBudget returns the ledger of the supply's window. b is the key's newest one, or nil.
+// currentBudget returns the key's budget for the supply's window, and opens that window if
+// necessary. b is the key's existing budget, or nil.
 func (e *ledgerEngine) currentBudget(a *locatedRequest, b *budget) *budget {
 	if a.supply.live {
 		return b
@@ -81,7 +86,9 @@ func (e *ledgerEngine) currentBudget(a *locatedRequest, b *budget) *budget {
 	return e.openWindow(a.state, a.at, a.tableKey, b, &a.supply)
 }
 
-// respondWithGrant fills in an answer. retry is when to ask again if the grant is less than the need.
+// respondWithGrant fills in the response to a lease request. granted is the holder's total grant.
+// If that is less than the holder needs, the request counts as refused, and the holder is told to
+// try again after retry ms.
 func (e *ledgerEngine) respondWithGrant(a *locatedRequest, b *budget, granted escrow.Credits, retry clock.Millis, resp *LeaseResponse) {
 	resp.setBudget(a.state, a.supply.Window, b.Left())
 	resp.Granted, resp.TTL = granted, b.ttl(e.m.now)

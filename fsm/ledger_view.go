@@ -5,27 +5,30 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A BudgetState is the present state of one budget, for tests and tools.
+// A BudgetState is a copy of the current state of one budget, for tests and tools.
 type BudgetState struct {
 	Policy, Key       string
 	Window            escrow.Window
-	MaxLeaseTTL       clock.Millis // the longest lease of the window; 0 once it is called in
+	MaxLeaseTTL       clock.Millis // 0 once the window is revoked
 	Capacity          escrow.Credits
 	Peak              escrow.Credits
 	Outstanding, Used escrow.Credits
-	// Parts of Out: Taken was spent by checks and is part of Used, too. Given was
-	// given away for the rest of the window. Holders have the rest.
+	// Taken and Untracked are the parts of Outstanding that no holder has. Taken was spent by
+	// strict checks, and is also part of Used. Untracked was granted as Fleet leases.
 	Taken, Untracked escrow.Credits
-	Debt             escrow.Credits // counted by Consume beyond the capacity; not part of Out
-	History          escrow.Outlook // see escrow.Ledger.History
-	Holders          []HolderState
+	// Debt is the cost that Consume charged beyond the capacity. It is not part of Outstanding.
+	Debt    escrow.Credits
+	History escrow.Outlook // see escrow.Ledger.History
+	Holders []HolderState
 }
 
-// A HolderState is what one holder has of a budget.
+// A HolderState holds one holder's totals for a budget.
 type HolderState struct {
 	Holder escrow.HolderID
 	escrow.Allotment
-	Expect escrow.Credits // that it expects to need in the window, 0 if it does not say
+	// Expect is how many credits the holder expects to need in the window, or 0 if it gave no
+	// estimate.
+	Expect escrow.Credits
 }
 
 func (s *BudgetState) fill(policy string, b *budget) {

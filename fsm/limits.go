@@ -8,13 +8,14 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Bounds of one command. Validate checks them before a command is proposed.
+// Size limits for commands and log entries. Validate checks a command against them before it is
+// proposed.
 const (
 	MaxKeyLen        = escrow.MaxKeyLen
 	MaxEdgeIDLen     = 128 // bytes
 	MaxLeaseRequests = 4096
 	MaxBatchCmds     = 4096
-	MaxEntryBytes    = 512 << 10 // bytes of the commands in one entry
+	MaxEntryBytes    = 512 << 10 // total size of the commands in one entry
 	maxNodeIDLen     = 128
 	maxAlarmKind     = 64
 	maxDetailLen     = 4096
@@ -23,12 +24,11 @@ const (
 	maxPolicyBatch   = 10_000
 )
 
-// A FieldError says that a field of a request is out of range. Nothing was
-// proposed.
+// A FieldError reports that a field of a request is out of range. The request had no effect.
 type FieldError struct {
-	Field string // its name in the protobuf message
+	Field string // the field's name in the protobuf message
 	Value string
-	Want  string // what is allowed
+	Want  string // describes the allowed values
 }
 
 func (e *FieldError) Error() string {
@@ -46,7 +46,7 @@ func fieldError(field string, value any, want string, args ...any) error {
 	return &FieldError{Field: field, Value: v, Want: fmt.Sprintf(want, args...)}
 }
 
-// abbreviate shortens a long key for an error.
+// abbreviate shortens a long key for use in an error message.
 func abbreviate(key string) string {
 	if len(key) > 40 {
 		return fmt.Sprintf("%s... (%d bytes)", strings.ToValidUTF8(key[:40], ""), len(key))

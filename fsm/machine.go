@@ -9,72 +9,102 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A Machine holds the replicated state. It is not safe for concurrent use,
-// except for Peek and Forecast. Another goroutine may read a View, see Freeze,
-// while the machine goes on.
+// A Machine holds the replicated state. It is not safe for concurrent use, except that Peek and
+// Forecast may run concurrently with each other. Another goroutine may read a View (see Freeze)
+// while the machine applies entries.
 //
-// Invariant: now only grows, and each engine's check of its records finds
-// nothing.
+// Invariant: CheckConsistency returns nil, and the cluster clock never decreases except in a
+// recovery.
 type Machine struct {
 	state
-	tables      []anyTable // the variable tables, for code that would form an initialization cycle with it
-	keyedTables []sized    // the tables whose records count against MaxBudgets
+	// tables is the package variable tables. Code that the table specs refer to uses this field, to
+	// avoid an initialization cycle.
+	tables []anyTable
+	// keyedTables are the tables whose records count against Settings.MaxBudgets.
+	keyedTables []sized
 
-	// Made from the state.
-	names   map[uint32]string // policies by their ids, see policyState
-	orphans map[uint32]int    // cells and meters whose id has no policy any more, by id
+	// The next two fields are derived from state.
+	// names maps each ID that a policy owns (see policyState.ids) to the policy's name.
+	names map[uint32]string
+	// orphans counts the per-key state records whose ID no longer belongs to a policy, by ID.
+	orphans map[uint32]int
 
-	// Of the entry in hand.
-	format      Format  // which rules hold
-	term        uint64  // of its leader
-	wantResults bool    // results are
-	outcome     Outcome // so far
-	commands    reader  // that are left
-	position    int     // of the command
-	newKeys     int     // asked for, granted or not
-	keyBuf      []byte  // key of the record in hand
-	scratch     scratch
+	// The remaining fields are valid only while an entry is applied.
+	// format is the entry's log format, which selects the rules for its commands.
+	format Format
+	// term is the Raft term of the leader that proposed the entry; see Batch.Term.
+	term uint64
+	// wantResults is true if the caller of Apply needs the results. Only the node that proposed the
+	// entry does.
+	wantResults bool
+	// outcome accumulates the value that Apply returns.
+	outcome Outcome
+	// commands reads the commands of the entry that have not been executed yet.
+	commands reader
+	// position is the index of the current command within the entry.
+	position int
+	// newKeys counts the entry's attempts to create a record for a new key, whether or not they
+	// succeeded. The sweep does more work when it is high.
+	newKeys int
+	// keyBuf is the buffer that Machine.tableKey returns.
+	keyBuf  []byte
+	scratch scratch
 }
 
-// state is everything that replicas agree on, and what the engines derive from it. A View has one too.
+// state is the replicated state, together with the data that the engines derive from it. A View
+// holds a frozen copy.
 type state struct {
-	clusterVersion  Format // the newest that may be in the log; 0 before Genesis
-	index           uint64 // of the last applied entry
-	now             clock.Millis
-	clusterID       string // empty before Genesis
-	recovery        Recovery
-	settings        Settings
-	nextHolder      escrow.HolderID
-	nextPolicy      uint32
-	policyVersion   uint64       // of the policies
-	policyRemovedAt clock.Millis // when a policy was last forgotten, 0 if none was
-	sweepCursor     uint32       // shard that the sweep visits next
-	token           uint64       // the newest fencing token of permits, or generation of a share
-	upgradeProbes   uint64       // commands that were carried out, see Trial
-	alarms          []RaisedAlarm
-	policies        *cow.Table[policyState] // by name
+	// clusterVersion is the newest format that may appear in the log, or 0 before Bootstrap.
+	clusterVersion Format
+	// index is the Raft index of the last applied entry.
+	index uint64
+	// now is the cluster clock, in Unix ms.
+	now clock.Millis
+	// clusterID is empty before Bootstrap.
+	clusterID string
+	recovery  Recovery
+	settings  Settings
+	// nextHolder is the holder ID for the next new session.
+	nextHolder escrow.HolderID
+	// nextPolicy is the next ID that Machine.newID assigns.
+	nextPolicy uint32
+	// policyVersion increases with every change to the policies.
+	policyVersion uint64
+	// policyRemovedAt is when the sweep last removed a deleted policy, or 0 if it never did. The
+	// windows of a newly created policy start no earlier, because it may reuse the removed policy's
+	// name.
+	policyRemovedAt clock.Millis
+	// sweepCursor is the shard that the sweep visits next.
+	sweepCursor uint32
+	// token is the latest number that was issued as a permit's fencing token or as a share's
+	// generation.
+	token uint64
+	// upgradeProbes counts the executed UpgradeProbe commands.
+	upgradeProbes uint64
+	alarms        []RaisedAlarm
+	policies      *cow.Table[policyState] // by name
 	engines
 }
 
-// scratch is memory that the machine uses again for each command.
+// scratch is memory that the machine reuses between commands, to avoid allocations.
 type scratch struct {
 	keys         [cow.PrefetchBatch]locatedKey
 	parts        []stackPart
-	ahead        reader              // see readAhead
-	decisionSlab []strategy.Decision // not handed out yet
-	result       Result              // that is not handed out
+	ahead        reader              // the reader that readAhead uses
+	decisionSlab []strategy.Decision // unused memory for allocDecisions
+	result       Result              // receives results that the caller does not need
 
 }
 
-// Shards of the tables.
+// The number of shards in each table.
 const (
-	budgetShards = 4096 // also of cells and meters
-	edgeShards   = 1024 // also of slots, tickets and answers
+	budgetShards = 4096 // also for rate states and meters
+	edgeShards   = 1024 // also for slots, tickets and stored responses
 	policyShards = 256
 	auditShards  = 64
 )
 
-// New returns a machine that waits for its Genesis.
+// New returns an uninitialized machine. The first command that it applies must be a Bootstrap.
 func New() *Machine {
 	m := &Machine{
 		names:   make(map[uint32]string),
@@ -90,7 +120,7 @@ func New() *Machine {
 	return m
 }
 
-// listKeyedTables makes keyed. Call it after tables were opened.
+// listKeyedTables recomputes m.keyedTables. Call it whenever a table has been opened.
 func (m *Machine) listKeyedTables() {
 	m.keyedTables = nil
 	for _, t := range m.tables {
@@ -100,24 +130,24 @@ func (m *Machine) listKeyedTables() {
 	}
 }
 
-// Now returns the cluster clock: the newest stamp applied.
+// Now returns the cluster clock as of the last applied entry, in Unix ms.
 func (m *Machine) Now() clock.Millis { return m.now }
 
 // Index returns the index of the last applied entry.
 func (m *Machine) Index() uint64 { return m.index }
 
-// ClusterID returns the id of the cluster, "" before Genesis.
+// ClusterID returns the cluster's ID, or "" before Bootstrap.
 func (m *Machine) ClusterID() string { return m.clusterID }
 
-// Settings returns the settings of Genesis; they are zero before it.
+// Settings returns the settings that the cluster was bootstrapped with, or zero before Bootstrap.
 func (m *Machine) Settings() Settings { return m.settings }
 
-// Apply executes the entry at index, which must be larger than that of the last
-// one. Do not call it for an entry that is Void. Outcome has Results only if
-// results is set: a follower does not need them. An error wraps ErrHalt and
-// means that this replica must stop, since it would differ from the others if
-// it went on: the entry is damaged, or of a format that this version does not
-// read.
+// Apply executes the log entry with the given Raft index, which must be greater than the index of
+// the last applied entry. The caller must skip entries for which IsVoid returns true.
+// Outcome.Results is filled in only if results is true; followers do not need it.
+//
+// Every error wraps ErrHalt. It means that the entry is corrupt or has a format that this release
+// cannot read. The replica must then stop, because it would otherwise diverge from the others.
 func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, error) {
 	h, r, err := openEntry(entry)
 	if err != nil {
@@ -138,7 +168,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		m.outcome.Results = make([]Result, h.count)
 	}
 	res := &m.scratch.result
-	ahead := 0 // commands that were read ahead
+	ahead := 0 // the position at which to call readAhead again
 	for m.position = range h.count {
 		if m.position == ahead {
 			ahead += m.readAhead(h.count - ahead)
@@ -160,19 +190,19 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	return m.outcome, nil
 }
 
-// advanceClock moves the clock forward to an entry's stamp. An earlier stamp does
-// not change it, so the clock never runs back.
+// advanceClock moves the cluster clock forward to stamp. It ignores an earlier stamp, so that the
+// clock never goes backwards.
 func (m *Machine) advanceClock(stamp clock.Millis) { m.now = max(m.now, stamp) }
 
-// runNextCommand executes the next command. An error means that the entry cannot be read.
-// If the command is refused, that is in the Result.
+// runNextCommand decodes and executes the entry's next command. It returns an error only if the
+// entry is invalid. A refusal is reported in res.Err.
 func (m *Machine) runNextCommand(res *Result) error {
 	c := m.commands.command()
 	switch {
 	case c == nil:
 		return m.commands.err
 	case m.clusterID == "" && c.kind != KindBootstrap:
-		// Nothing precedes Genesis in a cluster's own log.
+		// A valid log begins with Bootstrap.
 		return ErrNotInitialized
 	}
 	return c.run(m, &m.commands, res)

@@ -22,7 +22,7 @@ type PolicyImage struct {
 	HeldAt clock.Millis
 	// Deleted is true if the policy was deleted, but some of its windows have not ended yet.
 	Deleted bool
-	// States is the id under which the policy's cells, meters or accounts are stored, or 0 if it
+	// States is the id under which the policy's rate states, meters or accounts are stored, or 0 if it
 	// has none.
 	States uint32
 	Guard  GuardImage

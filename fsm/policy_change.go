@@ -10,21 +10,23 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Policies replaces or adds the policies in Put and removes those named in
-// Delete, all or nothing.
+// Policies is the command that adds or replaces the policies in Put, and deletes the policies named
+// in Delete. The change is atomic.
 type Policies struct {
-	Put           []policy.Policy
-	Delete        []string
-	ExpectVersion uint64 // version of the policies for which the change was planned, else ErrVersion; 0 for any
-	// Local declares that the policies in Put are meant for this cluster alone. A region refuses to add
-	// or change a policy without it, with ErrRegion.
+	Put    []policy.Policy
+	Delete []string
+	// ExpectVersion is the policy version for which the change was planned. If the current version
+	// differs, the command is refused with ErrVersion. 0 matches any version.
+	ExpectVersion uint64
+	// Local declares that the policies in Put apply to this cluster only. Without it, a region
+	// refuses to add or change a policy, with ErrRegion.
 	Local bool
 }
 
 func (Policies) kind() Kind { return KindPolicies }
 
-// Validate reports the first field that is out of range. It cannot tell whether
-// the policies to delete exist, or whether there will be too many.
+// Validate reports the first field that is out of range. It cannot check whether the policies to
+// delete exist, or whether the cluster would have too many policies.
 func (c Policies) Validate() error {
 	if len(c.Put) > maxPolicyBatch {
 		return fieldError("put", fmt.Sprintf("%d of them", len(c.Put)), "at most %d", maxPolicyBatch)
@@ -65,14 +67,14 @@ func (r *reader) policies() Policies {
 
 var policiesCommand = allowAudited(newCommandSpec(KindPolicies, (*reader).policies, asCommand, (*Machine).applyPolicies))
 
-// applyPolicies executes a change of the policies.
+// applyPolicies executes a Policies command.
 //
-// A new limit holds for current windows from their next use on. If the cadence
-// changes, current windows are called in, see ledgerEngine.revokeWindows, and those of the new cadence
-// start when they have ended. A deleted policy refuses every request at once, and its
-// current windows are called in, too. Its name is kept until they have ended, so that
-// a new policy of the same name cannot grant again what is still out. Other changes
-// are made by each engine, see enact.
+// A new limit applies to each current window from the window's next use. If the cadence changes,
+// the current windows are revoked (see ledgerEngine.revokeWindows), and windows of the new cadence
+// start once they have ended. A deleted policy refuses all requests immediately, and its current
+// windows are revoked too. Its record stays until those windows have ended, so that a new policy
+// with the same name cannot grant the outstanding credits again. The engines handle all other
+// changes; see applyPolicyToEngines.
 func (m *Machine) applyPolicies(c Policies) Result {
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
@@ -86,7 +88,8 @@ func (m *Machine) applyPolicies(c Policies) Result {
 	return res
 }
 
-// changePolicies makes a change that was checked. inherited says that it comes from the parent.
+// changePolicies applies a change that has passed checkPolicies. inherited is true if the change
+// comes from this region's parent.
 func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	changed := len(m.outcome.ChangedPolicies)
 	revoked := make(map[uint32]bool)
@@ -116,7 +119,8 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	return Result{Version: m.policyVersion}
 }
 
-// checkPolicies returns an error if a part of the change cannot be made.
+// checkPolicies returns an error if any part of the change is invalid or would exceed the maximum
+// number of policies.
 func (m *Machine) checkPolicies(c Policies) error {
 	added := 0
 	names := make([]string, 0, len(c.Put)+len(c.Delete))
@@ -150,20 +154,20 @@ func (m *Machine) checkPolicies(c Policies) error {
 	return nil
 }
 
-// restartsWindows reports whether a change of a policy begins new windows at once.
+// restartsWindows reports whether a policy change starts a new sequence of windows from the time of
+// the change.
 func restartsWindows(before, after *policy.Policy) bool {
 	return before.Cadence != after.Cadence || (before.Kind == policy.Fair) != (after.Kind == policy.Fair) ||
 		before.Sharing.Reference != after.Sharing.Reference
 }
 
-// revokesWindows reports whether a change of a policy ends its current windows early: new ones begin at
-// once, or count on another budget.
+// revokesWindows reports whether a policy change revokes the current windows, because it restarts
+// the windows or makes the policy count against a different budget.
 func revokesWindows(before, after *policy.Policy) bool {
 	return restartsWindows(before, after) || before.Pool != after.Pool || (before.Kind == policy.Meter) != (after.Kind == policy.Meter)
 }
 
-// putPolicy adds or replaces one policy and reports whether that changed
-// anything.
+// putPolicy adds or replaces one policy, and reports whether anything changed.
 func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	p := m.policies.Edit([]byte(q.Name))
 	begins := p == nil || restartsWindows(&p.Policy, &q) || p.deleted
@@ -177,22 +181,25 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	}
 	before := p.Policy
 	if p.deleted {
-		before.Pool = "" // it left its pool when it was deleted, see tokenEngine.applyPolicy
+		// The policy already left its pool when it was deleted; see tokenEngine.applyPolicy.
+		before.Pool = ""
 	}
 	p.Policy, p.deleted, p.inherited, p.local = q, false, inherited, false
 	if err := m.preparePolicy(p); err != nil {
 		panic(fmt.Sprintf("fsm: policy %q was checked: %v", q.Name, err))
 	}
 	if begins {
-		m.startHold(p, m.settings.MaxLeaseTTL) // under whatever it was before the recovery
+		// The lost cluster may have leased credits under any cadence, so use the cluster-wide
+		// maximum lease TTL.
+		m.startHold(p, m.settings.MaxLeaseTTL)
 	}
 	m.applyPolicyToEngines(p, &before)
 	return true
 }
 
-// checkRules returns an error if, after a change, a rule for Envoy would name a policy that
-// cannot count requests, such as a concurrency limit. A rule may name a policy that does
-// not exist yet.
+// checkRules returns an error if, after the change, an Envoy rule would refer to a policy that
+// cannot count requests, such as a concurrency limit. A rule may refer to a policy that does not
+// exist yet.
 func (m *Machine) checkRules(c Policies) error {
 	changed := make(map[string]*policy.Policy, len(c.Put)+len(c.Delete)) // nil for a deleted policy
 	for _, name := range c.Delete {

@@ -11,11 +11,12 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// maxEnumLen bounds the names of strategies, modes, meters and algorithms.
+// maxEnumLen is the maximum length of the name of a strategy, mode, meter or algorithm.
 const maxEnumLen = 64 // bytes
 
-// appendPolicy writes every field, those that the kind does not use too, so that
-// equal policies are equal bytes. Doubles are written bit by bit.
+// appendPolicy appends the encoding of a policy. It includes the fields that the policy's kind does
+// not use, so that equal policies have equal encodings. Floating-point numbers are encoded as their
+// exact bits.
 func appendPolicy(b []byte, p *policy.Policy) []byte {
 	b = appendString(b, p.Name)
 	b = append(b, byte(p.Kind))
@@ -49,7 +50,8 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	return b
 }
 
-// Flags of a policy. The parts that they announce follow at its end, in this order.
+// Flags of an encoded policy. The optional fields that they indicate follow at the end of the
+// policy, in this order.
 const (
 	hasReference     = 1 << 0
 	hasRegionMinimum = 1 << 1

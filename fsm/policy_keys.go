@@ -9,22 +9,23 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Policies that do not count on ledgers have a state for each key, in the table of one
-// engine, and all of them have one id, policyState.statesID. When the policy is deleted or
-// counts in another way, they are of no use any more. The policy gets a new id, and the
-// records with the old one are orphans until the sweep removes them.
+// A policy that does not use ledgers keeps a state record for each key, in the table of one engine.
+// The table keys of all those records begin with the same ID, policyState.statesID. When the policy
+// is deleted or changes incompatibly, the records become useless. They are not deleted at once: the
+// policy drops the ID, and the records remain as orphans until the sweep removes them.
 
-// A stateRule says which policies have the states of their keys in an engine.
+// A stateRule says which policies keep their per-key state in a given table.
 type stateRule struct {
+	// has reports whether a policy keeps its per-key state in the table.
 	has func(*policy.Policy) bool
-	// compatible reports whether the states are still valid after a change of the
-	// policy. The policy has its states in this engine before and after the
-	// change.
+	// compatible reports whether the per-key state remains valid after a policy change. It is
+	// called only if has returns true for both before and after.
 	compatible func(before, after *policy.Policy) bool
 }
 
-// keyStateTable completes an engine whose records are the states of keys. expires
-// returns the instant from which a state has no effect any more.
+// keyStateTable completes the spec of a table whose records are per-key states, by adding the
+// counting of records and the handling of orphans. expires returns the time from which a record no
+// longer has any effect.
 func keyStateTable[V any](e tableSpec[V], rule stateRule, expires func(*V) clock.Millis) tableSpec[V] {
 	e.states = &rule
 	e.tally = func(c *counters, _ *V) { c.states++ }
@@ -51,8 +52,8 @@ func keyStateTable[V any](e tableSpec[V], rule stateRule, expires func(*V) clock
 	return e
 }
 
-// stateRuleOf returns the rule of the engine that has the states of a policy's keys, nil
-// if they have none.
+// stateRuleOf returns the rule of the table that holds a policy's per-key state, or nil if the
+// policy has no such state.
 func (m *Machine) stateRuleOf(p *policy.Policy) *stateRule {
 	for _, t := range m.tables {
 		if rule := t.tableHooks().states; rule != nil && rule.has(p) {
@@ -62,7 +63,8 @@ func (m *Machine) stateRuleOf(p *policy.Policy) *stateRule {
 	return nil
 }
 
-// updateKeyStates follows a change of a policy.
+// updateKeyStates drops a policy's per-key state if a change has invalidated it, and assigns a new
+// statesID if the policy needs one.
 func (m *Machine) updateKeyStates(p *policyState, before *policy.Policy) {
 	rule := m.stateRuleOf(&p.Policy)
 	if p.deleted || rule != m.stateRuleOf(before) || rule != nil && !rule.compatible(before, &p.Policy) {
@@ -73,7 +75,7 @@ func (m *Machine) updateKeyStates(p *policyState, before *policy.Policy) {
 	}
 }
 
-// dropStates forgets the states of a policy. Their records are swept.
+// dropStates turns a policy's per-key state records into orphans, which the sweep removes later.
 func (m *Machine) dropStates(p *policyState) {
 	if p.statesID == 0 {
 		return
@@ -90,7 +92,8 @@ func (m *Machine) dropStates(p *policyState) {
 	p.statesID, p.Counters.states = 0, 0
 }
 
-// forgetState counts a record less, of a policy or of none.
+// forgetState decrements the count of state records with the given ID, in the policy that owns the
+// ID or in m.orphans.
 func (m *Machine) forgetState(id uint32) {
 	if name, owned := m.names[id]; owned {
 		m.policies.Edit([]byte(name)).Counters.states--
@@ -102,7 +105,7 @@ func (m *Machine) forgetState(id uint32) {
 	}
 }
 
-// idKey reads a key and the id in front of it, which is a part of the key.
+// idKey reads a table key. It returns the whole key, and the ID in the key's first four bytes.
 func (l *loader) idKey(r *reader) (key []byte, id uint32) {
 	key = r.bytes(4 + MaxKeyLen)
 	if r.err == nil && len(key) < 4 {
@@ -114,8 +117,8 @@ func (l *loader) idKey(r *reader) (key []byte, id uint32) {
 	return key, binary.BigEndian.Uint32(key)
 }
 
-// checkState checks an id, and that it is the one in the key. States whose policy
-// is gone are good until they are swept.
+// checkState checks that a state record's ID matches its table key and the policy that owns the ID.
+// Orphaned records are valid until the sweep removes them.
 func (m *Machine) checkState(key string, id uint32, rule *stateRule) error {
 	switch {
 	case len(key) < 4 || string(m.tableKey(id, []byte(key[4:]))) != key:
@@ -133,12 +136,11 @@ func (m *Machine) checkState(key string, id uint32, rule *stateRule) error {
 	return nil
 }
 
-// checkOrphans checks how many states without a policy are counted, given the sums of all
-// ids.
+// checkOrphans checks m.orphans against sums, the record counts that were recomputed for each ID.
 func (m *Machine) checkOrphans(sums map[uint32]*counters) error {
 	var errs []error
 	ids := 0
-	for id, s := range sums { // any order: it is an error for each
+	for id, s := range sums { // map order affects only the order of the errors
 		if m.names[id] != "" {
 			continue
 		}
@@ -153,13 +155,14 @@ func (m *Machine) checkOrphans(sums map[uint32]*counters) error {
 	return errors.Join(errs...)
 }
 
-// tableKey builds the key of a budget in the scratch buffer.
+// tableKey returns the table key for one key of a policy: the 4-byte ID followed by the key. The
+// result is valid until the next call.
 func (m *Machine) tableKey(policyID uint32, key []byte) []byte {
 	setTableKey(&m.keyBuf, policyID, key)
 	return m.keyBuf
 }
 
-// setTableKey builds the key of a budget in a buffer.
+// setTableKey is like Machine.tableKey, but builds the table key in *b.
 func setTableKey(b *[]byte, policyID uint32, key []byte) {
 	if cap(*b) < 4+len(key) {
 		*b = make([]byte, 4+2*len(key))
@@ -169,12 +172,12 @@ func setTableKey(b *[]byte, policyID uint32, key []byte) {
 	copy((*b)[4:], key)
 }
 
-// newTableKey builds a key without the scratch buffer.
+// newTableKey is like Machine.tableKey, but allocates the result, so it is safe for concurrent use.
 func newTableKey(id uint32, key string) []byte {
 	return append(binary.BigEndian.AppendUint32(make([]byte, 0, 4+len(key)), id), key...)
 }
 
-// countKeyRecords returns how many keys of policies have a record.
+// countKeyRecords returns the number of records that count against Settings.MaxBudgets.
 func (m *Machine) countKeyRecords() (n int) {
 	for _, t := range m.keyedTables {
 		n += t.Len()
@@ -182,21 +185,24 @@ func (m *Machine) countKeyRecords() (n int) {
 	return n
 }
 
-// checkKeyCapacity returns an error that names the bound if the policy cannot have
-// one more key.
+// checkKeyCapacity returns an error that wraps ErrExhausted if one more key would exceed the
+// policy's maxKeys or Settings.MaxBudgets. It also counts the attempt in m.newKeys.
 func (m *Machine) checkKeyCapacity(p *policyState) error {
 	m.newKeys++
 	return m.checkKeyCapacityAfter(p, 0, 0)
 }
 
-// checkKeyCapacityAfter is checkKeyCapacity after other new keys: own of this policy, and all of any.
+// checkKeyCapacityAfter is like checkKeyCapacity, but assumes that other keys are added first: own
+// keys to this policy, and all keys in total. It does not change m.newKeys.
 func (m *Machine) checkKeyCapacityAfter(p *policyState, own, all int) error {
 	keys := p.Counters.keys + p.Counters.states
 	switch {
 	case p.Pool != "":
 		keys = m.tokens.poolKeys(p)
 	case p.Kind == policy.Fair || p.Kind == policy.Meter:
-		keys = p.Counters.states // tenants or meters, some of which have a ledger besides
+		// Count only the tenants or meters, because a key that also has a ledger must not count
+		// twice.
+		keys = p.Counters.states
 	}
 	keys += int64(own)
 	if keys >= int64(p.MaxKeys) {
@@ -205,7 +211,7 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, own, all int) error {
 	return m.checkMaxBudgets(m.countKeyRecords() + all)
 }
 
-// checkRecordCapacity returns an error if the cluster cannot have one more key of any policy.
+// checkRecordCapacity returns an error if one more record would exceed Settings.MaxBudgets.
 func (m *Machine) checkRecordCapacity() error { return m.checkMaxBudgets(m.countKeyRecords()) }
 
 func (m *Machine) checkMaxBudgets(n int) error {

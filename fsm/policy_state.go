@@ -10,34 +10,52 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A policyState is a policy with its counters.
+// A policyState is a policy together with its counters and its other replicated state.
 type policyState struct {
 	policy.Policy
-	// All ids differ, also those of different things.
-	id       uint32 // of its budgets; the policy of a name keeps it while any of them has a record
-	statesID uint32 // of its cells or meters; 0 if it has neither kind
-	// New windows begin at since or later, so that windows of a budget never
-	// overlap or begin at the same instant. It is when the cadence last changed
-	// or, if later, when the last forgotten window ended: a budget without a
-	// record may have had a window until then.
+	// id, statesID and guard.id come from one counter, so no two of them are equal, even across
+	// policies.
+	// id prefixes the table keys of the policy's budgets. A policy name keeps its id for as long as
+	// any of those budgets has a record.
+	id uint32
+	// statesID prefixes the table keys of the policy's per-key state records, such as rate states
+	// or meters. It is 0 if the policy has no such records.
+	statesID uint32
+	// notBefore is the earliest start of a new window, so that the windows of a budget never
+	// overlap or start at the same instant. It is the latest of three times: the last change of the
+	// cadence, the end of the last window that the sweep removed (a key without a record may have
+	// had a window until then), and the end of a recovery hold.
 	notBefore clock.Millis
-	heldAt    clock.Millis // until since nothing is given out, if that is later than now; see seal
-	past      pastPool
-	deleted   bool   // kept because windows with credits out are still running
-	guard     *guard // nil unless Guarded
-	Counters  counters
+	// heldAt is when the policy was last put on a recovery hold. While the cluster clock is earlier
+	// than notBefore, only windows that began before heldAt may grant credits; see isOnHold.
+	heldAt clock.Millis
+	// past is the token pool that the policy last left, if any.
+	past pastPool
+	// deleted is true if the policy was deleted. Its record stays while it still has windows with
+	// outstanding credits.
+	deleted  bool
+	guard    *guard // nil unless the policy is Guarded
+	Counters counters
 	policyTopology
 
-	// Made from the Policy.
-	hasLedgers         bool                // Policy.UsesLedger, and each key has one
-	servesLeases       bool                // Serves(policy.Lease)
-	adaptiveTier       *policy.Tier        // see LeaseResponse.Tier; never changed, since answers share it
-	rate               strategy.Strategy   // of cells, nil without
-	stateAfterRecovery strategy.State      // of a key without a cell, see wear
-	weights            *policy.WeightTable // of the tenants of a Fair policy
+	// The remaining fields are derived from Policy by Machine.preparePolicy.
+	// hasLedgers is true if each key counts against a ledger of its own: the policy uses ledgers
+	// and is not Fair.
+	hasLedgers bool
+	// servesLeases caches Serves(policy.Lease).
+	servesLeases bool
+	// adaptiveTier is the value for LeaseResponse.Tier. Responses share it, so it must never be
+	// modified.
+	adaptiveTier *policy.Tier
+	// rate is the strategy of a policy that the rate engine decides, and nil for other policies.
+	rate strategy.Strategy
+	// stateAfterRecovery is the rate state of a key that has no record; see setStateAfterRecovery.
+	stateAfterRecovery strategy.State
+	// weights holds the tenant weights of a Fair policy.
+	weights *policy.WeightTable
 }
 
-// policyTable keeps the policies, by name.
+// policyTable describes the table of policies, which is keyed by name.
 var policyTable = tableSpec[policyState]{
 	name: "policy", record: recordPolicy, shards: policyShards, clone: (*policyState).cloneGuard,
 	table:    func(s *state) **cow.Table[policyState] { return &s.policies },
@@ -48,8 +66,8 @@ var policyTable = tableSpec[policyState]{
 	hooks:    hooks{ignoredByIdle: true},
 }
 
-// preparePolicy computes the fields that are made from the policy. It fails only for
-// a policy that is not valid.
+// preparePolicy computes the fields of p that are derived from p.Policy. It fails only if the
+// policy is invalid.
 func (m *Machine) preparePolicy(p *policyState) error {
 	p.hasLedgers, p.servesLeases, p.adaptiveTier = p.UsesLedger() && p.Kind != policy.Fair, p.Serves(policy.Lease), nil
 	if p.Tier.Sizing != policy.FixedSizes {
@@ -69,14 +87,14 @@ func (m *Machine) preparePolicy(p *policyState) error {
 	return nil
 }
 
-// cloneGuard gives a copied policy a guard of its own.
+// cloneGuard turns a shallow copy of a policyState into a deep one, by cloning its guard.
 func (p *policyState) cloneGuard() {
 	if p.guard != nil {
 		p.guard = p.guard.clone()
 	}
 }
 
-// ids returns every id of the policy.
+// ids returns all IDs that the policy owns: id, and statesID and the guard's ID if it has them.
 func (p *policyState) ids() []uint32 {
 	ids := []uint32{p.id}
 	if p.statesID != 0 {
@@ -88,7 +106,7 @@ func (p *policyState) ids() []uint32 {
 	return ids
 }
 
-// newID hands out an id of something that a policy has.
+// newID returns an unused ID, and records that the named policy owns it.
 func (m *Machine) newID(name string) uint32 {
 	id := m.nextPolicy
 	m.nextPolicy++
@@ -96,7 +114,7 @@ func (m *Machine) newID(name string) uint32 {
 	return id
 }
 
-// owner returns the policy that has an id, for reading, or nil.
+// owner returns the policy that owns an ID, or nil. The caller must not modify the policy.
 func (m *Machine) owner(id uint32) *policyState {
 	name, owned := m.names[id]
 	if !owned {
@@ -105,7 +123,8 @@ func (m *Machine) owner(id uint32) *policyState {
 	return m.policies.Get([]byte(name))
 }
 
-// localPolicyForRead returns the policy of an operation that reads, for reading.
+// localPolicyForRead is like localPolicy, for read-only operations. The caller must not modify the
+// policy.
 func (m *Machine) localPolicyForRead(name string, op policy.Operation) (*policyState, error) {
 	p := m.policies.Get([]byte(name))
 	switch {
@@ -119,8 +138,9 @@ func (m *Machine) localPolicyForRead(name string, op policy.Operation) (*policyS
 	return p, nil
 }
 
-// policyFor returns the policy for an operation, for writing. It fails if there
-// is none with that name, or it does not serve the operation.
+// policyFor returns the named policy, for writing. It fails if the policy does not exist or does
+// not serve op. In a region, the policy may be inherited from the root, and the caller must handle
+// that case.
 func (m *Machine) policyFor(name []byte, op policy.Operation) (*policyState, error) {
 	p := m.policies.Edit(name)
 	switch {
@@ -132,8 +152,9 @@ func (m *Machine) policyFor(name []byte, op policy.Operation) (*policyState, err
 	return p, nil
 }
 
-// localPolicy is policyFor for a command that counts in this cluster alone. That must never happen
-// under a policy of the root: each region would admit the whole limit.
+// localPolicy is like policyFor, but returns ErrForward for a policy that is inherited from the
+// root. Use it for commands that count only in this cluster. Such a command must never run under an
+// inherited policy, because every region would then admit the whole limit.
 func (m *Machine) localPolicy(name []byte, op policy.Operation) (*policyState, error) {
 	p, err := m.policyFor(name, op)
 	if err == nil && p.inherited {
@@ -148,7 +169,7 @@ func unknownPolicy(name []byte) error {
 	return fmt.Errorf("policy: %q: %w", name, ErrUnknownPolicy)
 }
 
-// unsupportedError says that an operation is not for the policy's kind.
+// unsupportedError returns the error for an operation that the policy does not serve.
 func (p *policyState) unsupportedError(op policy.Operation) error {
 	return fmt.Errorf("policy: %q is of kind %v: %v is %w", p.Name, p.Kind, op, ErrUnsupported)
 }

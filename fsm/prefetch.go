@@ -2,8 +2,9 @@ package fsm
 
 import "github.com/tkcoord/tkcoord/fsm/internal/cow"
 
-// readAhead prefetches the records of the next commands, of which so many are left. It returns after how
-// many to call it again.
+// readAhead prefetches the records that the entry's next commands will need. left is the number of
+// commands that have not been executed yet. It returns how many commands to execute before calling
+// it again.
 func (m *Machine) readAhead(left int) (commands int) {
 	if left < 4 || m.countKeyRecords()+m.sessions.count()+m.idempotency.count() <= cow.PrefetchThreshold {
 		return left
@@ -22,7 +23,9 @@ func (m *Machine) readAhead(left int) (commands int) {
 	return max(commands, cow.PrefetchBatch/4)
 }
 
-// expectCommand reads one command, see command.expect.
+// expectCommand reads the next command and notes which records it will need (see
+// commandSpec.expect). It reports whether it read the whole command, so that reading ahead can
+// continue.
 func (m *Machine) expectCommand(r *reader) bool {
 	c := r.command()
 	return c != nil && c.expect != nil && c.expect(m, r)

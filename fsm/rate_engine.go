@@ -10,26 +10,25 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// rateEngine keeps the state of each key whose strategy does not count on a ledger, such as GCRA or
-// a token bucket. Package strategy has the algorithms.
+// rateEngine keeps the state of each key whose strategy does not use a ledger, such as GCRA or a
+// token bucket. Package strategy implements the algorithms.
 type rateEngine struct {
 	m *Machine // nil in a View
 
-	states *cow.Table[rateState] // by the id of the policy's states and key
+	states *cow.Table[rateState] // by policyState.statesID and key
 
-	initial strategy.State // scratch memory for the state of a key that has no cell yet
+	initial strategy.State // scratch memory for a key that has no record yet
 }
 
 func newRateEngine(m *Machine) rateEngine { return rateEngine{m: m} }
 
-// A rateState is what one key has used under a strategy without windows.
+// A rateState is the state of one key under a strategy that does not use a ledger.
 type rateState struct {
 	strategy.State
-	policy uint32 // id of the policy's states
+	policy uint32 // policyState.statesID
 }
 
-// rateTable counts rates of strategies that do not count in windows of a
-// ledger.
+// rateTable describes the table of rate states.
 var rateTable = keyStateTable(tableSpec[rateState]{
 	name: "cell", record: recordRateState, shards: budgetShards, clone: func(c *rateState) { c.State = c.Clone() },
 	table:  func(s *state) **cow.Table[rateState] { return &s.rates.states },
@@ -53,8 +52,9 @@ var rateTable = keyStateTable(tableSpec[rateState]{
 	owner: func(c *rateState) uint32 { return c.policy },
 	image: images[rateState](func(img *Image) []RateStateImage { return img.RateStates }),
 }, stateRule{
-	has:        func(p *policy.Policy) bool { return p.Rate.Name != "" },
-	compatible: func(before, after *policy.Policy) bool { return before.Rate.Name == after.Rate.Name }, // whatever the parameters
+	has: func(p *policy.Policy) bool { return p.Rate.Name != "" },
+	// The states stay valid if only the strategy's parameters change.
+	compatible: func(before, after *policy.Policy) bool { return before.Rate.Name == after.Rate.Name },
 }, func(c *rateState) clock.Millis { return clock.Millis(c.Expires()) })
 
 // preparePolicy builds the strategy of a policy from its parameters.
@@ -66,10 +66,10 @@ func (*rateEngine) preparePolicy(p *policyState) (err error) {
 	return err
 }
 
-// finder returns the finder for the keys of cells.
+// finder returns the table of rate states as a finder.
 func (e *rateEngine) finder() finder { return e.states }
 
-// charge charges a key by its cell.
+// charge implements Machine.charge for a strategy that does not use a ledger.
 func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) (err error) {
 	key := e.m.tableKey(p.statesID, k.key)
 	c := e.states.EditAt(k.at, key)
@@ -85,8 +85,8 @@ func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strate
 	return nil
 }
 
-// chargeNewKey charges a key without a cell. It makes a cell only if the request
-// is admitted.
+// chargeNewKey charges a key that has no record. It creates the record only if the request is
+// allowed.
 func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, key []byte, cost int64) (strategy.Decision, error) {
 	e.initial = strategy.State{}
 	if e.m.now < clock.Millis(p.stateAfterRecovery.Expires()) {
@@ -105,7 +105,8 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, key []byte, cos
 	return d, nil
 }
 
-// consume charges a key under a strategy that does not count on a ledger.
+// consume executes one part of a Consume for a strategy that does not use a ledger. It charges the
+// cost even if the decision is a denial.
 func (e *rateEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, error) {
 	now := int64(e.m.now)
 	if cost == 0 {
@@ -140,7 +141,7 @@ func (e *rateEngine) stateOf(p *policyState, key string) *strategy.State {
 	return &p.stateAfterRecovery
 }
 
-// testPart implements Machine.testPart for a strategy without windows.
+// testPart implements Machine.testPart for a strategy that does not use a ledger.
 func (e *rateEngine) testPart(x *stackPart) {
 	p := x.policy
 	s := &p.stateAfterRecovery
@@ -151,15 +152,15 @@ func (e *rateEngine) testPart(x *stackPart) {
 	x.Allowed, x.RetryAfter = p.rate.Test(s, int64(e.m.now), strategy.Cost(x.cost)).Allowed, 0
 }
 
-// A RateKeyState is one key of a strategy without windows. From Expires on it has
-// the same effect as a key that was never used.
+// A RateKeyState describes one key in the rate engine, for tests and tools. From Expires on, the
+// key behaves like a key that was never used.
 type RateKeyState struct {
-	Policy, Key string // Policy is "" if it is gone
+	// Policy is "" if the record is an orphan
+	Policy, Key string
 	Expires     clock.Millis
 }
 
-// RateKeys calls f for each cell, in the order of the snapshot, until f returns
-// false.
+// RateKeys calls f for each key in the rate engine, in snapshot order, until f returns false.
 func (v *View) RateKeys(f func(RateKeyState) bool) {
 	names := v.policyNames()
 	for k, c := range v.rates.states.Sorted() {

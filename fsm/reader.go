@@ -9,17 +9,19 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A reader takes values off the front of a buffer. After the first failure it
-// yields zeros; err says what failed.
+// A reader decodes values from the front of a buffer. After the first failure, err holds the cause
+// and all reads return zero values.
 type reader struct {
 	buf    []byte
-	format Format // of the entry or the snapshot
+	format Format // the format of the entry or snapshot
 	err    error
 
-	commands *[256]commandSpec // by kind; nil in a snapshot
-	inner    *reader           // of the command in a Once, used again
+	commands *[256]commandSpec // specs by Kind; nil when reading a snapshot
+	// inner is reused to read the command inside each Idempotent.
+	inner *reader
 }
 
+// fail records that the data is corrupt, unless an earlier error is already recorded.
 func (r *reader) fail(what string) {
 	if r.err == nil {
 		r.err = fmt.Errorf("%w: %s", errCorrupt, what)
@@ -27,7 +29,7 @@ func (r *reader) fail(what string) {
 	r.buf = nil
 }
 
-// failOn fails with err unless it is nil.
+// failOn puts the reader into the failed state if err is not nil.
 func (r *reader) failOn(err error) {
 	if err != nil && r.err == nil {
 		r.err, r.buf = err, nil
@@ -55,7 +57,7 @@ func (r *reader) u64() uint64 {
 }
 
 func (r *reader) uvarint() uint64 {
-	if len(r.buf) > 0 && r.buf[0] < 0x80 { // most numbers are small
+	if len(r.buf) > 0 && r.buf[0] < 0x80 { // fast path for one byte
 		v := r.buf[0]
 		r.buf = r.buf[1:]
 		return uint64(v)
@@ -79,7 +81,7 @@ func (r *reader) varint() int64 {
 	return v
 }
 
-// count reads a number that is at most limit.
+// count reads a uvarint, and fails if it is greater than limit.
 func (r *reader) count(limit uint64) uint64 {
 	if b := r.buf; len(b) > 0 && uint64(b[0]) <= min(limit, 0x7f) {
 		r.buf = r.buf[1:]
@@ -105,9 +107,10 @@ func (r *reader) millis() clock.Millis { return clock.Millis(r.count(uint64(cloc
 
 func (r *reader) int() int { return int(r.count(math.MaxInt64)) }
 
-// bytes returns a piece of the buffer itself.
+// bytes reads a length-prefixed byte string of at most limit bytes. The result points into the
+// buffer.
 func (r *reader) bytes(limit int) []byte {
-	if b := r.buf; len(b) > 0 && int(b[0]) <= min(limit, len(b)-1, 0x7f) { // most pieces are short
+	if b := r.buf; len(b) > 0 && int(b[0]) <= min(limit, len(b)-1, 0x7f) { // fast path for a one-byte length
 		r.buf = r.buf[1+b[0]:]
 		return b[1 : 1+b[0]]
 	}
@@ -121,7 +124,8 @@ func (r *reader) bytes(limit int) []byte {
 	return v
 }
 
-// fixed returns n bytes of the buffer itself, nil if there are fewer.
+// fixed reads n bytes, or fails and returns nil if fewer are left. The result points into the
+// buffer.
 func (r *reader) fixed(n int) []byte {
 	if n > len(r.buf) {
 		r.fail("it ends early")

@@ -10,41 +10,49 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// Recover makes a new cluster from an older state of a lost cluster. That state comes from a backup or
-// a surviving node. What the lost cluster granted after that state is forgotten, and edges may still
-// spend it. So nothing is given out that could be in use: see seal, and docs/decisions/recovery.md.
+// Recover is the command that creates a new cluster from an older state of a lost cluster, taken
+// from a backup or a surviving node. That state lacks the grants that the lost cluster made later,
+// and edges may still be spending those credits. The new cluster therefore puts each policy on a
+// recovery hold, and grants nothing that could still be in use. See recover_hold.go and
+// docs/decisions/recovery.md.
 //
-// A tool executes it on a restored machine, and writes the result as the snapshot from
-// which the new cluster begins. No node of the lost cluster may run any more.
+// An offline tool applies the command to a restored machine, and writes the result as the new
+// cluster's first snapshot. All nodes of the lost cluster must have been stopped.
 //
-//	m, err := fsm.Restore(backup)               // then apply the entries that a surviving log has
+//	m, err := fsm.Restore(backup)           // then apply the entries of a surviving log
 //	c := fsm.Recover{Generation: m.NextGeneration(wall), To: wall, Learn: learn}
-//	index, entry := m.RecoveryEntry(c)          // panics unless c.Validate() is nil
-//	out, err := m.Apply(index, entry, true)     // out.Results[0].Err is why it was refused
-//	for _, r := range m.Reopens() { ... }       // for the operator
-//	m.Freeze().WriteTo(snapshot)                // the raft snapshot at index
+//	index, entry := m.RecoveryEntry(c)      // panics unless c.Validate() is nil
+//	out, err := m.Apply(index, entry, true) // a refusal is in out.Results[0].Err
+//	for _, r := range m.Reopens() { ... }   // show these to the operator
+//	m.Freeze().WriteTo(snapshot)            // the Raft snapshot at index
 //
-// wall is the wall clock in Unix ms. It may be before m.Now(): that is how a cluster
-// clock that ran ahead is put right. If it is so by mistake, the lost cluster may have
-// opened a window that the new one opens again, so show both to the operator.
+// wall is the wall clock in Unix ms. It may be earlier than m.Now(), which corrects a cluster clock
+// that ran ahead. If the wall clock is wrong instead, the new cluster may reopen a window that the
+// lost cluster had already opened, so the tool should show both times to the operator.
 type Recover struct {
-	// Generation tells the new cluster from all that had this id before. It must be
-	// larger than that of the state, and differ between two recoveries of one backup:
-	// see NextGeneration.
+	// Generation distinguishes the new cluster from all earlier clusters with the same ID. It must
+	// be greater than the generation of the restored state, and must differ between two recoveries
+	// from the same backup. Use NextGeneration to choose it.
 	Generation uint64
-	To         clock.Millis // where the cluster clock begins anew; it may be earlier than before
-	// Learn reopens budgets after one longest lease, and not with their next window. What
-	// edges report by then counts as used, and what the old state knew. The rest of a
-	// limit may have been used by edges that were not heard, see Reopening.MaxUnreported.
-	Learn     bool
-	AuditNote AuditNote // who recovers it, for the audit record; zero for none
+	// To is the new value of the cluster clock. It may be earlier than the clock of the restored
+	// state.
+	To clock.Millis
+	// Learn reopens budgets after one maximum lease TTL, instead of at their next window. The usage
+	// in the restored state and the usage that edges report in the meantime count against the
+	// limit. Edges that do not report may have used the rest of the limit; see
+	// Reopening.MaxUnreported.
+	Learn bool
+	// AuditNote says who recovered the cluster. If it is zero, no audit record is written.
+	AuditNote AuditNote
 }
 
-// MaxGeneration bounds generations, which are Unix ms: it is in the year 3084.
+// MaxGeneration is the largest generation. Generations are Unix times in ms, and this one is in the
+// year 3084.
 const MaxGeneration = 1 << 45
 
-// ErrGeneration: the cluster was recovered, and this is not its generation. Either the
-// caller knows it from before, or this node runs the cluster that was given up.
+// ErrGeneration means that a request's generation differs from the cluster's. Either the caller has
+// not yet learned of a recovery, or this node still belongs to the cluster that the recovery
+// replaced.
 var ErrGeneration = errors.New("the cluster was recovered in between")
 
 func (Recover) kind() Kind { return KindRecover }
@@ -70,25 +78,27 @@ func (c Recover) append(b []byte) []byte {
 	return appendAuditNote(appendBool(b, c.Learn), &c.AuditNote)
 }
 
-// Generation returns a number that grows with each recovery. It is 0 before Genesis, and 1 until the
-// first recovery.
+// Generation returns the cluster's generation, which increases with each recovery. It is 0 before
+// Bootstrap, and 1 until the first recovery.
 func (m *Machine) Generation() uint64 { return m.recovery.Generation }
 
-// Recovery returns what the machine knows of its last recovery.
+// Recovery describes the cluster's last recovery.
 func (m *Machine) Recovery() Recovery { return m.recovery }
 
-// Generation returns that of the view, see Machine.Generation.
+// Generation is like Machine.Generation, for the view.
 func (v *View) Generation() uint64 { return v.recovery.Generation }
 
-// NextGeneration returns the generation for a recovery at a wall clock.
+// NextGeneration returns the generation to use for a recovery at the given wall-clock time, in Unix
+// ms.
 func (m *Machine) NextGeneration(wall clock.Millis) uint64 {
 	return max(m.recovery.Generation+1, uint64(max(0, wall)))
 }
 
-// RecoveryEntry returns the entry that recovers the machine, and at which index it belongs.
-// That is above each index of the lost cluster, so that fencing tokens and sessions go on
-// growing. A generation is a time in Unix ms. The index is at least 16 times the milliseconds from 2024
-// to that time. No cluster writes entries that fast.
+// RecoveryEntry returns the log entry for c, and the Raft index at which to apply it. The index is
+// higher than any index that the lost cluster can have reached, so that fencing tokens and session
+// IDs keep increasing. To ensure that, the index is at least 16 times the number of milliseconds
+// from the start of 2024 to c.Generation, which is a Unix time in ms. No cluster writes 16 entries
+// per millisecond.
 func (m *Machine) RecoveryEntry(c Recover) (index uint64, entry []byte) {
 	const from2024 = 1_704_067_200_000
 	b := Batch{Format: m.clusterVersion}
@@ -97,27 +107,36 @@ func (m *Machine) RecoveryEntry(c Recover) (index uint64, entry []byte) {
 	if c.Generation > from2024 {
 		index = max(index, (c.Generation-from2024)*16)
 	}
-	return index, b.Finish(m.now, 1) // NB: not at To, which would end slots as if they had been held until then
+	// NB: Do not stamp the entry with c.To. That would expire the slots as if they had been held
+	// until then.
+	return index, b.Finish(m.now, 1)
 }
 
-// A Reopening says from when a policy gives anything out after a recovery.
+// A Reopening says when a policy starts to admit requests again after a recovery.
 type Reopening struct {
 	Policy string
-	At     clock.Millis // on the cluster clock; not after View.Now if it serves already
-	// MaxUnreported is what edges may have used of each key beyond what is counted, if they do
-	// not report it until At. It is 0 unless the recovery learns.
+	// At is on the cluster clock. If it is not later than Machine.Now, the policy already admits
+	// requests.
+	At clock.Millis
+	// MaxUnreported is the most credits per key that edges may have used without being counted, if
+	// they do not report their usage before At. It is 0 unless Recover.Learn was set.
 	MaxUnreported escrow.Credits
 }
 
-// A Recovery is what the machine knows of its last recovery.
+// A Recovery describes a cluster's last recovery.
 type Recovery struct {
 	Generation uint64
 	Learn      bool
-	At         clock.Millis // where the clock began anew; 0 if the cluster was never recovered
-	// Began is At, moved by each step of the clock. So now − Began is the time that has
-	// passed since then, and a lease that was out is over when that is longer.
-	Began       clock.Millis
-	FirstHolder escrow.HolderID // the first of this generation
+	// At is the time at which the recovery restarted the cluster clock, or 0 if the cluster was
+	// never recovered.
+	At clock.Millis
+	// Began is At plus the length of every later clock step, so that now − Began is the time that
+	// has really elapsed since the recovery. A lease from the lost cluster has expired once that
+	// time exceeds its TTL.
+	Began clock.Millis
+	// FirstHolder is the first holder ID of this generation. Lower IDs belong to earlier
+	// generations.
+	FirstHolder escrow.HolderID
 }
 
 func (s *state) appendRecovery(b []byte) []byte {
@@ -139,8 +158,10 @@ func (r *reader) recovery() Recovery {
 	}
 }
 
-// applyRecover begins a new generation. All that belongs to edges, requests and slots of the
-// old one is dropped: it is sealed anyway, and its instants are of another clock.
+// applyRecover starts a new generation. It keeps the policies and the audit log, and drops the
+// sessions, slots, stored responses and other per-key records. The recovery hold makes those
+// records unnecessary, and their times refer to the old cluster clock. The ledger and token engines
+// then carry over the usage that a learning recovery needs.
 func (m *Machine) applyRecover(c Recover) Result {
 	if c.Generation <= m.recovery.Generation {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}
@@ -179,15 +200,19 @@ func (m *Machine) applyRecover(c Recover) Result {
 	return Result{}
 }
 
-// recoveredVersions is by how much a recovery raises the version of the policies. Changes
-// may have been forgotten, so a plan that was made before must not fit afterwards.
+// recoveredVersions is added to the policy version in a recovery. The recovered state may lack
+// recent policy changes, so a change that was planned against the lost cluster must not match the
+// version afterwards.
 const recoveredVersions = 1000
 
-// A GenerationError refuses an exchange of another generation. The edge then reports its
-// last totals, if this cluster is newer, and starts over. It wraps ErrGeneration.
+// A GenerationError refuses an exchange from another generation. If the cluster's generation is the
+// newer one, the edge reports its final totals and starts a new session. The error wraps
+// ErrGeneration.
 type GenerationError struct {
 	Got, Current uint64
-	Learns       bool // what the exchange says is counted
+	// Learns is true if the edge's generation is the older one, so that the cluster records the
+	// usage in the refused exchange.
+	Learns bool
 }
 
 func (e *GenerationError) Error() string {
@@ -196,8 +221,8 @@ func (e *GenerationError) Error() string {
 
 func (e *GenerationError) Unwrap() error { return ErrGeneration }
 
-// CheckGeneration returns an error if the generation that an edge sent differs from the cluster's. 0 means
-// unknown, and is accepted.
+// CheckGeneration returns an error if the generation that an edge sent differs from the cluster's.
+// 0 means unknown, and is accepted.
 func (r *Recovery) CheckGeneration(generation uint64) *GenerationError {
 	if generation == 0 || r.Generation == 0 || generation == r.Generation {
 		return nil

@@ -11,24 +11,28 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// After a recovery nobody knows what the lost cluster gave out last. So each policy is
-// sealed until nothing of that can be in use, for all keys, known or not:
+// A recovered cluster does not know the latest grants of the lost cluster. It therefore puts each
+// policy on a recovery hold, for all keys, until none of those grants can still be in use:
 //
-//   - Budgets that count in windows are sealed until the window of the recovery has ended,
-//     and until all leases have. That is at most the longest lease of the policy.
-//   - Slots are sealed for SlotTTL, and for MaxTicketTTL where there are permits and shares, too.
-//   - Rates without windows have no holders. They begin as if all of them had been used up
-//     at the recovery, see worn.
+//   - A budget that counts in windows is held until the window that contains the recovery has
+//     ended, and until all leases have expired, which takes at most the policy's maximum lease TTL.
+//     With Recover.Learn, only the second condition applies, unless the budget is shared.
+//   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
+//     maximum TTL.
+//   - A strategy without windows has no holders, so it needs no hold. Every key starts as if it had
+//     been exhausted at the time of the recovery; see setStateAfterRecovery.
 //
-// A sealed policy answers like one whose window is used up.
+// A policy on hold responds as if its window were exhausted.
 
-// isOnHold reports whether a key gets nothing now. b is its ledger, nil if it has none. A
-// window that began before the seal still runs: it is of this generation.
+// isOnHold reports whether a recovery hold blocks a key at now. b is the key's budget, or nil if it
+// has none. A window that began before the hold is not blocked, because it was opened in the
+// current generation.
 func (p *policyState) isOnHold(b *budget, now clock.Millis) bool {
 	return now < p.notBefore && (b == nil || now >= b.Window().End || b.Window().Start >= p.heldAt)
 }
 
-// resetAfterRecovery gives a policy what it has after a recovery. No key has a record.
+// resetAfterRecovery resets a policy's record counts and guard, and starts its recovery hold. The
+// recovery has already dropped the records of all keys.
 func (m *Machine) resetAfterRecovery(p *policyState) {
 	c := &p.Counters
 	c.keys, c.states, c.capacity, c.outstanding, c.used = 0, 0, sum128{}, sum128{}, sum128{}
@@ -38,11 +42,12 @@ func (m *Machine) resetAfterRecovery(p *policyState) {
 	m.setStateAfterRecovery(p)
 }
 
-// sharesBudget reports whether keys or policies draw on one budget.
+// sharesBudget reports whether the policy's budget is shared among tenants, or with other policies
+// in a pool.
 func (p *policyState) sharesBudget() bool { return p.Pool != "" || p.Kind == policy.Fair }
 
-// maxSpendTime returns for how long credits of a window may be spent after they were granted
-// or renewed.
+// maxSpendTime returns how long credits of the policy may be spent after they were granted or
+// renewed.
 func (p *policyState) maxSpendTime(s Settings) clock.Millis {
 	if p.Cadence.Kind == escrow.Fixed {
 		return min(p.maxLeaseTTL(s), p.Cadence.Period)
@@ -50,8 +55,9 @@ func (p *policyState) maxSpendTime(s Settings) clock.Millis {
 	return p.maxLeaseTTL(s)
 }
 
-// startHold closes a policy until nothing can be in use that the lost cluster gave out under it,
-// in leases of up to longest. That may have been long ago.
+// startHold puts a policy on hold until nothing that the lost cluster granted under it can still be
+// in use, assuming leases with a TTL of at most maxTTL. It does nothing if the cluster was never
+// recovered, or if that time has already passed.
 func (m *Machine) startHold(p *policyState, maxTTL clock.Millis) {
 	if m.recovery.At == 0 {
 		return
@@ -61,10 +67,16 @@ func (m *Machine) startHold(p *policyState, maxTTL clock.Millis) {
 	}
 }
 
+// holdEnd returns the time from which nothing that the lost cluster granted under p can be in use,
+// assuming leases with a TTL of at most maxTTL. It returns 0 if the policy needs no hold.
 func (m *Machine) holdEnd(p *policyState, longest clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
-	if (p.hasLedgers || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited { // the root still counts what a lost region had
-		if !r.Learn || p.sharesBudget() { // nobody reports what meters have counted
+	if (p.hasLedgers || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited {
+		// An inherited policy needs no hold, because the root still counts the credits that it
+		// granted to the lost region.
+		if !r.Learn || p.sharesBudget() {
+			// A shared budget waits for its next window even with Learn, because its usage cannot
+			// be rebuilt from the edges' reports.
 			until = p.Cadence.At(r.At).End
 		}
 		if p.servesLeases {
@@ -81,8 +93,9 @@ func (m *Machine) holdEnd(p *policyState, longest clock.Millis) clock.Millis {
 	return until
 }
 
-// setStateAfterRecovery makes the state of a key that has no record: worn, if the cluster was recovered and
-// the policy has a rate without windows.
+// setStateAfterRecovery sets the rate state of keys that have no record. In a recovered cluster,
+// that is the state of a key that was exhausted at the time of the recovery. Otherwise it is the
+// zero state.
 func (m *Machine) setStateAfterRecovery(p *policyState) {
 	p.stateAfterRecovery = strategy.State{}
 	if p.rate != nil && m.recovery.At > 0 {
@@ -90,8 +103,9 @@ func (m *Machine) setStateAfterRecovery(p *policyState) {
 	}
 }
 
-// extendHolds keeps a seal for as long as leases may still be in use when the clock steps. They
-// may be older than the cadence.
+// extendHolds extends the recovery holds when the cluster clock steps from before to now, so that
+// they still outlast the lost cluster's leases. It uses the cluster-wide maximum TTLs, because
+// those leases may belong to an earlier cadence.
 func (m *Machine) extendHolds(before, now clock.Millis) {
 	if m.recovery.At == 0 {
 		return
@@ -102,9 +116,10 @@ func (m *Machine) extendHolds(before, now clock.Millis) {
 	})
 }
 
-// learningWindow returns the window in which reports about the lost cluster count: that of the
-// recovery, if it lasts longer than all leases do. open is false if there is none, or it
-// has ended. What policies share is not kept, and opens with the next window.
+// learningWindow returns the window in which usage from the lost cluster is counted: from the
+// recovery to the end of the policy's window at that time. open is false if that window has ended,
+// if it ends before the lost cluster's leases expire, or if the policy cannot learn usage. In
+// particular, a shared budget cannot, and reopens with its next window.
 func (m *Machine) learningWindow(p *policyState) (w escrow.Window, open bool) {
 	r := &m.recovery
 	if r.At == 0 || p == nil || p.deleted || p.inherited || !p.hasLedgers && p.Kind != policy.Meter || p.sharesBudget() {
@@ -118,8 +133,9 @@ func (m *Machine) learningWindow(p *policyState) (w escrow.Window, open bool) {
 	return w, max(m.now, leases) < w.End
 }
 
-// Reopens returns when each policy begins to admit requests again after a recovery, sorted by policy
-// name. Policies without windows and slots do so at once, a little at first.
+// Reopens returns when each policy starts to admit requests again after a recovery, sorted by
+// policy name. A policy that has neither windows nor slots reopens immediately, and its keys
+// replenish from empty.
 func (m *Machine) Reopens() []Reopening {
 	var all []Reopening
 	for _, p := range m.policies.Sorted() {

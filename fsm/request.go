@@ -8,15 +8,15 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Commands for calls of the public contract. Unlike an Exchange they have no
-// sequence numbers: each is executed as often as it is in the log, unless it is in a
-// Once.
+// This file has helpers for the commands that serve the ThrottleKit contract. Unlike an Exchange,
+// those commands have no sequence numbers: each one is executed as often as it appears in the log,
+// unless it is wrapped in an Idempotent.
 
-// Bounds of these commands.
+// Size limits for the commands that serve the ThrottleKit contract.
 const (
 	MaxCheckKeys  = 4096
-	MaxLeaseIDs   = 4096 // of one Heartbeat
-	MaxLeaseIDLen = 64   // bytes; longer ones are unknown
+	MaxLeaseIDs   = 4096 // in one Heartbeat
+	MaxLeaseIDLen = 64   // bytes; no valid lease ID is longer
 )
 
 func validateRequest(name, key, field string, amount int64) error {
@@ -29,8 +29,8 @@ func validateRequest(name, key, field string, amount int64) error {
 	return checkAmount(field, amount)
 }
 
-// checkPolicyName checks only the length. For a name that no policy can have
-// the contract wants the answer "unknown policy".
+// checkPolicyName checks only the length of the name, because the ThrottleKit contract requires the
+// error "unknown policy" for other invalid names.
 func checkPolicyName(name string) error {
 	if len(name) > policy.MaxNameLen {
 		return fieldError("policy", abbreviate(name), "the name of a policy, at most %d bytes", policy.MaxNameLen)
@@ -38,7 +38,8 @@ func checkPolicyName(name string) error {
 	return nil
 }
 
-// checkKey checks only the length. The empty key is allowed in the contract.
+// checkKey checks the length and the encoding of a key. The ThrottleKit contract allows an empty
+// key.
 func checkKey(field, key string) error {
 	if len(key) > MaxKeyLen || !utf8.ValidString(key) {
 		return fieldError(field, abbreviate(key), "at most %d bytes of valid UTF-8", MaxKeyLen)
@@ -68,7 +69,7 @@ func appendAmount(b []byte, name, key string, n int64) []byte {
 
 func (r *reader) key() []byte { return r.bytes(MaxKeyLen) }
 
-// amount reads the number of a Reserve or a Debit.
+// amount reads a cost or a number of credits in [1, strategy.MaxCost].
 func (r *reader) amount() int64 {
 	n := int64(r.count(strategy.MaxCost))
 	if n < 1 {
@@ -77,7 +78,7 @@ func (r *reader) amount() int64 {
 	return n
 }
 
-// An amountView is a Reserve or a Debit whose strings lie in the entry.
+// An amountView is a decoded Reserve, Debit or Part. policy and key point into the entry.
 type amountView struct {
 	policy, key []byte
 	n           int64

@@ -9,107 +9,137 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Errors of a single command or ask. It changed nothing.
+// Errors that refuse a single command or lease request. The refused operation has no effect.
 var (
 	ErrAlreadyInitialized = errors.New("the cluster exists already")
 	ErrUnknownPolicy      = errors.New("unknown policy")
 	ErrVersion            = errors.New("the policies changed since the plan was made")
 	ErrExhausted          = errors.New("a bound is reached")
 	ErrFutureWindow       = errors.New("the window has not begun")
-	// ErrSession: the session has ended, because another process uses the same
-	// edge_id or the edge was silent for too long. The edge holds nothing any
-	// more.
+	// ErrSession means that the edge's session has ended, because another process uses the same
+	// edge_id or the edge was idle for too long. The edge no longer holds any credits.
 	ErrSession = errors.New("session is not current")
-	// ErrReplaced: another process with the same edge_id has replaced this one,
-	// for good.
+	// ErrReplaced means that another process with the same edge_id has permanently replaced this
+	// incarnation.
 	ErrReplaced = errors.New("another process has this edge_id")
-	// ErrUnsupported: the policy exists and does not serve this operation.
+	// ErrUnsupported means that the policy exists but does not serve the operation.
 	ErrUnsupported = errors.New("not for this kind of policy")
-	// ErrOtherRequest: the id of a Once was used for another command.
+	// ErrOtherRequest means that an idempotency key was already used for a different command.
 	ErrOtherRequest = errors.New("this idempotency key was used for another request")
 )
 
-// ErrNotInitialized halts a replica: the log does not begin with Genesis.
+// ErrNotInitialized means that the cluster has not been bootstrapped. Apply halts with it if the
+// log does not begin with a Bootstrap.
 var ErrNotInitialized = errors.New("the cluster has not been formed yet")
 
-// ErrHalt is wrapped by every error of Apply: this replica must stop, since it
-// would differ from the others if it went on.
+// ErrHalt is wrapped by every error that Apply returns. The replica must stop, because it would
+// otherwise diverge from the others.
 var ErrHalt = errors.New("state machine halted")
 
-// A Result is the answer to one command.
+// A Result is the response to one command. Which fields are set depends on the command.
 type Result struct {
-	Err     error           // why the whole command was refused
-	Session escrow.HolderID // Exchange
-	Leases  []LeaseResponse // Exchange: one for each ask
-	Shares  []ShareResponse // Exchange: one for each use
-	Version uint64          // Policies: the version now in force
+	// Err is not nil if the whole command was refused.
+	Err error
+	// Session is the edge's session, for an Exchange.
+	Session escrow.HolderID
+	// Leases has one response for each element of Exchange.Leases.
+	Leases []LeaseResponse
+	// Shares has one response for each element of Exchange.ConcurrencyReports.
+	Shares []ShareResponse
+	// Version is the policy version after a Policies command.
+	Version uint64
 
-	Decisions []strategy.Decision // Check: one for each key. Stack: for each part. Debit: one
-	// KeyErrs of a Check has an error for each key that was refused because there
-	// was no room for it, and nil for the others. The errors wrap ErrExhausted.
-	// Such a key has a zero decision, and nothing was counted. KeyErrs is nil if
-	// no key was refused.
+	// Decisions has one element for each key of a Check, one for each part of a Stack or a Consume,
+	// and one for a Debit.
+	Decisions []strategy.Decision
+	// KeyErrs is nil, or has one element for each decision. An element wraps ErrExhausted if its
+	// key was refused because the maximum number of keys was reached, and is nil otherwise. A
+	// refused key has a zero decision, and was not charged.
 	KeyErrs []error
 	ResultDetails
 
-	First *FirstExecution // Once: not nil if this repeats the answer to an earlier entry
+	// First is not nil if this Result replays the stored response to an earlier Idempotent.
+	First *FirstExecution
 }
 
-// An LeaseResponse is the answer to one ask. If Err is not nil, the other fields are
-// zero and nothing changed.
+// A LeaseResponse is the response to one LeaseRequest. If Err is not nil, the other fields are zero
+// and nothing was granted.
 type LeaseResponse struct {
-	Err        error
-	Window     escrow.Window
-	Granted    escrow.Credits // the edge's total in that window
-	TTL        clock.Millis
-	Limit      escrow.Credits // the policy's
-	Left       escrow.Credits // what can still be granted
-	Length     clock.Millis   // of the window by its policy, 0 for calendar windows
-	RetryAfter clock.Millis   // ms after which to ask again; 0 if need was met
-	Outlook    escrow.Outlook // what all edges expect
-	Tier       *policy.Tier   // of a policy that says how edges learn the sizes of their batches, else nil; read only
-	// TenantShare is that of a tenant by its weight, or what it has if that is more. Headroom is what can still be
-	// granted of it. Both are 0 unless the policy is Fair.
+	Err    error
+	Window escrow.Window
+	// Granted is the total number of credits granted to the edge in Window.
+	Granted escrow.Credits
+	// TTL is how long the edge may spend its credits, in ms on the cluster clock.
+	TTL clock.Millis
+	// Limit is the policy's limit.
+	Limit escrow.Credits
+	// Left is how many credits of the window can still be granted.
+	Left escrow.Credits
+	// Length is the policy's window length in ms, or 0 for calendar windows.
+	Length clock.Millis
+	// RetryAfter is how many ms the edge should wait before its next request, or 0 if its need was
+	// met.
+	RetryAfter clock.Millis
+	// Outlook summarizes the demand that all holders of the budget expect.
+	Outlook escrow.Outlook
+	// Tier is the policy's tier if the policy makes edges adapt their batch sizes, and nil
+	// otherwise. It must not be modified.
+	Tier *policy.Tier
+	// TenantShare is the tenant's weighted share of the budget, or the credits that the tenant
+	// already has if that is more. Headroom is how much of TenantShare can still be granted. Both
+	// are 0 unless the policy is Fair.
 	TenantShare, Headroom escrow.Credits
 
-	// In a region, about a budget of the root: Clock is the root's, by which Window is counted. Rest is
-	// ErrPending or ErrParentUnreachable if need was not met and the parent may have more; Retry is 0 then.
+	// RootClock and ParentErr are set only by a region, for a budget that the root owns. RootClock
+	// is the time on the root's clock, to which Window refers. ParentErr is ErrPending or
+	// ErrParentUnreachable if the edge's need was not met but the parent may have more credits.
+	// RetryAfter is 0 in that case.
 	RootClock clock.Millis
 	ParentErr error
 }
 
 // An Outcome is the result of one log entry.
 type Outcome struct {
-	Index   uint64
-	Now     clock.Millis // the clock after the entry
-	Results []Result     // by position in the batch; nil unless asked for
-	// For subscribers: names of policies that changed, whether the clock stepped,
-	// whether a digest was asked for, whether alarms changed.
+	Index uint64
+	Now   clock.Millis // the cluster clock after the entry
+	// Results has one element for each command in the entry. It is nil unless the caller of Apply
+	// asked for results.
+	Results []Result
+	// The remaining fields report events to subscribers. ChangedPolicies lists the policies that
+	// were added, changed or deleted. Stepped is true after a clock step or a recovery, DigestDue
+	// after a Digest command, and AlarmsChanged after an alarm was raised or cleared.
 	ChangedPolicies []string
 	Stepped         bool
 	DigestDue       bool
 	AlarmsChanged   bool
-	Audited         bool        // there is a new audit record
-	TicketServed    bool        // a ticket got its permits
-	Pushes          []SharePush // shares that changed, oldest first
-	Recalls         []Recall    // budgets whose leased credits the nodes should return
-	Demands         []Demand    // in a region, if results were asked for
+	// Audited is true if the entry added an audit record.
+	Audited bool
+	// TicketServed is true if a queued ticket received its permits.
+	TicketServed bool
+	// Pushes lists the concurrency shares that changed, oldest first.
+	Pushes []SharePush
+	// Recalls lists the budgets whose leased credits the nodes should return.
+	Recalls []Recall
+	// Demands lists what a region needs from its parent. It is set only if the caller of Apply
+	// asked for results.
+	Demands []Demand
 }
 
-// ResultDetails holds the parts of a Result that only one kind of command has. They are
-// zero for all others.
+// ResultDetails holds the parts of a Result that are specific to one kind of command. Each field is
+// zero for all other commands.
 type ResultDetails struct {
-	Reserved      *Reserved        // Reserve
-	Admission     *Admission       // Admit
-	Beat          *HeartbeatResult // Heartbeat
-	Permit        *Permit          // Acquire
-	Consumed      *Consumed        // Consume
-	Audit         uint64           // Audited: the number of its record, 0 if it has none
-	ParentStatus  *ParentStatus    // RegionExchange
-	ForwardToRoot bool             // Debit in a region: nothing was counted, and the root must decide it
+	Reserved     *Reserved        // for Reserve
+	Admission    *Admission       // for Admit
+	Beat         *HeartbeatResult // for Heartbeat
+	Permit       *Permit          // for Acquire
+	Consumed     *Consumed        // for Consume
+	Audit        uint64           // for Audited: the number of its record, or 0 if it wrote none
+	ParentStatus *ParentStatus    // for RegionExchange
+	// ForwardToRoot is true if a region did not count a Debit, because the root must decide it.
+	ForwardToRoot bool
 }
 
-// setDecision stores the decision or the error of the i-th key.
+// setDecision stores the decision and the error, if any, for the i-th key.
 func (r *Result) setDecision(i int, d strategy.Decision, err error) {
 	r.Decisions[i] = d
 	if err == nil {

@@ -16,23 +16,30 @@ import (
 type sessionEngine struct {
 	m *Machine // nil in a View
 
-	edges *cow.Table[session] // by edge id
+	edges *cow.Table[session] // by edge ID
 }
 
 func newSessionEngine(m *Machine) sessionEngine { return sessionEngine{m: m} }
 
-// A session is what the state machine knows about one running edge.
+// A session is the state machine's record of one running edge or region.
 type session struct {
 	incarnation uint64
-	replaced    [4]uint64 // incarnations that it replaced, newest first
-	holder      escrow.HolderID
-	previous    escrow.HolderID // the holder of the previous incarnation, replaced[0]; 0 if there was none
-	seq         uint64          // highest seen
-	lastSeenAt  clock.Millis
-	isRegion    bool // it is that of a region; made from its id
+	// replaced lists the edge's most recent earlier incarnations, newest first.
+	replaced [4]uint64
+	holder   escrow.HolderID
+	// previous is the holder ID of the incarnation replaced[0], or 0 if there was none.
+	previous escrow.HolderID
+	// seq is the highest sequence number received from the current incarnation.
+	seq uint64
+	// lastSeenAt is the time of the last accepted exchange, on the cluster clock. A clock step
+	// moves it forward.
+	lastSeenAt clock.Millis
+	// isRegion is true for the session of a region, which never expires. It is derived from the
+	// edge ID.
+	isRegion bool
 }
 
-// sessionTable keeps the sessions, by edge id.
+// sessionTable describes the table of sessions, which is keyed by edge ID.
 var sessionTable = tableSpec[session]{
 	name: "edge", record: recordSession, shards: edgeShards,
 	table:  func(s *state) **cow.Table[session] { return &s.sessions.edges },
@@ -60,18 +67,22 @@ var sessionTable = tableSpec[session]{
 
 // A caller is the holder that sent an exchange.
 type caller struct {
-	holder   escrow.HolderID
-	newest   bool // this exchange is the newest from it, or that one again
-	repeated bool // not the first of its number; see mutant.GrantTwice
+	holder escrow.HolderID
+	// newest is true if the holder has sent no exchange with a higher sequence number.
+	newest bool
+	// repeated is true if an exchange with this or a higher sequence number was already applied.
+	// Only mutant.GrantTwice uses it.
+	repeated bool
 }
 
-// openSession finds or opens the session of an edge. The rules:
+// openSession finds or creates the session of an edge. claimed is the session ID that the edge
+// sent, or 0 if it has none. The rules are:
 //
-//   - An unknown edge that claims no session gets one, and with it a new holder.
-//   - The same incarnation asking again without a session gets the same one.
-//   - A new incarnation replaces the one before. That one never comes back: its
-//     process is told ErrReplaced, also if its first message arrives late.
-//   - A claimed session that is not current is refused with ErrSession.
+//   - An unknown edge that claims no session gets a new session, and so becomes a new holder.
+//   - If the same incarnation retries without claiming a session, it gets the same session.
+//   - A new incarnation replaces the previous one. A replaced incarnation is refused with
+//     ErrReplaced from then on, even if its first message arrives late.
+//   - A claimed session that is not the current one is refused with ErrSession.
 func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escrow.HolderID, seq uint64) (caller, error) {
 	s := e.edges.Edit(id)
 	if s == nil {
@@ -107,8 +118,8 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 	return c, nil
 }
 
-// ownsSession reports whether a session number is the current or the previous one of an edge. Session numbers are
-// easy to guess, so the totals of a refused exchange count only under such a number.
+// ownsSession reports whether claimed is the current or the previous session ID of an edge. The
+// totals in a refused exchange count only if it is, because session IDs are easy to guess.
 func (e *sessionEngine) ownsSession(id []byte, claimed escrow.HolderID) bool {
 	s := e.edges.Get(id)
 	return s != nil && claimed != 0 && (claimed == s.holder || claimed == s.previous)
@@ -137,7 +148,8 @@ func (e *sessionEngine) expect(id []byte) { e.edges.ExpectKey(id) }
 // end ends the session of an edge or a region, if it has one.
 func (e *sessionEngine) end(id string) { e.edges.Delete([]byte(id)) }
 
-// endAll makes all edges and regions of this cluster start over.
+// endAll ends the sessions of all edges and regions of this cluster, so that they must start new
+// ones.
 func (e *sessionEngine) endAll() { e.edges.Clear() }
 
 func appendSession(b []byte, s *session) []byte {
@@ -185,11 +197,11 @@ func (e *sessionEngine) checkHolders() error {
 	return nil
 }
 
-// A SessionState is the session of one edge.
+// A SessionState describes the session of one edge, for tests and tools.
 type SessionState struct {
 	Edge   string
 	Holder escrow.HolderID
-	Seq    uint64 // of its newest exchange
+	Seq    uint64 // the highest sequence number received
 }
 
 // Sessions calls f for each session, in the order of the snapshot, until f returns

@@ -7,28 +7,30 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Settings are fixed when a cluster is founded, since all nodes and edges must
-// use the same values.
+// Settings are cluster-wide parameters. They are fixed when the cluster is bootstrapped, because
+// all nodes and edges must use the same values.
 type Settings struct {
+	// Rates bounds the drift of monotonic clocks and the slew of the cluster clock.
 	Rates clock.Rates
-	// MaxLeaseTTL is an upper bound for the ttl of every lease, which otherwise
-	// depends on the length of the window, see escrow.Cadence.MaxLeaseTTL. With a
-	// short one edges renew more often (every ttl/2) and can serve for less time
-	// without a coordinator, but those that cannot be reached follow a correction
-	// sooner.
+	// MaxLeaseTTL caps the TTL of every lease, which otherwise depends on the length of the window;
+	// see escrow.Cadence.MaxLeaseTTL. With a lower value, unreachable edges stop sooner after a
+	// policy change. In exchange, edges renew more often (every TTL/2), and can serve for less time
+	// without the cluster.
 	MaxLeaseTTL clock.Millis
-	// SessionIdle is how long an edge may be silent before its session ends.
-	// What it held stays counted until the windows end.
+	// SessionIdle is how long an edge may send no exchange before its session expires. The edge's
+	// credits stay outstanding until their windows end.
 	SessionIdle clock.Millis
-	// Bounds of the state. What would exceed one is refused with ErrExhausted.
-	MaxBudgets int // budgets with a record, over all policies
+	// The next four fields bound the size of the state. A command that would exceed one of them is
+	// refused with ErrExhausted.
+	MaxBudgets int // keys with a record, over all policies
 	MaxEdges   int // sessions
 	MaxHolders int // holders of one budget in one window
-	// MaxResponses bounds the decisions that are remembered, see Once. Each takes
-	// about 150 bytes for a minute.
+	// MaxResponses is the maximum number of decisions that are stored for idempotent requests; see
+	// Idempotent. Each decision takes about 150 bytes for one minute.
 	MaxResponses int
-	// MaxAudits and MaxAuditBytes bound the audit records that are kept. Older ones make
-	// room for newer ones. A tenth of both is for requests that were denied, in addition.
+	// MaxAudits and MaxAuditBytes bound the number and the total size of the retained audit
+	// records. The oldest records are dropped first. Records of denied requests are retained
+	// separately, up to a tenth of each bound.
 	MaxAudits, MaxAuditBytes int
 }
 

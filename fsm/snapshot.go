@@ -10,21 +10,24 @@ import (
 	"slices"
 )
 
-// A snapshot is laid out as
+// A snapshot has the layout
 //
 //	"TKSN" | format u16 | records | end record | sha256 of everything before it
 //
-// where format is the level of the cluster, so that every version of the
-// program which reads the log reads the snapshot, too, and writes the same one,
-// and a record as kind u8 | length uvarint | body. Records come in an order
-// that depends on the state alone, so equal states are equal bytes and the hash
-// is the digest that replicas compare. Compression is the caller's.
+// and a record has the layout
+//
+//	kind u8 | length uvarint | body
+//
+// The format is the cluster version, so every release that can read the log can also read the
+// snapshot, and writes an identical one. The order of the records depends only on the state. Equal
+// states therefore have equal snapshots, and the hash serves as the digest that replicas compare.
+// Compression is left to the caller.
 const (
 	snapshotMagic = "TKSN"
 	maxRecord     = 1 << 30 // bytes
 )
 
-// ErrSnapshot is wrapped by every error about the content of a snapshot.
+// ErrSnapshot is wrapped by every error that reports a corrupt or invalid snapshot.
 var ErrSnapshot = errors.New("snapshot cannot be restored")
 
 // WriteTo streams the view as a snapshot.
@@ -40,11 +43,12 @@ func (v *View) WriteTo(w io.Writer) (int64, error) {
 // Digest returns the hash of the view's snapshot as hexadecimal digits. Equal
 // states have equal digests, and different states different ones.
 func (v *View) Digest() string {
-	_, sum, _ := v.stream(io.Discard) // which takes everything
+	_, sum, _ := v.stream(io.Discard) // writing to io.Discard cannot fail
 	return hex.EncodeToString(sum)
 }
 
-// stream writes all but the hash, which it returns.
+// stream writes the snapshot without its final hash to w. It returns the number of bytes written
+// and the hash.
 func (v *View) stream(w io.Writer) (n int64, sum []byte, err error) {
 	hash := sha256.New()
 	out := &recordWriter{w: pausingWriter{io.MultiWriter(w, hash), v.Pause}}
@@ -53,9 +57,9 @@ func (v *View) stream(w io.Writer) (n int64, sum []byte, err error) {
 	return out.n, hash.Sum(nil), err
 }
 
-const chunkSize = 16 << 10 // bytes, see View.Pause
+const chunkSize = 16 << 10 // bytes per write; see View.Pause
 
-// A pausingWriter writer calls pause after each write, unless it is nil.
+// A pausingWriter calls pause after each write, unless pause is nil.
 type pausingWriter struct {
 	io.Writer
 	pause func()
@@ -69,24 +73,25 @@ func (p pausingWriter) Write(b []byte) (int, error) {
 	return n, err
 }
 
-// A recordWriter frames records, and writes them in pieces. It keeps the first error.
+// A recordWriter frames records, and writes them to w in chunks of chunkSize bytes. After a write
+// has failed, it keeps the error and writes nothing more.
 type recordWriter struct {
 	w       io.Writer
 	n       int64
 	body    []byte
-	pending []byte // not written yet
+	pending []byte // framed bytes that are not written yet
 	err     error
 }
 
 func (w *recordWriter) record(kind byte, body []byte) {
-	w.body = body // keep the memory
+	w.body = body // reuse the buffer for the next record
 	w.pending = append(binary.AppendUvarint(append(w.pending, kind), uint64(len(body))), body...)
 	if whole := len(w.pending) / chunkSize * chunkSize; whole > 0 {
 		w.write(whole)
 	}
 }
 
-// write writes the first n bytes of the rest.
+// write writes the first n bytes of w.pending and removes them from it.
 func (w *recordWriter) write(n int) {
 	for piece := range slices.Chunk(w.pending[:n], chunkSize) {
 		if w.err == nil {

@@ -7,15 +7,15 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// A loader fills a machine with the records of a snapshot. They come in the
-// order of their kinds, the head and the policies first, so that each can be
-// checked against those before it.
+// A loader fills a machine with the records of a snapshot. The records are ordered by kind,
+// starting with the head and the policies, so that each record can be validated against the earlier
+// ones.
 type loader struct {
 	m       *Machine
 	format  Format
-	reader  reader           // of the record in hand
-	kind    byte             // of the record before
-	records map[uint32]int64 // budgets, cells, meters and slots so far, by the id that they have
+	reader  reader           // reads the current record
+	kind    byte             // the kind of the previous record
+	records map[uint32]int64 // counts the loaded records by the ID of their owner
 }
 
 func (l *loader) load(kind byte, body []byte) error {
@@ -55,9 +55,9 @@ func (l *loader) record(kind byte, r *reader) error {
 	return fmt.Errorf("record kind %d is unknown to this version", kind)
 }
 
-// complete checks the numbers of keys of all policies, which are known only at
-// the end. They must be right, since a deleted policy is forgotten once it has
-// no keys.
+// complete runs after the last record. It checks each policy's record counts against the loaded
+// records, and rebuilds the engines' derived state. The counts must be correct, because a deleted
+// policy is removed once it has no keys.
 func (l *loader) complete() error {
 	if l.kind == 0 {
 		return fmt.Errorf("%w: it is empty", errCorrupt)

@@ -14,12 +14,12 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// Restore reads a snapshot and returns a machine with the same state as the one
-// that wrote it. An error wraps ErrSnapshot, or is from r.
+// Restore reads a snapshot and returns a machine with the same state as the machine that wrote it.
+// An error either wraps ErrSnapshot or comes from r.
 //
-// It also checks the content of a snapshot with a good checksum, for example
-// that the policy of each budget exists. It does not check sums that are only
-// shown to operators: a wrong one must not stop a cluster.
+// Besides the checksum, Restore validates the contents, for example that the policy of each budget
+// exists. It does not validate the sums that are only shown to operators, because a wrong statistic
+// must not stop a cluster.
 func Restore(r io.Reader) (*Machine, error) {
 	in := &recordReader{r: bufio.NewReaderSize(r, 64<<10), sum: sha256.New()}
 	format, err := in.preamble()
@@ -54,16 +54,17 @@ func Restore(r io.Reader) (*Machine, error) {
 	return l.m, nil
 }
 
-// A recordReader reads the frames of a snapshot and hashes them.
+// A recordReader reads the records of a snapshot, and hashes the bytes that it reads.
 type recordReader struct {
 	r    *bufio.Reader
 	sum  hash.Hash
-	head [1 + 5]byte // kind and length
+	head [1 + 5]byte // buffer for a record's kind and length
 	body []byte
 }
 
-// SnapshotFormat reads the start of a snapshot and returns its format. An error
-// wraps ErrSnapshot, ErrOldFormat or ErrNewFormat, or is from r.
+// SnapshotFormat reads the start of a snapshot and returns its format. An error either comes from r
+// or wraps ErrSnapshot. If this release cannot read the format, the error also wraps ErrOldFormat
+// or ErrNewFormat.
 func SnapshotFormat(r io.Reader) (Format, error) {
 	in := recordReader{r: bufio.NewReader(r), sum: sha256.New()}
 	return in.preamble()
@@ -92,7 +93,8 @@ func (in *recordReader) readFull(b []byte) error {
 	return nil
 }
 
-// readError explains why reading stopped before the end.
+// readError wraps an error from the underlying reader. It reports an early end of the input as
+// ErrSnapshot.
 func readError(err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return fmt.Errorf("%w: it ends early", ErrSnapshot)
@@ -100,7 +102,7 @@ func readError(err error) error {
 	return fmt.Errorf("read snapshot: %w", err)
 }
 
-// next returns the next record; body is valid until the call after.
+// next returns the next record. body is valid until the following call.
 func (in *recordReader) next() (kind byte, body []byte, err error) {
 	head := in.head[:0]
 	for len(head) < 2 || head[len(head)-1] >= 0x80 {
@@ -118,7 +120,8 @@ func (in *recordReader) next() (kind byte, body []byte, err error) {
 	if size > maxRecord {
 		return 0, nil, fmt.Errorf("%w: record of %d bytes", ErrSnapshot, size)
 	}
-	// Grow with what is really there: a damaged length must not allocate much.
+	// Grow the buffer as the data arrives, so that a corrupt length cannot cause a large
+	// allocation.
 	in.body = in.body[:0]
 	for uint64(len(in.body)) < size {
 		step := min(size-uint64(len(in.body)), 1<<20)

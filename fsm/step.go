@@ -1,12 +1,11 @@
 package fsm
 
-// applyClockStep moves the clock forward to c.To. What somebody may still use keeps the time
-// that it had left: windows with credits out, slots, and remembered answers. The time
-// that is skipped does not count as silence of an edge, otherwise all sessions would
-// end.
+// applyClockStep moves the cluster clock forward to c.To. Records that a client may still rely on
+// keep their remaining lifetime: windows with outstanding credits, slots, and stored responses. The
+// skipped time does not count as idle time of an edge, because all sessions would otherwise expire.
 //
-// For cells and meters that time has passed, since nobody holds anything of
-// them. A step visits all records; steps are rare.
+// Rate states, and meters without leased tokens, treat the step as elapsed time, because no client
+// holds anything of them. A step visits every record, which is acceptable because steps are rare.
 func (m *Machine) applyClockStep(c Step) Result {
 	if c.To <= m.now {
 		return Result{}

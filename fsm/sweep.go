@@ -1,33 +1,32 @@
 package fsm
 
-// After each entry shards are swept until sweepRecords records were visited,
-// and two more for each key in the entry, or until sweepShards shards were, and
-// as many more. So a small state is visited as a whole within 64 entries, the
-// cost of an entry does not grow with the state, and even if new keys come
-// fast, there are about as many records of ended windows as of current ones at
-// most.
+// After each entry, the sweep stops once it has visited sweepRecords records or sweepShards shards.
+// Both bounds grow by two for each new key in the entry. As a result, a small state is swept
+// completely within 64 entries, and the cost per entry does not grow with the state. Even if new
+// keys arrive quickly, the records of ended windows are at most about as many as those of current
+// windows.
 const (
 	sweepRecords = 512
 	sweepShards  = 64
 )
 
-// sweep removes records that have no effect any more: budgets and meters whose
-// window is over, expired cells, orphans, sessions that were silent for too
-// long, and deleted policies without budgets. It visits a few shards after each
-// entry, the same ones on every replica. Credits of an ended window can no
-// longer be spent, later windows begin after it, and an edge whose session was
-// removed is told so.
+// sweep removes records that no longer have any effect: budgets and meters whose window has ended,
+// expired rate states, orphans, idle sessions, and deleted policies without budgets. It visits a
+// few shards after each entry, the same ones on every replica.
+//
+// The removal is safe, because credits of an ended window cannot be spent, later windows start
+// after that window, and an edge whose session was removed gets ErrSession.
 func (m *Machine) sweep() {
 	var list [len(tables)]anyTable
 	nonEmpty := list[:0]
-	for _, t := range tables { // of most there are no records
+	for _, t := range tables { // most tables are usually empty
 		if t.len(&m.state) > 0 {
 			nonEmpty = append(nonEmpty, t)
 		}
 	}
 	visited, maxVisits := 0, sweepRecords+2*m.newKeys
 	for left := min(sweepShards+2*m.newKeys, budgetShards); left > 0 && visited < maxVisits; {
-		var due [len(list)]int // the next shard of each that has records
+		var due [len(list)]int // for each table in nonEmpty, its next shard with records
 		i, end := int(m.sweepCursor), min(int(m.sweepCursor)+left, budgetShards)
 		for i < end && visited < maxVisits {
 			next := end
@@ -52,6 +51,8 @@ func (m *Machine) sweep() {
 	}
 }
 
+// canRemovePolicy reports whether p is deleted and no longer has any state that a new policy with
+// the same name would have to respect.
 func (m *Machine) canRemovePolicy(p *policyState) bool {
 	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.regions.minimumsEnded(p)
 }

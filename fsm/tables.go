@@ -8,10 +8,11 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// Kinds of records in a snapshot, in their order there. Numbers are never reused.
+// The kinds of records in a snapshot. Records appear in this order, except that recordEnd is last.
+// The numbers are never reused.
 const (
 	recordEnd         = 0
-	recordHead        = 1 // everything that is not in a table
+	recordHead        = 1 // all state that is not in a table
 	recordPolicy      = 2
 	recordSession     = 3
 	recordBudget      = 4
@@ -29,81 +30,112 @@ const (
 	recordTombstone = 15
 )
 
-// anyTable is a tableSpec with values of any type. Everything that is done with the whole state, such
-// as a snapshot, a digest, the sweep or a step of the clock, loops over the list tables.
+// anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the
+// sweep or a clock step, loop over the package variable tables and call these methods.
 type anyTable interface {
-	open(*state)              // makes the table
-	freeze(view, live *state) // gives view a frozen copy of the table of live
-	release(*state)           // ends that view
-	len(*state) int           // records
-	counter(*state) sized     // the table, until the next open
-	resetExpiry(*state)       // some may end sooner than they did, see cow.Table.ResetExpiry
+	// open creates an empty table in the state, replacing any existing one.
+	open(*state)
+	// freeze stores a frozen copy of live's table in view.
+	freeze(view, live *state)
+	// release releases the frozen table of a view.
+	release(*state)
+	// len returns the number of records.
+	len(*state) int
+	// counter returns the table itself, for reading its length. The result is valid until the next
+	// open.
+	counter(*state) sized
+	// resetExpiry tells the table that records may expire earlier than it assumed; see
+	// cow.Table.ResetExpiry.
+	resetExpiry(*state)
 	prefetch(*state)
 	writeAll(*state, *recordWriter)
 	readOne(*loader, *reader) error
-	// sweepShard also returns the next shard that it would visit, or end.
+	// sweepShard removes the expired records of one shard. It returns how many records it visited,
+	// and the next non-empty shard before end, or end if there is none.
 	sweepShard(m *Machine, shard, end int) (visited, next int)
 	stepAll(m *Machine, before, now clock.Millis)
 	checkAll(m *Machine, sums map[uint32]*counters) error
 	loadAll(*Machine, *Image) error
 	saveAll(*Machine, *Image) error
-	kind() byte // of the records in snapshots
+	// kind returns the kind of the table's records in snapshots.
+	kind() byte
 	tableHooks() *hooks
 }
 
-// sized is a table with values of any type.
+// sized is a cow.Table of any value type, of which only the length is needed.
 type sized interface{ Len() int }
 
-// hooks are the parts of a tableSpec that do not depend on the type of its values.
+// hooks are the fields of a tableSpec that do not depend on its value type.
 type hooks struct {
-	states        *stateRule // nil unless its records are the states of keys, see keyStateTable
-	keyed         bool       // its records count against MaxBudgets; those that are states do
-	ignoredByIdle bool       // nobody relies on its records: a cluster that has no others is idle
+	// states is nil unless the records are per-key states; see keyStateTable.
+	states *stateRule
+	// keyed is true if the records count against Settings.MaxBudgets. Per-key states count even if
+	// it is false.
+	keyed bool
+	// ignoredByIdle is true if Machine.Idle ignores the table, because its records stand for no
+	// credits or slots.
+	ignoredByIdle bool
 
-	// rebuild rebuilds the state that the engine derives from the records, after they were loaded or
-	// the clock stepped. It may be nil.
+	// rebuild recomputes the state that the engine derives from the records, after a restore, a
+	// recovery or a clock step. It may be nil.
 	rebuild func(*Machine)
-	// check reports broken invariants that concern more than one record. It may be nil.
+	// check reports violations of invariants that involve more than one record. It may be nil.
 	check func(*Machine) error
 }
 
 func (h *hooks) tableHooks() *hooks { return h }
 
-// countsAsBudgets reports whether the records count against MaxBudgets.
+// countsAsBudgets reports whether the records count against Settings.MaxBudgets.
 func (h *hooks) countsAsBudgets() bool { return h.keyed || h.states != nil }
 
-// A tableSpec tells the machine how to encode, check, expire and step the records of one table. Each
-// spec is declared in the files of the engine that owns the table.
+// A tableSpec tells the machine how to encode, validate and expire the records of one table, and
+// how a clock step affects them. Each spec is declared in the files of the engine that owns the
+// table.
 type tableSpec[V any] struct {
 	hooks
-	name   string // of one of them, in errors
-	record byte   // their kind in snapshots
+	// name is what error messages call one record.
+	name string
+	// record is the kind of the records in snapshots.
+	record byte
 	shards int
-	table  func(*state) **cow.Table[V]
-	clone  func(*V)        // parts a copied value from its original; nil if they share nothing
-	touch  func(*V) uint32 // reads the middle of a value of several cache lines, for prefetch; may be nil
+	// table returns the address of the field that holds the table.
+	table func(*state) **cow.Table[V]
+	// clone turns a shallow copy of a value into a deep one, so that a frozen view does not see
+	// later writes. It is nil if copies of a V share no memory.
+	clone func(*V)
+	// touch reads from the middle of a value that spans several cache lines, to prefetch it. It may
+	// be nil.
+	touch func(*V) uint32
 
-	append   func(b []byte, key string, v *V) []byte // for a snapshot, the key first
-	read     func(*loader, *reader) (key []byte, v *V)
-	validate func(m *Machine, key string, v *V) error // reports what is wrong, also when it was just read
+	// append encodes a record for a snapshot, starting with its key, and read decodes it.
+	append func(b []byte, key string, v *V) []byte
+	read   func(*loader, *reader) (key []byte, v *V)
+	// validate returns an error if a record is invalid. It is also called for each record that is
+	// loaded from a snapshot.
+	validate func(m *Machine, key string, v *V) error
 
-	// owner is the id of what it belongs to, and tally adds it to the sums of that. nil
-	// if it belongs to nothing.
+	// owner returns the policy-owned ID to which a record belongs (see policyState.ids), and tally
+	// adds the record to the sums for that ID. Both are nil if the records do not belong to a
+	// policy.
 	owner func(*V) uint32
 	tally func(*counters, *V)
 
-	// expiresAt is the instant from which it is of no use, and gone is told when it is swept
-	// after that. nil if the engine itself drops what has ended.
+	// expiresAt returns the time on the cluster clock from which the sweep may remove a record, and
+	// the sweep calls onRemove when it does. Both are nil if the engine removes expired records
+	// itself.
 	expiresAt func(*Machine, *V) clock.Millis
 	onRemove  func(*Machine, *V)
-	// isExpired takes the place of end for records that do not end by the cluster clock.
+	// isExpired replaces expiresAt for records whose expiry is not a time on the cluster clock.
 	isExpired func(*Machine, *V) bool
 
-	// onClockStep keeps it for as long as it was to be kept when the clock steps. nil if a step
-	// is to it time that has passed.
+	// onClockStep is called for each record when the cluster clock steps from before to now. It
+	// moves the record's deadlines, so that the record keeps its remaining lifetime. If it is nil,
+	// the step counts as elapsed time.
 	onClockStep func(v *V, before, now clock.Millis)
 
-	image func(img *Image, i int) imageOf[V] // the i-th that img names, nil after the last; nil if an Image has none
+	// image returns the i-th record of this table that img lists, or nil after the last one. The
+	// field is nil if an Image cannot describe the table. Only the model checker uses it.
+	image func(img *Image, i int) imageOf[V]
 }
 
 func (e *tableSpec[V]) of(s *state) *cow.Table[V] { return *e.table(s) }

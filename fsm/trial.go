@@ -2,12 +2,13 @@ package fsm
 
 import "github.com/tkcoord/tkcoord/internal/mutant"
 
-// A next format for tests of the change from one format to the next. It has a new
-// command, a new field in the state and a changed rule. It is always one above
-// newest, and only builds with the tag nextformat have it.
+// nextFormat is an artificial log format for testing upgrades from one format to the next. It adds
+// a command (UpgradeProbe), adds a field to the state, and changes a rule (shrinksGrants). It is
+// always currentFormat + 1, and only builds with the tag nextformat support it.
 const nextFormat = currentFormat + 1
 
-// UpgradeProbe is the new command. It only counts how often it was executed.
+// UpgradeProbe is the command that nextFormat adds. Its only effect is to increment a counter in
+// the state.
 type UpgradeProbe struct{}
 
 func (UpgradeProbe) kind() Kind             { return KindUpgradeProbe }
@@ -22,16 +23,16 @@ var upgradeProbeCommand = func() commandSpec {
 	return c
 }()
 
-// Validate finds nothing.
+// Validate always returns nil.
 func (UpgradeProbe) Validate() error { return nil }
 
-// RuleEverywhere is a deliberate bug for tests of the trial format: it also applies the changed rule to
-// entries of older formats.
+// RuleEverywhere is a mutant for the upgrade tests. It wrongly applies the changed rule of
+// nextFormat to entries of older formats too.
 const RuleEverywhere mutant.Name = "rule-everywhere"
 
-// shrinksGrants is the changed rule: a grant is one credit smaller than the wish, if that
-// meets the need. Replicas that do not begin with it at the same entry have different
-// states.
+// shrinksGrants reports whether the changed rule of nextFormat applies: a holder is granted one
+// credit less than it wants, as long as that still meets its need. Replicas that start to apply the
+// rule at different entries diverge, which the upgrade tests detect.
 func (f Format) shrinksGrants() bool {
 	return HasNextFormat && (f >= nextFormat || mutant.Active(RuleEverywhere))
 }

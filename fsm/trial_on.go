@@ -2,9 +2,9 @@
 
 package fsm
 
-// HasNextFormat says whether this build has the made-up next format.
+// HasNextFormat reports whether this build supports the artificial log format for upgrade tests.
 const HasNextFormat = true
 
-// NewestFormat is the newest format that this version reads, and writes once the
-// cluster has that level.
+// NewestFormat is the newest log format that this release can read. The release writes it once the
+// cluster version has reached it.
 const NewestFormat = nextFormat

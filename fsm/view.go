@@ -9,16 +9,17 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A View is the state as it was when it was frozen. One goroutine may read it
-// while the machine goes on.
+// A View is a read-only copy of the state at the time of Machine.Freeze. One goroutine may read it
+// while the machine applies further entries.
 type View struct {
 	state
-	// Pause is called after each 16 KiB that WriteTo writes or Digest hashes, which take
-	// some 300 µs, so that it can leave the processor to others. It may be nil.
+	// Pause, if not nil, is called after each 16 KiB that WriteTo writes or Digest hashes, which is
+	// about every 300 µs. It lets the caller yield the processor to other goroutines.
 	Pause func()
 }
 
-// Freeze returns a view of the state as it is now, in constant time.
+// Freeze returns a view of the current state, in constant time. Call View.Release when the view is
+// no longer needed.
 func (m *Machine) Freeze() *View {
 	v := &View{state: m.state}
 	v.alarms = slices.Clone(m.alarms)
@@ -29,8 +30,9 @@ func (m *Machine) Freeze() *View {
 	return v
 }
 
-// Release ends the view: it must not be read any more. The machine copies what it writes to until all
-// of its views are released. Like Freeze, it must not run beside another call of the machine. A second call does nothing.
+// Release frees the view, which must not be read afterwards. Until all of its views are released,
+// the machine copies shared pages before it writes to them. Like Freeze, Release must not run
+// concurrently with any method of the machine. A second call does nothing.
 func (v *View) Release() {
 	if v.policies == nil {
 		return
@@ -38,7 +40,7 @@ func (v *View) Release() {
 	for _, t := range tables {
 		t.release(&v.state)
 	}
-	v.policies, v.engines = nil, engines{} // who reads on panics, and does not see an empty state
+	v.policies, v.engines = nil, engines{} // Make later reads panic, instead of seeing an empty state.
 }
 
 // Index returns the index of the last entry in the view.
@@ -48,16 +50,22 @@ func (v *View) Index() uint64 { return v.index }
 type PolicyStatus struct {
 	policy.Policy
 	Counters Counters
-	Guard    GuardStatus // zero unless Guarded
-	// HeldBack is what a Fair policy keeps for tenants that may still come.
+	Guard    GuardStatus // zero unless the policy is Guarded
+	// HeldBack is the number of credits that a Fair policy holds back for tenants that are expected
+	// later in the window.
 	HeldBack escrow.Credits
-	// Inherited says that it is the root's, and this cluster a region. The counters are about its escrows then.
-	Inherited            bool
-	Local                bool           // it was declared local, see Policies.Local
-	RegionMinimumCredits escrow.Credits // of each key in the present window, in a region
+	// Inherited is true if this cluster is a region and the policy belongs to the root. Counters
+	// then describe the region's escrows.
+	Inherited bool
+	// Local is true if the policy was declared local; see Policies.Local.
+	Local bool
+	// RegionMinimumCredits is this region's guaranteed minimum for each key in the current window.
+	// It is 0 outside a region.
+	RegionMinimumCredits escrow.Credits
 }
 
-// Policies returns the version of the policies and those in force, by name.
+// Policies returns the policy version and the status of every policy that is not deleted, sorted by
+// name.
 func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 	for _, p := range m.policies.Sorted() {
 		if !p.deleted {
@@ -66,7 +74,8 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 			case p.Pool != "":
 				s.Counters.LiveKeys = m.tokens.poolKeys(p)
 			case p.Kind == policy.Meter:
-				s.Counters.LiveKeys = p.Counters.states // of which some have a ledger, too
+				// Count only the meters, because a key that also has a ledger must not count twice.
+				s.Counters.LiveKeys = p.Counters.states
 			}
 			if p.Kind == policy.Fair {
 				m.fair.fillStatus(p, &s)
@@ -84,11 +93,11 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 	return m.policyVersion, all
 }
 
-// PolicyVersion returns the version of the policies. Every change raises it.
+// PolicyVersion returns the version of the policies, which increases with every change.
 func (m *Machine) PolicyVersion() uint64 { return m.policyVersion }
 
-// Sizes returns how many budgets and sessions of edges have a record. Cells and
-// meters count as budgets.
+// Sizes returns the number of records that count against Settings.MaxBudgets, which include rate
+// states and meters, and the number of sessions.
 func (m *Machine) Sizes() (budgets, edges int) { return m.countKeyRecords(), m.sessions.count() }
 
 // Idle reports whether the machine has no record that a client relies on, such as a budget, meter or
@@ -112,11 +121,11 @@ func (s *state) policyNames() map[uint32]string {
 	return names
 }
 
-// ClusterID returns the id of the cluster in the view, "" before Genesis.
+// ClusterID returns the cluster's ID, or "" if the view was taken before Bootstrap.
 func (v *View) ClusterID() string { return v.clusterID }
 
-// ClusterVersion returns the level of the cluster in the view.
+// ClusterVersion returns the cluster version at the time of the view.
 func (v *View) ClusterVersion() Format { return v.clusterVersion }
 
-// Now returns the cluster clock of the view.
+// Now returns the cluster clock at the time of the view.
 func (v *View) Now() clock.Millis { return v.now }

@@ -141,7 +141,7 @@ func saturated(d strategy.Decision) strategy.Decision {
 	return d
 }
 
-// decide asks the script of a duplicate at an instant.
+// decide asks the script of an oracleCase at an instant.
 func (r *reference) decide(t asker, w *oracleCase, key string, now, cost int64) (strategy.Decision, error) {
 	args := maps.Clone(w.args)
 	args["now"], args["cost"] = 0, float64(cost)

@@ -20,7 +20,7 @@ var federatedBlock = block{
 		w.block = "federated"
 		w.intOr("batch", int64(p.Batch), defaultFederatedBatch)
 		if p.RegionMinimum > 0 {
-			w.number("reserve", float64(p.RegionMinimum)/float64(Whole))
+			w.number("regionMinimum", float64(p.RegionMinimum)/float64(Whole))
 		}
 	},
 	checkStrategy: func(p *Policy) error {
@@ -61,14 +61,14 @@ func (b section) readFederated(p *Policy) {
 	}
 	b.prefix()
 	p.Batch = int(b.floor("batch", 1, int64(escrow.MaxCredits), defaultFederatedBatch))
-	if e := b.find("reserve"); e != nil {
+	if e := b.find("regionMinimum"); e != nil {
 		if x, ok := b.numberOf(e); !ok || !(x >= 0 && x <= 1) {
-			b.reject(e.node.line, b.at.to("reserve"), "got %v: must be a fraction of the limit, from 0 to 1", &e.node)
+			b.reject(e.node.line, b.at.to("regionMinimum"), "got %v: must be a fraction of the limit, from 0 to 1", &e.node)
 		} else {
 			p.RegionMinimum = Fraction(math.Round(x * float64(Whole)))
 		}
 	}
-	b.reportUnread("federated", []string{"region", "batch", "prefix", "reserve"})
+	b.reportUnread("federated", []string{"region", "batch", "prefix", "regionMinimum"})
 }
 
 // A Fraction is a part of a limit, in millionths, from 0 to Whole.

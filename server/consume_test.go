@@ -49,7 +49,7 @@ func TestConsumeInATreeOfClusters(t *testing.T) {
 	root := servertest.NewCluster(t, `version: 2
 limiters:
   tokens: {strategy: fixedWindow, limit: 1000, period: 8760h}
-  reserved: {strategy: fixedWindow, limit: 1000, period: 8760h, federated: {reserve: 0.4}}
+  reserved: {strategy: fixedWindow, limit: 1000, period: 8760h, federated: {regionMinimum: 0.4}}
 `, servertest.WithNodes(3))
 	region := root.NewRegion("eu")
 	region.ApplyPolicies("version: 2\nlimiters:\n  own: {strategy: fixedWindow, limit: 50, period: 8760h}")

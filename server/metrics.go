@@ -104,7 +104,7 @@ func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	if err != nil {
 		return err
 	}
-	m.refused, err = meter.Int64Counter("tkcoord.refused",
+	m.refused, err = meter.Int64Counter("tkcoord.access.refused",
 		metric.WithDescription("Calls that the caller's role does not allow. "+
 			"The label enforced is false for calls that were let through because of --roles warn."))
 	if err != nil {
@@ -186,7 +186,7 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
 		s := n.Status()
 		for name, v := range map[string]uint64{"last": s.LastIndex, "commit": s.CommitIndex, "applied": s.AppliedIndex} {
-			o.ObserveInt64(index, int64(v), metric.WithAttributes(attribute.String("which", name)))
+			o.ObserveInt64(index, int64(v), metric.WithAttributes(attribute.String("kind", name)))
 		}
 		o.ObserveInt64(term, int64(s.Term))
 		o.ObserveInt64(leads, boolToInt(s.Leading))

@@ -14,7 +14,7 @@ import (
 // deny list. Without TLS these metrics have no values.
 func watchCertificates(meter metric.Meter, t *pki.TLS) error {
 	r := registrar{meter: meter}
-	left := r.gauge("tkcoord.certificate.left", "s",
+	left := r.gauge("tkcoord.certificate.expires_in", "s",
 		"Time until this node's certificate, or that of its issuing authority, expires. Negative after the expiry.")
 	invalid := r.gauge("tkcoord.deny_list.invalid", "", "1 while the deny list is malformed, unreadable or missing, otherwise 0.")
 	if r.err != nil {

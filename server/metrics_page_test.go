@@ -38,7 +38,7 @@ var update = flag.Bool("update", false, "rewrite the tables of "+metricsPage)
 const observedPolicies = `version: 2
 limiters:
   api: {strategy: fixedWindow, limit: 4, period: 720h}
-  global: {strategy: fixedWindow, limit: 9, period: 1m, federated: {reserve: 0.5}}
+  global: {strategy: fixedWindow, limit: 9, period: 1m, federated: {regionMinimum: 0.5}}
   jobs:
     concurrency: {minLimit: 1, maxLimit: 1}
   tokens:

@@ -14,7 +14,7 @@ const (
 	AlarmDigest = "digest" // a replica's state differs
 	AlarmClock  = "clock"  // the cluster clock is ahead of the voters' median
 	// AlarmNameConflict: there is another cluster with the name of this one.
-	AlarmNameConflict = "namesake"
+	AlarmNameConflict = "name-conflict"
 	// AlarmSnapshot: the leader's newest snapshot could not be restored.
 	AlarmSnapshot = "snapshot"
 )

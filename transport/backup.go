@@ -29,7 +29,7 @@ type BackupHeader struct {
 	Cluster        string         `json:"cluster"`
 	ClusterID      string         `json:"cluster_id"`
 	Generation     uint64         `json:"generation"`
-	ClusterVersion fsm.Format     `json:"level"`
+	ClusterVersion fsm.Format     `json:"cluster_version"`
 	Index          uint64         `json:"index"`    // of the last entry in it
 	Clock          clock.Millis   `json:"clock_ms"` // the cluster clock then
 	Wall           clock.Millis   `json:"wall_ms"`  // the clock of the node then

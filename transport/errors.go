@@ -17,7 +17,7 @@ var (
 
 	// ErrClusterVersion: the command needs a higher level than the cluster has. It works
 	// once all nodes are upgraded and the level is raised.
-	ErrClusterVersion = errors.New("the cluster's level is too low for this: upgrade all nodes, then see `tkcoord level`")
+	ErrClusterVersion = errors.New("the cluster's level is too low for this: upgrade all nodes, then see `tkcoord cluster-version`")
 
 	// After proposing.
 

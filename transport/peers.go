@@ -21,7 +21,7 @@ type Peers interface {
 	Digest(ctx context.Context, address string, index uint64) (string, error)
 	// LeaderGone calls Node.LeaderGone of a node.
 	LeaderGone(ctx context.Context, address, id string, term uint64, c Candidate) (LeaderGoneReply, error)
-	// PrepareBootstrap and Entrust call the methods of Node with these names, see
+	// PrepareBootstrap and StageBootstrap call the methods of Node with these names, see
 	// founding.go.
 	PrepareBootstrap(ctx context.Context, address string, req PrepareRequest) (Promise, error)
 	StageBootstrap(ctx context.Context, address string, entry []byte) error

@@ -270,7 +270,7 @@ func (c *testNodes) LeaderGone(ctx context.Context, address, id string, term uin
 	return n.LeaderGone(ctx, id, term, identity), nil
 }
 
-// PrepareBootstrap implements Peers, as does Entrust.
+// PrepareBootstrap implements Peers, as does StageBootstrap.
 func (c *testNodes) PrepareBootstrap(_ context.Context, address string, req PrepareRequest) (Promise, error) {
 	n, err := c.at(address)
 	if err != nil {

@@ -18,10 +18,10 @@ const (
 	// ResponseToHeader identifies the responding cluster and the request. Its value is the cluster ID,
 	// a space and the request's idempotency key. It is absent if the request has no such key, or if
 	// the node answered according to its fail mode.
-	ResponseToHeader = "tkcoord-answers"
+	ResponseToHeader = "tkcoord-response-to"
 	// MissingNodesHeader lists the nodes that did not contribute to a response of Monitor.GetSnapshot,
 	// with one value for each node.
-	MissingNodesHeader = "tkcoord-missing"
+	MissingNodesHeader = "tkcoord-missing-nodes"
 )
 
 // If a request to a throttlekit.v1 service carries IndexHeader with any value, the response carries

@@ -30,7 +30,7 @@ const (
 	// Exhausted means that a table of the cluster is full, such as the keys of a policy.
 	Exhausted = "EXHAUSTED"
 	// IdempotencyKeyReused means that the idempotency key was already used for a different request.
-	IdempotencyKeyReused = "OTHER_REQUEST"
+	IdempotencyKeyReused = "IDEMPOTENCY_KEY_REUSED"
 	// OtherCluster means that the request is addressed to a different cluster. See ClusterIDKey.
 	OtherCluster = "OTHER_CLUSTER"
 	// Forbidden means that the caller's role does not allow the request.
@@ -69,9 +69,9 @@ const (
 	// PolicyVersion means that the policies are not at the version that the request expects.
 	PolicyVersion = "POLICY_VERSION"
 	// ClusterVersion means that the cluster version, or a voter's version, does not allow the request.
-	ClusterVersion = "LEVEL"
+	ClusterVersion = "CLUSTER_VERSION"
 	// TransferFailed means that a leadership transfer did not complete.
-	TransferFailed = "NOT_HANDED_OVER"
+	TransferFailed = "TRANSFER_FAILED"
 	// Transferring means that another leadership transfer is in progress.
 	Transferring = "TRANSFERRING"
 	// Ambiguous means that the node name in the request matches several members.
@@ -83,7 +83,7 @@ const (
 // These reasons occur only in a tree of regions.
 const (
 	// ParentUnreachable means that the region needs its parent to decide, and cannot reach it.
-	ParentUnreachable = "PARENT_AWAY"
+	ParentUnreachable = "PARENT_UNREACHABLE"
 	// Forward means that only the root can decide the request, and the node has no link to a parent.
 	Forward = "FORWARD"
 	// Region means that the request does not fit the cluster's position in its tree.
@@ -95,7 +95,7 @@ const (
 	Pending = "PENDING"
 	// ForwardToParent tells the node that received a request to forward it to the parent, once the region
 	// has returned its credits. See DelayKey. Nodes send this reason only to each other.
-	ForwardToParent = "CROSSING"
+	ForwardToParent = "FORWARD_TO_PARENT"
 )
 
 // These are the keys in the metadata of an ErrorInfo detail.
@@ -108,9 +108,9 @@ const (
 	GenerationKey = "generation"
 	// AcceptsReportsKey holds "true" if the recovered cluster still counts the usage that holders of the
 	// previous generation report, and "false" otherwise.
-	AcceptsReportsKey = "learns"
+	AcceptsReportsKey = "accepts_reports"
 	// DelayKey holds the number of milliseconds to wait before the next attempt, in decimal.
-	DelayKey = "more_ms"
+	DelayKey = "retry_after_ms"
 )
 
 // Info returns the ErrorInfo detail of an error that a node returned, or nil if err has no detail

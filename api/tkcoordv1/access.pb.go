@@ -60,9 +60,9 @@ func (*RefusedRequest) Descriptor() ([]byte, []int) {
 type RefusedResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// Whether the node refuses such calls. If not, it only counts them.
+	// True if the node refuses such calls. Otherwise it allows and only counts them.
 	Enforced bool `protobuf:"varint,2,opt,name=enforced,proto3" json:"enforced,omitempty"`
-	// The newest first, at most 1000.
+	// At most 1000 entries, most recent first.
 	Refusals      []*Refusal `protobuf:"bytes,3,rep,name=refusals,proto3" json:"refusals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -119,20 +119,21 @@ func (x *RefusedResponse) GetRefusals() []*Refusal {
 	return nil
 }
 
-// Refusal is one caller and one method.
+// Refusal counts the refused calls of one caller to one method.
 type Refusal struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What its certificate or token is called; "" if it showed none.
+	// The name in the caller's certificate or token. It is empty if the caller presented neither.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Role string `protobuf:"bytes,2,opt,name=role,proto3" json:"role,omitempty"`
-	// The address of its last call.
+	// The caller's address in its latest call.
 	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
-	// The full name, such as /tkcoord.v1.Admin/ApplyPolicies.
+	// The full name of the method, such as /tkcoord.v1.Admin/ApplyPolicies.
 	Method string `protobuf:"bytes,4,opt,name=method,proto3" json:"method,omitempty"`
-	// Why, and what to change.
+	// Why the call is not allowed, and how to allow it.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
-	Calls  int64  `protobuf:"varint,6,opt,name=calls,proto3" json:"calls,omitempty"`
-	// When it called last, by the clock of the node, in Unix ms.
+	// The number of refused calls.
+	Calls int64 `protobuf:"varint,6,opt,name=calls,proto3" json:"calls,omitempty"`
+	// The time of the latest call, in Unix milliseconds on the node's wall clock.
 	LastMs        int64 `protobuf:"varint,7,opt,name=last_ms,json=lastMs,proto3" json:"last_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -256,15 +257,15 @@ func (*CertificatesRequest) Descriptor() ([]byte, []int) {
 type CertificatesResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// Sorted by name, at most 10,000.
+	// At most 10,000 certificates, sorted by name.
 	Certificates []*ConnectedCertificate `protobuf:"bytes,2,rep,name=certificates,proto3" json:"certificates,omitempty"`
-	// The number of certificates beyond that limit.
+	// The number of further certificates that are not listed.
 	Omitted int64 `protobuf:"varint,3,opt,name=omitted,proto3" json:"omitted,omitempty"`
-	// The file of the deny list; "" if the node has no TLS.
+	// The path of the deny list. It is empty if the node does not use TLS.
 	DenyListPath string `protobuf:"bytes,4,opt,name=deny_list_path,json=denyListPath,proto3" json:"deny_list_path,omitempty"`
-	// The number of entries in force.
+	// The number of deny list entries in force.
 	DenyListEntries int64 `protobuf:"varint,5,opt,name=deny_list_entries,json=denyListEntries,proto3" json:"deny_list_entries,omitempty"`
-	// What is wrong with the file; "" if it is valid.
+	// What is wrong with the deny list file. It is empty if the file is valid.
 	DenyListError string `protobuf:"bytes,6,opt,name=deny_list_error,json=denyListError,proto3" json:"deny_list_error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -346,12 +347,12 @@ func (x *CertificatesResponse) GetDenyListError() string {
 type ConnectedCertificate struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The role that the certificate itself names; "" if it names none.
+	// The role that the certificate itself names. It is empty if the certificate names none.
 	Role string `protobuf:"bytes,2,opt,name=role,proto3" json:"role,omitempty"`
 	// The serial number and the SHA-256 fingerprint, in lower-case hexadecimal.
 	Serial      string `protobuf:"bytes,3,opt,name=serial,proto3" json:"serial,omitempty"`
 	Fingerprint string `protobuf:"bytes,4,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
-	// When the first certificate of the chain expires, in Unix ms.
+	// The earliest expiry of any certificate in the chain, in Unix milliseconds.
 	ExpiresMs   int64 `protobuf:"varint,5,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
 	Connections int64 `protobuf:"varint,6,opt,name=connections,proto3" json:"connections,omitempty"`
 	// The client's address on one of the connections.

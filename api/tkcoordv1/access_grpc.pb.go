@@ -27,13 +27,14 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Access tells operators whose calls their roles do not allow.
+// Access lets operators inspect the access control of one node.
 type AccessClient interface {
-	// Refused lists whom this node has refused since its start, or would have refused if it
-	// did more than warn. Each node knows only its own callers.
+	// Refused lists the calls that this node has refused since it started because the caller's role
+	// does not allow them. With --roles warn, it lists the calls that the node would have refused.
+	// Each node knows only its own callers.
 	Refused(ctx context.Context, in *RefusedRequest, opts ...grpc.CallOption) (*RefusedResponse, error)
-	// Certificates lists the certificates on this node's open gRPC connections, including those
-	// of Envoys, and the state of the node's deny list.
+	// Certificates lists the client certificates on this node's open gRPC connections, including
+	// those of Envoy proxies, and the state of the node's deny list.
 	Certificates(ctx context.Context, in *CertificatesRequest, opts ...grpc.CallOption) (*CertificatesResponse, error)
 }
 
@@ -69,13 +70,14 @@ func (c *accessClient) Certificates(ctx context.Context, in *CertificatesRequest
 // All implementations must embed UnimplementedAccessServer
 // for forward compatibility.
 //
-// Access tells operators whose calls their roles do not allow.
+// Access lets operators inspect the access control of one node.
 type AccessServer interface {
-	// Refused lists whom this node has refused since its start, or would have refused if it
-	// did more than warn. Each node knows only its own callers.
+	// Refused lists the calls that this node has refused since it started because the caller's role
+	// does not allow them. With --roles warn, it lists the calls that the node would have refused.
+	// Each node knows only its own callers.
 	Refused(context.Context, *RefusedRequest) (*RefusedResponse, error)
-	// Certificates lists the certificates on this node's open gRPC connections, including those
-	// of Envoys, and the state of the node's deny list.
+	// Certificates lists the client certificates on this node's open gRPC connections, including
+	// those of Envoy proxies, and the state of the node's deny list.
 	Certificates(context.Context, *CertificatesRequest) (*CertificatesResponse, error)
 	mustEmbedUnimplementedAccessServer()
 }

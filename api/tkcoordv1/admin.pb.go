@@ -22,11 +22,15 @@ const (
 )
 
 type BootstrapRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Nodes    []string               `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`       // gRPC addresses, one to five
-	Settings *ClusterSettings       `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"` // absent: the defaults
-	Policies []*Policy              `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"` // the first ones
-	// As local of ApplyPoliciesRequest. It is required with policies if a node was started with --parent.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The gRPC addresses of one to five nodes.
+	Nodes []string `protobuf:"bytes,1,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	// The cluster's settings. If the field is absent, the defaults apply.
+	Settings *ClusterSettings `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
+	// The cluster's initial policies.
+	Policies []*Policy `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
+	// Has the same meaning as ApplyPoliciesRequest.local. It is required if the request has policies
+	// and a node was started with --parent.
 	LocalPolicies bool `protobuf:"varint,4,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -57,7 +61,7 @@ func (x *BootstrapRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FoundClusterRequest.ProtoReflect.Descriptor instead.
+// Deprecated: Use BootstrapRequest.ProtoReflect.Descriptor instead.
 func (*BootstrapRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{0}
 }
@@ -90,16 +94,24 @@ func (x *BootstrapRequest) GetLocalPolicies() bool {
 	return false
 }
 
-// What is fixed when a cluster is founded, since all nodes and edges must use
+// ClusterSettings are fixed when a cluster is bootstrapped, because all nodes and edges must use
 // the same values.
 type ClusterSettings struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	MaxLeaseTtlMs int64                  `protobuf:"varint,1,opt,name=longest_lease_ms,json=longestLeaseMs,proto3" json:"longest_lease_ms,omitempty"` // longest time an edge may spend a grant without renewing it
-	SessionIdleMs int64                  `protobuf:"varint,2,opt,name=session_idle_ms,json=sessionIdleMs,proto3" json:"session_idle_ms,omitempty"`    // how long an edge may be silent before its session ends
-	ClockDriftPpm int64                  `protobuf:"varint,3,opt,name=clock_drift_ppm,json=clockDriftPpm,proto3" json:"clock_drift_ppm,omitempty"`    // how far the rate of any machine's clock may be off
-	ClockSlewPpm  int64                  `protobuf:"varint,4,opt,name=clock_slew_ppm,json=clockSlewPpm,proto3" json:"clock_slew_ppm,omitempty"`       // how fast the cluster clock follows the wall clocks
-	AuditRecords  int64                  `protobuf:"varint,5,opt,name=audit_records,json=auditRecords,proto3" json:"audit_records,omitempty"`         // most audit records that are kept; 0: the default
-	AuditBytes    int64                  `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`               // most bytes of them; 0: the default
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The longest time for which an edge may spend a grant without renewing its lease.
+	MaxLeaseTtlMs int64 `protobuf:"varint,1,opt,name=max_lease_ttl_ms,json=maxLeaseTtlMs,proto3" json:"max_lease_ttl_ms,omitempty"`
+	// How long an edge may be silent before its session expires.
+	SessionIdleMs int64 `protobuf:"varint,2,opt,name=session_idle_ms,json=sessionIdleMs,proto3" json:"session_idle_ms,omitempty"`
+	// The largest assumed error in the rate of any machine's monotonic clock, in parts per million.
+	ClockDriftPpm int64 `protobuf:"varint,3,opt,name=clock_drift_ppm,json=clockDriftPpm,proto3" json:"clock_drift_ppm,omitempty"`
+	// The largest rate at which the leader slews the cluster clock towards the voters' wall clocks,
+	// in parts per million.
+	ClockSlewPpm int64 `protobuf:"varint,4,opt,name=clock_slew_ppm,json=clockSlewPpm,proto3" json:"clock_slew_ppm,omitempty"`
+	// The maximum number of audit records that the cluster keeps. 0 selects the default.
+	AuditRecords int64 `protobuf:"varint,5,opt,name=audit_records,json=auditRecords,proto3" json:"audit_records,omitempty"`
+	// The maximum total size of the audit records that the cluster keeps, in bytes. 0 selects the
+	// default.
+	AuditBytes    int64 `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -177,10 +189,12 @@ func (x *ClusterSettings) GetAuditBytes() int64 {
 }
 
 type BootstrapResponse struct {
-	state               protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId           string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	NodeIds             []string               `protobuf:"bytes,2,rep,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`                    // of the voters
-	AlreadyBootstrapped bool                   `protobuf:"varint,3,opt,name=founded_before,json=foundedBefore,proto3" json:"founded_before,omitempty"` // by an earlier call
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The names of the voters.
+	NodeIds []string `protobuf:"bytes,2,rep,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
+	// True if an earlier call formed the cluster, and this call changed nothing.
+	AlreadyBootstrapped bool `protobuf:"varint,3,opt,name=already_bootstrapped,json=alreadyBootstrapped,proto3" json:"already_bootstrapped,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -210,7 +224,7 @@ func (x *BootstrapResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FoundClusterResponse.ProtoReflect.Descriptor instead.
+// Deprecated: Use BootstrapResponse.ProtoReflect.Descriptor instead.
 func (*BootstrapResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{2}
 }
@@ -237,11 +251,15 @@ func (x *BootstrapResponse) GetAlreadyBootstrapped() bool {
 }
 
 type PrepareBootstrapRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // of the new cluster
-	Initiator     string                 `protobuf:"bytes,2,opt,name=founder,proto3" json:"founder,omitempty"`                      // server id of the node that asks
-	JoinAddresses []string               `protobuf:"bytes,3,rep,name=meet,proto3" json:"meet,omitempty"`                            // gossip addresses of the others
-	Release       bool                   `protobuf:"varint,4,opt,name=release,proto3" json:"release,omitempty"`                     // the founder gave up: the pledge ends
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the new cluster.
+	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The server ID of the node that runs the bootstrap and sends this request.
+	Initiator string `protobuf:"bytes,2,opt,name=initiator,proto3" json:"initiator,omitempty"`
+	// The gossip addresses of the other nodes, which the called node should contact.
+	JoinAddresses []string `protobuf:"bytes,3,rep,name=join_addresses,json=joinAddresses,proto3" json:"join_addresses,omitempty"`
+	// If true, the initiator has abandoned the bootstrap and releases the node from its promise.
+	Release       bool `protobuf:"varint,4,opt,name=release,proto3" json:"release,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -271,7 +289,7 @@ func (x *PrepareBootstrapRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PledgeRequest.ProtoReflect.Descriptor instead.
+// Deprecated: Use PrepareBootstrapRequest.ProtoReflect.Descriptor instead.
 func (*PrepareBootstrapRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{3}
 }
@@ -304,21 +322,31 @@ func (x *PrepareBootstrapRequest) GetRelease() bool {
 	return false
 }
 
+// PrepareBootstrapResponse describes the called node, and says whether it has made the promise.
 type PrepareBootstrapResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ServerId      string                 `protobuf:"bytes,1,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"` // name/incarnation
-	Cluster       string                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	Region        string                 `protobuf:"bytes,3,opt,name=region,proto3" json:"region,omitempty"`
-	GrpcAddress   string                 `protobuf:"bytes,4,opt,name=grpc_address,json=grpcAddress,proto3" json:"grpc_address,omitempty"`
-	RaftAddress   string                 `protobuf:"bytes,5,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
-	GossipAddress string                 `protobuf:"bytes,6,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
-	WallMs        int64                  `protobuf:"varint,7,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"`
-	LogVersion    uint32                 `protobuf:"varint,8,opt,name=log_version,json=logVersion,proto3" json:"log_version,omitempty"`
-	Refusal       string                 `protobuf:"bytes,9,opt,name=refusal,proto3" json:"refusal,omitempty"`                       // why the node takes no part; empty if it does
-	ClusterId     string                 `protobuf:"bytes,10,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // of the cluster to which it belongs already
-	Members       []string               `protobuf:"bytes,11,rep,name=members,proto3" json:"members,omitempty"`                      // server ids of that cluster
-	GossipPeers   []*GossipPeer          `protobuf:"bytes,12,rep,name=sees,proto3" json:"sees,omitempty"`
-	HasParent     bool                   `protobuf:"varint,13,opt,name=has_parent,json=hasParent,proto3" json:"has_parent,omitempty"` // the node was started with --parent
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node's Raft server ID, in the form name/incarnation.
+	ServerId string `protobuf:"bytes,1,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
+	// The cluster name with which the node was started.
+	Cluster       string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	Region        string `protobuf:"bytes,3,opt,name=region,proto3" json:"region,omitempty"`
+	GrpcAddress   string `protobuf:"bytes,4,opt,name=grpc_address,json=grpcAddress,proto3" json:"grpc_address,omitempty"`
+	RaftAddress   string `protobuf:"bytes,5,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
+	GossipAddress string `protobuf:"bytes,6,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
+	// The node's wall clock, in Unix milliseconds.
+	WallMs int64 `protobuf:"varint,7,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"`
+	// The newest log format that the node can read.
+	LogVersion uint32 `protobuf:"varint,8,opt,name=log_version,json=logVersion,proto3" json:"log_version,omitempty"`
+	// The reason why the node refuses to take part. It is empty if the node does not refuse.
+	Refusal string `protobuf:"bytes,9,opt,name=refusal,proto3" json:"refusal,omitempty"`
+	// The ID of the cluster to which the node already belongs, if any.
+	ClusterId string `protobuf:"bytes,10,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The server IDs of the members of the cluster to which the node already belongs.
+	Members []string `protobuf:"bytes,11,rep,name=members,proto3" json:"members,omitempty"`
+	// The other nodes that the node knows through gossip.
+	GossipPeers []*GossipPeer `protobuf:"bytes,12,rep,name=gossip_peers,json=gossipPeers,proto3" json:"gossip_peers,omitempty"`
+	// True if the node was started with --parent.
+	HasParent     bool `protobuf:"varint,13,opt,name=has_parent,json=hasParent,proto3" json:"has_parent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -348,7 +376,7 @@ func (x *PrepareBootstrapResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PledgeResponse.ProtoReflect.Descriptor instead.
+// Deprecated: Use PrepareBootstrapResponse.ProtoReflect.Descriptor instead.
 func (*PrepareBootstrapResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{4}
 }
@@ -444,7 +472,7 @@ func (x *PrepareBootstrapResponse) GetHasParent() bool {
 	return false
 }
 
-// A node that another one sees by gossip.
+// GossipPeer is a node that another node knows through gossip.
 type GossipPeer struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ServerId      string                 `protobuf:"bytes,1,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
@@ -478,7 +506,7 @@ func (x *GossipPeer) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use SeenNode.ProtoReflect.Descriptor instead.
+// Deprecated: Use GossipPeer.ProtoReflect.Descriptor instead.
 func (*GossipPeer) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{5}
 }
@@ -498,8 +526,9 @@ func (x *GossipPeer) GetGrpcAddress() string {
 }
 
 type StageBootstrapRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Entry         []byte                 `protobuf:"bytes,1,opt,name=entry,proto3" json:"entry,omitempty"` // the first entry of the log, as the log has it
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster's first log entry, encoded as in the log.
+	Entry         []byte `protobuf:"bytes,1,opt,name=entry,proto3" json:"entry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -529,7 +558,7 @@ func (x *StageBootstrapRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use EntrustRequest.ProtoReflect.Descriptor instead.
+// Deprecated: Use StageBootstrapRequest.ProtoReflect.Descriptor instead.
 func (*StageBootstrapRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{6}
 }
@@ -572,7 +601,7 @@ func (x *StageBootstrapResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use EntrustResponse.ProtoReflect.Descriptor instead.
+// Deprecated: Use StageBootstrapResponse.ProtoReflect.Descriptor instead.
 func (*StageBootstrapResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{7}
 }
@@ -614,43 +643,53 @@ func (*StatusRequest) Descriptor() ([]byte, []int) {
 }
 
 type StatusResponse struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	NodeId  string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Cluster string                 `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	// The id that the cluster got when it was founded, empty before.
-	ClusterId        string    `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Region           string    `protobuf:"bytes,4,opt,name=region,proto3" json:"region,omitempty"`
-	Version          string    `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
-	Leader           *Leader   `protobuf:"bytes,6,opt,name=leader,proto3" json:"leader,omitempty"`
-	Term             uint64    `protobuf:"varint,7,opt,name=term,proto3" json:"term,omitempty"`
-	RaftState        string    `protobuf:"bytes,8,opt,name=raft_state,json=raftState,proto3" json:"raft_state,omitempty"`
-	LastIndex        uint64    `protobuf:"varint,9,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
-	CommitIndex      uint64    `protobuf:"varint,10,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
-	AppliedIndex     uint64    `protobuf:"varint,11,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
-	ClockMs          int64     `protobuf:"varint,12,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`               // cluster clock as this node knows it
-	WallMs           int64     `protobuf:"varint,13,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"`                  // this node's wall clock
-	MedianLagMs      int64     `protobuf:"varint,14,opt,name=median_lag_ms,json=medianLagMs,proto3" json:"median_lag_ms,omitempty"` // voters' median wall clock minus cluster clock; leader only
-	Members          []*Member `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
-	Alarms           []*Alarm  `protobuf:"bytes,16,rep,name=alarms,proto3" json:"alarms,omitempty"`
-	PolicyVersion    uint64    `protobuf:"varint,17,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
-	Elections        uint64    `protobuf:"varint,18,opt,name=elections,proto3" json:"elections,omitempty"` // leader changes that this node saw since it started
-	Edges            int64     `protobuf:"varint,19,opt,name=edges,proto3" json:"edges,omitempty"`         // sessions in the state machine
-	Budgets          int64     `protobuf:"varint,20,opt,name=budgets,proto3" json:"budgets,omitempty"`     // budgets in the state machine
-	Serving          bool      `protobuf:"varint,21,opt,name=serving,proto3" json:"serving,omitempty"`
-	NotServingReason string    `protobuf:"bytes,22,opt,name=not_serving_reason,json=notServingReason,proto3" json:"not_serving_reason,omitempty"`
-	// The level of the cluster as far as this node knows it, 0 before there is one.
-	ClusterVersion uint32 `protobuf:"varint,23,opt,name=level,proto3" json:"level,omitempty"`
-	// The term of the entry last_index.
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The name of the cluster.
+	Cluster string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	// The ID that the cluster got when it was bootstrapped. It is empty before the bootstrap.
+	ClusterId string `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Region    string `protobuf:"bytes,4,opt,name=region,proto3" json:"region,omitempty"`
+	// The version of the node's program.
+	Version      string  `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
+	Leader       *Leader `protobuf:"bytes,6,opt,name=leader,proto3" json:"leader,omitempty"`
+	Term         uint64  `protobuf:"varint,7,opt,name=term,proto3" json:"term,omitempty"`
+	RaftState    string  `protobuf:"bytes,8,opt,name=raft_state,json=raftState,proto3" json:"raft_state,omitempty"`
+	LastIndex    uint64  `protobuf:"varint,9,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
+	CommitIndex  uint64  `protobuf:"varint,10,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
+	AppliedIndex uint64  `protobuf:"varint,11,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
+	// This node's estimate of the cluster clock, in Unix milliseconds.
+	ClockMs int64 `protobuf:"varint,12,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	// This node's wall clock, in Unix milliseconds.
+	WallMs int64 `protobuf:"varint,13,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"`
+	// The voters' median wall clock minus the cluster clock. Only the leader sets it.
+	MedianLagMs   int64     `protobuf:"varint,14,opt,name=median_lag_ms,json=medianLagMs,proto3" json:"median_lag_ms,omitempty"`
+	Members       []*Member `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
+	Alarms        []*Alarm  `protobuf:"bytes,16,rep,name=alarms,proto3" json:"alarms,omitempty"`
+	PolicyVersion uint64    `protobuf:"varint,17,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
+	// The number of leader changes that this node has seen since it started.
+	Elections uint64 `protobuf:"varint,18,opt,name=elections,proto3" json:"elections,omitempty"`
+	// The number of sessions in the state machine.
+	Edges int64 `protobuf:"varint,19,opt,name=edges,proto3" json:"edges,omitempty"`
+	// The number of budgets in the state machine.
+	Budgets          int64  `protobuf:"varint,20,opt,name=budgets,proto3" json:"budgets,omitempty"`
+	Serving          bool   `protobuf:"varint,21,opt,name=serving,proto3" json:"serving,omitempty"`
+	NotServingReason string `protobuf:"bytes,22,opt,name=not_serving_reason,json=notServingReason,proto3" json:"not_serving_reason,omitempty"`
+	// The cluster version as far as this node knows it, or 0 before the bootstrap.
+	ClusterVersion uint32 `protobuf:"varint,23,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
+	// The term of the log entry at last_index.
 	LastTerm uint64 `protobuf:"varint,24,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
-	// How often the cluster was recovered.
+	// The number of times that the cluster has been recovered.
 	Generation uint64 `protobuf:"varint,25,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The node knows no leader: what it says of the cluster may be old.
+	// True if the node knows no leader, so that its view of the cluster may be out of date.
 	Stale bool `protobuf:"varint,26,opt,name=stale,proto3" json:"stale,omitempty"`
-	// The cluster is a region, and its parent does not answer or has removed it.
-	ParentUnreachable bool `protobuf:"varint,27,opt,name=parent_away,json=parentAway,proto3" json:"parent_away,omitempty"`
-	// Why this cluster has not joined the parent that --parent names. Only the leader sets it.
+	// True if the cluster is a region, and its parent does not respond or has removed it.
+	ParentUnreachable bool `protobuf:"varint,27,opt,name=parent_unreachable,json=parentUnreachable,proto3" json:"parent_unreachable,omitempty"`
+	// The reason why this cluster has not joined the parent that --parent names. Only the leader sets
+	// it.
 	ParentJoinProblem string `protobuf:"bytes,28,opt,name=parent_join_problem,json=parentJoinProblem,proto3" json:"parent_join_problem,omitempty"`
-	// The names of the clusters that ask to be regions of this one and have not been added.
+	// The names of the clusters that have asked to become regions of this cluster and have not been
+	// added.
 	RegionApplicants []string `protobuf:"bytes,29,rep,name=region_applicants,json=regionApplicants,proto3" json:"region_applicants,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -889,6 +928,7 @@ func (x *StatusResponse) GetRegionApplicants() []string {
 	return nil
 }
 
+// Member describes one node of the cluster.
 type Member struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	NodeId      string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -899,20 +939,21 @@ type Member struct {
 	Version     string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`
 	Voter       bool                   `protobuf:"varint,7,opt,name=voter,proto3" json:"voter,omitempty"`
 	Leader      bool                   `protobuf:"varint,8,opt,name=leader,proto3" json:"leader,omitempty"`
-	// Its state in gossip: alive, suspect, dead, left, unknown.
+	// The node's state in gossip: alive, suspect, dead, left or unknown.
 	Gossip string `protobuf:"bytes,9,opt,name=gossip,proto3" json:"gossip,omitempty"`
-	// Entries behind the leader; only filled by the leader, -1 if unknown.
+	// The number of log entries by which the node is behind the leader, or -1 if that is unknown.
+	// Only the leader sets it.
 	Lag int64 `protobuf:"varint,10,opt,name=lag,proto3" json:"lag,omitempty"`
-	// The node's wall clock minus the cluster clock, from its gossip.
+	// The node's wall clock minus the cluster clock, as the node reports it in gossip.
 	WallOffsetMs int64 `protobuf:"varint,11,opt,name=wall_offset_ms,json=wallOffsetMs,proto3" json:"wall_offset_ms,omitempty"`
 	Healthy      bool  `protobuf:"varint,12,opt,name=healthy,proto3" json:"healthy,omitempty"`
-	// The newest log format that the node reads.
+	// The newest log format that the node can read.
 	LogVersion uint32 `protobuf:"varint,13,opt,name=log_version,json=logVersion,proto3" json:"log_version,omitempty"`
-	// The node's name with an incarnation. A node that lost its disk is a new
-	// server.
+	// The node's Raft server ID, which is its name and an incarnation. A node that loses its disk
+	// gets a new server ID.
 	ServerId string `protobuf:"bytes,14,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
-	// Its node lost the disk and is a new server now. This one leaves when the
-	// new one votes.
+	// True if the node has lost its disk and runs under a new server ID. This member is removed once
+	// its replacement is a voter.
 	Replaced      bool `protobuf:"varint,15,opt,name=replaced,proto3" json:"replaced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1053,12 +1094,16 @@ func (x *Member) GetReplaced() bool {
 	return false
 }
 
+// Alarm reports a condition that needs an operator's attention.
 type Alarm struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // "digest", "clock"
-	NodeId        string                 `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Detail        string                 `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
-	RaisedAtMs    int64                  `protobuf:"varint,4,opt,name=raised_at_ms,json=raisedAtMs,proto3" json:"raised_at_ms,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One of digest, clock, snapshot, name-conflict, policy, undeclared-policy, region-returned and
+	// region-destroyed.
+	Kind   string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	Detail string `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
+	// When the alarm was raised, in Unix milliseconds.
+	RaisedAtMs    int64 `protobuf:"varint,4,opt,name=raised_at_ms,json=raisedAtMs,proto3" json:"raised_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1123,10 +1168,10 @@ func (x *Alarm) GetRaisedAtMs() int64 {
 
 type GetPoliciesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty: all.
+	// The policies to return. An empty list selects all policies.
 	Names []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
-	// Answer from the state of the node that is called, as it is, also without a
-	// leader.
+	// If true, the called node responds from its own replica, which may be out of date. This works
+	// without a leader.
 	Stale         bool `protobuf:"varint,2,opt,name=stale,proto3" json:"stale,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1177,13 +1222,14 @@ func (x *GetPoliciesRequest) GetStale() bool {
 }
 
 type GetPoliciesResponse struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Version  uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
-	Policies []*PolicyStatus        `protobuf:"bytes,2,rep,name=policies,proto3" json:"policies,omitempty"`
-	// Of a stale answer; else absent.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The version of the cluster's set of policies.
+	Version  uint64          `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	Policies []*PolicyStatus `protobuf:"bytes,2,rep,name=policies,proto3" json:"policies,omitempty"`
+	// Identifies the state that a stale read has used. It is absent after a linearizable read.
 	Stale *Staleness `protobuf:"bytes,3,opt,name=stale,proto3" json:"stale,omitempty"`
-	// The cluster is a region, or was started with --parent and has not joined yet. See local of
-	// ApplyPoliciesRequest.
+	// True if the cluster is a region, or was started with --parent and has not joined yet. See
+	// ApplyPoliciesRequest.local.
 	InRegion      bool `protobuf:"varint,4,opt,name=in_region,json=inRegion,proto3" json:"in_region,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1247,30 +1293,41 @@ func (x *GetPoliciesResponse) GetInRegion() bool {
 	return false
 }
 
-// A policy. Fields that its kind does not use are absent.
+// Policy is the definition of one limit; see docs/policies.md. Fields that its kind does not use
+// are absent.
 type Policy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog or quota. Empty
-	// for a meter, and for a policy that limits nothing but concurrency.
+	// The rate limiting strategy, such as gcra, tokenBucket, fixedWindow, slidingWindow,
+	// slidingWindowLog or quota. It is empty for a meter, and for a policy that limits only
+	// concurrency.
 	Strategy string `protobuf:"bytes,2,opt,name=strategy,proto3" json:"strategy,omitempty"`
-	// Credits in each window of cadence, or the budget of a meter. 0 for strategies
-	// that do not count in windows.
-	Limit            int64    `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
-	Cadence          *Cadence `protobuf:"bytes,4,opt,name=cadence,proto3" json:"cadence,omitempty"`
-	MaxKeys          int64    `protobuf:"varint,5,opt,name=max_keys,json=maxKeys,proto3" json:"max_keys,omitempty"`
-	Kind             string   `protobuf:"bytes,6,opt,name=kind,proto3" json:"kind,omitempty"` // plain, twoTier, federated, meter, guarded, fair, domain; empty is plain
-	Rate             *Rate    `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
-	Tier             *Tier    `protobuf:"bytes,8,opt,name=tier,proto3" json:"tier,omitempty"`
-	Batch            int64    `protobuf:"varint,9,opt,name=batch,proto3" json:"batch,omitempty"` // of a federated policy: credits that a node asks for
-	Meter            string   `protobuf:"bytes,10,opt,name=meter,proto3" json:"meter,omitempty"` // tokenBudget, fleetBudget
-	Guard            *Guard   `protobuf:"bytes,11,opt,name=guard,proto3" json:"guard,omitempty"`
-	Pool             string   `protobuf:"bytes,12,opt,name=pool,proto3" json:"pool,omitempty"`                                // prefix of a fleetBudget: those with one share their budgets
-	Sharing          *Sharing `protobuf:"bytes,13,opt,name=sharing,proto3" json:"sharing,omitempty"`                          // of a fair policy; absent is one without weights
-	RegionMinimumPpm uint32   `protobuf:"varint,14,opt,name=reserve_ppm,json=reservePpm,proto3" json:"reserve_ppm,omitempty"` // of a federated policy: what each region owns, in millionths of the limit
-	Rules            []*Rule  `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`                              // of a domain, in their order
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The number of credits in each window of the cadence, or the budget of a meter. It is 0 for
+	// strategies that do not count in windows.
+	Limit   int64    `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	Cadence *Cadence `protobuf:"bytes,4,opt,name=cadence,proto3" json:"cadence,omitempty"`
+	// The maximum number of keys that the policy tracks at the same time.
+	MaxKeys int64 `protobuf:"varint,5,opt,name=max_keys,json=maxKeys,proto3" json:"max_keys,omitempty"`
+	// One of plain, twoTier, federated, meter, guarded, fair and domain. An empty string means plain.
+	Kind string `protobuf:"bytes,6,opt,name=kind,proto3" json:"kind,omitempty"`
+	Rate *Rate  `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
+	Tier *Tier  `protobuf:"bytes,8,opt,name=tier,proto3" json:"tier,omitempty"`
+	// For a federated policy, the number of credits that a node requests at a time.
+	Batch int64 `protobuf:"varint,9,opt,name=batch,proto3" json:"batch,omitempty"`
+	// For a meter, its type: tokenBudget or fleetBudget.
+	Meter string `protobuf:"bytes,10,opt,name=meter,proto3" json:"meter,omitempty"`
+	Guard *Guard `protobuf:"bytes,11,opt,name=guard,proto3" json:"guard,omitempty"`
+	// The prefix of a fleetBudget meter. Meters with the same prefix share their budgets.
+	Pool string `protobuf:"bytes,12,opt,name=pool,proto3" json:"pool,omitempty"`
+	// For a fair policy, how its tenants share the budget. If it is absent, all tenants have the same
+	// weight.
+	Sharing *Sharing `protobuf:"bytes,13,opt,name=sharing,proto3" json:"sharing,omitempty"`
+	// For a federated policy, the guaranteed minimum of each region, in millionths of the limit.
+	RegionMinimumPpm uint32 `protobuf:"varint,14,opt,name=region_minimum_ppm,json=regionMinimumPpm,proto3" json:"region_minimum_ppm,omitempty"`
+	// The rules of a domain, in order.
+	Rules         []*Rule `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Policy) Reset() {
@@ -1408,18 +1465,29 @@ func (x *Policy) GetRules() []*Rule {
 	return nil
 }
 
-// What limits the requests to which Envoy gives a descriptor, see docs/policies.md.
+// Rule says how to limit the requests for which Envoy sends a matching descriptor; see
+// docs/policies.md.
 type Rule struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Entries       string                 `protobuf:"bytes,1,opt,name=entries,proto3" json:"entries,omitempty"` // the descriptor, such as "plan=free,user"
-	Policy        string                 `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
-	DenyMs        int64                  `protobuf:"varint,3,opt,name=deny_ms,json=denyMs,proto3" json:"deny_ms,omitempty"`
-	Unlimited     bool                   `protobuf:"varint,4,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
-	Shadow        bool                   `protobuf:"varint,5,opt,name=shadow,proto3" json:"shadow,omitempty"`
-	Shared        bool                   `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
-	Name          string                 `protobuf:"bytes,7,opt,name=name,proto3" json:"name,omitempty"`
-	Replaces      []string               `protobuf:"bytes,8,rep,name=replaces,proto3" json:"replaces,omitempty"`
-	Prepaid       bool                   `protobuf:"varint,9,opt,name=prepaid,proto3" json:"prepaid,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The descriptor to match, such as "plan=free,user".
+	Entries string `protobuf:"bytes,1,opt,name=entries,proto3" json:"entries,omitempty"`
+	// The policy that counts the matching requests.
+	Policy string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	// If it is not 0, all matching requests are denied, and clients see a limit of 0 requests per
+	// this period.
+	DenyMs int64 `protobuf:"varint,3,opt,name=deny_ms,json=denyMs,proto3" json:"deny_ms,omitempty"`
+	// If true, matching requests are not limited.
+	Unlimited bool `protobuf:"varint,4,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
+	// If true, requests over the limit pass, but are counted as denied.
+	Shadow bool `protobuf:"varint,5,opt,name=shadow,proto3" json:"shadow,omitempty"`
+	// If true, all values that match the pattern of the last entry share one counter.
+	Shared bool `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
+	// The name of the limit in responses to Envoy.
+	Name string `protobuf:"bytes,7,opt,name=name,proto3" json:"name,omitempty"`
+	// The names of the rules that do not apply to a request that matches this rule.
+	Replaces []string `protobuf:"bytes,8,rep,name=replaces,proto3" json:"replaces,omitempty"`
+	// If true, costs are requested in advance, so a denied request is not charged.
+	Prepaid       bool `protobuf:"varint,9,opt,name=prepaid,proto3" json:"prepaid,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1517,11 +1585,14 @@ func (x *Rule) GetPrepaid() bool {
 	return false
 }
 
-// How the tenants of a fair policy share its budget.
+// Sharing says how the tenants of a fair policy share its budget.
 type Sharing struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	Reference bool                   `protobuf:"varint,1,opt,name=reference,proto3" json:"reference,omitempty"` // as the ThrottleKit contract has it
-	// By tenant, and by pattern: a name that ends with *. In thousandths. Others have 1000.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If true, the budget is shared exactly as the ThrottleKit contract specifies, instead of by
+	// tkcoord's own rule.
+	Reference bool `protobuf:"varint,1,opt,name=reference,proto3" json:"reference,omitempty"`
+	// The weights in thousandths, by tenant name or by a pattern that ends with *. All other tenants
+	// have the weight 1000.
 	Weights       map[string]uint32 `protobuf:"bytes,2,rep,name=weights,proto3" json:"weights,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1571,9 +1642,9 @@ func (x *Sharing) GetWeights() map[string]uint32 {
 	return nil
 }
 
-// The parameters of a strategy that does not count in windows: gcra, tokenBucket,
-// slidingWindow, slidingWindowLog, and a quota that is rolling. Of a leakyBucket
-// refill_per_sec is its ratePerSec, and period_ms its maxQueueMs.
+// Rate holds the parameters of a strategy that does not count in windows: gcra, tokenBucket,
+// slidingWindow, slidingWindowLog, leakyBucket or a rolling quota. For leakyBucket, refill_per_sec
+// holds ratePerSec and period_ms holds maxQueueMs.
 type Rate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Limit         float64                `protobuf:"fixed64,1,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -1658,18 +1729,24 @@ func (x *Rate) GetBuckets() int64 {
 	return 0
 }
 
-// How nodes decide on a twoTier policy. All but mode is for mode leased.
+// Tier says how nodes decide the requests of a twoTier policy. All fields except mode apply only to
+// the mode leased.
 type Tier struct {
-	state             protoimpl.MessageState `protogen:"open.v1"`
-	Mode              string                 `protobuf:"bytes,1,opt,name=mode,proto3" json:"mode,omitempty"` // strict, cached-deny, leased
-	Batch             int64                  `protobuf:"varint,2,opt,name=batch,proto3" json:"batch,omitempty"`
-	LowWater          float64                `protobuf:"fixed64,3,opt,name=low_water,json=lowWater,proto3" json:"low_water,omitempty"`
-	WindowCoupled     bool                   `protobuf:"varint,4,opt,name=window_coupled,json=windowCoupled,proto3" json:"window_coupled,omitempty"`
-	ReturnIdleAfterMs int64                  `protobuf:"varint,5,opt,name=return_idle_after_ms,json=returnIdleAfterMs,proto3" json:"return_idle_after_ms,omitempty"` // 0: never
-	// How large batches are: empty for all as large as batch, or eoq, eoq-predicted.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One of strict, cached-deny and leased.
+	Mode string `protobuf:"bytes,1,opt,name=mode,proto3" json:"mode,omitempty"`
+	// The number of credits that a node leases at a time.
+	Batch         int64   `protobuf:"varint,2,opt,name=batch,proto3" json:"batch,omitempty"`
+	LowWater      float64 `protobuf:"fixed64,3,opt,name=low_water,json=lowWater,proto3" json:"low_water,omitempty"`
+	WindowCoupled bool    `protobuf:"varint,4,opt,name=window_coupled,json=windowCoupled,proto3" json:"window_coupled,omitempty"`
+	// The credits of a key are returned after the key has been idle for this long. 0 means never.
+	ReturnIdleAfterMs int64 `protobuf:"varint,5,opt,name=return_idle_after_ms,json=returnIdleAfterMs,proto3" json:"return_idle_after_ms,omitempty"`
+	// How batches are sized: eoq or eoq-predicted, or empty if every batch has the size in the field
+	// batch.
 	Sizing string `protobuf:"bytes,6,opt,name=sizing,proto3" json:"sizing,omitempty"`
-	// For the latter two: what a batch costs, and what each credit that nobody uses.
-	OrderCost     float64 `protobuf:"fixed64,7,opt,name=order_cost,json=orderCost,proto3" json:"order_cost,omitempty"`
+	// For the sizings eoq and eoq-predicted, the cost of requesting one batch.
+	OrderCost float64 `protobuf:"fixed64,7,opt,name=order_cost,json=orderCost,proto3" json:"order_cost,omitempty"`
+	// For the sizings eoq and eoq-predicted, the cost of one leased credit that is never used.
 	StrandPenalty float64 `protobuf:"fixed64,8,opt,name=strand_penalty,json=strandPenalty,proto3" json:"strand_penalty,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1761,24 +1838,32 @@ func (x *Tier) GetStrandPenalty() float64 {
 	return 0
 }
 
-// The concurrency that a guarded policy admits.
+// Guard configures the concurrency limit of a guarded policy. Its limits count requests in flight.
 type Guard struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	MinLimit      int64                  `protobuf:"varint,1,opt,name=min_limit,json=minLimit,proto3" json:"min_limit,omitempty"`
-	MaxLimit      int64                  `protobuf:"varint,2,opt,name=max_limit,json=maxLimit,proto3" json:"max_limit,omitempty"`
-	InitialLimit  int64                  `protobuf:"varint,3,opt,name=initial_limit,json=initialLimit,proto3" json:"initial_limit,omitempty"`
-	Algorithm     string                 `protobuf:"bytes,4,opt,name=algorithm,proto3" json:"algorithm,omitempty"`                   // gradient2, aimd
-	RttWindow     int64                  `protobuf:"varint,5,opt,name=rtt_window,json=rttWindow,proto3" json:"rtt_window,omitempty"` // samples
-	Smoothing     float64                `protobuf:"fixed64,6,opt,name=smoothing,proto3" json:"smoothing,omitempty"`
-	Tolerance     float64                `protobuf:"fixed64,7,opt,name=tolerance,proto3" json:"tolerance,omitempty"`
-	BackoffRatio  float64                `protobuf:"fixed64,8,opt,name=backoff_ratio,json=backoffRatio,proto3" json:"backoff_ratio,omitempty"`
-	PerKey        bool                   `protobuf:"varint,9,opt,name=per_key,json=perKey,proto3" json:"per_key,omitempty"` // each key has a limit of its own
-	HeartbeatMs   int64                  `protobuf:"varint,10,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
-	ProbeEveryMs  int64                  `protobuf:"varint,11,opt,name=probe_every_ms,json=probeEveryMs,proto3" json:"probe_every_ms,omitempty"` // 0: never; then the next two are 0 as well
-	ProbeLimit    int64                  `protobuf:"varint,12,opt,name=probe_limit,json=probeLimit,proto3" json:"probe_limit,omitempty"`
-	ProbeSamples  int64                  `protobuf:"varint,13,opt,name=probe_samples,json=probeSamples,proto3" json:"probe_samples,omitempty"`
-	Aggregate     string                 `protobuf:"bytes,14,opt,name=aggregate,proto3" json:"aggregate,omitempty"` // median, min; empty if the cluster has the estimate
-	LocalOnly     bool                   `protobuf:"varint,15,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	MinLimit     int64                  `protobuf:"varint,1,opt,name=min_limit,json=minLimit,proto3" json:"min_limit,omitempty"`
+	MaxLimit     int64                  `protobuf:"varint,2,opt,name=max_limit,json=maxLimit,proto3" json:"max_limit,omitempty"`
+	InitialLimit int64                  `protobuf:"varint,3,opt,name=initial_limit,json=initialLimit,proto3" json:"initial_limit,omitempty"`
+	// The algorithm that adapts the limit: gradient2 or aimd.
+	Algorithm string `protobuf:"bytes,4,opt,name=algorithm,proto3" json:"algorithm,omitempty"`
+	// The length of the window of round-trip times, in samples.
+	RttWindow    int64   `protobuf:"varint,5,opt,name=rtt_window,json=rttWindow,proto3" json:"rtt_window,omitempty"`
+	Smoothing    float64 `protobuf:"fixed64,6,opt,name=smoothing,proto3" json:"smoothing,omitempty"`
+	Tolerance    float64 `protobuf:"fixed64,7,opt,name=tolerance,proto3" json:"tolerance,omitempty"`
+	BackoffRatio float64 `protobuf:"fixed64,8,opt,name=backoff_ratio,json=backoffRatio,proto3" json:"backoff_ratio,omitempty"`
+	// If true, each key has its own concurrency limit.
+	PerKey      bool  `protobuf:"varint,9,opt,name=per_key,json=perKey,proto3" json:"per_key,omitempty"`
+	HeartbeatMs int64 `protobuf:"varint,10,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
+	// The interval between probes of the no-load round-trip time. 0 disables probes, and then
+	// probe_limit and probe_samples are 0 too.
+	ProbeEveryMs int64 `protobuf:"varint,11,opt,name=probe_every_ms,json=probeEveryMs,proto3" json:"probe_every_ms,omitempty"`
+	ProbeLimit   int64 `protobuf:"varint,12,opt,name=probe_limit,json=probeLimit,proto3" json:"probe_limit,omitempty"`
+	ProbeSamples int64 `protobuf:"varint,13,opt,name=probe_samples,json=probeSamples,proto3" json:"probe_samples,omitempty"`
+	// How the edges' own estimates of the limit are combined: median or min. It is empty if the
+	// cluster estimates the limit.
+	Aggregate string `protobuf:"bytes,14,opt,name=aggregate,proto3" json:"aggregate,omitempty"`
+	// True if onCoordinatorOutage is local-only.
+	LocalOnly     bool `protobuf:"varint,15,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1918,13 +2003,19 @@ func (x *Guard) GetLocalOnly() bool {
 	return false
 }
 
+// Cadence divides the cluster clock into consecutive windows.
 type Cadence struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Kind          string                 `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"` // fixed, calendar-day, calendar-week, calendar-month
-	PeriodMs      int64                  `protobuf:"varint,2,opt,name=period_ms,json=periodMs,proto3" json:"period_ms,omitempty"`
-	AnchorMs      int64                  `protobuf:"varint,3,opt,name=anchor_ms,json=anchorMs,proto3" json:"anchor_ms,omitempty"`
-	OffsetMinutes int32                  `protobuf:"varint,4,opt,name=offset_minutes,json=offsetMinutes,proto3" json:"offset_minutes,omitempty"`
-	WeekStart     int32                  `protobuf:"varint,5,opt,name=week_start,json=weekStart,proto3" json:"week_start,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One of fixed, calendar-day, calendar-week and calendar-month.
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// For the kind fixed, the length of a window.
+	PeriodMs int64 `protobuf:"varint,2,opt,name=period_ms,json=periodMs,proto3" json:"period_ms,omitempty"`
+	// For the kind fixed, the start of one of the windows, in Unix milliseconds.
+	AnchorMs int64 `protobuf:"varint,3,opt,name=anchor_ms,json=anchorMs,proto3" json:"anchor_ms,omitempty"`
+	// For the calendar kinds, the time zone's fixed offset east of UTC.
+	OffsetMinutes int32 `protobuf:"varint,4,opt,name=offset_minutes,json=offsetMinutes,proto3" json:"offset_minutes,omitempty"`
+	// For the kind calendar-week, the first day of the week, from 0 (Sunday) to 6 (Saturday).
+	WeekStart     int32 `protobuf:"varint,5,opt,name=week_start,json=weekStart,proto3" json:"week_start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1998,9 +2089,10 @@ type PolicyStatus struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Policy   *Policy                `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Counters *PolicyCounters        `protobuf:"bytes,2,opt,name=counters,proto3" json:"counters,omitempty"`
-	// It belongs to the root, and this cluster is a region. The counters are those of the region.
+	// True if this cluster is a region and the policy belongs to the root. The counters are then
+	// those of the region.
 	Inherited bool `protobuf:"varint,3,opt,name=inherited,proto3" json:"inherited,omitempty"`
-	// It was applied with local, see ApplyPoliciesRequest.
+	// True if the policy was applied with ApplyPoliciesRequest.local.
 	Local         bool `protobuf:"varint,4,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2064,21 +2156,26 @@ func (x *PolicyStatus) GetLocal() bool {
 	return false
 }
 
-// Sums over the budgets of one policy, in credits.
+// PolicyCounters holds sums over the budgets of one policy. Amounts are in credits. The live_
+// fields cover the windows that the cluster currently tracks, and the _total fields count since the
+// policy was created.
 type PolicyCounters struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Over the windows that have a record now.
-	LiveKeys        int64 `protobuf:"varint,1,opt,name=live_keys,json=liveKeys,proto3" json:"live_keys,omitempty"`
-	LiveCapacity    int64 `protobuf:"varint,2,opt,name=live_capacity,json=liveCapacity,proto3" json:"live_capacity,omitempty"`
-	LiveOutstanding int64 `protobuf:"varint,3,opt,name=live_out,json=liveOut,proto3" json:"live_out,omitempty"`    // granted minus returned
-	LiveUsed        int64 `protobuf:"varint,4,opt,name=live_used,json=liveUsed,proto3" json:"live_used,omitempty"` // reported
-	// Since the policy was made.
+	// The number of keys that the cluster currently tracks.
+	LiveKeys int64 `protobuf:"varint,1,opt,name=live_keys,json=liveKeys,proto3" json:"live_keys,omitempty"`
+	// The sum of the limits of the tracked windows.
+	LiveCapacity int64 `protobuf:"varint,2,opt,name=live_capacity,json=liveCapacity,proto3" json:"live_capacity,omitempty"`
+	// The credits that were granted and not returned.
+	LiveOutstanding int64 `protobuf:"varint,3,opt,name=live_outstanding,json=liveOutstanding,proto3" json:"live_outstanding,omitempty"`
+	// The credits that were reported as spent.
+	LiveUsed      int64 `protobuf:"varint,4,opt,name=live_used,json=liveUsed,proto3" json:"live_used,omitempty"`
 	GrantedTotal  int64 `protobuf:"varint,5,opt,name=granted_total,json=grantedTotal,proto3" json:"granted_total,omitempty"`
 	ReturnedTotal int64 `protobuf:"varint,6,opt,name=returned_total,json=returnedTotal,proto3" json:"returned_total,omitempty"`
 	UsedTotal     int64 `protobuf:"varint,7,opt,name=used_total,json=usedTotal,proto3" json:"used_total,omitempty"`
-	RefusedTotal  int64 `protobuf:"varint,8,opt,name=refused_total,json=refusedTotal,proto3" json:"refused_total,omitempty"` // asks that were granted less than their need
-	// The largest use of a window minus its limit. Above 0 the limit was
-	// exceeded.
+	// The number of denials, and of lease requests that were granted less than they needed.
+	RefusedTotal int64 `protobuf:"varint,8,opt,name=refused_total,json=refusedTotal,proto3" json:"refused_total,omitempty"`
+	// The largest difference between a window's usage and its limit. A positive value means that the
+	// limit was exceeded.
 	WorstOvershoot int64 `protobuf:"varint,9,opt,name=worst_overshoot,json=worstOvershoot,proto3" json:"worst_overshoot,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -2177,12 +2274,15 @@ func (x *PolicyCounters) GetWorstOvershoot() int64 {
 	return 0
 }
 
-// How old a stale answer is at least.
+// Staleness identifies the state that a stale read has used.
 type Staleness struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`     // whose state it is
-	Index         uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`                    // of the newest entry in it
-	ClockMs       int64                  `protobuf:"varint,3,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"` // the cluster clock at that entry
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node whose replica was read.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The index of the last log entry that the replica had applied.
+	Index uint64 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
+	// The cluster clock at that entry, in Unix milliseconds.
+	ClockMs       int64 `protobuf:"varint,3,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2239,10 +2339,13 @@ func (x *Staleness) GetClockMs() int64 {
 }
 
 type GetOccupancyRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`    // empty unless the policy has a limit for each key
-	MaxResults    int32                  `protobuf:"varint,3,opt,name=most,proto3" json:"most,omitempty"` // edges in the answer, and tickets; 0: 100, at most 10000
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// Must be empty unless the policy has a limit for each key.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The maximum number of edges, and of tickets, to list. 0 means 100, and the upper bound is
+	// 10,000.
+	MaxResults    int32 `protobuf:"varint,3,opt,name=max_results,json=maxResults,proto3" json:"max_results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2298,23 +2401,36 @@ func (x *GetOccupancyRequest) GetMaxResults() int32 {
 	return 0
 }
 
-// Amounts are requests in flight.
+// GetOccupancyResponse describes one concurrency limit. Amounts are numbers of requests in flight.
 type GetOccupancyResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Limit         int64                  `protobuf:"varint,1,opt,name=ceiling,proto3" json:"ceiling,omitempty"` // the limit in force
-	Terms         *ShareTerms            `protobuf:"bytes,2,opt,name=terms,proto3" json:"terms,omitempty"`
-	PerKey        bool                   `protobuf:"varint,3,opt,name=per_key,json=perKey,proto3" json:"per_key,omitempty"`
-	Slots         int64                  `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`              // of Admit
-	Permits       int64                  `protobuf:"varint,5,opt,name=permits,proto3" json:"permits,omitempty"`          // of Acquire
-	Shared        int64                  `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`            // that edges may have
-	InUse         int64                  `protobuf:"varint,7,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"` // of these, by the last reports
-	Recalled      int64                  `protobuf:"varint,8,opt,name=recalled,proto3" json:"recalled,omitempty"`        // of these, that edges were asked to give back
-	Waiting       int64                  `protobuf:"varint,9,opt,name=waiting,proto3" json:"waiting,omitempty"`          // at edges and in the queue
-	Fenced        int64                  `protobuf:"varint,10,opt,name=fenced,proto3" json:"fenced,omitempty"`           // how often a share of the policy ended because its edge was silent
-	Edges         int64                  `protobuf:"varint,11,opt,name=edges,proto3" json:"edges,omitempty"`
-	Shares        []*EdgeShare           `protobuf:"bytes,12,rep,name=shares,proto3" json:"shares,omitempty"` // the largest first
-	Tickets       int64                  `protobuf:"varint,13,opt,name=tickets,proto3" json:"tickets,omitempty"`
-	Queue         []*Ticket              `protobuf:"bytes,14,rep,name=queue,proto3" json:"queue,omitempty"` // the oldest first
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The current concurrency limit.
+	Limit int64       `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"`
+	Terms *ShareTerms `protobuf:"bytes,2,opt,name=terms,proto3" json:"terms,omitempty"`
+	// True if the policy has a separate limit for each key.
+	PerKey bool `protobuf:"varint,3,opt,name=per_key,json=perKey,proto3" json:"per_key,omitempty"`
+	// The slots that clients hold through RateLimiter.Admit.
+	Slots int64 `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`
+	// The permits that clients hold through Edge.Acquire.
+	Permits int64 `protobuf:"varint,5,opt,name=permits,proto3" json:"permits,omitempty"`
+	// The requests that edges may have in flight under their shares.
+	Shared int64 `protobuf:"varint,6,opt,name=shared,proto3" json:"shared,omitempty"`
+	// The part of shared that is in flight, according to the edges' latest reports.
+	InUse int64 `protobuf:"varint,7,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
+	// The part of shared that the edges have been asked to return.
+	Recalled int64 `protobuf:"varint,8,opt,name=recalled,proto3" json:"recalled,omitempty"`
+	// The requests that wait at edges, plus the permits that queued tickets wait for.
+	Waiting int64 `protobuf:"varint,9,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	// The number of times that a share of the policy expired because its edge was silent.
+	Fenced int64 `protobuf:"varint,10,opt,name=fenced,proto3" json:"fenced,omitempty"`
+	// The number of edges with a share, including those that are not listed.
+	Edges int64 `protobuf:"varint,11,opt,name=edges,proto3" json:"edges,omitempty"`
+	// The shares of the edges, largest first.
+	Shares []*EdgeShare `protobuf:"bytes,12,rep,name=shares,proto3" json:"shares,omitempty"`
+	// The number of tickets, including those that are not listed.
+	Tickets int64 `protobuf:"varint,13,opt,name=tickets,proto3" json:"tickets,omitempty"`
+	// The tickets, oldest first.
+	Queue         []*Ticket `protobuf:"bytes,14,rep,name=queue,proto3" json:"queue,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2447,18 +2563,22 @@ func (x *GetOccupancyResponse) GetQueue() []*Ticket {
 	return nil
 }
 
-// The fields of an EdgeShare mean the same as in Use and Share.
+// EdgeShare describes one edge's share of a concurrency limit. Fields without a comment have the
+// same meaning as in ConcurrencyReport and Share.
 type EdgeShare struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Edge          string                 `protobuf:"bytes,1,opt,name=edge,proto3" json:"edge,omitempty"`
-	Share         int64                  `protobuf:"varint,2,opt,name=share,proto3" json:"share,omitempty"`
-	InUse         int64                  `protobuf:"varint,3,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
-	Want          int64                  `protobuf:"varint,4,opt,name=want,proto3" json:"want,omitempty"`
-	Recalled      int64                  `protobuf:"varint,5,opt,name=recalled,proto3" json:"recalled,omitempty"`
-	Waiting       int64                  `protobuf:"varint,6,opt,name=waiting,proto3" json:"waiting,omitempty"`
-	Estimate      int64                  `protobuf:"varint,7,opt,name=estimate,proto3" json:"estimate,omitempty"`
-	UsesPermits   bool                   `protobuf:"varint,8,opt,name=queues,proto3" json:"queues,omitempty"`
-	SilentMs      int64                  `protobuf:"varint,9,opt,name=silent_ms,json=silentMs,proto3" json:"silent_ms,omitempty"` // since its last report
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the edge, or "region NAME" for a region.
+	Edge  string `protobuf:"bytes,1,opt,name=edge,proto3" json:"edge,omitempty"`
+	Share int64  `protobuf:"varint,2,opt,name=share,proto3" json:"share,omitempty"`
+	InUse int64  `protobuf:"varint,3,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
+	Want  int64  `protobuf:"varint,4,opt,name=want,proto3" json:"want,omitempty"`
+	// The number of requests that the edge may still have in flight beyond its share.
+	Recalled    int64 `protobuf:"varint,5,opt,name=recalled,proto3" json:"recalled,omitempty"`
+	Waiting     int64 `protobuf:"varint,6,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	Estimate    int64 `protobuf:"varint,7,opt,name=estimate,proto3" json:"estimate,omitempty"`
+	UsesPermits bool  `protobuf:"varint,8,opt,name=uses_permits,json=usesPermits,proto3" json:"uses_permits,omitempty"`
+	// The time since the edge's last report.
+	SilentMs      int64 `protobuf:"varint,9,opt,name=silent_ms,json=silentMs,proto3" json:"silent_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2556,11 +2676,15 @@ func (x *EdgeShare) GetSilentMs() int64 {
 	return 0
 }
 
+// Ticket describes a caller that holds permits or waits for them.
 type Ticket struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Holder        string                 `protobuf:"bytes,1,opt,name=holder,proto3" json:"holder,omitempty"`
-	N             int64                  `protobuf:"varint,2,opt,name=n,proto3" json:"n,omitempty"`
-	Token         uint64                 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"` // 0 while it waits
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The edge ID that the caller has sent.
+	Holder string `protobuf:"bytes,1,opt,name=holder,proto3" json:"holder,omitempty"`
+	// The number of permits.
+	N int64 `protobuf:"varint,2,opt,name=n,proto3" json:"n,omitempty"`
+	// The fencing token of the permits, or 0 while the ticket waits.
+	Token         uint64 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2617,9 +2741,11 @@ func (x *Ticket) GetToken() uint64 {
 }
 
 type GetSharesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	MaxResults    int32                  `protobuf:"varint,2,opt,name=most,proto3" json:"most,omitempty"` // tenants in the answer, those that used most; 0: 100, at most 10000
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The maximum number of tenants to list, beginning with those that have used the most. 0 means
+	// 100, and the upper bound is 10,000.
+	MaxResults    int32 `protobuf:"varint,2,opt,name=max_results,json=maxResults,proto3" json:"max_results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2668,18 +2794,23 @@ func (x *GetSharesRequest) GetMaxResults() int32 {
 	return 0
 }
 
-// All amounts are credits of the window that runs.
+// GetSharesResponse describes the current window of a fair policy. Amounts are in credits, and
+// times are Unix milliseconds on the cluster clock.
 type GetSharesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClockMs       int64                  `protobuf:"varint,1,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"` // on the cluster clock
+	ClockMs       int64                  `protobuf:"varint,1,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	WindowStartMs int64                  `protobuf:"varint,2,opt,name=window_start_ms,json=windowStartMs,proto3" json:"window_start_ms,omitempty"`
 	WindowEndMs   int64                  `protobuf:"varint,3,opt,name=window_end_ms,json=windowEndMs,proto3" json:"window_end_ms,omitempty"`
 	Limit         int64                  `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	Used          int64                  `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
-	HeldBack      int64                  `protobuf:"varint,6,opt,name=held_back,json=heldBack,proto3" json:"held_back,omitempty"` // for tenants that were there in the last windows and may still come
-	Tenants       int64                  `protobuf:"varint,7,opt,name=tenants,proto3" json:"tenants,omitempty"`                   // that have asked in the window
-	Expected      int64                  `protobuf:"varint,8,opt,name=expected,proto3" json:"expected,omitempty"`                 // that may still come
-	Shares        []*TenantShare         `protobuf:"bytes,9,rep,name=shares,proto3" json:"shares,omitempty"`
+	// The credits that are held back for expected tenants.
+	HeldBack int64 `protobuf:"varint,6,opt,name=held_back,json=heldBack,proto3" json:"held_back,omitempty"`
+	// The number of tenants that have made a request in this window.
+	Tenants int64 `protobuf:"varint,7,opt,name=tenants,proto3" json:"tenants,omitempty"`
+	// The number of expected tenants, which were active recently and have not made a request in this
+	// window yet.
+	Expected      int64          `protobuf:"varint,8,opt,name=expected,proto3" json:"expected,omitempty"`
+	Shares        []*TenantShare `protobuf:"bytes,9,rep,name=shares,proto3" json:"shares,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2777,20 +2908,27 @@ func (x *GetSharesResponse) GetShares() []*TenantShare {
 	return nil
 }
 
+// TenantShare describes one tenant of a fair policy in the current window. Amounts are in credits.
 type TenantShare struct {
-	state      protoimpl.MessageState `protogen:"open.v1"`
-	Tenant     string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	Weight     uint32                 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`         // in thousandths
-	Guaranteed int64                  `protobuf:"varint,3,opt,name=guaranteed,proto3" json:"guaranteed,omitempty"` // its part by weight
-	Used       int64                  `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`             // what is above guaranteed is borrowed
-	Debt       int64                  `protobuf:"varint,5,opt,name=owed,proto3" json:"owed,omitempty"`             // from earlier windows: counts as if it were used
-	// Requests that were denied, and how many of these because the budget was used up. The
-	// others were denied for tenants that have less.
-	Refused          int64 `protobuf:"varint,6,opt,name=refused,proto3" json:"refused,omitempty"`
-	RefusedExhausted int64 `protobuf:"varint,7,opt,name=refused_at_end,json=refusedAtEnd,proto3" json:"refused_at_end,omitempty"`
-	Expected         bool  `protobuf:"varint,8,opt,name=expected,proto3" json:"expected,omitempty"` // has not asked in the window yet
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Tenant string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// The tenant's weight, in thousandths.
+	Weight uint32 `protobuf:"varint,2,opt,name=weight,proto3" json:"weight,omitempty"`
+	// The tenant's share of the limit according to its weight.
+	Guaranteed int64 `protobuf:"varint,3,opt,name=guaranteed,proto3" json:"guaranteed,omitempty"`
+	// The tenant's usage. Usage beyond guaranteed is borrowed from other tenants.
+	Used int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
+	// The tenant's debt from earlier windows, which counts as usage in this window.
+	Debt int64 `protobuf:"varint,5,opt,name=debt,proto3" json:"debt,omitempty"`
+	// The number of the tenant's requests that were denied.
+	Refused int64 `protobuf:"varint,6,opt,name=refused,proto3" json:"refused,omitempty"`
+	// The number of those denials that occurred because the budget was exhausted. The other requests
+	// were denied in favour of tenants that had used less.
+	RefusedExhausted int64 `protobuf:"varint,7,opt,name=refused_exhausted,json=refusedExhausted,proto3" json:"refused_exhausted,omitempty"`
+	// True if the tenant is expected but has not made a request in this window yet.
+	Expected      bool `protobuf:"varint,8,opt,name=expected,proto3" json:"expected,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TenantShare) Reset() {
@@ -2916,8 +3054,9 @@ func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
 }
 
 type SaveSnapshotResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Data          []byte                 `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"` // the next piece of the file
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The next chunk of the file.
+	Data          []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2960,14 +3099,16 @@ func (x *SaveSnapshotResponse) GetData() []byte {
 }
 
 type ApplyPoliciesRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Put    []*Policy              `protobuf:"bytes,1,rep,name=put,proto3" json:"put,omitempty"`
-	Delete []string               `protobuf:"bytes,2,rep,name=delete,proto3" json:"delete,omitempty"`
-	// The version of the policies for which the change was planned; 0 is any.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The policies to add or replace.
+	Put []*Policy `protobuf:"bytes,1,rep,name=put,proto3" json:"put,omitempty"`
+	// The names of the policies to delete.
+	Delete []string `protobuf:"bytes,2,rep,name=delete,proto3" json:"delete,omitempty"`
+	// The version of the policies against which the change was planned. 0 matches any version.
 	ExpectVersion uint64 `protobuf:"varint,3,opt,name=expect_version,json=expectVersion,proto3" json:"expect_version,omitempty"`
-	// Declares that the policies in put are meant to count only the requests of this cluster. A region
-	// refuses to add or change a policy without it, and a root that has regions refuses it, both with
-	// FAILED_PRECONDITION and the reason REGION.
+	// Declares that the policies in put are meant to count only the requests of this cluster. A
+	// region refuses to add or change a policy without this flag, and a root that has regions refuses
+	// a request with it. Both fail with FAILED_PRECONDITION and the reason REGION.
 	Local         bool `protobuf:"varint,4,opt,name=local,proto3" json:"local,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3032,8 +3173,9 @@ func (x *ApplyPoliciesRequest) GetLocal() bool {
 }
 
 type ApplyPoliciesResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The version of the policies after the change.
+	Version       uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3274,16 +3416,16 @@ func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use GetLevelRequest.ProtoReflect.Descriptor instead.
+// Deprecated: Use GetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 type GetClusterVersionResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	ClusterVersion uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
-	// The level that the cluster can be raised to; 0 while a voter does not answer.
-	MaxClusterVersion uint32         `protobuf:"varint,2,opt,name=possible,proto3" json:"possible,omitempty"`
+	ClusterVersion uint32                 `protobuf:"varint,1,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
+	// The highest version to which the cluster can be raised. It is 0 while a voter does not respond.
+	MaxClusterVersion uint32         `protobuf:"varint,2,opt,name=max_cluster_version,json=maxClusterVersion,proto3" json:"max_cluster_version,omitempty"`
 	Voters            []*VoterFormat `protobuf:"bytes,3,rep,name=voters,proto3" json:"voters,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -3314,7 +3456,7 @@ func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use GetLevelResponse.ProtoReflect.Descriptor instead.
+// Deprecated: Use GetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
 }
@@ -3340,12 +3482,14 @@ func (x *GetClusterVersionResponse) GetVoters() []*VoterFormat {
 	return nil
 }
 
+// VoterFormat says which log formats a voter can read.
 type VoterFormat struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The newest log format that it reads.
-	NewestFormat  uint32 `protobuf:"varint,2,opt,name=newest,proto3" json:"newest,omitempty"`
-	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"` // why it did not answer
+	// The newest log format that the voter can read.
+	NewestFormat uint32 `protobuf:"varint,2,opt,name=newest_format,json=newestFormat,proto3" json:"newest_format,omitempty"`
+	// The reason why the voter did not respond. It is empty if the voter responded.
+	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3403,7 +3547,7 @@ func (x *VoterFormat) GetError() string {
 
 type RaiseClusterVersionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 0 is the newest format that every voter reads.
+	// The new cluster version. 0 selects the newest log format that every voter can read.
 	To            uint32 `protobuf:"varint,1,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3434,7 +3578,7 @@ func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
+// Deprecated: Use RaiseClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
 }
@@ -3448,7 +3592,7 @@ func (x *RaiseClusterVersionRequest) GetTo() uint32 {
 
 type RaiseClusterVersionResponse struct {
 	state          protoimpl.MessageState `protogen:"open.v1"`
-	ClusterVersion uint32                 `protobuf:"varint,1,opt,name=level,proto3" json:"level,omitempty"`
+	ClusterVersion uint32                 `protobuf:"varint,1,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -3478,7 +3622,7 @@ func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
+// Deprecated: Use RaiseClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
 }
@@ -3527,10 +3671,11 @@ func (*DigestRequest) Descriptor() ([]byte, []int) {
 }
 
 type DigestResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	Nodes         []*NodeDigest          `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Equal         bool                   `protobuf:"varint,3,opt,name=equal,proto3" json:"equal,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The log index at which the digests were computed.
+	Index         uint64        `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	Nodes         []*NodeDigest `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	Equal         bool          `protobuf:"varint,3,opt,name=equal,proto3" json:"equal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3587,10 +3732,11 @@ func (x *DigestResponse) GetEqual() bool {
 }
 
 type NodeDigest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Digest        string                 `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"` // hexadecimal; empty if the node did not answer
-	Error         string                 `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The digest in hexadecimal. It is empty if the node did not respond.
+	Digest        string `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
+	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3688,12 +3834,13 @@ type StatsResponse struct {
 	Term         uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	LastIndex    uint64                 `protobuf:"varint,3,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
 	AppliedIndex uint64                 `protobuf:"varint,4,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
-	// The node's wall clock.
+	// The node's wall clock, in Unix milliseconds.
 	WallMs int64 `protobuf:"varint,5,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"`
-	// The newest log format that the node reads.
+	// The newest log format that the node can read.
 	NewestFormat uint32 `protobuf:"varint,6,opt,name=newest_format,json=newestFormat,proto3" json:"newest_format,omitempty"`
-	// Another cluster with the name of this one that the node has met; empty if none.
-	NameConflict  string `protobuf:"bytes,7,opt,name=namesake,proto3" json:"namesake,omitempty"`
+	// Describes another cluster with the same name that the node has encountered. It is empty if
+	// there is none.
+	NameConflict  string `protobuf:"bytes,7,opt,name=name_conflict,json=nameConflict,proto3" json:"name_conflict,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3867,7 +4014,7 @@ func (x *StateDigestResponse) GetDigest() string {
 
 type CheckSafeToStopRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty: the node that is asked.
+	// The node to be stopped. An empty string means the called node.
 	NodeId        string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3898,7 +4045,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TakeDownRequest.ProtoReflect.Descriptor instead.
+// Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
@@ -3913,7 +4060,7 @@ func (x *CheckSafeToStopRequest) GetNodeId() string {
 type CheckSafeToStopResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Safe  bool                   `protobuf:"varint,1,opt,name=safe,proto3" json:"safe,omitempty"`
-	// Why not; empty if it is safe.
+	// The reason why stopping the node is not safe. It is empty if safe is true.
 	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3944,7 +4091,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TakeDownResponse.ProtoReflect.Descriptor instead.
+// Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
@@ -3964,12 +4111,14 @@ func (x *CheckSafeToStopResponse) GetReason() string {
 }
 
 type LeaderGoneRequest struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	ServerId string                 `protobuf:"bytes,1,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
-	Term     uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"` // in which it led
-	// The server that asks, because it wants to call an election, and the newest
-	// entry of its log.
-	Candidate     string `protobuf:"bytes,3,opt,name=asker,proto3" json:"asker,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The server ID of the leader.
+	ServerId string `protobuf:"bytes,1,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
+	// The term in which that server was the leader.
+	Term uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
+	// The server ID of the caller, which wants to start an election.
+	Candidate string `protobuf:"bytes,3,opt,name=candidate,proto3" json:"candidate,omitempty"`
+	// The term and the index of the last entry in the candidate's log.
 	LastTerm      uint64 `protobuf:"varint,4,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
 	LastIndex     uint64 `protobuf:"varint,5,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -4043,10 +4192,10 @@ func (x *LeaderGoneRequest) GetLastIndex() uint64 {
 
 type LeaderGoneResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The leader has no connection to this node, and its port refuses new ones.
+	// True if the leader has no connection to this node, and its port refuses new connections.
 	Gone bool `protobuf:"varint,1,opt,name=gone,proto3" json:"gone,omitempty"`
-	// The server that asks should call the election; this node waits.
-	CandidateGoesFirst bool `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
+	// True if the caller should start the election, while this node waits.
+	CandidateGoesFirst bool `protobuf:"varint,2,opt,name=candidate_goes_first,json=candidateGoesFirst,proto3" json:"candidate_goes_first,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -4096,14 +4245,18 @@ func (x *LeaderGoneResponse) GetCandidateGoesFirst() bool {
 }
 
 type GetAuditRequest struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	After   uint64                 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`                    // only records with a larger number
-	Action  string                 `protobuf:"bytes,2,opt,name=what,proto3" json:"what,omitempty"`                       // only those whose what or on begins so; empty: all
-	Caller  string                 `protobuf:"bytes,3,opt,name=who,proto3" json:"who,omitempty"`                         // only those of this name; empty: all
-	SinceMs int64                  `protobuf:"varint,4,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"` // only from this instant of the cluster clock on
-	// How long to wait for a record if there is none, at most 30 s. Then the node that is
-	// called answers from its own replica, which may be a little behind. With 0 the read is
-	// linearizable.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Selects only the records with a larger number.
+	After uint64 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`
+	// Selects only the records whose action or target begins with this prefix. An empty string
+	// selects all.
+	Action string `protobuf:"bytes,2,opt,name=action,proto3" json:"action,omitempty"`
+	// Selects only the records of the caller with this name. An empty string selects all.
+	Caller string `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
+	// Selects only the records made at or after this time, in Unix milliseconds on the cluster clock.
+	SinceMs int64 `protobuf:"varint,4,opt,name=since_ms,json=sinceMs,proto3" json:"since_ms,omitempty"`
+	// How long to wait for a record if there is none, at most 30 s. With 0 the read is linearizable.
+	// Otherwise the called node responds from its own replica, which may be slightly behind.
 	WaitMs        int64 `protobuf:"varint,5,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4175,14 +4328,21 @@ func (x *GetAuditRequest) GetWaitMs() int64 {
 }
 
 type GetAuditResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Records       []*AuditRecord         `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`                                   // oldest first; not all, if they are many
-	NextAfter     uint64                 `protobuf:"varint,2,opt,name=seen,proto3" json:"seen,omitempty"`                                        // number up to which this answer has all that were asked for: the next after
-	Last          uint64                 `protobuf:"varint,3,opt,name=last,proto3" json:"last,omitempty"`                                        // number of the newest record that there is
-	Dropped       uint64                 `protobuf:"varint,4,opt,name=dropped,proto3" json:"dropped,omitempty"`                                  // older records that made room for newer ones
-	DroppedDenied uint64                 `protobuf:"varint,5,opt,name=dropped_denied,json=droppedDenied,proto3" json:"dropped_denied,omitempty"` // likewise, of requests that were denied, which have room of their own
-	ClusterId     string                 `protobuf:"bytes,6,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Missed        uint64                 `protobuf:"varint,7,opt,name=missed,proto3" json:"missed,omitempty"` // records above after that were dropped
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The selected records, oldest first. If there are many, the response holds only the first page.
+	Records []*AuditRecord `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
+	// The response has all selected records up to this number. Send it as the field after of the next
+	// request.
+	NextAfter uint64 `protobuf:"varint,2,opt,name=next_after,json=nextAfter,proto3" json:"next_after,omitempty"`
+	// The number of the cluster's newest record.
+	Last uint64 `protobuf:"varint,3,opt,name=last,proto3" json:"last,omitempty"`
+	// The number of old records that were dropped to make room for new ones.
+	Dropped uint64 `protobuf:"varint,4,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// The number of dropped records of denied requests. Such records have a separate capacity.
+	DroppedDenied uint64 `protobuf:"varint,5,opt,name=dropped_denied,json=droppedDenied,proto3" json:"dropped_denied,omitempty"`
+	ClusterId     string `protobuf:"bytes,6,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The number of dropped records whose number is larger than the request's field after.
+	Missed        uint64 `protobuf:"varint,7,opt,name=missed,proto3" json:"missed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4266,29 +4426,48 @@ func (x *GetAuditResponse) GetMissed() uint64 {
 	return 0
 }
 
-// What the cluster keeps of a change that a person asked for.
+// AuditRecord describes an administrative action that a caller requested, and its outcome.
 type AuditRecord struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Number         uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`         // 1, 2, 3 ... in the cluster
-	Index          uint64                 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`           // of the log entry
-	AtMs           int64                  `protobuf:"varint,3,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"` // on the cluster clock
-	Caller         string                 `protobuf:"bytes,4,opt,name=who,proto3" json:"who,omitempty"`                // name in the certificate or token; empty if none was asked for
-	Role           string                 `protobuf:"bytes,5,opt,name=role,proto3" json:"role,omitempty"`
-	Auth           string                 `protobuf:"bytes,6,opt,name=auth,proto3" json:"auth,omitempty"`                    // certificate or token
-	From           string                 `protobuf:"bytes,7,opt,name=from,proto3" json:"from,omitempty"`                    // address
-	Node           string                 `protobuf:"bytes,8,opt,name=node,proto3" json:"node,omitempty"`                    // that took the request
-	WallMs         int64                  `protobuf:"varint,9,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"` // wall clock of that node
-	Action         string                 `protobuf:"bytes,10,opt,name=what,proto3" json:"what,omitempty"`
-	Target         string                 `protobuf:"bytes,11,opt,name=on,proto3" json:"on,omitempty"` // what it is done to, such as a node
-	Before         string                 `protobuf:"bytes,12,opt,name=before,proto3" json:"before,omitempty"`
-	After          string                 `protobuf:"bytes,13,opt,name=after,proto3" json:"after,omitempty"`
-	Outcome        string                 `protobuf:"bytes,14,opt,name=outcome,proto3" json:"outcome,omitempty"` // done, refused, begun (a later record ends it), unknown
-	Reason         string                 `protobuf:"bytes,15,opt,name=reason,proto3" json:"reason,omitempty"`
-	Denied         bool                   `protobuf:"varint,16,opt,name=denied,proto3" json:"denied,omitempty"`   // the caller had no right to ask
-	Skipped        uint64                 `protobuf:"varint,17,opt,name=skipped,proto3" json:"skipped,omitempty"` // denied requests before this one that have no record, as they were too many
-	BeginNumber    uint64                 `protobuf:"varint,18,opt,name=ends,proto3" json:"ends,omitempty"`       // number of the record with the beginning of this
-	Changes        []*PolicyChange        `protobuf:"bytes,19,rep,name=changes,proto3" json:"changes,omitempty"`
-	OmittedChanges int64                  `protobuf:"varint,20,opt,name=more,proto3" json:"more,omitempty"` // changes of policies that are left out
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The record's sequence number in the cluster, counted from 1.
+	Number uint64 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	// The index of the log entry that created the record.
+	Index uint64 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
+	// When the record was created, in Unix milliseconds on the cluster clock.
+	AtMs int64 `protobuf:"varint,3,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
+	// The name in the caller's certificate or token. It is empty if the caller was not authenticated.
+	Caller string `protobuf:"bytes,4,opt,name=caller,proto3" json:"caller,omitempty"`
+	Role   string `protobuf:"bytes,5,opt,name=role,proto3" json:"role,omitempty"`
+	// How the caller was authenticated: certificate or token.
+	Auth string `protobuf:"bytes,6,opt,name=auth,proto3" json:"auth,omitempty"`
+	// The caller's network address.
+	From string `protobuf:"bytes,7,opt,name=from,proto3" json:"from,omitempty"`
+	// The node that received the request.
+	Node string `protobuf:"bytes,8,opt,name=node,proto3" json:"node,omitempty"`
+	// The wall clock of that node when it received the request, in Unix milliseconds.
+	WallMs int64 `protobuf:"varint,9,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"`
+	// The action, usually named after its command, such as "policy apply".
+	Action string `protobuf:"bytes,10,opt,name=action,proto3" json:"action,omitempty"`
+	// The object of the action, such as a node.
+	Target string `protobuf:"bytes,11,opt,name=target,proto3" json:"target,omitempty"`
+	// Short descriptions of the changed value before and after the action. They may be empty.
+	Before string `protobuf:"bytes,12,opt,name=before,proto3" json:"before,omitempty"`
+	After  string `protobuf:"bytes,13,opt,name=after,proto3" json:"after,omitempty"`
+	// One of done, refused, begun and unknown. After begun, a later record gives the final outcome.
+	Outcome string `protobuf:"bytes,14,opt,name=outcome,proto3" json:"outcome,omitempty"`
+	// The reason why the action was refused, or why its outcome is unknown.
+	Reason string `protobuf:"bytes,15,opt,name=reason,proto3" json:"reason,omitempty"`
+	// True if the caller's role does not allow the action.
+	Denied bool `protobuf:"varint,16,opt,name=denied,proto3" json:"denied,omitempty"`
+	// The number of denied requests before this one that have no record, because such records are
+	// rate limited.
+	Skipped uint64 `protobuf:"varint,17,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	// The number of the record with the outcome begun that this record completes, or 0.
+	BeginNumber uint64 `protobuf:"varint,18,opt,name=begin_number,json=beginNumber,proto3" json:"begin_number,omitempty"`
+	// The changes that the action made to policies.
+	Changes []*PolicyChange `protobuf:"bytes,19,rep,name=changes,proto3" json:"changes,omitempty"`
+	// The number of further policy changes that are not listed in changes.
+	OmittedChanges int64 `protobuf:"varint,20,opt,name=omitted_changes,json=omittedChanges,proto3" json:"omitted_changes,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -4464,9 +4643,11 @@ func (x *AuditRecord) GetOmittedChanges() int64 {
 }
 
 type PolicyChange struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Before        *Policy                `protobuf:"bytes,1,opt,name=before,proto3" json:"before,omitempty"` // absent: it was new
-	After         *Policy                `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`   // absent: it was deleted
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Absent if the policy was created.
+	Before *Policy `protobuf:"bytes,1,opt,name=before,proto3" json:"before,omitempty"`
+	// Absent if the policy was deleted.
+	After         *Policy `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4516,8 +4697,9 @@ func (x *PolicyChange) GetAfter() *Policy {
 }
 
 type AppendAuditRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Record        *AuditRecord           `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"` // without what the log gives it
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The record, without the fields that the state machine assigns, such as number, index and at_ms.
+	Record        *AuditRecord `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4547,7 +4729,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use KeepAuditRequest.ProtoReflect.Descriptor instead.
+// Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
@@ -4560,8 +4742,9 @@ func (x *AppendAuditRequest) GetRecord() *AuditRecord {
 }
 
 type AppendAuditResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number that the record was assigned.
+	Number        uint64 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4591,7 +4774,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use KeepAuditResponse.ProtoReflect.Descriptor instead.
+// Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
@@ -4608,32 +4791,32 @@ var File_tkcoord_v1_admin_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/admin.proto\x12\n" +
-	"tkcoord.v1\x1a\x15tkcoord/v1/edge.proto\"\xbb\x01\n" +
-	"\x13FoundClusterRequest\x12\x14\n" +
+	"tkcoord.v1\x1a\x15tkcoord/v1/edge.proto\"\xb8\x01\n" +
+	"\x10BootstrapRequest\x12\x14\n" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x127\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1b.tkcoord.v1.ClusterSettingsR\bsettings\x12.\n" +
 	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\x12%\n" +
-	"\x0elocal_policies\x18\x04 \x01(\bR\rlocalPolicies\"\xf7\x01\n" +
-	"\x0fClusterSettings\x12(\n" +
-	"\x10longest_lease_ms\x18\x01 \x01(\x03R\x0elongestLeaseMs\x12&\n" +
+	"\x0elocal_policies\x18\x04 \x01(\bR\rlocalPolicies\"\xf6\x01\n" +
+	"\x0fClusterSettings\x12'\n" +
+	"\x10max_lease_ttl_ms\x18\x01 \x01(\x03R\rmaxLeaseTtlMs\x12&\n" +
 	"\x0fsession_idle_ms\x18\x02 \x01(\x03R\rsessionIdleMs\x12&\n" +
 	"\x0fclock_drift_ppm\x18\x03 \x01(\x03R\rclockDriftPpm\x12$\n" +
 	"\x0eclock_slew_ppm\x18\x04 \x01(\x03R\fclockSlewPpm\x12#\n" +
 	"\raudit_records\x18\x05 \x01(\x03R\fauditRecords\x12\x1f\n" +
 	"\vaudit_bytes\x18\x06 \x01(\x03R\n" +
-	"auditBytes\"w\n" +
-	"\x14FoundClusterResponse\x12\x1d\n" +
+	"auditBytes\"\x80\x01\n" +
+	"\x11BootstrapResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x19\n" +
-	"\bnode_ids\x18\x02 \x03(\tR\anodeIds\x12%\n" +
-	"\x0efounded_before\x18\x03 \x01(\bR\rfoundedBefore\"v\n" +
-	"\rPledgeRequest\x12\x1d\n" +
+	"\bnode_ids\x18\x02 \x03(\tR\anodeIds\x121\n" +
+	"\x14already_bootstrapped\x18\x03 \x01(\bR\x13alreadyBootstrapped\"\x97\x01\n" +
+	"\x17PrepareBootstrapRequest\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
-	"\afounder\x18\x02 \x01(\tR\afounder\x12\x12\n" +
-	"\x04meet\x18\x03 \x03(\tR\x04meet\x12\x18\n" +
-	"\arelease\x18\x04 \x01(\bR\arelease\"\xa2\x03\n" +
-	"\x0ePledgeResponse\x12\x1b\n" +
+	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
+	"\tinitiator\x18\x02 \x01(\tR\tinitiator\x12%\n" +
+	"\x0ejoin_addresses\x18\x03 \x03(\tR\rjoinAddresses\x12\x18\n" +
+	"\arelease\x18\x04 \x01(\bR\arelease\"\xbd\x03\n" +
+	"\x18PrepareBootstrapResponse\x12\x1b\n" +
 	"\tserver_id\x18\x01 \x01(\tR\bserverId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x16\n" +
 	"\x06region\x18\x03 \x01(\tR\x06region\x12!\n" +
@@ -4647,17 +4830,18 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\n" +
 	" \x01(\tR\tclusterId\x12\x18\n" +
-	"\amembers\x18\v \x03(\tR\amembers\x12(\n" +
-	"\x04sees\x18\f \x03(\v2\x14.tkcoord.v1.SeenNodeR\x04sees\x12\x1d\n" +
+	"\amembers\x18\v \x03(\tR\amembers\x129\n" +
+	"\fgossip_peers\x18\f \x03(\v2\x16.tkcoord.v1.GossipPeerR\vgossipPeers\x12\x1d\n" +
 	"\n" +
-	"has_parent\x18\r \x01(\bR\thasParent\"J\n" +
-	"\bSeenNode\x12\x1b\n" +
+	"has_parent\x18\r \x01(\bR\thasParent\"L\n" +
+	"\n" +
+	"GossipPeer\x12\x1b\n" +
 	"\tserver_id\x18\x01 \x01(\tR\bserverId\x12!\n" +
-	"\fgrpc_address\x18\x02 \x01(\tR\vgrpcAddress\"&\n" +
-	"\x0eEntrustRequest\x12\x14\n" +
-	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x11\n" +
-	"\x0fEntrustResponse\"\x0f\n" +
-	"\rStatusRequest\"\xaf\a\n" +
+	"\fgrpc_address\x18\x02 \x01(\tR\vgrpcAddress\"-\n" +
+	"\x15StageBootstrapRequest\x12\x14\n" +
+	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x18\n" +
+	"\x16StageBootstrapResponse\"\x0f\n" +
+	"\rStatusRequest\"\xd0\a\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
@@ -4684,15 +4868,14 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05edges\x18\x13 \x01(\x03R\x05edges\x12\x18\n" +
 	"\abudgets\x18\x14 \x01(\x03R\abudgets\x12\x18\n" +
 	"\aserving\x18\x15 \x01(\bR\aserving\x12,\n" +
-	"\x12not_serving_reason\x18\x16 \x01(\tR\x10notServingReason\x12\x14\n" +
-	"\x05level\x18\x17 \x01(\rR\x05level\x12\x1b\n" +
+	"\x12not_serving_reason\x18\x16 \x01(\tR\x10notServingReason\x12'\n" +
+	"\x0fcluster_version\x18\x17 \x01(\rR\x0eclusterVersion\x12\x1b\n" +
 	"\tlast_term\x18\x18 \x01(\x04R\blastTerm\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x19 \x01(\x04R\n" +
 	"generation\x12\x14\n" +
-	"\x05stale\x18\x1a \x01(\bR\x05stale\x12\x1f\n" +
-	"\vparent_away\x18\x1b \x01(\bR\n" +
-	"parentAway\x12.\n" +
+	"\x05stale\x18\x1a \x01(\bR\x05stale\x12-\n" +
+	"\x12parent_unreachable\x18\x1b \x01(\bR\x11parentUnreachable\x12.\n" +
 	"\x13parent_join_problem\x18\x1c \x01(\tR\x11parentJoinProblem\x12+\n" +
 	"\x11region_applicants\x18\x1d \x03(\tR\x10regionApplicants\"\xae\x03\n" +
 	"\x06Member\x12\x17\n" +
@@ -4726,7 +4909,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
 	"\bpolicies\x18\x02 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12+\n" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
-	"\tin_region\x18\x04 \x01(\bR\binRegion\"\xd9\x03\n" +
+	"\tin_region\x18\x04 \x01(\bR\binRegion\"\xe6\x03\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
@@ -4741,9 +4924,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	" \x01(\tR\x05meter\x12'\n" +
 	"\x05guard\x18\v \x01(\v2\x11.tkcoord.v1.GuardR\x05guard\x12\x12\n" +
 	"\x04pool\x18\f \x01(\tR\x04pool\x12-\n" +
-	"\asharing\x18\r \x01(\v2\x13.tkcoord.v1.SharingR\asharing\x12\x1f\n" +
-	"\vreserve_ppm\x18\x0e \x01(\rR\n" +
-	"reservePpm\x12&\n" +
+	"\asharing\x18\r \x01(\v2\x13.tkcoord.v1.SharingR\asharing\x12,\n" +
+	"\x12region_minimum_ppm\x18\x0e \x01(\rR\x10regionMinimumPpm\x12&\n" +
 	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\"\xe9\x01\n" +
 	"\x04Rule\x12\x18\n" +
 	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +
@@ -4809,11 +4991,11 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06policy\x18\x01 \x01(\v2\x12.tkcoord.v1.PolicyR\x06policy\x126\n" +
 	"\bcounters\x18\x02 \x01(\v2\x1a.tkcoord.v1.PolicyCountersR\bcounters\x12\x1c\n" +
 	"\tinherited\x18\x03 \x01(\bR\tinherited\x12\x14\n" +
-	"\x05local\x18\x04 \x01(\bR\x05local\"\xc3\x02\n" +
+	"\x05local\x18\x04 \x01(\bR\x05local\"\xd3\x02\n" +
 	"\x0ePolicyCounters\x12\x1b\n" +
 	"\tlive_keys\x18\x01 \x01(\x03R\bliveKeys\x12#\n" +
-	"\rlive_capacity\x18\x02 \x01(\x03R\fliveCapacity\x12\x19\n" +
-	"\blive_out\x18\x03 \x01(\x03R\aliveOut\x12\x1b\n" +
+	"\rlive_capacity\x18\x02 \x01(\x03R\fliveCapacity\x12)\n" +
+	"\x10live_outstanding\x18\x03 \x01(\x03R\x0fliveOutstanding\x12\x1b\n" +
 	"\tlive_used\x18\x04 \x01(\x03R\bliveUsed\x12#\n" +
 	"\rgranted_total\x18\x05 \x01(\x03R\fgrantedTotal\x12%\n" +
 	"\x0ereturned_total\x18\x06 \x01(\x03R\rreturnedTotal\x12\x1d\n" +
@@ -4824,13 +5006,14 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tStaleness\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x19\n" +
-	"\bclock_ms\x18\x03 \x01(\x03R\aclockMs\"S\n" +
+	"\bclock_ms\x18\x03 \x01(\x03R\aclockMs\"`\n" +
 	"\x13GetOccupancyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
-	"\x04most\x18\x03 \x01(\x05R\x04most\"\xad\x03\n" +
-	"\x14GetOccupancyResponse\x12\x18\n" +
-	"\aceiling\x18\x01 \x01(\x03R\aceiling\x12,\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1f\n" +
+	"\vmax_results\x18\x03 \x01(\x05R\n" +
+	"maxResults\"\xa9\x03\n" +
+	"\x14GetOccupancyResponse\x12\x14\n" +
+	"\x05limit\x18\x01 \x01(\x03R\x05limit\x12,\n" +
 	"\x05terms\x18\x02 \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\x12\x17\n" +
 	"\aper_key\x18\x03 \x01(\bR\x06perKey\x12\x14\n" +
 	"\x05slots\x18\x04 \x01(\x03R\x05slots\x12\x18\n" +
@@ -4844,7 +5027,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05edges\x18\v \x01(\x03R\x05edges\x12-\n" +
 	"\x06shares\x18\f \x03(\v2\x15.tkcoord.v1.EdgeShareR\x06shares\x12\x18\n" +
 	"\atickets\x18\r \x01(\x03R\atickets\x12(\n" +
-	"\x05queue\x18\x0e \x03(\v2\x12.tkcoord.v1.TicketR\x05queue\"\xe7\x01\n" +
+	"\x05queue\x18\x0e \x03(\v2\x12.tkcoord.v1.TicketR\x05queue\"\xf2\x01\n" +
 	"\tEdgeShare\x12\x12\n" +
 	"\x04edge\x18\x01 \x01(\tR\x04edge\x12\x14\n" +
 	"\x05share\x18\x02 \x01(\x03R\x05share\x12\x15\n" +
@@ -4852,16 +5035,17 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x04want\x18\x04 \x01(\x03R\x04want\x12\x1a\n" +
 	"\brecalled\x18\x05 \x01(\x03R\brecalled\x12\x18\n" +
 	"\awaiting\x18\x06 \x01(\x03R\awaiting\x12\x1a\n" +
-	"\bestimate\x18\a \x01(\x03R\bestimate\x12\x16\n" +
-	"\x06queues\x18\b \x01(\bR\x06queues\x12\x1b\n" +
+	"\bestimate\x18\a \x01(\x03R\bestimate\x12!\n" +
+	"\fuses_permits\x18\b \x01(\bR\vusesPermits\x12\x1b\n" +
 	"\tsilent_ms\x18\t \x01(\x03R\bsilentMs\"D\n" +
 	"\x06Ticket\x12\x16\n" +
 	"\x06holder\x18\x01 \x01(\tR\x06holder\x12\f\n" +
 	"\x01n\x18\x02 \x01(\x03R\x01n\x12\x14\n" +
-	"\x05token\x18\x03 \x01(\x04R\x05token\">\n" +
+	"\x05token\x18\x03 \x01(\x04R\x05token\"K\n" +
 	"\x10GetSharesRequest\x12\x16\n" +
-	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
-	"\x04most\x18\x02 \x01(\x05R\x04most\"\xa8\x02\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1f\n" +
+	"\vmax_results\x18\x02 \x01(\x05R\n" +
+	"maxResults\"\xa8\x02\n" +
 	"\x11GetSharesResponse\x12\x19\n" +
 	"\bclock_ms\x18\x01 \x01(\x03R\aclockMs\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -4871,7 +5055,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\theld_back\x18\x06 \x01(\x03R\bheldBack\x12\x18\n" +
 	"\atenants\x18\a \x01(\x03R\atenants\x12\x1a\n" +
 	"\bexpected\x18\b \x01(\x03R\bexpected\x12/\n" +
-	"\x06shares\x18\t \x03(\v2\x17.tkcoord.v1.TenantShareR\x06shares\"\xe1\x01\n" +
+	"\x06shares\x18\t \x03(\v2\x17.tkcoord.v1.TenantShareR\x06shares\"\xe8\x01\n" +
 	"\vTenantShare\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\rR\x06weight\x12\x1e\n" +
@@ -4879,9 +5063,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"guaranteed\x18\x03 \x01(\x03R\n" +
 	"guaranteed\x12\x12\n" +
 	"\x04used\x18\x04 \x01(\x03R\x04used\x12\x12\n" +
-	"\x04owed\x18\x05 \x01(\x03R\x04owed\x12\x18\n" +
-	"\arefused\x18\x06 \x01(\x03R\arefused\x12$\n" +
-	"\x0erefused_at_end\x18\a \x01(\x03R\frefusedAtEnd\x12\x1a\n" +
+	"\x04debt\x18\x05 \x01(\x03R\x04debt\x12\x18\n" +
+	"\arefused\x18\x06 \x01(\x03R\arefused\x12+\n" +
+	"\x11refused_exhausted\x18\a \x01(\x03R\x10refusedExhausted\x12\x1a\n" +
 	"\bexpected\x18\b \x01(\bR\bexpected\"\x15\n" +
 	"\x13SaveSnapshotRequest\"*\n" +
 	"\x14SaveSnapshotResponse\x12\x12\n" +
@@ -4899,20 +5083,20 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06leader\x18\x01 \x01(\v2\x12.tkcoord.v1.LeaderR\x06leader\".\n" +
 	"\x13RemoveMemberRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\"\x16\n" +
-	"\x14RemoveMemberResponse\"\x11\n" +
-	"\x0fGetLevelRequest\"u\n" +
-	"\x10GetLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\rR\x05level\x12\x1a\n" +
-	"\bpossible\x18\x02 \x01(\rR\bpossible\x12/\n" +
-	"\x06voters\x18\x03 \x03(\v2\x17.tkcoord.v1.VoterFormatR\x06voters\"T\n" +
+	"\x14RemoveMemberResponse\"\x1a\n" +
+	"\x18GetClusterVersionRequest\"\xa5\x01\n" +
+	"\x19GetClusterVersionResponse\x12'\n" +
+	"\x0fcluster_version\x18\x01 \x01(\rR\x0eclusterVersion\x12.\n" +
+	"\x13max_cluster_version\x18\x02 \x01(\rR\x11maxClusterVersion\x12/\n" +
+	"\x06voters\x18\x03 \x03(\v2\x17.tkcoord.v1.VoterFormatR\x06voters\"a\n" +
 	"\vVoterFormat\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
-	"\x06newest\x18\x02 \x01(\rR\x06newest\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\"#\n" +
-	"\x11RaiseLevelRequest\x12\x0e\n" +
-	"\x02to\x18\x01 \x01(\rR\x02to\"*\n" +
-	"\x12RaiseLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\rR\x05level\"\x0f\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12#\n" +
+	"\rnewest_format\x18\x02 \x01(\rR\fnewestFormat\x12\x14\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\",\n" +
+	"\x1aRaiseClusterVersionRequest\x12\x0e\n" +
+	"\x02to\x18\x01 \x01(\rR\x02to\"F\n" +
+	"\x1bRaiseClusterVersionResponse\x12'\n" +
+	"\x0fcluster_version\x18\x01 \x01(\rR\x0eclusterVersion\"\x0f\n" +
 	"\rDigestRequest\"j\n" +
 	"\x0eDigestResponse\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12,\n" +
@@ -4923,7 +5107,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xda\x01\n" +
+	"\fStatsRequest\"\xe3\x01\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -4931,95 +5115,95 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"last_index\x18\x03 \x01(\x04R\tlastIndex\x12#\n" +
 	"\rapplied_index\x18\x04 \x01(\x04R\fappliedIndex\x12\x17\n" +
 	"\awall_ms\x18\x05 \x01(\x03R\x06wallMs\x12#\n" +
-	"\rnewest_format\x18\x06 \x01(\rR\fnewestFormat\x12\x1a\n" +
-	"\bnamesake\x18\a \x01(\tR\bnamesake\"*\n" +
+	"\rnewest_format\x18\x06 \x01(\rR\fnewestFormat\x12#\n" +
+	"\rname_conflict\x18\a \x01(\tR\fnameConflict\"*\n" +
 	"\x12StateDigestRequest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\"-\n" +
 	"\x13StateDigestResponse\x12\x16\n" +
-	"\x06digest\x18\x01 \x01(\tR\x06digest\"*\n" +
-	"\x0fTakeDownRequest\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\tR\x06nodeId\">\n" +
-	"\x10TakeDownResponse\x12\x12\n" +
+	"\x06digest\x18\x01 \x01(\tR\x06digest\"1\n" +
+	"\x16CheckSafeToStopRequest\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\"E\n" +
+	"\x17CheckSafeToStopResponse\x12\x12\n" +
 	"\x04safe\x18\x01 \x01(\bR\x04safe\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x96\x01\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x9e\x01\n" +
 	"\x11LeaderGoneRequest\x12\x1b\n" +
 	"\tserver_id\x18\x01 \x01(\tR\bserverId\x12\x12\n" +
-	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x14\n" +
-	"\x05asker\x18\x03 \x01(\tR\x05asker\x12\x1b\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1c\n" +
+	"\tcandidate\x18\x03 \x01(\tR\tcandidate\x12\x1b\n" +
 	"\tlast_term\x18\x04 \x01(\x04R\blastTerm\x12\x1d\n" +
 	"\n" +
-	"last_index\x18\x05 \x01(\x04R\tlastIndex\">\n" +
+	"last_index\x18\x05 \x01(\x04R\tlastIndex\"Z\n" +
 	"\x12LeaderGoneResponse\x12\x12\n" +
-	"\x04gone\x18\x01 \x01(\bR\x04gone\x12\x14\n" +
-	"\x05first\x18\x02 \x01(\bR\x05first\"\x81\x01\n" +
+	"\x04gone\x18\x01 \x01(\bR\x04gone\x120\n" +
+	"\x14candidate_goes_first\x18\x02 \x01(\bR\x12candidateGoesFirst\"\x8b\x01\n" +
 	"\x0fGetAuditRequest\x12\x14\n" +
-	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x12\n" +
-	"\x04what\x18\x02 \x01(\tR\x04what\x12\x10\n" +
-	"\x03who\x18\x03 \x01(\tR\x03who\x12\x19\n" +
+	"\x05after\x18\x01 \x01(\x04R\x05after\x12\x16\n" +
+	"\x06action\x18\x02 \x01(\tR\x06action\x12\x16\n" +
+	"\x06caller\x18\x03 \x01(\tR\x06caller\x12\x19\n" +
 	"\bsince_ms\x18\x04 \x01(\x03R\asinceMs\x12\x17\n" +
-	"\await_ms\x18\x05 \x01(\x03R\x06waitMs\"\xe5\x01\n" +
+	"\await_ms\x18\x05 \x01(\x03R\x06waitMs\"\xf0\x01\n" +
 	"\x10GetAuditResponse\x121\n" +
-	"\arecords\x18\x01 \x03(\v2\x17.tkcoord.v1.AuditRecordR\arecords\x12\x12\n" +
-	"\x04seen\x18\x02 \x01(\x04R\x04seen\x12\x12\n" +
+	"\arecords\x18\x01 \x03(\v2\x17.tkcoord.v1.AuditRecordR\arecords\x12\x1d\n" +
+	"\n" +
+	"next_after\x18\x02 \x01(\x04R\tnextAfter\x12\x12\n" +
 	"\x04last\x18\x03 \x01(\x04R\x04last\x12\x18\n" +
 	"\adropped\x18\x04 \x01(\x04R\adropped\x12%\n" +
 	"\x0edropped_denied\x18\x05 \x01(\x04R\rdroppedDenied\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x06 \x01(\tR\tclusterId\x12\x16\n" +
-	"\x06missed\x18\a \x01(\x04R\x06missed\"\xdd\x03\n" +
+	"\x06missed\x18\a \x01(\x04R\x06missed\"\x93\x04\n" +
 	"\vAuditRecord\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x13\n" +
-	"\x05at_ms\x18\x03 \x01(\x03R\x04atMs\x12\x10\n" +
-	"\x03who\x18\x04 \x01(\tR\x03who\x12\x12\n" +
+	"\x05at_ms\x18\x03 \x01(\x03R\x04atMs\x12\x16\n" +
+	"\x06caller\x18\x04 \x01(\tR\x06caller\x12\x12\n" +
 	"\x04role\x18\x05 \x01(\tR\x04role\x12\x12\n" +
 	"\x04auth\x18\x06 \x01(\tR\x04auth\x12\x12\n" +
 	"\x04from\x18\a \x01(\tR\x04from\x12\x12\n" +
 	"\x04node\x18\b \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\t \x01(\x03R\x06wallMs\x12\x12\n" +
-	"\x04what\x18\n" +
-	" \x01(\tR\x04what\x12\x0e\n" +
-	"\x02on\x18\v \x01(\tR\x02on\x12\x16\n" +
+	"\awall_ms\x18\t \x01(\x03R\x06wallMs\x12\x16\n" +
+	"\x06action\x18\n" +
+	" \x01(\tR\x06action\x12\x16\n" +
+	"\x06target\x18\v \x01(\tR\x06target\x12\x16\n" +
 	"\x06before\x18\f \x01(\tR\x06before\x12\x14\n" +
 	"\x05after\x18\r \x01(\tR\x05after\x12\x18\n" +
 	"\aoutcome\x18\x0e \x01(\tR\aoutcome\x12\x16\n" +
 	"\x06reason\x18\x0f \x01(\tR\x06reason\x12\x16\n" +
 	"\x06denied\x18\x10 \x01(\bR\x06denied\x12\x18\n" +
-	"\askipped\x18\x11 \x01(\x04R\askipped\x12\x12\n" +
-	"\x04ends\x18\x12 \x01(\x04R\x04ends\x122\n" +
-	"\achanges\x18\x13 \x03(\v2\x18.tkcoord.v1.PolicyChangeR\achanges\x12\x12\n" +
-	"\x04more\x18\x14 \x01(\x03R\x04more\"d\n" +
+	"\askipped\x18\x11 \x01(\x04R\askipped\x12!\n" +
+	"\fbegin_number\x18\x12 \x01(\x04R\vbeginNumber\x122\n" +
+	"\achanges\x18\x13 \x03(\v2\x18.tkcoord.v1.PolicyChangeR\achanges\x12'\n" +
+	"\x0fomitted_changes\x18\x14 \x01(\x03R\x0eomittedChanges\"d\n" +
 	"\fPolicyChange\x12*\n" +
 	"\x06before\x18\x01 \x01(\v2\x12.tkcoord.v1.PolicyR\x06before\x12(\n" +
-	"\x05after\x18\x02 \x01(\v2\x12.tkcoord.v1.PolicyR\x05after\"C\n" +
-	"\x10KeepAuditRequest\x12/\n" +
-	"\x06record\x18\x01 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x06record\"+\n" +
-	"\x11KeepAuditResponse\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number2\xce\b\n" +
+	"\x05after\x18\x02 \x01(\v2\x12.tkcoord.v1.PolicyR\x05after\"E\n" +
+	"\x12AppendAuditRequest\x12/\n" +
+	"\x06record\x18\x01 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x06record\"-\n" +
+	"\x13AppendAuditResponse\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number2\x90\t\n" +
 	"\x05Admin\x12?\n" +
-	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12Q\n" +
-	"\fFoundCluster\x12\x1f.tkcoord.v1.FoundClusterRequest\x1a .tkcoord.v1.FoundClusterResponse\x12N\n" +
+	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12H\n" +
+	"\tBootstrap\x12\x1c.tkcoord.v1.BootstrapRequest\x1a\x1d.tkcoord.v1.BootstrapResponse\x12N\n" +
 	"\vGetPolicies\x12\x1e.tkcoord.v1.GetPoliciesRequest\x1a\x1f.tkcoord.v1.GetPoliciesResponse\x12T\n" +
 	"\rApplyPolicies\x12 .tkcoord.v1.ApplyPoliciesRequest\x1a!.tkcoord.v1.ApplyPoliciesResponse\x12H\n" +
 	"\tGetShares\x12\x1c.tkcoord.v1.GetSharesRequest\x1a\x1d.tkcoord.v1.GetSharesResponse\x12Q\n" +
 	"\fGetOccupancy\x12\x1f.tkcoord.v1.GetOccupancyRequest\x1a .tkcoord.v1.GetOccupancyResponse\x12S\n" +
 	"\fSaveSnapshot\x12\x1f.tkcoord.v1.SaveSnapshotRequest\x1a .tkcoord.v1.SaveSnapshotResponse0\x01\x12c\n" +
 	"\x12TransferLeadership\x12%.tkcoord.v1.TransferLeadershipRequest\x1a&.tkcoord.v1.TransferLeadershipResponse\x12Q\n" +
-	"\fRemoveMember\x12\x1f.tkcoord.v1.RemoveMemberRequest\x1a .tkcoord.v1.RemoveMemberResponse\x12E\n" +
-	"\bTakeDown\x12\x1b.tkcoord.v1.TakeDownRequest\x1a\x1c.tkcoord.v1.TakeDownResponse\x12E\n" +
-	"\bGetLevel\x12\x1b.tkcoord.v1.GetLevelRequest\x1a\x1c.tkcoord.v1.GetLevelResponse\x12K\n" +
-	"\n" +
-	"RaiseLevel\x12\x1d.tkcoord.v1.RaiseLevelRequest\x1a\x1e.tkcoord.v1.RaiseLevelResponse\x12E\n" +
+	"\fRemoveMember\x12\x1f.tkcoord.v1.RemoveMemberRequest\x1a .tkcoord.v1.RemoveMemberResponse\x12Z\n" +
+	"\x0fCheckSafeToStop\x12\".tkcoord.v1.CheckSafeToStopRequest\x1a#.tkcoord.v1.CheckSafeToStopResponse\x12`\n" +
+	"\x11GetClusterVersion\x12$.tkcoord.v1.GetClusterVersionRequest\x1a%.tkcoord.v1.GetClusterVersionResponse\x12f\n" +
+	"\x13RaiseClusterVersion\x12&.tkcoord.v1.RaiseClusterVersionRequest\x1a'.tkcoord.v1.RaiseClusterVersionResponse\x12E\n" +
 	"\bGetAudit\x12\x1b.tkcoord.v1.GetAuditRequest\x1a\x1c.tkcoord.v1.GetAuditResponse\x12?\n" +
-	"\x06Digest\x12\x19.tkcoord.v1.DigestRequest\x1a\x1a.tkcoord.v1.DigestResponse2\xb0\x03\n" +
+	"\x06Digest\x12\x19.tkcoord.v1.DigestRequest\x1a\x1a.tkcoord.v1.DigestResponse2\xe9\x03\n" +
 	"\x04Node\x12<\n" +
 	"\x05Stats\x12\x18.tkcoord.v1.StatsRequest\x1a\x19.tkcoord.v1.StatsResponse\x12N\n" +
 	"\vStateDigest\x12\x1e.tkcoord.v1.StateDigestRequest\x1a\x1f.tkcoord.v1.StateDigestResponse\x12K\n" +
 	"\n" +
-	"LeaderGone\x12\x1d.tkcoord.v1.LeaderGoneRequest\x1a\x1e.tkcoord.v1.LeaderGoneResponse\x12?\n" +
-	"\x06Pledge\x12\x19.tkcoord.v1.PledgeRequest\x1a\x1a.tkcoord.v1.PledgeResponse\x12B\n" +
-	"\aEntrust\x12\x1a.tkcoord.v1.EntrustRequest\x1a\x1b.tkcoord.v1.EntrustResponse\x12H\n" +
-	"\tKeepAudit\x12\x1c.tkcoord.v1.KeepAuditRequest\x1a\x1d.tkcoord.v1.KeepAuditResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"LeaderGone\x12\x1d.tkcoord.v1.LeaderGoneRequest\x1a\x1e.tkcoord.v1.LeaderGoneResponse\x12]\n" +
+	"\x10PrepareBootstrap\x12#.tkcoord.v1.PrepareBootstrapRequest\x1a$.tkcoord.v1.PrepareBootstrapResponse\x12W\n" +
+	"\x0eStageBootstrap\x12!.tkcoord.v1.StageBootstrapRequest\x1a\".tkcoord.v1.StageBootstrapResponse\x12N\n" +
+	"\vAppendAudit\x12\x1e.tkcoord.v1.AppendAuditRequest\x1a\x1f.tkcoord.v1.AppendAuditResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_admin_proto_rawDescOnce sync.Once
@@ -5035,14 +5219,14 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 
 var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
-	(*BootstrapRequest)(nil),            // 0: tkcoord.v1.FoundClusterRequest
+	(*BootstrapRequest)(nil),            // 0: tkcoord.v1.BootstrapRequest
 	(*ClusterSettings)(nil),             // 1: tkcoord.v1.ClusterSettings
-	(*BootstrapResponse)(nil),           // 2: tkcoord.v1.FoundClusterResponse
-	(*PrepareBootstrapRequest)(nil),     // 3: tkcoord.v1.PledgeRequest
-	(*PrepareBootstrapResponse)(nil),    // 4: tkcoord.v1.PledgeResponse
-	(*GossipPeer)(nil),                  // 5: tkcoord.v1.SeenNode
-	(*StageBootstrapRequest)(nil),       // 6: tkcoord.v1.EntrustRequest
-	(*StageBootstrapResponse)(nil),      // 7: tkcoord.v1.EntrustResponse
+	(*BootstrapResponse)(nil),           // 2: tkcoord.v1.BootstrapResponse
+	(*PrepareBootstrapRequest)(nil),     // 3: tkcoord.v1.PrepareBootstrapRequest
+	(*PrepareBootstrapResponse)(nil),    // 4: tkcoord.v1.PrepareBootstrapResponse
+	(*GossipPeer)(nil),                  // 5: tkcoord.v1.GossipPeer
+	(*StageBootstrapRequest)(nil),       // 6: tkcoord.v1.StageBootstrapRequest
+	(*StageBootstrapResponse)(nil),      // 7: tkcoord.v1.StageBootstrapResponse
 	(*StatusRequest)(nil),               // 8: tkcoord.v1.StatusRequest
 	(*StatusResponse)(nil),              // 9: tkcoord.v1.StatusResponse
 	(*Member)(nil),                      // 10: tkcoord.v1.Member
@@ -5074,11 +5258,11 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*TransferLeadershipResponse)(nil),  // 36: tkcoord.v1.TransferLeadershipResponse
 	(*RemoveMemberRequest)(nil),         // 37: tkcoord.v1.RemoveMemberRequest
 	(*RemoveMemberResponse)(nil),        // 38: tkcoord.v1.RemoveMemberResponse
-	(*GetClusterVersionRequest)(nil),    // 39: tkcoord.v1.GetLevelRequest
-	(*GetClusterVersionResponse)(nil),   // 40: tkcoord.v1.GetLevelResponse
+	(*GetClusterVersionRequest)(nil),    // 39: tkcoord.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil),   // 40: tkcoord.v1.GetClusterVersionResponse
 	(*VoterFormat)(nil),                 // 41: tkcoord.v1.VoterFormat
-	(*RaiseClusterVersionRequest)(nil),  // 42: tkcoord.v1.RaiseLevelRequest
-	(*RaiseClusterVersionResponse)(nil), // 43: tkcoord.v1.RaiseLevelResponse
+	(*RaiseClusterVersionRequest)(nil),  // 42: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 43: tkcoord.v1.RaiseClusterVersionResponse
 	(*DigestRequest)(nil),               // 44: tkcoord.v1.DigestRequest
 	(*DigestResponse)(nil),              // 45: tkcoord.v1.DigestResponse
 	(*NodeDigest)(nil),                  // 46: tkcoord.v1.NodeDigest
@@ -5086,24 +5270,24 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*StatsResponse)(nil),               // 48: tkcoord.v1.StatsResponse
 	(*StateDigestRequest)(nil),          // 49: tkcoord.v1.StateDigestRequest
 	(*StateDigestResponse)(nil),         // 50: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 51: tkcoord.v1.TakeDownRequest
-	(*CheckSafeToStopResponse)(nil),     // 52: tkcoord.v1.TakeDownResponse
+	(*CheckSafeToStopRequest)(nil),      // 51: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 52: tkcoord.v1.CheckSafeToStopResponse
 	(*LeaderGoneRequest)(nil),           // 53: tkcoord.v1.LeaderGoneRequest
 	(*LeaderGoneResponse)(nil),          // 54: tkcoord.v1.LeaderGoneResponse
 	(*GetAuditRequest)(nil),             // 55: tkcoord.v1.GetAuditRequest
 	(*GetAuditResponse)(nil),            // 56: tkcoord.v1.GetAuditResponse
 	(*AuditRecord)(nil),                 // 57: tkcoord.v1.AuditRecord
 	(*PolicyChange)(nil),                // 58: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 59: tkcoord.v1.KeepAuditRequest
-	(*AppendAuditResponse)(nil),         // 60: tkcoord.v1.KeepAuditResponse
+	(*AppendAuditRequest)(nil),          // 59: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 60: tkcoord.v1.AppendAuditResponse
 	nil,                                 // 61: tkcoord.v1.Sharing.WeightsEntry
 	(*Leader)(nil),                      // 62: tkcoord.v1.Leader
 	(*ShareTerms)(nil),                  // 63: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
-	1,  // 0: tkcoord.v1.FoundClusterRequest.settings:type_name -> tkcoord.v1.ClusterSettings
-	14, // 1: tkcoord.v1.FoundClusterRequest.policies:type_name -> tkcoord.v1.Policy
-	5,  // 2: tkcoord.v1.PledgeResponse.sees:type_name -> tkcoord.v1.SeenNode
+	1,  // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
+	14, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
+	5,  // 2: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
 	62, // 3: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	10, // 4: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	11, // 5: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
@@ -5124,15 +5308,15 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	30, // 20: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
 	14, // 21: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
 	62, // 22: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	41, // 23: tkcoord.v1.GetLevelResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	41, // 23: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
 	46, // 24: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
 	57, // 25: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
 	58, // 26: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
 	14, // 27: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
 	14, // 28: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	57, // 29: tkcoord.v1.KeepAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	57, // 29: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
 	8,  // 30: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	0,  // 31: tkcoord.v1.Admin.FoundCluster:input_type -> tkcoord.v1.FoundClusterRequest
+	0,  // 31: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
 	12, // 32: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
 	33, // 33: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
 	28, // 34: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
@@ -5140,19 +5324,19 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	31, // 36: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
 	35, // 37: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
 	37, // 38: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	51, // 39: tkcoord.v1.Admin.TakeDown:input_type -> tkcoord.v1.TakeDownRequest
-	39, // 40: tkcoord.v1.Admin.GetLevel:input_type -> tkcoord.v1.GetLevelRequest
-	42, // 41: tkcoord.v1.Admin.RaiseLevel:input_type -> tkcoord.v1.RaiseLevelRequest
+	51, // 39: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	39, // 40: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	42, // 41: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
 	55, // 42: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
 	44, // 43: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
 	47, // 44: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
 	49, // 45: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
 	53, // 46: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	3,  // 47: tkcoord.v1.Node.Pledge:input_type -> tkcoord.v1.PledgeRequest
-	6,  // 48: tkcoord.v1.Node.Entrust:input_type -> tkcoord.v1.EntrustRequest
-	59, // 49: tkcoord.v1.Node.KeepAudit:input_type -> tkcoord.v1.KeepAuditRequest
+	3,  // 47: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	6,  // 48: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	59, // 49: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
 	9,  // 50: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	2,  // 51: tkcoord.v1.Admin.FoundCluster:output_type -> tkcoord.v1.FoundClusterResponse
+	2,  // 51: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
 	13, // 52: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
 	34, // 53: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
 	29, // 54: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
@@ -5160,17 +5344,17 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	32, // 56: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
 	36, // 57: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
 	38, // 58: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	52, // 59: tkcoord.v1.Admin.TakeDown:output_type -> tkcoord.v1.TakeDownResponse
-	40, // 60: tkcoord.v1.Admin.GetLevel:output_type -> tkcoord.v1.GetLevelResponse
-	43, // 61: tkcoord.v1.Admin.RaiseLevel:output_type -> tkcoord.v1.RaiseLevelResponse
+	52, // 59: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	40, // 60: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	43, // 61: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
 	56, // 62: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
 	45, // 63: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
 	48, // 64: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
 	50, // 65: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
 	54, // 66: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	4,  // 67: tkcoord.v1.Node.Pledge:output_type -> tkcoord.v1.PledgeResponse
-	7,  // 68: tkcoord.v1.Node.Entrust:output_type -> tkcoord.v1.EntrustResponse
-	60, // 69: tkcoord.v1.Node.KeepAudit:output_type -> tkcoord.v1.KeepAuditResponse
+	4,  // 67: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	7,  // 68: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	60, // 69: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
 	50, // [50:70] is the sub-list for method output_type
 	30, // [30:50] is the sub-list for method input_type
 	30, // [30:30] is the sub-list for extension type_name

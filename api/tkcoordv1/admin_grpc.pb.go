@@ -20,7 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Admin_Status_FullMethodName              = "/tkcoord.v1.Admin/Status"
-	Admin_Bootstrap_FullMethodName           = "/tkcoord.v1.Admin/FoundCluster"
+	Admin_Bootstrap_FullMethodName           = "/tkcoord.v1.Admin/Bootstrap"
 	Admin_GetPolicies_FullMethodName         = "/tkcoord.v1.Admin/GetPolicies"
 	Admin_ApplyPolicies_FullMethodName       = "/tkcoord.v1.Admin/ApplyPolicies"
 	Admin_GetShares_FullMethodName           = "/tkcoord.v1.Admin/GetShares"
@@ -28,9 +28,9 @@ const (
 	Admin_SaveSnapshot_FullMethodName        = "/tkcoord.v1.Admin/SaveSnapshot"
 	Admin_TransferLeadership_FullMethodName  = "/tkcoord.v1.Admin/TransferLeadership"
 	Admin_RemoveMember_FullMethodName        = "/tkcoord.v1.Admin/RemoveMember"
-	Admin_CheckSafeToStop_FullMethodName     = "/tkcoord.v1.Admin/TakeDown"
-	Admin_GetClusterVersion_FullMethodName   = "/tkcoord.v1.Admin/GetLevel"
-	Admin_RaiseClusterVersion_FullMethodName = "/tkcoord.v1.Admin/RaiseLevel"
+	Admin_CheckSafeToStop_FullMethodName     = "/tkcoord.v1.Admin/CheckSafeToStop"
+	Admin_GetClusterVersion_FullMethodName   = "/tkcoord.v1.Admin/GetClusterVersion"
+	Admin_RaiseClusterVersion_FullMethodName = "/tkcoord.v1.Admin/RaiseClusterVersion"
 	Admin_GetAudit_FullMethodName            = "/tkcoord.v1.Admin/GetAudit"
 	Admin_Digest_FullMethodName              = "/tkcoord.v1.Admin/Digest"
 )
@@ -39,54 +39,53 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Admin is for operators. Any node can be called: it forwards what the leader
-// must do.
+// Admin is the service for operators. It can be called on any node, which forwards the calls that
+// need the leader.
 type AdminClient interface {
-	// Status describes the node that is called, and the cluster as that node sees
-	// it.
+	// Status describes the called node, and the cluster as that node sees it.
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
-	// FoundCluster makes one cluster of the named nodes. The node that is called
-	// must be among them. If they are one cluster already, it changes nothing and
-	// returns that one, so it may be repeated. FAILED_PRECONDITION: nothing was
-	// changed; the text says which node prevents it and what to do.
+	// Bootstrap forms a new cluster from the named nodes, which must include the called node. If they
+	// already form one cluster, Bootstrap changes nothing and returns that cluster, so it is safe to
+	// retry. FAILED_PRECONDITION means that nothing was changed; the message names the node that
+	// prevents the bootstrap and says what to do.
 	Bootstrap(ctx context.Context, in *BootstrapRequest, opts ...grpc.CallOption) (*BootstrapResponse, error)
-	// GetPolicies returns policies with their counters. The read is linearizable,
-	// unless the request allows a stale one.
+	// GetPolicies returns policies with their counters. The read is linearizable, unless the request
+	// allows a stale read.
 	GetPolicies(ctx context.Context, in *GetPoliciesRequest, opts ...grpc.CallOption) (*GetPoliciesResponse, error)
-	// ApplyPolicies replaces the named policies and deletes others, all or
-	// nothing. FAILED_PRECONDITION: the version is not the one expected.
+	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
+	// if the policies are not at the version that the request expects.
 	ApplyPolicies(ctx context.Context, in *ApplyPoliciesRequest, opts ...grpc.CallOption) (*ApplyPoliciesResponse, error)
-	// GetShares says how the tenants of a fair policy share its budget. NOT_FOUND: there is no
-	// such policy. The read is linearizable.
+	// GetShares reports how the tenants of a fair policy share its budget. The read is linearizable.
+	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(ctx context.Context, in *GetSharesRequest, opts ...grpc.CallOption) (*GetSharesResponse, error)
-	// GetOccupancy says who has how much of a concurrency limit. NOT_FOUND: there is no such
-	// policy. The read is linearizable.
+	// GetOccupancy reports how a concurrency limit is divided among slots, permits and the shares of
+	// edges. The read is linearizable. It fails with NOT_FOUND if there is no such policy.
 	GetOccupancy(ctx context.Context, in *GetOccupancyRequest, opts ...grpc.CallOption) (*GetOccupancyResponse, error)
-	// SaveSnapshot streams the whole state as a file, which tkcoord snapshot reads.
-	// Its last 32 bytes are the SHA-256 of all before. It has everything that was
-	// acknowledged before the call.
+	// SaveSnapshot streams the whole replicated state in the file format that `tkcoord snapshot`
+	// reads. The last 32 bytes are the SHA-256 hash of all preceding bytes. The snapshot includes
+	// every change that was acknowledged before the call.
 	SaveSnapshot(ctx context.Context, in *SaveSnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SaveSnapshotResponse], error)
-	// TransferLeadership hands leadership to the named voter, or to one that is
-	// up to date if none is named.
+	// TransferLeadership makes the named voter the leader. If the request names no voter, it chooses
+	// one that is up to date.
 	TransferLeadership(ctx context.Context, in *TransferLeadershipRequest, opts ...grpc.CallOption) (*TransferLeadershipResponse, error)
-	// RemoveMember takes a node out of the cluster for good.
+	// RemoveMember permanently removes a node from the cluster.
 	RemoveMember(ctx context.Context, in *RemoveMemberRequest, opts ...grpc.CallOption) (*RemoveMemberResponse, error)
-	// TakeDown says whether a node may be taken down now, to restart it or to
-	// give it a new disk. It may be if the other voters are a majority and no
-	// change of the members is under way.
+	// CheckSafeToStop reports whether a node can be stopped now, for example to restart it or to
+	// replace its disk. That is safe if the other voters form a majority and no membership change is
+	// in progress.
 	CheckSafeToStop(ctx context.Context, in *CheckSafeToStopRequest, opts ...grpc.CallOption) (*CheckSafeToStopResponse, error)
-	// GetLevel returns the level of the cluster, which is the newest log format in use,
-	// and the newest format that each voter reads.
+	// GetClusterVersion returns the cluster version, which is the newest log format that the cluster
+	// may write, and the newest format that each voter can read.
 	GetClusterVersion(ctx context.Context, in *GetClusterVersionRequest, opts ...grpc.CallOption) (*GetClusterVersionResponse, error)
-	// RaiseLevel raises the level once every voter reads the format. This cannot
-	// be undone. FAILED_PRECONDITION: a voter is too old, or did not answer.
+	// RaiseClusterVersion raises the cluster version, provided that every voter can read the new log
+	// format. The change cannot be undone. It fails with FAILED_PRECONDITION if a voter is too old or
+	// does not respond.
 	RaiseClusterVersion(ctx context.Context, in *RaiseClusterVersionRequest, opts ...grpc.CallOption) (*RaiseClusterVersionResponse, error)
-	// GetAudit returns audit records: who changed policies, members, the level and so on,
-	// or tried to.
+	// GetAudit returns audit records, which show who changed the policies, the membership, the
+	// cluster version and so on, or tried to.
 	GetAudit(ctx context.Context, in *GetAuditRequest, opts ...grpc.CallOption) (*GetAuditResponse, error)
-	// Digest makes every replica compute the digest of its state at one index and
-	// compares them. A replica that differs from the majority gets an alarm and
-	// stops serving.
+	// Digest makes every replica compute the digest of its state at the same log index, and compares
+	// the digests. A replica that differs from the majority gets an alarm and stops serving.
 	Digest(ctx context.Context, in *DigestRequest, opts ...grpc.CallOption) (*DigestResponse, error)
 }
 
@@ -251,54 +250,53 @@ func (c *adminClient) Digest(ctx context.Context, in *DigestRequest, opts ...grp
 // All implementations must embed UnimplementedAdminServer
 // for forward compatibility.
 //
-// Admin is for operators. Any node can be called: it forwards what the leader
-// must do.
+// Admin is the service for operators. It can be called on any node, which forwards the calls that
+// need the leader.
 type AdminServer interface {
-	// Status describes the node that is called, and the cluster as that node sees
-	// it.
+	// Status describes the called node, and the cluster as that node sees it.
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
-	// FoundCluster makes one cluster of the named nodes. The node that is called
-	// must be among them. If they are one cluster already, it changes nothing and
-	// returns that one, so it may be repeated. FAILED_PRECONDITION: nothing was
-	// changed; the text says which node prevents it and what to do.
+	// Bootstrap forms a new cluster from the named nodes, which must include the called node. If they
+	// already form one cluster, Bootstrap changes nothing and returns that cluster, so it is safe to
+	// retry. FAILED_PRECONDITION means that nothing was changed; the message names the node that
+	// prevents the bootstrap and says what to do.
 	Bootstrap(context.Context, *BootstrapRequest) (*BootstrapResponse, error)
-	// GetPolicies returns policies with their counters. The read is linearizable,
-	// unless the request allows a stale one.
+	// GetPolicies returns policies with their counters. The read is linearizable, unless the request
+	// allows a stale read.
 	GetPolicies(context.Context, *GetPoliciesRequest) (*GetPoliciesResponse, error)
-	// ApplyPolicies replaces the named policies and deletes others, all or
-	// nothing. FAILED_PRECONDITION: the version is not the one expected.
+	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
+	// if the policies are not at the version that the request expects.
 	ApplyPolicies(context.Context, *ApplyPoliciesRequest) (*ApplyPoliciesResponse, error)
-	// GetShares says how the tenants of a fair policy share its budget. NOT_FOUND: there is no
-	// such policy. The read is linearizable.
+	// GetShares reports how the tenants of a fair policy share its budget. The read is linearizable.
+	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error)
-	// GetOccupancy says who has how much of a concurrency limit. NOT_FOUND: there is no such
-	// policy. The read is linearizable.
+	// GetOccupancy reports how a concurrency limit is divided among slots, permits and the shares of
+	// edges. The read is linearizable. It fails with NOT_FOUND if there is no such policy.
 	GetOccupancy(context.Context, *GetOccupancyRequest) (*GetOccupancyResponse, error)
-	// SaveSnapshot streams the whole state as a file, which tkcoord snapshot reads.
-	// Its last 32 bytes are the SHA-256 of all before. It has everything that was
-	// acknowledged before the call.
+	// SaveSnapshot streams the whole replicated state in the file format that `tkcoord snapshot`
+	// reads. The last 32 bytes are the SHA-256 hash of all preceding bytes. The snapshot includes
+	// every change that was acknowledged before the call.
 	SaveSnapshot(*SaveSnapshotRequest, grpc.ServerStreamingServer[SaveSnapshotResponse]) error
-	// TransferLeadership hands leadership to the named voter, or to one that is
-	// up to date if none is named.
+	// TransferLeadership makes the named voter the leader. If the request names no voter, it chooses
+	// one that is up to date.
 	TransferLeadership(context.Context, *TransferLeadershipRequest) (*TransferLeadershipResponse, error)
-	// RemoveMember takes a node out of the cluster for good.
+	// RemoveMember permanently removes a node from the cluster.
 	RemoveMember(context.Context, *RemoveMemberRequest) (*RemoveMemberResponse, error)
-	// TakeDown says whether a node may be taken down now, to restart it or to
-	// give it a new disk. It may be if the other voters are a majority and no
-	// change of the members is under way.
+	// CheckSafeToStop reports whether a node can be stopped now, for example to restart it or to
+	// replace its disk. That is safe if the other voters form a majority and no membership change is
+	// in progress.
 	CheckSafeToStop(context.Context, *CheckSafeToStopRequest) (*CheckSafeToStopResponse, error)
-	// GetLevel returns the level of the cluster, which is the newest log format in use,
-	// and the newest format that each voter reads.
+	// GetClusterVersion returns the cluster version, which is the newest log format that the cluster
+	// may write, and the newest format that each voter can read.
 	GetClusterVersion(context.Context, *GetClusterVersionRequest) (*GetClusterVersionResponse, error)
-	// RaiseLevel raises the level once every voter reads the format. This cannot
-	// be undone. FAILED_PRECONDITION: a voter is too old, or did not answer.
+	// RaiseClusterVersion raises the cluster version, provided that every voter can read the new log
+	// format. The change cannot be undone. It fails with FAILED_PRECONDITION if a voter is too old or
+	// does not respond.
 	RaiseClusterVersion(context.Context, *RaiseClusterVersionRequest) (*RaiseClusterVersionResponse, error)
-	// GetAudit returns audit records: who changed policies, members, the level and so on,
-	// or tried to.
+	// GetAudit returns audit records, which show who changed the policies, the membership, the
+	// cluster version and so on, or tried to.
 	GetAudit(context.Context, *GetAuditRequest) (*GetAuditResponse, error)
-	// Digest makes every replica compute the digest of its state at one index and
-	// compares them. A replica that differs from the majority gets an alarm and
-	// stops serving.
+	// Digest makes every replica compute the digest of its state at the same log index, and compares
+	// the digests. A replica that differs from the majority gets an alarm and stops serving.
 	Digest(context.Context, *DigestRequest) (*DigestResponse, error)
 	mustEmbedUnimplementedAdminServer()
 }
@@ -314,7 +312,7 @@ func (UnimplementedAdminServer) Status(context.Context, *StatusRequest) (*Status
 	return nil, status.Error(codes.Unimplemented, "method Status not implemented")
 }
 func (UnimplementedAdminServer) Bootstrap(context.Context, *BootstrapRequest) (*BootstrapResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method FoundCluster not implemented")
+	return nil, status.Error(codes.Unimplemented, "method Bootstrap not implemented")
 }
 func (UnimplementedAdminServer) GetPolicies(context.Context, *GetPoliciesRequest) (*GetPoliciesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetPolicies not implemented")
@@ -338,13 +336,13 @@ func (UnimplementedAdminServer) RemoveMember(context.Context, *RemoveMemberReque
 	return nil, status.Error(codes.Unimplemented, "method RemoveMember not implemented")
 }
 func (UnimplementedAdminServer) CheckSafeToStop(context.Context, *CheckSafeToStopRequest) (*CheckSafeToStopResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method TakeDown not implemented")
+	return nil, status.Error(codes.Unimplemented, "method CheckSafeToStop not implemented")
 }
 func (UnimplementedAdminServer) GetClusterVersion(context.Context, *GetClusterVersionRequest) (*GetClusterVersionResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method GetLevel not implemented")
+	return nil, status.Error(codes.Unimplemented, "method GetClusterVersion not implemented")
 }
 func (UnimplementedAdminServer) RaiseClusterVersion(context.Context, *RaiseClusterVersionRequest) (*RaiseClusterVersionResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RaiseLevel not implemented")
+	return nil, status.Error(codes.Unimplemented, "method RaiseClusterVersion not implemented")
 }
 func (UnimplementedAdminServer) GetAudit(context.Context, *GetAuditRequest) (*GetAuditResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetAudit not implemented")
@@ -391,7 +389,7 @@ func _Admin_Status_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Admin_FoundCluster_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+func _Admin_Bootstrap_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(BootstrapRequest)
 	if err := dec(in); err != nil {
 		return nil, err
@@ -528,7 +526,7 @@ func _Admin_RemoveMember_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Admin_TakeDown_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+func _Admin_CheckSafeToStop_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CheckSafeToStopRequest)
 	if err := dec(in); err != nil {
 		return nil, err
@@ -546,7 +544,7 @@ func _Admin_TakeDown_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Admin_GetLevel_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+func _Admin_GetClusterVersion_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetClusterVersionRequest)
 	if err := dec(in); err != nil {
 		return nil, err
@@ -564,7 +562,7 @@ func _Admin_GetLevel_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Admin_RaiseLevel_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+func _Admin_RaiseClusterVersion_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RaiseClusterVersionRequest)
 	if err := dec(in); err != nil {
 		return nil, err
@@ -630,8 +628,8 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Admin_Status_Handler,
 		},
 		{
-			MethodName: "FoundCluster",
-			Handler:    _Admin_FoundCluster_Handler,
+			MethodName: "Bootstrap",
+			Handler:    _Admin_Bootstrap_Handler,
 		},
 		{
 			MethodName: "GetPolicies",
@@ -658,16 +656,16 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Admin_RemoveMember_Handler,
 		},
 		{
-			MethodName: "TakeDown",
-			Handler:    _Admin_TakeDown_Handler,
+			MethodName: "CheckSafeToStop",
+			Handler:    _Admin_CheckSafeToStop_Handler,
 		},
 		{
-			MethodName: "GetLevel",
-			Handler:    _Admin_GetLevel_Handler,
+			MethodName: "GetClusterVersion",
+			Handler:    _Admin_GetClusterVersion_Handler,
 		},
 		{
-			MethodName: "RaiseLevel",
-			Handler:    _Admin_RaiseLevel_Handler,
+			MethodName: "RaiseClusterVersion",
+			Handler:    _Admin_RaiseClusterVersion_Handler,
 		},
 		{
 			MethodName: "GetAudit",
@@ -692,32 +690,34 @@ const (
 	Node_Stats_FullMethodName            = "/tkcoord.v1.Node/Stats"
 	Node_StateDigest_FullMethodName      = "/tkcoord.v1.Node/StateDigest"
 	Node_LeaderGone_FullMethodName       = "/tkcoord.v1.Node/LeaderGone"
-	Node_PrepareBootstrap_FullMethodName = "/tkcoord.v1.Node/Pledge"
-	Node_StageBootstrap_FullMethodName   = "/tkcoord.v1.Node/Entrust"
-	Node_AppendAudit_FullMethodName      = "/tkcoord.v1.Node/KeepAudit"
+	Node_PrepareBootstrap_FullMethodName = "/tkcoord.v1.Node/PrepareBootstrap"
+	Node_StageBootstrap_FullMethodName   = "/tkcoord.v1.Node/StageBootstrap"
+	Node_AppendAudit_FullMethodName      = "/tkcoord.v1.Node/AppendAudit"
 )
 
 // NodeClient is the client API for Node service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Node is only for the nodes of one cluster among themselves.
+// Node is the service that the nodes of one cluster call on each other. It is not for clients.
 type NodeClient interface {
-	// Stats returns the newest entries of this node's log and state machine.
+	// Stats returns this node's position in the log, its wall clock and the newest log format that it
+	// reads.
 	Stats(ctx context.Context, in *StatsRequest, opts ...grpc.CallOption) (*StatsResponse, error)
-	// StateDigest returns the digest of this node's state at an index. NOT_FOUND:
-	// it has none yet.
+	// StateDigest returns the digest of this node's state at a log index. It fails with NOT_FOUND if
+	// the node has not computed that digest yet.
 	StateDigest(ctx context.Context, in *StateDigestRequest, opts ...grpc.CallOption) (*StateDigestResponse, error)
-	// LeaderGone says whether the process of a leader has ended, as far as this
-	// node can tell.
+	// LeaderGone reports whether a leader's process has exited, as far as this node can tell. A
+	// follower asks in order to start an election without waiting for its election timeout.
 	LeaderGone(ctx context.Context, in *LeaderGoneRequest, opts ...grpc.CallOption) (*LeaderGoneResponse, error)
-	// Pledge asks this node to take part in the founding of a cluster, and in no
-	// other one for half a minute. It may be repeated.
+	// PrepareBootstrap asks this node to promise that it takes part in the bootstrap of one cluster,
+	// and in no other bootstrap for 30 s. It is safe to retry.
 	PrepareBootstrap(ctx context.Context, in *PrepareBootstrapRequest, opts ...grpc.CallOption) (*PrepareBootstrapResponse, error)
-	// Entrust gives a node that has pledged the first entry of the cluster.
+	// StageBootstrap sends the new cluster's first log entry to a node that has made its promise in
+	// PrepareBootstrap.
 	StageBootstrap(ctx context.Context, in *StageBootstrapRequest, opts ...grpc.CallOption) (*StageBootstrapResponse, error)
-	// KeepAudit puts the audit record of something that is not in the log itself into the log.
-	// Only the leader can.
+	// AppendAudit appends to the log the audit record of an action that has no log entry of its own,
+	// such as saving a snapshot. Only the leader accepts the call.
 	AppendAudit(ctx context.Context, in *AppendAuditRequest, opts ...grpc.CallOption) (*AppendAuditResponse, error)
 }
 
@@ -793,23 +793,25 @@ func (c *nodeClient) AppendAudit(ctx context.Context, in *AppendAuditRequest, op
 // All implementations must embed UnimplementedNodeServer
 // for forward compatibility.
 //
-// Node is only for the nodes of one cluster among themselves.
+// Node is the service that the nodes of one cluster call on each other. It is not for clients.
 type NodeServer interface {
-	// Stats returns the newest entries of this node's log and state machine.
+	// Stats returns this node's position in the log, its wall clock and the newest log format that it
+	// reads.
 	Stats(context.Context, *StatsRequest) (*StatsResponse, error)
-	// StateDigest returns the digest of this node's state at an index. NOT_FOUND:
-	// it has none yet.
+	// StateDigest returns the digest of this node's state at a log index. It fails with NOT_FOUND if
+	// the node has not computed that digest yet.
 	StateDigest(context.Context, *StateDigestRequest) (*StateDigestResponse, error)
-	// LeaderGone says whether the process of a leader has ended, as far as this
-	// node can tell.
+	// LeaderGone reports whether a leader's process has exited, as far as this node can tell. A
+	// follower asks in order to start an election without waiting for its election timeout.
 	LeaderGone(context.Context, *LeaderGoneRequest) (*LeaderGoneResponse, error)
-	// Pledge asks this node to take part in the founding of a cluster, and in no
-	// other one for half a minute. It may be repeated.
+	// PrepareBootstrap asks this node to promise that it takes part in the bootstrap of one cluster,
+	// and in no other bootstrap for 30 s. It is safe to retry.
 	PrepareBootstrap(context.Context, *PrepareBootstrapRequest) (*PrepareBootstrapResponse, error)
-	// Entrust gives a node that has pledged the first entry of the cluster.
+	// StageBootstrap sends the new cluster's first log entry to a node that has made its promise in
+	// PrepareBootstrap.
 	StageBootstrap(context.Context, *StageBootstrapRequest) (*StageBootstrapResponse, error)
-	// KeepAudit puts the audit record of something that is not in the log itself into the log.
-	// Only the leader can.
+	// AppendAudit appends to the log the audit record of an action that has no log entry of its own,
+	// such as saving a snapshot. Only the leader accepts the call.
 	AppendAudit(context.Context, *AppendAuditRequest) (*AppendAuditResponse, error)
 	mustEmbedUnimplementedNodeServer()
 }
@@ -831,13 +833,13 @@ func (UnimplementedNodeServer) LeaderGone(context.Context, *LeaderGoneRequest) (
 	return nil, status.Error(codes.Unimplemented, "method LeaderGone not implemented")
 }
 func (UnimplementedNodeServer) PrepareBootstrap(context.Context, *PrepareBootstrapRequest) (*PrepareBootstrapResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Pledge not implemented")
+	return nil, status.Error(codes.Unimplemented, "method PrepareBootstrap not implemented")
 }
 func (UnimplementedNodeServer) StageBootstrap(context.Context, *StageBootstrapRequest) (*StageBootstrapResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Entrust not implemented")
+	return nil, status.Error(codes.Unimplemented, "method StageBootstrap not implemented")
 }
 func (UnimplementedNodeServer) AppendAudit(context.Context, *AppendAuditRequest) (*AppendAuditResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method KeepAudit not implemented")
+	return nil, status.Error(codes.Unimplemented, "method AppendAudit not implemented")
 }
 func (UnimplementedNodeServer) mustEmbedUnimplementedNodeServer() {}
 func (UnimplementedNodeServer) testEmbeddedByValue()              {}
@@ -914,7 +916,7 @@ func _Node_LeaderGone_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Node_Pledge_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+func _Node_PrepareBootstrap_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(PrepareBootstrapRequest)
 	if err := dec(in); err != nil {
 		return nil, err
@@ -932,7 +934,7 @@ func _Node_Pledge_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Node_Entrust_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+func _Node_StageBootstrap_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(StageBootstrapRequest)
 	if err := dec(in); err != nil {
 		return nil, err
@@ -950,7 +952,7 @@ func _Node_Entrust_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Node_KeepAudit_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+func _Node_AppendAudit_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(AppendAuditRequest)
 	if err := dec(in); err != nil {
 		return nil, err
@@ -988,16 +990,16 @@ var Node_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Node_LeaderGone_Handler,
 		},
 		{
-			MethodName: "Pledge",
-			Handler:    _Node_Pledge_Handler,
+			MethodName: "PrepareBootstrap",
+			Handler:    _Node_PrepareBootstrap_Handler,
 		},
 		{
-			MethodName: "Entrust",
-			Handler:    _Node_Entrust_Handler,
+			MethodName: "StageBootstrap",
+			Handler:    _Node_StageBootstrap_Handler,
 		},
 		{
-			MethodName: "KeepAudit",
-			Handler:    _Node_KeepAudit_Handler,
+			MethodName: "AppendAudit",
+			Handler:    _Node_AppendAudit_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

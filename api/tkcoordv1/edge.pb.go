@@ -21,19 +21,28 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Reason classifies a Problem.
 type Reason int32
 
 const (
-	Reason_REASON_UNSPECIFIED        Reason = 0
-	Reason_REASON_UNKNOWN_POLICY     Reason = 1
-	Reason_REASON_INVALID            Reason = 2 // a field is out of range
-	Reason_REASON_OVERSPENT          Reason = 3 // used + returned exceed granted
-	Reason_REASON_BACKWARDS          Reason = 4 // a total is lower than in an earlier exchange
-	Reason_REASON_FUTURE_WINDOW      Reason = 5
-	Reason_REASON_EXHAUSTED          Reason = 6 // a bound is reached: keys of the policy, holders of the budget
-	Reason_REASON_UNSUPPORTED        Reason = 7 // the policy has no credits to lease
-	Reason_REASON_PENDING            Reason = 8 // the region is asking its parent
-	Reason_REASON_PARENT_UNREACHABLE Reason = 9 // the region cannot decide, since its parent does not answer
+	Reason_REASON_UNSPECIFIED    Reason = 0
+	Reason_REASON_UNKNOWN_POLICY Reason = 1
+	// A field is out of range.
+	Reason_REASON_INVALID Reason = 2
+	// The sum of used and returned exceeds the grant.
+	Reason_REASON_OVERSPENT Reason = 3
+	// A total is lower than in an earlier exchange.
+	Reason_REASON_BACKWARDS Reason = 4
+	// window_start_ms names a window that has not begun.
+	Reason_REASON_FUTURE_WINDOW Reason = 5
+	// A capacity limit is reached, such as the keys of the policy or the holders of the budget.
+	Reason_REASON_EXHAUSTED Reason = 6
+	// The policy has no credits to lease.
+	Reason_REASON_UNSUPPORTED Reason = 7
+	// The region is waiting for a response from its parent.
+	Reason_REASON_PENDING Reason = 8
+	// The region needs its parent to decide, and cannot reach it.
+	Reason_REASON_PARENT_UNREACHABLE Reason = 9
 )
 
 // Enum value maps for Reason.
@@ -48,19 +57,19 @@ var (
 		6: "REASON_EXHAUSTED",
 		7: "REASON_UNSUPPORTED",
 		8: "REASON_PENDING",
-		9: "REASON_PARENT_AWAY",
+		9: "REASON_PARENT_UNREACHABLE",
 	}
 	Reason_value = map[string]int32{
-		"REASON_UNSPECIFIED":    0,
-		"REASON_UNKNOWN_POLICY": 1,
-		"REASON_INVALID":        2,
-		"REASON_OVERSPENT":      3,
-		"REASON_BACKWARDS":      4,
-		"REASON_FUTURE_WINDOW":  5,
-		"REASON_EXHAUSTED":      6,
-		"REASON_UNSUPPORTED":    7,
-		"REASON_PENDING":        8,
-		"REASON_PARENT_AWAY":    9,
+		"REASON_UNSPECIFIED":        0,
+		"REASON_UNKNOWN_POLICY":     1,
+		"REASON_INVALID":            2,
+		"REASON_OVERSPENT":          3,
+		"REASON_BACKWARDS":          4,
+		"REASON_FUTURE_WINDOW":      5,
+		"REASON_EXHAUSTED":          6,
+		"REASON_UNSUPPORTED":        7,
+		"REASON_PENDING":            8,
+		"REASON_PARENT_UNREACHABLE": 9,
 	}
 )
 
@@ -94,28 +103,29 @@ func (Reason) EnumDescriptor() ([]byte, []int) {
 type AcquireRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// At most 1024 bytes. Empty unless the policy has a limit for each key (perKey).
+	// At most 1024 bytes. It must be empty unless the policy has a limit for each key (perKey).
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// 16 random bytes, new for each time that permits are wanted. Tickets are scoped to the
-	// authenticated caller: the same bytes from another caller name another ticket.
+	// 16 random bytes, chosen again for each acquisition. Tickets are scoped to the authenticated
+	// caller: the same bytes from another caller name another ticket.
 	Ticket []byte `protobuf:"bytes,3,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	// How many permits, from 1 to the minLimit of the policy.
+	// The number of permits, from 1 to the policy's minLimit.
 	N int64 `protobuf:"varint,4,opt,name=n,proto3" json:"n,omitempty"`
-	// 0 until an answer has a token, and then that token.
+	// The token from an earlier response, or 0 if the caller has not received one yet.
 	Token uint64 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
-	// How long the ticket lasts after this request, from 1000 to 30000.
+	// How long the ticket stays valid after this request, from 1000 to 30000.
 	TtlMs int64 `protobuf:"varint,6,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// Whether to wait for a turn. Otherwise the ticket exists only if there are enough permits now.
+	// If true, the ticket waits in the queue. Otherwise the ticket is created only if enough permits
+	// are available now.
 	Wait bool `protobuf:"varint,7,opt,name=wait,proto3" json:"wait,omitempty"`
-	// How long the answer may take while others are first, at most half of ttl_ms. Then the
-	// caller asks again.
+	// How long the node may delay the response while the ticket waits, at most half of ttl_ms. After
+	// the response, the caller repeats the request.
 	WaitMs int64 `protobuf:"varint,8,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
-	// The cluster to which the caller belongs, as in ExchangeRequest.
+	// The cluster to which the caller belongs; see ExchangeRequest.cluster_id.
 	ClusterId string `protobuf:"bytes,9,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// Who asks: shown to others who wait.
+	// The caller's name, which is shown to other callers that wait.
 	EdgeId string `protobuf:"bytes,10,opt,name=edge_id,json=edgeId,proto3" json:"edge_id,omitempty"`
-	// A number that is in the answer. Begin at a random one for each ticket: nothing else tells its
-	// answers from those to others.
+	// A sequence number that the response echoes. Start at a random number for each ticket, because
+	// nothing else distinguishes its responses from those for other tickets.
 	Seq           uint64 `protobuf:"varint,11,opt,name=seq,proto3" json:"seq,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -230,21 +240,25 @@ func (x *AcquireRequest) GetSeq() uint64 {
 
 type AcquireResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The fencing token of the permits, larger than that of all permits before. 0 while the
-	// ticket waits, and if there is no such ticket.
+	// The fencing token of the permits, which is larger than the tokens of all earlier permits. It is
+	// 0 while the ticket waits, and if the ticket does not exist.
 	Token uint64 `protobuf:"varint,1,opt,name=token,proto3" json:"token,omitempty"`
-	// How long the ticket lasts, counted as Answer.ttl_ms: from before the request was sent. 0: there
-	// is no such ticket. Permits that were held have ended, then, and others may have them.
+	// How long the ticket stays valid. Like LeaseResponse.ttl_ms, it counts from before the request
+	// was sent. 0 means that the ticket does not exist: any permits that it held have expired, and
+	// other callers may hold them.
 	TtlMs int64 `protobuf:"varint,2,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// It is the ticket's turn, since the request was answered at first: ask again at once.
-	RetryNow bool `protobuf:"varint,3,opt,name=turn,proto3" json:"turn,omitempty"`
-	// How many tickets are served before this one.
+	// True if the ticket's turn came while the node delayed this response. The caller should repeat
+	// the request immediately.
+	RetryNow bool `protobuf:"varint,3,opt,name=retry_now,json=retryNow,proto3" json:"retry_now,omitempty"`
+	// The number of tickets that are ahead of this one in the queue.
 	Ahead int64 `protobuf:"varint,4,opt,name=ahead,proto3" json:"ahead,omitempty"`
-	// One of those who hold permits now, as far as that is known.
-	Holder    string `protobuf:"bytes,5,opt,name=holder,proto3" json:"holder,omitempty"`
+	// The name of one caller that currently holds permits, if one is known.
+	Holder string `protobuf:"bytes,5,opt,name=holder,proto3" json:"holder,omitempty"`
+	// The ID of the responding cluster.
 	ClusterId string `protobuf:"bytes,6,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Seq       uint64 `protobuf:"varint,7,opt,name=seq,proto3" json:"seq,omitempty"`
-	// As in ExchangeResponse.
+	// The sequence number of the request.
+	Seq uint64 `protobuf:"varint,7,opt,name=seq,proto3" json:"seq,omitempty"`
+	// The clock error bounds that the cluster assumes; see ExchangeResponse.drift_ppm.
 	DriftPpm      uint32 `protobuf:"varint,8,opt,name=drift_ppm,json=driftPpm,proto3" json:"drift_ppm,omitempty"`
 	SlewPpm       uint32 `protobuf:"varint,9,opt,name=slew_ppm,json=slewPpm,proto3" json:"slew_ppm,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -377,7 +391,7 @@ func (x *ReleaseTicketRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use GiveUpRequest.ProtoReflect.Descriptor instead.
+// Deprecated: Use ReleaseTicketRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseTicketRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{2}
 }
@@ -427,49 +441,48 @@ func (x *ReleaseTicketResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use GiveUpResponse.ProtoReflect.Descriptor instead.
+// Deprecated: Use ReleaseTicketResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseTicketResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{3}
 }
 
 type ExchangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the edge: 1 to 128 bytes, unique among running edges.
+	// The name of the edge, from 1 to 128 bytes. It must be unique among the running edges.
 	EdgeId string `protobuf:"bytes,1,opt,name=edge_id,json=edgeId,proto3" json:"edge_id,omitempty"`
-	// A random number, not 0. The edge draws a new one when its process starts,
-	// and whenever it forgets its totals. It is a new holder then, and what the
-	// old holder had stays counted until the windows end.
+	// A random number other than 0. The edge chooses a new one when its process starts, and whenever
+	// it forgets its totals. The edge then is a new holder, and the credits of the old holder stay
+	// outstanding until their windows end.
 	Incarnation uint64 `protobuf:"fixed64,2,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// The session of an earlier answer, 0 in the first exchange. A session that is
-	// no longer current (another process with this edge_id came, or the edge was
-	// silent for too long) is refused with ABORTED: the edge then holds nothing.
+	// The session from an earlier response, or 0 in the first exchange. A session stops being current
+	// when another process uses the same edge_id, or when the edge is silent for too long. The
+	// exchange then fails with ABORTED, and the edge no longer holds any credits.
 	Session uint64 `protobuf:"varint,3,opt,name=session,proto3" json:"session,omitempty"`
-	// The number of this exchange, counted from 1. A repeated exchange keeps its
-	// number.
+	// The sequence number of this exchange, counted from 1. A retried exchange keeps its number.
 	Seq uint64 `protobuf:"varint,4,opt,name=seq,proto3" json:"seq,omitempty"`
-	// At most 4096 budgets, each at most once.
-	LeaseRequests []*LeaseRequest `protobuf:"bytes,5,rep,name=asks,proto3" json:"asks,omitempty"`
-	// The cluster to which the edge belongs, from its settings or its first
-	// answer. Another cluster refuses the exchange. Empty while the edge does not
-	// know it.
+	// At most 4096 requests, and at most one for each budget.
+	LeaseRequests []*LeaseRequest `protobuf:"bytes,5,rep,name=lease_requests,json=leaseRequests,proto3" json:"lease_requests,omitempty"`
+	// The cluster to which the edge belongs, from its configuration or from its first response. Any
+	// other cluster refuses the exchange. It is empty while the edge does not know its cluster.
 	ClusterId string `protobuf:"bytes,6,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// What the edge admitted and denied, for metrics. It has no effect on grants.
-	// At most 4096 keys, each at most once; what is out of range is ignored.
+	// What the edge has admitted and denied. It feeds metrics and has no effect on grants. There may
+	// be at most 4096 entries, and at most one for each key. Entries that are out of range are
+	// ignored.
 	Traffic []*Traffic `protobuf:"bytes,7,rep,name=traffic,proto3" json:"traffic,omitempty"`
-	// The generation of the cluster, from an earlier answer; 0 in the first
-	// exchange. A cluster that was made anew from an older state has a higher one. It
-	// refuses the exchange with ABORTED, and the edge holds nothing any more. If
-	// learns is "true", the edge then sends its last totals of all budgets, as who
-	// it was and with the old generation: they are counted, although each such
-	// exchange is refused too. An edge ignores a cluster with a lower generation.
+	// The cluster's generation from an earlier response, or 0 in the first exchange. A cluster that
+	// was recovered from an older state has a higher generation. It refuses the exchange with
+	// ABORTED, and the edge no longer holds any credits. If the error's metadata accepts_reports is
+	// "true", the edge then sends its final totals for all budgets, under its old identity and the
+	// old generation. The cluster counts those totals, although it refuses each such exchange too. An
+	// edge ignores a cluster with a lower generation.
 	Generation uint64 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
-	// How long the answer may wait for other calls, with which the exchange then
-	// shares an entry of the log. An entry costs the cluster many times as much as an
-	// exchange in it. So an edge should say how long it can do with what it has. 0: it
-	// needs the answer now. The cluster waits for at most 250 ms.
-	LingerMs uint32 `protobuf:"varint,9,opt,name=patience_ms,json=patienceMs,proto3" json:"patience_ms,omitempty"`
-	// At most 1024 concurrency limits of which the edge has a share, each at most once.
-	ConcurrencyReports []*ConcurrencyReport `protobuf:"bytes,10,rep,name=uses,proto3" json:"uses,omitempty"`
+	// How long the leader may delay this exchange in order to put it into one log entry with other
+	// calls. A log entry costs the cluster many times as much as one exchange in it, so an edge
+	// should say how long its credits will last. 0 means that the edge needs the response now. The
+	// leader waits for at most 250 ms.
+	LingerMs uint32 `protobuf:"varint,9,opt,name=linger_ms,json=lingerMs,proto3" json:"linger_ms,omitempty"`
+	// At most 1024 reports, and at most one for each concurrency limit.
+	ConcurrencyReports []*ConcurrencyReport `protobuf:"bytes,10,rep,name=concurrency_reports,json=concurrencyReports,proto3" json:"concurrency_reports,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -574,32 +587,33 @@ func (x *ExchangeRequest) GetConcurrencyReports() []*ConcurrencyReport {
 	return nil
 }
 
-// Use reports the requests that an edge has in flight under one concurrency limit, and renews
-// its share of it. The policy must have concurrency and no strategy. Numbers are from 0 to
-// 2^32-1. An exchange whose uses have changed needs a new seq.
+// ConcurrencyReport reports the requests that an edge has in flight under one concurrency limit,
+// and renews the edge's share of that limit. The policy must have a concurrency limit and no
+// strategy. Counts range from 0 to 2^32-1. An exchange whose reports have changed needs a new seq.
 type ConcurrencyReport struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// At most 1024 bytes. Empty unless the policy has a limit for each key (perKey).
+	// At most 1024 bytes. It must be empty unless the policy has a limit for each key (perKey).
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// The newest generation that was in force at the edge before it read in_use; 0 for none.
+	// The latest Share.generation that the edge had applied before it read in_use, or 0 if there is
+	// none.
 	Applied uint64 `protobuf:"varint,3,opt,name=applied,proto3" json:"applied,omitempty"`
-	// Requests in flight.
+	// The number of requests in flight.
 	InUse int64 `protobuf:"varint,4,opt,name=in_use,json=inUse,proto3" json:"in_use,omitempty"`
-	// How many the edge would like to have in flight.
+	// The number of requests that the edge would like to have in flight.
 	Want int64 `protobuf:"varint,5,opt,name=want,proto3" json:"want,omitempty"`
-	// How many wait at the edge. It is only shown to people.
+	// The number of requests that wait at the edge. It is used only for display.
 	Waiting int64 `protobuf:"varint,6,opt,name=waiting,proto3" json:"waiting,omitempty"`
-	// The edge gives its share back. It has nothing in flight, and starts nothing any more.
+	// If true, the edge returns its share. It has no requests in flight, and starts no more.
 	Leave bool `protobuf:"varint,7,opt,name=leave,proto3" json:"leave,omitempty"`
-	// The edge calls Acquire for its requests, and wants no share.
-	UsesPermits bool `protobuf:"varint,8,opt,name=queues,proto3" json:"queues,omitempty"`
-	// The edge's own estimate of the limit, see ShareTerms.estimator; 0 for none.
+	// If true, the edge calls Acquire for each of its requests, and wants no share.
+	UsesPermits bool `protobuf:"varint,8,opt,name=uses_permits,json=usesPermits,proto3" json:"uses_permits,omitempty"`
+	// The edge's own estimate of the limit, or 0 if it has none; see ShareTerms.estimator.
 	Estimate int64 `protobuf:"varint,9,opt,name=estimate,proto3" json:"estimate,omitempty"`
-	// The median time of the requests that ended since the last report, rounded up; 0 for none.
-	// An adaptive limit follows it.
+	// The median duration of the requests that have finished since the last report, rounded up, or 0
+	// if there were none. An adaptive limit is computed from it.
 	RttMs int64 `protobuf:"varint,10,opt,name=rtt_ms,json=rttMs,proto3" json:"rtt_ms,omitempty"`
-	// One of these requests failed in a way that shows overload.
+	// True if a request has failed since the last report in a way that indicates overload.
 	Dropped       bool `protobuf:"varint,11,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -630,7 +644,7 @@ func (x *ConcurrencyReport) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Use.ProtoReflect.Descriptor instead.
+// Deprecated: Use ConcurrencyReport.ProtoReflect.Descriptor instead.
 func (*ConcurrencyReport) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{5}
 }
@@ -712,31 +726,36 @@ func (x *ConcurrencyReport) GetDropped() bool {
 	return false
 }
 
-// Share is how many requests an edge may have in flight under one concurrency limit.
+// Share says how many requests an edge may have in flight under one concurrency limit.
 type Share struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Set if the use was refused. Then nothing else is, and the share was not renewed.
+	// Set if the ConcurrencyReport was refused. No other field is set then, and the share was not
+	// renewed.
 	Problem *Problem `protobuf:"bytes,1,opt,name=problem,proto3" json:"problem,omitempty"`
-	// In a WatchResponse: which limit, and the session that has the share. An edge ignores what is
-	// for another session.
-	Policy  string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key     string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// In a WatchResponse, policy and key identify the concurrency limit.
+	Policy string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key    string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// The session that holds the share. An edge ignores a share for another session.
 	Session uint64 `protobuf:"varint,4,opt,name=session,proto3" json:"session,omitempty"`
-	// It grows with each change of the share. An edge applies only a larger one than it has. It is a
-	// fencing token, too, in one order with those of permits.
+	// Increases with each change of the share. An edge applies a share only if its generation is
+	// larger than the one that it has. The generation is also a fencing token, from the same sequence
+	// as the tokens of permits.
 	Generation uint64 `protobuf:"varint,5,opt,name=generation,proto3" json:"generation,omitempty"`
-	Share      int64  `protobuf:"varint,6,opt,name=share,proto3" json:"share,omitempty"`
-	// Others wait until the edge reports that it has applied this, and has no more in flight.
+	// The number of requests that the edge may have in flight.
+	Share int64 `protobuf:"varint,6,opt,name=share,proto3" json:"share,omitempty"`
+	// True if other callers are waiting for the edge to report that it has applied this share and has
+	// no more requests in flight than the share allows.
 	Recalls bool `protobuf:"varint,7,opt,name=recalls,proto3" json:"recalls,omitempty"`
-	// How long the share lasts, counted as Answer.ttl_ms. By then all its requests must have ended. It is
-	// 0 in a WatchResponse, which renews nothing.
+	// How long the share stays valid, counted like LeaseResponse.ttl_ms. All requests under the share
+	// must have finished by then. It is 0 in a WatchResponse, which does not renew the share.
 	TtlMs int64 `protobuf:"varint,8,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// The limit in force, how many edges share it, and about how many requests all others have in
-	// flight.
-	Limit       int64 `protobuf:"varint,9,opt,name=ceiling,proto3" json:"ceiling,omitempty"`
-	Holders     int64 `protobuf:"varint,10,opt,name=holders,proto3" json:"holders,omitempty"`
-	OthersInUse int64 `protobuf:"varint,11,opt,name=others,proto3" json:"others,omitempty"`
-	// Only in an answer.
+	// The current concurrency limit.
+	Limit int64 `protobuf:"varint,9,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The number of edges that share the limit.
+	Holders int64 `protobuf:"varint,10,opt,name=holders,proto3" json:"holders,omitempty"`
+	// The approximate number of requests that all other callers have in flight.
+	OthersInUse int64 `protobuf:"varint,11,opt,name=others_in_use,json=othersInUse,proto3" json:"others_in_use,omitempty"`
+	// Set only in an ExchangeResponse.
 	Terms         *ShareTerms `protobuf:"bytes,12,opt,name=terms,proto3" json:"terms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -856,15 +875,15 @@ func (x *Share) GetTerms() *ShareTerms {
 	return nil
 }
 
-// ShareTerms are what a policy says to edges that have a share.
+// ShareTerms holds the parts of a policy that an edge with a share needs to know.
 type ShareTerms struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How often an edge should report.
+	// The interval at which an edge should report.
 	HeartbeatMs int64 `protobuf:"varint,1,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
-	// The bounds of the limit. It is adaptive if they differ.
+	// The bounds of the concurrency limit. The limit is adaptive if they differ.
 	MinLimit int64 `protobuf:"varint,2,opt,name=min_limit,json=minLimit,proto3" json:"min_limit,omitempty"`
 	MaxLimit int64 `protobuf:"varint,3,opt,name=max_limit,json=maxLimit,proto3" json:"max_limit,omitempty"`
-	// Set if each edge has an estimate of its own (distributedConcurrency).
+	// Set if each edge estimates the limit by itself (distributedConcurrency).
 	Estimator     *Estimator `protobuf:"bytes,4,opt,name=estimator,proto3" json:"estimator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -928,7 +947,8 @@ func (x *ShareTerms) GetEstimator() *Estimator {
 	return nil
 }
 
-// An Estimator has the keys of distributedConcurrency with these names.
+// Estimator configures an edge's own estimate of a concurrency limit. Its fields correspond to the
+// keys of a policy's distributedConcurrency block.
 type Estimator struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	InitialLimit int64                  `protobuf:"varint,1,opt,name=initial_limit,json=initialLimit,proto3" json:"initial_limit,omitempty"`
@@ -941,7 +961,7 @@ type Estimator struct {
 	ProbeLimit   int64                  `protobuf:"varint,8,opt,name=probe_limit,json=probeLimit,proto3" json:"probe_limit,omitempty"`
 	ProbeSamples int64                  `protobuf:"varint,9,opt,name=probe_samples,json=probeSamples,proto3" json:"probe_samples,omitempty"`
 	Aggregate    string                 `protobuf:"bytes,10,opt,name=aggregate,proto3" json:"aggregate,omitempty"`
-	// onCoordinatorOutage is local-only.
+	// True if onCoordinatorOutage is local-only.
 	LocalOnly     bool `protobuf:"varint,11,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1054,15 +1074,15 @@ func (x *Estimator) GetLocalOnly() bool {
 	return false
 }
 
-// Traffic is what an edge decided by itself for one key since its last report.
-// The edge repeats it until an exchange is answered.
+// Traffic counts the decisions that an edge has made locally for one key since its last report. The
+// edge resends the counts until an exchange succeeds.
 type Traffic struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// Credits that admitted requests took.
+	// The credits that admitted requests have spent.
 	Admitted int64 `protobuf:"varint,3,opt,name=admitted,proto3" json:"admitted,omitempty"`
-	// Requests that were denied.
+	// The number of denied requests.
 	Denied        int64 `protobuf:"varint,4,opt,name=denied,proto3" json:"denied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1126,31 +1146,31 @@ func (x *Traffic) GetDenied() int64 {
 	return 0
 }
 
-// Ask reports the totals of one budget, and asks for more credits of it. The
-// unit of all totals is credits.
+// LeaseRequest reports a holder's totals for one budget, and requests more of its credits. All
+// amounts are in credits.
 type LeaseRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// At most 1024 bytes. May be empty.
+	// At most 1024 bytes. It may be empty.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// The window of the totals, from an earlier answer. 0 if the edge knows none;
-	// then all totals are 0. When the window has ended, used and returned are
-	// ignored, need and want are taken relative to them, and the answer is about
-	// the current window.
+	// The start of the window to which the totals belong, from an earlier response. If the edge knows
+	// no window, this field and all totals are 0. If the window has ended, used and returned are not
+	// counted, need and want are taken relative to them, and the response describes the current
+	// window.
 	WindowStartMs int64 `protobuf:"varint,3,opt,name=window_start_ms,json=windowStartMs,proto3" json:"window_start_ms,omitempty"`
-	// Credits spent and returned in that window: totals that only grow, with
-	// used + returned at most what was granted.
+	// The total credits that the edge has spent and returned in that window. Both totals only grow,
+	// and their sum must not exceed the grant.
 	Used     int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
 	Returned int64 `protobuf:"varint,5,opt,name=returned,proto3" json:"returned,omitempty"`
-	// The smallest total grant that is of use, and the total grant that the edge
-	// would like; need <= want. With both 0 the edge only reports, and renews the
-	// ttl.
+	// need is the smallest total grant that is useful to the edge, and want is the total grant that
+	// it would like, with need <= want. If both are 0, the edge only reports its totals and renews
+	// its lease.
 	Need int64 `protobuf:"varint,6,opt,name=need,proto3" json:"need,omitempty"`
 	Want int64 `protobuf:"varint,7,opt,name=want,proto3" json:"want,omitempty"`
-	// How many credits the edge expects to need in a whole window, those that it has
-	// spent included; 0 if it does not know. While a budget is scarce, what an edge may
-	// hold beyond its need is in proportion to that. It has no effect on the limit.
-	ExpectedDemand int64 `protobuf:"varint,8,opt,name=expect,proto3" json:"expect,omitempty"`
+	// The credits that the edge expects to need in a whole window, including those that it has spent,
+	// or 0 if it does not know. While a budget is scarce, an edge may hold credits beyond its need in
+	// proportion to this value. It has no effect on the limit.
+	ExpectedDemand int64 `protobuf:"varint,8,opt,name=expected_demand,json=expectedDemand,proto3" json:"expected_demand,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1180,7 +1200,7 @@ func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Ask.ProtoReflect.Descriptor instead.
+// Deprecated: Use LeaseRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
 }
@@ -1243,31 +1263,31 @@ func (x *LeaseRequest) GetExpectedDemand() int64 {
 
 type ExchangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The edge sends it with the next exchange.
+	// The edge's session, which it sends with its next exchange.
 	Session uint64 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
-	// One for each ask, in the same order.
-	LeaseResponses []*LeaseResponse `protobuf:"bytes,2,rep,name=answers,proto3" json:"answers,omitempty"`
-	// The cluster clock at which the exchange took effect, Unix ms.
+	// One response for each lease request, in the same order.
+	LeaseResponses []*LeaseResponse `protobuf:"bytes,2,rep,name=lease_responses,json=leaseResponses,proto3" json:"lease_responses,omitempty"`
+	// When the exchange took effect, in Unix milliseconds on the cluster clock.
 	ClockMs int64 `protobuf:"varint,3,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
-	// The log index at which it took effect.
+	// The index of the log entry in which the exchange took effect.
 	Index uint64 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
-	// The version of the policies in force.
+	// The current version of the policies.
 	PolicyVersion uint64 `protobuf:"varint,5,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
-	// The clock rates that the cluster assumes, in parts per million. The margin
-	// of an edge must be at least that large, see Answer.ttl_ms.
+	// The bounds on clock drift and slew that the cluster assumes, in parts per million. An edge's
+	// safety margin must cover at least these rates; see LeaseResponse.ttl_ms.
 	DriftPpm uint32 `protobuf:"varint,6,opt,name=drift_ppm,json=driftPpm,proto3" json:"drift_ppm,omitempty"`
 	SlewPpm  uint32 `protobuf:"varint,7,opt,name=slew_ppm,json=slewPpm,proto3" json:"slew_ppm,omitempty"`
-	// The cluster that answers, and incarnation and seq of the request. An edge
-	// ignores an answer to another request.
+	// The ID of the responding cluster, followed by the incarnation and seq of the request. An edge
+	// ignores a response that does not match its latest request.
 	ClusterId   string `protobuf:"bytes,8,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Incarnation uint64 `protobuf:"fixed64,9,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	Seq         uint64 `protobuf:"varint,10,opt,name=seq,proto3" json:"seq,omitempty"`
-	// The generation of the cluster. The edge sends it with the next exchange.
+	// The cluster's generation, which the edge sends with its next exchange.
 	Generation uint64 `protobuf:"varint,11,opt,name=generation,proto3" json:"generation,omitempty"`
-	// How long the exchange waited for other calls, see ExchangeRequest.patience_ms. It is
-	// part of the time that the answer took.
+	// How long the leader delayed the exchange in order to batch it; see ExchangeRequest.linger_ms.
+	// This time is part of the call's latency.
 	WaitedMs uint32 `protobuf:"varint,12,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
-	// One for each use, in the same order.
+	// One share for each concurrency report, in the same order.
 	Shares        []*Share `protobuf:"bytes,13,rep,name=shares,proto3" json:"shares,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1394,48 +1414,50 @@ func (x *ExchangeResponse) GetShares() []*Share {
 	return nil
 }
 
+// LeaseResponse is the response to one LeaseRequest. All amounts are in credits.
 type LeaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Set if this ask was refused. Then the numbers are 0, and nothing changed.
+	// Set if the lease request was refused. All numbers are 0 then, and nothing has changed.
 	Problem *Problem `protobuf:"bytes,1,opt,name=problem,proto3" json:"problem,omitempty"`
-	// The current window of the budget, [start, end) on the cluster clock.
+	// The budget's current window [start, end), in Unix milliseconds on the cluster clock.
 	WindowStartMs int64 `protobuf:"varint,2,opt,name=window_start_ms,json=windowStartMs,proto3" json:"window_start_ms,omitempty"`
 	WindowEndMs   int64 `protobuf:"varint,3,opt,name=window_end_ms,json=windowEndMs,proto3" json:"window_end_ms,omitempty"`
-	// The total granted to this edge in that window. It never goes down.
+	// The total that this edge has been granted in that window. It never decreases.
 	Granted int64 `protobuf:"varint,4,opt,name=granted,proto3" json:"granted,omitempty"`
-	// How long the credits may be spent: while less than ttl_ms * (1-drift) /
-	// ((1+slew)(1+drift)) has passed on the edge's monotonic clock since before
-	// it sent the request.
+	// The TTL of the lease. The edge reads its monotonic clock before it sends the request, and may
+	// spend the credits while less than ttl_ms * (1-drift) / ((1+slew) * (1+drift)) has elapsed since
+	// that reading.
 	TtlMs int64 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// The policy's limit for a window.
+	// The policy's limit for one window.
 	Limit int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
-	// What can still be granted, to anybody.
-	Available int64 `protobuf:"varint,7,opt,name=left,proto3" json:"left,omitempty"`
-	// 0 if the grant reached need. Otherwise the time until the next window:
-	// before it there is more only if others return credits.
+	// The credits of the window that can still be granted to any holder.
+	Available int64 `protobuf:"varint,7,opt,name=available,proto3" json:"available,omitempty"`
+	// 0 if the grant covers need. Otherwise it is the time until the next window, before which more
+	// credits become available only if other holders return some.
 	RetryAfterMs int64 `protobuf:"varint,8,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// Length of the window by its policy, 0 for calendar windows.
+	// The window length that the policy specifies, or 0 for calendar windows.
 	WindowMs int64 `protobuf:"varint,9,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
-	// What all edges expect to need in a whole window, see Ask.expect, and how many
-	// they are. An edge that knows them can leave enough to the others.
+	// demand is the sum of LeaseRequest.expected_demand over all edges, and holders is the number of
+	// those edges. They let an edge leave enough credits for the others.
 	Demand  int64 `protobuf:"varint,10,opt,name=demand,proto3" json:"demand,omitempty"`
 	Holders int64 `protobuf:"varint,11,opt,name=holders,proto3" json:"holders,omitempty"`
-	// How many asks of this window were granted less than their need. The more there
-	// are, the longer an edge should wait before it asks again.
+	// The number of lease requests in this window that were granted less than they needed. The larger
+	// it is, the longer an edge should wait before its next request.
 	Refusals int64 `protobuf:"varint,12,opt,name=refusals,proto3" json:"refusals,omitempty"`
-	// Set if the policy says how edges learn the sizes of their batches. Without it an
-	// edge decides by itself how much it asks for.
+	// Set if the policy prescribes how edges size their batches. Otherwise each edge decides how many
+	// credits to request.
 	Batch *Batch `protobuf:"bytes,13,opt,name=batch,proto3" json:"batch,omitempty"`
-	// For a tenant of a shared budget: its part by weight, or what it has if that is more, and
-	// what can still be granted of that. Else 0. They are what the tenant should be told.
-	TenantShare     int64 `protobuf:"varint,14,opt,name=part,proto3" json:"part,omitempty"`
-	TenantAvailable int64 `protobuf:"varint,15,opt,name=headroom,proto3" json:"headroom,omitempty"`
-	// In a region, about a budget of the root: the root's clock, by which the window is counted. It takes
-	// the place of ExchangeResponse.clock_ms. Else 0.
+	// For a tenant of a fair policy, its share by weight, or the credits that it already has if those
+	// are more. It is the limit to show to the tenant. It is 0 for other policies.
+	TenantShare int64 `protobuf:"varint,14,opt,name=tenant_share,json=tenantShare,proto3" json:"tenant_share,omitempty"`
+	// The part of tenant_share that can still be granted.
+	TenantAvailable int64 `protobuf:"varint,15,opt,name=tenant_available,json=tenantAvailable,proto3" json:"tenant_available,omitempty"`
+	// If a region responds about a budget of the root, this is the root's cluster clock, on which the
+	// window is defined, and it replaces ExchangeResponse.clock_ms. Otherwise it is 0.
 	ClockMs int64 `protobuf:"varint,16,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
-	// In a region: the grant did not reach need, and that is no refusal. It says why the rest is
-	// missing, mostly REASON_PENDING. retry_after_ms is 0 then.
-	Shortfall     *Problem `protobuf:"bytes,17,opt,name=rest,proto3" json:"rest,omitempty"`
+	// Set by a region if the grant does not cover need although the request was not refused. It says
+	// why the remaining credits are missing, usually REASON_PENDING. retry_after_ms is 0 then.
+	Shortfall     *Problem `protobuf:"bytes,17,opt,name=shortfall,proto3" json:"shortfall,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1465,7 +1487,7 @@ func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Answer.ProtoReflect.Descriptor instead.
+// Deprecated: Use LeaseResponse.ProtoReflect.Descriptor instead.
 func (*LeaseResponse) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
 }
@@ -1589,19 +1611,21 @@ func (x *LeaseResponse) GetShortfall() *Problem {
 	return nil
 }
 
-// A Batch is how many credits an edge asks for at once. Each key begins with size and then
-// learns from its demand, by the economic order quantity of the ThrottleKit contract.
+// Batch says how many credits an edge requests at a time. Each key starts with size, and then
+// adapts to its demand by the economic order quantity rule of the ThrottleKit contract.
 type Batch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Size  int64                  `protobuf:"varint,1,opt,name=size,proto3" json:"size,omitempty"`
-	// With so many credits left, or fewer, an edge asks for a batch in advance. 0: never.
+	// An edge requests the next batch in advance when it has at most this many credits left. 0 means
+	// never.
 	LowWater int64 `protobuf:"varint,2,opt,name=low_water,json=lowWater,proto3" json:"low_water,omitempty"`
-	// Credits of a key that was unused for so long are returned. 0: never.
+	// An edge returns the credits of a key that has been idle for this long. 0 means never.
 	ReturnIdleMs int64 `protobuf:"varint,3,opt,name=return_idle_ms,json=returnIdleMs,proto3" json:"return_idle_ms,omitempty"`
-	// The prices of a batch and of a credit that nobody uses, above 0.
+	// order_cost is the cost of requesting one batch, and strand_penalty is the cost of one leased
+	// credit that is never used. Both are positive.
 	OrderCost     float64 `protobuf:"fixed64,4,opt,name=order_cost,json=orderCost,proto3" json:"order_cost,omitempty"`
 	StrandPenalty float64 `protobuf:"fixed64,5,opt,name=strand_penalty,json=strandPenalty,proto3" json:"strand_penalty,omitempty"`
-	// Whether an edge also goes by the demand that it expects.
+	// If true, an edge also takes its predicted demand into account.
 	Predicted     bool `protobuf:"varint,6,opt,name=predicted,proto3" json:"predicted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1679,14 +1703,16 @@ func (x *Batch) GetPredicted() bool {
 	return false
 }
 
-// Problem says which field of an ask was refused, and why.
+// Problem says why a lease request or a concurrency report was not served, and which field is at
+// fault.
 type Problem struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Reason  Reason                 `protobuf:"varint,1,opt,name=reason,proto3,enum=tkcoord.v1.Reason" json:"reason,omitempty"`
 	Field   string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`
 	Message string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	// With REASON_PENDING: when to ask again. Requests should wait meanwhile.
-	RetryAfterMs  int64 `protobuf:"varint,4,opt,name=more_ms,json=moreMs,proto3" json:"more_ms,omitempty"`
+	// With REASON_PENDING, how long the edge should wait before it retries. The edge's own requests
+	// should wait meanwhile.
+	RetryAfterMs  int64 `protobuf:"varint,4,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1752,7 +1778,7 @@ func (x *Problem) GetRetryAfterMs() int64 {
 type WatchRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	EdgeId string                 `protobuf:"bytes,1,opt,name=edge_id,json=edgeId,proto3" json:"edge_id,omitempty"`
-	// As in ExchangeRequest.
+	// The cluster to which the edge belongs; see ExchangeRequest.cluster_id.
 	ClusterId     string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1804,16 +1830,17 @@ func (x *WatchRequest) GetClusterId() string {
 
 type WatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The leader, absent while none is known.
+	// The current leader. It is absent while the node knows no leader.
 	Leader *Leader `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"`
-	// Grows with every change of the policies.
+	// Increases with every change of the policies.
 	PolicyVersion uint64 `protobuf:"varint,2,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
-	// Names of the policies that changed since the last message, at most 1000. If
-	// it is empty and policy_version is new, any policy may have changed.
+	// The names of the policies that have changed since the previous message, at most 1000. If the
+	// list is empty although policy_version has changed, any policy may have changed.
 	ChangedPolicies []string `protobuf:"bytes,3,rep,name=changed_policies,json=changedPolicies,proto3" json:"changed_policies,omitempty"`
-	// The cluster of this node, empty while the node does not know it.
+	// The ID of this node's cluster. It is empty while the node does not know it.
 	ClusterId string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// Shares of this edge that changed. Some may be missing: the next answer has them.
+	// The shares of this edge that have changed. Some changes may be missing; the next
+	// ExchangeResponse includes them.
 	Shares        []*Share `protobuf:"bytes,5,rep,name=shares,proto3" json:"shares,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1884,10 +1911,11 @@ func (x *WatchResponse) GetShares() []*Share {
 	return nil
 }
 
+// Leader identifies the cluster's Raft leader.
 type Leader struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// gRPC address.
+	// The leader's gRPC address.
 	Address       string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	Term          uint64 `protobuf:"varint,3,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1964,52 +1992,51 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"cluster_id\x18\t \x01(\tR\tclusterId\x12\x17\n" +
 	"\aedge_id\x18\n" +
 	" \x01(\tR\x06edgeId\x12\x10\n" +
-	"\x03seq\x18\v \x01(\x04R\x03seq\"\xe9\x01\n" +
+	"\x03seq\x18\v \x01(\x04R\x03seq\"\xf2\x01\n" +
 	"\x0fAcquireResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x15\n" +
-	"\x06ttl_ms\x18\x02 \x01(\x03R\x05ttlMs\x12\x12\n" +
-	"\x04turn\x18\x03 \x01(\bR\x04turn\x12\x14\n" +
+	"\x06ttl_ms\x18\x02 \x01(\x03R\x05ttlMs\x12\x1b\n" +
+	"\tretry_now\x18\x03 \x01(\bR\bretryNow\x12\x14\n" +
 	"\x05ahead\x18\x04 \x01(\x03R\x05ahead\x12\x16\n" +
 	"\x06holder\x18\x05 \x01(\tR\x06holder\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x06 \x01(\tR\tclusterId\x12\x10\n" +
 	"\x03seq\x18\a \x01(\x04R\x03seq\x12\x1b\n" +
 	"\tdrift_ppm\x18\b \x01(\rR\bdriftPpm\x12\x19\n" +
-	"\bslew_ppm\x18\t \x01(\rR\aslewPpm\"F\n" +
-	"\rGiveUpRequest\x12\x16\n" +
+	"\bslew_ppm\x18\t \x01(\rR\aslewPpm\"M\n" +
+	"\x14ReleaseTicketRequest\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\fR\x06ticket\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\x10\n" +
-	"\x0eGiveUpResponse\"\xd1\x02\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\x17\n" +
+	"\x15ReleaseTicketResponse\"\x94\x03\n" +
 	"\x0fExchangeRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x06R\vincarnation\x12\x18\n" +
 	"\asession\x18\x03 \x01(\x04R\asession\x12\x10\n" +
-	"\x03seq\x18\x04 \x01(\x04R\x03seq\x12#\n" +
-	"\x04asks\x18\x05 \x03(\v2\x0f.tkcoord.v1.AskR\x04asks\x12\x1d\n" +
+	"\x03seq\x18\x04 \x01(\x04R\x03seq\x12?\n" +
+	"\x0elease_requests\x18\x05 \x03(\v2\x18.tkcoord.v1.LeaseRequestR\rleaseRequests\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x06 \x01(\tR\tclusterId\x12-\n" +
 	"\atraffic\x18\a \x03(\v2\x13.tkcoord.v1.TrafficR\atraffic\x12\x1e\n" +
 	"\n" +
 	"generation\x18\b \x01(\x04R\n" +
-	"generation\x12\x1f\n" +
-	"\vpatience_ms\x18\t \x01(\rR\n" +
-	"patienceMs\x12#\n" +
-	"\x04uses\x18\n" +
-	" \x03(\v2\x0f.tkcoord.v1.UseR\x04uses\"\x89\x02\n" +
-	"\x03Use\x12\x16\n" +
+	"generation\x12\x1b\n" +
+	"\tlinger_ms\x18\t \x01(\rR\blingerMs\x12N\n" +
+	"\x13concurrency_reports\x18\n" +
+	" \x03(\v2\x1d.tkcoord.v1.ConcurrencyReportR\x12concurrencyReports\"\xa2\x02\n" +
+	"\x11ConcurrencyReport\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
 	"\aapplied\x18\x03 \x01(\x04R\aapplied\x12\x15\n" +
 	"\x06in_use\x18\x04 \x01(\x03R\x05inUse\x12\x12\n" +
 	"\x04want\x18\x05 \x01(\x03R\x04want\x12\x18\n" +
 	"\awaiting\x18\x06 \x01(\x03R\awaiting\x12\x14\n" +
-	"\x05leave\x18\a \x01(\bR\x05leave\x12\x16\n" +
-	"\x06queues\x18\b \x01(\bR\x06queues\x12\x1a\n" +
+	"\x05leave\x18\a \x01(\bR\x05leave\x12!\n" +
+	"\fuses_permits\x18\b \x01(\bR\vusesPermits\x12\x1a\n" +
 	"\bestimate\x18\t \x01(\x03R\bestimate\x12\x15\n" +
 	"\x06rtt_ms\x18\n" +
 	" \x01(\x03R\x05rttMs\x12\x18\n" +
-	"\adropped\x18\v \x01(\bR\adropped\"\xdb\x02\n" +
+	"\adropped\x18\v \x01(\bR\adropped\"\xe3\x02\n" +
 	"\x05Share\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
@@ -2020,11 +2047,11 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x12\x14\n" +
 	"\x05share\x18\x06 \x01(\x03R\x05share\x12\x18\n" +
 	"\arecalls\x18\a \x01(\bR\arecalls\x12\x15\n" +
-	"\x06ttl_ms\x18\b \x01(\x03R\x05ttlMs\x12\x18\n" +
-	"\aceiling\x18\t \x01(\x03R\aceiling\x12\x18\n" +
+	"\x06ttl_ms\x18\b \x01(\x03R\x05ttlMs\x12\x14\n" +
+	"\x05limit\x18\t \x01(\x03R\x05limit\x12\x18\n" +
 	"\aholders\x18\n" +
-	" \x01(\x03R\aholders\x12\x16\n" +
-	"\x06others\x18\v \x01(\x03R\x06others\x12,\n" +
+	" \x01(\x03R\aholders\x12\"\n" +
+	"\rothers_in_use\x18\v \x01(\x03R\vothersInUse\x12,\n" +
 	"\x05terms\x18\f \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\"\x9e\x01\n" +
 	"\n" +
 	"ShareTerms\x12!\n" +
@@ -2052,19 +2079,19 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
 	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12\x16\n" +
-	"\x06denied\x18\x04 \x01(\x03R\x06denied\"\xc7\x01\n" +
-	"\x03Ask\x12\x16\n" +
+	"\x06denied\x18\x04 \x01(\x03R\x06denied\"\xe1\x01\n" +
+	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
 	"\x0fwindow_start_ms\x18\x03 \x01(\x03R\rwindowStartMs\x12\x12\n" +
 	"\x04used\x18\x04 \x01(\x03R\x04used\x12\x1a\n" +
 	"\breturned\x18\x05 \x01(\x03R\breturned\x12\x12\n" +
 	"\x04need\x18\x06 \x01(\x03R\x04need\x12\x12\n" +
-	"\x04want\x18\a \x01(\x03R\x04want\x12\x16\n" +
-	"\x06expect\x18\b \x01(\x03R\x06expect\"\xa5\x03\n" +
+	"\x04want\x18\a \x01(\x03R\x04want\x12'\n" +
+	"\x0fexpected_demand\x18\b \x01(\x03R\x0eexpectedDemand\"\xbb\x03\n" +
 	"\x10ExchangeResponse\x12\x18\n" +
-	"\asession\x18\x01 \x01(\x04R\asession\x12,\n" +
-	"\aanswers\x18\x02 \x03(\v2\x12.tkcoord.v1.AnswerR\aanswers\x12\x19\n" +
+	"\asession\x18\x01 \x01(\x04R\asession\x12B\n" +
+	"\x0flease_responses\x18\x02 \x03(\v2\x19.tkcoord.v1.LeaseResponseR\x0eleaseResponses\x12\x19\n" +
 	"\bclock_ms\x18\x03 \x01(\x03R\aclockMs\x12\x14\n" +
 	"\x05index\x18\x04 \x01(\x04R\x05index\x12%\n" +
 	"\x0epolicy_version\x18\x05 \x01(\x04R\rpolicyVersion\x12\x1b\n" +
@@ -2079,26 +2106,26 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
 	"\twaited_ms\x18\f \x01(\rR\bwaitedMs\x12)\n" +
-	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\x8c\x04\n" +
-	"\x06Answer\x12-\n" +
+	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xc5\x04\n" +
+	"\rLeaseResponse\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
 	"\rwindow_end_ms\x18\x03 \x01(\x03R\vwindowEndMs\x12\x18\n" +
 	"\agranted\x18\x04 \x01(\x03R\agranted\x12\x15\n" +
 	"\x06ttl_ms\x18\x05 \x01(\x03R\x05ttlMs\x12\x14\n" +
-	"\x05limit\x18\x06 \x01(\x03R\x05limit\x12\x12\n" +
-	"\x04left\x18\a \x01(\x03R\x04left\x12$\n" +
+	"\x05limit\x18\x06 \x01(\x03R\x05limit\x12\x1c\n" +
+	"\tavailable\x18\a \x01(\x03R\tavailable\x12$\n" +
 	"\x0eretry_after_ms\x18\b \x01(\x03R\fretryAfterMs\x12\x1b\n" +
 	"\twindow_ms\x18\t \x01(\x03R\bwindowMs\x12\x16\n" +
 	"\x06demand\x18\n" +
 	" \x01(\x03R\x06demand\x12\x18\n" +
 	"\aholders\x18\v \x01(\x03R\aholders\x12\x1a\n" +
 	"\brefusals\x18\f \x01(\x03R\brefusals\x12'\n" +
-	"\x05batch\x18\r \x01(\v2\x11.tkcoord.v1.BatchR\x05batch\x12\x12\n" +
-	"\x04part\x18\x0e \x01(\x03R\x04part\x12\x1a\n" +
-	"\bheadroom\x18\x0f \x01(\x03R\bheadroom\x12\x19\n" +
-	"\bclock_ms\x18\x10 \x01(\x03R\aclockMs\x12'\n" +
-	"\x04rest\x18\x11 \x01(\v2\x13.tkcoord.v1.ProblemR\x04rest\"\xc2\x01\n" +
+	"\x05batch\x18\r \x01(\v2\x11.tkcoord.v1.BatchR\x05batch\x12!\n" +
+	"\ftenant_share\x18\x0e \x01(\x03R\vtenantShare\x12)\n" +
+	"\x10tenant_available\x18\x0f \x01(\x03R\x0ftenantAvailable\x12\x19\n" +
+	"\bclock_ms\x18\x10 \x01(\x03R\aclockMs\x121\n" +
+	"\tshortfall\x18\x11 \x01(\v2\x13.tkcoord.v1.ProblemR\tshortfall\"\xc2\x01\n" +
 	"\x05Batch\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\x03R\x04size\x12\x1b\n" +
 	"\tlow_water\x18\x02 \x01(\x03R\blowWater\x12$\n" +
@@ -2106,12 +2133,12 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\n" +
 	"order_cost\x18\x04 \x01(\x01R\torderCost\x12%\n" +
 	"\x0estrand_penalty\x18\x05 \x01(\x01R\rstrandPenalty\x12\x1c\n" +
-	"\tpredicted\x18\x06 \x01(\bR\tpredicted\"~\n" +
+	"\tpredicted\x18\x06 \x01(\bR\tpredicted\"\x8b\x01\n" +
 	"\aProblem\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.tkcoord.v1.ReasonR\x06reason\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\x12\x17\n" +
-	"\amore_ms\x18\x04 \x01(\x03R\x06moreMs\"F\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\x12$\n" +
+	"\x0eretry_after_ms\x18\x04 \x01(\x03R\fretryAfterMs\"F\n" +
 	"\fWatchRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12\x1d\n" +
 	"\n" +
@@ -2126,7 +2153,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x06Leader\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term*\xef\x01\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term*\xf6\x01\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15REASON_UNKNOWN_POLICY\x10\x01\x12\x12\n" +
@@ -2136,13 +2163,13 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x14REASON_FUTURE_WINDOW\x10\x05\x12\x14\n" +
 	"\x10REASON_EXHAUSTED\x10\x06\x12\x16\n" +
 	"\x12REASON_UNSUPPORTED\x10\a\x12\x12\n" +
-	"\x0eREASON_PENDING\x10\b\x12\x16\n" +
-	"\x12REASON_PARENT_AWAY\x10\t2\x92\x02\n" +
+	"\x0eREASON_PENDING\x10\b\x12\x1d\n" +
+	"\x19REASON_PARENT_UNREACHABLE\x10\t2\xa7\x02\n" +
 	"\x04Edge\x12E\n" +
 	"\bExchange\x12\x1b.tkcoord.v1.ExchangeRequest\x1a\x1c.tkcoord.v1.ExchangeResponse\x12>\n" +
 	"\x05Watch\x12\x18.tkcoord.v1.WatchRequest\x1a\x19.tkcoord.v1.WatchResponse0\x01\x12B\n" +
-	"\aAcquire\x12\x1a.tkcoord.v1.AcquireRequest\x1a\x1b.tkcoord.v1.AcquireResponse\x12?\n" +
-	"\x06GiveUp\x12\x19.tkcoord.v1.GiveUpRequest\x1a\x1a.tkcoord.v1.GiveUpResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\aAcquire\x12\x1a.tkcoord.v1.AcquireRequest\x1a\x1b.tkcoord.v1.AcquireResponse\x12T\n" +
+	"\rReleaseTicket\x12 .tkcoord.v1.ReleaseTicketRequest\x1a!.tkcoord.v1.ReleaseTicketResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_edge_proto_rawDescOnce sync.Once
@@ -2162,17 +2189,17 @@ var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(Reason)(0),                   // 0: tkcoord.v1.Reason
 	(*AcquireRequest)(nil),        // 1: tkcoord.v1.AcquireRequest
 	(*AcquireResponse)(nil),       // 2: tkcoord.v1.AcquireResponse
-	(*ReleaseTicketRequest)(nil),  // 3: tkcoord.v1.GiveUpRequest
-	(*ReleaseTicketResponse)(nil), // 4: tkcoord.v1.GiveUpResponse
+	(*ReleaseTicketRequest)(nil),  // 3: tkcoord.v1.ReleaseTicketRequest
+	(*ReleaseTicketResponse)(nil), // 4: tkcoord.v1.ReleaseTicketResponse
 	(*ExchangeRequest)(nil),       // 5: tkcoord.v1.ExchangeRequest
-	(*ConcurrencyReport)(nil),     // 6: tkcoord.v1.Use
+	(*ConcurrencyReport)(nil),     // 6: tkcoord.v1.ConcurrencyReport
 	(*Share)(nil),                 // 7: tkcoord.v1.Share
 	(*ShareTerms)(nil),            // 8: tkcoord.v1.ShareTerms
 	(*Estimator)(nil),             // 9: tkcoord.v1.Estimator
 	(*Traffic)(nil),               // 10: tkcoord.v1.Traffic
-	(*LeaseRequest)(nil),          // 11: tkcoord.v1.Ask
+	(*LeaseRequest)(nil),          // 11: tkcoord.v1.LeaseRequest
 	(*ExchangeResponse)(nil),      // 12: tkcoord.v1.ExchangeResponse
-	(*LeaseResponse)(nil),         // 13: tkcoord.v1.Answer
+	(*LeaseResponse)(nil),         // 13: tkcoord.v1.LeaseResponse
 	(*Batch)(nil),                 // 14: tkcoord.v1.Batch
 	(*Problem)(nil),               // 15: tkcoord.v1.Problem
 	(*WatchRequest)(nil),          // 16: tkcoord.v1.WatchRequest
@@ -2180,28 +2207,28 @@ var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(*Leader)(nil),                // 18: tkcoord.v1.Leader
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
-	11, // 0: tkcoord.v1.ExchangeRequest.asks:type_name -> tkcoord.v1.Ask
+	11, // 0: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
 	10, // 1: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
-	6,  // 2: tkcoord.v1.ExchangeRequest.uses:type_name -> tkcoord.v1.Use
+	6,  // 2: tkcoord.v1.ExchangeRequest.concurrency_reports:type_name -> tkcoord.v1.ConcurrencyReport
 	15, // 3: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
 	8,  // 4: tkcoord.v1.Share.terms:type_name -> tkcoord.v1.ShareTerms
 	9,  // 5: tkcoord.v1.ShareTerms.estimator:type_name -> tkcoord.v1.Estimator
-	13, // 6: tkcoord.v1.ExchangeResponse.answers:type_name -> tkcoord.v1.Answer
+	13, // 6: tkcoord.v1.ExchangeResponse.lease_responses:type_name -> tkcoord.v1.LeaseResponse
 	7,  // 7: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
-	15, // 8: tkcoord.v1.Answer.problem:type_name -> tkcoord.v1.Problem
-	14, // 9: tkcoord.v1.Answer.batch:type_name -> tkcoord.v1.Batch
-	15, // 10: tkcoord.v1.Answer.rest:type_name -> tkcoord.v1.Problem
+	15, // 8: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
+	14, // 9: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
+	15, // 10: tkcoord.v1.LeaseResponse.shortfall:type_name -> tkcoord.v1.Problem
 	0,  // 11: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
 	18, // 12: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
 	7,  // 13: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
 	5,  // 14: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
 	16, // 15: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
 	1,  // 16: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	3,  // 17: tkcoord.v1.Edge.GiveUp:input_type -> tkcoord.v1.GiveUpRequest
+	3,  // 17: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
 	12, // 18: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
 	17, // 19: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
 	2,  // 20: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	4,  // 21: tkcoord.v1.Edge.GiveUp:output_type -> tkcoord.v1.GiveUpResponse
+	4,  // 21: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
 	18, // [18:22] is the sub-list for method output_type
 	14, // [14:18] is the sub-list for method input_type
 	14, // [14:14] is the sub-list for extension type_name

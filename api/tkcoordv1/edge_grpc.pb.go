@@ -22,50 +22,53 @@ const (
 	Edge_Exchange_FullMethodName      = "/tkcoord.v1.Edge/Exchange"
 	Edge_Watch_FullMethodName         = "/tkcoord.v1.Edge/Watch"
 	Edge_Acquire_FullMethodName       = "/tkcoord.v1.Edge/Acquire"
-	Edge_ReleaseTicket_FullMethodName = "/tkcoord.v1.Edge/GiveUp"
+	Edge_ReleaseTicket_FullMethodName = "/tkcoord.v1.Edge/ReleaseTicket"
 )
 
 // EdgeClient is the client API for Edge service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Edge is for edges. Any node of the cluster can be called: followers forward
-// to the leader.
+// Edge is the service through which edges lease credits, shares of concurrency limits and permits.
+// It can be called on any node, because followers forward calls to the leader.
 type EdgeClient interface {
-	// Exchange settles many budgets of one edge in one call: it reports what was
-	// used and returned, and asks for grants to be raised. All numbers are totals
-	// for their window. So a call that is repeated, or that overtakes another
-	// one, never spends a budget twice.
+	// Exchange settles many budgets of one edge in one call. The edge reports the credits that it has
+	// used and returned, and requests larger grants. All amounts are totals for their window, so a
+	// call that is retried or reordered never spends a credit twice.
 	//
-	// Status codes: INVALID_ARGUMENT (a field of the request is bad; nothing changed), ABORTED (the
-	// session is not current, see ExchangeRequest.session; nothing changed), FAILED_PRECONDITION
-	// (this is another cluster than ExchangeRequest.cluster_id names; nothing changed),
-	// RESOURCE_EXHAUSTED (a bound of the cluster is reached; nothing changed), UNAVAILABLE (no leader
-	// took the call; nothing changed, try again elsewhere), UNKNOWN (the outcome is not known; the
-	// call may still take effect, and repeating it is safe). A problem with a single budget is in its
-	// answer, and does not affect the other budgets.
+	// An error that concerns a single budget is reported in that budget's LeaseResponse, and does not
+	// affect the other budgets. The call as a whole fails with these status codes:
 	//
-	// Proxies and gateways send such codes too. So an edge must act only on the
-	// reason in an ErrorInfo with the domain "tkcoord": SESSION_ENDED,
-	// EDGE_REPLACED, OTHER_CLUSTER with the metadata cluster_id, or CLUSTER_RECOVERED
-	// with the metadata generation and learns, see ExchangeRequest.generation.
+	//   - INVALID_ARGUMENT: a field of the request is invalid.
+	//   - ABORTED: the session is no longer current; see ExchangeRequest.session.
+	//   - FAILED_PRECONDITION: this is not the cluster that ExchangeRequest.cluster_id names.
+	//   - RESOURCE_EXHAUSTED: a capacity limit of the cluster is reached.
+	//   - UNAVAILABLE: no leader accepted the call. Retry it on another node.
+	//   - UNKNOWN: the call may have taken effect, or may still do so. It is safe to retry.
+	//
+	// With any code except UNKNOWN, the call has changed nothing. However, proxies and gateways send
+	// these codes too. An edge must therefore act only on the reason in an ErrorInfo detail with the
+	// domain "tkcoord": SESSION_ENDED, EDGE_REPLACED, OTHER_CLUSTER with the metadata cluster_id, or
+	// CLUSTER_RECOVERED with the metadata generation and accepts_reports (see
+	// ExchangeRequest.generation).
 	Exchange(ctx context.Context, in *ExchangeRequest, opts ...grpc.CallOption) (*ExchangeResponse, error)
-	// Watch streams the leader, which policies changed, and shares that did. The first message
-	// describes the present. The stream ends with UNAVAILABLE when the node shuts
-	// down.
+	// Watch streams changes of the leader, of the policies and of the edge's shares. The first
+	// message describes the current state. The stream ends with UNAVAILABLE when the node shuts down.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
-	// Acquire asks for permits of a policy with concurrency, first come, first served over
-	// all edges. A ticket keeps the place in the queue, and then the permits, in the state of
-	// the cluster. So a caller sends the same request again, to any node, until it has a token; then
-	// with that token, to keep the permits. Repeating it is safe.
+	// Acquire requests permits under a policy with a concurrency limit. Requests from all edges are
+	// served first come, first served. A ticket in the replicated state holds first the caller's
+	// place in the queue, and then its permits. The caller repeats the same request, on any node,
+	// until it receives a token. It then repeats the request with that token to renew the permits.
+	// The call is safe to retry.
 	//
-	// Status codes: NOT_FOUND (no policy has this name), UNIMPLEMENTED (the policy has no permits),
-	// INVALID_ARGUMENT (a field is bad, or the ticket was used for another request),
-	// RESOURCE_EXHAUSTED, FAILED_PRECONDITION, UNAVAILABLE and UNKNOWN as of Exchange.
+	// It fails with NOT_FOUND if there is no such policy, with UNIMPLEMENTED if the policy has no
+	// permits, and with INVALID_ARGUMENT if a field is invalid or the ticket was used for a different
+	// request. RESOURCE_EXHAUSTED, FAILED_PRECONDITION, UNAVAILABLE and UNKNOWN have the same meaning
+	// as for Exchange.
 	Acquire(ctx context.Context, in *AcquireRequest, opts ...grpc.CallOption) (*AcquireResponse, error)
-	// GiveUp gives permits back, or the place in the queue. A ticket that does not exist is no
-	// error. For the next 30 s an Acquire with this ticket gets nothing, so a GiveUp may overtake its
-	// Acquire.
+	// ReleaseTicket releases a ticket's permits, or its place in the queue. Releasing a ticket that
+	// does not exist is not an error. For the next 30 s, an Acquire with the same ticket gets
+	// nothing, so it is harmless if a ReleaseTicket overtakes its Acquire.
 	ReleaseTicket(ctx context.Context, in *ReleaseTicketRequest, opts ...grpc.CallOption) (*ReleaseTicketResponse, error)
 }
 
@@ -130,43 +133,46 @@ func (c *edgeClient) ReleaseTicket(ctx context.Context, in *ReleaseTicketRequest
 // All implementations must embed UnimplementedEdgeServer
 // for forward compatibility.
 //
-// Edge is for edges. Any node of the cluster can be called: followers forward
-// to the leader.
+// Edge is the service through which edges lease credits, shares of concurrency limits and permits.
+// It can be called on any node, because followers forward calls to the leader.
 type EdgeServer interface {
-	// Exchange settles many budgets of one edge in one call: it reports what was
-	// used and returned, and asks for grants to be raised. All numbers are totals
-	// for their window. So a call that is repeated, or that overtakes another
-	// one, never spends a budget twice.
+	// Exchange settles many budgets of one edge in one call. The edge reports the credits that it has
+	// used and returned, and requests larger grants. All amounts are totals for their window, so a
+	// call that is retried or reordered never spends a credit twice.
 	//
-	// Status codes: INVALID_ARGUMENT (a field of the request is bad; nothing changed), ABORTED (the
-	// session is not current, see ExchangeRequest.session; nothing changed), FAILED_PRECONDITION
-	// (this is another cluster than ExchangeRequest.cluster_id names; nothing changed),
-	// RESOURCE_EXHAUSTED (a bound of the cluster is reached; nothing changed), UNAVAILABLE (no leader
-	// took the call; nothing changed, try again elsewhere), UNKNOWN (the outcome is not known; the
-	// call may still take effect, and repeating it is safe). A problem with a single budget is in its
-	// answer, and does not affect the other budgets.
+	// An error that concerns a single budget is reported in that budget's LeaseResponse, and does not
+	// affect the other budgets. The call as a whole fails with these status codes:
 	//
-	// Proxies and gateways send such codes too. So an edge must act only on the
-	// reason in an ErrorInfo with the domain "tkcoord": SESSION_ENDED,
-	// EDGE_REPLACED, OTHER_CLUSTER with the metadata cluster_id, or CLUSTER_RECOVERED
-	// with the metadata generation and learns, see ExchangeRequest.generation.
+	//   - INVALID_ARGUMENT: a field of the request is invalid.
+	//   - ABORTED: the session is no longer current; see ExchangeRequest.session.
+	//   - FAILED_PRECONDITION: this is not the cluster that ExchangeRequest.cluster_id names.
+	//   - RESOURCE_EXHAUSTED: a capacity limit of the cluster is reached.
+	//   - UNAVAILABLE: no leader accepted the call. Retry it on another node.
+	//   - UNKNOWN: the call may have taken effect, or may still do so. It is safe to retry.
+	//
+	// With any code except UNKNOWN, the call has changed nothing. However, proxies and gateways send
+	// these codes too. An edge must therefore act only on the reason in an ErrorInfo detail with the
+	// domain "tkcoord": SESSION_ENDED, EDGE_REPLACED, OTHER_CLUSTER with the metadata cluster_id, or
+	// CLUSTER_RECOVERED with the metadata generation and accepts_reports (see
+	// ExchangeRequest.generation).
 	Exchange(context.Context, *ExchangeRequest) (*ExchangeResponse, error)
-	// Watch streams the leader, which policies changed, and shares that did. The first message
-	// describes the present. The stream ends with UNAVAILABLE when the node shuts
-	// down.
+	// Watch streams changes of the leader, of the policies and of the edge's shares. The first
+	// message describes the current state. The stream ends with UNAVAILABLE when the node shuts down.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
-	// Acquire asks for permits of a policy with concurrency, first come, first served over
-	// all edges. A ticket keeps the place in the queue, and then the permits, in the state of
-	// the cluster. So a caller sends the same request again, to any node, until it has a token; then
-	// with that token, to keep the permits. Repeating it is safe.
+	// Acquire requests permits under a policy with a concurrency limit. Requests from all edges are
+	// served first come, first served. A ticket in the replicated state holds first the caller's
+	// place in the queue, and then its permits. The caller repeats the same request, on any node,
+	// until it receives a token. It then repeats the request with that token to renew the permits.
+	// The call is safe to retry.
 	//
-	// Status codes: NOT_FOUND (no policy has this name), UNIMPLEMENTED (the policy has no permits),
-	// INVALID_ARGUMENT (a field is bad, or the ticket was used for another request),
-	// RESOURCE_EXHAUSTED, FAILED_PRECONDITION, UNAVAILABLE and UNKNOWN as of Exchange.
+	// It fails with NOT_FOUND if there is no such policy, with UNIMPLEMENTED if the policy has no
+	// permits, and with INVALID_ARGUMENT if a field is invalid or the ticket was used for a different
+	// request. RESOURCE_EXHAUSTED, FAILED_PRECONDITION, UNAVAILABLE and UNKNOWN have the same meaning
+	// as for Exchange.
 	Acquire(context.Context, *AcquireRequest) (*AcquireResponse, error)
-	// GiveUp gives permits back, or the place in the queue. A ticket that does not exist is no
-	// error. For the next 30 s an Acquire with this ticket gets nothing, so a GiveUp may overtake its
-	// Acquire.
+	// ReleaseTicket releases a ticket's permits, or its place in the queue. Releasing a ticket that
+	// does not exist is not an error. For the next 30 s, an Acquire with the same ticket gets
+	// nothing, so it is harmless if a ReleaseTicket overtakes its Acquire.
 	ReleaseTicket(context.Context, *ReleaseTicketRequest) (*ReleaseTicketResponse, error)
 	mustEmbedUnimplementedEdgeServer()
 }
@@ -188,7 +194,7 @@ func (UnimplementedEdgeServer) Acquire(context.Context, *AcquireRequest) (*Acqui
 	return nil, status.Error(codes.Unimplemented, "method Acquire not implemented")
 }
 func (UnimplementedEdgeServer) ReleaseTicket(context.Context, *ReleaseTicketRequest) (*ReleaseTicketResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method GiveUp not implemented")
+	return nil, status.Error(codes.Unimplemented, "method ReleaseTicket not implemented")
 }
 func (UnimplementedEdgeServer) mustEmbedUnimplementedEdgeServer() {}
 func (UnimplementedEdgeServer) testEmbeddedByValue()              {}
@@ -258,7 +264,7 @@ func _Edge_Acquire_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Edge_GiveUp_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+func _Edge_ReleaseTicket_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ReleaseTicketRequest)
 	if err := dec(in); err != nil {
 		return nil, err
@@ -292,8 +298,8 @@ var Edge_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Edge_Acquire_Handler,
 		},
 		{
-			MethodName: "GiveUp",
-			Handler:    _Edge_GiveUp_Handler,
+			MethodName: "ReleaseTicket",
+			Handler:    _Edge_ReleaseTicket_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -59,12 +59,13 @@ func (*ReportRequest) Descriptor() ([]byte, []int) {
 }
 
 type ReportResponse struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	NodeId  string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	ClockMs int64                  `protobuf:"varint,2,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"` // cluster clock as this node knows it
-	// At most 501.
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// This node's estimate of the cluster clock, in Unix milliseconds.
+	ClockMs int64 `protobuf:"varint,2,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	// At most 501 policies.
 	Policies []*ObservedPolicy `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
-	// At most 200, oldest first.
+	// At most 200 recent denials, oldest first.
 	Denials       []*ObservedDenial `protobuf:"bytes,4,rep,name=denials,proto3" json:"denials,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -128,29 +129,33 @@ func (x *ReportResponse) GetDenials() []*ObservedDenial {
 	return nil
 }
 
-// ObservedPolicy holds samples and lists instead of summaries, so that reports
-// of several nodes can be merged.
+// ObservedPolicy holds one node's statistics for one policy. It has samples and lists instead of
+// summaries, so that the reports of several nodes can be merged.
 type ObservedPolicy struct {
-	state    protoimpl.MessageState `protogen:"open.v1"`
-	Name     string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Admitter bool                   `protobuf:"varint,2,opt,name=admitter,proto3" json:"admitter,omitempty"`
-	Strategy string                 `protobuf:"bytes,3,opt,name=strategy,proto3" json:"strategy,omitempty"`
-	// Start of the counted window.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// True if the policy's decisions are admissions (Admit) rather than checks.
+	Admitter bool   `protobuf:"varint,2,opt,name=admitter,proto3" json:"admitter,omitempty"`
+	Strategy string `protobuf:"bytes,3,opt,name=strategy,proto3" json:"strategy,omitempty"`
+	// The start of the statistics window that the counts cover, in Unix milliseconds.
 	WindowStartMs int64 `protobuf:"varint,4,opt,name=window_start_ms,json=windowStartMs,proto3" json:"window_start_ms,omitempty"`
 	Allowed       int64 `protobuf:"varint,5,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	Denied        int64 `protobuf:"varint,6,opt,name=denied,proto3" json:"denied,omitempty"`
-	// Of admitters: rate, concurrency, cost, policy.
+	// For an admitter, the denials by the axis that caused them, in the order rate, concurrency,
+	// cost, policy.
 	DeniedByLane []int64 `protobuf:"varint,7,rep,packed,name=denied_by_lane,json=deniedByLane,proto3" json:"denied_by_lane,omitempty"`
-	// At most 10 each, the largest first. If a list has 10, other keys may have
-	// been seen as often as its last one.
+	// Each list of top keys has at most 10 entries, largest count first. If a list is full, keys that
+	// it omits may have occurred as often as its last key.
 	TopRequested    []*throttlekitv1.KeyCount `protobuf:"bytes,8,rep,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
 	TopDenied       []*throttlekitv1.KeyCount `protobuf:"bytes,9,rep,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
 	TopDeniedByLane []*KeyCounts              `protobuf:"bytes,10,rep,name=top_denied_by_lane,json=topDeniedByLane,proto3" json:"top_denied_by_lane,omitempty"`
 	Limit           int64                     `protobuf:"varint,11,opt,name=limit,proto3" json:"limit,omitempty"`
-	LimitAtMs       int64                     `protobuf:"varint,12,opt,name=limit_at_ms,json=limitAtMs,proto3" json:"limit_at_ms,omitempty"`             // 0: none was seen
-	LatenciesMs     []float64                 `protobuf:"fixed64,13,rep,packed,name=latencies_ms,json=latenciesMs,proto3" json:"latencies_ms,omitempty"` // at most 256
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// When the node saw the value in limit, in Unix milliseconds, or 0 if it has seen no limit.
+	LimitAtMs int64 `protobuf:"varint,12,opt,name=limit_at_ms,json=limitAtMs,proto3" json:"limit_at_ms,omitempty"`
+	// The latencies of at most 256 recent decisions.
+	LatenciesMs   []float64 `protobuf:"fixed64,13,rep,packed,name=latencies_ms,json=latenciesMs,proto3" json:"latencies_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ObservedPolicy) Reset() {
@@ -319,11 +324,12 @@ func (x *KeyCounts) GetCounts() []*throttlekitv1.KeyCount {
 }
 
 type ObservedDenial struct {
-	state         protoimpl.MessageState  `protogen:"open.v1"`
-	AtMs          int64                   `protobuf:"varint,1,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
-	Policy        string                  `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key           string                  `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
-	Lane          string                  `protobuf:"bytes,4,opt,name=lane,proto3" json:"lane,omitempty"` // rate, concurrency, cost, policy; empty for a check
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	AtMs   int64                  `protobuf:"varint,1,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
+	Policy string                 `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key    string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// The axis that denied an admission: rate, concurrency, cost or policy. It is empty for a check.
+	Lane          string                  `protobuf:"bytes,4,opt,name=lane,proto3" json:"lane,omitempty"`
 	Decision      *throttlekitv1.Decision `protobuf:"bytes,5,opt,name=decision,proto3" json:"decision,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -396,7 +402,7 @@ func (x *ObservedDenial) GetDecision() *throttlekitv1.Decision {
 
 type DenialsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty: all.
+	// The policy whose denials to stream. An empty string selects all policies.
 	Policy        string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -27,15 +27,13 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Observe lets a node collect what the others have recorded, for Monitor. The
-// answers contain keys, so callers need the certificate of a node or, without
-// TLS, what Monitor asks for: its secret, or a loopback address if there is
-// none.
+// Observe lets a node collect the decisions that the other nodes have recorded, in order to serve
+// Monitor. The responses contain keys, so a caller needs a node's certificate. Without TLS it needs
+// what Monitor requires: the Monitor secret, or a loopback address if no secret is set.
 type ObserveClient interface {
-	// Report returns what this node has recorded.
+	// Report returns the statistics and the recent denials that this node has recorded.
 	Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error)
-	// Denials streams the denials of this node from now on, as Watch of Monitor
-	// does for the cluster.
+	// Denials streams this node's denials from now on, as Monitor.Watch does for the whole cluster.
 	Denials(ctx context.Context, in *DenialsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DenialsResponse], error)
 }
 
@@ -80,15 +78,13 @@ type Observe_DenialsClient = grpc.ServerStreamingClient[DenialsResponse]
 // All implementations must embed UnimplementedObserveServer
 // for forward compatibility.
 //
-// Observe lets a node collect what the others have recorded, for Monitor. The
-// answers contain keys, so callers need the certificate of a node or, without
-// TLS, what Monitor asks for: its secret, or a loopback address if there is
-// none.
+// Observe lets a node collect the decisions that the other nodes have recorded, in order to serve
+// Monitor. The responses contain keys, so a caller needs a node's certificate. Without TLS it needs
+// what Monitor requires: the Monitor secret, or a loopback address if no secret is set.
 type ObserveServer interface {
-	// Report returns what this node has recorded.
+	// Report returns the statistics and the recent denials that this node has recorded.
 	Report(context.Context, *ReportRequest) (*ReportResponse, error)
-	// Denials streams the denials of this node from now on, as Watch of Monitor
-	// does for the cluster.
+	// Denials streams this node's denials from now on, as Monitor.Watch does for the whole cluster.
 	Denials(*DenialsRequest, grpc.ServerStreamingServer[DenialsResponse]) error
 	mustEmbedUnimplementedObserveServer()
 }

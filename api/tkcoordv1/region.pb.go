@@ -21,14 +21,15 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Who names the two clusters of a call.
+// RegionIdentity identifies the calling region and the parent that it means to call.
 type RegionIdentity struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Region string                 `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
-	// The id of the region's cluster, and its generation.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the region.
+	Region string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	// The ID and the generation of the region's own cluster.
 	ClusterId  string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Generation uint64 `protobuf:"varint,3,opt,name=generation,proto3" json:"generation,omitempty"`
-	// The id of the parent's cluster; empty until that has answered.
+	// The ID of the parent's cluster. It is empty until the parent has responded for the first time.
 	ParentId      string `protobuf:"bytes,4,opt,name=parent_id,json=parentId,proto3" json:"parent_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -59,7 +60,7 @@ func (x *RegionIdentity) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Who.ProtoReflect.Descriptor instead.
+// Deprecated: Use RegionIdentity.ProtoReflect.Descriptor instead.
 func (*RegionIdentity) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{0}
 }
@@ -94,14 +95,16 @@ func (x *RegionIdentity) GetParentId() string {
 
 type RegionExchangeRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
-	Identity *RegionIdentity        `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
-	// Its edge_id, cluster_id, traffic and patience_ms are ignored.
+	Identity *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
+	// The region's lease requests and reports. The fields edge_id, cluster_id, traffic and linger_ms
+	// are ignored.
 	Exchange *ExchangeRequest `protobuf:"bytes,2,opt,name=exchange,proto3" json:"exchange,omitempty"`
-	// At most 128.
+	// At most 128 acknowledgements of minimum updates.
 	Acks []*MinimumAck `protobuf:"bytes,3,rep,name=acks,proto3" json:"acks,omitempty"`
-	// How long exchanges take. It is only shown to people.
+	// The round-trip time of the region's exchanges. It is used only for display.
 	RoundTripMs int64 `protobuf:"varint,4,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
-	// Absent if they have not changed since the last exchange that was answered.
+	// The region's local policies. The field is absent if they have not changed since the last
+	// successful exchange.
 	LocalPolicies *LocalPolicies `protobuf:"bytes,5,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -172,12 +175,13 @@ func (x *RegionExchangeRequest) GetLocalPolicies() *LocalPolicies {
 	return nil
 }
 
-// LocalPolicies names the policies that belong to a region, or to a region below it, instead of the root.
+// LocalPolicies lists the policies that belong to a region, or to a region below it, instead of the
+// root.
 type LocalPolicies struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// At most 1024, with at most 16 KiB of names.
+	// At most 1024 policies, with at most 16 KiB of names.
 	Policies []*LocalPolicy `protobuf:"bytes,1,rep,name=policies,proto3" json:"policies,omitempty"`
-	// How many more there are.
+	// The number of further policies that are not listed.
 	Omitted       uint64 `protobuf:"varint,2,opt,name=omitted,proto3" json:"omitted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -229,7 +233,8 @@ func (x *LocalPolicies) GetOmitted() uint64 {
 
 type LocalPolicy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty for the region that reports it; otherwise a region below that one.
+	// The region below the reporting region that owns the policy. It is empty if the reporting region
+	// owns it.
 	Region        string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
 	Name          string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -282,15 +287,16 @@ func (x *LocalPolicy) GetName() string {
 
 type RegionExchangeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its policy_version is that at the entry of the exchange.
+	// The response to the request's exchange. Its policy_version is the version at the log entry of
+	// the exchange.
 	Exchange *ExchangeResponse `protobuf:"bytes,1,opt,name=exchange,proto3" json:"exchange,omitempty"`
 	Root     *RootClock        `protobuf:"bytes,2,opt,name=root,proto3" json:"root,omitempty"`
-	// The region was removed, and is granted nothing.
+	// True if the region has been removed, and is granted nothing.
 	Removed bool `protobuf:"varint,3,opt,name=removed,proto3" json:"removed,omitempty"`
-	// This cluster is a region itself, and its parent does not answer.
-	ParentUnreachable bool `protobuf:"varint,4,opt,name=away,proto3" json:"away,omitempty"`
-	// Those that are not acknowledged, at most 128.
-	MinimumUpdates []*MinimumUpdate `protobuf:"bytes,5,rep,name=handovers,proto3" json:"handovers,omitempty"`
+	// True if the responding cluster is itself a region, and cannot reach its own parent.
+	ParentUnreachable bool `protobuf:"varint,4,opt,name=parent_unreachable,json=parentUnreachable,proto3" json:"parent_unreachable,omitempty"`
+	// The updates that the region has not acknowledged yet, at most 128.
+	MinimumUpdates []*MinimumUpdate `protobuf:"bytes,5,rep,name=minimum_updates,json=minimumUpdates,proto3" json:"minimum_updates,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -360,18 +366,21 @@ func (x *RegionExchangeResponse) GetMinimumUpdates() []*MinimumUpdate {
 	return nil
 }
 
-// RootClock is what a parent knows of the root at the entry of an exchange. Instants are Unix ms on the
-// root's cluster clock.
+// RootClock is what a parent knows about the root's clock at the log entry of an exchange. Times
+// are Unix milliseconds on the root's cluster clock.
 type RootClock struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// The clock has certainly reached this.
-	RootStampMs int64 `protobuf:"varint,2,opt,name=passed_ms,json=passedMs,proto3" json:"passed_ms,omitempty"`
-	// The most that it can show, without steps since passed_ms. 0: the region must not lend by this answer.
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the root's cluster.
+	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// A time that the root's clock has certainly reached.
+	RootStampMs int64 `protobuf:"varint,2,opt,name=root_stamp_ms,json=rootStampMs,proto3" json:"root_stamp_ms,omitempty"`
+	// The latest time that the root's clock can show, provided that it has not stepped since
+	// root_stamp_ms. 0 means that the region must not base any lease on this response.
 	LatestMs int64 `protobuf:"varint,3,opt,name=latest_ms,json=latestMs,proto3" json:"latest_ms,omitempty"`
-	// What it showed after its last step until passed_ms, or 0.
-	SteppedAtMs int64 `protobuf:"varint,4,opt,name=stepped_ms,json=steppedMs,proto3" json:"stepped_ms,omitempty"`
-	// Of the root, at passed_ms.
+	// The time that the root's clock showed after its last step up to root_stamp_ms, or 0 if it has
+	// never stepped.
+	SteppedAtMs int64 `protobuf:"varint,4,opt,name=stepped_at_ms,json=steppedAtMs,proto3" json:"stepped_at_ms,omitempty"`
+	// The version of the root's policies at root_stamp_ms.
 	PolicyVersion uint64 `protobuf:"varint,5,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -442,8 +451,8 @@ func (x *RootClock) GetPolicyVersion() uint64 {
 	return 0
 }
 
-// Handover tells a region how many credits it owns of each key of a policy, in each window that starts at
-// from_ms or later.
+// MinimumUpdate tells a region its guaranteed minimum under a policy: the credits that it owns for
+// each key, in every window that starts at or after from_ms on the root's clock.
 type MinimumUpdate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -479,7 +488,7 @@ func (x *MinimumUpdate) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Handover.ProtoReflect.Descriptor instead.
+// Deprecated: Use MinimumUpdate.ProtoReflect.Descriptor instead.
 func (*MinimumUpdate) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{6}
 }
@@ -512,7 +521,8 @@ func (x *MinimumUpdate) GetFromMs() int64 {
 	return 0
 }
 
-// HandoverAck says that the region uses no older reserve in a window that starts at until_ms or later.
+// MinimumAck acknowledges a MinimumUpdate. The region uses no minimum of an older generation in any
+// window that starts at or after until_ms on the root's clock.
 type MinimumAck struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -547,7 +557,7 @@ func (x *MinimumAck) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HandoverAck.ProtoReflect.Descriptor instead.
+// Deprecated: Use MinimumAck.ProtoReflect.Descriptor instead.
 func (*MinimumAck) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{7}
 }
@@ -575,7 +585,7 @@ func (x *MinimumAck) GetUntilMs() int64 {
 
 type RegionPoliciesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Identity      *RegionIdentity        `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
+	Identity      *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -679,7 +689,7 @@ func (x *RegionPoliciesResponse) GetPolicies() []*Policy {
 
 type RegionWatchRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Identity      *RegionIdentity        `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
+	Identity      *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -723,7 +733,7 @@ func (x *RegionWatchRequest) GetIdentity() *RegionIdentity {
 
 type RegionWatchResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Update        *WatchResponse         `protobuf:"bytes,1,opt,name=news,proto3" json:"news,omitempty"`
+	Update        *WatchResponse         `protobuf:"bytes,1,opt,name=update,proto3" json:"update,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -767,9 +777,10 @@ func (x *RegionWatchResponse) GetUpdate() *WatchResponse {
 
 type RegionForwardRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
-	Identity *RegionIdentity        `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
+	Identity *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
 	Call     *Call                  `protobuf:"bytes,2,opt,name=call,proto3" json:"call,omitempty"`
-	// A random number that is in the answer. A proxy may mix answers up.
+	// A random number that the response echoes, so that the region can detect a proxy that mixes up
+	// responses.
 	Nonce         uint64 `protobuf:"fixed64,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -880,7 +891,8 @@ func (x *RegionForwardResponse) GetNonce() uint64 {
 
 type RegionsGetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Also say what each region holds. For that the leader visits all budgets.
+	// If true, the response includes the credits that each region holds. The leader must scan all
+	// budgets to compute them.
 	Holdings      bool `protobuf:"varint,1,opt,name=holdings,proto3" json:"holdings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -927,12 +939,14 @@ type RegionsGetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of this cluster.
 	Cluster string `protobuf:"bytes,1,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	// Absent at a root.
+	// Absent if this cluster is a root.
 	Parent  *ParentStatus   `protobuf:"bytes,2,opt,name=parent,proto3" json:"parent,omitempty"`
 	Regions []*RegionStatus `protobuf:"bytes,3,rep,name=regions,proto3" json:"regions,omitempty"`
-	// Clusters that asked to join within the last minute and have not been added; at most 16.
+	// The clusters that have asked to join within the last minute and have not been added, at most
+	// 16.
 	Applicants []*RegionStatus `protobuf:"bytes,4,rep,name=applicants,proto3" json:"applicants,omitempty"`
-	// Former regions that were declared destroyed; at most 64. silent_ms is -1 unless one has returned.
+	// The former regions that were declared destroyed, at most 64. Their silent_ms is -1 unless they
+	// have contacted this cluster again.
 	Destroyed     []*RegionStatus `protobuf:"bytes,5,rep,name=destroyed,proto3" json:"destroyed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1003,24 +1017,29 @@ func (x *RegionsGetResponse) GetDestroyed() []*RegionStatus {
 	return nil
 }
 
+// ParentStatus describes a region's link to its parent.
 type ParentStatus struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Addresses []string               `protobuf:"bytes,1,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	// Empty until it has answered.
-	ClusterId   string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The ID of the parent's cluster. It is empty until the parent has responded.
+	ClusterId string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The ID of the root's cluster.
 	RootId      string `protobuf:"bytes,3,opt,name=root_id,json=rootId,proto3" json:"root_id,omitempty"`
 	RoundTripMs int64  `protobuf:"varint,4,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
-	// The age of the newest answer by which the region lends; -1 if its leader has none.
-	ClockSampleAgeMs int64 `protobuf:"varint,5,opt,name=anchor_age_ms,json=anchorAgeMs,proto3" json:"anchor_age_ms,omitempty"`
-	Unreachable      bool  `protobuf:"varint,6,opt,name=away,proto3" json:"away,omitempty"`
-	Removed          bool  `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`
-	// Why the last exchange failed; empty if it did not.
+	// The age of the region's latest sample of the root's clock, on which it bases its leases. It is
+	// -1 if the region's leader has no sample.
+	ClockSampleAgeMs int64 `protobuf:"varint,5,opt,name=clock_sample_age_ms,json=clockSampleAgeMs,proto3" json:"clock_sample_age_ms,omitempty"`
+	// True if the parent does not respond.
+	Unreachable bool `protobuf:"varint,6,opt,name=unreachable,proto3" json:"unreachable,omitempty"`
+	// True if the parent has removed this region.
+	Removed bool `protobuf:"varint,7,opt,name=removed,proto3" json:"removed,omitempty"`
+	// The reason why the last exchange failed. It is empty if the exchange succeeded.
 	Problem string `protobuf:"bytes,8,opt,name=problem,proto3" json:"problem,omitempty"`
-	// One for each policy of the root.
+	// One entry for each policy of the root.
 	Escrows []*EscrowStatus `protobuf:"bytes,9,rep,name=escrows,proto3" json:"escrows,omitempty"`
-	// The parent refuses this region because an operator has declared it destroyed.
+	// True if the parent refuses this region because an operator has declared it destroyed.
 	Destroyed bool `protobuf:"varint,10,opt,name=destroyed,proto3" json:"destroyed,omitempty"`
-	// What this region reports to its parent.
+	// The local policies that this region reports to its parent.
 	LocalPolicies *LocalPolicies `protobuf:"bytes,11,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1133,22 +1152,26 @@ func (x *ParentStatus) GetLocalPolicies() *LocalPolicies {
 	return nil
 }
 
-// EscrowStatus is what a region has of one policy. Sums are over the keys that have a record.
+// EscrowStatus describes a region's escrow under one policy. Its sums cover the keys that the
+// region currently tracks.
 type EscrowStatus struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// What the region does while its parent is away: "reserve" or "fail-closed".
+	// What the region does while its parent is unreachable: "minimum" if it serves from its
+	// guaranteed minimum, and otherwise "fail-closed".
 	Outage string `protobuf:"bytes,2,opt,name=outage,proto3" json:"outage,omitempty"`
 	Keys   int64  `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
-	// Credits that it was granted or owns, and those that it has given out. Of a concurrency limit: its
-	// share, and those of its edges.
-	Held        int64 `protobuf:"varint,4,opt,name=held,proto3" json:"held,omitempty"`
-	Outstanding int64 `protobuf:"varint,5,opt,name=lent,proto3" json:"lent,omitempty"`
-	// Of each key, in the present window.
-	Minimum int64 `protobuf:"varint,6,opt,name=reserve,proto3" json:"reserve,omitempty"`
-	// Denials, and asks that were granted less than their need: a total.
+	// The credits that the region was granted or owns as its minimum. For a concurrency limit, it is
+	// the region's share.
+	Held int64 `protobuf:"varint,4,opt,name=held,proto3" json:"held,omitempty"`
+	// The credits that the region has granted and that were not returned. For a concurrency limit, it
+	// is the sum of the shares of the region's edges.
+	Outstanding int64 `protobuf:"varint,5,opt,name=outstanding,proto3" json:"outstanding,omitempty"`
+	// The region's guaranteed minimum for each key in the current window, in credits.
+	Minimum int64 `protobuf:"varint,6,opt,name=minimum,proto3" json:"minimum,omitempty"`
+	// The total number of denials, and of lease requests that were granted less than they needed.
 	Refused int64 `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`
-	// Calls of the public contract go to the root.
+	// True if the region forwards the policy's ThrottleKit calls to the root.
 	Forwarded     bool `protobuf:"varint,8,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1240,22 +1263,24 @@ func (x *EscrowStatus) GetForwarded() bool {
 	return false
 }
 
+// RegionStatus describes a region as its parent sees it.
 type RegionStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Empty until it has asked.
+	// The ID of the region's cluster. It is empty until the region has made its first request.
 	ClusterId string `protobuf:"bytes,2,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Removed   bool   `protobuf:"varint,3,opt,name=removed,proto3" json:"removed,omitempty"`
-	// Since its last exchange; -1 if there was none.
+	// The time since the region's last exchange, or -1 if it has made none.
 	SilentMs    int64 `protobuf:"varint,4,opt,name=silent_ms,json=silentMs,proto3" json:"silent_ms,omitempty"`
 	RoundTripMs int64 `protobuf:"varint,5,opt,name=round_trip_ms,json=roundTripMs,proto3" json:"round_trip_ms,omitempty"`
-	// Totals: its exchanges, and asks that were granted less than their need.
+	// The total number of the region's exchanges.
 	Exchanges uint64 `protobuf:"varint,6,opt,name=exchanges,proto3" json:"exchanges,omitempty"`
-	Refused   uint64 `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`
-	// It has an authority of its own.
+	// The total number of the region's lease requests that were granted less than they needed.
+	Refused uint64 `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`
+	// True if the region has its own certificate authority.
 	OwnAuthority bool             `protobuf:"varint,8,opt,name=own_authority,json=ownAuthority,proto3" json:"own_authority,omitempty"`
 	Holdings     []*RegionHolding `protobuf:"bytes,9,rep,name=holdings,proto3" json:"holdings,omitempty"`
-	// As it last reported.
+	// The region's local policies, as it last reported them.
 	LocalPolicies *LocalPolicies `protobuf:"bytes,10,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1361,17 +1386,19 @@ func (x *RegionStatus) GetLocalPolicies() *LocalPolicies {
 	return nil
 }
 
-// RegionHolding is what one region has of one policy in the current windows.
+// RegionHolding describes the credits that one region holds under one policy in the current
+// windows.
 type RegionHolding struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Keys   int64                  `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`
 	Held   int64                  `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
-	// As it last reported.
+	// The credits that the region last reported as spent.
 	Used int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
-	// What is held back of each key, and whether the region has yet to hear of a change.
-	Minimum        int64 `protobuf:"varint,5,opt,name=reserve,proto3" json:"reserve,omitempty"`
-	Unacknowledged bool  `protobuf:"varint,6,opt,name=unacknowledged,proto3" json:"unacknowledged,omitempty"`
+	// The credits of each key that the parent withholds as the region's guaranteed minimum.
+	Minimum int64 `protobuf:"varint,5,opt,name=minimum,proto3" json:"minimum,omitempty"`
+	// True if the region has not yet acknowledged a change of its minimum.
+	Unacknowledged bool `protobuf:"varint,6,opt,name=unacknowledged,proto3" json:"unacknowledged,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1450,14 +1477,15 @@ func (x *RegionHolding) GetUnacknowledged() bool {
 
 type RegionsChangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// add, remove, destroy, clear-alarm or leave.
+	// One of add, remove, destroy, clear-alarm and leave.
 	Change string `protobuf:"bytes,1,opt,name=change,proto3" json:"change,omitempty"`
-	// Not for leave.
+	// The name of the region. The change leave does not use it.
 	Region string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`
-	// For add: certificates of authorities, as PEM, that are trusted for this region alone.
+	// For add, the PEM certificates of the authorities to trust for this region alone.
 	Authority string `protobuf:"bytes,3,opt,name=authority,proto3" json:"authority,omitempty"`
-	// Required for destroy. It confirms that no node of the region will ever run again. A region that is only
-	// cut off goes on spending its reserves, and each limit is exceeded by up to its reserve in every window.
+	// Required for destroy. It confirms that no node of the region will ever run again. A region that
+	// is merely partitioned keeps spending its guaranteed minimums, so that each limit would be
+	// exceeded by up to that minimum in every window.
 	ConfirmDestroyed bool `protobuf:"varint,4,opt,name=confirm_destroyed,json=confirmDestroyed,proto3" json:"confirm_destroyed,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -1562,19 +1590,19 @@ var File_tkcoord_v1_region_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/region.proto\x12\n" +
-	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x15tkcoord/v1/edge.proto\x1a\x16tkcoord/v1/relay.proto\"y\n" +
-	"\x03Who\x12\x16\n" +
+	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x15tkcoord/v1/edge.proto\x1a\x16tkcoord/v1/relay.proto\"\x84\x01\n" +
+	"\x0eRegionIdentity\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
-	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\x86\x02\n" +
-	"\x15RegionExchangeRequest\x12!\n" +
-	"\x03who\x18\x01 \x01(\v2\x0f.tkcoord.v1.WhoR\x03who\x127\n" +
-	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12+\n" +
-	"\x04acks\x18\x03 \x03(\v2\x17.tkcoord.v1.HandoverAckR\x04acks\x12\"\n" +
+	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\x9a\x02\n" +
+	"\x15RegionExchangeRequest\x126\n" +
+	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x127\n" +
+	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12*\n" +
+	"\x04acks\x18\x03 \x03(\v2\x16.tkcoord.v1.MinimumAckR\x04acks\x12\"\n" +
 	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\x12@\n" +
 	"\x0elocal_policies\x18\x05 \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\"^\n" +
 	"\rLocalPolicies\x123\n" +
@@ -1582,47 +1610,47 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\"9\n" +
 	"\vLocalPolicy\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xdf\x01\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\x8a\x02\n" +
 	"\x16RegionExchangeResponse\x128\n" +
 	"\bexchange\x18\x01 \x01(\v2\x1c.tkcoord.v1.ExchangeResponseR\bexchange\x12)\n" +
 	"\x04root\x18\x02 \x01(\v2\x15.tkcoord.v1.RootClockR\x04root\x12\x18\n" +
-	"\aremoved\x18\x03 \x01(\bR\aremoved\x12\x12\n" +
-	"\x04away\x18\x04 \x01(\bR\x04away\x122\n" +
-	"\thandovers\x18\x05 \x03(\v2\x14.tkcoord.v1.HandoverR\thandovers\"\xaa\x01\n" +
+	"\aremoved\x18\x03 \x01(\bR\aremoved\x12-\n" +
+	"\x12parent_unreachable\x18\x04 \x01(\bR\x11parentUnreachable\x12B\n" +
+	"\x0fminimum_updates\x18\x05 \x03(\v2\x19.tkcoord.v1.MinimumUpdateR\x0eminimumUpdates\"\xb6\x01\n" +
 	"\tRootClock\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1b\n" +
-	"\tpassed_ms\x18\x02 \x01(\x03R\bpassedMs\x12\x1b\n" +
-	"\tlatest_ms\x18\x03 \x01(\x03R\blatestMs\x12\x1d\n" +
-	"\n" +
-	"stepped_ms\x18\x04 \x01(\x03R\tsteppedMs\x12%\n" +
-	"\x0epolicy_version\x18\x05 \x01(\x04R\rpolicyVersion\"u\n" +
-	"\bHandover\x12\x16\n" +
+	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\"\n" +
+	"\rroot_stamp_ms\x18\x02 \x01(\x03R\vrootStampMs\x12\x1b\n" +
+	"\tlatest_ms\x18\x03 \x01(\x03R\blatestMs\x12\"\n" +
+	"\rstepped_at_ms\x18\x04 \x01(\x03R\vsteppedAtMs\x12%\n" +
+	"\x0epolicy_version\x18\x05 \x01(\x04R\rpolicyVersion\"z\n" +
+	"\rMinimumUpdate\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x18\n" +
 	"\acredits\x18\x03 \x01(\x03R\acredits\x12\x17\n" +
-	"\afrom_ms\x18\x04 \x01(\x03R\x06fromMs\"`\n" +
-	"\vHandoverAck\x12\x16\n" +
+	"\afrom_ms\x18\x04 \x01(\x03R\x06fromMs\"_\n" +
+	"\n" +
+	"MinimumAck\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x19\n" +
-	"\buntil_ms\x18\x03 \x01(\x03R\auntilMs\":\n" +
-	"\x15RegionPoliciesRequest\x12!\n" +
-	"\x03who\x18\x01 \x01(\v2\x0f.tkcoord.v1.WhoR\x03who\"\x81\x01\n" +
+	"\buntil_ms\x18\x03 \x01(\x03R\auntilMs\"O\n" +
+	"\x15RegionPoliciesRequest\x126\n" +
+	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\"\x81\x01\n" +
 	"\x16RegionPoliciesResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12.\n" +
-	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\"7\n" +
-	"\x12RegionWatchRequest\x12!\n" +
-	"\x03who\x18\x01 \x01(\v2\x0f.tkcoord.v1.WhoR\x03who\"D\n" +
-	"\x13RegionWatchResponse\x12-\n" +
-	"\x04news\x18\x01 \x01(\v2\x19.tkcoord.v1.WatchResponseR\x04news\"u\n" +
-	"\x14RegionForwardRequest\x12!\n" +
-	"\x03who\x18\x01 \x01(\v2\x0f.tkcoord.v1.WhoR\x03who\x12$\n" +
+	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\"L\n" +
+	"\x12RegionWatchRequest\x126\n" +
+	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\"H\n" +
+	"\x13RegionWatchResponse\x121\n" +
+	"\x06update\x18\x01 \x01(\v2\x19.tkcoord.v1.WatchResponseR\x06update\"\x8a\x01\n" +
+	"\x14RegionForwardRequest\x126\n" +
+	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x12$\n" +
 	"\x04call\x18\x02 \x01(\v2\x10.tkcoord.v1.CallR\x04call\x12\x14\n" +
 	"\x05nonce\x18\x03 \x01(\x06R\x05nonce\"V\n" +
 	"\x15RegionForwardResponse\x12'\n" +
@@ -1637,28 +1665,28 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"applicants\x18\x04 \x03(\v2\x18.tkcoord.v1.RegionStatusR\n" +
 	"applicants\x126\n" +
-	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\x88\x03\n" +
+	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\xa1\x03\n" +
 	"\fParentStatus\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\x12\x17\n" +
 	"\aroot_id\x18\x03 \x01(\tR\x06rootId\x12\"\n" +
-	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\x12\"\n" +
-	"\ranchor_age_ms\x18\x05 \x01(\x03R\vanchorAgeMs\x12\x12\n" +
-	"\x04away\x18\x06 \x01(\bR\x04away\x12\x18\n" +
+	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\x12-\n" +
+	"\x13clock_sample_age_ms\x18\x05 \x01(\x03R\x10clockSampleAgeMs\x12 \n" +
+	"\vunreachable\x18\x06 \x01(\bR\vunreachable\x12\x18\n" +
 	"\aremoved\x18\a \x01(\bR\aremoved\x12\x18\n" +
 	"\aproblem\x18\b \x01(\tR\aproblem\x122\n" +
 	"\aescrows\x18\t \x03(\v2\x18.tkcoord.v1.EscrowStatusR\aescrows\x12\x1c\n" +
 	"\tdestroyed\x18\n" +
 	" \x01(\bR\tdestroyed\x12@\n" +
-	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\"\xcc\x01\n" +
+	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\"\xda\x01\n" +
 	"\fEscrowStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06outage\x18\x02 \x01(\tR\x06outage\x12\x12\n" +
 	"\x04keys\x18\x03 \x01(\x03R\x04keys\x12\x12\n" +
-	"\x04held\x18\x04 \x01(\x03R\x04held\x12\x12\n" +
-	"\x04lent\x18\x05 \x01(\x03R\x04lent\x12\x18\n" +
-	"\areserve\x18\x06 \x01(\x03R\areserve\x12\x18\n" +
+	"\x04held\x18\x04 \x01(\x03R\x04held\x12 \n" +
+	"\voutstanding\x18\x05 \x01(\x03R\voutstanding\x12\x18\n" +
+	"\aminimum\x18\x06 \x01(\x03R\aminimum\x12\x18\n" +
 	"\arefused\x18\a \x01(\x03R\arefused\x12\x1c\n" +
 	"\tforwarded\x18\b \x01(\bR\tforwarded\"\xf2\x02\n" +
 	"\fRegionStatus\x12\x12\n" +
@@ -1679,7 +1707,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x04keys\x18\x02 \x01(\x03R\x04keys\x12\x12\n" +
 	"\x04held\x18\x03 \x01(\x03R\x04held\x12\x12\n" +
 	"\x04used\x18\x04 \x01(\x03R\x04used\x12\x18\n" +
-	"\areserve\x18\x05 \x01(\x03R\areserve\x12&\n" +
+	"\aminimum\x18\x05 \x01(\x03R\aminimum\x12&\n" +
 	"\x0eunacknowledged\x18\x06 \x01(\bR\x0eunacknowledged\"\x91\x01\n" +
 	"\x14RegionsChangeRequest\x12\x16\n" +
 	"\x06change\x18\x01 \x01(\tR\x06change\x12\x16\n" +
@@ -1710,14 +1738,14 @@ func file_tkcoord_v1_region_proto_rawDescGZIP() []byte {
 
 var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_tkcoord_v1_region_proto_goTypes = []any{
-	(*RegionIdentity)(nil),         // 0: tkcoord.v1.Who
+	(*RegionIdentity)(nil),         // 0: tkcoord.v1.RegionIdentity
 	(*RegionExchangeRequest)(nil),  // 1: tkcoord.v1.RegionExchangeRequest
 	(*LocalPolicies)(nil),          // 2: tkcoord.v1.LocalPolicies
 	(*LocalPolicy)(nil),            // 3: tkcoord.v1.LocalPolicy
 	(*RegionExchangeResponse)(nil), // 4: tkcoord.v1.RegionExchangeResponse
 	(*RootClock)(nil),              // 5: tkcoord.v1.RootClock
-	(*MinimumUpdate)(nil),          // 6: tkcoord.v1.Handover
-	(*MinimumAck)(nil),             // 7: tkcoord.v1.HandoverAck
+	(*MinimumUpdate)(nil),          // 6: tkcoord.v1.MinimumUpdate
+	(*MinimumAck)(nil),             // 7: tkcoord.v1.MinimumAck
 	(*RegionPoliciesRequest)(nil),  // 8: tkcoord.v1.RegionPoliciesRequest
 	(*RegionPoliciesResponse)(nil), // 9: tkcoord.v1.RegionPoliciesResponse
 	(*RegionWatchRequest)(nil),     // 10: tkcoord.v1.RegionWatchRequest
@@ -1740,19 +1768,19 @@ var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*Reply)(nil),                  // 27: tkcoord.v1.Reply
 }
 var file_tkcoord_v1_region_proto_depIdxs = []int32{
-	0,  // 0: tkcoord.v1.RegionExchangeRequest.who:type_name -> tkcoord.v1.Who
+	0,  // 0: tkcoord.v1.RegionExchangeRequest.identity:type_name -> tkcoord.v1.RegionIdentity
 	22, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
-	7,  // 2: tkcoord.v1.RegionExchangeRequest.acks:type_name -> tkcoord.v1.HandoverAck
+	7,  // 2: tkcoord.v1.RegionExchangeRequest.acks:type_name -> tkcoord.v1.MinimumAck
 	2,  // 3: tkcoord.v1.RegionExchangeRequest.local_policies:type_name -> tkcoord.v1.LocalPolicies
 	3,  // 4: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
 	23, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
 	5,  // 6: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
-	6,  // 7: tkcoord.v1.RegionExchangeResponse.handovers:type_name -> tkcoord.v1.Handover
-	0,  // 8: tkcoord.v1.RegionPoliciesRequest.who:type_name -> tkcoord.v1.Who
+	6,  // 7: tkcoord.v1.RegionExchangeResponse.minimum_updates:type_name -> tkcoord.v1.MinimumUpdate
+	0,  // 8: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
 	24, // 9: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
-	0,  // 10: tkcoord.v1.RegionWatchRequest.who:type_name -> tkcoord.v1.Who
-	25, // 11: tkcoord.v1.RegionWatchResponse.news:type_name -> tkcoord.v1.WatchResponse
-	0,  // 12: tkcoord.v1.RegionForwardRequest.who:type_name -> tkcoord.v1.Who
+	0,  // 10: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	25, // 11: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
+	0,  // 12: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
 	26, // 13: tkcoord.v1.RegionForwardRequest.call:type_name -> tkcoord.v1.Call
 	27, // 14: tkcoord.v1.RegionForwardResponse.reply:type_name -> tkcoord.v1.Reply
 	16, // 15: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus

@@ -29,18 +29,20 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Region is for the clusters whose parent this one is. Any node can be called. A caller with a
-// certificate or a token may name only the region that it belongs to.
+// Region is the service that a parent cluster offers to its regions. It can be called on any node.
+// A caller with a certificate or a token may name only the region to which it belongs.
 type RegionClient interface {
-	// Exchange is Edge.Exchange for a region, with the same status codes. FAILED_PRECONDITION with the
-	// reason REGION says that the caller cannot be this region, for example because no operator has added
-	// it. The reason is REGION_DESTROYED if an operator has declared the caller destroyed.
+	// Exchange is Edge.Exchange for a region, and has the same status codes. FAILED_PRECONDITION with
+	// the reason REGION means that the caller cannot act as this region, for example because no
+	// operator has added it. The reason is REGION_DESTROYED if an operator has declared the caller
+	// destroyed.
 	Exchange(ctx context.Context, in *RegionExchangeRequest, opts ...grpc.CallOption) (*RegionExchangeResponse, error)
-	// Policies returns the policies of the root, as this node has them.
+	// Policies returns the root's policies from this node's replica.
 	Policies(ctx context.Context, in *RegionPoliciesRequest, opts ...grpc.CallOption) (*RegionPoliciesResponse, error)
-	// Watch says when the region should ask: policies or its shares have changed.
+	// Watch notifies the region when the policies or its shares have changed, so that it can send an
+	// exchange.
 	Watch(ctx context.Context, in *RegionWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RegionWatchResponse], error)
-	// Forward answers a call of a region's client about a policy of the root.
+	// Forward executes a call that a client of the region has made under a policy of the root.
 	Forward(ctx context.Context, in *RegionForwardRequest, opts ...grpc.CallOption) (*RegionForwardResponse, error)
 }
 
@@ -105,18 +107,20 @@ func (c *regionClient) Forward(ctx context.Context, in *RegionForwardRequest, op
 // All implementations must embed UnimplementedRegionServer
 // for forward compatibility.
 //
-// Region is for the clusters whose parent this one is. Any node can be called. A caller with a
-// certificate or a token may name only the region that it belongs to.
+// Region is the service that a parent cluster offers to its regions. It can be called on any node.
+// A caller with a certificate or a token may name only the region to which it belongs.
 type RegionServer interface {
-	// Exchange is Edge.Exchange for a region, with the same status codes. FAILED_PRECONDITION with the
-	// reason REGION says that the caller cannot be this region, for example because no operator has added
-	// it. The reason is REGION_DESTROYED if an operator has declared the caller destroyed.
+	// Exchange is Edge.Exchange for a region, and has the same status codes. FAILED_PRECONDITION with
+	// the reason REGION means that the caller cannot act as this region, for example because no
+	// operator has added it. The reason is REGION_DESTROYED if an operator has declared the caller
+	// destroyed.
 	Exchange(context.Context, *RegionExchangeRequest) (*RegionExchangeResponse, error)
-	// Policies returns the policies of the root, as this node has them.
+	// Policies returns the root's policies from this node's replica.
 	Policies(context.Context, *RegionPoliciesRequest) (*RegionPoliciesResponse, error)
-	// Watch says when the region should ask: policies or its shares have changed.
+	// Watch notifies the region when the policies or its shares have changed, so that it can send an
+	// exchange.
 	Watch(*RegionWatchRequest, grpc.ServerStreamingServer[RegionWatchResponse]) error
-	// Forward answers a call of a region's client about a policy of the root.
+	// Forward executes a call that a client of the region has made under a policy of the root.
 	Forward(context.Context, *RegionForwardRequest) (*RegionForwardResponse, error)
 	mustEmbedUnimplementedRegionServer()
 }
@@ -265,11 +269,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Regions is for operators.
+// Regions is the service with which operators manage a tree of regions.
 type RegionsClient interface {
 	// Get describes the parent and the regions of this cluster, as its leader knows them.
 	Get(ctx context.Context, in *RegionsGetRequest, opts ...grpc.CallOption) (*RegionsGetResponse, error)
-	// Change adds or removes a region, or makes this one leave its parent.
+	// Change adds or removes a region, or makes this cluster leave its parent.
 	Change(ctx context.Context, in *RegionsChangeRequest, opts ...grpc.CallOption) (*RegionsChangeResponse, error)
 }
 
@@ -305,11 +309,11 @@ func (c *regionsClient) Change(ctx context.Context, in *RegionsChangeRequest, op
 // All implementations must embed UnimplementedRegionsServer
 // for forward compatibility.
 //
-// Regions is for operators.
+// Regions is the service with which operators manage a tree of regions.
 type RegionsServer interface {
 	// Get describes the parent and the regions of this cluster, as its leader knows them.
 	Get(context.Context, *RegionsGetRequest) (*RegionsGetResponse, error)
-	// Change adds or removes a region, or makes this one leave its parent.
+	// Change adds or removes a region, or makes this cluster leave its parent.
 	Change(context.Context, *RegionsChangeRequest) (*RegionsChangeResponse, error)
 	mustEmbedUnimplementedRegionsServer()
 }

@@ -22,21 +22,21 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// RunRequest is a batch of calls that do not depend on each other.
+// RunRequest is a batch of independent calls.
 type RunRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The number of the batch in its stream.
+	// The number of the batch within its stream.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The longest time that one of the callers waits. Calls that were not begun
-	// by then are not executed.
+	// The longest time that any of the callers will wait. Calls that have not started by then are not
+	// executed.
 	TimeoutMs int64 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	// At least 1 and at most 1024. If there are none, the node ends the stream with status OK.
+	// From 1 to 1024 calls. If there are none, the node ends the stream with the status OK.
 	Calls []*Call `protobuf:"bytes,4,rep,name=calls,proto3" json:"calls,omitempty"`
-	// Who makes the calls: each caller once, or more often.
+	// The callers of the calls. A caller may be listed more than once.
 	Callers []*Caller `protobuf:"bytes,5,rep,name=callers,proto3" json:"callers,omitempty"`
-	// For each call the place of its caller in callers, counted from 1. 0, or nothing, is
-	// the node that sends the batch.
-	CallerIndexes []uint32 `protobuf:"varint,6,rep,packed,name=asked_by,json=askedBy,proto3" json:"asked_by,omitempty"`
+	// For each call, the position of its caller in callers, counted from 1. A value of 0, or a
+	// missing value, means the node that sends the batch.
+	CallerIndexes []uint32 `protobuf:"varint,6,rep,packed,name=caller_indexes,json=callerIndexes,proto3" json:"caller_indexes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -106,22 +106,22 @@ func (x *RunRequest) GetCallerIndexes() []uint32 {
 	return nil
 }
 
-// Caller is the person or program for whom a node passes a call on. Only nodes of the
-// cluster are believed.
+// Caller identifies the person or program on whose behalf a node forwards a call. The receiver
+// trusts it only if it comes from a node of the cluster.
 type Caller struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Of its certificate or token, "" if it has none.
+	// The name in the caller's certificate or token. It is empty if the caller has neither.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// "" if it has none.
+	// The caller's role. It is empty if the caller has none.
 	Role string `protobuf:"bytes,2,opt,name=role,proto3" json:"role,omitempty"`
-	// Those that it may use; none are all. See access.Identity.
+	// The policies that the caller may use. An empty list allows all policies. See access.Identity.
 	Policies []string `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
-	// How it has shown who it is: certificate or token.
+	// How the caller was authenticated: certificate or token.
 	Via string `protobuf:"bytes,4,opt,name=via,proto3" json:"via,omitempty"`
-	// HOST:PORT of its connection to the node that took the call.
+	// The caller's HOST:PORT on its connection to the node that received the call.
 	Address string `protobuf:"bytes,5,opt,name=address,proto3" json:"address,omitempty"`
-	// The node that took the call, and what its wall clock showed then, in Unix ms. Both are
-	// only with calls of people, which audit records are kept of.
+	// The node that received the call, and that node's wall clock at the time, in Unix milliseconds.
+	// Both are set only for administrative calls, which get audit records.
 	Node          string `protobuf:"bytes,6,opt,name=node,proto3" json:"node,omitempty"`
 	WallMs        int64  `protobuf:"varint,7,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -207,27 +207,27 @@ func (x *Caller) GetWallMs() int64 {
 	return 0
 }
 
-// Call is a request of a public service, as the client sent it.
+// Call is a request to a public service, as the client sent it.
 type Call struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The method that was called, by its number in server/rpc/operation.go.
+	// The number of the called method, as listed in server/rpc/operation.go.
 	Operation uint32 `protobuf:"varint,1,opt,name=operation,proto3" json:"operation,omitempty"`
-	Request   []byte `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
-	// The idempotency key of the call, from the request or its metadata, "" if it
-	// has none. With it the call takes effect once, even if it is passed on
-	// several times.
+	// The encoded request message.
+	Request []byte `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
+	// The call's idempotency key, from the request or its metadata. It is empty if the call has none.
+	// A call with a key takes effect once, even if it is forwarded several times.
 	IdempotencyKey string `protobuf:"bytes,3,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	// The span of the call, if it is traced: trace id, span id and flags of the W3C
-	// trace context, 25 bytes.
+	// If the call is traced, the trace ID, span ID and flags of its W3C trace context, 25 bytes in
+	// all.
 	Trace []byte `protobuf:"bytes,4,opt,name=trace,proto3" json:"trace,omitempty"`
-	// For calls of Fleet: SHA-256 of the secret that the caller showed, empty if
-	// it showed none. Without TLS the leader compares it with its own secret.
-	SecretHash []byte `protobuf:"bytes,5,opt,name=shown,proto3" json:"shown,omitempty"`
-	// For calls with an idempotency key: a hash that stands for the caller, 16 bytes. Keys of
+	// For calls to Fleet, the SHA-256 hash of the secret that the caller presented. It is empty if
+	// the caller presented none. Without TLS, the leader compares it with the hash of its own secret.
+	SecretHash []byte `protobuf:"bytes,5,opt,name=secret_hash,json=secretHash,proto3" json:"secret_hash,omitempty"`
+	// For calls with an idempotency key, a 16-byte hash that identifies the caller. Keys with
 	// different scopes never match. It is empty if the caller is not authenticated.
 	Scope []byte `protobuf:"bytes,6,opt,name=scope,proto3" json:"scope,omitempty"`
-	// For Release and Heartbeat: the policies whose slots the caller may name, as in Caller.
-	// If there are none, the caller may name all slots.
+	// For Release and Heartbeat, the policies whose slots the caller may name, as in Caller.policies.
+	// An empty list allows all slots.
 	Policies      []string `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -314,9 +314,9 @@ func (x *Call) GetPolicies() []string {
 
 type RunResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The id of the batch.
+	// The ID of the batch.
 	Id uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
-	// One for each call, in the same order.
+	// One reply for each call, in the same order.
 	Replies       []*Reply `protobuf:"bytes,3,rep,name=replies,proto3" json:"replies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -366,17 +366,17 @@ func (x *RunResponse) GetReplies() []*Reply {
 	return nil
 }
 
-// Reply answers a call.
+// Reply is the result of a Call.
 type Reply struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The response of the public service.
+	// The encoded response message of the public service.
 	Response []byte `protobuf:"bytes,1,opt,name=response,proto3" json:"response,omitempty"`
-	// If there is no response: a google.rpc.Status.
+	// An encoded google.rpc.Status, if the call failed.
 	Status []byte `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
-	// The index of the log entry that decided. For a call that only reads it is
-	// that of the last entry before. 0 if there is none.
+	// The index of the log entry that decided the call. For a read-only call it is the index of the
+	// last entry before the read. It is 0 if there is no such entry.
 	Index uint64 `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"`
-	// The cluster clock at that entry, in Unix ms.
+	// The cluster clock at that entry, in Unix milliseconds.
 	ClockMs       int64 `protobuf:"varint,4,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -440,12 +440,12 @@ func (x *Reply) GetClockMs() int64 {
 	return 0
 }
 
-// ConsumeRequest counts costs that may already be spent. Each part is charged in full,
-// even beyond its limit, and independently of the others. No public method takes this
-// message: a node sends it in a Call, on behalf of an Envoy.
+// ConsumeRequest charges costs that may already have been incurred. Each part is charged in full,
+// even beyond its limit, and independently of the other parts. No public method takes this message:
+// a node sends it in a Call on behalf of an Envoy proxy.
 type ConsumeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 64 parts. A cost of 0 charges nothing, and asks whether a unit is left.
+	// From 1 to 64 parts. A cost of 0 charges nothing, and asks whether at least one unit is left.
 	Parts []*throttlekitv1.Part `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
 	// If it is not empty, the request takes effect once, however often it is sent.
 	IdempotencyKey string `protobuf:"bytes,2,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
@@ -497,10 +497,10 @@ func (x *ConsumeRequest) GetIdempotencyKey() string {
 	return ""
 }
 
-// ConsumeResponse answers a ConsumeRequest.
+// ConsumeResponse is the response to a ConsumeRequest.
 type ConsumeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each part, in the same order.
+	// One result for each part, in the same order.
 	Parts         []*Consumption `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -548,12 +548,12 @@ type Consumption struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Says whether the cost was within the limit.
 	Decision *throttlekitv1.Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
-	// The limit of the window minus everything that was charged or leased. It is negative
-	// if the key is in debt.
+	// The limit of the window minus everything that was charged or leased. It is negative if the key
+	// is in debt.
 	Balance int64 `protobuf:"varint,2,opt,name=balance,proto3" json:"balance,omitempty"`
-	// The leased credits that may be unspent.
+	// The leased credits that may still be unspent.
 	Leased int64 `protobuf:"varint,3,opt,name=leased,proto3" json:"leased,omitempty"`
-	// If it is not empty, there was no room for the key, and this part was not charged.
+	// If it is not empty, the policy had no capacity for another key, and this part was not charged.
 	Error         string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -622,15 +622,15 @@ var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/relay.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xac\x01\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xb8\x01\n" +
 	"\n" +
 	"RunRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\x12&\n" +
 	"\x05calls\x18\x04 \x03(\v2\x10.tkcoord.v1.CallR\x05calls\x12,\n" +
-	"\acallers\x18\x05 \x03(\v2\x12.tkcoord.v1.CallerR\acallers\x12\x19\n" +
-	"\basked_by\x18\x06 \x03(\rR\aaskedBy\"\xa5\x01\n" +
+	"\acallers\x18\x05 \x03(\v2\x12.tkcoord.v1.CallerR\acallers\x12%\n" +
+	"\x0ecaller_indexes\x18\x06 \x03(\rR\rcallerIndexes\"\xa5\x01\n" +
 	"\x06Caller\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x1a\n" +
@@ -638,13 +638,14 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xc5\x01\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xd0\x01\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
 	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\x12\x14\n" +
-	"\x05trace\x18\x04 \x01(\fR\x05trace\x12\x14\n" +
-	"\x05shown\x18\x05 \x01(\fR\x05shown\x12\x14\n" +
+	"\x05trace\x18\x04 \x01(\fR\x05trace\x12\x1f\n" +
+	"\vsecret_hash\x18\x05 \x01(\fR\n" +
+	"secretHash\x12\x14\n" +
 	"\x05scope\x18\x06 \x01(\fR\x05scope\x12\x1a\n" +
 	"\bpolicies\x18\a \x03(\tR\bpolicies\"J\n" +
 	"\vRunResponse\x12\x0e\n" +

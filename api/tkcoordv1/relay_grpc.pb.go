@@ -26,14 +26,14 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Relay lets a node pass calls of its clients on to the leader. It is only for
-// the nodes of one cluster among themselves.
+// Relay lets a node forward its clients' calls to the leader. Only the nodes of one cluster call
+// it.
 type RelayClient interface {
-	// Run answers calls of public services. Each batch has one answer, when all its
-	// calls are done; several batches are answered at the same time. A node that does
-	// not lead refuses all calls with the reason NOT_LEADER, and passes nothing on. A
-	// node that shuts down ends the stream with status OK after its last answer. Then it
-	// has not begun any batch without an answer.
+	// Run executes batches of calls to the public services. Each batch gets one response when all of
+	// its calls have finished, and several batches can be in progress at the same time. A node that
+	// is not the leader refuses all calls with the reason NOT_LEADER, and does not forward them
+	// again. A node that shuts down ends the stream with the status OK after its last response, which
+	// means that it has not started any batch that has no response.
 	Run(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RunRequest, RunResponse], error)
 }
 
@@ -62,14 +62,14 @@ type Relay_RunClient = grpc.BidiStreamingClient[RunRequest, RunResponse]
 // All implementations must embed UnimplementedRelayServer
 // for forward compatibility.
 //
-// Relay lets a node pass calls of its clients on to the leader. It is only for
-// the nodes of one cluster among themselves.
+// Relay lets a node forward its clients' calls to the leader. Only the nodes of one cluster call
+// it.
 type RelayServer interface {
-	// Run answers calls of public services. Each batch has one answer, when all its
-	// calls are done; several batches are answered at the same time. A node that does
-	// not lead refuses all calls with the reason NOT_LEADER, and passes nothing on. A
-	// node that shuts down ends the stream with status OK after its last answer. Then it
-	// has not begun any batch without an answer.
+	// Run executes batches of calls to the public services. Each batch gets one response when all of
+	// its calls have finished, and several batches can be in progress at the same time. A node that
+	// is not the leader refuses all calls with the reason NOT_LEADER, and does not forward them
+	// again. A node that shuts down ends the stream with the status OK after its last response, which
+	// means that it has not started any batch that has no response.
 	Run(grpc.BidiStreamingServer[RunRequest, RunResponse]) error
 	mustEmbedUnimplementedRelayServer()
 }

@@ -98,7 +98,7 @@ func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 		Forwarded: !x.ServedFromEscrow(policy.Check) && !x.ServedFromEscrow(policy.Debit) && !x.LeasedByNodes(),
 	}
 	if x.RegionMinimum > 0 {
-		e.Outage = "reserve"
+		e.Outage = "minimum"
 	}
 	if x.Guard.Shared > 0 {
 		e.Held, e.Outstanding = x.Guard.Limit, x.Guard.Shared

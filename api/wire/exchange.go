@@ -23,10 +23,10 @@ func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, 
 		return nil, err // The state machine would not count the usage that the request reports.
 	}
 	if len(req.LeaseRequests) > fsm.MaxLeaseRequests {
-		return nil, tooMany("asks", len(req.LeaseRequests), fsm.MaxLeaseRequests)
+		return nil, tooMany("lease_requests", len(req.LeaseRequests), fsm.MaxLeaseRequests)
 	}
 	if len(req.ConcurrencyReports) > fsm.MaxConcurrencyReports {
-		return nil, tooMany("uses", len(req.ConcurrencyReports), fsm.MaxConcurrencyReports)
+		return nil, tooMany("concurrency_reports", len(req.ConcurrencyReports), fsm.MaxConcurrencyReports)
 	}
 	cmd := &fsm.Exchange{
 		EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq,

@@ -29,7 +29,7 @@ func AcquireResponse(req *tkcoordv1.AcquireRequest, r *fsm.Result, c Cluster) *t
 	}
 }
 
-// ReleaseTicketCommand converts a request of Edge.GiveUp to cluster c.
+// ReleaseTicketCommand converts a request of Edge.ReleaseTicket to cluster c.
 func ReleaseTicketCommand(req *tkcoordv1.ReleaseTicketRequest, c Cluster) (fsm.ReleaseTicket, error) {
 	id, err := ticketFromProto(c, req.ClusterId, req.Ticket)
 	return fsm.ReleaseTicket{Ticket: id}, err

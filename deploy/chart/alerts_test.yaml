@@ -51,15 +51,15 @@ tests:
       - eval_time: 9m
         alertname: TkcoordUndecided
         exp_alerts: [{exp_labels: {severity: critical, instance: n2}, exp_annotations: {summary: "n2 answers checks by --fail, because nobody can decide", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordundecided'}}]
-  - name: TkcoordParentAway
+  - name: TkcoordParentUnreachable
     interval: 15s
     input_series:
-      - {series: 'tkcoord_parent_away{instance="n1"}', values: '0x1 1x1 0x3 1x8'}
+      - {series: 'tkcoord_parent_unreachable{instance="n1"}', values: '0x1 1x1 0x3 1x8'}
     alert_rule_test:
-      - {eval_time: 2m30s, alertname: TkcoordParentAway, exp_alerts: []}
+      - {eval_time: 2m30s, alertname: TkcoordParentUnreachable, exp_alerts: []}
       - eval_time: 3m
-        alertname: TkcoordParentAway
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 is cut off from its parent: it has only reserves", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentaway'}}]
+        alertname: TkcoordParentUnreachable
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 is cut off from its parent: it has only reserves", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable'}}]
   - name: TkcoordVoterMissing
     interval: 15s
     input_series:
@@ -121,16 +121,16 @@ tests:
       - eval_time: 2m15s
         alertname: TkcoordWallClock
         exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The wall clock of n1 differs from the cluster's: see to its NTP", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordwallclock'}}]
-  - name: TkcoordCertificateEnds
+  - name: TkcoordCertificateExpiring
     interval: 15s
     input_series:
-      - {series: 'tkcoord_certificate_left_seconds{instance="n1", certificate="node"}', values: '1209630-15x6'}
-      - {series: 'tkcoord_certificate_left_seconds{instance="n1", certificate="authority"}', values: '9000000x6'}
+      - {series: 'tkcoord_certificate_expires_in_seconds{instance="n1", certificate="node"}', values: '1209630-15x6'}
+      - {series: 'tkcoord_certificate_expires_in_seconds{instance="n1", certificate="authority"}', values: '9000000x6'}
     alert_rule_test:
-      - {eval_time: 30s, alertname: TkcoordCertificateEnds, exp_alerts: []}
+      - {eval_time: 30s, alertname: TkcoordCertificateExpiring, exp_alerts: []}
       - eval_time: 45s
-        alertname: TkcoordCertificateEnds
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, certificate: node}, exp_annotations: {summary: "A certificate of n1 (node) ends soon: replace its file", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateends'}}]
+        alertname: TkcoordCertificateExpiring
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, certificate: node}, exp_annotations: {summary: "A certificate of n1 (node) ends soon: replace its file", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateexpiring'}}]
   - name: TkcoordDenyListInvalid
     interval: 15s
     input_series:
@@ -149,16 +149,16 @@ tests:
       - eval_time: 11m
         alertname: TkcoordBackupOld
         exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "Nobody has saved a snapshot for more than a day, and before that somebody did", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold'}}]
-  - name: TkcoordRefused
+  - name: TkcoordAccessRefused
     interval: 15s
     input_series:
-      - {series: 'tkcoord_refused_total{instance="n1", enforced="true"}', values: '0x4 9x60'}
-      - {series: 'tkcoord_refused_total{instance="n1", enforced="false"}', values: '0x4 0+1x60'}
+      - {series: 'tkcoord_access_refused_total{instance="n1", enforced="true"}', values: '0x4 9x60'}
+      - {series: 'tkcoord_access_refused_total{instance="n1", enforced="false"}', values: '0x4 0+1x60'}
     alert_rule_test:
-      - {eval_time: 6m, alertname: TkcoordRefused, exp_alerts: []}
+      - {eval_time: 6m, alertname: TkcoordAccessRefused, exp_alerts: []}
       - eval_time: 9m
-        alertname: TkcoordRefused
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, enforced: 'false'}, exp_annotations: {summary: "Somebody keeps calling n1 for what his role does not allow (enforced: false)", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordrefused'}}]
+        alertname: TkcoordAccessRefused
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, enforced: 'false'}, exp_annotations: {summary: "Somebody keeps calling n1 for what his role does not allow (enforced: false)", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordaccessrefused'}}]
   - name: TkcoordKeysNearlyFull
     interval: 15s
     input_series:
@@ -171,15 +171,15 @@ tests:
       - eval_time: 7m
         alertname: TkcoordKeysNearlyFull
         exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api has nearly as many keys as it may have: then new ones are refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull'}}]
-  - name: TkcoordEdgeAway
+  - name: TkcoordEdgeDisconnected
     interval: 15s
     input_series:
-      - {series: 'tkcoord_edge_away_ratio{instance="e1"}', values: '0x3 1x2 0x3 1x20'}
+      - {series: 'tkcoord_edge_cluster_unreachable_ratio{instance="e1"}', values: '0x3 1x2 0x3 1x20'}
     alert_rule_test:
-      - {eval_time: 1m30s, alertname: TkcoordEdgeAway, exp_alerts: []}
+      - {eval_time: 1m30s, alertname: TkcoordEdgeDisconnected, exp_alerts: []}
       - eval_time: 4m
-        alertname: TkcoordEdgeAway
-        exp_alerts: [{exp_labels: {severity: warning, instance: e1}, exp_annotations: {summary: "The edge e1 reaches no node: it admits what it holds, and then by its fail policy", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordedgeaway'}}]
+        alertname: TkcoordEdgeDisconnected
+        exp_alerts: [{exp_labels: {severity: warning, instance: e1}, exp_annotations: {summary: "The edge e1 reaches no node: it admits what it holds, and then by its fail policy", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordedgedisconnected'}}]
   - name: TkcoordNearlySpent
     interval: 15s
     input_series:

@@ -94,7 +94,7 @@ func TestChart(t *testing.T) {
 		t.Fatal(err)
 	}
 	run(t, helm, "lint", "--strict", "tkcoord")
-	installed := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "found=true")
+	installed := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "bootstrap=true")
 	if *update {
 		if err := os.WriteFile("rendered.yaml", []byte(installed), 0o644); err != nil {
 			t.Fatal(err)
@@ -104,7 +104,7 @@ func TestChart(t *testing.T) {
 		t.Errorf("rendered.yaml is out of date (%v): run this test with -update and review the difference", err)
 	}
 	run(t, env+"/bin/kubernetes-validate", "--strict", "rendered.yaml")
-	upgraded := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "found=true", "--is-upgrade")
+	upgraded := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "bootstrap=true", "--is-upgrade")
 	if strings.Contains(run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0"), "\nkind: Job\n") {
 		t.Error("a cluster is founded although nobody said so")
 	}

@@ -144,13 +144,13 @@ spec:
         resources: {requests: {storage: 10Gi}}
 
 ---
-# Source: tkcoord/templates/found.yaml
+# Source: tkcoord/templates/bootstrap.yaml
 # Founds the cluster at the install. It is no hook: those wait until the nodes are
 # ready, which they are only then.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: tkcoord-found
+  name: tkcoord-bootstrap
   labels:
     app.kubernetes.io/name: tkcoord
     app.kubernetes.io/instance: tkcoord

@@ -58,7 +58,7 @@ func build(root, platform string) (*binary, error) {
 	}
 	b := newBinary(goos, arch, info, data)
 	if b.time.IsZero() {
-		return nil, errors.New("the build knows no commit: make releases in a clone of the repository, " +
+		return nil, errors.New("the binary has no commit information: build releases in a clone of the repository, " +
 			"not in a git worktree or an unpacked archive")
 	}
 	return b, nil

@@ -17,8 +17,8 @@ import (
 const platforms = "linux/amd64,linux/arm64,darwin/amd64,darwin/arm64,windows/amd64,windows/arm64"
 
 func main() {
-	out := flag.String("out", "dist", "`directory` for the files; those of an earlier release are replaced")
-	on := flag.String("platforms", platforms, "what to build for, as `OS/ARCH,...`")
+	out := flag.String("out", "dist", "`directory` for the release files; its contents are replaced")
+	on := flag.String("platforms", platforms, "platforms to build for, as `OS/ARCH,...`")
 	flag.Parse()
 	if err := release(".", *out, strings.Split(*on, ",")); err != nil {
 		fmt.Fprintln(os.Stderr, "release:", err)

@@ -17,7 +17,7 @@ import (
 	"testing"
 )
 
-// sample is a program of which only the packing is tested.
+// sample returns a fake binary, for tests of the packaging code.
 func sample(os string) *binary {
 	return newBinary(os, "amd64", &debug.BuildInfo{
 		GoVersion: "go1.26.8",
@@ -30,7 +30,7 @@ func sample(os string) *binary {
 	}, []byte("program for "+os))
 }
 
-// untar reads a tar file: what each file holds, and its owner and mode.
+// untar reads a tar file and returns the contents, owner and mode of each file.
 func untar(t *testing.T, data []byte) (texts, modes map[string]string) {
 	t.Helper()
 	texts, modes = map[string]string{}, map[string]string{}
@@ -114,8 +114,8 @@ func TestSBOM(t *testing.T) {
 	}
 }
 
-// rootOf follows an image from its index to its files, as whoever runs it does, and
-// returns the layer and the configuration. Each digest and size must fit.
+// rootOf resolves an image from its index, as a container runtime does, and returns its layer and
+// configuration. It checks every digest and size.
 func rootOf(t *testing.T, image []byte) (layer []byte, config map[string]any) {
 	t.Helper()
 	files, _ := untar(t, image)

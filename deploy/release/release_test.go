@@ -15,11 +15,12 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
-// long also makes a release, which compiles the program anew. .ci/nightly sets it.
+// long enables the test that builds a whole release, which recompiles the program. .ci/nightly sets
+// it.
 var long = flag.Bool("long", false, "also make a release for this machine, twice")
 
-// Two clones of the last commit at different places, and users with different settings,
-// make the same release, and a node runs in its image.
+// Two clones of the last commit, in different directories and with different user settings, produce
+// identical releases, and a node can run in the resulting image.
 func TestRelease(t *testing.T) {
 	if !*long || runtime.GOOS != "linux" {
 		t.Skip("only with -long, and on Linux")
@@ -62,8 +63,7 @@ func TestRelease(t *testing.T) {
 	serveIn(t, image)
 }
 
-// serveIn unpacks an image and runs a node in it, with its files, its user and its
-// environment.
+// serveIn unpacks an image and runs a node with the image's files, user and environment.
 func serveIn(t *testing.T, image []byte) {
 	if os.Getuid() != 0 {
 		testenv.SkipMissing(t, "root", "only root can run a node in the image")
@@ -90,9 +90,9 @@ func serveIn(t *testing.T, image []byte) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	giveUp := time.AfterFunc(time.Minute, func() { _ = cmd.Process.Kill() }) // Wait tells
+	giveUp := time.AfterFunc(time.Minute, func() { _ = cmd.Process.Kill() }) // Wait reports the failure.
 	defer giveUp.Stop()
-	line, _ := bufio.NewReader(stdout).ReadString('\n') // none, if it ends
+	line, _ := bufio.NewReader(stdout).ReadString('\n') // empty if the process exits
 	if !strings.HasPrefix(line, "listening node=a ") {
 		t.Errorf("the node says %q", line)
 	}

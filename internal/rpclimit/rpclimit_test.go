@@ -40,14 +40,14 @@ func TestEstimateFollowsRealSize(t *testing.T) {
 		message     proto.Message
 		data        []byte
 	}{
-		{"messages", "asks", &tkcoordv1.ExchangeRequest{}, empties(5)},
+		{"messages", "lease_requests", &tkcoordv1.ExchangeRequest{}, empties(5)},
 		{"strings", "keys", &throttlekitv1.CheckManyRequest{}, empties(2)},
 		{"nested messages", "descriptors", &envoyv1.RateLimitRequest{}, nested(2, empties(1))},
-		{"packed numbers", "asked_by", &tkcoordv1.RunRequest{}, nested(6, make([]byte, 10*n))},
+		{"packed numbers", "caller_indexes", &tkcoordv1.RunRequest{}, nested(6, make([]byte, 10*n))},
 		{"one large map", "bucket", &envoyv1.BucketId{}, entries},
 		{"many small maps", "bucket_quota_usages", &envoyv1.UsageReports{}, bytes.Repeat(nested(2, nested(1, nested(1, nil))), n)},
 		{"unknown fields", "", &tkcoordv1.ExchangeRequest{}, nested(1000, make([]byte, 50*n))},
-		{"malformed end", "asks", &tkcoordv1.ExchangeRequest{}, append(empties(5), 0xff)},
+		{"malformed end", "lease_requests", &tkcoordv1.ExchangeRequest{}, append(empties(5), 0xff)},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			decoded := c.message.ProtoReflect().New().Interface()

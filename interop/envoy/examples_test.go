@@ -104,7 +104,7 @@ func TestExamples(t *testing.T) {
 	}
 
 	c.startEnvoy(rlqs+as("client", "client"), backend).status()
-	c.find(`tkcoord_refused_total{enforced="true"}`)
+	c.find(`tkcoord_access_refused_total{enforced="true"}`)
 	other := as("edge", "other", "--policy", "other/*")
 	for _, tls := range []string{as("reader", "reader"), other} {
 		if got := c.startEnvoy(rls+tls, backend).status(); got != 503 {

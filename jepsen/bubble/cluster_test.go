@@ -278,8 +278,8 @@ func (c *cluster) weather() {
 	}
 }
 
-// Patience in a calm, in which everything is whole. Gossip looks for those it
-// lost every 30 s, and nodes need it to know where the leader's endpoint is.
+// recoveryTimeout is how long the cluster may take to recover once all faults are healed. Gossip
+// retries lost members every 30 s, and nodes need gossip to find the leader's endpoint.
 const recoveryTimeout = 90 * time.Second
 
 // calm heals everything and waits until all is well: every node is ready and has

@@ -1,10 +1,12 @@
-// Package bubble runs whole clusters, the real ones, on virtual time: three
-// nodes of package server, and edges with the SDK, inside a bubble of
-// testing/synctest. Only the network and the disks below them are
-// models. It is all tests; docs/simulation.md says what is real, what is checked
-// and how to run it.
+// Package bubble tests complete clusters on virtual time. Each test runs three real nodes of package
+// server, and edges that use the SDK, inside a [testing/synctest] bubble. Only the network and the
+// disks are simulated. The package contains only tests. docs/simulation.md describes what they
+// check and how to run them.
 //
-// A seed draws the configuration, the faults and what the network does. It does
-// not decide in which order goroutines run at one instant, nor what raft and
-// gossip draw for themselves: a seed is a hint where to look, not a trace.
+// A seed determines the configuration, the faults and the behavior of the network. It does not
+// determine the order in which goroutines run at the same virtual instant, or the random choices of
+// the Raft and gossip libraries. Rerunning a seed that failed therefore recreates the scenario, but
+// may not reproduce the failure.
+//
+// This package is not a stable API.
 package bubble

@@ -133,7 +133,7 @@ func (c *cluster) slowNetwork() {
 
 func (c *cluster) slowDisk() { c.stall(c.any(), c.gap(100*time.Millisecond), c.gap(3*time.Second)) }
 
-// hungDisk makes writes take longer than a node has patience.
+// hungDisk makes writes take longer than a node's timeout.
 func (c *cluster) hungDisk() { c.stall(c.any(), 8*time.Second, time.Second) }
 
 func (c *cluster) stall(m *member, d, lasts time.Duration) {

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/concurrency/share"
+	concurrencyshare "github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/history"
@@ -27,10 +27,10 @@ type sharerID struct {
 }
 
 type sharer struct {
-	end    clock.Millis // of its share
-	lastReportAt  history.Time
-	joined history.Time // 0 once it had its part
-	want   int64
+	end          clock.Millis // of its share
+	lastReportAt history.Time
+	joined       history.Time // 0 once it had its part
+	want         int64
 }
 
 // load starts over, after a gap in the log.
@@ -73,7 +73,7 @@ func (b *guardBook) reported(e *effect) {
 }
 
 // recordShare notes when a joiner has what it wants, or an equal part beside the others and the slots.
-func (b *guardBook) recordShare(id sharerID, x share.Share, at history.Time) {
+func (b *guardBook) recordShare(id sharerID, x concurrencyshare.Share, at history.Time) {
 	part := x.Limit / (x.Holders + 1)
 	if s := b.sharers[id]; s != nil && s.joined != 0 && part > 1 && x.Share >= min(max(1, s.want), part) {
 		b.ramps, s.joined = append(b.ramps, at.Sub(s.joined)), 0
@@ -97,7 +97,7 @@ func (b *guardBook) applied(m *fsm.Machine, out *fsm.Outcome, at Problem) {
 		}
 		delete(b.sharers, id)
 		o, _ := m.Freeze().OccupancyOf(id.policy, id.key) // none of a policy that is gone
-		if slices.ContainsFunc(o.Shares, func(x share.Member) bool { return x.Holder == id.holder }) {
+		if slices.ContainsFunc(o.Shares, func(x concurrencyshare.Member) bool { return x.Holder == id.holder }) {
 			b.leaked++
 			b.bad.add(at, "holder %d still has a share of %s at %d, which ended at %d", id.holder, id.policy, out.Now, s.end)
 		} else {

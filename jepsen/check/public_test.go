@@ -156,7 +156,7 @@ func newPublicPlay(t testing.TB) *publicPlay {
 	p.call("meter", history.Debit, "meter", 1, "a")
 	p.call("part", history.Debit, "part", 1, "a")
 
-	p.debitWithRetry("insists", "other", 5)
+	p.debitWithRetry("retries", "other", 5)
 
 	out := p.entry(&fsm.Exchange{
 		EdgeID: "node:n1", Incarnation: 7, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "leased", Key: "a", Need: 3, Want: 8}},
@@ -276,7 +276,7 @@ func TestBadPublicRuns(t *testing.T) {
 			})
 		}, []string{"P1 decided"}, "refused or never sent"},
 		{"another answer to a repeat", func(p *publicPlay) {
-			a := p.op("insists", 0).Answer
+			a := p.op("retries", 0).Answer
 			other := *a
 			other.Index++
 			a.Other = &other

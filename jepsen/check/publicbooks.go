@@ -126,7 +126,7 @@ func (b *books) strict(p *policy.Policy, key string, cost escrow.Credits, d *str
 	return w
 }
 
-// reserve enters a reservation and returns its window.
+// reserve enters a Fleet lease and returns its window.
 func (b *books) reserve(p *policy.Policy, c *fsm.Reserve, r *fsm.Reserved, e *publicEffect, at Problem) *Window {
 	budget := history.Budget{Policy: p.Name, Key: c.Key}
 	at.Budget = budget.String()
@@ -177,7 +177,7 @@ type meterBook struct{ served map[meterID]*served }
 type served struct {
 	end    clock.Millis
 	tokens escrow.Credits // debited, and leased to edges
-	leased   escrow.Credits
+	leased escrow.Credits
 }
 
 func newMeterBook() *meterBook { return &meterBook{make(map[meterID]*served)} }

@@ -30,7 +30,7 @@ func TestRegionVerdicts(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			f, err := policy.Parse("test", []byte("version: 2\nlimiters: {hot: {strategy: fixedWindow, limit: 100, period: 1s, "+
-				"federated: {reserve: "+tt.reserve+"}}}"))
+				"federated: {regionMinimum: "+tt.reserve+"}}}"))
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -14,7 +14,7 @@ type sharedWindow struct {
 	before   map[string]int64 // of the window before
 	largest  int64            // cost so far, in any window
 	known    map[string]int64 // the largest cost of each tenant that there ever was
-	leased     bool             // edges lease for them, too, and what they hold is not known here
+	leased   bool             // edges lease for them, too, and what they hold is not known here
 }
 
 // next begins the window until end.

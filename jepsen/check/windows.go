@@ -34,7 +34,7 @@ type Window struct {
 	Loaded, Partial bool
 	// Continues is a window that was lost before it had ended, if this one began within it.
 	Continues *Window
-	// guessed: no response told the start yet.
+	// guessed: no response has given the start yet.
 	guessed bool
 	// The maximum lease TTL of the window, and whether it was revoked: nothing is leased
 	// of it any more, and it ends when nobody can spend what was.

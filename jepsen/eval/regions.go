@@ -149,7 +149,7 @@ func (c *regionSimulation) lead(r *region) {
 	})
 }
 
-// serve has the root answer a request. The result makes the region learn that.
+// serve has the root answer a request. Calling the result delivers the reply to the region.
 func (c *regionSimulation) serve(r *region, q *federation.Request) (deliverReply func()) {
 	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
 	res, err := c.owner.RegionExchange(context.Background(), req)

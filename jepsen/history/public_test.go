@@ -41,7 +41,7 @@ func TestPublicAnswersFit(t *testing.T) {
 		r    *PublicReply
 		text string
 	}{
-		{"a reservation", Public{Method: Reserve, Keys: []string{"a"}}, &PublicReply{Index: 1, Granted: 3}, ""},
+		{"a Fleet lease", Public{Method: Reserve, Keys: []string{"a"}}, &PublicReply{Index: 1, Granted: 3}, ""},
 		{"no reply", Public{Method: Check}, nil, "has no reply"},
 		{"nobody decided", Public{Method: Check}, &PublicReply{Decisions: one}, "without an index"},
 		{"too few decisions", Public{Method: CheckMany, Keys: []string{"a", "b"}}, &PublicReply{Index: 1, Decisions: one}, "1 decisions"},

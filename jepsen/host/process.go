@@ -52,7 +52,7 @@ type Exit struct {
 	PID   int
 	At    history.Time
 	State string // as in "signal: killed", "exit status 1"
-	// Expected is whether the harness ended it, or had excused its end.
+	// Expected is true if the harness ended it, or had excused its end.
 	Expected bool
 }
 

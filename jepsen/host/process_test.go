@@ -19,7 +19,7 @@ import (
 // testTimeout bounds every wait for something that must happen.
 const testTimeout = 10 * time.Second
 
-// soon returns a context that ends when patience does.
+// soon returns a context that ends after testTimeout.
 func soon(t testing.TB) context.Context {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)

@@ -10,19 +10,19 @@ import (
 )
 
 const (
-	ms         = time.Millisecond
-	window     = 5 * time.Second
-	limit      = 300
-	largeLimit = 2000
-	regionMinimum    = 0.2
-	anyRegion  = -1
+	ms            = time.Millisecond
+	window        = 5 * time.Second
+	limit         = 300
+	largeLimit    = 2000
+	regionMinimum = 0.2
+	anyRegion     = -1
 )
 
 var policies = fmt.Appendf(nil, `version: 2
 limiters:
   batch8: { strategy: fixedWindow, limit: %d, period: %v, federated: { batch: 8 } }
   batch16: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, federated: { batch: 16 } }
-  reserved: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, federated: { batch: 8, reserve: %v } }
+  reserved: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, federated: { batch: 8, regionMinimum: %v } }
   large: { strategy: fixedWindow, limit: %d, period: %[2]v }
 `, limit, window, regionMinimum, largeLimit)
 
@@ -34,7 +34,7 @@ func skewed(total int, skew float64) [3]int {
 
 // A load is requests for one new key. Read its results after lab.work has ended.
 type load struct {
-	decider    decider
+	decider decider
 	policy  string
 	windows int
 	demand  [3]int // requests in each window, by region
@@ -52,7 +52,7 @@ type load struct {
 type request struct {
 	region int
 	took   time.Duration
-	end    int64 // see endpoint
+	end    int64 // see decider
 }
 
 // run sends a load from the next window on, and counts the root's trips until its last window ends.

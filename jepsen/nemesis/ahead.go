@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// startAhead lies to a majority about the date. Stop waits until the cluster accepts it, and is
+// startAhead lies to a majority about the date. Stop waits until the cluster adopts that date, and is
 // the operator then.
 func startAhead(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 	nodes, err := majority().pick(ctx, c, rng)

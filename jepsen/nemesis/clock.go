@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// A lie is one way in which a clock is wrong. tell sets it in a fault file and
+// A lie is one way in which a clock is wrong. skew sets it in a fault file and
 // says what was drawn; the zero value of those fields takes it back.
 type lie struct {
 	name, about string
@@ -151,7 +151,7 @@ func clockedNodes(nodes []*host.Node) []clocked {
 	return all
 }
 
-// mislead sets the clocks of the victims wrong by tell, which says how, for a
+// mislead sets the clocks of the victims wrong by skew, which says how, for a
 // time in which leases end.
 func mislead(c *host.Cluster, rng *rand.Rand, victims []clocked, skew func(*faulthook.Faults) string) (Fault, error) {
 	f := Fault{Hold: between(rng, c.Config().MaxLease, c.Config().MaxLease*3+time.Second)}

@@ -45,15 +45,15 @@ func splits() []split {
 		{"one", "a node from the others", 2, func(n []string) grudge { return apart(n[:1], n[1:]) }},
 		{"halves", "a majority from the rest", 2, func(n []string) grudge { return apart(n[:len(n)/2+1], n[len(n)/2+1:]) }},
 		{"ring", "so that every node receives from a majority, and no two the same one", 3, ring},
-		{"bridge", "two halves that only one node receives both of", 3, bridge},
-		{"deaf", "a node that receives from nobody, and is received", 2, func(n []string) grudge {
+		{"bridge", "two halves, of which only one node can reach both", 3, bridge},
+		{"deaf", "a node that can send and cannot receive", 2, func(n []string) grudge {
 			g := make(grudge)
 			for _, other := range n[1:] {
 				g.cut(other, n[0])
 			}
 			return g
 		}},
-		{"mute", "a node that nobody receives, and that receives from all", 2, func(n []string) grudge {
+		{"mute", "a node that can receive and cannot send", 2, func(n []string) grudge {
 			g := make(grudge)
 			for _, other := range n[1:] {
 				g.cut(n[0], other)

@@ -14,7 +14,7 @@ func someNames(n int) []string {
 	return out
 }
 
-// receivesFrom returns whom a node receives under a grudge, itself among them.
+// receivesFrom returns the nodes from which a node receives messages under a grudge, itself among them.
 func receivesFrom(g grudge, nodes []string, node string) []string {
 	return slices.DeleteFunc(slices.Clone(nodes), func(from string) bool { return g[from][node] })
 }

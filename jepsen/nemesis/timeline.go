@@ -46,7 +46,7 @@ func (t *Timeline) Record(e check.Event) {
 	t.put(e)
 }
 
-// Exit adds the end of a process; it is for host.Config.OnInboundClosed.
+// Exit adds the end of a process; it is for host.Config.Ended.
 func (t *Timeline) Exit(e host.Exit) {
 	detail := e.State
 	if !e.Expected {

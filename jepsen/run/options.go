@@ -21,7 +21,7 @@ type Options struct {
 	Mutant  string // active in both programs, for the report
 	// KeepData keeps the nodes' data directories also if the run passes.
 	KeepData bool
-	// Progress is told what happens, line by line.
+	// Progress receives what happens, line by line.
 	Progress io.Writer
 }
 

@@ -14,7 +14,7 @@ const roundTrip = 40 * time.Millisecond
 // and the log of its cluster. Phases and faults are the root's.
 func (r *runner) topology() []*runner { return slices.Concat([]*runner{r}, r.regions) }
 
-// each calls f for the family, until it fails.
+// each calls f for the root and each region, until it fails.
 func (r *runner) each(f func(*runner) error) error {
 	for _, x := range r.topology() {
 		if err := f(x); err != nil {

@@ -32,16 +32,16 @@ type millis = clock.Millis
 
 // A window of one budget.
 type window struct {
-	budget     int
-	generation uint64 // of the cluster
-	start, end millis
-	peak       escrow.Credits // highest limit in force
-	admitted   escrow.Credits
-	reportedUsed       escrow.Credits // that count as well, see reportedUsedOf
-	last       time.Duration  // newest admission
-	granted    bool           // somebody was granted something: before, it may yet become another window
-	closed     bool
-	closedAt   time.Duration // when the first stamp that ended it was made
+	budget       int
+	generation   uint64 // of the cluster
+	start, end   millis
+	peak         escrow.Credits // highest limit in force
+	admitted     escrow.Credits
+	reportedUsed escrow.Credits // that count as well, see reportedUsedOf
+	last         time.Duration  // newest admission
+	granted      bool           // somebody was granted something: before, it may yet become another window
+	closed       bool
+	closedAt     time.Duration // when the first stamp that ended it was made
 }
 
 const forever = clock.MaxInstant + 1

@@ -1,8 +1,11 @@
-// Package sim runs a whole cluster and its edges in one goroutine, on virtual
-// time, from a seed. The state machine, its log encoding and snapshots, the
-// clock source and the SDK's edges are the real ones; the log, the network, the disks
-// and the clocks are models that do their worst. The same seed gives the same
-// trace, byte for byte.
+// Package sim is a deterministic simulation of a whole cluster and its edges. It runs in one
+// goroutine on virtual time, and makes every random choice from one seed, so the same seed produces
+// the same trace, byte for byte.
 //
-// docs/simulation.md says what is real, what is modelled and what is checked.
+// The state machine with its log encoding and snapshots, the clock source, and the SDK's edges are
+// the production code. Raft, the network, the disks and the clocks are models that inject faults.
+//
+// docs/simulation.md lists what is real, what is modeled and which properties are checked.
+//
+// This package is not a stable API.
 package sim

@@ -25,11 +25,11 @@ type edge struct {
 	steps    edgehook.Steps
 	accounts []*account
 
-	inFlight *exchange
-	lastFinalReport      *finalReport     // bye is the latest final report that the SDK sent after a recovery.
-	wakeAt   time.Duration // wakeAt is when the SDK's timer fires, or 0 if it is not set.
-	target   int           // target is the node that receives the next exchange.
-	fails    int           // fails counts consecutive exchanges without a response.
+	inFlight        *exchange
+	lastFinalReport *finalReport  // bye is the latest final report that the SDK sent after a recovery.
+	wakeAt          time.Duration // wakeAt is when the SDK's timer fires, or 0 if it is not set.
+	target          int           // target is the node that receives the next exchange.
+	fails           int           // fails counts consecutive exchanges without a response.
 
 	cut         uint8 // cut has a bit for each node that the edge cannot reach.
 	pausedUntil time.Duration

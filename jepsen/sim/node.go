@@ -28,8 +28,8 @@ type node struct {
 	applying bool
 	saving   bool // a snapshot is being written
 	proposer
-	offsets [replicas]clock.Millis // of the voters' wall clocks from the leader's monotonic one
-	responded   [replicas]bool         // told any since this node leads
+	offsets   [replicas]clock.Millis // of the voters' wall clocks from the leader's monotonic one
+	responded [replicas]bool         // told any since this node leads
 }
 
 func newNode(w *world, id int) *node {

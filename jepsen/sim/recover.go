@@ -116,12 +116,12 @@ func (e *edge) finalReportIn(req *tkcoordv1.ExchangeRequest, ids []int) *finalRe
 
 // A recovery is what the books know of the last one.
 type recovery struct {
-	at     clock.Millis            // where the cluster clock started over
-	opens  map[string]clock.Millis // from when each policy gives something out
-	lost   []*window               // whose credits may still be spent until then
-	barred []clock.Millis          // of each budget: no window begins before, since one of the lost cluster ended then
-	reportedUsed   []escrow.Credits        // of each budget: what edges said in time that they had used
-	learnt bool                    // once
+	at           clock.Millis            // where the cluster clock started over
+	opens        map[string]clock.Millis // from when each policy gives something out
+	lost         []*window               // whose credits may still be spent until then
+	barred       []clock.Millis          // of each budget: no window begins before, since one of the lost cluster ended then
+	reportedUsed []escrow.Credits        // of each budget: what edges said in time that they had used
+	learnt       bool                    // once
 }
 
 // recovered begins the books of a new generation. The windows of the lost cluster end when
@@ -175,10 +175,10 @@ func (b *books) closeLost(stamp millis, made time.Duration) {
 	b.lost = kept
 }
 
-// receive counts the last totals of a holder of a lost cluster, if they come before the policy
+// applyFinalReport counts the last totals of a holder of a lost cluster, if they come before the policy
 // opens again. Such a cluster counts them, too, if the window goes on. It stops counting at the
 // regular end of the recovery's window, even if a clock step has stretched the window beyond it.
-func (b *books) hear(f *finalReport, now millis) {
+func (b *books) applyFinalReport(f *finalReport, now millis) {
 	if f.counted {
 		return
 	}

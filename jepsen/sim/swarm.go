@@ -36,7 +36,7 @@ type swarm struct {
 	digestGap time.Duration
 
 	beat      time.Duration // mean, between two groups of requests at an edge
-	timeout  time.Duration // of an edge with an exchange
+	timeout   time.Duration // of an edge with an exchange
 	idleAfter time.Duration // edge.Config.IdleAfter
 	keysEach  int           // of an edge, at most
 	demand    int           // credits of one request, at most

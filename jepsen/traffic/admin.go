@@ -52,9 +52,9 @@ func runAdmin(ctx context.Context, r *running) error {
 // An operator changes policies; it is the only one who does.
 type operator struct {
 	*running
-	random   *rand.Rand
-	endpoints    []tkcoordv1.AdminClient
-	policies []policy.Policy // as they should be
+	random    *rand.Rand
+	endpoints []tkcoordv1.AdminClient
+	policies  []policy.Policy // as they should be
 }
 
 // change changes one policy.

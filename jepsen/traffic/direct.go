@@ -64,8 +64,8 @@ func runDirect(ctx context.Context, r *running) error {
 type holder struct {
 	*running
 	endpoints []tkcoordv1.EdgeClient
-	lane  int
-	edge  string
+	lane      int
+	edge      string
 
 	state       sync.Mutex // guards the rest while two exchanges are under way
 	random      *rand.Rand

@@ -94,10 +94,10 @@ type publicEndpoint struct {
 // A caller makes one call at a time.
 type caller struct {
 	*running
-	endpoints  []publicEndpoint
-	lane   int
-	named  int // calls with an idempotency key so far
-	random *rand.Rand
+	endpoints []publicEndpoint
+	lane      int
+	named     int // calls with an idempotency key so far
+	random    *rand.Rand
 }
 
 func (c *caller) work(ctx context.Context) {

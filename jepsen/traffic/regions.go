@@ -27,7 +27,7 @@ limiters:
   ample: { strategy: fixedWindow, limit: 5000, period: 1s }
   long: { strategy: fixedWindow, limit: 1500, period: 12s }
   closed: { strategy: fixedWindow, limit: 120, period: 1s, federated: { batch: 4 } }
-  reserved: { strategy: fixedWindow, limit: 120, period: 1s, federated: { batch: 4, reserve: 0.2 } }
+  reserved: { strategy: fixedWindow, limit: 120, period: 1s, federated: { batch: 4, regionMinimum: 0.2 } }
   tenants: { federatedFairEscrow: { limit: 300, windowMs: 1000, weights: { ka00: 3 } } }
   tokens: { fleetBudget: { budget: 250, windowMs: 1000 } }
 `),

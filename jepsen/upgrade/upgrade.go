@@ -59,7 +59,7 @@ func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*ru
 	// other.
 	cfg.Flags = []string{
 		"--snapshot-threshold=200", "--trailing-logs=100", "--snapshot-interval=1s", "--digest-every=0",
-		"--raise-level-after=" + delay.String(),
+		"--raise-cluster-version-after=" + delay.String(),
 	}
 	root, err := host.Open(cfg)
 	if err != nil {
@@ -115,13 +115,13 @@ func (r *run) unattended(ctx context.Context) error {
 	if err := r.admin(ctx, func(ctx context.Context, c tkcoordv1.AdminClient) error {
 		now, err := c.Status(ctx, &tkcoordv1.StatusRequest{})
 		if err == nil && now.ClusterVersion != before.ClusterVersion+1 {
-			err = fmt.Errorf("the level is %d, and was to rise by itself", now.ClusterVersion)
+			err = fmt.Errorf("the cluster version is %d, and was to rise by itself", now.ClusterVersion)
 		}
 		return err
 	}); err != nil {
 		return err
 	}
-	fmt.Fprintf(r.Out, "unattended: the level of %s rose by itself\n", r.cluster.Name())
+	fmt.Fprintf(r.Out, "unattended: the cluster version of %s rose by itself\n", r.cluster.Name())
 	return r.equal(ctx)
 }
 
@@ -204,7 +204,7 @@ func (r *run) raise(ctx context.Context) error {
 		err = fmt.Errorf("it is %d, want %d", clusterVersion, r.clusterVersion+1)
 	}
 	if err == nil {
-		fmt.Fprintf(r.Out, "raised: from level %d to %d\n", r.clusterVersion, clusterVersion)
+		fmt.Fprintf(r.Out, "raised: from cluster version %d to %d\n", r.clusterVersion, clusterVersion)
 	}
 	return errors.Join(err, r.equal(ctx))
 }

@@ -68,25 +68,25 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 		err = errors.Join(err, failed)
 	}
 	c, q := &s.counts, &s.quotas.Counts
-	counter("rls", "Calls of RLS, by their answer.", "code", series{
+	counter("rls", "RLS calls, by response code.", "code", series{
 		"ok":          &c.ok,
 		"over_limit":  &c.over,
 		"unavailable": &c.unavailable,
 		"invalid":     &c.invalid,
 	})
-	counter("rls_passed", "Descriptors that were let through without a limit, or over one in shadow mode.", "reason", series{
+	counter("rls_passed", "Descriptors that were allowed because no limit applied, or despite exceeding a limit in shadow mode.", "reason", series{
 		"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits],
 		"shadow": &c.passed[inShadow],
 	})
 	counter("rls_lost_reports", "Descriptors whose reported cost could not be confirmed as charged.", "", series{"": &c.lostReports})
-	gauge("streams", "Streams of RLQS at this node.", &q.Streams)
-	gauge("buckets", "Buckets of those streams.", &q.Buckets)
+	gauge("streams", "Open RLQS streams at this node.", &q.Streams)
+	gauge("buckets", "Buckets of the open RLQS streams at this node.", &q.Buckets)
 	counter("credits_assigned", "Credits that were sent to Envoys as tokens.", "", series{"": &q.Assigned})
-	counter("credits_settled", "Of those, credits that were not used and went back.", "", series{"": &q.Settled})
-	counter("requests_reported", "Requests that Envoys say they decided.", "result", series{"allowed": &q.Allowed, "denied": &q.Denied})
+	counter("credits_settled", "Assigned credits that Envoys did not spend and that were returned.", "", series{"": &q.Settled})
+	counter("requests_reported", "Requests that Envoys decided locally, according to their usage reports.", "result", series{"allowed": &q.Allowed, "denied": &q.Denied})
 	counter("uncounted", "Requests that Envoys allowed without a token, and for which no credit was left.", "", series{"": &q.Uncounted})
-	counter("late", "Requests that Envoys allowed when all their tokens should have expired.", "", series{"": &q.Late})
-	counter("unassigned", "Reports about buckets that get nothing: the policy is unknown or does not fit, or there are too many.",
+	counter("late", "Requests that Envoys allowed after all their tokens should have expired.", "", series{"": &q.Late})
+	counter("unassigned", "Usage reports for buckets that get no tokens: unknown or unsuitable policy, or too many buckets.",
 		"", series{"": &q.Unassigned})
 	return err
 }

@@ -94,7 +94,7 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 	if d == nil {
 		s.counts.passed[unknownDomain].Add(int64(len(items)))
 		s.unknownDomainLog.Do(func() {
-			s.cfg.Log.Warn("requests pass: their domain has no rules", "domain", req.Domain[:min(len(req.Domain), 100)])
+			s.cfg.Log.Warn("allowing requests because their domain has no rules", "domain", req.Domain[:min(len(req.Domain), 100)])
 		})
 		return items, nil
 	}
@@ -151,7 +151,7 @@ func checkPolicies(items []item) error {
 		case r.Shadow:
 			items[i].rule = nil
 		default:
-			return status.Errorf(codes.FailedPrecondition, "policy %q is missing, or of a kind that cannot count this request", r.Policy)
+			return status.Errorf(codes.FailedPrecondition, "policy %q does not exist, or its kind cannot be used for this request", r.Policy)
 		}
 	}
 	if counted > edge.MaxParts {

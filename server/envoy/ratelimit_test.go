@@ -74,8 +74,9 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	return n
 }
 
-// request reads descriptors with spaces between them. After one, +N is its hits_addend, -N a negative one, and ~N its limit in a minute.
-// *N is the hits_addend of the request, @D its domain.
+// request parses a request from space-separated descriptors. After a descriptor, +N sets its
+// hits_addend, -N a negative hits_addend, and ~N a limit override of N per minute. *N sets the
+// request's hits_addend, and @D its domain.
 func request(text string) *envoyv1.RateLimitRequest {
 	req := &envoyv1.RateLimitRequest{Domain: "d"}
 	var d *envoyv1.Descriptor
@@ -102,7 +103,8 @@ func request(text string) *envoyv1.RateLimitRequest {
 	return req
 }
 
-// ask returns the code, and remaining/limit for each descriptor: with ! if it is over, - without a limit.
+// ask sends a request and returns its overall code, followed by remaining/limit for each
+// descriptor. "!" marks a descriptor that is over its limit, and "-" one that has no limit.
 func (n *testNode) ask(text string) string {
 	ctx, cancel := context.WithTimeout(context.Background(), 250*time.Millisecond)
 	defer cancel()
@@ -130,7 +132,7 @@ func (n *testNode) ask(text string) string {
 	return out
 }
 
-// play reads lines that are "request → answer", or a time to pass.
+// play runs a script. Each line is either "request → expected response" or a duration to wait.
 func (n *testNode) play(story string) {
 	n.t.Helper()
 	for line := range strings.Lines(strings.TrimSpace(story)) {
@@ -210,7 +212,7 @@ func TestAnswers(t *testing.T) {
 	}
 }
 
-func TestWhatHeadersAreMadeOf(t *testing.T) {
+func TestStatusFieldsForHeaders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := startNode(t, fakecluster.FromFile(t, rules), "n")
 		n.play("20500ms\nsmooth=a +2 → OK 0/2")
@@ -247,7 +249,8 @@ func TestNodesShareALimitFromCredits(t *testing.T) {
 	})
 }
 
-// A request that runs out of its own time is never answered with OK, and does not affect later requests.
+// A request whose own deadline has expired never gets an OK response, and does not affect later
+// requests.
 func TestExpiredDeadlineAdmitsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := startNode(t, fakecluster.FromFile(t, rules), "n")
@@ -269,7 +272,7 @@ func TestExpiredDeadlineAdmitsNothing(t *testing.T) {
 	})
 }
 
-func TestNobodyCanDecide(t *testing.T) {
+func TestClusterUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := fakecluster.FromFile(t, rules)
 		n := startNode(t, c, "n")

@@ -48,9 +48,9 @@ func (b *balancer) play(story string) {
 	}
 }
 
-// serve plays one client that sends requests one after the other, and returns how many
-// reach the backend. Envoy makes the call before for each, and the call after for those
-// that pass. The backend takes a millisecond, and the client does not pause.
+// serve simulates one client that sends requests sequentially, and returns how many reach the
+// backend. Envoy makes the call before for every request, and the call after for every request that
+// it allows. The backend takes a millisecond, and the client does not pause.
 func (b *balancer) serve(requests int, before, after string) (served int) {
 	for range requests {
 		if b.allows("%s", before) {
@@ -62,8 +62,8 @@ func (b *balancer) serve(requests int, before, after string) (served int) {
 	return served
 }
 
-// Each node used to charge a reported cost only as far as its own credits went, and to
-// forget the rest. Exactly one request may cross the limit, and none before it is denied.
+// Exactly one request may cross the limit, and no earlier request is denied. This is a regression
+// test: each node used to charge a reported cost only up to its own credits, and dropped the rest.
 func TestReportedCostsReachTheLimit(t *testing.T) {
 	for _, c := range []struct {
 		name, before, after string
@@ -89,7 +89,8 @@ func TestReportedCostsReachTheLimit(t *testing.T) {
 	}
 }
 
-// The organisation used to be charged nothing when its user went over the limit.
+// This is a regression test: the organization used to be charged nothing when its user exceeded the
+// user's limit.
 func TestReportedCostsAreChargedIndependently(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b, served := startBalancer(t, fakecluster.FromFile(t, tokenRules)), 0
@@ -130,7 +131,8 @@ func TestReports(t *testing.T) {
 	}
 }
 
-// A descriptor whose policy is missing fails the call. The other costs of the report are spent all the same.
+// A descriptor whose policy is missing fails the call, but the call's other reported costs are
+// still charged.
 func TestReportBesideMissingPolicy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := fakecluster.FromFile(t, tokenRules)
@@ -184,7 +186,7 @@ func TestLeasedCreditsAreRecalledForACost(t *testing.T) {
 	}
 }
 
-// A node that has died may have spent its credits, so nobody else gets them.
+// A node that crashed may have spent its credits, so they are not granted again.
 func TestCreditsOfADeadNodeAreNotAdmittedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := fakecluster.FromFile(t, tokenRules)
@@ -205,7 +207,8 @@ func TestRaisedLimitCountsTheDebt(t *testing.T) {
 	})
 }
 
-// Envoy gives up a report after its timeout and never repeats it.
+// A reported cost is charged even across an election, because Envoy abandons the call after its
+// timeout and never repeats it.
 func TestReportOutlivesAnElection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := fakecluster.FromFile(t, tokenRules)

@@ -159,7 +159,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	s.counts.recordCall(res, err)
 	if err != nil {
 		s.undecidedLog.Do(func() {
-			s.cfg.Log.Warn("requests of Envoy are not decided, and left to its failure_mode_deny", "err", err)
+			s.cfg.Log.Warn("cannot decide Envoy requests; Envoy applies its failure_mode_deny setting", "err", err)
 		})
 	}
 	return res, err

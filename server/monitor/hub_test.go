@@ -29,8 +29,8 @@ func seen(t *testing.T, h *Hub, policy string) PolicyReport {
 	return PolicyReport{}
 }
 
-// Counts are of one window, which begins at a multiple of its length; latencies,
-// the limit and the totals outlive it.
+// Counts cover one window, which starts at a multiple of its length. Latencies, the limit and the
+// totals are kept across windows.
 func TestWindow(t *testing.T) {
 	now := int64(10*WindowMs + 59_999)
 	h := newHub(&now)
@@ -65,7 +65,7 @@ func TestAdmissions(t *testing.T) {
 	for _, l := range []Lane{Rate, Concurrency, Concurrency, Policy, Lane(77)} {
 		h.RecordAdmission(Admission{Policy: "a", Key: "k", Decision: deny, Lane: l})
 	}
-	h.RecordAdmission(Admission{Policy: "a", Key: "k", Decision: allow, Lane: Cost}) // an admission has no lane
+	h.RecordAdmission(Admission{Policy: "a", Key: "k", Decision: allow, Lane: Cost}) // An allowed request has no lane.
 	o := seen(t, h, "a")
 	if o.Kind != Admitter || o.ByLane != [lanes]int64{1, 2, 0, 2} || o.Denied != 5 || o.Allowed != 1 {
 		t.Errorf("%+v", o)
@@ -78,7 +78,7 @@ func TestAdmissions(t *testing.T) {
 	}
 }
 
-// The newest denials are kept, oldest first, whatever their number.
+// The most recent denials are kept, oldest first, however many there were.
 func TestRecent(t *testing.T) {
 	for _, n := range []int{0, 1, MaxRecentDenials - 1, MaxRecentDenials, MaxRecentDenials + 1, 2*MaxRecentDenials - 1, 2 * MaxRecentDenials, 3*MaxRecentDenials + 7} {
 		now := int64(0)
@@ -100,8 +100,8 @@ func TestRecent(t *testing.T) {
 	}
 }
 
-// Beyond the bound, policies are summed up under one name; those that are no longer
-// configured make room, at most once in a window.
+// Policies beyond MaxPolicies are counted together under one name. Policies that are no longer
+// configured are dropped to make room, at most once per window.
 func TestManyPolicies(t *testing.T) {
 	name := func(i int) string { return fmt.Sprintf("p%03d", i) }
 	now, first := int64(WindowMs), 0
@@ -120,7 +120,7 @@ func TestManyPolicies(t *testing.T) {
 	if o := seen(t, h, OtherPolicies); o.Allowed != 20 {
 		t.Errorf("%d summed up, want 20", o.Allowed)
 	}
-	first = 100 // the ones before it are deleted
+	first = 100 // The policies before first are deleted.
 	now += WindowMs
 	h.RecordDecision("p900", "gcra", "k", 1, allow, 0)
 	if o := seen(t, h, "p900"); o.Allowed != 1 {
@@ -131,13 +131,13 @@ func TestManyPolicies(t *testing.T) {
 	}
 }
 
-// Keys are cut where they are long, never within a character.
+// Long keys are truncated, but never in the middle of a character.
 func TestShown(t *testing.T) {
 	long := strings.Repeat("a", MaxKeyLen-1)
 	for _, c := range []struct{ key, want string }{
 		{"", ""}, {"k", "k"}, {long + "b", long + "b"}, {long + "bc", long + "b"}, {long + "ü", long},
 		{long[1:] + "ü" + "x", long[1:] + "ü"},
-		{strings.Repeat("\x80", 300), strings.Repeat("\x80", MaxKeyLen-4)}, // no text at all
+		{strings.Repeat("\x80", 300), strings.Repeat("\x80", MaxKeyLen-4)}, // invalid UTF-8
 	} {
 		if got := truncateKey(c.key); got != c.want {
 			t.Errorf("shown(%d bytes) has %d, want %d", len(c.key), len(got), len(c.want))
@@ -145,15 +145,15 @@ func TestShown(t *testing.T) {
 	}
 }
 
-// A hub takes what many goroutines record, while others read and watch, and loses
-// nothing. No hub at all takes it, too.
+// A Hub loses nothing when many goroutines record while others read and watch. A nil Hub accepts
+// the same calls.
 func TestConcurrent(t *testing.T) {
 	h := New(Config{Now: func() int64 { return 5 }})
 	w, err := h.Watch("")
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer w.Close() // nobody reads it: that must not keep anything up
+	defer w.Close() // An unread watcher must not block recording.
 	var wg sync.WaitGroup
 	const each = 500
 	for g := range 4 {
@@ -241,7 +241,7 @@ func drain(w *Watcher) string {
 	}
 }
 
-// 500 events pass in each second since the opening.
+// A Gate allows 500 events in each second since its creation.
 func TestGate(t *testing.T) {
 	g := NewGate(300)
 	pass := func(at int64, n int) (passed int) {
@@ -263,7 +263,7 @@ func TestGate(t *testing.T) {
 	}
 }
 
-// What is known costs no memory.
+// Recording a known policy and key does not allocate.
 func TestRecordAllocates(t *testing.T) {
 	h := New(Config{Now: func() int64 { return 5 }})
 	w, err := h.Watch("q")

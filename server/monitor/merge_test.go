@@ -7,8 +7,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// No count is too small, no key that is missing was seen more often than the
-// smallest count, and that holds for what several nodes saw together.
+// No count is too low, and no missing key was seen more often than the smallest count. The same
+// holds for the merged lists of several nodes.
 func TestHeavyHitters(t *testing.T) {
 	key := rapid.SampledFrom([]string{"a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o"})
 	rapid.Check(t, func(t *rapid.T) {
@@ -62,7 +62,7 @@ func checkHeavy(t *rapid.T, got []Count, exact map[string]int64) {
 	}
 }
 
-// A new key takes the place of the smallest count m, and starts at m+1.
+// A new key replaces the key with the smallest count m, and starts at m+1.
 func TestReplacesSmallest(t *testing.T) {
 	var h heavyHitters
 	for i := range MaxTopKeys {
@@ -120,7 +120,7 @@ func TestMerge(t *testing.T) {
 			Limit: 10, LimitAt: 5*WindowMs + 5, Latency: []float64{1, 2},
 		},
 	}, Denials: []Denial{{At: 1, Key: "1"}, {At: 4, Key: "4"}}}
-	b := Report{Node: "b", At: 5*WindowMs - 3, Policies: []PolicyReport{ // it has not begun the window
+	b := Report{Node: "b", At: 5*WindowMs - 3, Policies: []PolicyReport{ // This node is still in the previous window.
 		{
 			Name: "p", Window: 4 * WindowMs, Allowed: 100, Denied: 100, TopRequested: []Count{{"l", 200}}, Limit: 11,
 			LimitAt: 5*WindowMs - 5, Latency: []float64{9},
@@ -163,7 +163,7 @@ func TestMerge(t *testing.T) {
 	}
 }
 
-// Denials of all nodes are the newest of all.
+// A merged report keeps the most recent denials of all nodes.
 func TestMergeBounds(t *testing.T) {
 	many := Report{Node: "a"}
 	for i := range MaxRecentDenials {

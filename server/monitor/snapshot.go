@@ -240,7 +240,7 @@ func NewSnapshot(v View, reports []Report) Snapshot {
 	}
 	slices.Sort(s.Meta.Nodes)
 	for _, m := range v.Missing {
-		s.Meta.Warnings = append(s.Meta.Warnings, fmt.Sprintf("node %s did not answer, so what it decided is missing: %s", m.Node, m.Error))
+		s.Meta.Warnings = append(s.Meta.Warnings, fmt.Sprintf("node %s did not respond, so its decisions are missing: %s", m.Node, m.Error))
 	}
 	s.Policies = v.policies(windowOf(all.At), all.Policies)
 	s.RecentDenials = recentDenials(all.Denials)

@@ -30,7 +30,7 @@ func golden(t *testing.T, file string, got []byte) {
 	}
 }
 
-// twoNodes returns what two nodes saw.
+// twoNodes returns sample data of two nodes.
 func twoNodes() (a, b *Hub) {
 	now := int64(2*WindowMs + 500)
 	a, b = newHub(&now), newHub(&now)
@@ -58,7 +58,8 @@ func twoNodesView() View {
 	}
 }
 
-// The JSON is that of the contract, in its order, with null for what is no number.
+// The JSON has the fields of the ThrottleKit contract in the contract's order, with null for
+// numbers that are not finite.
 func TestSnapshotJSON(t *testing.T) {
 	a, b := twoNodes()
 	s := NewSnapshot(twoNodesView(), []Report{a.Report("a"), b.Report("b")})
@@ -69,7 +70,7 @@ func TestSnapshotJSON(t *testing.T) {
 	golden(t, "testdata/snapshot.json", append(got, '\n'))
 }
 
-// Policies that do not fit are left out, the least busy first, and are counted.
+// Policies that do not fit are omitted, the least busy first, and their number is reported.
 func TestBusiest(t *testing.T) {
 	for _, c := range []struct {
 		n    int
@@ -90,7 +91,7 @@ func TestBusiest(t *testing.T) {
 	}
 }
 
-// Counters for Prometheus go on where a window ends, and no key is among them.
+// Prometheus counters are not reset at the end of a window, and contain no keys.
 func TestProm(t *testing.T) {
 	now := int64(WindowMs)
 	h := newHub(&now)

@@ -36,7 +36,7 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 	return res, nil
 }
 
-// GiveUp ends a ticket, whether it holds permits or is still queued.
+// ReleaseTicket ends a ticket, whether it holds permits or is still queued.
 func (e *Edge) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
 	req.Ticket = scopedTicket(callerScope(callerIn(ctx)), req.Ticket)
 	atRoot := e.mayBeRootTicket(req.Ticket)

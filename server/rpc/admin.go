@@ -107,7 +107,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	return res, nil
 }
 
-// FoundCluster bootstraps a new cluster, with this node as the initiator.
+// Bootstrap bootstraps a new cluster, with this node as the initiator.
 func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
 	f := transport.BootstrapConfig{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: wire.SettingsFromProto(req.Settings)}
 	var err error

@@ -46,7 +46,7 @@ type Change struct {
 // These are values of Change.What. Package transport defines further values.
 const (
 	changePolicies       = "policy apply"
-	changeClusterVersion = "level raise"
+	changeClusterVersion = "cluster-version raise"
 	changeBootstrap      = "init"
 	changeSnapshot       = "snapshot save"
 )
@@ -131,7 +131,7 @@ func (a *Auditor) Record(ctx context.Context, c Change, err error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
 	defer cancel()
 	if _, err := a.commit(ctx, note); err != nil {
-		a.logger.Warn("failed to commit an audit record", "what", note.What, "on", note.On, "who", note.Who, "from", note.From,
+		a.logger.Warn("failed to commit an audit record", "action", note.What, "target", note.On, "caller", note.Who, "from", note.From,
 			"outcome", note.Outcome.String(), "err", err)
 	}
 }
@@ -145,7 +145,7 @@ func (e auditedError) Unwrap() error { return e.error }
 // auditedMethods maps each Admin method that is audited to its Change.What.
 var auditedMethods = map[string]string{
 	"ApplyPolicies": changePolicies, "RemoveMember": transport.AuditRemove, "TransferLeadership": transport.AuditTransfer,
-	"RaiseLevel": changeClusterVersion, "FoundCluster": changeBootstrap, "SaveSnapshot": changeSnapshot,
+	"RaiseClusterVersion": changeClusterVersion, "Bootstrap": changeBootstrap, "SaveSnapshot": changeSnapshot,
 }
 
 // recordDenied writes an audit record, in the background, for a request that the caller was not
@@ -167,7 +167,7 @@ func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
 		defer cancel()
 		if _, err := a.commit(ctx, note); err != nil {
 			a.skipped.Add(1 + note.Skipped)
-			a.logger.Warn("failed to commit the audit record of a denied request", "what", what, "err", err)
+			a.logger.Warn("failed to commit the audit record of a denied request", "action", what, "err", err)
 		}
 	}()
 }
@@ -203,7 +203,7 @@ func (a *Auditor) commitAsLeader(ctx context.Context, n fsm.AuditNote) (uint64, 
 	return applied.Audit, err
 }
 
-// KeepAudit commits an audit record on behalf of another node.
+// AppendAudit commits an audit record on behalf of another node.
 func (n *Node) AppendAudit(ctx context.Context, req *tkcoordv1.AppendAuditRequest) (*tkcoordv1.AppendAuditResponse, error) {
 	number, err := n.audit.commitAsLeader(ctx, wire.NoteFromProto(req.Record))
 	if err != nil {

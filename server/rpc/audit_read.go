@@ -96,11 +96,11 @@ func (a *Auditor) logRecords(ctx context.Context) {
 			a.logger.Warn("audit records were dropped before this node had them", "records", res.Missed)
 		}
 		for _, r := range res.Records {
-			a.logger.Info("audit", "number", r.Number, "at", time.UnixMilli(r.AtMs).UTC(), "who", r.Caller, "role", r.Role,
+			a.logger.Info("audit", "number", r.Number, "at", time.UnixMilli(r.AtMs).UTC(), "caller", r.Caller, "role", r.Role,
 				"auth", r.Auth, "from", r.From,
-				"taken_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "what", r.Action, "on", r.Target, "before",
+				"received_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "action", r.Action, "target", r.Target, "before",
 				r.Before, "after", r.After,
-				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "ends", r.BeginNumber,
+				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "begin_number", r.BeginNumber,
 				"changes", changesText(r))
 		}
 		seen = res.NextAfter

@@ -13,7 +13,7 @@ import (
 // reauthorizeInterval is how often the caller of an open stream is authorized again.
 const reauthorizeInterval = time.Second
 
-// GuardStream authorises a streaming call and runs its handler. The call stays authorised only while
+// GuardStream authorizes a streaming call and runs its handler. The call stays authorized only while
 // the caller's certificate, token, role, policies and secret stay as they are. After a change,
 // GuardStream cancels the context of the handler's stream, also if the stream is idle, and returns
 // a status that names the reason.
@@ -87,7 +87,7 @@ func (s *Server) reauthorize(ctx context.Context, method string) error {
 	return s.checkServiceSecret(ctx, c, method)
 }
 
-// A guardedStream is a stream whose context carries the caller and ends with the caller's authorisation.
+// A guardedStream is a stream whose context carries the caller and ends with the caller's authorization.
 type guardedStream struct {
 	grpc.ServerStream
 	ctx    context.Context

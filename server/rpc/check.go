@@ -77,7 +77,7 @@ func (r *RateLimiter) checkKeys(ctx context.Context, req proto.Message, keys []s
 	if err != nil {
 		return r.applyFailMode(ctx, begin, e, c, len(keys), err)
 	}
-	r.dispatcher.sendAnswersHeader(ctx, c)
+	r.dispatcher.sendResponseToHeader(ctx, c)
 	if e == nil { // The catalog did not have the policy yet.
 		r.dispatcher.catalog.refresh()
 		e = r.dispatcher.catalog.find(c.policy())

@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// GetLevel returns the cluster version, and the newest log format that each voter can read.
+// GetClusterVersion returns the cluster version, and the newest log format that each voter can read.
 func (a *Admin) GetClusterVersion(ctx context.Context, req *tkcoordv1.GetClusterVersionRequest) (*tkcoordv1.GetClusterVersionResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetClusterVersion, func() (*tkcoordv1.GetClusterVersionResponse, error) {
 		r, err := a.node.ClusterVersion(ctx)

@@ -64,7 +64,7 @@ func writeFile(t *testing.T, path, text string) {
 	}
 }
 
-// A connectionTest has a server with real TLS and authorisation, on the clock of a synctest bubble.
+// A connectionTest has a server with real TLS and authorization, on the clock of a synctest bubble.
 type connectionTest struct {
 	*testing.T
 	certs  certificates
@@ -239,7 +239,7 @@ func TestGoAwayIsWrittenBetweenFrames(t *testing.T) {
 }
 
 // Idle streams end when the token, the role, the policies or the secret that they depend on change.
-func TestStreamsEndWithTheirAuthorisation(t *testing.T) {
+func TestStreamsEndWithTheirAuthorization(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	path := filepath.Join(t.TempDir(), "callers.yaml")
 	const unchanged = `

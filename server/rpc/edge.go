@@ -45,7 +45,7 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, at)) // The header is only a hint.
 	}
 	if errors.Is(err, transport.ErrTooLarge) {
-		err = fmt.Errorf("asks: %w", err)
+		err = fmt.Errorf("lease_requests: %w", err)
 	}
 	if err != nil {
 		return nil, toStatus(err, at, e.log)

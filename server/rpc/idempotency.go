@@ -13,9 +13,9 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// sendAnswersHeader sends reason.AnswersHeader, which identifies the cluster and the request, if
+// sendResponseToHeader sends reason.ResponseToHeader, which identifies the cluster and the request, if
 // the call has an idempotency key.
-func (d *dispatcher) sendAnswersHeader(ctx context.Context, c *call) {
+func (d *dispatcher) sendResponseToHeader(ctx context.Context, c *call) {
 	if c.idempotencyKey != "" {
 		// SetHeader fails only if the response has already been sent.
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.ResponseToHeader, d.node.Replica().Notice().ClusterID+" "+c.idempotencyKey))

@@ -90,7 +90,7 @@ func TestIdempotencyKeys(t *testing.T) {
 }
 
 // The response to a call with an idempotency key has a header that names the cluster and the key.
-func TestAnswersHeader(t *testing.T) {
+func TestResponseToHeader(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	c := startNodes(t, 3, contractPolicies, nil)
 	for i, n := range c.nodes {

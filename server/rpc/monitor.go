@@ -39,7 +39,7 @@ type Monitor struct {
 }
 
 // GetSnapshot returns the decisions of all nodes in the current monitoring window. Nodes that do
-// not respond within reportTimeout are listed in raw_json and in reason.MissingHeader.
+// not respond within reportTimeout are listed in raw_json and in reason.MissingNodesHeader.
 func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotRequest) (*throttlekitv1.GetSnapshotResponse, error) {
 	reports, missing := m.peers.collect(ctx)
 	reports = append(reports, m.hub.Report(m.node.ID()))

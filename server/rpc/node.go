@@ -57,7 +57,7 @@ func (n *Node) LeaderGone(ctx context.Context, req *tkcoordv1.LeaderGoneRequest)
 	return &tkcoordv1.LeaderGoneResponse{Gone: b.Gone, CandidateGoesFirst: b.Yielded}, nil
 }
 
-// Pledge handles the first phase of a bootstrap, in which the initiator asks this node for its
+// PrepareBootstrap handles the first phase of a bootstrap, in which the initiator asks this node for its
 // promise to join the new cluster.
 func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstrapRequest) (*tkcoordv1.PrepareBootstrapResponse, error) {
 	p := n.node.PrepareBootstrap(transport.PrepareRequest{ClusterID: req.ClusterId, Initiator: req.Initiator, GossipAddresses: req.JoinAddresses, Release: req.Release})
@@ -73,7 +73,7 @@ func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstr
 	return res, nil
 }
 
-// Entrust stages the first log entry of a new cluster on this node.
+// StageBootstrap stages the first log entry of a new cluster on this node.
 func (n *Node) StageBootstrap(_ context.Context, req *tkcoordv1.StageBootstrapRequest) (*tkcoordv1.StageBootstrapResponse, error) {
 	if err := n.node.StageBootstrap(req.Entry); err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())

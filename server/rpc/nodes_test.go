@@ -131,11 +131,11 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 		c.nodes = append(c.nodes, node)
 		node.start(setup)
 	}
-	founding := transport.BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: f.Policies}
+	bootstrap := transport.BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: f.Policies}
 	for _, n := range c.nodes {
-		founding.Nodes = append(founding.Nodes, n.cfg.GRPCAddress)
+		bootstrap.Nodes = append(bootstrap.Nodes, n.cfg.GRPCAddress)
 	}
-	if _, err := c.nodes[0].node.Bootstrap(t.Context(), founding); err != nil {
+	if _, err := c.nodes[0].node.Bootstrap(t.Context(), bootstrap); err != nil {
 		t.Fatal(err)
 	}
 	within(t, "all nodes serve, with all policies", func() bool {

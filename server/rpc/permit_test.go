@@ -75,12 +75,12 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 		}
 		return w
 	}
-	reservation := &throttlekitv1.ReserveRequest{Policy: "global"}
+	reserve := &throttlekitv1.ReserveRequest{Policy: "global"}
 	// A secret in the stream's metadata does not authorize the calls on the stream.
 	calls := []*tkcoordv1.Call{
-		encode(&throttlekitv1.CheckRequest{Policy: "window"}, nil), encode(reservation, nil), encode(reservation, digestOf("g")),
-		encode(reservation, digestOf("f")),
-		encode(reservation, []byte("f")), encode(&throttlekitv1.CheckRequest{Policy: "spaced"}, nil),
+		encode(&throttlekitv1.CheckRequest{Policy: "window"}, nil), encode(reserve, nil), encode(reserve, digestOf("g")),
+		encode(reserve, digestOf("f")),
+		encode(reserve, []byte("f")), encode(&throttlekitv1.CheckRequest{Policy: "spaced"}, nil),
 	}
 	replies := relayCalls(metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, "f"), t, n, calls...)
 	var got []codes.Code

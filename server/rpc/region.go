@@ -28,7 +28,7 @@ type Region struct {
 func (r *Region) authorize(ctx context.Context, who *tkcoordv1.RegionIdentity) error {
 	d := r.edges.dispatcher
 	if who == nil {
-		return toStatus(&fsm.FieldError{Field: "who", Value: "none", Want: "the region that calls"}, "", d.log)
+		return toStatus(&fsm.FieldError{Field: "identity", Value: "none", Want: "the region that calls"}, "", d.log)
 	}
 	if c := CallerOf(ctx); c.Via != "" && c.Name != who.GetRegion() {
 		return wire.Error(codes.PermissionDenied, fmt.Sprintf("%s may not act for region %s", c.Name, quoted(who.GetRegion())),

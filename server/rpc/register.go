@@ -37,7 +37,7 @@ func decodeLimit(method string, serverStream bool) rpclimit.Limit {
 // isPublic reports whether a caller without a role may call the method.
 func isPublic(method string) bool { return slices.Contains(permissions[method], access.None) }
 
-// A guardedServer is a gRPC server that authorises each call before it reads the request, and
+// A guardedServer is a gRPC server that authorizes each call before it reads the request, and
 // bounds the decoded size of the request. It wraps the handlers of each registered service, because
 // gRPC runs unary interceptors only after it has decoded the request.
 type guardedServer struct {

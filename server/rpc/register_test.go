@@ -30,7 +30,7 @@ func emptyLeaseRequests(n int) []byte { return bytes.Repeat([]byte{5<<3 | 2, 0},
 
 // A caller without the role is refused although it has not sent a request, so the node cannot have
 // decoded one. The refusal is counted, logged and reported to the metrics like any other.
-func TestCallerIsAuthorisedBeforeTheRequestIsRead(t *testing.T) {
+func TestCallerIsAuthorizedBeforeTheRequestIsRead(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)
 	observed := make(chan codes.Code, 1)
@@ -76,7 +76,7 @@ func TestDecodedSizeIsBounded(t *testing.T) {
 	for name, options := range map[string][]grpc.CallOption{"plain": nil, "compressed": {grpc.UseCompressor(gzip.Name)}} {
 		err := n.conn.Invoke(ctx, tkcoordv1.Edge_Exchange_FullMethodName, bomb, new(emptypb.Empty), options...)
 		wantTooLarge(name+" exchange", err)
-		if s := status.Convert(err); s.Code() != codes.InvalidArgument || !strings.HasPrefix(s.Message(), "asks: ") {
+		if s := status.Convert(err); s.Code() != codes.InvalidArgument || !strings.HasPrefix(s.Message(), "lease_requests: ") {
 			t.Errorf("%s exchange: got %v, want InvalidArgument with the name of the field", name, err)
 		}
 		health := grpc_health_v1.NewHealthClient(n.conn)

@@ -111,7 +111,7 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 			by = req.CallerIndexes[i]
 		}
 		if c.err == nil && int(by) >= len(callers) {
-			c.err = &fsm.FieldError{Field: "asked_by", Value: fmt.Sprint(by), Want: fmt.Sprintf("at most %d", len(req.Callers))}
+			c.err = &fsm.FieldError{Field: "caller_indexes", Value: fmt.Sprint(by), Want: fmt.Sprintf("at most %d", len(req.Callers))}
 		}
 		if c.err == nil {
 			c.err = r.authorize(ctx, callers[by], c)

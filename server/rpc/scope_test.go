@@ -77,7 +77,7 @@ func TestCallersAreIsolated(t *testing.T) {
 		giveUp := func(name string) {
 			t.Helper()
 			_, err := edge(c.follower(), name).ReleaseTicket(ctx, &tkcoordv1.ReleaseTicketRequest{Ticket: ticket})
-			expectCode(t, "GiveUp by "+name, err, codes.OK)
+			expectCode(t, "ReleaseTicket by "+name, err, codes.OK)
 		}
 		token := acquire(c.leader(), "ann", 0)
 		if token == 0 || acquire(c.follower(), "bob", 0) != 0 || acquire(c.leader(), "bob", token) != 0 {

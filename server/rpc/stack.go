@@ -47,7 +47,7 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 		}
 		return &throttlekitv1.CheckResponse{Decision: all[0]}, nil
 	}
-	r.dispatcher.sendAnswersHeader(ctx, c)
+	r.dispatcher.sendResponseToHeader(ctx, c)
 	r.recorder.StackDecision(ctx, parts, wire.StackDecisionFromProto(res), time.Since(begin))
 	return res, nil
 }

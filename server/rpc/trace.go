@@ -31,7 +31,7 @@ func newTracing(p trace.TracerProvider) *tracing {
 	if p == nil {
 		return nil
 	}
-	return &tracing{provider: p, tracer: p.Tracer("github.com/tkcoord/tkcoord/api")}
+	return &tracing{provider: p, tracer: p.Tracer("github.com/tkcoord/tkcoord/server/rpc")}
 }
 
 // options configures otelgrpc to create spans only. The node records its own request metrics.
@@ -94,7 +94,7 @@ func (t *tracing) recordProposal(ctx context.Context, begun time.Time, a *transp
 	for _, e := range []struct {
 		name string
 		at   time.Time
-	}{{"queued", x.Queued}, {"sealed", x.Submitted}, {"committed", x.Committed}, {"applied", x.Applied}} {
+	}{{"queued", x.Queued}, {"submitted", x.Submitted}, {"committed", x.Committed}, {"applied", x.Applied}} {
 		if !e.at.IsZero() {
 			span.AddEvent(e.name, trace.WithTimestamp(e.at))
 		}

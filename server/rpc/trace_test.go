@@ -65,7 +65,7 @@ func TestProposalSpan(t *testing.T) {
 			t.Errorf("%s at %v", e.Name, e.Time)
 		}
 	}
-	if got := strings.Join(events, " "); got != "queued sealed committed applied" {
+	if got := strings.Join(events, " "); got != "queued submitted committed applied" {
 		t.Errorf("events %s", got)
 	}
 	if s := all[1].Status(); s.Code != codes.Error || s.Description != "no leader" {

@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// generous grants what is wanted, in a window without an end.
-func generous(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+// grantAll grants every request in full, in a window that never ends.
+func grantAll(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	res := &tkcoordv1.ExchangeResponse{Session: 1, ClockMs: 2, ClusterId: "test", Incarnation: req.Incarnation, Seq: req.Seq}
 	for _, a := range req.LeaseRequests {
 		res.LeaseResponses = append(res.LeaseResponses, &tkcoordv1.LeaseResponse{
@@ -24,7 +24,7 @@ func generous(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.Exc
 	return res, nil
 }
 
-// BenchmarkCheck: one iteration is one check from credits in hand.
+// BenchmarkCheck measures one check from credits that the node already holds.
 func BenchmarkCheck(b *testing.B) {
 	rate := strategy.Params{Name: strategy.TokenBucket, Capacity: 1e15, RefillPerSec: 1e6}
 	denied := leasedBy(rate, policy.Tier{})
@@ -43,7 +43,7 @@ func BenchmarkCheck(b *testing.B) {
 				at := time.Now()
 				tier := newTier(b, newDesk(b, rate), func(c *Config) {
 					c.Edge.Monotonic = func() clock.Nanos { return clock.Nanos(time.Since(at)) }
-					c.Exchange = generous
+					c.Exchange = grantAll
 				})
 				defer tier.Close()
 				names := make([]string, keys)

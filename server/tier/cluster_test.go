@@ -21,7 +21,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// A cluster is a fake cluster that counts the requests which it has answered.
+// A cluster is a fake cluster that counts the requests that it has handled.
 type cluster struct {
 	*fakecluster.Cluster
 	t                 *testing.T
@@ -74,7 +74,7 @@ func (c *cluster) counts() (exchanges, strict int) {
 	return int(c.exchanges.Load()), int(c.strict.Load())
 }
 
-// out returns the credits of a key that are out.
+// out returns the outstanding credits of a key.
 func (c *cluster) out(key string) (n escrow.Credits) {
 	c.Query(func(m *fsm.Machine) {
 		for b := range m.Freeze().Budgets {
@@ -86,7 +86,7 @@ func (c *cluster) out(key string) (n escrow.Credits) {
 	return n
 }
 
-// tier returns the tier of a node, closed with the test.
+// tier returns the Tier of a node, which is closed when the test ends.
 func (c *cluster) tier(node string, change ...func(*Config)) *Tier {
 	c.t.Helper()
 	cfg := DefaultConfig()
@@ -109,7 +109,7 @@ func (c *cluster) tier(node string, change ...func(*Config)) *Tier {
 	return t
 }
 
-// decide checks and fails the test on an error.
+// decide makes a check, and fails the test on an error.
 func (c *cluster) decide(t *Tier, p policy.Policy, key string, cost int64) strategy.Decision {
 	c.t.Helper()
 	d, err := t.Check(c.t.Context(), &p, key, cost)
@@ -126,7 +126,7 @@ func windows(limit escrow.Credits, length time.Duration) policy.Policy {
 	}
 }
 
-// leased is a policy of windows that nodes lease.
+// leased returns a fixed-window policy whose credits nodes lease.
 func leased(limit escrow.Credits, length time.Duration, tier policy.Tier) policy.Policy {
 	p := windows(limit, length)
 	p.Kind, p.Tier = policy.TwoTier, tier

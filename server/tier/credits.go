@@ -151,19 +151,19 @@ func (t *Tier) fetch(s *shard, e *holding, amount int64, background bool) *fetch
 }
 
 // applyBatch records the reply d to a fetch of amount credits, and adds the credits if d allows
-// them. rollAt is when the reply's window ends, on the node's monotonic clock. If credits are
+// them. windowEnd is when the reply's window ends, on the node's monotonic clock. If credits are
 // coupled to windows and that window has ended, a background batch is dropped, but a batch that a
 // check is waiting for is kept.
-func (s *shard) applyBatch(e *holding, d *strategy.Decision, amount int64, rollAt, now clock.Nanos, background bool) {
+func (s *shard) applyBatch(e *holding, d *strategy.Decision, amount int64, windowEnd, now clock.Nanos, background bool) {
 	if d.Allowed {
 		s.batches++
 	} else {
 		s.refused++
 	}
-	if background && e.policy.coupled && now >= rollAt {
+	if background && e.policy.coupled && now >= windowEnd {
 		return
 	}
-	e.last, e.windowEndsAt = *d, rollAt
+	e.last, e.windowEndsAt = *d, windowEnd
 	if d.Allowed {
 		e.credits += amount
 	}

@@ -27,8 +27,8 @@ func together(n int, f func(i int)) *sync.WaitGroup {
 	return &all
 }
 
-// TestOneDebitPerKey: however many wait for credits of a key, one debit is under
-// way. Keys and policies do not wait for each other.
+// However many checks wait for the credits of a key, only one debit is in flight. Different keys
+// and policies do not wait for each other.
 func TestOneDebitPerKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDesk(t, slidingLog)
@@ -72,8 +72,8 @@ func TestOneDebitPerKey(t *testing.T) {
 	})
 }
 
-// A request that waited for the debit of a much larger one was denied with it,
-// although there was enough for itself.
+// This is a regression test: a request that waited for the debit of a much larger request was
+// denied with it, although there were enough credits for the smaller request.
 func TestDenialOfALargerDebit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDesk(t, slidingLog)
@@ -93,9 +93,9 @@ func TestDenialOfALargerDebit(t *testing.T) {
 	})
 }
 
-// TestLeaseOutlivesItsAsker: whoever asked for a batch may go away: others get it.
-// A debit that fails is an error of all who wait for it, and of nobody later.
-func TestLeaseOutlivesItsAsker(t *testing.T) {
+// If the check that requested a batch gives up, other checks still get the batch. A debit that
+// fails returns its error to all checks that wait for it, and not to later checks.
+func TestBatchOutlivesItsCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDesk(t, slidingLog)
 		tier := newTier(t, d)
@@ -137,8 +137,7 @@ func TestLeaseOutlivesItsAsker(t *testing.T) {
 	})
 }
 
-// TestRefill: at low water a batch comes without anybody waiting for it, one at a
-// time.
+// At the low-water mark, the node fetches one batch at a time in the background.
 func TestRefill(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDesk(t, slidingLog)
@@ -168,18 +167,18 @@ func TestRefill(t *testing.T) {
 	})
 }
 
-// TestLateRefill: a batch that comes in the background after its window is dropped
-// if credits are coupled to windows; one that somebody waited for serves him.
+// If credits are coupled to windows, a background batch that arrives after its window is dropped. A
+// batch that a check waited for still serves that check.
 func TestLateRefill(t *testing.T) {
 	params := strategy.Params{Name: strategy.GCRA, Limit: 1000, Period: 1000, Burst: 1000}
 	for _, coupled := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			d := newDesk(t, params)
 			tier := newTier(t, d, func(c *Config) {
-				slow := c.Authority
+				contractModel := c.Authority
 				c.Authority = func(ctx context.Context, name, key string, cost int64) (strategy.Decision, clock.Millis, error) {
-					got, at, err := slow(ctx, name, key, cost)
-					d.pass(20) // the answer takes longer than ten units need to drain
+					got, at, err := contractModel(ctx, name, key, cost)
+					d.pass(20) // The response takes longer than ten units need to drain.
 					return got, at, err
 				}
 			})
@@ -198,9 +197,9 @@ func TestLateRefill(t *testing.T) {
 	}
 }
 
-// TestRoomForKeys: the key unused for longest makes room and loses its credits, but
-// not while a debit is under way. When nobody can make room, the log decides.
-func TestRoomForKeys(t *testing.T) {
+// The least recently used key is evicted and loses its credits, unless it has a debit in flight. If
+// no key can be evicted, the check goes through the log.
+func TestEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newDesk(t, slidingLog)
 		tier := newTier(t, d, func(c *Config) { c.MaxKeys = 3 })
@@ -244,9 +243,9 @@ func TestRoomForKeys(t *testing.T) {
 	})
 }
 
-// TestNewPolicyForgets: what was leased under a policy is not spent under another
-// one, or under the same name changed.
-func TestNewPolicyForgets(t *testing.T) {
+// Credits that were leased under one policy are not spent under another policy, or after the policy
+// has changed.
+func TestPolicyChangeDropsCredits(t *testing.T) {
 	d := newDesk(t, slidingLog)
 	tier := newTier(t, d)
 	defer tier.Close()
@@ -259,7 +258,7 @@ func TestNewPolicyForgets(t *testing.T) {
 	} {
 		change()
 		for j := range 3 {
-			q := p // what is equal is the same policy
+			q := p // An equal copy counts as the same policy.
 			got, err := tier.Check(t.Context(), &q, "a", 1)
 			if want := int64(p.Tier.Batch - 1 - j); err != nil || got.Remaining != want {
 				t.Errorf("change %d: %+v, %v, want %d remaining", i, got, err, want)
@@ -280,9 +279,9 @@ func TestNewPolicyForgets(t *testing.T) {
 	}
 }
 
-// TestCrowd: many callers over few keys, few places and a policy that changes, with
-// debits that fail and callers that go away. What is admitted was debited.
-func TestCrowd(t *testing.T) {
+// Many callers check a few keys in a small table, while the policy changes, debits fail and callers
+// give up. Every admitted unit must have been debited.
+func TestConcurrentChecks(t *testing.T) {
 	params := strategy.Params{Name: strategy.TokenBucket, Capacity: 3000, RefillPerSec: 1}
 	d := newDesk(t, params)
 	var asked atomic.Int64

@@ -18,37 +18,37 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// slowLedger is the leased check of the contract over fixed windows, word for word,
-// for one caller at a time, with the one difference that a grant may be partial.
-type slowLedger struct {
+// ledgerModel is a literal, single-threaded model of the ThrottleKit contract's leased check over
+// fixed windows. Unlike the contract, it allows partial grants.
+type ledgerModel struct {
 	p      policy.Policy
 	batch  int64
 	window escrow.Window
-	keys   map[string]*slowBudget // of the window
+	keys   map[string]*modelBudget // of the window
 }
 
-type slowBudget struct {
+type modelBudget struct {
 	count, credits int64
 	lastUse        clock.Millis
 }
 
-func (m *slowLedger) debit(b *slowBudget, amount int64) {
+func (m *ledgerModel) debit(b *modelBudget, amount int64) {
 	got := min(amount, int64(m.p.Limit)-b.count)
 	b.count += got
 	b.credits += got
 }
 
-func (m *slowLedger) check(now clock.Millis, key string, cost int64) strategy.Decision {
+func (m *ledgerModel) check(now clock.Millis, key string, cost int64) strategy.Decision {
 	if w := m.p.Cadence.At(now); w != m.window {
-		m.window, m.keys = w, map[string]*slowBudget{}
+		m.window, m.keys = w, map[string]*modelBudget{}
 	}
 	b := m.keys[key]
 	if b == nil {
-		b = &slowBudget{lastUse: now}
+		b = &modelBudget{lastUse: now}
 		m.keys[key] = b
 	}
 	if idle := m.p.Tier.ReturnIdleAfter; idle > 0 && now-b.lastUse > idle {
-		b.count, b.credits = b.count-b.credits, 0 // ours go back to the ledger
+		b.count, b.credits = b.count-b.credits, 0 // The node's credits are returned to the ledger.
 	}
 	b.lastUse = now
 	limit, end := int64(m.p.Limit), int64(m.window.End)
@@ -65,7 +65,7 @@ func (m *slowLedger) check(now clock.Millis, key string, cost int64) strategy.De
 		if m.p.Kind == policy.Federated {
 			deny.Remaining = b.credits
 		}
-		surplus := max(0, b.credits-m.batch-int64(m.p.Tier.LowWater)) // goes back soon
+		surplus := max(0, b.credits-m.batch-int64(m.p.Tier.LowWater)) // is returned soon
 		b.count, b.credits = b.count-surplus, b.credits-surplus
 		return deny
 	}
@@ -77,8 +77,7 @@ func (m *slowLedger) check(now clock.Millis, key string, cost int64) strategy.De
 	return strategy.Decision{Allowed: true, Limit: limit, Remaining: left, ResetAt: end}
 }
 
-// TestLedgerSameAsTheContract: every field of every reply is that of the contract,
-// over random timelines.
+// Every field of every reply matches the model of the contract, over random timelines.
 func TestLedgerSameAsTheContract(t *testing.T) {
 	for seed := range uint64(60) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
@@ -99,7 +98,7 @@ func TestLedgerSameAsTheContract(t *testing.T) {
 			}
 			inCluster(t, func(t *testing.T, c *cluster) {
 				tier := c.tier("n1")
-				model := &slowLedger{p: p, batch: batch}
+				model := &ledgerModel{p: p, batch: batch}
 				oversize := uint64(0)
 				for range 150 {
 					key := keys[r.IntN(len(keys))]
@@ -115,7 +114,7 @@ func TestLedgerSameAsTheContract(t *testing.T) {
 					}
 					synctest.Wait() // for the refill, if there is one
 					if !got.Allowed {
-						time.Sleep(1500 * time.Millisecond) // what it gathered goes back, and refusals are forgotten
+						time.Sleep(1500 * time.Millisecond) // The surplus is returned, and cached denials expire.
 					}
 					time.Sleep(time.Duration(passes[r.IntN(len(passes))]) * time.Millisecond)
 				}
@@ -127,7 +126,7 @@ func TestLedgerSameAsTheContract(t *testing.T) {
 	}
 }
 
-// TestFederatedCountsDown: the numbers that the contract's page gives.
+// A federated policy gives the numbers in the contract's documentation.
 func TestFederatedCountsDown(t *testing.T) {
 	for _, tt := range []struct {
 		limit escrow.Credits
@@ -150,8 +149,8 @@ func TestFederatedCountsDown(t *testing.T) {
 	}
 }
 
-// TestNodesShareOneLimit: whatever nodes lease and the log decides, no more than
-// the limit is admitted in a window, and all of it is if it is asked for.
+// Leased and strict checks together never exceed the limit in a window, and they reach the limit if
+// there is enough demand.
 func TestNodesShareOneLimit(t *testing.T) {
 	p := leased(100, time.Second, policy.Tier{Batch: 7, LowWater: 3, ReturnIdleAfter: 50})
 	inCluster(t, func(t *testing.T, c *cluster) {
@@ -211,7 +210,7 @@ func TestNodesShareOneLimit(t *testing.T) {
 	}, p)
 }
 
-// TestLeasedCostsFewEntries: a leased check costs no entry but that of its batch.
+// Leased checks need only one log entry for each batch.
 func TestLeasedCostsFewEntries(t *testing.T) {
 	p := leased(10_000, time.Hour, policy.Tier{Batch: 100})
 	inCluster(t, func(t *testing.T, c *cluster) {
@@ -225,8 +224,8 @@ func TestLeasedCostsFewEntries(t *testing.T) {
 	}, p)
 }
 
-// TestWhatTheEdgeCannotTake: is decided by the log, on the same budget.
-func TestWhatTheEdgeCannotTake(t *testing.T) {
+// A check that the edge cannot handle goes through the log, and is charged to the same budget.
+func TestFallbackToLog(t *testing.T) {
 	p := leased(10, time.Hour, policy.Tier{Batch: 4})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1", func(cfg *Config) { cfg.Edge.MaxKeys = 2 })
@@ -254,9 +253,9 @@ func TestWhatTheEdgeCannotTake(t *testing.T) {
 	}, p)
 }
 
-// TestTurnOfAWindow: in the last moments of a window, when credits come too late,
-// the log decides instead of a denial.
-func TestTurnOfAWindow(t *testing.T) {
+// In the last moments of a window, credits arrive too late to be spent. Checks then go through the
+// log and are not denied.
+func TestEndOfWindow(t *testing.T) {
 	p := leased(100, time.Second, policy.Tier{Batch: 10})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1")
@@ -269,9 +268,9 @@ func TestTurnOfAWindow(t *testing.T) {
 	}, p)
 }
 
-// TestCutOff: without a coordinator credits are spent, and then a federated policy
-// denies and others have no answer.
-func TestCutOff(t *testing.T) {
+// While the cluster is unreachable, the node spends its credits. After that, a federated policy
+// denies requests and other policies return errors.
+func TestClusterUnreachable(t *testing.T) {
 	fed, two := federated(100, time.Minute, 3), leased(100, time.Minute, policy.Tier{Batch: 3})
 	two.Name = "two"
 	inCluster(t, func(t *testing.T, c *cluster) {
@@ -304,8 +303,8 @@ func TestCutOff(t *testing.T) {
 	}, fed, two)
 }
 
-// TestPolicyChanges: a changed batch and limit count from the next question on, a
-// changed mode at once, and a deleted policy has no answer.
+// A new batch size or limit takes effect at the next lease request, and a new mode at once. A check
+// under a deleted policy fails.
 func TestPolicyChanges(t *testing.T) {
 	p := leased(100, time.Hour, policy.Tier{Batch: 3})
 	inCluster(t, func(t *testing.T, c *cluster) {
@@ -328,7 +327,7 @@ func TestPolicyChanges(t *testing.T) {
 		remaining(41, 40)
 		p.Tier, p.Limit = back, 11
 		c.apply(fsm.Policies{Put: []policy.Policy{p}})
-		remaining(2, 1, 0, 0) // what was out stays out; one is left
+		remaining(2, 1, 0, 0) // Outstanding credits stay counted; one credit is left.
 		if d := c.decide(tier, p, "k", 1); d.Allowed || d.Limit != 11 {
 			t.Errorf("over the lower limit: %+v", d)
 		}
@@ -340,7 +339,7 @@ func TestPolicyChanges(t *testing.T) {
 	}, p)
 }
 
-// TestClose: credits go back, and later checks are decided by the log.
+// Close returns the credits, and later checks go through the log.
 func TestClose(t *testing.T) {
 	p := leased(100, time.Hour, policy.Tier{Batch: 30})
 	gcra := leasedBy(strategy.Params{Name: strategy.GCRA, Limit: 100, Period: 1000, Burst: 50}, policy.Tier{Batch: 10})
@@ -371,7 +370,7 @@ func TestClose(t *testing.T) {
 	}, p, gcra)
 }
 
-// TestAbandon: nothing is given back.
+// Abandon returns no credits.
 func TestAbandon(t *testing.T) {
 	p := leased(100, time.Hour, policy.Tier{Batch: 30})
 	inCluster(t, func(t *testing.T, c *cluster) {
@@ -386,7 +385,7 @@ func TestAbandon(t *testing.T) {
 	}, p)
 }
 
-// TestLedgerLearnsSizes: with sizing eoq a node asks for batches of the sizes of the contract's learner.
+// With the sizing eoq, a node requests the batch sizes that the contract's learner computes.
 func TestLedgerLearnsSizes(t *testing.T) {
 	const length = 10 * time.Second
 	p := leased(1e6, length, policy.Tier{Batch: 1, Sizing: policy.EOQ, OrderCost: 20, StrandPenalty: 1})

@@ -15,30 +15,29 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A desk is an authority with a clock of its own: the real strategies, without a
-// log.
-type desk struct {
+// A fakeAuthority is an Authority that runs the real strategies on its own clock, without a log.
+type fakeAuthority struct {
 	mu     sync.Mutex
 	now    clock.Millis
 	rules  strategy.Strategy
 	states map[string]*strategy.State
 	asked  int
-	err    error         // what it answers instead, if set
-	hold   chan struct{} // answers wait for it to be closed, if set
+	err    error         // returned instead of a decision, if set
+	hold   chan struct{} // if set, responses wait until it is closed
 }
 
 const epoch = clock.Millis(1_700_000_040_000)
 
-func newDesk(tb testing.TB, p strategy.Params) *desk {
+func newDesk(tb testing.TB, p strategy.Params) *fakeAuthority {
 	tb.Helper()
 	s, err := strategy.New(p)
 	if err != nil {
 		tb.Fatal(err)
 	}
-	return &desk{now: epoch, rules: s, states: map[string]*strategy.State{}}
+	return &fakeAuthority{now: epoch, rules: s, states: map[string]*strategy.State{}}
 }
 
-func (d *desk) check(_ context.Context, _, key string, cost int64) (strategy.Decision, clock.Millis, error) {
+func (d *fakeAuthority) check(_ context.Context, _, key string, cost int64) (strategy.Decision, clock.Millis, error) {
 	d.mu.Lock()
 	hold := d.hold
 	d.mu.Unlock()
@@ -59,8 +58,8 @@ func (d *desk) check(_ context.Context, _, key string, cost int64) (strategy.Dec
 	return d.rules.Check(s, int64(d.now), float64(cost)), d.now, nil
 }
 
-// block holds answers back until the function it returns is called.
-func (d *desk) block() (release func()) {
+// block delays responses until the returned function is called.
+func (d *fakeAuthority) block() (release func()) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	hold := make(chan struct{})
@@ -73,25 +72,25 @@ func (d *desk) block() (release func()) {
 	}
 }
 
-func (d *desk) fail(err error) {
+func (d *fakeAuthority) fail(err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.err = err
 }
 
-func (d *desk) questions() int {
+func (d *fakeAuthority) questions() int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.asked
 }
 
-func (d *desk) pass(ms clock.Millis) {
+func (d *fakeAuthority) pass(ms clock.Millis) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.now += ms
 }
 
-func (d *desk) read() clock.Millis {
+func (d *fakeAuthority) read() clock.Millis {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.now
@@ -107,8 +106,8 @@ func (f fatal) Helper()                           {}
 func (f fatal) Fatal(args ...any)                 { f.t.Fatal(args...) }
 func (f fatal) Fatalf(format string, args ...any) { f.t.Fatalf(format, args...) }
 
-// newTier returns a tier at a desk.
-func newTier(tb testing.TB, d *desk, change ...func(*Config)) *Tier {
+// newTier returns a Tier that uses the fake Authority.
+func newTier(tb testing.TB, d *fakeAuthority, change ...func(*Config)) *Tier {
 	tb.Helper()
 	cfg := DefaultConfig()
 	cfg.Authority, cfg.Clock = d.check, d.read
@@ -130,28 +129,27 @@ func newTier(tb testing.TB, d *desk, change ...func(*Config)) *Tier {
 	return t
 }
 
-// leasedBy is a policy that nodes lease.
+// leasedBy returns a policy whose credits nodes lease.
 func leasedBy(p strategy.Params, tier policy.Tier) policy.Policy {
 	tier.Mode = policy.Leased
 	return policy.Policy{Name: "p", Kind: policy.TwoTier, Strategy: p.Name, Rate: p, Tier: tier, MaxKeys: 1000}
 }
 
-// slow is the leased check of the ThrottleKit contract, word for word, for one
-// caller at a time.
-type slow struct {
-	desk *desk
-	tier policy.Tier
-	keys map[string]*slowKey
+// contractModel is a literal, single-threaded model of the ThrottleKit contract's leased check.
+type contractModel struct {
+	fakeAuthority *fakeAuthority
+	tier          policy.Tier
+	keys          map[string]*modelKey
 }
 
-type slowKey struct {
+type modelKey struct {
 	credits float64
 	last    *strategy.Decision
 	lastUse clock.Millis
 }
 
-func (m *slow) debit(k *slowKey, key string, amount float64) strategy.Decision {
-	d, _, _ := m.desk.check(context.Background(), "", key, int64(amount))
+func (m *contractModel) debit(k *modelKey, key string, amount float64) strategy.Decision {
+	d, _, _ := m.fakeAuthority.check(context.Background(), "", key, int64(amount))
 	k.last = &d
 	if d.Allowed {
 		k.credits += amount
@@ -159,11 +157,11 @@ func (m *slow) debit(k *slowKey, key string, amount float64) strategy.Decision {
 	return d
 }
 
-func (m *slow) check(key string, cost float64) strategy.Decision {
-	now := m.desk.read()
+func (m *contractModel) check(key string, cost float64) strategy.Decision {
+	now := m.fakeAuthority.read()
 	k := m.keys[key]
 	if k == nil || m.tier.ReturnIdleAfter > 0 && now-k.lastUse > m.tier.ReturnIdleAfter {
-		k = &slowKey{}
+		k = &modelKey{}
 		m.keys[key] = k
 	}
 	k.lastUse = now
@@ -212,15 +210,15 @@ func drawTier(t *rapid.T) policy.Tier {
 	}
 }
 
-// TestSameAsTheContract: every field of every reply is that of the contract, for
-// any strategy and options, over random timelines.
+// Every field of every reply matches the model of the contract, for any strategy and options, over
+// random timelines.
 func TestSameAsTheContract(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		params, opts := drawStrategy(t), drawTier(t)
 		real, twin := newDesk(fatal{t: t}, params), newDesk(fatal{t: t}, params)
 		tier := newTier(fatal{t: t}, real)
 		defer tier.Close()
-		model := &slow{desk: twin, tier: opts, keys: map[string]*slowKey{}}
+		model := &contractModel{fakeAuthority: twin, tier: opts, keys: map[string]*modelKey{}}
 		p := leasedBy(params, opts)
 		for range rapid.IntRange(1, 80).Draw(t, "checks") {
 			key := rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "key")
@@ -247,8 +245,7 @@ func TestSameAsTheContract(t *testing.T) {
 	})
 }
 
-// TestCachedDenySameAsTheContract: a denial is repeated until its retry is over,
-// and nothing else is decided here.
+// The node repeats a denial until its RetryAfter has passed, and decides nothing else locally.
 func TestCachedDenySameAsTheContract(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		params := drawStrategy(t)

@@ -16,6 +16,7 @@ type policyCache[B any] struct {
 	byName map[string]*cacheEntry[B]
 }
 
+// A cacheEntry is a cached value with a copy of the policy for which it was created.
 type cacheEntry[B any] struct {
 	policy policy.Policy
 	// lastEqual is the pointer that was last compared with policy and found equal.

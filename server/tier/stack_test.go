@@ -38,7 +38,7 @@ func TestCheckAll(t *testing.T) {
 				t.Errorf("request %d: %+v, %v after %d commands", i, v, err, n)
 			}
 		}
-		// An edge has no empty key, so the log decides.
+		// An edge rejects an empty key, so this check goes through the log.
 		if v, err := node.CheckAll(t.Context(), []Part{{Policy: &team, Cost: 4}}); err != nil || v.Decision().Remaining != 6 {
 			t.Errorf("%+v, %v", v, err)
 		}

@@ -76,7 +76,7 @@ func (c *Config) Validate() error {
 		errs = append(errs, errors.New("Exchange: missing"))
 	}
 	if c.Edge.Fail != edge.FailClosed || c.Edge.Shadow {
-		errs = append(errs, errors.New("Edge: a node neither fails open nor runs in shadow mode"))
+		errs = append(errs, errors.New("Edge: Fail must be FailClosed and Shadow must be false"))
 	}
 	if c.Authority == nil {
 		errs = append(errs, errors.New("Authority: missing"))

@@ -12,10 +12,10 @@ cluster: prod
 # The secret with ca.pem, gossip.key, and for each pod node-POD.pem and node-POD-key.pem.
 tlsSecret: tkcoord-tls
 
-# Whether an install founds the cluster. An upgrade never does. Say --set found=true at the
+# Whether an install founds the cluster. An upgrade never does. Say --set bootstrap=true at the
 # first install, and do not keep it in a file: a tool that installs again after all disks were
 # lost would found a second cluster, which grants everything again.
-found: false
+bootstrap: false
 
 # More settings of the nodes, such as TKCOORD_FAIL: open
 settings: {}

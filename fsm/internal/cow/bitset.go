@@ -2,10 +2,10 @@ package cow
 
 import "math/bits"
 
-// A bitSet is a set of numbers below 64 times its length.
+// A bitSet is a set of integers in [0, 64*len).
 type bitSet []uint64
 
-// set adds i to the set, or takes it out.
+// set adds i to the set if in is true, and removes it otherwise.
 func (s bitSet) set(i int, in bool) {
 	if in {
 		s[i/64] |= 1 << (i % 64)
@@ -14,7 +14,7 @@ func (s bitSet) set(i int, in bool) {
 	}
 }
 
-// next returns the first number in the set from i on, or end if there is none before end.
+// next returns the smallest member of the set in [i, end), or end if there is none.
 func (s bitSet) next(i, end int) int {
 	for ; i < min(end, 64*len(s)); i = i&^63 + 64 {
 		if rest := s[i>>6] >> (i & 63); rest != 0 {

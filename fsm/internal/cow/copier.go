@@ -1,23 +1,30 @@
 package cow
 
-// A freezeNumber counts the freezes of a table. Pages and slots have that of the newest view at the time when they were
-// made or copied. That view, and older ones, do not have them.
+// A freezeNumber counts the calls of Table.Freeze. Each page and slot records the number of the
+// newest view at the time when it was created or copied. Neither that view nor an older one can
+// refer to it.
 type freezeNumber uint32
 
-// A copier copies the pages of one table that views may share. When all views are released it stops, and keeps the
-// originals as memory for the next copies. So a freeze gives the garbage collector no reason to run.
+// A copier copies the pages that a table may share with its frozen views. Once all views are
+// released, it stops copying, and reuses the original pages for later copies. Freezing a table
+// therefore produces little garbage.
 type copier[V any] struct {
-	sharedBelow freezeNumber // what has a lower one must be copied; 0 while there is no view
+	// sharedBelow is the number of the newest view, or 0 while there is no view. A page or slot
+	// with a lower number may be shared, and must be copied before it is written.
+	sharedBelow freezeNumber
 	freezes     freezeNumber
-	views       int      // that are not released
-	clone       func(*V) // copies what a copied value still shares with its original; nil if that is nothing
+	views       int // the number of unreleased views
+	// clone turns a shallow copy of a value into a deep one. It is nil if copies share no memory.
+	clone func(*V)
 
-	retired []*page[V] // only views have them
-	spare   []*page[V] // nobody has them
-	maxKept int        // of both together; others are left to the garbage collector
+	retired []*page[V] // originals that only views still refer to
+	spare   []*page[V] // unreferenced pages, ready for reuse
+	// maxKept bounds len(retired) + len(spare). Further pages are left to the garbage collector.
+	maxKept int
 }
 
-// openView notes a new view of so many values. Up to half of their pages are kept.
+// openView registers a new view of a table with the given number of values. Up to half of the
+// table's pages are kept for reuse.
 func (c *copier[V]) openView(values int) {
 	c.freezes++
 	c.views++
@@ -28,7 +35,7 @@ func (c *copier[V]) openView(values int) {
 	}
 }
 
-// closeView notes that a view is not read any more.
+// closeView registers that a view was released.
 func (c *copier[V]) closeView() {
 	c.views--
 	if c.views == 0 {
@@ -38,7 +45,7 @@ func (c *copier[V]) closeView() {
 	}
 }
 
-// copy returns the page that takes the place of p in the table.
+// copy returns a copy of p, which the caller must put into the table in place of p.
 func (c *copier[V]) copy(p *page[V]) (own *page[V]) {
 	if last := len(c.spare) - 1; last >= 0 {
 		own, c.spare[last], c.spare = c.spare[last], nil, c.spare[:last]

@@ -1,13 +1,14 @@
 package cow
 
-// An index finds the slots of a shard by their tags. It has a power of two of places, or none.
+// An index is a hash table with linear probing that maps tags to the slots of a shard. Its length
+// is 0 or a power of two.
 //
-// Invariant: each slot is in it exactly once, on the way from its home, tag mod len, to the next
-// empty place.
+// Invariant: each slot has exactly one bucket, which lies between the slot's home position (tag mod
+// len) and the next empty bucket.
 type index []bucket
 
-// A bucket has the tag of a key, which is a hash of it, and one more than the number of its slot. 0 is an
-// empty place.
+// A bucket holds a key's tag, which is a hash of the key, in its high 32 bits, and the number of
+// the key's slot plus one in its low 32 bits. 0 is an empty bucket.
 type bucket uint64
 
 func newBucket(tag uint32, n int) bucket { return bucket(tag)<<32 | bucket(n+1) }
@@ -15,7 +16,7 @@ func newBucket(tag uint32, n int) bucket { return bucket(tag)<<32 | bucket(n+1) 
 func (p bucket) tag() uint32 { return uint32(p >> 32) }
 func (p bucket) slot() int   { return int(uint32(p)) - 1 }
 
-// home returns the place where a search for a tag begins, 0 if there is none.
+// home returns the bucket at which the search for a tag starts, or 0 if the index has no buckets.
 func (x index) home(tag uint32) bucket {
 	if len(x) == 0 {
 		return 0
@@ -23,7 +24,8 @@ func (x index) home(tag uint32) bucket {
 	return x[tag&uint32(len(x)-1)]
 }
 
-// findTag returns the first place with a tag, 0 if there is none. The index must have places.
+// findTag returns the first bucket with the given tag, or 0 if there is none. The index must have
+// buckets.
 func (x index) findTag(tag uint32) bucket {
 	mask := uint32(len(x) - 1)
 	i := tag & mask
@@ -33,7 +35,8 @@ func (x index) findTag(tag uint32) bucket {
 	return x[i]
 }
 
-// position returns the position of p, which may be 0, on the way from the home of a tag.
+// position returns the position of bucket p, searching from the home position of tag. If p is 0,
+// that is the first empty bucket.
 func (x index) position(tag uint32, p bucket) uint32 {
 	mask := uint32(len(x) - 1)
 	i := tag & mask
@@ -45,10 +48,10 @@ func (x index) position(tag uint32, p bucket) uint32 {
 
 func (x index) insert(p bucket) { x[x.position(p.tag(), 0)] = p }
 
-// renumber gives the slot of p another number.
+// renumber makes bucket p refer to slot n.
 func (x index) renumber(p bucket, n int) { x[x.position(p.tag(), p)] = newBucket(p.tag(), n) }
 
-// remove takes p out, and moves up those behind it that were pushed there.
+// remove deletes bucket p, and shifts later buckets back to close the gap in their probe sequences.
 func (x index) remove(p bucket) {
 	i, mask := x.position(p.tag(), p), uint32(len(x)-1)
 	for j := (i + 1) & mask; x[j] != 0; j = (j + 1) & mask {
@@ -60,10 +63,10 @@ func (x index) remove(p bucket) {
 	x[i] = 0
 }
 
-// hasCapacity reports whether the index is large enough for n slots.
+// hasCapacity reports whether the index can hold n slots at a load factor of at most 3/4.
 func (x index) hasCapacity(n uint32) bool { return 4*int(n) <= 3*len(x) }
 
-// resized returns the smallest copy that holds n slots.
+// resized returns a copy of the index with the smallest size that can hold n slots.
 func (x index) resized(n uint32) index {
 	size := 8
 	for 4*int(n) > 3*size {

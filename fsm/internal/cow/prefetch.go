@@ -55,7 +55,7 @@ func (t *Table[V]) Prefetch() {
 	for i, at := range locations {
 		s, n := &t.shards[at.shard], buckets[i].slot()
 		if n < 0 {
-			n = int(s.len) // a new key would go there
+			n = int(s.len) // a new key would get this slot
 		}
 		numbers[i] = uint(n) % pageSlots
 		if n < pageSlots*len(s.pages) {
@@ -85,7 +85,8 @@ func (t *Table[V]) Prefetch() {
 	t.sink, t.expected = t.sink+sum, t.expected[:0]
 }
 
-// touchAll reads a little of each cache line of a shard. If it were inlined, the compiler would drop the reads.
+// touchAll prefetches a shard by reading from each of its cache lines. It must not be inlined,
+// because the compiler would then remove the unused reads.
 //
 //go:noinline
 func (s *shard[V]) touchAll(touch func(*V) uint32) (sum uint32) {

@@ -6,24 +6,23 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A shard is a hash table with its values in small pages. So a write after a freeze
-// copies little, and the garbage collector has fewer pointers to follow than with a
-// pointer to each value. A pointer to a value is valid until the next add, remove or
-// freeze.
+// A shard is a hash table that stores its values in small pages. A write after a freeze therefore
+// copies little memory, and the garbage collector follows fewer pointers than it would with one
+// pointer per value. A pointer to a value is valid until the next add, remove or freeze.
 type shard[V any] struct {
-	minExpiry  clock.Millis // no value ends before then; 0 if not known
-	len        uint32       // slots in use, the first ones
-	listCopied freezeNumber // when the list of pages was last copied
+	minExpiry  clock.Millis // no value expires before this time; 0 if unknown
+	len        uint32       // slots [0, len) are in use
+	listCopied freezeNumber // when the slice pages was last copied
 	pages      []*page[V]   // slot n is in page n/pageSlots
 	index      index
 	keyText
-	indexCopied    freezeNumber // when the index was last copied
-	hasRemovedKeys bool         // some key in the text was
+	indexCopied    freezeNumber // when index was last copied
+	hasRemovedKeys bool         // keyText still contains keys that were removed
 }
 
-// pageSlots is a compromise. A first write after a freeze copies a page, 1.2 KB of
-// budgets; the smaller pages are, the longer the garbage collector and the sweep take,
-// which read all of them.
+// pageSlots is the number of slots in a page. It is a compromise: the first write to a page after a
+// freeze copies the page (1.2 KB for budgets), but smaller pages slow down the garbage collector
+// and the sweep, which read all pages.
 const pageSlots = 8
 
 type page[V any] struct {
@@ -31,19 +30,19 @@ type page[V any] struct {
 	copied freezeNumber
 }
 
-// A slot of a budget takes three lines of the processor's caches. The key is in the first
-// and the tag in the last, so that prefetch reads both ends.
+// A slot holds one key and its value. The slot of a budget spans three cache lines. key is in the
+// first line and tag in the last, so that Prefetch loads both ends by reading these two fields.
 type slot[V any] struct {
 	key    keySpan
 	value  V
-	tag    uint32       // of key
-	copied freezeNumber // with all that the value points to
+	tag    uint32       // the hash of the key
+	copied freezeNumber // when value was last deep-copied
 }
 
 // slot returns slot n for reading.
 func (s *shard[V]) slot(n int) *slot[V] { return &s.pages[uint(n)/pageSlots].slots[uint(n)%pageSlots] }
 
-// key returns that of slot n.
+// key returns the key in slot n.
 func (s *shard[V]) key(n int) string { return s.slot(n).key.in(s.text.String()) }
 
 // find returns the number of key's slot, or -1.
@@ -60,22 +59,23 @@ func (s *shard[V]) find(key []byte, tag uint32) int {
 	return -1
 }
 
-// ownList copies the list of pages if a view may share it.
+// ownList copies the slice of pages if a view may share it.
 func (s *shard[V]) ownList(c *copier[V]) {
 	if s.listCopied < c.sharedBelow {
 		s.listCopied, s.pages = c.sharedBelow, slices.Clone(s.pages)
 	}
 }
 
-// ownIndex does that with the index. Only new and removed keys change it.
+// ownIndex copies the index if a view may share it. Only adding or removing a key changes the
+// index.
 func (s *shard[V]) ownIndex(c *copier[V]) {
 	if s.indexCopied < c.sharedBelow {
 		s.indexCopied, s.index = c.sharedBelow, slices.Clone(s.index)
 	}
 }
 
-// writableSlot returns slot n for writing, although the value may still share something with its
-// original. It copies the page if a view may share it.
+// writableSlot returns slot n for writing, after copying its page if a view may share the page. The
+// copy is shallow, so memory that the value points to may still be shared.
 func (s *shard[V]) writableSlot(n int, c *copier[V]) *slot[V] {
 	p := s.pages[n/pageSlots]
 	if c.sharedBelow != 0 && p.copied < c.sharedBelow {
@@ -86,7 +86,7 @@ func (s *shard[V]) writableSlot(n int, c *copier[V]) *slot[V] {
 	return &p.slots[n%pageSlots]
 }
 
-// ownSlot returns slot n for writing, with a value that shares nothing.
+// ownSlot is like writableSlot, but also deep-copies the value if a view may share memory with it.
 func (s *shard[V]) ownSlot(n int, c *copier[V]) *slot[V] {
 	if w := s.slot(n); w.copied >= c.sharedBelow {
 		return w
@@ -99,7 +99,7 @@ func (s *shard[V]) ownSlot(n int, c *copier[V]) *slot[V] {
 	return w
 }
 
-// add makes an empty slot for a key that has none and returns it.
+// add creates and returns an empty slot for a key that is not in the shard.
 func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
 	s.ownIndex(c)
 	n := int(s.len)
@@ -120,7 +120,8 @@ func (s *shard[V]) add(key []byte, tag uint32, c *copier[V]) *slot[V] {
 	return w
 }
 
-// A shard with so many pages gets several more in one piece of memory. The garbage collector reads that faster.
+// Once a shard has manyPages pages, it allocates pagesAtOnce pages at a time, because the garbage
+// collector scans one large allocation faster than several small ones.
 const (
 	manyPages   = 8
 	pagesAtOnce = 5
@@ -140,7 +141,7 @@ func (s *shard[V]) grow(c *copier[V]) {
 	}
 }
 
-// remove deletes slot n. The last slot takes its number.
+// remove deletes slot n, and moves the last slot into its place.
 func (s *shard[V]) remove(n int, c *copier[V]) {
 	s.ownIndex(c)
 	s.index.remove(newBucket(s.slot(n).tag, n))
@@ -150,12 +151,14 @@ func (s *shard[V]) remove(n int, c *copier[V]) {
 	last := s.writableSlot(end, c)
 	if n < end {
 		s.index.renumber(newBucket(last.tag, end), n)
-		*s.writableSlot(n, c) = *last // with its freezeNumber: what it shares is copied when it is written to
+		// The slot keeps its freezeNumber, so shared memory is still copied before the next write.
+		*s.writableSlot(n, c) = *last
 	}
-	*last = slot[V]{} // so that the garbage collector can free what it points to
+	*last = slot[V]{} // let the garbage collector free what the value points to
 }
 
-// compactKeys moves the keys to a new text with room for more bytes, and leaves out those that were removed.
+// compactKeys copies the keys to a new buffer with capacity for more additional bytes, and omits
+// the removed keys.
 func (s *shard[V]) compactKeys(more int, c *copier[V]) {
 	old := s.text.String()
 	if !s.hasRemovedKeys {
@@ -176,7 +179,7 @@ func (s *shard[V]) compactKeys(more int, c *copier[V]) {
 	}
 }
 
-// shrink gives memory back when most of it is unused.
+// shrink frees memory if at most a quarter of the shard's slots are in use.
 func (s *shard[V]) shrink(c *copier[V]) {
 	if capacity := pageSlots * len(s.pages); capacity <= 16 || 4*int(s.len) > capacity {
 		return

@@ -23,18 +23,27 @@ import (
 // A Table maps byte strings to values of type V. It is not safe for concurrent use, except that
 // another goroutine may read a frozen view while the table is written.
 type Table[V any] struct {
-	shards   []shard[V] // none before the first value: most tables of most clusters have none
-	mask     uint64     // one less than their number
-	filled   bitSet     // the shards that have values
-	len      int
-	sink     uint32                    // sum of what is read ahead; without a use the compiler would drop the reads
-	last     struct{ shard, slot int } // where Edit looks first: commands of an entry mostly have the same policy
-	expected []Location                // see Prefetch
-	touch    func(*V) uint32           // see New
-	spare    []shard[V]                // of a view that was released, as memory for the next
-	seed     maphash.Seed
-	copies   copier[V]
-	origin   *Table[V] // of a frozen view that shares something
+	// shards is nil until the first value is stored, because most tables stay empty in most
+	// clusters.
+	shards []shard[V]
+	mask   uint64 // the number of shards minus one
+	filled bitSet // the shards that are not empty
+	len    int
+	// sink accumulates the values that are read for prefetching, so that the compiler cannot remove
+	// the reads.
+	sink uint32
+	// last is the slot that Edit found last and tries first, because the commands in an entry
+	// usually have the same policy.
+	last     struct{ shard, slot int }
+	expected []Location      // see Prefetch
+	touch    func(*V) uint32 // see New
+	// spare is the shard slice of a released view, which the next Freeze reuses.
+	spare  []shard[V]
+	seed   maphash.Seed
+	copies copier[V]
+	// origin is the table from which this view was frozen. It is nil for a live table, and for a
+	// view that is empty or released.
+	origin *Table[V]
 }
 
 // New returns an empty table. The number of shards must be a power of two.
@@ -52,8 +61,8 @@ func (t *Table[V]) Len() int { return t.len }
 // A Location is the hash of a key. A caller that uses a key several times computes its Location
 // once.
 type Location struct {
-	shard int    // the same on every replica: frozen views are written in this order
-	tag   uint32 // within the shard
+	shard int    // the same on every replica, because it determines the order of Sorted
+	tag   uint32 // the hash within the shard
 }
 
 // Shard returns the number of the shard that holds the key.
@@ -154,19 +163,19 @@ func (t *Table[V]) Delete(key []byte) {
 	}
 }
 
-// DeleteIf removes the values of shard i for which ended returns true, and returns how many values
-// the shard had before. It calls gone with each removed value, for reading only and in any order.
-// If it removes nothing, it copies no page.
+// DeleteIf removes the values of shard i for which match returns true, and returns how many values
+// the shard had before. It calls onRemove with each removed value, for reading only and in any
+// order. If it removes nothing, it copies no page.
 func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(*V)) int {
 	if t.len == 0 {
 		return 0
 	}
 	s := &t.shards[i]
 	before := int(s.len)
-	for n := range before { // reads directly after each other overlap, see Prefetch
-		t.sink += uint32(s.slot(n).key) // beside it is what says when a value ends
+	for n := range before { // Prefetch the slots: the processor overlaps consecutive reads.
+		t.sink += uint32(s.slot(n).key) // A value's expiry is usually in the same cache line as the key.
 	}
-	for n := before - 1; n >= 0; n-- { // from the end: the last slot takes the place of one that is removed
+	for n := before - 1; n >= 0; n-- { // Iterate backwards, because remove moves the last slot into the gap.
 		if v := &s.slot(n).value; match(v) {
 			onRemove(v)
 			s.remove(n, &t.copies)
@@ -242,7 +251,7 @@ func (t *Table[V]) EditIf(match func(*V) bool, f func(*V)) {
 	}
 }
 
-// editShard is EditAll for shard i.
+// editShard calls f with every value of shard i, for writing.
 func (t *Table[V]) editShard(i int, f func(*V)) {
 	s := &t.shards[i]
 	for n := range int(s.len) {
@@ -315,8 +324,8 @@ type keyedSlot struct {
 	n   int
 }
 
-// sortByKey does not depend on the type of the values. Otherwise each package that uses a Machine
-// would compile a sort for each of its tables.
+// sortByKey sorts slots by key. It is not generic, because every package that uses an fsm.Machine
+// would otherwise compile one sort function per table type.
 func sortByKey(all []keyedSlot) {
 	slices.SortFunc(all, func(a, b keyedSlot) int { return cmp.Compare(a.key, b.key) })
 }

@@ -206,8 +206,8 @@ func openDirectory(data string) error {
 type admin struct {
 	tkcoordv1.UnimplementedAdminServer
 	name, leader, bootstrapFile string
-	wall                  func() int64
-	removed               func(name string) string // the file that says so
+	wall                        func() int64
+	removed                     func(name string) string // the file that says so
 }
 
 // members are the addresses of the cluster's nodes, nil before it is bootstrapped.

@@ -34,7 +34,7 @@ func servicesSystem() system {
 	return system{
 		name:  "services",
 		short: "The same world under the public calls",
-		long: `Clients without identity take slots, check, reserve and debit, beside the lease of an
+		long: `Clients without identity take slots and Fleet leases, check and debit, beside the lease of an
 edge, in the world of "run real", with the same flags. Replicas are restored from
 snapshots as well. Each --traffic is explored by itself. With --pools three policies
 share a budget, and are changed, deleted and made again.`,

@@ -12,8 +12,8 @@ func sharesSystem() system {
 	return system{
 		name:  "shares",
 		short: "Edges that count their own requests against a share of one concurrency limit",
-		long: `Edges hold shares of one concurrency limit of requests in flight, and clients take slots of it.
-Messages are lost, late, repeated and overtaken, and holders that are not reported are
+		long: `Edges hold shares of one concurrency limit, and clients take slots of it.
+Messages are lost, late, repeated and overtaken, and holders that stay silent are
 forgotten. The flags from --lags on say what else may happen, and how often. --rule breaks
 one rule, which must be refuted.`,
 		example: "--rule any-order --overtakes --ticks 0",

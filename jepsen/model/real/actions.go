@@ -39,7 +39,7 @@ type kind struct{ name, text string }
 var kinds = []kind{
 	tick:      {"tick", "time passes"},
 	call:      {"call", "% asks for #"},
-	receive:      {"receive", "% receives response #"},
+	receive:   {"receive", "% receives response #"},
 	spend:     {"spend", "% spends 1"},
 	serve:     {"serve", "serve request # of %"},
 	die:       {"restart client", "% crashes and starts again"},
@@ -67,7 +67,7 @@ func (w *World) kinds() []kind {
 	return all
 }
 
-// own returns how far the engine's own kinds are from where it accepts them.
+// own returns how far the engine's own kinds are from where the engine numbers them.
 func (w *World) own(engine int) (shift uint8) {
 	for _, name := range w.Traffic {
 		t := traffic(name)

@@ -66,7 +66,7 @@ func (r *leases) receiveLie(i, what int) error {
 	if r.w.Rule != Credulous && (asked.Apply(from) != nil || !a.ValidFor(q.Report)) {
 		return nil
 	}
-	e.reply(answer{
+	e.reply(responseMessage{
 		session: from.Session,
 		window:  a.Window.Start,
 		granted: a.Granted,

@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Lending: edges that lease tokens of a budget, as credits are in leases, and debits that draw
+// Token blocks: edges that lease tokens of a budget, as credits are in leases, and debits that draw
 // on the same budget at any time.
 var blockLeasing = engine{
 	name: "blocks",

@@ -39,7 +39,7 @@ func (c choice) of(kind uint8) model.Action {
 func by(kind uint8, process int) model.Action { return choice{process: process}.of(kind) }
 
 // sending appends the action once for each way to make room for the message that
-// it sends, among flying ones of which there may be room; itself says that the
+// it sends, among inTransit ones of which there may be room; itself says that the
 // new message may be the one that is lost.
 func (c choice) sending(dst []model.Action, kind uint8, inTransit, room int, itself bool) []model.Action {
 	if inTransit < room {

@@ -22,7 +22,7 @@ type edge struct {
 	allotment escrow.Allotment // of the record's holder in the newest window
 	known     bool             // the ledger has one for that holder
 
-	link[request, answer] // requests by incarnation and number, answers in order of their fields
+	link[request, responseMessage] // requests by incarnation and number, answers in order of their fields
 }
 
 // A lease is an escrow.Lease as plain values, which wake brings to life. Readings
@@ -41,8 +41,8 @@ type request struct {
 	more escrow.Credits // Increments: by how much the grant is to grow
 }
 
-// A response is what came of a request.
-type answer struct {
+// A responseMessage is what came of a request.
+type responseMessage struct {
 	refused bool // the session is not current
 	session escrow.HolderID
 	window  clock.Millis // its start
@@ -141,7 +141,7 @@ func (r *leases) receive(i int, c choice) error {
 	return r.checkHolding(e)
 }
 
-// checkHolding reports whether an edge accepts to have been granted more than
+// checkHolding reports whether an edge assumes that it was granted more than
 // it was.
 func (r *leases) checkHolding(e *edge) error {
 	if r.w.Rule == ForgetUsed || e.Session != e.record.holder || !r.open || e.lease.Window.Start != r.window.Start {

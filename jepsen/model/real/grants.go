@@ -38,7 +38,7 @@ func (r *leases) commit(e *entry, c choice) error {
 	listens := r.leader >= 0 && q.Incarnation == x.Incarnation
 	if res.Err != nil {
 		if listens {
-			x.reply(answer{refused: true}, c)
+			x.reply(responseMessage{refused: true}, c)
 		}
 		if errors.Is(res.Err, fsm.ErrSession) || errors.Is(res.Err, fsm.ErrReplaced) {
 			return nil
@@ -72,7 +72,7 @@ func (r *leases) commit(e *entry, c choice) error {
 		back, ttl = false, a.Window.TTL(r.now, r.w.MaxLeaseTTL)
 	}
 	if listens {
-		x.reply(answer{
+		x.reply(responseMessage{
 			session: x.record.holder,
 			window:  a.Window.Start,
 			granted: granted,

@@ -122,7 +122,7 @@ func (r *leases) formClient(f *form, i int) {
 		*l = lease{}
 	}
 	list(f, &e.requests, (*request).form)
-	list(f, &e.answers, (*answer).form)
+	list(f, &e.answers, (*responseMessage).form)
 	for k := range r.pending {
 		mine := r.pending[k].what == aCall && r.requests[k].edge == i
 		f.bits(&mine)
@@ -149,7 +149,7 @@ func (q *request) form(f *form) {
 	}
 }
 
-func (a *answer) form(f *form) {
+func (a *responseMessage) form(f *form) {
 	f.bits(&a.refused, &a.back)
 	num(f, &a.session)
 	num(f, &a.until)

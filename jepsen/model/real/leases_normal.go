@@ -45,7 +45,7 @@ func (r *leases) dropDead(e *edge) {
 			a.until = 0
 		}
 	}
-	e.answers = slices.DeleteFunc(e.answers, func(a answer) bool {
+	e.answers = slices.DeleteFunc(e.answers, func(a responseMessage) bool {
 		switch {
 		case a.refused, a.back:
 			return false
@@ -133,7 +133,7 @@ func compareRequests(a, b request) int {
 	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Seq, b.Seq))
 }
 
-func compareAnswers(a, b answer) int {
+func compareAnswers(a, b responseMessage) int {
 	return cmp.Or(
 		cmp.Compare(order(a.refused), order(b.refused)), cmp.Compare(order(a.back), order(b.back)), cmp.Compare(a.session, b.session),
 		cmp.Compare(a.window, b.window), cmp.Compare(a.granted, b.granted), cmp.Compare(a.until, b.until), cmp.Compare(a.ttl, b.ttl),

@@ -41,7 +41,7 @@ type tokens struct {
 	most            int // highest limit under which something was asked for
 	end             clock.Millis
 
-	answer fsm.ReplyImage // what is remembered, once it is. No part of the state
+	responseMessage fsm.ReplyImage // what is remembered, once it is. No part of the state
 }
 
 var debitID = fsm.IdempotencyKey{1}
@@ -183,10 +183,10 @@ func (r *tokens) show(img *fsm.Image) {
 	img.Replies = sized(img.Replies, 1)
 	img.Replies[0] = fsm.ReplyImage{ID: debitID}
 	if r.remembered {
-		if !r.answer.Exists {
-			r.answer = r.w.firstAnswer()
+		if !r.responseMessage.Exists {
+			r.responseMessage = r.w.firstAnswer()
 		}
-		img.Replies[0] = r.answer
+		img.Replies[0] = r.responseMessage
 		img.Replies[0].End = r.now + fsm.IdempotencyTTL
 		img.Index = 1
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Sharing: strict checks, reserves and the lease of an edge draw on one budget. The
-// first client is the edge, the others reserve; who checks does not matter.
+// Sharing: strict checks, Fleet leases and the lease of an edge draw on one budget. The
+// first client is the edge, the others take Fleet leases; who checks does not matter.
 var sharing = engine{
 	name:  "units",
 	kinds: []kind{{"check", "check 1"}},
@@ -27,7 +27,7 @@ const check = firstOwn
 type units struct {
 	plain
 	ledger
-	taken, given escrow.Credits // by checks, and by reserves
+	taken, given escrow.Credits // by checks, and by Fleet leases
 	clients      []unitClient
 
 	previous ledger // before the newest entry. No part of the state
@@ -104,7 +104,7 @@ func (a *unitAnswer) form(f *form) {
 	num(f, &a.until)
 }
 
-// actions: one that has credits of a reserve spends these first. Anything may be
+// actions: one that has credits of a Fleet lease spends these first. Anything may be
 // checked at any time.
 func (r *units) actions(dst []model.Action) []model.Action {
 	for i := range r.clients {
@@ -333,7 +333,7 @@ func (r *units) take(img *fsm.Image) error {
 	return nil
 }
 
-// normalise: credits of a reserve are of no use without trust in them. An edge goes
+// normalise: credits of a Fleet lease are of no use without trust in them. An edge goes
 // on to report what it used. Answers that bring no credits and no time that the
 // client does not have change nothing whenever they arrive, and when a request was
 // sent does not matter once nobody listens.
@@ -399,7 +399,7 @@ func (r *units) describeClient(b *strings.Builder, i int) {
 	}
 }
 
-// Rules of checks and reserves.
+// Rules of checks and Fleet leases.
 const (
 	// FreeChecks: strict checks are counted by themselves, not against leases.
 	FreeChecks Rule = "check-uncounted"

@@ -16,11 +16,11 @@ type edge struct {
 	GrantedIn int64 // generation of the cluster that granted what it holds
 	Held      escrow.Holding
 	Until     int64    // real time at which the lease ends
-	Last      identity // who it was, while it has last totals to tell
+	Last      identity // who it was, while it has last totals to report
 	Used      int64    // these totals
 	Window    int64
 	Request   request
-	Answer    answer
+	Answer    responseMessage
 }
 
 // An identity is an escrow.Holder of the one cluster, as plain values.
@@ -47,8 +47,8 @@ type request struct {
 	Sent int64
 }
 
-// A response is what came of a request.
-type answer struct {
+// A responseMessage is what came of a request.
+type responseMessage struct {
 	identity
 	escrow.LeaseResponse
 	Report escrow.Report // that it answers
@@ -64,7 +64,7 @@ func (e *edge) lease() *escrow.Lease {
 
 func (e *edge) store(l *escrow.Lease, until int64) { e.Held, e.Until = l.Holding(), until }
 
-// wants reports whether the edge has something to ask or to tell, and does not wait for an
+// wants reports whether the edge has something to ask or to report, and does not wait for an
 // answer. It gives up waiting when time has passed. The second edge comes after the recovery:
 // before it, it would do nothing that the first does not.
 func (e *edge) wants(s *state) bool {
@@ -112,7 +112,7 @@ func (s *state) serve(i int, by *owner) error {
 	if q.identity == e.Last && int64(s.clock()) < by.Since {
 		s.Unreported[i], s.Reported[i] = 0, true
 	}
-	a := answer{identity: q.identity, Report: q.Report, Sent: q.Sent}
+	a := responseMessage{identity: q.identity, Report: q.Report, Sent: q.Sent}
 	if other, ok := errors.AsType[*fsm.GenerationError](res.Err); ok {
 		a.Other, a.Learns = int64(other.Current), other.Learns
 	} else if res.Err != nil {
@@ -138,7 +138,7 @@ func (s *state) serve(i int, by *owner) error {
 func (s *state) receive(i int) {
 	e := &s.Edges[i]
 	a := e.Answer
-	e.Answer = answer{}
+	e.Answer = responseMessage{}
 	e.Knew = max(e.Knew, a.Generation, a.Other)
 	h := e.holder()
 	switch {
@@ -159,7 +159,7 @@ func (s *state) receive(i int) {
 }
 
 // news has an edge learn that the cluster has another generation.
-func (s *state) news(i int, a *answer) {
+func (s *state) news(i int, a *responseMessage) {
 	e := &s.Edges[i]
 	h := e.holder()
 	if e.Last.Incarnation != 0 && a.Incarnation == e.Last.Incarnation && a.identity.Seq == e.Last.Seq && a.Other == e.Generation {

@@ -54,7 +54,7 @@ type handoffNode struct {
 	reported int // inflight as the coordinator knows it
 }
 
-// share returns how many slots the node accepts it may use.
+// share returns how many slots the node assumes it may use.
 func (n *handoffNode) share() int {
 	if n.applied == 0 {
 		return 0

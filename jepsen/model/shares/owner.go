@@ -78,7 +78,7 @@ func (o *owner) serve(w *World, now clock.Millis, to []edge, i int, r report, tt
 	return err
 }
 
-// forgetful returns a concurrency limit that does not know which shares may still arrive.
+// forgetful returns a share.Pool that does not know which shares may still arrive.
 func forgetful(w *World, c *share.Pool, t *share.Env) share.Pool {
 	all := c.Members()
 	for k := range all {
@@ -116,7 +116,7 @@ func (s *state) remake() error {
 	})
 }
 
-// restore restores the owner from an older state. Holders of before are not known any more,
+// restore recovers the owner from an older state. Holders of before are not known any more,
 // unless that rule is broken.
 func (s *state) restore() error {
 	return s.decide(func(c *share.Pool, t *share.Env) {

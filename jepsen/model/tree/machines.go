@@ -23,12 +23,12 @@ type machines struct {
 
 // A machine is one state of a cluster, with what others may read of it.
 type machine struct {
-	packed   fsm.Packed
-	now      clock.Millis
-	policy   policy.Policy
-	version  uint64
-	escrow   fsm.EscrowState
-	ack      region.MinimumAck
+	packed        fsm.Packed
+	now           clock.Millis
+	policy        policy.Policy
+	version       uint64
+	escrow        fsm.EscrowState
+	ack           region.MinimumAck
 	parentRequest federation.Request // without asks, of term 0
 }
 
@@ -60,10 +60,10 @@ func (ms *machines) change(p fsm.Packed, f func(*fsm.Machine)) ref {
 
 func (ms *machines) save(m *fsm.Machine) ref {
 	x := &machine{
-		packed:   m.Pack(),
-		now:      m.Now(),
-		escrow:   m.Escrow(thePolicy, theKey),
-		ack:      m.MinimumAck(thePolicy),
+		packed:        m.Pack(),
+		now:           m.Now(),
+		escrow:        m.Escrow(thePolicy, theKey),
+		ack:           m.MinimumAck(thePolicy),
 		parentRequest: *federation.NewRequest(m.ClusterID(), m, 0, 0, 0),
 	}
 	var all []fsm.PolicyStatus

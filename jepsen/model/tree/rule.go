@@ -16,22 +16,22 @@ type Rule string
 // The shortcuts.
 const (
 	Intact          Rule = ""
-	OwnSweep        Rule = "own-sweep"        // a region forgets a window by its own clock
-	RootClockSweep  Rule = "root-clock-sweep"      // or when the root's clock has passed its end, although that has stepped
-	FromReceipt     Rule = "sample-late"      // it reads its clock when the response comes
-	KeepsSample     Rule = "sample-kept"      // a new leader goes on with the anchor
-	TermLate        Rule = "term-late"        // the term is that of proposing, not of sending
-	BestSample      Rule = "best-sample"      // of two anchors the one counts that gives later deadlines
-	ReportsFirst    Rule = "report-first"     // a return is reported before it is in the log
-	ForgetsReturned Rule = "forget-returned"  // an escrow is forgotten when all of it was returned
-	NoMaxTTL        Rule = "no-max-ttl"       // credits are leased until the window ends, beyond the maximum lease TTL
-	MinimumAtOnce   Rule = "minimum-at-once"  // a region uses a new minimum in the present window
-	TakenAtOnce     Rule = "minimum-unacked"  // the root takes a minimum back before the region knows
-	AckWithoutStart Rule = "ack-no-start"     // an acknowledgement does not say which windows the region has opened
-	SameHolder      Rule = "same-holder"      // a restored region goes on as who it was
-	MinimumAgain    Rule = "minimum-again"    // a region follows the root back into a window that it has left
+	OwnSweep        Rule = "own-sweep"         // a region forgets a window by its own clock
+	RootClockSweep  Rule = "root-clock-sweep"  // or when the root's clock has passed its end, although that has stepped
+	FromReceipt     Rule = "sample-late"       // it reads its clock when the response comes
+	KeepsSample     Rule = "sample-kept"       // a new leader goes on with the clock sample
+	TermLate        Rule = "term-late"         // the term is that of proposing, not of sending
+	BestSample      Rule = "best-sample"       // of two clock samples the one counts that gives later deadlines
+	ReportsFirst    Rule = "report-first"      // a return is reported before it is in the log
+	ForgetsReturned Rule = "forget-returned"   // an escrow is forgotten when all of it was returned
+	NoMaxTTL        Rule = "no-max-ttl"        // credits are leased until the window ends, beyond the maximum lease TTL
+	MinimumAtOnce   Rule = "minimum-at-once"   // a region uses a new minimum in the present window
+	TakenAtOnce     Rule = "minimum-unacked"   // the root takes a minimum back before the region knows
+	AckWithoutStart Rule = "ack-no-start"      // an acknowledgement does not say which windows the region has opened
+	SameHolder      Rule = "same-holder"       // a restored region goes on as who it was
+	MinimumAgain    Rule = "minimum-again"     // a region follows the root back into a window that it has left
 	MaxTTLPerLevel  Rule = "max-ttl-per-level" // each level counts the maximum lease TTL from its own response
-	AnyVersion      Rule = "any-version"      // an anchor renews escrows although the root's policies have changed
+	AnyVersion      Rule = "any-version"       // a clock sample renews escrows although the root's policies have changed
 )
 
 func (r Rule) breakRequest(q *federation.Request, m *machine) {

@@ -77,14 +77,14 @@ var kinds = []kind{
 }
 
 // mail returns the kind that delivers a request or its response. They stay under way, to come again.
-func mail(name, text string, slot int, answer bool) kind {
-	if answer {
+func mail(name, text string, slot int, responseMessage bool) kind {
+	if responseMessage {
 		return kind{name, text, nil, func(s *State, i int) bool {
-			return s.Clusters[i].Mail[slot].Answer != 0
+			return s.Clusters[i].Mail[slot].Response != 0
 		}, func(s *State, i int) { s.receive(i, slot) }}
 	}
 	return kind{name, text, nil, func(s *State, i int) bool {
-		return s.Clusters[i].Mail[slot].Question != 0
+		return s.Clusters[i].Mail[slot].Request != 0
 	}, func(s *State, i int) { s.serve(i, slot) }}
 }
 
@@ -181,7 +181,7 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 	c, m := &s.Clusters[i], s.at(i)
 	q := m.parentRequest
 	q.Term, q.SentAt, q.Acks = uint64(c.Term), clock.Millis(c.Clock), []region.MinimumAck{m.ack}
-	if last := c.Mail[0].Question; last != 0 {
+	if last := c.Mail[0].Request; last != 0 {
 		q.Seq = max(q.Seq, get[*federation.Request](&s.w.machines, last).Seq+1)
 	}
 	if a := m.escrow.Report(); about {
@@ -191,7 +191,7 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 	}
 	s.w.Rule.breakRequest(&q, m)
 	c.Mail[1] = c.Mail[0]
-	c.Mail[0].Question, c.Mail[0].Answer = s.w.machines.keep(c.entry(&q.RegionExchange), &q), 0
+	c.Mail[0].Request, c.Mail[0].Response = s.w.machines.keep(c.entry(&q.RegionExchange), &q), 0
 	if !s.w.Slow {
 		s.deliver(i)
 	}
@@ -199,24 +199,24 @@ func (s *State) ask(i int, about bool, need escrow.Credits) {
 
 // deliver carries the newest request and its response, unless that was done.
 func (s *State) deliver(i int) {
-	if c := &s.Clusters[i]; c.Mail[0].Question != 0 {
+	if c := &s.Clusters[i]; c.Mail[0].Request != 0 {
 		s.serve(i, 0)
 		s.receive(i, 0)
 		clear(c.Mail[:])
 	}
 }
 
-// A response is a Link, or why there is none.
-type answer struct {
+// A responseMessage is a Link, or why there is none.
+type responseMessage struct {
 	link *fsm.ParentReply
 	err  error
 }
 
 func (s *State) serve(i, slot int) {
 	ms, mail, parent := &s.w.machines, &s.Clusters[i].Mail[slot], s.w.parentOf(i)
-	q := get[*federation.Request](ms, mail.Question)
+	q := get[*federation.Request](ms, mail.Request)
 	r := s.commit(parent, &q.RegionExchange)
-	a := answer{err: r.Err}
+	a := responseMessage{err: r.Err}
 	if a.err == nil {
 		a.link, a.err = q.ValidateReply(escrow.Holder{
 			Owner:       names[parent],
@@ -230,16 +230,16 @@ func (s *State) serve(i, slot int) {
 		}
 	}
 	if a.err != nil {
-		mail.Answer = ms.keep([]byte(a.err.Error()), a)
+		mail.Response = ms.keep([]byte(a.err.Error()), a)
 	} else {
-		mail.Answer = ms.keep(fsm.Encode(a.link), a)
+		mail.Response = ms.keep(fsm.Encode(a.link), a)
 	}
 }
 
 func (s *State) receive(i, slot int) {
 	mail := &s.Clusters[i].Mail[slot]
-	a, q := get[answer](&s.w.machines, mail.Answer), get[*federation.Request](&s.w.machines, mail.Question)
-	mail.Answer = 0
+	a, q := get[responseMessage](&s.w.machines, mail.Response), get[*federation.Request](&s.w.machines, mail.Request)
+	mail.Response = 0
 	if a.err != nil {
 		if g, ok := errors.AsType[*fsm.GenerationError](a.err); q.Incarnation != s.at(i).parentRequest.Incarnation {
 			return

@@ -97,8 +97,8 @@ type facts struct {
 
 type cluster struct {
 	Machine, Backup ref
-	Mail            [2]struct{ Question, Answer ref } // the newest request, and the one before
-	Clock, Term     int16                             // of its leader
+	Mail            [2]struct{ Request, Response ref } // the newest request, and the one before
+	Clock, Term     int16                              // of its leader
 	Edge            edge
 }
 

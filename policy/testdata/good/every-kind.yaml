@@ -61,7 +61,7 @@ limiters:
       strandPenalty: 10
   global:   { strategy: fixedWindow, limit: 10000, period: 1m, federated: {} }
   global-2: { strategy: slidingWindow, limit: 10000, windowMs: 60000, federated: { region: eu, batch: 64, prefix: "tk:fed:global" } }
-  global-3: { strategy: quota, limit: 10000, resetCadence: fixed, periodMs: 60000, federated: { batch: 1, reserve: 0.25 } }
+  global-3: { strategy: quota, limit: 10000, resetCadence: fixed, periodMs: 60000, federated: { batch: 1, regionMinimum: 0.25 } }
   tokens:   { tokenBudget: { budget: 100000, windowMs: 60000 } }
   fleet:    { fleetBudget: { budget: 100000, windowMs: 60000, maxKeys: 100, prefix: x } }
   slots:    { concurrency: {} }

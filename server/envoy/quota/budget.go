@@ -41,11 +41,11 @@ func budgetOf(id *envoyv1.BucketId) budgetID {
 func checkAssignable(p *policy.Policy) error {
 	switch {
 	case p == nil:
-		return errors.New("its entry policy names none that exists")
+		return errors.New(`the "policy" entry of the bucket ID does not name an existing policy`)
 	case !p.UsesLedger() || !p.Serves(policy.Lease):
-		return errors.New("the policy has no credits to lease: take fixedWindow or quota, or RLS")
+		return errors.New("the policy has no credits to lease: use a fixedWindow or quota policy, or use RLS")
 	case windowLength(p) < 2*time.Second:
-		return errors.New("the policy's windows are shorter than 2 s: take RLS")
+		return errors.New("the policy's windows are shorter than 2 s: use RLS")
 	}
 	return nil
 }

@@ -39,7 +39,8 @@ func TestScarceCreditsGoByDemand(t *testing.T) {
 	})
 }
 
-// An Envoy that allows while it has no assignment is charged for that, and is told to deny when nothing is left.
+// Requests that an Envoy allows without an assignment are charged to the budget, and the Envoy is
+// assigned a denial when the budget is exhausted.
 func TestRequestsWithoutTokens(t *testing.T) {
 	inWorld(t, 100, time.Hour, func(t *testing.T, w *world) {
 		open := func(e *fakeEnvoy) { e.open, e.node = true, 0 }
@@ -81,7 +82,7 @@ func TestPoliciesChange(t *testing.T) {
 	})
 }
 
-func TestUnfitPolicies(t *testing.T) {
+func TestUnassignablePolicies(t *testing.T) {
 	inWorld(t, 100, time.Second, func(t *testing.T, w *world) {
 		w.change("limiters:\n  smooth: { strategy: gcra, limit: 9, period: 1m }\n  forbidden: { strategy: fixedWindow, limit: 9, " +
 			"period: 1m }")
@@ -96,7 +97,8 @@ func TestUnfitPolicies(t *testing.T) {
 	})
 }
 
-// An idle bucket has tokens for a burst, loses little of a daily quota, is abandoned, and comes back.
+// An idle bucket has enough tokens for a burst and wastes little of a daily quota. It is eventually
+// abandoned, and works again when requests resume.
 func TestIdleBucket(t *testing.T) {
 	inWorld(t, 1000, 24*time.Hour, func(t *testing.T, w *world) {
 		e, counts := w.envoy(1), &w.nodes[0].Counts
@@ -129,7 +131,8 @@ func TestDrainLastsUntilTheNextReport(t *testing.T) {
 	}
 }
 
-// Nothing is settled in short windows, so both nodes together must not assign much more than is needed.
+// Tokens are not settled in short windows, so the old and the new node together must not assign
+// many more tokens than are needed.
 func TestDrainInAShortWindow(t *testing.T) {
 	for phase := 300 * time.Millisecond; phase < reportInterval; phase += 500 * time.Millisecond {
 		inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {
@@ -144,7 +147,8 @@ func TestDrainInAShortWindow(t *testing.T) {
 	}
 }
 
-// A new node does not take away the last tokens of a window, which an Envoy has from the one before.
+// When an Envoy moves to another node, that node does not take away the window's last tokens, which
+// the previous node assigned.
 func TestTokensOutliveTheirStream(t *testing.T) {
 	inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {
 		w.run(2 * time.Second)
@@ -157,8 +161,9 @@ func TestTokensOutliveTheirStream(t *testing.T) {
 	})
 }
 
-// Slow answers cost their own time at the turn of a window, and not its whole last second.
-func TestFarCluster(t *testing.T) {
+// A slow cluster costs only its round-trip time at the end of a window, not the window's whole last
+// second.
+func TestSlowCluster(t *testing.T) {
 	inWorld(t, 2000, 10*time.Second, func(t *testing.T, w *world) {
 		w.cluster.SetLatency(75 * time.Millisecond)
 		w.envoy(100)
@@ -167,7 +172,8 @@ func TestFarCluster(t *testing.T) {
 	})
 }
 
-// Reports that were held up and come together say nothing about an assignment that was sent just before.
+// Usage reports that were delayed and arrive in a burst do not prove that Envoy applied an
+// assignment that was sent just before.
 func TestBurstOfReportsProvesNothing(t *testing.T) {
 	a := account{live: []assignment{{tokens: 10, firstReportAt: never}}}
 	a.recordAssignment(nil, 0, 20*time.Second)
@@ -222,7 +228,8 @@ func TestManyBuckets(t *testing.T) {
 	})
 }
 
-// Reports are read when they come, also while the stream waits for the cluster. Settling goes by that instant.
+// Usage reports are read as they arrive, even while the stream waits for the cluster, because
+// settlement depends on their arrival times.
 func TestReportsNeverWait(t *testing.T) {
 	inWorld(t, 80, time.Minute, func(t *testing.T, w *world) {
 		w.cluster.SetLatency(100 * time.Millisecond)

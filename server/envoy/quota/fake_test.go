@@ -9,21 +9,22 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
-// A fakeEnvoy does what Envoy 1.40 does with one bucket, also where that is not what its protocol says. The
-// lock of its world guards it. Requests are made up whenever something happens, for the time since.
+// A fakeEnvoy models how Envoy 1.40 handles one bucket, including its deviations from the RLQS
+// specification. It is guarded by world.mu. Whenever an event occurs, it generates the requests for
+// the time since the previous event.
 type fakeEnvoy struct {
 	*world
 	node  int
 	id    *envoyv1.BucketId
-	open  bool          // without an assignment it allows
-	delay time.Duration // of its messages, both ways
+	open  bool          // allow requests while there is no assignment
+	delay time.Duration // one-way delay of its messages
 	link  *link
 
 	random  *rand.Rand
-	rate    float64 // requests a second
+	rate    float64 // requests per second
 	request time.Time
 
-	exists          bool // the bucket
+	exists          bool // whether the bucket exists
 	ticking         bool
 	allowed, denied uint64
 	reported        time.Time
@@ -59,7 +60,7 @@ func (e *fakeEnvoy) advance() {
 			from := e.windowAt(e.sent)
 			from.spent++
 			if from != w && !e.late {
-				from.outlived++
+				from.spentLate++
 			}
 		case assigned || !e.open:
 			e.denied++
@@ -71,7 +72,7 @@ func (e *fakeEnvoy) advance() {
 	}
 }
 
-// tick reports every five seconds. Only then is a stream opened again.
+// tick sends a usage report every five seconds. A broken stream is reopened only at a tick.
 func (e *fakeEnvoy) tick() {
 	e.ticking = true
 	if e.link == nil || e.link.ctx.Err() != nil {
@@ -111,7 +112,7 @@ func (e *fakeEnvoy) apply(a *envoyv1.Action, sent time.Time) {
 		e.t.Errorf("a strategy that does not limit: %v", q)
 	case b == nil:
 		e.tokens = 0
-	case e.size > 0 && time.Now().Before(e.expires): // as full as the one before
+	case e.size > 0 && time.Now().Before(e.expires): // A new token bucket inherits the fill level of the old one.
 		e.tokens = uint32(uint64(b.MaxTokens) * uint64(e.tokens) / uint64(e.size))
 	default:
 		e.tokens = b.MaxTokens
@@ -121,13 +122,14 @@ func (e *fakeEnvoy) apply(a *envoyv1.Action, sent time.Time) {
 	e.sent, e.late = sent, time.Since(sent) > DefaultConfig().DeliveryDelay
 }
 
-// A link is a stream. It keeps the order of messages, and loses those that are under way when it is cut.
+// A link is a fake RLQS stream. It preserves the order of messages, and loses the messages in
+// flight when it is cut.
 type link struct {
 	envoy    *fakeEnvoy
 	ctx      context.Context
 	cut      context.CancelFunc
 	reports  chan *envoyv1.UsageReports
-	up, down time.Time // when the newest message arrives
+	up, down time.Time // when the latest message in each direction arrives
 }
 
 func (l *link) carry(newest *time.Time, arrive func()) {

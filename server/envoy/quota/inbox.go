@@ -37,7 +37,7 @@ const (
 	usageBytes = 512
 )
 
-var errInboxFull = errors.New("reports come faster than this node can handle them")
+var errInboxFull = errors.New("usage reports arrive faster than this node can handle them")
 
 // receive adds the usage reports from conn to the inbox until the stream ends.
 func (in *inbox) receive(conn Conn, now func() instant) {

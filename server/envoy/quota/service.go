@@ -101,7 +101,7 @@ const maxStreams = 16_384
 // New returns a Service that has no policies yet. The caller must call Close when it is done.
 func New(cfg Config) (*Service, error) {
 	if cfg.DeliveryDelay < 0 || cfg.DeliveryDelay > MaxDeliveryDelay {
-		return nil, fmt.Errorf("handover: got %v, want 0 to %v", cfg.DeliveryDelay, MaxDeliveryDelay)
+		return nil, fmt.Errorf("DeliveryDelay: got %v, want 0 to %v", cfg.DeliveryDelay, MaxDeliveryDelay)
 	}
 	cfg.Edge = private.Edge.WithExchange(cfg.Edge, cfg.Exchange)
 	s := &Service{

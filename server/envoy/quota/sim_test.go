@@ -19,7 +19,7 @@ var (
 	seeds = flag.Int("seeds", 30, "runs of TestFaults")
 )
 
-// G7 holds while messages are late and lost, and streams, Envoys, nodes and leaders end.
+// G7 holds when messages are delayed or lost, and when streams, Envoys, nodes and leaders fail.
 func TestFaults(t *testing.T) {
 	for seed := range testenv.Seeds(*seeds) {
 		length := []time.Duration{3 * time.Second, 10 * time.Second, time.Minute}[seed%3]
@@ -31,7 +31,7 @@ func TestFaults(t *testing.T) {
 					w.envoy(100 * r.Float64())
 					w.run(time.Duration(r.Int64N(2e9)))
 				}
-				kinds := 3 + 5*r.IntN(2) // in some runs nothing is lost, so that a mistake shows in the sum
+				kinds := 3 + 5*r.IntN(2) // Some runs lose no tokens, so that lost tokens cannot hide an overshoot.
 				for time.Since(w.begin) < 5*time.Minute {
 					w.fault(r, r.IntN(kinds))
 					w.run(time.Duration(r.Int64N(6e9)))
@@ -48,7 +48,7 @@ func (w *world) fault(r *rand.Rand, kind int) {
 	e := w.envoys[r.IntN(len(w.envoys))]
 	longest := 12 * time.Second
 	if w.length >= 30*time.Second {
-		longest = 2 * time.Second // then TCP ends the stream
+		longest = 2 * time.Second // TCP would end the stream after a longer delay.
 	}
 	switch kind {
 	case 0:
@@ -63,7 +63,7 @@ func (w *world) fault(r *rand.Rand, kind int) {
 		w.restart(e.node)
 	case 6:
 		w.cluster.LoseLeader(time.Duration(r.Int64N(3e9)))
-	case 7: // the Envoy starts again
+	case 7: // The Envoy restarts.
 		w.do(func() {
 			e.advance()
 			e.link.cut()
@@ -90,7 +90,8 @@ func TestMutants(t *testing.T) {
 	}
 }
 
-// How much is admitted of what could be, with requests at random instants. docs/envoy.md has these numbers.
+// TestUse measures the admitted requests as a percentage of those that could have been admitted,
+// with random arrival times. docs/envoy.md quotes the results.
 func TestUse(t *testing.T) {
 	const s = time.Second
 	two, ten := []float64{300, 100}, []float64{140, 70, 45, 35, 28, 22, 18, 16, 14, 12}
@@ -99,7 +100,7 @@ func TestUse(t *testing.T) {
 		limit  int
 		length time.Duration
 		rates  []float64
-		swap   time.Duration // how often the rates change places
+		swap   time.Duration // how often the two Envoys swap their rates
 		want   float64
 	}{
 		{"twice the limit", 2000, 10 * s, two, 0, 99.5},

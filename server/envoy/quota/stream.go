@@ -222,7 +222,7 @@ func (st *stream) applyUsage(u *envoyv1.Usage, now instant) (kept bool) {
 // the node refuses to track the bucket.
 func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now instant) *bucket {
 	if len(id.GetBucket()) == 0 || tooLarge(id) {
-		st.warnUnassigned("", errors.New("its id is empty or too long"))
+		st.warnUnassigned("", errors.New("the bucket ID is empty or too long"))
 		return nil
 	}
 	name := entriesOf(id).String()
@@ -240,7 +240,7 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 		st.warnUnassigned(string(id.Bucket["policy"]), errors.New("this Envoy may not use the policy"))
 		return nil
 	case st.Counts.Buckets.Load() >= int64(st.cfg.Edge.MaxKeys), len(st.buckets) >= st.cfg.Edge.MaxKeys/2:
-		st.warnUnassigned("", errors.New("there are too many buckets: take RLS for limits with many keys"))
+		st.warnUnassigned("", errors.New("there are too many buckets: use RLS for limits with many keys"))
 		return nil
 	}
 	b = &bucket{
@@ -281,6 +281,6 @@ func (st *stream) resolvePolicy(b *bucket) {
 
 func (st *stream) warnUnassigned(policy string, why error) {
 	st.unassignedLog.Do(func() {
-		st.cfg.Edge.Logger.Warn("a bucket of an Envoy gets no assignment", "policy", policy, "err", why)
+		st.cfg.Edge.Logger.Warn("cannot assign tokens to an Envoy bucket", "policy", policy, "err", why)
 	})
 }

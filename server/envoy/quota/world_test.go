@@ -15,16 +15,16 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A world has three nodes, and Envoys that share one budget, on virtual time.
+// A world simulates three nodes and several Envoys that share one budget, on virtual time.
 type world struct {
 	t       *testing.T
 	cluster *fakecluster.Cluster
-	begin   time.Time // of a window
+	begin   time.Time // the start of a window
 	limit   int
 	length  time.Duration
 	seed    uint64
 
-	mu       sync.Mutex // guards the rest, and the Envoys
+	mu       sync.Mutex // guards the fields below and the Envoys
 	nodes    [3]*node
 	envoys   []*fakeEnvoy
 	windows  map[int]*tally
@@ -32,11 +32,11 @@ type world struct {
 	over     bool
 }
 
-// A tally is of one window.
+// A tally holds the counts of one window.
 type tally struct {
-	offered, admitted int // requests in it
-	assigned, spent   int // tokens that were sent in it
-	outlived          int // of those, spent after it although they came in time
+	offered, admitted int // requests in the window
+	assigned, spent   int // tokens that were sent in the window
+	spentLate         int // tokens that arrived in time and were spent after the window
 }
 
 type node struct {
@@ -75,7 +75,7 @@ func (w *world) end() {
 		if x.spent > w.limit || x.assigned > w.limit && w.length < 30*time.Second {
 			w.t.Errorf("G7 volume: window %d: %+v under a limit of %d", i, *x, w.limit)
 		}
-		if x.outlived > 0 {
+		if x.spentLate > 0 {
 			w.t.Errorf("G7 time: window %d: %+v", i, *x)
 		}
 	}
@@ -91,7 +91,7 @@ func (w *world) do(f func()) {
 
 func (w *world) after(d time.Duration, f func()) { time.AfterFunc(d, func() { w.do(f) }) }
 
-// run lets time pass, and returns how many requests were admitted in it.
+// run advances the clock and returns how many requests were admitted in that time.
 func (w *world) run(d time.Duration) int {
 	admitted := func() (n int) {
 		w.do(func() {
@@ -116,7 +116,8 @@ func (w *world) windowAt(t time.Time) *tally {
 	return w.windows[i]
 }
 
-// used returns which part was admitted of what could be, in per cent, in the windows from one on that are over.
+// used returns the admitted requests as a percentage of those that could have been admitted. It
+// covers the completed windows, starting at the given window.
 func (w *world) used(from int) float64 {
 	admitted, possible := 0, 0
 	w.do(func() {
@@ -186,7 +187,7 @@ func idOf(entries ...string) *envoyv1.BucketId {
 	return id
 }
 
-// envoy starts one at the next node.
+// envoy starts an Envoy that connects to the next node.
 func (w *world) envoy(rate float64, change ...func(*fakeEnvoy)) (e *fakeEnvoy) {
 	w.do(func() {
 		i := len(w.envoys)

@@ -34,7 +34,7 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.roles, "roles", o.roles, "`enforce or warn`: "+
 		"reject calls that the caller's role does not permit, or only record them; see tkcoord refused")
 	f.StringVar(&o.callersFile, "callers", "", "`file` that assigns roles to tokens, and to certificates without a role; see docs/security.md")
-	f.BoolVar(&o.plainGRPC, "tls-ends-before", false,
+	f.BoolVar(&o.plainGRPC, "tls-terminated-by-proxy", false,
 		"a proxy or mesh terminates TLS, so --grpc is plaintext; callers and nodes authenticate with tokens, see --callers")
 	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the gossip keys, each 16, 24 or 32 bytes in base64, "+
 		"one per line: the first is used to encrypt, and all are accepted. "+
@@ -54,7 +54,7 @@ func (o *accessOptions) validate(hasTLS bool) error {
 		errs = append(errs, fmt.Errorf("--roles: got %q, want enforce or warn", o.roles))
 	}
 	if o.plainGRPC && o.callersFile == "" {
-		errs = append(errs, errors.New("--tls-ends-before: without certificates callers need tokens: give --callers"))
+		errs = append(errs, errors.New("--tls-terminated-by-proxy: without certificates callers need tokens: give --callers"))
 	}
 	quiet := slog.New(slog.DiscardHandler)
 	if o.callersFile != "" {

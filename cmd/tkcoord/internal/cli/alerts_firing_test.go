@@ -38,9 +38,9 @@ limiters:
   jobs: {concurrency: {minLimit: 4, maxLimit: 4}}
 `
 
-// A Prometheus watches a cluster whose nodes are restarted one by one: every panel of the
-// dashboard has data, and no alert fires. Then one fault after the other is there, and each
-// alert fires for its own.
+// A real Prometheus scrapes a cluster whose nodes are restarted one by one. Every dashboard panel
+// must have data, and no alert may fire. Then faults are injected one after the other, and each
+// must trigger its alert.
 func TestWatched(t *testing.T) {
 	if !*long {
 		t.Skip("takes about a minute: run with -long")
@@ -51,7 +51,7 @@ func TestWatched(t *testing.T) {
 	var at []string
 	for _, n := range c.nodes {
 		faults[n] = faulthook.NewFile(filepath.Join(c.dir, n.name+".faults"))
-		n.args = append(n.args, "--fault-file", faults[n].Path()) // from the restart on
+		n.args = append(n.args, "--fault-file", faults[n].Path()) // takes effect at the restart
 		at = append(at, n.at["http"])
 	}
 	admin := newAdmins(t, c)
@@ -78,7 +78,7 @@ func TestWatched(t *testing.T) {
 	}
 
 	a, b := c.nodes[0], c.nodes[1]
-	// Two of three clocks are late: then so is their median.
+	// Two of the three clocks are late, so their median is late too.
 	change(t, faults[a], func(f *faulthook.Faults) { f.WallOffsetMS = -10_000 })
 	change(t, faults[b], func(f *faulthook.Faults) { f.WallOffsetMS, f.StoreDelayMS = -10_000, 150 })
 	r := ca.Request{Dir: c.dir, Cluster: "e2e", Name: "c", Validity: time.Hour}
@@ -86,12 +86,12 @@ func TestWatched(t *testing.T) {
 		t.Fatal(err)
 	}
 	lie(t, c)
-	saveSnapshot(t, admin.clients["c"]) // and then nobody does
+	saveSnapshot(t, admin.clients["c"]) // the only backup, which then ages
 	overstep(t, c)
 	denyList := filepath.Join(c.dir, pki.DenyListFile)
 	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
-	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateEnds", "TkcoordLimitExceeded",
-		"TkcoordBackupOld", "TkcoordRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
+	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateExpiring", "TkcoordLimitExceeded",
+		"TkcoordBackupOld", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
 		"TkcoordDenyListInvalid")
 	replaceFile(t, denyList) // empty, so that nodes can start again
 	for _, f := range faults {
@@ -101,7 +101,7 @@ func TestWatched(t *testing.T) {
 	var dead *child
 	for range 4 { // the last one stays dead
 		if dead != nil {
-			dead.args = append(dead.args, "--parent", "127.0.0.1:1") // where nobody answers
+			dead.args = append(dead.args, "--parent", "127.0.0.1:1") // an unreachable parent
 			dead.start()
 			c.waitReady(t)
 		}
@@ -114,21 +114,21 @@ func TestWatched(t *testing.T) {
 	work, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { admin.swap(work) })
-	w.expect("TkcoordLeaderChanges", "TkcoordParentAway")
+	w.expect("TkcoordLeaderChanges", "TkcoordParentUnreachable")
 	stop()
 	running.Wait()
 	w.expect("TkcoordVoterMissing")
 
-	dead.start() // NB: it may need longer to be ready than an alert waits here
+	dead.start() // NB: the node may take longer to become ready than the shortened alerts wait.
 	tkcoord(t, "member", "remove", dead.name, "--yes", "--addr", strings.Join(c.addresses(), ","),
 		"--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key).wants(t, exitDone, "")
-	for _, n := range c.nodes { // of two that are left
+	for _, n := range c.nodes { // two nodes are left
 		if n != dead {
 			n.kill()
 			break
 		}
 	}
-	w.expect("TkcoordNotReady", "TkcoordNotDeciding", "TkcoordNoLeader", "TkcoordUndecided", "TkcoordEdgeAway")
+	w.expect("TkcoordNotReady", "TkcoordNotDeciding", "TkcoordNoLeader", "TkcoordUndecided", "TkcoordEdgeDisconnected")
 	for _, a := range readAlerts(t) {
 		if !slices.Contains(w.fired(), a.Alert) {
 			t.Errorf("no fault makes %s fire", a.Alert)
@@ -136,8 +136,8 @@ func TestWatched(t *testing.T) {
 	}
 }
 
-// expect waits until some alerts fire. They must not have fired before the end of the last
-// call: since then there are the faults that they are for.
+// expect waits until the named alerts fire. They must not have fired before the previous call
+// returned, because their faults were injected after that.
 func (w *watcher) expect(names ...string) {
 	w.t.Helper()
 	begin := time.Now()
@@ -158,26 +158,27 @@ func change(t testing.TB, f *faulthook.File, edit func(*faulthook.Faults)) {
 	}
 }
 
-// leads reports whether a node says that it does.
+// leads reports whether the node considers itself the leader.
 func (c *child) leads() bool {
 	_, body := httpGet(c.t, c.at["http"], "/metrics")
 	return strings.Contains(body, "\ntkcoord_raft_leading 1\n")
 }
 
-// swap has the nodes hand leadership to each other until ctx ends.
+// swap transfers leadership between the nodes until ctx is done.
 func (a *admins) swap(ctx context.Context) {
 	for ctx.Err() == nil {
 		for _, c := range a.clients {
 			call, cancel := context.WithTimeout(ctx, time.Second)
-			_, _ = c.TransferLeadership(call, &tkcoordv1.TransferLeadershipRequest{}) // one of them leads
+			// succeeds only at the leader
+			_, _ = c.TransferLeadership(call, &tkcoordv1.TransferLeadershipRequest{})
 			cancel()
 		}
-		time.Sleep(300 * time.Millisecond) // so that Prometheus sees them one by one
+		time.Sleep(300 * time.Millisecond) // so that Prometheus sees each change
 	}
 }
 
-// useCluster has an edge and callers of each node use the cluster to the end of the test,
-// and returns where the edge shows its metrics.
+// useCluster sends traffic from an edge and directly to each node until the test ends. It returns
+// the address of the edge's metrics.
 func useCluster(t *testing.T, c *children) string {
 	t.Helper()
 	reg := prometheus.NewRegistry()
@@ -205,7 +206,7 @@ func useCluster(t *testing.T, c *children) string {
 	for _, conn := range c.dial(t) {
 		client := throttlekitv1.NewRateLimiterClient(conn)
 		running.Go(func() {
-			for ctx.Err() == nil { // NB: errors are a part of it: nodes die
+			for ctx.Err() == nil { // NB: errors are expected, because nodes are killed.
 				call, cancel := context.WithTimeout(ctx, time.Second)
 				_, _ = client.Check(call, &throttlekitv1.CheckRequest{Policy: "tight", Key: "k", Cost: 1})
 				_, _ = client.Check(call, &throttlekitv1.CheckRequest{Policy: "nobody", Key: "k", Cost: 1})
@@ -218,7 +219,7 @@ func useCluster(t *testing.T, c *children) string {
 	return strings.TrimPrefix(shown.URL, "http://")
 }
 
-// overstep has a reader try to take a node out, to the end of the test.
+// overstep makes a caller with the reader role try to remove a node until the test ends.
 func overstep(t *testing.T, c *children) {
 	t.Helper()
 	reader, err := ca.IssueClient(ca.Request{Dir: c.dir, Cluster: "e2e", Name: "reader", Role: access.Reader, Validity: time.Hour})
@@ -242,8 +243,8 @@ func overstep(t *testing.T, c *children) {
 	})
 }
 
-// lie has an edge report more than it was granted, and hold all of a policy with as many
-// keys as there may be.
+// lie makes an edge report more usage than it was granted, and lease every credit of the maximum
+// number of keys of a policy.
 func lie(t testing.TB, c *children) {
 	t.Helper()
 	client := tkcoordv1.NewEdgeClient(c.dial(t)[2])

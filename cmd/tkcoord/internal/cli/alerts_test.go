@@ -12,7 +12,7 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// An alert is a rule for Prometheus.
+// An alert is a Prometheus alerting rule.
 type alert struct {
 	Alert, Expr, For string
 	Labels           struct{ Severity string }
@@ -59,8 +59,8 @@ func scrapeOf(t testing.TB, address string) (all []sample) {
 
 var comparison = regexp.MustCompile(`^(?:abs\(|max by \(job\) \()?(tkcoord_\w+)\)? (>|<|==) (?:([\d.]+)|([\d.]+) \* (tkcoord_\w+))$`)
 
-// firing returns the samples for which a comparison of gauges holds, as PromQL
-// would. Rules over time begin with what they know, and cannot fire at a start.
+// firing returns the samples for which the rule's comparison of gauges holds, as PromQL would.
+// Rules over a time range need history, so they cannot fire at startup.
 func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 	t.Helper()
 	m := comparison.FindStringSubmatch(a.Expr)
@@ -94,14 +94,14 @@ func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 	return by
 }
 
-// No documented alert fires by itself: not at a node that has no cluster yet, but
-// that it has none, nor when it gets one, nor after a restart.
+// No documented alert fires on a healthy node: not before bootstrap (except the alert that says
+// so), not after bootstrap, and not after a restart.
 func TestNoFalseAlerts(t *testing.T) {
 	t.Parallel()
 	alerts := readAlerts(t)
 	without := []string{"TkcoordNotReady", "TkcoordNotDeciding"}
-	// What fires only after a minute may be so for a few seconds: a node that starts is
-	// not ready, and a cluster that was down takes its time to believe that its clock is late.
+	// The condition of an alert that waits a minute may hold for a few seconds: a starting node is
+	// not ready, and a cluster that was down takes time to step its clock.
 	firing := func(at string) (names []string) {
 		all := scrapeOf(t, at)
 		for _, a := range alerts {
@@ -118,10 +118,10 @@ func TestNoFalseAlerts(t *testing.T) {
 		t.Errorf("without a cluster %v fire, want %v", got, without)
 	}
 	n := newNode(t, "n1", "e2e")
-	for range 2 { // the second time it has a cluster already
+	for range 2 { // the second start finds an existing cluster
 		n.start()
 		bootstrapNodes(t, nil, n)
-		within(t, "no alert fires, and the node tells how far its wall clock is off", func() bool {
+		within(t, "no alert fires, and the node reports how far its wall clock is off", func() bool {
 			_, body := httpGet(t, n.cfg.HTTPAddress, "/metrics")
 			return len(firing(n.cfg.HTTPAddress)) == 0 && strings.Contains(body, "\ntkcoord_clock_wall_offset_milliseconds ")
 		})

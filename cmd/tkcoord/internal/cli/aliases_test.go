@@ -7,8 +7,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// Flags of the contract's server mean what they mean there, and a line says how they are
-// read.
+// The flags of the ThrottleKit server keep their meaning, and a notice says how they were
+// interpreted.
 func TestContractFlags(t *testing.T) {
 	for _, tt := range []struct{ args, grpc, line string }{
 		{"", "127.0.0.1:7700", ""},
@@ -59,7 +59,8 @@ func TestContractFlags(t *testing.T) {
 	}
 }
 
-// A node that is given policies says who takes them, in whatever notation they are.
+// A node that is given a policy file as its settings, in any notation, names the commands that take
+// policies.
 func TestPoliciesAreNoSettings(t *testing.T) {
 	for _, text := range []string{"version: 1\nlimiters:\n  a: { strategy: gcra }\n", `{"version":1,"limiters":{}}`} {
 		file := fileOf(t, "limits.yaml", text)

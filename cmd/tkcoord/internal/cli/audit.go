@@ -36,8 +36,8 @@ With --follow, the command prints new records until it is interrupted. It
 neither skips nor repeats records when nodes fail. With --follow and
 --output json, it writes one record per line.`,
 		Example: `  tkcoord audit
-  tkcoord audit --what policy --since 24h
-  tkcoord audit --who ann --follow --output json`,
+  tkcoord audit --action policy --since 24h
+  tkcoord audit --caller ann --follow --output json`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -55,9 +55,9 @@ neither skips nor repeats records when nodes fail. With --follow and
 		},
 	}
 	f := cmd.Flags()
-	f.StringVar(&req.Action, "what", "",
+	f.StringVar(&req.Action, "action", "",
 		"only operations whose `name` has this prefix, such as policy or \"member remove\", or that concern the node with this name")
-	f.StringVar(&req.Caller, "who", "", "only records of the caller with this `name`")
+	f.StringVar(&req.Caller, "caller", "", "only records of the caller with this `name`")
 	f.StringVar(&since, "since", "", "only records since this `time`: 2006-01-02T15:04:05Z, or how long ago, such as 24h")
 	f.BoolVar(&follow, "follow", false, "keep printing new records until interrupted")
 	return cmd
@@ -91,23 +91,23 @@ type auditReport struct {
 type auditRecord struct {
 	Number  uint64          `json:"number"`
 	At      string          `json:"at"` // on the cluster clock
-	Who     string          `json:"who"`
+	Who     string          `json:"caller"`
 	Role    string          `json:"role"`
 	Auth    string          `json:"auth"`
 	From    string          `json:"from"`
 	Node    string          `json:"node"`
 	Wall    string          `json:"wall"` // on the wall clock of Node
-	What    string          `json:"what"`
-	On      string          `json:"on"`
+	What    string          `json:"action"`
+	On      string          `json:"target"`
 	Before  string          `json:"before"`
 	After   string          `json:"after"`
 	Outcome string          `json:"outcome"`
 	Reason  string          `json:"reason"`
 	Denied  bool            `json:"denied"`
 	Skipped uint64          `json:"skipped"`
-	Ends    uint64          `json:"ends"`
+	Ends    uint64          `json:"begin_number"`
 	Changes []policy.Change `json:"changes"`
-	More    int64           `json:"more"`
+	More    int64           `json:"omitted_changes"`
 
 	atMs int64 // At, in Unix ms
 }

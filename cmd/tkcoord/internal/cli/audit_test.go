@@ -27,7 +27,7 @@ func (n *testNode) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest)
 	res := &tkcoordv1.GetAuditResponse{ClusterId: c.fake.Machine().ClusterID(), NextAfter: req.After}
 	s := c.fake.Machine().Audits(req.After, func(r *fsm.AuditRecord) bool {
 		res.Records, res.NextAfter = append(res.Records, wire.AuditRecordToProto(r)), r.Number
-		return len(res.Records) < 2 // there are several pages
+		return len(res.Records) < 2 // forces several pages
 	})
 	res.Last, res.Dropped, res.Missed = s.Last, s.Dropped, s.Missed
 	return res, nil
@@ -54,7 +54,8 @@ func TestAudit(t *testing.T) {
 	far.From, far.What, far.On, far.Before = "[2001:db8:85a3::8a2e:370:7334]:52148", "member remove", "c", "c/1f2e3d4c"
 	far.Reason = "c is one of two voters that are left, and the other one has not caught up"
 	c.must(&fsm.Audited{Note: far})
-	c.must(&fsm.Audited{Note: fsm.AuditNote{Who: "root", From: "vm", Wall: noon, What: "recover", On: "a"}}) // no node was asked
+	// a recovery has no node
+	c.must(&fsm.Audited{Note: fsm.AuditNote{Who: "root", From: "vm", Wall: noon, What: "recover", On: "a"}})
 	r := c.on("audit")
 	r.wants(t, exitDone, "")
 	c.golden(r, "audit")
@@ -69,8 +70,7 @@ func TestAudit(t *testing.T) {
 	c.on("audit", "--since", "yesterday").wants(t, exitUsage, `tkcoord: audit: --since: got "yesterday", .*\n`)
 }
 
-// TestAuditFollow: a node fails while records are followed. Each is shown once, and Ctrl-C is a
-// good end.
+// A node fails during audit --follow. Each record is printed once, and Ctrl-C exits successfully.
 func TestAuditFollow(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 2)

@@ -20,9 +20,10 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// A cluster changes its authority as docs/operations.md says: the new one beside the old one,
-// then the certificates, then without the old one. Nodes, an edge and a command that keeps
-// running go on meanwhile, and in the end the old authority counts for nothing.
+// A cluster rotates its certificate authority as docs/operations.md describes: trust both
+// authorities, replace the certificates, and drop the old authority. The nodes, an edge and a
+// long-running command keep working throughout, and afterwards the old authority is no longer
+// trusted.
 func TestChangeOfAuthority(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
@@ -76,7 +77,8 @@ func TestChangeOfAuthority(t *testing.T) {
 		return err
 	}
 
-	// step changes files, waits until all nodes use them, and has the command connect anew.
+	// step changes files, waits until all nodes have reloaded them, and makes the command
+	// reconnect.
 	step := func(name string, change func()) {
 		t.Helper()
 		said := make([]int, len(c.nodes))
@@ -117,7 +119,7 @@ func TestChangeOfAuthority(t *testing.T) {
 	r := tkcoord(t, "member", "transfer", "--addr", strings.Join(c.addresses(), ","), "--tls-ca", c.tls.CA, "--tls-cert",
 		c.tls.Cert, "--tls-key", c.tls.Key, "--timeout", patience.String())
 	r.wants(t, exitDone, "")
-	before.CA = c.tls.CA // it trusts the nodes
+	before.CA = c.tls.CA // so that the client trusts the nodes
 	creds, err = (tlsFlags{ca: before.CA, cert: before.Cert, key: before.Key}).credentials()
 	if err != nil {
 		t.Fatal(err)
@@ -132,7 +134,7 @@ func TestChangeOfAuthority(t *testing.T) {
 	}
 }
 
-// replaceFile puts the text of files, one after the other, into the place of another one, in one step.
+// replaceFile atomically replaces the file to with the concatenation of the files from.
 func replaceFile(t *testing.T, to string, from ...string) {
 	t.Helper()
 	f, err := os.CreateTemp(filepath.Dir(to), "new-*")

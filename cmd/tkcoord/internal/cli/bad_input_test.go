@@ -27,7 +27,7 @@ limiters:
   few: {strategy: fixedWindow, limit: 100, period: 7d, maxKeys: 1}
 `
 
-// books are what the state machine holds of policies and budgets.
+// books are the policies and budgets in the state machine.
 type books struct {
 	Version  uint64
 	Policies []fsm.PolicyStatus
@@ -46,8 +46,8 @@ func booksOf(r *transport.Replica) (b books) {
 	return b
 }
 
-// A badInput is a node, an edge that holds 10 credits and used 3 of them, and the
-// books at that time.
+// A badInput is a node, an edge that holds 10 credits and has used 3 of them, and the initial
+// books.
 type badInput struct {
 	t       *testing.T
 	cluster *realCluster
@@ -87,7 +87,7 @@ func (b *badInput) must(ask *tkcoordv1.LeaseRequest) *tkcoordv1.LeaseResponse {
 	return res.LeaseResponses[0]
 }
 
-// changedNothing compares the books with those at the beginning.
+// changedNothing checks that the books equal the initial ones.
 func (b *badInput) changedNothing(t *testing.T) {
 	t.Helper()
 	if now := booksOf(b.cluster.members[0].server.Node().Replica()); !reflect.DeepEqual(now, b.before) {
@@ -95,8 +95,8 @@ func (b *badInput) changedNothing(t *testing.T) {
 	}
 }
 
-// A bad ask is answered with what is wrong about which field. It changes nothing,
-// and the other asks of the exchange are answered as if it were not there.
+// The response to an invalid lease request names the field and the problem. The request changes
+// nothing, and does not affect the other lease requests of the exchange.
 func TestBadLeaseRequests(t *testing.T) {
 	t.Parallel()
 	b := newBadInput(t)
@@ -176,7 +176,9 @@ func TestBadLeaseRequests(t *testing.T) {
 			b.changedNothing(t)
 		})
 	}
-	t.Run("used beyond what is held", func(t *testing.T) { // NB: last, since it is taken down and ends this holder's part in the window
+	t.Run("used beyond what is held", func(t *testing.T) {
+		// NB: this case runs last, because the report is recorded and ends this holder's part in
+		// the window.
 		res, err := b.exchange(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 9, Returned: 2, Need: 50, Want: 50})
 		if err != nil {
 			t.Fatal(err)
@@ -189,8 +191,7 @@ func TestBadLeaseRequests(t *testing.T) {
 	})
 }
 
-// Totals of a window that is over say nothing any more; only what is needed now
-// counts.
+// Totals for a past window are ignored. Only the request for the current window counts.
 func TestPastWindow(t *testing.T) {
 	t.Parallel()
 	b := newBadInput(t)
@@ -203,8 +204,8 @@ func TestPastWindow(t *testing.T) {
 	}
 }
 
-// wantsField checks a refusal of a whole call: its code, the field that its
-// details name ("" for none), and what it says.
+// wantsField checks the error of a whole RPC: its code, the field that its details name ("" for
+// none), and its message.
 func wantsField(t *testing.T, err error, code codes.Code, field, text string) {
 	t.Helper()
 	s := status.Convert(err)
@@ -254,9 +255,9 @@ func TestBadExchanges(t *testing.T) {
 		{"another cluster", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, ClusterId: "other"}, codes.FailedPrecondition,
 			"", `cluster_id: got "other", this is cluster "`},
 		{"too many asks", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, LeaseRequests: many}, codes.InvalidArgument,
-			"asks", "asks: got 4097 of them, want at most 4096"},
+			"lease_requests", "lease_requests: got 4097 of them, want at most 4096"},
 		{"more than an entry holds", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, LeaseRequests: heavy},
-			codes.InvalidArgument, "", "asks: command of"},
+			codes.InvalidArgument, "", "lease_requests: command of"},
 		{"more than a message", &tkcoordv1.ExchangeRequest{
 			EdgeId: "x", Incarnation: 1, Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: strings.Repeat("k", rpc.MaxMessage)}},
 		},
@@ -271,8 +272,8 @@ func TestBadExchanges(t *testing.T) {
 	}
 }
 
-// A second process with the identity of an edge takes its place: the first one is
-// told so, for good, and what it held stays counted.
+// A second process with the same edge ID replaces the first. The first is rejected permanently, and
+// its credits stay counted.
 func TestDuplicateEdge(t *testing.T) {
 	t.Parallel()
 	b := newBadInput(t)
@@ -382,8 +383,8 @@ func TestBadAdminCalls(t *testing.T) {
 	})
 }
 
-// With TLS only who shows a certificate of the cluster's authority is heard, and
-// only nodes may use what is between nodes.
+// With TLS, only callers with a certificate from the cluster's authority are served, and only nodes
+// may call the node-to-node services.
 func TestUnauthenticatedConnections(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {

@@ -12,15 +12,15 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-// A biller debits tokens from a budget that is never used up, and knows how many. It
-// has a few debits under way all the time, so that some are when a node dies.
+// A biller debits tokens from a budget that is never exhausted, and counts them. It always has
+// several debits in flight, so that some are in flight when a node dies.
 type biller struct {
 	*edge.Edge
 	billed atomic.Int64
 }
 
 const (
-	billLanes  = 24 // each with a key of its own, since a meter asks once at a time for a key
+	billLanes  = 24 // each has its own key, because a meter sends one request at a time per key
 	billBudget = 1_000_000_000
 	billPolicy = "  bill:\n    tokenBudget: {budget: 1000000000, windowMs: 31536000000}\n"
 )
@@ -37,7 +37,8 @@ func (b *biller) bill(t testing.TB, ctx context.Context) {
 	for lane := range billLanes {
 		work.Go(func() {
 			for ctx.Err() == nil {
-				// NB: without a context that ends, or nobody would know of the last one.
+				// NB: the context is never canceled, because the outcome of the last debit would
+				// then be unknown.
 				if d, err := b.Meter("bill").Debit(t.Context(), fmt.Sprint("lane-", lane), 7); err != nil || !d.Allowed {
 					t.Errorf("a debit: %+v, %v", d, err)
 					return

@@ -27,12 +27,11 @@ type realNode struct {
 	t    testing.TB
 	log  *output
 	cfg  server.Config
-	quit func() // returns when Run has
-	stop func() // quits and closes
+	quit func() // returns after Run has returned
+	stop func() // calls quit and closes the node
 }
 
-// newNode returns a node that has not started. It joins the others through one
-// of them.
+// newNode returns a node that has not started. It will join the cluster through the given nodes.
 func newNode(t testing.TB, id, cluster string, join ...*realNode) *realNode {
 	t.Helper()
 	o := defaultServeOptions()
@@ -56,7 +55,7 @@ func newNode(t testing.TB, id, cluster string, join ...*realNode) *realNode {
 	return n
 }
 
-// start opens the node, at the ports that it had before, and runs it.
+// start opens and runs the node, on its previous ports if it has run before.
 func (n *realNode) start() *realNode {
 	n.t.Helper()
 	var err error
@@ -86,7 +85,7 @@ func (n *realNode) start() *realNode {
 	return n
 }
 
-// bootstrapNodes makes one cluster of nodes, with some policies.
+// bootstrapNodes bootstraps a cluster of the nodes, with the given policies.
 func bootstrapNodes(t testing.TB, policies []policy.Policy, nodes ...*realNode) {
 	t.Helper()
 	f := transport.BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: policies}
@@ -107,7 +106,7 @@ func (n *realNode) status() *tkcoordv1.StatusResponse {
 	return s
 }
 
-// startAlone starts a node that is of no cluster and returns its HTTP address.
+// startAlone starts an uninitialized node and returns its HTTP address.
 func startAlone(t testing.TB) string {
 	t.Helper()
 	return newNode(t, "alone", "e2e").start().cfg.HTTPAddress
@@ -116,13 +115,13 @@ func startAlone(t testing.TB) string {
 func stopAll(nodes []*realNode) {
 	var all sync.WaitGroup
 	for _, n := range nodes {
-		n.Kill() // nobody is left to hand over to
+		n.Kill() // no node remains to take over leadership
 		all.Go(n.stop)
 	}
 	all.Wait()
 }
 
-// voters returns the names of the members that vote, and of those that do not.
+// votersOf returns the names of the voters and of the non-voters.
 func votersOf(s *tkcoordv1.StatusResponse) (voters, others string) {
 	var v, o []string
 	for _, m := range s.Members {
@@ -136,9 +135,8 @@ func votersOf(s *tkcoordv1.StatusResponse) (voters, others string) {
 	return strings.Join(v, " "), strings.Join(o, " ")
 }
 
-// Five nodes are made one cluster. A sixth is added and does not
-// vote. Each of the six answers edges and operators and says who leads. A node
-// that restarts is the member that it was.
+// Five nodes are bootstrapped, and a sixth joins as a non-voter. Each of the six serves edges and
+// operators and names the leader. A restarted node keeps its membership.
 func TestSixNodes(t *testing.T) {
 	t.Parallel() // it mostly waits
 	nodes := []*realNode{newNode(t, "n1", "e2e").start()}
@@ -182,7 +180,8 @@ func TestSixNodes(t *testing.T) {
 	everyNodeAnswers(t, nodes, applied.Version, 0)
 
 	leader := slices.IndexFunc(nodes, (*realNode).leads)
-	for _, n := range []*realNode{nodes[5], nodes[0], nodes[max(leader, 1)]} { // the first was told of no other
+	for _, n := range []*realNode{nodes[5], nodes[0], nodes[max(leader, 1)]} {
+		// the first node has no join addresses
 		n.stop()
 		n.start()
 		ready()
@@ -199,8 +198,8 @@ func TestSixNodes(t *testing.T) {
 
 func (n *realNode) leads() bool { return n.Node().Status().Leading }
 
-// everyNodeAnswers asks each node for one credit more than the last was granted.
-// A question that an election swallowed is put again.
+// everyNodeAnswers asks each node for one more credit than the previous node granted. A request
+// that is lost in an election is retried.
 func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted int64) {
 	t.Helper()
 	for _, n := range nodes {
@@ -228,8 +227,7 @@ func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted i
 	}
 }
 
-// Nodes of another cluster, by name or by identity, stay strangers, and both
-// sides say why.
+// Nodes of a cluster with another name or ID are not admitted, and both sides report why.
 func TestStrangersStayOut(t *testing.T) {
 	t.Parallel()
 	ours := newNode(t, "n1", "ours").start()

@@ -15,7 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// What the commands write is enough for a node and its client.
+// The files that the cert commands write are enough for a node and its client.
 func TestCert(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "certs")
 	q := regexp.QuoteMeta(dir)
@@ -58,7 +58,7 @@ func TestCert(t *testing.T) {
 	tkcoord(t, "cert", "ca", "--days", "0").wants(t, exitUsage, `tkcoord: cert ca: --days: got 0, .*\n`)
 }
 
-// A command does not try with a certificate that has ended, and says which.
+// A command refuses to use an expired certificate, and names its file.
 func TestExpiredCertificate(t *testing.T) {
 	dir := t.TempDir()
 	if err := ca.Create(dir, time.Hour); err != nil {
@@ -71,8 +71,8 @@ func TestExpiredCertificate(t *testing.T) {
 		`tkcoord: status: certificate .*client-ops.pem expired at .*: issue a new one\)\n`)
 }
 
-// Whoever renews a certificate with nothing but its name gets one for the same cluster, hosts and
-// policies. Flags win, and another role begins with all policies.
+// Renewing a certificate by name alone keeps its cluster, hosts and policies. Flags override those,
+// and a certificate with a different role starts with all policies.
 func TestRenewedCertificate(t *testing.T) {
 	dir := t.TempDir()
 	cert := func(args ...string) {

@@ -84,7 +84,7 @@ func TestFailOver(t *testing.T) {
 	})
 }
 
-// What a node answers to a change decides whether it is made again elsewhere.
+// A node's error for a change determines whether the client retries the change at another node.
 func TestOutcomes(t *testing.T) {
 	lost := status.Error(codes.Unavailable, "connection reset")
 	unknown := wire.Error(codes.Unknown, "leadership lost", reason.OutcomeUnknown, nil)
@@ -94,7 +94,7 @@ func TestOutcomes(t *testing.T) {
 		name    string
 		err     error
 		effect  retrySafety
-		want    string // of the error; empty: the second node served it
+		want    string // the error; empty if the second node served the call
 		unknown bool
 	}{
 		{"broken, repeats", lost, retrySafe, "", false},
@@ -181,7 +181,7 @@ func TestTLS(t *testing.T) {
 	tests := []struct {
 		name, addr string
 		flags      string
-		want       string // empty: it works
+		want       string // empty for success
 	}{
 		{"directory", secure, "--tls-dir " + dir, ""},
 		{"files", secure, "--tls-ca " + dir + "/ca.pem --tls-cert " + dir + "/client-ops.pem --tls-key " + dir + "/client-ops-key.pem", ""},

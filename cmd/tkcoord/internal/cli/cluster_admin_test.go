@@ -166,7 +166,7 @@ func (n *testNode) GetClusterVersion(context.Context, *tkcoordv1.GetClusterVersi
 }
 
 func (n *testNode) RaiseClusterVersion(_ context.Context, req *tkcoordv1.RaiseClusterVersionRequest) (*tkcoordv1.RaiseClusterVersionResponse, error) {
-	if err := n.take("RaiseLevel"); err != nil {
+	if err := n.take("RaiseClusterVersion"); err != nil {
 		return nil, err
 	}
 	if req.To > 3 {

@@ -18,7 +18,7 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// noon is what the clocks of a test cluster show: 2026-08-01T12:00:00Z.
+// noon is the time on the clocks of a test cluster: 2026-08-01T12:00:00Z.
 const noon clock.Millis = 1_785_585_600_000
 
 const onePolicy = `version: 2
@@ -41,13 +41,13 @@ limiters:
     resetCadence: calendar-day
 `
 
-// A testCluster is nodes on the loopback that share one fake cluster, so that the output of
-// commands is the same in every run. Fields may be set before a call.
+// A testCluster is a set of loopback nodes that share one fake cluster, so that the output of
+// commands is deterministic. Its fields may be set between calls.
 type testCluster struct {
 	t     testing.TB
 	nodes []*testNode
 
-	mu     sync.Mutex           // guards the rest
+	mu     sync.Mutex           // guards the fields below
 	fake   *fakecluster.Cluster // called only with mu held, because its clock reads now
 	now    clock.Millis
 	leader int    // index of the node that leads, -1 for none
@@ -55,22 +55,23 @@ type testCluster struct {
 	twice  string // a node that is listed twice, "" for none
 }
 
-// A testNode is the doors of one node.
+// A testNode implements the gRPC services of one node.
 type testNode struct {
 	tkcoordv1.UnimplementedAdminServer
 	tkcoordv1.UnimplementedEdgeServer
-	cluster   *testCluster
-	server    *grpc.Server
-	id        string
-	at        int
-	addr      string
-	calls     int  // of Admin and Edge, Status excepted; guarded by cluster.mu
-	forgetful bool // does not say at once whom it handed leadership to
-	// before runs before each call that the node takes; may be nil.
+	cluster *testCluster
+	server  *grpc.Server
+	id      string
+	at      int
+	addr    string
+	// calls counts the Admin and Edge calls other than Status. It is guarded by cluster.mu.
+	calls     int
+	forgetful bool // omits the new leader from its response to a transfer
+	// before, if not nil, runs before each call that the node accepts.
 	before func(method string)
 }
 
-// startCluster starts n nodes; the first leads.
+// startCluster starts n nodes, of which the first is the leader.
 func startCluster(t testing.TB, n int, opts ...grpc.ServerOption) *testCluster {
 	t.Helper()
 	c := &testCluster{t: t, now: noon, odd: -1}
@@ -97,7 +98,7 @@ func (c *testCluster) reset(id string) {
 	c.fake = fakecluster.Must(c.t, fakecluster.Config{ID: id, Clock: func() clock.Millis { return c.now }})
 }
 
-// withPolicies puts the policies of a file into the cluster.
+// withPolicies applies the policies of a file to the cluster.
 func (c *testCluster) withPolicies(file string) *testCluster {
 	c.t.Helper()
 	f, err := policy.Parse("test", []byte(file))
@@ -108,7 +109,7 @@ func (c *testCluster) withPolicies(file string) *testCluster {
 	return c
 }
 
-// must applies a command that is not refused.
+// must applies a command and fails the test if it is rejected.
 func (c *testCluster) must(cmd fsm.Command) {
 	c.t.Helper()
 	if _, err := c.apply(cmd); err != nil {
@@ -136,7 +137,7 @@ func (c *testCluster) addrs() (all []string) {
 	return all
 }
 
-// take admits a call at the leader and refuses it elsewhere.
+// take accepts a call at the leader and rejects it at other nodes.
 func (n *testNode) take(method string) error {
 	c := n.cluster
 	c.mu.Lock()
@@ -165,7 +166,7 @@ func (n *testNode) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest)
 	return n.cluster.fake.Exchange(ctx, req)
 }
 
-// Watch tells who leads and then nothing.
+// Watch sends the current leader and no further updates.
 func (n *testNode) Watch(_ *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
 	res := &tkcoordv1.WatchResponse{}
 	n.cluster.set(func() {

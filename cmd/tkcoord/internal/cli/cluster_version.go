@@ -12,14 +12,14 @@ import (
 
 func newClusterVersionCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:     "level",
+		Use:     "cluster-version",
 		GroupID: groupCluster,
 		Short:   "Show the cluster version, and raise it after an upgrade",
 		Long: `Show the cluster version, which is the newest log format that the cluster may
 write. New features that change the log format work only after the cluster
 version is raised. Until then, nodes can be rolled back to the previous release.`,
-		Example: `  tkcoord level
-  tkcoord level raise`,
+		Example: `  tkcoord cluster-version
+  tkcoord cluster-version raise`,
 		Args:              unknownCommand,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -44,15 +44,15 @@ version is raised. Until then, nodes can be rolled back to the previous release.
 
 // A clusterVersionReport is the JSON output of tkcoord cluster-version.
 type clusterVersionReport struct {
-	Level uint32 `json:"level"`
+	Level uint32 `json:"cluster_version"`
 	// Possible is the highest version that all voters support, or 0 if a voter is unreachable.
-	Possible uint32        `json:"possible"`
+	Possible uint32        `json:"max_cluster_version"`
 	Voters   []voterFormat `json:"voters"`
 }
 
 type voterFormat struct {
 	NodeID string `json:"node_id"`
-	Newest uint32 `json:"newest"` // the newest log format that the voter can read
+	Newest uint32 `json:"newest_format"` // the newest log format that the voter can read
 	Error  string `json:"error"`
 }
 
@@ -92,8 +92,8 @@ func newClusterVersionRaiseCommand(a *cli) *cobra.Command {
 		Long: `Raise the cluster version to the newest log format that every voter can read, or
 to the version given with --to. This cannot be undone. Afterwards, nodes that
 cannot read that format can no longer be members of the cluster.`,
-		Example: `  tkcoord level raise
-  tkcoord level raise --to 3`,
+		Example: `  tkcoord cluster-version raise
+  tkcoord cluster-version raise --to 3`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -111,7 +111,7 @@ cannot read that format can no longer be members of the cluster.`,
 			}
 			if a.opts.output == formatJSON {
 				return writeJSON(a.stdout, struct {
-					Level uint32 `json:"level"`
+					Level uint32 `json:"cluster_version"`
 				}{res.ClusterVersion})
 			}
 			return a.print("cluster version %d\n", res.ClusterVersion)

@@ -7,13 +7,13 @@ import (
 
 func TestClusterVersion(t *testing.T) {
 	c := startCluster(t, 2)
-	c.golden(c.on("level"), "level")
-	c.golden(c.on("level", "-o", "json"), "level.json")
-	if r := c.on("level", "raise"); r.stdout != "cluster version 3\n" {
+	c.golden(c.on("cluster-version"), "cluster-version")
+	c.golden(c.on("cluster-version", "-o", "json"), "cluster-version.json")
+	if r := c.on("cluster-version", "raise"); r.stdout != "cluster version 3\n" {
 		t.Errorf("raise: %q, %q", r.stdout, r.stderr)
 	}
-	c.on("level", "raise", "--to", "4").wants(t, exitFailed,
-		`tkcoord: level raise: .*the level stays as it is: n1 reads log formats up to 3: upgrade it\n`)
+	c.on("cluster-version", "raise", "--to", "4").wants(t, exitFailed,
+		`tkcoord: cluster-version raise: .*the level stays as it is: n1 reads log formats up to 3: upgrade it\n`)
 }
 
 func TestVersion(t *testing.T) {

@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// Shells offer the names of policies and nodes, also while there is no leader. A cluster that does
-// not answer has none, and says nothing into the command line.
+// Shell completion offers the names of policies and nodes, even without a leader. If the cluster is
+// unreachable, it offers nothing and prints no error.
 func TestComplete(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 2).withPolicies(twoPolicies)
@@ -23,7 +23,7 @@ func TestComplete(t *testing.T) {
 		for at, want := range map[string]string{c.nodes[1].addr: tt.want, refusing(t): ""} {
 			args := append([]string{"__complete"}, strings.Fields(tt.line)...)
 			r := tkcoord(t, append(args, "--addr", at, "")...)
-			names, _, _ := strings.Cut(r.stdout, ":4\n") // no names of files
+			names, _, _ := strings.Cut(r.stdout, ":4\n") // :4 disables file completion
 			if got := strings.Join(strings.Fields(names), " "); got != want || r.code != exitDone {
 				t.Errorf("%s at %s: got %q, want %q; exit code %d", tt.line, at, got, want, r.code)
 			}

@@ -26,12 +26,12 @@ the edge still has to return. An edge that stops reporting is fenced: it stops
 admitting requests by itself, and its share then goes to other edges.`,
 		Example: `  tkcoord concurrency db
   tkcoord concurrency db --watch
-  tkcoord concurrency db --most 1000 -o json | jq '.shares[].in_use'`,
+  tkcoord concurrency db --max-results 1000 -o json | jq '.shares[].in_use'`,
 		Args:              wantArgs(1, 2, "POLICY [KEY]"),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if req.MaxResults < 1 || req.MaxResults > 10_000 {
-				return usagef("--most: got %d, want 1 to 10000", req.MaxResults)
+				return usagef("--max-results: got %d, want 1 to 10000", req.MaxResults)
 			}
 			c, err := a.connect(cmd)
 			if err != nil {
@@ -51,7 +51,7 @@ admitting requests by itself, and its share then goes to other edges.`,
 			})
 		},
 	}
-	cmd.Flags().Int32Var(&req.MaxResults, "most", req.MaxResults, "`number` of edges to show, largest shares first; at most 10000")
+	cmd.Flags().Int32Var(&req.MaxResults, "max-results", req.MaxResults, "`number` of edges to show, largest shares first; at most 10000")
 	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
 	return cmd
 }
@@ -68,7 +68,7 @@ func concurrencyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 			_ = t.write(&b) // a Builder does not fail
 		}
 		if more := all - int64(shown); more > 0 {
-			fmt.Fprintf(&b, "and %d more, see --most\n", more)
+			fmt.Fprintf(&b, "and %d more, see --max-results\n", more)
 		}
 	}
 	var shares, queue table
@@ -127,7 +127,7 @@ func shortName(name string) string {
 type concurrencyUsageReport struct {
 	Policy   string            `json:"policy"`
 	Key      string            `json:"key"`
-	Ceiling  int64             `json:"ceiling"`
+	Ceiling  int64             `json:"limit"`
 	Slots    int64             `json:"slots"`
 	Permits  int64             `json:"permits"`
 	Shared   int64             `json:"shared"`
@@ -149,7 +149,7 @@ type edgeShareReport struct {
 	Waiting  int64  `json:"waiting"`
 	Estimate int64  `json:"estimate"`
 	SilentMs int64  `json:"silent_ms"`
-	Queues   bool   `json:"queues"`
+	Queues   bool   `json:"uses_permits"`
 }
 
 type ticketReport struct {

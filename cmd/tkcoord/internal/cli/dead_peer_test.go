@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// A node that is gone is told once, and once more when it is back. It was ten lines
-// a second.
+// An unreachable peer is logged once, and once more when it is back. It used to cause ten lines per
+// second.
 func TestDeadPeerIsLoggedOnce(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var nodes []*realNode
@@ -43,12 +43,12 @@ func TestDeadPeerIsLoggedOnce(t *testing.T) {
 			return slices.ContainsFunc(others, func(n *realNode) bool { return strings.Contains(n.log.String(), what) })
 		}
 	}
-	within(t, "the leader tells that a peer is away", told(`msg="peer does not answer"`))
-	time.Sleep(2 * time.Second) // for what is said again and again
+	within(t, "the leader logs that a peer is unreachable", told(`msg="peer does not answer"`))
+	time.Sleep(2 * time.Second) // allow time for repeated lines
 	if after, text := said(); after-before > 6 {
 		t.Errorf("%d warnings in a few seconds, want at most 6:\n%s", after-before, text)
 	}
 	gone.start()
-	within(t, "the leader tells that the peer is back", told(`msg="peer answers again"`))
+	within(t, "the leader logs that the peer is back", told(`msg="peer answers again"`))
 	ready()
 }

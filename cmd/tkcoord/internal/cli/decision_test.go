@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// tryPolicies are of all kinds that a command tries.
+// tryPolicies has a policy of each kind that the commands can query.
 const tryPolicies = `version: 1
 limiters:
   api: { strategy: fixedWindow, limit: 3, period: 1h }
@@ -76,7 +76,7 @@ func TestTry(t *testing.T) {
 		c.on("check", "api", "a", "bucket").wants(t, exitUsage, `tkcoord: check: want a KEY after the policy "bucket".*\n`)
 		c.on("check", "api", "a", "-n", "1,2").wants(t, exitUsage, `tkcoord: check: -n: got 2 costs.*\n`)
 		c.on("check", "bucket", "a", "-n", "5").wants(t, exitNo, "")
-		c.on("check", "api", "", "-n", "3").wants(t, exitDone, "") // the empty key is one
+		c.on("check", "api", "", "-n", "3").wants(t, exitDone, "") // the empty key is valid
 		c.on("check", "none", "a").wants(t, exitFailed,
 			`tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" \(tkcoord policy get .*\)\n`)
 		c.on("check", "tokens", "a").wants(t, exitFailed, `tkcoord: check: policy "tokens" does not support check\n`)
@@ -133,8 +133,7 @@ func TestTry(t *testing.T) {
 	})
 }
 
-// A slot that is held longer than it lives is kept by heartbeats, and is free again
-// when the command ends.
+// Heartbeats keep a slot beyond its TTL, and the slot is released when the command exits.
 func TestAdmit(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, tryPolicies)
@@ -143,7 +142,7 @@ func TestAdmit(t *testing.T) {
 	go hold()
 	within(t, "the slot is taken", func() bool {
 		select {
-		case <-held: // another one, of below, had it
+		case <-held: // one of the probes below held the slot
 			go hold()
 		default:
 		}
@@ -175,8 +174,7 @@ func TestReserveWithoutFederated(t *testing.T) {
 	c.on("reserve", "api").wants(t, exitFailed, `tkcoord: reserve: no policy of the cluster is federated \(.*\)\n`)
 }
 
-// What the cluster could not decide is a failure here, whatever the node's fail mode makes of
-// it.
+// A command fails if the cluster could not decide, regardless of the node's fail mode.
 func TestTryLeaderless(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, tryPolicies)
@@ -184,8 +182,7 @@ func TestTryLeaderless(t *testing.T) {
 	if alone == c.leader() {
 		alone = c.members[1]
 	}
-	// NB: a node that was cut off before it heard of the policies has none to make a
-	// denial of.
+	// NB: a node that was cut off before it received the policies cannot build a denial for them.
 	within(t, "the node knows the policies", func() (known bool) {
 		alone.server.Node().Replica().Query(func(m *fsm.Machine) { known = m.PolicyVersion() > 0 })
 		return known

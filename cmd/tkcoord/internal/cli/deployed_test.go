@@ -13,16 +13,15 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// A deployed is a node as a file of deploy/ starts it.
+// A deployed is a node as a file in deploy/ configures it.
 type deployed struct {
 	id, host string
-	args     []string // after serve
+	args     []string // the arguments after "serve"
 	env      map[string]string
 }
 
-// becomesCluster runs nodes with the settings that a file gives them, and the command
-// that founds their cluster. Here they are processes, and their hosts are addresses of
-// 127.0.0.0/8.
+// becomesCluster runs nodes with the settings from a deployment file, and then the command that
+// bootstraps them. The nodes run as local processes, with addresses in 127.0.0.0/8 as their hosts.
 func becomesCluster(t *testing.T, nodes []deployed, init []string) {
 	t.Helper()
 	if runtime.GOOS != "linux" {
@@ -42,7 +41,8 @@ func becomesCluster(t *testing.T, nodes []deployed, init []string) {
 	for _, n := range nodes {
 		c := &child{t: t, name: n.id, at: map[string]string{}, args: []string{"--data", t.TempDir()}}
 		for _, door := range []string{"grpc", "raft", "gossip", "http"} {
-			c.at[door] = here.Replace(n.host) + n.env[envName(door)] // there ":7700" is every address of the host
+			// in the deployment, ":7700" means all addresses of the host
+			c.at[door] = here.Replace(n.host) + n.env[envName(door)]
 		}
 		for name, value := range n.env {
 			c.env = append(c.env, name+"="+here.Replace(value))
@@ -91,7 +91,7 @@ func TestCompose(t *testing.T) {
 	becomesCluster(t, nodes, file.Services["init"].Command)
 }
 
-// rendered.yaml is what helm makes of the chart, which a test of deploy/chart checks.
+// rendered.yaml is Helm's output for the chart. A test in deploy/chart keeps it current.
 func TestChart(t *testing.T) {
 	t.Parallel()
 	text, err := os.ReadFile("../../../../deploy/chart/rendered.yaml")
@@ -132,7 +132,7 @@ func TestChart(t *testing.T) {
 	becomesCluster(t, nodes, containers["Job"].Args)
 }
 
-// writeGossipKey writes the file that docs/deploy.md makes.
+// writeGossipKey writes the key file that docs/deploy.md creates.
 func writeGossipKey(t *testing.T, dir string) {
 	t.Helper()
 	if err := os.WriteFile(dir+"/gossip.key", []byte(base64.StdEncoding.EncodeToString(make([]byte, 32))+"\n"), 0o600); err != nil {

@@ -18,18 +18,19 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ports"
 )
 
-// A reader follows one page: in a clone of this repository, with Go, and with
-// tkcoord on the PATH. What a page writes is changed in one respect: addresses are
-// others, so that tests beside each other do not meet (instead). ssh reaches the machines,
-// where systemctl stops and starts the node that the page started there.
+// A reader executes one page of the documentation, in a clone of this repository with Go and
+// tkcoord on the PATH. Only the page's addresses are replaced (see the field instead), so that
+// parallel tests do not collide. A fake ssh reaches the page's machines, and a fake systemctl stops
+// and starts their nodes.
 type reader struct {
-	t       *testing.T
-	dir     string // where the reader is; DIR/IP is the home directory on a machine
+	t *testing.T
+	// dir is the working directory. dir/IP is the home directory on the machine with that IP.
+	dir     string
 	instead *strings.Replacer
-	pairs   []string // of instead
+	pairs   []string // the replacements of instead
 	base    int      // first port of `tkcoord dev`
 	running []*exec.Cmd
-	said    string // by the last block
+	said    string // the output of the last block
 }
 
 func newReader(t *testing.T) *reader {
@@ -68,8 +69,8 @@ func newReader(t *testing.T) *reader {
 *) exit 1 ;;
 esac
 `,
-		// The program is there already, and those of examples/ are built with the addresses
-		// of this test.
+		// tkcoord is already built, and the programs in examples/ are built with this test's
+		// addresses.
 		"go": fmt.Sprintf(`case "$1 $2" in
 "run ./cmd/tkcoord") shift 2; exec tkcoord "$@" ;;
 "install ./cmd/tkcoord") exit ;;
@@ -104,8 +105,8 @@ func (r *reader) replace(pairs ...string) {
 	r.instead = strings.NewReplacer(r.pairs...)
 }
 
-// haltNodes gives the nodes of the page an entry that they cannot apply, and waits until one of
-// them has halted at it.
+// haltNodes appends an entry that cannot be applied to the logs of the page's nodes, and waits
+// until one of them has halted at it.
 func (r *reader) haltNodes(b *block) error {
 	systemctl := func(verb string) error {
 		return r.shell(b, "for i in 1 2 3; do ssh 10.0.0.$i systemctl "+verb+" tkcoord; done\n", r.dir)
@@ -113,7 +114,7 @@ func (r *reader) haltNodes(b *block) error {
 	if err := systemctl("stop"); err != nil {
 		return err
 	}
-	dirs, _ := filepath.Glob(filepath.Join(r.dir, "127.*", "tkcoord-data")) // the pattern is right
+	dirs, _ := filepath.Glob(filepath.Join(r.dir, "127.*", "tkcoord-data")) // the pattern is valid
 	index := fmt.Sprint(appendHaltingEntry(r.t, dirs))
 	r.replace(b.halted, index)
 	if err := systemctl("start"); err != nil {
@@ -128,8 +129,7 @@ func (r *reader) haltNodes(b *block) error {
 	return nil
 }
 
-// freePorts returns the first of forty ports that nobody uses. They lie below those that
-// connections are given.
+// freePorts returns the first of forty unused ports. They lie below the range of ephemeral ports.
 func freePorts(t *testing.T) int {
 	t.Helper()
 	base, err := ports.ReserveRange(60)
@@ -150,11 +150,10 @@ func (r *reader) write(name, text string, mode os.FileMode) {
 	}
 }
 
-// exitCode is how a page says that a command ends with another code than 0.
+// exitCode matches a comment with which a page says that a command exits with a nonzero code.
 var exitCode = regexp.MustCompile(`(?m)^(.*\S)\s+#.* exit code (\d+).*$`)
 
-// run runs a block of shell as it is written, and reports the first of its commands
-// that fails.
+// run executes a shell block as it is written, and reports the first command that fails.
 func (r *reader) run(b *block) error {
 	for _, machine := range b.lost {
 		lose := &block{page: b.page, line: b.line, text: "ssh " + machine + " 'systemctl stop tkcoord; rm -r /var/lib/tkcoord'\n"}
@@ -190,9 +189,9 @@ func (r *reader) run(b *block) error {
 	return nil
 }
 
-// withinMinute runs a block of which something is denied. In the next minute it would be
-// allowed again, so a block that took until then is run once more. The cluster clock may
-// be a second late, so the first two seconds of a minute do not count.
+// withinMinute runs a block that expects a denial. The request would be allowed again in the next
+// minute, so the block is rerun if it crossed into that minute. The first two seconds of a minute
+// are avoided, because the cluster clock may be a second late.
 func (r *reader) withinMinute(b *block) error {
 	for {
 		within(r.t, "a minute has 10 s left", func() bool { s := time.Now().Second(); return s >= 2 && s < 50 })
@@ -243,7 +242,7 @@ func (r *reader) shell(b *block, text, dir string) error {
 	return nil
 }
 
-// listens reports whether somebody does at an address of the page; "" is nobody's.
+// listens reports whether a process listens at an address of the page. It returns false for "".
 func (r *reader) listens(address string) bool {
 	if address == "" {
 		return true
@@ -255,36 +254,37 @@ func (r *reader) listens(address string) bool {
 	return err == nil
 }
 
-// goEnv keeps a setting of Go that depends on the home directory.
+// goEnv returns a cached value of go env, for settings that depend on the home directory.
 var goEnv = func() func(string) string {
-	var mu sync.Mutex // guards known: pages are read beside each other
+	var mu sync.Mutex // guards known, because pages run in parallel
 	known := map[string]string{}
 	return func(name string) string {
 		mu.Lock()
 		defer mu.Unlock()
 		if known[name] == "" {
-			out, _ := exec.Command("go", "env", name).Output() // without it Go says what is missing
+			// on error, a later go command reports the problem
+			out, _ := exec.Command("go", "env", name).Output()
 			known[name] = strings.TrimSpace(string(out))
 		}
 		return name + "=" + known[name]
 	}
 }()
 
-// stopNodes ends the nodes that systemctl started.
+// stopNodes stops the nodes that systemctl started.
 func (r *reader) stopNodes() {
-	found, _ := filepath.Glob(filepath.Join(r.dir, "*", "log")) // the pattern is right
+	found, _ := filepath.Glob(filepath.Join(r.dir, "*", "log")) // the pattern is valid
 	for _, log := range found {
 		cmd := exec.Command(filepath.Join(r.dir, "bin", "systemctl"), "stop", "tkcoord")
 		cmd.Dir = filepath.Dir(log)
-		_ = cmd.Run() // it may have ended
+		_ = cmd.Run() // the node may have exited
 		if text, err := os.ReadFile(log); r.t.Failed() {
 			r.t.Logf("%s: %v\n%s", log, err, text)
 		}
 	}
 }
 
-// stop ends what still runs, and wants each program to exit in good order. Examples get SIGTERM, as they would from a service
-// manager, and other programs get Ctrl-C.
+// stop terminates the programs that still run, and checks that each exits cleanly. Examples get
+// SIGTERM, as they would from a service manager, and other programs get Ctrl-C.
 func (r *reader) stop() {
 	r.stopNodes()
 	for _, cmd := range slices.Backward(r.running) {
@@ -292,7 +292,7 @@ func (r *reader) stop() {
 		if strings.Contains(cmd.String(), "go run ./examples/") {
 			signal = syscall.SIGTERM
 		}
-		_ = syscall.Kill(-cmd.Process.Pid, signal) // Wait tells
+		_ = syscall.Kill(-cmd.Process.Pid, signal) // Wait reports the result
 		ended := make(chan error, 1)
 		go func() { ended <- cmd.Wait() }()
 		var err error
@@ -310,7 +310,7 @@ func (r *reader) stop() {
 	}
 }
 
-// compare holds what a page says a block prints against what it printed.
+// compare checks the output that a page shows against the actual output of the previous block.
 func (r *reader) compare(b *block) error {
 	var pattern []string
 	for line := range strings.Lines(b.text) {

@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// notRun are how many blocks of code no test runs, with the reason above each in a
-// comment. It changes only when somebody means it.
+// notRun is the number of code blocks that no test runs. Each has a comment above it with the
+// reason. The constant keeps that number from changing by accident.
 const notRun = 24
 
 // Every block of shell, Go and YAML in README.md and docs/ does what the page says.
@@ -41,10 +41,10 @@ func TestDocuments(t *testing.T) {
 	}
 }
 
-// follow does what the blocks of one page say, in their order, up to the first that
-// fails: those below it count on it.
+// follow executes the blocks of one page in order. It stops at the first failure, because later
+// blocks depend on earlier ones.
 func follow(t *testing.T, blocks []block) {
-	var r *reader // made for pages that need one
+	var r *reader // created only if the page needs one
 	for i := range blocks {
 		b := &blocks[i]
 		if b.long && !*long {
@@ -76,8 +76,8 @@ func follow(t *testing.T, blocks []block) {
 	}
 }
 
-// sameAsProgram compares a block of Go with the program that its comment names, which
-// is built with everything else.
+// sameAsProgram compares a Go block with the program that its comment names. That program is
+// compiled with the rest of the module.
 func (b *block) sameAsProgram() error {
 	text, err := os.ReadFile(filepath.Join("../../../..", b.source))
 	if err == nil && string(text) != b.text {
@@ -106,8 +106,8 @@ func TestExamplesCloseOnSIGTERM(t *testing.T) {
 	}
 }
 
-// checkPolicies reads a file of policies. Names that dev has among its samples mean the
-// same in all pages.
+// checkPolicies parses a policy file. A name that is also a sample policy of tkcoord dev must have
+// the same meaning in all pages.
 func (b *block) checkPolicies() error {
 	f, err := policy.Parse(b.String(), []byte(b.text))
 	if err != nil {
@@ -129,8 +129,7 @@ func (b *block) checkPolicies() error {
 	return errors.Join(errs...)
 }
 
-// A slip in a page is found, be it in a command, in what it prints, in a program or in
-// a file.
+// The checks find a mistake in a page's commands, output, programs or files.
 func TestSlipsInDocuments(t *testing.T) {
 	r := newReader(t)
 	right := &block{text: "tkcoord cert ca --dir tls\ntkcoord policy plan   # --file is missing: exit code 2\n"}
@@ -156,8 +155,7 @@ func TestSlipsInDocuments(t *testing.T) {
 	}
 }
 
-// Of blocks that are not run, at least what they name exists: commands with their
-// flags, and directories.
+// spelled checks that the commands, flags and directories in a block that is not run exist.
 func (b *block) spelled(t *testing.T) {
 	for line := range strings.Lines(strings.ReplaceAll(b.text, "\\\n", "")) {
 		line, _, _ = strings.Cut(strings.TrimSpace(line), " #")

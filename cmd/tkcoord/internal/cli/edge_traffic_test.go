@@ -31,8 +31,8 @@ func (c *realCluster) series(name string) (sum int64) {
 	return sum
 }
 
-// Monitor and the metrics see what edges decide by themselves, once whatever the
-// number of nodes.
+// Monitor and the metrics count the local decisions of edges exactly once, regardless of the number
+// of nodes.
 func TestEdgeTrafficIsSeen(t *testing.T) {
 	t.Parallel()
 	c := startObserved(t, 3)
@@ -54,7 +54,7 @@ func TestEdgeTrafficIsSeen(t *testing.T) {
 	}
 	var p *throttlekitv1.PolicySummary
 	within(t, "Monitor shows what the edge did", func() bool {
-		_, _ = api.Check(t.Context(), "bob", 5) // too much: denied; but something to ask about
+		_, _ = api.Check(t.Context(), "bob", 5) // denied, but it causes an exchange
 		res, err := c.monitor(0).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{})
 		if err != nil {
 			t.Fatal(err)
@@ -70,10 +70,10 @@ func TestEdgeTrafficIsSeen(t *testing.T) {
 	}
 }
 
-// Two edges that spend more than they were granted show in the metric of the bound.
+// Two edges that spend more than they were granted show up in the overshoot metric.
 func TestExceededLimitShows(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 1, onePerHour) // 1000 of each key
+	c := startReal(t, 1, onePerHour) // a limit of 1000 per key
 	for i, id := range []string{"a", "b"} {
 		req := &tkcoordv1.ExchangeRequest{
 			EdgeId: id, Incarnation: uint64(i + 1), Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", Need: 500, Want: 500}},

@@ -10,8 +10,8 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// The settings of the public doors come from flags, from our variables and from
-// those of the contract, in this order.
+// The settings of the public services come from flags, TKCOORD_ variables and the contract's
+// variables, in that order of precedence.
 func TestServiceSettings(t *testing.T) {
 	for _, c := range []struct {
 		name string
@@ -37,7 +37,7 @@ func TestServiceSettings(t *testing.T) {
 			for k, v := range c.env {
 				t.Setenv(k, v)
 			}
-			t.Setenv("TKCOORD_CONFIG", "/nowhere") // is not read for these alone
+			t.Setenv("TKCOORD_CONFIG", "/nowhere") // resolveFromEnv must not read it
 			o := defaultServiceOptions()
 			f := pflag.NewFlagSet("test", pflag.ContinueOnError)
 			o.register(f)
@@ -69,8 +69,8 @@ func TestServiceSettingsRefused(t *testing.T) {
 	}
 }
 
-// Secrets that the ThrottleKit server takes on a command line are read from there, with a
-// warning. A node's own are refused, and are good in a variable.
+// The secret flags of the ThrottleKit server are accepted with a warning. Other secrets are
+// rejected as flags and accepted as environment variables.
 func TestSecretFlags(t *testing.T) {
 	for flag, want := range map[string]struct {
 		advice int
@@ -99,7 +99,7 @@ func TestSecretFlags(t *testing.T) {
 	}
 }
 
-// A command shows the first secret of a file, else that of the environment.
+// A command sends the first secret in the file, or else the secret in the environment.
 func TestLoadClientSecret(t *testing.T) {
 	t.Setenv("THROTTLEKIT_FLEET_SECRET", "contract")
 	for path, want := range map[string]string{"": "contract", fileOf(t, "secrets", "new\nold\n"): "new"} {
@@ -112,7 +112,7 @@ func TestLoadClientSecret(t *testing.T) {
 	}
 }
 
-// What a setting exposes is said once, at the start.
+// Each risky setting is logged once, at startup.
 func TestServiceWarnings(t *testing.T) {
 	for _, c := range []struct {
 		name          string

@@ -22,7 +22,7 @@ type envoyOptions struct {
 func (o *envoyOptions) register(f *pflag.FlagSet, usageSuffix string) {
 	f.StringVar(&o.address, "envoy", "", "`address` for Envoy's rate limit services, such as 127.0.0.1:7704; "+usageSuffix)
 	f.BoolVar(&o.insecure, "envoy-insecure", false, "serve --envoy without TLS and roles: anyone who reaches it may use up budgets")
-	f.DurationVar(&o.deliveryTime, "envoy-handover", quota.DefaultConfig().DeliveryDelay,
+	f.DurationVar(&o.deliveryTime, "envoy-delivery-delay", quota.DefaultConfig().DeliveryDelay,
 		"how long a quota assignment may take to reach an Envoy; a slower assignment may be spent after its window has ended")
 }
 
@@ -43,7 +43,7 @@ func (o *envoyOptions) validate(exposed bool) error {
 		return fmt.Errorf("--envoy: %q is reachable from other machines, and there is no TLS: "+
 			"add --envoy-insecure if everyone who reaches it may use up budgets", o.address)
 	case o.deliveryTime < 0 || o.deliveryTime > quota.MaxDeliveryDelay:
-		return fmt.Errorf("--envoy-handover: got %v, want 0 to %v", o.deliveryTime, quota.MaxDeliveryDelay)
+		return fmt.Errorf("--envoy-delivery-delay: got %v, want 0 to %v", o.deliveryTime, quota.MaxDeliveryDelay)
 	}
 	return nil
 }

@@ -28,8 +28,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// Tight windows are short, so that many go by, and more is asked for than they
-// allow. The long one lasts for the whole test.
+// tightLimit is the limit of the tight policy. Its windows are short, so that many of them pass,
+// and the test requests more than they allow. The window of the long policy lasts for the whole
+// test.
 const tightLimit = 60
 
 func failoverPolicies() string {
@@ -40,18 +41,21 @@ limiters:
 %s`, tightLimit, time.Now().Add(-time.Hour).UnixMilli()%86_400_000, billPolicy)
 }
 
-// Three real processes, whose leader is killed again and again, stopped and
-// continued, and told to end, while edges send more than their limits allow. What is counted
-// here at each admission, independently of edges and nodes, never exceeds the
-// limit of any key and window; an edge that holds credits denies nothing; what
-// was granted stays granted; each token that was debited is counted once; and the
-// replicas end up equal.
+// The leader of three real processes is repeatedly killed, suspended and resumed, or shut down,
+// while edges request more than their limits. The test counts admissions independently of the edges
+// and nodes, and checks that:
+//
+//   - no key exceeds its limit in any window;
+//   - an edge that holds credits denies nothing;
+//   - no grant is lost;
+//   - each debited token is counted once;
+//   - the replicas end up equal.
 func TestKilledLeaders(t *testing.T) {
 	if !*long {
 		t.Skip("takes about 20 s: run with -long")
 	}
 	defer goleak.VerifyNone(t, goleak.IgnoreCurrent())
-	t.Run("", killLeaders) // so that its cleanups run before leaks are looked for
+	t.Run("", killLeaders) // so that its cleanups run before the leak check
 }
 
 func killLeaders(t *testing.T) {
@@ -91,7 +95,8 @@ func killLeaders(t *testing.T) {
 			lead.signal(syscall.SIGTERM)
 		}
 		at := time.Now()
-		within(t, "new grants", func() bool { return w.granted.Load() > before+1 }) // one may have been on its way
+		// one grant may have been in flight
+		within(t, "new grants", func() bool { return w.granted.Load() > before+1 })
 		t.Logf("round %d: %s %s, new grants after %v", round, lead.name, how, time.Since(at).Round(time.Millisecond))
 		if how == "stopped" {
 			version := admin.changePolicy(t, lead, int64(round))
@@ -127,7 +132,7 @@ func killLeaders(t *testing.T) {
 
 // admissions counts what edges admit, by policy, key and window.
 type admissions struct {
-	mu   sync.Mutex // guards the rest
+	mu   sync.Mutex // guards the fields below
 	by   map[admitted]int64
 	sums map[string]int64 // by policy
 }
@@ -206,7 +211,7 @@ func clientTLS(t testing.TB, f pki.Files) *tls.Config {
 	return &tls.Config{Certificates: []tls.Certificate{cert}, RootCAs: pool}
 }
 
-// overload asks for more than the tight limit allows.
+// overload requests more than the tight limit allows.
 func overload(ctx context.Context, e *edge.Edge, key string) {
 	l := e.Limiter("tight")
 	t := time.NewTicker(5 * time.Millisecond)
@@ -220,12 +225,12 @@ func overload(ctx context.Context, e *edge.Edge, key string) {
 		if i%2 == 0 {
 			l.TryAllow(key, 1+int64(i%3))
 		} else {
-			l.Check(ctx, key, 1) // the answer does not matter
+			l.Check(ctx, key, 1) // the decision does not matter
 		}
 	}
 }
 
-// A rich edge holds credits for a minute, and must never deny.
+// A rich is an edge that holds enough credits for a minute, and must never deny a request.
 type rich struct {
 	edge             *edge.Edge
 	admitted, denied int64
@@ -269,8 +274,8 @@ func (r *rich) check(t *testing.T) {
 	}
 }
 
-// A witness speaks the protocol itself, and asks for one credit more each time.
-// What it was granted must never become less.
+// A witness sends exchanges directly, and requests one more credit each time. Its grant must never
+// decrease.
 type witness struct {
 	t       testing.TB
 	clients []tkcoordv1.EdgeClient
@@ -307,7 +312,7 @@ func (c *children) dial(t testing.TB) (all []*grpc.ClientConn) {
 	return all
 }
 
-// quickReconnect finds a node that came back without waiting long.
+// quickReconnect has a short backoff, so that a client finds a restarted node quickly.
 var quickReconnect = grpc.ConnectParams{
 	Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.5, MaxDelay: 500 * time.Millisecond},
 	MinConnectTimeout: 2 * time.Second,
@@ -348,11 +353,11 @@ func (w *witness) ask(ctx context.Context) {
 func (w *witness) check(t *testing.T) {
 	t.Helper()
 	if g := w.granted.Load(); g < 10 || g > int64(w.asked)+1 {
-		t.Errorf("%d granted after %d answers to questions for one more", g, w.asked)
+		t.Errorf("%d granted after %d responses to requests for one more", g, w.asked)
 	}
 }
 
-// admins ask each node as an operator would.
+// admins has an Admin client for each node.
 type admins struct {
 	nodes   []*child
 	clients map[string]tkcoordv1.AdminClient
@@ -366,7 +371,7 @@ func newAdmins(t testing.TB, c *children) *admins {
 	return a
 }
 
-// others returns the clients of the nodes that answer, without one.
+// others returns the clients of the reachable nodes other than not.
 func (a *admins) others(not *child) (all []tkcoordv1.AdminClient) {
 	for name, c := range a.clients {
 		if not == nil || name != not.name {
@@ -376,7 +381,7 @@ func (a *admins) others(not *child) (all []tkcoordv1.AdminClient) {
 	return all
 }
 
-// leader returns the node that all agree to be the leader.
+// leader returns the node that all nodes name as the leader.
 func (a *admins) leader(t testing.TB) (name string) {
 	t.Helper()
 	within(t, "all know the same leader", func() bool {
@@ -396,8 +401,7 @@ func (a *admins) leader(t testing.TB) (name string) {
 	return name
 }
 
-// changePolicy adds a policy while a node does not notice, and returns the
-// version of the policies then.
+// changePolicy adds a policy without the node not taking part, and returns the new policy version.
 func (a *admins) changePolicy(t testing.TB, not *child, limit int64) (version uint64) {
 	t.Helper()
 	within(t, "a change of the policies", func() bool {
@@ -418,8 +422,8 @@ func (a *admins) changePolicy(t testing.TB, not *child, limit int64) (version ui
 	return version
 }
 
-// readsAtLeast asks a node that led, and may still believe so, for the policies.
-// It must not answer with those of before.
+// readsAtLeast requests the policies from a former leader, which may still consider itself the
+// leader. The node must not return a version older than version.
 func (a *admins) readsAtLeast(t testing.TB, n *child, version uint64) {
 	t.Helper()
 	within(t, "the node that was stopped answers", func() bool {

@@ -32,7 +32,7 @@ A tenant is "expected" if it was active in recent windows but has made no
 request in this one. Credits are held back for it, fewer as the window goes on.`,
 		Example: `  tkcoord fair tenants
   tkcoord fair tenants --watch
-  tkcoord fair tenants --most 1000 -o json | jq '.shares[] | select(.refused > 0)'`,
+  tkcoord fair tenants --max-results 1000 -o json | jq '.shares[] | select(.refused > 0)'`,
 		Args:              wantArgs(1, 1, "POLICY"),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -45,14 +45,14 @@ request in this one. Credits are held back for it, fewer as the window goes on.`
 			return a.fair(cmd.Context(), c, &req, watch)
 		},
 	}
-	cmd.Flags().Int32Var(&req.MaxResults, "most", req.MaxResults, "`number` of tenants to show, highest usage first; at most 10000")
+	cmd.Flags().Int32Var(&req.MaxResults, "max-results", req.MaxResults, "`number` of tenants to show, highest usage first; at most 10000")
 	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
 	return cmd
 }
 
 func (a *cli) fair(ctx context.Context, c *client, req *tkcoordv1.GetSharesRequest, watch bool) error {
 	if req.MaxResults < 1 || req.MaxResults > 10_000 {
-		return usagef("--most: got %d, want 1 to 10000", req.MaxResults)
+		return usagef("--max-results: got %d, want 1 to 10000", req.MaxResults)
 	}
 	return a.showEachSecond(ctx, watch, func() (string, any, error) {
 		res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
@@ -108,7 +108,7 @@ type tenantReport struct {
 	Guaranteed    int64   `json:"guaranteed"`
 	Used          int64   `json:"used"`
 	Borrowed      int64   `json:"borrowed"`
-	Owed          int64   `json:"owed"`
+	Owed          int64   `json:"debt"`
 	Refused       int64   `json:"refused"`
 	RefusedOthers int64   `json:"refused_for_others"`
 	Expected      bool    `json:"expected"`

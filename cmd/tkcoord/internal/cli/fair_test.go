@@ -35,5 +35,5 @@ limiters:
 	c.golden(c.on("fair", "tenants"), "fair")
 	c.golden(c.on("fair", "tenants", "-o", "json"), "fair.json")
 	c.on("fair", "other").wants(t, exitFailed, `tkcoord: fair: .*"other".*\n`)
-	c.on("fair", "tenants", "--most", "0").wants(t, exitUsage, `tkcoord: fair: --most: got 0, want 1 to 10000 .*\n`)
+	c.on("fair", "tenants", "--max-results", "0").wants(t, exitUsage, `tkcoord: fair: --max-results: got 0, want 1 to 10000 .*\n`)
 }

@@ -15,8 +15,8 @@ limiters:
   p: {strategy: fixedWindow, limit: 1000, period: 1h}
 `
 
-// fill writes about a MiB to the log through one node, and reports whether that
-// node still answers.
+// fill writes about 1 MiB to the log through one node, and reports whether that node still
+// responds.
 func fill(t testing.TB, c tkcoordv1.EdgeClient, seq *uint64) bool {
 	t.Helper()
 	for range 4 {
@@ -36,8 +36,9 @@ func fill(t testing.TB, c tkcoordv1.EdgeClient, seq *uint64) bool {
 	return true
 }
 
-// A node whose disk is full stops, as leader and as follower, and says why in
-// one line; the others go on granting. With room again it rejoins from its disk.
+// A node whose disk is full stops, whether it is the leader or a follower, and logs the reason in
+// one line. The other nodes keep granting. Once there is space again, the node rejoins from its
+// disk.
 func TestFullDisk(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
@@ -97,7 +98,7 @@ func TestFullDisk(t *testing.T) {
 	}
 }
 
-// A node that finds no room at all does not start.
+// A node does not start on a disk without any free space.
 func TestFullDiskAtStart(t *testing.T) {
 	n := &child{t: t, name: "a", args: []string{"--data", t.TempDir()}, env: []string{fileSize + "=1000"}}
 	n.run()

@@ -16,7 +16,7 @@ import (
 
 var update = flag.Bool("update", false, "rewrite the golden files")
 
-// A result is what one command line did.
+// A result is the exit code and output of one command line.
 type result struct {
 	code           int
 	stdout, stderr string
@@ -41,8 +41,7 @@ func (c *testCluster) on(args ...string) result {
 	return tkcoord(c.t, append(args, "--addr", strings.Join(c.addrs(), ","))...)
 }
 
-// wants checks exit code and stderr, the latter a regular expression that all of
-// it must match.
+// wants checks the exit code, and that the whole of stderr matches a regular expression.
 func (r result) wants(t testing.TB, code int, stderr string) {
 	t.Helper()
 	if r.code != code {
@@ -92,14 +91,13 @@ func fileOf(t testing.TB, name, content string) string {
 	return path
 }
 
-// refusing returns an address at which nothing listens.
+// refusing returns an address that refuses connections.
 func refusing(t testing.TB) string {
 	t.Helper()
 	return ports.Must(t)
 }
 
-// silent returns an address that accepts connections and says nothing, as a
-// stopped process does.
+// silent returns an address that accepts connections and never responds, like a suspended process.
 func silent(t testing.TB) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")

@@ -153,7 +153,7 @@ func (a *cli) bootstrap(ctx context.Context, c *client, req *tkcoordv1.Bootstrap
 		return writeJSON(a.stdout, struct {
 			ClusterID string   `json:"cluster_id"`
 			Nodes     []string `json:"nodes"`
-			Before    bool     `json:"founded_before"`
+			Before    bool     `json:"already_bootstrapped"`
 		}{res.ClusterId, res.NodeIds, res.AlreadyBootstrapped})
 	}
 	nodes := strings.Join(res.NodeIds, ", ")

@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A cluster is founded by one command, and that command can do no harm later.
+// One command bootstraps a cluster, and repeating that command later is harmless.
 func TestInit(t *testing.T) {
 	t.Parallel() // it mostly waits
 	nodes := []*realNode{newNode(t, "a", "e2e").start(), newNode(t, "b", "e2e").start(), newNode(t, "c", "e2e").start()}
@@ -31,8 +31,8 @@ func TestInit(t *testing.T) {
 		`(?s).*did you mean burst\?.*`)
 	tkcoord(t, append([]string{"init", "--policies", manyPolicies(t)}, at...)...).wants(t, exitFailed,
 		`tkcoord: init: .*3000 of them take \d+ bytes, more than the 524288 of one log entry.*\n`)
-	// A mistake is no cluster: the same nodes can be told rightly. They were not told
-	// of each other before.
+	// The failed attempt created no cluster, so the same nodes can still be bootstrapped. They did
+	// not know of each other before.
 	first := tkcoord(t, append([]string{"init", "--policies", limits}, at...)...)
 	first.wants(t, exitDone, `warning: .*did you mean burst\?.*\n`)
 	if !strings.HasPrefix(first.stdout, "initialized cluster ") || !strings.HasSuffix(first.stdout, " of a, b, c\n") {
@@ -41,7 +41,7 @@ func TestInit(t *testing.T) {
 	if r := tkcoord(t, "status", "--addr", strings.Join(at, ",")); strings.Contains(r.stdout, "NOT SERVING") {
 		t.Errorf("right after init:\n%s", r.stdout)
 	}
-	// From its first answer on it serves its first policies.
+	// Every node serves the initial policies from its first response on.
 	for _, n := range nodes {
 		within(t, n.cfg.Node.ID+" answers", func() bool {
 			_, err := throttlekitv1.NewRateLimiterClient(dialPlain(t, n.cfg.GRPCAddress)).Check(t.Context(),
@@ -60,7 +60,7 @@ func TestInit(t *testing.T) {
 			t.Errorf("init %v said %q", some, again.stdout)
 		}
 	}
-	// A new node is no reason for a new cluster, whoever is asked.
+	// A new, empty node does not lead to a second cluster, whichever node receives the command.
 	d := newNode(t, "d", "e2e", nodes[0]).start()
 	nodes = append(nodes, d)
 	within(t, "the new node is added", func() bool { return d.Node().Ready() == nil })
@@ -70,8 +70,8 @@ func TestInit(t *testing.T) {
 		`tkcoord: init: no cluster was founded: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds new nodes by itself.*\n`)
 }
 
-// A node that does not answer is waited for, then named. Those that would have been of
-// the cluster can be told again.
+// init waits for an unreachable node, and then names it in its error. The other nodes can still be
+// bootstrapped afterwards.
 func TestInitWithoutOne(t *testing.T) {
 	t.Parallel() // it mostly waits
 	nodes := []*realNode{newNode(t, "a", "e2e").start(), newNode(t, "b", "e2e").start()}

@@ -18,10 +18,10 @@ type leaseReport struct {
 	WindowEndMs   int64  `json:"window_end_ms"`
 	TTLMs         int64  `json:"ttl_ms"`
 	Limit         int64  `json:"limit"`
-	Left          int64  `json:"left"`
+	Left          int64  `json:"available"`
 	RetryAfterMs  int64  `json:"retry_after_ms"` // 0 if Granted >= Need
 	Returned      int64  `json:"returned"`
-	LeftAfter     *int64 `json:"left_after_return"` // null if no credits were returned
+	LeftAfter     *int64 `json:"available_after_return"` // null if no credits were returned
 
 	EdgeID string `json:"edge_id"`
 	// Incarnation is in hexadecimal, because a JSON number cannot hold 64 bits exactly.

@@ -15,7 +15,7 @@ func TestLease(t *testing.T) {
 		r.wants(t, exitDone, "")
 		c.golden(r, "lease")
 	})
-	t.Run("given back", func(t *testing.T) {
+	t.Run("returned", func(t *testing.T) {
 		r := c.on("lease", "api", "b", "--want", "40", "--return")
 		r.wants(t, exitDone, "")
 		c.golden(r, "lease-return")

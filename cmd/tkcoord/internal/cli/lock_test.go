@@ -36,7 +36,7 @@ func (c *realCluster) addresses() string {
 // A locked is a `tkcoord lock` in a process of its own.
 type locked struct {
 	*exec.Cmd
-	out   *output // of both streams, and of the command
+	out   *output // stdout and stderr, including the command's
 	ended chan struct{}
 }
 
@@ -65,11 +65,11 @@ func startLocked(t *testing.T, cmd *exec.Cmd) *locked {
 		t.Fatal(err)
 	}
 	go func() {
-		_ = l.Wait() // the state tells
+		_ = l.Wait() // ProcessState has the result
 		close(l.ended)
 	}()
 	t.Cleanup(func() {
-		_ = l.Process.Kill() // it may have ended
+		_ = l.Process.Kill() // it may have exited
 		<-l.ended
 		if t.Failed() {
 			t.Logf("%v said:\n%s", cmd.Args[1:], l.out)
@@ -176,17 +176,18 @@ func TestLock(t *testing.T) {
 			t.Errorf("%+v: want exit code %d", r, exitLockTimeout)
 		}
 		second := startLock(t, c, "deploy", "--", "echo", "second")
-		second.says(t, "waiting for deploy, which ")
+		second.says(t, "waiting for deploy, held by ")
 		if err := second.Process.Signal(syscall.SIGINT); err != nil {
 			t.Fatal(err)
 		}
 		second.exits(t, exitLockFailed)
 		third := startLock(t, c, "deploy", "--", "echo", "third")
-		third.says(t, "waiting for deploy, which ") // and nobody before it: the second left no ticket
+		// No waiter is ahead of the third, because the second left no ticket behind.
+		third.says(t, "waiting for deploy, held by ")
 		if strings.Contains(third.out.String(), "ahead in the queue") {
 			t.Errorf("it waits for one who is gone: %s", third.out)
 		}
-		if err := first.Process.Signal(syscall.SIGTERM); err != nil { // goes on to sleep
+		if err := first.Process.Signal(syscall.SIGTERM); err != nil { // forwarded to sleep
 			t.Fatal(err)
 		}
 		first.exits(t, exitSignal+int(syscall.SIGTERM))
@@ -195,8 +196,8 @@ func TestLock(t *testing.T) {
 	})
 }
 
-// A holder is paused for longer than its lock lasts, and then changes what it protects. The database has
-// seen the token of the next one, and refuses.
+// A holder is suspended for longer than its TTL, and then writes to the protected resource. The
+// resource has seen the next holder's token, and rejects the write.
 func TestFencing(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, lockPolicies)
@@ -215,7 +216,8 @@ func TestFencing(t *testing.T) {
 		pid, _ := syscall.Wait4(paused.Process.Pid, &status, syscall.WUNTRACED|syscall.WNOHANG, nil)
 		return pid > 0
 	})
-	sendSignal(t, supervisor, syscall.SIGSTOP)                          // NB: not the command, which cannot know
+	// NB: the command keeps running, unaware that the lock is lost.
+	sendSignal(t, supervisor, syscall.SIGSTOP)
 	t.Cleanup(func() { _ = syscall.Kill(supervisor, syscall.SIGCONT) }) // it has exited unless the test failed
 	next := startLock(t, c, "deploy", "--", fenced, db, "new")
 	next.exits(t, exitDone)
@@ -227,10 +229,12 @@ func TestFencing(t *testing.T) {
 	if err := paused.Process.Signal(syscall.SIGCONT); err != nil {
 		t.Fatal(err)
 	}
-	<-paused.ended // with 123 or 0: the command may have ended before it was seen that the lock is lost
+	// The exit code is 123 or 0, because the command may exit before the supervisor notices the
+	// loss.
+	<-paused.ended
 }
 
-// Those who wait are served in their order, although the leader is killed while they do.
+// Waiters are served in order, even if the leader is killed while they wait.
 func TestQueueOutlivesLeader(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, lockPolicies)

@@ -26,14 +26,14 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ports"
 )
 
-// Variables of processes that tests start from their own binary.
+// Environment variables for the processes that tests start from the test binary.
 const (
-	asProgram = "TEST_AS_TKCOORD" // be the program instead of its tests
-	fileSize  = "TEST_FILE_SIZE"  // bytes that a file may grow to, as if the disk were full
-	asNobody  = "TEST_AS_NOBODY"  // give up the rights of root, who may read everything
+	asProgram = "TEST_AS_TKCOORD" // run as tkcoord instead of running tests
+	fileSize  = "TEST_FILE_SIZE"  // maximum file size in bytes, to simulate a full disk
+	asNobody  = "TEST_AS_NOBODY"  // drop root privileges, which would bypass file permissions
 )
 
-// long also runs what takes many seconds by its nature. .ci/run does.
+// long enables the tests that inherently take many seconds. .ci/run sets it.
 var long = flag.Bool("long", false, "also kill and replace nodes of a cluster, again and again")
 
 // timed enables the verdicts that depend on the speed of the machine. Only .ci/nightly sets it.
@@ -62,8 +62,8 @@ func TestMain(m *testing.M) {
 	os.Exit(Main())
 }
 
-// within waits for something that happens in its own time. On a busy machine
-// that can take long: the bound only ends a test that would not end.
+// within waits until cond is true. Its timeout is generous, because it only has to end a test that
+// hangs, even on a busy machine.
 func within(t testing.TB, what string, cond func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(patience); !cond(); time.Sleep(5 * time.Millisecond) {
@@ -79,17 +79,17 @@ const patience = 30 * time.Second
 type child struct {
 	t    testing.TB
 	name string
-	args []string // beside the addresses
+	args []string // arguments other than the addresses
 	env  []string
-	at   map[string]string // address by door, once it has started
+	at   map[string]string // address by listener, once the node has started
 
 	cmd   *exec.Cmd
-	out   *output // of this start, both streams
+	out   *output // stdout and stderr since the last start
 	ended chan struct{}
-	state *os.ProcessState // once ended
+	state *os.ProcessState // set once the process has exited
 }
 
-// output collects what a process says.
+// output collects the output of a process.
 type output struct {
 	mu  sync.Mutex // guards buf
 	buf bytes.Buffer
@@ -109,8 +109,8 @@ func (o *output) String() string {
 
 var listening = regexp.MustCompile(`(?m)^listening node=\S+ grpc=(\S+) raft=(\S+) gossip=(\S+) http=(\S+)$`)
 
-// start runs the process and waits until it listens, at the addresses that it
-// had before.
+// start starts the process, on its previous addresses if it has run before, and waits until it
+// listens.
 func (c *child) start() {
 	c.t.Helper()
 	for tries := 1; ; tries++ {
@@ -119,7 +119,7 @@ func (c *child) start() {
 		if !c.gone() {
 			break
 		}
-		// A connection of somebody else may have its port for a moment.
+		// An unrelated connection may briefly occupy the node's port.
 		if tries == 20 || !strings.Contains(c.out.String(), "address already in use") {
 			c.t.Fatalf("node %s ended: %v:\n%s", c.name, c.state, c.out)
 		}
@@ -168,7 +168,7 @@ func (c *child) run() {
 		c.t.Fatal(err)
 	}
 	go func() {
-		_ = c.cmd.Wait() // the state tells
+		_ = c.cmd.Wait() // ProcessState has the result
 		c.state = c.cmd.ProcessState
 		close(c.ended)
 	}()
@@ -199,13 +199,13 @@ func (c *child) wait() int {
 	return c.state.ExitCode()
 }
 
-// ready reports whether the node says that it should be sent traffic.
+// ready reports whether the node's readiness check passes.
 func (c *child) ready() bool {
 	code, _ := httpGet(c.t, c.at["http"], "/readyz")
 	return code == http.StatusOK
 }
 
-// httpGet returns code and body, 0 if nobody answers.
+// httpGet returns the status code and body of a GET request. The code is 0 if there is no response.
 func httpGet(t testing.TB, address, path string) (int, string) {
 	t.Helper()
 	code, _, body := httpDo(t, http.MethodGet, address, path)
@@ -220,7 +220,7 @@ func httpDo(t testing.TB, method, address, path string) (int, http.Header, strin
 	if err != nil {
 		t.Fatal(err)
 	}
-	// Without connections that are kept, none is left at the end of a test.
+	// Without keep-alives, no connection outlives the test.
 	res, err := (&http.Client{Transport: &http.Transport{DisableKeepAlives: true}}).Do(req)
 	if err != nil {
 		return 0, nil, err.Error()
@@ -234,15 +234,15 @@ func httpDo(t testing.TB, method, address, path string) (int, http.Header, strin
 // children are the nodes of one cluster, in processes of their own, with TLS.
 type children struct {
 	nodes []*child
-	tls   pki.Files // of a client
-	dir   string    // of certificates and data
+	tls   pki.Files // a client's certificate
+	dir   string    // holds certificates and data
 }
 
-// validity of certificates: nobody has to be warned of their end.
+// validity is the lifetime of test certificates. It is long enough to cause no expiry warnings.
 const validity = 90 * 24 * time.Hour
 
-// startChildren starts nodes, makes a cluster of them with `tkcoord init` and its
-// args, and waits until all are ready.
+// startChildren starts nodes, bootstraps them with `tkcoord init` and args, and waits until all are
+// ready.
 func startChildren(t testing.TB, names []string, policies string, args ...string) *children {
 	t.Helper()
 	dir := t.TempDir()
@@ -288,7 +288,7 @@ func startChildren(t testing.TB, names []string, policies string, args ...string
 	return c
 }
 
-// bootstrap makes one cluster of the nodes.
+// bootstrap runs `tkcoord init` for the nodes.
 func (c *children) bootstrap(t testing.TB, args ...string) {
 	t.Helper()
 	args = append([]string{
@@ -314,7 +314,7 @@ func (c *children) addresses() (all []string) {
 	return all
 }
 
-// named returns the node of a name.
+// named returns the node with the given name.
 func (c *children) named(t testing.TB, name string) *child {
 	t.Helper()
 	for _, n := range c.nodes {

@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// With real nodes: one of three may be taken down, and a second one may not. Without a majority policies can
-// still be read, and are marked.
+// It is safe to stop one of three real nodes, but not a second one. Without a majority, policies
+// can still be read, and are marked as stale.
 func TestSafeToTakeDown(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var nodes []*realNode

@@ -53,7 +53,7 @@ func TestMemberRemove(t *testing.T) {
 	}
 }
 
-// While a disk is replaced a node is two servers.
+// While a node's disk is being replaced, two servers have that node's name.
 func TestMemberAmbiguous(t *testing.T) {
 	c := startCluster(t, 3)
 	c.on("member", "safe", "n2").wants(t, exitDone, "")

@@ -12,8 +12,7 @@ import (
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
 )
 
-// Each series that docs/operations.md tells people to watch exists, and none
-// shows a key.
+// Every series that docs/operations.md recommends watching exists, and no series exposes a key.
 func TestDocumentedMetrics(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, onePerHour)
@@ -60,8 +59,8 @@ func TestDocumentedMetrics(t *testing.T) {
 	}
 }
 
-// A node alone of three lives and is not ready; one that serves is both, and
-// says so by gRPC too.
+// A node without a majority is live but not ready. A serving node is both, and also reports that
+// through gRPC health checks.
 func TestHealth(t *testing.T) {
 	t.Parallel()
 	alone := startAlone(t)

@@ -39,8 +39,8 @@ func (c *realCluster) monitor(i int) throttlekitv1.MonitorClient {
 	return throttlekitv1.NewMonitorClient(dialPlain(c.t, c.members[i].addresses().GRPC))
 }
 
-// startObserved starts nodes that all know the policies: what a node decides under one
-// that it does not know yet, it does not observe.
+// startObserved starts nodes and waits until all of them know the policies. A node does not record
+// decisions under a policy that it does not know yet.
 func startObserved(t *testing.T, nodes int) *realCluster {
 	t.Helper()
 	c := startReal(t, nodes, observedPolicies)
@@ -50,7 +50,7 @@ func startObserved(t *testing.T, nodes int) *realCluster {
 			return err == nil && len(res.Snapshot.Policies) == 2
 		})
 	}
-	// The counts are of one minute: what a test does must be in the same one.
+	// The counts cover one minute, so a test must run within a single minute.
 	within(t, "a minute has at least 20 s left", func() bool { return time.Now().UnixMilli()%monitor.WindowMs < 40_000 })
 	return c
 }
@@ -65,7 +65,7 @@ func (c *realCluster) check(i int, policy, key string) bool {
 	return res.Decision.Allowed
 }
 
-// Any node shows what all of them decided; one that is gone is named.
+// Any node shows the decisions of all nodes, and names the nodes that are unreachable.
 func TestMonitorShowsTheCluster(t *testing.T) {
 	t.Parallel()
 	c := startObserved(t, 3)
@@ -121,7 +121,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 		t.Errorf("forecast %+v of %+v", f, raw.Policies[0])
 	}
 	c.check(0, "tenants", "fay")
-	for i := range 3 { // any node answers for the leader
+	for i := range 3 { // every node reports the leader's state
 		res, err := c.admin(i).GetShares(t.Context(), &tkcoordv1.GetSharesRequest{Policy: "tenants"})
 		if err != nil || res.Used != 1 || len(res.Shares) != 1 || res.Shares[0].Tenant != "fay" || res.Shares[0].Guaranteed != 10 {
 			t.Errorf("shares %v, %v", res, err)
@@ -132,8 +132,8 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 		return err == nil && strings.Contains(res.Snapshot.RawJson, `"kind":"wfe"`) && strings.Contains(res.Snapshot.RawJson,
 			`"tenant":"fay"`)
 	})
-	// The replica of the node that is asked may be behind, and the slot ends after two
-	// seconds: then the next one takes its place.
+	// The queried replica may lag, and the slot expires after two seconds. In that case the test
+	// acquires another slot.
 	within(t, "the slot shows", func() bool {
 		_, _ = c.rateLimiter(0).Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "jobs", Key: "cem"})
 		res, err := c.monitor(2).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{})
@@ -144,7 +144,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() {
-		if err := c.start(c.members[0]); err != nil { // close wants it running
+		if err := c.start(c.members[0]); err != nil { // close expects a running node
 			t.Error(err)
 		}
 	}()
@@ -164,7 +164,7 @@ func TestMonitorShowsTheCluster(t *testing.T) {
 	}
 }
 
-// Watch shows what any node denies, of the policy that was asked for.
+// Watch streams the denials of all nodes for the requested policy.
 func TestWatchShowsTheCluster(t *testing.T) {
 	t.Parallel()
 	c := startObserved(t, 3)
@@ -181,7 +181,7 @@ func TestWatchShowsTheCluster(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := stream.Header(); err != nil { // it listens everywhere
+		if _, err := stream.Header(); err != nil { // the stream is now subscribed at all nodes
 			t.Fatal(err)
 		}
 		return stream
@@ -210,7 +210,7 @@ func TestWatchShowsTheCluster(t *testing.T) {
 	}
 }
 
-// Keys are shown to nobody without the secret, by whichever service.
+// No service shows keys to a caller without the secret.
 func TestKeysRequireTheSecret(t *testing.T) {
 	t.Parallel()
 	n := newNode(t, "a", "c")
@@ -252,7 +252,7 @@ func TestKeysRequireTheSecret(t *testing.T) {
 	}
 }
 
-// opened returns why a stream did not begin.
+// opened returns the error, if any, that kept a stream from starting.
 func opened[R any](s grpc.ServerStreamingClient[R], err error) error {
 	if err != nil {
 		return err
@@ -264,8 +264,8 @@ func opened[R any](s grpc.ServerStreamingClient[R], err error) error {
 	return err
 }
 
-// The HTTP door shows the contract's series first, in its order, and answers as the
-// contract does.
+// The HTTP endpoint lists the contract's series first, in the contract's order, and responds as the
+// contract specifies.
 func TestContractMetrics(t *testing.T) {
 	t.Parallel()
 	c := startObserved(t, 1)

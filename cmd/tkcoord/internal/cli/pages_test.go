@@ -10,39 +10,48 @@ import (
 	"testing"
 )
 
-// A block is one piece of code of a page, between ``` and ```. A comment above it
-// may say how it is tested, see directives.
+// A block is a fenced code block of a page. A comment above it may say how it is tested; see
+// directives.
 type block struct {
 	page string
 	line int    // of its first line
-	lang string // sh, go, yaml; text for what is no code
+	lang string // sh, go or yaml; text if the block is not code
 	text string
 	directives
 }
 
-// directives are the words of a comment <!-- test: ...; ... --> above a block.
+// directives are the contents of a comment <!-- test: ...; ... --> above a block.
 type directives struct {
-	notRun  string   // "not run: WHY", which is all that the comment says
-	says    string   // "says TEXT": the block goes on until the page ends, and prints that once it is ready
-	answers string   // "answers ADDRESS": likewise, and is ready once it listens there
-	on      []string // "on X", "on Y": run for each, with the first text replaced by the others
-	saved   string   // "saved as FILE" of the reader's directory
-	source  string   // "is FILE" of this repository
-	lost    []string // "lost ADDRESS": first the node there ends, and its disk is gone
-	halted  string   // "halted at INDEX": first an entry halts all nodes; from here on INDEX stands for its index
-	long    bool     // "long": the page is followed from here on only with -long
-	output  bool     // "output" of the block before; ... stands for anything
+	notRun string // "not run: WHY", which must be the comment's only directive
+	// "says TEXT": the block keeps running until the page ends, and is ready when it prints TEXT.
+	says string
+	// "answers ADDRESS": like says, but the block is ready when it listens at ADDRESS.
+	answers string
+	// "on X", "on Y": the block runs once for each, with the first text replaced by the others.
+	on []string
+	// "saved as FILE": the block is written to FILE in the reader's directory.
+	saved  string
+	source string // "is FILE": the block is a copy of FILE in this repository.
+	// "lost ADDRESS": before the block runs, the node at ADDRESS stops and loses its disk.
+	lost []string
+	// "halted at INDEX": before the block runs, an entry halts all nodes. From then on, INDEX
+	// stands for that entry's index.
+	halted string
+	// "long": the rest of the page runs only with -long.
+	long bool
+	// "output": the block shows the output of the previous block, where ... matches anything.
+	output bool
 }
 
 func (b *block) String() string { return fmt.Sprintf("%s:%d", b.page, b.line) }
 
-// languages are those of blocks. Text is neither run nor read.
+// languages are the languages that a block may have. Text blocks are neither run nor parsed.
 var languages = []string{"sh", "go", "yaml", "text", "ini"}
 
 var testComment = regexp.MustCompile(`^<!-- test: (.*) -->$`)
 
-// blocksOf returns the blocks of a page in their order. Code that is indented instead
-// has no language, so nobody could tell whether it is to be run.
+// blocksOf returns the blocks of a page in order. Indented code is not allowed, because it has no
+// language that would say whether to run it.
 func blocksOf(t *testing.T, page string) (all []block) {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join("../../../..", page))
@@ -81,7 +90,7 @@ func blocksOf(t *testing.T, page string) (all []block) {
 	return all
 }
 
-// read takes over the words of the comment.
+// read parses the directives in a comment.
 func (b *block) read(t *testing.T, comment string) {
 	var skip bool
 	b.notRun, skip = strings.CutPrefix(comment, "not run: ")
@@ -116,7 +125,7 @@ func (b *block) read(t *testing.T, comment string) {
 	}
 }
 
-// pages are those whose blocks are tested.
+// pages returns the pages whose blocks are tested.
 func pages(t *testing.T) []string {
 	t.Helper()
 	found, err := filepath.Glob("../../../../docs/*.md")

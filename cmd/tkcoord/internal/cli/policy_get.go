@@ -172,7 +172,7 @@ type guardReport struct {
 type countersReport struct {
 	LiveKeys       int64 `json:"live_keys"`
 	LiveCapacity   int64 `json:"live_capacity"`
-	LiveOut        int64 `json:"live_out"`
+	LiveOut        int64 `json:"live_outstanding"`
 	LiveUsed       int64 `json:"live_used"`
 	GrantedTotal   int64 `json:"granted_total"`
 	ReturnedTotal  int64 `json:"returned_total"`

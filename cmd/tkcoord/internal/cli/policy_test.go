@@ -140,7 +140,7 @@ func TestPolicyApply(t *testing.T) {
 	})
 }
 
-// The connection breaks while the change is under way.
+// The connection breaks while the change is in flight.
 func TestPolicyApplyBroken(t *testing.T) {
 	c := startCluster(t, 1)
 	node := c.nodes[0]
@@ -154,8 +154,8 @@ func TestPolicyApplyBroken(t *testing.T) {
 		`tkcoord: policy apply: .*: the outcome is not known: the change may have been made: .* \(run the command again: it applies what is missing\)\n`)
 }
 
-// Policies of every kind go to a cluster and come back as they were, and each can
-// be shown in every form.
+// Policies of every kind survive a round trip through a cluster, and can be printed in every
+// format.
 func TestPolicyEveryKind(t *testing.T) {
 	c := startCluster(t, 1)
 	const every = "../../../../policy/testdata/good/every-kind.yaml"
@@ -173,8 +173,7 @@ func TestPolicyEveryKind(t *testing.T) {
 		"policy-get-kinds.json")
 }
 
-// The samples of dev have a policy for each command that it suggests, and one for
-// its demo.
+// The samples of tkcoord dev have a policy for each command that it suggests, and one for its demo.
 func TestSamplePolicies(t *testing.T) {
 	all, err := (&devOptions{strict: true}).initialPolicies(t.Context(), nil)
 	if err != nil {
@@ -219,7 +218,7 @@ func parse(t testing.TB, file string) []policy.Policy {
 	return f.Policies
 }
 
-// A terminal is a stdin that a person could answer on.
+// A terminal is a stdin that appears to be interactive.
 type terminal struct{ io.Reader }
 
 func (terminal) Stat() (fs.FileInfo, error) { return charDevice{}, nil }

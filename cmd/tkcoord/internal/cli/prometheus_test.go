@@ -20,14 +20,15 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
-// A watcher is a real Prometheus, with our rules in short times.
+// A watcher is a real Prometheus that runs the project's rules with shortened durations.
 type watcher struct {
 	t       testing.TB
 	address string
-	before  []string // what had fired when expect returned last
+	before  []string // the alerts that had fired when expect last returned
 }
 
-// startPrometheus starts one that scrapes nodes as docs/deploy.md says, and edges.
+// startPrometheus starts a Prometheus that scrapes the edges, and the nodes as docs/deploy.md
+// describes.
 func startPrometheus(t testing.TB, root string, nodes []string, edges string) *watcher {
 	t.Helper()
 	dir := t.TempDir()
@@ -85,12 +86,12 @@ func shortened(t testing.TB) string {
 	return strings.NewReplacer("[2m]", "[4s]", "[5m]", "[10s]", "[1h]", "[5m]", "> 93600", "> 5").Replace(rules)
 }
 
-// query returns the labels of what a query has now.
+// query returns the label sets of a query's current result.
 func (w *watcher) query(q string) []map[string]string {
 	w.t.Helper()
 	code, body := httpGet(w.t, w.address, "/api/v1/query?query="+url.QueryEscape(q))
 	if code == 0 || code == http.StatusServiceUnavailable {
-		return nil // it is not up yet
+		return nil // Prometheus is not up yet
 	}
 	var res struct {
 		Error string

@@ -9,8 +9,8 @@ import (
 	"testing"
 )
 
-// Neither the commands nor an edge go through a proxy that the environment names.
-// One that takes every connection and answers rubbish never hears of them.
+// Neither the commands nor an edge use a proxy from the environment. The test's proxy accepts every
+// connection and responds with garbage, and must never be contacted.
 func TestNoProxyOnTheWay(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := startReal(t, 1, onePerHour)
@@ -36,7 +36,7 @@ func TestNoProxyOnTheWay(t *testing.T) {
 		env = append(env, name+"=http://"+proxy.Addr().String(), strings.ToLower(name)+"=http://"+proxy.Addr().String())
 	}
 	_, port, _ := net.SplitHostPort(c.members[0].addresses().GRPC)
-	at := "0.0.0.0:" + port // this machine, but not by a loopback address, for which no proxy is asked anyway
+	at := "0.0.0.0:" + port // this machine, but not a loopback address, which would bypass the proxy anyway
 	for _, args := range [][]string{{"status"}, {"check", "p", "k"}, {"check", "--local", "p", "k"}} {
 		cmd := exec.Command(os.Args[0], append(args, "--addr", at)...)
 		cmd.Env = env

@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// Where what watches a cluster lies, and what explains it.
+// Paths of the monitoring configuration and its documentation.
 const (
 	alertsFile    = "../../../../deploy/chart/tkcoord/watch/alerts.yaml"
 	dashboardFile = "../../../../deploy/chart/tkcoord/watch/dashboard.json"
@@ -18,7 +18,7 @@ const (
 	runbookURL    = "https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#"
 )
 
-// pageMetrics reads docs/metrics.md: the labels of each series that Prometheus has.
+// pageMetrics parses docs/metrics.md and returns the labels of each Prometheus series.
 func pageMetrics(t testing.TB) map[string][]string {
 	t.Helper()
 	page, err := os.ReadFile(metricsPage)
@@ -64,10 +64,10 @@ var (
 	valueIn    = regexp.MustCompile(`\$labels\.(\w+)|\{\{(\w+)\}\}`)
 )
 
-// unknownIn returns what a query names that docs/metrics.md does not have: series, labels
-// that they are chosen or grouped by, and labels in a text about the result.
+// unknownIn returns the names that docs/metrics.md does not document: series in the query, labels
+// that the query selects or groups by, and labels that text refers to.
 func unknownIn(known map[string][]string, query, text string) (unknown []string) {
-	have := []string{"job", "instance"} // of each target
+	have := []string{"job", "instance"} // labels of every target
 	found := seriesIn.FindAllStringSubmatch(query, -1)
 	if found == nil {
 		return []string{"no series"}
@@ -99,7 +99,7 @@ func unknownIn(known map[string][]string, query, text string) (unknown []string)
 	return unknown
 }
 
-// A panel of the dashboard; a row has no targets.
+// A panel is a panel of the dashboard. A row is a panel without targets.
 type panel struct {
 	Title   string
 	Targets []struct{ Expr, LegendFormat string }
@@ -118,8 +118,8 @@ func readDashboard(t testing.TB) []panel {
 	return d.Panels
 }
 
-// Alerts and panels ask for series and labels that exist, and each alert has a section
-// that says what it means, what to look at and what to do.
+// Alerts and panels use only series and labels that exist, and each alert has a runbook section
+// with its meaning, diagnosis and remedy.
 func TestQueries(t *testing.T) {
 	t.Parallel()
 	known := pageMetrics(t)

@@ -18,7 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A realCluster is nodes in this process, as `tkcoord dev` runs them.
+// A realCluster is a cluster of real nodes in this process, as `tkcoord dev` runs them.
 type realCluster struct {
 	*devCluster
 	dir string
@@ -85,7 +85,7 @@ func dialTLS(t testing.TB, address string, cfg *tls.Config) *grpc.ClientConn {
 	return conn
 }
 
-// strangersCertificate is one of another authority.
+// strangersCertificate returns a certificate from another authority.
 func strangersCertificate(t testing.TB) pki.Files {
 	t.Helper()
 	dir := t.TempDir()

@@ -198,7 +198,7 @@ type recoverReport struct {
 	StopBefore uint64            `json:"stop_before,omitempty"` // the first entry that is discarded
 	ClockMs    int64             `json:"clock_ms"`              // the cluster clock before the recovery
 	WallMs     int64             `json:"wall_ms"`
-	Objections []string          `json:"against"`
+	Objections []string          `json:"objections"`
 	Done       bool              `json:"recovered"`
 	Policies   []reopeningReport `json:"policies"`
 }

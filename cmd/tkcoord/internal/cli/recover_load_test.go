@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-// scarceLimit is for a window that lasts for the whole test, and is soon used up.
+// scarceLimit is the limit of a window that lasts for the whole test. It is exhausted quickly.
 const scarceLimit = 600
 
 func recoveredPolicies() string {
@@ -25,10 +25,10 @@ limiters:
 `, tightLimit, scarceLimit, time.Now().Add(-time.Hour).UnixMilli()%86_400_000)
 }
 
-// All nodes crash while edges ask for more than their limits allow, and two disks are gone.
-// The third node is recovered, twice, the second time with --learn. No window ever has more
-// than its limit, counted at each admission. Budgets with short windows serve again soon;
-// one that lasts for the whole test only with --learn, with what the edges reported.
+// All nodes crash while edges request more than their limits, and two disks are lost. The third
+// node is recovered twice, the second time with --learn. Counted at each admission, no window
+// exceeds its limit. Budgets with short windows serve again soon. A budget whose window lasts for
+// the whole test serves again only with --learn, based on the usage that the edges report.
 func TestRecoveredUnderLoad(t *testing.T) {
 	if !*long {
 		t.Skip("takes about 20 s: run with -long")
@@ -91,7 +91,7 @@ func (a *admissions) sum(policy string) int64 {
 	return a.sums[policy]
 }
 
-// sip uses a little of the long windows all the time.
+// sip keeps spending a few credits of the long windows.
 func sip(ctx context.Context, e *edge.Edge) {
 	scarce, ample := e.Limiter("scarce"), e.Limiter("ample")
 	t := time.NewTicker(20 * time.Millisecond)

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// serveAdmin serves the calls of operators and returns where.
+// serveAdmin serves the Admin service and returns its address.
 func serveAdmin(t *testing.T, admin tkcoordv1.AdminServer) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -25,7 +25,8 @@ func serveAdmin(t *testing.T, admin tkcoordv1.AdminServer) string {
 	return l.Addr().String()
 }
 
-// Node a is to be recovered, at entry 10 of term 3. What others say may speak against it.
+// Node a, at entry 10 of term 3, is to be recovered. The status of the other nodes may raise an
+// objection.
 func TestObjections(t *testing.T) {
 	m := fsm.New()
 	var first fsm.Batch
@@ -40,9 +41,9 @@ func TestObjections(t *testing.T) {
 	}
 	for _, tt := range []struct {
 		name   string
-		voters string // beside a
+		voters string // other than a
 		others map[string]*tkcoordv1.StatusResponse
-		runs   string // those that run and say nothing
+		runs   string // nodes that listen but report no status
 		want   string // in the only objection; "" for none
 	}{
 		{name: "nobody answers", voters: "b c"},

@@ -48,7 +48,7 @@ type refusedCall struct {
 	Calls   int64  `json:"calls"`
 	LastMs  int64  `json:"last_ms"`
 	Node    string `json:"node"`
-	Passed  bool   `json:"passed"` // the call was only counted, not rejected
+	Passed  bool   `json:"allowed"` // the call was only counted, not rejected
 }
 
 func (a *cli) refused(ctx context.Context, c *client) error {

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A strict node refuses whoever asks it.
+// A strict is a node that rejects every caller.
 type strict struct {
 	tkcoordv1.UnimplementedAdminServer
 }
@@ -18,14 +18,14 @@ func (strict) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.Stat
 	return nil, status.Error(codes.PermissionDenied, "Status needs the role reader")
 }
 
-// Somebody whom a node refuses is told so, and not to look for a node that runs.
+// A rejected caller sees the rejection, and not the hint to check whether a node is running.
 func TestStatusNotAllowed(t *testing.T) {
 	at := serveAdmin(t, strict{})
 	tkcoord(t, "status", "--addr", refusing(t)+","+at).wants(t, exitFailed,
 		`tkcoord: status: `+at+`: not allowed: Status needs the role reader\n`)
 }
 
-// A call that was refused takes two lines of 80 columns.
+// Each refused call is printed in two lines of at most 80 columns.
 func TestShowRefused(t *testing.T) {
 	var out output
 	a := &cli{stdout: &out, opts: defaultOptions()}
@@ -41,7 +41,7 @@ func TestShowRefused(t *testing.T) {
 	}
 	want := `1970-01-01T00:00:01Z  board (reader) from 10.0.0.1:52148 at a, 2 calls
     ApplyPolicies needs the role operator
-1970-01-01T00:00:01Z  somebody (no role) from 10.0.0.1:52148 at a, 1 call, let through
+1970-01-01T00:00:01Z  anonymous (no role) from 10.0.0.1:52148 at a, 1 call, let through
     show a token
 `
 	if out.String() != want {

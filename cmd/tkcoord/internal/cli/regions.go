@@ -265,8 +265,8 @@ type parentReport struct {
 	ClusterID   string              `json:"cluster_id"`
 	RootID      string              `json:"root_id"`
 	RoundTripMs int64               `json:"round_trip_ms"`
-	AnchorAgeMs int64               `json:"anchor_age_ms"`
-	Away        bool                `json:"away"`
+	AnchorAgeMs int64               `json:"clock_sample_age_ms"`
+	Away        bool                `json:"unreachable"`
 	Removed     bool                `json:"removed"`
 	Destroyed   bool                `json:"destroyed"`
 	Problem     string              `json:"problem"`
@@ -280,8 +280,8 @@ type escrowReport struct {
 	Outage    string `json:"outage"`
 	Keys      int64  `json:"keys"`
 	Held      int64  `json:"held"`
-	Lent      int64  `json:"lent"`
-	Reserve   int64  `json:"reserve"`
+	Lent      int64  `json:"outstanding"`
+	Reserve   int64  `json:"minimum"`
 	Refused   int64  `json:"refused"`
 }
 
@@ -303,7 +303,7 @@ type holdingReport struct {
 	Keys           int64  `json:"keys"`
 	Held           int64  `json:"held"`
 	Used           int64  `json:"used"`
-	Reserve        int64  `json:"reserve"`
+	Reserve        int64  `json:"minimum"`
 	Unacknowledged bool   `json:"unacknowledged"`
 }
 

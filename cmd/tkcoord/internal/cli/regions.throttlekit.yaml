@@ -3,7 +3,7 @@
 version: 2
 limiters:
   # Regions decide by themselves. One that is cut off still has a tenth.
-  api:     { strategy: fixedWindow, limit: 1000, period: 5s, federated: { reserve: 0.1 } }
+  api:     { strategy: fixedWindow, limit: 1000, period: 5s, federated: { regionMinimum: 0.1 } }
   # The root decides each check.
   login:   { strategy: gcra, limit: 5, period: 1m }
   tokens:  { fleetBudget: { budget: 100000, windowMs: 3600000 } }

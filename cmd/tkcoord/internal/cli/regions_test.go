@@ -22,10 +22,10 @@ import (
 	"github.com/tkcoord/tkcoord/internal/wan"
 )
 
-// Windows are ten years long, so that no test sees two.
+// The windows are ten years long, so that no test crosses a window boundary.
 const rootPolicies = `version: 2
 limiters:
-  api:    { strategy: fixedWindow, limit: 100, period: 3650d, federated: { batch: 10, reserve: 0.1 } }
+  api:    { strategy: fixedWindow, limit: 100, period: 3650d, federated: { batch: 10, regionMinimum: 0.1 } }
   login:  { strategy: gcra, limit: 2, period: 1h }
   tokens: { fleetBudget: { budget: 1000, windowMs: 315360000000 } }
   db:     { concurrency: { minLimit: 20, maxLimit: 20 } }
@@ -45,7 +45,8 @@ func (c *realCluster) withRegions(names ...string) (all []*realCluster) {
 	return all
 }
 
-// startApplicant starts a cluster with c as its parent. It is neither founded nor added at c.
+// startApplicant starts a cluster with c as its parent. The cluster is neither bootstrapped nor
+// added at c.
 func (c *realCluster) startApplicant(name string, nodes int) *realCluster {
 	c.t.Helper()
 	place := devPosition{name: name, nodes: nodes, parent: c.devCluster, link: wan.New(0)}
@@ -57,7 +58,7 @@ func (c *realCluster) startApplicant(name string, nodes int) *realCluster {
 	return &realCluster{devCluster: r, t: c.t, log: c.log}
 }
 
-// contains reports whether text contains want, wherever its lines were folded.
+// contains reports whether text contains want, regardless of line wrapping.
 func contains(text, want string) bool {
 	return strings.Contains(strings.Join(strings.Fields(text), " "), want)
 }
@@ -81,7 +82,7 @@ func (c *realCluster) gauge(t *testing.T, name, label string) float64 {
 	return -1
 }
 
-// A cluster gets nothing until it is added, and both operators are told which command adds it.
+// A cluster gets nothing until it is added, and both clusters show the command that adds it.
 func TestRegionMustBeAdded(t *testing.T) {
 	t.Parallel() // it mostly waits
 	root := startReal(t, 1, rootPolicies)
@@ -140,7 +141,8 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 				wantRefusal(t, command+" "+when, tkcoord(t, "policy", command, "-f", domain, "--addr", addr), "--local")
 			}
 			req := &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{wire}}
-			within(t, "the gRPC call is refused "+when, func() bool { // it is repeated while the region has no leader
+			within(t, "the gRPC call is refused "+when, func() bool {
+				// retried while the region has no leader
 				_, err := tkcoordv1.NewAdminClient(dialPlain(t, addr)).ApplyPolicies(t.Context(), req)
 				if err == nil {
 					t.Fatalf("the gRPC call %s changed a policy", when)
@@ -202,7 +204,7 @@ func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
 // Declaring a region destroyed needs a confirmation, and a region that returns raises alarms on both sides.
 func TestDestroyedRegionReturns(t *testing.T) {
 	t.Parallel() // it mostly waits
-	root := startReal(t, 1, "version: 2\nlimiters: {api: {strategy: fixedWindow, limit: 20, period: 10s, federated: {reserve: 0.25}}}")
+	root := startReal(t, 1, "version: 2\nlimiters: {api: {strategy: fixedWindow, limit: 20, period: 10s, federated: {regionMinimum: 0.25}}}")
 	eu := root.withRegions("eu")[0]
 	eu.link.Cut(true)
 	destroy := []string{"region", "remove", "eu", "--destroyed", "--addr", root.addresses()}
@@ -219,7 +221,7 @@ func TestDestroyedRegionReturns(t *testing.T) {
 		wantRefusal(t, "on "+name, r, "not confirmed")
 	}
 	within(t, "the region is declared destroyed", func() bool {
-		passTime() // each time, in case an exchange was under way at the cut
+		passTime() // each time, in case an exchange was in flight when the link was cut
 		return tkcoordStdin(t, terminal{strings.NewReader("y\n")}, destroy...).code == exitDone
 	})
 	eu.link.Cut(false)
@@ -266,7 +268,8 @@ func TestRegions(t *testing.T) {
 		eu.on("check", "api", "k", "-n", "60").wants(t, exitNo, "")
 		for c, want := range []int{exitDone, exitDone, exitNo} {
 			regions[c%2].on("check", "login", "k").wants(t, want, "")
-			// A debit is denied, and counts nothing, until the other region has given back its spare tokens.
+			// A debit is denied, and counts nothing, until the other region has returned its spare
+			// tokens.
 			within(t, "the debit is decided", func() bool { return regions[c%2].on("debit", "tokens", "k", "-n", "600").code == want })
 		}
 	})
@@ -335,7 +338,8 @@ func slotsOverRegions(t *testing.T, eu, paris *realCluster) {
 	}
 }
 
-// Requests wait for the root while it answers, and are left to the fail policy while it does not.
+// cutOff checks that requests wait for the root while it is reachable, and follow the fail policy
+// while it is not.
 func cutOff(t *testing.T, eu, paris *realCluster) {
 	eu.link.Cut(true)
 	e, open := paris.openEdge(t, edge.FailClosed), paris.openEdge(t, edge.FailOpen).Limiter("api")
@@ -382,7 +386,7 @@ func TestParentSettings(t *testing.T) {
 	}
 }
 
-// Credits of a region go back to the root although the leader that got them is gone, and nobody asks for them.
+// A region returns unneeded credits to the root even if the leader that leased them is gone.
 func TestNewRegionLeaderReturnsCredits(t *testing.T) {
 	t.Parallel() // it mostly waits
 	root := startReal(t, 1, "version: 2\nlimiters: {tokens: {fleetBudget: {budget: 100, windowMs: 315360000000}}}")
@@ -396,7 +400,7 @@ func TestNewRegionLeaderReturnsCredits(t *testing.T) {
 		return n
 	}
 	within(t, "the region is cut off while it holds credits", func() bool {
-		key += "k" // on a busy machine the first leader may give them back before the cut
+		key += "k" // on a busy machine the first leader may return the credits before the cut
 		eu.link.Cut(false)
 		eu.on("debit", "tokens", key, "-n", "80")
 		eu.link.Cut(true)
@@ -410,5 +414,5 @@ func TestNewRegionLeaderReturnsCredits(t *testing.T) {
 	if err := errors.Join(eu.start(m), eu.waitReady(t.Context(), time.Minute)); err != nil {
 		t.Fatal(err)
 	}
-	within(t, "the region has given back what it held", func() bool { return spare() == 0 })
+	within(t, "the region has returned its credits", func() bool { return spare() == 0 })
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ca"
 )
 
-// SIGHUP has a node read its certificates again. It never ends one.
+// SIGHUP makes a node reload its certificates, and never terminates it.
 func TestHangup(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
@@ -40,7 +40,7 @@ func TestHangup(t *testing.T) {
 	}
 	hangup("certificates=unchanged")
 
-	// The wrong certificate is not taken, and the node goes on with its own.
+	// The node rejects a wrong certificate and keeps its current one.
 	r := ca.Request{Dir: c.dir, Cluster: "other", Name: "a", Validity: time.Hour}
 	if _, err := ca.IssueNode(r); err != nil {
 		t.Fatal(err)
@@ -59,7 +59,7 @@ func TestHangup(t *testing.T) {
 	c.waitReady(t)
 }
 
-// A node whose log nobody reads any more goes on.
+// A node keeps running after the reader of its log has exited.
 func TestReaderGoesAway(t *testing.T) {
 	r, w, err := os.Pipe()
 	if err != nil {
@@ -80,7 +80,7 @@ func TestReaderGoesAway(t *testing.T) {
 		}
 	}
 	r.Close()
-	for range 5 { // each has it write a line
+	for range 5 { // each signal causes a log line
 		if err := cmd.Process.Signal(syscall.SIGHUP); err != nil {
 			t.Fatal(err)
 		}

@@ -16,14 +16,14 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// longestGap is how long nothing new may be granted while nodes are restarted, get new
-// disks, or are told to hand over to nobody. On an idle machine it is a tenth of it.
+// longestGap bounds the time without new grants while nodes are restarted, get new disks, or fail
+// to transfer leadership. On an idle machine the gap is a tenth of this.
 const longestGap = 5 * time.Second
 
-// An operator restarts all nodes one by one, then gives each an empty disk, and waits
-// for nothing but the /readyz of the last one. The cluster goes on all the time, and
-// forgets nothing. Then he hands leadership to a node that hangs, and to one that is
-// dead: he is told so, and nobody else notices.
+// An operator restarts all nodes one by one, and then gives each an empty disk, waiting only for
+// /readyz in between. The cluster keeps serving and loses nothing. Then the operator transfers
+// leadership to a suspended node and to a dead one. Both transfers fail, and clients are
+// unaffected.
 func TestRollingChanges(t *testing.T) {
 	if !*long {
 		t.Skip("takes about 10 s: run with -long")
@@ -91,11 +91,11 @@ func TestRollingChanges(t *testing.T) {
 // data returns the node's data directory.
 func (c *child) data() string { return c.args[slices.Index(c.args, "--data")+1] }
 
-// A gap is the longest time for which a witness was granted nothing new.
+// A gap measures the longest time in which a witness got no new grant.
 type gap struct {
 	w *witness
 
-	mu      sync.Mutex // guards the rest
+	mu      sync.Mutex // guards the fields below
 	longest time.Duration
 }
 
@@ -115,7 +115,7 @@ func (g *gap) watch(ctx context.Context) {
 	}
 }
 
-// check judges the time since the last check.
+// check verifies the longest gap since the previous check.
 func (g *gap) check(t *testing.T, after string) {
 	t.Helper()
 	g.mu.Lock()

@@ -130,8 +130,7 @@ func TestFullAddress(t *testing.T) {
 	}
 }
 
-// Help is complete: each command says what it does, and each one that does
-// something shows how.
+// Every command has a description and an example in its help.
 func TestHelp(t *testing.T) {
 	root := newRootCommand(&cli{opts: defaultOptions()})
 	var visit func(cmd *cobra.Command)

@@ -104,7 +104,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery, "how often all replicas are compared; 0 means never")
 	f.DurationVar(&o.tuning.DeadAfter, "dead-after", o.tuning.DeadAfter,
 		"how long a node must be unreachable before it is removed from the cluster")
-	f.DurationVar(&o.tuning.RaiseClusterVersionAfter, "raise-level-after", o.tuning.RaiseClusterVersionAfter,
+	f.DurationVar(&o.tuning.RaiseClusterVersionAfter, "raise-cluster-version-after", o.tuning.RaiseClusterVersionAfter,
 		"raise the cluster version automatically once all voters have supported a newer one for this long; "+
 			"older releases can then no longer join. 0 leaves it to an operator")
 	f.IntVar(&o.tuning.Proposer.InFlight, "proposals-in-flight", o.tuning.Proposer.InFlight, "maximum number of uncommitted log entries in flight")

@@ -12,7 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/server"
 )
 
-// A flag wins over the variable, that over the file, the file over the default.
+// A flag takes precedence over the variable, the variable over the file, and the file over the
+// default.
 func TestSettingsPrecedence(t *testing.T) {
 	file := fileOf(t, "node.yaml", "heartbeat: 400ms\nnode_id: from-file\njoin: [f1:1, f2:2]\ninsecure: true\nbatch-commands: 3\n")
 	env := map[string]string{"TKCOORD_HEARTBEAT": "500ms", "TKCOORD_JOIN": "e1:1,e2:2", "TKCOORD_NODE_ID": "from-env"}
@@ -64,7 +65,7 @@ func TestSettingsPrecedence(t *testing.T) {
 	}
 }
 
-// What is wrong with the settings is all said at once, before anything is opened.
+// All invalid settings are reported together, before anything is opened.
 func TestSettingsRefused(t *testing.T) {
 	bad := fileOf(t, "bad.yaml", "node-id: a\nheart-beat: 1s\nconfig: x\nraft: {a: b}\nnode_id: b\ntick: soon\nbatch-commands: many\n")
 	tests := []struct {
@@ -117,7 +118,7 @@ func TestSettingsRefused(t *testing.T) {
 	})
 }
 
-// Others are told the advertised address of each door, gossip included.
+// Other nodes learn the advertised address of every listener, including gossip.
 func TestAdvertised(t *testing.T) {
 	o := defaultServeOptions()
 	o.nodeID, o.data, o.advertise, o.insecure = "a", t.TempDir(), "127.0.0.1", true

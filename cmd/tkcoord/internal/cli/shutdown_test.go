@@ -20,8 +20,8 @@ limiters:
   p: {strategy: fixedWindow, limit: 1000, period: 1h}
 `
 
-// A leader that is told to stop is not gone before another node leads and
-// grants. Streams end with a status that says whom to ask.
+// A leader that is shut down does not exit before another node leads and grants. Its streams end
+// with a status that names the new leader.
 func TestGracefulStop(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var nodes []*realNode

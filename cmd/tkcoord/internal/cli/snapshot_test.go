@@ -28,8 +28,8 @@ func filesIn(t *testing.T, dir string) (names []string) {
 	return names
 }
 
-// A snapshot is a whole file under its name, or there is none. It says by itself what it is,
-// and becomes a cluster again.
+// A snapshot file is either complete or absent. It describes itself, and can be restored into a
+// cluster.
 func TestSnapshotFile(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, onePolicy)
@@ -76,7 +76,7 @@ func TestSnapshotFile(t *testing.T) {
 	tkcoord(t, "recover", "--data", dir).wants(t, exitFailed, `.*no node has its data there.*\n`)
 }
 
-// The newest snapshots of a cluster stay, and nothing of others is touched.
+// The newest snapshots of a cluster are kept, and other clusters' snapshots are not touched.
 func TestKeepSnapshots(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, onePolicy)
@@ -106,11 +106,11 @@ func TestKeepSnapshots(t *testing.T) {
 	within(t, "it says that it goes on", func() bool { return strings.Count(errs.String(), "will try again in 1s") > 1 })
 	cancel()
 	if code := <-ended; code != exitDone {
-		t.Errorf("after it was told to end: exit code %d, want 0", code)
+		t.Errorf("after it was stopped: exit code %d, want 0", code)
 	}
 }
 
-// A stuck is a node that sends the beginning of a snapshot.
+// A stuck is a node that sends only the beginning of a snapshot.
 type stuck struct {
 	tkcoordv1.UnimplementedAdminServer
 	sent chan struct{}
@@ -128,7 +128,7 @@ func (s *stuck) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.Serve
 	return nil
 }
 
-// Whoever stops a command that saves, or a node that no longer sends, leaves no half file.
+// Neither an interrupted command nor a stalled node leaves a partial file.
 func TestHalfSnapshot(t *testing.T) {
 	t.Parallel()
 	s := &stuck{sent: make(chan struct{}, 1)}
@@ -151,7 +151,8 @@ func TestHalfSnapshot(t *testing.T) {
 	}
 }
 
-// Without a leader nothing can be saved, and the command says that, not that the node is slow.
+// Without a leader nothing can be saved. The command reports the missing leader, and not a slow
+// node.
 func TestSnapshotWithoutLeader(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1)
@@ -160,7 +161,7 @@ func TestSnapshotWithoutLeader(t *testing.T) {
 		`tkcoord: snapshot save: .*: not the leader\n`)
 }
 
-// An unrestorable is a node that sends a snapshot with a right checksum and a state that cannot be
+// An unrestorable is a node that sends a snapshot with a valid checksum and a state that cannot be
 // restored.
 type unrestorable struct {
 	tkcoordv1.UnimplementedAdminServer

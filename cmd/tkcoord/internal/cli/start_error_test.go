@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A node that cannot start ends with one line that says why and what to change.
+// A node that cannot start exits with one line that says why and what to change.
 func TestStartErrors(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
@@ -93,7 +93,7 @@ func TestStartErrors(t *testing.T) {
 			n.at = map[string]string{}
 			for _, door := range []string{"grpc", "raft", "gossip", "http"} {
 				if i := slices.Index(n.args, "--"+door); i >= 0 {
-					n.at[door] = n.args[i+1] // what is last on the command line counts
+					n.at[door] = n.args[i+1] // the last value on the command line applies
 				}
 			}
 			n.run()
@@ -107,7 +107,8 @@ func TestStartErrors(t *testing.T) {
 	}
 }
 
-// A node that finds a damaged entry while it runs says the same as one that cannot start.
+// A node that finds a damaged entry while running gives the same advice as one that finds it at
+// startup.
 func TestDamagedEntry(t *testing.T) {
 	err := explainStartError(fmt.Errorf("apply: %w", &transport.HaltError{Index: 34, Err: errors.New("entry 34: entry is damaged")}))
 	if !strings.Contains(err.Error(), "clear the data directory") {
@@ -115,13 +116,13 @@ func TestDamagedEntry(t *testing.T) {
 	}
 }
 
-// Only what is nearly a setting is refused. Kubernetes gives a pod variables of the
-// services around it.
+// Only variables that resemble a setting are rejected, because Kubernetes sets variables in a pod
+// for nearby services.
 func TestUnknownEnvVars(t *testing.T) {
 	flags := newServeCommand(&cli{}).Flags()
 	tests := []struct {
 		variable string
-		want     string // refused for, "other" or nothing
+		want     string // the setting that the error suggests, "other", or empty
 	}{
 		{"TKCOORD_NODE_ID", ""}, {"TKCOORD_CONFIG", ""}, {"TKCOORD_ADDR", ""}, {"HOME", ""},
 		{"TKCOORD_NOD_ID", "TKCOORD_NODE_ID"}, {"TKCOORD_NODEID", "TKCOORD_NODE_ID"}, {"TKCOORD_JION", "TKCOORD_JOIN"},

@@ -25,7 +25,7 @@ type statusReport struct {
 	CommitIndex  uint64        `json:"commit_index"`
 	AppliedIndex uint64        `json:"applied_index"`
 	// The cluster version is the newest log format in use, or 0 before the cluster is initialized.
-	Level         uint32         `json:"level"`
+	Level         uint32         `json:"cluster_version"`
 	ClockMs       int64          `json:"clock_ms"`
 	WallMs        int64          `json:"wall_ms"`
 	MedianLagMs   *int64         `json:"median_lag_ms"` // null if the leader did not respond

@@ -71,19 +71,19 @@ func TestStatusInTrouble(t *testing.T) {
 	})
 }
 
-// What has no node or no reason is not shown as if it had.
+// An alarm without a node and a nonmember without a reason are printed without empty placeholders.
 func TestStatusWithoutNodes(t *testing.T) {
 	r := newStatusReport([]statusResult{
 		{addr: "a", res: &tkcoordv1.StatusResponse{NodeId: "a", ClusterId: "c0ffee", Leader: &tkcoordv1.Leader{NodeId: "a"}, Serving: true,
 			Members: []*tkcoordv1.Member{{NodeId: "a", Healthy: true}},
-			Alarms:  []*tkcoordv1.Alarm{{Kind: "namesake", Detail: "another cluster"}}}},
+			Alarms:  []*tkcoordv1.Alarm{{Kind: "name-conflict", Detail: "another cluster"}}}},
 		{addr: "c", res: &tkcoordv1.StatusResponse{NodeId: "c", ClusterId: "c0ffee"}},
 	})
 	var out output
 	if err := r.write(&out); err != nil {
 		t.Fatal(err)
 	}
-	want := "!!! ALARM namesake: another cluster (since )\n! node c is not a member: it was removed, or is about to join\n\n"
+	want := "!!! ALARM name-conflict: another cluster (since )\n! node c is not a member: it was removed, or is about to join\n\n"
 	if !strings.HasPrefix(out.String(), want) {
 		t.Errorf("got\n%swant it to begin with\n%s", &out, want)
 	}

@@ -16,8 +16,7 @@ import (
 
 const unitFile = "../../../../deploy/systemd/tkcoord.service"
 
-// The unit has no directive that systemd does not know, and leaves a node the time
-// that a clean stop takes.
+// The unit has only directives that systemd knows, and gives a node enough time to stop cleanly.
 func TestSystemdUnit(t *testing.T) {
 	text, err := os.ReadFile(unitFile)
 	if err != nil {
@@ -35,7 +34,7 @@ func TestSystemdUnit(t *testing.T) {
 	if err != nil {
 		testenv.SkipMissing(t, "systemd-analyze", err)
 	}
-	// In a root of its own, where the program is installed.
+	// Use a separate root directory, in which the program is installed.
 	root := t.TempDir()
 	for _, f := range []struct {
 		name, text string
@@ -57,8 +56,8 @@ func TestSystemdUnit(t *testing.T) {
 	}
 }
 
-// A node starts with the settings of the environment file, once the certificates are
-// where it says.
+// A node starts with the settings of the environment file, once the certificates are at the
+// configured paths.
 func TestSystemdEnvironment(t *testing.T) {
 	t.Parallel()
 	text, err := os.ReadFile("../../../../deploy/systemd/tkcoord.env")

@@ -21,12 +21,12 @@ import (
 	"github.com/tkcoord/tkcoord/server"
 )
 
-// A collector takes what nodes send by OTLP.
+// A collector receives what nodes export over OTLP.
 type collector struct {
 	coltracepb.UnimplementedTraceServiceServer
 	at string
 
-	mu      sync.Mutex // guards the rest
+	mu      sync.Mutex // guards the fields below
 	spans   []sentSpan
 	metrics map[string]*metricpb.Metric // by name
 }
@@ -96,9 +96,8 @@ func attributeOf(all []*commonpb.KeyValue, key string) string {
 	return ""
 }
 
-// A check that a follower is asked for is one trace: the call at the follower and,
-// below it, the way through the log at the leader. The contract's metrics have their
-// frozen names and units.
+// A check at a follower is one trace: the follower's RPC span, with the leader's spans for the log
+// below it. The contract's metrics keep their frozen names and units.
 func TestOTLP(t *testing.T) {
 	t.Parallel()
 	c := startCollector(t)
@@ -125,7 +124,7 @@ func TestOTLP(t *testing.T) {
 	if _, err := limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "customer-4711"}); err != nil {
 		t.Fatal(err)
 	}
-	stopAll(nodes) // sends what is left
+	stopAll(nodes) // flushes the exporters
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	find := func(name string, below []byte) *sentSpan {
@@ -160,7 +159,7 @@ func TestOTLP(t *testing.T) {
 	}
 }
 
-// Nothing is sent unless an endpoint is named; what cannot be done is refused.
+// Nothing is exported unless an endpoint is configured, and unsupported settings are rejected.
 func TestOTLPSettings(t *testing.T) {
 	const endpoint = "OTEL_EXPORTER_OTLP_ENDPOINT"
 	for _, c := range []struct {

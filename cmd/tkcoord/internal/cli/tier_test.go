@@ -39,9 +39,8 @@ limiters:
     twoTier: {mode: cached-deny}
 `
 
-// TestNodesDecide: over three real nodes, two-tier and federated checks are
-// decided by the node that is asked, a batch is one entry of the log, and all nodes
-// together admit what the limit says.
+// With three real nodes, the node that receives a two-tier or federated check decides it locally.
+// Each batch of credits takes one log entry, and the nodes together admit the limit.
 func TestNodesDecide(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := startReal(t, 3, tiers)
@@ -70,7 +69,7 @@ func TestNodesDecide(t *testing.T) {
 	for range 15 {
 		check(1, "leased", "a", 1)
 	}
-	if n := c.applied() - before; n > 7 { // those of the leader itself
+	if n := c.applied() - before; n > 7 { // the leader's own entries
 		t.Errorf("%d entries for 15 checks from credits", n)
 	}
 
@@ -145,7 +144,7 @@ func TestNodesDecide(t *testing.T) {
 	}
 }
 
-// knows waits until every node has a policy. Before, a node leaves its checks to the
+// knows waits until every node has a policy. Until then, a node forwards checks under it to the
 // leader.
 func (c *realCluster) knows(policy string) {
 	c.t.Helper()
@@ -168,8 +167,8 @@ func (c *realCluster) applied() (index uint64) {
 	return index
 }
 
-// TestNodesDecideThroughFailover: a node spends what it holds while nobody leads,
-// and what a node held that stopped in good order can be spent elsewhere.
+// A node keeps spending its credits while there is no leader. After a node stops cleanly, its
+// credits can be spent elsewhere.
 func TestNodesDecideThroughFailover(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, tiers)
@@ -210,9 +209,8 @@ func TestNodesDecideThroughFailover(t *testing.T) {
 	}
 }
 
-// TestMeterOverNodes: meters of two processes stop at one budget, over the public
-// door of any node, also one that is killed meanwhile. So do requests under a policy
-// that cannot be leased.
+// The meters of two processes stop at one shared budget, through the public service of any node,
+// even one that is killed meanwhile. So do requests under a policy that cannot be leased.
 func TestMeterOverNodes(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, "version: 2\nlimiters:\n  tokens:\n    tokenBudget: {budget: 1000, windowMs: 31536000000}\n  smooth: "+
@@ -282,7 +280,7 @@ func TestMeterOverNodes(t *testing.T) {
 	}
 }
 
-// TestNodeReturnsCredits: a node that stops in good order gives its credits back.
+// A node that stops cleanly returns its credits.
 func TestNodeReturnsCredits(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, tiers)

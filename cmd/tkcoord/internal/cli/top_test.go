@@ -11,8 +11,8 @@ import (
 	"github.com/tkcoord/tkcoord/server/monitor"
 )
 
-// The view names what is wrong first, then what is busiest, and lets no key
-// command the terminal.
+// The view shows problems first and then the busiest policies. A key cannot inject control
+// sequences into the terminal.
 func TestTopView(t *testing.T) {
 	limit := int64(10)
 	s := monitor.Snapshot{
@@ -65,8 +65,8 @@ NEWEST DENIALS  POLICY  KEY                             BY           RETRY AFTER
 	}
 }
 
-// On a terminal of 80x24, and on smaller ones, the view fits, and each table that there
-// is keeps a row where there is room for that.
+// The view fits a terminal of 80x24 and smaller ones, and each table keeps at least one row if
+// there is space.
 func TestTopViewFits(t *testing.T) {
 	s := monitor.Snapshot{Meta: monitor.Meta{NodeID: "a", Nodes: []string{"a"}, Warnings: []string{strings.Repeat("w", 200)}}}
 	for i := range 40 {

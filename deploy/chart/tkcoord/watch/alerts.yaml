@@ -29,13 +29,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} answers checks by --fail, because nobody can decide"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordundecided
-      - alert: TkcoordParentAway
-        expr: tkcoord_parent_away > 0
+      - alert: TkcoordParentUnreachable
+        expr: tkcoord_parent_unreachable > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The region of {{ $labels.instance }} is cut off from its parent: it has only reserves"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentaway
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable
       - alert: TkcoordVoterMissing
         expr: max by (job) (tkcoord_voters_missing) > 0 # told by the leader, which may change
         for: 2m
@@ -77,12 +77,12 @@ groups:
         annotations:
           summary: "The wall clock of {{ $labels.instance }} differs from the cluster's: see to its NTP"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordwallclock
-      - alert: TkcoordCertificateEnds
-        expr: tkcoord_certificate_left_seconds < 1209600 # 14 days; take less where certificates live shorter
+      - alert: TkcoordCertificateExpiring
+        expr: tkcoord_certificate_expires_in_seconds < 1209600 # 14 days; take less where certificates live shorter
         labels: {severity: warning}
         annotations:
           summary: "A certificate of {{ $labels.instance }} ({{ $labels.certificate }}) ends soon: replace its file"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateends
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateexpiring
       - alert: TkcoordDenyListInvalid
         expr: tkcoord_deny_list_invalid > 0
         labels: {severity: warning}
@@ -95,13 +95,13 @@ groups:
         annotations:
           summary: "Nobody has saved a snapshot for more than a day, and before that somebody did"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold
-      - alert: TkcoordRefused
-        expr: rate(tkcoord_refused_total[2m]) > 0
+      - alert: TkcoordAccessRefused
+        expr: rate(tkcoord_access_refused_total[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Somebody keeps calling {{ $labels.instance }} for what his role does not allow (enforced: {{ $labels.enforced }})"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordrefused
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordaccessrefused
       - alert: TkcoordKeysNearlyFull
         expr: tkcoord_policy_keys > 0.9 * tkcoord_policy_max_keys
         for: 5m
@@ -109,13 +109,13 @@ groups:
         annotations:
           summary: "{{ $labels.policy }} has nearly as many keys as it may have: then new ones are refused"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull
-      - alert: TkcoordEdgeAway
-        expr: tkcoord_edge_away_ratio == 1
+      - alert: TkcoordEdgeDisconnected
+        expr: tkcoord_edge_cluster_unreachable_ratio == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The edge {{ $labels.instance }} reaches no node: it admits what it holds, and then by its fail policy"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordedgeaway
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordedgedisconnected
       - alert: TkcoordNearlySpent
         expr: tkcoord_policy_outstanding > 0.95 * tkcoord_policy_capacity
         for: 5m

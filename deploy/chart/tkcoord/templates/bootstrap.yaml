@@ -1,10 +1,10 @@
-{{- if and .Release.IsInstall .Values.found }}
+{{- if and .Release.IsInstall .Values.bootstrap }}
 # Founds the cluster at the install. It is no hook: those wait until the nodes are
 # ready, which they are only then.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ .Release.Name }}-found
+  name: {{ .Release.Name }}-bootstrap
   labels: {{- include "tkcoord.selector" . | nindent 4 }}
 spec:
   backoffLimit: 20
