@@ -85,9 +85,9 @@ func TestWatched(t *testing.T) {
 	if _, err := ca.IssueNode(r); err != nil {
 		t.Fatal(err)
 	}
-	lie(t, c)
+	overreportUsage(t, c)
 	saveSnapshot(t, admin.clients["c"]) // the only backup, which then ages
-	overstep(t, c)
+	sendForbiddenCalls(t, c)
 	denyList := filepath.Join(c.dir, pki.DenyListFile)
 	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
 	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateExpiring", "TkcoordLimitExceeded",
@@ -219,8 +219,8 @@ func useCluster(t *testing.T, c *children) string {
 	return strings.TrimPrefix(shown.URL, "http://")
 }
 
-// overstep makes a caller with the reader role try to remove a node until the test ends.
-func overstep(t *testing.T, c *children) {
+// sendForbiddenCalls makes a caller with the reader role try to remove a node until the test ends.
+func sendForbiddenCalls(t *testing.T, c *children) {
 	t.Helper()
 	reader, err := ca.IssueClient(ca.Request{Dir: c.dir, Cluster: "e2e", Name: "reader", Role: access.Reader, Validity: time.Hour})
 	if err != nil {
@@ -243,9 +243,9 @@ func overstep(t *testing.T, c *children) {
 	})
 }
 
-// lie makes an edge report more usage than it was granted, and lease every credit of the maximum
+// overreportUsage makes an edge report more usage than it was granted, and lease every credit of the maximum
 // number of keys of a policy.
-func lie(t testing.TB, c *children) {
+func overreportUsage(t testing.TB, c *children) {
 	t.Helper()
 	client := tkcoordv1.NewEdgeClient(c.dial(t)[2])
 	req := &tkcoordv1.ExchangeRequest{EdgeId: "liar", Incarnation: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: "lie", Need: 1, Want: 1}}}

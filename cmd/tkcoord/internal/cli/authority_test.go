@@ -43,7 +43,7 @@ func TestChangeOfAuthority(t *testing.T) {
 
 	log := &output{}
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.TLSFiles, cfg.UnavailableAfter = c.addresses(), edge.TLSFiles(c.tls), patience
+	cfg.Addresses, cfg.TLSFiles, cfg.UnavailableAfter = c.addresses(), edge.TLSFiles(c.tls), testTimeout
 	cfg.Logger = slog.New(slog.NewTextHandler(log, nil))
 	e, err := edge.Open(t.Context(), cfg)
 	if err != nil {
@@ -67,7 +67,7 @@ func TestChangeOfAuthority(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	command := &client{addrs: c.addresses(), timeout: patience, creds: creds, conns: map[string]*nodeConn{}}
+	command := &client{addrs: c.addresses(), timeout: testTimeout, creds: creds, conns: map[string]*nodeConn{}}
 	defer command.Close()
 	asks := func(c *client) error {
 		_, err := callCluster(t.Context(), c, retrySafe,
@@ -117,14 +117,14 @@ func TestChangeOfAuthority(t *testing.T) {
 	step("only the new authority", func() { replaceFile(t, c.tls.CA, filepath.Join(next, "ca.pem")) })
 
 	r := tkcoord(t, "member", "transfer", "--addr", strings.Join(c.addresses(), ","), "--tls-ca", c.tls.CA, "--tls-cert",
-		c.tls.Cert, "--tls-key", c.tls.Key, "--timeout", patience.String())
+		c.tls.Cert, "--tls-key", c.tls.Key, "--timeout", testTimeout.String())
 	r.wants(t, exitDone, "")
 	before.CA = c.tls.CA // so that the client trusts the nodes
 	creds, err = (tlsFlags{ca: before.CA, cert: before.Cert, key: before.Key}).credentials()
 	if err != nil {
 		t.Fatal(err)
 	}
-	stranger := &client{addrs: c.addresses(), timeout: patience, creds: creds, conns: map[string]*nodeConn{}}
+	stranger := &client{addrs: c.addresses(), timeout: testTimeout, creds: creds, conns: map[string]*nodeConn{}}
 	defer stranger.Close()
 	if err := asks(stranger); err == nil {
 		t.Error("a certificate of the old authority is still good")

@@ -27,8 +27,8 @@ limiters:
   few: {strategy: fixedWindow, limit: 100, period: 7d, maxKeys: 1}
 `
 
-// books are the policies and budgets in the state machine.
-type books struct {
+// ledgerState are the policies and budgets in the state machine.
+type ledgerState struct {
 	Version  uint64
 	Policies []fsm.PolicyStatus
 	Budgets  []fsm.BudgetState
@@ -36,7 +36,7 @@ type books struct {
 	Alarms   []fsm.RaisedAlarm
 }
 
-func booksOf(r *transport.Replica) (b books) {
+func ledgerStateOf(r *transport.Replica) (b ledgerState) {
 	r.Query(func(m *fsm.Machine) {
 		b.Version, b.Policies = m.Policies()
 		_, b.Edges = m.Sizes()
@@ -56,7 +56,7 @@ type badInput struct {
 	session uint64
 	window  int64
 	seq     uint64
-	before  books
+	before  ledgerState
 }
 
 func newBadInput(t *testing.T) *badInput {
@@ -66,7 +66,7 @@ func newBadInput(t *testing.T) *badInput {
 	b.window = a.WindowStartMs
 	b.must(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 2})
 	b.must(&tkcoordv1.LeaseRequest{Policy: "few", Key: "one", Want: 1})
-	b.before = booksOf(c.members[0].server.Node().Replica())
+	b.before = ledgerStateOf(c.members[0].server.Node().Replica())
 	return b
 }
 
@@ -90,7 +90,7 @@ func (b *badInput) must(ask *tkcoordv1.LeaseRequest) *tkcoordv1.LeaseResponse {
 // changedNothing checks that the books equal the initial ones.
 func (b *badInput) changedNothing(t *testing.T) {
 	t.Helper()
-	if now := booksOf(b.cluster.members[0].server.Node().Replica()); !reflect.DeepEqual(now, b.before) {
+	if now := ledgerStateOf(b.cluster.members[0].server.Node().Replica()); !reflect.DeepEqual(now, b.before) {
 		t.Errorf("the books changed:\n%+v\nto\n%+v", b.before, now)
 	}
 }
@@ -283,7 +283,7 @@ func TestDuplicateEdge(t *testing.T) {
 	if err != nil || second.Session == b.session || second.LeaseResponses[0].Granted != 92 {
 		t.Fatalf("the second: %v, %v; want a session of its own and the 92 credits that the first has not", second, err)
 	}
-	b.before = booksOf(b.cluster.members[0].server.Node().Replica())
+	b.before = ledgerStateOf(b.cluster.members[0].server.Node().Replica())
 	for range 2 {
 		_, err := b.exchange(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 7})
 		wantsField(t, err, codes.Aborted, "", "incarnation: 0000000000000001")
@@ -399,7 +399,7 @@ func TestUnauthenticatedConnections(t *testing.T) {
 	stranger := clientTLS(t, c.tls)
 	stranger.Certificates = nil
 	other := clientTLS(t, c.tls)
-	other.Certificates = clientTLS(t, strangersCertificate(t)).Certificates
+	other.Certificates = clientTLS(t, foreignCertificate(t)).Certificates
 	at := c.addresses()[0]
 	for name, conn := range map[string]*grpc.ClientConn{
 		"no TLS":               dialPlain(t, at),

@@ -53,9 +53,9 @@ func (b *biller) bill(t testing.TB, ctx context.Context) {
 // check compares what was billed with what the cluster counted.
 func (b *biller) check(t testing.TB, c *children) {
 	t.Helper()
-	door, counted := throttlekitv1.NewRateLimiterClient(c.dial(t)[0]), int64(0)
+	limiter, counted := throttlekitv1.NewRateLimiterClient(c.dial(t)[0]), int64(0)
 	for lane := range billLanes {
-		res, err := door.Debit(t.Context(), &throttlekitv1.DebitRequest{Policy: "bill", Key: fmt.Sprint("lane-", lane), Tokens: 1})
+		res, err := limiter.Debit(t.Context(), &throttlekitv1.DebitRequest{Policy: "bill", Key: fmt.Sprint("lane-", lane), Tokens: 1})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -228,7 +228,7 @@ func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted i
 }
 
 // Nodes of a cluster with another name or ID are not admitted, and both sides report why.
-func TestStrangersStayOut(t *testing.T) {
+func TestForeignNodesStayOut(t *testing.T) {
 	t.Parallel()
 	ours := newNode(t, "n1", "ours").start()
 	bootstrapNodes(t, nil, ours)

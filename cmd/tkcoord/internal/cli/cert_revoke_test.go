@@ -59,7 +59,7 @@ func TestRevokedNodeLeavesTheCluster(t *testing.T) {
 	revoked := c.named(t, newAdmins(t, c).leader(t))
 	other := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != revoked })]
 	ask := func(args ...string) result {
-		return tkcoord(t, append(args, "--addr", other.at["grpc"], "--timeout", patience.String(),
+		return tkcoord(t, append(args, "--addr", other.at["grpc"], "--timeout", testTimeout.String(),
 			"--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key)...)
 	}
 	var before connectedReport

@@ -71,7 +71,7 @@ func (n *testNode) CheckSafeToStop(_ context.Context, req *tkcoordv1.CheckSafeTo
 }
 
 func (n *testNode) GetPolicies(_ context.Context, req *tkcoordv1.GetPoliciesRequest) (*tkcoordv1.GetPoliciesResponse, error) {
-	if err := n.take("GetPolicies"); err != nil && !req.Stale {
+	if err := n.acceptCall("GetPolicies"); err != nil && !req.Stale {
 		return nil, err
 	}
 	n.cluster.mu.Lock()
@@ -85,7 +85,7 @@ func (n *testNode) GetPolicies(_ context.Context, req *tkcoordv1.GetPoliciesRequ
 }
 
 func (n *testNode) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
-	if err := n.take("ApplyPolicies"); err != nil {
+	if err := n.acceptCall("ApplyPolicies"); err != nil {
 		return nil, err
 	}
 	put, err := wire.PoliciesFromProto("put", req.Put)
@@ -102,7 +102,7 @@ func (n *testNode) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPolicies
 func (n *testNode) TransferLeadership(
 	_ context.Context, req *tkcoordv1.TransferLeadershipRequest,
 ) (*tkcoordv1.TransferLeadershipResponse, error) {
-	if err := n.take("TransferLeadership"); err != nil {
+	if err := n.acceptCall("TransferLeadership"); err != nil {
 		return nil, err
 	}
 	c := n.cluster
@@ -116,14 +116,14 @@ func (n *testNode) TransferLeadership(
 		return nil, status.Errorf(codes.NotFound, "node %q: no such member", req.NodeId)
 	}
 	c.leader = to
-	if n.forgetful {
+	if n.omitsNewLeader {
 		return &tkcoordv1.TransferLeadershipResponse{}, nil
 	}
 	return &tkcoordv1.TransferLeadershipResponse{Leader: &tkcoordv1.Leader{NodeId: c.nodes[to].id, Address: c.nodes[to].addr, Term: 4}}, nil
 }
 
 func (n *testNode) RemoveMember(_ context.Context, req *tkcoordv1.RemoveMemberRequest) (*tkcoordv1.RemoveMemberResponse, error) {
-	if err := n.take("RemoveMember"); err != nil {
+	if err := n.acceptCall("RemoveMember"); err != nil {
 		return nil, err
 	}
 	c := n.cluster
@@ -138,7 +138,7 @@ func (n *testNode) RemoveMember(_ context.Context, req *tkcoordv1.RemoveMemberRe
 }
 
 func (n *testNode) Digest(context.Context, *tkcoordv1.DigestRequest) (*tkcoordv1.DigestResponse, error) {
-	if err := n.take("Digest"); err != nil {
+	if err := n.acceptCall("Digest"); err != nil {
 		return nil, err
 	}
 	c := n.cluster
@@ -166,7 +166,7 @@ func (n *testNode) GetClusterVersion(context.Context, *tkcoordv1.GetClusterVersi
 }
 
 func (n *testNode) RaiseClusterVersion(_ context.Context, req *tkcoordv1.RaiseClusterVersionRequest) (*tkcoordv1.RaiseClusterVersionResponse, error) {
-	if err := n.take("RaiseClusterVersion"); err != nil {
+	if err := n.acceptCall("RaiseClusterVersion"); err != nil {
 		return nil, err
 	}
 	if req.To > 3 {
@@ -177,7 +177,7 @@ func (n *testNode) RaiseClusterVersion(_ context.Context, req *tkcoordv1.RaiseCl
 }
 
 func (n *testNode) SaveSnapshot(*tkcoordv1.SaveSnapshotRequest, grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]) error {
-	if err := n.take("SaveSnapshot"); err != nil {
+	if err := n.acceptCall("SaveSnapshot"); err != nil {
 		return err
 	}
 	return status.Error(codes.Unimplemented, "a stand-in has no snapshots")

@@ -65,8 +65,8 @@ type testNode struct {
 	at      int
 	addr    string
 	// calls counts the Admin and Edge calls other than Status. It is guarded by cluster.mu.
-	calls     int
-	forgetful bool // omits the new leader from its response to a transfer
+	calls          int
+	omitsNewLeader bool // omits the new leader from its response to a transfer
 	// before, if not nil, runs before each call that the node accepts.
 	before func(method string)
 }
@@ -137,8 +137,8 @@ func (c *testCluster) addrs() (all []string) {
 	return all
 }
 
-// take accepts a call at the leader and rejects it at other nodes.
-func (n *testNode) take(method string) error {
+// acceptCall accepts a call at the leader and rejects it at other nodes.
+func (n *testNode) acceptCall(method string) error {
 	c := n.cluster
 	c.mu.Lock()
 	n.calls++
@@ -158,7 +158,7 @@ func (n *testNode) take(method string) error {
 }
 
 func (n *testNode) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-	if err := n.take("Exchange"); err != nil {
+	if err := n.acceptCall("Exchange"); err != nil {
 		return nil, err
 	}
 	n.cluster.mu.Lock()

@@ -38,17 +38,17 @@ func TestDeadPeerIsLoggedOnce(t *testing.T) {
 	before, _ := said()
 	gone.Kill()
 	gone.stop()
-	told := func(what string) func() bool {
+	logged := func(what string) func() bool {
 		return func() bool {
 			return slices.ContainsFunc(others, func(n *realNode) bool { return strings.Contains(n.log.String(), what) })
 		}
 	}
-	within(t, "the leader logs that a peer is unreachable", told(`msg="peer does not answer"`))
+	within(t, "the leader logs that a peer is unreachable", logged(`msg="peer does not answer"`))
 	time.Sleep(2 * time.Second) // allow time for repeated lines
 	if after, text := said(); after-before > 6 {
 		t.Errorf("%d warnings in a few seconds, want at most 6:\n%s", after-before, text)
 	}
 	gone.start()
-	within(t, "the leader logs that the peer is back", told(`msg="peer answers again"`))
+	within(t, "the leader logs that the peer is back", logged(`msg="peer answers again"`))
 	ready()
 }

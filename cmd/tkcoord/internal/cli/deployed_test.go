@@ -40,9 +40,9 @@ func becomesCluster(t *testing.T, nodes []deployed, init []string) {
 	here := strings.NewReplacer(pairs...)
 	for _, n := range nodes {
 		c := &child{t: t, name: n.id, at: map[string]string{}, args: []string{"--data", t.TempDir()}}
-		for _, door := range []string{"grpc", "raft", "gossip", "http"} {
+		for _, listener := range []string{"grpc", "raft", "gossip", "http"} {
 			// in the deployment, ":7700" means all addresses of the host
-			c.at[door] = here.Replace(n.host) + n.env[envName(door)]
+			c.at[listener] = here.Replace(n.host) + n.env[envName(listener)]
 		}
 		for name, value := range n.env {
 			c.env = append(c.env, name+"="+here.Replace(value))

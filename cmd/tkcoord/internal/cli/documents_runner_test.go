@@ -25,12 +25,12 @@ import (
 type reader struct {
 	t *testing.T
 	// dir is the working directory. dir/IP is the home directory on the machine with that IP.
-	dir     string
-	instead *strings.Replacer
-	pairs   []string // the replacements of instead
-	base    int      // first port of `tkcoord dev`
-	running []*exec.Cmd
-	said    string // the output of the last block
+	dir      string
+	replacer *strings.Replacer
+	pairs    []string // the replacements of instead
+	base     int      // first port of `tkcoord dev`
+	running  []*exec.Cmd
+	output   string // the output of the last block
 }
 
 func newReader(t *testing.T) *reader {
@@ -92,7 +92,7 @@ exec %[2]q -C %[3]q "$@"
 		if err != nil {
 			t.Fatal(err)
 		}
-		r.write(strings.TrimPrefix(filepath.ToSlash(path), "../../../../"), r.instead.Replace(string(text)), 0o644)
+		r.write(strings.TrimPrefix(filepath.ToSlash(path), "../../../../"), r.replacer.Replace(string(text)), 0o644)
 	}
 	r.write("environment", "", 0o644)
 	t.Cleanup(r.stop)
@@ -102,7 +102,7 @@ exec %[2]q -C %[3]q "$@"
 // replace adds pairs of a text in the page and the text that takes its place.
 func (r *reader) replace(pairs ...string) {
 	r.pairs = append(r.pairs, pairs...)
-	r.instead = strings.NewReplacer(r.pairs...)
+	r.replacer = strings.NewReplacer(r.pairs...)
 }
 
 // haltNodes appends an entry that cannot be applied to the logs of the page's nodes, and waits
@@ -177,7 +177,7 @@ func (r *reader) run(b *block) error {
 		if !strings.Contains(b.text, b.on[0]) {
 			return fmt.Errorf("%s: %q is not in it", b, b.on[0])
 		}
-		machine := r.instead.Replace(on[strings.LastIndex(on, "=")+1:])
+		machine := r.replacer.Replace(on[strings.LastIndex(on, "=")+1:])
 		home := filepath.Join(r.dir, machine)
 		if err := os.MkdirAll(home, 0o755); err != nil {
 			return err
@@ -206,7 +206,7 @@ func (r *reader) withinMinute(b *block) error {
 }
 
 func (r *reader) shell(b *block, text, dir string) error {
-	text = exitCode.ReplaceAllString(r.instead.Replace(text), "code=0; { $1; } || code=$$?; [ $$code = $2 ]")
+	text = exitCode.ReplaceAllString(r.replacer.Replace(text), "code=0; { $1; } || code=$$?; [ $$code = $2 ]")
 	keep := "\nexport -p >" + r.dir + "/environment\n"
 	stays := b.says != "" || b.answers != ""
 	if stays {
@@ -222,7 +222,7 @@ func (r *reader) shell(b *block, text, dir string) error {
 	}
 	if !stays {
 		err := cmd.Wait()
-		r.said = out.String()
+		r.output = out.String()
 		if err != nil {
 			return fmt.Errorf("%s: %w\n%s\nit said:\n%s", b, err, text, out)
 		}
@@ -238,7 +238,7 @@ func (r *reader) shell(b *block, text, dir string) error {
 		}
 		return false
 	})
-	r.said = out.String()
+	r.output = out.String()
 	return nil
 }
 
@@ -247,7 +247,7 @@ func (r *reader) listens(address string) bool {
 	if address == "" {
 		return true
 	}
-	conn, err := net.Dial("tcp", r.instead.Replace(address))
+	conn, err := net.Dial("tcp", r.replacer.Replace(address))
 	if err == nil {
 		conn.Close()
 	}
@@ -316,14 +316,14 @@ func (r *reader) compare(b *block) error {
 	for line := range strings.Lines(b.text) {
 		fields := strings.Fields(line)
 		for i, f := range fields {
-			fields[i] = strings.ReplaceAll(regexp.QuoteMeta(r.instead.Replace(f)), `\.\.\.`, ".*")
+			fields[i] = strings.ReplaceAll(regexp.QuoteMeta(r.replacer.Replace(f)), `\.\.\.`, ".*")
 		}
 		if len(fields) > 0 {
 			pattern = append(pattern, `[ \t]*`+strings.Join(fields, `[ \t]+`)+`[ \t]*`)
 		}
 	}
-	if !regexp.MustCompile(`(?m)^` + strings.Join(pattern, `\n(?:.*\n)*?`) + `$`).MatchString(r.said) {
-		return fmt.Errorf("%s: the page says\n%sit was\n%s", b, b.text, r.said)
+	if !regexp.MustCompile(`(?m)^` + strings.Join(pattern, `\n(?:.*\n)*?`) + `$`).MatchString(r.output) {
+		return fmt.Errorf("%s: the page says\n%sit was\n%s", b, b.text, r.output)
 	}
 	return nil
 }

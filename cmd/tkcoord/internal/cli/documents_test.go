@@ -28,7 +28,7 @@ func TestDocuments(t *testing.T) {
 		for i := range all {
 			if all[i].notRun != "" {
 				skipped++
-				all[i].spelled(t)
+				all[i].checkNamesExist(t)
 			}
 		}
 		t.Run(filepath.Base(page), func(t *testing.T) {
@@ -130,7 +130,7 @@ func (b *block) checkPolicies() error {
 }
 
 // The checks find a mistake in a page's commands, output, programs or files.
-func TestSlipsInDocuments(t *testing.T) {
+func TestMistakesInDocuments(t *testing.T) {
 	r := newReader(t)
 	right := &block{text: "tkcoord cert ca --dir tls\ntkcoord policy plan   # --file is missing: exit code 2\n"}
 	if err := r.run(right); err != nil {
@@ -155,8 +155,8 @@ func TestSlipsInDocuments(t *testing.T) {
 	}
 }
 
-// spelled checks that the commands, flags and directories in a block that is not run exist.
-func (b *block) spelled(t *testing.T) {
+// checkNamesExist checks that the commands, flags and directories in a block that is not run exist.
+func (b *block) checkNamesExist(t *testing.T) {
 	for line := range strings.Lines(strings.ReplaceAll(b.text, "\\\n", "")) {
 		line, _, _ = strings.Cut(strings.TrimSpace(line), " #")
 		words := strings.Fields(line)

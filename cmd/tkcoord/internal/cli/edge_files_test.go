@@ -33,7 +33,7 @@ func TestEdgeFollowsCertificates(t *testing.T) {
 			}
 		}
 	}
-	install(strangersCertificate(t))
+	install(foreignCertificate(t))
 	log := &output{}
 	cfg := edge.DefaultConfig()
 	cfg.Addresses, cfg.TLSFiles, cfg.Logger = c.addresses(), edge.TLSFiles(files), slog.New(slog.NewTextHandler(log, nil))

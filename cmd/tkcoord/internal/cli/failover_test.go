@@ -73,7 +73,7 @@ func killLeaders(t *testing.T) {
 			running.Go(func() { overload(work, e, fmt.Sprintf("tenant-%d", key)) })
 		}
 	}
-	rich := newRich(t, c, count)
+	rich := newStockedEdge(t, c, count)
 	edges = append(edges, rich.edge)
 	running.Go(func() { rich.spend(work) })
 	b := newBiller(t, c, count)
@@ -230,16 +230,16 @@ func overload(ctx context.Context, e *edge.Edge, key string) {
 	}
 }
 
-// A rich is an edge that holds enough credits for a minute, and must never deny a request.
-type rich struct {
+// A stockedEdge is an edge that holds enough credits for a minute, and must never deny a request.
+type stockedEdge struct {
 	edge             *edge.Edge
 	admitted, denied int64
 }
 
-func newRich(t testing.TB, c *children, count *admissions) *rich {
+func newStockedEdge(t testing.TB, c *children, count *admissions) *stockedEdge {
 	cfg := edge.DefaultConfig()
 	cfg.Horizon = time.Minute
-	r := &rich{edge: openEdge(t, c, "rich", count, cfg)}
+	r := &stockedEdge{edge: openEdge(t, c, "rich", count, cfg)}
 	l := r.edge.Limiter("long")
 	within(t, "the edge holds credits", func() bool {
 		l.Check(t.Context(), "k", 1000)
@@ -249,7 +249,7 @@ func newRich(t testing.TB, c *children, count *admissions) *rich {
 	return r
 }
 
-func (r *rich) spend(ctx context.Context) {
+func (r *stockedEdge) spend(ctx context.Context) {
 	l := r.edge.Limiter("long")
 	t := time.NewTicker(2 * time.Millisecond)
 	defer t.Stop()
@@ -267,7 +267,7 @@ func (r *rich) spend(ctx context.Context) {
 	}
 }
 
-func (r *rich) check(t *testing.T) {
+func (r *stockedEdge) check(t *testing.T) {
 	t.Helper()
 	if r.denied > 0 || r.admitted < 100 {
 		t.Errorf("an edge with credits admitted %d and denied %d", r.admitted, r.denied)
@@ -372,9 +372,9 @@ func newAdmins(t testing.TB, c *children) *admins {
 }
 
 // others returns the clients of the reachable nodes other than not.
-func (a *admins) others(not *child) (all []tkcoordv1.AdminClient) {
+func (a *admins) others(excluded *child) (all []tkcoordv1.AdminClient) {
 	for name, c := range a.clients {
-		if not == nil || name != not.name {
+		if excluded == nil || name != excluded.name {
 			all = append(all, c)
 		}
 	}
@@ -402,10 +402,10 @@ func (a *admins) leader(t testing.TB) (name string) {
 }
 
 // changePolicy adds a policy without the node not taking part, and returns the new policy version.
-func (a *admins) changePolicy(t testing.TB, not *child, limit int64) (version uint64) {
+func (a *admins) changePolicy(t testing.TB, excluded *child, limit int64) (version uint64) {
 	t.Helper()
 	within(t, "a change of the policies", func() bool {
-		for _, c := range a.others(not) {
+		for _, c := range a.others(excluded) {
 			ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 			res, err := c.ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{{
 				Name: "later", Strategy: "fixedWindow", Limit: limit, MaxKeys: 7,

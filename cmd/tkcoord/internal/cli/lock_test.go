@@ -107,8 +107,8 @@ func (l *locked) exits(t *testing.T, code int) {
 	t.Helper()
 	select {
 	case <-l.ended:
-	case <-time.After(patience):
-		t.Fatalf("it did not end within %v", patience)
+	case <-time.After(testTimeout):
+		t.Fatalf("it did not end within %v", testTimeout)
 	}
 	if got := l.ProcessState.ExitCode(); got != code {
 		t.Errorf("exit code %d, want %d; it said:\n%s", got, code, l.out)
@@ -239,7 +239,7 @@ func TestQueueOutlivesLeader(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, lockPolicies)
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.Logger, cfg.UnavailableAfter, cfg.CloseTimeout = strings.Split(c.addresses(), ","), textLog(c.log), patience, patience
+	cfg.Addresses, cfg.Logger, cfg.UnavailableAfter, cfg.CloseTimeout = strings.Split(c.addresses(), ","), textLog(c.log), testTimeout, testTimeout
 	open := func() *edge.Edge {
 		e, err := edge.Open(t.Context(), cfg)
 		if err != nil {
@@ -300,7 +300,7 @@ func TestQueueOutlivesLeader(t *testing.T) {
 			if got != i {
 				t.Fatalf("waiter %d was served in the place of %d", got, i)
 			}
-		case <-time.After(patience):
+		case <-time.After(testTimeout):
 			t.Fatalf("waiter %d was not served", i)
 		}
 	}

@@ -15,10 +15,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// stubbornScript starts three workers that ignore all signals that they can: a child, a grandchild, and a
+// signalIgnoringScript starts three workers that ignore all signals that they can: a child, a grandchild, and a
 // daemon that forks twice into a session of its own. Each prints its pid. The script then waits for them, or
 // with the argument "exit" exits with 7 when its input is closed.
-const stubbornScript = `
+const signalIgnoringScript = `
 worker='trap "" TERM INT HUP QUIT; echo $0=$$; exec sleep 60'
 ulimit -c 0
 echo supervisor=$PPID
@@ -42,7 +42,7 @@ func needPrograms(t *testing.T, names ...string) {
 	}
 }
 
-// stubbornWorkers waits until the workers of stubbornScript run, and returns their pids.
+// stubbornWorkers waits until the workers of signalIgnoringScript run, and returns their pids.
 func (l *locked) stubbornWorkers(t *testing.T) []int {
 	t.Helper()
 	return []int{l.number(t, "child"), l.number(t, "daemon"), l.number(t, "nested")}
@@ -94,7 +94,7 @@ func TestLockEndsProcessTreeBeforeRelease(t *testing.T) {
 				mode = "exit"
 			}
 			cmd := lockCommand(c.addresses(), "locks", "--key", tt.name, "--ttl", "30s", "--kill-after", "200ms",
-				"--", "sh", "-c", stubbornScript, "sh", mode)
+				"--", "sh", "-c", signalIgnoringScript, "sh", mode)
 			input, err := cmd.StdinPipe()
 			if err != nil {
 				t.Fatal(err)
@@ -114,7 +114,7 @@ func TestLockEndsProcessTreeBeforeRelease(t *testing.T) {
 	}
 	t.Run("SIGKILL to the supervisor", func(t *testing.T) {
 		t.Parallel()
-		holder := startLock(t, c, "locks", "--key", t.Name(), "--ttl", "30s", "--", "sh", "-c", stubbornScript)
+		holder := startLock(t, c, "locks", "--key", t.Name(), "--ttl", "30s", "--", "sh", "-c", signalIgnoringScript)
 		workers := holder.stubbornWorkers(t)
 		sendSignal(t, holder.number(t, "supervisor"), syscall.SIGKILL)
 		holder.exits(t, exitLockLost)
@@ -133,7 +133,7 @@ func TestLockEndsProcessTreeAfterTTL(t *testing.T) {
 	start := func(t *testing.T) (*realCluster, *locked, []int) {
 		t.Parallel()
 		c := startReal(t, 1, lockPolicies)
-		holder := startLock(t, c, "locks", "--key", "k", "--ttl", "3s", "--kill-after", "1h", "--", "sh", "-c", stubbornScript)
+		holder := startLock(t, c, "locks", "--key", "k", "--ttl", "3s", "--kill-after", "1h", "--", "sh", "-c", signalIgnoringScript)
 		return c, holder, holder.stubbornWorkers(t)
 	}
 	t.Run("the permit is lost", func(t *testing.T) {
@@ -280,7 +280,7 @@ func TestLockOnTerminal(t *testing.T) {
 	})
 	t.Run("Ctrl-C", func(t *testing.T) {
 		needPrograms(t, "setsid")
-		shell := startShell(t, stubbornScript)
+		shell := startShell(t, signalIgnoringScript)
 		shell.types(t, "$LOCK; echo code=$?\n")
 		workers := shell.stubbornWorkers(t)
 		shell.types(t, ctrlC)

@@ -66,14 +66,14 @@ func TestMain(m *testing.M) {
 // hangs, even on a busy machine.
 func within(t testing.TB, what string, cond func() bool) {
 	t.Helper()
-	for deadline := time.Now().Add(patience); !cond(); time.Sleep(5 * time.Millisecond) {
+	for deadline := time.Now().Add(testTimeout); !cond(); time.Sleep(5 * time.Millisecond) {
 		if time.Now().After(deadline) {
-			t.Fatalf("not within %v: %s", patience, what)
+			t.Fatalf("not within %v: %s", testTimeout, what)
 		}
 	}
 }
 
-const patience = 30 * time.Second
+const testTimeout = 30 * time.Second
 
 // A child is a `tkcoord serve` in a process of its own.
 type child struct {
@@ -154,12 +154,12 @@ func dropOverridden(args []string) []string {
 func (c *child) run() {
 	c.t.Helper()
 	args := append([]string{"serve", "--node-id", c.name}, c.args...)
-	for _, door := range []string{"grpc", "raft", "gossip", "http"} {
-		at, ok := c.at[door]
+	for _, listener := range []string{"grpc", "raft", "gossip", "http"} {
+		at, ok := c.at[listener]
 		if !ok {
 			at = ports.Must(c.t)
 		}
-		args = append(args, "--"+door, at)
+		args = append(args, "--"+listener, at)
 	}
 	c.cmd, c.out, c.ended = exec.Command(os.Args[0], dropOverridden(args)...), &output{}, make(chan struct{})
 	c.cmd.Env = append(append(os.Environ(), asProgram+"=1"), c.env...)
@@ -193,8 +193,8 @@ func (c *child) wait() int {
 	c.t.Helper()
 	select {
 	case <-c.ended:
-	case <-time.After(patience):
-		c.t.Fatalf("node %s did not end within %v", c.name, patience)
+	case <-time.After(testTimeout):
+		c.t.Fatalf("node %s did not end within %v", c.name, testTimeout)
 	}
 	return c.state.ExitCode()
 }
@@ -214,7 +214,7 @@ func httpGet(t testing.TB, address, path string) (int, string) {
 
 func httpDo(t testing.TB, method, address, path string) (int, http.Header, string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, "http://"+address+path, nil)
 	if err != nil {
@@ -292,7 +292,7 @@ func startChildren(t testing.TB, names []string, policies string, args ...string
 func (c *children) bootstrap(t testing.TB, args ...string) {
 	t.Helper()
 	args = append([]string{
-		"init", "--timeout", patience.String(), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key,
+		"init", "--timeout", testTimeout.String(), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key,
 	}, args...)
 	var out output
 	if code := run(t.Context(), append(args, c.addresses()...), nil, &out, &out); code != exitDone {

@@ -17,7 +17,7 @@ func TestMemberTransfer(t *testing.T) {
 		t.Errorf("got %q, %q", r.stdout, r.stderr)
 	}
 	c.golden(c.on("member", "transfer", "n3", "-o", "json"), "member-transfer.json")
-	c.nodes[2].forgetful = true
+	c.nodes[2].omitsNewLeader = true
 	if r := c.on("member", "transfer"); r.stdout != "leader: n1 at "+c.nodes[0].addr+", term 3\n" {
 		t.Errorf("got %q, %q", r.stdout, r.stderr)
 	}
@@ -27,7 +27,7 @@ func TestMemberTransfer(t *testing.T) {
 func TestMemberRemove(t *testing.T) {
 	c := startCluster(t, 4)
 	addr := c.nodes[0].addr
-	question := `n3 is a voter. Now 1 of 3 voters may fail; without n3, none of 2 voters may fail. Remove it\? \[y/N\] `
+	prompt := `n3 is a voter. Now 1 of 3 voters may fail; without n3, none of 2 voters may fail. Remove it\? \[y/N\] `
 	tests := []struct {
 		name, stdin, args string
 		code              int
@@ -35,10 +35,10 @@ func TestMemberRemove(t *testing.T) {
 	}{
 		{"unknown", "y\n", "n9", exitFailed, `tkcoord: member remove: node "n9": no such member\n`},
 		{"not confirmed", "no\n", "n3", exitFailed,
-			question + `tkcoord: member remove: not confirmed: nothing was changed \(--yes skips the confirmation\)\n`},
-		{"nobody there", "", "n3", exitFailed, question + `\ntkcoord: member remove: not confirmed: .*\n`},
+			prompt + `tkcoord: member remove: not confirmed: nothing was changed \(--yes skips the confirmation\)\n`},
+		{"nobody there", "", "n3", exitFailed, prompt + `\ntkcoord: member remove: not confirmed: .*\n`},
 		{"no vote", "y\n", "n4", exitDone, `n4 is not a voter. Remove it\? \[y/N\] `},
-		{"confirmed", "y\n", "n3", exitDone, question},
+		{"confirmed", "y\n", "n3", exitDone, prompt},
 		{"without asking", "", "n2 --yes", exitDone, ""},
 	}
 	for _, tt := range tests {

@@ -174,7 +174,7 @@ func TestWatchShowsTheCluster(t *testing.T) {
 	if c.check(0, "api", "ann") {
 		t.Fatal("the fifth was allowed")
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	watch := func(policy string) grpc.ServerStreamingClient[throttlekitv1.WatchResponse] {
 		stream, err := c.monitor(0).Watch(ctx, &throttlekitv1.WatchRequest{Policy: policy})
@@ -237,7 +237,7 @@ func TestKeysRequireTheSecret(t *testing.T) {
 			return opened(s, err)
 		},
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	for name, call := range calls {
 		if err := call(ctx); status.Code(err) != codes.Unauthenticated || !strings.HasPrefix(status.Convert(err).Message(), "monitor:") {

@@ -47,7 +47,7 @@ func startReal(t testing.TB, nodes int, policies string) *realCluster {
 			t.Logf("the nodes said:\n%s", c.log)
 		}
 	})
-	if err := c.waitReady(t.Context(), patience); err != nil {
+	if err := c.waitReady(t.Context(), testTimeout); err != nil {
 		t.Fatal(err)
 	}
 	return c
@@ -85,8 +85,8 @@ func dialTLS(t testing.TB, address string, cfg *tls.Config) *grpc.ClientConn {
 	return conn
 }
 
-// strangersCertificate returns a certificate from another authority.
-func strangersCertificate(t testing.TB) pki.Files {
+// foreignCertificate returns a certificate from another authority.
+func foreignCertificate(t testing.TB) pki.Files {
 	t.Helper()
 	dir := t.TempDir()
 	if err := ca.Create(dir, time.Hour); err != nil {

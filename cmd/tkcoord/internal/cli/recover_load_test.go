@@ -41,7 +41,7 @@ func TestRecoveredUnderLoad(t *testing.T) {
 	for i := range 3 {
 		e := openEdge(t, c, fmt.Sprintf("edge-%d", i), count, edge.DefaultConfig())
 		running.Go(func() { overload(work, e, "tenant") })
-		running.Go(func() { sip(work, e) })
+		running.Go(func() { spendSlowly(work, e) })
 	}
 	for _, learn := range []bool{false, true} {
 		before := count.sum("ample")
@@ -91,8 +91,8 @@ func (a *admissions) sum(policy string) int64 {
 	return a.sums[policy]
 }
 
-// sip keeps spending a few credits of the long windows.
-func sip(ctx context.Context, e *edge.Edge) {
+// spendSlowly keeps spending a few credits of the long windows.
+func spendSlowly(ctx context.Context, e *edge.Edge) {
 	scarce, ample := e.Limiter("scarce"), e.Limiter("ample")
 	t := time.NewTicker(20 * time.Millisecond)
 	defer t.Stop()

@@ -71,7 +71,7 @@ func TestRecoverBeforeAHaltingEntry(t *testing.T) {
 	c := startChildren(t, names, recoveredPolicies())
 	check := func(policy string, cost int) result {
 		return tkcoord(t, "check", policy, "k", "--cost", fmt.Sprint(cost), "--addr", strings.Join(c.addresses(), ","),
-			"--timeout", patience.String(), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key)
+			"--timeout", testTimeout.String(), "--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key)
 	}
 	check("scarce", scarceLimit).wants(t, exitDone, "")
 	var dirs []string

@@ -9,18 +9,18 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A strict is a node that rejects every caller.
-type strict struct {
+// A rejectingNode is a node that rejects every caller.
+type rejectingNode struct {
 	tkcoordv1.UnimplementedAdminServer
 }
 
-func (strict) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.StatusResponse, error) {
+func (rejectingNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.StatusResponse, error) {
 	return nil, status.Error(codes.PermissionDenied, "Status needs the role reader")
 }
 
 // A rejected caller sees the rejection, and not the hint to check whether a node is running.
 func TestStatusNotAllowed(t *testing.T) {
-	at := serveAdmin(t, strict{})
+	at := serveAdmin(t, rejectingNode{})
 	tkcoord(t, "status", "--addr", refusing(t)+","+at).wants(t, exitFailed,
 		`tkcoord: status: `+at+`: not allowed: Status needs the role reader\n`)
 }

@@ -136,9 +136,9 @@ func TestAdvertised(t *testing.T) {
 	}
 	defer s.Close()
 	at := s.Node().Addresses()
-	for door, address := range map[string]string{"gRPC": at.GRPC, "raft": at.Raft, "gossip": at.Gossip, "HTTP": at.HTTP} {
+	for listener, address := range map[string]string{"gRPC": at.GRPC, "raft": at.Raft, "gossip": at.Gossip, "HTTP": at.HTTP} {
 		if !regexp.MustCompile(`^127\.0\.0\.1:[1-9]\d*$`).MatchString(address) {
-			t.Errorf("%s is advertised at %s", door, address)
+			t.Errorf("%s is advertised at %s", listener, address)
 		}
 	}
 }

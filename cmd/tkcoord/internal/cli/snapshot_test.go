@@ -110,13 +110,13 @@ func TestKeepSnapshots(t *testing.T) {
 	}
 }
 
-// A stuck is a node that sends only the beginning of a snapshot.
-type stuck struct {
+// A stalledNode is a node that sends only the beginning of a snapshot.
+type stalledNode struct {
 	tkcoordv1.UnimplementedAdminServer
 	sent chan struct{}
 }
 
-func (s *stuck) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]) error {
+func (s *stalledNode) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]) error {
 	if got := metadata.ValueFromIncomingContext(stream.Context(), "authorization"); !slices.Equal(got, []string{"Bearer t0ken"}) {
 		return status.Errorf(codes.Unauthenticated, "the token is %q", got)
 	}
@@ -131,7 +131,7 @@ func (s *stuck) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.Serve
 // Neither an interrupted command nor a stalled node leaves a partial file.
 func TestHalfSnapshot(t *testing.T) {
 	t.Parallel()
-	s := &stuck{sent: make(chan struct{}, 1)}
+	s := &stalledNode{sent: make(chan struct{}, 1)}
 	addr := serveAdmin(t, s)
 	for _, how := range []string{"Ctrl-C", "a node that hangs"} {
 		dir := t.TempDir()

@@ -80,7 +80,7 @@ func TestStartErrors(t *testing.T) {
 		{"certificate of another node", tls("b", "tkcoord"), "", exitUsage,
 			"is for b.tkcoord.tkcoord, localhost, and this node needs one for a.tkcoord.tkcoord"},
 		{"certificate of another cluster", tls("a", "prod"), "", exitUsage, "this node needs one for a.tkcoord.tkcoord"},
-		{"certificate of another authority", tls("a", "tkcoord") + " --tls-ca " + strangersCertificate(t).CA, "",
+		{"certificate of another authority", tls("a", "tkcoord") + " --tls-ca " + foreignCertificate(t).CA, "",
 			exitUsage, "was not issued by an authority in"},
 		{"misspelt variable", "", "TKCOORD_NOD_ID=b", exitUsage, "TKCOORD_NOD_ID is not a setting: did you mean TKCOORD_NODE_ID?"},
 	}
@@ -91,9 +91,9 @@ func TestStartErrors(t *testing.T) {
 				env: []string{tt.env},
 			}
 			n.at = map[string]string{}
-			for _, door := range []string{"grpc", "raft", "gossip", "http"} {
-				if i := slices.Index(n.args, "--"+door); i >= 0 {
-					n.at[door] = n.args[i+1] // the last value on the command line applies
+			for _, listener := range []string{"grpc", "raft", "gossip", "http"} {
+				if i := slices.Index(n.args, "--"+listener); i >= 0 {
+					n.at[listener] = n.args[i+1] // the last value on the command line applies
 				}
 			}
 			n.run()

@@ -48,7 +48,7 @@ func TestSystemdUnit(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	verify := exec.CommandContext(ctx, analyze, "verify", "--root="+root, "--man=no", "--recursive-errors=no", "tkcoord.service")
 	if out, err := verify.CombinedOutput(); err != nil || len(out) > 0 {

@@ -44,7 +44,7 @@ limiters:
 func TestNodesDecide(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := startReal(t, 3, tiers)
-	c.knows("leased")
+	c.awaitPolicy("leased")
 	var rates []throttlekitv1.RateLimiterClient
 	for _, m := range c.members {
 		rates = append(rates, throttlekitv1.NewRateLimiterClient(dialPlain(t, m.addresses().GRPC)))
@@ -144,9 +144,9 @@ func TestNodesDecide(t *testing.T) {
 	}
 }
 
-// knows waits until every node has a policy. Until then, a node forwards checks under it to the
+// awaitPolicy waits until every node has a policy. Until then, a node forwards checks under it to the
 // leader.
-func (c *realCluster) knows(policy string) {
+func (c *realCluster) awaitPolicy(policy string) {
 	c.t.Helper()
 	for _, m := range c.members {
 		within(c.t, m.id+" to have the policies", func() bool {
@@ -172,7 +172,7 @@ func (c *realCluster) applied() (index uint64) {
 func TestNodesDecideThroughFailover(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, tiers)
-	c.knows("leased")
+	c.awaitPolicy("leased")
 	lead := c.leader()
 	var other *devMember
 	for _, m := range c.members {
@@ -284,7 +284,7 @@ func TestMeterOverNodes(t *testing.T) {
 func TestNodeReturnsCredits(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, tiers)
-	c.knows("leased")
+	c.awaitPolicy("leased")
 	m := c.members[0]
 	at := throttlekitv1.NewRateLimiterClient(dialPlain(t, m.addresses().GRPC))
 	if res, err := at.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "leased", Key: "a"}); err != nil || !res.Decision.Allowed {
