@@ -27,7 +27,7 @@ limiters:
   few: {strategy: fixedWindow, limit: 100, period: 7d, maxKeys: 1}
 `
 
-// ledgerState are the policies and budgets in the state machine.
+// A ledgerState is a copy of the policies and budgets in the state machine.
 type ledgerState struct {
 	Version  uint64
 	Policies []fsm.PolicyStatus
@@ -87,7 +87,7 @@ func (b *badInput) must(ask *tkcoordv1.LeaseRequest) *tkcoordv1.LeaseResponse {
 	return res.LeaseResponses[0]
 }
 
-// changedNothing checks that the books equal the initial ones.
+// changedNothing checks that the ledgerState is unchanged.
 func (b *badInput) changedNothing(t *testing.T) {
 	t.Helper()
 	if now := ledgerStateOf(b.cluster.members[0].server.Node().Replica()); !reflect.DeepEqual(now, b.before) {

@@ -19,7 +19,7 @@ import (
 )
 
 // A reader executes one page of the documentation, in a clone of this repository with Go and
-// tkcoord on the PATH. Only the page's addresses are replaced (see the field instead), so that
+// tkcoord on the PATH. Only the page's addresses are replaced (see the field replacer), so that
 // parallel tests do not collide. A fake ssh reaches the page's machines, and a fake systemctl stops
 // and starts their nodes.
 type reader struct {
@@ -27,7 +27,7 @@ type reader struct {
 	// dir is the working directory. dir/IP is the home directory on the machine with that IP.
 	dir      string
 	replacer *strings.Replacer
-	pairs    []string // the replacements of instead
+	pairs    []string // the arguments of replacer
 	base     int      // first port of `tkcoord dev`
 	running  []*exec.Cmd
 	output   string // the output of the last block

@@ -371,7 +371,7 @@ func newAdmins(t testing.TB, c *children) *admins {
 	return a
 }
 
-// others returns the clients of the reachable nodes other than not.
+// others returns the clients of the reachable nodes other than excluded.
 func (a *admins) others(excluded *child) (all []tkcoordv1.AdminClient) {
 	for name, c := range a.clients {
 		if excluded == nil || name != excluded.name {
@@ -401,7 +401,7 @@ func (a *admins) leader(t testing.TB) (name string) {
 	return name
 }
 
-// changePolicy adds a policy without the node not taking part, and returns the new policy version.
+// changePolicy adds a policy through a node other than excluded, and returns the new policy version.
 func (a *admins) changePolicy(t testing.TB, excluded *child, limit int64) (version uint64) {
 	t.Helper()
 	within(t, "a change of the policies", func() bool {

@@ -1,8 +1,8 @@
-# Sample policies of `tkcoord dev --regions`, see docs/regions.md. Each limit is one for all
-# regions together.
+# Sample policies of `tkcoord dev --regions`, see docs/regions.md. Each limit is shared by all
+# regions.
 version: 2
 limiters:
-  # Regions decide by themselves. One that is cut off still has a tenth.
+  # Regions decide locally. A region that is cut off keeps a tenth of the limit.
   api:     { strategy: fixedWindow, limit: 1000, period: 5s, federated: { regionMinimum: 0.1 } }
   # The root decides each check.
   login:   { strategy: gcra, limit: 5, period: 1m }
