@@ -89,25 +89,25 @@ type auditReport struct {
 }
 
 type auditRecord struct {
-	Number  uint64          `json:"number"`
-	At      string          `json:"at"` // on the cluster clock
-	Who     string          `json:"caller"`
-	Role    string          `json:"role"`
-	Auth    string          `json:"auth"`
-	From    string          `json:"from"`
-	Node    string          `json:"node"`
-	Wall    string          `json:"wall"` // on the wall clock of Node
-	What    string          `json:"action"`
-	On      string          `json:"target"`
-	Before  string          `json:"before"`
-	After   string          `json:"after"`
-	Outcome string          `json:"outcome"`
-	Reason  string          `json:"reason"`
-	Denied  bool            `json:"denied"`
-	Skipped uint64          `json:"skipped"`
-	Ends    uint64          `json:"begin_number"`
-	Changes []policy.Change `json:"changes"`
-	More    int64           `json:"omitted_changes"`
+	Number         uint64          `json:"number"`
+	At             string          `json:"at"` // on the cluster clock
+	Caller         string          `json:"caller"`
+	Role           string          `json:"role"`
+	Auth           string          `json:"auth"`
+	From           string          `json:"from"`
+	Node           string          `json:"node"`
+	Wall           string          `json:"wall"` // on the wall clock of Node
+	Action         string          `json:"action"`
+	Target         string          `json:"target"`
+	Before         string          `json:"before"`
+	After          string          `json:"after"`
+	Outcome        string          `json:"outcome"`
+	Reason         string          `json:"reason"`
+	Denied         bool            `json:"denied"`
+	Skipped        uint64          `json:"skipped"`
+	BeginNumber    uint64          `json:"begin_number"`
+	Changes        []policy.Change `json:"changes"`
+	OmittedChanges int64           `json:"omitted_changes"`
 
 	atMs int64 // At, in Unix ms
 }
@@ -213,9 +213,9 @@ func isTransient(err error) bool {
 
 func auditRecordFromProto(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 	r := auditRecord{
-		Number: w.Number, At: formatMillis(w.AtMs), Who: w.Caller, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node, Wall: formatMillis(w.WallMs),
-		What: w.Action, On: w.Target, Before: w.Before, After: w.After, Outcome: w.Outcome, Reason: w.Reason,
-		Denied: w.Denied, Skipped: w.Skipped, Ends: w.BeginNumber, Changes: []policy.Change{}, More: w.OmittedChanges, atMs: w.AtMs,
+		Number: w.Number, At: formatMillis(w.AtMs), Caller: w.Caller, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node, Wall: formatMillis(w.WallMs),
+		Action: w.Action, Target: w.Target, Before: w.Before, After: w.After, Outcome: w.Outcome, Reason: w.Reason,
+		Denied: w.Denied, Skipped: w.Skipped, BeginNumber: w.BeginNumber, Changes: []policy.Change{}, OmittedChanges: w.OmittedChanges, atMs: w.AtMs,
 	}
 	for _, c := range w.Changes {
 		var sides [2][]policy.Policy
@@ -247,7 +247,7 @@ func (a *cli) showAudit(r *auditRecord) error {
 		return a.print("%s\n", line)
 	}
 	var b strings.Builder
-	what := strings.TrimSpace(r.What + " " + r.On)
+	what := strings.TrimSpace(r.Action + " " + r.Target)
 	switch {
 	case r.Before != "" && r.After != "":
 		what += fmt.Sprintf(" (%s -> %s)", r.Before, r.After)
@@ -262,8 +262,8 @@ func (a *cli) showAudit(r *auditRecord) error {
 	if r.Node != "" { // a recovery runs offline and has no node
 		by += " at " + r.Node
 	}
-	if r.Ends > 0 {
-		by += fmt.Sprintf(", see %d", r.Ends)
+	if r.BeginNumber > 0 {
+		by += fmt.Sprintf(", see %d", r.BeginNumber)
 	}
 	if r.Reason != "" {
 		by += ": " + r.Reason
@@ -275,15 +275,15 @@ func (a *cli) showAudit(r *auditRecord) error {
 	for _, c := range r.Changes {
 		b.WriteString(changeText("    ", c))
 	}
-	if r.More > 0 {
-		fmt.Fprintf(&b, "    and %d more policies\n", r.More)
+	if r.OmittedChanges > 0 {
+		fmt.Fprintf(&b, "    and %d more policies\n", r.OmittedChanges)
 	}
 	return a.print("%s", b.String())
 }
 
 // callerText returns the caller's name and role.
 func (r *auditRecord) callerText() string {
-	who := cmp.Or(r.Who, "anonymous")
+	who := cmp.Or(r.Caller, "anonymous")
 	if r.Role != "" {
 		who += " (" + r.Role + ")"
 	}

@@ -44,20 +44,20 @@ version is raised. Until then, nodes can be rolled back to the previous release.
 
 // A clusterVersionReport is the JSON output of tkcoord cluster-version.
 type clusterVersionReport struct {
-	Level uint32 `json:"cluster_version"`
-	// Possible is the highest version that all voters support, or 0 if a voter is unreachable.
-	Possible uint32        `json:"max_cluster_version"`
-	Voters   []voterFormat `json:"voters"`
+	ClusterVersion uint32 `json:"cluster_version"`
+	// MaxClusterVersion is the highest version that all voters support, or 0 if a voter is unreachable.
+	MaxClusterVersion uint32        `json:"max_cluster_version"`
+	Voters            []voterFormat `json:"voters"`
 }
 
 type voterFormat struct {
-	NodeID string `json:"node_id"`
-	Newest uint32 `json:"newest_format"` // the newest log format that the voter can read
-	Error  string `json:"error"`
+	NodeID       string `json:"node_id"`
+	NewestFormat uint32 `json:"newest_format"` // the newest log format that the voter can read
+	Error        string `json:"error"`
 }
 
 func (a *cli) showClusterVersion(res *tkcoordv1.GetClusterVersionResponse) error {
-	r := clusterVersionReport{Level: res.ClusterVersion, Possible: res.MaxClusterVersion, Voters: []voterFormat{}}
+	r := clusterVersionReport{ClusterVersion: res.ClusterVersion, MaxClusterVersion: res.MaxClusterVersion, Voters: []voterFormat{}}
 	var t table
 	t.row("VOTER", "READS UP TO")
 	for _, v := range res.Voters {

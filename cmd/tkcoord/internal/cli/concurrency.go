@@ -127,7 +127,7 @@ func shortName(name string) string {
 type concurrencyUsageReport struct {
 	Policy   string            `json:"policy"`
 	Key      string            `json:"key"`
-	Ceiling  int64             `json:"limit"`
+	Limit    int64             `json:"limit"`
 	Slots    int64             `json:"slots"`
 	Permits  int64             `json:"permits"`
 	Shared   int64             `json:"shared"`
@@ -141,15 +141,15 @@ type concurrencyUsageReport struct {
 }
 
 type edgeShareReport struct {
-	Edge     string `json:"edge"`
-	Share    int64  `json:"share"`
-	InUse    int64  `json:"in_use"`
-	Want     int64  `json:"want"`
-	Recalled int64  `json:"recalled"`
-	Waiting  int64  `json:"waiting"`
-	Estimate int64  `json:"estimate"`
-	SilentMs int64  `json:"silent_ms"`
-	Queues   bool   `json:"uses_permits"`
+	Edge        string `json:"edge"`
+	Share       int64  `json:"share"`
+	InUse       int64  `json:"in_use"`
+	Want        int64  `json:"want"`
+	Recalled    int64  `json:"recalled"`
+	Waiting     int64  `json:"waiting"`
+	Estimate    int64  `json:"estimate"`
+	SilentMs    int64  `json:"silent_ms"`
+	UsesPermits bool   `json:"uses_permits"`
 }
 
 type ticketReport struct {
@@ -160,7 +160,7 @@ type ticketReport struct {
 
 func newConcurrencyUsageReport(req *tkcoordv1.GetOccupancyRequest, res *tkcoordv1.GetOccupancyResponse) concurrencyUsageReport {
 	r := concurrencyUsageReport{
-		Policy: req.Policy, Key: req.Key, Ceiling: res.Limit, Slots: res.Slots, Permits: res.Permits, Shared: res.Shared,
+		Policy: req.Policy, Key: req.Key, Limit: res.Limit, Slots: res.Slots, Permits: res.Permits, Shared: res.Shared,
 		InUse:    res.InUse,
 		Recalled: res.Recalled, Waiting: res.Waiting, Fenced: res.Fenced, Edges: res.Edges, Shares: []edgeShareReport{},
 		Queue: []ticketReport{},

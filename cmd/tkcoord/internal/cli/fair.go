@@ -108,7 +108,7 @@ type tenantReport struct {
 	Guaranteed    int64   `json:"guaranteed"`
 	Used          int64   `json:"used"`
 	Borrowed      int64   `json:"borrowed"`
-	Owed          int64   `json:"debt"`
+	Debt          int64   `json:"debt"`
 	Refused       int64   `json:"refused"`
 	RefusedOthers int64   `json:"refused_for_others"`
 	Expected      bool    `json:"expected"`

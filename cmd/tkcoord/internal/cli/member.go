@@ -129,9 +129,9 @@ func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool
 		if err != nil {
 			return err
 		}
-		question, err := removalText(s.Members, node)
+		prompt, err := removalText(s.Members, node)
 		if err == nil {
-			err = a.confirm(ctx, "%s Remove it?", question)
+			err = a.confirm(ctx, "%s Remove it?", prompt)
 		}
 		if errors.Is(err, errNoMember) {
 			// The user may be repeating a removal. The cluster decides whether the node was ever a

@@ -170,15 +170,15 @@ type guardReport struct {
 }
 
 type countersReport struct {
-	LiveKeys       int64 `json:"live_keys"`
-	LiveCapacity   int64 `json:"live_capacity"`
-	LiveOut        int64 `json:"live_outstanding"`
-	LiveUsed       int64 `json:"live_used"`
-	GrantedTotal   int64 `json:"granted_total"`
-	ReturnedTotal  int64 `json:"returned_total"`
-	UsedTotal      int64 `json:"used_total"`
-	RefusedTotal   int64 `json:"refused_total"`
-	WorstOvershoot int64 `json:"worst_overshoot"`
+	LiveKeys        int64 `json:"live_keys"`
+	LiveCapacity    int64 `json:"live_capacity"`
+	LiveOutstanding int64 `json:"live_outstanding"`
+	LiveUsed        int64 `json:"live_used"`
+	GrantedTotal    int64 `json:"granted_total"`
+	ReturnedTotal   int64 `json:"returned_total"`
+	UsedTotal       int64 `json:"used_total"`
+	RefusedTotal    int64 `json:"refused_total"`
+	WorstOvershoot  int64 `json:"worst_overshoot"`
 }
 
 func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
@@ -190,7 +190,7 @@ func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
 		p := newPolicyReport(s.GetPolicy())
 		c := s.GetCounters()
 		p.Counters = countersReport{
-			LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOut: c.GetLiveOutstanding(), LiveUsed: c.GetLiveUsed(),
+			LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOutstanding: c.GetLiveOutstanding(), LiveUsed: c.GetLiveUsed(),
 			GrantedTotal: c.GetGrantedTotal(), ReturnedTotal: c.GetReturnedTotal(), UsedTotal: c.GetUsedTotal(),
 			RefusedTotal: c.GetRefusedTotal(), WorstOvershoot: c.GetWorstOvershoot(),
 		}

@@ -119,9 +119,9 @@ func (r *recoveryPlan) regionsText() string {
 
 // A reopeningReport says, in JSON output, when a policy serves again after a recovery.
 type reopeningReport struct {
-	Policy  string `json:"policy"`
-	AtMs    int64  `json:"serves_from_ms"`
-	Unheard int64  `json:"may_be_exceeded_by"`
+	Policy    string `json:"policy"`
+	AtMs      int64  `json:"serves_from_ms"`
+	MaxExcess int64  `json:"may_be_exceeded_by"`
 }
 
 func (r *recoveryPlan) report() []reopeningReport {

@@ -225,12 +225,12 @@ nodes have no --parent, it becomes a root.`,
 
 // confirmRegionChange returns a preflight that names the cluster and asks for confirmation, unless
 // yes is set.
-func (a *cli) confirmRegionChange(yes bool, question string) regionPreflight {
+func (a *cli) confirmRegionChange(yes bool, prompt string) regionPreflight {
 	return func(ctx context.Context, _ *client, now *tkcoordv1.RegionsGetResponse) error {
 		if yes {
 			return nil
 		}
-		if err := a.confirm(ctx, "This is cluster %s.\n%s", now.Cluster, question); err != nil {
+		if err := a.confirm(ctx, "This is cluster %s.\n%s", now.Cluster, prompt); err != nil {
 			return hint(err, "--yes skips the confirmation")
 		}
 		return nil

@@ -261,28 +261,28 @@ func newNonmemberReports(all []*tkcoordv1.RegionStatus) []nonmemberReport {
 }
 
 type parentReport struct {
-	Addresses   []string            `json:"addresses"`
-	ClusterID   string              `json:"cluster_id"`
-	RootID      string              `json:"root_id"`
-	RoundTripMs int64               `json:"round_trip_ms"`
-	AnchorAgeMs int64               `json:"clock_sample_age_ms"`
-	Away        bool                `json:"unreachable"`
-	Removed     bool                `json:"removed"`
-	Destroyed   bool                `json:"destroyed"`
-	Problem     string              `json:"problem"`
-	Escrows     []escrowReport      `json:"escrows"`
-	Local       localPoliciesReport `json:"local_policies"`
+	Addresses        []string            `json:"addresses"`
+	ClusterID        string              `json:"cluster_id"`
+	RootID           string              `json:"root_id"`
+	RoundTripMs      int64               `json:"round_trip_ms"`
+	ClockSampleAgeMs int64               `json:"clock_sample_age_ms"`
+	Unreachable      bool                `json:"unreachable"`
+	Removed          bool                `json:"removed"`
+	Destroyed        bool                `json:"destroyed"`
+	Problem          string              `json:"problem"`
+	Escrows          []escrowReport      `json:"escrows"`
+	Local            localPoliciesReport `json:"local_policies"`
 }
 
 type escrowReport struct {
-	Policy    string `json:"policy"`
-	Forwarded bool   `json:"forwarded"`
-	Outage    string `json:"outage"`
-	Keys      int64  `json:"keys"`
-	Held      int64  `json:"held"`
-	Lent      int64  `json:"outstanding"`
-	Reserve   int64  `json:"minimum"`
-	Refused   int64  `json:"refused"`
+	Policy      string `json:"policy"`
+	Forwarded   bool   `json:"forwarded"`
+	Outage      string `json:"outage"`
+	Keys        int64  `json:"keys"`
+	Held        int64  `json:"held"`
+	Outstanding int64  `json:"outstanding"`
+	Minimum     int64  `json:"minimum"`
+	Refused     int64  `json:"refused"`
 }
 
 type regionReport struct {
@@ -303,7 +303,7 @@ type holdingReport struct {
 	Keys           int64  `json:"keys"`
 	Held           int64  `json:"held"`
 	Used           int64  `json:"used"`
-	Reserve        int64  `json:"minimum"`
+	Minimum        int64  `json:"minimum"`
 	Unacknowledged bool   `json:"unacknowledged"`
 }
 
@@ -313,7 +313,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 	if p := res.Parent; p != nil {
 		all.Parent = &parentReport{
 			Addresses: append([]string{}, p.Addresses...), ClusterID: p.ClusterId, RootID: p.RootId, RoundTripMs: p.RoundTripMs,
-			AnchorAgeMs: p.ClockSampleAgeMs, Away: p.Unreachable, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem,
+			ClockSampleAgeMs: p.ClockSampleAgeMs, Unreachable: p.Unreachable, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem,
 			Escrows: []escrowReport{}, Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
 		}
 		for _, e := range p.Escrows {

@@ -25,16 +25,16 @@ type statusReport struct {
 	CommitIndex  uint64        `json:"commit_index"`
 	AppliedIndex uint64        `json:"applied_index"`
 	// The cluster version is the newest log format in use, or 0 before the cluster is initialized.
-	Level         uint32         `json:"cluster_version"`
-	ClockMs       int64          `json:"clock_ms"`
-	WallMs        int64          `json:"wall_ms"`
-	MedianLagMs   *int64         `json:"median_lag_ms"` // null if the leader did not respond
-	PolicyVersion uint64         `json:"policy_version"`
-	Edges         int64          `json:"edges"`
-	Budgets       int64          `json:"budgets"`
-	Members       []memberReport `json:"members"`
-	Alarms        []alarmReport  `json:"alarms"`
-	Problems      []string       `json:"problems"`
+	ClusterVersion uint32         `json:"cluster_version"`
+	ClockMs        int64          `json:"clock_ms"`
+	WallMs         int64          `json:"wall_ms"`
+	MedianLagMs    *int64         `json:"median_lag_ms"` // null if the leader did not respond
+	PolicyVersion  uint64         `json:"policy_version"`
+	Edges          int64          `json:"edges"`
+	Budgets        int64          `json:"budgets"`
+	Members        []memberReport `json:"members"`
+	Alarms         []alarmReport  `json:"alarms"`
+	Problems       []string       `json:"problems"`
 }
 
 type leaderReport struct {
@@ -91,7 +91,7 @@ func newStatusReport(results []statusResult) *statusReport {
 	r := &statusReport{
 		Cluster: s.Cluster, ClusterID: s.ClusterId, Generation: s.Generation, Stale: s.Stale, Source: s.NodeId, Term: s.Term,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
-		Level: s.ClusterVersion, ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Edges: s.Edges, Budgets: s.Budgets,
+		ClusterVersion: s.ClusterVersion, ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Edges: s.Edges, Budgets: s.Budgets,
 		Members: []memberReport{}, Alarms: []alarmReport{}, Problems: []string{},
 	}
 	if s.Leader != nil {
