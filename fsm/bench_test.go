@@ -29,10 +29,9 @@ func benchMachine(b testing.TB) *Machine {
 	return m
 }
 
-// exchanges encodes exchanges of one edge that ask once for each budget, n asks
-// each, and raises every total by one from one round to the next. With fewer
-// budgets than asks an exchange asks for a budget repeatedly, and for more each
-// time.
+// exchanges encodes exchanges of one edge, with n lease requests each. Every round requests each
+// budget once, and raises every total by one. If there are fewer than n budgets, an exchange
+// requests the same budget repeatedly, for more credits each time.
 func exchanges(budgets, n, rounds int) [][]byte {
 	var all [][]byte
 	x := &Exchange{EdgeID: "edge-1", Incarnation: 1, Seq: 1, Leases: make([]LeaseRequest, n)}
@@ -49,7 +48,8 @@ func exchanges(budgets, n, rounds int) [][]byte {
 	return all
 }
 
-// fill makes a machine with so many live budgets, all in the window at stamp 0.
+// fill returns a machine with the given number of live budgets, all in the window that contains
+// stamp 0.
 func fill(b testing.TB, budgets int) *Machine {
 	m := benchMachine(b)
 	for _, x := range exchanges(budgets, 1000, 1) {
@@ -62,9 +62,8 @@ func fill(b testing.TB, budgets int) *Machine {
 	return m
 }
 
-// BenchmarkApplyExchange: one iteration decodes and applies an entry with one
-// exchange and builds its results. Each ask is granted, benchRounds times in a
-// window.
+// In BenchmarkApplyExchange, one iteration decodes and applies an entry with one exchange and
+// builds its results. Every lease request is granted, benchRounds times per window.
 func BenchmarkApplyExchange(b *testing.B) {
 	for _, asks := range []int{100, 1000} {
 		for _, budgets := range []int{1, 1000, 1_000_000} {
@@ -92,9 +91,9 @@ func BenchmarkApplyExchange(b *testing.B) {
 	}
 }
 
-// BenchmarkHolders: one iteration is an entry in which 100 edges ask, each for one
-// budget. There are 100 000 edges in any case, and as many budgets as it takes
-// for each to have so many holders.
+// In BenchmarkHolders, one iteration applies an entry in which 100 edges each request one budget.
+// There are always 100,000 edges, and the number of budgets determines the number of holders per
+// budget.
 func BenchmarkHolders(b *testing.B) {
 	const edges = 100_000
 	for _, holders := range []int{100, 100_000} {
@@ -137,7 +136,8 @@ func BenchmarkHolders(b *testing.B) {
 	}
 }
 
-// BenchmarkFreeze: one iteration is a freeze and its release, whatever the machine holds.
+// In BenchmarkFreeze, one iteration freezes and releases a view. The cost should not depend on the
+// size of the state.
 func BenchmarkFreeze(b *testing.B) {
 	for _, budgets := range []int{1000, 1_000_000} {
 		b.Run(fmt.Sprintf("budgets=%d", budgets), func(b *testing.B) {
@@ -173,8 +173,8 @@ func BenchmarkSnapshot(b *testing.B) {
 	run("restore", func() error { _, err := Restore(bytes.NewReader(whole)); return err })
 }
 
-// BenchmarkThaw: one iteration is an entry of 1000 asks over 100 000 budgets
-// right after a freeze, which copies the pages that it writes to.
+// In BenchmarkThaw, one iteration applies an entry with 1000 lease requests over 100,000 budgets
+// directly after a freeze, so that it must copy the pages that it writes to.
 func BenchmarkThaw(b *testing.B) {
 	m := fill(b, 100_000)
 	commands := exchanges(100_000, 1000, 1)

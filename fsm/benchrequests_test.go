@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// requestMachine has a policy of each kind, named for it, none of which a
-// benchmark exhausts.
+// requestMachine returns a machine with one policy of each kind, named after its kind. No benchmark
+// exhausts them.
 func requestMachine(b testing.TB) *Machine {
 	m := New()
 	meter, guard := fixed("meter", escrow.MaxCredits, 3_600_000),
@@ -23,7 +23,8 @@ func requestMachine(b testing.TB) *Machine {
 	guard.Guard.MinLimit, guard.Guard.InitialLimit = 512, 512
 	both := rated("both", strategy.Params{Name: strategy.GCRA, Limit: 1e9, Period: 1000, Burst: 1e9})
 	both.Kind, both.Guard = policy.Guarded, guard.Guard
-	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e6, Burst: 1e9}) // cells live long
+	// rate states expire late
+	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e6, Burst: 1e9})
 	shares := fixed("shares", escrow.MaxCredits, 3_600_000)
 	shares.Kind = policy.Fair
 	refuseNone(b, apply(b, m, 0, Bootstrap{ClusterID: "c", Settings: DefaultSettings()},
@@ -53,7 +54,8 @@ func refuseNone(t testing.TB, out Outcome) Outcome {
 	return out
 }
 
-// checks returns Checks of so many keys, each once in turn, n of them a command.
+// checks returns Check commands that together check the given number of keys once each, with n keys
+// per command.
 func checks(name string, keys, n int) []*Check {
 	var all []*Check
 	for at := 0; at < max(keys, n); at += n {
@@ -66,7 +68,7 @@ func checks(name string, keys, n int) []*Check {
 	return all
 }
 
-// warm checks each of so many keys once.
+// warm checks the given number of keys once each, so that they have records.
 func warm(b testing.TB, m *Machine, name string, keys int) {
 	for _, c := range checks(name, keys, min(keys, 1000)) {
 		refuseNone(b, apply(b, m, 0, c))
@@ -103,7 +105,7 @@ func BenchmarkApplyCheck(b *testing.B) {
 	}
 }
 
-// benchEntries applies entries of n commands, which do so many things each.
+// benchEntries applies entries of n commands each. things is the number of operations per command.
 func benchEntries(b *testing.B, m *Machine, entries [][]byte, n, things int) {
 	runtime.GC()
 	b.ReportAllocs()
@@ -141,8 +143,8 @@ func BenchmarkApplyDebit(b *testing.B) {
 	}
 }
 
-// BenchmarkApplyAdmit: one iteration is an entry of 100 commands that admit, and
-// one that releases what was admitted, an entry being a millisecond.
+// In BenchmarkApplyAdmit, one iteration applies an entry with 100 Admit commands and an entry that
+// releases their slots. Each entry advances the clock by a millisecond.
 func BenchmarkApplyAdmit(b *testing.B) {
 	for _, name := range []string{"guard", "both"} {
 		b.Run(name, func(b *testing.B) {
@@ -174,7 +176,7 @@ func BenchmarkApplyAdmit(b *testing.B) {
 	}
 }
 
-// BenchmarkHeartbeat: one iteration is an entry that keeps 100 slots of 512.
+// In BenchmarkHeartbeat, one iteration applies an entry that renews 100 of 512 slots.
 func BenchmarkHeartbeat(b *testing.B) {
 	m := requestMachine(b)
 	var ids []string
@@ -188,9 +190,9 @@ func BenchmarkHeartbeat(b *testing.B) {
 	benchEntries(b, m, entries, 1, 100)
 }
 
-// BenchmarkOnce: one iteration is an entry of 100 checks or debits of 10,000 keys: as
-// they are, each to be done once, or each done before. An entry is 10 ms, so that
-// 600,000 answers are remembered.
+// In BenchmarkOnce, one iteration applies an entry with 100 checks or debits over 10,000 keys. The
+// commands are plain, idempotent, or idempotent and already executed. Each entry advances the clock
+// by 10 ms, so that 600,000 responses are stored.
 func BenchmarkOnce(b *testing.B) {
 	for name, command := range map[string]func(key string) Command{
 		"check": func(key string) Command { return &Check{Policy: "gcra", Keys: []string{key}, Cost: 1} },
@@ -217,7 +219,8 @@ func BenchmarkOnce(b *testing.B) {
 					switch size := len(buf) / 100; how {
 					case "once":
 						for i := 0; i < len(buf); i += size {
-							binary.LittleEndian.PutUint64(buf[i+3:], uint64(n)) // within the id
+							// overwrites part of the idempotency key
+							binary.LittleEndian.PutUint64(buf[i+3:], uint64(n))
 						}
 					case "again":
 						stamp = 0
@@ -228,7 +231,7 @@ func BenchmarkOnce(b *testing.B) {
 					}
 					n++
 				}
-				for range 7000 { // until answers are forgotten as fast as they come
+				for range 7000 { // until responses expire as fast as they are stored
 					entry()
 				}
 				runtime.GC()

@@ -16,7 +16,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// takeApart reads a sealed entry back into commands, in the types that went in.
+// takeApart decodes a finished entry into commands of the same types that were added to it.
 func takeApart(entry []byte) (header, []Command, error) {
 	h, r, err := openEntry(entry)
 	if err != nil {
@@ -33,7 +33,7 @@ func takeApart(entry []byte) (header, []Command, error) {
 	return h, cmds, r.err
 }
 
-// TestCodecRoundTrip: what goes in comes out, for every command.
+// TestCodecRoundTrip checks that every command decodes to the value that was encoded.
 func TestCodecRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		cmds := rapid.SliceOfN(drawCommand(), 0, 5).Draw(t, "commands")
@@ -204,7 +204,7 @@ func drawCommand() *rapid.Generator[Command] {
 	return rapid.Custom(func(t *rapid.T) Command { return command(t, KindBootstrap, KindReleaseTicket) })
 }
 
-// some turns an empty list into nil, as which it is read back.
+// some returns nil for an empty list, because an empty list is decoded as nil.
 func some[T any](list []T) []T {
 	if len(list) == 0 {
 		return nil
@@ -212,10 +212,10 @@ func some[T any](list []T) []T {
 	return list
 }
 
-// TestUnreadableIsNotProposed: a command that the decoder would refuse halts
-// every replica for good once it is in the log, so Encode does not let it pass.
-// Validate, which doors call, must have refused it before: a policy name of 257
-// bytes or a window in the year 10001 in an ask once passed.
+// TestUnreadableIsNotProposed checks that Encode panics on a command that the decoder would refuse,
+// because such a command in the log would halt every replica permanently. Validate, which the
+// services call, must refuse the command first. It once accepted a policy name of 257 bytes, and a
+// lease request with a window in the year 10001.
 func TestUnreadableIsNotProposed(t *testing.T) {
 	long := strings.Repeat("x", 5000)
 	good := LeaseRequest{Policy: "p", Key: "k", Need: 1, Want: 1}
@@ -297,7 +297,7 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 	}
 }
 
-// TestSealRefuses entries that no replica would read.
+// TestSealRefuses checks that Batch.Finish panics on entries that no replica could read.
 func TestSealRefuses(t *testing.T) {
 	var full Batch
 	for range MaxBatchCmds + 1 {

@@ -22,8 +22,8 @@ func policiesOfFile(t testing.TB, limiters string) []policy.Policy {
 	return f.Policies
 }
 
-// Whatever is consumed, the state is consistent and restores, a repeated command gets the
-// same result, and a key that was charged more than its limit has nothing left.
+// After any sequence of Consume commands, the state is consistent and can be restored, a repeated
+// command gets the same result, and a key that was charged more than its limit has nothing left.
 func TestConsumeKeepsTheStateValid(outer *testing.T) {
 	all := policiesOfFile(outer, `
   window: {strategy: fixedWindow, limit: 20, period: 1s}

@@ -14,8 +14,8 @@ import (
 
 var leaking = strategy.Params{Name: strategy.Leaky, RefillPerSec: 10, Period: 250}
 
-// A stack answers as single checks of its parts would, and leaves the state that they leave if it is admitted.
-// Otherwise it leaves that of checks that were denied.
+// A Stack gets the same decisions as separate checks of its parts. If it is admitted, it leaves the
+// same state as those checks. Otherwise it leaves the same state as denied checks.
 func TestStackIsItsChecks(outer *testing.T) {
 	rapid.Check(outer, func(t *rapid.T) {
 		shared := fixed("fair", 20, 1000)
@@ -77,7 +77,8 @@ func TestStackThatFailsChargesNothing(t *testing.T) {
 	}
 }
 
-// Costs of one key add up, credits of edges count, and a repeat gets the same answer with its delay.
+// The costs of parts with the same key add up, credits leased to edges count against a Stack, and a
+// retry gets the same response, including its delay.
 func TestStackBesideOthers(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000), rated("leaky", leaking))
 	j.apply(&Exchange{
@@ -93,7 +94,7 @@ func TestStackBesideOthers(t *testing.T) {
 	}
 }
 
-// After a recovery a part that is sealed, or worn, refuses for the others too.
+// After a recovery, a part that is on hold or starts exhausted causes the whole Stack to be denied.
 func TestStackIsSealed(t *testing.T) {
 	shared := fixed("fair", 5, 60_000)
 	shared.Kind = policy.Fair

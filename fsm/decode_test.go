@@ -47,14 +47,14 @@ func TestDecodeReversesSeal(t *testing.T) {
 	if got.Format != OldestFormat || got.Stamp != 1234 || got.Proposer != 42 || !reflect.DeepEqual(got.Commands, want) {
 		t.Errorf("Decode() = %+v, want the commands that were sealed", got)
 	}
-	clear(entry) // nothing of the entry is shared
+	clear(entry) // the result must not point into the entry
 	if !reflect.DeepEqual(got.Commands, want) {
 		t.Error("what was decoded changed with the entry")
 	}
 }
 
-// FuzzDecode holds Decode to what Apply accepts: an entry that Apply takes can be
-// taken apart, and one that Decode refuses halts a replica.
+// FuzzDecode checks that Decode agrees with Apply: Decode accepts every entry that Apply accepts,
+// and an entry that Decode refuses halts a replica.
 func FuzzDecode(f *testing.F) {
 	var b Batch
 	b.Add(Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
@@ -76,7 +76,7 @@ func FuzzDecode(f *testing.F) {
 	})
 }
 
-// FuzzAsk: the fast way to read an ask and the plain one give the same.
+// FuzzAsk checks that the fast and the slow decoder of a lease request give the same result.
 func FuzzAsk(f *testing.F) {
 	for _, a := range []LeaseRequest{
 		{Policy: "p", Key: "k", Window: 1 << 40, Used: 1, Returned: 2, Need: 128, Want: 400, Expect: 5},

@@ -9,15 +9,15 @@ import (
 	"testing"
 )
 
-// reformat returns an entry with another format and a checksum that is right.
+// reformat returns a copy of an entry with a different format and a valid checksum.
 func reformat(entry []byte, f Format) []byte {
 	e := bytes.Clone(entry[:len(entry)-4])
 	e[0] = byte(f)
 	return binary.LittleEndian.AppendUint32(e, crc32.Checksum(e, castagnoli))
 }
 
-// TestOtherFormats: an entry or a snapshot of another format is refused by name, and
-// the message says what to do.
+// TestOtherFormats checks that an entry or a snapshot of an unsupported format is refused with an
+// error that names the format and says what to do.
 func TestOtherFormats(t *testing.T) {
 	entry := new(Batch).Finish(1, 1)
 	var snapshot bytes.Buffer
@@ -46,8 +46,9 @@ func TestOtherFormats(t *testing.T) {
 	}
 }
 
-// TestLevelFromGenesis: a new cluster has the level in which it was founded, and a
-// Raise to it changes nothing. A replica that was restored has it too.
+// TestLevelFromGenesis checks that a new cluster's version is the format of its Bootstrap entry,
+// that raising it to the same format changes nothing, and that a restored replica has the same
+// version.
 func TestLevelFromGenesis(t *testing.T) {
 	m := New()
 	if m.ClusterVersion() != 0 {

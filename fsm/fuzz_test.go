@@ -45,7 +45,7 @@ func transcriptEntries(t testing.TB) [][]byte {
 	return entries
 }
 
-// populated returns a machine with something of everything.
+// populated returns a machine with records of every kind.
 func populated(t testing.TB) *Machine {
 	j := &journal{t: t, m: New(), now: 1000}
 	s := tightSettings()
@@ -97,8 +97,8 @@ func populated(t testing.TB) *Machine {
 	return j.m
 }
 
-// FuzzApply: bytes behind a good checksum are applied, refused or halt the
-// replica. They never panic, and leave no broken invariant.
+// FuzzApply checks that an arbitrary entry with a valid checksum is applied, is refused, or halts
+// the replica. It must never cause a panic or violate an invariant.
 func FuzzApply(f *testing.F) {
 	for _, e := range transcriptEntries(f) {
 		if len(e) > 5 {
@@ -130,7 +130,7 @@ func FuzzApply(f *testing.F) {
 	})
 }
 
-// FuzzOpenEntry: any bytes at all.
+// FuzzOpenEntry passes arbitrary bytes to openEntry.
 func FuzzOpenEntry(f *testing.F) {
 	for _, e := range transcriptEntries(f) {
 		f.Add(e)
@@ -147,15 +147,16 @@ func FuzzOpenEntry(f *testing.F) {
 	})
 }
 
-// FuzzRestore: bytes behind a good checksum are restored or refused. They never
-// panic, neither then nor when the machine goes on, and allocate in proportion.
+// FuzzRestore checks that an arbitrary snapshot with a valid checksum is either restored or
+// refused. It must not cause a panic, during the restore or afterwards, and must allocate memory
+// only in proportion to its size.
 func FuzzRestore(f *testing.F) {
 	for _, m := range []*Machine{New(), populated(f)} {
 		b := bytesOf(f, m.Freeze())
 		f.Add(b[:len(b)-sha256.Size], true)
 		f.Add(b, false)
 	}
-	f.Add([]byte("TKSN\x02\x00\x01\xff\xff\xff\xff\xff\xff"), true) // a length that is no number
+	f.Add([]byte("TKSN\x02\x00\x01\xff\xff\xff\xff\xff\xff"), true) // a length that is not a valid uvarint
 	f.Fuzz(func(t *testing.T, b []byte, seal bool) {
 		if seal {
 			sum := sha256.Sum256(b)
@@ -183,7 +184,7 @@ func FuzzRestore(f *testing.F) {
 	})
 }
 
-// goOn uses everything that the machine holds, and sweeps it.
+// goOn runs commands that touch every record in the machine, and then sweeps the machine.
 func goOn(t *testing.T, m *Machine) {
 	if m.clusterID == "" {
 		return

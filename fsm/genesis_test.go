@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Identity, time and first policies come into being together: between them a new
-// cluster answered that it knew no policy.
+// The cluster's identity, clock and initial policies are set atomically. When they were set
+// separately, a new cluster briefly responded that it knew no policy.
 func TestBootstrapIsAtomic(t *testing.T) {
 	const at = 1_800_000_000_000
 	j := &journal{t: t, m: New()}
@@ -25,8 +25,8 @@ func TestBootstrapIsAtomic(t *testing.T) {
 	}
 }
 
-// A Genesis whose policies are refused leaves nothing behind: half a cluster could
-// not be founded again.
+// A Bootstrap whose policies are refused changes nothing, because a half-initialized cluster could
+// not be bootstrapped again.
 func TestRefusedBootstrapChangesNothing(t *testing.T) {
 	p := fixed("p", 10, 1000)
 	j := &journal{t: t, m: New()}

@@ -14,10 +14,10 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// TestEncodings holds still how commands, an entry and a snapshot are encoded, so that a
-// change is seen, and meant. Until 1.0 -update may rewrite the file. From 1.0 on it is
-// kept for ever: a log of any release must stay readable, and a changed encoding is a
-// new format with a file of its own.
+// TestEncodings compares the encodings of commands, an entry and a snapshot with a golden file, so
+// that no encoding changes by accident. Before version 1.0, -update may rewrite the file. From 1.0
+// on the file must never change: the log of every release must stay readable, and a changed
+// encoding is a new format with its own file.
 func TestEncodings(t *testing.T) {
 	var out bytes.Buffer
 	show := func(name string, b []byte) { fmt.Fprintf(&out, "%s\n%s", name, hex.Dump(b)) }
@@ -102,7 +102,7 @@ func TestEncodings(t *testing.T) {
 	if _, err := m.Apply(6, batch.Finish(1234, 42), false); err != nil || m.Escrow("p", "k").Outstanding != 3 {
 		t.Fatal(err, m.Escrow("p", "k"))
 	}
-	_, _ = m.Freeze().WriteTo(&snapshot) // a buffer takes everything
+	_, _ = m.Freeze().WriteTo(&snapshot) // writing to a buffer cannot fail
 	show("snapshot of a region", snapshot.Bytes())
 
 	const path = "testdata/format3.golden"

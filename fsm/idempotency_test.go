@@ -9,9 +9,9 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestOnceIsOnce: a command that is to be done once does what it does alone. A repeat
-// gives the same answer, and leaves the state that an empty entry leaves, also at a
-// replica that was restored in between.
+// TestOnceIsOnce checks that a command has the same effect with and without an Idempotent around
+// it. A retry gets the same response and has the same effect on the state as an empty entry, even
+// on a replica that was restored in between.
 func TestOnceIsOnce(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		settings := tightSettings()
@@ -23,7 +23,7 @@ func TestOnceIsOnce(t *testing.T) {
 		for !commands[c.kind()].allowsIdempotent {
 			c = s.request()
 		}
-		o := &Idempotent{Key: IdempotencyKey{15: 1}, Command: c} // those of the story are others
+		o := &Idempotent{Key: IdempotencyKey{15: 1}, Command: c} // the generator never uses this key
 		alone := thaw(t, m.Freeze())
 		want, first := one(rt, alone, m.now, c), one(rt, m, m.now, o)
 		if a, b := saidBy(first), saidBy(want); a != b || first.First != nil {
@@ -39,7 +39,7 @@ func TestOnceIsOnce(t *testing.T) {
 	})
 }
 
-// repeat has a command repeated until its answer is forgotten.
+// repeat retries a command until its stored response expires.
 func repeat(tb testing.TB, t *rapid.T, m *Machine, o *Idempotent, first Result) {
 	index, end := m.index, m.now+IdempotencyTTL
 	for range 3 {
@@ -59,7 +59,7 @@ func repeat(tb testing.TB, t *rapid.T, m *Machine, o *Idempotent, first Result) 
 	}
 }
 
-// saidBy returns what an answer says, errors by whether there is one.
+// saidBy formats a result for comparison. Of errors, it shows only whether they are nil.
 func saidBy(r Result) string {
 	s := fmt.Sprintf("%v %+v", r.Err != nil, r.Decisions)
 	for _, err := range r.KeyErrs {
@@ -74,8 +74,8 @@ func saidBy(r Result) string {
 	return s
 }
 
-// TestAgeingStaysSmall: the queue of answers is at most a few times as long as there
-// are answers.
+// TestAgeingStaysSmall checks that the queue of responses is at most a few times as long as the
+// number of stored responses.
 func TestAgeingStaysSmall(t *testing.T) {
 	var q responseQueue
 	for i := range 100_000 {

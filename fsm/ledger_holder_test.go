@@ -12,20 +12,20 @@ import (
 
 const (
 	millisecond = escrow.Nanos(clock.NanosPerMilli)
-	longest     = escrow.Millis(400) // lease
+	longest     = escrow.Millis(400) // the maximum lease TTL
 	idle        = escrow.Millis(5000)
-	most        = escrow.Credits(12) // limit
+	most        = escrow.Credits(12) // the policy's limit
 )
 
-// A world has one budget, its owner, which is the real state machine, and a few
-// holders. Between them lies a careless network: any message that was ever sent may
-// arrive now, also again and after newer ones, and some answers are forged. All
-// clocks run equally fast; those that do not are the matter of package clock.
+// A world simulates one budget, its owner (the real state machine) and a few holders. The network
+// between them is unreliable: any message that was ever sent may arrive at any time, repeatedly and
+// out of order, and some responses are forged. All clocks run at the same rate; package clock tests
+// clock drift.
 type world struct {
 	t         *testing.T
 	rnd       *rand.Rand
 	now       escrow.Nanos
-	ahead     escrow.Millis // of the owner's clock, by its steps
+	ahead     escrow.Millis // how far clock steps have advanced the owner's clock
 	machine   *fsm.Machine
 	parties   []*party
 	questions []question
@@ -35,13 +35,13 @@ type world struct {
 	asOf      uint64
 }
 
-// A party is a holder with what it holds.
+// A party is a holder together with its credits.
 type party struct {
 	escrow.Holder
 	name string
 	held purse
-	told escrow.Report // the newest
-	sent escrow.Nanos  // read before that was sent
+	told escrow.Report // the latest report
+	sent escrow.Nanos  // the clock before that report was sent
 }
 
 type question struct {
@@ -54,10 +54,10 @@ type answer struct {
 	to *party
 	escrow.Holder
 	escrow.LeaseResponse
-	ended bool // the session ended, or another incarnation has the name
+	ended bool // the session has ended, or another incarnation has taken the name
 }
 
-// A purse is a holding with a way to spend it.
+// A purse is a holding from which credits can be spent.
 type purse interface {
 	Holding() escrow.Holding
 	hear(a escrow.LeaseResponse, sent escrow.Nanos)
@@ -65,7 +65,7 @@ type purse interface {
 	giveBack(n escrow.Credits)
 }
 
-// A spender is an edge.
+// A spender is a purse that spends credits like an edge.
 type spender struct{ *escrow.Lease }
 
 func (s *spender) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
@@ -82,9 +82,9 @@ func (s *spender) giveBack(n escrow.Credits) {
 	}
 }
 
-// A lender lends on what it holds, from a ledger of its own, for as long as the
-// owner's clock cannot have reached the end. What it knows of that clock is from the
-// newest answer.
+// A lender is a purse that grants its credits on from its own ledger, like a region. It does so
+// only while the owner's clock cannot have reached the end of the window, judging by the latest
+// response.
 type lender struct {
 	has    escrow.Holding
 	ledger escrow.Ledger
@@ -149,7 +149,7 @@ func (w *world) limit(n escrow.Credits) {
 	}}})
 }
 
-// budget returns the budget as its owner has it.
+// budget returns the owner's state of the budget.
 func (w *world) budget() fsm.BudgetState {
 	if w.asOf != w.machine.Index() {
 		w.asOf = w.machine.Index()
@@ -170,7 +170,7 @@ func (w *world) startOver(p *party) {
 	}
 }
 
-// put has a party ask its owner.
+// put makes a party send a lease request to the owner.
 func (w *world) put(p *party, need, more escrow.Credits) {
 	p.Seq++
 	q := p.held.Holding().Request(need, need+more)
@@ -178,7 +178,7 @@ func (w *world) put(p *party, need, more escrow.Credits) {
 	w.questions = append(w.questions, question{p, p.Holder, q})
 }
 
-// arrive has a question arrive at the owner.
+// arrive delivers a request to the owner.
 func (w *world) arrive(q question) {
 	res := w.apply(&fsm.Exchange{EdgeID: q.from.name, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq, Leases: []fsm.LeaseRequest{{
 		Policy: "p", Key: "k", Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want,
@@ -197,7 +197,7 @@ func (w *world) arrive(q question) {
 	w.answers = append(w.answers, a)
 }
 
-// hear has an answer arrive at its party, which keeps to the protocol.
+// hear delivers a response to its party, which follows the protocol.
 func (w *world) hear(a answer) {
 	p := a.to
 	if a.ended {
@@ -218,8 +218,7 @@ func (w *world) hear(a answer) {
 	}
 }
 
-// forge makes an answer to a party's newest question that would be very welcome, but
-// for one thing.
+// forge returns a generous response to a party's latest request that is valid except for one flaw.
 func (w *world) forge(p *party, flaw int) answer {
 	start := w.clock() - w.clock()%1000
 	a := answer{
@@ -231,7 +230,7 @@ func (w *world) forge(p *party, flaw int) answer {
 	switch flaw {
 	case 0:
 		a.Owner = "another"
-		if p.Owner == "" { // it belongs to whoever answers first
+		if p.Owner == "" { // a party without an owner accepts the first cluster that responds
 			a.Owner = ""
 		}
 	case 1:
@@ -252,7 +251,7 @@ func (w *world) forge(p *party, flaw int) answer {
 	return a
 }
 
-// spend has a party spend, and checks it against the owner.
+// spend makes a party spend credits, and checks the spending against the owner's state.
 func (w *world) spend(p *party, n escrow.Credits) {
 	if !p.held.spend(w.now, n) {
 		return
@@ -267,7 +266,7 @@ func (w *world) spend(p *party, n escrow.Credits) {
 	}
 }
 
-// round does one thing.
+// round performs one random action.
 func (w *world) round() {
 	p, n := w.parties[w.rnd.IntN(len(w.parties))], escrow.Credits(1+w.rnd.IntN(8))
 	switch w.rnd.IntN(40) {
@@ -279,14 +278,14 @@ func (w *world) round() {
 		by := escrow.Millis(1 + w.rnd.IntN(1500))
 		w.apply(fsm.Step{To: w.clock() + by})
 		w.ahead += by
-	case 3: // a silence in which sessions end, and then windows are swept
+	case 3: // an idle period in which sessions expire and windows are swept
 		if w.rnd.IntN(4) == 0 {
 			w.now += escrow.Nanos(idle+1) * millisecond
 			for range 64 {
 				w.apply(fsm.Digest{})
 			}
 		}
-	case 4: // a budget is forgotten to make room
+	case 4: // the holder drops its state for the budget
 		if id := p.Holder; p.held.Holding().CanForget() {
 			w.startOver(p)
 			p.Holder = id
@@ -316,7 +315,7 @@ func (w *world) round() {
 	}
 }
 
-// trip has a party ask and hear the answer at once.
+// trip makes a party send a request and receive the response immediately.
 func (w *world) trip(p *party, need escrow.Credits) {
 	w.put(p, need, 1)
 	w.arrive(w.questions[len(w.questions)-1])
@@ -335,8 +334,8 @@ func recent[T any](w *world, from []T) (m T, ok bool) {
 	return from[max(0, len(from)-1-w.rnd.IntN(12))], true
 }
 
-// TestHoldersKeepTheLimit: whatever the network does, no more is spent in a window
-// than its limit, and nothing after the window ended at its owner.
+// TestHoldersKeepTheLimit checks that, whatever the network does, holders spend no more than the
+// limit in a window, and nothing after the window has ended at the owner.
 func TestHoldersKeepTheLimit(t *testing.T) {
 	total := escrow.Credits(0)
 	for seed := range uint64(150) {
@@ -353,8 +352,8 @@ func TestHoldersKeepTheLimit(t *testing.T) {
 	}
 }
 
-// TestHoldingHearsInAnyOrder: an answer about an earlier window changes nothing, and
-// neither does a lower grant. Holders with several questions under way hear such.
+// TestHoldingHearsInAnyOrder checks that a response for an earlier window, or with a lower grant,
+// changes nothing. A holder with several requests in flight can receive such responses.
 func TestHoldingHearsInAnyOrder(t *testing.T) {
 	h := escrow.Holding{Window: escrow.Window{Start: 2000, End: 3000}, Allotment: escrow.Allotment{Granted: 5, Used: 1}}
 	for _, a := range []escrow.LeaseResponse{{Window: escrow.Window{Start: 1000, End: 2000}, Granted: 9}, {Window: h.Window, Granted: 4}} {

@@ -2,7 +2,8 @@ package fsm
 
 import "testing"
 
-// The limit was raised after the backup. What edges used under the higher one is no overshoot.
+// If the limit was raised after the backup, the credits that edges used under the higher limit are
+// not an overshoot.
 func TestLearnsMoreThanTheBackupAllows(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1<<34))
 	first := j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 1}}}).Results[0]

@@ -19,8 +19,8 @@ type journal struct {
 	now   clock.Millis
 }
 
-// newJournal starts a cluster with policies, which are made at instant 0. When
-// the test ends its invariants must hold.
+// newJournal bootstraps a cluster with the given policies at time 0. It checks the machine's
+// invariants when the test ends.
 func newJournal(t testing.TB, s Settings, policies ...policy.Policy) *journal {
 	t.Helper()
 	j := &journal{t: t, m: New()}
@@ -59,9 +59,9 @@ func fixed(name string, limit escrow.Credits, period clock.Millis) policy.Policy
 	}
 }
 
-// TestSweepKeepsUp: short windows with ever new keys. An entry once swept a fixed
-// number of records however many it brought, so records of ended windows piled
-// up until the bound on budgets, and then new keys were refused for nothing.
+// TestSweepKeepsUp uses short windows and a stream of new keys. The sweep once visited a fixed
+// number of records per entry, however many the entry created. Records of ended windows then
+// accumulated up to MaxBudgets, and new keys were refused needlessly.
 func TestSweepKeepsUp(t *testing.T) {
 	const perEntry, live = 2000, 10 * 2000
 	j := newJournal(t, DefaultSettings(), fixed("api", 10, 100))
@@ -81,8 +81,8 @@ func TestSweepKeepsUp(t *testing.T) {
 	}
 }
 
-// TestSweepRecoversFromBound: keys refused at a bound make the sweep work for
-// the room that ended windows take.
+// TestSweepRecoversFromBound checks that keys that are refused at a size limit make the sweep
+// remove the records of ended windows faster.
 func TestSweepRecoversFromBound(t *testing.T) {
 	s := DefaultSettings()
 	s.MaxBudgets = 50_000
@@ -102,7 +102,7 @@ func TestSweepRecoversFromBound(t *testing.T) {
 	for w := range 25 {
 		ask(w, 2000)
 	}
-	j.now = 100 // all of them have ended
+	j.now = 100 // all windows have ended
 	entries := 0
 	for ask(100+entries, 2000) > 0 && entries < 100 {
 		entries++
@@ -131,7 +131,8 @@ func TestAlarmsAreBounded(t *testing.T) {
 	}
 }
 
-// TestPoliciesAreBounded: deleted policies count while their windows live.
+// TestPoliciesAreBounded checks the maximum number of policies. Deleted policies count until their
+// windows have ended.
 func TestPoliciesAreBounded(t *testing.T) {
 	j := newJournal(t, DefaultSettings())
 	all := Policies{Put: make([]policy.Policy, policy.MaxPolicies)}

@@ -7,9 +7,9 @@ import (
 	"testing"
 )
 
-// Most of what the tests allocate are the tables of machines that live for a moment, so
-// memory is collected at a bound instead of each few MB: half of their processor time.
-// Benchmarks are measured as the program runs.
+// The tests mostly allocate tables for short-lived machines. TestMain therefore makes the garbage
+// collector run at a memory limit instead of every few MB, which halves the tests' CPU time.
+// Benchmarks run with the default settings.
 func TestMain(m *testing.M) {
 	flag.Parse()
 	if flag.Lookup("test.bench").Value.String() == "" {

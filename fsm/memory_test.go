@@ -16,8 +16,7 @@ func heapOf[T any](f func() T) (T, uint64) {
 	return v, after.HeapAlloc - before.HeapAlloc
 }
 
-// bytesPerBudget is the most that a budget with a key of 15 bytes and one holder
-// may take.
+// bytesPerBudget is the maximum memory for a budget with a 15-byte key and one holder.
 const bytesPerBudget = 256
 
 func TestMemoryPerBudget(t *testing.T) {
@@ -32,13 +31,13 @@ func TestMemoryPerBudget(t *testing.T) {
 	}
 }
 
-// bytesPerCell is the most that a gcra cell with a key of 15 bytes may take.
+// bytesPerCell is the maximum memory for a GCRA state with a 15-byte key.
 const bytesPerCell = 200
 
 func TestMemoryPerCell(t *testing.T) { checkMemory(t, "gcra", bytesPerCell) }
 
-// bytesPerTenant is the most that a tenant with a name of 15 bytes may take, its place among the
-// levels included.
+// bytesPerTenant is the maximum memory for a tenant with a 15-byte name, including its entry in the
+// fair allocator.
 const bytesPerTenant = 256
 
 func TestMemoryPerTenant(t *testing.T) { checkMemory(t, "shares", bytesPerTenant) }
@@ -60,7 +59,7 @@ func checkMemory(t *testing.T, policy string, most uint64) {
 	runtime.KeepAlive(m)
 }
 
-// BenchmarkMemory: a million budgets. The time is that of making them.
+// BenchmarkMemory measures the memory of a million budgets, and the time to create them.
 func BenchmarkMemory(b *testing.B) {
 	const budgets = 1_000_000
 	for b.Loop() {
@@ -70,7 +69,8 @@ func BenchmarkMemory(b *testing.B) {
 	}
 }
 
-// BenchmarkCollect: one iteration is a cycle of the garbage collector beside a million budgets.
+// In BenchmarkCollect, one iteration is one garbage collection while the machine holds a million
+// budgets.
 func BenchmarkCollect(b *testing.B) {
 	m := fill(b, 1_000_000)
 	for b.Loop() {

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// anyCommand draws from the commands that are read ahead, and some that are not.
+// anyCommand returns a random command. Most of the kinds that it returns support prefetching.
 func anyCommand(rnd *rand.Rand) Command {
 	key := func() string { return fmt.Sprintf("%0*d", rnd.IntN(2)*130, rnd.IntN(20_000)) }
 	name := []string{"gcra", "window", "window", "meter", "unknown"}[rnd.IntN(5)]
@@ -36,7 +36,8 @@ func anyCommand(rnd *rand.Rand) Command {
 	return Digest{}
 }
 
-// crowded returns a machine with too many records for the caches. Many others have come and gone.
+// crowded returns a machine with enough records to enable prefetching, from which many other
+// records have been removed.
 func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 	m := requestMachine(t)
 	for i := range clock.Millis(390) {
@@ -53,7 +54,8 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 	return m
 }
 
-// The digest is that of a version that did not read ahead. Other tests have too few records for that.
+// The expected digest comes from a version without prefetching. The other tests have too few
+// records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
 	const want = "0cdf5956c4f783da47ecb93fdc2c29102cd59ea7c6e0f79cd18584a83c91d71d"
 	for _, results := range []bool{true, false} {
@@ -68,7 +70,7 @@ func TestLargeStateKeepsItsDigest(t *testing.T) {
 	}
 }
 
-// Commands are read ahead before anybody has checked them.
+// readAhead reads commands before they have been validated, so it must tolerate corrupt ones.
 func TestDamagedCommandsAreReadAhead(t *testing.T) {
 	rnd := rand.New(rand.NewPCG(3, 4))
 	m, halts := crowded(t, rnd, false), 0

@@ -10,8 +10,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestAgreesWithReference: the machine answers like the dumb one, whatever edges
-// and operators do, and every invariant holds after every entry.
+// TestAgreesWithReference checks that the machine responds like the reference implementation to any
+// commands from edges and operators, and that all invariants hold after every entry.
 func TestAgreesWithReference(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m, ref := New(), newReference(tightSettings())
@@ -90,11 +90,11 @@ func sameError(got, want error) bool {
 	return errors.Is(got, want)
 }
 
-// A witness has seen earlier states and knows what may not happen between two.
+// A witness remembers earlier states, and checks the invariants that relate two successive states.
 type witness struct {
 	now     clock.Millis
-	windows map[string]escrow.Window // newest of each budget
-	called  map[string]bool          // and whether it was called in
+	windows map[string]escrow.Window // the latest window of each budget
+	called  map[string]bool          // whether that window was revoked
 	holders map[string]escrow.Allotment
 }
 
@@ -130,7 +130,7 @@ func (w *witness) check(m *Machine) error {
 		}
 	}
 	for name, old := range w.windows {
-		if !there[name] && old.End > m.now { // called in, ended and swept by one entry
+		if !there[name] && old.End > m.now { // a single entry revoked, ended and swept the window
 			w.called[name] = true
 		}
 	}

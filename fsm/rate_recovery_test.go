@@ -9,8 +9,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestWornCellsForgetNothing: whatever a key had used before a recovery, what the recovered
-// cluster admits would have been admitted by one that remembers everything.
+// TestWornCellsForgetNothing checks that a recovered cluster admits only requests that a cluster
+// without data loss would also have admitted, whatever a key had used before the recovery.
 func TestWornCellsForgetNothing(t *testing.T) {
 	for _, p := range []strategy.Params{
 		{Name: strategy.GCRA, Limit: 5, Period: 100, Burst: 3},
@@ -28,7 +28,7 @@ func TestWornCellsForgetNothing(t *testing.T) {
 					t.Fatal(err)
 				}
 				now := int64(1_700_000_000_000)
-				var all strategy.State // of the key, with nothing forgotten
+				var all strategy.State // the key's state without data loss
 				use := func(state *strategy.State) (cost int64, ok bool) {
 					now += rapid.Int64Range(0, 40).Draw(t, "later")
 					cost = rapid.Int64Range(1, 3).Draw(t, "cost")

@@ -8,13 +8,12 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A reference is the state machine as one would write it without a thought about
-// speed: maps that only grow, sums that are added up anew, nothing forgotten.
+// A reference is a simple, slow implementation of the state machine. Its maps only grow, it
+// recomputes every sum, and it never removes a record.
 //
-// It cannot know what a sweep has forgotten so far, of which three things show:
-// which sessions have ended, how many keys are counted, and where windows may
-// begin. For those it asks the machine under test, and checks that the answer is
-// one that a sweep may lead to.
+// It cannot know which records the sweep has removed so far. That is visible in three ways: which
+// sessions have ended, how many keys are counted, and where windows may start. For those it
+// consults the machine under test, and checks that some sweep could have led to that state.
 type reference struct {
 	now      clock.Millis
 	settings Settings
@@ -37,16 +36,16 @@ type refPolicy struct {
 	policy.Policy
 	deleted bool
 	since   clock.Millis
-	odd     bool // some window was stretched, or the cadence changed
+	odd     bool // a clock step extended a window, or the cadence changed
 }
 
 type refLedger struct {
 	window         escrow.Window
-	longest        clock.Millis // lease; 0 once the window is called in
+	longest        clock.Millis // the maximum lease TTL; 0 once the window is revoked
 	capacity, peak escrow.Credits
 	holders        map[escrow.HolderID]*escrow.Allotment
 	expect         map[escrow.HolderID]escrow.Credits
-	past           escrow.Outlook // of the window before, with the refusals of this one
+	past           escrow.Outlook // the previous window's outlook, with this window's refusals
 }
 
 func newReference(s Settings) *reference {
@@ -63,7 +62,7 @@ func (l *refLedger) out() (sum escrow.Credits) {
 	return sum
 }
 
-// spendable reports whether somebody may still spend something.
+// spendable reports whether any holder may still spend credits.
 func (l *refLedger) spendable() bool {
 	for _, a := range l.holders {
 		if a.Granted > a.Returned+a.Used {
@@ -73,7 +72,7 @@ func (l *refLedger) spendable() bool {
 	return false
 }
 
-// callIn ends the running windows of a policy when nobody can spend of them.
+// callIn revokes the current windows of a policy: they end once no holder can spend their credits.
 func (r *reference) callIn(policy string) {
 	for name, l := range r.ledgers {
 		if name[:2] != policy || l.longest == 0 || r.now >= l.window.End {
@@ -90,7 +89,7 @@ func (r *reference) callIn(policy string) {
 
 func (l *refLedger) left() escrow.Credits { return max(0, l.capacity-l.out()) }
 
-// apply executes one command. m is the machine as it is before.
+// apply executes one command. m is the machine under test, before it executes the command.
 func (r *reference) apply(m *Machine, stamp clock.Millis, c Command) (Result, error) {
 	r.now = max(r.now, stamp)
 	switch c := c.(type) {
@@ -152,7 +151,7 @@ func (r *reference) change(m *Machine, c Policies) Result {
 		switch {
 		case old == nil:
 			r.policies[p.Name] = &refPolicy{Policy: p}
-		case m.policies.Get([]byte(p.Name)) == nil: // deleted and forgotten
+		case m.policies.Get([]byte(p.Name)) == nil: // deleted, and removed by the sweep
 			r.policies[p.Name] = &refPolicy{Policy: p, odd: true}
 		case old.Policy == p && !old.deleted:
 			continue
@@ -215,7 +214,7 @@ func (r *reference) exchange(m *Machine, x *Exchange) (Result, error) {
 	newest := x.Seq >= s.seq
 	s.seq, s.seen = max(s.seq, x.Seq), r.now
 	res := Result{Session: s.holder}
-	keys := map[string]int64{} // made by this exchange, by policy
+	keys := map[string]int64{} // budgets that this exchange created, by policy
 	for _, a := range x.Leases {
 		resp, err := r.settle(m, s.holder, newest, !newest, a, keys)
 		if err != nil {

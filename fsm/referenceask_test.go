@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// settle answers one ask. keys counts the budgets that this exchange made.
+// settle processes one lease request. keys counts the budgets that this exchange has created.
 func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool, a LeaseRequest, keys map[string]int64) (LeaseResponse, error) {
 	p := r.policies[a.Policy]
 	if p == nil || p.deleted {
@@ -93,7 +93,8 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 	return resp, nil
 }
 
-// window returns the window of now: the live one, or the one that begins.
+// window returns the current window: the one that is open, or else the one that would be opened
+// now.
 func (r *reference) window(m *Machine, p *refPolicy, l *refLedger) (escrow.Window, bool, error) {
 	if l != nil && r.now < l.window.End {
 		return l.window, true, nil
@@ -142,8 +143,8 @@ func (l *refLedger) expected() (sum escrow.Credits) {
 	return sum
 }
 
-// target is the share rule with exact fractions: what a holder may have beyond its need is its part of
-// the capacity by what it expects, or an eighth of an equal part.
+// target computes the size of a grant with exact fractions. Beyond its need, a holder may have a
+// part of the capacity in proportion to its expected demand, or an eighth of an equal part.
 func (l *refLedger) target(h escrow.HolderID, need, want escrow.Credits) escrow.Credits {
 	a, expect := l.holders[h], l.expect[h]
 	if expect == 0 {

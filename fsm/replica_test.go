@@ -15,8 +15,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// drawLog draws a log of n entries with a few commands each, the first of which
-// is the birth of a cluster. It returns the machine that applied it.
+// drawLog generates a log of n entries with a few commands each, starting with a Bootstrap. It also
+// returns the machine that applied the log.
 func drawLog(t *rapid.T, n int, settings Settings) (log [][]byte, m *Machine) {
 	m = New()
 	s := newGenerator(t, m)
@@ -53,7 +53,7 @@ func drawLog(t *rapid.T, n int, settings Settings) (log [][]byte, m *Machine) {
 	return log, m
 }
 
-// replay applies the entries from one to the other.
+// replay applies the entries log[from:to].
 func replay(t testing.TB, m *Machine, log [][]byte, from, to int, results bool) {
 	t.Helper()
 	for i := from; i < to; i++ {
@@ -73,8 +73,8 @@ func bytesOf(t testing.TB, v *View) []byte {
 	return buf.Bytes()
 }
 
-// TestReplicasAreByteEqual: equal logs make equal bytes, with results and
-// without, and from a snapshot taken anywhere.
+// TestReplicasAreByteEqual checks that equal logs produce identical snapshots, with and without
+// results, and after a restore at any point.
 func TestReplicasAreByteEqual(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		log, m := drawLog(rt, 25, tightSettings())
@@ -110,15 +110,15 @@ func TestReplicasAreByteEqual(t *testing.T) {
 	})
 }
 
-// TestViewsAreImmutable: views are written by other goroutines while the log goes
-// on. Each is the state as it was frozen.
+// TestViewsAreImmutable serializes views in other goroutines while entries are applied. Each view
+// must show the state at the time when it was frozen.
 func TestViewsAreImmutable(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		log, _ := drawLog(rt, 40, tightSettings())
 		m := New()
 		var writers sync.WaitGroup
 		var views []*View
-		var during []*bytes.Buffer // what was written while the log went on
+		var during []*bytes.Buffer // snapshots that were written while entries were applied
 		for i := range log {
 			replay(t, m, log, i, i+1, i%2 == 0)
 			if i%5 != 0 {
@@ -127,13 +127,13 @@ func TestViewsAreImmutable(t *testing.T) {
 			v, buf := m.Freeze(), new(bytes.Buffer)
 			views, during = append(views, v), append(during, buf)
 			writers.Go(func() {
-				_, _ = v.WriteTo(buf) // a buffer takes everything
+				_, _ = v.WriteTo(buf) // writing to a buffer cannot fail
 				for range v.Budgets {
 					break
 				}
 			})
 			if i%10 == 0 {
-				writers.Wait() // some are done before the log goes on
+				writers.Wait() // let some writers finish before the next entry
 			}
 		}
 		writers.Wait()
@@ -155,11 +155,12 @@ func TestViewsAreImmutable(t *testing.T) {
 	})
 }
 
-// TestRepeatsChangeNothing: an exchange that arrives again, and all exchanges of
-// a while in any order, grant nothing beyond what they did at first.
+// TestRepeatsChangeNothing checks that duplicated exchanges, in any order, grant nothing beyond
+// what they granted the first time.
 func TestRepeatsChangeNothing(t *testing.T) {
-	// grew names the budgets that have more credits out than before. A sweep may
-	// have forgotten some. A tenant may get more of what it wants once others have asked.
+	// grew lists the budgets that have more outstanding credits than before. The sweep may have
+	// removed some budgets. A tenant may be granted more of what it wants once other tenants have
+	// made requests.
 	grew := func(before map[string]escrow.Credits, m *Machine) string {
 		for name, n := range outOf(m) {
 			policyName, _, _ := strings.Cut(name, "/")
@@ -170,10 +171,13 @@ func TestRepeatsChangeNothing(t *testing.T) {
 		return ""
 	}
 	rapid.Check(t, func(rt *rapid.T) {
-		wide := tightSettings() // a key that is refused at a bound may have room a little later
+		// Raise the size limits, because a key that is refused at a limit may be accepted a little
+		// later.
+		wide := tightSettings()
 		wide.MaxBudgets, wide.MaxEdges, wide.MaxHolders = 1000, 1000, 1000
 		_, m := drawLog(rt, 10, wide)
-		// An exchange that an old session refuses is that of a new holder once the session is swept.
+		// Keep the sessions alive. Once a session is swept, an exchange that it would have refused
+		// starts a new holder.
 		m.sessions.edges.EditAll(func(s *session) { s.lastSeenAt = m.now })
 		for _, p := range m.policies.Sorted() {
 			p.MaxKeys = 1000
@@ -201,8 +205,8 @@ func TestRepeatsChangeNothing(t *testing.T) {
 				sent = append(sent, x)
 			}
 		}
-		// What was only asked for, in another order. Totals that were reported in
-		// between may make room: then a repeated wish is a wish.
+		// Replay the exchanges in another order. Totals that were reported in between may have
+		// freed credits, which a repeated request may then be granted.
 		m2 := thaw(t, m.Freeze())
 		for _, x := range sent {
 			one(rt, m2, m2.now, x)
@@ -217,9 +221,9 @@ func TestRepeatsChangeNothing(t *testing.T) {
 	})
 }
 
-// TestDuplicateLeaseRequestIsHarmless: an edge asks once for each budget in an exchange. If it
-// asks again, that counts as an exchange of its own that comes right after, to
-// the byte: so what is proved of exchanges that are repeated and overtaken holds.
+// TestDuplicateLeaseRequestIsHarmless checks that a second lease request for the same budget in one
+// exchange has exactly the same effect as a separate exchange that follows immediately. The proofs
+// for duplicated and reordered exchanges therefore cover it.
 func TestDuplicateLeaseRequestIsHarmless(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		_, m := drawLog(rt, 10, tightSettings())
@@ -256,7 +260,7 @@ func TestDuplicateLeaseRequestIsHarmless(t *testing.T) {
 	})
 }
 
-// once keeps one ask for each budget, which is what an edge may send.
+// once keeps one lease request for each budget, as an edge does.
 func once(asks []LeaseRequest) []LeaseRequest {
 	slices.SortStableFunc(asks, func(a, b LeaseRequest) int { return cmp.Compare(a.Policy+"/"+a.Key, b.Policy+"/"+b.Key) })
 	return slices.CompactFunc(asks, func(a, b LeaseRequest) bool { return a.Policy == b.Policy && a.Key == b.Key })
@@ -270,7 +274,7 @@ func outOf(m *Machine) map[string]escrow.Credits {
 	return sums
 }
 
-// failAfter takes n bytes.
+// failAfter is a writer that fails after n bytes.
 type failAfter struct{ n int }
 
 func (f *failAfter) Write(b []byte) (int, error) {

@@ -20,7 +20,7 @@ func rated(name string, rate strategy.Params) policy.Policy {
 	return policy.Policy{Name: name, Strategy: rate.Name, Rate: rate, MaxKeys: policy.MaxMaxKeys}
 }
 
-// drawRated draws a policy of any strategy, in windows or not.
+// drawRated generates a policy with any strategy, with or without windows.
 func drawRated(t *rapid.T, name string) policy.Policy {
 	limit := escrow.Credits(rapid.Int64Range(1, 12).Draw(t, "limit"))
 	p := fixed(name, limit, clock.Millis(rapid.SampledFrom([]int64{1, 10, 100, 700, 1000}).Draw(t, "period")))
@@ -45,9 +45,8 @@ func drawRated(t *rapid.T, name string) policy.Policy {
 	return p
 }
 
-// TestChecksAreTheStrategy: without leases and steps, checks, peeks and forecasts
-// answer bit for bit what the strategy does on its own, whatever is swept,
-// restored, or given other limits.
+// TestChecksAreTheStrategy checks that, without leases and clock steps, Check, Peek and Forecast
+// give exactly the results of the strategy alone, across sweeps, restores and limit changes.
 func TestChecksAreTheStrategy(outer *testing.T) {
 	rapid.Check(outer, func(t *rapid.T) {
 		m := New()
@@ -64,7 +63,8 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"check": func(t *rapid.T) {
 				c := &Check{Policy: "p", Keys: rapid.SliceOfN(draw, 0, 3).Draw(t, "keys"), Cost: rapid.Int64Range(1, 5).Draw(t, "cost")}
-				c.Keys = slices.Repeat(c.Keys, rapid.SampledFrom([]int{1, 1, 1, 25}).Draw(t, "times")) // more than are charged in one go
+				// more keys than one prefetch batch
+				c.Keys = slices.Repeat(c.Keys, rapid.SampledFrom([]int{1, 1, 1, 25}).Draw(t, "times"))
 				now += clock.Millis(rapid.SampledFrom([]int64{0, 0, 1, 30, 100, 333, 2000, 40 * 86_400_000}).Draw(t, "pause"))
 				r := one(t, m, now, c)
 				for i, k := range c.Keys {
@@ -73,7 +73,7 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 					}
 				}
 			},
-			"almost": func(t *rapid.T) { // as good as cold, or a little before
+			"almost": func(t *rapid.T) { // at the state's expiry, or shortly before it
 				end := states[draw.Draw(t, "key")].Expires() - rapid.Int64Range(0, 3).Draw(t, "before")
 				now = max(now, clock.Millis(end))
 				one(t, m, now, nil)
@@ -115,9 +115,9 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 	})
 }
 
-// TestLimitHoldsForAll: what edges were granted and did not return, what checks
-// took and what was reserved is in each window at most its largest limit, by the
-// answers alone.
+// TestLimitHoldsForAll checks that, in each window, the outstanding credits of edges, strict checks
+// and Fleet leases together do not exceed the window's largest limit. It judges by the responses
+// alone.
 func TestLimitHoldsForAll(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := New()
@@ -127,7 +127,7 @@ func TestLimitHoldsForAll(t *testing.T) {
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
 		type lease struct{ granted, returned escrow.Credits }
-		var w escrow.Window // the newest that was seen
+		var w escrow.Window // the latest window seen
 		var taken, largest escrow.Credits
 		leases := map[int]*lease{}
 		total := func() escrow.Credits {
@@ -137,8 +137,8 @@ func TestLimitHoldsForAll(t *testing.T) {
 			}
 			return sum
 		}
-		// in begins another window if it is one. Its start is known from exchanges
-		// and reservations, its end from checks.
+		// in switches to a window if it is a new one. Exchanges and Fleet leases reveal a window's
+		// start, and checks reveal its end.
 		in := func(end clock.Millis) {
 			if end > w.End && now >= w.End {
 				w, taken, largest = escrow.Window{End: end}, 0, p.Limit
@@ -193,7 +193,8 @@ func TestLimitHoldsForAll(t *testing.T) {
 				to := now + clock.Millis(rapid.Int64Range(1, 500).Draw(t, "ms"))
 				one(t, m, now, Step{To: to})
 				if w.End > now && total() > 0 {
-					// It may be stretched: what is out counts in the same window.
+					// The step may extend the window, and its outstanding credits then still count
+					// in it.
 					for b := range m.Freeze().Budgets {
 						w.End = max(w.End, b.Window.End)
 					}
@@ -212,8 +213,8 @@ func TestLimitHoldsForAll(t *testing.T) {
 	})
 }
 
-// TestMeters: the machine's meters are those of the contract, and no window is
-// overshot by more than its largest debit less one.
+// TestMeters checks that token budgets behave as the ThrottleKit contract specifies, and that a
+// window's overshoot is less than its largest debit.
 func TestMeters(outer *testing.T) {
 	rapid.Check(outer, func(t *rapid.T) {
 		m := New()
@@ -259,10 +260,10 @@ func TestMeters(outer *testing.T) {
 	})
 }
 
-// A referenceGuard is a guard as one would write it without a thought about speed.
+// A referenceGuard is a simple, slow implementation of a guard.
 type referenceGuard struct {
 	limiter concurrency.Limiter
-	slots   []referenceSlot // in the order of their fences
+	slots   []referenceSlot // ordered by fencing token
 }
 
 type referenceSlot struct {
@@ -277,7 +278,7 @@ func (g *referenceGuard) free(i int, now clock.Millis, dropped bool) {
 	g.slots = slices.Delete(g.slots, i, i+1)
 }
 
-// reclaim ends the slots that are over, the one that ended first first.
+// reclaim removes the expired slots, in order of expiry.
 func (g *referenceGuard) reclaim(now clock.Millis) {
 	for {
 		first := -1
@@ -293,8 +294,8 @@ func (g *referenceGuard) reclaim(now clock.Millis) {
 	}
 }
 
-// TestSlots: slots are given out, kept, given back and reclaimed like those of the
-// dumb guard; fences grow; a step keeps what was left.
+// TestSlots checks that slots are granted, renewed, released and reclaimed as in referenceGuard,
+// that fencing tokens increase, and that a slot keeps its remaining lifetime in a clock step.
 func TestSlots(outer *testing.T) {
 	rapid.Check(outer, func(t *rapid.T) {
 		m := New()
@@ -306,7 +307,7 @@ func TestSlots(outer *testing.T) {
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
 		g := &referenceGuard{limiter: concurrency.New(p.Guard)}
-		var ids []string // ever given out
+		var ids []string // all lease IDs that were granted
 		var last uint64
 		apply := func(c Command) Result {
 			g.reclaim(now)
@@ -424,7 +425,7 @@ func TestLeaseIDs(t *testing.T) {
 	}
 }
 
-// TestEndingsStayShort: the queue of slots does not grow with heartbeats.
+// TestEndingsStayShort checks that heartbeats do not make the slots' expiry queue grow.
 func TestEndingsStayShort(t *testing.T) {
 	p := policy.Policy{Name: "p", Kind: policy.Guarded, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
 	p.Guard.MinLimit, p.Guard.InitialLimit = 20, 20
@@ -449,8 +450,8 @@ func TestEndingsStayShort(t *testing.T) {
 	}
 }
 
-// TestRequestBounds: at each bound a key or a slot is refused, and what is there
-// goes on.
+// TestRequestBounds checks that a new key or slot is refused at each size limit, and that existing
+// ones keep working.
 func TestRequestBounds(t *testing.T) {
 	s := DefaultSettings()
 	s.MaxBudgets = 5
@@ -495,8 +496,8 @@ func TestRequestBounds(t *testing.T) {
 	}
 }
 
-// TestKeyStatesAreRemovedWithTheirPolicy: cells and meters of a policy that is gone, or counts
-// in another way, are neither found nor counted, and swept.
+// TestKeyStatesAreRemovedWithTheirPolicy checks that the rate states and meters of a deleted or
+// incompatibly changed policy are no longer used or counted, and that the sweep removes them.
 func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 	gcra := strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e9, Burst: 3}
 	slower := gcra
@@ -541,7 +542,7 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 			for i := range 500 {
 				use(fmt.Sprint(i))
 			}
-			sweep() // it has looked at every shard
+			sweep() // the sweep has now visited every shard
 			for _, c := range tc.changes {
 				if r := j.apply(c).Results[0]; r.Err != nil {
 					t.Fatal(r.Err)
@@ -553,7 +554,8 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 			if left := use("7"); (left == 0) != tc.kept {
 				t.Errorf("%d are left; want the state kept: %v", left, tc.kept)
 			}
-			for _, m := range []*Machine{thaw(t, j.m.Freeze()), j.m} { // the first has to find the orphans again
+			for _, m := range []*Machine{thaw(t, j.m.Freeze()), j.m} {
+				// the restored machine must recount the orphans
 				j.m, j.index = m, m.Index()
 				sweep()
 				if n, _ := j.m.Sizes(); n != map[bool]int{false: 1, true: 500}[tc.kept] || len(j.m.orphans) > 0 {
@@ -564,9 +566,9 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 	}
 }
 
-// TestSweepsAgree: a state that ends sooner than it did, since its policy changed,
-// is swept by all replicas at the same entry, also by one that was restored after
-// the change and has not looked at any shard before.
+// TestSweepsAgree checks that all replicas remove a record at the same entry when a policy change
+// has made it expire earlier. That includes a replica that was restored after the change, and so
+// has no cached expiry times.
 func TestSweepsAgree(t *testing.T) {
 	bucket := strategy.Params{Name: strategy.TokenBucket, Capacity: 10, RefillPerSec: 0.01}
 	j := newJournal(t, DefaultSettings(), rated("p", bucket))
@@ -583,7 +585,7 @@ func TestSweepsAgree(t *testing.T) {
 	j.apply(Policies{Put: []policy.Policy{rated("p", bucket)}})
 	j.apply(c)
 	other := thaw(t, j.m.Freeze())
-	j.now = 100_000 // later than the new end, earlier than the first one
+	j.now = 100_000 // after the new expiry, and before the original one
 	sweep()
 	if n, _ := j.m.Sizes(); n != 0 {
 		t.Errorf("%d states that have ended are left", n)

@@ -17,9 +17,10 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// TestEveryStateRestores checks that the snapshot reader accepts whatever the state machine can
-// write. A root and one of its regions get the commands of a story, extreme reports from hundreds
-// of holders, steps of the clock and recoveries. After every step both are restored to equal bytes.
+// TestEveryStateRestores checks that the snapshot reader accepts every state that the machine can
+// reach. A root and one of its regions get generated commands, extreme reports from hundreds of
+// holders, clock steps and recoveries. After every step, restoring each of them must give an
+// identical snapshot.
 func TestEveryStateRestores(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		root, region := newExtremeStory(t, "root"), newExtremeStory(t, "region")
@@ -40,8 +41,8 @@ func TestEveryStateRestores(t *testing.T) {
 	})
 }
 
-// TestOverspentLedgerRestores: the sum of what holders claim to have used stops at a bound, and
-// honest use then adds to it. The snapshot reader once refused such a ledger.
+// TestOverspentLedgerRestores covers a ledger whose sum of reported usage has saturated at its
+// bound, and then grows through honest usage. The snapshot reader once refused such a ledger.
 func TestOverspentLedgerRestores(t *testing.T) {
 	const now = 1_500_000
 	m := New()
@@ -63,11 +64,11 @@ func TestOverspentLedgerRestores(t *testing.T) {
 	}
 }
 
-// An extremeGenerator extends a story with numbers at the ends of their ranges, crowds of edges,
-// recoveries and regions.
+// An extremeGenerator extends a generator with numbers at the ends of their ranges, large numbers
+// of edges, recoveries and regions.
 type extremeGenerator struct {
 	*generator
-	seq uint64 // of the newest exchange of a crowd or with the parent
+	seq uint64 // of the latest exchange, by a crowd or with the parent
 }
 
 // crowdSize is more than the 512 claims of escrow.MaxCredits that add up to 2^62.
@@ -154,7 +155,7 @@ func (s *extremeGenerator) changePolicies(n int) Command {
 	return &Audited{Command: c, Note: AuditNote{What: "policies"}}
 }
 
-// stretch moves some parameters of a policy. The result may not be valid.
+// stretch changes some parameters of a policy to extreme values. The result may be invalid.
 func (s *extremeGenerator) stretch(p policy.Policy) policy.Policy {
 	if p.Limit > 0 {
 		p.Limit = pick(s.generator, "limit", p.Limit, 10_000, escrow.MaxCredits)
@@ -224,8 +225,8 @@ func (s *extremeGenerator) crowd() {
 	s.run(&Check{Policy: name, Keys: []string{"k0"}, Cost: 1}, &Debit{Policy: name, Key: "k0", Tokens: strategy.MaxCost})
 }
 
-// exchangeWith does one round of a region's leader: it asks the parent for every policy, and puts
-// the answer and the parent's policies into the region's log.
+// exchangeWith performs one round of a region's leader: it sends the parent a lease request for
+// every policy, and applies the parent's response and policies to the region.
 func (s *extremeGenerator) exchangeWith(parent *extremeGenerator) {
 	s.seq++
 	if s.m.regions.parent.Incarnation == 0 || s.one("lost", 10) == 9 {
@@ -276,7 +277,9 @@ func (s *extremeGenerator) exchangeWith(parent *extremeGenerator) {
 			mirror.Change.Delete = append(mirror.Change.Delete, name)
 		}
 	}
-	if self.Owner == "" { // only a region takes policies, and the first answer makes it one
+	if self.Owner == "" {
+		// only a region accepts mirrored policies, and the first response makes the cluster a
+		// region
 		s.run(link, mirror)
 	} else {
 		s.run(mirror, link)

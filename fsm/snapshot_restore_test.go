@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// TestRestoreRefusesDamage: a flipped bit or a missing end is noticed wherever it
-// is.
+// TestRestoreRefusesDamage checks that Restore detects a flipped bit or a truncation at any
+// position.
 func TestRestoreRefusesDamage(t *testing.T) {
 	whole := bytesOf(t, populated(t).Freeze())
 	for i := range whole {
@@ -32,7 +32,7 @@ func TestRestoreRefusesDamage(t *testing.T) {
 	}
 }
 
-// TestRestorePassesErrorsOn: a reader that fails is not a bad snapshot.
+// TestRestorePassesErrorsOn checks that an I/O error is not reported as a corrupt snapshot.
 func TestRestorePassesErrorsOn(t *testing.T) {
 	whole := bytesOf(t, populated(t).Freeze())
 	for n := range whole {
@@ -43,8 +43,8 @@ func TestRestorePassesErrorsOn(t *testing.T) {
 	}
 }
 
-// TestRestoreChecksContent: a snapshot with a good checksum whose content would
-// break the machine later.
+// TestRestoreChecksContent checks that Restore refuses a snapshot that has a valid checksum, but
+// whose contents would break the machine later.
 func TestRestoreChecksContent(t *testing.T) {
 	policyOf := func(m *Machine, name string) *policyState { return m.policies.Edit([]byte(name)) }
 	budgetOf := func(m *Machine, name, key string) *budget {
@@ -56,7 +56,7 @@ func TestRestoreChecksContent(t *testing.T) {
 	accountOf := func(m *Machine) *account {
 		return m.fair.accounts.Edit(m.tableKey(policyOf(m, "shared").statesID, []byte("k")))
 	}
-	answer := append([]byte{1}, make([]byte, 15)...) // of the first Once
+	answer := append([]byte{1}, make([]byte, 15)...) // the key of the first Idempotent
 	slotOf := func(m *Machine) *heldSlot { return m.concurrency.slots.Edit(m.concurrency.slotKey(m.Fences()[0])) }
 	for _, tc := range []struct {
 		name   string

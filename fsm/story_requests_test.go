@@ -13,7 +13,7 @@ import (
 // storyPools are prefixes of token budgets.
 var storyPools = []string{"x", "y"}
 
-// widen makes a policy one of any kind.
+// widen changes a policy to a random kind.
 func (s *generator) widen(p *policy.Policy) {
 	kind := policy.Kind(s.one("policyKind", int(policy.Fair)+1))
 	if kind != policy.Meter && kind != policy.Federated && kind != policy.Fair && s.one("cells", 2) == 1 {
@@ -26,7 +26,7 @@ func (s *generator) widen(p *policy.Policy) {
 		p.Tier = policy.Tier{Mode: pick(s, "mode", policy.Strict, policy.CachedDeny, policy.Leased), Batch: 10}
 	case policy.Federated:
 		p.Batch = 16
-		if p.Strategy == policy.Quota { // a federated one counts in windows of one length
+		if p.Strategy == policy.Quota { // a Federated policy needs windows of a fixed length
 			*p = fixed(p.Name, p.Limit, 100)
 			p.Kind, p.Batch, p.MaxKeys = policy.Federated, 16, 3
 		}
@@ -82,8 +82,8 @@ func (s *generator) rate() strategy.Params {
 	}
 }
 
-// request draws a command of the public unary doors. Half of them are for a
-// policy that takes them.
+// request generates a command for one of the ThrottleKit contract's unary calls. Half of the
+// commands name a policy that serves them.
 func (s *generator) request() Command {
 	name := pick(s, "policy", "p0", "p0", "p1", "p2", "nobody")
 	kinds := 6
@@ -140,7 +140,7 @@ func (s *generator) request() Command {
 	}
 }
 
-// lease draws a lease id: mostly one of the newest.
+// lease generates a lease ID, usually a recent one.
 func (s *generator) lease() string {
 	if len(s.leases) == 0 || s.one("guess", 10) == 9 {
 		return fmt.Sprintf("%x000-%032x", s.m.index, s.one("nonce", 3))
@@ -148,8 +148,8 @@ func (s *generator) lease() string {
 	return s.leases[len(s.leases)-1-s.one("ago", min(5, len(s.leases)))]
 }
 
-// maybeIdempotent has a third of the commands that count done once, and repeats some of
-// those.
+// maybeIdempotent wraps a third of the eligible commands in an Idempotent, and sometimes repeats an
+// earlier one.
 func (s *generator) maybeIdempotent(c Command) Command {
 	if !commands[c.kind()].allowsIdempotent || s.one("once", 3) < 2 {
 		return c

@@ -9,17 +9,17 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A generator draws commands that are likely to matter to the machine that they are
-// drawn for: edges with good, late and stolen sessions, totals around those that
-// the ledger has, few keys, short windows, tight bounds.
+// A generator produces random commands that are likely to exercise the current state of a machine.
+// It uses edges with valid, outdated and stolen sessions, totals close to those in the ledger, few
+// keys, short windows and tight size limits.
 type generator struct {
 	t     *rapid.T
 	m     *Machine
 	now   clock.Millis // stamp of the next entry
 	edges [4]generatorEdge
 
-	wide        bool // policies of all kinds, and requests beside exchanges
-	queues      bool // also tickets, which an Image leaves out
+	wide        bool // also generate all kinds of policies, and commands other than exchanges
+	queues      bool // also generate tickets, which an Image cannot represent
 	leases      []string
 	idempotents []*Idempotent
 }
@@ -38,7 +38,7 @@ func newGenerator(t *rapid.T, m *Machine) *generator {
 	return s
 }
 
-// tightSettings are settings whose bounds stories reach.
+// tightSettings returns settings whose size limits the generated commands reach.
 func tightSettings() Settings {
 	return Settings{
 		Rates: clock.DefaultRates(), MaxLeaseTTL: 40, SessionIdle: 400,
@@ -52,8 +52,8 @@ func (s *generator) one(label string, n int) int { return rapid.IntRange(0, n-1)
 
 func pick[T any](s *generator, label string, list ...T) T { return list[s.one(label, len(list))] }
 
-// command draws the next command and lets time pass before it. It may be nil:
-// an entry that only carries its stamp.
+// command advances the time and generates the next command. It may return nil, for an entry without
+// commands.
 func (s *generator) command() Command {
 	s.now = max(s.now, s.m.now) + pick[clock.Millis](s, "pause", 0, 0, 0, 1, 2, 5, 20, 50, 100, 700)
 	if s.wide && s.one("request", 2) == 1 {
@@ -71,8 +71,7 @@ func (s *generator) command() Command {
 	}
 }
 
-// stamp returns the stamp of the next entry: sometimes that of a leader that
-// lags.
+// stamp returns the stamp of the next entry. It sometimes simulates a leader whose clock lags.
 func (s *generator) stamp() clock.Millis {
 	return max(0, s.now-pick[clock.Millis](s, "lag", 0, 0, 0, 0, 3, 700))
 }
@@ -89,15 +88,15 @@ func (s *generator) exchange() *Exchange {
 	case 13: // a process that lost its session
 		e.session = 0
 		e.seq++
-	case 14: // the same number once more
+	case 14: // the same sequence number again
 	}
 	x.Incarnation, x.Session, x.Seq = e.incarnation, e.session, max(1, e.seq)
 	switch s.one("odd", 15) {
-	case 12: // a message of a process before
+	case 12: // a message from an earlier incarnation
 		x.Incarnation = max(1, e.incarnation-min(e.incarnation, uint64(s.one("ago", 7))))
-	case 13: // a session that is not its own
+	case 13: // another edge's session
 		x.Session = escrow.HolderID(s.one("session", int(s.m.nextHolder)+1))
-	case 14: // a late message
+	case 14: // a delayed message
 		x.Seq = uint64(s.one("late", int(x.Seq)) + 1)
 	}
 	for range 1 + s.one("asks", 3) {
@@ -168,12 +167,12 @@ func (s *generator) policy(name string) policy.Policy {
 	return p
 }
 
-// founding draws the first policies.
+// founding generates the initial policies.
 func (s *generator) founding() Policies {
 	return Policies{Put: []policy.Policy{s.policy("p0"), s.policy("p1"), s.policy("p2")}}
 }
 
-// heard lets the edge take over the session of an answer, and a client its lease.
+// heard records the session or the lease ID in a result, for use in later commands.
 func (s *generator) heard(c Command, r Result) {
 	if o, ok := c.(*Idempotent); ok {
 		s.idempotents = append(s.idempotents, o)

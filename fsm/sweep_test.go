@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// The cursor is in the digest, so all versions must leave it at the same shard.
+// The sweep cursor is part of the digest, so all releases must leave it at the same shard.
 func TestSweepStopsAfterAFullShard(t *testing.T) {
 	const full = 300
 	m, c := requestMachine(t), &Check{Policy: "window", Cost: 1}

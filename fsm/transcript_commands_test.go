@@ -245,7 +245,7 @@ func (p *words) exchangeHead() *Exchange {
 	}
 }
 
-// addTo adds an ask or a concurrency report to x.
+// addTo adds a lease request or a concurrency report to x.
 func (p *words) addTo(x *Exchange) {
 	if p.accept("report") {
 		x.ConcurrencyReports = append(x.ConcurrencyReports, p.concurrencyReport())

@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// describeOutcome prints what an entry did, one line for each result and each
-// ask.
+// describeOutcome prints the outcome of an entry, with one line for each result and each lease
+// request.
 func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 	var lines []string
 	if out.Now != stamp {
@@ -97,8 +97,7 @@ func describeAnswer(a LeaseResponse) string {
 	return s
 }
 
-// describeState prints everything that the replicas agree on, in the order of
-// names.
+// describeState prints the replicated state, sorted by name.
 func describeState(m *Machine) []string {
 	lines := []string{fmt.Sprintf("now %d, cluster %q, policies version %d, next session %d", m.now, m.clusterID, m.policyVersion, m.nextHolder)}
 	if r := m.recovery; r.At > 0 {

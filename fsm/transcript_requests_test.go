@@ -15,7 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// policy takes what follows put.
+// policy parses the words that follow "put".
 func (p *words) policy() policy.Policy {
 	q := policy.Policy{Name: p.next(), MaxKeys: policy.DefaultMaxKeys}
 	p.rate(&q)
@@ -36,7 +36,7 @@ func (p *words) policy() policy.Policy {
 			q.Guard.PerKey = true
 		case "fair", "reference":
 			q.Kind, q.Sharing.Reference = policy.Fair, w == "reference"
-		case "weighs": // one tenant more
+		case "weighs": // adds one tenant's weight
 			by := map[string]fair.Weight{}
 			for name, w := range q.Sharing.Weights.All() {
 				by[name] = w
@@ -159,7 +159,7 @@ func shownLease(id string) string {
 	return id
 }
 
-// askBeside executes a peek or a forecast.
+// askBeside executes a peek or a forecast, which do not go through the log.
 func askBeside(t testing.TB, m *Machine, line string) string {
 	p := &words{t: t, line: line, list: strings.Fields(line)}
 	word := p.next()
@@ -203,7 +203,8 @@ func describeDecision(d strategy.Decision, err error) string {
 	return s
 }
 
-// describeRequest prints the answer to a command of the public unary doors.
+// describeRequest prints the response to a command for one of the ThrottleKit contract's unary
+// calls.
 func describeRequest(c Command, r Result) (lines []string) {
 	add := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
 	if o, ok := c.(*Idempotent); ok {
@@ -254,7 +255,7 @@ func describeRequest(c Command, r Result) (lines []string) {
 	return lines
 }
 
-// describeStates prints what budgets do not show.
+// describeStates prints the records other than budgets.
 func describeStates(m *Machine) (lines []string) {
 	add := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
 	v := m.Freeze()

@@ -105,7 +105,7 @@ func runTranscript(t testing.TB, text string) string {
 		line := lines[i]
 		i++
 		if strings.HasPrefix(line, "    ") {
-			continue // an answer of the run before
+			continue // output from the previous run
 		}
 		fmt.Fprintln(&tr.out, line)
 		switch {
@@ -157,8 +157,8 @@ func (tr *transcript) print(lines []string) {
 	}
 }
 
-// entry applies one entry and describes its outcome. After an entry that halts
-// the story goes on from the state before it.
+// entry applies one entry and describes its outcome. If the entry halts the machine, the transcript
+// continues from the state before it.
 func (tr *transcript) entry(stamp clock.Millis, commands []string) []string {
 	entry, cmds := parseEntry(tr.t, tr.term, stamp, commands)
 	before := tr.m.Freeze()

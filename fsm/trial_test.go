@@ -8,8 +8,9 @@ import (
 	"testing"
 )
 
-// TestNextFormat: a format comes into force with the entry that raises the level, for
-// commands, rules and snapshots alike, and an older entry keeps its meaning after it.
+// TestNextFormat checks that a new format takes effect for commands, rules and snapshots at the
+// entry that raises the cluster version, and that entries of the older format keep their meaning
+// afterwards.
 func TestNextFormat(t *testing.T) {
 	j := atOldest(t)
 	old, next := Batch{}, Batch{Format: nextFormat}

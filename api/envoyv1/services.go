@@ -1,6 +1,6 @@
 package envoyv1
 
-// The names by which Envoy calls.
+// These are the service names and full method names that Envoy calls.
 const (
 	RateLimitService = "envoy.service.ratelimit.v3.RateLimitService"
 	ShouldRateLimit  = "/" + RateLimitService + "/ShouldRateLimit" // RateLimitRequest → RateLimitResponse

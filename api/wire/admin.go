@@ -11,11 +11,13 @@ import (
 )
 
 const (
+	// defaultMaxResults is the number of entries that GetShares and GetOccupancy list by default.
 	defaultMaxResults = 100
-	maxResultsLimit   = 10_000
+	// maxResultsLimit is the upper bound of a request's max_results field.
+	maxResultsLimit = 10_000
 )
 
-// GetSharesResponse answers GetShares from a view.
+// GetSharesResponse builds the response to Admin.GetShares from a view of the state machine.
 func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
 	s, err := v.TenantUsageOf(req.Policy, int(min(maxResultsLimit, max(0, cmp.Or(req.MaxResults, defaultMaxResults)))))
 	if err != nil {
@@ -35,7 +37,7 @@ func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1
 	return res, nil
 }
 
-// GetOccupancyResponse answers GetOccupancy from a view.
+// GetOccupancyResponse builds the response to Admin.GetOccupancy from a view of the state machine.
 func GetOccupancyResponse(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkcoordv1.GetOccupancyResponse, error) {
 	o, err := v.OccupancyOf(req.Policy, escrow.KeyOf(req.Key))
 	if err != nil {
@@ -69,7 +71,8 @@ func GetOccupancyResponse(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkc
 	return res, nil
 }
 
-// holderName returns what people call an edge or a region.
+// holderName returns the display name of a holder: the ID of an edge, or "region NAME" for a
+// region.
 func holderName(edge string) string {
 	if name, ok := fsm.RegionOf(edge); ok {
 		return "region " + name
@@ -77,7 +80,8 @@ func holderName(edge string) string {
 	return edge
 }
 
-// RegionStatusToProto describes a region without its holdings. now is the cluster time.
+// RegionStatusToProto converts a region's state, without its holdings. now is the current time on
+// the cluster clock.
 func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.RegionStatus {
 	s := &tkcoordv1.RegionStatus{
 		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
@@ -89,7 +93,8 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 	return s
 }
 
-// EscrowStatusToProto describes what a region holds under a policy that it has inherited.
+// EscrowStatusToProto describes a region's escrow under a policy that it has inherited from the
+// root.
 func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 	c := &x.Counters
 	e := &tkcoordv1.EscrowStatus{

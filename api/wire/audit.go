@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// AuditRecordToProto translates an audit record for the Admin door.
+// AuditRecordToProto converts an audit record to its protobuf message.
 func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
 	w := NoteToProto(&r.AuditNote)
 	w.Number, w.Index, w.AtMs, w.Reason, w.OmittedChanges = r.Number, r.Index, int64(r.At), r.OutcomeReason(), int64(r.OmittedChanges)
@@ -26,7 +26,8 @@ func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
 	return w
 }
 
-// NoteToProto converts the part of an audit record that the node which took the request supplies.
+// NoteToProto converts an audit note, which is the part of an audit record that the node that
+// received the request supplies.
 func NoteToProto(n *fsm.AuditNote) *tkcoordv1.AuditRecord {
 	return &tkcoordv1.AuditRecord{
 		Caller: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), Action: n.What, Target: n.On,

@@ -39,7 +39,7 @@ func CheckCommand(req *throttlekitv1.CheckRequest) (fsm.Command, error) {
 	return &fsm.Check{Policy: req.GetPolicy(), Keys: []string{req.GetKey()}, Cost: Cost(req.GetCost())}, nil
 }
 
-// StackCommand returns the valid command for a request.
+// StackCommand converts a request to an [fsm.Stack] and validates it.
 func StackCommand(req *throttlekitv1.CheckRequest) (*fsm.Stack, error) {
 	if len(req.Also) >= fsm.MaxParts {
 		return nil, tooMany("also", len(req.Also), fsm.MaxParts-1)
@@ -138,7 +138,7 @@ func DecisionToProto(d *strategy.Decision) *throttlekitv1.Decision {
 
 // DecisionsToProto converts a list of decisions.
 func DecisionsToProto(all []strategy.Decision) []*throttlekitv1.Decision {
-	slab := make([]throttlekitv1.Decision, len(all)) // one allocation for all
+	slab := make([]throttlekitv1.Decision, len(all)) // One allocation serves all messages.
 	out := make([]*throttlekitv1.Decision, len(all))
 	for i := range all {
 		d, w := &all[i], &slab[i]

@@ -8,7 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// validConcurrencyReports leaves out uses that are out of range.
+// validConcurrencyReports converts the reports of an exchange, and omits those that are out of
+// range.
 func validConcurrencyReports(reports []*tkcoordv1.ConcurrencyReport) (valid []fsm.ConcurrencyReport) {
 	for _, u := range reports {
 		if report := concurrencyReportFromProto(u); report.Validate() == nil {
@@ -25,7 +26,9 @@ func concurrencyReportFromProto(u *tkcoordv1.ConcurrencyReport) fsm.ConcurrencyR
 	}}
 }
 
-// sharesFor returns a share for each use. answers are to those that validConcurrencyReports kept.
+// sharesFor returns one share for each report, in order. results holds the state machine's results
+// for the reports that validConcurrencyReports kept. Each omitted report gets a share with a
+// Problem.
 func sharesFor(reports []*tkcoordv1.ConcurrencyReport, results []fsm.ShareResponse) (all []*tkcoordv1.Share) {
 	for _, u := range reports {
 		report := concurrencyReportFromProto(u)
@@ -44,7 +47,7 @@ func sharesFor(reports []*tkcoordv1.ConcurrencyReport, results []fsm.ShareRespon
 	return all
 }
 
-// PushesToProto translates shares that changed, for a WatchResponse.
+// PushesToProto converts changed shares to the form in which a WatchResponse carries them.
 func PushesToProto(pushes []fsm.SharePush) (all []*tkcoordv1.Share) {
 	for _, p := range pushes {
 		s := shareToProto(&p.Share)

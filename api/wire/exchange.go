@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// ExchangeCommand converts a request to cluster c. It omits the asks and uses that are out of range;
-// ExchangeResponse reports those.
+// ExchangeCommand converts a request of Edge.Exchange to cluster c. It omits the lease requests and
+// concurrency reports that are out of range; ExchangeResponse reports those as problems.
 func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, error) {
 	if err := c.CheckID(req.ClusterId); err != nil {
 		return nil, err
@@ -45,12 +45,14 @@ func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.LeaseRequest {
 		Policy: a.GetPolicy(), Key: a.GetKey(), Window: clock.Millis(a.GetWindowStartMs()),
 		Used: escrow.Credits(a.GetUsed()), Returned: escrow.Credits(a.GetReturned()),
 		Need: escrow.Credits(a.GetNeed()), Want: escrow.Credits(a.GetWant()),
-		Expect: min(max(0, escrow.Credits(a.GetExpectedDemand())), escrow.MaxCredits), // a wrong forecast is no reason to refuse
+		// clamped, because a bad forecast is harmless
+		Expect: min(max(0, escrow.Credits(a.GetExpectedDemand())), escrow.MaxCredits),
 	}
 }
 
-// ExchangeResponse returns the response to a request whose command was applied. It says what is wrong
-// with the asks and uses that were left out.
+// ExchangeResponse returns the response to a request whose command was applied. Each lease request
+// or concurrency report that ExchangeCommand omitted gets a Problem that says what is wrong with
+// it.
 func ExchangeResponse(req *tkcoordv1.ExchangeRequest, a Applied, c Cluster) *tkcoordv1.ExchangeResponse {
 	res := &tkcoordv1.ExchangeResponse{
 		Session: uint64(a.Session), LeaseResponses: make([]*tkcoordv1.LeaseResponse, len(req.LeaseRequests)), ClockMs: int64(a.Now), Index: a.Index,
@@ -84,7 +86,7 @@ func leaseResponseToProto(a *fsm.LeaseResponse) *tkcoordv1.LeaseResponse {
 	}
 }
 
-// batchToProto returns what a policy says of the batches of edges, nil for nothing.
+// batchToProto converts a policy's rules for the batch sizes of edges. It returns nil if t is nil.
 func batchToProto(t *policy.Tier) *tkcoordv1.Batch {
 	if t == nil {
 		return nil
@@ -95,8 +97,8 @@ func batchToProto(t *policy.Tier) *tkcoordv1.Batch {
 	}
 }
 
-// problemTable maps the refusals of a single ask. A field is named where the error
-// is not one that names its own.
+// problemTable maps the errors of a single lease request or concurrency report to the reason and
+// the field of a Problem. An [fsm.FieldError] is not listed, because it names its own field.
 var problemTable = []struct {
 	err    error
 	reason tkcoordv1.Reason
@@ -127,14 +129,16 @@ func problemToProto(err error) *tkcoordv1.Problem {
 	return &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_UNSPECIFIED, Message: err.Error()}
 }
 
-// An ParentWaiter asks the parent for what its region lacks.
+// A ParentWaiter knows when a region expects its parent to respond about a key.
 type ParentWaiter interface {
-	// Await returns when the parent's next answer is expected, at least 1 ms from now. If the parent
-	// has just refused this key, it returns that error.
+	// Await returns the time until the parent's next response is expected, which is at least 1 ms.
+	// If the parent has recently refused this key, Await returns that error instead.
 	Await(policy, key string) (time.Duration, error)
 }
 
-// SetRetryDelays tells an edge when to ask again about all that is pending. Without an asker it does nothing.
+// SetRetryDelays sets the retry delay of each problem in res that has the reason REASON_PENDING. If
+// the parent has refused the key, it replaces the problem with that refusal. It does nothing if
+// parent is nil.
 func SetRetryDelays(parent ParentWaiter, req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) {
 	if parent == nil {
 		return

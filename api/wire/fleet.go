@@ -22,8 +22,9 @@ func ReserveCommand(req *throttlekitv1.ReserveRequest) (*fsm.Reserve, error) {
 	return cmd, nil
 }
 
-// ReserveResponse describes the lease that was granted. Its times are on the cluster clock, so a
-// repeated response to the same idempotency key has new ones.
+// ReserveResponse converts the result of an [fsm.Reserve]. The lease's durations are computed from
+// the current cluster clock, so they differ when the response is repeated for the same idempotency
+// key.
 func ReserveResponse(a Applied) *throttlekitv1.ReserveResponse {
 	r := a.Reserved
 	left := int64(r.Window.End - a.Now)

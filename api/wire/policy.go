@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// PolicyToProto translates a policy for the Admin door.
+// PolicyToProto converts a policy to its protobuf message.
 func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 	w := &tkcoordv1.Policy{
 		Name: p.Name, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit), MaxKeys: int64(p.MaxKeys),
@@ -61,15 +61,15 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 	return w
 }
 
-// PolicyFromProto translates a policy of the Admin door. It checks what cannot be
-// expressed otherwise; policy.Policy.Validate checks the rest.
+// PolicyFromProto is the reverse of PolicyToProto. It rejects only values that a policy.Policy
+// cannot represent, so the caller must also call policy.Policy.Validate.
 func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 	q := policy.Policy{
 		Name: p.GetName(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()), MaxKeys: int(p.GetMaxKeys()),
 		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
 	}
 	var err error
-	if p.GetKind() != "" { // who knows no kinds has none but Plain
+	if p.GetKind() != "" { // An empty kind means Plain.
 		q.Kind, err = policy.ParseKind(p.GetKind())
 		if err != nil {
 			return q, err
@@ -80,7 +80,7 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 		return q, err
 	}
 	q.Pool = p.GetPool()
-	if q.Meter == policy.FleetBudget && q.Pool == "" { // an older client
+	if q.Meter == policy.FleetBudget && q.Pool == "" { // Older clients send no pool.
 		q.Pool = q.Name
 	}
 	if r := p.GetRate(); r != nil {
@@ -133,7 +133,7 @@ func rulesFromProto(messages []*tkcoordv1.Rule) policy.Rules {
 	return policy.RulesOf(all)
 }
 
-// cadenceFromProto returns no cadence for none.
+// cadenceFromProto converts a cadence. It returns the zero Cadence if c is nil.
 func cadenceFromProto(c *tkcoordv1.Cadence) (escrow.Cadence, error) {
 	if c == nil {
 		return escrow.Cadence{}, nil
@@ -162,8 +162,8 @@ func policyStatusToProto(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {
 	}
 }
 
-// PoliciesFromProto translates the policies of a field, and names those that are not
-// valid.
+// PoliciesFromProto converts and validates the policies in the request field with the given name.
+// It returns an [fsm.FieldError] for the first invalid policy.
 func PoliciesFromProto(field string, messages []*tkcoordv1.Policy) (all []policy.Policy, err error) {
 	for i, p := range messages {
 		q, err := PolicyFromProto(p)

@@ -15,8 +15,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// RegionExchangeRequest returns the request for the exchange of a region with the cluster that has the id
-// parent, "" for any.
+// RegionExchangeRequest converts a region's exchange to the request to its parent. parent is the ID
+// of the parent's cluster, or "" to accept any cluster.
 func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchangeRequest {
 	w := &tkcoordv1.ExchangeRequest{Incarnation: x.Incarnation, Session: uint64(x.Session), Seq: x.Seq, Generation: x.Generation}
 	for _, a := range x.Leases {
@@ -82,7 +82,7 @@ func LocalReportToProto(r *fsm.LocalReport) *tkcoordv1.LocalPolicies {
 	return w
 }
 
-// localReportFromProto is the reverse of LocalReportToProto. It checks nothing.
+// localReportFromProto is the reverse of LocalReportToProto. It does not validate the report.
 func localReportFromProto(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
 	if w == nil {
 		return nil
@@ -119,8 +119,9 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 	return res
 }
 
-// RegionExchangeResult returns whom a response names, and the result that the parent had, as far as a region
-// needs it. It checks nothing.
+// RegionExchangeResult is the reverse of RegionExchangeResponse. It returns the holder to which the
+// response is addressed, and the parts of the parent's result that a region needs. It does not
+// validate them.
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
 	r := &fsm.Result{ResultDetails: fsm.ResultDetails{ParentStatus: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(), Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(),
@@ -175,8 +176,9 @@ func problemFromProto(p *tkcoordv1.Problem) error {
 	return errors.New(p.Message)
 }
 
-// RegionExchangeError returns the error of the state machine that a status of the Region door stands for. It
-// believes only the reason in the details, since proxies send codes, too.
+// RegionExchangeError converts a status error of Region.Exchange to the corresponding error of the
+// state machine, and returns any other error unchanged. It relies only on the reason in the error's
+// details, because a proxy can send any status code.
 func RegionExchangeError(err error) error {
 	info := reason.Info(err)
 	switch info.GetReason() {

@@ -47,12 +47,12 @@ func HeartbeatResponse(req *throttlekitv1.HeartbeatRequest, r *fsm.Result) *thro
 	return res
 }
 
-// ValidLeaseID reports whether an id can be that of a slot. Others need not be looked
-// for.
+// ValidLeaseID reports whether id could be the lease ID of a slot. An invalid ID need not be looked
+// up.
 func ValidLeaseID(id string) bool { return id != "" && len(id) <= fsm.MaxLeaseIDLen }
 
-// ReclaimedIDs returns the ids that are not in live, in their order. Ids that never named
-// a slot are among them.
+// ReclaimedIDs returns the IDs in ids that are not in live, in order. The result includes IDs that
+// never named a slot.
 func ReclaimedIDs(ids, live []string) (all []string) {
 	held := make(map[string]bool, len(live))
 	for _, id := range live {

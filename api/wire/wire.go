@@ -22,7 +22,8 @@ import (
 // Applied is the result of a command together with the log entry that carried the command.
 type Applied struct {
 	*fsm.Result
-	Index  uint64        // of the log entry
+	// Index is the index of the log entry.
+	Index  uint64
 	Now    clock.Millis  // the cluster clock after the entry
 	Waited time.Duration // how long the leader delayed the command in order to batch it with others
 }

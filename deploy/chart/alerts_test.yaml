@@ -11,7 +11,7 @@ tests:
       - {eval_time: 45s, alertname: TkcoordLimitExceeded, exp_alerts: []}
       - eval_time: 1m
         alertname: TkcoordLimitExceeded
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1, policy: api}, exp_annotations: {summary: "More was admitted than the limit of api: the guarantee was broken", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordlimitexceeded'}}]
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1, policy: api}, exp_annotations: {summary: "Policy api admitted more than its limit, which violates the guarantee", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordlimitexceeded'}}]
   - name: TkcoordNoLeader
     interval: 15s
     input_series:
@@ -22,7 +22,7 @@ tests:
       - {eval_time: 3m, alertname: TkcoordNoLeader, exp_alerts: []}
       - eval_time: 4m
         alertname: TkcoordNoLeader
-        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: {summary: "No node leads, or none is scraped: nothing new is granted", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnoleader'}}]
+        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: {summary: "The cluster has no leader and grants nothing, or no node is being scraped", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnoleader'}}]
   - name: TkcoordAlarm
     interval: 15s
     input_series:
@@ -50,7 +50,7 @@ tests:
       - {eval_time: 6m, alertname: TkcoordUndecided, exp_alerts: []}
       - eval_time: 9m
         alertname: TkcoordUndecided
-        exp_alerts: [{exp_labels: {severity: critical, instance: n2}, exp_annotations: {summary: "n2 answers checks by --fail, because nobody can decide", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordundecided'}}]
+        exp_alerts: [{exp_labels: {severity: critical, instance: n2}, exp_annotations: {summary: "n2 is answering checks according to --fail, because the cluster cannot decide them", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordundecided'}}]
   - name: TkcoordParentUnreachable
     interval: 15s
     input_series:
@@ -59,7 +59,7 @@ tests:
       - {eval_time: 2m30s, alertname: TkcoordParentUnreachable, exp_alerts: []}
       - eval_time: 3m
         alertname: TkcoordParentUnreachable
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 is cut off from its parent: it has only reserves", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable'}}]
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 cannot reach its parent, and has only its guaranteed minimums", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable'}}]
   - name: TkcoordVoterMissing
     interval: 15s
     input_series:
@@ -70,7 +70,7 @@ tests:
       - {eval_time: 4m, alertname: TkcoordVoterMissing, exp_alerts: []}
       - eval_time: 5m
         alertname: TkcoordVoterMissing
-        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "1 voters are gone or behind: the loss of another one may stop the cluster", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordvotermissing'}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "1 voters are unreachable or lagging: losing another one may stop the cluster", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordvotermissing'}}]
   - name: TkcoordNotReady
     interval: 15s
     input_series:
@@ -79,7 +79,7 @@ tests:
       - {eval_time: 1m30s, alertname: TkcoordNotReady, exp_alerts: []}
       - eval_time: 4m
         alertname: TkcoordNotReady
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 should not be sent traffic: /readyz says why", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotready'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 is not ready for traffic: /readyz gives the reason", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotready'}}]
   - name: TkcoordNotDeciding
     interval: 15s
     input_series:
@@ -88,7 +88,7 @@ tests:
       - {eval_time: 1m30s, alertname: TkcoordNotDeciding, exp_alerts: []}
       - eval_time: 4m
         alertname: TkcoordNotDeciding
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 can have nothing decided: at all nodes at once, a majority is missing", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotdeciding'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 cannot get requests decided: if all nodes report this, the quorum is lost", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotdeciding'}}]
   - name: TkcoordLeaderChanges
     interval: 15s
     input_series:
@@ -98,7 +98,7 @@ tests:
       - {eval_time: 1m, alertname: TkcoordLeaderChanges, exp_alerts: []}
       - eval_time: 10m
         alertname: TkcoordLeaderChanges
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 saw many leaders: a disk, a processor or the network is too slow", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordleaderchanges'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 has seen frequent leader changes: a disk, a CPU or the network is too slow", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordleaderchanges'}}]
   - name: TkcoordSlowDisk
     interval: 15s
     input_series:
@@ -111,7 +111,7 @@ tests:
       - {eval_time: 4m, alertname: TkcoordSlowDisk, exp_alerts: []}
       - eval_time: 6m
         alertname: TkcoordSlowDisk
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, op: log}, exp_annotations: {summary: "Writes to the log of n1 take long: near --heartbeat they cost elections", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordslowdisk'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, op: log}, exp_annotations: {summary: "Writes to the log of n1 are slow: latencies close to --heartbeat cause elections", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordslowdisk'}}]
   - name: TkcoordWallClock
     interval: 15s
     input_series:
@@ -120,7 +120,7 @@ tests:
       - {eval_time: 1m30s, alertname: TkcoordWallClock, exp_alerts: []}
       - eval_time: 2m15s
         alertname: TkcoordWallClock
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The wall clock of n1 differs from the cluster's: see to its NTP", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordwallclock'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The wall clock of n1 differs from the cluster clock: check its NTP setup", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordwallclock'}}]
   - name: TkcoordCertificateExpiring
     interval: 15s
     input_series:
@@ -130,7 +130,7 @@ tests:
       - {eval_time: 30s, alertname: TkcoordCertificateExpiring, exp_alerts: []}
       - eval_time: 45s
         alertname: TkcoordCertificateExpiring
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, certificate: node}, exp_annotations: {summary: "A certificate of n1 (node) ends soon: replace its file", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateexpiring'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, certificate: node}, exp_annotations: {summary: "A certificate of n1 (node) expires soon: replace its file", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateexpiring'}}]
   - name: TkcoordDenyListInvalid
     interval: 15s
     input_series:
@@ -148,7 +148,7 @@ tests:
       - {eval_time: 9m, alertname: TkcoordBackupOld, exp_alerts: []}
       - eval_time: 11m
         alertname: TkcoordBackupOld
-        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "Nobody has saved a snapshot for more than a day, and before that somebody did", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold'}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "The last snapshot was saved more than a day ago", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold'}}]
   - name: TkcoordAccessRefused
     interval: 15s
     input_series:
@@ -158,7 +158,7 @@ tests:
       - {eval_time: 6m, alertname: TkcoordAccessRefused, exp_alerts: []}
       - eval_time: 9m
         alertname: TkcoordAccessRefused
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, enforced: 'false'}, exp_annotations: {summary: "Somebody keeps calling n1 for what his role does not allow (enforced: false)", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordaccessrefused'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, enforced: 'false'}, exp_annotations: {summary: "n1 keeps receiving calls that the caller's role does not allow (enforced: false)", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordaccessrefused'}}]
   - name: TkcoordKeysNearlyFull
     interval: 15s
     input_series:
@@ -170,7 +170,7 @@ tests:
       - {eval_time: 5m, alertname: TkcoordKeysNearlyFull, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordKeysNearlyFull
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api has nearly as many keys as it may have: then new ones are refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api is close to maxKeys, beyond which new keys are refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull'}}]
   - name: TkcoordEdgeDisconnected
     interval: 15s
     input_series:
@@ -179,7 +179,7 @@ tests:
       - {eval_time: 1m30s, alertname: TkcoordEdgeDisconnected, exp_alerts: []}
       - eval_time: 4m
         alertname: TkcoordEdgeDisconnected
-        exp_alerts: [{exp_labels: {severity: warning, instance: e1}, exp_annotations: {summary: "The edge e1 reaches no node: it admits what it holds, and then by its fail policy", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordedgedisconnected'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: e1}, exp_annotations: {summary: "The edge e1 cannot reach any node: it spends its leased credits, then applies its fail policy", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordedgedisconnected'}}]
   - name: TkcoordNearlySpent
     interval: 15s
     input_series:
@@ -189,4 +189,4 @@ tests:
       - {eval_time: 5m, alertname: TkcoordNearlySpent, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordNearlySpent
-        exp_alerts: [{exp_labels: {severity: info, instance: n1, policy: api}, exp_annotations: {summary: "Edges hold nearly all of api: its limit is about to bite", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnearlyspent'}}]
+        exp_alerts: [{exp_labels: {severity: info, instance: n1, policy: api}, exp_annotations: {summary: "Edges hold nearly all credits of api: requests may soon be denied", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnearlyspent'}}]

@@ -106,11 +106,11 @@ func TestChart(t *testing.T) {
 	run(t, env+"/bin/kubernetes-validate", "--strict", "rendered.yaml")
 	upgraded := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "bootstrap=true", "--is-upgrade")
 	if strings.Contains(run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0"), "\nkind: Job\n") {
-		t.Error("a cluster is founded although nobody said so")
+		t.Error("a cluster is bootstrapped although bootstrap is not set")
 	}
 	if !strings.Contains(installed, "\nkind: Job\n") || strings.Contains(upgraded, "\nkind: Job\n") ||
 		!strings.Contains(upgraded, "\nkind: StatefulSet\n") {
-		t.Error("a cluster must be founded by an install, and not by an upgrade")
+		t.Error("a cluster must be bootstrapped by an install, and not by an upgrade")
 	}
 	checkWatched(t, env, run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "watch.enabled=true",
 		"--set", "watch.labels.release=prometheus"))

@@ -19,7 +19,7 @@ spec:
 ---
 # Source: tkcoord/templates/service.yaml
 # Gives each pod a name of its own. Nodes find each other, and clients find nodes,
-# before these are ready: a cluster is founded of nodes that are not.
+# before these are ready: the nodes become ready only after the bootstrap.
 apiVersion: v1
 kind: Service
 metadata:
@@ -52,7 +52,7 @@ metadata:
 spec:
   serviceName: tkcoord
   replicas: 3
-  # All start at once, since none is ready before the cluster is founded. Upgrades
+  # All start at once, since none is ready before the cluster is bootstrapped. Upgrades
   # still go one by one, each waiting for /readyz.
   podManagementPolicy: Parallel
   selector:
@@ -145,8 +145,8 @@ spec:
 
 ---
 # Source: tkcoord/templates/bootstrap.yaml
-# Founds the cluster at the install. It is no hook: those wait until the nodes are
-# ready, which they are only then.
+# This job bootstraps the cluster during the install. It is not a Helm hook, because hooks
+# wait until the nodes are ready, and the nodes become ready only after the bootstrap.
 apiVersion: batch/v1
 kind: Job
 metadata:

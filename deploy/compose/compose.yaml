@@ -33,8 +33,8 @@ services:
     volumes: ["./tls:/tls:ro", "c:/var/lib/tkcoord"]
     healthcheck: {test: [CMD, tkcoord, status, --addr=tkcoord-c, --tls-dir=/tls], interval: 10s, timeout: 15s}
 
-  # Founds the cluster: docker compose run --rm init. It never runs by itself: after a loss of
-  # all volumes it would found a second cluster, which grants everything again.
+  # Bootstraps the cluster: docker compose run --rm init. It never runs by itself: after a loss of
+  # all volumes it would bootstrap a second cluster, which would grant every budget again.
   init:
     <<: *node
     profiles: [init]

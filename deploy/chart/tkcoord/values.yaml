@@ -1,23 +1,23 @@
-# The image, from a registry of yours: deploy/release makes it.
+# The container image in your registry. deploy/release builds it.
 image: tkcoord
-# Its tag, which must be given.
+# The image tag. It is required.
 tag: ""
 
-# Voters: an odd number. Three survive the loss of one, five that of two.
+# The number of voters, which must be odd. Three tolerate one failure, and five tolerate two.
 replicas: 3
 
-# --cluster of all nodes. It is part of their certificates.
+# The cluster name (--cluster). It is part of the nodes' certificates.
 cluster: prod
 
 # The secret with ca.pem, gossip.key, and for each pod node-POD.pem and node-POD-key.pem.
 tlsSecret: tkcoord-tls
 
-# Whether an install founds the cluster. An upgrade never does. Say --set bootstrap=true at the
-# first install, and do not keep it in a file: a tool that installs again after all disks were
-# lost would found a second cluster, which grants everything again.
+# Whether an install bootstraps the cluster. An upgrade never does. Pass --set bootstrap=true to
+# the first install, and do not store it in a file: a tool that reinstalls after all disks were
+# lost would bootstrap a second cluster, which would grant every budget again.
 bootstrap: false
 
-# More settings of the nodes, such as TKCOORD_FAIL: open
+# Further environment variables for the nodes, such as TKCOORD_FAIL: open
 settings: {}
 
 storage:
@@ -28,9 +28,9 @@ storage:
 resources:
   requests: {cpu: 500m, memory: 512Mi}
 
-# Has the nodes watched: needs the Prometheus operator, and Grafana with its sidecar
-# for dashboards.
+# Monitoring of the nodes. It needs the Prometheus operator, and Grafana with its dashboard
+# sidecar.
 watch:
   enabled: false
-  # Labels by which the operator chooses what it takes, such as release: prometheus
+  # The labels by which the Prometheus operator selects resources, such as release: prometheus
   labels: {}

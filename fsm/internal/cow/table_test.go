@@ -43,7 +43,7 @@ func (t *Table[V]) check() error {
 	return nil
 }
 
-// A deadline has a part that copies must not share.
+// A deadline is a test value with a pointer field, which copies must not share.
 type deadline struct {
 	end   clock.Millis
 	apart *clock.Millis // equal to end
@@ -76,8 +76,8 @@ func contents(tab *Table[deadline]) (map[string]clock.Millis, error) {
 	return all, nil
 }
 
-// A past is a frozen table with what it held then. Another goroutine reads it while the
-// table goes on.
+// A past is a frozen view together with the contents that the table had when it was frozen. Another
+// goroutine reads the view while the table changes.
 type past struct {
 	table *Table[deadline]
 	want  map[string]clock.Millis
@@ -98,7 +98,7 @@ func (p *past) check() error {
 	return nil
 }
 
-// TestTable: a table is a map, and what was frozen stays as it was.
+// TestTable checks that a table behaves like a map, and that frozen views never change.
 func TestTable(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		tab := New(4, (*deadline).part, nil)
@@ -107,7 +107,7 @@ func TestTable(t *testing.T) {
 		now := clock.Millis(0)
 		key := rapid.Custom(func(t *rapid.T) []byte { return fmt.Append(nil, "key", rapid.IntRange(0, 150).Draw(t, "key")) })
 		end := rapid.Custom(func(t *rapid.T) clock.Millis { return now + clock.Millis(rapid.IntRange(1, 50).Draw(t, "end")) })
-		drop := func(d *deadline) { // told once about each value that is dropped
+		drop := func(d *deadline) { // called once for each removed value
 			for k, e := range want {
 				if e == d.end && e <= now {
 					delete(want, k)
@@ -134,7 +134,7 @@ func TestTable(t *testing.T) {
 				if (got != nil) != known || known && got.end != v {
 					t.Fatalf("edit(%q) = %v, want %d, %v", k, got, v, known)
 				}
-				if known { // it may only end later
+				if known { // the expiry may only move later
 					got.delay(7)
 					want[string(k)] += 7
 				}
@@ -208,8 +208,8 @@ func TestTable(t *testing.T) {
 	})
 }
 
-// TestShardProbes: keys with equal and neighbouring tags find each other's places
-// and leave them again, whatever goes first.
+// TestShardProbes checks that keys with equal or adjacent tags can be added, found and removed in
+// any order.
 func TestShardProbes(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		var s shard[int]
@@ -251,7 +251,8 @@ func TestShardProbes(t *testing.T) {
 // A ledger is a value of about the size of those that the state machine stores.
 type ledger [16]int64
 
-// Writes beside a view use the pages of the view before, and writes after it copy nothing.
+// Writes while a view exists reuse the pages of the previous view, and writes after its release
+// copy nothing.
 func TestFreezesMakeLittleGarbage(t *testing.T) {
 	const values = 1 << 15
 	tab, key := New[ledger](128, nil, nil), make([]byte, 4)
@@ -273,7 +274,7 @@ func TestFreezesMakeLittleGarbage(t *testing.T) {
 	}
 }
 
-// Keys that come and go leave nothing in the text of their shard.
+// Keys that are added and removed again do not make their shard's key buffer grow without bound.
 func TestKeyTextIsBounded(t *testing.T) {
 	tab := New[ledger](1, nil, nil)
 	for i := range uint64(10_000) {

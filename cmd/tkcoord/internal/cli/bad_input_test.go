@@ -47,7 +47,7 @@ func ledgerStateOf(r *transport.Replica) (b ledgerState) {
 }
 
 // A badInput is a node, an edge that holds 10 credits and has used 3 of them, and the initial
-// books.
+// ledgerState.
 type badInput struct {
 	t       *testing.T
 	cluster *realCluster
@@ -91,7 +91,7 @@ func (b *badInput) must(ask *tkcoordv1.LeaseRequest) *tkcoordv1.LeaseResponse {
 func (b *badInput) changedNothing(t *testing.T) {
 	t.Helper()
 	if now := ledgerStateOf(b.cluster.members[0].server.Node().Replica()); !reflect.DeepEqual(now, b.before) {
-		t.Errorf("the books changed:\n%+v\nto\n%+v", b.before, now)
+		t.Errorf("the state changed:\n%+v\nto\n%+v", b.before, now)
 	}
 }
 

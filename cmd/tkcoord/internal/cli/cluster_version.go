@@ -111,7 +111,7 @@ cannot read that format can no longer be members of the cluster.`,
 			}
 			if a.opts.output == formatJSON {
 				return writeJSON(a.stdout, struct {
-					Level uint32 `json:"cluster_version"`
+					ClusterVersion uint32 `json:"cluster_version"`
 				}{res.ClusterVersion})
 			}
 			return a.print("cluster version %d\n", res.ClusterVersion)

@@ -371,7 +371,7 @@ func newAdmins(t testing.TB, c *children) *admins {
 	return a
 }
 
-// others returns the clients of the reachable nodes other than excluded.
+// others returns the clients of all nodes other than excluded.
 func (a *admins) others(excluded *child) (all []tkcoordv1.AdminClient) {
 	for name, c := range a.clients {
 		if excluded == nil || name != excluded.name {

@@ -24,7 +24,7 @@ type statusReport struct {
 	LastIndex    uint64        `json:"last_index"`
 	CommitIndex  uint64        `json:"commit_index"`
 	AppliedIndex uint64        `json:"applied_index"`
-	// The cluster version is the newest log format in use, or 0 before the cluster is initialized.
+	// ClusterVersion is the newest log format in use, or 0 before the cluster is initialized.
 	ClusterVersion uint32         `json:"cluster_version"`
 	ClockMs        int64          `json:"clock_ms"`
 	WallMs         int64          `json:"wall_ms"`

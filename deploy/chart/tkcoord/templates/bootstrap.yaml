@@ -1,6 +1,6 @@
 {{- if and .Release.IsInstall .Values.bootstrap }}
-# Founds the cluster at the install. It is no hook: those wait until the nodes are
-# ready, which they are only then.
+# This job bootstraps the cluster during the install. It is not a Helm hook, because hooks
+# wait until the nodes are ready, and the nodes become ready only after the bootstrap.
 apiVersion: batch/v1
 kind: Job
 metadata:

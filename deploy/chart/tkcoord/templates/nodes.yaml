@@ -6,7 +6,7 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.replicas }}
-  # All start at once, since none is ready before the cluster is founded. Upgrades
+  # All start at once, since none is ready before the cluster is bootstrapped. Upgrades
   # still go one by one, each waiting for /readyz.
   podManagementPolicy: Parallel
   selector:

@@ -1,5 +1,5 @@
 # Gives each pod a name of its own. Nodes find each other, and clients find nodes,
-# before these are ready: a cluster is founded of nodes that are not.
+# before these are ready: the nodes become ready only after the bootstrap.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,5 +1,5 @@
-# Alerts for Prometheus. docs/alerts.md says for each what it means and what to do.
-# critical: somebody must act now. warning: today. info: it is good to know.
+# Prometheus alerts. docs/alerts.md explains what each one means and what to do.
+# Severities: critical needs action now, warning needs action today, and info needs none.
 groups:
   - name: tkcoord
     rules:
@@ -7,14 +7,14 @@ groups:
         expr: tkcoord_policy_worst_overshoot > 0
         labels: {severity: critical}
         annotations:
-          summary: "More was admitted than the limit of {{ $labels.policy }}: the guarantee was broken"
+          summary: "Policy {{ $labels.policy }} admitted more than its limit, which violates the guarantee"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordlimitexceeded
       - alert: TkcoordNoLeader
         expr: absent(tkcoord_raft_leading == 1)
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No node leads, or none is scraped: nothing new is granted"
+          summary: "The cluster has no leader and grants nothing, or no node is being scraped"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnoleader
       - alert: TkcoordAlarm
         expr: tkcoord_alarms > 0
@@ -27,61 +27,61 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} answers checks by --fail, because nobody can decide"
+          summary: "{{ $labels.instance }} is answering checks according to --fail, because the cluster cannot decide them"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordundecided
       - alert: TkcoordParentUnreachable
         expr: tkcoord_parent_unreachable > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The region of {{ $labels.instance }} is cut off from its parent: it has only reserves"
+          summary: "The region of {{ $labels.instance }} cannot reach its parent, and has only its guaranteed minimums"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable
       - alert: TkcoordVoterMissing
-        expr: max by (job) (tkcoord_voters_missing) > 0 # told by the leader, which may change
+        expr: max by (job) (tkcoord_voters_missing) > 0 # only the current leader reports this metric
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} voters are gone or behind: the loss of another one may stop the cluster"
+          summary: "{{ $value }} voters are unreachable or lagging: losing another one may stop the cluster"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordvotermissing
       - alert: TkcoordNotReady
         expr: tkcoord_node_ready == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} should not be sent traffic: /readyz says why"
+          summary: "{{ $labels.instance }} is not ready for traffic: /readyz gives the reason"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotready
       - alert: TkcoordNotDeciding
         expr: tkcoord_node_deciding == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} can have nothing decided: at all nodes at once, a majority is missing"
+          summary: "{{ $labels.instance }} cannot get requests decided: if all nodes report this, the quorum is lost"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotdeciding
       - alert: TkcoordLeaderChanges
         expr: increase(tkcoord_raft_leader_changes_total[1h]) > 8
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} saw many leaders: a disk, a processor or the network is too slow"
+          summary: "{{ $labels.instance }} has seen frequent leader changes: a disk, a CPU or the network is too slow"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordleaderchanges
       - alert: TkcoordSlowDisk
         expr: histogram_quantile(0.99, rate(tkcoord_log_store_write_seconds_bucket[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Writes to the log of {{ $labels.instance }} take long: near --heartbeat they cost elections"
+          summary: "Writes to the log of {{ $labels.instance }} are slow: latencies close to --heartbeat cause elections"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordslowdisk
       - alert: TkcoordWallClock
         expr: abs(tkcoord_clock_wall_offset_milliseconds) > 1000
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The wall clock of {{ $labels.instance }} differs from the cluster's: see to its NTP"
+          summary: "The wall clock of {{ $labels.instance }} differs from the cluster clock: check its NTP setup"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordwallclock
       - alert: TkcoordCertificateExpiring
-        expr: tkcoord_certificate_expires_in_seconds < 1209600 # 14 days; take less where certificates live shorter
+        expr: tkcoord_certificate_expires_in_seconds < 1209600 # 14 days; lower this for short-lived certificates
         labels: {severity: warning}
         annotations:
-          summary: "A certificate of {{ $labels.instance }} ({{ $labels.certificate }}) ends soon: replace its file"
+          summary: "A certificate of {{ $labels.instance }} ({{ $labels.certificate }}) expires soon: replace its file"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateexpiring
       - alert: TkcoordDenyListInvalid
         expr: tkcoord_deny_list_invalid > 0
@@ -93,33 +93,33 @@ groups:
         expr: time() - max by (job) (max_over_time(tkcoord_snapshot_saved_seconds[7d])) > 93600 # 26 hours
         labels: {severity: warning}
         annotations:
-          summary: "Nobody has saved a snapshot for more than a day, and before that somebody did"
+          summary: "The last snapshot was saved more than a day ago"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold
       - alert: TkcoordAccessRefused
         expr: rate(tkcoord_access_refused_total[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Somebody keeps calling {{ $labels.instance }} for what his role does not allow (enforced: {{ $labels.enforced }})"
+          summary: "{{ $labels.instance }} keeps receiving calls that the caller's role does not allow (enforced: {{ $labels.enforced }})"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordaccessrefused
       - alert: TkcoordKeysNearlyFull
         expr: tkcoord_policy_keys > 0.9 * tkcoord_policy_max_keys
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.policy }} has nearly as many keys as it may have: then new ones are refused"
+          summary: "{{ $labels.policy }} is close to maxKeys, beyond which new keys are refused"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull
       - alert: TkcoordEdgeDisconnected
         expr: tkcoord_edge_cluster_unreachable_ratio == 1
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The edge {{ $labels.instance }} reaches no node: it admits what it holds, and then by its fail policy"
+          summary: "The edge {{ $labels.instance }} cannot reach any node: it spends its leased credits, then applies its fail policy"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordedgedisconnected
       - alert: TkcoordNearlySpent
         expr: tkcoord_policy_outstanding > 0.95 * tkcoord_policy_capacity
         for: 5m
         labels: {severity: info}
         annotations:
-          summary: "Edges hold nearly all of {{ $labels.policy }}: its limit is about to bite"
+          summary: "Edges hold nearly all credits of {{ $labels.policy }}: requests may soon be denied"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnearlyspent
