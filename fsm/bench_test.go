@@ -65,11 +65,11 @@ func fill(b testing.TB, budgets int) *Machine {
 // In BenchmarkApplyExchange, one iteration decodes and applies an entry with one exchange and
 // builds its results. Every lease request is granted, benchRounds times per window.
 func BenchmarkApplyExchange(b *testing.B) {
-	for _, asks := range []int{100, 1000} {
+	for _, requests := range []int{100, 1000} {
 		for _, budgets := range []int{1, 1000, 1_000_000} {
-			b.Run(fmt.Sprintf("asks=%d/budgets=%d", asks, budgets), func(b *testing.B) {
+			b.Run(fmt.Sprintf("asks=%d/budgets=%d", requests, budgets), func(b *testing.B) {
 				m := fill(b, budgets)
-				commands := exchanges(budgets, asks, benchRounds)
+				commands := exchanges(budgets, requests, benchRounds)
 				runtime.GC()
 				b.ReportAllocs()
 				var batch Batch
@@ -85,7 +85,7 @@ func BenchmarkApplyExchange(b *testing.B) {
 					}
 					n++
 				}
-				b.ReportMetric(float64(n*asks)/b.Elapsed().Seconds(), "grants/s")
+				b.ReportMetric(float64(n*requests)/b.Elapsed().Seconds(), "grants/s")
 			})
 		}
 	}

@@ -190,10 +190,10 @@ func BenchmarkHeartbeat(b *testing.B) {
 	benchEntries(b, m, entries, 1, 100)
 }
 
-// In BenchmarkOnce, one iteration applies an entry with 100 checks or debits over 10,000 keys. The
+// In BenchmarkIdempotent, one iteration applies an entry with 100 checks or debits over 10,000 keys. The
 // commands are plain, idempotent, or idempotent and already executed. Each entry advances the clock
 // by 10 ms, so that 600,000 responses are stored.
-func BenchmarkOnce(b *testing.B) {
+func BenchmarkIdempotent(b *testing.B) {
 	for name, command := range map[string]func(key string) Command{
 		"check": func(key string) Command { return &Check{Policy: "gcra", Keys: []string{key}, Cost: 1} },
 		"debit": func(key string) Command { return &Debit{Policy: "meter", Key: key, Tokens: 3} },

@@ -16,8 +16,8 @@ import (
 	"pgregory.net/rapid"
 )
 
-// takeApart decodes a finished entry into commands of the same types that were added to it.
-func takeApart(entry []byte) (header, []Command, error) {
+// decodeEntry decodes a finished entry into commands of the same types that were added to it.
+func decodeEntry(entry []byte) (header, []Command, error) {
 	h, r, err := openEntry(entry)
 	if err != nil {
 		return h, nil, err
@@ -44,7 +44,7 @@ func TestCodecRoundTrip(t *testing.T) {
 			b.AddEncoded(Encode(c))
 		}
 		entry := b.Finish(stamp, proposer)
-		h, got, err := takeApart(entry)
+		h, got, err := decodeEntry(entry)
 		if err != nil || h != (header{OldestFormat, 0, stamp, proposer, len(cmds)}) || !reflect.DeepEqual(got, some(cmds)) {
 			t.Fatalf("got %+v, %+v, %v; want %+v at %d from %d", h, got, err, cmds, stamp, proposer)
 		}
@@ -297,8 +297,8 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 	}
 }
 
-// TestSealRefuses checks that Batch.Finish panics on entries that no replica could read.
-func TestSealRefuses(t *testing.T) {
+// TestFinishPanicsOnInvalidEntry checks that Batch.Finish panics on entries that no replica could read.
+func TestFinishPanicsOnInvalidEntry(t *testing.T) {
 	var full Batch
 	for range MaxBatchCmds + 1 {
 		full.Add(Digest{})

@@ -95,7 +95,7 @@ func TestStackBesideOthers(t *testing.T) {
 }
 
 // After a recovery, a part that is on hold or starts exhausted causes the whole Stack to be denied.
-func TestStackIsSealed(t *testing.T) {
+func TestStackDuringRecoveryHold(t *testing.T) {
 	shared := fixed("fair", 5, 60_000)
 	shared.Kind = policy.Fair
 	j := newJournal(t, DefaultSettings(), fixed("short", 5, 10), fixed("long", 5, 60_000), shared, rated("leaky", leaking))

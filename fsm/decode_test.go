@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-func TestDecodeReversesSeal(t *testing.T) {
+func TestDecodeReversesFinish(t *testing.T) {
 	want := []Command{
 		Bootstrap{ClusterID: "c", Settings: DefaultSettings()},
 		Step{To: 5},

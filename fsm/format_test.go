@@ -46,10 +46,10 @@ func TestOtherFormats(t *testing.T) {
 	}
 }
 
-// TestLevelFromGenesis checks that a new cluster's version is the format of its Bootstrap entry,
+// TestClusterVersionFromBootstrap checks that a new cluster's version is the format of its Bootstrap entry,
 // that raising it to the same format changes nothing, and that a restored replica has the same
 // version.
-func TestLevelFromGenesis(t *testing.T) {
+func TestClusterVersionFromBootstrap(t *testing.T) {
 	m := New()
 	if m.ClusterVersion() != 0 {
 		t.Fatalf("the level is %d before there is a cluster", m.ClusterVersion())

@@ -180,12 +180,12 @@ func FuzzRestore(f *testing.F) {
 		if !bytes.Equal(bytesOf(t, thaw(t, m.Freeze()).Freeze()), again) {
 			t.Error("what was restored is restored differently")
 		}
-		goOn(t, m)
+		exerciseMachine(t, m)
 	})
 }
 
-// goOn runs commands that touch every record in the machine, and then sweeps the machine.
-func goOn(t *testing.T, m *Machine) {
+// exerciseMachine runs commands that touch every record in the machine, and then sweeps the machine.
+func exerciseMachine(t *testing.T, m *Machine) {
 	if m.clusterID == "" {
 		return
 	}

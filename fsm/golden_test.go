@@ -24,11 +24,11 @@ func TestEncodings(t *testing.T) {
 	pol := policy.Policy{
 		Name: "p", Strategy: policy.FixedWindow, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 2,
 	}
-	genesis := Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: 1000, Policies: []policy.Policy{pol}}
+	bootstrap := Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: 1000, Policies: []policy.Policy{pol}}
 	exchange := &Exchange{EdgeID: "e", Incarnation: 1 << 60, Seq: 9, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 4}}}
 	batch := Batch{Format: OldestFormat, Term: 3}
 	for _, c := range []Command{
-		genesis, Step{To: 2000}, exchange, Policies{Put: []policy.Policy{pol}, Delete: []string{"q"}, ExpectVersion: 1}, Digest{},
+		bootstrap, Step{To: 2000}, exchange, Policies{Put: []policy.Policy{pol}, Delete: []string{"q"}, ExpectVersion: 1}, Digest{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
 		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5}, &Reserve{Policy: "p", Key: "k", Wants: 1 << 50},
 		&Debit{Policy: "p", Tokens: 3},
@@ -60,7 +60,7 @@ func TestEncodings(t *testing.T) {
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))
 	}
-	batch.Add(genesis)
+	batch.Add(bootstrap)
 	batch.Add(exchange)
 	entry := batch.Finish(1234, 42)
 	show("entry", entry)

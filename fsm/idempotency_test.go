@@ -9,10 +9,10 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestOnceIsOnce checks that a command has the same effect with and without an Idempotent around
+// TestIdempotentExecutesOnce checks that a command has the same effect with and without an Idempotent around
 // it. A retry gets the same response and has the same effect on the state as an empty entry, even
 // on a replica that was restored in between.
-func TestOnceIsOnce(t *testing.T) {
+func TestIdempotentExecutesOnce(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		settings := tightSettings()
 		settings.MaxResponses = 1000
@@ -26,7 +26,7 @@ func TestOnceIsOnce(t *testing.T) {
 		o := &Idempotent{Key: IdempotencyKey{15: 1}, Command: c} // the generator never uses this key
 		alone := thaw(t, m.Freeze())
 		want, first := one(rt, alone, m.now, c), one(rt, m, m.now, o)
-		if a, b := saidBy(first), saidBy(want); a != b || first.First != nil {
+		if a, b := formatResult(first), formatResult(want); a != b || first.First != nil {
 			rt.Fatalf("%+v is answered %s once, and %s alone", c, a, b)
 		}
 		if !first.isRefused() {
@@ -46,8 +46,8 @@ func repeat(tb testing.TB, t *rapid.T, m *Machine, o *Idempotent, first Result) 
 		idle := thaw(tb, m.Freeze())
 		stamp := min(end-1, m.now+clock.Millis(rapid.IntRange(0, int(IdempotencyTTL)).Draw(t, "later")))
 		got := one(t, m, stamp, o)
-		if got.First == nil || got.First.Index != index || saidBy(got) != saidBy(first) {
-			t.Fatalf("%+v was answered %s, and then %s of %+v", o.Command, saidBy(first), saidBy(got), got.First)
+		if got.First == nil || got.First.Index != index || formatResult(got) != formatResult(first) {
+			t.Fatalf("%+v was answered %s, and then %s of %+v", o.Command, formatResult(first), formatResult(got), got.First)
 		}
 		one(t, idle, stamp, nil)
 		if m.Freeze().Digest() != idle.Freeze().Digest() {
@@ -59,8 +59,8 @@ func repeat(tb testing.TB, t *rapid.T, m *Machine, o *Idempotent, first Result) 
 	}
 }
 
-// saidBy formats a result for comparison. Of errors, it shows only whether they are nil.
-func saidBy(r Result) string {
+// formatResult formats a result for comparison. Of errors, it shows only whether they are nil.
+func formatResult(r Result) string {
 	s := fmt.Sprintf("%v %+v", r.Err != nil, r.Decisions)
 	for _, err := range r.KeyErrs {
 		s += fmt.Sprint(" ", err != nil)
@@ -74,9 +74,9 @@ func saidBy(r Result) string {
 	return s
 }
 
-// TestAgeingStaysSmall checks that the queue of responses is at most a few times as long as the
+// TestResponseQueueStaysSmall checks that the queue of responses is at most a few times as long as the
 // number of stored responses.
-func TestAgeingStaysSmall(t *testing.T) {
+func TestResponseQueueStaysSmall(t *testing.T) {
 	var q responseQueue
 	for i := range 100_000 {
 		q.push(IdempotencyKey{byte(i), byte(i >> 8), byte(i >> 16)})

@@ -68,8 +68,8 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 		}
 	}
 	e.m.policies.EditAll(func(p *policyState) {
-		if longest := left[p.id]; longest > 0 {
-			e.m.startHold(p, longest)
+		if remaining := left[p.id]; remaining > 0 {
+			e.m.startHold(p, remaining)
 		}
 	})
 }

@@ -203,12 +203,12 @@ func (a *locatedRequest) dropStale(current bool) {
 // checkTotals returns an error if the totals in the request are impossible. have holds the holder's
 // totals in window w according to the ledger. newest is true if the request is the holder's latest
 // for w, so that its totals must not be lower than those in have.
-func (a *leaseRequestView) checkTotals(have escrow.Allotment, w escrow.Window, newest bool) error {
+func (a *leaseRequestView) checkTotals(have escrow.Allotment, w escrow.Window, isLatest bool) error {
 	if max(a.used, have.Used)+max(a.returned, have.Returned) > have.Granted {
 		return fmt.Errorf("used: %d + returned: %d > granted: %d in window %v: %w",
 			a.used, a.returned, have.Granted, w, escrow.ErrOverspent)
 	}
-	if newest && (a.used < have.Used || a.returned < have.Returned) {
+	if isLatest && (a.used < have.Used || a.returned < have.Returned) {
 		return fmt.Errorf("used: %d after %d, returned: %d after %d in window %v: %w",
 			a.used, have.Used, a.returned, have.Returned, w, escrow.ErrBackwards)
 	}

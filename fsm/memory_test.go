@@ -31,10 +31,10 @@ func TestMemoryPerBudget(t *testing.T) {
 	}
 }
 
-// bytesPerCell is the maximum memory for a GCRA state with a 15-byte key.
-const bytesPerCell = 200
+// bytesPerRateState is the maximum memory for a GCRA state with a 15-byte key.
+const bytesPerRateState = 200
 
-func TestMemoryPerCell(t *testing.T) { checkMemory(t, "gcra", bytesPerCell) }
+func TestMemoryPerRateState(t *testing.T) { checkMemory(t, "gcra", bytesPerRateState) }
 
 // bytesPerTenant is the maximum memory for a tenant with a 15-byte name, including its entry in the
 // fair allocator.

@@ -28,8 +28,8 @@ func imageListing(m *Machine) *Image {
 			img.Accounts = append(img.Accounts, AccountImage{States: id, Key: key})
 		}
 	}
-	for _, pool := range storyPools {
-		for _, period := range storyPeriods {
+	for _, pool := range generatorPools {
+		for _, period := range generatorPeriods {
 			for i := range 3 {
 				img.Pools = append(img.Pools, PoolImage{Pool: pool, Period: period, Key: fmt.Sprintf("k%d", i)})
 			}
@@ -52,7 +52,7 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 		s := newGenerator(t, m)
 		s.wide = rapid.Bool().Draw(t, "wide")
 		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
-		one(t, m, s.now, s.founding())
+		one(t, m, s.now, s.initialPolicies())
 		for range rapid.IntRange(1, 40).Draw(t, "entries") {
 			c, stamp := s.command(), s.stamp()
 			img := imageListing(m)
@@ -83,7 +83,7 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 			if !reflect.DeepEqual(a, b) {
 				t.Fatalf("after %+v at %d:\n%+v\nthe image went on to\n%+v", c, stamp, a, b)
 			}
-			s.heard(c, want)
+			s.observeResult(c, want)
 		}
 	})
 }

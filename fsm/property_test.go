@@ -16,10 +16,10 @@ func TestAgreesWithReference(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m, ref := New(), newReference(tightSettings())
 		s := newGenerator(t, m)
-		seen := witness{windows: map[string]escrow.Window{}, called: map[string]bool{}}
+		seen := witness{windows: map[string]escrow.Window{}, revoked: map[string]bool{}}
 		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
 		ref.now = s.now
-		c := Command(s.founding())
+		c := Command(s.initialPolicies())
 		for range rapid.IntRange(1, 60).Draw(t, "entries") {
 			stamp := s.stamp()
 			want, err := ref.apply(m, stamp, c)
@@ -36,7 +36,7 @@ func TestAgreesWithReference(t *testing.T) {
 			if err := seen.check(m); err != nil {
 				t.Fatalf("after %+v at %d: %v", c, stamp, err)
 			}
-			s.heard(c, got)
+			s.observeResult(c, got)
 			if s.one("sweep", 6) == 5 {
 				for range 64 {
 					one(t, m, m.now, nil)
@@ -94,7 +94,7 @@ func sameError(got, want error) bool {
 type witness struct {
 	now     clock.Millis
 	windows map[string]escrow.Window // the latest window of each budget
-	called  map[string]bool          // whether that window was revoked
+	revoked map[string]bool          // whether that window was revoked
 	holders map[string]escrow.Allotment
 }
 
@@ -111,11 +111,11 @@ func (w *witness) check(m *Machine) error {
 		there[name] = true
 		old, known := w.windows[name]
 		sameWindow := known && b.Window.Start == old.Start
-		overlaps := known && !sameWindow && b.Window.Start < old.End && !w.called[name]
-		if overlaps || sameWindow && b.Window.End < old.End && b.MaxLeaseTTL > 0 || w.called[name] && sameWindow && b.MaxLeaseTTL > 0 {
+		overlaps := known && !sameWindow && b.Window.Start < old.End && !w.revoked[name]
+		if overlaps || sameWindow && b.Window.End < old.End && b.MaxLeaseTTL > 0 || w.revoked[name] && sameWindow && b.MaxLeaseTTL > 0 {
 			return fmt.Errorf("%s: window %v after %v", name, b.Window, old)
 		}
-		w.windows[name], w.called[name] = b.Window, b.MaxLeaseTTL == 0
+		w.windows[name], w.revoked[name] = b.Window, b.MaxLeaseTTL == 0
 		var out escrow.Credits
 		for _, h := range b.Holders {
 			out += h.Granted - h.Returned
@@ -131,7 +131,7 @@ func (w *witness) check(m *Machine) error {
 	}
 	for name, old := range w.windows {
 		if !there[name] && old.End > m.now { // a single entry revoked, ended and swept the window
-			w.called[name] = true
+			w.revoked[name] = true
 		}
 	}
 	return nil

@@ -9,9 +9,9 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestWornCellsForgetNothing checks that a recovered cluster admits only requests that a cluster
+// TestRateStatesAreSafeAfterRecovery checks that a recovered cluster admits only requests that a cluster
 // without data loss would also have admitted, whatever a key had used before the recovery.
-func TestWornCellsForgetNothing(t *testing.T) {
+func TestRateStatesAreSafeAfterRecovery(t *testing.T) {
 	for _, p := range []strategy.Params{
 		{Name: strategy.GCRA, Limit: 5, Period: 100, Burst: 3},
 		{Name: strategy.GCRA, Limit: 5000, Period: 1, Burst: 300},

@@ -69,7 +69,7 @@ func (m *Machine) startHold(p *policyState, maxTTL clock.Millis) {
 
 // holdEnd returns the time from which nothing that the lost cluster granted under p can be in use,
 // assuming leases with a TTL of at most maxTTL. It returns 0 if the policy needs no hold.
-func (m *Machine) holdEnd(p *policyState, longest clock.Millis) clock.Millis {
+func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
 	if (p.hasLedgers || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited {
 		// An inherited policy needs no hold, because the root still counts the credits that it
@@ -80,15 +80,15 @@ func (m *Machine) holdEnd(p *policyState, longest clock.Millis) clock.Millis {
 			until = p.Cadence.At(r.At).End
 		}
 		if p.servesLeases {
-			until = max(until, r.Began+longest+clock.Resolution)
+			until = max(until, r.Began+maxTTL+clock.Resolution)
 		}
 	}
 	if p.Kind == policy.Guarded {
-		longest := SlotTTL
+		maxTTL := SlotTTL
 		if p.Serves(policy.Acquire) {
-			longest = max(MaxTicketTTL, concurrency.MaxShareTTL)
+			maxTTL = max(MaxTicketTTL, concurrency.MaxShareTTL)
 		}
-		until = max(until, r.Began+longest+clock.Resolution)
+		until = max(until, r.Began+maxTTL+clock.Resolution)
 	}
 	return until
 }

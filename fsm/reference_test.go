@@ -41,7 +41,7 @@ type refPolicy struct {
 
 type refLedger struct {
 	window         escrow.Window
-	longest        clock.Millis // the maximum lease TTL; 0 once the window is revoked
+	maxLeaseTTL    clock.Millis // the maximum lease TTL; 0 once the window is revoked
 	capacity, peak escrow.Credits
 	holders        map[escrow.HolderID]*escrow.Allotment
 	expect         map[escrow.HolderID]escrow.Credits
@@ -72,18 +72,18 @@ func (l *refLedger) spendable() bool {
 	return false
 }
 
-// callIn revokes the current windows of a policy: they end once no holder can spend their credits.
-func (r *reference) callIn(policy string) {
+// revoke revokes the current windows of a policy: they end once no holder can spend their credits.
+func (r *reference) revoke(policy string) {
 	for name, l := range r.ledgers {
-		if name[:2] != policy || l.longest == 0 || r.now >= l.window.End {
+		if name[:2] != policy || l.maxLeaseTTL == 0 || r.now >= l.window.End {
 			continue
 		}
 		if l.spendable() {
-			l.window.End = min(l.window.End, r.now+l.longest+1)
+			l.window.End = min(l.window.End, r.now+l.maxLeaseTTL+1)
 		} else {
 			l.window.End = min(l.window.End, max(r.now, l.window.Start+1))
 		}
-		l.longest = 0
+		l.maxLeaseTTL = 0
 	}
 }
 
@@ -110,8 +110,8 @@ func (r *reference) step(to clock.Millis) {
 	for name, l := range r.ledgers {
 		if l.out() > 0 && r.now < l.window.End {
 			left := l.window.End - r.now
-			if l.longest > 0 {
-				left = min(left, l.longest)
+			if l.maxLeaseTTL > 0 {
+				left = min(left, l.maxLeaseTTL)
 			}
 			if to+left > l.window.End {
 				l.window.End = to + left
@@ -157,7 +157,7 @@ func (r *reference) change(m *Machine, c Policies) Result {
 			continue
 		default:
 			if old.Cadence != p.Cadence {
-				r.callIn(p.Name)
+				r.revoke(p.Name)
 			}
 			if old.deleted || old.Cadence != p.Cadence {
 				old.since, old.odd = r.now, true
@@ -167,7 +167,7 @@ func (r *reference) change(m *Machine, c Policies) Result {
 		changed = true
 	}
 	for _, n := range c.Delete {
-		r.callIn(n)
+		r.revoke(n)
 		r.policies[n].deleted = true
 		changed = true
 	}

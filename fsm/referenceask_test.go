@@ -64,7 +64,7 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 	if !live {
 		before := l
 		l = &refLedger{
-			window: w, longest: p.Cadence.MaxLeaseTTL(r.settings.MaxLeaseTTL),
+			window: w, maxLeaseTTL: p.Cadence.MaxLeaseTTL(r.settings.MaxLeaseTTL),
 			holders: map[escrow.HolderID]*escrow.Allotment{}, expect: map[escrow.HolderID]escrow.Credits{},
 		}
 		if before != nil && before.window.End == w.Start &&
@@ -80,7 +80,7 @@ func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool
 			l.expect[h] = min(a.Expect, l.capacity)
 		}
 	}
-	if l.longest > 0 {
+	if l.maxLeaseTTL > 0 {
 		enters(want)
 		return r.grant(p, l, h, used, returned, need, want), nil
 	}
@@ -131,7 +131,7 @@ func (r *reference) grant(p *refPolicy, l *refLedger, h escrow.HolderID, used, r
 	if l.out() > l.capacity {
 		resp.TTL = 0
 	}
-	resp.TTL = min(resp.TTL, l.longest)
+	resp.TTL = min(resp.TTL, l.maxLeaseTTL)
 	return resp
 }
 

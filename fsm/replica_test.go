@@ -32,10 +32,10 @@ func drawLog(t *rapid.T, n int, settings Settings) (log [][]byte, m *Machine) {
 			t.Fatal(err)
 		}
 		for i, r := range out.Results {
-			s.heard(cmds[i], r)
+			s.observeResult(cmds[i], r)
 		}
 	}
-	entry(Bootstrap{ClusterID: "c", Settings: settings}, s.founding())
+	entry(Bootstrap{ClusterID: "c", Settings: settings}, s.initialPolicies())
 	for len(log) < n {
 		var cmds []Command
 		for range s.one("commands", 4) {
@@ -187,7 +187,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 		var sent []*Exchange
 		for range rapid.IntRange(1, 12).Draw(rt, "exchanges") {
 			x := s.exchange()
-			x.Leases = once(x.Leases)
+			x.Leases = onePerBudget(x.Leases)
 			onlyAsks := s.one("onlyAsks", 3) > 0
 			for i := range x.Leases {
 				if onlyAsks {
@@ -195,7 +195,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 				}
 			}
 			r := one(rt, m, m.now, x)
-			s.heard(x, r)
+			s.observeResult(x, r)
 			before := outOf(m)
 			one(rt, m, m.now, x)
 			if what := grew(before, m); what != "" {
@@ -260,10 +260,10 @@ func TestDuplicateLeaseRequestIsHarmless(t *testing.T) {
 	})
 }
 
-// once keeps one lease request for each budget, as an edge does.
-func once(asks []LeaseRequest) []LeaseRequest {
-	slices.SortStableFunc(asks, func(a, b LeaseRequest) int { return cmp.Compare(a.Policy+"/"+a.Key, b.Policy+"/"+b.Key) })
-	return slices.CompactFunc(asks, func(a, b LeaseRequest) bool { return a.Policy == b.Policy && a.Key == b.Key })
+// onePerBudget keeps one lease request for each budget, as an edge does.
+func onePerBudget(requests []LeaseRequest) []LeaseRequest {
+	slices.SortStableFunc(requests, func(a, b LeaseRequest) int { return cmp.Compare(a.Policy+"/"+a.Key, b.Policy+"/"+b.Key) })
+	return slices.CompactFunc(requests, func(a, b LeaseRequest) bool { return a.Policy == b.Policy && a.Key == b.Key })
 }
 
 func outOf(m *Machine) map[string]escrow.Credits {

@@ -425,8 +425,8 @@ func TestLeaseIDs(t *testing.T) {
 	}
 }
 
-// TestEndingsStayShort checks that heartbeats do not make the slots' expiry queue grow.
-func TestEndingsStayShort(t *testing.T) {
+// TestSlotExpiryQueueStaysShort checks that heartbeats do not make the slots' expiry queue grow.
+func TestSlotExpiryQueueStaysShort(t *testing.T) {
 	p := policy.Policy{Name: "p", Kind: policy.Guarded, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
 	p.Guard.MinLimit, p.Guard.InitialLimit = 20, 20
 	j := newJournal(t, DefaultSettings(), p)

@@ -128,7 +128,7 @@ func (s *extremeGenerator) step() {
 	default:
 		for range 6 {
 			if c := s.command(); c != nil {
-				s.heard(c, s.run(c).Results[0])
+				s.observeResult(c, s.run(c).Results[0])
 			}
 		}
 	}

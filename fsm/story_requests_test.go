@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// storyPools are prefixes of token budgets.
-var storyPools = []string{"x", "y"}
+// generatorPools are prefixes of token budgets.
+var generatorPools = []string{"x", "y"}
 
 // widen changes a policy to a random kind.
 func (s *generator) widen(p *policy.Policy) {
@@ -42,7 +42,7 @@ func (s *generator) widen(p *policy.Policy) {
 	case policy.Meter:
 		p.Strategy, p.Meter = "", policy.TokenBudget
 		if s.one("shared", 2) == 1 {
-			p.Meter, p.Pool = policy.FleetBudget, pick(s, "pool", storyPools...)
+			p.Meter, p.Pool = policy.FleetBudget, pick(s, "pool", generatorPools...)
 		}
 		if p.Cadence.Kind != escrow.Fixed {
 			p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: 100}

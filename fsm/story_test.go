@@ -152,11 +152,11 @@ func (s *generator) policies() Policies {
 	return c
 }
 
-// storyPeriods are lengths of windows.
-var storyPeriods = []clock.Millis{100, 10, 30, 1000, 1}
+// generatorPeriods are lengths of windows.
+var generatorPeriods = []clock.Millis{100, 10, 30, 1000, 1}
 
 func (s *generator) policy(name string) policy.Policy {
-	p := fixed(name, pick[escrow.Credits](s, "limit", 100, 50, 200, 1, escrow.MaxCredits), pick(s, "period", storyPeriods...))
+	p := fixed(name, pick[escrow.Credits](s, "limit", 100, 50, 200, 1, escrow.MaxCredits), pick(s, "period", generatorPeriods...))
 	if s.one("calendar", 6) == 5 {
 		p.Strategy, p.Cadence = policy.Quota, escrow.Cadence{Kind: escrow.CalendarDay}
 	}
@@ -167,13 +167,13 @@ func (s *generator) policy(name string) policy.Policy {
 	return p
 }
 
-// founding generates the initial policies.
-func (s *generator) founding() Policies {
+// initialPolicies generates the initial policies.
+func (s *generator) initialPolicies() Policies {
 	return Policies{Put: []policy.Policy{s.policy("p0"), s.policy("p1"), s.policy("p2")}}
 }
 
-// heard records the session or the lease ID in a result, for use in later commands.
-func (s *generator) heard(c Command, r Result) {
+// observeResult records the session or the lease ID in a result, for use in later commands.
+func (s *generator) observeResult(c Command, r Result) {
 	if o, ok := c.(*Idempotent); ok {
 		s.idempotents = append(s.idempotents, o)
 	}

@@ -159,8 +159,8 @@ func shownLease(id string) string {
 	return id
 }
 
-// askBeside executes a peek or a forecast, which do not go through the log.
-func askBeside(t testing.TB, m *Machine, line string) string {
+// readOnlyQuery executes a peek or a forecast, which do not go through the log.
+func readOnlyQuery(t testing.TB, m *Machine, line string) string {
 	p := &words{t: t, line: line, list: strings.Fields(line)}
 	word := p.next()
 	name, key, _ := strings.Cut(p.next(), "/")

@@ -124,7 +124,7 @@ func runTranscript(t testing.TB, text string) string {
 		case line == "restore":
 			tr.restore()
 		case strings.HasPrefix(line, "peek ") || strings.HasPrefix(line, "forecast "):
-			tr.print([]string{askBeside(t, tr.m, line)})
+			tr.print([]string{readOnlyQuery(t, tr.m, line)})
 		case strings.HasPrefix(line, "@"):
 			stamp, first, _ := strings.Cut(line[1:], " ")
 			commands := []string{first}

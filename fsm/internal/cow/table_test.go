@@ -76,15 +76,15 @@ func contents(tab *Table[deadline]) (map[string]clock.Millis, error) {
 	return all, nil
 }
 
-// A past is a frozen view together with the contents that the table had when it was frozen. Another
+// A frozenView is a frozen view together with the contents that the table had when it was frozen. Another
 // goroutine reads the view while the table changes.
-type past struct {
+type frozenView struct {
 	table *Table[deadline]
 	want  map[string]clock.Millis
 	read  chan error
 }
 
-func (p *past) check() error {
+func (p *frozenView) check() error {
 	if got, err := contents(p.table); err != nil {
 		return err
 	} else if !maps.Equal(got, p.want) || p.table.len != len(p.want) {
@@ -103,7 +103,7 @@ func TestTable(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		tab := New(4, (*deadline).part, nil)
 		want := map[string]clock.Millis{}
-		var frozen []*past
+		var frozen []*frozenView
 		now := clock.Millis(0)
 		key := rapid.Custom(func(t *rapid.T) []byte { return fmt.Append(nil, "key", rapid.IntRange(0, 150).Draw(t, "key")) })
 		end := rapid.Custom(func(t *rapid.T) clock.Millis { return now + clock.Millis(rapid.IntRange(1, 50).Draw(t, "end")) })
@@ -173,7 +173,7 @@ func TestTable(t *testing.T) {
 				}
 			},
 			"freeze": func(t *rapid.T) {
-				p := &past{tab.Freeze(), maps.Clone(want), make(chan error, 1)}
+				p := &frozenView{tab.Freeze(), maps.Clone(want), make(chan error, 1)}
 				frozen = append(frozen, p)
 				go func() { p.read <- p.check() }()
 			},
