@@ -59,7 +59,7 @@ func (m *Machine) applyAlarm(c Alarm) Result {
 	case i >= 0:
 		m.alarms[i].Detail = c.Detail
 	case len(m.alarms) >= maxAlarms:
-		return Result{Err: fmt.Errorf("alarm: %d are in force, the most that may be: %w", len(m.alarms), ErrExhausted)}
+		return Result{Err: fmt.Errorf("alarm: %d are active, the maximum: %w", len(m.alarms), ErrExhausted)}
 	default:
 		m.alarms = append(m.alarms, RaisedAlarm{Kind: c.Kind, Node: c.Node, Detail: c.Detail, At: m.now})
 	}

@@ -11,7 +11,7 @@ import (
 
 // A log entry has the layout
 //
-//		format u8 | term uvarint | stamp uvarint | proposer u64 | count uvarint | commands | crc32c u32
+//	format u8 | term uvarint | stamp uvarint | proposer u64 | count uvarint | commands | crc32c u32
 //
 // Fixed-size numbers are little endian. A command is encoded as its kind (u8), followed by its
 // fields. Strings and lists are prefixed with their length. Signed numbers that are never negative
@@ -89,7 +89,7 @@ func (b *Batch) Reset() { b.buf, b.count = b.buf[:0], 0 }
 // clock.MaxInstant].
 func (b *Batch) Finish(stamp clock.Millis, proposer uint64) []byte {
 	if b.count > MaxBatchCmds || stamp < 0 || stamp > clock.MaxInstant {
-		panic(fmt.Sprintf("fsm: %d commands at %d are no entry", b.count, stamp))
+		panic(fmt.Sprintf("fsm: %d commands at %d are not a valid entry", b.count, stamp))
 	}
 	e := make([]byte, 0, 1+3*binary.MaxVarintLen64+8+len(b.buf)+4)
 	e = append(e, byte(b.format()))

@@ -244,16 +244,16 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 		{"expect", with(func(a *LeaseRequest) { a.Expect = -1 }), "expected_demand"},
 		{"need", with(func(a *LeaseRequest) { a.Need = -1 }), "need"},
 		{"edge id", &Exchange{EdgeID: long[:MaxEdgeIDLen+1], Incarnation: 1, Seq: 1}, "edge_id"},
-		{"asks", &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: make([]LeaseRequest, MaxLeaseRequests+1)}, "lease_requests"},
+		{"lease requests", &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: make([]LeaseRequest, MaxLeaseRequests+1)}, "lease_requests"},
 		{"cluster id", Bootstrap{ClusterID: long, Settings: DefaultSettings()}, "cluster_id"},
 		{"drift", settings(func(s *Settings) { s.Rates.Drift = clock.MaxRate + 1 }), "rates"},
 		{"slew", settings(func(s *Settings) { s.Rates.Slew = -1 }), "rates"},
-		{"longest lease", settings(func(s *Settings) { s.MaxLeaseTTL = -1 }), "max_lease_ttl"},
+		{"maximum lease TTL", settings(func(s *Settings) { s.MaxLeaseTTL = -1 }), "max_lease_ttl"},
 		{"session idle", settings(func(s *Settings) { s.SessionIdle = clock.MaxInstant + 1 }), "session_idle"},
 		{"budgets", settings(func(s *Settings) { s.MaxBudgets = -1 }), "max_budgets"},
 		{"edges", settings(func(s *Settings) { s.MaxEdges = -1 }), "max_edges"},
 		{"holders", settings(func(s *Settings) { s.MaxHolders = -1 }), "max_holders"},
-		{"answers", settings(func(s *Settings) { s.MaxResponses = -1 }), "max_answers"},
+		{"responses", settings(func(s *Settings) { s.MaxResponses = -1 }), "max_answers"},
 		{"step", Step{To: clock.MaxInstant + 1}, "to"},
 		{"step back", Step{To: -1}, "to"},
 		{"put", Policies{Put: make([]policy.Policy, maxPolicyBatch+1)}, "put"},
@@ -275,7 +275,7 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 		{"lease id", &Release{LeaseID: long[:MaxLeaseIDLen+1]}, "lease_id"},
 		{"lease ids", &Heartbeat{LeaseIDs: make([]string, MaxLeaseIDs+1)}, "lease_ids"},
 		{"one lease id", &Heartbeat{LeaseIDs: []string{"", long}}, "lease_ids[1]"},
-		{"a heartbeat once", &Idempotent{Command: &Heartbeat{}}, "once"},
+		{"an idempotent heartbeat", &Idempotent{Command: &Heartbeat{}}, "idempotent"},
 		{"a debit once", &Idempotent{Command: &Debit{Policy: "p"}}, "tokens"},
 		{"alarm detail", Alarm{Kind: "k", Node: "n", Detail: long}, "detail"},
 	} {
@@ -311,7 +311,7 @@ func TestFinishPanicsOnInvalidEntry(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			defer func() {
 				if recover() == nil {
-					t.Error("Seal let it pass")
+					t.Error("Finish accepted it")
 				}
 			}()
 			seal()

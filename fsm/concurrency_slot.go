@@ -161,7 +161,7 @@ func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {
 	case s.inflightAtStart < 1:
 		return fmt.Errorf("slot %x has an in-flight count of %d, want at least 1", fence, s.inflightAtStart)
 	case s.guard == 0 || s.guard >= e.m.nextPolicy:
-		return fmt.Errorf("slot %x: id %d was never handed out", fence, s.guard)
+		return fmt.Errorf("slot %x: id %d was never assigned", fence, s.guard)
 	}
 	if p := e.m.owner(s.guard); p == nil || p.guard == nil || p.guard.id != s.guard {
 		return fmt.Errorf("slot %x: id %d is not that of a guard", fence, s.guard)

@@ -186,7 +186,7 @@ func (m *Machine) resolveParts(parts []stackPart) (err error) {
 // support it.
 func (p *policyState) checkPartLimit(limit int64) error {
 	if limit > 0 && (!p.hasLedgers || p.Kind != policy.Plain) {
-		return fieldError("limit", limit, "none: policy %q is no plain fixedWindow or quota with windows", p.Name)
+		return fieldError("limit", limit, "none: policy %q is not a plain fixedWindow or quota with windows", p.Name)
 	}
 	return nil
 }

@@ -45,7 +45,7 @@ func TestDecodeReversesFinish(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got.Format != OldestFormat || got.Stamp != 1234 || got.Proposer != 42 || !reflect.DeepEqual(got.Commands, want) {
-		t.Errorf("Decode() = %+v, want the commands that were sealed", got)
+		t.Errorf("Decode() = %+v, want the commands that were encoded", got)
 	}
 	clear(entry) // the result must not point into the entry
 	if !reflect.DeepEqual(got.Commands, want) {

@@ -65,7 +65,7 @@ func allowAudited(c commandSpec) commandSpec {
 var commands = func() (all [256]commandSpec) {
 	for _, c := range commandList {
 		if all[c.kind].run != nil {
-			panic(fmt.Sprintf("fsm: command kind %d is there twice", c.kind))
+			panic(fmt.Sprintf("fsm: command kind %d appears twice", c.kind))
 		}
 		c.since = max(c.since, OldestFormat)
 		all[c.kind] = c

@@ -13,7 +13,7 @@
 // each entry, Machine.Apply
 //
 //  1. advances the cluster clock to the timestamp, unless the clock is already later;
-//  2. expires the slots, tickets, shares and remembered answers whose time has passed;
+//  2. expires the slots, tickets, shares and stored responses whose time has passed;
 //  3. executes each command in the engine that owns it, and fills in a [Result];
 //  4. sweeps a few shards of the tables for records that no longer have an effect.
 //
@@ -33,7 +33,7 @@
 //	tokens_*        token budgets, and the pools that share them          escrow
 //	fair_*          each tenant's share of a common budget                escrow/fair
 //	concurrency_*   slots, semaphore permits and the shares of edges      concurrency, concurrency/share
-//	idempotency_*   the answers to requests with an idempotency key
+//	idempotency_*   responses to requests with an idempotency key
 //	audit_*         the audit log
 //	region_*        this cluster's parent, its regions, and its escrows   escrow/region
 //
@@ -51,16 +51,17 @@
 //  2. command.go, dispatch.go, codec.go and result.go define commands, their encoding and their
 //     results. format.go explains how the encoding may change between releases.
 //  3. policy_state.go and policy_change.go hold the policies. policy_keys.go ties records to them.
-//  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (who
-//     asks), ledger_settle.go and ledger_source.go (the grant), and ledger_revoke.go.
+//  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (its
+//     session), ledger_settle.go and ledger_source.go (the grant), and ledger_revoke.go.
 //  5. decide_*.go has the commands that decide a request directly, without a lease. The policy
 //     selects the engine.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine last, because it builds on ledgers and concurrency shares.
 //  7. sweep.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the whole state.
 //
-// The files modelcheck_*.go serve only the model checker, and trial*.go only the upgrade tests. The
-// transcripts in testdata show commands with their results, and are a good way to see an engine work.
+// The files modelcheck_*.go serve only the model checker, and nextformat*.go only the upgrade tests.
+// The transcripts in testdata show commands with their results, and are a good way to see an engine
+// work.
 //
 // # Adding a kind of policy
 //

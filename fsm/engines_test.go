@@ -41,7 +41,7 @@ func direct(m *Machine) int { return m.fair.accounts.Len() }
 func throughVariable(v *View) { e := &v.tokens; clear(e.pools) }
 func promoted(m *Machine) { m.regions.parent.Removed = true }
 func literal() auditEngine { return auditEngine{last: 1} }
-func (e *rateEngine) misplaced() int { return e.cells.Len() }
+func (e *rateEngine) misplaced() int { return e.states.Len() }
 func allowed(m *Machine) int { return m.sessions.count() }`
 	var got []string
 	for _, v := range loadPackage(t, intruder).violations(t) {
@@ -49,7 +49,7 @@ func allowed(m *Machine) int { return m.sessions.count() }`
 			got = append(got, v.field)
 		}
 	}
-	want := []string{"fairEngine.accounts", "tokenEngine.pools", "regionEngine.parent", "auditEngine.last", "rateEngine.cells"}
+	want := []string{"fairEngine.accounts", "tokenEngine.pools", "regionEngine.parent", "auditEngine.last", "rateEngine.states"}
 	if !slices.Equal(got, want) {
 		t.Errorf("found uses of %v, want %v", got, want)
 	}

@@ -38,8 +38,8 @@ const currentFormat Format = 3
 var (
 	// ErrOldFormat means that an older release wrote the data, in a format that this release no
 	// longer reads.
-	ErrOldFormat = errors.New("an earlier version of tkcoord wrote it, and this one begins a new log; " +
-		"to bring the policies over, save them with `tkcoord policy get` of the earlier version, " +
+	ErrOldFormat = errors.New("it was written by an earlier version of tkcoord, and this version needs a new log; " +
+		"to keep the policies, save them with `tkcoord policy get` of the earlier version, " +
 		"start this one with an empty data directory, and give them to `tkcoord policy apply`")
 	// ErrNewFormat means that the cluster version is higher than the newest format that this
 	// release reads.
@@ -88,7 +88,7 @@ func (m *Machine) checkClusterVersion(h header, commands reader) error {
 	}
 	raises := h.count > 0 && len(first) > 0 && Kind(first[0]) == KindRaiseClusterVersion
 	if h.format > m.clusterVersion && m.clusterID != "" && !raises {
-		return fmt.Errorf("it has log format %d, above the level of the cluster, %d", h.format, m.clusterVersion)
+		return fmt.Errorf("it has log format %d, above the cluster version, %d", h.format, m.clusterVersion)
 	}
 	return nil
 }

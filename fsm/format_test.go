@@ -52,7 +52,7 @@ func TestOtherFormats(t *testing.T) {
 func TestClusterVersionFromBootstrap(t *testing.T) {
 	m := New()
 	if m.ClusterVersion() != 0 {
-		t.Fatalf("the level is %d before there is a cluster", m.ClusterVersion())
+		t.Fatalf("the cluster version is %d before there is a cluster", m.ClusterVersion())
 	}
 	b := Batch{Format: NewestFormat}
 	b.Add(Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
@@ -69,6 +69,6 @@ func TestClusterVersionFromBootstrap(t *testing.T) {
 		t.Fatal(err)
 	}
 	if m.ClusterVersion() != NewestFormat || restored.ClusterVersion() != NewestFormat {
-		t.Errorf("levels %d and %d, want %d", m.ClusterVersion(), restored.ClusterVersion(), NewestFormat)
+		t.Errorf("cluster versions %d and %d, want %d", m.ClusterVersion(), restored.ClusterVersion(), NewestFormat)
 	}
 }

@@ -32,7 +32,7 @@ const IdempotencyTTL clock.Millis = 60_000
 // Validate reports the first field of the command that is out of range.
 func (c *Idempotent) Validate() error {
 	if !commands[c.Command.kind()].allowsIdempotent {
-		return fieldError("once", fmt.Sprintf("%T", c.Command), "a check, a reservation, a debit or an admission")
+		return fieldError("idempotent", fmt.Sprintf("%T", c.Command), "a Check, Stack, Consume, Reserve, Debit or Admit")
 	}
 	return c.Command.Validate()
 }
@@ -85,9 +85,9 @@ func (r *reader) idempotent() idempotentView {
 	switch {
 	case r.err != nil:
 	case c != nil && !c.allowsIdempotent:
-		r.fail("a command that cannot be done once")
+		r.fail("a command that cannot be idempotent")
 	case o.command.err != nil || len(o.command.buf) > 0:
-		r.fail(fmt.Sprintf("the command to do once: %v, %d bytes are left", o.command.err, len(o.command.buf)))
+		r.fail(fmt.Sprintf("the idempotent command: %v, %d bytes are left", o.command.err, len(o.command.buf)))
 	default:
 		o.requestHash = xxhash.Sum64(body[:len(body)-c.nonceLen])
 	}
@@ -121,7 +121,7 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		return nil
 	}
 	if n := e.decisions; n >= e.m.settings.MaxResponses {
-		res.Err = fmt.Errorf("idempotency keys: the cluster remembers %d answers, the maximum (max_answers): %w", n, ErrExhausted)
+		res.Err = fmt.Errorf("idempotency keys: the cluster stores %d responses, the maximum (max_answers): %w", n, ErrExhausted)
 		return nil
 	}
 	wanted := e.m.wantResults

@@ -42,7 +42,7 @@ type storedResponse struct {
 
 // responseTable describes the table of stored responses.
 var responseTable = tableSpec[storedResponse]{
-	name: "answer", record: recordResponse, shards: edgeShards,
+	name: "response", record: recordResponse, shards: edgeShards,
 	table: func(s *state) **cow.Table[storedResponse] { return &s.idempotency.responses },
 	append: func(b []byte, key string, a *storedResponse) []byte {
 		b = append(b, key...)
@@ -140,7 +140,7 @@ func (e *idempotencyEngine) checkQueue() error {
 	for _, id := range e.queue.list[e.queue.next:] {
 		a := e.responses.Get(id[:])
 		if a == nil || queued[id] || a.expiresAt < last {
-			return fmt.Errorf("answer %x is in the queue twice, out of its order, or gone", id)
+			return fmt.Errorf("response %x is queued twice, is out of order, or does not exist", id)
 		}
 		queued[id], last = true, a.expiresAt
 	}
@@ -148,7 +148,7 @@ func (e *idempotencyEngine) checkQueue() error {
 		weight += int(a.weight)
 	}
 	if e.responses.Len() != len(queued) || weight != e.decisions {
-		errs = append(errs, fmt.Errorf("%d answers with %d decisions are counted as %d, and %d are queued",
+		errs = append(errs, fmt.Errorf("%d responses with %d decisions are counted as %d, and %d are queued",
 			e.responses.Len(), weight, e.decisions, len(queued)))
 	}
 	return errors.Join(errs...)
@@ -160,11 +160,11 @@ func (e *idempotencyEngine) checkResponse(id string, a *storedResponse) error {
 	r.reply(&res)
 	switch {
 	case r.err != nil || len(r.buf) > 0:
-		return fmt.Errorf("answer %x cannot be read: %v, %d bytes are left", id, r.err, len(r.buf))
+		return fmt.Errorf("response %x cannot be read: %v, %d bytes are left", id, r.err, len(r.buf))
 	case a.expiresAt <= e.m.now || a.expiresAt > e.m.now+IdempotencyTTL:
-		return fmt.Errorf("answer %x, kept until %d, is over or is kept too long at %d", id, a.expiresAt, e.m.now)
+		return fmt.Errorf("response %x, stored until %d, has expired or is stored too long at %d", id, a.expiresAt, e.m.now)
 	case res.First.Index > e.m.index || res.First.Now > e.m.now || res.weight() != a.weight:
-		return fmt.Errorf("answer %x of weight %d is of entry %+v, after %d at %d", id, a.weight, *res.First, e.m.index, e.m.now)
+		return fmt.Errorf("response %x of weight %d is from entry %+v, after %d at %d", id, a.weight, *res.First, e.m.index, e.m.now)
 	}
 	return nil
 }

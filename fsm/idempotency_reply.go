@@ -11,7 +11,7 @@ import (
 
 // The Result of a command in an Idempotent is stored in an encoded form, called a reply:
 //
-//		kind u8 | index uvarint | now uvarint | the kind's fields
+//	kind u8 | index uvarint | now uvarint | the kind's fields
 //
 // kind is an index into replyCodecs. Most of a reply consists of decisions, which take about 12
 // bytes each.
@@ -133,4 +133,4 @@ func (r *reader) decision() (d strategy.Decision, err error) {
 
 // errReplayedExhausted is the error in a replayed response for a key that was originally refused
 // because the maximum number of keys was reached.
-var errReplayedExhausted = fmt.Errorf("key: there was no room for it when this was first asked: %w", ErrExhausted)
+var errReplayedExhausted = fmt.Errorf("key: the maximum number of keys was reached when this request was first executed: %w", ErrExhausted)

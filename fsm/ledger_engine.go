@@ -181,7 +181,7 @@ func (e *ledgerEngine) checkHolderCapacity(p *policyState, b *budget, live bool)
 // checkHolderLimit returns an error if a ledger has as many holders as the settings allow.
 func (e *ledgerEngine) checkHolderLimit(l *escrow.Ledger) error {
 	if l.Holders() >= e.m.settings.MaxHolders {
-		return fmt.Errorf("key: %d edges have asked for it in window %v, the maximum: %w: %w",
+		return fmt.Errorf("key: %d edges have requested it in window %v, the maximum: %w: %w",
 			l.Holders(), l.Window(), escrow.ErrTooManyHolders, ErrExhausted)
 	}
 	return nil
@@ -277,14 +277,14 @@ func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 	case e.m.names[b.policy] == "":
 		return fmt.Errorf("budget %q belongs to policy %d, which is unknown", key[4:], b.policy)
 	case string(e.m.tableKey(b.policy, []byte(key[4:]))) != key:
-		return fmt.Errorf("budget %q of policy %d lies under another key", key[4:], b.policy)
+		return fmt.Errorf("budget %q of policy %d is stored under another key", key[4:], b.policy)
 	case w.Start >= w.End || w.Start > e.m.now:
 		return fmt.Errorf("budget %q: window %v at %d is empty or has not begun", key[4:], w, e.m.now)
 	}
 	var err error
 	b.Each(func(h escrow.HolderID, _ escrow.Allotment) {
 		if h == 0 || h >= e.m.nextHolder {
-			err = fmt.Errorf("budget %q: holder %d was never handed out", key[4:], h)
+			err = fmt.Errorf("budget %q: holder %d was never assigned", key[4:], h)
 		}
 	})
 	return err

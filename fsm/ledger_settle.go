@@ -257,7 +257,7 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	now := escrow.Allotment{Granted: have.Granted, Returned: max(have.Returned, a.returned), Used: max(have.Used, a.used)}
 	if now != have {
 		if err := b.Report(h, a.returned, a.used); err != nil {
-			panic(fmt.Sprintf("fsm: acceptable totals of holder %d were refused: %v", h, err))
+			panic(fmt.Sprintf("fsm: validated totals of holder %d were refused: %v", h, err))
 		}
 	}
 	if a.newest && (a.want > 0 || a.known) {

@@ -24,12 +24,14 @@ type Machine struct {
 	keyedTables []sized
 
 	// The next two fields are derived from state.
+
 	// names maps each ID that a policy owns (see policyState.ids) to the policy's name.
 	names map[uint32]string
 	// orphans counts the per-key state records whose ID no longer belongs to a policy, by ID.
 	orphans map[uint32]int
 
 	// The remaining fields are valid only while an entry is applied.
+
 	// format is the entry's log format, which selects the rules for its commands.
 	format Format
 	// term is the Raft term of the leader that proposed the entry; see Batch.Term.

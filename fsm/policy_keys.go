@@ -122,9 +122,9 @@ func (l *loader) idKey(r *reader) (key []byte, id uint32) {
 func (m *Machine) checkState(key string, id uint32, rule *stateRule) error {
 	switch {
 	case len(key) < 4 || string(m.tableKey(id, []byte(key[4:]))) != key:
-		return fmt.Errorf("%q of id %d lies under another key", key, id)
+		return fmt.Errorf("%q of id %d is stored under another key", key, id)
 	case id == 0 || id >= m.nextPolicy:
-		return fmt.Errorf("%q: id %d was never handed out", key[4:], id)
+		return fmt.Errorf("%q: id %d was never assigned", key[4:], id)
 	}
 	switch p := m.owner(id); {
 	case p == nil:

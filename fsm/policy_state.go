@@ -15,6 +15,7 @@ type policyState struct {
 	policy.Policy
 	// id, statesID and guard.id come from one counter, so no two of them are equal, even across
 	// policies.
+
 	// id prefixes the table keys of the policy's budgets. A policy name keeps its id for as long as
 	// any of those budgets has a record.
 	id uint32
@@ -39,6 +40,7 @@ type policyState struct {
 	policyTopology
 
 	// The remaining fields are derived from Policy by Machine.preparePolicy.
+
 	// hasLedgers is true if each key counts against a ledger of its own: the policy uses ledgers
 	// and is not Fair.
 	hasLedgers bool
@@ -208,7 +210,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	}
 	for _, id := range p.ids() {
 		if l.m.names[id] != "" {
-			r.fail(fmt.Sprintf("policy %q: id %d is there twice", p.Name, id))
+			r.fail(fmt.Sprintf("policy %q: id %d appears twice", p.Name, id))
 		}
 		l.m.names[id] = p.Name
 	}
@@ -218,7 +220,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 func (m *Machine) checkPolicy(name string, p *policyState) error {
 	for _, id := range p.ids() {
 		if id == 0 || id >= m.nextPolicy {
-			return fmt.Errorf("policy %q: id %d was never handed out", name, id)
+			return fmt.Errorf("policy %q: id %d was never assigned", name, id)
 		}
 		if m.names[id] != name || p.Name != name {
 			return fmt.Errorf("policy %q has id %d, which means %q", name, id, m.names[id])

@@ -72,11 +72,11 @@ func sameResult(got, want Result) error {
 	for i := range got.Leases {
 		g, w := got.Leases[i], want.Leases[i]
 		if !sameError(g.Err, w.Err) {
-			return fmt.Errorf("answer %d: got %v, want %v", i, g.Err, w.Err)
+			return fmt.Errorf("response %d: got %v, want %v", i, g.Err, w.Err)
 		}
 		g.Err, w.Err = nil, nil
 		if g != w {
-			return fmt.Errorf("answer %d: got %+v, want %+v", i, g, w)
+			return fmt.Errorf("response %d: got %+v, want %+v", i, g, w)
 		}
 	}
 	return nil

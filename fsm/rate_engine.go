@@ -30,7 +30,7 @@ type rateState struct {
 
 // rateTable describes the table of rate states.
 var rateTable = keyStateTable(tableSpec[rateState]{
-	name: "cell", record: recordRateState, shards: budgetShards, clone: func(c *rateState) { c.State = c.Clone() },
+	name: "rate state", record: recordRateState, shards: budgetShards, clone: func(c *rateState) { c.State = c.Clone() },
 	table:  func(s *state) **cow.Table[rateState] { return &s.rates.states },
 	append: func(b []byte, key string, c *rateState) []byte { return c.Append(appendString(b, key)) },
 	read: func(l *loader, r *reader) ([]byte, *rateState) {
@@ -45,7 +45,7 @@ var rateTable = keyStateTable(tableSpec[rateState]{
 	},
 	validate: func(_ *Machine, key string, c *rateState) error {
 		if c.Expires() == 0 {
-			return fmt.Errorf("cell %q is cold", key[4:])
+			return fmt.Errorf("rate state %q is empty", key[4:])
 		}
 		return nil
 	},

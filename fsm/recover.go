@@ -53,7 +53,7 @@ const MaxGeneration = 1 << 45
 // ErrGeneration means that a request's generation differs from the cluster's. Either the caller has
 // not yet learned of a recovery, or this node still belongs to the cluster that the recovery
 // replaced.
-var ErrGeneration = errors.New("the cluster was recovered in between")
+var ErrGeneration = errors.New("the cluster has been recovered since")
 
 func (Recover) kind() Kind { return KindRecover }
 

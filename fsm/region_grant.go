@@ -139,7 +139,7 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 	o.removeFromSums()
 	defer o.addToSums()
 	if err := o.Report(h, a.returned, a.used); err != nil {
-		panic(fmt.Sprintf("fsm: acceptable totals of holder %d were refused: %v", h, err))
+		panic(fmt.Sprintf("fsm: validated totals of holder %d were refused: %v", h, err))
 	}
 	if a.newest {
 		o.SetExpected(h, min(a.expect, p.Limit))

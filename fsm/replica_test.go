@@ -251,11 +251,11 @@ func TestDuplicateLeaseRequestIsHarmless(t *testing.T) {
 				rt.Fatalf("%+v: %v, session %d; want %v, %d", x, got.Err, got.Session, r.Err, r.Session)
 			}
 			if r.Err == nil && fmt.Sprint(got.Leases[i]) != fmt.Sprint(r.Leases[0]) {
-				rt.Fatalf("%+v: ask %d is answered %+v, alone %+v", x, i, got.Leases[i], r.Leases[0])
+				rt.Fatalf("%+v: lease request %d got %+v, alone %+v", x, i, got.Leases[i], r.Leases[0])
 			}
 		}
 		if m.Freeze().Digest() != other.Freeze().Digest() {
-			rt.Fatalf("%+v leaves another state than its asks one by one", x)
+			rt.Fatalf("%+v leaves another state than its lease requests one by one", x)
 		}
 	})
 }

@@ -11,7 +11,7 @@ import (
 
 // Errors that refuse a single command or lease request. The refused operation has no effect.
 var (
-	ErrAlreadyInitialized = errors.New("the cluster exists already")
+	ErrAlreadyInitialized = errors.New("the cluster is already initialized")
 	ErrUnknownPolicy      = errors.New("unknown policy")
 	ErrVersion            = errors.New("the policies changed since the plan was made")
 	ErrExhausted          = errors.New("a bound is reached")
@@ -23,14 +23,14 @@ var (
 	// incarnation.
 	ErrReplaced = errors.New("another process has this edge_id")
 	// ErrUnsupported means that the policy exists but does not serve the operation.
-	ErrUnsupported = errors.New("not for this kind of policy")
+	ErrUnsupported = errors.New("not supported by this kind of policy")
 	// ErrOtherRequest means that an idempotency key was already used for a different command.
 	ErrOtherRequest = errors.New("this idempotency key was used for another request")
 )
 
 // ErrNotInitialized means that the cluster has not been bootstrapped. Apply halts with it if the
 // log does not begin with a Bootstrap.
-var ErrNotInitialized = errors.New("the cluster has not been formed yet")
+var ErrNotInitialized = errors.New("the cluster has not been initialized yet")
 
 // ErrHalt is wrapped by every error that Apply returns. The replica must stop, because it would
 // otherwise diverge from the others.

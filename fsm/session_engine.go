@@ -178,7 +178,7 @@ func (r *reader) session() *session {
 func (e *sessionEngine) checkSession(id string, s *session) error {
 	switch {
 	case s.holder == 0 || s.holder >= e.m.nextHolder:
-		return fmt.Errorf("edge %q: session %d was never handed out", id, s.holder)
+		return fmt.Errorf("edge %q: session %d was never assigned", id, s.holder)
 	case s.lastSeenAt > e.m.now:
 		return fmt.Errorf("edge %q was seen at %d, and now is %d", id, s.lastSeenAt, e.m.now)
 	}

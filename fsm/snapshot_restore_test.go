@@ -66,9 +66,9 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"nothing", func(*Machine) {}, ""},
 		{"a sum only shows", func(m *Machine) { policyOf(m, "api").Counters.outstanding.add(5) }, ""},
 		{"holders start over", func(m *Machine) { m.nextHolder = 0 }, "comes next"},
-		{"a holder to come has credits", func(m *Machine) { m.nextHolder = 3 }, "was never handed out"},
-		{"policies start over", func(m *Machine) { m.nextPolicy = 2 }, "was never handed out"},
-		{"two policies with one id", func(m *Machine) { policyOf(m, "api").id = policyOf(m, "month").id }, "is there twice"},
+		{"a holder to come has credits", func(m *Machine) { m.nextHolder = 3 }, "was never assigned"},
+		{"policies start over", func(m *Machine) { m.nextPolicy = 2 }, "was never assigned"},
+		{"two policies with one id", func(m *Machine) { policyOf(m, "api").id = policyOf(m, "month").id }, "appears twice"},
 		{"a policy with impossible windows", func(m *Machine) { policyOf(m, "api").Cadence.Period = 0 }, "period 0"},
 		{"windows that may not begin", func(m *Machine) { policyOf(m, "api").notBefore = m.now + 1 }, "may not begin"},
 		{"keys miscounted", func(m *Machine) { policyOf(m, "gone").Counters.keys = 0 }, "counts 0 keys and has 1"},
@@ -84,9 +84,9 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"an edge of the future", func(m *Machine) { m.sessions.edges.Edit([]byte("e1")).lastSeenAt = m.now + 1 }, "was seen at"},
 		{"an edge with a session to come", func(m *Machine) {
 			m.sessions.edges.Edit([]byte("e1")).holder = m.nextHolder
-		}, "was never handed out"},
+		}, "was never assigned"},
 		{"an index that no fence holds", func(m *Machine) { m.index = 1 << 60 }, "is above"},
-		{"one id of two things", func(m *Machine) { policyOf(m, "rate").statesID = policyOf(m, "tokens").statesID }, "is there twice"},
+		{"one id of two things", func(m *Machine) { policyOf(m, "rate").statesID = policyOf(m, "tokens").statesID }, "appears twice"},
 		{"a strategy without states", func(m *Machine) { policyOf(m, "rate").statesID = 0 }, "has states 0"},
 		{"a guard that is missing", func(m *Machine) { policyOf(m, "guard").guard = nil }, "guard <nil>"},
 		{"a kind of the future", func(m *Machine) { policyOf(m, "rate").Kind = 99 }, "kind 99"},
@@ -99,30 +99,30 @@ func TestRestoreChecksContent(t *testing.T) {
 			policyOf(m, "guard").Guard.MinLimit, policyOf(m, "guard").Guard.InitialLimit = 9, 9
 		}, "is outside"},
 		{"states miscounted", func(m *Machine) { policyOf(m, "rate").Counters.states = 9 }, "counts 9 states and has 2"},
-		{"slots miscounted", func(m *Machine) { policyOf(m, "guard").guard.inflight-- }, "counts 2 slots, tickets and ceilings, and has 3"},
-		{"a cell of a meter", func(m *Machine) {
+		{"slots miscounted", func(m *Machine) { policyOf(m, "guard").guard.inflight-- }, "counts 2 slots, tickets and shared limits, and has 3"},
+		{"a rate state of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
 			c := &rateState{*cellOf(m), p.statesID}
 			m.rates.states.Put(m.tableKey(p.statesID, []byte("c")), c)
-		}, "cell \"c\" of policy \"tokens\""},
+		}, "rate state \"c\" of policy \"tokens\""},
 		{"a meter of a strategy", func(m *Machine) {
 			p := policyOf(m, "rate")
 			m.tokens.meters.Put(m.tableKey(p.statesID, []byte("x")), &meter{escrow.Meter{End: 1, Served: 1}, p.statesID})
 		}, "meter \"x\" of policy \"rate\""},
-		{"a cold cell", func(m *Machine) {
+		{"an empty rate state", func(m *Machine) {
 			*cellOf(m) = strategy.State{}
-		}, "is cold"},
-		{"a cell of a policy to come", func(m *Machine) {
+		}, "is empty"},
+		{"a rate state of a policy to come", func(m *Machine) {
 			c := &rateState{*cellOf(m), m.nextPolicy}
 			m.rates.states.Put(m.tableKey(m.nextPolicy, []byte("c")), c)
-		}, "was never handed out"},
+		}, "was never assigned"},
 		{"an account without a weight", func(m *Machine) { accountOf(m).Weight = 0 }, "has weight 0"},
 		{"an account of a window to come", func(m *Machine) { accountOf(m).Window++ }, "has not begun"},
 		{"an account of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
 			m.fair.accounts.Put(m.tableKey(p.statesID, []byte("x")), &account{Account: fair.Account{Window: 1, Weight: 1}, policy: p.statesID})
 		}, "account \"x\" of policy \"tokens\""},
-		{"a meter that lent more than it served", func(m *Machine) {
+		{"a meter that leased more than it served", func(m *Machine) {
 			m.tokens.meters.Edit(m.tableKey(policyOf(m, "tokens").statesID, []byte("k"))).Leased = 100
 		}, "of which 100 are leased"},
 		{"a slot that has ended", func(m *Machine) { slotOf(m).expiresAt = m.now }, "is over"},
@@ -134,13 +134,13 @@ func TestRestoreChecksContent(t *testing.T) {
 		}, "entry to come"},
 		{"a slot of no guard", func(m *Machine) { slotOf(m).guard = policyOf(m, "rate").id }, "is not that of a guard"},
 		{"a slot out of none", func(m *Machine) { slotOf(m).inflightAtStart = 0 }, "in-flight count of 0"},
-		{"an answer that has ended", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now }, "is over"},
-		{"an answer for too long", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now + IdempotencyTTL + 1 }, "is kept too long"},
-		{"an answer of an entry to come", func(m *Machine) {
+		{"an expired response", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now }, "has expired"},
+		{"a response stored too long", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now + IdempotencyTTL + 1 }, "is stored too long"},
+		{"a response of a future entry", func(m *Machine) {
 			a := m.idempotency.responses.Edit(answer)
 			a.reply = string(appendReply(nil, FirstExecution{m.index + 1, m.now}, &Result{Decisions: make([]strategy.Decision, a.weight)}))
-		}, "is of entry"},
-		{"an answer that says nothing", func(m *Machine) { m.idempotency.responses.Edit(answer).reply = "" }, "cannot be read"},
+		}, "is from entry"},
+		{"an empty response", func(m *Machine) { m.idempotency.responses.Edit(answer).reply = "" }, "cannot be read"},
 		{"an alarm of the future", func(m *Machine) { m.alarms[0].At = m.now + 1 }, "alarm"},
 		{"a policy forgotten in the future", func(m *Machine) { m.policyRemovedAt = m.now + 1 }, "was forgotten"},
 	} {

@@ -167,7 +167,7 @@ func (e *tableSpec[V]) readOne(l *loader, r *reader) error {
 	before := t.Len()
 	t.Put(key, v)
 	if t.Len() == before {
-		return fmt.Errorf("%s %q is there twice", e.name, key)
+		return fmt.Errorf("%s %q appears twice", e.name, key)
 	}
 	if e.owner != nil {
 		id := e.owner(v)

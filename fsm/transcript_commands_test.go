@@ -12,17 +12,17 @@ import (
 
 // The commands of a transcript:
 //
-//	genesis ID [longest MS] [idle MS] [budgets N] [edges N] [holders N] [answers N]
+//	bootstrap ID [max-lease-ttl MS] [idle MS] [budgets N] [edges N] [holders N] [responses N]
 //	step TO
 //	recover GENERATION TO [learn]
 //	policies [put NAME RATE [BLOCK] [keys N]; ] [delete NAME; ] [expect VERSION]
-//	edge ID/INCARNATION session S seq N [generation G][: ASK; ASK ...]
+//	edge ID/INCARNATION session S seq N [generation G][: LEASE_REQUEST; LEASE_REQUEST ...]
 //	alarm KIND NODE DETAIL     clear KIND NODE     digest
 //	broken HOW                 an entry that cannot be applied
 //	check POLICY COST: [KEY ...]           - is the empty key
 //	reserve POLICY/KEY WANTS   debit POLICY/KEY TOKENS
 //	admit POLICY/KEY NONCE     release LEASE [dropped]     heartbeat [LEASE ...]
-//	once ID COMMAND            one of check, reserve, debit and admit; ID is 1 to 9
+//	idempotent ID COMMAND      one of check, reserve, debit and admit; ID is 1 to 9
 //
 //	RATE is LIMIT per CADENCE, gcra LIMIT per PERIOD burst N, bucket CAPACITY
 //	refill PER_SECOND, sliding LIMIT per PERIOD buckets N, log LIMIT per PERIOD or
@@ -32,7 +32,7 @@ import (
 //	come any number of weighs TENANT THOUSANDTHS.
 //	LEASE is INDEX.POSITION/NONCE, or any other word as it is.
 //	CADENCE is 1000, 1000@250, day, week, month, month+60 or month-60.
-//	ASK is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N].
+//	LEASE_REQUEST is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N].
 //
 // transcript_concurrency_test.go and transcript_region_test.go list further commands.
 
@@ -47,7 +47,7 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 		switch word {
 		case "broken":
 			return brokenEntry(t, stamp, rest), nil
-		case "genesis":
+		case "bootstrap":
 			cmds = append(cmds, p.genesis())
 		case "step":
 			cmds = append(cmds, Step{To: clock.Millis(p.number())})
@@ -69,7 +69,7 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 			cmds = append(cmds, p.request(word))
 		case "acquire":
 			cmds = append(cmds, p.acquire())
-		case "give-up":
+		case "release-ticket":
 			cmds = append(cmds, ReleaseTicket{Ticket: p.ticket()})
 		case "region":
 			cmds = append(cmds, p.changeRegion())
@@ -82,9 +82,9 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 		case "mirror":
 			version, change, _ := strings.Cut(rest, ":")
 			cmds = append(cmds, Mirror{Version: uint64(p.parse(version)), Change: parsePolicies(t, change)})
-		case "give-back":
+		case "return":
 			cmds = append(cmds, p.giveBack())
-		case "once":
+		case "idempotent":
 			id := IdempotencyKey{byte(p.number())}
 			cmds = append(cmds, &Idempotent{Key: id, Command: p.request(p.next())})
 		default:
@@ -168,7 +168,7 @@ func (p *words) genesis() Bootstrap {
 	g := Bootstrap{ClusterID: p.next(), Settings: DefaultSettings()}
 	for len(p.list) > 0 {
 		switch w := p.next(); w {
-		case "longest":
+		case "max-lease-ttl":
 			g.Settings.MaxLeaseTTL = clock.Millis(p.number())
 		case "idle":
 			g.Settings.SessionIdle = clock.Millis(p.number())
@@ -178,7 +178,7 @@ func (p *words) genesis() Bootstrap {
 			g.Settings.MaxEdges = int(p.number())
 		case "holders":
 			g.Settings.MaxHolders = int(p.number())
-		case "answers":
+		case "responses":
 			g.Settings.MaxResponses = int(p.number())
 		default:
 			p.t.Fatalf("%q: unknown setting %q", p.line, w)

@@ -11,10 +11,10 @@ import (
 // The commands of a transcript for permits and concurrency shares:
 //
 //	acquire POLICY/KEY TICKET permits N ttl MS [token T] [wait]
-//	give-up TICKET
+//	release-ticket TICKET
 //
 // TICKET is a short name, which is both the id of the ticket and the name of its holder. In place
-// of an ASK, an exchange may contain a concurrency report:
+// of a LEASE_REQUEST, an exchange may contain a concurrency report:
 //
 //	report POLICY/KEY in-flight N want N [applied GENERATION] [leave]
 

@@ -17,7 +17,7 @@ import (
 // At the parent:
 //
 //	region add|remove|destroy NAME
-//	request NAME/INCARNATION session S seq N[: ASK; REPORT; ACK ...]
+//	request NAME/INCARNATION session S seq N[: LEASE_REQUEST; REPORT; ACK ...]
 //
 //	ACK is ack POLICY generation G until START. The id of the region's cluster is its NAME.
 //
@@ -26,7 +26,7 @@ import (
 //	reply to INCARNATION session S seq N term T sent-at MS stamp MS version V [removed]
 //	      [: GRANT; MINIMUM; SHARE ...]
 //	mirror VERSION: CHANGES                as for the command policies
-//	give-back POLICY/KEY in START keep N
+//	return POLICY/KEY in START keep N
 //	lost contact     lost clock-sample     lost session INCARNATION
 //
 //	GRANT is grant POLICY/KEY TOTAL in START..END ttl MS left N.
@@ -168,7 +168,7 @@ func describeDemand(d Demand) string {
 func describeRegions(m *Machine) (lines []string) {
 	v := m.Freeze()
 	for _, r := range v.Regions() {
-		s := fmt.Sprintf("region %s: last seen %d, requests %d, refused asks %d", r.Name, r.LastSeen, r.Exchanges, r.Refused)
+		s := fmt.Sprintf("region %s: last seen %d, requests %d, refused lease requests %d", r.Name, r.LastSeen, r.Exchanges, r.Refused)
 		if r.Removed {
 			s += ", removed"
 		}

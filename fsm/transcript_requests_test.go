@@ -211,7 +211,7 @@ func describeRequest(c Command, r Result) (lines []string) {
 		c = o.Command
 	}
 	if r.First != nil {
-		add("as entry %d answered at %d:", r.First.Index, r.First.Now)
+		add("replayed from entry %d at %d:", r.First.Index, r.First.Now)
 	}
 	for i, d := range r.Decisions {
 		var err error
@@ -265,7 +265,7 @@ func describeStates(m *Machine) (lines []string) {
 	for x := range v.Meters {
 		lent := ""
 		if x.Leased > 0 {
-			lent = fmt.Sprintf(", %d lent,", x.Leased)
+			lent = fmt.Sprintf(", %d leased,", x.Leased)
 		}
 		add("%s/%s served %d%s until %d", x.Policy, x.Key, x.Served, lent, x.End)
 	}
@@ -281,7 +281,7 @@ func describeStates(m *Machine) (lines []string) {
 		lines = append(lines, s)
 	}
 	for id, a := range v.idempotency.responses.Sorted() {
-		add("answer %d of %d until %d", id[0], a.weight, a.expiresAt)
+		add("response %d of %d until %d", id[0], a.weight, a.expiresAt)
 	}
 	for s := range v.Slots {
 		add("%s slot %s from %d to %d, one of %d", s.Policy, shownLease(s.LeaseID), s.Start, s.End, s.AtAcquire)

@@ -15,8 +15,8 @@ import (
 
 var update = flag.Bool("update", false, "rewrite the transcripts in testdata")
 
-// TestTranscripts runs the commands in testdata/*.txt and compares what the
-// machine answers with what the file says. A file is a story:
+// TestTranscripts runs the commands in testdata/*.txt and compares the machine's output
+// with the output in the file. A file consists of these lines:
 //
 //	# a comment
 //	@STAMP COMMAND       one log entry; transcript_commands_test.go has the commands
@@ -27,11 +27,10 @@ var update = flag.Bool("update", false, "rewrite the transcripts in testdata")
 //	restore              goes on with a machine that was restored from a snapshot
 //	occupancy POLICY/KEY                   shows the shares and tickets of a concurrency limit
 //	cluster NAME [term T]                  sends the next lines to this cluster and its leader
-//	peek POLICY/KEY [at NOW]               asks the machine beside the log
+//	peek POLICY/KEY [at NOW]               queries the machine without a log entry
 //	forecast POLICY/KEY COST [at NOW]
 //
-// Answers are indented. With -update they are written anew; review the diff as
-// code.
+// Output lines are indented. The flag -update rewrites them; review the diff like code.
 func TestTranscripts(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {

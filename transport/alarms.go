@@ -9,23 +9,26 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// Kinds of alarms.
+// These are the kinds of alarms that the leader raises.
 const (
-	AlarmDigest = "digest" // a replica's state differs
-	AlarmClock  = "clock"  // the cluster clock is ahead of the voters' median
-	// AlarmNameConflict: there is another cluster with the name of this one.
+	// AlarmDigest means that the state of one replica differs from that of the majority.
+	AlarmDigest = "digest"
+	// AlarmClock means that the cluster clock is ahead of the voters' median wall clock.
+	AlarmClock = "clock"
+	// AlarmNameConflict means that another cluster has the same name as this one.
 	AlarmNameConflict = "name-conflict"
-	// AlarmSnapshot: the leader's newest snapshot could not be restored.
+	// AlarmSnapshot means that the leader's newest snapshot could not be restored.
 	AlarmSnapshot = "snapshot"
 )
 
-// hasAlarm reports whether an alarm is in force.
+// hasAlarm reports whether the alarm of the given kind is raised. node is the server id that the
+// alarm is about, or "" for an alarm about the whole cluster.
 func (n *Node) hasAlarm(kind, node string) bool {
 	return slices.ContainsFunc(n.replica.Notice().Alarms, func(a fsm.RaisedAlarm) bool { return a.Kind == kind && a.Node == node })
 }
 
-// updateClockAlarm raises an alarm while the cluster clock is far ahead, and clears it
-// when it no longer is.
+// updateClockAlarm raises AlarmClock if the cluster clock is more than 5 s ahead of the voters'
+// median wall clock, and clears the alarm otherwise.
 func (n *Node) updateClockAlarm(ctx context.Context, ahead clock.Millis) {
 	raise := ahead > 5*stepThreshold
 	if raise == n.hasAlarm(AlarmClock, "") {
@@ -42,8 +45,8 @@ func (n *Node) updateClockAlarm(ctx context.Context, ahead clock.Millis) {
 	}
 }
 
-// updateNameConflictAlarm raises an alarm while this node or another voter meets a namesake, and
-// clears it when none does any more.
+// updateNameConflictAlarm raises AlarmNameConflict if this node or another voter has recently seen
+// another cluster with the same name, and clears the alarm otherwise.
 func (n *Node) updateNameConflictAlarm(ctx context.Context) {
 	other := n.gossip.Load().NameConflict()
 	for _, h := range n.lastVoterStats() {
@@ -68,8 +71,9 @@ func (n *Node) updateNameConflictAlarm(ctx context.Context) {
 // maxAlarmCause bounds the error text in an alarm, in characters.
 const maxAlarmCause = 500
 
-// updateSnapshotAlarm raises an alarm while the leader's newest snapshot cannot be restored, and clears
-// it after one that can. All replicas have the same state, so the leader speaks for all of them.
+// updateSnapshotAlarm raises AlarmSnapshot if the leader's newest snapshot could not be restored,
+// and clears the alarm after a snapshot that could. All replicas have the same state, so it is
+// enough to check the leader's snapshots.
 func (n *Node) updateSnapshotAlarm(ctx context.Context) {
 	result := n.snapshots.newest.Load()
 	if result == nil || (*result != nil) == n.hasAlarm(AlarmSnapshot, "") {

@@ -14,15 +14,16 @@ import (
 	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
-// What the audit records of changes say that raft makes and not the log. The leader keeps
-// one record before the change and one after it. If it loses leadership in between, the
-// next leader sees what became of the change, and keeps the second one.
+// These are the operations in the audit records of changes that are made by Raft itself rather than
+// by a command. The leader writes one record before such a change and one after it. If the leader
+// loses leadership in between, the next leader determines the outcome and writes the second record.
 const (
 	AuditRemove   = "member remove"
 	AuditTransfer = "member transfer"
 )
 
-// finishOpenAudits ends the records of changes that an earlier leader began.
+// finishOpenAudits writes the closing audit record for each removal or transfer that an earlier
+// leader began and did not close.
 func (n *Node) finishOpenAudits(ctx context.Context) error {
 	open := map[uint64]fsm.AuditNote{}
 	n.replica.Query(func(m *fsm.Machine) {
@@ -34,7 +35,7 @@ func (n *Node) finishOpenAudits(ctx context.Context) error {
 			return true
 		})
 	})
-	for number, note := range open { // any order: each is about something else
+	for number, note := range open { // the records are independent, so their order does not matter
 		note.Ends = number
 		n.fillOutcome(&note)
 		if _, err := n.Propose(ctx, &fsm.Audited{Note: note}); err != nil && ctx.Err() == nil {
@@ -44,8 +45,8 @@ func (n *Node) finishOpenAudits(ctx context.Context) error {
 	return nil
 }
 
-// fillOutcome says what became of a change that an earlier leader began. All that it did is
-// in the log by now, or never will be.
+// fillOutcome sets the outcome in note for a change that an earlier leader began. By now, each of
+// that leader's entries is either committed or lost permanently.
 func (n *Node) fillOutcome(note *fsm.AuditNote) {
 	note.Outcome = fsm.AuditDone
 	if note.What == AuditTransfer {
@@ -60,9 +61,9 @@ func (n *Node) fillOutcome(note *fsm.AuditNote) {
 	}
 }
 
-// removedServers returns the servers that people had removed, the newest last, as far as the
-// cluster still has the audit records. So a leader knows what earlier ones did, also one that failed
-// before the server was told.
+// removedServers returns the servers that an operator has removed, oldest first, according to the
+// audit records that the cluster still retains. A new leader learns of earlier removals this way,
+// even if the previous leader failed before it notified the removed server.
 func (n *Node) removedServers() (all []raft.ServerID) {
 	n.replica.Query(func(m *fsm.Machine) {
 		m.Audits(0, func(a *fsm.AuditRecord) bool {
@@ -81,6 +82,6 @@ func (n *Node) removedServers() (all []raft.ServerID) {
 	return slices.DeleteFunc(all, func(id raft.ServerID) bool { _, member := hraft.FindServer(conf, id); return member })
 }
 
-// FirstAudit returns the number of the last audit record that was in the replica when it
-// began: those that came later are news to this process.
+// FirstAudit returns the number of the last audit record in the snapshot from which the replica
+// started, or 0 if it started empty. Records with higher numbers are new to this process.
 func (r *Replica) FirstAudit() uint64 { return r.firstAudit.Load() }

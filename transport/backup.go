@@ -15,29 +15,29 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A backup is a snapshot in a file of its own, which says by itself what it is:
+// A backup is a snapshot in a single, self-describing file:
 //
-//	a BackupHeader as one line of JSON | the state, as in a snapshot of raft | sha256 of all before
+//		a BackupHeader as one line of JSON | the state, as in a Raft snapshot | SHA-256 of both
 //
-// The node that makes it computes the hash, so whoever keeps the file can tell whether it
-// is what the node sent.
+// The node that creates the backup computes the hash, so the owner of the file can verify that the
+// file is exactly what the node sent.
 
-// A BackupHeader says what a backup has. Its members are only for people: a cluster that is
-// restored begins with one node.
+// A BackupHeader describes the contents of a backup. Members is only informational, because a
+// restored cluster always starts with a single node.
 type BackupHeader struct {
-	Version        int            `json:"tkcoord_snapshot"` // of the layout of the file
+	Version        int            `json:"tkcoord_snapshot"` // version of the file layout
 	Cluster        string         `json:"cluster"`
 	ClusterID      string         `json:"cluster_id"`
 	Generation     uint64         `json:"generation"`
 	ClusterVersion fsm.Format     `json:"cluster_version"`
-	Index          uint64         `json:"index"`    // of the last entry in it
-	Clock          clock.Millis   `json:"clock_ms"` // the cluster clock then
-	Wall           clock.Millis   `json:"wall_ms"`  // the clock of the node then
-	Node           string         `json:"node_id"`  // which made it
+	Index          uint64         `json:"index"`    // last log entry in the backup
+	Clock          clock.Millis   `json:"clock_ms"` // cluster clock at the time of the backup
+	Wall           clock.Millis   `json:"wall_ms"`  // the node's wall clock at that time
+	Node           string         `json:"node_id"`  // node that created the backup
 	Members        []BackupMember `json:"members"`
 }
 
-// A BackupMember is a server that the cluster had.
+// A BackupMember is a server that was in the Raft configuration when a backup was taken.
 type BackupMember struct {
 	ServerID    string `json:"server_id"`
 	RaftAddress string `json:"raft_address"`
@@ -49,17 +49,19 @@ const (
 	maxBackupHeader = 64 << 10 // bytes
 )
 
-// ErrBackup is wrapped by every error about the content of a backup.
+// ErrBackup is wrapped by every error that reports invalid contents of a backup.
 var ErrBackup = errors.New("not a whole snapshot")
 
-// A Backup is a view of the state that is yet to be written.
+// A Backup is a frozen view of the state, which WriteTo writes as a backup file. The caller must
+// call Release.
 type Backup struct {
 	Header BackupHeader
 	view   snapshotWriter
 }
 
-// Backup returns the state as it is now, with all that the leader had acknowledged when
-// it was asked. It fails with ErrNotLeader if there is no leader, or if it changes.
+// Backup returns the current state, which includes every command that the leader had acknowledged
+// before the call. It fails with ErrNotLeader if there is no leader, or if the leader changes
+// during the call.
 func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	if !n.awaitCatchUp(ctx, n.LeaderChanged()) {
 		return nil, fmt.Errorf("%w: and this node cannot find out what the newest entry is", ErrNotLeader)
@@ -73,13 +75,15 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	return &Backup{h, snapshotWriter{view, n.log, n.replica}}, nil
 }
 
-// Release ends the backup, written or not. Until then the node copies what it writes to.
+// Release frees the backup's view of the state, whether or not the backup was written. Until then,
+// the node has to copy the parts of the state that it modifies.
 func (b *Backup) Release() { b.view.Release() }
 
-// RecordBackup notes for Status that somebody was sent a whole backup now.
+// RecordBackup records that a client has just been sent a complete backup. Status reports the time
+// of the last call.
 func (n *Node) RecordBackup() { n.lastBackup.Store(int64(n.cfg.Clocks.Wall())) }
 
-// WriteTo streams the backup. It can be called once.
+// WriteTo writes the backup file to w. It may be called only once.
 func (b *Backup) WriteTo(w io.Writer) (int64, error) {
 	sum := sha256.New()
 	out := &countingWriter{w: io.MultiWriter(w, sum)}
@@ -122,7 +126,7 @@ func ReadBackup(r io.Reader) (h BackupHeader, m *fsm.Machine, err error) {
 	}
 	in.hash.Write(line)
 	m, damage := readState(in)
-	if _, err := io.Copy(io.Discard, in); err != nil { // what the state did not need
+	if _, err := io.Copy(io.Discard, in); err != nil { // hash the bytes that readState left unread
 		return h, nil, err
 	}
 	want, err := io.ReadAll(in.from)
@@ -132,15 +136,15 @@ func ReadBackup(r io.Reader) (h BackupHeader, m *fsm.Machine, err error) {
 	if !bytes.Equal(want, in.hash.Sum(nil)) {
 		return h, nil, fmt.Errorf("%w: its checksum is wrong: it was cut short or damaged", ErrBackup)
 	}
-	if damage != nil { // although it is what the node sent
+	if damage != nil { // the file is intact, but its state cannot be restored
 		return h, nil, fmt.Errorf("%w: %w", ErrBackup, damage)
 	}
 	return h, m, nil
 }
 
-// A hashingReader reader reads and hashes all but the hash at the end.
+// A hashingReader reads and hashes a stream, except for the SHA-256 sum at the end of the stream.
 type hashingReader struct {
-	from *bufio.Reader // NB: not embedded, or io.Copy would pass Read by
+	from *bufio.Reader // NB: not embedded, or io.Copy would bypass Read
 	hash hash.Hash
 }
 
@@ -148,7 +152,7 @@ func (s *hashingReader) Read(p []byte) (int, error) {
 	ahead, err := s.from.Peek(min(len(p), s.from.Size()-sha256.Size) + sha256.Size)
 	n := len(ahead) - sha256.Size
 	if n <= 0 {
-		return 0, err // which is there, since so little was read ahead
+		return 0, err // not nil, because Peek returned fewer bytes than requested
 	}
 	s.hash.Write(ahead[:n])
 	copy(p, ahead[:n])

@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// proposeBootstrap gives a new cluster its first entry, see F5. In a cluster that has one it
-// does nothing.
+// proposeBootstrap writes the staged fsm.Bootstrap command as the first command of a new cluster
+// (step B5 in bootstrap.go). It does nothing if the cluster is already initialized.
 func (n *Node) proposeBootstrap(ctx context.Context) error {
 	initialized := false
 	n.replica.Query(func(m *fsm.Machine) { initialized = m.ClusterID() != "" })
@@ -20,7 +20,7 @@ func (n *Node) proposeBootstrap(ctx context.Context) error {
 	p := &n.bootstrap
 	p.mu.Lock()
 	g, format := p.staged, p.format
-	if p.stagedAt != 0 { // the time has gone on since
+	if p.stagedAt != 0 { // add the time that has passed since the command was staged
 		g.At += clock.Millis((n.cfg.Clocks.Monotonic() - p.stagedAt) / clock.NanosPerMilli)
 	}
 	p.mu.Unlock()

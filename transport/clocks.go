@@ -10,14 +10,14 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// Clocks are the two clocks of this process on which the guarantees depend.
-// Tests and the fault suite replace them.
+// Clocks are the monotonic clock and the wall clock of this process. Tests and the fault suite
+// replace them.
 type Clocks struct {
 	// Monotonic measures durations; it must not be affected by setting the wall
 	// clock. Its zero is arbitrary.
 	Monotonic func() clock.Nanos
-	// Wall is civil time in Unix ms. It only steers the cluster clock: no promise
-	// depends on it, and it may jump.
+	// Wall returns the wall clock in Unix ms. It is used only to steer the cluster clock, so no
+	// guarantee depends on it, and it may jump.
 	Wall func() clock.Millis
 }
 
@@ -35,33 +35,35 @@ func SystemClocks() Clocks {
 type ClusterClock struct {
 	clocks Clocks
 
-	mu        sync.Mutex // guards the rest
-	maxSlew   clock.PPM  // bound of the cluster, 0 until it is known
-	source    clock.Source
-	lastStamp clock.Millis // newest stamp handed out under this leadership
+	mu sync.Mutex // guards the fields below
+	// maxSlew is the cluster's bound on the slew rate. It is 0 until SetRates is called.
+	maxSlew clock.PPM
+	source  clock.Source
+	// lastStamp is the newest stamp that Stamp has returned since BecomeLeader.
+	lastStamp clock.Millis
 }
 
-// NewClusterClock returns a clock that has seen no entry.
+// NewClusterClock returns a cluster clock to which no log entry has been applied yet.
 func NewClusterClock(c Clocks) *ClusterClock { return &ClusterClock{clocks: c} }
 
-// SetRates sets the rates that the cluster was founded with. Lemma 1 needs every
-// leader to keep to the same ones.
+// SetRates sets the clock rate bounds with which the cluster was bootstrapped. Lemma 1 in
+// docs/guarantees.md requires that every leader uses the same bounds.
 func (c *ClusterClock) SetRates(r clock.Rates) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.maxSlew = r.Slew
 }
 
-// RecordApplied records the state machine's clock after an entry was applied.
+// RecordApplied records now, the state machine's clock after a log entry was applied.
 func (c *ClusterClock) RecordApplied(now clock.Millis) {
-	at := c.clocks.Monotonic() // NB: after the entry was applied, so after it was stamped
+	at := c.clocks.Monotonic() // NB: read after the entry was applied, and so after it was stamped
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.source.RecordApplied(now, at)
 }
 
-// BecomeLeader continues the clock from the newest applied entry. The barrier of the new
-// term must have been applied.
+// BecomeLeader makes the clock continue from the stamp of the newest applied entry. The barrier of
+// the new Raft term must have been applied.
 func (c *ClusterClock) BecomeLeader() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -69,20 +71,21 @@ func (c *ClusterClock) BecomeLeader() {
 		c.source.RecordApplied(c.clocks.Wall(), c.clocks.Monotonic())
 	}
 	c.source.BecomeLeader()
-	// NB: stamps of an earlier leadership may not have been committed. A clock
-	// that continues from them could be ahead of those of the leaders since then,
-	// and so run faster than it may.
+	// NB: stamps that this node issued in an earlier term may never have been committed. A clock
+	// that continued from them could be ahead of the clocks of the leaders in between, and so would
+	// advance faster than the rate bound allows.
 	c.lastStamp = 0
 }
 
-// BecomeFollower ends leadership.
+// BecomeFollower tells the clock that this node is no longer the leader.
 func (c *ClusterClock) BecomeFollower() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.source.BecomeFollower()
 }
 
-// Stamp reads the clock for a batch that has just been sealed.
+// Stamp returns the stamp for a batch to which no more commands will be added. The stamps of one
+// leadership never decrease.
 func (c *ClusterClock) Stamp() clock.Millis {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -90,8 +93,8 @@ func (c *ClusterClock) Stamp() clock.Millis {
 	return c.lastStamp
 }
 
-// Now returns the cluster clock as this process knows it. On a follower it is
-// behind that of the leader.
+// Now returns this process's estimate of the cluster clock. A follower's estimate is behind the
+// leader's clock.
 func (c *ClusterClock) Now() clock.Millis {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -101,24 +104,27 @@ func (c *ClusterClock) Now() clock.Millis {
 // WallOffset returns this process's wall clock minus its cluster clock.
 func (c *ClusterClock) WallOffset() clock.Millis { return c.clocks.Wall() - c.Now() }
 
-// stepThreshold is how far the cluster clock may lag the voters' median wall clock
-// before the leader proposes a step instead of slewing.
+// stepThreshold is how far the cluster clock may lag behind the voters' median wall clock before
+// the leader proposes a clock step instead of slewing.
 const stepThreshold clock.Millis = 1000
 
-// idleStepThreshold is the same for a cluster that holds nothing, such as a new one. A
-// step does no harm there, and by slewing half a second would take a quarter of
-// an hour. It is longer than a step itself takes.
+// idleStepThreshold replaces stepThreshold while the state machine is idle, as in a new cluster. A
+// clock step is harmless then, whereas slewing away a lag of half a second would take a quarter of
+// an hour. The threshold is longer than the time that it takes to commit a step.
 const idleStepThreshold clock.Millis = 50
 
-// stepRounds is how many rounds in a row must find the clock late before it is
-// stepped, by the smallest lag of them. A step cannot be undone: in a test,
-// wall clocks that were wrong for two seconds put a cluster ahead by 55 years.
+// stepRounds is the number of consecutive measurements that must find the cluster clock late before
+// the leader steps it, by the smallest of the measured lags. A step cannot be undone: in one test,
+// wall clocks that were wrong for two seconds put a cluster 55 years ahead.
 const stepRounds = 5
 
-// steer follows the median wall clock of the voters for as long as ctx lives:
-// small distances by slewing, larger lags by a step, which is tried again with
-// the next round if it fails. idle reports that the cluster holds nothing. A
-// cluster clock that is ahead is never stepped back; onAhead is told.
+// steer makes the cluster clock follow the voters' median wall clock until ctx ends. Once per
+// interval every, it calls median to measure how far the cluster clock lags. It corrects a small
+// difference by slewing, and a large lag by calling step. A failed step is retried in the next
+// round. idle reports whether the state machine is idle.
+//
+// A cluster clock that is ahead is never stepped back. After each successful measurement, steer
+// calls onAhead with the amount by which the clock is ahead, which is negative if it lags.
 func (c *ClusterClock) steer(
 	ctx context.Context,
 	every time.Duration,
@@ -129,7 +135,7 @@ func (c *ClusterClock) steer(
 ) error {
 	t := time.NewTicker(every)
 	defer t.Stop()
-	var late []clock.Millis // lags of the latest rounds, as long as all find the clock late
+	var late []clock.Millis // lags of the latest consecutive rounds that exceeded the threshold
 	for {
 		lag, ok := median()
 		if ok && (lag > stepThreshold || lag > idleStepThreshold && idle()) {

@@ -5,10 +5,10 @@ import (
 	"time"
 )
 
-// trackCatchUp finds out, after each change of leader, when the replica has
-// caught up with the new leader. Raft's commit index does not tell that: a
-// follower that has just started, or was cut off, has not heard of the newest
-// one.
+// trackCatchUp maintains n.caughtUp until ctx ends. After each change of leader, it clears the
+// flag, and sets it again once the replica has caught up with the new leader. Raft's commit index
+// cannot show that, because a follower that has just started or was partitioned does not know the
+// latest commit index.
 func (n *Node) trackCatchUp(ctx context.Context) error {
 	for ctx.Err() == nil {
 		changed := n.LeaderChanged()
@@ -29,8 +29,9 @@ func (n *Node) trackCatchUp(ctx context.Context) error {
 	return nil
 }
 
-// awaitCatchUp waits until the replica holds what the leader holds now. It reports
-// false if there is no leader, if the leader does not answer, or if it changes.
+// awaitCatchUp waits until the replica has applied every entry that the leader has applied now. It
+// returns false if there is no leader, if the leader does not respond, or if changed is closed
+// first.
 func (n *Node) awaitCatchUp(ctx context.Context, changed <-chan struct{}) bool {
 	if n.leading.Load() {
 		return true
@@ -54,7 +55,8 @@ func (n *Node) awaitCatchUp(ctx context.Context, changed <-chan struct{}) bool {
 	if err != nil {
 		return false
 	}
-	// NB: the newest entry may be one that the state machine never sees. It sees
-	// the next one, which the leader writes within a tick.
+	// NB: the leader's last entry may be one of Raft's internal entries, which the state machine
+	// never sees. The wait then ends with the next entry, which the leader writes within
+	// NodeConfig.Tick.
 	return n.replica.applied.Wait(ctx, s.AppliedIndex) == nil
 }

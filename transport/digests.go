@@ -10,14 +10,14 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A DigestReport compares the replicas at one index.
+// A DigestReport compares the state digests of all replicas at one log index.
 type DigestReport struct {
 	Index uint64
-	Equal bool // all nodes that answered agree
+	Equal bool // all nodes that returned a digest agree
 	Nodes []NodeDigest
 }
 
-// A NodeDigest is one node's digest, or in Err why there is none.
+// A NodeDigest is the state digest of one node. If the node returned no digest, Err is the reason.
 type NodeDigest struct {
 	ID     string
 	Server string // name/incarnation
@@ -25,24 +25,24 @@ type NodeDigest struct {
 	Err    error
 }
 
-// errNoDigest: a node did not compute the digest in time.
+// errNoDigest means that a node did not compute its digest within digestTimeout.
 var errNoDigest = errors.New("no digest in time")
 
 const (
-	// digestTimeout is how long nodes may take to hash their state, which they do at
-	// leisure: a million budgets take some six seconds, and twice as long beside a snapshot.
+	// digestTimeout is how long nodes may take to hash their state. Hashing is paced, so a million
+	// budgets take about six seconds, and twice as long while a snapshot is being written.
 	digestTimeout = 4 * time.Minute
-	// digestErrorGrace is for how long a node may answer with errors: one that has
-	// just restarted is not reached at once.
+	// digestErrorGrace is how long failed requests for a node's digest are retried, because a node
+	// that has just restarted is not reachable immediately.
 	digestErrorGrace = 3 * time.Second
 )
 
-// CompareDigests makes all replicas compute the digest of their state at one
-// index and compares them. If a majority agrees, it raises an alarm against
-// each node that differs, which then stops serving. If all agree, it clears
-// those alarms. It fails with ErrNotLeader on a node that does not lead.
+// CompareDigests makes all replicas compute the digest of their state at the same log index, and
+// compares the digests. If a majority agrees, it raises AlarmDigest for each node that differs, and
+// that node stops serving. If all nodes agree, it clears those alarms. It fails with ErrNotLeader
+// if this node is not the leader.
 func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
-	if fsm.HasNextFormat { // a call that makes use of a new level, and does without until it is there
+	if fsm.HasNextFormat { // exercises a command that needs a new cluster version; skipped until then
 		if _, err := n.Propose(ctx, fsm.UpgradeProbe{}); err != nil && !errors.Is(err, ErrClusterVersion) {
 			return DigestReport{}, err
 		}
@@ -70,7 +70,7 @@ func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
 	return r, n.updateDigestAlarms(context.WithoutCancel(ctx), &r)
 }
 
-// awaitDigest waits for one node's digest.
+// awaitDigest polls member m until it returns its digest at index.
 func (n *Node) awaitDigest(ctx context.Context, m MemberStatus, index uint64) (string, error) {
 	for begin := time.Now(); ; {
 		var d string
@@ -91,10 +91,12 @@ func (n *Node) awaitDigest(ctx context.Context, m MemberStatus, index uint64) (s
 	}
 }
 
-// updateDigestAlarms raises or clears alarms by the majority's digest. Without a majority it is not
-// known which are wrong: the report says so, and an operator must decide. Alarms are
-// about servers, not nodes: a node with a new disk is a new server without an alarm, and
-// the alarms of a server that left are cleared.
+// updateDigestAlarms sets r.Equal, and raises or clears AlarmDigest for each server by comparing
+// its digest with that of the majority. Without a majority it is unknown which replicas are wrong,
+// so no alarm is raised and an operator must decide.
+//
+// An alarm names a server id rather than a node. A node with a new disk is a new server and has no
+// alarm, and the alarms of servers that have left the cluster are cleared.
 func (n *Node) updateDigestAlarms(ctx context.Context, r *DigestReport) error {
 	votes := map[string]int{}
 	for _, d := range r.Nodes {

@@ -29,7 +29,7 @@ import (
 // Safe for concurrent use.
 type directory struct {
 	self       raft.ServerID
-	initial    gossip.NodeInfo       // this node's own, until gossip is open
+	initial    gossip.NodeInfo       // this node's NodeInfo, used until gossip is open
 	gossip     func() *gossip.Gossip // returns nil until gossip is open
 	stream     *stream.Layer         // set before the first connection is accepted
 	limitedLog *loglimit.Logger
@@ -40,7 +40,7 @@ type directory struct {
 	changed  chan struct{} // closed at the next change
 }
 
-// A directoryEntry is what one node has said about itself.
+// A directoryEntry is the authenticated information that one node has reported about itself.
 type directoryEntry struct {
 	info    gossip.NodeInfo
 	updated time.Time
@@ -55,7 +55,8 @@ const (
 	// maxDirectoryEntries bounds the directory. Beyond it, the entry with the oldest update is dropped. If that node
 	// still matters, a probe finds it again.
 	maxDirectoryEntries = 256
-	// answerLifetime is how long an answered probe overrules gossip that reports a server as dead or left.
+	// answerLifetime is how long a successful probe overrides gossip that reports a server as dead
+	// or left.
 	answerLifetime = 2*maxProbeDelay + stream.ProbeDialTimeout
 )
 
@@ -70,7 +71,7 @@ func newDirectory(self raft.ServerID, initial gossip.NodeInfo, getGossip func() 
 	return d
 }
 
-// ownInfo returns what this node tells others about itself.
+// ownInfo returns the NodeInfo that this node publishes about itself.
 func (d *directory) ownInfo() gossip.NodeInfo {
 	if g := d.gossip(); g != nil {
 		return g.OwnInfo()

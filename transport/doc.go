@@ -1,7 +1,7 @@
 // Package transport runs one node of a Raft cluster around the state machine of package fsm.
 //
-// A [Node] turns commands into log entries, applies committed entries to its [Replica], and does the
-// leader's periodic work. The state machine is deterministic and does no I/O, so the disk, the
+// A [Node] turns commands into log entries, applies committed entries to its [Replica], and does
+// the leader's periodic work. The state machine is deterministic and does no I/O, so the disk, the
 // network and the clocks are all handled here or in a sub-package:
 //
 //	store       the log, the vote and the snapshots on disk
@@ -16,10 +16,11 @@
 // # The path of a command
 //
 // [Node.Propose] queues a command on the leader. The [Proposer] collects the queued commands into a
-// batch, stamps the batch with the [ClusterClock], and hands it to Raft as one entry. Once the entry
-// is committed, every Replica applies it, and the leader returns the results to the callers. A caller
-// must distinguish three outcomes: the command was applied; it was not proposed, so a retry is safe
-// (for example [ErrNotLeader]); or it may or may not take effect ([ErrOutcomeUnknown]).
+// batch, stamps the batch with the [ClusterClock], and hands it to Raft as one entry. Once the
+// entry is committed, every Replica applies it, and the leader returns the results to the callers.
+// A caller must distinguish three outcomes: the command was applied; it was not proposed, so a
+// retry is safe (for example [ErrNotLeader]); or it may or may not take effect
+// ([ErrOutcomeUnknown]).
 //
 // # Reading order
 //
@@ -35,14 +36,14 @@
 //
 // The other topics do not depend on each other. Start each one at its first file:
 //
-//	bootstrapping a cluster   founding.go, founder.go, pledge.go, begin.go, unfounded.go
+//	bootstrapping a cluster   bootstrap.go and bootstrap_*.go
 //	the data directory        identity.go, seeds.go, removed.go, verifysnapshot.go
 //	addresses of other nodes  directory.go, directoryprobe.go
 //	fast failover             leadergone.go
-//	health and status         ready.go, current.go, status.go, takedown.go, digests.go, alarms.go
+//	health and status         ready.go, catchup.go, status.go, safetostop.go, digests.go, alarms.go
 //	operations on members     memberview.go, audit.go
-//	cluster versions          level.go
-//	backup and recovery       recover.go, remains.go, backup.go, lineage.go
+//	cluster versions          clusterversion.go
+//	backup and recovery       recover.go, offline.go, backup.go, superseded.go
 //	regions                   region.go
 //
 // This package is not a stable API.

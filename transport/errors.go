@@ -8,26 +8,27 @@ import (
 
 // Errors of this package, grouped by when they occur.
 var (
-	// Before proposing: nothing was written anywhere. It is safe to ask again,
-	// here or at another node.
+	// The following errors occur before a command is proposed. Nothing was written, so it is safe
+	// to retry on this node or on another one.
 
-	// ErrNotLeader: this node does not lead, does not lead yet, or could not
-	// confirm that it still does.
+	// ErrNotLeader means that this node is not the leader, has not finished taking over as leader,
+	// or could not confirm that it is still the leader.
 	ErrNotLeader = hraft.ErrNotLeader
 
-	// ErrClusterVersion: the command needs a higher level than the cluster has. It works
-	// once all nodes are upgraded and the level is raised.
+	// ErrClusterVersion means that the command needs a higher cluster version. The command succeeds
+	// once all nodes are upgraded and the cluster version is raised.
 	ErrClusterVersion = errors.New("the cluster's level is too low for this: upgrade all nodes, then see `tkcoord cluster-version`")
 
-	// After proposing.
+	// The following error occurs after a command was proposed.
 
-	// ErrOutcomeUnknown: the command was proposed and its result is not known. It
-	// may have been applied, may be applied later, or never.
+	// ErrOutcomeUnknown means that the command was proposed and its result is not known. The
+	// command may have been applied, may be applied later, or may never be applied.
 	ErrOutcomeUnknown = hraft.ErrOutcomeUnknown
 
-	// When a node name is resolved to a server.
+	// The following error occurs when a node name is resolved to a server id.
 
-	// ErrAmbiguous: several servers have the name. A node that lost its disk came
-	// back as a new server, and the old one is still in the cluster.
+	// ErrAmbiguous means that several servers have the given node name. That happens when a node
+	// has lost its disk and rejoined as a new server, and its old server is still in the
+	// configuration.
 	ErrAmbiguous = errors.New("several servers of that name")
 )

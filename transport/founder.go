@@ -20,17 +20,21 @@ import (
 )
 
 const (
-	// prepareRetryInterval is how often a founder asks again those that are not ready yet.
+	// prepareRetryInterval is how often the initiator repeats PrepareBootstrap while some nodes are
+	// not ready.
 	prepareRetryInterval = 100 * time.Millisecond
-	// prepareTimeout is for how long it does so: nodes may be starting, and have yet
-	// to find each other. It is shorter if the caller waits less.
+	// prepareTimeout is how long the initiator waits for all nodes to be ready. Nodes may still be
+	// starting, or may not have found each other through gossip yet. The wait is shorter if the
+	// caller's deadline requires it.
 	prepareTimeout = 10 * time.Second
 )
 
-// Bootstrap founds a cluster, see founding.go. It may be called again if the answer
-// was lost: if the nodes are one cluster already, it returns that one, with
-// Before set. ErrBootstrapAborted means that nothing was changed. After any other
-// error the cluster may still be founded.
+// Bootstrap creates a new cluster with this node as the initiator. bootstrap.go describes the
+// protocol.
+//
+// It is safe to retry: if the named nodes already form one cluster, Bootstrap returns that cluster
+// with AlreadyExisted set. ErrBootstrapAborted means that nothing was changed. After any other
+// error, the bootstrap may still complete.
 func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResult, error) {
 	if err := n.validateBootstrap(&f); err != nil {
 		return BootstrapResult{}, fmt.Errorf("%w: %w", ErrBootstrapAborted, err)
@@ -67,8 +71,8 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 	return done, nil
 }
 
-// startFirstElection calls the first election at once. Without it the cluster would wait for
-// as long as for a leader that is silent. If it fails, that is what happens.
+// startFirstElection makes this node start the cluster's first election immediately. Otherwise, or
+// if the attempt fails, the election starts after Raft's heartbeat timeout.
 func (n *Node) startFirstElection(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.Heartbeat)
 	defer cancel()
@@ -77,7 +81,8 @@ func (n *Node) startFirstElection(ctx context.Context) {
 	}
 }
 
-// validateBootstrap reports what is wrong with a founding whoever takes part in it.
+// validateBootstrap sorts and deduplicates f.Nodes, and performs the checks of f that need no other
+// node. They include a dry run of the first log entry.
 func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 	slices.Sort(f.Nodes)
 	f.Nodes = slices.Compact(f.Nodes)
@@ -101,27 +106,28 @@ func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 	return out.Results[0].Err
 }
 
-// A initiator asks the others on behalf of one call of Found.
+// An initiator holds the state of one call of Node.Bootstrap.
 type initiator struct {
 	n         *Node
-	clusterID string // of the new cluster
+	clusterID string // id of the new cluster
 	named     []string
-	promises  map[string]timedPromise // newest answers, by the address that was asked
-	contacted map[string]bool         // all addresses that ever were
+	promises  map[string]timedPromise // latest responses, by the gRPC address that was contacted
+	contacted map[string]bool         // every gRPC address that was ever sent a request
 	startedAt time.Time
 }
 
-// A timedPromise is an answer, with the time at which it was given by our own clock.
+// A timedPromise is a Promise with the estimated time at which the node created it, on the
+// initiator's monotonic clock.
 type timedPromise struct {
 	Promise
 	at clock.Nanos
 }
 
-// collectPromises asks until all have pledged and see each other. If the named nodes are
-// one cluster already, it returns that one.
+// collectPromises repeats PrepareBootstrap until all nodes have promised and the named nodes see
+// each other in gossip. If the named nodes already form one cluster, it returns that cluster.
 func (r *initiator) collectPromises(ctx context.Context) (BootstrapResult, error) {
 	timeout := prepareTimeout
-	if end, ok := ctx.Deadline(); ok { // NB: so the caller still hears which node is missing
+	if end, ok := ctx.Deadline(); ok { // NB: time out first, so the caller learns which node is missing
 		timeout = min(timeout, time.Until(end)*3/4)
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -129,7 +135,7 @@ func (r *initiator) collectPromises(ctx context.Context) (BootstrapResult, error
 	var pending error
 	for {
 		unreachable := r.prepareAll(ctx)
-		if ctx.Err() != nil && pending != nil { // the last round was cut short
+		if ctx.Err() != nil && pending != nil { // the last round was interrupted, so report the previous one
 			return BootstrapResult{}, pending
 		}
 		if done := r.existingCluster(); done.AlreadyExisted {
@@ -153,7 +159,8 @@ func (r *initiator) collectPromises(ctx context.Context) (BootstrapResult, error
 	}
 }
 
-// prepareAll asks all named nodes, and those that they see, and returns who did not answer.
+// prepareAll sends PrepareBootstrap to all named nodes and to all nodes that are visible to the
+// nodes that have responded. It returns an error that lists the nodes that did not respond.
 func (r *initiator) prepareAll(ctx context.Context) error {
 	req := PrepareRequest{ClusterID: r.clusterID, Initiator: string(r.n.id)}
 	addresses := slices.Clone(r.named)
@@ -161,7 +168,7 @@ func (r *initiator) prepareAll(ctx context.Context) error {
 		req.GossipAddresses = append(req.GossipAddresses, p.GossipAddress)
 		for _, s := range p.Visible {
 			if s.GRPCAddress == "" {
-				continue // The node has not authenticated yet, which founder.checkVisibility reports.
+				continue // The node has not authenticated yet, which checkVisibility reports.
 			}
 			if !slices.ContainsFunc(addresses, func(a string) bool { return a == s.GRPCAddress || r.promises[a].ServerID == s.ServerID }) {
 				addresses = append(addresses, s.GRPCAddress)
@@ -181,7 +188,7 @@ func (r *initiator) prepareAll(ctx context.Context) error {
 			defer cancel()
 			before := r.n.cfg.Clocks.Monotonic()
 			p, err := r.prepareOne(ctx, a, req)
-			// The answer was made about half way between.
+			// Assume that the node created its response halfway through the round trip.
 			answers <- answer{a, timedPromise{p, (before + r.n.cfg.Clocks.Monotonic()) / 2}, err}
 		}()
 	}
@@ -198,7 +205,7 @@ func (r *initiator) prepareAll(ctx context.Context) error {
 	return errors.Join(unreachable...)
 }
 
-// prepareOne asks one node, which may be this one.
+// prepareOne sends PrepareBootstrap to the node at address, which may be this node.
 func (r *initiator) prepareOne(ctx context.Context, address string, req PrepareRequest) (Promise, error) {
 	if address == r.n.cfg.GRPCAddress {
 		return r.n.PrepareBootstrap(req), nil
@@ -209,7 +216,8 @@ func (r *initiator) prepareOne(ctx context.Context, address string, req PrepareR
 	return r.n.peers.PrepareBootstrap(ctx, address, req)
 }
 
-// existingCluster returns the cluster that all named nodes that answer are of.
+// existingCluster returns the cluster to which all named nodes that responded already belong.
+// AlreadyExisted is false in the result if there is no such cluster.
 func (r *initiator) existingCluster() (f BootstrapResult) {
 	var members []string
 	for _, a := range r.named {
@@ -227,11 +235,11 @@ func (r *initiator) existingCluster() (f BootstrapResult) {
 	return f
 }
 
-// checkRefusals reports reasons against the founding that will not go away by
-// waiting.
+// checkRefusals returns the obstacles to the bootstrap that waiting will not remove: refusals,
+// mismatched settings, and duplicate nodes, names or addresses.
 func (r *initiator) checkRefusals() error {
 	var errs []error
-	by := map[string]string{} // address asked, by what must differ
+	by := map[string]string{} // maps each value that must be unique to the address that reported it
 	requireUnique := func(a, what, value, change string) {
 		if other, ok := by[what+value]; ok {
 			errs = append(errs, fmt.Errorf("%s and %s have one %s, %s: %s", other, a, what, value, change))
@@ -275,8 +283,8 @@ func (r *initiator) checkRefusals() error {
 	return errors.Join(errs...)
 }
 
-// checkPolicyScope refuses to bootstrap a region with policies that are not declared local. One node
-// with a parent is enough, because the cluster joins that parent as soon as this node leads.
+// checkPolicyScope refuses to bootstrap a region with policies that are not declared local. One
+// node with a parent is enough, because the cluster joins that parent as soon as that node leads.
 func (r *initiator) checkPolicyScope(f *BootstrapConfig) error {
 	if len(f.Policies) == 0 || f.Local {
 		return nil
@@ -291,8 +299,8 @@ func (r *initiator) checkPolicyScope(f *BootstrapConfig) error {
 	return nil
 }
 
-// checkVisibility reports named nodes that do not see each other, and nodes that were
-// not asked yet.
+// checkVisibility returns an error if two named nodes do not see each other in gossip, or if a
+// named node sees a node that has not promised yet.
 func (r *initiator) checkVisibility() error {
 	asked := map[string]bool{}
 	for _, p := range r.promises {
@@ -330,8 +338,8 @@ func (r *initiator) voterNames() (all []string) {
 	return all
 }
 
-// medianWallClock returns the median of the voters' wall clocks. Of three, one may be
-// wrong.
+// medianWallClock returns the median of the voters' current wall clocks, so that one wrong clock
+// out of three has no effect.
 func (r *initiator) medianWallClock() clock.Millis {
 	now := r.n.cfg.Clocks.Monotonic()
 	var walls []clock.Millis
@@ -345,8 +353,8 @@ func (r *initiator) medianWallClock() clock.Millis {
 	return max(0, min(median(walls), clock.MaxInstant))
 }
 
-// clusterVersion returns the level that the cluster begins with: the newest format that all
-// its voters read.
+// clusterVersion returns the initial cluster version, which is the newest log format that all
+// voters can read.
 func (r *initiator) clusterVersion() fsm.Format {
 	version := fsm.NewestFormat
 	for _, a := range r.named {
@@ -355,7 +363,8 @@ func (r *initiator) clusterVersion() fsm.Format {
 	return version
 }
 
-// commit is F3 and F4.
+// commit stages g on every named node and then bootstraps Raft on this node (steps B3 and B4 in
+// bootstrap.go).
 func (r *initiator) commit(ctx context.Context, g fsm.Bootstrap) error {
 	first := fsm.Batch{Format: r.clusterVersion()}
 	first.Add(g)
@@ -390,8 +399,8 @@ func (r *initiator) stageOne(ctx context.Context, address string, entry []byte) 
 	return r.n.peers.StageBootstrap(ctx, address, entry)
 }
 
-// abort frees the nodes that have pledged. One that is not reached is free after
-// promiseTTL.
+// abort releases the promises of all contacted nodes. The promise of an unreachable node expires
+// after promiseTTL.
 func (r *initiator) abort() {
 	ctx, cancel := context.WithTimeout(context.Background(), peerTimeout)
 	defer cancel()
@@ -402,7 +411,7 @@ func (r *initiator) abort() {
 	all.Wait()
 }
 
-// awaitInitialized waits until this node has the cluster's first entry.
+// awaitInitialized waits until this node has applied the cluster's fsm.Bootstrap command.
 func (n *Node) awaitInitialized(ctx context.Context) error {
 	for {
 		changed := n.replica.Changed()

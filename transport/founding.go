@@ -9,73 +9,76 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// How a cluster is founded.
+// This file describes how a cluster is bootstrapped.
 //
-// A node with an empty disk cannot know whether it is new or has lost its disk.
-// So no node founds a cluster by itself, whatever its settings are. Instead
-// somebody tells one node, once, of which nodes the cluster shall consist. That
-// node is the founder:
+// A node with an empty disk cannot know whether it is new or has lost its disk. Therefore no node
+// bootstraps a cluster by itself, whatever its settings are. Instead, an operator runs "tkcoord
+// init" once, which sends the list of the initial voters to one node. That node is the initiator:
 //
-//	F1  It draws the id of the new cluster and asks every named node, and every
-//	    node that one of them sees, for a pledge: to take part in this founding
-//	    and in no other for the next promiseTTL.
-//	F2  A node pledges only if it is empty, sees nobody, present or gone, that
-//	    holds state or is of a cluster, and has pledged itself to no other
-//	    founding. Until its time is up it talks raft only to nodes that say the
-//	    id it pledged itself to.
-//	F3  When all have pledged, and the named ones see each other, the founder
-//	    hands each of them the Genesis: what the cluster begins with.
-//	F4  Then it bootstraps raft, alone, with the named nodes as voters, unless
-//	    half of promiseTTL has gone by. The others are elected from and get their
-//	    log from it.
-//	F5  Whoever leads first puts the Genesis into the log. Each voter has the same
-//	    one, so it does not matter who, nor whether the founder is still there.
+//		B1  The initiator generates a random cluster id. It sends PrepareBootstrap to every named
+//		    node, and to every node that a named node sees in gossip. The request asks for a promise
+//		    to take part in this bootstrap, and in no other one, for the next promiseTTL.
+//		B2  A node promises only if it has no Raft state, knows of no node (alive or not) that has
+//		    Raft state or belongs to a cluster, and has not promised another initiator. Until the
+//		    promise expires, the node refuses Raft connections that state another cluster id.
+//		B3  When all nodes have promised and the named nodes see each other, the initiator sends each
+//		    named node the fsm.Bootstrap command with StageBootstrap. The command contains the
+//		    cluster's initial settings and policies.
+//		B4  The initiator alone bootstraps Raft, with the named nodes as voters, unless half of
+//		    promiseTTL has passed. The other voters receive the Raft configuration through the log.
+//		B5  The first leader proposes the staged command. All voters have the same command, so it
+//		    does not matter which of them leads, or whether the initiator is still running.
 //
-// Why two foundings do not both succeed if a node of one sees a node of the
-// other: Each founding needs the pledge of every node that its nodes see. That
-// node has pledged to the other founding, or holds state by now, and refuses;
-// or it pledges here, and refuses the other one.
+// Two concurrent bootstraps cannot both succeed if a node of one sees a node of the other. Each
+// bootstrap needs the promise of every node that its own nodes see. Such a node either refuses,
+// because it has promised the other initiator or already has Raft state, or it promises and then
+// refuses the other initiator.
 //
-// Pledges are kept in memory, so a node that restarts may pledge to somebody
-// else. Then the first founder gives up after half of promiseTTL. If it was
-// paused and bootstraps later, it finds no majority: nodes that have pledged to
-// somebody else refuse its streams.
+// Promises are kept only in memory, so a node that restarts may promise a second initiator. The
+// first initiator then aborts after half of promiseTTL. If the first initiator was paused and
+// bootstraps Raft later, it finds no majority, because nodes that have promised another initiator
+// refuse its connections.
 //
-// Nothing can prevent two foundings on two sides of a partition. Both clusters
-// raise an alarm when they meet, see gossip/nameconflict.go.
+// Nothing can prevent two bootstraps on the two sides of a partition. Both clusters raise an alarm
+// when they discover each other; see gossip/nameconflict.go.
 
-// promiseTTL is for how long a pledge binds a node.
+// promiseTTL is how long a promise binds a node.
 const promiseTTL = 30 * time.Second
 
-// A BootstrapConfig describes a new cluster.
+// A BootstrapConfig describes a cluster that Node.Bootstrap is to create.
 type BootstrapConfig struct {
 	Nodes    []string // gRPC addresses of the first voters, including the node that is called
 	Settings fsm.Settings
 	Policies []policy.Policy
 	// Local declares Policies local, see fsm.Policies. Without it, nodes that have a parent refuse them.
 	Local bool
-	By    fsm.AuditNote // who founds it, for the first audit record; zero for nobody
+	// By identifies the caller for the first audit record. It is zero if there is no caller to
+	// record.
+	By fsm.AuditNote
 }
 
-// A BootstrapResult is the result of a founding.
+// A BootstrapResult describes the cluster that Node.Bootstrap created or found.
 type BootstrapResult struct {
 	ClusterID      string
 	Nodes          []string // names of the voters
-	AlreadyExisted bool     // it had been founded by an earlier call
+	AlreadyExisted bool     // an earlier call had already created the cluster
 }
 
-// ErrBootstrapAborted says that no cluster was founded, and nothing was changed.
+// ErrBootstrapAborted means that no cluster was bootstrapped and nothing was changed.
 var ErrBootstrapAborted = errors.New("no cluster was founded")
 
-// A PrepareRequest asks a node to take part in a founding.
+// A PrepareRequest asks a node to promise that it takes part in a bootstrap.
 type PrepareRequest struct {
-	ClusterID       string   // that the new cluster will have
-	Initiator       string   // server id of the founder
-	GossipAddresses []string // gossip addresses of the others
-	Release         bool     // the founder gave up: the pledge ends
+	ClusterID       string   // id that the new cluster will have
+	Initiator       string   // server id of the initiator
+	GossipAddresses []string // gossip addresses of the nodes that have responded so far
+	// Release is true if the initiator has aborted the bootstrap and the node should drop its
+	// promise.
+	Release bool
 }
 
-// A Promise is the answer to a PrepareRequest.
+// A Promise is a node's response to a PrepareRequest. It describes the node, and binds the node
+// unless Refusal is set.
 type Promise struct {
 	ServerID, Cluster, Region string
 	GRPCAddress, RaftAddress  string
@@ -83,16 +86,17 @@ type Promise struct {
 	Wall                      clock.Millis
 	LogVersion                uint32
 	HasParent                 bool // the node was started with --parent
-	// Refusal is why the node does not take part; "" if it does.
+	// Refusal is the reason why the node does not take part in the bootstrap, or "" if it does.
 	Refusal string
-	// ClusterID is the cluster that the node belongs to, "" for none. Members are
-	// the server ids in its configuration, if it has one.
+	// ClusterID is the cluster to which the node already belongs, or "" if there is none. Members
+	// are the server ids in the node's Raft configuration.
 	ClusterID string
 	Members   []string
-	Visible   []VisibleNode
+	// Visible lists the other nodes that are present in this node's view of gossip.
+	Visible []VisibleNode
 }
 
-// A VisibleNode is a node that another one sees now.
+// A VisibleNode is a node that the sender of a Promise currently sees in gossip.
 type VisibleNode struct {
 	ServerID    string
 	GRPCAddress string // empty until that node has authenticated itself

@@ -12,7 +12,7 @@ import (
 // part of the entry's effects, and must not be used any more. It wraps fsm.ErrHalt.
 type HaltError struct {
 	Index uint64
-	Err   error  // names the index too
+	Err   error  // its message includes the index
 	Stack string // where the state machine panicked; empty if it returned an error
 }
 

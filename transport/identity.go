@@ -16,20 +16,20 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// A nodeIdentity says who a node is: the server to which its log and its vote
-// belong, and the cluster of that server.
+// A nodeIdentity identifies a node: it holds the server id to which the node's log and vote belong,
+// and the identity of that server's cluster.
 //
-// It is kept in two places: in the store, beside the log and the vote, and in a
-// file in the data directory. If a node lost its log and kept its id, the
-// others would count on entries that it no longer has, and acknowledged entries
-// could be lost. So a node starts only if both places agree, or as a new server
-// if both are empty.
+// The identity is stored twice: in the stable store, next to the log and the vote, and in a file in
+// the data directory. If a node lost its log but kept its server id, the other nodes would rely on
+// entries that it no longer has, and acknowledged entries could be lost. So a node starts only if
+// both copies agree, or as a new server if both are missing.
 type nodeIdentity struct {
-	server  raft.ServerID // name/incarnation
-	cluster string        // its lineage; "" until the node has learnt it from the log
+	server raft.ServerID // name/incarnation
+	// cluster identity (see package ident); "" until the node learns it from the log
+	cluster string
 }
 
-// Names in a node's data directory.
+// These are the names of entries in a node's data directory.
 const (
 	identityFile  = "identity"
 	raftDirectory = "raft" // store.Config.Dir
@@ -37,8 +37,9 @@ const (
 
 var identityKey = []byte("tkcoord/identity")
 
-// openDirectory makes a node's data directory if need be, and refuses that of another
-// node. NB: before the stores are opened, which wait for a process that has them.
+// openDirectory creates a node's data directory if necessary, and fails if the directory belongs to
+// a node with another name. Call it before opening the stores, because opening them blocks while
+// another process has them open.
 func openDirectory(dir, name string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
@@ -50,7 +51,7 @@ func openDirectory(dir, name string) error {
 	return parseIdentity(string(text)).checkName(dir, name)
 }
 
-// checkName reports that a directory belongs to a node of another name.
+// checkName returns an error if id, which was read from dir, belongs to a node with another name.
 func (id nodeIdentity) checkName(dir, name string) error {
 	if got := ident.NodeName(id.server); id.server != "" && got != name {
 		return fmt.Errorf("%s belongs to node %q, not to %q", dir, got, name)
@@ -58,9 +59,9 @@ func (id nodeIdentity) checkName(dir, name string) error {
 	return nil
 }
 
-// openIdentity returns who the node with this name and directory is, and makes it
-// somebody new if both directory and store are empty. hasState says whether raft
-// holds anything.
+// openIdentity returns the identity of the node with this name and data directory. If the directory
+// and the store are both empty, it creates and saves a new server id. hasState is the result of
+// raft.HasExistingState.
 func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nodeIdentity, error) {
 	path := filepath.Join(dir, identityFile)
 	text, err := os.ReadFile(path)
@@ -79,7 +80,7 @@ func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nod
 	case inFile.server == "" && inStore.server == "" && !hasState:
 		id := nodeIdentity{server: raft.ServerID(name + "/" + randomHex(4))}
 		return id, id.save(dir, stable)
-	case inFile.server == "" && !hasState: // the first start was interrupted between the two
+	case inFile.server == "" && !hasState: // the first start crashed between the two writes of save
 	case inStore.server == "" && mutant.Active(mutant.VoteForgotten):
 		return inFile, inFile.save(dir, stable)
 	case inStore.server == "":
@@ -100,8 +101,8 @@ func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nod
 	return inStore, nil
 }
 
-// save writes the identity down. NB: to the store first, so that a file without
-// its counterpart means that the store was lost.
+// save writes the identity to the stable store and to the identity file. NB: the store is written
+// first, so a file without a matching value in the store proves that the store was lost.
 func (id nodeIdentity) save(dir string, stable raft.StableStore) error {
 	text := fmt.Appendf(nil, "%s\n%s\n", id.server, id.cluster)
 	if err := stable.Set(identityKey, text); err != nil {
@@ -110,13 +111,13 @@ func (id nodeIdentity) save(dir string, stable raft.StableStore) error {
 	return store.WriteFile(filepath.Join(dir, identityFile), text)
 }
 
-// parseIdentity reads what keep wrote; anything else is nobody.
+// parseIdentity parses the text that save wrote. Empty text yields the zero identity.
 func parseIdentity(text string) nodeIdentity {
 	server, cluster, _ := strings.Cut(text, "\n")
 	return nodeIdentity{raft.ServerID(server), strings.TrimSuffix(cluster, "\n")}
 }
 
-// newClusterID draws the identity of a new cluster.
+// newClusterID returns a random id for a new cluster.
 func newClusterID() string { return randomHex(16) }
 
 func randomHex(n int) string {

@@ -15,65 +15,67 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// How a leader whose process has ended is replaced without waiting.
+// This file implements fast failover: replacing a leader whose process has exited without waiting
+// for a timeout.
 //
-// Followers call an election when they have heard nothing for NodeConfig.Heartbeat.
-// That is long, because on a busy machine a healthy leader may be silent for hundreds
-// of milliseconds. But when a process ends, the kernel closes its connections at once
-// and refuses new ones. A voter that sees this asks the others. If a majority of all
-// voters sees it too, the one with the newest log calls an election.
+// Followers normally start an election after NodeConfig.Heartbeat without contact with the leader.
+// That timeout is long, because a healthy leader on a busy machine may be silent for hundreds of
+// milliseconds. But when a process exits, the kernel immediately closes its connections and refuses
+// new ones. A voter that observes this asks the other voters. If a majority of all voters observes
+// it too, the voter with the newest log starts an election.
 //
-// A mistake here only costs an election, which is always safe. And a majority would
-// have to make it:
+// A false detection costs only an election, which is always safe. It is also unlikely, because a
+// majority would have to be wrong:
 //
-//   - a broken link, also one that refuses connections, is seen by one voter
-//     only;
-//   - a leader that hangs or cannot be reached does not refuse connections, so voters
-//     wait as usual;
-//   - a leader that closed only its listener still has its connections.
+//   - a broken link, even one that refuses connections, affects only one voter;
+//   - a leader that hangs or is unreachable does not refuse connections, so the voters wait for the
+//     normal timeout;
+//   - a leader that has closed only its listener still has its established connections.
 //
-// Before an election raft asks its peers whether they have lost the leader, too, and
-// they say no until they have waited themselves. That question is left out here, as in
-// a transfer of leadership, see membership.Controller.Transfer.
+// The election skips Raft's pre-vote, which peers would reject until their own heartbeat timeouts
+// expire. A leadership transfer does the same; see membership.Controller.Transfer.
 
 const (
-	// A process that ends does not close everything at the same instant. So the
-	// leader is looked at up to exitCheckAttempts times, with exitCheckInterval between them.
+	// An exiting process does not close all its sockets at the same instant, so leaderExited checks
+	// up to exitCheckAttempts times, exitCheckInterval apart.
 	exitCheckAttempts = 5
 	exitCheckInterval = 5 * time.Millisecond
-	// exitDialTimeout bounds one attempt to connect.
+	// exitDialTimeout bounds one attempt to connect to the leader.
 	exitDialTimeout = 100 * time.Millisecond
-	// proxyCloseTimeout is how long a proxy in front of the leader may take to notice that
-	// it is gone and close the connection.
+	// proxyCloseTimeout is how long a proxy in front of the leader may take to notice that the
+	// leader has exited and to close a new connection.
 	proxyCloseTimeout = 50 * time.Millisecond
-	// yieldTime is for how long a voter leaves the election to another one.
+	// yieldTime is how long a voter refrains from starting an election after it has yielded to
+	// another candidate.
 	yieldTime = 300 * time.Millisecond
-	// exitPollTimeout bounds one round of questions to the other voters.
+	// exitPollTimeout bounds one round of LeaderGone requests to the other voters.
 	exitPollTimeout = 200 * time.Millisecond
-	// exitPollInterval is the pause before the others are asked again, if too few had
-	// noticed.
+	// exitPollInterval is the delay before the next round of LeaderGone requests, if too few voters
+	// have noticed the leader's exit.
 	exitPollInterval = 10 * time.Millisecond
 )
 
-// A Candidate is a voter that wants to call an election because the leader is
-// gone.
+// A Candidate is a voter that wants to start an election because the leader's process has exited.
 type Candidate struct {
 	ID                  string
-	LastTerm, LastIndex uint64 // of its log
+	LastTerm, LastIndex uint64 // of the last entry in the candidate's log
 }
 
-// A LeaderGoneReply is the answer of Node.LeaderGone.
+// A LeaderGoneReply is the result of Node.LeaderGone.
 type LeaderGoneReply struct {
-	Gone    bool // the leader's process has ended
-	Yielded bool // the candidate has the newer log; this node calls no election for yieldTime
+	// Gone is true if the leader's process has exited.
+	Gone bool
+	// Yielded is true if the candidate takes precedence over the responding node, which then starts
+	// no election for yieldTime.
+	Yielded bool
 }
 
-// LeaderGone reports whether the process of the leader of a term has ended, as far
-// as this node can tell. If id is this node, it reports whether it no longer leads
-// in that term: it may have been started again.
+// LeaderGone reports whether the process of server id, the leader of term, has exited, as far as
+// this node can tell. If id is this node, which may have been restarted, LeaderGone reports whether
+// it is no longer the leader of that term.
 //
-// Two voters that call an election at once may both lose it. So the one with the newer
-// log goes first.
+// Two voters that start elections at the same time may both lose. So the reply also says whether
+// this node yields to candidate c, which it does if c has the newer log.
 func (n *Node) LeaderGone(ctx context.Context, id string, term uint64, c Candidate) LeaderGoneReply {
 	if id == string(n.id) {
 		return LeaderGoneReply{Gone: n.raft.State() != raft.Leader || n.raft.CurrentTerm() != term}
@@ -98,12 +100,15 @@ func (n *Node) candidate() Candidate {
 	return Candidate{string(n.id), s.LastTerm, s.LastIndex}
 }
 
-// precedes orders candidates. The newest log comes first: no other could win.
+// precedes reports whether c should start an election rather than o. The candidate with the newer
+// log precedes, because Raft's voters reject a candidate whose log is older than their own. The
+// smaller id breaks a tie.
 func (c Candidate) precedes(o Candidate) bool {
 	return cmp.Or(cmp.Compare(o.LastTerm, c.LastTerm), cmp.Compare(o.LastIndex, c.LastIndex), cmp.Compare(c.ID, o.ID)) < 0
 }
 
-// claimCandidacy makes this node a candidate, unless it lets another one go first.
+// claimCandidacy records that this node is about to start an election. It returns false if the node
+// has yielded to another candidate within the last yieldTime.
 func (n *Node) claimCandidacy() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -114,9 +119,9 @@ func (n *Node) claimCandidacy() bool {
 	return true
 }
 
-// leaderExited reports whether the process of a leader has ended: it has no connection
-// to this node, and its port refuses new ones or belongs to a process that does
-// not lead.
+// leaderExited reports whether the process of server id, the leader of term, has exited. That is
+// the case if the server has no connection to this node, and its port either refuses new
+// connections or belongs to a process that is not the leader of term.
 func (n *Node) leaderExited(ctx context.Context, id raft.ServerID, term uint64) bool {
 	p, ok := n.directory.lookup(id)
 	for range exitCheckAttempts {
@@ -129,7 +134,7 @@ func (n *Node) leaderExited(ctx context.Context, id raft.ServerID, term uint64) 
 				return true
 			}
 			if err != nil {
-				return false // not reached: it may be well
+				return false // the leader is unreachable, but it may be healthy
 			}
 			if closedByPeer(c) {
 				return true
@@ -146,9 +151,9 @@ func (n *Node) leaderExited(ctx context.Context, id raft.ServerID, term uint64) 
 	return false
 }
 
-// closedByPeer reports whether the other end of a new connection closed it without a word, as
-// a proxy does whose backend is gone. It closes the connection. A node would speak
-// first, or wait for TLS.
+// closedByPeer reports whether the other end closed the new connection c without sending anything,
+// as a proxy does when its backend is down. A running node would send its hello or wait for the TLS
+// handshake. closedByPeer closes c.
 func closedByPeer(c net.Conn) bool {
 	defer c.Close()
 	if c.SetReadDeadline(time.Now().Add(proxyCloseTimeout)) != nil {
@@ -158,8 +163,8 @@ func closedByPeer(c net.Conn) bool {
 	return n == 0 && !errors.Is(err, os.ErrDeadlineExceeded)
 }
 
-// watchLeaderProcess checks whether the leader's process has ended whenever a
-// connection from a peer ends.
+// watchLeaderProcess checks whether the leader's process has exited each time an inbound Raft
+// connection closes, until ctx ends.
 func (n *Node) watchLeaderProcess(ctx context.Context) error {
 	for {
 		select {
@@ -173,12 +178,12 @@ func (n *Node) watchLeaderProcess(ctx context.Context) error {
 	}
 }
 
-// replaceLeader calls an election if the leader's process is gone and this node is the one
-// to do so. It reports whether it did.
+// replaceLeader starts an election if a majority agrees that the leader's process has exited and
+// this node takes precedence among the candidates. It reports whether it started one.
 func (n *Node) replaceLeader(ctx context.Context) bool {
 	_, leader := n.raft.LeaderWithID()
 	term := n.raft.CurrentTerm()
-	ctx, cancel := context.WithTimeout(ctx, n.cfg.Heartbeat) // from then on raft does it
+	ctx, cancel := context.WithTimeout(ctx, n.cfg.Heartbeat) // after that, Raft's own timeout fires
 	defer cancel()
 	self, ok := mayReplaceLeader(n.members.Configuration(), leader, n.id)
 	if !ok || !n.leaderExited(ctx, leader, term) {
@@ -186,8 +191,8 @@ func (n *Node) replaceLeader(ctx context.Context) bool {
 	}
 	for {
 		agreed := n.quorumConfirmsExit(ctx, leader, term) && n.claimCandidacy()
-		// NB: only if it is still a follower of that leader. A leader would step
-		// down.
+		// NB: start an election only if this node still follows the same leader. If this node has
+		// become the leader, the request would make it step down.
 		if _, now := n.raft.LeaderWithID(); now != leader || n.raft.CurrentTerm() != term || n.raft.State() != raft.Follower {
 			return false
 		}
@@ -202,15 +207,16 @@ func (n *Node) replaceLeader(ctx context.Context) bool {
 	}
 }
 
-// mayReplaceLeader returns the server id, if it votes and so may call an election
-// when the leader is gone.
+// mayReplaceLeader returns the configuration entry of server id, and reports whether that server
+// may start an election to replace leader. It must be a voter, and not the leader itself.
 func mayReplaceLeader(conf raft.Configuration, leader, id raft.ServerID) (self raft.Server, ok bool) {
 	self, ok = hraft.FindServer(conf, id)
 	return self, ok && self.Suffrage == raft.Voter && leader != "" && leader != id
 }
 
-// quorumConfirmsExit asks the other voters whether the leader is gone. It reports whether this node
-// and those that say so are a majority, and all of them let it go first.
+// quorumConfirmsExit asks the other voters whether the leader's process has exited. It reports
+// whether the voters that confirm the exit form a majority together with this node, and all of them
+// yield to this node.
 func (n *Node) quorumConfirmsExit(ctx context.Context, leader raft.ServerID, term uint64) bool {
 	ctx, cancel := context.WithTimeout(ctx, exitPollTimeout)
 	defer cancel()

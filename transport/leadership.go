@@ -12,27 +12,28 @@ import (
 	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
-// A LeadershipLoop runs a leader's work while this node leads.
+// A LeadershipLoop runs the leader's work whenever this node is the leader.
 //
-// Raft sends each gain and loss of leadership on Config.NotifyCh. While nobody
-// receives from it raft stands still, heartbeats and elections included.
-// (LeaderCh does not block raft, but loses changes.) So the channel has a large
-// buffer for the time before Run, and Run receives at any time. After Run has
-// returned, shut raft down.
+// Raft sends each gain and loss of leadership on raft.Config.NotifyCh, and blocks until the value
+// is received, which also stops heartbeats and elections. (LeaderCh does not block Raft, but drops
+// changes.) So the channel has a large buffer for the time before Run is called, and Run is always
+// ready to receive. Shut Raft down after Run has returned.
 type LeadershipLoop struct {
 	log     *slog.Logger
 	changes chan bool
 }
 
-// A leadershipRaft is what is needed of raft to give leadership up.
+// A leadershipRaft is the part of Raft that a LeadershipLoop needs to give up leadership.
 type leadershipRaft interface {
 	State() raft.RaftState
 	CurrentTerm() uint64
-	// Transfer hands leadership to whoever takes it, as membership.Controller.Transfer does.
+	// Transfer transfers leadership like membership.Controller.Transfer. An empty to means any
+	// voter.
 	Transfer(ctx context.Context, to raft.ServerID) error
 }
 
-// controllerTransfer is raft with another way to hand leadership over than its own.
+// controllerTransfer is a leadershipRaft that transfers leadership through the
+// membership.Controller instead of Raft's built-in transfer.
 type controllerTransfer struct {
 	*raft.Raft
 	members *membership.Controller
@@ -43,10 +44,11 @@ func (t controllerTransfer) Transfer(ctx context.Context, to raft.ServerID) erro
 }
 
 const (
-	// bufferedChanges of leadership may happen before Run is called.
+	// bufferedChanges is how many leadership changes can occur before Run is called without
+	// blocking Raft.
 	bufferedChanges = 1024
-	// leadRetryInterval is when a leader that failed to begin, and could not hand over,
-	// tries again.
+	// leadRetryInterval is the delay before the leader's work is restarted after it failed, if this
+	// node is still the leader.
 	leadRetryInterval = time.Second
 )
 
@@ -55,29 +57,27 @@ var (
 	errRegained       = errors.New("leadership lost and regained")
 )
 
-// NewLeadershipLoop returns a loop that does nothing yet.
+// NewLeadershipLoop returns a loop that is idle until Configure and Run are called.
 func NewLeadershipLoop(log *slog.Logger) *LeadershipLoop {
 	return &LeadershipLoop{log: log, changes: make(chan bool, bufferedChanges)}
 }
 
-// Configure makes raft announce its leadership here. It must be called before
-// raft.NewRaft.
+// Configure makes Raft report leadership changes to l. It must be called before raft.NewRaft.
 func (l *LeadershipLoop) Configure(c *raft.Config) { c.NotifyCh = l.changes }
 
-// Run calls lead whenever this node begins to lead, until ctx ends. It returns
-// ctx's error once lead has returned.
+// Run calls lead each time this node becomes the leader, until ctx ends. It returns ctx's error
+// after the last call of lead has returned.
 //
-// lead's context ends with the leadership. The next call waits until the last
-// one has returned. term is raft's term at the time of the call. If leadership
-// has just changed again, this node may not lead in it; then another call
-// follows.
+// The context passed to lead is cancelled when the node loses leadership. Calls of lead never
+// overlap. term is Raft's current term at the time of the call. If leadership has just changed
+// again, this node may not be the leader of that term, and the call is then cancelled.
 //
-// If lead returns an error while this node leads, leadership is handed to
-// another node. If that fails, as in a cluster of one, lead is called again
-// after a second. If lead returns nil, it is not called again in this term.
+// If lead returns an error while this node is the leader, Run transfers leadership to another node.
+// If the transfer fails, as in a single-node cluster, Run calls lead again after a second. If lead
+// returns nil, it is not called again in the same term.
 func (l *LeadershipLoop) Run(ctx context.Context, r leadershipRaft, lead func(ctx context.Context, term uint64) error) error {
-	var current *leaderLoop // whose lead has not returned
-	leads := false          // as far as raft announced
+	var current *leaderLoop // the running call of lead, or nil
+	leads := false          // the last value that Raft sent
 	var retry <-chan time.Time
 	stop := ctx.Done()
 	for {
@@ -86,10 +86,10 @@ func (l *LeadershipLoop) Run(ctx context.Context, r leadershipRaft, lead func(ct
 		}
 		select {
 		case <-stop:
-			stop, leads = nil, false // lead's context has ended with ctx
+			stop, leads = nil, false // lead's context is derived from ctx, so it is already cancelled
 		case leads = <-l.changes:
-			// NB: gained after gained means that a loss went unseen. Whatever the
-			// change is, it ends what went before.
+			// NB: two gains in a row mean that a loss was missed. So every notification ends the
+			// current call of lead.
 			current.end(leads)
 			retry = nil
 			leads = leads && stop != nil
@@ -111,7 +111,8 @@ func (l *LeadershipLoop) Run(ctx context.Context, r leadershipRaft, lead func(ct
 	}
 }
 
-// stepDown hands leadership over, unless it has changed hands already.
+// stepDown transfers leadership to another voter after lead has failed in term, unless leadership
+// has already changed.
 func (l *LeadershipLoop) stepDown(ctx context.Context, r leadershipRaft, term uint64, why error) {
 	l.log.Error("could not lead, handing over", "term", term, "err", why)
 	if len(l.changes) > 0 || r.State() != raft.Leader || r.CurrentTerm() != term {
@@ -124,7 +125,8 @@ func (l *LeadershipLoop) stepDown(ctx context.Context, r leadershipRaft, term ui
 	}()
 }
 
-// A leaderLoop is one call of lead. A nil one has not begun and never returns.
+// A leaderLoop is one running call of the lead function. On a nil *leaderLoop, done returns a
+// channel that never delivers, and end does nothing.
 type leaderLoop struct {
 	ctx      context.Context
 	cancel   context.CancelCauseFunc

@@ -11,26 +11,27 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// ErrOldVoter: the level cannot be raised, since a voter does not read the format or
-// did not answer. Nothing was changed.
+// ErrOldVoter means that the cluster version cannot be raised, because a voter cannot read the new
+// log format or did not respond. Nothing was changed.
 var ErrOldVoter = errors.New("the level stays as it is")
 
-// A ClusterVersionReport is what the leader knows about the level of its cluster.
+// A ClusterVersionReport holds the cluster version and the newest log format that each voter can
+// read.
 type ClusterVersionReport struct {
 	ClusterVersion fsm.Format
-	Voters         []VoterFormat // by name
+	Voters         []VoterFormat // sorted by node name
 }
 
-// A VoterFormat is the newest log format that a voter reads, or in Err why it
-// is not known.
+// A VoterFormat is the newest log format that a voter can read. If the voter did not respond, Err
+// is the reason.
 type VoterFormat struct {
 	ID     string
 	Newest fsm.Format
 	Err    error
 }
 
-// Common returns the newest format that all voters read. It fails with ErrOldVoter if
-// one did not answer.
+// Common returns the newest log format that all voters can read. It fails with ErrOldVoter if a
+// voter did not respond.
 func (r *ClusterVersionReport) Common() (fsm.Format, error) {
 	newest := fsm.NewestFormat
 	var unreachable []string
@@ -47,7 +48,7 @@ func (r *ClusterVersionReport) Common() (fsm.Format, error) {
 	return newest, nil
 }
 
-// checkAllRead reports ErrOldVoter unless every voter reads a format.
+// checkAllRead returns ErrOldVoter unless every voter can read log format f.
 func (r *ClusterVersionReport) checkAllRead(f fsm.Format) error {
 	if _, err := r.Common(); err != nil {
 		return err
@@ -64,8 +65,8 @@ func (r *ClusterVersionReport) checkAllRead(f fsm.Format) error {
 	return nil
 }
 
-// ClusterVersion asks every voter for the newest format that it reads. It fails with
-// ErrNotLeader on a node that does not lead.
+// ClusterVersion returns the cluster version, and asks every voter for the newest log format that
+// it can read. It fails with ErrNotLeader if this node is not the leader.
 func (n *Node) ClusterVersion(ctx context.Context) (ClusterVersionReport, error) {
 	if !n.leading.Load() {
 		return ClusterVersionReport{}, ErrNotLeader
@@ -85,18 +86,21 @@ func (n *Node) collectVoterFormats(ctx context.Context) ClusterVersionReport {
 	return r
 }
 
-// RaiseClusterVersion raises the level of the cluster to a format that every voter reads, 0 for
-// the newest one. That cannot be undone, and older versions of the program can then
-// take part no more. It fails with ErrOldVoter, and with ErrNotLeader on a node that
-// does not lead. If the cluster has the level already, nothing changes.
+// RaiseClusterVersion raises the cluster version to the log format to, or to the newest format that
+// all voters can read if to is 0. The change cannot be undone, and releases that cannot read the
+// format can no longer take part in the cluster. Nothing changes if the cluster version is already
+// that high.
 //
-// by is who asks for it, for the audit record; zero for nobody.
+// It fails with ErrOldVoter if a voter cannot read the format or does not respond, and with
+// ErrNotLeader if this node is not the leader. by identifies the caller for the audit record. If by
+// is zero, no record is written.
 func (n *Node) RaiseClusterVersion(ctx context.Context, to fsm.Format, by fsm.AuditNote) (ClusterVersionReport, error) {
 	if !n.leading.Load() {
 		return ClusterVersionReport{}, ErrNotLeader
 	}
 	var r ClusterVersionReport
-	// NB: no server may get a vote between the question and the answer of the log.
+	// NB: no server may become a voter between the check of the voters and the commit of the new
+	// version.
 	err := n.members.WithoutChanges(ctx, func() (err error) {
 		r, err = n.ClusterVersion(ctx)
 		if err != nil {
@@ -132,12 +136,12 @@ func (n *Node) RaiseClusterVersion(ctx context.Context, to fsm.Format, by fsm.Au
 	return r, err
 }
 
-// versionCheckInterval is how often a leader looks whether the level can be raised.
+// versionCheckInterval is how often the leader checks whether the cluster version can be raised.
 const versionCheckInterval = time.Minute
 
-// autoRaiseVersion raises the level once all voters have been able to read a newer format
-// for RaiseClusterVersionAfter. Until then the upgrade can be undone. A new leader starts to
-// wait anew.
+// autoRaiseVersion raises the cluster version once all voters have been able to read a newer log
+// format for NodeConfig.RaiseClusterVersionAfter. Until then, the upgrade can be rolled back. The
+// wait restarts with each new leader.
 func (n *Node) autoRaiseVersion(ctx context.Context) error {
 	wait := n.cfg.RaiseClusterVersionAfter
 	if wait <= 0 {
@@ -146,7 +150,7 @@ func (n *Node) autoRaiseVersion(ctx context.Context) error {
 	}
 	t := time.NewTicker(min(wait, versionCheckInterval))
 	defer t.Stop()
-	var since time.Time // all voters can be raised; zero while not
+	var since time.Time // since when all voters can read a newer format; zero if they cannot
 	for {
 		select {
 		case <-ctx.Done():
@@ -159,7 +163,8 @@ func (n *Node) autoRaiseVersion(ctx context.Context) error {
 		}
 		common, err := r.Common()
 		switch {
-		case err != nil || common <= r.ClusterVersion: // a voter that is away may come back as an older version
+		case err != nil || common <= r.ClusterVersion:
+			// an unreachable voter may return with an older release
 			since = time.Time{}
 		case since.IsZero():
 			since = time.Now()
@@ -173,9 +178,9 @@ func (n *Node) autoRaiseVersion(ctx context.Context) error {
 	}
 }
 
-// markTooOld notes that the cluster has a level that this version does not read.
-// The other nodes refuse this one. Its own log may not have reached that level
-// yet.
+// markTooOld records that the cluster version is newer than any log format that this release can
+// read, which makes this node stop serving. The node learns that from a handshake, because the
+// other nodes refuse it, and its own log may not contain the entry that raised the version.
 func (n *Node) markTooOld(version fsm.Format) {
 	if n.unsupportedVersion.Swap(uint32(version)) != uint32(version) {
 		n.log.Error("this node takes no part in the cluster any more: upgrade it", "level", version, "reads", fsm.NewestFormat)

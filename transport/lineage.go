@@ -6,21 +6,23 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
+// clusterIdentity returns the id and generation of m's cluster in the format of ident.Cluster.
 func clusterIdentity(m *fsm.Machine) string { return ident.Cluster(m.ClusterID(), m.Generation()) }
 
-// supersededKey is what the store keeps the later lineage under once the node has met it.
+// supersededKey is the key in the stable store for the identity of the recovered cluster that has
+// superseded this node's cluster.
 var supersededKey = []byte("tkcoord/outlived")
 
-// markSuperseded notes that the cluster of this node was recovered without it. From then on it
-// does not serve, also after a restart.
+// markSuperseded records that this node's cluster was recovered without this node, and now has the
+// given identity. The node stops serving, even after a restart.
 func (n *Node) markSuperseded(identity string) {
 	if before := n.supersededBy.Swap(&identity); before == nil || *before != identity {
 		n.log.Error("this node is no longer of the cluster", "why", ident.SupersededMessage(n.id, identity))
-		_ = n.stores.Stable.Set(supersededKey, []byte(identity)) // NB: a store that fails stops the node
+		_ = n.stores.Stable.Set(supersededKey, []byte(identity)) // NB: a failed write stops the node
 	}
 }
 
-// loadSuperseded reads what outlive noted before a restart.
+// loadSuperseded restores the identity that markSuperseded saved before a restart.
 func (n *Node) loadSuperseded() error {
 	identity, err := store.ReadValue(n.stores.Stable, supersededKey)
 	if err == nil && ident.Supersedes(identity, n.storedCluster) {

@@ -25,15 +25,22 @@ type MemberStatus struct {
 	RaftAddress, GRPCAddress, HTTPAddress string
 
 	Voter, Leader bool
-	Replaced      bool   // its node lost the disk and is a new server now; this one leaves when the new one votes
-	Gossip        string // alive, suspect, dead, left or unknown
-	Lag           int64  // entries that it has not applied; -1 if not known, as on all nodes but the leader
-	WallOffset    int64  // its wall clock minus the cluster clock in ms, when it last told it
-	Healthy       bool   // it takes part in gossip and, as far as the leader knows, keeps up
-	LogVersion    uint32
+	// Replaced is true if the server's node lost its disk and rejoined as a new server. This server
+	// is removed once its replacement votes.
+	Replaced bool
+	Gossip   string // alive, suspect, dead, left or unknown
+	// Lag is the number of entries that the server has not applied yet. It is -1 if unknown, which
+	// it always is when this node is not the leader.
+	Lag int64
+	// WallOffset is the server's wall clock minus the cluster clock, in ms, at its last report.
+	WallOffset int64
+	// Healthy is true if the server is alive in gossip and, as far as this node knows, lags by at
+	// most readyLag entries.
+	Healthy    bool
+	LogVersion uint32
 }
 
-// Members returns the servers of the cluster by id.
+// Members returns the servers in this node's latest Raft configuration.
 func (n *Node) Members() []MemberStatus {
 	_, leader := n.raft.LeaderWithID()
 	stats := n.lastVoterStats()
@@ -51,7 +58,7 @@ func (n *Node) Members() []MemberStatus {
 			m.Gossip, m.Healthy = p.State.String(), p.State == gossip.Alive && m.GRPCAddress != ""
 		}
 		_, m.Replaced = ident.Replacement(s)
-		if m.Replaced { // NB: its addresses are its heir's now
+		if m.Replaced { // NB: the addresses now belong to the server's replacement
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress, m.Healthy = "", "", "", false
 		}
 		if st, ok := stats[string(s.ID)]; ok {
@@ -69,8 +76,8 @@ func (n *Node) Members() []MemberStatus {
 	return all
 }
 
-// voters returns how many voters there are, and those other than this node that can
-// be asked something: a server that was replaced counts, and is gone.
+// voters returns the number of voters, and the voters other than this node to which requests can be
+// sent. A replaced server is included in count but not in others.
 func (n *Node) voters() (count int, others []MemberStatus) {
 	for _, m := range n.Members() {
 		if !m.Voter {
@@ -87,13 +94,13 @@ func (n *Node) voters() (count int, others []MemberStatus) {
 // Addresses are where a node can be reached.
 type Addresses struct{ GRPC, Raft, Gossip, HTTP string }
 
-// Addresses returns where others reach this node.
+// Addresses returns the addresses at which other nodes and clients reach this node.
 func (n *Node) Addresses() Addresses {
 	return Addresses{GRPC: n.cfg.GRPCAddress, Raft: n.cfg.RaftAddress, Gossip: n.gossip.Load().Address(), HTTP: n.cfg.HTTPAddress}
 }
 
-// resolveServer returns the raft id of a member named by its node or by its server id. With
-// replaced, servers that were replaced by another one of the same name count too.
+// resolveServer returns the Raft server id of the member with the given node name or server id. If
+// replaced is true, a node name also matches servers that have been replaced.
 func (n *Node) resolveServer(name string, replaced bool) (raft.ServerID, error) {
 	var found []MemberStatus
 	for _, m := range n.Members() {
@@ -118,7 +125,7 @@ func (n *Node) resolveServer(name string, replaced bool) (raft.ServerID, error) 
 	return "", fmt.Errorf("node_id: %q: %w: %s: name one of them", name, ErrAmbiguous, strings.Join(which, ", "))
 }
 
-// state tells servers of one name apart for people.
+// state describes m for an operator who has to choose between servers with the same node name.
 func (m *MemberStatus) state() string {
 	switch {
 	case m.Replaced:
@@ -129,15 +136,15 @@ func (m *MemberStatus) state() string {
 	return m.Gossip + ", does not vote"
 }
 
-// ServerID returns the id of the server that a name means, "" if it means none or several.
+// ServerID resolves a node name or server id to a server id. It returns "" if no server or more
+// than one server matches.
 func (n *Node) ServerID(name string) string {
 	id, _ := n.resolveServer(name, true)
 	return string(id)
 }
 
-// Remove takes a server out of the cluster for good. See membership.Controller.Remove for
-// the errors. If it was removed before, nothing is left to do: who asks again after a failure
-// gets nil.
+// Remove permanently removes a server from the cluster. See membership.Controller.Remove for the
+// errors. It returns nil if the server was already removed, so it is safe to retry.
 func (n *Node) Remove(ctx context.Context, name string) error {
 	if !n.leading.Load() {
 		return ErrNotLeader
@@ -154,8 +161,8 @@ func (n *Node) Remove(ctx context.Context, name string) error {
 	return n.members.Remove(ctx, id)
 }
 
-// Transfer hands leadership to a voter, or to the first one that can take it if
-// name is empty. See membership.Controller.Transfer for the errors.
+// Transfer transfers leadership to the named voter, or to the first voter that is ready if name is
+// empty. See membership.Controller.Transfer for the errors.
 func (n *Node) Transfer(ctx context.Context, name string) error {
 	if !n.leading.Load() {
 		return ErrNotLeader
@@ -171,12 +178,13 @@ func (n *Node) Transfer(ctx context.Context, name string) error {
 	return n.members.Transfer(ctx, id)
 }
 
-// pauseProposals is membership.Config.Pause.
+// pauseProposals implements membership.Config.Pause.
 func (n *Node) pauseProposals(ctx context.Context) (resume func(), err error) {
 	return n.proposer.resume, n.proposer.pause(ctx)
 }
 
-// triggerElection is membership.Config.Elect.
+// triggerElection makes server s start an election immediately. It implements
+// membership.Config.Elect.
 func (n *Node) triggerElection(s raft.Server) error {
 	req := &raft.TimeoutNowRequest{
 		RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(n.id), Addr: []byte(n.cfg.RaftAddress)},
@@ -184,13 +192,14 @@ func (n *Node) triggerElection(s raft.Server) error {
 	return n.trans.TimeoutNow(s.ID, s.Address, req, &raft.TimeoutNowResponse{})
 }
 
-// HandOver prepares a planned stop. If this node leads and another one can, it
-// hands leadership over and waits until that one leads. Then it tells the
-// others that this node shuts down.
+// HandOver prepares the node for a planned shutdown. If this node is the leader and there is
+// another voter, HandOver transfers leadership and waits until there is a new leader. Then it
+// announces through gossip that this node is leaving.
 func (n *Node) HandOver(ctx context.Context) error {
 	err := n.transferWithRetry(ctx)
 	if left := n.gossip.Load().Leave(leaveTimeout); left != nil {
-		// The others were told one by one, too; who missed both notices soon.
+		// Each node was also notified directly. A node that missed both messages soon detects the
+		// shutdown by itself.
 		n.log.Debug("gossip: not everybody heard that this node leaves", "err", left)
 	}
 	return err
@@ -201,8 +210,8 @@ const (
 	transferRetryInterval = 50 * time.Millisecond
 )
 
-// transferWithRetry hands leadership over until another node has it: the first that is asked
-// may be too busy to win an election in time.
+// transferWithRetry repeats the leadership transfer until another node is the leader or ctx ends.
+// The first target may be too busy to win an election in time.
 func (n *Node) transferWithRetry(ctx context.Context) error {
 	if count, _ := n.voters(); count < 2 || !n.leading.Load() {
 		return nil

@@ -6,10 +6,10 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// What planted bugs do, see package bug. Nothing here is reached in an ordinary
-// build.
+// This file supports the mutants of package internal/mutant. An ordinary build never runs this
+// code.
 
-// predictOutcome returns what an entry does if it is the next one that is committed.
+// predictOutcome returns the outcome that entry would have if it were committed next.
 func (n *Node) predictOutcome(entry []byte) (fsm.Outcome, error) {
 	var state bytes.Buffer
 	if _, err := n.replica.Freeze().WriteTo(&state); err != nil {
@@ -22,8 +22,8 @@ func (n *Node) predictOutcome(entry []byte) (fsm.Outcome, error) {
 	return m.Apply(n.raft.LastIndex()+1, entry, true)
 }
 
-// ackEarly answers the calls of an entry that is yet to be proposed, and returns
-// calls that nobody waits for in their place.
+// ackEarly completes calls with their predicted results before their entry is proposed. It returns
+// substitute calls, for which no caller waits.
 func (p *Proposer) ackEarly(entry []byte, calls []*call) []*call {
 	out, err := p.predictOutcome(entry)
 	if err != nil {

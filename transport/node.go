@@ -29,67 +29,66 @@ import (
 	"github.com/tkcoord/tkcoord/transport/stream"
 )
 
-// NodeConfig describes one node. Begin with DefaultNodeConfig.
+// NodeConfig configures a Node. Start from DefaultNodeConfig.
 type NodeConfig struct {
-	ID      string // stable: the raft server id
-	Cluster string // name; nodes of another cluster are refused
+	ID      string // node name; must not change across restarts
+	Cluster string // cluster name; nodes with another cluster name are refused
 	Region  string
-	Version string // of the program, for people
+	Version string // release of the program, for display only
 
 	DataDir      string
-	RaftListener net.Listener // owned by the node from Open on
-	// RaftDial and OpenDisk are replaced where network and disk are a test's own,
-	// see stream.Config.Dial and store.Config.Open.
+	RaftListener net.Listener // owned by the node once OpenNode is called
+	// RaftDial and OpenDisk are replaced by tests that simulate the network and the disk. See
+	// stream.Config.Dial and store.Config.Open.
 	RaftDial func(hostport string, timeout time.Duration) (net.Conn, error)
 	OpenDisk func(store.Config) (store.Disk, error)
-	// Addresses that other nodes reach this one at.
+	// RaftAddress, GRPCAddress and HTTPAddress are the addresses that this node advertises.
 	RaftAddress, GRPCAddress, HTTPAddress string
 	// TLS secures the raft connections; nil means plaintext.
 	TLS *pki.TLS
 	// Secrets authenticates the addresses of nodes without TLS, see stream.Config.Secrets. It may be nil.
 	Secrets func() [][]byte
 
-	Gossip gossip.Config // identity and addresses are filled in by Open
+	Gossip gossip.Config // OpenNode fills in the identity and the addresses
 
-	// Heartbeat is for how long a leader may be silent before a follower calls an
-	// election. A new leader takes over after about twice that, and at once if the
-	// leader's process has ended. With 250 ms or less, a busy machine is enough
-	// for an election.
+	// Heartbeat is how long a follower waits without contact with the leader before it starts an
+	// election. A new leader takes over after about twice that time, or immediately if the leader's
+	// process has exited. With 250 ms or less, load on the machine is enough to cause elections.
 	Heartbeat time.Duration
-	// After SnapshotThreshold entries a snapshot is taken, and the last
-	// TrailingLogs of them stay in the log. A follower that is further behind is
-	// sent the whole snapshot.
+	// Raft takes a snapshot after SnapshotThreshold new entries, and keeps the last TrailingLogs
+	// entries in the log. A follower that is further behind is sent the whole snapshot.
 	SnapshotThreshold, TrailingLogs uint64
 	SnapshotInterval                time.Duration
 	Proposer                        ProposerConfig
-	// Tick is after how long without commands the leader writes an empty entry,
-	// which moves the cluster clock forward.
+	// Tick is how long the leader waits without commands before it writes an empty entry to advance
+	// the cluster clock.
 	Tick time.Duration
-	// DigestEvery is how often the leader compares all replicas. 0 is never.
+	// DigestEvery is how often the leader compares the digests of all replicas. 0 disables the
+	// comparison.
 	DigestEvery time.Duration
-	// DeadAfter is how long a voter must be gone before it is removed.
+	// DeadAfter is how long a server must be unreachable before the leader removes it.
 	DeadAfter time.Duration
-	// RaiseClusterVersionAfter: once all voters have been able to read a newer log format
-	// for so long, the leader raises the level by itself. From then on older
-	// versions of the program can take part no more. 0 leaves it to an operator.
+	// RaiseClusterVersionAfter is how long all voters must have been able to read a newer log
+	// format before the leader raises the cluster version automatically. Older releases cannot take
+	// part in the cluster after that. If it is 0, only an operator raises the version.
 	RaiseClusterVersionAfter time.Duration
 
 	Clocks Clocks
-	// Timed adds a Timing to each answer, for traces.
+	// Timed adds a Timing to the result of each command, for tracing.
 	Timed bool
-	// Observe is called after each write to the log store with how long it took.
-	// It may be nil.
+	// Observe is called after each write to the log store with the duration of the write. It may be
+	// nil.
 	Observe func(op string, took time.Duration)
 	// Delay is called before each write to the log store. The fault suite uses it;
 	// otherwise it is nil.
 	Delay func(op string)
-	// Fatal is called once, with the reason, when the node must not go on. It
-	// should end the process.
+	// Fatal is called once, with the reason, when the node cannot continue safely. It should exit
+	// the process.
 	Fatal func(error)
 	Log   *slog.Logger
 
-	// Only tests change these. steerEvery is how often the leader compares the cluster
-	// clock with the voters' wall clocks; stableFor is that of membership.Config.
+	// steerEvery is how often the leader compares the cluster clock with the voters' wall clocks,
+	// and stableFor is membership.Config.StableFor. Only tests change them.
 	steerEvery, stableFor time.Duration
 }
 
@@ -101,8 +100,7 @@ func DefaultNodeConfig() NodeConfig {
 		RaftDial: stream.DialTCP, OpenDisk: store.OpenFiles,
 		Gossip:    gossip.DefaultConfig(),
 		Heartbeat: time.Second,
-		// A snapshot each 16k entries; one node restart replays at most about
-		// that many.
+		// With a snapshot every 16,384 entries, a restart replays about that many entries.
 		SnapshotThreshold: 16_384, TrailingLogs: 32_768, SnapshotInterval: 30 * time.Second,
 		Proposer:    DefaultProposerConfig(),
 		Tick:        500 * time.Millisecond,
@@ -119,13 +117,14 @@ func DefaultNodeConfig() NodeConfig {
 	}
 }
 
-// A Node is one member of a cluster: raft with its stores, the replica, gossip,
-// and while it leads the proposer, the cluster clock and the membership.
+// A Node is one member of a cluster. It combines Raft and its stores, the replica, and gossip.
+// While it is the leader, it also proposes commands, steers the cluster clock and manages the
+// membership.
 type Node struct {
 	cfg            NodeConfig
-	identity       nodeIdentity  // as the data directory had it
+	identity       nodeIdentity  // as read from the data directory at startup
 	id             raft.ServerID // name/incarnation
-	storedCluster  string        // identity of the cluster as the data directory has it, "" if not known yet
+	storedCluster  string        // cluster identity on disk at startup; "" if there was none
 	log            *slog.Logger
 	stores         *store.Store
 	snapshots      *verifiedSnapshots // wraps stores.Snapshots; raft uses this store
@@ -134,8 +133,8 @@ type Node struct {
 	raft           *raft.Raft
 	gossip         atomic.Pointer[gossip.Gossip] // nil until it is open
 	directory      *directory
-	hadState       bool // the log was not empty at start
-	wasInitialized bool // and it was that of a cluster which had begun
+	hadState       bool // Raft had state on disk at startup
+	wasInitialized bool // the data directory belonged to an initialized cluster at startup
 	members        *membership.Controller
 	replica        *Replica
 	clock          *ClusterClock
@@ -143,33 +142,33 @@ type Node struct {
 	loop           *LeadershipLoop
 	reads          *ReadIndexer
 	peers          Peers
-	running        atomic.Bool // peers is set
+	running        atomic.Bool // Run has set peers
 	bootstrap      bootstrapState
-	initiating     chan struct{} // holds a token while this node is a founder
+	initiating     chan struct{} // holds a token while this node is the initiator of a bootstrap
 
-	leading            atomic.Bool   // the term is established: barrier applied, proposals flow
-	caughtUp           atomic.Bool   // the replica has caught up with this leader
-	wasReady           atomic.Bool   // the node was ready once
-	configIndex        atomic.Uint64 // see settled
-	inboundClosed      chan struct{} // holds a token when a connection from a peer has ended
+	leading            atomic.Bool   // this node leads, has applied its barrier, and accepts proposals
+	caughtUp           atomic.Bool   // the replica has caught up with the current leader
+	wasReady           atomic.Bool   // Ready has succeeded, and the node was not removed since
+	configIndex        atomic.Uint64 // see isConfigCommitted
+	inboundClosed      chan struct{} // signaled when an inbound Raft connection has closed
 	elections          atomic.Uint64 // leader changes seen
-	lastBackup         atomic.Int64  // wall clock when somebody was sent a backup last; 0 for never
-	lag                atomic.Int64  // of the cluster clock behind the median, while leading
+	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
+	lag                atomic.Int64  // ms by which the cluster clock lags the voters' median; leader only
 	closed             atomic.Bool
-	unsupportedVersion atomic.Uint32          // level of the cluster, if this version does not read it
-	supersededBy       atomic.Pointer[string] // lineage of the cluster, if it was recovered without this node
+	unsupportedVersion atomic.Uint32          // the cluster version, if this release cannot read it; otherwise 0
+	supersededBy       atomic.Pointer[string] // identity of the recovered cluster that excludes this node, or nil
 
-	replayMu sync.Mutex // see Stale
+	replayMu sync.Mutex // serializes the log replays of QueryStale
 
-	mu            sync.Mutex // guards the rest
+	mu            sync.Mutex // guards the fields below
 	leaderChanged chan struct{}
-	yieldedAt     time.Time              // when it let another candidate go first, see replaceLeader
-	candidateAt   time.Time              // when it called an election itself
-	voterStats    map[string]voterSample // what the voters said last; nil unless leading
+	yieldedAt     time.Time              // when this node last yielded to another candidate; see LeaderGone
+	candidateAt   time.Time              // when this node last claimed the candidacy in a fast failover
+	voterStats    map[string]voterSample // latest stats of the other voters, by server id; leader only
 }
 
-// OpenNode opens a node's data directory and starts raft and gossip. Close
-// undoes it. The node does its work while Run runs.
+// OpenNode opens a node's data directory and starts Raft and gossip. The caller must call Run for
+// the node to do its work, and Close to release its resources.
 func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	n := &Node{cfg: cfg, log: cfg.Log, leaderChanged: make(chan struct{}), inboundClosed: make(chan struct{}, 1), initiating: make(chan struct{}, 1)}
 	defer func() {
@@ -236,12 +235,14 @@ func (n *Node) openRaft() (err error) {
 	n.snapshots = &verifiedSnapshots{SnapshotStore: n.stores.Snapshots, log: n.log}
 	n.raft, err = raft.NewRaft(rc, n.replica, n.stores.Log, n.stores.Stable, n.snapshots, n.trans)
 	if err != nil {
-		if strings.Contains(err.Error(), "failed to load any existing snapshots") { // raft wraps nothing
+		if strings.Contains(err.Error(), "failed to load any existing snapshots") {
+			// Raft has no sentinel for this error
 			err = fmt.Errorf("%w: no snapshot in it can be read; %s", store.ErrIncomplete, store.ResetAdvice)
 		}
 		return fmt.Errorf("start raft: %w", err)
 	}
-	// A recovery is in the snapshot, which raft has restored, and perhaps nowhere else.
+	// After a recovery, the new generation may be recorded only in the snapshot that Raft has just
+	// restored.
 	n.replica.Query(func(m *fsm.Machine) {
 		if l := clusterIdentity(m); n.storedCluster == "" || ident.Supersedes(l, n.storedCluster) {
 			n.storedCluster = l
@@ -251,7 +252,8 @@ func (n *Node) openRaft() (err error) {
 	return nil
 }
 
-// loadIdentity finds out who this node is and whether what it has is whole.
+// loadIdentity loads the node's identity and its other persistent flags, and verifies that the log
+// is complete and undamaged.
 func (n *Node) loadIdentity() (err error) {
 	s := n.stores
 	n.hadState, err = raft.HasExistingState(s.Log, s.Stable, s.Snapshots)
@@ -270,7 +272,7 @@ func (n *Node) loadIdentity() (err error) {
 		return err
 	}
 	if n.storedCluster == "" {
-		n.storedCluster = n.bootstrap.staged.ClusterID // it was being born
+		n.storedCluster = n.bootstrap.staged.ClusterID // the node restarted during a bootstrap
 	}
 	return n.loadSuperseded()
 }
@@ -327,22 +329,22 @@ func (n *Node) raftConfig() *raft.Config {
 	rc := raft.DefaultConfig()
 	rc.LocalID = n.id
 	rc.HeartbeatTimeout, rc.ElectionTimeout = c.Heartbeat, c.Heartbeat
-	rc.LeaderLeaseTimeout = c.Heartbeat // nothing relies on it: a read asks a majority
+	rc.LeaderLeaseTimeout = c.Heartbeat // reads do not rely on the lease; they confirm with a quorum
 	rc.CommitTimeout = min(c.Heartbeat/10, maxCommitTimeout)
 	rc.MaxAppendEntries = 512
 	rc.SnapshotThreshold, rc.TrailingLogs, rc.SnapshotInterval = c.SnapshotThreshold, c.TrailingLogs, c.SnapshotInterval
-	rc.ShutdownOnRemove = false // a removed node says so instead of going silent
+	rc.ShutdownOnRemove = false // a removed node keeps running, to report its removal
 	rc.NoLegacyTelemetry = true
 	rc.Logger = hraft.NewLogger(c.Log)
 	return rc
 }
 
-// maxCommitTimeout is how long a follower may take to hear that the newest entry is
-// committed, while no other follows.
+// maxCommitTimeout bounds how long a follower waits to learn that the last entry is committed when
+// no further entry follows.
 const maxCommitTimeout = 25 * time.Millisecond
 
-// Run does the node's work until ctx ends. It returns when everything that it
-// started has ended.
+// Run does the node's background work until ctx ends. It returns after all goroutines that it
+// started have exited.
 func (n *Node) Run(ctx context.Context, peers Peers) error {
 	n.peers = peers
 	n.running.Store(true)
@@ -367,14 +369,14 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	return err
 }
 
-// barrierTimeout bounds the wait for raft's queue, not for the commit.
+// barrierTimeout bounds the wait for Raft to accept the barrier, not the wait for the commit.
 const barrierTimeout = 10 * time.Second
 
-// lead does a leader's work until ctx ends with its leadership. If it returns
-// an error, leadership is given up.
+// lead does the leader's work for one term, until ctx is cancelled by the loss of leadership. If
+// lead returns an error, the node gives up leadership.
 func (n *Node) lead(ctx context.Context, term uint64) error {
-	// NB: only after the barrier is the newest applied entry the newest stamped
-	// one, which Lemma 1 needs.
+	// NB: only after the barrier has this node applied every stamp that earlier leaders committed.
+	// Lemma 1 in docs/guarantees.md requires that the clock continues from the newest of them.
 	if err := hraft.Await(ctx, n.raft.Barrier(barrierTimeout)); err != nil {
 		return fmt.Errorf("barrier of term %d: %w", term, err)
 	}
@@ -419,9 +421,9 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	return nil
 }
 
-// watchServing returns an error as soon as this node must not serve. A leader
-// that does not serve would keep the others from serving too, since they
-// forward to it.
+// watchServing returns the error of Serving as soon as there is one, which makes this node give up
+// leadership. A leader that does not serve would also keep the other nodes from serving, because
+// they forward requests to it.
 func (n *Node) watchServing(ctx context.Context) error {
 	for {
 		changed := n.replica.Changed()
@@ -466,7 +468,7 @@ func (n *Node) steerClock(ctx context.Context) error {
 		})
 }
 
-// compareDigestsPeriodically compares the replicas' digests at the configured interval.
+// compareDigestsPeriodically calls CompareDigests every NodeConfig.DigestEvery until ctx ends.
 func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
 	if n.cfg.DigestEvery <= 0 {
 		<-ctx.Done()
@@ -486,8 +488,8 @@ func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
 	}
 }
 
-// Propose puts a command through the log, see Proposer.Propose. On a node that
-// does not lead it fails with ErrNotLeader at once.
+// Propose commits a command to the log and returns its result; see Proposer.Propose. It fails
+// immediately with ErrNotLeader if this node is not the leader.
 func (n *Node) Propose(ctx context.Context, cmd fsm.Command) (Applied, error) {
 	if !n.leading.Load() {
 		return Applied{}, ErrNotLeader
@@ -495,16 +497,16 @@ func (n *Node) Propose(ctx context.Context, cmd fsm.Command) (Applied, error) {
 	return n.proposer.Propose(ctx, cmd)
 }
 
-// ReadBarrier returns once the local replica holds everything that was
-// acknowledged, by whatever node, before the call. So a read after it is
-// linearizable. It fails with ErrNotLeader on a node that does not lead.
+// ReadBarrier waits until the local replica has applied every command that any node acknowledged
+// before the call, so that a subsequent read is linearizable. It fails with ErrNotLeader if this
+// node is not the leader.
 func (n *Node) ReadBarrier(ctx context.Context) error {
 	_, err := n.reads.Await(ctx)
 	return err
 }
 
-// Close stops gossip, raft and the stores, in that order, and frees the data
-// directory. Run must have returned. It may be called twice.
+// Close stops gossip, Raft and the stores, in that order, and unlocks the data directory. Run must
+// have returned. Further calls do nothing.
 func (n *Node) Close() error {
 	if n.closed.Swap(true) {
 		return nil

@@ -10,8 +10,8 @@ import (
 	"syscall"
 )
 
-// chownToDirOwner gives all files of a data directory to the user whose directory it is. Root
-// repairs it, and another user runs the node.
+// chownToDirOwner gives all files in dir to the owner of dir, if this process runs as root. An
+// operator may run a recovery as root although the node runs as another user.
 func chownToDirOwner(dir string) error {
 	info, err := os.Stat(dir)
 	if err != nil || os.Getuid() != 0 {

@@ -5,11 +5,10 @@ import (
 	"fmt"
 )
 
-// pause stops proposing commands and waits until those under way are settled.
-// What arrives meanwhile waits, and is refused if leadership ends. So no
-// command is on its way through raft while leadership is handed over: its
-// outcome would be unknown. Call resume after it, also if it fails because ctx
-// ended.
+// pause stops proposing commands and waits until all batches in flight have completed. Commands
+// that arrive during the pause stay queued, and are refused if leadership ends. A leadership
+// transfer uses pause so that no command is in flight, because the outcome of such a command would
+// be unknown. The caller must call resume, even if pause fails because ctx ended.
 func (p *Proposer) pause(ctx context.Context) error {
 	p.mu.Lock()
 	p.paused = true
@@ -46,7 +45,8 @@ func (p *Proposer) isPaused() bool {
 	return p.paused
 }
 
-// finishBatch counts a batch that was taken off the queue as settled.
+// finishBatch records that a batch from takeBatch is no longer in flight, and wakes pause after the
+// last one.
 func (p *Proposer) finishBatch() {
 	p.mu.Lock()
 	defer p.mu.Unlock()

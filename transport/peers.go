@@ -11,36 +11,36 @@ import (
 	"github.com/tkcoord/tkcoord/transport/gossip"
 )
 
-// Peers puts questions to other nodes of the cluster, by their gRPC address.
-// Safe for concurrent use.
+// Peers sends requests to other nodes of the cluster, which it identifies by their gRPC addresses.
+// Implementations must be safe for concurrent use.
 type Peers interface {
-	// Stats returns the newest entries of a node, and what its wall clock shows.
+	// Stats returns a node's log position and wall clock.
 	Stats(ctx context.Context, address string) (PeerStats, error)
-	// Digest returns the digest of a node's state at an index, "" if it has none
-	// yet.
+	// Digest returns the digest of a node's state at a log index, or "" if the node has not
+	// computed it yet.
 	Digest(ctx context.Context, address string, index uint64) (string, error)
-	// LeaderGone calls Node.LeaderGone of a node.
+	// LeaderGone calls Node.LeaderGone on the node at address.
 	LeaderGone(ctx context.Context, address, id string, term uint64, c Candidate) (LeaderGoneReply, error)
-	// PrepareBootstrap and StageBootstrap call the methods of Node with these names, see
-	// founding.go.
+	// PrepareBootstrap and StageBootstrap call the Node methods of the same names on the node at
+	// address. See bootstrap.go.
 	PrepareBootstrap(ctx context.Context, address string, req PrepareRequest) (Promise, error)
 	StageBootstrap(ctx context.Context, address string, entry []byte) error
 }
 
-// PeerStats is what a node says about itself.
+// PeerStats is the status that a node reports to other nodes.
 type PeerStats struct {
 	ID                                string
 	LastTerm, LastIndex, AppliedIndex uint64
 	Wall                              clock.Millis
-	NameConflict                      string     // see Gossip.NameConflict
-	Newest                            fsm.Format // newest log format that it reads
+	NameConflict                      string     // see gossip.Gossip.NameConflict
+	Newest                            fsm.Format // newest log format that the node can read
 }
 
-// peerTimeout bounds one round of questions to the other voters.
+// peerTimeout bounds one request to another node, or one round of concurrent requests.
 const peerTimeout = time.Second
 
-// queryVoters puts a question to all voters other than this node at once and
-// returns the answers that came in time.
+// queryVoters calls ask concurrently for all the given voters, and returns the results of the calls
+// that succeeded within peerTimeout.
 func queryVoters[A any](ctx context.Context, voters []MemberStatus, ask func(context.Context, MemberStatus) (A, error)) []A {
 	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
@@ -60,15 +60,16 @@ func queryVoters[A any](ctx context.Context, voters []MemberStatus, ask func(con
 	return answers
 }
 
-// A voterSample is what a voter said last.
+// A voterSample is the latest PeerStats of a voter, with the clock offset that the leader derived
+// from them.
 type voterSample struct {
 	PeerStats
-	offset clock.Millis // its wall clock minus the cluster clock
+	offset clock.Millis // the voter's wall clock minus the cluster clock
 }
 
-// medianLag asks the voters for their wall clocks and returns how far the
-// cluster clock lags their median. It reports false unless a majority of the
-// voters, this node among them, answered.
+// medianLag requests the voters' wall clocks and returns how far the cluster clock lags behind
+// their median. It returns false unless a majority of the voters, counting this node, responded. It
+// also updates n.voterStats.
 func (n *Node) medianLag(ctx context.Context) (clock.Millis, bool) {
 	voters, others := n.voters()
 	type answer struct {
@@ -78,7 +79,7 @@ func (n *Node) medianLag(ctx context.Context) (clock.Millis, bool) {
 	answers := queryVoters(ctx, others, func(ctx context.Context, m MemberStatus) (answer, error) {
 		before := n.clock.Now()
 		s, err := n.peers.Stats(ctx, m.GRPCAddress)
-		// The answer was made about half way between.
+		// Assume that the voter read its clock halfway through the round trip.
 		return answer{m.ServerID, voterSample{s, s.Wall - (before+n.clock.Now())/2}}, err
 	})
 	lags := []clock.Millis{n.clock.WallOffset()}
@@ -93,15 +94,15 @@ func (n *Node) medianLag(ctx context.Context) (clock.Millis, bool) {
 	return median(lags), len(lags) > voters/2
 }
 
-// lastVoterStats returns what the voters said last, by server id; nothing unless
-// this node leads.
+// lastVoterStats returns the latest stats of the other voters, by server id. It returns nil unless
+// this node is the leader.
 func (n *Node) lastVoterStats() map[string]voterSample {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.voterStats
 }
 
-// peerLastEntry asks a node for its newest log entry.
+// peerLastEntry requests the index and term of the last entry in a node's log.
 func (n *Node) peerLastEntry(ctx context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error) {
 	s, err := n.peers.Stats(ctx, p.GRPCAddress)
 	return s.LastIndex, s.LastTerm, err

@@ -15,22 +15,24 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// A bootstrapState is a node's part in a founding: the one it has pledged to, and the
-// Genesis that it was given.
+// A bootstrapState is a node's state as a participant in a bootstrap: the request that it has
+// promised, and the command that the initiator has staged on it.
 type bootstrapState struct {
-	mu         sync.Mutex // guards the rest
+	mu         sync.Mutex // guards the fields below
 	promisedTo PrepareRequest
 	until      time.Time
 	expiry     *time.Timer
-	staged     fsm.Bootstrap // ClusterID "" for none
-	format     fsm.Format    // of the entry that it came in
-	stagedAt   clock.Nanos   // when it was given; 0 if that was before a restart
+	staged     fsm.Bootstrap // its ClusterID is "" if no command is staged
+	format     fsm.Format    // log format of the staged entry
+	stagedAt   clock.Nanos   // monotonic time of the staging; 0 if it was before a restart
 }
 
-// stagedBootstrapKey is what the store keeps the Genesis under until the cluster is born.
+// stagedBootstrapKey is the key in the stable store for the staged fsm.Bootstrap entry, which must
+// survive a restart during the bootstrap.
 var stagedBootstrapKey = []byte("tkcoord/genesis")
 
-// PrepareBootstrap answers the request of a founder, see F2 in founding.go.
+// PrepareBootstrap handles an initiator's request for a promise (step B2 in bootstrap.go). If
+// req.Release is set, it releases the promise instead.
 func (n *Node) PrepareBootstrap(req PrepareRequest) Promise {
 	p := &n.bootstrap
 	p.mu.Lock()
@@ -62,7 +64,7 @@ func (n *Node) PrepareBootstrap(req PrepareRequest) Promise {
 	return a
 }
 
-// describeSelf says who this node is and whom it sees.
+// describeSelf returns a Promise that describes this node and the nodes that it sees in gossip.
 func (n *Node) describeSelf() Promise {
 	g := n.gossip.Load()
 	a := Promise{
@@ -83,8 +85,8 @@ func (n *Node) describeSelf() Promise {
 	return a
 }
 
-// bootstrapRefusal returns why this node takes no part in a founding, or "". The caller holds
-// the lock of the pledging.
+// bootstrapRefusal returns the reason why this node cannot take part in the requested bootstrap, or
+// "" if it can. The caller must hold n.bootstrap.mu.
 func (n *Node) bootstrapRefusal(req PrepareRequest) string {
 	if id := n.clusterID(); id != "" {
 		return fmt.Sprintf("it belongs to cluster %s, which adds new nodes by itself", id)
@@ -100,7 +102,8 @@ func (n *Node) bootstrapRefusal(req PrepareRequest) string {
 				ident.NodeName(raft.ServerID(o.ID)), o.Address, o.State)
 		}
 	}
-	// NB: a founder that asks for another founding has given up the one before.
+	// NB: a new request from the same initiator is accepted, because that initiator has abandoned
+	// its previous bootstrap.
 	if p := &n.bootstrap; p.promisedTo.ClusterID != "" && p.promisedTo.Initiator != req.Initiator {
 		return fmt.Sprintf("it takes part in another founding, which node %s began; that ends within %v",
 			ident.NodeName(raft.ServerID(p.promisedTo.Initiator)), time.Until(p.until).Round(time.Second))
@@ -108,8 +111,8 @@ func (n *Node) bootstrapRefusal(req PrepareRequest) string {
 	return ""
 }
 
-// StageBootstrap gives this node the first entry of the cluster that it has pledged
-// to, see F3 in founding.go. It fails if the pledge has ended.
+// StageBootstrap durably stores entry, the first log entry of the cluster that this node has
+// promised to join (step B3 in bootstrap.go). It fails if the promise has expired or was released.
 func (n *Node) StageBootstrap(entry []byte) error {
 	g, format, err := decodeBootstrap(entry)
 	if err != nil {
@@ -128,7 +131,8 @@ func (n *Node) StageBootstrap(entry []byte) error {
 	return nil
 }
 
-// decodeBootstrap returns the Genesis that an entry consists of, and its format.
+// decodeBootstrap decodes an entry that consists of a single fsm.Bootstrap command, and returns the
+// command and the entry's format.
 func decodeBootstrap(entry []byte) (fsm.Bootstrap, fsm.Format, error) {
 	e, err := fsm.Decode(entry)
 	if err != nil {
@@ -150,8 +154,8 @@ func (p *bootstrapState) close() {
 	}
 }
 
-// releasePromise ends this node's pledge, unless the cluster has come to be. The caller
-// holds the lock of the pledging.
+// releasePromise drops this node's promise and its staged command, unless Raft already has state,
+// which means that the bootstrap succeeded. The caller must hold n.bootstrap.mu.
 func (n *Node) releasePromise() {
 	p := &n.bootstrap
 	if p.promisedTo.ClusterID == "" || n.closed.Load() || n.members.HasState() {
@@ -159,15 +163,15 @@ func (n *Node) releasePromise() {
 	}
 	if p.staged.ClusterID != "" {
 		if err := n.stores.Stable.Set(stagedBootstrapKey, nil); err != nil {
-			return // the node is coming down
+			return // a failed write stops the node
 		}
 	}
 	p.promisedTo, p.staged, p.stagedAt = PrepareRequest{}, fsm.Bootstrap{}, 0
 	n.stream.SetClusterID("")
 }
 
-// loadStagedBootstrap reads the Genesis that this node was given before a restart. If raft
-// holds nothing, that founding failed for this node.
+// loadStagedBootstrap loads the command that was staged before a restart. If Raft has no state, the
+// bootstrap did not reach this node, and the command is deleted.
 func (n *Node) loadStagedBootstrap() error {
 	entry, err := store.ReadValue(n.stores.Stable, stagedBootstrapKey)
 	if err != nil || entry == "" {
@@ -180,9 +184,9 @@ func (n *Node) loadStagedBootstrap() error {
 	return err
 }
 
-// clusterID returns the cluster that this node belongs to, by its log or its
-// directory or, while the cluster is being founded, by its founder. It returns
-// "" if there is none. The caller holds the lock of the pledging.
+// clusterID returns the id of the cluster to which this node belongs, or "" if there is none. It
+// takes the id from the state machine, from the data directory, or during a bootstrap from the
+// staged command. The caller must hold n.bootstrap.mu.
 func (n *Node) clusterID() string {
 	id := n.storedCluster
 	n.replica.Query(func(m *fsm.Machine) { id = cmp.Or(m.ClusterID(), id) })

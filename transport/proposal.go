@@ -16,33 +16,33 @@ type Applied struct {
 	fsm.Result
 	Index  uint64
 	Now    clock.Millis
-	Waited time.Duration // for others to share the entry, see ProposeAll
+	Waited time.Duration // time spent lingering for other commands; see ProposeAll
 	Timing *Timing       // nil unless NodeConfig.Timed
 }
 
-// A Reply is what Propose would have returned for one of several commands.
+// A Reply is the result and the error of one command of ProposeAll, as Propose would return them.
 type Reply struct {
 	Applied Applied
 	Err     error
 }
 
-// A proposal is the commands of one call of ProposeAll.
+// A proposal tracks the commands of one call of ProposeAll.
 type proposal struct {
 	calls   []call
-	pending atomic.Int64  // calls without a reply
-	done    chan struct{} // closed when there are none
+	pending atomic.Int64  // number of calls that have no reply yet
+	done    chan struct{} // closed when pending reaches 0
 }
 
-// A call is one command on its way.
+// A call tracks one command from the queue to its reply.
 type call struct {
 	encoded     []byte
-	format      fsm.Format // in which it is encoded, and means what it means
-	first       bool       // in its entry, see startsEntry
-	queued      int64      // Unix ns, if calls are timed
-	lingerSince time.Time  // when it was queued, if it may wait for others
+	format      fsm.Format // log format of encoded, which also determines the command's semantics
+	first       bool       // the command must be the first of its entry; see startsEntry
+	queued      int64      // when the call was queued, in Unix ns; 0 unless calls are timed
+	lingerSince time.Time  // when the call was queued, if it may linger; otherwise zero
 	waited      time.Duration
-	state       atomic.Int32 // queued, then given up, or taken and answered
-	reply       Reply        // once it is answered
+	state       atomic.Int32 // callQueued, then either callAbandoned, or callTaken and callCompleted
+	reply       Reply        // valid once state is callCompleted
 	proposal    *proposal
 }
 
@@ -53,7 +53,8 @@ const (
 	callCompleted
 )
 
-// complete is called once for each call that is not given up.
+// complete sets the call's reply, and wakes the caller if this was the last pending call of its
+// proposal. It must be called at most once for each call.
 func (c *call) complete(r Reply) {
 	c.reply = r
 	c.state.Store(callCompleted)
@@ -62,34 +63,35 @@ func (c *call) complete(r Reply) {
 	}
 }
 
-// Propose puts a command through the log and returns its result. The asks of an
-// Exchange must have been validated. Errors:
+// Propose commits a command to the log and returns its result. The caller must have validated the
+// lease requests of an fsm.Exchange. The errors are:
 //
 //   - ErrNotLeader, ErrOverloaded, ErrTooLarge, ErrClusterVersion, or the error of the command's
-//     Validate: nothing was proposed.
+//     Validate method: nothing was proposed.
 //   - ErrOutcomeUnknown: the command may still take effect.
-//   - ctx's error, wrapped with one of ErrNotProposed and ErrOutcomeUnknown.
+//   - ctx's error, wrapped together with either ErrNotProposed or ErrOutcomeUnknown.
 //
-// If the state machine refused the command, Propose returns no error, and
-// Applied.Err says why.
+// If the state machine rejected the command, Propose returns a nil error, and Applied.Err is the
+// reason.
 func (p *Proposer) Propose(ctx context.Context, cmd fsm.Command) (Applied, error) {
 	return p.proposeIn(ctx, p.clusterVersion(), cmd)
 }
 
-// proposeIn is Propose with a format of the caller's choice, which only what sets the
-// level has: Genesis and Raise.
+// proposeIn is like Propose, but encodes the command in log format f. It is for the commands that
+// set the cluster version, which is the format of their entry.
 func (p *Proposer) proposeIn(ctx context.Context, f fsm.Format, cmd fsm.Command) (Applied, error) {
 	r := p.proposeAll(ctx, f, []fsm.Command{cmd}, 0)[0]
 	return r.Applied, r.Err
 }
 
-// ProposeAll puts several commands through the log and returns when each has a reply.
-// They are queued together and in their order, but may come into different entries. A
-// command may fail while a later one succeeds, so they must not depend on each other.
-// Errors are those of Propose.
+// ProposeAll commits several commands to the log and returns one reply for each. The commands are
+// queued together and in order, but may end up in different entries. A command may fail while a
+// later one succeeds, so the commands must not depend on each other. The errors are those of
+// Propose.
 //
-// patience is how long they may wait for others that need an entry anyway, since an entry
-// costs the nodes much more than a command in it. 0 if somebody needs the answer now.
+// linger is how long the commands may wait in the queue to share an entry with other commands,
+// because an entry costs far more than an additional command in it. Pass 0 if a client is waiting
+// for the result.
 func (p *Proposer) ProposeAll(ctx context.Context, cmds []fsm.Command, linger time.Duration) []Reply {
 	return p.proposeAll(ctx, p.clusterVersion(), cmds, linger)
 }
@@ -124,14 +126,14 @@ func (p *Proposer) proposeAll(ctx context.Context, f fsm.Format, cmds []fsm.Comm
 	return replies
 }
 
-// startsEntry reports whether a command must be the first of its entry. A Step is: so
-// the clock is the same for all other commands of the entry, and for its answers.
+// startsEntry reports whether cmd must be the first command of its entry. That is true of a clock
+// step, so that all other commands of the entry, and all its results, see the same cluster clock.
 func startsEntry(cmd fsm.Command) bool {
 	_, steps := cmd.(fsm.Step)
 	return steps
 }
 
-// encode checks and encodes a command.
+// encode validates cmd and encodes it in log format f.
 func (p *Proposer) encode(f fsm.Format, cmd fsm.Command) ([]byte, error) {
 	if err := cmd.Validate(); err != nil {
 		return nil, err
@@ -146,7 +148,8 @@ func (p *Proposer) encode(f fsm.Format, cmd fsm.Command) ([]byte, error) {
 	return encoded, nil
 }
 
-// enqueue queues calls, or answers why it does not.
+// enqueue appends calls to the queue. It completes a call with ErrNotLeader or ErrOverloaded if the
+// call cannot be queued.
 func (p *Proposer) enqueue(calls []*call, linger time.Duration) {
 	var now int64
 	if p.times != nil {
@@ -177,7 +180,9 @@ func (p *Proposer) enqueue(calls []*call, linger time.Duration) {
 	p.signal()
 }
 
-// result returns the reply to a call, or why there is none when ctx ends.
+// result returns the call's reply. If there is none because ctx ended first, result abandons a call
+// that is still queued and returns ErrNotProposed, or returns ErrOutcomeUnknown if the call is
+// already in a batch.
 func (c *call) result(ctx context.Context) Reply {
 	switch {
 	case c.state.Load() == callCompleted:
@@ -188,8 +193,8 @@ func (c *call) result(ctx context.Context) Reply {
 	return Reply{Err: fmt.Errorf("%w: %w", ErrOutcomeUnknown, context.Cause(ctx))}
 }
 
-// ProposeAll is Proposer.ProposeAll. On a node that does not lead all commands fail
-// with ErrNotLeader.
+// ProposeAll calls Proposer.ProposeAll. If this node is not the leader, all commands fail with
+// ErrNotLeader.
 func (n *Node) ProposeAll(ctx context.Context, cmds []fsm.Command, linger time.Duration) []Reply {
 	if n.leading.Load() {
 		return n.proposer.ProposeAll(ctx, cmds, linger)

@@ -13,13 +13,13 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// Further errors of Propose. Nothing was proposed, so it is safe to try again.
+// Propose returns these errors if the command was not proposed, so a retry cannot apply it twice.
 var (
-	// ErrNotProposed: the caller's context ended while the command waited.
+	// ErrNotProposed means that the caller's context ended while the command was still queued.
 	ErrNotProposed = errors.New("not proposed")
-	// ErrOverloaded: too many commands wait. Try again later.
+	// ErrOverloaded means that the queue of commands is full. The caller should retry later.
 	ErrOverloaded = errors.New("overloaded")
-	// ErrTooLarge: the command does not fit into one log entry.
+	// ErrTooLarge means that the command does not fit into one log entry.
 	ErrTooLarge = errors.New("command too large")
 )
 
@@ -30,13 +30,13 @@ type ProposerConfig struct {
 	// command.
 	MaxCommands int
 	MaxBytes    int
-	// InFlight is how many entries may be on their way through raft at once.
-	// Meanwhile new commands are collected for the next entry. With 1 there are
-	// few and large entries. More helps only if batches are full and processors
-	// idle.
+	// InFlight is the maximum number of entries that have been submitted to Raft and not yet
+	// applied. While the maximum is reached, new commands accumulate for the next entry, so a value
+	// of 1 gives few, large entries. A higher value helps only if batches are full and processors
+	// are idle.
 	InFlight int
-	// MaxQueue and MaxQueueBytes bound the commands that wait. Beyond them
-	// Propose refuses with ErrOverloaded.
+	// MaxQueue and MaxQueueBytes bound the queued commands. When either is reached, Propose fails
+	// with ErrOverloaded.
 	MaxQueue      int
 	MaxQueueBytes int
 	// EnqueueTimeout is how long raft may take to accept an entry.
@@ -55,36 +55,36 @@ func DefaultProposerConfig() ProposerConfig {
 	}
 }
 
-// A Proposer puts commands through the log in batches. While one entry is being
-// written it collects the commands that arrive, and proposes them as the next
-// entry. So entries grow with the load, and no command waits for a batch to
-// fill unless it may, see ProposeAll.
+// A Proposer submits commands to Raft in batches. While one entry is being written, the Proposer
+// queues the commands that arrive, and then proposes them together as the next entry. Entries
+// therefore grow with the load, and a command never waits for a batch to fill unless its caller
+// allows it to linger; see ProposeAll.
 //
-// Propose is safe for concurrent use. Commands are accepted from accept(true)
+// Propose is safe for concurrent use. Commands are accepted from the call of setAccepting(true)
 // until lead returns.
 type Proposer struct {
 	cfg            ProposerConfig
 	apply          func(entry []byte, timeout time.Duration) raft.ApplyFuture
 	stamp          func() clock.Millis
-	clusterVersion func() fsm.Format                       // in which arriving commands are encoded
-	term           uint64                                  // of the leadership that lead is for; 0 for any
-	id             uint64                                  // in every entry, so that the replica builds results for it
-	predictOutcome func(entry []byte) (fsm.Outcome, error) // for a planted bug, see ackEarly
-	times          func(index uint64) applyTimes           // makes answers carry a Timing; nil does not
+	clusterVersion func() fsm.Format                       // returns the log format for new commands
+	term           uint64                                  // Raft term in which the entries are valid; 0 for any term
+	id             uint64                                  // written into each entry, so that the local replica builds its results
+	predictOutcome func(entry []byte) (fsm.Outcome, error) // used only by a mutant; see ackEarly
+	times          func(index uint64) applyTimes           // if not nil, results carry a Timing
 
-	mu        sync.Mutex // guards the rest
+	mu        sync.Mutex // guards the fields below
 	accepting bool
 	queue     []*call
 	bytes     int
-	flushAt   time.Time     // the earliest in the queue
-	wakeup    chan struct{} // holds one token while the queue may be non-empty
-	paused    bool          // nothing is taken off the queue
-	inFlight  int           // batches that were taken and are not settled
-	drained   chan struct{} // closed when none is any more; nil while nobody waits for it
+	flushAt   time.Time     // earliest linger deadline in the queue; zero to flush immediately
+	wakeup    chan struct{} // signaled when the queue may be non-empty
+	paused    bool          // no batch is taken from the queue
+	inFlight  int           // number of batches that were taken and have not completed
+	drained   chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
 }
 
-// NewProposer returns a proposer that accepts nothing yet. id must
-// not be 0 and differ from those of all other processes.
+// NewProposer returns a Proposer that does not accept commands yet. id must be non-zero and must
+// differ from the ids of all other processes.
 func NewProposer(cfg ProposerConfig, id uint64, apply func([]byte, time.Duration) raft.ApplyFuture, stamp func() clock.Millis) *Proposer {
 	oldest := func() fsm.Format { return fsm.OldestFormat }
 	return &Proposer{cfg: cfg, id: id, apply: apply, stamp: stamp, clusterVersion: oldest, wakeup: make(chan struct{}, 1)}
@@ -97,12 +97,12 @@ func (p *Proposer) signal() {
 	}
 }
 
-// lead proposes what arrives until ctx ends, which is when leadership does.
-// tick is how long the log may stay silent: the clock of the state machine, and
-// with it the end of windows, only moves with entries.
+// lead proposes queued commands until ctx is cancelled by the loss of leadership. If there is no
+// command for the duration tick, it proposes an empty entry, because only entries advance the state
+// machine's clock and end windows.
 //
-// It returns when no entry of its own is in flight any more. Commands that were
-// not proposed by then are refused.
+// lead returns after all its entries in flight have completed. Commands that are still queued fail
+// with ErrNotLeader.
 func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 	slots := make(chan struct{}, p.cfg.InFlight)
 	var inFlight sync.WaitGroup
@@ -138,8 +138,8 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 		for _, c := range calls {
 			batch.AddEncoded(c.encoded)
 		}
-		// NB: the batch is closed before the clock is read, so the stamp is later
-		// than the sending of everything in it.
+		// NB: the clock is read after the last command was added, so the stamp is later than the
+		// time at which any request in the batch was sent.
 		entry := batch.Finish(stamp(), p.id)
 		taken := len(calls) > 0
 		if mutant.Active(mutant.AckEarly) {
@@ -160,9 +160,9 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 	}
 }
 
-// nextBatch waits for the next batch. When silence ends first it is empty: such an
-// entry carries only its stamp. During a pause there is neither. It reports false
-// when ctx ends.
+// nextBatch waits for the next batch of calls. If tick fires while the queue is empty, it returns
+// an empty batch, whose entry carries only a stamp. It returns no batch during a pause, and returns
+// false when ctx ends.
 func (p *Proposer) nextBatch(ctx context.Context, tick <-chan time.Time) ([]*call, bool) {
 	for unreachable := false; ; {
 		calls, rest := p.takeBatch(unreachable)
@@ -191,7 +191,7 @@ func (p *Proposer) nextBatch(ctx context.Context, tick <-chan time.Time) ([]*cal
 	}
 }
 
-// refuse answers calls that were taken and not proposed. It reports false.
+// refuse completes calls that will not be proposed with ErrNotLeader. It always returns false.
 func (p *Proposer) refuse(calls []*call) bool {
 	for _, c := range calls {
 		c.complete(Reply{Err: ErrNotLeader})
@@ -199,7 +199,7 @@ func (p *Proposer) refuse(calls []*call) bool {
 	return false
 }
 
-// setAccepting opens or closes the queue. Closing refuses what waits in it.
+// setAccepting opens or closes the queue. Commands that are still queued fail with ErrNotLeader.
 func (p *Proposer) setAccepting(accepting bool) {
 	p.mu.Lock()
 	refused := p.queue
@@ -208,9 +208,12 @@ func (p *Proposer) setAccepting(accepting bool) {
 	p.refuse(refused)
 }
 
-// takeBatch removes a batch from the front of the queue: commands of one format, as the
-// entry has only one, and at most one that must be the first. While all in the queue may
-// wait it takes none, unless there will be an entry anyway, and returns for how long.
+// takeBatch removes a batch from the front of the queue. All commands of a batch have the same log
+// format, because an entry has only one, and a command that must start an entry ends the batch
+// before it.
+//
+// If all queued commands may still linger and force is false, takeBatch returns no calls, and rest
+// is the time until the earliest linger deadline.
 func (p *Proposer) takeBatch(force bool) (calls []*call, rest time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -252,9 +255,9 @@ func (p *Proposer) takeBatch(force bool) (calls []*call, rest time.Duration) {
 	return calls, 0
 }
 
-// completeCalls answers the calls of one entry. A future that raft never answers, as
-// happens when it shuts down under load, becomes an unknown outcome once
-// leadership has ended and a grace has passed.
+// completeCalls waits for the outcome of one entry and completes its calls. Raft may never resolve
+// the future if it shuts down under load, so the calls fail with ErrOutcomeUnknown futureGrace
+// after leadership has ended.
 func (p *Proposer) completeCalls(ctx context.Context, future raft.ApplyFuture, calls []*call, submitted submission) {
 	out, err := p.awaitOutcome(ctx, future)
 	if err == nil && len(out.Results) != len(calls) {
@@ -310,7 +313,6 @@ func (p *Proposer) awaitOutcome(ctx context.Context, future raft.ApplyFuture) (f
 	}
 }
 
-// futureGrace is how long after the end of leadership a future may still be
-// answered. Raft answers them all when it steps down; only a shutdown under load
-// leaves some behind.
+// futureGrace is how long the Proposer waits for a Raft future after leadership has ended. Raft
+// resolves all futures when it steps down, but a shutdown under load can leave some unresolved.
 const futureGrace = 2 * time.Second

@@ -8,23 +8,25 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A Mailbox collects the shares of one edge that change, until they are taken. It keeps only
-// the newest one of each limit, for at most fsm.MaxConcurrencyReports limits, so a slow reader never holds
-// up the log. The edge hears what is missing with its next answer. Safe for concurrent use.
+// A Mailbox collects the changes to one edge's concurrency shares until Take is called. It keeps
+// only the newest change for each concurrency limit, for a bounded number of limits, so a slow
+// reader never blocks the application of log entries. The edge learns of a dropped change from the
+// response to its next exchange. A Mailbox is safe for concurrent use.
 type Mailbox struct {
 	all    *mailboxes
 	edge   string
-	filled chan struct{}               // holds one signal
+	filled chan struct{}               // signaled when a change is delivered
 	newest map[[2]string]fsm.SharePush // by policy and key; guarded by all.mu
 }
 
-// mailboxes are those of the edges that watch this node.
+// mailboxes holds the open mailboxes of the edges that watch this node.
 type mailboxes struct {
-	mu     sync.Mutex // guards the rest
+	mu     sync.Mutex // guards byEdge and the contents of the mailboxes
 	byEdge map[string][]*Mailbox
 }
 
-// OpenMailbox returns a mailbox for what entries change from now on. Call Close at the end.
+// OpenMailbox returns a mailbox that collects the changes to an edge's shares from now on. The
+// caller must close it.
 func (r *Replica) OpenMailbox(edge string) *Mailbox {
 	all := &r.mailboxes
 	b := &Mailbox{all: all, edge: edge, filled: make(chan struct{}, 1), newest: make(map[[2]string]fsm.SharePush)}
@@ -37,10 +39,10 @@ func (r *Replica) OpenMailbox(edge string) *Mailbox {
 	return b
 }
 
-// Filled returns a channel that gets a value when there is something to take.
+// Filled returns a channel that receives a value when the mailbox has changes to take.
 func (b *Mailbox) Filled() <-chan struct{} { return b.filled }
 
-// Take empties the mailbox.
+// Take removes and returns the changes in the mailbox.
 func (b *Mailbox) Take() []fsm.SharePush {
 	b.all.mu.Lock()
 	defer b.all.mu.Unlock()
@@ -48,7 +50,7 @@ func (b *Mailbox) Take() []fsm.SharePush {
 	return slices.Collect(maps.Values(b.newest))
 }
 
-// Close ends the collection.
+// Close stops the delivery of changes to the mailbox.
 func (b *Mailbox) Close() {
 	b.all.mu.Lock()
 	defer b.all.mu.Unlock()

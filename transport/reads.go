@@ -13,9 +13,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// ReadConfig is what a ReadIndexer reads from.
+// ReadConfig holds the dependencies of a ReadIndexer.
 type ReadConfig struct {
-	ID raft.ServerID // of this node
+	ID raft.ServerID // this node's server id
 
 	// Raft is *raft.Raft.
 	Raft interface {
@@ -25,7 +25,7 @@ type ReadConfig struct {
 		VerifyLeader() raft.Future
 		GetConfiguration() raft.ConfigurationFuture
 	}
-	// Log is the log store that raft has.
+	// Log is Raft's log store.
 	Log interface {
 		GetLog(index uint64, out *raft.Log) error
 	}
@@ -34,7 +34,7 @@ type ReadConfig struct {
 		Begin() (round uint64)
 		Acknowledged(peer raft.ServerID, term, round uint64) bool
 	}
-	// Applied waits until the state machine holds an entry.
+	// Applied waits until the state machine has applied an entry.
 	Applied interface {
 		Wait(ctx context.Context, index uint64) error
 	}
@@ -45,62 +45,61 @@ type ReadConfig struct {
 	Timeout time.Duration
 }
 
-// A ReadIndexer lets a leader read its own state machine linearizably without
-// writing to the log (Ongaro's thesis, section 6.4). For reads that arrived
-// before a round begins, it
+// A ReadIndexer lets the leader read its own state machine linearizably without writing to the log
+// (ReadIndex; see section 6.4 of Ongaro's thesis). It serves reads in rounds. For the reads that
+// arrived before a round begins, it
 //
-//  1. sees that an entry of this term was committed, so that the commit index is
-//     not behind what earlier leaders acknowledged: Established says so;
-//  2. takes the commit index;
-//  3. sees that a quorum acknowledges this node as the leader of this term, to
-//     requests that were sent after the round began, so that no other leader can
-//     have acknowledged anything before then;
-//  4. sees that the term is still the same;
-//  5. waits for the state machine to hold what was committed.
+//  1. checks that an entry of the current term was committed (see Established), so that the commit
+//     index covers everything that earlier leaders acknowledged;
+//  2. records the commit index;
+//  3. checks that a quorum acknowledges this node as the leader of the term, in responses to
+//     requests that were sent after the round began, so that no newer leader can have acknowledged
+//     a write before the round;
+//  4. checks that the term has not changed;
+//  5. waits until the state machine has applied the log up to the recorded index.
 //
-// One round runs at a time, for all reads that waited when it began. Later
-// reads wait for the next round, since this one may be confirmed by answers
-// from before they arrived. For the same reason raft's VerifyLeader is not
-// enough for step 3, see hraft.Acks.
+// Only one round runs at a time. A read that arrives during a round waits for the next one, because
+// the current round may be confirmed by responses that are older than the read. For the same
+// reason, Raft's VerifyLeader is not enough for step 3; see hraft.Acks.
 //
-// Safe for concurrent use.
+// A ReadIndexer is safe for concurrent use.
 type ReadIndexer struct {
 	cfg         ReadConfig
-	established atomic.Uint64 // term
+	established atomic.Uint64 // the last term passed to Established
 
-	// verifying holds one token while a call of VerifyLeader has not answered. If
-	// raft hangs it never does, and no second one is made.
+	// verifying holds a token while a call of VerifyLeader is outstanding. If Raft hangs, that call
+	// never returns, and the token prevents further calls from piling up.
 	verifying chan struct{}
 
-	mu      sync.Mutex // guards the rest
-	running bool       // a round is, or is about to
-	next    *readRound // collects; nil while nobody waits
+	mu      sync.Mutex // guards running and next
+	running bool       // a goroutine is running rounds, or is about to
+	next    *readRound // the round that new reads join; nil if no read is waiting
 
-	// last belongs to the goroutine that runs rounds.
+	// last caches the argument and the result of the last call of lastCommand. Only the goroutine
+	// that runs rounds uses it.
 	last struct{ index, command uint64 }
 }
 
-// A readRound serves those who joined it before it began.
+// A readRound is one confirmation of leadership, shared by all reads that joined it before it
+// began.
 type readRound struct {
-	done    chan struct{} // closed when the rest is set
+	done    chan struct{} // closed after the other fields are set
 	index   uint64        // the read index
-	command uint64        // the newest command up to it
+	command uint64        // index of the last command entry at or before index
 	err     error
 }
 
-// NewReadIndexer returns a ReadIndexer that refuses until Established is called.
+// NewReadIndexer returns a ReadIndexer that refuses reads until Established is called.
 func NewReadIndexer(c ReadConfig) *ReadIndexer {
 	return &ReadIndexer{cfg: c, verifying: make(chan struct{}, 1)}
 }
 
-// Established allows reads in a term. Call it when this node leads in that
-// term, and an entry that it proposed in it, such as a barrier, was committed
-// and applied here.
+// Established allows reads in a term. Call it once this node is the leader of the term and has
+// applied an entry that it proposed in the term, such as a barrier.
 func (r *ReadIndexer) Established(term uint64) { r.established.Store(term) }
 
-// Await waits until the local state machine holds everything that was
-// Acknowledged before the call, and returns the index of the newest entry of
-// that. It fails with ErrNotLeader, or with ctx's error.
+// Await waits until the local state machine has applied every command that was acknowledged before
+// the call, and returns the read index. It fails with ErrNotLeader or with ctx's error.
 func (r *ReadIndexer) Await(ctx context.Context) (index uint64, err error) {
 	round := r.join()
 	select {
@@ -117,7 +116,7 @@ func (r *ReadIndexer) Await(ctx context.Context) (index uint64, err error) {
 	return round.index, nil
 }
 
-// join returns the round that begins next, and sees to it that it does.
+// join returns the next round, and starts the goroutine that runs rounds if necessary.
 func (r *ReadIndexer) join() *readRound {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -132,12 +131,12 @@ func (r *ReadIndexer) join() *readRound {
 	return round
 }
 
-// run runs rounds until nobody waits for one.
+// run runs rounds until no read is waiting.
 func (r *ReadIndexer) run() {
 	for {
 		r.mu.Lock()
 		round := r.next
-		r.next = nil // NB: from here on nobody joins this round
+		r.next = nil // NB: later reads join a new round
 		r.running = round != nil
 		r.mu.Unlock()
 		if round == nil {
@@ -148,7 +147,8 @@ func (r *ReadIndexer) run() {
 	}
 }
 
-// confirm makes one round.
+// confirm performs steps 1 to 4 of one round. It returns the read index and the index of the last
+// command at or before it.
 func (r *ReadIndexer) confirm() (index, command uint64, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), r.cfg.Timeout)
 	defer cancel()
@@ -168,14 +168,15 @@ func (r *ReadIndexer) confirm() (index, command uint64, err error) {
 		if r.hasQuorum(term, round) {
 			break
 		}
-		// Raft was content with answers to older requests. It has made new ones,
-		// so asking again takes one more round trip.
+		// VerifyLeader was satisfied by responses to requests from before this round. It has also
+		// sent new heartbeats, so the retry takes only one more round trip.
 	}
 	command, err = r.lastCommand(index)
 	return index, command, err
 }
 
-// checkLeader checks that this node leads in term and has established it.
+// checkLeader returns ErrNotLeader unless this node is the leader of term and Established was
+// called for term.
 func (r *ReadIndexer) checkLeader(term uint64) error {
 	switch {
 	case r.cfg.Raft.State() != raft.Leader || r.cfg.Raft.CurrentTerm() != term:
@@ -186,7 +187,7 @@ func (r *ReadIndexer) checkLeader(term uint64) error {
 	return nil
 }
 
-// verify has raft send heartbeats at once and waits for a quorum of answers.
+// verify makes Raft send heartbeats immediately, and waits for responses from a quorum.
 func (r *ReadIndexer) verify(ctx context.Context) error {
 	select {
 	case r.verifying <- struct{}{}:
@@ -199,8 +200,8 @@ func (r *ReadIndexer) verify(ctx context.Context) error {
 	})
 }
 
-// hasQuorum reports whether a majority of the voters acknowledged a request that
-// was sent in round or later.
+// hasQuorum reports whether a majority of the voters has acknowledged a request of term that was
+// sent in round or later.
 func (r *ReadIndexer) hasQuorum(term, round uint64) bool {
 	voters, agree := 0, 0
 	for _, s := range r.cfg.Raft.GetConfiguration().Configuration().Servers {
@@ -215,10 +216,10 @@ func (r *ReadIndexer) hasQuorum(term, round uint64) bool {
 	return agree > voters/2
 }
 
-// lastCommand returns the newest command up to a committed index. The state
-// machine does not see raft's own entries, so nobody can wait until one of
-// those is applied. It returns 0 if the newest command is in the snapshot,
-// which the state machine holds.
+// lastCommand returns the index of the last command entry at or before a committed index. A read
+// must wait for that entry rather than for index, because the state machine never sees Raft's
+// internal entries. lastCommand returns 0 if the last command is in the snapshot, which the state
+// machine already contains.
 func (r *ReadIndexer) lastCommand(index uint64) (uint64, error) {
 	command := r.last.command
 	for i := index; i > r.last.index; i-- {

@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// Reasons for not serving.
+// These errors are the reasons why a node does not serve or is not ready.
 var (
 	errDiverged        = errors.New("its state differs from the other replicas': replace its disk")
 	errRemoved         = errors.New("it was removed from the cluster")
@@ -19,7 +19,7 @@ var (
 	errNotVoter        = errors.New("it does not vote yet")
 )
 
-// Serving returns nil if this node may answer requests, and otherwise why not.
+// Serving returns nil if this node may serve requests, and otherwise the reason why it must not.
 func (n *Node) Serving() error {
 	if err := n.replica.Halted(); err != nil {
 		return err
@@ -39,12 +39,12 @@ func (n *Node) Serving() error {
 	return nil
 }
 
-// readyLag is how many committed entries a ready node may have to apply.
+// readyLag is the maximum number of committed entries that a ready node may have left to apply.
 const readyLag = 5000
 
-// CheckAvailable returns nil if this node can have requests decided now: it serves,
-// it knows a leader, and its replica has caught up with that leader. Otherwise
-// it returns why not. It changes with each election.
+// CheckAvailable returns nil if this node can currently handle requests that need the leader: it is
+// serving, it knows the leader, and its replica has caught up with that leader. Otherwise it
+// returns the reason. It fails temporarily during every election.
 func (n *Node) CheckAvailable() error {
 	if err := n.Serving(); err != nil {
 		return err
@@ -54,7 +54,7 @@ func (n *Node) CheckAvailable() error {
 	}
 	if l, ok := n.Leader(); !ok {
 		return errNoLeader
-	} else if l.Address == "" { // nothing could be forwarded to it
+	} else if l.Address == "" { // requests could not be forwarded to the leader
 		return errNoLeaderAddress
 	}
 	if !n.caughtUp.Load() {
@@ -66,15 +66,14 @@ func (n *Node) CheckAvailable() error {
 	return nil
 }
 
-// Ready returns nil if this node should be sent traffic, and otherwise why not.
-// It is for load balancers, and for those who replace nodes one by one:
+// Ready returns nil if this node should be sent traffic, and otherwise the reason why not. It is
+// meant for load balancers and rolling restarts:
 //
-//   - a new process is ready once it can have requests decided and, if it is to
-//     vote, votes. Until then the next node must not be taken down;
-//   - from then on it stays ready while it serves, also without a leader. In an
-//     election no node has a leader, and a load balancer must not remove them all.
-//     Requests are then answered from credits that the node holds, or wait for the
-//     next leader.
+//   - A new process becomes ready once CheckAvailable succeeds and, if the node is due to become a
+//     voter, it is one. A rolling restart must not stop the next node before then.
+//   - After that, the node stays ready as long as it is serving, even without a leader. During an
+//     election no node has a leader, and a load balancer must not remove them all. Requests are
+//     then served from the credits that the node holds, or wait for the next leader.
 //
 // After a node was removed from the cluster, the first rule applies again.
 func (n *Node) Ready() error {
@@ -101,10 +100,10 @@ func (n *Node) Ready() error {
 	return nil
 }
 
-// isConfigCommitted reports whether the configuration that this node has is committed;
-// otherwise it may still be undone. Raft does not say in which entry it stands. So
-// everything has to be committed that was in the log when the node first saw itself
-// in the configuration.
+// isConfigCommitted reports whether the Raft configuration that includes this node is committed,
+// and so can no longer be rolled back. Raft does not expose the index of the configuration entry.
+// So n.configIndex records the last log index at the time when the node first saw itself in the
+// configuration, and that index must be committed.
 func (n *Node) isConfigCommitted() bool {
 	n.configIndex.CompareAndSwap(0, n.raft.LastIndex())
 	return n.raft.CommitIndex() >= n.configIndex.Load()

@@ -15,26 +15,26 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// How a cluster is recovered.
+// This file implements the recovery of a cluster that has permanently lost its quorum.
 //
-// One node becomes a cluster of its own, which keeps the id and gets a higher generation. Other
-// nodes join it as new servers, with empty disks. The command Recover is applied to the
-// state after the last entry, and the result is written as a snapshot whose configuration
-// has this node alone.
+// One node becomes a single-node cluster, which keeps the cluster id and gets a higher generation.
+// Other nodes then join it as new servers, with empty disks. The fsm.Recover command is applied to
+// the state after the node's last log entry, and the result is written as a snapshot whose Raft
+// configuration contains only this node.
 //
-// Raft begins from its newest snapshot, and store.Open deletes a log that does not lead on
-// from it. So the one step that counts is the rename that completes the snapshot. A crash
-// before it leaves the node as it was, and one after it leaves the new cluster.
+// Raft starts from its newest snapshot, and store.Open deletes a log that does not connect to that
+// snapshot. So the rename that completes the snapshot is the commit point of the recovery. A crash
+// before the rename leaves the node unchanged, and a crash after it leaves the new cluster.
 
-// unknownAddress is the raft address of a server that is known by its gossip alone. The leader
-// replaces it by the real one.
+// unknownAddress is a placeholder in the Raft configuration for a server whose address is not known
+// offline. The leader replaces it with the real address.
 const unknownAddress = "unknown"
 
-// ErrNoCluster: the node was never in a cluster, so there is nothing to recover.
+// ErrNoCluster means that the node never belonged to a cluster, so there is nothing to recover.
 var ErrNoCluster = errors.New("it holds no cluster")
 
-// ApplyRecovery applies c to the state of a lost cluster. Nothing is written. last is the last
-// index that the lost cluster is known to have used.
+// ApplyRecovery applies c to m, the state of a lost cluster, in memory only. last is the highest
+// log index that the lost cluster is known to have used.
 func ApplyRecovery(m *fsm.Machine, last uint64, c fsm.Recover) error {
 	if m.ClusterID() == "" {
 		return ErrNoCluster
@@ -50,15 +50,15 @@ func ApplyRecovery(m *fsm.Machine, last uint64, c fsm.Recover) error {
 	return out.Results[0].Err
 }
 
-// Recover makes a cluster of this node alone, with the state in Machine, to which Renew was
-// applied. The node can then be started. After an error the disk has the old state, or the
-// new one as a whole.
+// Recover turns this node into a single-node cluster with the state in r.Machine, on which
+// ApplyRecovery must have been called. The node can then be started. After an error, the disk holds
+// either the old state or the complete new state.
 func (r *OfflineStore) Recover() error {
 	self, ok := hraft.FindServer(r.conf, r.id)
 	if _, replaced := ident.Replacement(self); !ok || replaced {
 		self = raft.Server{ID: r.id, Address: unknownAddress}
 	}
-	for _, key := range [][]byte{removedKey, supersededKey} { // what it was told by the old cluster
+	for _, key := range [][]byte{removedKey, supersededKey} { // these flags refer to the old cluster
 		if err := r.stores.Stable.Set(key, nil); err != nil {
 			return err
 		}
@@ -66,7 +66,8 @@ func (r *OfflineStore) Recover() error {
 	return r.writeSnapshot(self, max(r.LastTerm, 1))
 }
 
-// writeSnapshot writes the snapshot with which the new cluster begins.
+// writeSnapshot writes r.Machine as the first snapshot of the new cluster, with self as the only
+// voter.
 func (r *OfflineStore) writeSnapshot(self raft.Server, term uint64) error {
 	index := r.Machine.Index()
 	if index <= r.LastIndex {
@@ -86,9 +87,9 @@ func (r *OfflineStore) writeSnapshot(self raft.Server, term uint64) error {
 	return chownToDirOwner(r.dir)
 }
 
-// RestoreBackup makes the data directory of a new node, which is a cluster of its own with the
-// state of m, to which Renew was applied. dir must have no data of a node, or it fails with
-// ErrInUse.
+// RestoreBackup creates the data directory of a new node that forms a single-node cluster with the
+// state m, on which ApplyRecovery must have been called. It fails with ErrInUse if dir already
+// contains a node's data.
 func RestoreBackup(dir, node string, m *fsm.Machine, log *slog.Logger) (err error) {
 	if err := access.CheckLabel("node", node); err != nil {
 		return err
@@ -108,11 +109,11 @@ func RestoreBackup(dir, node string, m *fsm.Machine, log *slog.Logger) (err erro
 	if err != nil {
 		return err
 	}
-	// NB: the first election has term 1, and a snapshot must not be of a later one.
+	// NB: the first election has term 1, and the snapshot's term must not be higher.
 	return r.writeSnapshot(raft.Server{ID: identity.server, Address: unknownAddress}, 1)
 }
 
-// CheckVacant returns ErrInUse if a directory has data of a node.
+// CheckVacant returns ErrInUse if dir contains a node's data.
 func CheckVacant(dir string) error {
 	for _, name := range []string{identityFile, raftDirectory} {
 		if _, err := os.Lstat(filepath.Join(dir, name)); err == nil {

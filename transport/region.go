@@ -9,15 +9,17 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// An Agent speaks for a region to its parent.
+// An Agent exchanges credits with the parent cluster on behalf of a region.
 type Agent interface {
-	// Lead works while this node leads in a term. It returns when ctx ends.
+	// Lead runs while this node is the leader of term. It returns when ctx ends.
 	Lead(ctx context.Context, term uint64)
-	// RecordDemand is told the draws of each entry that this node has proposed. It must not wait.
+	// RecordDemand is called with the demand for the parent's credits that arose from each entry
+	// that this node proposed. now is the entry's time on the cluster clock. It must not block.
 	RecordDemand(now clock.Millis, draws []fsm.Demand)
 }
 
-// UseAgent makes the cluster a region whenever this node leads. Call it before Run.
+// UseAgent sets the agent that this node runs whenever it is the leader, which makes the cluster a
+// region. Call it before Run.
 func (n *Node) UseAgent(a Agent) { n.replica.agent.Store(&a) }
 
 func (n *Node) isRegion() (is bool) {
@@ -25,7 +27,8 @@ func (n *Node) isRegion() (is bool) {
 	return is
 }
 
-// runAgent runs the agent. A region whose leader has none is cut off.
+// runAgent runs the agent for one term. If the cluster is a region but this node has no agent,
+// runAgent records in the log that the parent is unreachable.
 func (n *Node) runAgent(ctx context.Context, term uint64) error {
 	if a := n.replica.agent.Load(); a != nil {
 		(*a).Lead(ctx, term)
@@ -40,8 +43,9 @@ func (n *Node) runAgent(ctx context.Context, term uint64) error {
 	return err
 }
 
-// dropOwnClockSample is for a node that begins to lead for the second time in one term. Its clock starts
-// anew from the last entry, so an anchor from the first time would be too early.
+// dropOwnClockSample discards the region's clock sample if it was taken in term, which happens when
+// this node restarts the leader's work within one term. The node's cluster clock then restarts from
+// the last entry, so a sample from the first run no longer matches the clock.
 func (n *Node) dropOwnClockSample(ctx context.Context, term uint64) error {
 	ownID := false
 	n.replica.Query(func(m *fsm.Machine) { ownID = m.Parent().Term == term })

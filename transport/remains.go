@@ -21,19 +21,21 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// OfflineStore are what a node that does not run has on its disk. Close frees it.
+// An OfflineStore gives access to the data directory of a node that is not running. The caller must
+// close it.
 type OfflineStore struct {
-	Node      string // its name
+	Node      string // node name
 	Server    string // name/incarnation
-	LastIndex uint64 // of its log, or of its newest snapshot
+	LastIndex uint64 // last index in the log, or in the newest snapshot
 	LastTerm  uint64
-	// StopBefore is the first entry that Machine does not have, or 0 if it has all.
+	// StopBefore is the index of the first entry that was not applied to Machine, or 0 if all
+	// entries were applied.
 	StopBefore uint64
-	Members    []BackupMember // of the cluster, as far as this node knows
-	// Endpoints are the gRPC addresses at which other nodes were seen last, by name.
+	Members    []BackupMember // servers in the node's latest Raft configuration
+	// Endpoints maps the names of the other nodes to their last known gRPC addresses.
 	Endpoints map[string]string
-	// Machine has every entry of the log, also those of which the node never learnt
-	// whether they were committed, except those from StopBefore on.
+	// Machine is the state after all entries in the log before StopBefore, including entries that
+	// the node did not know to be committed.
 	Machine *fsm.Machine
 
 	dir    string
@@ -44,23 +46,24 @@ type OfflineStore struct {
 }
 
 var (
-	// ErrNoNode: there is no data of a node in the directory.
+	// ErrNoNode means that the directory contains no node's data.
 	ErrNoNode = errors.New("no node has its data there")
-	// ErrNodeRunning: the node, or another process, has its log open.
+	// ErrNodeRunning means that the node, or another process, has the log open.
 	ErrNodeRunning = errors.New("the node runs")
-	// ErrInUse: there is data of a node where a new one was to be made.
+	// ErrInUse means that the directory for a new node already contains a node's data.
 	ErrInUse = errors.New("it is not empty")
-	// ErrCannotStop: the entry before which a recovery should stop is not in the node's log.
+	// ErrCannotStop means that the entry before which a recovery should stop is not in the node's
+	// log.
 	ErrCannotStop = errors.New("cannot stop before that entry")
 )
 
-// OpenOfflineStore reads the data directory of a node that does not run. It changes nothing
-// that the next start of the node would not change. It fails with ErrNoNode, ErrNodeRunning or
-// store.ErrIncomplete, and with a *store.DamagedEntryError or a *HaltError at an entry that it cannot read or
-// apply.
+// OpenOfflineStore reads the data directory of a node that is not running. It makes only those
+// changes that the next start of the node would make. It fails with ErrNoNode, ErrNodeRunning or
+// store.ErrIncomplete, and with a *store.DamagedEntryError or a *HaltError at an entry that it
+// cannot read or apply.
 //
-// If stopBefore is not 0, the entry with that index and all later ones are not applied. It fails
-// with ErrCannotStop if the node lacks that entry or the state before it.
+// If stopBefore is not 0, the entry with that index and all later ones are not applied.
+// OpenOfflineStore fails with ErrCannotStop if the node lacks that entry or the state before it.
 func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *OfflineStore, err error) {
 	text, err := os.ReadFile(filepath.Join(dir, identityFile))
 	if errors.Is(err, os.ErrNotExist) {
@@ -69,7 +72,8 @@ func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *Offli
 	if err != nil {
 		return nil, err
 	}
-	if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.LogFileName)); err != nil { // NB: to open it would make it
+	if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.LogFileName)); err != nil {
+		// NB: opening a missing log would create it
 		return nil, fmt.Errorf("%s: %w: %w", dir, store.ErrIncomplete, err)
 	}
 	r := &OfflineStore{dir: dir, log: log, StopBefore: stopBefore}
@@ -106,10 +110,10 @@ func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *Offli
 	return r, nil
 }
 
-// open opens the stores, which no other process may have.
+// open opens the stores. It fails with ErrNodeRunning if another process has them open.
 func (r *OfflineStore) open() (err error) {
 	c := store.DefaultConfig(filepath.Join(r.dir, raftDirectory), time.Second)
-	c.Log, c.Deadline = r.log, time.Hour // nobody waits but a person
+	c.Log, c.Deadline = r.log, time.Hour // offline, a slow write harms no cluster
 	r.stores, err = store.Open(c)
 	if errors.Is(err, bolterrors.ErrTimeout) {
 		return fmt.Errorf("%w: another process has %s open", ErrNodeRunning, r.dir)
@@ -124,7 +128,7 @@ func (r *OfflineStore) ReplayThrough(index uint64) error {
 	return err
 }
 
-// Close frees the data directory.
+// Close closes the stores and unlocks the data directory.
 func (r *OfflineStore) Close() error { return r.stores.Close() }
 
 // A replayResult is the state after the last entry of a log.
@@ -134,8 +138,9 @@ type replayResult struct {
 	conf        raft.Configuration
 }
 
-// replay makes the state from the newest snapshot and the log after it. If stopBefore is not 0, the
-// entries from that index on only count for the last index and term and for the configuration.
+// replay rebuilds the state from the newest snapshot and the log entries after it. If stopBefore is
+// not 0, the commands from that index on are not applied, but their entries still determine the
+// last index, the last term and the Raft configuration.
 func replay(s *store.Store, stopBefore uint64) (*replayResult, error) {
 	stopBefore = cmp.Or(stopBefore, math.MaxUint64)
 	first, last, covered, err := s.Bounds()
@@ -168,8 +173,8 @@ func replay(s *store.Store, stopBefore uint64) (*replayResult, error) {
 	return p, nil
 }
 
-// newestSnapshot reads the newest snapshot that can be read and ends before an index. Without any
-// it returns an empty state.
+// newestSnapshot restores the newest readable snapshot whose index is less than before. It returns
+// an empty state if there is no snapshot with such an index.
 func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayResult, error) {
 	metas, err := snaps.List()
 	if err != nil {
@@ -196,8 +201,8 @@ func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayResult, err
 // readState reads the state from a snapshot.
 func readState(in io.Reader) (*fsm.Machine, error) { return readStatePaced(in, nil) }
 
-// readStatePaced is readState that calls pause, unless it is nil, between pieces of the work. A
-// panic is returned as an error, so that verifying a snapshot never ends a healthy process.
+// readStatePaced is like readState, but calls pause, if it is not nil, between pieces of the work.
+// A panic is returned as an error, so that verifying a snapshot never crashes a healthy process.
 func readStatePaced(in io.Reader, pause func()) (_ *fsm.Machine, err error) {
 	defer func() {
 		if p := recover(); p != nil {

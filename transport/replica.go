@@ -19,28 +19,29 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// A Replica is the state machine of this node as raft sees it: a thin adapter
-// that applies entries, notes the cluster clock, and tells others what changed.
+// A Replica is this node's copy of the state machine. It implements raft.FSM as a thin adapter that
+// applies entries, updates the cluster clock, and notifies subscribers of changes.
 type Replica struct {
 	log        *slog.Logger
 	clock      *ClusterClock
-	proposerID uint64      // proposer number of this process
-	fatal      func(error) // the node must stop
-	timed      bool        // the entries of this process; set before anything is applied
+	proposerID uint64      // id that this process's Proposer writes into its entries
+	fatal      func(error) // called when the node must stop
+	timed      bool        // record when this process's entries are applied; set before the first Apply
 
 	mu          sync.RWMutex // Apply, Restore and Freeze write; queries read
 	machine     *fsm.Machine
-	initialized bool          // the cluster has its identity
-	changed     chan struct{} // closed at the next change that subscribers care about
+	initialized bool          // the state machine has a cluster id
+	changed     chan struct{} // see Changed
 	changes     []policyChange
-	served      chan struct{} // closed when a ticket next gets its permits
+	served      chan struct{} // see Served
 	digests     []StateDigest // newest last
 	times       [keptTimes]applyTimes
 
-	// For those who ask at each call and must not wait while an entry is applied.
-	clusterVersion atomic.Uint32          // the machine's
-	notice         atomic.Pointer[Notice] // of the last change
-	halted         atomic.Pointer[error]  // why no entry is applied any more
+	// These fields are atomic because every request reads them, and must not wait for mu while an
+	// entry is applied.
+	clusterVersion atomic.Uint32          // copy of the state machine's cluster version
+	notice         atomic.Pointer[Notice] // replaced at each change
+	halted         atomic.Pointer[error]  // why the replica stopped applying entries, or nil
 
 	firstAudit atomic.Uint64         // see FirstAudit
 	agent      atomic.Pointer[Agent] // nil unless the node has a parent
@@ -49,20 +50,22 @@ type Replica struct {
 	mailboxes mailboxes
 	applied   hraft.AppliedIndex
 	hashing   sync.WaitGroup
-	pausing   chan struct{} // full during a pause; not a mutex, since virtual time stands while somebody waits for one
-	closing   chan struct{} // closed when the node closes, see pause
+	// pausing is a lock that serializes calls of pause. It is a channel because the virtual time of
+	// testing/synctest does not advance while a goroutine waits for a mutex.
+	pausing chan struct{}
+	closing chan struct{} // closed by StopPacing
 }
 
-// A Notice is what seldom changes in the state. It is for reading only.
+// A Notice is a copy of the parts of the state that rarely change. It must not be modified.
 type Notice struct {
-	ClusterID     string // "" before the cluster has begun
+	ClusterID     string // "" until the cluster is initialized
 	Recovery      fsm.Recovery
 	PolicyVersion uint64
-	Rates         clock.Rates // that holders must assume
+	Rates         clock.Rates // clock rate bounds that holders must assume
 	Alarms        []fsm.RaisedAlarm
 }
 
-// A policyChange names what one version of the policies changed.
+// A policyChange lists the names of the policies that changed in one policy version.
 type policyChange struct {
 	version uint64
 	names   []string
@@ -74,14 +77,15 @@ type StateDigest struct {
 	Digest string
 }
 
-// Kept for those who ask a little late.
+// keptChanges and keptDigests are the numbers of recent policy changes and digests that a Replica
+// retains for ChangedSince and DigestAt.
 const (
 	keptChanges = 64
 	keptDigests = 8
 )
 
-// NewReplica returns an empty replica. fatal is called once if the log holds an
-// entry that this version cannot apply; the process must then end.
+// NewReplica returns an empty replica. fatal is called once if the log contains an entry that this
+// release cannot apply, and must then exit the process.
 func NewReplica(log *slog.Logger, c *ClusterClock, ownID uint64, fatal func(error)) *Replica {
 	r := &Replica{
 		log:        log,
@@ -99,12 +103,12 @@ func NewReplica(log *slog.Logger, c *ClusterClock, ownID uint64, fatal func(erro
 	return r
 }
 
-// errVoid is the answer to an entry that raft put into the log in a later term
-// than it was proposed in. It was not applied.
+// errVoid is the result of an entry that Raft appended in a later term than the one in which it was
+// proposed. Such an entry is not applied.
 var errVoid = errors.New("leadership was lost and regained before raft took the entry")
 
-// Apply implements raft.FSM. Its answer is an fsm.Outcome, errVoid, or another error
-// when the replica has halted.
+// Apply implements raft.FSM. It returns an fsm.Outcome, errVoid, or the error with which the
+// replica has halted.
 func (r *Replica) Apply(l *raft.Log) any {
 	if fsm.IsVoid(l.Data, l.Term) {
 		r.applied.Advance(l.Index)
@@ -141,7 +145,8 @@ func (r *Replica) Apply(l *raft.Log) any {
 	return out
 }
 
-// announce wakes subscribers and starts a digest that is due. mu is held.
+// announce notifies subscribers of the outcome of an entry, and starts a digest if the entry
+// requested one. r.mu must be held.
 func (r *Replica) announce(out fsm.Outcome) {
 	r.clusterVersion.Store(uint32(r.machine.ClusterVersion()))
 	initialized := r.machine.ClusterID() != "" && !r.initialized
@@ -207,7 +212,8 @@ func (r *Replica) Served() <-chan struct{} {
 	return r.served
 }
 
-// startDigest hashes the state as it is now, beside later entries. mu is held.
+// startDigest hashes the current state in the background, while later entries are applied. r.mu
+// must be held.
 func (r *Replica) startDigest() {
 	view := r.freeze()
 	r.hashing.Go(func() {
@@ -223,7 +229,8 @@ func (r *Replica) startDigest() {
 	})
 }
 
-// DigestAt returns the digest computed at an index.
+// DigestAt returns the digest of the state at a log index. It returns false if that digest has not
+// been computed yet or is no longer retained.
 func (r *Replica) DigestAt(index uint64) (string, bool) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -243,8 +250,8 @@ func (r *Replica) Changed() <-chan struct{} {
 	return r.changed
 }
 
-// ChangedSince returns the names of the policies that changed after a version,
-// and the version now. If that is too long ago, known is false.
+// ChangedSince returns the current policy version and the names of the policies that changed after
+// version. known is false if the replica no longer retains all of those changes.
 func (r *Replica) ChangedSince(version uint64) (now uint64, names []string, known bool) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -265,29 +272,30 @@ func (r *Replica) ChangedSince(version uint64) (now uint64, names []string, know
 	return now, slices.Compact(names), true
 }
 
-// Query calls f with the machine while nothing is applied. f may only read,
-// must be quick, and must not keep the machine or parts of it.
+// Query calls f with the state machine, and blocks the application of entries until f returns. f
+// must be quick, must not modify the machine, and must not retain references into it.
 func (r *Replica) Query(f func(*fsm.Machine)) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	f(r.machine)
 }
 
-// Freeze returns a view of the state as it is now, in constant time. Call Release when it is read.
+// Freeze returns an immutable view of the current state, in constant time. The caller must pass the
+// view to Release when it is done.
 func (r *Replica) Freeze() *fsm.View {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.freeze()
 }
 
-// Release ends a view, see fsm.View.Release.
+// Release frees a view that Freeze returned; see fsm.View.Release.
 func (r *Replica) Release(v *fsm.View) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	v.Release()
 }
 
-// freeze returns a view that is written and hashed at leisure. mu is held.
+// freeze returns a view that pauses regularly while it is written or hashed. r.mu must be held.
 func (r *Replica) freeze() *fsm.View {
 	v := r.machine.Freeze()
 	v.Pause = r.pause
@@ -296,14 +304,14 @@ func (r *Replica) freeze() *fsm.View {
 
 // viewPause is the pause after each piece of a view that is written or hashed.
 //
-// Without pauses a large state delays all exchanges by much more than its share of the
-// processors. The Go runtime looks for messages from the network when a processor is
-// idle, and else only every 10 ms. If one of two processors hashes and the other waits
-// for the disk, each step of an exchange takes that long.
+// Without pauses, a large state delays all exchanges far more than its CPU usage suggests. The Go
+// runtime polls the network when a processor is idle, and otherwise only every 10 ms. If one of two
+// processors is hashing and the other is waiting for the disk, each step of an exchange takes those
+// 10 ms.
 const viewPause = time.Millisecond
 
-// pause lets others have the processor, unless the node closes. Several views pause one after the other, so that together
-// they take about as much of it as one.
+// pause sleeps for viewPause, unless the node is closing. Concurrent views pause one after another,
+// so that together they use about as much CPU as one view.
 func (r *Replica) pause() {
 	r.pausing <- struct{}{}
 	defer func() { <-r.pausing }()
@@ -313,8 +321,9 @@ func (r *Replica) pause() {
 	}
 }
 
-// Snapshot implements raft.FSM. Raft calls it between two entries; Persist then
-// runs beside Apply. It fails after a halt, when the state may have half of an entry.
+// Snapshot implements raft.FSM. Raft calls it between two entries, and then runs Persist
+// concurrently with Apply. It fails after a halt, because the state may then contain a partly
+// applied entry.
 func (r *Replica) Snapshot() (raft.FSMSnapshot, error) {
 	if err := r.Halted(); err != nil {
 		return nil, err
@@ -348,15 +357,15 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 	return nil
 }
 
-// ClusterVersion returns the level of the cluster as far as this replica has applied the log,
-// 0 while there is no cluster.
+// ClusterVersion returns the cluster version as of the last applied entry, or 0 if the cluster is
+// not initialized.
 func (r *Replica) ClusterVersion() fsm.Format { return fsm.Format(r.clusterVersion.Load()) }
 
-// StopPacing makes digests and snapshots under way end soon: they pause no more. Call it
-// once, before raft shuts down.
+// StopPacing removes the pauses from digests and snapshots, so that those in progress finish
+// quickly. Call it once, before Raft shuts down.
 func (r *Replica) StopPacing() { close(r.closing) }
 
-// Close waits for digests under way.
+// Close waits for the digests that are being computed.
 func (r *Replica) Close() { r.hashing.Wait() }
 
 // Halted returns why the replica stopped applying, or nil.
@@ -367,7 +376,8 @@ func (r *Replica) Halted() error {
 	return nil
 }
 
-// Notice returns what was last applied of what it has.
+// Notice returns the rarely changing parts of the state, as of the last applied entry. It never
+// blocks.
 func (r *Replica) Notice() *Notice { return r.notice.Load() }
 
 // Clock returns the state machine's clock: the newest applied stamp.
@@ -376,11 +386,11 @@ func (r *Replica) Clock() (now clock.Millis) {
 	return now
 }
 
-// A snapshotWriter streams one frozen view into a snapshot file.
+// A snapshotWriter implements raft.FSMSnapshot by writing a frozen view of the state.
 type snapshotWriter struct {
 	view    *fsm.View
 	log     *slog.Logger
-	replica *Replica // nil if the view is not to be released
+	replica *Replica // releases the view; nil if Release is never called
 }
 
 // Persist implements raft.FSMSnapshot.
@@ -399,11 +409,12 @@ func (p *snapshotWriter) Persist(sink raft.SnapshotSink) error {
 	return nil
 }
 
-// zstdWindowSize is the window of zstd in bytes, and so its block. Records resemble their neighbours, so a larger one
-// gains little. It takes megabytes of memory, and the processor for a millisecond at a time.
+// zstdWindowSize is the zstd window size in bytes, which also bounds the block size. Records
+// resemble their neighbours, so a larger window would gain little, but it would take megabytes of
+// memory and occupy the processor for a millisecond at a time.
 const zstdWindowSize = 16 << 10
 
-// writeCompressed returns the size before compression.
+// writeCompressed writes the view to w, compressed with zstd, and returns the uncompressed size.
 func (p *snapshotWriter) writeCompressed(w io.Writer) (int64, error) {
 	z, err := zstd.NewWriter(w, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1),
 		zstd.WithWindowSize(zstdWindowSize))

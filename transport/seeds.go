@@ -13,17 +13,16 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// seedsFile is a file in the data directory with the gossip addresses of the
-// other nodes when they were last seen, one a line. With it a node finds the
-// others after a restart, even if it has no seeds in its settings. They do not
-// look for a node that left.
+// seedsFile is the file in the data directory that lists the last known gossip addresses of the
+// other nodes, one per line. It lets a node find the cluster after a restart even if no seeds are
+// configured, which matters because the other nodes do not try to contact a node that has left.
 const seedsFile = "gossip-seeds"
 
-// endpointsFile is a file in the data directory with the names and gRPC addresses of the
-// other nodes, one a line, for whoever has to recover this one.
+// endpointsFile is the file in the data directory that lists the names and gRPC addresses of the
+// other nodes, one node per line. A recovery of this node uses it to contact them.
 const endpointsFile = "doors"
 
-// readEndpoints returns the gRPC addresses that were kept in dir, by name.
+// readEndpoints returns the gRPC addresses in the endpointsFile of dir, by node name.
 func readEndpoints(dir string) map[string]string {
 	data, err := os.ReadFile(filepath.Join(dir, endpointsFile))
 	if err != nil {
@@ -38,10 +37,10 @@ func readEndpoints(dir string) map[string]string {
 	return endpoints
 }
 
-// maxSeeds bounds the addresses that are kept.
+// maxSeeds bounds the number of addresses in seedsFile and endpointsFile.
 const maxSeeds = 64
 
-// readSeeds returns what was kept in dir; nothing is no error.
+// readSeeds returns the addresses in the seedsFile of dir, or nil if the file cannot be read.
 func readSeeds(dir string) []string {
 	data, err := os.ReadFile(filepath.Join(dir, seedsFile))
 	if err != nil {
@@ -50,8 +49,8 @@ func readSeeds(dir string) []string {
 	return strings.Fields(string(data))
 }
 
-// persistSeeds writes down where other nodes are until ctx ends. While there are none
-// it leaves those of before.
+// persistSeeds keeps seedsFile and endpointsFile up to date until ctx ends. It never replaces a
+// file with an empty list.
 func (n *Node) persistSeeds(ctx context.Context) error {
 	kept := map[string][]string{seedsFile: readSeeds(n.cfg.DataDir)}
 	for {
@@ -74,8 +73,8 @@ func (n *Node) persistSeeds(ctx context.Context) error {
 	}
 }
 
-// seeds returns where other nodes gossip, and the lines of endpointsFile. That has those that
-// are gone, too.
+// seeds returns the lines of seedsFile and of endpointsFile. The seeds include only nodes that are
+// present in gossip, whereas the endpoints also include nodes that have died or left.
 func (n *Node) seeds() (at, endpoints []string) {
 	for _, p := range n.directory.Members() {
 		if p.ID == string(n.id) || p.Address == "" || len(endpoints) >= maxSeeds {

@@ -14,15 +14,15 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// Leader names the node that leads.
+// Leader identifies the leader of the cluster.
 type Leader struct {
 	ID      string
 	Address string // gRPC address from the leader's authenticated handshake; empty if not known
 	Term    uint64
 }
 
-// Leader returns the leader that this node knows, and false if it knows none.
-// There may be a newer one already.
+// Leader returns the leader that this node knows of, or false if it knows of none. A newer leader
+// may already have been elected.
 func (n *Node) Leader() (Leader, bool) {
 	_, id := n.raft.LeaderWithID()
 	if id == "" {
@@ -54,7 +54,8 @@ func (n *Node) notifyLeader() {
 	n.leaderChanged = make(chan struct{})
 }
 
-// watchLeader counts leaders and tells those who wait for a new one.
+// watchLeader counts and logs leader changes, and wakes the callers of LeaderChanged, until ctx
+// ends.
 func (n *Node) watchLeader(ctx context.Context) error {
 	observations := make(chan raft.Observation, 64)
 	o := raft.NewObserver(observations, false, func(o *raft.Observation) bool {
@@ -77,9 +78,9 @@ func (n *Node) watchLeader(ctx context.Context) error {
 	}
 }
 
-// watchInitialization waits until the log tells the id of the cluster. From then on
-// streams and gossip refuse nodes of another cluster, even of one with the same
-// name.
+// watchInitialization waits until the replica has a cluster identity, and then adopts it. From then
+// on, Raft connections and gossip refuse nodes of any other cluster, even one with the same name.
+// While it waits, it logs what the node is waiting for.
 func (n *Node) watchInitialization(ctx context.Context) error {
 	said := ""
 	settled := time.After(startupLogDelay)
@@ -105,12 +106,12 @@ func (n *Node) watchInitialization(ctx context.Context) error {
 	}
 }
 
-// startupLogDelay is how long after its start a node logs what it waits for. Most
-// have found their cluster by then, and log nothing.
+// startupLogDelay is how long after its start a node begins to log what it is waiting for. Most
+// nodes have found their cluster by then, and log nothing.
 const startupLogDelay = time.Second
 
-// adoptClusterIdentity keeps the identity of the cluster, and refuses a log of another one than
-// the data directory says.
+// adoptClusterIdentity saves the cluster identity id from the log, and passes it to the stream
+// layer and to gossip. It fails if the data directory belongs to a different cluster.
 func (n *Node) adoptClusterIdentity(id string) error {
 	if n.storedCluster != "" && n.storedCluster != id && !ident.Supersedes(id, n.storedCluster) {
 		return fmt.Errorf("the log is of cluster %s, the data directory %s of %s", id, n.cfg.DataDir, n.storedCluster)
@@ -124,23 +125,24 @@ func (n *Node) adoptClusterIdentity(id string) error {
 	return n.gossip.Load().SetClusterID(id)
 }
 
-// NodeStatus is what a node knows about itself.
+// NodeStatus is the status of a node, as the node itself reports it.
 type NodeStatus struct {
 	ID, Cluster, Region, Version         string
-	ClusterID                            string // as the data directory has it, "" if it does not know yet
+	ClusterID                            string // cluster id on disk at startup; "" if there was none
 	RaftState                            string
 	Term, LastTerm                       uint64
 	LastIndex, CommitIndex, AppliedIndex uint64
 	Clock, Wall                          clock.Millis
-	ClockValid                           bool         // Clock is that of the cluster, not of an old log or an empty one
-	MedianLag                            clock.Millis // leader only
+	ClockValid                           bool         // Clock is current: the cluster is initialized and the replica has caught up
+	MedianLag                            clock.Millis // lag of the cluster clock behind the voters' median wall clock; leader only
 	Leading                              bool
 	Elections                            uint64 // leader changes seen since start
-	NameConflict                         string // see Gossip.NameConflict
-	// wall clock when somebody was sent a whole backup last; 0 if nobody was since the start
+	NameConflict                         string // see gossip.Gossip.NameConflict
+	// LastBackup is the wall clock time at which this process last sent a complete backup, or 0 if
+	// it has sent none.
 	LastBackup   clock.Millis
 	Unrestorable uint64 // snapshots that were discarded since the start because they could not be restored
-	NotServing   error  // the error of Ready, or else of Deciding
+	NotServing   error  // the error of Ready, or else of CheckAvailable
 }
 
 // Status describes this node.
@@ -163,13 +165,14 @@ func (n *Node) Status() NodeStatus {
 	}
 }
 
-// ClusterTime returns the cluster clock as this node knows it. It never waits.
+// ClusterTime returns this node's estimate of the cluster clock. It does not wait for the log or
+// for other nodes.
 func (n *Node) ClusterTime() clock.Millis { return n.clock.Now() }
 
-// Wall returns what this machine's wall clock shows.
+// Wall returns this machine's wall clock in Unix ms.
 func (n *Node) Wall() clock.Millis { return n.cfg.Clocks.Wall() }
 
-// ID returns the node's identity.
+// ID returns the node's name.
 func (n *Node) ID() string { return n.cfg.ID }
 
 // Cluster returns the name of the node's cluster.

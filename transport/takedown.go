@@ -12,17 +12,17 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// errUnsafeToStop begins each reason not to take a node down.
+// errUnsafeToStop is wrapped by every error that gives a reason not to stop a node.
 var errUnsafeToStop = errors.New("not now")
 
-// CheckSafeToStop returns nil if a server may be taken down now, for a restart or for a new
-// disk, and otherwise why not. It may be taken down if
+// CheckSafeToStop returns nil if a server can be stopped now without losing the quorum, for example
+// for a restart or to replace its disk. Otherwise it returns the reason. A server can be stopped if
 //
-//   - the other voters that answer and have caught up are a majority of all;
-//   - no change of the servers is under way, and no server waits for its vote.
+//   - the other voters that respond and have caught up are a majority of all voters, and
+//   - no membership change is in progress, and no server is waiting to become a voter.
 //
-// name is that of a node or of a server, "" for this node. Any node can answer for
-// all. The answer holds only for the moment, so take down one node at a time.
+// name is a node name or a server id, or "" for this node. Any node can check any server. The
+// result is valid only at the time of the call, so stop one node at a time.
 func (n *Node) CheckSafeToStop(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*peerTimeout)
 	defer cancel()
@@ -49,7 +49,7 @@ func (n *Node) CheckSafeToStop(ctx context.Context, name string) error {
 	if err := n.checkQuorumWithout(ctx, conf, id); err != nil {
 		return err
 	}
-	// What was in the log when the servers were looked at is committed: so are they.
+	// The configuration that was checked above is committed once the current last entry is.
 	last := n.raft.LastIndex()
 	if hraft.Poll(ctx, func() bool { return n.raft.CommitIndex() >= last }) != nil {
 		return fmt.Errorf("%w: nothing is committed at present", errUnsafeToStop)
@@ -57,8 +57,8 @@ func (n *Node) CheckSafeToStop(ctx context.Context, name string) error {
 	return nil
 }
 
-// checkQuorumWithout returns an error unless the other voters are a majority without one
-// server. A server without a vote is not needed.
+// checkQuorumWithout returns an error unless the reachable, caught-up voters other than the server
+// without are a majority. It returns nil if that server is not a voter.
 func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, without raft.ServerID) error {
 	if s, _ := hraft.FindServer(conf, without); s.Suffrage != raft.Voter {
 		return nil
@@ -100,8 +100,8 @@ func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, 
 	return fmt.Errorf("%w: %s", errUnsafeToStop, strings.Join(append([]string{why}, lacking...), "; "))
 }
 
-// UnsafeReason splits the result of CheckSafeToStop into a reason not to take the server down,
-// "" for none, and an error if there is no answer.
+// UnsafeReason splits the result of CheckSafeToStop. It returns the reason not to stop the server,
+// which is "" if stopping is safe, or an error if the check itself failed.
 func UnsafeReason(err error) (reason string, _ error) {
 	if errors.Is(err, errUnsafeToStop) {
 		return err.Error(), nil

@@ -11,9 +11,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// CheckInitialized returns nil once this node has applied the first entry of a cluster. Until
-// then it returns what the node waits for, and what an operator can do. After a restart
-// it needs a leader for that.
+// CheckInitialized returns nil once this node has applied the cluster's fsm.Bootstrap command.
+// Until then, it returns an error that explains what the node is waiting for and what an operator
+// can do. After a restart, the node may need a leader before it can apply the command again.
 func (n *Node) CheckInitialized() error {
 	initialized := false
 	n.replica.Query(func(m *fsm.Machine) { initialized = m.ClusterID() != "" })
@@ -24,7 +24,7 @@ func (n *Node) CheckInitialized() error {
 }
 
 func (n *Node) notInitializedError() error {
-	if n.wasInitialized { // NB: nobody must be led to found it again, or to clear its disk
+	if n.wasInitialized { // NB: the message must not suggest bootstrapping again or clearing the disk
 		return fmt.Errorf("%w: a majority of %s must run", errNoLeader, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
 	if n.members.HasState() {
@@ -44,13 +44,14 @@ func (n *Node) notInitializedError() error {
 		case p.HasState || p.ClusterID != "":
 			return fmt.Errorf("%w: waiting to be added to the cluster of node %s", errNotInitialized, ident.NodeName(raft.ServerID(p.ID)))
 		default:
-			if info, ok := n.directory.lookup(raft.ServerID(p.ID)); ok { // the operator's token goes to these addresses
+			if info, ok := n.directory.lookup(raft.ServerID(p.ID)); ok {
+				// the operator will send a token to these addresses
 				empty = append(empty, info.GRPCAddress)
 			}
 		}
 	}
 	slices.Sort(empty)
-	empty = slices.Compact(empty) // one that lost its disk is seen twice for a while
+	empty = slices.Compact(empty) // a node that lost its disk appears twice for a while
 	return fmt.Errorf("%w: found one, once, with: tkcoord init %s; "+
 		"or start this node with --join and the gossip address of a node of the cluster to join", errNotInitialized, strings.Join(empty, " "))
 }

@@ -48,8 +48,8 @@ type verifiedSink struct {
 	// snapshot from the leader or of a recovery, which is verified at full speed.
 	pause func()
 
-	// written is a copy of all bytes that the sink below has taken. They cannot be read back from
-	// there before the snapshot is complete.
+	// written is a copy of all bytes written to the underlying sink, from which they cannot be read
+	// back before the snapshot is complete.
 	written bytes.Buffer
 	closed  bool
 	err     error // of the first Close

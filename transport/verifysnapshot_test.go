@@ -26,7 +26,7 @@ func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
 	first, covered := bounds()
 
 	// No log leads to a state that cannot be restored, so an image puts one into the replica: a
-	// session whose number was never handed out.
+	// session whose number was never assigned.
 	setSession := func(exists bool) {
 		n.replica.mu.Lock()
 		defer n.replica.mu.Unlock()

@@ -24,21 +24,22 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// A Request says what to certify.
+// A Request describes a certificate to issue.
 type Request struct {
-	Dir     string // of the authority's files; the new ones go there too
+	Dir     string // directory with the authority's files; the new files are written there
 	Cluster string
-	Name    string // of the node or the client
-	// Role is what a client may do, and Policies are those that it may use; none is all.
-	// Without a role a cluster refuses the client, unless it is told otherwise. Not used
-	// for certificates of nodes.
+	Name    string // name of the node or the client
+	// Role is the client's role, and Policies are the policies that the client may use, with an
+	// empty list meaning all. By default, a cluster refuses a client without a role. IssueNode
+	// ignores both fields.
 	Role     access.Role
 	Policies []string
-	// Hosts are the DNS names and IP addresses at which clients reach a node,
-	// beside localhost. Clients that dial another one refuse the node. Not used
-	// for certificates of clients.
+	// Hosts are the DNS names and IP addresses, in addition to localhost, at which clients reach a
+	// node. A client that dials any other name rejects the node's certificate. IssueClient ignores
+	// Hosts.
 	Hosts []string
-	// Validity counts from a day ago, for machines whose clocks are late.
+	// Validity is how long the certificate is valid from now, at most until the authority expires.
+	// The certificate is also backdated by a day, for machines whose clocks are behind.
 	Validity time.Duration
 }
 
@@ -51,10 +52,9 @@ const (
 // backdate is how long before its issue a certificate becomes valid.
 const backdate = 24 * time.Hour
 
-// Create makes a certificate authority: ca.pem, which every node and client
-// needs, and ca-key.pem, which must stay secret and is needed only to issue
-// certificates. If there is an authority already, it fails with os.ErrExist and
-// changes nothing.
+// Create creates a certificate authority in dir. It writes ca.pem, which every node and client
+// needs, and ca-key.pem, which must stay secret and is needed only to issue certificates. If dir
+// already has an authority, Create fails with os.ErrExist and changes nothing.
 func Create(dir string, validity time.Duration) error {
 	if _, err := os.Stat(filepath.Join(dir, caKeyFile)); err == nil {
 		return fmt.Errorf("certificate authority in %s: %w", dir, os.ErrExist)
@@ -69,9 +69,9 @@ func Create(dir string, validity time.Duration) error {
 	return writePair(dir, "ca", t, t, key, key)
 }
 
-// IssueNode certifies a node, for both ends of its connections, and returns the
-// files: node-NAME.pem and node-NAME-key.pem. It replaces existing files, and
-// running nodes begin to use the new ones.
+// IssueNode issues a node's certificate, which is valid for both server and client authentication.
+// It writes node-NAME.pem and node-NAME-key.pem, and returns their paths. It replaces existing
+// files, and a running node picks up the new ones.
 func IssueNode(r Request) (pki.Files, error) {
 	t := template(r.Name, r.Validity)
 	t.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}
@@ -87,9 +87,9 @@ func IssueNode(r Request) (pki.Files, error) {
 	return issue(r, "node-"+r.Name, t)
 }
 
-// IssueClient certifies a client: client-NAME.pem and client-NAME-key.pem. The
-// name is only its subject. With it as a DNS name the client could pose as a
-// node.
+// IssueClient issues a client's certificate, and writes client-NAME.pem and client-NAME-key.pem.
+// The client's name appears only in the subject, because with a DNS name the client could
+// impersonate a node.
 func IssueClient(r Request) (pki.Files, error) {
 	t := template(r.Name, r.Validity)
 	t.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
@@ -136,12 +136,12 @@ func template(name string, validity time.Duration) *x509.Certificate {
 func serial() []byte {
 	b := make([]byte, 16)
 	rand.Read(b)
-	b[0] &= 0x7f // positive
+	b[0] &= 0x7f // keep the sign bit clear
 	return b
 }
 
-// writePair signs a certificate and writes it and its key, the key first: who
-// watches the certificate finds the key that belongs to it.
+// writePair signs a certificate and writes it and its key. It writes the key first, so that a
+// process that watches the certificate file always finds the matching key.
 func writePair(dir, name string, t, parent *x509.Certificate, key *ecdsa.PrivateKey, signer crypto.PrivateKey) error {
 	der, err := x509.CreateCertificate(rand.Reader, t, parent, &key.PublicKey, signer)
 	if err != nil {
@@ -160,7 +160,7 @@ func writePair(dir, name string, t, parent *x509.Certificate, key *ecdsa.Private
 	return writePEM(filepath.Join(dir, name+".pem"), "CERTIFICATE", der, 0o644)
 }
 
-// writePEM replaces a file in one step, so that nobody reads half of it.
+// writePEM replaces a file atomically, so that readers never see a partial file.
 func writePEM(path, kind string, der []byte, mode os.FileMode) (err error) {
 	f, err := os.CreateTemp(filepath.Dir(path), ".new-*") // mode 0600
 	if err != nil {

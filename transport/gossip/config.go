@@ -12,46 +12,46 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// Config says who a node is and where it gossips. Begin with
-// DefaultConfig.
+// Config holds a node's identity and gossip settings. Start from DefaultConfig.
 type Config struct {
-	NodeID string // stable: the raft server id
-	// Cluster names the cluster. It also labels every packet, so that two
-	// clusters do not merge when one is given a seed of the other.
+	NodeID string // the Raft server id, which must not change across restarts
+	// Cluster is the name of the cluster. It also labels every packet, so that two clusters do not
+	// merge when one is given a seed of the other.
 	Cluster string
 	Region  string
 
-	Bind      string   // host:port to listen on, TCP and UDP; port 0 takes a free one
-	Advertise string   // host:port at which others reach it; "": that of Bind
-	Join      []string // host:port of other nodes, some of which may be down or unknown to DNS; may name this node
-	// SecretKeys returns keys of 16, 24 or 32 bytes. The first encrypts gossip, all
-	// are accepted. It is asked once a second, so that keys can change. If there are
-	// none at the start, anyone who reaches the port can read gossip, and tell this
-	// node anything. nil is none.
+	Bind      string // host:port to listen on, with TCP and UDP; port 0 picks a free port
+	Advertise string // host:port at which other nodes reach this one; "" means Bind
+	// Join lists the seeds, which are the host:port addresses of other nodes. Seeds may be down or
+	// not resolvable yet, and may include this node.
+	Join []string
+	// SecretKeys returns keys of 16, 24 or 32 bytes. The first key encrypts outgoing gossip, and
+	// all keys are accepted for incoming gossip. It is called once a second, so that keys can be
+	// rotated. If SecretKeys is nil or returns no key at startup, gossip is not encrypted, and
+	// anyone who reaches the port can read and forge it.
 	SecretKeys func() [][]byte
 
-	// What other nodes are told.
+	// These fields are the initial values of the node's NodeInfo.
 	RaftAddress, GRPCAddress, HTTPAddress string
 	Version                               string
 	LogVersion                            uint32
-	ClusterID                             string // if it is known already
+	ClusterID                             string // "" if not known yet
 	HasState                              bool   // raft.HasExistingState
-	Removed                               bool   // it was told before a restart that it was removed from the cluster
+	Removed                               bool   // the node was notified of its removal before a restart
 
-	// JoinRetry is the first wait between attempts to join while nobody answers;
-	// it doubles up to 30 s.
+	// JoinRetry is the initial delay between attempts to join while no other node responds. The
+	// delay doubles up to 30 s.
 	JoinRetry time.Duration
-	// Rejoin is how often one absent node is tried while others are present.
-	// memberlist forgets dead nodes: without this, the two sides of a long
-	// partition would never find each other again.
+	// Rejoin is how often the node tries to contact one absent node while other nodes are present.
+	// memberlist forgets dead nodes, so without these attempts the two sides of a long partition
+	// would never find each other again.
 	Rejoin time.Duration
-	// Timing returns memberlist's intervals. With DefaultLANConfig a node that
-	// vanished is called dead within about 4 to 24 s.
+	// Timing returns the memberlist configuration whose intervals are used. With
+	// memberlist.DefaultLANConfig, a failed node is declared dead after about 4 to 24 s.
 	Timing func() *memberlist.Config
 }
 
-// DefaultConfig returns a configuration that lacks identity and
-// addresses.
+// DefaultConfig returns the default settings. The caller must add the identity and the addresses.
 func DefaultConfig() Config {
 	return Config{
 		JoinRetry: time.Second,
@@ -60,7 +60,7 @@ func DefaultConfig() Config {
 	}
 }
 
-// Validate reports all problems at once.
+// Validate returns an error that lists every invalid setting, or nil.
 func (c Config) Validate() error {
 	var errs []error
 	need := func(ok bool, format string, args ...any) {
@@ -117,9 +117,9 @@ func (g *Gossip) listConfig() (*memberlist.Config, error) {
 		return nil, err
 	}
 	mc.Keyring = g.ring
-	// A node that comes back at another address, as in a container that was
-	// moved, is taken for an impostor until its old self has been dead for this
-	// long. Without it, until memberlist forgets the old one.
+	// When a node restarts at another address, as a rescheduled container does, memberlist treats
+	// that as a name conflict until the old address has been dead for this long. Without the
+	// setting, the conflict would last until memberlist forgets the node.
 	mc.DeadNodeReclaimTime = mc.ProbeInterval
 	d := delegate{g}
 	mc.Delegate, mc.Events, mc.Conflict, mc.Merge, mc.Alive, mc.Ping = d, d, d, d, d, d
@@ -127,8 +127,8 @@ func (g *Gossip) listConfig() (*memberlist.Config, error) {
 	return mc, nil
 }
 
-// ipPort resolves a host and port to listen on. memberlist wants an IP address,
-// and takes anything else for all of them.
+// ipPort resolves a host:port to an IP address and a port. memberlist needs an IP address, and
+// listens on all interfaces if it is given anything else.
 func ipPort(address string) (ip string, port int, err error) {
 	host, p, err := net.SplitHostPort(address)
 	if err != nil {

@@ -8,9 +8,9 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// delegate is what memberlist calls, with its own locks held: it must not
-// call back. It keeps the peers, since what memberlist.Members returns is
-// written to while one reads.
+// delegate implements memberlist's callbacks. memberlist calls them with its own locks held, so
+// they must not call back into memberlist. The callbacks maintain Gossip.peers, because memberlist
+// concurrently modifies the nodes that its Members method returns.
 type delegate struct{ *Gossip }
 
 // NodeMeta implements memberlist.Delegate.
@@ -20,18 +20,18 @@ func (d delegate) NodeMeta(int) []byte {
 	return d.info.Encode()
 }
 
-// NotifyMsg, GetBroadcasts, LocalState and MergeRemoteState belong to application
-// messages, of which there are none.
+// NotifyMsg, GetBroadcasts, LocalState and MergeRemoteState implement memberlist.Delegate. They
+// handle application messages, which this package does not use.
 func (delegate) NotifyMsg([]byte)                {}
 func (delegate) GetBroadcasts(int, int) [][]byte { return nil }
 func (delegate) LocalState(bool) []byte          { return nil }
 func (delegate) MergeRemoteState([]byte, bool)   {}
 
-// NotifyAlive implements memberlist.AliveDelegate: it decides whether a message
-// about a node counts.
+// NotifyAlive implements memberlist.AliveDelegate. An error makes memberlist ignore the alive
+// message about n.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	if n.Name == d.cfg.NodeID {
-		return nil // about us, or about an impostor: then NotifyConflict
+		return nil // if another process uses this node's id, NotifyConflict reports it
 	}
 	info, err := d.checkNode(n)
 	if err != nil {
@@ -42,7 +42,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	return err
 }
 
-// checkNode reads what a node says of itself, and whether it may be here at all.
+// checkNode decodes the metadata of n, and returns an error unless n may belong to this cluster.
 func (d delegate) checkNode(n *memberlist.Node) (NodeInfo, error) {
 	info, err := DecodeNodeInfo(n.Meta)
 	if err != nil {
@@ -55,8 +55,9 @@ func (d delegate) checkNode(n *memberlist.Node) (NodeInfo, error) {
 	return info, err
 }
 
-// markLeft notes that a node said that it leaves, when the word came after the
-// news that it was gone. memberlist then takes it for old.
+// markLeft changes a node's state from Dead to Left. It handles a node's announcement that it is
+// leaving when the announcement arrives after the node was reported gone, in which case memberlist
+// discards it as outdated.
 func (d delegate) markLeft(id string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -71,16 +72,16 @@ func (d delegate) refuse(n *memberlist.Node, err error) {
 		n.Address(), "err", err)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	// NB: an older, acceptable message about it may still come by; only one that
-	// memberlist takes for news, see learn, undoes this.
+	// NB: an older, acceptable message about the node may still arrive. Only a message that
+	// memberlist accepts as new clears the flag; see recordNode.
 	if r, ok := d.peers[n.Name]; ok && !r.refused {
 		r.refused = true
 		d.notify()
 	}
 }
 
-// NotifyMerge implements memberlist.MergeDelegate: it refuses to exchange state
-// with a node that mixes with strangers.
+// NotifyMerge implements memberlist.MergeDelegate. It refuses to exchange state with a node whose
+// member list contains a live node that does not belong to this cluster.
 func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 	for _, n := range nodes {
 		if n.State != memberlist.StateAlive || n.Name == d.cfg.NodeID {
@@ -94,9 +95,9 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 	return nil
 }
 
-// NotifyConflict implements memberlist.ConflictDelegate. memberlist keeps the
-// existing node. Raft's voters are told apart by id alone, so two of one name
-// could vote twice.
+// NotifyConflict implements memberlist.ConflictDelegate. It logs that two nodes have the same id,
+// of which memberlist keeps the existing one. Raft distinguishes voters only by id, so two such
+// nodes could vote twice in one term.
 func (d delegate) NotifyConflict(existing, other *memberlist.Node) {
 	d.limitedLog.Log(slog.LevelError, "conflict "+other.Name+" "+other.Address(),
 		"gossip: two nodes have one id, the second is refused: stop one of them, and never copy a data directory",
@@ -114,10 +115,11 @@ func (d delegate) NotifyJoin(n *memberlist.Node) {
 // NotifyUpdate implements memberlist.EventDelegate.
 func (d delegate) NotifyUpdate(n *memberlist.Node) { d.recordNode(n) }
 
-// recordNode records what an accepted message says of another node.
+// recordNode records another node as alive, with the metadata from a message that memberlist has
+// accepted. It returns false if n is this node.
 func (d delegate) recordNode(n *memberlist.Node) bool {
 	info, err := DecodeNodeInfo(n.Meta)
-	if n.Name == d.cfg.NodeID || err != nil { // NotifyAlive decoded it already
+	if n.Name == d.cfg.NodeID || err != nil { // NotifyAlive has already rejected malformed metadata
 		return false
 	}
 	d.mu.Lock()
@@ -152,7 +154,8 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	d.notify()
 }
 
-// evictOldestGone drops the node that is gone longest if there are too many. mu is held.
+// evictOldestGone forgets the node that has been dead or left for the longest time, if there are
+// more than maxGone such nodes. d.mu must be held.
 func (d delegate) evictOldestGone() {
 	gone := 0
 	var oldest *peerRecord

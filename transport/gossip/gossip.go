@@ -17,14 +17,14 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
 )
 
-// State says whether a node takes part in gossip.
+// State is the liveness of a node according to gossip.
 type State int
 
 const (
 	Alive   State = iota
-	Suspect       // others hear it, but it has not answered two probes of this node
-	Dead          // it answers nobody
-	Left          // it told the others that it shuts down
+	Suspect       // not declared dead, but it has missed about two probes from this node
+	Dead          // memberlist has declared the node dead
+	Left          // the node announced its shutdown
 )
 
 func (s State) String() string {
@@ -35,12 +35,12 @@ func (s State) String() string {
 type Peer struct {
 	ID      string
 	State   State
-	Since   time.Time // when it came or went, by this node's clock
-	Address string    // of its gossip
+	Since   time.Time // when the node joined, died or left, on this node's clock
+	Address string    // the node's gossip address
 	NodeInfo
 }
 
-// Present reports whether the node takes part in gossip.
+// Present reports whether the node is Alive or Suspect.
 func (p Peer) Present() bool { return p.State == Alive || p.State == Suspect }
 
 // DuplicatesNameOf reports whether p is running under the same node name as o, at another
@@ -50,12 +50,12 @@ func (p Peer) DuplicatesNameOf(o Peer) bool {
 		p.Present() && !p.Leaving && p.RaftAddress != o.RaftAddress
 }
 
-// A Gossip finds the other nodes of the cluster and passes on what they tell
-// about themselves. All of that is only a hint: it may be late, wrong or
-// forged. Package transport authenticates the addresses before it uses them.
+// A Gossip discovers the other nodes of the cluster and distributes their NodeInfo. That
+// information is only a hint: it may be late, wrong or forged. Package transport authenticates the
+// addresses before it uses them.
 //
-// Safe for concurrent use. Only while Run runs does the node join others and
-// publish changes.
+// A Gossip is safe for concurrent use. The node contacts seeds and publishes changes only while Run
+// is running.
 type Gossip struct {
 	cfg        Config
 	log        *slog.Logger
@@ -63,38 +63,39 @@ type Gossip struct {
 	list       *memberlist.Memberlist
 	ring       *memberlist.Keyring // nil if gossip is not encrypted
 	probe      time.Duration       // how often memberlist probes one node
-	dirty      chan struct{}       // holds a token while info is to be published
+	dirty      chan struct{}       // signaled when info has changed and must be published
 
-	address string // of our gossip
+	address string // this node's gossip address
 	opened  time.Time
 
-	joinRequests chan []string // addresses given to Meet
+	joinRequests chan []string // addresses passed to JoinSoon
 
-	// listLock holds a token while the list is told something, which takes its time;
-	// it guards left and closed.
+	// listLock is a lock that serializes the slow calls that update, leave or shut down list. It
+	// also guards left and closed.
 	listLock chan struct{}
 	left     bool
 	closed   bool
 
-	mu           sync.Mutex             // guards the rest; never held while calling into list
-	info         NodeInfo               // our own
-	peers        map[string]*peerRecord // others only
+	mu           sync.Mutex             // guards the fields below; never held while calling into list
+	info         NodeInfo               // this node's metadata
+	peers        map[string]*peerRecord // by id; excludes this node
 	changed      chan struct{}          // closed at the next change
-	nameConflict nameConflict           // met last
+	nameConflict nameConflict           // the most recently seen conflict
 }
 
-// A peerRecord is what is remembered of another node.
+// A peerRecord is what this node knows about another node.
 type peerRecord struct {
 	Peer
-	lastContact time.Time // last direct sign of life
-	refused     bool      // its newest metadata was refused; the rest is what it said before
+	lastContact time.Time // last successful probe or accepted alive message
+	refused     bool      // the node's latest metadata was refused; Peer holds its earlier metadata
 }
 
-// maxGone bounds the dead and left nodes that are remembered; beyond it the one
-// that is gone longest is forgotten.
+// maxGone bounds the number of dead and left nodes that are remembered. Beyond it, the node that
+// has been gone the longest is forgotten.
 const maxGone = 64
 
-// Open starts to listen. It contacts nobody before Run. Close undoes it.
+// Open starts listening for gossip. The node contacts no other node until Run is called. The caller
+// must call Close.
 func Open(cfg Config, log *slog.Logger) (*Gossip, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -120,11 +121,11 @@ func Open(cfg Config, log *slog.Logger) (*Gossip, error) {
 	return g, nil
 }
 
-// Address returns the host:port that other nodes gossip with this one at.
+// Address returns the host:port at which other nodes reach this node's gossip.
 func (g *Gossip) Address() string { return g.address }
 
-// Members returns this node and all others of the cluster that are known, in
-// the order of their ids. Nodes that left or died are among them.
+// Members returns this node and all other known nodes of the cluster, sorted by id. It includes
+// nodes that have died or left.
 func (g *Gossip) Members() []Peer {
 	slowness := g.slowness()
 	g.mu.Lock()
@@ -155,14 +156,14 @@ func (g *Gossip) Peer(id string) (Peer, bool) {
 	return r.toPeer(g.maxSilence(slowness)), true
 }
 
-// OwnInfo returns what this node tells the others about itself.
+// OwnInfo returns the NodeInfo that this node publishes about itself.
 func (g *Gossip) OwnInfo() NodeInfo {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.info
 }
 
-// self is this node as Members shows it. mu is held.
+// self returns this node as a Peer. g.mu must be held.
 func (g *Gossip) self() Peer {
 	p := Peer{ID: g.cfg.NodeID, Since: g.opened, Address: g.address, NodeInfo: g.info}
 	if p.Leaving {
@@ -171,13 +172,14 @@ func (g *Gossip) self() Peer {
 	return p
 }
 
-// slowness is how much memberlist stretches its intervals because this node is
-// slow itself. NB: mu must not be held, since memberlist calls us with its locks.
+// slowness returns the factor by which memberlist stretches its intervals because this node itself
+// is slow. NB: g.mu must not be held, because memberlist holds its own locks when it calls the
+// delegate, which takes g.mu.
 func (g *Gossip) slowness() int { return 1 + g.list.GetHealthScore() }
 
-// maxSilence is how long a node that is well may go without answering a probe. In
-// two rounds each is probed twice, one per interval, in a random order. mu is
-// held.
+// maxSilence returns how long a healthy node can go without a successful probe from this node.
+// memberlist probes one node per interval, in random order, so two full rounds include two probes
+// of each node. g.mu must be held.
 func (g *Gossip) maxSilence(slowness int) time.Duration {
 	present := 1
 	for _, r := range g.peers {
@@ -196,18 +198,16 @@ func (r *peerRecord) toPeer(silence time.Duration) Peer {
 	return p
 }
 
-// Changed returns a channel that is closed at the next change after this call:
-// a node came or went, or what it tells about itself changed. To miss nothing,
-// call Changed before Members.
+// Changed returns a channel that is closed at the next change after this call, which is when a node
+// joins, dies or leaves, or its NodeInfo changes. To miss no change, call Changed before Members.
 func (g *Gossip) Changed() <-chan struct{} {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.changed
 }
 
-// JoinSoon makes the node look for others at these gossip addresses soon. It does
-// not wait for them. A call is ignored while the node still looks for the
-// addresses of an earlier one.
+// JoinSoon asks Run to contact the nodes at these gossip addresses, and returns immediately. The
+// call is ignored if the addresses of an earlier call are still queued.
 func (g *Gossip) JoinSoon(addresses []string) {
 	select {
 	case g.joinRequests <- addresses:
@@ -215,15 +215,15 @@ func (g *Gossip) JoinSoon(addresses []string) {
 	}
 }
 
-// notify wakes those who wait for Changed. mu is held.
+// notify wakes the callers of Changed. g.mu must be held.
 func (g *Gossip) notify() {
 	close(g.changed)
 	g.changed = make(chan struct{})
 }
 
-// Leave tells the others that the node shuts down. It takes at most timeout.
-// The node can be reached until Close. It stays a member of the cluster, so
-// call Leave before a restart, too.
+// Leave announces to the other nodes that this node is shutting down, and takes at most timeout.
+// The node stays reachable until Close. Leave does not remove the node from the Raft cluster, so
+// call it before a restart too.
 func (g *Gossip) Leave(timeout time.Duration) error {
 	g.updateInfo(func(n *NodeInfo) { n.Leaving = true })
 	g.listLock <- struct{}{}
@@ -232,15 +232,15 @@ func (g *Gossip) Leave(timeout time.Duration) error {
 		return nil
 	}
 	g.left = true
-	// NB: memberlist tells its event delegate the same of a node that left and of
-	// one that died; the metadata tells them apart, if it arrives first. So each
-	// node is told on a connection of its own.
+	// NB: memberlist's event delegate cannot distinguish a node that left from one that died.
+	// NodeInfo.Leaving distinguishes them, but only if it arrives first. So it is also pushed to
+	// each node over TCP.
 	err := g.list.UpdateNode(timeout / 3)
 	g.pushStateToAll(timeout / 3)
 	return errors.Join(err, g.list.Leave(timeout/3))
 }
 
-// pushStateToAll exchanges state with all that are present.
+// pushStateToAll exchanges state directly with every present node, and waits for at most timeout.
 func (g *Gossip) pushStateToAll(timeout time.Duration) {
 	done := make(chan struct{})
 	go func() {
@@ -248,19 +248,20 @@ func (g *Gossip) pushStateToAll(timeout time.Duration) {
 		var all sync.WaitGroup
 		for _, p := range g.Members() {
 			if p.Present() {
-				all.Go(func() { _, _ = g.list.Join([]string{p.Address}) }) // who does not answer is told by gossip
+				// on failure, the node learns it through gossip
+				all.Go(func() { _, _ = g.list.Join([]string{p.Address}) })
 			}
 		}
 		all.Wait()
 	}()
 	select {
 	case <-done:
-	case <-time.After(timeout): // the attempts end by themselves
+	case <-time.After(timeout): // the remaining attempts time out by themselves
 	}
 }
 
-// Close stops gossip. Without Leave the others take the node for dead. It may
-// be called twice. Run must have returned.
+// Close stops gossip. Unless Leave was called, the other nodes will declare this node dead. Run
+// must have returned. Further calls do nothing.
 func (g *Gossip) Close() error {
 	g.listLock <- struct{}{}
 	defer func() { <-g.listLock }()
@@ -271,8 +272,8 @@ func (g *Gossip) Close() error {
 	return g.list.Shutdown()
 }
 
-// Run joins other nodes, looks for those that were lost, and publishes changes
-// until ctx ends. Then it returns nil.
+// Run contacts seeds and lost nodes, publishes changes to this node's NodeInfo, and rotates keys.
+// It returns nil when ctx ends.
 func (g *Gossip) Run(ctx context.Context) error {
 	var all sync.WaitGroup
 	all.Go(func() { g.keepJoined(ctx) })

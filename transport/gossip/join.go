@@ -10,11 +10,12 @@ import (
 	"time"
 )
 
-// maxJoinRetry bounds the wait between attempts while nobody answers.
+// maxJoinRetry bounds the delay between attempts to join while no other node responds.
 const maxJoinRetry = 30 * time.Second
 
-// keepJoined contacts seeds and lost nodes until ctx ends: all of them, soon
-// and then less often, while this node is alone; otherwise one, now and then.
+// keepJoined contacts absent seeds and lost nodes until ctx ends. While this node is alone, it
+// tries all of them, with exponential backoff. Otherwise it tries a random one about every
+// Config.Rejoin.
 func (g *Gossip) keepJoined(ctx context.Context) {
 	retry := g.cfg.JoinRetry
 	for ctx.Err() == nil {
@@ -34,8 +35,8 @@ func (g *Gossip) keepJoined(ctx context.Context) {
 	}
 }
 
-// waitToRejoin returns after d, or as soon as a node that had company has lost it. Meanwhile
-// it looks for those that it is told to meet.
+// waitToRejoin waits for d, or until this node loses its last peer. Meanwhile it contacts the
+// addresses that are passed to JoinSoon.
 func (g *Gossip) waitToRejoin(ctx context.Context, d time.Duration) {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -70,19 +71,20 @@ func (g *Gossip) alone() bool {
 	return true
 }
 
-// absentAddresses returns the addresses of seeds and of known nodes that are not present.
+// absentAddresses returns the addresses that are worth contacting: those of dead or refused nodes,
+// and the seeds at which no node is present or has left.
 func (g *Gossip) absentAddresses(seeds []string) []string {
 	skip := map[string]bool{g.address: true}
 	var lost []string
 	g.mu.Lock()
-	if g.nameConflict.address != "" { // to see whether it is still there
+	if g.nameConflict.address != "" { // check whether the conflicting cluster still exists
 		lost = append(lost, g.nameConflict.address)
 	}
 	for _, r := range g.peers {
 		if r.State == Dead || r.refused {
 			lost = append(lost, r.Address)
 		} else {
-			skip[r.Address] = true // those that left do not want to be found
+			skip[r.Address] = true // present, or left on purpose
 		}
 	}
 	g.mu.Unlock()
@@ -96,8 +98,8 @@ func (g *Gossip) absentAddresses(seeds []string) []string {
 	return absent
 }
 
-// resolveSeeds resolves the configured seeds. One that cannot be may be a machine that does
-// not exist yet.
+// resolveSeeds returns the IP addresses and ports of the configured seeds. A seed that does not
+// resolve is logged and skipped, because its machine may not exist yet.
 func (g *Gossip) resolveSeeds(ctx context.Context) (found []string) {
 	for _, seed := range g.cfg.Join {
 		host, port := g.seedAddress(seed)
@@ -112,7 +114,7 @@ func (g *Gossip) resolveSeeds(ctx context.Context) (found []string) {
 	return found
 }
 
-// seedAddress splits a seed. One without a port has this node's own.
+// seedAddress splits a seed into host and port. The port defaults to this node's gossip port.
 func (g *Gossip) seedAddress(seed string) (host, port string) {
 	if host, port, err := net.SplitHostPort(seed); err == nil {
 		return host, port
@@ -121,8 +123,8 @@ func (g *Gossip) seedAddress(seed string) (host, port string) {
 	return strings.Trim(seed, "[]"), port
 }
 
-// contact exchanges state with nodes, one after the other: memberlist cannot be
-// interrupted, so an end of ctx waits for one of them.
+// contact exchanges state with the nodes at addresses, one at a time. memberlist's Join cannot be
+// interrupted, so when ctx ends, contact still waits for the current attempt.
 func (g *Gossip) contact(ctx context.Context, addresses []string) {
 	for _, a := range addresses {
 		if ctx.Err() != nil {
@@ -131,7 +133,7 @@ func (g *Gossip) contact(ctx context.Context, addresses []string) {
 		if _, err := g.list.Join([]string{a}); err != nil {
 			var list interface{ WrappedErrors() []error }
 			if errors.As(err, &list) {
-				err = errors.Join(list.WrappedErrors()...) // one, without the list's heading and bullets
+				err = errors.Join(list.WrappedErrors()...) // drop the multierror's heading and bullets
 			}
 			args := []any{"address", a, "err", err}
 			if strings.HasSuffix(err.Error(), "EOF") || strings.HasSuffix(err.Error(), "reset by peer") {

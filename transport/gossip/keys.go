@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// newKeyring returns the keys of gossip, nil if there are none.
+// newKeyring returns a keyring whose primary key is keys[0], or nil if there are no keys.
 func newKeyring(keys [][]byte) (*memberlist.Keyring, error) {
 	if len(keys) == 0 {
 		return nil, nil
@@ -22,8 +22,8 @@ func newKeyring(keys [][]byte) (*memberlist.Keyring, error) {
 	return ring, nil
 }
 
-// watchKeys takes over keys that change, until ctx ends. Gossip that began without a key goes on
-// without one.
+// watchKeys applies changes of Config.SecretKeys until ctx ends. Gossip that started without a key
+// stays unencrypted.
 func (g *Gossip) watchKeys(ctx context.Context) {
 	if g.ring == nil {
 		return
@@ -40,9 +40,10 @@ func (g *Gossip) watchKeys(ctx context.Context) {
 	}
 }
 
-// changeKeys makes keys those of the ring; the first encrypts from now on.
+// changeKeys replaces the keys in the keyring. The first key encrypts from now on. An empty list is
+// ignored.
 func (g *Gossip) changeKeys(keys [][]byte) {
-	before := g.ring.GetKeys() // the first is in use
+	before := g.ring.GetKeys() // the first is the primary key
 	if len(keys) == 0 || slices.EqualFunc(keys, before, bytes.Equal) {
 		return
 	}

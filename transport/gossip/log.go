@@ -8,9 +8,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
 )
 
-// logLevels maps the marks in memberlist's lines. Nobody has to act on what
-// it calls errors: they are lost packets and peers that went away, and it tries
-// again. Joins and failures of nodes are logged from its events instead.
+// logLevels maps the prefixes of memberlist's log lines to log levels. memberlist's errors become
+// warnings, because they report lost packets and unreachable peers, which memberlist retries. Its
+// info lines become debug lines, because the delegate logs joins and failures itself.
 var logLevels = []struct {
 	mark  string
 	level slog.Level
@@ -23,10 +23,10 @@ var logLevels = []struct {
 	{"Err:", slog.LevelWarn},
 }
 
-// logNoise are warnings that are normal, or that this package reports itself
-// in clearer words.
+// logNoise lists the prefixes of memberlist warnings that are logged at level debug, because they
+// are routine or because this package reports the event more clearly.
 var logNoise = []string{
-	"Refuting ",              // of a message about ourselves, after each restart or pause
+	"Refuting ",              // a suspicion about this node; occurs after each restart or pause
 	"ignoring alive message", // see refuse
 	"Conflicting address",    // see NotifyConflict
 }
@@ -56,7 +56,7 @@ func (w logWriter) Write(line []byte) (int, error) {
 		w.log.Debug("memberlist", "text", text)
 		return len(line), nil
 	}
-	// Ports of connections would make each line new.
+	// Leave the remote address out of the key, because its port differs for each connection.
 	key, _, _ := strings.Cut(text, " from=")
 	w.limited.Log(level, key, "memberlist", "text", text)
 	return len(line), nil

@@ -8,25 +8,27 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// A nameConflict is a node of another cluster that has the name of ours. Both clusters grant
-// the budgets of the same policies, so together they may grant more than the limit. Only
-// people can end that.
+// A nameConflict records a node of another cluster that has the same name as this one. Both
+// clusters grant the budgets of the same policies, so together they may exceed the limits. Only an
+// operator can resolve the conflict.
 type nameConflict struct {
 	clusterID string
-	address   string // of its gossip
+	address   string // the node's gossip address
 	seen      time.Time
 }
 
-// errNameConflict: the other cluster is known by nothing but its id.
+// errNameConflict means that a node belongs to a cluster with the same name but another id.
 var errNameConflict = errors.New("it is of another cluster of the same name")
 
-// These are of this cluster, before and after a recovery.
+// These errors mean that a node has this cluster's id but another generation, because the cluster
+// was recovered without that node or without this one.
 var (
 	errOlderGeneration = errors.New("it is of this cluster as it was before a recovery")
 	errNewerGeneration = errors.New("it is of this cluster as it is since a recovery")
 )
 
-// recordNameConflict notes one, see vet. mu is held.
+// recordNameConflict records a name conflict if err, the result of NodeInfo.CheckPeer for info,
+// shows one. g.mu must be held.
 func (g *Gossip) recordNameConflict(err error, info NodeInfo, address string) {
 	if errors.Is(err, errNameConflict) || errors.Is(err, errOlderGeneration) {
 		g.nameConflict = nameConflict{info.ClusterID, address, time.Now()}
@@ -34,11 +36,12 @@ func (g *Gossip) recordNameConflict(err error, info NodeInfo, address string) {
 	}
 }
 
-// A namesake that was not met for nameConflictRejoins times Config.Rejoin is forgotten.
+// A name conflict is forgotten when it has not been seen for nameConflictRejoins times
+// Config.Rejoin.
 const nameConflictRejoins = 10
 
-// NameConflict describes another cluster with the name of this one, if gossip met it
-// lately. It returns "" if there is none.
+// NameConflict describes another cluster with the same name as this one, if gossip has recently
+// seen such a cluster. Otherwise it returns "".
 func (g *Gossip) NameConflict() string {
 	g.mu.Lock()
 	defer g.mu.Unlock()

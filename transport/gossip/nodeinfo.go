@@ -10,9 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// NodeInfo is what a node tells the others about itself, through gossip and in the
-// handshake of raft connections. Only the latter is authenticated; see directory.go
-// in package transport.
+// NodeInfo is the metadata that a node publishes about itself, through gossip and in the handshake
+// of Raft connections. Only the handshake is authenticated; see directory.go in package transport.
 type NodeInfo struct {
 	Cluster   string
 	ClusterID string // empty until the node has learnt it from the log
@@ -20,15 +19,16 @@ type NodeInfo struct {
 
 	RaftAddress, GRPCAddress, HTTPAddress string
 
-	Version    string // of the program
-	LogVersion uint32 // newest log format that it understands
+	Version    string // release of the program
+	LogVersion uint32 // newest log format that the node can read
 
-	HasState bool // raft holds a log, a term or a snapshot on it
-	Removed  bool // a leader told it that it was removed on purpose
-	Leaving  bool // it is about to shut down
+	HasState bool // Raft has a log entry, a term or a snapshot on the node
+	Removed  bool // a leader has notified the node that an operator removed it
+	Leaving  bool // the node is shutting down
 }
 
-// CheckPeer returns why a peer does not belong to the cluster of node n, or nil.
+// CheckPeer returns an error if peer cannot belong to the same cluster as the node that n
+// describes.
 func (n *NodeInfo) CheckPeer(peer NodeInfo) error {
 	switch {
 	case peer.Cluster != n.Cluster:
@@ -45,7 +45,8 @@ func (n *NodeInfo) CheckPeer(peer NodeInfo) error {
 	return nil
 }
 
-// maxClusterID is the room kept for a lineage: an id of 32 digits, + and fsm.MaxGeneration.
+// maxClusterID is the maximum length of a cluster identity: an id of 32 digits, a plus sign, and a
+// generation of up to fsm.MaxGeneration.
 const maxClusterID = 47
 
 const nodeInfoVersion = 1
@@ -57,8 +58,8 @@ const (
 	flagLeaving
 )
 
-// errNodeInfo says that metadata cannot be decoded: it was cut short, or comes
-// from a later version whose encoding differs.
+// errNodeInfo means that metadata cannot be decoded, because it is truncated or uses the encoding
+// of a later release.
 var errNodeInfo = errors.New("malformed node metadata")
 
 // strings returns the text fields in the order of the encoding.
@@ -78,9 +79,9 @@ func (n *NodeInfo) flags() (f byte) {
 	return f
 }
 
-// Encode returns version, flags, each text with its length, then the numbers.
-// A later minor version appends fields; decoders leave out what they do not
-// know.
+// Encode returns the encoding of n: a version byte, a flag byte, each string with its length, and
+// then the numbers. Later releases may append fields without changing the version byte, because
+// decoders ignore trailing bytes.
 func (n *NodeInfo) Encode() []byte {
 	b := []byte{nodeInfoVersion, n.flags()}
 	for _, s := range n.strings() {
@@ -90,11 +91,11 @@ func (n *NodeInfo) Encode() []byte {
 	return binary.AppendUvarint(b, uint64(n.LogVersion))
 }
 
-// maxNumbers is the most that Encode needs beside the texts and their lengths.
+// maxNumbers is the maximum size of the encoding, not counting the strings and their lengths.
 const maxNumbers = 2 + binary.MaxVarintLen32
 
-// checkSize reports whether the metadata will fit into a gossip message whatever the
-// fields that change become.
+// checkSize returns an error if the encoded metadata could exceed memberlist's limit, allowing for
+// the fields that can still grow.
 func (n *NodeInfo) checkSize() error {
 	size := maxNumbers
 	for _, s := range n.strings() {
@@ -110,7 +111,7 @@ func (n *NodeInfo) checkSize() error {
 		len(n.Version))
 }
 
-// DecodeNodeInfo reads what Encode wrote, here or in another version.
+// DecodeNodeInfo decodes the result of Encode, which may come from another release.
 func DecodeNodeInfo(b []byte) (NodeInfo, error) {
 	var n NodeInfo
 	if len(b) < 2 {
@@ -132,8 +133,8 @@ func DecodeNodeInfo(b []byte) (NodeInfo, error) {
 	return n, nil
 }
 
-// An infoReader reads fields until one is missing; then bad is set and the rest
-// are zero.
+// An infoReader decodes the fields of a NodeInfo. At the first missing or malformed field it sets
+// bad, and the values that it returns from then on are meaningless.
 type infoReader struct {
 	rest []byte
 	bad  bool
@@ -148,7 +149,8 @@ func (r *infoReader) take(n uint64) []byte {
 	return head
 }
 
-// advance consumes what a varint took; 0 or less means that there was none.
+// advance consumes the n bytes of a varint. As in binary.Uvarint, n <= 0 means that the varint was
+// invalid.
 func (r *infoReader) advance(n int) {
 	if n <= 0 {
 		r.bad, n = true, 0

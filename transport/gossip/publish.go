@@ -6,9 +6,8 @@ import (
 	"time"
 )
 
-// SetClusterID sets the cluster that the node belongs to, once its log says so.
-// From then on nodes of other clusters are refused, and known ones are
-// forgotten.
+// SetClusterID sets the identity of this node's cluster, once the node has learned it from the log.
+// From then on, nodes of other clusters are refused, and those that are already known are hidden.
 func (g *Gossip) SetClusterID(id string) error {
 	if len(id) > maxClusterID {
 		return fmt.Errorf("cluster id of %d bytes, at most %d", len(id), maxClusterID)
@@ -26,8 +25,8 @@ func (g *Gossip) SetClusterID(id string) error {
 	return nil
 }
 
-// SetRaftState sets what this node tells the others: whether raft holds
-// anything on it, and whether it was told that it was removed from the cluster.
+// SetRaftState publishes whether Raft has state on this node, and whether the node was notified of
+// its removal from the cluster.
 func (g *Gossip) SetRaftState(hasState, removed bool) {
 	g.updateInfo(func(n *NodeInfo) { n.HasState, n.Removed = hasState, removed })
 }
@@ -61,7 +60,7 @@ func (g *Gossip) keepPublished(ctx context.Context) {
 	}
 }
 
-// publish has memberlist send the current metadata to everyone.
+// publish makes memberlist broadcast this node's current metadata.
 func (g *Gossip) publish() {
 	g.listLock <- struct{}{}
 	defer func() { <-g.listLock }()
@@ -73,5 +72,5 @@ func (g *Gossip) publish() {
 	}
 }
 
-// publishTimeout bounds the wait for a broadcast, not the broadcast.
+// publishTimeout bounds how long publish waits. The broadcast itself continues after the timeout.
 const publishTimeout = time.Second

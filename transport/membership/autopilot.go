@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// newAutopilot returns the autopilot of one leadership. It works until ctx ends.
+// newAutopilot returns the autopilot for one leadership term. ctx must end with that term.
 func (m *Controller) newAutopilot(ctx context.Context, l *leadership) *autopilot.Autopilot {
 	return autopilot.New(
 		pilotRaft{m.raft, m, l, ctx}, pilotDelegate{m, l, ctx},
@@ -27,8 +27,9 @@ func (m *Controller) newAutopilot(ctx context.Context, l *leadership) *autopilot
 	)
 }
 
-// asDebug passes records on at level debug. What autopilot does is logged here,
-// where it is done; as errors it reports that a leadership ended.
+// asDebug is a slog.Handler that lowers all records to level debug. It wraps autopilot's logger,
+// because the Controller logs each change itself, and autopilot reports the normal end of a
+// leadership as an error.
 type asDebug struct{ slog.Handler }
 
 func (h asDebug) Enabled(ctx context.Context, _ slog.Level) bool {
@@ -43,19 +44,19 @@ func (h asDebug) Handle(ctx context.Context, r slog.Record) error {
 func (h asDebug) WithAttrs(a []slog.Attr) slog.Handler { return asDebug{h.Handler.WithAttrs(a)} }
 func (h asDebug) WithGroup(name string) slog.Handler   { return asDebug{h.Handler.WithGroup(name)} }
 
-// pilotRaft is raft as autopilot sees it. Autopilot itself would wait for
-// raft's futures without a timeout, and promote a server without comparing the
-// configuration. So its promotions are made here, one change at a time as all
-// others. It adds, moves and removes nothing.
+// pilotRaft is the autopilot.Raft that autopilot is given. With the real Raft, autopilot would wait
+// for futures without a timeout, and would promote a server without checking that the configuration
+// is unchanged. So pilotRaft routes promotions through the Controller, which makes one change at a
+// time. Autopilot never adds, moves or removes servers itself.
 type pilotRaft struct {
 	raftServer
 	m   *Controller
 	l   *leadership
-	ctx context.Context // of the leadership; autopilot.Raft passes none
+	ctx context.Context // ends with the leadership; autopilot.Raft's methods take no context
 }
 
-// AddVoter implements autopilot.Raft: it promotes a non-voter, and is done when
-// it returns.
+// AddVoter implements autopilot.Raft. It promotes a non-voter synchronously, and returns a future
+// that is already resolved.
 func (p pilotRaft) AddVoter(id raft.ServerID, _ raft.ServerAddress, _ uint64, _ time.Duration) raft.IndexFuture {
 	err := p.promote(id)
 	if err != nil && !errors.Is(err, errObsolete) && p.ctx.Err() == nil {
@@ -64,7 +65,8 @@ func (p pilotRaft) AddVoter(id raft.ServerID, _ raft.ServerAddress, _ uint64, _ 
 	return doneFuture{err}
 }
 
-// errObsolete: what autopilot asks for was done, or became needless, while it asked.
+// errObsolete means that a promotion that autopilot requested has meanwhile been made or become
+// unnecessary.
 var errObsolete = errors.New("the configuration has changed")
 
 func (p pilotRaft) promote(id raft.ServerID) error {
@@ -77,27 +79,28 @@ func (p pilotRaft) promote(id raft.ServerID) error {
 	if seats, replacements := voterSeats(conf); !ok || s.Suffrage != raft.Nonvoter || seats >= p.m.cfg.MaxVoters && !slices.Contains(replacements, id) {
 		return fmt.Errorf("promote %s: %w", id, errObsolete)
 	}
-	// One voter more may need one answer more for each entry.
+	// An additional voter may increase the quorum, so enough voters must be reachable for the new
+	// one.
 	if reachable := p.m.countReachable(hraft.Voters(conf), p.l); reachable+1 < hraft.Majority(len(hraft.Voters(conf))+1) {
 		return fmt.Errorf("promote %s: %d of %d voters answer: %w", id, reachable, len(hraft.Voters(conf)), ErrQuorum)
 	}
-	defer p.l.wake() // whom it replaces can leave
+	defer p.l.wake() // a server that this one replaces can now be removed
 	return p.m.submitChange(p.ctx, p.l, "voter set", s, "it keeps up", func(prev uint64) raft.IndexFuture {
 		return p.m.raft.AddVoter(id, s.Address, prev, enqueueTimeout)
 	})
 }
 
-// doneFuture is a future that has its answer.
+// doneFuture is a raft.IndexFuture that is already resolved.
 type doneFuture struct{ err error }
 
 func (s doneFuture) Error() error { return s.err }
 func (doneFuture) Index() uint64  { return 0 }
 
-// pilotDelegate tells autopilot what it cannot see itself.
+// pilotDelegate supplies autopilot with its configuration and with the state of the servers.
 type pilotDelegate struct {
 	m   *Controller
 	l   *leadership
-	ctx context.Context // of the leadership
+	ctx context.Context // ends with the leadership
 }
 
 // AutopilotConfig implements autopilot.ApplicationIntegration.
@@ -115,10 +118,10 @@ func (d pilotDelegate) AutopilotConfig() *autopilot.Config {
 // NotifyState implements autopilot.ApplicationIntegration.
 func (pilotDelegate) NotifyState(*autopilot.State) {}
 
-// KnownServers implements autopilot.ApplicationIntegration. Autopilot removes at
-// once what is in the configuration and not known, and what is not alive: so all
-// servers are known, and alive until they have been gone for DeadAfter. Whether
-// they are well is told by their stats.
+// KnownServers implements autopilot.ApplicationIntegration. Autopilot immediately removes any
+// server in the configuration that is not known or not alive. So KnownServers lists every server,
+// and reports it as alive until it has been gone for Config.DeadAfter. Autopilot derives a server's
+// health from FetchServerStats instead.
 func (d pilotDelegate) KnownServers() map[raft.ServerID]*autopilot.Server {
 	known := map[raft.ServerID]*autopilot.Server{}
 	for _, s := range d.m.Configuration().Servers {
@@ -128,15 +131,15 @@ func (d pilotDelegate) KnownServers() map[raft.ServerID]*autopilot.Server {
 		}
 		known[s.ID] = &autopilot.Server{
 			ID: s.ID, Name: string(s.ID), Address: s.Address,
-			NodeStatus: status, NodeType: autopilot.NodeVoter, // each may become one
+			NodeStatus: status, NodeType: autopilot.NodeVoter, // every server is eligible to vote
 			IsLeader: s.ID == d.m.cfg.ID,
 		}
 	}
 	return known
 }
 
-// RemoveFailedServer implements autopilot.ApplicationIntegration. It must not
-// wait: Lead does it, or autopilot asks again.
+// RemoveFailedServer implements autopilot.ApplicationIntegration. It must not block, so it passes
+// the request to Lead. If the request is dropped, autopilot repeats it.
 func (d pilotDelegate) RemoveFailedServer(s *autopilot.Server) {
 	select {
 	case d.l.dead <- s.ID:
@@ -144,8 +147,9 @@ func (d pilotDelegate) RemoveFailedServer(s *autopilot.Server) {
 	}
 }
 
-// FetchServerStats implements autopilot.ApplicationIntegration. Autopilot would wait
-// for half of its interval; on a busy machine an answer may take longer.
+// FetchServerStats implements autopilot.ApplicationIntegration. It ignores autopilot's context,
+// which expires after half of the update interval, because a response may take longer than that on
+// a busy machine.
 func (d pilotDelegate) FetchServerStats(
 	_ context.Context, servers map[raft.ServerID]*autopilot.Server,
 ) map[raft.ServerID]*autopilot.ServerStats {
@@ -162,7 +166,7 @@ func (d pilotDelegate) FetchServerStats(
 	return stats
 }
 
-// noContact marks a server that did not answer.
+// noContact is the LastContact of a server that did not respond.
 const noContact time.Duration = -1
 
 func (d pilotDelegate) fetch(ctx context.Context, id raft.ServerID) autopilot.ServerStats {
@@ -183,13 +187,13 @@ func (d pilotDelegate) fetch(ctx context.Context, id raft.ServerID) autopilot.Se
 
 // ServerHealth is what the leader knows about the health of a server.
 type ServerHealth struct {
-	Healthy   bool // it gossips, answers raft, and keeps up
+	Healthy   bool // the server is present in gossip, responds to Raft, and has caught up
 	Since     time.Time
-	LastIndex uint64 // when last asked
+	LastIndex uint64 // last log index that the server reported
 }
 
-// Health returns the health of all servers. It is at most
-// Config.Interval old, and nil unless Lead runs.
+// Health returns the health of all servers, which is refreshed every Config.Interval. It returns
+// nil unless Lead is running.
 func (m *Controller) Health() map[raft.ServerID]ServerHealth {
 	l := m.lead.Load()
 	if l == nil {

@@ -14,21 +14,23 @@ import (
 )
 
 const (
-	// enqueueTimeout bounds the wait for raft to take a change up: it waits for
-	// the change before to be committed.
+	// enqueueTimeout bounds the wait for Raft to accept a change, which Raft does only after the
+	// previous change is committed.
 	enqueueTimeout = 5 * time.Second
 	// changeTimeout bounds the wait for a change to be committed.
 	changeTimeout = 10 * time.Second
 )
 
-// Remove takes a server out of the cluster for good. The leader does not add it again,
-// and tells it, and it tells later leaders. So do audit records, as long as there are any of
-// the removal. If a spare server can vote in its place, it gets the vote first: so the cluster
-// can lose as many voters as before at any time, also if this leader fails in between.
+// Remove permanently removes a server from the cluster. This leader does not add the server again,
+// and notifies it. Later leaders learn of the removal from the server itself, and from the audit
+// records as long as those are retained.
 //
-// It fails with ErrUnknownMember, and with ErrQuorum if those of the remaining
-// voters that answer are no majority. If the server is the leader itself, it
-// hands leadership over and returns ErrNotLeader: ask the next leader.
+// If a spare non-voter can take the server's place, Remove promotes the spare first. The cluster's
+// failure tolerance then never drops, even if this leader fails between the two changes.
+//
+// Remove fails with ErrUnknownMember, or with ErrQuorum if fewer than a majority of the remaining
+// voters are reachable. If the server is the leader itself, Remove transfers leadership and returns
+// ErrNotLeader, and the caller should retry on the new leader.
 func (m *Controller) Remove(ctx context.Context, id raft.ServerID) error {
 	l, err := m.lockAsLeader(ctx)
 	if err != nil {
@@ -62,8 +64,8 @@ func (m *Controller) Remove(ctx context.Context, id raft.ServerID) error {
 	return err
 }
 
-// promoteSpare promotes a spare server that keeps up, if there is one that would vote once this
-// voter is gone.
+// promoteSpare promotes a healthy non-voter before the voter leaving is removed, if such a
+// non-voter would be promoted after the removal anyway.
 func (m *Controller) promoteSpare(ctx context.Context, l *leadership, conf raft.Configuration, leaving raft.ServerID) error {
 	seats, replacements := voterSeats(conf)
 	old, _ := hraft.FindServer(conf, leaving)
@@ -82,8 +84,8 @@ func (m *Controller) promoteSpare(ctx context.Context, l *leadership, conf raft.
 	})
 }
 
-// Add adds a node that gossip knows, as a non-voter. It is needed only for one
-// that was removed: the leader adds new nodes by itself.
+// Add adds a node that is present in gossip as a non-voter. It is needed only for a node that was
+// removed, because the leader adds new nodes automatically.
 func (m *Controller) Add(ctx context.Context, id raft.ServerID) error {
 	l, err := m.lockAsLeader(ctx)
 	if err != nil {
@@ -104,8 +106,8 @@ func (m *Controller) Add(ctx context.Context, id raft.ServerID) error {
 	})
 }
 
-// Promote makes a non-voter a voter, also beyond MaxVoters. Up to MaxVoters the
-// leader does that by itself once a server keeps up.
+// Promote makes a non-voter a voter, even if that exceeds Config.MaxVoters. Up to MaxVoters, the
+// leader promotes servers automatically once they have caught up.
 func (m *Controller) Promote(ctx context.Context, id raft.ServerID) error {
 	l, err := m.lockAsLeader(ctx)
 	if err != nil {
@@ -134,7 +136,8 @@ func (m *Controller) WithoutChanges(ctx context.Context, f func() error) error {
 	return f()
 }
 
-// lockAsLeader takes the turn, see take, and returns this node's leadership.
+// lockAsLeader acquires the configuration lock and returns the state of the current leadership. If
+// this node is not the leader, it releases the lock and returns ErrNotLeader.
 func (m *Controller) lockAsLeader(ctx context.Context) (*leadership, error) {
 	if err := m.lockConfig(ctx); err != nil {
 		return nil, err
@@ -147,8 +150,8 @@ func (m *Controller) lockAsLeader(ctx context.Context) (*leadership, error) {
 	return l, nil
 }
 
-// lockConfig waits for the turn. Who has it may change the configuration, so that
-// only one change is decided and made at a time.
+// lockConfig acquires the configuration lock, or returns ctx's error. The lock ensures that only
+// one change to the Raft configuration is planned and submitted at a time.
 func (m *Controller) lockConfig(ctx context.Context) error {
 	select {
 	case m.configLock <- struct{}{}:
@@ -160,7 +163,8 @@ func (m *Controller) lockConfig(ctx context.Context) error {
 
 func (m *Controller) unlockConfig() { <-m.configLock }
 
-// checkRemovable reports why a server cannot be removed, or nil. Non-voters always can.
+// checkRemovable returns ErrQuorum if, without server id, fewer than a majority of the voters would
+// be reachable. A non-voter can always be removed.
 func (m *Controller) checkRemovable(conf raft.Configuration, id raft.ServerID, l *leadership) error {
 	v := hraft.Voters(conf)
 	rest := slices.DeleteFunc(slices.Clone(v), func(s raft.Server) bool { return s.ID == id })
@@ -173,7 +177,8 @@ func (m *Controller) checkRemovable(conf raft.Configuration, id raft.ServerID, l
 	return nil
 }
 
-// countReachable counts the servers that answer raft, this one included.
+// countReachable returns how many of the servers respond to Raft's heartbeats. This node counts as
+// reachable.
 func (m *Controller) countReachable(servers []raft.Server, l *leadership) (count int) {
 	for _, s := range servers {
 		if s.ID == m.cfg.ID || l.contact.unreachableFor(s.ID) == 0 {
@@ -189,13 +194,13 @@ func (m *Controller) removeServer(ctx context.Context, l *leadership, id raft.Se
 	})
 }
 
-// submitChange has raft make one change. The caller has the turn and decided on the
-// newest configuration.
+// submitChange submits one configuration change to Raft by calling request, and waits for the
+// commit. The caller must hold the configuration lock, and must have planned the change from the
+// latest configuration.
 //
-// NB: raft refuses a change if the configuration has another index than the one
-// given here. But a leader learns that index only from its own changes:
-// GetConfiguration leaves it 0. Its first change is therefore made without that
-// check.
+// NB: Raft rejects a change unless prev is 0 or the index of the latest configuration. But a leader
+// learns that index only from its own changes, because GetConfiguration always reports 0. The
+// leader's first change is therefore made without that check.
 func (m *Controller) submitChange(
 	ctx context.Context, l *leadership, what string, s raft.Server, why string, request func(prev uint64) raft.IndexFuture,
 ) error {
@@ -216,7 +221,8 @@ func (m *Controller) submitChange(
 	return nil
 }
 
-// classifyError sorts raft's errors into those that changed nothing and the others.
+// classifyError wraps a Raft error with ErrNotLeader if nothing was changed, or with
+// ErrOutcomeUnknown if the change may still take effect.
 func classifyError(err error) error {
 	for _, e := range []error{raft.ErrNotLeader, raft.ErrLeadershipTransferInProgress, raft.ErrEnqueueTimeout} {
 		if errors.Is(err, e) {
@@ -228,5 +234,5 @@ func classifyError(err error) error {
 			return fmt.Errorf("%w: %w", hraft.ErrOutcomeUnknown, err)
 		}
 	}
-	return err // from the check of the new configuration, before it is written
+	return err // Raft rejected the new configuration before writing it
 }

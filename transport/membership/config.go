@@ -11,54 +11,53 @@ import (
 	"github.com/tkcoord/tkcoord/transport/gossip"
 )
 
-// Config says when servers are added, promoted and removed. Begin
-// with DefaultConfig, which lacks ID and the functions.
+// Config determines when servers are added, promoted and removed. Start from DefaultConfig, and set
+// ID and the functions.
 type Config struct {
-	ID raft.ServerID // this node
+	ID raft.ServerID // this node's server id
 
-	// MaxVoters bounds the servers that vote. It is odd. With 3, one may fail,
-	// with 5 two, but each commit waits for more disks. A server beyond it stays a
-	// non-voter: it has the data, and replaces a voter that is removed.
+	// MaxVoters is the maximum number of voters, and must be odd. Three voters tolerate one failure
+	// and five tolerate two, but each commit then waits for more disks. Further servers stay
+	// non-voters. They replicate the data, and take the place of a voter that is removed.
 	MaxVoters int
-	// MinServers: a dead server is not removed if fewer than so many would remain.
-	// So the last copies of the data are never given up without an operator.
+	// MinServers is the number of servers below which dead servers are not removed automatically,
+	// so that only an operator can give up the last copies of the data.
 	MinServers int
-	// DeadAfter is how long a server must be both absent from gossip and not
-	// answering raft before it is removed. It must be longer than a restart or the
-	// pause of a machine.
+	// DeadAfter is how long a server must be both absent from gossip and unresponsive to Raft
+	// before it is removed. It must be longer than a restart or a pause of a machine.
 	DeadAfter time.Duration
 
-	// A non-voter may vote after it was healthy for StableFor: it gossips, it
-	// answered within MaxSilence, and it lacks at most MaxLag entries. StableFor
-	// is short, since the cluster can lose one voter less until then. MaxLag is
-	// small, since commits may have to wait until a new voter has caught up.
+	// A non-voter can be promoted after it has been healthy for StableFor. It is healthy if it is
+	// present in gossip, has responded within MaxSilence, and lags by at most MaxLag entries.
+	// StableFor is short because the cluster may tolerate one failure fewer until the promotion.
+	// MaxLag is small because commits may have to wait until a new voter has caught up.
 	StableFor  time.Duration
 	MaxSilence time.Duration
 	MaxLag     uint64
 
-	// RemovedAfter: a server that is not in its own configuration takes itself for
-	// removed once it has heard from no leader for so long.
+	// RemovedAfter is how long a server that appears to have been removed must be without contact
+	// with a leader before it considers itself removed.
 	RemovedAfter time.Duration
-	// Interval is how often a node looks at what gossip shows when gossip does not
-	// announce a change, and how often the leader asks servers for Stats.
+	// Interval is how often a node checks gossip when no change is signaled, and how often the
+	// leader calls Stats for each server.
 	Interval time.Duration
 
-	// Stats asks another server for its newest log entry.
+	// Stats requests the index and term of the last entry in another server's log.
 	Stats func(ctx context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error)
-	// Elect has another server call an election at once.
+	// Elect makes another server start an election immediately.
 	Elect func(raft.Server) error
-	// Pause lets new commands wait until resume is called. It returns when none is
-	// under way, or with ctx's error. resume is never nil.
+	// Pause holds back new commands until resume is called. It returns when no command is in
+	// flight, or with ctx's error. resume is never nil.
 	Pause func(ctx context.Context) (resume func(), err error)
-	// Removed returns the servers that earlier leaders removed on purpose, as far as that
-	// is known. It may be nil.
+	// Removed returns the servers that an operator is known to have removed under earlier leaders.
+	// It may be nil.
 	Removed func() []raft.ServerID
-	// SaveRemoved stores whether this node was removed on purpose, for its next start. It
-	// may be nil.
+	// SaveRemoved persists whether an operator has removed this node, so that the node still knows
+	// after a restart. It may be nil.
 	SaveRemoved func(removed bool)
 }
 
-// DefaultConfig suits a local network.
+// DefaultConfig returns settings that suit a local network.
 func DefaultConfig() Config {
 	return Config{
 		MaxVoters:    5,
@@ -72,7 +71,7 @@ func DefaultConfig() Config {
 	}
 }
 
-// Validate reports all problems at once.
+// Validate returns an error that lists every invalid setting, or nil.
 func (c Config) Validate() error {
 	var errs []error
 	need := func(ok bool, format string, args ...any) {

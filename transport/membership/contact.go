@@ -10,37 +10,38 @@ import (
 	"github.com/tkcoord/tkcoord/transport/stream"
 )
 
-// A contactTracker knows which followers do not answer this node's heartbeats, and
-// since when. Raft tells only observers. The filter of the observer notes it
-// here and lets nothing through, so no observation is lost in a full channel.
+// A contactTracker records which followers do not respond to this leader's heartbeats, and since
+// when. Raft reports that only to observers. The tracker records each observation in the observer's
+// filter function and passes none on, so no observation is lost to a full channel.
 //
-// It also logs when a peer stops answering, when it is back, and every logInterval
-// in between. Raft itself would log each attempt.
+// The tracker also logs when a peer stops responding, when it responds again, and every logInterval
+// in between. Raft itself would log every failed attempt.
 type contactTracker struct {
 	log *slog.Logger
 
-	mu      sync.Mutex // guards lost
+	mu      sync.Mutex // guards outages
 	outages map[raft.ServerID]outage
 }
 
-// A outage is a follower that does not answer.
+// An outage is a period in which a follower does not respond.
 type outage struct {
-	since       time.Time // last contact
-	lastFailure time.Time // when the newest heartbeat failed
-	loggedAt    time.Time // when the log heard of it; zero if not yet
+	since       time.Time // last successful contact
+	lastFailure time.Time // when the latest heartbeat failed
+	loggedAt    time.Time // when the outage was last logged; zero if it never was
 }
 
 const (
-	// logAfter is how long a peer must be silent before the log hears of it.
+	// logAfter is how long an outage must last before it is logged.
 	logAfter = time.Second
-	// logInterval is when it hears of it once more.
+	// logInterval is how often a continuing outage is logged again.
 	logInterval = 10 * time.Minute
 )
 
-// failureTTL is how long a failed heartbeat counts. Raft sends the next within
-// a heartbeat timeout, and waits for its answer at most stream.RPCTimeout. One that
-// fails long after its server was removed and added again is the last of its
-// kind, and raft tells of no success after it.
+// failureTTL is how long a failed heartbeat counts as evidence of an outage. In a real outage,
+// failures keep arriving: Raft sends the next heartbeat within a heartbeat timeout, and waits at
+// most stream.RPCTimeout for the response. But a heartbeat from before a server was removed and
+// added again may fail late, and Raft reports no success after such a failure, so the failure has
+// to expire.
 const failureTTL = 3 * stream.RPCTimeout
 
 func newContactTracker(log *slog.Logger) *contactTracker {
@@ -68,7 +69,7 @@ func (c *contactTracker) observe(o *raft.Observation) bool {
 			c.log.Info("peer answers again", "peer", string(d.PeerID), "after", time.Since(s.since).Round(100*time.Millisecond).String())
 		}
 		delete(c.outages, d.PeerID)
-	case raft.PeerObservation: // removed, or added anew
+	case raft.PeerObservation: // the peer was removed or added
 		delete(c.outages, d.Peer.ID)
 	}
 	return false
@@ -76,7 +77,8 @@ func (c *contactTracker) observe(o *raft.Observation) bool {
 
 func (s outage) isStale() bool { return time.Since(s.lastFailure) > failureTTL }
 
-// unreachableFor returns how long a server has not answered, 0 if it does.
+// unreachableFor returns how long a server has not responded to heartbeats, or 0 if it is
+// reachable.
 func (c *contactTracker) unreachableFor(id raft.ServerID) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()

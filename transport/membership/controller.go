@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// raftServer is what membership asks of *raft.Raft.
+// raftServer is the part of *raft.Raft that a Controller uses.
 type raftServer interface {
 	autopilot.Raft
 	CurrentTerm() uint64
@@ -33,13 +33,11 @@ type Directory interface {
 	Expelled() time.Time
 }
 
-// A Controller adds the nodes that gossip finds to the raft cluster, and
-// removes those that are gone. Only the leader changes the cluster, through
-// raft.
+// A Controller adds the nodes that gossip discovers to the Raft configuration, and removes dead
+// servers. Only the leader changes the configuration.
 //
-// Every node calls Run, and a leader Lead. The other methods are safe for
-// concurrent use. Those that change the cluster fail with ErrNotLeader unless
-// Lead runs.
+// Every node calls Run, and the leader also calls Lead. The other methods are safe for concurrent
+// use. The methods that change the configuration fail with ErrNotLeader unless Lead is running.
 type Controller struct {
 	cfg     Config
 	raft    raftServer
@@ -47,18 +45,18 @@ type Controller struct {
 	log     *slog.Logger
 	started time.Time
 
-	// For Run's goroutine only.
-	wasMember bool // the configuration contained this node once
+	// Only Run's goroutine uses wasMember and status.
+	wasMember bool // this node has been in the configuration at some time
 	status    removalStatus
 
 	removed    atomic.Bool
-	lead       atomic.Pointer[leadership] // nil unless Lead runs
-	configLock chan struct{}              // holds a token while somebody changes the configuration
+	lead       atomic.Pointer[leadership] // nil unless Lead is running
+	configLock chan struct{}              // holds a token during a configuration change; see lockConfig
 
 	transferring atomic.Bool
 }
 
-// New returns the membership of a node.
+// New returns the Controller of a node. It fails if cfg is invalid.
 func New(cfg Config, r *raft.Raft, g Directory, log *slog.Logger) (*Controller, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -72,8 +70,8 @@ func newController(cfg Config, r raftServer, g Directory, log *slog.Logger) *Con
 	return m
 }
 
-// Run tells the others whether this node belongs to the cluster, until ctx ends.
-// Then it returns nil.
+// Run tracks whether this node has been removed from the cluster, and publishes the node's state
+// through gossip. It returns nil when ctx ends.
 func (m *Controller) Run(ctx context.Context) error {
 	t := time.NewTicker(m.cfg.Interval)
 	defer t.Stop()
@@ -89,7 +87,7 @@ func (m *Controller) Run(ctx context.Context) error {
 	}
 }
 
-// HasState reports whether raft holds anything on this node.
+// HasState reports whether Raft has a log entry, a snapshot or a term on this node.
 func (m *Controller) HasState() bool { return m.raft.LastIndex() > 0 || m.raft.CurrentTerm() > 0 }
 
 // Configuration returns the newest Raft configuration of this node, which may not be committed yet.
@@ -97,17 +95,17 @@ func (m *Controller) Configuration() raft.Configuration {
 	return m.raft.GetConfiguration().Configuration()
 }
 
-// updateRemovalStatus finds out whether this node is still a server of the cluster, and
-// tells the others.
+// updateRemovalStatus determines whether this node has been removed from the cluster, and publishes
+// the node's state through gossip.
 //
-// It is not if it hears from no leader, and either its configuration no longer
-// contains it or a leader told it that it was removed. The configuration alone
-// is no proof: a new server reads old configurations while it catches up, and
-// the newest may never be committed. Nor is what a leader told: the server may
-// have been added again since.
+// The node counts as removed if it has had no contact with a leader for Config.RemovedAfter, and
+// either its configuration no longer contains it or a leader has notified it of its removal. The
+// configuration alone is no proof, because a new server passes through old configurations while it
+// catches up, and the latest configuration may never be committed. A notification alone is no proof
+// either, because the server may have been added again since.
 //
-// Only a server that was told was removed on purpose. Any other may have been
-// removed because it was down, and is added again.
+// Only a server that was notified was removed by an operator. Any other server may have been
+// removed because it was down, and the leader will add it again.
 func (m *Controller) updateRemovalStatus() {
 	conf := m.Configuration()
 	_, member := hraft.FindServer(conf, m.cfg.ID)
@@ -130,8 +128,8 @@ func (m *Controller) updateRemovalStatus() {
 	m.gossip.SetRaftState(m.HasState(), notified)
 }
 
-// A removalStatus says whether a node was removed from its cluster, and whether a
-// leader told it so.
+// A removalStatus records whether this node considers itself removed from the cluster, and whether
+// a leader has notified it of its removal.
 type removalStatus struct{ removed, notified bool }
 
 func (s removalStatus) log(log *slog.Logger) {
@@ -145,18 +143,18 @@ func (s removalStatus) log(log *slog.Logger) {
 	}
 }
 
-// Removed reports whether this node was removed from the cluster, for whatever
-// reason. Then it neither votes nor receives entries, and must not serve.
+// Removed reports whether this node was removed from the cluster, for any reason. A removed node
+// neither votes nor receives entries, and must not serve.
 func (m *Controller) Removed() bool { return m.removed.Load() }
 
-// AwaitsVote reports whether a server will get a vote and has none yet. Servers
-// beyond MaxVoters, and one that would make the number of voters even, will get
-// none.
+// AwaitsVote reports whether a server is due to become a voter and is not yet fully in place as
+// one. It returns false for a non-voter whose promotion would exceed Config.MaxVoters or make the
+// number of voters even.
 func (m *Controller) AwaitsVote(id raft.ServerID) bool {
 	return awaitsVote(m.Configuration(), id, m.cfg.MaxVoters, m.Present)
 }
 
-// Present reports whether a server takes part in gossip.
+// Present reports whether a server is alive or suspect in gossip.
 func (m *Controller) Present(id raft.ServerID) bool {
 	p, ok := m.gossip.Peer(string(id))
 	return ok && p.Present()

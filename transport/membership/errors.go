@@ -2,20 +2,21 @@ package membership
 
 import "errors"
 
-// Errors of changes to the membership. After any of them, nothing was changed.
+// These errors report a failed membership change. After any of them, the configuration is
+// unchanged.
 var (
-	// ErrUnknownMember: the server is not in the cluster, or gossip does not know
-	// it.
+	// ErrUnknownMember means that the server is not in the Raft configuration, or is not known to
+	// gossip.
 	ErrUnknownMember = errors.New("no such server")
 
-	// ErrQuorum: after the change no majority of voters would answer, so nothing
-	// could be committed any more.
+	// ErrQuorum means that fewer than a majority of the voters would be reachable after the change,
+	// so no entry could be committed.
 	ErrQuorum = errors.New("would cost the cluster its majority")
 
-	// ErrNotHandedOver: no other voter took leadership over. It is down, too far
-	// behind, or did not win an election in time.
+	// ErrNotHandedOver means that a leadership transfer failed, because the target is down, is too
+	// far behind, or did not win an election in time.
 	ErrNotHandedOver = errors.New("leadership was not handed over")
 
-	// ErrTransferring: another transfer of leadership is under way.
+	// ErrTransferring means that another leadership transfer is in progress.
 	ErrTransferring = errors.New("leadership is being handed over already")
 )

@@ -14,20 +14,24 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
 )
 
-// A leadership is what Lead remembers. Each term begins with an empty one.
+// A leadership is the state of one call of Lead. Each term starts with an empty one.
 type leadership struct {
 	contact    *contactTracker
 	pilot      *autopilot.Autopilot
 	limitedLog *loglimit.Logger
-	dead       chan raft.ServerID // one server for which autopilot wants removal
-	wakeup     chan struct{}      // holds a token when there may be a step to take
+	dead       chan raft.ServerID // a dead server that autopilot wants removed
+	wakeup     chan struct{}      // signaled when a change may have become possible
 
-	index uint64 // of the newest configuration, 0 if not known; for who has the turn
+	// index of the latest configuration, or 0 if unknown; guarded by configLock
+	index uint64
 
-	mu       sync.Mutex                  // guards the rest
-	absent   map[raft.ServerID]time.Time // servers that gossip does not show, and since when
-	returned map[raft.ServerID]time.Time // nodes that hold state and are no servers, and since when gossip shows them
-	expelled map[raft.ServerID]bool      // removed on purpose
+	mu sync.Mutex // guards the fields below
+	// absent records since when each server has been absent from gossip.
+	absent map[raft.ServerID]time.Time
+	// returned records since when gossip has shown each node that has Raft state but is not in the
+	// configuration.
+	returned map[raft.ServerID]time.Time
+	expelled map[raft.ServerID]bool // servers that an operator has removed
 }
 
 func newLeadership(log *slog.Logger) *leadership {
@@ -37,7 +41,7 @@ func newLeadership(log *slog.Logger) *leadership {
 	}
 }
 
-// wake makes Lead look for changes at once.
+// wake makes Lead look for changes immediately.
 func (l *leadership) wake() {
 	select {
 	case l.wakeup <- struct{}{}:
@@ -45,13 +49,12 @@ func (l *leadership) wake() {
 	}
 }
 
-// maxExpelled bounds the servers that are remembered as removed on purpose.
-// Beyond it all are forgotten; those that know it say so themselves.
+// maxExpelled bounds leadership.expelled. When it is reached, the set is cleared. A server that was
+// notified of its removal reports that in gossip, and so is still not added again.
 const maxExpelled = 64
 
-// Lead adds, moves, promotes and removes servers until ctx ends, which must be
-// when leadership does. Then it returns nil. Call it once the barrier of the
-// term has been applied.
+// Lead adds, moves, promotes and removes servers until ctx ends, and then returns nil. ctx must end
+// when this node loses leadership. Call Lead after the barrier of the term has been applied.
 func (m *Controller) Lead(ctx context.Context) error {
 	l := newLeadership(m.log)
 	if m.cfg.Removed != nil {
@@ -87,8 +90,8 @@ func (m *Controller) Lead(ctx context.Context) error {
 	}
 }
 
-// reconcile takes steps until there is none left, or one fails; the next round
-// tries again.
+// reconcile applies changes to the configuration until none is left or one fails. Lead retries a
+// failed change in its next iteration.
 func (m *Controller) reconcile(ctx context.Context, l *leadership) {
 	if m.lockConfig(ctx) != nil {
 		return
@@ -124,12 +127,12 @@ func (m *Controller) view(l *leadership) clusterView {
 	}
 }
 
-// readdDelayFactor times RemovedAfter is how long a node that holds the cluster's state
-// waits to be added again. A new leader may not know all nodes that were removed
-// on purpose. They know it themselves, and need that time to tell.
+// readdDelayFactor times Config.RemovedAfter is how long the leader waits before it adds a former
+// server again. A new leader may not know of every server that an operator has removed. Such a
+// server knows of its own removal, and the delay gives it time to report that in gossip.
 const readdDelayFactor = 2
 
-// applyChange carries out one change. The caller has the turn.
+// applyChange carries out one change. The caller must hold the configuration lock.
 func (m *Controller) applyChange(ctx context.Context, l *leadership, v clusterView, c serverChange) error {
 	s := c.server
 	switch {
@@ -149,7 +152,8 @@ func (m *Controller) applyChange(ctx context.Context, l *leadership, v clusterVi
 	}
 }
 
-// removeDead removes a server that is dead, if it still is and can be spared.
+// removeDead removes a server that autopilot reported as dead, if it is still dead and its removal
+// does not endanger the quorum.
 func (m *Controller) removeDead(ctx context.Context, l *leadership, id raft.ServerID) {
 	if m.lockConfig(ctx) != nil {
 		return
@@ -168,8 +172,8 @@ func (m *Controller) removeDead(ctx context.Context, l *leadership, id raft.Serv
 	}
 }
 
-// notifyRemoved lets servers that were removed on purpose know, until they say so
-// themselves.
+// notifyRemoved notifies each server that an operator has removed, unless the server already
+// reports its removal in gossip.
 func (m *Controller) notifyRemoved(ctx context.Context, l *leadership) {
 	conf := m.Configuration()
 	for _, p := range m.gossip.Members() {
@@ -183,8 +187,7 @@ func (m *Controller) notifyRemoved(ctx context.Context, l *leadership) {
 	}
 }
 
-// trackPresence notes which servers gossip does not show, and which nodes it shows that
-// once were servers.
+// trackPresence updates l.absent and l.returned from v.
 func (l *leadership) trackPresence(v clusterView) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -208,8 +211,8 @@ func (l *leadership) trackPresence(v clusterView) {
 	l.absent, l.returned = absent, back
 }
 
-// returnedFor returns how long gossip has shown a node that holds state and is no
-// server, 0 for others.
+// returnedFor returns how long gossip has shown a node that has Raft state but is not in the
+// configuration. It returns 0 for any other node.
 func (l *leadership) returnedFor(id raft.ServerID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -219,9 +222,9 @@ func (l *leadership) returnedFor(id raft.ServerID) time.Duration {
 	return 0
 }
 
-// isGoneFor reports whether a server has been missing for d both in gossip and in
-// raft. Gossip alone would be wrong in a network that loses UDP, and raft alone
-// in one that is cut in one direction.
+// isGoneFor reports whether a server has been both absent from gossip and unresponsive to Raft for
+// at least d. Gossip alone would be wrong in a network that drops UDP, and Raft alone would be
+// wrong in a one-way partition.
 func (l *leadership) isGoneFor(id raft.ServerID, d time.Duration) bool {
 	l.mu.Lock()
 	since, absent := l.absent[id]

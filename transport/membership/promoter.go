@@ -10,16 +10,16 @@ import (
 
 // A promoter is autopilot's stable promoter with four differences:
 //
-//   - it keeps the number of voters odd and within maxVoters. With one voter
-//     more a commit needs one answer more, and no more voters may fail. The
-//     server left over is a spare, with all the data;
-//   - a server that replaces one with a lost disk becomes a voter, whatever their
-//     number;
-//   - a server must be stable for the whole time also under a new leader, where
-//     autopilot asks for none;
-//   - it removes one dead server at a time, non-voters first.
+//   - It keeps the number of voters odd and at most maxVoters. An even number needs a larger quorum
+//     than the odd number below it, and tolerates no more failures. A server that is left over
+//     stays a non-voter with all the data, called a spare.
+//   - It promotes the replacement of a voter that lost its disk, regardless of the number of
+//     voters.
+//   - It requires the full stabilization time even under a new leader, when autopilot would waive
+//     it.
+//   - It removes one dead server at a time, non-voters first.
 //
-// It never demotes.
+// It never demotes a voter.
 type promoter struct {
 	autopilot.Promoter
 	maxVoters int
@@ -52,8 +52,8 @@ func (p promoter) CalculatePromotionsAndDemotions(c *autopilot.Config, s *autopi
 	return autopilot.RaftChanges{Promotions: append(back, spare[:promotions(seats, len(spare), p.maxVoters)]...)}
 }
 
-// promotions returns how many of the candidates become voters beside those that
-// there are: as many as make the largest odd number that is not above most.
+// promotions returns how many of the candidates should be promoted, so that the number of voters
+// becomes the largest possible odd number that does not exceed maxVoters.
 func promotions(voters, candidates, maxVoters int) int {
 	target := min(voters+candidates, maxVoters)
 	if target%2 == 0 {
@@ -62,8 +62,8 @@ func promotions(voters, candidates, maxVoters int) int {
 	return max(0, target-voters)
 }
 
-// FilterFailedServerRemovals implements autopilot.Promoter. Servers that the
-// delegate does not know are in neither of its lists, see KnownServers.
+// FilterFailedServerRemovals implements autopilot.Promoter. It selects at most one failed server.
+// It can ignore autopilot's stale servers, because KnownServers lists every server.
 func (promoter) FilterFailedServerRemovals(_ *autopilot.Config, _ *autopilot.State, f *autopilot.FailedServers) *autopilot.FailedServers {
 	one := &autopilot.FailedServers{}
 	if len(f.FailedNonVoters) > 0 {

@@ -10,23 +10,25 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// maxServers bounds the servers of a cluster, non-voters included: the leader
-// sends each of them every entry. Nodes beyond it are not added by themselves.
+// maxServers bounds the number of servers, including non-voters, because the leader sends every
+// entry to each of them. Further nodes are not added automatically.
 const maxServers = 15
 
-// A clusterView is what the leader compares: the configuration, and the nodes
-// that gossip shows.
+// A clusterView is the input from which the leader plans membership changes: the Raft configuration
+// and the nodes in the Directory.
 type clusterView struct {
 	conf        raft.Configuration
 	peers       []gossip.Peer
 	clusterID   string
-	unreachable func(raft.ServerID) bool // the server does not answer raft
-	expelled    func(raft.ServerID) bool // somebody removed it
-	returned    func(raft.ServerID) bool // it has been back for long enough to say that it was removed on purpose
+	unreachable func(raft.ServerID) bool // the server does not respond to Raft's heartbeats
+	expelled    func(raft.ServerID) bool // an operator has removed the server
+	// returned reports whether a former server has been back in gossip for long enough that it
+	// would have reported a removal by an operator.
+	returned func(raft.ServerID) bool
 }
 
-// A serverChange is one step that brings the configuration closer to the nodes
-// that there are. The zero value is none.
+// A serverChange is one change that brings the Raft configuration closer to the nodes that exist.
+// The zero value means no change.
 type serverChange struct {
 	kind   changeKind
 	server raft.Server
@@ -44,8 +46,8 @@ const (
 
 func (k changeKind) String() string { return [...]string{"none", "add", "move", "drop"}[k] }
 
-// next returns the first step to take, and what prevents others, as sentences
-// for the log.
+// next returns the next change to make. obstacles are log messages that explain why other nodes
+// cannot be added or moved.
 func (v clusterView) next() (c serverChange, obstacles []string) {
 	if c := v.planReplacement(); c.kind != noChange {
 		return c, nil
@@ -73,7 +75,8 @@ func (v clusterView) next() (c serverChange, obstacles []string) {
 	return serverChange{}, obstacles
 }
 
-// planMove handles a server that is at another address than the configuration says.
+// planMove returns the change that is needed if server s now advertises another address than the
+// one in the configuration, or the obstacle to that change.
 func (v clusterView) planMove(s raft.Server, p gossip.Peer) (serverChange, string) {
 	to := raft.ServerAddress(p.RaftAddress)
 	if s.Address == to {
@@ -90,8 +93,9 @@ func (v clusterView) planMove(s raft.Server, p gossip.Peer) (serverChange, strin
 	return serverChange{moveServer, s, why}, ""
 }
 
-// unknownClusterObstacle returns why a node that nobody removed is not added, if somebody should
-// know: it holds state of some cluster, and cannot tell of which.
+// unknownClusterObstacle returns a log message if p cannot be added because it has Raft state but
+// does not know to which cluster that state belongs. It returns "" otherwise, and for a node that
+// was removed.
 func (v clusterView) unknownClusterObstacle(p gossip.Peer) string {
 	if p.HasState && p.ClusterID == "" && !p.Removed {
 		return fmt.Sprintf("node %s is not added: it holds raft state and does not know of which cluster; "+
@@ -100,17 +104,18 @@ func (v clusterView) unknownClusterObstacle(p gossip.Peer) string {
 	return ""
 }
 
-// mayJoin reports whether an unknown node is to be added: one that is new, or one
-// of ours that was removed because it was dead. One that was removed on purpose
-// says so, or this leader remembers.
+// mayJoin reports whether a node outside the configuration should be added. That is true of a new
+// node, and of a former server that was removed because it was dead. It is false if an operator
+// removed the node, which either the node reports or this leader remembers.
 func (v clusterView) mayJoin(p gossip.Peer) bool {
 	id := raft.ServerID(p.ID)
 	ours := v.clusterID != "" && (p.ClusterID == v.clusterID || p.ClusterID == "")
 	return ours && !p.Removed && !p.Leaving && !v.expelled(id) && (!p.HasState || v.returned(id))
 }
 
-// planJoin handles a new node. Where another server has its address, that one has
-// lost its disk and become this one, or gossip is wrong.
+// planJoin returns the next change needed to add the new node p, or the obstacle to adding it. If
+// an existing server has p's address, then either that server lost its disk and restarted as p, or
+// gossip is wrong.
 func (v clusterView) planJoin(p gossip.Peer) (serverChange, string) {
 	s := raft.Server{Suffrage: raft.Nonvoter, ID: raft.ServerID(p.ID), Address: raft.ServerAddress(p.RaftAddress)}
 	other, taken := v.serverAt(s.Address)
@@ -132,8 +137,9 @@ func (v clusterView) planJoin(p gossip.Peer) (serverChange, string) {
 	return serverChange{addServer, s, "it is new"}, ""
 }
 
-// duplicateName returns a server that has the name of a new node and runs elsewhere. One that
-// is gone, or was at the same address, is what the node was before it lost its disk.
+// duplicateName returns a server that has the same node name as the new node p and is running at
+// another address. A server with that name that is gone, or that had p's address, is not a
+// duplicate: it is p before p lost its disk.
 func (v clusterView) duplicateName(p gossip.Peer) (gossip.Peer, bool) {
 	for _, o := range v.peers {
 		_, server := hraft.FindServer(v.conf, raft.ServerID(o.ID))
@@ -144,7 +150,7 @@ func (v clusterView) duplicateName(p gossip.Peer) (gossip.Peer, bool) {
 	return gossip.Peer{}, false
 }
 
-// serverAt returns the server that the configuration has at an address.
+// serverAt returns the server that has address a in the configuration.
 func (v clusterView) serverAt(a raft.ServerAddress) (raft.Server, bool) {
 	for _, s := range v.conf.Servers {
 		if s.Address == a {
@@ -154,7 +160,7 @@ func (v clusterView) serverAt(a raft.ServerAddress) (raft.Server, bool) {
 	return raft.Server{}, false
 }
 
-// isGone reports whether a server answers neither gossip nor raft.
+// isGone reports whether a server is both absent from gossip and unresponsive to Raft.
 func (v clusterView) isGone(id raft.ServerID) bool { return !v.present(id) && v.unreachable(id) }
 
 func (v clusterView) present(id raft.ServerID) bool {

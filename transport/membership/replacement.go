@@ -11,27 +11,28 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// A node that lost its disk comes back as a new server, the heir of its old
-// one. If the old server voted, it stays in the configuration until the heir
-// votes. So the number of voters stays the same meanwhile. The steps are
+// A node that has lost its disk rejoins as a new server, which is the replacement of its old
+// server. If the old server was a voter, it stays in the configuration until the replacement votes,
+// so that the number of voters does not drop. The steps are:
 //
-//  1. the address of the old server is replaced by the id of its heir, since
-//     raft allows each address only once;
-//  2. the heir is added, gets the data, and becomes a voter;
-//  3. the old server is removed.
+//  1. The old server's address is changed to a marker with the replacement's id (see
+//     ident.ReplacedAddress), because Raft allows each address only once.
+//  2. The replacement is added, catches up, and becomes a voter.
+//  3. The old server is removed.
 //
-// All of that stands in the configuration, so any leader can continue from any
-// step, and each node can tell whether it will vote.
+// The Raft configuration records the progress, so any leader can continue from any step, and each
+// node can tell whether it will become a voter.
 
-// awaitsReplacement reports whether a server was replaced and its heir does not vote yet. Then
-// it stays, however long that takes: the heir may need time for a large state.
+// awaitsReplacement reports whether s was replaced by a server that is in the configuration but
+// does not vote yet. Such a server is not removed as dead, however long that takes, because the
+// replacement may need a long time to copy a large state.
 func awaitsReplacement(conf raft.Configuration, s raft.Server) bool {
 	replacement, replaced := ident.Replacement(s)
 	h, member := hraft.FindServer(conf, replacement)
 	return replaced && member && h.Suffrage != raft.Voter
 }
 
-// replace is the first step for a voter. A server without a vote just leaves.
+// replace returns step 1 of replacing the server old. If old is not a voter, it is simply removed.
 func replace(old raft.Server, by raft.ServerID) serverChange {
 	why := fmt.Sprintf("node %s takes its place", by)
 	if old.Suffrage != raft.Voter {
@@ -41,8 +42,9 @@ func replace(old raft.Server, by raft.ServerID) serverChange {
 	return serverChange{moveServer, old, why}
 }
 
-// planReplacement finds servers whose node is back as another one, at whatever address,
-// and those whose heir votes by now.
+// planReplacement returns the next step of a replacement, if there is one. That is step 1 for a
+// server whose node has rejoined as a new server at any address, or step 3 for a server whose
+// replacement now votes.
 func (v clusterView) planReplacement() serverChange {
 	for _, s := range v.conf.Servers {
 		replacement, replaced := ident.Replacement(s)
@@ -61,18 +63,18 @@ func (v clusterView) planReplacement() serverChange {
 	return serverChange{}
 }
 
-// isReplacement reports whether a node is one of the same name as a server, and may be in
-// the cluster.
+// isReplacement reports whether p is another incarnation of the node of server s, is present in
+// gossip, and is in the cluster or may join it.
 func (v clusterView) isReplacement(p gossip.Peer, s raft.Server) bool {
 	id := raft.ServerID(p.ID)
 	_, member := hraft.FindServer(v.conf, id)
 	return id != s.ID && ident.NodeName(id) == ident.NodeName(s.ID) && p.Present() && (member || v.mayJoin(p))
 }
 
-// voterSeats returns how many voters the cluster has or will have, and the heirs,
-// with a vote or still without. A server that was replaced and its heir count as
-// one. So no spare server gets the vote of an heir, and the number of voters stays
-// as it was, even if it is even.
+// voterSeats returns the number of voters that the cluster will have once all replacements are
+// complete, and the ids of the replacements, whether or not they vote yet. A replaced server and
+// its replacement share one seat. So a spare never takes the seat of a replacement, and a
+// replacement preserves the number of voters even if that number is even.
 func voterSeats(conf raft.Configuration) (seats int, replacements []raft.ServerID) {
 	for _, s := range hraft.Voters(conf) {
 		replacement, replaced := ident.Replacement(s)
@@ -86,10 +88,10 @@ func voterSeats(conf raft.Configuration) (seats int, replacements []raft.ServerI
 	return seats, replacements
 }
 
-// awaitsVote reports whether a server will get a vote, or has one while the
-// server that it replaced is still in the configuration: that dead one counts
-// in each majority until it is removed. present tells which other servers are
-// there.
+// awaitsVote reports whether server id is due to become a voter. It also returns true for a
+// replacement that already votes while its old server is still in the configuration, because the
+// dead server counts towards the quorum size until it is removed. present reports whether another
+// server is present in gossip.
 func awaitsVote(conf raft.Configuration, id raft.ServerID, maxVoters int, present func(raft.ServerID) bool) bool {
 	seats, replacements := voterSeats(conf)
 	s, member := hraft.FindServer(conf, id)

@@ -15,28 +15,28 @@ import (
 	"github.com/tkcoord/tkcoord/transport/stream"
 )
 
-// To hand leadership over, a voter is asked to call an election at once. Raft
-// has a transfer of its own that does so, but while the target does not answer
-// it refuses all commands, and a second transfer may never end (see
-// TestRaftForgetsTransfer). So an operator's mistake could stop the cluster.
-// Here commands wait only once the target has answered and is close behind, and
-// for at most handOverTimeout.
+// This file transfers leadership by asking a voter to start an election immediately. Raft's
+// built-in transfer does the same, but it rejects all commands while the target does not respond,
+// and a second transfer may never finish (see TestRaftForgetsTransfer). An operator's mistake could
+// therefore stop the cluster. Here, commands are paused only after the target has responded and has
+// nearly caught up, and for at most handOverTimeout.
 
 const (
-	// handOverTimeout bounds how long commands may wait for a new leader. An election
-	// takes two writes to a disk and a round trip.
+	// handOverTimeout bounds how long commands are paused during a transfer. An election takes two
+	// disk writes and one round trip.
 	handOverTimeout = time.Second
 	// statsTimeout is how long the candidates for a transfer may take to report their last log index.
 	statsTimeout = time.Second
 )
 
-// Transfer hands leadership to a voter, or if id is empty to the first one that
-// answers and is close behind. It returns nil once this node no longer leads. After
-// an error it still leads and accepts commands:
+// Transfer transfers leadership to the voter id or, if id is empty, to the first voter that
+// responds and has nearly caught up. It returns nil once this node is no longer the leader, or
+// immediately if id is this node. A leader keeps accepting commands after a failed transfer. The
+// errors are:
 //
-//   - ErrNotLeader, ErrUnknownMember for a server that does not vote, ErrQuorum if no
-//     other does;
-//   - ErrTransferring while another transfer runs;
+//   - ErrNotLeader;
+//   - ErrUnknownMember if id is not a voter, and ErrQuorum if there is no other voter;
+//   - ErrTransferring while another transfer is in progress;
 //   - ErrNotHandedOver, with the reason. The target may still take over later.
 func (m *Controller) Transfer(ctx context.Context, id raft.ServerID) error {
 	if m.raft.State() != raft.Leader {
@@ -49,14 +49,14 @@ func (m *Controller) Transfer(ctx context.Context, id raft.ServerID) error {
 		return ErrTransferring
 	}
 	defer m.transferring.Store(false)
-	if err := m.lockConfig(ctx); err != nil { // NB: a change of servers would put the target behind
+	if err := m.lockConfig(ctx); err != nil { // NB: a configuration change would put the target behind
 		return fmt.Errorf("%w: %w", ErrNotHandedOver, err)
 	}
 	defer m.unlockConfig()
 	return m.handOver(ctx, id)
 }
 
-// handOver is Transfer for who has the turn.
+// handOver implements Transfer. The caller must hold the configuration lock.
 func (m *Controller) handOver(ctx context.Context, id raft.ServerID) error {
 	candidates, err := m.successors(id)
 	if err != nil {
@@ -88,8 +88,9 @@ func (m *Controller) handOver(ctx context.Context, id raft.ServerID) error {
 	return nil
 }
 
-// elect asks a server to call an election. Idle connections that the server has closed, as it does when its
-// certificate changes, are only noticed when they are used. So each of them may fail once.
+// elect asks a server to start an election. The server may have closed idle pooled connections, for
+// example when its certificate changed, and that is noticed only when a connection is used. So
+// elect retries once for each connection that the pool can hold.
 func (m *Controller) elect(s raft.Server) (err error) {
 	for range stream.MaxIdleConns + 1 {
 		err = m.cfg.Elect(s)
@@ -101,13 +102,13 @@ func (m *Controller) elect(s raft.Server) (err error) {
 	return err
 }
 
-// A successor is a voter that may be asked to lead.
+// A successor is a voter to which leadership may be transferred.
 type successor struct {
 	server raft.Server
 	peer   gossip.Peer
 }
 
-// successors returns the named voter, or all others.
+// successors returns the voter id, or all voters other than this node if id is empty.
 func (m *Controller) successors(id raft.ServerID) (all []successor, err error) {
 	conf := m.Configuration()
 	if s, ok := hraft.FindServer(conf, id); id != "" && (!ok || s.Suffrage != raft.Voter) {
@@ -125,8 +126,8 @@ func (m *Controller) successors(id raft.ServerID) (all []successor, err error) {
 	return all, nil
 }
 
-// firstReady asks all candidates at once and returns the first that answers and is
-// close behind.
+// firstReady checks all candidates concurrently, and returns the first one that responds and lags
+// by at most Config.MaxLag entries.
 func (m *Controller) firstReady(ctx context.Context, candidates []successor) (successor, error) {
 	ctx, cancel := context.WithTimeout(ctx, statsTimeout)
 	defer cancel()
@@ -149,14 +150,15 @@ func (m *Controller) firstReady(ctx context.Context, candidates []successor) (su
 	return successor{}, fmt.Errorf("%w, no command had to wait: %w", ErrNotHandedOver, errors.Join(errs...))
 }
 
-// checkCaughtUp reports why a server cannot take over now, or nil.
+// checkCaughtUp returns nil if c can take over leadership now, and otherwise the reason why not.
 func (m *Controller) checkCaughtUp(ctx context.Context, c successor) error {
 	if !c.peer.Present() || c.peer.RaftAddress == "" {
 		return fmt.Errorf("%s is down", c.server.ID)
 	}
 	index, _, err := m.cfg.Stats(ctx, c.peer)
 	if err != nil {
-		return fmt.Errorf("%s does not answer: %v", c.server.ID, err) // NB: its code is not ours
+		// NB: %v, so that callers do not see the peer's status code
+		return fmt.Errorf("%s does not answer: %v", c.server.ID, err)
 	}
 	if last := m.raft.LastIndex(); index+m.cfg.MaxLag < last {
 		return fmt.Errorf("%s is %d entries behind", c.server.ID, last-index)

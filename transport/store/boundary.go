@@ -36,13 +36,12 @@ type boundary struct {
 	log    raft.LogStore
 	wedged func(error)
 
-	mu     sync.Mutex // guards newest, and holds off a second snapshot while one is connected
-	newest lastEntry  // zero: none
+	mu     sync.Mutex // guards newest, and serializes calls of connect
+	newest lastEntry  // zero if there is no snapshot
 }
 
-// newBoundary connects log and the newest snapshot of snaps, and returns the
-// stores to give to raft. wedged is called if raft cannot go on without a
-// restart; see connect.
+// newBoundary makes log consistent with the newest snapshot in snaps, and returns the stores to
+// give to Raft. wedged is called if Raft cannot continue without a restart; see connect.
 func newBoundary(log raft.LogStore, snaps raft.SnapshotStore, wedged func(error)) (boundaryLog, boundarySnapshots, error) {
 	b := &boundary{log: log, wedged: func(error) {}}
 	l, s := boundaryLog{log, b}, boundarySnapshots{snaps, b}
@@ -55,12 +54,12 @@ func newBoundary(log raft.LogStore, snaps raft.SnapshotStore, wedged func(error)
 			return l, s, err
 		}
 	}
-	b.wedged = wedged // NB: only now, since what raft has in memory is yet to be read
+	b.wedged = wedged // NB: set last, because Raft has not read the log yet and cannot be wedged
 	return l, s, nil
 }
 
-// advance notes that a snapshot up to e is complete. Snapshots may complete out
-// of order: one of our own, begun earlier, ends after one that was installed.
+// advance records that a snapshot up to entry e is complete. Snapshots may complete out of order: a
+// local snapshot that began earlier may finish after one from the leader was installed.
 func (b *boundary) advance(e lastEntry) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -74,13 +73,12 @@ func (b *boundary) advance(e lastEntry) error {
 	return nil
 }
 
-// connect establishes the invariant for e.
+// connect establishes the invariant for the snapshot that ends with e.
 //
-// One case is beyond it: a log that ends at exactly S with another term. Raft
-// keeps index and term of the last entry in memory, prefers them to the
-// snapshot's when the indexes are equal, and would refuse to go on from (S, T)
-// until the leader's next snapshot. After a restart it reads them again, and
-// is well.
+// It cannot fully repair one case: a log that ends at exactly S with another term. Raft caches the
+// index and term of the last entry in memory, prefers them to the snapshot's when the indexes are
+// equal, and would refuse to continue from (S, T) until the leader's next snapshot. A restart makes
+// Raft read them again, so connect calls b.wedged.
 func (b *boundary) connect(e lastEntry) error {
 	var at raft.Log
 	err := b.log.GetLog(e.index, &at)
@@ -118,12 +116,13 @@ func (b *boundary) last() lastEntry {
 	return b.newest
 }
 
-// BoundaryEntry is the type of the entry that stands for a snapshot. It has a
-// term and no content, so it must not be taken for the entry itself: raft
-// panics on a type it does not know, and stream.Transport does not send it.
+// BoundaryEntry is the type of the placeholder for the last entry of a snapshot. The placeholder
+// has a term but no content, so it must not be mistaken for the real entry: Raft panics on a type
+// that it does not know, and stream.Transport refuses to send it.
 const BoundaryEntry raft.LogType = 255
 
-// A boundaryLog is a log store that also knows the entry before its first one.
+// A boundaryLog is a log store that returns a BoundaryEntry for the last index of the newest
+// snapshot if the log does not contain that entry.
 type boundaryLog struct {
 	raft.LogStore
 	b *boundary
@@ -131,9 +130,9 @@ type boundaryLog struct {
 
 // GetLog implements raft.LogStore.
 //
-// It never answers for entry 1 if the log does not have it. A leader that needs
-// an entry reads the one before it as well, and sends the snapshot if that is
-// missing. Before entry 1 there is none.
+// It never returns a placeholder for entry 1. A leader that needs an entry also reads the previous
+// one, and sends the snapshot if that is missing. Entry 1 has no previous entry, so the leader
+// would try to send the placeholder itself.
 func (l boundaryLog) GetLog(index uint64, out *raft.Log) error {
 	err := l.LogStore.GetLog(index, out)
 	if !errors.Is(err, raft.ErrLogNotFound) || index == 1 {
@@ -147,10 +146,9 @@ func (l boundaryLog) GetLog(index uint64, out *raft.Log) error {
 	return nil
 }
 
-// IsMonotonic implements raft.MonotonicLogStore. It says no, although this log
-// never has holes. Otherwise raft would delete the whole log after each
-// snapshot that it installs, including entries that this node has acknowledged
-// and the leader counts on.
+// IsMonotonic implements raft.MonotonicLogStore. It returns false, although this log never has
+// gaps. Otherwise Raft would delete the whole log after each snapshot that it installs, including
+// entries that this node has acknowledged and on which the leader relies.
 func (boundaryLog) IsMonotonic() bool { return false }
 
 // boundarySnapshots is a snapshot store that tells its boundary about every
@@ -171,10 +169,10 @@ func (s boundarySnapshots) Create(
 	return &boundarySink{SnapshotSink: sink, b: s.b, last: lastEntry{index, term}}, nil
 }
 
-// List implements raft.SnapshotStore. Raft falls back to an older snapshot if
-// the newest cannot be read, and counts on the log to lead on from there. One
-// from which it does not is left out: starting from it would forget entries
-// that this node has acknowledged. Raft then refuses to start.
+// List implements raft.SnapshotStore. Raft falls back to an older snapshot if the newest cannot be
+// read, and assumes that the log continues from there. List omits older snapshots from which the
+// log does not continue, because starting from one would lose entries that this node has
+// acknowledged. Without a usable snapshot, Raft refuses to start.
 func (s boundarySnapshots) List() ([]*raft.SnapshotMeta, error) {
 	metas, err := s.SnapshotStore.List()
 	if err != nil || len(metas) < 2 {
@@ -203,8 +201,8 @@ type boundarySink struct {
 	err   error
 }
 
-// Close implements raft.SnapshotSink. Calling it again answers what the first
-// call did: FSMs close the sink, then raft does.
+// Close implements raft.SnapshotSink. A second call returns the result of the first, because both
+// the FSM and Raft close the sink.
 func (s *boundarySink) Close() error {
 	if !s.ended {
 		s.ended = true

@@ -2,19 +2,18 @@ package store
 
 import "github.com/hashicorp/raft"
 
-// deleteChunk is how many entries one write may delete. bbolt deletes about
-// 500 entries per millisecond and lets no append pass meanwhile, so a chunk
-// holds an append up for some 10 to 20 ms.
+// deleteChunk is the maximum number of entries that one write deletes. bbolt deletes about 500
+// entries per millisecond and blocks appends meanwhile, so one chunk delays an append by 10 to 20
+// ms.
 const deleteChunk = 8192
 
-// A chunkedLog deletes long ranges in pieces. Compaction after a busy hour
-// deletes hundreds of thousands of entries; as one write it holds up every
-// append behind it (190 000 entries, 400 ms), commits with them, and it would
-// force a deadline on writes that is useless for finding a hung disk.
+// A chunkedLog deletes long ranges in several writes. A compaction after a busy hour deletes
+// hundreds of thousands of entries. As a single write, it would block all appends and commits (400
+// ms for 190,000 entries), and the write deadline would have to be too long to detect a hung disk.
 //
-// A crash may fall between two pieces, so the order keeps the log free of
-// holes: a range at the beginning of the log goes from its low end, any other,
-// which reaches to the end of the log, from its high end.
+// A crash may occur between two writes, so their order keeps the log free of gaps. A range at the
+// start of the log is deleted from its low end. Any other range reaches to the end of the log, and
+// is deleted from its high end.
 type chunkedLog struct {
 	raft.LogStore
 	chunk uint64 // entries per write, at least 1
@@ -28,7 +27,7 @@ func (l chunkedLog) DeleteRange(low, high uint64) error {
 	}
 	last, err := l.LastIndex()
 	if err != nil || first == 0 {
-		return err // or nothing to delete
+		return err // nil if the log is empty
 	}
 	low, high = max(low, first), min(high, last)
 	if low == first {
@@ -49,7 +48,7 @@ func (l chunkedLog) deleteUpwards(low, high uint64) error {
 }
 
 func (l chunkedLog) deleteDownwards(low, high uint64) error {
-	for low <= high { // high never passes below low-1 >= 1, since low is above the first entry
+	for low <= high { // high cannot underflow, because low is above the first index
 		begin := low
 		if high-low >= l.chunk {
 			begin = high - l.chunk + 1

@@ -10,15 +10,15 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Operations on the stores, as named to Config.Observe and Delay.
+// These are the names of the write operations, as passed to Config.Observe and Config.Delay.
 const (
 	OpStoreLogs   = "store_logs"
 	OpDeleteRange = "delete_range"
 	OpSet         = "set"
 )
 
-// ErrFailed: the log or the stable store failed, now or earlier. The
-// process has to be restarted.
+// ErrFailed means that the log or the stable store has failed, in this call or an earlier one. The
+// process must be restarted.
 var ErrFailed = errors.New("store failed")
 
 // A store is the log and the stable store of one node in one file.
@@ -27,24 +27,22 @@ type store interface {
 	raft.StableStore
 }
 
-// A failStop stops the node when its store fails. It calls fatal once, at the
-// first error or at the first write that takes longer than deadline. From then
-// on every call returns ErrFailed. "Not found" is an answer, not an error.
+// A failStop stops the node when its store fails. It calls fatal once, at the first error or at the
+// first write that takes longer than deadline. From then on, every call returns ErrFailed. A
+// missing entry or key is not a failure.
 //
-// It is needed because raft goes on with a broken disk, and that harms the
-// cluster:
+// It is needed because Raft keeps running with a broken disk, which harms the cluster:
 //
-//   - a leader whose write hangs keeps leading, since heartbeats come from
-//     other goroutines than the one that hangs: nothing commits, no follower
-//     starts an election, Apply and VerifyLeader never answer
-//     (hashicorp/raft#503);
-//   - a node that cannot write goes on winning elections (#614);
-//   - a follower whose write fails after it truncated its log remembers a last
-//     entry that is gone, and a failed read of a committed entry panics.
+//   - A leader whose write hangs stays the leader, because other goroutines send its heartbeats.
+//     Nothing commits, no follower starts an election, and Apply and VerifyLeader never return
+//     (hashicorp/raft#503).
+//   - A node that cannot write keeps winning elections (hashicorp/raft#614).
+//   - A follower whose write fails after it has truncated its log remembers a last entry that no
+//     longer exists, and a failed read of a committed entry panics.
 //
-// A timer watches the deadline of writes. Reads have none: bbolt reads mapped
-// memory, and a page fault that never returns stops the whole process, timers
-// included. Only a probe from outside can see that.
+// A timer enforces the deadline of writes. Reads have no deadline: bbolt reads mapped memory, and a
+// page fault that never returns stops the whole process, including its timers. Only an external
+// health check can detect that.
 type failStop struct {
 	store    store
 	deadline time.Duration
@@ -54,12 +52,13 @@ type failStop struct {
 	now      func() time.Time
 
 	once   sync.Once
-	cause  atomic.Pointer[error] // what fatal was told
-	closed atomic.Bool           // errors are not reported any more: raft may still read while the file closes
-	writes atomic.Int64          // in flight
+	cause  atomic.Pointer[error] // the error that was passed to fatal
+	closed atomic.Bool           // errors are no longer fatal, because Raft may still read while the file closes
+	writes atomic.Int64          // number of writes in flight
 }
 
-// fail reports the first failure and returns it; later ones return the first.
+// fail calls fatal at the first failure, and always returns the error of that first failure. After
+// close, it only wraps err.
 func (s *failStop) fail(op string, err error) error {
 	if s.closed.Load() {
 		return fmt.Errorf("%s after close: %w", op, err)
@@ -80,9 +79,8 @@ func (s *failStop) failed() error {
 	return nil
 }
 
-// write runs one write under the deadline. A write that was given up on and
-// then returns after all is still reported as failed: the process is ending,
-// and nobody may build on it.
+// write runs one write under the deadline. A write that completes after its deadline is still
+// reported as failed, because the process is exiting and Raft must not rely on the write.
 func (s *failStop) write(op string, f func() error) error {
 	if err := s.failed(); err != nil {
 		return err
@@ -92,7 +90,7 @@ func (s *failStop) write(op string, f func() error) error {
 	start := s.now()
 	var done atomic.Bool
 	watchdog := s.watch(op, &done)
-	defer func() { // NB: also if f ends the goroutine, as a test's disk does in a process that crashed
+	defer func() { // NB: deferred, because a test's disk simulates a crash by ending the goroutine
 		done.Store(true)
 		watchdog.Stop()
 	}()
@@ -109,10 +107,9 @@ func (s *failStop) write(op string, f func() error) error {
 	return s.failed()
 }
 
-// watch fails the store unless done is set within the deadline. A timer that
-// fires much too late was held up together with the whole process (a stopped
-// container, a migrated VM), which says nothing about the disk: the write gets
-// a fresh deadline.
+// watch fails the store unless done is set within the deadline. If the timer fires much too late,
+// the whole process was paused, for example in a stopped container or a migrated VM. That says
+// nothing about the disk, so the write gets a new deadline.
 func (s *failStop) watch(op string, done *atomic.Bool) *time.Timer {
 	armed := s.now()
 	return time.AfterFunc(s.deadline, func() {
@@ -127,14 +124,14 @@ func (s *failStop) watch(op string, done *atomic.Bool) *time.Timer {
 	})
 }
 
-// read passes on the result of a read; notFound tells an answer from an error.
+// read runs one read, and fails the store if the read returns an error for which notFound is false.
 func (s *failStop) read(op string, f func() error, notFound func(error) bool) error {
 	if err := s.failed(); err != nil {
 		return err
 	}
 	err := f()
 	if err == nil || notFound(err) {
-		return err // NB: unwrapped, raft compares with == and by text
+		return err // NB: not wrapped, because Raft compares errors with == and by their text
 	}
 	return s.fail(op, err)
 }
@@ -143,8 +140,8 @@ func never(error) bool { return false }
 
 func isLogNotFound(err error) bool { return errors.Is(err, raft.ErrLogNotFound) }
 
-// isKeyNotFound tells by the text, as raft itself does: its stores have no
-// sentinel in common.
+// isKeyNotFound recognizes the error for a missing key by its text, as Raft does, because Raft's
+// stores share no sentinel error.
 func isKeyNotFound(err error) bool { return err.Error() == "not found" }
 
 // FirstIndex implements raft.LogStore, as do the methods up to DeleteRange.
@@ -191,9 +188,8 @@ func (s *failStop) GetUint64(key []byte) (value uint64, err error) {
 	return value, err
 }
 
-// close makes later errors ordinary ones. It reports false if a write hangs:
-// then the file cannot be closed either, and has to be left to the end of the
-// process.
+// close makes later errors non-fatal. It returns false if a write is hanging. Closing the file
+// would then hang too, so the file must stay open until the process exits.
 func (s *failStop) close() bool {
 	s.closed.Store(true)
 	return s.failed() == nil || s.writes.Load() == 0

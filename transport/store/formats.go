@@ -9,15 +9,15 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// formatCheckEntries is how many of the newest entries are checked at a start. That is enough to
-// see that the level was raised: after the entry that raises it, at most the commands
-// of one queue are still in the older format. If a replica finds such an entry later,
+// formatCheckEntries is how many of the newest entries have their log format checked at startup.
+// That is enough to notice a raised cluster version, because only the commands that were already
+// queued can follow the raise in the older format. If the replica meets an unreadable entry later,
 // it halts there with the same error.
 const formatCheckEntries = 4096
 
-// checkFormats returns fsm.ErrOldFormat or fsm.ErrNewFormat if this version of the
-// program cannot read the log or the newest snapshot. It writes nothing, so the right
-// version can still start from them.
+// checkFormats returns fsm.ErrOldFormat or fsm.ErrNewFormat if this release cannot read the log or
+// the newest snapshot. It writes nothing, so a compatible release can still start from the same
+// files.
 func checkFormats(d Disk) error {
 	last, err := d.Log.LastIndex()
 	if err != nil {
@@ -42,8 +42,8 @@ func checkFormats(d Disk) error {
 	return checkSnapshotFormat(d.Snapshots)
 }
 
-// checkSnapshotFormat looks at the newest snapshot. One that cannot be read for another
-// reason is raft's to judge, which has older ones.
+// checkSnapshotFormat checks the format of the newest snapshot. It ignores a snapshot that is
+// unreadable for any other reason, because Raft may be able to fall back to an older one.
 func checkSnapshotFormat(store raft.SnapshotStore) error {
 	all, err := store.List()
 	if err != nil || len(all) == 0 {

@@ -16,17 +16,18 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// syncPiece is how many bytes of a snapshot are written before they are synced, a few
-// milliseconds of work for a disk.
+// syncPiece is how many bytes of a snapshot are written between two syncs. Syncing them takes a
+// disk a few milliseconds.
 const syncPiece = 1 << 20
 
-// snapshotFiles is raft's store of snapshots in files, which syncs a snapshot at its end
-// only. Then the disk is given all of a large state at once, and the log waits behind it.
-// Here it is synced piece by piece.
+// snapshotFiles wraps Raft's file snapshot store, and corrects two weaknesses.
+//
+// Raft syncs a snapshot only when it is complete, so the disk receives a large state all at once,
+// and log writes wait behind it. snapshotFiles syncs after every syncPiece bytes.
 //
 // Raft has a checksum for the state in a snapshot, but none for its metadata: the index, the term
-// and the members. With a wrong index a node would skip entries. So each snapshot gets one more
-// file, with a checksum of the metadata.
+// and the members. With a wrong index a node would skip entries. So each snapshot gets an
+// additional file with a checksum of the metadata.
 type snapshotFiles struct {
 	raft.SnapshotStore
 	dir string
@@ -123,7 +124,7 @@ func (s snapshotFiles) Create(
 // A snapshotFile is a snapshot being written.
 type snapshotFile struct {
 	raft.SnapshotSink
-	file interface { // that the sink writes to
+	file interface { // a second handle of the file that the sink writes
 		Sync() error
 		Close() error
 	}
@@ -142,7 +143,7 @@ func (s *snapshotFile) Write(b []byte) (int, error) {
 
 // Close implements raft.SnapshotSink.
 func (s *snapshotFile) Close() error {
-	_ = s.file.Close() // the sink reports what the disk refuses; and it is closed once
+	_ = s.file.Close() // the sink's Close reports write errors; this may be a second Close
 	return s.SnapshotSink.Close()
 }
 

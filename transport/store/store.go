@@ -19,8 +19,8 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// Config says where a node keeps its log, its vote and its snapshots, and
-// how slow the disk may be.
+// Config specifies where a node stores its log, its vote and its snapshots, and how slow the disk
+// may be.
 type Config struct {
 	// Dir is the node's data directory. It is created if it does not exist. Only
 	// one process at a time may have it open.
@@ -36,24 +36,23 @@ type Config struct {
 	// entries of 512 KiB are 64 MiB.
 	Cache int
 
-	// Deadline is how long one write may take before the node stops. While the
-	// leader's disk hangs nothing can be granted, and followers do not notice:
-	// such an outage lasts for Deadline and an election. But a volume in a cloud
-	// may pause for a second or two, for all nodes at once if they share it. A
-	// Deadline below that makes each pause a restart of the cluster.
+	// Deadline is how long one write may take before the node stops. While the leader's disk hangs,
+	// nothing can be granted and the followers do not notice, so such an outage lasts for Deadline
+	// plus an election. But a cloud volume may pause for a second or two, possibly on all nodes at
+	// once. With a shorter Deadline, each such pause would restart the cluster.
 	Deadline time.Duration
 
-	// Fatal is called once, when the node cannot go on: the store failed, or raft
-	// has to read it again. It should end the process, since raft panics without
-	// its stable store. Any goroutine may call it.
+	// Fatal is called once, from any goroutine, when the node cannot continue, because the store
+	// has failed or because Raft must reload it. Fatal should exit the process, since Raft panics
+	// without its stable store.
 	Fatal func(error)
 
-	// Observe is called after each write, also a failed one, with how long it
-	// took. op is OpStoreLogs, OpDeleteRange or OpSet. It may be nil.
+	// Observe is called after each write, even a failed one, with the duration of the write. op is
+	// OpStoreLogs, OpDeleteRange or OpSet. Observe may be nil.
 	Observe func(op string, took time.Duration)
 
-	// Delay is called before each write, within its deadline, and may be nil.
-	// The fault suite makes disks slow with it.
+	// Delay is called before each write, and counts towards the write's deadline. The fault suite
+	// uses it to simulate slow disks. It may be nil.
 	Delay func(op string)
 
 	// Open opens the files of the stores. It is OpenFiles, except in tests that
@@ -69,16 +68,16 @@ type Disk struct {
 	Snapshots raft.SnapshotStore
 }
 
-// A LogFile holds a log and a vote. After a crash every write that returned is
-// there, and one that was interrupted is there as a whole or not at all.
+// A LogFile holds a log and a vote. Writes must be durable and atomic: after a crash, every write
+// that returned is present, and an interrupted write is either complete or absent.
 type LogFile interface {
 	raft.LogStore
 	raft.StableStore
 	Close() error
 }
 
-// DefaultConfig suits a local disk, and a raft with the given election
-// timeout. Deadline is twice that, and at least 5 s for volumes that pause.
+// DefaultConfig returns settings for a local disk and the given Raft election timeout. Deadline is
+// twice that timeout, but at least 5 s, to tolerate volumes that pause.
 func DefaultConfig(dir string, election time.Duration) Config {
 	return Config{
 		Dir:      dir,
@@ -91,7 +90,7 @@ func DefaultConfig(dir string, election time.Duration) Config {
 	}
 }
 
-// Validate reports all problems at once.
+// Validate returns an error that lists every invalid setting, or nil.
 func (c Config) Validate() error {
 	var errs []error
 	for _, p := range []struct {
@@ -113,9 +112,8 @@ func (c Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// A Store holds what raft keeps on disk. A call of raft passes through these
-// layers: boundary, a cache of the newest entries, chunkedLog, failStop,
-// checksums, the file.
+// A Store holds Raft's persistent state. The package comment lists the layers between its fields
+// and the files.
 type Store struct {
 	Log       raft.LogStore
 	Stable    raft.StableStore
@@ -125,15 +123,15 @@ type Store struct {
 	stop *failStop
 }
 
-// openTimeout is how long another process may hold the file; bbolt would wait
-// for ever, which looks like a node that hangs.
+// openTimeout is how long Open waits for another process to unlock the log file. By default bbolt
+// would wait forever, and the node would appear to hang.
 const openTimeout = 2 * time.Second
 
-// Open opens the stores in c.Dir, or creates them. Close undoes it. It
-// fails with fsm.ErrOldFormat or fsm.ErrNewFormat, and changes nothing, if
-// another version of the program wrote them and this one does not read that.
-// It fails with ErrDamaged if the term and the vote cannot be read. Damaged
-// entries after the newest snapshot are reported by VerifyLog.
+// Open opens or creates the stores in c.Dir. The caller must call Close.
+//
+// It fails with fsm.ErrOldFormat or fsm.ErrNewFormat, and changes nothing, if the stores are in a
+// log format that this release cannot read. It fails with ErrDamaged if the term and the vote
+// cannot be read. Damaged entries after the newest snapshot are reported by VerifyLog.
 func Open(c Config) (*Store, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("store config: %w", err)
@@ -170,7 +168,7 @@ func OpenFiles(c Config) (Disk, error) {
 	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
 		return Disk{}, err
 	}
-	dir := filepath.Join(c.Dir, "snapshots") // as raft names it
+	dir := filepath.Join(c.Dir, "snapshots") // the name that Raft uses
 	if err := removeUnfinished(dir); err != nil {
 		return Disk{}, fmt.Errorf("remove unfinished snapshots: %w", err)
 	}
@@ -195,25 +193,25 @@ func (s *Store) assemble(c Config, snaps raft.SnapshotStore) error {
 	return err
 }
 
-// ErrIncomplete: a part of the data directory is missing, or belongs to another
-// node.
+// ErrIncomplete means that a part of the data directory is missing or belongs to another node.
 var ErrIncomplete = errors.New("the data directory is incomplete")
 
-// ResetAdvice ends the messages about a data directory from which a node cannot start.
+// ResetAdvice is appended to error messages about a data directory from which a node cannot start.
 const ResetAdvice = "if it cannot be had back, clear the data directory: the node then joins as a new server"
 
-// ErrDamaged: what the disk returns is not what was written. The log cannot be used.
+// ErrDamaged means that the data on disk differs from what was written, so the log cannot be used.
 var ErrDamaged = errors.New("the log is damaged")
 
-// openBolt opens the file that holds the log and the vote. It fails with ErrDamaged if its pages
-// do not fit together. bbolt panics then, with the file open and locked until the process ends.
+// openBolt opens the file that holds the log and the vote. It fails with ErrDamaged if the file's
+// pages are inconsistent. bbolt panics in that case, and the file stays open and locked until the
+// process exits.
 //
-// The freelist stays in memory. Written with each commit, it makes appends an
-// order of magnitude slower once a compaction has freed half of the file; read
-// at start it costs a scan of the file, and no safety. The file itself never
-// shrinks.
+// The freelist is kept only in memory. Writing it with each commit would make appends an order of
+// magnitude slower once a compaction has freed half of the file. Rebuilding it at startup costs a
+// scan of the file, and is just as safe. The file never shrinks.
 func openBolt(path string) (_ *raftboltdb.BoltStore, err error) {
-	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true)) // a file that was cut is a fault of the memory
+	// reading a truncated mapped file causes a memory fault
+	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("%w: %v", ErrDamaged, p)
@@ -238,8 +236,8 @@ func openBolt(path string) (_ *raftboltdb.BoltStore, err error) {
 	})
 }
 
-// removeUnfinished deletes snapshots that a crash interrupted; raft leaves them
-// where they are, each as large as a whole one.
+// removeUnfinished deletes snapshots that a crash interrupted. Raft never deletes them, and each
+// may be as large as a complete snapshot.
 func removeUnfinished(dir string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -255,9 +253,9 @@ func removeUnfinished(dir string) error {
 	return nil
 }
 
-// Close closes the file. Shut raft down before; reads that it still makes for
-// its metrics fail without harm. If a write hangs the file stays open, since
-// closing it would hang as well.
+// Close closes the log file. Shut Raft down first. Reads that Raft still makes for its metrics then
+// fail harmlessly. If a write is hanging, the file stays open, because closing it would hang as
+// well.
 func (s *Store) Close() error {
 	if !s.stop.close() {
 		return s.stop.failed()
@@ -265,7 +263,7 @@ func (s *Store) Close() error {
 	return s.file.Close()
 }
 
-// ReadValue returns what the store has under a key, "" if nothing.
+// ReadValue returns the value of key in stable, or "" if the key does not exist.
 func ReadValue(stable raft.StableStore, key []byte) (string, error) {
 	v, err := stable.Get(key)
 	if err != nil && !isKeyNotFound(err) {

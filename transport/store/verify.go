@@ -38,7 +38,7 @@ func logBounds(log raft.LogStore, snapshots raft.SnapshotStore) (first, last, co
 }
 
 // dropDamagedPrefix deletes the log up to the last damaged entry that the newest snapshot covers.
-// The node needs such entries only for followers that lag, and can send those the snapshot.
+// The node needs such entries only for lagging followers, and can send them the snapshot instead.
 func dropDamagedPrefix(d Disk, logger *slog.Logger) error {
 	first, last, covered, err := logBounds(d.Log, d.Snapshots)
 	if err != nil || first == 0 {
@@ -76,8 +76,8 @@ func (s *Store) VerifyLog() error {
 	return err
 }
 
-// VerifyComplete reports ErrIncomplete if entries are missing between the newest snapshot
-// and the log: a directory of snapshots that is not mounted, or was cleared.
+// VerifyComplete returns ErrIncomplete if entries are missing between the newest snapshot and the
+// start of the log. That happens if the snapshot directory is not mounted or was cleared.
 func (s *Store) VerifyComplete() error {
 	first, _, covered, err := logBounds(s.Log, s.Snapshots)
 	if err != nil {
@@ -106,11 +106,10 @@ const (
 	boltValuesBucket = "conf"
 )
 
-// verifyBoltKeys fails with ErrDamaged if a key in a bbolt file is not what was written. The
-// checksum of a record cannot show that, because the record is no longer found. A damaged name of
-// a bucket would look like an empty log, and bbolt panics at keys that are out of order in a
-// goroutine of its own, where nobody can recover. So the file is read once before it is opened for
-// writing.
+// verifyBoltKeys fails with ErrDamaged if a key in a bbolt file is damaged. A record's checksum
+// cannot detect that, because the record is no longer found. A damaged bucket name would look like
+// an empty log, and keys that are out of order make bbolt panic in its own goroutine, where the
+// panic cannot be recovered. So the file is scanned once before it is opened for writing.
 func verifyBoltKeys(path string) (err error) {
 	if info, err := os.Stat(path); err != nil || info.Size() == 0 {
 		return nil // the caller creates the file, or reports why it cannot

@@ -6,7 +6,8 @@ import (
 	"path/filepath"
 )
 
-// WriteFile writes a file so that it is there, whole, after a power cut.
+// WriteFile replaces a file atomically and durably. After a power failure, the file has either its
+// old contents or all of data, and it has data once WriteFile has returned nil.
 func WriteFile(path string, data []byte) error {
 	tmp := path + ".tmp"
 	f, err := os.OpenFile(tmp, os.O_CREATE|os.O_WRONLY|os.O_TRUNC, 0o600)

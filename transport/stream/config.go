@@ -16,32 +16,32 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// Config describes this end of all raft streams.
+// Config configures this node's end of all Raft connections.
 type Config struct {
 	// Listener accepts the connections of peers. The stream layer owns it.
 	Listener net.Listener
 	// Advertise is the host:port that peers dial; empty means the listener's.
 	Advertise string
 
-	ID      raft.ServerID // of this node: its name, or name/incarnation
-	Cluster string        // nodes of a cluster of another name are refused
-	// ClusterID is the id of the cluster, which differs for clusters of the same
-	// name. Empty means not known yet.
+	ID      raft.ServerID // this node's server id: name, or name/incarnation
+	Cluster string        // cluster name; nodes with another cluster name are refused
+	// ClusterID is the cluster identity, which distinguishes clusters with the same name. It is
+	// empty if it is not known yet.
 	ClusterID string
 
-	// ClusterVersion returns the level of the cluster as far as this node knows it, 0 if it does
-	// not. Peers that read less are refused.
+	// ClusterVersion returns the cluster version, or 0 if this node does not know it. Peers that
+	// cannot read that log format are refused.
 	ClusterVersion func() fsm.Format
-	// OnTooOld is called when a peer says that the cluster has a level which this
-	// node does not read. It may be nil.
+	// OnTooOld is called when an authenticated peer reports a cluster version that this node cannot
+	// read. It may be nil.
 	OnTooOld func(level fsm.Format)
-	// OnSuperseded is called when a peer says that the cluster was recovered without this
-	// node, with the lineage that it has since. It may be nil.
+	// OnSuperseded is called when an authenticated peer reports that the cluster was recovered
+	// without this node. Its argument is the identity of the recovered cluster. It may be nil.
 	OnSuperseded func(lineage string)
 
-	// ServerTLS and ClientTLS secure the streams; both nil mean plain TCP, where
-	// anyone who can reach the port can pose as a node. ServerTLS must demand a
-	// certificate. ClientTLS is used with ServerName set.
+	// ServerTLS and ClientTLS secure the connections. If both are nil, connections use plain TCP,
+	// and anyone who can reach the port can impersonate a node. ServerTLS must require a client
+	// certificate. The Layer sets ServerName in a copy of ClientTLS.
 	ServerTLS, ClientTLS *tls.Config
 	// Trust has the authorities and the deny list against which the certificates of open streams are verified
 	// periodically. It may be nil.
@@ -52,8 +52,7 @@ type Config struct {
 	// Secrets is nil, hellos need no signature.
 	Secrets func() [][]byte
 
-	// Dial connects to a host:port. It is DialTCP, except in tests with a network
-	// of their own.
+	// Dial connects to a host:port. It is DialTCP, except in tests that simulate the network.
 	Dial func(hostport string, timeout time.Duration) (net.Conn, error)
 
 	// OwnInfo returns the description of this node that it sends in every handshake. It may be nil.
@@ -62,21 +61,21 @@ type Config struct {
 	// connection, and even if the connection is then refused. It must not block, and may be nil.
 	OnHandshake func(Handshake)
 
-	// OnInboundClosed is called whenever a stream that a peer opened has ended. It must not
-	// block, and may be nil.
+	// OnInboundClosed is called whenever an established connection that a peer opened is closed. It
+	// must not block, and may be nil.
 	OnInboundClosed func()
 
-	// HandshakeTimeout is how long TLS and the preface may take together.
+	// HandshakeTimeout bounds the TLS handshake and the exchange of hellos together.
 	HandshakeTimeout time.Duration
-	// MaxHandshakes bounds the accepted connections whose handshake is under way,
-	// and MaxStreams all that are open. Beyond them new ones are closed at once;
-	// peers dial again. A peer has about six open.
+	// MaxHandshakes bounds the accepted connections whose handshake is in progress, and MaxStreams
+	// bounds all open connections. When either is reached, new inbound connections are closed
+	// immediately, and the peers retry. Each peer keeps about six connections open.
 	MaxHandshakes, MaxStreams int
 
 	Log *slog.Logger
 }
 
-// DefaultConfig returns a configuration without listener and identity.
+// DefaultConfig returns the default settings. The caller must add the listener and the identity.
 func DefaultConfig() Config {
 	return Config{
 		Dial:             DialTCP,
@@ -88,7 +87,7 @@ func DefaultConfig() Config {
 	}
 }
 
-// Validate reports all problems at once.
+// Validate returns an error that lists every invalid setting, or nil.
 func (c Config) Validate() error {
 	var errs []error
 	for _, p := range []struct {

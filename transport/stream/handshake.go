@@ -20,8 +20,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// handshake secures a new connection and establishes who is at its ends. want is
-// empty at the accepting end. The connection is closed if that fails.
+// handshake sets up TLS on a new connection, exchanges hellos, and verifies the peer's identity.
+// want is the server that this node dialled, and is empty for an accepted connection. On failure,
+// handshake closes the connection, but still returns the peer's hello if it received one.
 func (s *Layer) handshake(raw net.Conn, want raft.ServerID, why purpose) (_ net.Conn, theirs hello, err error) {
 	c := &stream{Conn: raw, raw: raw, layer: s, accepted: want == ""}
 	mine := hello{newest: fsm.NewestFormat, clusterVersion: s.cfg.ClusterVersion(), cluster: s.cfg.Cluster, from: s.cfg.ID, to: want, purpose: why}
@@ -127,8 +128,8 @@ func (s *Layer) exchangeHellos(ctx context.Context, id raft.ServerID, hostport s
 	return theirs, nil
 }
 
-// secure puts TLS around a connection, if it is on, and returns the peer's
-// certificate.
+// secure performs the TLS handshake on c and returns the peer's certificate. It does nothing if TLS
+// is not configured.
 func (s *Layer) secure(c *stream, want raft.ServerID) (*x509.Certificate, error) {
 	if s.cfg.ServerTLS == nil {
 		return nil, nil
@@ -159,8 +160,8 @@ func (s *Layer) secure(c *stream, want raft.ServerID) (*x509.Certificate, error)
 	return peer[0], nil
 }
 
-// refusalReason returns why this node will not talk to a peer, or "". cert is nil
-// without TLS.
+// refusalReason returns the reason why this node refuses the peer that sent the hello theirs, or ""
+// if it accepts the peer. cert is nil without TLS.
 func refusalReason(mine, theirs hello, cert *x509.Certificate) string {
 	if err := access.CheckLabel("node", ident.NodeName(theirs.from)); err != nil {
 		return err.Error()
@@ -187,18 +188,19 @@ func refusalReason(mine, theirs hello, cert *x509.Certificate) string {
 	return ""
 }
 
-// certified reports whether a peer's certificate is that of the node that it says it is.
-// cert is nil without TLS.
+// certified reports whether cert was issued for the node that the peer's hello names. It returns
+// true without TLS, when cert is nil.
 func certified(theirs hello, cert *x509.Certificate) bool {
 	return cert == nil || slices.Contains(cert.DNSNames, access.NodeName(ident.NodeName(theirs.from), theirs.cluster))
 }
 
-// outdatedMessage says that a node cannot take part any more.
+// outdatedMessage returns the refusal for a server that cannot read the log format of the cluster
+// version.
 func outdatedMessage(who raft.ServerID, newest, version fsm.Format) string {
 	return fmt.Sprintf("%s reads log formats up to %d, the cluster has level %d: upgrade it", who, newest, version)
 }
 
-// identityMismatchMessage says why nodes of two lineages do not talk to each other.
+// identityMismatchMessage returns the refusal for two nodes with different cluster identities.
 func identityMismatchMessage(mine, theirs hello) string {
 	switch {
 	case ident.Supersedes(mine.clusterID, theirs.clusterID):

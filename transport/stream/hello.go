@@ -12,27 +12,29 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A hello is what each end of a new raft stream says first, at the same time:
+// A hello is the first message on a Raft connection. Both ends send theirs at the same time:
 //
-//	magic  version  newest  level  purpose  cluster  cluster id  from  to  signature  info
+//	magic  version  newest  clusterVersion  purpose  cluster  clusterID  from  to  signature  info
 //
-// Then each end says why it refuses the other: a text that is empty if it does
-// not. Strings have a length byte before them, the numbers are one byte each.
-// Only info has two length bytes, in big-endian order.
+// Then each end sends its reason for refusing the other, which is empty if it accepts. Each number
+// is one byte. Each string is preceded by one length byte, except for info, which has two in
+// big-endian order.
 type hello struct {
-	newest         fsm.Format    // log format that the speaker reads
-	clusterVersion fsm.Format    // of the cluster, as far as the speaker knows; 0 if it does not
-	cluster        string        // the name that people gave
-	clusterID      string        // the one in the first entry of the log; empty while not known
-	from           raft.ServerID // who speaks
-	to             raft.ServerID // whom the dialler wants; empty from the other end
-	purpose        purpose       // why the connection was opened; only the dialler sets it
-	signature      string        // see hello.sign; empty without Config.Secrets
-	info           string        // the result of the speaker's Config.OwnInfo
+	// newest log format that the sender can read
+	newest         fsm.Format
+	clusterVersion fsm.Format // 0 if the sender does not know it
+	// cluster name
+	cluster   string
+	clusterID string        // cluster identity; empty if the sender does not know it yet
+	from      raft.ServerID // the sender
+	to        raft.ServerID // the server that the dialler wants; empty from the accepting end
+	purpose   purpose       // why the connection was opened; only the dialler sets it
+	signature string        // see hello.sign; empty without Config.Secrets
+	info      string        // the result of the sender's Config.OwnInfo
 
-	// authentic is not sent. The handshake sets it if the speaker is a node of a cluster with this name, and has the
-	// certificate or the secret that this node demands. The connection may still be refused, for example because the
-	// speaker is outdated.
+	// authentic is not sent. The handshake sets it if the sender is a node of a cluster with the
+	// same name, and has the certificate or the secret that this node requires. The connection may
+	// still be refused, for example because the sender's release is too old.
 	authentic bool
 }
 
@@ -51,11 +53,11 @@ const (
 	maxPrefaceText = 255
 )
 
-// ErrRefused: one of the two nodes refuses the other. The text says why, and
-// both nodes log it.
+// ErrRefused means that one end of a connection refused the other. The error text gives the reason,
+// and both nodes log it.
 var ErrRefused = errors.New("refused")
 
-// errNotPeer says that the other end does not speak this protocol.
+// errNotPeer means that the other end does not speak this protocol.
 var errNotPeer = errors.New("not a tkcoord node, or one of another protocol version")
 
 func (h hello) appendTo(b []byte) []byte {
@@ -76,14 +78,15 @@ func (h hello) sign(secret []byte) string {
 	return string(mac.Sum(nil))
 }
 
-// appendText cuts a text that is too long. That may be a refusal that quotes
-// long names; names themselves are checked before.
+// appendText appends s with its length byte, truncated to maxPrefaceText bytes. Only a refusal that
+// quotes long names can be that long, because names are validated earlier.
 func appendText(b []byte, s string) []byte {
 	s = s[:min(len(s), maxPrefaceText)]
 	return append(append(b, byte(len(s))), s...)
 }
 
-// readHello reads not a byte more than the hello: what follows is for raft.
+// readHello reads a hello from r. It reads no further, because the following bytes are not part of
+// the hello.
 func readHello(r io.Reader) (hello, error) {
 	var start [len(prefaceMagic) + 1]byte
 	if _, err := io.ReadFull(r, start[:]); err != nil {
@@ -131,13 +134,12 @@ func readText(r io.Reader) (string, error) {
 	return string(text), nil
 }
 
-// negotiate exchanges hellos and refusals with the other end, and returns its
-// hello, also with an error. judge returns why this end refuses the other, or
-// "".
+// negotiate exchanges hellos and refusals with the other end. It returns the other end's hello even
+// if the connection is refused. check returns this end's reason for refusing a hello, or "".
 //
-// NB: both ends write before they read, so the connection must have a buffer
-// for both messages. Each end reads the other's refusal even if it refuses
-// itself: closing the connection earlier could destroy that message on its way.
+// NB: both ends write before they read, so the connection must buffer both messages. Each end reads
+// the other's refusal even if it has refused the connection itself, because closing a connection
+// with unread data could discard its own refusal in transit.
 func negotiate(conn io.ReadWriter, mine hello, check func(hello) string) (hello, error) {
 	if _, err := conn.Write(mine.appendTo(nil)); err != nil {
 		return hello{}, err

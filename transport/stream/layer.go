@@ -16,35 +16,35 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// A Layer is the raft.StreamLayer of a node. It makes and accepts
-// connections, and checks who the peer is.
+// A Layer is the raft.StreamLayer of a node. It dials and accepts connections, and verifies the
+// identity of the peer.
 //
-// At the start of a connection both ends say who they are, and the dialler says
-// which server it wants. Each end refuses a server of another cluster or
-// another server than that. With TLS each certificate must be for access.NodeName of
-// the name that its owner says. Raft itself checks none of this.
+// At the start of a connection, both ends identify themselves, and the dialler names the server
+// that it wants. A connection is refused if the ends belong to different clusters, or if the
+// accepting end is not the wanted server. With TLS, each certificate must be issued for the
+// access.NodeName of the name that its owner states. Raft itself checks none of this.
 //
-// Addresses for Dial have the form id@host:port; Transport makes them.
+// Addresses for Dial have the form id@host:port. Transport constructs them.
 type Layer struct {
 	cfg   Config
 	addr  net.Addr
-	slots chan struct{} // one token per handshake under way
+	slots chan struct{} // one token for each inbound handshake in progress
 
-	ready      chan net.Conn // to Accept
-	failed     chan error    // likewise, from the listener
+	ready      chan net.Conn // established connections, for Accept
+	failed     chan error    // errors of the listener, for Accept
 	done       chan struct{} // closed by Close
 	work       sync.WaitGroup
-	refusalLog rate.Sometimes // refusals in the log
+	refusalLog rate.Sometimes // limits the log messages about refused connections
 
-	mu        sync.Mutex // guards the rest
+	mu        sync.Mutex // guards the fields below
 	accepting bool
 	closed    bool
 	clusterID string
 	streams   map[*stream]struct{}
 }
 
-// NewLayer returns a stream layer. It accepts nothing before Accept is
-// called. Close closes the listener, also if an error is returned here.
+// NewLayer returns a stream layer, which accepts no connections until Accept is called. The Layer's
+// Close closes c.Listener.
 func NewLayer(c Config) (*Layer, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("raft streams: %w", err)
@@ -70,24 +70,24 @@ func NewLayer(c Config) (*Layer, error) {
 	return s, nil
 }
 
-// advertised is an address as peers know it, which need not resolve here.
+// advertised is the net.Addr at which peers reach this node. It need not resolve on this machine.
 type advertised string
 
 func (a advertised) Network() string { return "tcp" }
 func (a advertised) String() string  { return string(a) }
 
-// target is the address that Dial takes.
+// target returns the address for Layer.Dial of the server id at address.
 func target(id raft.ServerID, address raft.ServerAddress) raft.ServerAddress {
 	return raft.ServerAddress(id) + "@" + address
 }
 
-// A stream is one connection, open or in its handshake.
+// A stream is one connection, either established or in its handshake.
 type stream struct {
-	net.Conn          // what raft uses: TLS, or raw
-	raw      net.Conn // closing this one never waits for the peer
+	net.Conn          // the connection that Raft uses: TLS, or raw itself
+	raw      net.Conn // the underlying connection; closing it never waits for the peer
 	layer    *Layer
 	peer     *hello // nil until the handshake is complete
-	accepted bool   // the peer opened it
+	accepted bool   // the peer opened the connection
 	// certificate is the peer's. It is nil without Config.Trust.
 	certificate *pki.Peer
 	// stopWatch ends watchCertificate. It is nil unless that was started, and layer.mu guards it.
@@ -111,7 +111,7 @@ func (c *stream) Close() error {
 	return err
 }
 
-// HasInbound reports whether a peer has a stream to this node that it opened.
+// HasInbound reports whether server id has an established connection to this node that it dialled.
 func (s *Layer) HasInbound(id raft.ServerID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -123,11 +123,11 @@ func (s *Layer) HasInbound(id raft.ServerID) bool {
 	return false
 }
 
-// selfAddress is the address of a node for itself.
+// selfAddress is the pseudo-address at which a node dials itself; see dialSelf.
 const selfAddress = "itself"
 
-// dialSelf opens a stream from this node to itself, without a network. The node uses
-// it to make its own raft call an election.
+// dialSelf opens an in-memory connection from this node to itself. The node uses it to send
+// TimeoutNow to its own Raft, and so to start an election.
 func (s *Layer) dialSelf() (net.Conn, error) {
 	here, there := net.Pipe()
 	ends := [2]*stream{{Conn: here, raw: here, layer: s}, {Conn: there, raw: there, layer: s}}
@@ -144,18 +144,17 @@ func (s *Layer) dialSelf() (net.Conn, error) {
 	}
 }
 
-// Addr implements net.Listener: the address that peers dial.
+// Addr implements net.Listener. It returns the address that peers dial.
 func (s *Layer) Addr() net.Addr { return s.addr }
 
-// dialTimeout bounds the wait for a TCP connection. It is short so that after a
-// partition a fresh attempt is made soon: the kernel repeats its own ever more
-// rarely.
+// dialTimeout bounds the wait for a TCP connection. It is short so that a new attempt is made soon
+// after a partition heals, because the kernel's own retries back off exponentially.
 const dialTimeout = 2 * time.Second
 
-// keepAlive finds a peer that is gone within about 10 s.
+// keepAlive detects a dead peer within about 10 s.
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 5 * time.Second, Interval: 2 * time.Second, Count: 3}
 
-// DialTCP dials for a Layer.
+// DialTCP opens a TCP connection with keep-alives. It is the default Config.Dial.
 func DialTCP(hostport string, timeout time.Duration) (net.Conn, error) {
 	d := net.Dialer{Timeout: timeout, KeepAliveConfig: keepAlive}
 	return d.Dial("tcp", hostport)
@@ -188,8 +187,8 @@ func (s *Layer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Con
 	return c, nil
 }
 
-// Accept implements net.Listener. Handshakes go on beside it; it returns the
-// connections for which they are over.
+// Accept implements net.Listener. Handshakes run in the background, and Accept returns the
+// connections whose handshake has succeeded.
 func (s *Layer) Accept() (net.Conn, error) {
 	s.mu.Lock()
 	if !s.accepting && !s.closed {
@@ -211,7 +210,7 @@ func (s *Layer) acceptLoop() {
 	for {
 		raw, err := s.cfg.Listener.Accept()
 		switch {
-		case err != nil: // out of files, say: raft logs it and slows down
+		case err != nil: // for example, too many open files; Raft logs the error and backs off
 			select {
 			case s.failed <- err:
 			case <-s.done:
@@ -226,7 +225,8 @@ func (s *Layer) acceptLoop() {
 	}
 }
 
-// acquireSlot takes a slot for a handshake, if there is one and a stream may be added.
+// acquireSlot reserves a slot for an inbound handshake. It returns false if Config.MaxHandshakes or
+// Config.MaxStreams is reached.
 func (s *Layer) acquireSlot() bool {
 	s.mu.Lock()
 	full := len(s.streams) >= s.cfg.MaxStreams
@@ -242,7 +242,8 @@ func (s *Layer) acquireSlot() bool {
 	}
 }
 
-// handleInbound shakes hands with a peer that dialled, and gives up its slot.
+// handleInbound performs the handshake on an accepted connection, releases its slot, and passes the
+// connection to Accept if it is for Raft's traffic.
 func (s *Layer) handleInbound(raw net.Conn) {
 	if tcp, ok := raw.(*net.TCPConn); ok {
 		_ = tcp.SetKeepAliveConfig(keepAlive)
@@ -250,7 +251,8 @@ func (s *Layer) handleInbound(raw net.Conn) {
 	c, theirs, err := s.handshake(raw, "", purposeRaft)
 	<-s.slots
 	if theirs.authentic && s.cfg.OnHandshake != nil {
-		// NB: before raft gets the connection, so that a new leader's address is already known
+		// NB: call this before Raft gets the connection, so that a new leader's address is known by
+		// the time Raft reports the leader.
 		s.cfg.OnHandshake(Handshake{
 			From: theirs.from, ClusterID: theirs.clusterID, Info: []byte(theirs.info),
 			Removed: theirs.purpose == purposeExpel && theirs.to == s.cfg.ID,
@@ -273,8 +275,8 @@ func (s *Layer) handleInbound(raw net.Conn) {
 	}
 }
 
-// logRefusal logs a connection that came to nothing. The other end has the reason
-// from its Dial. A peer that leaves without a word is a probe.
+// logRefusal logs an inbound connection that was refused or failed its handshake. A connection that
+// was closed without a hello is probably a health check, and is logged at level debug.
 func (s *Layer) logRefusal(raw net.Conn, theirs hello, err error) {
 	if errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
 		s.cfg.Log.Debug("raft connection without a handshake", "remote", raw.RemoteAddr().String())
@@ -285,8 +287,8 @@ func (s *Layer) logRefusal(raw net.Conn, theirs hello, err error) {
 	})
 }
 
-// add makes a connection known to CloseStreams and Close, and returns the
-// cluster id to introduce ourselves with.
+// add registers a connection so that CloseStreams and Close can close it. It returns the cluster
+// identity for this node's hello.
 func (s *Layer) add(c *stream) (clusterID string, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -297,7 +299,8 @@ func (s *Layer) add(c *stream) (clusterID string, err error) {
 	return s.clusterID, nil
 }
 
-// establish ends a handshake, unless we learnt our cluster id during it.
+// establish marks the handshake of c as complete. It fails if this node's cluster identity changed
+// during the handshake.
 func (s *Layer) establish(c *stream, mine, theirs hello) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -324,10 +327,9 @@ func (s *Layer) watchCertificate(c *stream, closed <-chan struct{}) {
 	}
 }
 
-// SetClusterID sets the id of the cluster that this node belongs to, once its
-// log tells it. It closes the streams to peers that said another id, or none:
-// they have to say it again on a new connection. So no two nodes of different
-// clusters stay connected. It does not block.
+// SetClusterID sets the identity of this node's cluster. It closes the connections to peers whose
+// hello had another identity or none, so that those peers must repeat the handshake. Nodes of
+// different clusters therefore never stay connected. SetClusterID does not block.
 func (s *Layer) SetClusterID(id string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -342,8 +344,8 @@ func (s *Layer) SetClusterID(id string) {
 	}
 }
 
-// CloseStreams closes all streams. Raft opens those that it needs again, with
-// new handshakes. Call it after a change of certificates.
+// CloseStreams closes all connections. Raft reopens those that it needs, with new handshakes. Call
+// it after the certificates have changed.
 func (s *Layer) CloseStreams() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -355,8 +357,8 @@ func (s *Layer) CloseStreams() {
 	}
 }
 
-// Close implements net.Listener. It closes all streams and returns when nothing
-// of the layer runs any more. It may be called twice.
+// Close implements net.Listener. It closes the listener and all connections, and waits for the
+// layer's goroutines to exit. It may be called more than once.
 func (s *Layer) Close() error {
 	s.mu.Lock()
 	first := !s.closed

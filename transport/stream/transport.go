@@ -13,40 +13,40 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// A Transport is raft's own network transport with four additions:
+// A Transport is Raft's network transport with four additions:
 //
-//   - it dials a server, not an address, so that Layer can check who
-//     answers;
-//   - it notes which peers acknowledge this leader, for linearizable reads;
-//   - it does not send the entry that stands for a snapshot, see store.BoundaryEntry;
-//   - it bounds the bytes and the commit index of a request, see trim.
+//   - It dials a server id together with an address, so that the Layer can verify which server
+//     accepts the connection.
+//   - It records which peers acknowledge this leader, for linearizable reads.
+//   - It never sends the placeholder for a snapshot's last entry; see store.BoundaryEntry.
+//   - It bounds the size and the commit index of an AppendEntries request; see trim.
 type Transport struct {
 	*raft.NetworkTransport
 	hraft.Acks
 
 	stream    *Layer
-	addresses raft.ServerAddressProvider // nil: as configured
+	addresses raft.ServerAddressProvider // if nil, the addresses in Raft's configuration are used
 }
 
-// RPCTimeout bounds one request and its answer, the time that the peer takes to
-// write the entries included; for snapshots, each 256 KiB of them.
+// RPCTimeout bounds one request and its response, including the time that the peer takes to write
+// the entries. For a snapshot, it applies to each 256 KiB.
 const RPCTimeout = 10 * time.Second
 
-// maxAppendBytes is about how much one request to append holds. A request that
-// cannot be sent and stored within RPCTimeout, and within the peer's deadline
-// for a write, would be tried again for ever.
+// maxAppendBytes is the approximate maximum size of an AppendEntries request. A request that is too
+// large to be sent and stored within RPCTimeout and the peer's write deadline would be retried
+// forever.
 const maxAppendBytes = 8 << 20
 
-// entryOverhead is what an entry takes on the wire besides its data.
+// entryOverhead is the approximate size of an entry on the wire, not counting its data.
 const entryOverhead = 64
 
 // MaxIdleConns is how many idle connections are kept for each peer.
 const MaxIdleConns = 3
 
-// NewTransport returns the transport for raft.NewRaft. It accepts
-// connections at once. If addresses is not nil, it is asked first where a
-// server is, and raft's configuration only if it returns an error. Close closes
-// the stream layer as well.
+// NewTransport returns the transport for raft.NewRaft, which starts accepting connections
+// immediately. If addresses is not nil, it supplies the address of each server, and the address in
+// Raft's configuration is used only if addresses returns an error. Closing the Transport also
+// closes s.
 func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logger) *Transport {
 	return &Transport{
 		stream:    s,
@@ -55,9 +55,9 @@ func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logg
 			Logger:  hraft.NewLogger(log),
 			Stream:  s,
 			MaxPool: MaxIdleConns,
-			// Without pipelining. Raft's pipeline deadlocks when a follower refuses
-			// an entry while heartbeats go on: the follower gets nothing until the
-			// leader restarts (hashicorp/raft#612). It is no faster either.
+			// This disables pipelining. Raft's pipeline deadlocks when a follower rejects an entry
+			// while heartbeats continue, and the follower then receives nothing until the leader
+			// restarts (hashicorp/raft#612). Pipelining is not faster here anyway.
 			MaxRPCsInFlight:         1,
 			Timeout:                 RPCTimeout,
 			MsgpackUseNewTimeFormat: true,
@@ -65,8 +65,8 @@ func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logg
 	}
 }
 
-// dialAddress is the address under which the inner transport knows a server; its
-// pool of connections is by these.
+// dialAddress returns the address of a server for the NetworkTransport, which also uses it as the
+// key of its connection pool.
 func (t *Transport) dialAddress(id raft.ServerID, configured raft.ServerAddress) raft.ServerAddress {
 	if _, replaced := ident.Replacement(raft.Server{Address: configured}); t.addresses != nil && !replaced {
 		if a, err := t.addresses.ServerAddr(id); err == nil {
@@ -76,8 +76,8 @@ func (t *Transport) dialAddress(id raft.ServerID, configured raft.ServerAddress)
 	return target(id, configured)
 }
 
-// errBoundaryEntry: the log was compacted while the leader read entries to send. Raft
-// tries again, finds the entry before gone as well, and sends the snapshot.
+// errBoundaryEntry means that the log was compacted while the leader was reading entries to send.
+// Raft retries, finds that the previous entry is missing too, and sends the snapshot.
 var errBoundaryEntry = errors.New("entry is in the snapshot only")
 
 // AppendEntries implements raft.Transport, as do the methods below.
@@ -95,16 +95,16 @@ func (t *Transport) AppendEntries(
 	})
 }
 
-// trim removes entries from a request that is too large, and lowers its commit
-// index. Raft then continues after the last entry that is left.
+// trim removes entries from the end of a request that is too large, and lowers the request's commit
+// index. Raft then continues after the last remaining entry.
 //
-// The entries: raft bounds their number, not their bytes.
+// The entries are trimmed because Raft bounds their number but not their size.
 //
-// The commit index: a follower takes it over as far as its own log reaches
-// (appendEntries in raft.go). By figure 2 of the Raft paper it may do so only
-// as far as the request shows that its log agrees with the leader's. Entries
-// beyond that may never have been committed, and the follower would apply them.
-// So a leader here names no commit index beyond the entries of the request.
+// The commit index is lowered because a follower adopts it up to the end of its own log (see
+// appendEntries in raft.go). According to figure 2 of the Raft paper, a follower may adopt it only
+// as far as the request proves that its log matches the leader's. Entries beyond that point may
+// never have been committed, and the follower would apply them. So this leader never sends a commit
+// index beyond the last entry of the request.
 func trim(args *raft.AppendEntriesRequest) {
 	size := 0
 	for i, e := range args.Entries {
@@ -146,7 +146,7 @@ func (t *Transport) TimeoutNow(
 	return t.NetworkTransport.TimeoutNow(id, at, args, resp)
 }
 
-// CloseStreams closes all connections, those in use included.
+// CloseStreams closes all connections, including those in use.
 func (t *Transport) CloseStreams() {
 	t.stream.CloseStreams()
 	t.NetworkTransport.CloseStreams()

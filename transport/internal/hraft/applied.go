@@ -5,18 +5,18 @@ import (
 	"sync"
 )
 
-// An AppliedIndex is the index of the newest entry that the state machine
-// holds. It only grows. Raft's own AppliedIndex is that of the newest entry
-// that was queued for the state machine, which is not the same.
+// An AppliedIndex is the index of the last entry that the state machine has applied. It never
+// decreases. It differs from Raft's own AppliedIndex, which is the index of the last entry that was
+// queued for the state machine.
 //
-// The zero value is that of an empty state machine. Safe for concurrent use.
+// The zero value is 0. An AppliedIndex is safe for concurrent use.
 type AppliedIndex struct {
-	mu    sync.Mutex // guards the rest
+	mu    sync.Mutex // guards the fields below
 	index uint64
-	moved chan struct{} // closed at the next advance; nil if nobody waits
+	moved chan struct{} // closed at the next Advance; nil if there are no waiters
 }
 
-// Advance says that entry to has been applied, or restored with a snapshot.
+// Advance records that the entry with index to has been applied, or restored from a snapshot.
 func (a *AppliedIndex) Advance(to uint64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()

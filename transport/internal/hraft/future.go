@@ -7,19 +7,18 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Await returns the error of a future of raft, or ctx's error if that comes
-// first. Call it once for a future.
+// Await waits for a Raft future and returns its error, or returns ctx's error if ctx ends first.
+// Call it at most once for each future.
 //
-// Raft's futures have no context, and some are never answered when raft shuts
-// down (hashicorp/raft#498): their timeout is only for raft to accept the
-// request. So another goroutine waits for the future, if need be until the
-// process ends. There is one for each call: callers must bound how many calls
-// they make at once.
+// Raft's futures take no context, their timeout covers only the wait for Raft to accept the
+// request, and some are never resolved when Raft shuts down (hashicorp/raft#498). So Await waits in
+// a separate goroutine, which may live until the process exits. Callers must therefore bound the
+// number of concurrent calls.
 //
-// ctx's error says nothing about the request, which may still succeed.
+// If Await returns ctx's error, the request may still succeed.
 func Await(ctx context.Context, f raft.Future) error { return AwaitCall(ctx, f.Error) }
 
-// AwaitCall is Await for calls that may block, such as making a future.
+// AwaitCall is like Await for any call that may block, such as one that creates a future.
 func AwaitCall(ctx context.Context, call func() error) error {
 	answer := make(chan error, 1)
 	go func() { answer <- call() }()

@@ -11,9 +11,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
 )
 
-// NewLogger returns a logger for hashicorp/raft that passes everything on to log. The
-// logger's own output is switched off; an intercepting sink, which hclog gives
-// every message and all implied arguments, does the work.
+// NewLogger returns a logger for hashicorp/raft that forwards all messages to log. The hclog
+// logger's own output is disabled, and an intercepting sink receives each message together with its
+// implied arguments.
 func NewLogger(log *slog.Logger) hclog.Logger {
 	l := hclog.NewInterceptLogger(&hclog.LoggerOptions{Level: hclog.Off, Output: io.Discard})
 	l.RegisterSink(raftSink{log, loglimit.New(log)})
@@ -25,34 +25,32 @@ type raftSink struct {
 	limited *loglimit.Logger
 }
 
-// routine are warnings of raft about normal events. They are logged at level debug.
+// routine lists Raft's warnings about normal events. They are logged at level debug.
 var routine = map[string]bool{
-	// About each attempt to reach a peer, up to ten a second. The leader tells when a peer
-	// went away and came back, see package membership.
+	// Raft logs these for each failed attempt to reach a peer, up to ten times a second. Package
+	// membership logs the start and the end of the outage instead.
 	"failed to heartbeat to":                  true,
 	"failed to appendEntries to":              true,
 	"failed to pipeline appendEntries":        true,
 	"failed to start pipeline replication to": true,
 	"failed to contact":                       true,
-	// About a node that is new, or was away: it waits, which it says itself, or gets what
-	// it lacks.
+	// Raft logs these while a node is new or catching up. A waiting node logs its own explanation.
 	"no known peers, aborting election":                   true,
 	"not part of stable configuration, aborting election": true,
 	"heartbeat timeout reached, not part of a stable configuration or a non-voter, not triggering a leader election": true,
 	"failed to get previous log":                 true,
 	"appendEntries rejected, sending older logs": true,
-	// About a leader that handed over, and a connection that was closed.
+	// Raft logs these after a leadership transfer and when a connection is closed.
 	"peer has newer term, stopping replication": true,
 	"failed to decode incoming command":         true,
 }
 
-// peerAttrs are the attributes of raft's log lines that name a peer.
+// peerAttrs lists the attributes of Raft's log messages that name a peer.
 var peerAttrs = map[string]bool{"target": true, "from": true, "candidate": true, "peer": true}
 
-// raftLevel maps raft's levels to ours. Raft logs as errors what it will try
-// again by itself, such as a peer that does not answer. Nobody has to act on
-// these, so they are warnings here. Failures of the stores are reported by
-// package store.
+// raftLevel maps Raft's log levels to slog's. Raft logs errors for failures that it retries by
+// itself, such as an unreachable peer. They need no action, so they become warnings. Package store
+// reports failures of the stores.
 var raftLevel = map[hclog.Level]slog.Level{
 	hclog.Trace: slog.LevelDebug,
 	hclog.Debug: slog.LevelDebug,
@@ -81,7 +79,7 @@ func (s raftSink) Accept(_ string, level hclog.Level, msg string, args ...any) {
 			args[i] = fmt.Sprintf(f[0].(string), f[1:]...)
 		}
 	}
-	if l == slog.LevelWarn && !s.limited.Allow(key) { // as at each election of a node that is cut off
+	if l == slog.LevelWarn && !s.limited.Allow(key) { // for example, at each election on a partitioned node
 		l = slog.LevelDebug
 	}
 	s.log.Log(context.Background(), l, msg, args...)

@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// An FSM is the list of the commands it applied.
+// An FSM is a raft.FSM whose state is the list of the commands that it has applied.
 type FSM struct {
 	Applied hraft.AppliedIndex
 	Gate    chan struct{} // if not nil, each Apply takes one token
@@ -66,26 +66,25 @@ func (s listSnapshot) Persist(sink raft.SnapshotSink) error {
 
 func (s listSnapshot) Release() {}
 
-// A Transport is raft's in-memory transport with what stream.Transport has:
-// no pipelining, and acknowledgements noted. The answers of one peer can be held
-// back on their way.
+// A Transport is Raft's in-memory transport with two properties of stream.Transport: it does not
+// pipeline, and it records acknowledgements. A test can delay the responses of a peer with Hold.
 type Transport struct {
 	*raft.InmemTransport
 	Acks hraft.Acks
 
 	mu      sync.Mutex                      // guards held
-	held    map[raft.ServerID]chan struct{} // closed to let answers through
-	Waiting atomic.Int64                    // good answers that are held back
+	held    map[raft.ServerID]chan struct{} // closed to release the peer's responses
+	Waiting atomic.Int64                    // number of successful responses that Hold has delayed
 }
 
-// Hold keeps back the answers of a peer until release is called.
+// Hold delays the responses of a peer until release is called.
 func (m *Transport) Hold(t testing.TB, peer raft.ServerID) (release func()) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	gate := make(chan struct{})
 	m.held[peer] = gate
 	release = sync.OnceFunc(func() { close(gate) })
-	t.Cleanup(release) // or raft does not shut down
+	t.Cleanup(release) // otherwise Raft could not shut down
 	return release
 }
 
@@ -177,7 +176,7 @@ func NewConfig(i int) raft.Config {
 	c.Logger = hraft.NewLogger(slog.New(slog.DiscardHandler))
 	c.HeartbeatTimeout, c.ElectionTimeout, c.LeaderLeaseTimeout = time.Minute, time.Minute, time.Minute
 	c.CommitTimeout = 5 * time.Millisecond
-	c.SnapshotThreshold = 1 << 40 // only when asked
+	c.SnapshotThreshold = 1 << 40 // take snapshots only on request
 	return c
 }
 
@@ -204,7 +203,7 @@ func (n *Node) Start(t testing.TB) {
 	n.Raft = r
 }
 
-// Connect gives node i links in both directions.
+// Connect connects node i to all other nodes, in both directions.
 func (c Cluster) Connect(i int) {
 	for j, other := range c {
 		if i != j {
@@ -214,7 +213,7 @@ func (c Cluster) Connect(i int) {
 	}
 }
 
-// Cut removes the links of node i in both directions.
+// Cut disconnects node i from all other nodes, in both directions.
 func (c Cluster) Cut(i int) {
 	for j, other := range c {
 		if i != j {

@@ -23,17 +23,18 @@ import (
 func Main(m *testing.M) {
 	flag.Parse()
 	_ = flag.Set("test.parallel", "12")
-	if testing.Short() { // with the race detector
+	if testing.Short() { // short runs use the race detector
 		_ = flag.Set("test.parallel", "6")
 	}
 	goleak.VerifyTestMain(m,
 		goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"),
 		goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).handleIndirectPing.func2"),
-		goleak.IgnoreAnyFunction("go.etcd.io/bbolt.(*DB).freepages.func2"), // of a damaged log, with which a process ends
+		goleak.IgnoreAnyFunction("go.etcd.io/bbolt.(*DB).freepages.func2"), // left by opening a damaged log
 		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*inmemPipeline).decodeResponses"),
 		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*Raft).leaderLoop.func2"), // a transfer that timed out
 		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*Raft).leadershipTransfer"),
-		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*deferError).Error")) // raft leaves some futures without an answer
+		// Raft leaves some futures unresolved
+		goleak.IgnoreAnyFunction("github.com/hashicorp/raft.(*deferError).Error"))
 }
 
 // PollUntil waits for cond to hold. It is for tests with real raft nodes; where
@@ -47,7 +48,7 @@ func PollUntil(t testing.TB, what string, cond func() bool) {
 	}
 }
 
-// QuickGossip finds a dead node within about a second.
+// QuickGossip returns memberlist settings that detect a dead node within about a second.
 func QuickGossip() *memberlist.Config {
 	c := memberlist.DefaultLocalConfig()
 	c.ProbeInterval, c.ProbeTimeout = 100*time.Millisecond, 50*time.Millisecond

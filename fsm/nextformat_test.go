@@ -19,18 +19,18 @@ func TestNextFormat(t *testing.T) {
 		return err
 	}
 	next.Add(UpgradeProbe{})
-	if err := apply(&next); err == nil || !strings.Contains(err.Error(), "above the level") {
-		t.Fatalf("an entry above the level: %v", err)
+	if err := apply(&next); err == nil || !strings.Contains(err.Error(), "above the cluster version") {
+		t.Fatalf("an entry above the cluster version: %v", err)
 	}
 	next.Reset()
 	next.Add(RaiseClusterVersion{})
 	next.Add(UpgradeProbe{})
 	if err := apply(&next); err != nil || j.ClusterVersion() != nextFormat || j.upgradeProbes != 1 {
-		t.Fatalf("after the raise: %v, level %d, %d trials", err, j.ClusterVersion(), j.upgradeProbes)
+		t.Fatalf("after the raise: %v, cluster version %d, %d probes", err, j.ClusterVersion(), j.upgradeProbes)
 	}
 	old.Add(Digest{})
 	if err := apply(&old); err != nil {
-		t.Errorf("an entry that was sealed before: %v", err)
+		t.Errorf("an entry that was encoded before: %v", err)
 	}
 	old.buf[0] = byte(KindUpgradeProbe)
 	if err := apply(&old); err == nil {

@@ -14,14 +14,14 @@ func TestBootstrapIsAtomic(t *testing.T) {
 	j := &journal{t: t, m: New()}
 	res := j.apply(Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: at, Policies: []policy.Policy{fixed("p", 10, 1000)}}).Results[0]
 	if res.Err != nil || res.Version != 1 {
-		t.Fatalf("Genesis = %+v, want version 1 of the policies", res)
+		t.Fatalf("Bootstrap = %+v, want version 1 of the policies", res)
 	}
 	if _, all := j.m.Policies(); j.m.ClusterID() != "c" || j.m.Now() != at || len(all) != 1 {
 		t.Errorf("after the first entry: cluster %q at %d with %d policies", j.m.ClusterID(), j.m.Now(), len(all))
 	}
 	if res := j.apply(Bootstrap{ClusterID: "d", Settings: DefaultSettings()}).Results[0]; !errors.Is(res.Err, ErrAlreadyInitialized) ||
 		j.m.ClusterID() != "c" {
-		t.Errorf("a second Genesis: %v, cluster %q; want ErrBorn and c", res.Err, j.m.ClusterID())
+		t.Errorf("a second Bootstrap: %v, cluster %q; want ErrAlreadyInitialized and c", res.Err, j.m.ClusterID())
 	}
 }
 
