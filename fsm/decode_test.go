@@ -76,8 +76,8 @@ func FuzzDecode(f *testing.F) {
 	})
 }
 
-// FuzzAsk checks that the fast and the slow decoder of a lease request give the same result.
-func FuzzAsk(f *testing.F) {
+// FuzzLeaseRequest checks that the fast and the slow decoder of a lease request give the same result.
+func FuzzLeaseRequest(f *testing.F) {
 	for _, a := range []LeaseRequest{
 		{Policy: "p", Key: "k", Window: 1 << 40, Used: 1, Returned: 2, Need: 128, Want: 400, Expect: 5},
 		{Policy: strings.Repeat("p", policy.MaxNameLen+1)}, {Key: strings.Repeat("k", 127)}, {Key: strings.Repeat("k", 128)},

@@ -28,8 +28,8 @@ type world struct {
 	ahead     escrow.Millis // how far clock steps have advanced the owner's clock
 	machine   *fsm.Machine
 	parties   []*party
-	questions []question
-	answers   []answer
+	questions []request
+	answers   []response
 	spent     map[escrow.Millis]escrow.Credits // by the start of the window
 	known     fsm.BudgetState
 	asOf      uint64
@@ -38,63 +38,63 @@ type world struct {
 // A party is a holder together with its credits.
 type party struct {
 	escrow.Holder
-	name string
-	held purse
-	told escrow.Report // the latest report
-	sent escrow.Nanos  // the clock before that report was sent
+	name       string
+	held       creditStore
+	lastReport escrow.Report // the latest report
+	sent       escrow.Nanos  // the clock before that report was sent
 }
 
-type question struct {
+type request struct {
 	from *party
 	escrow.Holder
 	escrow.LeaseRequest
 }
 
-type answer struct {
+type response struct {
 	to *party
 	escrow.Holder
 	escrow.LeaseResponse
 	ended bool // the session has ended, or another incarnation has taken the name
 }
 
-// A purse is a holding from which credits can be spent.
-type purse interface {
+// A creditStore is a holding from which credits can be spent.
+type creditStore interface {
 	Holding() escrow.Holding
 	hear(a escrow.LeaseResponse, sent escrow.Nanos)
 	spend(now escrow.Nanos, n escrow.Credits) bool
 	giveBack(n escrow.Credits)
 }
 
-// A spender is a purse that spends credits like an edge.
-type spender struct{ *escrow.Lease }
+// A edgeStore is a purse that spends credits like an edge.
+type edgeStore struct{ *escrow.Lease }
 
-func (s *spender) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
+func (s *edgeStore) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
 	if l := s.Apply(a, sent, clock.Rates{}); l != nil {
 		s.Lease = l
 	}
 }
-func (s *spender) spend(now escrow.Nanos, n escrow.Credits) bool {
+func (s *edgeStore) spend(now escrow.Nanos, n escrow.Credits) bool {
 	return s.Lease != nil && s.Spend(now, n)
 }
-func (s *spender) giveBack(n escrow.Credits) {
+func (s *edgeStore) giveBack(n escrow.Credits) {
 	if s.Lease != nil {
 		s.Return(n)
 	}
 }
 
-// A lender is a purse that grants its credits on from its own ledger, like a region. It does so
+// A regionStore is a purse that grants its credits on from its own ledger, like a region. It does so
 // only while the owner's clock cannot have reached the end of the window, judging by the latest
 // response.
-type lender struct {
+type regionStore struct {
 	has    escrow.Holding
 	ledger escrow.Ledger
 	sent   escrow.Nanos
 	then   escrow.Millis // the owner's clock at some time after sent
 }
 
-func (l *lender) Holding() escrow.Holding { return l.has }
+func (l *regionStore) Holding() escrow.Holding { return l.has }
 
-func (l *lender) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
+func (l *regionStore) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
 	h, ok := l.has.Apply(a)
 	if ok && h.Window.Start != l.has.Window.Start {
 		l.ledger = escrow.Open(h.Window, 0)
@@ -103,7 +103,7 @@ func (l *lender) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
 	l.ledger.SetCapacity(h.Granted - h.Returned)
 }
 
-func (l *lender) spend(now escrow.Nanos, n escrow.Credits) bool {
+func (l *regionStore) spend(now escrow.Nanos, n escrow.Credits) bool {
 	latest := l.then + escrow.Millis((now-l.sent)/millisecond) + 1
 	if latest >= min(l.has.Window.End, l.then+longest) || !l.ledger.Take(n) {
 		return false
@@ -112,7 +112,7 @@ func (l *lender) spend(now escrow.Nanos, n escrow.Credits) bool {
 	return true
 }
 
-func (l *lender) giveBack(n escrow.Credits) {
+func (l *regionStore) giveBack(n escrow.Credits) {
 	l.has.Returned += min(n, l.ledger.Left())
 	l.ledger.SetCapacity(l.has.Granted - l.has.Returned)
 }
@@ -164,26 +164,26 @@ func (w *world) budget() fsm.BudgetState {
 // startOver makes a party a new holder that holds nothing.
 func (w *world) startOver(p *party) {
 	p.StartOver(p.Incarnation + 1)
-	p.held = &spender{}
+	p.held = &edgeStore{}
 	if p.name == "region" {
-		p.held = &lender{}
+		p.held = &regionStore{}
 	}
 }
 
-// put makes a party send a lease request to the owner.
-func (w *world) put(p *party, need, more escrow.Credits) {
+// sendRequest makes a party send a lease request to the owner.
+func (w *world) sendRequest(p *party, need, more escrow.Credits) {
 	p.Seq++
 	q := p.held.Holding().Request(need, need+more)
-	p.told, p.sent = q.Report, w.now
-	w.questions = append(w.questions, question{p, p.Holder, q})
+	p.lastReport, p.sent = q.Report, w.now
+	w.questions = append(w.questions, request{p, p.Holder, q})
 }
 
-// arrive delivers a request to the owner.
-func (w *world) arrive(q question) {
+// deliverRequest delivers a request to the owner.
+func (w *world) deliverRequest(q request) {
 	res := w.apply(&fsm.Exchange{EdgeID: q.from.name, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq, Leases: []fsm.LeaseRequest{{
 		Policy: "p", Key: "k", Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want,
 	}}})
-	a := answer{to: q.from, Holder: q.Holder, ended: res.Err != nil}
+	a := response{to: q.from, Holder: q.Holder, ended: res.Err != nil}
 	if !a.ended {
 		has := res.Leases[0]
 		if has.Err != nil {
@@ -197,8 +197,8 @@ func (w *world) arrive(q question) {
 	w.answers = append(w.answers, a)
 }
 
-// hear delivers a response to its party, which follows the protocol.
-func (w *world) hear(a answer) {
+// deliverResponse delivers a response to its party, which follows the protocol.
+func (w *world) deliverResponse(a response) {
 	p := a.to
 	if a.ended {
 		if a.Incarnation == p.Incarnation {
@@ -206,7 +206,7 @@ func (w *world) hear(a answer) {
 		}
 		return
 	}
-	if !a.ValidFor(p.told) || p.Apply(a.Holder) != nil {
+	if !a.ValidFor(p.lastReport) || p.Apply(a.Holder) != nil {
 		return
 	}
 	if h := p.held.Holding(); h.ConflictsWith(a.LeaseResponse) {
@@ -219,9 +219,9 @@ func (w *world) hear(a answer) {
 }
 
 // forge returns a generous response to a party's latest request that is valid except for one flaw.
-func (w *world) forge(p *party, flaw int) answer {
+func (w *world) forge(p *party, flaw int) response {
 	start := w.clock() - w.clock()%1000
-	a := answer{
+	a := response{
 		to: p, Holder: p.Holder, LeaseResponse: escrow.LeaseResponse{
 			Window: escrow.Window{Start: start, End: start + 1000}, Now: w.clock(), Granted: 1000,
 		},
@@ -291,23 +291,23 @@ func (w *world) round() {
 			p.Holder = id
 		}
 	case 5, 6, 7:
-		w.hear(w.forge(p, w.rnd.IntN(8)))
+		w.deliverResponse(w.forge(p, w.rnd.IntN(8)))
 	case 8, 9, 10:
-		w.put(p, n-1, n)
+		w.sendRequest(p, n-1, n)
 	case 11, 12, 13, 14:
 		if q, ok := recent(w, w.questions); ok {
-			w.arrive(q)
+			w.deliverRequest(q)
 		}
 	case 15, 16, 17, 18:
 		if a, ok := recent(w, w.answers); ok {
-			w.hear(a)
+			w.deliverResponse(a)
 		}
 	case 19, 20, 21:
 		p.held.giveBack(n + escrow.Credits(w.rnd.IntN(2))*most)
 	case 22, 23, 24, 25:
 		w.now += escrow.Nanos(w.rnd.IntN(400)) * millisecond
 	case 26, 27, 28, 29, 30, 31:
-		w.trip(p, n)
+		w.roundTrip(p, n)
 	default:
 		for range n {
 			w.spend(p, 1)
@@ -315,14 +315,14 @@ func (w *world) round() {
 	}
 }
 
-// trip makes a party send a request and receive the response immediately.
-func (w *world) trip(p *party, need escrow.Credits) {
-	w.put(p, need, 1)
-	w.arrive(w.questions[len(w.questions)-1])
+// roundTrip makes a party send a request and receive the response immediately.
+func (w *world) roundTrip(p *party, need escrow.Credits) {
+	w.sendRequest(p, need, 1)
+	w.deliverRequest(w.questions[len(w.questions)-1])
 	a := w.answers[len(w.answers)-1]
-	w.hear(a)
+	w.deliverResponse(a)
 	if h := p.held.Holding(); !a.ended && a.Left > 0 && h.Unspent() < need {
-		w.t.Fatalf("%s needs %d and has %+v after %+v, to %+v", p.name, need, h, a, p.told)
+		w.t.Fatalf("%s needs %d and has %+v after %+v, to %+v", p.name, need, h, a, p.lastReport)
 	}
 }
 
@@ -352,9 +352,9 @@ func TestHoldersKeepTheLimit(t *testing.T) {
 	}
 }
 
-// TestHoldingHearsInAnyOrder checks that a response for an earlier window, or with a lower grant,
+// TestHoldingAppliesResponsesInAnyOrder checks that a response for an earlier window, or with a lower grant,
 // changes nothing. A holder with several requests in flight can receive such responses.
-func TestHoldingHearsInAnyOrder(t *testing.T) {
+func TestHoldingAppliesResponsesInAnyOrder(t *testing.T) {
 	h := escrow.Holding{Window: escrow.Window{Start: 2000, End: 3000}, Allotment: escrow.Allotment{Granted: 5, Used: 1}}
 	for _, a := range []escrow.LeaseResponse{{Window: escrow.Window{Start: 1000, End: 2000}, Granted: 9}, {Window: h.Window, Granted: 4}} {
 		if after, _ := h.Apply(a); after != h {
