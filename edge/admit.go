@@ -7,14 +7,18 @@ import (
 	"time"
 )
 
-// Axes limit a request in up to three ways at once. A field that is nil limits nothing.
+// Axes combines up to three limits on a request: concurrency, rate and cost. A nil field imposes no
+// limit.
 type Axes struct {
-	Guard *Guard   // how many requests are in flight
-	Rate  *Limiter // how many there are: each counts as 1
-	Cost  *Limiter // what they cost together
+	// Guard limits the number of requests in flight.
+	Guard *Guard
+	// Rate limits the number of requests. Each request counts as 1.
+	Rate *Limiter
+	// Cost limits the sum of Request.Cost over all requests.
+	Cost *Limiter
 }
 
-// Validate reports axes that limit nothing, and limiters of two edges.
+// Validate returns an error if all fields are nil, or if Rate and Cost belong to different edges.
 func (x Axes) Validate() error {
 	if x == (Axes{}) {
 		return errors.New("Axes: all are nil")
@@ -25,7 +29,8 @@ func (x Axes) Validate() error {
 	return nil
 }
 
-// Policy returns a name for headers: that of the policy, or "unified" if there are several.
+// Policy returns a policy name for response headers: the name of the policy if only one axis is
+// set, and "unified" otherwise.
 func (x Axes) Policy() string {
 	switch {
 	case x.Guard != nil && x.Rate == nil && x.Cost == nil:
@@ -36,7 +41,7 @@ func (x Axes) Policy() string {
 	return "unified"
 }
 
-// An Axis names one of Axes.
+// An Axis identifies one of the fields of [Axes].
 type Axis string
 
 const (
@@ -45,28 +50,34 @@ const (
 	CostAxis        Axis = "cost"
 )
 
-// A Request is what Axes decide on.
+// A Request is the input of [Axes.Admit].
 type Request struct {
-	Key      string // under Rate and Cost
-	Cost     int64  // 1 if it is below 1
-	GuardKey string // "" unless the policy of Guard has a limit for each key
+	// Key is the key for the Rate and Cost limiters.
+	Key string
+	// Cost is the amount charged to the Cost limiter. A value below 1 counts as 1.
+	Cost int64
+	// GuardKey is the key for the Guard. It must be empty unless the guard's policy sets perKey.
+	GuardKey string
 }
 
-// An Admission is the answer to a Request. If it is allowed, call Release when the work is done.
+// An Admission is the result of [Axes.Admit]. If the request is allowed, the caller must call
+// Release when the work is done.
 type Admission struct {
-	// Decision is that of the Binding axis. If the request is allowed, it is that of the limiter
-	// with the least remaining, or of the guard if there is no limiter.
+	// Decision is the decision of the Binding axis. If the request is allowed, it is the decision
+	// of the limiter with the smallest Remaining, or of the guard if there is no limiter.
 	Decision
-	// Binding is the axis that refused, or could not decide; "" if the request is allowed.
+	// Binding is the axis that denied the request or failed with an error. It is empty if the
+	// request is allowed.
 	Binding Axis
 	Slot
 }
 
-// Admit takes a slot, one unit of the rate and the cost, or nothing if one of them is refused. It
-// waits as Guard.Acquire and Limiter.Check do, and has their errors, except that ErrFull is a
-// denial. With an error, Allowed says what the fail policy decided.
+// Admit acquires a slot from Guard, charges 1 to Rate, and charges r.Cost to Cost. If any axis
+// denies the request, nothing is taken. Admit waits as [Guard.Acquire] and [Limiter.Check] do, and
+// returns their errors, except that it reports [ErrFull] as a denial. If it returns an error,
+// Allowed says what the fail policy decided.
 //
-// Rate and Cost are decided as by CheckAll. They must be limiters of one Edge.
+// Rate and Cost are decided together, as by [CheckAll], and must belong to the same Edge.
 func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 	a := Admission{Decision: Decision{Allowed: true}}
 	var err error
@@ -104,17 +115,20 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 		return Admission{Decision: d, Binding: CostAxis}, err
 	}
 	if a.cell != nil && (s[0].Source != FromCredits || s[len(s)-1].Source != FromCredits) {
-		a.cell.start = x.Guard.edge.now() // the service did not take the time that was waited
+		// Do not count the wait for credits as latency of the guarded service.
+		a.cell.start = x.Guard.edge.now()
 	}
 	d.Shadow = d.Shadow || a.Shadow
 	a.Decision = d
 	return a, err
 }
 
-// fullRetryAfter is when to try again after ErrFull. Nobody knows when a request will end.
+// fullRetryAfter is the RetryAfter of a request that a guard denied. It is a constant because the
+// edge cannot know when a request in flight will finish.
 const fullRetryAfter = 100 * time.Millisecond
 
-// decision returns what the guard knows of a key as a decision.
+// decision converts the guard's result for a key to a Decision, with the limit and the remaining
+// capacity according to the cluster's latest response.
 func (g *Guard) decision(key string, allowed bool) Decision {
 	d := Decision{Allowed: allowed, Source: FromCredits, ResetAt: time.Now()}
 	if o := g.find(g.edge.keyOf(key)); o != nil {

@@ -8,39 +8,43 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Batch makes a limiter ask for credits in batches of a fixed or learned size, as
-// two-tier and federated limits of the ThrottleKit contract do. Then it is
-// known how many credits an edge holds at most, and Decision.Held counts down
-// from Size as the replies of the contract do. Without a Batch a limiter
-// follows demand, see size.go.
+// A Batch makes a limiter request credits in batches of a fixed or learned size, as the two-tier
+// and federated limits of the ThrottleKit contract do. This bounds the number of credits that an
+// edge holds, and Decision.Held counts down from Size as in the contract's replies. Without a
+// Batch, a limiter sizes its leases from a forecast of its demand.
 type Batch struct {
-	// Size is how many credits are asked for when those in hand are too few, in
-	// [1, escrow.MaxCredits]. For a request that needs more, more are asked for.
-	// When little of the budget is left, fewer may be granted.
+	// Size is the number of credits that a key requests when it has too few, in [1,
+	// escrow.MaxCredits]. If a request needs more than Size, the key requests that many instead.
+	// The cluster may grant fewer when little of the budget is left.
 	Size int64
-	// LowWater: with so many credits left, or fewer, Size more are asked for in
-	// advance. It is in [0, escrow.MaxCredits]. With 0 credits are asked for only
-	// when a request needs them.
+	// LowWater makes a key prefetch another Size credits as soon as it has LowWater credits or
+	// fewer. It is in [0, escrow.MaxCredits]. If it is 0, credits are requested only when a request
+	// needs them.
 	LowWater int64
-	// ReturnIdle is how long a key must be unused before its credits are returned,
-	// at least 10 ms. They are returned at most twice as long after its last use.
-	// With 0 they are kept until their window ends.
+	// ReturnIdle is how long a key must be unused before its credits are returned. Positive values
+	// below 10 ms count as 10 ms. The credits are returned at most twice ReturnIdle after the key's
+	// last use. If ReturnIdle is 0, the key keeps its credits until their window ends.
 	ReturnIdle time.Duration
-	// EOQ, if it is not zero, makes each key learn a size of its own, from 1 to 1,000,000. It begins
-	// with Size.
+	// EOQ, if it is not zero, makes each key learn its own batch size between 1 and 1,000,000,
+	// starting from Size.
 	EOQ EOQ
 
-	shrinkWhenScarce bool // set through hooks.ShrinkWhenScarce
-	fromPolicy       bool // by the policy, not by SetBatch
+	// shrinkWhenScarce lets a key hold fewer than Size credits if it is unlikely to spend them. It
+	// is set through hooks.ShrinkWhenScarce.
+	shrinkWhenScarce bool
+	// fromPolicy is true if the cluster sent this Batch as part of the policy, and false if it came
+	// from SetBatch.
+	fromPolicy bool
 }
 
-// maxReturnIdle is as long as the longest window.
+// maxReturnIdle is the upper bound of Batch.ReturnIdle. It equals the longest possible window.
 const maxReturnIdle = time.Duration(escrow.MaxPeriod) * time.Millisecond
 
-// minReturnIdle bounds how often an idle key is looked at.
+// minReturnIdle is the shortest effective Batch.ReturnIdle. It bounds how often the loop reviews a
+// key.
 const minReturnIdle = 10 * time.Millisecond
 
-// Validate reports the first field that is out of range.
+// Validate returns an error for the first field that is out of range.
 func (b Batch) Validate() error {
 	switch {
 	case b.Size < 1 || b.Size > int64(escrow.MaxCredits):
@@ -53,23 +57,26 @@ func (b Batch) Validate() error {
 	return b.EOQ.validate()
 }
 
-// SetBatch makes the limiter ask in batches. For keys in use that begins with
-// their next ask. It fails if a field is out of range. Without SetBatch a limiter asks in batches only
-// if its policy has a twoTier.sizing that learns.
+// SetBatch makes the limiter request credits in batches. Keys that are already in use switch with
+// their next lease request. SetBatch returns an error that wraps [ErrInvalid] if a field of b is
+// out of range.
+//
+// Without SetBatch, a limiter uses batches only if its policy has a twoTier.sizing that learns the
+// batch size.
 func (l *Limiter) SetBatch(b Batch) error {
 	if err := b.Validate(); err != nil {
 		return fmt.Errorf("policy %q: %w", abbreviate(l.policy), err)
 	}
 	l.batch.Store(&b)
 	if b.keepsIdleCredits() && !l.edge.needsKeepAlive.Swap(true) {
-		l.edge.queue.signal() // so that the loop plans for it
+		l.edge.queue.signal() // Wake the loop, so that it schedules keep-alive exchanges.
 	}
 	return nil
 }
 
-// target returns how many credits a key should hold after the next answer. That
-// is held if it needs no more. low says that its credits have fallen to the
-// low-water mark.
+// target returns how many credits a key should hold after the next response, given that it holds
+// held credits and its callers need need. low is true if the key has reached its low-water mark.
+// The result is held if the key needs no more.
 func (b *Batch) target(need, held escrow.Credits, low bool) escrow.Credits {
 	size := escrow.Credits(b.Size)
 	switch {
@@ -81,8 +88,8 @@ func (b *Batch) target(need, held escrow.Credits, low bool) escrow.Credits {
 	return held
 }
 
-// lowWater returns the low-water mark of a key. elsewhere is how many credits
-// can still be granted.
+// lowWater returns the low-water mark for a key, or -1 if the key should not prefetch. grantable is
+// the number of credits that the cluster can still grant.
 func (b *Batch) lowWater(grantable escrow.Credits) int64 {
 	if b.LowWater == 0 || grantable <= 0 {
 		return -1
@@ -90,20 +97,21 @@ func (b *Batch) lowWater(grantable escrow.Credits) int64 {
 	return b.LowWater
 }
 
-// maxHeld returns how many credits a key holds at most, unless a request needed
-// more.
+// maxHeld returns the largest number of credits that a key holds, unless a single request needed
+// more than Size.
 func (b *Batch) maxHeld() escrow.Credits { return escrow.Credits(b.Size + b.LowWater) }
 
-// keepsIdleCredits reports whether credits stay with an idle key.
+// keepsIdleCredits reports whether an idle key keeps its credits until the window ends. b may be
+// nil.
 func (b *Batch) keepsIdleCredits() bool { return b != nil && b.ReturnIdle == 0 }
 
-// keepAlive is the longest silence of an edge whose idle keys keep their
-// credits. Its session must not end, since nobody could use the credits then.
-// By default a cluster ends sessions that were silent for twenty minutes.
+// keepAlive is the longest time between two exchanges of an edge whose idle keys keep their
+// credits. If the session expired, neither this edge nor any other could use those credits. By
+// default a cluster expires a session after twenty minutes without an exchange.
 const keepAlive = clock.Nanos(2 * time.Minute)
 
-// untilKeepAlive returns how long the edge may still be silent, without a bound if its
-// session may end.
+// untilKeepAlive returns the time until the edge must send an exchange to keep its session alive.
+// It returns never if the session may expire.
 func (e *Edge) untilKeepAlive(now clock.Nanos) clock.Nanos {
 	if !e.needsKeepAlive.Load() || e.holder.Session == 0 {
 		return never
@@ -111,7 +119,7 @@ func (e *Edge) untilKeepAlive(now clock.Nanos) clock.Nanos {
 	return max(0, e.lastReplyAt+keepAlive-now)
 }
 
-// idleAfter is how long a key of the limiter is unused before it counts as idle.
+// idleAfter returns how long a key of the limiter must be unused to count as idle.
 func (l *Limiter) idleAfter() clock.Nanos {
 	if b := l.batch.Load(); b != nil && b.ReturnIdle > 0 {
 		return clock.Nanos(max(b.ReturnIdle, minReturnIdle))
@@ -119,9 +127,10 @@ func (l *Limiter) idleAfter() clock.Nanos {
 	return clock.Nanos(l.edge.cfg.IdleAfter)
 }
 
-// currentCredits returns how many credits of a lease, with the totals h, count in the current
-// window of the cluster. That is 0 if the lease seems to be of an earlier window. NB:
-// take it from the same h as the ask, since requests spend credits meanwhile.
+// currentCredits returns how many unspent credits of lease l belong to the cluster's current
+// window. It returns 0 if the lease appears to be for an earlier window. h must be the same
+// snapshot of l's totals that the lease request is built from, because callers spend credits
+// concurrently.
 func (k *Key) currentCredits(l *escrow.Lease, h escrow.Allotment, now clock.Nanos) escrow.Credits {
 	if l == nil || now >= k.windowEndAt || l.Expired(now) && !k.renewable {
 		return 0

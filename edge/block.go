@@ -8,33 +8,34 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// debitFromBlock admits a debit of n tokens from the block that this edge holds of a key, or is lent for
-// it. Otherwise decided is false, and the cluster decides. Before it is asked, the edge gives back what
-// it holds: else the cluster might deny because of that.
+// debitFromBlock tries to debit n tokens from the block of tokens that this edge has leased for a
+// key, and requests a new block if necessary. If decided is false, the caller must send the debit
+// to the cluster. In that case debitFromBlock normally first returns the rest of the block, because
+// the cluster counts leased tokens as used and might otherwise deny the debit.
 func (m *Meter) debitFromBlock(ctx context.Context, name string, n int64) (d Decision, decided bool, err error) {
 	e := m.edge
 	k, err := m.limiter.key(e.keyOf(name))
 	if err != nil {
-		return d, false, nil // no room for a block
+		return d, false, nil // The key table is full, so the key cannot have a block.
 	}
 	at := e.now()
 	if left, ok := k.spend(at, n); ok {
 		return k.decision(at, true, FromCredits, left), true, nil
 	}
 	if e.unreachable.Load() {
-		k.enqueue()          // so that the loop notices when the coordinator is back
-		return d, false, nil // the block stays, for smaller debits
+		k.enqueue()          // Keep the loop retrying, so that it notices when the cluster is reachable again.
+		return d, false, nil // Keep the block, which may still serve smaller debits.
 	}
 	pending, denied := m.pendingOrDenied(name, at)
 	if denied {
-		return d, false, nil // the denial is repeated
+		return d, false, nil // Debit repeats the cached denial.
 	}
 	bounded, cancel := context.WithTimeoutCause(ctx, e.cfg.UnavailableAfter+e.cfg.AttemptTimeout, errWaitTimeout)
 	defer cancel()
 	if !pending && k.mayRequestBlock(at) {
 		w := k.addWaiter(escrow.Credits(n))
 		if w == nil {
-			return m.debitFromBlock(ctx, name, n) // the key was forgotten meanwhile
+			return m.debitFromBlock(ctx, name, n) // The key was evicted concurrently, so look it up again.
 		}
 		err := k.wait(bounded, w)
 		if errors.Is(err, ErrUnavailable) || err != nil && ctx.Err() != nil {
@@ -50,8 +51,8 @@ func (m *Meter) debitFromBlock(ctx context.Context, name string, n int64) (d Dec
 	return d, false, nil
 }
 
-// pendingOrDenied reports whether the cluster must count tokens of a key before others, and whether its newest
-// denial still holds.
+// pendingOrDenied reports whether a key has pending tokens, which the cluster must count before any
+// others, and whether the key has a cached denial that is still valid at time at.
 func (m *Meter) pendingOrDenied(name string, at clock.Nanos) (pending, denied bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -59,7 +60,7 @@ func (m *Meter) pendingOrDenied(name string, at clock.Nanos) (pending, denied bo
 	return k != nil && k.pending > 0, k != nil && at < k.deniedUntil
 }
 
-// failBlockDebit returns the decision if no node answered.
+// failBlockDebit returns the decision for a debit whose wait for a block ended with err.
 func (m *Meter) failBlockDebit(name string, n int64, err error) (Decision, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -70,7 +71,8 @@ func (m *Meter) failBlockDebit(name string, n int64, err error) (Decision, error
 	return m.errorDecisionLocked(k, n, err)
 }
 
-// leasedRemaining returns what is left of a key's budget by the newest answer about its blocks.
+// leasedRemaining returns how much of a key's budget is left according to the latest lease
+// response, including the block that this edge holds. known is false if there is no such response.
 func (m *Meter) leasedRemaining(name string) (left int64, known bool) {
 	if m.err != nil {
 		return 0, false
@@ -89,17 +91,19 @@ func (m *Meter) leasedRemaining(name string) (left int64, known bool) {
 	return int64(min(escrow.Credits(k.left.Load())+k.held(at), a.limit)), true
 }
 
-// mayRequestBlock reports whether to ask for a block: what was refused is not asked for again at once.
+// mayRequestBlock reports whether the key may request a block at time at. It may not while a denial
+// or an error is cached, if the policy cannot be leased, or if the edge has stopped.
 func (k *Key) mayRequestBlock(at clock.Nanos) bool {
 	l := k.limiter
 	return int64(at) >= max(k.denyCachedUntil.Load(), l.unknownUntil.Load()) && !l.strict.Load() && k.edge.stopped() == nil
 }
 
-// returnBlockRounds bounds how often returnBlock asks. A second time is needed if an answer that was under
-// way brought credits.
+// returnBlockRounds bounds the number of exchanges that returnBlock waits for. A second one is
+// needed if an exchange that was already in flight brings more credits.
 const returnBlockRounds = 3
 
-// returnBlock returns the credits in hand, and waits until the cluster knows or ctx ends.
+// returnBlock returns the key's unspent credits, and waits until the cluster has acknowledged that
+// or ctx ends.
 func (k *Key) returnBlock(ctx context.Context) {
 	for range returnBlockRounds {
 		k.edge.mu.Lock()

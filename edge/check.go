@@ -10,27 +10,30 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// limitCacheTTL is how long a request above the known limit is denied without
-// asking.
+// limitCacheTTL is how long after a response the edge denies requests that exceed the policy's
+// whole limit without contacting the cluster. After that it checks whether the limit has been
+// raised.
 const limitCacheTTL = clock.Nanos(time.Second)
 
-// A waiter is one Check that waits for an answer about its key.
+// A waiter is one call of Check that is waiting for a lease response for its key. n is the number
+// of credits that it needs.
 type waiter struct {
-	n    escrow.Credits
-	done chan error // takes one value: nil when the key was answered
+	n escrow.Credits
+	// done receives one value: nil when the lease response has arrived, or the error that ends the
+	// wait.
+	done chan error
 }
 
-// Check decides a request for n units (1 if n <= 0). If this edge holds
-// credits, or remembers a refusal, it answers at once. Otherwise it waits for
-// an exchange with the coordinator, which all checks of the key share. It may
-// have to wait for several, until there are credits, or the cluster has none
-// left, or ctx ends, but not for longer than Config.UnavailableAfter and one
-// AttemptTimeout. Under a leaky bucket it also waits for the turn of the request, and
-// denies it if ctx ends before that.
+// Check decides a request for n units (1 if n <= 0). It returns immediately if the edge holds
+// enough credits or has a cached denial. Otherwise it waits for an exchange with the cluster, which
+// all concurrent checks of the key share. It waits for further exchanges until it gets credits, the
+// cluster has none left, or ctx ends, but for at most Config.UnavailableAfter plus
+// Config.AttemptTimeout. Under a leaky bucket policy, Check also waits for the request's turn, and
+// denies the request if ctx ends first.
 //
-// An error means that there is no decision of the cluster. Decision.Allowed
-// then follows the fail policy with ErrUnavailable, and is false with every
-// other error, including that of ctx. See Config.Fail.
+// A denial is not an error. An error means that the cluster made no decision. If the error is
+// [ErrUnavailable], Decision.Allowed follows [Config.Fail]. With every other error, including that
+// of ctx, Decision.Allowed is false unless Config.Shadow is set.
 func (k *Key) Check(ctx context.Context, n int64) (Decision, error) {
 	return k.check(ctx, k.edge.now(), n, nil)
 }
@@ -39,8 +42,9 @@ func costTooLargeError(n int64) error {
 	return fmt.Errorf("n: got %d, want at most %d: %w", n, escrow.MaxCredits, ErrInvalid)
 }
 
-// check is Check with a reading of the clock. If h is not nil, it holds the credits there and does not spend them. A request
-// that a node would have to decide then counts as allowed, and holds nothing.
+// check implements Check. at is the current time on the edge's clock. If h is not nil, check puts
+// the credits on hold in h instead of spending them. In that case a request under a strict policy
+// is reported as allowed and holds nothing, and the caller sends it to the cluster.
 func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, h *hold) (Decision, error) {
 	n = max(n, 1)
 	if n > int64(escrow.MaxCredits) {
@@ -65,34 +69,42 @@ func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, h *hold) (Deci
 		}
 		w := k.addWaiter(escrow.Credits(n))
 		if w == nil {
-			return k.limiter.check(ctx, k.name, n, h) // the key was forgotten meanwhile
+			// The key was evicted concurrently, so look it up again.
+			return k.limiter.check(ctx, k.name, n, h)
 		}
 		if from == FromCredits {
 			bounded, cancel := context.WithTimeoutCause(ctx, k.edge.cfg.UnavailableAfter+k.edge.cfg.AttemptTimeout, errWaitTimeout)
-			defer cancel() // once
+			defer cancel() // This runs only in the first iteration of the loop.
 			ctx = bounded
 		}
 		if err := k.wait(ctx, w); err != nil {
 			if errors.Is(err, errWaitTimeout) && from == FromExchange {
-				err = ErrContended // The cluster has answered this check, so this is no outage.
+				// The cluster has responded during this check, so the timeout is not an outage.
+				err = ErrContended
 			}
 			return k.errorDecision(err)
 		}
-		if from == FromExchange { // other requests took the credits, or the window is about to end
+		if from == FromExchange {
+			// The previous response did not help: other requests took the credits, or the window is
+			// about to end.
 			time.Sleep(recheckDelay)
 		}
 		from = FromExchange
 	}
 }
 
-// recheckDelay is the pause before a Check asks once more.
+// recheckDelay is how long Check sleeps before it tries again, once two lease responses have left
+// it without credits.
 const recheckDelay = time.Millisecond
 
-// errWaitTimeout ends a request that has waited for the cluster for Config.UnavailableAfter and one AttemptTimeout.
+// errWaitTimeout is the error of a request that has waited for the cluster for
+// Config.UnavailableAfter plus Config.AttemptTimeout.
 var errWaitTimeout = fmt.Errorf("%w within Config.Patience", ErrUnavailable)
 
-// cachedDecision decides without asking, if what the edge knows is still valid.
-// from says whether this check has waited for an answer.
+// cachedDecision decides a request for which the key has no credits, if that is possible without
+// contacting the cluster: the edge has stopped, the cluster is unreachable, or a denial or an error
+// is cached. Otherwise known is false. from is FromExchange if this check has already waited for a
+// response, and FromCredits if not.
 func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, known bool, err error) {
 	if err := k.edge.stopped(); err != nil {
 		d, err := k.errorDecision(err)
@@ -103,7 +115,7 @@ func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, 
 		return d, true, err
 	}
 	if k.edge.unreachable.Load() {
-		k.enqueue() // so that the loop notices when the coordinator is back
+		k.enqueue() // Keep the loop retrying, so that it notices when the cluster is reachable again.
 		if k.exhausted(at, n) {
 			return k.denial(at, n, FromRefusal), true, nil
 		}
@@ -126,16 +138,16 @@ func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, 
 	return k.denial(at, n, from), true, nil
 }
 
-// tooLarge reports whether n is known to exceed the limit.
+// tooLarge reports whether n exceeds the policy's limit according to a recent response.
 func (k *Key) tooLarge(at clock.Nanos, n int64) bool {
 	limit, a := k.limiter.limit.Load(), k.status.Load()
 	return limit != 0 && n > limit && a != nil && at < a.receivedAt+limitCacheTTL
 }
 
-// denial returns a denial of n units.
+// denial counts a denied request for n units and returns its Decision.
 func (k *Key) denial(at clock.Nanos, n int64, from Source) Decision {
 	if k.tooLarge(at, n) {
-		n = 0 // no demand that could be met
+		n = 0 // A request above the limit can never be served, so it does not count as demand.
 	}
 	d := k.decision(at, false, from, k.held(at))
 	d.Allowed = k.deny(n)
@@ -143,7 +155,8 @@ func (k *Key) denial(at clock.Nanos, n int64, from Source) Decision {
 	return d
 }
 
-// errorDecision returns the decision for an error.
+// errorDecision returns the Decision and the error for a request that failed with err. It applies
+// the fail policy if err is ErrUnavailable, and denies the request otherwise.
 func (k *Key) errorDecision(err error) (Decision, error) {
 	l := k.limiter
 	d := Decision{}
@@ -158,7 +171,7 @@ func (k *Key) errorDecision(err error) (Decision, error) {
 	return d, fmt.Errorf("check %q under policy %q: %w", abbreviate(k.name), l.policy, err)
 }
 
-// abbreviate keeps an error about a long key short.
+// abbreviate truncates a long key or name for use in an error message.
 func abbreviate(key string) string {
 	if len(key) > 40 {
 		return key[:40] + "..."
@@ -166,8 +179,8 @@ func abbreviate(key string) string {
 	return key
 }
 
-// addWaiter adds a waiter to the key and queues the key. It returns nil if the key
-// was forgotten.
+// addWaiter registers a waiter for n credits, and queues the key for an immediate exchange. It
+// returns nil if the key has been evicted.
 func (k *Key) addWaiter(n escrow.Credits) *waiter {
 	w := &waiter{n: n, done: make(chan error, 1)}
 	k.mu.Lock()
@@ -181,7 +194,7 @@ func (k *Key) addWaiter(n escrow.Credits) *waiter {
 	return w
 }
 
-// wait waits until w is answered, ctx ends, or the edge stops asking.
+// wait blocks until w is woken, ctx ends, or the edge shuts down.
 func (k *Key) wait(ctx context.Context, w *waiter) error {
 	select {
 	case err := <-w.done:
@@ -194,11 +207,13 @@ func (k *Key) wait(ctx context.Context, w *waiter) error {
 		if errors.Is(context.Cause(ctx), errWaitTimeout) {
 			return errWaitTimeout
 		}
-		return ctx.Err() // NB: not the caller's cause, which could be an error that the fail policy applies to
+		// Do not return context.Cause(ctx): the caller's cause could wrap ErrUnavailable and
+		// trigger the fail policy.
+		return ctx.Err()
 	}
 }
 
-// removeWaiter removes w from the waiters.
+// removeWaiter removes w from the key's waiters.
 func (k *Key) removeWaiter(w *waiter) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -213,9 +228,10 @@ func (k *Key) removeWaiter(w *waiter) {
 	}
 }
 
-// countWaiters returns how many credits the waiters need, and the largest number of one, and makes
-// all of them part of the ask under way. For a waiter that needs more than limit no credits
-// are asked for, but it still waits for the answer. limit is 0 if it is not known.
+// countWaiters assigns all current waiters to the lease request that is being built. It returns the
+// total number of credits that they need, the largest need of a single waiter, and whether there
+// are any waiters. A waiter that needs more than limit adds nothing to the totals, but still waits
+// for the response. limit is 0 if it is unknown.
 func (k *Key) countWaiters(limit escrow.Credits) (need, largest escrow.Credits, waits bool) {
 	if !k.hasWaiters.Load() {
 		return 0, 0, false
@@ -231,9 +247,9 @@ func (k *Key) countWaiters(limit escrow.Credits) (need, largest escrow.Credits, 
 	return need, largest, k.waitersInFlight > 0
 }
 
-// wake wakes the waiters that were part of the ask, and also later ones if left
-// is enough for all. It reports whether others still wait. With a nil error
-// they check again whether there are credits.
+// wake sends err to the waiters that the completed lease request covered. It also wakes the waiters
+// that arrived later, if the left credits are enough for all waiters together. A waiter that
+// receives nil tries again to spend credits. wake reports whether any waiters remain.
 func (k *Key) wake(err error, left escrow.Credits) (others bool) {
 	if !k.hasWaiters.Load() {
 		return false

@@ -9,28 +9,28 @@ import (
 	"time"
 )
 
-// Close ends the edge. It admits nothing more, reports the final totals and
-// pending tokens of meters, returns unspent credits, and ends all
-// goroutines. It takes at most CloseTimeout. An error says what could not be
-// returned: nobody can use that until its windows end. A second call returns
-// the same result.
+// Close shuts the edge down. It stops admitting requests, reports the final totals and the pending
+// tokens of meters, returns unspent credits, and stops all goroutines. It takes at most
+// Config.CloseTimeout. An error describes what could not be returned; no process can use those
+// credits until their windows end. Later calls return the same result.
 //
-// Calls of Acquire fail with ErrClosed and leave their queues. The contexts of slots and permits end at
-// once. Close waits for half of CloseTimeout for the work to stop and release them. A share or a permit
-// that is still in use after that is not given back: it is no longer renewed, and expires.
+// Calls of Acquire that are waiting fail with [ErrClosed] and leave their queues. The contexts of
+// all slots and permits are canceled immediately, and Close waits for up to half of CloseTimeout
+// for their holders to release them. A share or permit that is still in use after that is not
+// returned: it is no longer renewed, and expires.
 func (e *Edge) Close() error {
 	e.closeOnce.Do(func() { e.closeErr = e.shutdown(true) })
 	return e.closeErr
 }
 
-// Abandon ends the edge at once and returns nothing, as in a crash. Nobody can
-// use its credits until their windows end.
+// Abandon shuts the edge down immediately without returning anything to the cluster, as if the
+// process had crashed. No process can use the edge's unspent credits until their windows end.
 func (e *Edge) Abandon() {
 	e.closeOnce.Do(func() { e.closeErr = e.shutdown(false) })
 }
 
-// shutdown ends the edge. With returnSurplus it returns credits if the coordinator
-// answers.
+// shutdown implements Close and Abandon. If graceful is true, it tries to return credits, shares
+// and permits to the cluster.
 func (e *Edge) shutdown(graceful bool) error {
 	e.halt(ErrClosed)
 	e.cancel()
@@ -52,7 +52,7 @@ func (e *Edge) shutdown(graceful bool) error {
 	} else {
 		e.stopLeases()
 	}
-	if graceful { // The connections must outlive the ReleaseTicket requests that are under way.
+	if graceful { // The connections must stay open until the ReleaseTicket requests in flight have finished.
 		awaitRemoval(ctx, slices.DeleteFunc(tickets, func(t *ticket) bool { return t.inUse.Load() }))
 	}
 	e.unregisterMetrics()
@@ -62,12 +62,12 @@ func (e *Edge) shutdown(graceful bool) error {
 	return errors.Join(errs...)
 }
 
-// finalRounds bounds how often giveUp visits all keys. A second time may be
-// needed, because an answer may bring credits for which an earlier exchange had
-// asked.
+// finalRounds bounds how often returnAll visits all keys. A second round is needed if a response
+// brings credits that an earlier exchange had requested.
 const finalRounds = 3
 
-// returnAll returns all credits.
+// returnAll returns all unspent credits and idle shares to the cluster. It retries failed exchanges
+// until ctx ends.
 func (e *Edge) returnAll(ctx context.Context) error {
 	var last error
 	for range finalRounds {
@@ -94,18 +94,17 @@ func (e *Edge) returnAll(ctx context.Context) error {
 	return nil
 }
 
-// flushTraffic reports traffic that was in no exchange yet. It tries only once, since
-// nothing depends on it.
+// flushTraffic reports the admission and denial counts that no exchange has carried yet. It makes
+// only one attempt, because the counts are used only for metrics.
 func (e *Edge) flushTraffic(ctx context.Context) {
 	e.mu.Lock()
 	e.forceExchange = !e.noTraffic && len(e.trafficKeys) > 0
 	e.mu.Unlock()
-	_, _ = e.attempt(ctx) // none if there is nothing to tell
+	_, _ = e.attempt(ctx) // attempt sends nothing if there is no traffic to report.
 }
 
-// stopLeases takes back all unspent credits, so that nothing is admitted any
-// more. It queues the keys with totals that the cluster does not know, and
-// returns their number.
+// stopLeases stops all leases, so that no more requests are admitted from them. It queues the keys
+// whose totals the cluster may not know, and returns how many there are.
 func (e *Edge) stopLeases() int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -131,7 +130,7 @@ func (e *Edge) stopLeases() int {
 	return len(e.pending)
 }
 
-// flushMeters sends the pending tokens of all meters.
+// flushMeters sends the pending tokens of all meters to the cluster.
 func (e *Edge) flushMeters(ctx context.Context) error {
 	e.tablesMu.Lock()
 	meters := slices.Collect(maps.Values(e.meters))

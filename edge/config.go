@@ -19,13 +19,15 @@ import (
 	"google.golang.org/grpc"
 )
 
-// Fail is the fail policy: what to do with a request when this edge has no
-// credits for it and no coordinator answers.
+// Fail is the fail policy. It decides a request for which the edge has no credits while the cluster
+// is unreachable.
 type Fail uint8
 
 const (
-	FailClosed Fail = iota // deny: the limit always holds
-	FailOpen               // admit: the limit does not hold meanwhile
+	// FailClosed denies the request, so the limit always holds.
+	FailClosed Fail = iota
+	// FailOpen admits the request, so the limit can be exceeded during an outage.
+	FailOpen
 )
 
 func (f Fail) String() string {
@@ -35,100 +37,105 @@ func (f Fail) String() string {
 	return "closed"
 }
 
-// TLSFiles names the PEM files of an edge: its certificate with any intermediate
-// ones after it, the key of the certificate, and the authorities that it trusts.
+// TLSFiles names the PEM files of an edge. Cert has the edge's certificate followed by any
+// intermediate certificates, Key has its private key, and CA has the certificate authorities that
+// the edge trusts.
 type TLSFiles struct{ Cert, Key, CA string }
 
-// A Config describes an edge. Begin with DefaultConfig.
+// A Config configures an [Edge]. Start from [DefaultConfig], because the zero Config is not valid.
 type Config struct {
-	// Addresses of nodes, host:port. Any node answers, and the edge finds the
-	// leader through it. Give several, in case one of them is down.
+	// Addresses lists cluster nodes as host:port. The edge can use any node, and discovers the
+	// leader through it. List several nodes, in case one is down.
 	Addresses []string
-	// EdgeID names this process, 1 to 128 bytes, unique among running edges. Two
-	// processes with the same EdgeID take it from each other about once per
-	// minute, and the one that has lost it denies with ErrReplaced.
+	// EdgeID identifies this process. It has 1 to 128 bytes and must be unique among running edges.
+	// If two processes use the same EdgeID, they take it over from each other about once a minute,
+	// and the process that has lost it denies requests with [ErrReplaced].
 	EdgeID string
-	// ClusterID is the id of the cluster that this edge belongs to, as "tkcoord
-	// status" shows it. If another cluster answers at Addresses, the edge ignores
-	// it: two clusters with the same budgets would admit the limit twice. With ""
-	// the edge belongs to the first cluster that answers.
+	// ClusterID is the ID of the cluster that this edge belongs to, as shown by "tkcoord status".
+	// The edge ignores any other cluster that responds at Addresses, because two clusters with the
+	// same policies would together admit twice the limit. If ClusterID is empty, the edge belongs
+	// to the first cluster that responds.
 	ClusterID string
-	// AcceptNewCluster lets the edge change to another cluster that answers. Set
-	// it when a lost cluster is replaced by a new one. While both answer, each of
-	// them admits the whole limit. It cannot be combined with ClusterID.
+	// AcceptNewCluster lets the edge switch to a different cluster that responds at Addresses. Set
+	// it when a lost cluster is to be replaced by a new one. As long as both clusters respond, each
+	// of them admits the whole limit. AcceptNewCluster cannot be combined with ClusterID.
 	AcceptNewCluster bool
-	// TLSFiles secure the connections. New connections use new files, so a
-	// certificate can be replaced without a restart. While the files do not fit
-	// together the old certificate stays in use. Logger gets a warning before a
-	// certificate ends. Without TLSFiles and TLS the connections are plaintext.
+	// TLSFiles enables TLS with certificates from files. New connections use the current contents
+	// of the files, so a certificate can be rotated without a restart. While the files are
+	// inconsistent, the previous certificate stays in use. Logger receives a warning before a
+	// certificate expires. If neither TLSFiles nor TLS is set, connections are not encrypted.
 	TLSFiles TLSFiles
-	// TLS is used instead of TLSFiles if certificates do not come from files.
+	// TLS is an alternative to TLSFiles, for certificates that do not come from files.
 	TLS *tls.Config
-	// TokenFile names a file with a token that the edge shows, where TLS ends before the
-	// nodes. It is read again when it changes. With TLS to the proxy set TLS, too: the token
-	// is the only thing that says who the edge is.
+	// TokenFile names a file with a bearer token that the edge sends with each RPC, for deployments
+	// in which a proxy terminates TLS in front of the nodes. The file is read again when it
+	// changes. If the proxy accepts TLS, also set TLS, because the token is the edge's only proof
+	// of identity.
 	TokenFile string
-	// DialOptions are added after the edge's own and override them. The edge
-	// ignores HTTPS_PROXY and connects directly. If there must be a proxy, pass
-	// grpc.WithContextDialer with a function that connects through it.
+	// DialOptions are applied after the edge's own options and override them. The edge ignores
+	// HTTPS_PROXY and connects directly. To connect through a proxy, pass grpc.WithContextDialer
+	// with a function that dials through it.
 	DialOptions []grpc.DialOption
 
-	// Fail is used only when this edge has no credits for a request and no
-	// coordinator answers. With FailOpen the limit does not hold meanwhile.
+	// Fail decides a request only if the edge has no credits for it and the cluster is unreachable.
+	// With FailOpen, the limit can be exceeded during the outage.
 	//
-	// Only the edge's own timeouts, Patience and AttemptTimeout, decide that no
-	// coordinator answers. A request whose context ends earlier is denied with the
-	// error of the context, so a client cannot bypass a limit with a short deadline.
-	// The edge keeps trying by itself. From about Patience after the first failure
-	// the fail policy decides at once, also for requests with short deadlines.
+	// Only the edge's own timeouts, UnavailableAfter and AttemptTimeout, determine that the cluster
+	// is unreachable. A request whose context ends earlier is denied with the context's error, so a
+	// client cannot bypass a limit by setting a short deadline. The edge keeps retrying in the
+	// background. From about UnavailableAfter after the first failure, the fail policy decides
+	// immediately, even for requests with short deadlines.
 	Fail Fail
-	// Shadow decides and counts as usual, but admits every request. Those that it
-	// would have denied are marked in the Decision and counted in Stats.
+	// Shadow makes the edge decide and count requests as usual, but admit all of them. A request
+	// that would have been denied has Decision.Shadow set and is counted in [Stats].
 	Shadow bool
-	// MaxKeys bounds the keys of all limiters together, in [1, 1<<24]. Each takes
-	// about 500 bytes. A new key replaces one that holds nothing and has spent
-	// nothing. If there is none, it is refused with ErrTooManyKeys. A key that
-	// spent something is kept until its window is over. So with daily windows
-	// MaxKeys must be larger than the number of keys in a day.
+	// MaxKeys bounds the number of keys in all limiters together, in [1, 1<<24]. Each key takes
+	// about 500 bytes. At the bound, a new key evicts a key that holds no credits and has spent
+	// none. If there is no such key, the request fails with [ErrTooManyKeys]. A key that has spent
+	// credits is kept until its window ends, so with daily windows MaxKeys must exceed the number
+	// of distinct keys in a day.
 	MaxKeys int
 
-	// IdleAfter is how long a key must be unused before its credits are returned.
-	// They are returned at most twice as long after its last use, or after an eighth
-	// of the window if they are less than a hundredth of what is left of the budget.
-	// A long time keeps credits from other edges. A short one causes more exchanges
-	// for keys that are used now and then.
+	// IdleAfter is how long a key must be unused before its credits are returned, from 10 ms to 1
+	// h. The credits are returned at most twice IdleAfter after the key's last use, or after an
+	// eighth of the window if they are less than a hundredth of the remaining budget. A large value
+	// withholds credits from other edges. A small value causes more exchanges for keys that are
+	// used only occasionally.
 	IdleAfter time.Duration
-	// Horizon is how far the forecast of a key's demand looks back, and ahead. A key in
-	// steady use holds credits for at most that time or the rest of the window, whichever
-	// is shorter. A short Horizon follows changes sooner and causes more exchanges.
+	// Horizon is how far the forecast of a key's demand looks back and ahead, from 10 ms to 1 h. A
+	// key in steady use holds enough credits for at most Horizon or the rest of the window,
+	// whichever is shorter. A short Horizon adapts to changes sooner and causes more exchanges.
 	Horizon time.Duration
-	// AttemptTimeout bounds one exchange with one node, after which the next node
-	// is asked. It must be longer than a round trip with a commit.
+	// AttemptTimeout is the timeout of one request to one node, from 1 ms to 1 min. After it, the
+	// edge tries the next node. It must be longer than a round trip to the cluster plus a Raft
+	// commit.
 	AttemptTimeout time.Duration
-	// UnavailableAfter is how long exchanges may fail before the coordinator counts as
-	// away. Until then Allow and Check wait; from then on the fail policy decides at
-	// once. So no request waits for longer than Patience and one AttemptTimeout.
-	// It should be longer than an election, which takes about a second.
+	// UnavailableAfter is how long exchanges must keep failing before the edge treats the cluster
+	// as unreachable, from 0 to 1 h. Until then, Allow and Check wait for credits; afterwards the
+	// fail policy decides immediately. No request therefore waits for credits for longer than
+	// UnavailableAfter plus AttemptTimeout. UnavailableAfter should be longer than a leader
+	// election, which takes about a second.
 	UnavailableAfter time.Duration
-	// CloseTimeout bounds how long Close may take to return credits.
+	// CloseTimeout bounds how long Close spends returning credits, from 0 to 1 h.
 	CloseTimeout time.Duration
 
-	// Rates are the assumptions about this machine's clock. The cluster sends its
-	// own with each answer, and the edge uses the larger ones. So change them only
-	// for a machine whose clock is worse than the cluster assumes.
+	// Rates bounds the error of this machine's clock. The cluster sends its own bounds with each
+	// response, and the edge uses the wider ones. Change Rates only for a machine whose clock is
+	// less accurate than the cluster assumes.
 	Rates clock.Rates
-	// Monotonic reads this process's monotonic clock. It may begin anywhere. On
-	// machines that are suspended or migrated live, use a clock that does not stop
-	// meanwhile, such as CLOCK_BOOTTIME.
+	// Monotonic reads this process's monotonic clock, which may have any origin. On machines that
+	// can be suspended or live-migrated, use a clock that keeps running during the pause, such as
+	// CLOCK_BOOTTIME.
 	Monotonic func() clock.Nanos
-	// OnAdmit is called for every admission from credits, with the number of
-	// units, the window, and the reading of Monotonic. It runs inside Allow,
-	// TryAllow and Check. May be nil.
+	// OnAdmit, if not nil, is called for every request that is admitted from leased credits, with
+	// the number of units, the lease's window, and the time of the admission according to
+	// Monotonic. It runs synchronously in Allow, TryAllow and Check, and may be called
+	// concurrently.
 	OnAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
-	// Logger gets messages about a coordinator that is away, ended sessions, and
-	// errors.
+	// Logger receives messages about an unreachable cluster, ended sessions and errors. It must not
+	// be nil.
 	Logger *slog.Logger
-	// Meter makes the metrics, see docs/metrics.md. May be nil.
+	// Meter, if not nil, is used to create the edge's OpenTelemetry metrics. See docs/metrics.md.
 	Meter metric.Meter
 
 	// exchange replaces the connections to Addresses in the edges that run inside a node. It is set
@@ -136,7 +143,8 @@ type Config struct {
 	exchange edgehook.ExchangeFunc
 }
 
-// DefaultConfig returns a configuration that lacks only Addresses.
+// DefaultConfig returns a configuration with default values and a unique EdgeID. The caller must
+// set Addresses.
 func DefaultConfig() Config {
 	base := time.Now()
 	return Config{
@@ -154,7 +162,7 @@ func DefaultConfig() Config {
 	}
 }
 
-// defaultID returns a name that people can read, with a random end that makes
+// defaultID returns an EdgeID made of the host name, the process ID and a random suffix that makes
 // it unique.
 func defaultID() string {
 	host, err := os.Hostname()
@@ -171,7 +179,7 @@ const (
 	maxClusterID = 255 // bytes
 )
 
-// Validate reports everything that is out of range.
+// Validate returns an error that lists every invalid field, or nil.
 func (c *Config) Validate() error {
 	var errs []error
 	check := func(ok bool, format string, args ...any) {

@@ -12,33 +12,37 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A debitCall is one debit that is sent to the cluster. It has the same
-// idempotency key each time it is sent.
+// A debitCall is one Debit RPC of a meter. All retries of it carry the same idempotency key.
 type debitCall struct {
-	req           *throttlekitv1.DebitRequest
-	sent          clock.Nanos // reading before it was first sent
-	pending       int64       // those of its tokens that are pending
-	maybeExecuted bool        // some node may have executed it without an answer
+	req *throttlekitv1.DebitRequest
+	// sent is the time, on the edge's clock, just before the call was first sent.
+	sent clock.Nanos
+	// pending is how many of the call's tokens are pending: already admitted by the fail policy,
+	// but not yet counted by the cluster.
+	pending int64
+	// maybeExecuted is true if a node may have executed the call although no response arrived.
+	maybeExecuted bool
 }
 
-// debitRetryPeriod is how long a question is sent again. The cluster remembers its answer for a
-// minute, and the last try may take some time to arrive.
+// debitRetryPeriod is how long a debitCall is retried with the same idempotency key. The cluster
+// remembers the key for a minute; the difference leaves time for the last retry to arrive.
 const debitRetryPeriod = clock.Nanos(30 * time.Second)
 
-// newDebitCall returns a question about n tokens and those that are pending.
+// newDebitCall returns a call that debits n new tokens together with the key's pending tokens.
 func (m *Meter) newDebitCall(key string, pending, n int64) *debitCall {
 	return &debitCall{
 		req: &throttlekitv1.DebitRequest{
 			Policy: m.policy, Key: key, Tokens: min(pending+n, int64(escrow.MaxCredits)),
-			IdempotencyKey: rand.Text(), // NB: from the operating system, so that copies of a machine differ
+			// crypto/rand makes the key differ between clones of a virtual machine.
+			IdempotencyKey: rand.Text(),
 		},
 		sent: m.edge.now(), pending: pending,
 	}
 }
 
-// handleDebitError handles a question without an answer. If the cluster may have counted it,
-// it is kept and sent again later, so that its tokens are not counted twice. Call it
-// with mu held; it unlocks it.
+// handleDebitError returns the decision for a debit of n tokens whose call q failed with err. If
+// the cluster may have executed q and q has pending tokens, q is saved and sent again later, so
+// that its tokens are not counted twice. m.mu must be held, and handleDebitError unlocks it.
 func (m *Meter) handleDebitError(k *meterKey, q *debitCall, n int64, err error) (Decision, error) {
 	defer m.mu.Unlock()
 	k.inFlight = nil
@@ -46,7 +50,8 @@ func (m *Meter) handleDebitError(k *meterKey, q *debitCall, n int64, err error) 
 		m.unreachableUntil = m.edge.now() + clock.Nanos(mathrand.N(maxBackoff/2))
 	}
 	d, failed := m.errorDecisionLocked(k, n, err)
-	if d.Allowed && k.unconfirmed != q { // otherwise they are not part of it
+	if d.Allowed && k.unconfirmed != q {
+		// If q is the retry of an earlier call, it does not include these n tokens.
 		q.pending += n
 	}
 	k.unconfirmed = nil
@@ -56,7 +61,8 @@ func (m *Meter) handleDebitError(k *meterKey, q *debitCall, n int64, err error) 
 	return d, failed
 }
 
-// sendDebit sends a question until it is answered, see Edge.callWithRetry.
+// sendDebit sends q to the cluster, with the retries of Edge.callWithRetry, and returns the
+// cluster's decision.
 func (m *Meter) sendDebit(ctx context.Context, q *debitCall) (*throttlekitv1.Decision, error) {
 	var res throttlekitv1.DebitResponse
 	taken, err := m.edge.callWithRetry(ctx, &m.limiter.failures, q.req, &res)

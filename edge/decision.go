@@ -7,41 +7,52 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Decision is the answer to a request. All numbers are units of the budget.
+// A Decision is the result of a rate limit check. All counts are in the units of the policy's
+// budget.
 type Decision struct {
+	// Allowed is true if the request may proceed.
 	Allowed bool
-	// Limit of the policy for a window, or the part of a tenant; 0 while it is not known.
+	// Limit is the policy's limit for one window or, under a fairEscrow policy, the tenant's share
+	// of it. It is 0 if the edge does not know the limit yet.
 	Limit int64
-	// Remaining estimates how much can still be admitted in the window. It is Held
-	// + Left, and at most Limit.
+	// Remaining estimates how many more units can be admitted in the window. It is Held + Left, but
+	// at most Limit.
 	Remaining int64
-	// Held is what this edge holds. Left is what could still be granted when the
-	// coordinator last answered. While an answer arrives, Left may be from that answer and the fields
-	// below from the one before.
+	// Held is the number of unspent credits that this edge holds. Left is the number that the
+	// cluster could still grant at its latest response. While a response is being applied, Left may
+	// come from that response and the following fields from the previous one.
 	Held, Left int64
-	// ResetAt is the end of the window on the cluster clock, and ResetAfter the
-	// time until then. Both are zero if not known.
+	// ResetAt is the end of the window on the cluster clock, and ResetAfter is the time until then.
+	// Both are zero if they are unknown.
 	ResetAt    time.Time
 	ResetAfter time.Duration
-	// RetryAfter is how long to wait before asking again. 0 if Allowed.
+	// RetryAfter is how long the client should wait before it retries a denied request. It is 0 if
+	// the request is within the limit.
 	RetryAfter time.Duration
-	// Window is the length of the policy's windows, 0 for calendar windows.
+	// Window is the length of the policy's window. It is 0 for calendar windows, whose length
+	// varies.
 	Window time.Duration
-	// Source says where the decision comes from.
+	// Source says how the edge reached the decision.
 	Source Source
-	// Shadow says that the request would have been denied without Config.Shadow.
+	// Shadow is true if the request is allowed only because Config.Shadow is set.
 	Shadow bool
 }
 
-// Source says where a decision comes from.
+// A Source says how an edge reached a [Decision].
 type Source uint8
 
 const (
-	NoSource     Source = iota // nowhere: there is an error to which the fail policy does not apply
-	FromCredits                // credits in hand
-	FromExchange               // an answer of the cluster for which Check waited
-	FromRefusal                // an earlier answer of the coordinator
-	FromFail                   // the fail policy
+	// NoSource means that the request failed with an error to which the fail policy does not apply.
+	NoSource Source = iota
+	// FromCredits means that the edge decided from the credits that it already held.
+	FromCredits
+	// FromExchange means that the request waited for a response from the cluster.
+	FromExchange
+	// FromRefusal means that the edge repeated an earlier denial by the cluster, or that a guard
+	// was full.
+	FromRefusal
+	// FromFail means that the cluster was unreachable and the fail policy decided.
+	FromFail
 )
 
 func (s Source) String() string {
@@ -58,22 +69,34 @@ func (s Source) String() string {
 	return "none"
 }
 
-// An keyStatus is the newest answer of the cluster about a key, except for Key.left. It is never
-// changed, so several keys may share it.
+// A keyStatus summarizes the cluster's latest response for a key. It is immutable, so that several
+// keys can share one. For that reason the remaining budget, which differs between keys, is kept in
+// Key.left.
 type keyStatus struct {
-	err         error // why the cluster refused the ask; the rest is 0 then
-	exhausted   bool  // requests are denied until retryAt, unless credits are returned
-	minDenied   int64 // but only those for so many units or more
-	limit       escrow.Credits
-	end         clock.Millis // of the window, on the cluster clock
-	windowEndAt clock.Nanos  // reading at which the window ends, about
+	// err is the error with which the cluster rejected the request. If it is set, only receivedAt
+	// is also set.
+	err error
+	// exhausted is true if the budget was too small for the request. Requests are then denied until
+	// retryAt, unless other edges return credits.
+	exhausted bool
+	// minDenied is the smallest request, in units, to which the denial applies. Smaller requests
+	// are still sent to the cluster.
+	minDenied int64
+	limit     escrow.Credits
+	// end is the end of the window on the cluster clock.
+	end clock.Millis
+	// windowEndAt is the approximate end of the window on the edge's clock.
+	windowEndAt clock.Nanos
 	retryAt     clock.Nanos
-	windowLen   clock.Millis // by the policy, 0 for calendar windows
-	receivedAt  clock.Nanos  // reading when the answer arrived
+	// windowLen is the length of the policy's window, or 0 for calendar windows.
+	windowLen clock.Millis
+	// receivedAt is when the response arrived, on the edge's clock.
+	receivedAt clock.Nanos
 }
 
-// internStatus returns an answer with these fields. In one exchange most keys of a policy get equal
-// answers, so one serves them all. Call it with Edge.mu held.
+// internStatus returns a keyStatus with the given fields. It reuses the limiter's previous
+// keyStatus if that is equal, which saves allocations because most keys of a policy get the same
+// values in one exchange. Edge.mu must be held.
 func (l *Limiter) internStatus(exhausted bool, limit escrow.Credits, end, length clock.Millis, rollAt, at clock.Nanos) *keyStatus {
 	if a := l.lastStatus; a == nil || a.exhausted != exhausted || a.limit != limit || a.end != end || a.windowLen != length || a.windowEndAt != rollAt ||
 		a.receivedAt != at {
@@ -82,13 +105,14 @@ func (l *Limiter) internStatus(exhausted bool, limit escrow.Credits, end, length
 	return l.lastStatus
 }
 
-// exhausted reports whether the newest answer says that n units cannot be had yet.
+// exhausted reports whether the cluster's latest response implies that a request for n units is
+// still denied at time at.
 func (k *Key) exhausted(at clock.Nanos, n int64) bool {
 	a := k.status.Load()
 	return a != nil && a.exhausted && n >= a.minDenied && at < a.retryAt
 }
 
-// held returns the credits that can be spent at a reading.
+// held returns the number of credits that the key can spend at time at on the edge's clock.
 func (k *Key) held(at clock.Nanos) escrow.Credits {
 	if l := k.lease.Load(); l != nil && !l.Expired(at) {
 		return l.Left()
@@ -96,8 +120,8 @@ func (k *Key) held(at clock.Nanos) escrow.Credits {
 	return 0
 }
 
-// decision returns a decision with the state of the key at a reading. held is
-// how many credits are left.
+// decision builds a Decision from the key's latest status. at is the current time on the edge's
+// clock, and held is the number of credits that the key has left.
 func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Credits) (d Decision) {
 	a := k.status.Load()
 	if a == nil || a.err != nil {
@@ -110,7 +134,8 @@ func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Cr
 	return a.decision(at, allowed, from, held, escrow.Credits(k.left.Load()))
 }
 
-// decision returns a decision with what an answer says. left could still be granted.
+// decision builds a Decision from this status. held is the number of credits that the key has left,
+// and left is the number that the cluster could still grant.
 func (a *keyStatus) decision(at clock.Nanos, allowed bool, from Source, held, left escrow.Credits) (d Decision) {
 	d.Allowed, d.Source, d.Held = allowed, from, int64(held)
 	d.Limit, d.Left = int64(a.limit), int64(left)

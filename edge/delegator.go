@@ -55,7 +55,7 @@ func (d delegator) RequestGrants(ctx context.Context, requests []edgehook.GrantR
 	ctx, cancel := context.WithTimeoutCause(ctx, e.cfg.UnavailableAfter+e.cfg.AttemptTimeout, errWaitTimeout)
 	defer cancel()
 	grants, keys, waiters := make([]edgehook.Grant, len(requests)), make([]*Key, len(requests)), make([]*waiter, len(requests))
-	e.mu.Lock() // also so that one exchange takes all requests
+	e.mu.Lock() // Holding the lock for the whole loop also puts all requests into the same exchange.
 	for i := range requests {
 		keys[i], waiters[i], grants[i].Err = e.queueGrantRequest(&requests[i])
 	}
@@ -68,7 +68,8 @@ func (d delegator) RequestGrants(ctx context.Context, requests []edgehook.GrantR
 	return grants
 }
 
-// queueGrantRequest queues a request. Call it with mu held.
+// queueGrantRequest adds a waiter for r to its key, and queues the key for the next exchange. e.mu
+// must be held.
 func (e *Edge) queueGrantRequest(r *edgehook.GrantRequest) (*Key, *waiter, error) {
 	limiter, n := e.Limiter(r.Policy), min(max(r.Want, 1), maxGrantRequest)
 	for {
@@ -80,21 +81,29 @@ func (e *Edge) queueGrantRequest(r *edgehook.GrantRequest) (*Key, *waiter, error
 			k.delegation = new(delegationState)
 		}
 		k.delegation.expect = min(r.Expect, int64(escrow.MaxCredits))
-		if w := k.addWaiter(escrow.Credits(n)); w != nil { // else the key was forgotten in this moment
+		if w := k.addWaiter(escrow.Credits(n)); w != nil {
+			// If w is nil, the key was evicted concurrently and the loop looks it up again.
 			k.delegation.requested += w.n
 			return k, w, nil
 		}
 	}
 }
 
-// A delegationState is what a delegator knows of a key beside its account.
+// delegationState is the additional state that a delegator keeps for a key. Edge.mu guards it.
 type delegationState struct {
-	requested          escrow.Credits // and not taken yet, also if the answer has come
-	expect, sentExpect int64          // by the newest request, and in the newest ask
-	others, holders    int64          // by the newest answer
+	// requested is the sum of the credits of the grant requests that takeGrant has not finished
+	// yet, including those whose lease response has already arrived.
+	requested escrow.Credits
+	// expect is GrantRequest.Expect of the latest grant request. sentExpect is the value that the
+	// latest lease request sent to the cluster.
+	expect, sentExpect int64
+	// others is the demand per window of the budget's other holders, and holders is the number of
+	// all its holders, according to the latest response.
+	others, holders int64
 }
 
-// takeGrant ends a request for n credits, whose wait has ended with err.
+// takeGrant finishes a grant request for n credits whose wait ended with err. It puts up to n
+// credits of the key's lease on hold, and returns them as a Grant.
 func (e *Edge) takeGrant(k *Key, n escrow.Credits, err error) edgehook.Grant {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -105,7 +114,7 @@ func (e *Edge) takeGrant(k *Key, n escrow.Credits, err error) edgehook.Grant {
 		return edgehook.Grant{Err: err}
 	case a != nil && a.err != nil:
 		return edgehook.Grant{Err: a.err}
-	case a == nil || l == nil: // the session has ended meanwhile
+	case a == nil || l == nil: // The session ended after the response arrived.
 		return edgehook.Grant{Err: ErrUnavailable}
 	}
 	grant := edgehook.Grant{
@@ -122,20 +131,25 @@ func (e *Edge) takeGrant(k *Key, n escrow.Credits, err error) edgehook.Grant {
 	return grant
 }
 
-// delegatorRequest returns the ask of a delegator, and what it expects.
+// delegatorRequest returns the lease request for a delegator's key, and the expected demand per
+// window to send with it.
 func (k *Key) delegatorRequest(l *escrow.Lease, now clock.Nanos) (escrow.LeaseRequest, int64) {
 	h, need := l.Holding(), min(k.delegation.requested, escrow.MaxCredits)
-	if need > 0 && now < k.windowEndAt { // NB: a new window would grant what was lent of the old one on top
+	if need > 0 && now < k.windowEndAt {
+		// Credits that are delegated but not settled count as unspent, so add them to the need. Do
+		// so only within their window: a new window would grant them in addition.
 		need = min(need+l.Taken()-h.Used, escrow.MaxCredits)
 	}
 	k.delegation.sentExpect = k.delegation.expect
 	return h.Request(need, need), k.delegation.sentExpect
 }
 
-// delegatorKeep is how long a delegator keeps credits that nobody has taken.
+// delegatorKeep is how long a delegator keeps credits that no grant request has taken, before it
+// returns them.
 const delegatorKeep = clock.Nanos(50 * time.Millisecond)
 
-// scheduleDelegatorReview is enter for a delegator.
+// scheduleDelegatorReview is scheduleReview for a delegator. It schedules a review only if the key
+// has credits to return.
 func (e *Edge) scheduleDelegatorReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	if l.Left() > 0 && now < k.windowEndAt {
 		e.due.set(k, now+delegatorKeep)
@@ -144,7 +158,8 @@ func (e *Edge) scheduleDelegatorReview(k *Key, l *escrow.Lease, now clock.Nanos)
 	}
 }
 
-// reviewDelegatorKey is review for a delegator.
+// reviewDelegatorKey is review for a delegator. It returns all credits of the key that have not
+// been delegated.
 func (e *Edge) reviewDelegatorKey(k *Key, l *escrow.Lease) {
 	if l.Return(l.Left()) > 0 {
 		e.queueReport(k, true)

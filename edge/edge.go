@@ -16,93 +16,148 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// An Edge holds the credits of this process. Safe for concurrent use.
+// An Edge is one process's client of a tkcoord cluster. It leases credits and concurrency shares
+// from the cluster in the background, and admits requests from them. Create it with [Open]. It is
+// safe for concurrent use.
 type Edge struct {
-	origin         clock.Nanos // what Config.Monotonic shows more than now
-	onAdmit        func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
-	cfg            Config
-	log            *slog.Logger
-	seed           maphash.Seed
-	queue          queue
-	reports        reportQueue
-	grid           clockGrid
-	unreachable    atomic.Bool           // the coordinator has been silent for longer than Patience
-	unreachableErr atomic.Pointer[error] // the error for callers while it is away
-	stopErr        atomic.Pointer[error] // why the edge asks for nothing any more
-	tickets        openTickets           // of callers that wait for permits or hold them
-	needsKeepAlive atomic.Bool           // in some limiter idle keys keep their credits
-	replacedUntil  atomic.Int64          // reading until which another process has this edge's name; 0 if none has
+	// origin is the offset of the edge's clock: Config.Monotonic() = now() + origin.
+	origin  clock.Nanos
+	onAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
+	cfg     Config
+	log     *slog.Logger
+	seed    maphash.Seed
+	queue   queue
+	reports reportQueue
+	grid    clockGrid
+	// unreachable is true while exchanges have been failing for longer than
+	// Config.UnavailableAfter.
+	unreachable atomic.Bool
+	// unreachableErr is the error that callers get while unreachable is true.
+	unreachableErr atomic.Pointer[error]
+	// stopErr is set when the edge shuts down, and is the error that callers get from then on.
+	stopErr atomic.Pointer[error]
+	// tickets has the tickets of all callers that wait for permits or hold them.
+	tickets openTickets
+	// needsKeepAlive is true if some limiter lets idle keys keep their credits. The edge must then
+	// keep its session from expiring; see keepAlive.
+	needsKeepAlive atomic.Bool
+	// replacedUntil is nonzero while another process has taken over this edge's EdgeID. It is the
+	// time, on the edge's clock, at which this edge reclaims the ID.
+	replacedUntil atomic.Int64
 
-	// exchange makes one exchange with the coordinator. nodes is nil if
-	// Config.exchange is set.
+	// exchange sends one Exchange RPC to the cluster and validates the response. It uses the
+	// connections in nodes, or Config.exchange if that is set, in which case nodes is nil.
 	exchange exchangeFunc
 	nodes    *nodePool
 
-	// randN returns a random number below this one, from 0 on.
+	// randN returns a random number in [0, n) for its argument n.
 	randN func(int64) int64
-	// randomBits is the source of incarnations.
+	// randomBits is the source of random incarnation numbers.
 	randomBits func() uint64
 	// deterministic makes the edge visit its keys in sorted order, for simulations. See newSteps.
 	deterministic bool
 
-	cancel            context.CancelFunc
-	goroutines        sync.WaitGroup // the goroutines of this edge
-	firstAttemptOnce  sync.Once      // closes greeted
-	firstAttemptDone  chan struct{}  // closed after the first attempt
-	halted            chan struct{}  // closed when stop is set, by Close
-	unregisterMetrics func()         // unregisters them
+	cancel context.CancelFunc
+	// goroutines tracks the edge's background goroutines, so that Close can wait for them.
+	goroutines sync.WaitGroup
+	// firstAttemptOnce closes firstAttemptDone.
+	firstAttemptOnce sync.Once
+	// firstAttemptDone is closed when the first exchange has succeeded or failed. Open waits for
+	// it.
+	firstAttemptDone chan struct{}
+	// halted is closed when Close or Abandon sets stopErr.
+	halted chan struct{}
+	// unregisterMetrics removes the edge's callback from Config.Meter.
+	unregisterMetrics func()
 	closeOnce         sync.Once
 	closeErr          error
 
-	// call asks a node what cannot be decided here. It is nil if Config.exchange is set.
+	// call sends a Check or Debit RPC to a node, for a request that the edge cannot decide from
+	// leased credits. It is nil if Config.exchange is set.
 	call callFunc
 
-	// tablesMu guards limiters, the writing side of their tables, meters, guards, and keys.
-	// It is taken after mu if both are.
-	tablesMu      sync.Mutex
-	limiters      map[string]*Limiter
-	meters        map[string]*Meter
-	guards        map[string]*Guard
-	guardKeyCount int // keys of guards
-	keyCount      int
-	evicted       uint64
-	tooManyKeys   uint64
+	// tablesMu guards the fields in this group, and writes to the key tables of limiters and
+	// guards. A goroutine that needs both mutexes locks mu first.
+	tablesMu sync.Mutex
+	limiters map[string]*Limiter
+	meters   map[string]*Meter
+	guards   map[string]*Guard
+	// guardKeyCount is the number of keys in all guards together.
+	guardKeyCount int
+	// keyCount is the number of keys in all limiters together. Config.MaxKeys bounds it.
+	keyCount    int
+	evicted     uint64
+	tooManyKeys uint64
 
-	// mu guards what follows, the account of every key, and those methods of
-	// leases that belong to one goroutine. Nothing waits while holding it.
-	mu                  sync.Mutex
-	pending             []*Key // queued, oldest first
-	piggybackKeys       []*Key // go with the next exchange, see queue.go
-	due                 dueHeap
-	flush               flushPlan // of the next exchange
-	parked              parkedKeys
-	postponed           []*Key        // idle keys that keep their credits until the coordinator answers
-	holder              escrow.Holder // how the cluster knows this edge
-	finalReport         finalReport   // that is still to be told
-	otherClusterID      string        // the newest other cluster that was met
-	rates               clock.Rates   // the wider of the configured and the cluster's
-	policyVersion       uint64        // version in the newest answer
-	watchedVersion      uint64        // version that the watch told last
-	forceExchange       bool          // make an exchange even if there is nothing to ask
-	isDelegator         bool          // it is that of a delegator
-	noTraffic           bool          // do not report traffic
-	trafficKeys         []*Key        // keys with traffic that is not reported yet, oldest first
-	trafficReportedAt   clock.Nanos   // when it was last told; 0 for never
-	lastReplyAt         clock.Nanos   // when the newest exchange was answered
-	closing             bool          // Close returns everything
-	staleProbeAt        clock.Nanos
-	consecutiveFailures int         // attempts in a row that were not answered
-	failingSince        clock.Nanos // when the first of them was sent
-	rtt                 clock.Nanos // of exchanges, smoothed
+	// mu guards the remaining fields, the loopState of every key, and calls of the escrow.Lease
+	// methods that are not safe for concurrent use. No goroutine blocks while it holds mu.
+	mu sync.Mutex
+	// pending has the keys that are queued for the next exchange, oldest first.
+	pending []*Key
+	// piggybackKeys has the keys that are getting low on credits. They join the next exchange that
+	// is sent for other keys, but do not cause one.
+	piggybackKeys []*Key
+	// due orders keys by the time of their next review.
+	due dueHeap
+	// flush records how long the next exchange may be delayed to collect more keys.
+	flush  flushPlan
+	parked parkedKeys
+	// postponed has the keys that have credits to return, but keep them until an exchange shows
+	// that the cluster is reachable.
+	postponed []*Key
+	// holder is the identity under which the cluster knows this edge: cluster ID, generation,
+	// incarnation and session.
+	holder escrow.Holder
+	// finalReport has the totals from before a cluster recovery that the edge still has to report.
+	finalReport finalReport
+	// otherClusterID is the ID of the last foreign cluster that responded. It keeps the edge from
+	// logging the same error repeatedly.
+	otherClusterID string
+	// rates bounds the error of clocks. It is the more conservative of Config.Rates and the rates
+	// that the cluster sent.
+	rates clock.Rates
+	// policyVersion is the version of the cluster's policies in the latest exchange response.
+	policyVersion uint64
+	// watchedVersion is the version of the cluster's policies in the latest message of the Watch
+	// stream.
+	watchedVersion uint64
+	// forceExchange makes the loop send an exchange even if no key needs one.
+	forceExchange bool
+	// isDelegator is true if the edge belongs to a delegator, which passes credits on to other
+	// clients and admits no requests itself.
+	isDelegator bool
+	// noTraffic is true if the edge does not report its admission and denial counts to the cluster.
+	noTraffic bool
+	// trafficKeys has the keys with admissions or denials that have not been reported yet, oldest
+	// first.
+	trafficKeys []*Key
+	// trafficReportedAt is when the cluster last acknowledged a traffic report, on the edge's
+	// clock, or 0 if it never has.
+	trafficReportedAt clock.Nanos
+	// lastReplyAt is when the latest successful exchange completed, on the edge's clock.
+	lastReplyAt clock.Nanos
+	// closing is true once Close has begun to return all credits. The edge then prefetches no more.
+	closing bool
+	// staleProbeAt is the earliest time, on the edge's clock, at which probeStaleKeys runs again.
+	staleProbeAt clock.Nanos
+	// consecutiveFailures counts the exchanges that have failed since the last successful one.
+	consecutiveFailures int
+	// failingSince is when the first of the consecutive failed exchanges was sent, on the edge's
+	// clock.
+	failingSince clock.Nanos
+	// rtt is the moving average of the round-trip time of exchanges.
+	rtt clock.Nanos
 
-	// Counted for Stats, under mu.
+	// These counters are reported by Stats.
 	exchanges, leaseRequests, failures, sessionsEnded uint64
 }
 
-// Open starts an edge and waits for its first exchange, at most until ctx ends
-// and for one AttemptTimeout. It does not fail if no coordinator answers: the
-// edge tries again, and the fail policy decides meanwhile. It fails if cfg is
-// not valid. Call Close at the end.
+// Open starts an edge. It waits for the first exchange with the cluster until ctx ends, but for at
+// most Config.AttemptTimeout. The caller must call [Edge.Close] when it no longer needs the edge.
+//
+// Open returns an error if cfg is invalid or a file that cfg names cannot be loaded. An unreachable
+// cluster is not an error: the edge keeps retrying, and [Config.Fail] decides requests in the
+// meantime.
 func Open(ctx context.Context, cfg Config) (*Edge, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("open edge: %w", err)
@@ -127,7 +182,7 @@ func Open(ctx context.Context, cfg Config) (*Edge, error) {
 	return e, nil
 }
 
-// newEdge returns an edge that does nothing yet.
+// newEdge returns an edge whose goroutines have not been started.
 func newEdge(cfg Config) *Edge {
 	e := &Edge{
 		origin: cfg.Monotonic() - 1, onAdmit: cfg.OnAdmit, cfg: cfg, log: cfg.Logger.With("edge", cfg.EdgeID),
@@ -152,12 +207,14 @@ func (e *Edge) start() {
 	if e.nodes != nil {
 		e.goroutines.Go(func() { e.watch(ctx) })
 		if e.nodes.files != nil {
-			e.goroutines.Go(func() { _ = e.nodes.files.Watch(ctx, nil) }) // it only ends with ctx
+			// Watch returns only when ctx ends.
+			e.goroutines.Go(func() { _ = e.nodes.files.Watch(ctx, nil) })
 		}
 	}
 }
 
-// newIncarnation draws the number of a holder, not 0.
+// newIncarnation returns a random nonzero number that distinguishes this holder from earlier
+// holders with the same EdgeID.
 func (e *Edge) newIncarnation() uint64 {
 	if mutant.Active(mutant.SameHolder) {
 		return 1
@@ -165,15 +222,17 @@ func (e *Edge) newIncarnation() uint64 {
 	return max(1, e.randomBits())
 }
 
-// systemRandomBits reads the operating system's generator, so that clones of a machine differ.
+// systemRandomBits returns 64 bits from the operating system's random generator, so that clones of
+// a virtual machine get different values.
 func systemRandomBits() uint64 {
 	var b [8]byte
 	_, _ = crand.Read(b[:]) // never fails
 	return binary.LittleEndian.Uint64(b[:])
 }
 
-// Limiter returns the limiter of a policy, the same one at each call. If the
-// cluster does not have the policy, Check returns ErrUnknownPolicy.
+// Limiter returns the limiter for the named policy. Repeated calls return the same limiter. Limiter
+// does not contact the cluster: if the policy does not exist, [Limiter.Check] returns
+// [ErrUnknownPolicy].
 func (e *Edge) Limiter(policy string) *Limiter {
 	e.tablesMu.Lock()
 	defer e.tablesMu.Unlock()
@@ -208,8 +267,8 @@ func (e *Edge) refresh() {
 	e.queue.signal()
 }
 
-// Err returns why the edge does not ask for credits: ErrClosed after Close,
-// ErrReplaced for up to a minute, or nil if it does ask.
+// Err reports why the edge has stopped requesting credits. It returns [ErrClosed] after Close,
+// [ErrReplaced] for up to a minute after another process took over the EdgeID, and nil otherwise.
 func (e *Edge) Err() error { return e.stopped() }
 
 func (e *Edge) stopped() error {
@@ -222,5 +281,6 @@ func (e *Edge) stopped() error {
 	return nil
 }
 
-// now reads the monotonic clock. It counts from newEdge, and is above 0: a reading of 0 means none.
+// now reads the edge's clock, which is Config.Monotonic counted from the creation of the edge. The
+// result is always positive, so a time of 0 can mean "not set".
 func (e *Edge) now() clock.Nanos { return e.cfg.Monotonic() - e.origin }

@@ -9,16 +9,17 @@ import (
 	"github.com/tkcoord/tkcoord/forecast"
 )
 
-// An EOQ makes each key learn the size of its batches from its demand, as adaptive leases of the
-// ThrottleKit contract do: by the economic order quantity, see forecast.Learner. A key learns once from
-// each window in which it is used, and needs dozens of them. So this is for windows of seconds to minutes. The
-// zero EOQ learns nothing.
+// An EOQ makes each key learn its batch size from its demand, using the economic order quantity
+// model, as the adaptive leases of the ThrottleKit contract do. See forecast.Learner. A key learns
+// once from each window in which it is used and needs dozens of windows to converge, so EOQ suits
+// windows of seconds to minutes. The zero EOQ disables learning.
 type EOQ struct {
-	// OrderCost is the price of a batch, and StrandPenalty that of a credit that is left when its
-	// window ends, each above 0 and at most 1e9. The higher the former, the larger and
-	// fewer batches are.
+	// OrderCost is the cost of requesting one batch. StrandPenalty is the cost of one credit that
+	// is still unspent when its window ends. Both must be above 0 and at most 1e9. A higher
+	// OrderCost leads to fewer, larger batches.
 	OrderCost, StrandPenalty float64
-	// Predicted: the size also follows the demand that the edge expects, as far as that came true.
+	// Predicted makes the batch size also follow the edge's demand forecast, to the extent that
+	// past forecasts were accurate.
 	Predicted bool
 }
 
@@ -31,21 +32,28 @@ func (q EOQ) validate() error {
 	return nil
 }
 
-// A sizer learns the size of the batches of one key.
+// A sizer learns the batch size of one key.
 type sizer struct {
-	base        Batch // of the limiter
-	batch       Batch // the same with the size for this window
-	predictor   forecast.Predictor
-	endAt       clock.Nanos // of the window whose demand is counted; 0 before its first answer
-	priorDemand int64       // demand until that window
+	// base is the limiter's Batch, from which the sizer was created.
+	base Batch
+	// batch is a copy of base with the size that was learned for the current window.
+	batch     Batch
+	predictor forecast.Predictor
+	// endAt is the end, on the edge's clock, of the window whose demand is being measured. It is 0
+	// until the first response in that window.
+	endAt clock.Nanos
+	// priorDemand is the key's total demand before the window that is being measured.
+	priorDemand int64
 }
 
-// batchFor returns how the key asks for batches, with the size that it has learned, or nil if it asks for what it
-// expects to need. It learns from a window when it is first called after it, so call learn before.
+// batchFor returns the Batch that k uses, with the learned size if EOQ is set. It returns nil if k
+// sizes its leases from the forecast instead. The first call after a window has ended learns from
+// that window, so call updateForecast first.
 func (e *Edge) batchFor(k *Key, now clock.Nanos) *Batch {
 	b := k.limiter.batch.Load()
 	if b == nil || b.EOQ == (EOQ{}) {
-		if k.sizer != nil { // to write a pointer is slow while the garbage collector runs
+		if k.sizer != nil {
+			// Avoid a needless pointer write, which is slow while the garbage collector runs.
 			k.sizer = nil
 		}
 		return b
@@ -64,14 +72,16 @@ func (e *Edge) batchFor(k *Key, now clock.Nanos) *Batch {
 	return &s.batch
 }
 
-// totalDemand returns how many credits requests of the key took or were refused so far. The contract's leases count
-// only what they admitted. Then a key that is refused much asks for less, and is refused more.
+// totalDemand returns the number of credits that all requests for k have spent or were denied so
+// far. The ThrottleKit contract counts only admitted credits, but then a key with many denials
+// would request smaller batches and be denied even more.
 func (e *Edge) totalDemand(k *Key) int64 {
 	e.tally(k)
 	return k.totalAdmitted + k.deniedCredits.Load()
 }
 
-// observe learns the demand of a window that is over. predicted is that of the next one.
+// observe learns from the window that has just ended, and sets the batch size for the next one.
+// demanded is the key's total demand so far, and predicted is the forecast for the next window.
 func (s *sizer) observe(demanded int64, predicted float64) {
 	s.predictor.Observe(float64(demanded - s.priorDemand))
 	s.priorDemand, s.endAt = demanded, 0
@@ -82,15 +92,15 @@ func (s *sizer) observe(demanded int64, predicted float64) {
 	s.batch.Size = int64(size)
 }
 
-// setWindowEnd says when the present window ends.
+// setWindowEnd records when the current window ends, unless that is already known. s may be nil.
 func (s *sizer) setWindowEnd(endAt clock.Nanos) {
 	if s != nil && s.endAt == 0 {
 		s.endAt = endAt
 	}
 }
 
-// applyPolicyBatch makes the limiter ask for batches as its policy says, or as it likes if that is nil. If
-// SetBatch was called, it changes nothing.
+// applyPolicyBatch makes the limiter use the batch settings w that the cluster sent for its policy,
+// or the demand forecast if w is nil. It does nothing if the application has called SetBatch.
 func (l *Limiter) applyPolicyBatch(w *tkcoordv1.Batch) {
 	old := l.batch.Load()
 	if old != nil && !old.fromPolicy {
@@ -107,7 +117,9 @@ func (l *Limiter) applyPolicyBatch(w *tkcoordv1.Batch) {
 		ReturnIdle: time.Duration(min(max(0, w.ReturnIdleMs), maxReturnIdle.Milliseconds())) * time.Millisecond,
 		EOQ:        EOQ{w.OrderCost, w.StrandPenalty, w.Predicted}, fromPolicy: true,
 	}
-	if old != nil && *old == b || b.Validate() != nil { // not valid: the cluster is newer, and says what this edge cannot do
+	if old != nil && *old == b || b.Validate() != nil {
+		// Invalid settings come from a newer cluster version that this edge does not support, and
+		// are ignored.
 		return
 	}
 	if l.batch.CompareAndSwap(old, new(b)) && b.keepsIdleCredits() {

@@ -2,54 +2,53 @@ package edge
 
 import "errors"
 
-// Errors of Check when it could not get a decision. A denial is a decision and
-// not an error.
+// These errors report that the edge could not get a decision from the cluster, or the state of
+// slots and permits. A rate limit denial is a [Decision], not an error.
 var (
-	// ErrUnavailable: the coordinator did not answer for longer than
-	// Config.UnavailableAfter, and the key has no credits. The fail policy decided.
+	// ErrUnavailable means that the key has no credits and the cluster has not responded for
+	// Config.UnavailableAfter. The fail policy decided the request.
 	ErrUnavailable = errors.New("no coordinator and no credits")
-	// ErrOtherCluster: what answers is another cluster than the one this edge
-	// belongs to. It is joined with ErrUnavailable, see Config.ClusterID.
+	// ErrOtherCluster means that the response came from a different cluster than the one this edge
+	// belongs to. An error that wraps it also wraps ErrUnavailable. See Config.ClusterID.
 	ErrOtherCluster = errors.New("another cluster answers")
-	// ErrClosed: the edge was closed.
+	// ErrClosed means that the edge has been closed.
 	ErrClosed = errors.New("the edge is closed")
-	// ErrReplaced: another process uses the same EdgeID, and took it from this
-	// edge twice within a minute. This edge spends what it still holds and then
-	// denies. It takes the EdgeID back after a minute.
+	// ErrReplaced means that another process uses the same EdgeID, and has taken it over from this
+	// edge twice within a minute. This edge spends the credits that it still holds, and then denies
+	// requests. It reclaims the EdgeID after a minute.
 	ErrReplaced = errors.New("another process runs with this edge_id")
-	// ErrFull: a Guard has no room for the request, and the caller may not wait any longer; or
-	// Semaphore.TryAcquire would have to wait.
+	// ErrFull means that a Guard has no capacity for the request and the caller may not wait any
+	// longer, or that Semaphore.TryAcquire would have to wait.
 	ErrFull = errors.New("the concurrency limit is reached")
-	// ErrLost: permits or a share were not renewed in time, or the cluster has taken them back. Others may hold
-	// them.
+	// ErrLost means that permits or a concurrency share were not renewed in time, or that the
+	// cluster has revoked them. Other processes may hold them now.
 	ErrLost = errors.New("the permits are lost")
-	// ErrReleased: permits were given back.
+	// ErrReleased is the cause of a context that ended because its permit or slot was released.
 	ErrReleased = errors.New("the permits were released")
 )
 
-// Errors of Check for requests that are always denied. The fail policy does not
-// apply: neither a misspelt policy nor many invented keys may switch a limit
-// off.
+// Requests that fail with these errors are always denied. The fail policy does not apply, so that
+// neither a misspelled policy name nor a flood of made-up keys can disable a limit.
 var (
-	// ErrUnknownPolicy: the cluster has no such policy. The answer is remembered
-	// for about a second, or until the policies change.
+	// ErrUnknownPolicy means that the cluster has no policy with this name. The edge caches the
+	// error for about a second, or until the policies change.
 	ErrUnknownPolicy = errors.New("unknown policy")
-	// ErrInvalid: the policy's name, the key or n is out of range.
+	// ErrInvalid means that an argument, such as the policy name, the key or n, is out of range.
 	ErrInvalid = errors.New("out of range")
-	// ErrTooManyKeys: the edge has Config.MaxKeys keys, and cannot forget any of
+	// ErrTooManyKeys means that the edge already has Config.MaxKeys keys and cannot evict any of
 	// them yet.
 	ErrTooManyKeys = errors.New("too many keys at this edge")
-	// ErrContended: the cluster kept granting credits, but until the edge's timeout
-	// other requests took them first, or they had expired when they arrived. The latter
-	// happens if the policy's windows are shorter than a round trip to the cluster.
+	// ErrContended means that the cluster kept granting credits, but until the edge's timeout they
+	// were always taken by other requests first or had expired on arrival. Credits expire on
+	// arrival if the policy's window is shorter than a round trip to the cluster.
 	ErrContended = errors.New("the granted credits were spent or expired before the request could use them")
-	// ErrExhausted: a bound of the cluster is reached: keys of the policy, or
-	// holders of the budget.
+	// ErrExhausted means that the cluster has reached one of its capacity limits: the number of
+	// keys of the policy, or the number of holders of the budget.
 	ErrExhausted = errors.New("a bound of the cluster is reached")
-	// ErrUnsupported: the policy does not serve this operation. Debit is for
-	// meters, Check and Allow are for all that limit requests.
+	// ErrUnsupported means that the policy does not support the operation. Debit needs a meter
+	// policy, while Check and Allow need a policy that limits requests.
 	ErrUnsupported = errors.New("not an operation of this policy")
-	// ErrRefused: the cluster refused the request for a reason that this version
-	// of the package does not know.
+	// ErrRefused means that the cluster rejected the request for a reason that this version of the
+	// package does not know.
 	ErrRefused = errors.New("refused by the cluster")
 )

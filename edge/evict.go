@@ -6,25 +6,26 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// The table of keys is bounded. But a key that spent something must be kept
-// until its window is over at the cluster: if it was forgotten, the edge would
-// be told the same grant again and spend it twice. The local clock does not
-// tell when the window is over, since a step of the cluster clock may stretch
-// it. So:
+// The number of keys is bounded, but a key that has spent credits must be kept until its window has
+// ended at the cluster. Grants are cumulative totals, so an edge that forgot the key would receive
+// the same grant again and spend it twice. The local clock cannot show that the window has ended,
+// because a step of the cluster clock may extend the window. The rules are therefore:
 //
-//   - a key that holds nothing and has spent nothing is forgotten when its
-//     place is needed;
-//   - when three quarters of the table are full, the edge asks about idle keys
-//     whose window seems to be over. If the answer is about a later window, the
-//     key holds nothing and has spent nothing in that;
-//   - otherwise the new key is refused.
+//   - A key that holds no credits and has spent none is evicted when a new key needs its place.
+//   - When the table is three quarters full, the edge sends lease requests for idle keys whose
+//     window appears to have ended. If the response is for a later window, the key has neither held
+//     nor spent credits in that window and can be evicted.
+//   - If no key can be evicted, the new key is rejected.
 const (
 	crowdedNum, crowdedDen = 3, 4
 	staleProbeInterval     = clock.NanosPerMilli * 1000
-	evictScan              = 512 // slots that one insertion looks at, and as many again of other limiters
+	// evictScan is the number of slots that one insertion scans in its own limiter, and again in
+	// all other limiters together.
+	evictScan = 512
 )
 
-// addKey returns the key of that name, adding it if there is room.
+// addKey returns the key of l with the given name, and adds it if necessary. It fails with
+// ErrTooManyKeys if the edge is full and no key can be evicted.
 func (e *Edge) addKey(l *Limiter, name string) (*Key, error) {
 	e.tablesMu.Lock()
 	defer e.tablesMu.Unlock()
@@ -33,7 +34,7 @@ func (e *Edge) addKey(l *Limiter, name string) (*Key, error) {
 	}
 	if e.keyCount >= e.cfg.MaxKeys && !e.evict(l) {
 		e.tooManyKeys++
-		e.queue.signal() // so that the loop makes room
+		e.queue.signal() // Wake the loop, so that probeStaleKeys can make keys evictable.
 		return nil, fmt.Errorf("%d keys are in use: %w", e.cfg.MaxKeys, ErrTooManyKeys)
 	}
 	k := &Key{edge: e, limiter: l, name: name, coldState: &coldState{}}
@@ -43,9 +44,9 @@ func (e *Edge) addKey(l *Limiter, name string) (*Key, error) {
 	return k, nil
 }
 
-// evict forgets a key that holds nothing and has spent nothing. It prefers one
-// of l, so that many invented keys under one policy do not push out the keys of
-// others.
+// evict removes one key that holds no credits and has spent none, and reports whether it found one.
+// It prefers a key of l, so that a flood of keys under one policy does not push out the keys of
+// other policies.
 func (e *Edge) evict(l *Limiter) bool {
 	budget := evictScan
 	if e.evictFrom(l, &budget) {
@@ -60,7 +61,8 @@ func (e *Edge) evict(l *Limiter) bool {
 	return false
 }
 
-// evictFrom continues in the slots of a limiter where the last call ended.
+// evictFrom scans up to *budget slots of l for a key to evict, starting where the previous scan
+// stopped. It subtracts the scanned slots from *budget, and reports whether it evicted a key.
 func (e *Edge) evictFrom(l *Limiter, budget *int) bool {
 	slots := *l.keys.slots.Load()
 	for n := min(*budget, len(slots)); n > 0; n-- {
@@ -78,9 +80,10 @@ func (e *Edge) evictFrom(l *Limiter, budget *int) bool {
 	return false
 }
 
-// probeStaleKeys asks about idle keys whose window seems to be over while the table is
-// crowded, at most once per second and as many as one exchange takes. Call it
-// with mu held.
+// probeStaleKeys queues lease requests for idle keys whose window appears to have ended, so that
+// the responses make them evictable. It acts only while the edge is at least three quarters full
+// and at most once per second, and queues at most as many keys as fit into one exchange. e.mu must
+// be held.
 func (e *Edge) probeStaleKeys(now clock.Nanos) {
 	e.tablesMu.Lock()
 	defer e.tablesMu.Unlock()

@@ -6,15 +6,17 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A clockGrid finds instants on which all edges of a cluster agree, within a few ms. Exchanges that
-// go at the same instant share an entry of the log, without waiting for it at the leader. No
-// deadline depends on it. Safe for concurrent use.
+// A clockGrid computes instants on which all edges of a cluster agree to within a few milliseconds.
+// Exchanges that are sent at the same instant can share one Raft log entry without lingering at the
+// leader. No lease deadline depends on the grid. It is safe for concurrent use.
 type clockGrid struct {
-	offset atomic.Int64 // how much more the cluster clock shows than the edge's own, in ns
+	// offset estimates the cluster clock minus the edge's clock, in nanoseconds.
+	offset atomic.Int64
 }
 
-// observe takes the cluster clock from an answer that arrived at now. A slow answer makes that clock
-// look late, so the fastest ones count.
+// observe updates the offset from the cluster time in a response that arrived at now. A slow
+// response makes the cluster clock appear to be behind, so the offset rises immediately but falls
+// only gradually, unless it drops by a second or more.
 func (g *clockGrid) observe(cluster clock.Millis, now clock.Nanos) {
 	ahead, before := int64(clock.Nanos(cluster)*clock.NanosPerMilli-now), g.offset.Load()
 	if late := before - ahead; late > 0 && late < int64(1000*clock.NanosPerMilli) {
@@ -23,7 +25,8 @@ func (g *clockGrid) observe(cluster clock.Millis, now clock.Nanos) {
 	g.offset.Store(ahead)
 }
 
-// alignDown returns the last reading up to at when the cluster clock shows a multiple of step.
+// alignDown returns the latest time on the edge's clock, no later than at, at which the cluster
+// clock shows a multiple of step.
 func (g *clockGrid) alignDown(at, step clock.Nanos) clock.Nanos {
 	return at - clock.Nanos(uint64(int64(at)+g.offset.Load())%uint64(step))
 }

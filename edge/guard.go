@@ -12,10 +12,10 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 )
 
-// A Guard limits how many requests are in flight at one time, over all processes, under a
-// policy with concurrency and without a strategy. This process has a share of the limit,
-// which follows its demand, and counts its requests against that share: in nanoseconds,
-// and without an allocation. Safe for concurrent use.
+// A Guard limits the number of requests in flight across all processes. It needs a policy that has
+// a concurrency limit and no strategy. Each process holds a share of the limit, which follows its
+// demand, and counts its requests against that share locally, in nanoseconds and without
+// allocating. A Guard is safe for concurrent use.
 //
 //	db, err := e.Guard("db", edge.GuardOptions{})
 //	slot, err := db.Acquire(ctx, 1)
@@ -23,58 +23,71 @@ import (
 //	defer slot.Release(edge.OK)
 //	work(slot.Context())
 //
-// The limit holds if work stops soon after the context of its slot has ended, see Slot.Context.
+// The limit holds only if the work stops soon after the context of its slot has ended. See
+// [Slot.Context].
 type Guard struct {
 	edge   *Edge
 	policy string
 	opts   GuardOptions
 
-	unkeyed atomic.Pointer[guardKey] // that of the key "", which saves the lookup
-	keys    sync.Map                 // of *occupancy, by key; written with Edge.tablesMu held
-	cells   sync.Pool                // of *cell
+	// unkeyed caches the guardKey of the empty key, to save the map lookup.
+	unkeyed atomic.Pointer[guardKey]
+	// keys maps each key's name to its *guardKey. Writers hold Edge.tablesMu.
+	keys sync.Map
+	// cells is a pool of *cell, so that acquiring a slot does not allocate.
+	cells sync.Pool
 
-	refused, fenced, unguarded atomic.Int64 // see GuardStats
+	// These counters are reported in the GuardStats fields of the same names.
+	refused, fenced, unguarded atomic.Int64
 }
 
-// GuardOptions say what a Guard does when there is no room, or no coordinator. The zero value
-// refuses requests in both cases.
+// GuardOptions configures what a Guard does when the limit is reached or the cluster is
+// unreachable. With the zero value, requests are rejected at the limit, and the policy or
+// Config.Fail decides during an outage.
 type GuardOptions struct {
-	// MaxWaiting is how many callers of Acquire, for each key, may wait until other requests end.
-	// Those who come later are refused. With 0 nobody waits for that.
+	// MaxWaiting is the number of Acquire calls per key that may wait for other requests to finish.
+	// Further calls fail with ErrFull. If it is 0, no call waits for other requests.
 	MaxWaiting int
-	// MaxWait bounds how long any caller waits if MaxWaiting is above 0. With 0 only its context does.
+	// MaxWait bounds how long a call of Acquire waits if MaxWaiting is positive. If it is 0, only
+	// the caller's context bounds the wait.
 	MaxWait time.Duration
-	// Mode says whether requests are counted here or by the cluster.
+	// Mode selects whether requests are counted in this process or by the cluster.
 	Mode GuardMode
-	// LocalLimit is how many requests this process may have in flight, for each key, while its share
-	// has ended and no coordinator answers. A share is never fenced for lack of an answer then, though
-	// permits of the queue still are. The limit of the policy does not hold meanwhile. With 0 the policy decides if it says
-	// onCoordinatorOutage: local-only, and else Config.Fail does.
+	// LocalLimit is the number of requests per key that this process may have in flight while its
+	// share has expired and the cluster is unreachable. The policy's limit can be exceeded during
+	// that time. With a LocalLimit, an outage does not cancel the contexts of slots from a share,
+	// although it still cancels those of slots that hold permits. If LocalLimit is 0, the policy
+	// decides if it sets onCoordinatorOutage: local-only, and Config.Fail decides otherwise.
 	LocalLimit int64
-	// OnFenced is called in a goroutine of its own each time the share of a key has ended because
-	// it was not renewed. The contexts of its slots have ended by then. May be nil.
+	// OnFenced, if not nil, is called in a new goroutine whenever the share of a key expires
+	// because it was not renewed. The contexts of the key's slots have already been canceled by
+	// then.
 	OnFenced func(key string)
 }
 
-// A GuardMode says how Acquire gets room for a request.
+// A GuardMode selects how a [Guard] counts requests against the limit.
 type GuardMode uint8
 
 const (
-	// Auto is Permits where shares would be passed around all the time, and else Shares. That is so
-	// for a limit below 4, or below two for each process, and for a request that needs more than an
-	// equal part of the limit. A key for which TryAcquire was called keeps its share.
+	// Auto uses Shares, except where shares would have to move between processes constantly. It
+	// uses Permits if the limit is below 4 or below twice the number of processes, and for a
+	// request that needs more than an equal share of the limit. A key on which TryAcquire has been
+	// called keeps its share.
 	Auto GuardMode = iota
-	// Shares counts all requests in this process. One that needs more than an equal part of the limit
-	// is refused if others keep it waiting for a heartbeat.
+	// Shares counts all requests locally, against this process's share. A request that needs more
+	// than an equal share of the limit is rejected if it is still waiting after one heartbeat
+	// interval.
 	Shares
-	// Permits asks the cluster about each request, as a Semaphore does: first come, first served
-	// over all processes, for a round trip each. TryAcquire refuses everything.
+	// Permits sends each request to the cluster, as a [Semaphore] does. Requests of all processes
+	// are served in order of arrival, and each costs a round trip. TryAcquire always fails in this
+	// mode.
 	Permits
 )
 
-// Guard returns a guard of a policy. An edge has one for each policy, so keep it. Acquire says
-// whether the policy exists. Guard fails with ErrInvalid if an argument is out of range or the edge
-// has that guard already.
+// Guard creates the guard for the named policy. An edge can have only one guard per policy, so keep
+// the result. Guard returns [ErrInvalid] if an argument is out of range or the guard already
+// exists. It does not contact the cluster: if the policy does not exist, Acquire returns
+// [ErrUnknownPolicy].
 func (e *Edge) Guard(policy string, o GuardOptions) (*Guard, error) {
 	if err := checkPolicyName(policy); err != nil {
 		return nil, err
@@ -101,23 +114,27 @@ func (e *Edge) Guard(policy string, o GuardOptions) (*Guard, error) {
 // Policy returns the policy's name.
 func (g *Guard) Policy() string { return g.policy }
 
-// Acquire returns a slot for work that counts as n requests (1 if n <= 0). If the share of this
-// process has no room, but the limit seems to have, it waits for a larger share: mostly for some
-// milliseconds, and without MaxWaiting not for longer than Config.UnavailableAfter and one AttemptTimeout. If the limit is
-// reached, it waits only as GuardOptions.MaxWaiting says. Callers are served in their order.
+// Acquire returns a slot for work that counts as n requests (1 if n <= 0). The caller must release
+// the slot when the work is done. Callers are served in order of arrival.
 //
-// Errors: ErrFull; that of ctx; ErrUnavailable; ErrInvalid, also if n is above the minLimit of the
-// policy; ErrUnknownPolicy, ErrUnsupported, ErrExhausted, ErrReplaced and ErrClosed. With Config.Shadow
-// there is none, and nobody waits for other requests.
+// If this process's share is full but the limit appears to have capacity, Acquire waits for a
+// larger share. That usually takes a few milliseconds and, without GuardOptions.MaxWaiting, at most
+// Config.UnavailableAfter plus Config.AttemptTimeout. If the limit itself is reached, Acquire waits
+// only if MaxWaiting allows it.
+//
+// Acquire can fail with [ErrFull], the error of ctx, [ErrUnavailable], [ErrInvalid] (also if n
+// exceeds the policy's minLimit), [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted],
+// [ErrReplaced] or [ErrClosed]. With Config.Shadow it never fails, and never waits for other
+// requests to finish.
 func (g *Guard) Acquire(ctx context.Context, n int64) (Slot, error) { return g.AcquireKey(ctx, "", n) }
 
-// TryAcquire is Acquire that never waits. So it refuses the first request, and those that come
-// faster than the share grows.
+// TryAcquire is like Acquire but never waits. It therefore rejects the first request, when the
+// process has no share yet, and requests that arrive faster than the share grows.
 func (g *Guard) TryAcquire(n int64) (Slot, bool) { return g.TryAcquireKey("", n) }
 
-// AcquireKey is Acquire under a policy that has a limit for each key (perKey). The key is UTF-8. A
-// key that is not used for some seconds is forgotten; with more than Config.MaxKeys of them in
-// use it fails with ErrTooManyKeys.
+// AcquireKey is like Acquire, for a policy that has a separate limit for each key (perKey). The key
+// must be valid UTF-8. A key that is unused for a few seconds is evicted. AcquireKey fails with
+// [ErrTooManyKeys] if more than Config.MaxKeys keys would be in use.
 func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, error) {
 	n = max(n, 1)
 	for {
@@ -141,7 +158,7 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 	}
 }
 
-// TryAcquireKey is TryAcquire for a key, see AcquireKey.
+// TryAcquireKey is like AcquireKey but never waits. See [Guard.TryAcquire].
 func (g *Guard) TryAcquireKey(key string, n int64) (Slot, bool) {
 	n = max(n, 1)
 	o, err := g.keyFor(key)
@@ -155,13 +172,13 @@ func (g *Guard) TryAcquireKey(key string, n int64) (Slot, bool) {
 	return s, s.cell != nil || g.countRefusal()
 }
 
-// countRefusal counts a refusal, and reports whether the request is admitted all the same.
+// countRefusal counts a rejected request, and reports whether shadow mode admits it anyway.
 func (g *Guard) countRefusal() (shadow bool) {
 	g.refused.Add(1)
 	return g.edge.cfg.Shadow
 }
 
-// keyFor returns that of a key, and adds it if it is new.
+// keyFor returns the state of the named key, and creates it if necessary.
 func (g *Guard) keyFor(key string) (*guardKey, error) {
 	if o := g.unkeyed.Load(); o != nil && key == "" {
 		return o, nil
@@ -203,7 +220,7 @@ func (g *Guard) add(key string) (*guardKey, error) {
 	return o, nil
 }
 
-// forget removes an occupancy that has left.
+// forget removes an evicted key from the guard.
 func (g *Guard) forget(o *guardKey) {
 	g.edge.tablesMu.Lock()
 	defer g.edge.tablesMu.Unlock()
@@ -212,7 +229,7 @@ func (g *Guard) forget(o *guardKey) {
 	}
 }
 
-// each calls f for the occupancy of each key, with its mutex held.
+// each calls f for every key of the guard, while holding that key's mutex.
 func (g *Guard) each(f func(*guardKey)) {
 	for _, v := range g.keys.Range {
 		o := v.(*guardKey)
@@ -222,20 +239,29 @@ func (g *Guard) each(f func(*guardKey)) {
 	}
 }
 
-// GuardStats has the numbers of one guard, for all of its keys together.
+// GuardStats has the statistics of one guard, summed over its keys unless a field says otherwise.
 type GuardStats struct {
-	Policy    string
-	Keys      int
-	Limit     int64 // the limit in force, of one key, by the newest answer
-	Share     int64 // requests that may be in flight in this process
-	InUse     int64 // requests that are, those with permits of the queue included
-	Waiting   int64 // callers of Acquire
-	Refused   int64 // calls that got no slot, or only because of Config.Shadow
-	Fenced    int64 // times that a share ended because it was not renewed
-	Unguarded int64 // calls that got a slot without a share, while the coordinator was away
+	Policy string
+	Keys   int
+	// Limit is the current concurrency limit of one key, according to the cluster's latest
+	// response. It is the maximum over all keys.
+	Limit int64
+	// Share is the number of requests that this process may have in flight.
+	Share int64
+	// InUse is the number of requests in flight in this process, including those that hold permits.
+	InUse int64
+	// Waiting is the number of Acquire calls that are waiting.
+	Waiting int64
+	// Refused counts the calls that were rejected, or would have been without Config.Shadow.
+	Refused int64
+	// Fenced counts how often a share expired because it was not renewed.
+	Fenced int64
+	// Unguarded counts the calls that got a slot without a share, while the cluster was
+	// unreachable.
+	Unguarded int64
 }
 
-// Stats visits all keys of the guard.
+// Stats returns the guard's statistics. It takes time proportional to the number of keys.
 func (g *Guard) Stats() GuardStats {
 	s := GuardStats{Policy: g.policy, Refused: g.refused.Load(), Fenced: g.fenced.Load(), Unguarded: g.unguarded.Load()}
 	now := g.edge.now()

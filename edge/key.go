@@ -9,57 +9,88 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Key is one key of a policy at this edge. Callers that use a key often can
-// get it from Limiter.Key and save the lookup. Safe for concurrent use.
+// A Key is the state of one key of a policy at this edge. A caller that uses the same key often can
+// get it once from [Limiter.Key] and save the lookup. A Key is safe for concurrent use.
 type Key struct {
-	// What an admission reads: 64 bytes, a line of the processor's caches.
-	hash          uint64
-	name          string
-	lease         atomic.Pointer[escrow.Lease] // a new window is a new lease; nil before the first answer
-	lowWater      atomic.Int64                 // at or below it more is asked for; never if negative
-	piggybackMark atomic.Int64                 // the same, if an exchange is made anyway; at least low
+	// The fields up to state are the ones that an admission reads. They fit into one 64-byte cache
+	// line.
+	hash uint64
+	name string
+	// lease holds the key's credits. Each window has a new lease. It is nil before the first
+	// response.
+	lease atomic.Pointer[escrow.Lease]
+	// lowWater triggers an exchange for more credits when the lease has this many credits or fewer.
+	// A negative value disables that.
+	lowWater atomic.Int64
+	// piggybackMark is like lowWater, but the key only joins an exchange that is sent for other
+	// keys. It is at least lowWater.
+	piggybackMark atomic.Int64
 	edge          *Edge
-	// A key moves between its states like this; only the goroutine that holds
-	// Edge.mu takes it out of queued, flying and again:
+	// state says where the key is in the exchange cycle. Only a goroutine that holds Edge.mu moves
+	// a key out of stateQueued, stateInFlight or stateRequeue, apart from the step from
+	// stateInFlight to stateRequeue. The transitions, without the prefix "state", are:
 	//
-	//	clean, held → queued → flying ⇄ again → queued, held or clean;  clean → gone
-	//	held → riding → queued or flying
+	//		Clean, Held → Queued → InFlight ⇄ Requeue → Queued, Held or Clean
+	//		Held → Piggyback → Queued or InFlight
+	//		Clean → Evicted
 	state atomic.Uint32
 
-	nonBlocking     atomic.Bool // used by TryAllow
-	deniedFromCache atomic.Bool // a request was answered from memory since the loop last looked
-	hasWaiters      atomic.Bool // there may be waiters; changed with mu held
-	limiter         *Limiter
-	denyCachedUntil atomic.Int64 // reading until which misses are answered from memory
-	missed          atomic.Int64 // largest n that TryAllow could not serve and no answer was about
-	status          atomic.Pointer[keyStatus]
-	left            atomic.Int64 // that could still be granted, by the newest answer; only for information
-	next            *Key         // the next one in the queue's stack
+	// nonBlocking is true once TryAllow has been called. Such callers cannot wait for credits, so
+	// the key prefetches more eagerly.
+	nonBlocking atomic.Bool
+	// deniedFromCache is true if a request got a cached denial since the key's last review. The
+	// review counts that as activity.
+	deniedFromCache atomic.Bool
+	// hasWaiters is false if waiters is empty, which lets the loop skip the mutex. It is written
+	// with mu held.
+	hasWaiters atomic.Bool
+	limiter    *Limiter
+	// denyCachedUntil is the time, on the edge's clock, until which requests that find no credits
+	// get the cached denial or error instead of causing an exchange.
+	denyCachedUntil atomic.Int64
+	// missed is the size of the largest request for which TryAllow had no credits, and which no
+	// lease response has covered yet.
+	missed atomic.Int64
+	// status summarizes the cluster's latest response for the key. It is nil before the first
+	// response.
+	status atomic.Pointer[keyStatus]
+	// left is the number of credits that the cluster could still grant at its latest response. It
+	// is only informational.
+	left atomic.Int64
+	// next links the key to the following key in the queue's lock-free stack.
+	next *Key
 	*coldState
 }
 
-// A coldState is what admissions do not need. It has memory of its own, so that what they need
-// of many keys is close together.
+// coldState holds the fields of a Key that an admission does not read. It is allocated separately,
+// so that the hot fields of many keys are close together in memory.
 type coldState struct {
-	denied        atomic.Int64 // requests, of which the cluster was not told yet
-	deniedCredits atomic.Int64 // credits that denied requests asked for
+	// denied counts the denied requests that have not been reported to the cluster yet.
+	denied atomic.Int64
+	// deniedCredits is the total number of credits that denied requests asked for. The forecast
+	// counts them as demand.
+	deniedCredits atomic.Int64
 
-	mu              sync.Mutex // guards the two below
-	waiters         []*waiter
-	waitersInFlight int // the first so many waiters are part of the ask under way
+	// mu guards waiters and waitersInFlight.
+	mu      sync.Mutex
+	waiters []*waiter
+	// waitersInFlight is the number of waiters, from the front of waiters, that the lease request
+	// in flight covers.
+	waitersInFlight int
 
 	loopState // guarded by Edge.mu
 	traffic   // guarded by Edge.mu
 }
 
-// storeIfChanged stores v unless x has that value. Any store would take x out of the caches of the other processors.
+// storeIfChanged stores v in x unless x already has that value. Every store would invalidate the
+// cache line on the other processors.
 func storeIfChanged(x *atomic.Int64, v int64) {
 	if x.Load() != v {
 		x.Store(v)
 	}
 }
 
-// deny counts a denial of this key, see Limiter.deny.
+// deny counts a denied request for n units, and reports whether shadow mode admits it anyway.
 func (k *Key) deny(n int64) (allowed bool) {
 	k.denied.Add(1)
 	k.deniedCredits.Add(n)
@@ -67,34 +98,47 @@ func (k *Key) deny(n int64) (allowed bool) {
 }
 
 const (
-	stateClean     uint32 = iota // not queued, holds nothing and spent nothing: may be forgotten
-	stateHeld                    // not queued
-	statePiggyback               // part of the next exchange, if there is one for other keys
-	stateQueued                  // waits for the next exchange
-	stateInFlight                // part of the exchange under way
-	stateRequeue                 // the same, and wanted in the next one as well
-	stateEvicted                 // forgotten; the name may belong to another Key by now
+	// stateClean means that the key is not queued, holds no credits and has spent none. It may be
+	// evicted.
+	stateClean uint32 = iota
+	// stateHeld means that the key is not queued, and has totals that prevent its eviction.
+	stateHeld
+	// statePiggyback means that the key joins the next exchange that is sent for other keys.
+	statePiggyback
+	// stateQueued means that the key is waiting for the next exchange.
+	stateQueued
+	// stateInFlight means that the key is part of the exchange in flight.
+	stateInFlight
+	// stateRequeue means that the key is part of the exchange in flight, and must also be part of
+	// the next one.
+	stateRequeue
+	// stateEvicted means that the key was removed from its table. Its name may now belong to
+	// another Key.
+	stateEvicted
 )
 
-// Allow reports whether a request for n units (1 if n <= 0) is admitted. It takes
-// nanoseconds while this edge holds credits for it. Otherwise it waits for an answer of
-// the cluster, as Check does, which also says why.
+// Allow reports whether a request for n units (1 if n <= 0) is admitted. It takes nanoseconds if
+// the edge holds enough credits. Otherwise it waits for the cluster as [Key.Check] does. Use Check
+// to find out why a request was denied.
 func (k *Key) Allow(ctx context.Context, n int64) bool {
 	at := k.edge.now()
 	if _, ok := k.spend(at, max(n, 1)); ok {
 		return true
 	}
-	d, _ := k.check(ctx, at, n, nil) // an error is counted, and decided by the fail policy
+	// If check fails, d already reflects the fail policy and the error has been counted.
+	d, _ := k.check(ctx, at, n, nil)
 	return d.Allowed
 }
 
-// TryAllow admits n units (1 if n <= 0) if this edge holds credits for them. It
-// never waits and never allocates. Without credits it returns false, or what the fail
-// policy says while the coordinator is away, and the edge asks for credits for later
-// calls. So it denies the first request of a key. For a key that was used the edge asks
-// again as soon as the next window begins: while demand is below the limit, TryAllow denies
-// less than one in a hundred of its requests in windows of ten seconds.
-// Under a policy whose credits cannot be leased, such as gcra, it denies everything.
+// TryAllow admits a request for n units (1 if n <= 0) if the edge holds enough credits. It never
+// waits and never allocates. Without enough credits it returns false, or the result of the fail
+// policy if the cluster is unreachable, and the edge requests credits in the background for later
+// calls.
+//
+// TryAllow therefore denies the first request for a key. For a key that is in use, the edge
+// requests credits as soon as the next window begins. With ten-second windows and demand below the
+// limit, TryAllow denies less than 1% of requests. Under a policy whose credits cannot be leased,
+// such as gcra, it denies every request.
 func (k *Key) TryAllow(n int64) bool {
 	n = max(n, 1)
 	if !k.nonBlocking.Load() {
@@ -107,8 +151,9 @@ func (k *Key) TryAllow(n int64) bool {
 	return k.handleMiss(at, n)
 }
 
-// spend admits n units from the credits in hand at the reading at, and returns
-// how many are left.
+// spend takes n credits from the key's lease at time at on the edge's clock, and returns how many
+// are left. It triggers a refill if the key is getting low. ok is false if the lease has expired or
+// has too few credits.
 func (k *Key) spend(at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
 	l := k.lease.Load()
 	if l == nil {
@@ -127,7 +172,8 @@ func (k *Key) spend(at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
 	return left, true
 }
 
-// refill sees to it that a key that has few credits left gets more.
+// refill queues a key that has only left credits. At or below lowWater the key causes an exchange;
+// above it, the key only piggybacks on the next one.
 func (k *Key) refill(left int64) {
 	if left <= k.lowWater.Load() {
 		k.enqueue()
@@ -136,7 +182,8 @@ func (k *Key) refill(left int64) {
 	}
 }
 
-// handleMiss decides for TryAllow if there are not enough credits in hand.
+// handleMiss decides a call of TryAllow for which the key has too few credits, and requests credits
+// for later calls.
 func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 	e := k.edge
 	if e.stopped() != nil || n > int64(escrow.MaxCredits) || k.tooLarge(at, n) {
@@ -148,7 +195,7 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 	k.recordMiss(n)
 	if int64(at) >= k.denyCachedUntil.Load() && int64(at) >= k.limiter.unknownUntil.Load() {
 		if !k.enqueue() {
-			return k.limiter.tryAllow(k.name, n) // forgotten meanwhile
+			return k.limiter.tryAllow(k.name, n) // The key was evicted concurrently, so look it up again.
 		}
 		e.queue.flushNow()
 	}
@@ -158,7 +205,8 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 	return k.deny(n)
 }
 
-// recordMiss remembers that TryAllow had no credits for n units.
+// recordMiss records that a request for n units found too few credits, so that the next lease
+// request asks for at least n.
 func (k *Key) recordMiss(n int64) {
 	for {
 		m := k.missed.Load()
@@ -168,8 +216,8 @@ func (k *Key) recordMiss(n int64) {
 	}
 }
 
-// enqueue queues the key for the next exchange. It neither waits nor allocates. It
-// reports false if the key was forgotten.
+// enqueue queues the key for the next exchange. It neither blocks nor allocates. It returns false
+// if the key has been evicted.
 func (k *Key) enqueue() bool {
 	for {
 		switch s := k.state.Load(); s {

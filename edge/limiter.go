@@ -9,38 +9,59 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Limiter admits requests under one policy. Safe for concurrent use.
+// A Limiter admits requests under one policy, with a separate budget for each key. Get one from
+// [Edge.Limiter]. It is safe for concurrent use.
 type Limiter struct {
 	edge   *Edge
 	policy string
 	keys   *table
-	err    error // why all requests fail, for example a policy name that is too long
+	// err, if not nil, makes all requests fail, for example because the policy name is too long.
+	err error
 
-	batch        atomic.Pointer[Batch] // nil follows demand
-	limit        atomic.Int64          // of the policy, by its newest answer; 0 while unknown
-	unknownUntil atomic.Int64          // reading until which the policy counts as unknown
-	strict       atomic.Bool           // its credits cannot be leased, so a node is asked about each request
+	// batch has the limiter's batch settings. If it is nil, leases are sized from the demand
+	// forecast.
+	batch atomic.Pointer[Batch]
+	// limit is the policy's limit according to the latest response, or 0 if it is unknown.
+	limit atomic.Int64
+	// unknownUntil is the time, on the edge's clock, until which requests fail with
+	// ErrUnknownPolicy without contacting the cluster.
+	unknownUntil atomic.Int64
+	// strict is true if the policy's credits cannot be leased, so that every request is sent to the
+	// cluster.
+	strict atomic.Bool
 
-	failures failureStreak // of the requests that are sent to a node one by one
+	// failures tracks consecutive failures of the Check and Debit RPCs under this policy.
+	failures failureStreak
 
-	admitted                                   atomic.Int64 // units, by nodes that were asked
+	// admitted counts the units that the cluster admitted in strict checks.
+	admitted                                   atomic.Int64
 	denied, shadowed, failedOpen, failedClosed atomic.Int64
 
-	evictCursor int            // slot where the search for keys to forget goes on; guarded by Edge.tablesMu
-	spent       escrow.Credits // from leases that are gone; guarded by Edge.mu
-	lastStatus  *keyStatus     // see shared; guarded by Edge.mu
-	regional    bool           // the cluster is a region, and the policy is of its root; guarded by Edge.mu
+	// evictCursor is the slot of keys at which the last eviction scan stopped. Edge.tablesMu guards
+	// it.
+	evictCursor int
+	// spent is the number of credits that were spent from leases that have since been replaced.
+	// Edge.mu guards it.
+	spent escrow.Credits
+	// lastStatus is the latest result of internStatus. Edge.mu guards it.
+	lastStatus *keyStatus
+	// regional is true if the cluster is a region and the policy's budget belongs to the root
+	// cluster. Edge.mu guards it.
+	regional bool
 }
 
 const (
-	maxPolicyName = 256    // bytes
-	maxLimiters   = 10_000 // as many as a cluster has policies
+	maxPolicyName = 256 // bytes
+	// maxLimiters bounds the number of limiters of an edge. It equals the maximum number of
+	// policies in a cluster.
+	maxLimiters = 10_000
 )
 
-// Allow is Key.Allow for the key with this name: whether a request may pass.
+// Allow reports whether a request for n units of the named key is admitted. It waits for the
+// cluster if the edge has no credits. See [Key.Allow].
 func (l *Limiter) Allow(ctx context.Context, key string, n int64) bool {
 	key = l.edge.keyOf(key)
-	if k := l.keys.find(key); k != nil { // as l.key does, and 2 ns sooner
+	if k := l.keys.find(key); k != nil { // l.key does the same lookup, but doing it here saves 2 ns.
 		return k.Allow(ctx, n)
 	}
 	k, err := l.key(key)
@@ -50,8 +71,8 @@ func (l *Limiter) Allow(ctx context.Context, key string, n int64) bool {
 	return k.Allow(ctx, n)
 }
 
-// TryAllow is Key.TryAllow for the key with this name. It never waits, and so it
-// denies the first request of a key.
+// TryAllow is like Allow but never waits, so it denies the first request for a key. See
+// [Key.TryAllow].
 func (l *Limiter) TryAllow(key string, n int64) bool { return l.tryAllow(l.edge.keyOf(key), n) }
 
 func (l *Limiter) tryAllow(key string, n int64) bool {
@@ -65,7 +86,7 @@ func (l *Limiter) tryAllow(key string, n int64) bool {
 	return k.TryAllow(n)
 }
 
-// Check is Key.Check for the key with this name.
+// Check is like Allow but returns the full decision and any error. See [Key.Check].
 func (l *Limiter) Check(ctx context.Context, key string, n int64) (Decision, error) {
 	return l.check(ctx, l.edge.keyOf(key), n, nil)
 }
@@ -117,13 +138,12 @@ func (l *Limiter) returnCredits(key string) {
 // Policy returns the policy's name.
 func (l *Limiter) Policy() string { return l.policy }
 
-// Key returns the key with this name, which is UTF-8 and not empty. If the name has more
-// than 1024 bytes, the edge keeps a hash of it, see escrow.KeyOf. Key fails with
-// ErrInvalid or ErrTooManyKeys. The result can always be used, even if the edge
-// forgets the key meanwhile.
+// Key returns the key with the given name, which must be non-empty UTF-8. A name of more than 1024
+// bytes is replaced by its hash; see escrow.KeyOf. Key fails with [ErrInvalid] or [ErrTooManyKeys].
+// The result remains usable even if the edge later evicts the key.
 func (l *Limiter) Key(name string) (*Key, error) { return l.key(l.edge.keyOf(name)) }
 
-// key is Key for a name as the log has it.
+// key is like Key, for a name that keyOf has already normalized.
 func (l *Limiter) key(name string) (*Key, error) {
 	if k := l.keys.find(name); k != nil {
 		return k, nil
@@ -137,8 +157,9 @@ func (l *Limiter) key(name string) (*Key, error) {
 	return l.edge.addKey(l, name)
 }
 
-// keyOf returns a key as the log has it. An exchange function of the process's own is given keys
-// like that already.
+// keyOf returns the form of a key that the cluster stores, in which long names are hashed. An edge
+// with Config.exchange runs inside a node, and its callers pass names that are already in that
+// form.
 func (e *Edge) keyOf(name string) string {
 	if e.cfg.exchange != nil {
 		return name
@@ -146,8 +167,7 @@ func (e *Edge) keyOf(name string) string {
 	return escrow.KeyOf(name)
 }
 
-// deny counts a denial, and reports whether the request is admitted all the
-// same, as in shadow mode.
+// deny counts a denied request, and reports whether shadow mode admits it anyway.
 func (l *Limiter) deny() (allowed bool) {
 	l.denied.Add(1)
 	if l.edge.cfg.Shadow {
@@ -156,7 +176,8 @@ func (l *Limiter) deny() (allowed bool) {
 	return l.edge.cfg.Shadow
 }
 
-// failPolicy decides a request if there are neither credits nor a coordinator.
+// failPolicy decides and counts a request for which the edge has no credits while the cluster is
+// unreachable.
 func (l *Limiter) failPolicy() (allowed bool) {
 	if l.edge.cfg.Fail == FailOpen {
 		l.failedOpen.Add(1)

@@ -12,14 +12,14 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// Pauses between attempts that fail: full jitter below 10 ms, doubled each time,
-// up to a second.
+// Failed exchanges are retried with exponential backoff and full jitter. The upper bound of the
+// delay starts at minBackoff and doubles up to maxBackoff.
 const (
 	minBackoff = 10 * time.Millisecond
 	maxBackoff = time.Second
 )
 
-// run talks to the coordinator until ctx ends or the edge is halted.
+// run is the exchange loop. It sends one exchange at a time to the cluster, until ctx ends.
 func (e *Edge) run(ctx context.Context) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -43,9 +43,9 @@ func (e *Edge) run(ctx context.Context) {
 	}
 }
 
-// attempt makes one exchange with one node and handles the answers. asked is
-// false if there was nothing to ask. If it fails, the keys stay queued, and the
-// next attempt sends their totals as they are then.
+// attempt sends one exchange to one node and applies the response. attempted is false if there was
+// nothing to send. If the exchange fails, its keys are queued again, and the next attempt sends
+// their totals as of that time.
 func (e *Edge) attempt(ctx context.Context) (attempted bool, err error) {
 	b := e.beginAttempt()
 	if b == nil {
@@ -53,9 +53,8 @@ func (e *Edge) attempt(ctx context.Context) (attempted bool, err error) {
 	}
 	actx, cancel := context.WithTimeout(ctx, e.cfg.AttemptTimeout)
 	defer cancel()
-	// NB: read the clock before sending. Deadlines are counted from this reading;
-	// with a later one credits could be spent after the window has ended at the
-	// cluster.
+	// Read the clock before sending, because lease deadlines are counted from this time. With a
+	// later time, the edge could spend credits after their window has ended at the cluster.
 	sent := e.now()
 	res, err := e.exchange(actx, b.req)
 	return true, e.endAttempt(b, res, err, sent, ctx.Err() != nil)
@@ -75,8 +74,9 @@ func (e *Edge) beginAttempt() *exchangeBatch {
 	return e.buildExchange(e.now())
 }
 
-// endAttempt applies the response to b, or its error. sent is the edge's clock from before the request
-// was sent. givenUp is true if the attempt was canceled because the edge is closing.
+// endAttempt applies the response to b, or its error. sent is the time on the edge's clock just
+// before the request was sent. canceled is true if the attempt was canceled because the edge is
+// closing.
 func (e *Edge) endAttempt(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, err error, sent clock.Nanos, canceled bool) error {
 	now := e.now()
 	if mutant.Active(mutant.ReadLate) {
@@ -89,8 +89,8 @@ func (e *Edge) endAttempt(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, err
 	return e.finishExchange(b, res, err, sent, now, canceled)
 }
 
-// finishExchange handles the answer to a batch, or that there was none. givenUp says that this is
-// because the edge ends. mu is held.
+// finishExchange applies the response to b or, if the exchange failed, queues its keys again. A
+// canceled exchange does not count as a failure of the cluster. e.mu must be held.
 func (e *Edge) finishExchange(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, err error, sent, now clock.Nanos, canceled bool) error {
 	if err == nil {
 		err = e.applyResponse(b, res, sent, now)
@@ -107,7 +107,8 @@ func (e *Edge) finishExchange(b *exchangeBatch, res *tkcoordv1.ExchangeResponse,
 	return nil
 }
 
-// recordSuccess notes that the coordinator answered.
+// recordSuccess records a successful exchange. It updates the round-trip time, marks the cluster as
+// reachable, and resumes postponed returns of credits.
 func (e *Edge) recordSuccess(sent, now clock.Nanos) {
 	took := now - sent
 	e.lastReplyAt = now
@@ -122,7 +123,7 @@ func (e *Edge) recordSuccess(sent, now clock.Nanos) {
 	e.resumePostponed(now)
 }
 
-// requeueBatch returns the keys of a batch without answers to the front of the queue.
+// requeueBatch puts the keys of a failed exchange back at the front of the queue.
 func (e *Edge) requeueBatch(b *exchangeBatch) {
 	e.unpark(never)
 	back := make([]*Key, 0, len(b.keys)+len(e.pending))
@@ -133,10 +134,12 @@ func (e *Edge) requeueBatch(b *exchangeBatch) {
 	}
 	e.pending = append(back, e.pending...)
 	e.requeueConcurrencyReports(b)
-	e.queue.flushNow() // somebody may wait for them
+	e.queue.flushNow() // Callers may be waiting for these keys, so the retry must not be delayed.
 }
 
-// recordFailure handles an attempt without answers.
+// recordFailure handles a failed exchange. Once exchanges have been failing for
+// Config.UnavailableAfter, it marks the cluster as unreachable and wakes all waiters with
+// ErrUnavailable.
 func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 	if e.handleSessionError(err, now) {
 		return
@@ -155,7 +158,7 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 	if now-e.failingSince < clock.Nanos(e.cfg.UnavailableAfter) || e.closing {
 		return
 	}
-	e.forceExchange = true // keeps asking, also when nobody waits for an answer, until there is one
+	e.forceExchange = true // Keep retrying until the cluster responds, even if no caller is waiting.
 	cause := fmt.Errorf("%w: %w", ErrUnavailable, err)
 	e.unreachableErr.Store(&cause)
 	if !e.unreachable.Swap(true) {
@@ -168,16 +171,16 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 	}
 }
 
-// requeue puts one key of a batch back.
+// requeue queues one key of a finished exchange again, for an immediate retry.
 func (e *Edge) requeue(k *Key) {
 	k.state.Store(stateQueued)
 	e.pending = append(e.pending, k)
 	e.queue.flushNow()
 }
 
-// backoff returns how long to wait after a failed attempt. If only the session
-// had ended, that is 0. It ends when Patience does, so that requests learn then
-// that the coordinator is away.
+// backoff returns how long to wait after a failed attempt. It returns 0 if the attempt failed only
+// because the session had ended. The delay does not extend past the end of Config.UnavailableAfter,
+// so that waiting callers learn on time that the cluster is unreachable.
 func (e *Edge) backoff() time.Duration {
 	e.mu.Lock()
 	defer e.mu.Unlock()

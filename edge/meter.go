@@ -13,43 +13,58 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Meter limits what becomes known only while it is produced, such as the
-// tokens of a streamed answer. All processes share the budget (policies
-// tokenBudget and fleetBudget of the ThrottleKit contract). A debit is admitted
-// if any budget was left before it, and then counted in full. The next one is
-// denied. So all processes together exceed the budget of a window by less than
-// one debit.
+// A Meter limits a cost that becomes known only while it is incurred, such as the tokens of a
+// streamed response. All processes share the budget, which is a tokenBudget or fleetBudget policy
+// of the ThrottleKit contract. A debit is admitted if any budget was left before it, and is then
+// counted in full. Once the budget is used up, further debits are denied. All processes together
+// therefore exceed the budget of a window by less than one debit.
 //
-// Without a Batch each debit is a question to the cluster. With one, an edge is
-// lent blocks of tokens and debits those by itself, see SetBatch. The bound is
-// the same.
+// By default each debit is one RPC to the cluster. After [Meter.SetBatch], the edge leases blocks
+// of tokens and debits them locally. The bound on the overshoot is the same.
 //
-// Safe for concurrent use.
+// A Meter is safe for concurrent use.
 type Meter struct {
-	edge    *Edge
-	policy  string
-	limiter *Limiter // holds the blocks
-	err     error    // why all debits fail, for example a policy name that is too long
+	edge   *Edge
+	policy string
+	// limiter leases and holds the blocks of tokens.
+	limiter *Limiter
+	// err, if not nil, makes all debits fail, for example because the policy name is too long.
+	err error
 
-	mu               sync.Mutex // guards the rest, and all keys
-	keys             map[string]*meterKey
-	unreachableUntil clock.Nanos // reading until which the coordinator counts as away
+	// mu guards the remaining fields and every meterKey in keys.
+	mu   sync.Mutex
+	keys map[string]*meterKey
+	// unreachableUntil is the time, on the edge's clock, until which debits go to the fail policy
+	// without an RPC, because a recent RPC failed with ErrUnavailable.
+	unreachableUntil clock.Nanos
 }
 
-// meterKey is one key of a meter, as the cluster last decided about it.
+// A meterKey is the state of one key of a meter.
 type meterKey struct {
-	pending     int64         // tokens that the fail policy admitted and the cluster has not counted yet
-	inFlight    chan struct{} // closed when the question under way is answered; nil if there is none
-	unconfirmed *debitCall    // a question without an answer of which some tokens are pending
+	// pending is the number of tokens that the fail policy admitted and the cluster has not counted
+	// yet.
+	pending int64
+	// inFlight is closed when the key's Debit RPC in flight finishes. It is nil if there is no such
+	// RPC.
+	inFlight chan struct{}
+	// unconfirmed is a failed call with pending tokens that the cluster may have executed. It is
+	// sent again before the next debit.
+	unconfirmed *debitCall
 
-	// From the newest answer; zero while there is none.
+	// limit, left and resetAt come from the cluster's latest decision. They are zero before the
+	// first one.
 	limit, left int64
 	resetAt     time.Time
-	deniedUntil clock.Nanos // a denial is repeated until then
-	windowEndAt clock.Nanos // when the window ends that the denial was for
+	// deniedUntil is the time, on the edge's clock, until which the latest denial is repeated
+	// without an RPC.
+	deniedUntil clock.Nanos
+	// windowEndAt is the end, on the edge's clock, of the window in which the latest denial
+	// occurred.
+	windowEndAt clock.Nanos
 }
 
-// Meter returns the meter of a policy, the same one at each call. At first it has no Batch.
+// Meter returns the meter for the named policy. Repeated calls return the same meter. A new meter
+// sends each debit to the cluster; see [Meter.SetBatch].
 func (e *Edge) Meter(policy string) *Meter {
 	limiter := e.Limiter(policy)
 	e.tablesMu.Lock()
@@ -73,14 +88,14 @@ func (e *Edge) Meter(policy string) *Meter {
 	return m
 }
 
-// SetBatch makes the meter debit from blocks of b.Size tokens, which the cluster lends to this
-// edge. They count as used from then on, for all others; what is not debited goes back when the
-// key is idle for b.ReturnIdle, and at Close. When neither the block nor the budget has enough for
-// a debit, the edge gives back the rest of its block, and the cluster decides. It fails if a field
-// is out of range.
+// SetBatch makes the meter lease blocks of b.Size tokens from the cluster and debit them locally.
+// Other processes see a leased block as used. The unused part is returned when the key has been
+// idle for b.ReturnIdle, and at Close. If neither the block nor the remaining budget covers a
+// debit, the edge returns the rest of its block and lets the cluster decide the debit. SetBatch
+// returns an error if a field of b is out of range.
 //
-// While others hold blocks, a debit may be denied although these are not used up. So choose a Size
-// that is small beside the budget, and a ReturnIdle that is short beside the window.
+// A debit may be denied while other processes still hold unused tokens in their blocks. Choose a
+// Size that is small relative to the budget, and a ReturnIdle that is short relative to the window.
 func (m *Meter) SetBatch(b Batch) error {
 	if m.err != nil {
 		return m.err
@@ -88,29 +103,29 @@ func (m *Meter) SetBatch(b Batch) error {
 	return m.limiter.SetBatch(b)
 }
 
-// maxDenialAge is the longest time for which a denial is repeated without asking.
-// A budget may be raised during its window.
+// maxDenialAge is the longest time for which a meter repeats a denial without an RPC. It is shorter
+// than most windows because an operator may raise the budget during a window.
 const maxDenialAge = clock.Nanos(time.Second)
 
-// Debit counts n tokens (1 if n <= 0) of a key, which is UTF-8 of any length and kept
-// whole. Call it before you pass the tokens on, and stop at the first denial.
+// Debit charges n tokens (1 if n <= 0) to a key, which may be a UTF-8 string of any length and is
+// not truncated. Call Debit before delivering the tokens, and stop at the first denial.
 //
-// An error means that there is no decision of the cluster. Decision.Allowed
-// then follows the fail policy with ErrUnavailable, and is false with every
-// other error, including that of ctx. See Config.Fail.
+// An error means that the cluster made no decision. If the error is [ErrUnavailable],
+// Decision.Allowed follows [Config.Fail]. With every other error, including that of ctx,
+// Decision.Allowed is false unless Config.Shadow is set.
 //
-// A debit is counted once, even if it has to be sent several times: it has an
-// idempotency key. If no answer arrives and its tokens were admitted, it is
-// sent again with the next debit of the key. Only after 30 s without an answer
-// tokens may be counted twice. That can deny too early, and never admits too
-// much.
+// Each debit has an idempotency key, so it is counted once even if it is sent several times. If no
+// response arrives and the fail policy admits the tokens, the debit is sent again with the key's
+// next debit. Tokens can be counted twice only after 30 s without a response. That may cause an
+// early denial, but never admits too much.
 func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error) {
 	n = max(n, 1)
 	if err := m.validateDebit(key, n); err != nil {
 		return m.errorDecision(nil, n, err)
 	}
 	if m.limiter.batch.Load() != nil {
-		if k := m.limiter.keys.find(m.edge.keyOf(key)); k != nil { // as debitFromBlock does, and sooner
+		if k := m.limiter.keys.find(m.edge.keyOf(key)); k != nil {
+			// This is the fast path of debitFromBlock, inlined for speed.
 			at := m.edge.now()
 			if left, ok := k.spend(at, n); ok {
 				return k.decision(at, true, FromCredits, left), nil
@@ -154,7 +169,8 @@ func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error
 	}
 }
 
-// validateDebit returns an error if a debit cannot be made.
+// validateDebit returns an error if the arguments of a debit are invalid, or the meter or its edge
+// cannot be used.
 func (m *Meter) validateDebit(key string, n int64) error {
 	switch {
 	case m.err != nil:
@@ -169,11 +185,11 @@ func (m *Meter) validateDebit(key string, n int64) error {
 	return nil
 }
 
-// maxEvict bounds the search for a key that can be forgotten.
+// maxEvict is the number of keys that a full meter examines to find one that it can evict.
 const maxEvict = 64
 
-// key returns a key, and adds it if it is new. If there are too many keys, it
-// replaces one without pending tokens, about which the cluster knows all.
+// key returns the state of the named key, and creates it if necessary. If the meter is full, it
+// evicts a key that has neither pending tokens nor an RPC in flight. m.mu must be held.
 func (m *Meter) key(name string) (*meterKey, error) {
 	if k := m.keys[name]; k != nil {
 		return k, nil
@@ -199,20 +215,20 @@ func (m *Meter) key(name string) (*meterKey, error) {
 	return k, nil
 }
 
-// denial returns the denial of the newest answer again.
+// denial returns the Decision that repeats the cluster's latest denial at time at.
 func (k *meterKey) denial(at clock.Nanos) Decision {
 	left := time.Duration(max(0, k.windowEndAt-at))
 	return Decision{Limit: k.limit, ResetAt: k.resetAt, ResetAfter: left, RetryAfter: max(left, time.Millisecond), Source: FromRefusal}
 }
 
-// debitAtCluster sends n tokens and all pending ones to the cluster. Call it with mu
-// held; it unlocks it.
+// debitAtCluster sends n tokens and the key's pending tokens to the cluster, and returns its
+// decision. m.mu must be held, and debitAtCluster unlocks it.
 func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n int64) (Decision, error) {
 	flight := make(chan struct{})
 	k.inFlight = flight
 	defer close(flight)
 	for {
-		q := k.unconfirmed // what may have been counted comes first
+		q := k.unconfirmed // First retry a call that the cluster may already have counted.
 		if q != nil && m.edge.now()-q.sent >= debitRetryPeriod {
 			q = nil
 		}
@@ -230,7 +246,8 @@ func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n 
 		if d.GetAllowed() {
 			k.pending -= min(q.pending, k.pending)
 		}
-		if again && k.pending+n > 0 { // else Flush is done
+		if again && k.pending+n > 0 {
+			// The retry succeeded, so now send the new tokens. Flush may have none to send.
 			continue
 		}
 		k.inFlight = nil
@@ -240,8 +257,8 @@ func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n 
 	}
 }
 
-// applyDecision handles the answer to a question that was sent at the reading sent.
-// After a denial pending tokens stay pending, for the next window.
+// applyDecision records the cluster's decision on a debit that was sent at time sent, and converts
+// it to a Decision. After a denial, pending tokens stay pending and are charged to the next window.
 func (k *meterKey) applyDecision(d *throttlekitv1.Decision, sent, now clock.Nanos) Decision {
 	k.limit, k.left, k.resetAt = d.GetLimit(), d.GetRemaining(), time.UnixMilli(d.GetResetAt())
 	if d.GetAllowed() {
@@ -255,7 +272,7 @@ func (k *meterKey) applyDecision(d *throttlekitv1.Decision, sent, now clock.Nano
 	return answer
 }
 
-// applyShadow admits a denied debit if the edge runs in shadow mode.
+// applyShadow turns a denial into an admission if the edge runs in shadow mode.
 func (m *Meter) applyShadow(d Decision) Decision {
 	if !d.Allowed && m.edge.cfg.Shadow {
 		d.Allowed, d.Shadow = true, true
@@ -263,15 +280,16 @@ func (m *Meter) applyShadow(d Decision) Decision {
 	return d
 }
 
-// errorDecision returns the decision for an error. Tokens that are admitted are
-// counted later; k is nil if there is no key to count them for.
+// errorDecision returns the Decision and the error for a debit of n tokens that failed with err. If
+// the fail policy or shadow mode admits the tokens, they are added to k.pending and reported later.
+// k is nil if the debit has no key state.
 func (m *Meter) errorDecision(k *meterKey, n int64, err error) (Decision, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.errorDecisionLocked(k, n, err)
 }
 
-// errorDecisionLocked is errorDecision with mu held.
+// errorDecisionLocked is errorDecision for a caller that holds m.mu.
 func (m *Meter) errorDecisionLocked(k *meterKey, n int64, err error) (Decision, error) {
 	d := Decision{}
 	if errors.Is(err, ErrUnavailable) {
@@ -284,11 +302,11 @@ func (m *Meter) errorDecisionLocked(k *meterKey, n int64, err error) (Decision, 
 	return d, fmt.Errorf("debit under policy %q: %w", abbreviate(m.policy), err)
 }
 
-// Remaining returns how many tokens are left of a key's budget, as far as this
-// process knows, without asking the cluster. It is the lowest value in the newest answers. It includes
-// the tokens that this edge holds, minus the pending tokens. After the window has ended by the wall
-// clock, it is the whole budget. Other processes may have used some since. known is false before the
-// first answer.
+// Remaining estimates how many tokens of a key's budget are left, without contacting the cluster.
+// The estimate is the lowest value in the cluster's latest responses, plus the tokens that this
+// edge holds, minus the pending tokens. Other processes may have used tokens since those responses.
+// Once the window has ended, the estimate starts from the whole budget again. known is false before
+// the first response.
 func (m *Meter) Remaining(key string) (left int64, known bool) {
 	left, known = m.leasedRemaining(key)
 	m.mu.Lock()
@@ -308,8 +326,8 @@ func (m *Meter) Remaining(key string) (left int64, known bool) {
 	return max(0, left), true
 }
 
-// Flush sends the tokens that the fail policy admitted to the cluster, which counts them. Those
-// that it denies stay pending until the next window.
+// Flush reports the tokens that the fail policy admitted during an outage, so that the cluster
+// counts them. Tokens that the cluster denies stay pending until the next window.
 func (m *Meter) Flush(ctx context.Context) error {
 	m.mu.Lock()
 	names := make([]string, 0, len(m.keys))

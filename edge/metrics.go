@@ -10,8 +10,8 @@ import (
 	"go.opentelemetry.io/otel/metric"
 )
 
-// instrument makes the instruments. All of them are read from Stats when they are
-// collected, so requests pay nothing for them. None carries a key.
+// instrument registers the edge's metrics with m. All values are read from Stats at collection
+// time, so metrics add no cost to requests. No metric has a key as an attribute.
 func (e *Edge) instrument(m metric.Meter) error {
 	if m == nil {
 		return nil
@@ -92,6 +92,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 	if err != nil {
 		return fmt.Errorf("register instruments: %w", err)
 	}
-	e.unregisterMetrics = func() { _ = reg.Unregister() } // fails only if done already
+	// Unregister fails only if it has already been called.
+	e.unregisterMetrics = func() { _ = reg.Unregister() }
 	return nil
 }

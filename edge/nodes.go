@@ -28,24 +28,34 @@ import (
 )
 
 const (
-	maxConns        = 16               // to configured addresses and to leaders heard of
-	leaderAvoidTime = 10 * time.Second // how long a leader that did not answer is not asked again
+	// maxConns is the number of connections at which those to former leaders are closed.
+	maxConns = 16
+	// leaderAvoidTime is how long the edge ignores hints that name a leader that it failed to
+	// reach.
+	leaderAvoidTime = 10 * time.Second
 )
 
-// nodePool are the connections to the cluster, one per address, and which to use
-// next. That is the leader if it is known, and after a failure the next
-// address.
+// A nodePool holds one connection per node address, and chooses the node for each RPC. It chooses
+// the leader if the leader is known. Otherwise it uses one configured address until that fails, and
+// then moves to the next.
 type nodePool struct {
 	options []grpc.DialOption
 	log     *slog.Logger
-	files   *pki.TLS // nil unless the certificates are in files
+	// files reloads the TLS certificates. It is nil unless Config.TLSFiles is used.
+	files *pki.TLS
 
-	mu         sync.Mutex // guards what follows
-	addresses  []string   // as configured
-	next       int        // of addresses
-	leader     string     // "" while none is known, or none that answers
-	avoided    string     // a leader that did not answer
-	avoidUntil time.Time  // and for how long it is not followed
+	// mu guards the remaining fields.
+	mu sync.Mutex
+	// addresses is a copy of Config.Addresses.
+	addresses []string
+	// next, modulo len(addresses), is the index of the address to use while no leader is known.
+	next int
+	// leader is the leader's address. It is empty if the leader is unknown or did not respond.
+	leader string
+	// avoided is the address of the last leader that did not respond.
+	avoided string
+	// avoidUntil is the time until which hints that name avoided are ignored.
+	avoidUntil time.Time
 	conns      map[string]*grpc.ClientConn
 	closed     bool
 }
@@ -65,17 +75,18 @@ func newNodePool(cfg Config) (*nodePool, error) {
 	}
 	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(creds),
-		// Without keepalive a connection into a silent partition lives for a
-		// quarter of an hour. 10 s is the least that the library accepts.
+		// Without keepalives, a connection across a network partition that drops packets stays open
+		// for a quarter of an hour. 10 s is the shortest interval that gRPC accepts.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second, PermitWithoutStream: true}),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: time.Second},
 			MinConnectTimeout: time.Second,
 		}),
-		// Otherwise gRPC measures the connection with a ping after nearly each answer.
+		// With dynamic flow-control windows, gRPC would send a ping after nearly every response to
+		// estimate the bandwidth.
 		grpc.WithStaticStreamWindowSize(1 << 20), grpc.WithStaticConnWindowSize(4 << 20),
-		grpc.WithDisableRetry(), // the edge asks again itself, elsewhere
-		grpc.WithIdleTimeout(0), // an edge that needs nothing still wants the next exchange to be quick
+		grpc.WithDisableRetry(), // The edge does its own retries, at a different node.
+		grpc.WithIdleTimeout(0), // Keep idle connections open, so that the next exchange is fast.
 		grpc.WithDisableServiceConfig(),
 		grpc.WithNoProxy(), // see Config.DialOptions
 	}
@@ -93,8 +104,8 @@ func newNodePool(cfg Config) (*nodePool, error) {
 	}, nil
 }
 
-// exchange sends a request to one node. If it fails, the next call uses another
-// node.
+// exchange sends an Exchange RPC to one node and validates the response. If it fails, the next RPC
+// uses another node.
 func (n *nodePool) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	address, conn, err := n.pick()
 	if err != nil {
@@ -115,12 +126,13 @@ func (n *nodePool) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest)
 	return res, nil
 }
 
-// acquire sends a ticket to one node. If the node cannot answer, the next call uses another one.
+// acquire sends an Acquire RPC to one node. If the node is unavailable, the next RPC uses another
+// node.
 func (n *nodePool) acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	return callNode(ctx, n, req, tkcoordv1.EdgeClient.Acquire)
 }
 
-// releaseTicket tells one node that a ticket is not needed any more.
+// releaseTicket sends a ReleaseTicket RPC to one node.
 func (n *nodePool) releaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) error {
 	_, err := callNode(ctx, n, req, tkcoordv1.EdgeClient.ReleaseTicket)
 	return err
@@ -140,7 +152,8 @@ func callNode[Q, R any](
 	return res, err
 }
 
-// call is a callFunc. If the node could not reach a leader, the next call uses another one.
+// call implements callFunc. If the node is unavailable or cannot reach a leader, the next RPC uses
+// another node.
 func (n *nodePool) call(ctx context.Context, req, res proto.Message) (answers string, err error) {
 	address, conn, err := n.pick()
 	if err != nil {
@@ -185,7 +198,7 @@ func isNodeFailure(ctx context.Context, err error) bool {
 	return false
 }
 
-// skip makes the next call use another node, since one gave an answer that cannot be right.
+// skip makes the next RPC use another node. It is called after a node has sent an invalid response.
 func (n *nodePool) skip() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -208,7 +221,7 @@ func (n *nodePool) pick() (string, *grpc.ClientConn, error) {
 	return address, conn, err
 }
 
-// connect returns the connection to an address.
+// connect returns the connection to address, and creates it if necessary. n.mu must be held.
 func (n *nodePool) connect(address string) (*grpc.ClientConn, error) {
 	if c, ok := n.conns[address]; ok {
 		return c, nil
@@ -228,19 +241,19 @@ func (n *nodePool) connect(address string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
-// closeStaleConns closes the connections to former leaders. A watch on one of them is
-// opened again at another node.
+// closeStaleConns closes the connections to former leaders that are not among the configured
+// addresses. A Watch stream on such a connection is reopened at another node.
 func (n *nodePool) closeStaleConns() {
 	for a, c := range n.conns {
 		if a != n.leader && !slices.Contains(n.addresses, a) {
-			_ = c.Close() // fails only if it is closed already
+			_ = c.Close() // Close fails only if the connection is already closed.
 			delete(n.conns, a)
 		}
 	}
 }
 
-// recordFailure moves on to another node: the leader if the error names one, the next
-// address otherwise.
+// recordFailure records that an RPC to address failed with err. The next RPC goes to the leader if
+// err names one, and otherwise to the next configured address.
 func (n *nodePool) recordFailure(address string, err error) {
 	leader := reason.Leader(err)
 	n.mu.Lock()
@@ -256,8 +269,8 @@ func (n *nodePool) recordFailure(address string, err error) {
 	}
 }
 
-// followLeader notes the address of the leader. If that did not answer a moment ago, it
-// is ignored: perhaps only nodes can reach it.
+// followLeader directs future RPCs to the given leader address. It ignores an address that recently
+// failed to respond, because that address may be reachable only from other nodes.
 func (n *nodePool) followLeader(leader string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -9,22 +9,28 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// The cluster of an edge may be a region, which must ask its parent for credits. It answers at once,
-// and says when to ask again. The key is parked until then: its requests wait, and other keys go on.
+// An edge's cluster may be a region, which has to request credits from its parent cluster. The
+// region does not hold up the exchange: it responds that the grant is pending, and says when to
+// retry. The edge parks the key until then. The key's callers keep waiting, while other keys are
+// unaffected.
 
-// errParentUnreachable is left to the fail policy, like a coordinator that is away.
+// errParentUnreachable wraps ErrUnavailable, so the fail policy applies as it does when the cluster
+// itself is unreachable.
 var errParentUnreachable = fmt.Errorf("%w: the region is cut off from its parent", ErrUnavailable)
 
-// maxParkMillis bounds how long a key is parked, whatever the region says.
-const maxParkMillis = 500 // ms
+// maxParkMillis bounds how long a key is parked, regardless of the delay that the region suggests.
+const maxParkMillis = 500
 
-// A parkedKeys has the keys that wait for the parent. They count as queued.
+// parkedKeys has the keys whose grants are pending at the region's parent. They are in stateQueued.
 type parkedKeys struct {
-	keys  []*Key
-	until clock.Nanos // when they ask again: one answer of the parent is about all of them
+	keys []*Key
+	// until is when all parked keys retry, on the edge's clock. They retry together because one
+	// response from the parent covers all of them.
+	until clock.Nanos
 }
 
-// park ends the part of a key in an exchange, and has it ask again later.
+// park takes k out of the finished exchange, and schedules a retry after the delay that the region
+// suggests in p.
 func (e *Edge) park(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
 	k.outcomeUnknown = false
 	if e.closing {
@@ -39,7 +45,7 @@ func (e *Edge) park(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
 	e.parked.keys = append(e.parked.keys, k)
 }
 
-// unpark queues the parked keys if their time has come, and reports whether it did.
+// unpark queues the parked keys if their retry is due at now, and reports whether it did.
 func (e *Edge) unpark(now clock.Nanos) bool {
 	if len(e.parked.keys) == 0 || now < e.parked.until {
 		return false
@@ -48,7 +54,8 @@ func (e *Edge) unpark(now clock.Nanos) bool {
 	return true
 }
 
-// parentUnreachable reports whether the region could not decide about the key when it was last asked.
+// parentUnreachable reports whether the latest lease request for k failed because the region could
+// not reach its parent.
 func (k *Key) parentUnreachable() bool {
 	a := k.status.Load()
 	return a != nil && a.err != nil && errors.Is(a.err, errParentUnreachable)

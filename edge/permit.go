@@ -18,35 +18,41 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A Permit is what Acquire returns. It is renewed until Release. Safe for concurrent use.
+// A Permit represents the permits that one call of [Semaphore.Acquire] obtained. The edge renews
+// them in the background until Release. A Permit is safe for concurrent use.
 type Permit struct {
-	ticket    *ticket
-	token     uint64
-	until     atomic.Int64 // reading of the clock up to which the permits are held
-	release   sync.Once
-	renewDone chan struct{} // closed when nobody renews it any more
+	ticket *ticket
+	token  uint64
+	// until is the time, on the edge's clock, at which the permits expire unless they are renewed.
+	until   atomic.Int64
+	release sync.Once
+	// renewDone is closed when renewLoop has returned.
+	renewDone chan struct{}
 }
 
-// Token returns the fencing token. It is larger than that of all permits which were given out before,
-// also under other policies. Send it with each change that the permits protect, and have what is
-// changed refuse a token that is smaller than the largest it has seen. Then a process that was paused
-// for longer than its permits lasted can do no harm. That works where the limit is 1.
+// Token returns the fencing token. It is larger than the token of every permit that the cluster
+// granted earlier, under any policy. Send the token with each write to the protected resource, and
+// make the resource reject a token that is smaller than the largest one it has seen. A process that
+// was paused until after its permit expired then cannot corrupt the resource. This technique
+// requires a limit of 1.
 func (p *Permit) Token() uint64 { return p.token }
 
-// Context returns a context that ends when the permits are lost or released. context.Cause then says
-// ErrLost, ErrClosed or ErrReleased. It ends an eighth of the TTL before others can have the permits, so
-// that the work has time to stop. Edge.Close also ends the context, but leaves the call of Release to the holder.
+// Context returns a context that is canceled when the permits are lost or released. context.Cause
+// then returns [ErrLost], [ErrClosed] or [ErrReleased]. If renewals fail, the context is canceled
+// an eighth of the TTL before the cluster can grant the permits to another process, so that the
+// work has time to stop. [Edge.Close] also cancels the context, but the holder must still call
+// Release.
 func (p *Permit) Context() context.Context { return p.ticket.ctx }
 
-// Held reports whether the permits are held, by the clock. After a pause of the process it may say no
-// earlier than Context.
+// Held reports whether the permits are still held. It reads the clock, so after a process pause it
+// may return false before Context is canceled.
 func (p *Permit) Held() bool {
 	return p.ticket.ctx.Err() == nil && int64(p.ticket.s.edge.now()) < p.until.Load()
 }
 
-// Release gives the permits back and ends the Context. It waits until the cluster knows, for at most
-// Config.CloseTimeout; if no node answers, the permits end by themselves after the TTL. Only the first
-// call does anything.
+// Release returns the permits to the cluster and cancels Context. It waits for the cluster's
+// acknowledgement for at most Config.CloseTimeout. If no node responds, the permits expire after
+// the TTL. Only the first call has an effect.
 func (p *Permit) Release() {
 	p.release.Do(func() {
 		t := p.ticket
@@ -58,7 +64,8 @@ func (p *Permit) Release() {
 	})
 }
 
-// permit returns the permits that an answer brings, nil if it brings none that can be used.
+// permit returns a Permit for the grant in res, and starts renewing it. It returns nil if res
+// grants nothing, or the grant has already expired. sent is when the request was sent.
 func (t *ticket) permit(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permit {
 	e := t.s.edge
 	until := t.deadline(res, sent)
@@ -73,8 +80,8 @@ func (t *ticket) permit(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permi
 	return p
 }
 
-// renewLoop renews the permits until they are lost or given back. sent is when the last question was sent
-// that was answered.
+// renewLoop renews the permits every quarter of the TTL until they are lost or released. sent is
+// when the request that obtained them was sent, on the edge's clock.
 func (p *Permit) renewLoop(sent clock.Nanos) {
 	defer close(p.renewDone)
 	e := p.ticket.s.edge
@@ -101,7 +108,7 @@ func (p *Permit) renewLoop(sent clock.Nanos) {
 			p.ticket.cancel(fmt.Errorf("%w: the cluster does not know them any more", ErrLost))
 			return
 		}
-		if err != nil { // the deadline decides
+		if err != nil { // Retry soon. The permits stay valid until their deadline.
 			next = e.now() + clock.Nanos(mathrand.N(maxTicketRetryDelay))
 			continue
 		}
@@ -113,8 +120,8 @@ func (p *Permit) renewLoop(sent clock.Nanos) {
 	}
 }
 
-// permitsLost reports whether an answer to a renewal says that the permits have ended, or that nobody may
-// have some.
+// permitsLost reports whether the result of a renewal means that the permits are gone: the cluster
+// no longer has the ticket, or the policy no longer exists or grants permits.
 func permitsLost(res *tkcoordv1.AcquireResponse, err error) bool {
 	if err == nil {
 		return res.TtlMs == 0
@@ -123,11 +130,13 @@ func permitsLost(res *tkcoordv1.AcquireResponse, err error) bool {
 	return reason.Info(err) != nil && (code == codes.NotFound || code == codes.Unimplemented)
 }
 
-// openTickets are the tickets of an edge, each from the start of its Acquire until that call has failed or
-// its permit was released. Close waits for them, because a ticket that is not given up blocks other
-// processes until it expires. Safe for concurrent use.
+// openTickets is the set of an edge's tickets. A ticket is in the set from the start of its Acquire
+// call until that call has failed or its permit has been released. Close waits for the tickets,
+// because a ticket that is not released blocks other processes until it expires. It is safe for
+// concurrent use.
 type openTickets struct {
-	mu     sync.Mutex // guards the rest
+	// mu guards the other fields.
+	mu     sync.Mutex
 	all    map[*ticket]struct{}
 	closed bool
 }

@@ -6,9 +6,9 @@ import (
 	"encoding/hex"
 )
 
-// Pseudonym returns a key to use in the place of one that must not be revealed:
-// its HMAC-SHA-256 under secret, as 64 lower-case hex digits. Equal keys have
-// equal pseudonyms at all edges with the same secret.
+// Pseudonym returns a replacement for a key that must not be revealed to the cluster: the key's
+// HMAC-SHA-256 under secret, as 64 lower-case hex digits. All edges that use the same secret derive
+// the same pseudonym from a key.
 func Pseudonym(secret []byte, key string) string {
 	h := hmac.New(sha256.New, secret)
 	h.Write([]byte(key)) // never fails

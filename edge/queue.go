@@ -5,22 +5,26 @@ import (
 	"sync/atomic"
 )
 
-// A queue passes keys to the goroutine that talks to the coordinator. A key is
-// in it at most once: only the caller that changes its state to queued adds it.
+// A queue passes keys from callers to the exchange loop without locking. A key is in the queue at
+// most once, because only the caller that moves the key out of stateClean or stateHeld adds it.
 type queue struct {
-	top    atomic.Pointer[Key]
-	wake   chan struct{} // holds one signal
-	urgent atomic.Bool   // somebody waits for a key in it
+	// top is the most recently added key. The keys form a stack, linked by Key.next.
+	top atomic.Pointer[Key]
+	// wake wakes the loop. It buffers one signal.
+	wake chan struct{}
+	// urgent is true if a caller needs a queued key's credits now, so that the next exchange must
+	// not be delayed.
+	urgent atomic.Bool
 }
 
-// flushNow makes the loop ask at once. Call it after the key was queued.
+// flushNow makes the loop send the next exchange without delay. Call it after queuing the key.
 func (q *queue) flushNow() {
 	if !q.urgent.Load() && !q.urgent.Swap(true) {
 		q.signal()
 	}
 }
 
-// add puts a key into the queue and leaves the loop asleep.
+// add pushes k onto the queue without waking the loop.
 func (q *queue) add(k *Key) {
 	for {
 		top := q.top.Load()
@@ -31,7 +35,7 @@ func (q *queue) add(k *Key) {
 	}
 }
 
-// signal wakes the loop. A signal that is already there serves this one too.
+// signal wakes the loop. It does nothing if a signal is already pending.
 func (q *queue) signal() {
 	select {
 	case q.wake <- struct{}{}:
@@ -39,7 +43,7 @@ func (q *queue) signal() {
 	}
 }
 
-// drain appends what was pushed, oldest first.
+// drain empties the queue, and appends its keys to the slice to, oldest first.
 func (q *queue) drain(to []*Key) []*Key {
 	from := len(to)
 	for k := q.top.Swap(nil); k != nil; {
@@ -54,7 +58,8 @@ func (q *queue) drain(to []*Key) []*Key {
 	return to
 }
 
-// drainQueue takes over the keys that were queued: those that ask, and those that ride.
+// drainQueue moves the keys from e.queue to e.pending or, if they only piggyback, to
+// e.piggybackKeys. e.mu must be held.
 func (e *Edge) drainQueue() {
 	n := len(e.pending)
 	all := e.queue.drain(e.pending)
@@ -70,7 +75,8 @@ func (e *Edge) drainQueue() {
 		if k.state.Load() == statePiggyback {
 			return false
 		}
-		e.pending = append(e.pending, k) // it could not wait
+		// The key has been enqueued since it began to piggyback, so it now needs an exchange.
+		e.pending = append(e.pending, k)
 		return true
 	})
 }

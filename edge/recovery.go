@@ -9,19 +9,24 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 )
 
-// A cluster that was lost is made anew from an older state. It may have forgotten what this
-// edge was granted last, so it counts nothing of that any more, and the edge gives it up.
-// Some clusters then want to know what was used of it.
+// A lost cluster can be recovered from an older copy of its state, and then has a new generation.
+// The recovered cluster may not know about the latest grants to this edge, so it honors none of
+// them, and the edge drops its leases. The cluster may ask the edge to report how much of those
+// leases it had used.
 
-// A finalReport has the last totals of a holder that gave up what it had.
+// A finalReport has the last totals of the holder that this edge was before a cluster recovery.
 type finalReport struct {
 	escrow.Holder
-	requests []*tkcoordv1.LeaseRequest // not answered yet
-	sent     int                       // of them, in the exchange under way
+	// requests has one entry for each key whose totals the cluster has not acknowledged yet.
+	requests []*tkcoordv1.LeaseRequest
+	// sent is the number of entries at the front of requests that the exchange in flight carries.
+	sent int
 }
 
-// handleRecovery handles the news that the cluster has another generation. It reports whether
-// the edge follows: it ignores a lower one. Call it with mu held.
+// handleRecovery handles an error which says that the cluster was recovered and has a different
+// generation. The edge starts over if the generation is newer. The same error also acknowledges a
+// part of the final report. handleRecovery returns false if it ignores the error, as it does for an
+// older generation. e.mu must be held.
 func (e *Edge) handleRecovery(info *errdetails.ErrorInfo) bool {
 	generation, err := strconv.ParseUint(info.Metadata[reason.GenerationKey], 10, 64)
 	if f := &e.finalReport; err == nil && generation == e.holder.Generation && len(f.requests) > 0 {
@@ -44,16 +49,19 @@ func (e *Edge) handleRecovery(info *errdetails.ErrorInfo) bool {
 	return true
 }
 
-// lastTotals ends all leases and returns what was used of them.
+// lastTotals stops all leases, and returns lease requests that report how many credits each key has
+// used.
 func (e *Edge) lastTotals() (asks []*tkcoordv1.LeaseRequest) {
 	e.eachKey(func(k *Key) {
 		l := k.lease.Load()
 		if l == nil {
 			return
 		}
-		l.Stop() // NB: before the totals are read
+		l.Stop() // Stop the lease first, so that the totals cannot change after they are read.
 		h := l.Holding()
-		if used := h.Granted - h.Returned; used > 0 { // what is on hold may be spent in this moment
+		if used := h.Granted - h.Returned; used > 0 {
+			// Count credits that are on hold as used, because CheckAll may be spending them right
+			// now.
 			asks = append(asks, &tkcoordv1.LeaseRequest{
 				Policy:        k.limiter.policy,
 				Key:           k.name,
@@ -65,7 +73,8 @@ func (e *Edge) lastTotals() (asks []*tkcoordv1.LeaseRequest) {
 	return asks
 }
 
-// next returns the next exchange of a farewell, nil after the last.
+// next returns the exchange that carries the next part of the final report, or nil if nothing is
+// left to send.
 func (f *finalReport) next(edgeID string) *tkcoordv1.ExchangeRequest {
 	bytes := 0
 	for f.sent = 0; f.sent < min(len(f.requests), maxLeaseRequests); f.sent++ {

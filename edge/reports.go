@@ -11,18 +11,21 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Bounds of the uses in one exchange. What exceeds them goes into the next one.
+// These constants bound the concurrency reports in one exchange. Reports that do not fit wait for
+// the next exchange.
 const (
 	maxReports     = 1024
 	maxReportBytes = 96 << 10
 )
 
-// maxReportBackoff is the longest pause between attempts that fail while shares may still be renewed.
+// maxReportBackoff caps the backoff between failed exchanges while concurrency reports are due and
+// their shares can still be renewed in time.
 const maxReportBackoff = 100 * time.Millisecond
 
-// reportQueue are the occupancies whose report is due, oldest first.
+// A reportQueue has the guard keys whose concurrency report is due, oldest first.
 type reportQueue struct {
-	mu  sync.Mutex // guards due; nothing else is locked while it is held
+	// mu guards due. No other mutex is locked while mu is held.
+	mu  sync.Mutex
 	due []*guardKey
 }
 
@@ -38,7 +41,7 @@ func (r *reportQueue) hasDue() bool {
 	return len(r.due) > 0
 }
 
-// take returns as many as fit into one exchange.
+// take removes and returns as many keys as fit into one exchange.
 func (r *reportQueue) take() (some []*guardKey) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -50,7 +53,8 @@ func (r *reportQueue) take() (some []*guardKey) {
 	return some
 }
 
-// addConcurrencyReports adds the reports that are due to a batch that has its number. Call it with mu held.
+// addConcurrencyReports adds the concurrency reports that are due to b. The sequence number of b
+// must already be assigned, and e.mu must be held.
 func (e *Edge) addConcurrencyReports(b *exchangeBatch, now clock.Nanos) {
 	b.guardKeys = e.reports.take()
 	for _, o := range b.guardKeys {
@@ -62,18 +66,19 @@ func (e *Edge) addConcurrencyReports(b *exchangeBatch, now clock.Nanos) {
 	}
 }
 
-// requeueConcurrencyReports makes the reports of a batch without answers due again.
+// requeueConcurrencyReports queues the guard keys of a failed exchange again.
 func (e *Edge) requeueConcurrencyReports(b *exchangeBatch) {
 	for i, o := range b.guardKeys {
-		// NB: a key that has left may be in use again by now, and a later leave would end its
-		// new share. The old one ends by itself.
+		// Do not retry the Leave report of an evicted key, unless the edge is closing. The key may
+		// be in use again by now, and a late Leave would end its new share. The old share expires
+		// by itself.
 		if !b.req.ConcurrencyReports[i].Leave || e.closing {
 			e.reports.add(o)
 		}
 	}
 }
 
-// applyPushedShares handles shares that the watch brought.
+// applyPushedShares applies the shares in a message of the Watch stream to their guard keys.
 func (e *Edge) applyPushedShares(shares []*tkcoordv1.Share) {
 	for _, s := range shares {
 		e.tablesMu.Lock()
@@ -94,15 +99,15 @@ func (e *Edge) allGuards() []*Guard {
 	return slices.Collect(maps.Values(e.guards))
 }
 
-// eachGuardKey calls f for each key of each guard, with its mutex held.
+// eachGuardKey calls f for every key of every guard, while holding that key's mutex.
 func (e *Edge) eachGuardKey(f func(*guardKey)) {
 	for _, g := range e.allGuards() {
 		g.each(f)
 	}
 }
 
-// forgetShares is the part of startOver that guards have. Requests in flight go on until their
-// deadline, and are reported by the new holder.
+// forgetShares resets the shares of all guards when the edge starts over as a new holder. Requests
+// in flight may continue until the old deadline, and the new holder reports them.
 func (e *Edge) forgetShares() {
 	e.eachGuardKey(func(o *guardKey) {
 		o.load().StartOver(0)
@@ -112,7 +117,8 @@ func (e *Edge) forgetShares() {
 	})
 }
 
-// renewShares has the guards of these policies report at once, all if names is empty.
+// renewShares makes the guards of the named policies send a report immediately. If names is empty,
+// all guards do.
 func (e *Edge) renewShares(names []string) {
 	e.eachGuardKey(func(o *guardKey) {
 		if len(names) == 0 || slices.Contains(names, o.guard.policy) {
@@ -122,7 +128,8 @@ func (e *Edge) renewShares(names []string) {
 	})
 }
 
-// endGuards fences all guards for good. Call it when the loop has ended.
+// endGuards permanently stops all guards and cancels the contexts of their slots. Call it after the
+// exchange loop has stopped.
 func (e *Edge) endGuards() {
 	e.eachGuardKey(func(o *guardKey) { o.end(ErrClosed) })
 	for e.reports.hasDue() {
@@ -130,8 +137,9 @@ func (e *Edge) endGuards() {
 	}
 }
 
-// drainGuards waits until the requests of all guards have ended, or ctx has. Then it makes the reports
-// due that give shares back. A share with requests in flight is not given back: it ends by itself.
+// drainGuards waits until no guard has requests in flight, or ctx ends. It then queues the reports
+// that return the shares. A share that still has requests in flight is not returned, and expires
+// instead.
 func (e *Edge) drainGuards(ctx context.Context) {
 	for {
 		var idle []*guardKey

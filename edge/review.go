@@ -9,29 +9,42 @@ import (
 	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
-// A schedule says when the loop looks at a key without a request for it.
-// Requests do not change it: the lease shows whether the key was used.
+// A schedule determines when the loop reviews a key, which means checking whether to renew its
+// lease, prefetch, or return credits. Requests never update the schedule: the loop detects activity
+// from the lease's used total. All times are on the edge's clock.
 type schedule struct {
-	due         clock.Nanos     // when to review it
-	heapHandle  deadline.Handle // the position in Edge.due
-	windowEndAt clock.Nanos     // when the window ends, about
-	renewable   bool            // the lease ends long before the window and can be renewed
-	renewAt     clock.Nanos     // when to ask for more time
-	returnAt    clock.Nanos     // when to give back what a short grant brought; 0 for never
-	activeAt    clock.Nanos     // when use was last seen
-	usedSeen    escrow.Credits
+	// due is the time of the key's next review.
+	due clock.Nanos
+	// heapHandle is the key's position in Edge.due.
+	heapHandle deadline.Handle
+	// windowEndAt is the approximate end of the current window, on the edge's clock.
+	windowEndAt clock.Nanos
+	// renewable is true if the lease expires well before its window ends, and can be extended by
+	// another lease request.
+	renewable bool
+	// renewAt is when to renew the lease, on the edge's clock, or never.
+	renewAt clock.Nanos
+	// returnAt is when to return the excess of a grant that was too small for the waiting requests,
+	// or 0 if there is none.
+	returnAt clock.Nanos
+	// activeAt is when the loop last noticed that the key was in use, on the edge's clock.
+	activeAt clock.Nanos
+	// usedSeen is the lease's used total at activeAt. A different total means that the key has been
+	// used since.
+	usedSeen escrow.Credits
 }
 
 const never = clock.Nanos(math.MaxInt64)
 
-// scheduleRenewal decides when to renew a lease. A ttl that ends before the window is
-// renewed after half of its time. One that reaches to the end of the window is
-// renewed shortly before the margin, if that gains anything.
+// scheduleRenewal sets when k renews its lease l. A renewable lease is renewed after half of its
+// lifetime. A lease whose TTL reaches the end of the window still expires early by the safety
+// margin for clock error. It is renewed shortly before that, if the renewal would gain more than
+// two round trips.
 func (e *Edge) scheduleRenewal(k *Key, l *escrow.Lease, sent clock.Nanos, renewable bool) {
 	k.renewAt = never
 	until := l.Deadline()
 	if until <= sent {
-		return // it holds nothing for which more time would be of use
+		return // The lease has expired or was never valid, so there is nothing to extend.
 	}
 	if renewable {
 		k.renewAt = sent + (until-sent)/2
@@ -42,7 +55,8 @@ func (e *Edge) scheduleRenewal(k *Key, l *escrow.Lease, sent clock.Nanos, renewa
 	}
 }
 
-// scheduleAfterResponse sets the next review of a key after an answer.
+// scheduleAfterResponse records any activity of k, and schedules its next review after a lease
+// response.
 func (e *Edge) scheduleAfterResponse(k *Key, l *escrow.Lease, now clock.Nanos) {
 	if used := l.Used(); k.needsCredits || used != k.usedSeen {
 		k.activeAt, k.usedSeen = now, used
@@ -50,7 +64,8 @@ func (e *Edge) scheduleAfterResponse(k *Key, l *escrow.Lease, now clock.Nanos) {
 	e.scheduleReview(k, l, now)
 }
 
-// scheduleReview sets the time of the next review, if there is to be one.
+// scheduleReview schedules the next review of k for the earliest time at which k may need to renew,
+// prefetch, report or return credits. If there is no such time, it cancels the review.
 func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	if e.isDelegator {
 		e.scheduleDelegatorReview(k, l, now)
@@ -85,12 +100,14 @@ func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	e.due.set(k, max(due, now+clock.NanosPerMilli))
 }
 
-// holdReviewInterval is how often an idle key is looked at whose credits are on hold.
+// holdReviewInterval is how often the loop reviews an idle key that has credits on hold for
+// CheckAll.
 const holdReviewInterval = 100 * clock.NanosPerMilli
 
-// keepSurplusUntil returns when anybody may miss what an idle key holds. Until then it returns and tells nothing. That is
-// later than now only if all that the cluster believes to be out at the key is a trifle. Otherwise a key that is
-// used now and then would cost two asks for each request.
+// keepSurplusUntil returns the time until which an idle key neither returns its credits nor reports
+// its totals. It returns 0 unless the credits that the cluster counts as outstanding at this key
+// are negligible. Without this delay, a key that is used only occasionally would cost two lease
+// requests for each admitted request.
 func (k *Key) keepSurplusUntil(l *escrow.Lease) clock.Nanos {
 	told := k.acked.In(l.Window())
 	if l.Totals().Granted-told.Used-told.Returned > k.negligible {
@@ -99,21 +116,23 @@ func (k *Key) keepSurplusUntil(l *escrow.Lease) clock.Nanos {
 	return k.activeAt + (k.windowEndAt-k.activeAt)/negligibleTimeDivisor
 }
 
-// reviewsPerWindow is how often a key with credits is looked at until the window ends, about.
+// reviewsPerWindow sets how often a key that holds credits is reviewed: after 1/reviewsPerWindow of
+// the rest of the window, or of the forecast horizon if that is shorter.
 const reviewsPerWindow = 4
 
-// prefetchesNextWindow reports whether a key asks for credits of the next window as soon as that begins: if
-// requests that never wait used the present one. The others bring the question themselves.
+// prefetchesNextWindow reports whether k requests credits as soon as the next window begins. It
+// does so if it serves TryAllow, has no Batch, and was used in the current window. Callers of Allow
+// and Check can wait, so they trigger the lease request themselves.
 func (k *Key) prefetchesNextWindow() bool {
 	return k.nonBlocking.Load() && k.limiter.batch.Load() == nil && k.activeAt >= k.windowEndAt-k.windowLen
 }
 
-// review looks at a key whose review is due. It asks for credits of the next
-// window, renews the lease, or returns credits that are not used.
+// review handles a key whose review is due. Depending on the key's state, it requests credits of
+// the next window, renews the lease, or returns unused credits.
 func (e *Edge) review(k *Key, now clock.Nanos) {
 	l := k.lease.Load()
 	if l == nil || !k.isAtRest() {
-		return // its answer will enter it again
+		return // If the key is queued or in flight, its response schedules the next review.
 	}
 	if e.isDelegator {
 		e.reviewDelegatorKey(k, l)
@@ -128,8 +147,8 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 	batch := k.limiter.batch.Load()
 	switch {
 	case now >= k.windowEndAt && !k.prefetchesNextWindow():
-		// Its credits cannot be spent any more. Its totals are kept until the cluster
-		// says that the window is over.
+		// The window has ended, so the credits can no longer be spent. The key keeps its totals
+		// until the cluster confirms that the window is over.
 		return
 	case now >= k.windowEndAt, now >= k.renewAt && !idle:
 		e.queueReport(k, false)
@@ -146,7 +165,7 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 			e.queueReport(k, !k.keepsIdleCredits(batch))
 			return
 		}
-		e.scheduleReview(k, l, now) // it may hold a reserve
+		e.scheduleReview(k, l, now) // The key may still hold its idle minimum, which needs another review.
 		return
 	}
 	if extra := e.surplus(k, l, now); extra > 0 {
@@ -156,9 +175,9 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 	e.scheduleReview(k, l, now)
 }
 
-// surplus returns how many credits a key should return: those that will hardly be used, if that is
-// more than a quarter of all. Soon after a grant that was smaller than its need, it is all above its
-// stock.
+// surplus returns how many credits an active key should return. Normally these are the credits that
+// it is unlikely to spend, provided that they exceed a quarter of what it holds. When returnAt is
+// due after a partial grant, they are all credits above the key's target stock.
 func (e *Edge) surplus(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Credits {
 	e.updateForecast(k, now)
 	left, batch := l.Left(), e.batchFor(k, now)
@@ -179,29 +198,29 @@ func (e *Edge) surplus(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Credits 
 	return left - keep
 }
 
-// recentReplyAge is how long after an answer the coordinator counts as present.
+// recentReplyAge is how long after a response the edge assumes that the cluster is still reachable.
 const recentReplyAge = clock.Nanos(time.Second)
 
-// repliedRecently reports whether the coordinator answered lately. Credits that are
-// returned are lost to this edge, even if the report does not arrive. So they
-// are kept while the coordinator is away.
+// repliedRecently reports whether the latest exchange succeeded less than recentReplyAge ago. The
+// edge returns credits only in that case: it cannot spend returned credits even if the report never
+// arrives, so during an outage it is better to keep them.
 func (e *Edge) repliedRecently(now clock.Nanos) bool {
 	return e.consecutiveFailures == 0 && now-e.lastReplyAt < recentReplyAge
 }
 
-// returnSurplus returns n credits of a key. If the coordinator is away it postpones that
-// until the next answer.
+// returnSurplus returns n credits of k to the cluster. If the cluster has not responded recently,
+// it postpones the return until the next successful exchange.
 func (e *Edge) returnSurplus(k *Key, l *escrow.Lease, n escrow.Credits, now clock.Nanos) {
 	if !e.repliedRecently(now) {
 		e.postponed = append(e.postponed, k)
-		e.forceExchange = true // to find out whether it answers
+		e.forceExchange = true // Send an exchange to find out whether the cluster is reachable.
 		return
 	}
 	l.Return(n)
 	e.queueReport(k, true)
 }
 
-// resumePostponed reviews the keys that were postponed.
+// resumePostponed schedules an immediate review of the keys whose return of credits was postponed.
 func (e *Edge) resumePostponed(now clock.Nanos) {
 	for _, k := range e.postponed {
 		if k.isAtRest() {
@@ -211,24 +230,27 @@ func (e *Edge) resumePostponed(now clock.Nanos) {
 	e.postponed = nil
 }
 
-// isAtRest reports whether no exchange is under way about a key, and none is called for.
+// isAtRest reports whether k has totals to keep, and is neither queued for an exchange nor part of
+// one. A key that only piggybacks is at rest.
 func (k *Key) isAtRest() bool {
 	s := k.state.Load()
 	return s == stateHeld || s == statePiggyback
 }
 
-// queueReport queues a key although no request needs credits. With retire it asks
-// for none.
+// queueReport queues k for an exchange although no caller needs credits, in order to report its
+// totals or renew its lease. If noPrefetch is true, the lease request does not prefetch credits.
 func (e *Edge) queueReport(k *Key, noPrefetch bool) {
 	k.mustReport, k.noPrefetch = true, noPrefetch
 	if k.state.CompareAndSwap(stateHeld, stateQueued) {
 		e.pending = append(e.pending, k)
 	} else {
-		k.state.CompareAndSwap(statePiggyback, stateQueued) // collect finds it
+		// A piggybacking key is already in a queue, and drainQueue moves it to e.pending.
+		k.state.CompareAndSwap(statePiggyback, stateQueued)
 	}
 }
 
-// gatherKeys collects the keys for the next exchange.
+// gatherKeys runs the reviews that are due, and collects the keys for the next exchange in
+// e.pending.
 func (e *Edge) gatherKeys(now clock.Nanos) {
 	for k := e.due.popDue(now); k != nil; k = e.due.popDue(now) {
 		e.review(k, now)
@@ -237,7 +259,8 @@ func (e *Edge) gatherKeys(now clock.Nanos) {
 	e.drainQueue()
 }
 
-// idleFor returns how long the loop can wait if no request comes.
+// idleFor returns how long the loop can sleep before its next scheduled task, if no request
+// arrives.
 func (e *Edge) idleFor(now clock.Nanos) time.Duration {
 	if until := e.replacedUntil.Load(); until != 0 {
 		return time.Duration(max(0, clock.Nanos(until)-now))

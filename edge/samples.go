@@ -11,22 +11,30 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 )
 
-// samples are how the requests of an occupancy ended, for an adaptive limit. Either the cluster
-// has the estimate, and each report has a summary for it, or this edge has one of its own.
+// samples collects the latencies and drops of a guard key's requests, for an adaptive concurrency
+// limit. If the cluster runs the estimator, each report carries a summary of the samples. Otherwise
+// the samples feed this edge's own estimator, and each report carries its estimate.
 type samples struct {
-	fresh atomic.Bool // there are some since the last report
+	// fresh is true if a sample has been added since the last report.
+	fresh atomic.Bool
 
-	mu      sync.Mutex // guards the rest, and writes of occupancy.localEstimate
+	// mu guards the remaining fields, and writes to guardKey.localEstimate.
+	mu sync.Mutex
+	// limiter is this edge's own estimator. It is nil if the cluster runs the estimator, or the
+	// limit is fixed.
 	limiter *concurrency.Limiter
-	rtts    []clock.Millis // a ring, without a limiter
-	n       uint           // since the last report
+	// rtts is a ring buffer of the latest request latencies. It is used only if limiter is nil.
+	rtts []clock.Millis
+	// n is the number of latencies that were added to rtts since the last report.
+	n       uint
 	dropped bool
 }
 
-// maxSamples is of how many requests a report has the median.
+// maxSamples is the number of most recent latencies whose median a report carries.
 const maxSamples = 32
 
-// configure handles new terms of the policy.
+// configure applies new concurrency settings of the policy. It creates, reconfigures or removes the
+// local estimator.
 func (s *samples) configure(o *guardKey, cfg concurrency.Config) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -48,8 +56,8 @@ func (s *samples) configure(o *guardKey, cfg concurrency.Config) {
 	o.adaptive.Store(cfg.Adaptive())
 }
 
-// add records the end of a request. Of several that end well at the same instant only one counts, so
-// that none of them waits.
+// add records the latency and outcome of a finished request. To keep Release from blocking, it
+// discards the sample of a successful request if the mutex is contended. Drops are always recorded.
 func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 	if dropped {
 		s.mu.Lock()
@@ -58,15 +66,17 @@ func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 	}
 	defer s.mu.Unlock()
 	setFlag(&s.fresh, true)
-	// Rounded up: beside a lowest round trip of 0 all others would look slow.
+	// Round up to at least 1 ms. Compared with a minimum latency of 0, every other request would
+	// look slow.
 	rtt := clock.Millis(min(max(1, (now-c.start+clock.NanosPerMilli-1)/clock.NanosPerMilli), math.MaxInt32))
 	if s.limiter == nil {
 		s.rtts[s.n%maxSamples] = rtt
 		s.n, s.dropped = s.n+1, s.dropped || dropped
 		return
 	}
-	// The estimate is of the whole service, so the requests of the others count. Without them a
-	// fleet of three would never seem busy. A probe can only hold back those of this edge.
+	// The estimate is for the whole service, so include the requests of the other edges. Otherwise,
+	// with three or more edges, the service would never appear busy. A probe is the exception,
+	// because it can throttle only this edge's requests.
 	inFlight := c.inUse
 	if !s.limiter.Probing() {
 		inFlight += c.key.lastShare.Load().Others
@@ -77,7 +87,8 @@ func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 	}
 }
 
-// fillReport adds to a use what the cluster needs.
+// fillReport adds the local estimate, or the median latency and the drop flag, to the report u. It
+// then starts a new sampling interval.
 func (s *samples) fillReport(u *tkcoordv1.ConcurrencyReport) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -15,9 +15,9 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Semaphore gives out permits under a policy with concurrency: at most as many as its limit at
-// one time, over all processes. With a limit of 1 it is a lock. Callers are served in the order in
-// which they came, over the whole fleet. Safe for concurrent use.
+// A Semaphore grants permits under a policy with a concurrency limit. All processes together never
+// hold more permits than the limit, so with a limit of 1 it is a distributed lock. Callers in all
+// processes are served in order of arrival. A Semaphore is safe for concurrent use.
 //
 //	s, err := e.Semaphore("deploys", edge.SemaphoreOptions{})
 //	p, err := s.Acquire(ctx, "", 1)
@@ -29,24 +29,26 @@ type Semaphore struct {
 	opts   SemaphoreOptions
 }
 
-// SemaphoreOptions are how a process waits for permits and keeps them. Zero fields have the
-// defaults.
+// SemaphoreOptions configures how a process waits for permits and renews them. Zero fields select
+// the defaults.
 type SemaphoreOptions struct {
-	// TTL is how long permits are held after the cluster last heard of this process, from 1 s to
-	// 30 s; 0 is 10 s. When the process dies, others wait for that long. When the cluster cannot
-	// be reached, the permits are lost after about seven eighths of it. An election takes about a
-	// second.
+	// TTL is how long the cluster keeps permits after their last renewal, from 1 s to 30 s. The
+	// default is 10 s. If the process dies, other processes wait for up to TTL. If the cluster is
+	// unreachable, the permits are lost after about seven eighths of TTL, so TTL should be well
+	// above the time of a leader election, which is about a second.
 	TTL time.Duration
-	// Waiting is called when Acquire has to wait, and again when the answer has changed. It must
-	// return soon. May be nil.
+	// Waiting, if not nil, is called when Acquire has to wait, and again whenever the caller's
+	// position in the queue changes. It must return quickly.
 	Waiting func(Queue)
 }
 
 // A Queue describes the position of a caller that waits in Acquire.
 type Queue struct {
-	Key    string
-	Ahead  int64  // callers that are served before
-	Holder string // the EdgeID of one who holds permits now; "" if that is not known
+	Key string
+	// Ahead is the number of callers that will be served before this one.
+	Ahead int64
+	// Holder is the EdgeID of one process that currently holds permits, or empty if none is known.
+	Holder string
 }
 
 const (
@@ -54,8 +56,9 @@ const (
 	minTTL, maxTTL = time.Second, 30 * time.Second
 )
 
-// Semaphore returns the semaphore of a policy. Acquire says whether the policy exists. It fails
-// with ErrInvalid if an argument is out of range.
+// Semaphore returns a semaphore for the named policy. It returns [ErrInvalid] if an argument is out
+// of range. It does not contact the cluster: if the policy does not exist, Acquire returns
+// [ErrUnknownPolicy].
 func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) {
 	if o.TTL == 0 {
 		o.TTL = defaultTTL
@@ -75,28 +78,33 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 	return &Semaphore{edge: e, policy: policy, opts: o}, nil
 }
 
-// Acquire waits for n permits of a key, until ctx ends. The key is "" unless the policy says perKey.
-// The place in the queue is in the state of the cluster, so it outlives a failover and a lost
-// connection. One who wants many permits holds up those who came later, and gets them.
+// Acquire waits until it obtains n permits of a key, or ctx ends. The key must be empty unless the
+// policy sets perKey. The caller's place in the queue is part of the replicated state, so it
+// survives a leader change or a lost connection. A caller that needs many permits blocks later
+// callers until it is served, and so cannot starve.
 //
-// Acquire returns either a permit or an error. Before it returns an error, it gives up its place in the
-// queue and any permits that were granted meanwhile. That takes one round trip after ctx has ended, and at
-// most Config.CloseTimeout; if no node responds in that time, the place expires after the TTL.
+// Acquire returns either a permit or an error. Before it returns an error, it releases its place in
+// the queue and any permits that were granted meanwhile. That takes one round trip after ctx has
+// ended, and at most Config.CloseTimeout; if no node responds in that time, the place expires after
+// the TTL.
 //
-// Errors: that of ctx; ErrUnavailable if no coordinator answers for Config.UnavailableAfter at first, or for TTL later; ErrUnknownPolicy,
-// ErrUnsupported, ErrInvalid (n is above the minLimit of the policy, for example), ErrExhausted and
-// ErrClosed. Config.Fail and Config.Shadow have no effect: without an answer there are no permits.
+// Acquire fails with [ErrUnavailable] if the cluster does not respond for Config.UnavailableAfter
+// or, once the caller is in the queue, for the TTL. It can also fail with the error of ctx,
+// [ErrUnknownPolicy], [ErrUnsupported], [ErrInvalid] (for example if n exceeds the policy's
+// minLimit), [ErrExhausted] or [ErrClosed]. Config.Fail and Config.Shadow have no effect: only the
+// cluster grants permits.
 func (s *Semaphore) Acquire(ctx context.Context, key string, n int64) (*Permit, error) {
 	return s.acquire(ctx, escrow.KeyOf(key), n, true)
 }
 
-// TryAcquire is Acquire that does not wait for others. It fails with ErrFull if there are not enough
-// permits now, or if others wait for some.
+// TryAcquire is like Acquire but does not wait for other holders. It fails with [ErrFull] if too
+// few permits are free, or if other callers are waiting.
 func (s *Semaphore) TryAcquire(ctx context.Context, key string, n int64) (*Permit, error) {
 	return s.acquire(ctx, escrow.KeyOf(key), n, false)
 }
 
-// maxTicketRetryDelay is between two questions of one ticket when the first had no use.
+// maxTicketRetryDelay is the upper bound of the random delay before a ticket's request is sent
+// again, after an error or a long poll that returned early.
 const maxTicketRetryDelay = 50 * time.Millisecond
 
 func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool) (*Permit, error) {
@@ -110,20 +118,25 @@ func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool)
 	return p, nil
 }
 
-// A ticket is one caller's place in the queue, and then its permits.
+// A ticket represents one call of Acquire at the cluster: first its place in the queue, and then
+// the permits that it holds.
 type ticket struct {
 	s *Semaphore
 
 	// ctx becomes the context of the permit. Close ends it, also while the ticket still waits.
-	ctx     context.Context
-	cancel  context.CancelCauseFunc
-	inUse   atomic.Bool   // true from the grant of the permit until its Release
-	removed chan struct{} // closed when the ticket is removed from Edge.tickets
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+	// inUse is true from the grant of the permit until its Release.
+	inUse atomic.Bool
+	// removed is closed when the ticket is removed from Edge.tickets.
+	removed chan struct{}
 
-	// The remaining fields belong to one goroutine at a time.
+	// The remaining fields are used by only one goroutine at a time.
 	req          *tkcoordv1.AcquireRequest
 	lastPosition Queue
-	mayExist     bool // true if the cluster has the ticket, or a request that creates it may still arrive there
+	// mayExist is true if the cluster has the ticket, or a request that creates it may still arrive
+	// there.
+	mayExist bool
 }
 
 func (s *Semaphore) ticket(key string, n int64, wait bool) *ticket {
@@ -136,14 +149,16 @@ func (s *Semaphore) ticket(key string, n int64, wait bool) *ticket {
 	t := &ticket{s: s, removed: make(chan struct{}), lastPosition: Queue{Ahead: -1}, req: &tkcoordv1.AcquireRequest{
 		Policy: s.policy, Key: key, Ticket: id, N: n, TtlMs: s.opts.TTL.Milliseconds(), Wait: wait,
 		ClusterId: cluster, EdgeId: e.cfg.EdgeID,
-		Seq: mathrand.Uint64(), // so that an answer to another ticket is not taken for one to this
+		// A random first sequence number keeps a response for another ticket from being accepted
+		// for this one.
+		Seq: mathrand.Uint64(),
 	}}
 	t.ctx, t.cancel = context.WithCancelCause(context.Background())
 	return t
 }
 
-// acquire waits for the ticket's permits until ctx ends or the edge is closed. If it fails, it gives the
-// ticket up.
+// acquire waits for the ticket's permits until ctx ends or the edge is closed. If it fails, it
+// releases the ticket.
 func (t *ticket) acquire(ctx context.Context) (*Permit, error) {
 	e := t.s.edge
 	if !e.tickets.add(t) {
@@ -163,10 +178,12 @@ func (t *ticket) acquire(ctx context.Context) (*Permit, error) {
 	return p, err
 }
 
-// wait asks until the ticket has its permits.
+// wait long-polls the cluster until the ticket is granted its permits, or an error ends the wait.
 func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 	e := t.s.edge
-	var poll time.Duration // 0 at first, so that the caller hears at once for what it waits
+	// The first request does not long-poll, so that the caller learns its queue position
+	// immediately.
+	var poll time.Duration
 	for lastReplyAt, timeout := e.now(), e.cfg.UnavailableAfter; ; {
 		if ctx.Err() != nil {
 			return nil, context.Cause(ctx)
@@ -184,7 +201,8 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 				return nil, final
 			}
 		default:
-			lastReplyAt, timeout = now, t.s.opts.TTL // for that long it keeps its place
+			// The cluster keeps the ticket's place for the TTL, so tolerate failures for that long.
+			lastReplyAt, timeout = now, t.s.opts.TTL
 			if p := t.permit(res, sent); p != nil {
 				return p, nil
 			}
@@ -198,7 +216,9 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 				continue
 			}
 		}
-		select { // NB: a node that shuts down answers at once
+		select {
+		// Pause before the next poll. A node that is shutting down responds immediately, which
+		// would cause a busy loop.
 		case <-time.After(mathrand.N(maxTicketRetryDelay)):
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
@@ -206,7 +226,8 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 	}
 }
 
-// send sends the ticket once. The answer may take for longer by wait.
+// send sends one Acquire RPC for the ticket and validates the response. The node may hold the
+// request for up to wait before it responds.
 func (t *ticket) send(ctx context.Context, wait time.Duration) (*tkcoordv1.AcquireResponse, error) {
 	t.req.Seq++
 	t.req.WaitMs = wait.Milliseconds()
@@ -227,7 +248,8 @@ func (t *ticket) send(ctx context.Context, wait time.Duration) (*tkcoordv1.Acqui
 	return res, nil
 }
 
-// notifyWaiting tells the caller what it waits for, if that is new.
+// notifyWaiting calls SemaphoreOptions.Waiting if the queue position in res differs from the last
+// one that it passed.
 func (t *ticket) notifyWaiting(res *tkcoordv1.AcquireResponse) {
 	if q := (Queue{Key: t.req.Key, Ahead: res.Ahead, Holder: res.Holder}); !res.RetryNow && q != t.lastPosition {
 		t.lastPosition = q
@@ -235,15 +257,17 @@ func (t *ticket) notifyWaiting(res *tkcoordv1.AcquireResponse) {
 	}
 }
 
-// deadline returns until which reading the permits of an answer may be used. It counts from before
-// the question was sent, so the cluster still holds them then, however long the answer took.
+// deadline returns the time, on the edge's clock, until which the permits in res may be used. It
+// counts from sent, the time just before the request was sent, so the cluster still holds the
+// permits at the deadline no matter how long the response took.
 func (t *ticket) deadline(res *tkcoordv1.AcquireResponse, sent clock.Nanos) clock.Nanos {
 	rates := t.s.edge.cfg.Rates.Widest(clock.Rates{Drift: clock.PPM(res.DriftPpm), Slew: clock.PPM(res.SlewPpm)})
 	return sent + rates.Usable(clock.Millis(res.TtlMs)) - clock.Nanos(t.s.opts.TTL/8)
 }
 
-// release tells the cluster that the ticket is not needed any more, without waiting for long. If no node
-// hears it, the ticket ends by itself.
+// release tells the cluster to drop the ticket and its permits. It retries for at most
+// Config.CloseTimeout or the TTL, whichever is shorter. If no node receives the request, the ticket
+// expires.
 func (t *ticket) release() {
 	e := t.s.edge
 	ctx, cancel := context.WithTimeout(context.Background(), min(e.cfg.CloseTimeout, t.s.opts.TTL))

@@ -11,9 +11,9 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// handleSessionError handles an error that says that the session has ended, and
-// reports whether err was one. It goes by the reason that the cluster gives,
-// and not by the code, which a proxy may also send. Call it with mu held.
+// handleSessionError handles an error which says that the edge's session has ended, and reports
+// whether err was such an error. It relies on the reason that the cluster attaches, and not on the
+// gRPC status code, which a proxy could also produce. e.mu must be held.
 func (e *Edge) handleSessionError(err error, now clock.Nanos) bool {
 	switch reason.Of(err) {
 	case reason.SessionEnded:
@@ -30,13 +30,14 @@ func (e *Edge) handleSessionError(err error, now clock.Nanos) bool {
 	return true
 }
 
-// handleReplaced handles an error that says that another process has this edge's
-// name. It logs whether the edge takes the name back.
+// handleReplaced handles an error which says that another process has taken over this edge's
+// EdgeID. The edge reclaims the ID immediately or, if it has done so recently, stops requesting
+// credits until it may reclaim the ID again.
 func (e *Edge) handleReplaced(err error, now clock.Nanos) {
 	from := e.holder.NextReclaimAt(now)
 	switch {
 	case e.closing:
-		e.startOver() // what it held stays counted until the windows end
+		e.startOver() // The old holder's credits stay counted at the cluster until their windows end.
 	case from <= now:
 		e.log.Error("another process has taken this edge_id: taking it back as a new holder", "err", err)
 		e.reclaimID(now)
@@ -48,15 +49,16 @@ func (e *Edge) handleReplaced(err error, now clock.Nanos) {
 	}
 }
 
-// reclaimID makes the edge a new holder with its old name.
+// reclaimID takes the EdgeID back from another process, by starting over as a new holder with the
+// same ID.
 func (e *Edge) reclaimID(now clock.Nanos) {
 	e.replacedUntil.Store(0)
 	e.holder.ReclaimedAt = now
 	e.startOver()
 }
 
-// rejectWaiters ends the wait of all requests while another process has the name.
-// Call it after outcast was set, so that no new ones begin to wait.
+// rejectWaiters fails all waiting requests with ErrReplaced. Call it after setting replacedUntil,
+// so that no new requests start to wait.
 func (e *Edge) rejectWaiters() {
 	for {
 		e.pending = e.queue.drain(e.pending)
@@ -66,15 +68,17 @@ func (e *Edge) rejectWaiters() {
 		keys := e.pending
 		e.pending = nil
 		for _, k := range keys {
-			k.state.Store(stateInFlight) // a request that comes now changes it to again
+			// A concurrent request changes this to stateRequeue, and complete then queues the key
+			// for another pass.
+			k.state.Store(stateInFlight)
 			k.wake(ErrReplaced, math.MaxInt64)
 			e.complete(k, false)
 		}
 	}
 }
 
-// startOver forgets all totals and makes this edge a new holder. The next
-// exchange opens its session.
+// startOver discards all leases and totals, and makes this edge a new holder with a new
+// incarnation. The next exchange opens a new session.
 func (e *Edge) startOver() {
 	e.unpark(never)
 	e.holder.StartOver(e.newIncarnation())
@@ -88,12 +92,14 @@ func (e *Edge) startOver() {
 		k.setRefillMarks(-1, -1)
 		k.loopState = loopState{demandState: k.demandState}
 		k.state.CompareAndSwap(stateHeld, stateClean)
-		k.state.CompareAndSwap(statePiggyback, stateQueued) // it is in the queue, and will be found to need nothing
+		// The key is already in a queue. The loop takes it out when it finds that the key needs
+		// nothing.
+		k.state.CompareAndSwap(statePiggyback, stateQueued)
 	})
 }
 
-// halt ends all exchanges for good, and the wait of all requests. Credits in
-// hand can still be spent.
+// halt permanently stops the exchange loop, and ends all waits with err. Credits that the edge
+// already holds can still be spent.
 func (e *Edge) halt(err error) {
 	if e.stopErr.CompareAndSwap(nil, &err) {
 		close(e.halted)
@@ -101,7 +107,7 @@ func (e *Edge) halt(err error) {
 	}
 }
 
-// eachKey calls f for each key of each limiter.
+// eachKey calls f for every key of every limiter.
 func (e *Edge) eachKey(f func(*Key)) {
 	e.tablesMu.Lock()
 	defer e.tablesMu.Unlock()
@@ -109,7 +115,7 @@ func (e *Edge) eachKey(f func(*Key)) {
 }
 
 // visitKeys calls f for each key of the given limiters. The order is random unless the edge is
-// deterministic. Call it with tables held.
+// deterministic. e.tablesMu must be held.
 func (e *Edge) visitKeys(limiters []*Limiter, f func(*Key)) {
 	keys := func(yield func(*Key) bool) {
 		for _, l := range limiters {
@@ -126,8 +132,9 @@ func (e *Edge) visitKeys(limiters []*Limiter, f func(*Key)) {
 	}
 }
 
-// applyPolicyVersion handles the version of the policies in an answer. With a watch it
-// does nothing, since that tells which policies changed. Call it with mu held.
+// applyPolicyVersion records the policy version in an exchange response. If the version has
+// changed, it clears the cached denials of all limiters. Only an edge without a Watch stream also
+// refreshes all its leases, because the stream names the policies that changed. e.mu must be held.
 func (e *Edge) applyPolicyVersion(version uint64) {
 	known := e.policyVersion
 	e.policyVersion = version
@@ -136,10 +143,10 @@ func (e *Edge) applyPolicyVersion(version uint64) {
 	}
 }
 
-// applyPolicyChange handles a change of the named policies, or of all if names is
-// empty. Earlier refusals are not repeated any more. With holdings the edge
-// asks at once about all keys with credits, since the cluster may want these
-// back. Call it with mu held.
+// applyPolicyChange handles a change of the named policies, or of all policies if names is empty.
+// It clears their cached limits, denials and errors. If refreshLeases is true, it also reports all
+// their shares and all their keys that hold credits, because the cluster may want to recall those.
+// e.mu must be held.
 func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 	if refreshLeases {
 		e.renewShares(names)
@@ -152,7 +159,7 @@ func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 			continue
 		}
 		l.unknownUntil.Store(0)
-		l.strict.Store(false) // an exchange tells whether it is still so
+		l.strict.Store(false) // The next exchange shows whether the policy is still strict.
 		l.limit.Store(0)
 		changed = append(changed, l)
 	}

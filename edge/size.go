@@ -6,40 +6,46 @@ import (
 	"github.com/tkcoord/tkcoord/forecast"
 )
 
-// How much an edge asks for has no effect on the limit. Large asks save exchanges, and small ones
-// leave fewer credits unused. What a key should hold is forecast from the demand of its requests
-// and, by its owner's answers, of all edges: see package forecast.
+// The size of lease requests affects only efficiency, never the limit. Large leases save exchanges,
+// and small leases leave fewer credits unused. A key's target is computed from a forecast of its
+// own demand, and from the demand of all edges that the cluster reports. See package forecast.
 const (
-	// initialPrefetch is what a new key asks for beyond its need, or one part in initialPrefetchDivisor of the limit if that is
-	// more, up to maxInitialPrefetch. It is not known then whether the key will be used again.
+	// A new key, which may never be used again, prefetches initialPrefetch credits beyond its need.
+	// If 1/initialPrefetchDivisor of the limit is more, it prefetches that many, up to
+	// maxInitialPrefetch.
 	initialPrefetch        = 4
 	initialPrefetchDivisor = 1024
 	maxInitialPrefetch     = 32
-	// With a limit below smallLimit each credit that lies unused at one edge is seen as a denial at
-	// another. So Check holds at most one part in smallLimitDivisor of it.
+	// With a limit below smallLimit, each credit that is unused at one edge causes a visible denial
+	// at another. A key then prefetches at most 1/smallLimitDivisor of the limit.
 	smallLimit        = 64
 	smallLimitDivisor = 8
-	// Unless credits are scarce, the idle keys of all edges together may keep one part in negligibleDivisor of what is
-	// left of a budget, for one part in negligibleTimeDivisor of what is left of the window.
+	// Unless credits are scarce, the idle keys of all edges together may keep 1/negligibleDivisor
+	// of the remaining budget, for 1/negligibleTimeDivisor of the rest of the window.
 	negligibleDivisor     = 128
 	negligibleTimeDivisor = 8
-	// In windows that are so many times as long as Patience, a key asks again while it has credits for
-	// an election, unless they are scarce.
+	// A window counts as long if it lasts at least longWindowFactor times Config.UnavailableAfter.
+	// In a long window a key refills while it still has enough credits to outlast a leader
+	// election, unless credits are scarce.
 	longWindowFactor = 8
-	// maxLinger is the most that an exchange may wait for others. Requests that come meanwhile
-	// wait for it, too, since there is one at a time.
+	// maxLinger is the longest time for which the leader may delay an exchange in order to commit
+	// it together with others. The edge has only one exchange in flight, so requests that need
+	// credits in the meantime are delayed too.
 	maxLinger = 20 * clock.NanosPerMilli
-	// If so many new keys came during one exchange, the next one may wait for floodLinger, although
-	// requests wait for it. Otherwise a flood of new keys makes the cluster write entries as fast as it can.
+	// An exchange with at least floodKeys new keys that closely follows the previous exchange may
+	// linger for floodLinger, even though callers are waiting. Otherwise a flood of new keys would
+	// make the cluster write log entries as fast as it can.
 	floodKeys   = 2
 	floodLinger = 2 * clock.NanosPerMilli
 )
 
-// horizon returns how far the forecast of a key looks back and ahead.
+// horizon returns how far the forecast of k looks back and ahead: Config.Horizon, or the window
+// length if that is shorter.
 func (e *Edge) horizon(k *Key) clock.Nanos { return min(k.windowLen, clock.Nanos(e.cfg.Horizon)) }
 
-// updateForecast tells the forecast of a key how many credits were spent or refused until now. Before the first
-// answer it is not known how far to look back.
+// updateForecast feeds the credits that requests for k have spent or were denied so far into k's
+// forecast. It skips the forecast before the first response, when the window length and thus the
+// horizon are unknown.
 func (e *Edge) updateForecast(k *Key, now clock.Nanos) {
 	e.tally(k)
 	if k.windowLen > 0 {
@@ -47,7 +53,8 @@ func (e *Edge) updateForecast(k *Key, now clock.Nanos) {
 	}
 }
 
-// targetStock returns how many credits a key should hold beyond those that requests wait for.
+// targetStock returns how many credits k should hold in addition to those that waiting callers
+// need.
 func (e *Edge) targetStock(k *Key, now clock.Nanos) escrow.Credits {
 	limit := escrow.Credits(k.limiter.limit.Load())
 	if k.windowLen == 0 {
@@ -57,13 +64,14 @@ func (e *Edge) targetStock(k *Key, now clock.Nanos) escrow.Credits {
 	if limit < smallLimit {
 		n = min(n, limit/smallLimitDivisor)
 	}
-	// Nobody misses so few, so they may be for a whole lease.
+	// A negligible number of credits does not affect other edges, so up to that number the key may
+	// hold enough for a whole lease TTL.
 	n = max(n, min(escrow.Credits(k.forecast.ExpectedIn(k.ttl)), k.negligible/2))
 	return max(n, e.idleMinimum(k, now))
 }
 
-// stockFactor returns the safety factor at which a key holds credits. Requests that never wait need at least
-// what is expected.
+// stockFactor returns the safety factor for sizing k's stock. For a key that serves TryAllow it is
+// at least 0, because callers that cannot wait need at least the expected demand in stock.
 func (k *Key) stockFactor() float64 {
 	if k.nonBlocking.Load() {
 		return max(k.safetyFactor, 0)
@@ -71,8 +79,8 @@ func (k *Key) stockFactor() float64 {
 	return k.safetyFactor
 }
 
-// idleMinimum returns how many credits an unused key holds on: one if its requests never wait, unless
-// credits are scarce and it will hardly need it.
+// idleMinimum returns how many credits k keeps while it is idle. A key that serves TryAllow keeps
+// one, unless credits are scarce and the key is unlikely to need it. Other keys keep none.
 func (e *Edge) idleMinimum(k *Key, now clock.Nanos) escrow.Credits {
 	if !k.nonBlocking.Load() {
 		return 0
@@ -86,8 +94,9 @@ func (e *Edge) idleMinimum(k *Key, now clock.Nanos) escrow.Credits {
 	return 1
 }
 
-// piggybackMark returns with how many credits left a key asks for more if an exchange is made anyway: a
-// quarter. So keys that are due soon are asked about together.
+// piggybackMark returns the number of remaining credits at which k joins an exchange that is sent
+// for other keys, or -1 for never. The mark is a quarter of left, the credits that k holds now, so
+// that keys that will soon need a refill share one exchange.
 func (e *Edge) piggybackMark(k *Key, left, grantable escrow.Credits) int64 {
 	if left <= 0 || grantable <= 0 || k.limiter.batch.Load() != nil {
 		return -1
@@ -95,14 +104,15 @@ func (e *Edge) piggybackMark(k *Key, left, grantable escrow.Credits) int64 {
 	return int64(left / 4)
 }
 
-// setRefillMarks sets with how many credits left more is asked for, see Key.lowWater and Key.piggybackMark.
+// setRefillMarks sets Key.lowWater and Key.piggybackMark. A value of -1 disables a mark.
 func (k *Key) setRefillMarks(low, piggyback int64) {
 	storeIfChanged(&k.lowWater, low)
 	storeIfChanged(&k.piggybackMark, piggyback)
 }
 
-// lingerFor returns how long the answer to an ask may take longer than it must, so that the cluster can put
-// exchanges of several edges into one entry: see ExchangeRequest.linger_ms. It is 0 if a request waits.
+// lingerFor returns how long the leader may delay k's lease request, in order to put the exchanges
+// of several edges into one log entry. See ExchangeRequest.linger_ms. It returns 0 if a caller is
+// waiting or k holds no credits.
 func (e *Edge) lingerFor(k *Key, held escrow.Credits, now clock.Nanos) clock.Nanos {
 	if k.urgent || held == 0 || e.closing {
 		return 0
@@ -110,14 +120,16 @@ func (e *Edge) lingerFor(k *Key, held escrow.Credits, now clock.Nanos) clock.Nan
 	return min(k.forecast.TimeToSpend(held, 2*maxLinger)/2, k.windowLeft(now)/denyCacheDivisor)
 }
 
-// hasLongWindow reports whether windows of a key are long enough to hold credits for an election.
+// hasLongWindow reports whether k's window is long enough for k to hold spare credits that outlast
+// a leader election.
 func (e *Edge) hasLongWindow(k *Key) bool {
 	return k.windowLen >= longWindowFactor*clock.Nanos(e.cfg.UnavailableAfter)
 }
 
-// lowWater returns with how many credits left a key asks for more: so many that they last until the
-// answer, or longer if there are plenty. It is -1 for never, if nothing is held, or if elsewhere is 0:
-// then nothing more can be granted.
+// lowWater returns the number of remaining credits at which k requests more. The mark covers the
+// demand during one round trip or, if credits are plentiful, during a leader election. The result
+// is -1, which disables refills, if k holds no credits (left) or the cluster has none to grant
+// (grantable).
 func (e *Edge) lowWater(k *Key, left, grantable escrow.Credits) int64 {
 	if left <= 0 || grantable <= 0 {
 		return -1
@@ -131,7 +143,7 @@ func (e *Edge) lowWater(k *Key, left, grantable escrow.Credits) int64 {
 		low = max(low, min(k.forecast.ReorderPoint(clock.Nanos(e.cfg.UnavailableAfter), 0), left/4))
 	}
 	if low == 0 && !k.nonBlocking.Load() {
-		return -1 // a request that finds nothing waits
+		return -1 // Demand is too low to prefetch. A request that finds no credits waits for an exchange.
 	}
 	return int64(low)
 }

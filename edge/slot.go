@@ -7,38 +7,46 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A Slot is the right to have a request in flight. It may be copied, and is safe for concurrent
-// use. The zero Slot holds nothing, and its context never ends.
+// A Slot is the right to have a request in flight under a [Guard]. A Slot may be copied, and is
+// safe for concurrent use. The zero Slot holds nothing, and its context is never canceled.
 type Slot struct {
-	cell       *cell
-	generation uint64 // of the cell
+	cell *cell
+	// generation is the value that cell.generation had when the slot was acquired.
+	generation uint64
 	epoch      *shareEpoch
 	token      uint64
 }
 
-// A cell has what Release needs. Cells are used again, so that a slot costs no allocation. A
-// slot owns its cell while their turns are equal.
+// A cell holds the data that Release needs. Cells are pooled, so that a slot costs no allocation. A
+// Slot owns its cell as long as their generations are equal; Release increments the cell's
+// generation.
 type cell struct {
 	generation atomic.Uint64
 	key        *guardKey
 	n          int64
-	inUse      int64 // at this edge when it was taken, itself included
-	start      clock.Nanos
-	permit     *Permit  // nil if it counts against the share
-	_          [16]byte // fills a line of the processor's caches, so that no two cells share one
+	// inUse is this edge's in-flight count when the slot was acquired, including the slot itself.
+	inUse int64
+	start clock.Nanos
+	// permit holds the slot's permits. It is nil if the slot counts against the edge's share.
+	permit *Permit
+	_      [16]byte // The padding fills a 64-byte cache line, so that no two cells share one.
 }
 
-// An Outcome says how a request ended. An adaptive limit follows it.
+// An Outcome says how a request ended. An adaptive concurrency limit adjusts to the outcomes.
 type Outcome uint8
 
 const (
-	OK      Outcome = iota // it was served, and its duration says how busy the service is
-	Dropped                // it failed in a way that shows overload, such as a timeout
-	Ignored                // it says nothing about the service, for example because it never got there
+	// OK means that the request was served. Its latency is used as a measure of the service's load.
+	OK Outcome = iota
+	// Dropped means that the request failed in a way that indicates overload, such as a timeout.
+	Dropped
+	// Ignored means that the request says nothing about the service's load, for example because it
+	// never reached the service.
+	Ignored
 )
 
-// Release ends the request. It never waits for the cluster. Only the first call for a slot and all
-// its copies does anything.
+// Release frees the slot and records the outcome of its request. It never waits for the cluster.
+// Only the first call on a slot or any of its copies has an effect.
 func (s Slot) Release(outcome Outcome) {
 	c := s.cell
 	if c == nil || !c.generation.CompareAndSwap(s.generation, s.generation+1) {
@@ -57,9 +65,9 @@ func (s Slot) Release(outcome Outcome) {
 	o.guard.cells.Put(c)
 }
 
-// Do calls work with a context that ends with ctx or with that of the slot, and then releases the
-// slot with the outcome that work returns. It is Dropped if work panics or ctx has ended, and Ignored if
-// this process was fenced.
+// Do calls work, and then releases the slot with the outcome that work returns. The context that
+// work receives is canceled when ctx or the slot's context is. The outcome is replaced by Dropped
+// if work panics or ctx has ended, and by Ignored if the slot's context has ended.
 func (s Slot) Do(ctx context.Context, work func(context.Context) Outcome) {
 	outcome, own := Dropped, s.Context()
 	defer func() { s.Release(outcome) }()
@@ -74,10 +82,11 @@ func (s Slot) Do(ctx context.Context, work func(context.Context) Outcome) {
 	}
 }
 
-// Context returns a context that ends when this process is fenced: its share was not renewed in
-// time, or the edge was closed. context.Cause then says ErrLost or ErrClosed. The work must stop
-// within three quarters of the policy's heartbeatMs, 750 ms by default; then others may have its
-// place. Do not use the context after Release, which may or may not end it.
+// Context returns a context that is canceled when this process is fenced, which means that its
+// share was not renewed in time or the edge was closed. context.Cause then returns [ErrLost] or
+// [ErrClosed]. The work must stop within three quarters of the policy's heartbeatMs (750 ms by
+// default), after which the cluster may give its capacity to other processes. Do not use the
+// context after Release, which may or may not cancel it.
 func (s Slot) Context() context.Context {
 	if s.epoch == nil {
 		return context.Background()
@@ -85,14 +94,15 @@ func (s Slot) Context() context.Context {
 	return s.epoch.ctx
 }
 
-// Held reports whether the cluster counts the slot, by the clock. After a pause of the process it may say no
-// earlier than Context.
+// Held reports whether the cluster still counts the slot against the limit. It reads the clock, so
+// after a process pause it may return false before Context is canceled.
 func (s Slot) Held() bool {
 	return s.token != 0 && s.cell.generation.Load() == s.generation && s.epoch.isValid()
 }
 
-// Token returns the fencing token of the slot, see Permit.Token. Slots of one process may have the
-// same one. It is 0 for a slot that the cluster does not count: in shadow mode, and under
-// GuardOptions.LocalLimit. Tokens of shares are ordered within one cluster only. For a lock
-// over several regions use the mode Permits: those tokens come from the root.
+// Token returns the slot's fencing token; see [Permit.Token]. Several slots of one process may have
+// the same token. The token is 0 for a slot that the cluster does not count, which happens in
+// shadow mode and under GuardOptions.LocalLimit. Tokens of shares are ordered only within one
+// cluster. For a lock across regions use the mode [Permits], whose tokens come from the root
+// cluster.
 func (s Slot) Token() uint64 { return s.token }

@@ -9,46 +9,52 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Part is what a request costs under one of several limits.
+// A Part is the charge of a request to one of several limiters. See [CheckAll].
 type Part struct {
 	Limiter *Limiter
 	Key     string
-	Cost    int64 // 1 if it is below 1
+	// Cost is the number of units to charge. A value below 1 counts as 1.
+	Cost int64
 }
 
-// MaxParts bounds the parts of one request.
+// MaxParts is the maximum number of parts in one call of [CheckAll].
 const MaxParts = 64
 
-// A StackDecision is the answer to a request with several parts.
+// A StackDecision is the result of [CheckAll].
 type StackDecision struct {
-	// Decision is that of the Binding part, and of the whole request.
+	// Decision is the decision on the whole request. It equals the decision of the Binding part.
 	Decision
-	// Binding is the index of the part that refused or could not decide; of several, the one with the longest
-	// RetryAfter. If the request is allowed, it is the part with the least Remaining. It is -1 if no part decided.
+	// Binding is the index of the part that denied the request or failed; if several did, the one
+	// with the longest RetryAfter. If the request is allowed, Binding is the part with the smallest
+	// Remaining. It is -1 if no part determined the result.
 	Binding int
-	// Parts has a decision for each. Allowed says that this part did not refuse. Once one has refused, the cluster is not asked about
-	// the others, so their numbers may be 0.
+	// Parts has one decision for each part, whose Allowed is true unless that part denied the
+	// request. After one part has denied it, the cluster is not consulted about the others, so
+	// their counts may be 0.
 	Parts []Decision
 }
 
-// CheckAll decides one request under 1 to MaxParts limits of one Edge, for example those of a user, a team and an
-// organisation. It charges all parts or none. It waits as Key.Check does, and has its errors. The fail policy
-// decides for the parts that have no answer. Safe for concurrent use.
+// CheckAll decides one request under 1 to MaxParts limiters of the same Edge, for example those of
+// a user, a team and an organization. It charges either all parts or none. It waits as [Key.Check]
+// does, and returns the same errors. The fail policy decides the parts for which the cluster is
+// needed but unreachable. CheckAll is safe for concurrent use.
 //
-// While the edge has credits for all parts, it asks nobody. Parts whose policies have no credits to lease, such as gcra, are
-// decided in one call to the cluster. While a request waits, the credits of its other parts are on hold: if they are the
-// last ones, other requests are denied meanwhile.
+// If the edge holds credits for all parts, CheckAll makes no network call. All parts whose policies
+// cannot be leased, such as gcra, are decided in one RPC. While a request waits for one part, the
+// credits of its other parts are on hold. If those are the last credits, other requests are denied
+// in the meantime.
 //
-// A request that is not admitted can still count under the parts that the cluster decides: if the answer is lost, if ctx
-// ends in the queue of a leaky bucket, or if credits on hold expire during the call and there are no new ones.
-// That never admits too much.
+// A request that is not admitted may still be charged to the parts that the cluster decides. That
+// happens if the response is lost, if ctx ends while the request is queued in a leaky bucket, or if
+// the credits on hold expire during the RPC and cannot be replaced. It never causes too many
+// requests to be admitted.
 func CheckAll(ctx context.Context, parts ...Part) (StackDecision, error) {
 	return CheckAllIf(ctx, nil, parts...)
 }
 
-// CheckAllIf is CheckAll with a condition of the caller's own. It calls agrees at most once, when the credits are on
-// hold, and before the cluster is asked about the parts that have none. If that returns false, the request is denied, nothing
-// is charged, and Binding is -1.
+// CheckAllIf is like CheckAll with an additional condition. It calls cond at most once, after the
+// leased credits have been put on hold and before the strict parts are sent to the cluster. If cond
+// returns false, the request is denied, nothing is charged, and Binding is -1.
 func CheckAllIf(ctx context.Context, cond func() bool, parts ...Part) (StackDecision, error) {
 	v := StackDecision{Binding: -1, Parts: make([]Decision, len(parts))}
 	if len(parts) < 1 || len(parts) > MaxParts {
@@ -71,22 +77,26 @@ func CheckAllIf(ctx context.Context, cond func() bool, parts ...Part) (StackDeci
 	return v, err
 }
 
-// A stack is a request that is being decided.
+// A stack is the state of one multi-part request while it is being decided.
 type stack []charge
 
-// A charge is one of its parts.
+// A charge is the state of one part of a stack. A part is open while it has neither credits on hold
+// nor a decision.
 type charge struct {
 	Part
 	hold
 	Decision
-	err     error
-	decided bool // without credits of this edge
+	err error
+	// decided is true if the part has a final decision that does not rest on credits on hold: a
+	// denial, an error, or a decision of the cluster.
+	decided bool
 }
 
-// A hold is where a check leaves its credits, instead of spending them.
+// A hold records credits that were set aside in a lease, to be committed or put back later.
 type hold struct {
-	key   *Key
-	lease *escrow.Lease // nil while nothing is held
+	key *Key
+	// lease is the lease in which the credits are on hold, or nil if none are.
+	lease *escrow.Lease
 }
 
 func (h *hold) take(k *Key, at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
@@ -108,7 +118,9 @@ func (c *charge) settle(d Decision, err error) { c.Decision, c.err, c.decided = 
 func (c *charge) putBack() {
 	if c.lease != nil {
 		c.lease.PutBack(escrow.Credits(c.Cost))
-		if c.lease.Expired(0) && c.lease == c.key.lease.Load() { // it was recalled meanwhile: the next answer recalls these, too
+		if c.lease.Expired(0) && c.lease == c.key.lease.Load() {
+			// The lease was recalled while these credits were on hold. Trigger another exchange,
+			// whose response recalls them too.
 			c.key.recordMiss(1)
 			c.key.enqueue()
 		}
@@ -116,9 +128,10 @@ func (c *charge) putBack() {
 	}
 }
 
-// decide charges all parts or none, and returns the binding one, see StackDecision.
+// decide charges all parts or none, and returns the index of the binding part. See
+// StackDecision.Binding.
 func (s stack) decide(ctx context.Context, cond func() bool) (binding int, err error) {
-	defer s.putBack() // also if agrees panics
+	defer s.putBack() // Release the credits on hold even if cond panics.
 	e := s[0].Limiter.edge
 	at := e.now()
 	admitted := s.begin(e, at) && s.admit(ctx, e, at, cond)
@@ -147,7 +160,7 @@ func (s stack) decide(ctx context.Context, cond func() bool) (binding int, err e
 	return -1, nil
 }
 
-// binds reports whether c decides the request rather than an earlier part.
+// binds reports whether c takes precedence over an earlier part as the binding part of the request.
 func (c *charge) binds(earlier *charge) bool {
 	switch {
 	case c.isDenied() != earlier.isDenied():
@@ -158,8 +171,9 @@ func (c *charge) binds(earlier *charge) bool {
 	return c.Remaining < earlier.Remaining
 }
 
-// begin finds the keys, and reports false if a part is known to refuse. So a caller that is over its own limit
-// never holds credits that it shares with others.
+// begin looks up the key of each part, and returns false if a part is already known to deny the
+// request. A caller that is over its own limit therefore never puts credits on hold that it shares
+// with other callers.
 func (s stack) begin(e *Edge, at clock.Nanos) (possible bool) {
 	possible = true
 	for i := range s {
@@ -184,10 +198,12 @@ func (s stack) begin(e *Edge, at clock.Nanos) (possible bool) {
 	return possible
 }
 
-// holdRounds bounds how often a request holds credits anew because they expired while it waited.
+// holdRounds bounds how often a request puts credits on hold again because the previous ones
+// expired while it was waiting.
 const holdRounds = 8
 
-// admit holds credits, has all else decided, and spends the credits if nobody has refused.
+// admit puts credits on hold for the leased parts, evaluates cond, and sends the strict parts to
+// the cluster. If none of these denies the request, it spends the credits and returns true.
 func (s stack) admit(ctx context.Context, e *Edge, at clock.Nanos, cond func() bool) bool {
 	for round := 0; ; round, at = round+1, e.now() {
 		var ok bool
@@ -212,8 +228,9 @@ func (s stack) admit(ctx context.Context, e *Edge, at clock.Nanos, cond func() b
 	}
 }
 
-// holdCredits gets credits for the open parts that can have some. It returns a reading from after its last wait, and false
-// if a part refused.
+// holdCredits puts credits on hold for each open part whose policy can be leased, and waits for
+// credits if necessary. It returns the time after its last wait, and false if a part denied the
+// request. If giveUp is true, open parts fail with ErrContended.
 func (s stack) holdCredits(ctx context.Context, at clock.Nanos, giveUp bool) (clock.Nanos, bool) {
 	for i := range s {
 		c := &s[i]
@@ -239,7 +256,8 @@ func (s stack) holdCredits(ctx context.Context, at clock.Nanos, giveUp bool) (cl
 	return at, true
 }
 
-// prefetch asks for the credits that parts lack, so that they do not wait for one exchange each.
+// prefetch queues lease requests for all open parts that lack credits, so that they share one
+// exchange instead of waiting for one each.
 func (s stack) prefetch(at clock.Nanos) {
 	for i := range s {
 		if c := &s[i]; c.isOpen() && int64(c.key.held(at)) < c.Cost && !c.Limiter.strict.Load() {
@@ -249,7 +267,8 @@ func (s stack) prefetch(at clock.Nanos) {
 	}
 }
 
-// dropExpired puts back what may not be spent any more, and reports whether there was any, and whether parts are open.
+// dropExpired puts back the credits on hold whose lease has expired at time at. It reports whether
+// there were any, and whether any part is still open.
 func (s stack) dropExpired(at clock.Nanos) (expired, open bool) {
 	for i := range s {
 		c := &s[i]

@@ -8,34 +8,54 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Stats has counters since Open, and what the edge holds now.
+// Stats has an edge's counters since Open, and its current state.
 type Stats struct {
-	Exchanges     uint64        // answered
-	LeaseRequests uint64        // answered, over all keys
-	Failures      uint64        // attempts without an answer
-	SessionsEnded uint64        // by the cluster
-	Unreachable   bool          // the fail policy decides
-	RoundTrip     time.Duration // of exchanges, smoothed
-	Keys          int           // in the table
-	Evicted       uint64        // keys that were replaced by new ones
-	TooManyKeys   uint64        // requests that were refused with ErrTooManyKeys
-	Policies      []PolicyStats // by name
-	Guards        []GuardStats  // by name
+	// Exchanges counts the successful exchanges with the cluster.
+	Exchanges uint64
+	// LeaseRequests counts the lease requests in successful exchanges, over all keys.
+	LeaseRequests uint64
+	// Failures counts the exchanges that failed.
+	Failures uint64
+	// SessionsEnded counts how often the cluster ended the edge's session.
+	SessionsEnded uint64
+	// Unreachable is true while the edge treats the cluster as unreachable, so that the fail policy
+	// decides requests without credits.
+	Unreachable bool
+	// RoundTrip is the moving average of the round-trip time of exchanges.
+	RoundTrip time.Duration
+	// Keys is the current number of keys in all limiters.
+	Keys int
+	// Evicted counts the keys that were evicted to make room for new ones.
+	Evicted uint64
+	// TooManyKeys counts the requests that failed with ErrTooManyKeys.
+	TooManyKeys uint64
+	// Policies has the statistics of each limiter, sorted by policy name.
+	Policies []PolicyStats
+	// Guards has the statistics of each guard, sorted by policy name.
+	Guards []GuardStats
 }
 
-// PolicyStats has the numbers of one limiter.
+// PolicyStats has the statistics of one limiter, summed over its keys.
 type PolicyStats struct {
-	Policy       string
-	Keys         int
-	Held         int64 // credits in hand, also those that have expired
-	Spent        int64 // units that admissions took, from credits or by the word of a node
-	Denied       int64 // requests
-	Shadowed     int64 // of these, let pass in shadow mode
-	FailedOpen   int64 // requests admitted by the fail policy
-	FailedClosed int64 // requests denied by it, among Denied
+	Policy string
+	Keys   int
+	// Held is the number of unspent credits that the edge holds, including expired ones.
+	Held int64
+	// Spent counts the units that were admitted, from leased credits or by strict checks at the
+	// cluster.
+	Spent int64
+	// Denied counts the denied requests.
+	Denied int64
+	// Shadowed counts the requests in Denied that shadow mode admitted anyway.
+	Shadowed int64
+	// FailedOpen counts the requests that the fail policy admitted.
+	FailedOpen int64
+	// FailedClosed counts the requests that the fail policy denied. They are included in Denied.
+	FailedClosed int64
 }
 
-// Stats visits all keys. That takes about a millisecond for 65,536.
+// Stats returns the edge's statistics. It visits all keys, which takes about a millisecond for
+// 65,536 keys.
 func (e *Edge) Stats() Stats {
 	var guards []GuardStats
 	for _, g := range e.allGuards() {

@@ -16,13 +16,15 @@ import (
 
 // steps implements edgehook.Steps.
 type steps struct {
-	edge    *Edge
-	batch   *exchangeBatch // under way
-	retryAt clock.Nanos    // when the pause after a failed exchange ends
+	edge *Edge
+	// batch is the exchange in flight, or nil.
+	batch *exchangeBatch
+	// retryAt is when the backoff after a failed exchange ends, on the edge's clock.
+	retryAt clock.Nanos
 	waits   []stepCheck
 }
 
-// A stepCheck is a check that waits for an answer.
+// A stepCheck is a simulated check that is waiting for a lease response.
 type stepCheck struct {
 	key     *Key
 	waiter  *waiter
@@ -68,7 +70,7 @@ func (s *steps) try(k *Key, n int64, from Source, decided func(Decision, error))
 		return
 	}
 	w := k.addWaiter(escrow.Credits(n))
-	if w == nil { // the key was forgotten meanwhile
+	if w == nil { // The key was evicted concurrently, so look it up again.
 		again, err := k.limiter.key(k.name)
 		if err != nil {
 			decided(k.errorDecision(err))

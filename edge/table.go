@@ -5,20 +5,22 @@ import (
 	"sync/atomic"
 )
 
-// A table finds keys by name. It is a hash table with open addressing, for many
-// readers and few writers. find needs no lock. Call the other methods with
-// Edge.tablesMu held.
+// A table maps names to keys. It is a hash table with open addressing, designed for many readers
+// and few writers. find needs no lock. The other methods require Edge.tablesMu.
 //
-// While the table grows, a reader of the old slots may miss a new key. Then it
-// looks again with the lock held.
+// While the table is being rebuilt, a reader of the old slots may miss a new key. The reader then
+// repeats the lookup with the lock held, in Edge.addKey.
 type table struct {
-	seed  maphash.Seed
-	slots atomic.Pointer[[]atomic.Pointer[Key]] // a power of two, never full
-	used  int                                   // slots with a key or the mark of a removed one
-	live  int                                   // keys
+	seed maphash.Seed
+	// slots has a length that is a power of two, and always has an empty slot.
+	slots atomic.Pointer[[]atomic.Pointer[Key]]
+	// used is the number of slots that hold a key or a tombstone.
+	used int
+	// live is the number of keys in the table.
+	live int
 }
 
-// tombstone marks the slot of a key that was removed. No key has its empty name.
+// tombstone marks the slot of a removed key. Its name is empty, so it matches no real key.
 var tombstone = new(Key)
 
 const minSlots = 16
@@ -56,7 +58,7 @@ func (t *table) add(k *Key) {
 	t.live++
 }
 
-// remove takes a key out.
+// remove replaces k with a tombstone, if k is in the table.
 func (t *table) remove(k *Key) {
 	slots := *t.slots.Load()
 	mask := uint64(len(slots) - 1)
@@ -72,8 +74,7 @@ func (t *table) remove(k *Key) {
 	}
 }
 
-// rebuild copies the keys into fresh slots, without the tombstones, so that at most
-// a quarter of them is in use.
+// rebuild copies the keys, without the tombstones, into a new array that is at most a quarter full.
 func (t *table) rebuild() {
 	n := minSlots
 	for n < 4*(t.live+1) {
@@ -88,7 +89,7 @@ func (t *table) rebuild() {
 	t.slots.Store(&fresh)
 }
 
-// place puts k into the first free slot of its chain.
+// place stores k in the first empty slot of its probe sequence.
 func place(slots []atomic.Pointer[Key], k *Key) {
 	mask := uint64(len(slots) - 1)
 	for i := k.hash; ; i++ {

@@ -8,32 +8,39 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Traffic is what the edge decided by itself for one key since its last report.
-// It is sent with exchanges that are made anyway, and is only for metrics.
-// Denials are counted in Key.denied.
+// traffic counts the admissions that the edge decided locally for one key. Key.denied counts the
+// denials. The counts are added to exchanges that are sent anyway, and the cluster uses them only
+// for metrics.
 type traffic struct {
-	admitted      escrow.Credits // credits that requests took
-	totalAdmitted int64          // the same since the key was added
-	tallied       escrow.Credits // used credits of the present lease that are in admitted, or were reported
-	listed        bool           // the key is in Edge.trafficKeys
+	// admitted is the number of credits that requests have spent and that have not been reported as
+	// traffic yet.
+	admitted escrow.Credits
+	// totalAdmitted is the number of credits that requests have spent since the key was created.
+	totalAdmitted int64
+	// tallied is the part of the current lease's used total that has already been added to
+	// admitted.
+	tallied escrow.Credits
+	// listed is true while the key is in Edge.trafficKeys.
+	listed bool
 }
 
-// Traffic is reported once a second, for at most so many keys. The others are
-// in the next exchange.
+// Traffic is reported at most once per trafficInterval, and one report is bounded by maxTrafficKeys
+// and maxTrafficBytes. Keys that do not fit wait for the next report.
 const (
 	trafficInterval = time.Second
 	maxTrafficKeys  = 4096
 	maxTrafficBytes = 128 << 10
 )
 
-// tally counts what was admitted from the present lease.
+// tally adds the credits that were spent from k's lease since the last tally to k's traffic.
 func (e *Edge) tally(k *Key) {
 	if l := k.lease.Load(); l != nil {
 		e.tallyUsed(k, l.Used())
 	}
 }
 
-// tallyUsed counts what was admitted, given the used credits of the key's lease.
+// tallyUsed is tally for a caller that has already read used, the used total of k's lease. It also
+// lists k for the next traffic report.
 func (e *Edge) tallyUsed(k *Key, used escrow.Credits) {
 	k.admitted += used - k.tallied
 	k.totalAdmitted += int64(used - k.tallied)
@@ -44,7 +51,8 @@ func (e *Edge) tallyUsed(k *Key, used escrow.Credits) {
 	}
 }
 
-// addTraffic adds traffic to an exchange.
+// addTraffic adds the unreported admission and denial counts to the exchange b, if a traffic report
+// is due.
 func (e *Edge) addTraffic(b *exchangeBatch, now clock.Nanos) {
 	if e.trafficReportedAt != 0 && now-e.trafficReportedAt < clock.Nanos(trafficInterval) && !e.closing {
 		return
@@ -62,7 +70,8 @@ func (e *Edge) addTraffic(b *exchangeBatch, now clock.Nanos) {
 	}
 }
 
-// ackTraffic notes that the traffic in an exchange was received.
+// ackTraffic subtracts the counts that the successful exchange b reported from the unreported
+// counts of its keys.
 func (e *Edge) ackTraffic(b *exchangeBatch, now clock.Nanos) {
 	if len(b.trafficKeys) == 0 {
 		return

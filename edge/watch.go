@@ -10,15 +10,16 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A broken stream is opened again after at most this time. A node that does not
-// know the call is asked again after watchUnimplementedDelay.
+// A broken Watch stream is reopened after a random delay of up to maxWatchRetryDelay, or after
+// watchUnimplementedDelay if the node does not implement the RPC.
 const (
 	maxWatchRetryDelay      = time.Second
 	watchUnimplementedDelay = time.Minute
 )
 
-// watch keeps a stream of changes of the leader, of policies and of shares. Without it the
-// edge learns the same from its answers, only later.
+// watch keeps a Watch stream open until ctx ends. The stream announces changes of the leader, of
+// policies and of shares. Without the stream, the edge learns of the same changes later, from its
+// exchanges.
 func (e *Edge) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := e.watchOnce(ctx)
@@ -33,9 +34,9 @@ func (e *Edge) watch(ctx context.Context) {
 	}
 }
 
-// watchOnce handles the messages of one stream until it ends.
+// watchOnce opens one Watch stream and applies its messages until the stream ends.
 func (e *Edge) watchOnce(ctx context.Context) error {
-	ctx, cancel := context.WithCancel(ctx) // ends the stream
+	ctx, cancel := context.WithCancel(ctx) // Canceling the context closes the stream.
 	defer cancel()
 	_, conn, err := e.nodes.pick()
 	if err != nil {
@@ -59,8 +60,8 @@ func (e *Edge) watchOnce(ctx context.Context) error {
 	}
 }
 
-// applyWatchEvent handles one message. It ignores messages from another cluster than this
-// edge's.
+// applyWatchEvent applies one message of the Watch stream. It returns an error, and applies
+// nothing, if the message comes from a different cluster.
 func (e *Edge) applyWatchEvent(m *tkcoordv1.WatchResponse) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()

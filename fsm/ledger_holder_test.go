@@ -60,15 +60,15 @@ type response struct {
 // A creditStore is a holding from which credits can be spent.
 type creditStore interface {
 	Holding() escrow.Holding
-	hear(a escrow.LeaseResponse, sent escrow.Nanos)
+	applyResponse(a escrow.LeaseResponse, sent escrow.Nanos)
 	spend(now escrow.Nanos, n escrow.Credits) bool
-	giveBack(n escrow.Credits)
+	returnCredits(n escrow.Credits)
 }
 
-// A edgeStore is a purse that spends credits like an edge.
+// An edgeStore is a creditStore that spends credits like an edge.
 type edgeStore struct{ *escrow.Lease }
 
-func (s *edgeStore) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
+func (s *edgeStore) applyResponse(a escrow.LeaseResponse, sent escrow.Nanos) {
 	if l := s.Apply(a, sent, clock.Rates{}); l != nil {
 		s.Lease = l
 	}
@@ -76,13 +76,13 @@ func (s *edgeStore) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
 func (s *edgeStore) spend(now escrow.Nanos, n escrow.Credits) bool {
 	return s.Lease != nil && s.Spend(now, n)
 }
-func (s *edgeStore) giveBack(n escrow.Credits) {
+func (s *edgeStore) returnCredits(n escrow.Credits) {
 	if s.Lease != nil {
 		s.Return(n)
 	}
 }
 
-// A regionStore is a purse that grants its credits on from its own ledger, like a region. It does so
+// A regionStore is a creditStore that grants its credits on from its own ledger, like a region. It does so
 // only while the owner's clock cannot have reached the end of the window, judging by the latest
 // response.
 type regionStore struct {
@@ -94,7 +94,7 @@ type regionStore struct {
 
 func (l *regionStore) Holding() escrow.Holding { return l.has }
 
-func (l *regionStore) hear(a escrow.LeaseResponse, sent escrow.Nanos) {
+func (l *regionStore) applyResponse(a escrow.LeaseResponse, sent escrow.Nanos) {
 	h, ok := l.has.Apply(a)
 	if ok && h.Window.Start != l.has.Window.Start {
 		l.ledger = escrow.Open(h.Window, 0)
@@ -112,7 +112,7 @@ func (l *regionStore) spend(now escrow.Nanos, n escrow.Credits) bool {
 	return true
 }
 
-func (l *regionStore) giveBack(n escrow.Credits) {
+func (l *regionStore) returnCredits(n escrow.Credits) {
 	l.has.Returned += min(n, l.ledger.Left())
 	l.ledger.SetCapacity(l.has.Granted - l.has.Returned)
 }
@@ -212,9 +212,9 @@ func (w *world) deliverResponse(a response) {
 	if h := p.held.Holding(); h.ConflictsWith(a.LeaseResponse) {
 		w.t.Fatalf("%s: %+v is less than %+v", p.name, a.LeaseResponse, h)
 	}
-	p.held.hear(a.LeaseResponse, p.sent)
+	p.held.applyResponse(a.LeaseResponse, p.sent)
 	if a.IsRecall() {
-		p.held.giveBack(most)
+		p.held.returnCredits(most)
 	}
 }
 
@@ -303,7 +303,7 @@ func (w *world) round() {
 			w.deliverResponse(a)
 		}
 	case 19, 20, 21:
-		p.held.giveBack(n + escrow.Credits(w.rnd.IntN(2))*most)
+		p.held.returnCredits(n + escrow.Credits(w.rnd.IntN(2))*most)
 	case 22, 23, 24, 25:
 		w.now += escrow.Nanos(w.rnd.IntN(400)) * millisecond
 	case 26, 27, 28, 29, 30, 31:

@@ -48,7 +48,7 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 		case "broken":
 			return brokenEntry(t, stamp, rest), nil
 		case "bootstrap":
-			cmds = append(cmds, p.genesis())
+			cmds = append(cmds, p.bootstrap())
 		case "step":
 			cmds = append(cmds, Step{To: clock.Millis(p.number())})
 		case "recover":
@@ -164,7 +164,7 @@ func (p *words) parse(w string) int64 {
 	return n
 }
 
-func (p *words) genesis() Bootstrap {
+func (p *words) bootstrap() Bootstrap {
 	g := Bootstrap{ClusterID: p.next(), Settings: DefaultSettings()}
 	for len(p.list) > 0 {
 		switch w := p.next(); w {

@@ -1,9 +1,9 @@
-# What the clients are run against: every kind of policy that is served, in a
-# file as the reference takes it. Periods are long, so that nothing comes back
-# and no window ends while the suites run, unless a case wants it to.
+# The policies that the clients are tested against: every kind that is served, in a
+# file that the reference accepts. Periods are long, so that no budget refills and
+# no window ends while the suites run, unless a test case needs that.
 #
-# Slots have no key, so each client has slots of its own: the last parts of the
-# names are the clients'.
+# Slots have no key, so each client has its own concurrency policies. The last part
+# of a policy's name is the name of the client.
 version: 1
 limiters:
   # Plain rates.
@@ -84,13 +84,13 @@ limiters:
   held-async:
     concurrency: { minLimit: 1, maxLimit: 1 }
 
-  # What the monitor is asked about.
+  # Policies that the Monitor tests observe.
   watched-sync:    { strategy: fixedWindow, limit: 1, period: 1h }
   watched-async:   { strategy: fixedWindow, limit: 1, period: 1h }
   watched-node:    { strategy: fixedWindow, limit: 1, period: 1h }
   watched-grpcurl: { strategy: fixedWindow, limit: 1, period: 1h }
 
-  # What all clients share while leaders die; see lanes.go.
+  # Policies that all clients share while leaders are killed; see lanes.go.
   shared-window: { strategy: fixedWindow, limit: 1500, period: 1h }
   shared-gcra:   { strategy: gcra, limit: 1, period: 1h, burst: 1500 }
   shared-tokens:

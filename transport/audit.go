@@ -39,7 +39,7 @@ func (n *Node) finishOpenAudits(ctx context.Context) error {
 		note.Ends = number
 		n.fillOutcome(&note)
 		if _, err := n.Propose(ctx, &fsm.Audited{Note: note}); err != nil && ctx.Err() == nil {
-			n.log.Warn("audit record not ended", "number", number, "err", err)
+			n.log.Warn("audit record not closed", "number", number, "err", err)
 		}
 	}
 	return nil

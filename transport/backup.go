@@ -50,7 +50,7 @@ const (
 )
 
 // ErrBackup is wrapped by every error that reports invalid contents of a backup.
-var ErrBackup = errors.New("not a whole snapshot")
+var ErrBackup = errors.New("not a valid snapshot file")
 
 // A Backup is a frozen view of the state, which WriteTo writes as a backup file. The caller must
 // call Release.
@@ -64,7 +64,7 @@ type Backup struct {
 // during the call.
 func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	if !n.awaitCatchUp(ctx, n.LeaderChanged()) {
-		return nil, fmt.Errorf("%w: and this node cannot find out what the newest entry is", ErrNotLeader)
+		return nil, fmt.Errorf("%w: this node cannot catch up with a leader", ErrNotLeader)
 	}
 	view := n.replica.Freeze()
 	h := BackupHeader{
@@ -119,10 +119,10 @@ func ReadBackup(r io.Reader) (h BackupHeader, m *fsm.Machine, err error) {
 	in := &hashingReader{bufio.NewReaderSize(r, maxBackupHeader+sha256.Size), sha256.New()}
 	line, err := in.from.ReadSlice('\n')
 	if err != nil || json.Unmarshal(line, &h) != nil || h.Version == 0 {
-		return h, nil, fmt.Errorf("%w: it does not begin as one of tkcoord", ErrBackup)
+		return h, nil, fmt.Errorf("%w: it does not begin with a tkcoord header", ErrBackup)
 	}
 	if h.Version != backupVersion {
-		return h, nil, fmt.Errorf("%w: it has layout %d, this version of the program reads %d", ErrBackup, h.Version, backupVersion)
+		return h, nil, fmt.Errorf("%w: it has file layout %d, but this release reads only layout %d", ErrBackup, h.Version, backupVersion)
 	}
 	in.hash.Write(line)
 	m, damage := readState(in)
@@ -134,7 +134,7 @@ func ReadBackup(r io.Reader) (h BackupHeader, m *fsm.Machine, err error) {
 		return h, nil, err
 	}
 	if !bytes.Equal(want, in.hash.Sum(nil)) {
-		return h, nil, fmt.Errorf("%w: its checksum is wrong: it was cut short or damaged", ErrBackup)
+		return h, nil, fmt.Errorf("%w: its checksum is wrong: the file is truncated or damaged", ErrBackup)
 	}
 	if damage != nil { // the file is intact, but its state cannot be restored
 		return h, nil, fmt.Errorf("%w: %w", ErrBackup, damage)

@@ -29,16 +29,16 @@ func newTestClock() *testClock {
 	return c
 }
 
-// pass lets real time go by.
+// pass advances real time by ms.
 func (c *testClock) pass(ms clock.Millis) {
 	c.mono.Add(int64(ms) * clock.NanosPerMilli)
 	c.wall.Add(int64(ms))
 }
 
-// A leader that handed out stamps which were never committed, lost leadership to
-// a node whose clock lags, and leads again, continues from that node's clock. If
-// it went on from its own last stamp, the clock would outrun real time: edges
-// that asked the other leader would spend credits of a window that has ended.
+// A leader issues stamps that are never committed, loses leadership to a node whose clock lags, and
+// becomes the leader again. It must continue from the other node's clock. If it continued from its
+// own last stamp, the cluster clock would run faster than real time, and edges with leases from the
+// other leader would spend credits of a window that has ended.
 func TestClockForgetsStampsOfAnEarlierTerm(t *testing.T) {
 	c := newTestClock()
 	c.RecordApplied(10_000)
@@ -61,8 +61,8 @@ func TestClockForgetsStampsOfAnEarlierTerm(t *testing.T) {
 	}
 }
 
-// steering runs the leader's steering in a bubble. The median wall clock is this
-// process's, and a step is applied at once unless failing says otherwise.
+// steering runs ClusterClock.steer under testing/synctest. The median wall clock is this process's
+// wall clock, and a step is applied immediately unless steered.failing is set.
 func steering(t *testing.T, f func(c *testClock, run func(time.Duration), did *steered)) {
 	synctest.Test(t, func(t *testing.T) {
 		c, did := newTestClock(), &steered{}
@@ -98,11 +98,11 @@ func steering(t *testing.T, f func(c *testClock, run func(time.Duration), did *s
 	})
 }
 
-// steered is what the steering did, and how it is to fare.
+// steered records what steer did, and holds the conditions that the test sets for it.
 type steered struct {
 	steps, ahead    atomic.Int64
 	silent, failing atomic.Bool // no majority answers; steps fail
-	idle            atomic.Bool // nothing is held
+	idle            atomic.Bool // the state machine is idle
 }
 
 func TestSteerStepsOnce(t *testing.T) {
@@ -118,8 +118,8 @@ func TestSteerStepsOnce(t *testing.T) {
 	})
 }
 
-// Wall clocks that are all wrong for two seconds change nothing, nor do clocks that
-// agree on nothing but being ahead: then the least of what they say counts.
+// Wall clocks that are all wrong for two seconds cause no step. If consecutive measurements all
+// show a lag but disagree on its size, the clock steps by the smallest lag.
 func TestSteerWantsAgreement(t *testing.T) {
 	const tenDays = 10 * 86_400_000
 	steering(t, func(c *testClock, run func(time.Duration), did *steered) {
@@ -145,7 +145,7 @@ func TestSteerWantsAgreement(t *testing.T) {
 	})
 }
 
-// A cluster that holds nothing is set right soon, and not for milliseconds.
+// The clock of an idle cluster is stepped at a smaller lag, but not for a few milliseconds.
 func TestSteerStepsIdleCluster(t *testing.T) {
 	steering(t, func(c *testClock, run func(time.Duration), did *steered) {
 		did.idle.Store(true)
@@ -196,7 +196,7 @@ func TestSteerSlews(t *testing.T) {
 	}
 }
 
-// Without a majority the clock goes on as it went.
+// Without responses from a majority, steering leaves the clock unchanged.
 func TestSteerWithoutMajority(t *testing.T) {
 	steering(t, func(c *testClock, run func(time.Duration), did *steered) {
 		did.silent.Store(true)

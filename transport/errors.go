@@ -17,7 +17,7 @@ var (
 
 	// ErrClusterVersion means that the command needs a higher cluster version. The command succeeds
 	// once all nodes are upgraded and the cluster version is raised.
-	ErrClusterVersion = errors.New("the cluster's level is too low for this: upgrade all nodes, then see `tkcoord cluster-version`")
+	ErrClusterVersion = errors.New("the cluster version is too low for this: upgrade all nodes, then see `tkcoord cluster-version`")
 
 	// The following error occurs after a command was proposed.
 

@@ -88,7 +88,7 @@ func openIdentity(dir, name string, stable raft.StableStore, hasState bool) (nod
 	case inFile.server == "":
 		return incomplete("there is the log of %s, and %s is missing", inStore.server, path)
 	case inFile.server != inStore.server:
-		return incomplete("%s is that of %s, and the log that of %s", path, inFile.server, inStore.server)
+		return incomplete("%s belongs to %s, but the log to %s", path, inFile.server, inStore.server)
 	case inFile.cluster != "" && inFile.cluster != inStore.cluster && !ident.Supersedes(inStore.cluster, inFile.cluster):
 		return incomplete("%s says cluster %s, and the log says %q", path, inFile.cluster, inStore.cluster)
 	}

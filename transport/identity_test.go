@@ -13,15 +13,15 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// Who a node is lies in its directory and in its store. Whatever is lost of the two,
-// it never comes back as who it was without the log of who it was.
+// A node's identity is stored in its data directory and in its store. Whichever part is lost, the
+// node never starts with its old server id but without its old log.
 func TestIdentityIsLostAsAWhole(t *testing.T) {
 	for _, tt := range []struct {
 		name     string
 		lose     func(dir string, stable *raft.InmemStore) *raft.InmemStore
 		hasState bool
 		as       string // name that the node is started with
-		want     string // of the error; "" for none
+		want     string // substring of the error; "" for none
 		anew     bool
 	}{
 		{name: "nothing", hasState: true},
@@ -84,8 +84,9 @@ func TestIdentityIsLostAsAWhole(t *testing.T) {
 	}
 }
 
-// A node that dies while it notes that its cluster was recovered starts again: it may be the
-// only one that has the data. One whose log is of an earlier generation than it was does not.
+// A node that crashes while it records a recovery of its cluster must start again, because it may
+// be the only one with the data. A node whose log has an earlier generation than its identity file
+// must not start.
 func TestIdentityAfterRecovery(t *testing.T) {
 	for _, tt := range []struct {
 		file, store string

@@ -14,8 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/transport/stream"
 )
 
-// patientNodes wait for a silent leader for longer than any test lasts: whoever leads
-// after the first one was not waited for.
+// slowTimeoutNodes returns nodes whose heartbeat timeout is longer than any test. Any leader after
+// the first must therefore have been elected by fast failover.
 func patientNodes(t *testing.T, n int, dial map[string]*atomic.Pointer[error]) *testNodes {
 	c := newTestNodes(t, n, func(cfg *NodeConfig) {
 		cfg.Heartbeat = time.Second // for the first election
@@ -39,14 +39,14 @@ func patientNodes(t *testing.T, n int, dial map[string]*atomic.Pointer[error]) *
 	return c
 }
 
-// crash ends a node as kill -9 does: nothing is handed over.
+// crash stops a node as kill -9 does, without a leadership transfer.
 func (c *testNodes) crash(n *testNode) {
 	c.silence(n, true)
 	n.halt()
 }
 
-// A leader whose process ends has a successor at once, and only one: its voters take
-// turns. If it is back before they looked, it does not lead any more, which counts, too.
+// When the leader's process exits, exactly one voter takes over immediately. That also holds if the
+// process restarts before the voters check, because it is then no longer the leader.
 func TestInherit(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
@@ -80,10 +80,11 @@ func TestInherit(t *testing.T) {
 	}
 }
 
-// What only looks like the end of a leader calls no election: replaceLeader is asked itself,
-// so nothing is waited for.
+// Failures that only resemble the exit of the leader start no election. The test calls
+// replaceLeader directly, so it does not have to wait.
 func TestInheritNothing(t *testing.T) {
-	// NB: not beside other tests. Its leader must not lose a second to them.
+	// NB: not parallel, because load from other tests could make the leader miss its one-second
+	// timeout.
 	refused, hangs := error(&net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}), errors.New("timeout")
 	dial := map[string]*atomic.Pointer[error]{"n0": {}, "n1": {}, "n2": {}}
 	c := patientNodes(t, 3, dial)
@@ -106,7 +107,7 @@ func TestInheritNothing(t *testing.T) {
 	all(&refused)
 	nobody("the leader closed its listener and kept its connections")
 
-	cut := func(n *testNode) { // and raft does not get through any more
+	cut := func(n *testNode) { // also blocks Raft's traffic
 		dial[l.cfg.ID].Store(&hangs)
 		eventually(t, "it hears nothing", func() bool { n.stream.CloseStreams(); return !n.stream.HasInbound(l.id) })
 	}

@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 
-// A fakeLeadership stands for raft in a loop under test.
+// A fakeLeadership replaces Raft for a LeadershipLoop under test.
 type fakeLeadership struct {
 	state     atomic.Uint32
 	term      atomic.Uint64
@@ -48,8 +48,8 @@ type leadCall struct {
 	answer chan error // what lead returns
 }
 
-// newLeadershipTest starts a loop whose lead returns what the test says, or,
-// with obey, when its context ends.
+// newLeadershipTest starts a loop whose lead function returns the error that the test sends. If
+// obey is true, it also returns when its context ends.
 func newLeadershipTest(t *testing.T, obey bool) *leadershipTest {
 	lt := &leadershipTest{
 		fakeLeadership: &fakeLeadership{}, loop: NewLeadershipLoop(slog.New(slog.DiscardHandler)), ended: make(chan error, 1),
@@ -81,7 +81,7 @@ func newLeadershipTest(t *testing.T, obey bool) *leadershipTest {
 	return lt
 }
 
-// announce says what raft does.
+// announce reports a leadership change as Raft does.
 func (lt *leadershipTest) announce(t *testing.T, gained bool) {
 	t.Helper()
 	if gained {
@@ -97,7 +97,7 @@ func (lt *leadershipTest) announce(t *testing.T, gained bool) {
 	}
 }
 
-// seen returns the calls of lead so far, once nothing moves any more.
+// seen returns the calls of lead so far, once all goroutines are blocked.
 func (lt *leadershipTest) seen() []*leadCall {
 	synctest.Wait()
 	lt.mu.Lock()
@@ -154,8 +154,8 @@ func TestLeadershipGainedTwice(t *testing.T) {
 	})
 }
 
-// Raft is never held up, however slow the leader's work winds down; and when it
-// has, what counts is the last change.
+// The loop never blocks Raft, however slowly lead returns. Once lead has returned, only the last
+// leadership change counts.
 func TestLeadershipFlapping(t *testing.T) {
 	for _, last := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
@@ -188,7 +188,7 @@ func TestLeadershipFlapping(t *testing.T) {
 	}
 }
 
-// A leader that cannot do its work makes room for one that can.
+// A leader whose work fails transfers leadership to another node.
 func TestLeadershipGivesUp(t *testing.T) {
 	broken := errors.New("barrier timed out")
 	t.Run("handed over", func(t *testing.T) {
@@ -259,7 +259,7 @@ func TestLeadershipGivesUp(t *testing.T) {
 	})
 }
 
-// Run returns after what it called, and takes changes until then.
+// Run returns only after lead has returned, and receives leadership changes until then.
 func TestLeadershipRunEnds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		lt := newLeadershipTest(t, false)
@@ -281,8 +281,8 @@ func TestLeadershipRunEnds(t *testing.T) {
 	})
 }
 
-// With real nodes, leadership goes round; each leader's work runs in its term,
-// and none of it is left.
+// Leadership moves among real Raft nodes. Each leader's work runs only during its term, and none
+// keeps running afterwards.
 func TestLeadershipCluster(t *testing.T) {
 	var loops [3]*LeadershipLoop
 	c := rafttest.NewCluster(t, 3, func(i int, n *rafttest.Node) {

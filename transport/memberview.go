@@ -200,7 +200,7 @@ func (n *Node) HandOver(ctx context.Context) error {
 	if left := n.gossip.Load().Leave(leaveTimeout); left != nil {
 		// Each node was also notified directly. A node that missed both messages soon detects the
 		// shutdown by itself.
-		n.log.Debug("gossip: not everybody heard that this node leaves", "err", left)
+		n.log.Debug("gossip: not all nodes acknowledged that this node is leaving", "err", left)
 	}
 	return err
 }

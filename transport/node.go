@@ -258,7 +258,7 @@ func (n *Node) loadIdentity() (err error) {
 	s := n.stores
 	n.hadState, err = raft.HasExistingState(s.Log, s.Stable, s.Snapshots)
 	if err != nil {
-		return fmt.Errorf("look at the log: %w", err)
+		return fmt.Errorf("read the log: %w", err)
 	}
 	identity, err := openIdentity(n.cfg.DataDir, n.cfg.ID, s.Stable, n.hadState)
 	if err != nil {
@@ -403,7 +403,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 		n.log.Info("no longer leading", "term", term)
 	}()
 	if err := n.proposeBootstrap(ctx); err != nil {
-		return fmt.Errorf("begin the cluster: %w", err)
+		return fmt.Errorf("initialize the cluster: %w", err)
 	}
 	n.leading.Store(true)
 	n.notifyLeader()

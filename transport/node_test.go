@@ -32,8 +32,8 @@ func asking(edge string, want escrow.Credits) *fsm.Exchange {
 	return &fsm.Exchange{EdgeID: edge, Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "p", Key: "k", Need: want, Want: want}}}
 }
 
-// The first command of a cluster is its Genesis, however early others try: an
-// entry before it would halt every replica.
+// The first command of a cluster is fsm.Bootstrap, however early other commands are proposed. An
+// earlier command would halt every replica.
 func TestNodeGenesisComesFirst(t *testing.T) {
 	t.Parallel() // it mostly waits
 	ctx, cancel := context.WithCancel(t.Context())
@@ -66,8 +66,8 @@ func TestNodeGenesisComesFirst(t *testing.T) {
 	t.Error("no command in the log")
 }
 
-// A cluster that was down for an hour steps its clock to the present once. What
-// was granted before lives on for what it had left.
+// A cluster that was down for an hour steps its clock to the present exactly once. Earlier grants
+// keep their remaining lifetime.
 func TestNodeStepsOnceAfterRestart(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
@@ -88,7 +88,7 @@ func TestNodeStepsOnceAfterRestart(t *testing.T) {
 	steps := 0
 	for _, e := range c.leader().entries() {
 		for _, cmd := range e.Commands {
-			// A busy machine may see a small one.
+			// A busy machine may cause an additional small step.
 			if s, ok := cmd.(fsm.Step); ok && s.To-e.Stamp > 1_800_000 {
 				steps++
 			}
@@ -130,8 +130,8 @@ func TestNodeMedianNeedsMajority(t *testing.T) {
 	check("one of three", false)
 }
 
-// A cluster clock far ahead of the wall clocks is never set back: it raises an
-// alarm for as long as it is.
+// A cluster clock that is far ahead of the wall clocks is never set back. An alarm is raised for as
+// long as it is ahead.
 func TestNodeClockAheadAlarm(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 1, nil)
@@ -149,8 +149,7 @@ func TestNodeClockAheadAlarm(t *testing.T) {
 	eventually(t, "the alarm is cleared", func() bool { return !n.hasAlarm(AlarmClock, "") })
 }
 
-// generous is what a replica makes of its log if it believes that one edge asked
-// for more than it did.
+// generous changes one edge's lease request to want more credits, to make a replica diverge.
 func generous(c fsm.Command) fsm.Command {
 	if x, ok := c.(*fsm.Exchange); ok && x.EdgeID == "e" {
 		return asking("e", 77)
@@ -158,8 +157,7 @@ func generous(c fsm.Command) fsm.Command {
 	return c
 }
 
-// A replica whose state differs is found out, stops serving, and serves again
-// once its state was repaired.
+// A diverged replica is detected and stops serving. It serves again once its state is repaired.
 func TestNodeOddReplicaStopsServing(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
@@ -189,8 +187,8 @@ func TestNodeOddReplicaStopsServing(t *testing.T) {
 	eventually(t, "it serves again", func() bool { return odd.Serving() == nil })
 }
 
-// What is said of an odd replica is not said of the one that takes its place: with its
-// disk replaced, as it was told to, the node serves, and the alarm ends.
+// The alarm about a diverged replica does not apply to its replacement. Once its disk is replaced,
+// the node serves again and the alarm is cleared.
 func TestNodeOddReplicaIsReplaced(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
@@ -211,8 +209,7 @@ func TestNodeOddReplicaIsReplaced(t *testing.T) {
 	}
 }
 
-// An odd replica that leads hands leadership over: the others' answers are right,
-// and nobody else could give them.
+// A leader whose replica has diverged transfers leadership, so that the correct replicas can serve.
 func TestNodeOddLeaderStepsDown(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
@@ -235,7 +232,7 @@ func TestNodeOddLeaderStepsDown(t *testing.T) {
 	}
 }
 
-// A restarted node has what it had.
+// A restarted node keeps its state.
 func TestNodeRestartKeepsGrants(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 1, nil, testPolicy)
@@ -250,8 +247,8 @@ func TestNodeRestartKeepsGrants(t *testing.T) {
 	}
 }
 
-// A node that left and restarts finds the others again, also if it was the one
-// that they were told to join: nobody looks for a node that said that it leaves.
+// A node that left and restarts finds the other nodes again, even if it was their seed and has none
+// itself. The other nodes do not try to contact a node that has left.
 func TestNodeFindsOthersAgain(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
@@ -282,7 +279,7 @@ func TestNodeFindsOthersAgain(t *testing.T) {
 	}
 }
 
-// Members are shown with what gossip and, on the leader, their answers say.
+// Members reports each server's state in gossip and, on the leader, its latest stats.
 func TestNodeMembers(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
@@ -309,14 +306,14 @@ func TestNodeMembers(t *testing.T) {
 	})
 }
 
-// After a restart of all nodes the new leader does not know yet which of its entries
-// were acknowledged. Until one of its own is committed it answers no read.
+// After a restart of all nodes, the new leader does not know yet which of its entries were
+// acknowledged. It serves no read until an entry of its own term is committed.
 func TestNodeReadsWaitForTheBarrier(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var slow atomic.Bool
 	var c *testNodes
 	c = newTestNodes(t, 3, func(cfg *NodeConfig) {
-		cfg.Delay = func(op string) { // only who leads may write to its log
+		cfg.Delay = func(op string) { // only the leader may write to its log
 			for op == store.OpStoreLogs && slow.Load() && !c.leads(cfg.ID) {
 				time.Sleep(2 * time.Millisecond)
 			}
@@ -356,8 +353,8 @@ func (c *testNodes) leads(id string) bool {
 	return i >= 0 && c.nodes[i].Node != nil && c.nodes[i].raft.State() == raft.Leader
 }
 
-// A node that was removed on purpose stays away, also when it restarts after the leader
-// that removed it is gone, until somebody adds it.
+// A node that an operator removed stays out of the cluster until it is added explicitly, even if it
+// restarts after the leader that removed it is gone.
 func TestNodeRemovedForGood(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
@@ -382,8 +379,8 @@ func TestNodeRemovedForGood(t *testing.T) {
 	}
 }
 
-// The only node that is left of three, and was restarted, waits for the others. It once
-// said that its cluster had not begun, as if somebody should found one.
+// If only one of three nodes is restarted, it reports that it waits for the others. It used to
+// report that its cluster was not initialized, which suggested bootstrapping a new one.
 func TestNodeAloneAfterRestart(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)

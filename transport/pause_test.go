@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A pause ends what is under way and begins nothing: who asks meanwhile waits, and
-// is served after it.
+// A pause waits for the commands in flight and proposes no new ones. Commands that arrive during
+// the pause wait, and are proposed after it.
 func TestProposerPause(t *testing.T) {
 	queueing(t, DefaultProposerConfig(), fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
 		paused, second := make(chan error, 1), make(chan error, 1)

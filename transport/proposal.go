@@ -139,7 +139,7 @@ func (p *Proposer) encode(f fsm.Format, cmd fsm.Command) ([]byte, error) {
 		return nil, err
 	}
 	if since := fsm.MinFormat(cmd); since > f {
-		return nil, fmt.Errorf("%T needs level %d, the cluster has %d: %w", cmd, since, f, ErrClusterVersion)
+		return nil, fmt.Errorf("%T needs cluster version %d, the cluster has %d: %w", cmd, since, f, ErrClusterVersion)
 	}
 	encoded := f.Encode(cmd)
 	if len(encoded) > p.cfg.MaxBytes {

@@ -27,13 +27,13 @@ type proposing struct {
 	*rafttest.Node
 	*Proposer
 	replica *Replica
-	now     atomic.Int64 // stamps: one more for each that was read
+	now     atomic.Int64 // source of stamps; incremented at each read
 	stop    func()       // ends the proposer's leadership
 	delay   func()       // called before raft takes an entry, if not nil
 }
 
-// newProposing starts n connected nodes of which the first leads and has applied
-// a Genesis. Each proposer believes that it leads.
+// newProposing starts n connected nodes. The first is the leader and has applied an fsm.Bootstrap
+// command. Every node's Proposer accepts commands, as if its node were the leader.
 func newProposing(t testing.TB, n int, setup func(*rafttest.Node, *ProposerConfig)) []*proposing {
 	t.Helper()
 	var nodes []*proposing
@@ -96,7 +96,7 @@ func memOf(nodes []*proposing) (mem rafttest.Cluster) {
 
 func cutOff(nodes []*proposing, i int) { memOf(nodes).Cut(i) }
 
-// must puts a command through that nobody may refuse.
+// must proposes a command and fails the test if the command is refused.
 func (p *proposing) must(t testing.TB, c fsm.Command) Applied {
 	t.Helper()
 	a, err := p.Propose(t.Context(), c)
@@ -107,8 +107,8 @@ func (p *proposing) must(t testing.TB, c fsm.Command) Applied {
 	return a
 }
 
-// session is a command whose result tells it from others: each edge gets a
-// session of its own.
+// session returns a command with a distinguishable result, because each edge gets its own session
+// number.
 func session(edge string) *fsm.Exchange {
 	return &fsm.Exchange{EdgeID: edge, Incarnation: 1, Seq: 1}
 }
@@ -159,7 +159,7 @@ func TestProposeRefuses(t *testing.T) {
 	}
 }
 
-// A heldRaft takes entries and answers when the test says so.
+// A heldRaft accepts entries and resolves their futures when the test releases them.
 type heldRaft struct {
 	mu      sync.Mutex // guards the rest
 	entries []fsm.Entry
@@ -268,8 +268,8 @@ func queueing(t *testing.T, cfg ProposerConfig, stamp func() clock.Millis, f fun
 
 func fixedStamp() clock.Millis { return 1 }
 
-// While entries are in flight commands wait, within bounds of their own, and who
-// gives up waiting knows that nothing was proposed.
+// While entries are in flight, commands wait in a bounded queue. A caller that gives up while its
+// command is queued learns that nothing was proposed.
 func TestProposeQueue(t *testing.T) {
 	size := len(fsm.Encode(session("e0")))
 	byCount, byBytes := DefaultProposerConfig(), DefaultProposerConfig()
@@ -308,7 +308,7 @@ func TestProposeQueue(t *testing.T) {
 	}
 }
 
-// Who stops waiting after the batch was sealed does not know what becomes of it.
+// A caller that gives up after its batch was submitted gets ErrOutcomeUnknown.
 func TestProposeGivenUpAfterSealing(t *testing.T) {
 	queueing(t, DefaultProposerConfig(), fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
 		h.release(0)
@@ -331,8 +331,8 @@ func TestProposeGivenUpAfterSealing(t *testing.T) {
 	})
 }
 
-// A leader that lost its followers steps down. What it had proposed may be in
-// the next leader's log or not, and its callers are told so.
+// A leader that has lost its followers steps down. Its proposed entries may or may not be in the
+// next leader's log, so their callers get ErrOutcomeUnknown.
 func TestProposeLeadershipLost(t *testing.T) {
 	n := newProposing(t, 3, func(m *rafttest.Node, _ *ProposerConfig) { m.ShortenTimeouts() })
 	rafttest.PollUntil(t, "a leader with a proposal that nobody hears", func() bool {
@@ -354,9 +354,8 @@ func TestProposeLeadershipLost(t *testing.T) {
 	})
 }
 
-// TestProposeLeadershipRegained: an entry that waits for raft while another node leads
-// for a moment carries a stamp of the old leadership, and the commands of somebody who
-// was told nothing about it. Raft takes it in the new term; no replica may apply it.
+// An entry waits for Raft while another node is briefly the leader. The entry carries a stamp from
+// the old term, so if Raft appends it in the new term, no replica may apply it.
 func TestProposeLeadershipRegained(t *testing.T) {
 	t.Parallel() // it mostly waits
 	n := newProposing(t, 3, nil)
@@ -382,7 +381,7 @@ func TestProposeLeadershipRegained(t *testing.T) {
 	}
 }
 
-// A command that was applied and refused is an answer, with its place in the log.
+// A command that the state machine rejects still has a result with a log index.
 func TestProposeAppliedAndRefused(t *testing.T) {
 	lead := newProposing(t, 1, nil)[0]
 	a, err := lead.Propose(t.Context(), fsm.Policies{Delete: []string{"none"}})
@@ -391,8 +390,7 @@ func TestProposeAppliedAndRefused(t *testing.T) {
 	}
 }
 
-// However raft ends, everybody who waits is told something, and those who are
-// told of success are right.
+// When Raft shuts down, every waiting caller gets a reply, and every reported success is real.
 func TestProposeShutdownUnderLoad(t *testing.T) {
 	lead := newProposing(t, 1, func(_ *rafttest.Node, c *ProposerConfig) { c.MaxCommands = 7 })[0]
 	const callers = 200
@@ -479,10 +477,9 @@ func TestBatches(t *testing.T) {
 	}
 }
 
-// The clock is read after the batch is closed: a command that arrives while it
-// is being read belongs to the next entry. If it could still join this one, its
-// stamp would be from before its sending, and its edge would spend credits for
-// longer than their window lasts.
+// The clock is read after the batch is closed, so a command that arrives during the read goes into
+// the next entry. If it joined this entry, its stamp could be earlier than the time at which it was
+// sent, and its edge could spend credits after their window has ended.
 func TestStampIsReadAfterSealing(t *testing.T) {
 	var late func() // runs while the clock is read for the second entry
 	stamps := clock.Millis(0)
@@ -523,8 +520,8 @@ func TestStampIsReadAfterSealing(t *testing.T) {
 	})
 }
 
-// TestStepBeginsItsEntry: the clock is the same for all commands of an entry. So the
-// answer to a command tells the clock that decided it, and its repeat tells the same.
+// All commands of an entry see the same cluster clock. So a command's result reports the clock at
+// which it was decided, and a retry reports the same clock.
 func TestStepBeginsItsEntry(t *testing.T) {
 	queueing(t, DefaultProposerConfig(), fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
 		var wait sync.WaitGroup
@@ -554,8 +551,8 @@ func TestStepBeginsItsEntry(t *testing.T) {
 	})
 }
 
-// A silent log still carries the clock: one empty entry for each tick, and none
-// while commands flow.
+// An idle leader writes one empty entry for each tick to advance the clock, and none while commands
+// arrive.
 func TestTicks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHeldRaft(t)
@@ -593,8 +590,8 @@ func TestTicks(t *testing.T) {
 	})
 }
 
-// TestPatience: commands that may wait share the entry of one that may not, or go once the
-// first of them has waited for as long as it may, or with a tick.
+// Commands that may linger are proposed together with a command that may not, or when the earliest
+// linger deadline passes, or at the next tick.
 func TestPatience(t *testing.T) {
 	queueing(t, DefaultProposerConfig(), fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
 		h.release(0)
@@ -668,8 +665,8 @@ func TestProposeLargest(t *testing.T) {
 	lead.must(t, c)
 }
 
-// Of several commands each gets the reply that Propose would have given it, at its
-// place; those that are refused keep none of the others back.
+// ProposeAll returns for each command, in order, the reply that Propose would have returned. A
+// refused command does not affect the others.
 func TestProposeAll(t *testing.T) {
 	n := newProposing(t, 1, func(_ *rafttest.Node, c *ProposerConfig) { c.MaxBytes = 4096 })[0]
 	big := session("big")

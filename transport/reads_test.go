@@ -102,8 +102,8 @@ func newFakeReads(t *testing.T) (*fakeReads, *ReadIndexer, *hraft.AppliedIndex) 
 	return f, r, applied
 }
 
-// A heartbeat round proves leadership as of its beginning, so it serves those
-// who had asked by then and nobody else, however long it takes (etcd-io/etcd#20418).
+// A heartbeat round proves leadership only as of its start. So it serves only the reads that
+// arrived before it started, however long it takes (etcd-io/etcd#20418).
 func TestReadsLateArrivals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, r, applied := newFakeReads(t)
@@ -204,8 +204,8 @@ func TestReadsRefuse(t *testing.T) {
 	}
 }
 
-// Raft may be content with answers to requests that were sent before the round
-// began, or with a non-voter's. Then it is asked again.
+// VerifyLeader may be satisfied by responses to requests from before the round, or by a non-voter's
+// response. The ReadIndexer must then call it again.
 func TestReadsWantFreshQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, r, _ := newFakeReads(t)
@@ -228,7 +228,8 @@ func TestReadsWantFreshQuorum(t *testing.T) {
 	})
 }
 
-// Who gives up harms nobody, and the state machine may take its time.
+// A read waits until the state machine has applied the read index, and a cancelled read does not
+// affect the others.
 func TestReadsWaitForApplied(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, r, applied := newFakeReads(t)
@@ -253,7 +254,7 @@ func TestReadsWaitForApplied(t *testing.T) {
 	})
 }
 
-// Entries that raft keeps to itself are never applied, so nobody waits for them.
+// Raft's internal entries never reach the state machine, so a read must not wait for them.
 func TestReadsSkipRaftsOwnEntries(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
@@ -294,7 +295,7 @@ func newReader(n *rafttest.Node, timeout time.Duration) *ReadIndexer {
 	})
 }
 
-// soon is a context for what is not a matter of time with real nodes.
+// soon returns a context with a timeout that is long enough for any operation on real nodes.
 func soon(t testing.TB) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	t.Cleanup(cancel)
@@ -307,7 +308,7 @@ func TestReadsCluster(t *testing.T) {
 	r := newReader(c[lead], time.Second)
 	r.Established(c[lead].CurrentTerm())
 	var readers sync.WaitGroup
-	for range 8 { // everyone sees what he wrote
+	for range 8 { // each goroutine reads its own writes
 		readers.Go(func() {
 			for i := range 20 {
 				f := c[lead].Apply(fmt.Append(nil, i), time.Second)
@@ -345,10 +346,9 @@ func TestReadsCluster(t *testing.T) {
 	}
 }
 
-// What a leader finds in its sockets after it was paused: a heartbeat's answer,
-// given before another leader was elected and wrote. Raft's VerifyLeader takes
-// it for proof of leadership now. Timeouts are long, so the old leader has no
-// other way to notice, as if its clock had stood still.
+// After a pause, a leader receives a heartbeat response that was sent before another leader was
+// elected and committed a write. Raft's VerifyLeader takes that as proof of current leadership. The
+// timeouts are long, so the old leader has no other way to notice, as if its clock had stopped.
 func TestReadsAfterAPause(t *testing.T) {
 	c := rafttest.NewCluster(t, 3, nil)
 	r := newReader(c[0], time.Second)

@@ -25,7 +25,7 @@ func (n *Node) Serving() error {
 		return err
 	}
 	if version := n.unsupportedVersion.Load(); version > 0 {
-		return fmt.Errorf("the cluster has level %d, this node reads log formats up to %d: upgrade it", version, fsm.NewestFormat)
+		return fmt.Errorf("the cluster version is %d, this node reads log formats up to %d: upgrade it", version, fsm.NewestFormat)
 	}
 	if identity := n.supersededBy.Load(); identity != nil {
 		return errors.New(ident.SupersededMessage(n.id, *identity))

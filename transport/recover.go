@@ -71,7 +71,7 @@ func (r *OfflineStore) Recover() error {
 func (r *OfflineStore) writeSnapshot(self raft.Server, term uint64) error {
 	index := r.Machine.Index()
 	if index <= r.LastIndex {
-		return fmt.Errorf("the state ends at entry %d, the log at %d: it was not renewed", index, r.LastIndex)
+		return fmt.Errorf("the state ends at entry %d, the log at %d: the recovery was not applied", index, r.LastIndex)
 	}
 	self.Suffrage = raft.Voter
 	conf := raft.Configuration{Servers: []raft.Server{self}}

@@ -43,9 +43,9 @@ func recoverNow(t *testing.T, dir string) {
 	}
 }
 
-// Two of three nodes are gone for good. The third becomes the cluster, with all that it
-// knew. The two come back with their old disks, a majority of the old cluster: they find
-// out, say what to do, and serve nobody. With empty disks they join.
+// Two of three nodes are lost, and the third is recovered with all its state. The two then return
+// with their old disks, as a majority of the old cluster. They must detect the recovery, tell the
+// operator what to do, and serve no requests. With empty disks they can join.
 func TestRecoverFromOneNode(t *testing.T) {
 	t.Parallel()
 	c := newTestNodes(t, 3, nil, weekly)
@@ -90,7 +90,7 @@ func TestRecoverFromOneNode(t *testing.T) {
 	}
 }
 
-// remainsOf returns a stopped node that was a cluster of its own.
+// stoppedSingleNode returns a stopped node that was a single-node cluster.
 func remainsOf(t *testing.T) (*testNode, string) {
 	t.Helper()
 	c := newTestNodes(t, 1, nil, weekly)
@@ -109,10 +109,10 @@ func copyOf(t *testing.T, dir string) string {
 	return to
 }
 
-// errPower ends a recovery where a crash would.
+// errPower interrupts a recovery to simulate a crash.
 var errPower = errors.New("the power is gone")
 
-// A dyingStore takes some snapshots bytes or log deletions and then fails.
+// A dyingStore is a snapshot store that fails partway through a write.
 type dyingStore struct {
 	raft.SnapshotStore
 	raft.LogStore
@@ -139,7 +139,7 @@ func (s dyingSink) Write(b []byte) (int, error) {
 	return s.SnapshotSink.Write(b)
 }
 
-// Cancel leaves what is there, as a crash does.
+// Cancel leaves the partial snapshot on disk, as a crash does.
 func (s dyingSink) Cancel() error { return nil }
 
 // Whatever a crash interrupts, the node has its old state or the new one.
@@ -190,7 +190,8 @@ func TestRecoverIsOneStep(t *testing.T) {
 	})
 }
 
-// A cluster is gone with all its disks. Its backup becomes a new one, which other nodes join.
+// A cluster has lost all its disks. Its backup is restored as a new cluster, which other nodes
+// join.
 func TestRestoreBackup(t *testing.T) {
 	t.Parallel()
 	c := newTestNodes(t, 2, nil, weekly)
@@ -259,8 +260,8 @@ func TestDamagedBackup(t *testing.T) {
 	}
 }
 
-// A snapshot with a wrong bit is not used. A node that has nothing else says what to do, and
-// nobody makes a cluster of it.
+// A snapshot with a flipped bit is not used. A node without any other state tells the operator what
+// to do, and cannot be recovered.
 func TestDamagedSnapshot(t *testing.T) {
 	t.Parallel()
 	n, dir := remainsOf(t)

@@ -55,7 +55,7 @@ func (n *Node) dropOwnClockSample(ctx context.Context, term uint64) error {
 	b := fsm.Batch{Format: n.replica.ClusterVersion(), Term: term}
 	b.Add(fsm.ParentLost{Lost: fsm.LostClockSample})
 	if err := hraft.Await(ctx, n.raft.Apply(b.Finish(n.replica.Clock(), n.proposer.id), barrierTimeout)); err != nil {
-		return fmt.Errorf("drop the anchor of term %d: %w", term, err)
+		return fmt.Errorf("drop the clock sample of term %d: %w", term, err)
 	}
 	return nil
 }

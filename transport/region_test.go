@@ -9,7 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A node may begin to lead twice in one term. Its clock may then be behind that of the first time.
+// A node may start the leader's work twice in one term. Its clock may then be behind its clock of
+// the first run, so it must drop the clock sample from that run.
 func TestSecondLeadOfATermDropsItsAnchor(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 1, nil)
@@ -27,7 +28,7 @@ func TestSecondLeadOfATermDropsItsAnchor(t *testing.T) {
 		n.replica.Query(func(m *fsm.Machine) {
 			p := m.Parent()
 			if _, anchored := p.Latest(term, m.Now()); anchored == (leads == term) {
-				t.Errorf("at the start of term %d the anchor of term %d holds: %t", leads, term, anchored)
+				t.Errorf("at the start of term %d the clock sample of term %d holds: %t", leads, term, anchored)
 			}
 		})
 	}

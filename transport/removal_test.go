@@ -11,13 +11,13 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 
-// audited keeps a record of a change as the leader does.
+// audited writes an audit record as the leader does.
 func (n *testNode) audited(note fsm.AuditNote) (number uint64, err error) {
 	a, err := n.Propose(n.cluster.t.Context(), &fsm.Audited{Note: note})
 	return a.Audit, err
 }
 
-// openAudits returns the changes whose record has no end.
+// openAudits returns the changes that have no closing audit record.
 func (n *testNode) openAudits() (open []string) {
 	ended := map[uint64]bool{}
 	n.replica.Query(func(m *fsm.Machine) {
@@ -32,9 +32,9 @@ func (n *testNode) openAudits() (open []string) {
 	return open
 }
 
-// A leader may fail after each step of a removal. Who then asks again gets what he wanted: the
-// server is out and knows it, so that no leader adds it again, and the audit has an end. At each
-// step a majority of the voters is there.
+// The leader may fail after any step of a removal, and a retry must complete it: the server is
+// removed and notified, so that no leader adds it again, and the audit record is closed. A majority
+// of the voters is available at every step.
 func TestLeaderFailsInARemoval(t *testing.T) {
 	steps := []string{"the record of its beginning", "the configuration", "what the server is told", "the record of its end"}
 	for last, name := range steps {
@@ -84,8 +84,8 @@ func TestLeaderFailsInARemoval(t *testing.T) {
 	}
 }
 
-// A leader that fails while it hands over leaves leadership to whoever wins. The audit does not
-// say that it was done if that is somebody else.
+// If the leader fails during a transfer, any voter may win the election. The audit record must not
+// report success if the winner is not the target.
 func TestLeaderFailsInATransfer(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)

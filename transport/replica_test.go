@@ -62,9 +62,9 @@ func persisted(t *testing.T) (*fullDisk, clock.Millis) {
 	return disk, initialized
 }
 
-// A node that gets its state as a snapshot has heard of no entry. Whoever waits for
-// one, for policies or for the cluster's identity hears of them nevertheless, and the
-// node's clock goes on from the state's.
+// A node that receives its state as a snapshot applies no entry. Callers that wait for an entry,
+// for policy changes or for the cluster identity must still be woken, and the node's clock must
+// continue from the snapshot's.
 func TestRestoreIsNoticed(t *testing.T) {
 	disk, initialized := persisted(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -92,8 +92,8 @@ func TestRestoreIsNoticed(t *testing.T) {
 	})
 }
 
-// A snapshot that does not fit on the disk is given up, wherever the disk ends: raft
-// would drop the entries that it lacks.
+// A snapshot that does not fit on the disk is cancelled, wherever the disk fills up. Otherwise Raft
+// would delete entries that the partial snapshot lacks.
 func TestPersistOnAFullDisk(t *testing.T) {
 	whole, _ := persisted(t)
 	r, _ := newTestReplica()
@@ -112,7 +112,7 @@ func TestPersistOnAFullDisk(t *testing.T) {
 	}
 }
 
-// Who hashes a large state pauses after each piece, until the node closes.
+// Hashing a large state pauses after each piece, until the node closes.
 func TestLargeStatesAtLeisure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, _ := newTestReplica()

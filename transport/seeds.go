@@ -61,7 +61,7 @@ func (n *Node) persistSeeds(ctx context.Context) error {
 				continue
 			}
 			if err := store.WriteFile(filepath.Join(n.cfg.DataDir, file), []byte(strings.Join(now, "\n")+"\n")); err != nil {
-				n.log.Warn("addresses of other nodes not kept", "err", err)
+				n.log.Warn("addresses of other nodes not saved", "err", err)
 			}
 			kept[file] = now
 		}

@@ -114,11 +114,11 @@ const startupLogDelay = time.Second
 // layer and to gossip. It fails if the data directory belongs to a different cluster.
 func (n *Node) adoptClusterIdentity(id string) error {
 	if n.storedCluster != "" && n.storedCluster != id && !ident.Supersedes(id, n.storedCluster) {
-		return fmt.Errorf("the log is of cluster %s, the data directory %s of %s", id, n.cfg.DataDir, n.storedCluster)
+		return fmt.Errorf("the log belongs to cluster %s, but the data directory %s to %s", id, n.cfg.DataDir, n.storedCluster)
 	}
 	if identity := (nodeIdentity{n.id, id}); identity != n.identity {
 		if err := identity.save(n.cfg.DataDir, n.stores.Stable); err != nil {
-			return fmt.Errorf("keep the cluster's identity: %w", err)
+			return fmt.Errorf("save the cluster's identity: %w", err)
 		}
 	}
 	n.stream.SetClusterID(id)

@@ -37,7 +37,7 @@ type testNode struct {
 	halt    func()
 }
 
-// calmTiming calls nobody dead who is only slow.
+// calmTiming returns gossip settings that do not declare a merely slow node dead.
 func calmTiming() *memberlist.Config {
 	c := memberlist.DefaultLANConfig()
 	c.GossipInterval = 20 * time.Millisecond
@@ -67,8 +67,8 @@ type testNodes struct {
 	deaf map[string]bool
 }
 
-// newTestNodes starts n nodes and founds a cluster of them with some policies. setup
-// may change the configuration of each; it may be nil.
+// newTestNodes starts n nodes and bootstraps a cluster of them with the given policies. setup, if
+// not nil, may change the configuration of each node.
 func newTestNodes(t testing.TB, n int, setup func(*NodeConfig), policies ...policy.Policy) *testNodes {
 	t.Helper()
 	c := openTestNodes(t, n, setup)
@@ -76,7 +76,7 @@ func newTestNodes(t testing.TB, n int, setup func(*NodeConfig), policies ...poli
 	return c
 }
 
-// founding is that of all nodes.
+// bootstrapConfig returns a BootstrapConfig that names all nodes.
 func (c *testNodes) founding(policies ...policy.Policy) BootstrapConfig {
 	f := BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: policies}
 	for _, n := range c.nodes {
@@ -85,7 +85,7 @@ func (c *testNodes) founding(policies ...policy.Policy) BootstrapConfig {
 	return f
 }
 
-// found makes a cluster of all nodes.
+// bootstrap makes a cluster of all nodes.
 func (c *testNodes) found(policies ...policy.Policy) {
 	c.t.Helper()
 	if _, err := c.nodes[0].Bootstrap(c.t.Context(), c.founding(policies...)); err != nil {
@@ -93,7 +93,7 @@ func (c *testNodes) found(policies ...policy.Policy) {
 	}
 }
 
-// openTestNodes starts n nodes that are of no cluster yet.
+// openTestNodes starts n nodes that belong to no cluster yet.
 func openTestNodes(t testing.TB, n int, setup func(*NodeConfig)) *testNodes {
 	t.Helper()
 	c := &testNodes{t: t, deaf: map[string]bool{}}
@@ -156,7 +156,7 @@ func (n *testNode) start() {
 	})
 }
 
-// stop ends all nodes at once; in a failed test it shows what they said.
+// stop stops all nodes concurrently. If the test has failed, it prints their logs.
 func (c *testNodes) stop() {
 	var all sync.WaitGroup
 	for _, n := range c.nodes {
@@ -197,7 +197,7 @@ func (c *testNodes) followers(n *testNode) []*testNode {
 	return slices.DeleteFunc(slices.Clone(c.nodes), func(o *testNode) bool { return o == n })
 }
 
-// drop leaves a node out from now on, also for those that the others ask.
+// drop removes a node from the set, so that its peers no longer reach it.
 func (c *testNodes) drop(n *testNode) {
 	rest := c.followers(n)
 	c.mu.Lock()
@@ -205,7 +205,7 @@ func (c *testNodes) drop(n *testNode) {
 	c.nodes = rest
 }
 
-// must has the leader, whichever it is, apply a command.
+// must applies a command through the current leader.
 func (c *testNodes) must(cmd fsm.Command) (a Applied) {
 	c.t.Helper()
 	eventually(c.t, "a command is applied", func() bool {
@@ -219,7 +219,7 @@ func (c *testNodes) must(cmd fsm.Command) (a Applied) {
 	return a
 }
 
-// compare has the leader, whichever it is, compare the replicas.
+// compare makes the current leader compare the digests of the replicas.
 func (c *testNodes) compare() (r DigestReport) {
 	c.t.Helper()
 	eventually(c.t, "the replicas are compared", func() (ok bool) {
@@ -230,7 +230,7 @@ func (c *testNodes) compare() (r DigestReport) {
 	return r
 }
 
-// silence keeps a node from answering its peers, or not.
+// silence sets whether a node ignores its peers' requests.
 func (c *testNodes) silence(n *testNode, deaf bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -319,8 +319,8 @@ func (n *testNode) entries() (all []fsm.Entry) {
 	return all
 }
 
-// rewrite replaces the node's state by what its log would have made with some of
-// its commands changed, as a bug or a broken memory might have.
+// rewrite replaces the node's state with the result of replaying its log with some commands
+// changed, to simulate a bug or faulty memory.
 func (n *testNode) rewrite(change func(fsm.Command) fsm.Command) {
 	t := n.cluster.t
 	t.Helper()

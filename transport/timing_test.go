@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// Answers tell when what happened, in order and of their own entry, if the node was
-// told to time; else they tell nothing.
+// With NodeConfig.Timed, each result carries the times of its own entry, in order. Without it,
+// results carry no Timing.
 func TestTiming(t *testing.T) {
 	p := newProposing(t, 1, nil)[0]
 	if a := p.must(t, session("untimed")); a.Timing != nil {

@@ -40,7 +40,7 @@ const (
 	Reconnect = "RECONNECT"
 )
 
-// These reasons mean that the cluster could not answer.
+// These reasons mean that the cluster could not decide the request.
 const (
 	// NotLeader means that the node could not reach a leader. The request was not executed, and
 	// can be sent to another node. See LeaderKey.

@@ -21,14 +21,17 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Axis is what a lease is about.
+// Axis is the kind of limit that a caller wants to lease.
 type Axis int32
 
 const (
-	Axis_AXIS_UNSPECIFIED  Axis = 0 // as AXIS_RATE
-	Axis_AXIS_RATE         Axis = 1
-	Axis_AXIS_CONCURRENCY  Axis = 2 // cannot be leased
-	Axis_AXIS_TOKEN_BUDGET Axis = 3 // as AXIS_RATE
+	// Treated as AXIS_RATE.
+	Axis_AXIS_UNSPECIFIED Axis = 0
+	Axis_AXIS_RATE        Axis = 1
+	// Concurrency cannot be leased.
+	Axis_AXIS_CONCURRENCY Axis = 2
+	// Treated as AXIS_RATE.
+	Axis_AXIS_TOKEN_BUDGET Axis = 3
 )
 
 // Enum value maps for Axis.
@@ -74,12 +77,12 @@ func (Axis) EnumDescriptor() ([]byte, []int) {
 	return file_throttlekit_v1_fleet_proto_rawDescGZIP(), []int{0}
 }
 
-// Caller says who asks.
+// Caller identifies the client that requests a lease.
 type Caller struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The key of the budget. If empty, it is the policy's name.
+	// The key of the budget. If it is empty, the policy's name is the key.
 	Domain string `protobuf:"bytes,1,opt,name=domain,proto3" json:"domain,omitempty"`
-	// Without effect.
+	// The fields client_id, region and priority are ignored.
 	ClientId      string `protobuf:"bytes,2,opt,name=client_id,json=clientId,proto3" json:"client_id,omitempty"`
 	Region        string `protobuf:"bytes,3,opt,name=region,proto3" json:"region,omitempty"`
 	Priority      int64  `protobuf:"varint,4,opt,name=priority,proto3" json:"priority,omitempty"`
@@ -149,9 +152,9 @@ type ReserveRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Caller *Caller                `protobuf:"bytes,2,opt,name=caller,proto3" json:"caller,omitempty"`
-	// 0 and negative numbers mean 1.
+	// The number of units to lease. 0 and negative numbers mean 1.
 	Wants int64 `protobuf:"varint,3,opt,name=wants,proto3" json:"wants,omitempty"`
-	// Without effect.
+	// The fields has and used are ignored.
 	Has            int64  `protobuf:"varint,4,opt,name=has,proto3" json:"has,omitempty"`
 	Used           int64  `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
 	Axis           Axis   `protobuf:"varint,6,opt,name=axis,proto3,enum=throttlekit.v1.Axis" json:"axis,omitempty"`
@@ -285,17 +288,18 @@ func (x *ReserveResponse) GetLease() *Lease {
 
 type Lease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Units granted, perhaps fewer than wanted. 0 is a refusal.
+	// The number of units granted, which may be fewer than were wanted. 0 means that the request was
+	// refused.
 	Capacity int64 `protobuf:"varint,1,opt,name=capacity,proto3" json:"capacity,omitempty"`
-	// When they must no longer be spent, Unix ms on the clock of the cluster.
+	// When the units expire, in Unix milliseconds on the cluster clock.
 	ExpiryMs int64 `protobuf:"varint,2,opt,name=expiry_ms,json=expiryMs,proto3" json:"expiry_ms,omitempty"`
-	// How long that is from now, at least 1.
+	// The time from now until expiry_ms, at least 1.
 	RefreshIntervalMs int64 `protobuf:"varint,3,opt,name=refresh_interval_ms,json=refreshIntervalMs,proto3" json:"refresh_interval_ms,omitempty"`
-	// As capacity.
+	// Always equal to capacity.
 	SafeCapacity int64 `protobuf:"varint,4,opt,name=safe_capacity,json=safeCapacity,proto3" json:"safe_capacity,omitempty"`
-	// When nothing was granted, how long until there is more. Else 0.
+	// If nothing was granted, the time until the next window. Otherwise it is 0.
 	RetryAfterMs int64 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// Of the policy, for one window.
+	// The policy's limit for one window.
 	Limit         int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -104,12 +104,12 @@ func (x *GetSnapshotResponse) GetSnapshot() *Snapshot {
 type Snapshot struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Meta  *MonitorMeta           `protobuf:"bytes,1,opt,name=meta,proto3" json:"meta,omitempty"`
-	// Those that decide rates, then those that hold slots.
+	// The rate limiting policies, followed by the policies with slots.
 	Policies []*PolicySummary `protobuf:"bytes,2,rep,name=policies,proto3" json:"policies,omitempty"`
 	Guards   []*GuardSummary  `protobuf:"bytes,3,rep,name=guards,proto3" json:"guards,omitempty"`
-	// Oldest first, at most 200.
+	// At most 200 denials, oldest first.
 	RecentDenials []*DenialEvent `protobuf:"bytes,4,rep,name=recent_denials,json=recentDenials,proto3" json:"recent_denials,omitempty"`
-	// The whole snapshot, with what the fields here leave out.
+	// The whole snapshot as JSON, including details that the other fields omit.
 	RawJson       string `protobuf:"bytes,5,opt,name=raw_json,json=rawJson,proto3" json:"raw_json,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -183,9 +183,9 @@ func (x *Snapshot) GetRawJson() string {
 type MonitorMeta struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	GeneratedAt int64                  `protobuf:"varint,1,opt,name=generated_at,json=generatedAt,proto3" json:"generated_at,omitempty"`
-	// Length of the window that the counts are of.
+	// The length of the window that the counts cover.
 	WindowMs int64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
-	// What the snapshot is of: "cluster" is all nodes together.
+	// The scope of the snapshot. "cluster" means that it combines all nodes.
 	Mode          string `protobuf:"bytes,3,opt,name=mode,proto3" json:"mode,omitempty"`
 	LensVersion   string `protobuf:"bytes,4,opt,name=lens_version,json=lensVersion,proto3" json:"lens_version,omitempty"`
 	NodeId        string `protobuf:"bytes,5,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -261,13 +261,13 @@ func (x *MonitorMeta) GetNodeId() string {
 type PolicySummary struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// "limiter" or "admitter".
+	// Either "limiter" or "admitter".
 	Kind     string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
 	Strategy string `protobuf:"bytes,3,opt,name=strategy,proto3" json:"strategy,omitempty"`
-	// Counts of the present window.
+	// The numbers of allowed and denied requests in the current window.
 	Allowed int64 `protobuf:"varint,4,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	Denied  int64 `protobuf:"varint,5,opt,name=denied,proto3" json:"denied,omitempty"`
-	// Of the last decision, 0 if there was none.
+	// The limit in the latest decision, or 0 if there has been none.
 	Limit         int64           `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
 	Latency       *LatencySummary `protobuf:"bytes,7,opt,name=latency,proto3" json:"latency,omitempty"`
 	TopDenied     []*KeyCount     `protobuf:"bytes,8,rep,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
@@ -372,7 +372,7 @@ func (x *PolicySummary) GetTopRequested() []*KeyCount {
 type KeyCount struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	// Perhaps too high, never too low.
+	// An estimate that may be too high, but is never too low.
 	Count         int64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -428,7 +428,7 @@ type LatencySummary struct {
 	P50Ms float64                `protobuf:"fixed64,2,opt,name=p50_ms,json=p50Ms,proto3" json:"p50_ms,omitempty"`
 	P99Ms float64                `protobuf:"fixed64,3,opt,name=p99_ms,json=p99Ms,proto3" json:"p99_ms,omitempty"`
 	MaxMs float64                `protobuf:"fixed64,4,opt,name=max_ms,json=maxMs,proto3" json:"max_ms,omitempty"`
-	// Measurements that these are of.
+	// The number of samples.
 	N             int64 `protobuf:"varint,5,opt,name=n,proto3" json:"n,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -499,7 +499,7 @@ func (x *LatencySummary) GetN() int64 {
 	return 0
 }
 
-// GuardSummary is about the slots of one policy.
+// GuardSummary describes the concurrency limit of one policy.
 type GuardSummary struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -597,7 +597,7 @@ type DenialEvent struct {
 	At     int64                  `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
 	Policy string                 `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
 	Key    string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
-	// What denied a slot: "rate" or "concurrency". Else empty.
+	// For a denied Admit, the limit that denied it: "rate" or "concurrency". Otherwise it is empty.
 	Axis          string `protobuf:"bytes,4,opt,name=axis,proto3" json:"axis,omitempty"`
 	Limit         int64  `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
 	Remaining     int64  `protobuf:"varint,6,opt,name=remaining,proto3" json:"remaining,omitempty"`
@@ -687,7 +687,7 @@ func (x *DenialEvent) GetRetryAfterMs() int64 {
 
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty is all policies.
+	// The policy whose denials to stream. An empty string selects all policies.
 	Policy        string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -27,15 +27,15 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Monitor shows what is decided. Its answers contain keys of requests, which may
-// be personal data: it serves callers on the same machine or, where a secret is
-// set, those who show it in x-monitor-secret or as a bearer token.
+// Monitor shows the cluster's recent decisions. Its responses contain request keys, which may be
+// personal data. It therefore serves only callers on the same machine or, if a secret is set,
+// callers that present the secret in the metadata x-monitor-secret or as a bearer token.
 type MonitorClient interface {
-	// GetSnapshot describes the present minute.
+	// GetSnapshot returns the statistics of the current minute.
 	GetSnapshot(ctx context.Context, in *GetSnapshotRequest, opts ...grpc.CallOption) (*GetSnapshotResponse, error)
-	// Watch sends denials as they happen, at most 500 in a second. More of them,
-	// and those that the caller is too slow for, are left out without notice. The
-	// stream ends with the node.
+	// Watch streams denials as they happen, at most 500 per second. It silently drops denials beyond
+	// that rate, and those that the caller reads too slowly. The stream ends when the node shuts
+	// down.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 }
 
@@ -80,15 +80,15 @@ type Monitor_WatchClient = grpc.ServerStreamingClient[WatchResponse]
 // All implementations must embed UnimplementedMonitorServer
 // for forward compatibility.
 //
-// Monitor shows what is decided. Its answers contain keys of requests, which may
-// be personal data: it serves callers on the same machine or, where a secret is
-// set, those who show it in x-monitor-secret or as a bearer token.
+// Monitor shows the cluster's recent decisions. Its responses contain request keys, which may be
+// personal data. It therefore serves only callers on the same machine or, if a secret is set,
+// callers that present the secret in the metadata x-monitor-secret or as a bearer token.
 type MonitorServer interface {
-	// GetSnapshot describes the present minute.
+	// GetSnapshot returns the statistics of the current minute.
 	GetSnapshot(context.Context, *GetSnapshotRequest) (*GetSnapshotResponse, error)
-	// Watch sends denials as they happen, at most 500 in a second. More of them,
-	// and those that the caller is too slow for, are left out without notice. The
-	// stream ends with the node.
+	// Watch streams denials as they happen, at most 500 per second. It silently drops denials beyond
+	// that rate, and those that the caller reads too slowly. The stream ends when the node shuts
+	// down.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	mustEmbedUnimplementedMonitorServer()
 }

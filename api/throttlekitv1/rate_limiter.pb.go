@@ -21,21 +21,21 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Decision is the answer for one key.
+// Decision is the result for one key.
 type Decision struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Allowed bool                   `protobuf:"varint,1,opt,name=allowed,proto3" json:"allowed,omitempty"`
-	// The most that can be had at once: the burst or the capacity of a bucket,
-	// else the limit or the budget of a window.
+	// The most units that can be taken at once: the burst or capacity of a bucket, or the limit or
+	// budget of a window.
 	Limit int64 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
-	// Whole units left after this call, at least 0.
+	// The whole units that are left after this call. It is never negative.
 	Remaining int64 `protobuf:"varint,3,opt,name=remaining,proto3" json:"remaining,omitempty"`
-	// When all of it is back, or the window ends. 0 only in an answer that was
-	// made up because nobody could decide.
+	// When the key is fully replenished, or when its window ends. It is 0 only if the node responded
+	// according to its fail mode, because the cluster could not decide.
 	ResetAt int64 `protobuf:"varint,4,opt,name=reset_at,json=resetAt,proto3" json:"reset_at,omitempty"`
-	// How long to wait before the same can be allowed. 0 if it was.
+	// How long to wait until the same request can be allowed. It is 0 if the request was allowed.
 	RetryAfterMs int64 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// How long an allowed request must wait for its turn. 0 except under a leaky bucket.
+	// How long an allowed request must wait before it proceeds. It is 0 except under a leaky bucket.
 	DelayMs       int64 `protobuf:"varint,100,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -116,17 +116,18 @@ func (x *Decision) GetDelayMs() int64 {
 type CheckRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// Any string, also the empty one.
+	// Any string, including the empty string.
 	Key            string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Cost           int64  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
 	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	// More limits on the same request, at most 63. The fields above are part 0, and
-	// these are the parts from 1 on. All parts are charged, or none. Parts with the
-	// same policy and key count as one, with the sum of their costs.
+	// At most 63 further limits on the same request. The fields above form part 0, and these are the
+	// parts from 1 on. Either all parts are charged, or none. Parts with the same policy and key
+	// count as one part with the sum of their costs.
 	Also []*Part `protobuf:"bytes,101,rep,name=also,proto3" json:"also,omitempty"`
-	// Allow the request if at least one part has enough, and charge those that have.
+	// If true, the request is allowed if at least one part has enough units, and every part that has
+	// enough is charged.
 	AnyOf bool `protobuf:"varint,102,opt,name=any_of,json=anyOf,proto3" json:"any_of,omitempty"`
-	// Of part 0, see Part.
+	// The limit override of part 0; see Part.limit.
 	Limit         int64 `protobuf:"varint,103,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -211,14 +212,15 @@ func (x *CheckRequest) GetLimit() int64 {
 	return 0
 }
 
-// Part is what a request costs under one of several policies.
+// Part is the cost of a request under one of several policies.
 type Part struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Cost   int64                  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
-	// Lowers the limit of the policy for this request alone; 0 leaves it. Only for
-	// fixedWindow and a quota that is not rolling, without a block.
+	// Lowers the policy's limit for this request alone. 0 leaves the limit unchanged. It is supported
+	// only for fixedWindow and for a quota that is not rolling, and only if the policy has no block
+	// such as twoTier or federated.
 	Limit         int64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -284,17 +286,20 @@ func (x *Part) GetLimit() int64 {
 
 type CheckResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Of a request with several parts: that of the binding one, with the longest delay.
+	// For a request with several parts, this is the decision of the binding part, with the longest
+	// delay of all parts.
 	Decision *Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
-	// One for each part, if there is also or limit, and no fail mode answered. allowed says
-	// that this part did not refuse. The numbers are 0 if it was not looked at, because
-	// another part had refused.
+	// One decision for each part. The list is empty if the request sets neither also nor limit, or if
+	// the node responded according to its fail mode. A part's field allowed means that this part did
+	// not deny the request. Its numbers are 0 if the part was not evaluated because another part had
+	// denied the request.
 	Parts []*Decision `protobuf:"bytes,100,rep,name=parts,proto3" json:"parts,omitempty"`
-	// The part that refused, of several the one with the longest wait. If the request is
-	// allowed, the one with the least remaining. With any_of: the shortest wait, the
-	// most remaining. Of equal ones the first.
+	// The index of the binding part. For a denied request, it is the denying part with the longest
+	// wait. For an allowed request, it is the part with the fewest remaining units. With any_of, it
+	// is the part with the shortest wait or the most remaining units, respectively. The first part
+	// wins a tie.
 	BindingPart uint32 `protobuf:"varint,101,opt,name=binding_part,json=bindingPart,proto3" json:"binding_part,omitempty"`
-	// The policy of that part. Empty if parts is.
+	// The policy of the binding part. It is empty if parts is empty.
 	BindingPolicy string `protobuf:"bytes,102,opt,name=binding_policy,json=bindingPolicy,proto3" json:"binding_policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -361,9 +366,9 @@ func (x *CheckResponse) GetBindingPolicy() string {
 type CheckManyRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// At most 4096.
+	// At most 4096 keys.
 	Keys []string `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
-	// Of each key.
+	// The cost to charge to each key.
 	Cost           int64  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
 	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	unknownFields  protoimpl.UnknownFields
@@ -430,7 +435,7 @@ func (x *CheckManyRequest) GetIdempotencyKey() string {
 
 type CheckManyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each key, in the same order.
+	// One decision for each key, in the same order.
 	Decisions     []*Decision `protobuf:"bytes,1,rep,name=decisions,proto3" json:"decisions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -631,11 +636,11 @@ func (x *ForecastRequest) GetCost() int64 {
 
 type Forecast struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How many requests of this cost would be allowed now, one after the other.
+	// How many consecutive requests of the given cost would be allowed now.
 	SpendableNow int64 `protobuf:"varint,1,opt,name=spendable_now,json=spendableNow,proto3" json:"spendable_now,omitempty"`
-	// When at least one unit more is there.
+	// When at least one more unit becomes available.
 	NextReplenishAt int64 `protobuf:"varint,2,opt,name=next_replenish_at,json=nextReplenishAt,proto3" json:"next_replenish_at,omitempty"`
-	// When all of it is there.
+	// When the key is fully replenished.
 	FullAt        int64 `protobuf:"varint,3,opt,name=full_at,json=fullAt,proto3" json:"full_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -851,9 +856,9 @@ func (x *DebitResponse) GetDecision() *Decision {
 type AdmitRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// Of the rate; slots have no key.
+	// The key for the policy's rate limit. Slots have no key.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// Without effect on any policy that a server can have.
+	// The fields cost, hold and value have no effect on any policy that a server can have.
 	Cost           int64  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
 	Hold           int64  `protobuf:"varint,4,opt,name=hold,proto3" json:"hold,omitempty"`
 	Value          int64  `protobuf:"varint,5,opt,name=value,proto3" json:"value,omitempty"`
@@ -937,13 +942,14 @@ func (x *AdmitRequest) GetIdempotencyKey() string {
 type AdmitResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Decision *Decision              `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
-	// Names the slot, for Release and Heartbeat. Empty when none was taken.
+	// Identifies the slot in Release and Heartbeat. It is empty if no slot was taken.
 	LeaseId string `protobuf:"bytes,2,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
-	// When the slot is taken back unless a Heartbeat comes before. 0 without one.
+	// When the slot expires unless a Heartbeat renews it. It is 0 if no slot was taken.
 	LeaseExpiresAt int64 `protobuf:"varint,3,opt,name=lease_expires_at,json=leaseExpiresAt,proto3" json:"lease_expires_at,omitempty"`
-	// What denied: "rate" or "concurrency". Empty when admitted.
+	// The limit that denied the request: "rate" or "concurrency". It is empty if the request was
+	// admitted.
 	BindingAxis string `protobuf:"bytes,4,opt,name=binding_axis,json=bindingAxis,proto3" json:"binding_axis,omitempty"`
-	// Always false here.
+	// Always false in tkcoord.
 	PolicyDenied  bool `protobuf:"varint,5,opt,name=policy_denied,json=policyDenied,proto3" json:"policy_denied,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1017,8 +1023,8 @@ func (x *AdmitResponse) GetPolicyDenied() bool {
 type ReleaseRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	LeaseId string                 `protobuf:"bytes,1,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
-	// The work was given up, failed or took too long: a sign that fewer slots
-	// should be had.
+	// True if the work was abandoned, failed or timed out, which signals that the concurrency limit
+	// should be lowered.
 	Dropped       bool `protobuf:"varint,2,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1106,7 +1112,7 @@ func (*ReleaseResponse) Descriptor() ([]byte, []int) {
 
 type HeartbeatRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// At most 4096.
+	// At most 4096 lease IDs.
 	LeaseIds      []string `protobuf:"bytes,1,rep,name=lease_ids,json=leaseIds,proto3" json:"lease_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1151,11 +1157,12 @@ func (x *HeartbeatRequest) GetLeaseIds() []string {
 
 type HeartbeatResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Those that are held, as often as they were sent.
+	// The requested IDs whose slots are still held. An ID that was sent several times appears as
+	// often.
 	LiveIds []string `protobuf:"bytes,1,rep,name=live_ids,json=liveIds,proto3" json:"live_ids,omitempty"`
-	// Those that are not, or no longer.
+	// The requested IDs whose slots are not held.
 	ReclaimedIds []string `protobuf:"bytes,2,rep,name=reclaimed_ids,json=reclaimedIds,proto3" json:"reclaimed_ids,omitempty"`
-	// Until when the live ones are held now.
+	// When the slots in live_ids now expire.
 	NextDeadline  int64 `protobuf:"varint,3,opt,name=next_deadline,json=nextDeadline,proto3" json:"next_deadline,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -33,46 +33,49 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// RateLimiter decides requests against policies. A denial is an answer, never an
-// error. Any node of a cluster answers.
+// RateLimiter decides requests against policies. A denial is a normal response, never an error. Any
+// node of a cluster can be called.
 //
-// Of the numbers that say how much, 0 and everything negative mean 1. Instants
-// are Unix ms, spans are ms, on the clock of the cluster.
+// A cost or a number of tokens that is 0 or negative means 1. Times are Unix milliseconds and
+// durations are milliseconds, both on the cluster clock.
 //
-// A Check, CheckMany, Debit or Admit may carry an idempotency key: in the field, in
-// the metadata idempotency-key, or the same in both; 1 to 64 printable ASCII
-// characters, drawn at random for each thing that is to happen once. Whoever does not
-// hear the answer sends the same request with the same key again. For 60 s after the
-// first answer it takes effect once and is answered alike. Checks that a node decides
-// by itself (two-tier and federated policies) are counted each time.
+// A Check, CheckMany, Debit or Admit may carry an idempotency key, in the field idempotency_key, in
+// the metadata idempotency-key, or identically in both. The key has 1 to 64 printable ASCII
+// characters, and is chosen at random for each operation that must happen once. A caller that gets
+// no response retries the same request with the same key. For 60 s after the first response,
+// retries have no further effect and get the same response. Checks that a node decides locally
+// (under two-tier and federated policies) are counted each time.
 //
-// Status codes: NOT_FOUND (no policy has this name), UNIMPLEMENTED (the policy is
-// not of a kind that has this operation), INVALID_ARGUMENT (a key is too long,
-// or there are too many of them; an idempotency key was used for another request),
-// RESOURCE_EXHAUSTED (the policy has as many keys as it may have, or the cluster
-// remembers as many answers as it may), UNAVAILABLE (no leader answered; not of Check and CheckMany,
-// which then answer as the node's fail mode says).
+// Calls fail with these status codes:
+//
+//   - NOT_FOUND: there is no such policy.
+//   - UNIMPLEMENTED: the policy's kind does not support the operation.
+//   - INVALID_ARGUMENT: a key is too long, there are too many keys, or the idempotency key was used
+//     for a different request.
+//   - RESOURCE_EXHAUSTED: the policy has reached its maximum number of keys, or the cluster cannot
+//     store more responses for idempotency keys.
+//   - UNAVAILABLE: no leader responded. Check and CheckMany do not fail in this case, but respond
+//     according to the node's fail mode.
 type RateLimiterClient interface {
-	// Check takes cost units for a key, or takes nothing and denies.
+	// Check charges cost units to a key, or denies the request and charges nothing.
 	Check(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (*CheckResponse, error)
-	// CheckMany checks keys in their order, each for itself, at one instant. A key
-	// that is listed twice is charged twice.
+	// CheckMany checks several keys independently, in order and at the same instant. A key that is
+	// listed twice is charged twice.
 	CheckMany(ctx context.Context, in *CheckManyRequest, opts ...grpc.CallOption) (*CheckManyResponse, error)
-	// Peek answers as Check of one unit would, and takes nothing: remaining is
-	// what is left now.
+	// Peek responds as a Check of one unit would, but charges nothing. Its field remaining is the
+	// number of units left now.
 	Peek(ctx context.Context, in *PeekRequest, opts ...grpc.CallOption) (*PeekResponse, error)
-	// Forecast says when there will be more.
+	// Forecast reports when a key's units will be replenished.
 	Forecast(ctx context.Context, in *ForecastRequest, opts ...grpc.CallOption) (*ForecastResponse, error)
-	// Debit counts tokens that were used. It is allowed while budget is left; the
-	// debit that crosses the limit is counted in full.
+	// Debit charges tokens that have already been used. A debit is allowed while any budget is left,
+	// and the debit that crosses the limit is charged in full.
 	Debit(ctx context.Context, in *DebitRequest, opts ...grpc.CallOption) (*DebitResponse, error)
-	// Admit takes a slot and, if the policy has a rate, one unit of it: both or
-	// neither. The slot is held until Release, or for 2 s after Admit or the last
-	// Heartbeat.
+	// Admit takes a slot and, if the policy has a rate limit, one unit of that limit. It takes both
+	// or neither. The slot is held until Release, or until 2 s after the Admit or the last Heartbeat.
 	Admit(ctx context.Context, in *AdmitRequest, opts ...grpc.CallOption) (*AdmitResponse, error)
-	// Release gives a slot back. Releasing what is not held is no error.
+	// Release frees a slot. Releasing a slot that is not held is not an error.
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*ReleaseResponse, error)
-	// Heartbeat keeps slots for 2 s more.
+	// Heartbeat renews slots, so that they expire 2 s from now.
 	Heartbeat(ctx context.Context, in *HeartbeatRequest, opts ...grpc.CallOption) (*HeartbeatResponse, error)
 }
 
@@ -168,46 +171,49 @@ func (c *rateLimiterClient) Heartbeat(ctx context.Context, in *HeartbeatRequest,
 // All implementations must embed UnimplementedRateLimiterServer
 // for forward compatibility.
 //
-// RateLimiter decides requests against policies. A denial is an answer, never an
-// error. Any node of a cluster answers.
+// RateLimiter decides requests against policies. A denial is a normal response, never an error. Any
+// node of a cluster can be called.
 //
-// Of the numbers that say how much, 0 and everything negative mean 1. Instants
-// are Unix ms, spans are ms, on the clock of the cluster.
+// A cost or a number of tokens that is 0 or negative means 1. Times are Unix milliseconds and
+// durations are milliseconds, both on the cluster clock.
 //
-// A Check, CheckMany, Debit or Admit may carry an idempotency key: in the field, in
-// the metadata idempotency-key, or the same in both; 1 to 64 printable ASCII
-// characters, drawn at random for each thing that is to happen once. Whoever does not
-// hear the answer sends the same request with the same key again. For 60 s after the
-// first answer it takes effect once and is answered alike. Checks that a node decides
-// by itself (two-tier and federated policies) are counted each time.
+// A Check, CheckMany, Debit or Admit may carry an idempotency key, in the field idempotency_key, in
+// the metadata idempotency-key, or identically in both. The key has 1 to 64 printable ASCII
+// characters, and is chosen at random for each operation that must happen once. A caller that gets
+// no response retries the same request with the same key. For 60 s after the first response,
+// retries have no further effect and get the same response. Checks that a node decides locally
+// (under two-tier and federated policies) are counted each time.
 //
-// Status codes: NOT_FOUND (no policy has this name), UNIMPLEMENTED (the policy is
-// not of a kind that has this operation), INVALID_ARGUMENT (a key is too long,
-// or there are too many of them; an idempotency key was used for another request),
-// RESOURCE_EXHAUSTED (the policy has as many keys as it may have, or the cluster
-// remembers as many answers as it may), UNAVAILABLE (no leader answered; not of Check and CheckMany,
-// which then answer as the node's fail mode says).
+// Calls fail with these status codes:
+//
+//   - NOT_FOUND: there is no such policy.
+//   - UNIMPLEMENTED: the policy's kind does not support the operation.
+//   - INVALID_ARGUMENT: a key is too long, there are too many keys, or the idempotency key was used
+//     for a different request.
+//   - RESOURCE_EXHAUSTED: the policy has reached its maximum number of keys, or the cluster cannot
+//     store more responses for idempotency keys.
+//   - UNAVAILABLE: no leader responded. Check and CheckMany do not fail in this case, but respond
+//     according to the node's fail mode.
 type RateLimiterServer interface {
-	// Check takes cost units for a key, or takes nothing and denies.
+	// Check charges cost units to a key, or denies the request and charges nothing.
 	Check(context.Context, *CheckRequest) (*CheckResponse, error)
-	// CheckMany checks keys in their order, each for itself, at one instant. A key
-	// that is listed twice is charged twice.
+	// CheckMany checks several keys independently, in order and at the same instant. A key that is
+	// listed twice is charged twice.
 	CheckMany(context.Context, *CheckManyRequest) (*CheckManyResponse, error)
-	// Peek answers as Check of one unit would, and takes nothing: remaining is
-	// what is left now.
+	// Peek responds as a Check of one unit would, but charges nothing. Its field remaining is the
+	// number of units left now.
 	Peek(context.Context, *PeekRequest) (*PeekResponse, error)
-	// Forecast says when there will be more.
+	// Forecast reports when a key's units will be replenished.
 	Forecast(context.Context, *ForecastRequest) (*ForecastResponse, error)
-	// Debit counts tokens that were used. It is allowed while budget is left; the
-	// debit that crosses the limit is counted in full.
+	// Debit charges tokens that have already been used. A debit is allowed while any budget is left,
+	// and the debit that crosses the limit is charged in full.
 	Debit(context.Context, *DebitRequest) (*DebitResponse, error)
-	// Admit takes a slot and, if the policy has a rate, one unit of it: both or
-	// neither. The slot is held until Release, or for 2 s after Admit or the last
-	// Heartbeat.
+	// Admit takes a slot and, if the policy has a rate limit, one unit of that limit. It takes both
+	// or neither. The slot is held until Release, or until 2 s after the Admit or the last Heartbeat.
 	Admit(context.Context, *AdmitRequest) (*AdmitResponse, error)
-	// Release gives a slot back. Releasing what is not held is no error.
+	// Release frees a slot. Releasing a slot that is not held is not an error.
 	Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error)
-	// Heartbeat keeps slots for 2 s more.
+	// Heartbeat renews slots, so that they expire 2 s from now.
 	Heartbeat(context.Context, *HeartbeatRequest) (*HeartbeatResponse, error)
 	mustEmbedUnimplementedRateLimiterServer()
 }

@@ -377,8 +377,8 @@ type RootClock struct {
 	// The latest time that the root's clock can show, provided that it has not stepped since
 	// root_stamp_ms. 0 means that the region must not base any lease on this response.
 	LatestMs int64 `protobuf:"varint,3,opt,name=latest_ms,json=latestMs,proto3" json:"latest_ms,omitempty"`
-	// The time that the root's clock showed after its last step up to root_stamp_ms, or 0 if it has
-	// never stepped.
+	// The time that the root's clock showed after its last step up to root_stamp_ms, or 0 if there
+	// was no step.
 	SteppedAtMs int64 `protobuf:"varint,4,opt,name=stepped_at_ms,json=steppedAtMs,proto3" json:"stepped_at_ms,omitempty"`
 	// The version of the root's policies at root_stamp_ms.
 	PolicyVersion uint64 `protobuf:"varint,5,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
@@ -521,7 +521,7 @@ func (x *MinimumUpdate) GetFromMs() int64 {
 	return 0
 }
 
-// MinimumAck acknowledges a MinimumUpdate. The region uses no minimum of an older generation in any
+// MinimumAck acknowledges a MinimumUpdate. The region never uses an earlier, larger minimum in any
 // window that starts at or after until_ms on the root's clock.
 type MinimumAck struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// TestBatchOnTheWire: an edge is told how a policy wants its batches only if it is to learn their sizes.
+// TestBatchOnTheWire checks that a response has a Batch only if the policy prescribes adaptive batch sizes.
 func TestBatchOnTheWire(t *testing.T) {
 	p := policy.Policy{
 		Name: "p", Kind: policy.TwoTier, Strategy: policy.FixedWindow, Limit: 10, MaxKeys: 1,

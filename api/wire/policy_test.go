@@ -10,7 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// Policies of every kind come back from the wire as they were.
+// Policies of every kind survive a round trip through their protobuf messages.
 func TestPolicyOnTheWire(t *testing.T) {
 	data, err := os.ReadFile("../../policy/testdata/good/every-kind.yaml")
 	if err != nil {
@@ -40,7 +40,7 @@ func TestPolicyOnTheWire(t *testing.T) {
 	}
 }
 
-// What the translation cannot express is an error; the rest is left to Validate.
+// PolicyFromProto rejects values that a Policy cannot represent, and leaves other checks to Validate.
 func TestPolicyFromProtoRefuses(t *testing.T) {
 	fixed := &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000}
 	for _, tc := range []struct {

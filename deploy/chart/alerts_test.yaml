@@ -1,5 +1,5 @@
-# Unit tests of the rules, for promtool: each alert is silent before its time, and for what
-# happens when nodes are restarted, and then fires.
+# Unit tests of the alert rules, for promtool. Each alert stays silent before its delay has
+# passed and during ordinary restarts of nodes, and fires afterwards.
 rule_files: [tkcoord/watch/alerts.yaml]
 evaluation_interval: 15s
 tests:

@@ -1,7 +1,7 @@
 ---
 # Source: tkcoord/templates/disruption.yaml
-# Whoever drains machines takes one node at a time, and the next when that one is
-# ready again: the others are a majority.
+# Draining machines evicts one node at a time, and the next one only when that node is
+# ready again, so that a majority keeps running.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -18,8 +18,8 @@ spec:
 
 ---
 # Source: tkcoord/templates/service.yaml
-# Gives each pod a name of its own. Nodes find each other, and clients find nodes,
-# before these are ready: the nodes become ready only after the bootstrap.
+# This service gives each pod a DNS name. It also publishes pods that are not ready,
+# because the nodes must be reachable for the bootstrap, and become ready only after it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -52,8 +52,8 @@ metadata:
 spec:
   serviceName: tkcoord
   replicas: 3
-  # All start at once, since none is ready before the cluster is bootstrapped. Upgrades
-  # still go one by one, each waiting for /readyz.
+  # All pods start at once, because none is ready before the cluster is bootstrapped.
+  # Upgrades still replace one pod at a time, and wait for its /readyz.
   podManagementPolicy: Parallel
   selector:
     matchLabels:

@@ -1,25 +1,23 @@
-// Package bidprice computes prices of the resources that requests compete for.
-// A request is worth admitting if its value is at least the price of what it
-// takes.
+// Package bidprice computes bid prices for the resources that requests compete for. A request is
+// worth admitting if its value is at least the price of the resources that it consumes.
 //
-// You give the types of requests that are expected, each with a cost c, a value
-// v and a weight w, and the budgets R for the number of requests and C for
-// their cost. The best choice x of what to admit is the linear program
+// The inputs are the expected request types, each with a cost c, a value v and a weight w, and two
+// budgets: R for the number of requests and C for their total cost. The optimal fraction x of each
+// type to admit solves the linear program
 //
 //	max Σ w·v·x   subject to   Σ w·x <= R,  Σ w·c·x <= C,  0 <= x <= 1
 //
-// and the prices are the solution of its dual, the minimum over pR, pC >= 0 of
+// and the prices solve its dual, which is the minimum over pR, pC >= 0 of
 //
 //	D(pR, pC) = R·pR + C·pC + Σ w·max(0, v − pR − pC·c)
 //
-// (Talluri and van Ryzin 1998). A third budget K bounds the time that slots are
-// held, with a hold h per type. D is piecewise linear, so its minimum is where as
-// many of the planes v = pR + pC·c (+ pK·h) and p = 0 meet as there are prices:
-// Solve looks at all of these points.
+// (Talluri and van Ryzin 1998). An optional third budget K bounds the total time for which
+// concurrency slots are held, with a hold time h per type. D is piecewise linear, so it has a
+// minimum at a vertex where as many of the planes v = pR + pC·c (+ pK·h) and p = 0 intersect as
+// there are prices. Solve evaluates all such vertices.
 //
-// The results are doubles and may differ between machines, so do not compute
-// them inside replicated state. Compute them at one place and send the prices
-// to the others.
+// The results are floating-point numbers and may differ between machines, so do not compute them
+// inside a replicated state machine. Compute them in one place and distribute the prices.
 package bidprice
 
 import (
@@ -28,30 +26,39 @@ import (
 	"math"
 )
 
-// A Type of requests.
+// A Type describes one class of requests. All fields must be in [0, 1e15].
 type Type struct {
-	Cost   float64 // units of the cost budget that one takes, at least 0
-	Value  float64 // of admitting one, at least 0
-	Weight float64 // how many are expected, or how probable one is; at least 0
-	Hold   float64 // slot time that one takes, at least 0; for SolveSlots
-}
-
-// Budgets bound the sum of what is admitted. They are above 0. If the weights
-// are probabilities, give the budgets per request that arrives; with those of a
-// whole window every price would be 0.
-type Budgets struct {
-	Rate float64 // requests
+	// Cost is how many units of the cost budget one request consumes.
 	Cost float64
-	Slot float64 // slot time; for SolveSlots
+	// Value is the benefit of admitting one request.
+	Value float64
+	// Weight is the expected number of requests of this type, or the probability that a request has
+	// this type.
+	Weight float64
+	// Hold is how long one request occupies a concurrency slot. Only SolveSlots uses it.
+	Hold float64
 }
 
-// Prices of one request, of one unit of its cost, and of one unit of slot time.
+// Budgets bounds the total resources of the admitted requests. Each budget that is used must be
+// positive. If the weights are probabilities, give the budgets per arriving request; with the
+// budgets of a whole window, every price would be 0.
+type Budgets struct {
+	// Rate bounds the number of requests.
+	Rate float64
+	// Cost bounds the sum of the requests' costs.
+	Cost float64
+	// Slot bounds the sum of the requests' hold times. Only SolveSlots uses it.
+	Slot float64
+}
+
+// Prices has the price of one request (Rate), of one unit of cost (Cost), and of one unit of slot
+// time (Slot).
 type Prices struct {
 	Rate, Cost, Slot float64
 }
 
-// Admit reports whether a request's value is at least the price of what it
-// takes. The slot price only counts if hold is above 0.
+// Admit reports whether a request's value is at least the price of the resources that it consumes.
+// The slot price applies only if hold is positive and finite.
 func (p Prices) Admit(value, cost, hold float64) bool {
 	price := p.Rate + float64(p.Cost*cost)
 	if p.Slot > 0 && hold > 0 && !math.IsInf(hold, 1) {
@@ -60,24 +67,27 @@ func (p Prices) Admit(value, cost, hold float64) bool {
 	return value >= price
 }
 
-// Bounds on the number of types: Solve looks at about n² points and SolveSlots at
-// n³/6, each with a sum over n types.
+// These constants bound the number of types n. Solve evaluates about n² vertices and SolveSlots
+// about n³/6, each with a sum over all types.
 const (
 	MaxTypes     = 256
 	MaxSlotTypes = 48
 )
 
 const (
-	tie      = 1e-7 // objectives and reduced values closer than this are equal
-	samePos  = 1e-9 // and so are prices and costs closer than this
+	// tie is the tolerance within which two objectives or reduced values count as equal.
+	tie = 1e-7
+	// samePos is the tolerance within which two prices or costs count as equal.
+	samePos  = 1e-9
 	singular = 1e-12
-	maxInput = 1e15 // of every number given, so that nothing overflows
+	// maxInput bounds every input, so that no calculation overflows.
+	maxInput = 1e15
 )
 
-// Solve returns the prices of requests and of cost, and the value of all that would
-// be admitted. If several prices are optimal it prefers those that refuse the most
-// types, then the larger price of cost, then of requests. So a tie rather saves
-// budget for later requests.
+// Solve returns the prices of requests and of cost, and the total value of the optimal admission.
+// If several sets of prices are optimal, it prefers the one that rejects the most types, then the
+// higher cost price, then the higher request price. A tie is thus resolved in favor of saving
+// budget for later requests. Solve returns an error if an input is out of range.
 func Solve(types []Type, b Budgets) (Prices, float64, error) {
 	b.Slot = 0
 	if err := check(types, b, MaxTypes, false); err != nil {
@@ -101,14 +111,15 @@ func Solve(types []Type, b Budgets) (Prices, float64, error) {
 	return p, d, nil
 }
 
-// SolveSlots is Solve with the third budget and its price. If several prices
-// are optimal it prefers those that refuse the most types, then the larger
-// price of slots, of cost, and of requests.
+// SolveSlots is like Solve, with the slot budget and its price in addition. If several sets of
+// prices are optimal, it prefers the one that rejects the most types, then the higher price of
+// slots, of cost, and of requests, in that order.
 func SolveSlots(types []Type, b Budgets) (Prices, float64, error) {
 	if err := check(types, b, MaxSlotTypes, true); err != nil {
 		return Prices{}, 0, err
 	}
-	// A plane a·pR + b·pC + c·pK = d: those of the axes, then those of the types.
+	// Each entry {a, b, c, d} is the plane a·pR + b·pC + c·pK = d. The three coordinate planes come
+	// first, followed by one plane per type.
 	planes := [][4]float64{{1, 0, 0, 0}, {0, 1, 0, 0}, {0, 0, 1, 0}}
 	for _, t := range types {
 		planes = append(planes, [4]float64{1, t.Cost, t.Hold, t.Value})
@@ -125,7 +136,7 @@ func SolveSlots(types []Type, b Budgets) (Prices, float64, error) {
 	return p, d, nil
 }
 
-// check reports everything that is out of range.
+// check returns an error that lists every input that is out of range.
 func check(types []Type, b Budgets, maxTypes int, slots bool) error {
 	var errs []error
 	if len(types) == 0 || len(types) > maxTypes {
@@ -153,7 +164,7 @@ func check(types []Type, b Budgets, maxTypes int, slots bool) error {
 	return nil
 }
 
-// A search holds the points that may be the minimum.
+// A search collects the vertices at which the dual objective may have its minimum.
 type search struct {
 	types   []Type
 	budgets Budgets
@@ -166,7 +177,7 @@ type point struct {
 	d float64
 }
 
-// dual is the objective at prices.
+// dual returns the dual objective D at prices p.
 func (s *search) dual(p Prices) float64 {
 	d := float64(s.budgets.Rate*p.Rate) + float64(s.budgets.Cost*p.Cost) + float64(s.budgets.Slot*p.Slot)
 	for i := range s.types {
@@ -176,12 +187,13 @@ func (s *search) dual(p Prices) float64 {
 	return d
 }
 
-// reduced is what a type's value leaves over at prices.
+// reduced returns the value of a request of type t minus the price of its resources at p.
 func reduced(t *Type, p Prices) float64 {
 	return t.Value - p.Rate - float64(p.Cost*t.Cost) - float64(p.Slot*t.Hold)
 }
 
-// try takes a point into account, unless it has a negative price.
+// try adds the given prices to the candidates, unless one of them is negative or their objective is
+// worse than the best so far.
 func (s *search) try(rate, cost, slot float64) {
 	if !(rate >= -samePos && cost >= -samePos && slot >= -samePos) {
 		return
@@ -197,7 +209,7 @@ func (s *search) try(rate, cost, slot float64) {
 	s.points = append(s.points, point{p, d})
 }
 
-// tryIntersection tries the point where three planes meet, by Cramer's rule.
+// tryIntersection computes the intersection of three planes by Cramer's rule, and passes it to try.
 func (s *search) tryIntersection(p, q, r *[4]float64) {
 	det := func(a, b, c int) float64 {
 		return p[a]*(q[b]*r[c]-q[c]*r[b]) - p[b]*(q[a]*r[c]-q[c]*r[a]) + p[c]*(q[a]*r[b]-q[b]*r[a])
@@ -209,8 +221,8 @@ func (s *search) tryIntersection(p, q, r *[4]float64) {
 	s.try(det(3, 1, 2)/d, det(0, 3, 2)/d, det(0, 1, 3)/d)
 }
 
-// best returns the preferred one of the optimal points. The origin is always among
-// the points, so there is one.
+// best returns the preferred optimal prices and their objective. The origin is always tried, so
+// there is at least one candidate.
 func (s *search) best() (Prices, float64) {
 	var best point
 	refused := -1
@@ -235,7 +247,8 @@ func (s *search) refused(p Prices) (n int) {
 	return n
 }
 
-// isHigher compares slot, cost and rate, in this order.
+// isHigher reports whether p is greater than q, comparing the slot, cost and rate prices in that
+// order.
 func isHigher(p, q Prices) bool {
 	for _, c := range [][2]float64{{p.Slot, q.Slot}, {p.Cost, q.Cost}} {
 		if math.Abs(c[0]-c[1]) > samePos {

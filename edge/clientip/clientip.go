@@ -1,8 +1,8 @@
-// Package clientip makes a key from the address of the client of a request.
+// Package clientip derives a rate limit key from the IP address of a request's client.
 //
-// Behind proxies that address is in X-Forwarded-For. But every client can send
-// that header, and with a new address in each request it would have a new key
-// each time. So the header is ignored unless you say which proxies to trust.
+// Behind proxies, the client's address is in the X-Forwarded-For header. But any client can send
+// that header, and could get a new key for each request by varying it. The header is therefore
+// ignored unless a [Trust] says which proxies to trust.
 package clientip
 
 import (
@@ -22,10 +22,10 @@ type Trust struct {
 	nets []netip.Prefix
 }
 
-// Hops trusts the n proxies nearest to the server. In the list of forwarded
-// addresses with the address of the connection at its end, the client's is n
-// places before the last, or the first if there are fewer. With too large an n
-// clients can choose their key. It fails if n is negative.
+// Hops trusts the n proxies nearest to the server. Take the list of forwarded addresses followed by
+// the address of the connection: the client's address is the entry n places before the last, or the
+// first entry if the list is shorter. If n is too large, clients can choose their own key. Hops
+// returns an error if n is negative.
 func Hops(n int) (Trust, error) {
 	if n < 0 {
 		return Trust{}, fmt.Errorf("%d trusted hops, want 0 or more", n)
@@ -33,10 +33,10 @@ func Hops(n int) (Trust, error) {
 	return Trust{hops: n}, nil
 }
 
-// Networks trusts proxies in these networks, given in CIDR notation or as
-// single addresses. In the same list, the client's address is the last one that
-// is in none of them, or the first if all are. The error names all networks
-// that cannot be read.
+// Networks trusts the proxies in the given networks, which are in CIDR notation or single
+// addresses. Take the list of forwarded addresses followed by the address of the connection: the
+// client's address is the last entry that is in none of the networks, or the first entry if all are
+// trusted. The error lists every network that cannot be parsed.
 func Networks(cidrs ...string) (Trust, error) {
 	var errs []error
 	t := Trust{nets: make([]netip.Prefix, 0, len(cidrs))}
@@ -53,7 +53,8 @@ func Networks(cidrs ...string) (Trust, error) {
 	return t, nil
 }
 
-// network reads a network. One of IPv4-mapped IPv6 addresses is one of IPv4.
+// network parses a network in CIDR notation, or a single address. It converts a network of
+// IPv4-mapped IPv6 addresses to IPv4.
 func network(s string) (netip.Prefix, error) {
 	if !strings.Contains(s, "/") {
 		a, err := netip.ParseAddr(s)
@@ -72,13 +73,13 @@ func network(s string) (netip.Prefix, error) {
 	return p.Masked(), nil
 }
 
-// A Rule makes keys from addresses. Safe for concurrent use.
+// A Rule derives keys from client addresses. It is safe for concurrent use.
 type Rule struct {
 	Trust Trust
-	// IPv6Prefix is how many bits of an IPv6 address make a key, 0 to 128; other
-	// values mean 64. A client usually has a whole /64 of addresses. With a longer
-	// prefix it can change its key, with a shorter one neighbours share a key.
-	// IPv4 addresses are used as a whole.
+	// IPv6Prefix is the number of leading bits of an IPv6 address that form the key, from 0 to 128;
+	// other values mean 64. A client usually controls a whole /64. With a longer prefix a client
+	// can change its key, and with a shorter one neighboring clients share a key. IPv4 addresses
+	// are always used in full.
 	IPv6Prefix int
 	// Fallback is the key of all requests whose address is missing or malformed.
 	Fallback string

@@ -13,30 +13,34 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// AdmitOptions are Options for Admit. Begin with DefaultAdmitOptions.
+// AdmitOptions configures [Admit]. Start from [DefaultAdmitOptions].
 type AdmitOptions struct {
 	Options
-	// GuardKey returns the key under a guard whose policy has a limit for each key; else it is nil.
+	// GuardKey returns a call's key for the guard. Leave it nil unless the guard's policy sets
+	// perKey.
 	GuardKey func(ctx context.Context, method string) string
 	// DropOn5xx counts a call as dropped, which lowers an adaptive limit, if it fails with UNKNOWN,
 	// DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE or DATA_LOSS.
 	DropOn5xx bool
 }
 
-// DefaultAdmitOptions are DefaultOptions.
+// DefaultAdmitOptions returns AdmitOptions with the values of [DefaultOptions].
 func DefaultAdmitOptions() AdmitOptions { return AdmitOptions{Options: DefaultOptions()} }
 
-// An Admitter limits calls on all axes. Its methods Unary and Stream are server interceptors.
+// An Admitter enforces the concurrency, rate and cost limits of an edge.Axes on calls. Its methods
+// Unary and Stream are server interceptors.
 type Admitter struct {
 	axes edge.Axes
 	o    AdmitOptions
 }
 
-// Admit returns interceptors that decide as edge.Axes.Admit does, and answer as those of New.
+// Admit returns interceptors that decide calls with [edge.Axes.Admit], and report denials and
+// errors as those of [New] do.
 //
-// The slot of a call or a stream is released when its handler has ended. It counts as dropped if the
-// handler panics, or if the context of the call has ended by then. That context also ends when this
-// process is fenced, and an error of the handler then becomes UNAVAILABLE.
+// The slot of a call or stream is released when its handler returns. The call counts as dropped if
+// the handler panics, or if the call's context has ended by then. The handler's context is also
+// canceled when this process loses its concurrency share, and an error from the handler is then
+// replaced by UNAVAILABLE.
 func Admit(x edge.Axes, o AdmitOptions) (*Admitter, error) {
 	if err := errors.Join(o.Validate(), x.Validate()); err != nil {
 		return nil, fmt.Errorf("admit calls: %w", err)
@@ -62,7 +66,8 @@ func (a *Admitter) Stream(srv any, stream grpc.ServerStream, info *grpc.StreamSe
 	})
 }
 
-// A guardedStream has a context that also ends with its slot, and carries no messages after that.
+// A guardedStream is a stream whose context is also canceled with its slot's context. After that,
+// SendMsg and RecvMsg fail.
 type guardedStream struct {
 	grpc.ServerStream
 	ctx context.Context
@@ -81,7 +86,8 @@ func (s guardedStream) RecvMsg(m any) error {
 	if err := s.ended(); err != nil {
 		return err
 	}
-	return cmp.Or(s.ServerStream.RecvMsg(m), s.ended()) // it may have waited for long
+	// Check again, because the context may have ended while RecvMsg was blocked.
+	return cmp.Or(s.ServerStream.RecvMsg(m), s.ended())
 }
 
 func (s guardedStream) ended() error { return status.FromContextError(s.ctx.Err()).Err() }
@@ -92,7 +98,8 @@ func (a *Admitter) run(ctx context.Context, method string, setHeader func(metada
 		req.GuardKey = a.o.GuardKey(ctx, method)
 	}
 	admission, err := a.axes.Admit(ctx, req)
-	defer admission.Release(edge.Ignored) // if a hook panics
+	// Release the slot even if a hook panics. A second Release has no effect.
+	defer admission.Release(edge.Ignored)
 	err = a.o.applyDecision(ctx, method, setHeader, admission.Decision, err)
 	if err != nil {
 		return err

@@ -1,4 +1,5 @@
-// Package edgegrpc limits gRPC servers: calls, and streams when they open.
+// Package edgegrpc provides gRPC server interceptors that enforce rate and concurrency limits. A
+// stream is checked once, when it opens.
 package edgegrpc
 
 import (
@@ -20,24 +21,27 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
-// A Limiter decides on calls; *edge.Limiter is one.
+// A Limiter decides whether calls are admitted. *edge.Limiter implements it.
 type Limiter interface {
 	Check(ctx context.Context, key string, n int64) (edge.Decision, error)
 	Policy() string
 }
 
-// Options say how calls are counted and answered. Begin with DefaultOptions.
-// method is the full name, /package.Service/Method.
+// Options configures how calls are counted and how denials are reported. Start from
+// [DefaultOptions]. The method argument of the callbacks is the full method name,
+// /package.Service/Method.
 type Options struct {
-	// Key returns the key of a call, see ByPeer and, for policies whose keys are tenants,
-	// ByTenant.
+	// Key returns the rate limit key of a call. See [ByPeer] and, for policies whose keys are
+	// tenants, [ByTenant].
 	Key func(ctx context.Context, method string) string
-	// Cost returns the cost of a call; below 1 counts as 1.
+	// Cost returns the cost of a call. A value below 1 counts as 1.
 	Cost func(ctx context.Context, method string) int64
-	// Emit sends the headers of Style as response metadata, in lower case.
+	// Emit enables the rate limit headers that Style selects. They are sent as response metadata,
+	// in lower case.
 	Emit  bool
 	Style headers.Style
-	// PolicyName is the name of the policy in the headers; "" is its own name.
+	// PolicyName is the policy name that appears in the headers. If it is empty, the limiter's
+	// policy name is used.
 	PolicyName string
 	// OnLimited is called for each denial, and OnError for each call that could
 	// not be decided. Both may be nil.
@@ -45,8 +49,8 @@ type Options struct {
 	OnError   func(ctx context.Context, method string, err error)
 }
 
-// DefaultOptions limits each client address, with a cost of 1 per call, and
-// sends headers in the style headers.Draft.
+// DefaultOptions returns options that use the client's address as the key, charge 1 per call, and
+// send headers in the style headers.Draft.
 func DefaultOptions() Options {
 	return Options{
 		Key: ByPeer(clientip.Default()), Cost: func(context.Context, string) int64 { return 1 },
@@ -54,9 +58,9 @@ func DefaultOptions() Options {
 	}
 }
 
-// ByPeer returns a Key that is the address of the client, by a rule. If the
-// rule trusts proxies, forwarded addresses are read from the request metadata
-// x-forwarded-for.
+// ByPeer returns a function for Options.Key that derives the key from the client's address
+// according to rule. If the rule trusts proxies, forwarded addresses are read from the request
+// metadata x-forwarded-for.
 func ByPeer(rule clientip.Rule) func(context.Context, string) string {
 	return func(ctx context.Context, _ string) string {
 		address := ""
@@ -67,11 +71,11 @@ func ByPeer(rule clientip.Rule) func(context.Context, string) string {
 	}
 }
 
-// ByTenant is a Key for fairEscrow policies: the tenant that tenant.With gave the call in an
-// interceptor that authenticated it, before this one.
+// ByTenant is a function for Options.Key under fairEscrow policies. It returns the tenant that an
+// earlier, authenticating interceptor stored with [tenant.With].
 func ByTenant(ctx context.Context, _ string) string { return tenant.Of(ctx) }
 
-// Validate reports everything that is missing or out of range.
+// Validate returns an error that lists every missing or invalid field, or nil.
 func (o *Options) Validate() error {
 	var errs []error
 	if o.Key == nil {
@@ -132,7 +136,8 @@ func (i *Interceptor) admit(ctx context.Context, method string, setHeader func(m
 
 var errUnavailable = status.Error(codes.Unavailable, "rate limiter unavailable")
 
-// applyDecision is admit for a call that has its decision.
+// applyDecision calls the hooks and sets the headers for a call's decision. It returns nil if the
+// call is admitted, and the status error for the client otherwise.
 func (o *Options) applyDecision(ctx context.Context, method string, setHeader func(metadata.MD) error, d edge.Decision, err error) error {
 	if err != nil {
 		if o.OnError != nil {
@@ -149,9 +154,11 @@ func (o *Options) applyDecision(ctx context.Context, method string, setHeader fu
 	if o.Emit {
 		md := metadata.MD{}
 		for _, f := range o.Style.Of(d, o.PolicyName) {
-			md.Append(f.Name, f.Value) // in lower case
+			md.Append(f.Name, f.Value) // Append converts the name to lower case.
 		}
-		_ = setHeader(md) // fails if headers were sent already; the client can do without
+		// This fails if the headers were already sent, which is harmless because they are only
+		// informational.
+		_ = setHeader(md)
 	}
 	if d.Allowed {
 		return nil
@@ -162,8 +169,8 @@ func (o *Options) applyDecision(ctx context.Context, method string, setHeader fu
 	return denialStatus(d)
 }
 
-// denialStatus returns the status of a denied call. It has the delay as a RetryInfo,
-// too.
+// denialStatus returns the status error for a denied call. The retry delay appears both in the
+// message and as a RetryInfo detail.
 func denialStatus(d edge.Decision) error {
 	ms := headers.RetryAfterMillis(d)
 	s := status.Newf(codes.ResourceExhausted, "rate limit exceeded; retry after %dms", ms)

@@ -12,25 +12,27 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-// AdmitOptions are Options for Admit. Begin with DefaultAdmitOptions.
+// AdmitOptions configures [Admit]. Start from [DefaultAdmitOptions].
 type AdmitOptions struct {
 	Options
-	// GuardKey returns the key under a guard whose policy has a limit for each key; else it is nil.
+	// GuardKey returns a request's key for the guard. Leave it nil unless the guard's policy sets
+	// perKey.
 	GuardKey func(*http.Request) string
-	// DropOn5xx counts a response with a status from 500 on as dropped, which lowers an adaptive limit.
+	// DropOn5xx counts a response with status 500 or above as dropped, which lowers an adaptive
+	// limit.
 	DropOn5xx bool
 }
 
-// DefaultAdmitOptions are DefaultOptions.
+// DefaultAdmitOptions returns AdmitOptions with the values of [DefaultOptions].
 func DefaultAdmitOptions() AdmitOptions { return AdmitOptions{Options: DefaultOptions()} }
 
-// Admit returns middleware that limits requests on all axes, see edge.Axes.Admit. A refusal on any of
-// them is answered by Limited, and what could not be decided as by New.
+// Admit returns middleware that decides requests with [edge.Axes.Admit]. A denial on any axis is
+// passed to Options.Limited, and errors are handled as by [New].
 //
-// The slot of a request is released when its handler has ended, and not before, also if the client is
-// gone. It counts as dropped if the handler panics, or if the context of the request has ended by
-// then. That context also ends when this process is fenced; a handler that then returns without a
-// response is answered for by Unavailable.
+// The slot of a request is released only when its handler returns, even if the client disconnects
+// earlier. The request counts as dropped if the handler panics, or if the request's context has
+// ended by then. The handler's context is also canceled when this process loses its concurrency
+// share. If the handler then returns without writing a response, Options.Unavailable writes one.
 func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error) {
 	if err := errors.Join(o.Validate(), x.Validate()); err != nil {
 		return nil, fmt.Errorf("admit requests: %w", err)
@@ -43,7 +45,8 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 				req.GuardKey = o.GuardKey(r)
 			}
 			a, err := x.Admit(r.Context(), req)
-			defer a.Release(edge.Ignored) // if a hook panics
+			// Release the slot even if a hook panics. A second Release has no effect.
+			defer a.Release(edge.Ignored)
 			if !o.applyDecision(w, r, a.Decision, err) {
 				return
 			}
@@ -51,7 +54,8 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 				status := 0
 				next.ServeHTTP(recordStatus(w, &status), r.WithContext(ctx))
 				if status == 0 && a.Context().Err() != nil {
-					o.Unavailable(w, r, a.Decision) // else the server would say 200
+					// Without this, net/http would send status 200 for the aborted request.
+					o.Unavailable(w, r, a.Decision)
 				}
 				if o.DropOn5xx && status >= http.StatusInternalServerError {
 					return edge.Dropped
@@ -62,7 +66,8 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 	}, nil
 }
 
-// recordStatus returns a writer that stores the status of the response. It has the same optional methods as w.
+// recordStatus wraps w so that the response's status code is stored in *status. The result
+// implements the same optional interfaces as w.
 func recordStatus(w http.ResponseWriter, status *int) http.ResponseWriter {
 	note := func(code int) {
 		if *status == 0 && code >= http.StatusOK {

@@ -1,4 +1,4 @@
-// Package edgehttp limits net/http handlers.
+// Package edgehttp provides net/http middleware that enforces rate and concurrency limits.
 //
 //	limit, err := edgehttp.New(e.Limiter("api"), edgehttp.DefaultOptions())
 //	http.Handle("/", limit(handler))
@@ -16,36 +16,38 @@ import (
 	"github.com/tkcoord/tkcoord/edge/tenant"
 )
 
-// A Limiter decides on requests; *edge.Limiter is one.
+// A Limiter decides whether requests are admitted. *edge.Limiter implements it.
 type Limiter interface {
 	Check(ctx context.Context, key string, n int64) (edge.Decision, error)
 	Policy() string
 }
 
-// Options say how requests are counted and answered. Begin with DefaultOptions.
+// Options configures how requests are counted and how denials are reported. Start from
+// [DefaultOptions].
 type Options struct {
-	// Key returns the key of a request, see ByClientIP and, for policies whose keys are tenants,
-	// ByTenant.
+	// Key returns the rate limit key of a request. See [ByClientIP] and, for policies whose keys
+	// are tenants, [ByTenant].
 	Key func(*http.Request) string
-	// Cost returns the cost of a request; below 1 counts as 1.
+	// Cost returns the cost of a request. A value below 1 counts as 1.
 	Cost func(*http.Request) int64
-	// Emit sets the headers of Style on responses, and Retry-After on denials.
+	// Emit enables the rate limit headers that Style selects, and Retry-After on denials.
 	Emit  bool
 	Style headers.Style
-	// PolicyName is the name of the policy in the headers; "" is its own name.
+	// PolicyName is the policy name that appears in the headers. If it is empty, the limiter's
+	// policy name is used.
 	PolicyName string
 	// OnLimited is called for each denial, and OnError for each request that could
 	// not be decided. Both may be nil.
 	OnLimited func(*http.Request, edge.Decision)
 	OnError   func(*http.Request, error)
-	// Limited answers a denied request, after the headers were set. Unavailable
-	// answers one that could not be decided and is not admitted. The defaults send
-	// 429 and 503 with a line of JSON.
+	// Limited writes the response to a denied request, after the headers have been set. Unavailable
+	// writes the response to a request that could not be decided and is not admitted. The defaults
+	// send status 429 and 503, with one line of JSON.
 	Limited, Unavailable func(http.ResponseWriter, *http.Request, edge.Decision)
 }
 
-// DefaultOptions limits each client address, with a cost of 1 per request, and
-// sends headers in the style headers.Draft.
+// DefaultOptions returns options that use the client's address as the key, charge 1 per request,
+// and send headers in the style headers.Draft.
 func DefaultOptions() Options {
 	return Options{
 		Key: ByClientIP(clientip.Default()), Cost: func(*http.Request) int64 { return 1 },
@@ -54,16 +56,17 @@ func DefaultOptions() Options {
 	}
 }
 
-// ByClientIP returns a Key that is the address of the client, by a rule.
+// ByClientIP returns a function for Options.Key that derives the key from the client's address
+// according to rule.
 func ByClientIP(rule clientip.Rule) func(*http.Request) string {
 	return func(r *http.Request) string { return rule.Key(r.RemoteAddr, r.Header.Values("X-Forwarded-For")) }
 }
 
-// ByTenant is a Key for fairEscrow policies: the tenant that tenant.With gave the request,
-// where it was authenticated.
+// ByTenant is a function for Options.Key under fairEscrow policies. It returns the tenant that the
+// authenticating middleware stored with [tenant.With].
 func ByTenant(r *http.Request) string { return tenant.Of(r.Context()) }
 
-// Validate reports everything that is missing or out of range.
+// Validate returns an error that lists every missing or invalid field, or nil.
 func (o *Options) Validate() error {
 	var errs []error
 	for _, f := range []struct {
@@ -82,10 +85,9 @@ func (o *Options) Validate() error {
 	return errors.Join(errs...)
 }
 
-// New returns middleware that limits requests. A request that could not be
-// decided is admitted if the edge's fail policy says so, and otherwise answered
-// by Unavailable. The fail policy does not apply to a request whose context ends
-// before the decision.
+// New returns middleware that limits requests. A request that could not be decided is admitted if
+// the edge's fail policy says so, and is otherwise passed to Options.Unavailable. The fail policy
+// does not apply to a request whose context ends before the decision.
 func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("limit requests: %w", err)
@@ -103,7 +105,8 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 	}, nil
 }
 
-// applyDecision reports whether a request is admitted. If not, it answers it.
+// applyDecision calls the hooks and sets the headers for a request's decision, and reports whether
+// the request is admitted. If it is not, applyDecision writes the response.
 func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.Decision, err error) (pass bool) {
 	if err != nil {
 		if o.OnError != nil {
@@ -132,11 +135,13 @@ func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.D
 func tooMany(w http.ResponseWriter, _ *http.Request, d edge.Decision) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(http.StatusTooManyRequests)
-	_, _ = fmt.Fprintf(w, `{"error":"Too Many Requests","retryAfterMs":%d}`, headers.RetryAfterMillis(d)) // the client may be gone
+	// The write fails only if the client has disconnected.
+	_, _ = fmt.Fprintf(w, `{"error":"Too Many Requests","retryAfterMs":%d}`, headers.RetryAfterMillis(d))
 }
 
 func unavailable(w http.ResponseWriter, _ *http.Request, _ edge.Decision) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(http.StatusServiceUnavailable)
-	_, _ = fmt.Fprint(w, `{"error":"rate limiter unavailable"}`) // the client may be gone
+	// The write fails only if the client has disconnected.
+	_, _ = fmt.Fprint(w, `{"error":"rate limiter unavailable"}`)
 }

@@ -1,4 +1,4 @@
-// Package headers makes response headers from a decision.
+// Package headers builds rate limit response headers from an edge.Decision.
 package headers
 
 import (
@@ -10,22 +10,21 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-// Style is a set of headers that tell clients about their limit. There are
-// three in common use.
+// A Style selects one of the three common sets of rate limit headers.
 type Style uint8
 
 const (
-	// Draft: RateLimit-Limit, RateLimit-Remaining and RateLimit-Reset, the seconds
-	// until the window ends.
+	// Draft sends RateLimit-Limit, RateLimit-Remaining and RateLimit-Reset, which is the number of
+	// seconds until the window ends.
 	Draft Style = iota
-	// Structured: RateLimit and RateLimit-Policy as structured fields.
+	// Structured sends RateLimit and RateLimit-Policy as HTTP structured fields.
 	Structured
-	// Legacy: X-RateLimit-Limit, -Remaining and -Reset, the Unix time in seconds
-	// at which the window ends.
+	// Legacy sends X-RateLimit-Limit, X-RateLimit-Remaining and X-RateLimit-Reset, which is the
+	// Unix time in seconds at which the window ends.
 	Legacy
 )
 
-// Validate reports a style that does not exist.
+// Validate returns an error if s is not one of the defined styles.
 func (s Style) Validate() error {
 	if s > Legacy {
 		return fmt.Errorf("header style %d is unknown", s)
@@ -33,11 +32,11 @@ func (s Style) Validate() error {
 	return nil
 }
 
-// A Field is one header. Its name is in the spelling of HTTP.
+// A Field is one header. Its name has the capitalization that is customary in HTTP/1.1.
 type Field struct{ Name, Value string }
 
-// Of returns the headers for a decision under a policy's name. There are none
-// if the decision has no limit, since the cluster did not answer.
+// Of returns the headers for a decision under the named policy, including Retry-After for a denial.
+// It returns nil if the decision has no limit, which happens when the cluster has not responded.
 func (s Style) Of(d edge.Decision, policy string) []Field {
 	if d.Limit == 0 {
 		return nil
@@ -80,8 +79,8 @@ func ceil(d, unit time.Duration) int64 {
 	return n
 }
 
-// quoted is a structured field's string: without control characters, and with
-// quotes and backslashes escaped, so that a policy's name cannot add a header.
+// quoted encodes s as a structured field string. It drops control characters and escapes quotes and
+// backslashes, so that a policy name cannot inject a header.
 func quoted(s string) string {
 	var b strings.Builder
 	b.WriteByte('"')

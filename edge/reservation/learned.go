@@ -1,19 +1,19 @@
-// Package reservation chooses how much of a budget to set aside for a request
-// whose cost is known only at its end, such as one to a language model.
+// Package reservation chooses how much of a budget to set aside for a request whose cost is known
+// only when it finishes, such as a request to a language model.
 //
 // A reservation r for a request that turns out to cost c has the loss
 //
 //	ℓ(r, c) = h·max(0, r−c) + p·max(0, c−r)
 //
-// with h for each unit that was not needed, and p for each that was missing.
-// The best fixed reservation is the p/(h+p) quantile of the costs. This package
-// learns it from the costs that it observes.
+// where h is the penalty for each unit that was reserved but not needed, and p for each unit that
+// was needed but not reserved. The best fixed reservation is the p/(h+p) quantile of the costs.
+// This package learns it from observed costs.
 //
-// Use it with an edge.Meter: admit a request only if Reserve is at most what
-// the meter has left. Debit the meter while the request runs, and stop at the
-// first denial. Then call Observe with the cost. The budget holds in any case.
-// With a bad reservation, requests are stopped before their end, or refused
-// although there was budget for them.
+// Use the package with an edge.Meter. Admit a request only if Reserve returns at most the meter's
+// remaining budget. Debit the meter while the request runs, and stop at the first denial. Then call
+// Observe with the actual cost. The meter enforces the budget regardless of the reservation. A poor
+// reservation only causes requests to be cut off before they finish, or to be rejected although the
+// budget would have covered them.
 package reservation
 
 import (
@@ -22,17 +22,21 @@ import (
 	"math"
 )
 
-// MaxCost bounds costs and reservations: 2^53−1, which a double holds exactly.
+// MaxCost is the upper bound of costs and reservations. It is 2^53−1, which a float64 represents
+// exactly.
 const MaxCost = 1<<53 - 1
 
-// maxParameter bounds the other parameters, so that nothing overflows.
+// maxParameter is the upper bound of Prices.Hold and Prices.Overrun, so that no calculation
+// overflows.
 const maxParameter = 1e12
 
 // Prices are the losses per unit of a wrong reservation, above 0 and at most
 // 1e12. The best reservation depends only on their ratio.
 type Prices struct {
-	Hold    float64 // h, of a unit that was reserved and not used
-	Overrun float64 // p, of a unit that was used and not reserved
+	// Hold is h, the loss for each unit that was reserved but not used.
+	Hold float64
+	// Overrun is p, the loss for each unit that was used but not reserved.
+	Overrun float64
 }
 
 // Loss returns ℓ(r, c).
@@ -40,25 +44,25 @@ func (p Prices) Loss(r, c float64) float64 {
 	return float64(p.Hold*max(0, r-c)) + float64(p.Overrun*max(0, c-r))
 }
 
-// A Config has the parameters of a Learner. Begin with DefaultConfig.
+// A Config has the parameters of a Learner. Start from [DefaultConfig].
 type Config struct {
 	Prices
 	// Min and Max bound the reservation, 0 <= Min <= Max <= MaxCost and Max > 0.
 	Min, Max float64
-	// Initial is the first reservation. It is moved into [Min, Max].
+	// Initial is the first reservation. It is clamped to [Min, Max].
 	Initial float64
-	// Step is η0, above 0 and at most 1e16. The n-th step is η0/√n times h or p.
+	// Step is the initial learning rate η0, above 0 and at most 1e16. The n-th observation moves
+	// the reservation by η0/√n times h or p.
 	Step float64
 }
 
-// DefaultConfig returns the defaults of the contract for reservations from lo
-// to hi. The first one is in the middle, and the first step can reach both
-// ends.
+// DefaultConfig returns the ThrottleKit contract's defaults for reservations between lo and hi. The
+// first reservation is the midpoint, and the step size is scaled to the width of the range.
 func DefaultConfig(p Prices, lo, hi float64) Config {
 	return Config{Prices: p, Min: lo, Max: hi, Initial: (lo + hi) / 2, Step: max((hi-lo)/max(p.Hold, p.Overrun), 1e-6)}
 }
 
-// Validate reports everything that is out of range.
+// Validate returns an error that lists every field that is out of range, or nil.
 func (c Config) Validate() error {
 	var errs []error
 	within := func(name string, v, most float64) {
@@ -89,10 +93,11 @@ func (c Config) Validate() error {
 type Learner struct {
 	cfg Config
 	r   float64
-	t   float64 // requests seen
+	// t is the number of costs observed so far.
+	t float64
 }
 
-// New returns a learner that has seen nothing.
+// New returns a Learner with no observations. It returns an error if c is invalid.
 func New(c Config) (*Learner, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("reservation: %w", err)
@@ -125,5 +130,5 @@ func validCost(cost float64) bool { return cost >= 0 && cost <= MaxCost }
 
 func (c *Config) clamp(x float64) float64 { return max(c.Min, min(c.Max, x)) }
 
-// round rounds half up.
+// round rounds x to the nearest integer, and halves up.
 func round(x float64) int64 { return int64(math.Floor(x + 0.5)) }

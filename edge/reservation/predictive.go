@@ -2,31 +2,34 @@ package reservation
 
 import "math"
 
-// hedgeRate is η of the weights of the two experts.
+// hedgeRate is the learning rate η with which Predictive weights its two experts.
 const hedgeRate = 0.01
 
-// A Predictive reservation is for requests whose cost somebody predicts. The
-// better the predictions were so far, the more it follows them, and otherwise a
-// Learner. These are two experts, and their weights are
+// A Predictive chooses reservations for requests that come with a predicted cost. It blends two
+// experts, the prediction and a [Learner], and favors whichever has been more accurate so far. The
+// experts' weights follow the Hedge algorithm:
 //
-//	w ∝ exp(−η·(C − min C)), η = 0.01
+//	w ∝ exp(−η·(C − min C)),  η = 0.01
 //
-// where C is the loss of each so far (Hedge). Losses are not normalised: with
-// costs in the hundreds the weights change almost at once from one expert to
-// the other. Not safe for concurrent use.
+// where C is an expert's cumulative loss. Losses are not normalized, so with costs in the hundreds
+// the weight shifts from one expert to the other almost immediately. A Predictive is not safe for
+// concurrent use.
 type Predictive struct {
 	learner        *Learner
 	follow, robust expert
 }
 
-// An expert is one way to choose a reservation.
+// An expert is one of the two strategies that Predictive blends: following the prediction, or
+// following the Learner.
 type expert struct {
-	loss   float64 // so far
-	choice float64 // for the request under way
+	// loss is the expert's cumulative loss.
+	loss float64
+	// choice is the reservation that the expert proposed for the current request.
+	choice float64
 }
 
-// NewPredictive returns a reservation that has seen nothing; both experts start
-// with the same weight.
+// NewPredictive returns a Predictive with no observations, whose experts have equal weights. It
+// returns an error if c is invalid.
 func NewPredictive(c Config) (*Predictive, error) {
 	l, err := New(c)
 	if err != nil {
@@ -35,9 +38,8 @@ func NewPredictive(c Config) (*Predictive, error) {
 	return &Predictive{learner: l, follow: expert{choice: l.r}, robust: expert{choice: float64(l.Reserve())}}, nil
 }
 
-// Reserve returns how much to set aside for a request with a predicted cost, in
-// [Min, Max], rounded half up. Without a prediction pass NaN: then only the
-// Learner counts.
+// Reserve returns how much to set aside for a request with the given predicted cost, in [Min, Max]
+// and rounded half up. If there is no prediction, pass NaN to use only the Learner.
 func (p *Predictive) Reserve(prediction float64) int64 {
 	c := &p.learner.cfg
 	p.robust.choice = float64(p.learner.Reserve())

@@ -1,23 +1,23 @@
-// Package tenant carries the name of a tenant from whoever authenticates a request to the
-// middleware that limits it.
+// Package tenant passes a tenant's name, in a context, from the code that authenticates a request
+// to the middleware that limits it.
 //
-// The tenants of a fairEscrow policy share a budget, and each name that asks has a part of
-// it. So a name must never be taken from what the client may write as it likes, such as a header
-// or a part of the path: it could then take the parts of many.
+// The tenants of a fairEscrow policy share one budget, and every name that makes requests gets a
+// share of it. Never take the name from input that the client controls, such as a header or a path
+// segment: a client could then claim many shares by using many names.
 package tenant
 
 import "context"
 
 type key struct{}
 
-// With returns a context of a request whose tenant is known. Call it where the request is
-// authenticated, with what was proved, such as the subject of its token.
+// With returns a copy of ctx that carries the tenant's name. Call it where the request is
+// authenticated, with a verified identity such as the subject of the request's token.
 func With(ctx context.Context, name string) context.Context {
 	return context.WithValue(ctx, key{}, name)
 }
 
-// Of returns the tenant of a request, "" if nobody said who it is. So all requests that were not
-// authenticated are one tenant together.
+// Of returns the tenant's name that With stored in ctx, or "" if there is none. All unauthenticated
+// requests therefore count as one tenant.
 func Of(ctx context.Context) string {
 	name, _ := ctx.Value(key{}).(string)
 	return name

@@ -1,4 +1,5 @@
-// Check asks a cluster with TLS whether a request of ann may pass.
+// Check connects to a cluster over TLS, and checks one request of the user "ann" against a rate
+// limit.
 package main
 
 import (

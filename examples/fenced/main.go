@@ -1,5 +1,5 @@
-// Fenced notes in a database which version was deployed last. It runs under a lock, and the database
-// refuses those who held the lock earlier than somebody it has heard of:
+// Fenced records the most recently deployed version in a database. It runs under a lock, and uses
+// the fencing token to reject a write from a process that held the lock before the last writer did:
 //
 //	tkcoord lock deploy -- go run ./examples/fenced state.db v2
 package main
@@ -32,7 +32,8 @@ func main() {
 	fmt.Println("deployed", os.Args[2])
 }
 
-// deploy checks the token and changes the record in one transaction. Between two, others could come.
+// deploy checks the fencing token and updates the record in one transaction, so that no other
+// writer can come between the check and the update.
 func deploy(db *bbolt.DB, token uint64, version string) error {
 	return db.Update(func(tx *bbolt.Tx) error {
 		b, err := tx.CreateBucketIfNotExists([]byte("deployed"))

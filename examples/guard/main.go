@@ -1,5 +1,5 @@
-// Guard is an HTTP server in front of a database that takes 20 queries at once, from all
-// processes like this one together. Each client address has a rate, too.
+// Guard is an HTTP server that protects a database. All instances of the server together run at
+// most 20 queries at a time, and each client address also has a rate limit.
 package main
 
 import (
@@ -20,12 +20,12 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	cfg := edge.DefaultConfig()
-	cfg.Addresses = []string{"127.0.0.1:7700"} // of some nodes
+	cfg.Addresses = []string{"127.0.0.1:7700"} // one or more cluster nodes
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer e.Close() // gives the share back
+	defer e.Close() // returns the concurrency share to the cluster
 
 	db, err := e.Guard("db", edge.GuardOptions{MaxWaiting: 10, MaxWait: time.Second})
 	if err != nil {
@@ -41,7 +41,8 @@ func main() {
 	log.Println(server.ListenAndServe())
 }
 
-// query stops when the context of its request ends: this process may have lost its share.
+// query simulates a database query. It stops when the request's context ends, because this process
+// may have lost its share of the limit.
 func query(w http.ResponseWriter, r *http.Request) {
 	select {
 	case <-time.After(200 * time.Millisecond):

@@ -1,4 +1,4 @@
-// Lock does something that only one process may do at a time.
+// Lock uses a semaphore as a distributed lock, to do work that only one process may do at a time.
 package main
 
 import (
@@ -14,7 +14,7 @@ import (
 
 func main() {
 	if err := run(); err != nil {
-		log.Fatal(err) // only here, because log.Fatal skips deferred calls such as Close
+		log.Fatal(err) // Exit here and not in run, because log.Fatal skips deferred calls such as Close.
 	}
 }
 
@@ -22,7 +22,7 @@ func run() error {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	cfg := edge.DefaultConfig()
-	cfg.Addresses = []string{"127.0.0.1:7700"} // of some nodes
+	cfg.Addresses = []string{"127.0.0.1:7700"} // one or more cluster nodes
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		return err
@@ -33,7 +33,7 @@ func run() error {
 	if err != nil {
 		return err
 	}
-	permit, err := deploy.Acquire(ctx, "", 1) // waits for its turn
+	permit, err := deploy.Acquire(ctx, "", 1) // blocks until the lock is free
 	if err != nil {
 		return err
 	}
@@ -45,8 +45,8 @@ func run() error {
 	return nil
 }
 
-// work stops when ctx ends: the lock is lost then, or the process must stop. It sends the token
-// with each change.
+// work stands for the protected work. Real work must stop when ctx ends, which means that the lock
+// was lost or the process is shutting down, and should send the fencing token with each write.
 func work(ctx context.Context, token uint64) {
 	fmt.Println("it is my turn:", ctx.Err() == nil && token > 0)
 }

@@ -16,7 +16,7 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	cfg := edge.DefaultConfig()
-	cfg.Addresses = []string{"127.0.0.1:7700"} // of some nodes
+	cfg.Addresses = []string{"127.0.0.1:7700"} // one or more cluster nodes
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		log.Fatal(err)

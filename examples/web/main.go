@@ -1,5 +1,5 @@
-// Web is an HTTP server that lets each client address log in five times a minute,
-// however many processes like this one there are.
+// Web is an HTTP server that lets each client address log in five times a minute, across all
+// instances of the server.
 package main
 
 import (
@@ -21,12 +21,12 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	cfg := edge.DefaultConfig()
-	cfg.Addresses = []string{"127.0.0.1:7700"} // of some nodes
+	cfg.Addresses = []string{"127.0.0.1:7700"} // one or more cluster nodes
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		log.Fatal(err)
 	}
-	defer e.Close() // gives back what is left
+	defer e.Close() // returns unspent credits to the cluster
 
 	limit, err := edgehttp.New(e.Limiter("login"), edgehttp.DefaultOptions())
 	if err != nil {

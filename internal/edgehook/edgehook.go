@@ -25,7 +25,7 @@ type ExchangeFunc func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.
 // when to request credits and how many. It is safe for concurrent use.
 type Delegator interface {
 	// RequestGrants asks the cluster for credits, and returns one Grant for each request. It waits
-	// until ctx ends, but not for longer than Patience plus one AttemptTimeout of its edge.Config.
+	// until ctx ends, but for at most UnavailableAfter plus AttemptTimeout of its edge.Config.
 	RequestGrants(ctx context.Context, requests []GrantRequest) []Grant
 	// Close stops the Delegator. Credits that are not settled stay counted until their windows end.
 	Close()

@@ -217,7 +217,7 @@ func fleet(edges int) Spread {
 // Scale plays ever larger fleets, and returns a table of what the root has to do.
 func Scale(ctx context.Context) (string, error) {
 	var b strings.Builder
-	b.WriteString("| edges | used | Δ | exchanges/s of edges | at the root | bytes/s there | asks of a region in a window |\n" +
+	b.WriteString("| edges | used | Δ | exchanges/s of edges | at the root | bytes/s there | lease requests per region and window |\n" +
 		"|--:|--:|--:|--:|--:|--:|--:|\n")
 	for _, edges := range []int{100, 1000, 10_000, 100_000} {
 		if err := context.Cause(ctx); err != nil {

@@ -217,8 +217,8 @@ func gossipKeys(numbers ...byte) func() [][]byte {
 	}
 }
 
-// A key takes the place of another one while nodes hear each other: it is added everywhere,
-// then used, then the old one is taken out. Who has the old one only is nobody then.
+// A key can be rotated without interrupting gossip: the new key is added everywhere, then made
+// primary, and then the old key is removed. A node with only the old key is excluded after that.
 func TestGossipKeyChanges(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var keys atomic.Value
@@ -255,8 +255,8 @@ func TestGossipKeyChanges(t *testing.T) {
 	}
 }
 
-// Two clusters of one name were founded apart and meet when one of their nodes
-// had not yet learnt its cluster id.
+// Two clusters with the same name were bootstrapped separately, and meet while one of their nodes
+// has not learned its cluster id yet.
 func TestGossipStrangerFoundLater(t *testing.T) {
 	t.Parallel() // it mostly waits
 	a := startGossip(t, testGossipConfig("a"))
@@ -340,7 +340,8 @@ func TestGossipForgetsTheLongestGone(t *testing.T) {
 	}
 }
 
-// lines of memberlist 0.6.0, and what becomes of them at level info.
+// The test feeds in log lines of memberlist 0.6.0, and checks which of them are logged at level
+// info or above.
 func TestGossipLines(t *testing.T) {
 	out := &rafttest.LogBuffer{}
 	w := logWriter{out.Logger(), loglimit.New(out.Logger())}

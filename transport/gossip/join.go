@@ -137,7 +137,7 @@ func (g *Gossip) contact(ctx context.Context, addresses []string) {
 			}
 			args := []any{"address", a, "err", err}
 			if strings.HasSuffix(err.Error(), "EOF") || strings.HasSuffix(err.Error(), "reset by peer") {
-				args = append(args, "hint", "it hung up: do cluster name and secret key agree?")
+				args = append(args, "hint", "it closed the connection: do cluster name and secret key agree?")
 			}
 			g.limitedLog.Log(slog.LevelWarn, "join "+a, "gossip: node not reached, will try again", args...)
 		}

@@ -18,13 +18,13 @@ type nameConflict struct {
 }
 
 // errNameConflict means that a node belongs to a cluster with the same name but another id.
-var errNameConflict = errors.New("it is of another cluster of the same name")
+var errNameConflict = errors.New("it belongs to another cluster of the same name")
 
 // These errors mean that a node has this cluster's id but another generation, because the cluster
 // was recovered without that node or without this one.
 var (
-	errOlderGeneration = errors.New("it is of this cluster as it was before a recovery")
-	errNewerGeneration = errors.New("it is of this cluster as it is since a recovery")
+	errOlderGeneration = errors.New("it belongs to this cluster as it was before a recovery")
+	errNewerGeneration = errors.New("it belongs to this cluster as it is since a recovery")
 )
 
 // recordNameConflict records a name conflict if err, the result of NodeInfo.CheckPeer for info,

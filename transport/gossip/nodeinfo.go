@@ -32,7 +32,7 @@ type NodeInfo struct {
 func (n *NodeInfo) CheckPeer(peer NodeInfo) error {
 	switch {
 	case peer.Cluster != n.Cluster:
-		return fmt.Errorf("it is of cluster %q, this one of %q", peer.Cluster, n.Cluster)
+		return fmt.Errorf("it belongs to cluster %q, this node to %q", peer.Cluster, n.Cluster)
 	case ident.Supersedes(n.ClusterID, peer.ClusterID):
 		return fmt.Errorf("%w: clear its data directory, and it joins as a new server", errOlderGeneration)
 	case ident.Supersedes(peer.ClusterID, n.ClusterID):
@@ -40,7 +40,7 @@ func (n *NodeInfo) CheckPeer(peer NodeInfo) error {
 	case peer.ClusterID != n.ClusterID && peer.ClusterID != "" && n.ClusterID != "":
 		return fmt.Errorf("%w: id %s, here %s", errNameConflict, peer.ClusterID, n.ClusterID)
 	case peer.Region != n.Region:
-		return fmt.Errorf("it is of region %q, this one of %q: nodes of one cluster share their region", peer.Region, n.Region)
+		return fmt.Errorf("it belongs to region %q, this node to %q: nodes of one cluster share their region", peer.Region, n.Region)
 	}
 	return nil
 }

@@ -52,8 +52,8 @@ func TestNodeInfoOtherVersion(t *testing.T) {
 	}
 }
 
-// The cluster id becomes known while the node runs; then it is too late to say
-// that there is no room.
+// The size check must leave room for the cluster id, which becomes known only while the node is
+// running.
 func TestNodeInfoFits(t *testing.T) {
 	n := NodeInfo{Cluster: "c", RaftAddress: strings.Repeat("r", 400)}
 	for n.checkSize() == nil {

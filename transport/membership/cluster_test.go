@@ -32,16 +32,16 @@ type clubNode struct {
 	gossip  *gossip.Gossip
 	stop    func()
 
-	expelled atomic.Pointer[time.Time] // see clubGossip
+	expelled atomic.Pointer[time.Time] // see testDirectory
 
-	// What a test has instead of elect and pause, if anything.
+	// If set, these functions replace elect and pause.
 	electing atomic.Pointer[func(raft.Server) error]
 	pausing  atomic.Pointer[func(context.Context) (func(), error)]
 }
 
 func (n *clubNode) id() raft.ServerID { return n.config.LocalID }
 
-// clubGossip stands in for the directory, which needs raft connections over TCP.
+// testDirectory replaces the real directory, which needs Raft connections over TCP.
 type clubGossip struct {
 	*gossip.Gossip
 	club *club
@@ -68,17 +68,17 @@ func (g clubGossip) Expelled() time.Time {
 	return time.Time{}
 }
 
-// A club is a set of such nodes.
+// A testCluster is a set of testNodes.
 type club struct {
 	t     testing.TB
 	nodes map[string]*clubNode // those that run
 
 	mu  sync.Mutex                       // guards ids
-	ids map[raft.ServerAddress]*clubNode // who is where, as the nodes' goroutines see it
+	ids map[raft.ServerAddress]*clubNode // the node at each address, for the nodes' goroutines
 }
 
-// clubs bounds how many run beside each other: their timeouts are short, and with more of
-// them on a busy machine leaders would be deposed.
+// clusterSlots bounds the number of test clusters that run concurrently. Their timeouts are short,
+// so more of them would cause elections on a busy machine.
 var clubs = make(chan struct{}, 2)
 
 func newClub(t testing.TB) *club {
@@ -166,7 +166,7 @@ func (c *club) run(n *clubNode, address string) *clubNode {
 	return n
 }
 
-// cut takes a node's raft links away and leaves gossip.
+// cut disconnects a node's Raft transport and leaves its gossip running.
 func (c *club) cut(n *clubNode) {
 	n.trans.DisconnectAll()
 	for _, other := range c.nodes {
@@ -248,7 +248,7 @@ func (n *clubNode) pause(ctx context.Context) (resume func(), err error) {
 	return func() {}, nil
 }
 
-// loops runs what a node runs, and returns what stops all of it.
+// loops starts a node's background loops, and returns a function that stops them.
 func (c *club) loops(n *clubNode) func() {
 	ctx, cancel := context.WithCancel(context.Background())
 	var all sync.WaitGroup
@@ -290,8 +290,8 @@ func (c *club) loops(n *clubNode) func() {
 	})
 }
 
-// lead leads until raft does not. A leader knows the cluster's id; the others
-// need not.
+// lead runs Controller.Lead until the node loses leadership. It publishes the cluster id, which
+// only the leader needs to know.
 func (c *club) lead(ctx context.Context, n *clubNode) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -330,8 +330,8 @@ func (c *club) stats(_ context.Context, p gossip.Peer) (lastIndex, lastTerm uint
 	return lastIndex, l.Term, err
 }
 
-// poll is rafttest.PollUntil with the patience that a dozen elections on a busy machine
-// need.
+// poll is like rafttest.PollUntil, with a timeout that allows for a dozen elections on a busy
+// machine.
 func (c *club) poll(what string, cond func() bool) {
 	c.t.Helper()
 	for deadline := time.Now().Add(30 * time.Second); !cond(); time.Sleep(time.Millisecond) {
@@ -357,7 +357,7 @@ func (c *club) leader() *clubNode {
 	return found
 }
 
-// become waits until the configuration of all running nodes has a shape.
+// become waits until all running nodes have the configuration want.
 func (c *club) become(want string) {
 	c.t.Helper()
 	c.poll(want, func() bool {
@@ -370,7 +370,7 @@ func (c *club) become(want string) {
 	})
 }
 
-// stays makes sure that the configuration keeps a shape for a while.
+// stays checks that the configuration remains want for the duration d.
 func (c *club) stays(want string, d time.Duration) {
 	c.t.Helper()
 	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
@@ -382,7 +382,7 @@ func (c *club) stays(want string, d time.Duration) {
 	}
 }
 
-// founded starts n nodes and makes them one cluster.
+// bootstrap starts n nodes and makes them one cluster.
 func (c *club) founded(n int) {
 	c.t.Helper()
 	var ids []string
@@ -399,15 +399,16 @@ func (c *club) founded(n int) {
 	c.become(strings.Join(ids, " "))
 }
 
-// leave says that a node goes. On a busy machine not everybody hears it in time.
+// leave announces through gossip that a node is leaving. On a busy machine, some nodes may miss the
+// announcement.
 func (c *club) leave(n *clubNode) {
 	if err := n.gossip.Leave(6 * time.Second); err != nil {
 		c.t.Log(err)
 	}
 }
 
-// asLeader repeats a request at whoever leads, as a client does. A server that is
-// no longer there after a removal of unknown outcome was removed.
+// asLeader retries a request on the current leader, as a client does. If a removal had an unknown
+// outcome and the server is then unknown, the removal has succeeded.
 func (c *club) asLeader(request func(*clubNode) error) error {
 	c.t.Helper()
 	var err error

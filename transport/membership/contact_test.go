@@ -41,8 +41,8 @@ func TestContact(t *testing.T) {
 			tell(raft.PeerObservation{Peer: raft.Server{ID: "a"}, Removed: removed})
 			want(0)
 		}
-		// A server was removed and added again; then a request to its old self
-		// fails. Raft tells of no success, since the new self never failed.
+		// A server was removed and added again, and then a heartbeat from before the removal fails.
+		// Raft reports no success afterwards, because no heartbeat to the new peer has failed.
 		tell(raft.FailedHeartbeatObservation{PeerID: "a", LastContact: lastContact})
 		want(time.Since(lastContact))
 		time.Sleep(failureTTL + 1)
@@ -54,8 +54,8 @@ func TestContact(t *testing.T) {
 	})
 }
 
-// A peer that is away for an hour is told once, then each ten minutes, and once when
-// it is back. One that misses a heartbeat is not told at all.
+// An outage of an hour is logged at its start, every ten minutes, and at its end. A single missed
+// heartbeat is not logged.
 func TestContactTells(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
@@ -75,7 +75,7 @@ func TestContactTells(t *testing.T) {
 		elapsed(time.Hour)
 		if gone, back := strings.Count(log.String(), "does not answer"),
 			strings.Count(log.String(), "answers again"); gone != 6 || back != 1 {
-			t.Errorf("after an hour it told %d times that a peer is away and %d times that it is back, want 6 and 1:\n%s",
+			t.Errorf("after an hour it logged %d times that a peer is unreachable and %d times that it is back, want 6 and 1:\n%s",
 				gone, back, log.String())
 		}
 	})

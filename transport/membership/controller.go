@@ -135,9 +135,9 @@ type removalStatus struct{ removed, notified bool }
 func (s removalStatus) log(log *slog.Logger) {
 	switch {
 	case s.removed && s.notified:
-		log.Error("this node was removed from the cluster: stop it, or clear its data directory to have it join anew")
+		log.Error("this node was removed from the cluster: stop it, or clear its data directory to have it join as a new server")
 	case s.removed:
-		log.Warn("this node is no longer in the cluster, perhaps because it was away: waiting to be added again")
+		log.Warn("this node is no longer in the cluster, perhaps because it was unreachable: waiting to be added again")
 	case !s.notified:
 		log.Info("this node is in the cluster again")
 	}

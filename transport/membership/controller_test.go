@@ -56,7 +56,7 @@ func TestMembershipGrows(t *testing.T) {
 	c.become("n0 n1 n2 n3 n4 (n5)")
 	c.poll("n5 is well", func() bool { return c.leader().Health()["n5"].Healthy })
 	c.stays("n0 n1 n2 n3 n4 (n5)", 300*time.Millisecond)
-	// A voter dies for good, and the spare takes its place.
+	// A voter dies permanently, and the spare takes its place.
 	victim := "n0"
 	if c.leader().id() == "n0" {
 		victim = "n1"
@@ -96,7 +96,7 @@ func TestMembershipMoves(t *testing.T) {
 	c.founded(3)
 	for _, id := range []string{"n0", "n1", "n2"} { // one of them leads
 		n := c.nodes[id]
-		c.leave(n) // or its new self is an impostor until the old is found dead
+		c.leave(n) // otherwise its new address is refused until the old one is declared dead
 		n.stop()
 		c.restart(n, id+"-elsewhere")
 		c.poll(id+" is found elsewhere", func() bool {
@@ -112,7 +112,8 @@ func TestMembershipMoves(t *testing.T) {
 	c.become("n0 n1 n2")
 }
 
-// A server is dead only if neither gossip nor raft hears of it, for long enough.
+// A server is dead only if it has been both absent from gossip and unresponsive to Raft for long
+// enough.
 func TestMembershipGone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newLeadership(slog.New(slog.DiscardHandler))
@@ -188,13 +189,13 @@ func TestMembershipDead(t *testing.T) {
 	rest := slices.Sorted(maps.Keys(c.nodes))
 	c.become(strings.Join(rest, " ")) // the spare votes in its place
 
-	// One more is not given up: it would leave fewer than three.
+	// A second dead server is not removed, because fewer than three would remain.
 	second := c.follower()
 	second.stop()
 	c.stays(strings.Join(rest, " "), 1500*time.Millisecond)
 
-	// The first comes back to life. Nobody meant to remove it, so it is added
-	// again, and the second can be spared.
+	// The first server restarts. No operator removed it, so it is added again, and the second can
+	// then be removed.
 	c.restart(first, string(first.id()))
 	c.become(strings.Join(slices.Sorted(maps.Keys(c.nodes)), " "))
 }
@@ -237,7 +238,7 @@ func TestMembershipRemove(t *testing.T) {
 	if err := c.asLeader(func(l *clubNode) error { return l.Transfer(ctx, "stranger") }); !errors.Is(err, ErrUnknownMember) {
 		t.Errorf("Transfer to a stranger = %v, want %v", err, ErrUnknownMember)
 	}
-	// Nor by another leader, since it says itself that it was removed.
+	// Another leader does not add it either, because the server reports its own removal.
 	if err := c.asLeader(func(l *clubNode) error { return l.Transfer(ctx, "") }); err != nil {
 		t.Fatal(err)
 	}
@@ -251,8 +252,8 @@ func TestMembershipRemove(t *testing.T) {
 	c.become("n0 n1 n2") // promoted: three are odd
 	c.poll("it knows", func() bool { return !first.Removed() })
 
-	// With one of three down, neither of the two others can be spared. The one that
-	// is down can.
+	// With one of three voters down, neither of the other two can be removed, but the one that is
+	// down can.
 	down := c.follower()
 	c.cut(down)
 	c.poll("raft misses it", func() bool { return c.lost(down.id()) })
@@ -267,7 +268,7 @@ func TestMembershipRemove(t *testing.T) {
 	if err := c.asLeader(func(l *clubNode) error { return l.Remove(ctx, down.id()) }); err != nil {
 		t.Errorf("Remove of the one that is down = %v", err)
 	}
-	// It cannot get the entry that removes it, and is told.
+	// The server cannot receive the entry that removes it, so the leader notifies it.
 	c.poll("it knows", down.Removed)
 	if got := rafttest.FormatConfiguration(down.Configuration()); got != "n0 n1 n2" {
 		t.Errorf("it has %s: it was not down", got)
@@ -309,9 +310,9 @@ func TestMembershipTransfer(t *testing.T) {
 	c.poll("only the leader knows how others are", func() bool { return l.Health() == nil })
 }
 
-// Transfers to a node that is down, or answers and does not take over, are refused in
-// words and leave the cluster as it was, however often they are tried. Nobody waits
-// for one that is down.
+// Transfers to a node that is down, or that responds but does not take over, fail with an
+// explanation and leave the cluster unchanged, however often they are tried. Commands are not
+// paused for a target that is down.
 func TestMembershipTransferToNobody(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newClub(t)

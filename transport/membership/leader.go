@@ -109,7 +109,7 @@ func (m *Controller) reconcile(ctx context.Context, l *leadership) {
 		}
 		if err := m.applyChange(ctx, l, v, c); err != nil {
 			if ctx.Err() == nil {
-				l.limitedLog.Log(slog.LevelWarn, string(c.server.ID)+err.Error(), "membership: step not taken", "step",
+				l.limitedLog.Log(slog.LevelWarn, string(c.server.ID)+err.Error(), "membership: change failed", "step",
 					c.kind.String(), "server", c.server.ID, "err", err)
 			}
 			return

@@ -34,7 +34,7 @@ func TestReconcileNext(t *testing.T) {
 		name     string
 		servers  []raft.Server // default a, b
 		peers    []gossip.Peer // beside a
-		unborn   bool          // this cluster's id is not known
+		noClusterID   bool          // this cluster's id is not known
 		lost     string        // ids that do not answer
 		expelled string
 		returned string
@@ -53,7 +53,7 @@ func TestReconcileNext(t *testing.T) {
 				peer("b/1", func(p *gossip.Peer) { p.State = gossip.Dead }), fresh("b/2", nil),
 			}, want: "add b/2 at-b/2 Nonvoter",
 		},
-		{name: "new node before the cluster has its id", unborn: true, peers: []gossip.Peer{fresh("d", nil)}},
+		{name: "new node before the cluster has its id", noClusterID: true, peers: []gossip.Peer{fresh("d", nil)}},
 		{
 			name: "suspect new node", peers: []gossip.Peer{
 				fresh("d", func(p *gossip.Peer) { p.State = gossip.Suspect }),
@@ -125,7 +125,7 @@ func TestReconcileNext(t *testing.T) {
 			if tc.servers != nil {
 				v.conf.Servers = tc.servers
 			}
-			if tc.unborn {
+			if tc.noClusterID {
 				v.clusterID = ""
 			}
 			c, obstacles := v.next()

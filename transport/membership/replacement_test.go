@@ -18,7 +18,7 @@ func TestReplacedSteps(t *testing.T) {
 	for _, tc := range []struct{ name, conf, here, want string }{
 		{"the new server has the old one's address", "a/1@A b@B c@C", "a/2@A b@B c@C", "move a/1 replaced-by:a/2"},
 		{"it has another address", "a/1@A b@B c@C", "a/2@X b@B c@C", "move a/1 replaced-by:a/2"},
-		{"both run: they are twins", "a/1@A b@B c@C", "a/1@A a/2@X b@B c@C", ""},
+		{"both run: duplicate node name", "a/1@A b@B c@C", "a/1@A a/2@X b@B c@C", ""},
 		{"the old one made room", "a/1@replaced-by:a/2 b@B c@C", "a/2@A b@B c@C", "add a/2 A"},
 		{"the new one is added", "a/1@replaced-by:a/2 b@B c@C (a/2@A)", "a/2@A b@B c@C", ""},
 		{"the new one votes", "a/1@replaced-by:a/2 b@B c@C a/2@A", "a/2@A b@B c@C", "drop a/1 replaced-by:a/2"},
@@ -46,11 +46,11 @@ func TestReplacedSteps(t *testing.T) {
 	}
 }
 
-// A server that is dead for long is removed, but for one whose heir does not vote yet.
+// A server that has been dead for long is removed, unless its replacement does not vote yet.
 func TestKeepsPlace(t *testing.T) {
 	for conf, want := range map[string]bool{
 		"a/1@A b@B c@C":                         false,
-		"a/1@replaced-by:a/2 b@B c@C":           false, // the heir is gone, too
+		"a/1@replaced-by:a/2 b@B c@C":           false, // the replacement is gone too
 		"a/1@replaced-by:a/2 b@B c@C (a/2@A)":   true,
 		"a/1@replaced-by:a/2 b@B c@C a/2@A":     false,
 		"(a/1@replaced-by:a/2) b@B c@C (a/2@A)": true,
@@ -70,7 +70,7 @@ func TestAwaitsVote(t *testing.T) {
 		{"a b c", "a b c d", "d", true}, // not added yet
 		{"a b c (d)", "a b c d", "d", false},
 		{"a b c (d) (e)", "a b c d e", "d", true},
-		{"a b c (d) (e)", "a b c d", "d", false}, // e is gone, and four is no number of voters
+		{"a b c (d) (e)", "a b c d", "d", false}, // e is gone, and four voters would be an even number
 		{"a (b)", "a b", "b", false},
 		{"a b c d e (f) (g)", "a b c d e f g", "f", false}, // five are enough
 		{"a/1@replaced-by:a/2 b c (a/2)", "a/2 b c", "a/2", true},
@@ -84,13 +84,13 @@ func TestAwaitsVote(t *testing.T) {
 	}
 }
 
-// Whatever the number of servers, the node that lost its disk votes again in the place
-// that it had, though spares have been ready for longer, and nobody else's vote changes.
+// For any number of servers, a node that lost its disk gets its seat as a voter back, even if
+// spares have been ready for longer. No other server's vote changes.
 func TestReplacedTakesItsPlace(t *testing.T) {
 	for _, tc := range []struct{ before, after string }{
 		{"a/1@A b@B c@C", "a/2 b c"},
 		{"a/1@A b@B c@C (d@D)", "a/2 b c (d)"},
-		{"a/1@A b@B c@C d@D", "a/2 b c d"}, // founded with four
+		{"a/1@A b@B c@C d@D", "a/2 b c d"}, // bootstrapped with four
 		{"a/1@A b@B c@C d@D e@E (f@F) (g@G)", "a/2 b c d e (f) (g)"},
 	} {
 		v := clusterView{

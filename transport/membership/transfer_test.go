@@ -10,13 +10,14 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 
-// Raft forgets to end a transfer of leadership to a server that it stops
-// replicating to, and from then on that node refuses everything, also when it
-// leads again. The first transfer leaves a request that replication, which waits
-// for an answer, does not take; the second waits for room to leave its own, and
-// once leadership is over nobody takes either. Found by clusters in a bubble
-// (jepsen/bubble, seed 286). So Controller hands leadership over without it; if this
-// fails, raft has been mended and need not be avoided.
+// This test documents the bug for which Controller avoids Raft's built-in leadership transfer. If
+// the test fails, Raft has been fixed.
+//
+// Raft never ends a transfer to a server to which it stops replicating, and the node then rejects
+// all commands, even when it becomes the leader again. The first transfer queues a request that the
+// replication goroutine does not take, because that goroutine is waiting for a response. The second
+// transfer blocks while queueing its own request, and after leadership has ended, neither request
+// is ever taken. The simulation in jepsen/bubble found the bug with seed 286.
 func TestRaftForgetsTransfer(t *testing.T) {
 	c := rafttest.NewCluster(t, 3, func(_ int, n *rafttest.Node) { n.ShortenTimeouts() })
 	old := c.Leader(t)

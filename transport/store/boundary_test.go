@@ -243,8 +243,8 @@ func TestBoundaryAtStart(t *testing.T) {
 	}
 }
 
-// An entry that only stands for a snapshot is not content: a lagging follower
-// must be sent the snapshot. With entry 1 raft could not tell.
+// A BoundaryEntry has no content, so a lagging follower must be sent the snapshot instead. For
+// entry 1, Raft could not detect that, so there must be no placeholder for it.
 func TestBoundaryDoesNotStandForTheFirstEntry(t *testing.T) {
 	logs, snaps := raft.NewInmemStore(), raft.NewInmemSnapshotStore()
 	l, s, err := newBoundary(logs, snaps, func(err error) { t.Error(err) })
@@ -284,8 +284,8 @@ func TestBoundaryUserRestoreReachesFollowers(t *testing.T) {
 	}
 }
 
-// A sink that failed to close must not be believed when it is closed again:
-// raft's file sink then reports success.
+// If closing a sink fails, closing it again must also fail, although Raft's file sink would report
+// success.
 func TestBoundarySinkClosesOnce(t *testing.T) {
 	snaps, err := raft.NewFileSnapshotStoreWithLogger(t.TempDir(), 2, hraft.NewLogger(slog.New(slog.DiscardHandler)))
 	if err != nil {

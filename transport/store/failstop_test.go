@@ -29,8 +29,8 @@ func (s *faultyStore) SetUint64([]byte, uint64) error   { return s.err }
 func (s *faultyStore) Get([]byte) ([]byte, error)       { return nil, s.err }
 func (s *faultyStore) GetUint64([]byte) (uint64, error) { return 0, s.err }
 
-// newFailStop returns a fail-stop before a store that can be made to fail, and
-// what fatal was told so far.
+// newFailStop returns a failStop around a store that can be made to fail, and a function that
+// returns the errors passed to fatal so far.
 func newFailStop(deadline time.Duration) (s *failStop, inner *faultyStore, told func() []error) {
 	inner = &faultyStore{InmemStore: raft.NewInmemStore()}
 	var mu sync.Mutex
@@ -85,7 +85,8 @@ func TestFailStopOnError(t *testing.T) {
 	}
 }
 
-// Not found is an answer, in the form that raft compares it in.
+// A missing entry or key is not a failure, and its error is returned in the form that Raft compares
+// against.
 func TestFailStopNotFound(t *testing.T) {
 	s, inner, told := newFailStop(time.Minute)
 	s.store = inner.InmemStore
@@ -136,7 +137,7 @@ func TestFailStopOnHungWrite(t *testing.T) {
 	}
 }
 
-// Slow writes that keep the deadline are nobody's business but the histogram's.
+// Slow writes that meet the deadline are only reported to Observe.
 func TestFailStopObserves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, _, told := newFailStop(5 * time.Second)
@@ -164,8 +165,8 @@ func TestFailStopObserves(t *testing.T) {
 	})
 }
 
-// A process that was stopped for longer than the deadline in the middle of a
-// write has learnt nothing about its disk.
+// If the whole process is paused for longer than the deadline during a write, the store does not
+// fail.
 func TestFailStopForgivesPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, _, told := newFailStop(5 * time.Second)
@@ -211,9 +212,8 @@ func TestFailStopAfterClose(t *testing.T) {
 	}
 }
 
-// The whole point: with the watchdog, a leader with a hung disk leaves, and the
-// others elect another one within the deadline and an election. Without it,
-// they do not for as long as the disk hangs.
+// With the watchdog, a leader with a hung disk exits, and there is a new leader within the deadline
+// plus one election. Without it, there is no new leader for as long as the disk hangs.
 func TestFailStopFreesTheCluster(t *testing.T) {
 	t.Parallel() // it mostly waits
 	release := make(chan struct{})

@@ -21,11 +21,11 @@ const formatCheckEntries = 4096
 func checkFormats(d Disk) error {
 	last, err := d.Log.LastIndex()
 	if err != nil {
-		return fmt.Errorf("look at the log: %w", err)
+		return fmt.Errorf("read the log: %w", err)
 	}
 	first, err := d.Log.FirstIndex()
 	if err != nil {
-		return fmt.Errorf("look at the log: %w", err)
+		return fmt.Errorf("read the log: %w", err)
 	}
 	for i, n := last, 0; i >= max(first, 1) && n < formatCheckEntries; i, n = i-1, n+1 {
 		var l raft.Log

@@ -74,8 +74,7 @@ func TestSnapshotInPieces(t *testing.T) {
 	}
 }
 
-// TestSnapshotNotSynced: a snapshot that the disk refused is none, also if a later sync
-// succeeds.
+// A snapshot fails if any of its syncs fails, even if a later sync succeeds.
 func TestSnapshotNotSynced(t *testing.T) {
 	snapshots, sink, f := snapshotIn(t)
 	f.err = errors.New("refused")

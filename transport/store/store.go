@@ -101,8 +101,8 @@ func (c Config) Validate() error {
 		{c.Retain < 1, "at least one snapshot must be retained"},
 		{c.Cache < 1, "at least one entry must be cached"},
 		{c.Deadline <= 0, "the write deadline must be positive"},
-		{c.Fatal == nil, "nobody to report a failed store to"},
-		{c.Open == nil, "nothing to build the stores on"},
+		{c.Fatal == nil, "no Fatal function"},
+		{c.Open == nil, "no Open function"},
 		{c.Log == nil, "no logger"},
 	} {
 		if p.wrong {
@@ -197,7 +197,7 @@ func (s *Store) assemble(c Config, snaps raft.SnapshotStore) error {
 var ErrIncomplete = errors.New("the data directory is incomplete")
 
 // ResetAdvice is appended to error messages about a data directory from which a node cannot start.
-const ResetAdvice = "if it cannot be had back, clear the data directory: the node then joins as a new server"
+const ResetAdvice = "if it cannot be restored, clear the data directory: the node then joins as a new server"
 
 // ErrDamaged means that the data on disk differs from what was written, so the log cannot be used.
 var ErrDamaged = errors.New("the log is damaged")

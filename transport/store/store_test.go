@@ -70,7 +70,7 @@ func TestStoresReopen(t *testing.T) {
 	}
 }
 
-// A second process on the same directory is told, soon, instead of waiting.
+// A second process that opens the same directory fails quickly instead of waiting.
 func TestStoresHeldByAnother(t *testing.T) {
 	t.Parallel() // it mostly waits
 	dir := t.TempDir()
@@ -245,7 +245,7 @@ func TestStoresDamagedLog(t *testing.T) {
 	}
 }
 
-// A log that begins after entries that no snapshot covers is a part of what there was.
+// If the log begins after entries that no snapshot covers, the data directory is incomplete.
 func TestSnapshotsGone(t *testing.T) {
 	for first, want := range map[uint64]error{1: nil, 5: ErrIncomplete} {
 		log := raft.NewInmemStore()

@@ -95,8 +95,8 @@ func (c Config) Validate() error {
 		text  string
 	}{
 		{c.Listener == nil, "no listener"},
-		{c.Dial == nil, "no way to dial"},
-		{c.ClusterVersion == nil, "nobody to ask for the level"},
+		{c.Dial == nil, "no Dial function"},
+		{c.ClusterVersion == nil, "no ClusterVersion function"},
 		{len(c.ID) > maxPrefaceText || strings.Contains(string(c.ID), "@"), "a server id must not contain @, nor be longer than 255 bytes"},
 		{len(c.ClusterID) > maxPrefaceText, "the cluster id is longer than 255 bytes"},
 		{(c.ServerTLS == nil) != (c.ClientTLS == nil), "TLS for one end only"},

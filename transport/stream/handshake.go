@@ -168,7 +168,7 @@ func refusalReason(mine, theirs hello, cert *x509.Certificate) string {
 	}
 	switch {
 	case theirs.cluster != mine.cluster:
-		return fmt.Sprintf("%s is of cluster %q, %s of %q", theirs.from, theirs.cluster, mine.from, mine.cluster)
+		return fmt.Sprintf("%s belongs to cluster %q, %s to %q", theirs.from, theirs.cluster, mine.from, mine.cluster)
 	case theirs.clusterID != "" && mine.clusterID != "" && theirs.clusterID != mine.clusterID:
 		return identityMismatchMessage(mine, theirs)
 	case theirs.from == mine.from:
@@ -197,7 +197,7 @@ func certified(theirs hello, cert *x509.Certificate) bool {
 // outdatedMessage returns the refusal for a server that cannot read the log format of the cluster
 // version.
 func outdatedMessage(who raft.ServerID, newest, version fsm.Format) string {
-	return fmt.Sprintf("%s reads log formats up to %d, the cluster has level %d: upgrade it", who, newest, version)
+	return fmt.Sprintf("%s reads log formats up to %d, the cluster version is %d: upgrade it", who, newest, version)
 }
 
 // identityMismatchMessage returns the refusal for two nodes with different cluster identities.
@@ -208,6 +208,6 @@ func identityMismatchMessage(mine, theirs hello) string {
 	case ident.Supersedes(theirs.clusterID, mine.clusterID):
 		return ident.SupersededMessage(mine.from, theirs.clusterID)
 	}
-	return fmt.Sprintf("%s is of cluster %s with id %s, %s of that with id %s",
+	return fmt.Sprintf("%s belongs to cluster %s with id %s, %s to the one with id %s",
 		theirs.from, theirs.cluster, theirs.clusterID, mine.from, mine.clusterID)
 }

@@ -124,9 +124,9 @@ func TestStreamHandshake(t *testing.T) {
 		{"one does not know its cluster id", end{"n1", n1, nil}, end{"n2", n2, cluster("test", "7f")}, "n2", "", ""},
 
 		{"another cluster", end{"n1", pki.Files{}, cluster("prod", "")}, end{id: "n2"}, "n2",
-			`n2 is of cluster "test", n1 of "prod"`, `n1 is of cluster \"prod\", n2 of \"test\"`},
+			`n2 belongs to cluster "test", n1 to "prod"`, `n1 belongs to cluster \"prod\", n2 to \"test\"`},
 		{"another cluster of that name", end{"n1", n1, cluster("test", "7f")}, end{"n2", n2, cluster("test", "80")}, "n2",
-			"n2 is of cluster test with id 80", "n1 is of cluster test with id 7f"},
+			"n2 belongs to cluster test with id 80", "n1 belongs to cluster test with id 7f"},
 		{"another node at this address", end{id: "n1"}, end{id: "n2"}, "n3", "this is n2, not n3", "this is n2, not n3"},
 		{"the incarnation before", end{id: "n1"}, end{id: "n2/9"}, "n2/8", "this is n2/9, not n2/8", "this is n2/9, not n2/8"},
 		{"itself", end{id: "n1"}, end{id: "n1"}, "n1", "both ends are n1", "both ends are n1"},
@@ -162,7 +162,7 @@ func TestStreamHandshake(t *testing.T) {
 	}
 }
 
-// Each end judges for itself, and relies on nothing that the other one found.
+// Each end checks the peer's hello itself, and does not rely on the other end's checks.
 func TestStreamJudge(t *testing.T) {
 	n1 := hello{cluster: "test", from: "n1"}
 	with := func(change func(*hello)) hello {
@@ -182,11 +182,11 @@ func TestStreamJudge(t *testing.T) {
 		{"dialler, all well", hello{cluster: "test", from: "n1", to: "n2"}, with(func(h *hello) { h.to = "" }), ""},
 		{"dialler, another answers", hello{cluster: "test", from: "n1", to: "n3"}, with(func(h *hello) { h.to = "" }),
 			"this is n2, not n3"},
-		{"too old for the level", hello{cluster: "test", from: "n1", newest: 3, clusterVersion: 3}, with(func(h *hello) { h.newest = 2 }),
-			"n2 reads log formats up to 2, the cluster has level 3: upgrade it"},
+		{"too old for the cluster version", hello{cluster: "test", from: "n1", newest: 3, clusterVersion: 3}, with(func(h *hello) { h.newest = 2 }),
+			"n2 reads log formats up to 2, the cluster version is 3: upgrade it"},
 		{"this node is too old", hello{cluster: "test", from: "n1", newest: 2, clusterVersion: 2}, with(func(h *hello) { h.newest, h.clusterVersion = 3, 3 }),
-			"n1 reads log formats up to 2, the cluster has level 3: upgrade it"},
-		{"newer than the level", hello{cluster: "test", from: "n1", newest: 2, clusterVersion: 2},
+			"n1 reads log formats up to 2, the cluster version is 3: upgrade it"},
+		{"newer than the cluster version", hello{cluster: "test", from: "n1", newest: 2, clusterVersion: 2},
 			with(func(h *hello) { h.newest, h.clusterVersion = 3, 2 }), ""},
 		{"no name", n1, with(func(h *hello) { h.from = "" }), `node "": use`},
 		{"no proper name", n1, with(func(h *hello) { h.from = "n2.prod" }), `node "n2.prod": use`},
@@ -210,7 +210,8 @@ func TestStreamRefusedError(t *testing.T) {
 	}
 }
 
-// Who connects and says nothing holds up nobody else, and not for long.
+// A peer that connects and sends nothing does not block other peers, and is disconnected after the
+// handshake timeout.
 func TestStreamSilentPeers(t *testing.T) {
 	n1 := newTestStream(t, "n1", pki.Files{}, nil)
 	n2 := newTestStream(t, "n2", pki.Files{}, func(c *Config) { c.MaxHandshakes, c.HandshakeTimeout = 3, 300*time.Millisecond })
@@ -274,8 +275,8 @@ func closedBy(t *testing.T, c net.Conn, within time.Duration) bool {
 	return err != nil && !(errors.As(err, &timeout) && timeout.Timeout())
 }
 
-// Whichever of two nodes learns first that it is of another cluster than the
-// other, the streams between them end, and stay away.
+// Whichever of two nodes learns first that they belong to different clusters, their connections are
+// closed and new ones are refused.
 func TestStreamClusterID(t *testing.T) {
 	n1, n2, n3 := newTestStream(t, "n1", pki.Files{}, nil), newTestStream(t, "n2", pki.Files{}, nil),
 		newTestStream(t, "n3", pki.Files{}, nil)
@@ -310,7 +311,7 @@ func TestStreamClusterID(t *testing.T) {
 	}
 }
 
-// A cluster id that becomes known in the middle of a handshake undoes it.
+// A handshake fails if the cluster id becomes known while it is in progress.
 func TestStreamClusterIDDuringHandshake(t *testing.T) {
 	n1 := newTestStream(t, "n1", pki.Files{}, nil)
 	c := &stream{layer: n1.Layer}

@@ -125,7 +125,7 @@ func TestRaftTransportCluster(t *testing.T) {
 	}
 }
 
-// Whoever is at the address, only the server that is meant is talked to.
+// The transport talks only to the intended server, whichever server is at the address.
 func TestRaftTransportWrongServer(t *testing.T) {
 	dir := t.TempDir()
 	book := &addressBook{book: map[raft.ServerID]raft.ServerAddress{}}
@@ -159,9 +159,8 @@ func TestRaftTransportDoesNotPipeline(t *testing.T) {
 	}
 }
 
-// The entry that stands for a snapshot has no content. A compaction may overtake
-// the leader while it reads entries for a follower; sending the stand-in would
-// put nothing in the place of a command.
+// A BoundaryEntry has no content. If a compaction happens while the leader reads entries for a
+// follower, sending that placeholder would replace a command with an empty entry.
 func TestRaftTransportKeepsStandIn(t *testing.T) {
 	n1, _ := newTestTransport(t, "n1", pki.Files{}, nil)
 	n2, _ := newTestTransport(t, "n2", pki.Files{}, nil)
@@ -191,8 +190,8 @@ func TestRaftTransportKeepsStandIn(t *testing.T) {
 	}
 }
 
-// Raft's follower believes the leader's commit index as far as its own log goes,
-// which may be further than the two agree.
+// A Raft follower adopts the leader's commit index up to the end of its own log, which may be
+// beyond the point up to which the two logs match.
 func TestRaftTransportTrimsCommitIndex(t *testing.T) {
 	for _, tt := range []struct {
 		name                  string
@@ -218,8 +217,8 @@ func TestRaftTransportTrimsCommitIndex(t *testing.T) {
 	}
 }
 
-// A follower that was away while large entries were written gets them in
-// requests that it can store in time, and gets them all.
+// A follower that was unreachable while large entries were written receives them all, in requests
+// that are small enough to store in time.
 func TestRaftTransportTrimsRequests(t *testing.T) {
 	one := &raft.AppendEntriesRequest{Entries: []*raft.Log{{Data: make([]byte, 2*maxAppendBytes)}, {}}}
 	trim(one)
@@ -249,11 +248,10 @@ func TestRaftTransportTrimsRequests(t *testing.T) {
 	}
 }
 
-// An awayLog takes no entries until its node is back, and remembers how much it
-// had to store at once.
+// A blockedLog accepts no entries until back is closed, and records the size of its largest write.
 type awayLog struct {
 	raft.LogStore
-	back    chan struct{} // closed when it is
+	back    chan struct{} // closed to unblock writes
 	largest *atomic.Int64
 }
 

@@ -1,4 +1,5 @@
-// Package guardtest gives tests of middleware a real guard, whose coordinator is one share.Pool.
+// Package guardtest provides a real edge.Guard for middleware tests. A single share.Pool stands in
+// for the cluster.
 package guardtest
 
 import (
@@ -16,7 +17,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/private"
 )
 
-// A Guard has an adaptive limit that stays at 1. Use it on the virtual time of testing/synctest.
+// A Guard is an edge.Guard whose policy is adaptive, but whose limit stays at 1. Use it inside a
+// testing/synctest bubble.
 type Guard struct {
 	*edge.Guard
 	pool         share.Pool
@@ -24,7 +26,7 @@ type Guard struct {
 	dropped, cut atomic.Bool
 }
 
-// New returns a guard that ends with the test.
+// New returns a guard whose edge is shut down when the test ends.
 func New(t *testing.T) *Guard {
 	g, cfg := &Guard{}, edge.DefaultConfig()
 	g.pool.SetLimit(&g.env, 1)
@@ -40,7 +42,8 @@ func New(t *testing.T) *Guard {
 	return g
 }
 
-// Dropped waits for the next report, and says whether any told of a dropped request.
+// Dropped waits for the guard's next report, and returns whether any report so far included a
+// dropped request.
 func (g *Guard) Dropped() bool {
 	time.Sleep(2 * time.Second)
 	return g.dropped.Load()

@@ -31,9 +31,8 @@ func TestAwait(t *testing.T) {
 	}
 }
 
-// Raft leaves futures unanswered when it shuts down under load
-// (hashicorp/raft#498): those of entries that are committed and wait for the
-// state machine. Those who wait for them must come free.
+// When Raft shuts down under load, it leaves the futures of committed but unapplied entries
+// unresolved (hashicorp/raft#498). Await must still return.
 func TestAwaitShutdownUnderLoad(t *testing.T) {
 	gate := make(chan struct{})
 	c := rafttest.NewCluster(t, 1, func(_ int, n *rafttest.Node) { n.FSM.Gate = gate })

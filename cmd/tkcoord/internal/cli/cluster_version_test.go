@@ -13,7 +13,7 @@ func TestClusterVersion(t *testing.T) {
 		t.Errorf("raise: %q, %q", r.stdout, r.stderr)
 	}
 	c.on("cluster-version", "raise", "--to", "4").wants(t, exitFailed,
-		`tkcoord: cluster-version raise: .*the level stays as it is: n1 reads log formats up to 3: upgrade it\n`)
+		`tkcoord: cluster-version raise: .*the cluster version was not raised: n1 reads log formats up to 3: upgrade it\n`)
 }
 
 func TestVersion(t *testing.T) {

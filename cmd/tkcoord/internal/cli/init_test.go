@@ -22,7 +22,7 @@ func TestInit(t *testing.T) {
 	limits := fileOf(t, "limits.yaml", "limiters:\n  api: {strategy: gcra, limit: 5, period: 1s, brust: 5}\n")
 	tkcoord(t, "init", at[0], at[1], at[0]).wants(t, exitUsage, `.*`+at[0]+` is named twice: name each node once.*\n`)
 	if r := tkcoord(t, "status", "--addr", at[0]); !strings.Contains(r.stdout,
-		"! node a is not a member: it is in no cluster yet: found one, once, with: tkcoord init ") {
+		"! node a is not a member: it is in no cluster yet: bootstrap one, once, with: tkcoord init ") {
 		t.Errorf("before init, status says\n%s", r.stdout)
 	}
 	tkcoord(t, "peek", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
@@ -67,7 +67,7 @@ func TestInit(t *testing.T) {
 	alone := newNode(t, "e", "e2e").start()
 	nodes = append(nodes, alone)
 	tkcoord(t, "init", alone.cfg.GRPCAddress, at[0]).wants(t, exitFailed,
-		`tkcoord: init: no cluster was founded: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds new nodes by itself.*\n`)
+		`tkcoord: init: no cluster was bootstrapped: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds new nodes by itself.*\n`)
 }
 
 // init waits for an unreachable node, and then names it in its error. The other nodes can still be
@@ -78,7 +78,7 @@ func TestInitWithoutOne(t *testing.T) {
 	t.Cleanup(func() { stopAll(nodes) })
 	a, b := nodes[0].cfg.GRPCAddress, nodes[1].cfg.GRPCAddress
 	tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s").wants(t, exitFailed,
-		`tkcoord: init: no cluster was founded: 127.0.0.1:1 does not answer \(connection refused\): start the node there, or leave it out.*\n`)
+		`tkcoord: init: no cluster was bootstrapped: 127.0.0.1:1 does not answer \(connection refused\): start the node there, or leave it out.*\n`)
 	tkcoord(t, "init", a, b).wants(t, exitDone, "")
 }
 

@@ -57,7 +57,7 @@ func TestSnapshotFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	half := fileOf(t, "half.snap", string(whole[:len(whole)/2]))
-	tkcoord(t, "snapshot", "inspect", half).wants(t, exitFailed, `.*not a whole snapshot: .*\(use an older snapshot\)\n`)
+	tkcoord(t, "snapshot", "inspect", half).wants(t, exitFailed, `.*not a valid snapshot file: .*\(use an older snapshot\)\n`)
 
 	data := filepath.Join(t.TempDir(), "data")
 	restore := []string{"snapshot", "restore", file, "--data-dir", data, "--node-id", "b"}

@@ -3,7 +3,7 @@ app.kubernetes.io/name: tkcoord
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
-{{/* Where the pods are reached, as a list in JSON. */}}
+{{/* The addresses of the pods, as a JSON list. */}}
 {{- define "tkcoord.hosts" -}}
 {{- $hosts := list }}
 {{- range until (int .Values.replicas) }}

@@ -1,5 +1,5 @@
-# Whoever drains machines takes one node at a time, and the next when that one is
-# ready again: the others are a majority.
+# Draining machines evicts one node at a time, and the next one only when that node is
+# ready again, so that a majority keeps running.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

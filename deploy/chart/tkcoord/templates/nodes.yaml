@@ -6,8 +6,8 @@ metadata:
 spec:
   serviceName: {{ .Release.Name }}
   replicas: {{ .Values.replicas }}
-  # All start at once, since none is ready before the cluster is bootstrapped. Upgrades
-  # still go one by one, each waiting for /readyz.
+  # All pods start at once, because none is ready before the cluster is bootstrapped.
+  # Upgrades still replace one pod at a time, and wait for its /readyz.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "tkcoord.selector" . | nindent 6 }}

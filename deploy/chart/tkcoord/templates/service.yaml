@@ -1,5 +1,5 @@
-# Gives each pod a name of its own. Nodes find each other, and clients find nodes,
-# before these are ready: the nodes become ready only after the bootstrap.
+# This service gives each pod a DNS name. It also publishes pods that are not ready,
+# because the nodes must be reachable for the bootstrap, and become ready only after it.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,5 +1,5 @@
 {{- if .Values.watch.enabled }}
-# Has the Prometheus operator scrape the nodes, and gives it the alerts.
+# These resources make the Prometheus operator scrape the nodes and load the alerts.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

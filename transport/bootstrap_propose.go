@@ -25,14 +25,14 @@ func (n *Node) proposeBootstrap(ctx context.Context) error {
 	}
 	p.mu.Unlock()
 	if g.ClusterID == "" {
-		return errors.New("this node does not have what the cluster begins with: one of the others that were named to found it does")
+		return errors.New("this node has no staged bootstrap command: another of the initial voters must lead first")
 	}
 	applied, err := n.proposer.proposeIn(ctx, format, g)
 	err = errors.Join(err, applied.Err)
 	if err != nil && !errors.Is(err, fsm.ErrAlreadyInitialized) {
 		return fmt.Errorf("first entry: %w", err)
 	}
-	n.log.Info("cluster begun", "cluster", n.cfg.Cluster, "cluster_id", g.ClusterID, "clock", int64(n.replica.Clock()),
+	n.log.Info("cluster initialized", "cluster", n.cfg.Cluster, "cluster_id", g.ClusterID, "clock", int64(n.replica.Clock()),
 		"policies", len(g.Policies))
 	return nil
 }

@@ -98,14 +98,14 @@ func (n *Node) bootstrapRefusal(req PrepareRequest) string {
 	for _, o := range n.gossip.Load().Members() {
 		if o.ID != string(n.id) && (o.HasState || o.ClusterID != "") {
 			return fmt.Sprintf("it sees node %s (%s, %s), which has a cluster already. That cluster adds new nodes by itself; "+
-				"if it is gone for good, restart this node so that it forgets it",
+				"if that cluster is permanently gone, restart this node so that it forgets the cluster",
 				ident.NodeName(raft.ServerID(o.ID)), o.Address, o.State)
 		}
 	}
 	// NB: a new request from the same initiator is accepted, because that initiator has abandoned
 	// its previous bootstrap.
 	if p := &n.bootstrap; p.promisedTo.ClusterID != "" && p.promisedTo.Initiator != req.Initiator {
-		return fmt.Sprintf("it takes part in another founding, which node %s began; that ends within %v",
+		return fmt.Sprintf("it takes part in another bootstrap, which node %s initiated; its promise expires within %v",
 			ident.NodeName(raft.ServerID(p.promisedTo.Initiator)), time.Until(p.until).Round(time.Second))
 	}
 	return ""
@@ -122,7 +122,7 @@ func (n *Node) StageBootstrap(entry []byte) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.promisedTo.ClusterID != g.ClusterID {
-		return fmt.Errorf("node %s is no longer pledged to this founding", n.cfg.ID)
+		return fmt.Errorf("node %s has no promise for this bootstrap any more", n.cfg.ID)
 	}
 	if err := n.stores.Stable.Set(stagedBootstrapKey, entry); err != nil {
 		return err
@@ -143,7 +143,7 @@ func decodeBootstrap(entry []byte) (fsm.Bootstrap, fsm.Format, error) {
 			return g, e.Format, nil
 		}
 	}
-	return fsm.Bootstrap{}, 0, errors.New("first entry of a cluster: it is no Genesis")
+	return fsm.Bootstrap{}, 0, errors.New("first entry of a cluster: it is not a Bootstrap command")
 }
 
 func (p *bootstrapState) close() {

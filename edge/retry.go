@@ -17,25 +17,27 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A callFunc makes one call of throttlekit.v1 at one node. It returns what the response
-// metadata reason.ResponseToHeader says.
+// A callFunc sends one throttlekit.v1 RPC to one node. answers is the value of the response header
+// reason.AnswersHeader, which identifies the cluster and the request.
 type callFunc = func(ctx context.Context, req, res proto.Message) (answers string, err error)
 
-// A idempotentRequest request has an idempotency key.
+// An idempotentRequest is a request with an idempotency key, which makes it safe to retry.
 type idempotentRequest interface {
 	proto.Message
 	GetIdempotencyKey() string
 }
 
-// maxRetryDelay is between attempts of one call.
+// maxRetryDelay is the upper bound of the random delay between two attempts of callWithRetry.
 const maxRetryDelay = 50 * time.Millisecond
 
-// callWithRetry sends a request to one node after the other, until one answers, Patience is over,
-// or the loop has found out that the coordinator is away. The idempotency key is the same each time, so it does no harm if a node executed
-// the call without an answer. taken says whether that may be so, if there is an error.
+// callWithRetry sends req to one node after another until a node responds, Config.UnavailableAfter
+// has elapsed, or the exchange loop has found the cluster to be unreachable. All attempts carry the
+// same idempotency key, so a retry is harmless if a node executed the request but its response was
+// lost. If err is not nil, maybeExecuted reports whether that may have happened.
 //
-// The error wraps ErrUnavailable only if the edge's own timeouts have expired. If ctx ends first, the error is that of ctx, and the
-// edge goes on to find out whether the cluster is unreachable, for the sake of later callers.
+// The error wraps ErrUnavailable only if the edge's own timeouts have expired. If ctx ends first,
+// the error is that of ctx, and the edge goes on to find out whether the cluster is unreachable,
+// for the sake of later callers.
 func (e *Edge) callWithRetry(ctx context.Context, streak *failureStreak, req idempotentRequest, res proto.Message) (maybeExecuted bool, err error) {
 	defer func() {
 		if err != nil && (ctx.Err() != nil || errors.Is(err, ErrUnavailable)) {
@@ -93,9 +95,11 @@ func (e *Edge) probeCluster() {
 // Config.UnavailableAfter detect an outage that exchanges do not reveal, such as a region that is cut off from its parent. Attempts that
 // their callers abandoned are not recorded. Safe for concurrent use.
 type failureStreak struct {
-	mu          sync.Mutex
-	active      bool
-	first, last clock.Nanos // when the first failed attempt was sent, and when the latest one failed
+	mu     sync.Mutex
+	active bool
+	// first is when the first failed attempt was sent, and last is when the latest attempt failed,
+	// on the edge's clock.
+	first, last clock.Nanos
 }
 
 // maxStreakGap is the longest time between two failures that count as the same outage.
@@ -119,9 +123,9 @@ func (s *failureStreak) reset() {
 	s.active = false
 }
 
-// validateReplyHeader returns an error unless answers names the cluster of this edge, and the
-// idempotency key of the request. Otherwise the answer is to somebody else, or a node
-// made it up because it found no leader.
+// validateReplyHeader returns an error unless answers, the value of reason.AnswersHeader, names
+// this edge's cluster and the request's idempotency key. A response without them belongs to a
+// different request, or was produced by a node that could not reach a leader.
 func (e *Edge) validateReplyHeader(answers, key string) error {
 	e.mu.Lock()
 	own := e.holder.Owner
@@ -136,7 +140,8 @@ func (e *Edge) validateReplyHeader(answers, key string) error {
 	return nil
 }
 
-// classifyError translates a status, and reports whether to try another node.
+// classifyError wraps the error of an RPC in the matching error of this package, and reports
+// whether the RPC should be retried at another node.
 func classifyError(err error) (final error, again bool) {
 	switch {
 	case errors.Is(err, ErrClosed):

@@ -65,7 +65,7 @@ type BootstrapResult struct {
 }
 
 // ErrBootstrapAborted means that no cluster was bootstrapped and nothing was changed.
-var ErrBootstrapAborted = errors.New("no cluster was founded")
+var ErrBootstrapAborted = errors.New("no cluster was bootstrapped")
 
 // A PrepareRequest asks a node to promise that it takes part in a bootstrap.
 type PrepareRequest struct {

@@ -49,7 +49,7 @@ var (
 	// ErrNoNode means that the directory contains no node's data.
 	ErrNoNode = errors.New("no node has its data there")
 	// ErrNodeRunning means that the node, or another process, has the log open.
-	ErrNodeRunning = errors.New("the node runs")
+	ErrNodeRunning = errors.New("the node is running")
 	// ErrInUse means that the directory for a new node already contains a node's data.
 	ErrInUse = errors.New("it is not empty")
 	// ErrCannotStop means that the entry before which a recovery should stop is not in the node's
@@ -88,7 +88,7 @@ func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *Offli
 	s := r.stores
 	hasState, err := raft.HasExistingState(s.Log, s.Stable, s.Snapshots)
 	if err != nil {
-		return nil, fmt.Errorf("look at the log: %w", err)
+		return nil, fmt.Errorf("read the log: %w", err)
 	}
 	identity, err := openIdentity(dir, ident.NodeName(parseIdentity(string(text)).server), s.Stable, hasState)
 	if err != nil {

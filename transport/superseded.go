@@ -17,7 +17,7 @@ var supersededKey = []byte("tkcoord/outlived")
 // given identity. The node stops serving, even after a restart.
 func (n *Node) markSuperseded(identity string) {
 	if before := n.supersededBy.Swap(&identity); before == nil || *before != identity {
-		n.log.Error("this node is no longer of the cluster", "why", ident.SupersededMessage(n.id, identity))
+		n.log.Error("this node no longer belongs to the cluster", "why", ident.SupersededMessage(n.id, identity))
 		_ = n.stores.Stable.Set(supersededKey, []byte(identity)) // NB: a failed write stops the node
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 // ErrOldVoter means that the cluster version cannot be raised, because a voter cannot read the new
 // log format or did not respond. Nothing was changed.
-var ErrOldVoter = errors.New("the level stays as it is")
+var ErrOldVoter = errors.New("the cluster version was not raised")
 
 // A ClusterVersionReport holds the cluster version and the newest log format that each voter can
 // read.
@@ -127,9 +127,9 @@ func (n *Node) RaiseClusterVersion(ctx context.Context, to fsm.Format, by fsm.Au
 		applied, err := n.proposer.proposeIn(ctx, to, raise)
 		err = errors.Join(err, applied.Err)
 		if err != nil {
-			return fmt.Errorf("raise the level to %d: %w", to, err)
+			return fmt.Errorf("raise the cluster version to %d: %w", to, err)
 		}
-		n.log.Info("level raised", "from", r.ClusterVersion, "to", to)
+		n.log.Info("cluster version raised", "from", r.ClusterVersion, "to", to)
 		r.ClusterVersion = to
 		return nil
 	})
@@ -168,11 +168,11 @@ func (n *Node) autoRaiseVersion(ctx context.Context) error {
 			since = time.Time{}
 		case since.IsZero():
 			since = time.Now()
-			n.log.Info("all voters read a newer log format; the level will be raised by itself", "level", r.ClusterVersion,
+			n.log.Info("all voters read a newer log format; the cluster version will be raised automatically", "cluster_version", r.ClusterVersion,
 				"to", common, "after", wait)
 		case time.Since(since) >= wait:
 			if _, err := n.RaiseClusterVersion(ctx, common, fsm.AuditNote{}); err != nil && ctx.Err() == nil {
-				n.log.Warn("level not raised, will try again", "err", err)
+				n.log.Warn("cluster version not raised, will try again", "err", err)
 			}
 		}
 	}
@@ -183,6 +183,6 @@ func (n *Node) autoRaiseVersion(ctx context.Context) error {
 // other nodes refuse it, and its own log may not contain the entry that raised the version.
 func (n *Node) markTooOld(version fsm.Format) {
 	if n.unsupportedVersion.Swap(uint32(version)) != uint32(version) {
-		n.log.Error("this node takes no part in the cluster any more: upgrade it", "level", version, "reads", fsm.NewestFormat)
+		n.log.Error("this node is too old for the cluster version: upgrade it", "cluster_version", version, "reads", fsm.NewestFormat)
 	}
 }

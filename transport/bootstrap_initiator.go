@@ -43,7 +43,7 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 	case n.initiating <- struct{}{}:
 		defer func() { <-n.initiating }()
 	case <-ctx.Done():
-		return BootstrapResult{}, fmt.Errorf("%w: this node is founding one", ErrBootstrapAborted)
+		return BootstrapResult{}, fmt.Errorf("%w: this node is running another bootstrap", ErrBootstrapAborted)
 	}
 	r := &initiator{n: n, clusterID: newClusterID(), named: f.Nodes, promises: map[string]timedPromise{}, contacted: map[string]bool{}, startedAt: time.Now()}
 	done, err := r.collectPromises(ctx)
@@ -65,7 +65,7 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 		n.startFirstElection(ctx)
 	}
 	if err := n.awaitInitialized(ctx); err != nil {
-		return BootstrapResult{}, fmt.Errorf("cluster %s was founded and has not begun yet: does a majority of %s run? %w",
+		return BootstrapResult{}, fmt.Errorf("cluster %s was bootstrapped but is not initialized yet: is a majority of %s running? %w",
 			done.ClusterID, strings.Join(done.Nodes, ", "), err)
 	}
 	return done, nil
@@ -87,7 +87,7 @@ func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 	slices.Sort(f.Nodes)
 	f.Nodes = slices.Compact(f.Nodes)
 	if most := membership.DefaultConfig().MaxVoters; len(f.Nodes) == 0 || len(f.Nodes) > most {
-		return fmt.Errorf("nodes: %d of them, want 1 to %d: later ones join by themselves", len(f.Nodes), most)
+		return fmt.Errorf("nodes: %d of them, want 1 to %d: further nodes join automatically", len(f.Nodes), most)
 	}
 	g := fsm.Bootstrap{ClusterID: "dry run", Settings: f.Settings, Policies: f.Policies}
 	if err := g.Validate(); err != nil {
@@ -199,7 +199,7 @@ func (r *initiator) prepareAll(ctx context.Context) error {
 		} else {
 			delete(r.promises, a.address)
 			unreachable = append(unreachable, fmt.Errorf("%s does not answer (%w): start the node there, or leave it out: "+
-				"later ones join by themselves", a.address, a.err))
+				"further nodes join automatically", a.address, a.err))
 		}
 	}
 	return errors.Join(unreachable...)
@@ -242,7 +242,7 @@ func (r *initiator) checkRefusals() error {
 	by := map[string]string{} // maps each value that must be unique to the address that reported it
 	requireUnique := func(a, what, value, change string) {
 		if other, ok := by[what+value]; ok {
-			errs = append(errs, fmt.Errorf("%s and %s have one %s, %s: %s", other, a, what, value, change))
+			errs = append(errs, fmt.Errorf("%s and %s have the same %s, %s: %s", other, a, what, value, change))
 		}
 		by[what+value] = a
 	}
@@ -257,27 +257,27 @@ func (r *initiator) checkRefusals() error {
 		case p.Refusal != "":
 			errs = append(errs, fmt.Errorf("%s (node %s) refuses: %s", a, ident.NodeName(raft.ServerID(p.ServerID)), p.Refusal))
 		case p.Cluster != us.Cluster || p.Region != us.Region:
-			errs = append(errs, fmt.Errorf("%s is told --cluster %s and --region %s, and node %s %s and %s: they must be the same",
+			errs = append(errs, fmt.Errorf("%s has --cluster %s and --region %s, but node %s has %s and %s: they must be the same",
 				a, p.Cluster, p.Region, us.ID, us.Cluster, us.Region))
 		case p.LogVersion < uint32(fsm.OldestFormat):
 			errs = append(errs, fmt.Errorf("%s reads log formats up to %d, and node %s needs %d or newer: upgrade it",
 				a, p.LogVersion, us.ID, fsm.OldestFormat))
 		}
 		if id := by["server"+p.ServerID]; id != "" {
-			errs = append(errs, fmt.Errorf("%s and %s are one node: name each once", id, a))
+			errs = append(errs, fmt.Errorf("%s and %s are the same node: name each node once", id, a))
 			continue
 		}
 		by["server"+p.ServerID] = a
 		requireUnique(a, "name", ident.NodeName(raft.ServerID(p.ServerID)), "give each node a --node-id of its own")
-		requireUnique(a, "raft address", p.RaftAddress, "say with --advertise where others reach each of them")
+		requireUnique(a, "raft address", p.RaftAddress, "give each node its own address with --advertise")
 	}
 	if !self && len(r.promises) >= len(r.named) {
-		errs = append(errs, fmt.Errorf("node %s was called, and is not one of %s", r.n.cfg.ID, strings.Join(r.named, ", ")))
+		errs = append(errs, fmt.Errorf("node %s received the request, but is not one of %s", r.n.cfg.ID, strings.Join(r.named, ", ")))
 	}
 	for a, p := range r.promises {
 		if !slices.Contains(r.named, a) && p.Refusal != "" {
 			errs = append(errs,
-				fmt.Errorf("node %s (%s), which they see, refuses: %s", ident.NodeName(raft.ServerID(p.ServerID)), a, p.Refusal))
+				fmt.Errorf("node %s (%s), which the named nodes see in gossip, refuses: %s", ident.NodeName(raft.ServerID(p.ServerID)), a, p.Refusal))
 		}
 	}
 	return errors.Join(errs...)
@@ -314,14 +314,14 @@ func (r *initiator) checkVisibility() error {
 					"check its --raft address and its certificate, or stop it", ident.NodeName(raft.ServerID(s.ServerID)), a)
 			}
 			if !asked[s.ServerID] {
-				return fmt.Errorf("node %s, which %s sees, was not asked yet", ident.NodeName(raft.ServerID(s.ServerID)), a)
+				return fmt.Errorf("node %s, which %s sees, has not been contacted yet", ident.NodeName(raft.ServerID(s.ServerID)), a)
 			}
 		}
 		for _, b := range r.named {
 			o := r.promises[b]
 			if a != b && !slices.ContainsFunc(p.Visible, func(s VisibleNode) bool { return s.ServerID == o.ServerID }) {
 				return fmt.Errorf("%s does not find %s by gossip, at %s: do --gossip-key and --cluster agree, "+
-					"and does TCP and UDP get there?", a, b, o.GossipAddress)
+					"and is that address reachable over TCP and UDP?", a, b, o.GossipAddress)
 			}
 		}
 	}
@@ -386,7 +386,7 @@ func (r *initiator) commit(ctx context.Context, g fsm.Bootstrap) error {
 		r.abort()
 		return fmt.Errorf("%w: %w", ErrBootstrapAborted, err)
 	}
-	r.n.log.Info("cluster founded", "cluster", r.n.cfg.Cluster, "cluster_id", g.ClusterID, "voters", r.voterNames())
+	r.n.log.Info("cluster bootstrapped", "cluster", r.n.cfg.Cluster, "cluster_id", g.ClusterID, "voters", r.voterNames())
 	return nil
 }
 

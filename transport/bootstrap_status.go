@@ -28,7 +28,7 @@ func (n *Node) notInitializedError() error {
 		return fmt.Errorf("%w: a majority of %s must run", errNoLeader, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
 	if n.members.HasState() {
-		return fmt.Errorf("%w: its cluster has not begun: a majority of %s must run",
+		return fmt.Errorf("%w: its cluster is not initialized: a majority of %s must run",
 			errNotInitialized, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
 	empty, all := []string{n.cfg.GRPCAddress}, n.gossip.Load().Members()
@@ -52,7 +52,7 @@ func (n *Node) notInitializedError() error {
 	}
 	slices.Sort(empty)
 	empty = slices.Compact(empty) // a node that lost its disk appears twice for a while
-	return fmt.Errorf("%w: found one, once, with: tkcoord init %s; "+
+	return fmt.Errorf("%w: bootstrap one, once, with: tkcoord init %s; "+
 		"or start this node with --join and the gossip address of a node of the cluster to join", errNotInitialized, strings.Join(empty, " "))
 }
 

@@ -15,14 +15,14 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// clusterOf returns the id of the cluster that a node is of, "" for none.
+// clusterOf returns the id of the cluster to which a node belongs, or "" if there is none.
 func clusterOf(n *testNode) (id string) {
 	n.replica.Query(func(m *fsm.Machine) { id = m.ClusterID() })
 	return id
 }
 
-// The first node of a cluster lost its disk and was started again as it had been. It
-// founded a second cluster, and both granted 1000 of one budget of 1000.
+// Regression test: the first node of a cluster lost its disk and was restarted with the same
+// settings. It bootstrapped a second cluster, and both clusters granted the whole budget of 1000.
 func TestFirstNodeLosesItsDisk(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
@@ -38,16 +38,16 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 	first.start()
 	eventually(t, "it belongs to a cluster", func() bool { return clusterOf(first) != "" })
 	if got := clusterOf(first); got != id {
-		t.Fatalf("the first node is of cluster %s, the others of %s", got, id)
+		t.Fatalf("the first node belongs to cluster %s, the others to %s", got, id)
 	}
 	if got := c.must(asking("f", 1000)); got.Leases[0].Granted != 0 {
-		t.Errorf("%d more credits are out of a budget that was given away", got.Leases[0].Granted)
+		t.Errorf("%d more credits were granted from an exhausted budget", got.Leases[0].Granted)
 	}
 }
 
-// A node whose log is gone and whose name for itself is not would vote as one that had
-// stored what it has forgotten. Of three nodes one was away, and one lost its log: 1000
-// acknowledged credits were granted again.
+// A node that has lost its log but kept its identity must not start, because it would vote as if it
+// still had the lost entries. Regression test: with one of three nodes unreachable and another
+// without its log, 1000 acknowledged credits were granted again.
 func TestLogGoneIdentityKept(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
@@ -76,11 +76,11 @@ func TestLogGoneIdentityKept(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	n.start() // whole again
+	n.start() // the data directory is complete again
 	c.ready()
 }
 
-// Two people found a cluster at once, at two nodes. There is one.
+// Two concurrent bootstraps, started on two different nodes, result in one cluster.
 func TestFoundedTwiceAtOnce(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := openTestNodes(t, 3, nil)
@@ -96,7 +96,7 @@ func TestFoundedTwiceAtOnce(t *testing.T) {
 					t.Errorf("Found = %v", err)
 					return
 				}
-				time.Sleep(time.Duration(1+3*i) * 20 * time.Millisecond) // people are not as quick
+				time.Sleep(time.Duration(1+3*i) * 20 * time.Millisecond) // operators do not retry instantly
 			}
 		})
 	}
@@ -104,13 +104,13 @@ func TestFoundedTwiceAtOnce(t *testing.T) {
 	c.ready()
 	for _, n := range c.nodes {
 		if got, want := clusterOf(n), clusterOf(c.nodes[0]); got != want {
-			t.Errorf("%s is of cluster %s, another of %s", n.cfg.ID, got, want)
+			t.Errorf("%s belongs to cluster %s, another to %s", n.cfg.ID, got, want)
 		}
 	}
 }
 
-// One wall clock that is ten years ahead changes nothing, also if its node is asked to
-// found the cluster.
+// One wall clock that is ten years ahead does not affect the cluster clock, even if its node is the
+// initiator.
 func TestFoundedWithAWrongClock(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := openTestNodes(t, 3, nil)
@@ -122,7 +122,7 @@ func TestFoundedWithAWrongClock(t *testing.T) {
 	}
 }
 
-// Nodes of one name, as machines of one image have: they are refused, and said why.
+// Nodes with the same name, as on machines cloned from one image, are refused with an explanation.
 func TestTwinsAreRefused(t *testing.T) {
 	t.Parallel() // it mostly waits
 	i := 0
@@ -131,7 +131,7 @@ func TestTwinsAreRefused(t *testing.T) {
 		i++
 	})
 	_, err := c.nodes[0].Bootstrap(t.Context(), c.founding())
-	if !errors.Is(err, ErrBootstrapAborted) || !strings.Contains(err.Error(), "have one name, web: give each node a --node-id") {
+	if !errors.Is(err, ErrBootstrapAborted) || !strings.Contains(err.Error(), "have the same name, web: give each node a --node-id") {
 		t.Errorf("Found = %v; want a refusal that names the name", err)
 	}
 	f := c.founding()
@@ -148,7 +148,7 @@ func TestTwinsAreRefused(t *testing.T) {
 	}
 }
 
-// Two clusters of one name raise an alarm on both as long as they meet.
+// Two clusters with the same name both raise an alarm for as long as they see each other.
 func TestNamesakesRaiseAlarms(t *testing.T) {
 	t.Parallel() // it mostly waits
 	quick := func(cfg *NodeConfig) { cfg.Gossip.Rejoin = 100 * time.Millisecond }

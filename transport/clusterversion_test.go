@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// TestCommonFormat: one voter that is older, or does not answer, holds the level back.
+// One voter that runs an older release, or does not respond, prevents raising the cluster version.
 func TestCommonFormat(t *testing.T) {
 	const newest = fsm.NewestFormat
 	old, unreachable := VoterFormat{ID: "b", Newest: newest - 1}, VoterFormat{ID: "c", Err: errDown}
@@ -16,7 +16,7 @@ func TestCommonFormat(t *testing.T) {
 		name   string
 		voters []VoterFormat
 		common fsm.Format
-		says   string // why it is not raised to the newest; "" if it can be
+		says   string // why the version cannot be raised to the newest; "" if it can
 	}{
 		{"all", []VoterFormat{{ID: "a", Newest: newest}, {ID: "b", Newest: newest + 1}}, newest, ""},
 		{"an older one", []VoterFormat{{ID: "a", Newest: newest}, old}, newest - 1, "b reads log formats up to"},
@@ -32,8 +32,8 @@ func TestCommonFormat(t *testing.T) {
 	}
 }
 
-// TestRaiseLevel: nothing is written unless every voter says by itself that it reads
-// the format. That it works when they do, the upgrade test shows.
+// The cluster version is not raised unless every voter itself reports that it can read the format.
+// The upgrade test covers the successful case.
 func TestRaiseLevel(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
@@ -43,7 +43,7 @@ func TestRaiseLevel(t *testing.T) {
 		t.Errorf("to a format that nobody reads: %v", err)
 	}
 	if r, err := lead.RaiseClusterVersion(t.Context(), 0, fsm.AuditNote{}); err != nil || r.ClusterVersion != fsm.NewestFormat {
-		t.Errorf("to the newest that all read: level %d, %v; want %d, as founded", r.ClusterVersion, err, fsm.NewestFormat)
+		t.Errorf("to the newest that all read: cluster version %d, %v; want %d, as bootstrapped", r.ClusterVersion, err, fsm.NewestFormat)
 	}
 	away := c.followers(lead)[0]
 	c.silence(away, true)

@@ -11,15 +11,15 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Proxies and gateways between an edge and its cluster may repeat, delay or mix
-// up answers, and there may be a second cluster. So an edge accepts an answer
-// only if it is to the newest request, from its own cluster, and possible.
-// Anything else counts as a failed attempt, and the edge asks another node.
+// Proxies between an edge and its cluster may duplicate, delay or misroute responses, and a
+// different cluster may respond at the same address. An edge therefore accepts a response only if
+// it matches the latest request, comes from the edge's own cluster, and has plausible values. Any
+// other response counts as a failed attempt, and the edge tries another node.
 
 type exchangeFunc = func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error)
 
-// withValidation returns ask with an error in place of answers that are not
-// credible.
+// withValidation wraps exchange so that it returns an error instead of a response that fails
+// validateResponse.
 func withValidation(exchange exchangeFunc) exchangeFunc {
 	return func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 		res, err := exchange(ctx, req)
@@ -33,7 +33,7 @@ func withValidation(exchange exchangeFunc) exchangeFunc {
 	}
 }
 
-// validateResponse returns an error if res cannot be the answer to req.
+// validateResponse returns an error if res cannot be the cluster's response to req.
 func validateResponse(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) error {
 	asked := holderOf(req)
 	switch err := asked.Apply(holderOf(res)); {
@@ -59,7 +59,7 @@ func validateResponse(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeRes
 	return nil
 }
 
-// holderOf returns the holder that a question or an answer names.
+// holderOf extracts the holder's identity from an exchange request or response.
 func holderOf(m interface {
 	GetClusterId() string
 	GetIncarnation() uint64
@@ -80,7 +80,8 @@ func reportIn(a *tkcoordv1.LeaseRequest) escrow.Report {
 	return escrow.Report{Window: clock.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used), Returned: escrow.Credits(a.Returned)}
 }
 
-// decodeLeaseResponse fills in an answer from its form on the wire.
+// decodeLeaseResponse converts a, one of the lease responses in res, from its protobuf form. It
+// stores the result in to and returns to.
 func decodeLeaseResponse(to *escrow.LeaseResponse, a *tkcoordv1.LeaseResponse, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
 	to.Window = escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}
 	to.Now = clock.Millis(a.GetClockMs())
@@ -92,7 +93,8 @@ func decodeLeaseResponse(to *escrow.LeaseResponse, a *tkcoordv1.LeaseResponse, r
 	return to
 }
 
-// A otherClusterError is the identity of a cluster that this edge does not belong to.
+// An otherClusterError reports a response from a cluster that this edge does not belong to. id is
+// the ID of that cluster.
 type otherClusterError struct{ id string }
 
 func (s *otherClusterError) Error() string {
@@ -100,8 +102,8 @@ func (s *otherClusterError) Error() string {
 }
 func (s *otherClusterError) Unwrap() error { return ErrOtherCluster }
 
-// asOtherCluster reports whether err says that another cluster answered, and which
-// one.
+// asOtherCluster reports whether err means that a different cluster responded, whether the edge or
+// the node detected the mismatch. If so, it returns an error with that cluster's ID.
 func asOtherCluster(err error) (*otherClusterError, bool) {
 	if s, ok := errors.AsType[*otherClusterError](err); ok {
 		return s, true
@@ -112,8 +114,9 @@ func asOtherCluster(err error) (*otherClusterError, bool) {
 	return nil, false
 }
 
-// handleOtherCluster handles an answer from another cluster. It reports whether the edge
-// changes to that one, as a new holder. Call it with mu held.
+// handleOtherCluster handles a response from a different cluster. With Config.AcceptNewCluster, the
+// edge starts over as a new holder in that cluster, and the result is true. Otherwise the mismatch
+// is logged. e.mu must be held.
 func (e *Edge) handleOtherCluster(s *otherClusterError) bool {
 	if e.cfg.AcceptNewCluster {
 		e.log.Warn("another cluster answers: going over to it as a new holder", "cluster", s.id, "left", e.holder.Owner)

@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A node that starts again is not ready before it holds what the leader held when
-// it started, whatever raft says of its commit index.
+// A restarted node is not ready until it has applied the entries that the leader had when the node
+// started, regardless of Raft's commit index.
 func TestNodeReadyOnceCurrent(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)

@@ -12,18 +12,20 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Credits of some policies cannot be leased: gcra, token buckets and sliding windows have no
-// window with a budget that could be given away. Then the cluster decides each request,
-// with the same calls of this package.
+// Some policies cannot be leased: gcra, token buckets and sliding windows have no fixed window
+// whose budget could be divided among edges. For these strict policies, Allow, Check and CheckAll
+// send each request to the cluster.
 
-// checkAtCluster has a node decide a request for n units.
+// checkAtCluster sends a request for n units of k to the cluster, and returns the cluster's
+// decision.
 func (k *Key) checkAtCluster(ctx context.Context, n int64) (Decision, error) {
 	s := stack{{Part: Part{Limiter: k.limiter, Cost: n}, hold: hold{key: k}}}
 	s.checkAtCluster(ctx, k.edge)
 	return s[0].Decision, s[0].err
 }
 
-// checkAtCluster has a node decide the open parts in one call, and reports whether none of them refuses.
+// checkAtCluster sends all open parts of the stack to the cluster in one Check RPC, and records
+// each part's decision. It reports whether all of them were allowed.
 func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 	open := make([]int, 0, 4)
 	req := &throttlekitv1.CheckRequest{IdempotencyKey: rand.Text()}
@@ -69,7 +71,7 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 	return ok
 }
 
-// costOf returns what all parts with this key cost together.
+// costOf returns the total cost of the parts that use key k.
 func (s stack) costOf(k *Key) (n int64) {
 	for i := range s {
 		if s[i].key == k {
@@ -79,7 +81,8 @@ func (s stack) costOf(k *Key) (n int64) {
 	return n
 }
 
-// awaitTurn waits as long as a leaky bucket says. It reports false if ctx or the edge ends first.
+// awaitTurn sleeps for the delay of ms milliseconds that a leaky bucket imposed on a request. It
+// returns false if ctx ends or the edge shuts down first.
 func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 	if ms <= 0 || e.cfg.Shadow {
 		return true
@@ -93,14 +96,16 @@ func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 	return false
 }
 
-// applyDecision handles the decision of a node on n units. A denial is remembered, so that requests for
-// as much or more do not ask again before they can be allowed.
+// applyDecision converts the cluster's decision on a strict check for n units. It caches a denial,
+// so that requests for n or more units are denied locally until they could be allowed.
 func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decision {
 	e := k.edge
 	now, left := e.now(), escrow.Credits(d.GetRemaining())
 	a := &keyStatus{
 		limit: escrow.Credits(d.GetLimit()), end: clock.Millis(d.GetResetAt()), receivedAt: now,
-		windowEndAt: now + clock.Nanos(max(0, time.Until(time.UnixMilli(d.GetResetAt())))), // for headers, by the wall clock
+		// This uses the wall clock, which is acceptable because the value only feeds
+		// Decision.ResetAfter.
+		windowEndAt: now + clock.Nanos(max(0, time.Until(time.UnixMilli(d.GetResetAt())))),
 		retryAt:     sent + clock.Nanos(min(max(0, d.GetRetryAfterMs()), int64(escrow.MaxPeriod)))*clock.NanosPerMilli,
 	}
 	if d.GetAllowed() {
@@ -109,15 +114,18 @@ func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos
 	a.exhausted, a.minDenied = true, n
 	k.left.Store(int64(left))
 	k.status.Store(a)
-	k.denyCachedUntil.Store(int64(min(a.retryAt, now+e.jitter(errorCacheTTL)))) // a limit may be raised
+	// Cache the denial only briefly, because an operator may raise the limit.
+	k.denyCachedUntil.Store(int64(min(a.retryAt, now+e.jitter(errorCacheTTL))))
 	denied := a.decision(now, false, FromExchange, 0, left)
-	denied.Allowed = k.limiter.deny() // and the cluster knows of it
+	// Bypass Key.deny, which would report a denial that the cluster has already counted.
+	denied.Allowed = k.limiter.deny()
 	denied.Shadow = denied.Allowed
 	return denied
 }
 
-// handleCheckError returns the decision for a request about which no node decided. alone says that
-// it had no other part, which might be the cause.
+// handleCheckError returns the decision for a strict check that failed with err. alone is true if k
+// was the only part of the request. Only then is an error about the policy cached, because
+// otherwise another part may have caused it.
 func (k *Key) handleCheckError(err error, alone bool) (Decision, error) {
 	e := k.edge
 	if alone && (errors.Is(err, ErrUnknownPolicy) || errors.Is(err, ErrUnsupported)) {

@@ -13,15 +13,20 @@ import (
 )
 
 const (
-	// abortDivisor: work has one part in so many of a ttl to stop after it was fenced.
+	// abortDivisor sets how long work has to stop after its share was fenced: 1/abortDivisor of the
+	// share's TTL.
 	abortDivisor = 8
-	// heartbeatPhases is at how many instants of a heartbeat edges report.
+	// heartbeatPhases is the number of instants in each heartbeat interval at which edges send
+	// their reports.
 	heartbeatPhases = 5
-	// lingerPerHolder is how long an urgent report may wait for those of other edges, for each of them.
+	// lingerPerHolder, multiplied by the number of holders, is how long the leader may delay an
+	// urgent report in order to commit it together with those of other edges.
 	lingerPerHolder = clock.NanosPerMilli / 50
-	// idleHeartbeats is after how many heartbeats without a request a key is forgotten.
+	// idleHeartbeats is the number of heartbeat intervals without a request after which a key is
+	// evicted.
 	idleHeartbeats = 6
-	// sampleReportInterval is how often all edges together report only so that an adaptive limit can grow.
+	// sampleReportInterval is the average interval, over all edges together, between reports whose
+	// only purpose is to deliver latency samples so that an adaptive limit can grow.
 	sampleReportInterval = 50 * clock.NanosPerMilli
 )
 
@@ -32,16 +37,20 @@ func (o *guardKey) heartbeat() clock.Nanos {
 	return clock.Nanos(o.config.Heartbeat) * clock.NanosPerMilli
 }
 
-// nextHeartbeat returns when the next heartbeat is. All keys of an edge have theirs at the same time, so
-// that they share an exchange, and so does one edge in heartbeatPhases.
+// nextHeartbeat returns the time of the key's next heartbeat. All keys of an edge with the same
+// interval have their heartbeats at the same time, so that they share an exchange. The time is
+// aligned to the cluster clock, so that about one in heartbeatPhases edges reports at the same
+// instant.
 func (o *guardKey) nextHeartbeat(now clock.Nanos) clock.Nanos {
 	every := o.heartbeat()
 	phase := every / heartbeatPhases
-	now += phase // the present one may have been so early
+	// Alignment may have moved the current heartbeat up to one phase earlier, so skip past its
+	// nominal time.
+	now += phase
 	return o.edge.grid.alignDown(now-now%every+every, phase)
 }
 
-// onHeartbeat makes a report due, and begins the next span of the demand.
+// onHeartbeat marks a report as due, and starts a new measurement interval of the key's demand.
 func (o *guardKey) onHeartbeat(now clock.Nanos) {
 	peak, busy := o.peak.Swap(0), o.count().InUse()+o.wanted
 	if peak+busy+o.permits > 0 || o.tickets > 0 {
@@ -52,7 +61,7 @@ func (o *guardKey) onHeartbeat(now clock.Nanos) {
 	o.renew, o.heartbeatAt = true, o.nextHeartbeat(now)
 }
 
-// want returns how large a share the edge would like.
+// want returns the size of the share that the edge requests for this key.
 func (o *guardKey) want() int64 {
 	if o.permitModeSince != 0 {
 		return 0
@@ -61,7 +70,9 @@ func (o *guardKey) want() int64 {
 	return min(o.demand.Want(), o.localEstimate.Load(), concurrency.MaxMaxLimit)
 }
 
-// urgentAt returns from when a report would help somebody, never if it would only renew the share.
+// urgentAt returns the time at which the key should send a report ahead of its heartbeat, for
+// example to get a larger share or to confirm a smaller one. It returns never if a report would
+// only renew the share.
 func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 	h, want, holders := o.load(), o.want(), o.lastShare.Load().Holders
 	switch {
@@ -70,7 +81,8 @@ func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 		return o.sentAt + min(o.sentAt, sampleReportInterval)
 	case h.OwesReport(), h.LastReport.UsesSlots != (o.permitModeSince != 0):
 		return now
-	case h.WantsMore(want) && h.LastReport.Want < o.attainableShare(now): // else it has asked for all that it can get
+	case h.WantsMore(want) && h.LastReport.Want < o.attainableShare(now):
+		// If the last report already requested the attainable share, another one would not help.
 		return o.sentAt + h.ReportDelay(want, holders)
 	case want > h.Word.Share() && o.samples.fresh.Load():
 		return o.sentAt + clock.Nanos(holders)*sampleReportInterval
@@ -78,11 +90,12 @@ func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 	return never
 }
 
-// scheduleReport lists the occupancy for the next exchange if a report is due, and sets the timer.
+// scheduleReport queues the key for the next exchange if a report is due, and sets the timer for
+// the next review.
 func (o *guardKey) scheduleReport(now clock.Nanos) {
 	next := o.heartbeatAt
 	switch at := o.urgentAt(now); {
-	case o.reportQueued: // the answer brings the next review
+	case o.reportQueued: // The response to the queued report triggers the next review.
 	case o.renew || at <= now:
 		o.reportQueued = true
 		o.edge.reports.add(o)
@@ -102,7 +115,8 @@ func (o *guardKey) scheduleReport(now clock.Nanos) {
 	o.timerAt = next
 }
 
-// onTimer is called by the timer. That may be too early by Config.Monotonic.
+// onTimer is the timer's callback. The timer may fire early according to Config.Monotonic, so
+// onTimer clears timerAt to make review set the timer again.
 func (o *guardKey) onTimer() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -110,7 +124,8 @@ func (o *guardKey) onTimer() {
 	o.review(o.edge.now())
 }
 
-// buildReport returns the use for an exchange of a holder, and whether somebody waits for the answer.
+// buildReport returns the key's concurrency report for the exchange that holder is about to send.
+// urgent is true if the leader should not delay the response.
 func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoordv1.ConcurrencyReport, urgent bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -122,7 +137,7 @@ func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoo
 	}
 	urgent = o.urgentAt(now) <= now
 	want, h := o.want(), o.load()
-	h.Holder = holder.Session // 0 in its first exchange
+	h.Holder = holder.Session // The session is 0 in the holder's first exchange.
 	report := h.Report(holder.Seq, want)
 	h.LastReport.UsesSlots = o.permitModeSince != 0
 	u.Applied, u.InUse, u.Want, u.UsesPermits, u.Waiting = uint64(report.Applied), report.InUse, report.Want, h.LastReport.UsesSlots,
@@ -132,26 +147,27 @@ func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoo
 	return u, urgent
 }
 
-// evictIfIdle forgets a key that was not used for a while. The key "" stays, so that TryAcquire finds a
-// share after a quiet time.
+// evictIfIdle evicts the key if it has been unused for idleHeartbeats. The empty key is never
+// evicted, so that TryAcquire still finds a share after an idle period.
 func (o *guardKey) evictIfIdle(now clock.Nanos) {
 	w := o.count()
 	idle := now-o.usedAt >= idleHeartbeats*o.heartbeat() && w.InUse()+o.peak.Load()+o.wanted+o.permits == 0 && o.tickets == 0
-	// NB: one step sees that nothing is in flight and takes the share away.
+	// A single compare-and-swap both confirms that no request is in flight and sets the share to 0.
 	if o.endErr == nil && o.key != "" && idle && o.word.CompareAndSwap(uint64(w), 0) {
 		o.end(errKeyEvicted)
 		o.guard.forget(o)
 	}
 }
 
-// applyResponse handles the answer to the newest report, which was sent at the reading sent.
+// applyResponse applies the cluster's response to the key's latest report, which was sent at time
+// sent on the edge's clock.
 func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, rates clock.Rates, sent clock.Nanos) {
 	o.applyUpdate(func(now clock.Nanos) {
 		o.reportQueued, o.problem = false, nil
 		reason := wire.Problem.GetReason()
 		o.parentUnreachable = reason == tkcoordv1.Reason_REASON_PARENT_UNREACHABLE
 		if o.parentUnreachable || reason == tkcoordv1.Reason_REASON_PENDING {
-			return // the share is not renewed
+			return // The region has no share to grant yet, so the edge's share is not renewed.
 		}
 		if p := wire.Problem; p != nil {
 			o.problem = fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason))
@@ -170,7 +186,7 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 	})
 }
 
-// applyPush handles a share that the cluster sent by itself.
+// applyPush applies a share that the cluster pushed over the Watch stream.
 func (o *guardKey) applyPush(s share.Share) {
 	o.applyUpdate(func(clock.Nanos) {
 		if s.Holder != 0 && o.load().ApplyPush(s) {
@@ -180,7 +196,8 @@ func (o *guardKey) applyPush(s share.Share) {
 	})
 }
 
-// applyUpdate handles news from the cluster, or that there is none.
+// applyUpdate locks the key and calls update, which applies a message from the cluster. It then
+// serves or rejects the waiters according to the new state.
 func (o *guardKey) applyUpdate(update func(now clock.Nanos)) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -188,7 +205,9 @@ func (o *guardKey) applyUpdate(update func(now clock.Nanos)) {
 		return
 	}
 	now := o.edge.now()
-	o.fence(now) // NB: first. After a pause of the process the timer may come later than an answer.
+	// Fence before the update. After a process pause, a response may be handled before the timer
+	// fires, and must not hide that the share had expired.
+	o.fence(now)
 	update(now)
 	o.chooseMode(now)
 	o.serveWaiters(now)
@@ -204,7 +223,8 @@ func shareOf(s *tkcoordv1.Share) share.Share {
 	}
 }
 
-// configOf has the defaults for what an edge is not told.
+// configOf converts the concurrency settings that the cluster sent. Settings that the cluster does
+// not send to edges keep their defaults.
 func configOf(t *tkcoordv1.ShareTerms) concurrency.Config {
 	c := concurrency.DefaultConfig()
 	c.Heartbeat, c.MinLimit, c.InitialLimit, c.MaxLimit = clock.Millis(t.GetHeartbeatMs()), int(t.GetMinLimit()),
@@ -222,7 +242,8 @@ func configOf(t *tkcoordv1.ShareTerms) concurrency.Config {
 	return c
 }
 
-// isValidShare reports whether s can be the answer to a use of that session.
+// isValidShare reports whether s is a plausible response to the concurrency report u of the given
+// session.
 func isValidShare(u *tkcoordv1.ConcurrencyReport, s *tkcoordv1.Share, session uint64) bool {
 	if s.GetProblem() != nil || u.Leave {
 		return true

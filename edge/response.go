@@ -13,25 +13,26 @@ import (
 )
 
 const (
-	// After a refusal a key asks again although the window is used up, since other
-	// edges may return credits: after one part in denyCacheDivisor of what is left of the
-	// window, or maxDenyCacheBase if that is less, and longer the more asks were refused. So
-	// all edges together ask a few dozen times, however many they are and however many
-	// requests they refuse.
+	// A key that was denied credits caches the denial, but requests credits again before the window
+	// ends, because other edges may return some. The base cache time is 1/denyCacheDivisor of the
+	// rest of the window, and at most maxDenyCacheBase. It grows with the number of lease requests
+	// that the cluster has refused in the window. All edges together therefore retry only a few
+	// dozen times, regardless of the number of edges and of denied requests.
 	denyCacheDivisor = 32
 	maxDenyCacheBase = clock.Nanos(250 * time.Millisecond)
-	// An error about an ask is repeated for so long.
+	// errorCacheTTL is the longest time for which a key repeats an error or a strict denial from
+	// the cluster without sending a new request.
 	errorCacheTTL = time.Second
-	// A grant that is smaller than its need is kept for smaller requests for so
-	// long, and then returned.
+	// partialGrantHold is how long a key keeps a grant that was too small for its waiting requests.
+	// Smaller requests can use the credits in that time; afterwards the excess is returned.
 	partialGrantHold = 20 * time.Millisecond
 )
 
-// applyResponse handles the answers to a batch that was sent at the reading sent. Call
-// it with mu held.
+// applyResponse applies the cluster's response to the exchange b, which was sent at time sent on
+// the edge's clock. e.mu must be held.
 func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, sent, now clock.Nanos) error {
-	// The cluster's rates are fixed when it is founded. An edge with smaller ones
-	// would exceed the limit.
+	// The cluster's bounds on clock error are fixed at bootstrap. An edge that assumed tighter
+	// bounds could spend expired credits and exceed the limit, so it uses the wider ones.
 	rates := e.rates.Widest(clock.Rates{Drift: clock.PPM(res.DriftPpm), Slew: clock.PPM(res.SlewPpm)})
 	if err := rates.Validate(); err != nil {
 		return fmt.Errorf("clock rates of the cluster: %w", err)
@@ -76,26 +77,31 @@ func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, 
 	return nil
 }
 
-// applyLeaseResponse handles the answer about one key. wire is the same answer, with the
-// fields that escrow.LeaseResponse does not have.
+// applyLeaseResponse applies the cluster's response for one key: it updates the lease and the key's
+// forecast, wakes the waiting requests, and schedules the next review. wire is the protobuf form of
+// a, and has additional fields.
 func (e *Edge) applyLeaseResponse(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) {
 	l := k.lease.Load().Apply(*a, sent, e.rates)
 	if l == nil {
-		e.complete(k, k.wake(nil, 0)) // about an earlier window
+		e.complete(k, k.wake(nil, 0)) // The response is for an earlier window than the key's lease.
 		return
 	}
 	k.acked, k.outcomeUnknown = k.reportInFlight, false
 	if mutant.Active(mutant.ReturnEarly) && k.acked.Window == l.Window().Start {
 		l.Return(k.acked.Returned - l.Holding().Returned)
 	}
-	e.replaceLease(k, l) // NB: after Hear, so that nobody sees the new lease without its credits
+	// The lease is published only after Apply, so that no request sees a new lease without its
+	// credits.
+	e.replaceLease(k, l)
 
-	// The answer travelled meanwhile.
+	// This estimate of the window's end is late by the time that the response spent in transit.
 	k.windowEndAt = now + clock.Nanos(a.Window.End-a.Now)*clock.NanosPerMilli
 	partial, length := wire.RetryAfterMs > 0, clock.Millis(wire.WindowMs)
 	storeIfChanged(&k.limiter.limit, int64(a.Limit))
 	limit, left := a.Limit, a.Left
-	if wire.TenantShare > 0 { // a tenant is told its own part, and nothing of the others
+	if wire.TenantShare > 0 {
+		// Under fairEscrow a tenant sees its own share as the limit, and nothing about other
+		// tenants.
 		limit, left = escrow.Credits(wire.TenantShare), escrow.Credits(wire.TenantAvailable)
 	}
 	k.left.Store(int64(left))
@@ -139,7 +145,8 @@ func (e *Edge) applyLeaseResponse(k *Key, a *escrow.LeaseResponse, wire *tkcoord
 	e.scheduleRenewal(k, l, sent, k.renewable)
 	recalled := false
 	if a.IsRecall() {
-		recalled = l.Stop() > 0 // then the cluster may grant them again
+		// Stop returns the unspent credits, so that the cluster can grant them again.
+		recalled = l.Stop() > 0
 		k.renewAt = never
 	}
 	k.returnAt = 0
@@ -147,14 +154,18 @@ func (e *Edge) applyLeaseResponse(k *Key, a *escrow.LeaseResponse, wire *tkcoord
 		k.returnAt = now + clock.Nanos(partialGrantHold)
 	}
 	ready := l.Left()
-	if l.Expired(now) { // the window ended meanwhile; waiting requests ask again
+	if l.Expired(now) {
+		// The lease expired while the response was in transit, so later waiters need another
+		// exchange.
 		ready = 0
 	}
 	if rest := wire.Shortfall; rest != nil && rest.Reason != tkcoordv1.Reason_REASON_PENDING {
 		k.cacheError(rest, now)
 	}
 	pending := wire.Shortfall.GetReason() == tkcoordv1.Reason_REASON_PENDING
-	others := e.isDelegator && pending || k.wake(nil, ready) // the orders of a delegator wait for the rest
+	// While a region's grant is pending, the waiters of a delegator are not woken: they wait for
+	// the remaining credits.
+	others := e.isDelegator && pending || k.wake(nil, ready)
 	e.scheduleAfterResponse(k, l, now)
 	if pending {
 		k.mustReport, k.noPrefetch = false, false
@@ -165,8 +176,8 @@ func (e *Edge) applyLeaseResponse(k *Key, a *escrow.LeaseResponse, wire *tkcoord
 	k.mustReport = recalled
 }
 
-// replaceLease makes l the lease of k, if it is not yet. Nothing more is spent from
-// the old one.
+// replaceLease makes l the lease of k, unless it already is. It stops the old lease, so that no
+// more of its credits are spent, and adds its used credits to the statistics.
 func (e *Edge) replaceLease(k *Key, l *escrow.Lease) {
 	if k.lease.Load() == l {
 		return
@@ -180,11 +191,13 @@ func (e *Edge) replaceLease(k *Key, l *escrow.Lease) {
 	e.tallyUsed(k, used)
 	k.tallied = 0
 	k.limiter.spent += used
-	k.usedSeen -= used // relative to the totals of the new lease
+	k.usedSeen -= used // Make usedSeen relative to the new lease, whose totals start at 0.
 }
 
-// cacheDenial sets until when a refusal of the key is repeated without asking. refusals is how many
-// asks were refused in this window, of all edges.
+// cacheDenial sets the time until which k denies requests without contacting the cluster. partial
+// is true if the cluster granted less than k needed; if it is false, the cached denial is cleared.
+// refusals is the number of lease requests from all edges that the cluster has refused in this
+// window.
 func (e *Edge) cacheDenial(k *Key, partial bool, refusals int64, now clock.Nanos) {
 	if !partial {
 		storeIfChanged(&k.denyCachedUntil, 0)
@@ -194,13 +207,14 @@ func (e *Edge) cacheDenial(k *Key, partial bool, refusals int64, now clock.Nanos
 	k.denyCachedUntil.Store(int64(min(now+max(e.jitter(time.Duration(d)), 2*e.rtt), k.windowEndAt)))
 }
 
-// jitter draws from the upper half of d.
+// jitter returns a random duration between d/2 and d.
 func (e *Edge) jitter(d time.Duration) clock.Nanos {
 	return clock.Nanos(d/2 + time.Duration(e.randN(int64(d/2+1))))
 }
 
-// applyProblem handles the refusal of an ask. It returns an error if edge and
-// cluster disagree about totals: then the edge must start over.
+// applyProblem handles a lease request for k that the cluster rejected with p. It returns an error
+// if the edge and the cluster disagree about the key's totals, in which case the edge must start
+// over as a new holder.
 func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreement error) {
 	switch p.Reason {
 	case tkcoordv1.Reason_REASON_PENDING:
@@ -236,7 +250,8 @@ func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disa
 	return disagreement
 }
 
-// cacheError makes requests that find no credits fail with a problem, for a while.
+// cacheError makes requests for k that find no credits fail with the error for p, for up to
+// errorCacheTTL.
 func (k *Key) cacheError(p *tkcoordv1.Problem, now clock.Nanos) {
 	k.status.Store(&keyStatus{err: fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason)), receivedAt: now})
 	k.denyCachedUntil.Store(int64(now + k.edge.jitter(errorCacheTTL)))
@@ -244,7 +259,7 @@ func (k *Key) cacheError(p *tkcoordv1.Problem, now clock.Nanos) {
 	k.setRefillMarks(-1, -1)
 }
 
-// errorOf returns the error for a reason of the cluster.
+// errorOf returns the error of this package that corresponds to a reason sent by the cluster.
 func errorOf(r tkcoordv1.Reason) error {
 	switch r {
 	case tkcoordv1.Reason_REASON_UNKNOWN_POLICY:

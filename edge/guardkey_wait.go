@@ -11,26 +11,32 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 )
 
-// A guardWaiter is one call of Acquire that found no room at once.
+// A guardWaiter is one call of Acquire that could not get a slot immediately.
 type guardWaiter struct {
-	n       int64
-	mayWait bool // if it must queue at the cluster: it may wait there until other requests end
+	n int64
+	// mayWait applies if the caller is redirected to permits. It is true if the caller may wait in
+	// the cluster's queue until other requests finish.
+	mayWait bool
 	since   clock.Nanos
-	elem    *list.Element // nil once it has left the line
-	slot    Slot
-	done    chan error // takes one value: nil if it has its slot
+	// elem is the waiter's element in guardKey.waiters, or nil once the waiter has been removed.
+	elem *list.Element
+	slot Slot
+	// done receives one value: nil if slot has been set, or the error that ends the wait.
+	done chan error
 }
 
-// What an occupancy tells its callers, and these nobody else.
+// These errors are internal signals from a guardKey to Acquire. They are never returned to the
+// application.
 var (
 	errKeyEvicted = errors.New("the key was forgotten")
 	errUsePermits = errors.New("the request must queue at the cluster")
 )
 
-// maxShareWaiters bounds the callers who wait for the first answer about a key.
+// maxShareWaiters bounds the number of callers, beyond GuardOptions.MaxWaiting, that wait for the
+// cluster to grant a share of one key.
 const maxShareWaiters = 16_384
 
-// try is TryAcquire for a request that found no room at once.
+// try is the slow path of TryAcquire, for a request that could not take a slot without the mutex.
 func (o *guardKey) try(n int64) (s Slot) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -48,7 +54,8 @@ func (o *guardKey) try(n int64) (s Slot) {
 	return s
 }
 
-// acquire is Acquire for a request that found no room at once.
+// acquire is the slow path of Acquire. It waits for capacity in the share, or for permits from the
+// cluster.
 func (o *guardKey) acquire(ctx context.Context, n int64) (Slot, error) {
 	c, err := o.addWaiter(n)
 	if err != nil {
@@ -70,7 +77,7 @@ func (o *guardKey) acquire(ctx context.Context, n int64) (Slot, error) {
 		o.mu.Lock()
 		if c.elem != nil {
 			o.finishWaiter(c, bounded.Err())
-			o.review(o.edge.now()) // it may have held others up
+			o.review(o.edge.now()) // The removed waiter may have been blocking the waiters behind it.
 		}
 		o.mu.Unlock()
 		err = <-c.done
@@ -89,7 +96,8 @@ func (o *guardKey) acquire(ctx context.Context, n int64) (Slot, error) {
 	return Slot{}, ErrFull
 }
 
-// addWaiter puts a caller into the line, or refuses it.
+// addWaiter appends a waiter for n requests to the queue, or returns the error that rejects the
+// call.
 func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -113,8 +121,8 @@ func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
 	return c, nil
 }
 
-// maxWaiting returns how many callers may wait until other requests end. Those who only wait for a larger
-// share need no seat.
+// maxWaiting returns how many callers may wait for other requests to finish. Callers that only wait
+// for the cluster to grant a larger share do not count against this bound.
 func (o *guardKey) maxWaiting() int {
 	if o.edge.cfg.Shadow {
 		return 0
@@ -122,7 +130,8 @@ func (o *guardKey) maxWaiting() int {
 	return o.guard.opts.MaxWaiting
 }
 
-// isFull reports whether one more caller, for n requests, would need a seat and find none.
+// isFull reports whether a new caller for n requests must be rejected: it would have to wait for
+// other requests to finish, and maxWaiting callers already do.
 func (o *guardKey) isFull(n int64, now clock.Nanos) bool {
 	room, seated := o.attainableShare(now)-o.count().InUse(), o.waiters.Len()+o.tickets
 	if o.wanted+n <= room {
@@ -138,7 +147,8 @@ func (o *guardKey) isFull(n int64, now clock.Nanos) bool {
 	return seated >= o.maxWaiting()
 }
 
-// admissionError returns why n requests cannot be admitted, however long they wait for room.
+// admissionError returns the error that rejects a call for n requests regardless of the available
+// capacity, or nil if there is none.
 func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 	switch {
 	case o.endErr != nil:
@@ -157,21 +167,22 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 	return nil
 }
 
-// attainableShare returns how many requests this edge can hope to have in flight soon: what the others
-// leave of the limit, or an equal part.
+// attainableShare estimates the largest share that this edge can get soon: the part of the limit
+// that the other holders do not use, or an equal share of the limit if that is more.
 func (o *guardKey) attainableShare(now clock.Nanos) int64 {
 	switch f := o.lastShare.Load(); {
 	case o.isIsolated(now):
 		return o.localLimit()
 	case now >= o.holding.Deadline:
-		return concurrency.MaxMaxLimit // the next answer tells
+		// Without a valid share the limit is unknown, so let callers wait for the next response.
+		return concurrency.MaxMaxLimit
 	default:
 		return min(max(o.count().Share(), f.Limit-f.Others, f.Limit/max(1, f.Holders)), o.localEstimate.Load())
 	}
 }
 
-// serveWaiters gives slots to callers in their order. One for whom there is no room holds up those behind
-// it, or it would wait for ever.
+// serveWaiters gives slots to the waiters in FIFO order. It stops at the first waiter that does not
+// fit, because smaller requests behind that waiter could otherwise starve it.
 func (o *guardKey) serveWaiters(now clock.Nanos) {
 	for o.waiters.Len() > 0 {
 		c := o.waiters.Front().Value.(*guardWaiter)
@@ -186,8 +197,8 @@ func (o *guardKey) serveWaiters(now clock.Nanos) {
 	}
 }
 
-// pruneWaiters sends away the callers whom the share will not serve soon. Call it after serve, when there is
-// news from the cluster.
+// pruneWaiters removes the waiters that the share will not serve soon. It redirects them to permits
+// or rejects them with ErrFull. Call it after serveWaiters, when the cluster has sent a share.
 func (o *guardKey) pruneWaiters(now clock.Nanos) {
 	room, seats := o.attainableShare(now)-o.count().InUse(), o.maxWaiting()-o.tickets
 	o.failWaiters(func(c *guardWaiter) error {
@@ -208,7 +219,8 @@ func (o *guardKey) pruneWaiters(now clock.Nanos) {
 	})
 }
 
-// failWaiters answers the callers for whom why has an error.
+// failWaiters calls why for each waiter in order, and ends the wait of those for which it returns
+// an error.
 func (o *guardKey) failWaiters(why func(*guardWaiter) error) {
 	for at := o.waiters.Front(); at != nil; {
 		c := at.Value.(*guardWaiter)
@@ -219,7 +231,7 @@ func (o *guardKey) failWaiters(why func(*guardWaiter) error) {
 	}
 }
 
-// finishWaiter takes a caller out of the line.
+// finishWaiter removes c from the queue and sends it err, which is nil if c has a slot.
 func (o *guardKey) finishWaiter(c *guardWaiter, err error) {
 	o.waiters.Remove(c.elem)
 	o.wanted, c.elem = o.wanted-c.n, nil
@@ -230,7 +242,8 @@ func (o *guardKey) finishWaiter(c *guardWaiter, err error) {
 	c.done <- err
 }
 
-// chooseMode decides whether all requests take permits, see GuardMode.
+// chooseMode decides whether all requests of the key use permits instead of the share. See
+// GuardMode.
 func (o *guardKey) chooseMode(now clock.Nanos) {
 	f, mode := o.lastShare.Load(), o.guard.opts.Mode
 	few := f.Holders > 0 && f.Limit < 2*max(f.Holders, 2)
@@ -246,14 +259,16 @@ func (o *guardKey) mayUsePermits(now clock.Nanos) bool {
 	return o.guard.opts.Mode != Shares && now < o.holding.Deadline && !o.edge.unreachable.Load()
 }
 
-// needsPermits reports whether n requests take permits. Two edges that each wait for a share of more than
-// half the limit would both get half.
+// needsPermits reports whether a call for n requests must use permits instead of the share. That
+// includes a call that needs more than an equal share: two edges that each waited for more than
+// half of the limit would both get half, and neither could proceed.
 func (o *guardKey) needsPermits(n int64, now clock.Nanos) bool {
 	f := o.lastShare.Load()
 	return o.mayUsePermits(now) && (o.permitModeSince != 0 || n > o.count().Share() && n*f.Holders > f.Limit)
 }
 
-// acquirePermits gets permits of the cluster for a caller.
+// acquirePermits acquires permits from the cluster for waiter c, and returns a slot that holds
+// them.
 func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, error) {
 	e := o.edge
 	o.mu.Lock()
@@ -262,7 +277,9 @@ func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, er
 		policy: o.guard.policy,
 		opts:   SemaphoreOptions{TTL: time.Duration(o.config.ShareTTL()) * time.Millisecond, Waiting: func(Queue) {}},
 	}
-	// Shares that nobody uses may be in the way, or permits that were just released. They come back for one who waits.
+	// Capacity may be tied up in unused shares, or in permits whose release is still in flight. The
+	// cluster frees it only for a ticket that waits, so in that case even a caller that may not
+	// wait does so briefly.
 	f := o.lastShare.Load()
 	recalls := o.releasing > 0 || f.Others+c.n <= f.Limit && (o.permitModeSince == 0 || e.now()-o.permitModeSince < 2*o.heartbeat())
 	o.mu.Unlock()
@@ -291,14 +308,14 @@ func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, er
 	return s, nil
 }
 
-// freePermit ends requests that have permits.
+// freePermit finishes n requests that hold permit p, and releases p in the background.
 func (o *guardKey) freePermit(p *Permit, n int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.permits -= n
 	o.releasing++
 	go func() {
-		p.Release() // Close waits for it
+		p.Release() // Edge.Close waits for this release through Edge.tickets.
 		o.mu.Lock()
 		defer o.mu.Unlock()
 		o.releasing--

@@ -1,0 +1,57 @@
+package edge
+
+import (
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+)
+
+// maxFlushDelay is the longest time for which the edge delays an exchange in order to collect more
+// keys.
+const maxFlushDelay = clock.Nanos(250 * time.Millisecond)
+
+// A flushPlan records when the next exchange must be sent. An exchange costs the cluster much more
+// than one additional lease request in it. Keys that are only prefetching are therefore held back
+// for a while and sent together. As soon as a caller waits for credits, all queued keys are sent.
+type flushPlan struct {
+	// keys is the number of keys at the front of Edge.pending that flushAt takes into account. It
+	// is 0 if there is no plan.
+	keys int
+	// flushAt is the earliest time, on the edge's clock, by which one of those keys must be sent.
+	flushAt clock.Nanos
+}
+
+// canDelayFlush reports whether the next exchange can wait for more keys, and updates e.flush. e.mu
+// must be held.
+func (e *Edge) canDelayFlush(now clock.Nanos) bool {
+	d := &e.flush
+	if e.forceExchange || e.closing || e.consecutiveFailures > 0 || len(e.pending) == 0 || len(e.pending) >= maxLeaseRequests {
+		return false
+	}
+	if d.keys == 0 || d.keys > len(e.pending) {
+		*d = flushPlan{flushAt: never}
+	}
+	for ; d.keys < len(e.pending); d.keys++ {
+		d.flushAt = min(d.flushAt, now+e.flushDelay(e.pending[d.keys], now))
+	}
+	return now < d.flushAt
+}
+
+// flushDelay returns how long the lease request of a queued key without waiters can be delayed. It
+// returns 0 if the key may run out of credits during the delay, if credits are scarce (other edges
+// may need the ones that the key returns), or if the window is short (keys then prefetch only at
+// the last moment).
+func (e *Edge) flushDelay(k *Key, now clock.Nanos) clock.Nanos {
+	l := k.lease.Load()
+	if l == nil || now >= k.windowEndAt || k.safetyFactor <= 0 || !e.hasLongWindow(k) || k.limiter.limit.Load() == 0 || k.limiter.batch.Load() != nil {
+		return 0
+	}
+	if idle := k.noPrefetch && now-k.activeAt >= k.limiter.idleAfter(); !idle {
+		e.updateForecast(k, now)
+		if l.Deadline()-now < 2*maxFlushDelay || l.Left() <= k.forecast.ReorderPoint(maxFlushDelay+e.rtt, 3) {
+			return 0
+		}
+	}
+	// At the end of the window, the key may need to request credits of the next one.
+	return min(maxFlushDelay, k.windowEndAt-now)
+}

@@ -1,0 +1,328 @@
+package edge
+
+import (
+	"container/list"
+	"context"
+	"fmt"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/internal/mutant"
+)
+
+// A guardKey counts the requests that this edge has in flight under one key of a guard. It wraps a
+// share.Holding for use by many goroutines, and follows the order of steps that share.Holding
+// documents. guardkey_wait.go handles callers that must wait, and guardkey_report.go the reports to
+// the cluster.
+type guardKey struct {
+	_ [64]byte // Every request writes word, so padding gives word a cache line of its own.
+	// word is a share.Word: the edge's share and its in-flight count, packed so that they change
+	// atomically.
+	word atomic.Uint64
+	_    [56]byte
+
+	// The fields in this group are read by every request, without the mutex.
+	edge  *Edge
+	guard *Guard
+	epoch atomic.Pointer[shareEpoch]
+	// token is the fencing token for new slots. It is a copy of holding.Applied.
+	token atomic.Uint64
+	// peak is the highest in-flight count since the last heartbeat.
+	peak atomic.Int64
+	// localEstimate is the concurrency limit that this edge's own adaptive estimator allows, or
+	// math.MaxInt64 if the edge has no estimator.
+	localEstimate atomic.Int64
+	// slowPath is true if a new request must not take a slot directly, because other callers are
+	// waiting or the key uses permits.
+	slowPath atomic.Bool
+	// wakeOnRelease is true if releasing a slot must call review, because a local caller or the
+	// cluster is waiting for requests to finish.
+	wakeOnRelease atomic.Bool
+	adaptive      atomic.Bool
+	// lastShare is the latest share that the cluster sent. It includes the limit and the usage of
+	// the other holders.
+	lastShare atomic.Pointer[share.Share]
+	key       string
+	_         [56]byte
+
+	samples samples
+
+	// mu guards the remaining fields, and all writes to the fields above except those on the fast
+	// path of a request. The lock order is Edge.mu, mu, Edge.tablesMu.
+	mu sync.Mutex
+	// holding is the protocol state of the share. Its Word is only a copy of word, which load
+	// refreshes.
+	holding share.Holding
+	// config has the policy's concurrency settings. It is zero before the first response.
+	config concurrency.Config
+	// problem is the error with which the cluster rejected the latest report, or nil.
+	problem error
+	// endErr is errKeyEvicted or ErrClosed once the key has permanently stopped admitting requests.
+	endErr error
+
+	// waiters is the FIFO queue of *guardWaiter that wait for capacity in the share.
+	waiters list.List
+	// wanted is the sum of n over all waiters.
+	wanted int64
+	// tickets is the number of callers that are waiting for permits from the cluster.
+	tickets int
+	// permits is the number of permits that this key's slots hold.
+	permits int64
+	// releasing is the number of Permit.Release calls in progress.
+	releasing int
+	// usedTryAcquire is true once a call of TryAcquire has missed the fast path. In Auto mode the
+	// key then keeps a share, because TryAcquire cannot use permits.
+	usedTryAcquire bool
+	// parentUnreachable is true if the cluster is a region that has no share to grant because it
+	// cannot reach its parent.
+	parentUnreachable bool
+	// permitModeSince is the time, on the edge's clock, since which all requests use permits
+	// instead of the share. It is 0 while they use the share.
+	permitModeSince clock.Nanos
+
+	demand share.Demand
+	// refused is the number of requests that were rejected since the last report. They count as
+	// demand.
+	refused int64
+	// usedAt is when the key was last seen in use, on the edge's clock.
+	usedAt clock.Nanos
+	// sentAt is when the latest report was built, on the edge's clock, or 0 before the first
+	// report.
+	sentAt clock.Nanos
+	// heartbeatAt is the time of the next heartbeat, on the edge's clock.
+	heartbeatAt clock.Nanos
+	// renew is true if a report is due even if nothing has changed, in order to renew the share.
+	renew bool
+	// reportQueued is true while the key's report is waiting for an exchange or is part of the
+	// exchange in flight.
+	reportQueued bool
+	// timer calls review at timerAt.
+	timer   *time.Timer
+	timerAt clock.Nanos
+}
+
+// A shareEpoch is a period during which a share was renewed without a gap. All slots of an epoch
+// share one context, which is canceled when the share expires.
+type shareEpoch struct {
+	// until is the share's deadline on the edge's clock. It is a copy of holding.Deadline.
+	until  atomic.Int64
+	ctx    context.Context
+	cancel context.CancelCauseFunc
+	// isValid reports whether the epoch is still in force. It reads the clock, so it does not
+	// depend on a timer having fired.
+	isValid func() bool
+}
+
+func (o *guardKey) newEpoch() *shareEpoch {
+	r := &shareEpoch{}
+	r.ctx, r.cancel = context.WithCancelCause(context.Background())
+	r.isValid = func() bool { return r.ctx.Err() == nil && int64(o.edge.now()) < r.until.Load() }
+	return r
+}
+
+func newGuardKey(g *Guard, key string) *guardKey {
+	o := &guardKey{edge: g.edge, guard: g, key: key, usedAt: g.edge.now()}
+	o.epoch.Store(o.newEpoch())
+	o.lastShare.Store(&share.Share{})
+	o.localEstimate.Store(math.MaxInt64)
+	return o
+}
+
+func (o *guardKey) count() share.Word { return share.Word(o.word.Load()) }
+
+// takeInTurn is take for a newly arrived request. It fails if the request would overtake waiting
+// callers or must use permits.
+func (o *guardKey) takeInTurn(n int64) Slot {
+	if o.slowPath.Load() {
+		return Slot{}
+	}
+	return o.take(n)
+}
+
+// take counts n requests against the share and returns their slot. It returns the zero Slot if the
+// share is full or has expired. The caller must then make sure that review runs, because take may
+// have briefly occupied capacity that another caller needed.
+func (o *guardKey) take(n int64) Slot {
+	epoch := o.epoch.Load()
+	// The deadline must be loaded before the request is counted; see share.Holding.
+	until, own := clock.Nanos(epoch.until.Load()), o.localEstimate.Load()
+	var w share.Word
+	for {
+		before, ok := o.count(), false
+		w, ok = before.Take(n)
+		if !ok || w.InUse() > own {
+			return Slot{}
+		}
+		if o.word.CompareAndSwap(uint64(before), uint64(w)) {
+			break
+		}
+	}
+	token := o.token.Load()
+	now := o.edge.now() // The clock must be read after the request is counted; see share.Holding.
+	if now >= min(until, clock.Nanos(epoch.until.Load())) {
+		o.word.Add(uint64(-n))
+		return Slot{}
+	}
+	if w.InUse() > o.peak.Load() {
+		o.peak.Store(w.InUse()) // Concurrent stores can leave the peak slightly too low, which is harmless.
+	}
+	s := o.slot(n, w.InUse(), now)
+	s.epoch, s.token = epoch, token
+	return s
+}
+
+func (o *guardKey) slot(n, inUse int64, now clock.Nanos) Slot {
+	c := o.guard.cells.Get().(*cell)
+	c.key, c.n, c.inUse, c.start = o, n, inUse, now
+	return Slot{cell: c, generation: c.generation.Load()}
+}
+
+// free subtracts n finished requests from the in-flight count.
+func (o *guardKey) free(n int64) {
+	o.word.Add(uint64(-n))
+	if o.wakeOnRelease.Load() {
+		// No wakeup is lost, because the goroutine that sets the flag reads word afterwards.
+		o.wake()
+	}
+}
+
+// wake locks o.mu and calls review.
+func (o *guardKey) wake() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.review(o.edge.now())
+}
+
+// review brings the key up to date: it fences an expired share, runs a heartbeat that is due,
+// serves waiters, and schedules the next report. Call it with o.mu held after every change.
+func (o *guardKey) review(now clock.Nanos) {
+	if o.endErr != nil {
+		o.edge.queue.signal() // Close may be waiting for the last request to finish.
+		return
+	}
+	o.fence(now)
+	if now >= o.heartbeatAt {
+		o.onHeartbeat(now)
+	}
+	o.chooseMode(now)
+	o.updateFlags()
+	o.serveWaiters(now)
+	o.updateFlags()
+	o.scheduleReport(now)
+}
+
+// updateFlags sets slowPath and wakeOnRelease, which tell Acquire and Release whether they must
+// lock o.mu.
+func (o *guardKey) updateFlags() {
+	waits := o.waiters.Len() > 0
+	setFlag(&o.slowPath, waits || o.permitModeSince != 0)
+	setFlag(&o.wakeOnRelease, waits || o.holding.LastReport.InUse > o.count().Share())
+}
+
+// setFlag stores to in f only if the value changes, because every store invalidates the cache line
+// on the other processors.
+func setFlag(f *atomic.Bool, to bool) {
+	if f.Load() != to {
+		f.Store(to)
+	}
+}
+
+// load copies the current share and in-flight count into o.holding, and returns o.holding.
+func (o *guardKey) load() *share.Holding {
+	o.holding.Word = o.count()
+	return &o.holding
+}
+
+// publish copies the deadline, fencing token and share from o.holding to the atomic fields that
+// requests read.
+func (o *guardKey) publish() {
+	h := &o.holding
+	if until := &o.epoch.Load().until; int64(h.Deadline) < until.Load() {
+		until.Store(int64(h.Deadline))
+	}
+	if h.Applied != 0 {
+		// Keep the previous token instead of storing 0, because a request that was just counted may
+		// still read it.
+		o.token.Store(uint64(h.Applied))
+	}
+	for w := o.count(); !o.word.CompareAndSwap(uint64(w), uint64(w.WithShare(h.Word.Share()))); {
+		w = o.count()
+	}
+	if mutant.Active(mutant.NoFence) && h.Deadline > 0 {
+		h.Deadline = never
+	}
+	// Extend the deadline only after the share is stored, so that no request combines the old share
+	// with the new deadline.
+	o.epoch.Load().until.Store(int64(h.Deadline))
+}
+
+// fence ends the current epoch and cancels the context of its slots if the share has expired,
+// unless a local limit applies. The size of the share is unchanged, and the share becomes usable
+// again with the next response.
+func (o *guardKey) fence(now clock.Nanos) {
+	h, g := &o.holding, o.guard
+	if h.Deadline <= 0 || now < h.Deadline || o.localLimit() > 0 && o.problem == nil {
+		return
+	}
+	h.Deadline = 0
+	epoch := o.epoch.Swap(o.newEpoch())
+	epoch.cancel(fmt.Errorf("%w: the share of %q was not renewed in time", ErrLost, g.policy))
+	g.fenced.Add(1)
+	if f := g.opts.OnFenced; f != nil {
+		go f(o.key)
+	}
+}
+
+// localLimit returns how many requests may be in flight without a share while the cluster is
+// unreachable.
+func (o *guardKey) localLimit() int64 {
+	switch {
+	case o.guard.opts.LocalLimit > 0:
+		return o.guard.opts.LocalLimit
+	case o.config.LocalOnly:
+		return o.localEstimate.Load()
+	case o.edge.cfg.Fail == FailOpen, o.edge.cfg.Shadow:
+		return share.MaxShare
+	}
+	return 0
+}
+
+// isIsolated reports whether the key has no usable share and cannot get one, because the cluster or
+// its parent is unreachable.
+func (o *guardKey) isIsolated(now clock.Nanos) bool {
+	return (now >= o.holding.Deadline || o.permitModeSince != 0) && (o.edge.unreachable.Load() || o.parentUnreachable)
+}
+
+// takeOrLocal is like take, but admits requests up to the local limit while the key is isolated.
+// Those requests are counted too. The cluster learns of them when it is reachable again, and grants
+// nothing more until they fit within the limit.
+func (o *guardKey) takeOrLocal(n int64, now clock.Nanos) Slot {
+	if !o.isIsolated(now) || o.problem != nil {
+		return o.take(n)
+	}
+	if n > min(o.localLimit(), math.MaxInt32)-o.count().InUse()-o.permits {
+		return Slot{}
+	}
+	o.guard.unguarded.Add(1)
+	s := o.slot(n, share.Word(o.word.Add(uint64(n))).InUse(), now)
+	s.epoch = o.epoch.Load()
+	return s
+}
+
+// end permanently stops the key from admitting requests. It cancels the context of its slots, and
+// fails all waiters with why.
+func (o *guardKey) end(why error) {
+	o.endErr = why
+	o.word.And(share.MaxShare) // Set the share to 0 and keep the in-flight count.
+	o.wakeOnRelease.Store(true)
+	o.epoch.Load().cancel(ErrClosed)
+	o.failWaiters(func(*guardWaiter) error { return why })
+	if o.timer != nil {
+		o.timer.Stop()
+	}
+}
