@@ -27,7 +27,7 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
 	c.ready()
-	if got := c.must(asking("e", 1000)); got.Leases[0].Granted != 1000 {
+	if got := c.must(leaseExchange("e", 1000)); got.Leases[0].Granted != 1000 {
 		t.Fatalf("granted %+v, want 1000", got.Leases)
 	}
 	first, id := c.nodes[0], clusterOf(c.nodes[1])
@@ -40,7 +40,7 @@ func TestFirstNodeLosesItsDisk(t *testing.T) {
 	if got := clusterOf(first); got != id {
 		t.Fatalf("the first node belongs to cluster %s, the others to %s", got, id)
 	}
-	if got := c.must(asking("f", 1000)); got.Leases[0].Granted != 0 {
+	if got := c.must(leaseExchange("f", 1000)); got.Leases[0].Granted != 0 {
 		t.Errorf("%d more credits were granted from an exhausted budget", got.Leases[0].Granted)
 	}
 }
@@ -81,14 +81,14 @@ func TestLogGoneIdentityKept(t *testing.T) {
 }
 
 // Two concurrent bootstraps, started on two different nodes, result in one cluster.
-func TestFoundedTwiceAtOnce(t *testing.T) {
+func TestConcurrentBootstraps(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := openTestNodes(t, 3, nil)
 	var both sync.WaitGroup
 	for i, n := range c.nodes[:2] {
 		both.Go(func() {
 			for {
-				_, err := n.Bootstrap(t.Context(), c.founding())
+				_, err := n.Bootstrap(t.Context(), c.bootstrapConfig())
 				if err == nil {
 					return
 				}
@@ -111,11 +111,11 @@ func TestFoundedTwiceAtOnce(t *testing.T) {
 
 // One wall clock that is ten years ahead does not affect the cluster clock, even if its node is the
 // initiator.
-func TestFoundedWithAWrongClock(t *testing.T) {
+func TestBootstrapWithAWrongClock(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := openTestNodes(t, 3, nil)
 	c.nodes[0].wall.Store(10 * 365 * 86_400_000)
-	c.found()
+	c.bootstrap()
 	c.ready()
 	if off := clock.Millis(time.Now().UnixMilli()) - c.nodes[1].replica.Clock(); off < -5000 || off > 60_000 {
 		t.Errorf("the cluster clock is %d ms behind two of three wall clocks", off)
@@ -123,18 +123,18 @@ func TestFoundedWithAWrongClock(t *testing.T) {
 }
 
 // Nodes with the same name, as on machines cloned from one image, are refused with an explanation.
-func TestTwinsAreRefused(t *testing.T) {
+func TestDuplicateNodeNamesAreRefused(t *testing.T) {
 	t.Parallel() // it mostly waits
 	i := 0
 	c := openTestNodes(t, 2, func(cfg *NodeConfig) {
 		cfg.ID, cfg.GRPCAddress = "web", "grpc-"+string(rune('a'+i))
 		i++
 	})
-	_, err := c.nodes[0].Bootstrap(t.Context(), c.founding())
+	_, err := c.nodes[0].Bootstrap(t.Context(), c.bootstrapConfig())
 	if !errors.Is(err, ErrBootstrapAborted) || !strings.Contains(err.Error(), "have the same name, web: give each node a --node-id") {
 		t.Errorf("Found = %v; want a refusal that names the name", err)
 	}
-	f := c.founding()
+	f := c.bootstrapConfig()
 	f.Nodes = f.Nodes[:1]
 	if _, err := c.nodes[0].Bootstrap(t.Context(), f); err != nil {
 		t.Fatal(err)
@@ -149,7 +149,7 @@ func TestTwinsAreRefused(t *testing.T) {
 }
 
 // Two clusters with the same name both raise an alarm for as long as they see each other.
-func TestNamesakesRaiseAlarms(t *testing.T) {
+func TestNameConflictRaisesAlarms(t *testing.T) {
 	t.Parallel() // it mostly waits
 	quick := func(cfg *NodeConfig) { cfg.Gossip.Rejoin = 100 * time.Millisecond }
 	a, b := newTestNodes(t, 1, quick), newTestNodes(t, 1, quick)

@@ -34,7 +34,7 @@ func TestCommonFormat(t *testing.T) {
 
 // The cluster version is not raised unless every voter itself reports that it can read the format.
 // The upgrade test covers the successful case.
-func TestRaiseLevel(t *testing.T) {
+func TestRaiseClusterVersion(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
 	lead := c.ready()

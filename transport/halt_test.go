@@ -34,7 +34,7 @@ func TestPanicInApplyNamesTheEntry(t *testing.T) {
 
 // A recovery can stop before any entry that the node still has, also a damaged one, and the new
 // cluster goes on above all discarded entries.
-func TestOpenRemainsStopsBefore(t *testing.T) {
+func TestOpenOfflineStoreStopsBefore(t *testing.T) {
 	t.Parallel()
 	c := newTestNodes(t, 1, func(cfg *NodeConfig) { cfg.TrailingLogs = 0 }, weekly)
 	n := c.ready()
@@ -90,7 +90,7 @@ func TestOpenRemainsStopsBefore(t *testing.T) {
 // A node with a damaged entry that it needs does not start.
 func TestNodeRefusesADamagedEntry(t *testing.T) {
 	t.Parallel()
-	n, dir := remainsOf(t)
+	n, dir := stoppedSingleNode(t)
 	rafttest.DamageEntry(t, filepath.Join(dir, raftDirectory, store.LogFileName), 2)
 	n.cfg.RaftListener = listenAgain(t, n.cfg.RaftAddress)
 	_, err := OpenNode(n.cfg)

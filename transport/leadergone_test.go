@@ -16,7 +16,7 @@ import (
 
 // slowTimeoutNodes returns nodes whose heartbeat timeout is longer than any test. Any leader after
 // the first must therefore have been elected by fast failover.
-func patientNodes(t *testing.T, n int, dial map[string]*atomic.Pointer[error]) *testNodes {
+func slowTimeoutNodes(t *testing.T, n int, dial map[string]*atomic.Pointer[error]) *testNodes {
 	c := newTestNodes(t, n, func(cfg *NodeConfig) {
 		cfg.Heartbeat = time.Second // for the first election
 		if fails := dial[cfg.ID]; fails != nil {
@@ -47,7 +47,7 @@ func (c *testNodes) crash(n *testNode) {
 
 // When the leader's process exits, exactly one voter takes over immediately. That also holds if the
 // process restarts before the voters check, because it is then no longer the leader.
-func TestInherit(t *testing.T) {
+func TestFastFailover(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
 		nodes int
@@ -55,7 +55,7 @@ func TestInherit(t *testing.T) {
 	}{{"of three", 3, false}, {"of five", 5, false}, {"restarted", 3, true}} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel() // it mostly waits
-			c := patientNodes(t, tt.nodes, nil)
+			c := slowTimeoutNodes(t, tt.nodes, nil)
 			old := c.leader()
 			term := old.raft.CurrentTerm()
 			others := c.followers(old)
@@ -82,12 +82,12 @@ func TestInherit(t *testing.T) {
 
 // Failures that only resemble the exit of the leader start no election. The test calls
 // replaceLeader directly, so it does not have to wait.
-func TestInheritNothing(t *testing.T) {
+func TestNoFalseFastFailover(t *testing.T) {
 	// NB: not parallel, because load from other tests could make the leader miss its one-second
 	// timeout.
 	refused, hangs := error(&net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}), errors.New("timeout")
 	dial := map[string]*atomic.Pointer[error]{"n0": {}, "n1": {}, "n2": {}}
-	c := patientNodes(t, 3, dial)
+	c := slowTimeoutNodes(t, 3, dial)
 	l := c.leader()
 	f := c.followers(l)
 	all := func(err *error) {
@@ -130,7 +130,7 @@ func TestInheritNothing(t *testing.T) {
 	}
 }
 
-func TestHeirTo(t *testing.T) {
+func TestMayReplaceLeader(t *testing.T) {
 	conf := rafttest.ParseConfiguration("a b (c)")
 	for _, tt := range []struct {
 		leader, id raft.ServerID

@@ -27,14 +27,14 @@ var testPolicy = policy.Policy{
 
 const day clock.Millis = 86_400_000
 
-// asking is an exchange of an edge that wants credits of the test policy.
-func asking(edge string, want escrow.Credits) *fsm.Exchange {
+// leaseExchange is an exchange of an edge that wants credits of the test policy.
+func leaseExchange(edge string, want escrow.Credits) *fsm.Exchange {
 	return &fsm.Exchange{EdgeID: edge, Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "p", Key: "k", Need: want, Want: want}}}
 }
 
 // The first command of a cluster is fsm.Bootstrap, however early other commands are proposed. An
 // earlier command would halt every replica.
-func TestNodeGenesisComesFirst(t *testing.T) {
+func TestNodeBootstrapComesFirst(t *testing.T) {
 	t.Parallel() // it mostly waits
 	ctx, cancel := context.WithCancel(t.Context())
 	var early sync.WaitGroup
@@ -42,7 +42,7 @@ func TestNodeGenesisComesFirst(t *testing.T) {
 	for _, n := range c.nodes {
 		early.Go(func() {
 			for ctx.Err() == nil {
-				if _, err := n.Propose(ctx, asking("e", 1)); err != nil && !errors.Is(err, ErrNotLeader) && ctx.Err() == nil {
+				if _, err := n.Propose(ctx, leaseExchange("e", 1)); err != nil && !errors.Is(err, ErrNotLeader) && ctx.Err() == nil {
 					t.Errorf("Propose = %v", err)
 					return
 				}
@@ -50,7 +50,7 @@ func TestNodeGenesisComesFirst(t *testing.T) {
 			}
 		})
 	}
-	c.found()
+	c.bootstrap()
 	leader := c.ready()
 	cancel()
 	early.Wait()
@@ -72,7 +72,7 @@ func TestNodeStepsOnceAfterRestart(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
 	c.ready()
-	before := c.must(asking("e", 10))
+	before := c.must(leaseExchange("e", 10))
 	c.stop()
 	for _, n := range c.nodes {
 		n.wall.Store(3_600_000)
@@ -82,7 +82,7 @@ func TestNodeStepsOnceAfterRestart(t *testing.T) {
 	eventually(t, "the clock steps", func() bool { return c.leader().clock.WallOffset() < 1000 })
 	// Each round of steering asks all peers.
 	for range 2 {
-		forgetHeard(c.leader())
+		forgetVoterStats(c.leader())
 		eventually(t, "another round of steering", func() bool { return len(c.leader().lastVoterStats()) == 2 })
 	}
 	steps := 0
@@ -97,12 +97,12 @@ func TestNodeStepsOnceAfterRestart(t *testing.T) {
 	if steps != 1 {
 		t.Errorf("%d large steps in the log, want one after the hour", steps)
 	}
-	if a := c.must(asking("e", 0)); a.Session != before.Session || a.Leases[0].Granted != 10 {
+	if a := c.must(leaseExchange("e", 0)); a.Session != before.Session || a.Leases[0].Granted != 10 {
 		t.Errorf("after the step session %d has %+v, want %d with 10", a.Session, a.Leases, before.Session)
 	}
 }
 
-func forgetHeard(n *testNode) {
+func forgetVoterStats(n *testNode) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.voterStats = nil
@@ -152,17 +152,17 @@ func TestNodeClockAheadAlarm(t *testing.T) {
 // generous changes one edge's lease request to want more credits, to make a replica diverge.
 func generous(c fsm.Command) fsm.Command {
 	if x, ok := c.(*fsm.Exchange); ok && x.EdgeID == "e" {
-		return asking("e", 77)
+		return leaseExchange("e", 77)
 	}
 	return c
 }
 
 // A diverged replica is detected and stops serving. It serves again once its state is repaired.
-func TestNodeOddReplicaStopsServing(t *testing.T) {
+func TestNodeDivergedReplicaStopsServing(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
 	leader := c.ready()
-	c.must(asking("e", 10))
+	c.must(leaseExchange("e", 10))
 	if r := c.compare(); !r.Equal || len(r.Nodes) != 3 {
 		t.Fatalf("CompareDigests = %+v, want three equal ones", r)
 	}
@@ -189,11 +189,11 @@ func TestNodeOddReplicaStopsServing(t *testing.T) {
 
 // The alarm about a diverged replica does not apply to its replacement. Once its disk is replaced,
 // the node serves again and the alarm is cleared.
-func TestNodeOddReplicaIsReplaced(t *testing.T) {
+func TestNodeDivergedReplicaIsReplaced(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
 	leader := c.ready()
-	c.must(asking("e", 10))
+	c.must(leaseExchange("e", 10))
 	c.compare() // all have applied it
 	odd := c.followers(leader)[0]
 	odd.rewrite(generous)
@@ -210,11 +210,11 @@ func TestNodeOddReplicaIsReplaced(t *testing.T) {
 }
 
 // A leader whose replica has diverged transfers leadership, so that the correct replicas can serve.
-func TestNodeOddLeaderStepsDown(t *testing.T) {
+func TestNodeDivergedLeaderStepsDown(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil, testPolicy)
 	odd := c.ready()
-	c.must(asking("e", 10))
+	c.must(leaseExchange("e", 10))
 	odd.rewrite(generous)
 	if r := c.compare(); r.Equal {
 		t.Fatalf("CompareDigests = %+v, want a difference", r)
@@ -223,7 +223,7 @@ func TestNodeOddLeaderStepsDown(t *testing.T) {
 		l, ok := odd.Leader()
 		return ok && l.ID != odd.cfg.ID && c.leader() != odd
 	})
-	a := c.must(asking("e", 10))
+	a := c.must(leaseExchange("e", 10))
 	if len(a.Leases) != 1 || a.Leases[0].Granted != 10 {
 		t.Errorf("granted %+v, want 10", a.Leases)
 	}
@@ -237,11 +237,11 @@ func TestNodeRestartKeepsGrants(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 1, nil, testPolicy)
 	c.ready()
-	before := c.must(asking("e", 10))
+	before := c.must(leaseExchange("e", 10))
 	c.stop()
 	c.nodes[0].start()
 	c.ready()
-	after := c.must(asking("e", 0))
+	after := c.must(leaseExchange("e", 0))
 	if after.Session != before.Session || len(after.Leases) != 1 || after.Leases[0].Granted != 10 {
 		t.Errorf("after the restart session %d with %+v, want %d with 10", after.Session, after.Leases, before.Session)
 	}
@@ -320,7 +320,7 @@ func TestNodeReadsWaitForTheBarrier(t *testing.T) {
 		}
 	}, testPolicy)
 	c.ready()
-	c.must(asking("e", 10))
+	c.must(leaseExchange("e", 10))
 	c.stop()
 	slow.Store(true)
 	defer slow.Store(false) // or the nodes do not stop
@@ -355,7 +355,7 @@ func (c *testNodes) leads(id string) bool {
 
 // A node that an operator removed stays out of the cluster until it is added explicitly, even if it
 // restarts after the leader that removed it is gone.
-func TestNodeRemovedForGood(t *testing.T) {
+func TestNodeRemovedPermanently(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
 	leader := c.ready()

@@ -309,7 +309,7 @@ func TestProposeQueue(t *testing.T) {
 }
 
 // A caller that gives up after its batch was submitted gets ErrOutcomeUnknown.
-func TestProposeGivenUpAfterSealing(t *testing.T) {
+func TestProposeAbandonedAfterSubmit(t *testing.T) {
 	queueing(t, DefaultProposerConfig(), fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
 		h.release(0)
 		ctx, cancel := context.WithCancel(t.Context())
@@ -480,7 +480,7 @@ func TestBatches(t *testing.T) {
 // The clock is read after the batch is closed, so a command that arrives during the read goes into
 // the next entry. If it joined this entry, its stamp could be earlier than the time at which it was
 // sent, and its edge could spend credits after their window has ended.
-func TestStampIsReadAfterSealing(t *testing.T) {
+func TestStampIsReadAfterBatchIsClosed(t *testing.T) {
 	var late func() // runs while the clock is read for the second entry
 	stamps := clock.Millis(0)
 	stamp := func() clock.Millis {
@@ -592,7 +592,7 @@ func TestTicks(t *testing.T) {
 
 // Commands that may linger are proposed together with a command that may not, or when the earliest
 // linger deadline passes, or at the next tick.
-func TestPatience(t *testing.T) {
+func TestLinger(t *testing.T) {
 	queueing(t, DefaultProposerConfig(), fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
 		h.release(0)
 		var wait sync.WaitGroup

@@ -91,7 +91,7 @@ func TestRecoverFromOneNode(t *testing.T) {
 }
 
 // stoppedSingleNode returns a stopped node that was a single-node cluster.
-func remainsOf(t *testing.T) (*testNode, string) {
+func stoppedSingleNode(t *testing.T) (*testNode, string) {
 	t.Helper()
 	c := newTestNodes(t, 1, nil, weekly)
 	n := c.ready()
@@ -145,7 +145,7 @@ func (s dyingSink) Cancel() error { return nil }
 // Whatever a crash interrupts, the node has its old state or the new one.
 func TestRecoverIsOneStep(t *testing.T) {
 	t.Parallel()
-	_, dir := remainsOf(t)
+	_, dir := stoppedSingleNode(t)
 	look := func(dir string) (generation, last uint64) {
 		t.Helper()
 		r, err := OpenOfflineStore(dir, 0, quiet)
@@ -264,7 +264,7 @@ func TestDamagedBackup(t *testing.T) {
 // to do, and cannot be recovered.
 func TestDamagedSnapshot(t *testing.T) {
 	t.Parallel()
-	n, dir := remainsOf(t)
+	n, dir := stoppedSingleNode(t)
 	recoverNow(t, dir) // from now on there is a snapshot and no log
 	found, err := filepath.Glob(filepath.Join(dir, raftDirectory, "snapshots", "*", "state.bin"))
 	if err != nil || len(found) != 1 {

@@ -11,7 +11,7 @@ import (
 
 // A node may start the leader's work twice in one term. Its clock may then be behind its clock of
 // the first run, so it must drop the clock sample from that run.
-func TestSecondLeadOfATermDropsItsAnchor(t *testing.T) {
+func TestSecondLeadOfATermDropsItsClockSample(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 1, nil)
 	n := c.ready()

@@ -113,7 +113,7 @@ func TestPersistOnAFullDisk(t *testing.T) {
 }
 
 // Hashing a large state pauses after each piece, until the node closes.
-func TestLargeStatesAtLeisure(t *testing.T) {
+func TestLargeStatesArePaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r, _ := newTestReplica()
 		large := testPolicy

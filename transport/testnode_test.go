@@ -72,12 +72,12 @@ type testNodes struct {
 func newTestNodes(t testing.TB, n int, setup func(*NodeConfig), policies ...policy.Policy) *testNodes {
 	t.Helper()
 	c := openTestNodes(t, n, setup)
-	c.found(policies...)
+	c.bootstrap(policies...)
 	return c
 }
 
 // bootstrapConfig returns a BootstrapConfig that names all nodes.
-func (c *testNodes) founding(policies ...policy.Policy) BootstrapConfig {
+func (c *testNodes) bootstrapConfig(policies ...policy.Policy) BootstrapConfig {
 	f := BootstrapConfig{Settings: fsm.DefaultSettings(), Policies: policies}
 	for _, n := range c.nodes {
 		f.Nodes = append(f.Nodes, n.cfg.GRPCAddress)
@@ -86,9 +86,9 @@ func (c *testNodes) founding(policies ...policy.Policy) BootstrapConfig {
 }
 
 // bootstrap makes a cluster of all nodes.
-func (c *testNodes) found(policies ...policy.Policy) {
+func (c *testNodes) bootstrap(policies ...policy.Policy) {
 	c.t.Helper()
-	if _, err := c.nodes[0].Bootstrap(c.t.Context(), c.founding(policies...)); err != nil {
+	if _, err := c.nodes[0].Bootstrap(c.t.Context(), c.bootstrapConfig(policies...)); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -262,12 +262,12 @@ func (c *testNodes) Stats(_ context.Context, address string) (PeerStats, error) 
 }
 
 // LeaderGone implements Peers.
-func (c *testNodes) LeaderGone(ctx context.Context, address, id string, term uint64, identity Candidate) (LeaderGoneReply, error) {
+func (c *testNodes) LeaderGone(ctx context.Context, address, id string, term uint64, cand Candidate) (LeaderGoneReply, error) {
 	n, err := c.at(address)
 	if err != nil {
 		return LeaderGoneReply{}, err
 	}
-	return n.LeaderGone(ctx, id, term, identity), nil
+	return n.LeaderGone(ctx, id, term, cand), nil
 }
 
 // PrepareBootstrap implements Peers, as does StageBootstrap.

@@ -157,7 +157,7 @@ func TestGossipKeepsTrying(t *testing.T) {
 	rafttest.PollUntil(t, "joined again", func() bool { return a.sees("a", "b") && b.sees("a", "b") })
 }
 
-func TestGossipRefusesStrangers(t *testing.T) {
+func TestGossipRefusesOtherClusters(t *testing.T) {
 	t.Parallel() // it mostly waits
 	for _, tc := range []struct {
 		name   string
@@ -257,7 +257,7 @@ func TestGossipKeyChanges(t *testing.T) {
 
 // Two clusters with the same name were bootstrapped separately, and meet while one of their nodes
 // has not learned its cluster id yet.
-func TestGossipStrangerFoundLater(t *testing.T) {
+func TestGossipOtherClusterFoundLater(t *testing.T) {
 	t.Parallel() // it mostly waits
 	a := startGossip(t, testGossipConfig("a"))
 	b := startGossip(t, testGossipConfig("b", a.Address()))

@@ -19,9 +19,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 
-// A clubNode is a node with everything that membership needs: raft in memory,
+// A testNode is a node with everything that membership needs: raft in memory,
 // gossip on a loopback port, and a loop that leads while raft does.
-type clubNode struct {
+type testNode struct {
 	*Controller
 	node    *raft.Raft
 	config  raft.Config
@@ -39,16 +39,16 @@ type clubNode struct {
 	pausing  atomic.Pointer[func(context.Context) (func(), error)]
 }
 
-func (n *clubNode) id() raft.ServerID { return n.config.LocalID }
+func (n *testNode) id() raft.ServerID { return n.config.LocalID }
 
 // testDirectory replaces the real directory, which needs Raft connections over TCP.
-type clubGossip struct {
+type testDirectory struct {
 	*gossip.Gossip
-	club *club
-	node *clubNode
+	club *testCluster
+	node *testNode
 }
 
-func (g clubGossip) Expel(_ context.Context, id string) error {
+func (g testDirectory) Expel(_ context.Context, id string) error {
 	p, _ := g.Peer(id)
 	g.club.mu.Lock()
 	defer g.club.mu.Unlock()
@@ -61,7 +61,7 @@ func (g clubGossip) Expel(_ context.Context, id string) error {
 	return nil
 }
 
-func (g clubGossip) Expelled() time.Time {
+func (g testDirectory) Expelled() time.Time {
 	if at := g.node.expelled.Load(); at != nil {
 		return *at
 	}
@@ -69,22 +69,22 @@ func (g clubGossip) Expelled() time.Time {
 }
 
 // A testCluster is a set of testNodes.
-type club struct {
+type testCluster struct {
 	t     testing.TB
-	nodes map[string]*clubNode // those that run
+	nodes map[string]*testNode // those that run
 
 	mu  sync.Mutex                       // guards ids
-	ids map[raft.ServerAddress]*clubNode // the node at each address, for the nodes' goroutines
+	ids map[raft.ServerAddress]*testNode // the node at each address, for the nodes' goroutines
 }
 
 // clusterSlots bounds the number of test clusters that run concurrently. Their timeouts are short,
 // so more of them would cause elections on a busy machine.
-var clubs = make(chan struct{}, 2)
+var clusterSlots = make(chan struct{}, 2)
 
-func newClub(t testing.TB) *club {
-	clubs <- struct{}{}
-	t.Cleanup(func() { <-clubs })
-	return &club{t: t, nodes: map[string]*clubNode{}, ids: map[raft.ServerAddress]*clubNode{}}
+func newTestCluster(t testing.TB) *testCluster {
+	clusterSlots <- struct{}{}
+	t.Cleanup(func() { <-clusterSlots })
+	return &testCluster{t: t, nodes: map[string]*testNode{}, ids: map[raft.ServerAddress]*testNode{}}
 }
 
 func quickMembership() Config {
@@ -99,9 +99,9 @@ func quickMembership() Config {
 
 // start runs a node with an empty disk, at the raft address, which is usually its
 // id.
-func (c *club) start(id, address string) *clubNode {
+func (c *testCluster) start(id, address string) *testNode {
 	c.t.Helper()
-	n := &clubNode{config: *raft.DefaultConfig(), store: raft.NewInmemStore(), snaps: raft.NewInmemSnapshotStore()}
+	n := &testNode{config: *raft.DefaultConfig(), store: raft.NewInmemStore(), snaps: raft.NewInmemSnapshotStore()}
 	n.config.LocalID, n.config.ShutdownOnRemove = raft.ServerID(id), false
 	n.config.Logger = hraft.NewLogger(slog.New(slog.DiscardHandler))
 	n.config.HeartbeatTimeout, n.config.ElectionTimeout, n.config.LeaderLeaseTimeout = 250*time.Millisecond, 250*time.Millisecond,
@@ -111,12 +111,12 @@ func (c *club) start(id, address string) *clubNode {
 }
 
 // restart runs a stopped node again, with what it had on disk.
-func (c *club) restart(n *clubNode, address string) *clubNode {
+func (c *testCluster) restart(n *testNode, address string) *testNode {
 	c.t.Helper()
-	return c.run(&clubNode{config: n.config, store: n.store, snaps: n.snaps}, address)
+	return c.run(&testNode{config: n.config, store: n.store, snaps: n.snaps}, address)
 }
 
-func (c *club) run(n *clubNode, address string) *clubNode {
+func (c *testCluster) run(n *testNode, address string) *testNode {
 	t := c.t
 	t.Helper()
 	n.address, n.trans = raft.NewInmemTransport(raft.ServerAddress(address))
@@ -124,7 +124,7 @@ func (c *club) run(n *clubNode, address string) *clubNode {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n.node, err = raft.NewRaft(&n.config, &raft.MockFSM{}, n.store, n.store, n.snaps, clubTransport{n.trans, c})
+	n.node, err = raft.NewRaft(&n.config, &raft.MockFSM{}, n.store, n.store, n.snaps, testTransport{n.trans, c})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -137,7 +137,7 @@ func (c *club) run(n *clubNode, address string) *clubNode {
 	gc.JoinRetry, gc.Timing = 20*time.Millisecond, rafttest.QuickGossip
 	gc.RaftAddress, gc.HasState = address, hadState
 	if hadState {
-		gc.ClusterID = clubID
+		gc.ClusterID = testClusterID
 	}
 	out := &rafttest.LogBuffer{}
 	t.Cleanup(func() {
@@ -152,7 +152,7 @@ func (c *club) run(n *clubNode, address string) *clubNode {
 	mc := quickMembership()
 	mc.ID, mc.Stats = n.id(), c.stats
 	mc.Elect, mc.Pause = n.elect, n.pause
-	n.Controller, err = New(mc, n.node, clubGossip{n.gossip, c, n}, out.Logger())
+	n.Controller, err = New(mc, n.node, testDirectory{n.gossip, c, n}, out.Logger())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -167,14 +167,14 @@ func (c *club) run(n *clubNode, address string) *clubNode {
 }
 
 // cut disconnects a node's Raft transport and leaves its gossip running.
-func (c *club) cut(n *clubNode) {
+func (c *testCluster) cut(n *testNode) {
 	n.trans.DisconnectAll()
 	for _, other := range c.nodes {
 		other.trans.Disconnect(n.address)
 	}
 }
 
-func (c *club) heal(n *clubNode) {
+func (c *testCluster) heal(n *testNode) {
 	for _, other := range c.nodes {
 		if other != n {
 			n.trans.Connect(other.address, other.trans)
@@ -183,16 +183,16 @@ func (c *club) heal(n *clubNode) {
 	}
 }
 
-// A clubTransport makes sure that the right server answers, as stream.Layer does.
-type clubTransport struct {
+// A testTransport makes sure that the right server answers, as stream.Layer does.
+type testTransport struct {
 	*raft.InmemTransport
-	club *club
+	club *testCluster
 }
 
 var errSomebodyElse = errors.New("another server is at that address")
 
 // check finds out who is at an address.
-func (t clubTransport) check(id raft.ServerID, at raft.ServerAddress) error {
+func (t testTransport) check(id raft.ServerID, at raft.ServerAddress) error {
 	t.club.mu.Lock()
 	defer t.club.mu.Unlock()
 	if n := t.club.ids[at]; n != nil && n.id() != id {
@@ -201,7 +201,7 @@ func (t clubTransport) check(id raft.ServerID, at raft.ServerAddress) error {
 	return nil
 }
 
-func (t clubTransport) AppendEntries(
+func (t testTransport) AppendEntries(
 	id raft.ServerID, at raft.ServerAddress, args *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
 ) error {
 	if err := t.check(id, at); err != nil {
@@ -210,11 +210,11 @@ func (t clubTransport) AppendEntries(
 	return t.InmemTransport.AppendEntries(id, at, args, resp)
 }
 
-func (t clubTransport) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
+func (t testTransport) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
 	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
-func (t clubTransport) RequestVote(
+func (t testTransport) RequestVote(
 	id raft.ServerID, at raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse,
 ) error {
 	if err := t.check(id, at); err != nil {
@@ -223,7 +223,7 @@ func (t clubTransport) RequestVote(
 	return t.InmemTransport.RequestVote(id, at, args, resp)
 }
 
-func (t clubTransport) RequestPreVote(
+func (t testTransport) RequestPreVote(
 	id raft.ServerID, at raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse,
 ) error {
 	if err := t.check(id, at); err != nil {
@@ -233,7 +233,7 @@ func (t clubTransport) RequestPreVote(
 }
 
 // elect has another node call an election.
-func (n *clubNode) elect(s raft.Server) error {
+func (n *testNode) elect(s raft.Server) error {
 	if f := n.electing.Load(); f != nil {
 		return (*f)(s)
 	}
@@ -241,7 +241,7 @@ func (n *clubNode) elect(s raft.Server) error {
 	return n.trans.TimeoutNow(s.ID, s.Address, req, &raft.TimeoutNowResponse{})
 }
 
-func (n *clubNode) pause(ctx context.Context) (resume func(), err error) {
+func (n *testNode) pause(ctx context.Context) (resume func(), err error) {
 	if f := n.pausing.Load(); f != nil {
 		return (*f)(ctx)
 	}
@@ -249,7 +249,7 @@ func (n *clubNode) pause(ctx context.Context) (resume func(), err error) {
 }
 
 // loops starts a node's background loops, and returns a function that stops them.
-func (c *club) loops(n *clubNode) func() {
+func (c *testCluster) loops(n *testNode) func() {
 	ctx, cancel := context.WithCancel(context.Background())
 	var all sync.WaitGroup
 	for _, run := range []func(context.Context) error{n.gossip.Run, n.Run} {
@@ -265,7 +265,7 @@ func (c *club) loops(n *clubNode) func() {
 				c.lead(ctx, n)
 			}
 			if n.node.AppliedIndex() > 1 { // beyond the configuration that all bootstrapped with
-				if err := n.gossip.SetClusterID(clubID); err != nil {
+				if err := n.gossip.SetClusterID(testClusterID); err != nil {
 					c.t.Error(err)
 				}
 			}
@@ -292,13 +292,13 @@ func (c *club) loops(n *clubNode) func() {
 
 // lead runs Controller.Lead until the node loses leadership. It publishes the cluster id, which
 // only the leader needs to know.
-func (c *club) lead(ctx context.Context, n *clubNode) {
+func (c *testCluster) lead(ctx context.Context, n *testNode) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	if err := n.node.Barrier(time.Second).Error(); err != nil {
 		return
 	}
-	if err := n.gossip.SetClusterID(clubID); err != nil {
+	if err := n.gossip.SetClusterID(testClusterID); err != nil {
 		c.t.Error(err)
 	}
 	go func() {
@@ -312,12 +312,12 @@ func (c *club) lead(ctx context.Context, n *clubNode) {
 	}
 }
 
-// clubID is what the nodes learn from the log as the cluster's id.
-const clubID = "club"
+// testClusterID is what the nodes learn from the log as the cluster's id.
+const testClusterID = "club"
 
 var errDown = errors.New("down")
 
-func (c *club) stats(_ context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error) {
+func (c *testCluster) stats(_ context.Context, p gossip.Peer) (lastIndex, lastTerm uint64, err error) {
 	c.mu.Lock()
 	n := c.ids[raft.ServerAddress(p.RaftAddress)]
 	c.mu.Unlock()
@@ -332,7 +332,7 @@ func (c *club) stats(_ context.Context, p gossip.Peer) (lastIndex, lastTerm uint
 
 // poll is like rafttest.PollUntil, with a timeout that allows for a dozen elections on a busy
 // machine.
-func (c *club) poll(what string, cond func() bool) {
+func (c *testCluster) poll(what string, cond func() bool) {
 	c.t.Helper()
 	for deadline := time.Now().Add(30 * time.Second); !cond(); time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
@@ -342,9 +342,9 @@ func (c *club) poll(what string, cond func() bool) {
 }
 
 // leader waits for a leader among the running nodes.
-func (c *club) leader() *clubNode {
+func (c *testCluster) leader() *testNode {
 	c.t.Helper()
-	var found *clubNode
+	var found *testNode
 	c.poll("a leader", func() bool {
 		for _, n := range c.nodes {
 			if n.lead.Load() != nil {
@@ -358,7 +358,7 @@ func (c *club) leader() *clubNode {
 }
 
 // become waits until all running nodes have the configuration want.
-func (c *club) become(want string) {
+func (c *testCluster) become(want string) {
 	c.t.Helper()
 	c.poll(want, func() bool {
 		for _, n := range c.nodes {
@@ -371,7 +371,7 @@ func (c *club) become(want string) {
 }
 
 // stays checks that the configuration remains want for the duration d.
-func (c *club) stays(want string, d time.Duration) {
+func (c *testCluster) stays(want string, d time.Duration) {
 	c.t.Helper()
 	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(5 * time.Millisecond) {
 		for _, n := range c.nodes {
@@ -383,7 +383,7 @@ func (c *club) stays(want string, d time.Duration) {
 }
 
 // bootstrap starts n nodes and makes them one cluster.
-func (c *club) founded(n int) {
+func (c *testCluster) bootstrap(n int) {
 	c.t.Helper()
 	var ids []string
 	var conf raft.Configuration
@@ -401,7 +401,7 @@ func (c *club) founded(n int) {
 
 // leave announces through gossip that a node is leaving. On a busy machine, some nodes may miss the
 // announcement.
-func (c *club) leave(n *clubNode) {
+func (c *testCluster) leave(n *testNode) {
 	if err := n.gossip.Leave(6 * time.Second); err != nil {
 		c.t.Log(err)
 	}
@@ -409,7 +409,7 @@ func (c *club) leave(n *clubNode) {
 
 // asLeader retries a request on the current leader, as a client does. If a removal had an unknown
 // outcome and the server is then unknown, the removal has succeeded.
-func (c *club) asLeader(request func(*clubNode) error) error {
+func (c *testCluster) asLeader(request func(*testNode) error) error {
 	c.t.Helper()
 	var err error
 	unknown := false
@@ -425,7 +425,7 @@ func (c *club) asLeader(request func(*clubNode) error) error {
 }
 
 // follower returns a running voter other than the leader and those named.
-func (c *club) follower(except ...string) *clubNode {
+func (c *testCluster) follower(except ...string) *testNode {
 	c.t.Helper()
 	l := c.leader()
 	for id, n := range c.nodes {
@@ -439,7 +439,7 @@ func (c *club) follower(except ...string) *clubNode {
 }
 
 // lost reports whether the leader finds that a server does not answer.
-func (c *club) lost(id raft.ServerID) bool {
+func (c *testCluster) lost(id raft.ServerID) bool {
 	for _, n := range c.nodes {
 		if l := n.lead.Load(); l != nil {
 			return l.contact.unreachableFor(id) > 0

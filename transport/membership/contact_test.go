@@ -56,7 +56,7 @@ func TestContact(t *testing.T) {
 
 // An outage of an hour is logged at its start, every ten minutes, and at its end. A single missed
 // heartbeat is not logged.
-func TestContactTells(t *testing.T) {
+func TestContactLogsOutages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
 		c := newContactTracker(slog.New(slog.NewTextHandler(&log, nil)))

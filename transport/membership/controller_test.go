@@ -24,8 +24,8 @@ import (
 
 func TestMembershipOfOne(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(1)
+	c := newTestCluster(t)
+	c.bootstrap(1)
 	n := c.leader() // for ever: nobody else votes
 	if err := n.Remove(t.Context(), n.id()); !errors.Is(err, ErrQuorum) {
 		t.Errorf("Remove of the only voter = %v, want %v", err, ErrQuorum)
@@ -46,8 +46,8 @@ func TestMembershipOfOne(t *testing.T) {
 // Nodes that come after the first three join them.
 func TestMembershipGrows(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(3)
+	c := newTestCluster(t)
+	c.bootstrap(3)
 	c.start("n3", "n3")
 	c.become("n0 n1 n2 (n3)")
 	c.start("n4", "n4")
@@ -69,8 +69,8 @@ func TestMembershipGrows(t *testing.T) {
 // A node loses its disk and comes back. Its raft address is the old one, its id is new.
 func TestMembershipWiped(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(3)
+	c := newTestCluster(t)
+	c.bootstrap(3)
 	c.leader()
 	victim := "n0"
 	if c.leader().id() == "n0" {
@@ -92,8 +92,8 @@ func TestMembershipWiped(t *testing.T) {
 
 func TestMembershipMoves(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(3)
+	c := newTestCluster(t)
+	c.bootstrap(3)
 	for _, id := range []string{"n0", "n1", "n2"} { // one of them leads
 		n := c.nodes[id]
 		c.leave(n) // otherwise its new address is refused until the old one is declared dead
@@ -178,8 +178,8 @@ func TestMembershipGone(t *testing.T) {
 
 func TestMembershipDead(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(3)
+	c := newTestCluster(t)
+	c.bootstrap(3)
 	c.start("n3", "n3")
 	c.become("n0 n1 n2 (n3)")
 
@@ -202,25 +202,25 @@ func TestMembershipDead(t *testing.T) {
 
 func TestMembershipRemove(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(3)
+	c := newTestCluster(t)
+	c.bootstrap(3)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	if err := c.follower().Remove(ctx, "n0"); !errors.Is(err, hraft.ErrNotLeader) {
 		t.Errorf("Remove at a follower = %v, want %v", err, hraft.ErrNotLeader)
 	}
-	if err := c.asLeader(func(l *clubNode) error { return l.Remove(ctx, "stranger") }); !errors.Is(err, ErrUnknownMember) {
+	if err := c.asLeader(func(l *testNode) error { return l.Remove(ctx, "stranger") }); !errors.Is(err, ErrUnknownMember) {
 		t.Errorf("Remove of a stranger = %v, want %v", err, ErrUnknownMember)
 	}
 
 	// The leader hands over and is removed by its successor.
-	var first *clubNode
+	var first *testNode
 	c.poll("handed over", func() bool {
 		first = c.leader()
 		err := first.Remove(ctx, first.id())
 		return errors.Is(err, hraft.ErrNotLeader) && strings.Contains(err.Error(), "led until now") // not a timeout
 	})
-	if err := c.asLeader(func(l *clubNode) error { return l.Remove(ctx, first.id()) }); err != nil {
+	if err := c.asLeader(func(l *testNode) error { return l.Remove(ctx, first.id()) }); err != nil {
 		t.Fatalf("Remove at the next leader = %v", err)
 	}
 	c.poll("it knows", first.Removed)
@@ -235,18 +235,18 @@ func TestMembershipRemove(t *testing.T) {
 		}
 	}
 	stays()
-	if err := c.asLeader(func(l *clubNode) error { return l.Transfer(ctx, "stranger") }); !errors.Is(err, ErrUnknownMember) {
+	if err := c.asLeader(func(l *testNode) error { return l.Transfer(ctx, "stranger") }); !errors.Is(err, ErrUnknownMember) {
 		t.Errorf("Transfer to a stranger = %v, want %v", err, ErrUnknownMember)
 	}
 	// Another leader does not add it either, because the server reports its own removal.
-	if err := c.asLeader(func(l *clubNode) error { return l.Transfer(ctx, "") }); err != nil {
+	if err := c.asLeader(func(l *testNode) error { return l.Transfer(ctx, "") }); err != nil {
 		t.Fatal(err)
 	}
 	stays()
 
 	// Added again on request.
 	c.poll("added", func() bool {
-		err := c.asLeader(func(l *clubNode) error { return l.Add(ctx, first.id()) })
+		err := c.asLeader(func(l *testNode) error { return l.Add(ctx, first.id()) })
 		return err == nil // gossip may have taken it for dead
 	})
 	c.become("n0 n1 n2") // promoted: three are odd
@@ -261,11 +261,11 @@ func TestMembershipRemove(t *testing.T) {
 		if n == down {
 			continue
 		}
-		if err := c.asLeader(func(l *clubNode) error { return l.Remove(ctx, n.id()) }); !errors.Is(err, ErrQuorum) {
+		if err := c.asLeader(func(l *testNode) error { return l.Remove(ctx, n.id()) }); !errors.Is(err, ErrQuorum) {
 			t.Errorf("Remove(%s) with %s down = %v, want %v", n.id(), down.id(), err, ErrQuorum)
 		}
 	}
-	if err := c.asLeader(func(l *clubNode) error { return l.Remove(ctx, down.id()) }); err != nil {
+	if err := c.asLeader(func(l *testNode) error { return l.Remove(ctx, down.id()) }); err != nil {
 		t.Errorf("Remove of the one that is down = %v", err)
 	}
 	// The server cannot receive the entry that removes it, so the leader notifies it.
@@ -277,16 +277,16 @@ func TestMembershipRemove(t *testing.T) {
 
 func TestMembershipTransfer(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(3)
+	c := newTestCluster(t)
+	c.bootstrap(3)
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
-	if err := c.asLeader(func(l *clubNode) error { return l.Transfer(ctx, l.id()) }); err != nil {
+	if err := c.asLeader(func(l *testNode) error { return l.Transfer(ctx, l.id()) }); err != nil {
 		t.Errorf("Transfer to itself = %v", err)
 	}
 	to := c.follower()
-	var l *clubNode
-	if err := c.asLeader(func(n *clubNode) error {
+	var l *testNode
+	if err := c.asLeader(func(n *testNode) error {
 		l = n
 		closed := 0 // idle connections that the other has closed
 		ask := func(s raft.Server) error {
@@ -315,8 +315,8 @@ func TestMembershipTransfer(t *testing.T) {
 // paused for a target that is down.
 func TestMembershipTransferToNobody(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(3)
+	c := newTestCluster(t)
+	c.bootstrap(3)
 	dead := c.follower()
 	dead.stop()
 	l := c.leader()
@@ -361,8 +361,8 @@ func TestMembershipTransferToNobody(t *testing.T) {
 
 func TestMembershipPromote(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(1)
+	c := newTestCluster(t)
+	c.bootstrap(1)
 	l := c.leader()
 	c.start("n1", "n1")
 	c.become("n0 (n1)")
@@ -380,7 +380,7 @@ func TestMembershipPromote(t *testing.T) {
 
 func TestMembershipConfigValidate(t *testing.T) {
 	c := quickMembership()
-	c.ID, c.Stats, c.Elect, c.Pause = "a", newClub(t).stats, (&clubNode{}).elect, (&clubNode{}).pause
+	c.ID, c.Stats, c.Elect, c.Pause = "a", newTestCluster(t).stats, (&testNode{}).elect, (&testNode{}).pause
 	if err := c.Validate(); err != nil {
 		t.Fatal(err)
 	}
@@ -397,15 +397,15 @@ func TestMembershipConfigValidate(t *testing.T) {
 
 // While a voter is removed, another server gets its vote first. So there are never fewer voters
 // than before, whenever the leader fails.
-func TestMembershipStandIn(t *testing.T) {
+func TestMembershipPromotesSpareFirst(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newClub(t)
-	c.founded(3)
+	c := newTestCluster(t)
+	c.bootstrap(3)
 	c.start("n3", "n3")
 	c.become("n0 n1 n2 (n3)")
 	c.poll("n3 is well", func() bool { return c.leader().Health()["n3"].Healthy })
 	gone := c.follower()
-	if err := c.asLeader(func(l *clubNode) error { return l.Remove(t.Context(), gone.id()) }); err != nil {
+	if err := c.asLeader(func(l *testNode) error { return l.Remove(t.Context(), gone.id()) }); err != nil {
 		t.Fatal(err)
 	}
 	rest := slices.DeleteFunc([]string{"n0", "n1", "n2", "n3"}, func(s string) bool { return s == string(gone.id()) })

@@ -47,7 +47,7 @@ func TestReplacedSteps(t *testing.T) {
 }
 
 // A server that has been dead for long is removed, unless its replacement does not vote yet.
-func TestKeepsPlace(t *testing.T) {
+func TestAwaitsReplacement(t *testing.T) {
 	for conf, want := range map[string]bool{
 		"a/1@A b@B c@C":                         false,
 		"a/1@replaced-by:a/2 b@B c@C":           false, // the replacement is gone too

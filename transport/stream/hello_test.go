@@ -19,7 +19,7 @@ func TestHelloReadsNoMore(t *testing.T) {
 	}
 }
 
-func TestHelloOfStrangers(t *testing.T) {
+func TestHelloOfOtherProtocols(t *testing.T) {
 	for name, text := range map[string]string{
 		"http":          "GET / HTTP/1.1\r\n\r\n",
 		"raft's own":    "\x00\x87\xa4Addr",

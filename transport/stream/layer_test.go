@@ -163,7 +163,7 @@ func TestStreamHandshake(t *testing.T) {
 }
 
 // Each end checks the peer's hello itself, and does not rely on the other end's checks.
-func TestStreamJudge(t *testing.T) {
+func TestStreamRefusalReason(t *testing.T) {
 	n1 := hello{cluster: "test", from: "n1"}
 	with := func(change func(*hello)) hello {
 		h := hello{cluster: "test", from: "n2", to: "n1"}

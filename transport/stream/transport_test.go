@@ -161,7 +161,7 @@ func TestRaftTransportDoesNotPipeline(t *testing.T) {
 
 // A BoundaryEntry has no content. If a compaction happens while the leader reads entries for a
 // follower, sending that placeholder would replace a command with an empty entry.
-func TestRaftTransportKeepsStandIn(t *testing.T) {
+func TestRaftTransportWithholdsBoundaryEntry(t *testing.T) {
 	n1, _ := newTestTransport(t, "n1", pki.Files{}, nil)
 	n2, _ := newTestTransport(t, "n2", pki.Files{}, nil)
 	go func() {
@@ -230,7 +230,7 @@ func TestRaftTransportTrimsRequests(t *testing.T) {
 	away := make(chan struct{})
 	c, _ := newNetCluster(t, func(i int, n *rafttest.Node) {
 		if i == 2 {
-			n.Logs = awayLog{n.Logs, away, &largest}
+			n.Logs = blockedLog{n.Logs, away, &largest}
 		}
 	})
 	data := make([]byte, maxAppendBytes/16)
@@ -249,13 +249,13 @@ func TestRaftTransportTrimsRequests(t *testing.T) {
 }
 
 // A blockedLog accepts no entries until back is closed, and records the size of its largest write.
-type awayLog struct {
+type blockedLog struct {
 	raft.LogStore
 	back    chan struct{} // closed to unblock writes
 	largest *atomic.Int64
 }
 
-func (l awayLog) StoreLogs(logs []*raft.Log) error {
+func (l blockedLog) StoreLogs(logs []*raft.Log) error {
 	<-l.back
 	var n int64
 	for _, e := range logs {
