@@ -44,7 +44,7 @@ func TestIdentityIsLostAsAWhole(t *testing.T) {
 				os.Remove(filepath.Join(dir, identityFile))
 				return raft.NewInmemStore()
 			}},
-		{name: "the log, for that of another node", hasState: true, want: "the log that of a/",
+		{name: "the log, for that of another node", hasState: true, want: "but the log to a/",
 			lose: func(string, *raft.InmemStore) *raft.InmemStore {
 				s := raft.NewInmemStore()
 				if _, err := openIdentity(t.TempDir(), "a", s, false); err != nil {
