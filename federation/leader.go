@@ -175,7 +175,7 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 	if err != nil {
 		return err
 	}
-	if mutant.Active(mutant.AnchorLate) {
+	if mutant.Active(mutant.SampleLate) {
 		reply.SentAt = l.log.Now()
 	}
 	l.deferDenials(reply)

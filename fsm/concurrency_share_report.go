@@ -108,7 +108,7 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	}
 	config := p.Guard.ForEdges(len(c.Members()))
 	ttl := config.ShareTTL()
-	if mutant.Active(mutant.UseUnseen) {
+	if mutant.Active(mutant.InflightIgnored) {
 		u.InUse = 0
 	}
 	e.updateSharedLimit(c, func(t *share.Env) { c.ApplyReport(t, h, u.Report, ttl) })

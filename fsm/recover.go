@@ -171,7 +171,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.token = max(m.token, uint64(before)*1000) + recoveryTokenGap
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry
 	m.recovery = Recovery{Generation: c.Generation, Learn: c.Learn, At: c.To, Began: c.To, FirstHolder: m.nextHolder}
-	if mutant.Active(mutant.SealAged) {
+	if mutant.Active(mutant.HoldAged) {
 		m.recovery.At, m.recovery.Began = before, before
 	}
 	m.policyVersion += recoveredVersions

@@ -109,7 +109,7 @@ func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 // countLeased adds n tokens that the key's ledger has leased to the key's meters. n is negative if
 // holders have returned tokens.
 func (e *tokenEngine) countLeased(p *policyState, key []byte, n escrow.Credits) {
-	if n == 0 || mutant.Active(mutant.LentFree) {
+	if n == 0 || mutant.Active(mutant.LeasedUncounted) {
 		return
 	}
 	if past, moved := p.previousPool(e.m.now); moved {

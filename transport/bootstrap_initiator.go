@@ -347,7 +347,7 @@ func (r *initiator) medianWallClock() clock.Millis {
 		p := r.promises[a]
 		walls = append(walls, p.Wall+clock.Millis((now-p.at)/clock.NanosPerMilli))
 	}
-	if mutant.Active(mutant.FounderTime) {
+	if mutant.Active(mutant.InitiatorTime) {
 		return r.n.cfg.Clocks.Wall()
 	}
 	return max(0, min(median(walls), clock.MaxInstant))

@@ -70,7 +70,7 @@ type WithheldMinimums []WithheldMinimum
 
 // Capacity returns how much of limit the root may spend or grant in the window that starts at start.
 func (ms WithheldMinimums) Capacity(limit escrow.Credits, start clock.Millis) escrow.Credits {
-	if mutant.Active(mutant.ReserveFree) {
+	if mutant.Active(mutant.MinimumGranted) {
 		return limit
 	}
 	for i := range ms {

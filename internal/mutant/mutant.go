@@ -57,14 +57,14 @@ const (
 	DebitForgotten Name = "debit-forgotten"
 	// PoolDropped discards the debits of a shared token budget when one of its policies is deleted.
 	PoolDropped Name = "pool-dropped"
-	// LentFree does not count tokens that are leased to edges against the budget.
-	LentFree Name = "leased-uncounted"
+	// LeasedUncounted does not count tokens that are leased to edges against the budget.
+	LeasedUncounted Name = "leased-uncounted"
 
 	// SharesApart computes the shares of a concurrency limit without regard to slots and permits.
 	SharesApart Name = "shares-apart"
-	// UseUnseen ignores an edge's in-flight count, so that capacity that the edge uses beyond its
+	// InflightIgnored ignores an edge's in-flight count, so that capacity that the edge uses beyond its
 	// share is granted to others.
-	UseUnseen Name = "inflight-ignored"
+	InflightIgnored Name = "inflight-ignored"
 	// NoFence lets an edge that gets no responses keep using its share of a concurrency limit.
 	NoFence Name = "no-fence"
 
@@ -81,23 +81,23 @@ const (
 	// OwnSweep makes a region delete an escrow when its own clock, not the root's, has passed the
 	// end of the window.
 	OwnSweep Name = "own-sweep"
-	// AnchorLate makes a region take its clock sample when the parent's response arrives instead of
+	// SampleLate makes a region take its clock sample when the parent's response arrives instead of
 	// when the request is sent.
-	AnchorLate Name = "sample-late"
-	// ReserveFree lets the root grant the credits that regions hold as their guaranteed minimums.
-	ReserveFree Name = "minimum-granted"
+	SampleLate Name = "sample-late"
+	// MinimumGranted lets the root grant the credits that regions hold as their guaranteed minimums.
+	MinimumGranted Name = "minimum-granted"
 
 	// VoteForgotten lets a node that has lost its log rejoin under its old Raft identity.
 	VoteForgotten Name = "vote-forgotten"
-	// TwinJoins adds a node although a running member has the same name.
-	TwinJoins Name = "duplicate-joins"
-	// FounderTime starts the cluster clock from the wall clock of the bootstrap's initiator alone.
-	FounderTime Name = "initiator-time"
+	// DuplicateJoins adds a node although a running member has the same name.
+	DuplicateJoins Name = "duplicate-joins"
+	// InitiatorTime starts the cluster clock from the wall clock of the bootstrap's initiator alone.
+	InitiatorTime Name = "initiator-time"
 	// NoSync makes the log store acknowledge writes before they are synced to disk.
 	NoSync Name = "nosync"
-	// SealAged starts the recovery hold at the time of the backup, so that it does not cover leases
+	// HoldAged starts the recovery hold at the time of the backup, so that it does not cover leases
 	// granted later.
-	SealAged Name = "hold-aged"
+	HoldAged Name = "hold-aged"
 
 	// RecordUnchecked makes the log store skip the checksums of entries.
 	RecordUnchecked Name = "record-unchecked"

@@ -119,7 +119,7 @@ func (v clusterView) mayJoin(p gossip.Peer) bool {
 func (v clusterView) planJoin(p gossip.Peer) (serverChange, string) {
 	s := raft.Server{Suffrage: raft.Nonvoter, ID: raft.ServerID(p.ID), Address: raft.ServerAddress(p.RaftAddress)}
 	other, taken := v.serverAt(s.Address)
-	if duplicate, ok := v.duplicateName(p); ok && !mutant.Active(mutant.TwinJoins) {
+	if duplicate, ok := v.duplicateName(p); ok && !mutant.Active(mutant.DuplicateJoins) {
 		return serverChange{}, fmt.Sprintf("node %s is not added: %s is in the cluster and runs at %s: give one of them another --node-id",
 			s.ID, duplicate.ID, duplicate.Address)
 	}
