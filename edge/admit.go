@@ -24,7 +24,7 @@ func (x Axes) Validate() error {
 		return errors.New("Axes: all are nil")
 	}
 	if x.Rate != nil && x.Cost != nil && x.Rate.edge != x.Cost.edge {
-		return errors.New("Axes: Rate and Cost are of two edges")
+		return errors.New("Axes: Rate and Cost belong to different edges")
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A request that one axis refuses takes nothing of the others.
+// A request that one axis denies is not charged to the other axes.
 func TestAdmitTakesAllOrNothing(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
 		w.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("cost", 100, time.Hour), perWindow("rate", 6, time.Hour)}})
@@ -17,7 +17,7 @@ func TestAdmitTakesAllOrNothing(t *testing.T) {
 		x := Axes{Guard: g.Guard, Rate: g.edge.Limiter("rate"), Cost: g.edge.Limiter("cost")}
 		admit := func(cost int64, binding Axis, inUse, requests, spent int64) Admission {
 			t.Helper()
-			time.Sleep(2 * time.Second) // refusals are forgotten
+			time.Sleep(2 * time.Second) // Let the cached denials expire.
 			a, err := x.Admit(w.ctx, Request{Key: "k", Cost: cost})
 			s := g.edge.Stats()
 			if err != nil || a.Binding != binding || a.Allowed != (binding == "") || !a.Allowed && a.RetryAfter == 0 ||

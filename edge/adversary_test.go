@@ -21,17 +21,18 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// An adversary sits between edges and two clusters that count the same budgets. It
-// may do anything but forge a valid answer: it fails calls with any code and any
-// text, loses, delays, repeats and reorders, sends a question to the other cluster,
-// forges questions, and answers with what it has heard before, whoever it was for.
+// An adversary is a faulty network between edges and two clusters that have the same policies. It
+// may do anything except forge a valid response. It fails calls with any code and text; loses,
+// delays, duplicates and reorders messages; misroutes requests to the other cluster; forges
+// requests; and replays earlier responses to any edge.
 type adversary struct {
 	*gossip
-	rnd  *rand.Rand // of the way of one edge, which has one exchange under way at most
+	// rnd needs no lock, because it serves one edge, which has at most one exchange in flight.
+	rnd  *rand.Rand
 	last *tkcoordv1.ExchangeResponse
 }
 
-// gossip is what the ways of all edges have in common.
+// gossip records the messages that the adversaries of all edges have seen.
 type gossip struct {
 	b      *bubble
 	other  *cluster
@@ -40,10 +41,11 @@ type gossip struct {
 	mu    sync.Mutex // guards the rest
 	asked []*tkcoordv1.ExchangeRequest
 	heard []*tkcoordv1.ExchangeResponse
-	errs  []error // of the clusters
+	// errs has errors that the clusters returned.
+	errs []error
 }
 
-const remembers = 200 // messages, the newest ones
+const remembers = 200 // remembers is the number of recent messages that are kept for replay.
 
 func keep[T any](g *gossip, to *[]T, m T) {
 	g.mu.Lock()
@@ -54,7 +56,7 @@ func keep[T any](g *gossip, to *[]T, m T) {
 	}
 }
 
-// draw returns one of them, zero if there is none.
+// draw returns a random element of *from, or the zero value if it is empty.
 func draw[T any](a *adversary, from *[]T) (m T) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -64,7 +66,7 @@ func draw[T any](a *adversary, from *[]T) (m T) {
 	return m
 }
 
-// exchange is the way of one edge to its cluster.
+// exchange carries one exchange of the edge to its cluster, and may inject a fault.
 func (a *adversary) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	keep(a.gossip, &a.asked, proto.CloneOf(req))
 	if !a.active.Load() {
@@ -74,10 +76,10 @@ func (a *adversary) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest
 	switch a.rnd.IntN(13) {
 	case 0:
 		return nil, a.refusal()
-	case 1: // the question arrives, the answer does not
+	case 1: // The request arrives, but the response is lost.
 		_, _ = a.ask(ctx, a.b.cluster, req)
 		return nil, a.refusal()
-	case 2: // another cluster is asked, as if it were meant
+	case 2: // The request goes to the other cluster, as if it were addressed to it.
 		forged := proto.CloneOf(req)
 		if a.rnd.IntN(4) > 0 {
 			forged.ClusterId, forged.Session = "", 0
@@ -86,7 +88,7 @@ func (a *adversary) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest
 	case 3:
 		res := draw(a, &a.heard)
 		if a.rnd.IntN(4) > 0 {
-			res = a.last // to this edge, so that it fits best
+			res = a.last // Replay this edge's own last response, which is the most plausible one.
 		}
 		if res != nil {
 			return proto.CloneOf(res), nil
@@ -95,23 +97,23 @@ func (a *adversary) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest
 		if err := draw(a, &a.errs); err != nil {
 			return nil, err
 		}
-	case 5: // an old question arrives again, and its answer is taken for this one's
+	case 5: // An old request is delivered again, and its response is returned for this request.
 		if old := draw(a, &a.asked); old != nil {
 			return a.ask(ctx, a.b.cluster, old)
 		}
-	case 6: // old questions overtake this one
+	case 6: // Old requests overtake this one.
 		for range 3 {
 			_, _ = a.ask(ctx, a.b.cluster, draw(a, &a.asked))
 		}
-	case 7: // the answer is slow
+	case 7: // The response is slow.
 		res, err := a.ask(ctx, a.b.cluster, req)
 		a.pause(2 * time.Second)
 		return res, err
-	case 8: // a forged question, so that the cluster says what is not true of this edge
+	case 8: // A forged request makes the cluster respond with something that is not true of this edge.
 		forged := proto.CloneOf(req)
 		forged.Session += 1000
 		return a.ask(ctx, a.b.cluster, forged)
-	case 9: // cut short
+	case 9: // The response is truncated.
 		res, err := a.ask(ctx, a.b.cluster, req)
 		if err == nil && len(res.LeaseResponses) > 0 {
 			res.LeaseResponses = res.LeaseResponses[:a.rnd.IntN(len(res.LeaseResponses))]
@@ -134,8 +136,8 @@ func (a *adversary) ask(ctx context.Context, c *cluster, req *tkcoordv1.Exchange
 	return res, nil
 }
 
-// refusal is an error that no cluster made: any code, with the details of somebody
-// else, with details that were cut off, or with none.
+// refusal returns an error that no cluster produced. It has a random code, and details that are
+// replayed, truncated or missing.
 func (a *adversary) refusal() error {
 	if a.rnd.IntN(4) == 0 {
 		return draw(a, &[]error{errors.New("<html>502 Bad Gateway</html>"), context.DeadlineExceeded, errors.New("unexpected EOF")})
@@ -158,8 +160,8 @@ func (a *adversary) refusal() error {
 	return status.ErrorProto(p)
 }
 
-// TestAdversary: whatever lies between edges and their cluster, no window of any key
-// admits more than its limit, and when it is gone all is as before.
+// TestAdversary checks that no window of any key admits more than its limit, whatever the network
+// does, and that the edges work normally once the faults stop.
 func TestAdversary(t *testing.T) {
 	for seed := range uint64(12) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) { fight(t, seed) })
@@ -173,7 +175,8 @@ func fight(t *testing.T, seed uint64) {
 		now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
 		g := &gossip{b: b, other: bootstrapCluster(t, "other", now, fsm.DefaultSettings(), day, brief)}
 		g.active.Store(true)
-		a := &adversary{gossip: g, rnd: rand.New(rand.NewPCG(seed, 8))} // of the requests
+		// This adversary carries the strict requests.
+		a := &adversary{gossip: g, rnd: rand.New(rand.NewPCG(seed, 8))}
 		admitted := make(map[string]int64)
 		var edges []*Edge
 		for i := range 3 {

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// TestAllowDecidesFirstRequest: the first request of a key is admitted, and the first one
-// above the limit is not.
+// TestAllowDecidesFirstRequest checks that the first request for a key is admitted, and the first
+// one above the limit is denied.
 func TestAllowDecidesFirstRequest(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -20,14 +20,16 @@ func TestAllowDecidesFirstRequest(t *testing.T) {
 	}, perWindow("p", 3, time.Minute))
 }
 
-// TestAllowWaitsBounded: nobody answers, calls hang, and no context has a deadline.
+// TestAllowWaitsBounded checks that Allow returns even if all RPCs hang and its context has no
+// deadline.
 func TestAllowWaitsBounded(t *testing.T) {
 	for _, fail := range []Fail{FailClosed, FailOpen} {
 		t.Run(fail.String(), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
 				e := b.edge(func(c *Config) { c.Fail = fail })
 				l := e.Limiter("p")
-				b.check(l, "other", 1) // tells the limit, of which a part is held in advance from now on
+				// The edge learns the limit here, and from now on prefetches a part of it.
+				b.check(l, "other", 1)
 				b.check(l, "held", 1)
 				defer b.block()()
 				ctx, cancel := context.WithCancel(context.Background())

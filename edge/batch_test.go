@@ -23,21 +23,22 @@ func (b *bubble) batched(e *Edge, batch Batch) *Limiter {
 	return l
 }
 
-// TestBatchCountsDown: what an edge holds counts down from the size of a batch,
-// whatever the demand, and the last batch is what is left. The numbers are those of
-// the ThrottleKit contract for a federated limit.
+// TestBatchCountsDown checks that Decision.Held counts down from the batch size regardless of
+// demand, and that the last batch is the remainder of the budget. The numbers are those of the
+// ThrottleKit contract for a federated limit.
 func TestBatchCountsDown(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
 		limit int64
 		size  int64
 		costs []int64
-		want  []int64 // Held after each; -1 for a denial
+		// want has Decision.Held after each request, or -1 for a denial.
+		want []int64
 	}{
 		{"limit below the batch", 5, 16, []int64{1, 1, 1, 1, 1, 1}, []int64{4, 3, 2, 1, 0, -1}},
 		{"batch after batch, then the rest", 10, 4, []int64{1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1}, []int64{3, 2, 1, 0, 3, 2, 1, 0, 1, 0, -1}},
 		{"a batch comes on top of what is held", 100, 10, []int64{7, 5, 8}, []int64{3, 8, 0}},
-		{"a cost above the batch asks for itself", 100, 10, []int64{25, 1, 30}, []int64{0, 9, 9}},
+		{"a cost above the batch size is requested in full", 100, 10, []int64{25, 1, 30}, []int64{0, 9, 9}},
 		{"a denial keeps what it gathered", 10, 4, []int64{3, 8, 7, 1}, []int64{1, -1, 0, -1}},
 		{"one at a time", 3, 1, []int64{1, 1, 1, 1}, []int64{0, 0, 0, -1}},
 	} {
@@ -60,8 +61,8 @@ func TestBatchCountsDown(t *testing.T) {
 	}
 }
 
-// TestBatchAsksOnDemandOnly: nothing is asked for before it is needed: not at low
-// water 0, not at the start of a window, not because the demand is high.
+// TestBatchAsksOnDemandOnly checks that with a LowWater of 0 a key never prefetches, not even at
+// the start of a window or under high demand.
 func TestBatchAsksOnDemandOnly(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.batched(b.edge(), Batch{Size: 10})
@@ -77,14 +78,13 @@ func TestBatchAsksOnDemandOnly(t *testing.T) {
 			b.nextWindow(time.Second)
 		}
 		if n := b.count("k"); n != 9 {
-			t.Errorf("%d questions for 3 times 30 credits in batches of 10", n)
+			t.Errorf("%d requests to the cluster for 3 times 30 credits in batches of 10", n)
 		}
 	}, perWindow("p", 1000, time.Second))
 }
 
-// TestBatchStays: use that is slower than its batch lasts gives nothing back, and a
-// new window begins with a new batch, also when the key was unused for longer than
-// its lease.
+// TestBatchStays checks that a slowly used key returns none of its batch, and that a new window
+// starts with a new batch even if the key was unused for longer than its lease.
 func TestBatchStays(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.batched(b.edge(), Batch{Size: 100})
@@ -102,15 +102,15 @@ func TestBatchStays(t *testing.T) {
 	}, perWindow("p", 1000, 2*time.Minute))
 }
 
-// nextWindow sleeps until the next multiple of length is past.
+// nextWindow sleeps until just after the next multiple of length.
 func (b *bubble) nextWindow(length time.Duration) {
 	now := time.Now()
 	time.Sleep(now.Truncate(length).Add(length).Sub(now) + b.rtt)
 	synctest.Wait()
 }
 
-// TestLowWater: credits are there before the last one is spent, and no more than a
-// batch at once.
+// TestLowWater checks that new credits arrive before the last one is spent, and at most one batch
+// at a time.
 func TestLowWater(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.batched(b.edge(), Batch{Size: 10, LowWater: 3})
@@ -130,18 +130,20 @@ func TestLowWater(t *testing.T) {
 			t.Errorf("%+v, want all of it out", s)
 		}
 		if n := b.count("k"); n > 8 {
-			t.Errorf("%d questions about 60 credits in batches of 10", n)
+			t.Errorf("%d requests to the cluster about 60 credits in batches of 10", n)
 		}
 	}, perWindow("p", 60, time.Hour))
 }
 
-// TestBatchIdle: credits of an idle key go back if they are to, and otherwise
-// stay, also past the ttl of their lease.
+// TestBatchIdle checks that an idle key returns its credits if ReturnIdle is set, and otherwise
+// keeps them, even beyond the TTL of their lease.
 func TestBatchIdle(t *testing.T) {
 	for _, tt := range []struct {
 		name       string
 		returnIdle time.Duration
-		out, held  int64 // while idle, and after the next check
+		// out is the outstanding credits while the key is idle, and held is the credits held after
+		// the next check.
+		out, held int64
 	}{
 		{"kept", 0, 10, 5},
 		{"returned", 2 * time.Second, 2, 9},
@@ -169,15 +171,15 @@ func TestBatchIdle(t *testing.T) {
 				time.Sleep(30 * time.Minute)
 				synctest.Wait()
 				if n := b.count("k") - before; n > 3 {
-					t.Errorf("%d questions about an idle key", n)
+					t.Errorf("%d requests to the cluster about an idle key", n)
 				}
 			}, perWindow("p", 1000, 2*time.Hour))
 		})
 	}
 }
 
-// TestBatchCoalesces: checks that wait share one question, which asks for all of
-// them, and no two are told that the same is left.
+// TestBatchCoalesces checks that waiting checks share one lease request that covers all of them,
+// and that no two of them see the same Held.
 func TestBatchCoalesces(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.batched(b.edge(), Batch{Size: 10})
@@ -193,14 +195,16 @@ func TestBatchCoalesces(t *testing.T) {
 				told[i] = d.Held
 			})
 			if i == 0 {
-				synctest.Wait() // its question is under way, the others wait for the next
+				// The first check's lease request is in flight, so the others wait for the next
+				// one.
+				synctest.Wait()
 			}
 		}
 		synctest.Wait()
 		release()
 		wg.Wait()
 		if n := b.count("k"); n != 2 {
-			t.Errorf("%d questions, want one for the first check and one for 64 that waited", n)
+			t.Errorf("%d requests to the cluster, want one for the first check and one for 64 that waited", n)
 		}
 		if s := b.budget("p", "k"); s.Outstanding != 10+64 {
 			t.Errorf("%d are out, want a batch and 64", s.Outstanding)
@@ -214,7 +218,7 @@ func TestBatchCoalesces(t *testing.T) {
 	}, perWindow("p", 1000, time.Minute))
 }
 
-// TestBatchChanges: a changed batch counts from the next question on.
+// TestBatchChanges checks that a changed Batch takes effect with the next lease request.
 func TestBatchChanges(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -229,8 +233,8 @@ func TestBatchChanges(t *testing.T) {
 	}, perWindow("p", 1000, time.Minute))
 }
 
-// TestBatchReturnsSurplus: what a request too large for the budget gathered does not
-// stay with this edge.
+// TestBatchReturnsSurplus checks that the edge returns the credits that it collected for a request
+// that was too large for the budget.
 func TestBatchReturnsSurplus(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		first, second := b.edge(), b.edge(func(c *Config) { c.EdgeID = "edge-2" })
@@ -262,8 +266,8 @@ func TestBatchValidate(t *testing.T) {
 	}
 }
 
-// TestBatchFollowsTheLimit: a limit that was lowered below what is out refuses, and
-// one that was raised is noticed within a second.
+// TestBatchFollowsTheLimit checks that requests are denied once the limit is lowered below the
+// outstanding credits, and that a raised limit is noticed within a second.
 func TestBatchFollowsTheLimit(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.batched(b.edge(), Batch{Size: 4})
@@ -281,8 +285,8 @@ func TestBatchFollowsTheLimit(t *testing.T) {
 	}, perWindow("p", 10, time.Hour))
 }
 
-// TestBatchKeepsTheSession: credits that stay with an idle key are not lost because
-// the edge was silent for so long that its session ended.
+// TestBatchKeepsTheSession checks that an edge keeps its session alive while an idle key holds
+// credits.
 func TestBatchKeepsTheSession(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -293,7 +297,7 @@ func TestBatchKeepsTheSession(t *testing.T) {
 			}
 			time.Sleep(time.Hour)
 			for range 64 {
-				b.apply(t, fsm.Digest{}) // lets the machine forget silent sessions
+				b.apply(t, fsm.Digest{}) // Apply an entry, so that the state machine expires idle sessions.
 			}
 		}
 		if s := e.Stats(); s.SessionsEnded != 0 || s.Exchanges > 5*60/2+20 {

@@ -14,8 +14,8 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// stocked is an edge without a coordinator whose keys hold more than a benchmark
-// can spend. One iteration of each benchmark is one admission of one unit.
+// stocked returns a limiter of an edge without a cluster, whose keys hold more credits than a
+// benchmark can spend. One iteration of each benchmark admits one unit.
 func stocked(tb testing.TB, names []string) *Limiter {
 	cfg := quietConfig()
 	e := newEdge(cfg)
@@ -31,7 +31,7 @@ func stocked(tb testing.TB, names []string) *Limiter {
 	return l
 }
 
-// addresses are keys as they come in practice.
+// addresses returns n realistic keys.
 func addresses(n int) []string {
 	names := make([]string, n)
 	for i := range names {
@@ -119,7 +119,7 @@ func BenchmarkAllow(b *testing.B) {
 			i++
 		}
 	})
-	b.Run("clock", func(b *testing.B) { // of which reading the clock
+	b.Run("clock", func(b *testing.B) { // the part of the cost that is spent reading the clock
 		now := DefaultConfig().Monotonic
 		for b.Loop() {
 			now()
@@ -153,8 +153,8 @@ func BenchmarkAllowParallel(b *testing.B) {
 	})
 }
 
-// BenchmarkAllowManyKeys: eight goroutines on 65,536 keys in no order, beside as many limiters of x/time/rate in
-// the map in which they usually are.
+// BenchmarkAllowManyKeys runs eight goroutines on 65,536 keys in random order, and compares that
+// with a map of as many x/time/rate limiters.
 func BenchmarkAllowManyKeys(b *testing.B) {
 	const keys, goroutines = 65_536, 8
 	names := addresses(keys)
@@ -224,8 +224,7 @@ func BenchmarkTable(b *testing.B) {
 	})
 }
 
-// BenchmarkExchange: one iteration builds one exchange about 4096 keys and takes
-// over its answers.
+// BenchmarkExchange builds one exchange for 4096 keys and applies its response in each iteration.
 func BenchmarkExchange(b *testing.B) {
 	cfg := quietConfig()
 	e := newEdge(cfg)
@@ -247,7 +246,7 @@ func BenchmarkExchange(b *testing.B) {
 	}
 }
 
-// answerAll grants what is wanted.
+// answerAll returns a response that grants every lease request in full.
 func answerAll(b *exchangeBatch, now clock.Millis) *tkcoordv1.ExchangeResponse {
 	res := &tkcoordv1.ExchangeResponse{ClusterId: "c", Incarnation: b.req.Incarnation, Session: 1, Seq: b.req.Seq, ClockMs: int64(now)}
 	for _, a := range b.req.LeaseRequests {
@@ -270,7 +269,7 @@ func TestAllowDoesNotAllocate(t *testing.T) {
 	k, _ := l.Key("k")
 	k.lowWater.Store(int64(escrow.MaxCredits))
 	if n := testing.AllocsPerRun(1000, func() {
-		l.TryAllow("k", 1) // at low water: kicks
+		l.TryAllow("k", 1) // This reaches the low-water mark and queues the key.
 		k.state.Store(stateHeld)
 		l.edge.queue.top.Store(nil)
 	}); n != 0 {

@@ -21,24 +21,30 @@ var errLost = status.Error(codes.Unavailable, "connection reset by peer")
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// A bubble is a cluster on the fake clock of synctest, with a way to it.
+// A bubble is a cluster on the fake clock of synctest, with a simulated network between it and the
+// edges.
 type bubble struct {
 	*cluster
 	t   *testing.T
 	rtt time.Duration
-	lag atomic.Int64 // of the cluster clock, ms: time that failovers lost
-	cut atomic.Bool  // for tests that keep some edges away
+	// lag is how many ms the cluster clock is behind, as it would be after failovers.
+	lag atomic.Int64
+	// cut is set by tests that disconnect some of the edges.
+	cut atomic.Bool
 
-	mu   sync.Mutex
-	hold chan struct{} // requests wait for it to be closed; nil for not at all
+	mu sync.Mutex
+	// hold, if not nil, blocks requests until it is closed.
+	hold chan struct{}
 
-	deaf func() bool // whether an answer is lost; called under the cluster's lock
+	// deaf reports whether the next response is lost. It is called with the cluster's lock held.
+	deaf func() bool
 
-	calls sync.WaitGroup // under way, also those that nobody waits for any more
+	// calls tracks the calls in flight, including those that their callers have abandoned.
+	calls sync.WaitGroup
 }
 
-// inBubble runs f on a fake clock that stands at the start of a minute. Messages
-// take a millisecond each way.
+// inBubble runs f on a fake clock that starts at a full minute. Messages take a millisecond each
+// way.
 func inBubble(t *testing.T, f func(t *testing.T, b *bubble), policies ...policy.Policy) {
 	synctest.Test(t, func(t *testing.T) {
 		b := &bubble{t: t, rtt: 2 * time.Millisecond}
@@ -49,8 +55,8 @@ func inBubble(t *testing.T, f func(t *testing.T, b *bubble), policies ...policy.
 	})
 }
 
-// exchange calls the cluster as gRPC does: a call that is cancelled ends at once,
-// without the answer, and may take effect nevertheless.
+// exchange calls the cluster as gRPC does: a canceled call returns immediately without a response,
+// and may still take effect.
 func (b *bubble) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	var res *tkcoordv1.ExchangeResponse
 	var err error
@@ -67,7 +73,7 @@ func (b *bubble) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (
 	}
 }
 
-// travel delays what the cluster does.
+// travel delivers a request to the cluster and its response back, with the network's delay.
 func (b *bubble) travel(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	b.mu.Lock()
 	hold := b.hold
@@ -87,7 +93,7 @@ func (b *bubble) travel(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 	return res, err
 }
 
-// loses reports whether the answer to an exchange is lost.
+// loses reports whether the response to an exchange is lost.
 func (b *bubble) loses() bool {
 	b.cluster.mu.Lock()
 	defer b.cluster.mu.Unlock()
@@ -120,7 +126,7 @@ func (b *bubble) edge(change ...func(*Config)) *Edge {
 	return e
 }
 
-// check asks and fails the test on an error.
+// check calls Limiter.Check, and fails the test on an error.
 func (b *bubble) check(l *Limiter, key string, n int64) Decision {
 	b.t.Helper()
 	d, err := l.Check(b.t.Context(), key, n)

@@ -99,7 +99,7 @@ const recheckDelay = time.Millisecond
 
 // errWaitTimeout is the error of a request that has waited for the cluster for
 // Config.UnavailableAfter plus Config.AttemptTimeout.
-var errWaitTimeout = fmt.Errorf("%w within Config.Patience", ErrUnavailable)
+var errWaitTimeout = fmt.Errorf("%w within Config.UnavailableAfter", ErrUnavailable)
 
 // cachedDecision decides a request for which the key has no credits, if that is possible without
 // contacting the cluster: the edge has stopped, the cluster is unreachable, or a denial or an error

@@ -34,7 +34,7 @@ func TestCheckAnswers(t *testing.T) {
 		if left := time.Until(want.ResetAt) - d.ResetAfter; left < -b.rtt || left > b.rtt {
 			t.Errorf("ResetAfter = %v, the window ends in %v", d.ResetAfter, time.Until(want.ResetAt))
 		}
-		b.check(l, "k", 1) // the limit is known by now, so this one brings spare credits
+		b.check(l, "k", 1) // The limit is known by now, so this check prefetches spare credits.
 		start = time.Now()
 		if d := b.check(l, "k", 2); !d.Allowed || d.Source != FromCredits || d.Remaining != 96 || time.Since(start) != 0 {
 			t.Errorf("third check: %+v after %v, want 96 remaining of credits in hand, at once", d, time.Since(start))
@@ -45,13 +45,14 @@ func TestCheckAnswers(t *testing.T) {
 	}, perWindow("p", 100, time.Minute))
 }
 
-// TestCheckSharesExchanges: a thousand checks of one key are one question.
+// TestCheckSharesExchanges checks that a thousand concurrent checks of one key share one lease
+// request.
 func TestCheckSharesExchanges(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
 		release := b.block()
-		e.Limiter("p").TryAllow("other", 1) // occupies the one exchange
+		e.Limiter("p").TryAllow("other", 1) // Occupy the edge's only exchange in flight.
 		synctest.Wait()
 		var wg sync.WaitGroup
 		var allowed atomic.Int64
@@ -71,8 +72,8 @@ func TestCheckSharesExchanges(t *testing.T) {
 	}, perWindow("p", 100_000, time.Minute))
 }
 
-// TestCheckRemembersRefusal: a key whose budget is spent answers from memory, and
-// asks again now and then because others return credits.
+// TestCheckRemembersRefusal checks that a key with an exhausted budget denies requests from its
+// cache, and occasionally retries because other edges may return credits.
 func TestCheckRemembersRefusal(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -108,8 +109,8 @@ func TestCheckRemembersRefusal(t *testing.T) {
 	}, perWindow("p", 3, time.Minute))
 }
 
-// TestRefusalEndsWithItsWindow: the answer from memory does not outlast the budget
-// that it is about, however slow the way to the cluster is.
+// TestRefusalEndsWithItsWindow checks that a cached denial does not outlast its window, however
+// slow the network is.
 func TestRefusalEndsWithItsWindow(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		b.rtt = 100 * time.Millisecond
@@ -145,7 +146,7 @@ func TestCheckLearnsOfPolicies(t *testing.T) {
 			t.Errorf("an unknown policy was asked about %d times at once, want 1", n)
 		}
 		b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 2, time.Minute)}})
-		b.check(e.Limiter("q"), "k", 1) // brings the new version
+		b.check(e.Limiter("q"), "k", 1) // This exchange delivers the new policy version.
 		b.check(l, "k", 2)
 		if d := b.check(l, "k", 1); d.Allowed {
 			t.Fatalf("over the limit: %+v", d)
@@ -163,8 +164,8 @@ func TestCheckLearnsOfPolicies(t *testing.T) {
 	}, perWindow("q", 10, time.Minute))
 }
 
-// TestCheckMoreThanTheLimit: what can never be granted draws no credits away from
-// others, and is asked about once a second at most.
+// TestCheckMoreThanTheLimit checks that a request above the limit takes no credits from other
+// edges, and causes at most one lease request per second.
 func TestCheckMoreThanTheLimit(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -186,7 +187,8 @@ func TestCheckMoreThanTheLimit(t *testing.T) {
 	}, perWindow("p", 10, time.Minute))
 }
 
-// TestCheckReturnsPartialGrant: credits that came with a refusal do not stay here.
+// TestCheckReturnsPartialGrant checks that the edge returns credits that were too few for the
+// request.
 func TestCheckReturnsPartialGrant(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -226,7 +228,8 @@ func TestCheckEndsWithItsContext(t *testing.T) {
 	}, perWindow("p", 10, time.Minute))
 }
 
-// Keys share equal answers. Each must still show the numbers of its own budget.
+// Keys with equal responses share one keyStatus. Each must still report the numbers of its own
+// budget.
 func TestKeysOfOneExchange(t *testing.T) {
 	e := newEdge(quietConfig())
 	l := e.Limiter("p")

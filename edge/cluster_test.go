@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A cluster is a fake cluster that also checks and counts what edges ask for.
+// A cluster is a fake cluster that also validates and counts the lease requests of edges.
 type cluster struct {
 	*fakecluster.Cluster
 
@@ -41,7 +41,7 @@ func bootstrapCluster(tb testing.TB, id string, stamp func() clock.Millis, setti
 	return &cluster{Cluster: c, asked: make(map[string]int)}
 }
 
-// perWindow is a policy of limit per window of a fixed length.
+// perWindow returns a fixed-window policy with the given limit and window length.
 func perWindow(name string, limit escrow.Credits, length time.Duration) policy.Policy {
 	return policy.Policy{
 		Name: name, Strategy: policy.FixedWindow, Limit: limit, MaxKeys: policy.DefaultMaxKeys,

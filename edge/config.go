@@ -188,9 +188,9 @@ func (c *Config) Validate() error {
 		}
 	}
 	check(len(c.Addresses) > 0 || c.exchange != nil, "Addresses: none given")
-	check(len(c.Addresses) == 0 || c.exchange == nil, "Addresses: given beside an exchange function, want one of the two")
-	check(c.TokenFile == "" || c.exchange == nil, "TokenFile: given beside an exchange function, want one of the two")
-	check(c.TLS == nil || c.TLSFiles == TLSFiles{}, "TLSFiles: given beside TLS, want one of the two")
+	check(len(c.Addresses) == 0 || c.exchange == nil, "Addresses: cannot be combined with an exchange function")
+	check(c.TokenFile == "" || c.exchange == nil, "TokenFile: cannot be combined with an exchange function")
+	check(c.TLS == nil || c.TLSFiles == TLSFiles{}, "TLSFiles: cannot be combined with TLS")
 	for i, a := range c.Addresses {
 		check(a != "" && strings.TrimSpace(a) == a, "Addresses[%d]: %q is not an address", i, a)
 	}
@@ -198,7 +198,7 @@ func (c *Config) Validate() error {
 		"EdgeID: %q is not 1 to %d bytes of UTF-8 without control characters", c.EdgeID, maxEdgeID)
 	check(len(c.ClusterID) <= maxClusterID && printable(c.ClusterID),
 		"ClusterID: %q is not up to %d bytes of UTF-8 without control characters", c.ClusterID, maxClusterID)
-	check(c.ClusterID == "" || !c.AcceptNewCluster, "AcceptNewCluster: set beside ClusterID, want one of the two")
+	check(c.ClusterID == "" || !c.AcceptNewCluster, "AcceptNewCluster: cannot be combined with ClusterID")
 	check(c.Fail <= FailOpen, "Fail: %d is neither FailClosed nor FailOpen", c.Fail)
 	check(c.MaxKeys >= 1 && c.MaxKeys <= 1<<24, "MaxKeys: %d is outside [1, %d]", c.MaxKeys, 1<<24)
 	for _, d := range []struct {
@@ -209,7 +209,7 @@ func (c *Config) Validate() error {
 		{"IdleAfter", c.IdleAfter, 10 * time.Millisecond, time.Hour},
 		{"Horizon", c.Horizon, 10 * time.Millisecond, time.Hour},
 		{"AttemptTimeout", c.AttemptTimeout, time.Millisecond, time.Minute},
-		{"Patience", c.UnavailableAfter, 0, time.Hour},
+		{"UnavailableAfter", c.UnavailableAfter, 0, time.Hour},
 		{"CloseTimeout", c.CloseTimeout, 0, time.Hour},
 	} {
 		check(d.d >= d.min && d.d <= d.max, "%s: %v is outside [%v, %v]", d.name, d.d, d.min, d.max)

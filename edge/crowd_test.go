@@ -15,9 +15,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
-// TestCrowd: many goroutines on a few edges and keys, over a network that loses
-// questions and answers. What matters is what the race detector says, and that no
-// window admits more than its limit.
+// TestCrowd runs many goroutines on a few edges and keys, over a network that loses requests and
+// responses. It exercises the race detector, and checks that no window admits more than its limit.
 func TestCrowd(t *testing.T) {
 	const limit = 500
 	random := testenv.Rand(0)

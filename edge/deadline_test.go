@@ -120,7 +120,7 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 					inDeadlineBubble(t, func(t *testing.T, _ *bubble, e *Edge) {
 						got := v.open(t, e).admitted(100, 30*time.Millisecond, timeout, cancels)
 						if stats := e.Stats(); got > deadlineLimit || stats.Unreachable {
-							t.Errorf("admitted %d under a limit of %d, away: %v", got, deadlineLimit, stats.Unreachable)
+							t.Errorf("admitted %d under a limit of %d, unreachable: %v", got, deadlineLimit, stats.Unreachable)
 						}
 					})
 				})
@@ -153,7 +153,7 @@ func TestFailOpenWithShortDeadlines(t *testing.T) {
 							restore = func() { e.call = call }
 						}
 						if got := request.admitted(9, interval, timeout, cancels); got != 0 {
-							t.Errorf("admitted %d requests before Config.Patience was over, want 0", got)
+							t.Errorf("admitted %d requests before Config.UnavailableAfter had elapsed, want 0", got)
 						}
 						request.admitted(11, interval, timeout, cancels)
 						if got := request.admitted(30, interval, timeout, cancels); got != 30 {
@@ -186,7 +186,8 @@ func TestDeadlineIsNotAnOutage(t *testing.T) {
 	})
 }
 
-// A cluster that answers is not unavailable, even if the credits that it grants never reach the request.
+// A cluster that responds is not unavailable, even if the credits that it grants never reach the
+// request.
 func TestFailOpenNeedsAnOutage(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		b.rtt = 120 * time.Millisecond // Each window has ended when its credits arrive.

@@ -25,15 +25,15 @@ func (b *bubble) served(key string) int64 {
 	return 0
 }
 
-// TestDebitsCountOnce: answers are lost after the cluster has counted, alone and for
-// longer than the edge asks again. What passed is counted once.
+// TestDebitsCountOnce loses responses after the cluster has counted the debit, both singly and for
+// longer than the edge retries. Admitted tokens must be counted once.
 func TestDebitsCountOnce(t *testing.T) {
 	for seed := range uint64(8) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
 				r := rand.New(rand.NewPCG(seed, 5))
-				var mute time.Time                     // until then no answer arrives
-				lost := rand.New(rand.NewPCG(seed, 6)) // of the edge's goroutines, one at a time
+				var mute time.Time                     // No response arrives before this time.
+				lost := rand.New(rand.NewPCG(seed, 6)) // The edge's goroutines use this one at a time.
 				deaf := func() bool {
 					if now := time.Now(); now.After(mute.Add(time.Second)) && lost.IntN(20) == 0 {
 						mute = now.Add(time.Duration(lost.IntN(10_000)) * time.Millisecond)
@@ -61,7 +61,7 @@ func TestDebitsCountOnce(t *testing.T) {
 				b.deaf = nil
 				b.cluster.mu.Unlock()
 				time.Sleep(time.Second)
-				if err := m.edge.Close(); err != nil { // it has a block
+				if err := m.edge.Close(); err != nil { // Close returns the meter's block.
 					t.Fatal(err)
 				}
 				if got := b.served("k"); got != passed || failed == 0 {
@@ -72,8 +72,8 @@ func TestDebitsCountOnce(t *testing.T) {
 	}
 }
 
-// A debitService counts debits as a cluster does, whose nodes all know the keys. With
-// die set it dies after it has counted and before it answers.
+// A debitService counts debits like a cluster whose nodes all know the idempotency keys. If die is
+// set, it crashes after counting a debit and before responding.
 type debitService struct {
 	throttlekitv1.UnimplementedRateLimiterServer
 	cluster *debitCluster
@@ -102,8 +102,8 @@ func (d *debitService) Debit(ctx context.Context, r *throttlekitv1.DebitRequest)
 	}, nil
 }
 
-// TestDebitOutlivesItsNode: a node that dies after it counted a debit, as kill -9 has
-// it, leads to an answer from another and to no second count.
+// TestDebitOutlivesItsNode kills a node after it has counted a debit. Another node must respond,
+// and the debit must not be counted twice.
 func TestDebitOutlivesItsNode(t *testing.T) {
 	for range 4 { // an edge begins at a random node
 		cluster := &debitCluster{known: make(map[string]bool)}
@@ -124,7 +124,8 @@ func TestDebitOutlivesItsNode(t *testing.T) {
 			addresses = append(addresses, l.Addr().String())
 		}
 		cfg := quietConfig()
-		cfg.Addresses, cfg.UnavailableAfter = addresses, 20*time.Second // of a busy machine
+		// The long timeout allows for a busy machine.
+		cfg.Addresses, cfg.UnavailableAfter = addresses, 20*time.Second
 		e, err := Open(t.Context(), cfg)
 		if err != nil {
 			t.Fatal(err)
@@ -137,7 +138,8 @@ func TestDebitOutlivesItsNode(t *testing.T) {
 	}
 }
 
-// An abortive listener can break all its connections at once, without a farewell.
+// An abortive is a listener that can reset all its connections at once, without a graceful
+// shutdown.
 type abortive struct {
 	net.Listener
 	mu    sync.Mutex // guards conns
@@ -159,7 +161,7 @@ func (a *abortive) abort() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for _, c := range a.conns {
-		_ = c.SetLinger(0) // a reset
+		_ = c.SetLinger(0) // Make Close send a TCP reset.
 		_ = c.Close()
 	}
 }

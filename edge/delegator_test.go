@@ -9,8 +9,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
 
-// A region first grants what it has, and asks its parent for the rest. A request waits for that. Package server/envoy/quota
-// tests delegators with the state machine.
+// A region first grants the credits that it has, and requests the rest from its parent. A grant
+// request waits for both parts. Package server/envoy/quota tests delegators against the state
+// machine.
 func TestDelegatorWaitsForTheRest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cfg := DefaultConfig()

@@ -59,13 +59,13 @@
 //
 //  1. Admission: edge.go, limiter.go and key.go hold the fast path, and check.go makes a caller wait
 //     for credits.
-//  2. The exchange loop: queue.go passes keys to loop.go, ask.go builds a request, belief.go
-//     validates the response, and answer.go applies it.
+//  2. The exchange loop: queue.go passes keys to loop.go, request.go builds a request, validate.go
+//     validates the response, and response.go applies it.
 //  3. Lease management: size.go and batch.go choose how many credits to request. review.go renews
 //     leases and returns unused credits, and evict.go bounds the number of keys.
 //  4. Failures: nodes.go finds the leader, session.go and recovery.go start a new session, and
 //     close.go shuts the edge down.
-//  5. Features on top of the loop: stack.go, question.go for strict checks, meter.go, guard.go with
-//     occupancy.go, and semaphore.go.
+//  5. Features on top of the loop: stack.go, strict.go for strict checks, meter.go, guard.go with
+//     guardkey.go, and semaphore.go.
 //  6. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.
 package edge

@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// sizes makes so many requests in each window, evenly, and returns the size of the first batch in each window with
-// requests but the first.
+// sizes spreads the given number of requests evenly over each window. It returns the size of the
+// first batch in each window that has requests, except the first such window.
 func (b *bubble) sizes(l *Limiter, length time.Duration, requests ...int) (sizes []int64) {
 	for _, n := range append(requests, 1) {
 		for i := range n {
@@ -27,7 +27,8 @@ func (b *bubble) sizes(l *Limiter, length time.Duration, requests ...int) (sizes
 	return sizes[1:]
 }
 
-// TestEOQ: over several windows a key has the sizes of the contract's learner for the same demand.
+// TestEOQ checks that over several windows a key uses the same batch sizes as the contract's
+// learner does for the same demand.
 func TestEOQ(t *testing.T) {
 	const length = 10 * time.Second
 	prices := EOQ{OrderCost: 20, StrandPenalty: 1}
@@ -54,7 +55,8 @@ func TestEOQ(t *testing.T) {
 	}
 }
 
-// TestEOQPredicted: with a demand that is as expected, the best size, 63, is found in a few windows.
+// TestEOQPredicted checks that the optimal batch size, 63, is found within a few windows if demand
+// matches the forecast.
 func TestEOQPredicted(t *testing.T) {
 	const length = 10 * time.Second
 	inBubble(t, func(t *testing.T, b *bubble) {
@@ -66,7 +68,7 @@ func TestEOQPredicted(t *testing.T) {
 	}, perWindow("p", 1e6, length))
 }
 
-// learned is perWindow, with sizes that are learned.
+// learned is like perWindow, with a learned batch size.
 func learned(limit escrow.Credits, length time.Duration, sizing policy.Sizing) policy.Policy {
 	p := perWindow("p", limit, length)
 	p.Kind = policy.TwoTier
@@ -76,8 +78,8 @@ func learned(limit escrow.Credits, length time.Duration, sizing policy.Sizing) p
 	return p
 }
 
-// TestEOQOfThePolicy: an edge to which nobody said anything learns sizes if the policy says so, and no longer when that
-// says nothing of it any more. What SetBatch said counts more.
+// TestEOQOfThePolicy checks that an edge without SetBatch learns batch sizes exactly while the
+// policy asks for it, and that SetBatch overrides the policy.
 func TestEOQOfThePolicy(t *testing.T) {
 	const length = 10 * time.Second
 	inBubble(t, func(t *testing.T, b *bubble) {

@@ -7,10 +7,10 @@ import "errors"
 var (
 	// ErrUnavailable means that the key has no credits and the cluster has not responded for
 	// Config.UnavailableAfter. The fail policy decided the request.
-	ErrUnavailable = errors.New("no coordinator and no credits")
+	ErrUnavailable = errors.New("the cluster is unreachable and the edge has no credits")
 	// ErrOtherCluster means that the response came from a different cluster than the one this edge
 	// belongs to. An error that wraps it also wraps ErrUnavailable. See Config.ClusterID.
-	ErrOtherCluster = errors.New("another cluster answers")
+	ErrOtherCluster = errors.New("a different cluster responded")
 	// ErrClosed means that the edge has been closed.
 	ErrClosed = errors.New("the edge is closed")
 	// ErrReplaced means that another process uses the same EdgeID, and has taken it over from this
@@ -44,10 +44,10 @@ var (
 	ErrContended = errors.New("the granted credits were spent or expired before the request could use them")
 	// ErrExhausted means that the cluster has reached one of its capacity limits: the number of
 	// keys of the policy, or the number of holders of the budget.
-	ErrExhausted = errors.New("a bound of the cluster is reached")
+	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
 	// ErrUnsupported means that the policy does not support the operation. Debit needs a meter
 	// policy, while Check and Allow need a policy that limits requests.
-	ErrUnsupported = errors.New("not an operation of this policy")
+	ErrUnsupported = errors.New("the policy does not support this operation")
 	// ErrRefused means that the cluster rejected the request for a reason that this version of the
 	// package does not know.
 	ErrRefused = errors.New("refused by the cluster")

@@ -14,10 +14,11 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// TestExchangesAreBounded: what does not fit into one exchange goes into the next,
-// and there is never more than one under way.
+// TestExchangesAreBounded checks that keys that do not fit into one exchange go into the next, and
+// that at most one exchange is in flight.
 func TestExchangesAreBounded(t *testing.T) {
-	for _, size := range []int{5, 900} { // bytes of a key: many asks, or large ones
+	for _, size := range []int{5, 900} {
+		// The key size determines whether the bound on the count or on the bytes applies.
 		inBubble(t, func(t *testing.T, b *bubble) {
 			const keys = 5000
 			underWay, most, largest := 0, 0, 0
@@ -46,26 +47,26 @@ func TestExchangesAreBounded(t *testing.T) {
 				})
 			}
 			wg.Wait()
-			mu.Lock() // an exchange may be under way
+			mu.Lock() // An exchange may be in flight.
 			defer mu.Unlock()
 			if most > maxLeaseRequests || largest > maxLeaseRequestBytes+4096 {
-				t.Errorf("an exchange had %d asks, one %d bytes", most, largest)
+				t.Errorf("an exchange had %d lease requests, one %d bytes", most, largest)
 			}
 			if size == 5 && most < maxLeaseRequests || size == 900 && largest < maxLeaseRequestBytes/2 {
-				t.Errorf("exchanges had at most %d asks and %d bytes: nothing was put together", most, largest)
+				t.Errorf("exchanges had at most %d lease requests and %d bytes: nothing was put together", most, largest)
 			}
 		}, perWindow("p", 100, time.Hour))
 	}
 }
 
-// TestSequence: each exchange has a number of its own and carries the session.
+// TestSequence checks that each exchange has its own sequence number and carries the session.
 func TestSequence(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var seen []*tkcoordv1.ExchangeRequest
 		l := connect(t, quietConfig(), func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			seen = append(seen, req)
 			if len(seen)%3 == 2 {
-				_, _ = b.exchange(ctx, req) // the answer is lost
+				_, _ = b.exchange(ctx, req) // The response is lost.
 				return nil, errDown
 			}
 			return b.exchange(ctx, req)
@@ -82,8 +83,8 @@ func TestSequence(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// TestLinger: an exchange for which nobody waits tells that the cluster may take its time, and no other does. What
-// it waited for is not taken for the way to the cluster.
+// TestLinger checks that an exchange allows the leader to linger only if no caller is waiting for
+// it, and that the time spent lingering does not count towards the round-trip time.
 func TestLinger(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var patient, urgent atomic.Int64
@@ -113,7 +114,7 @@ func TestLinger(t *testing.T) {
 			time.Sleep(time.Millisecond)
 		}
 		if p, u := patient.Load(), urgent.Load(); p < 5 || u == 0 || u > 20 || e.Stats().RoundTrip > 2*b.rtt {
-			t.Errorf("%d patient and %d urgent exchanges, with a round trip of %v", p, u, e.Stats().RoundTrip)
+			t.Errorf("%d lingering and %d urgent exchanges, with a round trip of %v", p, u, e.Stats().RoundTrip)
 		}
 	}, perWindow("p", 1_000_000, time.Minute))
 }

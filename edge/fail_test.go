@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// TestFailPolicy: it decides when there are neither credits nor a coordinator,
-// and at no other time.
+// TestFailPolicy checks that the fail policy decides only if the key has no credits and the cluster
+// is unreachable.
 func TestFailPolicy(t *testing.T) {
 	for _, fail := range []Fail{FailClosed, FailOpen} {
 		t.Run(fail.String(), func(t *testing.T) {
@@ -16,10 +16,10 @@ func TestFailPolicy(t *testing.T) {
 				e := b.edge(func(c *Config) { c.Fail = fail })
 				l := e.Limiter("p")
 				if l.TryAllow("fresh", 1) {
-					t.Error("no credits yet, but a coordinator: TryAllow(fresh) = true")
+					t.Error("no credits yet, and the cluster is reachable: TryAllow(fresh) = true")
 				}
 				b.check(l, "held", 1)
-				b.check(l, "held", 1) // the limit is known by now, so this one brings spare credits
+				b.check(l, "held", 1) // The limit is known by now, so this check prefetches spare credits.
 				b.check(l, "spent", 100)
 				if d := b.check(l, "spent", 1); d.Allowed {
 					t.Fatalf("spent key: %+v", d)
@@ -34,28 +34,28 @@ func TestFailPolicy(t *testing.T) {
 				start = time.Now()
 				if d, err := l.Check(t.Context(), "new", 1); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) ||
 					time.Since(start) != 0 {
-					t.Errorf("while away: %+v, %v after %v, want no waiting", d, err, time.Since(start))
+					t.Errorf("while unreachable: %+v, %v after %v, want no waiting", d, err, time.Since(start))
 				}
 				if got := l.TryAllow("new", 1); got != (fail == FailOpen) {
-					t.Errorf("while away: TryAllow = %v", got)
+					t.Errorf("while unreachable: TryAllow = %v", got)
 				}
 				if d := b.check(l, "held", 1); !d.Allowed || d.Source != FromCredits {
-					t.Errorf("while away, with credits: %+v", d)
+					t.Errorf("while unreachable, with credits: %+v", d)
 				}
 				if d := b.check(l, "spent", 1); d.Allowed || d.Source != FromRefusal {
-					t.Errorf("while away, a budget that is known to be spent: %+v", d)
+					t.Errorf("while unreachable, a budget that is known to be spent: %+v", d)
 				}
 				if l.TryAllow("spent", 1) {
-					t.Error("while away, TryAllow of a budget that is known to be spent")
+					t.Error("while unreachable, TryAllow of a budget that is known to be spent")
 				}
 				if !e.Stats().Unreachable {
-					t.Error("Stats().Away = false")
+					t.Error("Stats().Unreachable = false")
 				}
 				b.SetFailure(nil)
 				time.Sleep(2 * time.Second)
 				synctest.Wait()
 				if d := b.check(l, "new", 1); !d.Allowed || d.Source == FromFail || e.Stats().Unreachable {
-					t.Errorf("with the coordinator back: %+v", d)
+					t.Errorf("after the outage: %+v", d)
 				}
 				s := policyStats(e, "p")
 				if open, closed := s.FailedOpen, s.FailedClosed; open+closed != 3 || (open == 0) != (fail == FailClosed) {
@@ -66,8 +66,8 @@ func TestFailPolicy(t *testing.T) {
 	}
 }
 
-// TestFailPolicyWaitsOutAnElection: a coordinator that is silent for less than
-// Patience is waited for.
+// TestFailPolicyWaitsOutAnElection checks that requests wait through an outage that is shorter than
+// UnavailableAfter.
 func TestFailPolicyWaitsOutAnElection(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge(func(c *Config) { c.Fail = FailOpen }).Limiter("p")
@@ -79,7 +79,7 @@ func TestFailPolicyWaitsOutAnElection(t *testing.T) {
 	}, perWindow("p", 100, time.Minute))
 }
 
-// TestShadow: decisions are made and counted, and every request passes.
+// TestShadow checks that shadow mode makes and counts decisions, and admits every request.
 func TestShadow(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge(func(c *Config) { c.Shadow = true })
@@ -102,9 +102,8 @@ func TestShadow(t *testing.T) {
 	}, perWindow("p", 3, time.Minute))
 }
 
-// TestCheckFindsTheCoordinatorAgain: an edge that only checks, so that nobody waits
-// and nothing is noted while the coordinator is away, still finds out that it is
-// back.
+// TestCheckFindsTheCoordinatorAgain checks that an edge notices the end of an outage even if its
+// callers only use Check, which neither waits nor records misses while the cluster is unreachable.
 func TestCheckFindsTheCoordinatorAgain(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -112,14 +111,14 @@ func TestCheckFindsTheCoordinatorAgain(t *testing.T) {
 		b.SetFailure(errDown)
 		for range 3 {
 			if d, err := l.Check(t.Context(), "k", 1); !errors.Is(err, ErrUnavailable) || d.Allowed {
-				t.Fatalf("while away: %+v, %v", d, err)
+				t.Fatalf("while unreachable: %+v, %v", d, err)
 			}
 		}
 		time.Sleep(time.Minute)
 		b.SetFailure(nil)
 		time.Sleep(2 * time.Second)
 		if d := b.check(l, "k", 1); !d.Allowed || e.Stats().Unreachable {
-			t.Errorf("with the coordinator back: %+v, away: %v", d, e.Stats().Unreachable)
+			t.Errorf("after the outage: %+v, unreachable: %v", d, e.Stats().Unreachable)
 		}
 	}, perWindow("p", 100, time.Hour))
 }

@@ -7,8 +7,9 @@ import (
 	"time"
 )
 
-// TestDelayedFlush: keys in steady use are asked about together, though each runs low at a time of its own. Nobody is
-// denied for that, and who waits gets an answer after one round trip.
+// TestDelayedFlush checks that keys in steady use share exchanges, although each runs low at a
+// different time. The delay causes no denials, and a caller that waits gets its response after one
+// round trip.
 func TestDelayedFlush(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -30,7 +31,7 @@ func TestDelayedFlush(t *testing.T) {
 			t.Errorf("%d exchanges in %d s", n, seconds-warm)
 		}
 		for i := range 20 {
-			var name string // of a key that waits for others
+			var name string // name is the name of a key whose lease request is being delayed.
 			for tries := 0; name == ""; tries++ {
 				if tries == 10_000 {
 					t.Fatal("no key waits for others")
@@ -53,7 +54,7 @@ func TestDelayedFlush(t *testing.T) {
 	}, perWindow("p", 10_000_000, time.Hour))
 }
 
-// staying returns the name of a key that waits for others, "" if there is none.
+// staying returns the name of a key whose lease request is being delayed, or "" if there is none.
 func (e *Edge) staying() string {
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -12,9 +12,10 @@ import (
 
 var patient = GuardOptions{MaxWaiting: 1000}
 
-// G4. Messages are lost, late, repeated and overtaken. Processes are cut off, crash and become new holders. The
-// cluster restarts from snapshots, its clock steps, and it is recovered from a backup. Slots and permits draw on the
-// same limit.
+// TestNeverAboveTheLimit checks guarantee G4. Messages are lost, delayed, duplicated and reordered.
+// Processes are disconnected, crash and become new holders. The cluster restarts from snapshots,
+// its clock steps, and it is recovered from a backup. Slots and permits count against the same
+// limit.
 func TestNeverAboveTheLimit(t *testing.T) {
 	random := testenv.Rand(0)
 	limits := []int{7, 1, 12}
@@ -84,7 +85,7 @@ func TestNeverAboveTheLimit(t *testing.T) {
 	}
 }
 
-// admitSlots is a client of the public contract.
+// admitSlots acts as a client that takes slots through the ThrottleKit API.
 func (w *guardWorld) admitSlots() {
 	random := testenv.Rand(1)
 	for w.ctx.Err() == nil {
@@ -120,8 +121,8 @@ func (w *guardWorld) step() {
 	w.ahead.Add(60_000)
 }
 
-// A joiner has its part after two round trips and what must drain. Under overload all of the limit is used, and a
-// lower one is enforced.
+// A process that joins gets its share after two round trips, plus the time for requests in flight
+// to drain. Under overload the whole limit is used, and a lowered limit is enforced.
 func TestFleetSharesTheLimit(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 42), func(t *testing.T, w *guardWorld) {
 		const work = 50 * time.Millisecond
@@ -130,7 +131,9 @@ func TestFleetSharesTheLimit(t *testing.T) {
 			g := w.join(patient)
 			all = append(all, g)
 			w.load(g, 50, 1, always(work))
-			time.Sleep(6*oneWay + work + 1) // one more round trip: its first report may know only of its first request
+			// Allow one more round trip, because the first report may include only the first
+			// request.
+			time.Sleep(6*oneWay + work + 1)
 			if s := g.Stats(); s.Share < 42/(i+1) {
 				t.Errorf("joiner %d has %+v", i+1, s)
 			}
@@ -157,7 +160,8 @@ func TestFleetSharesTheLimit(t *testing.T) {
 	})
 }
 
-// Nobody waits for longer than a ttl: not with fewer permits than processes, and not for most of the limit.
+// No caller waits for longer than a TTL, even if there are fewer permits than processes or the
+// caller needs most of the limit.
 func TestNoWaiterStarves(t *testing.T) {
 	for _, tt := range []struct {
 		limit int
@@ -181,7 +185,8 @@ func TestNoWaiterStarves(t *testing.T) {
 	}
 }
 
-// A service slows down beyond 30 requests, and later beyond 8. The limit follows, whoever estimates it.
+// A service slows down above 30 concurrent requests, and later above 8. The limit follows, whether
+// the cluster or the edges estimate it.
 func TestAdaptiveLimitFollowsTheService(t *testing.T) {
 	for _, by := range []concurrency.Aggregate{"", concurrency.Median, concurrency.Minimum} {
 		p := adaptive(4, 500, by)

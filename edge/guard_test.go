@@ -19,7 +19,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// With no options Acquire admits all that the limit allows, the first request too, and refuses the next one at once.
+// With default options, Acquire admits every request up to the limit, including the first, and
+// rejects the next one immediately.
 func TestGuardAdmitsTheLimit(t *testing.T) {
 	for _, limit := range []int{1, 3, 4, 50} {
 		inGuardWorld(t, semaphore("db", limit), func(t *testing.T, w *guardWorld) {
@@ -39,7 +40,8 @@ func TestGuardAdmitsTheLimit(t *testing.T) {
 	}
 }
 
-// One request at a time goes to one process after the other. None is refused because another process has a share.
+// Single requests go to one process after another. None is rejected just because another process
+// holds an idle share.
 func TestIdleSharesRefuseNothing(t *testing.T) {
 	for _, limit := range []int{1, 2, 5, 8, 40} {
 		inGuardWorld(t, semaphore("db", limit), func(t *testing.T, w *guardWorld) {
@@ -64,7 +66,8 @@ func TestReleaseCountsOnce(t *testing.T) {
 		g := w.join(GuardOptions{})
 		old := w.must(g, 2)
 		old.Release(OK)
-		kept, many := w.must(g, 3), w.must(g, 1) // the first may have the cell of old
+		// The first of these may reuse the cell of the released slot.
+		kept, many := w.must(g, 3), w.must(g, 1)
 		old.Release(OK)
 		Slot{}.Release(OK)
 		var all sync.WaitGroup
@@ -82,7 +85,8 @@ func TestReleaseCountsOnce(t *testing.T) {
 	})
 }
 
-// Callers are served in their order, a large one is not overtaken, and one who gives up lets the next one in.
+// Callers are served in order, a large request is not overtaken, and a caller that gives up
+// unblocks the next one.
 func TestGuardWaitQueue(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
 		g := w.join(GuardOptions{MaxWaiting: 3, MaxWait: 10 * time.Second})
@@ -125,7 +129,8 @@ func TestGuardWaitQueue(t *testing.T) {
 	})
 }
 
-// A burst at a new guard: the limit runs, MaxWaiting wait, and the others are refused.
+// In a burst at a new guard, requests up to the limit run, MaxWaiting more wait, and the rest are
+// rejected.
 func TestGuardFirstBurst(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 20), func(t *testing.T, w *guardWorld) {
 		g := w.join(GuardOptions{MaxWaiting: 10})
@@ -139,8 +144,8 @@ func TestGuardFirstBurst(t *testing.T) {
 	})
 }
 
-// An outage as long as the slowest election disturbs nothing. A longer one fences the guard before others get its
-// share, and the next answer ends that.
+// An outage as long as the slowest election has no effect. A longer outage fences the guard before
+// other processes get its share, and the next response makes the guard usable again.
 func TestGuardIsFenced(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
 		var fenced atomic.Int64
@@ -302,7 +307,7 @@ func TestGuardInShadow(t *testing.T) {
 	})
 }
 
-// Close gives back what is not in use, and only that.
+// Close returns the shares that are not in use, and only those.
 func TestCloseEndsGuards(t *testing.T) {
 	for _, mode := range []GuardMode{Shares, Permits} {
 		for _, stops := range []bool{true, false} {
@@ -353,7 +358,7 @@ func TestGuardForEachKey(t *testing.T) {
 	})
 }
 
-// A policy that is deleted and made again still counts what is in flight.
+// A policy that is deleted and recreated still counts the requests in flight.
 func TestGuardOfDeletedPolicy(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 8), func(t *testing.T, w *guardWorld) {
 		a, b := w.join(GuardOptions{}), w.join(GuardOptions{})
@@ -374,13 +379,13 @@ func TestGuardOfDeletedPolicy(t *testing.T) {
 	})
 }
 
-// The time that an answer travels is not added to the share.
+// The time that a response spends in transit does not extend the share's deadline.
 func TestGuardCountsFromItsReport(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
 		w.copies = func() []time.Duration { return []time.Duration{200 * time.Millisecond} }
 		g := w.join(GuardOptions{})
 		s := w.must(g, 1)
-		for g.edge.Stats().Exchanges < 6 { // so that the last report that arrives is answered
+		for g.edge.Stats().Exchanges < 6 { // Wait until the last report that arrives has been answered.
 			time.Sleep(time.Millisecond)
 		}
 		g.cut.Store(true)
@@ -392,7 +397,7 @@ func TestGuardCountsFromItsReport(t *testing.T) {
 	})
 }
 
-// A key is left, that exchange is lost, and the key is used again.
+// A key is evicted, the exchange that reports this is lost, and the key is used again.
 func TestGuardKeyComesBack(t *testing.T) {
 	p := semaphore("db", 4)
 	p.Guard.PerKey = true
@@ -415,7 +420,7 @@ func TestGuardKeyComesBack(t *testing.T) {
 	})
 }
 
-// A new holder goes by its own ttl, although who it was had a longer one.
+// A new holder uses its own TTL, even if the edge's previous holder had a longer one.
 func TestNewHolderWithAShorterTTL(t *testing.T) {
 	p := semaphore("db", 10)
 	p.Guard.Heartbeat = concurrency.MaxHeartbeat
@@ -436,7 +441,7 @@ func TestNewHolderWithAShorterTTL(t *testing.T) {
 	})
 }
 
-// A caller is not refused because the permit that it has just released is still on its way back.
+// A caller is not rejected just because the release of its previous permit is still in flight.
 func TestOnePermitAgainAndAgain(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
 		g := w.join(GuardOptions{})
@@ -448,7 +453,7 @@ func TestOnePermitAgainAndAgain(t *testing.T) {
 	})
 }
 
-// A proxy gives each caller the answer that the first one got.
+// A proxy replays the first caller's response to every other caller.
 func TestAnswerToAnotherTicket(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
 		var first proto.Message
@@ -503,7 +508,8 @@ func TestGuardAllocatesNothing(t *testing.T) {
 	}
 }
 
-// Real goroutines compete for a share. Nobody is forgotten in the line, and they are never too many.
+// Real goroutines compete for a share. No waiter is lost, and the in-flight count never exceeds the
+// limit.
 func TestGuardUnderContention(t *testing.T) {
 	g := hotGuard(t, semaphore("db", 2))
 	var inFlight atomic.Int64

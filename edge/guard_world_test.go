@@ -17,26 +17,30 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A guardWorld is real guards and the real state machine on virtual time, and the resource that they protect.
+// A guardWorld runs real guards and the real state machine on virtual time, together with a model
+// of the resource that they protect.
 type guardWorld struct {
 	*fleet
-	t     *testing.T
-	ctx   context.Context // ends with the test
-	work  sync.WaitGroup
-	edges sync.Map // of *guarded, by name
+	t    *testing.T
+	ctx  context.Context // ends with the test
+	work sync.WaitGroup
+	// edges maps each process's name to its *guarded.
+	edges sync.Map
 	names atomic.Int64
 
-	// copies returns after which times a message arrives: never, once or several times.
+	// copies returns the delays after which a message is delivered. The message may arrive never,
+	// once or several times.
 	copies func() []time.Duration
 
 	mu             sync.Mutex // guards the rest
 	inFlight, most int64
 }
 
-// A guarded is one process.
+// A guarded is one simulated process with a guard.
 type guarded struct {
 	*Guard
-	cut    atomic.Bool // no message gets through
+	// cut drops all messages to and from the process.
+	cut    atomic.Bool
 	served atomic.Int64
 }
 
@@ -59,7 +63,7 @@ func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWor
 			for _, g := range w.edges.Range {
 				g.(*guarded).edge.Abandon()
 			}
-			time.Sleep(time.Minute) // for messages that are under way
+			time.Sleep(time.Minute) // Let the messages in flight arrive.
 			w.Query(func(m *fsm.Machine) {
 				if err := m.Check(); err != nil {
 					t.Error(err)
@@ -70,7 +74,7 @@ func inGuardWorld(t *testing.T, p policy.Policy, test func(*testing.T, *guardWor
 	})
 }
 
-// adaptive is a policy named db with a limit between two bounds.
+// adaptive returns a policy named db with an adaptive limit between the two bounds.
 func adaptive(least, most int, by concurrency.Aggregate) policy.Policy {
 	p := semaphore("db", least)
 	p.Guard.MaxLimit, p.Guard.Aggregate = most, by
@@ -121,7 +125,7 @@ func (w *guardWorld) join(o GuardOptions, settings ...func(*Config)) *guarded {
 	return g
 }
 
-// use has the resource used by n more requests, and returns by how many in all.
+// use adds n requests to the resource's load, and returns the new load.
 func (w *guardWorld) use(n int64) int64 {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -130,7 +134,7 @@ func (w *guardWorld) use(n int64) int64 {
 	return w.inFlight
 }
 
-// peak returns the most that were in flight since the last call.
+// peak returns the highest in-flight count since the last call.
 func (w *guardWorld) peak() (most int64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -138,8 +142,9 @@ func (w *guardWorld) peak() (most int64) {
 	return most
 }
 
-// load has so many callers make one request of size n after the other. takes says how long one takes beside so
-// many others. Fenced work goes on for nearly as long as it may.
+// load starts the given number of callers, each of which makes requests of size n in a loop. takes
+// returns the duration of a request at a given load. Work that is fenced continues for almost as
+// long as the protocol allows.
 func (w *guardWorld) load(g *guarded, callers int, n int64, takes func(inFlight int64) time.Duration) {
 	random := testenv.Rand(uint64(callers))
 	for range callers {
@@ -171,9 +176,9 @@ func upTo(d time.Duration) func(int64) time.Duration {
 	return func(int64) time.Duration { return randomDuration(random, d) }
 }
 
-// occupancy returns what the cluster knows of a key now.
+// occupancy returns the cluster's current view of a key.
 func (w *guardWorld) occupancy(key string) fsm.Occupancy {
-	w.apply(w.t, fsm.Digest{}) // as the entries of an idle leader do
+	w.apply(w.t, fsm.Digest{}) // Advance the cluster clock, as the periodic entries of an idle leader do.
 	o, err := w.freeze().OccupancyOf("db", key)
 	if err != nil {
 		w.t.Fatal(err)

@@ -28,7 +28,7 @@ type guardWaiter struct {
 // These errors are internal signals from a guardKey to Acquire. They are never returned to the
 // application.
 var (
-	errKeyEvicted = errors.New("the key was forgotten")
+	errKeyEvicted = errors.New("the key was evicted")
 	errUsePermits = errors.New("the request must queue at the cluster")
 )
 

@@ -12,7 +12,7 @@ import (
 // A Key is the state of one key of a policy at this edge. A caller that uses the same key often can
 // get it once from [Limiter.Key] and save the lookup. A Key is safe for concurrent use.
 type Key struct {
-	// The fields up to state are the ones that an admission reads. They fit into one 64-byte cache
+	// The fields up to nonBlocking are those that an admission reads. They fill one 64-byte cache
 	// line.
 	hash uint64
 	name string

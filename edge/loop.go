@@ -117,7 +117,7 @@ func (e *Edge) recordSuccess(sent, now clock.Nanos) {
 	}
 	e.rtt += (took - e.rtt) / 8
 	if e.unreachable.Swap(false) {
-		e.log.Info("the coordinator answers again", "attempts", e.consecutiveFailures)
+		e.log.Info("the cluster is reachable again", "attempts", e.consecutiveFailures)
 	}
 	e.consecutiveFailures = 0
 	e.resumePostponed(now)
@@ -162,7 +162,7 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 	cause := fmt.Errorf("%w: %w", ErrUnavailable, err)
 	e.unreachableErr.Store(&cause)
 	if !e.unreachable.Swap(true) {
-		e.log.Warn("the coordinator is away: keys without credits are left to the fail policy", "fail", e.cfg.Fail, "err", err)
+		e.log.Warn("the cluster is unreachable: the fail policy decides requests that have no credits", "fail", e.cfg.Fail, "err", err)
 		e.eachGuardKey(func(o *guardKey) { o.review(now) })
 	}
 	e.drainQueue()

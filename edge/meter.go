@@ -80,7 +80,7 @@ func (e *Edge) Meter(policy string) *Meter {
 		m.err = fmt.Errorf("policy %q would be one of more than %d: %w", policy, maxLimiters, ErrTooManyKeys)
 		return m
 	case e.call == nil:
-		m.err = fmt.Errorf("policy %q: an edge without connections has no way to debit: %w", policy, ErrUnsupported)
+		m.err = fmt.Errorf("policy %q: an edge without connections cannot debit: %w", policy, ErrUnsupported)
 		return m
 	}
 	m.limiter = limiter

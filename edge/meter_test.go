@@ -22,7 +22,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// metering is a policy of tokens per window.
+// metering returns a meter policy with the given budget of tokens per window.
 func metering(name string, budget escrow.Credits, length time.Duration) policy.Policy {
 	p := perWindow(name, budget, length)
 	p.Strategy, p.Kind, p.Meter = "", policy.Meter, policy.TokenBudget
@@ -85,8 +85,8 @@ func (b *bubble) take(m *Meter, key string, n int64) Decision {
 	return d
 }
 
-// TestMeterStopsAtTheBoundary: the debit that crosses is admitted in full, the next
-// one is denied until the window ends.
+// TestMeterStopsAtTheBoundary checks that the debit that crosses the budget is admitted in full,
+// and that later debits are denied until the window ends.
 func TestMeterStopsAtTheBoundary(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0)
@@ -107,7 +107,7 @@ func TestMeterStopsAtTheBoundary(t *testing.T) {
 			}
 		}
 		if n := b.count("k"); n != 4 {
-			t.Errorf("%d questions, want the second denial from memory", n)
+			t.Errorf("%d requests to the cluster, want the second denial from memory", n)
 		}
 		if d := b.take(m, "other", 1); !d.Allowed {
 			t.Errorf("another key: %+v", d)
@@ -122,8 +122,8 @@ func TestMeterStopsAtTheBoundary(t *testing.T) {
 	}, metering("p", 10, time.Minute))
 }
 
-// TestMeterBlocks: a block is one question. All of the budget can be used, whatever the size of the
-// blocks, and the debit that crosses it is admitted in full, once.
+// TestMeterBlocks checks that each block costs one lease request, that the whole budget can be used
+// with any block size, and that one debit that crosses the budget is admitted in full.
 func TestMeterBlocks(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		one, two := b.meter(10), b.meter(10, func(c *Config) { c.EdgeID = "edge-2" })
@@ -133,7 +133,7 @@ func TestMeterBlocks(t *testing.T) {
 			}
 		}
 		if n := b.count("k"); n != 4 {
-			t.Errorf("%d questions for 40 debits from blocks of 10", n)
+			t.Errorf("%d requests to the cluster for 40 debits from blocks of 10", n)
 		}
 		b.take(one, "k", 1) // the edge holds 9 more
 		admitted := int64(41)
@@ -162,8 +162,8 @@ func TestMeterBlocks(t *testing.T) {
 	}, metering("p", 100, time.Minute))
 }
 
-// TestMeterReturnsBlocks: what an edge does not use of a block goes back when the key is idle, and at
-// Close. What it used stays counted.
+// TestMeterReturnsBlocks checks that the unused part of a block is returned when the key is idle
+// and at Close, and that the used part stays counted.
 func TestMeterReturnsBlocks(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(100)
@@ -188,8 +188,8 @@ func TestMeterReturnsBlocks(t *testing.T) {
 	}, metering("p", 1000, time.Hour))
 }
 
-// TestMeterOvershoot: over n processes with blocks, what is admitted in a window is less than one
-// debit above the budget.
+// TestMeterOvershoot checks that several processes with blocks together exceed the budget of a
+// window by less than one debit.
 func TestMeterOvershoot(t *testing.T) {
 	for seed := range uint64(12) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
@@ -242,18 +242,20 @@ func TestMeterOvershoot(t *testing.T) {
 	}
 }
 
-// TestMeterErrors: why there is no answer, and what becomes of the tokens.
+// TestMeterErrors checks the error for each kind of failure, and what happens to the tokens.
 func TestMeterErrors(t *testing.T) {
 	unknownOutcome := wire.Error(codes.Unavailable, "", reason.OutcomeUnknown, nil)
 	for _, tt := range []struct {
-		name    string
-		policy  string
-		key     string
-		n       int64
-		down    error
-		want    error
-		covered bool // by the fail policy
-		asked   bool // more than once
+		name   string
+		policy string
+		key    string
+		n      int64
+		down   error
+		want   error
+		// covered is true if the fail policy applies to the error.
+		covered bool
+		// asked is true if the debit is retried.
+		asked bool
 	}{
 		{"no leader", "p", "k", 1, errDown, ErrUnavailable, true, true},
 		{"it may have been counted", "p", "k", 1, unknownOutcome, ErrUnavailable, true, true},
@@ -286,7 +288,7 @@ func TestMeterErrors(t *testing.T) {
 					}
 					want := int64(9)
 					if fail == FailOpen {
-						want = 8 // what passed is counted now
+						want = 8 // The tokens that the fail policy admitted are counted now.
 					}
 					if d := b.take(m, tt.key, 1); !d.Allowed || d.Remaining != want {
 						t.Errorf("afterwards: %+v, want %d remaining", d, want)
@@ -297,8 +299,8 @@ func TestMeterErrors(t *testing.T) {
 	}
 }
 
-// TestMeterWaits: debits of a key that wait for an answer can be given up, and there
-// is one question at a time.
+// TestMeterWaits checks that a key has one Debit RPC in flight at a time, and that waiting debits
+// can be canceled.
 func TestMeterWaits(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0)
@@ -322,14 +324,15 @@ func TestMeterWaits(t *testing.T) {
 		synctest.Wait()
 		close(hold)
 		work.Wait()
-		if left, _ := m.Remaining("k"); left < 6 || left > 7 { // the one given up may have been the first
+		if left, _ := m.Remaining("k"); left < 6 || left > 7 {
+			// The canceled debit may have been the one in flight.
 			t.Errorf("%d remaining after three debits", left)
 		}
 	}, metering("p", 10, time.Hour))
 }
 
-// TestMeterCountsWhatTheFailPolicyPassed: also when it passed while a question was
-// under way that did not contain it.
+// TestMeterCountsWhatTheFailPolicyPassed checks that tokens are counted even if the fail policy
+// admitted them during an RPC that did not include them.
 func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0, func(c *Config) { c.Fail = FailOpen })
@@ -385,7 +388,7 @@ func TestMeterRemembersAnUnknownOutcome(t *testing.T) {
 	}, metering("p", 100, time.Hour))
 }
 
-// TestMeterNoticesLargerBudget: within a second.
+// TestMeterNoticesLargerBudget checks that a raised budget is noticed within a second.
 func TestMeterNoticesLargerBudget(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0)
@@ -402,8 +405,8 @@ func TestMeterNoticesLargerBudget(t *testing.T) {
 	}, metering("p", 10, time.Hour))
 }
 
-// TestMeterKeysAreBounded: a key with nothing pending makes room, and if there is
-// none the answer is an error.
+// TestMeterKeysAreBounded checks that a key without pending tokens is evicted, and that Debit fails
+// if there is no such key.
 func TestMeterKeysAreBounded(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0, func(c *Config) { c.MaxKeys, c.Fail = 2, FailOpen })

@@ -27,24 +27,24 @@ func (e *Edge) instrument(m metric.Meter) error {
 		errs = append(errs, err)
 		return g
 	}
-	spent := counter("tkcoord.edge.spent", "{credit}", "Credits that admissions took, by policy.")
+	spent := counter("tkcoord.edge.spent", "{credit}", "Credits spent on admitted requests, by policy.")
 	denied := counter("tkcoord.edge.denied", "{request}", "Requests denied, by policy.")
-	shadowed := counter("tkcoord.edge.shadowed", "{request}", "Denied requests that were let pass in shadow mode, by policy.")
+	shadowed := counter("tkcoord.edge.shadowed", "{request}", "Denied requests that shadow mode admitted, by policy.")
 	failed := counter("tkcoord.edge.failed", "{request}", "Requests that the fail policy decided, by policy and outcome.")
-	held := gauge("tkcoord.edge.held", "{credit}", "Credits in hand, by policy.")
-	exchanges := counter("tkcoord.edge.exchanges", "{exchange}", "Exchanges with the coordinator, by whether they were answered.")
+	held := gauge("tkcoord.edge.held", "{credit}", "Unspent credits that the edge holds, by policy.")
+	exchanges := counter("tkcoord.edge.exchanges", "{exchange}", "Exchanges with the cluster, by whether they succeeded.")
 	keys := gauge("tkcoord.edge.keys", "{key}", "Keys in the table.")
-	away := gauge("tkcoord.edge.cluster_unreachable", "1", "1 while the coordinator is away.")
-	crowded := counter("tkcoord.edge.too_many_keys", "{request}", "Requests for whose key there was no room.")
+	away := gauge("tkcoord.edge.cluster_unreachable", "1", "1 while the cluster is unreachable.")
+	crowded := counter("tkcoord.edge.too_many_keys", "{request}", "Requests rejected because the key table was full.")
 	left := gauge("tkcoord.edge.certificate.expires_in", "s",
-		"Time until a certificate of this edge ends: its own, or that of the authority that issued it. Below 0 it has ended.")
+		"Time until this edge's certificate, or that of its issuing authority, expires. Negative after expiry.")
 	share := gauge("tkcoord.edge.guard.share", "{request}", "Requests that may be in flight at this edge, by policy.")
 	inUse := gauge("tkcoord.edge.guard.in_use", "{request}", "Requests in flight, by policy.")
-	waiting := gauge("tkcoord.edge.guard.waiting", "{request}", "Requests that wait for room, by policy.")
+	waiting := gauge("tkcoord.edge.guard.waiting", "{request}", "Requests that are waiting for a slot, by policy.")
 	refused := counter("tkcoord.edge.guard.refused", "{request}", "Requests that got no slot, by policy.")
-	fenced := counter("tkcoord.edge.guard.fenced", "{share}", "Shares that ended because they were not renewed, by policy.")
+	fenced := counter("tkcoord.edge.guard.fenced", "{share}", "Shares that expired because they were not renewed, by policy.")
 	unguarded := counter("tkcoord.edge.guard.unguarded", "{request}",
-		"Requests admitted without a share while the coordinator was away, by policy.")
+		"Requests admitted without a share while the cluster was unreachable, by policy.")
 	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("make instruments: %w", err)
 	}

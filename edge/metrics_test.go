@@ -40,7 +40,7 @@ func TestMetrics(t *testing.T) {
 	}, perWindow("p", 3, time.Minute))
 }
 
-// collected reads one number.
+// collected returns the current value of one metric.
 func collected(t *testing.T, r *metric.ManualReader, name string, attrs attribute.Set) (int64, bool) {
 	t.Helper()
 	var all metricdata.ResourceMetrics

@@ -28,24 +28,31 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 )
 
-// A fleet is a cluster of a few nodes in memory, with gRPC between it and edges.
+// A fleet is an in-memory cluster of a few nodes, which edges reach over gRPC.
 type fleet struct {
 	*cluster
 	nodes map[string]*node
-	delay func() time.Duration   // of Acquire, each way
-	lone  atomic.Pointer[string] // the edge whose permits nobody hears of; nil for none
-	ahead atomic.Int64           // of the cluster clock, in ms
+	// delay returns the one-way delay of an Acquire RPC.
+	delay func() time.Duration
+	// lone, if not nil, names the edge whose permit requests do not reach the cluster.
+	lone atomic.Pointer[string]
+	// ahead is the offset of the cluster clock, in ms.
+	ahead atomic.Int64
 
-	giveUpDelay func() time.Duration // of ReleaseTicket on its way to the log; by default that of Acquire
+	// giveUpDelay returns the delay before a ReleaseTicket is applied. The default is the delay of
+	// Acquire.
+	giveUpDelay func() time.Duration
 
-	mu      sync.Mutex // guards the rest
-	leader  string     // named to edges
-	refuse  bool       // nodes that do not lead refuse, rather than forward
+	mu sync.Mutex // guards the rest
+	// leader is the leader that nodes announce to edges.
+	leader string
+	// refuse makes followers reject requests instead of forwarding them.
+	refuse  bool
 	changed chan struct{}
 	names   []string // policies that changed
 }
 
-// A node is one door of the cluster.
+// A node is one gRPC endpoint of the fleet.
 type node struct {
 	tkcoordv1.UnimplementedEdgeServer
 	f      *fleet
@@ -62,7 +69,7 @@ func newFleet(t *testing.T, policies ...policy.Policy) *fleet {
 	f.giveUpDelay = func() time.Duration { return f.delay() }
 	for i := range 3 {
 		n := &node{f: f, name: fmt.Sprint("n", i+1), lis: bufconn.Listen(1 << 16), server: grpc.NewServer(
-			grpc.WaitForHandlers(true), // none of them outlives the test
+			grpc.WaitForHandlers(true), // No handler may outlive the test.
 			grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: time.Second, PermitWithoutStream: true}),
 		)}
 		tkcoordv1.RegisterEdgeServer(n.server, n)
@@ -77,7 +84,7 @@ func newFleet(t *testing.T, policies ...policy.Policy) *fleet {
 	return f
 }
 
-// config is that of an edge that knows the nodes with these names.
+// config returns the configuration of an edge that knows the named nodes.
 func (f *fleet) config(names ...string) Config {
 	cfg := quietConfig()
 	cfg.Addresses = names
@@ -91,7 +98,7 @@ func (f *fleet) config(names ...string) Config {
 	return cfg
 }
 
-// lead names another leader.
+// lead makes the named node the leader.
 func (f *fleet) lead(name string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -158,7 +165,7 @@ func TestFollowsTheLeader(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := newFleet(t, perWindow("p", 1000, time.Hour))
 				f.leader, f.refuse = "n2", refuse
-				l := openEdge(t, f.config("n1")).Limiter("p") // hears of the others from n1
+				l := openEdge(t, f.config("n1")).Limiter("p") // The edge learns of the other nodes from n1.
 				for i := range 10 {
 					if d, err := l.Check(t.Context(), fmt.Sprint("k", i), 1); err != nil || !d.Allowed {
 						t.Fatalf("check %d: %+v, %v", i, d, err)
@@ -177,8 +184,8 @@ func TestFollowsTheLeader(t *testing.T) {
 	}
 }
 
-// TestNodesFail: the edge goes on with whichever node answers, and does not
-// believe in a leader that only nodes can reach.
+// TestNodesFail checks that the edge continues with any node that responds, and avoids a leader
+// address that only other nodes can reach.
 func TestNodesFail(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, perWindow("p", 1000, time.Hour))
@@ -197,7 +204,7 @@ func TestNodesFail(t *testing.T) {
 	})
 }
 
-// TestSilentNode: a node that takes connections and says nothing costs one
+// TestSilentNode checks that a node that accepts connections but never responds costs only one
 // attempt.
 func TestSilentNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -212,7 +219,7 @@ func TestSilentNode(t *testing.T) {
 			return f.nodes[name].lis.DialContext(ctx)
 		})}
 		e := openEdge(t, cfg)
-		if e.Stats().Failures == 0 { // it began with n2
+		if e.Stats().Failures == 0 { // The edge happened to start with n2.
 			e.nodes.mu.Lock()
 			e.nodes.next, e.nodes.leader = 0, ""
 			e.nodes.mu.Unlock()
@@ -273,8 +280,8 @@ func neverRespondExceptToExchange(
 	return status.FromContextError(ctx.Err()).Err()
 }
 
-// TestWatchReportsPolicyChanges: a refusal is forgotten when the policy changes, though
-// the edge did not ask.
+// TestWatchReportsPolicyChanges checks that the Watch stream clears a cached denial when the policy
+// changes, without an exchange.
 func TestWatchReportsPolicyChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, perWindow("p", 1, time.Hour))
@@ -288,7 +295,7 @@ func TestWatchReportsPolicyChanges(t *testing.T) {
 		f.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 5, time.Hour)}})
 		f.names = []string{"p"}
 		if d, err := l.Check(t.Context(), "k", 1); err != nil || d.Allowed || d.Source != FromRefusal {
-			t.Fatalf("before the edge hears of the change: %+v, %v", d, err)
+			t.Fatalf("before the edge learns of the change: %+v, %v", d, err)
 		}
 		f.lead("n1")
 		synctest.Wait()
@@ -298,7 +305,8 @@ func TestWatchReportsPolicyChanges(t *testing.T) {
 	})
 }
 
-// TestOpenWithoutCoordinator: it is no error, and Open does not wait for long.
+// TestOpenWithoutCoordinator checks that Open succeeds, and returns soon, if the cluster is
+// unreachable.
 func TestOpenWithoutCoordinator(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)
@@ -310,12 +318,12 @@ func TestOpenWithoutCoordinator(t *testing.T) {
 		}
 		time.Sleep(3 * time.Second)
 		if !e.Stats().Unreachable {
-			t.Error("the coordinator does not count as away")
+			t.Error("the cluster is not marked unreachable")
 		}
 	})
 }
 
-// TestNodesAreBounded: leaders of the past are forgotten.
+// TestNodesAreBounded checks that connections to former leaders are closed.
 func TestNodesAreBounded(t *testing.T) {
 	cfg := quietConfig()
 	cfg.TLS = &tls.Config{MinVersion: tls.VersionTLS13}

@@ -98,14 +98,14 @@ func (p *Permit) renewLoop(sent clock.Nanos) {
 		}
 		now := e.now()
 		if now >= until {
-			p.ticket.cancel(fmt.Errorf("%w: no coordinator has answered in time", ErrLost))
+			p.ticket.cancel(fmt.Errorf("%w: the cluster did not renew them in time", ErrLost))
 			return
 		}
 		ctx, cancel := context.WithTimeout(p.ticket.ctx, time.Duration(until-now))
 		res, err := p.ticket.send(ctx, 0)
 		cancel()
 		if permitsLost(res, err) {
-			p.ticket.cancel(fmt.Errorf("%w: the cluster does not know them any more", ErrLost))
+			p.ticket.cancel(fmt.Errorf("%w: the cluster no longer holds them", ErrLost))
 			return
 		}
 		if err != nil { // Retry soon. The permits stay valid until their deadline.

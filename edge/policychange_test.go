@@ -11,8 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// spenders are edges that hold credits of one key, half of which can reach the
-// cluster.
+// spenders is a group of edges that hold credits of one key. Half of them can reach the cluster.
 type spenders struct {
 	b        *bubble
 	edges    []*Edge
@@ -34,14 +33,14 @@ func newSpenders(b *bubble) *spenders {
 		}
 		s.edges = append(s.edges, e)
 	}
-	for range 3 { // so that each learns its demand and holds some
+	for range 3 { // Let each edge learn its demand and prefetch credits.
 		s.spend(10, time.Second)
 	}
 	b.cut.Store(true)
 	return s
 }
 
-// spend has each edge take up to n credits.
+// spend makes each edge spend up to n credits.
 func (s *spenders) spend(n int, pause time.Duration) {
 	for range n {
 		for _, e := range s.edges {
@@ -53,20 +52,20 @@ func (s *spenders) spend(n int, pause time.Duration) {
 	}
 }
 
-// TestLoweredLimit: one longest lease after a limit was lowered, nothing more is
-// admitted beyond the larger of the new limit and what was used by then. An edge
-// that can be reached stops at once.
+// TestLoweredLimit checks that once the maximum lease TTL has passed after a limit was lowered,
+// nothing is admitted beyond the larger of the new limit and the usage at that time. An edge that
+// can reach the cluster stops immediately.
 func TestLoweredLimit(t *testing.T) {
 	for _, limit := range []int{10, 150, 250} {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			s := newSpenders(b)
 			before := s.admitted
 			b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", escrow.Credits(limit), 24*time.Hour)}})
-			b.check(s.edges[0].Limiter("q"), "x", 1) // these two learn of it
+			b.check(s.edges[0].Limiter("q"), "x", 1) // These two edges learn of the change.
 			b.check(s.edges[2].Limiter("q"), "x", 1)
 			time.Sleep(10 * b.rtt)
 			if held := policyStats(s.edges[0], "p").Held + policyStats(s.edges[2], "p").Held; limit < before && held > 0 {
-				t.Errorf("limit %d: edges that were told hold %d, and %d were spent before", limit, held, before)
+				t.Errorf("limit %d: edges that were notified hold %d, and %d were spent before", limit, held, before)
 			}
 			time.Sleep(10*time.Minute + time.Second)
 			most := max(limit, s.admitted)
@@ -81,8 +80,9 @@ func TestLoweredLimit(t *testing.T) {
 	}
 }
 
-// TestChangedPeriod: a day that was a mistake for a second, and a policy that was
-// deleted and made again, count for one longest lease more at most.
+// TestChangedPeriod checks that the old window of a policy counts for at most one more maximum
+// lease TTL, after its period is changed from a day to a second or after it is deleted and
+// recreated.
 func TestChangedPeriod(t *testing.T) {
 	for _, deleted := range []bool{false, true} {
 		inBubble(t, func(t *testing.T, b *bubble) {
@@ -97,7 +97,9 @@ func TestChangedPeriod(t *testing.T) {
 			b.cut.Store(false)
 			time.Sleep(2 * time.Second)
 			for _, e := range s.edges {
-				time.Sleep(time.Second) // the first one takes all of a window: it does not know yet how small the limit is
+				// The first edge takes a whole window's budget, because it does not know yet how
+				// small the limit is.
+				time.Sleep(time.Second)
 				if d := b.check(e.Limiter("p"), "k", 1); !d.Allowed ||
 					d.Window != time.Duration(put.Put[0].Cadence.Period)*time.Millisecond {
 					t.Errorf("deleted %v: ten minutes later edge %s gets %+v", deleted, e.cfg.EdgeID, d)

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// TestTryAllowHoldsAhead: requests that never wait find credits from the begin of a window on, if their key
-// was used in the window before, also one that is hardly used. Demand is up to 0.8 of the limit.
+// TestTryAllowHoldsAhead checks that TryAllow finds credits from the start of a window if its key
+// was used in the previous window, even rarely. Demand is up to 0.8 of the limit.
 func TestTryAllowHoldsAhead(t *testing.T) {
 	const (
 		edges, windows = 4, 12
@@ -19,9 +19,11 @@ func TestTryAllowHoldsAhead(t *testing.T) {
 		r := rand.New(rand.NewPCG(1, 1))
 		type source struct {
 			*Key
-			mean time.Duration // between requests
+			// mean is the average interval between requests.
+			mean time.Duration
 			next time.Time
-			last int // window of its newest request
+			// last is the window of the key's latest request.
+			last int
 		}
 		var all []*source
 		for i := range edges {

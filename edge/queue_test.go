@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// TestPiggyback: keys that will soon need credits go with the exchange that another one needs now. So a hundred
-// busy keys cost few exchanges, and their requests hardly ever wait for one.
+// TestPiggyback checks that keys that will soon need credits join the exchange that another key
+// needs now. A hundred busy keys then cause few exchanges, and their requests rarely wait.
 func TestPiggyback(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()

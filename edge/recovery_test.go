@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// restore puts a cluster back to an older state, and recovers it unless generation is 0.
+// restore resets the cluster to an older state, and recovers it unless generation is 0.
 func (c *cluster) restore(tb testing.TB, backup []byte, generation uint64, learn bool) {
 	tb.Helper()
 	var err error
@@ -23,8 +23,8 @@ func (c *cluster) restore(tb testing.TB, backup []byte, generation uint64, learn
 	}
 }
 
-// TestRecovery: when a cluster was recovered, an edge gives up what it holds, and is served
-// again when its budgets are. A node of the cluster as it was before is not believed.
+// TestRecovery checks that an edge drops its leases when the cluster is recovered, and is served
+// again once the recovery hold ends. The edge ignores a node of the old generation.
 func TestRecovery(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -52,8 +52,8 @@ func TestRecovery(t *testing.T) {
 	}, perWindow("p", 10, time.Hour))
 }
 
-// TestRecoveryLearns: a recovered cluster that learns is told what was used, of every key,
-// and gives out the rest after one longest lease.
+// TestRecoveryLearns checks that an edge reports the usage of every key to a recovered cluster that
+// asks for it, and that the cluster grants the remainder after the maximum lease TTL.
 func TestRecoveryLearns(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -81,15 +81,16 @@ func TestRecoveryLearns(t *testing.T) {
 	}, perWindow("p", 7, 24*time.Hour))
 }
 
-// TestFinalReportInParts: the last totals of many keys take several exchanges.
+// TestFinalReportInParts checks that the final totals of many keys are split over several
+// exchanges.
 func TestFinalReportInParts(t *testing.T) {
 	f := finalReport{requests: make([]*tkcoordv1.LeaseRequest, maxLeaseRequests+1)}
 	if req := f.next("e"); len(req.LeaseRequests) != maxLeaseRequests || req.Seq != 1 {
-		t.Errorf("the first has %d asks", len(req.LeaseRequests))
+		t.Errorf("the first has %d lease requests", len(req.LeaseRequests))
 	}
 	f.requests = f.requests[f.sent:]
 	if req := f.next("e"); len(req.LeaseRequests) != 1 || req.Seq != 2 {
-		t.Errorf("the second has %d asks", len(req.LeaseRequests))
+		t.Errorf("the second has %d lease requests", len(req.LeaseRequests))
 	}
 	f.requests = f.requests[f.sent:]
 	if f.next("e") != nil {

@@ -38,7 +38,7 @@ func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, 
 		return fmt.Errorf("clock rates of the cluster: %w", err)
 	}
 	if e.holder.Owner == "" {
-		e.log.Debug("this edge belongs to the cluster that answered first", "cluster", res.ClusterId)
+		e.log.Debug("bound to the first cluster that responded", "cluster", res.ClusterId)
 	}
 	if err := e.holder.Apply(holderOf(res)); err != nil {
 		return err
@@ -227,7 +227,7 @@ func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disa
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
 		if e.call != nil {
 			if !k.limiter.strict.Swap(true) {
-				e.log.Info("this policy has no credits that an edge could hold: the cluster is asked about each request",
+				e.log.Info("this policy cannot be leased: each request is sent to the cluster",
 					"policy", k.limiter.policy)
 			}
 			k.outcomeUnknown = false

@@ -133,7 +133,7 @@ func (e *Edge) validateReplyHeader(answers, key string) error {
 	i := strings.LastIndexByte(answers, ' ')
 	switch {
 	case i < 0 || answers[i+1:] != key:
-		return fmt.Errorf("%w: it says %q", escrow.ErrUnexpectedResponse, abbreviate(answers))
+		return fmt.Errorf("%w: its header names %q", escrow.ErrUnexpectedResponse, abbreviate(answers))
 	case own != "" && answers[:i] != own:
 		return &otherClusterError{answers[:i]}
 	}

@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// TestIdleReturns: credits of a key that is not used go back, between one and
-// two IdleAfter after its last use.
+// TestIdleReturns checks that an unused key returns its credits between one and two IdleAfter after
+// its last use.
 func TestIdleReturns(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -39,8 +39,9 @@ func TestIdleReturns(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// TestKeysUsedNowAndThen: a key that is used every twenty seconds does not cost an ask for each request, nor
-// another one to return the rest. In the end the cluster knows what was used, and has the rest.
+// TestKeysUsedNowAndThen checks that a key that is used every twenty seconds does not cost one
+// lease request per request, plus another to return the surplus. In the end the cluster knows the
+// usage and has the unspent credits back.
 func TestKeysUsedNowAndThen(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -52,7 +53,7 @@ func TestKeysUsedNowAndThen(t *testing.T) {
 			}
 		}
 		if asks := l.edge.Stats().LeaseRequests; asks > keys*times/2 {
-			t.Errorf("%d asks for %d requests", asks, keys*times)
+			t.Errorf("%d lease requests for %d requests", asks, keys*times)
 		}
 		time.Sleep(15 * time.Minute)
 		for i := range keys {
@@ -63,7 +64,8 @@ func TestKeysUsedNowAndThen(t *testing.T) {
 	}, perWindow("p", 1000, time.Hour))
 }
 
-// TestIdleKeepsLittle: what the idle keys of all edges keep is little beside what is left of the budget.
+// TestIdleKeepsLittle checks that the idle keys of all edges together keep only a small fraction of
+// the remaining budget.
 func TestIdleKeepsLittle(t *testing.T) {
 	for _, limit := range []escrow.Credits{100, 1000, 3000} {
 		inBubble(t, func(t *testing.T, b *bubble) {
@@ -79,7 +81,8 @@ func TestIdleKeepsLittle(t *testing.T) {
 	}
 }
 
-// TestSurplusReturns: a key whose demand fell keeps what it may need, no more.
+// TestSurplusReturns checks that a key whose demand has fallen keeps only the credits that it may
+// need.
 func TestSurplusReturns(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -126,8 +129,8 @@ func TestCloseReturns(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// TestCloseDuringExchange: what an exchange that is cut off asked for comes back
-// as well.
+// TestCloseDuringExchange checks that Close also returns the credits that were granted to an
+// interrupted exchange.
 func TestCloseDuringExchange(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		b.rtt = 100 * time.Millisecond
@@ -139,7 +142,8 @@ func TestCloseDuringExchange(t *testing.T) {
 			_, err := l.Check(t.Context(), "k", 50)
 			waiting <- err
 		}()
-		time.Sleep(60 * time.Millisecond) // the cluster has granted, the reply is under way
+		// The cluster has granted the credits, and the response is in transit.
+		time.Sleep(60 * time.Millisecond)
 		if err := e.Close(); err != nil {
 			t.Fatalf("Close: %v", err)
 		}
@@ -152,7 +156,7 @@ func TestCloseDuringExchange(t *testing.T) {
 	}, perWindow("p", 1000, time.Hour))
 }
 
-// TestCloseIsBounded: without a coordinator Close gives up and says so.
+// TestCloseIsBounded checks that Close times out with an error if the cluster is unreachable.
 func TestCloseIsBounded(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -168,8 +172,7 @@ func TestCloseIsBounded(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// TestAbandon: an edge that ends as a crash would asks nothing more and admits
-// nothing more.
+// TestAbandon checks that an abandoned edge sends no more exchanges and admits no more requests.
 func TestAbandon(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()

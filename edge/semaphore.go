@@ -73,7 +73,7 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 	case o.TTL < minTTL || o.TTL > maxTTL:
 		return nil, fmt.Errorf("TTL: got %v, want %v to %v: %w", o.TTL, minTTL, maxTTL, ErrInvalid)
 	case e.nodes == nil:
-		return nil, fmt.Errorf("policy %q: an edge without connections has no way to acquire permits: %w", policy, ErrUnsupported)
+		return nil, fmt.Errorf("policy %q: an edge without connections cannot acquire permits: %w", policy, ErrUnsupported)
 	}
 	return &Semaphore{edge: e, policy: policy, opts: o}, nil
 }
@@ -239,7 +239,7 @@ func (t *ticket) send(ctx context.Context, wait time.Duration) (*tkcoordv1.Acqui
 		return nil, err
 	case res.Seq != t.req.Seq || res.ClusterId == "":
 		t.s.edge.nodes.skip()
-		return nil, fmt.Errorf("%w: it is of question %d, and %d was asked", escrow.ErrUnexpectedResponse, res.Seq, t.req.Seq)
+		return nil, fmt.Errorf("%w: got sequence number %d, want %d", escrow.ErrUnexpectedResponse, res.Seq, t.req.Seq)
 	case t.req.ClusterId != "" && res.ClusterId != t.req.ClusterId:
 		t.s.edge.nodes.skip()
 		return nil, &otherClusterError{res.ClusterId}

@@ -23,7 +23,8 @@ func semaphore(name string, permits int) policy.Policy {
 	return policy.Policy{Name: name, Kind: policy.Guarded, MaxKeys: 9, Guard: c}
 }
 
-// Acquire is what the door of a node does. Whoever waits is told of its turn when wait_ms is over.
+// Acquire imitates the Acquire service of a node. A waiting caller learns of its turn only when
+// wait_ms has elapsed.
 func (n *node) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	time.Sleep(n.f.delay())
 	if lone := n.f.lone.Load(); lone != nil && *lone == req.EdgeId {
@@ -48,7 +49,7 @@ func (n *node) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRe
 	return n.f.GiveUp(context.WithoutCancel(ctx), req)
 }
 
-// holders are all who have permits, as they see it.
+// holders tracks the callers that believe that they hold permits.
 type holders struct {
 	mu  sync.Mutex // guards the rest
 	all map[*Permit]bool
@@ -68,8 +69,9 @@ func (h *holders) count(p *Permit) (n int) {
 	return n
 }
 
-// Some questions and answers take almost two seconds, and now and then one edge is cut off. There are never more
-// holders than permits, as they see it, and each gets its turn.
+// Some requests and responses take almost two seconds, and occasionally one edge is disconnected.
+// There are never more callers that believe that they hold a permit than there are permits, and
+// each caller is eventually served.
 func TestPermitsAreNeverTooMany(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const limit, edges = 2, 6
@@ -105,7 +107,7 @@ func TestPermitsAreNeverTooMany(t *testing.T) {
 						continue
 					}
 					turns++
-					for range random.IntN(300) { // longer than a ttl, which renewals must bridge
+					for range random.IntN(300) { // This can exceed the TTL, so the permit must be renewed.
 						if n := h.count(p); n > limit {
 							t.Errorf("%d hold one of %d permits", n, limit)
 							stop()
@@ -134,7 +136,8 @@ func TestPermitsAreNeverTooMany(t *testing.T) {
 	})
 }
 
-// A permit is lost when no node answers, at the latest an eighth of the ttl before others can have it.
+// If no node responds, a permit is lost at least an eighth of the TTL before another process can
+// get it.
 func TestPermitIsLostInTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, semaphore("lock", 1))
@@ -262,7 +265,8 @@ func TestCloseRemovesWaitersFromTheQueue(t *testing.T) {
 	})
 }
 
-// The caller stops waiting at each moment of an Acquire, and its ReleaseTicket overtakes the request that is under way.
+// The caller stops waiting at each possible moment of an Acquire, and its ReleaseTicket overtakes
+// the request in flight.
 func TestAbandonedAcquireLeavesLockFree(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
 		w.delay = func() time.Duration { return 4 * time.Millisecond }

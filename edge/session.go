@@ -39,10 +39,10 @@ func (e *Edge) handleReplaced(err error, now clock.Nanos) {
 	case e.closing:
 		e.startOver() // The old holder's credits stay counted at the cluster until their windows end.
 	case from <= now:
-		e.log.Error("another process has taken this edge_id: taking it back as a new holder", "err", err)
+		e.log.Error("another process has taken this edge_id: reclaiming it as a new holder", "err", err)
 		e.reclaimID(now)
 	default:
-		e.log.Error("two processes run with this edge_id: this one spends what it holds, then denies, and takes the edge_id back later",
+		e.log.Error("two processes run with this edge_id: this one spends its remaining credits, then denies requests until it reclaims the ID",
 			"after", time.Duration(from-now), "err", err)
 		e.replacedUntil.Store(int64(from))
 		e.rejectWaiters()

@@ -19,8 +19,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// TestSessionEnds: an edge that was silent for too long starts over with nothing,
-// and nobody notices.
+// TestSessionEnds checks that an edge whose session has expired starts over without credits, and
+// that callers see no error.
 func TestSessionEnds(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -28,7 +28,7 @@ func TestSessionEnds(t *testing.T) {
 		b.check(l, "k", 3)
 		time.Sleep(21 * time.Minute)
 		for range 64 {
-			b.apply(t, fsm.Digest{}) // lets the machine forget the session
+			b.apply(t, fsm.Digest{}) // Apply an entry, so that the state machine expires the session.
 		}
 		start := time.Now()
 		if d := b.check(l, "k", 1); !d.Allowed || time.Since(start) > 10*b.rtt {
@@ -43,9 +43,9 @@ func TestSessionEnds(t *testing.T) {
 	}, perWindow("p", 10, time.Hour))
 }
 
-// TestDelayedFirstExchange: the first message of a process that died arrives after that of
-// its successor and takes the name from it. The edge takes it back: it loses its
-// session, and nobody notices.
+// TestDelayedFirstExchange delivers the first exchange of a dead process after that of its
+// successor, so that it takes over the EdgeID. The live edge loses its session and reclaims the ID,
+// and callers see no error.
 func TestDelayedFirstExchange(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var log bytes.Buffer
@@ -80,9 +80,9 @@ func TestDelayedFirstExchange(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// TestTwoProcessesWithOneName: each takes the name from the other at most once
-// per minute. In between it spends what it holds and then denies, whatever the
-// fail policy. When the other one is gone, it serves again.
+// TestTwoProcessesWithOneName checks that two processes with the same EdgeID take it from each
+// other at most once per minute. In between, the loser spends its credits and then denies requests,
+// regardless of the fail policy. It serves again once the other process is gone.
 func TestTwoProcessesWithOneName(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var log bytes.Buffer
@@ -95,9 +95,9 @@ func TestTwoProcessesWithOneName(t *testing.T) {
 		b.check(l, "k", 1)
 		second := b.edge()
 		b.check(second.Limiter("p"), "k", 1)
-		b.check(l, "k2", 1) // takes the name back
+		b.check(l, "k2", 1) // The first edge reclaims the ID.
 		b.check(l, "k2", 1)
-		b.check(second.Limiter("p"), "k2", 1) // and so does the other
+		b.check(second.Limiter("p"), "k2", 1) // The second edge reclaims it in turn.
 		asked := first.Stats().Exchanges
 		held := policyStats(first, "p").Held
 
@@ -141,13 +141,13 @@ func TestTwoProcessesWithOneName(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// TestCloseWhileReplaced: an edge whose name is taken closes at once and returns
-// nothing: nobody takes it back.
+// TestCloseWhileReplaced checks that an edge whose ID was taken over closes immediately, without
+// returning credits or reclaiming the ID.
 func TestCloseWhileReplaced(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
 		twice bool
-	}{{"told while closing", false}, {"told before", true}} {
+	}{{"replaced while closing", false}, {"replaced before closing", true}} {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			first := b.edge()
 			l := first.Limiter("p")
@@ -175,8 +175,8 @@ func TestCloseWhileReplaced(t *testing.T) {
 	}
 }
 
-// TestDisagreement: totals that the cluster refuses make the edge start over as
-// another holder, so that the difference cannot matter.
+// TestDisagreement checks that an edge whose totals the cluster rejects starts over as a new
+// holder, so that the mismatch has no effect.
 func TestDisagreement(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -184,7 +184,7 @@ func TestDisagreement(t *testing.T) {
 		b.check(l, "k", 4)
 		k, _ := l.Key("k")
 		e.mu.Lock()
-		// as if a grant had been made up
+		// Simulate a grant that the cluster never made.
 		k.lease.Load().Apply(escrow.LeaseResponse{Window: k.lease.Load().Window(), Granted: 1000, TTL: 1000}, e.now(), e.cfg.Rates)
 		e.mu.Unlock()
 		for range 500 {
@@ -203,9 +203,8 @@ func TestDisagreement(t *testing.T) {
 	}, perWindow("p", 1000, time.Hour))
 }
 
-// TestForeignErrorsEndNoSession: whatever code something between edge and cluster
-// answers with, the edge keeps its totals. The session ends when the cluster says
-// so, and then the edge is a new holder.
+// TestForeignErrorsEndNoSession checks that the edge keeps its totals whatever status code a proxy
+// returns. Only the cluster can end the session, and the edge then becomes a new holder.
 func TestForeignErrorsEndNoSession(t *testing.T) {
 	foreign, err := status.New(codes.Aborted, "no healthy upstream").
 		WithDetails(&errdetails.ErrorInfo{Reason: reason.SessionEnded, Domain: "mesh.example"})
@@ -238,8 +237,8 @@ func TestForeignErrorsEndNoSession(t *testing.T) {
 	}, perWindow("p", 100, 24*time.Hour))
 }
 
-// TestNewTotalsNewHolder: an edge that was told that its session ended, though it
-// did not, spends nothing twice.
+// TestNewTotalsNewHolder checks that an edge spends no credit twice after it is falsely told that
+// its session has ended.
 func TestNewTotalsNewHolder(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -247,7 +246,7 @@ func TestNewTotalsNewHolder(t *testing.T) {
 		for i := range 20 {
 			if i == 10 {
 				b.SetFailure(fakecluster.Status(fsm.ErrSession))
-				e.Limiter("p").TryAllow("k2", 1) // has to ask
+				e.Limiter("p").TryAllow("k2", 1) // A new key forces an exchange.
 				time.Sleep(10 * b.rtt)
 				b.SetFailure(nil)
 			}

@@ -17,39 +17,45 @@ import (
 	"pgregory.net/rapid"
 )
 
-// A world runs the real state machine and the loops of a few edges by hand, on
-// one real time. Every clock runs at a rate of its own within the drift; entries
-// are stamped by leaders that fail over and lag; messages are lost, repeated and
-// overtaken; sessions end and identities are taken.
+// A world steps the real state machine and the loops of a few edges by hand, on one simulated
+// timeline. Every clock runs at its own rate within the drift bound. Entries are stamped by leaders
+// that fail over and lag. Messages are lost, duplicated and reordered. Sessions end, and edge IDs
+// are taken over.
 //
-// What must hold: in each window of each budget, no more is admitted than the
-// highest limit in force, and nothing after the owner's clock has left it.
+// The invariant is that no window of any budget admits more than the highest limit that was in
+// force, or admits anything after the cluster clock has left the window.
 type world struct {
 	t     *rapid.T
 	real  clock.Nanos
 	rates clock.Rates
 	lead  leader
-	way   time.Duration // that messages take
-	entry clock.Nanos   // when the newest entry was stamped
+	// way is the one-way delay of messages.
+	way time.Duration
+	// entry is when the latest log entry was stamped.
+	entry clock.Nanos
 	c     *cluster
 	edges []*simEdge
-	late  []*tkcoordv1.ExchangeRequest // may be delivered again
-	spent map[string]escrow.Credits    // admitted, by budget and window
-	peak  map[string]escrow.Credits    // highest limit seen, by the same
+	// late has old requests that may be delivered again.
+	late []*tkcoordv1.ExchangeRequest
+	// spent has the admitted credits, by budget and window.
+	spent map[string]escrow.Credits
+	// peak has the highest limit that was seen, by budget and window.
+	peak  map[string]escrow.Credits
 	limit escrow.Credits
 
-	budgets map[string]fsm.BudgetState // as of this index
+	// budgets caches the state of the budgets at one log index.
+	budgets map[string]fsm.BudgetState
 	asOf    uint64
 }
 
-// A leader makes stamps from the pair it took over.
+// A leader computes stamps from the clock sample that it took when it became leader.
 type leader struct {
 	now clock.Millis
 	at  clock.Nanos
 	ppm int64
 }
 
-// A simEdge is an edge whose loop the test takes each step of.
+// A simEdge is an edge whose loop the test runs step by step.
 type simEdge struct {
 	*Edge
 	ppm    int64
@@ -58,7 +64,7 @@ type simEdge struct {
 	sent   clock.Nanos
 }
 
-// A simCheck is a Check whose goroutine waits.
+// A simCheck is a simulated Check that is waiting for credits.
 type simCheck struct {
 	k *Key
 	w *waiter
@@ -66,7 +72,7 @@ type simCheck struct {
 
 const simPolicy = "p"
 
-// A fatal lets a helper that wants a testing.TB fail a rapid.T.
+// A fatal adapts a rapid.T for helpers that take a testing.TB.
 type fatal struct {
 	testing.TB
 	t *rapid.T
@@ -80,7 +86,7 @@ func (w *world) stamp() clock.Millis {
 	return w.lead.now + clock.Millis(atRate(d, w.lead.ppm)/clock.NanosPerMilli)
 }
 
-// atRate is what a clock that is ppm off shows after d.
+// atRate returns the time that a clock with a rate error of ppm measures for the true duration d.
 func atRate(d clock.Nanos, ppm int64) clock.Nanos { return d + d*clock.Nanos(ppm)/1_000_000 }
 
 func newWorld(t *rapid.T) *world {
@@ -90,7 +96,7 @@ func newWorld(t *rapid.T) *world {
 	}
 	w.lead = leader{now: 1_000_000, ppm: w.ownerRate()}
 	settings := fsm.DefaultSettings()
-	settings.Rates = w.rates // edges learn them
+	settings.Rates = w.rates // The edges learn the rates from the cluster.
 	settings.MaxLeaseTTL = 700
 	settings.SessionIdle = 3000
 	w.limit = 30
@@ -104,8 +110,8 @@ func newWorld(t *rapid.T) *world {
 	return w
 }
 
-// rate draws how far off a clock runs, in ppm: as far as the bound allows, the
-// worst cases being there, or right.
+// rate draws a clock's rate error in ppm. It favors the extremes of the bound, which are the worst
+// cases, and 0.
 func (w *world) rate(what string, bound clock.PPM) int64 {
 	return rapid.SampledFrom([]int64{-1, 1, 0}).Draw(w.t, what) * int64(bound)
 }
@@ -144,7 +150,7 @@ func (w *world) newEdge(id string) *simEdge {
 	return s
 }
 
-// admitted checks one admission against the owner.
+// admitted checks one admission against the cluster's state and clock.
 func (w *world) admitted(_, key string, n int64, win escrow.Window, _ clock.Nanos) {
 	b := w.budget(key)
 	if b.Window.Start > win.Start || b.Window.Start == win.Start && w.c.Machine().Now() >= b.Window.End {
@@ -158,7 +164,7 @@ func (w *world) admitted(_, key string, n int64, win escrow.Window, _ clock.Nano
 	}
 }
 
-// budget returns a budget as it stands in the machine.
+// budget returns the current state of a budget in the state machine.
 func (w *world) budget(key string) fsm.BudgetState {
 	if w.asOf != w.c.Index() {
 		w.asOf = w.c.Index()
@@ -177,7 +183,7 @@ func (w *world) pick(what string) *simEdge {
 
 var simKeys = []string{"a", "b", "c"}
 
-// sweep has the machine forget all that has ended, as it does over many entries.
+// sweep makes the state machine drop all expired records, which normally takes many entries.
 func (w *world) sweep() {
 	for range 64 {
 		w.c.apply(fatal{t: w.t}, fsm.Digest{})
@@ -186,7 +192,7 @@ func (w *world) sweep() {
 
 func (w *world) pass(d time.Duration) { w.real += clock.Nanos(d) }
 
-// send builds the next exchange of an edge that has none under way.
+// send builds the next exchange of an edge that has none in flight.
 func (w *world) send(s *simEdge) {
 	if s.flight != nil {
 		return
@@ -199,7 +205,7 @@ func (w *world) send(s *simEdge) {
 	}
 }
 
-// deliver brings the exchange under way to the cluster. The reply may get lost.
+// deliver applies the exchange in flight at the cluster. If lost is true, the response is dropped.
 func (w *world) deliver(s *simEdge, lost bool) {
 	if s.flight == nil {
 		return
@@ -232,7 +238,7 @@ func (w *world) deliver(s *simEdge, lost bool) {
 	s.recordSuccess(s.sent, s.now())
 }
 
-// lose has the edge give up on the exchange under way.
+// lose makes the edge's exchange in flight fail.
 func (w *world) lose(s *simEdge) {
 	if s.flight == nil {
 		return
@@ -244,7 +250,7 @@ func (w *world) lose(s *simEdge) {
 	s.flight = nil
 }
 
-// join does what Check does until it waits.
+// join runs the steps of Check up to the point where it waits.
 func (w *world) join(s *simEdge, key string, n int64) {
 	k, err := s.Limiter(simPolicy).Key(key)
 	if err != nil {
@@ -262,7 +268,7 @@ func (w *world) join(s *simEdge, key string, n int64) {
 	}
 }
 
-// wake does what Check does when its answer is there.
+// wake runs the steps of Check that follow a response.
 func (w *world) wake(s *simEdge) {
 	s.checks = slices.DeleteFunc(s.checks, func(c simCheck) bool {
 		select {
@@ -298,7 +304,7 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 					s.Limiter(simPolicy).TryAllow(key, rapid.SampledFrom([]int64{1, 1, 1, 2, 5, 50}).Draw(t, "n"))
 				}
 			},
-			"work": func(t *rapid.T) { // requests, and the exchanges that they call for
+			"work": func(t *rapid.T) { // Make requests, and run the exchanges that they trigger.
 				s, key := w.pick("edge"), rapid.SampledFrom(simKeys).Draw(t, "key")
 				for range rapid.IntRange(1, 40).Draw(t, "times") {
 					if !s.Limiter(simPolicy).TryAllow(key, 1) {
@@ -307,7 +313,8 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 					}
 				}
 			},
-			"brink": func(t *rapid.T) { // the last moment of a lease, while the owner's clock goes on
+			"brink": func(t *rapid.T) {
+				// Advance to the last moment of a lease, while the cluster clock keeps running.
 				s := w.pick("edge")
 				k, err := s.Limiter(simPolicy).Key(rapid.SampledFrom(simKeys).Draw(t, "key"))
 				if err != nil || k.lease.Load() == nil || k.lease.Load().Expired(s.now()) {
@@ -322,14 +329,14 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 			"check": func(t *rapid.T) {
 				w.join(w.pick("edge"), rapid.SampledFrom(simKeys).Draw(t, "key"), rapid.Int64Range(1, 8).Draw(t, "n"))
 			},
-			"giveUp": func(t *rapid.T) { // the caller of a Check goes away
+			"giveUp": func(t *rapid.T) { // The caller of a Check stops waiting.
 				if s := w.pick("edge"); len(s.checks) > 0 {
 					c := s.checks[0]
 					c.k.removeWaiter(c.w)
 					s.checks = s.checks[1:]
 				}
 			},
-			"exchange": func(t *rapid.T) { // the ordinary course
+			"exchange": func(t *rapid.T) { // Run an exchange without faults.
 				s := w.pick("edge")
 				w.send(s)
 				w.way = time.Duration(rapid.Int64Range(0, int64(150*time.Millisecond)).Draw(t, "way"))
@@ -340,7 +347,7 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 			"deliver":   func(*rapid.T) { w.deliver(w.pick("edge"), false) },
 			"loseReply": func(*rapid.T) { w.deliver(w.pick("edge"), true) },
 			"lose":      func(*rapid.T) { w.lose(w.pick("edge")) },
-			"repeat": func(t *rapid.T) { // an old request arrives (again)
+			"repeat": func(t *rapid.T) { // An old request arrives late, or a second time.
 				if len(w.late) > 0 {
 					_, _ = w.c.exchange(context.Background(), rapid.SampledFrom(w.late).Draw(t, "late"))
 				}
@@ -348,11 +355,11 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 			"pass": func(t *rapid.T) {
 				w.pass(time.Duration(rapid.Int64Range(0, int64(300*time.Millisecond)).Draw(t, "span")))
 			},
-			"silence": func(t *rapid.T) { // long enough for sessions to end
+			"silence": func(t *rapid.T) { // Wait long enough for sessions to expire.
 				w.pass(time.Duration(rapid.Int64Range(0, int64(4*time.Second)).Draw(t, "span")))
 				w.sweep()
 			},
-			"minute": func(*rapid.T) { // an edge without its name takes it back
+			"minute": func(*rapid.T) { // Wait long enough for a replaced edge to reclaim its ID.
 				w.pass(time.Duration(escrow.ReclaimInterval))
 			},
 			"failover": func(t *rapid.T) { // the new leader applied the newest entry some time after it was stamped
@@ -369,7 +376,8 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 				p := perWindow(simPolicy, w.limit, time.Second)
 				w.c.apply(fatal{t: t}, fsm.Policies{Put: []policy.Policy{p}})
 			},
-			"restart": func(t *rapid.T) { // a new process, sometimes beside the old one
+			"restart": func(t *rapid.T) {
+				// Start a new process, sometimes while the old one is still running.
 				i := rapid.IntRange(0, len(w.edges)-1).Draw(t, "edge")
 				s := w.newEdge(w.edges[i].cfg.EdgeID)
 				if len(w.edges) < 4 && rapid.Bool().Draw(t, "beside") {

@@ -185,7 +185,7 @@ func (s stack) begin(e *Edge, at clock.Nanos) (possible bool) {
 		case err != nil:
 			c.settle(Decision{Allowed: c.Limiter.deny(), Shadow: e.cfg.Shadow}, err)
 		case k.edge != e:
-			c.settle(k.errorDecision(fmt.Errorf("the limiters of a request are of two edges: %w", ErrInvalid)))
+			c.settle(k.errorDecision(fmt.Errorf("the limiters of a request belong to different edges: %w", ErrInvalid)))
 		case c.Cost > int64(escrow.MaxCredits):
 			c.settle(k.errorDecision(costTooLargeError(c.Cost)))
 		case int64(k.held(at)) < c.Cost:

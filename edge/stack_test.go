@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// stacked decides a request, and fails the test unless the decision is this one.
+// stacked calls CheckAll, and fails the test unless the result has the given Allowed and Binding.
 func (b *bubble) stacked(allowed bool, binding int, parts ...Part) StackDecision {
 	b.t.Helper()
 	v, err := CheckAll(b.t.Context(), parts...)
@@ -44,7 +44,8 @@ func TestStackFromCredits(t *testing.T) {
 		}
 		b.stacked(false, 1, Part{team, "red", 3}, Part{team, "red", 2})
 		b.stacked(true, 0, Part{team, "red", 4}, Part{user, "bob", 4})
-		b.stacked(false, 1, Part{user, "ann", 2}, Part{team, "red", 1}) // both refuse, the team for longer
+		// Both parts deny, and the team's RetryAfter is longer.
+		b.stacked(false, 1, Part{user, "ann", 2}, Part{team, "red", 1})
 		for _, parts := range [][]Part{
 			nil, {{}}, {{user, "", 1}}, {{user, "ann", 1 << 60}},
 			{{user, "ann", 1}, {b.edge(func(c *Config) { c.EdgeID = "2" }).Limiter("team"), "k", 1}},
@@ -56,7 +57,8 @@ func TestStackFromCredits(t *testing.T) {
 	}, perWindow("user", 5, time.Minute), perWindow("team", 8, time.Hour))
 }
 
-// Whatever races at three edges, each budget is charged exactly what was admitted, and the tightest is used up.
+// With concurrent requests at three edges, each budget is charged exactly for the admitted
+// requests, and the tightest budget is used up.
 func TestStacksRace(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var admitted [4]atomic.Int64
@@ -101,7 +103,8 @@ func TestStacksRace(t *testing.T) {
 	}, smooth("user", 40, 1000*time.Hour), perWindow("team", 1000, time.Hour), perWindow("org", 100, time.Hour))
 }
 
-// Credits on hold keep nobody from getting more, and are not reported by the exchange for that.
+// Credits on hold do not prevent a key from requesting more, and that exchange does not report them
+// as used.
 func TestHoldOverAnExchange(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -116,7 +119,7 @@ func TestHoldOverAnExchange(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// Credits that were on hold when the cluster wanted all back are returned afterwards.
+// Credits that were on hold during a recall are returned afterwards.
 func TestHoldOverARecall(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -125,7 +128,7 @@ func TestHoldOverARecall(t *testing.T) {
 		}
 		_, err := CheckAllIf(t.Context(), func() bool {
 			b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 10, time.Hour)}})
-			b.check(l, "other", 1) // an exchange that tells of the change
+			b.check(l, "other", 1) // This exchange delivers the policy change.
 			time.Sleep(time.Second)
 			return false
 		}, Part{l, "k", 60})
@@ -191,7 +194,8 @@ func TestStackAtTheCluster(t *testing.T) {
 	}, smooth("user", 3, time.Hour), smooth("team", 5, time.Hour))
 }
 
-// The fail policy decides only for the part without an answer, and shadow mode charges what is charged without it.
+// The fail policy decides only the part that got no response, and shadow mode charges the same as
+// normal mode.
 func TestStackWithoutAnswer(t *testing.T) {
 	for name, c := range map[string]struct {
 		change  func(*Config)
@@ -235,7 +239,7 @@ func TestLeakyBucketWaits(t *testing.T) {
 	}, policy.Policy{Name: "p", Strategy: rate.Name, Rate: rate, MaxKeys: 1})
 }
 
-// One iteration is a request under three limits, from credits in hand.
+// One iteration is one request under three limits, served from leased credits.
 func BenchmarkCheckAll(b *testing.B) {
 	c := newCluster(b, func() clock.Millis {
 		return clock.Millis(time.Now().UnixMilli())

@@ -34,7 +34,7 @@ type stepCheck struct {
 func newSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
 	cfg.Addresses, cfg.TLS, cfg.TLSFiles, cfg.TokenFile = nil, nil, TLSFiles{}, ""
 	cfg.exchange = func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
-		return nil, errors.New("the owner of Steps carries its exchanges")
+		return nil, errors.New("the caller of Steps must deliver the exchanges")
 	}
 	if err := cfg.Validate(); err != nil {
 		return nil, nil, fmt.Errorf("edge in steps: %w", err)

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// smooth is a policy of limit per period that cannot be leased.
+// smooth returns a strict policy, which cannot be leased, with the given limit per period.
 func smooth(name string, limit float64, period time.Duration) policy.Policy {
 	return policy.Policy{
 		Name: name, Strategy: strategy.GCRA, MaxKeys: policy.DefaultMaxKeys,
@@ -25,15 +25,15 @@ func smooth(name string, limit float64, period time.Duration) policy.Policy {
 	}
 }
 
-// asking opens an edge that can also ask about single requests.
+// asking opens an edge that can also send strict checks to the cluster.
 func (b *bubble) asking(change ...func(*Config)) *Edge {
 	e := b.edge(change...)
 	e.call = b.call
 	return e
 }
 
-// TestEveryPolicyIsServed: the same calls decide under a policy that cannot be leased, exactly,
-// and a denial is remembered for as long as it must hold.
+// TestEveryPolicyIsServed checks that the usual calls decide exactly under a strict policy, and
+// that a denial is cached for as long as it is valid.
 func TestEveryPolicyIsServed(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.asking()
@@ -54,7 +54,7 @@ func TestEveryPolicyIsServed(t *testing.T) {
 			}
 		}
 		if n := b.count("k") - questions; n != 0 {
-			t.Errorf("%d questions about what was denied, want none", n)
+			t.Errorf("%d requests to the cluster about what was denied, want none", n)
 		}
 		if !l.Allow(t.Context(), "k", 1) {
 			t.Error("1 is left, and denied since 2 were too many")
@@ -72,14 +72,15 @@ func TestEveryPolicyIsServed(t *testing.T) {
 	}, smooth("p", 10, 10*time.Second))
 }
 
-// TestPolicyChangesItsKind: an edge follows when a policy can be leased now, or cannot any more.
+// TestPolicyChangesItsKind checks that an edge adapts when a policy changes between leased and
+// strict.
 func TestPolicyChangesItsKind(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.asking().Limiter("p")
 		for _, p := range []policy.Policy{smooth("p", 100, time.Minute), perWindow("p", 100, time.Minute), smooth("p", 100, time.Minute)} {
 			b.apply(t, fsm.Policies{Put: []policy.Policy{p}})
-			b.check(l.edge.Limiter("other"), "k", 1) // an exchange that tells of the change
-			time.Sleep(time.Minute)                  // leases of before end
+			b.check(l.edge.Limiter("other"), "k", 1) // This exchange delivers the policy change.
+			time.Sleep(time.Minute)                  // Let the earlier leases expire.
 			b.check(l, "k", 1)
 			if asked := l.strict.Load(); asked != (p.Strategy == strategy.GCRA) {
 				t.Errorf("under %s the cluster is asked: %v", p.Strategy, asked)
@@ -88,7 +89,8 @@ func TestPolicyChangesItsKind(t *testing.T) {
 	}, smooth("p", 100, time.Minute), perWindow("other", 100, time.Second))
 }
 
-// TestStrictPolicyWithoutConnections: the fail policy decides after Patience, and soon at once.
+// TestStrictPolicyWithoutConnections checks that the fail policy decides after UnavailableAfter,
+// and later immediately, when no node responds.
 func TestStrictPolicyWithoutConnections(t *testing.T) {
 	for _, fail := range []Fail{FailClosed, FailOpen} {
 		t.Run(fail.String(), func(t *testing.T) {
@@ -97,7 +99,8 @@ func TestStrictPolicyWithoutConnections(t *testing.T) {
 				l := e.Limiter("p")
 				b.check(l, "k", 1)
 				b.SetFailure(errDown)
-				// The first request waits for Patience. The second makes one attempt. By the third the loop has found the cluster away.
+				// The first request waits for UnavailableAfter. The second makes one attempt. By
+				// the third, the loop has found the cluster unreachable.
 				for i, most := range []time.Duration{e.cfg.UnavailableAfter + e.cfg.AttemptTimeout, b.rtt, 0} {
 					if most == 0 {
 						time.Sleep(e.cfg.UnavailableAfter + e.cfg.AttemptTimeout)
@@ -112,15 +115,15 @@ func TestStrictPolicyWithoutConnections(t *testing.T) {
 				b.SetFailure(nil)
 				time.Sleep(2 * time.Second)
 				if d := b.check(l, "k", 1); !d.Allowed || d.Source != FromExchange {
-					t.Errorf("with the coordinator back: %+v", d)
+					t.Errorf("after the outage: %+v", d)
 				}
 			}, smooth("p", 100, time.Minute))
 		})
 	}
 }
 
-// A liar sits between edges and their cluster, and answers single questions with what it
-// has heard before, made up, or got from another cluster.
+// A liar is a faulty proxy between edges and their cluster. It responds to strict checks with
+// replayed responses, forged ones, or those of another cluster.
 type liar struct {
 	b, other *bubble
 	mu       sync.Mutex // guards the rest
@@ -152,7 +155,7 @@ func (a *liar) call(ctx context.Context, req, res proto.Message) (string, error)
 		return "", nil
 	case 2:
 		return a.other.call(ctx, req, res)
-	case 3: // the question arrives, the answer does not
+	case 3: // The request arrives, but the response is lost.
 		_, _ = a.b.call(ctx, req, proto.Clone(res))
 		return "", errDown
 	}
@@ -165,8 +168,8 @@ func (a *liar) call(ctx context.Context, req, res proto.Message) (string, error)
 	return answers, err
 }
 
-// TestInvalidResponses: no answer to another question, of another cluster or of no cluster admits a
-// request, and none that was lost takes more than its request: exactly the limit is admitted.
+// TestInvalidResponses checks that a replayed, forged or foreign response admits no request, and
+// that a lost response does not charge a request twice. Exactly the limit is admitted.
 func TestInvalidResponses(t *testing.T) {
 	for seed := range uint64(4) {
 		inBubble(t, func(t *testing.T, b *bubble) {

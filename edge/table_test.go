@@ -15,7 +15,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-// TestTable: the table against a map.
+// TestTable compares the table with a map.
 func TestTable(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		tab, model := newTable(maphash.MakeSeed()), map[string]*Key{}
@@ -51,8 +51,8 @@ func TestTable(t *testing.T) {
 	})
 }
 
-// TestTableReaders: readers find what was added before they looked, while others
-// add and forget.
+// TestTableReaders checks that readers find every key that was added before their lookup, while
+// other goroutines add and remove keys.
 func TestTableReaders(t *testing.T) {
 	cfg := quietConfig()
 	cfg.MaxKeys = 300
@@ -83,8 +83,8 @@ func TestTableReaders(t *testing.T) {
 	}
 }
 
-// TestMaxKeys: keys that hold nothing make room, keys that spent something do not
-// until the cluster says that their window is over.
+// TestMaxKeys checks that keys without credits are evicted, and that keys that have spent credits
+// are kept until the cluster confirms that their window has ended.
 func TestMaxKeys(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge(func(c *Config) { c.MaxKeys = 10 })
@@ -104,12 +104,13 @@ func TestMaxKeys(t *testing.T) {
 		if s := e.Stats(); s.Keys != 10 || s.TooManyKeys != 2 || s.Evicted != 100 {
 			t.Errorf("%+v, want 10 keys, 2 times no room, 100 forgotten", s)
 		}
-		time.Sleep(30 * time.Second) // returned as idle, but spent in this window
+		// The keys return their idle credits, but have still spent some in this window.
+		time.Sleep(30 * time.Second)
 		if _, err := l.Check(t.Context(), "more", 1); !errors.Is(err, ErrTooManyKeys) {
 			t.Errorf("while their window lasts: %v", err)
 		}
 		time.Sleep(40 * time.Second)
-		_, _ = l.Check(t.Context(), "more", 1) // has the loop look for room
+		_, _ = l.Check(t.Context(), "more", 1) // This makes the loop probe for stale keys.
 		synctest.Wait()
 		time.Sleep(time.Second)
 		for i := range 10 {
@@ -120,9 +121,9 @@ func TestMaxKeys(t *testing.T) {
 	}, perWindow("p", 100, time.Minute))
 }
 
-// TestForgettingAsksTheCluster: a window that is over by this process's clock may
-// still run at its owner, whose clock lost time. A key that was forgotten then
-// would be told its grant again, and spend it twice.
+// TestForgettingAsksTheCluster covers a window that has ended by this process's clock but not at
+// the cluster, whose clock has lost time. If the key were evicted then, it would receive the same
+// grant again and spend it twice.
 func TestForgettingAsksTheCluster(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge(func(c *Config) { c.MaxKeys = 1 }).Limiter("p")
@@ -139,7 +140,7 @@ func TestForgettingAsksTheCluster(t *testing.T) {
 			t.Errorf("the 11th of 10: %+v", d)
 		}
 		time.Sleep(30 * time.Second)
-		_, _ = l.Check(t.Context(), "other", 1) // has the loop look for room
+		_, _ = l.Check(t.Context(), "other", 1) // This makes the loop probe for stale keys.
 		time.Sleep(time.Second)
 		if d := b.check(l, "other", 1); !d.Allowed {
 			t.Errorf("after that window: %+v", d)
@@ -147,7 +148,7 @@ func TestForgettingAsksTheCluster(t *testing.T) {
 	}, perWindow("p", 10, time.Minute))
 }
 
-// TestForgottenKey: a handle of a key that was forgotten goes on working.
+// TestForgottenKey checks that a *Key keeps working after it has been evicted.
 func TestForgottenKey(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge(func(c *Config) { c.MaxKeys = 1 }).Limiter("p")
@@ -167,8 +168,8 @@ func TestForgottenKey(t *testing.T) {
 	}, perWindow("p", 1, time.Hour))
 }
 
-// A long key is kept as its hash, also when it was forgotten and is used again. The hash
-// names another key.
+// A long key is stored as its hash, also when it is used again after an eviction. A key whose name
+// equals that hash is a different key.
 func TestLongKey(t *testing.T) {
 	l, long := newEdge(quietConfig()).Limiter("p"), strings.Repeat("x", 1025)
 	k, err := l.Key(long)

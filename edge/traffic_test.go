@@ -10,15 +10,15 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// What an edge admits and denies reaches the cluster once, also if an exchange fails, the
-// session ends and windows do.
+// An edge's admission and denial counts reach the cluster exactly once, even if an exchange fails
+// or the session or a window ends.
 func TestTrafficIsReportedOnce(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var admitted, denied atomic.Int64
 		var failing atomic.Bool
 		e := b.edge()
 		e.mu.Lock()
-		e.noTraffic = false // as an edge that connects itself
+		e.noTraffic = false // Report traffic, as an edge with its own connections does.
 		exchange := e.exchange
 		e.exchange = func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			if failing.Load() {
@@ -55,7 +55,7 @@ func TestTrafficIsReportedOnce(t *testing.T) {
 			time.Sleep(20 * time.Millisecond)
 		}
 		failing.Store(false)
-		for range 3 { // so that there are exchanges to travel with
+		for range 3 { // Cause exchanges that can carry the traffic report.
 			time.Sleep(5 * time.Second)
 			for _, key := range []string{"a", "b", "c"} {
 				if l.TryAllow(key, 1) {
@@ -71,19 +71,19 @@ func TestTrafficIsReportedOnce(t *testing.T) {
 		synctest.Wait()
 		if admitted, denied := admitted.Load(), denied.Load(); admitted != wantAdmitted || denied != wantDenied || wantDenied < 100 ||
 			wantAdmitted < 100 {
-			t.Errorf("the cluster heard of %d admitted and %d denied, want %d and %d", admitted, denied, wantAdmitted, wantDenied)
+			t.Errorf("the cluster counted %d admitted and %d denied, want %d and %d", admitted, denied, wantAdmitted, wantDenied)
 		}
 	}, perWindow("p", 40, 3*time.Second))
 }
 
-// An edge that used all it had, and was told so, has nothing to give back. What it denied
-// is told all the same when it is closed.
+// An edge that has spent and reported all its credits has nothing to return. Close must still
+// report its denials.
 func TestCloseFlushesTraffic(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var admitted, denied atomic.Int64
 		e := b.edge()
 		e.mu.Lock()
-		e.noTraffic = false // as an edge that connects itself
+		e.noTraffic = false // Report traffic, as an edge with its own connections does.
 		exchange := e.exchange
 		e.exchange = func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			for _, x := range req.Traffic {
@@ -102,7 +102,7 @@ func TestCloseFlushesTraffic(t *testing.T) {
 			t.Fatal(err)
 		}
 		if admitted, denied := admitted.Load(), denied.Load(); admitted != 5 || denied != 2 {
-			t.Errorf("the cluster heard of %d admitted and %d denied, want 5 and 2", admitted, denied)
+			t.Errorf("the cluster counted %d admitted and %d denied, want 5 and 2", admitted, denied)
 		}
 	}, perWindow("p", 5, time.Minute))
 }

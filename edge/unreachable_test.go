@@ -5,14 +5,16 @@ import (
 	"time"
 )
 
-// TestKeepsWhatItHolds: while nobody can be asked, an edge spends all that it holds,
-// whether a key is busy or was quiet for long. When the coordinator is back, what
-// lies idle goes back.
+// TestKeepsWhatItHolds checks that an edge can spend all its credits while the cluster is
+// unreachable, whether the key is busy or has long been idle. When the cluster is reachable again,
+// the edge returns idle credits.
 func TestKeepsWhatItHolds(t *testing.T) {
 	for _, tt := range []struct {
-		name  string
-		every time.Duration // between two requests, before
-		quiet time.Duration // after the coordinator went away
+		name string
+		// every is the interval between requests before the outage.
+		every time.Duration
+		// quiet is how long the key is unused after the outage begins.
+		quiet time.Duration
 	}{{"busy", time.Millisecond, 0}, {"quiet", 2 * time.Second, 14 * time.Second}} {
 		t.Run(tt.name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
@@ -50,7 +52,7 @@ func TestKeepsWhatItHolds(t *testing.T) {
 		b.SetFailure(nil)
 		time.Sleep(2 * time.Second)
 		if s := b.budget("p", "k"); s.Outstanding != 2 || s.Used != 2 {
-			t.Errorf("with the coordinator back: %+v, want what lies idle returned", s)
+			t.Errorf("after the outage: %+v, want the idle credits returned", s)
 		}
 	}, perWindow("p", 1000, 24*time.Hour))
 }

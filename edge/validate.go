@@ -42,18 +42,18 @@ func validateResponse(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeRes
 	case err != nil:
 		return err
 	case len(res.LeaseResponses) != len(req.LeaseRequests):
-		return fmt.Errorf("%w: %d answers to %d asks", escrow.ErrUnexpectedResponse, len(res.LeaseResponses), len(req.LeaseRequests))
+		return fmt.Errorf("%w: %d lease responses for %d lease requests", escrow.ErrUnexpectedResponse, len(res.LeaseResponses), len(req.LeaseRequests))
 	case len(res.Shares) != len(req.ConcurrencyReports):
-		return fmt.Errorf("%w: %d shares for %d uses", escrow.ErrUnexpectedResponse, len(res.Shares), len(req.ConcurrencyReports))
+		return fmt.Errorf("%w: %d shares for %d concurrency reports", escrow.ErrUnexpectedResponse, len(res.Shares), len(req.ConcurrencyReports))
 	}
 	for i, s := range res.Shares {
 		if !isValidShare(req.ConcurrencyReports[i], s, res.Session) {
-			return fmt.Errorf("%w: %v is impossible for a share", escrow.ErrUnexpectedResponse, s)
+			return fmt.Errorf("%w: invalid share %v", escrow.ErrUnexpectedResponse, s)
 		}
 	}
 	for i, a := range res.LeaseResponses {
 		if a.GetProblem() == nil && !decodeLeaseResponse(new(escrow.LeaseResponse), a, res).ValidFor(reportIn(req.LeaseRequests[i])) {
-			return fmt.Errorf("%w: %v is impossible for a budget at %d", escrow.ErrUnexpectedResponse, a, res.ClockMs)
+			return fmt.Errorf("%w: invalid lease response %v at cluster time %d", escrow.ErrUnexpectedResponse, a, res.ClockMs)
 		}
 	}
 	return nil
@@ -119,15 +119,15 @@ func asOtherCluster(err error) (*otherClusterError, bool) {
 // is logged. e.mu must be held.
 func (e *Edge) handleOtherCluster(s *otherClusterError) bool {
 	if e.cfg.AcceptNewCluster {
-		e.log.Warn("another cluster answers: going over to it as a new holder", "cluster", s.id, "left", e.holder.Owner)
+		e.log.Warn("a different cluster responded: switching to it as a new holder", "cluster", s.id, "left", e.holder.Owner)
 		e.holder.Owner, e.holder.Generation, e.policyVersion, e.watchedVersion = "", 0, 0, 0
 		e.startOver()
 		return true
 	}
 	if e.otherClusterID != s.id {
 		e.otherClusterID = s.id
-		e.log.Error("another cluster answers at the addresses of this edge: it is not believed. If the old one is gone for good, "+
-			"give this edge the new one's id or let it accept a new cluster",
+		e.log.Error("ignoring a different cluster that responded at this edge's addresses. If the old cluster is permanently gone, "+
+			"set Config.ClusterID to the new cluster's ID, or set Config.AcceptNewCluster",
 			"cluster", s.id, "want", e.holder.Owner)
 	}
 	return false

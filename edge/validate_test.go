@@ -13,12 +13,13 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// clusters are two that count the same budgets, with one way to them that leads to
-// the one or the other.
+// clusters is a pair of clusters with the same policies, behind one address that can lead to
+// either.
 type clusters struct {
 	*bubble
-	other  *cluster
-	strays atomic.Bool // exchanges arrive at the other one
+	other *cluster
+	// strays routes exchanges to the other cluster.
+	strays atomic.Bool
 }
 
 func inClusters(t *testing.T, f func(t *testing.T, c *clusters)) {
@@ -26,7 +27,8 @@ func inClusters(t *testing.T, f func(t *testing.T, c *clusters)) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
 		c := &clusters{bubble: b, other: bootstrapCluster(t, "other", now, fsm.DefaultSettings(), p)}
-		c.other.apply(t, &fsm.Exchange{EdgeID: "somebody", Incarnation: 1, Seq: 1}) // so that sessions have other numbers
+		// Make the two clusters assign different session IDs.
+		c.other.apply(t, &fsm.Exchange{EdgeID: "somebody", Incarnation: 1, Seq: 1})
 		f(t, c)
 	}, p)
 }
@@ -39,7 +41,7 @@ func (c *clusters) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest)
 	return c.bubble.exchange(ctx, req)
 }
 
-// spend admits what it can while the way changes between the clusters.
+// spend admits as many requests as it can while the route alternates between the clusters.
 func (c *clusters) spend(e *Edge) (admitted int) {
 	for turn := range 20 {
 		c.strays.Store(turn%2 == 1)
@@ -53,8 +55,8 @@ func (c *clusters) spend(e *Edge) (admitted int) {
 	return admitted
 }
 
-// TestTwoClusters: an edge whose addresses lead to two clusters stays with one, by
-// its settings or by who answered first, and tells its callers.
+// TestTwoClusters checks that an edge whose addresses lead to two clusters stays with one, either
+// the configured one or the first that responded, and reports the mismatch to its callers.
 func TestTwoClusters(t *testing.T) {
 	for _, id := range []string{"", "test", "other"} {
 		inClusters(t, func(t *testing.T, c *clusters) {
@@ -74,8 +76,8 @@ func TestTwoClusters(t *testing.T) {
 	}
 }
 
-// TestAcceptNewCluster: an edge that may go over to another cluster is a new holder
-// there, each time.
+// TestAcceptNewCluster checks that an edge becomes a new holder each time it switches to another
+// cluster.
 func TestAcceptNewCluster(t *testing.T) {
 	inClusters(t, func(t *testing.T, c *clusters) {
 		cfg := quietConfig()
@@ -86,7 +88,7 @@ func TestAcceptNewCluster(t *testing.T) {
 	})
 }
 
-// TestValidateResponse: each thing that makes an answer unbelievable.
+// TestValidateResponse covers each defect that makes a response invalid.
 func TestValidateResponse(t *testing.T) {
 	req := &tkcoordv1.ExchangeRequest{
 		Incarnation: 7, Session: 3, Seq: 5, ClusterId: "c",
@@ -116,15 +118,15 @@ func TestValidateResponse(t *testing.T) {
 		"more than is possible":  func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Granted = 1 << 53 },
 		"a limit below zero":     func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Limit = -1 },
 		"leftovers without end":  func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Available = 1 << 60 },
-		"an answer to many asks": func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses = append(r.LeaseResponses, r.LeaseResponses[0]) },
+		"too many lease responses": func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses = append(r.LeaseResponses, r.LeaseResponses[0]) },
 	} {
 		bad := proto.CloneOf(good)
 		spoil(bad)
 		if err := validateResponse(req, bad); err == nil {
-			t.Errorf("%s is believed", name)
+			t.Errorf("%s: the response was accepted", name)
 		}
 	}
 	if err := validateResponse(req, nil); err == nil {
-		t.Error("nothing at all is believed")
+		t.Error("a nil response was accepted")
 	}
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// TestAllowKeepsGoing: a key in steady use is never dry once it has learnt its
-// demand: credits arrive before they are needed, also those of a new window.
+// TestAllowKeepsGoing checks that a key in steady use never runs out of credits once it has learned
+// its demand. Credits arrive before they are needed, also in a new window.
 func TestAllowKeepsGoing(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -27,7 +27,8 @@ func TestAllowKeepsGoing(t *testing.T) {
 			}
 			time.Sleep(time.Millisecond)
 		}
-		// Each window ends with a gap: the guard, and one way to the cluster.
+		// Each window ends with a gap without credits: the clock safety margin plus the one-way
+		// delay to the cluster.
 		if denied > 25*10 {
 			t.Errorf("%d of 25000 requests denied, want no more than a few in each of 25 windows", denied)
 		}
@@ -37,8 +38,8 @@ func TestAllowKeepsGoing(t *testing.T) {
 	}, perWindow("p", 10_000, time.Second))
 }
 
-// TestRenewal: the ttl of a long window's lease is renewed while the key is in
-// use. One that lies idle is not, and what it has goes back once.
+// TestRenewal checks that a lease in a long window is renewed while its key is in use. An idle key
+// does not renew, and returns its credits once.
 func TestRenewal(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge(func(c *Config) { c.IdleAfter = time.Hour }).Limiter("p")
@@ -70,8 +71,8 @@ func TestRenewal(t *testing.T) {
 	}, perWindow("p", 10_000, time.Hour))
 }
 
-// TestDeadlines: a lease is spent until its guarded ttl after the reading before
-// the sending, and not at that instant.
+// TestDeadlines checks that a lease can be spent until just before its deadline, which is the send
+// time plus the TTL minus the clock safety margin.
 func TestDeadlines(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		b.rtt = 40 * time.Millisecond
@@ -88,8 +89,8 @@ func TestDeadlines(t *testing.T) {
 	}, perWindow("p", 10_000, time.Second))
 }
 
-// TestGuardsForWiderRates: of the rates configured and those that the cluster
-// tells, the wider count.
+// TestGuardsForWiderRates checks that the edge uses the wider of its own and the cluster's clock
+// error bounds.
 func TestGuardsForWiderRates(t *testing.T) {
 	for _, tt := range []struct{ own, want clock.Rates }{
 		{clock.Rates{}, clock.DefaultRates()},
@@ -108,8 +109,7 @@ func TestGuardsForWiderRates(t *testing.T) {
 	}
 }
 
-// TestWindowRolls: a new window is a new lease, and the totals of the old one are
-// gone with it.
+// TestWindowRolls checks that a new window has a new lease, whose totals start from zero.
 func TestWindowRolls(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -131,7 +131,7 @@ func TestWindowRolls(t *testing.T) {
 	}, perWindow("p", 10, time.Minute))
 }
 
-// TestStaleResponseIsIgnored: an answer about an earlier window changes nothing.
+// TestStaleResponseIsIgnored checks that a response for an earlier window changes nothing.
 func TestStaleResponseIsIgnored(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
@@ -153,7 +153,7 @@ func TestStaleResponseIsIgnored(t *testing.T) {
 	}, perWindow("p", 10, time.Minute))
 }
 
-// TestShortWindows: a window that ends while the answer travels makes nobody fail.
+// TestShortWindows checks that no request fails when a window ends while a response is in transit.
 func TestShortWindows(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		b.rtt = 30 * time.Millisecond
@@ -171,7 +171,7 @@ func TestShortWindows(t *testing.T) {
 	}, perWindow("p", 1000, 100*time.Millisecond))
 }
 
-// TestCalendarWindows: nothing depends on windows of one length.
+// TestCalendarWindows checks that the edge works with windows of varying length.
 func TestCalendarWindows(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -189,8 +189,8 @@ func TestCalendarWindows(t *testing.T) {
 	}, policy.Policy{Name: "p", Strategy: policy.Quota, Limit: 10, MaxKeys: 10, Cadence: escrow.Cadence{Kind: escrow.CalendarDay}})
 }
 
-// TestEdgeTakesTheWiderRates: an edge that was told better clocks than its
-// cluster assumes must guard for the cluster's, or it spends too long.
+// TestEdgeTakesTheWiderRates checks that an edge that is configured with tighter clock bounds than
+// its cluster uses the cluster's. Otherwise it would spend credits for too long.
 func TestEdgeTakesTheWiderRates(t *testing.T) {
 	for _, tc := range []struct {
 		name       string

@@ -54,8 +54,8 @@ func drawBudgets(t *rapid.T) Budgets {
 	return Budgets{Rate: float64(some.Draw(t, "R")) / 4, Cost: float64(some.Draw(t, "C")), Slot: float64(some.Draw(t, "K"))}
 }
 
-// TestNoPricesAreBetter: D is convex, so prices are optimal if none around them are
-// better, and for good measure none anywhere.
+// TestNoPricesAreBetter checks optimality. D is convex, so prices are optimal if no nearby prices
+// are better. The test also samples distant prices.
 func TestNoPricesAreBetter(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		types, b := drawTypes(t, 6), drawBudgets(t)
@@ -91,9 +91,9 @@ func TestNoPricesAreBetter(t *testing.T) {
 	})
 }
 
-// TestPricesKeepTheBudgets: what the prices surely admit, with something left over,
-// fits into the budgets; and a budget with a price would be used up if all were
-// admitted that break even.
+// TestPricesKeepTheBudgets checks that the types with a strictly positive reduced value fit into
+// the budgets, and that a budget with a positive price is used up if the break-even types are
+// admitted too.
 func TestPricesKeepTheBudgets(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		types, b := drawTypes(t, 6), drawBudgets(t)
@@ -204,8 +204,8 @@ func BenchmarkSolve(b *testing.B) {
 }
 
 func ExampleSolve() {
-	// Half of the requests cost 100 tokens and are worth 1, half cost 10,000 and are
-	// worth 50; 50 tokens are there per request.
+	// Half of the requests cost 100 tokens and are worth 1, and half cost 10,000 and are worth 50.
+	// The budget is 50 tokens per request.
 	p, _, err := Solve([]Type{{Cost: 100, Value: 1, Weight: 0.5}, {Cost: 10_000, Value: 50, Weight: 0.5}}, Budgets{Rate: 1, Cost: 50})
 	if err != nil {
 		panic(err)

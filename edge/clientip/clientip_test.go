@@ -107,8 +107,8 @@ func TestTrustRefuses(t *testing.T) {
 	}
 }
 
-// FuzzKey: whatever clients send, the key is an address that reads back as
-// itself, or the fallback.
+// FuzzKey checks that for any input the key is either the fallback or an address that maps to
+// itself.
 func FuzzKey(f *testing.F) {
 	f.Add("192.0.2.9:4711", "198.51.100.1, 203.0.113.5")
 	f.Add("[fe80::1%eth0]:443", "[2001:db8::1], ::ffff:1.2.3.4")

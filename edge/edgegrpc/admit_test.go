@@ -40,13 +40,13 @@ func TestAdmitOutcomes(t *testing.T) {
 	}
 }
 
-// An endless stream brings a message each second.
+// An endless is a stream that receives one message per second.
 type endless struct{ grpc.ServerStream }
 
 func (endless) Context() context.Context { return context.Background() }
 func (endless) RecvMsg(any) error        { time.Sleep(time.Second); return nil }
 
-// A stream has its slot until it ends, and ends when the process is fenced.
+// A stream holds its slot until it ends, and it ends when the process is fenced.
 func TestAdmitStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, g := admitter(t, false)

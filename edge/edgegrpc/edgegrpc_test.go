@@ -22,7 +22,7 @@ import (
 
 var _ Limiter = (*edge.Limiter)(nil)
 
-// A fixedLimiter gives every request the same answer and notes it.
+// A fixedLimiter returns the same decision for every request, and records the request.
 type fixedLimiter struct {
 	d   edge.Decision
 	err error
@@ -138,7 +138,7 @@ func TestOutcomes(t *testing.T) {
 	}
 }
 
-// limits renders the metadata about the limit.
+// limits formats the rate limit metadata in md.
 func limits(md metadata.MD) string {
 	var all []string
 	for _, name := range []string{

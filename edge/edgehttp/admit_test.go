@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge/internal/guardtest"
 )
 
-// However a request ends, its slot is released, and the cluster hears whether it was dropped.
+// However a request ends, its slot is released, and the cluster learns whether it was dropped.
 func TestAdmitOutcomes(t *testing.T) {
 	type handler func(w http.ResponseWriter, hangUp func())
 	for _, tt := range []struct {

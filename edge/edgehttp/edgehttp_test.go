@@ -16,7 +16,7 @@ import (
 
 var _ Limiter = (*edge.Limiter)(nil)
 
-// A fixedLimiter gives every request the same answer and notes it.
+// A fixedLimiter returns the same decision for every request, and records the request.
 type fixedLimiter struct {
 	d   edge.Decision
 	err error
@@ -46,13 +46,14 @@ var (
 
 func TestOutcomes(t *testing.T) {
 	for _, tt := range []struct {
-		name    string
-		d       edge.Decision
-		err     error
-		change  func(*Options)
-		status  int
-		body    string
-		headers string // those about the limit, sorted by the table
+		name   string
+		d      edge.Decision
+		err    error
+		change func(*Options)
+		status int
+		body   string
+		// headers has the expected rate limit headers.
+		headers string
 	}{
 		{name: "ok", d: allowed, status: 200, body: "served", headers: "RateLimit-Limit=10 RateLimit-Remaining=9 RateLimit-Reset=5"},
 		{
@@ -120,7 +121,7 @@ func TestOutcomes(t *testing.T) {
 	}
 }
 
-// limits renders the headers about the limit.
+// limits formats the rate limit headers in h.
 func limits(h http.Header) string {
 	var all []string
 	for _, name := range []string{

@@ -20,8 +20,8 @@ func (printing) Check(_ context.Context, key string, _ int64) (edge.Decision, er
 	return edge.Decision{Allowed: true}, nil
 }
 
-// The middleware that checks a token says who the tenant is. What the client writes in a header
-// does not matter.
+// The middleware that verifies the token determines the tenant. A header that the client sets has
+// no effect.
 func ExampleByTenant() {
 	o := edgehttp.DefaultOptions()
 	o.Key = edgehttp.ByTenant

@@ -35,7 +35,7 @@ func TestVectors(t *testing.T) {
 	}
 }
 
-// costs draws what requests come to: mostly short answers, now and then a long one.
+// costs draws n request costs: mostly short responses, and occasionally a long one.
 func costs(n int) []float64 {
 	r := rand.New(rand.NewPCG(1, 2))
 	all := make([]float64, n)
@@ -45,8 +45,8 @@ func costs(n int) []float64 {
 	return all
 }
 
-// TestRegret: the loss stays within the bound of that of the best fixed reservation,
-// and per request comes close to it.
+// TestRegret checks that the loss stays within the regret bound of the best fixed reservation, and
+// approaches that reservation's loss per request.
 func TestRegret(t *testing.T) {
 	for _, n := range []int{100, 1600, 6400} {
 		l, err := New(DefaultConfig(prices, 0, 1000))
@@ -80,14 +80,14 @@ func predictive(tb testing.TB) *Predictive {
 	return p
 }
 
-// TestPredictive: what the first steps come to, worked out from the formulas.
+// TestPredictive compares the first steps with values that were computed by hand from the formulas.
 func TestPredictive(t *testing.T) {
 	p := predictive(t)
 	// Both weigh ½: follow plays 100, robust 500.
 	if got := p.Reserve(100); got != 300 || p.Trust() != 0.5 {
 		t.Errorf("first: %d with trust %v, want 300 with 0.5", got, p.Trust())
 	}
-	p.Observe(100) // robust held 400 for nothing, follow none: weights 1 and e^−4
+	p.Observe(100) // robust over-reserved by 400 and follow by 0, so the weights are e^−4 and 1.
 	if got, want := p.Trust(), 1/(1+math.Exp(-4)); got != want {
 		t.Errorf("trust is %v, want %v", got, want)
 	}
@@ -100,14 +100,17 @@ func TestPredictive(t *testing.T) {
 	}
 }
 
-// TestPredictiveOutcomes: exact predictions cost next to nothing, adversarial ones
-// no more than the learner; following those blindly costs much more.
+// TestPredictiveOutcomes checks that exact predictions cause almost no loss, and that adversarial
+// ones cause no more than the Learner alone. Following adversarial predictions blindly would cost
+// much more.
 func TestPredictiveOutcomes(t *testing.T) {
 	for _, tt := range []struct {
-		name      string
-		predict   func(c float64) float64
-		most      float64 // times the learner's loss
-		blindMore float64 // than ours, times
+		name    string
+		predict func(c float64) float64
+		// most bounds the loss, as a multiple of the Learner's loss.
+		most float64
+		// blindMore is the minimum factor by which blindly following the predictions must be worse.
+		blindMore float64
 	}{
 		{"exact", func(c float64) float64 { return c }, 0.02, 0},
 		{"adversarial", func(c float64) float64 { return 1000 - c }, 1.02, 1.5},
@@ -127,7 +130,7 @@ func TestPredictiveOutcomes(t *testing.T) {
 	}
 }
 
-// TestReservationsStayInBounds: whatever is fed.
+// TestReservationsStayInBounds checks that reservations stay in [Min, Max] for any input.
 func TestReservationsStayInBounds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := DefaultConfig(Prices{
@@ -179,13 +182,13 @@ func ExampleLearner() {
 	if err != nil {
 		panic(err)
 	}
-	left := int64(5000) // of the meter
+	left := int64(5000) // the meter's remaining budget
 	for _, cost := range []int64{120, 80, 100, 900, 110, 90} {
 		if r := l.Reserve(); r > left {
 			fmt.Println("refused:", r, "may be needed and", left, "are left")
 			break
 		}
-		left -= cost // debited while the answer is written
+		left -= cost // debited while the response is streamed
 		l.Observe(float64(cost))
 	}
 	fmt.Println("next:", l.Reserve())

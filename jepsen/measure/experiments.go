@@ -136,13 +136,13 @@ func cutOff(l *lab) {
 	l.until(begin.Add(window * 11 / 2))
 	heal()
 	l.work.Wait()
-	l.row("window | link of us | reserve: us | all regions | fail-closed: us | all regions")
+	l.row("window | link of us | minimum: us | all regions | fail-closed: us | all regions")
 	l.plot = &plot.Plot{
 		Title:  "The region us is cut off from the middle of window 1 to that of window 5",
 		XLabel: "window",
 		YLabel: "admitted",
 		High:   limit,
-		Lines:  lines("reserve: us", "reserve: all", "fail-closed: us", "fail-closed: all"),
+		Lines:  lines("minimum: us", "minimum: all", "fail-closed: us", "fail-closed: all"),
 	}
 	with, without := l.loads[0], l.loads[1]
 	for w, state := range states {
