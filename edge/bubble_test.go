@@ -36,8 +36,8 @@ type bubble struct {
 	// hold, if not nil, blocks requests until it is closed.
 	hold chan struct{}
 
-	// deaf reports whether the next response is lost. It is called with the cluster's lock held.
-	deaf func() bool
+	// dropsResponse reports whether the next response is lost. It is called with the cluster's lock held.
+	dropsResponse func() bool
 
 	// calls tracks the calls in flight, including those that their callers have abandoned.
 	calls sync.WaitGroup
@@ -97,7 +97,7 @@ func (b *bubble) travel(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 func (b *bubble) loses() bool {
 	b.cluster.mu.Lock()
 	defer b.cluster.mu.Unlock()
-	return b.deaf != nil && b.deaf()
+	return b.dropsResponse != nil && b.dropsResponse()
 }
 
 // block holds requests back until the function it returns is called.

@@ -42,7 +42,7 @@ func TestDebitsCountOnce(t *testing.T) {
 				}
 				m := b.meter(r.Int64N(10), func(c *Config) { c.Fail = FailOpen })
 				b.cluster.mu.Lock()
-				b.deaf = deaf
+				b.dropsResponse = deaf
 				b.cluster.mu.Unlock()
 				passed, failed := int64(0), 0
 				for range 500 {
@@ -58,7 +58,7 @@ func TestDebitsCountOnce(t *testing.T) {
 					time.Sleep(time.Duration(r.IntN(100)) * time.Millisecond)
 				}
 				b.cluster.mu.Lock()
-				b.deaf = nil
+				b.dropsResponse = nil
 				b.cluster.mu.Unlock()
 				time.Sleep(time.Second)
 				if err := m.edge.Close(); err != nil { // Close returns the meter's block.

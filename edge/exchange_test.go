@@ -87,12 +87,12 @@ func TestSequence(t *testing.T) {
 // it, and that the time spent lingering does not count towards the round-trip time.
 func TestLinger(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		var patient, urgent atomic.Int64
+		var lingering, urgent atomic.Int64
 		var waiting atomic.Bool
 		e := connect(t, quietConfig(), func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			d := time.Duration(req.LingerMs) * time.Millisecond
 			if d > 0 {
-				patient.Add(1)
+				lingering.Add(1)
 			} else {
 				urgent.Add(1)
 			}
@@ -113,7 +113,7 @@ func TestLinger(t *testing.T) {
 			}
 			time.Sleep(time.Millisecond)
 		}
-		if p, u := patient.Load(), urgent.Load(); p < 5 || u == 0 || u > 20 || e.Stats().RoundTrip > 2*b.rtt {
+		if p, u := lingering.Load(), urgent.Load(); p < 5 || u == 0 || u > 20 || e.Stats().RoundTrip > 2*b.rtt {
 			t.Errorf("%d lingering and %d urgent exchanges, with a round trip of %v", p, u, e.Stats().RoundTrip)
 		}
 	}, perWindow("p", 1_000_000, time.Minute))

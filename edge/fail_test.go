@@ -102,9 +102,9 @@ func TestShadow(t *testing.T) {
 	}, perWindow("p", 3, time.Minute))
 }
 
-// TestCheckFindsTheCoordinatorAgain checks that an edge notices the end of an outage even if its
+// TestCheckNoticesEndOfOutage checks that an edge notices the end of an outage even if its
 // callers only use Check, which neither waits nor records misses while the cluster is unreachable.
-func TestCheckFindsTheCoordinatorAgain(t *testing.T) {
+func TestCheckNoticesEndOfOutage(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")

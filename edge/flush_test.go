@@ -39,7 +39,7 @@ func TestDelayedFlush(t *testing.T) {
 				l.TryAllow(fmt.Sprint("k", i*7919%keys), 1)
 				time.Sleep(time.Millisecond)
 				synctest.Wait()
-				name = l.edge.staying()
+				name = l.edge.delayedKey()
 			}
 			k, err := l.Key(name)
 			if err != nil {
@@ -54,8 +54,8 @@ func TestDelayedFlush(t *testing.T) {
 	}, perWindow("p", 10_000_000, time.Hour))
 }
 
-// staying returns the name of a key whose lease request is being delayed, or "" if there is none.
-func (e *Edge) staying() string {
+// delayedKey returns the name of a key whose lease request is being delayed, or "" if there is none.
+func (e *Edge) delayedKey() string {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.flush.keys == 0 {

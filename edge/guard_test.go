@@ -203,7 +203,7 @@ func TestGuardAfterAPause(t *testing.T) {
 	})
 }
 
-func TestGuardWithoutCoordinator(t *testing.T) {
+func TestGuardWhileUnreachable(t *testing.T) {
 	local := adaptive(6, 6, concurrency.Median)
 	local.Guard.LocalOnly = true
 	for _, tt := range []struct {

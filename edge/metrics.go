@@ -34,7 +34,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 	held := gauge("tkcoord.edge.held", "{credit}", "Unspent credits that the edge holds, by policy.")
 	exchanges := counter("tkcoord.edge.exchanges", "{exchange}", "Exchanges with the cluster, by whether they succeeded.")
 	keys := gauge("tkcoord.edge.keys", "{key}", "Keys in the table.")
-	away := gauge("tkcoord.edge.cluster_unreachable", "1", "1 while the cluster is unreachable.")
+	unreachable := gauge("tkcoord.edge.cluster_unreachable", "1", "1 while the cluster is unreachable.")
 	crowded := counter("tkcoord.edge.too_many_keys", "{request}", "Requests rejected because the key table was full.")
 	left := gauge("tkcoord.edge.certificate.expires_in", "s",
 		"Time until this edge's certificate, or that of its issuing authority, expires. Negative after expiry.")
@@ -80,7 +80,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 		if s.Unreachable {
 			gone = 1
 		}
-		o.ObserveInt64(away, gone)
+		o.ObserveInt64(unreachable, gone)
 		if e.nodes != nil && e.nodes.files != nil {
 			for _, c := range e.nodes.files.Expiries() {
 				o.ObserveInt64(left, int64(time.Until(c.At).Seconds()),
@@ -88,7 +88,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 			}
 		}
 		return nil
-	}, spent, denied, shadowed, failed, held, exchanges, keys, away, crowded, left, share, inUse, waiting, refused, fenced, unguarded)
+	}, spent, denied, shadowed, failed, held, exchanges, keys, unreachable, crowded, left, share, inUse, waiting, refused, fenced, unguarded)
 	if err != nil {
 		return fmt.Errorf("register instruments: %w", err)
 	}

@@ -39,9 +39,9 @@ type fleet struct {
 	// ahead is the offset of the cluster clock, in ms.
 	ahead atomic.Int64
 
-	// giveUpDelay returns the delay before a ReleaseTicket is applied. The default is the delay of
+	// releaseDelay returns the delay before a ReleaseTicket is applied. The default is the delay of
 	// Acquire.
-	giveUpDelay func() time.Duration
+	releaseDelay func() time.Duration
 
 	mu sync.Mutex // guards the rest
 	// leader is the leader that nodes announce to edges.
@@ -66,7 +66,7 @@ func newFleet(t *testing.T, policies ...policy.Policy) *fleet {
 	f := &fleet{nodes: map[string]*node{}, changed: make(chan struct{}), delay: func() time.Duration { return time.Millisecond }}
 	now := func() clock.Millis { return fakecluster.WallClock() + clock.Millis(f.ahead.Load()) }
 	f.cluster = newCluster(t, now, fsm.DefaultSettings(), policies...)
-	f.giveUpDelay = func() time.Duration { return f.delay() }
+	f.releaseDelay = func() time.Duration { return f.delay() }
 	for i := range 3 {
 		n := &node{f: f, name: fmt.Sprint("n", i+1), lis: bufconn.Listen(1 << 16), server: grpc.NewServer(
 			grpc.WaitForHandlers(true), // No handler may outlive the test.
@@ -305,9 +305,9 @@ func TestWatchReportsPolicyChanges(t *testing.T) {
 	})
 }
 
-// TestOpenWithoutCoordinator checks that Open succeeds, and returns soon, if the cluster is
+// TestOpenWhileUnreachable checks that Open succeeds, and returns soon, if the cluster is
 // unreachable.
-func TestOpenWithoutCoordinator(t *testing.T) {
+func TestOpenWhileUnreachable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)
 		cfg := f.config("nowhere")

@@ -51,7 +51,7 @@ func (e *Edge) handleRecovery(info *errdetails.ErrorInfo) bool {
 
 // lastTotals stops all leases, and returns lease requests that report how many credits each key has
 // used.
-func (e *Edge) lastTotals() (asks []*tkcoordv1.LeaseRequest) {
+func (e *Edge) lastTotals() (requests []*tkcoordv1.LeaseRequest) {
 	e.eachKey(func(k *Key) {
 		l := k.lease.Load()
 		if l == nil {
@@ -62,7 +62,7 @@ func (e *Edge) lastTotals() (asks []*tkcoordv1.LeaseRequest) {
 		if used := h.Granted - h.Returned; used > 0 {
 			// Count credits that are on hold as used, because CheckAll may be spending them right
 			// now.
-			asks = append(asks, &tkcoordv1.LeaseRequest{
+			requests = append(requests, &tkcoordv1.LeaseRequest{
 				Policy:        k.limiter.policy,
 				Key:           k.name,
 				WindowStartMs: int64(l.Window().Start),
@@ -70,7 +70,7 @@ func (e *Edge) lastTotals() (asks []*tkcoordv1.LeaseRequest) {
 			})
 		}
 	})
-	return asks
+	return requests
 }
 
 // next returns the exchange that carries the next part of the final report, or nil if nothing is

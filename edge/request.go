@@ -150,8 +150,8 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 // that did not fit.
 func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) (rest []*Key) {
 	// Allocate all lease requests at once.
-	asks := make([]tkcoordv1.LeaseRequest, min(len(keys), maxLeaseRequests-len(b.keys)))
-	b.req.LeaseRequests, b.keys = slices.Grow(b.req.LeaseRequests, len(asks)), slices.Grow(b.keys, len(asks))
+	requests := make([]tkcoordv1.LeaseRequest, min(len(keys), maxLeaseRequests-len(b.keys)))
+	b.req.LeaseRequests, b.keys = slices.Grow(b.req.LeaseRequests, len(requests)), slices.Grow(b.keys, len(requests))
 	for i, k := range keys {
 		bytes := len(k.limiter.policy) + len(k.name) + itemOverhead
 		if len(b.keys) >= maxLeaseRequests || b.bytes+bytes > maxLeaseRequestBytes && len(b.keys) > 0 {
@@ -161,8 +161,8 @@ func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) 
 		// Change the key's state before reading its demand. A caller that arrives later finds the
 		// key in stateInFlight and queues it again, so no demand is lost.
 		k.state.Store(stateInFlight)
-		if e.fillLeaseRequest(k, now, &asks[0]) {
-			b.req.LeaseRequests, asks = append(b.req.LeaseRequests, &asks[0]), asks[1:]
+		if e.fillLeaseRequest(k, now, &requests[0]) {
+			b.req.LeaseRequests, requests = append(b.req.LeaseRequests, &requests[0]), requests[1:]
 			l := k.lease.Load()
 			if b.linger > 0 {
 				b.linger = min(b.linger, e.lingerFor(k, k.currentCredits(l, l.Totals(), now), now))

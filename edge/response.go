@@ -80,8 +80,8 @@ func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, 
 // applyLeaseResponse applies the cluster's response for one key: it updates the lease and the key's
 // forecast, wakes the waiting requests, and schedules the next review. wire is the protobuf form of
 // a, and has additional fields.
-func (e *Edge) applyLeaseResponse(k *Key, a *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) {
-	l := k.lease.Load().Apply(*a, sent, e.rates)
+func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) {
+	l := k.lease.Load().Apply(*res, sent, e.rates)
 	if l == nil {
 		e.complete(k, k.wake(nil, 0)) // The response is for an earlier window than the key's lease.
 		return
@@ -95,56 +95,56 @@ func (e *Edge) applyLeaseResponse(k *Key, a *escrow.LeaseResponse, wire *tkcoord
 	e.replaceLease(k, l)
 
 	// This estimate of the window's end is late by the time that the response spent in transit.
-	k.windowEndAt = now + clock.Nanos(a.Window.End-a.Now)*clock.NanosPerMilli
+	k.windowEndAt = now + clock.Nanos(res.Window.End-res.Now)*clock.NanosPerMilli
 	partial, length := wire.RetryAfterMs > 0, clock.Millis(wire.WindowMs)
-	storeIfChanged(&k.limiter.limit, int64(a.Limit))
-	limit, left := a.Limit, a.Left
+	storeIfChanged(&k.limiter.limit, int64(res.Limit))
+	limit, left := res.Limit, res.Left
 	if wire.TenantShare > 0 {
 		// Under fairEscrow a tenant sees its own share as the limit, and nothing about other
 		// tenants.
 		limit, left = escrow.Credits(wire.TenantShare), escrow.Credits(wire.TenantAvailable)
 	}
 	k.left.Store(int64(left))
-	k.status.Store(k.limiter.internStatus(partial, limit, a.Window.End, length, k.windowEndAt, now))
+	k.status.Store(k.limiter.internStatus(partial, limit, res.Window.End, length, k.windowEndAt, now))
 	k.windowLen = clock.Nanos(length) * clock.NanosPerMilli
 	if length == 0 {
-		k.windowLen = clock.Nanos(a.Window.End-a.Window.Start) * clock.NanosPerMilli
+		k.windowLen = clock.Nanos(res.Window.End-res.Window.Start) * clock.NanosPerMilli
 	}
 	if x := k.delegation; x != nil {
 		x.others, x.holders = max(0, wire.Demand-min(x.sentExpect, wire.Limit)), wire.Holders
 	}
 	e.updateForecast(k, now)
 	k.safetyFactor = forecast.Budget{
-		Limit: a.Limit, Left: a.Left, Demand: escrow.Credits(wire.Demand), Holders: wire.Holders,
+		Limit: res.Limit, Left: res.Left, Demand: escrow.Credits(wire.Demand), Holders: wire.Holders,
 	}.SafetyFactor(k.windowLeft(now), k.windowLen, e.horizon(k))
 	k.hasOtherHolders, k.limiter.regional = wire.Holders > 1, wire.ClockMs != 0
-	k.ttl = clock.Nanos(a.TTL) * clock.NanosPerMilli
+	k.ttl = clock.Nanos(res.TTL) * clock.NanosPerMilli
 	k.negligible = 0
 	if k.safetyFactor > 0 && !partial && k.limiter.batch.Load() == nil {
-		k.negligible = a.Left / escrow.Credits(negligibleDivisor*max(wire.Holders, 1))
+		k.negligible = res.Left / escrow.Credits(negligibleDivisor*max(wire.Holders, 1))
 	}
 	e.cacheDenial(k, partial, wire.Refusals, now)
 	if k.missedInFlight > 0 {
 		k.missed.CompareAndSwap(int64(k.missedInFlight), 0)
 	}
-	target, low := escrow.Credits(0), e.lowWater(k, l.Left(), a.Left)
+	target, low := escrow.Credits(0), e.lowWater(k, l.Left(), res.Left)
 	if partial {
 		target = e.targetStock(k, now)
 	}
 	k.limiter.applyPolicyBatch(wire.Batch)
 	if b := e.batchFor(k, now); b != nil {
-		target, low = b.maxHeld(), b.lowWater(a.Left)
+		target, low = b.maxHeld(), b.lowWater(res.Left)
 		if k.urgent && l.Left() > 0 {
 			k.recordFill(b, now)
 		}
 	}
 	k.sizer.setWindowEnd(k.windowEndAt)
-	k.setRefillMarks(low, max(low, e.piggybackMark(k, l.Left(), a.Left)))
+	k.setRefillMarks(low, max(low, e.piggybackMark(k, l.Left(), res.Left)))
 
-	k.renewable = a.Renewable()
+	k.renewable = res.Renewable()
 	e.scheduleRenewal(k, l, sent, k.renewable)
 	recalled := false
-	if a.IsRecall() {
+	if res.IsRecall() {
 		// Stop returns the unspent credits, so that the cluster can grant them again.
 		recalled = l.Stop() > 0
 		k.renewAt = never

@@ -45,7 +45,7 @@ func (n *node) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 }
 
 func (n *node) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
-	time.Sleep(n.f.giveUpDelay())
+	time.Sleep(n.f.releaseDelay())
 	return n.f.GiveUp(context.WithoutCancel(ctx), req)
 }
 
@@ -270,7 +270,7 @@ func TestCloseRemovesWaitersFromTheQueue(t *testing.T) {
 func TestAbandonedAcquireLeavesLockFree(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 1), func(t *testing.T, w *guardWorld) {
 		w.delay = func() time.Duration { return 4 * time.Millisecond }
-		w.giveUpDelay = func() time.Duration { return 0 }
+		w.releaseDelay = func() time.Duration { return 0 }
 		lock, other := w.openLock(t, "abandons"), w.openLock(t, "other")
 		guard := w.join(GuardOptions{Mode: Permits, MaxWaiting: 1})
 		attempts := map[string]func(context.Context){

@@ -47,13 +47,13 @@ func TestEveryPolicyIsServed(t *testing.T) {
 		if d := b.check(l, "k", 2); d.Allowed || d.RetryAfter < 900*time.Millisecond || d.RetryAfter > time.Second {
 			t.Errorf("with 1 left, 2 were wanted: %+v, want a second to wait", d)
 		}
-		questions := b.count("k")
+		requests := b.count("k")
 		for range 5 {
 			if d := b.check(l, "k", 2); d.Allowed || d.Source != FromRefusal || d.RetryAfter <= 0 || l.Allow(t.Context(), "k", 3) {
 				t.Errorf("the same again: %+v", d)
 			}
 		}
-		if n := b.count("k") - questions; n != 0 {
+		if n := b.count("k") - requests; n != 0 {
 			t.Errorf("%d requests to the cluster about what was denied, want none", n)
 		}
 		if !l.Allow(t.Context(), "k", 1) {
@@ -89,9 +89,9 @@ func TestPolicyChangesItsKind(t *testing.T) {
 	}, smooth("p", 100, time.Minute), perWindow("other", 100, time.Second))
 }
 
-// TestStrictPolicyWithoutConnections checks that the fail policy decides after UnavailableAfter,
+// TestStrictPolicyWhileUnreachable checks that the fail policy decides after UnavailableAfter,
 // and later immediately, when no node responds.
-func TestStrictPolicyWithoutConnections(t *testing.T) {
+func TestStrictPolicyWhileUnreachable(t *testing.T) {
 	for _, fail := range []Fail{FailClosed, FailOpen} {
 		t.Run(fail.String(), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
@@ -122,24 +122,24 @@ func TestStrictPolicyWithoutConnections(t *testing.T) {
 	}
 }
 
-// A liar is a faulty proxy between edges and their cluster. It responds to strict checks with
+// A faultyProxy is a faulty proxy between edges and their cluster. It responds to strict checks with
 // replayed responses, forged ones, or those of another cluster.
-type liar struct {
+type faultyProxy struct {
 	b, other *bubble
 	mu       sync.Mutex // guards the rest
 	rnd      *rand.Rand
-	heard    []heard
+	heard    []seenResponse
 }
 
-type heard struct {
+type seenResponse struct {
 	answers string
 	res     *throttlekitv1.CheckResponse
 }
 
-func (a *liar) call(ctx context.Context, req, res proto.Message) (string, error) {
+func (a *faultyProxy) call(ctx context.Context, req, res proto.Message) (string, error) {
 	a.mu.Lock()
 	what := a.rnd.IntN(8)
-	var old heard
+	var old seenResponse
 	if len(a.heard) > 0 {
 		old = a.heard[a.rnd.IntN(len(a.heard))]
 	}
@@ -163,7 +163,7 @@ func (a *liar) call(ctx context.Context, req, res proto.Message) (string, error)
 	if err == nil {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		a.heard = append(a.heard, heard{answers, proto.CloneOf(res.(*throttlekitv1.CheckResponse))})
+		a.heard = append(a.heard, seenResponse{answers, proto.CloneOf(res.(*throttlekitv1.CheckResponse))})
 	}
 	return answers, err
 }
@@ -175,7 +175,7 @@ func TestInvalidResponses(t *testing.T) {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
 			other := &bubble{t: t, rtt: b.rtt, cluster: bootstrapCluster(t, "other", now, fsm.DefaultSettings(), smooth("p", 40, time.Hour))}
-			a := &liar{b: b, other: other, rnd: rand.New(rand.NewPCG(seed, 3))}
+			a := &faultyProxy{b: b, other: other, rnd: rand.New(rand.NewPCG(seed, 3))}
 			admitted := 0
 			for i := range 3 {
 				e := b.edge(func(c *Config) { c.EdgeID = fmt.Sprint("edge-", i) })

@@ -121,10 +121,10 @@ func TestMaxKeys(t *testing.T) {
 	}, perWindow("p", 100, time.Minute))
 }
 
-// TestForgettingAsksTheCluster covers a window that has ended by this process's clock but not at
+// TestEvictionWaitsForTheCluster covers a window that has ended by this process's clock but not at
 // the cluster, whose clock has lost time. If the key were evicted then, it would receive the same
 // grant again and spend it twice.
-func TestForgettingAsksTheCluster(t *testing.T) {
+func TestEvictionWaitsForTheCluster(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge(func(c *Config) { c.MaxKeys = 1 }).Limiter("p")
 		b.check(l, "k", 10)
@@ -148,8 +148,8 @@ func TestForgettingAsksTheCluster(t *testing.T) {
 	}, perWindow("p", 10, time.Minute))
 }
 
-// TestForgottenKey checks that a *Key keeps working after it has been evicted.
-func TestForgottenKey(t *testing.T) {
+// TestEvictedKey checks that a *Key keeps working after it has been evicted.
+func TestEvictedKey(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge(func(c *Config) { c.MaxKeys = 1 }).Limiter("p")
 		k, err := l.Key("k")

@@ -35,8 +35,8 @@ func withValidation(exchange exchangeFunc) exchangeFunc {
 
 // validateResponse returns an error if res cannot be the cluster's response to req.
 func validateResponse(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) error {
-	asked := holderOf(req)
-	switch err := asked.Apply(holderOf(res)); {
+	holder := holderOf(req)
+	switch err := holder.Apply(holderOf(res)); {
 	case errors.Is(err, escrow.ErrOtherOwner):
 		return &otherClusterError{res.ClusterId}
 	case err != nil:
