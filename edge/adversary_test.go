@@ -175,7 +175,7 @@ func fight(t *testing.T, seed uint64) {
 		now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
 		g := &gossip{b: b, other: bootstrapCluster(t, "other", now, fsm.DefaultSettings(), day, brief)}
 		g.active.Store(true)
-		// This adversary carries the strict requests.
+		// This adversary is used only as the random source for the test's requests.
 		a := &adversary{gossip: g, rnd: rand.New(rand.NewPCG(seed, 8))}
 		admitted := make(map[string]int64)
 		var edges []*Edge

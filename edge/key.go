@@ -30,9 +30,9 @@ type Key struct {
 	// a key out of stateQueued, stateInFlight or stateRequeue, apart from the step from
 	// stateInFlight to stateRequeue. The transitions, without the prefix "state", are:
 	//
-	//		Clean, Held → Queued → InFlight ⇄ Requeue → Queued, Held or Clean
-	//		Held → Piggyback → Queued or InFlight
-	//		Clean → Evicted
+	//	Clean, Held → Queued → InFlight ⇄ Requeue → Queued, Held or Clean
+	//	Held → Piggyback → Queued or InFlight
+	//	Clean → Evicted
 	state atomic.Uint32
 
 	// nonBlocking is true once TryAllow has been called. Such callers cannot wait for credits, so
