@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-var patient = GuardOptions{MaxWaiting: 1000}
+var longQueue = GuardOptions{MaxWaiting: 1000}
 
 // TestNeverAboveTheLimit checks guarantee G4. Messages are lost, delayed, duplicated and reordered.
 // Processes are disconnected, crash and become new holders. The cluster restarts from snapshots,
@@ -128,7 +128,7 @@ func TestFleetSharesTheLimit(t *testing.T) {
 		const work = 50 * time.Millisecond
 		var all []*guarded
 		for i := range int64(4) {
-			g := w.join(patient)
+			g := w.join(longQueue)
 			all = append(all, g)
 			w.load(g, 50, 1, always(work))
 			// Allow one more round trip, because the first report may include only the first
@@ -170,7 +170,7 @@ func TestNoWaiterStarves(t *testing.T) {
 		inGuardWorld(t, semaphore("db", tt.limit), func(t *testing.T, w *guardWorld) {
 			var all []*guarded
 			for _, n := range tt.sizes {
-				all = append(all, w.join(patient))
+				all = append(all, w.join(longQueue))
 				w.load(all[len(all)-1], max(1, tt.limit/int(n)), n, upTo(300*time.Millisecond))
 			}
 			for range 5 {
@@ -194,7 +194,7 @@ func TestAdaptiveLimitFollowsTheService(t *testing.T) {
 		inGuardWorld(t, p, func(t *testing.T, w *guardWorld) {
 			slower := time.Now().Add(20 * time.Second)
 			for range 4 {
-				w.load(w.join(patient), 25, 1, func(inFlight int64) time.Duration {
+				w.load(w.join(longQueue), 25, 1, func(inFlight int64) time.Duration {
 					capacity := int64(30)
 					if time.Now().After(slower) {
 						capacity = 8
