@@ -45,7 +45,7 @@ func (n *Node) notInitializedError() error {
 			return fmt.Errorf("%w: waiting to be added to the cluster of node %s", errNotInitialized, ident.NodeName(raft.ServerID(p.ID)))
 		default:
 			if info, ok := n.directory.lookup(raft.ServerID(p.ID)); ok {
-				// the operator will send a token to these addresses
+				// Suggest only authenticated addresses, because the operator will send a token to them.
 				empty = append(empty, info.GRPCAddress)
 			}
 		}

@@ -164,7 +164,7 @@ func (n *Node) autoRaiseVersion(ctx context.Context) error {
 		common, err := r.Common()
 		switch {
 		case err != nil || common <= r.ClusterVersion:
-			// an unreachable voter may return with an older release
+			// An unreachable voter also restarts the wait, because it may return with an older release.
 			since = time.Time{}
 		case since.IsZero():
 			since = time.Now()

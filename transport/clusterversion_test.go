@@ -45,13 +45,13 @@ func TestRaiseClusterVersion(t *testing.T) {
 	if r, err := lead.RaiseClusterVersion(t.Context(), 0, fsm.AuditNote{}); err != nil || r.ClusterVersion != fsm.NewestFormat {
 		t.Errorf("to the newest that all read: cluster version %d, %v; want %d, as bootstrapped", r.ClusterVersion, err, fsm.NewestFormat)
 	}
-	away := c.followers(lead)[0]
-	c.silence(away, true)
+	unreachable := c.followers(lead)[0]
+	c.silence(unreachable, true)
 	if _, err := lead.RaiseClusterVersion(t.Context(), 0, fsm.AuditNote{}); !errors.Is(err, ErrOldVoter) ||
-		!strings.Contains(err.Error(), away.cfg.ID+" does not answer") {
+		!strings.Contains(err.Error(), unreachable.cfg.ID+" does not answer") {
 		t.Errorf("while a voter does not answer: %v", err)
 	}
-	if _, err := away.RaiseClusterVersion(t.Context(), 0, fsm.AuditNote{}); !errors.Is(err, ErrNotLeader) {
+	if _, err := unreachable.RaiseClusterVersion(t.Context(), 0, fsm.AuditNote{}); !errors.Is(err, ErrNotLeader) {
 		t.Errorf("at a follower: %v, want ErrNotLeader", err)
 	}
 }

@@ -97,12 +97,12 @@ func (d *directory) entry(id raft.ServerID) (directoryEntry, bool) {
 
 // lookup returns the authenticated NodeInfo of a node of this cluster, which may be this node.
 func (d *directory) lookup(id raft.ServerID) (gossip.NodeInfo, bool) {
-	ownID := d.ownInfo()
+	own := d.ownInfo()
 	if id == d.self {
-		return ownID, true
+		return own, true
 	}
 	e, ok := d.entry(id)
-	if !ok || ownID.CheckPeer(e.info) != nil {
+	if !ok || own.CheckPeer(e.info) != nil {
 		return gossip.NodeInfo{}, false
 	}
 	return e.info, true
@@ -228,8 +228,8 @@ func (d *directory) Expel(ctx context.Context, id string) error {
 	return d.stream.NotifyRemoved(ctx, raft.ServerID(id), info.RaftAddress)
 }
 
-// Expelled returns when a leader last told this node that it was removed from the cluster. That is the time of the
-// node's start if it was told before a restart, and zero if it never was. The node may have been added again since.
+// Expelled returns when a leader last notified this node that it was removed from the cluster. That is the time of the
+// node's start if it was notified before a restart, and zero if it never was. The node may have been added again since.
 func (d *directory) Expelled() time.Time {
 	d.mu.Lock()
 	defer d.mu.Unlock()

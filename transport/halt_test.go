@@ -17,15 +17,15 @@ import (
 // A panic in the state machine halts the replica with the index of the entry, and the state is not
 // written to a snapshot afterwards.
 func TestPanicInApplyNamesTheEntry(t *testing.T) {
-	var told error
-	r := NewReplica(quiet, NewClusterClock(SystemClocks()), 1, func(err error) { told = err })
+	var fatalErr error
+	r := NewReplica(quiet, NewClusterClock(SystemClocks()), 1, func(err error) { fatalErr = err })
 	r.machine = new(fsm.Machine) // it has no tables
 	var b fsm.Batch
 	b.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings(), Policies: []policy.Policy{weekly}})
 	r.Apply(&raft.Log{Index: 77, Data: b.Finish(1, 1)})
-	halt, ok := errors.AsType[*HaltError](told)
-	if !ok || halt.Index != 77 || !strings.Contains(told.Error(), "entry 77: panic") || !strings.Contains(halt.Stack, "fsm.(*Machine)") {
-		t.Fatalf("the node was stopped with %#v, want a panic at entry 77 with its stack", told)
+	halt, ok := errors.AsType[*HaltError](fatalErr)
+	if !ok || halt.Index != 77 || !strings.Contains(fatalErr.Error(), "entry 77: panic") || !strings.Contains(halt.Stack, "fsm.(*Machine)") {
+		t.Fatalf("the node was stopped with %#v, want a panic at entry 77 with its stack", fatalErr)
 	}
 	if _, err := r.Snapshot(); !errors.Is(err, fsm.ErrHalt) {
 		t.Errorf("Snapshot = %v, want ErrHalt", err)

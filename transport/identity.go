@@ -25,7 +25,7 @@ import (
 // both copies agree, or as a new server if both are missing.
 type nodeIdentity struct {
 	server raft.ServerID // name/incarnation
-	// cluster identity (see package ident); "" until the node learns it from the log
+	// cluster is the cluster identity (see package ident), or "" until the node learns it from the log.
 	cluster string
 }
 

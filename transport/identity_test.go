@@ -22,11 +22,11 @@ func TestIdentityIsLostAsAWhole(t *testing.T) {
 		hasState bool
 		as       string // name that the node is started with
 		want     string // substring of the error; "" for none
-		anew     bool
+		newID    bool
 	}{
 		{name: "nothing", hasState: true},
 		{name: "nothing, and no cluster was formed"},
-		{name: "everything", anew: true, lose: func(dir string, _ *raft.InmemStore) *raft.InmemStore {
+		{name: "everything", newID: true, lose: func(dir string, _ *raft.InmemStore) *raft.InmemStore {
 			os.Remove(filepath.Join(dir, identityFile))
 			return raft.NewInmemStore()
 		}},
@@ -74,7 +74,7 @@ func TestIdentityIsLostAsAWhole(t *testing.T) {
 				}
 				return
 			}
-			if err != nil || (got == first) == tt.anew {
+			if err != nil || (got == first) == tt.newID {
 				t.Errorf("openIdentity = %+v, %v; before it was %+v", got, err, first)
 			}
 			if again, err := openIdentity(dir, name, stable, tt.hasState); again != got || err != nil {

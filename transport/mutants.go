@@ -30,11 +30,11 @@ func (p *Proposer) ackEarly(entry []byte, calls []*call) []*call {
 		return calls
 	}
 	nobody := &proposal{calls: make([]call, len(calls)), done: make(chan struct{})}
-	unreachable := make([]*call, len(calls))
+	detached := make([]*call, len(calls))
 	for i, c := range calls {
 		c.complete(Reply{Applied: Applied{Result: out.Results[i], Index: out.Index, Now: out.Now}})
-		unreachable[i] = &nobody.calls[i]
-		unreachable[i].proposal = nobody
+		detached[i] = &nobody.calls[i]
+		detached[i].proposal = nobody
 	}
-	return unreachable
+	return detached
 }

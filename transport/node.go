@@ -236,7 +236,7 @@ func (n *Node) openRaft() (err error) {
 	n.raft, err = raft.NewRaft(rc, n.replica, n.stores.Log, n.stores.Stable, n.snapshots, n.trans)
 	if err != nil {
 		if strings.Contains(err.Error(), "failed to load any existing snapshots") {
-			// Raft has no sentinel for this error
+			// The text is matched because Raft has no sentinel for this error.
 			err = fmt.Errorf("%w: no snapshot in it can be read; %s", store.ErrIncomplete, store.ResetAdvice)
 		}
 		return fmt.Errorf("start raft: %w", err)

@@ -118,9 +118,9 @@ func TestNodeMedianNeedsMajority(t *testing.T) {
 	check := func(name string, majority bool) {
 		t.Helper()
 		got, ok := leader.medianLag(t.Context())
-		ownID := leader.clock.WallOffset()
-		if ok != majority || ok && (got < ownID-300 || got > ownID+300) {
-			t.Errorf("%s: medianLag = %d, %v; want about %d, as two of the clocks say, %v", name, got, ok, ownID, majority)
+		offset := leader.clock.WallOffset()
+		if ok != majority || ok && (got < offset-300 || got > offset+300) {
+			t.Errorf("%s: medianLag = %d, %v; want about %d, as two of the clocks say, %v", name, got, ok, offset, majority)
 		}
 	}
 	check("all", true)
@@ -361,20 +361,20 @@ func TestNodeRemovedPermanently(t *testing.T) {
 	leader := c.ready()
 	n := c.followers(leader)[0]
 	eventually(t, "it is removed", func() bool { return c.leader().Remove(t.Context(), n.cfg.ID) == nil })
-	told := func() bool { self, _ := n.gossip.Load().Peer(string(n.id)); return self.Removed }
+	notified := func() bool { self, _ := n.gossip.Load().Peer(string(n.id)); return self.Removed }
 	eventually(t, "it knows, and no entry is on its way that says otherwise", func() bool {
-		return told() && time.Since(n.raft.LastContact()) > time.Second
+		return notified() && time.Since(n.raft.LastContact()) > time.Second
 	})
 	n.halt()
 	n.start()
-	if !told() {
+	if !notified() {
 		t.Error("after a restart it does not say that it was removed")
 	}
 	eventually(t, "it is added", func() bool { return c.leader().members.Add(t.Context(), n.id) == nil })
-	eventually(t, "it knows", func() bool { return !told() })
+	eventually(t, "it knows", func() bool { return !notified() })
 	n.halt()
 	n.start()
-	if told() {
+	if notified() {
 		t.Error("after another restart it says that it is still removed")
 	}
 }

@@ -73,7 +73,7 @@ func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *Offli
 		return nil, err
 	}
 	if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.LogFileName)); err != nil {
-		// NB: opening a missing log would create it
+		// NB: this is checked first, because opening a missing log would create it.
 		return nil, fmt.Errorf("%s: %w: %w", dir, store.ErrIncomplete, err)
 	}
 	r := &OfflineStore{dir: dir, log: log, StopBefore: stopBefore}

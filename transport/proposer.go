@@ -164,8 +164,8 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 // an empty batch, whose entry carries only a stamp. It returns no batch during a pause, and returns
 // false when ctx ends.
 func (p *Proposer) nextBatch(ctx context.Context, tick <-chan time.Time) ([]*call, bool) {
-	for unreachable := false; ; {
-		calls, rest := p.takeBatch(unreachable)
+	for tickDue := false; ; {
+		calls, rest := p.takeBatch(tickDue)
 		if len(calls) > 0 {
 			if ctx.Err() == nil {
 				return calls, true
@@ -173,7 +173,7 @@ func (p *Proposer) nextBatch(ctx context.Context, tick <-chan time.Time) ([]*cal
 			p.finishBatch()
 			return calls, p.refuse(calls)
 		}
-		if unreachable && !p.isPaused() {
+		if tickDue && !p.isPaused() {
 			return nil, true
 		}
 		var due <-chan time.Time
@@ -184,7 +184,7 @@ func (p *Proposer) nextBatch(ctx context.Context, tick <-chan time.Time) ([]*cal
 		case <-ctx.Done():
 			return nil, false
 		case <-tick:
-			unreachable = true
+			tickDue = true
 		case <-due:
 		case <-p.wakeup:
 		}

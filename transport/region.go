@@ -47,9 +47,9 @@ func (n *Node) runAgent(ctx context.Context, term uint64) error {
 // this node restarts the leader's work within one term. The node's cluster clock then restarts from
 // the last entry, so a sample from the first run no longer matches the clock.
 func (n *Node) dropOwnClockSample(ctx context.Context, term uint64) error {
-	ownID := false
-	n.replica.Query(func(m *fsm.Machine) { ownID = m.Parent().Term == term })
-	if !ownID {
+	isOwn := false
+	n.replica.Query(func(m *fsm.Machine) { isOwn = m.Parent().Term == term })
+	if !isOwn {
 		return nil
 	}
 	b := fsm.Batch{Format: n.replica.ClusterVersion(), Term: term}

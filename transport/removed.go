@@ -15,9 +15,9 @@ func (n *Node) wasRemoved() (bool, error) {
 }
 
 // saveRemoved implements membership.Config.SaveRemoved.
-func (n *Node) saveRemoved(told bool) {
+func (n *Node) saveRemoved(removed bool) {
 	var v []byte
-	if told {
+	if removed {
 		v = []byte{1}
 	}
 	_ = n.stores.Stable.Set(removedKey, v) // NB: a failed write stops the node

@@ -114,9 +114,9 @@ func (r *Replica) Apply(l *raft.Log) any {
 		r.applied.Advance(l.Index)
 		return errVoid
 	}
-	ownID := fsm.Proposer(l.Data) == r.proposerID
+	isOwn := fsm.Proposer(l.Data) == r.proposerID
 	t := applyTimes{index: l.Index}
-	if ownID && r.timed {
+	if isOwn && r.timed {
 		t.begun = time.Now()
 	}
 	r.mu.Lock()
@@ -124,7 +124,7 @@ func (r *Replica) Apply(l *raft.Log) any {
 		r.mu.Unlock()
 		return err
 	}
-	out, err := applyEntry(r.machine, l, ownID)
+	out, err := applyEntry(r.machine, l, isOwn)
 	if err != nil {
 		r.halted.Store(&err)
 		r.mu.Unlock()
@@ -132,13 +132,13 @@ func (r *Replica) Apply(l *raft.Log) any {
 		return err
 	}
 	r.announce(out)
-	if ownID && r.timed {
+	if isOwn && r.timed {
 		t.ended = time.Now()
 		r.times[l.Index%keptTimes] = t
 	}
 	r.mu.Unlock()
 	r.clock.RecordApplied(out.Now)
-	if a := r.agent.Load(); a != nil && ownID && len(out.Demands) > 0 {
+	if a := r.agent.Load(); a != nil && isOwn && len(out.Demands) > 0 {
 		(*a).RecordDemand(out.Now, out.Demands)
 	}
 	r.applied.Advance(l.Index)

@@ -43,12 +43,12 @@ func newTestReplica() (*Replica, *ClusterClock) {
 // persisted returns the snapshot of a cluster with one policy, and its clock.
 func persisted(t *testing.T) (*fullDisk, clock.Millis) {
 	t.Helper()
-	const initialized = 4_000_000_000_000 // beyond every wall clock
+	const bootstrapAt = 4_000_000_000_000 // beyond every wall clock
 	from, _ := newTestReplica()
 	var b fsm.Batch
 	b.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings()})
 	b.Add(fsm.Policies{Put: []policy.Policy{testPolicy}})
-	if out, ok := from.Apply(&raft.Log{Index: 7, Data: b.Finish(initialized, 1)}).(fsm.Outcome); !ok || out.Now != initialized {
+	if out, ok := from.Apply(&raft.Log{Index: 7, Data: b.Finish(bootstrapAt, 1)}).(fsm.Outcome); !ok || out.Now != bootstrapAt {
 		t.Fatalf("applied: %+v", out)
 	}
 	snap, err := from.Snapshot()
@@ -59,14 +59,14 @@ func persisted(t *testing.T) (*fullDisk, clock.Millis) {
 	if err := snap.Persist(disk); err != nil || !disk.closed {
 		t.Fatalf("Persist = %v, closed %v", err, disk.closed)
 	}
-	return disk, initialized
+	return disk, bootstrapAt
 }
 
 // A node that receives its state as a snapshot applies no entry. Callers that wait for an entry,
 // for policy changes or for the cluster identity must still be woken, and the node's clock must
 // continue from the snapshot's.
 func TestRestoreIsNoticed(t *testing.T) {
-	disk, initialized := persisted(t)
+	disk, bootstrapAt := persisted(t)
 	synctest.Test(t, func(t *testing.T) {
 		r, c := newTestReplica()
 		changed, waited := r.Changed(), make(chan error, 1)
@@ -78,13 +78,13 @@ func TestRestoreIsNoticed(t *testing.T) {
 		select {
 		case <-changed:
 		default:
-			t.Error("who waits for a change is not told")
+			t.Error("a waiter for a change was not woken")
 		}
 		if err := <-waited; err != nil {
 			t.Errorf("who waits for an entry hears %v", err)
 		}
-		if now := c.Now(); now < initialized {
-			t.Errorf("the cluster clock shows %d, want at least %d", now, initialized)
+		if now := c.Now(); now < bootstrapAt {
+			t.Errorf("the cluster clock shows %d, want at least %d", now, bootstrapAt)
 		}
 		if _, _, known := r.ChangedSince(0); known {
 			t.Error("it claims to know what changed before the snapshot")

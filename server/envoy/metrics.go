@@ -85,7 +85,7 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 	counter("credits_settled", "Assigned credits that Envoys did not spend and that were returned.", "", series{"": &q.Settled})
 	counter("requests_reported", "Requests that Envoys decided locally, according to their usage reports.", "result", series{"allowed": &q.Allowed, "denied": &q.Denied})
 	counter("uncounted", "Requests that Envoys allowed without a token, and for which no credit was left.", "", series{"": &q.Uncounted})
-	counter("late", "Requests that Envoys allowed after all their tokens should have expired.", "", series{"": &q.Late})
+	counter("late_admissions", "Requests that Envoys allowed after all their tokens should have expired.", "", series{"": &q.Late})
 	counter("unassigned", "Usage reports for buckets that get no tokens: unknown or unsuitable policy, or too many buckets.",
 		"", series{"": &q.Unassigned})
 	return err

@@ -248,7 +248,7 @@ func (g *Gossip) pushStateToAll(timeout time.Duration) {
 		var all sync.WaitGroup
 		for _, p := range g.Members() {
 			if p.Present() {
-				// on failure, the node learns it through gossip
+				// If the exchange fails, the node still receives the state through gossip.
 				all.Go(func() { _, _ = g.list.Join([]string{p.Address}) })
 			}
 		}

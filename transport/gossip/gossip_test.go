@@ -200,7 +200,7 @@ func TestGossipRefusesOtherClusters(t *testing.T) {
 		cfg.SecretKeys = gossipKeys(1)
 		c := startGossip(t, cfg)
 		rafttest.PollUntil(t, "who has the key joins", func() bool { return a.sees("a", "c") && c.sees("a", "c") })
-		rafttest.PollUntil(t, "who has not is told", func() bool { return b.lines.Count("WARN", "encryption is not configured") == 1 })
+		rafttest.PollUntil(t, "the node without a key logs a warning", func() bool { return b.lines.Count("WARN", "encryption is not configured") == 1 })
 		if !b.sees("b") {
 			t.Errorf("b sees %v without the key", b.Members())
 		}
@@ -249,7 +249,7 @@ func TestGossipKeyChanges(t *testing.T) {
 	cfg.SecretKeys = gossipKeys(1)
 	d := startGossip(t, cfg)
 	rafttest.PollUntil(t, "the new key is good", func() bool { return a.sees("a", "b", "c") && c.sees("a", "b", "c") })
-	rafttest.PollUntil(t, "who has the old one is told", func() bool { return d.lines.Count("WARN", "") > 0 })
+	rafttest.PollUntil(t, "the node with the old key logs a warning", func() bool { return d.lines.Count("WARN", "") > 0 })
 	if !d.sees("d") || !a.sees("a", "b", "c") {
 		t.Errorf("with the old key d sees %v, and a %v", d.Members(), a.Members())
 	}

@@ -44,15 +44,15 @@ func (n *testNode) id() raft.ServerID { return n.config.LocalID }
 // testDirectory replaces the real directory, which needs Raft connections over TCP.
 type testDirectory struct {
 	*gossip.Gossip
-	club *testCluster
-	node *testNode
+	cluster *testCluster
+	node    *testNode
 }
 
 func (g testDirectory) Expel(_ context.Context, id string) error {
 	p, _ := g.Peer(id)
-	g.club.mu.Lock()
-	defer g.club.mu.Unlock()
-	to := g.club.ids[raft.ServerAddress(p.RaftAddress)]
+	g.cluster.mu.Lock()
+	defer g.cluster.mu.Unlock()
+	to := g.cluster.ids[raft.ServerAddress(p.RaftAddress)]
 	if to == nil || string(to.id()) != id {
 		return ErrUnknownMember
 	}
@@ -186,16 +186,16 @@ func (c *testCluster) heal(n *testNode) {
 // A testTransport makes sure that the right server answers, as stream.Layer does.
 type testTransport struct {
 	*raft.InmemTransport
-	club *testCluster
+	cluster *testCluster
 }
 
 var errSomebodyElse = errors.New("another server is at that address")
 
 // check finds out who is at an address.
 func (t testTransport) check(id raft.ServerID, at raft.ServerAddress) error {
-	t.club.mu.Lock()
-	defer t.club.mu.Unlock()
-	if n := t.club.ids[at]; n != nil && n.id() != id {
+	t.cluster.mu.Lock()
+	defer t.cluster.mu.Unlock()
+	if n := t.cluster.ids[at]; n != nil && n.id() != id {
 		return errSomebodyElse
 	}
 	return nil

@@ -60,7 +60,7 @@ func TestContactLogsOutages(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
 		c := newContactTracker(slog.New(slog.NewTextHandler(&log, nil)))
-		elapsed := func(d time.Duration) {
+		outageFor := func(d time.Duration) {
 			lastContact := time.Now()
 			for time.Since(lastContact) < d {
 				time.Sleep(125 * time.Millisecond)
@@ -68,11 +68,11 @@ func TestContactLogsOutages(t *testing.T) {
 			}
 			c.observe(&raft.Observation{Data: raft.ResumedHeartbeatObservation{PeerID: "a"}})
 		}
-		elapsed(logAfter / 2)
+		outageFor(logAfter / 2)
 		if log.Len() != 0 {
 			t.Errorf("after half a second: %s", log.String())
 		}
-		elapsed(time.Hour)
+		outageFor(time.Hour)
 		if gone, back := strings.Count(log.String(), "does not answer"),
 			strings.Count(log.String(), "answers again"); gone != 6 || back != 1 {
 			t.Errorf("after an hour it logged %d times that a peer is unreachable and %d times that it is back, want 6 and 1:\n%s",

@@ -22,7 +22,7 @@ type leadership struct {
 	dead       chan raft.ServerID // a dead server that autopilot wants removed
 	wakeup     chan struct{}      // signaled when a change may have become possible
 
-	// index of the latest configuration, or 0 if unknown; guarded by configLock
+	// index is the log index of the latest configuration, or 0 if unknown. Controller.configLock guards it.
 	index uint64
 
 	mu sync.Mutex // guards the fields below

@@ -31,15 +31,15 @@ func TestReconcileNext(t *testing.T) {
 	spare := server("c")
 	spare.Suffrage = raft.Nonvoter
 	for _, tc := range []struct {
-		name     string
-		servers  []raft.Server // default a, b
-		peers    []gossip.Peer // beside a
-		noClusterID   bool          // this cluster's id is not known
-		lost     string        // ids that do not answer
-		expelled string
-		returned string
-		want     string // kind, id, address, suffrage
-		obstacle string
+		name        string
+		servers     []raft.Server // default a, b
+		peers       []gossip.Peer // beside a
+		noClusterID bool          // this cluster's id is not known
+		lost        string        // ids that do not answer
+		expelled    string
+		returned    string
+		want        string // kind, id, address, suffrage
+		obstacle    string
 	}{
 		{name: "nothing to do", peers: []gossip.Peer{peer("b", nil)}},
 		{name: "a server is unknown to gossip"},

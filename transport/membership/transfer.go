@@ -157,7 +157,7 @@ func (m *Controller) checkCaughtUp(ctx context.Context, c successor) error {
 	}
 	index, _, err := m.cfg.Stats(ctx, c.peer)
 	if err != nil {
-		// NB: %v, so that callers do not see the peer's status code
+		// NB: %v, so that callers do not see the peer's status code.
 		return fmt.Errorf("%s does not answer: %v", c.server.ID, err)
 	}
 	if last := m.raft.LastIndex(); index+m.cfg.MaxLag < last {

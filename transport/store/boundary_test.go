@@ -202,7 +202,7 @@ func TestBoundaryWedgedUntilRestart(t *testing.T) {
 	case err := <-wedged:
 		t.Log(err)
 	default:
-		t.Error("nobody was told")
+		t.Error("wedged was not called")
 	}
 	if f.extend(15, 16, 3) {
 		t.Error("the follower went on: the restart is no longer needed")

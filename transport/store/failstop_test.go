@@ -31,7 +31,7 @@ func (s *faultyStore) GetUint64([]byte) (uint64, error) { return 0, s.err }
 
 // newFailStop returns a failStop around a store that can be made to fail, and a function that
 // returns the errors passed to fatal so far.
-func newFailStop(deadline time.Duration) (s *failStop, inner *faultyStore, told func() []error) {
+func newFailStop(deadline time.Duration) (s *failStop, inner *faultyStore, fatalErrs func() []error) {
 	inner = &faultyStore{InmemStore: raft.NewInmemStore()}
 	var mu sync.Mutex
 	var errs []error
@@ -67,7 +67,7 @@ var storeOps = map[string]func(s *failStop) error{
 func TestFailStopOnError(t *testing.T) {
 	for name, op := range storeOps {
 		t.Run(name, func(t *testing.T) {
-			s, inner, told := newFailStop(time.Minute)
+			s, inner, fatalErrs := newFailStop(time.Minute)
 			inner.err = syscall.EIO
 			if err := op(s); !errors.Is(err, ErrFailed) || !errors.Is(err, syscall.EIO) {
 				t.Errorf("%s = %v, want ErrStoreFailed for EIO", name, err)
@@ -78,8 +78,8 @@ func TestFailStopOnError(t *testing.T) {
 					t.Errorf("%s after it = %v, want the same refusal", other, err)
 				}
 			}
-			if errs := told(); len(errs) != 1 || !errors.Is(errs[0], syscall.EIO) {
-				t.Errorf("fatal was told %v, want EIO once", errs)
+			if errs := fatalErrs(); len(errs) != 1 || !errors.Is(errs[0], syscall.EIO) {
+				t.Errorf("fatal was called with %v, want EIO once", errs)
 			}
 		})
 	}
@@ -88,7 +88,7 @@ func TestFailStopOnError(t *testing.T) {
 // A missing entry or key is not a failure, and its error is returned in the form that Raft compares
 // against.
 func TestFailStopNotFound(t *testing.T) {
-	s, inner, told := newFailStop(time.Minute)
+	s, inner, fatalErrs := newFailStop(time.Minute)
 	s.store = inner.InmemStore
 	if err := s.GetLog(7, &raft.Log{}); err != raft.ErrLogNotFound {
 		t.Errorf("GetLog = %v, want raft.ErrLogNotFound itself", err)
@@ -96,8 +96,8 @@ func TestFailStopNotFound(t *testing.T) {
 	if _, err := s.Get([]byte("none")); err == nil || err.Error() != "not found" {
 		t.Errorf("Get = %v, want the text raft knows", err)
 	}
-	if errs := told(); len(errs) > 0 {
-		t.Errorf("fatal was told %v", errs)
+	if errs := fatalErrs(); len(errs) > 0 {
+		t.Errorf("fatal was called with %v", errs)
 	}
 }
 
@@ -111,19 +111,19 @@ func TestFailStopOnHungWrite(t *testing.T) {
 		}
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				s, _, told := newFailStop(5 * time.Second)
+				s, _, fatalErrs := newFailStop(5 * time.Second)
 				release := make(chan struct{})
 				s.delay = func(string) { <-release }
 				result := make(chan error)
 				go func() { result <- op(s) }()
 				time.Sleep(5*time.Second - time.Millisecond)
-				if errs := told(); len(errs) > 0 {
-					t.Fatalf("fatal was told %v before the deadline", errs)
+				if errs := fatalErrs(); len(errs) > 0 {
+					t.Fatalf("fatal was called with %v before the deadline", errs)
 				}
 				time.Sleep(time.Millisecond)
 				synctest.Wait()
-				if errs := told(); len(errs) != 1 || !errors.Is(errs[0], ErrFailed) {
-					t.Fatalf("fatal was told %v, want ErrStoreFailed once", errs)
+				if errs := fatalErrs(); len(errs) != 1 || !errors.Is(errs[0], ErrFailed) {
+					t.Fatalf("fatal was called with %v, want ErrStoreFailed once", errs)
 				}
 				if s.close() {
 					t.Error("close() = true with a write that hangs: closing the file would hang too")
@@ -140,7 +140,7 @@ func TestFailStopOnHungWrite(t *testing.T) {
 // Slow writes that meet the deadline are only reported to Observe.
 func TestFailStopObserves(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, _, told := newFailStop(5 * time.Second)
+		s, _, fatalErrs := newFailStop(5 * time.Second)
 		took := map[string]time.Duration{}
 		s.observe = func(op string, d time.Duration) { took[op] += d }
 		s.delay = func(op string) {
@@ -159,8 +159,8 @@ func TestFailStopObserves(t *testing.T) {
 			}
 		}
 		time.Sleep(time.Hour) // no watchdog is left behind
-		if errs := told(); len(errs) > 0 {
-			t.Errorf("fatal was told %v", errs)
+		if errs := fatalErrs(); len(errs) > 0 {
+			t.Errorf("fatal was called with %v", errs)
 		}
 	})
 }
@@ -169,7 +169,7 @@ func TestFailStopObserves(t *testing.T) {
 // fail.
 func TestFailStopForgivesPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, _, told := newFailStop(5 * time.Second)
+		s, _, fatalErrs := newFailStop(5 * time.Second)
 		base, paused := time.Now(), time.Duration(0)
 		var mu sync.Mutex
 		s.now = func() time.Time {
@@ -187,8 +187,8 @@ func TestFailStopForgivesPause(t *testing.T) {
 		mu.Unlock()
 		time.Sleep(5 * time.Second) // the watchdog wakes
 		synctest.Wait()
-		if errs := told(); len(errs) > 0 {
-			t.Fatalf("fatal was told %v", errs)
+		if errs := fatalErrs(); len(errs) > 0 {
+			t.Fatalf("fatal was called with %v", errs)
 		}
 		close(release)
 		if err := <-result; err != nil {
@@ -199,7 +199,7 @@ func TestFailStopForgivesPause(t *testing.T) {
 
 // While the node shuts down, raft's metrics may still read; that is no failure.
 func TestFailStopAfterClose(t *testing.T) {
-	s, inner, told := newFailStop(time.Minute)
+	s, inner, fatalErrs := newFailStop(time.Minute)
 	if !s.close() {
 		t.Error("close() = false, want true")
 	}
@@ -207,8 +207,8 @@ func TestFailStopAfterClose(t *testing.T) {
 	if _, err := s.FirstIndex(); err == nil || errors.Is(err, ErrFailed) {
 		t.Errorf("FirstIndex = %v, want an ordinary error", err)
 	}
-	if errs := told(); len(errs) > 0 {
-		t.Errorf("fatal was told %v", errs)
+	if errs := fatalErrs(); len(errs) > 0 {
+		t.Errorf("fatal was called with %v", errs)
 	}
 }
 

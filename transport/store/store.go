@@ -210,7 +210,7 @@ var ErrDamaged = errors.New("the log is damaged")
 // magnitude slower once a compaction has freed half of the file. Rebuilding it at startup costs a
 // scan of the file, and is just as safe. The file never shrinks.
 func openBolt(path string) (_ *raftboltdb.BoltStore, err error) {
-	// reading a truncated mapped file causes a memory fault
+	// Reading a truncated file through its memory mapping causes a fault, which this turns into a panic.
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if p := recover(); p != nil {

@@ -105,12 +105,12 @@ func TestStoreConfigValidate(t *testing.T) {
 // behind its back: every later operation fails.
 func TestStoresFail(t *testing.T) {
 	var mu sync.Mutex
-	var told []error
+	var fatalErrs []error
 	c := DefaultConfig(t.TempDir(), time.Second)
 	c.Fatal = func(err error) {
 		mu.Lock()
 		defer mu.Unlock()
-		told = append(told, err)
+		fatalErrs = append(fatalErrs, err)
 	}
 	s, err := Open(c)
 	if err != nil {
@@ -122,8 +122,8 @@ func TestStoresFail(t *testing.T) {
 			t.Errorf("DeleteRange = %v, want ErrStoreFailed", err)
 		}
 	}
-	if len(told) != 1 {
-		t.Errorf("fatal was told %v, want one reason", told)
+	if len(fatalErrs) != 1 {
+		t.Errorf("fatal was called with %v, want one reason", fatalErrs)
 	}
 	if err := s.Close(); err != nil {
 		t.Errorf("Close = %v", err)

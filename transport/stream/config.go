@@ -34,10 +34,10 @@ type Config struct {
 	ClusterVersion func() fsm.Format
 	// OnTooOld is called when an authenticated peer reports a cluster version that this node cannot
 	// read. It may be nil.
-	OnTooOld func(level fsm.Format)
+	OnTooOld func(version fsm.Format)
 	// OnSuperseded is called when an authenticated peer reports that the cluster was recovered
 	// without this node. Its argument is the identity of the recovered cluster. It may be nil.
-	OnSuperseded func(lineage string)
+	OnSuperseded func(identity string)
 
 	// ServerTLS and ClientTLS secure the connections. If both are nil, connections use plain TCP,
 	// and anyone who can reach the port can impersonate a node. ServerTLS must require a client

@@ -20,10 +20,10 @@ import (
 // is one byte. Each string is preceded by one length byte, except for info, which has two in
 // big-endian order.
 type hello struct {
-	// newest log format that the sender can read
+	// newest is the newest log format that the sender can read.
 	newest         fsm.Format
 	clusterVersion fsm.Format // 0 if the sender does not know it
-	// cluster name
+	// cluster is the name of the cluster.
 	cluster   string
 	clusterID string        // cluster identity; empty if the sender does not know it yet
 	from      raft.ServerID // the sender

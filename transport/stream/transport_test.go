@@ -227,10 +227,10 @@ func TestRaftTransportTrimsRequests(t *testing.T) {
 	}
 
 	var largest atomic.Int64
-	away := make(chan struct{})
+	unblock := make(chan struct{})
 	c, _ := newNetCluster(t, func(i int, n *rafttest.Node) {
 		if i == 2 {
-			n.Logs = blockedLog{n.Logs, away, &largest}
+			n.Logs = blockedLog{n.Logs, unblock, &largest}
 		}
 	})
 	data := make([]byte, maxAppendBytes/16)
@@ -239,7 +239,7 @@ func TestRaftTransportTrimsRequests(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	close(away)
+	close(unblock)
 	rafttest.PollUntil(t, "the follower has everything", func() bool { return len(c[2].FSM.Contents()) == 40 })
 	if n := largest.Load(); n > maxAppendBytes {
 		t.Errorf("%d bytes were to be stored at once, want at most %d", n, maxAppendBytes)

@@ -26,7 +26,7 @@ func TestInit(t *testing.T) {
 		t.Errorf("before init, status says\n%s", r.stdout)
 	}
 	tkcoord(t, "peek", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
-		`tkcoord: peek: .*(it is in no cluster yet: found one|no answer in 3s).*\n`)
+		`tkcoord: peek: .*(it is in no cluster yet: bootstrap one|no answer in 3s).*\n`)
 	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed,
 		`(?s).*did you mean burst\?.*`)
 	tkcoord(t, append([]string{"init", "--policies", manyPolicies(t)}, at...)...).wants(t, exitFailed,

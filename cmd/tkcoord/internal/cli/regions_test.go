@@ -234,7 +234,7 @@ func TestDestroyedRegionReturns(t *testing.T) {
 			t.Errorf("tkcoord_alarms of kind %s is %v, want 1", kind, n)
 		}
 	}
-	root.awaitOutput(t, "it still runs", "region", "clear-alarm", "eu")
+	root.awaitOutput(t, "it is still running", "region", "clear-alarm", "eu")
 	root.awaitOutput(t, "this takes back region eu", "region", "add", "eu")
 	for c, kind := range alarms {
 		within(t, "the alarm "+kind+" ends", func() bool { return c.gauge(t, "tkcoord_alarms", kind) == 0 })

@@ -90,7 +90,7 @@ func (r *snapshotReport) table(now time.Time) *table {
 		formatSeconds(int64(r.Wall)), r.Node, now.Sub(time.UnixMilli(int64(r.Wall))).Round(time.Second)))
 	t.row("clock", formatMillis(int64(r.Clock)))
 	t.row("entry", r.Index)
-	t.row("cluster version", r.ClusterVersion)
+	t.row("format", fmt.Sprint("cluster version ", r.ClusterVersion))
 	t.row("members", memberNames(r.Members))
 	t.row("holds", fmt.Sprintf("%d budgets, %d edges", r.Budgets, r.Edges))
 	t.row("policies", strings.Join(r.Policies, ", "))

@@ -18,7 +18,7 @@ const maxClockLag = time.Second
 func (r *statusReport) findProblems(results []statusResult) {
 	problem := func(format string, args ...any) { r.Problems = append(r.Problems, fmt.Sprintf(format, args...)) }
 	if r.Leader == nil && len(r.Members) > 0 {
-		problem("no leader is known: no new credits are granted, and this status may be out of date")
+		problem("no leader is known: no credits are granted, and this status may be stale")
 	}
 	if slices.ContainsFunc(results, func(a statusResult) bool { return a.res.GetParentUnreachable() && !a.res.Stale && r.isMember(a) }) {
 		problem("this region is cut off from its parent: tkcoord regions says why")
