@@ -61,7 +61,8 @@ func (c *cluster) apply(tb testing.TB, cmd fsm.Command) {
 // has sent a value that is out of range.
 func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	cmd, err := wire.ExchangeCommand(req, wire.Cluster{})
-	if err != nil || cmd.Validate() != nil || len(cmd.Leases) != len(req.LeaseRequests) || len(cmd.ConcurrencyReports) != len(req.ConcurrencyReports) {
+	if err != nil || cmd.Validate() != nil || len(cmd.Leases) != len(req.LeaseRequests) ||
+		len(cmd.ConcurrencyReports) != len(req.ConcurrencyReports) {
 		panic(fmt.Sprint("the edge sent what is out of range: ", req))
 	}
 	res, err := c.Exchange(ctx, req)

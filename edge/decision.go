@@ -98,9 +98,18 @@ type keyStatus struct {
 // keyStatus if that is equal, which saves allocations because most keys of a policy get the same
 // values in one exchange. Edge.mu must be held.
 func (l *Limiter) internStatus(exhausted bool, limit escrow.Credits, end, length clock.Millis, rollAt, at clock.Nanos) *keyStatus {
-	if a := l.lastStatus; a == nil || a.exhausted != exhausted || a.limit != limit || a.end != end || a.windowLen != length || a.windowEndAt != rollAt ||
+	if a := l.lastStatus; a == nil || a.exhausted != exhausted || a.limit != limit || a.end != end || a.windowLen != length ||
+		a.windowEndAt != rollAt ||
 		a.receivedAt != at {
-		l.lastStatus = &keyStatus{exhausted: exhausted, limit: limit, end: end, windowLen: length, windowEndAt: rollAt, retryAt: rollAt, receivedAt: at}
+		l.lastStatus = &keyStatus{
+			exhausted:   exhausted,
+			limit:       limit,
+			end:         end,
+			windowLen:   length,
+			windowEndAt: rollAt,
+			retryAt:     rollAt,
+			receivedAt:  at,
+		}
 	}
 	return l.lastStatus
 }

@@ -43,7 +43,8 @@ func (e *Edge) canDelayFlush(now clock.Nanos) bool {
 // the last moment).
 func (e *Edge) flushDelay(k *Key, now clock.Nanos) clock.Nanos {
 	l := k.lease.Load()
-	if l == nil || now >= k.windowEndAt || k.safetyFactor <= 0 || !e.hasLongWindow(k) || k.limiter.limit.Load() == 0 || k.limiter.batch.Load() != nil {
+	if l == nil || now >= k.windowEndAt || k.safetyFactor <= 0 || !e.hasLongWindow(k) || k.limiter.limit.Load() == 0 ||
+		k.limiter.batch.Load() != nil {
 		return 0
 	}
 	if idle := k.noPrefetch && now-k.activeAt >= k.limiter.idleAfter(); !idle {

@@ -104,7 +104,8 @@ func (e *Edge) Guard(policy string, o GuardOptions) (*Guard, error) {
 	e.tablesMu.Lock()
 	defer e.tablesMu.Unlock()
 	if e.guards[policy] != nil || len(e.guards) >= maxLimiters {
-		return nil, fmt.Errorf("policy %q: this edge already has a guard for it, or has reached the maximum of %d guards: %w", policy, maxLimiters, ErrInvalid)
+		return nil, fmt.Errorf("policy %q: this edge already has a guard for it, or has reached the maximum of %d guards: %w",
+			policy, maxLimiters, ErrInvalid)
 	}
 	g := &Guard{edge: e, policy: policy, opts: o, cells: sync.Pool{New: func() any { return new(cell) }}}
 	e.guards[policy] = g

@@ -180,7 +180,10 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 		}
 		s, h := shareOf(wire), o.load()
 		h.Holder = holder.Session
-		h.ApplyResponse(s, holder.Seq, sent, share.Margins{Rates: rates, AbortTime: clock.Nanos(s.TTL) * clock.NanosPerMilli / abortDivisor})
+		h.ApplyResponse(s, holder.Seq, sent, share.Margins{
+			Rates:     rates,
+			AbortTime: clock.Nanos(s.TTL) * clock.NanosPerMilli / abortDivisor,
+		})
 		o.publish()
 		o.lastShare.Store(&s)
 	})

@@ -41,10 +41,12 @@ func (e *Edge) check() error {
 				fail("%q in state %d is listed %d times", k.name, s, listed[k])
 			}
 			granted := k.lease.Load().Holding().Granted > 0
-			if s == stateEvicted || s == stateClean && (granted || k.heapHandle.Queued()) || (s == stateHeld || s == statePiggyback) && !granted {
+			if s == stateEvicted || s == stateClean && (granted || k.heapHandle.Queued()) ||
+				(s == stateHeld || s == statePiggyback) && !granted {
 				fail("%q in state %d, granted %v, scheduled %v", k.name, s, granted, k.heapHandle.Queued())
 			}
-			if (s == stateHeld || s == statePiggyback) && !k.heapHandle.Queued() && !waits[k] && e.replacedUntil.Load() == 0 && !l.batch.Load().keepsIdleCredits() &&
+			if (s == stateHeld || s == statePiggyback) && !k.heapHandle.Queued() && !waits[k] && e.replacedUntil.Load() == 0 &&
+				!l.batch.Load().keepsIdleCredits() &&
 				k.lease.Load().Left() > 0 && e.now() < min(k.windowEndAt, k.lease.Load().Deadline()) {
 				fail("%q holds %d and will not be looked at", k.name, k.lease.Load().Left())
 			}

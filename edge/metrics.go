@@ -88,7 +88,8 @@ func (e *Edge) instrument(m metric.Meter) error {
 			}
 		}
 		return nil
-	}, spent, denied, shadowed, failed, held, exchanges, keys, unreachable, crowded, left, share, inUse, waiting, refused, fenced, unguarded)
+	}, spent, denied, shadowed, failed, held, exchanges, keys, unreachable, crowded, left, share, inUse, waiting,
+		refused, fenced, unguarded)
 	if err != nil {
 		return fmt.Errorf("register instruments: %w", err)
 	}

@@ -38,7 +38,9 @@ const maxRetryDelay = 50 * time.Millisecond
 // The error wraps ErrUnavailable only if the edge's own timeouts have expired. If ctx ends first,
 // the error is that of ctx, and the edge goes on to find out whether the cluster is unreachable,
 // for the sake of later callers.
-func (e *Edge) callWithRetry(ctx context.Context, streak *failureStreak, req idempotentRequest, res proto.Message) (maybeExecuted bool, err error) {
+func (e *Edge) callWithRetry(
+	ctx context.Context, streak *failureStreak, req idempotentRequest, res proto.Message,
+) (maybeExecuted bool, err error) {
 	defer func() {
 		if err != nil && (ctx.Err() != nil || errors.Is(err, ErrUnavailable)) {
 			e.probeCluster()
@@ -71,7 +73,8 @@ func (e *Edge) callWithRetry(ctx context.Context, streak *failureStreak, req ide
 			return maybeExecuted, final
 		}
 		now := e.now()
-		if failingSince := min(from, streak.extend(sent, now)); e.unreachable.Load() || now-failingSince >= clock.Nanos(e.cfg.UnavailableAfter) {
+		if failingSince := min(from, streak.extend(sent, now)); e.unreachable.Load() ||
+			now-failingSince >= clock.Nanos(e.cfg.UnavailableAfter) {
 			return maybeExecuted, final
 		}
 		select {

@@ -84,7 +84,8 @@ func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	if k.prefetchesNextWindow() || h.Unspent() > 0 {
 		due = min(due, k.windowEndAt)
 	}
-	if now < k.windowEndAt && (h.Unspent() > e.idleMinimum(k, now) && !(k.keepsIdleCredits(batch) && idleAt <= now) || h.Differs(k.acked.In(l.Window()))) {
+	if now < k.windowEndAt && (h.Unspent() > e.idleMinimum(k, now) && !(k.keepsIdleCredits(batch) && idleAt <= now) ||
+		h.Differs(k.acked.In(l.Window()))) {
 		if l.Taken() > h.Used {
 			idleAt = max(idleAt, now+holdReviewInterval)
 		}

@@ -42,7 +42,8 @@ func (e *Edge) handleReplaced(err error, now clock.Nanos) {
 		e.log.Error("another process has taken this edge_id: reclaiming it as a new holder", "err", err)
 		e.reclaimID(now)
 	default:
-		e.log.Error("two processes run with this edge_id: this one spends its remaining credits, then denies requests until it reclaims the ID",
+		e.log.Error("two processes run with this edge_id: this one spends its remaining credits, "+
+			"then denies requests until it reclaims the ID",
 			"after", time.Duration(from-now), "err", err)
 		e.replacedUntil.Store(int64(from))
 		e.rejectWaiters()

@@ -174,7 +174,9 @@ func TestInvalidResponses(t *testing.T) {
 	for seed := range uint64(4) {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
-			other := &bubble{t: t, rtt: b.rtt, cluster: bootstrapCluster(t, "other", now, fsm.DefaultSettings(), smooth("p", 40, time.Hour))}
+			other := &bubble{
+				t: t, rtt: b.rtt, cluster: bootstrapCluster(t, "other", now, fsm.DefaultSettings(), smooth("p", 40, time.Hour)),
+			}
 			a := &faultyProxy{b: b, other: other, rnd: rand.New(rand.NewPCG(seed, 3))}
 			admitted := 0
 			for i := range 3 {

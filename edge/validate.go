@@ -42,9 +42,11 @@ func validateResponse(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeRes
 	case err != nil:
 		return err
 	case len(res.LeaseResponses) != len(req.LeaseRequests):
-		return fmt.Errorf("%w: %d lease responses for %d lease requests", escrow.ErrUnexpectedResponse, len(res.LeaseResponses), len(req.LeaseRequests))
+		return fmt.Errorf("%w: %d lease responses for %d lease requests",
+			escrow.ErrUnexpectedResponse, len(res.LeaseResponses), len(req.LeaseRequests))
 	case len(res.Shares) != len(req.ConcurrencyReports):
-		return fmt.Errorf("%w: %d shares for %d concurrency reports", escrow.ErrUnexpectedResponse, len(res.Shares), len(req.ConcurrencyReports))
+		return fmt.Errorf("%w: %d shares for %d concurrency reports",
+			escrow.ErrUnexpectedResponse, len(res.Shares), len(req.ConcurrencyReports))
 	}
 	for i, s := range res.Shares {
 		if !isValidShare(req.ConcurrencyReports[i], s, res.Session) {

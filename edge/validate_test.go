@@ -102,23 +102,25 @@ func TestValidateResponse(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, spoil := range map[string]func(*tkcoordv1.ExchangeResponse){
-		"no cluster":               func(r *tkcoordv1.ExchangeResponse) { r.ClusterId = "" },
-		"another cluster":          func(r *tkcoordv1.ExchangeResponse) { r.ClusterId = "d" },
-		"another incarnation":      func(r *tkcoordv1.ExchangeResponse) { r.Incarnation++ },
-		"another exchange":         func(r *tkcoordv1.ExchangeResponse) { r.Seq-- },
-		"another session":          func(r *tkcoordv1.ExchangeResponse) { r.Session++ },
-		"no answer":                func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses = nil },
-		"an empty answer":          func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0] = nil },
-		"an earlier window":        func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].WindowStartMs = 999 },
-		"a window that is over":    func(r *tkcoordv1.ExchangeResponse) { r.ClockMs = 2000 },
-		"a window to come":         func(r *tkcoordv1.ExchangeResponse) { r.ClockMs = 999 },
-		"a ttl beyond its end":     func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].TtlMs = 501 },
-		"a ttl below zero":         func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].TtlMs = -1 },
-		"less than was spent":      func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Granted = 5 },
-		"more than is possible":    func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Granted = 1 << 53 },
-		"a limit below zero":       func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Limit = -1 },
-		"leftovers without end":    func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Available = 1 << 60 },
-		"too many lease responses": func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses = append(r.LeaseResponses, r.LeaseResponses[0]) },
+		"no cluster":            func(r *tkcoordv1.ExchangeResponse) { r.ClusterId = "" },
+		"another cluster":       func(r *tkcoordv1.ExchangeResponse) { r.ClusterId = "d" },
+		"another incarnation":   func(r *tkcoordv1.ExchangeResponse) { r.Incarnation++ },
+		"another exchange":      func(r *tkcoordv1.ExchangeResponse) { r.Seq-- },
+		"another session":       func(r *tkcoordv1.ExchangeResponse) { r.Session++ },
+		"no answer":             func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses = nil },
+		"an empty answer":       func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0] = nil },
+		"an earlier window":     func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].WindowStartMs = 999 },
+		"a window that is over": func(r *tkcoordv1.ExchangeResponse) { r.ClockMs = 2000 },
+		"a window to come":      func(r *tkcoordv1.ExchangeResponse) { r.ClockMs = 999 },
+		"a ttl beyond its end":  func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].TtlMs = 501 },
+		"a ttl below zero":      func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].TtlMs = -1 },
+		"less than was spent":   func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Granted = 5 },
+		"more than is possible": func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Granted = 1 << 53 },
+		"a limit below zero":    func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Limit = -1 },
+		"leftovers without end": func(r *tkcoordv1.ExchangeResponse) { r.LeaseResponses[0].Available = 1 << 60 },
+		"too many lease responses": func(r *tkcoordv1.ExchangeResponse) {
+			r.LeaseResponses = append(r.LeaseResponses, r.LeaseResponses[0])
+		},
 	} {
 		bad := proto.CloneOf(good)
 		spoil(bad)

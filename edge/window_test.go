@@ -144,7 +144,9 @@ func TestStaleResponseIsIgnored(t *testing.T) {
 		now := e.now()
 		next := escrow.Window{Start: k.lease.Load().Window().End, End: k.lease.Load().Window().End + 60_000}
 		k.state.Store(stateInFlight)
-		e.applyLeaseResponse(k, &escrow.LeaseResponse{Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10}, &tkcoordv1.LeaseResponse{}, now, now)
+		e.applyLeaseResponse(k, &escrow.LeaseResponse{
+			Window: next, Now: next.Start, Granted: 2, TTL: 1000, Limit: 10,
+		}, &tkcoordv1.LeaseResponse{}, now, now)
 		k.state.Store(stateInFlight)
 		e.applyLeaseResponse(k, &old, &tkcoordv1.LeaseResponse{}, now, now)
 		if lease := k.lease.Load(); lease.Window() != next || lease.Left() != 2 {

@@ -132,7 +132,12 @@ func (l *Leader) surplusToReturn(m *fsm.Machine, due []*budget, now clock.Millis
 	}
 	for _, b := range due {
 		if v, ok := l.viewOf(m, b, now); ok && !v.ended && (!b.waiting || v.Recalled) && v.spare > v.keep() {
-			surplus.Returns = append(surplus.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key, Window: v.Window.Start, Keep: v.keep()})
+			surplus.Returns = append(surplus.Returns, fsm.CreditReturn{
+				Policy: b.policy,
+				Key:    b.key,
+				Window: v.Window.Start,
+				Keep:   v.keep(),
+			})
 		}
 	}
 	return surplus

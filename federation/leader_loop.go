@@ -195,7 +195,8 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 		}
 	} else if since := l.leader.failingSince; since != 0 && l.Now()-since >= unreachableAfter && !l.warnedUnreachable {
 		l.warnedUnreachable = true
-		l.cfg.Log.Warn("the parent is unreachable: this region serves from the credits that it holds, and then only from its guaranteed minimums", "err", problem)
+		l.cfg.Log.Warn("the parent is unreachable: this region serves from the credits that it holds, "+
+			"and then only from its guaranteed minimums", "err", problem)
 	}
 	return l.leader.HandleFailure(q, err)
 }
@@ -221,7 +222,8 @@ func (l *leaderLoop) sendFinalReport(to *peer, last *Request) {
 		}
 		q.Leases, q.ConcurrencyReports, reports = reports[:n], nil, reports[n:]
 		if _, _, err := l.send(to, &q); !errors.Is(err, fsm.ErrGeneration) {
-			l.cfg.Log.Warn("could not report all credits that this region has used to the recovered parent", "keys", n+len(reports), "err", err)
+			l.cfg.Log.Warn("could not report all credits that this region has used to the recovered parent", "keys",
+				n+len(reports), "err", err)
 			return
 		}
 	}

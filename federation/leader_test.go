@@ -250,7 +250,9 @@ func TestOnlyOneDebitCrossesTheBudget(t *testing.T) {
 	root := newRoot(t, "llm: {fleetBudget: {budget: 1000, windowMs: 60000}}")
 	us, eu := root.region("us"), root.region("eu")
 	debit := func(c *cluster, id byte, n int64) bool {
-		return c.call(&fsm.Idempotent{Key: fsm.IdempotencyKey{id}, Command: &fsm.Debit{Policy: "llm", Key: "k", Tokens: n}}).Decisions[0].Allowed
+		return c.call(&fsm.Idempotent{
+			Key: fsm.IdempotencyKey{id}, Command: &fsm.Debit{Policy: "llm", Key: "k", Tokens: n},
+		}).Decisions[0].Allowed
 	}
 	root.want("allowed", []bool{
 		debit(us, 1, 600), debit(eu, 2, 600), debit(us, 3, 600), debit(eu, 4, 600),

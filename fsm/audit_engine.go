@@ -183,7 +183,8 @@ func (e *auditEngine) rebuildRings() {
 
 func (e *auditEngine) checkRecord(key string, a *AuditRecord) error {
 	if key != string(numberKey(a.Number)) || a.Number == 0 || a.ringSeq == 0 || a.ringSeq > a.Number || a.Index > e.m.index {
-		return fmt.Errorf("audit record %d (number %d in its ring, from entry %d at %d) is invalid or stored under the wrong key %x", a.Number, a.ringSeq, a.Index, a.At, key)
+		return fmt.Errorf("audit record %d (number %d in its ring, from entry %d at %d) is invalid or stored under the wrong key %x",
+			a.Number, a.ringSeq, a.Index, a.At, key)
 	}
 	return nil
 }
@@ -198,7 +199,8 @@ func (e *auditEngine) checkRings() error {
 		kept += len(ring.numbers)
 		for j, n := range ring.numbers {
 			a := e.records.Get(numberKey(n))
-			if a == nil || a.ringSeq != ring.total-uint64(len(ring.numbers)-1-j) || a.Denied != (i == 1) || a.size != len(appendRecord(nil, a)) {
+			if a == nil || a.ringSeq != ring.total-uint64(len(ring.numbers)-1-j) || a.Denied != (i == 1) ||
+				a.size != len(appendRecord(nil, a)) {
 				return fmt.Errorf("audit record %d is not the one at place %d of ring %d", n, j, i)
 			}
 			bytes += a.size

@@ -44,7 +44,8 @@ func TestAuditOfPolicies(t *testing.T) {
 		t.Fatalf("got %+v", res)
 	}
 	all, _ = j.audits(1)
-	if a := auditTail(all); len(all) != 1 || a.Outcome != AuditRefused || a.OutcomeReason() != ErrVersion.Error() || *a.Changes[0].Before != higher ||
+	if a := auditTail(all); len(all) != 1 || a.Outcome != AuditRefused || a.OutcomeReason() != ErrVersion.Error() ||
+		*a.Changes[0].Before != higher ||
 		*a.Changes[0].After != lower {
 		t.Errorf("got %+v: %s", all, all[0].OutcomeReason())
 	}

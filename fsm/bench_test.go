@@ -40,7 +40,9 @@ func exchanges(budgets, n, rounds int) [][]byte {
 		for at := 0; at < max(budgets, n); at += n {
 			for i := range n {
 				want := escrow.Credits(1 + round*perRound + i/budgets)
-				x.Leases[i] = LeaseRequest{Policy: "requests-per-second", Key: fmt.Sprintf("tenant-%07d", (at+i)%budgets), Need: want, Want: want}
+				x.Leases[i] = LeaseRequest{
+					Policy: "requests-per-second", Key: fmt.Sprintf("tenant-%07d", (at+i)%budgets), Need: want, Want: want,
+				}
 			}
 			all = append(all, Encode(x))
 		}

@@ -12,7 +12,9 @@ import (
 func TestBootstrapIsAtomic(t *testing.T) {
 	const at = 1_800_000_000_000
 	j := &journal{t: t, m: New()}
-	res := j.apply(Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: at, Policies: []policy.Policy{fixed("p", 10, 1000)}}).Results[0]
+	res := j.apply(Bootstrap{
+		ClusterID: "c", Settings: DefaultSettings(), At: at, Policies: []policy.Policy{fixed("p", 10, 1000)},
+	}).Results[0]
 	if res.Err != nil || res.Version != 1 {
 		t.Fatalf("Bootstrap = %+v, want version 1 of the policies", res)
 	}

@@ -184,7 +184,9 @@ func drawCommand() *rapid.Generator[Command] {
 		case KindHeartbeat:
 			return &Heartbeat{LeaseIDs: some(rapid.SliceOfN(text, 0, 3).Draw(t, "leases"))}
 		case KindIdempotent:
-			return &Idempotent{Key: IdempotencyKey(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "id")), Command: command(t, KindCheck, KindAdmit)}
+			return &Idempotent{
+				Key: IdempotencyKey(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "id")), Command: command(t, KindCheck, KindAdmit),
+			}
 		case KindRaiseClusterVersion:
 			return RaiseClusterVersion{}
 		case KindRecover:
@@ -244,7 +246,9 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 		{"expect", with(func(a *LeaseRequest) { a.Expect = -1 }), "expected_demand"},
 		{"need", with(func(a *LeaseRequest) { a.Need = -1 }), "need"},
 		{"edge id", &Exchange{EdgeID: long[:MaxEdgeIDLen+1], Incarnation: 1, Seq: 1}, "edge_id"},
-		{"lease requests", &Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: make([]LeaseRequest, MaxLeaseRequests+1)}, "lease_requests"},
+		{"lease requests", &Exchange{
+			EdgeID: "e", Incarnation: 1, Seq: 1, Leases: make([]LeaseRequest, MaxLeaseRequests+1),
+		}, "lease_requests"},
 		{"cluster id", Bootstrap{ClusterID: long, Settings: DefaultSettings()}, "cluster_id"},
 		{"drift", settings(func(s *Settings) { s.Rates.Drift = clock.MaxRate + 1 }), "rates"},
 		{"slew", settings(func(s *Settings) { s.Rates.Slew = -1 }), "rates"},

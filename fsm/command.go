@@ -106,7 +106,8 @@ var machineCommands = []commandSpec{
 		return Result{}
 	}),
 	newCommandSpec(KindAlarm, (*reader).alarm, asCommand, (*Machine).applyAlarm),
-	allowAudited(newCommandSpec(KindRaiseClusterVersion, func(*reader) RaiseClusterVersion { return RaiseClusterVersion{} }, asCommand, (*Machine).raiseClusterVersion)),
+	allowAudited(newCommandSpec(KindRaiseClusterVersion, func(*reader) RaiseClusterVersion { return RaiseClusterVersion{} },
+		asCommand, (*Machine).raiseClusterVersion)),
 	policiesCommand,
 	recoverCommand,
 	upgradeProbeCommand,

@@ -188,7 +188,8 @@ func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
 	}
 	for _, x := range c.Members() {
 		if x.ExpiresAt <= e.m.now || x.ExpiresAt > e.m.now+concurrency.MaxShareTTL {
-			return fmt.Errorf("shared limit %q: the share of %q until %d has expired or lasts too long at %d", c.key, x.Name, x.ExpiresAt, e.m.now)
+			return fmt.Errorf("shared limit %q: the share of %q until %d has expired or lasts too long at %d",
+				c.key, x.Name, x.ExpiresAt, e.m.now)
 		}
 	}
 	if err := c.Check(share.Generation(e.m.token)); err != nil {
@@ -224,7 +225,8 @@ func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 	for n := r.count(maxShareHolders); n > 0 && r.err == nil; n-- {
 		members = append(members, share.Member{
 			Holder: escrow.HolderID(r.uvarint()), Generation: share.Generation(r.uvarint()), Seq: r.uvarint(),
-			Share: r.requestCount(), High: r.requestCount(), InUse: r.requestCount(), Want: r.requestCount(), Estimate: r.requestCount(), Waiting: r.requestCount(),
+			Share: r.requestCount(), High: r.requestCount(), InUse: r.requestCount(), Want: r.requestCount(), Estimate: r.requestCount(),
+			Waiting:   r.requestCount(),
 			ExpiresAt: clock.Millis(sum()), TurnSince: r.millis(), OverSince: r.millis(), UsesSlots: r.bool(), Name: r.string(MaxEdgeIDLen),
 		})
 	}

@@ -169,7 +169,8 @@ func (r *reader) concurrencyReports() (all []ConcurrencyReport) {
 	for n := r.count(MaxConcurrencyReports); n > 0 && r.err == nil; n-- {
 		u := ConcurrencyReport{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen)}
 		u.Applied = share.Generation(r.uvarint())
-		u.InUse, u.Want, u.Waiting, u.Estimate, u.RTT = r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount(), clock.Millis(r.requestCount())
+		u.InUse, u.Want, u.Waiting, u.Estimate, u.RTT = r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount(),
+			clock.Millis(r.requestCount())
 		u.UsesSlots, u.Leave, u.Dropped = r.bool(), r.bool(), r.bool()
 		all = append(all, u)
 	}

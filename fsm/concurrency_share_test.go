@@ -116,7 +116,9 @@ func TestLateReportAfterLeave(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 9, false))
 	for _, seq := range []uint64{1, 3, 2} {
 		j.apply(&Exchange{
-			EdgeID: "e", Incarnation: 1, Seq: seq, ConcurrencyReports: []ConcurrencyReport{{Policy: "p", Report: share.Report{Want: 9, Leave: seq == 3}}},
+			EdgeID: "e", Incarnation: 1, Seq: seq, ConcurrencyReports: []ConcurrencyReport{
+				{Policy: "p", Report: share.Report{Want: 9, Leave: seq == 3}},
+			},
 		})
 	}
 	if !j.m.Idle() {

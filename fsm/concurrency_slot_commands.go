@@ -216,7 +216,13 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		}
 	}
 	g.inflight++
-	s := heldSlot{nonce: c.nonce, guard: g.id, inflightAtStart: min(g.inflight+inShares, maxSlots), start: e.m.now, expiresAt: e.m.now + SlotTTL}
+	s := heldSlot{
+		nonce:           c.nonce,
+		guard:           g.id,
+		inflightAtStart: min(g.inflight+inShares, maxSlots),
+		start:           e.m.now,
+		expiresAt:       e.m.now + SlotTTL,
+	}
 	a.Fence, a.ExpiresAt = e.addSlot(&s), s.expiresAt
 	a.LeaseID = leaseID(a.Fence, c.nonce)
 	return Result{ResultDetails: ResultDetails{Admission: a}}

@@ -79,7 +79,8 @@ func saturatingAdd(a, b escrow.Credits) escrow.Credits { return a + min(b, math.
 
 func (c *counters) export() Counters {
 	return Counters{
-		LiveKeys: c.keys + c.states, LiveCapacity: c.capacity.credits(), LiveOutstanding: c.outstanding.credits(), LiveUsed: c.used.credits(),
+		LiveKeys: c.keys + c.states, LiveCapacity: c.capacity.credits(), LiveOutstanding: c.outstanding.credits(),
+		LiveUsed:     c.used.credits(),
 		GrantedTotal: c.granted, ReturnedTotal: c.returned, Used: c.usedTotal,
 		Refused: c.refused, RefusedForOthers: c.refusedForOthers, WorstOvershoot: c.overshoot,
 	}
@@ -92,7 +93,9 @@ func appendCounters(b []byte, c *counters) []byte {
 		b = binary.AppendUvarint(b, s.hi)
 		b = binary.AppendUvarint(b, s.lo)
 	}
-	for _, n := range [...]escrow.Credits{c.granted, c.returned, c.usedTotal, escrow.Credits(c.refused), escrow.Credits(c.refusedForOthers)} {
+	for _, n := range [...]escrow.Credits{
+		c.granted, c.returned, c.usedTotal, escrow.Credits(c.refused), escrow.Credits(c.refusedForOthers),
+	} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
 	return binary.AppendVarint(b, int64(c.overshoot))

@@ -76,7 +76,12 @@ var stackCommand = allowIdempotent(commandSpec{
 	run: func(m *Machine, r *reader, res *Result) error {
 		m.scratch.parts = m.scratch.parts[:0]
 		anyOf := r.stack(func(v amountView, limit int64) {
-			m.scratch.parts = append(m.scratch.parts, stackPart{policyName: v.policy, locatedKey: locatedKey{key: v.key}, cost: v.n, limit: limit})
+			m.scratch.parts = append(m.scratch.parts, stackPart{
+				policyName: v.policy,
+				locatedKey: locatedKey{key: v.key},
+				cost:       v.n,
+				limit:      limit,
+			})
 		})
 		if r.err != nil {
 			return r.err

@@ -288,7 +288,8 @@ func (e *fairEngine) checkAllocators() error {
 	}
 	for key, b := range e.m.ledgers.all() {
 		p := e.m.owner(b.policy)
-		if p == nil || p.deleted || p.Kind != policy.Fair || b.maxLeaseTTL == 0 || e.m.now >= b.Window().End || p.windowIsStale(b, e.m.now) {
+		if p == nil || p.deleted || p.Kind != policy.Fair || b.maxLeaseTTL == 0 || e.m.now >= b.Window().End ||
+			p.windowIsStale(b, e.m.now) {
 			continue
 		}
 		if a := e.accounts.Get(e.m.tableKey(p.statesID, []byte(key[4:]))); a == nil || a.Credits < b.Outstanding() {

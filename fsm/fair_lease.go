@@ -32,7 +32,12 @@ func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.C
 	if err != nil {
 		return nil, err
 	}
-	t := &tenantLease{account: a, at: k.at, allocator: e.allocatorOf(p).(*fair.Allocator), request: p.fairRequest(tenant, max(1, need), e.m.now)}
+	t := &tenantLease{
+		account:   a,
+		at:        k.at,
+		allocator: e.allocatorOf(p).(*fair.Allocator),
+		request:   p.fairRequest(tenant, max(1, need), e.m.now),
+	}
 	t.available = t.allocator.Available(&a.Account, &t.request)
 	return t, nil
 }

@@ -140,7 +140,8 @@ func TestLeasedSharesHold(outer *testing.T) {
 				}
 				for w, n := range out {
 					if n > largest[w] {
-						t.Fatalf("%d are outstanding in the window until %d, whose limit was %d: %v and %v", n, w, largest[w], taken, leased)
+						t.Fatalf("%d are outstanding in the window until %d, whose limit was %d: %v and %v",
+							n, w, largest[w], taken, leased)
 					}
 				}
 				if err := m.CheckConsistency(); err != nil {
@@ -189,7 +190,9 @@ func TestEdgesLearnDemandOfAllTenants(t *testing.T) {
 	seq := uint64(0)
 	ask := func(edge, tenant string, expect escrow.Credits, now clock.Millis) LeaseResponse {
 		seq++
-		x := &Exchange{EdgeID: edge, Incarnation: 1, Seq: seq, Leases: []LeaseRequest{{Policy: "p", Key: tenant, Need: 1, Want: 5, Expect: expect}}}
+		x := &Exchange{
+			EdgeID: edge, Incarnation: 1, Seq: seq, Leases: []LeaseRequest{{Policy: "p", Key: tenant, Need: 1, Want: 5, Expect: expect}},
+		}
 		return apply(t, m, now, x).Results[0].Leases[0]
 	}
 	ask("e0", "a", 30, 1000)

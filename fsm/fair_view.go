@@ -77,7 +77,13 @@ func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 func (v *View) newTenantUsage(p *policyState) *TenantUsage {
 	w := p.Cadence.At(v.now)
 	now := p.windowNumber(w.End)
-	return &TenantUsage{Policy: p.Name, Window: w, Limit: p.Limit, windowNumber: now, sum: fair.WeightSum{Window: now, Reference: p.Sharing.Reference}}
+	return &TenantUsage{
+		Policy:       p.Name,
+		Window:       w,
+		Limit:        p.Limit,
+		windowNumber: now,
+		sum:          fair.WeightSum{Window: now, Reference: p.Sharing.Reference},
+	}
 }
 
 // collectTenants adds the tenants of several policies to their TenantUsage values. The keys of byID

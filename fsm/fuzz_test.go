@@ -215,7 +215,9 @@ func exerciseMachine(t *testing.T, m *Machine) {
 		}
 	}
 	for id := range m.idempotency.responses.Sorted() {
-		requests = append(requests, &Idempotent{Key: IdempotencyKey([]byte(id)), Command: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}})
+		requests = append(requests, &Idempotent{
+			Key: IdempotencyKey([]byte(id)), Command: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1},
+		})
 	}
 	stamp := m.now
 	for i := range 3 * 64 {

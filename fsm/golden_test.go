@@ -34,7 +34,8 @@ func TestEncodings(t *testing.T) {
 		&Debit{Policy: "p", Tokens: 3},
 		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}, &Release{LeaseID: "5-00", Dropped: true},
 		&Heartbeat{LeaseIDs: []string{"a", "b"}},
-		&Idempotent{Key: IdempotencyKey{1}, Command: &Debit{Policy: "p", Key: "k", Tokens: 2}}, RaiseClusterVersion{}, Recover{Generation: 1 << 40, To: 3000, Learn: true},
+		&Idempotent{Key: IdempotencyKey{1}, Command: &Debit{Policy: "p", Key: "k", Tokens: 2}}, RaiseClusterVersion{},
+		Recover{Generation: 1 << 40, To: 3000, Learn: true},
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"},
 		ReleaseTicket{TicketID{2}},
 		&Exchange{
@@ -84,7 +85,9 @@ func TestEncodings(t *testing.T) {
 	}
 	batch.Reset()
 	for _, c := range []Command{
-		ParentLost{LostSession, 1, 2}, &ParentReply{Term: 3, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 5}},
+		ParentLost{LostSession, 1, 2}, &ParentReply{
+			Term: 3, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 5},
+		},
 		Mirror{Policies{Put: []policy.Policy{pol}}, 2},
 		&ParentReply{
 			Term: 3, SentAt: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},

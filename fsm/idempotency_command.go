@@ -132,7 +132,12 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		return err
 	}
 	e.reply = appendReply(e.reply[:0], FirstExecution{e.m.index, e.m.now}, res)
-	e.storeResponse(o.key, &storedResponse{requestHash: o.requestHash, expiresAt: e.m.now + IdempotencyTTL, reply: string(e.reply), weight: res.weight()})
+	e.storeResponse(o.key, &storedResponse{
+		requestHash: o.requestHash,
+		expiresAt:   e.m.now + IdempotencyTTL,
+		reply:       string(e.reply),
+		weight:      res.weight(),
+	})
 	return nil
 }
 

@@ -52,7 +52,11 @@ var responseTable = tableSpec[storedResponse]{
 	},
 	read: func(l *loader, r *reader) ([]byte, *storedResponse) {
 		id := r.fixed(len(IdempotencyKey{}))
-		a := &storedResponse{requestHash: r.u64(), expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + IdempotencyTTL))), reply: r.string(maxRecord)}
+		a := &storedResponse{
+			requestHash: r.u64(),
+			expiresAt:   clock.Millis(r.count(uint64(clock.MaxInstant + IdempotencyTTL))),
+			reply:       r.string(maxRecord),
+		}
 		l.m.idempotency.setWeight(a)
 		return id, a
 	},

@@ -57,7 +57,8 @@ func (m *Machine) CheckConsistency() error {
 		}
 		if p.guard != nil && p.guard.records() != sums[p.guard.id].states {
 			errs = append(errs,
-				fmt.Errorf("policy %q counts %d slots, tickets and shared limits, and has %d", name, p.guard.records(), sums[p.guard.id].states))
+				fmt.Errorf("policy %q counts %d slots, tickets and shared limits, and has %d",
+					name, p.guard.records(), sums[p.guard.id].states))
 		}
 	}
 	return errors.Join(errs...)

@@ -180,9 +180,10 @@ func (w *world) sendRequest(p *party, need, more escrow.Credits) {
 
 // deliverRequest delivers a request to the owner.
 func (w *world) deliverRequest(q request) {
-	res := w.apply(&fsm.Exchange{EdgeID: q.from.name, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq, Leases: []fsm.LeaseRequest{{
-		Policy: "p", Key: "k", Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want,
-	}}})
+	res := w.apply(&fsm.Exchange{EdgeID: q.from.name, Incarnation: q.Incarnation, Session: q.Session, Seq: q.Seq,
+		Leases: []fsm.LeaseRequest{{
+			Policy: "p", Key: "k", Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want,
+		}}})
 	a := response{to: q.from, Holder: q.Holder, ended: res.Err != nil}
 	if !a.ended {
 		has := res.Leases[0]

@@ -6,7 +6,9 @@ import "testing"
 // not an overshoot.
 func TestLearnsMoreThanTheBackupAllows(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1<<34))
-	first := j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 1}}}).Results[0]
+	first := j.apply(&Exchange{
+		EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 1}},
+	}).Results[0]
 	j.apply(Recover{Generation: 7, To: j.m.now + 1})
 	j.apply(&Exchange{
 		EdgeID: "e", Incarnation: 1, Session: first.Session, Seq: 2, Generation: 1, Leases: []LeaseRequest{

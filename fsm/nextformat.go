@@ -15,10 +15,11 @@ func (UpgradeProbe) kind() Kind             { return KindUpgradeProbe }
 func (UpgradeProbe) append(b []byte) []byte { return b }
 
 var upgradeProbeCommand = func() commandSpec {
-	c := newCommandSpec(KindUpgradeProbe, func(*reader) UpgradeProbe { return UpgradeProbe{} }, asCommand, func(m *Machine, _ UpgradeProbe) Result {
-		m.upgradeProbes++
-		return Result{}
-	})
+	c := newCommandSpec(KindUpgradeProbe, func(*reader) UpgradeProbe { return UpgradeProbe{} }, asCommand,
+		func(m *Machine, _ UpgradeProbe) Result {
+			m.upgradeProbes++
+			return Result{}
+		})
 	c.since = nextFormat
 	return c
 }()

@@ -173,7 +173,11 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	begins := p == nil || restartsWindows(&p.Policy, &q) || p.deleted
 	switch {
 	case p == nil:
-		p = m.policies.Put([]byte(q.Name), &policyState{Policy: policy.Policy{Name: q.Name}, id: m.newID(q.Name), notBefore: m.policyRemovedAt})
+		p = m.policies.Put([]byte(q.Name), &policyState{
+			Policy:    policy.Policy{Name: q.Name},
+			id:        m.newID(q.Name),
+			notBefore: m.policyRemovedAt,
+		})
 	case p.Policy == q && !p.deleted && (p.inherited || !inherited):
 		return false
 	case begins:

@@ -19,7 +19,9 @@ func anyCommand(rnd *rand.Rand) Command {
 	case 0, 1:
 		return &Debit{Policy: "meter", Key: key(), Tokens: 3}
 	case 2, 3:
-		return &Idempotent{Key: IdempotencyKey{byte(rnd.Int()), byte(rnd.IntN(16))}, Command: &Check{Policy: name, Keys: []string{""}, Cost: 1}}
+		return &Idempotent{
+			Key: IdempotencyKey{byte(rnd.Int()), byte(rnd.IntN(16))}, Command: &Check{Policy: name, Keys: []string{""}, Cost: 1},
+		}
 	case 4, 5:
 		c := &Check{Policy: name, Cost: 1}
 		for range n {

@@ -9,7 +9,9 @@ import (
 )
 
 // settle processes one lease request. keys counts the budgets that this exchange has created.
-func (r *reference) settle(m *Machine, h escrow.HolderID, newest, overtaken bool, a LeaseRequest, keys map[string]int64) (LeaseResponse, error) {
+func (r *reference) settle(
+	m *Machine, h escrow.HolderID, newest, overtaken bool, a LeaseRequest, keys map[string]int64,
+) (LeaseResponse, error) {
 	p := r.policies[a.Policy]
 	if p == nil || p.deleted {
 		return LeaseResponse{Err: ErrUnknownPolicy}, nil

@@ -148,7 +148,8 @@ func (e *regionEngine) applyRecovery() {
 // cluster that never had a parent or a region.
 func (f *topology) appendTopology(b []byte) []byte {
 	p := &f.parent
-	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.steppedAt == 0 && f.minimumGeneration == 0 {
+	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.steppedAt == 0 &&
+		f.minimumGeneration == 0 {
 		return b
 	}
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)

@@ -159,7 +159,8 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 		return r, fmt.Errorf("%w: region %q is cluster %s, not %s; if the former is permanently lost, run at the parent: "+
 			"tkcoord region remove %[2]s --destroyed, and then tkcoord region add %[2]s", ErrRegion, r.Name, r.ClusterID, x.ClusterID)
 	case x.OwnGeneration < r.Generation:
-		return r, fmt.Errorf("%w: region %q was recovered, and this node belongs to the cluster from before the recovery: stop it", ErrRegion, r.Name)
+		return r, fmt.Errorf("%w: region %q was recovered, and this node belongs to the cluster from before the recovery: stop it",
+			ErrRegion, r.Name)
 	}
 	if x.OwnGeneration > r.Generation { // A recovered region restarts its sequence numbers.
 		r.localSeq = 0

@@ -121,7 +121,12 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 		}
 	}
 	cost := max(0, min(a.need, granted)-a.have.Granted)
-	e.reportDemand(p, a.key, Demand{Holder: a.holder, Shortfall: shortfall, Waits: errors.Is(resp.ParentErr, region.ErrPending), Cost: cost})
+	e.reportDemand(p, a.key, Demand{
+		Holder:    a.holder,
+		Shortfall: shortfall,
+		Waits:     errors.Is(resp.ParentErr, region.ErrPending),
+		Cost:      cost,
+	})
 }
 
 // raiseGrant records the totals that a holder reports in a lease request, and leases it more

@@ -134,8 +134,9 @@ func (e *regionEngine) updateUndeclaredAlarm() {
 		e.m.applyAlarm(Alarm{Kind: AlarmUndeclared, Clear: true})
 		return
 	}
-	e.m.applyAlarm(Alarm{Kind: AlarmUndeclared, Detail: fmt.Sprintf("policy %q%s of this region is not shared with other regions, and was not "+
-		"declared local: apply it at the root, apply it here with --local, or delete it", names[0], andMore(len(names)-1))})
+	e.m.applyAlarm(Alarm{Kind: AlarmUndeclared,
+		Detail: fmt.Sprintf("policy %q%s of this region is not shared with other regions, and was not "+
+			"declared local: apply it at the root, apply it here with --local, or delete it", names[0], andMore(len(names)-1))})
 }
 
 // raiseReplacedAlarm raises AlarmPolicy at a parent if one of these regions has reported a local policy

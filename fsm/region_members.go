@@ -194,7 +194,8 @@ func appendRegion(b []byte, r *RegionState) []byte {
 func (r *reader) region() RegionState {
 	return RegionState{
 		Name: r.string(maxRegionName), ClusterID: r.string(maxClusterID), Authority: r.string(maxAuthority),
-		Generation: r.uvarint(), Exchanges: r.uvarint(), Refused: r.uvarint(), LastSeen: r.millis(), RoundTrip: r.millis(), Removed: r.bool(),
-		Local: r.localReport(), localSeq: r.uvarint(),
+		Generation: r.uvarint(), Exchanges: r.uvarint(), Refused: r.uvarint(), LastSeen: r.millis(), RoundTrip: r.millis(),
+		Removed: r.bool(),
+		Local:   r.localReport(), localSeq: r.uvarint(),
 	}
 }

@@ -30,7 +30,8 @@ func (e *regionEngine) rootInputs(p *policyState) *region.RootInputs {
 // of a guaranteed minimum under the policy, which it can do without contacting the root.
 func (p *policyState) checkNoActiveMinimum() error {
 	if name, ok := p.minimums.Active(); ok {
-		return fmt.Errorf("%w: region %q has a guaranteed minimum under policy %q, so the policy cannot be deleted or change its kind or windows: "+
+		return fmt.Errorf("%w: region %q has a guaranteed minimum under policy %q, "+
+			"so the policy cannot be deleted or change its kind or windows: "+
 			"first apply it without regionMinimum, and try again when the region has acknowledged that", ErrRegion, name, p.Name)
 	}
 	return nil

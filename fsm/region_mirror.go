@@ -67,8 +67,9 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 	}
 	e.m.changePolicies(c.Change, true)
 	if len(replaced) > 0 {
-		e.m.applyAlarm(Alarm{Kind: AlarmPolicy, Detail: fmt.Sprintf("the root's policy has replaced the local policy %q of this region%s; %s",
-			replaced[0], andMore(len(replaced)-1), replacedRisk)})
+		e.m.applyAlarm(Alarm{Kind: AlarmPolicy,
+			Detail: fmt.Sprintf("the root's policy has replaced the local policy %q of this region%s; %s",
+				replaced[0], andMore(len(replaced)-1), replacedRisk)})
 	}
 	if c.Version != 0 {
 		// Version is 0 while more Mirror commands follow, and those may still replace undeclared

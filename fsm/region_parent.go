@@ -43,7 +43,8 @@ func (c *ParentReply) Validate() error { return validateByDecoding(c, (*reader).
 
 func (c *ParentReply) append(b []byte) []byte {
 	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.SentAt)), &c.To), &c.Root)
-	b = appendList(appendBool(appendBool(appendNumbers(b, c.PolicyVersion), c.Removed), c.Unreachable), c.MinimumUpdates, appendMinimumUpdate)
+	b = appendList(appendBool(appendBool(appendNumbers(b, c.PolicyVersion), c.Removed), c.Unreachable), c.MinimumUpdates,
+		appendMinimumUpdate)
 	return appendList(appendList(b, c.Grants, appendGrant), c.Shares, appendShareGrant)
 }
 
@@ -83,7 +84,8 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	}
 	if p.Owner == "" && e.hasDependents() {
 		return Result{
-			Err: fmt.Errorf("%w: this cluster is the root of other regions: remove its --parent flag, or remove those regions first", ErrRegion),
+			Err: fmt.Errorf("%w: this cluster is the root of other regions: remove its --parent flag, or remove those regions first",
+				ErrRegion),
 		}
 	}
 	h := p.Holder

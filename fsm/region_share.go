@@ -118,8 +118,9 @@ func appendShareGrant(b []byte, x *ShareGrant) []byte {
 
 func (r *reader) shareGrant() ShareGrant {
 	return ShareGrant{r.policyName(), r.string(MaxKeyLen), share.Share{
-		Generation: share.Generation(r.uvarint()), Share: r.requestCount(), Limit: r.requestCount(), Holders: r.requestCount(), Others: r.requestCount(),
-		TTL: clock.Millis(r.count(uint64(concurrency.MaxShareTTL))),
+		Generation: share.Generation(r.uvarint()), Share: r.requestCount(), Limit: r.requestCount(), Holders: r.requestCount(),
+		Others: r.requestCount(),
+		TTL:    clock.Millis(r.count(uint64(concurrency.MaxShareTTL))),
 	}}
 }
 
@@ -137,6 +138,7 @@ func (r *reader) regionShare() regionShare {
 		return regionShare{}
 	}
 	return regionShare{
-		share.Generation(r.uvarint()), r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount(), r.uvarint(), r.millis(), r.millis(),
+		share.Generation(r.uvarint()), r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount(), r.uvarint(),
+		r.millis(), r.millis(),
 	}
 }

@@ -48,7 +48,9 @@ func TestOverspentLedgerRestores(t *testing.T) {
 	m := New()
 	apply(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings(), Policies: []policy.Policy{fixed("api", 10_000, 1_000_000)}})
 	report := func(edge int, used escrow.Credits) {
-		x := &Exchange{EdgeID: fmt.Sprint("e", edge), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "api", Key: "k", Need: 1, Want: 1}}}
+		x := &Exchange{
+			EdgeID: fmt.Sprint("e", edge), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "api", Key: "k", Need: 1, Want: 1}},
+		}
 		window := apply(t, m, now, x).Results[0].Leases[0].Window
 		x.Seq, x.Leases = 2, []LeaseRequest{{Policy: "api", Key: "k", Window: window.Start, Used: used}}
 		apply(t, m, now, x)
@@ -212,7 +214,10 @@ func (s *extremeGenerator) crowd() {
 			if claim := claims[i/(size-2)]; round == 1 {
 				a.Window, a.Used, a.Returned = window, claim.Used, claim.Returned
 			}
-			x := &Exchange{EdgeID: fmt.Sprint("crowd", i), Incarnation: 1, Seq: s.seq, Leases: []LeaseRequest{a}, ConcurrencyReports: []ConcurrencyReport{use}}
+			x := &Exchange{
+				EdgeID: fmt.Sprint("crowd", i), Incarnation: 1, Seq: s.seq, Leases: []LeaseRequest{a},
+				ConcurrencyReports: []ConcurrencyReport{use},
+			}
 			if generation != 0 {
 				x.Generation, x.Session = generation, escrow.HolderID(i+1)
 			}

@@ -92,7 +92,11 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 		if e.edges.Len() >= e.m.settings.MaxEdges {
 			return caller{}, fmt.Errorf("edge_id: there are %d edges, the maximum: %w", e.edges.Len(), ErrExhausted)
 		}
-		s = e.edges.Put(id, &session{incarnation: incarnation, holder: e.newHolder(), isRegion: bytes.HasPrefix(id, []byte(regionIDPrefix))})
+		s = e.edges.Put(id, &session{
+			incarnation: incarnation,
+			holder:      e.newHolder(),
+			isRegion:    bytes.HasPrefix(id, []byte(regionIDPrefix)),
+		})
 	}
 	if s.incarnation != incarnation {
 		for _, old := range s.replaced {

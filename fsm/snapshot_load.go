@@ -70,7 +70,8 @@ func (l *loader) complete() error {
 			return fmt.Errorf("policy %q counts %d states and has %d", name, p.Counters.states, l.records[p.statesID])
 		}
 		if p.guard != nil && p.guard.records() != l.records[p.guard.id] {
-			return fmt.Errorf("policy %q counts %d slots, tickets and shared limits, and has %d", name, p.guard.records(), l.records[p.guard.id])
+			return fmt.Errorf("policy %q counts %d slots, tickets and shared limits, and has %d",
+				name, p.guard.records(), l.records[p.guard.id])
 		}
 	}
 	for _, t := range tables {

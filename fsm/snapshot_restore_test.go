@@ -99,7 +99,9 @@ func TestRestoreChecksContent(t *testing.T) {
 			policyOf(m, "guard").Guard.MinLimit, policyOf(m, "guard").Guard.InitialLimit = 9, 9
 		}, "is outside"},
 		{"states miscounted", func(m *Machine) { policyOf(m, "rate").Counters.states = 9 }, "counts 9 states and has 2"},
-		{"slots miscounted", func(m *Machine) { policyOf(m, "guard").guard.inflight-- }, "counts 2 slots, tickets and shared limits, and has 3"},
+		{"slots miscounted", func(m *Machine) {
+			policyOf(m, "guard").guard.inflight--
+		}, "counts 2 slots, tickets and shared limits, and has 3"},
 		{"a rate state of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
 			c := &rateState{*cellOf(m), p.statesID}
@@ -120,7 +122,9 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"an account of a window to come", func(m *Machine) { accountOf(m).Window++ }, "has not begun"},
 		{"an account of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
-			m.fair.accounts.Put(m.tableKey(p.statesID, []byte("x")), &account{Account: fair.Account{Window: 1, Weight: 1}, policy: p.statesID})
+			m.fair.accounts.Put(m.tableKey(p.statesID, []byte("x")), &account{
+				Account: fair.Account{Window: 1, Weight: 1}, policy: p.statesID,
+			})
 		}, "account \"x\" of policy \"tokens\""},
 		{"a meter that leased more than it served", func(m *Machine) {
 			m.tokens.meters.Edit(m.tableKey(policyOf(m, "tokens").statesID, []byte("k"))).Leased = 100
@@ -135,7 +139,9 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a slot of no guard", func(m *Machine) { slotOf(m).guard = policyOf(m, "rate").id }, "is not that of a guard"},
 		{"a slot out of none", func(m *Machine) { slotOf(m).inflightAtStart = 0 }, "in-flight count of 0"},
 		{"an expired response", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now }, "has expired"},
-		{"a response stored too long", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now + IdempotencyTTL + 1 }, "is stored too long"},
+		{"a response stored too long", func(m *Machine) {
+			m.idempotency.responses.Edit(answer).expiresAt = m.now + IdempotencyTTL + 1
+		}, "is stored too long"},
 		{"a response of a future entry", func(m *Machine) {
 			a := m.idempotency.responses.Edit(answer)
 			a.reply = string(appendReply(nil, FirstExecution{m.index + 1, m.now}, &Result{Decisions: make([]strategy.Decision, a.weight)}))

@@ -99,7 +99,9 @@ func describeAnswer(a LeaseResponse) string {
 
 // describeState prints the replicated state, sorted by name.
 func describeState(m *Machine) []string {
-	lines := []string{fmt.Sprintf("now %d, cluster %q, policies version %d, next session %d", m.now, m.clusterID, m.policyVersion, m.nextHolder)}
+	lines := []string{
+		fmt.Sprintf("now %d, cluster %q, policies version %d, next session %d", m.now, m.clusterID, m.policyVersion, m.nextHolder),
+	}
 	if r := m.recovery; r.At > 0 {
 		lines = append(lines, fmt.Sprintf("generation %d since %d, its holders are from %d on", r.Generation, r.Began, r.FirstHolder))
 		for _, p := range m.Reopens() {

@@ -100,7 +100,8 @@ func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 		return err
 	}
 	m.undecided, err = meter.Int64Counter("tkcoord.undecided",
-		metric.WithDescription("Checks that the cluster could not decide, so that the fail mode applied. Each key of a batch counts as one check."))
+		metric.WithDescription("Checks that the cluster could not decide, so that the fail mode applied. "+
+			"Each key of a batch counts as one check."))
 	if err != nil {
 		return err
 	}
@@ -171,7 +172,8 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 		"it knows a leader and has caught up with it. 0 during elections and without a quorum.")
 	missing := r.gauge("tkcoord.voters.missing", "",
 		"Voters that are unreachable, lagging, or waiting for their replacement to become a voter. Only the leader reports it.")
-	behind := r.gauge("tkcoord.clock.lag", "ms", "How far the cluster clock is behind the voters' median wall clock. Only the leader reports it.")
+	behind := r.gauge("tkcoord.clock.lag", "ms",
+		"How far the cluster clock is behind the voters' median wall clock. Only the leader reports it.")
 	offset := r.gauge("tkcoord.clock.wall_offset", "ms",
 		"This node's wall clock minus the cluster clock. Absent while the node does not know the cluster clock.")
 	saved := r.gauge("tkcoord.snapshot.saved", "s",
@@ -307,7 +309,8 @@ func watchGuards(contract metric.Meter, n *transport.Node) error {
 	r := registrar{meter: contract}
 	limit := r.gauge("throttlekit.concurrency.limit", "1", "Sum of the concurrency limits of all guards in the cluster.")
 	inflight := r.gauge("throttlekit.concurrency.inflight", "1", "Sum of the in-flight counts of all guards in the cluster.")
-	noload := r.gauge("throttlekit.concurrency.rtt_noload", "ms", "Lowest round-trip time in the sample window of any guard in the cluster.")
+	noload := r.gauge("throttlekit.concurrency.rtt_noload", "ms",
+		"Lowest round-trip time in the sample window of any guard in the cluster.")
 	if r.err != nil {
 		return r.err
 	}

@@ -16,7 +16,8 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 	silence := r.gauge("tkcoord.region.silence", "ms", "Time since the region's last exchange, by region. Absent for removed regions.")
 	exchanges := r.counter("tkcoord.region.exchanges", "", "Exchanges that the region has made, by region.")
 	refused := r.counter("tkcoord.region.refused", "", "Lease requests of the region that were granted less than they needed, by region.")
-	applicants := r.gauge("tkcoord.region.applicants", "", "Clusters that have asked to join this cluster as regions and have not been added.")
+	applicants := r.gauge("tkcoord.region.applicants", "",
+		"Clusters that have asked to join this cluster as regions and have not been added.")
 	if r.err != nil {
 		return r.err
 	}
@@ -41,14 +42,18 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 // the node was started without --parent.
 func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent) error {
 	r := registrar{meter: meter}
-	unreachable := r.gauge("tkcoord.parent.unreachable", "", "1 while this region's parent is unreachable, has never responded, or has removed the region.")
-	age := r.gauge("tkcoord.parent.clock_sample_age", "ms", "Age of the latest clock sample from the parent. The region needs a recent sample to grant leases.")
-	trip := r.gauge("tkcoord.parent.round_trip", "ms", "Time from sending a request to the parent until its response is committed. Only the leader reports it.")
+	unreachable := r.gauge("tkcoord.parent.unreachable", "",
+		"1 while this region's parent is unreachable, has never responded, or has removed the region.")
+	age := r.gauge("tkcoord.parent.clock_sample_age", "ms",
+		"Age of the latest clock sample from the parent. The region needs a recent sample to grant leases.")
+	trip := r.gauge("tkcoord.parent.round_trip", "ms",
+		"Time from sending a request to the parent until its response is committed. Only the leader reports it.")
 	exchanges := r.counter("tkcoord.parent.exchanges", "", "Exchanges of this node with the parent, by whether the parent responded.")
 	waits := r.counter("tkcoord.parent.waits", "", "Number of times that this node made an edge or a call wait for the parent.")
 	returns := r.counter("tkcoord.parent.returns", "", "Number of times that this node returned the credits of a key to the parent.")
 	forwarded := r.counter("tkcoord.parent.forwarded", "", "Calls that this node forwarded to the parent.")
-	termsWithoutReply := r.counter("tkcoord.parent.terms_without_reply", "", "Raft terms in which this node was the leader and got no response from the parent.")
+	termsWithoutReply := r.counter("tkcoord.parent.terms_without_reply", "",
+		"Raft terms in which this node was the leader and got no response from the parent.")
 	minimum := r.gauge("tkcoord.policy.region_minimum", "{credit}",
 		"This region's guaranteed minimum per key in the current window, for policies that have one.")
 	if r.err != nil {

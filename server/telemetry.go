@@ -72,7 +72,9 @@ func (t *telemetry) readers() (options []sdkmetric.Option) {
 	if t.metrics == nil {
 		return nil
 	}
-	return []sdkmetric.Option{sdkmetric.WithResource(t.resource), sdkmetric.WithReader(sdkmetric.NewPeriodicReader(sharedExporter{t.metrics}))}
+	return []sdkmetric.Option{
+		sdkmetric.WithResource(t.resource), sdkmetric.WithReader(sdkmetric.NewPeriodicReader(sharedExporter{t.metrics})),
+	}
 }
 
 // A sharedExporter ignores Shutdown, so that the exporter survives the shutdown of one of its

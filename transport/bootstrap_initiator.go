@@ -45,7 +45,14 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 	case <-ctx.Done():
 		return BootstrapResult{}, fmt.Errorf("%w: this node is running another bootstrap", ErrBootstrapAborted)
 	}
-	r := &initiator{n: n, clusterID: newClusterID(), named: f.Nodes, promises: map[string]timedPromise{}, contacted: map[string]bool{}, startedAt: time.Now()}
+	r := &initiator{
+		n:         n,
+		clusterID: newClusterID(),
+		named:     f.Nodes,
+		promises:  map[string]timedPromise{},
+		contacted: map[string]bool{},
+		startedAt: time.Now(),
+	}
 	done, err := r.collectPromises(ctx)
 	if err == nil && !done.AlreadyExisted {
 		err = r.checkPolicyScope(&f)
@@ -58,7 +65,14 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 	}
 	if !done.AlreadyExisted {
 		done = BootstrapResult{ClusterID: r.clusterID, Nodes: r.voterNames()}
-		g := fsm.Bootstrap{ClusterID: r.clusterID, Settings: f.Settings, Policies: f.Policies, Local: f.Local, At: r.medianWallClock(), AuditNote: f.By}
+		g := fsm.Bootstrap{
+			ClusterID: r.clusterID,
+			Settings:  f.Settings,
+			Policies:  f.Policies,
+			Local:     f.Local,
+			At:        r.medianWallClock(),
+			AuditNote: f.By,
+		}
 		if err := r.commit(ctx, g); err != nil {
 			return BootstrapResult{}, err
 		}
@@ -277,7 +291,8 @@ func (r *initiator) checkRefusals() error {
 	for a, p := range r.promises {
 		if !slices.Contains(r.named, a) && p.Refusal != "" {
 			errs = append(errs,
-				fmt.Errorf("node %s (%s), which the named nodes see in gossip, refuses: %s", ident.NodeName(raft.ServerID(p.ServerID)), a, p.Refusal))
+				fmt.Errorf("node %s (%s), which the named nodes see in gossip, refuses: %s",
+					ident.NodeName(raft.ServerID(p.ServerID)), a, p.Refusal))
 		}
 	}
 	return errors.Join(errs...)

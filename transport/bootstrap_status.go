@@ -53,7 +53,8 @@ func (n *Node) notInitializedError() error {
 	slices.Sort(empty)
 	empty = slices.Compact(empty) // a node that lost its disk appears twice for a while
 	return fmt.Errorf("%w: bootstrap one, once, with: tkcoord init %s; "+
-		"or start this node with --join and the gossip address of a node of the cluster to join", errNotInitialized, strings.Join(empty, " "))
+		"or start this node with --join and the gossip address of a node of the cluster to join", errNotInitialized,
+		strings.Join(empty, " "))
 }
 
 func (n *Node) namesOf(conf raft.Configuration) (names []string) {

@@ -168,7 +168,8 @@ func (n *Node) autoRaiseVersion(ctx context.Context) error {
 			since = time.Time{}
 		case since.IsZero():
 			since = time.Now()
-			n.log.Info("all voters read a newer log format; the cluster version will be raised automatically", "cluster_version", r.ClusterVersion,
+			n.log.Info("all voters read a newer log format; the cluster version will be raised automatically", "cluster_version",
+				r.ClusterVersion,
 				"to", common, "after", wait)
 		case time.Since(since) >= wait:
 			if _, err := n.RaiseClusterVersion(ctx, common, fsm.AuditNote{}); err != nil && ctx.Err() == nil {

@@ -24,7 +24,8 @@ func TestPanicInApplyNamesTheEntry(t *testing.T) {
 	b.Add(fsm.Bootstrap{ClusterID: "c", Settings: fsm.DefaultSettings(), Policies: []policy.Policy{weekly}})
 	r.Apply(&raft.Log{Index: 77, Data: b.Finish(1, 1)})
 	halt, ok := errors.AsType[*HaltError](fatalErr)
-	if !ok || halt.Index != 77 || !strings.Contains(fatalErr.Error(), "entry 77: panic") || !strings.Contains(halt.Stack, "fsm.(*Machine)") {
+	if !ok || halt.Index != 77 || !strings.Contains(fatalErr.Error(), "entry 77: panic") ||
+		!strings.Contains(halt.Stack, "fsm.(*Machine)") {
 		t.Fatalf("the node was stopped with %#v, want a panic at entry 77 with its stack", fatalErr)
 	}
 	if _, err := r.Snapshot(); !errors.Is(err, fsm.ErrHalt) {
@@ -75,7 +76,8 @@ func TestOpenOfflineStoreStopsBefore(t *testing.T) {
 		}
 		if tc.halts != nil {
 			wall := n.Wall()
-			err = errors.Join(ApplyRecovery(r.Machine, r.LastIndex, fsm.Recover{Generation: r.Machine.NextGeneration(wall), To: wall}), r.Recover())
+			err = errors.Join(ApplyRecovery(r.Machine, r.LastIndex, fsm.Recover{Generation: r.Machine.NextGeneration(wall), To: wall}),
+				r.Recover())
 		}
 		if err := errors.Join(err, r.Close()); err != nil {
 			t.Fatal(err)

@@ -170,7 +170,13 @@ type Node struct {
 // OpenNode opens a node's data directory and starts Raft and gossip. The caller must call Run for
 // the node to do its work, and Close to release its resources.
 func OpenNode(cfg NodeConfig) (_ *Node, err error) {
-	n := &Node{cfg: cfg, log: cfg.Log, leaderChanged: make(chan struct{}), inboundClosed: make(chan struct{}, 1), initiating: make(chan struct{}, 1)}
+	n := &Node{
+		cfg:           cfg,
+		log:           cfg.Log,
+		leaderChanged: make(chan struct{}),
+		inboundClosed: make(chan struct{}, 1),
+		initiating:    make(chan struct{}, 1),
+	}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, n.Close())

@@ -22,7 +22,14 @@ type submission struct {
 // timing returns the Timing of call c in the submitted entry. Committed and Applied are zero if the
 // replica no longer retains the entry's times.
 func (s *submission) timing(c *call, t applyTimes) *Timing {
-	return &Timing{Queued: time.Unix(0, c.queued), Submitted: s.at, Committed: t.begun, Applied: t.ended, Commands: s.commands, Bytes: s.bytes}
+	return &Timing{
+		Queued:    time.Unix(0, c.queued),
+		Submitted: s.at,
+		Committed: t.begun,
+		Applied:   t.ended,
+		Commands:  s.commands,
+		Bytes:     s.bytes,
+	}
 }
 
 // keptTimes is the number of recent entries whose applyTimes are retained. It must be at least the

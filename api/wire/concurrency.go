@@ -20,10 +20,11 @@ func validConcurrencyReports(reports []*tkcoordv1.ConcurrencyReport) (valid []fs
 }
 
 func concurrencyReportFromProto(u *tkcoordv1.ConcurrencyReport) fsm.ConcurrencyReport {
-	return fsm.ConcurrencyReport{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()), Dropped: u.GetDropped(), Report: share.Report{
-		Applied: share.Generation(u.GetApplied()), InUse: u.GetInUse(), Want: u.GetWant(), Waiting: u.GetWaiting(),
-		Leave: u.GetLeave(), UsesSlots: u.GetUsesPermits(), Estimate: u.GetEstimate(),
-	}}
+	return fsm.ConcurrencyReport{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()), Dropped: u.GetDropped(),
+		Report: share.Report{
+			Applied: share.Generation(u.GetApplied()), InUse: u.GetInUse(), Want: u.GetWant(), Waiting: u.GetWaiting(),
+			Leave: u.GetLeave(), UsesSlots: u.GetUsesPermits(), Estimate: u.GetEstimate(),
+		}}
 }
 
 // sharesFor returns one share for each report, in order. results holds the state machine's results

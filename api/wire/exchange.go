@@ -30,7 +30,8 @@ func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, 
 	}
 	cmd := &fsm.Exchange{
 		EdgeID: req.EdgeId, Incarnation: req.Incarnation, Session: escrow.HolderID(req.Session), Seq: req.Seq,
-		Generation: req.Generation, Leases: make([]fsm.LeaseRequest, 0, len(req.LeaseRequests)), ConcurrencyReports: validConcurrencyReports(req.ConcurrencyReports),
+		Generation: req.Generation, Leases: make([]fsm.LeaseRequest, 0, len(req.LeaseRequests)),
+		ConcurrencyReports: validConcurrencyReports(req.ConcurrencyReports),
 	}
 	for _, a := range req.LeaseRequests {
 		if request := leaseRequestFromProto(a); request.Validate() == nil {
@@ -55,7 +56,8 @@ func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.LeaseRequest {
 // it.
 func ExchangeResponse(req *tkcoordv1.ExchangeRequest, a Applied, c Cluster) *tkcoordv1.ExchangeResponse {
 	res := &tkcoordv1.ExchangeResponse{
-		Session: uint64(a.Session), LeaseResponses: make([]*tkcoordv1.LeaseResponse, len(req.LeaseRequests)), ClockMs: int64(a.Now), Index: a.Index,
+		Session: uint64(a.Session), LeaseResponses: make([]*tkcoordv1.LeaseResponse, len(req.LeaseRequests)), ClockMs: int64(a.Now),
+		Index:     a.Index,
 		ClusterId: c.ID, Incarnation: req.Incarnation, Seq: req.Seq,
 		Generation: c.Recovery.Generation, PolicyVersion: c.PolicyVersion, DriftPpm: uint32(c.Rates.Drift), SlewPpm: uint32(c.Rates.Slew),
 		WaitedMs: uint32(a.Waited.Milliseconds()), Shares: sharesFor(req.ConcurrencyReports, a.Shares),
@@ -82,7 +84,8 @@ func leaseResponseToProto(a *fsm.LeaseResponse) *tkcoordv1.LeaseResponse {
 		WindowStartMs: int64(a.Window.Start), WindowEndMs: int64(a.Window.End), Granted: int64(a.Granted),
 		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Available: int64(a.Left), RetryAfterMs: int64(a.RetryAfter), WindowMs: int64(a.Length),
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Refusals: a.Outlook.Refusals, Batch: batchToProto(a.Tier),
-		TenantShare: int64(a.TenantShare), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.RootClock), Shortfall: problemToProto(a.ParentErr),
+		TenantShare: int64(a.TenantShare), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.RootClock),
+		Shortfall: problemToProto(a.ParentErr),
 	}
 }
 

@@ -23,9 +23,10 @@ func TestBatchOnTheWire(t *testing.T) {
 	c := fakecluster.Must(t, fakecluster.Config{
 		ID: "test", Policies: []policy.Policy{p, learns}, Clock: func() clock.Millis { return 1_000_000 },
 	})
-	res, err := c.Exchange(t.Context(), &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{
-		{Policy: "p", Key: "k", Want: 1}, {Policy: "learns", Key: "k", Want: 1},
-	}})
+	res, err := c.Exchange(t.Context(),
+		&tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{
+			{Policy: "p", Key: "k", Want: 1}, {Policy: "learns", Key: "k", Want: 1},
+		}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -155,7 +155,8 @@ func policyStatusToProto(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {
 	return &tkcoordv1.PolicyStatus{
 		Policy: PolicyToProto(p.Policy), Inherited: p.Inherited, Local: p.Local,
 		Counters: &tkcoordv1.PolicyCounters{
-			LiveKeys: c.LiveKeys, LiveCapacity: int64(c.LiveCapacity), LiveOutstanding: int64(c.LiveOutstanding), LiveUsed: int64(c.LiveUsed),
+			LiveKeys: c.LiveKeys, LiveCapacity: int64(c.LiveCapacity), LiveOutstanding: int64(c.LiveOutstanding),
+			LiveUsed:     int64(c.LiveUsed),
 			GrantedTotal: int64(c.GrantedTotal), ReturnedTotal: int64(c.ReturnedTotal), UsedTotal: int64(c.Used),
 			RefusedTotal: c.Refused, WorstOvershoot: int64(c.WorstOvershoot),
 		},

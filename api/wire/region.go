@@ -107,7 +107,8 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 			PolicyVersion: root.PolicyVersion,
 		},
 	}
-	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.PolicyVersion, uint32(root.Rates.Drift), uint32(root.Rates.Slew)
+	res.Exchange.PolicyVersion, res.Exchange.DriftPpm, res.Exchange.SlewPpm = n.PolicyVersion, uint32(root.Rates.Drift),
+		uint32(root.Rates.Slew)
 	for _, h := range n.MinimumUpdates {
 		res.MinimumUpdates = append(res.MinimumUpdates, &tkcoordv1.MinimumUpdate{
 			Policy:     h.Policy,
@@ -124,7 +125,8 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 // validate them.
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
-	r := &fsm.Result{ResultDetails: fsm.ResultDetails{ParentStatus: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(), Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(),
+	r := &fsm.Result{ResultDetails: fsm.ResultDetails{ParentStatus: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(),
+		Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(),
 		Root: region.RootClock{
 			ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetRootStampMs()), Latest: clock.Millis(root.GetLatestMs()),
 			SteppedAt:     clock.Millis(root.GetSteppedAtMs()),
@@ -142,7 +144,8 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 				Start: clock.Millis(a.WindowStartMs),
 				End:   clock.Millis(a.WindowEndMs),
 			},
-			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Available),
+			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit),
+			Left:        escrow.Credits(a.Available),
 			RetryAfter:  clock.Millis(a.RetryAfterMs),
 			Outlook:     escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders, Refusals: a.Refusals},
 			TenantShare: escrow.Credits(a.TenantShare), Headroom: escrow.Credits(a.TenantAvailable), RootClock: clock.Millis(a.ClockMs),

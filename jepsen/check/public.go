@@ -231,7 +231,8 @@ func (x *Case) byCredits(name string) bool {
 // decided checks I3 for the public contract.
 func decided(x *Case, p *problems) {
 	for _, o := range x.public.lost {
-		p.add(place(o), "%s was answered at index %d with %+v, where the log does not have it", describeCall(o.Public), o.Answer.Index, *o.Answer)
+		p.add(place(o), "%s was answered at index %d with %+v, where the log does not have it",
+			describeCall(o.Public), o.Answer.Index, *o.Answer)
 	}
 	for _, e := range x.public.orphans {
 		p.add(Problem{At: e.at, Index: e.index}, "entry %d holds %T %+v, which was refused or never sent", e.index, e.cmd, e.cmd)

@@ -212,7 +212,8 @@ func TestNodesInAGap(t *testing.T) {
 			var granted int64
 			for life := range uint64(2) {
 				out := p.entry(&fsm.Exchange{
-					EdgeID: "node:n2", Incarnation: life + 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "leased", Key: "a", Need: 4, Want: 4}},
+					EdgeID: "node:n2", Incarnation: life + 1, Seq: 1,
+					Leases: []fsm.LeaseRequest{{Policy: "leased", Key: "a", Need: 4, Want: 4}},
 				})
 				a := &out.Results[0].Leases[0]
 				granted, p.end = granted+int64(a.Granted), int64(a.Window.End)
@@ -388,7 +389,9 @@ func TestStepEndsWhatNobodyHolds(t *testing.T) {
 	p.call("more", history.Check, "hot", 10, "n")
 	lease := p.call("more", history.Admit, "narrow", 0, "x").Answer.Lease
 	to, stepped := p.clock()+60_000, p.at
-	take := &fsm.Exchange{EdgeID: "node:n1", Incarnation: 7, Seq: 2, Leases: []fsm.LeaseRequest{{Policy: "hot", Key: "n", Need: 95, Want: 95}}}
+	take := &fsm.Exchange{
+		EdgeID: "node:n1", Incarnation: 7, Seq: 2, Leases: []fsm.LeaseRequest{{Policy: "hot", Key: "n", Need: 95, Want: 95}},
+	}
 	if out := p.entry(fsm.Step{To: to}, take); out.Results[1].Leases[0].Granted != 95 {
 		t.Fatalf("the new window grants %+v", out.Results[1].Leases[0])
 	}
@@ -435,8 +438,12 @@ func TestSlotBook(t *testing.T) {
 		{"not free in time", []line{{a: given(0, 1, "1")}, {now: 2000, a: deny}}, "is denied at 2000, while 0 of 1"},
 		{"a fence that does not grow", []line{{a: given(0, 2, "2")}, {drop: "2-00"}, {a: given(0, 1, "1")}}, "after one with fence 2"},
 		{"a fence that is another's", []line{{a: given(0, 2, "3")}}, "has fence 2"},
-		{"revived", []line{{a: given(0, 1, "1")}, {now: 2000, beat: fsm.HeartbeatResult{Live: []string{"1-00"}}}}, "is told to live at 2000"},
-		{"taken away", []line{{a: given(0, 1, "1")}, {now: 1999, beat: fsm.HeartbeatResult{Reclaimed: []string{"1-00"}}}}, "it ends at 2000"},
+		{"revived", []line{
+			{a: given(0, 1, "1")}, {now: 2000, beat: fsm.HeartbeatResult{Live: []string{"1-00"}}},
+		}, "is told to live at 2000"},
+		{"taken away", []line{
+			{a: given(0, 1, "1")}, {now: 1999, beat: fsm.HeartbeatResult{Reclaimed: []string{"1-00"}}},
+		}, "it ends at 2000"},
 		{"a wrong end", []line{{now: 5, a: given(4, 1, "1")}}, "ends at 2004"},
 		{"kept by a clock that stands", []line{{a: given(0, 1, "1")}, {at: 3001 * ms, now: 1999, a: deny}},
 			"was kept 3.001s ago and is not free"},
@@ -513,7 +520,8 @@ func TestStrictBooks(t *testing.T) {
 				case l.lease != nil:
 					l.lease.settle(b, e.index)
 				case l.wants > 0:
-					e.cmd, e.result = &fsm.Reserve{Policy: "p", Key: "a", Wants: l.wants}, fsm.Result{ResultDetails: fsm.ResultDetails{Reserved: &l.r}}
+					e.cmd, e.result = &fsm.Reserve{Policy: "p", Key: "a", Wants: l.wants},
+						fsm.Result{ResultDetails: fsm.ResultDetails{Reserved: &l.r}}
 					b.public(e, Problem{})
 				default:
 					e.cmd, e.result = &fsm.Check{Policy: "p", Keys: []string{"a"}, Cost: int64(l.cost)},

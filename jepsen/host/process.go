@@ -171,7 +171,13 @@ func (p *Process) wait(l *life) {
 	_ = l.cmd.Wait() // how it ended is in ProcessState
 	p.mu.Lock()
 	p.life = nil
-	e := Exit{Name: p.spec.Name, PID: l.cmd.Process.Pid, At: history.Now(), State: l.cmd.ProcessState.String(), Expected: l.exitExpected || l.maybe > 0}
+	e := Exit{
+		Name:     p.spec.Name,
+		PID:      l.cmd.Process.Pid,
+		At:       history.Now(),
+		State:    l.cmd.ProcessState.String(),
+		Expected: l.exitExpected || l.maybe > 0,
+	}
 	p.exits = append(p.exits, e)
 	p.mu.Unlock()
 	if p.spec.Ended != nil {

@@ -103,7 +103,8 @@ func TestProcessLives(t *testing.T) {
 		t.Errorf("Stop = %v", err)
 	}
 	exits := p.Exits()
-	if len(exits) != 2 || !exits[0].Expected || exits[0].State != "signal: killed" || !exits[1].Expected || exits[1].State != "signal: terminated" {
+	if len(exits) != 2 || !exits[0].Expected || exits[0].State != "signal: killed" || !exits[1].Expected ||
+		exits[1].State != "signal: terminated" {
 		t.Errorf("exits %+v", exits)
 	}
 }

@@ -197,7 +197,8 @@ func killLeader(l *lab, c *host.Cluster) {
 	l.work.Wait()
 	l.row("through | requests | denied | longest wait, ms | a new key is granted after, ms")
 	for k, d := range l.loads {
-		l.row("%s | %d | %d | %.0f | %s", loadNames[k], len(d.requests), d.denied(), d.took(100), []string{"", strings.Join(again, ", ")}[k])
+		l.row("%s | %d | %d | %.0f | %s",
+			loadNames[k], len(d.requests), d.denied(), d.took(100), []string{"", strings.Join(again, ", ")}[k])
 		l.want(d.denied() == 0, "no denial by %s", loadNames[k])
 	}
 }

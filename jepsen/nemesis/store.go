@@ -83,7 +83,9 @@ func hinder(ctx context.Context, nodes []*host.Node, f Fault, edit func(*faultho
 	f.Stop = func(ctx context.Context) error {
 		var errs []error
 		for _, n := range nodes {
-			errs = append(errs, n.FaultFile.Change(func(f *faulthook.Faults) { f.StoreDelayMS, f.StoreHang, f.StoreFull = 0, false, false }))
+			errs = append(errs, n.FaultFile.Change(func(f *faulthook.Faults) {
+				f.StoreDelayMS, f.StoreHang, f.StoreFull = 0, false, false
+			}))
 		}
 		for _, n := range nodes {
 			errs = append(errs, revive(ctx, n))

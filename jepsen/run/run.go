@@ -174,8 +174,9 @@ func (r *runner) openCluster(policies string) (err error) {
 	r.meta.Heartbeat = cfg.Heartbeat
 	for k, v := range map[string]any{
 		"nodes": cfg.Nodes, "edges": r.s.Edges, "hosts": cfg.Mode, "tls": cfg.TLS, "heartbeat": cfg.Heartbeat, "tick": cfg.Tick,
-		"max-lease-ttl": cfg.MaxLease, "session-idle": cfg.SessionIdle, "clock-drift-ppm": cfg.DriftPPM, "initiator-clock": r.s.InitiatorClock,
-		"compact": r.s.Compact, "flags": cfg.Flags,
+		"max-lease-ttl": cfg.MaxLease, "session-idle": cfg.SessionIdle, "clock-drift-ppm": cfg.DriftPPM,
+		"initiator-clock": r.s.InitiatorClock,
+		"compact":         r.s.Compact, "flags": cfg.Flags,
 	} {
 		r.meta.Setup[k] = fmt.Sprint(v)
 	}

@@ -120,7 +120,13 @@ func (b *books) seen(id int, a *fsm.LeaseResponse, e *entry) {
 		o = nil
 	}
 	if o == nil {
-		o = &window{budget: id, generation: b.generation, start: a.Window.Start, end: a.Window.End, reportedUsed: b.reportedUsedOf(id, a.Window.Start)}
+		o = &window{
+			budget:       id,
+			generation:   b.generation,
+			start:        a.Window.Start,
+			end:          a.Window.End,
+			reportedUsed: b.reportedUsedOf(id, a.Window.Start),
+		}
 		b.open[id] = o
 	}
 	if a.Window.End < o.end {

@@ -172,7 +172,8 @@ func (c *caller) callWithRetry(call *history.Public, ret *history.Return) {
 	case ret.Public == nil && doubt:
 		ret.Outcome = history.Info // whatever was said last
 	case ret.Public != nil && c.random.IntN(3) == 0:
-		if again := c.try(c.endpoints[c.random.IntN(len(c.endpoints))], call).Public; again != nil && !reflect.DeepEqual(again, ret.Public) {
+		if again := c.try(c.endpoints[c.random.IntN(len(c.endpoints))], call).Public; again != nil && !reflect.DeepEqual(again,
+			ret.Public) {
 			ret.Public.Other = again
 		}
 	}

@@ -74,16 +74,18 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 		"unavailable": &c.unavailable,
 		"invalid":     &c.invalid,
 	})
-	counter("rls_passed", "Descriptors that were allowed because no limit applied, or despite exceeding a limit in shadow mode.", "reason", series{
-		"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits],
-		"shadow": &c.passed[inShadow],
-	})
+	counter("rls_passed", "Descriptors that were allowed because no limit applied, or despite exceeding a limit in shadow mode.",
+		"reason", series{
+			"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits],
+			"shadow": &c.passed[inShadow],
+		})
 	counter("rls_lost_reports", "Descriptors whose reported cost could not be confirmed as charged.", "", series{"": &c.lostReports})
 	gauge("streams", "Open RLQS streams at this node.", &q.Streams)
 	gauge("buckets", "Buckets of the open RLQS streams at this node.", &q.Buckets)
 	counter("credits_assigned", "Credits that were sent to Envoys as tokens.", "", series{"": &q.Assigned})
 	counter("credits_settled", "Assigned credits that Envoys did not spend and that were returned.", "", series{"": &q.Settled})
-	counter("requests_reported", "Requests that Envoys decided locally, according to their usage reports.", "result", series{"allowed": &q.Allowed, "denied": &q.Denied})
+	counter("requests_reported", "Requests that Envoys decided locally, according to their usage reports.", "result",
+		series{"allowed": &q.Allowed, "denied": &q.Denied})
 	counter("uncounted", "Requests that Envoys allowed without a token, and for which no credit was left.", "", series{"": &q.Uncounted})
 	counter("late_admissions", "Requests that Envoys allowed after all their tokens should have expired.", "", series{"": &q.Late})
 	counter("unassigned", "Usage reports for buckets that get no tokens: unknown or unsuitable policy, or too many buckets.",

@@ -151,7 +151,8 @@ func checkPolicies(items []item) error {
 		case r.Shadow:
 			items[i].rule = nil
 		default:
-			return status.Errorf(codes.FailedPrecondition, "policy %q does not exist, or its kind cannot be used for this request", r.Policy)
+			return status.Errorf(codes.FailedPrecondition, "policy %q does not exist, or its kind cannot be used for this request",
+				r.Policy)
 		}
 	}
 	if counted > edge.MaxParts {

@@ -80,7 +80,10 @@ func TestAdmissions(t *testing.T) {
 
 // The most recent denials are kept, oldest first, however many there were.
 func TestRecent(t *testing.T) {
-	for _, n := range []int{0, 1, MaxRecentDenials - 1, MaxRecentDenials, MaxRecentDenials + 1, 2*MaxRecentDenials - 1, 2 * MaxRecentDenials, 3*MaxRecentDenials + 7} {
+	for _, n := range []int{
+		0, 1, MaxRecentDenials - 1, MaxRecentDenials, MaxRecentDenials + 1, 2*MaxRecentDenials - 1, 2 * MaxRecentDenials,
+		3*MaxRecentDenials + 7,
+	} {
 		now := int64(0)
 		h := newHub(&now)
 		for i := range n {

@@ -99,7 +99,9 @@ func TestRank(t *testing.T) {
 
 // The newest samples are kept.
 func TestLatencies(t *testing.T) {
-	for _, n := range []int{0, 1, MaxLatencySamples - 1, MaxLatencySamples, MaxLatencySamples + 1, 2 * MaxLatencySamples, 3*MaxLatencySamples + 5} {
+	for _, n := range []int{
+		0, 1, MaxLatencySamples - 1, MaxLatencySamples, MaxLatencySamples + 1, 2 * MaxLatencySamples, 3*MaxLatencySamples + 5,
+	} {
 		var l latencies
 		for i := range n {
 			l.add(float64(i))
@@ -114,7 +116,10 @@ func TestLatencies(t *testing.T) {
 
 func TestMerge(t *testing.T) {
 	a := Report{Node: "a", At: 5*WindowMs + 10, Policies: []PolicyReport{
-		{Name: "old", Window: 3 * WindowMs, Allowed: 9, Denied: 9, TopDenied: []Count{{"x", 9}}, Limit: 4, LimitAt: 7, Latency: []float64{1}},
+		{
+			Name: "old", Window: 3 * WindowMs, Allowed: 9, Denied: 9, TopDenied: []Count{{"x", 9}}, Limit: 4, LimitAt: 7,
+			Latency: []float64{1},
+		},
 		{
 			Name: "p", Window: 5 * WindowMs, Allowed: 1, Denied: 2, ByLane: [lanes]int64{1, 1, 0, 0}, TopRequested: []Count{{"k", 3}},
 			Limit: 10, LimitAt: 5*WindowMs + 5, Latency: []float64{1, 2},

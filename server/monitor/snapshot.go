@@ -267,7 +267,8 @@ func (v *View) policies(window int64, seen []PolicyReport) []PolicyView {
 		}
 		views = append(views, v.policy(c, o))
 	}
-	if o := byName[OtherPolicies]; o != nil && !slices.ContainsFunc(configured, func(c ConfiguredPolicy) bool { return c.Name == OtherPolicies }) {
+	if o := byName[OtherPolicies]; o != nil && !slices.ContainsFunc(configured,
+		func(c ConfiguredPolicy) bool { return c.Name == OtherPolicies }) {
 		views = append(views, v.policy(ConfiguredPolicy{Name: OtherPolicies, Kind: o.Kind}, o))
 	}
 	return views

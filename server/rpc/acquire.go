@@ -42,7 +42,8 @@ func (e *Edge) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRe
 	atRoot := e.mayBeRootTicket(req.Ticket)
 	msg, err := e.callLeader(ctx, req.ClusterId, req)
 	if err == nil && atRoot {
-		_, err = forwardRequestToParent[*tkcoordv1.ReleaseTicketResponse](ctx, e.dispatcher, &tkcoordv1.ReleaseTicketRequest{Ticket: req.Ticket})
+		_, err = forwardRequestToParent[*tkcoordv1.ReleaseTicketResponse](ctx, e.dispatcher,
+			&tkcoordv1.ReleaseTicketRequest{Ticket: req.Ticket})
 		err = toStatus(err, "", e.log)
 	}
 	if err != nil {

@@ -73,7 +73,8 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		Leader: wireLeader(a.node), Term: s.Term, RaftState: s.RaftState,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
 		ClockMs: int64(s.Clock), WallMs: int64(s.Wall), MedianLagMs: int64(s.MedianLag),
-		Elections: s.Elections, Serving: s.NotServing == nil, ClusterVersion: uint32(a.node.Replica().ClusterVersion()), LastTerm: s.LastTerm,
+		Elections: s.Elections, Serving: s.NotServing == nil, ClusterVersion: uint32(a.node.Replica().ClusterVersion()),
+		LastTerm: s.LastTerm,
 	}
 	res.Stale = res.Leader == nil
 	if s.NotServing != nil {

@@ -107,7 +107,8 @@ func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
 	defer cancel()
 	if _, endErr := commit(ctx, note); endErr != nil && !errors.Is(endErr, transport.ErrNotLeader) {
-		a.logger.Warn("failed to commit the outcome of an audited change", "number", number, "outcome", note.Outcome.String(), "err", endErr)
+		a.logger.Warn("failed to commit the outcome of an audited change", "number", number, "outcome", note.Outcome.String(),
+			"err", endErr)
 	}
 	return err
 }

@@ -97,7 +97,8 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 		return nil, err
 	}
 	c.wire = &tkcoordv1.Call{
-		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest, Scope: c.scope, Policies: c.policies,
+		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
+		Scope: c.scope, Policies: c.policies,
 	}
 	return c.wire, nil
 }

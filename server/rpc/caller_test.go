@@ -20,7 +20,8 @@ func TestCallerIsForwarded(t *testing.T) {
 		got.Node != "n2" || got.Wall != 77 {
 		t.Errorf("%+v, want %+v", got, want)
 	}
-	if c := callerFromHeader(metadata.NewIncomingContext(context.Background(), metadata.Join(sent, sent))); c == nil || c.Role != access.None ||
+	if c := callerFromHeader(metadata.NewIncomingContext(context.Background(), metadata.Join(sent, sent))); c == nil ||
+		c.Role != access.None ||
 		c.Name != "" {
 		t.Errorf("two callers are taken for %+v", c)
 	}

@@ -94,7 +94,9 @@ func (r *RateLimiter) checkKeys(ctx context.Context, req proto.Message, keys []s
 // decideLocallyOrDispatch decides a check on this node's tier if the policy allows that, and
 // otherwise dispatches the check to the leader. e is the policy's catalog entry, or nil. The tier
 // ignores idempotency keys, so a repeated check that is decided locally counts again.
-func (r *RateLimiter) decideLocallyOrDispatch(ctx context.Context, e *catalogEntry, c *call, keys []string, cost int64) ([]*throttlekitv1.Decision, error) {
+func (r *RateLimiter) decideLocallyOrDispatch(
+	ctx context.Context, e *catalogEntry, c *call, keys []string, cost int64,
+) ([]*throttlekitv1.Decision, error) {
 	known := e != nil && e.Serves(policy.Check)
 	local := known && r.tier != nil && e.DecidedByNodes() && r.dispatcher.node.Serving() == nil
 	if !local && !(known && needsNoDecision(keys, cost)) {

@@ -9,7 +9,9 @@ import (
 )
 
 // GetClusterVersion returns the cluster version, and the newest log format that each voter can read.
-func (a *Admin) GetClusterVersion(ctx context.Context, req *tkcoordv1.GetClusterVersionRequest) (*tkcoordv1.GetClusterVersionResponse, error) {
+func (a *Admin) GetClusterVersion(
+	ctx context.Context, req *tkcoordv1.GetClusterVersionRequest,
+) (*tkcoordv1.GetClusterVersionResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetClusterVersion, func() (*tkcoordv1.GetClusterVersionResponse, error) {
 		r, err := a.node.ClusterVersion(ctx)
 		if err != nil {
@@ -30,9 +32,12 @@ func (a *Admin) GetClusterVersion(ctx context.Context, req *tkcoordv1.GetCluster
 }
 
 // RaiseClusterVersion raises the cluster version.
-func (a *Admin) RaiseClusterVersion(ctx context.Context, req *tkcoordv1.RaiseClusterVersionRequest) (*tkcoordv1.RaiseClusterVersionResponse, error) {
+func (a *Admin) RaiseClusterVersion(
+	ctx context.Context, req *tkcoordv1.RaiseClusterVersionRequest,
+) (*tkcoordv1.RaiseClusterVersionResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RaiseClusterVersion, func() (*tkcoordv1.RaiseClusterVersionResponse, error) {
-		r, err := a.node.RaiseClusterVersion(ctx, fsm.Format(min(req.To, math.MaxUint8)), a.audit.newNote(ctx, Change{What: changeClusterVersion}))
+		r, err := a.node.RaiseClusterVersion(ctx, fsm.Format(min(req.To, math.MaxUint8)),
+			a.audit.newNote(ctx, Change{What: changeClusterVersion}))
 		if err != nil {
 			return nil, err
 		}

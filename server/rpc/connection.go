@@ -158,8 +158,9 @@ func (s *connectionSet) certificates() []*tkcoordv1.ConnectedCertificate {
 		fingerprint := pki.Fingerprint(cert)
 		if byFingerprint[fingerprint] == nil {
 			byFingerprint[fingerprint] = &tkcoordv1.ConnectedCertificate{
-				Name: validUTF8(revocableName(c)), Role: string(c.caller.Role), Serial: cert.SerialNumber.Text(16), Fingerprint: fingerprint,
-				ExpiresMs: c.peer.Expires().UnixMilli(), Address: c.caller.Address,
+				Name: validUTF8(revocableName(c)), Role: string(c.caller.Role), Serial: cert.SerialNumber.Text(16),
+				Fingerprint: fingerprint,
+				ExpiresMs:   c.peer.Expires().UnixMilli(), Address: c.caller.Address,
 			}
 		}
 		byFingerprint[fingerprint].Connections++

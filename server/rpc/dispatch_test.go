@@ -178,7 +178,9 @@ func TestFailMode(t *testing.T) {
 		// A stack with a federated part is never allowed.
 		asking.Go(func() {
 			r := &RateLimiter{dispatcher: d, failMode: fail, countUndecided: func(int) {}, log: alone.cfg.Log}
-			res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "spaced", Also: []*throttlekitv1.Part{{Policy: "global"}}})
+			res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{
+				Policy: "spaced", Also: []*throttlekitv1.Part{{Policy: "global"}},
+			})
 			if err != nil || res.Decision.Allowed {
 				t.Errorf("fail %s: with a federated part: %v, %v", fail, res, err)
 			}
@@ -234,7 +236,8 @@ func TestFailMode(t *testing.T) {
 		late := &catalog{replica: alone.node.Replica()}
 		late.current.Store(newCatalogSnapshot(0, nil))
 		r := &RateLimiter{
-			dispatcher: &dispatcher{node: d.node, relay: d.relay, catalog: late, log: d.log}, failMode: FailOpen, countUndecided: func(int) {}, log: d.log,
+			dispatcher: &dispatcher{node: d.node, relay: d.relay, catalog: late, log: d.log}, failMode: FailOpen,
+			countUndecided: func(int) {}, log: d.log,
 		}
 		if res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil || !res.Decision.Allowed {
 			t.Errorf("%v, %v, want what the fail mode says", res, err)

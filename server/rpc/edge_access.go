@@ -38,7 +38,9 @@ func filterExchange(c *Caller, req *tkcoordv1.ExchangeRequest) (addRefusals func
 		res.LeaseResponses = withRefusals(c, requests, res.LeaseResponses, func(p *tkcoordv1.Problem) *tkcoordv1.LeaseResponse {
 			return &tkcoordv1.LeaseResponse{Problem: p}
 		})
-		res.Shares = withRefusals(c, reports, res.Shares, func(p *tkcoordv1.Problem) *tkcoordv1.Share { return &tkcoordv1.Share{Problem: p} })
+		res.Shares = withRefusals(c, reports, res.Shares, func(p *tkcoordv1.Problem) *tkcoordv1.Share {
+			return &tkcoordv1.Share{Problem: p}
+		})
 	}
 }
 

@@ -68,7 +68,8 @@ func (f *Forwarder) LeaderConn(ctx context.Context) (context.Context, *grpc.Clie
 	if err != nil {
 		return nil, nil, err
 	}
-	return withCallerHeader(metadata.AppendToOutgoingContext(ctx, forwardedByHeader, f.node.ID()), f.node.ID(), int64(f.node.Wall())), conn, nil
+	return withCallerHeader(metadata.AppendToOutgoingContext(ctx, forwardedByHeader, f.node.ID()), f.node.ID(), int64(f.node.Wall())),
+		conn, nil
 }
 
 // ConnTo returns the shared connection to the node at address, and creates the connection if

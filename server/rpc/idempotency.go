@@ -69,7 +69,8 @@ func (c *call) makeIdempotent(cmd fsm.Command) fsm.Command {
 func keepOutcomeUnknown(err error) error {
 	for _, notExecuted := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded} {
 		if errors.Is(err, notExecuted) {
-			return fmt.Errorf("%w: an earlier attempt may have taken effect, and the last attempt failed: %w", transport.ErrOutcomeUnknown, err)
+			return fmt.Errorf("%w: an earlier attempt may have taken effect, and the last attempt failed: %w",
+				transport.ErrOutcomeUnknown, err)
 		}
 	}
 	return err

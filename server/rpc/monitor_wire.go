@@ -54,7 +54,11 @@ func wireFullSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 		out.Policies = append(out.Policies, wirePolicyView(&s.Policies[i]))
 	}
 	for _, g := range s.Guards {
-		out.Guards = append(out.Guards, &throttlekitv1.GuardSummary{Name: g.Name, Limit: truncateToInt(float64(g.Limit)), Inflight: g.Inflight})
+		out.Guards = append(out.Guards, &throttlekitv1.GuardSummary{
+			Name:     g.Name,
+			Limit:    truncateToInt(float64(g.Limit)),
+			Inflight: g.Inflight,
+		})
 	}
 	for _, d := range s.RecentDenials {
 		out.RecentDenials = append(out.RecentDenials, &throttlekitv1.DenialEvent{

@@ -60,7 +60,12 @@ func (n *Node) LeaderGone(ctx context.Context, req *tkcoordv1.LeaderGoneRequest)
 // PrepareBootstrap handles the first phase of a bootstrap, in which the initiator asks this node for its
 // promise to join the new cluster.
 func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstrapRequest) (*tkcoordv1.PrepareBootstrapResponse, error) {
-	p := n.node.PrepareBootstrap(transport.PrepareRequest{ClusterID: req.ClusterId, Initiator: req.Initiator, GossipAddresses: req.JoinAddresses, Release: req.Release})
+	p := n.node.PrepareBootstrap(transport.PrepareRequest{
+		ClusterID:       req.ClusterId,
+		Initiator:       req.Initiator,
+		GossipAddresses: req.JoinAddresses,
+		Release:         req.Release,
+	})
 	res := &tkcoordv1.PrepareBootstrapResponse{
 		ServerId: p.ServerID, Cluster: p.Cluster, Region: p.Region, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
 		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID,

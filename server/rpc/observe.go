@@ -289,7 +289,9 @@ func (s *clusterObserver) followDenials(ctx context.Context, to observedNode, po
 	}
 }
 
-func (s *clusterObserver) streamDenials(ctx context.Context, to observedNode, policy string, out chan<- monitor.Denial, begun func()) error {
+func (s *clusterObserver) streamDenials(
+	ctx context.Context, to observedNode, policy string, out chan<- monitor.Denial, begun func(),
+) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	ctx, c, err := s.client(ctx, to)

@@ -40,12 +40,13 @@ func observe(t *testing.T, name, secret string) observed {
 	}
 	hub := monitor.New(monitor.Config{Now: func() int64 { return 60_500 }})
 	s := grpc.NewServer(grpc.WaitForHandlers(true))
-	tkcoordv1.RegisterObserveServer(s, &Observe{node: name, hub: hub, drain: make(chan struct{}), authorize: func(ctx context.Context) error {
-		if got := metadata.ValueFromIncomingContext(ctx, reason.MonitorSecretHeader); !slices.Contains(got, secret) {
-			return status.Error(codes.Unauthenticated, "monitor: no secret")
-		}
-		return nil
-	}})
+	tkcoordv1.RegisterObserveServer(s,
+		&Observe{node: name, hub: hub, drain: make(chan struct{}), authorize: func(ctx context.Context) error {
+			if got := metadata.ValueFromIncomingContext(ctx, reason.MonitorSecretHeader); !slices.Contains(got, secret) {
+				return status.Error(codes.Unauthenticated, "monitor: no secret")
+			}
+			return nil
+		}})
 	go func() { _ = s.Serve(l) }() // until Stop
 	t.Cleanup(s.Stop)
 	return observed{observedNode{name, l.Addr().String()}, hub}
@@ -54,7 +55,9 @@ func observe(t *testing.T, name, secret string) observed {
 func newClusterObserver(t *testing.T, list ...observedNode) *clusterObserver {
 	f := NewForwarder(nil, insecure.NewCredentials(), nil)
 	t.Cleanup(func() { _ = f.Close() })
-	return &clusterObserver{list: func() []observedNode { return list }, forwarder: f, secrets: theSecret("s3cret"), log: slog.New(slog.DiscardHandler)}
+	return &clusterObserver{
+		list: func() []observedNode { return list }, forwarder: f, secrets: theSecret("s3cret"), log: slog.New(slog.DiscardHandler),
+	}
 }
 
 // collect returns the reports of the nodes that respond, and lists every other node with the
@@ -70,7 +73,8 @@ func TestCollect(t *testing.T) {
 	defer mute.Close()
 	a.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
 	b.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
-	s := newClusterObserver(t, a.observedNode, b.observedNode, observedNode{"mute", mute.Addr().String()}, observedNode{"down", "127.0.0.1:1"}, observedNode{"lost", ""},
+	s := newClusterObserver(t, a.observedNode, b.observedNode, observedNode{"mute", mute.Addr().String()},
+		observedNode{"down", "127.0.0.1:1"}, observedNode{"lost", ""},
 		observedNode{"renamed", stranger.address}, other.observedNode)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
@@ -193,7 +197,8 @@ func TestReportBounds(t *testing.T) {
 	}
 	in.Policies[0] = nil
 	got := reportFromWire("n", in)
-	if len(got.Policies) != monitor.MaxPolicies+1 || len(got.Policies[1].Latency) != monitor.MaxLatencySamples || len(got.Denials) != monitor.MaxRecentDenials {
+	if len(got.Policies) != monitor.MaxPolicies+1 || len(got.Policies[1].Latency) != monitor.MaxLatencySamples ||
+		len(got.Denials) != monitor.MaxRecentDenials {
 		t.Errorf("%d policies, %d samples, %d denials", len(got.Policies), len(got.Policies[1].Latency), len(got.Denials))
 	}
 }

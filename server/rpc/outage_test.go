@@ -21,7 +21,10 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 	c := startNodes(t, 3, contractPolicies, nil)
 	for _, n := range []*testNode{c.leader(), c.follower()} {
 		// This service runs no probes, which could time out on a slow machine.
-		r := &RateLimiter{dispatcher: n.limiter.dispatcher, failMode: FailOpen, countUndecided: func(int) {}, recorder: n.limiter.recorder, log: n.cfg.Log}
+		r := &RateLimiter{
+			dispatcher: n.limiter.dispatcher, failMode: FailOpen, countUndecided: func(int) {}, recorder: n.limiter.recorder,
+			log: n.cfg.Log,
+		}
 		for timeout := time.Duration(0); timeout < 2*time.Millisecond; timeout += 100 * time.Microsecond {
 			for _, also := range [][]*throttlekitv1.Part{nil, {{Policy: "window"}}} {
 				ctx, cancel := context.WithTimeout(t.Context(), timeout)

@@ -81,7 +81,9 @@ func regionExchangeCommand(d *dispatcher, req *tkcoordv1.RegionExchangeRequest) 
 	return wire.RegionExchangeCommand(req, d.cluster())
 }
 
-func regionExchangeResponse(d *dispatcher, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied) (*tkcoordv1.RegionExchangeResponse, error) {
+func regionExchangeResponse(
+	d *dispatcher, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied,
+) (*tkcoordv1.RegionExchangeResponse, error) {
 	res := wire.RegionExchangeResponse(req, wireApplied(a), d.cluster())
 	wire.SetRetryDelays(d.parent, req.Exchange, res.Exchange)
 	return res, nil

@@ -22,7 +22,8 @@ import (
 
 func callAsRegion(t *testing.T, conn *grpc.ClientConn, region string) error {
 	_, err := tkcoordv1.NewRegionClient(conn).Exchange(t.Context(), &tkcoordv1.RegionExchangeRequest{
-		Identity: &tkcoordv1.RegionIdentity{Region: region, ClusterId: region}, Exchange: &tkcoordv1.ExchangeRequest{Incarnation: 1, Seq: 1},
+		Identity: &tkcoordv1.RegionIdentity{Region: region, ClusterId: region},
+		Exchange: &tkcoordv1.ExchangeRequest{Incarnation: 1, Seq: 1},
 	})
 	return err
 }

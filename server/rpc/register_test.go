@@ -99,7 +99,9 @@ func TestDecodedSizeIsBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	exchange := operationNumbers[typeName(&tkcoordv1.ExchangeRequest{})]
-	calls := []*tkcoordv1.Call{{Operation: exchange, Request: emptyLeaseRequests(500_000)}, {Operation: exchange, Request: emptyLeaseRequests(1000)}}
+	calls := []*tkcoordv1.Call{
+		{Operation: exchange, Request: emptyLeaseRequests(500_000)}, {Operation: exchange, Request: emptyLeaseRequests(1000)},
+	}
 	if err := relay.Send(&tkcoordv1.RunRequest{Id: 1, TimeoutMs: 30_000, Calls: calls}); err != nil {
 		t.Fatal(err)
 	}
@@ -131,7 +133,8 @@ func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 	}
 	caller := &tkcoordv1.Caller{Policies: slices.Repeat([]string{"p"}, maxBatchBytes/maxBatchCalls/4)}
 	batch := &tkcoordv1.RunRequest{
-		Calls:   append(slices.Repeat([]*tkcoordv1.Call{{Operation: 1}}, maxBatchCalls-1), &tkcoordv1.Call{Request: make([]byte, maxForwardedBytes)}),
+		Calls: append(slices.Repeat([]*tkcoordv1.Call{{Operation: 1}}, maxBatchCalls-1),
+			&tkcoordv1.Call{Request: make([]byte, maxForwardedBytes)}),
 		Callers: slices.Repeat([]*tkcoordv1.Caller{caller}, maxBatchCalls), CallerIndexes: make([]uint32, maxBatchCalls),
 	}
 	for method, requests := range map[string][]proto.Message{

@@ -99,7 +99,11 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 		c := &all[i]
 		switch {
 		case i >= maxBatchCalls:
-			c.err = &fsm.FieldError{Field: "calls", Value: fmt.Sprintf("%d of them", len(all)), Want: fmt.Sprintf("at most %d", maxBatchCalls)}
+			c.err = &fsm.FieldError{
+				Field: "calls",
+				Value: fmt.Sprintf("%d of them", len(all)),
+				Want:  fmt.Sprintf("at most %d", maxBatchCalls),
+			}
 		case decodedBytes >= maxBatchBytes:
 			c.err = fmt.Errorf("calls: a batch ends after %d bytes of requests: %w", maxBatchBytes, transport.ErrTooLarge)
 		default:

@@ -72,7 +72,11 @@ type relayStream struct {
 }
 
 func newRelayStream() *relayStream {
-	return &relayStream{queue: make(chan *pendingCall, maxQueuedCalls), slots: make(chan struct{}, maxBatchesInFlight), inFlight: make(map[uint64][]*pendingCall)}
+	return &relayStream{
+		queue:    make(chan *pendingCall, maxQueuedCalls),
+		slots:    make(chan struct{}, maxBatchesInFlight),
+		inFlight: make(map[uint64][]*pendingCall),
+	}
 }
 
 // enqueue queues a call for the next batch. It returns false if the stream has ended. If the queue

@@ -277,7 +277,9 @@ func TestLargestRequest(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	edge := tkcoordv1.NewEdgeClient(startNodes(t, 3, contractPolicies, nil).follower().conn)
 	for size, want := range map[int]codes.Code{maxForwardedBytes: codes.OK, maxForwardedBytes + 1: codes.InvalidArgument} {
-		req := &tkcoordv1.ExchangeRequest{EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: make([]*tkcoordv1.LeaseRequest, fsm.MaxLeaseRequests)}
+		req := &tkcoordv1.ExchangeRequest{
+			EdgeId: "e", Incarnation: 1, Seq: 1, LeaseRequests: make([]*tkcoordv1.LeaseRequest, fsm.MaxLeaseRequests),
+		}
 		for i := range req.LeaseRequests {
 			req.LeaseRequests[i] = &tkcoordv1.LeaseRequest{}
 		}

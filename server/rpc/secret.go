@@ -51,7 +51,8 @@ func (g *secretGate) authorize(ctx context.Context) error {
 // checkDigest returns nil if presented is the digest of one of the accepted secrets.
 func (g *secretGate) checkDigest(presented []byte) error {
 	if len(presented) == 0 {
-		return status.Errorf(codes.Unauthenticated, "%s: a secret is required, in %s or as a bearer token in authorization", g.name, g.header)
+		return status.Errorf(codes.Unauthenticated, "%s: a secret is required, in %s or as a bearer token in authorization",
+			g.name, g.header)
 	}
 	right := 0
 	for _, s := range g.secrets() {

@@ -151,7 +151,8 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	s.edges = &Edge{dispatcher: s.limiter.dispatcher, log: cfg.Log, drain: s.drain}
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
-		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain, log: cfg.Log,
+		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
+		log: cfg.Log,
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
@@ -166,7 +167,15 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 // registerPublic registers the throttlekit.v1 services, and the Relay and Observe services that
 // nodes need to provide them.
 func (s *Server) registerPublic() {
-	d := &dispatcher{node: s.node, relay: s.relay, catalog: s.catalog, parent: s.cfg.Parent, hub: s.cfg.Hub, traces: s.traces, log: s.cfg.Log}
+	d := &dispatcher{
+		node:    s.node,
+		relay:   s.relay,
+		catalog: s.catalog,
+		parent:  s.cfg.Parent,
+		hub:     s.cfg.Hub,
+		traces:  s.traces,
+		log:     s.cfg.Log,
+	}
 	d.lenient = s.cfg.Lenient
 	fail := s.cfg.Fail
 	if fail == "" {

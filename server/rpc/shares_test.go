@@ -20,9 +20,10 @@ func TestSharesArePushed(t *testing.T) {
 	client := tkcoordv1.NewEdgeClient(n.conn)
 	report := func(edge string) (res *tkcoordv1.ExchangeResponse) {
 		within(t, "an answer", func() bool {
-			res, _ = client.Exchange(ctx, &tkcoordv1.ExchangeRequest{EdgeId: edge, Incarnation: 1, Seq: 1, ConcurrencyReports: []*tkcoordv1.ConcurrencyReport{
-				{Policy: "db", InUse: -1}, {Policy: "db", Want: 10}, {Policy: "db", Key: "k"},
-			}})
+			res, _ = client.Exchange(ctx,
+				&tkcoordv1.ExchangeRequest{EdgeId: edge, Incarnation: 1, Seq: 1, ConcurrencyReports: []*tkcoordv1.ConcurrencyReport{
+					{Policy: "db", InUse: -1}, {Policy: "db", Want: 10}, {Policy: "db", Key: "k"},
+				}})
 			return res != nil
 		})
 		if res.Shares[0].Problem.GetField() != "in_use" || res.Shares[2].Problem.GetField() != "key" {

@@ -79,7 +79,8 @@ func stackResponse(c *call) (*throttlekitv1.CheckResponse, error) {
 // those semantics.
 func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) (*throttlekitv1.CheckResponse, error) {
 	if r.tier != nil && c.idempotencyKey == "" && !cmd.Any && r.dispatcher.node.Serving() == nil {
-		if parts := r.dispatcher.catalog.resolveParts(cmd); slices.ContainsFunc(parts, func(p policy.Part) bool { return p.UsesLeasedCredits() }) {
+		if parts := r.dispatcher.catalog.resolveParts(cmd); slices.ContainsFunc(parts,
+			func(p policy.Part) bool { return p.UsesLeasedCredits() }) {
 			ctx, cancel, _ := withDispatchTimeout(ctx)
 			defer cancel()
 			v, err := r.tier.CheckAll(ctx, parts)

@@ -200,7 +200,9 @@ func TestGossipRefusesOtherClusters(t *testing.T) {
 		cfg.SecretKeys = gossipKeys(1)
 		c := startGossip(t, cfg)
 		rafttest.PollUntil(t, "who has the key joins", func() bool { return a.sees("a", "c") && c.sees("a", "c") })
-		rafttest.PollUntil(t, "the node without a key logs a warning", func() bool { return b.lines.Count("WARN", "encryption is not configured") == 1 })
+		rafttest.PollUntil(t, "the node without a key logs a warning", func() bool {
+			return b.lines.Count("WARN", "encryption is not configured") == 1
+		})
 		if !b.sees("b") {
 			t.Errorf("b sees %v without the key", b.Members())
 		}

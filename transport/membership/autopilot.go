@@ -76,7 +76,8 @@ func (p pilotRaft) promote(id raft.ServerID) error {
 	defer p.m.unlockConfig()
 	conf := p.m.Configuration()
 	s, ok := hraft.FindServer(conf, id)
-	if seats, replacements := voterSeats(conf); !ok || s.Suffrage != raft.Nonvoter || seats >= p.m.cfg.MaxVoters && !slices.Contains(replacements, id) {
+	if seats, replacements := voterSeats(conf); !ok || s.Suffrage != raft.Nonvoter ||
+		seats >= p.m.cfg.MaxVoters && !slices.Contains(replacements, id) {
 		return fmt.Errorf("promote %s: %w", id, errObsolete)
 	}
 	// An additional voter may increase the quorum, so enough voters must be reachable for the new

@@ -182,7 +182,8 @@ func (m *Controller) notifyRemoved(ctx context.Context, l *leadership) {
 			continue
 		}
 		if err := m.gossip.Expel(ctx, p.ID); err != nil && ctx.Err() == nil {
-			l.limitedLog.Log(slog.LevelWarn, "tell "+p.ID, "membership: server does not know yet that it was removed", "server", id, "err", err)
+			l.limitedLog.Log(slog.LevelWarn, "tell "+p.ID, "membership: server does not know yet that it was removed",
+				"server", id, "err", err)
 		}
 	}
 }

@@ -25,7 +25,14 @@ import (
 // handshake closes the connection, but still returns the peer's hello if it received one.
 func (s *Layer) handshake(raw net.Conn, want raft.ServerID, why purpose) (_ net.Conn, theirs hello, err error) {
 	c := &stream{Conn: raw, raw: raw, layer: s, accepted: want == ""}
-	mine := hello{newest: fsm.NewestFormat, clusterVersion: s.cfg.ClusterVersion(), cluster: s.cfg.Cluster, from: s.cfg.ID, to: want, purpose: why}
+	mine := hello{
+		newest:         fsm.NewestFormat,
+		clusterVersion: s.cfg.ClusterVersion(),
+		cluster:        s.cfg.Cluster,
+		from:           s.cfg.ID,
+		to:             want,
+		purpose:        why,
+	}
 	if s.cfg.OwnInfo != nil {
 		mine.info = string(s.cfg.OwnInfo())
 	}

@@ -8,7 +8,9 @@ import (
 	"testing"
 )
 
-var aHello = hello{newest: 4, clusterVersion: 3, cluster: "test", clusterID: "7f", from: "n1/2", to: "n2", purpose: purposeProbe, info: "info"}
+var aHello = hello{
+	newest: 4, clusterVersion: 3, cluster: "test", clusterID: "7f", from: "n1/2", to: "n2", purpose: purposeProbe, info: "info",
+}
 
 func TestHelloReadsNoMore(t *testing.T) {
 	in := bytes.NewReader(append(aHello.appendTo(nil), "raft"...))

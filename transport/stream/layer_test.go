@@ -182,9 +182,12 @@ func TestStreamRefusalReason(t *testing.T) {
 		{"dialler, all well", hello{cluster: "test", from: "n1", to: "n2"}, with(func(h *hello) { h.to = "" }), ""},
 		{"dialler, another answers", hello{cluster: "test", from: "n1", to: "n3"}, with(func(h *hello) { h.to = "" }),
 			"this is n2, not n3"},
-		{"too old for the cluster version", hello{cluster: "test", from: "n1", newest: 3, clusterVersion: 3}, with(func(h *hello) { h.newest = 2 }),
+		{"too old for the cluster version", hello{cluster: "test", from: "n1", newest: 3, clusterVersion: 3},
+			with(func(h *hello) { h.newest = 2 }),
 			"n2 reads log formats up to 2, the cluster version is 3: upgrade it"},
-		{"this node is too old", hello{cluster: "test", from: "n1", newest: 2, clusterVersion: 2}, with(func(h *hello) { h.newest, h.clusterVersion = 3, 3 }),
+		{"this node is too old", hello{cluster: "test", from: "n1", newest: 2, clusterVersion: 2}, with(func(h *hello) {
+			h.newest, h.clusterVersion = 3, 3
+		}),
 			"n1 reads log formats up to 2, the cluster version is 3: upgrade it"},
 		{"newer than the cluster version", hello{cluster: "test", from: "n1", newest: 2, clusterVersion: 2},
 			with(func(h *hello) { h.newest, h.clusterVersion = 3, 2 }), ""},

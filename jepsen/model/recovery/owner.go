@@ -109,7 +109,8 @@ func (w *World) show(o *owner, img *fsm.Image) {
 	shown := fsm.BudgetImage{Exists: b.Exists, PolicyID: policyID, BudgetState: fsm.BudgetState{
 		Policy: policyName, Key: budgetKey, Window: escrow.Window{Start: clock.Millis(b.Start), End: clock.Millis(b.End)},
 		MaxLeaseTTL: clock.Millis(b.Longest),
-		Capacity:    escrow.Credits(b.Capacity), Peak: escrow.Credits(b.Peak), Taken: escrow.Credits(b.Taken), Untracked: escrow.Credits(b.Given),
+		Capacity:    escrow.Credits(b.Capacity), Peak: escrow.Credits(b.Peak), Taken: escrow.Credits(b.Taken),
+		Untracked: escrow.Credits(b.Given),
 	}}
 	for _, h := range b.Holders {
 		if h.Holder != 0 {

@@ -65,9 +65,10 @@ var kinds = []kind{
 	{"resize", "the minimum is changed", func(b *Budget, _ int) *int8 { return &b.Resizes }, atRoot, func(s *State, _ int) {
 		s.change(func(p *policy.Policy) { p.RegionMinimum = (1 - min(p.RegionMinimum, 1)) * s.w.fraction(1) })
 	}},
-	{"unreachable", "X considers its parent unreachable", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion, func(s *State, i int) {
-		s.commit(i, fsm.ParentLost{Lost: fsm.LostContact})
-	}},
+	{"unreachable", "X considers its parent unreachable", func(b *Budget, _ int) *int8 { return &b.Outages }, inRegion,
+		func(s *State, i int) {
+			s.commit(i, fsm.ParentLost{Lost: fsm.LostContact})
+		}},
 	{"save", "a backup of X is taken", nil, func(s *State, i int) bool {
 		return *restores(&s.Left, i) > 0 && s.Clusters[i].Backup == 0
 	}, func(s *State, i int) {

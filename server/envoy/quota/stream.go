@@ -103,7 +103,14 @@ func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy strin
 	if err != nil {
 		return err
 	}
-	st := &stream{Service: s, conn: conn, delegator: delegator, mayUse: mayUse, seenCatalog: s.catalog.Load(), buckets: map[string]*bucket{}}
+	st := &stream{
+		Service:     s,
+		conn:        conn,
+		delegator:   delegator,
+		mayUse:      mayUse,
+		seenCatalog: s.catalog.Load(),
+		buckets:     map[string]*bucket{},
+	}
 	in := &inbox{filled: make(chan struct{}, 1)}
 	go in.receive(conn, s.now)
 	err = st.run(ctx, in)
@@ -245,7 +252,8 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 	}
 	b = &bucket{
 		id: &envoyv1.BucketId{Bucket: id.Bucket}, name: name, budgetID: budgetOf(id), inherited: elapsed > 0,
-		createdAt: now, reportedAt: now, activeAt: now, tokensEnd: never, requestedAt: distantPast, pausedUntil: distantPast, windowEnd: now,
+		createdAt: now, reportedAt: now, activeAt: now, tokensEnd: never, requestedAt: distantPast, pausedUntil: distantPast,
+		windowEnd: now,
 	}
 	if b.inherited {
 		b.reportedAt -= reportInterval

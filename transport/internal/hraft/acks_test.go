@@ -25,7 +25,10 @@ func TestAcks(t *testing.T) {
 			return a.Track("n2", req(4), &resp, func() error { resp = raft.AppendEntriesResponse{Term: 4, Success: false}; return nil })
 		}, true},
 		{"refused for a newer term", func(a *Acks) error { a.Begin(); return a.Track("n2", req(4), &resp, answer(&resp, 5)) }, false},
-		{"acknowledged another leadership", func(a *Acks) error { a.Begin(); return a.Track("n2", req(3), &resp, answer(&resp, 3)) }, false},
+		{"acknowledged another leadership", func(a *Acks) error {
+			a.Begin()
+			return a.Track("n2", req(3), &resp, answer(&resp, 3))
+		}, false},
 		{"by another peer", func(a *Acks) error { a.Begin(); return a.Track("n3", req(4), &resp, answer(&resp, 4)) }, false},
 		{"before the round", func(a *Acks) error { defer a.Begin(); return a.Track("n2", req(4), &resp, answer(&resp, 4)) }, false},
 		{"sent before the round, answered in it", func(a *Acks) error {

@@ -73,9 +73,10 @@ expires after two seconds. The exit code is 3 if the request was denied.`,
 func (a *cli) admit(ctx context.Context, c *client, args []string, f admitFlags) error {
 	r := &admitReport{Policy: args[0], Key: args[1]}
 	idempotencyKey := rand.Text()
-	res, err := callLimiter(ctx, c, retryDeduplicated, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.AdmitResponse, error) {
-		return l.Admit(ctx, &throttlekitv1.AdmitRequest{Policy: r.Policy, Key: r.Key, IdempotencyKey: idempotencyKey})
-	})
+	res, err := callLimiter(ctx, c, retryDeduplicated,
+		func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.AdmitResponse, error) {
+			return l.Admit(ctx, &throttlekitv1.AdmitRequest{Policy: r.Policy, Key: r.Key, IdempotencyKey: idempotencyKey})
+		})
 	if err != nil {
 		return err
 	}

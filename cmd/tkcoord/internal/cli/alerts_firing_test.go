@@ -248,7 +248,9 @@ func sendForbiddenCalls(t *testing.T, c *children) {
 func overreportUsage(t testing.TB, c *children) {
 	t.Helper()
 	client := tkcoordv1.NewEdgeClient(c.dial(t)[2])
-	req := &tkcoordv1.ExchangeRequest{EdgeId: "liar", Incarnation: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: "lie", Need: 1, Want: 1}}}
+	req := &tkcoordv1.ExchangeRequest{
+		EdgeId: "liar", Incarnation: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: "lie", Need: 1, Want: 1}},
+	}
 	for i := range 4 {
 		req.LeaseRequests = append(req.LeaseRequests, &tkcoordv1.LeaseRequest{Policy: "few", Key: fmt.Sprint(i), Need: 100, Want: 100})
 	}

@@ -188,7 +188,8 @@ func (a *cli) followAudit(ctx context.Context, c *client, req *tkcoordv1.GetAudi
 		}
 		warned = false
 		if res.Missed > 0 {
-			fmt.Fprintf(a.stderr, "%s dropped before they could be shown: the logs of the nodes have them\n", pluralize(res.Missed, "record"))
+			fmt.Fprintf(a.stderr, "%s dropped before they could be shown: the logs of the nodes have them\n",
+				pluralize(res.Missed, "record"))
 		}
 		for _, w := range res.Records {
 			r, err := auditRecordFromProto(w)
@@ -213,9 +214,11 @@ func isTransient(err error) bool {
 
 func auditRecordFromProto(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 	r := auditRecord{
-		Number: w.Number, At: formatMillis(w.AtMs), Caller: w.Caller, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node, Wall: formatMillis(w.WallMs),
+		Number: w.Number, At: formatMillis(w.AtMs), Caller: w.Caller, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node,
+		Wall:   formatMillis(w.WallMs),
 		Action: w.Action, Target: w.Target, Before: w.Before, After: w.After, Outcome: w.Outcome, Reason: w.Reason,
-		Denied: w.Denied, Skipped: w.Skipped, BeginNumber: w.BeginNumber, Changes: []policy.Change{}, OmittedChanges: w.OmittedChanges, atMs: w.AtMs,
+		Denied: w.Denied, Skipped: w.Skipped, BeginNumber: w.BeginNumber, Changes: []policy.Change{}, OmittedChanges: w.OmittedChanges,
+		atMs: w.AtMs,
 	}
 	for _, c := range w.Changes {
 		var sides [2][]policy.Policy

@@ -118,7 +118,8 @@ func TestBadLeaseRequests(t *testing.T) {
 			"key", "(1025 bytes)"},
 		{"key of 1 MB", &tkcoordv1.LeaseRequest{Policy: "api", Key: strings.Repeat("k", 1<<20), Want: 1}, tkcoordv1.Reason_REASON_INVALID,
 			"key", "(1048576 bytes)"},
-		{"negative used", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: -1}, tkcoordv1.Reason_REASON_INVALID,
+		{"negative used", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: -1},
+			tkcoordv1.Reason_REASON_INVALID,
 			"used", "used: got -1, want 0 to"},
 		{"absurd used", &tkcoordv1.LeaseRequest{
 			Policy: "api", Key: "k", WindowStartMs: b.window, Used: math.MaxInt64,
@@ -126,16 +127,21 @@ func TestBadLeaseRequests(t *testing.T) {
 		{"negative returned", &tkcoordv1.LeaseRequest{
 			Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: math.MinInt64,
 		}, tkcoordv1.Reason_REASON_INVALID, "returned", "returned: got -9223372036854775808"},
-		{"negative want", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Want: -5}, tkcoordv1.Reason_REASON_INVALID, "want", "want: got -5"},
+		{"negative want", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Want: -5}, tkcoordv1.Reason_REASON_INVALID,
+			"want", "want: got -5"},
 		{"absurd want", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Want: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID,
 			"want", "want: got 9223372036854775807"},
 		{"negative need", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Need: -1, Want: 1}, tkcoordv1.Reason_REASON_INVALID,
 			"need", "need: got -1, want 0 to want (1)"},
 		{"need above want", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Need: 2, Want: 1}, tkcoordv1.Reason_REASON_INVALID,
 			"need", "need: got 2, want 0 to want (1)"},
-		{"used of a stranger's key", &tkcoordv1.LeaseRequest{Policy: "api", Key: "other", WindowStartMs: b.window, Used: 1, Need: 5, Want: 5},
+		{"used of a stranger's key", &tkcoordv1.LeaseRequest{
+			Policy: "api", Key: "other", WindowStartMs: b.window, Used: 1, Need: 5, Want: 5,
+		},
 			tkcoordv1.Reason_REASON_OVERSPENT, "used", "used: 1 + returned: 0 > granted: 0"},
-		{"used runs backwards", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 2, Returned: 2, Need: 50, Want: 50},
+		{"used runs backwards", &tkcoordv1.LeaseRequest{
+			Policy: "api", Key: "k", WindowStartMs: b.window, Used: 2, Returned: 2, Need: 50, Want: 50,
+		},
 			tkcoordv1.Reason_REASON_BACKWARDS, "used", "used: 2 after 3"},
 		{"returned runs backwards", &tkcoordv1.LeaseRequest{
 			Policy: "api", Key: "k", WindowStartMs: b.window, Used: 3, Returned: 1, Need: 50, Want: 50,
@@ -143,7 +149,8 @@ func TestBadLeaseRequests(t *testing.T) {
 			tkcoordv1.Reason_REASON_BACKWARDS, "used", "returned: 1 after 2"},
 		{"window of the future", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window + week, Need: 50, Want: 50},
 			tkcoordv1.Reason_REASON_FUTURE_WINDOW, "window_start_ms", fmt.Sprintf("window_start_ms: %d", b.window+week)},
-		{"window beyond time", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: math.MaxInt64}, tkcoordv1.Reason_REASON_INVALID,
+		{"window beyond time", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: math.MaxInt64},
+			tkcoordv1.Reason_REASON_INVALID,
 			"window_start_ms", "window_start_ms: got 9223372036854775807"},
 		{"negative window", &tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: -1}, tkcoordv1.Reason_REASON_INVALID,
 			"window_start_ms", "window_start_ms: got -1"},
@@ -179,7 +186,9 @@ func TestBadLeaseRequests(t *testing.T) {
 	t.Run("used beyond what is held", func(t *testing.T) {
 		// NB: this case runs last, because the report is recorded and ends this holder's part in
 		// the window.
-		res, err := b.exchange(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: b.window, Used: 9, Returned: 2, Need: 50, Want: 50})
+		res, err := b.exchange(&tkcoordv1.LeaseRequest{
+			Policy: "api", Key: "k", WindowStartMs: b.window, Used: 9, Returned: 2, Need: 50, Want: 50,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -197,7 +206,8 @@ func TestPastWindow(t *testing.T) {
 	b := newBadInput(t)
 	for _, past := range []int64{1, b.window - 1} {
 		res, err := b.exchange(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", WindowStartMs: past, Used: 1 << 40, Returned: 5})
-		if err != nil || res.LeaseResponses[0].Problem != nil || res.LeaseResponses[0].WindowStartMs != b.window || res.LeaseResponses[0].Granted != 10 {
+		if err != nil || res.LeaseResponses[0].Problem != nil || res.LeaseResponses[0].WindowStartMs != b.window ||
+			res.LeaseResponses[0].Granted != 10 {
 			t.Errorf("window %d: %v, %v; want the present window", past, res, err)
 		}
 		b.changedNothing(t)
@@ -259,7 +269,8 @@ func TestBadExchanges(t *testing.T) {
 		{"more than an entry holds", &tkcoordv1.ExchangeRequest{EdgeId: "x", Incarnation: 1, Seq: 1, LeaseRequests: heavy},
 			codes.InvalidArgument, "", "lease_requests: command of"},
 		{"more than a message", &tkcoordv1.ExchangeRequest{
-			EdgeId: "x", Incarnation: 1, Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: strings.Repeat("k", rpc.MaxMessage)}},
+			EdgeId: "x", Incarnation: 1, Seq: 1,
+			LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "api", Key: strings.Repeat("k", rpc.MaxMessage)}},
 		},
 			codes.ResourceExhausted, "", "message larger than max"},
 	}

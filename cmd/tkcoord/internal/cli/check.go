@@ -122,9 +122,10 @@ func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int)
 		for _, p := range r.Also {
 			req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy, Key: p.Key, Cost: p.N})
 		}
-		res, err := callLimiter(ctx, c, retryDeduplicated, func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.CheckResponse, error) {
-			return l.Check(ctx, req)
-		})
+		res, err := callLimiter(ctx, c, retryDeduplicated,
+			func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.CheckResponse, error) {
+				return l.Check(ctx, req)
+			})
 		if err != nil {
 			return err
 		}

@@ -111,7 +111,9 @@ const retryInterval = 100 * time.Millisecond
 // If a connection breaks during the RPC, the outcome is unknown. A retrySafe or retryDeduplicated
 // RPC is then sent to another node, and a retryUnsafe RPC fails with errUnknownOutcome. A
 // retryDeduplicated RPC also fails with errUnknownOutcome if no other node serves it.
-func callCluster[R any](ctx context.Context, c *client, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error)) (R, error) {
+func callCluster[R any](
+	ctx context.Context, c *client, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error),
+) (R, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	var lastRoundErr error // the error of the last complete round

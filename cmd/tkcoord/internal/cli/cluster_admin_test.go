@@ -161,11 +161,15 @@ func (n *testNode) Digest(context.Context, *tkcoordv1.DigestRequest) (*tkcoordv1
 
 func (n *testNode) GetClusterVersion(context.Context, *tkcoordv1.GetClusterVersionRequest) (*tkcoordv1.GetClusterVersionResponse, error) {
 	return &tkcoordv1.GetClusterVersionResponse{
-		ClusterVersion: 2, MaxClusterVersion: 3, Voters: []*tkcoordv1.VoterFormat{{NodeId: "n1", NewestFormat: 3}, {NodeId: "n2", NewestFormat: 3}},
+		ClusterVersion: 2, MaxClusterVersion: 3, Voters: []*tkcoordv1.VoterFormat{
+			{NodeId: "n1", NewestFormat: 3}, {NodeId: "n2", NewestFormat: 3},
+		},
 	}, nil
 }
 
-func (n *testNode) RaiseClusterVersion(_ context.Context, req *tkcoordv1.RaiseClusterVersionRequest) (*tkcoordv1.RaiseClusterVersionResponse, error) {
+func (n *testNode) RaiseClusterVersion(
+	_ context.Context, req *tkcoordv1.RaiseClusterVersionRequest,
+) (*tkcoordv1.RaiseClusterVersionResponse, error) {
 	if err := n.acceptCall("RaiseClusterVersion"); err != nil {
 		return nil, err
 	}

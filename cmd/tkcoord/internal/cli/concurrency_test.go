@@ -24,7 +24,9 @@ func (n *testNode) GetOccupancy(_ context.Context, req *tkcoordv1.GetOccupancyRe
 func TestConcurrency(t *testing.T) {
 	c := startCluster(t, 2).withPolicies("version: 2\nlimiters:\n  db: { concurrency: { minLimit: 40, maxLimit: 40 } }\n")
 	report := func(edge string, seq uint64, u share.Report) {
-		c.must(&fsm.Exchange{EdgeID: edge, Incarnation: 1, Seq: seq, ConcurrencyReports: []fsm.ConcurrencyReport{{Policy: "db", Report: u}}})
+		c.must(&fsm.Exchange{
+			EdgeID: edge, Incarnation: 1, Seq: seq, ConcurrencyReports: []fsm.ConcurrencyReport{{Policy: "db", Report: u}},
+		})
 	}
 	const web = "web-7d9f8b6c5d-x2k4q-1-a1b2c3d4e5f6"
 	report("dead", 1, share.Report{Want: 1})

@@ -89,7 +89,9 @@ func (a *cli) showDecision(d decisionReport) error {
 }
 
 // callLimiter is callCluster for an RPC of the RateLimiter service.
-func callLimiter[R any](ctx context.Context, c *client, e retrySafety, f func(context.Context, throttlekitv1.RateLimiterClient) (R, error)) (R, error) {
+func callLimiter[R any](
+	ctx context.Context, c *client, e retrySafety, f func(context.Context, throttlekitv1.RateLimiterClient) (R, error),
+) (R, error) {
 	return callCluster(ctx, c, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
 		return f(ctx, throttlekitv1.NewRateLimiterClient(conn))
 	})

@@ -76,7 +76,8 @@ func TestExceededLimitShows(t *testing.T) {
 	c := startReal(t, 1, onePerHour) // a limit of 1000 per key
 	for i, id := range []string{"a", "b"} {
 		req := &tkcoordv1.ExchangeRequest{
-			EdgeId: id, Incarnation: uint64(i + 1), Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", Need: 500, Want: 500}},
+			EdgeId: id, Incarnation: uint64(i + 1), Seq: 1,
+			LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", Need: 500, Want: 500}},
 		}
 		res, err := c.edge(0).Exchange(t.Context(), req)
 		if err != nil || res.LeaseResponses[0].Granted != 500 {

@@ -324,7 +324,9 @@ func (w *witness) ask(ctx context.Context) {
 		call, cancel := context.WithTimeout(ctx, time.Second)
 		res, err := w.clients[turn].Exchange(call, &tkcoordv1.ExchangeRequest{
 			EdgeId: "witness", Incarnation: 1, Session: w.session, Seq: seq,
-			LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "long", Key: "witness", WindowStartMs: w.window, Need: have + 1, Want: have + 1}},
+			LeaseRequests: []*tkcoordv1.LeaseRequest{
+				{Policy: "long", Key: "witness", WindowStartMs: w.window, Need: have + 1, Want: have + 1},
+			},
 		})
 		cancel()
 		if err != nil {

@@ -55,9 +55,10 @@ func (a *cli) fair(ctx context.Context, c *client, req *tkcoordv1.GetSharesReque
 		return usagef("--max-results: got %d, want 1 to 10000", req.MaxResults)
 	}
 	return a.showEachSecond(ctx, watch, func() (string, any, error) {
-		res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
-			return tkcoordv1.NewAdminClient(conn).GetShares(ctx, req)
-		})
+		res, err := callCluster(ctx, c, retrySafe,
+			func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
+				return tkcoordv1.NewAdminClient(conn).GetShares(ctx, req)
+			})
 		if err != nil {
 			return "", nil, err
 		}

@@ -51,7 +51,8 @@ func (o *clusterOptions) validate() error {
 		}
 	}
 	want(o.maxLeaseTTL >= 100*time.Millisecond && o.maxLeaseTTL <= 24*time.Hour, "max-lease-ttl", o.maxLeaseTTL, "100ms to 24h")
-	want(o.sessionIdle >= 2*o.maxLeaseTTL && o.sessionIdle <= 30*24*time.Hour, "session-idle", o.sessionIdle, "twice --max-lease-ttl to 720h")
+	want(o.sessionIdle >= 2*o.maxLeaseTTL && o.sessionIdle <= 30*24*time.Hour, "session-idle", o.sessionIdle,
+		"twice --max-lease-ttl to 720h")
 	want(o.drift >= 0 && o.drift <= int64(clock.MaxRate), "clock-drift-ppm", o.drift, fmt.Sprintf("0 to %d", clock.MaxRate))
 	want(o.slew >= 0 && o.slew <= int64(clock.MaxRate), "clock-slew-ppm", o.slew, fmt.Sprintf("0 to %d", clock.MaxRate))
 	want(o.auditRecords >= 100 && o.auditRecords <= 1_000_000, "audit-records", o.auditRecords, "100 to 1000000")
@@ -139,9 +140,10 @@ This command ignores --addr.`,
 
 func (a *cli) bootstrap(ctx context.Context, c *client, req *tkcoordv1.BootstrapRequest) error {
 	stopNotice := a.notifyIfSlow("waiting until all %d nodes respond and see each other ...", len(req.Nodes))
-	res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.BootstrapResponse, error) {
-		return tkcoordv1.NewAdminClient(conn).Bootstrap(ctx, req)
-	})
+	res, err := callCluster(ctx, c, retrySafe,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.BootstrapResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).Bootstrap(ctx, req)
+		})
 	stopNotice()
 	if err != nil {
 		return err

@@ -93,12 +93,21 @@ func newTempEdge() *tempEdge {
 
 // exchange sends an exchange with one lease request, and returns the response and the result of
 // that request.
-func (t *tempEdge) exchange(ctx context.Context, c *client, lease *tkcoordv1.LeaseRequest) (*tkcoordv1.ExchangeResponse, *tkcoordv1.LeaseResponse, error) {
+func (t *tempEdge) exchange(
+	ctx context.Context, c *client, lease *tkcoordv1.LeaseRequest,
+) (*tkcoordv1.ExchangeResponse, *tkcoordv1.LeaseResponse, error) {
 	t.seq++
-	req := &tkcoordv1.ExchangeRequest{EdgeId: t.id, Incarnation: t.incarnation, Session: t.session, Seq: t.seq, LeaseRequests: []*tkcoordv1.LeaseRequest{lease}}
-	res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ExchangeResponse, error) {
-		return tkcoordv1.NewEdgeClient(conn).Exchange(ctx, req)
-	})
+	req := &tkcoordv1.ExchangeRequest{
+		EdgeId:        t.id,
+		Incarnation:   t.incarnation,
+		Session:       t.session,
+		Seq:           t.seq,
+		LeaseRequests: []*tkcoordv1.LeaseRequest{lease},
+	}
+	res, err := callCluster(ctx, c, retrySafe,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ExchangeResponse, error) {
+			return tkcoordv1.NewEdgeClient(conn).Exchange(ctx, req)
+		})
 	if err != nil {
 		return nil, nil, err
 	}

@@ -45,7 +45,8 @@ func newLeaseReport(edge *tempEdge, res *tkcoordv1.ExchangeResponse, reply *tkco
 func (r *leaseReport) write(w io.Writer) error {
 	t := table{minWidth: labelWidth}
 	t.row("granted", fmt.Sprintf("%d of %d", r.Granted, r.Want))
-	t.row("window", fmt.Sprintf("%s to %s, ends in %s", formatMillis(r.WindowStartMs), formatMillis(r.WindowEndMs), formatDuration(r.WindowEndMs-r.ClockMs)))
+	t.row("window", fmt.Sprintf("%s to %s, ends in %s",
+		formatMillis(r.WindowStartMs), formatMillis(r.WindowEndMs), formatDuration(r.WindowEndMs-r.ClockMs)))
 	t.row("ttl", formatDuration(r.TTLMs))
 	t.row("limit", r.Limit)
 	t.row("left", r.Left)

@@ -239,7 +239,8 @@ func TestQueueOutlivesLeader(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 3, lockPolicies)
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.Logger, cfg.UnavailableAfter, cfg.CloseTimeout = strings.Split(c.addresses(), ","), textLog(c.log), testTimeout, testTimeout
+	cfg.Addresses, cfg.Logger, cfg.UnavailableAfter, cfg.CloseTimeout = strings.Split(c.addresses(), ","), textLog(c.log),
+		testTimeout, testTimeout
 	open := func() *edge.Edge {
 		e, err := edge.Open(t.Context(), cfg)
 		if err != nil {

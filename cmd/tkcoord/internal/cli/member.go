@@ -145,9 +145,10 @@ func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool
 			return err
 		}
 	}
-	_, err := callCluster(ctx, c, retryDeduplicated, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RemoveMemberResponse, error) {
-		return tkcoordv1.NewAdminClient(conn).RemoveMember(ctx, &tkcoordv1.RemoveMemberRequest{NodeId: node})
-	})
+	_, err := callCluster(ctx, c, retryDeduplicated,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RemoveMemberResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).RemoveMember(ctx, &tkcoordv1.RemoveMemberRequest{NodeId: node})
+		})
 	if err != nil {
 		return err
 	}
@@ -186,7 +187,8 @@ func removalText(members []*tkcoordv1.Member, node string) (string, error) {
 			voters++
 		}
 	}
-	return fmt.Sprintf("%s is a %s. Now %s; without %s, %s.", node, memberRole(m), faultToleranceText(voters), node, faultToleranceText(voters-1)), nil
+	return fmt.Sprintf("%s is a %s. Now %s; without %s, %s.",
+		node, memberRole(m), faultToleranceText(voters), node, faultToleranceText(voters-1)), nil
 }
 
 var errNoMember = errors.New("no member has that name")

@@ -62,7 +62,8 @@ func (o *options) register(root *cobra.Command) {
 		_ = root.MarkPersistentFlagFilename(name, "pem")
 	}
 	_ = root.MarkPersistentFlagDirname("tls-dir")
-	_ = root.RegisterFlagCompletionFunc("output", cobra.FixedCompletions([]string{formatTable, formatJSON}, cobra.ShellCompDirectiveNoFileComp))
+	_ = root.RegisterFlagCompletionFunc("output",
+		cobra.FixedCompletions([]string{formatTable, formatJSON}, cobra.ShellCompDirectiveNoFileComp))
 }
 
 // envName returns the name of the environment variable for a flag.

@@ -102,9 +102,10 @@ func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, yes bool) error
 // send asks the cluster to apply the plan, provided that the policies are still at p.Version.
 func (p *plan) send(ctx context.Context, c *client) error {
 	req := p.request()
-	res, err := callCluster(ctx, c, retryUnsafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ApplyPoliciesResponse, error) {
-		return tkcoordv1.NewAdminClient(conn).ApplyPolicies(ctx, req)
-	})
+	res, err := callCluster(ctx, c, retryUnsafe,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ApplyPoliciesResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).ApplyPolicies(ctx, req)
+		})
 	switch {
 	case errors.Is(err, errPoliciesChanged):
 		return hint(fmt.Errorf("nothing was applied: %w", err), "the plan was made on version %d: run the command again for a new one",

@@ -190,7 +190,8 @@ func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
 		p := newPolicyReport(s.GetPolicy())
 		c := s.GetCounters()
 		p.Counters = countersReport{
-			LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOutstanding: c.GetLiveOutstanding(), LiveUsed: c.GetLiveUsed(),
+			LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOutstanding: c.GetLiveOutstanding(),
+			LiveUsed:     c.GetLiveUsed(),
 			GrantedTotal: c.GetGrantedTotal(), ReturnedTotal: c.GetReturnedTotal(), UsedTotal: c.GetUsedTotal(),
 			RefusedTotal: c.GetRefusedTotal(), WorstOvershoot: c.GetWorstOvershoot(),
 		}

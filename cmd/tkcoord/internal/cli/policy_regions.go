@@ -123,7 +123,8 @@ func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 		}
 		if length := int64(q.Cadence.Period); length > 0 && length < minWindowRoundTrips*far.RoundTripMs {
 			c.Notes = append(c.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: "+
-				"use windows of %s or more", far.Name, formatDuration(far.RoundTripMs), formatDuration(length), formatDuration(minWindowRoundTrips*far.RoundTripMs)))
+				"use windows of %s or more", far.Name, formatDuration(far.RoundTripMs), formatDuration(length),
+				formatDuration(minWindowRoundTrips*far.RoundTripMs)))
 		}
 		if int(q.RegionMinimum)*len(regions) > int(policy.Whole) {
 			c.Notes = append(c.Notes,

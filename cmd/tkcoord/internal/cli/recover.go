@@ -207,7 +207,8 @@ func newRecoverReport(offline *transport.OfflineStore, r *recoveryPlan, objectio
 	return recoverReport{
 		Node: offline.Server, ClusterID: offline.Machine.ClusterID(), Generation: r.generation, LastIndex: offline.LastIndex,
 		LastTerm: offline.LastTerm,
-		ClockMs:  int64(r.clockBefore), WallMs: int64(r.wall), Objections: append([]string{}, objections...), Done: done, Policies: r.report(),
+		ClockMs:  int64(r.clockBefore), WallMs: int64(r.wall), Objections: append([]string{}, objections...), Done: done,
+		Policies:   r.report(),
 		StopBefore: offline.StopBefore,
 	}
 }

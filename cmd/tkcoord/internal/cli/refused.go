@@ -106,7 +106,8 @@ func (a *cli) showRefused(r *refusedReport) error {
 		if x.Passed {
 			passed = ", let through"
 		}
-		err := a.print("%s  %s (%s) from %s at %s, %s%s\n    %s\n", formatSeconds(x.LastMs), cmp.Or(x.Name, "anonymous"), cmp.Or(x.Role, "no role"),
+		err := a.print("%s  %s (%s) from %s at %s, %s%s\n    %s\n",
+			formatSeconds(x.LastMs), cmp.Or(x.Name, "anonymous"), cmp.Or(x.Role, "no role"),
 			x.Address, x.Node, pluralize(x.Calls, "call"), passed, x.Reason)
 		if err != nil {
 			return err

@@ -178,10 +178,12 @@ func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, a
 		}
 	}
 	if risks.Len() == 0 {
-		return text + wrapText("", "It has no guaranteed minimums, so no limit is exceeded if it still runs. It will be refused when it returns.")
+		return text + wrapText("",
+			"It has no guaranteed minimums, so no limit is exceeded if it still runs. It will be refused when it returns.")
 	}
-	return text + wrapText("", "If it still runs, it keeps spending its guaranteed minimums while the parent grants the same credits to others. "+
-		"These limits are then exceeded for each key, in every window, until it reaches the parent again:") + risks.String()
+	return text + wrapText("",
+		"If it still runs, it keeps spending its guaranteed minimums while the parent grants the same credits to others. "+
+			"These limits are then exceeded for each key, in every window, until it reaches the parent again:") + risks.String()
 }
 
 func newRegionClearAlarmCommand(a *cli) *cobra.Command {

@@ -313,7 +313,8 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 	if p := res.Parent; p != nil {
 		all.Parent = &parentReport{
 			Addresses: append([]string{}, p.Addresses...), ClusterID: p.ClusterId, RootID: p.RootId, RoundTripMs: p.RoundTripMs,
-			ClockSampleAgeMs: p.ClockSampleAgeMs, Unreachable: p.Unreachable, Removed: p.Removed, Destroyed: p.Destroyed, Problem: p.Problem,
+			ClockSampleAgeMs: p.ClockSampleAgeMs, Unreachable: p.Unreachable, Removed: p.Removed, Destroyed: p.Destroyed,
+			Problem: p.Problem,
 			Escrows: []escrowReport{}, Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
 		}
 		for _, e := range p.Escrows {

@@ -204,7 +204,8 @@ func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
 // Declaring a region destroyed needs a confirmation, and a region that returns raises alarms on both sides.
 func TestDestroyedRegionReturns(t *testing.T) {
 	t.Parallel() // it mostly waits
-	root := startReal(t, 1, "version: 2\nlimiters: {api: {strategy: fixedWindow, limit: 20, period: 10s, federated: {regionMinimum: 0.25}}}")
+	root := startReal(t, 1,
+		"version: 2\nlimiters: {api: {strategy: fixedWindow, limit: 20, period: 10s, federated: {regionMinimum: 0.25}}}")
 	eu := root.withRegions("eu")[0]
 	eu.link.Cut(true)
 	destroy := []string{"region", "remove", "eu", "--destroyed", "--addr", root.addresses()}
@@ -243,7 +244,8 @@ func TestDestroyedRegionReturns(t *testing.T) {
 
 func (c *realCluster) openEdge(t *testing.T, fail edge.Fail) *edge.Edge {
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.Fail, cfg.UnavailableAfter, cfg.Logger = c.devCluster.addresses(), fail, 20*time.Second, slog.New(slog.DiscardHandler)
+	cfg.Addresses, cfg.Fail, cfg.UnavailableAfter, cfg.Logger = c.devCluster.addresses(), fail, 20*time.Second,
+		slog.New(slog.DiscardHandler)
 	e, err := edge.Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -76,15 +76,16 @@ left.`,
 
 func (a *cli) reserve(ctx context.Context, c *client, policy string, f reserveFlags) error {
 	idempotencyKey := rand.Text()
-	res, err := callCluster(ctx, c, retryDeduplicated, func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.ReserveResponse, error) {
-		res, err := throttlekitv1.NewFleetClient(conn).Reserve(ctx, &throttlekitv1.ReserveRequest{
-			Policy: policy, Wants: f.want, Caller: &throttlekitv1.Caller{Domain: f.domain}, IdempotencyKey: idempotencyKey,
+	res, err := callCluster(ctx, c, retryDeduplicated,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.ReserveResponse, error) {
+			res, err := throttlekitv1.NewFleetClient(conn).Reserve(ctx, &throttlekitv1.ReserveRequest{
+				Policy: policy, Wants: f.want, Caller: &throttlekitv1.Caller{Domain: f.domain}, IdempotencyKey: idempotencyKey,
+			})
+			if isServiceMissing(err) {
+				return &throttlekitv1.ReserveResponse{}, nil
+			}
+			return res, err
 		})
-		if isServiceMissing(err) {
-			return &throttlekitv1.ReserveResponse{}, nil
-		}
-		return res, err
-	})
 	switch {
 	case err != nil:
 		return err

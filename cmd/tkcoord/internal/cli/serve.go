@@ -107,7 +107,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.DurationVar(&o.tuning.RaiseClusterVersionAfter, "raise-cluster-version-after", o.tuning.RaiseClusterVersionAfter,
 		"raise the cluster version automatically once all voters have supported a newer one for this long; "+
 			"older releases can then no longer join. 0 leaves it to an operator")
-	f.IntVar(&o.tuning.Proposer.InFlight, "proposals-in-flight", o.tuning.Proposer.InFlight, "maximum number of uncommitted log entries in flight")
+	f.IntVar(&o.tuning.Proposer.InFlight, "proposals-in-flight", o.tuning.Proposer.InFlight,
+		"maximum number of uncommitted log entries in flight")
 	f.IntVar(&o.tuning.Proposer.MaxCommands, "batch-commands", o.tuning.Proposer.MaxCommands, "maximum number of commands in one log entry")
 }
 
@@ -180,7 +181,8 @@ func (o *serveOptions) validateListener(flag, address string, secure bool) error
 	ip := net.ParseIP(host)
 	switch {
 	case (host == "" || ip != nil && ip.IsUnspecified()) && o.advertise == "" && flag != "http":
-		return fmt.Errorf("--%s: got %q, which listens on all interfaces: set --advertise to the host at which others reach this node", flag, address)
+		return fmt.Errorf("--%s: got %q, which listens on all interfaces: set --advertise to the host at which others reach this node",
+			flag, address)
 	case !isLoopbackHost(host) && !secure && !o.insecure && flag != "http":
 		return fmt.Errorf("--%s: %q is reachable from other machines: give --tls-cert, --tls-key and --tls-ca, "+
 			"or --insecure if everyone who reaches it may change limits", flag, address)

@@ -92,7 +92,8 @@ func TestSettingsRefused(t *testing.T) {
 				`--grpc: "10.0.0.1:7700" is reachable from other machines: give --tls-cert`, `--raft: "node.example:7701" is reachable`,
 				`--gossip: "0.0.0.0:7702" is reachable`}},
 		{"everywhere without a name", "--node-id a --insecure --grpc :7700 --raft [::]:7701", []string{
-			`--grpc: got ":7700", which listens on all interfaces: set --advertise`, `--raft: got "[::]:7701", which listens on all interfaces`}},
+			`--grpc: got ":7700", which listens on all interfaces: set --advertise`,
+			`--raft: got "[::]:7701", which listens on all interfaces`}},
 		{"half of TLS", "--node-id a --tls-cert x.pem", []string{"TLS needs a certificate and its key"}},
 	}
 	for _, tt := range tests {

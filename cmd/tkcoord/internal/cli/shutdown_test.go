@@ -62,7 +62,8 @@ func TestGracefulStop(t *testing.T) {
 		want := int64(i + 1)
 		within(t, "the others grant", func() bool {
 			res, err := tkcoordv1.NewEdgeClient(dialPlain(t, n.cfg.GRPCAddress)).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
-				EdgeId: "e", Incarnation: 1, Seq: uint64(want), LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", Need: want, Want: want}},
+				EdgeId: "e", Incarnation: 1, Seq: uint64(want),
+				LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: "k", Need: want, Want: want}},
 			})
 			return err == nil && res.LeaseResponses[0].Granted == want
 		})

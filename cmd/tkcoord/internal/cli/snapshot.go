@@ -62,7 +62,8 @@ for the next chunk of the snapshot.`,
 			case k.keep < 0:
 				return usagef("--keep: got %d, want 1 or more, or 0 for all", k.keep)
 			case (k.every > 0 || k.keep > 0) && errors.Is(err, fs.ErrNotExist):
-				return hint(fmt.Errorf("there is no directory %s", args[0]), "it is not created automatically, so that an unmounted disk is noticed")
+				return hint(fmt.Errorf("there is no directory %s", args[0]),
+					"it is not created automatically, so that an unmounted disk is noticed")
 			case (k.every > 0 || k.keep > 0) && !directory:
 				return usagef("--every and --keep need a directory, and %s is not one", args[0])
 			}

@@ -116,7 +116,9 @@ type stalledNode struct {
 	sent chan struct{}
 }
 
-func (s *stalledNode) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse]) error {
+func (s *stalledNode) SaveSnapshot(
+	_ *tkcoordv1.SaveSnapshotRequest, stream grpc.ServerStreamingServer[tkcoordv1.SaveSnapshotResponse],
+) error {
 	if got := metadata.ValueFromIncomingContext(stream.Context(), "authorization"); !slices.Equal(got, []string{"Bearer t0ken"}) {
 		return status.Errorf(codes.Unauthenticated, "the token is %q", got)
 	}

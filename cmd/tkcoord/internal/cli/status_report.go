@@ -91,7 +91,8 @@ func newStatusReport(results []statusResult) *statusReport {
 	r := &statusReport{
 		Cluster: s.Cluster, ClusterID: s.ClusterId, Generation: s.Generation, Stale: s.Stale, Source: s.NodeId, Term: s.Term,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
-		ClusterVersion: s.ClusterVersion, ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Edges: s.Edges, Budgets: s.Budgets,
+		ClusterVersion: s.ClusterVersion, ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Edges: s.Edges,
+		Budgets: s.Budgets,
 		Members: []memberReport{}, Alarms: []alarmReport{}, Problems: []string{},
 	}
 	if s.Leader != nil {

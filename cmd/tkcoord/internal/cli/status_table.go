@@ -44,7 +44,8 @@ func (r *statusReport) summaryTable() *table {
 		leader = fmt.Sprintf("%s at %s", r.Leader.NodeID, r.Leader.Address)
 	}
 	t.row("leader", fmt.Sprintf("%s, term %d", leader, r.Term))
-	t.row("log", fmt.Sprintf("last %d, committed %d, applied %d, cluster version %d", r.LastIndex, r.CommitIndex, r.AppliedIndex, r.ClusterVersion))
+	t.row("log", fmt.Sprintf("last %d, committed %d, applied %d, cluster version %d",
+		r.LastIndex, r.CommitIndex, r.AppliedIndex, r.ClusterVersion))
 	t.row("clock", r.clockText())
 	if r.ClusterID != "" && r.MedianLagMs != nil {
 		t.row("median", lagText(time.Duration(*r.MedianLagMs)*time.Millisecond)+" the voters' median wall clock")

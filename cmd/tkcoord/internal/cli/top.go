@@ -119,9 +119,10 @@ func getMonitorSnapshot(ctx context.Context, c *client, secret string) (string, 
 	if secret != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, reason.MonitorSecretHeader, secret)
 	}
-	res, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.GetSnapshotResponse, error) {
-		return throttlekitv1.NewMonitorClient(conn).GetSnapshot(ctx, &throttlekitv1.GetSnapshotRequest{})
-	})
+	res, err := callCluster(ctx, c, retrySafe,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.GetSnapshotResponse, error) {
+			return throttlekitv1.NewMonitorClient(conn).GetSnapshot(ctx, &throttlekitv1.GetSnapshotRequest{})
+		})
 	return res.GetSnapshot().GetRawJson(), err
 }
 
@@ -169,7 +170,8 @@ func newTopView(raw string, size screenSize) (string, error) {
 		window = max(window, p.Analytics.WindowStartedAt)
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "%s  %s reporting through %s, %s into the minute\n", formatMillis(s.Meta.GeneratedAt), pluralize(len(s.Meta.Nodes), "node"),
+	fmt.Fprintf(&b, "%s  %s reporting through %s, %s into the minute\n",
+		formatMillis(s.Meta.GeneratedAt), pluralize(len(s.Meta.Nodes), "node"),
 		s.Meta.NodeID, formatDuration((s.Meta.GeneratedAt-window)/1000*1000))
 	for _, w := range s.Meta.Warnings {
 		fmt.Fprintf(&b, "! %s\n", oneLine(w))

@@ -144,7 +144,8 @@ func TestDemoScreenFits(t *testing.T) {
 	if clipped := clip(view, screenSize{23, 80}); clipped != view {
 		t.Errorf("it does not fit:\n%s", view)
 	}
-	if !strings.Contains(view, "\ntenant-0     "+strings.Repeat("#", demoBarWidth)+" 1000\n") || !strings.Contains(view, "reached 1 time by") {
+	if !strings.Contains(view, "\ntenant-0     "+strings.Repeat("#", demoBarWidth)+" 1000\n") ||
+		!strings.Contains(view, "reached 1 time by") {
 		t.Errorf("the limit was reached once:\n%s", view)
 	}
 }
