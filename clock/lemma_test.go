@@ -37,7 +37,7 @@ func TestLemmasNeedTheirRules(t *testing.T) {
 		"a slew that changes the past":                 {naiveSteer: true},
 		"no margin":                                    {noMargin: true},
 		"the reading is taken after the reply":         {readAfterReply: true},
-		"the stamp is read before the batch is sealed": {stampBeforeFinish: true},
+		"the stamp is read before the batch is closed": {stampBeforeFinish: true},
 		"a stamp of an earlier term that was lost":     {oldStamps: true},
 		"no stretch at a step":                         {noStretch: true},
 		"no resolution in the ttl":                     {wholeMillisecond: true},

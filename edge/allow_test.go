@@ -41,7 +41,7 @@ func TestAllowWaitsBounded(t *testing.T) {
 				}
 				cancel()
 				if !l.Allow(ctx, "held", 1) {
-					t.Error("with credits in hand no context is needed")
+					t.Error("with credits held no context is needed")
 				}
 			}, perWindow("p", 100, time.Minute))
 		})

@@ -328,7 +328,7 @@ func TestBatchShrinksWhenScarce(t *testing.T) {
 				}
 			}
 			if sparing != (admitted >= 99) {
-				t.Errorf("sparing %t: %d of 100 were admitted", sparing, admitted)
+				t.Errorf("shrinkWhenScarce %t: %d of 100 were admitted", sparing, admitted)
 			}
 		}, perWindow("p", 100, 10*time.Second))
 	}

@@ -37,7 +37,7 @@ func TestCheckAnswers(t *testing.T) {
 		b.check(l, "k", 1) // The limit is known by now, so this check prefetches spare credits.
 		start = time.Now()
 		if d := b.check(l, "k", 2); !d.Allowed || d.Source != FromCredits || d.Remaining != 96 || time.Since(start) != 0 {
-			t.Errorf("third check: %+v after %v, want 96 remaining of credits in hand, at once", d, time.Since(start))
+			t.Errorf("third check: %+v after %v, want 96 remaining of credits held, at once", d, time.Since(start))
 		}
 		if d := b.check(l, "k", -5); !d.Allowed || d.Remaining != 95 {
 			t.Errorf("Check(k, -5) = %+v, want 1 unit spent and 95 remaining", d)

@@ -460,7 +460,9 @@ func TestAnswerToAnotherTicket(t *testing.T) {
 		g := w.join(GuardOptions{Mode: Permits}, func(c *Config) {
 			c.DialOptions = append(c.DialOptions,
 				grpc.WithUnaryInterceptor(
-					func(ctx context.Context, method string, req, res any, cc *grpc.ClientConn, call grpc.UnaryInvoker, _ ...grpc.CallOption) error {
+					func(
+						ctx context.Context, method string, req, res any, cc *grpc.ClientConn, call grpc.UnaryInvoker, _ ...grpc.CallOption,
+					) error {
 						if first != nil && strings.HasSuffix(method, "/Acquire") {
 							proto.Merge(res.(proto.Message), first)
 							return nil

@@ -144,7 +144,7 @@ func TestMeterBlocks(t *testing.T) {
 			t.Errorf("%d admitted of 100 while another edge holds 9", admitted)
 		}
 		if left, known := one.Remaining("k"); !known || left > 59 || left < 9 {
-			t.Errorf("Remaining = %d, %v with 9 in hand", left, known)
+			t.Errorf("Remaining = %d, %v with 9 held", left, known)
 		}
 		if d := b.take(one, "k", 30); !d.Allowed {
 			t.Errorf("the debit that crosses the budget: %+v", d)

@@ -37,7 +37,7 @@ func TestStackFromCredits(t *testing.T) {
 		before := time.Now()
 		b.stacked(true, 1, Part{team, "red", 3}, Part{user, "ann", 3})
 		if time.Since(before) > 0 {
-			t.Error("it waited with credits in hand")
+			t.Error("it waited with credits held")
 		}
 		if v := b.stacked(false, 1, Part{team, "red", 2}, Part{user, "ann", 2}); !v.Parts[0].Allowed || v.Parts[0].Remaining != 4 {
 			t.Errorf("the team paid for a denial: %+v", v)

@@ -48,7 +48,7 @@ func TestRenewal(t *testing.T) {
 		for range 150 { // an hour: leases last three minutes
 			time.Sleep(24 * time.Second)
 			if !l.TryAllow("k", 1) {
-				t.Fatalf("denied at %v, with %d credits in hand", time.Now(), policyStats(l.edge, "p").Held)
+				t.Fatalf("denied at %v, with %d credits held", time.Now(), policyStats(l.edge, "p").Held)
 			}
 		}
 		if n := b.count("k"); n < 30 || n > 120 {

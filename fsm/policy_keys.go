@@ -140,7 +140,7 @@ func (m *Machine) checkState(key string, id uint32, rule *stateRule) error {
 func (m *Machine) checkOrphans(sums map[uint32]*counters) error {
 	var errs []error
 	ids := 0
-	for id, s := range sums { // map order affects only the order of the errors
+	for id, s := range sums { // any order: it affects only the order of the errors
 		if m.names[id] != "" {
 			continue
 		}

@@ -170,7 +170,8 @@ func TestPass(t *testing.T) {
 	var all []testCase
 	err := strict([]byte(`[{"name": "x", "slots": true, "within": 1000, "steps": [
 		{"op": "check", "want": {"allowed": true, "limit": 5, "remaining": 4, "reset": {"window": 3600000}, "retry": 0}},
-		{"index": 1, "op": "check", "want": {"allowed": false, "limit": 5, "remaining": 4, "reset": {"step": 0}, "retry": {"until": {"window": 3600000}}}}]}]`), &all)
+		{"index": 1, "op": "check", "want": {"allowed": false, "limit": 5, "remaining": 4,
+			"reset": {"step": 0}, "retry": {"until": {"window": 3600000}}}}]}]`), &all)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -67,7 +67,8 @@ func TestRatelimitProblems(t *testing.T) {
 		bomb += fmt.Sprintf(", &a%d {key: a%[1]d, descriptors: [{<<: *a%d, value: x}, {<<: *a%[2]d, value: y}]}", i+1, i)
 	}
 	for entries, want := range map[string]string{
-		`{key: a, rate_limt: {}}`:                                     `f:2: config.descriptors.rate_limt: got an unknown key: did you mean`,
+		`{key: a, rate_limt: {}}`: `f:2: config.descriptors.rate_limt: got an ` +
+			`unknown key: did you mean`,
 		`{key: a, rate_limit: {unit: minutes}}`:                       `unit: got "minutes": did you mean`,
 		`{key: a, rate_limit: {unit: day, requests_per_unit: -1}}`:    "a whole number",
 		`{key: a, rate_limit: {unit: day, requests_per_unit: 0.5}}`:   "a whole number",

@@ -31,7 +31,8 @@ func TestSubset(t *testing.T) {
 		{"the first colon ends the key", "a:b: c:d", `{<a> "b: c:d":1}:1`},
 		{"keys keep their quotes", "\"a b\": 1\n'c': 2", `{<"a b"> 1:1 <'c'> 2:2}:1`},
 		{"scalars", "a:\nb: ~\nc: null\nd: true\ne: -1.5e3\nf: .5\ng: True\nh: \"1\"\ni: 'it''s'\nj: 0x1\nk: - x",
-			`{<a> null:1 <b> null:2 <c> null:3 <d> true:4 <e> -1.5e3:5 <f> ".5":6 <g> "True":7 <h> "1":8 <i> "it's":9 <j> "0x1":10 <k> "- x":11}:1`},
+			`{<a> null:1 <b> null:2 <c> null:3 <d> true:4 <e> -1.5e3:5 <f> ".5":6 <g> "True":7 <h> "1":8 <i> "it's":9 <j> ` +
+				`"0x1":10 <k> "- x":11}:1`},
 		{"escapes", `a: "\t\u00e9\""`, `{<a> "\té\"":1}:1`},
 		{"quotes that do not match", `a: "b' c`, `{<a> "\"b' c":1}:1`},
 		{"one quote", `a: "`, `{<a> "\"":1}:1`},

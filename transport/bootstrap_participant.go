@@ -29,7 +29,7 @@ type bootstrapState struct {
 
 // stagedBootstrapKey is the key in the stable store for the staged fsm.Bootstrap entry, which must
 // survive a restart during the bootstrap.
-var stagedBootstrapKey = []byte("tkcoord/genesis")
+var stagedBootstrapKey = []byte("tkcoord/bootstrap")
 
 // PrepareBootstrap handles an initiator's request for a promise (step B2 in bootstrap.go). If
 // req.Release is set, it releases the promise instead.

@@ -109,7 +109,7 @@ func TestNoFalseFastFailover(t *testing.T) {
 
 	cut := func(n *testNode) { // also blocks Raft's traffic
 		dial[l.cfg.ID].Store(&hangs)
-		eventually(t, "it hears nothing", func() bool { n.stream.CloseStreams(); return !n.stream.HasInbound(l.id) })
+		eventually(t, "the node has no inbound stream", func() bool { n.stream.CloseStreams(); return !n.stream.HasInbound(l.id) })
 	}
 	all(nil)
 	dial[f[0].cfg.ID].Store(&refused)

@@ -284,7 +284,7 @@ func TestNodeMembers(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := newTestNodes(t, 3, nil)
 	c.ready()
-	eventually(t, "the leader has heard from all", func() bool {
+	eventually(t, "the leader has a response from every node", func() bool {
 		all := c.leader().Members()
 		return len(all) == 3 && !slices.ContainsFunc(all, func(m MemberStatus) bool { return m.Lag < 0 || !m.Healthy })
 	})

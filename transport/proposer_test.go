@@ -335,7 +335,7 @@ func TestProposeAbandonedAfterSubmit(t *testing.T) {
 // next leader's log, so their callers get ErrOutcomeUnknown.
 func TestProposeLeadershipLost(t *testing.T) {
 	n := newProposing(t, 3, func(m *rafttest.Node, _ *ProposerConfig) { m.ShortenTimeouts() })
-	rafttest.PollUntil(t, "a leader with a proposal that nobody hears", func() bool {
+	rafttest.PollUntil(t, "a leader with a proposal that reaches no follower", func() bool {
 		for i, p := range n {
 			if p.State() != raft.Leader {
 				continue

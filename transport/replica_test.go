@@ -81,7 +81,7 @@ func TestRestoreIsNoticed(t *testing.T) {
 			t.Error("a waiter for a change was not woken")
 		}
 		if err := <-waited; err != nil {
-			t.Errorf("who waits for an entry hears %v", err)
+			t.Errorf("waiting for an entry returns %v", err)
 		}
 		if now := c.Now(); now < bootstrapAt {
 			t.Errorf("the cluster clock shows %d, want at least %d", now, bootstrapAt)

@@ -20,7 +20,7 @@ const seedsFile = "gossip-seeds"
 
 // endpointsFile is the file in the data directory that lists the names and gRPC addresses of the
 // other nodes, one node per line. A recovery of this node uses it to contact them.
-const endpointsFile = "doors"
+const endpointsFile = "endpoints"
 
 // readEndpoints returns the gRPC addresses in the endpointsFile of dir, by node name.
 func readEndpoints(dir string) map[string]string {

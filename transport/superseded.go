@@ -11,7 +11,7 @@ func clusterIdentity(m *fsm.Machine) string { return ident.Cluster(m.ClusterID()
 
 // supersededKey is the key in the stable store for the identity of the recovered cluster that has
 // superseded this node's cluster.
-var supersededKey = []byte("tkcoord/outlived")
+var supersededKey = []byte("tkcoord/superseded")
 
 // markSuperseded records that this node's cluster was recovered without this node, and now has the
 // given identity. The node stops serving, even after a restart.

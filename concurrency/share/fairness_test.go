@@ -20,7 +20,7 @@ func TestOverload(t *testing.T) {
 		f := newFleet(rapid.Uint64().Draw(t, "seed"), int64(limit))
 		f.trip = clock.Nanos(rapid.IntRange(1, 10).Draw(t, "trip")) * milli
 		f.lost = rapid.SampledFrom([]float64{0, 0, 0.05, 0.3}).Draw(t, "lost")
-		maxWaiting := rapid.SampledFrom([]int{0, 100}).Draw(t, "patient")
+		maxWaiting := rapid.SampledFrom([]int{0, 100}).Draw(t, "maxWaiting")
 		for range n {
 			f.join(30*float64(limit)/float64(n), work, maxWaiting)
 		}

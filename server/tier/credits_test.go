@@ -150,7 +150,7 @@ func TestRefill(t *testing.T) {
 		release := d.block()
 		for range 9 {
 			if got, err := tier.Check(t.Context(), &p, "a", 1); err != nil || !got.Allowed {
-				t.Fatalf("%+v, %v with credits in hand", got, err)
+				t.Fatalf("%+v, %v with credits held", got, err)
 			}
 		}
 		synctest.Wait()

@@ -97,7 +97,7 @@ func TestGossipFindsOthers(t *testing.T) {
 		t.Fatal(err)
 	}
 	want.HasState, want.Removed, want.ClusterID = true, true, "id-1"
-	rafttest.PollUntil(t, "c hears what changed at a", func() bool {
+	rafttest.PollUntil(t, "c receives the change at a", func() bool {
 		changed := c.Changed()
 		if p, _ := c.Peer("a"); p.NodeInfo == want {
 			return true

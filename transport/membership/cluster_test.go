@@ -313,7 +313,7 @@ func (c *testCluster) lead(ctx context.Context, n *testNode) {
 }
 
 // testClusterID is what the nodes learn from the log as the cluster's id.
-const testClusterID = "club"
+const testClusterID = "test"
 
 var errDown = errors.New("down")
 

@@ -120,7 +120,7 @@ func TestRaftTransportCluster(t *testing.T) {
 	}
 	for i, n := range c {
 		if a, id := n.LeaderWithID(); i != next && a != transports[next].LocalAddr() {
-			t.Errorf("node %d believes %s to be at %q, want %q", i, id, a, transports[next].LocalAddr())
+			t.Errorf("node %d resolves %s to %q, want %q", i, id, a, transports[next].LocalAddr())
 		}
 	}
 }

@@ -192,7 +192,8 @@ func TestTLS(t *testing.T) {
 			`its certificate was issued by an authority that is not in --tls-ca \(use the ca.pem of this cluster\)`},
 		{"certificate refused", secure,
 			"--tls-ca " + dir + "/ca.pem --tls-cert " + stranger + "/client-ops.pem --tls-key " + stranger + "/client-ops-key.pem",
-			`it refuses the certificate: tls: unknown certificate authority \(--tls-cert and --tls-dir choose another one\)|it closed the connection.*`},
+			`it refuses the certificate: tls: unknown certificate authority \(--tls-cert and --tls-dir choose another ` +
+				`one\)|it closed the connection.*`},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

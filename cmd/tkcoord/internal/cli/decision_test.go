@@ -78,7 +78,8 @@ func TestTry(t *testing.T) {
 		c.on("check", "bucket", "a", "-n", "5").wants(t, exitNo, "")
 		c.on("check", "api", "", "-n", "3").wants(t, exitDone, "") // the empty key is valid
 		c.on("check", "none", "a").wants(t, exitFailed,
-			`tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" \(tkcoord policy get .*\)\n`)
+			`tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" `+
+				`\(tkcoord policy get .*\)\n`)
 		c.on("check", "tokens", "a").wants(t, exitFailed, `tkcoord: check: policy "tokens" does not support check\n`)
 		c.on("check", "api", strings.Repeat("k", 1025)).wants(t, exitDone, "") // counted by its hash
 		c.on("check", "api", "a", "-n", "0").wants(t, exitUsage, `tkcoord: check: -n: got 0, want 1 to 9007199254740991 \(.*\)\n`)

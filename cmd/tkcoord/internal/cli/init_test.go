@@ -67,7 +67,8 @@ func TestInit(t *testing.T) {
 	alone := newNode(t, "e", "e2e").start()
 	nodes = append(nodes, alone)
 	tkcoord(t, "init", alone.cfg.GRPCAddress, at[0]).wants(t, exitFailed,
-		`tkcoord: init: no cluster was bootstrapped: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds new nodes by itself.*\n`)
+		`tkcoord: init: no cluster was bootstrapped: .*\(node a\) refuses: it belongs to cluster [0-9a-f]+, which adds `+
+			`new nodes by itself.*\n`)
 }
 
 // init waits for an unreachable node, and then names it in its error. The other nodes can still be
@@ -78,7 +79,8 @@ func TestInitWithoutOne(t *testing.T) {
 	t.Cleanup(func() { stopAll(nodes) })
 	a, b := nodes[0].cfg.GRPCAddress, nodes[1].cfg.GRPCAddress
 	tkcoord(t, "init", a, b, "127.0.0.1:1", "--timeout", "6s").wants(t, exitFailed,
-		`tkcoord: init: no cluster was bootstrapped: 127.0.0.1:1 does not answer \(connection refused\): start the node there, or leave it out.*\n`)
+		`tkcoord: init: no cluster was bootstrapped: 127.0.0.1:1 does not answer \(connection refused\): start the node `+
+			`there, or leave it out.*\n`)
 	tkcoord(t, "init", a, b).wants(t, exitDone, "")
 }
 

@@ -75,7 +75,8 @@ func TestPolicyPlan(t *testing.T) {
 		r.wants(t, exitDone, `warning: /.*/contract.yaml:2: config.capture: has no effect here\n`+
 			`warning: /.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\n`)
 		c.on("policy", "plan", "-f", file, "--strict").wants(t, exitFailed,
-			`/.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\ntkcoord: policy plan: /.*/contract.yaml has 1 problem\n`)
+			`/.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\ntkcoord: policy `+
+				`plan: /.*/contract.yaml has 1 problem\n`)
 	})
 	if v := c.fake.Machine().PolicyVersion(); v != 1 {
 		t.Errorf("version %d after plans, want 1", v)
@@ -151,7 +152,8 @@ func TestPolicyApplyBroken(t *testing.T) {
 	}
 	r := c.on("policy", "apply", "-f", fileOf(t, "limits.yaml", onePolicy))
 	r.wants(t, exitFailed,
-		`tkcoord: policy apply: .*: the outcome is not known: the change may have been made: .* \(run the command again: it applies what is missing\)\n`)
+		`tkcoord: policy apply: .*: the outcome is not known: the change may have been made: .* \(run the command again: `+
+			`it applies what is missing\)\n`)
 }
 
 // Policies of every kind survive a round trip through a cluster, and can be printed in every

@@ -42,7 +42,8 @@ func TestCommandLines(t *testing.T) {
 		{"lease without want", "lease api k", exitUsage, `tkcoord: lease: --want is missing: how many credits?`},
 		{"lease flags", "lease api k --want 5 --need 6 --hold -1s", exitUsage, `--need: got 6, want 0 to --want (5); --hold: got -1s,`},
 		{"a secret for all to read", "top --secret s3cret", exitUsage,
-			`tkcoord: top: --secret: other users of this machine can read command lines: put the secret into a file and give --monitor-secret-file, or set TKCOORD_MONITOR_SECRET (see`},
+			`tkcoord: top: --secret: other users of this machine can read command lines: put the secret into a file and ` +
+				`give --monitor-secret-file, or set TKCOORD_MONITOR_SECRET (see`},
 		{"another one", "reserve p --fleet-secret=s3cret", exitUsage,
 			`tkcoord: reserve: --fleet-secret: other users of this machine can read command lines`},
 		{"files without their flag", "policy apply -f a b c", exitUsage, `got "b c", want the file as -f b -f c`},

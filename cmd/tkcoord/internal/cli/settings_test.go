@@ -84,7 +84,8 @@ func TestSettingsRefused(t *testing.T) {
 			`--node-id: got "A", want 1 to 63`, `--cluster: got "x.y"`, `--region: got "_"`, `--data: got ""`,
 			`--heartbeat: got 1ms`, `--batch-commands: got 0`, `--log-level: got loud`,
 			`--log-format: got xml`,
-			`--gossip-key: other users of this machine can read command lines: put the secret into a file and give --gossip-key-file, or set TKCOORD_GOSSIP_KEY`,
+			`--gossip-key: other users of this machine can read command lines: put the secret into a file and give ` +
+				`--gossip-key-file, or set TKCOORD_GOSSIP_KEY`,
 			`--gossip-key: got a secret, want 16, 24 or 32 bytes in base64`, `--digest-every: got 1ms`,
 			`--grpc: got "nowhere", want HOST:PORT`}},
 		{"reachable without TLS",
