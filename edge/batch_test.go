@@ -308,9 +308,9 @@ func TestBatchKeepsTheSession(t *testing.T) {
 
 // TestBatchShrinksWhenScarce: a key that is seldom used leaves a scarce budget to the edge that needs it.
 func TestBatchShrinksWhenScarce(t *testing.T) {
-	for _, sparing := range []bool{false, true} {
+	for _, shrink := range []bool{false, true} {
 		inBubble(t, func(t *testing.T, b *bubble) {
-			batch := Batch{Size: 16, shrinkWhenScarce: sparing}
+			batch := Batch{Size: 16, shrinkWhenScarce: shrink}
 			hot, cold := b.batched(b.edge(), batch), b.batched(b.edge(func(c *Config) { c.EdgeID = "cold" }), batch)
 			admitted := 0
 			for range 3 {
@@ -327,8 +327,8 @@ func TestBatchShrinksWhenScarce(t *testing.T) {
 					}
 				}
 			}
-			if sparing != (admitted >= 99) {
-				t.Errorf("shrinkWhenScarce %t: %d of 100 were admitted", sparing, admitted)
+			if shrink != (admitted >= 99) {
+				t.Errorf("shrinkWhenScarce %t: %d of 100 were admitted", shrink, admitted)
 			}
 		}, perWindow("p", 100, 10*time.Second))
 	}

@@ -113,12 +113,12 @@ func TestDebitOutlivesItsNode(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			door, s := &debitService{cluster: cluster}, grpc.NewServer()
+			service, s := &debitService{cluster: cluster}, grpc.NewServer()
 			if i == 0 {
 				conns := &abortive{Listener: l}
-				l, door.die = conns, conns.abort
+				l, service.die = conns, conns.abort
 			}
-			throttlekitv1.RegisterRateLimiterServer(s, door)
+			throttlekitv1.RegisterRateLimiterServer(s, service)
 			go s.Serve(l)
 			defer s.Stop()
 			addresses = append(addresses, l.Addr().String())

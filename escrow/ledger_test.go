@@ -124,10 +124,10 @@ func TestLedgerConserves(t *testing.T) {
 				if a, b := l.WithoutHolder(); a != taken || b != untracked {
 					t.Fatalf("taken %d, given %d; want %d, %d", a, b, taken, untracked)
 				}
-				lent := untracked > 0
-				l.Each(func(_ HolderID, a Allotment) { lent = lent || a.Granted > a.Returned })
-				if l.HasLeased() != lent {
-					t.Fatalf("HasLeased() = %v of %+v", !lent, l)
+				leased := untracked > 0
+				l.Each(func(_ HolderID, a Allotment) { leased = leased || a.Granted > a.Returned })
+				if l.HasLeased() != leased {
+					t.Fatalf("HasLeased() = %v of %+v", !leased, l)
 				}
 			},
 		})

@@ -110,7 +110,7 @@ func (l *Leader) viewOf(m *fsm.Machine, b *budget, now clock.Millis) (v view, ok
 	if e.Limit == 0 {
 		return v, false
 	}
-	return b.look(e, now, l.estimateRootClock(m, now), l.avgRTT), true
+	return b.viewAt(e, now, l.estimateRootClock(m, now), l.avgRTT), true
 }
 
 // estimateRootClock estimates what the root's clock will show when a request that is sent now
@@ -131,12 +131,12 @@ func (l *Leader) surplusToReturn(m *fsm.Machine, due []*budget, now clock.Millis
 		return surplus
 	}
 	for _, b := range due {
-		if v, ok := l.viewOf(m, b, now); ok && !v.ended && (!b.waiting || v.Recalled) && v.spare > v.keep() {
+		if v, ok := l.viewOf(m, b, now); ok && !v.ended && (!b.waiting || v.Recalled) && v.spare > v.creditsToKeep() {
 			surplus.Returns = append(surplus.Returns, fsm.CreditReturn{
 				Policy: b.policy,
 				Key:    b.key,
 				Window: v.Window.Start,
-				Keep:   v.keep(),
+				Keep:   v.creditsToKeep(),
 			})
 		}
 	}
@@ -161,7 +161,7 @@ func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 			l.scheduleBy(b, b.retryAt)
 			continue
 		}
-		a, asks := v.ask()
+		a, asks := v.leaseRequest()
 		b.lack, b.waiting = 0, false
 		if asks {
 			q.Leases, b.grantedBefore = append(q.Leases, a), v.Granted
@@ -188,12 +188,12 @@ func (l *Leader) scheduleReview(v *view) {
 		l.scheduleBy(v.budget, max(v.quietUntil, v.now+v.grace()))
 	case !v.ended && v.retryAt != 0:
 		l.scheduleBy(v.budget, max(v.askedAt+maxRetryTime, v.now+returnTime))
-	case v.ended, v.rate == 0 && v.spare <= 0 && (v.directCost == 0 || v.now > v.lastDemandAt+memory):
+	case v.ended, v.rate == 0 && v.spare <= 0 && (v.directCost == 0 || v.now > v.lastDemandAt+forecastMemory):
 		delete(l.budgets, v.limitID)
 	case v.rate == 0:
-		l.scheduleBy(v.budget, min(max(v.lastDemandAt+v.rest/reviews, v.now+v.grace()), v.now+v.rest))
+		l.scheduleBy(v.budget, min(max(v.lastDemandAt+v.rest/reviewsPerWindow, v.now+v.grace()), v.now+v.rest))
 	default:
-		l.scheduleBy(v.budget, v.now+min(max(min(v.rest, horizon)/reviews, v.grace()/2), v.rest))
+		l.scheduleBy(v.budget, v.now+min(max(min(v.rest, horizon)/reviewsPerWindow, v.grace()/2), v.rest))
 	}
 }
 

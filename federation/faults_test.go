@@ -112,15 +112,15 @@ func faults(t *testing.T, rnd *rand.Rand) {
 	admitted := map[string]int64{}
 	for range 3000 {
 		c, g, cost := root.all[rnd.IntN(len(root.all))], guards[rnd.IntN(len(guards))], 1+rnd.Int64N(largest)
-		name, most := []string{"api", "fair", "llm"}[rnd.IntN(3)], int64(limit)
+		name, bound := []string{"api", "fair", "llm"}[rnd.IntN(3)], int64(limit)
 		var cmd fsm.Command = check(name, cost, "k")
 		if name == "llm" {
-			cmd, most = &fsm.Debit{Policy: name, Key: "k", Tokens: cost}, limit+largest-1
+			cmd, bound = &fsm.Debit{Policy: name, Key: "k", Tokens: cost}, limit+largest-1
 		}
 		if r := c.do(cmd); len(r.Decisions) > 0 && r.Decisions[0].Allowed {
 			window := fmt.Sprint(name, " until ", r.Decisions[0].ResetAt)
 			admitted[window] += cost
-			if admitted[window] > most || name != "api" && r.Decisions[0].ResetAt <= int64(root.Now()) {
+			if admitted[window] > bound || name != "api" && r.Decisions[0].ResetAt <= int64(root.Now()) {
 				t.Fatalf("%s: %d are admitted, the last in %s at %d", window, admitted[window], c.name, root.Now())
 			}
 		}

@@ -38,7 +38,7 @@ type retryState struct {
 // deferDenials makes requests wait where a retry may help. It changes the reply to say that the
 // parent has one credit left. No grant changes, so the limit is not affected.
 //
-// NB: the true number must follow soon; see view.stale. If the parent becomes unreachable before
+// NB: the true number must follow soon; see view.isStale. If the parent becomes unreachable before
 // that, the key is left to the fail policy instead of being denied.
 func (l *Leader) deferDenials(reply *fsm.ParentReply) {
 	now := l.log.Now()

@@ -17,26 +17,26 @@ const (
 	// horizon is for how many ms of expected demand a region holds credits. It is therefore roughly
 	// how long the region can keep serving while its parent is unreachable.
 	horizon clock.Millis = 30_000
-	// memory is how many ms of history the region's forecast of direct checks and debits covers.
+	// forecastMemory is how many ms of history the region's forecast of direct checks and debits covers.
 	// Edges forecast their own demand.
-	memory clock.Millis = 10_000
-	// firstShare and firstMost size the first request for a new key: 1/firstShare of the limit, but
-	// at most firstMost credits.
-	firstShare, firstMost = 32, 32
-	// burstShare limits what a region holds during a burst to 1/burstShare of the limit, or to the
+	forecastMemory clock.Millis = 10_000
+	// firstRequestDivisor and maxFirstRequest size the first request for a new key: 1/firstRequestDivisor of the limit, but
+	// at most maxFirstRequest credits.
+	firstRequestDivisor, maxFirstRequest = 32, 32
+	// burstDivisor limits what a region holds during a burst to 1/burstDivisor of the limit, or to the
 	// demand of a few round trips if that is more. If the demand comes from holders, the region may
 	// also hold as many credits as it has already spent or leased.
-	burstShare = 64
-	// trifleShare defines a negligible surplus: at most 1/trifleShare of what the parent has left,
+	burstDivisor = 64
+	// negligibleDivisor defines a negligible surplus: at most 1/negligibleDivisor of what the parent has left,
 	// divided by the number of holders. The region keeps such a surplus for 1/reviews of the rest
 	// of the window after the last request.
-	trifleShare = 16
-	// reviews is roughly how many times a region reviews the credits that it holds before their
+	negligibleDivisor = 16
+	// reviewsPerWindow is roughly how many times a region reviews the credits that it holds before their
 	// window ends.
-	reviews = 16
-	// fewest is the smallest number of credits that a region requests ahead of need if the budget
+	reviewsPerWindow = 16
+	// minPrefetch is the smallest number of credits that a region requests ahead of need if the budget
 	// has other holders.
-	fewest = 3
+	minPrefetch = 3
 	// hotRate is the demand, in credits per ms, from which a region requests credits for a key's
 	// next window before any request has to wait.
 	hotRate = 1.0 / 1000
@@ -48,7 +48,7 @@ type view struct {
 	*budget
 	fsm.EscrowState
 	// now is the region's clock, and trip is the average round-trip time to the parent in ms.
-	now, trip clock.Millis
+	now, roundTrip clock.Millis
 	// ended is true if the region has no escrow for the current window, because the escrow's window
 	// is over or it never had one.
 	ended bool
@@ -66,12 +66,12 @@ type view struct {
 
 func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPerMilli }
 
-// look returns the view of a budget with the escrow e. now is the region's clock, root is the
+// viewAt returns the view of a budget with the escrow e. now is the region's clock, root is the
 // estimate of the root's clock, and trip is the round-trip time. It also updates the budget's
 // forecast and its demandEnded flag.
-func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
+func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	next := e.Cadence.At(min(max(root, e.Window.End), clock.MaxInstant))
-	v := view{budget: b, EscrowState: e, now: now, trip: trip, ended: root >= e.Window.End-clock.Resolution, length: next.End - next.Start}
+	v := view{budget: b, EscrowState: e, now: now, roundTrip: trip, ended: root >= e.Window.End-clock.Resolution, length: next.End - next.Start}
 	v.rest, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Outstanding, e.Expect
 	if v.ended {
 		v.rest, v.spare, v.Unspent, v.ParentLeft = min(next.End-root, v.length), 0, 0, e.Limit
@@ -82,12 +82,12 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	// NB: demandEnded stays true while the key is idle. Once the surplus has been returned, missed
 	// reports false, and if that reset the flag, the region would request the same credits again.
 	idle := b.reportOnly && b.lack == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Outstanding > 0
-	b.demandEnded = idle && (b.demandEnded || v.ended || v.missed())
+	b.demandEnded = idle && (b.demandEnded || v.ended || v.isSurplusNeeded())
 	if b.demandEnded {
 		return v
 	}
 	if b.directCost > 0 {
-		b.direct.Observe(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(v.length, memory)))
+		b.direct.Observe(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(v.length, forecastMemory)))
 	}
 	v.expect = min(max(v.expect, b.direct.PerWindow(nanos(v.length))), escrow.MaxCredits)
 	rate := float64(v.expect) / float64(v.length)
@@ -101,14 +101,16 @@ func (b *budget) look(e fsm.EscrowState, now, root, trip clock.Millis) view {
 
 // grace returns for how many ms a region tolerates a pause in demand before it concludes that the
 // demand has changed.
-func (v *view) grace() clock.Millis { return graceOf(v.length, v.trip) }
+func (v *view) grace() clock.Millis { return graceOf(v.length, v.roundTrip) }
 
-func graceOf(window, trip clock.Millis) clock.Millis { return max(min(window/reviews, 1000), 4*trip) }
+func graceOf(window, trip clock.Millis) clock.Millis {
+	return max(min(window/reviewsPerWindow, 1000), 4*trip)
+}
 
-// ahead forecasts the credits that the region will spend or lease until the horizon or the end of
+// forecastDemand forecasts the credits that the region will spend or lease until the horizon or the end of
 // the window, whichever is first. It returns the mean, the standard deviation, and the number of
 // standard deviations that the region may hold as a safety margin.
-func (v *view) ahead() (mean, deviation, factor float64) {
+func (v *view) forecastDemand() (mean, deviation, factor float64) {
 	all := v.rate * float64(min(v.rest, horizon))
 	factor = forecast.Budget{Limit: v.Limit, Left: v.ParentLeft, Demand: max(v.Others.Demand, v.expect), Holders: v.Others.Holders}.
 		SafetyFactor(nanos(v.rest), nanos(v.length), nanos(horizon))
@@ -119,37 +121,37 @@ func (v *view) ahead() (mean, deviation, factor float64) {
 	return max(direct, all-float64(v.Unspent)/2), math.Sqrt(all), factor
 }
 
-// usable returns how many credits of the guaranteed minimum the region plans to spend. It saves the
+// usableMinimum returns how many credits of the guaranteed minimum the region plans to spend. It saves the
 // minimum for an outage of the parent until the window ends within the horizon. From then on it
 // uses the minimum, which would otherwise expire unspent.
-func (v *view) usable() escrow.Credits {
+func (v *view) usableMinimum() escrow.Credits {
 	if v.rest > horizon {
 		return 0
 	}
 	return v.Minimum
 }
 
-// hold returns how many free credits the region should have, in addition to those that waiting
+// creditsToHold returns how many free credits the region should have, in addition to those that waiting
 // requests need.
-func (v *view) hold() escrow.Credits {
-	mean, deviation, factor := v.ahead()
+func (v *view) creditsToHold() escrow.Credits {
+	mean, deviation, factor := v.forecastDemand()
 	n := mean + factor*deviation
 	if v.lack > 0 && factor > 0 {
-		n = max(n, float64(min(v.Limit/firstShare, firstMost)))
+		n = max(n, float64(min(v.Limit/firstRequestDivisor, maxFirstRequest)))
 	}
-	if v.bursts() {
-		most := max(float64(v.Limit/burstShare), v.rate*float64(4*v.trip))
+	if v.isBursting() {
+		bound := max(float64(v.Limit/burstDivisor), v.rate*float64(4*v.roundTrip))
 		if v.Expect > 0 {
 			// The demand comes from holders, which have credits of their own and report when a
 			// burst ends.
-			most = max(most, float64(v.Outstanding))
+			bound = max(bound, float64(v.Outstanding))
 		}
-		n = min(n, most)
-		if v.lack == 0 && most < firstMost {
+		n = min(n, bound)
+		if v.lack == 0 && bound < maxFirstRequest {
 			return 0 // So few credits are not worth a separate round trip.
 		}
 	}
-	part := float64(min(v.ParentLeft+max(0, v.spare+v.usable()), v.Limit))
+	part := float64(min(v.ParentLeft+max(0, v.spare+v.usableMinimum()), v.Limit))
 	if v.expect > 0 {
 		part *= float64(v.expect) / float64(max(v.Others.Demand, v.expect))
 	}
@@ -159,10 +161,10 @@ func (v *view) hold() escrow.Credits {
 	return escrow.Credits(max(0, min(n, max(part/2, min(soon, math.Ceil(part))))))
 }
 
-// bursts reports whether demand has just begun at a rate that the budget cannot sustain. Such
+// isBursting reports whether demand has just begun at a rate that the budget cannot sustain. Such
 // demand may end at any moment, and the credits that the region then holds are unavailable to other
 // regions until it notices and returns them.
-func (v *view) bursts() bool {
+func (v *view) isBursting() bool {
 	age := v.now - v.trackedSince
 	if v.ended {
 		// Without a current window, the only evidence is the forecast that edges made before the
@@ -172,64 +174,64 @@ func (v *view) bursts() bool {
 	return age < 4*v.grace() && float64(v.Outstanding)*float64(v.length) > 2*float64(v.Limit)*float64(age)
 }
 
-// trifle returns the largest surplus that is negligible to other holders, and so is not worth
-// returning; see trifleShare.
-func (v *view) trifle() escrow.Credits {
-	return v.ParentLeft / escrow.Credits(trifleShare*max(1, v.Others.Holders))
+// negligibleSurplus returns the largest surplus that is negligible to other holders, and so is not worth
+// returning; see negligibleDivisor.
+func (v *view) negligibleSurplus() escrow.Credits {
+	return v.ParentLeft / escrow.Credits(negligibleDivisor*max(1, v.Others.Holders))
 }
 
-// missed reports whether other holders may need the region's spare credits: the surplus is not
+// isSurplusNeeded reports whether other holders may need the region's spare credits: the surplus is not
 // negligible, or the budget is being used up faster than its window elapses.
-func (v *view) missed() bool {
-	return v.spare > v.trifle() || float64(v.ParentLeft+v.spare)*float64(v.length) < float64(v.Limit)*float64(v.rest)
+func (v *view) isSurplusNeeded() bool {
+	return v.spare > v.negligibleSurplus() || float64(v.ParentLeft+v.spare)*float64(v.length) < float64(v.Limit)*float64(v.rest)
 }
 
-// stale reports whether the region should refresh its information from the parent. It does so to
+// isStale reports whether the region should refresh its information from the parent. It does so to
 // learn whether its spare credits have become scarce elsewhere, or to learn the true remainder
 // after deferDenials has replaced it.
-func (v *view) stale() bool {
+func (v *view) isStale() bool {
 	if v.retryAt != 0 {
 		return v.now-v.askedAt >= maxRetryTime
 	}
-	return v.spare > v.trifle() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-max(v.LastReplyAt,
+	return v.spare > v.negligibleSurplus() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-max(v.LastReplyAt,
 		v.askedAt) > max(min(v.length, horizon)/4, v.grace())
 }
 
-// keep returns how many spare credits the region keeps; it returns the rest to the parent. The
+// creditsToKeep returns how many spare credits the region keeps; it returns the rest to the parent. The
 // threshold is above the target of hold, so that credits do not move back and forth. A result of
 // escrow.MaxCredits means that nothing is returned.
-func (v *view) keep() escrow.Credits {
+func (v *view) creditsToKeep() escrow.Credits {
 	switch {
 	case v.Recalled, v.demandEnded:
 		return 0
-	case v.now < v.grantedAt+v.grace(), v.spare <= v.trifle() && v.now < v.lastDemandAt+v.rest/reviews:
+	case v.now < v.grantedAt+v.grace(), v.spare <= v.negligibleSurplus() && v.now < v.lastDemandAt+v.rest/reviewsPerWindow:
 		return escrow.MaxCredits
 	}
-	mean, deviation, factor := v.ahead()
+	mean, deviation, factor := v.forecastDemand()
 	if factor > 0 && v.ParentLeft > v.spare {
 		mean, deviation = 2*mean, 6*deviation
 	}
-	keep := max(0, escrow.Credits(min(mean+deviation, float64(escrow.MaxCredits)))-v.usable())
-	if v.spare-keep <= v.spare/4 || v.rate > 0 && v.spare-keep <= v.trifle() {
+	keep := max(0, escrow.Credits(min(mean+deviation, float64(escrow.MaxCredits)))-v.usableMinimum())
+	if v.spare-keep <= v.spare/4 || v.rate > 0 && v.spare-keep <= v.negligibleSurplus() {
 		return escrow.MaxCredits
 	}
 	return keep
 }
 
-// ask returns the lease request to send to the parent for this budget. ok is false if the region
+// leaseRequest returns the lease request to send to the parent for this budget. ok is false if the region
 // has nothing to request or report.
-func (v *view) ask() (a fsm.LeaseRequest, ok bool) {
+func (v *view) leaseRequest() (a fsm.LeaseRequest, ok bool) {
 	a = v.Report()
-	told := v.lastReport
-	if told.Window != a.Window {
-		told = escrow.Report{}
+	reported := v.lastReport
+	if reported.Window != a.Window {
+		reported = escrow.Report{}
 	}
-	hold, need := v.hold(), min(v.lack, v.Limit)
+	hold, need := v.creditsToHold(), min(v.lack, v.Limit)
 	if !v.ended {
 		need = max(0, need-v.spare-v.Minimum)
 	}
-	stock := v.spare + v.usable()
-	more := need > 0 || v.lack+hold > stock
+	available := v.spare + v.usableMinimum()
+	more := need > 0 || v.lack+hold > available
 	switch {
 	case v.waiting && (v.ended || v.LastReplyAt <= v.lastDemandAt || need > 0 && v.ParentLeft > 0):
 	case v.ended:
@@ -238,48 +240,48 @@ func (v *view) ask() (a fsm.LeaseRequest, ok bool) {
 		}
 	case v.Recalled || v.now < v.quietUntil:
 		more = false
-		if a.Returned == told.Returned && !(v.retryAt != 0 && v.stale()) {
+		if a.Returned == reported.Returned && !(v.retryAt != 0 && v.isStale()) {
 			return a, false
 		}
-	case need > 0, v.rate > 0 && (!v.Current || more && v.low(stock, hold)):
+	case need > 0, v.rate > 0 && (!v.Current || more && v.isLow(available, hold)):
 	default:
 		more = false
-		if a.Returned == told.Returned && !v.stale() && (v.rate > 0 || v.spare > 0 || a.Used == told.Used) {
+		if a.Returned == reported.Returned && !v.isStale() && (v.rate > 0 || v.spare > 0 || a.Used == reported.Used) {
 			return a, false
 		}
 	}
 	if v.rate > 0 {
 		a.Expect = v.expect
 	}
-	if !more || v.Recalled && !v.ended || a.Returned != told.Returned && need == 0 && !v.ended {
+	if !more || v.Recalled && !v.ended || a.Returned != reported.Returned && need == 0 && !v.ended {
 		return a, true
 	}
 	have := v.Holding.Unspent()
 	if v.ended {
 		have = 0
 	}
-	want := have + max(need, min(v.lack, v.Limit)+hold-stock)
+	want := have + max(need, min(v.lack, v.Limit)+hold-available)
 	if need > 0 {
 		// A parent that is short of credits grants little more than the need. So the need includes
 		// the requests that are expected to arrive during two round trips.
-		need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.trip), float64(v.Limit))), want)
+		need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.roundTrip), float64(v.Limit))), want)
 	}
 	q := v.Holding.Request(need, want)
 	a.Need, a.Want = q.Need, q.Want
 	return a, true
 }
 
-// low reports whether the region's free credits (stock) have fallen so far below the target (hold)
+// isLow reports whether the region's free credits (stock) have fallen so far below the target (hold)
 // that it should request more before any request has to wait.
-func (v *view) low(stock, hold escrow.Credits) bool {
-	if v.ParentLeft == 0 || v.Others.Holders > 1 && hold-stock < fewest {
+func (v *view) isLow(available, hold escrow.Credits) bool {
+	if v.ParentLeft == 0 || v.Others.Holders > 1 && hold-available < minPrefetch {
 		return false
 	}
-	return stock <= max(hold/4, escrow.Credits(v.rate*float64(2*v.trip)))
+	return available <= max(hold/4, escrow.Credits(v.rate*float64(2*v.roundTrip)))
 }
 
 // quiet returns for how many ms the region makes no requests ahead of need for a key, after the
 // parent has granted less than it wanted.
 func (v *view) quiet() clock.Millis {
-	return min(max(min(v.rest/reviews, 250)*clock.Millis(1+v.Others.Refusals), v.grace()), v.rest)
+	return min(max(min(v.rest/reviewsPerWindow, 250)*clock.Millis(1+v.Others.Refusals), v.grace()), v.rest)
 }

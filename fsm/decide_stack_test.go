@@ -101,10 +101,10 @@ func TestStackDuringRecoveryHold(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("short", 5, 10), fixed("long", 5, 60_000), shared, rated("leaky", leaking))
 	j.apply(Recover{Generation: 1 << 40, To: 1000})
 	j.now = 1100
-	for _, sealed := range []string{"long", "fair", "leaky"} {
-		d := j.apply(&Stack{Parts: []Part{{"short", "k", 1, 0}, {sealed, "k", 1, 0}}}).Results[0].Decisions
+	for _, onHold := range []string{"long", "fair", "leaky"} {
+		d := j.apply(&Stack{Parts: []Part{{"short", "k", 1, 0}, {onHold, "k", 1, 0}}}).Results[0].Decisions
 		if !d[0].Allowed || d[0].Remaining != 5 || d[1].Allowed || d[1].RetryAfter == 0 {
-			t.Errorf("with %s: %+v", sealed, d)
+			t.Errorf("with %s: %+v", onHold, d)
 		}
 	}
 }

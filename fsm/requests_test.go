@@ -54,7 +54,7 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 		now := clock.Millis(rapid.SampledFrom([]int64{0, 1_700_000_000_000}).Draw(t, "start"))
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
-		twin, err := strategy.New(p.Params())
+		reference, err := strategy.New(p.Params())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -68,7 +68,7 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 				now += clock.Millis(rapid.SampledFrom([]int64{0, 0, 1, 30, 100, 333, 2000, 40 * 86_400_000}).Draw(t, "pause"))
 				r := one(t, m, now, c)
 				for i, k := range c.Keys {
-					if want := twin.Check(states[k], int64(now), float64(c.Cost)); r.Decisions[i] != want || r.KeyErrs != nil {
+					if want := reference.Check(states[k], int64(now), float64(c.Cost)); r.Decisions[i] != want || r.KeyErrs != nil {
 						t.Fatalf("%+v at %d: %q got %+v, want %+v", c, now, k, r.Decisions[i], want)
 					}
 				}
@@ -85,7 +85,7 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 					p.Rate.Limit = rapid.Float64Range(1, 12).Draw(t, "limit")
 				}
 				one(t, m, now, Policies{Put: []policy.Policy{p}})
-				twin, err = strategy.New(p.Params())
+				reference, err = strategy.New(p.Params())
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -100,10 +100,10 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 				k, cost := draw.Draw(t, "key"), rapid.Int64Range(1, 5).Draw(t, "cost")
 				at := now + clock.Millis(rapid.SampledFrom([]int64{-5, 0, 7, 1500}).Draw(t, "later"))
 				seen := int64(max(now, at))
-				if got, err := m.Peek("p", k, at); err != nil || got != twin.Peek(states[k], seen) {
-					t.Fatalf("Peek of %q at %d: %+v, %v; want %+v", k, at, got, err, twin.Peek(states[k], seen))
+				if got, err := m.Peek("p", k, at); err != nil || got != reference.Peek(states[k], seen) {
+					t.Fatalf("Peek of %q at %d: %+v, %v; want %+v", k, at, got, err, reference.Peek(states[k], seen))
 				}
-				want := twin.Forecast(states[k], seen, float64(cost))
+				want := reference.Forecast(states[k], seen, float64(cost))
 				if got, err := m.Forecast("p", k, cost, at); err != nil || got != want {
 					t.Fatalf("Forecast of %q for %d at %d: %+v, %v; want %+v", k, cost, at, got, err, want)
 				}
@@ -322,17 +322,17 @@ func TestSlots(outer *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"admit": func(t *rapid.T) {
 				a := apply(&Admit{Policy: "p", Key: "ignored", Nonce: [16]byte{rapid.Byte().Draw(t, "nonce")}}).Admission
-				ceiling, held := g.limiter.Limit(), int64(len(g.slots))
-				if held >= ceiling {
-					want := strategy.Decision{Limit: ceiling, ResetAt: int64(now), RetryAfter: max(1, int64(g.limiter.LastRTT()))}
+				limit, held := g.limiter.Limit(), int64(len(g.slots))
+				if held >= limit {
+					want := strategy.Decision{Limit: limit, ResetAt: int64(now), RetryAfter: max(1, int64(g.limiter.LastRTT()))}
 					if *a != (Admission{Decision: want, Axis: AxisConcurrency}) {
-						t.Fatalf("at %d: %+v with %d of %d slots held, want %+v", now, a, held, ceiling, want)
+						t.Fatalf("at %d: %+v with %d of %d slots held, want %+v", now, a, held, limit, want)
 					}
 					return
 				}
-				want := strategy.Decision{Allowed: true, Limit: ceiling, Remaining: ceiling - held - 1, ResetAt: int64(now)}
+				want := strategy.Decision{Allowed: true, Limit: limit, Remaining: limit - held - 1, ResetAt: int64(now)}
 				if *a != (Admission{want, a.LeaseID, a.Fence, now + SlotTTL, ""}) || a.Fence <= last || a.LeaseID == "" {
-					t.Fatalf("at %d: %+v with %d of %d slots held, want %+v; the fence before was %d", now, a, held, ceiling, want, last)
+					t.Fatalf("at %d: %+v with %d of %d slots held, want %+v; the fence before was %d", now, a, held, limit, want, last)
 				}
 				last = a.Fence
 				ids = append(ids, a.LeaseID)

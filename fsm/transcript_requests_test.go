@@ -263,11 +263,11 @@ func describeStates(m *Machine) (lines []string) {
 		add("%s/%s used, until %d", c.Policy, c.Key, c.Expires)
 	}
 	for x := range v.Meters {
-		lent := ""
+		leased := ""
 		if x.Leased > 0 {
-			lent = fmt.Sprintf(", %d leased,", x.Leased)
+			leased = fmt.Sprintf(", %d leased,", x.Leased)
 		}
-		add("%s/%s served %d%s until %d", x.Policy, x.Key, x.Served, lent, x.End)
+		add("%s/%s served %d%s until %d", x.Policy, x.Key, x.Served, leased, x.End)
 	}
 	for x := range v.Tenants {
 		s := fmt.Sprintf("%s/%s has %d in window %d, its part is %d by weight %d",

@@ -138,7 +138,7 @@ func (e *edge) report() {
 	f.after(second, over)
 	f.message(f.trip+f.commit, func() {
 		var s share.Share
-		f.entry(func(t *share.Env) { s = f.ceiling.ApplyReport(t, e.h.Holder, use, ttl) })
+		f.entry(func(t *share.Env) { s = f.pool.ApplyReport(t, e.h.Holder, use, ttl) })
 		f.message(f.trip, func() {
 			e.h.ApplyResponse(s, seq, sent, terms)
 			f.after(e.h.Deadline-f.now, e.fence)

@@ -117,7 +117,7 @@ func TestLowerLimit(t *testing.T) {
 		f.join(0.2*50*100, 20*milli, 100) // 80 in use
 	}
 	f.run(2 * second)
-	f.entry(func(t *share.Env) { f.ceiling.SetLimit(t, 50) })
+	f.entry(func(t *share.Env) { f.pool.SetLimit(t, 50) })
 	f.run(200 * milli)
 	f.most = f.use
 	f.run(2 * second)

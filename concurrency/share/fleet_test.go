@@ -19,15 +19,15 @@ var terms = share.Margins{Rates: clock.DefaultRates(), AbortTime: 500 * milli}
 // A fleet simulates one owner and its edges in virtual time. Messages are delayed and may be lost,
 // and pushes and responses may overtake each other.
 type fleet struct {
-	rnd     *rand.Rand
-	now     clock.Nanos
-	events  deadline.Heap[clock.Nanos, func()]
-	turn    share.Env
-	ceiling share.Pool
-	edges   []*edge
-	trip    clock.Nanos // the one-way delay between an edge and the owner
-	commit  clock.Nanos // the time that the owner takes to commit a decision
-	lost    float64     // the fraction of messages that are lost
+	rnd    *rand.Rand
+	now    clock.Nanos
+	events deadline.Heap[clock.Nanos, func()]
+	turn   share.Env
+	pool   share.Pool
+	edges  []*edge
+	trip   clock.Nanos // the one-way delay between an edge and the owner
+	commit clock.Nanos // the time that the owner takes to commit a decision
+	lost   float64     // the fraction of messages that are lost
 
 	use, most, done int // requests in flight, their peak, and requests completed
 	reports, pushes int
@@ -35,7 +35,7 @@ type fleet struct {
 
 func newFleet(seed uint64, limit int64) *fleet {
 	f := &fleet{rnd: rand.New(rand.NewPCG(seed, 1)), trip: milli / 2, commit: 2 * milli}
-	f.entry(func(t *share.Env) { f.ceiling.SetLimit(t, limit) })
+	f.entry(func(t *share.Env) { f.pool.SetLimit(t, limit) })
 	return f
 }
 
@@ -71,7 +71,7 @@ func (f *fleet) entry(do func(*share.Env)) {
 	f.turn.Now = 1 + clock.Millis(f.now/milli)
 	f.turn.Pushes = f.turn.Pushes[:0]
 	do(&f.turn)
-	if err := f.ceiling.Check(f.turn.Newest); err != nil {
+	if err := f.pool.Check(f.turn.Newest); err != nil {
 		panic(err)
 	}
 	for _, s := range f.turn.Pushes {
@@ -100,7 +100,7 @@ func (f *fleet) end() {
 // the acquired slots in got.
 func (f *fleet) client(work clock.Nanos, got *int) {
 	ok := false
-	f.entry(func(t *share.Env) { ok = f.ceiling.Admit(t) })
+	f.entry(func(t *share.Env) { ok = f.pool.Admit(t) })
 	if !ok {
 		f.after(50*milli, func() { f.client(work, got) })
 		return
@@ -108,7 +108,7 @@ func (f *fleet) client(work clock.Nanos, got *int) {
 	*got++
 	f.begin(work, func() {
 		f.end()
-		f.entry(f.ceiling.Release)
+		f.entry(f.pool.Release)
 		f.after(milli, func() { f.client(work, got) })
 	})
 }

@@ -36,15 +36,15 @@ func (p *Reference) Take(a *Account, q *Request) Result {
 	p.activate(a, q.Weight)
 	a.Share = p.guarantee(a.Weight, q.Limit)
 	left := q.Limit - p.used
-	ceiling := a.Share
+	allowance := a.Share
 	switch {
 	case q.Cost > left:
-		ceiling = max(a.Share, a.Credits)
+		allowance = max(a.Share, a.Credits)
 	case a.Credits+q.Cost > a.Share:
 		free := left - p.reserved(a, q.Limit)
-		ceiling += max(0, min(a.Credits+q.Cost-a.Share, q.Cost, free))
+		allowance += max(0, min(a.Credits+q.Cost-a.Share, q.Cost, free))
 	}
-	r := Result{Allowed: q.Cost <= left && a.Credits+q.Cost <= ceiling, Allowance: ceiling}
+	r := Result{Allowed: q.Cost <= left && a.Credits+q.Cost <= allowance, Allowance: allowance}
 	switch {
 	case q.DryRun:
 	case r.Allowed:
@@ -54,7 +54,7 @@ func (p *Reference) Take(a *Account, q *Request) Result {
 	default:
 		r.refuse(a, q.Cost > left, q.Length-q.Elapsed)
 	}
-	r.Left = max(0, ceiling-a.Credits)
+	r.Left = max(0, allowance-a.Credits)
 	return r
 }
 

@@ -123,9 +123,9 @@ func naiveTake(all []Account, a *Account, q *Request) Result {
 	if credits+q.Cost <= g {
 		return Result{Allowed: true, Allowance: g, Left: g - credits - q.Cost}
 	}
-	ceiling := g + min(credits+q.Cost-g, q.Cost, max(0, rest-reserve), rest)
-	if credits+q.Cost <= ceiling {
-		return Result{Allowed: true, Allowance: ceiling, Left: ceiling - credits - q.Cost}
+	allowance := g + min(credits+q.Cost-g, q.Cost, max(0, rest-reserve), rest)
+	if credits+q.Cost <= allowance {
+		return Result{Allowed: true, Allowance: allowance, Left: allowance - credits - q.Cost}
 	}
-	return Result{Allowance: ceiling, Left: max(0, ceiling-credits)}
+	return Result{Allowance: allowance, Left: max(0, allowance-credits)}
 }

@@ -215,10 +215,10 @@ func drawTier(t *rapid.T) policy.Tier {
 func TestSameAsTheContract(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		params, opts := drawStrategy(t), drawTier(t)
-		real, twin := newDesk(fatal{t: t}, params), newDesk(fatal{t: t}, params)
+		real, reference := newDesk(fatal{t: t}, params), newDesk(fatal{t: t}, params)
 		tier := newTier(fatal{t: t}, real)
 		defer tier.Close()
-		model := &contractModel{fakeAuthority: twin, tier: opts, keys: map[string]*modelKey{}}
+		model := &contractModel{fakeAuthority: reference, tier: opts, keys: map[string]*modelKey{}}
 		p := leasedBy(params, opts)
 		for range rapid.IntRange(1, 80).Draw(t, "checks") {
 			key := rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "key")
@@ -231,7 +231,7 @@ func TestSameAsTheContract(t *testing.T) {
 				t.Fatalf("at %d: Check(%q, %d) =\n %+v, want\n %+v", real.now-epoch, key, cost, got, want)
 			}
 			tier.fetches.Wait() // the refill, if there is one
-			if a, b := real.questions(), twin.questions(); a != b {
+			if a, b := real.questions(), reference.questions(); a != b {
 				t.Fatalf("%d questions to the log, want %d", a, b)
 			}
 			ms := clock.Millis(rapid.SampledFrom([]int{0, 0, 0, 1, 3, 50, 51, 1000, 70_000}).Draw(t, "pass"))
@@ -240,7 +240,7 @@ func TestSameAsTheContract(t *testing.T) {
 				ms = rest
 			}
 			real.pass(ms)
-			twin.pass(ms)
+			reference.pass(ms)
 		}
 	})
 }
@@ -252,7 +252,7 @@ func TestCachedDenySameAsTheContract(t *testing.T) {
 		if rapid.Bool().Draw(t, "window") {
 			params = strategy.Params{Name: strategy.FixedWindow, Limit: 5, Period: 1000}
 		}
-		real, twin := newDesk(fatal{t: t}, params), newDesk(fatal{t: t}, params)
+		real, reference := newDesk(fatal{t: t}, params), newDesk(fatal{t: t}, params)
 		tier := newTier(fatal{t: t}, real)
 		defer tier.Close()
 		p := policy.Policy{Name: "p", Kind: policy.TwoTier, Strategy: params.Name, Rate: params, Tier: policy.Tier{Mode: policy.CachedDeny}}
@@ -264,12 +264,12 @@ func TestCachedDenySameAsTheContract(t *testing.T) {
 		for range rapid.IntRange(1, 60).Draw(t, "checks") {
 			key := rapid.SampledFrom([]string{"a", "b"}).Draw(t, "key")
 			cost := rapid.SampledFrom([]int64{1, 1, 2, 10}).Draw(t, "cost")
-			now := int64(twin.now)
+			now := int64(reference.now)
 			var want strategy.Decision
 			if c, ok := denied[key]; ok && now < c.until {
 				want = strategy.Decision{Limit: c.Limit, ResetAt: c.ResetAt, RetryAfter: c.until - now}
 			} else {
-				want, _, _ = twin.check(context.Background(), "", key, cost)
+				want, _, _ = reference.check(context.Background(), "", key, cost)
 				if !want.Allowed {
 					denied[key] = denial{want, now + want.RetryAfter}
 				}
@@ -278,7 +278,7 @@ func TestCachedDenySameAsTheContract(t *testing.T) {
 			if err != nil || got != want {
 				t.Fatalf("at %d: Check(%q, %d) =\n %+v, %v, want\n %+v", now-int64(epoch), key, cost, got, err, want)
 			}
-			if a, b := real.questions(), twin.questions(); a != b {
+			if a, b := real.questions(), reference.questions(); a != b {
 				t.Fatalf("%d questions to the log, want %d", a, b)
 			}
 			ms := clock.Millis(rapid.SampledFrom([]int{0, 0, 1, 3, 50, 1000}).Draw(t, "pass"))
@@ -286,7 +286,7 @@ func TestCachedDenySameAsTheContract(t *testing.T) {
 				ms = clock.Millis(got.RetryAfter)
 			}
 			real.pass(ms)
-			twin.pass(ms)
+			reference.pass(ms)
 		}
 	})
 }
