@@ -116,7 +116,8 @@ type Config struct {
 	// UnavailableAfter plus AttemptTimeout. UnavailableAfter should be longer than a leader
 	// election, which takes about a second.
 	UnavailableAfter time.Duration
-	// CloseTimeout bounds how long Close spends returning credits, from 0 to 1 h.
+	// CloseTimeout bounds how long Close spends returning credits, and how long releasing a permit or
+	// leaving its queue waits for the cluster. It is from 0, which means not to wait, to 1 h.
 	CloseTimeout time.Duration
 
 	// Rates bounds the error of this machine's clock. The cluster sends its own bounds with each

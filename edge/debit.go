@@ -50,8 +50,9 @@ func (m *Meter) handleDebitError(k *meterKey, q *debitCall, n int64, err error) 
 		m.unreachableUntil = m.edge.now() + clock.Nanos(mathrand.N(maxBackoff/2))
 	}
 	d, failed := m.errorDecisionLocked(k, n, err)
+	// A new call includes the n tokens that were just admitted, so they become pending in q. A retry
+	// (k.unconfirmed == q) was built earlier and does not include them.
 	if d.Allowed && k.unconfirmed != q {
-		// If q is the retry of an earlier call, it does not include these n tokens.
 		q.pending += n
 	}
 	k.unconfirmed = nil

@@ -40,10 +40,10 @@
 //
 // # Leased and strict policies
 //
-// An edge can lease the credits of fixedWindow, quota and fairEscrow policies. The other strategies,
-// such as gcra, token buckets and sliding windows, have no window that could be divided. For them,
-// Allow and Check send each request to the cluster and cache denials, and TryAllow denies every
-// request.
+// An edge can lease the credits of policies that count in fixed windows: fixedWindow, quotas that
+// are not rolling, token budgets, and fairEscrow except in its reference mode. The other policies,
+// such as gcra, token buckets and sliding windows, are strict. For them, Allow and Check send each
+// request to the cluster and cache denials, and TryAllow denies every request.
 //
 // # When the cluster is unreachable
 //

@@ -45,8 +45,8 @@ var (
 	// ErrExhausted means that the cluster has reached one of its capacity limits: the number of
 	// keys of the policy, or the number of holders of the budget.
 	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
-	// ErrUnsupported means that the policy does not support the operation. Debit needs a meter
-	// policy, while Check and Allow need a policy that limits requests.
+	// ErrUnsupported means that the policy does not support the operation, for example Debit on a
+	// policy without a token budget, or Check on a concurrency policy.
 	ErrUnsupported = errors.New("the policy does not support this operation")
 	// ErrRefused means that the cluster rejected the request for a reason that this version of the
 	// package does not know.

@@ -18,7 +18,7 @@ import (
 )
 
 // A callFunc sends one throttlekit.v1 RPC to one node. answers is the value of the response header
-// reason.AnswersHeader, which identifies the cluster and the request.
+// reason.ResponseToHeader, which identifies the cluster and the request.
 type callFunc = func(ctx context.Context, req, res proto.Message) (answers string, err error)
 
 // An idempotentRequest is a request with an idempotency key, which makes it safe to retry.
@@ -126,7 +126,7 @@ func (s *failureStreak) reset() {
 	s.active = false
 }
 
-// validateReplyHeader returns an error unless answers, the value of reason.AnswersHeader, names
+// validateReplyHeader returns an error unless answers, the value of reason.ResponseToHeader, names
 // this edge's cluster and the request's idempotency key. A response without them belongs to a
 // different request, or was produced by a node that could not reach a leader.
 func (e *Edge) validateReplyHeader(answers, key string) error {

@@ -12,9 +12,9 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Some policies cannot be leased: gcra, token buckets and sliding windows have no fixed window
-// whose budget could be divided among edges. For these strict policies, Allow, Check and CheckAll
-// send each request to the cluster.
+// Some policies cannot be leased. For example, gcra, token buckets, sliding windows and rolling
+// quotas have no fixed window whose budget could be divided among edges. For these strict policies,
+// Allow, Check and CheckAll send each request to the cluster.
 
 // checkAtCluster sends a request for n units of k to the cluster, and returns the cluster's
 // decision.

@@ -130,8 +130,8 @@ func (l *leaderLoop) exchange(q *Request) error {
 	return nil
 }
 
-// recordMirrorResult records the outcome of an attempt to copy the policies. After a failure it
-// backs off, while other requests continue.
+// recordMirrorResult records the outcome of an attempt to copy the policies, and forces a heartbeat.
+// The first failed attempt is retried at once, and later ones with a growing pause.
 func (l *leaderLoop) recordMirrorResult(err error) {
 	l.leader.ForceHeartbeat()
 	if err == nil {

@@ -98,7 +98,9 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 			Policy: req.Policy, Key: req.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
 			Upstream: region.Upstream{ParentLeft: a.Left, Part: a.TenantShare, Headroom: a.Headroom, Others: a.Outlook},
 		}
-		if a.RetryAfter > 0 { // The need was not met, so any credits that are left are for other tenants.
+		if a.RetryAfter > 0 {
+			// The parent did not meet the need, so this region cannot get the credits that the
+			// parent reports as left.
 			g.ParentLeft = 0
 		}
 		reply.Grants = append(reply.Grants, g)

@@ -72,7 +72,9 @@
 //  2. Give its commands numbers in command.go, and its records numbers in tables.go.
 //  3. In engines.go, add the engine, its tables and its commands to the lists, and call it from the
 //     functions that concern it. If it serves [Check] or [Consume], add a case in decide_*.go.
-//  4. Add its prefix to engines_test.go, and a transcript to testdata.
+//  4. If holders can keep its credits or slots, add a case to holdEnd in recover_hold.go, so that a
+//     recovered cluster waits for them.
+//  5. Add its prefix to engines_test.go, and a transcript to testdata.
 //
 // New commands and records need a new log format once a release exists; see [Format].
 //

@@ -201,7 +201,7 @@ func (a *locatedRequest) dropStale(current bool) {
 }
 
 // checkTotals returns an error if the totals in the request are impossible. have holds the holder's
-// totals in window w according to the ledger. newest is true if the request is the holder's latest
+// totals in window w according to the ledger. isLatest is true if the request is the holder's latest
 // for w, so that its totals must not be lower than those in have.
 func (a *leaseRequestView) checkTotals(have escrow.Allotment, w escrow.Window, isLatest bool) error {
 	if max(a.used, have.Used)+max(a.returned, have.Returned) > have.Granted {

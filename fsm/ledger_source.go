@@ -50,7 +50,7 @@ func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseRes
 		return false
 	}
 	if e.m.format.shrinksGrants() && a.want > a.need {
-		a.want--
+		a.want-- // Only the builds of the upgrade test have this format; see nextformat.go.
 	}
 	if a.supply.draining {
 		e.settleRevoked(a, b, resp)

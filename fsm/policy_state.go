@@ -30,7 +30,7 @@ type policyState struct {
 	// heldAt is when the policy was last put on a recovery hold. While the cluster clock is earlier
 	// than notBefore, only windows that began before heldAt may grant credits; see isOnHold.
 	heldAt clock.Millis
-	// past is the token pool that the policy last left, if any.
+	// past is the token pool that the policy belonged to before it was moved to another one, if any.
 	past pastPool
 	// deleted is true if the policy was deleted. Its record stays while it still has windows with
 	// outstanding credits.

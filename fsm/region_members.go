@@ -78,8 +78,8 @@ type ChangeRegion struct {
 	Action RegionChange
 	// Name is the region to change. LeaveParent ignores it.
 	Name string
-	// Authority is the new RegionState.Authority for AddRegion. If it is "", the region keeps its
-	// current one.
+	// Authority holds the PEM-encoded CA certificates that AddRegion trusts for this region. If it
+	// is empty, the region keeps its current ones.
 	Authority string
 }
 

@@ -119,8 +119,8 @@ func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (
 		if past, moved := p.previousPool(e.m.now); moved {
 			pools = append(pools, past)
 		}
+		// All meters are created first, so that either all of them are charged or none.
 		if err := e.ensureMeters(p, key); err != nil {
-			// All meters are created first, so that either all of them are charged or none.
 			return strategy.Decision{}, err
 		}
 		for _, pool := range pools {

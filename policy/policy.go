@@ -45,19 +45,17 @@ const (
 type Kind uint8
 
 const (
-	// Plain has a strategy and no block. It serves Check, Peek and Forecast.
+	// Plain has a strategy and no block. Every check is decided through the log or from a lease.
 	Plain Kind = iota
-	// TwoTier has a strategy and a twoTier block. It serves Check, and in strict mode also Peek and
-	// Forecast.
+	// TwoTier has a strategy and a twoTier block. Unless its mode is strict, nodes decide checks locally.
 	TwoTier
-	// Federated has a strategy and a federated block. It serves Check and Reserve.
+	// Federated has a strategy and a federated block. Nodes decide checks from leased credits.
 	Federated
-	// Meter has a tokenBudget or fleetBudget block. It serves Debit.
+	// Meter has a tokenBudget or fleetBudget block. It counts tokens after they were spent.
 	Meter
-	// Guarded has a concurrency block, with or without a strategy. It serves Admit, Release and
-	// Heartbeat.
+	// Guarded has a concurrency block, with or without a strategy. It limits the requests in flight.
 	Guarded
-	// Fair has a fairEscrow block. It serves Check, and its keys are tenants that share one budget.
+	// Fair has a fairEscrow block. Its keys are tenants that share one budget.
 	Fair
 	// Domain has a descriptors block, and serves no operation. It maps Envoy's descriptors to the
 	// policies that limit them.

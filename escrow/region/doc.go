@@ -38,7 +38,9 @@
 // A clock sample is therefore valid only in the Raft term that took it, and a reply to an earlier
 // term's request is refused. Until the first reply of its own term, the new leader neither spends
 // granted credits nor denies requests; it returns [ErrPending]. That one reply renews all escrows,
-// because each lease is counted from the root's newest timestamp; see [Escrow.Offer].
+// because each lease is counted from the root's newest timestamp; see [Escrow.Offer]. If the parent
+// is unreachable, the leader spends only the guaranteed minimum, and returns [ErrParentUnreachable]
+// beyond it.
 //
 // # Guaranteed minimums
 //

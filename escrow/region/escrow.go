@@ -59,7 +59,7 @@ type Upstream struct {
 // An Escrow is what a region holds of one budget of the root, in the newest window that the region
 // knows. The window has the same start in all clusters. The zero Escrow has no window yet.
 //
-// Invariant: Returned <= Granted, and Out() <= Minimum + Granted − Returned.
+// Invariant: Returned <= Granted, and Outstanding() <= Minimum + Granted − Returned.
 type Escrow struct {
 	// Ledger counts what the region has spent and what it has leased to its own holders. Its
 	// capacity is not used; see Free.
