@@ -162,10 +162,10 @@ func (k *Key) errorDecision(err error) (Decision, error) {
 	d := Decision{}
 	if errors.Is(err, ErrUnavailable) {
 		d.Source = FromFail
-		d.Allowed = l.failPolicy()
+		d.Allowed = l.applyFailPolicy()
 		d.Shadow = d.Allowed && l.edge.cfg.Fail == FailClosed
 	} else {
-		d.Allowed = l.deny()
+		d.Allowed = l.recordDenial()
 		d.Shadow = d.Allowed
 	}
 	return d, fmt.Errorf("check %q under policy %q: %w", abbreviate(k.name), l.policy, err)

@@ -94,7 +94,7 @@ func storeIfChanged(x *atomic.Int64, v int64) {
 func (k *Key) deny(n int64) (allowed bool) {
 	k.denied.Add(1)
 	k.deniedCredits.Add(n)
-	return k.limiter.deny()
+	return k.limiter.recordDenial()
 }
 
 const (
@@ -200,7 +200,7 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 		e.queue.flushNow()
 	}
 	if e.unreachable.Load() && !k.exhausted(at, n) || k.parentUnreachable() {
-		return k.limiter.failPolicy()
+		return k.limiter.applyFailPolicy()
 	}
 	return k.deny(n)
 }

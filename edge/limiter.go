@@ -66,7 +66,7 @@ func (l *Limiter) Allow(ctx context.Context, key string, n int64) bool {
 	}
 	k, err := l.key(key)
 	if err != nil {
-		return l.deny()
+		return l.recordDenial()
 	}
 	return k.Allow(ctx, n)
 }
@@ -81,7 +81,7 @@ func (l *Limiter) tryAllow(key string, n int64) bool {
 	}
 	k, err := l.key(key)
 	if err != nil {
-		return l.deny()
+		return l.recordDenial()
 	}
 	return k.TryAllow(n)
 }
@@ -94,7 +94,7 @@ func (l *Limiter) Check(ctx context.Context, key string, n int64) (Decision, err
 func (l *Limiter) check(ctx context.Context, key string, n int64, h *hold) (Decision, error) {
 	k, err := l.key(key)
 	if err != nil {
-		return Decision{Allowed: l.deny(), Shadow: l.edge.cfg.Shadow}, err
+		return Decision{Allowed: l.recordDenial(), Shadow: l.edge.cfg.Shadow}, err
 	}
 	return k.check(ctx, l.edge.now(), n, h)
 }
@@ -167,8 +167,8 @@ func (e *Edge) keyOf(name string) string {
 	return escrow.KeyOf(name)
 }
 
-// deny counts a denied request, and reports whether shadow mode admits it anyway.
-func (l *Limiter) deny() (allowed bool) {
+// recordDenial counts a denied request, and reports whether shadow mode admits it anyway.
+func (l *Limiter) recordDenial() (allowed bool) {
 	l.denied.Add(1)
 	if l.edge.cfg.Shadow {
 		l.shadowed.Add(1)
@@ -176,13 +176,13 @@ func (l *Limiter) deny() (allowed bool) {
 	return l.edge.cfg.Shadow
 }
 
-// failPolicy decides and counts a request for which the edge has no credits while the cluster is
+// applyFailPolicy decides and counts a request for which the edge has no credits while the cluster is
 // unreachable.
-func (l *Limiter) failPolicy() (allowed bool) {
+func (l *Limiter) applyFailPolicy() (allowed bool) {
 	if l.edge.cfg.Fail == FailOpen {
 		l.failedOpen.Add(1)
 		return true
 	}
 	l.failedClosed.Add(1)
-	return l.deny()
+	return l.recordDenial()
 }

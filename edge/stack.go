@@ -183,7 +183,7 @@ func (s stack) begin(e *Edge, at clock.Nanos) (possible bool) {
 		c.key = k
 		switch {
 		case err != nil:
-			c.settle(Decision{Allowed: c.Limiter.deny(), Shadow: e.cfg.Shadow}, err)
+			c.settle(Decision{Allowed: c.Limiter.recordDenial(), Shadow: e.cfg.Shadow}, err)
 		case k.edge != e:
 			c.settle(k.errorDecision(fmt.Errorf("the limiters of a request belong to different edges: %w", ErrInvalid)))
 		case c.Cost > int64(escrow.MaxCredits):

@@ -52,7 +52,7 @@ func (s *steps) Check(policy, key string, n int64, decided func(allowed bool, er
 	l := s.edge.Limiter(policy)
 	k, err := l.Key(key)
 	if err != nil {
-		decided(l.deny(), err)
+		decided(l.recordDenial(), err)
 		return
 	}
 	s.try(k, max(n, 1), FromCredits, func(d Decision, err error) { decided(d.Allowed, err) })

@@ -58,7 +58,7 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 			c.settle(c.key.handleCheckError(err, len(open) == 1))
 		case !inTime && res.Parts[n].GetDelayMs() > 0:
 			d := c.key.applyDecision(res.Parts[n], c.Cost, sent)
-			d.Allowed, d.RetryAfter = c.Limiter.deny(), time.Duration(res.Parts[n].DelayMs)*time.Millisecond
+			d.Allowed, d.RetryAfter = c.Limiter.recordDenial(), time.Duration(res.Parts[n].DelayMs)*time.Millisecond
 			c.settle(d, nil)
 		default:
 			c.settle(c.key.applyDecision(res.Parts[n], s.costOf(c.key), sent), nil)
@@ -118,7 +118,7 @@ func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos
 	k.denyCachedUntil.Store(int64(min(a.retryAt, now+e.jitter(errorCacheTTL))))
 	denied := a.decision(now, false, FromExchange, 0, left)
 	// Bypass Key.deny, which would report a denial that the cluster has already counted.
-	denied.Allowed = k.limiter.deny()
+	denied.Allowed = k.limiter.recordDenial()
 	denied.Shadow = denied.Allowed
 	return denied
 }

@@ -122,8 +122,8 @@ func (l *Ledger) Shorten(end Millis) {
 	l.window.End = min(l.window.End, max(end, l.window.Start+1))
 }
 
-// Stretch moves the end of the window to end. An earlier end is ignored.
-func (l *Ledger) Stretch(end Millis) { l.window.End = max(l.window.End, end) }
+// ExtendWindow moves the end of the window to end. An earlier end is ignored.
+func (l *Ledger) ExtendWindow(end Millis) { l.window.End = max(l.window.End, end) }
 
 // Grant raises the total granted to h towards want, as far as the capacity allows, and returns the
 // new total. A partial grant is normal, and an unchanged total is a refusal. Repeating the call

@@ -79,10 +79,10 @@ func (a *Agent) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 	}
 }
 
-// Await implements wire.ParentWaiter; see Leader.Await.
-func (a *Agent) Await(policy, key string) (time.Duration, error) {
+// RetryDelay implements wire.ParentWaiter; see Leader.RetryDelay.
+func (a *Agent) RetryDelay(policy, key string) (time.Duration, error) {
 	if l := a.loop.Load(); l != nil {
-		return l.leader.Await(policy, key)
+		return l.leader.RetryDelay(policy, key)
 	}
 	return retryPause, nil
 }

@@ -47,7 +47,7 @@ const (
 // It starts no goroutines and does no network I/O. Its owner calls Next, sends the request, and
 // calls either Leader.HandleReply or Leader.HandleFailure before it calls Next again.
 //
-// Only Leader.Await and RoundTrip may be called concurrently with other methods. All instants are
+// Only Leader.RetryDelay and RoundTrip may be called concurrently with other methods. All instants are
 // on the region's clock.
 type Leader struct {
 	// name is the name of the region.
@@ -302,9 +302,9 @@ func (l *Leader) recordRefusal(x limitID, err error, now clock.Millis) {
 	l.refused[x] = refusal{fmt.Errorf("at the parent: %w", err), now + refusalTTL}
 }
 
-// Await implements wire.ParentWaiter. It returns how long a request that waits for the parent should pause
+// RetryDelay implements wire.ParentWaiter. It returns how long a request that waits for the parent should pause
 // before it is retried, or the error with which the parent has recently refused the key.
-func (l *Leader) Await(policy, key string) (time.Duration, error) {
+func (l *Leader) RetryDelay(policy, key string) (time.Duration, error) {
 	now := l.log.Now()
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -285,7 +285,7 @@ func TestKeysThatTheRootRefuses(t *testing.T) {
 	us.call(check("api", 1, "a"))
 	us.do(check("api", 1, "b"))
 	us.advance(10)
-	_, err := us.leader.Await("api", "b")
+	_, err := us.leader.RetryDelay("api", "b")
 	us.want("the second key", err, fsm.ErrExhausted)
 }
 

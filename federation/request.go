@@ -96,7 +96,7 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 		}
 		g := region.Grant{
 			Policy: req.Policy, Key: req.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
-			Upstream: region.Upstream{ParentLeft: a.Left, Part: a.TenantShare, Headroom: a.Headroom, Others: a.Outlook},
+			Upstream: region.Upstream{ParentLeft: a.Left, TenantShare: a.TenantShare, Headroom: a.Headroom, AllHolders: a.Outlook},
 		}
 		if a.RetryAfter > 0 {
 			// The parent did not meet the need, so this region cannot get the credits that the

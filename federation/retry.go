@@ -45,13 +45,13 @@ func (l *Leader) deferDenials(reply *fsm.ParentReply) {
 	trip := now - reply.SentAt
 	for i := range reply.Grants {
 		g := &reply.Grants[i]
-		b, refusals := l.budgets[limitID{g.Policy, g.Key}], clock.Millis(g.Others.Refusals)
+		b, refusals := l.budgets[limitID{g.Policy, g.Key}], clock.Millis(g.AllHolders.Refusals)
 		if b == nil {
 			continue
 		}
 		b.retryAt = 0
 		switch {
-		case !b.mayRetry, g.ParentLeft > 0, g.Others.Holders < 2:
+		case !b.mayRetry, g.ParentLeft > 0, g.AllHolders.Holders < 2:
 		case refusals > maxRetries, max(1, refusals)*trip > maxRetryTime:
 		case now-b.busySince < 2*graceOf(g.Window.End-g.Window.Start, l.avgRTT):
 			g.ParentLeft, b.retryAt = 1, now+returnTime*refusals

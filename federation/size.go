@@ -112,7 +112,7 @@ func graceOf(window, trip clock.Millis) clock.Millis {
 // standard deviations that the region may hold as a safety margin.
 func (v *view) forecastDemand() (mean, deviation, factor float64) {
 	all := v.rate * float64(min(v.rest, horizon))
-	factor = forecast.Budget{Limit: v.Limit, Left: v.ParentLeft, Demand: max(v.Others.Demand, v.expect), Holders: v.Others.Holders}.
+	factor = forecast.Budget{Limit: v.Limit, Left: v.ParentLeft, Demand: max(v.AllHolders.Demand, v.expect), Holders: v.AllHolders.Holders}.
 		SafetyFactor(nanos(v.rest), nanos(v.length), nanos(horizon))
 	// Edges are assumed to still hold half of the leased credits that they have not reported as
 	// used, which reduces the need. But edges that see few requests hold nothing and send each
@@ -153,7 +153,7 @@ func (v *view) creditsToHold() escrow.Credits {
 	}
 	part := float64(min(v.ParentLeft+max(0, v.spare+v.usableMinimum()), v.Limit))
 	if v.expect > 0 {
-		part *= float64(v.expect) / float64(max(v.Others.Demand, v.expect))
+		part *= float64(v.expect) / float64(max(v.AllHolders.Demand, v.expect))
 	}
 	// soon is the demand of one grace period. Such a small amount may exceed half of the region's
 	// part, to save a round trip.
@@ -177,7 +177,7 @@ func (v *view) isBursting() bool {
 // negligibleSurplus returns the largest surplus that is negligible to other holders, and so is not worth
 // returning; see negligibleDivisor.
 func (v *view) negligibleSurplus() escrow.Credits {
-	return v.ParentLeft / escrow.Credits(negligibleDivisor*max(1, v.Others.Holders))
+	return v.ParentLeft / escrow.Credits(negligibleDivisor*max(1, v.AllHolders.Holders))
 }
 
 // isSurplusNeeded reports whether other holders may need the region's spare credits: the surplus is not
@@ -193,7 +193,7 @@ func (v *view) isStale() bool {
 	if v.retryAt != 0 {
 		return v.now-v.askedAt >= maxRetryTime
 	}
-	return v.spare > v.negligibleSurplus() && v.Others.Holders > 1 && v.Others.Demand < v.Limit && v.now-max(v.LastReplyAt,
+	return v.spare > v.negligibleSurplus() && v.AllHolders.Holders > 1 && v.AllHolders.Demand < v.Limit && v.now-max(v.LastReplyAt,
 		v.askedAt) > max(min(v.length, horizon)/4, v.grace())
 }
 
@@ -274,7 +274,7 @@ func (v *view) leaseRequest() (a fsm.LeaseRequest, ok bool) {
 // isLow reports whether the region's free credits (stock) have fallen so far below the target (hold)
 // that it should request more before any request has to wait.
 func (v *view) isLow(available, hold escrow.Credits) bool {
-	if v.ParentLeft == 0 || v.Others.Holders > 1 && hold-available < minPrefetch {
+	if v.ParentLeft == 0 || v.AllHolders.Holders > 1 && hold-available < minPrefetch {
 		return false
 	}
 	return available <= max(hold/4, escrow.Credits(v.rate*float64(2*v.roundTrip)))
@@ -283,5 +283,5 @@ func (v *view) isLow(available, hold escrow.Credits) bool {
 // quiet returns for how many ms the region makes no requests ahead of need for a key, after the
 // parent has granted less than it wanted.
 func (v *view) quiet() clock.Millis {
-	return min(max(min(v.rest/reviewsPerWindow, 250)*clock.Millis(1+v.Others.Refusals), v.grace()), v.rest)
+	return min(max(min(v.rest/reviewsPerWindow, 250)*clock.Millis(1+v.AllHolders.Refusals), v.grace()), v.rest)
 }

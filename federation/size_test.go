@@ -10,7 +10,7 @@ import (
 // region needs about 2 more credits in the window.
 func shared() view {
 	v := view{budget: &budget{}, now: 59_000, roundTrip: 10, rest: 1000, length: 60_000, expect: 120, rate: 0.002}
-	v.Limit, v.ParentLeft, v.Others = 1000, 480, escrow.Outlook{Demand: 1000, Holders: 3}
+	v.Limit, v.ParentLeft, v.AllHolders = 1000, 480, escrow.Outlook{Demand: 1000, Holders: 3}
 	return v
 }
 

@@ -63,5 +63,5 @@ func (b *budget) stretch(before, after clock.Millis) {
 	if maxTTL == 0 {
 		maxTTL = escrow.MaxPeriod
 	}
-	b.Stretch(clock.Stretch(b.Window().End, before, after, maxTTL))
+	b.ExtendWindow(clock.Stretch(b.Window().End, before, after, maxTTL))
 }

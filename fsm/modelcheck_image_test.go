@@ -23,9 +23,9 @@ func imageListing(m *Machine) *Image {
 		for i := range 3 {
 			key := fmt.Sprintf("k%d", i)
 			img.Budgets = append(img.Budgets, BudgetImage{PolicyID: id, BudgetState: BudgetState{Key: key}})
-			img.RateStates = append(img.RateStates, RateStateImage{States: id, Key: key})
-			img.Meters = append(img.Meters, MeterImage{States: id, Key: key})
-			img.Accounts = append(img.Accounts, AccountImage{States: id, Key: key})
+			img.RateStates = append(img.RateStates, RateStateImage{StatesID: id, Key: key})
+			img.Meters = append(img.Meters, MeterImage{StatesID: id, Key: key})
+			img.Accounts = append(img.Accounts, AccountImage{StatesID: id, Key: key})
 		}
 	}
 	for _, pool := range generatorPools {

@@ -93,7 +93,7 @@ func (e *regionEngine) resetForPack() {
 		r.LastSeen, r.Exchanges, r.Refused = 0, 0, 0
 	}
 	for _, s := range e.escrows.Sorted() {
-		_, s.Others = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{}
+		_, s.AllHolders = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{}
 	}
 }
 

@@ -22,10 +22,10 @@ type PolicyImage struct {
 	HeldAt clock.Millis
 	// Deleted is true if the policy was deleted, but some of its windows have not ended yet.
 	Deleted bool
-	// States is the id under which the policy's rate states, meters or accounts are stored, or 0 if it
+	// StatesID is the id under which the policy's rate states, meters or accounts are stored, or 0 if it
 	// has none.
-	States uint32
-	Guard  GuardImage
+	StatesID uint32
+	Guard    GuardImage
 
 	// PastPool, PastPeriod and PastEnd describe the policy's previous token pool, in which its
 	// tokens also count until PastEnd; see pastPool.
@@ -56,7 +56,7 @@ func (img *PolicyImage) load(m *Machine, p *policyState) error {
 		notBefore: img.Since,
 		heldAt:    img.HeldAt,
 		deleted:   img.Deleted,
-		statesID:  img.States,
+		statesID:  img.StatesID,
 		past:      pastPool{img.PastPool, img.PastPeriod, img.PastEnd},
 	}
 	if err := m.preparePolicy(p); err != nil {
@@ -90,7 +90,7 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 		Since:      p.notBefore,
 		HeldAt:     p.heldAt,
 		Deleted:    p.deleted,
-		States:     p.statesID,
+		StatesID:   p.statesID,
 		PastPool:   p.past.name,
 		PastPeriod: p.past.period,
 		PastEnd:    p.past.end,
@@ -182,22 +182,22 @@ func (img *BudgetImage) save(m *Machine, b *budget) error {
 }
 
 // A RateStateImage represents the rate limiter state of one key in an Image. States is the
-// PolicyImage.States of its policy.
+// PolicyImage.StatesID of its policy.
 type RateStateImage struct {
-	States uint32
-	Key    string
-	Exists bool
+	StatesID uint32
+	Key      string
+	Exists   bool
 	// State is the encoding from strategy.State.Append.
 	State []byte
 }
 
-func (img *RateStateImage) key(m *Machine) []byte { return m.tableKey(img.States, []byte(img.Key)) }
+func (img *RateStateImage) key(m *Machine) []byte { return m.tableKey(img.StatesID, []byte(img.Key)) }
 
 func (img *RateStateImage) exists() bool { return img.Exists }
 
 func (img *RateStateImage) load(m *Machine, c *rateState) error {
 	s, _, err := strategy.Decode(img.State)
-	*c = rateState{s, img.States}
+	*c = rateState{s, img.StatesID}
 	return err
 }
 
@@ -209,21 +209,21 @@ func (img *RateStateImage) save(_ *Machine, c *rateState) error {
 	return nil
 }
 
-// A MeterImage represents the token meter of one key in an Image. States is the PolicyImage.States
+// A MeterImage represents the token meter of one key in an Image. States is the PolicyImage.StatesID
 // of its policy.
 type MeterImage struct {
-	States uint32
-	Key    string
-	Exists bool
+	StatesID uint32
+	Key      string
+	Exists   bool
 	escrow.Meter
 }
 
-func (img *MeterImage) key(m *Machine) []byte { return m.tableKey(img.States, []byte(img.Key)) }
+func (img *MeterImage) key(m *Machine) []byte { return m.tableKey(img.StatesID, []byte(img.Key)) }
 
 func (img *MeterImage) exists() bool { return img.Exists }
 
 func (img *MeterImage) load(m *Machine, x *meter) error {
-	*x = meter{img.Meter, img.States}
+	*x = meter{img.Meter, img.StatesID}
 	return nil
 }
 
@@ -275,20 +275,20 @@ func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
 func (e *tokenEngine) clearPools() { clear(e.pools) }
 
 // An AccountImage represents the account of one tenant in an Image. Key is the tenant, and States
-// is the PolicyImage.States of its policy.
+// is the PolicyImage.StatesID of its policy.
 type AccountImage struct {
-	States uint32
-	Key    string
-	Exists bool
+	StatesID uint32
+	Key      string
+	Exists   bool
 	fair.Account
 }
 
-func (img *AccountImage) key(m *Machine) []byte { return m.tableKey(img.States, []byte(img.Key)) }
+func (img *AccountImage) key(m *Machine) []byte { return m.tableKey(img.StatesID, []byte(img.Key)) }
 
 func (img *AccountImage) exists() bool { return img.Exists }
 
 func (img *AccountImage) load(_ *Machine, a *account) error {
-	*a = account{Account: img.Account, policy: img.States}
+	*a = account{Account: img.Account, policy: img.StatesID}
 	return nil
 }
 

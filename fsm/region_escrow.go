@@ -187,13 +187,13 @@ func (e *regionEngine) resetEmptySums() {
 }
 
 func appendUpstream(b []byte, s *region.Upstream) []byte {
-	return appendNumbers(appendNumbers(b, s.ParentLeft, s.Part, s.Headroom, s.Others.Demand), s.Others.Holders, s.Others.Refusals)
+	return appendNumbers(appendNumbers(b, s.ParentLeft, s.TenantShare, s.Headroom, s.AllHolders.Demand), s.AllHolders.Holders, s.AllHolders.Refusals)
 }
 
 func (r *reader) upstream() region.Upstream {
 	return region.Upstream{
-		ParentLeft: r.credits(), Part: r.credits(), Headroom: r.credits(),
-		Others: escrow.Outlook{
+		ParentLeft: r.credits(), TenantShare: r.credits(), Headroom: r.credits(),
+		AllHolders: escrow.Outlook{
 			Demand: escrow.Credits(r.int()), Holders: int64(r.count(math.MaxInt32)), Refusals: int64(r.count(math.MaxInt32)),
 		},
 	}

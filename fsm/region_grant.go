@@ -55,7 +55,7 @@ func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 			return offer{}, err
 		}
 		if _, ok := in.MinimumWindow(); !ok {
-			return offer{}, e.parent.Undecided()
+			return offer{}, e.parent.UndecidedError()
 		}
 		s = e.newEscrow(p)
 	}
@@ -109,11 +109,11 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	w, shortfall := o.Window(), max(0, a.need-granted)
 	*resp = LeaseResponse{RootClock: o.RootNow, Granted: granted, TTL: o.TTL, Outlook: o.TreeOutlook()}
 	resp.setBudget(p, w, min(o.Remaining(), p.Limit))
-	if o.Part > 0 {
-		resp.TenantShare, resp.Headroom = o.Part, min(o.Headroom+o.Available, o.Part)
+	if o.TenantShare > 0 {
+		resp.TenantShare, resp.Headroom = o.TenantShare, min(o.Headroom+o.Available, o.TenantShare)
 	}
 	if shortfall > 0 {
-		resp.ParentErr = o.Undecided(1)
+		resp.ParentErr = o.UndecidedError(1)
 		if resp.ParentErr == nil {
 			p.Counters.refused++
 			o.RecordRefusal()
@@ -179,7 +179,7 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 		o, err := e.offerOf(p, key)
 		if err == nil && total > o.Available {
 			// The argument is the shortfall of the first occurrence of the key that does not fit.
-			err = o.Undecided(cost - o.Available%cost)
+			err = o.UndecidedError(cost - o.Available%cost)
 		}
 		if errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable) {
 			e.reportDemand(p, key, Demand{Shortfall: total, Waits: errors.Is(err, region.ErrPending)})
@@ -226,8 +226,8 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 		e.reportDemand(p, key, Demand{Cost: cost, Shortfall: cost})
 	}
 	d.Remaining = int64(min(o.Remaining(), p.Limit))
-	if o.Part > 0 {
-		d.Limit, d.Remaining = int64(o.Part), int64(min(o.Headroom+o.Available, o.Part))
+	if o.TenantShare > 0 {
+		d.Limit, d.Remaining = int64(o.TenantShare), int64(min(o.Headroom+o.Available, o.TenantShare))
 	}
 	return d
 }
@@ -242,7 +242,7 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	n := escrow.Credits(c.n)
 	o, err := e.offerOf(p, c.key)
 	if err == nil && n > o.Available {
-		err = o.Undecided(n - o.Available)
+		err = o.UndecidedError(n - o.Available)
 	}
 	crossesBudget := err == nil && n > o.Available && (o.TTL == 0 || o.Available+o.ParentLeft > 0)
 	if crossesBudget && e.parent.Unreachable {

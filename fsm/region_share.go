@@ -68,7 +68,7 @@ func (e *regionEngine) capShareTTL(c *sharedLimit, a ShareResponse) ShareRespons
 	x := &c.fromParent
 	a.TTL = min(a.TTL, x.ttl-e.m.Rates().MaxElapsed(e.m.now-x.sentAt))
 	if a.TTL <= 0 || x.term != e.m.term {
-		return ShareResponse{Err: e.parent.Undecided()}
+		return ShareResponse{Err: e.parent.UndecidedError()}
 	}
 	x.addTreeTotals(&a.Share)
 	return a

@@ -134,9 +134,9 @@ func problemToProto(err error) *tkcoordv1.Problem {
 
 // A ParentWaiter knows when a region expects its parent to respond about a key.
 type ParentWaiter interface {
-	// Await returns the time until the parent's next response is expected, which is at least 1 ms.
+	// RetryDelay returns the time until the parent's next response is expected, which is at least 1 ms.
 	// If the parent has recently refused this key, Await returns that error instead.
-	Await(policy, key string) (time.Duration, error)
+	RetryDelay(policy, key string) (time.Duration, error)
 }
 
 // SetRetryDelays sets the retry delay of each problem in res that has the reason REASON_PENDING. If
@@ -150,7 +150,7 @@ func SetRetryDelays(parent ParentWaiter, req *tkcoordv1.ExchangeRequest, res *tk
 		if p.GetReason() != tkcoordv1.Reason_REASON_PENDING {
 			return p
 		}
-		wait, err := parent.Await(policy, key)
+		wait, err := parent.RetryDelay(policy, key)
 		if err != nil {
 			return problemToProto(err)
 		}

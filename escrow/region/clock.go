@@ -105,9 +105,9 @@ func (p *ParentState) Step(by clock.Millis) {
 	}
 }
 
-// Undecided returns the error for a request that the region cannot decide without its parent:
+// UndecidedError returns the error for a request that the region cannot decide without its parent:
 // ErrParentUnreachable or ErrPending.
-func (p *ParentState) Undecided() error {
+func (p *ParentState) UndecidedError() error {
 	if p.Unreachable {
 		return ErrParentUnreachable
 	}

@@ -49,11 +49,11 @@ type Upstream struct {
 	// reports 0 and the region's leader is going to retry, the leader stores 1, so that requests
 	// wait and are not denied.
 	ParentLeft escrow.Credits
-	// Part is the tenant's weighted share of a fair-share policy, and Headroom is how much of that
+	// TenantShare is the tenant's weighted share of a fair-share policy, and Headroom is how much of that
 	// share the parent can still grant. Both are 0 for other policies.
-	Part, Headroom escrow.Credits
-	// Others is the demand of all holders of the parent, including this region.
-	Others escrow.Outlook
+	TenantShare, Headroom escrow.Credits
+	// AllHolders is the demand of all holders of the parent, including this region.
+	AllHolders escrow.Outlook
 }
 
 // An Escrow is what a region holds of one budget of the root, in the newest window that the region
@@ -134,7 +134,7 @@ func (e *Escrow) ApplyGrant(in *Inputs, g *Grant) {
 		return
 	}
 	// The root may have moved the end of the window in either direction.
-	e.Stretch(g.Window.End)
+	e.ExtendWindow(g.Window.End)
 	e.Shorten(g.Window.End)
 	e.Granted = max(e.Granted, g.Granted)
 	e.PolicyVersion, e.LastReplyAt, e.Upstream = root.PolicyVersion, in.Now, g.Upstream
@@ -161,7 +161,7 @@ func (e *Escrow) open(in *Inputs, w escrow.Window) {
 	*e = Escrow{
 		Ledger:    e.Next(w, escrow.MaxCredits),
 		Minimum:   in.Minimum.In(in.Policy.Cadence, w.Start, in.Parent.Earliest(in.Now)),
-		Upstream:  Upstream{ParentLeft: in.Policy.Limit, Others: e.Others},
+		Upstream:  Upstream{ParentLeft: in.Policy.Limit, AllHolders: e.AllHolders},
 		Retention: e.Retention,
 	}
 	if e.Minimum > 0 {

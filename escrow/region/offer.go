@@ -60,7 +60,7 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	}
 	parent, w := in.Parent, e.Window()
 	if parent.Removed {
-		return Offer{}, parent.Undecided()
+		return Offer{}, parent.UndecidedError()
 	}
 	recent := e.LastReplyAt != 0 && in.Now-e.LastReplyAt < upstreamTTL
 	latest, sampled := parent.Latest(in.Term, in.Now)
@@ -85,7 +85,7 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	earliest := parent.Earliest(in.Now)
 	switch {
 	case e.Minimum == 0:
-		return Offer{}, parent.Undecided()
+		return Offer{}, parent.UndecidedError()
 	case parent.Unreachable:
 		e.Return(0)
 		o.RootNow, o.Available = max(earliest, w.Start), e.Free()
@@ -99,17 +99,17 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	case earliest < w.End: // the next window is about to open
 		return Offer{}, ErrPending
 	}
-	return Offer{}, parent.Undecided()
+	return Offer{}, parent.UndecidedError()
 }
 
-// Undecided says what becomes of a request that needs lack more credits than are available. It
+// UndecidedError says what becomes of a request that needs lack more credits than are available. It
 // returns nil if the request is denied. It returns ErrPending or ErrParentUnreachable if the parent
 // may have those credits.
-func (o *Offer) Undecided(lack escrow.Credits) error {
+func (o *Offer) UndecidedError(lack escrow.Credits) error {
 	if o.final() || o.upstreamKnown && o.escrow.ParentLeft < lack {
 		return nil
 	}
-	return o.parent.Undecided()
+	return o.parent.UndecidedError()
 }
 
 // Remaining estimates how many credits requests in this region can still get in the window.
@@ -145,15 +145,15 @@ func (o *Offer) Lease(h escrow.HolderID, need, want escrow.Credits) {
 	}
 	e := o.escrow
 	have, _ := e.AllotmentOf(h)
-	target := max(need, min(want, max(need, have.Granted)+e.ration(h)))
+	target := max(need, min(want, max(need, have.Granted)+e.proportionalPart(h)))
 	e.Grant(h, min(target, have.Granted+e.Free()))
 	o.Available = e.Free()
 }
 
-// ration returns how many credits h may get beyond its need: a part of the free credits in
+// proportionalPart returns how many credits h may get beyond its need: a part of the free credits in
 // proportion to its expected demand, rounded up. So the first edge that asks in a window leaves
 // credits for the others. A holder that has reported no expected demand gets an equal part.
-func (e *Escrow) ration(h escrow.HolderID) escrow.Credits {
+func (e *Escrow) proportionalPart(h escrow.HolderID) escrow.Credits {
 	all, expected := e.Outlook(), e.Expected(h)
 	if expected == 0 {
 		return e.Free() / escrow.Credits(max(1, all.Holders))
@@ -167,7 +167,7 @@ func (e *Escrow) ration(h escrow.HolderID) escrow.Credits {
 // each holder of the parent has as many holders as this region.
 func (e *Escrow) TreeOutlook() escrow.Outlook {
 	o := e.Outlook()
-	o.Demand = max(o.Demand, e.Others.Demand)
-	o.Holders = min(o.Holders*max(1, e.Others.Holders), math.MaxInt32)
+	o.Demand = max(o.Demand, e.AllHolders.Demand)
+	o.Holders = min(o.Holders*max(1, e.AllHolders.Holders), math.MaxInt32)
 	return o
 }

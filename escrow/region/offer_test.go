@@ -108,7 +108,7 @@ func TestUndecided(t *testing.T) {
 				f.guarantee()
 			}
 			o := f.mustOffer(t, tt.ttl, tt.age)
-			if err := o.Undecided(tt.lack); !errors.Is(err, tt.want) {
+			if err := o.UndecidedError(tt.lack); !errors.Is(err, tt.want) {
 				t.Errorf("Undecided(%d) = %v, want %v", tt.lack, err, tt.want)
 			}
 			if got := o.Remaining(); got != tt.remaining {
@@ -164,7 +164,7 @@ func TestTreeOutlook(t *testing.T) {
 	f.grant(100_000, 40, 5000)
 	f.SetExpected(1, 10)
 	f.SetExpected(2, 20)
-	f.Others = escrow.Outlook{Demand: 90, Holders: 3}
+	f.AllHolders = escrow.Outlook{Demand: 90, Holders: 3}
 	if got, want := f.TreeOutlook(), (escrow.Outlook{Demand: 90, Holders: 6}); got != want {
 		t.Errorf("TreeOutlook() = %+v, want %+v", got, want)
 	}

@@ -55,7 +55,7 @@ func (d *dispatcher) checkPending(a *transport.Applied) error {
 	if d.parent == nil {
 		return region.ErrParentUnreachable
 	}
-	wait, err := d.parent.Await(pending.Policy, pending.Key)
+	wait, err := d.parent.RetryDelay(pending.Policy, pending.Key)
 	if err != nil {
 		return err
 	}

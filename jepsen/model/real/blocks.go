@@ -156,9 +156,9 @@ func (r *blocks) counts() counts {
 func (r *blocks) show(img *fsm.Image) {
 	r.leases.show(img)
 	r.before = r.meter.End
-	img.Policies[0].States = partID
+	img.Policies[0].StatesID = partID
 	img.Meters = sized(img.Meters, 1)
-	img.Meters[0] = fsm.MeterImage{States: partID, Key: budgetKey, Exists: r.exists, Meter: r.meter}
+	img.Meters[0] = fsm.MeterImage{StatesID: partID, Key: budgetKey, Exists: r.exists, Meter: r.meter}
 }
 
 func (r *blocks) take(img *fsm.Image) error {

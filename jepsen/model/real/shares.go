@@ -154,7 +154,7 @@ func (r *shares) counts() counts {
 }
 
 func (r *shares) show(img *fsm.Image) {
-	img.Policies[0].States = partID
+	img.Policies[0].StatesID = partID
 	img.Accounts = sized(img.Accounts, len(r.tenants))
 	number := int64(r.now/r.w.Length) + 1
 	for i := range r.tenants {
@@ -166,7 +166,7 @@ func (r *shares) show(img *fsm.Image) {
 		case EvictTenants:
 			exists = exists && t.Window == number && t.Credits < 2
 		}
-		img.Accounts[i] = fsm.AccountImage{States: partID, Key: tenantKeys[i], Exists: exists, Account: t.Account}
+		img.Accounts[i] = fsm.AccountImage{StatesID: partID, Key: tenantKeys[i], Exists: exists, Account: t.Account}
 	}
 }
 

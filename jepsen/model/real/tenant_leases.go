@@ -199,7 +199,7 @@ func (r *tenantLeases) counts() counts {
 }
 
 func (r *tenantLeases) show(img *fsm.Image) {
-	img.Policies[0].States = partID
+	img.Policies[0].StatesID = partID
 	img.Edges = sized(img.Edges, 1)
 	img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0]}
 	if r.edge {
@@ -208,7 +208,7 @@ func (r *tenantLeases) show(img *fsm.Image) {
 	img.Accounts, img.Budgets = sized(img.Accounts, len(r.tenants)), sized(img.Budgets, len(r.tenants))
 	for i := range r.tenants {
 		t, b := &r.tenants[i], &img.Budgets[i]
-		img.Accounts[i] = fsm.AccountImage{States: partID, Key: tenantKeys[i], Exists: t.exists, Account: t.Account}
+		img.Accounts[i] = fsm.AccountImage{StatesID: partID, Key: tenantKeys[i], Exists: t.exists, Account: t.Account}
 		*b = fsm.BudgetImage{BudgetState: fsm.BudgetState{Key: tenantKeys[i], Holders: b.Holders[:0]}, PolicyID: policyID}
 		if !t.open {
 			continue

@@ -177,9 +177,9 @@ func (r *tokens) sweepable() bool { return r.exists && r.now >= r.meter.End }
 func (r *tokens) counts() counts { return counts{admitted: r.served, out: int(r.meter.Served)} }
 
 func (r *tokens) show(img *fsm.Image) {
-	img.Policies[0].States = partID
+	img.Policies[0].StatesID = partID
 	img.Meters = sized(img.Meters, 1)
-	img.Meters[0] = fsm.MeterImage{States: partID, Key: budgetKey, Exists: r.exists, Meter: r.meter}
+	img.Meters[0] = fsm.MeterImage{StatesID: partID, Key: budgetKey, Exists: r.exists, Meter: r.meter}
 	img.Replies = sized(img.Replies, 1)
 	img.Replies[0] = fsm.ReplyImage{ID: debitID}
 	if r.remembered {
