@@ -71,7 +71,14 @@ func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPe
 // forecast and its demandEnded flag.
 func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	next := e.Cadence.At(min(max(root, e.Window.End), clock.MaxInstant))
-	v := view{budget: b, EscrowState: e, now: now, roundTrip: trip, ended: root >= e.Window.End-clock.Resolution, length: next.End - next.Start}
+	v := view{
+		budget:      b,
+		EscrowState: e,
+		now:         now,
+		roundTrip:   trip,
+		ended:       root >= e.Window.End-clock.Resolution,
+		length:      next.End - next.Start,
+	}
 	v.rest, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Outstanding, e.Expect
 	if v.ended {
 		v.rest, v.spare, v.Unspent, v.ParentLeft = min(next.End-root, v.length), 0, 0, e.Limit

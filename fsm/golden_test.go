@@ -81,7 +81,9 @@ func TestEncodings(t *testing.T) {
 	minimum := region.MinimumUpdate{Policy: "p", MinimumSize: region.MinimumSize{Generation: 1, Credits: 3, From: 1000}}
 	grant := region.Grant{
 		Policy: "p", Key: "k", Window: escrow.Window{Start: 1, End: 1000}, Granted: 4, TTL: 98,
-		Upstream: region.Upstream{ParentLeft: 1, TenantShare: 2, Headroom: 3, AllHolders: escrow.Outlook{Demand: 4, Holders: 5, Refusals: 6}},
+		Upstream: region.Upstream{
+			ParentLeft: 1, TenantShare: 2, Headroom: 3, AllHolders: escrow.Outlook{Demand: 4, Holders: 5, Refusals: 6},
+		},
 	}
 	batch.Reset()
 	for _, c := range []Command{

@@ -181,7 +181,7 @@ func (img *BudgetImage) save(m *Machine, b *budget) error {
 	return b.Check()
 }
 
-// A RateStateImage represents the rate limiter state of one key in an Image. States is the
+// A RateStateImage represents the rate limiter state of one key in an Image. StatesID is the
 // PolicyImage.StatesID of its policy.
 type RateStateImage struct {
 	StatesID uint32
@@ -209,7 +209,7 @@ func (img *RateStateImage) save(_ *Machine, c *rateState) error {
 	return nil
 }
 
-// A MeterImage represents the token meter of one key in an Image. States is the PolicyImage.StatesID
+// A MeterImage represents the token meter of one key in an Image. StatesID is the PolicyImage.StatesID
 // of its policy.
 type MeterImage struct {
 	StatesID uint32
@@ -274,7 +274,7 @@ func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
 // clearPools forgets all pools, before Load creates those of an Image.
 func (e *tokenEngine) clearPools() { clear(e.pools) }
 
-// An AccountImage represents the account of one tenant in an Image. Key is the tenant, and States
+// An AccountImage represents the account of one tenant in an Image. Key is the tenant, and StatesID
 // is the PolicyImage.StatesID of its policy.
 type AccountImage struct {
 	StatesID uint32

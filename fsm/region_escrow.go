@@ -187,7 +187,8 @@ func (e *regionEngine) resetEmptySums() {
 }
 
 func appendUpstream(b []byte, s *region.Upstream) []byte {
-	return appendNumbers(appendNumbers(b, s.ParentLeft, s.TenantShare, s.Headroom, s.AllHolders.Demand), s.AllHolders.Holders, s.AllHolders.Refusals)
+	return appendNumbers(appendNumbers(b, s.ParentLeft, s.TenantShare, s.Headroom, s.AllHolders.Demand), s.AllHolders.Holders,
+		s.AllHolders.Refusals)
 }
 
 func (r *reader) upstream() region.Upstream {
