@@ -69,6 +69,8 @@ type Admission struct {
 	// Binding is the axis that denied the request or failed with an error. It is empty if the
 	// request is allowed.
 	Binding Axis
+	// Slot is the request's slot in the guard. It is the zero Slot if there is no guard or the
+	// request is denied.
 	Slot
 }
 
@@ -86,6 +88,8 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 		if err != nil || x.Rate == nil && x.Cost == nil {
 			a.Decision = g.decision(r.GuardKey, err == nil)
 		}
+		// In shadow mode, the guard returns the zero Slot and no error for a request that it would
+		// have rejected.
 		a.Shadow = err == nil && a.cell == nil
 		if err != nil {
 			a.Binding = ConcurrencyAxis

@@ -74,9 +74,9 @@ func (l *Limiter) SetBatch(b Batch) error {
 	return nil
 }
 
-// target returns how many credits a key should hold after the next response, given that it holds
-// held credits and its callers need need. low is true if the key has reached its low-water mark.
-// The result is held if the key needs no more.
+// target returns how many credits a key should hold after the next response. need is the number of
+// credits that its callers need, and held is the number that it has now. low is true if the key has
+// reached its low-water mark. The result is held if the key needs no more.
 func (b *Batch) target(need, held escrow.Credits, low bool) escrow.Credits {
 	size := escrow.Credits(b.Size)
 	switch {
@@ -111,7 +111,7 @@ func (b *Batch) keepsIdleCredits() bool { return b != nil && b.ReturnIdle == 0 }
 const keepAlive = clock.Nanos(2 * time.Minute)
 
 // untilKeepAlive returns the time until the edge must send an exchange to keep its session alive.
-// It returns never if the session may expire.
+// It returns never if the edge has no session, or no limiter that keeps idle credits.
 func (e *Edge) untilKeepAlive(now clock.Nanos) clock.Nanos {
 	if !e.needsKeepAlive.Load() || e.holder.Session == 0 {
 		return never

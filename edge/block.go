@@ -16,7 +16,7 @@ func (m *Meter) debitFromBlock(ctx context.Context, name string, n int64) (d Dec
 	e := m.edge
 	k, err := m.limiter.key(e.keyOf(name))
 	if err != nil {
-		return d, false, nil // The key table is full, so the key cannot have a block.
+		return d, false, nil // The key could not be created, so it has no block.
 	}
 	at := e.now()
 	if left, ok := k.spend(at, n); ok {

@@ -103,8 +103,8 @@ var errWaitTimeout = fmt.Errorf("%w within Config.UnavailableAfter", ErrUnavaila
 
 // cachedDecision decides a request for which the key has no credits, if that is possible without
 // contacting the cluster: the edge has stopped, the cluster is unreachable, or a denial or an error
-// is cached. Otherwise known is false. from is FromExchange if this check has already waited for a
-// response, and FromCredits if not.
+// is cached. known is false if none of these applies. from is FromExchange if this check has
+// already waited for a response, and FromCredits if not.
 func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, known bool, err error) {
 	if err := k.edge.stopped(); err != nil {
 		d, err := k.errorDecision(err)
@@ -248,8 +248,9 @@ func (k *Key) countWaiters(limit escrow.Credits) (need, largest escrow.Credits, 
 }
 
 // wake sends err to the waiters that the completed lease request covered. It also wakes the waiters
-// that arrived later, if the left credits are enough for all waiters together. A waiter that
-// receives nil tries again to spend credits. wake reports whether any waiters remain.
+// that arrived later, if left, the number of credits that the key can spend now, is enough for all
+// waiters together. A waiter that receives nil tries again to spend credits. wake reports whether
+// any waiters remain.
 func (k *Key) wake(err error, left escrow.Credits) (others bool) {
 	if !k.hasWaiters.Load() {
 		return false

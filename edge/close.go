@@ -110,6 +110,7 @@ func (e *Edge) stopLeases() int {
 	defer e.mu.Unlock()
 	e.closing, e.forceExchange = true, false
 	now := e.now()
+	// Empty all queues. The loop below queues the keys that have something to report.
 	e.pending, e.piggybackKeys = e.queue.drain(e.pending)[:0:0], nil
 	e.due.Clear()
 	e.postponed, e.parked = nil, parkedKeys{}

@@ -80,20 +80,21 @@ type Config struct {
 	// Fail decides a request only if the edge has no credits for it and the cluster is unreachable.
 	// With FailOpen, the limit can be exceeded during the outage.
 	//
-	// Only the edge's own timeouts, UnavailableAfter and AttemptTimeout, determine that the cluster
-	// is unreachable. A request whose context ends earlier is denied with the context's error, so a
-	// client cannot bypass a limit by setting a short deadline. The edge keeps retrying in the
-	// background. From about UnavailableAfter after the first failure, the fail policy decides
-	// immediately, even for requests with short deadlines.
+	// The cluster counts as unreachable only after the edge's own timeouts, UnavailableAfter and
+	// AttemptTimeout, or if it is a region that is cut off from its parent. A request whose context
+	// ends earlier is denied with the context's error, so a client cannot bypass a limit by setting
+	// a short deadline. The edge keeps retrying in the background. From about UnavailableAfter
+	// after the first failure, the fail policy decides immediately, even for requests with short
+	// deadlines.
 	Fail Fail
 	// Shadow makes the edge decide and count requests as usual, but admit all of them. A request
 	// that would have been denied has Decision.Shadow set and is counted in [Stats].
 	Shadow bool
 	// MaxKeys bounds the number of keys in all limiters together, in [1, 1<<24]. Each key takes
-	// about 500 bytes. At the bound, a new key evicts a key that holds no credits and has spent
-	// none. If there is no such key, the request fails with [ErrTooManyKeys]. A key that has spent
-	// credits is kept until its window ends, so with daily windows MaxKeys must exceed the number
-	// of distinct keys in a day.
+	// about 500 bytes. At the bound, a new key evicts a key that has been granted no credits in its
+	// window. If there is no such key, the request fails with [ErrTooManyKeys]. A key that has been
+	// granted credits is kept until its window ends, so with daily windows MaxKeys must exceed the
+	// number of distinct keys in a day.
 	MaxKeys int
 
 	// IdleAfter is how long a key must be unused before its credits are returned, from 10 ms to 1
@@ -223,6 +224,7 @@ func (c *Config) Validate() error {
 	return errors.Join(errs...)
 }
 
+// printable reports whether s is valid UTF-8 without ASCII control characters and U+FFFD.
 func printable(s string) bool {
 	for _, r := range s {
 		if r < 0x20 || r == 0x7f || r == utf8.RuneError {

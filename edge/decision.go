@@ -30,7 +30,8 @@ type Decision struct {
 	// the request is within the limit.
 	RetryAfter time.Duration
 	// Window is the length of the policy's window. It is 0 for calendar windows, whose length
-	// varies.
+	// varies, for decisions that the cluster made itself (strict policies, and debits without a
+	// leased block), and for guards.
 	Window time.Duration
 	// Source says how the edge reached the decision.
 	Source Source
@@ -48,8 +49,8 @@ const (
 	FromCredits
 	// FromExchange means that the request waited for a response from the cluster.
 	FromExchange
-	// FromRefusal means that the edge repeated an earlier denial by the cluster, or that a guard
-	// was full.
+	// FromRefusal means that the edge repeated an earlier denial by the cluster, that the request
+	// exceeds the policy's whole limit, or that a guard was full.
 	FromRefusal
 	// FromFail means that the cluster was unreachable and the fail policy decided.
 	FromFail
@@ -71,7 +72,7 @@ func (s Source) String() string {
 
 // A keyStatus summarizes the cluster's latest response for a key. It is immutable, so that several
 // keys can share one. For that reason the remaining budget, which differs between keys, is kept in
-// Key.left.
+// Key.grantable.
 type keyStatus struct {
 	// err is the error with which the cluster rejected the request. If it is set, only receivedAt
 	// is also set.
@@ -80,13 +81,14 @@ type keyStatus struct {
 	// retryAt, unless other edges return credits.
 	exhausted bool
 	// minDenied is the smallest request, in units, to which the denial applies. Smaller requests
-	// are still sent to the cluster.
+	// are still sent to the cluster. It is 0 unless the policy is strict.
 	minDenied int64
 	limit     escrow.Credits
 	// end is the end of the window on the cluster clock.
 	end clock.Millis
 	// windowEndAt is the approximate end of the window on the edge's clock.
 	windowEndAt clock.Nanos
+	// retryAt is when a denied request may succeed, on the edge's clock.
 	retryAt     clock.Nanos
 	// windowLen is the length of the policy's window, or 0 for calendar windows.
 	windowLen clock.Millis
@@ -144,7 +146,7 @@ func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Cr
 }
 
 // decision builds a Decision from this status. held is the number of credits that the key has left,
-// and left is the number that the cluster could still grant.
+// and grantable is the number that the cluster could still grant.
 func (a *keyStatus) decision(at clock.Nanos, allowed bool, from Source, held, left escrow.Credits) (d Decision) {
 	d.Allowed, d.Source, d.Held = allowed, from, int64(held)
 	d.Limit, d.Left = int64(a.limit), int64(left)

@@ -82,10 +82,10 @@ func (e *Edge) queueGrantRequest(r *edgehook.GrantRequest) (*Key, *waiter, error
 		}
 		k.delegation.expect = min(r.Expect, int64(escrow.MaxCredits))
 		if w := k.addWaiter(escrow.Credits(n)); w != nil {
-			// If w is nil, the key was evicted concurrently and the loop looks it up again.
 			k.delegation.requested += w.n
 			return k, w, nil
 		}
+		// The key was evicted concurrently, so look it up again.
 	}
 }
 
@@ -136,8 +136,9 @@ func (e *Edge) takeGrant(k *Key, n escrow.Credits, err error) edgehook.Grant {
 func (k *Key) delegatorRequest(l *escrow.Lease, now clock.Nanos) (escrow.LeaseRequest, int64) {
 	h, need := l.Holding(), min(k.delegation.requested, escrow.MaxCredits)
 	if need > 0 && now < k.windowEndAt {
-		// Credits that are delegated but not settled count as unspent, so add them to the need. Do
-		// so only within their window: a new window would grant them in addition.
+		// The cluster counts delegated credits as unspent until GrantHandle.Use is called for them,
+		// so add them to the need. Do so only within their window, because in a new window the
+		// cluster would grant that many extra credits.
 		need = min(need+l.Taken()-h.Used, escrow.MaxCredits)
 	}
 	k.delegation.sentExpect = k.delegation.expect

@@ -48,8 +48,9 @@
 // # When the cluster is unreachable
 //
 // An edge keeps spending the credits that it holds until their lease expires. [Config.Fail] decides
-// a request only if the edge has no credits and the cluster has not responded for [Config.UnavailableAfter].
-// The default is to deny the request.
+// a request only if the edge has no credits and the cluster has not responded for
+// [Config.UnavailableAfter], or is a region that is cut off from its parent. The default is to deny
+// the request.
 //
 // # Reading order for maintainers
 //

@@ -22,9 +22,11 @@ import (
 type Edge struct {
 	// origin is the offset of the edge's clock: Config.Monotonic() = now() + origin.
 	origin  clock.Nanos
+	// onAdmit is a copy of Config.OnAdmit.
 	onAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
 	cfg     Config
 	log     *slog.Logger
+	// seed is the hash seed of the key tables of all limiters.
 	seed    maphash.Seed
 	queue   queue
 	reports reportQueue
@@ -36,10 +38,10 @@ type Edge struct {
 	unreachableErr atomic.Pointer[error]
 	// stopErr is set when the edge shuts down, and is the error that callers get from then on.
 	stopErr atomic.Pointer[error]
-	// tickets has the tickets of all callers that wait for permits or hold them.
+	// tickets has one ticket for each caller that waits for permits or holds them.
 	tickets openTickets
 	// needsKeepAlive is true if some limiter lets idle keys keep their credits. The edge must then
-	// keep its session from expiring; see keepAlive.
+	// keep its session from expiring; see keepAliveInterval.
 	needsKeepAlive atomic.Bool
 	// replacedUntil is nonzero while another process has taken over this edge's EdgeID. It is the
 	// time, on the edge's clock, at which this edge reclaims the ID.
@@ -57,6 +59,7 @@ type Edge struct {
 	// deterministic makes the edge visit its keys in sorted order, for simulations. See newSteps.
 	deterministic bool
 
+	// cancel stops the edge's background goroutines.
 	cancel context.CancelFunc
 	// goroutines tracks the edge's background goroutines, so that Close can wait for them.
 	goroutines sync.WaitGroup
@@ -86,6 +89,7 @@ type Edge struct {
 	guardKeyCount int
 	// keyCount is the number of keys in all limiters together. Config.MaxKeys bounds it.
 	keyCount    int
+	// evicted and tooManyKeys are reported in the Stats fields of the same names.
 	evicted     uint64
 	tooManyKeys uint64
 
@@ -101,6 +105,7 @@ type Edge struct {
 	due dueHeap
 	// flush records how long the next exchange may be delayed to collect more keys.
 	flush  flushPlan
+	// parentRetries has the keys that wait until a region has received credits from its parent.
 	parked parkedKeys
 	// postponed has the keys that have credits to return, but keep them until an exchange shows
 	// that the cluster is reachable.
@@ -110,8 +115,8 @@ type Edge struct {
 	holder escrow.Holder
 	// finalReport has the totals from before a cluster recovery that the edge still has to report.
 	finalReport finalReport
-	// otherClusterID is the ID of the last foreign cluster that responded. It keeps the edge from
-	// logging the same error repeatedly.
+	// otherClusterID is the cluster ID in the latest response that came from a different cluster
+	// than the edge's own. It keeps the edge from logging the same error repeatedly.
 	otherClusterID string
 	// rates bounds the error of clocks. It is the more conservative of Config.Rates and the rates
 	// that the cluster sent.
@@ -271,6 +276,7 @@ func (e *Edge) refresh() {
 // [ErrReplaced] for up to a minute after another process took over the EdgeID, and nil otherwise.
 func (e *Edge) Err() error { return e.stopped() }
 
+// stopped implements Err.
 func (e *Edge) stopped() error {
 	if err := e.stopErr.Load(); err != nil {
 		return *err

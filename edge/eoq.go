@@ -118,8 +118,8 @@ func (l *Limiter) applyPolicyBatch(w *tkcoordv1.Batch) {
 		EOQ:        EOQ{w.OrderCost, w.StrandPenalty, w.Predicted}, fromPolicy: true,
 	}
 	if old != nil && *old == b || b.Validate() != nil {
-		// Invalid settings come from a newer cluster version that this edge does not support, and
-		// are ignored.
+		// The settings are unchanged or invalid. Invalid settings come from a newer cluster version
+		// that this edge does not support.
 		return
 	}
 	if l.batch.CompareAndSwap(old, new(b)) && b.keepsIdleCredits() {

@@ -6,7 +6,8 @@ import "errors"
 // slots and permits. A rate limit denial is a [Decision], not an error.
 var (
 	// ErrUnavailable means that the key has no credits and the cluster has not responded for
-	// Config.UnavailableAfter. The fail policy decided the request.
+	// Config.UnavailableAfter, or is a region that is cut off from its parent. The fail policy
+	// decided the request.
 	ErrUnavailable = errors.New("the cluster is unreachable and the edge has no credits")
 	// ErrOtherCluster means that the response came from a different cluster than the one this edge
 	// belongs to. An error that wraps it also wraps ErrUnavailable. See Config.ClusterID.
@@ -27,8 +28,9 @@ var (
 	ErrReleased = errors.New("the permits were released")
 )
 
-// Requests that fail with these errors are always denied. The fail policy does not apply, so that
-// neither a misspelled policy name nor a flood of made-up keys can disable a limit.
+// Requests that fail with these errors are denied, unless Config.Shadow is set. The fail policy
+// does not apply, so that neither a misspelled policy name nor a flood of made-up keys can disable
+// a limit.
 var (
 	// ErrUnknownPolicy means that the cluster has no policy with this name. The edge caches the
 	// error for about a second, or until the policies change.
@@ -36,7 +38,7 @@ var (
 	// ErrInvalid means that an argument, such as the policy name, the key or n, is out of range.
 	ErrInvalid = errors.New("out of range")
 	// ErrTooManyKeys means that the edge already has Config.MaxKeys keys and cannot evict any of
-	// them yet.
+	// them yet, or that it already has limiters or meters for 10,000 policies.
 	ErrTooManyKeys = errors.New("too many keys at this edge")
 	// ErrContended means that the cluster kept granting credits, but until the edge's timeout they
 	// were always taken by other requests first or had expired on arrival. Credits expire on
@@ -48,7 +50,7 @@ var (
 	// ErrUnsupported means that the policy does not support the operation, for example Debit on a
 	// policy without a token budget, or Check on a concurrency policy.
 	ErrUnsupported = errors.New("the policy does not support this operation")
-	// ErrRefused means that the cluster rejected the request for a reason that this version of the
-	// package does not know.
+	// ErrRefused means that the cluster rejected the request for a reason that no other error of
+	// this package covers, such as a missing permission.
 	ErrRefused = errors.New("refused by the cluster")
 )

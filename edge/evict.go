@@ -6,17 +6,19 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// The number of keys is bounded, but a key that has spent credits must be kept until its window has
-// ended at the cluster. Grants are cumulative totals, so an edge that forgot the key would receive
-// the same grant again and spend it twice. The local clock cannot show that the window has ended,
-// because a step of the cluster clock may extend the window. The rules are therefore:
+// The number of keys is bounded, but a key that was granted credits must be kept until its window
+// has ended at the cluster. Grants are cumulative totals, so an edge that forgot the key would
+// receive the same grant again and spend it twice. The local clock cannot show that the window has
+// ended, because a step of the cluster clock may extend the window. The rules are therefore:
 //
-//   - A key that holds no credits and has spent none is evicted when a new key needs its place.
+//   - A key that was granted no credits is evicted when a new key needs its place.
 //   - When the table is three quarters full, the edge sends lease requests for idle keys whose
-//     window appears to have ended. If the response is for a later window, the key has neither held
-//     nor spent credits in that window and can be evicted.
+//     window appears to have ended. If the response is for a later window, the key has no credits
+//     in that window and can be evicted.
 //   - If no key can be evicted, the new key is rejected.
 const (
+	// probeStaleKeys acts if the edge has at least staleProbeFillNum/staleProbeFillDen of
+	// Config.MaxKeys keys, and at most once per staleProbeInterval.
 	crowdedNum, crowdedDen = 3, 4
 	staleProbeInterval     = clock.NanosPerMilli * 1000
 	// evictScan is the number of slots that one insertion scans in its own limiter, and again in
@@ -44,9 +46,8 @@ func (e *Edge) addKey(l *Limiter, name string) (*Key, error) {
 	return k, nil
 }
 
-// evict removes one key that holds no credits and has spent none, and reports whether it found one.
-// It prefers a key of l, so that a flood of keys under one policy does not push out the keys of
-// other policies.
+// evict removes one key that is in stateClean, and reports whether it found one. It prefers a key
+// of l, so that a flood of keys under one policy does not push out the keys of other policies.
 func (e *Edge) evict(l *Limiter) bool {
 	budget := evictScan
 	if e.evictFrom(l, &budget) {

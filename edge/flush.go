@@ -38,9 +38,10 @@ func (e *Edge) canDelayFlush(now clock.Nanos) bool {
 }
 
 // flushDelay returns how long the lease request of a queued key without waiters can be delayed. It
-// returns 0 if the key may run out of credits during the delay, if credits are scarce (other edges
-// may need the ones that the key returns), or if the window is short (keys then prefetch only at
-// the last moment).
+// returns 0 if the key has a Batch, has no lease for the current window or does not know its limit,
+// if its credits may run out or expire during the delay, if credits are scarce (other edges may
+// need the ones that the key returns), or if the window is short (keys then prefetch only at the
+// last moment).
 func (e *Edge) flushDelay(k *Key, now clock.Nanos) clock.Nanos {
 	l := k.lease.Load()
 	if l == nil || now >= k.windowEndAt || k.safetyFactor <= 0 || !e.hasLongWindow(k) || k.limiter.limit.Load() == 0 ||

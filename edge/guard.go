@@ -85,9 +85,9 @@ const (
 )
 
 // Guard creates the guard for the named policy. An edge can have only one guard per policy, so keep
-// the result. Guard returns [ErrInvalid] if an argument is out of range or the guard already
-// exists. It does not contact the cluster: if the policy does not exist, Acquire returns
-// [ErrUnknownPolicy].
+// the result. Guard returns [ErrInvalid] if an argument is out of range, the guard already exists,
+// or the edge has 10,000 guards. It does not contact the cluster: if the policy does not exist,
+// Acquire returns [ErrUnknownPolicy].
 func (e *Edge) Guard(policy string, o GuardOptions) (*Guard, error) {
 	if err := checkPolicyName(policy); err != nil {
 		return nil, err
@@ -151,6 +151,7 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 		case err == nil:
 			return s, nil
 		case errors.Is(err, errKeyEvicted):
+			// The key was evicted concurrently, so look it up again.
 		case g.countRefusal():
 			return Slot{}, nil
 		default:
@@ -197,6 +198,7 @@ func (g *Guard) find(key string) *guardKey {
 	return found
 }
 
+// add returns the state of the named key, and creates it unless another goroutine just did.
 func (g *Guard) add(key string) (*guardKey, error) {
 	e := g.edge
 	e.tablesMu.Lock()

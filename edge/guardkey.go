@@ -43,6 +43,7 @@ type guardKey struct {
 	// wakeOnRelease is true if releasing a slot must call review, because a local caller or the
 	// cluster is waiting for requests to finish.
 	wakeOnRelease atomic.Bool
+	// adaptive is true if the policy's limit is adaptive, so that Release must record samples.
 	adaptive      atomic.Bool
 	// lastShare is the latest share that the cluster sent. It includes the limit and the usage of
 	// the other holders.
@@ -85,6 +86,7 @@ type guardKey struct {
 	// instead of the share. It is 0 while they use the share.
 	permitModeSince clock.Nanos
 
+	// demand tracks the recent peak of the key's requests, from which want sizes the share.
 	demand share.Demand
 	// refused is the number of requests that were rejected since the last report. They count as
 	// demand.
@@ -145,8 +147,9 @@ func (o *guardKey) takeInTurn(n int64) Slot {
 }
 
 // take counts n requests against the share and returns their slot. It returns the zero Slot if the
-// share is full or has expired. The caller must then make sure that review runs, because take may
-// have briefly occupied capacity that another caller needed.
+// share is full or has expired, or if the requests would exceed localEstimate. The caller must then
+// make sure that review runs, because take may have briefly occupied capacity that another caller
+// needed.
 func (o *guardKey) take(n int64) Slot {
 	epoch := o.epoch.Load()
 	// The deadline must be loaded before the request is counted; see share.Holding.
@@ -186,7 +189,7 @@ func (o *guardKey) slot(n, inUse int64, now clock.Nanos) Slot {
 func (o *guardKey) free(n int64) {
 	o.word.Add(uint64(-n))
 	if o.wakeOnRelease.Load() {
-		// No wakeup is lost, because the goroutine that sets the flag reads word afterwards.
+		// No wakeup is lost, because the goroutine that sets wakeOnRelease reads word afterwards.
 		o.wake()
 	}
 }
@@ -224,8 +227,8 @@ func (o *guardKey) updateFlags() {
 	setFlag(&o.wakeOnRelease, waits || o.holding.LastReport.InUse > o.count().Share())
 }
 
-// setFlag stores to in f only if the value changes, because every store invalidates the cache line
-// on the other processors.
+// setFlag sets f to value only if that changes f, because every store invalidates the cache line on
+// the other processors.
 func setFlag(f *atomic.Bool, to bool) {
 	if f.Load() != to {
 		f.Store(to)
@@ -242,6 +245,8 @@ func (o *guardKey) load() *share.Holding {
 // requests read.
 func (o *guardKey) publish() {
 	h := &o.holding
+	// Shorten the deadline before the share is stored, so that no request combines the new share
+	// with the old, later deadline.
 	if until := &o.epoch.Load().until; int64(h.Deadline) < until.Load() {
 		until.Store(int64(h.Deadline))
 	}
@@ -315,7 +320,7 @@ func (o *guardKey) takeOrLocal(n int64, now clock.Nanos) Slot {
 }
 
 // end permanently stops the key from admitting requests. It cancels the context of its slots, and
-// fails all waiters with why.
+// fails all waiters with err.
 func (o *guardKey) end(why error) {
 	o.endErr = why
 	o.word.And(share.MaxShare) // Set the share to 0 and keep the in-flight count.

@@ -30,6 +30,8 @@ const (
 	sampleReportInterval = 50 * clock.NanosPerMilli
 )
 
+// heartbeatInterval returns the time between two regular reports of the key. Until the cluster has
+// sent the policy's settings, it is errorCacheTTL.
 func (o *guardKey) heartbeat() clock.Nanos {
 	if o.config.Heartbeat == 0 {
 		return clock.Nanos(errorCacheTTL)
@@ -77,7 +79,10 @@ func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 	h, want, holders := o.load(), o.want(), o.lastShare.Load().Holders
 	switch {
 	case o.problem != nil, o.parentUnreachable:
+		// An early report would fail again, so wait for the heartbeat.
 	case now >= h.Deadline:
+		// The key has no valid share. Its first report (sentAt is 0) is due immediately, and later
+		// ones after a short pause.
 		return o.sentAt + min(o.sentAt, sampleReportInterval)
 	case h.OwesReport(), h.LastReport.UsesSlots != (o.permitModeSince != 0):
 		return now
@@ -125,7 +130,7 @@ func (o *guardKey) onTimer() {
 }
 
 // buildReport returns the key's concurrency report for the exchange that holder is about to send.
-// urgent is true if the leader should not delay the response.
+// urgent is true if the leader should delay the response only briefly; see lingerPerHolder.
 func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoordv1.ConcurrencyReport, urgent bool) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -147,8 +152,8 @@ func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoo
 	return u, urgent
 }
 
-// evictIfIdle evicts the key if it has been unused for idleHeartbeats. The empty key is never
-// evicted, so that TryAcquire still finds a share after an idle period.
+// evictIfIdle evicts the key if it has been unused for idleHeartbeats heartbeat intervals. The
+// empty key is never evicted, so that TryAcquire still finds a share after an idle period.
 func (o *guardKey) evictIfIdle(now clock.Nanos) {
 	w := o.count()
 	idle := now-o.usedAt >= idleHeartbeats*o.heartbeat() && w.InUse()+o.peak.Load()+o.wanted+o.permits == 0 && o.tickets == 0

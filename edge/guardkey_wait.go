@@ -17,6 +17,7 @@ type guardWaiter struct {
 	// mayWait applies if the caller is redirected to permits. It is true if the caller may wait in
 	// the cluster's queue until other requests finish.
 	mayWait bool
+	// since is when the caller began to wait, on the edge's clock.
 	since   clock.Nanos
 	// elem is the waiter's element in guardKey.waiters, or nil once the waiter has been removed.
 	elem *list.Element
@@ -91,6 +92,7 @@ func (o *guardKey) acquire(ctx context.Context, n int64) (Slot, error) {
 	case ctx.Err() != nil:
 		return Slot{}, ctx.Err()
 	case int64(o.edge.now()) >= o.epoch.Load().until.Load():
+		// The wait timed out without a valid share, so the cause is the cluster and not the limit.
 		return Slot{}, errWaitTimeout
 	}
 	return Slot{}, ErrFull
@@ -131,7 +133,7 @@ func (o *guardKey) maxWaiting() int {
 }
 
 // isFull reports whether a new caller for n requests must be rejected: it would have to wait for
-// other requests to finish, and maxWaiting callers already do.
+// other requests to finish, and maxWaiting callers are already waiting for that.
 func (o *guardKey) isFull(n int64, now clock.Nanos) bool {
 	room, seated := o.attainableShare(now)-o.count().InUse(), o.waiters.Len()+o.tickets
 	if o.wanted+n <= room {
@@ -219,8 +221,8 @@ func (o *guardKey) pruneWaiters(now clock.Nanos) {
 	})
 }
 
-// failWaiters calls why for each waiter in order, and ends the wait of those for which it returns
-// an error.
+// failWaiters calls errFor for each waiter in order, and ends the wait of those for which errFor
+// returns an error.
 func (o *guardKey) failWaiters(why func(*guardWaiter) error) {
 	for at := o.waiters.Front(); at != nil; {
 		c := at.Value.(*guardWaiter)
@@ -255,6 +257,8 @@ func (o *guardKey) chooseMode(now clock.Nanos) {
 	}
 }
 
+// mayUsePermits reports whether callers can be redirected to permits: the guard's mode allows it,
+// the share has not expired, and the cluster is reachable.
 func (o *guardKey) mayUsePermits(now clock.Nanos) bool {
 	return o.guard.opts.Mode != Shares && now < o.holding.Deadline && !o.edge.unreachable.Load()
 }
@@ -278,8 +282,8 @@ func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, er
 		opts:   SemaphoreOptions{TTL: time.Duration(o.config.ShareTTL()) * time.Millisecond, Waiting: func(Queue) {}},
 	}
 	// Capacity may be tied up in unused shares, or in permits whose release is still in flight. The
-	// cluster frees it only for a ticket that waits, so in that case even a caller that may not
-	// wait does so briefly.
+	// cluster frees it only for a ticket that waits, so in that case even a caller with mayWait
+	// false waits for up to Config.AttemptTimeout.
 	f := o.lastShare.Load()
 	recalls := o.releasing > 0 || f.Others+c.n <= f.Limit && (o.permitModeSince == 0 || e.now()-o.permitModeSince < 2*o.heartbeat())
 	o.mu.Unlock()

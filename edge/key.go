@@ -30,9 +30,14 @@ type Key struct {
 	// a key out of stateQueued, stateInFlight or stateRequeue, apart from the step from
 	// stateInFlight to stateRequeue. The transitions, without the prefix "state", are:
 	//
-	//	Clean, Held → Queued → InFlight ⇄ Requeue → Queued, Held or Clean
-	//	Held → Piggyback → Queued or InFlight
-	//	Clean → Evicted
+	//	Clean     → Queued or Evicted
+	//	Held      → Queued, Piggyback, or Clean when the edge starts over
+	//	Piggyback → Queued or InFlight
+	//	Queued    → InFlight
+	//	InFlight  → Requeue, Queued, Held or Clean
+	//	Requeue   → Queued
+	//
+	// When the edge closes, stopLeases resets the state of every key.
 	state atomic.Uint32
 
 	// nonBlocking is true once TryAllow has been called. Such callers cannot wait for credits, so
@@ -54,8 +59,8 @@ type Key struct {
 	// status summarizes the cluster's latest response for the key. It is nil before the first
 	// response.
 	status atomic.Pointer[keyStatus]
-	// left is the number of credits that the cluster could still grant at its latest response. It
-	// is only informational.
+	// grantable is the number of credits that the cluster could still grant at its latest response.
+	// It is only informational.
 	left atomic.Int64
 	// next links the key to the following key in the queue's lock-free stack.
 	next *Key
@@ -91,6 +96,7 @@ func storeIfChanged(x *atomic.Int64, v int64) {
 }
 
 // deny counts a denied request for n units, and reports whether shadow mode admits it anyway.
+// Callers pass 0 for a request that must not count as demand in the forecast.
 func (k *Key) deny(n int64) (allowed bool) {
 	k.denied.Add(1)
 	k.deniedCredits.Add(n)
@@ -98,10 +104,11 @@ func (k *Key) deny(n int64) (allowed bool) {
 }
 
 const (
-	// stateClean means that the key is not queued, holds no credits and has spent none. It may be
-	// evicted.
+	// stateClean means that the key is not queued, and either has no lease or was granted no
+	// credits in its lease's window. It may be evicted.
 	stateClean uint32 = iota
-	// stateHeld means that the key is not queued, and has totals that prevent its eviction.
+	// stateHeld means that the key is not queued, and was granted credits in its lease's window. It
+	// must keep its totals, so it cannot be evicted.
 	stateHeld
 	// statePiggyback means that the key joins the next exchange that is sent for other keys.
 	statePiggyback
@@ -172,8 +179,8 @@ func (k *Key) spend(at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
 	return left, true
 }
 
-// refill queues a key that has only left credits. At or below lowWater the key causes an exchange;
-// above it, the key only piggybacks on the next one.
+// refill queues a key whose remaining credits, given in left, have fallen to piggybackMark. At or
+// below lowWater the key causes an exchange; above it, the key only piggybacks on the next one.
 func (k *Key) refill(left int64) {
 	if left <= k.lowWater.Load() {
 		k.enqueue()

@@ -35,10 +35,11 @@ type Limiter struct {
 
 	// admitted counts the units that the cluster admitted in strict checks.
 	admitted                                   atomic.Int64
+	// These counters are reported in the PolicyStats fields of the same names.
 	denied, shadowed, failedOpen, failedClosed atomic.Int64
 
-	// evictCursor is the slot of keys at which the last eviction scan stopped. Edge.tablesMu guards
-	// it.
+	// evictCursor is the index of the slot in the table keys at which the previous eviction scan
+	// stopped. Edge.tablesMu guards it.
 	evictCursor int
 	// spent is the number of credits that were spent from leases that have since been replaced.
 	// Edge.mu guards it.
@@ -99,7 +100,8 @@ func (l *Limiter) check(ctx context.Context, key string, n int64, h *hold) (Deci
 	return k.check(ctx, l.edge.now(), n, h)
 }
 
-// heldCredits returns how many credits of a key this edge can spend now. It sends no request to the cluster.
+// heldCredits returns how many credits of a key this edge can spend now. It sends no request to the
+// cluster.
 func (l *Limiter) heldCredits(key string) int64 {
 	k := l.keys.find(l.edge.keyOf(key))
 	if k == nil {
@@ -130,7 +132,7 @@ func (l *Limiter) returnCredits(key string) {
 	if k.isAtRest() || k.state.Load() == stateQueued {
 		e.queueReport(k, true)
 	} else {
-		k.enqueue() // An exchange is in flight, so the next one carries the new totals.
+		k.enqueue() // The key is in flight, so the next exchange carries the new totals.
 	}
 	e.queue.flushNow()
 }

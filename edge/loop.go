@@ -108,7 +108,8 @@ func (e *Edge) finishExchange(b *exchangeBatch, res *tkcoordv1.ExchangeResponse,
 }
 
 // recordSuccess records a successful exchange. It updates the round-trip time, marks the cluster as
-// reachable, and resumes postponed returns of credits.
+// reachable, and resumes postponed returns of credits. sent is when the exchange was sent, on the
+// edge's clock, plus the time for which the leader delayed it on purpose.
 func (e *Edge) recordSuccess(sent, now clock.Nanos) {
 	took := now - sent
 	e.lastReplyAt = now
@@ -125,6 +126,8 @@ func (e *Edge) recordSuccess(sent, now clock.Nanos) {
 
 // requeueBatch puts the keys of a failed exchange back at the front of the queue.
 func (e *Edge) requeueBatch(b *exchangeBatch) {
+	// Queue the keys that wait for a region's parent too, so that recordFailure can wake their
+	// callers.
 	e.unpark(never)
 	back := make([]*Key, 0, len(b.keys)+len(e.pending))
 	for _, k := range b.keys {
@@ -139,7 +142,8 @@ func (e *Edge) requeueBatch(b *exchangeBatch) {
 
 // recordFailure handles a failed exchange. Once exchanges have been failing for
 // Config.UnavailableAfter, it marks the cluster as unreachable and wakes all waiters with
-// ErrUnavailable.
+// ErrUnavailable. An error that ends the session, or that makes the edge switch to a new cluster,
+// does not count as a failure.
 func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 	if e.handleSessionError(err, now) {
 		return
@@ -188,6 +192,7 @@ func (e *Edge) backoff() time.Duration {
 		return 0
 	}
 	pause := time.Duration(e.randN(int64(min(minBackoff<<min(e.consecutiveFailures-1, 20), maxBackoff))))
+	// Retry sooner while a concurrency share may still be renewed in time.
 	if e.reports.hasDue() && e.now()-e.lastReplyAt < clock.Nanos(concurrency.MaxShareTTL)*clock.NanosPerMilli {
 		pause = min(pause, time.Duration(e.randN(int64(maxReportBackoff))))
 	}

@@ -41,8 +41,8 @@ type Meter struct {
 
 // A meterKey is the state of one key of a meter.
 type meterKey struct {
-	// pending is the number of tokens that the fail policy admitted and the cluster has not counted
-	// yet.
+	// pending is the number of tokens that the fail policy or shadow mode admitted after an error,
+	// and that the cluster has not counted yet.
 	pending int64
 	// inFlight is closed when the key's Debit RPC in flight finishes. It is nil if there is no such
 	// RPC.
@@ -51,8 +51,8 @@ type meterKey struct {
 	// sent again before the next debit.
 	unconfirmed *debitCall
 
-	// limit, left and resetAt come from the cluster's latest decision. They are zero before the
-	// first one.
+	// limit, left (the remaining budget) and resetAt come from the cluster's latest decision. They
+	// are zero before the first one.
 	limit, left int64
 	resetAt     time.Time
 	// deniedUntil is the time, on the edge's clock, until which the latest denial is repeated
@@ -303,10 +303,11 @@ func (m *Meter) errorDecisionLocked(k *meterKey, n int64, err error) (Decision, 
 }
 
 // Remaining estimates how many tokens of a key's budget are left, without contacting the cluster.
-// The estimate is the lowest value in the cluster's latest responses, plus the tokens that this
-// edge holds, minus the pending tokens. Other processes may have used tokens since those responses.
-// Once the window has ended, the estimate starts from the whole budget again. known is false before
-// the first response.
+// The estimate is the lower of two values: the remaining budget in the latest lease response plus
+// the tokens that this edge holds, and the remaining budget in the cluster's latest decision on a
+// debit minus the tokens that the fail policy has admitted since. Other processes may have used
+// tokens since those responses. Once the window has ended, the estimate starts from the whole
+// budget again. known is false before the first response.
 func (m *Meter) Remaining(key string) (left int64, known bool) {
 	left, known = m.leasedRemaining(key)
 	m.mu.Lock()
@@ -345,6 +346,8 @@ func (m *Meter) Flush(ctx context.Context) error {
 	return nil
 }
 
+// flush sends the pending tokens of one key to the cluster, after the key's RPC in flight has
+// finished.
 func (m *Meter) flush(ctx context.Context, name string) error {
 	for {
 		m.mu.Lock()

@@ -28,7 +28,8 @@ import (
 )
 
 const (
-	// maxConns is the number of connections at which those to former leaders are closed.
+	// maxConns is the number of open connections from which connect closes the connections to
+	// former leaders.
 	maxConns = 16
 	// leaderAvoidTime is how long the edge ignores hints that name a leader that it failed to
 	// reach.
@@ -52,7 +53,7 @@ type nodePool struct {
 	next int
 	// leader is the leader's address. It is empty if the leader is unknown or did not respond.
 	leader string
-	// avoided is the address of the last leader that did not respond.
+	// avoided is the address of the most recent leader that did not respond.
 	avoided string
 	// avoidUntil is the time until which hints that name avoided are ignored.
 	avoidUntil time.Time
@@ -138,6 +139,8 @@ func (n *nodePool) releaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTick
 	return err
 }
 
+// callNode sends req to one node, using the RPC method call. If the node is unavailable, the next
+// RPC uses another node.
 func callNode[Q, R any](
 	ctx context.Context, n *nodePool, req Q, call func(tkcoordv1.EdgeClient, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (R, error) {
@@ -174,9 +177,9 @@ func (n *nodePool) call(ctx context.Context, req, res proto.Message) (answers st
 // errAttemptTimeout is the cause of a context from attemptContext whose own timeout has expired.
 var errAttemptTimeout = fmt.Errorf("the node did not respond within Config.AttemptTimeout: %w", context.DeadlineExceeded)
 
-// attemptContext returns the context for one request to one node. The context ends with ctx or after
-// timeout. The node is sent only that timeout, and never the deadline of ctx, so an error that the node
-// returns is never caused by the deadline of the SDK's caller.
+// attemptContext returns the context for one request to one node. The context ends with ctx or
+// after timeout. The node is sent only that timeout, and never the deadline of ctx, so an error
+// that the node returns is never caused by the deadline of the SDK's caller.
 func attemptContext(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(hiddenDeadline{ctx}, timeout, errAttemptTimeout)
 }
@@ -186,8 +189,8 @@ type hiddenDeadline struct{ context.Context }
 
 func (hiddenDeadline) Deadline() (time.Time, bool) { return time.Time{}, false }
 
-// isNodeFailure reports whether err, the result of a request with a context from attemptContext, is a
-// reason to use another node. A request that ended because its caller stopped waiting is not.
+// isNodeFailure reports whether err, the result of a request with a context from attemptContext, is
+// a reason to use another node. A request that ended because its caller stopped waiting is not.
 func isNodeFailure(ctx context.Context, err error) bool {
 	switch status.Code(err) {
 	case codes.Unavailable:

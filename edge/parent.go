@@ -11,26 +11,28 @@ import (
 
 // An edge's cluster may be a region, which has to request credits from its parent cluster. The
 // region does not hold up the exchange: it responds that the grant is pending, and says when to
-// retry. The edge parks the key until then. The key's callers keep waiting, while other keys are
-// unaffected.
+// retry. The edge keeps the key out of its exchanges until then. The key's callers keep waiting,
+// while other keys are unaffected.
 
 // errParentUnreachable wraps ErrUnavailable, so the fail policy applies as it does when the cluster
 // itself is unreachable.
 var errParentUnreachable = fmt.Errorf("%w: the region is cut off from its parent", ErrUnavailable)
 
-// maxParkMillis bounds how long a key is parked, regardless of the delay that the region suggests.
+// maxParentRetryMillis bounds the delay before a key retries a pending grant, regardless of the
+// delay that the region suggests.
 const maxParkMillis = 500
 
-// parkedKeys has the keys whose grants are pending at the region's parent. They are in stateQueued.
+// A parentRetryList has the keys whose grants are pending at the region's parent. They are in
+// stateQueued.
 type parkedKeys struct {
 	keys []*Key
-	// until is when all parked keys retry, on the edge's clock. They retry together because one
+	// retryAt is when all the keys retry, on the edge's clock. They retry together because one
 	// response from the parent covers all of them.
 	until clock.Nanos
 }
 
-// park takes k out of the finished exchange, and schedules a retry after the delay that the region
-// suggests in p.
+// scheduleParentRetry takes k out of the finished exchange, and schedules a retry after the delay
+// that the region suggests in p.
 func (e *Edge) park(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
 	k.outcomeUnknown = false
 	if e.closing {
@@ -45,7 +47,8 @@ func (e *Edge) park(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
 	e.parked.keys = append(e.parked.keys, k)
 }
 
-// unpark queues the parked keys if their retry is due at now, and reports whether it did.
+// queueParentRetries moves the keys in e.parentRetries to e.pending if their retry is due at now,
+// and reports whether it did. If now is never, the retry is always due.
 func (e *Edge) unpark(now clock.Nanos) bool {
 	if len(e.parked.keys) == 0 || now < e.parked.until {
 		return false

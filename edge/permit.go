@@ -65,7 +65,8 @@ func (p *Permit) Release() {
 }
 
 // permit returns a Permit for the grant in res, and starts renewing it. It returns nil if res
-// grants nothing, or the grant has already expired. sent is when the request was sent.
+// grants nothing, or the grant has already expired. sent is when the request was sent, on the
+// edge's clock.
 func (t *ticket) permit(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permit {
 	e := t.s.edge
 	until := t.deadline(res, sent)
@@ -121,7 +122,7 @@ func (p *Permit) renewLoop(sent clock.Nanos) {
 }
 
 // permitsLost reports whether the result of a renewal means that the permits are gone: the cluster
-// no longer has the ticket, or the policy no longer exists or grants permits.
+// no longer has the ticket, or the policy has been deleted or no longer has a concurrency limit.
 func permitsLost(res *tkcoordv1.AcquireResponse, err error) bool {
 	if err == nil {
 		return res.TtlMs == 0
@@ -162,8 +163,8 @@ func (o *openTickets) remove(t *ticket) {
 	close(t.removed)
 }
 
-// close refuses new tickets, ends all calls of Acquire and the contexts of all permits, and returns the
-// tickets that are still open.
+// close refuses new tickets, ends all calls of Acquire and the contexts of all permits, and returns
+// the tickets that are still open.
 func (o *openTickets) close() []*ticket {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -24,9 +24,9 @@ type finalReport struct {
 }
 
 // handleRecovery handles an error which says that the cluster was recovered and has a different
-// generation. The edge starts over if the generation is newer. The same error also acknowledges a
-// part of the final report. handleRecovery returns false if it ignores the error, as it does for an
-// older generation. e.mu must be held.
+// generation. The edge starts over if the generation is newer. The cluster also responds to each
+// part of the final report with this error, which then acknowledges that part. handleRecovery
+// returns false if it ignores the error, as it does for an older generation. e.mu must be held.
 func (e *Edge) handleRecovery(info *errdetails.ErrorInfo) bool {
 	generation, err := strconv.ParseUint(info.Metadata[reason.GenerationKey], 10, 64)
 	if f := &e.finalReport; err == nil && generation == e.holder.Generation && len(f.requests) > 0 {

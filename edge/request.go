@@ -21,8 +21,8 @@ type loopState struct {
 	// outcomeUnknown is true if a lease request got no response, so the cluster may have granted
 	// credits that the edge does not know of.
 	outcomeUnknown bool
-	// urgent is true if callers are waiting for the lease request in flight, or TryAllow lacked
-	// credits.
+	// urgent is true if callers are waiting for the lease request in flight, or if it covers a
+	// request that found too few credits; see Key.missed.
 	urgent bool
 	// needsCredits is true if the lease request in flight is urgent, or was sent because the key is
 	// low on credits.
@@ -103,8 +103,8 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 	if last := e.finalReport.next(e.cfg.EdgeID); last != nil {
 		return &exchangeBatch{req: last}
 	}
-	// Read the flag before gatherKeys. A key is queued before the flag is set, so gatherKeys then
-	// finds the urgent key.
+	// Read queue.urgent before calling gatherKeys. Callers queue a key before they set that flag,
+	// so gatherKeys is sure to find the key for which it was set.
 	urgent := e.queue.urgent.Swap(false)
 	urgent = e.unpark(now) || urgent
 	e.gatherKeys(now)
@@ -135,6 +135,7 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 	h.Seq++
 	b.req.EdgeId, b.req.Incarnation, b.req.Session, b.req.Seq = e.cfg.EdgeID, h.Incarnation, uint64(h.Session), h.Seq
 	b.req.ClusterId, b.req.Generation = h.Owner, h.Generation
+	// Slow down back-to-back exchanges for new keys; see minNewKeysToLinger.
 	if b.newKeys >= floodKeys && now-e.lastReplyAt < floodLinger {
 		b.linger = max(b.linger, floodLinger)
 	}
@@ -182,8 +183,8 @@ func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) 
 	return rest
 }
 
-// fillLeaseRequest fills in a, the lease request for k, with the key's totals and the credits that
-// it needs and wants. It returns false if k has nothing to request or report.
+// fillLeaseRequest fills in req, the lease request for k, with the key's totals and the credits
+// that it needs and wants. It returns false if k has nothing to request or report.
 func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, a *tkcoordv1.LeaseRequest) bool {
 	limit := escrow.Credits(k.limiter.limit.Load())
 	awaited, largest, needsReply := k.countWaiters(limit)
@@ -221,6 +222,7 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, a *tkcoordv1.LeaseReque
 	want := need
 	switch {
 	case k.noPrefetch || e.closing || e.isDelegator:
+		// Prefetch nothing.
 	case batch != nil:
 		want = batch.target(need, k.currentCredits(l, h, now), low && need == 0 && !k.mustReport)
 		if k.shrinksToForecast(batch) {
@@ -259,8 +261,8 @@ func (k *Key) windowLeft(now clock.Nanos) clock.Nanos {
 	return k.windowLen
 }
 
-// complete takes k out of stateInFlight when its part in an exchange is over. It queues k again if
-// requeue is set, or if a caller enqueued k during the exchange.
+// complete ends k's part in an exchange. It queues k again if requeue is set, or if a caller
+// enqueued k during the exchange. Otherwise k goes to stateHeld or stateClean.
 func (e *Edge) complete(k *Key, requeue bool) {
 	k.mustReport, k.noPrefetch = false, false
 	at := stateHeld

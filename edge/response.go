@@ -20,8 +20,8 @@ const (
 	// dozen times, regardless of the number of edges and of denied requests.
 	denyCacheDivisor = 32
 	maxDenyCacheBase = clock.Nanos(250 * time.Millisecond)
-	// errorCacheTTL is the longest time for which a key repeats an error or a strict denial from
-	// the cluster without sending a new request.
+	// errorCacheTTL is the longest time for which a key repeats an error from the cluster, or a
+	// denial under a strict policy, without sending a new request.
 	errorCacheTTL = time.Second
 	// partialGrantHold is how long a key keeps a grant that was too small for its waiting requests.
 	// Smaller requests can use the credits in that time; afterwards the excess is returned.
@@ -79,7 +79,7 @@ func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, 
 
 // applyLeaseResponse applies the cluster's response for one key: it updates the lease and the key's
 // forecast, wakes the waiting requests, and schedules the next review. wire is the protobuf form of
-// a, and has additional fields.
+// res, and has additional fields. sent is when the request was sent, on the edge's clock.
 func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) {
 	l := k.lease.Load().Apply(*res, sent, e.rates)
 	if l == nil {
@@ -163,8 +163,8 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 		k.cacheError(rest, now)
 	}
 	pending := wire.Shortfall.GetReason() == tkcoordv1.Reason_REASON_PENDING
-	// While a region's grant is pending, the waiters of a delegator are not woken: they wait for
-	// the remaining credits.
+	// If the region is still waiting for credits from its parent, a delegator does not wake its
+	// waiters, so that they get those credits too.
 	others := e.isDelegator && pending || k.wake(nil, ready)
 	e.scheduleAfterResponse(k, l, now)
 	if pending {
@@ -226,6 +226,7 @@ func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disa
 		}
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
 		if e.call != nil {
+			// The policy is strict. The woken waiters send their requests to the cluster.
 			if !k.limiter.strict.Swap(true) {
 				e.log.Info("this policy cannot be leased: each request is sent to the cluster",
 					"policy", k.limiter.policy)

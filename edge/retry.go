@@ -17,8 +17,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A callFunc sends one throttlekit.v1 RPC to one node. answers is the value of the response header
-// reason.ResponseToHeader, which identifies the cluster and the request.
+// A callFunc sends one throttlekit.v1 RPC to one node. responseTo is the value of the response
+// header reason.ResponseToHeader, which identifies the cluster and the request.
 type callFunc = func(ctx context.Context, req, res proto.Message) (answers string, err error)
 
 // An idempotentRequest is a request with an idempotency key, which makes it safe to retry.
@@ -63,6 +63,7 @@ func (e *Edge) callWithRetry(
 			}
 		}
 		final, again := classifyError(err)
+		// A node that attaches a reason other than OutcomeUnknown has not executed the request.
 		why := reason.Of(err)
 		maybeExecuted = maybeExecuted || again && (why == "" || why == reason.OutcomeUnknown)
 		if ctx.Err() != nil {
@@ -85,8 +86,8 @@ func (e *Edge) callWithRetry(
 	}
 }
 
-// probeCluster makes the edge's exchange loop send an exchange, even an empty one. The loop retries with its own timeouts, and
-// so finds out whether the cluster is unreachable and when it is back.
+// probeCluster makes the edge's exchange loop send an exchange, even an empty one. The loop retries
+// with its own timeouts, and so finds out whether the cluster is unreachable and when it is back.
 func (e *Edge) probeCluster() {
 	e.mu.Lock()
 	e.forceExchange = e.forceExchange || !e.closing
@@ -94,11 +95,13 @@ func (e *Edge) probeCluster() {
 	e.queue.signal()
 }
 
-// A failureStreak records since when all attempts under one policy have failed. It lets callers that each wait for less than
-// Config.UnavailableAfter detect an outage that exchanges do not reveal, such as a region that is cut off from its parent. Attempts that
-// their callers abandoned are not recorded. Safe for concurrent use.
+// A failureStreak records since when all attempts under one policy have failed. It lets callers
+// that each wait for less than Config.UnavailableAfter detect an outage that exchanges do not
+// reveal, such as a region that is cut off from its parent. Attempts that their callers abandoned
+// are not recorded. A failureStreak is safe for concurrent use.
 type failureStreak struct {
 	mu     sync.Mutex
+	// active is true if an attempt has failed since the cluster last responded.
 	active bool
 	// first is when the first failed attempt was sent, and last is when the latest attempt failed,
 	// on the edge's clock.
@@ -108,7 +111,8 @@ type failureStreak struct {
 // maxStreakGap is the longest time between two failures that count as the same outage.
 const maxStreakGap = clock.Nanos(10 * time.Second)
 
-// extend records an attempt that was sent at sent and failed at now. It returns when the streak began.
+// extend records an attempt that was sent at sent and failed at now. It returns the time at which
+// the streak began. All times are on the edge's clock.
 func (s *failureStreak) extend(sent, now clock.Nanos) clock.Nanos {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -126,8 +130,8 @@ func (s *failureStreak) reset() {
 	s.active = false
 }
 
-// validateReplyHeader returns an error unless answers, the value of reason.ResponseToHeader, names
-// this edge's cluster and the request's idempotency key. A response without them belongs to a
+// validateReplyHeader returns an error unless responseTo, the value of reason.ResponseToHeader,
+// names this edge's cluster and the request's idempotency key. Any other response belongs to a
 // different request, or was produced by a node that could not reach a leader.
 func (e *Edge) validateReplyHeader(answers, key string) error {
 	e.mu.Lock()

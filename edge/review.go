@@ -34,6 +34,7 @@ type schedule struct {
 	usedSeen escrow.Credits
 }
 
+// never is a time on the edge's clock that is never reached.
 const never = clock.Nanos(math.MaxInt64)
 
 // scheduleRenewal sets when k renews its lease l. A renewable lease is renewed after half of its
@@ -117,8 +118,9 @@ func (k *Key) keepSurplusUntil(l *escrow.Lease) clock.Nanos {
 	return k.activeAt + (k.windowEndAt-k.activeAt)/negligibleTimeDivisor
 }
 
-// reviewsPerWindow sets how often a key that holds credits is reviewed: after 1/reviewsPerWindow of
-// the rest of the window, or of the forecast horizon if that is shorter.
+// reviewsPerWindow sets how often a key is reviewed for surplus credits, if it is in use and its
+// lease is sized from the forecast: after 1/reviewsPerWindow of the rest of the window, or of the
+// forecast horizon if that is shorter.
 const reviewsPerWindow = 4
 
 // prefetchesNextWindow reports whether k requests credits as soon as the next window begins. It
@@ -177,8 +179,9 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 }
 
 // surplus returns how many credits an active key should return. Normally these are the credits that
-// it is unlikely to spend, provided that they exceed a quarter of what it holds. When returnAt is
-// due after a partial grant, they are all credits above the key's target stock.
+// it is unlikely to spend, provided that they exceed a quarter of what it holds; a key that holds
+// whole batches returns none. When returnAt is due after a partial grant, they are all credits
+// above targetStock or, with a Batch, above Batch.maxHeld.
 func (e *Edge) surplus(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Credits {
 	e.updateForecast(k, now)
 	left, batch := l.Left(), e.batchFor(k, now)
@@ -202,9 +205,9 @@ func (e *Edge) surplus(k *Key, l *escrow.Lease, now clock.Nanos) escrow.Credits 
 // recentReplyAge is how long after a response the edge assumes that the cluster is still reachable.
 const recentReplyAge = clock.Nanos(time.Second)
 
-// repliedRecently reports whether the latest exchange succeeded less than recentReplyAge ago. The
-// edge returns credits only in that case: it cannot spend returned credits even if the report never
-// arrives, so during an outage it is better to keep them.
+// repliedRecently reports whether the latest exchange succeeded less than recentReplyAge ago.
+// returnSurplus returns credits only in that case. The edge cannot spend returned credits even if
+// the report never arrives, so during an outage it is better to keep them.
 func (e *Edge) repliedRecently(now clock.Nanos) bool {
 	return e.consecutiveFailures == 0 && now-e.lastReplyAt < recentReplyAge
 }

@@ -27,6 +27,8 @@ type samples struct {
 	rtts []clock.Millis
 	// n is the number of latencies that were added to rtts since the last report.
 	n       uint
+	// dropped is true if a request was dropped since the last report. It is used only if limiter is
+	// nil.
 	dropped bool
 }
 
@@ -75,8 +77,9 @@ func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 		return
 	}
 	// The estimate is for the whole service, so include the requests of the other edges. Otherwise,
-	// with three or more edges, the service would never appear busy. A probe is the exception,
-	// because it can throttle only this edge's requests.
+	// with three or more edges, the service would never appear busy. The exception is a probe, in
+	// which the estimator lowers its limit to measure the latency without load: it can throttle
+	// only this edge's requests.
 	inFlight := c.inUse
 	if !s.limiter.Probing() {
 		inFlight += c.key.lastShare.Load().Others

@@ -123,7 +123,8 @@ func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool)
 type ticket struct {
 	s *Semaphore
 
-	// ctx becomes the context of the permit. Close ends it, also while the ticket still waits.
+	// ctx becomes the context of the permit. Edge.Close cancels it, even if the ticket is still
+	// waiting.
 	ctx    context.Context
 	cancel context.CancelCauseFunc
 	// inUse is true from the grant of the permit until its Release.
@@ -248,8 +249,8 @@ func (t *ticket) send(ctx context.Context, wait time.Duration) (*tkcoordv1.Acqui
 	return res, nil
 }
 
-// notifyWaiting calls SemaphoreOptions.Waiting if the queue position in res differs from the last
-// one that it passed.
+// notifyWaiting calls SemaphoreOptions.Waiting if the queue position in res differs from the one in
+// the previous call.
 func (t *ticket) notifyWaiting(res *tkcoordv1.AcquireResponse) {
 	if q := (Queue{Key: t.req.Key, Ahead: res.Ahead, Holder: res.Holder}); !res.RetryNow && q != t.lastPosition {
 		t.lastPosition = q
@@ -259,7 +260,8 @@ func (t *ticket) notifyWaiting(res *tkcoordv1.AcquireResponse) {
 
 // deadline returns the time, on the edge's clock, until which the permits in res may be used. It
 // counts from sent, the time just before the request was sent, so the cluster still holds the
-// permits at the deadline no matter how long the response took.
+// permits at the deadline no matter how long the response took. The deadline is a further eighth of
+// the TTL early, so that the work has time to stop.
 func (t *ticket) deadline(res *tkcoordv1.AcquireResponse, sent clock.Nanos) clock.Nanos {
 	rates := t.s.edge.cfg.Rates.Widest(clock.Rates{Drift: clock.PPM(res.DriftPpm), Slew: clock.PPM(res.SlewPpm)})
 	return sent + rates.Usable(clock.Millis(res.TtlMs)) - clock.Nanos(t.s.opts.TTL/8)

@@ -11,9 +11,10 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// handleSessionError handles an error which says that the edge's session has ended, and reports
-// whether err was such an error. It relies on the reason that the cluster attaches, and not on the
-// gRPC status code, which a proxy could also produce. e.mu must be held.
+// handleSessionError handles an error which says that the edge's session has ended, that another
+// process has taken over its EdgeID, or that the cluster was recovered. It reports whether it
+// handled err. It relies on the reason that the cluster attaches, and not on the gRPC status code,
+// which a proxy could also produce. e.mu must be held.
 func (e *Edge) handleSessionError(err error, now clock.Nanos) bool {
 	switch reason.Of(err) {
 	case reason.SessionEnded:
@@ -69,8 +70,8 @@ func (e *Edge) rejectWaiters() {
 		keys := e.pending
 		e.pending = nil
 		for _, k := range keys {
-			// A concurrent request changes this to stateRequeue, and complete then queues the key
-			// for another pass.
+			// A concurrent request changes the state to stateRequeue, and complete then queues the
+			// key for another pass.
 			k.state.Store(stateInFlight)
 			k.wake(ErrReplaced, math.MaxInt64)
 			e.complete(k, false)
@@ -93,14 +94,14 @@ func (e *Edge) startOver() {
 		k.setRefillMarks(-1, -1)
 		k.loopState = loopState{demandState: k.demandState}
 		k.state.CompareAndSwap(stateHeld, stateClean)
-		// The key is already in a queue. The loop takes it out when it finds that the key needs
-		// nothing.
+		// A piggybacking key is already in a queue, so it cannot become clean here. The loop takes
+		// it out of the queue when it finds that the key needs nothing.
 		k.state.CompareAndSwap(statePiggyback, stateQueued)
 	})
 }
 
-// halt permanently stops the exchange loop, and ends all waits with err. Credits that the edge
-// already holds can still be spent.
+// halt permanently stops the exchange loop, and makes all waits for credits fail with err. Credits
+// that the edge already holds can still be spent.
 func (e *Edge) halt(err error) {
 	if e.stopErr.CompareAndSwap(nil, &err) {
 		close(e.halted)
@@ -134,8 +135,9 @@ func (e *Edge) visitKeys(limiters []*Limiter, f func(*Key)) {
 }
 
 // applyPolicyVersion records the policy version in an exchange response. If the version has
-// changed, it clears the cached denials of all limiters. Only an edge without a Watch stream also
-// refreshes all its leases, because the stream names the policies that changed. e.mu must be held.
+// changed, it clears the cached denials of all limiters. An edge without a Watch stream also
+// refreshes all its leases. Other edges leave that to the stream, which names the policies that
+// changed. e.mu must be held.
 func (e *Edge) applyPolicyVersion(version uint64) {
 	known := e.policyVersion
 	e.policyVersion = version
@@ -145,9 +147,9 @@ func (e *Edge) applyPolicyVersion(version uint64) {
 }
 
 // applyPolicyChange handles a change of the named policies, or of all policies if names is empty.
-// It clears their cached limits, denials and errors. If refreshLeases is true, it also reports all
-// their shares and all their keys that hold credits, because the cluster may want to recall those.
-// e.mu must be held.
+// It clears their cached limits, denials and errors. If refreshLeases is true, it also queues a
+// report for each of their guard keys, and for each of their keys that holds credits, because the
+// cluster may want to recall shares or credits. e.mu must be held.
 func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 	if refreshLeases {
 		e.renewShares(names)

@@ -32,9 +32,10 @@ const (
 	// it together with others. The edge has only one exchange in flight, so requests that need
 	// credits in the meantime are delayed too.
 	maxLinger = 20 * clock.NanosPerMilli
-	// An exchange with at least floodKeys new keys that closely follows the previous exchange may
-	// linger for floodLinger, even though callers are waiting. Otherwise a flood of new keys would
-	// make the cluster write log entries as fast as it can.
+	// If an exchange has at least minNewKeysToLinger keys without a lease, and starts less than
+	// newKeysLinger after the previous response, the leader may delay it by newKeysLinger even
+	// though callers are waiting. Otherwise a steady stream of new keys would make the cluster
+	// write log entries as fast as it can.
 	floodKeys   = 2
 	floodLinger = 2 * clock.NanosPerMilli
 )
@@ -53,8 +54,8 @@ func (e *Edge) updateForecast(k *Key, now clock.Nanos) {
 	}
 }
 
-// targetStock returns how many credits k should hold in addition to those that waiting callers
-// need.
+// targetStock returns the stock that k should have: the credits that it holds for future requests,
+// in addition to those that waiting callers need.
 func (e *Edge) targetStock(k *Key, now clock.Nanos) escrow.Credits {
 	limit := escrow.Credits(k.limiter.limit.Load())
 	if k.windowLen == 0 {
@@ -96,7 +97,8 @@ func (e *Edge) idleMinimum(k *Key, now clock.Nanos) escrow.Credits {
 
 // piggybackMark returns the number of remaining credits at which k joins an exchange that is sent
 // for other keys, or -1 for never. The mark is a quarter of left, the credits that k holds now, so
-// that keys that will soon need a refill share one exchange.
+// that keys that will soon need a refill share one exchange. grantable is the number of credits
+// that the cluster can still grant.
 func (e *Edge) piggybackMark(k *Key, left, grantable escrow.Credits) int64 {
 	if left <= 0 || grantable <= 0 || k.limiter.batch.Load() != nil {
 		return -1

@@ -13,6 +13,7 @@ type Slot struct {
 	cell *cell
 	// generation is the value that cell.generation had when the slot was acquired.
 	generation uint64
+	// epoch provides the slot's context, and says whether its share or permit is still valid.
 	epoch      *shareEpoch
 	token      uint64
 }
@@ -26,6 +27,7 @@ type cell struct {
 	n          int64
 	// inUse is this edge's in-flight count when the slot was acquired, including the slot itself.
 	inUse int64
+	// start is the time, on the edge's clock, from which the request's latency is measured.
 	start clock.Nanos
 	// permit holds the slot's permits. It is nil if the slot counts against the edge's share.
 	permit *Permit
@@ -102,7 +104,7 @@ func (s Slot) Held() bool {
 
 // Token returns the slot's fencing token; see [Permit.Token]. Several slots of one process may have
 // the same token. The token is 0 for a slot that the cluster does not count, which happens in
-// shadow mode and under GuardOptions.LocalLimit. Tokens of shares are ordered only within one
-// cluster. For a lock across regions use the mode [Permits], whose tokens come from the root
-// cluster.
+// shadow mode and for requests that are admitted while the cluster is unreachable; see
+// GuardOptions.LocalLimit. Tokens of shares are ordered only within one cluster. For a lock across
+// regions use the mode [Permits], whose tokens come from the root cluster.
 func (s Slot) Token() uint64 { return s.token }

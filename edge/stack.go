@@ -22,7 +22,8 @@ const MaxParts = 64
 
 // A StackDecision is the result of [CheckAll].
 type StackDecision struct {
-	// Decision is the decision on the whole request. It equals the decision of the Binding part.
+	// Decision is the decision on the whole request. It equals the decision of the Binding part,
+	// and is the zero Decision if Binding is -1.
 	Decision
 	// Binding is the index of the part that denied the request or failed; if several did, the one
 	// with the longest RetryAfter. If the request is allowed, Binding is the part with the smallest
@@ -99,6 +100,8 @@ type hold struct {
 	lease *escrow.Lease
 }
 
+// take puts n credits of k on hold at time at on the edge's clock, and returns how many credits k
+// has left. ok is false if the lease has expired or has too few credits.
 func (h *hold) take(k *Key, at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
 	h.key = k
 	if l := k.lease.Load(); l != nil {
@@ -113,14 +116,16 @@ func (h *hold) take(k *Key, at clock.Nanos, n int64) (left escrow.Credits, ok bo
 func (c *charge) isOpen() bool   { return !c.decided && c.lease == nil }
 func (c *charge) isDenied() bool { return c.decided && (!c.Allowed || c.Shadow) }
 
+// settle records the part's final decision.
 func (c *charge) settle(d Decision, err error) { c.Decision, c.err, c.decided = d, err, true }
 
+// putBack releases the part's credits on hold, if it has any.
 func (c *charge) putBack() {
 	if c.lease != nil {
 		c.lease.PutBack(escrow.Credits(c.Cost))
 		if c.lease.Expired(0) && c.lease == c.key.lease.Load() {
-			// The lease was recalled while these credits were on hold. Trigger another exchange,
-			// whose response recalls them too.
+			// Only a stopped lease is expired at time 0, so the lease was recalled while these
+			// credits were on hold. Trigger another exchange, whose response recalls them too.
 			c.key.recordMiss(1)
 			c.key.enqueue()
 		}
@@ -214,6 +219,7 @@ func (s stack) admit(ctx context.Context, e *Edge, at clock.Nanos, cond func() b
 		expired, open := s.dropExpired(at)
 		switch {
 		case expired:
+			// The next round puts new credits on hold.
 		case cond != nil:
 			ok, cond = cond(), nil
 		case open:
@@ -281,6 +287,7 @@ func (s stack) dropExpired(at clock.Nanos) (expired, open bool) {
 	return expired, open
 }
 
+// commit spends the credits on hold of all parts, and triggers refills as Key.spend does.
 func (s stack) commit(at clock.Nanos) {
 	for i := range s {
 		c := &s[i]

@@ -14,7 +14,7 @@ type Stats struct {
 	Exchanges uint64
 	// LeaseRequests counts the lease requests in successful exchanges, over all keys.
 	LeaseRequests uint64
-	// Failures counts the exchanges that failed.
+	// Failures counts the exchanges that failed, except those that only ended the session.
 	Failures uint64
 	// SessionsEnded counts how often the cluster ended the edge's session.
 	SessionsEnded uint64
@@ -27,7 +27,8 @@ type Stats struct {
 	Keys int
 	// Evicted counts the keys that were evicted to make room for new ones.
 	Evicted uint64
-	// TooManyKeys counts the requests that failed with ErrTooManyKeys.
+	// TooManyKeys counts the requests for which a limiter or guard could not add a key because of
+	// Config.MaxKeys.
 	TooManyKeys uint64
 	// Policies has the statistics of each limiter, sorted by policy name.
 	Policies []PolicyStats

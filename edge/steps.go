@@ -21,6 +21,7 @@ type steps struct {
 	batch *exchangeBatch
 	// retryAt is when the backoff after a failed exchange ends, on the edge's clock.
 	retryAt clock.Nanos
+	// waits has the checks that are waiting for a lease response, oldest first.
 	waits   []stepCheck
 }
 

@@ -57,6 +57,7 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 		case err != nil:
 			c.settle(c.key.handleCheckError(err, len(open) == 1))
 		case !inTime && res.Parts[n].GetDelayMs() > 0:
+			// The request stopped waiting for its turn in a leaky bucket, so it is denied.
 			d := c.key.applyDecision(res.Parts[n], c.Cost, sent)
 			d.Allowed, d.RetryAfter = c.Limiter.recordDenial(), time.Duration(res.Parts[n].DelayMs)*time.Millisecond
 			c.settle(d, nil)
@@ -97,7 +98,8 @@ func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 }
 
 // applyDecision converts the cluster's decision on a strict check for n units. It caches a denial,
-// so that requests for n or more units are denied locally until they could be allowed.
+// so that requests for n or more units are denied locally until they could be allowed, but for at
+// most errorCacheTTL.
 func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decision {
 	e := k.edge
 	now, left := e.now(), escrow.Credits(d.GetRemaining())

@@ -16,6 +16,7 @@ import (
 // it matches the latest request, comes from the edge's own cluster, and has plausible values. Any
 // other response counts as a failed attempt, and the edge tries another node.
 
+// An exchangeFunc sends one Exchange RPC.
 type exchangeFunc = func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error)
 
 // withValidation wraps exchange so that it returns an error instead of a response that fails
@@ -82,7 +83,7 @@ func reportIn(a *tkcoordv1.LeaseRequest) escrow.Report {
 	return escrow.Report{Window: clock.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used), Returned: escrow.Credits(a.Returned)}
 }
 
-// decodeLeaseResponse converts a, one of the lease responses in res, from its protobuf form. It
+// decodeLeaseResponse converts wire, one of the lease responses in res, from its protobuf form. It
 // stores the result in to and returns to.
 func decodeLeaseResponse(to *escrow.LeaseResponse, a *tkcoordv1.LeaseResponse, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
 	to.Window = escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}

@@ -73,6 +73,8 @@ func (e *Edge) applyWatchEvent(m *tkcoordv1.WatchResponse) error {
 	}
 	e.applyPushedShares(m.GetShares())
 	if version := m.GetPolicyVersion(); version != e.watchedVersion {
+		// The first version on the stream is a change only if an exchange has shown a different
+		// one.
 		if e.watchedVersion != 0 || e.policyVersion != 0 && e.policyVersion != version {
 			e.applyPolicyChange(m.GetChangedPolicies(), true)
 			e.queue.signal()

@@ -67,7 +67,7 @@ func (p Prices) Admit(value, cost, hold float64) bool {
 	return value >= price
 }
 
-// These constants bound the number of types n. Solve evaluates about n² vertices and SolveSlots
+// These constants bound the number of types n. Solve evaluates about n²/2 vertices and SolveSlots
 // about n³/6, each with a sum over all types.
 const (
 	MaxTypes     = 256
@@ -75,10 +75,12 @@ const (
 )
 
 const (
-	// tie is the tolerance within which two objectives or reduced values count as equal.
+	// valueTolerance is the tolerance within which two objectives or reduced values count as equal.
 	tie = 1e-7
-	// samePos is the tolerance within which two prices or costs count as equal.
+	// priceTolerance is the tolerance within which two prices or costs count as equal.
 	samePos  = 1e-9
+	// minDeterminant is the determinant below which three planes count as having no single
+	// intersection.
 	singular = 1e-12
 	// maxInput bounds every input, so that no calculation overflows.
 	maxInput = 1e15
@@ -169,9 +171,11 @@ type search struct {
 	types   []Type
 	budgets Budgets
 	points  []point
+	// minDual is the smallest dual objective among points.
 	minDual float64
 }
 
+// A point is a candidate vertex: its prices, and the dual objective d at those prices.
 type point struct {
 	Prices
 	d float64

@@ -117,8 +117,9 @@ func (r Rule) Key(peer string, forwarded []string) string {
 	return p.Addr().String()
 }
 
-// client picks the client's address, which is invalid if it is not known. It walks from the peer towards the client, one entry for
-// each trusted proxy, and so never reads what the client wrote.
+// client returns the client's address, or the zero Addr if that is missing or malformed. It walks
+// from the peer towards the client, one entry for each trusted proxy, and so never reads what the
+// client wrote.
 func (r Rule) client(peer netip.Addr, forwarded []string) netip.Addr {
 	current, hops := peer, r.Trust.hops
 	for entry := range entriesBackward(forwarded) {
@@ -140,8 +141,9 @@ func (t Trust) in(a netip.Addr) bool {
 	return false
 }
 
-// entriesBackward yields the entries of X-Forwarded-For from the last to the first. It yields empty and malformed entries too: if
-// the entry of a trusted proxy were skipped, an entry that the client wrote would take its place.
+// entriesBackward yields the entries of X-Forwarded-For from the last to the first. It yields empty
+// and malformed entries too: if the entry of a trusted proxy were skipped, an entry that the client
+// wrote would take its place.
 func entriesBackward(lines []string) iter.Seq[string] {
 	return func(yield func(string) bool) {
 		for _, line := range slices.Backward(lines) {
@@ -156,7 +158,8 @@ func entriesBackward(lines []string) iter.Seq[string] {
 	}
 }
 
-// parseAddress parses an address with an optional port, and drops the port. The result is invalid if s is malformed.
+// parseAddress parses an address with an optional port, and drops the port. The result is invalid
+// if s is malformed.
 func parseAddress(s string) netip.Addr {
 	a := parseHost(s)
 	if colon := strings.LastIndexByte(s, ':'); !a.IsValid() && colon >= 0 {
@@ -167,7 +170,8 @@ func parseAddress(s string) netip.Addr {
 	return a
 }
 
-// parseHost parses IPv4 in strict dotted decimal, or IPv6, perhaps in brackets or with a zone. The result is invalid if s is neither.
+// parseHost parses IPv4 in strict dotted decimal, or IPv6 with optional brackets and zone. The
+// result is invalid if s is neither.
 func parseHost(s string) netip.Addr {
 	if strings.HasPrefix(s, "[") && strings.HasSuffix(s, "]") {
 		s = s[1 : len(s)-1]

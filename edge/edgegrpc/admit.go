@@ -98,7 +98,7 @@ func (a *Admitter) run(ctx context.Context, method string, setHeader func(metada
 		req.GuardKey = a.o.GuardKey(ctx, method)
 	}
 	admission, err := a.axes.Admit(ctx, req)
-	// Release the slot even if a hook panics. A second Release has no effect.
+	// Release the slot even if a callback in Options panics. A second Release has no effect.
 	defer admission.Release(edge.Ignored)
 	err = a.o.applyDecision(ctx, method, setHeader, admission.Decision, err)
 	if err != nil {

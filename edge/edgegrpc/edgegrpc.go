@@ -128,7 +128,8 @@ func (i *Interceptor) Stream(srv any, stream grpc.ServerStream, info *grpc.Strea
 	return next(srv, stream)
 }
 
-// admit returns the status of a call that is not admitted, nil if it is.
+// admit checks a call. It returns nil if the call is admitted, and the status error for the client
+// otherwise.
 func (i *Interceptor) admit(ctx context.Context, method string, setHeader func(metadata.MD) error) error {
 	d, err := i.limiter.Check(ctx, i.o.Key(ctx, method), i.o.Cost(ctx, method))
 	return i.o.applyDecision(ctx, method, setHeader, d, err)
@@ -136,8 +137,8 @@ func (i *Interceptor) admit(ctx context.Context, method string, setHeader func(m
 
 var errUnavailable = status.Error(codes.Unavailable, "rate limiter unavailable")
 
-// applyDecision calls the hooks and sets the headers for a call's decision. It returns nil if the
-// call is admitted, and the status error for the client otherwise.
+// applyDecision calls OnError or OnLimited, and sets the headers for a call's decision. It returns
+// nil if the call is admitted, and the status error for the client otherwise.
 func (o *Options) applyDecision(ctx context.Context, method string, setHeader func(metadata.MD) error, d edge.Decision, err error) error {
 	if err != nil {
 		if o.OnError != nil {

@@ -45,7 +45,8 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 				req.GuardKey = o.GuardKey(r)
 			}
 			a, err := x.Admit(r.Context(), req)
-			// Release the slot even if a hook panics. A second Release has no effect.
+			// Release the slot even if a callback in Options panics. A second Release has no
+			// effect.
 			defer a.Release(edge.Ignored)
 			if !o.applyDecision(w, r, a.Decision, err) {
 				return

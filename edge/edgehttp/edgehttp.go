@@ -105,8 +105,8 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 	}, nil
 }
 
-// applyDecision calls the hooks and sets the headers for a request's decision, and reports whether
-// the request is admitted. If it is not, applyDecision writes the response.
+// applyDecision calls OnError or OnLimited, and sets the headers for a request's decision. It
+// reports whether the request is admitted. If it is not, applyDecision writes the response.
 func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.Decision, err error) (pass bool) {
 	if err != nil {
 		if o.OnError != nil {

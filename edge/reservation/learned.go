@@ -87,11 +87,12 @@ func (c Config) Validate() error {
 //
 //	t += 1;  g = +h if r > c, else −p;  r = clamp(r − (η0/√t)·g, Min, Max)
 //
-// Its regret after T requests is at most 1.5·D·G·√T with D = Max−Min and G =
-// max(h, p) (Zinkevich 2003). A reservation that was exactly right counts as too
-// small. Not safe for concurrent use.
+// Its regret after T requests is at most 1.5·D·G·√T with D = Max−Min and G = max(h, p) (Zinkevich
+// 2003). A reservation that was exactly right counts as too small. A Learner is not safe for
+// concurrent use.
 type Learner struct {
 	cfg Config
+	// r is the current reservation, before rounding.
 	r   float64
 	// t is the number of costs observed so far.
 	t float64

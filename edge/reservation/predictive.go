@@ -16,6 +16,8 @@ const hedgeRate = 0.01
 // concurrent use.
 type Predictive struct {
 	learner        *Learner
+	// follow is the expert that proposes the prediction, and robust the one that proposes the
+	// Learner's reservation.
 	follow, robust expert
 }
 

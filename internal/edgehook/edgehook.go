@@ -13,11 +13,12 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Hooks is set when package edge is initialized. Only package private reads it, and declares its
-// methods.
+// Hooks holds an implementation of private.EdgeHooks. Package edge sets it during initialization,
+// and only package private reads it.
 var Hooks any
 
-// An ExchangeFunc makes one Edge.Exchange call, and returns the same errors as the gRPC method.
+// An ExchangeFunc makes one Exchange RPC of the Edge service, and returns the same errors as the
+// gRPC method.
 type ExchangeFunc func(context.Context, *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error)
 
 // A Delegator is an edge that admits no requests itself. It obtains credits for clients that cannot
@@ -27,7 +28,8 @@ type Delegator interface {
 	// RequestGrants asks the cluster for credits, and returns one Grant for each request. It waits
 	// until ctx ends, but for at most UnavailableAfter plus AttemptTimeout of its edge.Config.
 	RequestGrants(ctx context.Context, requests []GrantRequest) []Grant
-	// Close stops the Delegator. Credits that are not settled stay counted until their windows end.
+	// Close stops the Delegator. Credits that were granted and not given back with
+	// GrantHandle.Return stay counted until their windows end.
 	Close()
 }
 
@@ -43,13 +45,14 @@ type GrantRequest struct {
 
 // A Grant is the response to a GrantRequest. Its instants are readings of edge.Config.Monotonic.
 type Grant struct {
-	// Err says why the cluster gave no response. If it is set, all other fields are zero.
+	// Err says why the request failed: it was invalid, or the cluster rejected it or did not
+	// respond. If it is set, all other fields are zero.
 	Err error
 
 	Credits int64       // Credits is between 0 and GrantRequest.Want.
 	Until   clock.Nanos // Until is the instant from which the credits must not be spent.
 	Drift   clock.PPM   // Drift is how much slower than real time the cluster assumes that a clock may run.
-	Handle  GrantHandle // Handle settles the credits.
+	Handle  GrantHandle // Handle settles the credits: it records them as used or returned.
 
 	Window  escrow.Window
 	Ends    clock.Nanos // Ends is approximately when the window ends.
@@ -65,7 +68,8 @@ type Grant struct {
 // A grant may be settled in several calls. Use and Return together must not exceed the Credits of
 // the caller's grants that have an equal handle. Credits that are never settled stay counted.
 type GrantHandle interface {
-	// Use records that n credits were spent. The next request reports them to the cluster.
+	// Use records that n credits were spent. The next lease request for the budget reports them to
+	// the cluster.
 	Use(n int64)
 	// Return gives n credits, which were not spent and never will be, back to the cluster.
 	Return(n int64)
