@@ -105,10 +105,10 @@ func (b *Batch) maxHeld() escrow.Credits { return escrow.Credits(b.Size + b.LowW
 // nil.
 func (b *Batch) keepsIdleCredits() bool { return b != nil && b.ReturnIdle == 0 }
 
-// keepAlive is the longest time between two exchanges of an edge whose idle keys keep their
+// keepAliveInterval is the longest time between two exchanges of an edge whose idle keys keep their
 // credits. If the session expired, neither this edge nor any other could use those credits. By
 // default a cluster expires a session after twenty minutes without an exchange.
-const keepAlive = clock.Nanos(2 * time.Minute)
+const keepAliveInterval = clock.Nanos(2 * time.Minute)
 
 // untilKeepAlive returns the time until the edge must send an exchange to keep its session alive.
 // It returns never if the edge has no session, or no limiter that keeps idle credits.
@@ -116,7 +116,7 @@ func (e *Edge) untilKeepAlive(now clock.Nanos) clock.Nanos {
 	if !e.needsKeepAlive.Load() || e.holder.Session == 0 {
 		return never
 	}
-	return max(0, e.lastReplyAt+keepAlive-now)
+	return max(0, e.lastReplyAt+keepAliveInterval-now)
 }
 
 // idleAfter returns how long a key of the limiter must be unused to count as idle.

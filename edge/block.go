@@ -81,14 +81,14 @@ func (m *Meter) leasedRemaining(name string) (left int64, known bool) {
 	if k == nil {
 		return 0, false
 	}
-	a, at := k.status.Load(), m.edge.now()
+	status, at := k.status.Load(), m.edge.now()
 	switch {
-	case a == nil || a.err != nil:
+	case status == nil || status.err != nil:
 		return 0, false
-	case at >= a.windowEndAt:
-		return int64(a.limit), true
+	case at >= status.windowEndAt:
+		return int64(status.limit), true
 	}
-	return int64(min(escrow.Credits(k.left.Load())+k.held(at), a.limit)), true
+	return int64(min(escrow.Credits(k.grantable.Load())+k.held(at), status.limit)), true
 }
 
 // mayRequestBlock reports whether the key may request a block at time at. It may not while a denial
@@ -108,10 +108,10 @@ func (k *Key) returnBlock(ctx context.Context) {
 	for range returnBlockRounds {
 		k.edge.mu.Lock()
 		l := k.lease.Load()
-		some := l != nil && l.Return(l.Left()) > 0
-		k.mustReport = k.mustReport || some
+		returned := l != nil && l.Return(l.Left()) > 0
+		k.mustReport = k.mustReport || returned
 		k.edge.mu.Unlock()
-		if !some {
+		if !returned {
 			return
 		}
 		if w := k.addWaiter(0); w == nil || k.wait(ctx, w) != nil {

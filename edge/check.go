@@ -122,12 +122,12 @@ func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, 
 		d, err := k.errorDecision(*k.edge.unreachableErr.Load())
 		return d, true, err
 	}
-	a, quiet := k.status.Load(), int64(at) < k.denyCachedUntil.Load()
+	status, cached := k.status.Load(), int64(at) < k.denyCachedUntil.Load()
 	switch {
-	case a == nil || n < a.minDenied || !quiet && !k.tooLarge(at, n):
+	case status == nil || n < status.minDenied || !cached && !k.tooLarge(at, n):
 		return Decision{}, false, nil
-	case a.err != nil:
-		d, err := k.errorDecision(a.err)
+	case status.err != nil:
+		d, err := k.errorDecision(status.err)
 		return d, true, err
 	case from == FromCredits:
 		from = FromRefusal
@@ -140,8 +140,8 @@ func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, 
 
 // tooLarge reports whether n exceeds the policy's limit according to a recent response.
 func (k *Key) tooLarge(at clock.Nanos, n int64) bool {
-	limit, a := k.limiter.limit.Load(), k.status.Load()
-	return limit != 0 && n > limit && a != nil && at < a.receivedAt+limitCacheTTL
+	limit, status := k.limiter.limit.Load(), k.status.Load()
+	return limit != 0 && n > limit && status != nil && at < status.receivedAt+limitCacheTTL
 }
 
 // denial counts a denied request for n units and returns its Decision.

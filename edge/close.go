@@ -69,25 +69,25 @@ const finalRounds = 3
 // returnAll returns all unspent credits and idle shares to the cluster. It retries failed exchanges
 // until ctx ends.
 func (e *Edge) returnAll(ctx context.Context) error {
-	var last error
+	var lastErr error
 	for range finalRounds {
 		if e.stopLeases() == 0 && !e.reports.hasDue() {
 			e.flushTraffic(ctx)
 			return nil
 		}
 		for {
-			asked, err := e.attempt(ctx)
+			attempted, err := e.attempt(ctx)
 			if err != nil {
-				last = err
+				lastErr = err
 				select {
 				case <-time.After(e.backoff()):
 				case <-ctx.Done():
 				}
-			} else if !asked {
+			} else if !attempted {
 				break
 			}
 			if ctx.Err() != nil {
-				return fmt.Errorf("return unspent credits of %d keys: %w", e.stopLeases(), errors.Join(ctx.Err(), last))
+				return fmt.Errorf("return unspent credits of %d keys: %w", e.stopLeases(), errors.Join(ctx.Err(), lastErr))
 			}
 		}
 	}
@@ -113,7 +113,7 @@ func (e *Edge) stopLeases() int {
 	// Empty all queues. The loop below queues the keys that have something to report.
 	e.pending, e.piggybackKeys = e.queue.drain(e.pending)[:0:0], nil
 	e.due.Clear()
-	e.postponed, e.parked = nil, parkedKeys{}
+	e.postponed, e.parentRetries = nil, parentRetryList{}
 	e.eachKey(func(k *Key) {
 		k.missed.Store(0)
 		l := k.lease.Load()

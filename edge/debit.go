@@ -66,7 +66,7 @@ func (m *Meter) handleDebitError(k *meterKey, q *debitCall, n int64, err error) 
 // cluster's decision.
 func (m *Meter) sendDebit(ctx context.Context, q *debitCall) (*throttlekitv1.Decision, error) {
 	var res throttlekitv1.DebitResponse
-	taken, err := m.edge.callWithRetry(ctx, &m.limiter.failures, q.req, &res)
-	q.maybeExecuted = q.maybeExecuted || taken
+	maybeExecuted, err := m.edge.callWithRetry(ctx, &m.limiter.failures, q.req, &res)
+	q.maybeExecuted = q.maybeExecuted || maybeExecuted
 	return res.GetDecision(), err
 }

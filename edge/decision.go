@@ -89,7 +89,7 @@ type keyStatus struct {
 	// windowEndAt is the approximate end of the window on the edge's clock.
 	windowEndAt clock.Nanos
 	// retryAt is when a denied request may succeed, on the edge's clock.
-	retryAt     clock.Nanos
+	retryAt clock.Nanos
 	// windowLen is the length of the policy's window, or 0 for calendar windows.
 	windowLen clock.Millis
 	// receivedAt is when the response arrived, on the edge's clock.
@@ -99,18 +99,18 @@ type keyStatus struct {
 // internStatus returns a keyStatus with the given fields. It reuses the limiter's previous
 // keyStatus if that is equal, which saves allocations because most keys of a policy get the same
 // values in one exchange. Edge.mu must be held.
-func (l *Limiter) internStatus(exhausted bool, limit escrow.Credits, end, length clock.Millis, rollAt, at clock.Nanos) *keyStatus {
+func (l *Limiter) internStatus(exhausted bool, limit escrow.Credits, end, length clock.Millis, windowEndAt, receivedAt clock.Nanos) *keyStatus {
 	if a := l.lastStatus; a == nil || a.exhausted != exhausted || a.limit != limit || a.end != end || a.windowLen != length ||
-		a.windowEndAt != rollAt ||
-		a.receivedAt != at {
+		a.windowEndAt != windowEndAt ||
+		a.receivedAt != receivedAt {
 		l.lastStatus = &keyStatus{
 			exhausted:   exhausted,
 			limit:       limit,
 			end:         end,
 			windowLen:   length,
-			windowEndAt: rollAt,
-			retryAt:     rollAt,
-			receivedAt:  at,
+			windowEndAt: windowEndAt,
+			retryAt:     windowEndAt,
+			receivedAt:  receivedAt,
 		}
 	}
 	return l.lastStatus
@@ -119,8 +119,8 @@ func (l *Limiter) internStatus(exhausted bool, limit escrow.Credits, end, length
 // exhausted reports whether the cluster's latest response implies that a request for n units is
 // still denied at time at.
 func (k *Key) exhausted(at clock.Nanos, n int64) bool {
-	a := k.status.Load()
-	return a != nil && a.exhausted && n >= a.minDenied && at < a.retryAt
+	status := k.status.Load()
+	return status != nil && status.exhausted && n >= status.minDenied && at < status.retryAt
 }
 
 // held returns the number of credits that the key can spend at time at on the edge's clock.
@@ -134,23 +134,23 @@ func (k *Key) held(at clock.Nanos) escrow.Credits {
 // decision builds a Decision from the key's latest status. at is the current time on the edge's
 // clock, and held is the number of credits that the key has left.
 func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Credits) (d Decision) {
-	a := k.status.Load()
-	if a == nil || a.err != nil {
+	status := k.status.Load()
+	if status == nil || status.err != nil {
 		d.Allowed, d.Source, d.Held = allowed, from, int64(held)
 		if l := k.lease.Load(); l != nil && allowed {
 			d.ResetAt = time.UnixMilli(int64(l.Window().End))
 		}
 		return d
 	}
-	return a.decision(at, allowed, from, held, escrow.Credits(k.left.Load()))
+	return status.decision(at, allowed, from, held, escrow.Credits(k.grantable.Load()))
 }
 
 // decision builds a Decision from this status. held is the number of credits that the key has left,
 // and grantable is the number that the cluster could still grant.
-func (a *keyStatus) decision(at clock.Nanos, allowed bool, from Source, held, left escrow.Credits) (d Decision) {
+func (a *keyStatus) decision(at clock.Nanos, allowed bool, from Source, held, grantable escrow.Credits) (d Decision) {
 	d.Allowed, d.Source, d.Held = allowed, from, int64(held)
-	d.Limit, d.Left = int64(a.limit), int64(left)
-	d.Remaining = int64(min(left+held, a.limit))
+	d.Limit, d.Left = int64(a.limit), int64(grantable)
+	d.Remaining = int64(min(grantable+held, a.limit))
 	d.ResetAt = time.UnixMilli(int64(a.end))
 	d.ResetAfter = time.Duration(max(0, a.windowEndAt-at))
 	d.Window = time.Duration(a.windowLen) * time.Millisecond

@@ -107,20 +107,20 @@ type delegationState struct {
 func (e *Edge) takeGrant(k *Key, n escrow.Credits, err error) edgehook.Grant {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	a, l, now := k.status.Load(), k.lease.Load(), e.now()
+	status, l, now := k.status.Load(), k.lease.Load(), e.now()
 	k.delegation.requested -= n
 	switch {
 	case err != nil:
 		return edgehook.Grant{Err: err}
-	case a != nil && a.err != nil:
-		return edgehook.Grant{Err: a.err}
-	case a == nil || l == nil: // The session ended after the response arrived.
+	case status != nil && status.err != nil:
+		return edgehook.Grant{Err: status.err}
+	case status == nil || l == nil: // The session ended after the response arrived.
 		return edgehook.Grant{Err: ErrUnavailable}
 	}
 	grant := edgehook.Grant{
 		Handle: grantHandle{k, l}, Drift: e.rates.Drift,
-		Window: escrow.Window{Start: l.Window().Start, End: a.end}, Ends: a.windowEndAt + e.origin,
-		Limit: int64(a.limit), Left: k.left.Load(), Others: k.delegation.others, Holders: k.delegation.holders,
+		Window: escrow.Window{Start: l.Window().Start, End: status.end}, Ends: status.windowEndAt + e.origin,
+		Limit: int64(status.limit), Left: k.grantable.Load(), Others: k.delegation.others, Holders: k.delegation.holders,
 	}
 	n = min(n, l.Left())
 	if n > 0 {
@@ -145,15 +145,15 @@ func (k *Key) delegatorRequest(l *escrow.Lease, now clock.Nanos) (escrow.LeaseRe
 	return h.Request(need, need), k.delegation.sentExpect
 }
 
-// delegatorKeep is how long a delegator keeps credits that no grant request has taken, before it
+// delegatorReturnDelay is how long a delegator keeps credits that no grant request has taken, before it
 // returns them.
-const delegatorKeep = clock.Nanos(50 * time.Millisecond)
+const delegatorReturnDelay = clock.Nanos(50 * time.Millisecond)
 
 // scheduleDelegatorReview is scheduleReview for a delegator. It schedules a review only if the key
 // has credits to return.
 func (e *Edge) scheduleDelegatorReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	if l.Left() > 0 && now < k.windowEndAt {
-		e.due.set(k, now+delegatorKeep)
+		e.due.set(k, now+delegatorReturnDelay)
 	} else {
 		e.due.drop(k)
 	}

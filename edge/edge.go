@@ -21,7 +21,7 @@ import (
 // safe for concurrent use.
 type Edge struct {
 	// origin is the offset of the edge's clock: Config.Monotonic() = now() + origin.
-	origin  clock.Nanos
+	origin clock.Nanos
 	// onAdmit is a copy of Config.OnAdmit.
 	onAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
 	cfg     Config
@@ -88,7 +88,7 @@ type Edge struct {
 	// guardKeyCount is the number of keys in all guards together.
 	guardKeyCount int
 	// keyCount is the number of keys in all limiters together. Config.MaxKeys bounds it.
-	keyCount    int
+	keyCount int
 	// evicted and tooManyKeys are reported in the Stats fields of the same names.
 	evicted     uint64
 	tooManyKeys uint64
@@ -104,9 +104,9 @@ type Edge struct {
 	// due orders keys by the time of their next review.
 	due dueHeap
 	// flush records how long the next exchange may be delayed to collect more keys.
-	flush  flushPlan
+	flush flushPlan
 	// parentRetries has the keys that wait until a region has received credits from its parent.
-	parked parkedKeys
+	parentRetries parentRetryList
 	// postponed has the keys that have credits to return, but keep them until an exchange shows
 	// that the cluster is reachable.
 	postponed []*Key

@@ -19,8 +19,8 @@ import (
 const (
 	// probeStaleKeys acts if the edge has at least staleProbeFillNum/staleProbeFillDen of
 	// Config.MaxKeys keys, and at most once per staleProbeInterval.
-	crowdedNum, crowdedDen = 3, 4
-	staleProbeInterval     = clock.NanosPerMilli * 1000
+	staleProbeFillNum, staleProbeFillDen = 3, 4
+	staleProbeInterval                   = clock.NanosPerMilli * 1000
 	// evictScan is the number of slots that one insertion scans in its own limiter, and again in
 	// all other limiters together.
 	evictScan = 512
@@ -88,22 +88,22 @@ func (e *Edge) evictFrom(l *Limiter, budget *int) bool {
 func (e *Edge) probeStaleKeys(now clock.Nanos) {
 	e.tablesMu.Lock()
 	defer e.tablesMu.Unlock()
-	if e.keyCount*crowdedDen < e.cfg.MaxKeys*crowdedNum || now < e.staleProbeAt {
+	if e.keyCount*staleProbeFillDen < e.cfg.MaxKeys*staleProbeFillNum || now < e.staleProbeAt {
 		return
 	}
 	e.staleProbeAt = now + staleProbeInterval
-	room := maxLeaseRequests - len(e.pending)
+	capacity := maxLeaseRequests - len(e.pending)
 	for _, l := range e.limiters {
 		if int64(now) < l.unknownUntil.Load() {
 			continue
 		}
 		l.keys.each(func(k *Key) bool {
-			if room <= 0 {
+			if capacity <= 0 {
 				return false
 			}
 			if k.isAtRest() && k.windowEndAt <= now && !k.heapHandle.Queued() {
 				e.queueReport(k, true)
-				room--
+				capacity--
 			}
 			return true
 		})

@@ -169,7 +169,7 @@ func (g *Guard) TryAcquireKey(key string, n int64) (Slot, bool) {
 	}
 	s := o.takeInTurn(n)
 	if s.cell == nil {
-		s = o.try(n)
+		s = o.tryAcquire(n)
 	}
 	return s, s.cell != nil || g.countRefusal()
 }

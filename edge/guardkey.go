@@ -44,7 +44,7 @@ type guardKey struct {
 	// cluster is waiting for requests to finish.
 	wakeOnRelease atomic.Bool
 	// adaptive is true if the policy's limit is adaptive, so that Release must record samples.
-	adaptive      atomic.Bool
+	adaptive atomic.Bool
 	// lastShare is the latest share that the cluster sent. It includes the limit and the usage of
 	// the other holders.
 	lastShare atomic.Pointer[share.Share]
@@ -153,12 +153,12 @@ func (o *guardKey) takeInTurn(n int64) Slot {
 func (o *guardKey) take(n int64) Slot {
 	epoch := o.epoch.Load()
 	// The deadline must be loaded before the request is counted; see share.Holding.
-	until, own := clock.Nanos(epoch.until.Load()), o.localEstimate.Load()
+	until, estimate := clock.Nanos(epoch.until.Load()), o.localEstimate.Load()
 	var w share.Word
 	for {
 		before, ok := o.count(), false
 		w, ok = before.Take(n)
-		if !ok || w.InUse() > own {
+		if !ok || w.InUse() > estimate {
 			return Slot{}
 		}
 		if o.word.CompareAndSwap(uint64(before), uint64(w)) {
@@ -174,12 +174,12 @@ func (o *guardKey) take(n int64) Slot {
 	if w.InUse() > o.peak.Load() {
 		o.peak.Store(w.InUse()) // Concurrent stores can leave the peak slightly too low, which is harmless.
 	}
-	s := o.slot(n, w.InUse(), now)
+	s := o.newSlot(n, w.InUse(), now)
 	s.epoch, s.token = epoch, token
 	return s
 }
 
-func (o *guardKey) slot(n, inUse int64, now clock.Nanos) Slot {
+func (o *guardKey) newSlot(n, inUse int64, now clock.Nanos) Slot {
 	c := o.guard.cells.Get().(*cell)
 	c.key, c.n, c.inUse, c.start = o, n, inUse, now
 	return Slot{cell: c, generation: c.generation.Load()}
@@ -190,12 +190,12 @@ func (o *guardKey) free(n int64) {
 	o.word.Add(uint64(-n))
 	if o.wakeOnRelease.Load() {
 		// No wakeup is lost, because the goroutine that sets wakeOnRelease reads word afterwards.
-		o.wake()
+		o.lockAndReview()
 	}
 }
 
-// wake locks o.mu and calls review.
-func (o *guardKey) wake() {
+// lockAndReview locks o.mu and calls review.
+func (o *guardKey) lockAndReview() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.review(o.edge.now())
@@ -229,14 +229,14 @@ func (o *guardKey) updateFlags() {
 
 // setFlag sets f to value only if that changes f, because every store invalidates the cache line on
 // the other processors.
-func setFlag(f *atomic.Bool, to bool) {
-	if f.Load() != to {
-		f.Store(to)
+func setFlag(f *atomic.Bool, value bool) {
+	if f.Load() != value {
+		f.Store(value)
 	}
 }
 
-// load copies the current share and in-flight count into o.holding, and returns o.holding.
-func (o *guardKey) load() *share.Holding {
+// loadHolding copies the current share and in-flight count into o.holding, and returns o.holding.
+func (o *guardKey) loadHolding() *share.Holding {
 	o.holding.Word = o.count()
 	return &o.holding
 }
@@ -314,19 +314,19 @@ func (o *guardKey) takeOrLocal(n int64, now clock.Nanos) Slot {
 		return Slot{}
 	}
 	o.guard.unguarded.Add(1)
-	s := o.slot(n, share.Word(o.word.Add(uint64(n))).InUse(), now)
+	s := o.newSlot(n, share.Word(o.word.Add(uint64(n))).InUse(), now)
 	s.epoch = o.epoch.Load()
 	return s
 }
 
 // end permanently stops the key from admitting requests. It cancels the context of its slots, and
 // fails all waiters with err.
-func (o *guardKey) end(why error) {
-	o.endErr = why
+func (o *guardKey) end(err error) {
+	o.endErr = err
 	o.word.And(share.MaxShare) // Set the share to 0 and keep the in-flight count.
 	o.wakeOnRelease.Store(true)
 	o.epoch.Load().cancel(ErrClosed)
-	o.failWaiters(func(*guardWaiter) error { return why })
+	o.failWaiters(func(*guardWaiter) error { return err })
 	if o.timer != nil {
 		o.timer.Stop()
 	}

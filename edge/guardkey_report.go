@@ -32,7 +32,7 @@ const (
 
 // heartbeatInterval returns the time between two regular reports of the key. Until the cluster has
 // sent the policy's settings, it is errorCacheTTL.
-func (o *guardKey) heartbeat() clock.Nanos {
+func (o *guardKey) heartbeatInterval() clock.Nanos {
 	if o.config.Heartbeat == 0 {
 		return clock.Nanos(errorCacheTTL)
 	}
@@ -44,7 +44,7 @@ func (o *guardKey) heartbeat() clock.Nanos {
 // aligned to the cluster clock, so that about one in heartbeatPhases edges reports at the same
 // instant.
 func (o *guardKey) nextHeartbeat(now clock.Nanos) clock.Nanos {
-	every := o.heartbeat()
+	every := o.heartbeatInterval()
 	phase := every / heartbeatPhases
 	// Alignment may have moved the current heartbeat up to one phase earlier, so skip past its
 	// nominal time.
@@ -76,7 +76,7 @@ func (o *guardKey) want() int64 {
 // example to get a larger share or to confirm a smaller one. It returns never if a report would
 // only renew the share.
 func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
-	h, want, holders := o.load(), o.want(), o.lastShare.Load().Holders
+	h, want, holders := o.loadHolding(), o.want(), o.lastShare.Load().Holders
 	switch {
 	case o.problem != nil, o.parentUnreachable:
 		// An early report would fail again, so wait for the heartbeat.
@@ -141,7 +141,7 @@ func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoo
 		return u, errors.Is(o.endErr, ErrClosed)
 	}
 	urgent = o.urgentAt(now) <= now
-	want, h := o.want(), o.load()
+	want, h := o.want(), o.loadHolding()
 	h.Holder = holder.Session // The session is 0 in the holder's first exchange.
 	report := h.Report(holder.Seq, want)
 	h.LastReport.UsesSlots = o.permitModeSince != 0
@@ -156,7 +156,7 @@ func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoo
 // empty key is never evicted, so that TryAcquire still finds a share after an idle period.
 func (o *guardKey) evictIfIdle(now clock.Nanos) {
 	w := o.count()
-	idle := now-o.usedAt >= idleHeartbeats*o.heartbeat() && w.InUse()+o.peak.Load()+o.wanted+o.permits == 0 && o.tickets == 0
+	idle := now-o.usedAt >= idleHeartbeats*o.heartbeatInterval() && w.InUse()+o.peak.Load()+o.wanted+o.permits == 0 && o.tickets == 0
 	// A single compare-and-swap both confirms that no request is in flight and sets the share to 0.
 	if o.endErr == nil && o.key != "" && idle && o.word.CompareAndSwap(uint64(w), 0) {
 		o.end(errKeyEvicted)
@@ -183,7 +183,7 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 			o.heartbeatAt = min(o.heartbeatAt, o.nextHeartbeat(now))
 			o.samples.configure(o, terms)
 		}
-		s, h := shareOf(wire), o.load()
+		s, h := shareOf(wire), o.loadHolding()
 		h.Holder = holder.Session
 		h.ApplyResponse(s, holder.Seq, sent, share.Margins{
 			Rates:     rates,
@@ -197,7 +197,7 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 // applyPush applies a share that the cluster pushed over the Watch stream.
 func (o *guardKey) applyPush(s share.Share) {
 	o.applyUpdate(func(clock.Nanos) {
-		if s.Holder != 0 && o.load().ApplyPush(s) {
+		if s.Holder != 0 && o.loadHolding().ApplyPush(s) {
 			o.publish()
 			o.lastShare.Store(&s)
 		}

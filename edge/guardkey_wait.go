@@ -18,7 +18,7 @@ type guardWaiter struct {
 	// the cluster's queue until other requests finish.
 	mayWait bool
 	// since is when the caller began to wait, on the edge's clock.
-	since   clock.Nanos
+	since clock.Nanos
 	// elem is the waiter's element in guardKey.waiters, or nil once the waiter has been removed.
 	elem *list.Element
 	slot Slot
@@ -37,8 +37,8 @@ var (
 // cluster to grant a share of one key.
 const maxShareWaiters = 16_384
 
-// try is the slow path of TryAcquire, for a request that could not take a slot without the mutex.
-func (o *guardKey) try(n int64) (s Slot) {
+// tryAcquire is the slow path of TryAcquire, for a request that could not take a slot without the mutex.
+func (o *guardKey) tryAcquire(n int64) (s Slot) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	now := o.edge.now()
@@ -109,15 +109,15 @@ func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
 	if err := o.admissionError(n, now); err != nil {
 		return nil, err
 	}
-	queues := o.needsPermits(n, now)
-	if o.waiters.Len()+o.tickets-o.maxWaiting() >= maxShareWaiters || !queues && o.isFull(n, now) {
+	usePermits := o.needsPermits(n, now)
+	if o.waiters.Len()+o.tickets-o.maxWaiting() >= maxShareWaiters || !usePermits && o.isFull(n, now) {
 		o.refused += n
 		return nil, ErrFull
 	}
 	c := &guardWaiter{n: n, since: now, done: make(chan error, 1)}
 	c.elem = o.waiters.PushBack(c)
 	o.wanted += n
-	if queues {
+	if usePermits {
 		o.finishWaiter(c, errUsePermits)
 	}
 	return c, nil
@@ -135,18 +135,18 @@ func (o *guardKey) maxWaiting() int {
 // isFull reports whether a new caller for n requests must be rejected: it would have to wait for
 // other requests to finish, and maxWaiting callers are already waiting for that.
 func (o *guardKey) isFull(n int64, now clock.Nanos) bool {
-	room, seated := o.attainableShare(now)-o.count().InUse(), o.waiters.Len()+o.tickets
-	if o.wanted+n <= room {
+	capacity, waiting := o.attainableShare(now)-o.count().InUse(), o.waiters.Len()+o.tickets
+	if o.wanted+n <= capacity {
 		return false
 	}
-	for at := o.waiters.Front(); at != nil && o.maxWaiting() > 0 && seated >= o.maxWaiting(); at = at.Next() {
-		room -= at.Value.(*guardWaiter).n
-		if room < 0 {
+	for at := o.waiters.Front(); at != nil && o.maxWaiting() > 0 && waiting >= o.maxWaiting(); at = at.Next() {
+		capacity -= at.Value.(*guardWaiter).n
+		if capacity < 0 {
 			break
 		}
-		seated--
+		waiting--
 	}
-	return seated >= o.maxWaiting()
+	return waiting >= o.maxWaiting()
 }
 
 // admissionError returns the error that rejects a call for n requests regardless of the available
@@ -202,20 +202,20 @@ func (o *guardKey) serveWaiters(now clock.Nanos) {
 // pruneWaiters removes the waiters that the share will not serve soon. It redirects them to permits
 // or rejects them with ErrFull. Call it after serveWaiters, when the cluster has sent a share.
 func (o *guardKey) pruneWaiters(now clock.Nanos) {
-	room, seats := o.attainableShare(now)-o.count().InUse(), o.maxWaiting()-o.tickets
+	capacity, waitersAllowed := o.attainableShare(now)-o.count().InUse(), o.maxWaiting()-o.tickets
 	o.failWaiters(func(c *guardWaiter) error {
-		passedOver := c.n > o.count().Share() && now-c.since > o.heartbeat()
-		if o.needsPermits(c.n, now) || passedOver && o.maxWaiting() > 0 && o.mayUsePermits(now) {
+		overdue := c.n > o.count().Share() && now-c.since > o.heartbeatInterval()
+		if o.needsPermits(c.n, now) || overdue && o.maxWaiting() > 0 && o.mayUsePermits(now) {
 			return errUsePermits
 		}
 		f := o.lastShare.Load()
-		if hopeless := passedOver && c.n > 1 && c.n*f.Holders > f.Limit; hopeless || room < c.n && seats <= 0 {
+		if tooLarge := overdue && c.n > 1 && c.n*f.Holders > f.Limit; tooLarge || capacity < c.n && waitersAllowed <= 0 {
 			o.refused += c.n
 			return ErrFull
 		}
-		room -= c.n
-		if room < 0 {
-			seats--
+		capacity -= c.n
+		if capacity < 0 {
+			waitersAllowed--
 		}
 		return nil
 	})
@@ -223,11 +223,11 @@ func (o *guardKey) pruneWaiters(now clock.Nanos) {
 
 // failWaiters calls errFor for each waiter in order, and ends the wait of those for which errFor
 // returns an error.
-func (o *guardKey) failWaiters(why func(*guardWaiter) error) {
+func (o *guardKey) failWaiters(errFor func(*guardWaiter) error) {
 	for at := o.waiters.Front(); at != nil; {
 		c := at.Value.(*guardWaiter)
 		at = at.Next()
-		if err := why(c); err != nil {
+		if err := errFor(c); err != nil {
 			o.finishWaiter(c, err)
 		}
 	}
@@ -248,9 +248,9 @@ func (o *guardKey) finishWaiter(c *guardWaiter, err error) {
 // GuardMode.
 func (o *guardKey) chooseMode(now clock.Nanos) {
 	f, mode := o.lastShare.Load(), o.guard.opts.Mode
-	few := f.Holders > 0 && f.Limit < 2*max(f.Holders, 2)
-	switch queues := mode == Permits || mode == Auto && few && !o.usedTryAcquire; {
-	case !queues:
+	limitTooSmall := f.Holders > 0 && f.Limit < 2*max(f.Holders, 2)
+	switch usePermits := mode == Permits || mode == Auto && limitTooSmall && !o.usedTryAcquire; {
+	case !usePermits:
 		o.permitModeSince = 0
 	case o.permitModeSince == 0:
 		o.permitModeSince = now
@@ -285,14 +285,14 @@ func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, er
 	// cluster frees it only for a ticket that waits, so in that case even a caller with mayWait
 	// false waits for up to Config.AttemptTimeout.
 	f := o.lastShare.Load()
-	recalls := o.releasing > 0 || f.Others+c.n <= f.Limit && (o.permitModeSince == 0 || e.now()-o.permitModeSince < 2*o.heartbeat())
+	mayFreeSoon := o.releasing > 0 || f.Others+c.n <= f.Limit && (o.permitModeSince == 0 || e.now()-o.permitModeSince < 2*o.heartbeatInterval())
 	o.mu.Unlock()
-	if !c.mayWait && recalls {
+	if !c.mayWait && mayFreeSoon {
 		var cancel func()
 		ctx, cancel = context.WithTimeoutCause(ctx, e.cfg.AttemptTimeout, ErrFull)
 		defer cancel()
 	}
-	p, err := sem.acquire(ctx, o.key, c.n, c.mayWait || recalls)
+	p, err := sem.acquire(ctx, o.key, c.n, c.mayWait || mayFreeSoon)
 
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -307,7 +307,7 @@ func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, er
 		return Slot{}, o.endErr
 	}
 	o.permits += c.n
-	s := o.slot(c.n, c.n, e.now())
+	s := o.newSlot(c.n, c.n, e.now())
 	s.cell.permit, s.epoch, s.token = p, &shareEpoch{ctx: p.Context(), isValid: p.Held}, p.Token()
 	return s, nil
 }

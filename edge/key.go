@@ -61,7 +61,7 @@ type Key struct {
 	status atomic.Pointer[keyStatus]
 	// grantable is the number of credits that the cluster could still grant at its latest response.
 	// It is only informational.
-	left atomic.Int64
+	grantable atomic.Int64
 	// next links the key to the following key in the queue's lock-free stack.
 	next *Key
 	*coldState

@@ -128,7 +128,7 @@ func (e *Edge) recordSuccess(sent, now clock.Nanos) {
 func (e *Edge) requeueBatch(b *exchangeBatch) {
 	// Queue the keys that wait for a region's parent too, so that recordFailure can wake their
 	// callers.
-	e.unpark(never)
+	e.queueParentRetries(never)
 	back := make([]*Key, 0, len(b.keys)+len(e.pending))
 	for _, k := range b.keys {
 		k.outcomeUnknown = true

@@ -152,10 +152,10 @@ func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error
 			m.mu.Unlock()
 			return m.errorDecision(k, n, *m.edge.unreachableErr.Load())
 		case k.inFlight != nil:
-			flight := k.inFlight
+			done := k.inFlight
 			m.mu.Unlock()
 			select {
-			case <-flight:
+			case <-done:
 			case <-ctx.Done():
 				m.edge.probeCluster()
 				return m.errorDecision(k, n, ctx.Err())
@@ -185,8 +185,8 @@ func (m *Meter) validateDebit(key string, n int64) error {
 	return nil
 }
 
-// maxEvict is the number of keys that a full meter examines to find one that it can evict.
-const maxEvict = 64
+// meterEvictScan is the number of keys that a full meter examines to find one that it can evict.
+const meterEvictScan = 64
 
 // key returns the state of the named key, and creates it if necessary. If the meter is full, it
 // evicts a key that has neither pending tokens nor an RPC in flight. m.mu must be held.
@@ -202,7 +202,7 @@ func (m *Meter) key(name string) (*meterKey, error) {
 				break
 			}
 			looked++
-			if looked >= maxEvict {
+			if looked >= meterEvictScan {
 				break
 			}
 		}
@@ -224,9 +224,9 @@ func (k *meterKey) denial(at clock.Nanos) Decision {
 // debitAtCluster sends n tokens and the key's pending tokens to the cluster, and returns its
 // decision. m.mu must be held, and debitAtCluster unlocks it.
 func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n int64) (Decision, error) {
-	flight := make(chan struct{})
-	k.inFlight = flight
-	defer close(flight)
+	done := make(chan struct{})
+	k.inFlight = done
+	defer close(done)
 	for {
 		q := k.unconfirmed // First retry a call that the cluster may already have counted.
 		if q != nil && m.edge.now()-q.sent >= debitRetryPeriod {
@@ -251,9 +251,9 @@ func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n 
 			continue
 		}
 		k.inFlight = nil
-		answer := k.applyDecision(d, q.sent, m.edge.now())
+		decision := k.applyDecision(d, q.sent, m.edge.now())
 		m.mu.Unlock()
-		return m.applyShadow(answer), nil
+		return m.applyShadow(decision), nil
 	}
 }
 
@@ -267,9 +267,9 @@ func (k *meterKey) applyDecision(d *throttlekitv1.Decision, sent, now clock.Nano
 	k.left = 0
 	k.windowEndAt = sent + clock.Nanos(min(d.GetRetryAfterMs(), int64(escrow.MaxPeriod)))*clock.NanosPerMilli
 	k.deniedUntil = min(k.windowEndAt, sent+maxDenialAge)
-	answer := k.denial(now)
-	answer.Source = FromExchange
-	return answer
+	denied := k.denial(now)
+	denied.Source = FromExchange
+	return denied
 }
 
 // applyShadow turns a denial into an admission if the edge runs in shadow mode.
@@ -357,10 +357,10 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 			m.mu.Unlock()
 			return nil
 		case k.inFlight != nil:
-			flight := k.inFlight
+			done := k.inFlight
 			m.mu.Unlock()
 			select {
-			case <-flight:
+			case <-done:
 			case <-ctx.Done():
 				return ctx.Err()
 			}

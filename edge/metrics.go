@@ -35,8 +35,8 @@ func (e *Edge) instrument(m metric.Meter) error {
 	exchanges := counter("tkcoord.edge.exchanges", "{exchange}", "Exchanges with the cluster, by whether they succeeded.")
 	keys := gauge("tkcoord.edge.keys", "{key}", "Keys in the table.")
 	unreachable := gauge("tkcoord.edge.cluster_unreachable", "1", "1 while the cluster is unreachable.")
-	crowded := counter("tkcoord.edge.too_many_keys", "{request}", "Requests rejected because the key table was full.")
-	left := gauge("tkcoord.edge.certificate.expires_in", "s",
+	tooManyKeys := counter("tkcoord.edge.too_many_keys", "{request}", "Requests rejected because the key table was full.")
+	expiresIn := gauge("tkcoord.edge.certificate.expires_in", "s",
 		"Time until this edge's certificate, or that of its issuing authority, expires. Negative after expiry.")
 	share := gauge("tkcoord.edge.guard.share", "{request}", "Requests that may be in flight at this edge, by policy.")
 	inUse := gauge("tkcoord.edge.guard.in_use", "{request}", "Requests in flight, by policy.")
@@ -75,20 +75,20 @@ func (e *Edge) instrument(m metric.Meter) error {
 		o.ObserveInt64(exchanges, int64(s.Exchanges), metric.WithAttributes(attribute.Bool("answered", true)))
 		o.ObserveInt64(exchanges, int64(s.Failures), metric.WithAttributes(attribute.Bool("answered", false)))
 		o.ObserveInt64(keys, int64(s.Keys))
-		o.ObserveInt64(crowded, int64(s.TooManyKeys))
-		var gone int64
+		o.ObserveInt64(tooManyKeys, int64(s.TooManyKeys))
+		var isUnreachable int64
 		if s.Unreachable {
-			gone = 1
+			isUnreachable = 1
 		}
-		o.ObserveInt64(unreachable, gone)
+		o.ObserveInt64(unreachable, isUnreachable)
 		if e.nodes != nil && e.nodes.files != nil {
 			for _, c := range e.nodes.files.Expiries() {
-				o.ObserveInt64(left, int64(time.Until(c.At).Seconds()),
+				o.ObserveInt64(expiresIn, int64(time.Until(c.At).Seconds()),
 					metric.WithAttributes(attribute.String("certificate", c.Certificate)))
 			}
 		}
 		return nil
-	}, spent, denied, shadowed, failed, held, exchanges, keys, unreachable, crowded, left, share, inUse, waiting,
+	}, spent, denied, shadowed, failed, held, exchanges, keys, unreachable, tooManyKeys, expiresIn, share, inUse, waiting,
 		refused, fenced, unguarded)
 	if err != nil {
 		return fmt.Errorf("register instruments: %w", err)

@@ -157,7 +157,7 @@ func callNode[Q, R any](
 
 // call implements callFunc. If the node is unavailable or cannot reach a leader, the next RPC uses
 // another node.
-func (n *nodePool) call(ctx context.Context, req, res proto.Message) (answers string, err error) {
+func (n *nodePool) call(ctx context.Context, req, res proto.Message) (responseTo string, err error) {
 	address, conn, err := n.pick()
 	if err != nil {
 		return "", err
@@ -201,8 +201,8 @@ func isNodeFailure(ctx context.Context, err error) bool {
 	return false
 }
 
-// skip makes the next RPC use another node. It is called after a node has sent an invalid response.
-func (n *nodePool) skip() {
+// skipNode makes the next RPC use another node. It is called after a node has sent an invalid response.
+func (n *nodePool) skipNode() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.leader = ""

@@ -239,7 +239,7 @@ func TestSilentNode(t *testing.T) {
 func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
 	requests := map[string]func(context.Context, *Edge) error{
 		"Acquire": func(ctx context.Context, e *Edge) error {
-			_, err := (&Semaphore{edge: e, policy: "p"}).ticket("", 1, true).send(ctx, 0)
+			_, err := (&Semaphore{edge: e, policy: "p"}).newTicket("", 1, true).send(ctx, 0)
 			return err
 		},
 		"Check": func(ctx context.Context, e *Edge) error {

@@ -20,46 +20,46 @@ var errParentUnreachable = fmt.Errorf("%w: the region is cut off from its parent
 
 // maxParentRetryMillis bounds the delay before a key retries a pending grant, regardless of the
 // delay that the region suggests.
-const maxParkMillis = 500
+const maxParentRetryMillis = 500
 
 // A parentRetryList has the keys whose grants are pending at the region's parent. They are in
 // stateQueued.
-type parkedKeys struct {
+type parentRetryList struct {
 	keys []*Key
 	// retryAt is when all the keys retry, on the edge's clock. They retry together because one
 	// response from the parent covers all of them.
-	until clock.Nanos
+	retryAt clock.Nanos
 }
 
 // scheduleParentRetry takes k out of the finished exchange, and schedules a retry after the delay
 // that the region suggests in p.
-func (e *Edge) park(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
+func (e *Edge) scheduleParentRetry(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
 	k.outcomeUnknown = false
 	if e.closing {
 		e.complete(k, false)
 		return
 	}
-	at := now + clock.Nanos(min(max(1, p.RetryAfterMs), maxParkMillis))*clock.Nanos(time.Millisecond)
-	if len(e.parked.keys) == 0 || at < e.parked.until {
-		e.parked.until = at
+	at := now + clock.Nanos(min(max(1, p.RetryAfterMs), maxParentRetryMillis))*clock.Nanos(time.Millisecond)
+	if len(e.parentRetries.keys) == 0 || at < e.parentRetries.retryAt {
+		e.parentRetries.retryAt = at
 	}
 	k.state.Store(stateQueued)
-	e.parked.keys = append(e.parked.keys, k)
+	e.parentRetries.keys = append(e.parentRetries.keys, k)
 }
 
 // queueParentRetries moves the keys in e.parentRetries to e.pending if their retry is due at now,
 // and reports whether it did. If now is never, the retry is always due.
-func (e *Edge) unpark(now clock.Nanos) bool {
-	if len(e.parked.keys) == 0 || now < e.parked.until {
+func (e *Edge) queueParentRetries(now clock.Nanos) bool {
+	if len(e.parentRetries.keys) == 0 || now < e.parentRetries.retryAt {
 		return false
 	}
-	e.pending, e.parked = append(e.pending, e.parked.keys...), parkedKeys{}
+	e.pending, e.parentRetries = append(e.pending, e.parentRetries.keys...), parentRetryList{}
 	return true
 }
 
 // parentUnreachable reports whether the latest lease request for k failed because the region could
 // not reach its parent.
 func (k *Key) parentUnreachable() bool {
-	a := k.status.Load()
-	return a != nil && a.err != nil && errors.Is(a.err, errParentUnreachable)
+	status := k.status.Load()
+	return status != nil && status.err != nil && errors.Is(status.err, errParentUnreachable)
 }

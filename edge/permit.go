@@ -64,10 +64,10 @@ func (p *Permit) Release() {
 	})
 }
 
-// permit returns a Permit for the grant in res, and starts renewing it. It returns nil if res
+// newPermit returns a Permit for the grant in res, and starts renewing it. It returns nil if res
 // grants nothing, or the grant has already expired. sent is when the request was sent, on the
 // edge's clock.
-func (t *ticket) permit(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permit {
+func (t *ticket) newPermit(res *tkcoordv1.AcquireResponse, sent clock.Nanos) *Permit {
 	e := t.s.edge
 	until := t.deadline(res, sent)
 	if res.Token == 0 || e.now() >= until {

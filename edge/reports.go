@@ -29,10 +29,10 @@ type reportQueue struct {
 	due []*guardKey
 }
 
-func (r *reportQueue) add(some ...*guardKey) {
+func (r *reportQueue) add(keys ...*guardKey) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.due = append(r.due, some...)
+	r.due = append(r.due, keys...)
 }
 
 func (r *reportQueue) hasDue() bool {
@@ -42,15 +42,15 @@ func (r *reportQueue) hasDue() bool {
 }
 
 // take removes and returns as many keys as fit into one exchange.
-func (r *reportQueue) take() (some []*guardKey) {
+func (r *reportQueue) take() (keys []*guardKey) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	n := 0
 	for bytes := 0; n < min(len(r.due), maxReports) && bytes < maxReportBytes; n++ {
 		bytes += len(r.due[n].guard.policy) + len(r.due[n].key) + itemOverhead
 	}
-	some, r.due = r.due[:n:n], r.due[n:]
-	return some
+	keys, r.due = r.due[:n:n], r.due[n:]
+	return keys
 }
 
 // addConcurrencyReports adds the concurrency reports that are due to b. The sequence number of b
@@ -110,7 +110,7 @@ func (e *Edge) eachGuardKey(f func(*guardKey)) {
 // in flight may continue until the old deadline, and the new holder reports them.
 func (e *Edge) forgetShares() {
 	e.eachGuardKey(func(o *guardKey) {
-		o.load().StartOver(0)
+		o.loadHolding().StartOver(0)
 		o.publish()
 		o.renew = true
 		o.review(e.now())

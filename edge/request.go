@@ -100,13 +100,13 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 		}
 		e.reclaimID(now)
 	}
-	if last := e.finalReport.next(e.cfg.EdgeID); last != nil {
-		return &exchangeBatch{req: last}
+	if finalReq := e.finalReport.next(e.cfg.EdgeID); finalReq != nil {
+		return &exchangeBatch{req: finalReq}
 	}
 	// Read queue.urgent before calling gatherKeys. Callers queue a key before they set that flag,
 	// so gatherKeys is sure to find the key for which it was set.
 	urgent := e.queue.urgent.Swap(false)
-	urgent = e.unpark(now) || urgent
+	urgent = e.queueParentRetries(now) || urgent
 	e.gatherKeys(now)
 	e.forceExchange = e.forceExchange || !e.closing && e.untilKeepAlive(now) == 0
 	reports := e.reports.hasDue()
@@ -127,17 +127,17 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 		return nil
 	}
 	if len(b.keys) > 0 || reports {
-		riders := e.piggybackKeys
+		piggybacking := e.piggybackKeys
 		e.piggybackKeys = nil
-		e.piggybackKeys = e.addLeaseRequests(b, riders, now)
+		e.piggybackKeys = e.addLeaseRequests(b, piggybacking, now)
 	}
 	h := &e.holder
 	h.Seq++
 	b.req.EdgeId, b.req.Incarnation, b.req.Session, b.req.Seq = e.cfg.EdgeID, h.Incarnation, uint64(h.Session), h.Seq
 	b.req.ClusterId, b.req.Generation = h.Owner, h.Generation
 	// Slow down back-to-back exchanges for new keys; see minNewKeysToLinger.
-	if b.newKeys >= floodKeys && now-e.lastReplyAt < floodLinger {
-		b.linger = max(b.linger, floodLinger)
+	if b.newKeys >= minNewKeysToLinger && now-e.lastReplyAt < newKeysLinger {
+		b.linger = max(b.linger, newKeysLinger)
 	}
 	e.addConcurrencyReports(b, now)
 	if !e.forceExchange && e.consecutiveFailures == 0 {
@@ -185,7 +185,7 @@ func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) 
 
 // fillLeaseRequest fills in req, the lease request for k, with the key's totals and the credits
 // that it needs and wants. It returns false if k has nothing to request or report.
-func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, a *tkcoordv1.LeaseRequest) bool {
+func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseRequest) bool {
 	limit := escrow.Credits(k.limiter.limit.Load())
 	awaited, largest, needsReply := k.countWaiters(limit)
 	missed := escrow.Credits(k.missed.Load())
@@ -247,8 +247,8 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, a *tkcoordv1.LeaseReque
 		q, expect = k.delegatorRequest(l, now)
 	}
 	k.reportInFlight = q.Report
-	a.Policy, a.Key, a.WindowStartMs = k.limiter.policy, k.name, int64(q.Window)
-	a.Used, a.Returned, a.Need, a.Want, a.ExpectedDemand = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want), expect
+	req.Policy, req.Key, req.WindowStartMs = k.limiter.policy, k.name, int64(q.Window)
+	req.Used, req.Returned, req.Need, req.Want, req.ExpectedDemand = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want), expect
 	return true
 }
 
@@ -265,11 +265,11 @@ func (k *Key) windowLeft(now clock.Nanos) clock.Nanos {
 // enqueued k during the exchange. Otherwise k goes to stateHeld or stateClean.
 func (e *Edge) complete(k *Key, requeue bool) {
 	k.mustReport, k.noPrefetch = false, false
-	at := stateHeld
+	next := stateHeld
 	if k.lease.Load().Totals().CanForget() {
-		at = stateClean
+		next = stateClean
 	}
-	if !requeue && k.state.CompareAndSwap(stateInFlight, at) {
+	if !requeue && k.state.CompareAndSwap(stateInFlight, next) {
 		return
 	}
 	k.state.Store(stateQueued)

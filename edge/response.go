@@ -104,7 +104,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 		// tenants.
 		limit, left = escrow.Credits(wire.TenantShare), escrow.Credits(wire.TenantAvailable)
 	}
-	k.left.Store(int64(left))
+	k.grantable.Store(int64(left))
 	k.status.Store(k.limiter.internStatus(partial, limit, res.Window.End, length, k.windowEndAt, now))
 	k.windowLen = clock.Nanos(length) * clock.NanosPerMilli
 	if length == 0 {
@@ -169,7 +169,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	e.scheduleAfterResponse(k, l, now)
 	if pending {
 		k.mustReport, k.noPrefetch = false, false
-		e.park(k, wire.Shortfall, now)
+		e.scheduleParentRetry(k, wire.Shortfall, now)
 		return
 	}
 	e.complete(k, others || recalled)
@@ -218,7 +218,7 @@ func (e *Edge) jitter(d time.Duration) clock.Nanos {
 func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disagreement error) {
 	switch p.Reason {
 	case tkcoordv1.Reason_REASON_PENDING:
-		e.park(k, p, now)
+		e.scheduleParentRetry(k, p, now)
 		return nil
 	case tkcoordv1.Reason_REASON_UNKNOWN_POLICY:
 		if k.limiter.unknownUntil.Swap(int64(now+e.jitter(errorCacheTTL))) == 0 {

@@ -49,17 +49,17 @@ func (e *Edge) callWithRetry(
 	for from := e.now(); ; {
 		sent := e.now()
 		actx, cancel := attemptContext(ctx, e.cfg.AttemptTimeout)
-		answers, err := e.call(actx, req, res)
+		responseTo, err := e.call(actx, req, res)
 		cancel()
 		if err == nil {
-			err = e.validateReplyHeader(answers, req.GetIdempotencyKey())
+			err = e.validateReplyHeader(responseTo, req.GetIdempotencyKey())
 			if err == nil {
 				streak.reset()
 				return false, nil
 			}
 			proto.Reset(res)
 			if e.nodes != nil {
-				e.nodes.skip()
+				e.nodes.skipNode()
 			}
 		}
 		final, again := classifyError(err)
@@ -100,7 +100,7 @@ func (e *Edge) probeCluster() {
 // reveal, such as a region that is cut off from its parent. Attempts that their callers abandoned
 // are not recorded. A failureStreak is safe for concurrent use.
 type failureStreak struct {
-	mu     sync.Mutex
+	mu sync.Mutex
 	// active is true if an attempt has failed since the cluster last responded.
 	active bool
 	// first is when the first failed attempt was sent, and last is when the latest attempt failed,
@@ -133,16 +133,16 @@ func (s *failureStreak) reset() {
 // validateReplyHeader returns an error unless responseTo, the value of reason.ResponseToHeader,
 // names this edge's cluster and the request's idempotency key. Any other response belongs to a
 // different request, or was produced by a node that could not reach a leader.
-func (e *Edge) validateReplyHeader(answers, key string) error {
+func (e *Edge) validateReplyHeader(responseTo, key string) error {
 	e.mu.Lock()
 	own := e.holder.Owner
 	e.mu.Unlock()
-	i := strings.LastIndexByte(answers, ' ')
+	i := strings.LastIndexByte(responseTo, ' ')
 	switch {
-	case i < 0 || answers[i+1:] != key:
-		return fmt.Errorf("%w: its header names %q", escrow.ErrUnexpectedResponse, abbreviate(answers))
-	case own != "" && answers[:i] != own:
-		return &otherClusterError{answers[:i]}
+	case i < 0 || responseTo[i+1:] != key:
+		return fmt.Errorf("%w: its header names %q", escrow.ErrUnexpectedResponse, abbreviate(responseTo))
+	case own != "" && responseTo[:i] != own:
+		return &otherClusterError{responseTo[:i]}
 	}
 	return nil
 }

@@ -111,8 +111,8 @@ const holdReviewInterval = 100 * clock.NanosPerMilli
 // are negligible. Without this delay, a key that is used only occasionally would cost two lease
 // requests for each admitted request.
 func (k *Key) keepSurplusUntil(l *escrow.Lease) clock.Nanos {
-	told := k.acked.In(l.Window())
-	if l.Totals().Granted-told.Used-told.Returned > k.negligible {
+	acked := k.acked.In(l.Window())
+	if l.Totals().Granted-acked.Used-acked.Returned > k.negligible {
 		return 0
 	}
 	return k.activeAt + (k.windowEndAt-k.activeAt)/negligibleTimeDivisor
@@ -274,8 +274,8 @@ func (e *Edge) idleFor(now clock.Nanos) time.Duration {
 		at, _ := e.due.Peek()
 		idle = min(idle, at-now)
 	}
-	if len(e.parked.keys) > 0 {
-		idle = min(idle, e.parked.until-now)
+	if len(e.parentRetries.keys) > 0 {
+		idle = min(idle, e.parentRetries.retryAt-now)
 	}
 	if e.flush.keys > 0 {
 		idle = min(idle, e.flush.flushAt-now)

@@ -26,7 +26,7 @@ type samples struct {
 	// rtts is a ring buffer of the latest request latencies. It is used only if limiter is nil.
 	rtts []clock.Millis
 	// n is the number of latencies that were added to rtts since the last report.
-	n       uint
+	n uint
 	// dropped is true if a request was dropped since the last report. It is used only if limiter is
 	// nil.
 	dropped bool
@@ -40,7 +40,7 @@ const maxSamples = 32
 func (s *samples) configure(o *guardKey, cfg concurrency.Config) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	own := int64(math.MaxInt64)
+	estimate := int64(math.MaxInt64)
 	switch {
 	case cfg.Aggregate == "":
 		s.limiter = nil
@@ -49,12 +49,12 @@ func (s *samples) configure(o *guardKey, cfg concurrency.Config) {
 		fallthrough
 	default:
 		s.limiter.Reconfigure(cfg)
-		own = s.limiter.Limit()
+		estimate = s.limiter.Limit()
 	}
 	if cfg.Adaptive() && s.rtts == nil {
 		s.rtts = make([]clock.Millis, maxSamples)
 	}
-	o.localEstimate.Store(own)
+	o.localEstimate.Store(estimate)
 	o.adaptive.Store(cfg.Adaptive())
 }
 
@@ -85,8 +85,8 @@ func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 		inFlight += c.key.lastShare.Load().Others
 	}
 	s.limiter.Observe(1+clock.Millis(now/clock.NanosPerMilli), rtt, inFlight, dropped)
-	if own := s.limiter.Limit(); own != c.key.localEstimate.Load() {
-		c.key.localEstimate.Store(own)
+	if estimate := s.limiter.Limit(); estimate != c.key.localEstimate.Load() {
+		c.key.localEstimate.Store(estimate)
 	}
 }
 

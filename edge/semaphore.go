@@ -111,7 +111,7 @@ func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool)
 	if n < 1 || !utf8.ValidString(key) {
 		return nil, fmt.Errorf("%d permits of a key of %d bytes, want at least 1, and UTF-8: %w", n, len(key), ErrInvalid)
 	}
-	p, err := s.ticket(key, n, wait).acquire(ctx)
+	p, err := s.newTicket(key, n, wait).acquire(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("acquire permits of %q: %w", abbreviate(s.policy), err)
 	}
@@ -140,7 +140,7 @@ type ticket struct {
 	mayExist bool
 }
 
-func (s *Semaphore) ticket(key string, n int64, wait bool) *ticket {
+func (s *Semaphore) newTicket(key string, n int64, wait bool) *ticket {
 	e := s.edge
 	e.mu.Lock()
 	cluster := e.holder.Owner
@@ -204,7 +204,7 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 		default:
 			// The cluster keeps the ticket's place for the TTL, so tolerate failures for that long.
 			lastReplyAt, timeout = now, t.s.opts.TTL
-			if p := t.permit(res, sent); p != nil {
+			if p := t.newPermit(res, sent); p != nil {
 				return p, nil
 			}
 			if res.Token == 0 && res.TtlMs == 0 && !t.req.Wait {
@@ -239,10 +239,10 @@ func (t *ticket) send(ctx context.Context, wait time.Duration) (*tkcoordv1.Acqui
 	case err != nil:
 		return nil, err
 	case res.Seq != t.req.Seq || res.ClusterId == "":
-		t.s.edge.nodes.skip()
+		t.s.edge.nodes.skipNode()
 		return nil, fmt.Errorf("%w: got sequence number %d, want %d", escrow.ErrUnexpectedResponse, res.Seq, t.req.Seq)
 	case t.req.ClusterId != "" && res.ClusterId != t.req.ClusterId:
-		t.s.edge.nodes.skip()
+		t.s.edge.nodes.skipNode()
 		return nil, &otherClusterError{res.ClusterId}
 	}
 	t.req.ClusterId = res.ClusterId

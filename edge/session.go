@@ -82,7 +82,7 @@ func (e *Edge) rejectWaiters() {
 // startOver discards all leases and totals, and makes this edge a new holder with a new
 // incarnation. The next exchange opens a new session.
 func (e *Edge) startOver() {
-	e.unpark(never)
+	e.queueParentRetries(never)
 	e.holder.StartOver(e.newIncarnation())
 	e.forgetShares()
 	e.due.Clear()

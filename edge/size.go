@@ -36,8 +36,8 @@ const (
 	// newKeysLinger after the previous response, the leader may delay it by newKeysLinger even
 	// though callers are waiting. Otherwise a steady stream of new keys would make the cluster
 	// write log entries as fast as it can.
-	floodKeys   = 2
-	floodLinger = 2 * clock.NanosPerMilli
+	minNewKeysToLinger = 2
+	newKeysLinger      = 2 * clock.NanosPerMilli
 )
 
 // horizon returns how far the forecast of k looks back and ahead: Config.Horizon, or the window

@@ -14,8 +14,8 @@ type Slot struct {
 	// generation is the value that cell.generation had when the slot was acquired.
 	generation uint64
 	// epoch provides the slot's context, and says whether its share or permit is still valid.
-	epoch      *shareEpoch
-	token      uint64
+	epoch *shareEpoch
+	token uint64
 }
 
 // A cell holds the data that Release needs. Cells are pooled, so that a slot costs no allocation. A
@@ -71,13 +71,13 @@ func (s Slot) Release(outcome Outcome) {
 // work receives is canceled when ctx or the slot's context is. The outcome is replaced by Dropped
 // if work panics or ctx has ended, and by Ignored if the slot's context has ended.
 func (s Slot) Do(ctx context.Context, work func(context.Context) Outcome) {
-	outcome, own := Dropped, s.Context()
+	outcome, slotCtx := Dropped, s.Context()
 	defer func() { s.Release(outcome) }()
 	both, cancel := context.WithCancelCause(ctx)
 	defer cancel(ErrReleased)
-	defer context.AfterFunc(own, func() { cancel(context.Cause(own)) })()
+	defer context.AfterFunc(slotCtx, func() { cancel(context.Cause(slotCtx)) })()
 	switch result := work(both); {
-	case own.Err() != nil:
+	case slotCtx.Err() != nil:
 		outcome = Ignored
 	case ctx.Err() == nil:
 		outcome = result

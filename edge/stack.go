@@ -149,7 +149,7 @@ func (s stack) decide(ctx context.Context, cond func() bool) (binding int, err e
 		if !admitted && !c.decided {
 			c.Decision = c.key.decision(at, true, FromCredits, c.key.held(at))
 		}
-		if c.binds(&s[binding]) {
+		if c.isMoreBinding(&s[binding]) {
 			binding = i
 		}
 		if c.err != nil {
@@ -165,8 +165,8 @@ func (s stack) decide(ctx context.Context, cond func() bool) (binding int, err e
 	return -1, nil
 }
 
-// binds reports whether c takes precedence over an earlier part as the binding part of the request.
-func (c *charge) binds(earlier *charge) bool {
+// isMoreBinding reports whether c takes precedence over an earlier part as the binding part of the request.
+func (c *charge) isMoreBinding(earlier *charge) bool {
 	switch {
 	case c.isDenied() != earlier.isDenied():
 		return c.isDenied()

@@ -103,7 +103,7 @@ func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decision {
 	e := k.edge
 	now, left := e.now(), escrow.Credits(d.GetRemaining())
-	a := &keyStatus{
+	status := &keyStatus{
 		limit: escrow.Credits(d.GetLimit()), end: clock.Millis(d.GetResetAt()), receivedAt: now,
 		// This uses the wall clock, which is acceptable because the value only feeds
 		// Decision.ResetAfter.
@@ -111,14 +111,14 @@ func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos
 		retryAt:     sent + clock.Nanos(min(max(0, d.GetRetryAfterMs()), int64(escrow.MaxPeriod)))*clock.NanosPerMilli,
 	}
 	if d.GetAllowed() {
-		return a.decision(now, true, FromExchange, 0, left)
+		return status.decision(now, true, FromExchange, 0, left)
 	}
-	a.exhausted, a.minDenied = true, n
-	k.left.Store(int64(left))
-	k.status.Store(a)
+	status.exhausted, status.minDenied = true, n
+	k.grantable.Store(int64(left))
+	k.status.Store(status)
 	// Cache the denial only briefly, because an operator may raise the limit.
-	k.denyCachedUntil.Store(int64(min(a.retryAt, now+e.jitter(errorCacheTTL))))
-	denied := a.decision(now, false, FromExchange, 0, left)
+	k.denyCachedUntil.Store(int64(min(status.retryAt, now+e.jitter(errorCacheTTL))))
+	denied := status.decision(now, false, FromExchange, 0, left)
 	// Bypass Key.deny, which would report a denial that the cluster has already counted.
 	denied.Allowed = k.limiter.recordDenial()
 	denied.Shadow = denied.Allowed

@@ -55,7 +55,7 @@ func validateResponse(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeRes
 		}
 	}
 	for i, a := range res.LeaseResponses {
-		if a.GetProblem() == nil && !decodeLeaseResponse(new(escrow.LeaseResponse), a, res).ValidFor(reportIn(req.LeaseRequests[i])) {
+		if a.GetProblem() == nil && !decodeLeaseResponse(new(escrow.LeaseResponse), a, res).ValidFor(reportOf(req.LeaseRequests[i])) {
 			return fmt.Errorf("%w: invalid lease response %v at cluster time %d", escrow.ErrUnexpectedResponse, a, res.ClockMs)
 		}
 	}
@@ -79,20 +79,20 @@ func holderOf(m interface {
 	}
 }
 
-func reportIn(a *tkcoordv1.LeaseRequest) escrow.Report {
+func reportOf(a *tkcoordv1.LeaseRequest) escrow.Report {
 	return escrow.Report{Window: clock.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used), Returned: escrow.Credits(a.Returned)}
 }
 
 // decodeLeaseResponse converts wire, one of the lease responses in res, from its protobuf form. It
 // stores the result in to and returns to.
-func decodeLeaseResponse(to *escrow.LeaseResponse, a *tkcoordv1.LeaseResponse, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
-	to.Window = escrow.Window{Start: clock.Millis(a.GetWindowStartMs()), End: clock.Millis(a.GetWindowEndMs())}
-	to.Now = clock.Millis(a.GetClockMs())
+func decodeLeaseResponse(to *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, res *tkcoordv1.ExchangeResponse) *escrow.LeaseResponse {
+	to.Window = escrow.Window{Start: clock.Millis(wire.GetWindowStartMs()), End: clock.Millis(wire.GetWindowEndMs())}
+	to.Now = clock.Millis(wire.GetClockMs())
 	if to.Now == 0 {
 		to.Now = clock.Millis(res.ClockMs)
 	}
-	to.Granted, to.TTL = escrow.Credits(a.GetGranted()), clock.Millis(a.GetTtlMs())
-	to.Limit, to.Left = escrow.Credits(a.GetLimit()), escrow.Credits(a.GetAvailable())
+	to.Granted, to.TTL = escrow.Credits(wire.GetGranted()), clock.Millis(wire.GetTtlMs())
+	to.Limit, to.Left = escrow.Credits(wire.GetLimit()), escrow.Credits(wire.GetAvailable())
 	return to
 }
 

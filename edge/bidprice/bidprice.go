@@ -76,12 +76,12 @@ const (
 
 const (
 	// valueTolerance is the tolerance within which two objectives or reduced values count as equal.
-	tie = 1e-7
+	valueTolerance = 1e-7
 	// priceTolerance is the tolerance within which two prices or costs count as equal.
-	samePos  = 1e-9
+	priceTolerance = 1e-9
 	// minDeterminant is the determinant below which three planes count as having no single
 	// intersection.
-	singular = 1e-12
+	minDeterminant = 1e-12
 	// maxInput bounds every input, so that no calculation overflows.
 	maxInput = 1e15
 )
@@ -99,11 +99,11 @@ func Solve(types []Type, b Budgets) (Prices, float64, error) {
 	s.try(0, 0, 0)
 	for i, a := range types {
 		s.try(a.Value, 0, 0)
-		if a.Cost > samePos {
+		if a.Cost > priceTolerance {
 			s.try(0, a.Value/a.Cost, 0)
 		}
 		for _, z := range types[i+1:] {
-			if math.Abs(z.Cost-a.Cost) > samePos {
+			if math.Abs(z.Cost-a.Cost) > priceTolerance {
 				pc := (z.Value - a.Value) / (z.Cost - a.Cost)
 				s.try(a.Value-float64(pc*a.Cost), pc, 0)
 			}
@@ -199,12 +199,12 @@ func reduced(t *Type, p Prices) float64 {
 // try adds the given prices to the candidates, unless one of them is negative or their objective is
 // worse than the best so far.
 func (s *search) try(rate, cost, slot float64) {
-	if !(rate >= -samePos && cost >= -samePos && slot >= -samePos) {
+	if !(rate >= -priceTolerance && cost >= -priceTolerance && slot >= -priceTolerance) {
 		return
 	}
 	p := Prices{max(0, rate), max(0, cost), max(0, slot)}
 	d := s.dual(p)
-	if len(s.points) > 0 && d > s.minDual+tie {
+	if len(s.points) > 0 && d > s.minDual+valueTolerance {
 		return
 	}
 	if len(s.points) == 0 || d < s.minDual {
@@ -219,7 +219,7 @@ func (s *search) tryIntersection(p, q, r *[4]float64) {
 		return p[a]*(q[b]*r[c]-q[c]*r[b]) - p[b]*(q[a]*r[c]-q[c]*r[a]) + p[c]*(q[a]*r[b]-q[b]*r[a])
 	}
 	d := det(0, 1, 2)
-	if math.Abs(d) < singular {
+	if math.Abs(d) < minDeterminant {
 		return
 	}
 	s.try(det(3, 1, 2)/d, det(0, 3, 2)/d, det(0, 1, 3)/d)
@@ -231,7 +231,7 @@ func (s *search) best() (Prices, float64) {
 	var best point
 	refused := -1
 	for _, p := range s.points {
-		if p.d > s.minDual+tie {
+		if p.d > s.minDual+valueTolerance {
 			continue
 		}
 		if n := s.refused(p.Prices); n > refused || n == refused && isHigher(p.Prices, best.Prices) {
@@ -244,7 +244,7 @@ func (s *search) best() (Prices, float64) {
 // refused counts the types whose value does not cover the prices.
 func (s *search) refused(p Prices) (n int) {
 	for i := range s.types {
-		if reduced(&s.types[i], p) < -tie {
+		if reduced(&s.types[i], p) < -valueTolerance {
 			n++
 		}
 	}
@@ -255,7 +255,7 @@ func (s *search) refused(p Prices) (n int) {
 // order.
 func isHigher(p, q Prices) bool {
 	for _, c := range [][2]float64{{p.Slot, q.Slot}, {p.Cost, q.Cost}} {
-		if math.Abs(c[0]-c[1]) > samePos {
+		if math.Abs(c[0]-c[1]) > priceTolerance {
 			return c[0] > c[1]
 		}
 	}

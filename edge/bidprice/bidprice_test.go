@@ -109,10 +109,10 @@ func TestPricesKeepTheBudgets(t *testing.T) {
 				to.Cost += k.Weight * k.Cost
 				to.Slot += k.Weight * k.Hold
 			}
-			if left > tie {
+			if left > valueTolerance {
 				add(&least)
 			}
-			if left > -tie {
+			if left > -valueTolerance {
 				add(&most)
 			}
 		}

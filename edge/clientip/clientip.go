@@ -123,7 +123,7 @@ func (r Rule) Key(peer string, forwarded []string) string {
 func (r Rule) client(peer netip.Addr, forwarded []string) netip.Addr {
 	current, hops := peer, r.Trust.hops
 	for entry := range entriesBackward(forwarded) {
-		if hops <= 0 && !r.Trust.in(current) {
+		if hops <= 0 && !r.Trust.contains(current) {
 			break
 		}
 		current = parseAddress(entry)
@@ -132,7 +132,7 @@ func (r Rule) client(peer netip.Addr, forwarded []string) netip.Addr {
 	return current
 }
 
-func (t Trust) in(a netip.Addr) bool {
+func (t Trust) contains(a netip.Addr) bool {
 	for _, n := range t.nets {
 		if n.Contains(a) {
 			return true

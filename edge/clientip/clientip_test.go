@@ -141,7 +141,7 @@ func FuzzClientCannotChooseKey(f *testing.F) {
 	const peer, innerProxy = "192.0.2.9:4711", "192.0.2.1:80"
 	proxies := networks("192.0.2.0/24")
 	f.Fuzz(func(t *testing.T, forged, appended string) {
-		if strings.Contains(appended, ",") || proxies.in(parseAddress(strings.Trim(appended, " \t"))) {
+		if strings.Contains(appended, ",") || proxies.contains(parseAddress(strings.Trim(appended, " \t"))) {
 			t.Skip("a proxy appends one entry, and a client in a trusted network is trusted")
 		}
 		for _, trust := range []Trust{hops(2), proxies} {

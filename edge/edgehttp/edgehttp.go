@@ -52,7 +52,7 @@ func DefaultOptions() Options {
 	return Options{
 		Key: ByClientIP(clientip.Default()), Cost: func(*http.Request) int64 { return 1 },
 		Emit: true, Style: headers.Draft,
-		Limited: tooMany, Unavailable: unavailable,
+		Limited: writeTooManyRequests, Unavailable: writeUnavailable,
 	}
 }
 
@@ -132,14 +132,14 @@ func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.D
 	return false
 }
 
-func tooMany(w http.ResponseWriter, _ *http.Request, d edge.Decision) {
+func writeTooManyRequests(w http.ResponseWriter, _ *http.Request, d edge.Decision) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(http.StatusTooManyRequests)
 	// The write fails only if the client has disconnected.
 	_, _ = fmt.Fprintf(w, `{"error":"Too Many Requests","retryAfterMs":%d}`, headers.RetryAfterMillis(d))
 }
 
-func unavailable(w http.ResponseWriter, _ *http.Request, _ edge.Decision) {
+func writeUnavailable(w http.ResponseWriter, _ *http.Request, _ edge.Decision) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(http.StatusServiceUnavailable)
 	// The write fails only if the client has disconnected.
