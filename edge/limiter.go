@@ -34,7 +34,7 @@ type Limiter struct {
 	failures failureStreak
 
 	// admitted counts the units that the cluster admitted in strict checks.
-	admitted                                   atomic.Int64
+	admitted atomic.Int64
 	// These counters are reported in the PolicyStats fields of the same names.
 	denied, shadowed, failedOpen, failedClosed atomic.Int64
 

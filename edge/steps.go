@@ -22,7 +22,7 @@ type steps struct {
 	// retryAt is when the backoff after a failed exchange ends, on the edge's clock.
 	retryAt clock.Nanos
 	// waits has the checks that are waiting for a lease response, oldest first.
-	waits   []stepCheck
+	waits []stepCheck
 }
 
 // A stepCheck is a simulated check that is waiting for a lease response.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -92,17 +93,11 @@ const retryPause = 20 * time.Millisecond
 
 // identity returns the identity that the region sends to its parent, and whether the parent is
 // unreachable.
-func (a *Agent) identity() (w *tkcoordv1.RegionIdentity, unreachable bool) {
+func (a *Agent) identity() (identity *tkcoordv1.RegionIdentity, unreachable bool) {
 	a.node.Replica().Query(func(m *fsm.Machine) {
-		p := m.Parent()
-		w, unreachable = &tkcoordv1.RegionIdentity{
-			Region:     a.node.Cluster(),
-			ClusterId:  m.ClusterID(),
-			Generation: m.Generation(),
-			ParentId:   p.Owner,
-		}, p.Unreachable
+		identity, unreachable = wire.RegionIdentity(a.node.Cluster(), m), m.Parent().Unreachable
 	})
-	return w, unreachable
+	return identity, unreachable
 }
 
 // Forward implements rpc.Parent. It sends a call to the parent, and retries at other nodes of the

@@ -13,7 +13,8 @@ import (
 const (
 	// AlarmDigest means that the state of one replica differs from that of the majority.
 	AlarmDigest = "digest"
-	// AlarmClock means that the cluster clock is ahead of the voters' median wall clock.
+	// AlarmClock means that the cluster clock is more than 5 s ahead of the voters' median wall
+	// clock.
 	AlarmClock = "clock"
 	// AlarmNameConflict means that another cluster has the same name as this one.
 	AlarmNameConflict = "name-conflict"

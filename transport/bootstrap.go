@@ -34,10 +34,11 @@ import (
 // because it has promised the other initiator or already has Raft state, or it promises and then
 // refuses the other initiator.
 //
-// Promises are kept only in memory, so a node that restarts may promise a second initiator. The
-// first initiator then aborts after half of promiseTTL. If the first initiator was paused and
-// bootstraps Raft later, it finds no majority, because nodes that have promised another initiator
-// refuse its connections.
+// Promises are kept only in memory, so a node that restarts may promise a second initiator. If the
+// node restarted before step B3, it rejects the StageBootstrap of the first initiator, which then
+// aborts. An initiator also aborts in step B4 if half of promiseTTL has passed. If the first
+// initiator was paused after that check and bootstraps Raft later, it finds no majority, because
+// nodes that have promised another initiator refuse its connections.
 //
 // Nothing can prevent two bootstraps on the two sides of a partition. Both clusters raise an alarm
 // when they discover each other; see gossip/nameconflict.go.
@@ -50,7 +51,8 @@ type BootstrapConfig struct {
 	Nodes    []string // gRPC addresses of the first voters, including the node that is called
 	Settings fsm.Settings
 	Policies []policy.Policy
-	// Local declares Policies local, see fsm.Policies. Without it, nodes that have a parent refuse them.
+	// Local declares that Policies count only the requests of this cluster; see fsm.Policies. If it
+	// is false and a named node has a parent, a bootstrap with policies is aborted.
 	Local bool
 	// By identifies the caller for the first audit record. It is zero if there is no caller to
 	// record.
@@ -83,9 +85,11 @@ type Promise struct {
 	ServerID, Cluster, Region string
 	GRPCAddress, RaftAddress  string
 	GossipAddress             string
-	Wall                      clock.Millis
-	LogVersion                uint32
-	HasParent                 bool // the node was started with --parent
+	// Wall is the node's wall clock in Unix ms when it created the Promise.
+	Wall clock.Millis
+	// LogVersion is the newest log format that the node can read.
+	LogVersion uint32
+	HasParent  bool // the node was started with --parent
 	// Refusal is the reason why the node does not take part in the bootstrap, or "" if it does.
 	Refusal string
 	// ClusterID is the cluster to which the node already belongs, or "" if there is none. Members

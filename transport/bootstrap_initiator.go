@@ -124,6 +124,7 @@ func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 type initiator struct {
 	n         *Node
 	clusterID string // id of the new cluster
+	// named lists the gRPC addresses of the initial voters, sorted.
 	named     []string
 	promises  map[string]timedPromise // latest responses, by the gRPC address that was contacted
 	contacted map[string]bool         // every gRPC address that was ever sent a request
@@ -298,8 +299,9 @@ func (r *initiator) checkRefusals() error {
 	return errors.Join(errs...)
 }
 
-// checkPolicyScope refuses to bootstrap a region with policies that are not declared local. One
-// node with a parent is enough, because the cluster joins that parent as soon as that node leads.
+// checkPolicyScope returns an error if the new cluster would be a region and has policies that are
+// not declared local (BootstrapConfig.Local). One node with a parent is enough, because the cluster
+// joins that parent as soon as that node leads.
 func (r *initiator) checkPolicyScope(f *BootstrapConfig) error {
 	if len(f.Policies) == 0 || f.Local {
 		return nil
@@ -343,6 +345,7 @@ func (r *initiator) checkVisibility() error {
 	return nil
 }
 
+// voterNames returns the sorted node names of the named nodes that have responded.
 func (r *initiator) voterNames() (all []string) {
 	for _, a := range r.named {
 		if p, ok := r.promises[a]; ok {
@@ -405,6 +408,7 @@ func (r *initiator) commit(ctx context.Context, g fsm.Bootstrap) error {
 	return nil
 }
 
+// stageOne sends StageBootstrap to the node at address, which may be this node.
 func (r *initiator) stageOne(ctx context.Context, address string, entry []byte) error {
 	if r.promises[address].ServerID == string(r.n.id) {
 		return r.n.StageBootstrap(entry)

@@ -18,13 +18,16 @@ import (
 // A bootstrapState is a node's state as a participant in a bootstrap: the request that it has
 // promised, and the command that the initiator has staged on it.
 type bootstrapState struct {
-	mu         sync.Mutex // guards the fields below
+	mu sync.Mutex // guards the fields below
+	// promisedTo is the request to which this node has given its promise. Its ClusterID is "" if
+	// there is no promise.
 	promisedTo PrepareRequest
-	until      time.Time
-	expiry     *time.Timer
-	staged     fsm.Bootstrap // its ClusterID is "" if no command is staged
-	format     fsm.Format    // log format of the staged entry
-	stagedAt   clock.Nanos   // monotonic time of the staging; 0 if it was before a restart
+	// until is when the promise expires, at which time the timer expiry releases it.
+	until    time.Time
+	expiry   *time.Timer
+	staged   fsm.Bootstrap // its ClusterID is "" if no command is staged
+	format   fsm.Format    // log format of the staged entry
+	stagedAt clock.Nanos   // monotonic time of the staging; 0 if it was before a restart
 }
 
 // stagedBootstrapKey is the key in the stable store for the staged fsm.Bootstrap entry, which must

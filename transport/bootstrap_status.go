@@ -23,6 +23,8 @@ func (n *Node) CheckInitialized() error {
 	return n.notInitializedError()
 }
 
+// notInitializedError explains why this node has not applied the fsm.Bootstrap command yet, and
+// what an operator can do.
 func (n *Node) notInitializedError() error {
 	if n.wasInitialized { // NB: the message must not suggest bootstrapping again or clearing the disk
 		return fmt.Errorf("%w: a majority of %s must run", errNoLeader, strings.Join(n.namesOf(n.members.Configuration()), ", "))

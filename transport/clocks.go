@@ -16,8 +16,8 @@ type Clocks struct {
 	// Monotonic measures durations; it must not be affected by setting the wall
 	// clock. Its zero is arbitrary.
 	Monotonic func() clock.Nanos
-	// Wall returns the wall clock in Unix ms. It is used only to steer the cluster clock, so no
-	// guarantee depends on it, and it may jump.
+	// Wall returns the wall clock in Unix ms. It sets the initial cluster clock, steers that clock,
+	// and appears in status reports and backups. It may jump.
 	Wall func() clock.Millis
 }
 
@@ -62,8 +62,9 @@ func (c *ClusterClock) RecordApplied(now clock.Millis) {
 	c.source.RecordApplied(now, at)
 }
 
-// BecomeLeader makes the clock continue from the stamp of the newest applied entry. The barrier of
-// the new Raft term must have been applied.
+// BecomeLeader makes the clock continue from the stamp of the newest applied entry. The caller must
+// first have waited for a Raft barrier in the new term, so that all entries of earlier leaders are
+// applied.
 func (c *ClusterClock) BecomeLeader() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -160,6 +161,8 @@ func (c *ClusterClock) steer(
 	}
 }
 
+// slew adjusts the rate of the cluster clock, within maxSlew, to reduce its lag behind the voters'
+// median wall clock. lag is negative if the cluster clock is ahead.
 func (c *ClusterClock) slew(lag clock.Millis) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

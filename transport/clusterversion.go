@@ -74,6 +74,8 @@ func (n *Node) ClusterVersion(ctx context.Context) (ClusterVersionReport, error)
 	return n.collectVoterFormats(ctx), nil
 }
 
+// collectVoterFormats asks the other voters for the newest log format that they can read. It omits
+// replaced servers.
 func (n *Node) collectVoterFormats(ctx context.Context) ClusterVersionReport {
 	_, others := n.voters()
 	r := ClusterVersionReport{ClusterVersion: n.replica.ClusterVersion(), Voters: []VoterFormat{{ID: n.cfg.ID, Newest: fsm.NewestFormat}}}

@@ -42,7 +42,7 @@ const (
 // that node stops serving. If all nodes agree, it clears those alarms. It fails with ErrNotLeader
 // if this node is not the leader.
 func (n *Node) CompareDigests(ctx context.Context) (DigestReport, error) {
-	if fsm.HasNextFormat { // exercises a command that needs a new cluster version; skipped until then
+	if fsm.HasNextFormat { // only in builds that test upgrades: use a command of the next log format
 		if _, err := n.Propose(ctx, fsm.UpgradeProbe{}); err != nil && !errors.Is(err, ErrClusterVersion) {
 			return DigestReport{}, err
 		}

@@ -21,10 +21,12 @@ import (
 // A directory holds the authenticated addresses and metadata of the other nodes. Everything that decides where a
 // request, a token or a log entry goes, or which nodes become servers, reads the directory and not gossip.
 //
-// Anyone who reaches the gossip port can forge gossip, unless it has a key. So a node's NodeInfo is taken only from the
-// hello of a raft connection, in which the node describes itself under its certificate or secret.
-// Gossip says which nodes are alive, where to look for a new or moved node, and when its NodeInfo has changed. The
-// directory then asks that node itself with a probe, see directoryprobe.go. A probe is a handshake without a request.
+// Anyone who reaches the gossip port can forge gossip, unless it has a key. So a node's NodeInfo is
+// taken only from the hello (the handshake message) of a Raft connection, in which the node
+// describes itself under its certificate or secret. Gossip says which nodes are alive, where to
+// look for a new or moved node, and when its NodeInfo has changed. The directory then asks that
+// node itself with a probe, see directoryprobe.go. A probe is a connection that ends after the
+// handshake.
 //
 // Safe for concurrent use.
 type directory struct {
@@ -36,7 +38,7 @@ type directory struct {
 
 	mu       sync.Mutex // guards the rest; never held while calling gossip
 	entries  map[raft.ServerID]*directoryEntry
-	expelled time.Time     // see Expelled
+	expelled time.Time     // when a leader last notified this node of its removal; zero if none did
 	changed  chan struct{} // closed at the next change
 }
 
@@ -55,8 +57,8 @@ const (
 	// maxDirectoryEntries bounds the directory. Beyond it, the entry with the oldest update is dropped. If that node
 	// still matters, a probe finds it again.
 	maxDirectoryEntries = 256
-	// answerLifetime is how long a successful probe overrides gossip that reports a server as dead
-	// or left.
+	// answerLifetime is how long a successful probe overrides gossip that reports a server as
+	// gossip.Dead or gossip.Left.
 	answerLifetime = 2*maxProbeDelay + stream.ProbeDialTimeout
 )
 
@@ -79,7 +81,8 @@ func (d *directory) ownInfo() gossip.NodeInfo {
 	return d.initial
 }
 
-// encodedOwnInfo is stream.Config.OwnInfo.
+// encodedOwnInfo returns this node's NodeInfo as it is sent in handshakes. It implements
+// stream.Config.OwnInfo.
 func (d *directory) encodedOwnInfo() []byte {
 	info := d.ownInfo()
 	return info.Encode()
@@ -163,13 +166,14 @@ func (d *directory) Changed() <-chan struct{} {
 	return d.changed
 }
 
-// notify wakes the callers of Changed. mu is held.
+// notify wakes the callers of Changed. d.mu must be held.
 func (d *directory) notify() {
 	close(d.changed)
 	d.changed = make(chan struct{})
 }
 
-// SetRaftState calls Gossip.SetRaftState.
+// SetRaftState publishes through gossip whether this node has Raft state, and whether it was
+// notified of its removal.
 func (d *directory) SetRaftState(hasState, removed bool) { d.gossip().SetRaftState(hasState, removed) }
 
 // acceptHello processes the authenticated hello of a node that has dialled this one.
@@ -200,7 +204,7 @@ func (d *directory) acceptHello(h stream.Handshake) {
 	d.record(h.From, info)
 }
 
-// record stores the authenticated NodeInfo of a node, and returns its entry. mu is held.
+// record stores the authenticated NodeInfo of a node, and returns its entry. d.mu must be held.
 func (d *directory) record(id raft.ServerID, info gossip.NodeInfo) *directoryEntry {
 	e := d.entries[id]
 	if e == nil {

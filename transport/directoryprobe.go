@@ -18,8 +18,9 @@ const (
 	// While a node needs probing, the delay between its probes doubles from minProbeDelay to maxProbeDelay.
 	minProbeDelay = 100 * time.Millisecond
 	maxProbeDelay = 2 * time.Second
-	// maxUnknownProbes bounds the concurrent probes of nodes that only gossip knows, since forged gossip can name any
-	// number of them. Further nodes wait. Servers and authenticated nodes never wait.
+	// maxUnknownProbes is the number of running probes, of any nodes, at which nodes that only
+	// gossip knows must wait for their probe. Forged gossip can name any number of such nodes.
+	// Servers and authenticated nodes never wait.
 	maxUnknownProbes = 16
 	// probesBeforeWarning is the number of probes after which a disagreement with gossip is logged. Until then,
 	// gossip may merely be late.
@@ -33,11 +34,12 @@ type probeTarget struct {
 	unknown    bool             // the node is neither a server nor in the directory
 }
 
-// A probeSchedule is the backoff of one target.
+// A probeSchedule is the backoff state of the probes of one probeTarget.
 type probeSchedule struct {
 	running  bool
 	attempts int
-	next     time.Time
+	// next is the earliest time at which the next probe may start.
+	next time.Time
 }
 
 // Run keeps the directory up to date until ctx ends, and then returns nil. configuration returns raft's newest

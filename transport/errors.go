@@ -8,8 +8,8 @@ import (
 
 // Errors of this package, grouped by when they occur.
 var (
-	// The following errors occur before a command is proposed. Nothing was written, so it is safe
-	// to retry on this node or on another one.
+	// After the following errors, the command has not taken effect and never will, so it is safe to
+	// retry on this node or on another one.
 
 	// ErrNotLeader means that this node is not the leader, has not finished taking over as leader,
 	// or could not confirm that it is still the leader.

@@ -19,8 +19,9 @@ type HaltError struct {
 func (e *HaltError) Error() string { return e.Err.Error() }
 func (e *HaltError) Unwrap() error { return e.Err }
 
-// applyEntry applies a command entry that is not void. Every error is a *HaltError, also after a
-// panic: the operator needs the index to recover a cluster whose replicas all halt.
+// applyEntry applies a command entry, which must not be void (see fsm.IsVoid). If results is true,
+// the outcome includes the result of each command. Every error is a *HaltError, also after a panic:
+// the operator needs the index to recover a cluster whose replicas all halt.
 func applyEntry(m *fsm.Machine, l *raft.Log, results bool) (out fsm.Outcome, err error) {
 	defer func() {
 		if p := recover(); p != nil {

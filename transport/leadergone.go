@@ -75,7 +75,8 @@ type LeaderGoneReply struct {
 // it is no longer the leader of that term.
 //
 // Two voters that start elections at the same time may both lose. So the reply also says whether
-// this node yields to candidate c, which it does if c has the newer log.
+// this node yields to candidate c, which it does if c precedes this node (see Candidate.precedes)
+// and this node has not itself claimed the candidacy within the last yieldTime.
 func (n *Node) LeaderGone(ctx context.Context, id string, term uint64, c Candidate) LeaderGoneReply {
 	if id == string(n.id) {
 		return LeaderGoneReply{Gone: n.raft.State() != raft.Leader || n.raft.CurrentTerm() != term}

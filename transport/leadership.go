@@ -148,6 +148,8 @@ func (t *leaderLoop) done() <-chan error {
 	return t.returned
 }
 
+// end cancels the call of lead without waiting for it. regained selects the cause of the
+// cancellation: it is true if this node is the leader again.
 func (t *leaderLoop) end(regained bool) {
 	switch {
 	case t == nil:

@@ -34,9 +34,10 @@ type MemberStatus struct {
 	Lag int64
 	// WallOffset is the server's wall clock minus the cluster clock, in ms, at its last report.
 	WallOffset int64
-	// Healthy is true if the server is alive in gossip and, as far as this node knows, lags by at
-	// most readyLag entries.
-	Healthy    bool
+	// Healthy is true if the server is alive in gossip, has authenticated its addresses, has not
+	// been replaced and, as far as this node knows, lags by at most readyLag entries.
+	Healthy bool
+	// LogVersion is the newest log format that the server can read, or 0 if it is unknown.
 	LogVersion uint32
 }
 
@@ -143,8 +144,9 @@ func (n *Node) ServerID(name string) string {
 	return string(id)
 }
 
-// Remove permanently removes a server from the cluster. See membership.Controller.Remove for the
-// errors. It returns nil if the server was already removed, so it is safe to retry.
+// Remove permanently removes the server with the given node name or server id from the cluster. It
+// fails with ErrAmbiguous if several servers have that name; see membership.Controller.Remove for
+// the other errors. It returns nil if the server was already removed, so it is safe to retry.
 func (n *Node) Remove(ctx context.Context, name string) error {
 	if !n.leading.Load() {
 		return ErrNotLeader

@@ -46,17 +46,19 @@ type NodeConfig struct {
 	RaftAddress, GRPCAddress, HTTPAddress string
 	// TLS secures the raft connections; nil means plaintext.
 	TLS *pki.TLS
-	// Secrets authenticates the addresses of nodes without TLS, see stream.Config.Secrets. It may be nil.
+	// Secrets returns the shared secrets with which nodes that do not use TLS authenticate their
+	// addresses; see stream.Config.Secrets. It may be nil.
 	Secrets func() [][]byte
 
-	Gossip gossip.Config // OpenNode fills in the identity and the addresses
+	Gossip gossip.Config // OpenNode fills in the node's identity and its Raft, gRPC and HTTP addresses
 
 	// Heartbeat is how long a follower waits without contact with the leader before it starts an
 	// election. A new leader takes over after about twice that time, or immediately if the leader's
 	// process has exited. With 250 ms or less, load on the machine is enough to cause elections.
 	Heartbeat time.Duration
 	// Raft takes a snapshot after SnapshotThreshold new entries, and keeps the last TrailingLogs
-	// entries in the log. A follower that is further behind is sent the whole snapshot.
+	// entries in the log. A follower that is further behind is sent the whole snapshot. Raft checks
+	// whether a snapshot is due every one to two times SnapshotInterval.
 	SnapshotThreshold, TrailingLogs uint64
 	SnapshotInterval                time.Duration
 	Proposer                        ProposerConfig
@@ -76,11 +78,11 @@ type NodeConfig struct {
 	Clocks Clocks
 	// Timed adds a Timing to the result of each command, for tracing.
 	Timed bool
-	// Observe is called after each write to the log store with the duration of the write. It may be
-	// nil.
+	// Observe is called after each write to the log or the stable store with the duration of the
+	// write. It may be nil.
 	Observe func(op string, took time.Duration)
-	// Delay is called before each write to the log store. The fault suite uses it;
-	// otherwise it is nil.
+	// Delay is called before each write to the log or the stable store. The fault suite uses it to
+	// simulate slow disks; otherwise it is nil.
 	Delay func(op string)
 	// Fatal is called once, with the reason, when the node cannot continue safely. It should exit
 	// the process.
@@ -92,8 +94,8 @@ type NodeConfig struct {
 	steerEvery, stableFor time.Duration
 }
 
-// DefaultNodeConfig returns a configuration that lacks only identity, addresses
-// and directories.
+// DefaultNodeConfig returns the default settings. The caller must add ID, DataDir, RaftListener and
+// the addresses, including those in Gossip.
 func DefaultNodeConfig() NodeConfig {
 	return NodeConfig{
 		Cluster: "tkcoord", Region: "default",
@@ -149,11 +151,11 @@ type Node struct {
 	leading            atomic.Bool   // this node leads, has applied its barrier, and accepts proposals
 	caughtUp           atomic.Bool   // the replica has caught up with the current leader
 	wasReady           atomic.Bool   // Ready has succeeded, and the node was not removed since
-	configIndex        atomic.Uint64 // see isConfigCommitted
+	configIndex        atomic.Uint64 // log index that must be committed before the node is ready; see isConfigCommitted
 	inboundClosed      chan struct{} // signaled when an inbound Raft connection has closed
 	elections          atomic.Uint64 // leader changes seen
 	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
-	lag                atomic.Int64  // ms by which the cluster clock lags the voters' median; leader only
+	lag                atomic.Int64  // ms of cluster clock lag behind the voters' median, as last measured as leader
 	closed             atomic.Bool
 	unsupportedVersion atomic.Uint32          // the cluster version, if this release cannot read it; otherwise 0
 	supersededBy       atomic.Pointer[string] // identity of the recovered cluster that excludes this node, or nil
@@ -210,6 +212,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	return n, nil
 }
 
+// openRaft opens the data directory, the stores and the Raft connections, and starts Raft.
 func (n *Node) openRaft() (err error) {
 	c := n.cfg
 	if err := openDirectory(c.DataDir, c.ID); err != nil {
@@ -444,6 +447,9 @@ func (n *Node) watchServing(ctx context.Context) error {
 	}
 }
 
+// steerClock makes the cluster clock follow the voters' median wall clock until ctx ends. After
+// each successful measurement it also updates the alarms about the clock, name conflicts and
+// snapshots.
 func (n *Node) steerClock(ctx context.Context) error {
 	return n.clock.steer(ctx, n.cfg.steerEvery,
 		func() (clock.Millis, bool) {
@@ -542,4 +548,5 @@ func (n *Node) Close() error {
 	return errors.Join(errs...)
 }
 
+// closeTimeout bounds how long Close waits for Raft to shut down.
 const closeTimeout = 5 * time.Second

@@ -174,7 +174,8 @@ func replay(s *store.Store, stopBefore uint64) (*replayResult, error) {
 }
 
 // newestSnapshot restores the newest readable snapshot whose index is less than before. It returns
-// an empty state if there is no snapshot with such an index.
+// an empty state if there is no snapshot with such an index, and an error if there are some but
+// none can be read.
 func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayResult, error) {
 	metas, err := snaps.List()
 	if err != nil {

@@ -31,9 +31,10 @@ type Peers interface {
 type PeerStats struct {
 	ID                                string
 	LastTerm, LastIndex, AppliedIndex uint64
-	Wall                              clock.Millis
-	NameConflict                      string     // see gossip.Gossip.NameConflict
-	Newest                            fsm.Format // newest log format that the node can read
+	// Wall is the node's wall clock in Unix ms when it responded.
+	Wall         clock.Millis
+	NameConflict string     // describes another cluster with the same name; "" if none was seen
+	Newest       fsm.Format // newest log format that the node can read
 }
 
 // peerTimeout bounds one request to another node, or one round of concurrent requests.
@@ -108,8 +109,8 @@ func (n *Node) peerLastEntry(ctx context.Context, p gossip.Peer) (lastIndex, las
 	return s.LastIndex, s.LastTerm, err
 }
 
-// median returns the lower median, so that more than half of the clocks must be
-// ahead before the cluster clock is moved forward.
+// median sorts v and returns its lower median, so that more than half of the clocks must be ahead
+// before the cluster clock is moved forward.
 func median(v []clock.Millis) clock.Millis {
 	slices.Sort(v)
 	return v[(len(v)-1)/2]

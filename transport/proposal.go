@@ -16,7 +16,7 @@ type Applied struct {
 	fsm.Result
 	Index  uint64
 	Now    clock.Millis
-	Waited time.Duration // time spent lingering for other commands; see ProposeAll
+	Waited time.Duration // time in the queue if the command could linger (see ProposeAll); otherwise 0
 	Timing *Timing       // nil unless NodeConfig.Timed
 }
 

@@ -43,7 +43,7 @@ type ProposerConfig struct {
 	EnqueueTimeout time.Duration
 }
 
-// DefaultProposerConfig suits a disk that syncs in about a millisecond.
+// DefaultProposerConfig returns bounds that suit a disk that syncs in about a millisecond.
 func DefaultProposerConfig() ProposerConfig {
 	return ProposerConfig{
 		MaxCommands:    1024,
@@ -75,16 +75,18 @@ type Proposer struct {
 	mu        sync.Mutex // guards the fields below
 	accepting bool
 	queue     []*call
-	bytes     int
-	flushAt   time.Time     // earliest linger deadline in the queue; zero to flush immediately
-	wakeup    chan struct{} // signaled when the queue may be non-empty
-	paused    bool          // no batch is taken from the queue
-	inFlight  int           // number of batches that were taken and have not completed
-	drained   chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
+	// bytes is the total size of the encoded commands in queue.
+	bytes    int
+	flushAt  time.Time     // earliest linger deadline in the queue; zero to flush immediately
+	wakeup   chan struct{} // signaled when the queue may be non-empty
+	paused   bool          // no batch is taken from the queue
+	inFlight int           // number of batches that were taken and have not completed
+	drained  chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
 }
 
 // NewProposer returns a Proposer that does not accept commands yet. id must be non-zero and must
-// differ from the ids of all other processes.
+// differ from the ids of all other processes. apply submits an entry to Raft, and stamp returns the
+// time on the cluster clock for an entry.
 func NewProposer(cfg ProposerConfig, id uint64, apply func([]byte, time.Duration) raft.ApplyFuture, stamp func() clock.Millis) *Proposer {
 	oldest := func() fsm.Format { return fsm.OldestFormat }
 	return &Proposer{cfg: cfg, id: id, apply: apply, stamp: stamp, clusterVersion: oldest, wakeup: make(chan struct{}, 1)}
@@ -161,7 +163,7 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 }
 
 // nextBatch waits for the next batch of calls. If tick fires while the queue is empty, it returns
-// an empty batch, whose entry carries only a stamp. It returns no batch during a pause, and returns
+// an empty batch, whose entry carries only a stamp. During a pause it keeps waiting. It returns
 // false when ctx ends.
 func (p *Proposer) nextBatch(ctx context.Context, tick <-chan time.Time) ([]*call, bool) {
 	for tickDue := false; ; {
@@ -280,6 +282,8 @@ func (p *Proposer) completeCalls(ctx context.Context, future raft.ApplyFuture, c
 	}
 }
 
+// awaitOutcome waits for the outcome of an entry. It fails with ErrNotLeader if the entry can never
+// take effect, and with ErrOutcomeUnknown if it may.
 func (p *Proposer) awaitOutcome(ctx context.Context, future raft.ApplyFuture) (fsm.Outcome, error) {
 	answered := make(chan error, 1)
 	go func() { answered <- future.Error() }()

@@ -17,7 +17,7 @@ import (
 type ReadConfig struct {
 	ID raft.ServerID // this node's server id
 
-	// Raft is *raft.Raft.
+	// Raft is the part of *raft.Raft that a ReadIndexer uses.
 	Raft interface {
 		State() raft.RaftState
 		CurrentTerm() uint64
@@ -29,7 +29,8 @@ type ReadConfig struct {
 	Log interface {
 		GetLog(index uint64, out *raft.Log) error
 	}
-	// Peers is raft's transport, *stream.Transport.
+	// Peers tells which servers have acknowledged this node as the leader; see hraft.Acks. In a
+	// Node it is the *stream.Transport.
 	Peers interface {
 		Begin() (round uint64)
 		Acknowledged(peer raft.ServerID, term, round uint64) bool

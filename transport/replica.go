@@ -31,11 +31,12 @@ type Replica struct {
 	mu          sync.RWMutex // Apply, Restore and Freeze write; queries read
 	machine     *fsm.Machine
 	initialized bool          // the state machine has a cluster id
-	changed     chan struct{} // see Changed
-	changes     []policyChange
-	served      chan struct{} // see Served
-	digests     []StateDigest // newest last
-	times       [keptTimes]applyTimes
+	changed     chan struct{} // closed and replaced when policies, alarms, digests or audit records change
+	// changes lists the last keptChanges policy changes, newest last.
+	changes []policyChange
+	served  chan struct{} // closed and replaced when a ticket gets its permits
+	digests []StateDigest // newest last
+	times   [keptTimes]applyTimes
 
 	// These fields are atomic because every request reads them, and must not wait for mu while an
 	// entry is applied.
@@ -43,10 +44,10 @@ type Replica struct {
 	notice         atomic.Pointer[Notice] // replaced at each change
 	halted         atomic.Pointer[error]  // why the replica stopped applying entries, or nil
 
-	firstAudit atomic.Uint64         // see FirstAudit
+	firstAudit atomic.Uint64         // number of the last audit record in the snapshot restored at startup
 	agent      atomic.Pointer[Agent] // nil unless the node has a parent
 
-	recalls   chan fsm.Recall // see Recalls
+	recalls   chan fsm.Recall // recalls of applied entries that have not been received yet
 	mailboxes mailboxes
 	applied   hraft.AppliedIndex
 	hashing   sync.WaitGroup
@@ -85,7 +86,8 @@ const (
 )
 
 // NewReplica returns an empty replica. fatal is called once if the log contains an entry that this
-// release cannot apply, and must then exit the process.
+// release cannot apply, and must then exit the process. ownID is the id of this process's Proposer:
+// the replica builds results only for entries with that id.
 func NewReplica(log *slog.Logger, c *ClusterClock, ownID uint64, fatal func(error)) *Replica {
 	r := &Replica{
 		log:        log,
@@ -169,7 +171,7 @@ func (r *Replica) announce(out fsm.Outcome) {
 	for _, recall := range out.Recalls {
 		select {
 		case r.recalls <- recall:
-		default: // A request that waits for the credits repeats the recall.
+		default: // The channel is full. A request that waits for the credits repeats the recall.
 		}
 	}
 	if out.TicketServed {
@@ -180,6 +182,8 @@ func (r *Replica) announce(out fsm.Outcome) {
 	}
 }
 
+// notifyChanged replaces the Notice and wakes the callers of Changed. r.mu must be held once r is
+// shared.
 func (r *Replica) notifyChanged() {
 	m := r.machine
 	r.notice.Store(&Notice{
@@ -201,11 +205,12 @@ func (r *Replica) notifyServed() {
 // maxQueuedRecalls bounds the recalls that wait in the channel of Recalls.
 const maxQueuedRecalls = 4096
 
-// Recalls returns the channel with the recalls of the applied entries, for one receiver.
-// Recalls are dropped while the channel is full.
+// Recalls returns the channel with the recalls (requests that a holder return unused credits) that
+// applied entries have produced, for one receiver. Recalls are dropped while the channel is full.
 func (r *Replica) Recalls() <-chan fsm.Recall { return r.recalls }
 
-// Served returns a channel that is closed when a ticket gets its permits after this call.
+// Served returns a channel that is closed when a ticket gets its permits after this call, or when a
+// snapshot is restored.
 func (r *Replica) Served() <-chan struct{} {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -242,8 +247,8 @@ func (r *Replica) DigestAt(index uint64) (string, bool) {
 	return "", false
 }
 
-// Changed returns a channel that is closed when policies, alarms, digests, audit
-// records or the cluster's identity change after this call.
+// Changed returns a channel that is closed when policies, alarms, digests, audit records or the
+// cluster's identity change after this call, or when a snapshot is restored.
 func (r *Replica) Changed() <-chan struct{} {
 	r.mu.RLock()
 	defer r.mu.RUnlock()

@@ -57,8 +57,9 @@ func (n *Node) CheckSafeToStop(ctx context.Context, name string) error {
 	return nil
 }
 
-// checkQuorumWithout returns an error unless the reachable, caught-up voters other than the server
-// without are a majority. It returns nil if that server is not a voter.
+// checkQuorumWithout returns an error unless the reachable, caught-up voters are still a majority
+// when the server whose id is in without is not counted. It returns nil if that server is a
+// non-voter.
 func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, without raft.ServerID) error {
 	if s, _ := hraft.FindServer(conf, without); s.Suffrage != raft.Voter {
 		return nil

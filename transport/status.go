@@ -21,8 +21,9 @@ type Leader struct {
 	Term    uint64
 }
 
-// Leader returns the leader that this node knows of, or false if it knows of none. A newer leader
-// may already have been elected.
+// Leader returns the leader that this node knows of, or false if it knows of none. It also returns
+// false while this node has won an election but does not accept commands yet. A newer leader may
+// already have been elected.
 func (n *Node) Leader() (Leader, bool) {
 	_, id := n.raft.LeaderWithID()
 	if id == "" {
@@ -134,10 +135,10 @@ type NodeStatus struct {
 	LastIndex, CommitIndex, AppliedIndex uint64
 	Clock, Wall                          clock.Millis
 	ClockValid                           bool         // Clock is current: the cluster is initialized and the replica has caught up
-	MedianLag                            clock.Millis // lag of the cluster clock behind the voters' median wall clock; leader only
+	MedianLag                            clock.Millis // lag of the cluster clock behind the voters' median wall clock; valid only if Leading
 	Leading                              bool
 	Elections                            uint64 // leader changes seen since start
-	NameConflict                         string // see gossip.Gossip.NameConflict
+	NameConflict                         string // describes another cluster with the same name; "" if none was seen
 	// LastBackup is the wall clock time at which this process last sent a complete backup, or 0 if
 	// it has sent none.
 	LastBackup   clock.Millis

@@ -2,10 +2,10 @@ package transport
 
 import "time"
 
-// Timing records when a command passed each stage of the log, for tracing. The times are from this
-// process's clock.
+// Timing records when a command passed each stage of the log, for tracing. The times are from
+// time.Now in this process, not from the cluster clock.
 type Timing struct {
-	Queued    time.Time // Propose was called
+	Queued    time.Time // the command was added to the Proposer's queue
 	Submitted time.Time // the command's entry was submitted to Raft
 	Committed time.Time // a majority has the entry, and this node began to apply it
 	Applied   time.Time // this node finished applying the entry

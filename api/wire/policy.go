@@ -80,7 +80,7 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 		return q, err
 	}
 	q.Pool = p.GetPool()
-	if q.Meter == policy.FleetBudget && q.Pool == "" { // Older clients send no pool.
+	if q.Meter == policy.FleetBudget && q.Pool == "" { // The pool defaults to the policy's name, as in a policy file.
 		q.Pool = q.Name
 	}
 	if r := p.GetRate(); r != nil {
@@ -201,4 +201,22 @@ func GetPoliciesResponse(
 		}
 	}
 	return res, nil
+}
+
+// ApplyPoliciesCommand converts a request of Admin.ApplyPolicies. It returns an *fsm.FieldError if
+// the request has more than policy.MaxPolicies changes, and the error of PoliciesFromProto if a
+// policy is invalid.
+func ApplyPoliciesCommand(req *tkcoordv1.ApplyPoliciesRequest) (fsm.Policies, error) {
+	put, err := PoliciesFromProto("put", req.Put)
+	if err != nil {
+		return fsm.Policies{}, err
+	}
+	if n := len(put) + len(req.Delete); n > policy.MaxPolicies {
+		return fsm.Policies{}, &fsm.FieldError{
+			Field: "put",
+			Value: fmt.Sprintf("%d changes", n),
+			Want:  fmt.Sprintf("at most %d", policy.MaxPolicies),
+		}
+	}
+	return fsm.Policies{Put: put, Delete: req.Delete, ExpectVersion: req.ExpectVersion, Local: req.Local}, nil
 }

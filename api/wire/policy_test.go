@@ -48,7 +48,7 @@ func TestPolicyFromProtoRefuses(t *testing.T) {
 		w    *tkcoordv1.Policy
 		want string
 	}{
-		{"as before there were kinds", &tkcoordv1.Policy{Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed}, ""},
+		{"an empty kind means plain", &tkcoordv1.Policy{Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed}, ""},
 		{"nothing", nil, "a name must have"},
 		{"kind", &tkcoordv1.Policy{Kind: "Plain"}, `kind: got "Plain", want one of plain, twoTier, federated, meter, guarded, fair`},
 		{"cadence", &tkcoordv1.Policy{Cadence: &tkcoordv1.Cadence{Kind: "hourly"}}, `cadence.kind: got "hourly", want one of fixed, `},

@@ -199,3 +199,30 @@ func RegionExchangeError(err error) error {
 	}
 	return err
 }
+
+var regionChanges = map[string]fsm.RegionChange{
+	"add": fsm.AddRegion, "remove": fsm.RemoveRegion, "destroy": fsm.DestroyRegion, "leave": fsm.LeaveParent,
+	"clear-alarm": fsm.ClearRegionAlarm,
+}
+
+// ChangeRegionCommand converts a request of Regions.Change. It returns an *fsm.FieldError if the
+// change is unknown, or destroys a region without the confirmation. The caller must validate the
+// command.
+func ChangeRegionCommand(req *tkcoordv1.RegionsChangeRequest) (fsm.ChangeRegion, error) {
+	action, known := regionChanges[req.Change]
+	if !known {
+		return fsm.ChangeRegion{}, &fsm.FieldError{Field: "change", Value: quoted(req.Change), Want: "add, remove, destroy, clear-alarm or leave"}
+	}
+	if action == fsm.DestroyRegion && !req.ConfirmDestroyed {
+		return fsm.ChangeRegion{}, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +
+			"of the region will run again: a region that is only cut off goes on spending its guaranteed minimums, " +
+			"and limits are exceeded by that much"}
+	}
+	return fsm.ChangeRegion{Action: action, Name: req.Region, Authority: req.Authority}, nil
+}
+
+// RegionIdentity returns the identity with which the region of that name, whose state is m,
+// addresses its parent.
+func RegionIdentity(name string, m *fsm.Machine) *tkcoordv1.RegionIdentity {
+	return &tkcoordv1.RegionIdentity{Region: name, ClusterId: m.ClusterID(), Generation: m.Generation(), ParentId: m.Parent().Owner}
+}

@@ -93,7 +93,7 @@ func (c Config) Validate() error {
 type Learner struct {
 	cfg Config
 	// r is the current reservation, before rounding.
-	r   float64
+	r float64
 	// t is the number of costs observed so far.
 	t float64
 }

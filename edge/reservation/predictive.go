@@ -15,7 +15,7 @@ const hedgeRate = 0.01
 // the weight shifts from one expert to the other almost immediately. A Predictive is not safe for
 // concurrent use.
 type Predictive struct {
-	learner        *Learner
+	learner *Learner
 	// follow is the expert that proposes the prediction, and robust the one that proposes the
 	// Learner's reservation.
 	follow, robust expert

@@ -8,12 +8,12 @@ import (
 	"log/slog"
 	"strings"
 
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
 )
 
 // Admin serves tkcoord.v1.Admin.
@@ -178,13 +178,9 @@ func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 }
 
 func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
-	put, err := wire.PoliciesFromProto("put", req.Put)
+	cmd, err := wire.ApplyPoliciesCommand(req)
 	if err != nil {
 		return nil, err
-	}
-	cmd := fsm.Policies{Put: put, Delete: req.Delete, ExpectVersion: req.ExpectVersion, Local: req.Local}
-	if n := len(cmd.Put) + len(cmd.Delete); n > policy.MaxPolicies {
-		return nil, &fsm.FieldError{Field: "put", Value: fmt.Sprintf("%d changes", n), Want: fmt.Sprintf("at most %d", policy.MaxPolicies)}
 	}
 	// The state machine knows that the cluster is a region only after the parent has accepted it. Until
 	// then, the node that receives the request and the leader each check it against their own --parent flag.

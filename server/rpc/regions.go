@@ -94,29 +94,18 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	return s
 }
 
-var regionChanges = map[string]fsm.RegionChange{
-	"add": fsm.AddRegion, "remove": fsm.RemoveRegion, "destroy": fsm.DestroyRegion, "leave": fsm.LeaveParent,
-	"clear-alarm": fsm.ClearRegionAlarm,
-}
-
 // Change applies an administrative change: it adds, removes or destroys a region, clears a region's
 // alarm, or makes this cluster leave its parent.
 func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeRequest) (*tkcoordv1.RegionsChangeResponse, error) {
 	return serveAtLeaderVia(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Change,
 		func() (*tkcoordv1.RegionsChangeResponse, error) {
-			do, known := regionChanges[req.Change]
-			if !known {
-				return nil, &fsm.FieldError{Field: "change", Value: quoted(req.Change), Want: "add, remove, destroy, clear-alarm or leave"}
-			}
-			if do == fsm.DestroyRegion && !req.ConfirmDestroyed {
-				return nil, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +
-					"of the region will run again: a region that is only cut off goes on spending its guaranteed minimums, " +
-					"and limits are exceeded by that much"}
+			cmd, err := wire.ChangeRegionCommand(req)
+			if err != nil {
+				return nil, err
 			}
 			if _, err := parseAuthorities(req.Authority); err != nil {
 				return nil, &fsm.FieldError{Field: "authority", Value: err.Error(), Want: "certificates of authorities, as PEM"}
 			}
-			cmd := fsm.ChangeRegion{Action: do, Name: req.Region, Authority: req.Authority}
 			if err := cmd.Validate(); err != nil {
 				return nil, err
 			}

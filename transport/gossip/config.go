@@ -35,8 +35,8 @@ type Config struct {
 	RaftAddress, GRPCAddress, HTTPAddress string
 	Version                               string
 	LogVersion                            uint32
-	ClusterID                             string // "" if not known yet
-	HasState                              bool   // raft.HasExistingState
+	ClusterID                             string // cluster identity; "" if not known yet
+	HasState                              bool   // Raft has a log entry, a term or a snapshot on this node
 	Removed                               bool   // the node was notified of its removal before a restart
 
 	// JoinRetry is the initial delay between attempts to join while no other node responds. The
@@ -98,6 +98,7 @@ func (c Config) NodeInfo() NodeInfo {
 	}
 }
 
+// listConfig returns the configuration for memberlist, and sets g.ring.
 func (g *Gossip) listConfig() (*memberlist.Config, error) {
 	mc := g.cfg.Timing()
 	var err error

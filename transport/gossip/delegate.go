@@ -67,6 +67,8 @@ func (d delegate) markLeft(id string) {
 	}
 }
 
+// refuse logs that node n is refused because of err. If n is already known, it is hidden from
+// Members and Peer.
 func (d delegate) refuse(n *memberlist.Node, err error) {
 	d.limitedLog.Log(slog.LevelWarn, "refused "+n.Name+" "+err.Error(), "gossip: node refused", "peer", n.Name, "address",
 		n.Address(), "err", err)

@@ -199,7 +199,8 @@ func (r *peerRecord) toPeer(silence time.Duration) Peer {
 }
 
 // Changed returns a channel that is closed at the next change after this call, which is when a node
-// joins, dies or leaves, or its NodeInfo changes. To miss no change, call Changed before Members.
+// joins, dies or leaves, or its NodeInfo changes. A change between Alive and Suspect is not
+// signaled. To miss no change, call Changed before Members.
 func (g *Gossip) Changed() <-chan struct{} {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -72,7 +72,8 @@ func (g *Gossip) alone() bool {
 }
 
 // absentAddresses returns the addresses that are worth contacting: those of dead or refused nodes,
-// and the seeds at which no node is present or has left.
+// that of the last name conflict, and the seeds. It omits this node's address, and the addresses of
+// nodes that are present or have announced their shutdown.
 func (g *Gossip) absentAddresses(seeds []string) []string {
 	skip := map[string]bool{g.address: true}
 	var lost []string

@@ -8,9 +8,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
-// A nameConflict records a node of another cluster that has the same name as this one. Both
-// clusters grant the budgets of the same policies, so together they may exceed the limits. Only an
-// operator can resolve the conflict.
+// A nameConflict records a node of another cluster that has the same name as this one, which may be
+// this cluster as it was before a recovery. Both clusters grant the budgets of the same policies,
+// so together they may exceed the limits. Only an operator can resolve the conflict.
 type nameConflict struct {
 	clusterID string
 	address   string // the node's gossip address

@@ -14,7 +14,7 @@ import (
 // of Raft connections. Only the handshake is authenticated; see directory.go in package transport.
 type NodeInfo struct {
 	Cluster   string
-	ClusterID string // empty until the node has learnt it from the log
+	ClusterID string // cluster identity (see package ident); empty until the node knows it
 	Region    string
 
 	RaftAddress, GRPCAddress, HTTPAddress string
@@ -80,8 +80,8 @@ func (n *NodeInfo) flags() (f byte) {
 }
 
 // Encode returns the encoding of n: a version byte, a flag byte, each string with its length, and
-// then the numbers. Later releases may append fields without changing the version byte, because
-// decoders ignore trailing bytes.
+// then LogVersion as a varint. Later releases may append fields without changing the version byte,
+// because decoders ignore trailing bytes.
 func (n *NodeInfo) Encode() []byte {
 	b := []byte{nodeInfoVersion, n.flags()}
 	for _, s := range n.strings() {

@@ -31,6 +31,7 @@ func (g *Gossip) SetRaftState(hasState, removed bool) {
 	g.updateInfo(func(n *NodeInfo) { n.HasState, n.Removed = hasState, removed })
 }
 
+// updateInfo applies change to this node's NodeInfo, and has Run publish the result if it differs.
 func (g *Gossip) updateInfo(change func(*NodeInfo)) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -69,6 +69,8 @@ func (p pilotRaft) AddVoter(id raft.ServerID, _ raft.ServerAddress, _ uint64, _ 
 // unnecessary.
 var errObsolete = errors.New("the configuration has changed")
 
+// promote makes the non-voter id a voter. It fails with errObsolete if the promotion is no longer
+// due, and with ErrQuorum if too few voters are reachable.
 func (p pilotRaft) promote(id raft.ServerID) error {
 	if err := p.m.lockConfig(p.ctx); err != nil {
 		return err
@@ -188,7 +190,8 @@ func (d pilotDelegate) fetch(ctx context.Context, id raft.ServerID) autopilot.Se
 
 // ServerHealth is what the leader knows about the health of a server.
 type ServerHealth struct {
-	Healthy   bool // the server is present in gossip, responds to Raft, and has caught up
+	Healthy bool // the server is present in gossip, responds to Raft, and has caught up
+	// Since is when Healthy last changed.
 	Since     time.Time
 	LastIndex uint64 // last log index that the server reported
 }

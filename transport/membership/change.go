@@ -195,8 +195,9 @@ func (m *Controller) removeServer(ctx context.Context, l *leadership, id raft.Se
 }
 
 // submitChange submits one configuration change to Raft by calling request, and waits for the
-// commit. The caller must hold the configuration lock, and must have planned the change from the
-// latest configuration.
+// commit. It then logs what was done to server s, and why. request must pass prev to Raft. The
+// caller must hold the configuration lock, and must have planned the change from the latest
+// configuration.
 //
 // NB: Raft rejects a change unless prev is 0 or the index of the latest configuration. But a leader
 // learns that index only from its own changes, because GetConfiguration always reports 0. The

@@ -25,11 +25,18 @@ type raftServer interface {
 // A Directory tells a Controller which nodes exist. It is the view of gossip, restricted to nodes
 // that have authenticated themselves.
 type Directory interface {
+	// Members returns this node and all other nodes, including those that have died or shut down.
 	Members() []gossip.Peer
 	Peer(id string) (gossip.Peer, bool)
+	// Changed returns a channel that is closed at the next change.
 	Changed() <-chan struct{}
+	// SetRaftState publishes whether this node has Raft state, and whether it was notified of its
+	// removal.
 	SetRaftState(hasState, removed bool)
+	// Expel tells the node with the given server id that an operator has removed it.
 	Expel(ctx context.Context, id string) error
+	// Expelled returns when a leader last notified this node of its removal, or the zero time if
+	// none did.
 	Expelled() time.Time
 }
 
@@ -147,9 +154,10 @@ func (s removalStatus) log(log *slog.Logger) {
 // neither votes nor receives entries, and must not serve.
 func (m *Controller) Removed() bool { return m.removed.Load() }
 
-// AwaitsVote reports whether a server is due to become a voter and is not yet fully in place as
-// one. It returns false for a non-voter whose promotion would exceed Config.MaxVoters or make the
-// number of voters even.
+// AwaitsVote reports whether a server is due to become a voter. It also returns true for a server
+// that is not in the configuration yet, and for a replacement that votes while its old server is
+// still in the configuration. It returns false for a non-voter whose promotion would exceed
+// Config.MaxVoters or make the number of voters even.
 func (m *Controller) AwaitsVote(id raft.ServerID) bool {
 	return awaitsVote(m.Configuration(), id, m.cfg.MaxVoters, m.Present)
 }

@@ -2,9 +2,9 @@
 //
 // Every node runs a [Controller]. On the leader, the Controller compares the configuration with the
 // nodes in a [Directory]. It adds new nodes as non-voters, follows changes of address, promotes
-// servers that have caught up, and removes servers that have been dead for long. It makes one change
-// at a time, and refuses a change that would cost the cluster its quorum. On every node, the
-// Controller detects whether the node itself was removed.
+// servers that have caught up, and removes servers that have been dead for Config.DeadAfter. It
+// makes one change at a time, and refuses a change that would cost the cluster its quorum. On every
+// node, the Controller detects whether the node itself was removed.
 //
 // Read the files in this order:
 //

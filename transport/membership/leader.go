@@ -90,8 +90,8 @@ func (m *Controller) Lead(ctx context.Context) error {
 	}
 }
 
-// reconcile applies changes to the configuration until none is left or one fails. Lead retries a
-// failed change in its next iteration.
+// reconcile applies changes to the configuration until none is needed, one fails, or it has made
+// maxServers of them. Lead calls it again in its next iteration.
 func (m *Controller) reconcile(ctx context.Context, l *leadership) {
 	if m.lockConfig(ctx) != nil {
 		return

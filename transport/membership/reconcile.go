@@ -32,7 +32,8 @@ type clusterView struct {
 type serverChange struct {
 	kind   changeKind
 	server raft.Server
-	why    string
+	// why is the reason for the change, for the log.
+	why string
 }
 
 type changeKind int
@@ -76,7 +77,8 @@ func (v clusterView) next() (c serverChange, obstacles []string) {
 }
 
 // planMove returns the change that is needed if server s now advertises another address than the
-// one in the configuration, or the obstacle to that change.
+// one in the configuration, or the obstacle to that change. If the new address belongs to a server
+// that is gone, the change replaces that server first.
 func (v clusterView) planMove(s raft.Server, p gossip.Peer) (serverChange, string) {
 	to := raft.ServerAddress(p.RaftAddress)
 	if s.Address == to {

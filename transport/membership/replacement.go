@@ -88,10 +88,10 @@ func voterSeats(conf raft.Configuration) (seats int, replacements []raft.ServerI
 	return seats, replacements
 }
 
-// awaitsVote reports whether server id is due to become a voter. It also returns true for a
-// replacement that already votes while its old server is still in the configuration, because the
-// dead server counts towards the quorum size until it is removed. present reports whether another
-// server is present in gossip.
+// awaitsVote reports whether server id is due to become a voter. It also returns true for a server
+// that is not in conf, and for a replacement that already votes while its old server is still in
+// the configuration, because the dead server counts towards the quorum size until it is removed.
+// present reports whether another server is present in gossip.
 func awaitsVote(conf raft.Configuration, id raft.ServerID, maxVoters int, present func(raft.ServerID) bool) bool {
 	seats, replacements := voterSeats(conf)
 	s, member := hraft.FindServer(conf, id)

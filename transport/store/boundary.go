@@ -33,7 +33,8 @@ type lastEntry struct{ index, term uint64 }
 // the snapshot covers them. Entries above S are left to raft, which may have
 // acknowledged them.
 type boundary struct {
-	log    raft.LogStore
+	log raft.LogStore
+	// wedged is called if Raft cannot continue without a restart; see connect.
 	wedged func(error)
 
 	mu     sync.Mutex // guards newest, and serializes calls of connect

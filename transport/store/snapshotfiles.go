@@ -66,8 +66,8 @@ func (s snapshotFiles) readMeta(id string) (*raft.SnapshotMeta, error) {
 }
 
 // List implements raft.SnapshotStore. A snapshot with damaged metadata is listed with the term and
-// the index from its name, and Open refuses it. Raft would leave it out, and the node would not
-// notice that it has lost entries.
+// the index from its name, and Open refuses it. Raft's own store would omit such a snapshot, and
+// the node would not notice that it has lost entries.
 func (s snapshotFiles) List() ([]*raft.SnapshotMeta, error) {
 	entries, err := os.ReadDir(s.dir)
 	if err != nil {
@@ -128,6 +128,7 @@ type snapshotFile struct {
 		Sync() error
 		Close() error
 	}
+	// unsynced is the number of bytes written since the last sync.
 	unsynced int
 }
 

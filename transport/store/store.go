@@ -22,8 +22,8 @@ import (
 // Config specifies where a node stores its log, its vote and its snapshots, and how slow the disk
 // may be.
 type Config struct {
-	// Dir is the node's data directory. It is created if it does not exist. Only
-	// one process at a time may have it open.
+	// Dir is the directory of the log file and the snapshots, which a node keeps inside its data
+	// directory. It is created if it does not exist. Only one process at a time may have it open.
 	Dir string
 
 	// Retain is how many snapshots are kept, at least 1. Raft uses an older one
@@ -129,9 +129,10 @@ const openTimeout = 2 * time.Second
 
 // Open opens or creates the stores in c.Dir. The caller must call Close.
 //
-// It fails with fsm.ErrOldFormat or fsm.ErrNewFormat, and changes nothing, if the stores are in a
-// log format that this release cannot read. It fails with ErrDamaged if the term and the vote
-// cannot be read. Damaged entries after the newest snapshot are reported by VerifyLog.
+// It fails with fsm.ErrOldFormat or fsm.ErrNewFormat, and leaves the log and the complete snapshots
+// unchanged, if the stores are in a log format that this release cannot read. It fails with
+// ErrDamaged if the term and the vote cannot be read. Damaged entries after the newest snapshot are
+// reported by VerifyLog.
 func Open(c Config) (*Store, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("store config: %w", err)

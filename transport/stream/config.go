@@ -20,7 +20,7 @@ import (
 type Config struct {
 	// Listener accepts the connections of peers. The stream layer owns it.
 	Listener net.Listener
-	// Advertise is the host:port that peers dial; empty means the listener's.
+	// Advertise is the host:port that peers dial; if it is empty, they dial the listener's address.
 	Advertise string
 
 	ID      raft.ServerID // this node's server id: name, or name/incarnation

@@ -21,8 +21,9 @@ import (
 )
 
 // handshake sets up TLS on a new connection, exchanges hellos, and verifies the peer's identity.
-// want is the server that this node dialled, and is empty for an accepted connection. On failure,
-// handshake closes the connection, but still returns the peer's hello if it received one.
+// want is the server that this node dialled, and is empty for an accepted connection. why is the
+// purpose that this node states in its hello. On failure, handshake closes the connection, but
+// still returns the peer's hello if it received one.
 func (s *Layer) handshake(raw net.Conn, want raft.ServerID, why purpose) (_ net.Conn, theirs hello, err error) {
 	c := &stream{Conn: raw, raw: raw, layer: s, accepted: want == ""}
 	mine := hello{
@@ -109,6 +110,7 @@ func (s *Layer) NotifyRemoved(ctx context.Context, id raft.ServerID, hostport st
 // ProbeDialTimeout bounds the wait of Probe and NotifyRemoved for a TCP connection.
 const ProbeDialTimeout = time.Second
 
+// errNotSigned means that a peer's hello was not signed with any of Config.Secrets.
 var errNotSigned = errors.New("the peer has none of the node tokens of this node's --callers file")
 
 // exchangeHellos connects to a server, makes the handshake, and closes the connection. It returns the server's hello

@@ -16,9 +16,9 @@ import (
 //
 //	magic  version  newest  clusterVersion  purpose  cluster  clusterID  from  to  signature  info
 //
-// Then each end sends its reason for refusing the other, which is empty if it accepts. Each number
-// is one byte. Each string is preceded by one length byte, except for info, which has two in
-// big-endian order.
+// Then each end sends its reason for refusing the other, which is empty if it accepts. magic is a
+// fixed text. Each number is one byte. Each other string is preceded by one length byte, except for
+// info, which has two in big-endian order.
 type hello struct {
 	// newest is the newest log format that the sender can read.
 	newest         fsm.Format
@@ -29,7 +29,7 @@ type hello struct {
 	from      raft.ServerID // the sender
 	to        raft.ServerID // the server that the dialler wants; empty from the accepting end
 	purpose   purpose       // why the connection was opened; only the dialler sets it
-	signature string        // see hello.sign; empty without Config.Secrets
+	signature string        // HMAC of the other fields; empty without Config.Secrets
 	info      string        // the result of the sender's Config.OwnInfo
 
 	// authentic is not sent. The handshake sets it if the sender is a node of a cluster with the

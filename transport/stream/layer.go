@@ -88,9 +88,10 @@ type stream struct {
 	layer    *Layer
 	peer     *hello // nil until the handshake is complete
 	accepted bool   // the peer opened the connection
-	// certificate is the peer's. It is nil without Config.Trust.
+	// certificate is the peer's certificate. It is nil without Config.Trust.
 	certificate *pki.Peer
-	// stopWatch ends watchCertificate. It is nil unless that was started, and layer.mu guards it.
+	// stopWatch ends watchCertificate. It is nil unless watchCertificate was started. layer.mu
+	// guards it.
 	stopWatch func()
 }
 
@@ -111,7 +112,7 @@ func (c *stream) Close() error {
 	return err
 }
 
-// HasInbound reports whether server id has an established connection to this node that it dialled.
+// HasInbound reports whether this node has an established connection that server id opened.
 func (s *Layer) HasInbound(id raft.ServerID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -339,7 +340,7 @@ func (s *Layer) SetClusterID(id string) {
 	s.clusterID = id
 	for c := range s.streams {
 		if c.peer != nil && c.peer.clusterID != id {
-			c.raw.Close()
+			c.abort()
 		}
 	}
 }
@@ -350,10 +351,16 @@ func (s *Layer) CloseStreams() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for c := range s.streams {
-		c.raw.Close()
-		if c.stopWatch != nil {
-			c.stopWatch() // Raft may keep the stream in its pool and never close it.
-		}
+		c.abort()
+	}
+}
+
+// abort closes the stream's socket and stops watching the peer's certificate, because Raft may keep
+// the stream in its pool and never close it. The layer's mutex must be held.
+func (c *stream) abort() {
+	c.raw.Close()
+	if c.stopWatch != nil {
+		c.stopWatch()
 	}
 }
 

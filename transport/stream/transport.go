@@ -13,13 +13,15 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-// A Transport is Raft's network transport with four additions:
+// A Transport is Raft's network transport with pipelining disabled, and with these additions:
 //
 //   - It dials a server id together with an address, so that the Layer can verify which server
 //     accepts the connection.
 //   - It records which peers acknowledge this leader, for linearizable reads.
 //   - It never sends the placeholder for a snapshot's last entry; see store.BoundaryEntry.
 //   - It bounds the size and the commit index of an AppendEntries request; see trim.
+//   - It delivers a TimeoutNow request for this node itself in memory, so that the node can start
+//     its own election.
 type Transport struct {
 	*raft.NetworkTransport
 	hraft.Acks
