@@ -82,6 +82,6 @@ func (n *Node) removedServers() (all []raft.ServerID) {
 	return slices.DeleteFunc(all, func(id raft.ServerID) bool { _, member := hraft.FindServer(conf, id); return member })
 }
 
-// FirstAudit returns the number of the last audit record in the snapshot from which the replica
+// LastRestoredAudit returns the number of the last audit record in the snapshot from which the replica
 // started, or 0 if it started empty. Records with higher numbers are new to this process.
-func (r *Replica) FirstAudit() uint64 { return r.firstAudit.Load() }
+func (r *Replica) LastRestoredAudit() uint64 { return r.lastRestoredAudit.Load() }

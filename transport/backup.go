@@ -125,7 +125,7 @@ func ReadBackup(r io.Reader) (h BackupHeader, m *fsm.Machine, err error) {
 		return h, nil, fmt.Errorf("%w: it has file layout %d, but this release reads only layout %d", ErrBackup, h.Version, backupVersion)
 	}
 	in.hash.Write(line)
-	m, damage := readState(in)
+	m, restoreErr := readState(in)
 	if _, err := io.Copy(io.Discard, in); err != nil { // hash the bytes that readState left unread
 		return h, nil, err
 	}
@@ -136,8 +136,8 @@ func ReadBackup(r io.Reader) (h BackupHeader, m *fsm.Machine, err error) {
 	if !bytes.Equal(want, in.hash.Sum(nil)) {
 		return h, nil, fmt.Errorf("%w: its checksum is wrong: the file is truncated or damaged", ErrBackup)
 	}
-	if damage != nil { // the file is intact, but its state cannot be restored
-		return h, nil, fmt.Errorf("%w: %w", ErrBackup, damage)
+	if restoreErr != nil { // the file is intact, but its state cannot be restored
+		return h, nil, fmt.Errorf("%w: %w", ErrBackup, restoreErr)
 	}
 	return h, m, nil
 }

@@ -100,8 +100,8 @@ func (n *Node) startFirstElection(ctx context.Context) {
 func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 	slices.Sort(f.Nodes)
 	f.Nodes = slices.Compact(f.Nodes)
-	if most := membership.DefaultConfig().MaxVoters; len(f.Nodes) == 0 || len(f.Nodes) > most {
-		return fmt.Errorf("nodes: %d of them, want 1 to %d: further nodes join automatically", len(f.Nodes), most)
+	if maxVoters := membership.DefaultConfig().MaxVoters; len(f.Nodes) == 0 || len(f.Nodes) > maxVoters {
+		return fmt.Errorf("nodes: %d of them, want 1 to %d: further nodes join automatically", len(f.Nodes), maxVoters)
 	}
 	g := fsm.Bootstrap{ClusterID: "dry run", Settings: f.Settings, Policies: f.Policies}
 	if err := g.Validate(); err != nil {

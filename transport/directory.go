@@ -36,10 +36,10 @@ type directory struct {
 	stream     *stream.Layer         // set before the first connection is accepted
 	limitedLog *loglimit.Logger
 
-	mu       sync.Mutex // guards the rest; never held while calling gossip
-	entries  map[raft.ServerID]*directoryEntry
-	expelled time.Time     // when a leader last notified this node of its removal; zero if none did
-	changed  chan struct{} // closed at the next change
+	mu                sync.Mutex // guards the rest; never held while calling gossip
+	entries           map[raft.ServerID]*directoryEntry
+	removalNotifiedAt time.Time     // when a leader last notified this node of its removal; zero if none did
+	changed           chan struct{} // closed at the next change
 }
 
 // A directoryEntry is the authenticated information that one node has reported about itself.
@@ -68,7 +68,7 @@ func newDirectory(self raft.ServerID, initial gossip.NodeInfo, getGossip func() 
 		entries: map[raft.ServerID]*directoryEntry{}, changed: make(chan struct{}),
 	}
 	if initial.Removed {
-		d.expelled = time.Now()
+		d.removalNotifiedAt = time.Now()
 	}
 	return d
 }
@@ -190,7 +190,7 @@ func (d *directory) acceptHello(h stream.Handshake) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if h.Removed && clusterID != "" && h.ClusterID == clusterID {
-		d.expelled = time.Now()
+		d.removalNotifiedAt = time.Now()
 		d.notify()
 	}
 	// NB: a second process with the id of a running node must not attract its traffic, since both would vote. Gossip
@@ -222,9 +222,9 @@ func (d *directory) record(id raft.ServerID, info gossip.NodeInfo) *directoryEnt
 	return e
 }
 
-// Expel tells a node that it was removed from the cluster. Raft tries only once to send a server the entry that
+// NotifyRemoved tells a node that it was removed from the cluster. Raft tries only once to send a server the entry that
 // removes it, so the server may have missed that entry.
-func (d *directory) Expel(ctx context.Context, id string) error {
+func (d *directory) NotifyRemoved(ctx context.Context, id string) error {
 	info, ok := d.lookup(raft.ServerID(id))
 	if !ok {
 		return fmt.Errorf("tell %s that it was removed: %w", id, membership.ErrUnknownMember)
@@ -232,10 +232,10 @@ func (d *directory) Expel(ctx context.Context, id string) error {
 	return d.stream.NotifyRemoved(ctx, raft.ServerID(id), info.RaftAddress)
 }
 
-// Expelled returns when a leader last notified this node that it was removed from the cluster. That is the time of the
+// RemovalNotifiedAt returns when a leader last notified this node that it was removed from the cluster. That is the time of the
 // node's start if it was notified before a restart, and zero if it never was. The node may have been added again since.
-func (d *directory) Expelled() time.Time {
+func (d *directory) RemovalNotifiedAt() time.Time {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.expelled
+	return d.removalNotifiedAt
 }

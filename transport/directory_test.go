@@ -173,7 +173,7 @@ func TestUnauthenticatedNodeIsIgnored(t *testing.T) {
 
 			intruder.stream.SetClusterID(n.directory.ownInfo().ClusterID)
 			_ = intruder.stream.NotifyRemoved(t.Context(), n.id, n.cfg.RaftAddress) // only the effect matters
-			if at := n.directory.Expelled(); !at.IsZero() {
+			if at := n.directory.RemovalNotifiedAt(); !at.IsZero() {
 				t.Errorf("the intruder expelled the leader at %v", at)
 			}
 		})

@@ -199,10 +199,10 @@ func (n *Node) triggerElection(s raft.Server) error {
 // announces through gossip that this node is leaving.
 func (n *Node) HandOver(ctx context.Context) error {
 	err := n.transferWithRetry(ctx)
-	if left := n.gossip.Load().Leave(leaveTimeout); left != nil {
+	if leaveErr := n.gossip.Load().Leave(leaveTimeout); leaveErr != nil {
 		// Each node was also notified directly. A node that missed both messages soon detects the
 		// shutdown by itself.
-		n.log.Debug("gossip: not all nodes acknowledged that this node is leaving", "err", left)
+		n.log.Debug("gossip: not all nodes acknowledged that this node is leaving", "err", leaveErr)
 	}
 	return err
 }

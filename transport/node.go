@@ -402,7 +402,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	work.Go(func() { n.proposer.lead(ctx, n.cfg.Tick) })
 	defer func() {
 		n.leading.Store(false)
-		n.notifyLeader()
+		n.notifyLeaderChanged()
 		cancel()
 		work.Wait()
 		n.mu.Lock()
@@ -415,7 +415,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 		return fmt.Errorf("initialize the cluster: %w", err)
 	}
 	n.leading.Store(true)
-	n.notifyLeader()
+	n.notifyLeaderChanged()
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return n.members.Lead(gctx) })
 	g.Go(func() error { return n.steerClock(gctx) })

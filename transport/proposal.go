@@ -103,7 +103,7 @@ func (p *Proposer) proposeAll(ctx context.Context, f fsm.Format, cmds []fsm.Comm
 	}
 	all := &proposal{calls: make([]call, len(cmds)), done: make(chan struct{})}
 	all.pending.Store(int64(len(cmds)))
-	fit := make([]*call, 0, len(cmds))
+	valid := make([]*call, 0, len(cmds))
 	for i, cmd := range cmds {
 		c := &all.calls[i]
 		c.proposal, c.format, c.first = all, f, startsEntry(cmd)
@@ -113,9 +113,9 @@ func (p *Proposer) proposeAll(ctx context.Context, f fsm.Format, cmds []fsm.Comm
 			c.complete(Reply{Err: err})
 			continue
 		}
-		fit = append(fit, c)
+		valid = append(valid, c)
 	}
-	p.enqueue(fit, linger)
+	p.enqueue(valid, linger)
 	select {
 	case <-all.done:
 	case <-ctx.Done():

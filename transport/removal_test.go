@@ -48,7 +48,7 @@ func TestLeaderFailsInARemoval(t *testing.T) {
 			for i, step := range []func() error{
 				func() (err error) { number, err = lead.audited(begun); return err },
 				func() error { return lead.raft.RemoveServer(gone.id, 0, time.Minute).Error() },
-				func() error { return lead.directory.Expel(t.Context(), string(gone.id)) },
+				func() error { return lead.directory.NotifyRemoved(t.Context(), string(gone.id)) },
 				func() error {
 					end := begun
 					end.Outcome, end.Ends = fsm.AuditDone, number

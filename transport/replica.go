@@ -33,10 +33,10 @@ type Replica struct {
 	initialized bool          // the state machine has a cluster id
 	changed     chan struct{} // closed and replaced when policies, alarms, digests or audit records change
 	// changes lists the last keptChanges policy changes, newest last.
-	changes []policyChange
-	served  chan struct{} // closed and replaced when a ticket gets its permits
-	digests []StateDigest // newest last
-	times   [keptTimes]applyTimes
+	changes      []policyChange
+	ticketServed chan struct{} // closed and replaced when a ticket gets its permits
+	digests      []StateDigest // newest last
+	times        [keptTimes]applyTimes
 
 	// These fields are atomic because every request reads them, and must not wait for mu while an
 	// entry is applied.
@@ -44,8 +44,8 @@ type Replica struct {
 	notice         atomic.Pointer[Notice] // replaced at each change
 	halted         atomic.Pointer[error]  // why the replica stopped applying entries, or nil
 
-	firstAudit atomic.Uint64         // number of the last audit record in the snapshot restored at startup
-	agent      atomic.Pointer[Agent] // nil unless the node has a parent
+	lastRestoredAudit atomic.Uint64         // number of the last audit record in the snapshot restored at startup
+	agent             atomic.Pointer[Agent] // nil unless the node has a parent
 
 	recalls   chan fsm.Recall // recalls of applied entries that have not been received yet
 	mailboxes mailboxes
@@ -90,15 +90,15 @@ const (
 // the replica builds results only for entries with that id.
 func NewReplica(log *slog.Logger, c *ClusterClock, ownID uint64, fatal func(error)) *Replica {
 	r := &Replica{
-		log:        log,
-		clock:      c,
-		proposerID: ownID,
-		fatal:      fatal,
-		machine:    fsm.New(),
-		changed:    make(chan struct{}),
-		served:     make(chan struct{}),
-		pausing:    make(chan struct{}, 1),
-		closing:    make(chan struct{}),
+		log:          log,
+		clock:        c,
+		proposerID:   ownID,
+		fatal:        fatal,
+		machine:      fsm.New(),
+		changed:      make(chan struct{}),
+		ticketServed: make(chan struct{}),
+		pausing:      make(chan struct{}, 1),
+		closing:      make(chan struct{}),
 	}
 	r.recalls = make(chan fsm.Recall, maxQueuedRecalls)
 	r.notifyChanged()
@@ -175,7 +175,7 @@ func (r *Replica) announce(out fsm.Outcome) {
 		}
 	}
 	if out.TicketServed {
-		r.notifyServed()
+		r.notifyTicketServed()
 	}
 	if initialized || len(out.ChangedPolicies) > 0 || out.AlarmsChanged || out.Audited {
 		r.notifyChanged()
@@ -197,9 +197,9 @@ func (r *Replica) notifyChanged() {
 	r.changed = make(chan struct{})
 }
 
-func (r *Replica) notifyServed() {
-	close(r.served)
-	r.served = make(chan struct{})
+func (r *Replica) notifyTicketServed() {
+	close(r.ticketServed)
+	r.ticketServed = make(chan struct{})
 }
 
 // maxQueuedRecalls bounds the recalls that wait in the channel of Recalls.
@@ -209,12 +209,12 @@ const maxQueuedRecalls = 4096
 // applied entries have produced, for one receiver. Recalls are dropped while the channel is full.
 func (r *Replica) Recalls() <-chan fsm.Recall { return r.recalls }
 
-// Served returns a channel that is closed when a ticket gets its permits after this call, or when a
+// TicketServed returns a channel that is closed when a ticket gets its permits after this call, or when a
 // snapshot is restored.
-func (r *Replica) Served() <-chan struct{} {
+func (r *Replica) TicketServed() <-chan struct{} {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.served
+	return r.ticketServed
 }
 
 // startDigest hashes the current state in the background, while later entries are applied. r.mu
@@ -346,7 +346,7 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 	}
 	r.mu.Lock()
 	if r.machine.Index() == 0 {
-		r.firstAudit.Store(m.Audits(math.MaxUint64-1, nil).Last)
+		r.lastRestoredAudit.Store(m.Audits(math.MaxUint64-1, nil).Last)
 	}
 	r.machine = m
 	r.clusterVersion.Store(uint32(m.ClusterVersion()))
@@ -354,7 +354,7 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 	r.clock.SetRates(m.Settings().Rates)
 	r.changes = nil
 	r.notifyChanged()
-	r.notifyServed()
+	r.notifyTicketServed()
 	r.mu.Unlock()
 	r.clock.RecordApplied(m.Now())
 	r.applied.Advance(m.Index())

@@ -78,26 +78,26 @@ func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, 
 	for _, a := range answers {
 		newest = max(newest, a.LastIndex)
 	}
-	well := map[string]bool{}
+	isCaughtUp := map[string]bool{}
 	for _, a := range answers {
-		well[a.id] = a.AppliedIndex+n.members.MaxLag() >= newest
+		isCaughtUp[a.id] = a.AppliedIndex+n.members.MaxLag() >= newest
 	}
-	left, lacking := 0, []string(nil)
+	remaining, lacking := 0, []string(nil)
 	for _, s := range hraft.Voters(conf) {
-		switch caughtUp, answered := well[string(s.ID)]; {
+		switch caughtUp, answered := isCaughtUp[string(s.ID)]; {
 		case s.ID == without:
 		case caughtUp:
-			left++
+			remaining++
 		case answered:
 			lacking = append(lacking, ident.NodeName(s.ID)+" is behind")
 		default:
 			lacking = append(lacking, ident.NodeName(s.ID)+" does not answer")
 		}
 	}
-	if left >= hraft.Majority(count) {
+	if remaining >= hraft.Majority(count) {
 		return nil
 	}
-	why := fmt.Sprintf("without it %d of %d voters would be left, and %d are needed", left, count, hraft.Majority(count))
+	why := fmt.Sprintf("without it %d of %d voters would be left, and %d are needed", remaining, count, hraft.Majority(count))
 	return fmt.Errorf("%w: %s", errUnsafeToStop, strings.Join(append([]string{why}, lacking...), "; "))
 }
 

@@ -48,7 +48,7 @@ func (n *Node) LeaderChanged() <-chan struct{} {
 	return n.leaderChanged
 }
 
-func (n *Node) notifyLeader() {
+func (n *Node) notifyLeaderChanged() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	close(n.leaderChanged)
@@ -74,7 +74,7 @@ func (n *Node) watchLeader(ctx context.Context) error {
 				n.elections.Add(1)
 				n.log.Info("leader elected", "leader", string(l.LeaderID), "term", n.raft.CurrentTerm())
 			}
-			n.notifyLeader()
+			n.notifyLeaderChanged()
 		}
 	}
 }
@@ -83,8 +83,8 @@ func (n *Node) watchLeader(ctx context.Context) error {
 // on, Raft connections and gossip refuse nodes of any other cluster, even one with the same name.
 // While it waits, it logs what the node is waiting for.
 func (n *Node) watchInitialization(ctx context.Context) error {
-	said := ""
-	settled := time.After(startupLogDelay)
+	lastLogged := ""
+	logDelay := time.After(startupLogDelay)
 	for {
 		changed, seen := n.replica.Changed(), n.directory.Changed()
 		id := ""
@@ -92,8 +92,8 @@ func (n *Node) watchInitialization(ctx context.Context) error {
 		if id != "" {
 			return n.adoptClusterIdentity(id)
 		}
-		if why := n.notInitializedError().Error(); n.storedCluster == "" && settled == nil && why != said {
-			said = why
+		if why := n.notInitializedError().Error(); n.storedCluster == "" && logDelay == nil && why != lastLogged {
+			lastLogged = why
 			n.log.Info("this node waits", "why", why)
 		}
 		select {
@@ -101,8 +101,8 @@ func (n *Node) watchInitialization(ctx context.Context) error {
 			return nil
 		case <-changed:
 		case <-seen:
-		case <-settled:
-			settled = nil
+		case <-logDelay:
+			logDelay = nil
 		}
 	}
 }

@@ -80,7 +80,7 @@ func (e *Edge) awaitTurn(ctx context.Context, id fsm.TicketID, timeout time.Dura
 	defer end.Stop()
 	for {
 		// NB: Take the channel before reading the ticket, so that no change is missed.
-		served := e.dispatcher.node.Replica().Served()
+		served := e.dispatcher.node.Replica().TicketServed()
 		var token uint64
 		e.dispatcher.node.Replica().Query(func(m *fsm.Machine) { token, _ = m.TicketToken(id) })
 		if token != 0 {

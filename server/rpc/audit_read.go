@@ -88,7 +88,7 @@ func matchesAuditFilter(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool
 // logRecords writes each new audit record to this node's logger until ctx ends. After a restart it
 // may repeat records, which a reader can recognize by their numbers.
 func (a *Auditor) logRecords(ctx context.Context) {
-	seen := a.node.Replica().FirstAudit()
+	seen := a.node.Replica().LastRestoredAudit()
 	for {
 		changed := a.node.Replica().Changed()
 		res := a.read(&tkcoordv1.GetAuditRequest{After: seen})

@@ -57,13 +57,13 @@ func (p Peer) DuplicatesNameOf(o Peer) bool {
 // A Gossip is safe for concurrent use. The node contacts seeds and publishes changes only while Run
 // is running.
 type Gossip struct {
-	cfg        Config
-	log        *slog.Logger
-	limitedLog *loglimit.Logger
-	list       *memberlist.Memberlist
-	ring       *memberlist.Keyring // nil if gossip is not encrypted
-	probe      time.Duration       // how often memberlist probes one node
-	dirty      chan struct{}       // signaled when info has changed and must be published
+	cfg           Config
+	log           *slog.Logger
+	limitedLog    *loglimit.Logger
+	list          *memberlist.Memberlist
+	ring          *memberlist.Keyring // nil if gossip is not encrypted
+	probeInterval time.Duration       // how often memberlist probes one node
+	dirty         chan struct{}       // signaled when info has changed and must be published
 
 	address string // this node's gossip address
 	opened  time.Time
@@ -112,7 +112,7 @@ func Open(cfg Config, log *slog.Logger) (*Gossip, error) {
 	if err != nil {
 		return nil, err
 	}
-	g.probe = mc.ProbeInterval
+	g.probeInterval = mc.ProbeInterval
 	g.list, err = memberlist.Create(mc)
 	if err != nil {
 		return nil, fmt.Errorf("listen for gossip on %s: %w", cfg.Bind, err)
@@ -187,7 +187,7 @@ func (g *Gossip) maxSilence(slowness int) time.Duration {
 			present++
 		}
 	}
-	return g.probe * time.Duration(slowness*(2*present+1))
+	return g.probeInterval * time.Duration(slowness*(2*present+1))
 }
 
 func (r *peerRecord) toPeer(silence time.Duration) Peer {

@@ -91,13 +91,13 @@ func (n *NodeInfo) Encode() []byte {
 	return binary.AppendUvarint(b, uint64(n.LogVersion))
 }
 
-// maxNumbers is the maximum size of the encoding, not counting the strings and their lengths.
-const maxNumbers = 2 + binary.MaxVarintLen32
+// maxFixedSize is the maximum size of the encoding, not counting the strings and their lengths.
+const maxFixedSize = 2 + binary.MaxVarintLen32
 
 // checkSize returns an error if the encoded metadata could exceed memberlist's limit, allowing for
 // the fields that can still grow.
 func (n *NodeInfo) checkSize() error {
-	size := maxNumbers
+	size := maxFixedSize
 	for _, s := range n.strings() {
 		size += len(binary.AppendUvarint(nil, uint64(len(*s)))) + len(*s)
 	}

@@ -177,7 +177,7 @@ func (d pilotDelegate) fetch(ctx context.Context, id raft.ServerID) autopilot.Se
 		term, _ := strconv.ParseUint(d.m.raft.Stats()["last_log_term"], 10, 64)
 		return autopilot.ServerStats{LastTerm: term, LastIndex: d.m.raft.LastIndex()}
 	}
-	p, ok := d.m.gossip.Peer(string(id))
+	p, ok := d.m.directory.Peer(string(id))
 	if !ok || !p.Present() {
 		return autopilot.ServerStats{LastContact: noContact}
 	}

@@ -92,7 +92,7 @@ func (m *Controller) Add(ctx context.Context, id raft.ServerID) error {
 		return err
 	}
 	defer m.unlockConfig()
-	p, ok := m.gossip.Peer(string(id))
+	p, ok := m.directory.Peer(string(id))
 	if !ok || !p.Present() {
 		return fmt.Errorf("add %s: %w", id, ErrUnknownMember)
 	}

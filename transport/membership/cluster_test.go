@@ -48,7 +48,7 @@ type testDirectory struct {
 	node    *testNode
 }
 
-func (g testDirectory) Expel(_ context.Context, id string) error {
+func (g testDirectory) NotifyRemoved(_ context.Context, id string) error {
 	p, _ := g.Peer(id)
 	g.cluster.mu.Lock()
 	defer g.cluster.mu.Unlock()
@@ -61,7 +61,7 @@ func (g testDirectory) Expel(_ context.Context, id string) error {
 	return nil
 }
 
-func (g testDirectory) Expelled() time.Time {
+func (g testDirectory) RemovalNotifiedAt() time.Time {
 	if at := g.node.expelled.Load(); at != nil {
 		return *at
 	}

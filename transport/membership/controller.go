@@ -33,11 +33,11 @@ type Directory interface {
 	// SetRaftState publishes whether this node has Raft state, and whether it was notified of its
 	// removal.
 	SetRaftState(hasState, removed bool)
-	// Expel tells the node with the given server id that an operator has removed it.
-	Expel(ctx context.Context, id string) error
-	// Expelled returns when a leader last notified this node of its removal, or the zero time if
+	// NotifyRemoved tells the node with the given server id that an operator has removed it.
+	NotifyRemoved(ctx context.Context, id string) error
+	// RemovalNotifiedAt returns when a leader last notified this node of its removal, or the zero time if
 	// none did.
-	Expelled() time.Time
+	RemovalNotifiedAt() time.Time
 }
 
 // A Controller adds the nodes that gossip discovers to the Raft configuration, and removes dead
@@ -46,11 +46,11 @@ type Directory interface {
 // Every node calls Run, and the leader also calls Lead. The other methods are safe for concurrent
 // use. The methods that change the configuration fail with ErrNotLeader unless Lead is running.
 type Controller struct {
-	cfg     Config
-	raft    raftServer
-	gossip  Directory
-	log     *slog.Logger
-	started time.Time
+	cfg       Config
+	raft      raftServer
+	directory Directory
+	log       *slog.Logger
+	started   time.Time
 
 	// Only Run's goroutine uses wasMember and status.
 	wasMember bool // this node has been in the configuration at some time
@@ -72,7 +72,7 @@ func New(cfg Config, r *raft.Raft, g Directory, log *slog.Logger) (*Controller, 
 }
 
 func newController(cfg Config, r raftServer, g Directory, log *slog.Logger) *Controller {
-	m := &Controller{cfg: cfg, raft: r, gossip: g, log: log, started: time.Now(), configLock: make(chan struct{}, 1)}
+	m := &Controller{cfg: cfg, raft: r, directory: g, log: log, started: time.Now(), configLock: make(chan struct{}, 1)}
 	m.wasMember = m.HasState()
 	return m
 }
@@ -83,7 +83,7 @@ func (m *Controller) Run(ctx context.Context) error {
 	t := time.NewTicker(m.cfg.Interval)
 	defer t.Stop()
 	for {
-		changed := m.gossip.Changed()
+		changed := m.directory.Changed()
 		m.updateRemovalStatus()
 		select {
 		case <-ctx.Done():
@@ -118,7 +118,7 @@ func (m *Controller) updateRemovalStatus() {
 	_, member := hraft.FindServer(conf, m.cfg.ID)
 	m.wasMember = m.wasMember || member
 	lastContact := m.raft.LastContact()
-	notified := m.gossip.Expelled().After(lastContact)
+	notified := m.directory.RemovalNotifiedAt().After(lastContact)
 	out := notified || len(conf.Servers) > 0 && !member && m.wasMember
 	if lastContact.Before(m.started) {
 		lastContact = m.started
@@ -132,7 +132,7 @@ func (m *Controller) updateRemovalStatus() {
 		now.log(m.log)
 	}
 	m.removed.Store(removed)
-	m.gossip.SetRaftState(m.HasState(), notified)
+	m.directory.SetRaftState(m.HasState(), notified)
 }
 
 // A removalStatus records whether this node considers itself removed from the cluster, and whether
@@ -164,7 +164,7 @@ func (m *Controller) AwaitsVote(id raft.ServerID) bool {
 
 // Present reports whether a server is alive or suspect in gossip.
 func (m *Controller) Present(id raft.ServerID) bool {
-	p, ok := m.gossip.Peer(string(id))
+	p, ok := m.directory.Peer(string(id))
 	return ok && p.Present()
 }
 

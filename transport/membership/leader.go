@@ -75,7 +75,7 @@ func (m *Controller) Lead(ctx context.Context) error {
 	t := time.NewTicker(m.cfg.Interval)
 	defer t.Stop()
 	for {
-		changed := m.gossip.Changed()
+		changed := m.directory.Changed()
 		m.reconcile(ctx, l)
 		m.notifyRemoved(ctx, l)
 		select {
@@ -100,7 +100,7 @@ func (m *Controller) reconcile(ctx context.Context, l *leadership) {
 	for range maxServers {
 		v := m.view(l)
 		l.trackPresence(v)
-		c, obstacles := v.next()
+		c, obstacles := v.nextChange()
 		for _, o := range obstacles {
 			l.limitedLog.Log(slog.LevelWarn, o, "membership: "+o)
 		}
@@ -118,9 +118,9 @@ func (m *Controller) reconcile(ctx context.Context, l *leadership) {
 }
 
 func (m *Controller) view(l *leadership) clusterView {
-	self, _ := m.gossip.Peer(string(m.cfg.ID))
+	self, _ := m.directory.Peer(string(m.cfg.ID))
 	return clusterView{
-		conf: m.Configuration(), peers: m.gossip.Members(), clusterID: self.ClusterID,
+		conf: m.Configuration(), peers: m.directory.Members(), clusterID: self.ClusterID,
 		unreachable: func(id raft.ServerID) bool { return l.contact.unreachableFor(id) > 0 },
 		expelled:    l.isExpelled,
 		returned:    func(id raft.ServerID) bool { return l.returnedFor(id) > readdDelayFactor*m.cfg.RemovedAfter },
@@ -176,12 +176,12 @@ func (m *Controller) removeDead(ctx context.Context, l *leadership, id raft.Serv
 // reports its removal in gossip.
 func (m *Controller) notifyRemoved(ctx context.Context, l *leadership) {
 	conf := m.Configuration()
-	for _, p := range m.gossip.Members() {
+	for _, p := range m.directory.Members() {
 		id := raft.ServerID(p.ID)
 		if _, server := hraft.FindServer(conf, id); server || !p.Present() || p.Removed || !l.isExpelled(id) {
 			continue
 		}
-		if err := m.gossip.Expel(ctx, p.ID); err != nil && ctx.Err() == nil {
+		if err := m.directory.NotifyRemoved(ctx, p.ID); err != nil && ctx.Err() == nil {
 			l.limitedLog.Log(slog.LevelWarn, "tell "+p.ID, "membership: server does not know yet that it was removed",
 				"server", id, "err", err)
 		}

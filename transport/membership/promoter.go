@@ -37,19 +37,19 @@ func (p promoter) CalculatePromotionsAndDemotions(c *autopilot.Config, s *autopi
 	}
 	seats, replacements := voterSeats(conf)
 	now := time.Now()
-	var back, spare []raft.ServerID
+	var stableReplacements, spare []raft.ServerID
 	for id, srv := range s.Servers {
 		switch {
 		case srv.State != autopilot.RaftNonVoter || !srv.Health.IsStable(now, c.ServerStabilizationTime):
 		case slices.Contains(replacements, id):
-			back = append(back, id)
+			stableReplacements = append(stableReplacements, id)
 		default:
 			spare = append(spare, id)
 		}
 	}
-	slices.Sort(back)
+	slices.Sort(stableReplacements)
 	slices.Sort(spare)
-	return autopilot.RaftChanges{Promotions: append(back, spare[:promotions(seats, len(spare), p.maxVoters)]...)}
+	return autopilot.RaftChanges{Promotions: append(stableReplacements, spare[:promotions(seats, len(spare), p.maxVoters)]...)}
 }
 
 // promotions returns how many of the candidates should be promoted, so that the number of voters

@@ -47,9 +47,9 @@ const (
 
 func (k changeKind) String() string { return [...]string{"none", "add", "move", "drop"}[k] }
 
-// next returns the next change to make. obstacles are log messages that explain why other nodes
+// nextChange returns the next change to make. obstacles are log messages that explain why other nodes
 // cannot be added or moved.
-func (v clusterView) next() (c serverChange, obstacles []string) {
+func (v clusterView) nextChange() (c serverChange, obstacles []string) {
 	if c := v.planReplacement(); c.kind != noChange {
 		return c, nil
 	}

@@ -128,7 +128,7 @@ func TestReconcileNext(t *testing.T) {
 			if tc.noClusterID {
 				v.clusterID = ""
 			}
-			c, obstacles := v.next()
+			c, obstacles := v.nextChange()
 			got := ""
 			if c.kind != noChange {
 				got = strings.Join([]string{
@@ -150,7 +150,7 @@ func TestReconcileBound(t *testing.T) {
 		v.conf.Servers = append(v.conf.Servers, raft.Server{ID: raft.ServerID(id), Address: raft.ServerAddress(id)})
 	}
 	v.peers = []gossip.Peer{{ID: "z", NodeInfo: gossip.NodeInfo{RaftAddress: "z"}}}
-	c, obstacles := v.next()
+	c, obstacles := v.nextChange()
 	if c.kind != noChange || len(obstacles) != 1 || !strings.Contains(obstacles[0], "15 servers already") {
 		t.Errorf("next() = %v, %q", c, obstacles)
 	}

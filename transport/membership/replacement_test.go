@@ -36,7 +36,7 @@ func TestReplacedSteps(t *testing.T) {
 			v.unreachable = func(id raft.ServerID) bool { return !v.present(id) }
 			v.expelled = func(raft.ServerID) bool { return false }
 			got := ""
-			if c, _ := v.next(); c.kind != noChange {
+			if c, _ := v.nextChange(); c.kind != noChange {
 				got = strings.Join([]string{c.kind.String(), string(c.server.ID), string(c.server.Address)}, " ")
 			}
 			if got != tc.want {
@@ -102,7 +102,7 @@ func TestReplacedTakesItsPlace(t *testing.T) {
 			v.peers = append(v.peers, gossip.Peer{ID: id, NodeInfo: gossip.NodeInfo{RaftAddress: string(s.Address)}})
 		}
 		for round := range 5 {
-			for c, _ := v.next(); c.kind != noChange; c, _ = v.next() {
+			for c, _ := v.nextChange(); c.kind != noChange; c, _ = v.nextChange() {
 				v.conf.Servers = slices.DeleteFunc(v.conf.Servers, func(s raft.Server) bool { return s.ID == c.server.ID })
 				if c.kind != dropServer {
 					v.conf.Servers = append(v.conf.Servers, c.server)

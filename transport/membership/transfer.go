@@ -116,7 +116,7 @@ func (m *Controller) successors(id raft.ServerID) (all []successor, err error) {
 	}
 	for _, s := range hraft.Voters(conf) {
 		if s.ID != m.cfg.ID && (id == "" || s.ID == id) {
-			p, _ := m.gossip.Peer(string(s.ID))
+			p, _ := m.directory.Peer(string(s.ID))
 			all = append(all, successor{s, p})
 		}
 	}

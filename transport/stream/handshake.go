@@ -103,7 +103,7 @@ func (s *Layer) Probe(ctx context.Context, id raft.ServerID, hostport string) ([
 // NotifyRemoved tells the server at hostport that it was removed from the cluster. It fails unless
 // the server authenticates itself as id.
 func (s *Layer) NotifyRemoved(ctx context.Context, id raft.ServerID, hostport string) error {
-	_, err := s.exchangeHellos(ctx, id, hostport, purposeExpel)
+	_, err := s.exchangeHellos(ctx, id, hostport, purposeNotifyRemoved)
 	return err
 }
 

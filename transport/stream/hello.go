@@ -42,15 +42,15 @@ type hello struct {
 type purpose byte
 
 const (
-	purposeRaft  purpose = iota
-	purposeProbe         // the dialler wants the info of the other end
-	purposeExpel         // the dialler, a leader, has removed the other end from the cluster
+	purposeRaft          purpose = iota
+	purposeProbe                 // the dialler wants the info of the other end
+	purposeNotifyRemoved         // the dialler, a leader, has removed the other end from the cluster
 )
 
 const (
-	prefaceMagic   = "tkraft"
-	prefaceVersion = 3
-	maxPrefaceText = 255
+	helloMagic   = "tkraft"
+	helloVersion = 3
+	maxHelloText = 255
 )
 
 // ErrRefused means that one end of a connection refused the other. The error text gives the reason,
@@ -61,8 +61,8 @@ var ErrRefused = errors.New("refused")
 var errNotPeer = errors.New("not a tkcoord node, or one of another protocol version")
 
 func (h hello) appendTo(b []byte) []byte {
-	b = append(b, prefaceMagic...)
-	b = append(b, prefaceVersion, byte(h.newest), byte(h.clusterVersion), byte(h.purpose))
+	b = append(b, helloMagic...)
+	b = append(b, helloVersion, byte(h.newest), byte(h.clusterVersion), byte(h.purpose))
 	for _, s := range []string{h.cluster, h.clusterID, string(h.from), string(h.to), h.signature} {
 		b = appendText(b, s)
 	}
@@ -78,21 +78,21 @@ func (h hello) sign(secret []byte) string {
 	return string(mac.Sum(nil))
 }
 
-// appendText appends s with its length byte, truncated to maxPrefaceText bytes. Only a refusal that
+// appendText appends s with its length byte, truncated to maxHelloText bytes. Only a refusal that
 // quotes long names can be that long, because names are validated earlier.
 func appendText(b []byte, s string) []byte {
-	s = s[:min(len(s), maxPrefaceText)]
+	s = s[:min(len(s), maxHelloText)]
 	return append(append(b, byte(len(s))), s...)
 }
 
 // readHello reads a hello from r. It reads no further, because the following bytes are not part of
 // the hello.
 func readHello(r io.Reader) (hello, error) {
-	var start [len(prefaceMagic) + 1]byte
+	var start [len(helloMagic) + 1]byte
 	if _, err := io.ReadFull(r, start[:]); err != nil {
 		return hello{}, err
 	}
-	if string(start[:]) != prefaceMagic+string(rune(prefaceVersion)) {
+	if string(start[:]) != helloMagic+string(rune(helloVersion)) {
 		return hello{}, errNotPeer
 	}
 	var numbers [3]byte

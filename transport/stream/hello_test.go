@@ -25,7 +25,7 @@ func TestHelloOfOtherProtocols(t *testing.T) {
 	for name, text := range map[string]string{
 		"http":          "GET / HTTP/1.1\r\n\r\n",
 		"raft's own":    "\x00\x87\xa4Addr",
-		"other version": prefaceMagic + "\x01\x00\x00\x00\x00",
+		"other version": helloMagic + "\x01\x00\x00\x00\x00",
 	} {
 		if _, err := readHello(strings.NewReader(text)); !errors.Is(err, errNotPeer) {
 			t.Errorf("%s: readHello = %v, want errNotPeer", name, err)
@@ -50,7 +50,7 @@ func TestVerdictIsCut(t *testing.T) {
 func FuzzReadHello(f *testing.F) {
 	f.Add(aHello.appendTo(nil))
 	f.Add(hello{}.appendTo(nil))
-	f.Add([]byte(prefaceMagic))
+	f.Add([]byte(helloMagic))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		in := bytes.NewReader(data)
 		h, err := readHello(in)

@@ -256,7 +256,7 @@ func (s *Layer) handleInbound(raw net.Conn) {
 		// the time Raft reports the leader.
 		s.cfg.OnHandshake(Handshake{
 			From: theirs.from, ClusterID: theirs.clusterID, Info: []byte(theirs.info),
-			Removed: theirs.purpose == purposeExpel && theirs.to == s.cfg.ID,
+			Removed: theirs.purpose == purposeNotifyRemoved && theirs.to == s.cfg.ID,
 		})
 	}
 	if theirs.purpose != purposeRaft {
