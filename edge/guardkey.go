@@ -56,8 +56,8 @@ type guardKey struct {
 	// mu guards the remaining fields, and all writes to the fields above except those on the fast
 	// path of a request. The lock order is Edge.mu, mu, Edge.tablesMu.
 	mu sync.Mutex
-	// holding is the protocol state of the share. Its Word is only a copy of word, which load
-	// refreshes.
+	// holding is the protocol state of the share. Its Word is only a copy of word, which
+	// loadHolding refreshes.
 	holding share.Holding
 	// config has the policy's concurrency settings. It is zero before the first response.
 	config concurrency.Config

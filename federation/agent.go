@@ -39,7 +39,8 @@ type Agent struct {
 	node  *transport.Node
 	peers *peers
 	loop  atomic.Pointer[leaderLoop] // nil while the node is not the leader
-	// lastError says why the last request to the parent failed. It is nil if the request succeeded.
+	// lastError says why the last request to the parent failed or, if it succeeded, why the root's
+	// policies could not be copied. It is nil if there is no such problem.
 	lastError atomic.Pointer[string]
 	closeOnce sync.Once
 
@@ -121,7 +122,8 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 			}
 			a.peers.markFailed(to)
 			if reason.Of(err) == "" {
-				// An error with a reason means that the parent did not execute the call.
+				// The error has no reason, so the parent may have executed the call. An error with
+				// a reason would prove that it did not.
 				last = fmt.Errorf("%w: at the parent %s: %s", transport.ErrOutcomeUnknown, to.address, status.Convert(err).Message())
 				if !repeatable && ctx.Err() == nil {
 					return nil, last

@@ -14,8 +14,9 @@ import (
 // A limitID identifies a budget or a concurrency limit.
 type limitID struct{ policy, key string }
 
-// A budget is what the leader remembers about the demand for one key. Its instants are on the
-// region's clock.
+// A budget is what the leader remembers about the demand for one key. From time to time the leader
+// reviews each budget: it decides whether to request credits, to return some, or to forget the key.
+// All instants are on the region's clock.
 type budget struct {
 	limitID
 	// lack is the number of credits that requests needed and did not get since the last review.
@@ -41,7 +42,7 @@ type budget struct {
 
 	// trackedSince is when the leader began to track the key, and lastDemandAt is when it last saw
 	// demand for the key. askedAt is when it last asked the parent about the key, and grantedAt is
-	// when the grant last grew. Before quietUntil, the leader asks for more credits only if a
+	// when the grant last grew. Before noPrefetchUntil, the leader asks for more credits only if a
 	// request waits.
 	trackedSince, lastDemandAt, askedAt, grantedAt, quietUntil clock.Millis
 	// lastReport is the newest report of the region's totals to which the parent has replied.
@@ -85,12 +86,14 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 	b.reportOnly = b.fromHolder && d.Shortfall == 0 && d.Cost == 0 && !d.Waits
 	b.demandEnded = b.demandEnded && b.reportOnly
 	b.lastDemandAt, b.waiting = now, b.waiting || d.Waits
-	if now < b.retryAt { // Requests that wait are repeated until the retry, so only the largest need counts.
+	if now < b.retryAt {
+		// Waiting requests repeat their demand until retryAt, so only the largest shortfall counts,
+		// and not the sum.
 		b.lack = max(0, b.lack-d.Shortfall)
 	}
 	b.lack, b.directCost = min(b.lack+d.Shortfall, escrow.MaxCredits), min(b.directCost+d.Cost, 1<<62)
 	if b.waiting {
-		now = 0
+		now = 0 // A budget with waiting requests is reviewed before all others.
 	}
 	l.scheduleBy(b, now)
 }

@@ -252,7 +252,8 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 			return err
 		}
 	}
-	// A parent that refuses a region with a session no longer withholds that region's minimums.
+	// A parent that refuses a region with a session no longer withholds that region's guaranteed
+	// minimums, so the region must drop them by starting a new session.
 	replaced := errors.Is(cause, fsm.ErrRegion) && q.Session != 0
 	if replaced || errors.Is(cause, fsm.ErrSession) || errors.Is(cause, fsm.ErrReplaced) || errors.Is(cause, ErrTotalsMismatch) {
 		return l.startNewSession(0)

@@ -41,13 +41,14 @@ type leaderLoop struct {
 	// mirrorError says why the root's policies could not be copied. It is nil if the last attempt
 	// succeeded.
 	mirrorError *string
-	// mirrorAt is the earliest instant for the next attempt, and mirrorPause is the backoff after
-	// the next failure.
+	// mirrorAt is the earliest instant for the next attempt to copy the policies, on the region's
+	// clock. mirrorPause is the backoff after the next failure, in ms.
 	mirrorAt, mirrorPause clock.Millis
 }
 
-// inboxSize leaves room for the log entries that are applied during one slow request. If the inbox
-// is full, demand is dropped. Requests that wait are retried, and report their demand again.
+// inboxSize is the capacity of leaderLoop.inbox. It suffices for the log entries that are applied
+// during one slow request. If the inbox is full, demand is dropped. Requests that wait are retried,
+// and report their demand again.
 const inboxSize = 1 << 13
 
 // Lead implements transport.Agent. It runs a Leader until ctx ends.
@@ -139,7 +140,8 @@ func (l *leaderLoop) recordMirrorResult(err error) {
 		return
 	}
 	if l.mirrorPause == minHeartbeat {
-		// The first failure is not logged, because the parent's node may only be behind its leader.
+		// Only the second failure in a row is logged. The first may just mean that the parent's
+		// node is behind its leader.
 		l.cfg.Log.Warn("this region does not have the newest policies of the root", "err", err)
 	}
 	l.mirrorError, l.mirrorAt, l.mirrorPause = new(err.Error()), l.Now()+l.mirrorPause, min(2*l.mirrorPause+minHeartbeat, 10*maxHeartbeat)

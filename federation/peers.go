@@ -93,7 +93,7 @@ func (p *peers) pick() (to *peer, ready bool) {
 	return p.all[p.next], ready
 }
 
-// markFailed makes pick prefer another node than at.
+// markFailed records that a call to a node has failed, so that pick prefers another node.
 func (p *peers) markFailed(at *peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -118,8 +118,8 @@ func (q *Request) addShares(reply *fsm.ParentReply, shares []fsm.ShareResponse) 
 			return fmt.Errorf("%w: %+v is not a valid share", escrow.ErrUnexpectedResponse, s.Share)
 		default:
 			p := fsm.ShareGrant{Policy: u.Policy, Key: u.Key, Share: s.Share}
-			// These sums come from the reports of other holders, which must not invalidate the
-			// reply.
+			// These sums depend on what other holders have reported. They are capped, so that
+			// another holder cannot make this reply invalid.
 			p.Others, p.Holders = min(p.Others, share.MaxShare), min(p.Holders, share.MaxShare)
 			reply.Shares = append(reply.Shares, p)
 		}

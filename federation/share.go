@@ -23,7 +23,8 @@ type sharedLimit struct {
 	// rttSum and rttCount are the sum and the number of the latencies that edges have reported
 	// since sentAt.
 	rttSum, rttCount clock.Millis
-	// dropped is true if an edge has reported a failed request since sentAt.
+	// dropped is true if an edge has reported since sentAt that a request failed in a way that
+	// indicates overload.
 	dropped bool
 }
 
@@ -95,7 +96,8 @@ func (l *Leader) addConcurrencyReports(m *fsm.Machine, q *Request) {
 }
 
 // concurrencyReport returns the report on a limit. ok is true if the report must be sent: the
-// parent waits for it, the region needs a larger share, or a heartbeat is due.
+// region's edges no longer have shares of the limit, the report has a change that the parent waits
+// for, the region needs a larger share, or the share is due for renewal.
 func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Millis) (u fsm.ConcurrencyReport, ok bool) {
 	x, held := m.RegionShare(c.policy, c.key)
 	u = fsm.ConcurrencyReport{Policy: c.policy, Key: c.key, Report: x.Report, RTT: c.rttSum / max(1, c.rttCount), Dropped: c.dropped}

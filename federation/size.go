@@ -20,16 +20,17 @@ const (
 	// forecastMemory is how many ms of history the region's forecast of direct checks and debits covers.
 	// Edges forecast their own demand.
 	forecastMemory clock.Millis = 10_000
-	// firstRequestDivisor and maxFirstRequest size the first request for a new key: 1/firstRequestDivisor of the limit, but
-	// at most maxFirstRequest credits.
+	// firstRequestDivisor and maxFirstRequest give the least that a region aims to hold after a
+	// request found too few credits, such as the first request for a new key: 1/firstRequestDivisor
+	// of the limit, but at most maxFirstRequest credits.
 	firstRequestDivisor, maxFirstRequest = 32, 32
 	// burstDivisor limits what a region holds during a burst to 1/burstDivisor of the limit, or to the
 	// demand of a few round trips if that is more. If the demand comes from holders, the region may
 	// also hold as many credits as it has already spent or leased.
 	burstDivisor = 64
-	// negligibleDivisor defines a negligible surplus: at most 1/negligibleDivisor of what the parent has left,
-	// divided by the number of holders. The region keeps such a surplus for 1/reviews of the rest
-	// of the window after the last request.
+	// negligibleDivisor defines a negligible surplus: at most 1/negligibleDivisor of the credits
+	// that the parent can still grant, divided by the number of holders. After the newest demand,
+	// the region keeps such a surplus for 1/reviewsPerWindow of the rest of the window.
 	negligibleDivisor = 16
 	// reviewsPerWindow is roughly how many times a region reviews the credits that it holds before their
 	// window ends.
@@ -47,13 +48,13 @@ const (
 type view struct {
 	*budget
 	fsm.EscrowState
-	// now is the region's clock, and trip is the average round-trip time to the parent in ms.
+	// now is the region's clock, and roundTrip is the average round-trip time to the parent in ms.
 	now, roundTrip clock.Millis
 	// ended is true if the region has no escrow for the current window, because the escrow's window
 	// is over or it never had one.
 	ended bool
-	// rest and length are the remaining and the total duration, in ms, of the window that the
-	// parent's next reply will be about.
+	// timeLeft and windowLength are the remaining and the total duration, in ms, of the window that
+	// the parent's next reply will be about.
 	rest, length clock.Millis
 	// spare is the number of granted credits that the region has not spent, leased or returned. It
 	// is negative while the region uses its guaranteed minimum.
@@ -86,8 +87,9 @@ func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 		// The window has just begun, so most edges have not reported their demand for it yet.
 		v.expect = max(e.Expect, e.PreviousExpect)
 	}
-	// NB: demandEnded stays true while the key is idle. Once the surplus has been returned, missed
-	// reports false, and if that reset the flag, the region would request the same credits again.
+	// NB: demandEnded stays true while the key is idle. Once the surplus has been returned,
+	// isSurplusNeeded may report false, and if that reset the flag, the region would request the
+	// same credits again.
 	idle := b.reportOnly && b.lack == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Outstanding > 0
 	b.demandEnded = idle && (b.demandEnded || v.ended || v.isSurplusNeeded())
 	if b.demandEnded {
@@ -110,6 +112,7 @@ func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 // demand has changed.
 func (v *view) grace() clock.Millis { return graceOf(v.length, v.roundTrip) }
 
+// graceOf returns the result of view.grace for a window length and a round-trip time, all in ms.
 func graceOf(window, trip clock.Millis) clock.Millis {
 	return max(min(window/reviewsPerWindow, 1000), 4*trip)
 }
@@ -204,9 +207,9 @@ func (v *view) isStale() bool {
 		v.askedAt) > max(min(v.length, horizon)/4, v.grace())
 }
 
-// creditsToKeep returns how many spare credits the region keeps; it returns the rest to the parent. The
-// threshold is above the target of hold, so that credits do not move back and forth. A result of
-// escrow.MaxCredits means that nothing is returned.
+// creditsToKeep returns how many spare credits the region keeps; the region returns the rest to the
+// parent. This threshold is above the target of creditsToHold, so that credits do not move back and
+// forth. A result of escrow.MaxCredits means that nothing is returned.
 func (v *view) creditsToKeep() escrow.Credits {
 	switch {
 	case v.Recalled, v.demandEnded:
@@ -278,8 +281,8 @@ func (v *view) leaseRequest() (a fsm.LeaseRequest, ok bool) {
 	return a, true
 }
 
-// isLow reports whether the region's free credits (stock) have fallen so far below the target (hold)
-// that it should request more before any request has to wait.
+// isLow reports whether the region's free credits (available) have fallen so far below the target
+// (hold) that the region should ask its parent for more before any request has to wait.
 func (v *view) isLow(available, hold escrow.Credits) bool {
 	if v.ParentLeft == 0 || v.AllHolders.Holders > 1 && hold-available < minPrefetch {
 		return false

@@ -13,8 +13,8 @@ import (
 // Both happen in one command, so that the log never has the change without the record, or the
 // record without the change. A policy change that changes nothing writes no record.
 type Audited struct {
-	// Command is the change to execute, which must be a policy change or a raise of the cluster
-	// version. It is nil for a record of an action that is not a command of the state machine.
+	// Command is the change to execute: a Policies, ChangeRegion or RaiseClusterVersion command. It
+	// is nil for a record of an action that is not a command of the state machine.
 	Command Command
 	Note    AuditNote
 }
@@ -227,6 +227,8 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 // the program and replicas must agree. Codes are never reused.
 var refusals = [...]error{1: ErrVersion, 2: ErrUnknownPolicy, 3: ErrExhausted, 4: errors.New("a field is out of range"), 5: ErrRegion}
 
+// refusedField is the code in refusals for a field that is out of range. It also stands for any
+// error that refusals does not list.
 const refusedField = 4
 
 func refusalOf(err error) uint8 {

@@ -57,6 +57,8 @@ type AuditRecord struct {
 	size int
 }
 
+// An auditRing lists the records that the audit log keeps of one kind of request, authorized or
+// denied.
 type auditRing struct {
 	// numbers lists the numbers of the records in the ring, oldest first.
 	numbers []uint64
@@ -222,8 +224,7 @@ type AuditLogStats struct {
 	// Dropped and DroppedDenied count the old records that were evicted from the ring for
 	// authorized requests and from the ring for denied requests.
 	Dropped, DroppedDenied uint64
-	// Missed counts the evicted records that the call would have returned, because their numbers
-	// are above its argument after.
+	// Missed counts the records that the call would have returned if they had not been evicted.
 	Missed uint64
 }
 

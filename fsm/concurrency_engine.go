@@ -8,9 +8,9 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// concurrencyEngine enforces concurrency limits. Each policy has one limit, which is stored in its
-// guard (concurrency_guard.go). Clients use the limit through three protocols, which all count
-// against it:
+// concurrencyEngine enforces concurrency limits. Each Guarded policy has one limit, which is stored
+// in its guard (concurrency_guard.go) and applies to each key separately if the policy sets perKey.
+// Clients use the limit through three protocols, which all count against it:
 //
 //   - A slot is the right to have one request in flight (concurrency_slot*.go).
 //   - A ticket waits in a queue for the permits of a semaphore, and then holds them under a fencing
@@ -43,8 +43,10 @@ type concurrencyEngine struct {
 
 	// The following fields are scratch memory, which is reused to avoid allocations.
 	// key is a buffer for building keys of the slots and sharedLimits tables.
-	key       []byte
-	shareEnv  share.Env
+	key []byte
+	// shareEnv is the argument that updateSharedLimit passes to the methods of share.Pool.
+	shareEnv share.Env
+	// estimates collects the limits that edges have estimated; see applyMemberChange.
 	estimates []int64
 }
 
@@ -60,9 +62,9 @@ func (*concurrencyEngine) preparePolicy(p *policyState) error {
 	return p.Guard.Validate()
 }
 
-// expireRecords removes the slots, tickets, shares and tombstones that have expired. Each of the
-// calls may grant the capacity that it frees to a waiter, so their order affects the replicated
-// state and must not change within a log format.
+// expireRecords removes the slots, tickets, shares and tombstones that have expired. The capacity
+// that a slot, ticket or share frees may be granted to a waiter at once, so the order of the calls
+// affects the replicated state and must not change within a log format.
 func (e *concurrencyEngine) expireRecords() {
 	e.expireSlots()
 	e.expireTickets()

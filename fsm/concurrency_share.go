@@ -92,14 +92,15 @@ func (p *policyState) concurrencyLimit(c *sharedLimit, now clock.Millis) int64 {
 	}
 	switch {
 	case g.retired, p.isOnHold(nil, now) && !p.hasLedgers:
-		// A policy with a ledger enforces a recovery hold when it charges the rate limit, so its
-		// concurrency limit stays in force.
+		// Nothing may start under a retired guard or during a recovery hold. A policy with ledgers
+		// is exempt here, because it enforces the hold when it charges its rate limit.
 		return 0
 	case !p.Guard.PerKey && others > 0:
 		// The policy used to have a limit for each key, and shares of those limits have not expired
 		// yet.
 		return 0
 	case p.inherited && c == nil:
+		// A region has a share of the root's limit only while one of its edges has a share.
 		return 0
 	case p.inherited:
 		return c.fromParent.size
@@ -156,7 +157,8 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 			e.dropGuard(p)
 		}
 	case p.Guard.Aggregate != "" && c.Events == 0:
-		// The estimates are aggregated only as often as the limit is redivided among the edges.
+		// Events is 0 just after the pool has redivided the limit among the edges. The estimates
+		// are aggregated only then, and not for every report.
 		estimates := e.estimates[:0]
 		for _, x := range c.Members() {
 			if x.Estimate > 0 {

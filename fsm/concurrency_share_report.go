@@ -26,10 +26,10 @@ const (
 type ConcurrencyReport struct {
 	Policy, Key string
 	share.Report
-	// RTT is the latency in ms of the requests that the edge has completed since its last report,
-	// or 0 if there were none.
+	// RTT is the median latency in ms of the requests that the edge has completed since its last
+	// report, or 0 if there were none.
 	RTT clock.Millis
-	// Dropped is true if one of those requests failed.
+	// Dropped is true if one of those requests failed in a way that indicates overload.
 	Dropped bool
 }
 
@@ -47,8 +47,9 @@ func (u *ConcurrencyReport) Validate() error {
 }
 
 // A ShareResponse is the response to one ConcurrencyReport. If Err is not nil, the other fields are
-// zero and the report had no effect. Only Holder is set if the report had Leave set, or if it came
-// from an edge without a share and a newer exchange of that edge was applied first.
+// zero, and the report had no effect unless Err is region.ErrPending or
+// region.ErrParentUnreachable. Only Holder is set if the report had Leave set, or if it came from
+// an edge without a share and a newer exchange of that edge was applied first.
 type ShareResponse struct {
 	Err error
 	share.Share
@@ -66,15 +67,15 @@ var exchangeWithReportsCommand = commandSpec{
 		head := *r
 		x := head.exchangeHead()
 		_ = m.ledgers.runExchange(r, res) // The only possible error is r.err, which is checked below.
-		uses := r.concurrencyReports()
+		reports := r.concurrencyReports()
 		if r.err != nil || res.Err != nil {
 			return r.err
 		}
 		name := string(x.edgeID)
-		for i := range uses {
-			uses[i].Seq, uses[i].Name = x.seq, name
-			_, uses[i].IsRegion = RegionOf(name)
-			if a := m.concurrency.applyReport(res.Session, &uses[i]); m.wantResults {
+		for i := range reports {
+			reports[i].Seq, reports[i].Name = x.seq, name
+			_, reports[i].IsRegion = RegionOf(name)
+			if a := m.concurrency.applyReport(res.Session, &reports[i]); m.wantResults {
 				res.Shares = append(res.Shares, a)
 			}
 		}

@@ -62,7 +62,8 @@ var slotTable = tableSpec[heldSlot]{
 // ones.
 const (
 	positionBits = 12 // enough for MaxBatchCmds positions
-	maxIndex     = 1<<(64-positionBits) - 1
+	// maxIndex is the largest log index that fits into a fencing token.
+	maxIndex = 1<<(64-positionBits) - 1
 )
 
 // leaseID returns the id by which a client names a slot: the fencing token and the nonce in

@@ -83,7 +83,6 @@ var releaseCommand = newCommandSpec(KindRelease,
 	func(v releaseView) Command { return &Release{LeaseID: string(v.id), Dropped: v.dropped} },
 	func(m *Machine, v releaseView) Result {
 		if fence, s := m.concurrency.findSlot(v.id); s != nil {
-			// Releasing an unknown or expired slot has no effect.
 			m.concurrency.releaseSlot(fence, s, v.dropped)
 		}
 		return Result{}
@@ -189,8 +188,8 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		Allowed: true, Limit: limit, Remaining: max(0, e.freePermits(p, "")-1), ResetAt: int64(e.m.now),
 	}}
 	if p.isOnHold(nil, e.m.now) && !p.hasLedgers {
-		// A recovery hold denies the request here, unless the policy has a ledger, which enforces
-		// the hold in the charge below.
+		// The policy is on a recovery hold. A policy with ledgers does not get here, because it
+		// enforces the hold when its rate limit is charged below.
 		a.Allowed, a.Remaining, a.RetryAfter, a.Axis = false, 0, int64(p.notBefore-e.m.now), AxisConcurrency
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{Admission: a}}

@@ -136,9 +136,11 @@ func (p *policyState) checkConcurrencyKey(key string) error {
 	return nil
 }
 
-// acquire executes an Acquire command. It renews the ticket if it exists, and otherwise creates it
-// at the end of the queue. It then serves the queue, so a new ticket gets its permits at once if
-// they are free.
+// acquire executes an Acquire command. A command with a token only renews permits; see
+// renewPermits. Otherwise acquire renews the ticket if it exists, or creates it at the end of the
+// queue. It then serves the queue, so a new ticket gets its permits at once if they are free. No
+// ticket is created if it has a tombstone, or if the client would have to wait and does not want
+// to.
 func (e *concurrencyEngine) acquire(c Acquire) Result {
 	t := e.tickets.Edit(c.Ticket[:])
 	if c.Token != 0 {

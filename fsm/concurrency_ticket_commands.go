@@ -31,7 +31,8 @@ type Acquire struct {
 }
 
 // ReleaseTicket is the command that releases a ticket's permits, or its position in the queue. An
-// Acquire for the same ticket that is applied later gets nothing; see tombstone.
+// Acquire for the same ticket that is applied within the next tombstoneTTL ms gets nothing; see
+// tombstone.
 type ReleaseTicket struct{ Ticket TicketID }
 
 func (Acquire) kind() Kind       { return KindAcquire }
@@ -89,9 +90,9 @@ var releaseTicketCommand = newCommandSpec(KindReleaseTicket, (*reader).releaseTi
 	func(m *Machine, c ReleaseTicket) Result { return m.concurrency.releaseTicket(c) })
 
 // A Permit is the result of an Acquire. If Token is not 0, the client holds the permits. If Token
-// is 0 and TTL is positive, the ticket is waiting in the queue. If both are 0, the ticket does not
-// exist: the permits to be renewed have expired, the ticket was released, or too few permits were
-// free and the client did not want to wait.
+// is 0 and TTL is positive, the ticket is waiting in the queue. If both are 0, the client neither
+// holds permits nor waits: its permits have expired or can no longer be renewed, the ticket was
+// released, or too few permits were free and the client did not want to wait.
 type Permit struct {
 	// Token is the fencing token. It is larger than the tokens of all permits that were granted
 	// earlier.
@@ -125,9 +126,9 @@ func (e *concurrencyEngine) describePermit(c *Acquire, guard uint32) *Permit {
 	return a
 }
 
-// renewPermits extends the permits of the ticket t if they are still held under the command's
-// token. t is nil if the ticket does not exist. Expired permits are never restored, because another
-// client may hold them by now.
+// renewPermits extends the permits of the ticket t if they are still held under the command's token
+// and their guard is not retired. t is nil if the ticket does not exist. Expired permits are never
+// restored, because another client may hold them by now.
 func (e *concurrencyEngine) renewPermits(c *Acquire, t *ticket) Result {
 	a := &Permit{}
 	if t != nil && t.token == c.Token && !e.m.owner(t.guard).guard.retired {

@@ -117,7 +117,8 @@ func (e *concurrencyEngine) permitsAvailable(p *policyState, key string, n int64
 }
 
 // freePermits returns how much of a key's limit is not taken by slots, permits or the shares of
-// edges.
+// edges. The result may be negative after the limit was lowered. freePermits calls editSharedLimit,
+// so it may change the shares of edges.
 func (e *concurrencyEngine) freePermits(p *policyState, key string) (n int64) {
 	c := e.editSharedLimit(p, key)
 	if c == nil {

@@ -15,6 +15,7 @@ import (
 // An Occupancy describes how the concurrency limit of one key is divided among slots, edges and
 // tickets.
 type Occupancy struct {
+	// Config is the policy's concurrency configuration, adjusted for the current number of edges.
 	Config concurrency.Config
 	// Limit is the concurrency limit that is currently in force.
 	Limit int64
@@ -36,6 +37,7 @@ type TicketState struct {
 	N      int64
 	// Token is the fencing token of the permits. It is 0 while the ticket waits.
 	Token uint64
+	// order is a copy of ticket.order, by which Occupancy.Tickets is sorted.
 	order uint64
 }
 
@@ -110,7 +112,7 @@ type GuardStatus struct {
 	// key.
 	Limit int64
 	// InFlight is the number of held slots and permits of all keys, plus the in-flight requests
-	// that edges last reported.
+	// that edges last reported for the key "".
 	InFlight int64
 	// Shared is how many requests edges may have in flight under their shares. Recalled is the part
 	// of Shared that the edges have been asked to return. Waiting is the number of requests that
@@ -121,8 +123,8 @@ type GuardStatus struct {
 	Reclaimed int64
 	// LastRTT is the limiter's newest latency sample, in ms.
 	LastRTT clock.Millis
-	// LowestRTT is the lowest latency sample in the limiter's window, in ms. Sampled is false if
-	// the window has no samples.
+	// LowestRTT is the lowest of the limiter's recent latency samples, in ms. Sampled is false if
+	// the limiter has no sample yet.
 	LowestRTT clock.Millis
 	Sampled   bool
 }
@@ -134,12 +136,13 @@ type SlotState struct {
 	Fence   uint64
 	LeaseID string
 	// AtAcquire is how many requests were in flight when the slot was taken, including its own.
-	AtAcquire  int64
+	AtAcquire int64
+	// Start is when the slot was taken, and End is when it expires unless it is renewed. Both are
+	// on the cluster clock.
 	Start, End clock.Millis
 }
 
-// Slots calls f for each slot, in the order of the snapshot, until f returns
-// false.
+// Slots calls f for each slot, in the order of the snapshot, until f returns false.
 func (v *View) Slots(f func(SlotState) bool) {
 	names := v.policyNames()
 	for k, s := range v.concurrency.slots.Sorted() {
@@ -164,8 +167,8 @@ func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 	return m.names[s.guard], true
 }
 
-// TicketToken returns the fencing token of a ticket, 0 while it waits. exists is false if there is no
-// such ticket.
+// TicketToken returns the fencing token of a ticket, or 0 while the ticket waits. exists is false
+// if there is no such ticket.
 func (m *Machine) TicketToken(id TicketID) (token uint64, exists bool) {
 	if t := m.concurrency.tickets.Get(id[:]); t != nil {
 		return t.token, true

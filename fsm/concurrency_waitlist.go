@@ -29,8 +29,8 @@ func (t waiter) compare(u waiter) int {
 //
 // A removed waiter stays in the slice until more than half of all entries are removed.
 //
-// Invariant: entries is sorted. All of entries[:head] are removed, and entries[head] is not if len
-// > 0.
+// Invariant: entries is sorted, and all of entries[:head] are removed. Unless the list is empty,
+// entries[head] is not removed.
 type waitList struct {
 	entries []waiter
 	head    int

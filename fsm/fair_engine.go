@@ -18,8 +18,8 @@ import (
 )
 
 // fairEngine divides the budget of each Fair policy among its tenants, in proportion to their
-// weights. Package escrow/fair has the rules. Tenants spend credits through strict checks, or
-// through leases to edges (fair_lease.go).
+// weights. Package escrow/fair has the rules. Tenants spend credits through requests that the
+// cluster decides directly, or through leases to edges (fair_lease.go).
 type fairEngine struct {
 	// m is the machine that owns the engine. It is nil in a View.
 	m *Machine

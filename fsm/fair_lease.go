@@ -13,7 +13,7 @@ import (
 //
 // The capacity of the tenant's ledger is the credits that the ledger has already leased plus the
 // credits that the allocator still allows the tenant. The ledger counts only leases to edges. The
-// tenant's account counts both leases and strict checks.
+// tenant's account counts both leases and the requests that the cluster decides directly.
 type tenantLease struct {
 	*account
 	at        cow.Location

@@ -29,8 +29,10 @@ type TenantUsage struct {
 	// by name.
 	List []TenantShare
 
+	// windowNumber identifies Window in the tenants' accounts; see policyState.windowNumber.
 	windowNumber int64
-	sum          fair.WeightSum
+	// sum totals the weights of the tenants, from which their shares are computed.
+	sum fair.WeightSum
 }
 
 // A TenantShare describes one tenant's part of the budget of a Fair policy.
@@ -112,6 +114,8 @@ func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
 	}
 }
 
+// add counts a tenant and appends it to List. It trims List from time to time, so that the memory
+// used does not grow with the number of tenants.
 func (s *TenantUsage) add(tenant string, a fair.Account, maxTenants int) {
 	x := TenantShare{Tenant: tenant, Account: a, Expected: a.Window != s.windowNumber}
 	x.Share = s.sum.ShareOf(&a, s.Limit)

@@ -25,6 +25,7 @@ type Image struct {
 	Forgotten clock.Millis
 	// NextHolder is the id that the next session gets.
 	NextHolder escrow.HolderID
+	// NextPolicy is the next id that Machine.newID assigns.
 	NextPolicy uint32
 	// Recovery describes the most recent recovery.
 	Recovery Recovery
@@ -64,7 +65,9 @@ func (m *Machine) Save(img *Image) error {
 	return nil
 }
 
-// Images lists the records of the engines in an Image, with one slice for each table.
+// Images lists the records of the engines in an Image, with one slice for each table. The other
+// tables, such as those of tickets, shared limits and escrows, must be empty when an Image is
+// saved.
 type Images struct {
 	Budgets    []BudgetImage
 	RateStates []RateStateImage
@@ -158,8 +161,8 @@ func (m *Machine) countState(id uint32) {
 	}
 }
 
-// Fences returns the fencing tokens of all slots in ascending order, so that the model checker can
-// list the slots in an Image.
+// Fences returns the fencing tokens of all slots, in the order of the snapshot, so that the model
+// checker can list the slots in an Image.
 func (m *Machine) Fences() []uint64 { return m.concurrency.fences() }
 
 func (e *concurrencyEngine) fences() []uint64 {

@@ -21,8 +21,8 @@ type Packed struct {
 }
 
 // Pack returns the state of m. It first resets the fields of m that have no effect on grants, so
-// that equivalent states compare equal: the log index, the sweep position, the statistics, and the
-// times at which holders were last seen.
+// that equivalent states compare equal: the log index, the sweep position, the statistics, the
+// history of demand, and the times at which holders were last seen.
 func (m *Machine) Pack() Packed {
 	m.index, m.sweepCursor = 0, 0
 	m.sessions.resetForPack()

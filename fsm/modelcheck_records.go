@@ -105,7 +105,8 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 	return nil
 }
 
-// An EdgeImage represents the session of one edge in an Image. ID is the edge id.
+// An EdgeImage represents the session of one edge in an Image. ID is the edge id. The fields after
+// Exists are copies of those of session.
 type EdgeImage struct {
 	ID          string
 	Exists      bool
@@ -306,7 +307,8 @@ type SlotImage struct {
 	Exists bool
 	Nonce  [16]byte
 	// Guard is the GuardImage.ID of the slot's policy.
-	Guard      uint32
+	Guard uint32
+	// AtAcquire, Start and End have the same meaning as in SlotState.
 	AtAcquire  int64
 	Start, End clock.Millis
 }
@@ -343,7 +345,8 @@ type ReplyImage struct {
 	// CommandHash is the hash of the original command, which detects the reuse of an ID for another
 	// command.
 	CommandHash uint64
-	End         clock.Millis
+	// End is when the stored reply expires, on the cluster clock.
+	End clock.Millis
 	// Reply is the reply in its snapshot encoding.
 	Reply string
 }

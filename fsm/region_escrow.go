@@ -96,7 +96,8 @@ func (e *regionEngine) regionInputs(p *policyState) region.Inputs {
 }
 
 // applyGrant records a grant from the parent in the escrow of its key, which it creates if
-// necessary. The clock sample from the same reply must have been applied already.
+// necessary. It ignores a grant under a policy that the region has not inherited. The clock sample
+// from the same reply must have been applied already.
 func (e *regionEngine) applyGrant(g *region.Grant) {
 	p := e.m.policies.Get([]byte(g.Policy))
 	if p == nil || !p.inherited {

@@ -155,9 +155,10 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 	return now.Granted, nil
 }
 
-// runCheck executes a Check command in a region, under a policy of the root. If any key needs a
-// reply from the parent first, it charges no key and fails with a PendingError. The caller can
-// therefore retry the whole command without being charged twice.
+// runCheck executes a Check command in a region, under a policy of the root. It fails with
+// ErrForward if only the root serves checks of the policy. If any key needs a reply from the parent
+// first, runCheck charges no key and fails with a PendingError. The caller can therefore retry the
+// whole command without being charged twice.
 func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Result, _ error) {
 	keys := make([][]byte, 0, c.keys)
 	for range c.keys {
@@ -178,7 +179,8 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 		}
 		o, err := e.offerOf(p, key)
 		if err == nil && total > o.Available {
-			// The argument is the shortfall of the first occurrence of the key that does not fit.
+			// Each occurrence of the key in the command costs cost. The argument is how many
+			// credits are missing for the first occurrence that the available credits do not cover.
 			err = o.UndecidedError(cost - o.Available%cost)
 		}
 		if errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable) {
@@ -234,10 +236,10 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 
 // debit executes a Debit command in a region, under a policy of the root.
 //
-// A token budget allows one debit to exceed what is left of it. Only the root can pick that one
-// debit among all regions. So if the debit is larger than the tokens that remain in the tree, the
-// region returns its free tokens to the parent and sets ForwardToRoot in the result. The caller must
-// then forward the debit to the root.
+// A token budget allows one debit to exceed what remains of it. Only the root can pick that one
+// debit among all regions. So if some tokens remain in the tree but too few for the debit, or if
+// the parent is recalling its tokens, the region gives up its free granted tokens and sets
+// ForwardToRoot in the result. The caller must then forward the debit to the root.
 func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	n := escrow.Credits(c.n)
 	o, err := e.offerOf(p, c.key)

@@ -148,7 +148,7 @@ func (e *regionEngine) addRegion(name, authority string) Result {
 	}
 	r.Removed, r.Authority = false, cmp.Or(authority, r.Authority)
 	if r.ClusterID == "" {
-		// Only a name that no cluster has joined under can be given back to a destroyed region.
+		// A destroyed region may be readmitted only if no other cluster has joined under its name.
 		former := e.readmitRegion(name)
 		r.Authority = cmp.Or(r.Authority, former)
 	}

@@ -66,7 +66,8 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 	return pending
 }
 
-// minimumsEnded reports whether no region can have a guaranteed minimum under a policy any more.
+// minimumsEnded reports whether all windows have ended in which a region had a guaranteed minimum
+// under the policy, and no region can open another.
 func (e *regionEngine) minimumsEnded(p *policyState) bool { return p.minimums.Ended(e.rootInputs(p)) }
 
 // revokeMinimums ends the guaranteed minimums of a destroyed region.

@@ -18,11 +18,12 @@ type Mirror struct {
 	Version uint64
 }
 
-// AlarmPolicy is the kind of the alarm that a policy of the root has replaced a local policy of a
-// region. Both the parent and the region raise it. It ends with the next change of the cluster's
-// own policies, or after an hour (policyAlarmTTL).
+// AlarmPolicy is the kind of the alarm that is raised when a policy of the root replaces a local
+// policy of a region. Both the parent and the region raise it. It ends when an operator next
+// changes the cluster's policies, or after policyAlarmTTL.
 const AlarmPolicy = "policy"
 
+// policyAlarmTTL is for how many ms AlarmPolicy stays raised: one hour.
 const policyAlarmTTL clock.Millis = 3_600_000
 
 // expirePolicyAlarm clears AlarmPolicy if it was raised at least policyAlarmTTL ago.
@@ -41,6 +42,8 @@ func (c Mirror) append(b []byte) []byte { return appendNumbers(c.Change.append(b
 
 func (r *reader) mirror() Mirror { return Mirror{r.policies(), r.uvarint()} }
 
+// mirrorPolicies executes a Mirror command. It ignores deletions of policies that the region has
+// not inherited.
 func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 	if e.parent.Owner == "" {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
@@ -72,8 +75,8 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 				replaced[0], andMore(len(replaced)-1), replacedRisk)})
 	}
 	if c.Version != 0 {
-		// Version is 0 while more Mirror commands follow, and those may still replace undeclared
-		// policies.
+		// The copy is complete. Earlier Mirror commands do not update the alarm, because a later
+		// one may still replace undeclared policies.
 		e.updateUndeclaredAlarm()
 	}
 	e.parent.MirroredVersion = c.Version

@@ -19,7 +19,8 @@ func (m *Machine) Rates() clock.Rates { return m.settings.Rates.Widest(m.regions
 
 // ParentReply is the command that commits a reply of the parent to the log of a region. It fails
 // with escrow.ErrUnexpectedResponse if a newer reply was applied already, or if the reply is
-// addressed to another holder or to the leader of another term.
+// addressed to another holder or to the leader of another term. It fails with ErrRegion if this
+// cluster is a root on which other regions still depend.
 type ParentReply struct {
 	// Term and SentAt are the Raft term and the cluster clock of the region's leader.
 	//
@@ -94,8 +95,8 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 		return Result{Err: err}
 	}
 	if p.Owner == "" {
-		// This cluster has just become a region. Its own regions must drop their clock samples,
-		// which treat it as the root.
+		// This cluster has just become a region. All sessions end, so that its own regions drop
+		// their clock samples, which treat this cluster as the root.
 		e.m.sessions.endAll()
 	}
 	newSession := p.Session == 0
@@ -158,8 +159,9 @@ const (
 	// LostContact means that the parent does not reply. Until it does, requests that need the
 	// parent fail at once and do not wait for it.
 	LostContact Loss = iota
-	// LostClockSample means that the clock sample is no longer valid, because the leader's clock
-	// may have fallen behind although the Raft term is the same.
+	// LostClockSample discards the clock sample, so that the region spends and leases no granted
+	// credits until the next reply. A leader uses it if its clock may have fallen behind within one
+	// Raft term, and before it reports its final totals to a recovered parent.
 	LostClockSample
 	// LostSession means that the region starts a new session at its parent, without credits or
 	// shares. The region's own holders lose their sessions too.
@@ -191,6 +193,8 @@ func (e *regionEngine) applyParentLost(c ParentLost) Result {
 	return Result{}
 }
 
+// dropClockSample invalidates the clock sample, and with it the region's shares of concurrency
+// limits, until the parent replies again.
 func (e *regionEngine) dropClockSample() {
 	e.parent.DropSample()
 	e.m.concurrency.expireRegionShares()
@@ -200,8 +204,8 @@ func (e *regionEngine) dropClockSample() {
 // guaranteed minimums that it had under the old one.
 func (e *regionEngine) resetHolder(as escrow.Holder) {
 	if e.parent.Session != 0 {
-		// The totals of the region's own holders are stored in the escrows, which are dropped
-		// below.
+		// The region's own holders must start new sessions, because their totals are stored in the
+		// escrows that are dropped below.
 		e.m.sessions.endAll()
 	}
 	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}

@@ -38,6 +38,8 @@ var debitCommand = allowIdempotent(commandSpec{
 	expect: func(m *Machine, r *reader) bool { return m.tokens.expectDebit(r) },
 })
 
+// expectDebit implements commandSpec.expect for a Debit: it tells the meters table which record to
+// prefetch.
 func (e *tokenEngine) expectDebit(r *reader) bool {
 	c := r.amountView()
 	if p := e.m.policies.Edit(c.policy); p != nil && p.Pool == "" {
@@ -99,7 +101,7 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 		// NB: this comes last, because editing another meter on the same page of the table may
 		// invalidate x.
 		if x, err := e.editPoolMeter(p, past, key); err == nil {
-			// This cannot fail, because the meter was created above.
+			// editPoolMeter cannot fail here, because the meter was created above.
 			x.Debit(p.Limit, tokens)
 		}
 	}

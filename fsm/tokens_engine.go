@@ -113,8 +113,9 @@ func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escro
 	return &x.Meter, nil
 }
 
-// recoverFrom carries the counts of meters whose windows have not ended across a recovery. old is
-// the engine's state before the recovery.
+// recoverFrom carries the counts of meters across a recovery. old is the engine's state before the
+// recovery. It keeps only the meters whose windows have not ended and whose policy can learn its
+// usage from the holders; see Machine.learningWindow. The meters of pools are dropped.
 func (e *tokenEngine) recoverFrom(old *tokenEngine) {
 	for key, x := range old.meters.Sorted() {
 		p := e.m.owner(x.policy)
@@ -136,8 +137,8 @@ type MeterState struct {
 	escrow.Meter
 }
 
-// Meters calls f for each meter, in the order of the snapshot, until f returns
-// false.
+// Meters calls f for each meter of a policy without a pool, in the order of the snapshot, until f
+// returns false.
 func (v *View) Meters(f func(MeterState) bool) {
 	names := v.policyNames()
 	for k, x := range v.tokens.meters.Sorted() {

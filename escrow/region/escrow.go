@@ -15,7 +15,7 @@ type Policy struct {
 	Cadence escrow.Cadence
 	// Minimum is the guaranteed minimum that the operator has configured for each region.
 	Minimum escrow.Credits
-	// LongestLease is the longest lease that this cluster gives under the policy, in ms.
+	// LongestLease is the maximum TTL of a lease that this cluster grants under the policy, in ms.
 	LongestLease clock.Millis
 }
 

@@ -24,7 +24,9 @@ const upstreamTTL clock.Millis = 1000
 
 // An Offer is what a region may spend or lease from one Escrow during one command.
 type Offer struct {
-	// RootNow is the bound on the root's clock that applies, but at least the start of the window.
+	// RootNow is the instant on the root's clock from which TTL is counted. It is
+	// ParentState.Latest, or ParentState.Earliest if the region relies on its guaranteed minimum
+	// while the parent is unreachable. It is never before the start of the window.
 	RootNow clock.Millis
 	// TTL is for how many ms after RootNow the region's holders may spend credits. It is 0 while
 	// the parent recalls its credits.
@@ -38,8 +40,9 @@ type Offer struct {
 	upstreamKnown bool
 }
 
-// MinimumWindow returns the window in which the region may now spend its guaranteed minimum, if it
-// has one. A key without an Escrow needs one only if ok is true, or when a Grant arrives.
+// MinimumWindow returns the window in which the region may now spend its guaranteed minimum. ok is
+// false if the region has no minimum in that window. The caller creates an Escrow for a new key
+// only if ok is true, or when a Grant arrives.
 func (in *Inputs) MinimumWindow() (w escrow.Window, ok bool) {
 	if in.Minimum.Credits == 0 {
 		return escrow.Window{}, false
@@ -53,7 +56,8 @@ func (in *Inputs) MinimumWindow() (w escrow.Window, ok bool) {
 // ErrParentUnreachable if the region cannot decide requests without its parent.
 //
 // Offer may change the escrow, even if it fails: it opens the next window of a guaranteed minimum,
-// and it returns granted credits whose lease has ended while the parent is unreachable.
+// and it gives up granted credits (see Return) whose lease has ended while the parent is
+// unreachable.
 func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	if w, ok := in.MinimumWindow(); ok && e.precedes(w) {
 		e.open(in, w)
@@ -69,8 +73,8 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	// The lease is valid with a clock sample of this term, unless the root's policies have changed
 	// since the grant: a change may have shortened the window.
 	if sampled && e.PolicyVersion == parent.Root.PolicyVersion {
-		// NB: the lease is counted from RootStamp and not from Latest. After a step of its clock, the
-		// root extends a window only by the longest lease.
+		// NB: the lease is counted from RootStamp and not from Latest. After a step of its clock,
+		// the root extends a window only by the maximum lease TTL.
 		o.TTL = w.TTL(o.RootNow, parent.Root.RootStamp+e.LeaseLength-o.RootNow)
 		if o.TTL > 0 {
 			return o, nil
@@ -102,9 +106,10 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	return Offer{}, parent.UndecidedError()
 }
 
-// UndecidedError says what becomes of a request that needs lack more credits than are available. It
-// returns nil if the request is denied. It returns ErrPending or ErrParentUnreachable if the parent
-// may have those credits.
+// UndecidedError says what becomes of a request that the available credits do not cover. The
+// argument shortfall is how many credits are missing. UndecidedError returns nil if the request
+// must be denied, and ErrPending or ErrParentUnreachable if the parent may have the missing
+// credits.
 func (o *Offer) UndecidedError(lack escrow.Credits) error {
 	if o.final() || o.upstreamKnown && o.escrow.ParentLeft < lack {
 		return nil
@@ -136,9 +141,9 @@ func (o *Offer) Spend(cost escrow.Credits) bool {
 	return true
 }
 
-// Lease raises the total of the region's holder h towards want. It meets need as far as the escrow
-// allows, and adds at most the holder's ration. Both are totals for the window. Lease grants
-// nothing during a recall.
+// Lease raises the granted total of the region's holder h towards want. It meets need as far as the
+// escrow allows, and beyond that adds at most the holder's proportionalPart. Both need and want are
+// totals for the window. Lease grants nothing while the parent recalls its credits.
 func (o *Offer) Lease(h escrow.HolderID, need, want escrow.Credits) {
 	if o.TTL == 0 {
 		return

@@ -36,8 +36,8 @@ type WithheldMinimum struct {
 	// Previous is the largest earlier size that the region may still be using.
 	Previous escrow.Credits
 	// PreviousUntil is an instant on the root's clock. The root withholds Previous in windows that
-	// start before it. It is 0 until the region has acknowledged the newest size, and then the root
-	// withholds Previous in all windows.
+	// start before it. PreviousUntil is 0 until the region has acknowledged the newest size. While
+	// it is 0, the root withholds Previous in all windows.
 	PreviousUntil clock.Millis
 }
 
@@ -56,7 +56,7 @@ func (m *WithheldMinimum) In(start clock.Millis) escrow.Credits {
 func (m *WithheldMinimum) largest() escrow.Credits { return max(m.Previous, m.Credits) }
 
 // previousEnded reports whether all windows have ended in which the region had an earlier size. A
-// step of the clock extends windows by up to the longest lease.
+// step of the root's clock may extend a window by up to escrow.MaxLease.
 func (m *WithheldMinimum) previousEnded(in *RootInputs) bool {
 	return m.Acknowledged() && in.Now >= m.PreviousUntil && (in.SteppedAt == 0 || in.Now > in.SteppedAt+escrow.MaxLease)
 }
@@ -193,7 +193,7 @@ func (in *RootInputs) nextWindow() clock.Millis {
 }
 
 // firstUnopenedWindow returns the start of the first window that a region cannot have opened yet.
-// It allows for a region that is ahead of the root by the longest lease.
+// It allows for a region that is ahead of the root by the maximum lease TTL.
 func (in *RootInputs) firstUnopenedWindow() clock.Millis {
 	return in.Policy.windowEnd(min(in.Now+in.Policy.LongestLease, clock.MaxInstant))
 }

@@ -18,7 +18,7 @@ func newSharedPlay(t *testing.T) *publicPlay {
 	f, err := policy.Parse("test", []byte(`version: 2
 limiters:
   team: { fairEscrow: { limit: 20, windowMs: 1000 } }
-  leased: { fairEscrow: { limit: 20, windowMs: 1000 } }
+  mixed: { fairEscrow: { limit: 20, windowMs: 1000 } }
 `))
 	if err != nil {
 		t.Fatal(err)
@@ -28,12 +28,12 @@ limiters:
 		p.pass(time.Duration(1000-p.clock()%1000) * time.Millisecond) // a new window
 		p.call("team", history.CheckMany, "team", 1, slices.Repeat([]string{"a"}, 25)...)
 		p.call("team", history.Check, "team", 1, "b")
-		p.call("leased", history.Check, "leased", 5, "a")
+		p.call("mixed", history.Check, "mixed", 5, "a")
 	}
-	b := history.Budget{Policy: "leased", Key: "b"}
+	b := history.Budget{Policy: "mixed", Key: "b"}
 	a := p.exchange("e1", history.RoleEdge, ask(b, 0, 0, 0, 5, 5)).Reply.Answers[0]
 	p.admit("e1", b, a.Start, a.Granted)
-	p.call("leased", history.CheckMany, "leased", 1, slices.Repeat([]string{"a"}, 12)...)
+	p.call("mixed", history.CheckMany, "mixed", 1, slices.Repeat([]string{"a"}, 12)...)
 	p.exchange("e1", history.RoleEdge, ask(b, a.Start, a.Granted, 0, 0, 0))
 	return p
 }
@@ -56,10 +56,10 @@ func TestShares(t *testing.T) {
 			p.op("team", 3).Answer.Decisions[0].Allowed = false
 		}, []string{"P1 decided", "P6 shares"}, `tenant "b" is denied 1 and has 0`},
 		{"checks that do not see what edges have of another tenant", func(p *publicPlay) {
-			for i := range p.op("leased", 2).Answer.Decisions {
-				p.op("leased", 2).Answer.Decisions[i].Allowed = true
+			for i := range p.op("mixed", 2).Answer.Decisions {
+				p.op("mixed", 2).Answer.Decisions[i].Allowed = true
 			}
-		}, []string{"P1 decided", "P6 shares"}, "checks and edges admitted more than 20 for all tenants of leased"},
+		}, []string{"P1 decided", "P6 shares"}, "checks and edges admitted more than 20 for all tenants of mixed"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			p := newSharedPlay(t)
