@@ -19,8 +19,8 @@ type limitID struct{ policy, key string }
 // All instants are on the region's clock.
 type budget struct {
 	limitID
-	// lack is the number of credits that requests needed and did not get since the last review.
-	lack escrow.Credits
+	// shortfall is the number of credits that requests needed and did not get since the last review.
+	shortfall escrow.Credits
 	// waiting is true if a request was told to wait for the parent since the last review.
 	waiting bool
 
@@ -44,7 +44,7 @@ type budget struct {
 	// demand for the key. askedAt is when it last asked the parent about the key, and grantedAt is
 	// when the grant last grew. Before noPrefetchUntil, the leader asks for more credits only if a
 	// request waits.
-	trackedSince, lastDemandAt, askedAt, grantedAt, quietUntil clock.Millis
+	trackedSince, lastDemandAt, askedAt, grantedAt, noPrefetchUntil clock.Millis
 	// lastReport is the newest report of the region's totals to which the parent has replied.
 	lastReport escrow.Report
 	// grantedBefore is the total that had been granted when the newest lease request was made.
@@ -89,9 +89,9 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 	if now < b.retryAt {
 		// Waiting requests repeat their demand until retryAt, so only the largest shortfall counts,
 		// and not the sum.
-		b.lack = max(0, b.lack-d.Shortfall)
+		b.shortfall = max(0, b.shortfall-d.Shortfall)
 	}
-	b.lack, b.directCost = min(b.lack+d.Shortfall, escrow.MaxCredits), min(b.directCost+d.Cost, 1<<62)
+	b.shortfall, b.directCost = min(b.shortfall+d.Shortfall, escrow.MaxCredits), min(b.directCost+d.Cost, 1<<62)
 	if b.waiting {
 		now = 0 // A budget with waiting requests is reviewed before all others.
 	}
@@ -165,7 +165,7 @@ func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 			continue
 		}
 		a, asks := v.leaseRequest()
-		b.lack, b.waiting = 0, false
+		b.shortfall, b.waiting = 0, false
 		if asks {
 			q.Leases, b.grantedBefore = append(q.Leases, a), v.Granted
 			b.askedAt, b.mayRetry = now, v.Federated && b.fromHolder && a.Want > 0
@@ -188,15 +188,15 @@ func (l *Leader) scheduleReview(v *view) {
 	v.busy = v.rate > 0
 	switch {
 	case v.ended && v.rate >= hotRate && v.Outstanding > 0:
-		l.scheduleBy(v.budget, max(v.quietUntil, v.now+v.grace()))
+		l.scheduleBy(v.budget, max(v.noPrefetchUntil, v.now+v.grace()))
 	case !v.ended && v.retryAt != 0:
 		l.scheduleBy(v.budget, max(v.askedAt+maxRetryTime, v.now+returnTime))
 	case v.ended, v.rate == 0 && v.spare <= 0 && (v.directCost == 0 || v.now > v.lastDemandAt+forecastMemory):
 		delete(l.budgets, v.limitID)
 	case v.rate == 0:
-		l.scheduleBy(v.budget, min(max(v.lastDemandAt+v.rest/reviewsPerWindow, v.now+v.grace()), v.now+v.rest))
+		l.scheduleBy(v.budget, min(max(v.lastDemandAt+v.timeLeft/reviewsPerWindow, v.now+v.grace()), v.now+v.timeLeft))
 	default:
-		l.scheduleBy(v.budget, v.now+min(max(min(v.rest, horizon)/reviewsPerWindow, v.grace()/2), v.rest))
+		l.scheduleBy(v.budget, v.now+min(max(min(v.timeLeft, horizon)/reviewsPerWindow, v.grace()/2), v.timeLeft))
 	}
 }
 
@@ -205,12 +205,12 @@ func (l *Leader) scheduleReview(v *view) {
 func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.LeaseRequest, a *fsm.LeaseResponse, now clock.Millis) {
 	b := l.budgetOf(limitID{req.Policy, req.Key}, now)
 	if a.Err != nil {
-		b.quietUntil = now + refusalTTL
+		b.noPrefetchUntil = now + refusalTTL
 		if errors.Is(a.Err, region.ErrPending) {
 			// The parent is a region that is waiting for its own parent.
-			b.quietUntil = now + minHeartbeat
+			b.noPrefetchUntil = now + minHeartbeat
 		}
-		l.scheduleBy(b, b.quietUntil)
+		l.scheduleBy(b, b.noPrefetchUntil)
 		l.recordRefusal(b.limitID, a.Err, now)
 		return
 	}
@@ -223,16 +223,16 @@ func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.LeaseRequest, a *f
 		l.heartbeat = max(min(l.heartbeat, a.TTL/3), minHeartbeat)
 	}
 	v, ok := l.viewOf(m, b, now)
-	b.quietUntil = 0
+	b.noPrefetchUntil = 0
 	if a.Granted > b.grantedBefore {
 		b.grantedAt = now
 	}
 	switch {
 	case !ok:
 	case v.ended:
-		b.quietUntil = now + clock.Resolution
+		b.noPrefetchUntil = now + clock.Resolution
 	case a.Granted < req.Want || !v.Current || v.Recalled:
-		b.quietUntil = now + v.quiet()
+		b.noPrefetchUntil = now + v.prefetchPause()
 	}
 }
 

@@ -94,10 +94,10 @@ func (p *peers) pick() (to *peer, ready bool) {
 }
 
 // markFailed records that a call to a node has failed, so that pick prefers another node.
-func (p *peers) markFailed(at *peer) {
+func (p *peers) markFailed(failed *peer) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.all[p.next] == at {
+	if p.all[p.next] == failed {
 		p.next = (p.next + 1) % len(p.all)
 	}
 }

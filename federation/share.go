@@ -106,10 +106,10 @@ func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Mil
 		delete(l.sharedLimits, c.limitID) // If this report is lost, the share expires at the parent.
 		return u, true
 	}
-	owes := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share ||
+	parentWaits := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share ||
 		u.UsesSlots != c.lastReport.UsesSlots
-	lacks := u.Want > x.Share && (u.Want > c.lastReport.Want || c.rttCount > 0)
-	ok = now >= c.renewAt || owes || lacks
+	needsMore := u.Want > x.Share && (u.Want > c.lastReport.Want || c.rttCount > 0)
+	ok = now >= c.renewAt || parentWaits || needsMore
 	if ok {
 		every := max(x.Heartbeat, reportPause)
 		// Heartbeats are aligned, so that all limits are renewed by one request.

@@ -55,7 +55,7 @@ type view struct {
 	ended bool
 	// timeLeft and windowLength are the remaining and the total duration, in ms, of the window that
 	// the parent's next reply will be about.
-	rest, length clock.Millis
+	timeLeft, windowLength clock.Millis
 	// spare is the number of granted credits that the region has not spent, leased or returned. It
 	// is negative while the region uses its guaranteed minimum.
 	spare escrow.Credits
@@ -73,16 +73,16 @@ func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPe
 func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	next := e.Cadence.At(min(max(root, e.Window.End), clock.MaxInstant))
 	v := view{
-		budget:      b,
-		EscrowState: e,
-		now:         now,
-		roundTrip:   trip,
-		ended:       root >= e.Window.End-clock.Resolution,
-		length:      next.End - next.Start,
+		budget:       b,
+		EscrowState:  e,
+		now:          now,
+		roundTrip:    trip,
+		ended:        root >= e.Window.End-clock.Resolution,
+		windowLength: next.End - next.Start,
 	}
-	v.rest, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Outstanding, e.Expect
+	v.timeLeft, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Outstanding, e.Expect
 	if v.ended {
-		v.rest, v.spare, v.Unspent, v.ParentLeft = min(next.End-root, v.length), 0, 0, e.Limit
+		v.timeLeft, v.spare, v.Unspent, v.ParentLeft = min(next.End-root, v.windowLength), 0, 0, e.Limit
 	} else if root-e.Window.Start < v.grace() {
 		// The window has just begun, so most edges have not reported their demand for it yet.
 		v.expect = max(e.Expect, e.PreviousExpect)
@@ -90,16 +90,16 @@ func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	// NB: demandEnded stays true while the key is idle. Once the surplus has been returned,
 	// isSurplusNeeded may report false, and if that reset the flag, the region would request the
 	// same credits again.
-	idle := b.reportOnly && b.lack == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Outstanding > 0
+	idle := b.reportOnly && b.shortfall == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Outstanding > 0
 	b.demandEnded = idle && (b.demandEnded || v.ended || v.isSurplusNeeded())
 	if b.demandEnded {
 		return v
 	}
 	if b.directCost > 0 {
-		b.direct.Observe(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(v.length, forecastMemory)))
+		b.direct.Observe(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(v.windowLength, forecastMemory)))
 	}
-	v.expect = min(max(v.expect, b.direct.PerWindow(nanos(v.length))), escrow.MaxCredits)
-	rate := float64(v.expect) / float64(v.length)
+	v.expect = min(max(v.expect, b.direct.PerWindow(nanos(v.windowLength))), escrow.MaxCredits)
+	rate := float64(v.expect) / float64(v.windowLength)
 	// Edges send a request when they have spent their credits. If the silence has lasted longer
 	// than that should take, the demand has ended and the rate stays 0.
 	if silence := now - b.lastDemandAt - v.grace(); float64(silence)*rate <= float64(e.Unspent)+2 && silence < horizon {
@@ -110,7 +110,7 @@ func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 
 // grace returns for how many ms a region tolerates a pause in demand before it concludes that the
 // demand has changed.
-func (v *view) grace() clock.Millis { return graceOf(v.length, v.roundTrip) }
+func (v *view) grace() clock.Millis { return graceOf(v.windowLength, v.roundTrip) }
 
 // graceOf returns the result of view.grace for a window length and a round-trip time, all in ms.
 func graceOf(window, trip clock.Millis) clock.Millis {
@@ -121,13 +121,13 @@ func graceOf(window, trip clock.Millis) clock.Millis {
 // the window, whichever is first. It returns the mean, the standard deviation, and the number of
 // standard deviations that the region may hold as a safety margin.
 func (v *view) forecastDemand() (mean, deviation, factor float64) {
-	all := v.rate * float64(min(v.rest, horizon))
+	all := v.rate * float64(min(v.timeLeft, horizon))
 	factor = forecast.Budget{Limit: v.Limit, Left: v.ParentLeft, Demand: max(v.AllHolders.Demand, v.expect), Holders: v.AllHolders.Holders}.
-		SafetyFactor(nanos(v.rest), nanos(v.length), nanos(horizon))
+		SafetyFactor(nanos(v.timeLeft), nanos(v.windowLength), nanos(horizon))
 	// Edges are assumed to still hold half of the leased credits that they have not reported as
 	// used, which reduces the need. But edges that see few requests hold nothing and send each
 	// request to the region, so the mean is at least the direct demand.
-	direct := min(all, v.direct.ExpectedIn(nanos(min(v.rest, horizon))))
+	direct := min(all, v.direct.ExpectedIn(nanos(min(v.timeLeft, horizon))))
 	return max(direct, all-float64(v.Unspent)/2), math.Sqrt(all), factor
 }
 
@@ -135,7 +135,7 @@ func (v *view) forecastDemand() (mean, deviation, factor float64) {
 // minimum for an outage of the parent until the window ends within the horizon. From then on it
 // uses the minimum, which would otherwise expire unspent.
 func (v *view) usableMinimum() escrow.Credits {
-	if v.rest > horizon {
+	if v.timeLeft > horizon {
 		return 0
 	}
 	return v.Minimum
@@ -146,7 +146,7 @@ func (v *view) usableMinimum() escrow.Credits {
 func (v *view) creditsToHold() escrow.Credits {
 	mean, deviation, factor := v.forecastDemand()
 	n := mean + factor*deviation
-	if v.lack > 0 && factor > 0 {
+	if v.shortfall > 0 && factor > 0 {
 		n = max(n, float64(min(v.Limit/firstRequestDivisor, maxFirstRequest)))
 	}
 	if v.isBursting() {
@@ -157,7 +157,7 @@ func (v *view) creditsToHold() escrow.Credits {
 			bound = max(bound, float64(v.Outstanding))
 		}
 		n = min(n, bound)
-		if v.lack == 0 && bound < maxFirstRequest {
+		if v.shortfall == 0 && bound < maxFirstRequest {
 			return 0 // So few credits are not worth a separate round trip.
 		}
 	}
@@ -181,7 +181,7 @@ func (v *view) isBursting() bool {
 		// demand paused.
 		return v.grantedAt == 0 && v.expect >= v.Limit/2
 	}
-	return age < 4*v.grace() && float64(v.Outstanding)*float64(v.length) > 2*float64(v.Limit)*float64(age)
+	return age < 4*v.grace() && float64(v.Outstanding)*float64(v.windowLength) > 2*float64(v.Limit)*float64(age)
 }
 
 // negligibleSurplus returns the largest surplus that is negligible to other holders, and so is not worth
@@ -193,7 +193,7 @@ func (v *view) negligibleSurplus() escrow.Credits {
 // isSurplusNeeded reports whether other holders may need the region's spare credits: the surplus is not
 // negligible, or the budget is being used up faster than its window elapses.
 func (v *view) isSurplusNeeded() bool {
-	return v.spare > v.negligibleSurplus() || float64(v.ParentLeft+v.spare)*float64(v.length) < float64(v.Limit)*float64(v.rest)
+	return v.spare > v.negligibleSurplus() || float64(v.ParentLeft+v.spare)*float64(v.windowLength) < float64(v.Limit)*float64(v.timeLeft)
 }
 
 // isStale reports whether the region should refresh its information from the parent. It does so to
@@ -204,7 +204,7 @@ func (v *view) isStale() bool {
 		return v.now-v.askedAt >= maxRetryTime
 	}
 	return v.spare > v.negligibleSurplus() && v.AllHolders.Holders > 1 && v.AllHolders.Demand < v.Limit && v.now-max(v.LastReplyAt,
-		v.askedAt) > max(min(v.length, horizon)/4, v.grace())
+		v.askedAt) > max(min(v.windowLength, horizon)/4, v.grace())
 }
 
 // creditsToKeep returns how many spare credits the region keeps; the region returns the rest to the
@@ -214,7 +214,7 @@ func (v *view) creditsToKeep() escrow.Credits {
 	switch {
 	case v.Recalled, v.demandEnded:
 		return 0
-	case v.now < v.grantedAt+v.grace(), v.spare <= v.negligibleSurplus() && v.now < v.lastDemandAt+v.rest/reviewsPerWindow:
+	case v.now < v.grantedAt+v.grace(), v.spare <= v.negligibleSurplus() && v.now < v.lastDemandAt+v.timeLeft/reviewsPerWindow:
 		return escrow.MaxCredits
 	}
 	mean, deviation, factor := v.forecastDemand()
@@ -236,19 +236,19 @@ func (v *view) leaseRequest() (a fsm.LeaseRequest, ok bool) {
 	if reported.Window != a.Window {
 		reported = escrow.Report{}
 	}
-	hold, need := v.creditsToHold(), min(v.lack, v.Limit)
+	hold, need := v.creditsToHold(), min(v.shortfall, v.Limit)
 	if !v.ended {
 		need = max(0, need-v.spare-v.Minimum)
 	}
 	available := v.spare + v.usableMinimum()
-	more := need > 0 || v.lack+hold > available
+	more := need > 0 || v.shortfall+hold > available
 	switch {
 	case v.waiting && (v.ended || v.LastReplyAt <= v.lastDemandAt || need > 0 && v.ParentLeft > 0):
 	case v.ended:
-		if v.rate < hotRate || v.Outstanding == 0 || v.now < v.quietUntil {
+		if v.rate < hotRate || v.Outstanding == 0 || v.now < v.noPrefetchUntil {
 			return a, false
 		}
-	case v.Recalled || v.now < v.quietUntil:
+	case v.Recalled || v.now < v.noPrefetchUntil:
 		more = false
 		if a.Returned == reported.Returned && !(v.retryAt != 0 && v.isStale()) {
 			return a, false
@@ -270,7 +270,7 @@ func (v *view) leaseRequest() (a fsm.LeaseRequest, ok bool) {
 	if v.ended {
 		have = 0
 	}
-	want := have + max(need, min(v.lack, v.Limit)+hold-available)
+	want := have + max(need, min(v.shortfall, v.Limit)+hold-available)
 	if need > 0 {
 		// A parent that is short of credits grants little more than the need. So the need includes
 		// the requests that are expected to arrive during two round trips.
@@ -290,8 +290,8 @@ func (v *view) isLow(available, hold escrow.Credits) bool {
 	return available <= max(hold/4, escrow.Credits(v.rate*float64(2*v.roundTrip)))
 }
 
-// quiet returns for how many ms the region makes no requests ahead of need for a key, after the
+// prefetchPause returns for how many ms the region makes no requests ahead of need for a key, after the
 // parent has granted less than it wanted.
-func (v *view) quiet() clock.Millis {
-	return min(max(min(v.rest/reviewsPerWindow, 250)*clock.Millis(1+v.AllHolders.Refusals), v.grace()), v.rest)
+func (v *view) prefetchPause() clock.Millis {
+	return min(max(min(v.timeLeft/reviewsPerWindow, 250)*clock.Millis(1+v.AllHolders.Refusals), v.grace()), v.timeLeft)
 }

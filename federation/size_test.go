@@ -9,7 +9,7 @@ import (
 // shared returns the view of a budget of 1,000 credits per minute that three regions share. This
 // region needs about 2 more credits in the window.
 func shared() view {
-	v := view{budget: &budget{}, now: 59_000, roundTrip: 10, rest: 1000, length: 60_000, expect: 120, rate: 0.002}
+	v := view{budget: &budget{}, now: 59_000, roundTrip: 10, timeLeft: 1000, windowLength: 60_000, expect: 120, rate: 0.002}
 	v.Limit, v.ParentLeft, v.AllHolders = 1000, 480, escrow.Outlook{Demand: 1000, Holders: 3}
 	return v
 }

@@ -191,7 +191,7 @@ func (r *reader) auditedCommand() *Audited {
 // runAudited executes an Audited command: it runs the inner command, if there is one, and adds an
 // audit record with its outcome.
 func (e *auditEngine) runAudited(r *reader, res *Result) error {
-	do := *r
+	inner := *r
 	c := r.auditedCommand()
 	if r.err != nil {
 		return r.err
@@ -209,7 +209,7 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 		a.Changes, a.OmittedChanges = e.describeChanges(change)
 	}
 	version := e.m.policyVersion
-	err := do.command().run(e.m, &do, res)
+	err := inner.command().run(e.m, &inner, res)
 	switch {
 	case err != nil:
 		return err

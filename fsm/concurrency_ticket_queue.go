@@ -202,8 +202,8 @@ type ticketRef struct {
 	id    TicketID
 }
 
-func (q *ticketQueues) scheduleExpiry(id TicketID, place uint64, at clock.Millis) {
-	q.expiries.Push(at, ticketRef{place, id})
+func (q *ticketQueues) scheduleExpiry(id TicketID, order uint64, at clock.Millis) {
+	q.expiries.Push(at, ticketRef{order, id})
 }
 
 // expireTickets removes the tickets that were not renewed in time. It runs before the commands of

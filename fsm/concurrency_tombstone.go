@@ -46,7 +46,7 @@ var tombstoneTable = tableSpec[tombstone]{
 	onClockStep: func(t *tombstone, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
 		ignoredByIdle: true,
-		rebuild:       func(m *Machine) { m.concurrency.orderTombstones() },
+		rebuild:       func(m *Machine) { m.concurrency.rebuildTombstoneOrder() },
 		check:         func(m *Machine) error { return m.concurrency.checkTombstoneOrder() },
 	},
 }
@@ -74,7 +74,7 @@ func (e *concurrencyEngine) expireTombstones() {
 	}
 }
 
-func (e *concurrencyEngine) orderTombstones() { e.tombstoneOrder = e.tombstonesByAge() }
+func (e *concurrencyEngine) rebuildTombstoneOrder() { e.tombstoneOrder = e.tombstonesByAge() }
 
 // tombstonesByAge returns the ids of the tickets that have a tombstone, in the order in which they
 // were released.

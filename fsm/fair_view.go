@@ -78,13 +78,13 @@ func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 // yet.
 func (v *View) newTenantUsage(p *policyState) *TenantUsage {
 	w := p.Cadence.At(v.now)
-	now := p.windowNumber(w.End)
+	number := p.windowNumber(w.End)
 	return &TenantUsage{
 		Policy:       p.Name,
 		Window:       w,
 		Limit:        p.Limit,
-		windowNumber: now,
-		sum:          fair.WeightSum{Window: now, Reference: p.Sharing.Reference},
+		windowNumber: number,
+		sum:          fair.WeightSum{Window: number, Reference: p.Sharing.Reference},
 	}
 }
 

@@ -21,8 +21,8 @@ type Image struct {
 	Index    uint64
 	Now      clock.Millis
 	Settings Settings
-	// Forgotten is when the record of a deleted policy was last removed, on the cluster clock.
-	Forgotten clock.Millis
+	// PolicyRemovedAt is when the record of a deleted policy was last removed, on the cluster clock.
+	PolicyRemovedAt clock.Millis
 	// NextHolder is the id that the next session gets.
 	NextHolder escrow.HolderID
 	// NextPolicy is the next id that Machine.newID assigns.
@@ -37,7 +37,7 @@ type Image struct {
 // Load sets the state of m to img. Records that img does not list are left unchanged.
 func (m *Machine) Load(img *Image) error {
 	m.clusterID, m.clusterVersion = "image", NewestFormat
-	m.index, m.now, m.settings, m.policyRemovedAt = img.Index, img.Now, img.Settings, img.Forgotten
+	m.index, m.now, m.settings, m.policyRemovedAt = img.Index, img.Now, img.Settings, img.PolicyRemovedAt
 	m.nextHolder, m.nextPolicy, m.sweepCursor = img.NextHolder, img.NextPolicy, 0
 	m.recovery, m.token = img.Recovery, 0
 	clear(m.names)
@@ -54,7 +54,7 @@ func (m *Machine) Load(img *Image) error {
 // Save sets img to the state of m. It fails if m has a record that img does not list, or a ledger
 // whose invariant is broken.
 func (m *Machine) Save(img *Image) error {
-	img.Index, img.Now, img.Settings, img.Forgotten = m.index, m.now, m.settings, m.policyRemovedAt
+	img.Index, img.Now, img.Settings, img.PolicyRemovedAt = m.index, m.now, m.settings, m.policyRemovedAt
 	img.NextHolder, img.NextPolicy = m.nextHolder, m.nextPolicy
 	img.Recovery = m.recovery
 	for _, t := range tables {

@@ -16,8 +16,8 @@ type PolicyImage struct {
 	policy.Policy
 	Exists bool
 	ID     uint32
-	// Since is the earliest start time for a new window of the policy.
-	Since clock.Millis
+	// NotBefore is the earliest start time for a new window of the policy.
+	NotBefore clock.Millis
 	// HeldAt is when a recovery put the policy on hold; see Recover.
 	HeldAt clock.Millis
 	// Deleted is true if the policy was deleted, but some of its windows have not ended yet.
@@ -53,7 +53,7 @@ func (img *PolicyImage) load(m *Machine, p *policyState) error {
 	*p = policyState{
 		Policy:    img.Policy,
 		id:        img.ID,
-		notBefore: img.Since,
+		notBefore: img.NotBefore,
 		heldAt:    img.HeldAt,
 		deleted:   img.Deleted,
 		statesID:  img.StatesID,
@@ -87,7 +87,7 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 		Policy:     p.Policy,
 		Exists:     true,
 		ID:         p.id,
-		Since:      p.notBefore,
+		NotBefore:  p.notBefore,
 		HeldAt:     p.heldAt,
 		Deleted:    p.deleted,
 		StatesID:   p.statesID,
@@ -114,9 +114,9 @@ type EdgeImage struct {
 	Replaced    [4]uint64
 	Holder      escrow.HolderID
 	// Previous is the holder id of the edge's previous session, or 0 if there was none.
-	Previous escrow.HolderID
-	Seq      uint64
-	Seen     clock.Millis
+	Previous   escrow.HolderID
+	Seq        uint64
+	LastSeenAt clock.Millis
 }
 
 func (img *EdgeImage) key(*Machine) []byte { return []byte(img.ID) }
@@ -124,7 +124,7 @@ func (img *EdgeImage) key(*Machine) []byte { return []byte(img.ID) }
 func (img *EdgeImage) exists() bool { return img.Exists }
 
 func (img *EdgeImage) load(_ *Machine, s *session) error {
-	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Previous, img.Seq, img.Seen, false}
+	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Previous, img.Seq, img.LastSeenAt, false}
 	return nil
 }
 

@@ -85,7 +85,7 @@ func (e *regionEngine) newEscrow(p *policyState) *regionEscrow {
 // regionPolicy returns the part of a policy that package region depends on.
 func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 	return region.Policy{
-		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.RegionMinimum.Of(p.Limit), LongestLease: p.maxLeaseTTL(e.m.settings),
+		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.RegionMinimum.Of(p.Limit), MaxLeaseTTL: p.maxLeaseTTL(e.m.settings),
 	}
 }
 

@@ -150,9 +150,9 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 		o.SetExpected(h, min(a.expect, p.Limit))
 	}
 	o.Lease(h, a.need, a.want)
-	now, _ := o.AllotmentOf(h)
-	p.Counters.addAllotmentChange(have, now)
-	return now.Granted, nil
+	after, _ := o.AllotmentOf(h)
+	p.Counters.addAllotmentChange(have, after)
+	return after.Granted, nil
 }
 
 // runCheck executes a Check command in a region, under a policy of the root. It fails with

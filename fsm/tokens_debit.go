@@ -115,7 +115,7 @@ func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (
 	if p.isOnHold(nil, e.m.now) {
 		return e.m.denial(p.Limit, p.notBefore), nil
 	}
-	before := e.servedTokens(p, key)
+	before := e.effectiveMeter(p, key)
 	if cost > 0 {
 		pools := []string{p.Pool}
 		if past, moved := p.previousPool(e.m.now); moved {

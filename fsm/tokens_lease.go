@@ -21,7 +21,7 @@ import (
 
 // findSupply implements source. The supply consists of the tokens that the key's meter has left.
 func (e *tokenEngine) findSupply(a *locatedRequest) (*budget, error) {
-	x := e.servedTokens(a.state, a.key)
+	x := e.effectiveMeter(a.state, a.key)
 	b, err := e.m.ledgers.findSupply(a)
 	a.supply.limitTo(b, &x)
 	return b, err
@@ -48,10 +48,10 @@ func (e *tokenEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 // countOverspent implements source.
 func (e *tokenEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
-// servedTokens returns a copy of the key's meter for the current window, without changing any
+// effectiveMeter returns a copy of the key's meter for the current window, without changing any
 // state. If the policy's previous pool still applies, the copy has the higher count and the earlier
 // end of the two meters, so that no window of the ledger outlasts either meter.
-func (e *tokenEngine) servedTokens(p *policyState, key []byte) escrow.Meter {
+func (e *tokenEngine) effectiveMeter(p *policyState, key []byte) escrow.Meter {
 	x := e.currentMeter(p, p.Pool, key)
 	if past, moved := p.previousPool(e.m.now); moved {
 		y := e.currentMeter(p, past, key)

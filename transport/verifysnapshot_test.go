@@ -33,7 +33,7 @@ func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
 		m := n.replica.machine
 		img := &fsm.Image{Edges: []fsm.EdgeImage{{ID: "e"}}}
 		_ = m.Save(img) // it fills in the image before it complains about the audit records
-		img.Edges[0] = fsm.EdgeImage{ID: "e", Exists: exists, Incarnation: 1, Holder: 1 << 40, Seen: m.Now()}
+		img.Edges[0] = fsm.EdgeImage{ID: "e", Exists: exists, Incarnation: 1, Holder: 1 << 40, LastSeenAt: m.Now()}
 		if err := m.Load(img); err != nil {
 			t.Fatal(err)
 		}

@@ -15,8 +15,8 @@ type Policy struct {
 	Cadence escrow.Cadence
 	// Minimum is the guaranteed minimum that the operator has configured for each region.
 	Minimum escrow.Credits
-	// LongestLease is the maximum TTL of a lease that this cluster grants under the policy, in ms.
-	LongestLease clock.Millis
+	// MaxLeaseTTL is the maximum TTL of a lease that this cluster grants under the policy, in ms.
+	MaxLeaseTTL clock.Millis
 }
 
 // Inputs are the state of a region, apart from the Escrow, when it applies one command.

@@ -9,7 +9,7 @@ import (
 
 // testPolicy allows 100 credits in windows of 10 s, and guarantees each region 20 of them.
 var testPolicy = Policy{
-	Name: "api", Limit: 100, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 10_000}, Minimum: 20, LongestLease: 30_000,
+	Name: "api", Limit: 100, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 10_000}, Minimum: 20, MaxLeaseTTL: 30_000,
 }
 
 // A fixture is a region with one escrow.

@@ -96,7 +96,7 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	case !sampled || e.Granted > e.Returned:
 		return Offer{}, ErrPending
 	}
-	o.TTL = w.TTL(o.RootNow, in.Policy.LongestLease)
+	o.TTL = w.TTL(o.RootNow, in.Policy.MaxLeaseTTL)
 	switch {
 	case o.TTL > 0:
 		return o, nil
@@ -110,8 +110,8 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 // argument shortfall is how many credits are missing. UndecidedError returns nil if the request
 // must be denied, and ErrPending or ErrParentUnreachable if the parent may have the missing
 // credits.
-func (o *Offer) UndecidedError(lack escrow.Credits) error {
-	if o.final() || o.upstreamKnown && o.escrow.ParentLeft < lack {
+func (o *Offer) UndecidedError(shortfall escrow.Credits) error {
+	if o.expectsNoMore() || o.upstreamKnown && o.escrow.ParentLeft < shortfall {
 		return nil
 	}
 	return o.parent.UndecidedError()
@@ -119,15 +119,15 @@ func (o *Offer) UndecidedError(lack escrow.Credits) error {
 
 // Remaining estimates how many credits requests in this region can still get in the window.
 func (o *Offer) Remaining() escrow.Credits {
-	if o.final() {
+	if o.expectsNoMore() {
 		return o.Available
 	}
 	return min(o.Available+o.escrow.ParentLeft, escrow.MaxCredits)
 }
 
-// final reports whether the region expects nothing more from its parent: the parent recalls its
+// expectsNoMore reports whether the region expects nothing more from its parent: the parent recalls its
 // credits, or it is unreachable and the region relies on its guaranteed minimum.
-func (o *Offer) final() bool {
+func (o *Offer) expectsNoMore() bool {
 	return o.TTL == 0 || o.parent.Unreachable && o.escrow.Minimum > 0
 }
 

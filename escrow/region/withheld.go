@@ -195,5 +195,5 @@ func (in *RootInputs) nextWindow() clock.Millis {
 // firstUnopenedWindow returns the start of the first window that a region cannot have opened yet.
 // It allows for a region that is ahead of the root by the maximum lease TTL.
 func (in *RootInputs) firstUnopenedWindow() clock.Millis {
-	return in.Policy.windowEnd(min(in.Now+in.Policy.LongestLease, clock.MaxInstant))
+	return in.Policy.windowEnd(min(in.Now+in.Policy.MaxLeaseTTL, clock.MaxInstant))
 }

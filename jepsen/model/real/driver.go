@@ -58,11 +58,11 @@ func (s *state) driver() *driver {
 func (s *state) load() (*driver, error) {
 	d, p := s.driver(), &s.policy
 	img := &d.img
-	img.Index, img.Now, img.Forgotten, img.NextHolder, img.NextPolicy = 0, s.now, p.forgotten, firstNew, policyID
+	img.Index, img.Now, img.PolicyRemovedAt, img.NextHolder, img.NextPolicy = 0, s.now, p.forgotten, firstNew, policyID
 	img.Policies = sized(img.Policies, 1)
 	q := &img.Policies[0]
 	limiter := q.Guard.Limiter[:0]
-	*q = fsm.PolicyImage{Exists: p.exists, ID: policyID, Since: p.since, Deleted: p.deleted, Guard: fsm.GuardImage{Limiter: limiter}}
+	*q = fsm.PolicyImage{Exists: p.exists, ID: policyID, NotBefore: p.since, Deleted: p.deleted, Guard: fsm.GuardImage{Limiter: limiter}}
 	q.Name = policyName
 	if p.exists {
 		q.Policy, img.NextPolicy = s.room.policy(p.limit, p.length), partID+1
@@ -85,8 +85,8 @@ func (s *state) take(m *fsm.Machine) error {
 		return err
 	}
 	p, q := &s.policy, &img.Policies[0]
-	s.now, p.forgotten = img.Now, img.Forgotten
-	p.exists, p.deleted, p.since = q.Exists, q.Deleted, q.Since
+	s.now, p.forgotten = img.Now, img.PolicyRemovedAt
+	p.exists, p.deleted, p.since = q.Exists, q.Deleted, q.NotBefore
 	if q.Exists && q.Limit > 0 {
 		p.limit = int(q.Limit)
 		if q.Cadence.Period > 0 { // a room may count without windows

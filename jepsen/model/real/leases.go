@@ -298,7 +298,7 @@ func (r *leases) show(img *fsm.Image) {
 			continue
 		}
 		e.Exists, e.Incarnation, e.Replaced, e.Holder = true, x.incarnation, x.replaced, holder(i, x.holder)
-		e.Seq, e.Seen = x.seq, x.seen
+		e.Seq, e.LastSeenAt = x.seq, x.seen
 		if r.edges[i].known {
 			b.Holders = append(b.Holders, fsm.HolderState{Holder: e.Holder, Allotment: r.edges[i].allotment})
 		}

@@ -203,7 +203,7 @@ func (r *tenantLeases) show(img *fsm.Image) {
 	img.Edges = sized(img.Edges, 1)
 	img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0]}
 	if r.edge {
-		img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0], Exists: true, Incarnation: 1, Holder: 1, Seq: 1, Seen: r.now}
+		img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0], Exists: true, Incarnation: 1, Holder: 1, Seq: 1, LastSeenAt: r.now}
 	}
 	img.Accounts, img.Budgets = sized(img.Accounts, len(r.tenants)), sized(img.Budgets, len(r.tenants))
 	for i := range r.tenants {

@@ -306,7 +306,7 @@ func (r *units) show(img *fsm.Image) {
 		if !c.record {
 			continue
 		}
-		img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0], Exists: true, Incarnation: 1, Holder: 1, Seq: newestSeq, Seen: r.now}
+		img.Edges[0] = fsm.EdgeImage{ID: edgeIDs[0], Exists: true, Incarnation: 1, Holder: 1, Seq: newestSeq, LastSeenAt: r.now}
 		if c.known {
 			b.Holders = append(b.Holders, fsm.HolderState{Holder: 1, Allotment: c.Allotment})
 		}

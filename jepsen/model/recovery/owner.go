@@ -88,7 +88,7 @@ func (w *World) show(o *owner, img *fsm.Image) {
 			MaxHolders:   2 * edges,
 			MaxResponses: 10,
 		},
-		Policies: []fsm.PolicyImage{{Exists: true, ID: policyID, Since: clock.Millis(o.Since), HeldAt: clock.Millis(o.Closed),
+		Policies: []fsm.PolicyImage{{Exists: true, ID: policyID, NotBefore: clock.Millis(o.Since), HeldAt: clock.Millis(o.Closed),
 			Policy: policy.Policy{
 				Name: policyName, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 10,
 				Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: w.Length},
@@ -102,7 +102,7 @@ func (w *World) show(o *owner, img *fsm.Image) {
 			Incarnation: s.Incarnation,
 			Holder:      escrow.HolderID(s.Holder),
 			Seq:         s.Seq,
-			Seen:        img.Now,
+			LastSeenAt:  img.Now,
 		}
 	}
 	b := &o.Budget
@@ -127,7 +127,7 @@ func (o *owner) take(img *fsm.Image) error {
 		Now:        int64(img.Now),
 		NextHolder: int64(img.NextHolder),
 		Recovery:   img.Recovery,
-		Since:      int64(p.Since),
+		Since:      int64(p.NotBefore),
 		Closed:     int64(p.HeldAt),
 	}
 	for i, e := range img.Edges {
