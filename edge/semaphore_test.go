@@ -46,7 +46,7 @@ func (n *node) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 
 func (n *node) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
 	time.Sleep(n.f.releaseDelay())
-	return n.f.GiveUp(context.WithoutCancel(ctx), req)
+	return n.f.ReleaseTicket(context.WithoutCancel(ctx), req)
 }
 
 // holders tracks the callers that believe that they hold permits.

@@ -58,9 +58,9 @@ type EnvoyConfig struct {
 	Address string
 	// Insecure turns off TLS and authorization on this listener.
 	Insecure bool
-	// Handover is the longest time that a quota assignment is assumed to take to reach an Envoy. An
+	// DeliveryDelay is the longest time that a quota assignment is assumed to take to reach an Envoy. An
 	// assignment that takes longer can be spent after its window has ended.
-	Handover time.Duration
+	DeliveryDelay time.Duration
 }
 
 // OTLPConfig selects the signals that the node exports by OTLP over gRPC. The zero value exports
@@ -78,6 +78,6 @@ func DefaultConfig() Config {
 		Node:    transport.DefaultNodeConfig(),
 		Fail:    rpc.FailClosed,
 		Monitor: true,
-		Envoy:   EnvoyConfig{Handover: quota.DefaultConfig().DeliveryDelay},
+		Envoy:   EnvoyConfig{DeliveryDelay: quota.DefaultConfig().DeliveryDelay},
 	}
 }

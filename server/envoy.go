@@ -17,7 +17,7 @@ func (s *Server) openEnvoy() (err error) {
 		return nil
 	}
 	quotas := quota.DefaultConfig()
-	quotas.DeliveryDelay = s.cfg.Envoy.Handover
+	quotas.DeliveryDelay = s.cfg.Envoy.DeliveryDelay
 	quotas.Edge.EdgeID = nodeEdgePrefix + s.node.ID() + ":envoy"
 	quotas.Exchange = s.rpc.Exchange
 	quotas.Edge.Monotonic = s.cfg.Node.Clocks.Monotonic

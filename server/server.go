@@ -188,7 +188,7 @@ func (s *Server) prepareShutdown() {
 	}
 	ctx, cancel := context.WithTimeout(s.killed, TransferTimeout)
 	defer cancel()
-	if err := s.node.HandOver(ctx); err != nil && s.killed.Err() == nil {
+	if err := s.node.StepDown(ctx); err != nil && s.killed.Err() == nil {
 		s.log.Warn("failed to transfer leadership", "err", err)
 	}
 	if err := s.tier.Close(); err != nil {

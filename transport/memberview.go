@@ -194,10 +194,10 @@ func (n *Node) triggerElection(s raft.Server) error {
 	return n.trans.TimeoutNow(s.ID, s.Address, req, &raft.TimeoutNowResponse{})
 }
 
-// HandOver prepares the node for a planned shutdown. If this node is the leader and there is
-// another voter, HandOver transfers leadership and waits until there is a new leader. Then it
+// StepDown prepares the node for a planned shutdown. If this node is the leader and there is
+// another voter, StepDown transfers leadership and waits until there is a new leader. Then it
 // announces through gossip that this node is leaving.
-func (n *Node) HandOver(ctx context.Context) error {
+func (n *Node) StepDown(ctx context.Context) error {
 	err := n.transferWithRetry(ctx)
 	if leaveErr := n.gossip.Load().Leave(leaveTimeout); leaveErr != nil {
 		// Each node was also notified directly. A node that missed both messages soon detects the

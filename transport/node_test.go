@@ -257,7 +257,7 @@ func TestNodeFindsOthersAgain(t *testing.T) {
 	if len(first.cfg.Gossip.Join) != 0 {
 		t.Fatalf("the first node joins %v, want nobody", first.cfg.Gossip.Join)
 	}
-	if err := first.HandOver(t.Context()); err != nil {
+	if err := first.StepDown(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, "it has left", func() bool {

@@ -88,7 +88,7 @@ func (c *Cluster) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*
 }
 
 // ReleaseTicket serves Edge.ReleaseTicket.
-func (c *Cluster) GiveUp(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
+func (c *Cluster) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
 	return roundTrip(ctx, c, func() (*tkcoordv1.ReleaseTicketResponse, error) {
 		cmd, err := wire.ReleaseTicketCommand(req, c.state())
 		if err != nil {

@@ -106,10 +106,10 @@ func acquireResponse(d *dispatcher, req *tkcoordv1.AcquireRequest, a *transport.
 	return wire.AcquireResponse(req, &a.Result, d.cluster()), nil
 }
 
-func giveUpCommand(d *dispatcher, req *tkcoordv1.ReleaseTicketRequest) (fsm.Command, error) {
+func releaseTicketCommand(d *dispatcher, req *tkcoordv1.ReleaseTicketRequest) (fsm.Command, error) {
 	return wire.ReleaseTicketCommand(req, d.cluster())
 }
 
-func giveUpResponse(*dispatcher, *tkcoordv1.ReleaseTicketRequest, *transport.Applied) (*tkcoordv1.ReleaseTicketResponse, error) {
+func releaseTicketResponse(*dispatcher, *tkcoordv1.ReleaseTicketRequest, *transport.Applied) (*tkcoordv1.ReleaseTicketResponse, error) {
 	return &tkcoordv1.ReleaseTicketResponse{}, nil
 }

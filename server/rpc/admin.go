@@ -116,7 +116,7 @@ func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) 
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
 	}
-	f.By = a.audit.newNote(ctx, Change{What: changeBootstrap, After: strings.Join(req.Nodes, ", ")})
+	f.By = a.audit.newNote(ctx, Change{Action: changeBootstrap, After: strings.Join(req.Nodes, ", ")})
 	done, err := a.node.Bootstrap(ctx, f)
 	if err != nil {
 		return nil, toStatus(err, "", a.log)
@@ -171,7 +171,7 @@ func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 		res, err := a.applyPolicies(ctx, req)
 		_, logged := errors.AsType[auditedError](err)
 		if wrong, ok := errors.AsType[*fsm.FieldError](err); ok && !logged {
-			a.audit.Record(ctx, Change{What: changePolicies}, wrong)
+			a.audit.Record(ctx, Change{Action: changePolicies}, wrong)
 		}
 		return res, err
 	})
@@ -190,10 +190,10 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 		}
 	})
 	if err != nil {
-		a.audit.Record(ctx, Change{What: changePolicies}, err)
+		a.audit.Record(ctx, Change{Action: changePolicies}, err)
 		return nil, err
 	}
-	applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, Change{What: changePolicies})})
+	applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, Change{Action: changePolicies})})
 	if err == nil && applied.Err != nil {
 		return nil, auditedError{applied.Err}
 	}
@@ -212,7 +212,7 @@ func (a *Admin) TransferLeadership(
 	ctx context.Context, req *tkcoordv1.TransferLeadershipRequest,
 ) (*tkcoordv1.TransferLeadershipResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.TransferLeadership, func() (*tkcoordv1.TransferLeadershipResponse, error) {
-		err := a.audit.runAsLeader(ctx, Change{What: transport.AuditTransfer, On: req.NodeId, Before: a.node.ID()}, func() error {
+		err := a.audit.runAsLeader(ctx, Change{Action: transport.AuditTransfer, Target: req.NodeId, Before: a.node.ID()}, func() error {
 			return a.node.Transfer(ctx, req.NodeId)
 		})
 		if err != nil {
@@ -226,7 +226,7 @@ func (a *Admin) TransferLeadership(
 func (a *Admin) RemoveMember(ctx context.Context, req *tkcoordv1.RemoveMemberRequest) (*tkcoordv1.RemoveMemberResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RemoveMember, func() (*tkcoordv1.RemoveMemberResponse, error) {
 		// NB: Later leaders read the server ID from this audit record.
-		change := Change{What: transport.AuditRemove, On: req.NodeId, Before: a.node.ServerID(req.NodeId)}
+		change := Change{Action: transport.AuditRemove, Target: req.NodeId, Before: a.node.ServerID(req.NodeId)}
 		return &tkcoordv1.RemoveMemberResponse{}, a.audit.runAsLeader(ctx, change, func() error {
 			return a.node.Remove(ctx, req.NodeId)
 		})

@@ -35,15 +35,15 @@ type Auditor struct {
 // A Change describes an administrative action for its audit record. The strings may have any length
 // and content; they are sanitized before they enter the log.
 type Change struct {
-	// What names the action, such as "snapshot save". It is the CLI command, if the action has one.
-	What string
-	// On is the target of the action, such as a node or a file. It may be empty.
-	On string
+	// Action names the action, such as "snapshot save". It is the CLI command, if the action has one.
+	Action string
+	// Target is the target of the action, such as a node or a file. It may be empty.
+	Target string
 	// Before and After briefly describe the old and the new value. They may be empty.
 	Before, After string
 }
 
-// These are values of Change.What. Package transport defines further values.
+// These are values of Change.Action. Package transport defines further values.
 const (
 	changePolicies       = "policy apply"
 	changeClusterVersion = "cluster-version raise"
@@ -75,7 +75,7 @@ func (a *Auditor) newNote(ctx context.Context, c Change) fsm.AuditNote {
 	return fsm.AuditNote{
 		Who: clean(by.Name), Role: clean(string(by.Role)), Auth: clean(by.Via), From: clean(by.Address), Node: clean(by.Node),
 		Wall: max(0, min(clock.Millis(by.Wall), clock.MaxInstant)),
-		What: clean(c.What), On: clean(c.On), Before: clean(c.Before), After: clean(c.After),
+		What: clean(c.Action), On: clean(c.Target), Before: clean(c.Before), After: clean(c.After),
 	}
 }
 
@@ -143,7 +143,7 @@ type auditedError struct{ error }
 
 func (e auditedError) Unwrap() error { return e.error }
 
-// auditedMethods maps each Admin method that is audited to its Change.What.
+// auditedMethods maps each Admin method that is audited to its Change.Action.
 var auditedMethods = map[string]string{
 	"ApplyPolicies": changePolicies, "RemoveMember": transport.AuditRemove, "TransferLeadership": transport.AuditTransfer,
 	"RaiseClusterVersion": changeClusterVersion, "Bootstrap": changeBootstrap, "SaveSnapshot": changeSnapshot,
@@ -156,7 +156,7 @@ func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
 	if !changes || !strings.HasPrefix(method, "/"+tkcoordv1.Admin_ServiceDesc.ServiceName+"/") {
 		return
 	}
-	note := a.newNote(ctx, Change{What: what})
+	note := a.newNote(ctx, Change{Action: what})
 	note.Outcome, note.Reason, note.Denied = fsm.AuditRefused, wire.SanitizeNoteText(why), true
 	if !a.deniedLimiter.Allow() {
 		a.skipped.Add(1)

@@ -79,7 +79,7 @@ func TestAuditSurvivesALeader(t *testing.T) {
 
 	broken := errors.New("the disk is full")
 	run := withCaller(ctx, &Caller{Address: "here", Node: asked.cfg.ID, Wall: int64(noon)})
-	if err := asked.audit.Run(run, Change{What: "snapshot save", On: "a\x1bfile"},
+	if err := asked.audit.Run(run, Change{Action: "snapshot save", Target: "a\x1bfile"},
 		func() error { return broken }); !errors.Is(err, broken) {
 		t.Errorf("got %v", err)
 	}

@@ -37,7 +37,7 @@ func (a *Admin) RaiseClusterVersion(
 ) (*tkcoordv1.RaiseClusterVersionResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RaiseClusterVersion, func() (*tkcoordv1.RaiseClusterVersionResponse, error) {
 		r, err := a.node.RaiseClusterVersion(ctx, fsm.Format(min(req.To, math.MaxUint8)),
-			a.audit.newNote(ctx, Change{What: changeClusterVersion}))
+			a.audit.newNote(ctx, Change{Action: changeClusterVersion}))
 		if err != nil {
 			return nil, err
 		}

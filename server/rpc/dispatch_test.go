@@ -48,7 +48,7 @@ func TestFailoverKeepsCounts(t *testing.T) {
 	}{
 		{"crash", (*testNode).crash},
 		{"shutdown", func(n *testNode) {
-			if err := n.node.HandOver(n.of.t.Context()); err != nil {
+			if err := n.node.StepDown(n.of.t.Context()); err != nil {
 				n.of.t.Errorf("hand over: %v", err)
 			}
 			n.halt()

@@ -21,7 +21,7 @@ var codeOf = slices.Concat(wire.ErrorTable{
 	// The command may still commit. Repeating an exchange is safe, because it reports totals.
 	{Err: transport.ErrOutcomeUnknown, Code: codes.Unknown, Reason: reason.OutcomeUnknown},
 	// An immediate retry could delay other requests.
-	{Err: membership.ErrNotHandedOver, Code: codes.FailedPrecondition, Reason: reason.TransferFailed},
+	{Err: membership.ErrTransferFailed, Code: codes.FailedPrecondition, Reason: reason.TransferFailed},
 	// Nothing was proposed, so the client can retry at another node.
 	{Err: transport.ErrNotLeader, Code: codes.Unavailable, Reason: reason.NotLeader},
 	{Err: transport.ErrOverloaded, Code: codes.ResourceExhausted, Reason: reason.Overloaded},

@@ -28,7 +28,7 @@ var operations = [...]*operation{
 	9:  writeOperation(throttlekitv1.RateLimiter_CheckMany_FullMethodName, policy.Check, checkManyCommand, checkManyResponse),
 	10: writeOperation(tkcoordv1.Edge_Exchange_FullMethodName, noPolicy, exchangeCommand, exchangeResponse),
 	11: writeOperation(tkcoordv1.Edge_Acquire_FullMethodName, policy.Acquire, acquireCommand, acquireResponse),
-	12: writeOperation(tkcoordv1.Edge_ReleaseTicket_FullMethodName, noPolicy, giveUpCommand, giveUpResponse),
+	12: writeOperation(tkcoordv1.Edge_ReleaseTicket_FullMethodName, noPolicy, releaseTicketCommand, releaseTicketResponse),
 	13: writeOperation(tkcoordv1.Region_Exchange_FullMethodName, noPolicy, regionExchangeCommand, regionExchangeResponse),
 	14: writeOperation(envoyv1.ShouldRateLimit, noPolicy, consumeCommand, consumeResponse),
 }

@@ -111,7 +111,7 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 			}
 			applied, err := r.admin.node.Propose(ctx, &fsm.Audited{
 				Command: cmd,
-				Note:    r.admin.audit.newNote(ctx, Change{What: "region " + req.Change, On: req.Region}),
+				Note:    r.admin.audit.newNote(ctx, Change{Action: "region " + req.Change, Target: req.Region}),
 			})
 			if err == nil {
 				err = applied.Err

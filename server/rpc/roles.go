@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 )
 
-// changeRoles is the Change.What for an edit of the file that assigns roles to callers.
+// changeRoles is the Change.Action for an edit of the file that assigns roles to callers.
 const changeRoles = "roles"
 
 // rolesPollInterval is how often a node checks whether the role assignments have changed.
@@ -42,6 +42,6 @@ func (a *Auditor) watchRoles(ctx context.Context, callers *access.Callers, befor
 func (a *Auditor) recordRoleChange(ctx context.Context, gone, given string) bool {
 	ctx, cancel := context.WithTimeout(ctx, auditCommitTimeout)
 	defer cancel()
-	_, err := a.commit(ctx, a.newNote(ctx, Change{What: changeRoles, Before: gone, After: given}))
+	_, err := a.commit(ctx, a.newNote(ctx, Change{Action: changeRoles, Before: gone, After: given}))
 	return err == nil
 }

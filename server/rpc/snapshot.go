@@ -31,7 +31,7 @@ func (a *Admin) SaveSnapshot(_ *tkcoordv1.SaveSnapshotRequest, stream grpc.Serve
 	if err == nil {
 		err = out.Flush()
 	}
-	a.audit.Record(ctx, Change{What: changeSnapshot, On: a.node.ID()}, err)
+	a.audit.Record(ctx, Change{Action: changeSnapshot, Target: a.node.ID()}, err)
 	if ctx.Err() != nil { // The caller has disconnected.
 		return toStatus(ctx.Err(), "", a.log)
 	}

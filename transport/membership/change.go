@@ -45,7 +45,7 @@ func (m *Controller) Remove(ctx context.Context, id raft.ServerID) error {
 		return fmt.Errorf("remove %s: %w", id, err)
 	}
 	if id == m.cfg.ID {
-		if err := m.handOver(ctx, ""); err != nil {
+		if err := m.transferLocked(ctx, ""); err != nil {
 			return fmt.Errorf("remove %s, which leads: %w", id, err)
 		}
 		return fmt.Errorf("remove %s, which led until now: %w", id, hraft.ErrNotLeader)

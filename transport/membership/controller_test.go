@@ -328,8 +328,8 @@ func TestMembershipTransferToNobody(t *testing.T) {
 	l.pausing.Store(&pause)
 	for range 3 {
 		err := l.Transfer(t.Context(), dead.id())
-		if !errors.Is(err, ErrNotHandedOver) || !strings.Contains(err.Error(), "no command had to wait") {
-			t.Errorf("Transfer to a dead node = %v, want %v", err, ErrNotHandedOver)
+		if !errors.Is(err, ErrTransferFailed) || !strings.Contains(err.Error(), "no command had to wait") {
+			t.Errorf("Transfer to a dead node = %v, want %v", err, ErrTransferFailed)
 		}
 	}
 	if n := held.Load(); n != 0 {
@@ -346,8 +346,8 @@ func TestMembershipTransferToNobody(t *testing.T) {
 	if err := l.Transfer(t.Context(), ""); !errors.Is(err, ErrTransferring) {
 		t.Errorf("a second transfer = %v, want %v", err, ErrTransferring)
 	}
-	if err := <-first; !errors.Is(err, ErrNotHandedOver) {
-		t.Errorf("Transfer to a node that hangs = %v, want %v", err, ErrNotHandedOver)
+	if err := <-first; !errors.Is(err, ErrTransferFailed) {
+		t.Errorf("Transfer to a node that hangs = %v, want %v", err, ErrTransferFailed)
 	}
 	if n := held.Load(); n != 1<<32+1 {
 		t.Errorf("held up %d times, and released %d times", n&(1<<32-1), n>>32)

@@ -14,9 +14,9 @@ var (
 	// voter.
 	ErrQuorum = errors.New("would cost the cluster its majority")
 
-	// ErrNotHandedOver means that a leadership transfer failed, because the target is down, is too
+	// ErrTransferFailed means that a leadership transfer failed, because the target is down, is too
 	// far behind, or did not win an election in time.
-	ErrNotHandedOver = errors.New("leadership was not handed over")
+	ErrTransferFailed = errors.New("leadership was not handed over")
 
 	// ErrTransferring means that another leadership transfer is in progress.
 	ErrTransferring = errors.New("leadership is being handed over already")

@@ -19,12 +19,12 @@ import (
 // built-in transfer does the same, but it rejects all commands while the target does not respond,
 // and a second transfer may never finish (see TestRaftForgetsTransfer). An operator's mistake could
 // therefore stop the cluster. Here, commands are paused only after the target has responded and has
-// nearly caught up, and for at most handOverTimeout.
+// nearly caught up, and for at most transferTimeout.
 
 const (
-	// handOverTimeout bounds how long commands are paused during a transfer. An election takes two
+	// transferTimeout bounds how long commands are paused during a transfer. An election takes two
 	// disk writes and one round trip.
-	handOverTimeout = time.Second
+	transferTimeout = time.Second
 	// statsTimeout is how long the candidates for a transfer may take to report their last log index.
 	statsTimeout = time.Second
 )
@@ -37,7 +37,7 @@ const (
 //   - ErrNotLeader;
 //   - ErrUnknownMember if id is not a voter, and ErrQuorum if there is no other voter;
 //   - ErrTransferring while another transfer is in progress;
-//   - ErrNotHandedOver, with the reason. The target may still take over later.
+//   - ErrTransferFailed, with the reason. The target may still take over later.
 func (m *Controller) Transfer(ctx context.Context, id raft.ServerID) error {
 	if m.raft.State() != raft.Leader {
 		return hraft.ErrNotLeader
@@ -50,14 +50,14 @@ func (m *Controller) Transfer(ctx context.Context, id raft.ServerID) error {
 	}
 	defer m.transferring.Store(false)
 	if err := m.lockConfig(ctx); err != nil { // NB: a configuration change would put the target behind
-		return fmt.Errorf("%w: %w", ErrNotHandedOver, err)
+		return fmt.Errorf("%w: %w", ErrTransferFailed, err)
 	}
 	defer m.unlockConfig()
-	return m.handOver(ctx, id)
+	return m.transferLocked(ctx, id)
 }
 
-// handOver implements Transfer. The caller must hold the configuration lock.
-func (m *Controller) handOver(ctx context.Context, id raft.ServerID) error {
+// transferLocked implements Transfer. The caller must hold the configuration lock.
+func (m *Controller) transferLocked(ctx context.Context, id raft.ServerID) error {
 	candidates, err := m.successors(id)
 	if err != nil {
 		return err
@@ -66,7 +66,7 @@ func (m *Controller) handOver(ctx context.Context, id raft.ServerID) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
+	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
 	resume, err := m.cfg.Pause(ctx)
 	defer resume()
@@ -83,7 +83,7 @@ func (m *Controller) handOver(ctx context.Context, id raft.ServerID) error {
 		err = hraft.Poll(ctx, func() bool { return m.raft.State() != raft.Leader })
 	}
 	if err != nil && m.raft.State() == raft.Leader {
-		return fmt.Errorf("%w: %s answered and did not take over: %w", ErrNotHandedOver, to.server.ID, err)
+		return fmt.Errorf("%w: %s answered and did not take over: %w", ErrTransferFailed, to.server.ID, err)
 	}
 	return nil
 }
@@ -147,7 +147,7 @@ func (m *Controller) firstReady(ctx context.Context, candidates []successor) (su
 		}
 		errs = append(errs, a.err)
 	}
-	return successor{}, fmt.Errorf("%w, no command had to wait: %w", ErrNotHandedOver, errors.Join(errs...))
+	return successor{}, fmt.Errorf("%w, no command had to wait: %w", ErrTransferFailed, errors.Join(errs...))
 }
 
 // checkCaughtUp returns nil if c can take over leadership now, and otherwise the reason why not.

@@ -8,7 +8,7 @@ import (
 
 // It is safe to stop one of three real nodes, but not a second one. Without a majority, policies
 // can still be read, and are marked as stale.
-func TestSafeToTakeDown(t *testing.T) {
+func TestSafeToStop(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var nodes []*realNode
 	for _, id := range []string{"n1", "n2", "n3"} {

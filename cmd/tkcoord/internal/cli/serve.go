@@ -347,7 +347,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		Fail:          rpc.FailMode(o.services.fail),
 		Monitor:       o.services.monitor != monitorOff,
 		Profiles:      o.profiles,
-		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, Handover: o.envoy.deliveryTime},
+		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},
 	}
 	if err := o.access.configure(&c, &o.services, log); err != nil {
 		return server.Config{}, err
