@@ -19,6 +19,7 @@ import (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
+// errCorrupt is wrapped by the errors for an entry or a snapshot record that cannot be decoded.
 var errCorrupt = errors.New("entry is damaged")
 
 // A Batch builds one log entry. Add the commands first, then read the clock and pass the reading to
@@ -44,7 +45,8 @@ func (b *Batch) Len() int { return b.count }
 // Size returns the total size of the encoded commands, in bytes.
 func (b *Batch) Size() int { return len(b.buf) }
 
-// Add appends a command to the batch. Like Format.Encode, it panics if the command is invalid.
+// Add appends a command to the batch. Like Format.Encode, it panics if replicas could not decode
+// the command.
 func (b *Batch) Add(c Command) {
 	n := len(b.buf)
 	b.buf = appendCommand(b.buf, c)
@@ -63,15 +65,17 @@ func (b *Batch) AddEncoded(c []byte) {
 // Encode encodes one command in OldestFormat, for Batch.AddEncoded.
 func Encode(c Command) []byte { return OldestFormat.Encode(c) }
 
-// Encode encodes one command in format f, for Batch.AddEncoded. It panics if the command is invalid
-// or does not exist in f (see MinFormat), because such a command in the log would halt every
-// replica, and halt it again after each restart.
+// Encode encodes one command in format f, for Batch.AddEncoded. It panics if replicas could not
+// decode the command, because a field is out of range or the command does not exist in f (see
+// MinFormat): such a command in the log would halt every replica, and halt it again after each
+// restart.
 func (f Format) Encode(c Command) []byte {
 	b := appendCommand(nil, c)
 	new(reader).mustRead(f, c, b)
 	return b
 }
 
+// mustRead panics unless encoded, the encoding of c, can be decoded completely in format f.
 func (r *reader) mustRead(f Format, c Command, encoded []byte) {
 	*r = reader{buf: encoded, format: f, commands: &commands}
 	r.skip()
@@ -203,6 +207,7 @@ func validateByDecoding[C Command](c C, read func(*reader) C) error {
 	return nil
 }
 
+// appendList appends the length of all, and then each element as encoded by one.
 func appendList[T any](b []byte, all []T, one func([]byte, *T) []byte) []byte {
 	b = appendNumbers(b, len(all))
 	for i := range all {

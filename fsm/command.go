@@ -68,7 +68,7 @@ type Bootstrap struct {
 	ClusterID string
 	Settings  Settings
 	// At is the initial value of the cluster clock: the median of the initial voters' wall clocks.
-	// If it is 0, the clock starts at the entry's stamp.
+	// It is in Unix ms. If the entry's stamp is later, the clock starts at the stamp instead.
 	At clock.Millis
 	// Policies are the initial policies. There may be none.
 	Policies []policy.Policy
@@ -80,8 +80,8 @@ type Bootstrap struct {
 
 // Step is the command for a clock step: it moves the cluster clock forward to To. The leader
 // proposes it when the cluster clock lags the median of the voters' wall clocks, typically because
-// the cluster was down. Windows with outstanding credits are extended; see clock.Stretch. If To is
-// not later than the cluster clock, nothing changes.
+// the cluster was down. Windows with leased credits are extended; see clock.Stretch. If To is not
+// later than the cluster clock, nothing changes.
 type Step struct{ To clock.Millis }
 
 // Digest asks every replica to compute the digest of its state. The command only sets

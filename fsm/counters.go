@@ -31,8 +31,9 @@ type Counters struct {
 
 // counters is the replicated form of Counters.
 //
-// Invariant: keys, capacity, outstanding and used are the sums over the policy's ledgers, and
-// states is the number of its per-key state records (see policyState.statesID).
+// Invariant: keys is the number of the policy's ledgers; capacity, outstanding and used are sums
+// over those ledgers; and states is the number of its per-key state records (see
+// policyState.statesID).
 type counters struct {
 	keys                        int64
 	capacity, outstanding, used sum128
@@ -67,8 +68,9 @@ func (c *counters) addAllotmentChange(before, after escrow.Allotment) {
 	c.usedTotal = saturatingAdd(c.usedTotal, after.Used-before.Used)
 }
 
-// addWithoutHolder adds credits that have no holder to the cumulative counters. taken credits were
-// spent by a strict check, and given credits were granted as a Fleet lease.
+// addWithoutHolder adds credits that have no holder to the cumulative counters. spent credits were
+// charged directly, by a command such as Check or Consume, and untracked credits were granted as a
+// Fleet lease.
 func (c *counters) addWithoutHolder(taken, given escrow.Credits) {
 	c.granted = saturatingAdd(c.granted, taken+given)
 	c.usedTotal = saturatingAdd(c.usedTotal, taken)

@@ -93,6 +93,7 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 		*res, err = m.regions.runCheck(p, c, r)
 		return err
 	}
+	// discarded receives the decisions when the caller of Apply does not need results.
 	var discarded strategy.Decision
 	res.Err = err
 	if m.wantResults && err == nil {

@@ -13,7 +13,8 @@ import (
 // Consume is the command that records costs that may already have been incurred. It charges each
 // part in full, in order and independently of the other parts, even if that puts the key into debt.
 // The decision for a part says whether its cost was within the limit. A part with a cost of 0
-// charges nothing, and is allowed if at least one unit is left.
+// charges nothing, and is allowed if at least one unit is left. A part is not charged if a recovery
+// hold blocks its key, or if its key is new and the maximum number of keys is reached.
 //
 // Every policy must serve policy.Consume; otherwise nothing is charged. The Result has Decisions,
 // KeyErrs and Consumed; see Result.Consumptions.
@@ -30,14 +31,16 @@ type Consumed struct {
 }
 
 // A Balance describes the ledger of a part after it was charged. Net is the limit of the window
-// minus everything that was charged or leased, and is negative if the key is in debt. Leased is
-// the number of leased credits that may be unspent.
+// minus the regions' guaranteed minimums and everything that was charged or leased, and is negative
+// if the key is in debt. Leased is the number of leased credits that may be unspent. Both are 0 for
+// a token budget, a Fair policy and a strategy without a ledger. For a policy that a region has
+// inherited, see regionEngine.consume instead.
 type Balance struct{ Net, Leased escrow.Credits }
 
 // A Recall identifies a budget that denied a part of a Consume while holders may have unspent
-// credits of it. Every replica produces the same recalls, so that each node can return the credits
-// that it holds. Recalls are not replicated state: if one is lost, the credits are merely returned
-// later.
+// credits of that budget. Every replica produces the same recalls, so that each node can return the
+// credits that it holds. Recalls are not replicated state: if one is lost, the credits are merely
+// returned later.
 type Recall struct{ Policy, Key string }
 
 // Consumptions returns the result of each part of a Consume whose Err is nil.
@@ -58,6 +61,7 @@ func (*Consume) kind() Kind { return KindConsume }
 func (c *Consume) Validate() error {
 	asStack := Stack{Parts: make([]Part, len(c.Parts))}
 	for i, p := range c.Parts {
+		// A cost of 0 is valid here, but not in a Stack.
 		p.Cost = cmp.Or(p.Cost, 1)
 		asStack.Parts[i] = p
 	}
@@ -85,6 +89,7 @@ func (r *reader) consume() *Consume {
 	return &Consume{Parts: parts}
 }
 
+// consumedReply encodes the Result of a Consume: its decisions, followed by their balances.
 var consumedReply = replyCodec{
 	matches: func(r *Result) bool { return r.Consumed != nil },
 	append: func(b []byte, r *Result) []byte {

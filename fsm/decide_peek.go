@@ -6,10 +6,11 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Peek returns the decision that a request of cost 1 would get for a key, without changing any
-// state. It evaluates the key at now, or at the cluster clock if that is later. It returns
-// ErrUnknownPolicy if the policy does not exist, ErrUnsupported if the policy does not serve
-// policy.Peek, and ErrForward if this region inherited the policy from the root.
+// Peek returns a decision that says whether a request of cost 1 would be allowed for a key, without
+// changing any state. Its Remaining is what the key has left before that request. It evaluates the
+// key at now, or at the cluster clock if that is later. It returns ErrUnknownPolicy if the policy
+// does not exist, ErrUnsupported if the policy does not serve policy.Peek, and ErrForward if this
+// region inherited the policy from the root.
 //
 // Peek and Forecast may be called concurrently with each other, but not with Apply.
 func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, error) {

@@ -16,8 +16,10 @@ import (
 // Any is set, it charges either all of its parts or none. Its Result has one decision for each
 // part; see strategy.StackDecision. If the Result has an error, nothing was charged.
 //
-// Every policy must serve policy.Check. Parts with the same policy and key are merged into one
-// part, which has the sum of their costs and the lowest of their limits.
+// Every policy must serve policy.Check. A region refuses a Stack that names an inherited policy
+// with ErrForward, and a Stack may name only one tenant of each Fair policy. Parts with the same
+// policy and key are merged into one part, which has the sum of their costs and the lowest of their
+// limits.
 type Stack struct {
 	Parts []Part // 1 to MaxParts
 	// Any admits the request if at least one part can pay its cost, and charges only the parts that
@@ -28,7 +30,7 @@ type Stack struct {
 // A Part is the cost of a request for one key of one policy.
 type Part struct {
 	Policy, Key string
-	Cost        int64 // in [1, strategy.MaxCost]
+	Cost        int64 // in [1, strategy.MaxCost]; in a Consume it may also be 0
 	// Limit lowers the policy's limit for this request only. It is in [0, strategy.MaxCost], where
 	// 0 means the policy's limit. Only Plain policies that use ledgers accept a Limit.
 	Limit int64
@@ -119,8 +121,8 @@ type stackPart struct {
 	strategy.Decision
 }
 
-// decideStack first tests all parts and then charges them. After merging, no two parts draw on the
-// same credits, so each charge has the outcome that its test predicted.
+// decideStack first tests all parts and then charges them. Once resolveParts has merged duplicates,
+// no two parts draw on the same credits, so each charge has the outcome that its test predicted.
 func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 	if err := m.resolveParts(parts); err != nil {
 		return Result{Err: err}
@@ -166,6 +168,8 @@ func (m *Machine) resolveParts(parts []stackPart) (err error) {
 			return err
 		}
 		x.at = m.locateKey(x.policy, x.key)
+		// All parts of a Fair policy match each other, whatever their keys, because they share one
+		// budget.
 		x.first = slices.IndexFunc(parts, func(y stackPart) bool {
 			return y.policy == x.policy && (x.policy.Kind == policy.Fair || bytes.Equal(y.key, x.key))
 		})
@@ -178,6 +182,7 @@ func (m *Machine) resolveParts(parts []stackPart) (err error) {
 			// tenant may use depends on what the other was charged.
 			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", x.policyName), "one for a request")
 		}
+		// Keep the lower limit, where 0 means none.
 		first.limit = min(cmp.Or(first.limit, x.limit), cmp.Or(x.limit, first.limit))
 		first.cost += x.cost
 		if err := checkAmount("sum of the costs of one key", first.cost); err != nil {

@@ -14,8 +14,9 @@ type Entry struct {
 	Commands []Command
 }
 
-// Decode decodes a log entry, for tools that inspect a log. It accepts exactly
-// what Apply accepts. The result shares no memory with the entry.
+// Decode decodes a log entry, for tools that inspect a log. It checks the encoding as Apply does,
+// but not the conditions that depend on the state, such as the cluster version. The result shares
+// no memory with the entry.
 func Decode(entry []byte) (Entry, error) {
 	h, r, err := openEntry(entry)
 	if err != nil {

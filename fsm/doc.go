@@ -9,10 +9,10 @@
 //
 // # Applying an entry
 //
-// The leader collects commands in a [Batch], which encodes them as one entry with one timestamp. For
-// each entry, Machine.Apply
+// The leader collects commands in a [Batch], which encodes them as one entry with one timestamp,
+// its stamp. For each entry, Machine.Apply
 //
-//  1. advances the cluster clock to the timestamp, unless the clock is already later;
+//  1. advances the cluster clock to the stamp, unless the clock is already later;
 //  2. expires the slots, tickets, shares and stored responses whose time has passed;
 //  3. executes each command in the engine that owns it, and fills in a [Result];
 //  4. sweeps a few shards of the tables for records that no longer have an effect.
@@ -22,9 +22,10 @@
 //
 // # Engines
 //
-// The [Machine] keeps the cluster clock, the policies and the alarms, and it dispatches commands. All
-// other state belongs to an engine. An engine is a struct that owns its tables, the state that it
-// derives from them, and its scratch memory. Only the files with the engine's prefix use its fields.
+// The [Machine] keeps the cluster's identity, settings and clock, the policies and the alarms, and
+// it dispatches commands. The remaining state belongs to an engine. An engine is a struct that owns
+// its tables, the state that it derives from them, and its scratch memory. Only the files with the
+// engine's prefix use its fields.
 //
 //	Files           What the engine keeps                                 Its rules
 //	session_*       the session of each edge and region

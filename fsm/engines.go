@@ -27,7 +27,7 @@ type engines struct {
 	regions     regionEngine
 }
 
-// newEngines returns the engines of m. Their tables are not open yet.
+// newEngines returns the engines of m. Their tables are nil until anyTable.open creates them.
 func newEngines(m *Machine) engines {
 	return engines{
 		sessions:    newSessionEngine(m),

@@ -33,16 +33,16 @@ const OldestFormat Format = 3
 // should use NewestFormat, which is higher in builds for upgrade tests.
 const currentFormat Format = 3
 
-// Errors for a log or a snapshot that this release cannot read. Apply returns them wrapped together
-// with ErrHalt.
+// Errors for a log or a snapshot that this release cannot read. Apply wraps them together with
+// ErrHalt, and Restore together with ErrSnapshot.
 var (
 	// ErrOldFormat means that an older release wrote the data, in a format that this release no
 	// longer reads.
 	ErrOldFormat = errors.New("it was written by an earlier version of tkcoord, and this version needs a new log; " +
 		"to keep the policies, save them with `tkcoord policy get` of the earlier version, " +
 		"start this one with an empty data directory, and give them to `tkcoord policy apply`")
-	// ErrNewFormat means that the cluster version is higher than the newest format that this
-	// release reads.
+	// ErrNewFormat means that a newer release wrote the data, in a format that this release cannot
+	// read yet.
 	ErrNewFormat = errors.New("upgrade this node")
 )
 
@@ -79,7 +79,7 @@ func CheckEntryFormat(entry []byte) error {
 func (m *Machine) ClusterVersion() Format { return m.clusterVersion }
 
 // checkClusterVersion returns an error if an entry's format is higher than the cluster version,
-// unless the entry begins with a RaiseClusterVersion.
+// unless the entry begins with a RaiseClusterVersion or the cluster is not bootstrapped yet.
 func (m *Machine) checkClusterVersion(h header, commands reader) error {
 	first := commands.buf
 	if h.count > 0 && len(first) > 1 && Kind(first[0]) == KindAudited {

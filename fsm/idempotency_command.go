@@ -15,7 +15,8 @@ import (
 // response, or ErrOtherRequest if it wraps a different command.
 //
 // The response to a refused command is not stored, so the next Idempotent with the same Key
-// executes the command again.
+// executes the command again. While the stored responses have reached Settings.MaxResponses, an
+// Idempotent with a new Key is refused with ErrExhausted.
 type Idempotent struct {
 	Key     IdempotencyKey
 	Command Command // a *Check, *Stack, *Consume, *Reserve, *Debit or *Admit
@@ -66,10 +67,12 @@ type idempotentView struct {
 	// command reads the wrapped command, starting at its kind. It is valid until the next
 	// Idempotent is decoded.
 	command *reader
-	// requestHash is the hash of the encoded command without its nonce.
+	// requestHash is the hash of the encoded command without its nonce; see commandSpec.nonceLen.
 	requestHash uint64
 }
 
+// idempotent decodes an Idempotent, and checks that the wrapped command is well formed and may be
+// wrapped.
 func (r *reader) idempotent() idempotentView {
 	o := idempotentView{key: r.fixed(len(IdempotencyKey{}))}
 	body := r.bytes(MaxEntryBytes)

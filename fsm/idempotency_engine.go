@@ -19,14 +19,14 @@ type idempotencyEngine struct {
 	responses *cow.Table[storedResponse] // by IdempotencyKey
 
 	// State that is derived from responses.
-	queue     responseQueue // their keys, in order of expiry
-	decisions int           // the sum of their weights
+	queue     responseQueue // the responses' keys, in order of expiry
+	decisions int           // the sum of the responses' weights; see Result.weight
 
 	// Scratch memory.
 	reply  []byte           // an encoded response
 	reader reader           // reads reply
 	result Result           // the response that setWeight decodes
-	firsts []FirstExecution // slab for Result.First
+	firsts []FirstExecution // unused memory for Result.First; see allocFromSlab
 }
 
 func newIdempotencyEngine(m *Machine) idempotencyEngine { return idempotencyEngine{m: m} }
@@ -158,6 +158,8 @@ func (e *idempotencyEngine) checkQueue() error {
 	return errors.Join(errs...)
 }
 
+// checkResponse returns an error if a stored response cannot be decoded, or if its times, index or
+// weight are impossible.
 func (e *idempotencyEngine) checkResponse(id string, a *storedResponse) error {
 	r := reader{buf: []byte(a.reply)}
 	res := Result{First: new(FirstExecution)}

@@ -19,7 +19,7 @@ import (
 // FirstExecution identifies the log entry that originally produced a replayed response.
 type FirstExecution struct {
 	Index uint64
-	Now   clock.Millis // the cluster clock after that entry
+	Now   clock.Millis // the cluster clock when the command was executed
 }
 
 // A replyCodec encodes and decodes one kind of Result. matches reports whether a Result is of that
@@ -34,6 +34,7 @@ type replyCodec struct {
 // are never reused.
 var replyCodecs = [...]replyCodec{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply}
 
+// decisionsReply encodes a Result that has only Decisions and KeyErrs.
 var decisionsReply = replyCodec{
 	matches: func(r *Result) bool { return r.ResultDetails == ResultDetails{} },
 	append: func(b []byte, r *Result) []byte {

@@ -64,6 +64,8 @@ func (m *Machine) CheckConsistency() error {
 	return errors.Join(errs...)
 }
 
+// checkHead returns an error if the state outside the tables, which a snapshot stores in its head
+// record, is invalid.
 func (m *Machine) checkHead() error {
 	switch {
 	case m.index > maxIndex:

@@ -10,9 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Reserve is the command that grants a Fleet lease: Wants credits of a key, or as many as are left.
-// The credits are valid for the rest of the window and cannot be returned. The policy must be
-// Federated.
+// Reserve is the command that grants a Fleet lease, which is a grant to a client that never reports
+// its usage. It grants Wants credits of a key, or as many as are left. The credits are valid for
+// the rest of the window and cannot be returned. The policy must be Federated.
 type Reserve struct {
 	Policy, Key string
 	Wants       int64 // in [1, strategy.MaxCost]
@@ -126,7 +126,8 @@ func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Cr
 }
 
 // consume executes one part of a Consume for a policy that uses ledgers. The remaining credits pay
-// for as much of the cost as possible, and the rest becomes debt. ownLimit is Part.Limit.
+// for as much of the cost as possible, and the rest becomes debt. During a recovery hold, the part
+// is denied and nothing is charged. ownLimit is Part.Limit.
 func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance, error) {
 	at, tableKey := e.m.locateKey(p, key), e.m.tableKey(p.id, key)
 	b := e.budgets.EditAt(at, tableKey)

@@ -24,7 +24,7 @@ type ledgerEngine struct {
 
 	// Scratch memory, reused for each exchange.
 	requests     [cow.PrefetchBatch]locatedRequest
-	responseSlab []LeaseResponse // slab for Result.Leases
+	responseSlab []LeaseResponse // unused memory for Result.Leases; see allocFromSlab
 	// discarded receives the responses when the caller of Apply does not need results.
 	discarded LeaseResponse
 }
@@ -36,7 +36,7 @@ type budget struct {
 	escrow.Ledger
 	policy uint32 // policyState.id
 	// maxLeaseTTL is the maximum TTL of a lease in this window, in ms. It is 0 once the window is
-	// revoked: no more leases are granted or renewed, and the window ends early.
+	// revoked: no more leases are granted or renewed; see ledgerEngine.revokeWindows.
 	maxLeaseTTL uint32
 	// debt is the cost that Consume commands charged in this window after the credits ran out, at
 	// most escrow.MaxCredits. It lowers the capacity, so returned credits pay it off first.
@@ -107,6 +107,7 @@ type supply struct {
 
 // supplyOf returns a key's supply at now. Its capacity is the policy's limit, minus the regions'
 // guaranteed minimums and the key's debt. b is the key's budget, or nil if the key has none yet.
+// During a recovery hold, the supply's window is the period of the hold.
 func (p *policyState) supplyOf(b *budget, now clock.Millis) (s supply) {
 	s.set(p, b, now)
 	return s
@@ -187,10 +188,10 @@ func (e *ledgerEngine) checkHolderLimit(l *escrow.Ledger) error {
 	return nil
 }
 
-// forgetBudget is called when the sweep removes a budget. It records the end of the budget's window
-// in the policy, so that the policy's later windows do not start before it. That matters if the
-// window did not end on a boundary of the cadence, because a clock step extended it or the cadence
-// has changed.
+// forgetBudget is called when the sweep removes a budget. It subtracts the ledger from the policy's
+// counters, and records the end of the budget's window in the policy, so that later windows do not
+// start before that time. That matters if the window did not end on a boundary of the cadence,
+// because a clock step extended it or the cadence has changed.
 func (e *ledgerEngine) forgetBudget(b *budget) {
 	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 	p.Counters.remove(&b.Ledger)
@@ -230,6 +231,7 @@ func appendDebt(b []byte, debt escrow.Credits) []byte {
 	return binary.AppendUvarint(b, uint64(debt))
 }
 
+// budget decodes a budget's record in a snapshot, and returns its table key and its value.
 func (l *loader) budget(r *reader) ([]byte, *budget) {
 	key, id := l.idKey(r)
 	b := r.budget(id)
@@ -243,6 +245,7 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 	return key, b
 }
 
+// budget decodes what appendBudget encodes. id is the ID of the budget's policy.
 func (r *reader) budget(id uint32) *budget {
 	w := escrow.Window{Start: clock.Millis(r.varint()), End: clock.Millis(r.varint())}
 	capacity, peak := r.credits(), r.credits()

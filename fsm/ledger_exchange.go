@@ -31,6 +31,7 @@ type LeaseRequest struct {
 	// Window is the start of the window to which the totals refer, or 0 if the edge has no window
 	// yet.
 	Window         clock.Millis
+	// Used and Returned are the total credits that the edge has spent and returned in that window.
 	Used, Returned escrow.Credits
 	// Need is the smallest grant that is useful to the edge, and Want is the grant that it would
 	// like. Both are totals for the window.
@@ -47,9 +48,9 @@ func (x *Exchange) kind() Kind {
 	return KindExchange
 }
 
-// Validate reports the first field of the header that is out of range. It does not validate the
-// elements of Leases and ConcurrencyReports. The caller validates each of them separately, so that
-// one invalid element does not fail the others.
+// Validate reports the first field that is out of range. It does not validate the elements of
+// Leases and ConcurrencyReports. The caller validates each of them separately, so that one invalid
+// element does not fail the others.
 func (x *Exchange) Validate() error {
 	switch {
 	case x.EdgeID == "" || len(x.EdgeID) > MaxEdgeIDLen:
@@ -191,12 +192,14 @@ func (a *leaseRequestView) readFast(b []byte) int {
 	if len(b) == 0 || b[0] > min(policy.MaxNameLen, 0x7f) {
 		return 0
 	}
+	// key is the offset of the key's length byte, and numbers is the offset of the six numbers.
 	key := 1 + int(b[0])
 	if key >= len(b) || b[key] > min(MaxKeyLen, 0x7f) {
 		return 0
 	}
 	numbers := key + 1 + int(b[key])
 	var n [6]uint64
+	// The first number is a time, and the others are credits, so limit changes after the first.
 	at, limit := numbers, uint64(clock.MaxInstant)
 	for i := range n {
 		if at >= len(b) {

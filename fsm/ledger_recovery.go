@@ -80,8 +80,8 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range before.Sorted() {
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
+		// hasLedgers excludes token budgets, whose meters already count this usage.
 		if w, open := e.m.learningWindow(p); open && p.hasLedgers && b.Window().End > e.m.now {
-			// Token budgets are skipped, because their meters already count this usage.
 			kept := e.budgets.Put([]byte(key), &budget{
 				Ledger: b.CopySpent(w, p.Limit), policy: p.id, maxLeaseTTL: uint32(p.maxLeaseTTL(e.m.settings)),
 			})

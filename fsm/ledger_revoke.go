@@ -13,9 +13,9 @@ func (p *policyState) maxLeaseTTL(s Settings) clock.Millis {
 }
 
 // ttl returns the TTL for a lease on the budget that is granted or renewed at now. It is 0 if the
-// window is revoked, or while more credits are outstanding than a lowered limit allows. Holders
-// that receive a TTL of 0 return their unspent credits, and unreachable holders stop spending when
-// their leases expire.
+// window is revoked, or while more credits are outstanding than the capacity allows, as after a
+// lowered limit or a debt. Holders that receive a TTL of 0 return their unspent credits, and
+// unreachable holders stop spending when their leases expire.
 func (b *budget) ttl(now clock.Millis) clock.Millis {
 	if b.Outstanding() > b.Capacity() {
 		return 0
@@ -25,8 +25,9 @@ func (b *budget) ttl(now clock.Millis) clock.Millis {
 
 // revokeWindows revokes the current windows of the policies with the given IDs. The leases of a
 // revoked window are no longer renewed, and the window ends as soon as no holder can spend its
-// credits, after one maximum lease TTL at the latest. revokeWindows visits every budget in the
-// table, which is acceptable because revocations are rare.
+// credits, after one maximum lease TTL at the latest. A window with Fleet leases keeps its end, and
+// is revoked only if it belongs to a token budget. revokeWindows visits every budget in the table,
+// which is acceptable because revocations are rare.
 func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 	if len(ids) == 0 {
 		return
@@ -40,8 +41,8 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 			// that end.
 			return
 		}
-		// Mark the window as revoked. If it has Fleet leases, it keeps its end, but a token budget
-		// must not lease from it.
+		// Mark the window as revoked. That includes a window with Fleet leases whose policy has
+		// become a token budget, because the token budget must not lease from it.
 		b.maxLeaseTTL = 0
 	})
 	e.budgets.ResetExpiry()
@@ -57,7 +58,8 @@ func (e *ledgerEngine) revokedWindowEnd(b *budget) clock.Millis {
 }
 
 // stretch extends the window when the cluster clock steps from before to after, so that its leases
-// keep their remaining lifetime.
+// keep their remaining lifetime. A revoked window no longer records the TTL of its leases, so it
+// keeps all the time that it had left.
 func (b *budget) stretch(before, after clock.Millis) {
 	maxTTL := clock.Millis(b.maxLeaseTTL)
 	if maxTTL == 0 {

@@ -41,11 +41,13 @@ func (e *ledgerEngine) runExchange(r *reader, res *Result) error {
 			e.locateRequests(requests)
 			e.settleRequests(c, requests, res.Leases[min(done, len(res.Leases)):])
 		case errors.Is(err, ErrGeneration):
+			// The exchange is refused, but it may report usage from before a recovery.
 			e.locateRequests(requests)
 			for i := range requests {
 				e.learnUsage(&x, &requests[i])
 			}
 		case e.m.sessions.ownsSession(x.edgeID, x.session):
+			// The exchange is refused, but its totals may show that the holder overspent.
 			e.locateRequests(requests)
 			for i := range requests {
 				e.checkFinalReport(x.session, &requests[i])
@@ -83,7 +85,8 @@ type locatedRequest struct {
 	// The remaining fields are set while the request is processed.
 	caller
 	supply supply
-	// have holds the caller's totals in the supply's window before this request.
+	// have holds the caller's totals in the supply's window, according to the ledger, before this
+	// request.
 	have escrow.Allotment
 	// known is true if the ledger of the supply's window has an entry for the caller.
 	known bool
@@ -97,9 +100,9 @@ func (e *ledgerEngine) locateRequests(requests []locatedRequest) {
 		if i == 0 || string(a.policy) != string(requests[i-1].policy) {
 			p = e.m.policies.Edit(a.policy)
 		}
+		// a.state usually already has this value. Write the pointer only if it differs, because the
+		// write barrier is slow while the garbage collector runs.
 		if a.state != p {
-			// The policy is usually unchanged. Skip the pointer write, whose write barrier is slow
-			// while the garbage collector runs.
 			a.state = p
 		}
 		if p != nil {
@@ -135,8 +138,8 @@ func (e *ledgerEngine) expectExchange(r *reader) bool {
 }
 
 // settleRequest records the totals that a holder reports for one budget, raises the holder's grant,
-// and fills in resp. If it sets resp.Err, no state has changed, except for what countOverspent
-// records.
+// and fills in resp. If it sets resp.Err, nothing was granted, but usage beyond the grant may have
+// been recorded; see countOverspent.
 func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	p := a.state
 	switch {
@@ -283,9 +286,9 @@ func (e *ledgerEngine) respondWithoutGrant(resp *LeaseResponse, p *policyState, 
 // all holders.
 func (resp *LeaseResponse) setBudget(p *policyState, w escrow.Window, left escrow.Credits) {
 	resp.Window, resp.Limit, resp.Left = w, p.Limit, left
+	// Write the pointer only if it is not nil, because the write barrier is slow while the garbage
+	// collector runs.
 	if p.adaptiveTier != nil {
-		// Skip a needless pointer write, whose write barrier is slow while the garbage collector
-		// runs.
 		resp.Tier = p.adaptiveTier
 	}
 	if p.Cadence.Kind == escrow.Fixed {

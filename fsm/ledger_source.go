@@ -6,7 +6,7 @@ import (
 )
 
 // A source is the engine from which the ledgers of a policy get their credits. The ledger engine
-// supplies the policy's limit, the token engine the rest of a token budget, the fair engine a
+// supplies the policy's limit, the token engine what is left of a token budget, the fair engine a
 // tenant's share, and the region engine the credits that the parent has granted.
 // ledgerEngine.settleRequest treats all sources alike, and Machine.sourceOf selects one.
 type source interface {
@@ -65,6 +65,7 @@ func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseRe
 	want := a.want
 	a.want = 0
 	granted := e.raiseGrant(a, b)
+	// A window lasts at least 1 ms, so one that has just begun cannot end yet.
 	if b.HasUnspent() || a.supply.Start >= e.m.now {
 		e.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)
 		return

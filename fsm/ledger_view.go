@@ -11,10 +11,12 @@ type BudgetState struct {
 	Window            escrow.Window
 	MaxLeaseTTL       clock.Millis // 0 once the window is revoked
 	Capacity          escrow.Credits
+	// Peak is the highest Capacity that the window has had.
 	Peak              escrow.Credits
 	Outstanding, Used escrow.Credits
 	// Taken and Untracked are the parts of Outstanding that no holder has. Taken was spent by
-	// strict checks, and is also part of Used. Untracked was granted as Fleet leases.
+	// strict checks and Consume commands, and is also part of Used. Untracked was granted as Fleet
+	// leases.
 	Taken, Untracked escrow.Credits
 	// Debt is the cost that Consume charged beyond the capacity. It is not part of Outstanding.
 	Debt    escrow.Credits

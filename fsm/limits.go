@@ -8,20 +8,20 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Size limits for commands and log entries. Validate checks a command against them before it is
-// proposed.
+// Size limits for commands, log entries and the list of alarms. A command's Validate method checks
+// the limits of its fields. The proposer must respect MaxBatchCmds and MaxEntryBytes.
 const (
-	MaxKeyLen        = escrow.MaxKeyLen
+	MaxKeyLen        = escrow.MaxKeyLen // bytes
 	MaxEdgeIDLen     = 128 // bytes
-	MaxLeaseRequests = 4096
-	MaxBatchCmds     = 4096
+	MaxLeaseRequests = 4096 // in one Exchange
+	MaxBatchCmds     = 4096 // commands in one entry
 	MaxEntryBytes    = 512 << 10 // total size of the commands in one entry
-	maxNodeIDLen     = 128
-	maxAlarmKind     = 64
-	maxDetailLen     = 4096
-	maxClusterID     = 64
-	maxAlarms        = 100
-	maxPolicyBatch   = 10_000
+	maxNodeIDLen     = 128 // bytes
+	maxAlarmKind     = 64 // bytes
+	maxDetailLen     = 4096 // bytes in Alarm.Detail
+	maxClusterID     = 64 // bytes
+	maxAlarms        = 100 // active alarms
+	maxPolicyBatch   = 10_000 // policies to put, and policies to delete, in one command
 )
 
 // A FieldError reports that a field of a request is out of range. The request had no effect.
@@ -54,6 +54,7 @@ func abbreviate(key string) string {
 	return key
 }
 
+// isPrintable reports whether s is valid UTF-8 without ASCII control characters and U+FFFD.
 func isPrintable(s string) bool {
 	for _, r := range s {
 		if r < 0x20 || r == 0x7f || r == utf8.RuneError {

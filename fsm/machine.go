@@ -17,8 +17,8 @@ import (
 // recovery.
 type Machine struct {
 	state
-	// tables is the package variable tables. Code that the table specs refer to uses this field, to
-	// avoid an initialization cycle.
+	// tables holds the same specs as the package variable tables. Functions that a tableSpec refers
+	// to must use this field, because using the variable would be an initialization cycle.
 	tables []anyTable
 	// keyedTables are the tables whose records count against Settings.MaxBudgets.
 	keyedTables []sized
@@ -37,7 +37,7 @@ type Machine struct {
 	// term is the Raft term of the leader that proposed the entry; see Batch.Term.
 	term uint64
 	// wantResults is true if the caller of Apply needs the results. Only the node that proposed the
-	// entry does.
+	// entry does. It is also true on every replica while the command in an Idempotent runs.
 	wantResults bool
 	// outcome accumulates the value that Apply returns.
 	outcome Outcome
@@ -68,7 +68,7 @@ type state struct {
 	settings  Settings
 	// nextHolder is the holder ID for the next new session.
 	nextHolder escrow.HolderID
-	// nextPolicy is the next ID that Machine.newID assigns.
+	// nextPolicy is the next ID that Machine.newID assigns to a policy; see policyState.ids.
 	nextPolicy uint32
 	// policyVersion increases with every change to the policies.
 	policyVersion uint64
@@ -78,8 +78,8 @@ type state struct {
 	policyRemovedAt clock.Millis
 	// sweepCursor is the shard that the sweep visits next.
 	sweepCursor uint32
-	// token is the latest number that was issued as a permit's fencing token or as a share's
-	// generation.
+	// token is the latest number that was issued as a permit's fencing token or as a concurrency
+	// share's generation.
 	token uint64
 	// upgradeProbes counts the executed UpgradeProbe commands.
 	upgradeProbes uint64
@@ -90,7 +90,9 @@ type state struct {
 
 // scratch is memory that the machine reuses between commands, to avoid allocations.
 type scratch struct {
+	// keys holds the keys of a Check that are charged next.
 	keys         [cow.PrefetchBatch]locatedKey
+	// parts holds the parts of the current Stack.
 	parts        []stackPart
 	ahead        reader              // the reader that readAhead uses
 	decisionSlab []strategy.Decision // unused memory for allocDecisions
@@ -100,8 +102,8 @@ type scratch struct {
 
 // The number of shards in each table.
 const (
-	budgetShards = 4096 // also for rate states and meters
-	edgeShards   = 1024 // also for slots, tickets and stored responses
+	budgetShards = 4096 // also for rate states, meters, accounts and escrows
+	edgeShards   = 1024 // for sessions, stored responses and the concurrency engine's tables
 	policyShards = 256
 	auditShards  = 64
 )
@@ -148,8 +150,9 @@ func (m *Machine) Settings() Settings { return m.settings }
 // the last applied entry. The caller must skip entries for which IsVoid returns true.
 // Outcome.Results is filled in only if results is true; followers do not need it.
 //
-// Every error wraps ErrHalt. It means that the entry is corrupt or has a format that this release
-// cannot read. The replica must then stop, because it would otherwise diverge from the others.
+// Every error wraps ErrHalt. It means that the entry is corrupt, is out of order, precedes
+// Bootstrap, or has a format that this release cannot read or that is above the cluster version.
+// The replica must then stop, because it would otherwise diverge from the others.
 func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, error) {
 	h, r, err := openEntry(entry)
 	if err != nil {
@@ -162,6 +165,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
 	}
 	m.index, m.format, m.term, m.wantResults, m.newKeys = index, h.format, h.term, results, 0
+	// Reuse the previous entry's inner reader, to avoid an allocation.
 	r.inner = m.commands.inner
 	m.outcome, m.commands = Outcome{Index: index}, r
 	m.advanceClock(h.stamp)

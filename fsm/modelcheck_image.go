@@ -161,8 +161,7 @@ func (m *Machine) countState(id uint32) {
 	}
 }
 
-// Fences returns the fencing tokens of all slots, in the order of the snapshot, so that the model
-// checker can list the slots in an Image.
+// Fences returns the fencing tokens of all slots, in the order of the snapshot.
 func (m *Machine) Fences() []uint64 { return m.concurrency.fences() }
 
 func (e *concurrencyEngine) fences() []uint64 {

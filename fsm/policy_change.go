@@ -69,12 +69,12 @@ var policiesCommand = allowAudited(newCommandSpec(KindPolicies, (*reader).polici
 
 // applyPolicies executes a Policies command.
 //
-// A new limit applies to each current window from the window's next use. If the cadence changes,
-// the current windows are revoked (see ledgerEngine.revokeWindows), and windows of the new cadence
-// start once they have ended. A deleted policy refuses all requests immediately, and its current
-// windows are revoked too. Its record stays until those windows have ended, so that a new policy
-// with the same name cannot grant the outstanding credits again. The engines handle all other
-// changes; see applyPolicyToEngines.
+// A new limit applies to each current window from the window's next use. Some changes, such as a
+// new cadence, revoke the current windows (see revokesWindows and ledgerEngine.revokeWindows), and
+// new windows start once those have ended. A deleted policy refuses all requests immediately, and
+// its current windows are revoked too. Its record stays until those windows have ended, so that a
+// new policy with the same name cannot grant the outstanding credits again. The engines handle all
+// other changes; see applyPolicyToEngines.
 func (m *Machine) applyPolicies(c Policies) Result {
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
@@ -167,7 +167,8 @@ func revokesWindows(before, after *policy.Policy) bool {
 	return restartsWindows(before, after) || before.Pool != after.Pool || (before.Kind == policy.Meter) != (after.Kind == policy.Meter)
 }
 
-// putPolicy adds or replaces one policy, and reports whether anything changed.
+// putPolicy adds or replaces one policy, and reports whether anything changed. inherited is true if
+// the policy comes from this region's parent.
 func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	p := m.policies.Edit([]byte(q.Name))
 	begins := p == nil || restartsWindows(&p.Policy, &q) || p.deleted
@@ -193,8 +194,8 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 		panic(fmt.Sprintf("fsm: policy %q was checked: %v", q.Name, err))
 	}
 	if begins {
-		// The lost cluster may have leased credits under any cadence, so use the cluster-wide
-		// maximum lease TTL.
+		// After a recent recovery, the new windows need a recovery hold too. The lost cluster may
+		// have leased credits under any cadence, so use the cluster-wide maximum lease TTL.
 		m.startHold(p, m.settings.MaxLeaseTTL)
 	}
 	m.applyPolicyToEngines(p, &before)
@@ -214,6 +215,7 @@ func (m *Machine) checkRules(c Policies) error {
 	for i := range c.Put {
 		p := &c.Put[i]
 		changed[p.Name] = p
+		// This includes every Domain policy, which holds the rules, because it serves no operation.
 		mayBreakRules = mayBreakRules || !p.Serves(policy.Consume)
 		if p.Kind == policy.Domain {
 			domains = append(domains, p)

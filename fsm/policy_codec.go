@@ -14,9 +14,8 @@ import (
 // maxEnumLen is the maximum length of the name of a strategy, mode, meter or algorithm.
 const maxEnumLen = 64 // bytes
 
-// appendPolicy appends the encoding of a policy. It includes the fields that the policy's kind does
-// not use, so that equal policies have equal encodings. Floating-point numbers are encoded as their
-// exact bits.
+// appendPolicy appends the encoding of a policy. The layout does not depend on the policy's kind,
+// and equal policies have equal encodings. Floating-point numbers are encoded as their exact bits.
 func appendPolicy(b []byte, p *policy.Policy) []byte {
 	b = appendString(b, p.Name)
 	b = append(b, byte(p.Kind))
@@ -50,8 +49,8 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	return b
 }
 
-// Flags of an encoded policy. The optional fields that they indicate follow at the end of the
-// policy, in this order.
+// Flags of an encoded policy. hasReference is the value of Sharing.Reference. The other flags
+// indicate optional fields, which follow at the end of the policy in this order.
 const (
 	hasReference     = 1 << 0
 	hasRegionMinimum = 1 << 1

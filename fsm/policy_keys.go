@@ -9,10 +9,11 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A policy that does not use ledgers keeps a state record for each key, in the table of one engine.
-// The table keys of all those records begin with the same ID, policyState.statesID. When the policy
-// is deleted or changes incompatibly, the records become useless. They are not deleted at once: the
-// policy drops the ID, and the records remain as orphans until the sweep removes them.
+// Some policies keep a state record for each key, in the table of one engine: a rate state, a token
+// budget's meter or a tenant's account. The table keys of all those records begin with the same ID,
+// policyState.statesID. When the policy is deleted or changes incompatibly, the records become
+// useless. They are not deleted at once: the policy drops the ID, and the records remain as orphans
+// until the sweep removes them.
 
 // A stateRule says which policies keep their per-key state in a given table.
 type stateRule struct {
@@ -192,8 +193,9 @@ func (m *Machine) checkKeyCapacity(p *policyState) error {
 	return m.checkKeyCapacityAfter(p, 0, 0)
 }
 
-// checkKeyCapacityAfter is like checkKeyCapacity, but assumes that other keys are added first: own
-// keys to this policy, and all keys in total. It does not change m.newKeys.
+// checkKeyCapacityAfter is like checkKeyCapacity, but assumes that other keys are added first.
+// addedToPolicy of them belong to p, and addedInTotal counts those of all policies. It does not
+// change m.newKeys.
 func (m *Machine) checkKeyCapacityAfter(p *policyState, own, all int) error {
 	keys := p.Counters.keys + p.Counters.states
 	switch {
@@ -214,6 +216,8 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, own, all int) error {
 // checkRecordCapacity returns an error if one more record would exceed Settings.MaxBudgets.
 func (m *Machine) checkRecordCapacity() error { return m.checkMaxBudgets(m.countKeyRecords()) }
 
+// checkMaxBudgets returns an error if n records leave no capacity for another one under
+// Settings.MaxBudgets.
 func (m *Machine) checkMaxBudgets(n int) error {
 	if n >= m.settings.MaxBudgets {
 		return fmt.Errorf("key: the cluster holds %d budgets, the maximum: %w", n, ErrExhausted)

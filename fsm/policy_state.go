@@ -20,29 +20,34 @@ type policyState struct {
 	// any of those budgets has a record.
 	id uint32
 	// statesID prefixes the table keys of the policy's per-key state records, such as rate states
-	// or meters. It is 0 if the policy has no such records.
+	// or meters. It is 0 if the policy is deleted or keeps no per-key state.
 	statesID uint32
 	// notBefore is the earliest start of a new window, so that the windows of a budget never
-	// overlap or start at the same instant. It is the latest of three times: the last change of the
-	// cadence, the end of the last window that the sweep removed (a key without a record may have
+	// overlap or start at the same instant. It is the latest of these times: the last change that
+	// restarted the windows (see restartsWindows), state.policyRemovedAt when the policy was
+	// created, the end of the last window that the sweep removed (a key without a record may have
 	// had a window until then), and the end of a recovery hold.
 	notBefore clock.Millis
 	// heldAt is when the policy was last put on a recovery hold. While the cluster clock is earlier
 	// than notBefore, only windows that began before heldAt may grant credits; see isOnHold.
 	heldAt clock.Millis
-	// past is the token pool that the policy belonged to before it was moved to another one, if any.
+	// past is the token pool that the policy has left, if any; its tokens still count there until
+	// past.end.
 	past pastPool
-	// deleted is true if the policy was deleted. Its record stays while it still has windows with
-	// outstanding credits.
+	// deleted is true if the policy was deleted. Its record stays until its budgets and other state
+	// are gone; see Machine.canRemovePolicy.
 	deleted  bool
-	guard    *guard // nil unless the policy is Guarded
+	// guard is the concurrency state of a Guarded policy. If the policy is deleted or changes its
+	// kind, the guard stays, retired, while it is still in use. Otherwise it is nil.
+	guard    *guard
 	Counters counters
 	policyTopology
 
 	// The remaining fields are derived from Policy by Machine.preparePolicy.
 
-	// hasLedgers is true if each key counts against a ledger of its own: the policy uses ledgers
-	// and is not Fair.
+	// hasLedgers is true if each key counts against a ledger of its own: Policy.UsesLedger is true
+	// and the policy is not Fair. It is false for Fair policies and token budgets, although they
+	// record their leases in ledgers.
 	hasLedgers bool
 	// servesLeases caches Serves(policy.Lease).
 	servesLeases bool
@@ -217,6 +222,8 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	return []byte(p.Name), p
 }
 
+// checkPolicy returns an error if a policy's record is invalid or inconsistent with the rest of the
+// state.
 func (m *Machine) checkPolicy(name string, p *policyState) error {
 	for _, id := range p.ids() {
 		if id == 0 || id >= m.nextPolicy {

@@ -134,6 +134,8 @@ func (e *rateEngine) consume(p *policyState, key []byte, cost escrow.Credits) (s
 	return d, nil
 }
 
+// stateOf returns the state of a key, for reading only. For a key without a record, that is
+// p.stateAfterRecovery.
 func (e *rateEngine) stateOf(p *policyState, key string) *strategy.State {
 	if c := e.states.Get(newTableKey(p.statesID, key)); c != nil {
 		return &c.State
@@ -148,6 +150,8 @@ func (e *rateEngine) testPart(x *stackPart) {
 	if c := e.states.Get(e.m.tableKey(p.statesID, x.key)); c != nil {
 		s = &c.State
 	}
+	// Take Remaining from Peek, because a part that is never charged must report the state before
+	// the charge. Take only Allowed from Test.
 	x.Decision, x.needsRecord = p.rate.Peek(s, int64(e.m.now)), s == &p.stateAfterRecovery
 	x.Allowed, x.RetryAfter = p.rate.Test(s, int64(e.m.now), strategy.Cost(x.cost)).Allowed, 0
 }
@@ -155,7 +159,8 @@ func (e *rateEngine) testPart(x *stackPart) {
 // A RateKeyState describes one key in the rate engine, for tests and tools. From Expires on, the
 // key behaves like a key that was never used.
 type RateKeyState struct {
-	// Policy is "" if the record is an orphan
+	// Policy is "" if the record is an orphan: its policy was deleted or changed its strategy, and
+	// the sweep has not removed the record yet.
 	Policy, Key string
 	Expires     clock.Millis
 }

@@ -37,22 +37,22 @@ type Recover struct {
 	// To is the new value of the cluster clock. It may be earlier than the clock of the restored
 	// state.
 	To clock.Millis
-	// Learn reopens budgets after one maximum lease TTL, instead of at their next window. The usage
-	// in the restored state and the usage that edges report in the meantime count against the
-	// limit. Edges that do not report may have used the rest of the limit; see
-	// Reopening.MaxUnreported.
+	// Learn reopens budgets after one maximum lease TTL, instead of at their next window. It does
+	// not apply to Fair policies and token pools. The usage in the restored state and the usage
+	// that edges report in the meantime count against the limit. Edges that do not report may have
+	// used the rest of the limit; see Reopening.MaxUnreported.
 	Learn bool
 	// AuditNote says who recovered the cluster. If it is zero, no audit record is written.
 	AuditNote AuditNote
 }
 
-// MaxGeneration is the largest generation. Generations are Unix times in ms, and this one is in the
-// year 3084.
+// MaxGeneration is the largest generation. The generation of a recovered cluster is a Unix time in
+// ms (see NextGeneration), and this one is in the year 3084.
 const MaxGeneration = 1 << 45
 
 // ErrGeneration means that a request's generation differs from the cluster's. Either the caller has
 // not yet learned of a recovery, or this node still belongs to the cluster that the recovery
-// replaced.
+// replaced. A Recover whose generation is too low is also refused with it.
 var ErrGeneration = errors.New("the cluster has been recovered since")
 
 func (Recover) kind() Kind { return KindRecover }
@@ -125,8 +125,10 @@ type Reopening struct {
 
 // A Recovery describes a cluster's last recovery.
 type Recovery struct {
+	// Generation is the cluster's generation; see Machine.Generation.
 	Generation uint64
-	Learn      bool
+	// Learn is the value of Recover.Learn.
+	Learn bool
 	// At is the time at which the recovery restarted the cluster clock, or 0 if the cluster was
 	// never recovered.
 	At clock.Millis
@@ -159,15 +161,16 @@ func (r *reader) recovery() Recovery {
 }
 
 // applyRecover starts a new generation. It keeps the policies and the audit log, and drops the
-// sessions, slots, stored responses and other per-key records. The recovery hold makes those
-// records unnecessary, and their times refer to the old cluster clock. The ledger and token engines
-// then carry over the usage that a learning recovery needs.
+// alarms, sessions, slots, stored responses and other per-key records. The recovery hold makes the
+// dropped records unnecessary, and their times refer to the old cluster clock. The ledger and token
+// engines then carry over the usage that Recover.Learn needs.
 func (m *Machine) applyRecover(c Recover) Result {
 	if c.Generation <= m.recovery.Generation {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}
 	}
 	old, before := m.engines, m.now
 	m.now, m.policyRemovedAt = c.To, 0
+	// Skip the fencing tokens that the lost cluster may have issued after this state was taken.
 	m.token = max(m.token, uint64(before)*1000) + recoveryTokenGap
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry
 	m.recovery = Recovery{Generation: c.Generation, Learn: c.Learn, At: c.To, Began: c.To, FirstHolder: m.nextHolder}
@@ -209,6 +212,7 @@ const recoveredVersions = 1000
 // newer one, the edge reports its final totals and starts a new session. The error wraps
 // ErrGeneration.
 type GenerationError struct {
+	// Got is the generation that the edge sent, and Current is the cluster's.
 	Got, Current uint64
 	// Learns is true if the edge's generation is the older one, so that the cluster records the
 	// usage in the refused exchange.

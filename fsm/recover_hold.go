@@ -71,9 +71,9 @@ func (m *Machine) startHold(p *policyState, maxTTL clock.Millis) {
 // assuming leases with a TTL of at most maxTTL. It returns 0 if the policy needs no hold.
 func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
+	// An inherited policy needs no hold for its credits, because the root still counts those that
+	// it granted to the lost region.
 	if (p.hasLedgers || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited {
-		// An inherited policy needs no hold, because the root still counts the credits that it
-		// granted to the lost region.
 		if !r.Learn || p.sharesBudget() {
 			// A shared budget waits for its next window even with Learn, because its usage cannot
 			// be rebuilt from the edges' reports.
@@ -126,6 +126,7 @@ func (m *Machine) learningWindow(p *policyState) (w escrow.Window, open bool) {
 		return w, false
 	}
 	w = escrow.Window{Start: r.At, End: p.Cadence.At(r.At).End}
+	// leases is the time by which the lost cluster's leases have expired.
 	leases := r.Began
 	if p.servesLeases {
 		leases += p.maxSpendTime(m.settings) + clock.Resolution

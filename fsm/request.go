@@ -19,6 +19,8 @@ const (
 	MaxLeaseIDLen = 64   // bytes; no valid lease ID is longer
 )
 
+// validateRequest checks the policy name, key and amount of a request. field is the name of the
+// amount in errors.
 func validateRequest(name, key, field string, amount int64) error {
 	if err := checkPolicyName(name); err != nil {
 		return err

@@ -11,13 +11,19 @@ import (
 
 // Errors that refuse a single command or lease request. The refused operation has no effect.
 var (
+	// ErrAlreadyInitialized refuses a second Bootstrap.
 	ErrAlreadyInitialized = errors.New("the cluster is already initialized")
+	// ErrUnknownPolicy means that the named policy does not exist or was deleted.
 	ErrUnknownPolicy      = errors.New("unknown policy")
+	// ErrVersion means that Policies.ExpectVersion is not the current policy version.
 	ErrVersion            = errors.New("the policies changed since the plan was made")
+	// ErrExhausted means that the state has reached a bound on its size, such as a policy's maxKeys
+	// or one of the Settings. It does not mean that a rate limit was reached.
 	ErrExhausted          = errors.New("a bound is reached")
+	// ErrFutureWindow means that a lease request refers to a window after the current one.
 	ErrFutureWindow       = errors.New("the window has not begun")
 	// ErrSession means that the edge's session has ended, because another process uses the same
-	// edge_id or the edge was idle for too long. The edge no longer holds any credits.
+	// edge_id or the edge was idle for too long. The edge must not spend its credits any more.
 	ErrSession = errors.New("session is not current")
 	// ErrReplaced means that another process with the same edge_id has permanently replaced this
 	// incarnation.
@@ -40,13 +46,14 @@ var ErrHalt = errors.New("state machine halted")
 type Result struct {
 	// Err is not nil if the whole command was refused.
 	Err error
-	// Session is the edge's session, for an Exchange.
+	// Session is the edge's session, for an Exchange or a RegionExchange.
 	Session escrow.HolderID
 	// Leases has one response for each element of Exchange.Leases.
 	Leases []LeaseResponse
 	// Shares has one response for each element of Exchange.ConcurrencyReports.
 	Shares []ShareResponse
-	// Version is the policy version after a Policies command.
+	// Version is the policy version after a command that sets policies, such as Policies or
+	// Bootstrap.
 	Version uint64
 
 	// Decisions has one element for each key of a Check, one for each part of a Stack or a Consume,
@@ -69,7 +76,8 @@ type LeaseResponse struct {
 	Window escrow.Window
 	// Granted is the total number of credits granted to the edge in Window.
 	Granted escrow.Credits
-	// TTL is how long the edge may spend its credits, in ms on the cluster clock.
+	// TTL is how long the edge may spend its credits, in ms on the cluster clock. If it is 0, the
+	// edge should return its unspent credits.
 	TTL clock.Millis
 	// Limit is the policy's limit.
 	Limit escrow.Credits
@@ -78,7 +86,7 @@ type LeaseResponse struct {
 	// Length is the policy's window length in ms, or 0 for calendar windows.
 	Length clock.Millis
 	// RetryAfter is how many ms the edge should wait before its next request, or 0 if its need was
-	// met.
+	// met or ParentErr is set.
 	RetryAfter clock.Millis
 	// Outlook summarizes the demand that all holders of the budget expect.
 	Outlook escrow.Outlook
@@ -105,13 +113,17 @@ type Outcome struct {
 	// Results has one element for each command in the entry. It is nil unless the caller of Apply
 	// asked for results.
 	Results []Result
-	// The remaining fields report events to subscribers. ChangedPolicies lists the policies that
-	// were added, changed or deleted. Stepped is true after a clock step or a recovery, DigestDue
-	// after a Digest command, and AlarmsChanged after an alarm was raised or cleared.
+
+	// The remaining fields report events to subscribers.
+
+	// ChangedPolicies lists the policies that were added, changed or deleted.
 	ChangedPolicies []string
-	Stepped         bool
-	DigestDue       bool
-	AlarmsChanged   bool
+	// Stepped is true after a clock step or a recovery.
+	Stepped bool
+	// DigestDue is true after a Digest command.
+	DigestDue bool
+	// AlarmsChanged is true after an alarm was raised, updated or cleared, and after a recovery.
+	AlarmsChanged bool
 	// Audited is true if the entry added an audit record.
 	Audited bool
 	// TicketServed is true if a queued ticket received its permits.

@@ -23,10 +23,12 @@ func newSessionEngine(m *Machine) sessionEngine { return sessionEngine{m: m} }
 
 // A session is the state machine's record of one running edge or region.
 type session struct {
+	// incarnation is the random number that identifies the edge's current process.
 	incarnation uint64
 	// replaced lists the edge's most recent earlier incarnations, newest first.
 	replaced [4]uint64
-	holder   escrow.HolderID
+	// holder is the session's ID, under which ledgers record the edge's credits.
+	holder escrow.HolderID
 	// previous is the holder ID of the incarnation replaced[0], or 0 if there was none.
 	previous escrow.HolderID
 	// seq is the highest sequence number received from the current incarnation.
@@ -68,7 +70,8 @@ var sessionTable = tableSpec[session]{
 // A caller is the holder that sent an exchange.
 type caller struct {
 	holder escrow.HolderID
-	// newest is true if the holder has sent no exchange with a higher sequence number.
+	// newest is true if no exchange of the holder with a higher sequence number was applied before
+	// this one.
 	newest bool
 	// repeated is true if an exchange with this or a higher sequence number was already applied.
 	// Only mutant.GrantTwice uses it.
@@ -80,8 +83,9 @@ type caller struct {
 //
 //   - An unknown edge that claims no session gets a new session, and so becomes a new holder.
 //   - If the same incarnation retries without claiming a session, it gets the same session.
-//   - A new incarnation replaces the previous one. A replaced incarnation is refused with
-//     ErrReplaced from then on, even if its first message arrives late.
+//   - A new incarnation replaces the previous one. The session remembers the last four replaced
+//     incarnations and refuses them with ErrReplaced, so that a late message cannot undo the
+//     replacement.
 //   - A claimed session that is not the current one is refused with ErrSession.
 func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escrow.HolderID, seq uint64) (caller, error) {
 	s := e.edges.Edit(id)
@@ -122,8 +126,9 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 	return c, nil
 }
 
-// ownsSession reports whether claimed is the current or the previous session ID of an edge. The
-// totals in a refused exchange count only if it is, because session IDs are easy to guess.
+// ownsSession reports whether claimed is the current or the previous session ID of an edge.
+// ledgerEngine.checkFinalReport is called only for such a session, because session IDs are easy to
+// guess, and one edge must not report usage in the name of another.
 func (e *sessionEngine) ownsSession(id []byte, claimed escrow.HolderID) bool {
 	s := e.edges.Get(id)
 	return s != nil && claimed != 0 && (claimed == s.holder || claimed == s.previous)

@@ -12,17 +12,17 @@ import (
 type Settings struct {
 	// Rates bounds the drift of monotonic clocks and the slew of the cluster clock.
 	Rates clock.Rates
-	// MaxLeaseTTL caps the TTL of every lease, which otherwise depends on the length of the window;
-	// see escrow.Cadence.MaxLeaseTTL. With a lower value, unreachable edges stop sooner after a
-	// policy change. In exchange, edges renew more often (every TTL/2), and can serve for less time
-	// without the cluster.
+	// MaxLeaseTTL caps the TTL of every lease, in ms. The TTL otherwise depends on the length of
+	// the window; see escrow.Cadence.MaxLeaseTTL. With a lower value, unreachable edges stop sooner
+	// after a policy change. On the other hand, edges renew more often (every TTL/2), and can serve
+	// for less time without the cluster.
 	MaxLeaseTTL clock.Millis
-	// SessionIdle is how long an edge may send no exchange before its session expires. The edge's
-	// credits stay outstanding until their windows end.
+	// SessionIdle is how many ms an edge may go without an exchange before its session expires. The
+	// edge's credits stay outstanding until their windows end.
 	SessionIdle clock.Millis
 	// The next four fields bound the size of the state. A command that would exceed one of them is
 	// refused with ErrExhausted.
-	MaxBudgets int // keys with a record, over all policies
+	MaxBudgets int // per-key records, such as budgets and rate states, over all policies
 	MaxEdges   int // sessions
 	MaxHolders int // holders of one budget in one window
 	// MaxResponses is the maximum number of decisions that are stored for idempotent requests; see

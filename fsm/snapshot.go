@@ -78,6 +78,7 @@ func (p pausingWriter) Write(b []byte) (int, error) {
 type recordWriter struct {
 	w       io.Writer
 	n       int64
+	// body is a buffer in which callers encode the next record.
 	body    []byte
 	pending []byte // framed bytes that are not written yet
 	err     error
@@ -107,6 +108,7 @@ func (w *recordWriter) flush() error {
 	return w.err
 }
 
+// write writes the snapshot, except for its final hash.
 func (s *state) write(w *recordWriter) {
 	w.pending = binary.LittleEndian.AppendUint16(append(w.pending, snapshotMagic...), uint16(max(s.clusterVersion, OldestFormat)))
 	w.record(recordHead, s.appendHead(w.body[:0]))
@@ -116,6 +118,7 @@ func (s *state) write(w *recordWriter) {
 	w.record(recordEnd, nil)
 }
 
+// appendHead appends the body of the head record, which holds all state that is not in a table.
 func (s *state) appendHead(b []byte) []byte {
 	b = binary.AppendUvarint(b, s.index)
 	b = binary.AppendUvarint(b, uint64(s.now))

@@ -18,6 +18,7 @@ type loader struct {
 	records map[uint32]int64 // counts the loaded records by the ID of their owner
 }
 
+// load checks that a record is in order, decodes it and adds it to the machine.
 func (l *loader) load(kind byte, body []byte) error {
 	if kind < l.kind || kind == recordHead && l.kind == recordHead || l.kind == 0 && kind != recordHead {
 		return fmt.Errorf("a record of kind %d comes after one of kind %d", kind, l.kind)

@@ -70,6 +70,7 @@ func SnapshotFormat(r io.Reader) (Format, error) {
 	return in.preamble()
 }
 
+// preamble reads the magic number and the format at the start of a snapshot.
 func (in *recordReader) preamble() (Format, error) {
 	var b [len(snapshotMagic) + 2]byte
 	if err := in.readFull(b[:]); err != nil {
@@ -134,6 +135,8 @@ func (in *recordReader) next() (kind byte, body []byte, err error) {
 	return head[0], in.body, nil
 }
 
+// trailer reads the hash at the end of a snapshot, and compares it with the hash of the bytes that
+// were read.
 func (in *recordReader) trailer() error {
 	want := in.sum.Sum(nil)
 	got := make([]byte, len(want))

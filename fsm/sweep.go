@@ -10,9 +10,10 @@ const (
 	sweepShards  = 64
 )
 
-// sweep removes records that no longer have any effect: budgets and meters whose window has ended,
-// expired rate states, orphans, idle sessions, and deleted policies without budgets. It visits a
-// few shards after each entry, the same ones on every replica.
+// sweep removes records that no longer have any effect: budgets, meters and accounts whose window
+// has ended, expired rate states and escrows, orphans (see policy_keys.go), idle sessions, and
+// deleted policies (see canRemovePolicy). It visits a few shards after each entry, the same ones on
+// every replica.
 //
 // The removal is safe, because credits of an ended window cannot be spent, later windows start
 // after that window, and an edge whose session was removed gets ErrSession.
@@ -25,6 +26,8 @@ func (m *Machine) sweep() {
 		}
 	}
 	visited, maxVisits := 0, sweepRecords+2*m.newKeys
+	// left is the number of shards that the sweep may still pass. The outer loop repeats when the
+	// cursor wraps around.
 	for left := min(sweepShards+2*m.newKeys, budgetShards); left > 0 && visited < maxVisits; {
 		var due [len(list)]int // for each table in nonEmpty, its next shard with records
 		i, end := int(m.sweepCursor), min(int(m.sweepCursor)+left, budgetShards)

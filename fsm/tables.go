@@ -41,20 +41,26 @@ type anyTable interface {
 	release(*state)
 	// len returns the number of records.
 	len(*state) int
-	// counter returns the table itself, for reading its length. The result is valid until the next
+	// asSized returns the table itself, for reading its length. The result is valid until the next
 	// open.
 	counter(*state) sized
 	// resetExpiry tells the table that records may expire earlier than it assumed; see
 	// cow.Table.ResetExpiry.
 	resetExpiry(*state)
+	// prefetch calls cow.Table.Prefetch.
 	prefetch(*state)
+	// writeAll writes all records to a snapshot.
 	writeAll(*state, *recordWriter)
+	// readOne decodes one record of a snapshot, stores it and validates it.
 	readOne(*loader, *reader) error
 	// sweepShard removes the expired records of one shard. It returns how many records it visited,
 	// and the next non-empty shard before end, or end if there is none.
 	sweepShard(m *Machine, shard, end int) (visited, next int)
+	// stepAll adjusts all records for a clock step from before to now.
 	stepAll(m *Machine, before, now clock.Millis)
+	// checkAll validates all records, and adds each one to the sums for its owner's ID.
 	checkAll(m *Machine, sums map[uint32]*counters) error
+	// loadAll and saveAll copy the records from and to an Image, for the model checker.
 	loadAll(*Machine, *Image) error
 	saveAll(*Machine, *Image) error
 	// kind returns the kind of the table's records in snapshots.
@@ -121,8 +127,8 @@ type tableSpec[V any] struct {
 	tally func(*counters, *V)
 
 	// expiresAt returns the time on the cluster clock from which the sweep may remove a record, and
-	// the sweep calls onRemove when it does. Both are nil if the engine removes expired records
-	// itself.
+	// the sweep calls onRemove when it does. Both are nil if the sweep does not expire the records
+	// through this spec, for example because their engine removes them itself.
 	expiresAt func(*Machine, *V) clock.Millis
 	onRemove  func(*Machine, *V)
 	// isExpired replaces expiresAt for records whose expiry is not a time on the cluster clock.

@@ -111,6 +111,8 @@ func (m *Machine) Idle() bool {
 	return true
 }
 
+// policyNames maps each ID that a policy owns to the policy's name, like Machine.names, which a
+// View lacks.
 func (s *state) policyNames() map[uint32]string {
 	names := make(map[uint32]string, s.policies.Len())
 	for name, p := range s.policies.Sorted() {

@@ -13,7 +13,7 @@ import (
 
 // Config describes one node. Start from DefaultConfig.
 type Config struct {
-	// Node configures Raft, gossip, storage and the clocks. Its logger is used by all components.
+	// Node configures Raft, gossip, storage and the clocks. Node.Log is used by all components.
 	// Open sets the Raft listener, the advertised addresses and the hooks for metrics and traces.
 	Node transport.NodeConfig
 
@@ -33,7 +33,7 @@ type Config struct {
 	// GRPCTLS, every caller may do everything.
 	Callers *access.Callers
 	// Lenient makes the node count the requests that a caller's role forbids, instead of refusing
-	// them.
+	// them. Methods that are reserved for nodes and regions stay protected.
 	Lenient bool
 	// FleetSecrets and MonitorSecrets return the shared secrets that the Fleet and Monitor services
 	// accept. They may be nil.
@@ -46,7 +46,8 @@ type Config struct {
 	// Profiles enables /debug/pprof/ on the HTTP listener.
 	Profiles bool
 
-	// Parent makes the cluster a region of another cluster. It has no addresses in a root cluster.
+	// Parent makes the cluster a region of another cluster. Parent.Addresses is empty in a root
+	// cluster.
 	Parent federation.Config
 	Envoy  EnvoyConfig
 	OTLP   OTLPConfig

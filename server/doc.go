@@ -12,7 +12,7 @@
 //
 // A graceful shutdown has four steps. The node sends its Envoys to other nodes, transfers
 // leadership, returns its unspent credits to the leader, and waits for the requests in flight.
-// [Server.Kill] skips the first three.
+// [Server.Kill] skips the first three steps.
 //
 // # Components
 //

@@ -47,7 +47,8 @@ func (s *Server) openEnvoy() (err error) {
 }
 
 // envoyReadiness returns the function for envoy.Config.Ready. A new region is not ready until it
-// has received the root's policies, because it would know no domain and allow every request.
+// has received the root's policies, because until then it knows no Envoy domain and would allow
+// every request.
 func (s *Server) envoyReadiness(isRegion bool) func() error {
 	var mirrored atomic.Bool
 	return func() error {

@@ -60,6 +60,7 @@ func plainText(w http.ResponseWriter, code int, text string) {
 type metricsHandler struct {
 	// contract writes the series of the ThrottleKit contract, which come first. It may be nil.
 	contract func(io.Writer) error
+	// rest gathers all other series.
 	rest     prometheus.Gatherer
 	log      *slog.Logger
 }
@@ -96,6 +97,7 @@ func (s *metricsHandler) write(w io.Writer) error {
 	return nil
 }
 
+// respondProbe responds with 200 if err is nil, and otherwise with 503 and the error's message.
 func respondProbe(w http.ResponseWriter, err error) {
 	if err != nil {
 		plainText(w, http.StatusServiceUnavailable, err.Error())

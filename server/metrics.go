@@ -30,11 +30,12 @@ type metrics struct {
 	own *sdkmetric.MeterProvider
 	// contract provides the throttlekit.* metrics, whose Prometheus names have no unit suffix.
 	contract  *sdkmetric.MeterProvider
+	// These are the synchronous instruments; createInstruments describes them.
 	store     metric.Float64Histogram
 	calls     metric.Float64Histogram
 	undecided metric.Int64Counter
 	refused   metric.Int64Counter
-	// labelCache caches the results of labels.
+	// labelCache caches the results of the method labels, keyed by its four arguments.
 	labelCache sync.Map
 }
 
@@ -229,6 +230,7 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 	return watchPolicies(meter, n)
 }
 
+// missingVoters returns the number of voters that are not healthy.
 func missingVoters(all []transport.MemberStatus) (n int64) {
 	for _, m := range all {
 		if m.Voter && !m.Healthy {
@@ -378,6 +380,7 @@ func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Obse
 }
 
 // addPolicyStatus returns a with the counters of b added, for the aggregate policy "other".
+// WorstOvershoot is the maximum and not the sum.
 func addPolicyStatus(a, b fsm.PolicyStatus) fsm.PolicyStatus {
 	x, y := &a.Counters, b.Counters
 	x.LiveKeys += y.LiveKeys

@@ -23,7 +23,7 @@ type Network interface {
 	Dial(ctx context.Context, address string) (net.Conn, error)
 }
 
-// listeners are the stream listeners of a node. A listener that is not configured is nil.
+// listeners holds the listeners of a node. A listener that is not configured is nil.
 type listeners struct {
 	grpc, http, raft, envoy net.Listener
 	gossip                  memberlist.Transport // gossip is set only with a Config.Network.

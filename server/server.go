@@ -218,7 +218,8 @@ func (s *Server) Close() error {
 	return errors.Join(append(errs, s.listeners.close())...)
 }
 
-// closeMetrics exports the remaining metrics and spans. An unreachable collector is only logged.
+// closeMetrics exports the remaining metrics and spans. A failure, such as an unreachable
+// collector, is only logged.
 func (s *Server) closeMetrics() {
 	var err error
 	if s.metrics != nil {

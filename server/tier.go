@@ -2,8 +2,8 @@ package server
 
 import "github.com/tkcoord/tkcoord/server/tier"
 
-// nodeEdgePrefix starts the edge IDs under which a node leases credits. Clients must not use it,
-// because two edges with the same ID keep replacing each other's session.
+// nodeEdgePrefix starts the edge IDs under which a node leases credits. Clients must not use this
+// prefix, because two edges with the same ID keep replacing each other's session.
 const nodeEdgePrefix = "node:"
 
 // openTier lets the node decide two-tier and federated checks from credits that it leases itself.

@@ -80,8 +80,8 @@ func holderName(edge string) string {
 	return edge
 }
 
-// RegionStatusToProto converts a region's state, without its holdings. now is the current time on
-// the cluster clock.
+// RegionStatusToProto converts a region's state, but leaves the Holdings field empty. now is the
+// current time on the cluster clock. SilentMs is -1 if the region has never been seen.
 func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.RegionStatus {
 	s := &tkcoordv1.RegionStatus{
 		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
@@ -124,7 +124,8 @@ func AlarmToProto(a fsm.RaisedAlarm) *tkcoordv1.Alarm {
 	return &tkcoordv1.Alarm{Kind: a.Kind, NodeId: a.Node, Detail: a.Detail, RaisedAtMs: int64(a.At)}
 }
 
-// SettingsFromProto converts the settings for a new cluster. It returns the defaults if s is nil.
+// SettingsFromProto converts the settings for a new cluster. It returns the defaults if s is nil,
+// and uses the default for an audit bound that is 0.
 func SettingsFromProto(s *tkcoordv1.ClusterSettings) fsm.Settings {
 	settings := fsm.DefaultSettings()
 	if s == nil {

@@ -36,7 +36,7 @@ func NoteToProto(n *fsm.AuditNote) *tkcoordv1.AuditRecord {
 	}
 }
 
-// NoteFromProto is the reverse of NoteToProto. It sanitizes all texts.
+// NoteFromProto is the reverse of NoteToProto. It passes all strings through SanitizeNoteText.
 func NoteFromProto(r *tkcoordv1.AuditRecord) fsm.AuditNote {
 	clean := SanitizeNoteText
 	n := fsm.AuditNote{

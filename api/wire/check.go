@@ -9,14 +9,15 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Cost returns the value of a request's cost, tokens or wants field. The contract treats a value
-// that is not positive as 1.
+// Cost returns the value of a request's cost, tokens or wants field. The ThrottleKit contract
+// treats a value that is not positive as 1.
 func Cost(field int64) int64 { return max(field, 1) }
 
 // IsStack reports whether a request has several parts or a limit override, and so needs an [fsm.Stack].
 func IsStack(req *throttlekitv1.CheckRequest) bool { return len(req.Also) > 0 || req.Limit != 0 }
 
-// CheckRequest returns the request that checks all of the parts or none. parts must not be empty.
+// CheckRequest returns the request that charges either all of the parts or none. parts must not be
+// empty.
 func CheckRequest(parts []policy.Part) *throttlekitv1.CheckRequest {
 	first := &parts[0]
 	return &throttlekitv1.CheckRequest{
@@ -96,7 +97,7 @@ func DebitResponse(r *fsm.Result) *throttlekitv1.DebitResponse {
 	return &throttlekitv1.DebitResponse{Decision: DecisionToProto(&r.Decisions[0])}
 }
 
-// StackDecisionToProto returns the response to a request with several parts.
+// StackDecisionToProto returns the response to a request for which IsStack is true.
 func StackDecisionToProto(req *throttlekitv1.CheckRequest, v strategy.StackDecision) *throttlekitv1.CheckResponse {
 	d := v.Decision()
 	res := &throttlekitv1.CheckResponse{

@@ -14,7 +14,7 @@ func ConsumeRequest(parts []policy.Part) *tkcoordv1.ConsumeRequest {
 	return &tkcoordv1.ConsumeRequest{Parts: partsToProto(parts)}
 }
 
-// ConsumeCommand converts and validates a request.
+// ConsumeCommand converts a request to an [fsm.Consume] and validates it.
 func ConsumeCommand(req *tkcoordv1.ConsumeRequest) (*fsm.Consume, error) {
 	cmd := &fsm.Consume{Parts: make([]fsm.Part, len(req.GetParts()))}
 	for i, p := range req.GetParts() {

@@ -73,8 +73,9 @@ func (t ErrorTable) Status(err error, leader string) error {
 }
 
 // FromStatus is the reverse of Status for the errors in the table: the result has the message of
-// the status error err, and matches the row's error in [errors.Is]. If no row has the reason of err,
-// FromStatus returns err.
+// the status error err, and matches the row's error in [errors.Is]. If err has the code
+// DeadlineExceeded, the result also matches [context.DeadlineExceeded]. If no row has the reason of
+// err, FromStatus returns err.
 func (t ErrorTable) FromStatus(err error) error {
 	why := reason.Of(err)
 	i := slices.IndexFunc(t, func(row ErrorCode) bool { return row.Reason == why })
@@ -107,6 +108,7 @@ func withDetails(code codes.Code, message string, details ...protoadapt.MessageV
 // remote node sent.
 func WithMessage(err error, message string) error { return remoteError{err, message} }
 
+// A remoteError is the result of WithMessage.
 type remoteError struct {
 	err     error
 	message string

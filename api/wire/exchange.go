@@ -19,8 +19,10 @@ func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, 
 	if err := c.CheckID(req.ClusterId); err != nil {
 		return nil, err
 	}
+	// A request from another generation is rejected here, unless the state machine would still
+	// count the usage that the request reports.
 	if err := c.Recovery.CheckGeneration(req.Generation); err != nil && !err.Learns {
-		return nil, err // The state machine would not count the usage that the request reports.
+		return nil, err
 	}
 	if len(req.LeaseRequests) > fsm.MaxLeaseRequests {
 		return nil, tooMany("lease_requests", len(req.LeaseRequests), fsm.MaxLeaseRequests)
@@ -46,7 +48,8 @@ func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.LeaseRequest {
 		Policy: a.GetPolicy(), Key: a.GetKey(), Window: clock.Millis(a.GetWindowStartMs()),
 		Used: escrow.Credits(a.GetUsed()), Returned: escrow.Credits(a.GetReturned()),
 		Need: escrow.Credits(a.GetNeed()), Want: escrow.Credits(a.GetWant()),
-		// clamped, because a bad forecast is harmless
+		// An expected demand that is out of range is clamped and not rejected, because it is only a
+		// forecast.
 		Expect: min(max(0, escrow.Credits(a.GetExpectedDemand())), escrow.MaxCredits),
 	}
 }
@@ -62,6 +65,7 @@ func ExchangeResponse(req *tkcoordv1.ExchangeRequest, a Applied, c Cluster) *tkc
 		Generation: c.Recovery.Generation, PolicyVersion: c.PolicyVersion, DriftPpm: uint32(c.Rates.Drift), SlewPpm: uint32(c.Rates.Slew),
 		WaitedMs: uint32(a.Waited.Milliseconds()), Shares: sharesFor(req.ConcurrencyReports, a.Shares),
 	}
+	// a.Leases has no results for the lease requests that ExchangeCommand omitted.
 	results, complete := a.Leases, len(a.Leases) == len(req.LeaseRequests)
 	for i, request := range req.LeaseRequests {
 		if !complete {
@@ -134,14 +138,14 @@ func problemToProto(err error) *tkcoordv1.Problem {
 
 // A ParentWaiter knows when a region expects its parent to respond about a key.
 type ParentWaiter interface {
-	// RetryDelay returns the time until the parent's next response is expected, which is at least 1 ms.
-	// If the parent has recently refused this key, Await returns that error instead.
+	// RetryDelay returns the time until the parent's next response is expected, which is at least 1
+	// ms. If the parent has recently refused this key, RetryDelay returns that error instead.
 	RetryDelay(policy, key string) (time.Duration, error)
 }
 
-// SetRetryDelays sets the retry delay of each problem in res that has the reason REASON_PENDING. If
-// the parent has refused the key, it replaces the problem with that refusal. It does nothing if
-// parent is nil.
+// SetRetryDelays sets the retry delay of each problem in res that has the reason REASON_PENDING,
+// which means that this region is waiting for its parent. If the parent has refused the key, it
+// replaces the problem with that refusal. It does nothing if parent is nil.
 func SetRetryDelays(parent ParentWaiter, req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) {
 	if parent == nil {
 		return

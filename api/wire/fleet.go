@@ -8,7 +8,8 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// ReserveCommand converts a request of Fleet.Reserve.
+// ReserveCommand converts a request of Fleet.Reserve. The key is the caller's domain or, if the
+// domain is empty, the name of the policy.
 func ReserveCommand(req *throttlekitv1.ReserveRequest) (*fsm.Reserve, error) {
 	if req.GetAxis() == throttlekitv1.Axis_AXIS_CONCURRENCY {
 		return nil, Error(codes.Unimplemented, "fleet: the concurrency axis is not leasable; take slots with Admit",

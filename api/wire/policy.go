@@ -180,6 +180,7 @@ func PoliciesFromProto(field string, messages []*tkcoordv1.Policy) (all []policy
 }
 
 // GetPoliciesResponse returns the policies that the request names, or all of them if it names none.
+// It fails with [fsm.ErrUnknownPolicy] if a named policy is not in all.
 func GetPoliciesResponse(
 	req *tkcoordv1.GetPoliciesRequest, version uint64, all []fsm.PolicyStatus,
 ) (*tkcoordv1.GetPoliciesResponse, error) {

@@ -15,8 +15,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// RegionExchangeRequest converts a region's exchange to the request to its parent. parent is the ID
-// of the parent's cluster, or "" to accept any cluster.
+// RegionExchangeRequest builds the request with which a region sends the exchange x to its parent.
+// parent is the ID of the parent's cluster, or "" to accept any cluster.
 func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchangeRequest {
 	w := &tkcoordv1.ExchangeRequest{Incarnation: x.Incarnation, Session: uint64(x.Session), Seq: x.Seq, Generation: x.Generation}
 	for _, a := range x.Leases {
@@ -166,7 +166,8 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 	}, r
 }
 
-// problemFromProto is the reverse of problemToProto.
+// problemFromProto is the reverse of problemToProto for the errors in problemTable. Any other
+// problem keeps only its message.
 func problemFromProto(p *tkcoordv1.Problem) error {
 	if p == nil {
 		return nil
@@ -179,9 +180,10 @@ func problemFromProto(p *tkcoordv1.Problem) error {
 	return errors.New(p.Message)
 }
 
-// RegionExchangeError converts a status error of Region.Exchange to the corresponding error of the
-// state machine, and returns any other error unchanged. It relies only on the reason in the error's
-// details, because a proxy can send any status code.
+// RegionExchangeError converts a status error of Region.Exchange that is about the region's
+// session, membership or generation to the corresponding error of the state machine. It returns any
+// other error unchanged. It relies only on the reason in the error's details, because a proxy can
+// send any status code.
 func RegionExchangeError(err error) error {
 	info := reason.Info(err)
 	switch info.GetReason() {

@@ -51,8 +51,8 @@ func HeartbeatResponse(req *throttlekitv1.HeartbeatRequest, r *fsm.Result) *thro
 // up.
 func ValidLeaseID(id string) bool { return id != "" && len(id) <= fsm.MaxLeaseIDLen }
 
-// ReclaimedIDs returns the IDs in ids that are not in live, in order. The result includes IDs that
-// never named a slot.
+// ReclaimedIDs returns the IDs in ids that are not in live, in order. The result may include IDs
+// that never named a slot.
 func ReclaimedIDs(ids, live []string) (all []string) {
 	held := make(map[string]bool, len(live))
 	for _, id := range live {

@@ -36,6 +36,7 @@ func withEarlyDeadline(ctx context.Context) *lazyDeadline {
 	return &lazyDeadline{Context: ctx, end: end.Add(-min(maxMargin, time.Until(end)/5))}
 }
 
+// start starts the timer on its first call, and returns the context that the timer ends.
 func (c *lazyDeadline) start() context.Context {
 	c.once.Do(func() { c.timed, c.cancel = context.WithDeadline(c.Context, c.end) })
 	return c.timed
@@ -45,6 +46,7 @@ func (c *lazyDeadline) Deadline() (time.Time, bool) { return c.end, true }
 func (c *lazyDeadline) Done() <-chan struct{}       { return c.start().Done() }
 func (c *lazyDeadline) Err() error                  { return c.start().Err() }
 
+// release stops the timer if it was started, and otherwise keeps it from starting.
 func (c *lazyDeadline) release() {
 	c.once.Do(func() { c.timed, c.cancel = c.Context, func() {} })
 	c.cancel()

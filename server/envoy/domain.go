@@ -16,6 +16,7 @@ import (
 // policy.DomainName. It is immutable.
 type domains map[string]*domain
 
+// A domain holds the rules of one Envoy domain. table maps a descriptor to an index in rules.
 type domain struct {
 	table *descriptor.Table
 	rules []rule
@@ -29,13 +30,15 @@ type rule struct {
 	// policy is the policy that Rule.Policy names. It is nil if that policy does not exist or does
 	// not serve policy.Consume.
 	policy *policy.Policy
-	// limit is shared by all responses for this rule, and must not be modified.
+	// limit is the limit as responses report it. All responses for this rule share it, so it must
+	// not be modified.
 	limit *envoyv1.Limit
 	// overrideLimit is the limit that the request's descriptor specifies, or 0 if it specifies
 	// none.
 	overrideLimit int64
 }
 
+// newDomains builds the domains from all policies of the cluster, which are keyed by name.
 func newDomains(policies map[string]*policy.Policy) *domains {
 	all := domains{}
 	for name, p := range policies {
@@ -52,6 +55,7 @@ func newDomains(policies map[string]*policy.Policy) *domains {
 	return &all
 }
 
+// newRule returns the rule for r. p is the policy that r names, or nil if there is none.
 func newRule(r policy.Rule, p *policy.Policy) rule {
 	if p == nil || !p.Serves(policy.Consume) {
 		return rule{Rule: r, limit: wireLimit(r.Name, 0, r.Deny)}
@@ -68,6 +72,7 @@ func newRule(r policy.Rule, p *policy.Policy) rule {
 	return rule{Rule: r, policy: p, limit: wireLimit(r.Name, n, period)}
 }
 
+// calendarUnits maps each calendar cadence to Envoy's unit. The unit u is policy.Units[u-1].
 var calendarUnits = map[escrow.Kind]envoyv1.Unit{
 	escrow.CalendarDay: envoyv1.Unit_UNIT_DAY, escrow.CalendarWeek: envoyv1.Unit_UNIT_WEEK, escrow.CalendarMonth: envoyv1.Unit_UNIT_MONTH,
 }

@@ -13,7 +13,7 @@ import (
 )
 
 // These are the reasons why a descriptor is allowed without enforcing a limit. They index
-// counts.passed.
+// counts.passed. inShadow means that the descriptor exceeded a limit that is in shadow mode.
 const (
 	unknownDomain = iota
 	noRule
@@ -26,6 +26,7 @@ const (
 type counts struct {
 	// ok, over, unavailable and invalid count calls by their result.
 	ok, over, unavailable, invalid atomic.Int64
+	// passed counts the descriptors that were allowed without enforcing a limit, by reason.
 	passed                         [numPassReasons]atomic.Int64
 	// lostReports counts descriptors whose reported cost could not be confirmed as charged.
 	lostReports atomic.Int64

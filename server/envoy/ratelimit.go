@@ -41,8 +41,11 @@ type item struct {
 }
 
 func (it *item) isOverLimit() bool { return it.decided && !it.Allowed }
+// isEnforced reports whether the item's rule can deny the request.
 func (it *item) isEnforced() bool  { return it.rule != nil && !it.rule.Unlimited && !it.rule.Shadow }
 
+// part returns the stack part that charges cost to the item's key. The item's rule must have a
+// policy.
 func (it *item) part(cost int64) policy.Part {
 	return policy.Part{Policy: it.rule.policy, Key: it.key, Cost: cost, Local: true, Limit: it.rule.overrideLimit}
 }
@@ -121,7 +124,7 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 }
 
 // dropReplacedRules clears the rule of each item whose rule is named in the Replaces list of a rule
-// that the request matched.
+// that the request matched. An unlimited rule is never replaced.
 func dropReplacedRules(items []item) {
 	var names [][]string
 	for i := range items {
@@ -200,7 +203,8 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 	return awaitLeakyDelay(ctx, append(charged, consumed...)), nil
 }
 
-// decideShadow decides each item whose rule is in shadow mode, independently of the others. It
+// decideShadow decides each item whose rule is in shadow mode, which means that the rule is
+// evaluated but never denies a request. Each such item is decided independently of the others. It
 // always charges reported costs, and charges other costs only if the request is allowed. decided is
 // false if no decision could be made for the enforced items. Errors are ignored, because shadow
 // rules do not affect the request.
@@ -256,6 +260,7 @@ func (s *Server) preview(ctx context.Context, it *item) {
 	}
 	it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key)
 	if p.Limit > 0 {
+		// Peek used the policy's limit, so adjust its decision to the descriptor's own limit.
 		it.Remaining -= it.Limit - p.Limit
 		it.Allowed = it.Remaining > 0
 	}
@@ -282,7 +287,8 @@ func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err 
 }
 
 // awaitLeakyDelay waits for the longest delay that a leaky bucket assigned to any of the items. If
-// the delay would outlast the call, it marks that item as denied and returns false.
+// the delay would outlast the call, or if ctx ends first, it marks that item as denied and returns
+// false.
 func awaitLeakyDelay(ctx context.Context, items []*item) bool {
 	if len(items) == 0 {
 		return true

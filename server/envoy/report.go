@@ -26,16 +26,18 @@ const (
 	// ended. At the bound, a new reported cost is abandoned when its call ends.
 	maxPendingReports = 1 << 14
 
-	// A call waits for recalled credits until its deadline, and for at most recallTimeout. It first
-	// checks again after firstRecallPause, and doubles the pause after each check.
+	// A call waits for recalled credits until its deadline, but for at most recallTimeout; see
+	// awaitRecall. It first checks again after firstRecallPause, and doubles the pause after each
+	// check.
 	recallTimeout    = time.Second
 	firstRecallPause = time.Millisecond
 )
 
-// markReported computes the final value of item.reported, which match has set for the items that
-// have an explicit cost. One such item means that the whole call may be reporting costs, so the
-// call's other costs may also have been spent already. A shadow item does not affect how other
-// items are charged, and the cost of a prepaid rule never counts as reported.
+// markReported computes the final value of item.reported, which match has set for each item whose
+// descriptor has a positive hits_addend, or that takes a hits_addend above 1 from the request. One
+// such item means that the whole call may be reporting costs, so the call's other costs may also
+// have been spent already. A shadow item does not affect how other items are charged, and the cost
+// of a prepaid rule never counts as reported.
 func markReported(items []item) {
 	isReport := false
 	for i := range items {
@@ -59,8 +61,9 @@ func (it *item) reportedCost() int64 {
 	return 0
 }
 
-// chargeReported charges the reported costs of a call that cannot be decided, so that a
-// descriptor whose policy is missing does not keep the others from being charged.
+// chargeReported charges the reported costs of a call that cannot be decided, so that a descriptor
+// whose policy is missing does not keep the others from being charged. It charges nothing if there
+// are more than edge.MaxParts such costs.
 func (s *Server) chargeReported(ctx context.Context, items []item) {
 	var reported []*item
 	for i := range items {
@@ -69,7 +72,7 @@ func (s *Server) chargeReported(ctx context.Context, items []item) {
 		}
 	}
 	if len(reported) <= edge.MaxParts {
-		// The call fails anyway, and Server.report counts lost costs.
+		// The error is ignored, because the call fails anyway and Server.report counts lost costs.
 		_ = s.consume(ctx, reported, (*item).fullCost)
 	}
 }

@@ -96,7 +96,7 @@ type Server struct {
 
 	// reports runs the goroutines that commit reported costs to the Raft log.
 	reports errgroup.Group
-	// reporting is the context of those goroutines. It is canceled when the server stops.
+	// reporting is the context of those goroutines. finishReports cancels it.
 	reporting     context.Context
 	stopReporting context.CancelFunc
 }
@@ -117,7 +117,8 @@ func NewServer(cfg Config) (*Server, error) {
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),
 		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096),
-		// the same settings as in package rpc
+		// The window sizes and the number of workers are the same as in rpc.NewServer, which gives
+		// the reasons.
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128),
 		// NB: gRPC also uses Timeout as the socket's TCP_USER_TIMEOUT, so a stream ends if Envoy's
 		// host does not acknowledge an assignment within that time. Assumption E3 of G7 relies on
@@ -141,6 +142,7 @@ func NewServer(cfg Config) (*Server, error) {
 	return s, s.instrument(cfg.Meter)
 }
 
+// handleCall is the gRPC handler of RLS. It authorizes the caller before it decodes the request.
 func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 	identity, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, "")
 	if err != nil {
@@ -150,6 +152,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	if err := rpclimit.Receive(read, req, requestLimit); err != nil {
 		return nil, err
 	}
+	// A caller that is restricted to some policies must be allowed to use the request's domain.
 	if len(identity.Policies) > 0 {
 		if _, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, policy.DomainName(req.Domain)); err != nil {
 			return nil, err
@@ -165,6 +168,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	return res, err
 }
 
+// handleStream is the gRPC handler of RLQS.
 func (s *Server) handleStream(_ any, stream grpc.ServerStream) error {
 	if s.cfg.GuardStream == nil {
 		return s.serveQuotas(stream)

@@ -61,7 +61,7 @@ type Admission struct {
 	Key      string
 	Cost     int64
 	Decision strategy.Decision
-	// Lane is the limit that denied the request.
+	// Lane is the limit that denied the request. It is ignored if the request was allowed.
 	Lane Lane
 	Took time.Duration
 }

@@ -71,6 +71,7 @@ const (
 	Cost
 	Policy // The policy as a whole denied the request, not one of its limits.
 
+	// lanes is the number of lanes other than None.
 	lanes = int(Policy)
 )
 

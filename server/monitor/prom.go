@@ -45,8 +45,9 @@ type promPolicy struct {
 
 // WriteProm writes this node's metrics in the Prometheus text format, version 0.0.4. The output
 // contains no keys. Every metric has HELP and TYPE lines, even if it has no samples. Metrics whose
-// names end in _total never decrease while the process runs. Configured policies that have had no
-// requests are written with zeros, unless there are more than MaxPolicies configured policies.
+// names end in _total never decrease while the process runs and their policy stays configured.
+// Configured policies that have had no requests are written with zeros, unless there are more than
+// MaxPolicies configured policies.
 func (h *Hub) WriteProm(w io.Writer, configured []ConfiguredPolicy, guards []Guard) error {
 	b := bufio.NewWriter(w)
 	p := promWriter{b, h.promPolicies(configured), guards}

@@ -35,7 +35,7 @@ type analytics struct {
 	deniedKeysByLane [lanes]heavyHitters
 }
 
-// totals holds counters since the process started. They never decrease.
+// totals holds counters since their policyRecorder was created. They never decrease.
 type totals struct {
 	Allowed, Denied int64
 	ByLane          [lanes]int64
@@ -45,6 +45,7 @@ type totals struct {
 
 // An event is one decision to be recorded.
 type event struct {
+	// now is the cluster clock in Unix ms.
 	now      int64
 	kind     Kind
 	strategy string
@@ -53,6 +54,7 @@ type event struct {
 	cost int64
 	d    strategy.Decision
 	lane Lane
+	// ms is the latency of the decision in ms.
 	ms   float64
 }
 
@@ -111,6 +113,7 @@ func (t *policyRecorder) advanceWindow(now int64) {
 	}
 }
 
+// windowOf returns the start of the window that contains now. Both are in Unix ms.
 func windowOf(now int64) int64 { return now - now%WindowMs }
 
 // report returns a copy of the recorder's counts.

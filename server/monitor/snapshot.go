@@ -10,7 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// LensVersion is the version of the snapshot format.
+// LensVersion is the version of the snapshot format, which the ThrottleKit contract calls
+// lensVersion.
 const LensVersion = "1"
 
 // ModeCluster is the Meta.Mode of a snapshot that describes a whole cluster. The ThrottleKit
@@ -22,7 +23,8 @@ const ModeCluster = "cluster"
 // warnings and omittedPolicies of Meta, and the field node of a denial.
 type Snapshot struct {
 	Meta Meta `json:"meta"`
-	// Policies lists the limiters and then the admitters, each sorted by name.
+	// Policies lists the limiters and then the admitters, each sorted by name, and last
+	// OtherPolicies if it has counts.
 	Policies      []PolicyView   `json:"policies"`
 	Guards        []Guard        `json:"guards"`
 	Stats         []Stat         `json:"stats"`
@@ -128,7 +130,7 @@ type TenantUsage struct {
 	Limit       int64 `json:"limit"`
 	// EffectiveLimit always equals Limit.
 	EffectiveLimit int64 `json:"effectiveLimit"`
-	// Pool is the number of credits that are left.
+	// Pool is the number of credits of Limit that have not been used.
 	Pool      int64 `json:"pool"`
 	TotalUsed int64 `json:"totalUsed"`
 	// HeldBack is the part of Pool that is kept for tenants that are expected but not yet active.
@@ -150,8 +152,8 @@ type TenantShare struct {
 	Borrowed int64 `json:"borrowed"`
 	// Refused counts the tenant's denied requests.
 	Refused int64 `json:"refused"`
-	// RefusedForOthers counts those of the denials that kept credits for tenants that had received
-	// less.
+	// RefusedForOthers is the part of Refused that was denied to protect the shares of other
+	// tenants, and not because the budget was exhausted.
 	RefusedForOthers int64 `json:"refusedForOthers"`
 }
 
@@ -225,7 +227,7 @@ type View struct {
 }
 
 // NewSnapshot builds a snapshot from reports, which has one report from each node that responded.
-// It omits policies that are not in v.Policies.
+// It omits policies that are not in v.Policies, except for OtherPolicies.
 func NewSnapshot(v View, reports []Report) Snapshot {
 	all := Merge(append([]Report{{At: v.At}}, reports...)...)
 	s := Snapshot{

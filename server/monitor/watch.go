@@ -104,6 +104,8 @@ const EventsPerSecond = 500
 type Gate struct {
 	// opened is when the Gate was created, in ms.
 	opened int64
+	// passed counts the events that were allowed in second, which is a number of whole seconds
+	// since opened.
 	second int64
 	passed int
 }

@@ -14,8 +14,9 @@ import (
 
 // Acquire requests permits; see edge.proto. The log decides at once whether the ticket gets its
 // permits or is queued. If the ticket is queued, this node delays the response until its own
-// replica shows that the ticket has the permits, or until the requested wait has passed. Waiting
-// therefore costs no log entries, and the queue survives a change of leader.
+// replica shows that the ticket has the permits, or until the requested wait, but at most half the
+// ticket's TTL, has passed. Waiting therefore costs no log entries, and the queue survives a change
+// of leader. In a region, a request for a policy of the root is forwarded to the parent.
 func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkcoordv1.AcquireResponse, error) {
 	caller := CallerOf(ctx)
 	// Unlike the edge ID, the key is not scoped to the caller. As in an exchange, all callers share
@@ -36,7 +37,8 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 	return res, nil
 }
 
-// ReleaseTicket ends a ticket, whether it holds permits or is still queued.
+// ReleaseTicket ends a ticket, whether it holds permits or is still queued. A region also forwards
+// the request to its parent if it does not know the ticket.
 func (e *Edge) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicketRequest) (*tkcoordv1.ReleaseTicketResponse, error) {
 	req.Ticket = scopedTicket(callerScope(callerIn(ctx)), req.Ticket)
 	atRoot := e.mayBeRootTicket(req.Ticket)

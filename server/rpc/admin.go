@@ -26,6 +26,7 @@ type Admin struct {
 	// saving is a semaphore that lets SaveSnapshot stream one snapshot at a time.
 	saving chan struct{}
 	audit  *Auditor
+	// drain is closed when the node begins to shut down.
 	drain  <-chan struct{}
 	log    *slog.Logger
 }
@@ -93,7 +94,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 			res.Alarms = append(res.Alarms, wire.AlarmToProto(al))
 		}
 	})
-	if a.parent != nil && !joined && s.Leading { // Only the leader talks to the parent.
+	if a.parent != nil && !joined && s.Leading { // Only the leader makes exchanges with the parent.
 		var p tkcoordv1.ParentStatus
 		a.parent.Describe(&p)
 		res.ParentJoinProblem = p.Problem
@@ -169,6 +170,7 @@ func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1
 func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.ApplyPolicies, func() (*tkcoordv1.ApplyPoliciesResponse, error) {
 		res, err := a.applyPolicies(ctx, req)
+		// Audit a request that failed validation, unless the state machine has already done so.
 		_, logged := errors.AsType[auditedError](err)
 		if wrong, ok := errors.AsType[*fsm.FieldError](err); ok && !logged {
 			a.audit.Record(ctx, Change{Action: changePolicies}, wrong)
@@ -225,7 +227,8 @@ func (a *Admin) TransferLeadership(
 // RemoveMember permanently removes a node from the cluster.
 func (a *Admin) RemoveMember(ctx context.Context, req *tkcoordv1.RemoveMemberRequest) (*tkcoordv1.RemoveMemberResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.RemoveMember, func() (*tkcoordv1.RemoveMemberResponse, error) {
-		// NB: Later leaders read the server ID from this audit record.
+		// NB: Later leaders read the ID of the removed Raft server from the Before field of this
+		// audit record.
 		change := Change{Action: transport.AuditRemove, Target: req.NodeId, Before: a.node.ServerID(req.NodeId)}
 		return &tkcoordv1.RemoveMemberResponse{}, a.audit.runAsLeader(ctx, change, func() error {
 			return a.node.Remove(ctx, req.NodeId)

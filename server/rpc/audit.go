@@ -103,7 +103,7 @@ func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context
 	err = do()
 	note.Ends = number
 	note.Outcome, note.Reason = outcomeOf(err)
-	// The caller may have disconnected.
+	// Commit the outcome even if the caller has disconnected.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), auditCommitTimeout)
 	defer cancel()
 	if _, endErr := commit(ctx, note); endErr != nil && !errors.Is(endErr, transport.ErrNotLeader) {
@@ -113,6 +113,8 @@ func (a *Auditor) run(ctx context.Context, c Change, commit func(context.Context
 	return err
 }
 
+// outcomeOf returns the outcome and the reason that an audit record gives for a change that
+// returned err.
 func outcomeOf(err error) (fsm.AuditOutcome, string) {
 	switch {
 	case err == nil:
@@ -150,7 +152,8 @@ var auditedMethods = map[string]string{
 }
 
 // recordDenied writes an audit record, in the background, for a request that the caller was not
-// authorized to make. It ignores methods that are not in auditedMethods.
+// authorized to make. It ignores methods that are not in auditedMethods, and only counts the
+// request if deniedLimiter allows no record.
 func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
 	what, changes := auditedMethods[path.Base(method)]
 	if !changes || !strings.HasPrefix(method, "/"+tkcoordv1.Admin_ServiceDesc.ServiceName+"/") {

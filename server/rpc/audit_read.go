@@ -13,9 +13,10 @@ import (
 )
 
 const (
+	// maxAuditWait caps the wait time of a GetAudit request.
 	maxAuditWait = 30 * time.Second
-	// auditPageBytes limits the size of the records in one response. The last record may exceed the
-	// limit.
+	// auditPageBytes limits the size of the records in one response. The last record may take the
+	// total beyond the limit.
 	auditPageBytes = 1 << 20
 )
 
@@ -80,6 +81,8 @@ func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditRespon
 	return res
 }
 
+// matchesAuditFilter reports whether r passes the filters of req. req.Action matches a prefix of
+// the record's action, or its whole target.
 func matchesAuditFilter(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool {
 	return (strings.HasPrefix(r.What, req.Action) || r.On == req.Action) && (req.Caller == "" || r.Who == req.Caller) &&
 		r.At >= clock.Millis(req.SinceMs)

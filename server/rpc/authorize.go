@@ -23,23 +23,24 @@ func (s *Server) authorize(ctx context.Context, method string) (_ context.Contex
 		return nil, false, err
 	}
 	c, forwardedByNode, why := s.identify(ctx)
+	// NB: A lenient node skips the check for a forwarded request, because the forwarding node has
+	// already counted any violation.
 	if !s.authDisabled() && !(forwardedByNode && s.cfg.Lenient) {
-		// NB: In lenient mode, the forwarding node has already counted a violation.
 		if err := s.checkPermission(c, why, method, nil); err != nil {
 			s.audit.recordDenied(withCaller(ctx, c), method, status.Convert(err).Message())
 			return nil, false, err
 		}
-		// A lenient node also gets here if the role is wrong. checkPermission has counted that
-		// request and must not count it again.
+		// A lenient node also gets here if the caller's role forbids the method. Such a caller is
+		// not confined, so that a second checkPermission does not count the request again.
 		confined = len(c.Policies) > 0 && slices.Contains(permissions[method], c.Role)
 	}
 	return withCaller(ctx, c), confined, s.checkServiceSecret(ctx, c, method)
 }
 
-// checkPermission returns nil if c may call method with the request about, which may be nil.
-// Otherwise it records the refusal and returns a status error that names the missing permission.
-// why, if not nil, explains why the caller has no role. A lenient node records all violations, but
-// refuses only unknown methods and those that are reserved for nodes and regions.
+// checkPermission returns nil if c may call method and, unless req is nil, use the policies that
+// req names. Otherwise it records the refusal and returns a status error that names the missing
+// permission. why, if not nil, explains why the caller has no role. A lenient node records all
+// violations, but refuses only unknown methods and those that are reserved for nodes and regions.
 func (s *Server) checkPermission(c *Caller, why error, method string, about policyRequest) error {
 	denial := denialReason(c, method, about)
 	if denial == "" {
@@ -63,7 +64,8 @@ func (s *Server) checkPermission(c *Caller, why error, method string, about poli
 
 // checkServiceSecret applies the ThrottleKit contract's access rules for the Fleet and Monitor
 // services, and returns nil for other services. If the service has a secret, the caller must
-// present it. Otherwise the caller must be on this machine or have a role.
+// present it. Otherwise the caller must be on this machine or have a role. Fleet is refused to
+// everyone while no policy is federated.
 func (s *Server) checkServiceSecret(ctx context.Context, c *Caller, method string) error {
 	var gate *secretGate
 	switch service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/"); service {

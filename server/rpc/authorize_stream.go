@@ -39,7 +39,8 @@ func (s *Server) GuardStream(stream grpc.ServerStream, method string, handler fu
 }
 
 // watchStream blocks until the stream's caller loses its authorization, and returns the status
-// error with which to end the stream. It returns nil if the stream ends first.
+// error with which to end the stream. It returns nil if the stream ends first. It closes g.finish
+// when the client is asked to reconnect.
 func (s *Server) watchStream(g *guardedStream, method string) (err error) {
 	var draining, invalid <-chan struct{}
 	if conn := connectionOf(g.ctx); conn != nil {
@@ -91,6 +92,7 @@ func (s *Server) reauthorize(ctx context.Context, method string) error {
 type guardedStream struct {
 	grpc.ServerStream
 	ctx    context.Context
+	// finish is the channel that finishSoon returns.
 	finish chan struct{}
 }
 

@@ -27,8 +27,8 @@ type call struct {
 	req    proto.Message
 	// idempotencyKey is empty if the request has no idempotency key.
 	idempotencyKey string
-	// secretDigest is the digest of the secret that a Fleet caller presented. It is nil for other
-	// services.
+	// secretDigest is the digest of the secret that a Fleet caller presented. It is nil if the
+	// caller presented none, and for other services.
 	secretDigest []byte
 	// trace is the encoded span of the node that forwarded the call, or nil if the call is not
 	// traced.
@@ -74,6 +74,8 @@ func (c *call) isRepeatable() bool {
 	if req, ok := c.req.(*tkcoordv1.ConsumeRequest); ok && c.idempotencyKey == "" {
 		return !slices.ContainsFunc(req.GetParts(), func(p *throttlekitv1.Part) bool { return p.GetCost() > 0 })
 	}
+	// The requests that have a field for an idempotency key are those that a repetition would count
+	// twice.
 	_, counts := c.req.(interface{ GetIdempotencyKey() string })
 	return !counts || c.idempotencyKey != ""
 }
@@ -131,8 +133,8 @@ func (c *call) decodeReply(r *tkcoordv1.Reply) error {
 	return nil
 }
 
-// decodeStatus converts the encoded status in another node's reply back to the error that the node
-// had.
+// decodeStatus converts the encoded status in another node's reply back to the error that the other
+// node encoded.
 func decodeStatus(encoded []byte) error {
 	var s spb.Status
 	if err := proto.Unmarshal(encoded, &s); err != nil || s.Code == 0 {

@@ -39,6 +39,7 @@ func (c Caller) LogValue() slog.Value {
 		slog.String("address", c.Address))
 }
 
+// callerKey is the context key of the *Caller.
 type callerKey struct{}
 
 // CallerOf returns the caller of the request that ctx belongs to. It returns the zero Caller for

@@ -37,8 +37,9 @@ type catalogSnapshot struct {
 	// servesFleet is true if at least one policy supports Fleet.Reserve.
 	servesFleet bool
 
-	// These functions return lists of policy names for error messages. Each list is computed on
-	// first use.
+	// These functions list, for error messages, the policies that support RateLimiter's Check,
+	// Debit or Admit, Fleet.Reserve, and Edge.Acquire, respectively. Each list is computed on first
+	// use.
 	checkNames, fleetNames, permitNames func() string
 }
 

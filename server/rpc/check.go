@@ -26,7 +26,8 @@ type FailMode string
 const (
 	// FailClosed denies such checks, so that no limit is ever exceeded.
 	FailClosed FailMode = "closed"
-	// FailOpen allows such checks, so limits are not enforced during an outage.
+	// FailOpen allows such checks, so limits are not enforced during an outage. Checks of federated
+	// policies are still denied.
 	FailOpen FailMode = "open"
 )
 
@@ -92,8 +93,9 @@ func (r *RateLimiter) checkKeys(ctx context.Context, req proto.Message, keys []s
 }
 
 // decideLocallyOrDispatch decides a check on this node's tier if the policy allows that, and
-// otherwise dispatches the check to the leader. e is the policy's catalog entry, or nil. The tier
-// ignores idempotency keys, so a repeated check that is decided locally counts again.
+// otherwise dispatches the check to the leader. A check for which needsNoDecision is true is
+// answered at once. e is the policy's catalog entry, or nil. The tier ignores idempotency keys, so
+// a repeated check that is decided locally counts again.
 func (r *RateLimiter) decideLocallyOrDispatch(
 	ctx context.Context, e *catalogEntry, c *call, keys []string, cost int64,
 ) ([]*throttlekitv1.Decision, error) {
@@ -105,6 +107,8 @@ func (r *RateLimiter) decideLocallyOrDispatch(
 		}
 		return decisionsIn(c.res), nil
 	}
+	// The command is not proposed. Building it validates the request, and sets the response if the
+	// check needs no decision.
 	if cmd, err := r.dispatcher.buildCommand(c); err != nil {
 		return nil, err
 	} else if cmd == nil {
@@ -130,6 +134,7 @@ func (r *RateLimiter) applyFailMode(
 	ctx context.Context, begin time.Time, e *catalogEntry, c *call, keys int, err error,
 ) ([]*throttlekitv1.Decision, error) {
 	public := publicStatus(err, r.log)
+	// The fail mode does not apply to errors that are the request's fault.
 	switch status.Code(public) {
 	case codes.NotFound, codes.Unimplemented, codes.InvalidArgument, codes.PermissionDenied, codes.Unauthenticated:
 		return nil, public
@@ -149,7 +154,8 @@ func (r *RateLimiter) applyFailMode(
 	if outage || !r.dispatcher.knowsLeader() { // A caller's deadline alone must not raise the alert for undecided checks.
 		r.countUndecided(keys)
 	}
-	// The tier denies a federated check during an outage, so a check that ends before that denial is denied too.
+	// A federated check never fails open. The tier denies it during an outage, and a check that
+	// times out before the tier has done so must get the same result.
 	allowed := outage && r.failMode == FailOpen && e.Kind != policy.Federated
 	r.log.Debug("check answered without a decision", "policy", e.Name, "allowed", allowed, "err", err)
 	return repeatDecision(keys, fallbackDecision(e.reportedLimit, allowed)), nil

@@ -8,7 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// GetClusterVersion returns the cluster version, and the newest log format that each voter can read.
+// GetClusterVersion returns the cluster version, the highest version to which it can be raised, and
+// the newest log format that each voter can read.
 func (a *Admin) GetClusterVersion(
 	ctx context.Context, req *tkcoordv1.GetClusterVersionRequest,
 ) (*tkcoordv1.GetClusterVersionResponse, error) {

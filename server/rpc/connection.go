@@ -23,8 +23,9 @@ import (
 )
 
 const (
-	// A client is asked to reconnect between drainBeforeExpiry and twice that before its certificate
-	// expires. The spread keeps it from losing its connections to all nodes at the same moment.
+	// drainBeforeExpiry is the least time before its certificate expires at which a client is asked
+	// to reconnect. The actual time is random and up to twice as long, which keeps the client from
+	// losing its connections to all nodes at the same moment.
 	drainBeforeExpiry = 3 * time.Second
 	// closeGrace is how long requests that are already authorized may take to finish after their
 	// credentials have become invalid.
@@ -34,8 +35,8 @@ const (
 // A connection is a client's TLS connection, which lasts only as long as the client's certificate is valid.
 //
 // Shortly before the certificate expires, the client is asked to reconnect, so that a client with a
-// renewed certificate loses no call. Once the certificate is expired, revoked or of an authority
-// that is no longer trusted, new calls are refused, streams end, and the connection is closed.
+// renewed certificate loses no call. Once the certificate has expired or been revoked, or its
+// authority is no longer trusted, new calls are refused, streams end, and the connection is closed.
 type connection struct {
 	drainableConn
 	peer   *pki.Peer
@@ -46,11 +47,12 @@ type connection struct {
 	draining chan struct{}
 	// invalid is closed once the client's certificate has become permanently invalid.
 	invalid chan struct{}
+	// closed is closed by the first call of Close.
 	closed  chan struct{}
 	closing sync.Once
 }
 
-// A connectionSet holds the open TLS connections of a server. Safe for concurrent use.
+// A connectionSet holds the open TLS connections of a server. It is safe for concurrent use.
 type connectionSet struct {
 	mu  sync.Mutex // guards all
 	all map[*connection]struct{}

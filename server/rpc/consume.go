@@ -16,9 +16,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// Consume counts costs that may already be spent, through the log; see fsm.Consume. It
-// takes 1 to fsm.MaxParts parts and returns a result for each. In a region, the parts may
-// mix policies of the region and of the root.
+// Consume charges costs that may already have been spent, through the log and even beyond their
+// limits; see fsm.Consume. It takes 1 to fsm.MaxParts parts and returns a result for each. In a
+// region, the parts may mix policies of the region and of the root.
 //
 // Consume waits for a leader until ctx ends, and charges each part at most once. A part
 // whose result has an error may or may not have been charged. It is safe for concurrent use.
@@ -49,7 +49,8 @@ type consumeBatch struct {
 	results []strategy.Consumption
 }
 
-// sendToRoot charges parts under policies of the root, at a node of a region.
+// sendToRoot runs at a node of a region, and charges parts whose policies belong to the root. If a
+// policy has a guaranteed minimum, the part is charged to that minimum first.
 func (b *consumeBatch) sendToRoot(ctx context.Context, d *dispatcher, indexes []int) {
 	var withMinimum, forwarded []int
 	for _, i := range indexes {
@@ -62,7 +63,8 @@ func (b *consumeBatch) sendToRoot(ctx context.Context, d *dispatcher, indexes []
 	b.send(ctx, d.dispatchInCluster, withMinimum)
 	for _, i := range withMinimum {
 		if r := b.results[i]; r.Err == nil && !r.Allowed {
-			// Forward only the part that the region's guaranteed minimum did not cover.
+			// Forward only the portion of the cost that the region's guaranteed minimum did not
+			// cover.
 			b.parts[i].Cost = -r.Balance
 			forwarded = append(forwarded, i)
 		}
@@ -122,7 +124,7 @@ func runConsume(ctx context.Context, run func(context.Context, *call) error, par
 	}
 	c, err := try()
 	if errors.Is(err, fsm.ErrExhausted) && req.IdempotencyKey != "" {
-		req.IdempotencyKey = "" // The cluster cannot remember more responses. The cost must count anyway.
+		req.IdempotencyKey = "" // The cluster cannot store more idempotency keys, but the cost must count.
 		c, err = try()
 	}
 	if err != nil {
@@ -143,7 +145,8 @@ func consumeResponse(_ *dispatcher, _ *tkcoordv1.ConsumeRequest, a *transport.Ap
 	return wire.ConsumeResponse(&a.Result), nil
 }
 
-// followRecalls makes this node return the credits that the log recalls, until ctx ends.
+// followRecalls makes this node return its leased credits for each key that an applied command
+// recalls, until ctx ends.
 func (s *Server) followRecalls(ctx context.Context) {
 	for s.limiter.tier != nil {
 		select {

@@ -38,8 +38,8 @@ type dispatcher struct {
 // errLeaderless means that this node is not the leader and knows of no leader.
 var errLeaderless = fmt.Errorf("%w, and no leader is known", transport.ErrNotLeader)
 
-// A notInitializedError is errLeaderless on a node that does not belong to a cluster yet. Its
-// message says what the node is waiting for.
+// A notInitializedError takes the place of errLeaderless, which it wraps, on a node that does not
+// belong to a cluster yet. Its message says what the node is waiting for.
 type notInitializedError struct{ error }
 
 func (notInitializedError) Unwrap() error { return errLeaderless }

@@ -20,10 +20,11 @@
 //	    v                  v
 //	dispatcher.executeAsLeader             builds the command and proposes it
 //
-// If the cluster cannot decide the check, RateLimiter.applyFailMode produces the response. The other
-// methods in the operations table join this path at the dispatcher. Edges and regions retry on
-// their own, so their exchanges start at dispatchOnce. Administrative requests bypass the
-// dispatcher: serveAtLeader forwards them to the leader as ordinary gRPC requests.
+// If the cluster cannot decide the check, RateLimiter.applyFailMode produces the response. The
+// other methods in the operations table join this path at the dispatcher. Edges and regions retry
+// on their own, so their exchanges, and the Acquire and ReleaseTicket requests of edges, start at
+// dispatchOnce. Administrative requests bypass the dispatcher: serveAtLeader forwards them to the
+// leader as ordinary gRPC requests.
 //
 // # Outcomes
 //

@@ -55,8 +55,8 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 	return res, nil
 }
 
-// Watch streams changes to an edge: the leader's address, the names of changed policies, and the
-// edge's changed shares of concurrency limits.
+// Watch streams updates for an edge. They carry the leader's address, the names of changed
+// policies, and the edge's changed shares of concurrency limits.
 func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
 	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
 		return err
@@ -95,8 +95,8 @@ func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.Wa
 // update lists none, which means that any policy may have changed.
 const maxChangedPolicies = 1000
 
-// nextUpdate returns the changes since the update last, or nil if nothing has changed. last is nil
-// for the first update of a stream.
+// nextUpdate returns the update that follows last, the previous update of the stream, or nil if
+// nothing has changed. last is nil for the first update of a stream.
 func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, pushes []fsm.SharePush) *tkcoordv1.WatchResponse {
 	next := &tkcoordv1.WatchResponse{
 		Leader:    wireLeader(e.dispatcher.node),
@@ -119,6 +119,7 @@ func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, pushes []fsm.SharePush)
 	return next
 }
 
+// wireLeader returns the current leader as a message, or nil if no leader is known.
 func wireLeader(n *transport.Node) *tkcoordv1.Leader {
 	l, ok := n.Leader()
 	if !ok {

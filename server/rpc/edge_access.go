@@ -11,8 +11,9 @@ import (
 )
 
 // edgeID returns the ID under which the cluster knows a caller's edge. It prefixes id with the
-// caller's name, so that one caller cannot impersonate the edges of another. IDs are unchanged for
-// the node's own edges and for unauthenticated callers.
+// caller's name, so that one caller cannot impersonate the edges of another. A result that would be
+// too long is replaced by its hash. IDs are unchanged for the node's own edges and for
+// unauthenticated callers.
 func edgeID(c *Caller, id string) string {
 	if c.Via == "" || id == "" || len(id) > fsm.MaxEdgeIDLen {
 		return id // NB: An empty or overlong ID stays unchanged so that the state machine rejects it.

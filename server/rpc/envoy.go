@@ -36,8 +36,10 @@ func (s *Server) Authorize(ctx context.Context, method, policy string) (*access.
 	return &callerIn(ctx).Identity, nil
 }
 
+// anonymous is the identity of all callers while authentication is disabled.
 var anonymous access.Identity
 
+// A namedPolicy is a policyRequest that consists only of the name of a policy.
 type namedPolicy string
 
 func (a namedPolicy) GetPolicy() string { return string(a) }

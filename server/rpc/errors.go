@@ -20,7 +20,8 @@ import (
 var codeOf = slices.Concat(wire.ErrorTable{
 	// The command may still commit. Repeating an exchange is safe, because it reports totals.
 	{Err: transport.ErrOutcomeUnknown, Code: codes.Unknown, Reason: reason.OutcomeUnknown},
-	// An immediate retry could delay other requests.
+	// This code keeps clients from retrying a failed leadership transfer at once, which could delay
+	// other requests.
 	{Err: membership.ErrTransferFailed, Code: codes.FailedPrecondition, Reason: reason.TransferFailed},
 	// Nothing was proposed, so the client can retry at another node.
 	{Err: transport.ErrNotLeader, Code: codes.Unavailable, Reason: reason.NotLeader},
@@ -41,7 +42,8 @@ var codeOf = slices.Concat(wire.ErrorTable{
 	{Err: membership.ErrQuorum, Code: codes.FailedPrecondition, Reason: reason.Quorum},
 })
 
-// errNotServing means that an alarm is raised for this node, or that the node is shutting down.
+// errNotServing means that this node refuses requests: transport.Node.Serving returns an error, the
+// node is shutting down, or a region has called a cluster that has not joined its own parent yet.
 var errNotServing = errors.New("this node does not serve")
 
 // toStatus converts err to a gRPC status error, and returns nil for nil. leader is the address at

@@ -28,8 +28,8 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 	var reads []*call
 	for _, c := range calls {
 		if c.read != nil || policies.require(c) != nil {
-			// NB: An unknown policy is also handled as a read, because only a confirmed leader can
-			// be sure that the policy does not exist.
+			// NB: An unknown policy is also handled as a read, because only a leader that has
+			// passed a read barrier can be sure that the policy does not exist.
 			reads = append(reads, c)
 			continue
 		}
@@ -55,6 +55,7 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 			continue
 		}
 		c.index, c.clock = a.Index, a.Now
+		// A repeated call with an idempotency key reports the entry that first decided it.
 		if a.First != nil {
 			c.index, c.clock = a.First.Index, a.First.Now
 		}
@@ -90,7 +91,8 @@ func (d *dispatcher) traceContext(ctx context.Context, c *call) context.Context 
 }
 
 // readAfterBarrier confirms that this node is still the leader, and then serves the calls. Each
-// call is either a read, or a write whose policy the catalog did not have or did not support.
+// call is either a read, or a write whose policy, according to the catalog, did not exist or did
+// not support the operation.
 func (d *dispatcher) readAfterBarrier(ctx context.Context, calls []*call) {
 	err := d.node.ReadBarrier(ctx)
 	if err != nil && ctx.Err() != nil {
@@ -106,7 +108,8 @@ func (d *dispatcher) readAfterBarrier(ctx context.Context, calls []*call) {
 		switch {
 		case c.err != nil:
 		case c.read == nil:
-			// The retry will find the policy in the catalog.
+			// The write's policy exists after all. ErrNotLeader causes a retry, which will find the
+			// policy in the catalog.
 			c.err = fmt.Errorf("%w: the leader has only just learned of the policy", transport.ErrNotLeader)
 		default:
 			c.err = d.readReplica(c)

@@ -27,6 +27,7 @@ type drainableConn struct {
 
 	// mu serializes writes and guards the fields below.
 	mu     sync.Mutex
+	// header collects the header of the next frame, which may span several writes.
 	header [frameHeaderLen]byte
 	// headerLen is how many bytes of the next frame's header have been written.
 	headerLen int
@@ -62,6 +63,8 @@ func (c *drainableConn) goAway() {
 	c.flushGoAway()
 }
 
+// flushGoAway writes the GOAWAY frame if it is wanted and the connection is between two frames. The
+// caller must hold c.mu.
 func (c *drainableConn) flushGoAway() {
 	if c.wanted && !c.sent && c.mayFollow && c.headerLen == 0 && c.payloadLeft == 0 {
 		c.sent = true

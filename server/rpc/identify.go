@@ -99,7 +99,8 @@ var (
 
 // identify returns the caller of the request in ctx. If the caller has no role, why gives the
 // reason. forwardedByNode is true if a node of this cluster has forwarded the request; c is then
-// the original caller, as named by that node.
+// the original caller, as named by that node. If authentication is disabled, every client may pose
+// as such a node.
 func (s *Server) identify(ctx context.Context) (c *Caller, forwardedByNode bool, why error) {
 	p, _ := peer.FromContext(ctx)
 	if p == nil {
@@ -130,7 +131,7 @@ func (s *Server) identify(ctx context.Context) (c *Caller, forwardedByNode bool,
 	return s.trustedCaller(c, other), true, nil
 }
 
-// trustedCaller reduces other, the caller that the forwarding node by has named, to what this node
+// trustedCaller reduces original, the caller that the node forwarder has named, to what this node
 // can trust. If authentication is disabled, the identity is dropped, and only the client's address
 // and the node that received the request remain.
 func (s *Server) trustedCaller(by, other *Caller) *Caller {

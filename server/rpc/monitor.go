@@ -87,7 +87,8 @@ func (m *Monitor) forecast(policy, key string, now clock.Millis) (f strategy.For
 
 // A monitorConfig describes the current policies in the form that Monitor shows.
 type monitorConfig struct {
-	// policies omits meters, which Monitor does not list.
+	// policies omits meters, fair policies and Envoy domains, which Monitor does not list as
+	// policies.
 	policies []monitor.ConfiguredPolicy
 	guards   []monitor.Guard
 	// hasFair is true if at least one policy is of kind policy.Fair.
@@ -101,7 +102,8 @@ const (
 	maxStatTenants = 12
 )
 
-// fairStats returns, for each fair policy, how its budget is divided among its tenants.
+// fairStats returns, for each of the first maxStatPolicies fair policies, how its budget is divided
+// among its tenants.
 func (c *monitorConfig) fairStats(r *transport.Replica) (all []monitor.Stat) {
 	if !c.hasFair {
 		return nil
@@ -152,8 +154,9 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 	return c
 }
 
-// Watch streams all future denials of all nodes. It sends the response header once it is subscribed
-// to every reachable node.
+// Watch streams the future denials of all nodes. It drops denials beyond monitor.EventsPerSecond,
+// and those that the client reads too slowly. It sends the response header once it is subscribed to
+// every reachable node.
 func (m *Monitor) Watch(req *throttlekitv1.WatchRequest, stream grpc.ServerStreamingServer[throttlekitv1.WatchResponse]) error {
 	w, err := m.hub.Watch(req.Policy)
 	if err != nil {

@@ -163,6 +163,7 @@ func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 	return out
 }
 
+// head returns at most the first n elements of all.
 func head[T any](all []T, n int) []T { return all[:min(n, len(all))] }
 
 func countsFromWire(in []*throttlekitv1.KeyCount) []monitor.Count {

@@ -154,6 +154,7 @@ func simplifyDialError(err error) error {
 		parts := strings.Split(strings.TrimSuffix(dial, `"`), ": ")
 		return errors.New(parts[len(parts)-1])
 	}
+	// These messages mean that the peer speaks another protocol, or that only one side uses TLS.
 	for _, sign := range []string{"ALPN", "server preface", "first record does not look like"} {
 		if strings.Contains(text, sign) {
 			return errors.New("what listens there is no node's --grpc, usually port 7700, or only one of both uses TLS")

@@ -41,8 +41,8 @@ func (o *Observe) Report(ctx context.Context, _ *tkcoordv1.ReportRequest) (*tkco
 	return wireReport(&r), nil
 }
 
-// Denials streams this node's future denials. It sends the response header once the subscription is
-// in place.
+// Denials streams this node's future denials, and drops those beyond monitor.EventsPerSecond. It
+// sends the response header once the subscription is in place.
 func (o *Observe) Denials(req *tkcoordv1.DenialsRequest, stream grpc.ServerStreamingServer[tkcoordv1.DenialsResponse]) error {
 	ctx := stream.Context()
 	if err := o.authorize(ctx); err != nil {
@@ -79,8 +79,8 @@ func (o *Observe) Denials(req *tkcoordv1.DenialsRequest, stream grpc.ServerStrea
 // of denials.
 const reportTimeout = time.Second
 
-// maxReportBytes bounds a received report. It is enough for 501 policies with keys of the maximum
-// length.
+// maxReportBytes bounds a received report. It is enough for monitor.MaxPolicies policies and
+// monitor.OtherPolicies, with keys of the maximum length.
 const maxReportBytes = 16 << 20
 
 // watchRetryDelay is the pause before a stream of denials that has ended is opened again.
@@ -101,7 +101,8 @@ type clusterObserver struct {
 	log     *slog.Logger
 
 	mu sync.Mutex // guards missing
-	// missing holds the names of the missing nodes that were last logged.
+	// missing holds the space-separated names of the nodes that did not respond to the latest
+	// collect.
 	missing string
 }
 
@@ -126,6 +127,8 @@ func (s *clusterObserver) nodes() []observedNode {
 
 var errNoAddress = errors.New("its address is not known")
 
+// client returns a client for a node's Observe service, and a context that carries the Monitor
+// secret if there is one.
 func (s *clusterObserver) client(ctx context.Context, to observedNode) (context.Context, tkcoordv1.ObserveClient, error) {
 	if to.address == "" {
 		return nil, nil, errNoAddress
@@ -289,6 +292,8 @@ func (s *clusterObserver) followDenials(ctx context.Context, to observedNode, po
 	}
 }
 
+// streamDenials opens one stream of a node's denials, and sends them to out until the stream ends.
+// It calls begun once the stream is open.
 func (s *clusterObserver) streamDenials(
 	ctx context.Context, to observedNode, policy string, out chan<- monitor.Denial, begun func(),
 ) error {

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// operations lists the methods that only the leader executes. Nodes identify a forwarded call by
-// its index in this array, so the index of an operation must never change.
+// operations lists the methods that the dispatcher executes at the leader. Nodes identify a
+// forwarded call by its index in this array, so the index of an operation must never change.
 var operations = [...]*operation{
 	1:  writeOperation(throttlekitv1.RateLimiter_Check_FullMethodName, policy.Check, checkCommand, checkResponse),
 	2:  readOperation(throttlekitv1.RateLimiter_Peek_FullMethodName, policy.Peek, readPeek),
@@ -30,6 +30,8 @@ var operations = [...]*operation{
 	11: writeOperation(tkcoordv1.Edge_Acquire_FullMethodName, policy.Acquire, acquireCommand, acquireResponse),
 	12: writeOperation(tkcoordv1.Edge_ReleaseTicket_FullMethodName, noPolicy, releaseTicketCommand, releaseTicketResponse),
 	13: writeOperation(tkcoordv1.Region_Exchange_FullMethodName, noPolicy, regionExchangeCommand, regionExchangeResponse),
+	// Server.Consume has no gRPC method of its own, so it uses the name of the Envoy method that it
+	// serves.
 	14: writeOperation(envoyv1.ShouldRateLimit, noPolicy, consumeCommand, consumeResponse),
 }
 

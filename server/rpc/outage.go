@@ -13,9 +13,10 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A request with a short deadline can time out on a healthy cluster, so its failure is no evidence of an outage. If FailOpen applied
-// to it, any client could switch its limit off. A node that fails open therefore probes the leader with a timeout of its own, and
-// admits such a request only while the probes fail.
+// A request with a short deadline can time out on a healthy cluster, so its failure is no evidence
+// of an outage. If FailOpen applied to it, any client could switch its limit off. A node that fails
+// open therefore probes the leader with a timeout of its own, and admits such a request only while
+// the probes fail.
 
 const (
 	// probeTimeout is how long the leader may take to respond to a probe. It is longer than an election.
@@ -80,8 +81,10 @@ func (d *dispatcher) knowsLeader() bool {
 	return ok
 }
 
-// callerStatus is publicStatus for a request that arrived at begin. Clients apply their own fail mode on UNAVAILABLE, so a request
-// that merely used up its short deadline while there is a leader gets DEADLINE_EXCEEDED instead, with the same details.
+// callerStatus is like publicStatus, but takes into account the deadline of the request, which
+// arrived at begin. Clients apply their own fail mode on UNAVAILABLE, so a request that merely used
+// up its short deadline while there is a leader gets DEADLINE_EXCEEDED instead, with the same
+// details.
 func (d *dispatcher) callerStatus(ctx context.Context, begin time.Time, err error) error {
 	public := publicStatus(err, d.log)
 	if !errors.Is(err, context.DeadlineExceeded) || !hasShortDeadline(ctx, begin) || !d.knowsLeader() {

@@ -40,9 +40,11 @@ func (d *dispatcher) parentState() (p region.ParentState) {
 	return p
 }
 
-// checkPending returns the error of an applied command. In a region, a command may have to wait for
-// credits from the parent, or before it is forwarded to the parent. For such a command,
-// checkPending returns an UNAVAILABLE status with a retry delay, which dispatchInRegion acts on.
+// checkPending returns the error of an applied command. In a region, a command may need credits
+// that the parent has yet to grant, or may have to be forwarded to the parent. For such a command,
+// checkPending returns an UNAVAILABLE status with a retry delay, which dispatchInRegion acts on. If
+// the node has no link to the parent, or the parent has refused the key, it returns an error that
+// says so.
 func (d *dispatcher) checkPending(a *transport.Applied) error {
 	pending, _ := errors.AsType[*fsm.PendingError](a.Err)
 	why := reason.Pending
@@ -212,6 +214,7 @@ func (e *Edge) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest)
 	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
 		return nil, err
 	}
+	// The parent has another cluster ID, and its wait must end before the forwarded call times out.
 	req.ClusterId, req.WaitMs = "", min(req.WaitMs, defaultLeaderWait.Milliseconds())
 	res, err := forwardRequestToParent[*tkcoordv1.AcquireResponse](ctx, e.dispatcher, req)
 	if err != nil {

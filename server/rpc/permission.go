@@ -94,8 +94,8 @@ var permissions = map[string][]access.Role{
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": anyRole,
 }
 
-// denialReason explains why c may not call method, or returns "" if the call is allowed. If about
-// is not nil, the policies that it names are checked too.
+// denialReason explains why c may not call method, or returns "" if the call is allowed. If req is
+// not nil, the policies that it names are checked too.
 func denialReason(c *Caller, method string, about policyRequest) string {
 	roles := permissions[method]
 	short := method[strings.LastIndexByte(method, '/')+1:]

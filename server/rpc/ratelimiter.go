@@ -58,7 +58,7 @@ func dispatchPublic[Response proto.Message](ctx context.Context, d *dispatcher, 
 
 // publicStatus converts err to a status error for clients of throttlekit.v1. In that contract,
 // UNAVAILABLE is the only code that blames the service and not the request, so it is used whenever
-// the cluster could not decide.
+// the cluster could not decide; but see dispatcher.callerStatus.
 func publicStatus(err error, log *slog.Logger) error {
 	for _, u := range []struct {
 		err    error

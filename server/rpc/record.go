@@ -24,8 +24,9 @@ type Recorder struct {
 	denies    metric.Int64Counter
 	// byStrategy is keyed by strategy name, and is read-only after NewRecorder.
 	byStrategy map[string]*strategyAttributes
+	// other is used for the strategies that are not in byStrategy.
 	other      *strategyAttributes
-	// lanes is read-only after NewRecorder.
+	// lanes holds the precomputed attributes of each lane. It is read-only after NewRecorder.
 	lanes map[monitor.Lane][]metric.AddOption
 }
 

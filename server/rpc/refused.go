@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// maxRefusals bounds the number of entries in refusals. When it is reached, the entry with the
-// oldest last request is evicted.
+// maxRefusals bounds the number of entries in refusals. When it is reached, the least recently
+// updated entry is evicted.
 const maxRefusals = 1000
 
 // refusals records the requests that callers were not authorized to make, aggregated by caller and
@@ -56,7 +56,7 @@ func (r *refusals) record(c *Caller, method, reason string, enforced bool) {
 	e.Calls, e.LastMs, e.Address, e.Reason = e.Calls+1, now, c.Address, reason
 }
 
-// evictOldest removes the entry with the oldest last request. The caller must hold r.mu.
+// evictOldest removes the least recently updated entry. The caller must hold r.mu.
 func (r *refusals) evictOldest() {
 	var oldest refusedCaller
 	at := int64(-1)

@@ -91,8 +91,9 @@ func regionExchangeResponse(
 
 // Policies returns the policies of the root cluster.
 func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequest) (*tkcoordv1.RegionPoliciesResponse, error) {
+	// A removed region is served too, because it needs the policies to return its guaranteed
+	// minimums.
 	if err := r.authorizeJoined(ctx, req.Identity, true); err != nil {
-		// A removed region needs the policies to return its guaranteed minimums.
 		return nil, err
 	}
 	d := r.edges.dispatcher
@@ -138,9 +139,10 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 }
 
 // serveForwarded executes a call that the named region has forwarded. It first scopes the call's
-// idempotency key, edge ID and ticket to that region.
+// idempotency key, edge ID and ticket to that region. It refuses exchanges.
 func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (err error) {
 	d := r.edges.dispatcher
+	// If this cluster is itself a region, its local policies are not visible to its own regions.
 	if _, own := d.policiesByOwner(c); own != "" && d.parentState().Owner != "" {
 		return fmt.Errorf("policy: %s: %w", quoted(own), fsm.ErrUnknownPolicy)
 	}

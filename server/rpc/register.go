@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Limits on the memory that one decoded request may take, in bytes.
+// These constants limit the memory that one decoded request may take, in bytes.
 const (
 	// maxDecoded is enough for an exchange with the maximum number of lease requests, concurrency
 	// reports and traffic reports (about 1.1 MiB) whose strings fill MaxMessage.

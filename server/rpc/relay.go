@@ -19,8 +19,9 @@ type relay struct {
 	log       interface{ Debug(string, ...any) }
 
 	mu      sync.Mutex // guards the fields below
+	// streams is keyed by the address of the other node.
 	streams map[string]*relayStream
-	// ctx is the context of all streams. close cancels it.
+	// ctx is the context of all streams. The method close cancels it.
 	ctx     context.Context
 	stop    context.CancelFunc
 	running sync.WaitGroup

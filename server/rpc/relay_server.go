@@ -39,8 +39,9 @@ const (
 )
 
 // Run executes batches until the other node closes the stream, that node's credentials are about to
-// expire, or this node shuts down. Run then finishes the batches that it has started and closes the
-// stream without an error, which tells the other node that calls without a reply were not executed.
+// expire or have become invalid, or this node shuts down. Run then finishes the batches that it has
+// started and closes the stream without an error, which tells the other node that calls without a
+// reply were not executed.
 func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 	batches := make(chan *tkcoordv1.RunRequest)
 	go func() { // The goroutine ends with the stream.
@@ -85,15 +86,15 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 	ctx, cancel := context.WithTimeout(ctx, min(time.Duration(req.TimeoutMs)*time.Millisecond, maxBatchTimeout))
 	defer cancel()
 	all := make([]call, len(req.Calls))
-	// readable collects the calls that were decoded and authorized.
+	// accepted collects the calls that were decoded and authorized.
 	readable := make([]*call, 0, len(all))
 	// Index 0 stays nil and stands for the relaying node itself.
 	callers := make([]*Caller, 1+len(req.Callers))
 	for i, w := range req.Callers {
 		callers[1+i] = callerFromWire(w)
 	}
-	// Each call has its own limit on its decoded size. To bound their sum, only those calls are decoded
-	// that line.nextBatch could have put into one batch.
+	// Each call has its own limit on its decoded size. To bound their sum, only those calls are
+	// decoded that relayStream.nextBatch could have put into one batch.
 	decodedBytes := 0
 	for i := range all {
 		c := &all[i]
@@ -125,8 +126,8 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 			readable = append(readable, c)
 		}
 	}
-	// NB: A batch must not linger, because it would hold up the few batches that a node may have in
-	// flight.
+	// NB: The linger time is 0, because a batch that waited for other commands would occupy one of
+	// the few batches that a node may have in flight.
 	r.dispatcher.executeAsLeader(ctx, 0, readable...)
 	res := &tkcoordv1.RunResponse{Id: req.Id, Replies: make([]*tkcoordv1.Reply, len(all))}
 	replies := make([]tkcoordv1.Reply, len(all)) // All replies share one allocation.
@@ -138,7 +139,7 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 	return res
 }
 
-// encodeReply writes the result of c to the reply to. It appends the encoded response to buffer and
+// encodeReply stores the result of c in reply. It appends the encoded response to buffer and
 // returns the extended buffer.
 func (c *call) encodeReply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byte {
 	err := c.err

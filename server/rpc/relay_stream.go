@@ -41,8 +41,8 @@ const (
 	// small.
 	maxBatchesInFlight = 2
 	// A batch is complete once it has maxBatchCalls calls or maxBatchBytes bytes. Its last call may
-	// exceed maxBatchBytes. The batch then still fits into MaxMessage, allowing for 250 bytes of
-	// overhead per call.
+	// take it beyond maxBatchBytes. The batch then still fits into MaxMessage, allowing for 250
+	// bytes of overhead per call.
 	maxBatchCalls = 1024
 	maxBatchBytes = 256 << 10
 	// maxForwardedBytes bounds the encoded request of a forwarded call. It is twice the maximum
@@ -163,6 +163,8 @@ func (l *relayStream) nextBatch(ctx context.Context) (batch []*pendingCall) {
 	return batch
 }
 
+// batchRequest builds the message for a batch. Its timeout lasts until the latest deadline of any
+// of the calls.
 func batchRequest(id uint64, batch []*pendingCall) *tkcoordv1.RunRequest {
 	req := &tkcoordv1.RunRequest{Id: id, Calls: make([]*tkcoordv1.Call, len(batch)), CallerIndexes: make([]uint32, len(batch))}
 	// NB: All calls on a connection with a client certificate share one *Caller, so that caller is

@@ -58,8 +58,9 @@ func scopedTicket(scope, ticket []byte) []byte {
 	return id[:]
 }
 
-// confine restricts a Release or Heartbeat to the policies of its caller, which may be nil. These requests name slots
-// instead of policies, so only the leader can check them, in confineSlots.
+// confine restricts a Release or Heartbeat to the policies that caller may use. caller may be nil.
+// These requests name slots instead of policies, so only the leader can check them, in
+// confineSlots. A lenient node restricts nothing.
 func (d *dispatcher) confine(c *call, caller *Caller) {
 	if caller == nil || len(caller.Policies) == 0 || d.lenient {
 		return

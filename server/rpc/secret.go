@@ -17,6 +17,7 @@ import (
 
 // A secretGate restricts one service as the ThrottleKit contract specifies: callers must present
 // the service's shared secret or, if no secret is set, run on this machine.
+// Server.checkServiceSecret also admits callers that have a role if no secret is set.
 type secretGate struct {
 	// name is the service's name in error messages and flags.
 	name string
@@ -64,6 +65,7 @@ func (g *secretGate) checkDigest(presented []byte) error {
 	return nil
 }
 
+// bearer matches an authorization header that has a bearer token, and captures the token.
 var bearer = regexp.MustCompile(`(?i)^bearer\s+(.+)$`)
 
 // presentedDigest returns the digest of the secret that the caller sent in the given header or as a

@@ -47,7 +47,8 @@ type Config struct {
 	// TLS secures the listener and requires a certificate from every client. If it is nil, the
 	// listener uses plaintext.
 	TLS *pki.TLS
-	// DenyList is the node's list of revoked certificates, whose state Access.Certificates reports. May be nil.
+	// DenyList is the node's list of revoked certificates, whose state Access.Certificates reports.
+	// It may be nil.
 	DenyList *pki.DenyList
 	// Dial opens connections to other nodes. If it is nil, the server uses TCP.
 	Dial func(ctx context.Context, hostport string) (net.Conn, error)
@@ -76,6 +77,7 @@ type Config struct {
 	Refused func(method string, enforced bool)
 	// Monitor enables the Monitor service, which exposes the data that Hub has recorded.
 	Monitor bool
+	// Hub holds this node's monitoring data. It may be nil.
 	Hub     *monitor.Hub
 	// Parent is the link to this cluster's parent. It is nil in a root cluster.
 	Parent Parent
@@ -95,6 +97,7 @@ type Server struct {
 	relay     *relay
 	catalog   *catalog
 	node      *transport.Node
+	// drain is closed when the server begins to shut down.
 	drain     chan struct{}
 	traces    *tracing
 
@@ -243,6 +246,8 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	return nil
 }
 
+// stop ends the open streams, waits up to grace for the requests in flight, and then cancels those
+// that remain.
 func (s *Server) stop(grace time.Duration) {
 	s.health.Shutdown()
 	close(s.drain) // Closing drain ends the open streams.
@@ -251,8 +256,9 @@ func (s *Server) stop(grace time.Duration) {
 	s.grpc.GracefulStop()
 }
 
-// reportHealth keeps the health service up to date until ctx ends. A node is healthy if it knows
-// the leader and has caught up with the log.
+// reportHealth keeps the health service up to date until ctx ends. A node is healthy while
+// transport.Node.Ready returns nil, so a node that has once been ready stays healthy during an
+// election.
 func (s *Server) reportHealth(ctx context.Context) {
 	t := time.NewTicker(200 * time.Millisecond)
 	defer t.Stop()

@@ -14,7 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// checkStack implements Check for a stack, which is a request with several parts.
+// checkStack implements Check for a stack, which is a request with several parts or with a limit
+// override.
 func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
 	begin := time.Now()
 	for _, p := range req.Also {

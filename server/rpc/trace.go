@@ -19,8 +19,8 @@ import (
 	"google.golang.org/grpc/stats"
 )
 
-// A tracing creates the spans of a node: one for each request to a public service, with a child
-// span for each proposed command. A nil *tracing creates no spans.
+// A tracing creates the spans of a node: one for each request that isTracedCall selects, with a
+// child span for each proposed command. A nil *tracing creates no spans.
 type tracing struct {
 	provider trace.TracerProvider
 	tracer   trace.Tracer
@@ -58,8 +58,8 @@ func (t *tracing) dialOptions() []grpc.DialOption {
 	return []grpc.DialOption{grpc.WithStatsHandler(otelgrpc.NewClientHandler(t.options()...))}
 }
 
-// tracedServices lists the client-facing services. Requests to the services between nodes get no
-// spans.
+// tracedServices lists the services whose requests get spans. It omits, among others, the services
+// that only nodes and regions call.
 var tracedServices = []string{
 	throttlekitv1.RateLimiter_ServiceDesc.ServiceName, throttlekitv1.Fleet_ServiceDesc.ServiceName,
 	throttlekitv1.Monitor_ServiceDesc.ServiceName,
@@ -115,6 +115,7 @@ func (t *tracing) encodeSpan(ctx context.Context) []byte {
 	return append(append(append(make([]byte, 0, encodedSpanLen), id[:]...), span[:]...), byte(c.TraceFlags()))
 }
 
+// encodedSpanLen is the length in bytes of the result of encodeSpan.
 const encodedSpanLen = 16 + 8 + 1
 
 // withRemoteSpan returns ctx with the span that encodeSpan encoded on another node. If parent is

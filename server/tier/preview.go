@@ -27,7 +27,7 @@ func (t *Tier) Held(policy, key string) int64 {
 	return 0
 }
 
-// Recall returns the credits that this node holds for a key to the cluster. It does not
+// Recall gives the leased credits that this node holds for a key back to the cluster. It does not
 // wait for the response.
 func (t *Tier) Recall(policy, key string) {
 	if e := t.edge.Load(); e != nil {

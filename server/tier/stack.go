@@ -20,8 +20,9 @@ type StackAuthority func(ctx context.Context, parts []Part) (strategy.StackDecis
 // CheckAll decides one request under 1 to edge.MaxParts policies, and charges all of them or none,
 // as edge.CheckAll does. Parts for which UsesLeasedCredits is true are charged to the node's leased
 // credits. While those credits are set aside, the other parts are decided in one command of the
-// Raft log. If the node has too few credits, that command is not proposed, and the decisions of the
-// other parts have only Allowed set.
+// Raft log. If the leased parts are denied, that command is not proposed, and the decisions of the
+// other parts have only Allowed set. If the node's credits cannot decide the request, all parts go
+// through the log.
 //
 // An error means that no decision was made. The caller must never modify the policies; see Check.
 func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.StackDecision, error) {

@@ -30,6 +30,7 @@ type shard struct {
 	// newest and oldest are the ends of a linked list of the holdings, ordered by their last use.
 	newest, oldest *holding
 
+	// These are the shard's contributions to Stats.Batches, Stats.Refused and Stats.Evicted.
 	batches, refused, evicted uint64
 
 	// closed is true after close. A closed shard adds no holdings, so no new fetch starts.
@@ -150,6 +151,7 @@ func (s *shard) close() {
 	s.holdings, s.newest, s.oldest = nil, nil, nil
 }
 
+// link inserts e into the LRU list as the most recently used holding.
 func (s *shard) link(e *holding) {
 	e.older, e.newer = s.newest, nil
 	if s.newest != nil {

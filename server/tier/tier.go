@@ -58,7 +58,7 @@ type Config struct {
 }
 
 // DefaultConfig returns the default configuration. The caller must still set Authority, Stack,
-// Exchange, Clock and the node-specific fields of Edge.
+// Exchange, Clock and the fields EdgeID, Logger and Monotonic of Edge.
 func DefaultConfig() Config {
 	e := edge.DefaultConfig()
 	e.MaxKeys = 1 << 18
@@ -104,7 +104,7 @@ type Tier struct {
 	log       *slog.Logger
 	seed      maphash.Seed
 
-	// ctx is the parent context of all fetches. Close cancels it.
+	// ctx is the parent context of all fetches. Close and Abandon cancel it.
 	ctx       context.Context
 	stop      context.CancelFunc
 	fetches   sync.WaitGroup
@@ -151,6 +151,7 @@ func (t *Tier) Check(ctx context.Context, p *policy.Policy, key string, cost int
 	if cost < 1 || cost > strategy.MaxCost {
 		return strategy.Decision{}, fmt.Errorf("cost: got %d, want 1 to %d", cost, int64(strategy.MaxCost))
 	}
+	// A policy in the mode cached-deny is decided by nodes, but has no leases.
 	if p.DecidedByNodes() && !p.LeasedByNodes() {
 		return t.checkCachingDenials(ctx, p, key, cost)
 	}

@@ -1,8 +1,8 @@
 package cow
 
-// A freezeNumber counts the calls of Table.Freeze. Each page and slot records the number of the
-// newest view at the time when it was created or copied. Neither that view nor an older one can
-// refer to it.
+// A freezeNumber counts the calls of Table.Freeze. Each page and slot records the value of
+// copier.sharedBelow at the time when it was created or copied. No view with that number or a lower
+// one can refer to that page or slot.
 type freezeNumber uint32
 
 // A copier copies the pages that a table may share with its frozen views. Once all views are
@@ -12,6 +12,7 @@ type copier[V any] struct {
 	// sharedBelow is the number of the newest view, or 0 while there is no view. A page or slot
 	// with a lower number may be shared, and must be copied before it is written.
 	sharedBelow freezeNumber
+	// freezes is the number of views that were ever opened.
 	freezes     freezeNumber
 	views       int // the number of unreleased views
 	// clone turns a shallow copy of a value into a deep one. It is nil if copies share no memory.

@@ -4,7 +4,7 @@ import "strings"
 
 // A keyText stores all keys of a shard in one buffer. With one string per key, the garbage
 // collector would spend most of its time on keys. The buffer is append-only, so a frozen view can
-// read its copy while the table adds keys.
+// read the existing keys while the table adds keys.
 type keyText struct{ text strings.Builder }
 
 // A keySpan locates a key in a keyText. Its low keyLenBits bits are the key's length, and the other
@@ -22,8 +22,10 @@ func (t *keyText) reset(bytes int) {
 	t.text.Grow(64 + bytes + bytes/2)
 }
 
+// in returns the key that k locates in text, the contents of a keyText.
 func (k keySpan) in(text string) string { return text[k.start():][:k.len()] }
 
+// fits reports whether key can be appended without growing the buffer.
 func (t *keyText) fits(key []byte) bool { return t.text.Len()+len(key) <= t.text.Cap() }
 
 // nextSpan returns the span that a key of the given length gets if it is appended next.

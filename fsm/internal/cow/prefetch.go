@@ -6,7 +6,8 @@ package cow
 // the contents of a table.
 
 const (
-	// PrefetchBatch is the number of expected locations that one call of Prefetch reads at most.
+	// PrefetchBatch is the maximum number of expected locations that one call of Prefetch reads. It
+	// drops any further ones.
 	PrefetchBatch = 32
 	// PrefetchThreshold is the number of values that fit into the processor's caches. A table that
 	// has no more values than that does not prefetch.

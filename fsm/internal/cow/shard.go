@@ -25,6 +25,7 @@ type shard[V any] struct {
 // and the sweep, which read all pages.
 const pageSlots = 8
 
+// A page is the unit in which slots are copied. copied says when it was created or copied.
 type page[V any] struct {
 	slots  [pageSlots]slot[V]
 	copied freezeNumber
@@ -157,8 +158,8 @@ func (s *shard[V]) remove(n int, c *copier[V]) {
 	*last = slot[V]{} // let the garbage collector free what the value points to
 }
 
-// compactKeys copies the keys to a new buffer with capacity for more additional bytes, and omits
-// the removed keys.
+// compactKeys copies the keys to a new buffer and omits the removed keys. The new buffer has
+// capacity for at least extra further bytes.
 func (s *shard[V]) compactKeys(more int, c *copier[V]) {
 	old := s.text.String()
 	if !s.hasRemovedKeys {
@@ -179,7 +180,7 @@ func (s *shard[V]) compactKeys(more int, c *copier[V]) {
 	}
 }
 
-// shrink frees memory if at most a quarter of the shard's slots are in use.
+// shrink frees memory if the shard has more than 16 slots and at most a quarter of them are in use.
 func (s *shard[V]) shrink(c *copier[V]) {
 	if capacity := pageSlots * len(s.pages); capacity <= 16 || 4*int(s.len) > capacity {
 		return

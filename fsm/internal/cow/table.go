@@ -32,8 +32,8 @@ type Table[V any] struct {
 	// sink accumulates the values that are read for prefetching, so that the compiler cannot remove
 	// the reads.
 	sink uint32
-	// last is the slot that Edit found last and tries first, because the commands in an entry
-	// usually have the same policy.
+	// last is the slot that Edit found most recently, which the next Edit tries first. That speeds
+	// up the table of policies, because the commands in an entry usually name the same policy.
 	last     struct{ shard, slot int }
 	expected []Location      // see Prefetch
 	touch    func(*V) uint32 // see New
@@ -58,8 +58,8 @@ func New[V any](shards int, clone func(*V), touch func(*V) uint32) *Table[V] {
 // Len returns the number of values.
 func (t *Table[V]) Len() int { return t.len }
 
-// A Location is the hash of a key. A caller that uses a key several times computes its Location
-// once.
+// A Location holds the hashes that place a key in one particular table. A caller that uses a key
+// several times computes its Location once.
 type Location struct {
 	shard int    // the same on every replica, because it determines the order of Sorted
 	tag   uint32 // the hash within the shard
@@ -125,8 +125,8 @@ func (t *Table[V]) EditAt(at Location, key []byte) *V {
 // Put stores a copy of *v under key, and returns the stored value for writing.
 func (t *Table[V]) Put(key []byte, v *V) *V { return t.PutAt(t.Locate(key), key, v, 0) }
 
-// PutAt is like Put, for a key whose location is known. end is when the value expires. It may be
-// too early, or 0 if it is not known; the next DeleteExpired then visits the shard.
+// PutAt is like Put, for a key whose location is known. end is when the value expires, or any
+// earlier time: DeleteExpired visits the shard from end on. Pass 0 if the expiry is not known.
 func (t *Table[V]) PutAt(at Location, key []byte, v *V, end clock.Millis) *V {
 	if t.shards == nil {
 		t.shards, t.filled = make([]shard[V], t.mask+1), make(bitSet, t.mask/64+1)
@@ -191,7 +191,7 @@ func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(*V)) int {
 
 // DeleteExpired is like DeleteIf, for values that expire at the time that end returns. It skips a
 // shard until the earliest expiry that it knows of. A caller that moves the expiry of a value to an
-// earlier time must therefore call NoteExpiry or ResetExpiry.
+// earlier time must therefore call NoteExpiry or ResetExpiry. The table must not be empty.
 func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Millis, onRemove func(*V)) int {
 	before := int(t.shards[i].len)
 	if before == 0 || now < t.shards[i].minExpiry {
@@ -212,8 +212,8 @@ func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Mil
 // NextShard returns the first shard in [i, end) that has values, or end if there is none.
 func (t *Table[V]) NextShard(i, end int) int { return t.filled.next(i, end) }
 
-// ResetExpiry makes DeleteExpired visit every shard again. Call it when values may expire earlier
-// than they did.
+// ResetExpiry makes DeleteExpired visit every shard again. Call it after moving the expiry of many
+// values to an earlier time.
 func (t *Table[V]) ResetExpiry() {
 	for i := range t.shards {
 		t.shards[i].minExpiry = 0
@@ -283,8 +283,8 @@ func (t *Table[V]) Freeze() *Table[V] {
 	return &Table[V]{shards: shards, filled: slices.Clone(t.filled), mask: t.mask, touch: t.touch, len: t.len, seed: t.seed, origin: t}
 }
 
-// Release ends a frozen view, which must not be read afterwards. The call counts as a write to the
-// table that the view was taken from.
+// Release ends a frozen view, which must not be read afterwards. It modifies the table that the
+// view was taken from, so it must not run concurrently with that table's methods.
 func (t *Table[V]) Release() {
 	if t.origin != nil {
 		t.origin.copies.closeView()

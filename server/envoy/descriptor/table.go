@@ -25,6 +25,7 @@ type node struct {
 	shared bool
 	// pieces holds the literal text around the wildcards if the entry is a pattern.
 	pieces []string
+	// next holds the node's children, keyed by Entry.Joined.
 	next   map[string]*node
 	// patterns lists the children in next that are patterns, in the order of their rules.
 	patterns []*node
@@ -43,6 +44,7 @@ func NewTable(rules []policy.Rule) *Table {
 	return t
 }
 
+// add returns the child of s for the entry e, which it creates if necessary.
 func (s *node) add(e policy.Entry) *node {
 	if known := s.next[e.Joined()]; known != nil {
 		return known
@@ -59,8 +61,8 @@ func (s *node) add(e policy.Entry) *node {
 	return n
 }
 
-// NoKey is the key of a descriptor whose rule fixes all of its values, or leaves only one value
-// open that is empty.
+// NoKey is the key of a descriptor if its rule fixes all of the descriptor's values, or all but one
+// and that value is empty.
 const NoKey = "%"
 
 // Find returns the index of the rule that matches d, or -1 if there is none, and the key under
@@ -100,6 +102,7 @@ func keyOf(s string) string {
 	return escrow.KeyOf(s)
 }
 
+// match returns the child of s that matches the entry e, or nil if there is none.
 func (s *node) match(e policy.Entry) *node {
 	joined := e.Key + "_" + e.Value
 	if n := s.next[joined]; n != nil {

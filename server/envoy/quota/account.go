@@ -18,7 +18,7 @@ const (
 	reportGap = 4 * time.Second
 	// minSettledWindow is the shortest window for which unused tokens are returned to the ledger.
 	// In a shorter window they would be returned too late to be useful. Not returning them also
-	// makes G7 independent of assumption E3 for such windows.
+	// makes guarantee G7 independent of assumption E3 for such windows; see docs/guarantees.md.
 	minSettledWindow = 30 * time.Second
 )
 
@@ -35,8 +35,9 @@ func assignmentTTL(until, now instant, deliveryDelay time.Duration, drift clock.
 	return max(0, min(ttl, maxTTL).Truncate(time.Second))
 }
 
-// An account counts the tokens that were sent to one bucket on one stream. When the stream ends,
-// unsettled tokens stay counted in the ledger, because usage reports may have been lost.
+// An account counts the tokens that were sent to one bucket on one stream. To settle tokens is to
+// return the unspent ones to the ledger. When the stream ends, unsettled tokens stay counted in the
+// ledger, because usage reports may have been lost.
 type account struct {
 	// handle settles the credits of the latest window for which tokens were sent.
 	handle edgehook.GrantHandle
@@ -53,6 +54,8 @@ type account struct {
 	live []assignment
 }
 
+// An assignment records the tokens that were sent to a bucket in one message, and the handle of the
+// grant that they came from.
 type assignment struct {
 	handle edgehook.GrantHandle
 	tokens int64
@@ -86,6 +89,7 @@ func (a *account) applyReport(allowed int64, arrived instant) (uncovered int64) 
 			}
 		}
 	}
+	// Drop the assignments that were replaced by one that Envoy has certainly applied.
 	a.live = a.live[applied:]
 	a.allowed = min(a.allowed+allowed, a.granted)
 	// NB: at least one credit always stays unused. Some of these requests may have spent tokens of

@@ -22,8 +22,8 @@ const (
 	maxBucketsPerMessage = 512
 	// minRequestInterval is the minimum time between two requests for credits for one bucket.
 	minRequestInterval = 50 * time.Millisecond
-	// maxGrantLatency bounds stream.grantLatency, by which credits are requested earlier when
-	// grants are slow, as they are in a region.
+	// maxGrantLatency bounds stream.grantLatency. Credits are requested that much earlier, which
+	// matters when grants are slow, as they are in a region.
 	maxGrantLatency = 400 * time.Millisecond
 	// denyTTL is the TTL of an assignment that denies all requests. If Envoy receives no other
 	// assignment in that time, it falls back to its configured behavior.
@@ -54,7 +54,9 @@ func (st *stream) reschedule(b *bucket, now instant) {
 func (st *stream) wakeAt(b *bucket, at instant) { st.schedule.Set(&b.heapHandle, at, b) }
 
 // closesAt returns when the bucket's tokens must be replaced by a denial. The denial ends the
-// tokens even if they reached Envoy late, and allows the unspent ones to be settled.
+// tokens even if they reached Envoy late, and allows the unspent ones to be settled. The result is
+// never if the latest assignment had no tokens, and distantPast if the bucket's policy has become
+// unusable.
 func (b *bucket) closesAt() instant {
 	switch {
 	case b.size == 0:
@@ -161,8 +163,9 @@ func (st *stream) requestAndAssign(ctx context.Context, buckets []*bucket, sendA
 	return st.send(new(envoyv1.QuotaResponse), steps)
 }
 
-// adjustSendTime returns when to send the grant l: at planned, or slightly earlier if that makes
-// the TTL a whole second longer. A slow exchange makes a lease shorter than the schedule assumed.
+// adjustSendTime returns when to send the grant's credits: at planned, or slightly earlier if that
+// makes the TTL a whole second longer. A slow exchange makes a lease shorter than the schedule
+// assumed.
 func (st *stream) adjustSendTime(l *edgehook.Grant, planned instant) instant {
 	best := st.ttl(l, planned-requestLead)
 	for st.ttl(l, planned+timerSlack) < best {
@@ -171,6 +174,8 @@ func (st *stream) adjustSendTime(l *edgehook.Grant, planned instant) instant {
 	return planned
 }
 
+// ttl returns the TTL of an assignment that sends the grant's credits at now, or 0 if the grant has
+// no credits.
 func (st *stream) ttl(l *edgehook.Grant, now instant) time.Duration {
 	if l.Credits == 0 {
 		return 0
@@ -178,7 +183,7 @@ func (st *stream) ttl(l *edgehook.Grant, now instant) time.Duration {
 	return assignmentTTL(instant(l.Until), now, st.cfg.DeliveryDelay, l.Drift)
 }
 
-// applyGrant charges the bucket's debt to the step's grant, and decides whether to send the
+// applyGrant pays the bucket's debt from the step's grant, and decides whether to send the
 // remaining credits as tokens. If it does not send them, it returns them, and may send a denial
 // instead.
 func (st *stream) applyGrant(s *step, now instant) {
@@ -204,6 +209,8 @@ func (st *stream) applyGrant(s *step, now instant) {
 		// Tokens that another stream assigned also expire before the window ends.
 		b.expires = min(b.expires, b.windowEnd-st.cfg.DeliveryDelay-2*timerSlack)
 	}
+	// Send the tokens only if the current assignment is outdated, or if they are at least as many
+	// as the useful tokens that they would replace.
 	if worth := min(b.remaining(now), b.demand*(b.expires-now).Seconds()); tokens > 0 && ttl > 0 && (outdated || float64(tokens) >= worth) {
 		s.tokens, s.ttl = tokens, ttl
 		return
@@ -213,6 +220,7 @@ func (st *stream) applyGrant(s *step, now instant) {
 	b.pausedUntil = now + min(max((b.windowEnd-now)/10, time.Second-2*requestLead), reportInterval)
 	// A denial allows an empty bucket's assignment to be settled.
 	empty := b.size > 0 && b.tokens == 0 && windowLength(b.resolved) >= minSettledWindow
+	// Also renew a denial about 2 s after it was sent, well before it expires.
 	if outdated || empty || b.size == 0 && b.expires-now < denyTTL-2*time.Second {
 		s.ttl = denyTTL
 	}

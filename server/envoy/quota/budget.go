@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
 )
 
+// A budgetID identifies a budget.
 type budgetID struct{ policy, key string }
 
 // entriesOf returns the entries of a bucket ID, sorted by name.
@@ -53,6 +54,7 @@ func checkAssignable(p *policy.Policy) error {
 // windowLength returns the length of p's windows. The result is approximate for calendar windows,
 // whose lengths vary.
 func windowLength(p *policy.Policy) time.Duration {
+	// The instant is arbitrary.
 	w := p.Cadence.At(1 << 40)
 	return time.Duration(w.End-w.Start) * time.Millisecond
 }
@@ -60,6 +62,7 @@ func windowLength(p *policy.Policy) time.Duration {
 // A budget is the state that the buckets with the same policy and key share, across all streams of
 // the node. It is guarded by Service.mu.
 type budget struct {
+	// buckets is the number of buckets that are charged to the budget.
 	buckets int
 	// demand is the total demand of the buckets, in requests per second.
 	demand float64
@@ -71,6 +74,8 @@ type budget struct {
 	prevOthers, prevHolders int64
 }
 
+// joinBudget counts a new bucket in the budget with the given ID, which it creates if necessary,
+// and returns the budget.
 func (s *Service) joinBudget(id budgetID) *budget {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -82,6 +87,7 @@ func (s *Service) joinBudget(id budgetID) *budget {
 	return s.budgets[id]
 }
 
+// leaveBudget removes b from its budget, and deletes the budget if b was its last bucket.
 func (s *Service) leaveBudget(b *bucket) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -101,8 +107,7 @@ func (s *Service) updateDemand(b *bucket) {
 	b.sharedDemand = b.demand
 }
 
-// recordGrant stores the grant l in b's budget, unless l is for an older window than the stored
-// grant.
+// recordGrant stores a grant in b's budget, unless it is for an older window than the stored grant.
 func (s *Service) recordGrant(b *bucket, l *edgehook.Grant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -128,8 +133,10 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	}
 	switch ends := instant(l.Ends); {
 	case l.Limit == 0:
+		// The budget has had no grant yet, so assume that a window starts now.
 		o.left, o.windowEnd = o.limit, now+o.length
 	case now >= ends-windowEndTolerance:
+		// The window of the latest grant has ended, so assume that the current one is unused.
 		o.left, o.windowEnd = o.limit, ends+(1+max(0, now-ends)/o.length)*o.length
 	default:
 		// The policy's limit may have changed since the grant.

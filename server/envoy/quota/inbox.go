@@ -20,11 +20,13 @@ type inbox struct {
 	// mu guards the fields below.
 	mu       sync.Mutex
 	messages []message
+	// bytes is the estimated memory that messages takes.
 	bytes    int
 	// err is the reason why the stream ended, or nil while it is open.
 	err error
 }
 
+// A message is a usage report with its time of arrival.
 type message struct {
 	*envoyv1.UsageReports
 	arrived instant
@@ -51,6 +53,7 @@ func (in *inbox) receive(conn Conn, now func() instant) {
 	}
 }
 
+// put queues the result of one call of Recv, and reports whether the stream is still open.
 func (in *inbox) put(m message, err error) (open bool) {
 	bytes := proto.Size(m.UsageReports) + usageBytes*(1+len(m.GetBucketQuotaUsages()))
 	in.mu.Lock()
@@ -63,6 +66,7 @@ func (in *inbox) put(m message, err error) (open bool) {
 	return in.err == nil
 }
 
+// take removes and returns all queued reports. err is not nil if the stream has ended.
 func (in *inbox) take() (all []message, err error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()

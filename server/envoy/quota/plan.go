@@ -39,6 +39,7 @@ const (
 // An outlook is the estimated state of a budget in the current window, from the point of view of
 // one bucket. Amounts are in credits.
 type outlook struct {
+	// limit is the budget's limit, and left is how many credits the cluster can still grant.
 	limit, left float64
 	// granted is how many credits this bucket has already received in the window.
 	granted float64
@@ -47,6 +48,7 @@ type outlook struct {
 	localDemand, otherDemand float64
 	// buckets is the estimated number of buckets of the budget on all nodes.
 	buckets   float64
+	// length is the length of the window, and windowEnd is when it ends.
 	length    time.Duration
 	windowEnd instant
 	// margin is how long before windowEnd tokens must expire, not counting clock drift.
@@ -75,6 +77,8 @@ func (o *outlook) allowance(demand float64, now instant) float64 {
 	if demand > 0 {
 		share = demand * o.length.Seconds() / o.localDemand * here / all
 	}
+	// The bucket's part of the window is its proportional share of the credits that are in demand,
+	// plus an equal share of the credits that are not.
 	part := share*min(all, o.limit) + max(0, o.limit-all)/o.buckets
 	if o.windowEnd-now < 3*time.Second {
 		// This close to the end of the window, other holders do not need the credits that they have
@@ -119,6 +123,7 @@ func (f *forecast) observe(allowed, denied int64, span time.Duration, now instan
 	if f.pendingSpan >= time.Second/2 {
 		s := f.pendingSpan.Seconds()
 		d := float64(f.pendingRequests) / s
+		// Smooth a change that is within three standard deviations of a Poisson process.
 		if noise := 3 * math.Sqrt(f.demand/s); f.measured && math.Abs(d-f.demand) <= noise {
 			d = f.demand + (d-f.demand)/3
 		}
@@ -176,6 +181,7 @@ func (f *forecast) nextTarget(o *outlook, now instant, span time.Duration) targe
 	return target{tokenCount(min(allowance, mean+extra)), due}
 }
 
+// tokenCount rounds tokens up, and clamps the result to [1, math.MaxUint32].
 func tokenCount(tokens float64) int64 { return int64(min(max(math.Ceil(tokens), 1), math.MaxUint32)) }
 
 // resetTokens updates the forecast for an assignment that is sent at now.
@@ -184,15 +190,15 @@ func (f *forecast) resetTokens(tokens int64, due, now instant, ttl time.Duration
 	f.scarce = f.size < f.demand*(due-now).Seconds()
 }
 
-// emptyAt returns when the tokens will be spent if the number of requests is z standard deviations
-// below the expected number.
+// emptyAt returns when the last token will be spent if the number of requests is z standard
+// deviations below the expected number.
 func (f *forecast) emptyAt(z float64) instant {
 	seconds := (f.tokens + z*math.Sqrt(f.size)) / max(f.demand, 1e-9)
 	return f.countedAt + time.Duration(min(max(seconds, 0), 3600)*float64(time.Second))
 }
 
-// replaceAt returns when the current assignment should be replaced. It returns o.windowEnd if the
-// assignment is the last one of the window.
+// replaceAt returns when the current assignment should be replaced. It returns o.windowEnd if no
+// further assignment is needed in this window.
 func (f *forecast) replaceAt(o *outlook, now instant) instant {
 	soonest, latest := f.emptyAt(-deviations), f.emptyAt(deviations)
 	if f.tokens == 0 {

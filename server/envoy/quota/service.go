@@ -45,8 +45,8 @@ type Config struct {
 // MaxDeliveryDelay is the largest valid Config.DeliveryDelay.
 const MaxDeliveryDelay = 500 * time.Millisecond
 
-// DefaultConfig returns the default configuration. The caller must still set Exchange and the
-// node-specific fields of Edge.
+// DefaultConfig returns the default configuration. The caller must still set Exchange, and the
+// fields EdgeID, Logger and Monotonic of Edge.
 func DefaultConfig() Config {
 	e := edge.DefaultConfig()
 	e.MaxKeys = 1 << 18
@@ -71,8 +71,10 @@ type Service struct {
 
 	cfg           Config
 	catalog       atomic.Pointer[catalog]
+	// draining is closed by Drain.
 	draining      chan struct{}
 	drainOnce     sync.Once
+	// unassignedLog throttles the warnings about buckets that get no tokens.
 	unassignedLog rate.Sometimes
 
 	// mu guards the fields below and the fields of every budget.
@@ -96,6 +98,7 @@ var (
 	errTooManyStreams = fmt.Errorf("this node has %d streams, the maximum", maxStreams)
 )
 
+// maxStreams bounds the number of open streams of a node.
 const maxStreams = 16_384
 
 // New returns a Service that has no policies yet. The caller must call Close when it is done.
@@ -134,6 +137,7 @@ func (s *Service) Close() {
 	}
 }
 
+// openDelegator returns the delegator that all streams share, which the first call creates.
 func (s *Service) openDelegator() (_ edgehook.Delegator, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

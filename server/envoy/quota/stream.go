@@ -42,6 +42,7 @@ type stream struct {
 	conn        Conn
 	delegator   edgehook.Delegator
 	mayUse      func(policy string) bool
+	// seenCatalog is the version of the policies against which the buckets were last resolved.
 	seenCatalog *catalog
 	buckets     map[string]*bucket
 	// schedule orders all buckets by the time of their next wakeup.
@@ -58,6 +59,7 @@ type bucket struct {
 	budgetID
 	// resolved is the bucket's policy, or nil while checkAssignable rejects the policy.
 	resolved *policy.Policy
+	// shared is the budget to which the bucket is charged.
 	shared   *budget
 	// sharedDemand is this bucket's contribution to shared.demand.
 	sharedDemand float64
@@ -69,9 +71,12 @@ type bucket struct {
 	debt int64
 	// inherited is true while Envoy may still have tokens that another stream assigned.
 	inherited bool
-	// outdated is true if the policy has changed since the current assignment was sent.
+	// outdated is true if the bucket needs an assignment at once, because the bucket is new or its
+	// policy has changed.
 	outdated bool
 
+	// createdAt, reportedAt and activeAt are the arrival times of the bucket's first usage report,
+	// of its latest one, and of the latest one that had requests.
 	createdAt, reportedAt, activeAt instant
 	// tokensEnd is when the latest assignment that had tokens expires.
 	tokensEnd instant
@@ -80,7 +85,8 @@ type bucket struct {
 	// margin is how long before windowEnd the leases expire, not counting clock drift. It is about
 	// one round trip, and more in a region.
 	margin time.Duration
-	// requestedAt is when credits were last requested.
+	// requestedAt is when the latest request for credits was completed. After a request that the
+	// cluster rejected, it is set one second later, which delays the next request.
 	requestedAt instant
 	// pausedUntil is the earliest time for the next request for credits, unless a new window starts
 	// first.
@@ -91,9 +97,9 @@ type bucket struct {
 	heapHandle deadline.Handle
 }
 
-// Serve serves one Envoy's stream until the stream or ctx ends, and returns the reason, or nil if
-// the Envoy closed the stream. The caller must then end the stream. mayUse reports whether this
-// Envoy is authorized to use a policy.
+// Serve serves one Envoy's stream until the stream or ctx ends, or the node drains or becomes
+// unready. It returns the reason, or nil if the Envoy closed the stream. The caller must then end
+// the stream. mayUse reports whether this Envoy is authorized to use a policy.
 func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy string) bool) error {
 	defer s.Counts.Streams.Add(-1)
 	if s.Counts.Streams.Add(1) > maxStreams {
@@ -198,6 +204,8 @@ func (st *stream) applyUsage(u *envoyv1.Usage, now instant) (kept bool) {
 	if b == nil {
 		return false
 	}
+	// If all tokens had expired before the previous report, Envoy should have allowed nothing
+	// since.
 	if b.reportedAt > b.tokensEnd+time.Second {
 		st.Counts.Late.Add(allowed)
 	}
