@@ -71,9 +71,9 @@ func (c *counters) addAllotmentChange(before, after escrow.Allotment) {
 // addWithoutHolder adds credits that have no holder to the cumulative counters. spent credits were
 // charged directly, by a command such as Check or Consume, and untracked credits were granted as a
 // Fleet lease.
-func (c *counters) addWithoutHolder(taken, given escrow.Credits) {
-	c.granted = saturatingAdd(c.granted, taken+given)
-	c.usedTotal = saturatingAdd(c.usedTotal, taken)
+func (c *counters) addWithoutHolder(spent, untracked escrow.Credits) {
+	c.granted = saturatingAdd(c.granted, spent+untracked)
+	c.usedTotal = saturatingAdd(c.usedTotal, spent)
 }
 
 // saturatingAdd returns a + b, or math.MaxInt64 if the sum overflows. a and b must not be negative.

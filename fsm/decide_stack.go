@@ -219,24 +219,24 @@ func (m *Machine) testPart(x *stackPart) (err error) {
 // checkPartsCapacity returns an error if creating records for all new keys of the allowed parts
 // would exceed a maximum number of keys.
 func (m *Machine) checkPartsCapacity(parts []stackPart) error {
-	all := 0
+	addedInTotal := 0
 	for i := range parts {
 		x := &parts[i]
 		x.needsRecord = x.needsRecord && x.Allowed
 		if !x.needsRecord {
 			continue
 		}
-		own := 0
+		addedToPolicy := 0
 		for j := range i {
 			if parts[j].needsRecord && parts[j].policy == x.policy {
-				own++
+				addedToPolicy++
 			}
 		}
-		if err := m.checkKeyCapacityAfter(x.policy, own, all); err != nil {
+		if err := m.checkKeyCapacityAfter(x.policy, addedToPolicy, addedInTotal); err != nil {
 			m.newKeys++ // makes the sweep free more records
 			return err
 		}
-		all++
+		addedInTotal++
 	}
 	return nil
 }

@@ -111,8 +111,8 @@ func (r *reader) decodeCommand() (Command, error) {
 // MinFormat returns the first log format that has the command c, and any command that c wraps.
 // Propose c only if the cluster version is at least that format.
 func MinFormat(c Command) Format {
-	if once, ok := c.(*Idempotent); ok {
-		return max(commands[KindIdempotent].since, MinFormat(once.Command))
+	if idem, ok := c.(*Idempotent); ok {
+		return max(commands[KindIdempotent].since, MinFormat(idem.Command))
 	}
 	if a, ok := c.(*Audited); ok && a.Command != nil {
 		return max(commands[KindAudited].since, MinFormat(a.Command))

@@ -56,9 +56,9 @@ var idempotentCommand = commandSpec{
 // command without decoding it.
 func (c *Idempotent) append(b []byte) []byte {
 	b = append(b, c.Key[:]...)
-	do := appendCommand(nil, c.Command)
-	b = binary.AppendUvarint(b, uint64(len(do)))
-	return append(b, do...)
+	wrapped := appendCommand(nil, c.Command)
+	b = binary.AppendUvarint(b, uint64(len(wrapped)))
+	return append(b, wrapped...)
 }
 
 // An idempotentView is a decoded Idempotent that points into the entry.

@@ -42,7 +42,7 @@ func (m *Machine) CheckConsistency() error {
 	}
 	for _, t := range tables {
 		errs = append(errs, t.checkAll(m, sums))
-		if t.tableHooks().countsAsBudgets() != slices.Contains(m.keyedTables, t.counter(&m.state)) {
+		if t.tableHooks().countsAsBudgets() != slices.Contains(m.keyedTables, t.asSized(&m.state)) {
 			errs = append(errs, fmt.Errorf("records of kind %d are counted wrongly against MaxBudgets", t.kind()))
 		}
 	}

@@ -32,8 +32,8 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 	if len(ids) == 0 {
 		return
 	}
-	concerned := func(b *budget) bool { return ids[b.policy] && b.maxLeaseTTL > 0 && e.m.now < b.Window().End }
-	e.budgets.EditIf(concerned, func(b *budget) {
+	isRevocable := func(b *budget) bool { return ids[b.policy] && b.maxLeaseTTL > 0 && e.m.now < b.Window().End }
+	e.budgets.EditIf(isRevocable, func(b *budget) {
 		if b.Untracked() == 0 {
 			b.Shorten(e.revokedWindowEnd(b))
 		} else if e.m.owner(b.policy).Kind != policy.Meter {

@@ -256,9 +256,9 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	c, h, have, capacity := &a.state.Counters, a.holder, a.have, a.supply.capacity
 	c.capacity.addSigned(capacity - b.Capacity())
 	b.SetCapacity(capacity)
-	out, used := b.Outstanding(), b.Used()
-	now := escrow.Allotment{Granted: have.Granted, Returned: max(have.Returned, a.returned), Used: max(have.Used, a.used)}
-	if now != have {
+	outstanding, used := b.Outstanding(), b.Used()
+	after := escrow.Allotment{Granted: have.Granted, Returned: max(have.Returned, a.returned), Used: max(have.Used, a.used)}
+	if after != have {
 		if err := b.Report(h, a.returned, a.used); err != nil {
 			panic(fmt.Sprintf("fsm: validated totals of holder %d were refused: %v", h, err))
 		}
@@ -267,13 +267,13 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 		b.SetExpected(h, a.expect)
 	}
 	if a.want > have.Granted {
-		now.Granted = b.Grant(h, b.Target(h, a.need, a.want))
+		after.Granted = b.Grant(h, b.Target(h, a.need, a.want))
 	}
-	c.outstanding.addSigned(b.Outstanding() - out)
+	c.outstanding.addSigned(b.Outstanding() - outstanding)
 	c.used.addSigned(b.Used() - used)
-	c.addAllotmentChange(have, now)
+	c.addAllotmentChange(have, after)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
-	return now.Granted
+	return after.Granted
 }
 
 // respondWithoutGrant fills in the response to a lease request that is granted nothing.

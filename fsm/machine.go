@@ -91,7 +91,7 @@ type state struct {
 // scratch is memory that the machine reuses between commands, to avoid allocations.
 type scratch struct {
 	// keys holds the keys of a Check that are charged next.
-	keys         [cow.PrefetchBatch]locatedKey
+	keys [cow.PrefetchBatch]locatedKey
 	// parts holds the parts of the current Stack.
 	parts        []stackPart
 	ahead        reader              // the reader that readAhead uses
@@ -129,7 +129,7 @@ func (m *Machine) listKeyedTables() {
 	m.keyedTables = nil
 	for _, t := range m.tables {
 		if t.tableHooks().countsAsBudgets() {
-			m.keyedTables = append(m.keyedTables, t.counter(&m.state))
+			m.keyedTables = append(m.keyedTables, t.asSized(&m.state))
 		}
 	}
 }

@@ -171,7 +171,7 @@ func revokesWindows(before, after *policy.Policy) bool {
 // the policy comes from this region's parent.
 func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	p := m.policies.Edit([]byte(q.Name))
-	begins := p == nil || restartsWindows(&p.Policy, &q) || p.deleted
+	restarts := p == nil || restartsWindows(&p.Policy, &q) || p.deleted
 	switch {
 	case p == nil:
 		p = m.policies.Put([]byte(q.Name), &policyState{
@@ -181,7 +181,7 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 		})
 	case p.Policy == q && !p.deleted && (p.inherited || !inherited):
 		return false
-	case begins:
+	case restarts:
 		p.notBefore = m.now
 	}
 	before := p.Policy
@@ -193,7 +193,7 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	if err := m.preparePolicy(p); err != nil {
 		panic(fmt.Sprintf("fsm: policy %q was checked: %v", q.Name, err))
 	}
-	if begins {
+	if restarts {
 		// After a recent recovery, the new windows need a recovery hold too. The lost cluster may
 		// have leased credits under any cadence, so use the cluster-wide maximum lease TTL.
 		m.startHold(p, m.settings.MaxLeaseTTL)

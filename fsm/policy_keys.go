@@ -36,19 +36,19 @@ func keyStateTable[V any](e tableSpec[V], rule stateRule, expires func(*V) clock
 		}
 		return expires(v)
 	}
-	gone := e.onRemove
+	onRemove := e.onRemove
 	e.onRemove = func(m *Machine, v *V) {
-		if gone != nil {
-			gone(m, v)
+		if onRemove != nil {
+			onRemove(m, v)
 		}
 		m.forgetState(e.owner(v))
 	}
-	valid := e.validate
+	validate := e.validate
 	e.validate = func(m *Machine, key string, v *V) error {
 		if err := m.checkState(key, e.owner(v), &rule); err != nil {
 			return fmt.Errorf("%s %w", e.name, err)
 		}
-		return valid(m, key, v)
+		return validate(m, key, v)
 	}
 	return e
 }
@@ -196,7 +196,7 @@ func (m *Machine) checkKeyCapacity(p *policyState) error {
 // checkKeyCapacityAfter is like checkKeyCapacity, but assumes that other keys are added first.
 // addedToPolicy of them belong to p, and addedInTotal counts those of all policies. It does not
 // change m.newKeys.
-func (m *Machine) checkKeyCapacityAfter(p *policyState, own, all int) error {
+func (m *Machine) checkKeyCapacityAfter(p *policyState, addedToPolicy, addedInTotal int) error {
 	keys := p.Counters.keys + p.Counters.states
 	switch {
 	case p.Pool != "":
@@ -206,11 +206,11 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, own, all int) error {
 		// twice.
 		keys = p.Counters.states
 	}
-	keys += int64(own)
+	keys += int64(addedToPolicy)
 	if keys >= int64(p.MaxKeys) {
 		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
 	}
-	return m.checkMaxBudgets(m.countKeyRecords() + all)
+	return m.checkMaxBudgets(m.countKeyRecords() + addedInTotal)
 }
 
 // checkRecordCapacity returns an error if one more record would exceed Settings.MaxBudgets.

@@ -189,8 +189,8 @@ func (m *Machine) applyRecover(c Recover) Result {
 			t.open(&m.state)
 			m.listKeyedTables()
 		}
-		if remake := t.tableHooks().rebuild; remake != nil {
-			remake(m)
+		if rebuild := t.tableHooks().rebuild; rebuild != nil {
+			rebuild(m)
 		}
 	}
 	m.regions.applyRecovery()

@@ -76,8 +76,8 @@ func (l *loader) complete() error {
 		}
 	}
 	for _, t := range tables {
-		if remake := t.tableHooks().rebuild; remake != nil {
-			remake(l.m)
+		if rebuild := t.tableHooks().rebuild; rebuild != nil {
+			rebuild(l.m)
 		}
 	}
 	return nil

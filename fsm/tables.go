@@ -43,7 +43,7 @@ type anyTable interface {
 	len(*state) int
 	// asSized returns the table itself, for reading its length. The result is valid until the next
 	// open.
-	counter(*state) sized
+	asSized(*state) sized
 	// resetExpiry tells the table that records may expire earlier than it assumed; see
 	// cow.Table.ResetExpiry.
 	resetExpiry(*state)
@@ -153,7 +153,7 @@ func (e *tableSpec[V]) freeze(view, live *state) { *e.table(view) = e.of(live).F
 func (e *tableSpec[V]) release(s *state) { e.of(s).Release() }
 
 func (e *tableSpec[V]) len(s *state) int       { return e.of(s).Len() }
-func (e *tableSpec[V]) counter(s *state) sized { return e.of(s) }
+func (e *tableSpec[V]) asSized(s *state) sized { return e.of(s) }
 func (e *tableSpec[V]) resetExpiry(s *state)   { e.of(s).ResetExpiry() }
 func (e *tableSpec[V]) prefetch(s *state)      { e.of(s).Prefetch() }
 func (e *tableSpec[V]) kind() byte             { return e.record }

@@ -160,17 +160,17 @@ func (s *shard[V]) remove(n int, c *copier[V]) {
 
 // compactKeys copies the keys to a new buffer and omits the removed keys. The new buffer has
 // capacity for at least extra further bytes.
-func (s *shard[V]) compactKeys(more int, c *copier[V]) {
+func (s *shard[V]) compactKeys(extra int, c *copier[V]) {
 	old := s.text.String()
 	if !s.hasRemovedKeys {
-		s.reset(len(old) + more)
+		s.reset(len(old) + extra)
 		s.text.WriteString(old)
 		return
 	}
 	for n := range int(s.len) {
-		more += s.slot(n).key.len()
+		extra += s.slot(n).key.len()
 	}
-	s.reset(more)
+	s.reset(extra)
 	s.hasRemovedKeys = false
 	for n := range int(s.len) {
 		w := s.writableSlot(n, c)
