@@ -32,8 +32,8 @@ func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*
 			return a.audit.read(req), nil
 		})
 	}
-	late := time.NewTimer(min(time.Duration(min(req.WaitMs, maxAuditWait.Milliseconds()))*time.Millisecond, maxAuditWait))
-	defer late.Stop()
+	timeout := time.NewTimer(min(time.Duration(min(req.WaitMs, maxAuditWait.Milliseconds()))*time.Millisecond, maxAuditWait))
+	defer timeout.Stop()
 	for {
 		// NB: Take the channel before the read, so that no record is missed.
 		changed := a.node.Replica().Changed()
@@ -46,7 +46,7 @@ func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*
 			return nil, toStatus(ctx.Err(), "", a.log)
 		case <-a.drain:
 			return res, nil
-		case <-late.C:
+		case <-timeout.C:
 			return res, nil
 		case <-changed:
 		}

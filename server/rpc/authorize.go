@@ -41,8 +41,8 @@ func (s *Server) authorize(ctx context.Context, method string) (_ context.Contex
 // req names. Otherwise it records the refusal and returns a status error that names the missing
 // permission. why, if not nil, explains why the caller has no role. A lenient node records all
 // violations, but refuses only unknown methods and those that are reserved for nodes and regions.
-func (s *Server) checkPermission(c *Caller, why error, method string, about policyRequest) error {
-	denial := denialReason(c, method, about)
+func (s *Server) checkPermission(c *Caller, why error, method string, req policyRequest) error {
+	denial := denialReason(c, method, req)
 	if denial == "" {
 		return nil
 	}
@@ -98,8 +98,8 @@ func (s *Server) authorizeRelayed(ctx context.Context, who *Caller, c *call) err
 		if who == nil || s.cfg.Lenient {
 			return nil
 		}
-		about, _ := c.req.(policyRequest)
-		return s.checkPermission(who, nil, c.fullMethod, about)
+		req, _ := c.req.(policyRequest)
+		return s.checkPermission(who, nil, c.fullMethod, req)
 	case c.needs != policy.Reserve:
 		return nil
 	case len(s.fleetGate.secrets()) > 0:

@@ -140,5 +140,5 @@ func decodeStatus(encoded []byte) error {
 	if err := proto.Unmarshal(encoded, &s); err != nil || s.Code == 0 {
 		return fmt.Errorf("%w: cannot decode the reply: %v", transport.ErrOutcomeUnknown, err)
 	}
-	return codeOf.FromStatus(status.ErrorProto(&s))
+	return errorTable.FromStatus(status.ErrorProto(&s))
 }

@@ -15,9 +15,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/membership"
 )
 
-// codeOf maps errors to gRPC codes and reasons. The first match wins, so ErrOutcomeUnknown must
+// errorTable maps errors to gRPC codes and reasons. The first match wins, so ErrOutcomeUnknown must
 // come before the context errors that it may wrap.
-var codeOf = slices.Concat(wire.ErrorTable{
+var errorTable = slices.Concat(wire.ErrorTable{
 	// The command may still commit. Repeating an exchange is safe, because it reports totals.
 	{Err: transport.ErrOutcomeUnknown, Code: codes.Unknown, Reason: reason.OutcomeUnknown},
 	// This code keeps clients from retrying a failed leadership transfer at once, which could delay
@@ -47,13 +47,13 @@ var codeOf = slices.Concat(wire.ErrorTable{
 var errNotServing = errors.New("this node does not serve")
 
 // toStatus converts err to a gRPC status error, and returns nil for nil. leader is the address at
-// which the client should retry, or "" if none is known. An error that codeOf does not cover
+// which the client should retry, or "" if none is known. An error that errorTable does not cover
 // becomes codes.Internal, and its message is logged but not sent to the client.
 func toStatus(err error, leader string, log *slog.Logger) error {
 	if err == nil {
 		return nil
 	}
-	if s := codeOf.Status(err, leader); s != nil {
+	if s := errorTable.Status(err, leader); s != nil {
 		return s
 	}
 	log.Error("request failed", "err", err)

@@ -135,8 +135,8 @@ func (d *dispatcher) readReplica(c *call) error {
 func (d *dispatcher) toContractError(c *call, err error) error {
 	if errors.Is(err, fsm.ErrUnknownPolicy) || errors.Is(err, fsm.ErrUnsupported) {
 		d.catalog.refresh()
-		if no := d.catalog.current.Load().require(c); no != nil {
-			return no
+		if contractErr := d.catalog.current.Load().require(c); contractErr != nil {
+			return contractErr
 		}
 	}
 	return err

@@ -19,7 +19,7 @@ func TestFleetAtANodeThatKnowsNothing(t *testing.T) {
 		n.crash()
 	}
 	n.start(nil) // The node runs alone, so there is no leader.
-	if n.Configured("global") {
+	if n.HasPolicy("global") {
 		t.Fatal("the node knows the policies already: the test is about one that does not")
 	}
 	var asking sync.WaitGroup // The calls run concurrently, because each one waits for its timeout.

@@ -124,23 +124,23 @@ func (s *Server) identify(ctx context.Context) (c *Caller, forwardedByNode bool,
 	if c.Role != access.Node && !s.authDisabled() {
 		return c, false, why
 	}
-	other := callerFromHeader(ctx)
-	if other == nil {
+	original := callerFromHeader(ctx)
+	if original == nil {
 		return c, false, why
 	}
-	return s.trustedCaller(c, other), true, nil
+	return s.trustedCaller(c, original), true, nil
 }
 
 // trustedCaller reduces original, the caller that the node forwarder has named, to what this node
 // can trust. If authentication is disabled, the identity is dropped, and only the client's address
 // and the node that received the request remain.
-func (s *Server) trustedCaller(by, other *Caller) *Caller {
+func (s *Server) trustedCaller(forwarder, original *Caller) *Caller {
 	if s.authDisabled() {
-		other.Identity, other.Via = access.Identity{}, ""
-	} else if by.Via == ByCertificate && other.Node != "" {
-		other.Node = by.Name // A node may name only itself as the forwarding node.
+		original.Identity, original.Via = access.Identity{}, ""
+	} else if forwarder.Via == ByCertificate && original.Node != "" {
+		original.Node = forwarder.Name // A node may name only itself as the forwarding node.
 	}
-	return other
+	return original
 }
 
 // identifyToken returns the identity that belongs to the request's bearer token.

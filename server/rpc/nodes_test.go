@@ -140,7 +140,7 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 	}
 	within(t, "all nodes serve, with all policies", func() bool {
 		return !slices.ContainsFunc(c.nodes, func(n *testNode) bool {
-			return n.node.Ready() != nil || slices.ContainsFunc(f.Policies, func(p policy.Policy) bool { return !n.Configured(p.Name) })
+			return n.node.Ready() != nil || slices.ContainsFunc(f.Policies, func(p policy.Policy) bool { return !n.HasPolicy(p.Name) })
 		})
 	})
 	return c

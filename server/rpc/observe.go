@@ -154,11 +154,11 @@ func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report
 	defer cancel()
 	all := s.nodes()
 	got, errs := make([]monitor.Report, len(all)), make([]error, len(all))
-	var asking sync.WaitGroup
+	var fetching sync.WaitGroup
 	for i, to := range all {
-		asking.Go(func() { got[i], errs[i] = s.fetchReport(ctx, to) })
+		fetching.Go(func() { got[i], errs[i] = s.fetchReport(ctx, to) })
 	}
-	asking.Wait()
+	fetching.Wait()
 	for i, to := range all {
 		if errs[i] != nil {
 			missing = append(missing, monitor.MissingNode{Node: to.name, Error: errs[i].Error()})

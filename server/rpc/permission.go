@@ -96,7 +96,7 @@ var permissions = map[string][]access.Role{
 
 // denialReason explains why c may not call method, or returns "" if the call is allowed. If req is
 // not nil, the policies that it names are checked too.
-func denialReason(c *Caller, method string, about policyRequest) string {
+func denialReason(c *Caller, method string, req policyRequest) string {
 	roles := permissions[method]
 	short := method[strings.LastIndexByte(method, '/')+1:]
 	switch {
@@ -116,10 +116,10 @@ func denialReason(c *Caller, method string, about policyRequest) string {
 			return need
 		}
 		return fmt.Sprintf("%s, and %s has the role %s", need, c.Name, c.Role)
-	case about != nil && !c.MayUse(about.GetPolicy()):
-		return policyDenialReason(c, about.GetPolicy())
+	case req != nil && !c.MayUse(req.GetPolicy()):
+		return policyDenialReason(c, req.GetPolicy())
 	}
-	for _, p := range extraParts(about) {
+	for _, p := range extraParts(req) {
 		if !c.MayUse(p.GetPolicy()) {
 			return policyDenialReason(c, p.GetPolicy())
 		}

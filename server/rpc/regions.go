@@ -83,7 +83,7 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	default:
 		s.Problem = fmt.Sprintf("node %s leads, and was started without --parent", node.ID())
 	}
-	if _, anchored := p.Latest(node.Status().Term, p.SentAt); anchored {
+	if _, hasSample := p.Latest(node.Status().Term, p.SentAt); hasSample {
 		s.ClockSampleAgeMs = int64(max(0, node.ClusterTime()-p.SentAt))
 	}
 	for i := range all {

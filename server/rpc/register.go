@@ -81,8 +81,8 @@ func (s *Server) guardUnary(method string, next grpc.MethodHandler) grpc.MethodH
 			if err := rpclimit.Receive(decode, req, limit); err != nil || !confined {
 				return err
 			}
-			about, _ := req.(policyRequest)
-			return s.checkPermission(callerIn(ctx), nil, method, about)
+			named, _ := req.(policyRequest)
+			return s.checkPermission(callerIn(ctx), nil, method, named)
 		}, nil)
 	}
 }

@@ -18,7 +18,7 @@ type relay struct {
 	forwarder *Forwarder
 	log       interface{ Debug(string, ...any) }
 
-	mu      sync.Mutex // guards the fields below
+	mu sync.Mutex // guards the fields below
 	// streams is keyed by the address of the other node.
 	streams map[string]*relayStream
 	// ctx is the context of all streams. The method close cancels it.
@@ -56,11 +56,11 @@ func (r *relay) roundTrip(
 	if !ok {
 		w.deadline = time.Now().Add(maxBatchTimeout)
 	}
-	l, err := r.streamTo(address)
+	stream, err := r.streamTo(address)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", transport.ErrNotLeader, err)
 	}
-	if !l.enqueue(w) {
+	if !stream.enqueue(w) {
 		return nil, fmt.Errorf("%w: the stream to %s ended", transport.ErrNotLeader, address)
 	}
 	for {
@@ -88,8 +88,8 @@ func (r *relay) roundTrip(
 func (r *relay) streamTo(address string) (*relayStream, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if l := r.streams[address]; l != nil {
-		return l, nil
+	if stream := r.streams[address]; stream != nil {
+		return stream, nil
 	}
 	if r.ctx.Err() != nil {
 		return nil, errors.New("this node is shutting down")
@@ -98,15 +98,15 @@ func (r *relay) streamTo(address string) (*relayStream, error) {
 	if err != nil {
 		return nil, err
 	}
-	l := newRelayStream()
-	r.streams[address] = l
+	stream := newRelayStream()
+	r.streams[address] = stream
 	r.running.Go(func() {
-		err := l.run(r.ctx, tkcoordv1.NewRelayClient(conn))
+		err := stream.run(r.ctx, tkcoordv1.NewRelayClient(conn))
 		r.mu.Lock()
 		delete(r.streams, address)
 		r.mu.Unlock()
-		l.failPending(err)
+		stream.failPending(err)
 		r.log.Debug("relay ended", "to", address, "err", err)
 	})
-	return l, nil
+	return stream, nil
 }

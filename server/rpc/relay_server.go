@@ -87,7 +87,7 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 	defer cancel()
 	all := make([]call, len(req.Calls))
 	// accepted collects the calls that were decoded and authorized.
-	readable := make([]*call, 0, len(all))
+	accepted := make([]*call, 0, len(all))
 	// Index 0 stays nil and stands for the relaying node itself.
 	callers := make([]*Caller, 1+len(req.Callers))
 	for i, w := range req.Callers {
@@ -111,24 +111,24 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 			c.decodeCall(req.Calls[i])
 			decodedBytes += len(req.Calls[i].GetRequest())
 		}
-		by := uint32(0)
+		callerIndex := uint32(0)
 		if i < len(req.CallerIndexes) {
-			by = req.CallerIndexes[i]
+			callerIndex = req.CallerIndexes[i]
 		}
-		if c.err == nil && int(by) >= len(callers) {
-			c.err = &fsm.FieldError{Field: "caller_indexes", Value: fmt.Sprint(by), Want: fmt.Sprintf("at most %d", len(req.Callers))}
-		}
-		if c.err == nil {
-			c.err = r.authorize(ctx, callers[by], c)
+		if c.err == nil && int(callerIndex) >= len(callers) {
+			c.err = &fsm.FieldError{Field: "caller_indexes", Value: fmt.Sprint(callerIndex), Want: fmt.Sprintf("at most %d", len(req.Callers))}
 		}
 		if c.err == nil {
-			r.dispatcher.confine(c, callers[by])
-			readable = append(readable, c)
+			c.err = r.authorize(ctx, callers[callerIndex], c)
+		}
+		if c.err == nil {
+			r.dispatcher.confine(c, callers[callerIndex])
+			accepted = append(accepted, c)
 		}
 	}
 	// NB: The linger time is 0, because a batch that waited for other commands would occupy one of
 	// the few batches that a node may have in flight.
-	r.dispatcher.executeAsLeader(ctx, 0, readable...)
+	r.dispatcher.executeAsLeader(ctx, 0, accepted...)
 	res := &tkcoordv1.RunResponse{Id: req.Id, Replies: make([]*tkcoordv1.Reply, len(all))}
 	replies := make([]tkcoordv1.Reply, len(all)) // All replies share one allocation.
 	var buffer []byte                            // All encoded responses share this buffer.
@@ -141,12 +141,12 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 
 // encodeReply stores the result of c in reply. It appends the encoded response to buffer and
 // returns the extended buffer.
-func (c *call) encodeReply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byte {
+func (c *call) encodeReply(reply *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byte {
 	err := c.err
 	if err == nil {
 		longer, marshalErr := proto.MarshalOptions{}.MarshalAppend(buffer, c.res)
 		if marshalErr == nil {
-			to.Response, to.Index, to.ClockMs = longer[len(buffer):len(longer):len(longer)], c.index, int64(c.clock)
+			reply.Response, reply.Index, reply.ClockMs = longer[len(buffer):len(longer):len(longer)], c.index, int64(c.clock)
 			return longer
 		}
 		err = fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, marshalErr)
@@ -162,6 +162,6 @@ func (c *call) encodeReply(to *tkcoordv1.Reply, buffer []byte, log *slog.Logger)
 		s.Code = int32(codes.DeadlineExceeded)
 	}
 	s.Message = strings.ToValidUTF8(s.Message, "?")
-	to.Status, _ = proto.Marshal(s) // Marshal cannot fail, because the message is now valid UTF-8.
+	reply.Status, _ = proto.Marshal(s) // Marshal cannot fail, because the message is now valid UTF-8.
 	return buffer
 }

@@ -81,14 +81,14 @@ func newRelayStream() *relayStream {
 
 // enqueue queues a call for the next batch. It returns false if the stream has ended. If the queue
 // is full, the call fails through its done channel.
-func (l *relayStream) enqueue(w *pendingCall) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.ended {
+func (s *relayStream) enqueue(w *pendingCall) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ended {
 		return false
 	}
 	select {
-	case l.queue <- w:
+	case s.queue <- w:
 	default:
 		w.done <- relayResult{err: fmt.Errorf("%d calls are waiting to be forwarded: %w", maxQueuedCalls, transport.ErrOverloaded)}
 	}
@@ -97,7 +97,7 @@ func (l *relayStream) enqueue(w *pendingCall) bool {
 
 // run opens the gRPC stream and uses it until the stream or ctx ends. It returns nil if the other
 // node closed the stream gracefully, which guarantees that calls without a reply were not executed.
-func (l *relayStream) run(ctx context.Context, client tkcoordv1.RelayClient) error {
+func (s *relayStream) run(ctx context.Context, client tkcoordv1.RelayClient) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := client.Run(ctx, grpc.MaxCallRecvMsgSize(maxRepliesBytes))
@@ -106,30 +106,30 @@ func (l *relayStream) run(ctx context.Context, client tkcoordv1.RelayClient) err
 	}
 	var sending sync.WaitGroup
 	sending.Go(func() {
-		l.sendBatches(ctx, stream)
+		s.sendBatches(ctx, stream)
 		cancel() // Make receiveReplies return.
 	})
-	err = l.receiveReplies(stream)
+	err = s.receiveReplies(stream)
 	cancel()
 	sending.Wait()
 	return err
 }
 
 // sendBatches sends batches until ctx ends or a send fails.
-func (l *relayStream) sendBatches(ctx context.Context, stream tkcoordv1.Relay_RunClient) {
+func (s *relayStream) sendBatches(ctx context.Context, stream tkcoordv1.Relay_RunClient) {
 	for id := uint64(1); ; id++ {
 		select {
 		case <-ctx.Done():
 			return
-		case l.slots <- struct{}{}:
+		case s.slots <- struct{}{}:
 		}
-		batch := l.nextBatch(ctx)
+		batch := s.nextBatch(ctx)
 		if len(batch) == 0 {
 			return
 		}
-		l.mu.Lock()
-		l.inFlight[id] = batch
-		l.mu.Unlock()
+		s.mu.Lock()
+		s.inFlight[id] = batch
+		s.mu.Unlock()
 		if stream.Send(batchRequest(id, batch)) != nil {
 			return // receiveReplies reports the error.
 		}
@@ -138,17 +138,17 @@ func (l *relayStream) sendBatches(ctx context.Context, stream tkcoordv1.Relay_Ru
 
 // nextBatch waits for at least one call, and returns as many queued calls as fit into a batch. It
 // returns nil if ctx ends first.
-func (l *relayStream) nextBatch(ctx context.Context) (batch []*pendingCall) {
+func (s *relayStream) nextBatch(ctx context.Context) (batch []*pendingCall) {
 	for size := 0; len(batch) < maxBatchCalls && size < maxBatchBytes; {
 		var w *pendingCall
 		select {
-		case w = <-l.queue:
+		case w = <-s.queue:
 		default:
 			if len(batch) > 0 {
 				return batch
 			}
 			select {
-			case w = <-l.queue:
+			case w = <-s.queue:
 			case <-ctx.Done():
 				return nil
 			}
@@ -169,17 +169,17 @@ func batchRequest(id uint64, batch []*pendingCall) *tkcoordv1.RunRequest {
 	req := &tkcoordv1.RunRequest{Id: id, Calls: make([]*tkcoordv1.Call, len(batch)), CallerIndexes: make([]uint32, len(batch))}
 	// NB: All calls on a connection with a client certificate share one *Caller, so that caller is
 	// encoded only once.
-	place := map[*Caller]uint32{nil: 0}
+	indexOf := map[*Caller]uint32{nil: 0}
 	var latest time.Time
 	for i, w := range batch {
 		req.Calls[i] = w.call
-		by, ok := place[w.caller]
+		index, ok := indexOf[w.caller]
 		if !ok {
 			req.Callers = append(req.Callers, w.caller.toWire())
-			by = uint32(len(req.Callers))
-			place[w.caller] = by
+			index = uint32(len(req.Callers))
+			indexOf[w.caller] = index
 		}
-		req.CallerIndexes[i] = by
+		req.CallerIndexes[i] = index
 		if w.deadline.After(latest) {
 			latest = w.deadline
 		}
@@ -191,7 +191,7 @@ func batchRequest(id uint64, batch []*pendingCall) *tkcoordv1.RunRequest {
 
 // receiveReplies delivers replies to their calls until the stream ends. It returns nil if the
 // stream was closed gracefully, and otherwise the stream's error.
-func (l *relayStream) receiveReplies(stream tkcoordv1.Relay_RunClient) error {
+func (s *relayStream) receiveReplies(stream tkcoordv1.Relay_RunClient) error {
 	for {
 		res, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -200,10 +200,10 @@ func (l *relayStream) receiveReplies(stream tkcoordv1.Relay_RunClient) error {
 		if err != nil {
 			return err
 		}
-		l.mu.Lock()
-		batch := l.inFlight[res.Id]
-		delete(l.inFlight, res.Id)
-		l.mu.Unlock()
+		s.mu.Lock()
+		batch := s.inFlight[res.Id]
+		delete(s.inFlight, res.Id)
+		s.mu.Unlock()
 		if len(res.Replies) != len(batch) {
 			err = fmt.Errorf("%w: got %d replies for %d calls", transport.ErrOutcomeUnknown, len(res.Replies), len(batch))
 			failCalls(batch, err)
@@ -212,25 +212,25 @@ func (l *relayStream) receiveReplies(stream tkcoordv1.Relay_RunClient) error {
 		for i, w := range batch {
 			w.done <- relayResult{reply: res.Replies[i]}
 		}
-		<-l.slots
+		<-s.slots
 	}
 }
 
 // failPending fails all remaining calls after the stream has ended with err, the result of run.
 // Calls in flight have an unknown outcome unless err is nil. All other calls are known not to have
 // been executed.
-func (l *relayStream) failPending(err error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.ended = true
+func (s *relayStream) failPending(err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.ended = true
 	why := fmt.Errorf("%w: the leader closed the relay stream", transport.ErrNotLeader)
-	for len(l.queue) > 0 {
-		failCalls([]*pendingCall{<-l.queue}, why)
+	for len(s.queue) > 0 {
+		failCalls([]*pendingCall{<-s.queue}, why)
 	}
 	if err != nil {
 		why = fmt.Errorf("%w: connection to the leader: %w", transport.ErrOutcomeUnknown, err)
 	}
-	for _, batch := range l.inFlight {
+	for _, batch := range s.inFlight {
 		failCalls(batch, why)
 	}
 }

@@ -31,17 +31,17 @@ func (a *Auditor) watchRoles(ctx context.Context, callers *access.Callers, befor
 		case <-tick.C:
 		}
 		now := callers.Snapshot()
-		gone, given := now.Diff(before)
-		if len(gone)+len(given) > 0 && !a.recordRoleChange(ctx, strings.Join(gone, "; "), strings.Join(given, "; ")) {
+		removed, added := now.Diff(before)
+		if len(removed)+len(added) > 0 && !a.recordRoleChange(ctx, strings.Join(removed, "; "), strings.Join(added, "; ")) {
 			continue
 		}
 		before = now
 	}
 }
 
-func (a *Auditor) recordRoleChange(ctx context.Context, gone, given string) bool {
+func (a *Auditor) recordRoleChange(ctx context.Context, removed, added string) bool {
 	ctx, cancel := context.WithTimeout(ctx, auditCommitTimeout)
 	defer cancel()
-	_, err := a.commit(ctx, a.newNote(ctx, Change{Action: changeRoles, Before: gone, After: given}))
+	_, err := a.commit(ctx, a.newNote(ctx, Change{Action: changeRoles, Before: removed, After: added}))
 	return err == nil
 }

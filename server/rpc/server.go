@@ -78,7 +78,7 @@ type Config struct {
 	// Monitor enables the Monitor service, which exposes the data that Hub has recorded.
 	Monitor bool
 	// Hub holds this node's monitoring data. It may be nil.
-	Hub     *monitor.Hub
+	Hub *monitor.Hub
 	// Parent is the link to this cluster's parent. It is nil in a root cluster.
 	Parent Parent
 	// Record records every decision. It may be nil.
@@ -98,8 +98,8 @@ type Server struct {
 	catalog   *catalog
 	node      *transport.Node
 	// drain is closed when the server begins to shut down.
-	drain     chan struct{}
-	traces    *tracing
+	drain  chan struct{}
+	traces *tracing
 
 	limiter *RateLimiter
 	audit   *Auditor
@@ -204,8 +204,8 @@ func (s *Server) registerPublic() {
 	})
 }
 
-// Configured reports whether this node knows a policy with this name.
-func (s *Server) Configured(policy string) bool { return s.catalog.find(policy) != nil }
+// HasPolicy reports whether this node knows a policy with this name.
+func (s *Server) HasPolicy(policy string) bool { return s.catalog.find(policy) != nil }
 
 // Peers returns the client through which this node calls other nodes. Pass it to
 // transport.Node.Run.
@@ -218,19 +218,19 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	go func() { failed <- s.grpc.Serve(s.cfg.Listener) }()
 	stop := context.AfterFunc(ctx, func() { s.stop(grace) })
 	defer stop()
-	reporting, done := context.WithCancel(ctx)
-	var reports sync.WaitGroup
-	reports.Go(func() { s.reportHealth(reporting) })
-	reports.Go(func() { s.catalog.run(reporting) })
+	background, done := context.WithCancel(ctx)
+	var tasks sync.WaitGroup
+	tasks.Go(func() { s.reportHealth(background) })
+	tasks.Go(func() { s.catalog.run(background) })
 	if s.cfg.Fail == FailOpen {
-		reports.Go(func() { s.limiter.watchLeader(reporting) })
+		tasks.Go(func() { s.limiter.watchLeader(background) })
 	}
-	reports.Go(func() { s.followRecalls(reporting) })
-	reports.Go(func() { s.audit.logRecords(reporting) })
-	reports.Go(func() { s.audit.watchRoles(reporting, s.cfg.Callers, s.roles) })
+	tasks.Go(func() { s.followRecalls(background) })
+	tasks.Go(func() { s.audit.logRecords(background) })
+	tasks.Go(func() { s.audit.watchRoles(background, s.cfg.Callers, s.roles) })
 	err := <-failed
 	done()
-	reports.Wait()
+	tasks.Wait()
 	if ctx.Err() != nil {
 		<-s.drain
 		s.grpc.GracefulStop() // This call returns once s.stop has stopped the server.

@@ -190,18 +190,18 @@ func (t *Tier) checkCachingDenials(ctx context.Context, p *policy.Policy, key st
 	}
 	s := t.shard(b, key)
 	sent := t.now()
-	if d, ok := s.denial(b, key, sent); ok {
+	if d, ok := s.cachedDenial(b, key, sent); ok {
 		return d, nil
 	}
 	d, _, err := t.authority(ctx, p.Name, key, cost)
 	if err == nil && !d.Allowed && d.RetryAfter > 0 {
-		s.deny(b, key, &d, sent)
+		s.cacheDenial(b, key, &d, sent)
 	}
 	return d, err
 }
 
-// denial returns the cached denial of key, if there is one that has not expired.
-func (s *shard) denial(b *batchPolicy, key string, now clock.Nanos) (strategy.Decision, bool) {
+// cachedDenial returns the cached denial of key, if there is one that has not expired.
+func (s *shard) cachedDenial(b *batchPolicy, key string, now clock.Nanos) (strategy.Decision, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	e := s.find(b, key, now)
@@ -212,8 +212,8 @@ func (s *shard) denial(b *batchPolicy, key string, now clock.Nanos) (strategy.De
 	return strategy.Decision{Limit: e.last.Limit, ResetAt: e.last.ResetAt, RetryAfter: left}, true
 }
 
-// deny caches the denial d. sent is when the request was sent, on the node's monotonic clock.
-func (s *shard) deny(b *batchPolicy, key string, d *strategy.Decision, sent clock.Nanos) {
+// cacheDenial caches the denial d. sent is when the request was sent, on the node's monotonic clock.
+func (s *shard) cacheDenial(b *batchPolicy, key string, d *strategy.Decision, sent clock.Nanos) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if e := s.findOrAdd(b, key, sent); e != nil {

@@ -118,10 +118,10 @@ func (st *stream) assignBeforeDrain(ctx context.Context) error {
 		all = append(all, b)
 		reconnectAt = max(reconnectAt, b.reportedAt+reportInterval+requestLead)
 	}
-	needy := slices.DeleteFunc(all, func(b *bucket) bool {
+	due := slices.DeleteFunc(all, func(b *bucket) bool {
 		return b.sendAt >= min(reconnectAt, b.windowEnd) || b.scarce && b.remaining(now) > 0
 	})
-	for some := range slices.Chunk(needy, maxBucketsPerMessage) {
+	for some := range slices.Chunk(due, maxBucketsPerMessage) {
 		if err := st.requestAndAssign(ctx, some, st.now(), reconnectAt-now+time.Second); err != nil {
 			return err
 		}
@@ -147,11 +147,11 @@ func (st *stream) requestAndAssign(ctx context.Context, buckets []*bucket, sendA
 		}
 	}
 	begin := st.now()
-	for i, l := range st.delegator.RequestGrants(ctx, requests) {
-		steps[i].grant = l
-		if l.Err == nil {
-			st.recordGrant(buckets[i], &l)
-			sendAt = st.adjustSendTime(&l, sendAt)
+	for i, grant := range st.delegator.RequestGrants(ctx, requests) {
+		steps[i].grant = grant
+		if grant.Err == nil {
+			st.recordGrant(buckets[i], &grant)
+			sendAt = st.adjustSendTime(&grant, sendAt)
 		}
 	}
 	st.grantLatency = min(max(st.now()-begin, st.grantLatency*7/8), maxGrantLatency)
@@ -166,9 +166,9 @@ func (st *stream) requestAndAssign(ctx context.Context, buckets []*bucket, sendA
 // adjustSendTime returns when to send the grant's credits: at planned, or slightly earlier if that
 // makes the TTL a whole second longer. A slow exchange makes a lease shorter than the schedule
 // assumed.
-func (st *stream) adjustSendTime(l *edgehook.Grant, planned instant) instant {
-	best := st.ttl(l, planned-requestLead)
-	for st.ttl(l, planned+timerSlack) < best {
+func (st *stream) adjustSendTime(grant *edgehook.Grant, planned instant) instant {
+	best := st.ttl(grant, planned-requestLead)
+	for st.ttl(grant, planned+timerSlack) < best {
 		planned -= time.Millisecond
 	}
 	return planned
@@ -176,33 +176,33 @@ func (st *stream) adjustSendTime(l *edgehook.Grant, planned instant) instant {
 
 // ttl returns the TTL of an assignment that sends the grant's credits at now, or 0 if the grant has
 // no credits.
-func (st *stream) ttl(l *edgehook.Grant, now instant) time.Duration {
-	if l.Credits == 0 {
+func (st *stream) ttl(grant *edgehook.Grant, now instant) time.Duration {
+	if grant.Credits == 0 {
 		return 0
 	}
-	return assignmentTTL(instant(l.Until), now, st.cfg.DeliveryDelay, l.Drift)
+	return assignmentTTL(instant(grant.Until), now, st.cfg.DeliveryDelay, grant.Drift)
 }
 
 // applyGrant pays the bucket's debt from the step's grant, and decides whether to send the
 // remaining credits as tokens. If it does not send them, it returns them, and may send a denial
 // instead.
 func (st *stream) applyGrant(s *step, now instant) {
-	b, l := s.bucket, &s.grant
+	b, grant := s.bucket, &s.grant
 	b.requestedAt, b.pausedUntil = now, now+minRequestInterval
-	if l.Err != nil {
-		if !errors.Is(l.Err, edge.ErrUnavailable) && !errors.Is(l.Err, context.Canceled) {
-			st.warnUnassigned(b.policy, l.Err)
+	if grant.Err != nil {
+		if !errors.Is(grant.Err, edge.ErrUnavailable) && !errors.Is(grant.Err, context.Canceled) {
+			st.warnUnassigned(b.policy, grant.Err)
 			b.requestedAt, b.pausedUntil = now+time.Second, now+time.Second
 		}
 		return
 	}
-	paid := min(b.debt, l.Credits)
-	l.Handle.Use(paid)
+	paid := min(b.debt, grant.Credits)
+	grant.Handle.Use(paid)
 	st.Counts.Uncounted.Add(b.debt - paid)
 	b.debt = 0
-	tokens, ttl, outdated := l.Credits-paid, st.ttl(l, now), b.outdated
-	b.windowEnd, b.outdated = instant(l.Ends), false
-	if m := time.Duration(l.Ends - l.Until); l.Credits > 0 && m < time.Second {
+	tokens, ttl, outdated := grant.Credits-paid, st.ttl(grant, now), b.outdated
+	b.windowEnd, b.outdated = instant(grant.Ends), false
+	if m := time.Duration(grant.Ends - grant.Until); grant.Credits > 0 && m < time.Second {
 		b.margin = max(0, m-(b.windowEnd-now)*3/2000)
 	}
 	if len(b.live) == 0 {
@@ -211,11 +211,11 @@ func (st *stream) applyGrant(s *step, now instant) {
 	}
 	// Send the tokens only if the current assignment is outdated, or if they are at least as many
 	// as the useful tokens that they would replace.
-	if worth := min(b.remaining(now), b.demand*(b.expires-now).Seconds()); tokens > 0 && ttl > 0 && (outdated || float64(tokens) >= worth) {
+	if useful := min(b.remaining(now), b.demand*(b.expires-now).Seconds()); tokens > 0 && ttl > 0 && (outdated || float64(tokens) >= useful) {
 		s.tokens, s.ttl = tokens, ttl
 		return
 	}
-	l.Handle.Return(tokens)
+	grant.Handle.Return(tokens)
 	// Retry later, because other holders may return credits.
 	b.pausedUntil = now + min(max((b.windowEnd-now)/10, time.Second-2*requestLead), reportInterval)
 	// A denial allows an empty bucket's assignment to be settled.

@@ -108,15 +108,15 @@ func (s *Service) updateDemand(b *bucket) {
 }
 
 // recordGrant stores a grant in b's budget, unless it is for an older window than the stored grant.
-func (s *Service) recordGrant(b *bucket, l *edgehook.Grant) {
+func (s *Service) recordGrant(b *bucket, grant *edgehook.Grant) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	g := b.shared
-	if l.Window.Start > g.lastGrant.Window.Start {
+	if grant.Window.Start > g.lastGrant.Window.Start {
 		g.prevOthers, g.prevHolders = g.lastGrant.Others, g.lastGrant.Holders
 	}
-	if l.Window.Start >= g.lastGrant.Window.Start {
-		g.lastGrant = *l
+	if grant.Window.Start >= g.lastGrant.Window.Start {
+		g.lastGrant = *grant
 	}
 }
 
@@ -124,15 +124,15 @@ func (s *Service) recordGrant(b *bucket, l *edgehook.Grant) {
 func (s *Service) outlook(b *bucket, now instant) outlook {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	g, l := b.shared, &b.shared.lastGrant
+	g, grant := b.shared, &b.shared.lastGrant
 	o := outlook{length: windowLength(b.resolved), limit: float64(b.resolved.Limit), margin: s.cfg.DeliveryDelay + b.margin}
 	o.localDemand = max(g.demand, b.demand) * o.length.Seconds()
-	o.otherDemand, o.buckets = float64(max(l.Others, g.prevOthers)), float64(g.buckets)*float64(max(1, l.Holders, g.prevHolders))
-	if b.resolved.Kind == policy.Fair && l.Limit > 0 {
-		o.limit = float64(l.Limit) // For a fairEscrow policy, the limit is the tenant's share.
+	o.otherDemand, o.buckets = float64(max(grant.Others, g.prevOthers)), float64(g.buckets)*float64(max(1, grant.Holders, g.prevHolders))
+	if b.resolved.Kind == policy.Fair && grant.Limit > 0 {
+		o.limit = float64(grant.Limit) // For a fairEscrow policy, the limit is the tenant's share.
 	}
-	switch ends := instant(l.Ends); {
-	case l.Limit == 0:
+	switch ends := instant(grant.Ends); {
+	case grant.Limit == 0:
 		// The budget has had no grant yet, so assume that a window starts now.
 		o.left, o.windowEnd = o.limit, now+o.length
 	case now >= ends-windowEndTolerance:
@@ -140,8 +140,8 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 		o.left, o.windowEnd = o.limit, ends+(1+max(0, now-ends)/o.length)*o.length
 	default:
 		// The policy's limit may have changed since the grant.
-		o.left, o.windowEnd = max(0, float64(l.Left-l.Limit)+o.limit), ends
-		if b.handle == l.Handle {
+		o.left, o.windowEnd = max(0, float64(grant.Left-grant.Limit)+o.limit), ends
+		if b.handle == grant.Handle {
 			o.granted = float64(b.granted)
 		}
 	}

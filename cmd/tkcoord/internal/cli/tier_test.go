@@ -152,7 +152,7 @@ func (c *realCluster) awaitPolicy(policy string) {
 		within(c.t, m.id+" to have the policies", func() bool {
 			m.mu.Lock()
 			defer m.mu.Unlock()
-			return m.server.RPC().Configured(policy)
+			return m.server.RPC().HasPolicy(policy)
 		})
 	}
 }
