@@ -21,7 +21,7 @@ import (
 //	- {name: checkout, role: edge, token: 5f0c..., policies: [orders, login-*]}
 //	# A caller whose certificate has this common name, DNS name or URI.
 //	- {certificate: "spiffe://example.org/shop", role: client}
-//	# The token between nodes without TLS. A node sends the first and accepts all.
+//	# A token between nodes without TLS. A node sends the first such token and accepts all of them.
 //	- {name: nodes, role: node, token: 9a41...}
 //
 // Callers is safe for concurrent use.
@@ -41,6 +41,8 @@ type callerEntry struct {
 	Policies    []string `yaml:"policies"`
 }
 
+// A callerTable is the parsed content of the callers file. tokens is keyed by the SHA-256 digest of
+// the token, and certificates by the certificate's name.
 type callerTable struct {
 	tokens       map[[sha256.Size]byte]Identity
 	certificates map[string]Identity
@@ -77,8 +79,8 @@ func (c *Callers) LookupCertificate(name string) (id Identity, ok bool) {
 // NodeToken returns the token that this node sends to other nodes, or "" if there is none.
 func (c *Callers) NodeToken() string { return c.file.Current().nodeToken }
 
-// NodeSecrets returns a secret derived from each token of the role node, in file order. The caller
-// must not modify the result.
+// NodeSecrets returns the SHA-256 digest of each token that has the role node, in file order. The
+// caller must not modify the result.
 func (c *Callers) NodeSecrets() [][]byte { return c.file.Current().nodeSecrets }
 
 func parseCallers(text []byte) (*callerTable, error) {
@@ -99,6 +101,7 @@ func parseCallers(text []byte) (*callerTable, error) {
 	return l, errors.Join(errs...)
 }
 
+// add validates an entry and adds it to the table.
 func (l *callerTable) add(e callerEntry) error {
 	id := Identity{Name: cmp.Or(e.Name, e.Certificate), Role: Role(e.Role), Policies: e.Policies}
 	if id.Role != Node && id.Role != Region || e.Certificate != "" {
@@ -143,7 +146,8 @@ func (l *callerTable) add(e callerEntry) error {
 
 const maxTokenLen = 1024
 
-// IsSendable reports whether a token can be sent in request metadata.
+// IsSendable reports whether a token can be sent in request metadata: it has at most 1024 bytes,
+// all of them printable ASCII other than the space.
 func IsSendable(token string) bool {
 	return len(token) <= maxTokenLen && !slices.ContainsFunc([]byte(token), func(b byte) bool { return b <= ' ' || b > '~' })
 }

@@ -48,8 +48,8 @@ func URIs(cluster string, r Role, policies []string) []*url.URL {
 func NodeName(node, cluster string) string { return node + "." + cluster + ".tkcoord" }
 
 // CheckLabel returns an error unless s can be one label of a DNS name: lower-case letters, digits
-// and inner hyphens, at most 63. With a dot in its name, a node could pose as a node of another
-// cluster. what names the kind of s in the error, for example "node".
+// and inner hyphens, at most 63 characters. With a dot in its name, a node could pose as a node of
+// another cluster. what names the kind of s in the error, for example "node".
 func CheckLabel(what, s string) error {
 	ok := len(s) > 0 && len(s) <= 63 && s[0] != '-' && s[len(s)-1] != '-'
 	for _, c := range s {
@@ -64,9 +64,10 @@ func CheckLabel(what, s string) error {
 // ErrNoRole means that a certificate is valid but has no role in this cluster.
 var ErrNoRole = errors.New("no role in this cluster")
 
-// IdentifyCertificate returns the identity that a certificate states. The caller must already have
-// verified the certificate. If the certificate has no role in this cluster, only the identity's
-// Name is set, and the error wraps ErrNoRole and says what the certificate lacks.
+// IdentifyCertificate returns the identity that a certificate states. It does not verify the
+// certificate; that must already have happened. If the certificate has no role in this cluster,
+// only the identity's Name is set, and the error wraps ErrNoRole and says what the certificate
+// lacks.
 func IdentifyCertificate(c *x509.Certificate, cluster string) (Identity, error) {
 	for _, dns := range c.DNSNames {
 		if node, _, _ := strings.Cut(dns, "."); node != "" && dns == NodeName(node, cluster) {

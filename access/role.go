@@ -20,7 +20,7 @@ const (
 	Reader Role = "reader"
 	// Client may use the public ThrottleKit API.
 	Client Role = "client"
-	// Edge may lease credits for an edge that it runs.
+	// Edge is the role of a process that runs an edge. It may lease credits.
 	Edge Role = "edge"
 	// Operator may change policies and membership, and may do everything that the roles above may.
 	Operator Role = "operator"
@@ -54,12 +54,13 @@ type Identity struct {
 	Policies []string
 }
 
-// unnamedPrefix is the prefix of the Name of a certificate that has a role but no name. The
+// unnamedPrefix is the prefix of the Name of a certificate in which nameOf finds no name. The
 // certificate's serial number follows it.
 const unnamedPrefix = "serial "
 
-// Principal returns a string that identifies the caller and stays the same when its certificate is renewed or its token
-// is replaced. That is the name. Certificates without a name are told apart only by their role and policies.
+// Principal returns a string that identifies the caller and stays the same when its certificate is
+// renewed or its token is replaced. The string is the identity's Name. Certificates without a name
+// are told apart only by their role and policies.
 func (id *Identity) Principal() string {
 	if !strings.HasPrefix(id.Name, unnamedPrefix) {
 		return id.Name

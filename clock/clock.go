@@ -101,8 +101,8 @@ func (r Rates) Usable(ttl Millis) Nanos {
 // lease TTL. A lease with a longer TTL is used for only this long, which is safe.
 const maxUsable Millis = 1_000_000_000
 
-// mulDiv returns ⌊n·num/den⌋ for 0 ≤ n ≤ 1e15, 0 < num, den ≤ 2e6 without
-// overflow: n is split so that no product exceeds 1e9·2e6.
+// mulDiv returns ⌊n·num/den⌋ for 0 ≤ n ≤ 1e15, 0 < num ≤ 1e6 and 5e5 ≤ den ≤ 2e6. It divides n by
+// den before it multiplies, so that no product overflows.
 func mulDiv(n, num, den int64) int64 {
 	q, r := n/den, n%den
 	return q*num + r*num/den // q·num ≤ 1e15·2, r·num < 4e12
@@ -114,8 +114,8 @@ func mulDiv(n, num, den int64) int64 {
 const Resolution Millis = 1
 
 // Stretch returns the new end of a window that has outstanding credits when the cluster clock steps
-// from before to after. The window keeps the time that it had left, up to maxLeaseTTL, the maximum
-// TTL of its leases:
+// from before to after. The window keeps its remaining duration, up to maxLeaseTTL, the maximum TTL
+// of its leases:
 //
 //	end' = max(end, after + min(end − before, maxLeaseTTL))
 //

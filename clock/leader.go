@@ -20,16 +20,18 @@ type Source struct {
 	// newest is the sample of the most recently applied log entry.
 	newest sample
 	// base is the sample from which the leader's clock runs. It is used only while leading.
-	base    sample
+	base sample
+	// leading is true between BecomeLeader and BecomeFollower.
 	leading bool
-	// slew is the correction that a leader applies to the rate of its monotonic clock, within ±σ.
+	// slew is the correction that a leader applies to the rate of its monotonic clock, within
+	// ±Rates.Slew.
 	slew PPM
 }
 
 // RecordApplied records a sample after a log entry was applied. now is the state machine's clock,
 // and at is the monotonic clock, read afterwards. A leader keeps running from its base sample,
-// because its own entries are applied some time after they were stamped. Only a clock step moves
-// the base forward.
+// because its own entries are applied some time after they were stamped. RecordApplied replaces the
+// base only if now is ahead of the leader's clock, as it is after a clock step.
 func (s *Source) RecordApplied(now Millis, at Nanos) {
 	s.newest = sample{now, at}
 	if s.leading && now > s.At(at) {

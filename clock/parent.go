@@ -26,8 +26,8 @@ func (r Rates) MinElapsed(span Millis) Millis {
 	return Millis(q)
 }
 
-// rateBounds returns the highest and the lowest possible rate of a cluster clock, scaled so that
-// real time is a million squared.
+// rateBounds returns the highest and the lowest possible rate of a cluster clock, in units of
+// 1e-12: a clock that runs exactly at real time has the rate 1e12.
 func (r Rates) rateBounds() (fast, slow uint64) {
 	return uint64((million + r.Slew) * (million + r.Drift)), uint64((million - r.Slew) * (million - r.Drift))
 }

@@ -18,16 +18,17 @@ import (
 type Algorithm string
 
 const (
-	// Gradient2 raises the estimate by √estimate while RTTs are near their minimum, and lowers it
-	// proportionally once they exceed Tolerance times the minimum.
+	// Gradient2 moves the estimate towards gradient·estimate + √estimate. The gradient is 1 while
+	// RTTs are at most Tolerance times their minimum, and falls to 0.5 as they rise further or when
+	// a request is dropped.
 	Gradient2 Algorithm = "gradient2"
-	// AIMD raises the estimate by one per request, and multiplies it by BackoffRatio after a
-	// dropped or slow request.
+	// AIMD raises the estimate by one for each request that started while at least half of the
+	// estimate was in use, and multiplies it by BackoffRatio after a dropped or slow request.
 	AIMD Algorithm = "aimd"
 )
 
 // MaxRTTWindow bounds Config.RTTWindow. In the worst case a limiter stores every sample in the
-// window, at 24 bytes each.
+// window, at 16 bytes each.
 const MaxRTTWindow = 10_000
 
 // MaxMaxLimit bounds Config.MaxLimit.
@@ -59,8 +60,8 @@ type Config struct {
 	// disables them.
 	Recalibration Recalibration
 
-	// Heartbeat is the interval at which an edge with a share of the limit reports to the cluster,
-	// in [MinHeartbeat, MaxHeartbeat]. See ShareTTL and ForEdges.
+	// Heartbeat is the interval, in ms, at which an edge with a share of the limit reports to the
+	// cluster, in [MinHeartbeat, MaxHeartbeat]. See ShareTTL and ForEdges.
 	Heartbeat Millis
 	// Aggregate is empty if the cluster estimates the limit from the RTTs of all requests.
 	// Otherwise each edge makes its own estimate, and Aggregate combines those into the limit.

@@ -65,7 +65,8 @@ func (l *Limiter) Reconfigure(cfg Config) {
 
 // Observe records a request that ended at now > 0. rtt is its duration; a negative value counts as
 // 0. atAcquire is the number of requests in flight when it was admitted, including itself. dropped
-// says whether the request was dropped. The RTT of a dropped request also counts as a sample.
+// is true if the caller reported the request as dropped, which counts as a sign of overload. Except
+// during a probe, the RTT of a dropped request also counts as a sample.
 func (l *Limiter) Observe(now, rtt Millis, atAcquire int64, dropped bool) {
 	rtt = max(0, rtt)
 	l.lastRTT = rtt
@@ -83,6 +84,9 @@ func (l *Limiter) Observe(now, rtt Millis, atAcquire int64, dropped bool) {
 	}
 }
 
+// gradient2 updates the estimate by the rule Gradient2. noload is the minimum RTT, which stands for
+// the RTT of the unloaded service. busy is true if at least half of the estimate was in use when
+// the request was admitted.
 func (l *Limiter) gradient2(rtt, noload Millis, busy, dropped bool) {
 	gradient := 1.0
 	switch {
@@ -97,6 +101,7 @@ func (l *Limiter) gradient2(rtt, noload Millis, busy, dropped bool) {
 	l.estimate = l.clamp(float64(l.estimate*(1-l.cfg.Smoothing)) + float64(next*l.cfg.Smoothing))
 }
 
+// aimd updates the estimate by the rule AIMD. Its parameters are those of gradient2.
 func (l *Limiter) aimd(rtt, noload Millis, busy, dropped bool) {
 	switch {
 	case dropped || float64(rtt) > float64(float64(noload)*l.cfg.Tolerance):

@@ -17,11 +17,11 @@ const MaxProbeEvery Millis = 86_400_000
 
 // A probe is the state of a Recalibration.
 type probe struct {
-	// last is when the previous probe ended or, before any probe, when the first sample arrived. It
-	// is 0 before the first sample.
+	// lastEndedAt is when the previous probe ended or, before any probe, when the first sample
+	// arrived. It is 0 before the first sample.
 	last Millis
-	// left is the number of samples that the running probe still needs, or 0 if no probe is
-	// running.
+	// samplesNeeded is the number of samples that the running probe still needs, or 0 if no probe
+	// is running.
 	left int
 	// lowest is the minimum RTT that the running probe has seen.
 	lowest Millis
@@ -41,7 +41,9 @@ func (l *Limiter) startProbe(now Millis) {
 	}
 }
 
-// observeProbe implements Observe during a probe. It does not change the estimate.
+// observeProbe implements Observe during a probe. It does not change the estimate. It ignores
+// dropped requests, and requests that were admitted while more than the probe's limit were in
+// flight, because their RTTs may include queueing time.
 func (l *Limiter) observeProbe(now, rtt Millis, atAcquire int64, dropped bool) {
 	r, p := l.cfg.Recalibration, &l.probe
 	if dropped || atAcquire > int64(r.Limit) {

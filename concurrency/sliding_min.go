@@ -16,7 +16,7 @@ type slidingMin struct {
 	seq uint64
 	// ring is the queue's buffer. Its length is 0 or a power of two.
 	ring []sample
-	// head is the index in ring of the front of the queue.
+	// head is the index in ring of the front of the queue, and n is the length of the queue.
 	head int
 	n    int
 }
@@ -24,7 +24,8 @@ type slidingMin struct {
 // at returns the i-th sample from the front.
 func (w *slidingMin) at(i int) *sample { return &w.ring[(w.head+i)&(len(w.ring)-1)] }
 
-// push adds a sample and returns the minimum RTT of the latest window samples.
+// push adds a sample and returns the minimum RTT in the sliding window, whose length in samples is
+// window.
 func (w *slidingMin) push(rtt Millis, window int) Millis {
 	w.seq++
 	for w.n > 0 && w.at(w.n-1).rtt >= rtt {

@@ -153,8 +153,8 @@ func (c Cadence) WindowAfter(prevEnd, t Millis) Window {
 
 // These constants determine the maximum lease TTL of a window; see Cadence.MaxLeaseTTL.
 const (
-	leaseTTLDivisor    = 20 // the TTL is the window length divided by this
-	leaseTTLLowerBound = 30_000
+	leaseTTLDivisor    = 20     // the TTL is the window length divided by this
+	leaseTTLLowerBound = 30_000 // ms
 )
 
 // MaxLease is the upper bound, in ms, on the lease TTL of any window; see Cadence.MaxLeaseTTL.
@@ -162,7 +162,7 @@ const MaxLease Millis = 600_000
 
 // MaxLeaseTTL returns how long a grant in one of c's windows may be spent before it must be
 // renewed. That is a twentieth of the window, clamped to between 30 s and 10 min, and never more
-// than limit.
+// than maxTTL, the cluster's configured maximum.
 //
 // An edge that loses contact with the cluster can keep spending its credits for at least half of
 // this time. After the full time no edge is still spending under an older response, even an edge

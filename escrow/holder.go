@@ -21,21 +21,22 @@ type Holder struct {
 	// Generation is the owner's generation, or 0 until the owner has responded. See
 	// AdvanceGeneration.
 	Generation uint64
-	// Incarnation is a nonzero random number that the holder chooses.
+	// Incarnation is a nonzero random number that the holder chooses at startup and for each
+	// StartOver. It tells apart successive holders with the same name.
 	Incarnation uint64
 	// Session is assigned by the owner in its first response, and is 0 until then.
 	Session HolderID
 	// Seq is the sequence number of the latest request, starting at 1.
 	Seq uint64
-	// ReclaimedAt is the monotonic time at which the holder last reclaimed its name, or 0 if it
-	// never did. See NextReclaimAt.
+	// ReclaimedAt is the monotonic time at which the holder last reclaimed its name from another
+	// holder that had replaced it, or 0 if it never did. See NextReclaimAt.
 	ReclaimedAt Nanos
 }
 
 var (
 	// ErrUnexpectedResponse means that a message is not the response to the holder's latest
-	// request. The holder should retry: the next request includes everything that the last one
-	// reported.
+	// request. The holder should retry: the next request includes everything that the previous
+	// request reported.
 	ErrUnexpectedResponse = errors.New("not a response to the latest request")
 	// ErrOtherOwner means that the response came from a different cluster, which does not know this
 	// holder's credits. To switch to that cluster, call StartOver.

@@ -31,7 +31,7 @@ type LeaseRequest struct {
 // A LeaseResponse is the owner's response to a LeaseRequest.
 type LeaseResponse struct {
 	Window Window
-	// Now is the time of the response on the owner's clock.
+	// Now is the instant, on the owner's clock, at which the owner made the response.
 	Now Millis
 	// Granted is the total granted to this holder in this window.
 	Granted Credits
@@ -43,7 +43,8 @@ type LeaseResponse struct {
 
 // ValidFor reports whether a ledger could have produced this response to a request that carried r.
 // The window must contain Now and be no older than the reported one, the TTL must end within the
-// window, and the grant must cover the reported totals.
+// window, Granted, Limit and Left must be in [0, MaxCredits], and, if the window is the reported
+// one, Granted must cover the reported totals.
 func (a *LeaseResponse) ValidFor(r Report) bool {
 	inRange := func(c Credits) bool { return c >= 0 && c <= MaxCredits }
 	return a.Window.Contains(a.Now) && a.Window.Start >= r.Window && a.TTL >= 0 && a.TTL <= a.Window.End-a.Now &&

@@ -24,6 +24,7 @@ type Lease struct {
 	window   Window
 	deadline atomic.Int64 // Nanos on the holder's monotonic clock
 	left     atomic.Int64 // credits that can be spent now
+	// granted and returned are the holder's totals for the window.
 	granted  Credits
 	returned Credits
 	used     Credits               // the latest result of Used
@@ -109,9 +110,9 @@ func (l *Lease) Deadline() Nanos { return Nanos(l.deadline.Load()) }
 // resp refers to a later window. If resp refers to an earlier window, Apply changes nothing and
 // returns nil.
 //
-// The deadline of every response is safe on its own, so the lease keeps the latest one. The
-// exception is a response whose credits have all been returned in the meantime: its deadline is
-// ignored.
+// The deadline of every response is safe on its own, so the lease keeps the deadline that is
+// furthest in the future. The exception is a response whose credits have all been returned in the
+// meantime: its deadline is ignored.
 func (l *Lease) Apply(resp LeaseResponse, sentAt Nanos, rates clock.Rates) *Lease {
 	if l == nil || resp.Window.Start != l.window.Start {
 		h, ok := l.Holding().Apply(resp)

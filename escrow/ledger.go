@@ -12,9 +12,11 @@ var (
 	// was granted in this window. The ledger is unchanged.
 	ErrOverspent = errors.New("used and returned exceed what was granted")
 	// ErrBackwards means that a holder's newer message has a lower total than an older one. The
-	// ledger is unchanged.
+	// state machine, which knows the order of the messages, returns this error; Ledger.Report does
+	// not.
 	ErrBackwards = errors.New("a total for the window runs backwards")
-	// ErrTooManyHolders means that the ledger has reached its maximum number of holders.
+	// ErrTooManyHolders means that the ledger has reached its maximum number of holders. The state
+	// machine enforces that maximum; a Ledger has none of its own.
 	ErrTooManyHolders = errors.New("too many holders of this budget in this window")
 )
 
@@ -47,16 +49,18 @@ func (a Allotment) Unspent() Credits { return a.Granted - a.Returned - a.Used }
 type Ledger struct {
 	// others holds the accounts of all holders but the first, or is nil if there are none. It is
 	// the first field, so that the garbage collector need not scan the rest of the struct.
-	others       *allotments
-	window       Window
-	capacity     Credits // the current capacity
-	peak         Credits // the highest capacity so far in this window
-	outstanding  Credits
-	used         Credits
-	untracked    Credits
-	outlook      outlook
+	others   *allotments
+	window   Window
+	capacity Credits // the current capacity
+	peak     Credits // the highest capacity so far in this window
+	// outstanding, used and untracked are the sums that the invariants above define.
+	outstanding Credits
+	used        Credits
+	untracked   Credits
+	outlook     outlook
+	// first is the holder that appeared first, or 0 if there is none. firstAccount is its account.
 	first        HolderID
-	firstAccount account // the account of the holder first
+	firstAccount account
 }
 
 // Open returns an empty ledger. The capacity must lie in [0, MaxCredits].
@@ -127,8 +131,8 @@ func (l *Ledger) ExtendWindow(end Millis) { l.window.End = max(l.window.End, end
 
 // Grant raises the total granted to h towards want, as far as the capacity allows, and returns the
 // new total. A partial grant is normal, and an unchanged total is a refusal. Repeating the call
-// returns the same total unless credits were granted or returned in between. want is capped at
-// MaxCredits.
+// returns the same total unless, in between, credits were returned, the capacity was raised, or h
+// was granted more. want is capped at MaxCredits.
 func (l *Ledger) Grant(h HolderID, want Credits) Credits {
 	if mutant.Active(mutant.ForgetUsed) && l.Left() == 0 {
 		*l = Open(l.window, l.capacity)
@@ -169,8 +173,8 @@ const maxUsed Credits = 1 << 62
 
 // RecordOverspend records that a holder reported using more credits than it had. This does not
 // reduce what other holders can be granted, but it shows in Used: if Used exceeds Peak, the limit
-// was exceeded. Report rejects this holder's later reports in this window. An unknown holder is
-// ignored.
+// was exceeded. Report rejects this holder's later reports for as long as its used and returned
+// credits exceed its grant. An unknown holder is ignored.
 func (l *Ledger) RecordOverspend(h HolderID, used Credits) {
 	a := l.find(h)
 	if a == nil || used <= a.Used {
@@ -192,8 +196,7 @@ func (l *Ledger) Take(n Credits) bool {
 }
 
 // GrantUntracked grants up to n > 0 credits for the rest of the window to a client that will never
-// report whether it spent them. It returns how many it granted, which is fewer than n if fewer are
-// left.
+// report whether it spent them. It returns how many it granted, which is the smaller of n and Left.
 func (l *Ledger) GrantUntracked(n Credits) Credits {
 	n = min(n, l.Left())
 	l.outstanding += n
@@ -288,8 +291,8 @@ func (l *Ledger) Clone() Ledger {
 	return c
 }
 
-// Check returns an error if an invariant is violated. It is meant for tests and digests, and takes
-// time linear in the number of holders.
+// Check returns an error if an invariant is violated. It is meant for tests and consistency checks,
+// and takes time linear in the number of holders.
 func (l *Ledger) Check() error {
 	var out, used, expect Credits
 	var err error

@@ -11,7 +11,8 @@ package escrow
 //
 // Invariant: 0 <= Leased <= Served.
 type Meter struct {
-	End    Millis // the end of the window
+	End Millis // the end of the window
+	// Served is the number of tokens counted in the window. It can exceed the budget.
 	Served Credits
 	// Leased is the part of Served that was granted to holders and not returned, whether spent or
 	// not.

@@ -12,8 +12,9 @@ func (l *Ledger) CopySpent(w Window, capacity Credits) Ledger {
 }
 
 // RecordUsed records that h has used credits whose grant this ledger has no record of. used is a
-// total for the window. The part that exceeds the capacity is recorded as by RecordOverspend. A
-// total below the known one changes nothing.
+// total for the window. The increase is granted to h and counted as used. If h has unspent credits,
+// and for the part that exceeds Left, nothing is granted: the usage is recorded as by
+// RecordOverspend. A total below the known one changes nothing.
 func (l *Ledger) RecordUsed(h HolderID, used Credits) {
 	a := l.findOrAdd(h)
 	more := min(used-a.Used, l.Left())

@@ -6,8 +6,9 @@ import (
 	"math/bits"
 )
 
-// This file sizes grants. While a budget is scarce, the demand that each holder expects determines
-// how many credits it may hold. Safety never depends on these estimates.
+// This file sizes grants. The demand that each holder expects bounds how many credits it may hold,
+// and the bounds shrink proportionally when the total demand exceeds the capacity; see
+// Ledger.Target. Safety never depends on these estimates.
 
 // An outlook is a ledger's record of the demand for its budget.
 type outlook struct {
@@ -54,7 +55,8 @@ func (l *Ledger) Expected(h HolderID) Credits {
 // TotalExpected returns the sum of the demand that the holders expect in this window.
 func (l *Ledger) TotalExpected() Credits { return l.outlook.expected }
 
-// RecordRefusal counts a lease request that was granted less than its Need.
+// RecordRefusal counts a lease request that was granted less than its Need. The count stops at
+// math.MaxInt32.
 func (l *Ledger) RecordRefusal() { l.outlook.refusals = max(l.outlook.refusals, l.outlook.refusals+1) }
 
 // History returns the part of the outlook that cannot be derived from the holders' accounts: the
@@ -100,9 +102,9 @@ func (l *Ledger) Outlook() Outlook {
 //	part = ⌈expected · capacity / max(demand, capacity)⌉
 //
 // where demand is the expected demand of all holders. Credits that h has used or returned count
-// towards its part. Regardless of its part, h may always hold ⌈capacity / 8n⌉ unspent credits, an
+// towards its part. Regardless of its part, h may always hold ⌈capacity / (8n)⌉ unspent credits, an
 // eighth of an equal split among the n holders including h. A holder that needs more sends another
-// request. A holder that gives no estimate gets want.
+// request. For a holder that gives no estimate, the target is the larger of need and want.
 //
 // The state machine applies this rule, because only it knows the total demand at the time of the
 // grant. Safety never depends on what a holder requests.

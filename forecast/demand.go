@@ -28,7 +28,8 @@ type Demand struct {
 	past decayingSum
 	// recent decays with the time constant memory/recentDivisor.
 	recent decayingSum
-	at     clock.Nanos
+	// at is the time of the latest observation, on the holder's monotonic clock.
+	at clock.Nanos
 	// total is the total passed to the latest Observe.
 	total int64
 	// largestRequest is the largest cost passed to ObserveRequest. It decays like past.
@@ -86,6 +87,8 @@ func (d *Demand) Observe(now clock.Nanos, total int64, memory clock.Nanos) {
 	}
 	d.recent.add(n/dt, lost, m/recentDivisor)
 	d.at, d.total = now, total
+	// usual is the recent demand that the long-term rate predicts. The square root below estimates
+	// the standard deviation of the actual recent demand.
 	usual := d.rate() * d.recent.span
 	if d.past.span > 1.5*d.recent.span &&
 		math.Abs(d.recent.credits-usual) > changeThreshold*math.Sqrt(max(1, d.largestRequest/2)*(usual/2+1)) {
@@ -123,8 +126,9 @@ func (d *Demand) PerWindow(length clock.Nanos) escrow.Credits {
 }
 
 // Forecast returns the mean and the standard deviation of the demand, in credits, over rest, the
-// remaining time of the window. It looks ahead by at most memory. After a recent change, the new
-// demand is assumed to last only as long as it has lasted so far.
+// remaining time of the window. It looks ahead by at most memory, the time constant passed to
+// Observe. After a recent change, the new demand is assumed to last only as long as it has lasted
+// so far.
 func (d *Demand) Forecast(rest, memory clock.Nanos) (mean, deviation float64) {
 	span := min(float64(max(0, rest)), float64(memory))
 	if d.past.span < settledFraction*float64(memory) {

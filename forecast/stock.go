@@ -24,7 +24,8 @@ const (
 )
 
 // SafetyFactor returns how many standard deviations above its expected demand each holder may hold,
-// from Scarce to Plenty. length is the length of the window, and rest is its remaining time.
+// from Scarce to Plenty. length is the length of the window, rest is its remaining time, and memory
+// is the time constant of the demand estimates; see Demand.
 //
 // If the total demand D is below the limit, the holders share the surplus. The standard deviations
 // of n holders add up to √(n·D), so each holder may hold (limit−D)/√(n·D) standard deviations
@@ -34,8 +35,8 @@ func (b Budget) SafetyFactor(rest, length, memory clock.Nanos) float64 {
 	demand := float64(max(b.Demand, 1))
 	spare := float64(b.Limit) - demand
 	if length > memory {
-		// The demand earlier in the window may have been above the current estimate, so also
-		// consider what is actually left.
+		// The demand earlier in the window may have been above the current estimate, so also bound
+		// the surplus by the credits that can still be granted.
 		spare = min(spare, float64(b.Left)-demand*float64(max(0, rest-memory))/float64(length))
 	}
 	variance := float64(max(b.Holders, 1)) * demand
@@ -47,7 +48,7 @@ func (b Budget) SafetyFactor(rest, length, memory clock.Nanos) float64 {
 }
 
 // Stock returns how many credits the holder should hold: the forecast demand plus factor standard
-// deviations.
+// deviations. factor usually comes from Budget.SafetyFactor; rest and memory are as in Forecast.
 func (d *Demand) Stock(factor float64, rest, memory clock.Nanos) escrow.Credits {
 	mean, deviation := d.Forecast(rest, memory)
 	return credits(mean + factor*deviation)
@@ -63,7 +64,7 @@ func (d *Demand) MaxStock(factor float64, rest, memory clock.Nanos) escrow.Credi
 	return credits(mean + deviation + 0.5)
 }
 
-// TimeToSpend returns how long n credits last at the current rate, capped at limit.
+// TimeToSpend returns how long n credits last at the current rate, capped at maxTime.
 func (d *Demand) TimeToSpend(n escrow.Credits, limit clock.Nanos) clock.Nanos {
 	if float64(n) >= d.ExpectedIn(limit) {
 		return limit

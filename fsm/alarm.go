@@ -9,13 +9,13 @@ import (
 
 // Alarm is the command that raises or clears an alarm. An alarm is identified by its Kind and Node.
 type Alarm struct {
-	Kind   string // such as "digest" or "clock"
+	Kind string // such as "digest" or "clock"
 	// Node names the node that the alarm concerns. It may be empty.
-	Node   string
+	Node string
 	// Detail describes the problem to the operator.
 	Detail string
 	// Clear is true to clear the alarm, and false to raise it.
-	Clear  bool
+	Clear bool
 }
 
 func (Alarm) kind() Kind { return KindAlarm }

@@ -30,7 +30,7 @@ type LeaseRequest struct {
 	Policy, Key string
 	// Window is the start of the window to which the totals refer, or 0 if the edge has no window
 	// yet.
-	Window         clock.Millis
+	Window clock.Millis
 	// Used and Returned are the total credits that the edge has spent and returned in that window.
 	Used, Returned escrow.Credits
 	// Need is the smallest grant that is useful to the edge, and Want is the grant that it would

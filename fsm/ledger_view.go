@@ -7,10 +7,10 @@ import (
 
 // A BudgetState is a copy of the current state of one budget, for tests and tools.
 type BudgetState struct {
-	Policy, Key       string
-	Window            escrow.Window
-	MaxLeaseTTL       clock.Millis // 0 once the window is revoked
-	Capacity          escrow.Credits
+	Policy, Key string
+	Window      escrow.Window
+	MaxLeaseTTL clock.Millis // 0 once the window is revoked
+	Capacity    escrow.Credits
 	// Peak is the highest Capacity that the window has had.
 	Peak              escrow.Credits
 	Outstanding, Used escrow.Credits

@@ -12,16 +12,16 @@ import (
 // the limits of its fields. The proposer must respect MaxBatchCmds and MaxEntryBytes.
 const (
 	MaxKeyLen        = escrow.MaxKeyLen // bytes
-	MaxEdgeIDLen     = 128 // bytes
-	MaxLeaseRequests = 4096 // in one Exchange
-	MaxBatchCmds     = 4096 // commands in one entry
-	MaxEntryBytes    = 512 << 10 // total size of the commands in one entry
-	maxNodeIDLen     = 128 // bytes
-	maxAlarmKind     = 64 // bytes
-	maxDetailLen     = 4096 // bytes in Alarm.Detail
-	maxClusterID     = 64 // bytes
-	maxAlarms        = 100 // active alarms
-	maxPolicyBatch   = 10_000 // policies to put, and policies to delete, in one command
+	MaxEdgeIDLen     = 128              // bytes
+	MaxLeaseRequests = 4096             // in one Exchange
+	MaxBatchCmds     = 4096             // commands in one entry
+	MaxEntryBytes    = 512 << 10        // total size of the commands in one entry
+	maxNodeIDLen     = 128              // bytes
+	maxAlarmKind     = 64               // bytes
+	maxDetailLen     = 4096             // bytes in Alarm.Detail
+	maxClusterID     = 64               // bytes
+	maxAlarms        = 100              // active alarms
+	maxPolicyBatch   = 10_000           // policies to put, and policies to delete, in one command
 )
 
 // A FieldError reports that a field of a request is out of range. The request had no effect.

@@ -36,7 +36,7 @@ type policyState struct {
 	past pastPool
 	// deleted is true if the policy was deleted. Its record stays until its budgets and other state
 	// are gone; see Machine.canRemovePolicy.
-	deleted  bool
+	deleted bool
 	// guard is the concurrency state of a Guarded policy. If the policy is deleted or changes its
 	// kind, the guard stays, retired, while it is still in use. Otherwise it is nil.
 	guard    *guard

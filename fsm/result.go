@@ -14,14 +14,14 @@ var (
 	// ErrAlreadyInitialized refuses a second Bootstrap.
 	ErrAlreadyInitialized = errors.New("the cluster is already initialized")
 	// ErrUnknownPolicy means that the named policy does not exist or was deleted.
-	ErrUnknownPolicy      = errors.New("unknown policy")
+	ErrUnknownPolicy = errors.New("unknown policy")
 	// ErrVersion means that Policies.ExpectVersion is not the current policy version.
-	ErrVersion            = errors.New("the policies changed since the plan was made")
+	ErrVersion = errors.New("the policies changed since the plan was made")
 	// ErrExhausted means that the state has reached a bound on its size, such as a policy's maxKeys
 	// or one of the Settings. It does not mean that a rate limit was reached.
-	ErrExhausted          = errors.New("a bound is reached")
+	ErrExhausted = errors.New("a bound is reached")
 	// ErrFutureWindow means that a lease request refers to a window after the current one.
-	ErrFutureWindow       = errors.New("the window has not begun")
+	ErrFutureWindow = errors.New("the window has not begun")
 	// ErrSession means that the edge's session has ended, because another process uses the same
 	// edge_id or the edge was idle for too long. The edge must not spend its credits any more.
 	ErrSession = errors.New("session is not current")

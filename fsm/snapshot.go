@@ -76,8 +76,8 @@ func (p pausingWriter) Write(b []byte) (int, error) {
 // A recordWriter frames records, and writes them to w in chunks of chunkSize bytes. After a write
 // has failed, it keeps the error and writes nothing more.
 type recordWriter struct {
-	w       io.Writer
-	n       int64
+	w io.Writer
+	n int64
 	// body is a buffer in which callers encode the next record.
 	body    []byte
 	pending []byte // framed bytes that are not written yet

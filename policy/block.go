@@ -6,13 +6,14 @@ import (
 )
 
 // A block describes the section of a policy, such as twoTier, that selects the policy's Kind. To
-// add a kind, define its block in a new file, add the block to kinds, and add the kind's operations
-// to Policy.Serves.
+// add a kind, define its block in a new file, add it to kinds, kindNames and blocks, and add the
+// kind's operations to Policy.Serves.
 type block struct {
 	names []string // the keys that introduce the block in a policy file
 	// read parses the block, which the policy declares under the key name, into p. It returns a
 	// description of the policy for use in error messages.
-	read  func(m section, p *Policy, name string) (what string)
+	read func(m section, p *Policy, name string) (what string)
+	// write adds the block's keys, with the values of p, to w.
 	write func(w *writer, p *Policy)
 	// checkStrategy returns an error if p has a strategy that this kind does not allow.
 	checkStrategy func(p *Policy) error

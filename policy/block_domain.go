@@ -10,6 +10,7 @@ import (
 
 var ruleKeys = []string{"policy", "deny", "unlimited", "shadow", "shared", "prepaid", "name", "replaces"}
 
+// domainBlock describes policies that map Envoy's descriptors to rules.
 var domainBlock = block{
 	names: []string{"descriptors"},
 	read: func(m section, p *Policy, name string) string {
@@ -40,6 +41,8 @@ var domainBlock = block{
 	checkFields: (*Policy).checkDomain,
 }
 
+// checkDomain returns an error if the name of a Domain policy is not one that DomainName returns,
+// or if its rules are invalid.
 func (p *Policy) checkDomain() error {
 	if want := DomainName(unescape(strings.TrimSuffix(p.Name, "/"))); p.Name != want {
 		return fmt.Errorf("a policy with descriptors has the name of its domain and a slash: %q", want)

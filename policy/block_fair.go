@@ -71,6 +71,8 @@ func (b section) readFair(p *Policy, name string) {
 	p.MaxKeys = int(b.floor("maxKeys", 1, MaxMaxKeys, int64(p.MaxKeys)))
 	mode, _ := b.choice("mode", guaranteed, "got", []string{guaranteed, reference})
 	p.Sharing = Sharing{Reference: mode == reference, Weights: b.readWeights()}
+	// ignored lists the keys of the ThrottleKit contract that are accepted but do not affect the
+	// policy. Looking them up marks them as read.
 	without := []string{"costRoom", "costRoomMaxKeys", "costRoomRingSize", "unit"}
 	if name == "federatedFairEscrow" {
 		b.checkSharedPool(p.Name)

@@ -9,6 +9,7 @@ import (
 
 const defaultFederatedBatch = 16 // the ThrottleKit contract's default
 
+// federatedBlock describes policies whose checks nodes decide from leased credits, in any region.
 var federatedBlock = block{
 	names: []string{"federated"},
 	read: func(m section, p *Policy, name string) string {

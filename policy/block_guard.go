@@ -14,6 +14,7 @@ const (
 	defaultProbeSamples   = 5
 )
 
+// guardBlock describes policies that limit the number of requests in flight.
 var guardBlock = block{
 	names: []string{"concurrency", distributed},
 	read: func(m section, p *Policy, name string) string {

@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
+// meterBlock describes policies that count tokens after they were spent.
 var meterBlock = block{
 	names: []string{string(TokenBudget), string(FleetBudget)},
 	read: func(m section, p *Policy, name string) string {

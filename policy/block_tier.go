@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
+// tierBlock describes policies whose checks nodes may decide locally, depending on Tier.Mode.
 var tierBlock = block{
 	names: []string{"twoTier"},
 	read: func(m section, p *Policy, name string) string {
@@ -83,7 +84,8 @@ func (b section) readTier(p *Policy) {
 	}
 	what := "mode " + mode
 	if p.Tier.Mode == Leased {
-		// In leased mode the only keys that can be unused are the two costs, under fixed sizing.
+		// In leased mode the only keys that can be unused are orderCost and strandPenalty, under
+		// fixed sizing.
 		what = "sizing " + fixedSizes
 	}
 	b.reportUnread(what, tierKeys)

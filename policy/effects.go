@@ -58,7 +58,9 @@ func countingMethod(p *Policy) string {
 	return string(p.Rate.Name)
 }
 
-// isLeasable reports whether edges can lease credits of p's windows or tenant shares.
+// isLeasable reports whether the notes about leased credits apply to p: it counts in the windows of
+// a ledger, or in the tenant shares of a fair.Allocator. Unlike Serves(Lease), it is false for a
+// Meter, and true for a Guarded policy that uses a ledger.
 func isLeasable(p *Policy) bool {
 	return countingMethod(p) == inWindows || countingMethod(p) == inShares && !p.Sharing.Reference
 }

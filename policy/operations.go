@@ -18,7 +18,7 @@ const (
 	Reserve
 	// Debit counts tokens that were already spent.
 	Debit
-	// Admit takes a slot, which Heartbeat renews and Release frees.
+	// Admit takes a slot, which the RPC Heartbeat renews and the RPC Release frees.
 	Admit
 	// Acquire waits for permits and holds them, or holds a share of the concurrency limit.
 	Acquire

@@ -9,13 +9,13 @@ import (
 // A File is the parsed content of one policy file, or of several files together.
 type File struct {
 	Policies []Policy // sorted by name, without duplicates
-	// Warnings report keys that have no effect or an unexpected one, in line order.
+	// Warnings report keys that have no effect or an unexpected one, ordered by file and line.
 	Warnings Problems
 }
 
-// Parse parses a policy file. The file is JSON (.throttlekit.json) if its first character is { or
-// [, and otherwise YAML (.throttlekit.yaml). name is used only in error messages. The error is a
-// *Problems that lists everything that is wrong.
+// Parse parses a policy file. The file is JSON (.throttlekit.json) if its first non-blank character
+// is { or [, and otherwise YAML (.throttlekit.yaml). name is used only in error messages. The error
+// is a *Problems that lists everything that is wrong.
 //
 // A file of version 1, or without a version, follows the ThrottleKit contract and has the meaning
 // defined there. It uses the contract's subset of YAML; see parseSubset. A key that is unknown or
@@ -25,8 +25,8 @@ type File struct {
 // because a key without effect is usually a limit that somebody relies on. It is a single full YAML
 // document, without aliases, anchors or tags. A JSON file may have either version.
 //
-// A file with a domain key and no limiters key is an envoyproxy/ratelimit configuration; see
-// docs/envoy.md.
+// A file with a top-level domain or descriptors key and no limiters key is an envoyproxy/ratelimit
+// configuration; see docs/envoy.md.
 //
 // tkcoord differs from the ThrottleKit contract as follows:
 //
@@ -42,7 +42,8 @@ type File struct {
 //   - anchor is reduced modulo the period, which gives the same windows.
 //   - maxKeys bounds the keys of every policy, not only of meters. Keys beyond the bound are
 //     refused; no key is evicted. The default is DefaultMaxKeys.
-//   - capture and replay have no effect, and produce a warning in both versions.
+//   - capture and replay have no effect, and a heartbeatMs outside the supported range is clamped.
+//     These produce a warning in both versions.
 func Parse(name string, data []byte) (File, error) { return ParseAll([]Source{{name, data}}, false) }
 
 // ParseStrict is like Parse, but applies the strictness of version 2 to version 1 files too. It

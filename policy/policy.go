@@ -53,9 +53,11 @@ const (
 	Federated
 	// Meter has a tokenBudget or fleetBudget block. It counts tokens after they were spent.
 	Meter
-	// Guarded has a concurrency block, with or without a strategy. It limits the requests in flight.
+	// Guarded has a concurrency or distributedConcurrency block, with or without a strategy. It
+	// limits the requests in flight.
 	Guarded
-	// Fair has a fairEscrow block. Its keys are tenants that share one budget.
+	// Fair has a fairEscrow or federatedFairEscrow block. Its keys are tenants that share one
+	// budget.
 	Fair
 	// Domain has a descriptors block, and serves no operation. It maps Envoy's descriptors to the
 	// policies that limit them.
@@ -124,7 +126,7 @@ type Tier struct {
 	Batch int
 	// LowWater is the number of remaining credits at or below which a node requests more in
 	// advance. It is in [0, escrow.MaxCredits]. With 0, a node requests credits only when it has
-	// none.
+	// too few for a request.
 	LowWater float64
 	// WindowCoupled makes a node discard its credits once the ResetAt of the latest reply has
 	// passed. Credits from a ledger always expire with their window.
@@ -151,8 +153,8 @@ const (
 )
 
 // A Policy is one named limit. Each key is counted separately (except in a Fair policy), and
-// separately from the same key in other policies. Policies can be compared with ==. Fields that the
-// policy's kind does not use are zero.
+// separately from the same key in other policies (except those with the same Pool). Policies can be
+// compared with ==. Fields that the policy's kind does not use are zero.
 type Policy struct {
 	Name string // 1 to MaxNameLen bytes, no control characters
 	Kind Kind
@@ -195,7 +197,8 @@ type Policy struct {
 
 // UsesLedger reports whether the policy counts in windows on an escrow.Ledger, with Limit credits
 // in each window of Cadence. That is true for fixedWindow, for a quota that is not rolling, and for
-// all federated policies.
+// all federated policies. It is also true for a Fair policy, whose strategy is fixedWindow,
+// although package fair counts its tenants.
 func (p *Policy) UsesLedger() bool {
 	return p.Strategy != "" && p.Rate == strategy.Params{}
 }

@@ -24,7 +24,8 @@ type keySpace struct {
 // policies, which share their budget in tkcoord too. Every other policy has its own counters in
 // tkcoord and ignores its prefix, so such policies together admit more than in the contract.
 //
-// policies must correspond to the fields of limiters, in the same order.
+// policies must correspond to the fields of limiters, in the same order. defaultPrefix is the
+// prefix key of the file's defaults, or nil.
 func (t *fileParser) setPools(policies []Policy, limiters *node, byDefault *field) {
 	spaces := map[string]*keySpace{}
 	var inOrder []*keySpace
@@ -71,7 +72,8 @@ func (t *fileParser) setPools(policies []Policy, limiters *node, byDefault *fiel
 }
 
 // setPool sets the Pool of a fleetBudget policy. written is the prefix as it appears in the file,
-// or nil if the prefix is the policy's name.
+// or nil if the prefix is the policy's name. firstOfPool maps each pool to its first policy, and
+// setPool adds to it.
 func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, first map[string]*Policy) {
 	if p.Kind != Meter || p.Meter != FleetBudget {
 		return // the policy declares two blocks, which was already reported

@@ -25,6 +25,8 @@ var (
 	limitersLine = regexp.MustCompile(`(?m)^[\x{feff} \t{]*["']?limiters["']?[ \t]*:`)
 )
 
+// isRatelimit reports whether data looks like an envoyproxy/ratelimit configuration: it has a
+// top-level domain or descriptors key, and no limiters key.
 func isRatelimit(data []byte) bool {
 	return len(data) <= MaxFileSize && domainLine.Match(data) && !limitersLine.Match(data)
 }
@@ -97,8 +99,8 @@ func (t *fileParser) parseRatelimit(data []byte) (f File) {
 	return f
 }
 
-// readEntries reads the descriptors list of parent, recursively. Each entry in the list extends the
-// descriptor above.
+// readEntries reads the descriptors list of parent, recursively. The descriptor of each rule is
+// prefix, the descriptor of parent, followed by one entry of the list.
 func (d *ratelimitDomain) readEntries(parent yamlMap, above Descriptor) {
 	for _, m := range parent.list("descriptors", ratelimitEntry) {
 		r := Rule{
@@ -201,6 +203,7 @@ func (m yamlMap) policy(name string, n uint32, period escrow.Millis) Policy {
 	return p
 }
 
+// fixedWindowPolicy returns a fixedWindow policy that allows n requests per period.
 func inFixedWindows(name string, n uint32, period escrow.Millis) Policy {
 	return Policy{
 		Name:     name,
@@ -211,8 +214,9 @@ func inFixedWindows(name string, n uint32, period escrow.Millis) Policy {
 	}
 }
 
-// ruleName returns the name of the policy that is generated for a rule of a Domain policy. A name
-// that would be too long is truncated and ends with a hash.
+// ruleName returns the name of the policy that is generated for the rule with descriptor d. domain
+// is the name of the Domain policy, as DomainName returns it. A name that would be too long is
+// truncated and ends with a hash.
 func ruleName(domain string, d Descriptor) string {
 	name := domain + d.String()
 	if len(name) <= MaxNameLen {

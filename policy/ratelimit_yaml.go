@@ -129,6 +129,8 @@ func (m yamlMap) boolean(key string) (b bool) {
 	return b
 }
 
+// count returns the value of key as an unsigned 32-bit integer, or def if the key has no value or
+// an invalid one.
 func (m yamlMap) count(key string, def uint32) uint32 {
 	const want = "a whole number from 0 to 4294967295"
 	if y := m.fields[key]; y != nil && y.Tag != "!!int" {

@@ -15,7 +15,7 @@ type section struct {
 	*fileParser
 	node *node
 	at   *path
-	line int // of the key that the map belongs to
+	line int // the line of the key whose value is this map
 	// readKeys lists the keys that the parser has looked up. All other keys have no effect.
 	readKeys *[]string
 }
@@ -56,9 +56,10 @@ func (m section) block(key string) section {
 	return b
 }
 
-// reportUnread warns about every key of the section that was not read. known lists the keys that
-// are valid in some sections of this type. The warning about such a key describes this section as
-// what, and is omitted if what is empty.
+// reportUnread calls warnOrReject for every key of the section that was not read or has a null
+// value. known lists the keys that are valid in some sections of this type. For an unread key in
+// known, the message says that what, a description such as "strategy gcra", does not use the key.
+// If what is empty, such keys are not reported.
 func (m section) reportUnread(what string, known []string) {
 	for i := range m.node.fields {
 		e := &m.node.fields[i]
@@ -152,6 +153,7 @@ func (m section) floor(key string, lo, hi, def int64) int64 {
 	return m.integer(key, lo, hi, def, true)
 }
 
+// integer implements whole and, if allowFraction is true, floor.
 func (m section) integer(key string, lo, hi, def int64, cut bool) int64 {
 	e := m.find(key)
 	if e == nil {
@@ -195,7 +197,8 @@ func (m section) boolean(key string) bool {
 }
 
 // choice returns the value of key and reports whether it is one of allowed. If the key is absent,
-// choice returns def; an empty def makes the key required.
+// choice returns def; an empty def makes the key required. problem begins the error message for any
+// other value, for example "unknown strategy".
 func (m section) choice(key, def, problem string, allowed []string) (string, bool) {
 	e := m.find(key)
 	switch {

@@ -23,10 +23,14 @@ func (s setting) name() string {
 
 // A writer collects the settings of one policy.
 type writer struct {
+	// block is the name of the block to which the next keys belong, or "" outside a block.
 	block string
 	list  []setting
 }
 
+// word adds a key with a formatted value. def is the key's default, or "" if it has none. Format
+// omits a key whose value is the default. number and int add a key without a default, and numberOr
+// and intOr add a key with one.
 func (w *writer) word(key, value, def string) {
 	w.list = append(w.list, setting{w.block, key, value, value == def})
 }

@@ -6,9 +6,10 @@ import (
 	"unicode/utf8"
 )
 
-// maxDepth bounds how deep mappings and lists may be nested.
+// maxDepth bounds how deep maps may be nested.
 const maxDepth = 64
 
+// kind is the type of a node's value.
 type kind uint8
 
 const (
@@ -35,6 +36,7 @@ type node struct {
 	// The items of a list are not stored, because no key accepts a list.
 }
 
+// A field is one entry of a map. line is the line of its key.
 type field struct {
 	key  string
 	line int
@@ -76,6 +78,7 @@ type path struct {
 // config is the root path of every file.
 var config = &path{key: "config"}
 
+// to returns the path of the value of key in the map at p.
 func (p *path) to(key string) *path { return &path{p, key} }
 
 // String formats the path as the ThrottleKit contract does in its errors, for example
@@ -131,6 +134,7 @@ type fileParser struct {
 	pools map[[2]string]string
 }
 
+// reject records an error, which causes the file to be rejected.
 func (t *fileParser) reject(line int, at *path, format string, args ...any) {
 	t.problems.add(t.file, line, at, format, args...)
 }
@@ -142,7 +146,7 @@ func (t *fileParser) warnOrReject(line int, at *path, format string, args ...any
 }
 
 // put adds a field to the mapping n. seen maps each key of n to its index in n.fields. A duplicate
-// key replaces the earlier field.
+// key replaces the earlier field, and is reported with warnOrReject. A reserved key is rejected.
 func (t *fileParser) put(n *node, seen map[string]int, key string, line int, value node, at *path) {
 	if isReservedKey(key) {
 		t.reject(line, at.to(key), "got a reserved key: the ThrottleKit contract refuses it at every level")

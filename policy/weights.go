@@ -126,7 +126,7 @@ func (w Weights) Table() *WeightTable {
 			continue
 		}
 		s.patterns[before] = x
-		s.lengths = append(s.lengths, -len(before))
+		s.lengths = append(s.lengths, -len(before)) // negated, so that the longest sorts first
 	}
 	slices.Sort(s.lengths)
 	s.lengths = slices.Compact(s.lengths)

@@ -61,8 +61,8 @@ type metricsHandler struct {
 	// contract writes the series of the ThrottleKit contract, which come first. It may be nil.
 	contract func(io.Writer) error
 	// rest gathers all other series.
-	rest     prometheus.Gatherer
-	log      *slog.Logger
+	rest prometheus.Gatherer
+	log  *slog.Logger
 }
 
 // ServeHTTP implements http.Handler. It always uses version 0.0.4 of the text format, regardless of

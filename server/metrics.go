@@ -29,7 +29,7 @@ type metrics struct {
 	// own provides the tkcoord.* metrics.
 	own *sdkmetric.MeterProvider
 	// contract provides the throttlekit.* metrics, whose Prometheus names have no unit suffix.
-	contract  *sdkmetric.MeterProvider
+	contract *sdkmetric.MeterProvider
 	// These are the synchronous instruments; createInstruments describes them.
 	store     metric.Float64Histogram
 	calls     metric.Float64Histogram

@@ -119,7 +119,7 @@ func (d *decoder) state() State {
 	return s
 }
 
-// ring reads the buckets of a ring. The last bucket must have the tick newest.
+// ring reads the buckets of a ring. The tick of the last bucket must equal newestTick.
 func (d *decoder) ring(newest float64) *history {
 	p := &history{all: make([]item, 0, d.count(9, MaxBuckets+1))}
 	at := uint64(0)
@@ -182,6 +182,8 @@ func (d *decoder) uvarint() uint64 {
 	return v
 }
 
+// within returns v if it is in [lowest, highest]. Otherwise it records an error about the value
+// named what, and returns 0.
 func (d *decoder) within(what string, v, lowest, highest uint64) uint64 {
 	if d.err == nil && (v < lowest || v > highest) {
 		d.err = fmt.Errorf("%s %d is outside [%d, %d]: %w", what, v, lowest, highest, ErrCorrupt)

@@ -7,8 +7,8 @@ const resolution = 1.0 / 4096
 // fastGCRA implements GCRA for rates at which consecutive units are due less than resolution apart.
 // A float64 arrival time cannot count such units, so fastGCRA uses the equivalent token bucket,
 // whose capacity is the burst. (ThrottleKit's reference implementation rounds each unit's interval
-// to a multiple of resolution. Below half of resolution the interval becomes zero, and it admits
-// any number of requests.)
+// to a multiple of resolution. Below half of resolution the interval becomes zero, and that
+// implementation admits any number of requests.)
 type fastGCRA struct {
 	*tokenBucket
 	period float64

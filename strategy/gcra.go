@@ -32,8 +32,8 @@ func (g *gcra) arrival(s *State, now int64) float64 {
 	return float64(now)
 }
 
-// left returns how many units of the burst remain when the theoretical arrival time is ahead ms in
-// the future.
+// remainingUnits returns how many units of the burst remain when the theoretical arrival time
+// exceeds now by ahead, in ms.
 func (g *gcra) left(ahead float64) float64 { return (g.tau - ahead) / g.t }
 
 func (g *gcra) Check(s *State, now int64, cost float64) (d Decision) {

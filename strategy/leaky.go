@@ -12,6 +12,7 @@ import (
 //
 // If the clock goes backwards, the queue appears longer, so fewer requests are admitted.
 type LeakyBucket struct {
+	// t is the time between two units, and maxQueue is the longest allowed wait. Both are in ms.
 	t, maxQueue float64
 }
 

@@ -80,7 +80,7 @@ func (m *Multi) Key(dim int, prefix, key string) string {
 // Check returns the decision of the binding dimension. For an admitted request, that is the
 // admitting dimension with the fewest units left (All) or the most (Any). For a denied request, it
 // is the denying dimension with the longest wait (All) or the shortest (Any). Ties go to the first
-// dimension.
+// dimension. The Delay of an admitted request is the longest of any dimension.
 func (m *Multi) Check(states []*State, now int64, cost float64) Decision {
 	var binding Decision
 	for i, d := range m.dims {
@@ -92,7 +92,7 @@ func (m *Multi) Check(states []*State, now int64, cost float64) Decision {
 		return binding
 	}
 	for i, d := range m.dims {
-		// a dimension that denies is not charged
+		// Under Any, some dimensions may deny the request. Check does not charge those.
 		charged := d.Strategy.Check(states[i], now, float64(d.Weight*cost))
 		binding.Delay = max(binding.Delay, charged.Delay)
 	}

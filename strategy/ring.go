@@ -16,7 +16,7 @@ type ring struct {
 	name             Name
 	limit, period, w float64
 	s                float64 // S, a whole number
-	ttl              int64
+	ttl              int64   // how many ms after its last admission a state expires
 }
 
 func newRing(p Params) *ring {
@@ -30,8 +30,8 @@ func (r *ring) Window() float64 { return r.period }
 
 // A ringView is the usage of a ring at one instant.
 type ringView struct {
-	at float64 // now, or the last admission if the clock ran back
-	c  float64 // tick of the newest bucket
+	at float64 // now, or the last admission if the clock went backwards
+	c  float64 // the tick of the newest bucket, ⌊at/w⌋
 	// full is the number of units in buckets c-S+1 to c, and old is the number in bucket c-S.
 	full, old float64
 	// weight is the fraction of bucket c-S that is still in the window.
@@ -40,6 +40,7 @@ type ringView struct {
 	est float64
 }
 
+// read returns the usage of s at now, without changing s.
 func (r *ring) read(s *State, now int64) ringView {
 	v := ringView{at: float64(now)}
 	live := s.isLive(kindRing, now)
@@ -64,7 +65,7 @@ func (r *ring) read(s *State, now int64) ringView {
 	return v
 }
 
-// split returns the units in the bucket with the tick oldest (old), and in all later buckets
+// split returns the units in the bucket whose tick is oldestTick (old), and in all later buckets
 // (full). It adds the later buckets in tick order, unless the running sum is exact.
 func split(p *history, oldest float64) (full, old float64) {
 	all, expired, out := p.items(), 0, 0.0
@@ -138,6 +139,7 @@ func (r *ring) evaluate(v *ringView, now int64, cost float64) Decision {
 // take adds cost to the newest bucket, and drops the buckets that have left the window.
 func (r *ring) take(s *State, v *ringView, live bool, cost float64) {
 	p := s.historyForUpdate(live)
+	// If the bucket length has changed, first merge all stored buckets into one.
 	if live && s.b != r.w {
 		tick, n := math.Floor(s.a/r.w), total(p)
 		p.clear()

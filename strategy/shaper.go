@@ -8,8 +8,8 @@ import (
 
 // Limits on the parameters of Leaky.
 const (
-	MaxQueue    = 3_600_000 // ms
-	MinLeakRate = 1e-6      // units per second
+	MaxQueue    = 3_600_000 // the highest maxQueueMs, in ms
+	MinLeakRate = 1e-6      // the lowest rate, in units per second
 	// MaxLeakRate is the highest rate, in units per second, that float64 instants of this century
 	// can space evenly.
 	MaxLeakRate = 1e6
@@ -42,8 +42,8 @@ func (l *shaper) Name() Name      { return Leaky }
 func (l *shaper) Limit() float64  { return l.fits(0, 1) }
 func (l *shaper) Window() float64 { return float64(l.Limit() * l.bucket.t) }
 
-// fits returns how many requests of the given cost would be admitted when the queue takes queue ms
-// to drain.
+// fits returns how many requests of the given cost would be admitted when the queue needs drainTime
+// ms to drain.
 func (l *shaper) fits(queue, cost float64) float64 {
 	return max(0, math.Floor((l.bucket.maxQueue-queue)/float64(l.bucket.t*cost))+1)
 }

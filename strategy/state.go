@@ -23,9 +23,10 @@ type State struct {
 	// expiresAt is the instant from which the state is equivalent to a cold one, or 0 if it is
 	// cold.
 	expiresAt int64
-	a, b      float64
-	history   *history // nil unless kind is kindRing or kindLog
-	kind      kind
+	// a and b have a different meaning for each kind; see the constants of type kind.
+	a, b    float64
+	history *history // nil unless kind is kindRing or kindLog
+	kind    kind
 }
 
 // Expires returns the first instant, in Unix ms, at which the state has the

@@ -47,7 +47,7 @@ func (w *window) read(s *State, now int64) (start, end, count float64) {
 	if !s.isLive(kindWindow, now) || s.a < start {
 		return start, end, 0
 	}
-	if s.a > start { // the clock ran back
+	if s.a > start { // the clock went backwards
 		start = s.a
 		end = start + w.period
 		if w.name != FixedWindow {

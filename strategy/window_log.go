@@ -21,7 +21,7 @@ func (l *windowLog) Window() float64 { return l.period }
 
 // A logView is the part of a log that is inside the window at one instant.
 type logView struct {
-	at      int64 // now, or the last admission if the clock ran back
+	at      int64 // now, or the last admission if the clock went backwards
 	expired int   // the number of items that have left the window
 	// expiredTotal is the running total of the units that have left the window.
 	expiredTotal uint64
@@ -48,8 +48,8 @@ func (l *windowLog) read(s *State, now int64) logView {
 	return v
 }
 
-// search returns the index of the first item for which holds is true. holds must also be true for
-// all later items. The result is usually 0, so the first item is tried first.
+// search returns the index of the first item that satisfies pred, or len(all) if there is none. All
+// later items must satisfy pred too. The result is usually 0, so the first item is tried first.
 func search(all []item, holds func(item) bool) int {
 	if len(all) > 0 && holds(all[0]) {
 		return 0
@@ -107,8 +107,8 @@ func (l *windowLog) decide(d *Decision, s *State, now int64, cost float64, take 
 	}
 }
 
-// evaluate decides whether wants units would be admitted. Remaining in the result does not deduct
-// them.
+// evaluate decides whether the given number of units would be admitted. Remaining in the result
+// does not deduct them.
 func (l *windowLog) evaluate(v *logView, now int64, wants float64) Decision {
 	d := Decision{
 		Allowed: v.n+wants <= l.limit, Limit: toInt64(l.limit),
@@ -125,7 +125,7 @@ func (l *windowLog) evaluate(v *logView, now int64, wants float64) Decision {
 	return d
 }
 
-// take adds wants units to the log, and drops the items that have left the window.
+// take adds the given number of units to the log, and drops the items that have left the window.
 func (l *windowLog) take(s *State, v *logView, live bool, wants uint64) {
 	p := s.historyForUpdate(live)
 	p.dropFront(v.expired)

@@ -112,7 +112,7 @@ func (c *Pool) preferIncumbents(wanting []int, level int64) {
 
 // orderByTurn sorts t.wanting when the limit is too low to give each claim one unit. Claims that
 // received a unit less than settleTime ago come first and keep it. Next come the claims without a
-// unit, longest wait first.
+// unit, longest wait first, and last the claims whose turn is over.
 func (c *Pool) orderByTurn(t *Env) {
 	rank := func(i int) (class int, since clock.Millis) {
 		switch n, since := c.allocationOf(i); {

@@ -1,9 +1,9 @@
 package share
 
 // A Demand tracks how many requests a holder would like to have in flight: the peak number that
-// were in flight or trying to start, over the current second and the previous one. A share is thus
-// sized for the holder's bursts, without following each of them up and down. The zero Demand is
-// that of an idle holder.
+// were in flight or trying to start, over the current second and the previous one. The holder calls
+// Rotate once per second. A share is thus sized for the holder's bursts, without following each of
+// them up and down. The zero Demand is that of an idle holder.
 type Demand struct{ now, before int64 }
 
 // Observe records that n requests are in flight, are waiting, or were refused since the last

@@ -28,7 +28,8 @@ type Holding struct {
 	Holder escrow.HolderID
 	// Applied is the newest generation that the holder has applied.
 	Applied Generation
-	Word    Word
+	// Word holds the applied share and the in-flight count.
+	Word Word
 	// Deadline is the time, on the holder's monotonic clock, from which no request may start and
 	// requests in flight are cancelled. The next response extends it. Reaching the deadline does
 	// not change the share.
@@ -59,8 +60,9 @@ func (h *Holding) Report(seq uint64, want int64) Report {
 }
 
 // ApplyPush applies a share that the owner sent unprompted, and reports whether it changed
-// anything. It ignores a share for another holder, and one that is not newer than the applied
-// generation. A push never extends the deadline, because it may have been delayed for any length of
+// anything. It ignores a share for another holder, one that is out of range, and one that is not
+// newer than the applied generation. It ignores every push while Deadline still dates from before
+// StartOver. A push never extends the deadline, because it may have been delayed for any length of
 // time.
 func (h *Holding) ApplyPush(s Share) bool { return !h.hasInheritedDeadline() && h.apply(s) }
 
@@ -78,7 +80,8 @@ func (h *Holding) apply(s Share) bool {
 
 // ApplyResponse applies the response to report seq. sentAt is the holder's monotonic clock, read
 // before that report was sent. Responses may arrive late and in any order, because the deadline of
-// each is safe on its own.
+// each is safe on its own. A response for another holder, or to a report from before FirstSeq, is
+// ignored.
 func (h *Holding) ApplyResponse(s Share, seq uint64, sentAt clock.Nanos, margins Margins) {
 	if s.Holder != h.Holder || seq < h.FirstSeq {
 		return
@@ -136,7 +139,8 @@ func (h *Holding) ReportDelay(want, holders int64) clock.Nanos {
 //
 // Responses to earlier reports are ignored from now on, because the owner may have granted the
 // capacity to others. Leave expires the deadline but keeps the share's value: if the final report
-// is lost, the owner will not send that share under a new generation.
+// is lost and the holder rejoins, the owner responds with the generation that the holder has
+// already applied, so the holder would not apply the share again.
 func (h *Holding) Leave(seq uint64) Report {
 	h.FirstSeq, h.Deadline, h.Recalls = seq+1, math.MinInt64, false
 	h.LastReport = Report{Seq: seq, Applied: h.Applied, Leave: true}

@@ -21,7 +21,8 @@ type Member struct {
 	// Want is the demand in the holder's latest report.
 	Want int64
 	// Seq is the sequence number of the holder's latest report.
-	Seq       uint64
+	Seq uint64
+	// ExpiresAt is when the pool removes the holder unless the holder reports again.
 	ExpiresAt clock.Millis
 	// TurnSince is when Share last changed from or to zero. It decides whose turn it is when the
 	// limit is too low to give each holder one unit.
@@ -29,7 +30,7 @@ type Member struct {
 	// OverSince is when Hold began to exceed Share, or 0 if it does not exceed it.
 	OverSince clock.Millis
 
-	// The remaining fields are copied from the holder's latest Report.
+	// Name is copied from the holder's first Report, and the other three fields from its latest.
 	Name              string
 	Estimate, Waiting int64
 	UsesSlots         bool

@@ -4,6 +4,8 @@ package share
 // cover the shortfall of other holders and any excess over the limit. It resumes where the previous
 // call stopped, so that the same holders do not always lose their spare capacity.
 func (c *Pool) lowerShares(t *Env) {
+	// shortfall is the capacity that slots and holders still need, available is the capacity that
+	// is free or about to be freed, and shares is the sum of all shares.
 	shortfall, coming, shares := c.KeptForSlots, max(0, c.free(t)), int64(0)
 	for i := range c.members {
 		m := &c.members[i]
@@ -31,7 +33,7 @@ func (c *Pool) lowerShares(t *Env) {
 }
 
 // raiseShares grants free capacity to the holders that need a larger share. If there is not enough
-// for all, the holders with the least are raised first.
+// for all, the holders with the lowest Hold are raised first.
 func (c *Pool) raiseShares(t *Env) {
 	free := c.free(t)
 	t.claims, t.wanting = t.claims[:0], t.wanting[:0]

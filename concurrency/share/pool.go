@@ -39,14 +39,16 @@ type State struct {
 	// SlotsSince is when Slots last changed from or to zero.
 	SlotsSince clock.Millis
 	// HeadSlots is the number of slots that the caller at the head of the queue waits for, and
-	// QueuedSlots is the total for all waiting callers. HeadSince is when the queue last advanced.
+	// QueuedSlots is the total for all waiting callers. HeadSince is when the queue last advanced
+	// or became non-empty.
 	HeadSlots, QueuedSlots int64
 	HeadSince              clock.Millis
 	// KeptForSlots is the capacity that is set aside for new slots and not granted as shares.
 	KeptForSlots int64
 	// Shortfall is the total by which shares fell short of their targets after the latest balance.
 	Shortfall int64
-	// Events counts the reports, released slots and refused slots since the latest balance.
+	// Events counts the calls since the latest balance that may have changed the targets: reports,
+	// releases and refusals of slots, and changes of the limit or the queue.
 	Events int64
 	// NextToLower is the holder at which the next balance starts lowering shares.
 	NextToLower escrow.HolderID
@@ -63,8 +65,9 @@ type Env struct {
 	// append to it.
 	Pushes []Share
 
-	// claims and the following fields are scratch space for balance. The last claim stands for the
-	// slots.
+	// claims and the following fields are scratch space for balance. In computeTargets there is one
+	// claim per member, and a last one for the slots. raiseShares reuses claims and wanting for the
+	// members that it raises.
 	claims  []claim
 	wanting []int   // the indexes of the claims that want more than the level
 	targets []int64 // the target share of each member
@@ -148,8 +151,8 @@ func (c *Pool) Expire(t *Env) {
 	}
 }
 
-// NextExpiry returns when the first holder expires unless it reports again. It takes time linear in
-// the number of members.
+// NextExpiry returns when the first holder expires unless it reports again, or math.MaxInt64 if
+// there are no members. It takes time linear in the number of members.
 func (c *Pool) NextExpiry() clock.Millis {
 	end := clock.Millis(math.MaxInt64)
 	for i := range c.members {
@@ -194,8 +197,8 @@ func (c *Pool) Outstanding() int64 { return c.Slots + c.held }
 // Busy estimates the recent peak number of requests in flight, including slots.
 func (c *Pool) Busy() int64 { return c.Slots + c.busy }
 
-// free returns the capacity that can be granted as slots or shares. It is negative if more than the
-// limit is outstanding.
+// free returns the capacity that can be granted as slots or shares. It is 0 before OpensAt, and
+// afterwards negative if more than the limit is outstanding.
 func (c *Pool) free(t *Env) int64 {
 	if t.Now < c.OpensAt {
 		return 0

@@ -43,8 +43,8 @@ func (c *Pool) RecordRefusal(t *Env, n int64) {
 
 // SetQueue records how many slots the caller at the head of the queue waits for (first) and how
 // many all callers wait for (all). Both are 0 if the queue is empty. Once the queue has not
-// advanced for settleTime, shares are lowered to fit the head's request, however large, unless
-// slots already have an equal part of the limit.
+// advanced for settleTime, shares are lowered to fit the head's request, up to the whole limit,
+// unless slots already have an equal part of the limit.
 func (c *Pool) SetQueue(t *Env, first, all int64) {
 	if first == c.HeadSlots && all == c.QueuedSlots {
 		return
@@ -56,11 +56,15 @@ func (c *Pool) SetQueue(t *Env, first, all int64) {
 	c.countEvent(t)
 }
 
-// overdueSlots returns how many slots take priority over all shares; see SetQueue.
+// overdueSlots returns how many slots take priority over all shares: HeadSlots if the queue has not
+// advanced for settleTime, the head's request fits in the limit, and slots hold less than an equal
+// part of the limit. Otherwise it returns 0.
 func (c *Pool) overdueSlots(t *Env) int64 {
 	if c.HeadSlots == 0 || c.HeadSlots > c.Limit || t.Now-c.HeadSince < settleTime {
 		return 0
 	}
+	// An equal part divides the limit among the slots, which count as one, and the members that
+	// want a share.
 	parts := int64(1)
 	for i := range c.members {
 		parts += min(1, c.members[i].wants())

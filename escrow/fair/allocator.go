@@ -25,7 +25,7 @@ import (
 // A tenant that is behind can therefore catch up, and the credits that it does not use are
 // gradually released to others as the window passes.
 //
-// A tenant that made requests in an earlier window but none yet in this one is called expected. The
+// A tenant that made a request in a recent window but none yet in this one is called expected. The
 // allocator holds back (1−τ)·weight·Λ for each expected tenant. That tenant's weight is halved for
 // each window in which it stays absent, and is dropped after expectedWindows windows.
 //
@@ -115,6 +115,9 @@ func (p *Allocator) HeldBack(q *Request) escrow.Credits {
 	return max(0, min(q.Limit-now.granted, heldBack(e, now.levels.total().weight+e, q)))
 }
 
+// heldBack returns the credits held back for expected tenants, (1−τ)·expected·Λ in the notation of
+// Allocator. expected is the total weight of those tenants, and all is the total weight of the
+// active and the expected tenants.
 func heldBack(expected, all uint64, q *Request) escrow.Credits {
 	return escrow.Credits(mulDiv(uint64(q.Limit), expected*ticksLeft(q.Elapsed, q.Length), max(1, all)*ticksPerWindow))
 }
@@ -135,8 +138,8 @@ func (p *Allocator) Available(a *Account, q *Request) escrow.Credits {
 	}))
 }
 
-// Adjust adds by credits to the tenant's total for the window of its latest request. A negative
-// value records returned credits.
+// Adjust adds delta credits to the tenant's total for the window of its latest request. A negative
+// delta records returned credits.
 func (p *Allocator) Adjust(a *Account, by escrow.Credits) {
 	a.Credits += by
 	p.granted += by
@@ -224,10 +227,10 @@ func ticksLeft(passed, length escrow.Millis) uint64 {
 	return ticksPerWindow - uint64(passed)*ticksPerWindow/uint64(length)
 }
 
-// mayRise reports whether the rule described at Allocator lets the tenant take more additional
-// credits. The caller has checked that the budget has that many left. indivisible means that the
-// request cannot be granted in part. byException is true if the request is allowed only because no
-// tenant has a lower level.
+// mayRise reports whether the rule described at Allocator lets the tenant raise its credits by
+// extra. The caller has checked that the budget has that many left. indivisible means that the
+// request cannot be granted in part; a request for one credit always counts as indivisible.
+// byException is true if the request is allowed only because no tenant has a lower level.
 func (p *Allocator) mayRise(a *Account, q *Request, more escrow.Credits, indivisible bool) (may, byException bool) {
 	had, weight := a.charged(), uint64(a.Weight)
 	own := sums{weight, had}
@@ -258,12 +261,14 @@ func (p *Allocator) mayRise(a *Account, q *Request, more escrow.Credits, indivis
 			slow = slow.minus(own)
 		}
 	}
+	// setAside is the number of credits to set aside for the slow and the expected tenants.
 	keep := mulDiv(uint64(q.Limit), (slow.weight+expected)*rest, all*ticksPerWindow)
 	if passed > 0 {
 		keep += mulDiv(slow.credits, 2*rest, passed)
 	}
 	fast := below.minus(slow)
-	// The rule requires z·fast.weight − fast.credits + keep <= the budget left after the request.
+	// The rule requires z·fast.weight − fast.credits + setAside <= the budget left after the
+	// request.
 	free := uint64(q.Limit-p.granted-more) + fast.credits
 	return free >= keep && !less(free-keep, fast.weight, to, weight), false
 }

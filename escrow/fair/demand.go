@@ -14,6 +14,7 @@ type Demand struct {
 // possible number of tenants fits in 63 bits.
 const MaxExpected escrow.Credits = 1 << 35
 
+// add adds x to d if sign is 1, and subtracts it if sign is -1.
 func (d *Demand) add(x Demand, times int32) {
 	d.Expect += escrow.Credits(times) * x.Expect
 	d.Edges += times * x.Edges

@@ -37,9 +37,9 @@ type Account struct {
 	// neither.
 	Debt, NextDebt escrow.Credits
 
-	// Refused counts the tenant's denied requests in Window. Exhausted counts those among them that
-	// were denied because the whole budget was used up; the rest were denied to leave credits for
-	// other tenants. Both counters saturate.
+	// Refused counts the tenant's denied requests in Window. Exhausted counts those among them
+	// whose cost exceeded what remained of the whole budget; the rest were denied to leave credits
+	// for other tenants. Both counters saturate.
 	Refused, Exhausted uint32
 
 	// Demand is the demand of the edges that hold credits for the tenant. It is zero in a
@@ -62,8 +62,8 @@ type Request struct {
 	// Window is the number of the current window. It is positive, and consecutive windows have
 	// consecutive numbers.
 	Window int64
-	// Elapsed is how much of the window has passed, and Length is the window's length. 0 <= Elapsed
-	// < Length.
+	// Elapsed is how many ms of the window have passed, and Length is the window's length in ms.
+	// Elapsed is in [0, Length).
 	Elapsed, Length escrow.Millis
 	// Limit is the budget of all tenants together, in [1, escrow.MaxCredits].
 	Limit escrow.Credits
@@ -78,15 +78,18 @@ type Request struct {
 
 // A Result is the decision on a Request, with the tenant's state after it.
 type Result struct {
-	Allowed   bool
-	Allowance escrow.Credits // Allowance is how many credits the tenant may have in this window.
-	// Left is the unused part of Allowance. It can be positive even after a denial.
+	Allowed bool
+	// Allowance is the tenant's limit for this window, as reported to clients: its share, plus the
+	// credits that it was allowed beyond that share. A later request may raise it.
+	Allowance escrow.Credits
+	// Left is the unused part of Allowance. An Allocator caps it at what remains of the whole
+	// budget. It can be positive even after a denial.
 	Left escrow.Credits
 	// RetryAfter is how long to wait before a retry is worthwhile. It is 0 if the request was
 	// allowed.
 	RetryAfter escrow.Millis
-	// Exhausted is true if the request was denied because the whole budget is used up, rather than
-	// to leave credits for other tenants.
+	// Exhausted is true if the request was denied because its cost exceeds what remains of the
+	// whole budget, rather than to leave credits for other tenants.
 	Exhausted bool
 }
 

@@ -16,6 +16,7 @@ type levels struct {
 	free int32
 }
 
+// A node is one tenant in a levels tree. left and right are the node IDs of its children.
 type node struct {
 	credits, weight uint64 // weight > 0
 	// sum covers the node and its whole subtree.
@@ -24,6 +25,7 @@ type node struct {
 	height      int32
 }
 
+// sums holds the total weight and the total credits of a set of tenants.
 type sums struct{ weight, credits uint64 }
 
 func (s sums) minus(t sums) sums { return sums{s.weight - t.weight, s.credits - t.credits} }
@@ -96,11 +98,13 @@ func (l *levels) move(id int32, credits, weight uint64) {
 	l.put(id, credits, weight)
 }
 
+// put initializes the node id, which must not be in the tree, and inserts it.
 func (l *levels) put(id int32, credits, weight uint64) {
 	l.nodes[id] = node{credits: credits, weight: weight, sum: sums{weight, credits}, height: 1}
 	l.root = l.insertAt(l.root, id)
 }
 
+// before reports whether node a sorts before node b: by level, and then by ID.
 func (l *levels) before(a, b int32) bool {
 	x, y := &l.nodes[a], &l.nodes[b]
 	if less(x.credits, x.weight, y.credits, y.weight) {

@@ -16,6 +16,8 @@ import (
 //
 // The zero Reference has seen no requests. A Reference is not safe for concurrent use.
 type Reference struct {
+	// window is the number of the current window. used and weight are the total credits and the
+	// total weight of the tenants that have made a request in it.
 	window  int64
 	used    escrow.Credits
 	weight  uint64
@@ -58,6 +60,7 @@ func (p *Reference) Take(a *Account, q *Request) Result {
 	return r
 }
 
+// guarantee returns the part of limit that is guaranteed to a tenant with weight w.
 func (p *Reference) guarantee(w Weight, limit escrow.Credits) escrow.Credits {
 	return escrow.Credits(mulDiv(uint64(limit), uint64(w), p.weight))
 }
@@ -79,6 +82,7 @@ func (p *Reference) advanceWindow(window int64) {
 	}
 }
 
+// activate adds the tenant to the current window if necessary, and sets its weight to w.
 func (p *Reference) activate(a *Account, w Weight) {
 	switch {
 	case a.Weight == 0 || a.Window != p.window:

@@ -27,7 +27,7 @@ type counts struct {
 	// ok, over, unavailable and invalid count calls by their result.
 	ok, over, unavailable, invalid atomic.Int64
 	// passed counts the descriptors that were allowed without enforcing a limit, by reason.
-	passed                         [numPassReasons]atomic.Int64
+	passed [numPassReasons]atomic.Int64
 	// lostReports counts descriptors whose reported cost could not be confirmed as charged.
 	lostReports atomic.Int64
 }

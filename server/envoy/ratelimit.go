@@ -41,8 +41,9 @@ type item struct {
 }
 
 func (it *item) isOverLimit() bool { return it.decided && !it.Allowed }
+
 // isEnforced reports whether the item's rule can deny the request.
-func (it *item) isEnforced() bool  { return it.rule != nil && !it.rule.Unlimited && !it.rule.Shadow }
+func (it *item) isEnforced() bool { return it.rule != nil && !it.rule.Unlimited && !it.rule.Shadow }
 
 // part returns the stack part that charges cost to the item's key. The item's rule must have a
 // policy.

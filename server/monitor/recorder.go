@@ -55,7 +55,7 @@ type event struct {
 	d    strategy.Decision
 	lane Lane
 	// ms is the latency of the decision in ms.
-	ms   float64
+	ms float64
 }
 
 // record counts e in constant time.

@@ -27,8 +27,8 @@ type Admin struct {
 	saving chan struct{}
 	audit  *Auditor
 	// drain is closed when the node begins to shut down.
-	drain  <-chan struct{}
-	log    *slog.Logger
+	drain <-chan struct{}
+	log   *slog.Logger
 }
 
 // serveAtLeader serves an Admin request that only the leader can execute. It calls local first. If

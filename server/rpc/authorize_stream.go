@@ -91,7 +91,7 @@ func (s *Server) reauthorize(ctx context.Context, method string) error {
 // A guardedStream is a stream whose context carries the caller and ends with the caller's authorization.
 type guardedStream struct {
 	grpc.ServerStream
-	ctx    context.Context
+	ctx context.Context
 	// finish is the channel that finishSoon returns.
 	finish chan struct{}
 }

@@ -26,7 +26,7 @@ type drainableConn struct {
 	net.Conn
 
 	// mu serializes writes and guards the fields below.
-	mu     sync.Mutex
+	mu sync.Mutex
 	// header collects the header of the next frame, which may span several writes.
 	header [frameHeaderLen]byte
 	// headerLen is how many bytes of the next frame's header have been written.

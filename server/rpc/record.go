@@ -25,7 +25,7 @@ type Recorder struct {
 	// byStrategy is keyed by strategy name, and is read-only after NewRecorder.
 	byStrategy map[string]*strategyAttributes
 	// other is used for the strategies that are not in byStrategy.
-	other      *strategyAttributes
+	other *strategyAttributes
 	// lanes holds the precomputed attributes of each lane. It is read-only after NewRecorder.
 	lanes map[monitor.Lane][]metric.AddOption
 }

@@ -13,8 +13,8 @@ type copier[V any] struct {
 	// with a lower number may be shared, and must be copied before it is written.
 	sharedBelow freezeNumber
 	// freezes is the number of views that were ever opened.
-	freezes     freezeNumber
-	views       int // the number of unreleased views
+	freezes freezeNumber
+	views   int // the number of unreleased views
 	// clone turns a shallow copy of a value into a deep one. It is nil if copies share no memory.
 	clone func(*V)
 

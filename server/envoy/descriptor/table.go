@@ -26,7 +26,7 @@ type node struct {
 	// pieces holds the literal text around the wildcards if the entry is a pattern.
 	pieces []string
 	// next holds the node's children, keyed by Entry.Joined.
-	next   map[string]*node
+	next map[string]*node
 	// patterns lists the children in next that are patterns, in the order of their rules.
 	patterns []*node
 }

@@ -21,7 +21,7 @@ type inbox struct {
 	mu       sync.Mutex
 	messages []message
 	// bytes is the estimated memory that messages takes.
-	bytes    int
+	bytes int
 	// err is the reason why the stream ended, or nil while it is open.
 	err error
 }

@@ -47,7 +47,7 @@ type outlook struct {
 	// holders.
 	localDemand, otherDemand float64
 	// buckets is the estimated number of buckets of the budget on all nodes.
-	buckets   float64
+	buckets float64
 	// length is the length of the window, and windowEnd is when it ends.
 	length    time.Duration
 	windowEnd instant

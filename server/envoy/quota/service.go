@@ -69,11 +69,11 @@ type Counts struct {
 type Service struct {
 	Counts Counts
 
-	cfg           Config
-	catalog       atomic.Pointer[catalog]
+	cfg     Config
+	catalog atomic.Pointer[catalog]
 	// draining is closed by Drain.
-	draining      chan struct{}
-	drainOnce     sync.Once
+	draining  chan struct{}
+	drainOnce sync.Once
 	// unassignedLog throttles the warnings about buckets that get no tokens.
 	unassignedLog rate.Sometimes
 

@@ -39,9 +39,9 @@ const (
 // A stream holds the state of one Envoy's RLQS stream. A single goroutine owns it.
 type stream struct {
 	*Service
-	conn        Conn
-	delegator   edgehook.Delegator
-	mayUse      func(policy string) bool
+	conn      Conn
+	delegator edgehook.Delegator
+	mayUse    func(policy string) bool
 	// seenCatalog is the version of the policies against which the buckets were last resolved.
 	seenCatalog *catalog
 	buckets     map[string]*bucket
@@ -60,7 +60,7 @@ type bucket struct {
 	// resolved is the bucket's policy, or nil while checkAssignable rejects the policy.
 	resolved *policy.Policy
 	// shared is the budget to which the bucket is charged.
-	shared   *budget
+	shared *budget
 	// sharedDemand is this bucket's contribution to shared.demand.
 	sharedDemand float64
 
