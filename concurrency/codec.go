@@ -24,8 +24,8 @@ func (l *Limiter) Append(b []byte) []byte {
 		b = binary.AppendUvarint(b, uint64(s.rtt))
 	}
 	if l.cfg.Recalibration.Every > 0 {
-		b = binary.AppendUvarint(b, uint64(l.probe.last))
-		b = binary.AppendUvarint(b, uint64(l.probe.left))
+		b = binary.AppendUvarint(b, uint64(l.probe.lastEndedAt))
+		b = binary.AppendUvarint(b, uint64(l.probe.samplesNeeded))
 		b = binary.AppendUvarint(b, uint64(l.probe.lowest))
 	}
 	return b
@@ -51,11 +51,11 @@ func Decode(cfg Config, b []byte) (Limiter, []byte, error) {
 	}
 	probes := cfg.Recalibration.Every > 0
 	if probes {
-		l.probe = probe{last: d.millis(), left: int(d.uvarint()), lowest: d.millis()}
+		l.probe = probe{lastEndedAt: d.millis(), samplesNeeded: int(d.uvarint()), lowest: d.millis()}
 	}
 	switch {
 	case d.err != nil:
-	case l.probe.left < 0 || l.probe.left > cfg.Recalibration.Samples || l.minRTT.seq == 0 && l.probe != probe{}:
+	case l.probe.samplesNeeded < 0 || l.probe.samplesNeeded > cfg.Recalibration.Samples || l.minRTT.seq == 0 && l.probe != probe{}:
 		d.fail("an impossible probe")
 	case !(l.estimate >= float64(cfg.MinLimit) && l.estimate <= float64(cfg.MaxLimit)):
 		d.fail(fmt.Sprintf("estimate %v is outside [%d, %d]", l.estimate, cfg.MinLimit, cfg.MaxLimit))

@@ -19,25 +19,25 @@ const MaxProbeEvery Millis = 86_400_000
 type probe struct {
 	// lastEndedAt is when the previous probe ended or, before any probe, when the first sample
 	// arrived. It is 0 before the first sample.
-	last Millis
+	lastEndedAt Millis
 	// samplesNeeded is the number of samples that the running probe still needs, or 0 if no probe
 	// is running.
-	left int
+	samplesNeeded int
 	// lowest is the minimum RTT that the running probe has seen.
 	lowest Millis
 }
 
 // Probing reports whether a probe is running.
-func (l *Limiter) Probing() bool { return l.probe.left > 0 }
+func (l *Limiter) Probing() bool { return l.probe.samplesNeeded > 0 }
 
 // startProbe starts a probe if one is due.
 func (l *Limiter) startProbe(now Millis) {
 	switch r, p := l.cfg.Recalibration, &l.probe; {
 	case r.Every == 0:
-	case p.last == 0 || p.last > now: // a recovery may have set the clock back
-		p.last = now
-	case now-p.last >= r.Every:
-		p.left = r.Samples
+	case p.lastEndedAt == 0 || p.lastEndedAt > now: // a recovery may have set the clock back
+		p.lastEndedAt = now
+	case now-p.lastEndedAt >= r.Every:
+		p.samplesNeeded = r.Samples
 	}
 }
 
@@ -49,12 +49,12 @@ func (l *Limiter) observeProbe(now, rtt Millis, atAcquire int64, dropped bool) {
 	if dropped || atAcquire > int64(r.Limit) {
 		return
 	}
-	if p.left == r.Samples || rtt < p.lowest {
+	if p.samplesNeeded == r.Samples || rtt < p.lowest {
 		p.lowest = rtt
 	}
-	p.left--
-	if p.left == 0 {
+	p.samplesNeeded--
+	if p.samplesNeeded == 0 {
 		l.minRTT.push(p.lowest, 1) // a window of 1 discards all other samples
-		*p = probe{last: now}
+		*p = probe{lastEndedAt: now}
 	}
 }

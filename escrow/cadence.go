@@ -167,10 +167,10 @@ const MaxLease Millis = 600_000
 // An edge that loses contact with the cluster can keep spending its credits for at least half of
 // this time. After the full time no edge is still spending under an older response, even an edge
 // that is unreachable.
-func (c Cadence) MaxLeaseTTL(limit Millis) Millis {
+func (c Cadence) MaxLeaseTTL(maxTTL Millis) Millis {
 	length := c.Period
 	if c.Kind != Fixed {
 		length = day // Every calendar window lasts at least a day, which already reaches MaxLease.
 	}
-	return min(limit, max(leaseTTLLowerBound, min(MaxLease, length/leaseTTLDivisor)))
+	return min(maxTTL, max(leaseTTLLowerBound, min(MaxLease, length/leaseTTLDivisor)))
 }

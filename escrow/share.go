@@ -116,8 +116,8 @@ func (l *Ledger) Target(h HolderID, need, want Credits) Credits {
 	}
 	o := l.Outlook()
 	part := partOf(l.capacity, a.expected, max(o.Demand, l.capacity, 1))
-	least := a.Used + a.Returned + partOf(l.capacity, 1, 8*Credits(o.Holders))
-	return max(need, min(want, max(part, least)))
+	minTarget := a.Used + a.Returned + partOf(l.capacity, 1, 8*Credits(o.Holders))
+	return max(need, min(want, max(part, minTarget)))
 }
 
 // partOf returns ⌈c · share / all⌉, for 0 <= share <= all and all > 0.

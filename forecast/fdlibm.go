@@ -34,19 +34,19 @@ func exp(x float64) float64 {
 // an integer.
 func log(x float64) float64 {
 	// x = 2^k·(1+f), with 1+f from √½ to √2.
-	half, e := math.Frexp(x)
-	odd := half > 0.69 && half < 0.71 // in this range a different formula is more accurate
-	if half < math.Sqrt2/2 {
-		half, e = 2*half, e-1
+	frac, e := math.Frexp(x)
+	nearSqrtHalf := frac > 0.69 && frac < 0.71 // in this range a different formula is more accurate
+	if frac < math.Sqrt2/2 {
+		frac, e = 2*frac, e-1
 	}
-	f, k := half-1, float64(e)
+	f, k := frac-1, float64(e)
 	s := f / (2 + f)
 	z := float64(s * s)
 	w := float64(z * z)
 	even := series(w, 3.999999999940941908e-01, 2.222219843214978396e-01, 1.531383769920937332e-01)
 	r := float64(z*(6.666666666666735130e-01+series(w, 2.857142874366239149e-01, 1.818357216161805012e-01, 1.479819860511658591e-01))) +
 		even
-	if odd {
+	if nearSqrtHalf {
 		square := float64(0.5 * f * f)
 		return float64(k*ln2High) - ((square - (float64(s*(square+r)) + float64(k*ln2Low))) - f)
 	}

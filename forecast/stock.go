@@ -65,9 +65,9 @@ func (d *Demand) MaxStock(factor float64, rest, memory clock.Nanos) escrow.Credi
 }
 
 // TimeToSpend returns how long n credits last at the current rate, capped at maxTime.
-func (d *Demand) TimeToSpend(n escrow.Credits, limit clock.Nanos) clock.Nanos {
-	if float64(n) >= d.ExpectedIn(limit) {
-		return limit
+func (d *Demand) TimeToSpend(n escrow.Credits, maxTime clock.Nanos) clock.Nanos {
+	if float64(n) >= d.ExpectedIn(maxTime) {
+		return maxTime
 	}
 	return clock.Nanos(float64(max(0, n)) / d.rate())
 }

@@ -73,15 +73,15 @@ func (b section) readFair(p *Policy, name string) {
 	p.Sharing = Sharing{Reference: mode == reference, Weights: b.readWeights()}
 	// ignored lists the keys of the ThrottleKit contract that are accepted but do not affect the
 	// policy. Looking them up marks them as read.
-	without := []string{"costRoom", "costRoomMaxKeys", "costRoomRingSize", "unit"}
+	ignored := []string{"costRoom", "costRoomMaxKeys", "costRoomRingSize", "unit"}
 	if name == "federatedFairEscrow" {
 		b.checkSharedPool(p.Name)
-		without = append(without, "region", "key", "prefix")
+		ignored = append(ignored, "region", "key", "prefix")
 	}
-	for _, key := range without {
+	for _, key := range ignored {
 		b.find(key)
 	}
-	b.reportUnread(name, append(without, "limit", "windowMs", "maxKeys", "weights", "mode"))
+	b.reportUnread(name, append(ignored, "limit", "windowMs", "maxKeys", "weights", "mode"))
 }
 
 // readWeights reads the weights key, which maps tenant names and patterns to numbers.

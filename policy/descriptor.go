@@ -59,17 +59,17 @@ func ParseDescriptor(s string) (d Descriptor) {
 // Escape percent-encodes the following in s: %, control characters, invalid UTF-8, and the
 // characters in also. Distinct inputs give distinct results.
 func Escape(s, also string) string {
-	odd := func(r rune) bool {
+	needsEscape := func(r rune) bool {
 		return r == '%' || r == utf8.RuneError || unicode.IsControl(r) || strings.ContainsRune(also, r)
 	}
-	if !strings.ContainsFunc(s, odd) {
+	if !strings.ContainsFunc(s, needsEscape) {
 		return s
 	}
 	var b []byte
 	for s != "" {
 		r, n := utf8.DecodeRuneInString(s)
 		for _, c := range []byte(s[:n]) {
-			if odd(r) {
+			if needsEscape(r) {
 				b = fmt.Appendf(b, "%%%02X", c)
 			} else {
 				b = append(b, c)

@@ -32,7 +32,7 @@ func TestDocs(t *testing.T) {
 		for _, p := range f.Policies {
 			used[p.Kind.String()], used[string(p.Strategy)] = true, true
 			for _, s := range settings(p) {
-				if !s.byDefault {
+				if !s.isDefault {
 					used[s.block], used[s.key] = true, true
 				}
 			}

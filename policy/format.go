@@ -34,7 +34,7 @@ func formatSettings(b *bytes.Buffer, list []setting) {
 		indent, empty := "    ", true
 		for ; i < len(list) && list[i].block == block; i++ {
 			s := list[i]
-			if s.byDefault {
+			if s.isDefault {
 				continue
 			}
 			if block != "" && empty {

@@ -26,10 +26,10 @@ type keySpace struct {
 //
 // policies must correspond to the fields of limiters, in the same order. defaultPrefix is the
 // prefix key of the file's defaults, or nil.
-func (t *fileParser) setPools(policies []Policy, limiters *node, byDefault *field) {
+func (t *fileParser) setPools(policies []Policy, limiters *node, defaultPrefix *field) {
 	spaces := map[string]*keySpace{}
 	var inOrder []*keySpace
-	lengths := map[string]*Policy{} // the first fleetBudget of each pool
+	firstOfPool := map[string]*Policy{} // the first fleetBudget of each pool
 	for i := range limiters.fields {
 		e, p := &limiters.fields[i], &policies[i]
 		prefix, written, at := e.key, (*node)(nil), (*path)(nil)
@@ -44,11 +44,11 @@ func (t *fileParser) setPools(policies []Policy, limiters *node, byDefault *fiel
 			} else if fleet == nil {
 				continue // the prefix is null, or was already reported as not a string
 			}
-		} else if byDefault != nil {
-			prefix, written, at = byDefault.node.value, &byDefault.node, config.to("defaults").to("prefix")
+		} else if defaultPrefix != nil {
+			prefix, written, at = defaultPrefix.node.value, &defaultPrefix.node, config.to("defaults").to("prefix")
 		}
 		if fleet != nil {
-			t.setPool(p, prefix, written, at, lengths)
+			t.setPool(p, prefix, written, at, firstOfPool)
 			continue
 		}
 		s := spaces[prefix]
@@ -74,7 +74,7 @@ func (t *fileParser) setPools(policies []Policy, limiters *node, byDefault *fiel
 // setPool sets the Pool of a fleetBudget policy. written is the prefix as it appears in the file,
 // or nil if the prefix is the policy's name. firstOfPool maps each pool to its first policy, and
 // setPool adds to it.
-func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, first map[string]*Policy) {
+func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, firstOfPool map[string]*Policy) {
 	if p.Kind != Meter || p.Meter != FleetBudget {
 		return // the policy declares two blocks, which was already reported
 	}
@@ -84,9 +84,9 @@ func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, 
 		prefix = p.Name
 	}
 	p.Pool = prefix
-	o := first[prefix]
+	o := firstOfPool[prefix]
 	if o == nil {
-		first[prefix] = p
+		firstOfPool[prefix] = p
 		return
 	}
 	if o.Cadence != p.Cadence && o.Cadence.Period > 0 && p.Cadence.Period > 0 {

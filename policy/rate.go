@@ -142,7 +142,7 @@ func (m section) anchor(period escrow.Millis) escrow.Millis {
 // epoch-aligned windows, whichever strategy it names.
 func (m section) readFederatedRate(p *Policy) string {
 	p.Strategy = m.strategy()
-	other, refused := "windowMs", string(p.Strategy)
+	periodKey, refused := "windowMs", string(p.Strategy)
 	what := "strategy " + refused + " with federated"
 	switch p.Strategy {
 	case "":
@@ -152,7 +152,7 @@ func (m section) readFederatedRate(p *Policy) string {
 		if name == "" {
 			return ""
 		}
-		other, what = "periodMs", "resetCadence "+name+" with federated"
+		periodKey, what = "periodMs", "resetCadence "+name+" with federated"
 		refused = string(Quota) + " " + name
 		if name == rolling || name == escrow.Fixed.String() {
 			refused = ""
@@ -167,7 +167,7 @@ func (m section) readFederatedRate(p *Policy) string {
 		return ""
 	}
 	p.Limit = m.credits("limit")
-	p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: m.wholePeriod(other)}
+	p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: m.wholePeriod(periodKey)}
 	return what
 }
 

@@ -101,10 +101,10 @@ func (t *fileParser) parseRatelimit(data []byte) (f File) {
 
 // readEntries reads the descriptors list of parent, recursively. The descriptor of each rule is
 // prefix, the descriptor of parent, followed by one entry of the list.
-func (d *ratelimitDomain) readEntries(parent yamlMap, above Descriptor) {
+func (d *ratelimitDomain) readEntries(parent yamlMap, prefix Descriptor) {
 	for _, m := range parent.list("descriptors", ratelimitEntry) {
 		r := Rule{
-			Descriptor: append(slices.Clip(above), Entry{m.text("key"), m.text("value")}),
+			Descriptor: append(slices.Clip(prefix), Entry{m.text("key"), m.text("value")}),
 			Shadow:     m.boolean("shadow_mode"), Shared: m.boolean("share_threshold"),
 		}
 		m.reportUnsupported()
@@ -187,7 +187,7 @@ func (m yamlMap) policy(name string, n uint32, period escrow.Millis) Policy {
 	}
 	switch s {
 	case FixedWindow:
-		return inFixedWindows(name, n, period)
+		return fixedWindowPolicy(name, n, period)
 	case GCRA:
 		p.Rate.Burst = float64(m.count("burst", n))
 	case SlidingWindow:
@@ -204,7 +204,7 @@ func (m yamlMap) policy(name string, n uint32, period escrow.Millis) Policy {
 }
 
 // fixedWindowPolicy returns a fixedWindow policy that allows n requests per period.
-func inFixedWindows(name string, n uint32, period escrow.Millis) Policy {
+func fixedWindowPolicy(name string, n uint32, period escrow.Millis) Policy {
 	return Policy{
 		Name:     name,
 		Strategy: FixedWindow,
@@ -234,7 +234,7 @@ func (d *ratelimitDomain) finish(t *fileParser) []Policy {
 	}
 	for _, u := range Units {
 		if u.Name != "week" { // a limit override cannot have the unit week
-			d.policies = append(d.policies, inFixedWindows(OverrideName(d.domain, u.Period), math.MaxUint32, u.Period))
+			d.policies = append(d.policies, fixedWindowPolicy(OverrideName(d.domain, u.Period), math.MaxUint32, u.Period))
 		}
 	}
 	t.lines[p.Name] = d.line

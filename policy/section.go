@@ -154,16 +154,16 @@ func (m section) floor(key string, lo, hi, def int64) int64 {
 }
 
 // integer implements whole and, if allowFraction is true, floor.
-func (m section) integer(key string, lo, hi, def int64, cut bool) int64 {
+func (m section) integer(key string, lo, hi, def int64, allowFraction bool) int64 {
 	e := m.find(key)
 	if e == nil {
 		return def
 	}
 	x, ok := m.numberOf(e)
 	v := math.Floor(x)
-	if !ok || v < float64(lo) || v > float64(hi) || v != x && !cut {
+	if !ok || v < float64(lo) || v > float64(hi) || v != x && !allowFraction {
 		whole := "whole "
-		if cut {
+		if allowFraction {
 			whole = ""
 		}
 		m.reject(e.node.line, m.at.to(key), "got %v: must be a %snumber from %d to %d", &e.node, whole, lo, hi)

@@ -10,7 +10,7 @@ import (
 type setting struct {
 	block, key string // block is "" for the keys of the policy itself
 	value      string
-	byDefault  bool // true if value is the key's default
+	isDefault  bool // true if value is the key's default
 }
 
 // name returns the key qualified with its block, such as twoTier.batch.

@@ -16,16 +16,16 @@ import (
 // strategy or the cadence does not use must be zero, and an anchor must lie in [0, Period). A valid
 // policy therefore stays equal when it is formatted and parsed again.
 func (p Policy) Validate() error {
-	errs := []error{checkName(p.Name), p.checkCount(), p.checkBlocks()}
+	errs := []error{checkName(p.Name), p.checkStrategyAndLimit(), p.checkBlocks()}
 	if p.MaxKeys < 1 || p.MaxKeys > MaxMaxKeys {
 		errs = append(errs, fmt.Errorf("maxKeys %d is outside [1, %d]", p.MaxKeys, MaxMaxKeys))
 	}
 	return errors.Join(errs...)
 }
 
-// checkCount returns an error if the kind does not allow the strategy, or if the limit, the cadence
+// checkStrategyAndLimit returns an error if the kind does not allow the strategy, or if the limit, the cadence
 // or the rate parameters are invalid.
-func (p *Policy) checkCount() error {
+func (p *Policy) checkStrategyAndLimit() error {
 	if !p.Kind.Known() {
 		return fmt.Errorf("unknown kind %d", p.Kind)
 	}

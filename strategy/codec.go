@@ -120,15 +120,15 @@ func (d *decoder) state() State {
 }
 
 // ring reads the buckets of a ring. The tick of the last bucket must equal newestTick.
-func (d *decoder) ring(newest float64) *history {
+func (d *decoder) ring(newestTick float64) *history {
 	p := &history{all: make([]item, 0, d.count(9, MaxBuckets+1))}
 	at := uint64(0)
 	for i := range cap(p.all) {
 		at += d.delta(i, at)
 		p.put(float64(at), d.double("units", math.SmallestNonzeroFloat64, maxUnits))
 	}
-	if d.err == nil && (float64(at) != newest || int64(at)-p.all[0].at > MaxBuckets) {
-		d.err = fmt.Errorf("ticks %d to %d, the newest one is %v: %w", p.all[0].at, at, newest, ErrCorrupt)
+	if d.err == nil && (float64(at) != newestTick || int64(at)-p.all[0].at > MaxBuckets) {
+		d.err = fmt.Errorf("ticks %d to %d, the newest one is %v: %w", p.all[0].at, at, newestTick, ErrCorrupt)
 	}
 	return p
 }

@@ -34,7 +34,7 @@ func (g *gcra) arrival(s *State, now int64) float64 {
 
 // remainingUnits returns how many units of the burst remain when the theoretical arrival time
 // exceeds now by ahead, in ms.
-func (g *gcra) left(ahead float64) float64 { return (g.tau - ahead) / g.t }
+func (g *gcra) remainingUnits(ahead float64) float64 { return (g.tau - ahead) / g.t }
 
 func (g *gcra) Check(s *State, now int64, cost float64) (d Decision) {
 	g.decide(&d, s, now, cost, true)
@@ -61,19 +61,19 @@ func (g *gcra) decide(d *Decision, s *State, now int64, cost float64, take bool)
 	}
 	at := next - g.tau
 	if t < at {
-		d.Remaining, d.ResetAt, d.RetryAfter = wholeUnits(g.left(tat-t)), ceil(tat), ceil(at-t)
+		d.Remaining, d.ResetAt, d.RetryAfter = wholeUnits(g.remainingUnits(tat-t)), ceil(tat), ceil(at-t)
 		return
 	}
 	if take {
 		*s = State{kind: kindGCRA, a: next, expiresAt: now + max(1, ceil(next-t))}
 	}
-	d.Allowed, d.Remaining, d.ResetAt = true, wholeUnits(g.left(next-t)), ceil(next)
+	d.Allowed, d.Remaining, d.ResetAt = true, wholeUnits(g.remainingUnits(next-t)), ceil(next)
 }
 
 func (g *gcra) Peek(s *State, now int64) Decision {
 	now = clampInstant(now)
 	t, tat := float64(now), g.arrival(s, now)
-	d := Decision{Limit: toInt64(g.burst), Remaining: wholeUnits(g.left(tat - t)), ResetAt: ceil(tat)}
+	d := Decision{Limit: toInt64(g.burst), Remaining: wholeUnits(g.remainingUnits(tat - t)), ResetAt: ceil(tat)}
 	d.Allowed = d.Remaining >= 1
 	if !d.Allowed {
 		d.RetryAfter = ceil(tat + g.t - g.tau - t)
@@ -84,7 +84,7 @@ func (g *gcra) Peek(s *State, now int64) Decision {
 func (g *gcra) Forecast(s *State, now int64, cost float64) Forecast {
 	now = clampInstant(now)
 	t, tat := float64(now), g.arrival(s, now)
-	k := max(0, math.Floor(g.left(tat-t)))
+	k := max(0, math.Floor(g.remainingUnits(tat-t)))
 	f := Forecast{NextReplenishAt: now, FullAt: now}
 	if tat > t {
 		f.NextReplenishAt, f.FullAt = ceil(tat-g.tau+float64((k+1)*g.t)), ceil(tat)

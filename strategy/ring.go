@@ -67,11 +67,11 @@ func (r *ring) read(s *State, now int64) ringView {
 
 // split returns the units in the bucket whose tick is oldestTick (old), and in all later buckets
 // (full). It adds the later buckets in tick order, unless the running sum is exact.
-func split(p *history, oldest float64) (full, old float64) {
+func split(p *history, oldestTick float64) (full, old float64) {
 	all, expired, out := p.items(), 0, 0.0
-	for expired < len(all) && float64(all[expired].at) <= oldest {
+	for expired < len(all) && float64(all[expired].at) <= oldestTick {
 		n := math.Float64frombits(all[expired].n)
-		if float64(all[expired].at) == oldest {
+		if float64(all[expired].at) == oldestTick {
 			old = n
 		}
 		expired++

@@ -44,8 +44,8 @@ func (l *shaper) Window() float64 { return float64(l.Limit() * l.bucket.t) }
 
 // fits returns how many requests of the given cost would be admitted when the queue needs drainTime
 // ms to drain.
-func (l *shaper) fits(queue, cost float64) float64 {
-	return max(0, math.Floor((l.bucket.maxQueue-queue)/float64(l.bucket.t*cost))+1)
+func (l *shaper) fits(drainTime, cost float64) float64 {
+	return max(0, math.Floor((l.bucket.maxQueue-drainTime)/float64(l.bucket.t*cost))+1)
 }
 
 // queueDelay returns the number of ms until the queue is empty.

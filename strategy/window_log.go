@@ -36,8 +36,8 @@ func (l *windowLog) read(s *State, now int64) logView {
 	}
 	all := s.history.items()
 	v.at = max(now, all[len(all)-1].at)
-	dead := float64(v.at) - l.period
-	v.expired = search(all, func(e item) bool { return float64(e.at) > dead })
+	cutoff := float64(v.at) - l.period
+	v.expired = search(all, func(e item) bool { return float64(e.at) > cutoff })
 	v.items, v.expiredTotal = all[v.expired:], s.history.droppedTotal
 	if v.expired > 0 {
 		v.expiredTotal = all[v.expired-1].n
@@ -50,13 +50,13 @@ func (l *windowLog) read(s *State, now int64) logView {
 
 // search returns the index of the first item that satisfies pred, or len(all) if there is none. All
 // later items must satisfy pred too. The result is usually 0, so the first item is tried first.
-func search(all []item, holds func(item) bool) int {
-	if len(all) > 0 && holds(all[0]) {
+func search(all []item, pred func(item) bool) int {
+	if len(all) > 0 && pred(all[0]) {
 		return 0
 	}
 	low, high := 0, len(all)
 	for low < high {
-		if mid := int(uint(low+high) / 2); holds(all[mid]) {
+		if mid := int(uint(low+high) / 2); pred(all[mid]) {
 			high = mid
 		} else {
 			low = mid + 1
@@ -96,22 +96,22 @@ func (l *windowLog) decide(d *Decision, s *State, now int64, cost float64, take 
 	}
 	now = clampInstant(now)
 	v := l.read(s, now)
-	wants := math.Ceil(cost)
-	*d = l.evaluate(&v, now, wants)
+	units := math.Ceil(cost)
+	*d = l.evaluate(&v, now, units)
 	if d.Allowed {
-		d.Remaining = wholeUnits(l.limit - (v.n + wants))
+		d.Remaining = wholeUnits(l.limit - (v.n + units))
 		d.ResetAt = ceil(v.oldestAt(v.at) + l.period)
 		if take {
-			l.take(s, &v, s.isLive(kindLog, now), uint64(wants))
+			l.take(s, &v, s.isLive(kindLog, now), uint64(units))
 		}
 	}
 }
 
 // evaluate decides whether the given number of units would be admitted. Remaining in the result
 // does not deduct them.
-func (l *windowLog) evaluate(v *logView, now int64, wants float64) Decision {
+func (l *windowLog) evaluate(v *logView, now int64, units float64) Decision {
 	d := Decision{
-		Allowed: v.n+wants <= l.limit, Limit: toInt64(l.limit),
+		Allowed: v.n+units <= l.limit, Limit: toInt64(l.limit),
 		Remaining: wholeUnits(l.limit - v.n), ResetAt: ceil(v.oldestAt(now) + l.period),
 	}
 	switch {
@@ -119,20 +119,20 @@ func (l *windowLog) evaluate(v *logView, now int64, wants float64) Decision {
 	case v.n == 0:
 		d.RetryAfter = toInt64(l.period)
 	default:
-		k := min(max(math.Ceil(v.n+wants-l.limit), 1), v.n)
+		k := min(max(math.Ceil(v.n+units-l.limit), 1), v.n)
 		d.RetryAfter = max(1, ceil(v.unitAt(k)+l.period-float64(now)))
 	}
 	return d
 }
 
 // take adds the given number of units to the log, and drops the items that have left the window.
-func (l *windowLog) take(s *State, v *logView, live bool, wants uint64) {
+func (l *windowLog) take(s *State, v *logView, live bool, units uint64) {
 	p := s.historyForUpdate(live)
 	p.dropFront(v.expired)
-	sum := p.droppedTotal + wants
+	sum := p.droppedTotal + units
 	if kept := p.items(); len(kept) > 0 {
 		last := &kept[len(kept)-1]
-		sum = last.n + wants
+		sum = last.n + units
 		if last.at == v.at {
 			last.n = sum
 			*s = State{kind: kindLog, history: p, expiresAt: s.expiresAt}

@@ -6,7 +6,7 @@ package share
 func (c *Pool) lowerShares(t *Env) {
 	// shortfall is the capacity that slots and holders still need, available is the capacity that
 	// is free or about to be freed, and shares is the sum of all shares.
-	shortfall, coming, shares := c.KeptForSlots, max(0, c.free(t)), int64(0)
+	shortfall, available, shares := c.KeptForSlots, max(0, c.free(t)), int64(0)
 	for i := range c.members {
 		m := &c.members[i]
 		if m.UsesSlots {
@@ -16,10 +16,10 @@ func (c *Pool) lowerShares(t *Env) {
 		if target := t.targets[i]; m.needsRaise(target) {
 			shortfall += max(0, target-m.Hold())
 		} else if !m.isStuck(t.Now) {
-			coming += m.Hold() - m.Share // capacity from a lowered share that is not yet acknowledged
+			available += m.Hold() - m.Share // capacity from a lowered share that is not yet acknowledged
 		}
 	}
-	need := max(shortfall-coming, c.Slots+shares-c.Limit)
+	need := max(shortfall-available, c.Slots+shares-c.Limit)
 	first, _ := c.find(c.NextToLower)
 	for k := 0; k < len(c.members) && need > 0; k++ {
 		i := (first + k) % len(c.members)

@@ -140,9 +140,9 @@ func (p *Allocator) Available(a *Account, q *Request) escrow.Credits {
 
 // Adjust adds delta credits to the tenant's total for the window of its latest request. A negative
 // delta records returned credits.
-func (p *Allocator) Adjust(a *Account, by escrow.Credits) {
-	a.Credits += by
-	p.granted += by
+func (p *Allocator) Adjust(a *Account, delta escrow.Credits) {
+	a.Credits += delta
+	p.granted += delta
 	p.levels.move(a.node, a.charged(), uint64(a.Weight))
 }
 
@@ -231,17 +231,17 @@ func ticksLeft(passed, length escrow.Millis) uint64 {
 // extra. The caller has checked that the budget has that many left. indivisible means that the
 // request cannot be granted in part; a request for one credit always counts as indivisible.
 // byException is true if the request is allowed only because no tenant has a lower level.
-func (p *Allocator) mayRise(a *Account, q *Request, more escrow.Credits, indivisible bool) (may, byException bool) {
+func (p *Allocator) mayRise(a *Account, q *Request, extra escrow.Credits, indivisible bool) (may, byException bool) {
 	had, weight := a.charged(), uint64(a.Weight)
 	own := sums{weight, had}
-	to := had + uint64(more) // z = to/weight
+	to := had + uint64(extra) // z = to/weight
 	below := p.levels.below(to, weight).minus(own)
 	expected := p.expectedWeight()
 	if expected == 0 {
 		if below.weight == 0 {
 			return true, false
 		}
-		if (indivisible || more == 1) && p.levels.below(had, weight).weight == 0 {
+		if (indivisible || extra == 1) && p.levels.below(had, weight).weight == 0 {
 			return true, true
 		}
 	}
@@ -262,15 +262,15 @@ func (p *Allocator) mayRise(a *Account, q *Request, more escrow.Credits, indivis
 		}
 	}
 	// setAside is the number of credits to set aside for the slow and the expected tenants.
-	keep := mulDiv(uint64(q.Limit), (slow.weight+expected)*rest, all*ticksPerWindow)
+	setAside := mulDiv(uint64(q.Limit), (slow.weight+expected)*rest, all*ticksPerWindow)
 	if passed > 0 {
-		keep += mulDiv(slow.credits, 2*rest, passed)
+		setAside += mulDiv(slow.credits, 2*rest, passed)
 	}
 	fast := below.minus(slow)
 	// The rule requires z·fast.weight − fast.credits + setAside <= the budget left after the
 	// request.
-	free := uint64(q.Limit-p.granted-more) + fast.credits
-	return free >= keep && !less(free-keep, fast.weight, to, weight), false
+	free := uint64(q.Limit-p.granted-extra) + fast.credits
+	return free >= setAside && !less(free-setAside, fast.weight, to, weight), false
 }
 
 // Granted returns the total credits that tenants have in the given window, or 0 if it is not the

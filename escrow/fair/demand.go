@@ -15,9 +15,9 @@ type Demand struct {
 const MaxExpected escrow.Credits = 1 << 35
 
 // add adds x to d if sign is 1, and subtracts it if sign is -1.
-func (d *Demand) add(x Demand, times int32) {
-	d.Expect += escrow.Credits(times) * x.Expect
-	d.Edges += times * x.Edges
+func (d *Demand) add(x Demand, sign int32) {
+	d.Expect += escrow.Credits(sign) * x.Expect
+	d.Edges += sign * x.Edges
 }
 
 // SetDemand records a tenant's demand for the window of its latest request.
