@@ -23,8 +23,8 @@ func (p Policy) Validate() error {
 	return errors.Join(errs...)
 }
 
-// checkStrategyAndLimit returns an error if the kind does not allow the strategy, or if the limit, the cadence
-// or the rate parameters are invalid.
+// checkStrategyAndLimit returns an error if the kind does not allow the strategy, or if the limit,
+// the cadence or the rate parameters are invalid.
 func (p *Policy) checkStrategyAndLimit() error {
 	if !p.Kind.Known() {
 		return fmt.Errorf("unknown kind %d", p.Kind)

@@ -58,7 +58,7 @@ func (n *Node) CheckSafeToStop(ctx context.Context, name string) error {
 }
 
 // checkQuorumWithout returns an error unless the reachable, caught-up voters are still a majority
-// when the server whose id is in without is not counted. It returns nil if that server is a
+// when the server with the id `without` is not counted. It returns nil if that server is a
 // non-voter.
 func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, without raft.ServerID) error {
 	if s, _ := hraft.FindServer(conf, without); s.Suffrage != raft.Voter {

@@ -135,7 +135,7 @@ type NodeStatus struct {
 	LastIndex, CommitIndex, AppliedIndex uint64
 	Clock, Wall                          clock.Millis
 	ClockValid                           bool         // Clock is current: the cluster is initialized and the replica has caught up
-	MedianLag                            clock.Millis // lag of the cluster clock behind the voters' median wall clock; valid only if Leading
+	MedianLag                            clock.Millis // cluster clock's lag behind the voters' median wall clock; valid only if Leading
 	Leading                              bool
 	Elections                            uint64 // leader changes seen since start
 	NameConflict                         string // describes another cluster with the same name; "" if none was seen

@@ -104,9 +104,9 @@ const EventsPerSecond = 500
 type Gate struct {
 	// opened is when the Gate was created, in ms.
 	opened int64
-	// passed counts the events that were allowed in second, which is a number of whole seconds
-	// since opened.
+	// second is the current second, counted from opened.
 	second int64
+	// passed counts the events that were allowed in the current second.
 	passed int
 }
 

@@ -145,7 +145,7 @@ type auditedError struct{ error }
 
 func (e auditedError) Unwrap() error { return e.error }
 
-// auditedMethods maps each Admin method that is audited to its Change.Action.
+// auditedMethods maps each Admin method whose denied requests are audited to its Change.Action.
 var auditedMethods = map[string]string{
 	"ApplyPolicies": changePolicies, "RemoveMember": transport.AuditRemove, "TransferLeadership": transport.AuditTransfer,
 	"RaiseClusterVersion": changeClusterVersion, "Bootstrap": changeBootstrap, "SaveSnapshot": changeSnapshot,

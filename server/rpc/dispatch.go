@@ -52,7 +52,7 @@ func (notInitializedError) Unwrap() error { return errLeaderless }
 //     had no effect.
 //   - transport.ErrOutcomeUnknown means that the call may still take effect. dispatch does not
 //     retry a call that could then count twice; see call.isRepeatable.
-//   - Any other error, from this node or from the leader, means that the call was rejected.
+//   - Any other error, from this node, the leader or the parent, means that the call was rejected.
 func (d *dispatcher) dispatch(ctx context.Context, c *call) error {
 	if d.parent != nil {
 		return d.dispatchInRegion(ctx, c)
