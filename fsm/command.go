@@ -38,7 +38,7 @@ const (
 	KindParentReply    Kind = 22
 	KindParentLost     Kind = 23
 	KindMirror         Kind = 30
-	KindGiveBack       Kind = 31
+	KindReturnCredits  Kind = 31
 
 	KindStack   Kind = 24
 	KindConsume Kind = 40

@@ -107,7 +107,7 @@ var regionCommands = []commandSpec{
 		func(m *Machine, c ParentLost) Result { return m.regions.applyParentLost(c) }),
 	newCommandSpec(KindMirror, (*reader).mirror, asCommand,
 		func(m *Machine, c Mirror) Result { return m.regions.mirrorPolicies(c) }),
-	newCommandSpec(KindGiveBack, (*reader).returnCredits, asCommand,
+	newCommandSpec(KindReturnCredits, (*reader).returnCredits, asCommand,
 		func(m *Machine, c ReturnCredits) Result { return m.regions.returnCredits(c) }),
 }
 

@@ -131,7 +131,7 @@ type CreditReturn struct {
 	Keep escrow.Credits
 }
 
-func (ReturnCredits) kind() Kind { return KindGiveBack }
+func (ReturnCredits) kind() Kind { return KindReturnCredits }
 
 // Validate returns an error if a field is out of range.
 func (c ReturnCredits) Validate() error { return validateByDecoding(c, (*reader).returnCredits) }
