@@ -99,7 +99,9 @@ type keyStatus struct {
 // internStatus returns a keyStatus with the given fields. It reuses the limiter's previous
 // keyStatus if that is equal, which saves allocations because most keys of a policy get the same
 // values in one exchange. Edge.mu must be held.
-func (l *Limiter) internStatus(exhausted bool, limit escrow.Credits, end, length clock.Millis, windowEndAt, receivedAt clock.Nanos) *keyStatus {
+func (l *Limiter) internStatus(
+	exhausted bool, limit escrow.Credits, end, length clock.Millis, windowEndAt, receivedAt clock.Nanos,
+) *keyStatus {
 	if a := l.lastStatus; a == nil || a.exhausted != exhausted || a.limit != limit || a.end != end || a.windowLen != length ||
 		a.windowEndAt != windowEndAt ||
 		a.receivedAt != receivedAt {

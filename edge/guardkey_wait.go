@@ -285,7 +285,8 @@ func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, er
 	// cluster frees it only for a ticket that waits, so in that case even a caller with mayWait
 	// false waits for up to Config.AttemptTimeout.
 	f := o.lastShare.Load()
-	mayFreeSoon := o.releasing > 0 || f.Others+c.n <= f.Limit && (o.permitModeSince == 0 || e.now()-o.permitModeSince < 2*o.heartbeatInterval())
+	mayFreeSoon := o.releasing > 0 ||
+		f.Others+c.n <= f.Limit && (o.permitModeSince == 0 || e.now()-o.permitModeSince < 2*o.heartbeatInterval())
 	o.mu.Unlock()
 	if !c.mayWait && mayFreeSoon {
 		var cancel func()

@@ -213,7 +213,11 @@ var regionChanges = map[string]fsm.RegionChange{
 func ChangeRegionCommand(req *tkcoordv1.RegionsChangeRequest) (fsm.ChangeRegion, error) {
 	action, known := regionChanges[req.Change]
 	if !known {
-		return fsm.ChangeRegion{}, &fsm.FieldError{Field: "change", Value: fmt.Sprintf("%.64q", req.Change), Want: "add, remove, destroy, clear-alarm or leave"}
+		return fsm.ChangeRegion{}, &fsm.FieldError{
+			Field: "change",
+			Value: fmt.Sprintf("%.64q", req.Change),
+			Want:  "add, remove, destroy, clear-alarm or leave",
+		}
 	}
 	if action == fsm.DestroyRegion && !req.ConfirmDestroyed {
 		return fsm.ChangeRegion{}, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +

@@ -116,7 +116,11 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 			callerIndex = req.CallerIndexes[i]
 		}
 		if c.err == nil && int(callerIndex) >= len(callers) {
-			c.err = &fsm.FieldError{Field: "caller_indexes", Value: fmt.Sprint(callerIndex), Want: fmt.Sprintf("at most %d", len(req.Callers))}
+			c.err = &fsm.FieldError{
+				Field: "caller_indexes",
+				Value: fmt.Sprint(callerIndex),
+				Want:  fmt.Sprintf("at most %d", len(req.Callers)),
+			}
 		}
 		if c.err == nil {
 			c.err = r.authorize(ctx, callers[callerIndex], c)

@@ -249,7 +249,14 @@ func (r *leases) takeEdge(i int, img *fsm.EdgeImage, b *fsm.BudgetImage) {
 	if !img.Exists {
 		return
 	}
-	x := record{exists: true, incarnation: img.Incarnation, replaced: img.Replaced, seq: img.Seq, seen: img.LastSeenAt, holder: before.holder}
+	x := record{
+		exists:      true,
+		incarnation: img.Incarnation,
+		replaced:    img.Replaced,
+		seq:         img.Seq,
+		seen:        img.LastSeenAt,
+		holder:      before.holder,
+	}
 	if !before.exists || img.Holder >= firstNew {
 		r.mentions(i, func(n *escrow.HolderID) { x.holder = max(x.holder, *n) })
 		x.holder++ // a number that the edge has not in use

@@ -211,7 +211,8 @@ func (st *stream) applyGrant(s *step, now instant) {
 	}
 	// Send the tokens only if the current assignment is outdated, or if they are at least as many
 	// as the useful tokens that they would replace.
-	if useful := min(b.remaining(now), b.demand*(b.expires-now).Seconds()); tokens > 0 && ttl > 0 && (outdated || float64(tokens) >= useful) {
+	if useful := min(b.remaining(now), b.demand*(b.expires-now).Seconds()); tokens > 0 && ttl > 0 && (outdated ||
+		float64(tokens) >= useful) {
 		s.tokens, s.ttl = tokens, ttl
 		return
 	}
