@@ -79,12 +79,12 @@ type suite struct {
 	log    string          // file for what it prints beside its lines
 	stop   <-chan struct{} // closed when it is to come to an end
 
-	mu      sync.Mutex // guards the rest
-	calls   []*call
-	tests   []*test
-	version string
-	answers int
-	moved   chan struct{} // closed when answers grows
+	mu        sync.Mutex // guards the rest
+	calls     []*call
+	tests     []*test
+	version   string
+	responses int
+	moved     chan struct{} // closed when answers grows
 }
 
 func newSuite(c *client, t *tools, j job, log string, stop <-chan struct{}) (*suite, error) {
@@ -97,7 +97,7 @@ func newSuite(c *client, t *tools, j job, log string, stop <-chan struct{}) (*su
 		if err != nil {
 			return nil, err
 		}
-		s.cases, j.Cases = all, unanswered(all)
+		s.cases, j.Cases = all, withoutExpectations(all)
 	}
 	if j.Mode == failover {
 		for _, name := range c.lanes {
@@ -112,8 +112,8 @@ func newSuite(c *client, t *tools, j job, log string, stop <-chan struct{}) (*su
 	return s, nil
 }
 
-// unanswered returns a table without what is wanted.
-func unanswered(table []testCase) []testCase {
+// withoutExpectations returns a table without what is wanted.
+func withoutExpectations(table []testCase) []testCase {
 	table = slices.Clone(table)
 	for i := range table {
 		steps := slices.Clone(table[i].Steps)
@@ -134,7 +134,7 @@ func (s *suite) addLine(l line) {
 		l.Call.client = s.client.name
 		s.calls = append(s.calls, l.Call)
 		if !l.Call.interrupted() {
-			s.answers++
+			s.responses++
 			close(s.moved)
 			s.moved = make(chan struct{})
 		}
@@ -146,12 +146,12 @@ func (s *suite) addLine(l line) {
 	}
 }
 
-// answered returns how many calls had a response, and a channel that is closed when
+// responseCount returns how many calls had a response, and a channel that is closed when
 // there are more.
-func (s *suite) answered() (int, <-chan struct{}) {
+func (s *suite) responseCount() (int, <-chan struct{}) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.answers, s.moved
+	return s.responses, s.moved
 }
 
 // script runs a suite that is a program: it gets the job on standard input, which is

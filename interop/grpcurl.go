@@ -138,8 +138,8 @@ func (m message) decision() *decision {
 	}
 }
 
-// ask calls a method and returns its reply or its error.
-func (g *curl) ask(ctx context.Context, address, method string, request any, headers ...string) (message, *failure) {
+// invoke calls a method and returns its reply or its error.
+func (g *curl) invoke(ctx context.Context, address, method string, request any, headers ...string) (message, *failure) {
 	data, err := json.Marshal(request)
 	if err != nil {
 		return nil, &failure{Code: "request", Text: err.Error()}
@@ -240,7 +240,7 @@ func (g *curl) do(ctx context.Context, s *step, keys, ids []string) (*reply, *fa
 	if shown != "" {
 		headers = []string{"x-fleet-secret: " + shown, "x-monitor-secret: " + shown}
 	}
-	m, f := g.ask(ctx, address, "throttlekit.v1."+service+"/"+method, request, headers...)
+	m, f := g.invoke(ctx, address, "throttlekit.v1."+service+"/"+method, request, headers...)
 	if f != nil {
 		return nil, f
 	}

@@ -233,7 +233,7 @@ func traffic(ctx context.Context, suites []*suite) error {
 	defer cancel()
 	want := make([]int, len(suites))
 	for i, s := range suites {
-		n, _ := s.answered()
+		n, _ := s.responseCount()
 		want[i] = n + more
 		if s.client.slow {
 			want[i] = n + 4
@@ -241,7 +241,7 @@ func traffic(ctx context.Context, suites []*suite) error {
 	}
 	for i, s := range suites {
 		for {
-			n, moved := s.answered()
+			n, moved := s.responseCount()
 			if n >= want[i] {
 				break
 			}

@@ -91,7 +91,7 @@ func TestTheirRequests(t *testing.T) {
 		for _, n := range c.nodes {
 			check(t, n.Start())
 		}
-		got := answer(dial(t, c.nodes[2].envoy).ShouldRateLimit(t.Context(), request("share-threshold-test", "files=files/a")))
+		got := formatResponse(dial(t, c.nodes[2].envoy).ShouldRateLimit(t.Context(), request("share-threshold-test", "files=files/a")))
 		if got != "OVER_LIMIT: OVER_LIMIT 0 10/HOUR" && time.Now().Minute() != 0 {
 			t.Errorf("after all nodes were killed: %s", got)
 		}
@@ -112,7 +112,7 @@ func request(domain string, descriptors ...string) *rls.RateLimitRequest {
 	return req
 }
 
-func answer(res *rls.RateLimitResponse, err error) string {
+func formatResponse(res *rls.RateLimitResponse, err error) string {
 	if err != nil {
 		return status.Convert(err).Message()
 	}
@@ -130,7 +130,7 @@ func replay(t *testing.T, server rls.RateLimitServiceClient) {
 	awaitRoom(t, time.Minute)
 	expect := func(req *rls.RateLimitRequest, format string, args ...any) {
 		t.Helper()
-		if got, want := answer(server.ShouldRateLimit(t.Context(), req)), fmt.Sprintf(format, args...); got != want {
+		if got, want := formatResponse(server.ShouldRateLimit(t.Context(), req)), fmt.Sprintf(format, args...); got != want {
 			t.Errorf("%v: %q, want %q", req, got, want)
 		}
 	}

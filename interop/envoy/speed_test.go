@@ -42,7 +42,7 @@ func (x *target) measure(t *testing.T, requests []*rls.RateLimitRequest) (micros
 				res, err := x.clients[i%len(x.clients)].ShouldRateLimit(ctx, requests[rand.IntN(len(requests))])
 				cancel()
 				if err != nil || res.OverallCode != rls.RateLimitResponse_OK || res.Statuses[0].CurrentLimit == nil {
-					t.Error(answer(res, err))
+					t.Error(formatResponse(res, err))
 					return
 				}
 				calls.Add(1)

@@ -108,7 +108,7 @@ func (c *Config) wants(name string) bool {
 	return false
 }
 
-func (c *Config) say(format string, args ...any) { fmt.Fprintf(c.Progress, format+"\n", args...) }
+func (c *Config) logf(format string, args ...any) { fmt.Fprintf(c.Progress, format+"\n", args...) }
 
 // Callers of the measurements, as the published targets have them.
 const (
@@ -125,13 +125,13 @@ const (
 // Loads of checks, by the name of the measurement.
 var checkings = []struct {
 	name string
-	checking
+	checkLoad
 	row, unit, note string
 }{
-	{"checks", checking{strictPolicy, checkCallers, 1, strictKeys, 1}, "strict checks", "checks/s", "gcra, callers at all nodes"},
-	{"checkmany", checking{strictPolicy, batchCallers, keysPerBatch, strictKeys, 1}, "strict checks in batches", "keys/s",
+	{"checks", checkLoad{strictPolicy, checkCallers, 1, strictKeys, 1}, "strict checks", "checks/s", "gcra, callers at all nodes"},
+	{"checkmany", checkLoad{strictPolicy, batchCallers, keysPerBatch, strictKeys, 1}, "strict checks in batches", "keys/s",
 		"gcra, CheckMany of 100 keys, callers at all nodes"},
-	{"leased", checking{leasedPolicy, checkCallers, 1, leasedKeys, leasedKeys}, "leased checks", "checks/s",
+	{"leased", checkLoad{leasedPolicy, checkCallers, 1, leasedKeys, leasedKeys}, "leased checks", "checks/s",
 		"twoTier, 200 keys, batch 10000, callers at all nodes"},
 }
 
@@ -158,7 +158,7 @@ func (c *Config) throughput(ctx context.Context, r *Report) error {
 	var grants, singles, puts []sample
 	checked := make([][]sample, len(checkings))
 	for round := range c.Rounds {
-		c.say("round %d of %d", round+1, c.Rounds)
+		c.logf("round %d of %d", round+1, c.Rounds)
 		if c.wants("grants") {
 			s, err := cl.load(ctx, load{callers: grantCallers, budgets: grantBudgets, duration: c.Duration})
 			if err != nil {
@@ -177,7 +177,7 @@ func (c *Config) throughput(ctx context.Context, r *Report) error {
 			if !c.wants(m.name) {
 				continue
 			}
-			s, err := cl.checks(ctx, m.checking, c.Duration)
+			s, err := cl.checks(ctx, m.checkLoad, c.Duration)
 			if err != nil {
 				return fmt.Errorf("%s: %w", m.name, err)
 			}
@@ -254,7 +254,7 @@ func (c *Config) knownHolders(ctx context.Context, n int) (all []sample, err err
 		return nil, err
 	}
 	defer cl.stop()
-	c.say("making %d holders of one budget known", n)
+	c.logf("making %d holders of one budget known", n)
 	callers, closeAll, err := cl.introduce(ctx, load{callers: singleCallers, budgets: 1, holders: n})
 	if err != nil {
 		return nil, err

@@ -50,13 +50,13 @@ func (c *Config) busy(ctx context.Context, r *Report) error {
 	}
 	before := make([]int, len(ours))
 	for i, count := range ours {
-		before[i], err = patiently(ctx, count)
+		before[i], err = countWithRetry(ctx, count)
 		if err != nil {
 			return fmt.Errorf("%s: %w", names[i], err)
 		}
 	}
 	took := time.Duration(c.Rounds) * c.Duration
-	c.say("keeping %d processors busy with %d threads for %v", runtime.NumCPU(), busyThreads*runtime.NumCPU(), took)
+	c.logf("keeping %d processors busy with %d threads for %v", runtime.NumCPU(), busyThreads*runtime.NumCPU(), took)
 	stop := burn(busyThreads * runtime.NumCPU())
 	var all sync.WaitGroup
 	for _, load := range loads {
@@ -69,7 +69,7 @@ func (c *Config) busy(ctx context.Context, r *Report) error {
 	all.Wait()
 	stop()
 	for i, count := range ours {
-		after, err := patiently(ctx, count)
+		after, err := countWithRetry(ctx, count)
 		if err != nil {
 			return fmt.Errorf("%s: %w", names[i], err)
 		}
@@ -90,8 +90,8 @@ const (
 // A counter reports how many leader changes the nodes of a cluster have seen, at most.
 type counter func(ctx context.Context) (int, error)
 
-// patiently asks until there is a response.
-func patiently(ctx context.Context, count counter) (n int, err error) {
+// countWithRetry asks until there is a response.
+func countWithRetry(ctx context.Context, count counter) (n int, err error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for {

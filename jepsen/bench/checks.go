@@ -31,9 +31,9 @@ const (
 `
 )
 
-// A checking is callers that have checks decided as fast as they are answered, at
+// A checkLoad is callers that have checks decided as fast as they are answered, at
 // all nodes in turn, each caller at one. Every check is allowed.
-type checking struct {
+type checkLoad struct {
 	policy  string
 	callers int
 	keys    int // of each call: above 1 it is CheckMany
@@ -44,7 +44,7 @@ type checking struct {
 var errDenied = errors.New("a check was denied")
 
 // checks measures a load of checks.
-func (cl *cluster) checks(ctx context.Context, l checking, duration time.Duration) (sample, error) {
+func (cl *cluster) checks(ctx context.Context, l checkLoad, duration time.Duration) (sample, error) {
 	var clients []throttlekitv1.RateLimiterClient
 	for i := range l.callers {
 		if i >= connsPerNode*len(cl.Nodes) { // share a connection
@@ -91,7 +91,7 @@ func (cl *cluster) checks(ctx context.Context, l checking, duration time.Duratio
 const connsPerNode = 2
 
 // drive has all callers call until more says that it is enough.
-func (l checking) drive(
+func (l checkLoad) drive(
 	ctx context.Context, clients []throttlekitv1.RateLimiterClient, more func(caller int, took time.Duration) bool,
 ) error {
 	g, ctx := errgroup.WithContext(ctx)
@@ -114,7 +114,7 @@ func (l checking) drive(
 	return g.Wait()
 }
 
-func (l checking) call(ctx context.Context, c throttlekitv1.RateLimiterClient, n int) error {
+func (l checkLoad) call(ctx context.Context, c throttlekitv1.RateLimiterClient, n int) error {
 	if l.keys == 1 {
 		res, err := c.Check(ctx, &throttlekitv1.CheckRequest{Policy: l.policy, Key: l.key(n)})
 		if err == nil && !res.Decision.Allowed {
@@ -136,4 +136,4 @@ func (l checking) call(ctx context.Context, c throttlekitv1.RateLimiterClient, n
 }
 
 // key is one of the keys that callers take in turn.
-func (l checking) key(n int) string { return fmt.Sprintf("tenant-%05d", n%l.spread) }
+func (l checkLoad) key(n int) string { return fmt.Sprintf("tenant-%05d", n%l.spread) }

@@ -71,7 +71,7 @@ func (c *Config) edges(ctx context.Context, r *Report) error {
 	ours, theirs := make([][]sample, len(demands)), make([][]sample, len(demands))
 	for round := range c.Rounds {
 		for i, d := range demands {
-			c.say("round %d of %d: %s", round+1, c.Rounds, d.name)
+			c.logf("round %d of %d: %s", round+1, c.Rounds, d.name)
 			s, err := cl.serve(ctx, d, c.Duration)
 			if err != nil {
 				return fmt.Errorf("%s: %w", d.name, err)
@@ -119,7 +119,7 @@ func (cl *cluster) serve(ctx context.Context, d demand, duration time.Duration) 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var admitted, denied atomic.Int64
-	var all []*asker
+	var all []*requester
 	keys, cfg := d.names(), edge.DefaultConfig()
 	for i := range d.edges {
 		cfg.Addresses, cfg.EdgeID = cl.Addresses(), fmt.Sprintf("edge-%d-%08x", i, rand.Uint32())
@@ -129,14 +129,14 @@ func (cl *cluster) serve(ctx context.Context, d demand, duration time.Duration) 
 		}
 		defer edges.Go(func() { _ = e.Close() }) // what is not returned ends with the cluster
 		for range askers {
-			all = append(all, &asker{
+			all = append(all, &requester{
 				limiter: e.Limiter(benchPolicy), keys: keys, draw: d.draws(uint64(len(all))),
 				rate: float64(d.rate) / float64(d.edges*askers), admitted: &admitted, denied: &denied,
 			})
 		}
 	}
 	for _, a := range all {
-		asking.Go(func() { a.ask(ctx) })
+		asking.Go(func() { a.run(ctx) })
 	}
 	if err := pause(ctx, d.after); err != nil {
 		return s, err
@@ -176,8 +176,8 @@ func pause(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// An asker makes a part of the requests of one edge.
-type asker struct {
+// An requester makes a part of the requests of one edge.
+type requester struct {
 	limiter          *edge.Limiter
 	keys             []string
 	draw             func() int    // the next of them
@@ -186,8 +186,8 @@ type asker struct {
 	timed            []span        // one request of each turn
 }
 
-// ask makes the requests that have come, in each turn, until ctx ends.
-func (a *asker) ask(ctx context.Context) {
+// run makes the requests that have come, in each turn, until ctx ends.
+func (a *requester) run(ctx context.Context) {
 	if pause(ctx, rand.N(askEvery)) != nil {
 		return
 	}

@@ -14,7 +14,7 @@ import (
 )
 
 // An etcdCluster does one durable put per grant, on the same disk.
-type etcdCluster struct{ yardstick }
+type etcdCluster struct{ baseline }
 
 func startEtcd(ctx context.Context, c *Config) (_ *etcdCluster, err error) {
 	firstPort, err := ports.ReserveRange(2 * c.Nodes)
@@ -25,7 +25,7 @@ func startEtcd(ctx context.Context, c *Config) (_ *etcdCluster, err error) {
 	for i := range c.Nodes {
 		members = append(members, fmt.Sprintf("e%d=http://127.0.0.1:%d", i, firstPort+2*i))
 	}
-	e := &etcdCluster{yardstick{name: "etcd"}}
+	e := &etcdCluster{baseline{name: "etcd"}}
 	for i := range c.Nodes {
 		name := fmt.Sprintf("e%d", i)
 		dir := filepath.Join(c.Dir, "etcd", name)

@@ -20,7 +20,7 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 		return err
 	}
 	defer cl.stop()
-	w, err := startWitness(ctx, cl.Addresses())
+	w, err := startProbeEdge(ctx, cl.Addresses())
 	if err != nil {
 		return err
 	}
@@ -51,7 +51,7 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 			return err
 		}
 		if (kill+1)%10 == 0 {
-			c.say("killed the leader %d of %d times, slowest new grant after %v",
+			c.logf("killed the leader %d of %d times, slowest new grant after %v",
 				kill+1, c.Kills, quantile(s.latencies, 1).Round(time.Millisecond))
 		}
 	}
@@ -91,15 +91,15 @@ func (cl *cluster) probe(ctx context.Context, e *edgeState, except *local.Node) 
 	}
 }
 
-// A witness is an edge that admits a thousand times a second.
-type witness struct {
+// A probeEdge is an edge that admits a thousand times a second.
+type probeEdge struct {
 	edge             *edge.Edge
 	cancel           context.CancelFunc
 	done             chan struct{}
 	admitted, denied int
 }
 
-func startWitness(ctx context.Context, nodes []string) (*witness, error) {
+func startProbeEdge(ctx context.Context, nodes []string) (*probeEdge, error) {
 	cfg := edge.DefaultConfig()
 	cfg.Addresses, cfg.EdgeID = nodes, "witness"
 	e, err := edge.Open(ctx, cfg)
@@ -111,7 +111,7 @@ func startWitness(ctx context.Context, nodes []string) (*witness, error) {
 		return nil, errors.Join(fmt.Errorf("first check: %+v: %w", d, err), e.Close())
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	w := &witness{edge: e, cancel: cancel, done: make(chan struct{})}
+	w := &probeEdge{edge: e, cancel: cancel, done: make(chan struct{})}
 	warm := make(chan struct{})
 	go func() {
 		defer close(w.done)
@@ -147,13 +147,13 @@ func startWitness(ctx context.Context, nodes []string) (*witness, error) {
 const warmUp = 4 * time.Second
 
 // counts ends the traffic and returns what became of it.
-func (w *witness) counts() (admitted, denied int) {
+func (w *probeEdge) counts() (admitted, denied int) {
 	w.cancel()
 	<-w.done
 	return w.admitted, w.denied
 }
 
-func (w *witness) stop() {
+func (w *probeEdge) stop() {
 	w.cancel()
 	<-w.done
 	_ = w.edge.Close() // the cluster is going away

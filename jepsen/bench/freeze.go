@@ -38,14 +38,14 @@ func (c *Config) freeze(ctx context.Context, r *Report) error {
 		return err
 	}
 	defer cl.stop()
-	c.say("making %d budgets", frozenBudgets)
+	c.logf("making %d budgets", frozenBudgets)
 	callers, closeAll, err := cl.introduce(ctx, load{callers: frozenCallers, budgets: grantBudgets, records: frozenBudgets})
 	if err != nil {
 		return err
 	}
 	defer closeAll()
 	took := 2 * time.Duration(c.Rounds) * every
-	c.say("taking snapshots and digests for %v", took)
+	c.logf("taking snapshots and digests for %v", took)
 	ctx, cancel := context.WithCancel(ctx) // no deadline: nodes would answer to that a little before it passes
 	defer cancel()
 	defer time.AfterFunc(took, cancel).Stop()

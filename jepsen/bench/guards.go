@@ -45,11 +45,11 @@ func (c *Config) guards(ctx context.Context, r *Report) error {
 	if err != nil {
 		return err
 	}
-	c.say("%d edges share a limit of %d", largeEdges, largeLimit)
+	c.logf("%d edges share a limit of %d", largeEdges, largeLimit)
 	if err := c.manyGuards(ctx, r, &fleet{cl: cl, policy: "large"}, lead); err != nil {
 		return err
 	}
-	c.say("edges join and die, and so does the leader")
+	c.logf("edges join and die, and so does the leader")
 	return c.movingGuards(ctx, r, &fleet{cl: cl, policy: "small"}, lead)
 }
 

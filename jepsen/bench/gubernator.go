@@ -11,7 +11,7 @@ import (
 )
 
 // A gubernator decides each request in one of its processes, in memory.
-type gubernator struct{ yardstick }
+type gubernator struct{ baseline }
 
 // startGubernator starts the processes with their default settings. They tell each other apart by IP
 // address, so each has one of its own on loopback.
@@ -20,7 +20,7 @@ func startGubernator(ctx context.Context, c *Config) (*gubernator, error) {
 	if err != nil {
 		return nil, err
 	}
-	g := &gubernator{yardstick{name: "Gubernator"}}
+	g := &gubernator{baseline{name: "Gubernator"}}
 	for i := range c.Nodes {
 		name := fmt.Sprintf("g%d", i)
 		at := func(offset int) string { return fmt.Sprintf("127.0.0.%d:%d", i+1, firstPort+offset) }

@@ -14,9 +14,9 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-// A yardstick is another program that the same run measures: as many processes as there are
+// A baseline is another program that the same run measures: as many processes as there are
 // nodes, on the same machine.
-type yardstick struct {
+type baseline struct {
 	name    string
 	nodes   []*host.Process
 	clients []string // where the processes take calls
@@ -24,7 +24,7 @@ type yardstick struct {
 
 // start starts one more process, whose output goes to a file in dir. client is the address at
 // which the process will accept requests.
-func (y *yardstick) start(dir, name, client string, argv, env []string) error {
+func (y *baseline) start(dir, name, client string, argv, env []string) error {
 	name = y.name + "-" + name
 	p, err := host.StartProcess(host.Spec{
 		Name: name, Argv: func(int) []string { return argv }, Env: env, Log: filepath.Join(dir, name+".log"),
@@ -47,12 +47,12 @@ func (rawBytes) Unmarshal(b []byte, v any) error {
 	return nil
 }
 
-func (y *yardstick) dial(address string) (*grpc.ClientConn, error) {
+func (y *baseline) dial(address string) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
 
 // waitReady returns once each process answers a call.
-func (y *yardstick) waitReady(ctx context.Context, call func(context.Context, *grpc.ClientConn) error) error {
+func (y *baseline) waitReady(ctx context.Context, call func(context.Context, *grpc.ClientConn) error) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for _, address := range y.clients {
@@ -80,7 +80,7 @@ func (y *yardstick) waitReady(ctx context.Context, call func(context.Context, *g
 
 // load has callers call as fast as they are answered, spread over all processes, which is faster than
 // asking one. call is given the number of the caller and of its call.
-func (y *yardstick) load(
+func (y *baseline) load(
 	ctx context.Context, callers int, d time.Duration, call func(ctx context.Context, c *grpc.ClientConn, caller, n int) error,
 ) (sample, error) {
 	var s sample
@@ -121,14 +121,14 @@ func (y *yardstick) load(
 	return s, nil
 }
 
-func (y *yardstick) cpu() (sum time.Duration) {
+func (y *baseline) cpu() (sum time.Duration) {
 	for _, n := range y.nodes {
 		sum += n.CPUTime()
 	}
 	return sum
 }
 
-func (y *yardstick) stop() {
+func (y *baseline) stop() {
 	for _, n := range y.nodes {
 		_ = n.Close() // An error here does not invalidate what was measured.
 	}

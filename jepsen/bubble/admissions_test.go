@@ -135,7 +135,7 @@ func (c *cluster) runClients(clusters []*cluster, requesters []requester) (budge
 	}
 	storms.Wait()
 	for _, cluster := range clusters {
-		cluster.calm(nil)
+		cluster.healAndWait(nil)
 	}
 	healed := time.Now()
 	recovered := func() bool {

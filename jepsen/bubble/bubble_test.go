@@ -106,7 +106,7 @@ func (c *cluster) checkLeakedGoroutines(name string, why any) {
 		head, stack, _ := strings.Cut(g, "\n")
 		known := slices.ContainsFunc(forgotten, func(f string) bool { return strings.Contains(stack, f) })
 		if strings.Contains(head, name+"]") || strings.Contains(head, name+",") {
-			c.stats.Unanswered++
+			c.stats.StuckInRaft++
 			if !known {
 				c.violations = append(c.violations, fmt.Sprintf("%v: %s", why, g))
 			}

@@ -45,7 +45,7 @@ func (k *client) once(ctx context.Context, life int) {
 		cfg.Addresses = append(cfg.Addresses, k.c.members[(i+k.i)%members].address(grpcPort))
 	}
 	r := &record{}
-	w, err := history.NewWriter(r, history.Head{
+	w, err := history.NewWriter(r, history.Header{
 		Client: fmt.Sprintf("%s/%d", cfg.EdgeID, life), Role: history.RoleEdge, Edge: cfg.EdgeID,
 	}, k.c.time)
 	if err != nil {

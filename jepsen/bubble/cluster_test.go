@@ -59,7 +59,7 @@ type cluster struct {
 	violations  []string
 	records     []*record
 	lastReplyAt []time.Time // newest response to each client
-	digests     map[uint64]raftlog.Seen
+	digests     map[uint64]raftlog.ObservedDigest
 
 	// Of the goroutine that runs the cluster:
 	closers  []io.Closer // shutDown closes these clients.
@@ -72,10 +72,10 @@ type stats struct {
 	Simulated time.Duration
 	Longest   time.Duration // calm until all were well again
 
-	Entries, Exchanges, Failed, Windows             int
-	Faults, Crashes, EdgeCrashes, Fatal             int
-	Leaders, Restored, Steps, Digests, Reads, Calms int
-	Unanswered                                      int // goroutines that wait for raft for ever
+	Entries, Exchanges, Failed, Windows                   int
+	Faults, Crashes, EdgeCrashes, Fatal                   int
+	Leaders, Restored, Steps, Digests, Reads, QuietPhases int
+	StuckInRaft                                           int // goroutines that wait for raft for ever
 }
 
 func (s *stats) add(o stats) {
@@ -88,7 +88,7 @@ func (s *stats) add(o stats) {
 		{&s.Entries, o.Entries}, {&s.Exchanges, o.Exchanges}, {&s.Failed, o.Failed},
 		{&s.Faults, o.Faults}, {&s.Crashes, o.Crashes}, {&s.EdgeCrashes, o.EdgeCrashes}, {&s.Fatal, o.Fatal},
 		{&s.Leaders, o.Leaders}, {&s.Restored, o.Restored}, {&s.Steps, o.Steps}, {&s.Digests, o.Digests},
-		{&s.Calms, o.Calms}, {&s.Reads, o.Reads}, {&s.Windows, o.Windows}, {&s.Unanswered, o.Unanswered},
+		{&s.QuietPhases, o.QuietPhases}, {&s.Reads, o.Reads}, {&s.Windows, o.Windows}, {&s.StuckInRaft, o.StuckInRaft},
 	} {
 		*p.to += p.from
 	}
@@ -99,7 +99,7 @@ func (s stats) String() string {
 	return fmt.Sprintf("%d seeds, %v simulated: %d entries, %d exchanges (%d more failed) in %d windows; %d faults, %d crashes, "+
 		"%d edge crashes, %d fatal ends, %d leaders, %d restored, %d steps, %d digests compared, %d reads, %d calms, the longest %v",
 		s.Seeds, s.Simulated.Round(time.Second), s.Entries, s.Exchanges, s.Failed, s.Windows,
-		s.Faults, s.Crashes, s.EdgeCrashes, s.Fatal, s.Leaders, s.Restored, s.Steps, s.Digests, s.Reads, s.Calms,
+		s.Faults, s.Crashes, s.EdgeCrashes, s.Fatal, s.Leaders, s.Restored, s.Steps, s.Digests, s.Reads, s.QuietPhases,
 		s.Longest.Round(time.Millisecond))
 }
 
@@ -107,7 +107,7 @@ func newCluster(dir string, seed uint64) *cluster {
 	rnd := rand.New(rand.NewPCG(seed, 1))
 	c := &cluster{
 		name: "bubble", dir: dir, swarm: drawSwarm(rnd), rnd: rnd, began: time.Now(),
-		lines: &lines{to: io.Discard}, digests: make(map[uint64]raftlog.Seen),
+		lines: &lines{to: io.Discard}, digests: make(map[uint64]raftlog.ObservedDigest),
 	}
 	c.stats.Seeds = 1
 	c.log = slog.New(slog.NewTextHandler(c.lines, &slog.HandlerOptions{ReplaceAttr: c.sinceBegin}))
@@ -202,7 +202,7 @@ func (c *cluster) run() {
 	c.bootstrap(ctx)
 	watching.Go(func() { c.watch(ctx) })
 	watching.Go(func() { c.read(ctx) })
-	c.calm(nil)
+	c.healAndWait(nil)
 	alive, die := context.WithCancel(ctx)
 	for _, k := range c.clients {
 		living.Go(func() { k.live(alive) })
@@ -212,7 +212,7 @@ func (c *cluster) run() {
 	for range c.swarm.rounds {
 		c.weather()
 		c.phases.Healed = c.time()
-		c.calm(c.clients)
+		c.healAndWait(c.clients)
 	}
 	c.phases.Quiet = c.time()
 	die()
@@ -233,7 +233,7 @@ func (c *cluster) boot() {
 		m.start()
 	}
 	c.bootstrap(context.Background())
-	c.calm(nil)
+	c.healAndWait(nil)
 }
 
 // shutDown closes the clients, stops all members and waits for the faults that are still active.
@@ -282,12 +282,12 @@ func (c *cluster) weather() {
 // retries lost members every 30 s, and nodes need gossip to find the leader's endpoint.
 const recoveryTimeout = 90 * time.Second
 
-// calm heals everything and waits until all is well: every node is ready and has
+// healAndWait heals everything and waits until all is well: every node is ready and has
 // what is committed, and every client was answered.
-func (c *cluster) calm(clients []*client) {
+func (c *cluster) healAndWait(clients []*client) {
 	c.storms.Add(1)
 	c.note("calm", "all")
-	c.count(&c.stats.Calms)
+	c.count(&c.stats.QuietPhases)
 	since := time.Now()
 	c.net.Heal()
 	for _, m := range c.members {
@@ -398,7 +398,7 @@ func (c *cluster) look(p *process) {
 		}
 	})
 	v := r.Freeze()
-	mine := raftlog.Seen{Node: p.m.id, Digest: v.Digest()}
+	mine := raftlog.ObservedDigest{Node: p.m.id, Digest: v.Digest()}
 	c.mu.Lock()
 	other, known := c.digests[v.Index()]
 	c.digests[v.Index()] = mine

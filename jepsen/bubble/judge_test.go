@@ -32,7 +32,7 @@ var elsewhere = []string{"cluster time", "I10 liveness", "I12 logs", "traffic", 
 
 // judge has the checkers of the fault suite judge the records and the committed log.
 func (c *cluster) judge() {
-	log := &raftlog.Log{Committed: c.applied(), Seen: c.digests}
+	log := &raftlog.Log{Committed: c.applied(), Observed: c.digests}
 	for i := uint64(1); i <= log.Committed; i++ {
 		l := c.entry(i, log)
 		if l == nil {
@@ -63,8 +63,8 @@ func (c *cluster) judge() {
 			c.violated("%s: %s", k.Name, p.Text)
 		}
 	}
-	c.stats.Entries, c.stats.Windows = len(x.Story.Steps), len(x.Story.Windows)
-	for _, s := range x.Story.Steps {
+	c.stats.Entries, c.stats.Windows = len(x.Replayed.Steps), len(x.Replayed.Windows)
+	for _, s := range x.Replayed.Steps {
 		if s.Jump != 0 {
 			c.stats.Steps++
 		}

@@ -8,42 +8,42 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// books are a second set of ledgers, kept from requests and responses alone and
+// oracle are a second set of ledgers, kept from requests and responses alone and
 // in the dumbest way: the rules of the contract, spelled out, with a map and a
 // loop. They accept any answer that the contract allows and report the others.
-type books struct {
-	guards  guardBook
-	limits  map[string]escrow.Credits // of the policies in force
-	policy  map[string]policy.Policy  // all that there were
-	slots   *slotBook
-	meters  *meterBook
-	checked map[string]checked // by Fair policy
-	blind   bool               // part of the log is missing: slots and meters are not known
-	longest clock.Millis       // max_lease_ttl
-	regions int                // that have asked
-	open    map[history.Budget]*Window
-	soonest clock.Millis // no open window ends before it
-	closed  []*Window
+type oracle struct {
+	guards      guardOracle
+	limits      map[string]escrow.Credits // of the policies in force
+	policy      map[string]policy.Policy  // all that there were
+	slots       *slotOracle
+	meters      *meterOracle
+	tenantUsage map[string]tenantUsage // by Fair policy
+	hasGap      bool                   // part of the log is missing: slots and meters are not known
+	maxLeaseTTL clock.Millis           // max_lease_ttl
+	regions     int                    // that have asked
+	open        map[history.Budget]*Window
+	soonest     clock.Millis // no open window ends before it
+	closed      []*Window
 	// After a recovery a policy gives nothing out for a while. Nothing is known of the
 	// windows in which somebody asked meanwhile.
-	reopens map[string]clock.Millis
-	onHold  map[WindowID]bool
-	life    int                        // recoveries so far
-	lost    []lostWindow               // of the cluster before, with credits that may still be spent
-	before  map[history.Budget]*Window // its windows that had not ended
+	reopens    map[string]clock.Millis
+	onHold     map[WindowID]bool
+	recoveries int                        // recoveries so far
+	lost       []lostWindow               // of the cluster before, with credits that may still be spent
+	before     map[history.Budget]*Window // its windows that had not ended
 
 	conserve, repeat, clock, debited, held problems // by the checker that reports them
 }
 
-func newBooks() *books {
-	return &books{
+func newOracle() *oracle {
+	return &oracle{
 		limits: make(map[string]escrow.Credits), policy: make(map[string]policy.Policy), open: make(map[history.Budget]*Window),
-		slots: newSlotBook(), meters: newMeterBook(), checked: make(map[string]checked), onHold: make(map[WindowID]bool),
+		slots: newSlotOracle(), meters: newMeterOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
 	}
 }
 
 // recordHolds notes from when each policy gives something out.
-func (b *books) recordHolds(m *fsm.Machine) {
+func (b *oracle) recordHolds(m *fsm.Machine) {
 	b.reopens = nil
 	if m.Generation() > 1 {
 		b.reopens = make(map[string]clock.Millis)
@@ -65,25 +65,25 @@ type effect struct {
 	overtaken bool
 }
 
-// settle enters one answer. repeated says that the same request was settled
+// applyExchange enters one answer. repeated says that the same request was settled
 // before.
-func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, repeated bool) {
+func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, repeated bool) {
 	if ans.Err != nil {
 		return
 	}
 	budget := history.Budget{Policy: a.Policy, Key: a.Key}
 	at := Problem{At: e.at, Index: e.index, Client: e.cmd.EdgeID, Budget: budget.String()}
 	p := b.policy[a.Policy]
-	if p.Kind == policy.Meter && b.blind {
+	if p.Kind == policy.Meter && b.hasGap {
 		return // nobody knows what else was debited
 	}
-	b.deadline(ans, e, at)
+	b.checkDeadline(ans, e, at)
 	start := ans.Window.Start
 	if w := b.open[budget]; w != nil && start > w.Start && (w.draining || b.leftBehind(w, e.now)) {
-		b.conclude(w, e, a)
+		b.endIfDrained(w, e, a)
 	}
 	if b.isOnHold(budget, e.now) {
-		b.onHold[WindowID{budget, start, b.life}] = true
+		b.onHold[WindowID{budget, start, b.recoveries}] = true
 		if ans.Granted > 0 {
 			b.conserve.add(at, "%d were granted before the policy serves again after a recovery, at %d", ans.Granted, b.reopens[a.Policy])
 		}
@@ -109,21 +109,21 @@ func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, r
 		return // a request that opens nothing: the window may yet become another one
 	}
 	if w == nil || w.Start != start {
-		w = b.begin(budget, w, ans, e, at)
+		w = b.openWindow(budget, w, ans, e, at)
 	} else if ans.Window.End != w.End {
 		b.clock.add(at, "window %d ends at %d, and at %d by an earlier answer", start, ans.Window.End, w.End)
 	}
 	h := e.result.Session
 	before := w.Holders[h]
 	after := escrow.Allotment{Granted: ans.Granted, Returned: max(before.Returned, returned), Used: max(before.Used, used)}
-	out, shared := w.Out(), b.shared(w, e.now)
+	out, shared := w.Outstanding(), b.isShared(w, e.now)
 	var meter *served // a token budget is shared with debits, and with other policies
 	switch {
 	case p.Kind == policy.Meter:
 		meter = b.meters.of(meterOf(&p, a.Key), &p, e.now)
 		out = meter.tokens
 	case shared:
-		out = b.sharedOut(&p, e.now)
+		out = b.sharedOutstanding(&p, e.now)
 	}
 	free := max(0, ans.Limit-out+after.Returned-before.Returned)
 	if w.draining || b.leftBehind(w, e.now) {
@@ -143,7 +143,7 @@ func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, r
 			where = &b.repeat
 		}
 		where.add(at, "holder %d wants a total of %d, had %d and was raised to %d%s",
-			h, want, before.Granted, after.Granted, aRepeat(repeated))
+			h, want, before.Granted, after.Granted, repeatNote(repeated))
 	case more > free:
 		b.conserve.add(at, "holder %d was given %d more while %d of %d were free", h, more, free, ans.Limit)
 	case !shared && after.Granted < min(need, before.Granted+free-b.regionMinimums(a.Policy)): // tenants leave some to others
@@ -158,74 +158,74 @@ func (b *books) settle(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, r
 		meter.addLeased(after.Granted - after.Returned - before.Granted + before.Returned)
 		out = meter.tokens
 	case shared:
-		out = b.sharedOut(&p, e.now)
+		out = b.sharedOutstanding(&p, e.now)
 	default:
-		out = w.Out()
+		out = w.Outstanding()
 	}
-	b.audit(w, ans, out, need, at)
+	b.checkResponse(w, ans, out, need, at)
 }
 
 // regionMinimums returns the most that the root holds back of each key of a policy.
-func (b *books) regionMinimums(name string) escrow.Credits {
+func (b *oracle) regionMinimums(name string) escrow.Credits {
 	p := b.policy[name]
 	return escrow.Credits(b.regions) * p.RegionMinimum.Of(p.Limit)
 }
 
-func aRepeat(repeated bool) string {
+func repeatNote(repeated bool) string {
 	if repeated {
 		return " by a request that had taken effect before"
 	}
 	return ""
 }
 
-// deadline checks the window of a response and how long its holder may spend.
-func (b *books) deadline(ans *fsm.LeaseResponse, e *effect, at Problem) {
+// checkDeadline checks the window of a response and how long its holder may spend.
+func (b *oracle) checkDeadline(ans *fsm.LeaseResponse, e *effect, at Problem) {
 	if !ans.Window.Contains(e.now) {
 		b.clock.add(at, "the answer at %d is about window %v", e.now, ans.Window)
 	}
-	most := max(0, min(ans.Window.End-e.now-clock.Resolution, b.longest))
+	most := max(0, min(ans.Window.End-e.now-clock.Resolution, b.maxLeaseTTL))
 	if ans.TTL < 0 || ans.TTL > most {
 		b.clock.add(at, "a ttl of %d ms at %d in window %v: want at most %d", ans.TTL, e.now, ans.Window, most)
 	}
 }
 
-// begin opens the window that a response is about, after the one before.
-func (b *books) begin(budget history.Budget, before *Window, ans *fsm.LeaseResponse, e *effect, at Problem) *Window {
+// openWindow opens the window that a response is about, after the one before.
+func (b *oracle) openWindow(budget history.Budget, before *Window, ans *fsm.LeaseResponse, e *effect, at Problem) *Window {
 	if before != nil { // otherwise end would have closed it
 		b.clock.add(at, "window %v at %d begins before the one of [%d, %d) has ended", ans.Window, e.now, before.Start, before.End)
 		b.closed = append(b.closed, before)
 	}
 	w := &Window{
-		WindowID: WindowID{budget, ans.Window.Start, b.life}, End: ans.Window.End, Peak: ans.Limit, OpenedAt: e.index, Opened: e.at,
+		WindowID: WindowID{budget, ans.Window.Start, b.recoveries}, End: ans.Window.End, Peak: ans.Limit, OpenedAt: e.index, Opened: e.at,
 		Ended: history.Never, Holders: make(map[escrow.HolderID]escrow.Allotment),
 	}
-	b.enter(w)
+	b.applyTotals(w)
 	return w
 }
 
-func (b *books) enter(w *Window) {
+func (b *oracle) applyTotals(w *Window) {
 	if p, known := b.policy[w.Policy]; known && !w.draining && w.longest == 0 {
-		w.longest = p.Cadence.MaxLeaseTTL(b.longest)
+		w.longest = p.Cadence.MaxLeaseTTL(b.maxLeaseTTL)
 	}
-	b.follow(w)
+	b.linkLostWindow(w)
 	b.open[w.Budget] = w
 	b.soonest = min(b.soonest, w.End)
 }
 
-// audit checks a response against the window as it is after it. out is what is gone of the budget.
-func (b *books) audit(w *Window, ans *fsm.LeaseResponse, out, need escrow.Credits, at Problem) {
+// checkResponse checks a response against the window as it is after it. out is what is gone of the budget.
+func (b *oracle) checkResponse(w *Window, ans *fsm.LeaseResponse, out, need escrow.Credits, at Problem) {
 	if limit, known := b.limits[w.Policy]; known && limit != ans.Limit {
 		b.conserve.add(at, "the answer says that the limit is %d, it is %d", ans.Limit, limit)
 	}
 	w.Peak = max(w.Peak, ans.Limit)
-	if out := w.Out(); out > w.Peak {
+	if out := w.Outstanding(); out > w.Peak {
 		b.conserve.add(at, "%d credits are out in window %d, its limit was never above %d", out, w.Start, w.Peak)
 	}
 	waits := ans.Left == 0 && b.policy[w.Policy].Kind == policy.Fair // a tenant may have to, for others
 	if left := max(0, ans.Limit-out); (ans.Left > left || ans.Left < left-b.regionMinimums(w.Policy)) && !waits {
 		b.conserve.add(at, "the answer says that %d are left; %d of %d are out", ans.Left, out, ans.Limit)
 	}
-	if out > ans.Limit && w.Out() > 0 && ans.TTL > 0 {
+	if out > ans.Limit && w.Outstanding() > 0 && ans.TTL > 0 {
 		b.clock.add(at, "a lease is extended by %d ms while %d are out of %d", ans.TTL, out, ans.Limit)
 	}
 	if refused := ans.Granted < need; refused != (ans.RetryAfter > 0) {
@@ -233,18 +233,18 @@ func (b *books) audit(w *Window, ans *fsm.LeaseResponse, out, need escrow.Credit
 	}
 }
 
-// policies enters a change that took effect.
-func (b *books) policies(c *fsm.Policies, now clock.Millis) {
+// applyPolicyChange enters a change that took effect.
+func (b *oracle) applyPolicyChange(c *fsm.Policies, now clock.Millis) {
 	for i := range c.Put {
 		if old, known := b.policy[c.Put[i].Name]; known && (old.Cadence != c.Put[i].Cadence || old.Pool != c.Put[i].Pool ||
 			(old.Kind == policy.Meter) != (c.Put[i].Kind == policy.Meter)) {
-			b.callIn(c.Put[i].Name, now)
+			b.revokeWindows(c.Put[i].Name, now)
 		}
 		b.limits[c.Put[i].Name] = c.Put[i].Limit
 		b.policy[c.Put[i].Name] = c.Put[i]
 	}
 	for _, name := range c.Delete {
-		b.callIn(name, now)
+		b.revokeWindows(name, now)
 		delete(b.limits, name)
 	}
 	for budget, w := range b.open {

@@ -22,18 +22,18 @@ type entered struct {
 	repeated                   bool
 }
 
-func (l entered) settle(b *books, index uint64) {
+func (l entered) settle(b *oracle, index uint64) {
 	e := &effect{index: index, now: l.now, cmd: &fsm.Exchange{EdgeID: "e"}, result: fsm.Result{Session: l.holder}}
-	b.settle(e, &fsm.LeaseRequest{Policy: "p", Key: "a", Window: l.window, Used: l.used, Returned: l.returned, Need: l.need, Want: l.want},
+	b.applyExchange(e, &fsm.LeaseRequest{Policy: "p", Key: "a", Window: l.window, Used: l.used, Returned: l.returned, Need: l.need, Want: l.want},
 		&fsm.LeaseResponse{
 			Window: escrow.Window{Start: l.start, End: l.end}, Granted: l.granted, Left: l.left, Limit: l.limit, TTL: l.ttl,
 			RetryAfter: l.retry,
 		}, l.repeated)
 }
 
-// TestBooks holds the second ledger to the contract: answers that it allows, and
+// TestOracle holds the second ledger to the contract: answers that it allows, and
 // for each rule one that breaks it.
-func TestBooks(t *testing.T) {
+func TestOracle(t *testing.T) {
 	first := entered{now: 1100, holder: 1, need: 4, want: 6, start: 1000, end: 2000, granted: 6, left: 4, limit: 10, ttl: 899}
 	for _, tt := range []struct {
 		name    string
@@ -119,10 +119,10 @@ func TestBooks(t *testing.T) {
 		}, "the later one of 1500"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			b := newBooks()
-			b.longest, b.limits["p"] = 5000, 10
+			b := newOracle()
+			b.maxLeaseTTL, b.limits["p"] = 5000, 10
 			for i, l := range tt.entries {
-				b.end(l.now, uint64(i+1), 0)
+				b.expireWindows(l.now, uint64(i+1), 0)
 				l.settle(b, uint64(i+1))
 			}
 			text := ""
@@ -142,7 +142,7 @@ func TestBooks(t *testing.T) {
 // TestLedgerModel gives porcupine small histories by hand.
 func TestLedgerModel(t *testing.T) {
 	id := WindowID{Budget: cell, Start: 1000}
-	op := func(client int, call, ret int64, in linearOp, out linearAnswer) porcupine.Operation {
+	op := func(client int, call, ret int64, in linearOp, out linearResponse) porcupine.Operation {
 		in.cell = id
 		out.limit = 10
 		return porcupine.Operation{ClientId: client, Call: call, Return: ret, Input: in, Output: out}
@@ -155,30 +155,30 @@ func TestLedgerModel(t *testing.T) {
 		want porcupine.CheckResult
 	}{
 		{"one after the other", []porcupine.Operation{
-			op(0, 0, 10, take(1, 6), linearAnswer{granted: 6, left: 4}), op(1, 20, 30, take(2, 6), linearAnswer{granted: 4, left: 0}),
-			op(0, 40, 50, give(1, 5), linearAnswer{granted: 6, left: 5}), op(1, 60, 70, take(2, 6), linearAnswer{granted: 6, left: 3}),
+			op(0, 0, 10, take(1, 6), linearResponse{granted: 6, left: 4}), op(1, 20, 30, take(2, 6), linearResponse{granted: 4, left: 0}),
+			op(0, 40, 50, give(1, 5), linearResponse{granted: 6, left: 5}), op(1, 60, 70, take(2, 6), linearResponse{granted: 6, left: 3}),
 		}, porcupine.Ok},
 		{"the answers tell the order", []porcupine.Operation{
-			op(0, 0, 50, take(1, 6), linearAnswer{granted: 4, left: 0}), op(1, 0, 50, take(2, 6), linearAnswer{granted: 6, left: 4}),
+			op(0, 0, 50, take(1, 6), linearResponse{granted: 4, left: 0}), op(1, 0, 50, take(2, 6), linearResponse{granted: 6, left: 4}),
 		}, porcupine.Ok},
 		{"the times forbid that order", []porcupine.Operation{
-			op(0, 0, 10, take(1, 6), linearAnswer{granted: 4, left: 0}), op(1, 20, 30, take(2, 6), linearAnswer{granted: 6, left: 4}),
+			op(0, 0, 10, take(1, 6), linearResponse{granted: 4, left: 0}), op(1, 20, 30, take(2, 6), linearResponse{granted: 6, left: 4}),
 		}, porcupine.Illegal},
 		{"more than there was", []porcupine.Operation{
-			op(0, 0, 10, take(1, 6), linearAnswer{granted: 6, left: 4}), op(1, 20, 30, take(2, 6), linearAnswer{granted: 6, left: 0}),
+			op(0, 0, 10, take(1, 6), linearResponse{granted: 6, left: 4}), op(1, 20, 30, take(2, 6), linearResponse{granted: 6, left: 0}),
 		}, porcupine.Illegal},
 		{"a stale read", []porcupine.Operation{
-			op(0, 0, 10, take(1, 6), linearAnswer{granted: 6, left: 4}), op(1, 20, 30, linearOp{holder: 2}, linearAnswer{left: 10}),
+			op(0, 0, 10, take(1, 6), linearResponse{granted: 6, left: 4}), op(1, 20, 30, linearOp{holder: 2}, linearResponse{left: 10}),
 		}, porcupine.Illegal},
 		{"a repeat, which changes nothing", []porcupine.Operation{
-			op(0, 0, 10, take(1, 6), linearAnswer{granted: 6, left: 4}), op(1, 20, 30, take(1, 6), linearAnswer{granted: 6, left: 4}),
+			op(0, 0, 10, take(1, 6), linearResponse{granted: 6, left: 4}), op(1, 20, 30, take(1, 6), linearResponse{granted: 6, left: 4}),
 		}, porcupine.Ok},
 		{"a return that nobody made", []porcupine.Operation{
-			op(0, 0, 10, take(1, 6), linearAnswer{granted: 6, left: 4}), op(1, 20, 30, give(1, 7), linearAnswer{granted: 6, left: 10}),
+			op(0, 0, 10, take(1, 6), linearResponse{granted: 6, left: 4}), op(1, 20, 30, give(1, 7), linearResponse{granted: 6, left: 10}),
 		}, porcupine.Illegal},
 		{"resolved from the log", []porcupine.Operation{
-			op(0, 0, 1<<62, take(1, 6), linearAnswer{granted: 6, left: 4, resolved: true}),
-			op(1, 20, 30, take(2, 6), linearAnswer{granted: 4, left: 0}),
+			op(0, 0, 1<<62, take(1, 6), linearResponse{granted: 6, left: 4, resolved: true}),
+			op(1, 20, 30, take(2, 6), linearResponse{granted: 4, left: 0}),
 		}, porcupine.Ok},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

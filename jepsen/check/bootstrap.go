@@ -16,19 +16,19 @@ const (
 	mostOffLater clock.Millis = 60_000
 )
 
-// misled reports whether somebody may have lied to a majority about the time of day by an
+// majorityClockSkewed reports whether somebody may have lied to a majority about the time of day by an
 // entry, without the clock having started over since.
-func (x *Case) misled(s *Step) bool {
-	life := x.Story.life(s.Index)
+func (x *Case) majorityClockSkewed(s *Step) bool {
+	life := x.Replayed.recoveriesBefore(s.Index)
 	for _, f := range x.Faults {
 		switch {
 		case f.From > s.At:
 		case strings.Contains(f.Nemesis, "recover-clock"): // it puts the clocks right itself
-			if life == 0 || x.Story.Recoveries[life-1].At < f.From {
+			if life == 0 || x.Replayed.Recoveries[life-1].At < f.From {
 				return true
 			}
 		case strings.Contains(f.Nemesis, "clock-"):
-			if life == 0 || x.Story.Recoveries[life-1].At < f.To {
+			if life == 0 || x.Replayed.Recoveries[life-1].At < f.To {
 				return true
 			}
 		}
@@ -41,9 +41,9 @@ func (x *Case) misled(s *Step) bool {
 func timeOfDay(x *Case, p *problems) {
 	var worst clock.Millis
 	compared := 0
-	for i := range x.Story.Steps {
-		s := &x.Story.Steps[i]
-		if x.misled(s) {
+	for i := range x.Replayed.Steps {
+		s := &x.Replayed.Steps[i]
+		if x.majorityClockSkewed(s) {
 			continue
 		}
 		compared++
@@ -67,7 +67,7 @@ func date(t clock.Millis) string { return time.UnixMilli(int64(t)).UTC().Format(
 // whom, does not show in its log.
 func identity(x *Case, p *problems) {
 	for _, f := range x.Faults {
-		for _, b := range f.Broken {
+		for _, b := range f.Violations {
 			p.add(Problem{At: f.From}, "%s of %v: %s", f.Nemesis, f.Targets, b)
 		}
 	}

@@ -12,10 +12,10 @@ import (
 // A Case is a run, ready to be judged.
 type Case struct {
 	Meta
-	History history.History
-	Story   *Story
-	Faults  []Fault
-	Lines   []LogLine
+	History  history.History
+	Replayed *ReplayedLog
+	Faults   []Fault
+	Lines    []LogLine
 
 	ops []*history.Op // of all clients, by the time of their call
 	// effectOf is what an exchange did: of one that is ok where its response says,
@@ -36,7 +36,7 @@ type Case struct {
 // became of every operation.
 func NewCase(m Meta, h history.History, l *raftlog.Log, f []Fault, lines []LogLine) *Case {
 	x := &Case{Meta: m, History: h, Faults: f, Lines: lines, ops: h.Ops()}
-	x.Story = Replay(l, m.Wall, x.ops...)
+	x.Replayed = Replay(l, m.Wall, x.ops...)
 	x.resolve()
 	return x
 }
@@ -61,17 +61,17 @@ func (x *Case) resolve() {
 		if o.Outcome != history.OK {
 			continue
 		}
-		switch e := effectOf(x.Story.Effects[id], o.Reply, taken); {
+		switch e := effectOf(x.Replayed.Effects[id], o.Reply, taken); {
 		case e != nil:
 			x.effectOf[o] = e
 			taken[e] = true
-		case x.Story.missing(o.Reply.Index):
+		case x.Replayed.missing(o.Reply.Index):
 			x.unseen++
 		default:
 			x.lost = append(x.lost, o)
 		}
 	}
-	for id, effects := range x.Story.Effects {
+	for id, effects := range x.Replayed.Effects {
 		waiting := unknown[id] // by the time of their call
 		for _, e := range effects {
 			if taken[e] {
@@ -80,7 +80,7 @@ func (x *Case) resolve() {
 			if strings.HasPrefix(id.Edge, nodeEdge) {
 				continue // nodes are edges, too, and keep no record
 			}
-			if len(waiting) == 0 || waiting[0].At > e.at.Add(x.Wall.Bend()) {
+			if len(waiting) == 0 || waiting[0].At > e.at.Add(x.Wall.MaxSkew()) {
 				x.orphans = append(x.orphans, e)
 				continue
 			}
@@ -99,7 +99,7 @@ func effectOf(all []*effect, r *history.Reply, taken map[*effect]bool) *effect {
 		if e.index != r.Index || taken[e] {
 			continue
 		}
-		if answeredAlike(e, r) {
+		if sameResponses(e, r) {
 			return e
 		}
 		if found == nil {
@@ -109,9 +109,9 @@ func effectOf(all []*effect, r *history.Reply, taken map[*effect]bool) *effect {
 	return found
 }
 
-func answeredAlike(e *effect, r *history.Reply) bool {
+func sameResponses(e *effect, r *history.Reply) bool {
 	for i := range e.result.Leases {
-		if i < len(r.Answers) && r.Answers[i].Problem == "" && r.Answers[i] != answerOf(&e.result.Leases[i]) {
+		if i < len(r.Responses) && r.Responses[i].Problem == "" && r.Responses[i] != toLeaseResponse(&e.result.Leases[i]) {
 			return false
 		}
 	}
@@ -119,7 +119,7 @@ func answeredAlike(e *effect, r *history.Reply) bool {
 }
 
 // missing reports whether the story does not tell what happened at an index.
-func (s *Story) missing(index uint64) bool {
+func (s *ReplayedLog) missing(index uint64) bool {
 	if index > s.Log.Committed {
 		return false // it must not be: what was acknowledged is committed
 	}
@@ -140,7 +140,7 @@ func (x *Case) edgeOf() map[escrow.HolderID]string {
 			of[escrow.HolderID(o.Reply.Session)] = o.Exchange.Edge
 		}
 	}
-	for h, edge := range x.Story.EdgeOf {
+	for h, edge := range x.Replayed.EdgeOf {
 		of[h] = edge
 	}
 	return of

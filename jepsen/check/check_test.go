@@ -17,7 +17,7 @@ var (
 	cell = history.Budget{Policy: "cell", Key: "a"}
 )
 
-func ask(b history.Budget, window escrow.Millis, used, returned, need, want escrow.Credits) fsm.LeaseRequest {
+func leaseRequest(b history.Budget, window escrow.Millis, used, returned, need, want escrow.Credits) fsm.LeaseRequest {
 	return fsm.LeaseRequest{Policy: b.Policy, Key: b.Key, Window: window, Used: used, Returned: returned, Need: need, Want: want}
 }
 
@@ -25,7 +25,7 @@ func ask(b history.Budget, window escrow.Millis, used, returned, need, want escr
 // budget over two windows, two clients that take and give by hand, and a pause.
 // The operations that tests spoil have names.
 type play struct {
-	*stage
+	*fixture
 	first, second *history.Op // the grants of the edges in the first window
 	window        escrow.Millis
 	take, again   *history.Op // by hand; again repeats take
@@ -34,31 +34,31 @@ type play struct {
 }
 
 func newPlay(t testing.TB) *play {
-	p := &play{stage: newStage(t, limitPolicy("hot", 100, 1000), limitPolicy("cell", 20, 1000))}
+	p := &play{fixture: newStage(t, limitPolicy("hot", 100, 1000), limitPolicy("cell", 20, 1000))}
 	p.meta.Phases.Warm = p.at
-	p.first = p.exchange("e1", history.RoleEdge, ask(hot, 0, 0, 0, 30, 60))
-	g1 := p.first.Reply.Answers[0]
+	p.first = p.exchange("e1", history.RoleEdge, leaseRequest(hot, 0, 0, 0, 30, 60))
+	g1 := p.first.Reply.Responses[0]
 	p.window, p.spent = g1.Start, g1.Granted
 	p.admit("e1", hot, p.window, g1.Granted)
-	p.second = p.exchange("e2", history.RoleEdge, ask(hot, 0, 0, 0, 40, 40))
-	g2 := p.second.Reply.Answers[0]
+	p.second = p.exchange("e2", history.RoleEdge, leaseRequest(hot, 0, 0, 0, 40, 40))
+	g2 := p.second.Reply.Responses[0]
 	p.pass(100 * time.Millisecond)
 	p.meta.Phases.Faults = p.at
 	from := p.at
-	p.take = p.exchange("d1", history.RoleDirect, ask(cell, 0, 0, 0, 12, 12))
-	p.again = p.send("d1", history.RoleDirect, 1, ask(cell, 0, 0, 0, 12, 12))
+	p.take = p.exchange("d1", history.RoleDirect, leaseRequest(cell, 0, 0, 0, 12, 12))
+	p.again = p.send("d1", history.RoleDirect, 1, leaseRequest(cell, 0, 0, 0, 12, 12))
 	p.again.Lane, p.again.Repeat = 1, p.take.Op
-	p.read = p.exchange("d2", history.RoleDirect, ask(cell, 0, 0, 0, 12, 12))
+	p.read = p.exchange("d2", history.RoleDirect, leaseRequest(cell, 0, 0, 0, 12, 12))
 	p.deny("e1", hot)
 	p.admit("e2", hot, p.window, g2.Granted-10)
-	p.exchange("e2", history.RoleEdge, ask(hot, p.window, g2.Granted-10, 10, 0, 0))
+	p.exchange("e2", history.RoleEdge, leaseRequest(hot, p.window, g2.Granted-10, 10, 0, 0))
 	p.faults = append(p.faults, Fault{Nemesis: "pause", Targets: []string{"n1"}, From: from, To: p.at})
 	p.meta.Phases.Healed = p.at
 	p.pass(1200 * time.Millisecond) // into the next window
-	next := p.exchange("e1", history.RoleEdge, ask(hot, p.window, p.spent, 0, p.spent+5, p.spent+5))
-	p.admit("e1", hot, next.Reply.Answers[0].Start, 3)
+	next := p.exchange("e1", history.RoleEdge, leaseRequest(hot, p.window, p.spent, 0, p.spent+5, p.spent+5))
+	p.admit("e1", hot, next.Reply.Responses[0].Start, 3)
 	p.pass(10 * time.Millisecond)
-	p.exchange("e1", history.RoleEdge, ask(hot, next.Reply.Answers[0].Start, 3, 2, 0, 0))
+	p.exchange("e1", history.RoleEdge, leaseRequest(hot, next.Reply.Responses[0].Start, 3, 2, 0, 0))
 	return p
 }
 
@@ -71,7 +71,7 @@ func (p *play) early(edge string, units escrow.Credits) {
 }
 
 // op returns an operation of a client for spoiling.
-func (s *stage) op(client string, n int) *history.Op { return &s.clients[client].Ops[n] }
+func (s *fixture) op(client string, n int) *history.Op { return &s.clients[client].Ops[n] }
 
 func TestGoodRun(t *testing.T) {
 	x := newPlay(t).finish()
@@ -118,26 +118,26 @@ func TestBadRuns(t *testing.T) {
 			p.read.Outcome, p.read.Reply = history.Fail, nil
 		}, []string{"I3 acknowledged", "linearizable"}, "refused or never sent"},
 		{"another grant was answered", func(p *play) {
-			p.first.Reply.Answers[0].Granted++
+			p.first.Reply.Responses[0].Granted++
 		}, []string{"I3 acknowledged"}, "was answered"},
 		{"another clock was answered", func(p *play) {
 			p.first.Reply.Clock += 3
 		}, []string{"I3 acknowledged"}, "says that the clock was"},
 		{"another request is in the log", func(p *play) {
-			p.first.Exchange.Asks[0].Want++
+			p.first.Exchange.Requests[0].Want++
 		}, []string{"I3 acknowledged"}, "was sent as"},
 		{"the clock of replies runs back", func(p *play) {
 			last := p.op("e1", 2)
 			p.first.Reply.Clock, last.Reply.Clock = last.Reply.Clock, p.first.Reply.Clock
 		}, []string{"I3 acknowledged", "I7 clock"}, "the one before had"},
 		{"a read from the past", func(p *play) {
-			p.read.Reply.Answers[0] = p.take.Reply.Answers[0]
+			p.read.Reply.Responses[0] = p.take.Reply.Responses[0]
 		}, []string{"I3 acknowledged", "linearizable"}, "have no order"},
 		{"a replica differs", func(p *play) {
 			p.meta.Nodes = append(p.meta.Nodes, "n4")
 		}, []string{"I9 replicas"}, "n4 took no part"},
 		{"a replica that differed on the way", func(p *play) {
-			p.log.Seen = map[uint64]raftlog.Seen{p.first.Reply.Index: {Node: "n2", Digest: "123"}}
+			p.log.Observed = map[uint64]raftlog.ObservedDigest{p.first.Reply.Index: {Node: "n2", Digest: "123"}}
 		}, []string{"I9 replicas"}, "n2 has digest 123"},
 		{"a panic", func(p *play) {
 			p.meta.Excused = []string{"runtime error"}
@@ -165,7 +165,7 @@ func TestBadRuns(t *testing.T) {
 		{"no fault at all", func(p *play) { p.faults = nil }, []string{"faults"}, "no fault was injected"},
 		{"a fault that was left", func(p *play) { p.faults[0].To = history.Never }, []string{"faults"}, "not taken back"},
 		{"a promise that a nemesis saw broken", func(p *play) {
-			p.faults[0].Broken = []string{"n1 started without its log"}
+			p.faults[0].Violations = []string{"n1 started without its log"}
 		}, []string{"identity"}, "pause of [n1]: n1 started without its log"},
 		{"a cluster that was bootstrapped ten years ahead", func(p *play) {
 			for i := range p.log.Entries {
@@ -179,7 +179,7 @@ func TestBadRuns(t *testing.T) {
 			p.first.Ended = p.at
 		}, []string{"evidence"}, "overlap"},
 		{"the wall clock was set", func(p *play) {
-			p.meta.Wall = append(p.meta.Wall, history.WallPair{Mono: 3601_000 * ms, Wall: wallZero, Within: 1})
+			p.meta.Wall = append(p.meta.Wall, history.WallPair{Mono: 3601_000 * ms, Wall: wallZero, Uncertainty: 1})
 		}, []string{"evidence"}, "wall clock was set"},
 		{"nodes disagree", func(p *play) {
 			p.log.Conflicts = []string{"entry 3"}

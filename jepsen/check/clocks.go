@@ -20,18 +20,18 @@ import (
 // or a stamp was made before its batch was closed, or by a clock that nobody
 // vouched for. Steps are taken out by subtracting what they added.
 func clocks(x *Case, p *problems) {
-	p.take(x.Story.skews)
-	p.take(x.Story.books.clock)
+	p.take(x.Replayed.skews)
+	p.take(x.Replayed.oracle.clock)
 	sent := x.lastSent()
-	l := newLemma(x.Story.Settings.Rates)
-	slack := float64(placeWithin + x.Wall.Bend())
+	l := newDriftBound(x.Replayed.Settings.Rates)
+	slack := float64(placeWithin + x.Wall.MaxSkew())
 	var jumped clock.Millis
 	var tightest float64
 	pairs, steps := 0, 0
-	for i := range x.Story.Steps {
-		s := &x.Story.Steps[i]
-		if i > 0 && x.Story.brokenBetween(x.Story.Steps[i-1].Index, s.Index) {
-			l, jumped = newLemma(x.Story.Settings.Rates), 0 // steps in the gap are not known
+	for i := range x.Replayed.Steps {
+		s := &x.Replayed.Steps[i]
+		if i > 0 && x.Replayed.clockBreaksBetween(x.Replayed.Steps[i-1].Index, s.Index) {
+			l, jumped = newDriftBound(x.Replayed.Settings.Rates), 0 // steps in the gap are not known
 		}
 		c := s.Now - jumped
 		if over, from, ok := l.exceeds(c, s.At); ok {
@@ -75,57 +75,57 @@ func (x *Case) lastSent() map[uint64]history.Time {
 	return sent
 }
 
-// brokenBetween reports whether the clock started over between two entries, or is not known all
+// clockBreaksBetween reports whether the clock started over between two entries, or is not known all
 // the way.
-func (s *Story) brokenBetween(a, b uint64) bool {
+func (s *ReplayedLog) clockBreaksBetween(a, b uint64) bool {
 	for _, g := range s.Bridged {
 		if a < g.From && g.From < b {
 			return true
 		}
 	}
-	return s.life(a) != s.life(b)
+	return s.recoveriesBefore(a) != s.recoveriesBefore(b)
 }
 
-// A lemma holds the earlier end of the tightest pair seen so far.
-type lemma struct {
+// A driftBound holds the earlier end of the tightest pair seen so far.
+type driftBound struct {
 	rate  float64 // (1+σ)(1+ρ)
 	least float64
-	from  sending
+	from  sentStamp
 	any   bool
 }
 
-// A sending is the earlier end of a pair.
-type sending struct {
+// A sentStamp is the earlier end of a pair.
+type sentStamp struct {
 	clock clock.Millis
 	sent  history.Time
 	index uint64
 }
 
-func newLemma(r clock.Rates) *lemma {
-	return &lemma{rate: (1 + float64(r.Slew)/1e6) * (1 + float64(r.Drift)/1e6)}
+func newDriftBound(r clock.Rates) *driftBound {
+	return &driftBound{rate: (1 + float64(r.Slew)/1e6) * (1 + float64(r.Drift)/1e6)}
 }
 
 // add makes an entry the earlier end of pairs to come.
-func (l *lemma) add(c clock.Millis, sent history.Time, index uint64) {
+func (l *driftBound) add(c clock.Millis, sent history.Time, index uint64) {
 	y := l.place(c, sent)
 	if !l.any || y < l.least {
-		l.any, l.least, l.from = true, y, sending{c, sent, index}
+		l.any, l.least, l.from = true, y, sentStamp{c, sent, index}
 	}
 }
 
 // exceeds returns by how many nanoseconds the stamp c of an entry that was
 // appended at some time is beyond what an earlier one allows; negative is
 // within.
-func (l *lemma) exceeds(c clock.Millis, appended history.Time) (float64, sending, bool) {
+func (l *driftBound) exceeds(c clock.Millis, appended history.Time) (float64, sentStamp, bool) {
 	if !l.any {
-		return 0, sending{}, false
+		return 0, sentStamp{}, false
 	}
 	return l.place(c, appended) - l.least - clock.NanosPerMilli, l.from, true
 }
 
 // place is c − (1+σ)(1+ρ)t in nanoseconds. Both are below 2^61, and a double
 // holds their difference to within a microsecond.
-func (l *lemma) place(c clock.Millis, t history.Time) float64 {
+func (l *driftBound) place(c clock.Millis, t history.Time) float64 {
 	return float64(c)*clock.NanosPerMilli - l.rate*float64(t)
 }
 
@@ -140,7 +140,7 @@ func (x *Case) clientClocks(p *problems) {
 			if o.Kind != history.KindExchange || o.Outcome != history.OK {
 				continue
 			}
-			if before := newest[o.Lane]; before != nil && (o.Reply.Clock < before.Reply.Clock && !x.Story.setBack(before.Reply.Index,
+			if before := newest[o.Lane]; before != nil && (o.Reply.Clock < before.Reply.Clock && !x.Replayed.clockSetBack(before.Reply.Index,
 				o.Reply.Index) || o.Reply.Index <= before.Reply.Index) {
 				p.add(place(o), "the reply of operation %d has clock %d and index %d, the one before had %d and %d",
 					o.Op, o.Reply.Clock, o.Reply.Index, before.Reply.Clock, before.Reply.Index)

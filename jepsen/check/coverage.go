@@ -34,16 +34,16 @@ func traffic(x *Case, p *problems) {
 			units += c.Admitted[i].Units
 		}
 		for i := range c.Denied {
-			denied += c.Denied[i].Times
+			denied += c.Denied[i].Count
 		}
 	}
 	ended, full := 0, 0
-	for _, w := range x.Story.Windows {
+	for _, w := range x.Replayed.Windows {
 		if w.Ended == history.Never {
 			continue
 		}
 		ended++
-		if 2*w.Out() >= w.Peak {
+		if 2*w.Outstanding() >= w.Peak {
 			full++
 		}
 	}
@@ -55,7 +55,7 @@ func traffic(x *Case, p *problems) {
 	need("of them at least half granted", float64(full), float64(x.Need.Full))
 	need("requests that took effect again", float64(x.repeated()), float64(x.Need.Repeats))
 	x.publicTraffic(need)
-	need("changes of policies", float64(x.Story.Changes), float64(x.Need.Changes))
+	need("changes of policies", float64(x.Replayed.Changes), float64(x.Need.Changes))
 }
 
 // number writes a count in full and a rate to a tenth.
@@ -120,8 +120,8 @@ func lastWrite(x *Case, p *problems) {
 		p.add(Problem{At: x.Phases.Quiet}, "no last write was made")
 	case l.Error != "":
 		p.add(Problem{At: l.At}, "the last write failed: %s", l.Error)
-	case !x.Story.missing(l.Index) && l.Index > x.Story.Last:
-		p.add(Problem{At: l.At, Index: l.Index}, "the last write was acknowledged at index %d, the log ends at %d", l.Index, x.Story.Last)
+	case !x.Replayed.missing(l.Index) && l.Index > x.Replayed.Last:
+		p.add(Problem{At: l.At, Index: l.Index}, "the last write was acknowledged at index %d, the log ends at %d", l.Index, x.Replayed.Last)
 	default:
 		p.stat("took", "%v", l.Took)
 		p.stat("index", "%d", l.Index)

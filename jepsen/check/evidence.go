@@ -17,20 +17,20 @@ func evidence(x *Case, p *problems) {
 	if err := x.History.Validate(); err != nil {
 		p.add(Problem{}, "the histories: %v", err)
 	}
-	for _, c := range x.Story.Log.Conflicts {
+	for _, c := range x.Replayed.Log.Conflicts {
 		p.add(Problem{}, "nodes disagree about the committed log: %s", c)
 	}
-	for _, g := range x.Story.Missing {
+	for _, g := range x.Replayed.Missing {
 		p.add(Problem{Index: g.From}, "entries %d to %d are committed, on no node, and bridged by no snapshot", g.From, g.To)
 	}
-	if made, known := x.recoveries(), len(x.Story.Recoveries); made != known {
+	if made, known := x.recoveries(), len(x.Replayed.Recoveries); made != known {
 		p.add(Problem{}, "the cluster was recovered %d times, the log shows it %d times", made, known)
 	}
-	p.take(x.Story.replay)
-	if covered := x.Story.Covered(); covered < x.Need.Covered {
+	p.take(x.Replayed.replay)
+	if covered := x.Replayed.Coverage(); covered < x.Need.Covered {
 		p.add(Problem{}, "%.1f %% of the log was replayed, want %.1f %%", 100*covered, 100*x.Need.Covered)
 	}
-	if bend := x.Wall.Bend(); bend > mostBend || len(x.Wall) < 2 {
+	if bend := x.Wall.MaxSkew(); bend > mostBend || len(x.Wall) < 2 {
 		p.add(Problem{}, "the machine's wall clock was set by %v during the run, by %d readings: the dates of entries mean nothing",
 			bend, len(x.Wall))
 	}
@@ -41,9 +41,9 @@ func evidence(x *Case, p *problems) {
 	}
 	p.stat("clients", "%d", len(x.History))
 	p.stat("operations", "%d", len(x.ops))
-	p.stat("log", "%d entries committed, %.1f %% replayed", x.Story.Log.Committed, 100*x.Story.Covered())
-	p.stat("bridged by snapshots", "%d", span(x.Story.Bridged))
-	p.stat("wall clock bent by", "%v", x.Wall.Bend())
+	p.stat("log", "%d entries committed, %.1f %% replayed", x.Replayed.Log.Committed, 100*x.Replayed.Coverage())
+	p.stat("bridged by snapshots", "%d", span(x.Replayed.Bridged))
+	p.stat("wall clock bent by", "%v", x.Wall.MaxSkew())
 }
 
 // recoveries counts the faults that end with a new generation of the cluster.

@@ -24,16 +24,16 @@ const (
 
 // A Fault is one fault from its beginning to its end.
 type Fault struct {
-	Nemesis  string
-	Targets  []string
-	Detail   string
-	From, To history.Time // To is Never if it was not taken back
-	Broken   []string     // promises that the cluster broke, as far as the nemesis saw
+	Nemesis    string
+	Targets    []string
+	Detail     string
+	From, To   history.Time // To is Never if it was not taken back
+	Violations []string     // promises that the cluster broke, as far as the nemesis saw
 }
 
-// Pair joins the events of each nemesis to faults. A nemesis has at most one
+// PairEvents joins the events of each nemesis to faults. A nemesis has at most one
 // fault at a time.
-func Pair(events []Event) []Fault {
+func PairEvents(events []Event) []Fault {
 	var all []Fault
 	open := make(map[string]int) // index of the open fault, plus one
 	for _, e := range events {
@@ -43,7 +43,7 @@ func Pair(events []Event) []Fault {
 			open[e.Nemesis] = len(all)
 		case PhaseBroken:
 			if i := open[e.Nemesis]; i > 0 {
-				all[i-1].Broken = append(all[i-1].Broken, e.Detail)
+				all[i-1].Violations = append(all[i-1].Violations, e.Detail)
 			}
 		case PhaseStop:
 			if i := open[e.Nemesis]; i > 0 {

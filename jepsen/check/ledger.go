@@ -7,16 +7,16 @@ import (
 
 // conservation checks I2. The work is done while the log is replayed.
 func conservation(x *Case, p *problems) {
-	p.take(x.Story.books.conserve)
+	p.take(x.Replayed.oracle.conserve)
 	asks := 0
-	for _, all := range x.Story.Effects {
+	for _, all := range x.Replayed.Effects {
 		for _, e := range all {
 			asks += len(e.cmd.Leases)
 		}
 	}
-	p.stat("entries", "%d", len(x.Story.Steps))
+	p.stat("entries", "%d", len(x.Replayed.Steps))
 	p.stat("asks settled", "%d", asks)
-	p.stat("windows", "%d", len(x.Story.Windows))
+	p.stat("windows", "%d", len(x.Replayed.Windows))
 }
 
 // acknowledged checks I3.
@@ -60,8 +60,8 @@ func place(o *history.Op) Problem {
 	if o.Reply != nil {
 		at.Index = o.Reply.Index
 	}
-	if o.Answer != nil {
-		at.Index = o.Answer.Index
+	if o.PublicReply != nil {
+		at.Index = o.PublicReply.Index
 	}
 	return at
 }
@@ -71,12 +71,12 @@ func place(o *history.Op) Problem {
 func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 	c := x.History.Client(o.Client)
 	at := place(o)
-	if len(o.Exchange.Asks) != len(e.cmd.Leases) {
-		p.add(at, "%d asks were sent, entry %d has %d", len(o.Exchange.Asks), e.index, len(e.cmd.Leases))
+	if len(o.Exchange.Requests) != len(e.cmd.Leases) {
+		p.add(at, "%d asks were sent, entry %d has %d", len(o.Exchange.Requests), e.index, len(e.cmd.Leases))
 		return
 	}
 	for i := range e.cmd.Leases {
-		sent := o.Exchange.Asks[i]
+		sent := o.Exchange.Requests[i]
 		b := c.Budget(sent.Key)
 		want := fsm.LeaseRequest{
 			Policy:   b.Policy,
@@ -103,27 +103,27 @@ func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 		p.add(at, "the reply is for session %d, entry %d is of %d", r.Session, e.index, e.result.Session)
 	}
 	for i := range e.result.Leases {
-		got, want := r.Answers[i], answerOf(&e.result.Leases[i])
+		got, want := r.Responses[i], toLeaseResponse(&e.result.Leases[i])
 		if refused := want.Problem != ""; refused != (got.Problem != "") || !refused && got != want {
 			p.add(at, "ask %d was answered %+v, entry %d grants %+v", i, got, e.index, want)
 		}
 	}
 }
 
-// answerOf puts a response of the state machine into the words of the wire. The
+// toLeaseResponse puts a response of the state machine into the words of the wire. The
 // reasons of problems have other names there.
-func answerOf(a *fsm.LeaseResponse) history.Answer {
+func toLeaseResponse(a *fsm.LeaseResponse) history.LeaseResponse {
 	if a.Err != nil {
-		return history.Answer{Problem: a.Err.Error()}
+		return history.LeaseResponse{Problem: a.Err.Error()}
 	}
-	return history.Answer{
+	return history.LeaseResponse{
 		Start: a.Window.Start, End: a.Window.End, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left, Retry: a.RetryAfter,
 	}
 }
 
 // repeats checks I4. The books do, while the log is replayed.
 func repeats(x *Case, p *problems) {
-	p.take(x.Story.books.repeat)
+	p.take(x.Replayed.oracle.repeat)
 	sent, effective := 0, x.repeated()
 	for _, o := range x.ops {
 		if o.Repeat != 0 {
@@ -136,7 +136,7 @@ func repeats(x *Case, p *problems) {
 
 // repeated counts the effects of requests that had one before.
 func (x *Case) repeated() (n int) {
-	for _, all := range x.Story.Effects {
+	for _, all := range x.Replayed.Effects {
 		n += len(all) - 1
 	}
 	return n

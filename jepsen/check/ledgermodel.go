@@ -17,10 +17,10 @@ func ledgerModel() porcupine.Model {
 	return porcupine.Model{
 		Init: func() any { return ledgerState{} },
 		Step: func(s, in, out any) (bool, any) {
-			return s.(ledgerState).step(in.(linearOp), out.(linearAnswer))
+			return s.(ledgerState).step(in.(linearOp), out.(linearResponse))
 		},
 		Equal:             func(a, b any) bool { return slices.Equal(a.(ledgerState), b.(ledgerState)) },
-		DescribeOperation: func(in, out any) string { return describe(in.(linearOp), out.(linearAnswer)) },
+		DescribeOperation: func(in, out any) string { return describe(in.(linearOp), out.(linearResponse)) },
 		DescribeState:     func(s any) string { return s.(ledgerState).String() },
 	}
 }
@@ -42,7 +42,7 @@ func (s ledgerState) out() (out escrow.Credits) {
 }
 
 // step returns whether a response is possible in a state, and the state after it.
-func (s ledgerState) step(in linearOp, a linearAnswer) (bool, ledgerState) {
+func (s ledgerState) step(in linearOp, a linearResponse) (bool, ledgerState) {
 	i, known := slices.BinarySearchFunc(s, in.holder, func(h share, id escrow.HolderID) int { return cmp.Compare(h.holder, id) })
 	before := share{holder: in.holder}
 	if known {
@@ -82,7 +82,7 @@ func (s ledgerState) String() string {
 	return b.String()
 }
 
-func describe(in linearOp, a linearAnswer) string {
+func describe(in linearOp, a linearResponse) string {
 	var ask string
 	switch {
 	case in.want == 0:

@@ -21,9 +21,9 @@ type spent struct {
 // windowOf returns in which window an admission counts. If it was opened again after a recovery
 // had set the clock back, that is the newest one that there was by then.
 func (x *Case) windowOf(a *history.Admission) WindowID {
-	id := WindowID{a.Budget, a.Window, len(x.Story.Recoveries)}
-	for ; id.Life > 0; id.Life-- {
-		if w := x.Story.Windows[id]; w != nil && w.Opened <= a.First.Add(placeWithin+x.Wall.Bend()) {
+	id := WindowID{a.Budget, a.Window, len(x.Replayed.Recoveries)}
+	for ; id.Recoveries > 0; id.Recoveries-- {
+		if w := x.Replayed.Windows[id]; w != nil && w.Opened <= a.First.Add(placeWithin+x.Wall.MaxSkew()) {
 			break
 		}
 	}
@@ -59,11 +59,11 @@ func limits(x *Case, p *problems) {
 	var units, most escrow.Credits
 	full, unknown := 0, 0
 	for _, id := range sortedWindows(all) {
-		s, w := all[id], x.Story.Windows[id]
+		s, w := all[id], x.Replayed.Windows[id]
 		units += s.units
 		if w == nil {
 			unknown++
-			if len(x.Story.Bridged)+len(x.Story.Missing) == 0 {
+			if len(x.Replayed.Bridged)+len(x.Replayed.Missing) == 0 {
 				p.add(Problem{At: s.last, Client: s.edge, Budget: id.String()},
 					"%d units were admitted in window %d, which the log does not know", s.units, id.Start)
 			}
@@ -122,9 +122,9 @@ func claims(x *Case, all map[WindowID]*spent, edgeOf map[escrow.HolderID]string,
 		sdk[c.Edge] = sdk[c.Edge] || c.Role == history.RoleEdge
 		incomplete[c.Edge] = incomplete[c.Edge] || !c.Complete
 	}
-	for _, id := range sortedWindows(x.Story.Windows) {
+	for _, id := range sortedWindows(x.Replayed.Windows) {
 		used := make(map[string]escrow.Credits)
-		for h, a := range x.Story.Windows[id].Holders {
+		for h, a := range x.Replayed.Windows[id].Holders {
 			used[edgeOf[h]] += a.Used
 		}
 		for _, edge := range slices.Sorted(maps.Keys(used)) {
@@ -149,13 +149,13 @@ const placeWithin = 50 * time.Microsecond
 // was made, so an admission after the first entry at or beyond its window's end
 // was made after that stamp.
 func owners(x *Case, p *problems) {
-	slack := placeWithin + x.Wall.Bend()
+	slack := placeWithin + x.Wall.MaxSkew()
 	ended, unplaced, known := 0, 0, false
 	var closest time.Duration
 	for _, c := range x.History {
 		for i := range c.Admitted {
 			a := &c.Admitted[i]
-			w := x.Story.Windows[x.windowOf(a)]
+			w := x.Replayed.Windows[x.windowOf(a)]
 			switch {
 			case a.Last == 0:
 				unplaced++
@@ -185,7 +185,7 @@ func owners(x *Case, p *problems) {
 
 func sortedWindows[V any](m map[WindowID]V) []WindowID {
 	return slices.SortedFunc(maps.Keys(m), func(a, b WindowID) int {
-		return cmp.Or(cmp.Compare(a.Life, b.Life), cmp.Compare(a.Start, b.Start), cmp.Compare(a.Policy, b.Policy),
+		return cmp.Or(cmp.Compare(a.Recoveries, b.Recoveries), cmp.Compare(a.Start, b.Start), cmp.Compare(a.Policy, b.Policy),
 			cmp.Compare(a.Key, b.Key))
 	})
 }

@@ -28,7 +28,7 @@ type linearOp struct {
 	need, want     escrow.Credits
 }
 
-type linearAnswer struct {
+type linearResponse struct {
 	granted, left, limit escrow.Credits
 	resolved             bool // the client never saw it; the log has it
 }
@@ -40,19 +40,19 @@ type linearAnswer struct {
 func (x *Case) linearCells() map[WindowID][]porcupine.Operation {
 	cells := make(map[WindowID][]porcupine.Operation)
 	clients := make(map[string]int)
-	known := x.knownBy()
+	known := x.appliedBy()
 	for _, o := range x.ops {
-		if o.Kind != history.KindExchange || len(o.Exchange.Asks) != 1 {
+		if o.Kind != history.KindExchange || len(o.Exchange.Requests) != 1 {
 			continue
 		}
-		ask := o.Exchange.Asks[0]
+		ask := o.Exchange.Requests[0]
 		b := x.History.Client(o.Client).Budget(ask.Key)
 		e := x.effectOf[o]
 		if e == nil || e.result.Leases[0].Err != nil || !slices.Contains(x.Linear, b.Policy) {
 			continue
 		}
-		id := WindowID{b, e.result.Leases[0].Window.Start, x.Story.life(e.index)}
-		if w := x.Story.Windows[id]; w != nil && (w.Loaded || w.Partial) || x.Story.books.onHold[id] {
+		id := WindowID{b, e.result.Leases[0].Window.Start, x.Replayed.recoveriesBefore(e.index)}
+		if w := x.Replayed.Windows[id]; w != nil && (w.Loaded || w.Partial) || x.Replayed.oracle.onHold[id] {
 			continue // part of its operations lie in a gap of the log, or were refused after a recovery
 		}
 		in, out := linearize(id, ask, o, e)
@@ -69,10 +69,10 @@ func (x *Case) linearCells() map[WindowID][]porcupine.Operation {
 	return cells
 }
 
-// knownBy returns a function that says by when an entry had certainly been
+// appliedBy returns a function that says by when an entry had certainly been
 // applied: when a reply about a later one arrived. So an operation whose reply
 // was lost has an end after all, and porcupine need not carry it along for ever.
-func (x *Case) knownBy() func(index uint64) history.Time {
+func (x *Case) appliedBy() func(index uint64) history.Time {
 	var replies []*history.Op // by index
 	for _, o := range x.ops {
 		if indexOf(o) > 0 {
@@ -93,10 +93,10 @@ func (x *Case) knownBy() func(index uint64) history.Time {
 
 // linearize puts an ask into terms of the window that its response is about. The
 // client's own response counts where there is one.
-func linearize(cell WindowID, ask history.Ask, o *history.Op, e *effect) (linearOp, linearAnswer) {
-	a := answerOf(&e.result.Leases[0])
+func linearize(cell WindowID, ask history.LeaseRequest, o *history.Op, e *effect) (linearOp, linearResponse) {
+	a := toLeaseResponse(&e.result.Leases[0])
 	if o.Outcome == history.OK {
-		a = o.Reply.Answers[0]
+		a = o.Reply.Responses[0]
 	}
 	cell.Start = a.Start
 	in := linearOp{cell, e.result.Session, ask.Used, ask.Returned, ask.Need, ask.Want}
@@ -107,7 +107,7 @@ func linearize(cell WindowID, ask history.Ask, o *history.Op, e *effect) (linear
 	if e.overtaken {
 		in.need, in.want = 0, 0
 	}
-	return in, linearAnswer{a.Granted, a.Left, a.Limit, o.Outcome != history.OK}
+	return in, linearResponse{a.Granted, a.Left, a.Limit, o.Outcome != history.OK}
 }
 
 // linearizable has porcupine look for an order of each cell's operations, and

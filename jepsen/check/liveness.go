@@ -41,7 +41,7 @@ func liveness(x *Case, p *problems) {
 			p.add(Problem{At: x.Phases.Quiet}, "the nodes took %v to catch up, want at most %v", x.Digests.Took, x.Need.CatchUp)
 		}
 	}
-	x.following(p)
+	x.checkClientsRecovered(p)
 	p99, then := percentile(before, 99), percentile(after, 99)
 	p.stat("p99 before and after", "%v and %v", p99.Round(time.Microsecond), then.Round(time.Microsecond))
 	if len(after) == 0 {
@@ -56,9 +56,9 @@ func liveness(x *Case, p *problems) {
 // asksEnough is how often a client asks after the faults that has to be answered then.
 const asksEnough = 5
 
-// following checks that no client is left behind: one that was answered before the faults, and
+// checkClientsRecovered checks that no client is left behind: one that was answered before the faults, and
 // goes on asking, is answered after them. It may have to start over for that.
-func (x *Case) following(p *problems) {
+func (x *Case) checkClientsRecovered(p *problems) {
 	for _, c := range x.History {
 		before, asked, answered := false, 0, 0
 		for i := range c.Ops {

@@ -53,7 +53,7 @@ func Load(dir string) (*Case, error) {
 		return nil, err
 	}
 	if len(m.Regions) == 0 {
-		return NewCase(m, h, l, Pair(events), lines), nil
+		return NewCase(m, h, l, PairEvents(events), lines), nil
 	}
 	logs := []*raftlog.Log{l}
 	for _, r := range m.Regions {
@@ -63,7 +63,7 @@ func Load(dir string) (*Case, error) {
 		}
 		logs = append(logs, l)
 	}
-	return newTopologyCase(m, h, logs, Pair(events), lines), nil
+	return newTopologyCase(m, h, logs, PairEvents(events), lines), nil
 }
 
 func scanLogs(dir string) ([]LogLine, error) {

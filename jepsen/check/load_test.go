@@ -23,7 +23,7 @@ func TestLoad(t *testing.T) {
 	if *update {
 		p := newPlay(t)
 		p.early("e2", 41)
-		p.op("d2", 0).Reply.Answers[0] = p.op("d1", 0).Reply.Answers[0]
+		p.op("d2", 0).Reply.Responses[0] = p.op("d1", 0).Reply.Responses[0]
 		p.meta.Name, p.meta.Seed, p.meta.Workload = "by hand", 7, "hot"
 		p.meta.Version, p.meta.Command = "v0", "tkjepsen run --seed 7"
 		p.meta.Started = time.UnixMilli(wallZero / 1e6).UTC()
@@ -93,7 +93,7 @@ func save(t testing.TB, p *play, dir string) {
 
 // clientLines puts a client into the lines of its file.
 func clientLines(c *history.Client) []any {
-	lines := []any{map[string]any{"head": c.Head}}
+	lines := []any{map[string]any{"head": c.Header}}
 	for k := 1; k <= len(c.Names); k++ {
 		lines = append(lines, map[string]any{"key": history.KeyName{Key: k, Policy: c.Names[k].Policy, Name: c.Names[k].Key}})
 	}

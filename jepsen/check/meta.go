@@ -28,7 +28,7 @@ type Meta struct {
 	Committed uint64            `json:"committed"` // index up to which the log is known to be committed
 	Digests   *Digests          `json:"digests,omitempty"`
 	Last      *LastWrite        `json:"last_write,omitempty"`
-	Need      Needs             `json:"need"`
+	Need      Requirements      `json:"need"`
 	// Linear names the policies whose budgets porcupine checks: few operations,
 	// one ask each.
 	Linear []string `json:"linear"`
@@ -67,8 +67,8 @@ type LastWrite struct {
 	Error string        `json:"error,omitempty"`
 }
 
-// Needs are what a run must have seen and done to count.
-type Needs struct {
+// Requirements are what a run must have seen and done to count.
+type Requirements struct {
 	Exchanges  int            `json:"exchanges"`  // acknowledged, all clients together
 	WarmRate   float64        `json:"warm_rate"`  // acknowledged exchanges per second before the first fault
 	Admissions escrow.Credits `json:"admissions"` // units admitted by edges
@@ -95,9 +95,9 @@ type Needs struct {
 	SlowFloor    time.Duration `json:"slow_floor"`              // a p99 below this is never too slow
 }
 
-// DefaultNeeds suits a run of half a minute on a small machine.
-func DefaultNeeds() Needs {
-	return Needs{
+// DefaultRequirements suits a run of half a minute on a small machine.
+func DefaultRequirements() Requirements {
+	return Requirements{
 		Exchanges: 300, WarmRate: 10, Admissions: 1000, Denials: 1, Windows: 5, Full: 1, Linear: 50, InFlight: 1,
 		Covered: 0.9, FirstReply: 5 * time.Second, CatchUp: 30 * time.Second, SlowFactor: 2, SlowFloor: 750 * time.Millisecond,
 	}

@@ -14,9 +14,9 @@ import (
 // checkEvery is how many entries go by between two visits of the whole state.
 const checkEvery = 32
 
-// A narrator reads the log: the state machine, and what was gathered so far.
-type narrator struct {
-	*Story
+// A replayer reads the log: the state machine, and what was gathered so far.
+type replayer struct {
+	*ReplayedLog
 	wall      history.WallClock
 	machine   *fsm.Machine
 	now       clock.Millis
@@ -24,26 +24,26 @@ type narrator struct {
 	since     int // entries since the whole state was checked
 	// backup is what the next generation is made of, if it is not what a node had.
 	backup *fsm.Machine
-	// asked are the peeks that are to be answered, by the entry after which they were.
-	asked map[uint64][]*history.Op
-	seqs  map[escrow.HolderID]uint64 // highest number of an exchange, by holder
+	// pendingPeeks are the peeks that are to be answered, by the entry after which they were.
+	pendingPeeks map[uint64][]*history.Op
+	seqs         map[escrow.HolderID]uint64 // highest number of an exchange, by holder
 }
 
 // Replay replays a log through the state machine and keeps books beside it. On the
 // way it answers the peeks among the operations once more.
-func Replay(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *Story {
-	n := &narrator{
-		Story: &Story{
+func Replay(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *ReplayedLog {
+	n := &replayer{
+		ReplayedLog: &ReplayedLog{
 			Effects: make(map[RequestID][]*effect), Windows: make(map[WindowID]*Window), Digests: make(map[uint64]string),
-			EdgeOf: make(map[escrow.HolderID]string), Log: l, books: newBooks(), peeks: make(map[*history.Op]*peeked),
-			starts: make(map[ending]clock.Millis),
+			EdgeOf: make(map[escrow.HolderID]string), Log: l, oracle: newOracle(), peeks: make(map[*history.Op]*peekResult),
+			starts: make(map[windowEnd]clock.Millis),
 		},
-		wall: wall, machine: fsm.New(), snapshots: l.Snapshots, asked: peeksOf(ops), seqs: make(map[escrow.HolderID]uint64),
+		wall: wall, machine: fsm.New(), snapshots: l.Snapshots, pendingPeeks: peeksOf(ops), seqs: make(map[escrow.HolderID]uint64),
 	}
 	entries := l.Entries
 	for _, gap := range append(l.Gaps(), raftlog.Gap{From: l.Committed + 1}) {
 		for len(entries) > 0 && entries[0].Index < gap.From {
-			if !n.entry(&entries[0]) {
+			if !n.applyEntry(&entries[0]) {
 				entries, gap = nil, raftlog.Gap{}
 				break
 			}
@@ -52,7 +52,7 @@ func Replay(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *Story {
 		if gap.To == 0 {
 			break
 		}
-		if !n.bridge(gap) {
+		if !n.bridgeGap(gap) {
 			n.Missing = append(n.Missing, gap)
 			break
 		}
@@ -61,11 +61,11 @@ func Replay(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *Story {
 		}
 	}
 	n.finish()
-	return n.Story
+	return n.ReplayedLog
 }
 
-// bridge leads over a gap.
-func (n *narrator) bridge(gap raftlog.Gap) bool {
+// bridgeGap leads over a gap.
+func (n *replayer) bridgeGap(gap raftlog.Gap) bool {
 	for gap.From <= gap.To && n.recover(gap) {
 		gap.From = n.Last + 1
 	}
@@ -73,11 +73,11 @@ func (n *narrator) bridge(gap raftlog.Gap) bool {
 		return true
 	}
 	s, ok := n.Log.Bridge(gap)
-	return ok && n.jump(gap, s)
+	return ok && n.restoreSnapshot(gap, s)
 }
 
-// jump goes on from a snapshot.
-func (n *narrator) jump(gap raftlog.Gap, s raftlog.Snapshot) bool {
+// restoreSnapshot goes on from a snapshot.
+func (n *replayer) restoreSnapshot(gap raftlog.Gap, s raftlog.Snapshot) bool {
 	m, err := s.Restore()
 	if err != nil {
 		n.replica.add(Problem{Index: s.Index}, "snapshot of %s at %d: %v", s.Node, s.Index, err)
@@ -85,9 +85,9 @@ func (n *narrator) jump(gap raftlog.Gap, s raftlog.Snapshot) bool {
 	}
 	n.machine, n.now = m, m.Now()
 	n.Settings = m.Settings()
-	n.books.load(m)
-	n.books.guards.load(m)
-	n.books.recordHolds(m)
+	n.oracle.load(m)
+	n.oracle.guards.load(m)
+	n.oracle.recordHolds(m)
 	m.Freeze().Sessions(func(s fsm.SessionState) bool {
 		n.seqs[s.Holder] = s.Seq // exchanges in the gap overtook those that come after it
 		return true
@@ -97,11 +97,11 @@ func (n *narrator) jump(gap raftlog.Gap, s raftlog.Snapshot) bool {
 	return true
 }
 
-// entry takes one entry. It reports false if the story cannot go on.
-func (n *narrator) entry(e *raftlog.Entry) bool {
+// applyEntry takes one entry. It reports false if the story cannot go on.
+func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 	n.compareSnapshots(e.Index)
 	n.Last = e.Index
-	if !e.Command() || fsm.IsVoid(e.Data, e.Term) {
+	if !e.IsCommand() || fsm.IsVoid(e.Data, e.Term) {
 		return true
 	}
 	at := Problem{At: n.wall.At(e.Wall), Index: e.Index}
@@ -119,72 +119,72 @@ func (n *narrator) entry(e *raftlog.Entry) bool {
 	s := Step{Index: e.Index, Term: e.Term, At: at.At, Wall: clock.Millis(e.Wall / int64(time.Millisecond)), Now: max(before, parts.Stamp)}
 	n.now = s.Now
 	if out.Stepped || len(out.ChangedPolicies) > 0 {
-		n.books.recordHolds(n.machine)
+		n.oracle.recordHolds(n.machine)
 	}
-	n.books.end(s.Now, e.Index, s.At)
-	n.books.slots.end(s.Now)
+	n.oracle.expireWindows(s.Now, e.Index, s.At)
+	n.oracle.slots.expire(s.Now)
 	if len(n.Steps) > 0 {
-		n.books.slots.idle(at.At.Sub(n.Steps[len(n.Steps)-1].At))
+		n.oracle.slots.idle(at.At.Sub(n.Steps[len(n.Steps)-1].At))
 	}
 	for i, c := range parts.Commands {
 		at.place = i
-		n.command(c, out.Results[i], at)
+		n.applyCommand(c, out.Results[i], at)
 	}
 	s.Jump = n.machine.Now() - s.Now
 	if s.Jump != 0 {
 		n.now = n.machine.Now()
-		n.books.end(n.now, e.Index, s.At)
+		n.oracle.expireWindows(n.now, e.Index, s.At)
 	}
 	if out.Now < before {
 		n.skews.add(at, "the cluster clock runs back from %d to %d", before, out.Now)
 	}
-	if seen, ok := n.Log.Seen[e.Index]; ok {
+	if seen, ok := n.Log.Observed[e.Index]; ok {
 		if d := n.machine.Freeze().Digest(); d != seen.Digest {
 			n.replica.add(at, "after entry %d %s has digest %.16s, the replay %.16s", e.Index, seen.Node, seen.Digest, d)
 		}
 	}
-	n.visit(out.Stepped || len(out.ChangedPolicies) > 0, at)
-	n.books.guards.applied(n.machine, &out, at)
-	n.peek(e.Index)
-	s.Out = n.outstanding()
+	n.checkState(out.Stepped || len(out.ChangedPolicies) > 0, at)
+	n.oracle.guards.applied(n.machine, &out, at)
+	n.replayPeeks(e.Index)
+	s.Outstanding = n.outstanding()
 	n.Steps = append(n.Steps, s)
 	return true
 }
 
-func (n *narrator) command(c fsm.Command, res fsm.Result, at Problem) {
+func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 	switch c := c.(type) {
 	case fsm.Bootstrap:
 		n.Settings = n.machine.Settings()
-		n.books.longest = n.Settings.MaxLeaseTTL
-		n.command(fsm.Step{To: c.At}, fsm.Result{}, at)
-		n.command(fsm.Policies{Put: c.Policies}, res, at)
+		n.oracle.maxLeaseTTL = n.Settings.MaxLeaseTTL
+		n.applyCommand(fsm.Step{To: c.At}, fsm.Result{}, at)
+		n.applyCommand(fsm.Policies{Put: c.Policies}, res, at)
 	case fsm.Step:
 		if c.To > n.now {
-			n.books.step(n.now, c.To, n.machine.Freeze(), at)
-			n.books.slots.shift(c.To - n.now)
-			n.books.guards.shift(c.To - n.now)
+			n.oracle.applyClockStep(n.now, c.To, n.machine.Freeze(), at)
+			n.oracle.slots.shift(c.To - n.now)
+			n.oracle.guards.shift(c.To - n.now)
 			n.now = c.To
-			n.books.end(n.now, at.Index, at.At) // NB: what follows in the entry comes after it
+			n.oracle.expireWindows(n.now, at.Index, at.At) // NB: what follows in the entry comes after it
 		}
 	case *fsm.Exchange:
 		// The cluster puts the name in the edge's certificate before its id. The harness
 		// gives each edge a certificate of its own.
 		c.EdgeID = c.EdgeID[strings.LastIndexByte(c.EdgeID, '/')+1:]
 		if res.Err == nil {
-			n.exchange(&effect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res})
+			n.applyExchange(&effect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res})
 		}
 	case *fsm.RegionExchange:
-		c.EdgeID, n.books.regions = regionEdge+c.EdgeID, len(n.machine.Regions())
-		n.command(&c.Exchange, res, at)
+		c.EdgeID, n.oracle.regions = regionEdge+c.EdgeID, len(n.machine.Regions())
+		n.applyCommand(&c.Exchange, res, at)
 	case *fsm.ParentReply:
 		for _, g := range c.Grants {
-			n.named(g.Policy, g.Key, g.Window)
+			n.recordWindowStart(g.Policy, g.Key, g.Window)
 		}
 	case fsm.ParentLost, fsm.Mirror, fsm.ReturnCredits: // judged by what the region admits, see regionEscrows
 	case fsm.Policies:
 		if res.Err == nil {
-			n.books.policies(&c, n.now)
-			n.books.end(n.now, at.Index, at.At)
+			n.oracle.applyPolicyChange(&c, n.now)
+			n.oracle.expireWindows(n.now, at.Index, at.At)
 			n.Changes++
 		}
 	case fsm.Digest:
@@ -195,59 +195,59 @@ func (n *narrator) command(c fsm.Command, res fsm.Result, at Problem) {
 		}
 	case *fsm.Audited:
 		if c.Command != nil {
-			n.command(c.Command, res, at)
+			n.applyCommand(c.Command, res, at)
 		}
 	case fsm.ChangeRegion: // the harness only adds regions, which changes no budget
 	case fsm.RaiseClusterVersion: // changes no budget
 	case fsm.Acquire, fsm.ReleaseTicket: // judged by what holders say, see publicSlots
 	case *fsm.Idempotent:
 		if res.First == nil { // else it was done before
-			n.command(c.Command, res, at)
+			n.applyCommand(c.Command, res, at)
 		}
 	default:
-		n.public(&publicEffect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res}, at)
+		n.applyPublic(&publicEffect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res}, at)
 	}
 }
 
-func (n *narrator) exchange(e *effect) {
+func (n *replayer) applyExchange(e *effect) {
 	id := RequestID{e.cmd.EdgeID, e.cmd.Incarnation, e.cmd.Seq}
 	repeated := len(n.Effects[id]) > 0
 	e.overtaken = e.cmd.Seq < n.seqs[e.result.Session]
 	n.seqs[e.result.Session] = max(n.seqs[e.result.Session], e.cmd.Seq)
 	n.Effects[id] = append(n.Effects[id], e)
 	if other, known := n.EdgeOf[e.result.Session]; known && other != e.cmd.EdgeID {
-		n.books.conserve.add(Problem{At: e.at, Index: e.index, Client: e.cmd.EdgeID}, "holder %d was of edge %q before",
+		n.oracle.conserve.add(Problem{At: e.at, Index: e.index, Client: e.cmd.EdgeID}, "holder %d was of edge %q before",
 			e.result.Session, other)
 	}
 	n.EdgeOf[e.result.Session] = e.cmd.EdgeID
-	n.books.guards.reported(e)
+	n.oracle.guards.applyReports(e)
 	if len(e.result.Leases) != len(e.cmd.Leases) {
 		n.replay.add(Problem{At: e.at, Index: e.index}, "%d answers to %d asks", len(e.result.Leases), len(e.cmd.Leases))
 		return
 	}
 	for i := range e.cmd.Leases {
 		a, ans := &e.cmd.Leases[i], &e.result.Leases[i]
-		n.named(a.Policy, a.Key, ans.Window)
+		n.recordWindowStart(a.Policy, a.Key, ans.Window)
 		if !n.machine.Inherits(a.Policy) {
-			n.books.settle(e, a, ans, repeated)
+			n.oracle.applyExchange(e, a, ans, repeated)
 		}
 	}
 }
 
-// visit lets the state machine check itself, now and then and whenever much
+// checkState lets the state machine check itself, now and then and whenever much
 // changed.
-func (n *narrator) visit(now bool, at Problem) {
+func (n *replayer) checkState(now bool, at Problem) {
 	n.since++
 	if !now && n.since < checkEvery {
 		return
 	}
 	n.since = 0
 	if err := n.machine.Check(); err != nil {
-		n.books.conserve.add(at, "after entry %d: %v", at.Index, err)
+		n.oracle.conserve.add(at, "after entry %d: %v", at.Index, err)
 	}
 }
 
-func (n *narrator) outstanding() (out escrow.Credits) {
+func (n *replayer) outstanding() (out escrow.Credits) {
 	_, all := n.machine.Policies()
 	for i := range all {
 		out += all[i].Counters.LiveOutstanding
@@ -257,7 +257,7 @@ func (n *narrator) outstanding() (out escrow.Credits) {
 
 // compareSnapshots compares the snapshots that end before an index with the
 // state as it was replayed up to there.
-func (n *narrator) compareSnapshots(before uint64) {
+func (n *replayer) compareSnapshots(before uint64) {
 	digest := ""
 	for len(n.snapshots) > 0 && n.snapshots[0].Index < before {
 		s := n.snapshots[0]
@@ -290,11 +290,11 @@ func (n *narrator) compareSnapshots(before uint64) {
 	}
 }
 
-func (n *narrator) finish() {
+func (n *replayer) finish() {
 	n.compareSnapshots(n.Last + 1)
-	n.visit(true, Problem{Index: n.Last})
+	n.checkState(true, Problem{Index: n.Last})
 	n.Final = n.machine.Freeze().Digest()
-	b := n.books
+	b := n.oracle
 	for _, w := range b.open {
 		b.closed = append(b.closed, w)
 	}

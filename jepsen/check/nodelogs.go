@@ -72,7 +72,7 @@ type LogLine struct {
 func nodeLogs(x *Case, p *problems) {
 	excused := 0
 	for _, l := range x.Lines {
-		if x.excused(l.Text) {
+		if x.isExpected(l.Text) {
 			excused++
 			continue
 		}
@@ -88,7 +88,7 @@ func nodeLogs(x *Case, p *problems) {
 	p.stat("suspicious lines that the faults explain", "%d", excused)
 }
 
-func (x *Case) excused(text string) bool {
+func (x *Case) isExpected(text string) bool {
 	for _, s := range suspects {
 		if s.inexcusable && strings.Contains(text, s.part) {
 			return false

@@ -28,8 +28,8 @@ type publicEffect struct {
 	windows []*Window
 }
 
-// A peeked is what a replay answers to a Peek.
-type peeked struct {
+// A peekResult is what a replay answers to a Peek.
+type peekResult struct {
 	strategy.Decision
 	err error
 }
@@ -39,28 +39,28 @@ func peeksOf(ops []*history.Op) map[uint64][]*history.Op {
 	all := make(map[uint64][]*history.Op)
 	for _, o := range ops {
 		if o.Kind == history.KindPublic && o.Public.Method == history.Peek && o.Outcome == history.OK {
-			all[o.Answer.Index] = append(all[o.Answer.Index], o)
+			all[o.PublicReply.Index] = append(all[o.PublicReply.Index], o)
 		}
 	}
 	return all
 }
 
-// peek answers the peeks that were answered after an entry.
-func (n *narrator) peek(index uint64) {
-	for _, o := range n.asked[index] {
-		d, err := n.machine.Peek(o.Public.Policy, o.Public.Keys[0], o.Answer.Clock)
-		n.peeks[o] = &peeked{d, err}
+// replayPeeks answers the peeks that were answered after an entry.
+func (n *replayer) replayPeeks(index uint64) {
+	for _, o := range n.pendingPeeks[index] {
+		d, err := n.machine.Peek(o.Public.Policy, o.Public.Keys[0], o.PublicReply.Clock)
+		n.peeks[o] = &peekResult{d, err}
 	}
 }
 
-// public takes a command of the public contract.
-func (n *narrator) public(e *publicEffect, at Problem) {
+// applyPublic takes a command of the public contract.
+func (n *replayer) applyPublic(e *publicEffect, at Problem) {
 	if e.result.Err != nil || e.result.ForwardToRoot {
 		return
 	}
 	n.Public = append(n.Public, e)
-	if !n.machine.Inherits(shapeOf(e.cmd).policy) {
-		n.books.public(e, at)
+	if !n.machine.Inherits(commandSignature(e.cmd).policy) {
+		n.oracle.applyPublic(e, at)
 	}
 }
 
@@ -86,14 +86,14 @@ func indexOf(o *history.Op) uint64 {
 	case o.Kind == history.KindExchange:
 		return o.Reply.Index
 	case o.Kind == history.KindPublic:
-		return o.Answer.Index
+		return o.PublicReply.Index
 	}
 	return 0
 }
 
-// A shape is what a command and a call have in common: calls have no identity.
+// A callSignature is what a command and a call have in common: calls have no identity.
 // Those of one shape that the same entry answers alike may stand for each other.
-type shape struct {
+type callSignature struct {
 	method       history.Method
 	policy, keys string
 	amount       int64
@@ -102,28 +102,28 @@ type shape struct {
 
 func joined(keys []string) string { return strings.Join(keys, "\x00") }
 
-// shapeOf returns the shape of a command. A check of one key may have been asked
+// commandSignature returns the shape of a command. A check of one key may have been asked
 // for as one of many.
-func shapeOf(c fsm.Command) shape {
+func commandSignature(c fsm.Command) callSignature {
 	switch c := c.(type) {
 	case *fsm.Check:
-		return shape{history.CheckMany, c.Policy, joined(c.Keys), c.Cost, false}
+		return callSignature{history.CheckMany, c.Policy, joined(c.Keys), c.Cost, false}
 	case *fsm.Reserve:
-		return shape{history.Reserve, c.Policy, c.Key, c.Wants, false}
+		return callSignature{history.Reserve, c.Policy, c.Key, c.Wants, false}
 	case *fsm.Debit:
-		return shape{history.Debit, c.Policy, c.Key, c.Tokens, false}
+		return callSignature{history.Debit, c.Policy, c.Key, c.Tokens, false}
 	case *fsm.Admit:
-		return shape{history.Admit, c.Policy, c.Key, 0, false}
+		return callSignature{history.Admit, c.Policy, c.Key, 0, false}
 	case *fsm.Release:
-		return shape{history.Release, "", c.LeaseID, 0, c.Dropped}
+		return callSignature{history.Release, "", c.LeaseID, 0, c.Dropped}
 	case *fsm.Heartbeat:
-		return shape{history.Heartbeat, "", joined(c.LeaseIDs), 0, false}
+		return callSignature{history.Heartbeat, "", joined(c.LeaseIDs), 0, false}
 	}
-	return shape{}
+	return callSignature{}
 }
 
-func shapeOfCall(c *history.Public) shape {
-	s := shape{c.Method, c.Policy, joined(c.Keys), c.Amount, c.Dropped}
+func signatureOfCall(c *history.Public) callSignature {
+	s := callSignature{c.Method, c.Policy, joined(c.Keys), c.Amount, c.Dropped}
 	if s.method == history.Check {
 		s.method = history.CheckMany
 	}
@@ -145,8 +145,8 @@ func replyOf(e *publicEffect) history.PublicReply {
 	return r
 }
 
-// alike reports whether a response says what a command gave.
-func alike(e *publicEffect, r *history.PublicReply) bool {
+// replyMatches reports whether a response says what a command gave.
+func replyMatches(e *publicEffect, r *history.PublicReply) bool {
 	want, got := replyOf(e), *r
 	want.Index, want.Clock, got.Index, got.Clock, got.Other = 0, 0, 0, 0, nil
 	if len(want.Decisions)+len(got.Decisions) == 0 {
@@ -161,70 +161,70 @@ func alike(e *publicEffect, r *history.PublicReply) bool {
 func (x *Case) resolvePublic() publicCalls {
 	p := publicCalls{effectOf: make(map[*history.Op]*publicEffect), forgotten: make(map[*history.Op]map[int]bool)}
 	left := make(map[uint64][]*publicEffect) // by entry
-	for _, e := range x.Story.Public {
+	for _, e := range x.Replayed.Public {
 		left[e.index] = append(left[e.index], e)
 	}
-	waiting := make(map[shape][]*history.Op) // by the time of their call
-	again := make(map[shape]history.Time)    // first sent, of what nodes repeat by themselves
-	insisted := make(map[shape][]*history.Op)
+	waiting := make(map[callSignature][]*history.Op) // by the time of their call
+	again := make(map[callSignature]history.Time)    // first sent, of what nodes repeat by themselves
+	insisted := make(map[callSignature][]*history.Op)
 	for _, o := range x.ops {
 		if o.Kind != history.KindPublic || o.Public.Method == history.Peek {
 			continue
 		}
-		s := shapeOfCall(o.Public)
+		s := signatureOfCall(o.Public)
 		if s.method == history.Release || s.method == history.Heartbeat {
 			if _, known := again[s]; !known {
 				again[s] = o.At
 			}
 		}
-		if o.Public.Once != "" && len(x.Story.Recoveries) > 0 {
+		if o.Public.IdempotencyKey != "" && len(x.Replayed.Recoveries) > 0 {
 			insisted[s] = append(insisted[s], o)
 		}
 		if o.Outcome == history.Info {
 			waiting[s] = append(waiting[s], o)
 		}
-		if o.Outcome != history.OK || o.Answer.Local {
+		if o.Outcome != history.OK || o.PublicReply.Local {
 			continue
 		}
-		all := left[o.Answer.Index]
-		i := slices.IndexFunc(all, func(e *publicEffect) bool { return shapeOf(e.cmd) == s && alike(e, o.Answer) })
+		all := left[o.PublicReply.Index]
+		i := slices.IndexFunc(all, func(e *publicEffect) bool { return commandSignature(e.cmd) == s && replyMatches(e, o.PublicReply) })
 		if i < 0 && s.method != history.Admit { // another answer is better evidence than none
-			i = slices.IndexFunc(all, func(e *publicEffect) bool { return shapeOf(e.cmd) == s })
+			i = slices.IndexFunc(all, func(e *publicEffect) bool { return commandSignature(e.cmd) == s })
 		}
 		switch {
 		case i >= 0:
 			p.effectOf[o] = all[i]
-			left[o.Answer.Index] = slices.Delete(all, i, i+1)
-		case x.Story.missing(o.Answer.Index):
+			left[o.PublicReply.Index] = slices.Delete(all, i, i+1)
+		case x.Replayed.missing(o.PublicReply.Index):
 			p.unseen++
 		default:
 			p.lost = append(p.lost, o)
 		}
 	}
-	for _, e := range x.Story.Public {
+	for _, e := range x.Replayed.Public {
 		if !slices.Contains(left[e.index], e) {
 			continue
 		}
-		if c, ok := e.cmd.(*fsm.Check); ok && x.byCredits(c.Policy) {
+		if c, ok := e.cmd.(*fsm.Check); ok && x.decidedFromCredits(c.Policy) {
 			p.debits = append(p.debits, e)
 			continue
 		}
-		s, latest := shapeOf(e.cmd), e.at.Add(x.Wall.Bend()+placeWithin)
+		s, latest := commandSignature(e.cmd), e.at.Add(x.Wall.MaxSkew()+placeWithin)
 		if w := waiting[s]; len(w) > 0 && w[0].At <= latest {
 			p.effectOf[w[0]], waiting[s] = e, w[1:]
 			continue
 		}
-		if sent, repeated := again[s]; (!repeated || sent > latest) && !x.overRecovery(insisted[s], e, latest, p) {
+		if sent, repeated := again[s]; (!repeated || sent > latest) && !x.spansRecovery(insisted[s], e, latest, p) {
 			p.orphans = append(p.orphans, e)
 		}
 	}
 	return p
 }
 
-// byCredits reports whether nodes decide the checks of a policy, from credits that
+// decidedFromCredits reports whether nodes decide the checks of a policy, from credits that
 // they debit by checks of their own.
-func (x *Case) byCredits(name string) bool {
-	p := x.Story.Policies[name]
+func (x *Case) decidedFromCredits(name string) bool {
+	p := x.Replayed.Policies[name]
 	return p.LeasedByNodes() && !p.UsesLedger()
 }
 
@@ -232,7 +232,7 @@ func (x *Case) byCredits(name string) bool {
 func decided(x *Case, p *problems) {
 	for _, o := range x.public.lost {
 		p.add(place(o), "%s was answered at index %d with %+v, where the log does not have it",
-			describeCall(o.Public), o.Answer.Index, *o.Answer)
+			describeCall(o.Public), o.PublicReply.Index, *o.PublicReply)
 	}
 	for _, e := range x.public.orphans {
 		p.add(Problem{At: e.at, Index: e.index}, "entry %d holds %T %+v, which was refused or never sent", e.index, e.cmd, e.cmd)
@@ -259,22 +259,22 @@ func decided(x *Case, p *problems) {
 			x.comparePeek(o, p)
 			continue
 		}
-		if o.Answer.Local && !x.local(o.Public.Policy) {
-			p.add(place(o), "%s was answered %+v by a node, which may not decide that", describeCall(o.Public), *o.Answer)
+		if o.PublicReply.Local && !x.local(o.Public.Policy) {
+			p.add(place(o), "%s was answered %+v by a node, which may not decide that", describeCall(o.Public), *o.PublicReply)
 		}
-		if o.Public.Once != "" {
+		if o.Public.IdempotencyKey != "" {
 			named++
 		}
-		if other := o.Answer.Other; other != nil {
-			p.add(place(o), "%s was answered %+v, and then %+v under the same idempotency key", describeCall(o.Public), *o.Answer, *other)
+		if other := o.PublicReply.Other; other != nil {
+			p.add(place(o), "%s was answered %+v, and then %+v under the same idempotency key", describeCall(o.Public), *o.PublicReply, *other)
 		}
 		if e == nil {
 			continue
 		}
-		if !alike(e, o.Answer) {
-			p.add(place(o), "%s was answered %+v, a replay of entry %d gives %+v", describeCall(o.Public), *o.Answer, e.index, replyOf(e))
+		if !replyMatches(e, o.PublicReply) {
+			p.add(place(o), "%s was answered %+v, a replay of entry %d gives %+v", describeCall(o.Public), *o.PublicReply, e.index, replyOf(e))
 		}
-		if c := o.Answer.Clock; c != e.now {
+		if c := o.PublicReply.Clock; c != e.now {
 			p.add(place(o), "the answer says that the clock was %d, at entry %d it was %d", c, e.index, e.now)
 		}
 	}
@@ -293,13 +293,13 @@ func describeCall(c *history.Public) string {
 // comparePeek checks that a peek was answered with what the state after its entry
 // has.
 func (x *Case) comparePeek(o *history.Op, p *problems) {
-	r := x.Story.peeks[o]
+	r := x.Replayed.peeks[o]
 	switch {
-	case r == nil && !x.Story.missing(o.Answer.Index):
-		p.add(place(o), "%s was answered after entry %d, which the log does not have", describeCall(o.Public), o.Answer.Index)
-	case r != nil && (r.err != nil || r.Decision != o.Answer.Decisions[0]):
+	case r == nil && !x.Replayed.missing(o.PublicReply.Index):
+		p.add(place(o), "%s was answered after entry %d, which the log does not have", describeCall(o.Public), o.PublicReply.Index)
+	case r != nil && (r.err != nil || r.Decision != o.PublicReply.Decisions[0]):
 		p.add(place(o), "%s was answered %+v, a replay up to entry %d gives %+v, %v",
-			describeCall(o.Public), o.Answer.Decisions[0], o.Answer.Index, r.Decision, r.err)
+			describeCall(o.Public), o.PublicReply.Decisions[0], o.PublicReply.Index, r.Decision, r.err)
 	}
 }
 
@@ -312,10 +312,10 @@ func (x *Case) publicTraffic(need func(what string, got, want float64)) {
 	for _, o := range x.ops {
 		if o.Kind == history.KindPublic && o.Outcome == history.OK {
 			ok++
-			if o.Answer.Local {
+			if o.PublicReply.Local {
 				local++
 			}
-			if slices.ContainsFunc(o.Answer.Decisions, func(d strategy.Decision) bool { return !d.Allowed }) {
+			if slices.ContainsFunc(o.PublicReply.Decisions, func(d strategy.Decision) bool { return !d.Allowed }) {
 				denied++
 			}
 		}
@@ -349,40 +349,40 @@ func (x *Case) shared() (n int) {
 
 // local reports whether nodes may decide checks of a policy.
 func (x *Case) local(name string) bool {
-	p := x.Story.Policies[name]
+	p := x.Replayed.Policies[name]
 	return p.DecidedByNodes()
 }
 
-// byNodes sums what nodes admitted from leases, by window.
-func (x *Case) byNodes(p *problems) map[*Window]escrow.Credits {
+// nodeAdmissions sums what nodes admitted from leases, by window.
+func (x *Case) nodeAdmissions(p *problems) map[*Window]escrow.Credits {
 	of := make(map[history.Budget][]*Window)
-	for _, w := range x.Story.Windows {
+	for _, w := range x.Replayed.Windows {
 		of[w.Budget] = append(of[w.Budget], w)
 	}
 	sums := make(map[*Window]escrow.Credits)
 	for _, o := range x.ops {
-		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.Answer.Local || !o.Answer.Decisions[0].Allowed ||
-			x.byCredits(o.Public.Policy) {
+		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.PublicReply.Local || !o.PublicReply.Decisions[0].Allowed ||
+			x.decidedFromCredits(o.Public.Policy) {
 			continue
 		}
-		b, end := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}, clock.Millis(o.Answer.Decisions[0].ResetAt)
+		b, end := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}, clock.Millis(o.PublicReply.Decisions[0].ResetAt)
 		at := place(o)
 		at.Budget = b.String()
 		var w *Window // the newest that there was by then
 		for _, of := range of[b] {
 			// A step of the clock moves the end of a window away, never nearer.
-			if of.Start < end && end <= of.End && of.Opened <= o.Ended && (w == nil || w.Life < of.Life) {
+			if of.Start < end && end <= of.End && of.Opened <= o.Ended && (w == nil || w.Recoveries < of.Recoveries) {
 				w = of
 			}
 		}
 		if w == nil {
-			if len(x.Story.Bridged)+len(x.Story.Missing) == 0 {
+			if len(x.Replayed.Bridged)+len(x.Replayed.Missing) == 0 {
 				p.add(at, "%s was admitted by a node in a window to %d, which the log does not know", describeCall(o.Public), end)
 			}
 			continue
 		}
 		sums[w] += escrow.Credits(o.Public.Amount)
-		if w.Ended != history.Never && o.At > w.Ended.Add(placeWithin+x.Wall.Bend()) {
+		if w.Ended != history.Never && o.At > w.Ended.Add(placeWithin+x.Wall.MaxSkew()) {
 			p.add(at, "%s was sent %v after window [%d, %d) had ended, and admitted in it",
 				describeCall(o.Public), o.At.Sub(w.Ended), w.Start, w.End)
 		}
@@ -409,7 +409,7 @@ func (x *Case) byNodes(p *problems) map[*Window]escrow.Credits {
 // publicSums sums what clients were told that they may use of each window of a
 // ledger, and how much of that nodes said from leases.
 func (x *Case) publicSums(p *problems) (sums map[*Window]escrow.Credits, nodes escrow.Credits) {
-	sums = x.byNodes(p)
+	sums = x.nodeAdmissions(p)
 	for _, n := range sums {
 		nodes += n
 	}
@@ -421,8 +421,8 @@ func (x *Case) publicSums(p *problems) (sums map[*Window]escrow.Credits, nodes e
 			switch {
 			case w == nil:
 			case o.Public.Method == history.Reserve:
-				sums[w] += o.Answer.Granted
-			case i < len(o.Answer.Decisions) && o.Answer.Decisions[i].Allowed:
+				sums[w] += o.PublicReply.Granted
+			case i < len(o.PublicReply.Decisions) && o.PublicReply.Decisions[i].Allowed:
 				sums[w] += escrow.Credits(o.Public.Amount)
 			}
 		}
@@ -476,8 +476,8 @@ func publicLimits(x *Case, p *problems) {
 	x.credits(p)
 }
 
-// An admittance is a check that a client was told may pass.
-type admittance struct {
+// An allowedCheck is a check that a client was told may pass.
+type allowedCheck struct {
 	now   clock.Millis
 	index uint64
 	units float64
@@ -485,15 +485,15 @@ type admittance struct {
 
 // spans checks the strategies without windows, over any span between two stamps.
 func (x *Case) spans(p *problems) {
-	all := make(map[history.Budget][]admittance)
+	all := make(map[history.Budget][]allowedCheck)
 	for o, e := range x.public.effectOf {
 		if o.Outcome != history.OK || o.Public.Method != history.Check && o.Public.Method != history.CheckMany {
 			continue
 		}
-		for i, d := range o.Answer.Decisions {
+		for i, d := range o.PublicReply.Decisions {
 			if d.Allowed {
 				b := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[i]}
-				all[b] = append(all[b], admittance{e.now, e.index, float64(o.Public.Amount)})
+				all[b] = append(all[b], allowedCheck{e.now, e.index, float64(o.Public.Amount)})
 			}
 		}
 	}
@@ -502,16 +502,16 @@ func (x *Case) spans(p *problems) {
 		for i, d := range e.result.Decisions {
 			if d.Allowed {
 				b := history.Budget{Policy: c.Policy, Key: c.Keys[i]}
-				all[b] = append(all[b], admittance{e.now, e.index, float64(c.Cost)})
+				all[b] = append(all[b], allowedCheck{e.now, e.index, float64(c.Cost)})
 			}
 		}
 	}
 	checked := 0
 	for b, list := range all {
-		rate := x.Story.Policies[b.Policy].Rate
-		slices.SortFunc(list, func(a, b admittance) int { return cmp.Compare(a.index, b.index) })
+		rate := x.Replayed.Policies[b.Policy].Rate
+		slices.SortFunc(list, func(a, b allowedCheck) int { return cmp.Compare(a.index, b.index) })
 		for i := 1; i < len(list); i++ {
-			if x.Story.setBack(list[i-1].index, list[i].index) { // no span leads over that
+			if x.Replayed.clockSetBack(list[i-1].index, list[i].index) { // no span leads over that
 				x.span(b, rate, list[:i], p)
 				list, i = list[i:], 0
 			}
@@ -525,9 +525,9 @@ func (x *Case) spans(p *problems) {
 
 // span checks what a key was admitted while the clock ran on. It reports false for strategies
 // with windows.
-func (x *Case) span(b history.Budget, rate strategy.Params, list []admittance, p *problems) bool {
+func (x *Case) span(b history.Budget, rate strategy.Params, list []allowedCheck, p *problems) bool {
 	var over float64
-	var at admittance
+	var at allowedCheck
 	switch rate.Name {
 	case strategy.GCRA:
 		over, at = overBucket(list, rate.Burst, rate.Limit/rate.Period)
@@ -548,7 +548,7 @@ func (x *Case) span(b history.Budget, rate strategy.Params, list []admittance, p
 // credits checks that nodes admitted no more than they debited, of policies without
 // a ledger.
 func (x *Case) credits(p *problems) {
-	if len(x.Story.Bridged)+len(x.Story.Missing) > 0 {
+	if len(x.Replayed.Bridged)+len(x.Replayed.Missing) > 0 {
 		return // what was debited there is not known
 	}
 	spare := make(map[history.Budget]int64)
@@ -561,8 +561,8 @@ func (x *Case) credits(p *problems) {
 		}
 	}
 	for _, o := range x.ops {
-		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.Answer.Local || !o.Answer.Decisions[0].Allowed ||
-			!x.byCredits(o.Public.Policy) {
+		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.PublicReply.Local || !o.PublicReply.Decisions[0].Allowed ||
+			!x.decidedFromCredits(o.Public.Policy) {
 			continue
 		}
 		b := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}
@@ -577,7 +577,7 @@ func (x *Case) credits(p *problems) {
 
 // overBucket returns by how much the units between any two admittances exceed
 // burst + rate·span, and where.
-func overBucket(list []admittance, burst, rate float64) (worst float64, at admittance) {
+func overBucket(list []allowedCheck, burst, rate float64) (worst float64, at allowedCheck) {
 	level := 0.0 // units above what the rate took away, since the worst beginning
 	for i, a := range list {
 		if i > 0 {
@@ -592,7 +592,7 @@ func overBucket(list []admittance, burst, rate float64) (worst float64, at admit
 }
 
 // overLog does the same for the units within less than a period.
-func overLog(list []admittance, limit float64, period clock.Millis) (worst float64, at admittance) {
+func overLog(list []allowedCheck, limit float64, period clock.Millis) (worst float64, at allowedCheck) {
 	sum, from := 0.0, 0
 	for _, a := range list {
 		sum += a.units
@@ -609,7 +609,7 @@ func overLog(list []admittance, limit float64, period clock.Millis) (worst float
 
 // publicDebits checks meters: by the books, and by what clients were told.
 func publicDebits(x *Case, p *problems) {
-	p.take(x.Story.books.debited)
+	p.take(x.Replayed.oracle.debited)
 	type meter struct {
 		meterID
 		end int64
@@ -617,16 +617,16 @@ func publicDebits(x *Case, p *problems) {
 	debitOps := make(map[meter][]*history.Op)
 	for _, o := range x.ops {
 		if o.Kind == history.KindPublic && o.Public.Method == history.Debit && o.Outcome == history.OK {
-			of := x.Story.Policies[o.Public.Policy]
+			of := x.Replayed.Policies[o.Public.Policy]
 			of.Name = o.Public.Policy // also if the log does not know it
-			m := meter{meterOf(&of, o.Public.Keys[0]), o.Answer.Decisions[0].ResetAt}
+			m := meter{meterOf(&of, o.Public.Keys[0]), o.PublicReply.Decisions[0].ResetAt}
 			debitOps[m] = append(debitOps[m], o)
 		}
 	}
 	// What edges debited from blocks that they leased.
 	blocks, peak, leased := make(map[meter]int64), make(map[meter]int64), int64(0)
 	for id, s := range x.admissions() {
-		if of, w := x.Story.Policies[id.Policy], x.Story.Windows[id]; of.Kind == policy.Meter && w != nil && !w.draining {
+		if of, w := x.Replayed.Policies[id.Policy], x.Replayed.Windows[id]; of.Kind == policy.Meter && w != nil && !w.draining {
 			m := meter{meterOf(&of, id.Key), int64(w.End)}
 			blocks[m] += int64(s.units)
 			peak[m] = max(peak[m], int64(w.Peak))
@@ -635,12 +635,12 @@ func publicDebits(x *Case, p *problems) {
 	}
 	overdrawn := int64(0)
 	for m, ops := range debitOps {
-		slices.SortStableFunc(ops, func(a, b *history.Op) int { return cmp.Compare(a.Answer.Index, b.Answer.Index) })
+		slices.SortStableFunc(ops, func(a, b *history.Op) int { return cmp.Compare(a.PublicReply.Index, b.PublicReply.Index) })
 		var served, before, largest int64 // before: by earlier entries
 		limit := peak[m]                  // the highest
 		for i, o := range ops {
-			d := o.Answer.Decisions[0]
-			if i > 0 && ops[i-1].Answer.Index != o.Answer.Index {
+			d := o.PublicReply.Decisions[0]
+			if i > 0 && ops[i-1].PublicReply.Index != o.PublicReply.Index {
 				before = served
 			}
 			if most := max(0, d.Limit-before); d.Remaining > most {

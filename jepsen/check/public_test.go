@@ -47,7 +47,7 @@ func commandOf(c *history.Public) fsm.Command {
 }
 
 // call makes a call that is answered within 3 ms.
-func (s *stage) call(name string, m history.Method, policy string, amount int64, keys ...string) *history.Op {
+func (s *fixture) call(name string, m history.Method, policy string, amount int64, keys ...string) *history.Op {
 	s.Helper()
 	c := s.client(name, history.RolePublic)
 	call := &history.Public{Method: m, Policy: policy, Keys: keys, Amount: amount}
@@ -60,7 +60,7 @@ func (s *stage) call(name string, m history.Method, policy string, amount int64,
 		if err != nil {
 			s.Fatal(err)
 		}
-		o.Answer = &history.PublicReply{Index: s.index, Clock: s.clock(), Decisions: []strategy.Decision{d}}
+		o.PublicReply = &history.PublicReply{Index: s.index, Clock: s.clock(), Decisions: []strategy.Decision{d}}
 	} else {
 		out := s.entry(commandOf(call))
 		if out.Results[0].Err != nil {
@@ -69,7 +69,7 @@ func (s *stage) call(name string, m history.Method, policy string, amount int64,
 		r := replyOf(&publicEffect{result: out.Results[0]})
 		r.Index, r.Clock = out.Index, out.Now
 		r.Decisions = slices.Clone(r.Decisions)
-		o.Answer = &r
+		o.PublicReply = &r
 	}
 	s.at += ms
 	o.Ended = s.at
@@ -79,12 +79,12 @@ func (s *stage) call(name string, m history.Method, policy string, amount int64,
 }
 
 // debitWithRetry makes a debit with an idempotency key, whose first response is lost.
-func (s *stage) debitWithRetry(name, policy string, tokens int64) {
+func (s *fixture) debitWithRetry(name, policy string, tokens int64) {
 	s.Helper()
 	c := s.client(name, history.RolePublic)
 	o := history.Op{Client: name, Outcome: history.OK,
 		Call: history.Call{Op: int64(len(c.Ops) + 1), At: s.at, Kind: history.KindPublic, Public: &history.Public{
-			Method: history.Debit, Policy: policy, Keys: []string{"a"}, Amount: tokens, Once: "x",
+			Method: history.Debit, Policy: policy, Keys: []string{"a"}, Amount: tokens, IdempotencyKey: "x",
 		}}}
 	s.at += ms
 	first := s.entry(&fsm.Idempotent{Key: fsm.IdempotencyKey{1}, Command: commandOf(o.Public)})
@@ -93,27 +93,27 @@ func (s *stage) debitWithRetry(name, policy string, tokens int64) {
 	r := replyOf(&publicEffect{result: again.Results[0]})
 	r.Index, r.Clock, r.Decisions = first.Index, first.Now, slices.Clone(r.Decisions)
 	s.at += ms
-	o.Answer, o.Ended = &r, s.at
+	o.PublicReply, o.Ended = &r, s.at
 	s.at += ms
 	c.Ops = append(c.Ops, o)
 }
 
 // local records a check that a node decided now.
-func (s *stage) local(policy string, amount int64, d strategy.Decision) {
+func (s *fixture) local(policy string, amount int64, d strategy.Decision) {
 	c := s.client("local", history.RolePublic)
 	c.Ops = append(c.Ops, history.Op{
 		Client: "local", Call: history.Call{Op: int64(len(c.Ops) + 1), At: s.at, Kind: history.KindPublic, Public: &history.Public{
 			Method: history.Check, Policy: policy, Keys: []string{"a"}, Amount: amount,
 		}},
-		Outcome: history.OK, Ended: s.at + ms, Answer: &history.PublicReply{Local: true, Decisions: []strategy.Decision{d}},
+		Outcome: history.OK, Ended: s.at + ms, PublicReply: &history.PublicReply{Local: true, Decisions: []strategy.Decision{d}},
 	})
 	s.at += 2 * ms
 }
 
 // hold records that a client took a slot for its own.
-func (s *stage) hold(name, lease string, first, last history.Time) {
+func (s *fixture) hold(name, lease string, first, last history.Time) {
 	c := s.client(name, history.RolePublic)
-	c.Held = append(c.Held, history.Held{Policy: "narrow", Lease: lease, First: first, Last: last})
+	c.Held = append(c.Held, history.SlotHold{Policy: "narrow", Lease: lease, First: first, Last: last})
 }
 
 // A publicPlay is a play in which clients call the public contract, too. One
@@ -140,12 +140,12 @@ func newPublicPlay(t testing.TB) *publicPlay {
 	p.call("rate", history.Peek, "even", 1, "a")
 
 	p.call("shared", history.Check, "hot", 10, "s")
-	o := p.exchange("e1", history.RoleEdge, ask(p.shared, 0, 0, 0, 40, 40))
-	p.window = o.Reply.Answers[0].Start
+	o := p.exchange("e1", history.RoleEdge, leaseRequest(p.shared, 0, 0, 0, 40, 40))
+	p.window = o.Reply.Responses[0].Start
 	p.admit("e1", p.shared, p.window, 40)
 	p.call("shared", history.Check, "hot", 50, "s")
 	p.call("shared", history.Check, "hot", 1, "s")
-	p.exchange("e1", history.RoleEdge, ask(p.shared, p.window, 40, 0, 0, 0))
+	p.exchange("e1", history.RoleEdge, leaseRequest(p.shared, p.window, 40, 0, 0, 0))
 
 	p.call("fleet", history.Reserve, "fed", 30, "a")
 	p.call("fleet", history.Reserve, "fed", 30, "a")
@@ -172,14 +172,14 @@ func newPublicPlay(t testing.TB) *publicPlay {
 	p.pass(100 * time.Millisecond)
 	p.call("forwarded", history.Check, "paced", 1, "a")
 
-	a := p.call("slots", history.Admit, "narrow", 0, "x").Answer.Lease
+	a := p.call("slots", history.Admit, "narrow", 0, "x").PublicReply.Lease
 	from := p.at
-	b := p.call("slots", history.Admit, "narrow", 0, "x").Answer.Lease
+	b := p.call("slots", history.Admit, "narrow", 0, "x").PublicReply.Lease
 	p.call("slots", history.Admit, "narrow", 0, "x")
 	p.call("slots", history.Heartbeat, "", 0, a, b)
 	p.hold("slots", b, from+3*ms, p.at)
 	p.call("slots", history.Release, "", 0, b)
-	c := p.call("slots", history.Admit, "narrow", 0, "x").Answer.Lease
+	c := p.call("slots", history.Admit, "narrow", 0, "x").PublicReply.Lease
 	p.hold("slots", c, p.at, p.at+100*ms)
 	p.hold("slots", a, from, p.at+1900*ms)
 	p.pass(2100 * time.Millisecond)
@@ -223,8 +223,8 @@ func TestNodesInAGap(t *testing.T) {
 			p.pass(1500 * time.Millisecond)
 			p.log.Snapshots = []raftlog.Snapshot{s}
 			p.log.Entries = slices.Delete(p.log.Entries, 0, int(s.Index))
-			n := DefaultNeeds()
-			p.meta.Need = Needs{FirstReply: n.FirstReply, CatchUp: n.CatchUp, SlowFactor: n.SlowFactor, SlowFloor: n.SlowFloor}
+			n := DefaultRequirements()
+			p.meta.Need = Requirements{FirstReply: n.FirstReply, CatchUp: n.CatchUp, SlowFactor: n.SlowFactor, SlowFloor: n.SlowFloor}
 			x := p.finish()
 			if names, text := failing(t, x); !slices.Equal(names, tt.want) {
 				t.Errorf("fails %q, want %q:\n%s", names, tt.want, text)
@@ -242,26 +242,26 @@ func TestBadPublicRuns(t *testing.T) {
 		text  string
 	}{
 		{"an answer that is not in the log", func(p *publicPlay) {
-			p.op("fleet", 2).Answer.Index += 100
+			p.op("fleet", 2).PublicReply.Index += 100
 		}, []string{"P1 decided", "P3 order"}, "where the log does not have it"},
 		{"a slot that is not in the log", func(p *publicPlay) {
-			p.op("slots", 0).Answer.Lease = "1-00000000000000000000000000000000"
+			p.op("slots", 0).PublicReply.Lease = "1-00000000000000000000000000000000"
 		}, []string{"P1 decided"}, "where the log does not have it"},
 		{"another answer", func(p *publicPlay) {
-			p.op("rate", 1).Answer.Decisions[0].Remaining++
+			p.op("rate", 1).PublicReply.Decisions[0].Remaining++
 		}, []string{"P1 decided", "P3 order"}, "a replay of entry"},
 		{"another clock", func(p *publicPlay) {
-			p.op("fleet", 0).Answer.Clock += 5
+			p.op("fleet", 0).PublicReply.Clock += 5
 		}, []string{"P1 decided"}, "says that the clock was"},
 		{"a peek that invents", func(p *publicPlay) {
-			p.op("rate", 3).Answer.Decisions[0].Remaining++
+			p.op("rate", 3).PublicReply.Decisions[0].Remaining++
 		}, []string{"P1 decided", "P3 order"}, "a replay up to entry"},
 		{"a peek into the past", func(p *publicPlay) {
-			p.op("rate", 3).Answer = p.op("rate", 0).Answer
+			p.op("rate", 3).PublicReply = p.op("rate", 0).PublicReply
 		}, []string{"P3 order"}, "have no order in which gcra gives their answers"},
 		{"a refused call took effect", func(p *publicPlay) {
 			o := p.op("fleet", 0)
-			o.Outcome, o.Answer = history.Fail, nil
+			o.Outcome, o.PublicReply = history.Fail, nil
 		}, []string{"P1 decided"}, "refused or never sent"},
 		{"a call took effect twice", func(p *publicPlay) {
 			p.entry(&fsm.Check{Policy: "even", Keys: []string{"z"}, Cost: 1}, &fsm.Check{Policy: "even", Keys: []string{"z"}, Cost: 1})
@@ -277,7 +277,7 @@ func TestBadPublicRuns(t *testing.T) {
 			})
 		}, []string{"P1 decided"}, "refused or never sent"},
 		{"another answer to a repeat", func(p *publicPlay) {
-			a := p.op("retries", 0).Answer
+			a := p.op("retries", 0).PublicReply
 			other := *a
 			other.Index++
 			a.Other = &other
@@ -302,14 +302,14 @@ func TestBadPublicRuns(t *testing.T) {
 			a[len(a)-1].Units++
 		}, []string{"I1 limit", "P2 limits"}, "calls were admitted 60 units and edges 41"},
 		{"a meter that forgot", func(p *publicPlay) {
-			p.op("meter", 1).Answer.Decisions[0].Remaining = 45
+			p.op("meter", 1).PublicReply.Decisions[0].Remaining = 45
 		}, []string{"P1 decided", "P4 debits"}, "45 remain, although debits of 60"},
 		{"a meter that is overdrawn by more than a debit", func(p *publicPlay) {
-			p.op("meter", 2).Answer.Decisions[0].Allowed = true
-			p.op("meter", 0).Answer.Decisions[0].Limit, p.op("meter", 2).Answer.Decisions[0].Limit = 50, 50
+			p.op("meter", 2).PublicReply.Decisions[0].Allowed = true
+			p.op("meter", 0).PublicReply.Decisions[0].Limit, p.op("meter", 2).PublicReply.Decisions[0].Limit = 50, 50
 		}, []string{"P1 decided", "P4 debits"}, "116 tokens were debited of 50"},
 		{"a budget that is not shared", func(p *publicPlay) {
-			p.op("part", 0).Answer.Decisions[0].Allowed = true
+			p.op("part", 0).PublicReply.Decisions[0].Allowed = true
 		}, []string{"P1 decided", "P4 debits"}, "116 tokens were debited of 50"},
 		{"too many held at once", func(p *publicPlay) {
 			h := p.clients["slots"].Held
@@ -317,18 +317,18 @@ func TestBadPublicRuns(t *testing.T) {
 		}, []string{"P5 slots"}, "3 slots of narrow are held at once"},
 		{"a slot that came back", func(p *publicPlay) {
 			o := p.call("slots", history.Heartbeat, "", 0, p.op("slots", 7).Public.Keys[0])
-			o.Answer.Live, o.Answer.Reclaimed = o.Answer.Reclaimed, nil
+			o.PublicReply.Live, o.PublicReply.Reclaimed = o.PublicReply.Reclaimed, nil
 		}, []string{"P1 decided", "P5 slots"}, "it was told to be reclaimed at index"},
 		{"a node that admits more than it was granted", func(p *publicPlay) {
 			p.op("local", 1).Public.Amount++
 		}, []string{"P2 limits"}, "than they returned"},
 		{"a node that admits after the end", func(p *publicPlay) {
 			o := p.op("local", 2)
-			o.Public.Policy, o.Public.Amount, p.op("local", 1).Answer.Decisions[0].Allowed = "leased", 1, false
+			o.Public.Policy, o.Public.Amount, p.op("local", 1).PublicReply.Decisions[0].Allowed = "leased", 1, false
 			o.At, o.Ended = p.at, p.at+ms
 		}, []string{"P2 limits"}, "had ended, and admitted in it"},
 		{"a node that admits in no window", func(p *publicPlay) {
-			p.op("local", 1).Answer.Decisions[0].ResetAt++
+			p.op("local", 1).PublicReply.Decisions[0].ResetAt++
 		}, []string{"P2 limits"}, "which the log does not know"},
 		{"a node that admits more than it debited", func(p *publicPlay) {
 			p.op("local", 2).Public.Amount++
@@ -340,7 +340,7 @@ func TestBadPublicRuns(t *testing.T) {
 		{"too few calls", func(p *publicPlay) { p.meta.Need.Public = 1000 }, []string{"traffic"}, "calls of the public contract"},
 		{"nothing is shared", func(p *publicPlay) { p.meta.Need.Shared = 2 }, []string{"traffic"}, "windows shared with edges"},
 		{"too little for porcupine", func(p *publicPlay) { p.meta.Need.PublicLinear = 100 }, []string{"P3 order"}, "want at least 100"},
-		{"an answer without an index", func(p *publicPlay) { p.op("fleet", 0).Answer.Index = 0 }, nil, "without an index"},
+		{"an answer without an index", func(p *publicPlay) { p.op("fleet", 0).PublicReply.Index = 0 }, nil, "without an index"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			p := newPublicPlay(t)
@@ -361,7 +361,7 @@ func TestBadPublicRuns(t *testing.T) {
 func TestUnknownPublicOutcomes(t *testing.T) {
 	p := newPublicPlay(t)
 	for _, o := range []*history.Op{p.op("rate", 1), p.op("fleet", 1), p.op("meter", 2), p.op("slots", 5)} {
-		o.Outcome, o.Answer = history.Info, nil
+		o.Outcome, o.PublicReply = history.Info, nil
 	}
 	gone := *p.op("meter", 2)
 	gone.Op, gone.At, gone.Ended = 99, p.at, p.at+ms
@@ -387,7 +387,7 @@ func TestUnknownPublicOutcomes(t *testing.T) {
 func TestStepEndsWhatNobodyHolds(t *testing.T) {
 	p := newPublicPlay(t)
 	p.call("more", history.Check, "hot", 10, "n")
-	lease := p.call("more", history.Admit, "narrow", 0, "x").Answer.Lease
+	lease := p.call("more", history.Admit, "narrow", 0, "x").PublicReply.Lease
 	to, stepped := p.clock()+60_000, p.at
 	take := &fsm.Exchange{
 		EdgeID: "node:n1", Incarnation: 7, Seq: 2, Leases: []fsm.LeaseRequest{{Policy: "hot", Key: "n", Need: 95, Want: 95}},
@@ -396,7 +396,7 @@ func TestStepEndsWhatNobodyHolds(t *testing.T) {
 		t.Fatalf("the new window grants %+v", out.Results[1].Leases[0])
 	}
 	p.epoch += 60_000
-	if r := p.call("more", history.Heartbeat, "", 0, lease).Answer; len(r.Live) != 1 {
+	if r := p.call("more", history.Heartbeat, "", 0, lease).PublicReply; len(r.Live) != 1 {
 		t.Fatalf("the slot is %+v after the step", r)
 	}
 	p.faults = append(p.faults, Fault{Nemesis: "clock-step", From: stepped, To: p.at})
@@ -405,9 +405,9 @@ func TestStepEndsWhatNobodyHolds(t *testing.T) {
 	}
 }
 
-// TestSlotBook gives the book of slots what a state machine with a mistake would
+// TestSlotOracle gives the book of slots what a state machine with a mistake would
 // say.
-func TestSlotBook(t *testing.T) {
+func TestSlotOracle(t *testing.T) {
 	p := &policy.Policy{Name: "p", Kind: policy.Guarded}
 	p.Guard.MinLimit, p.Guard.MaxLimit = 1, 1
 	given := func(now clock.Millis, fence uint64, id string) fsm.Admission {
@@ -450,12 +450,12 @@ func TestSlotBook(t *testing.T) {
 		{"another concurrency limit", []line{{a: fsm.Admission{Decision: strategy.Decision{Limit: 1}, Axis: fsm.AxisRate}}}, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			b := newSlotBook()
+			b := newSlotOracle()
 			var bad problems
 			for _, l := range tt.lines {
-				b.end(l.now)
+				b.expire(l.now)
 				b.drop(l.drop)
-				b.beat(&l.beat, l.now, Problem{}, &bad)
+				b.heartbeat(&l.beat, l.now, Problem{}, &bad)
 				if l.a.Allowed || l.a.Axis != "" {
 					b.admit(p, &l.a, l.now, Problem{At: l.at}, &bad)
 				}
@@ -471,8 +471,8 @@ func TestSlotBook(t *testing.T) {
 	}
 }
 
-// TestStrictBooks enters checks and reservations beside leases.
-func TestStrictBooks(t *testing.T) {
+// TestStrictCheckOracle enters checks and reservations beside leases.
+func TestStrictCheckOracle(t *testing.T) {
 	p := limitPolicy("p", 10, 1000)
 	lease := entered{now: 1100, holder: 1, need: 6, want: 6, start: 1000, end: 2000, granted: 6, left: 4, limit: 10, ttl: 899}
 	type line struct {
@@ -511,9 +511,9 @@ func TestStrictBooks(t *testing.T) {
 		{"a window beyond the policy's", []line{check(1, true, 9, 2001)}, "by the policy it ends at 2000"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			b := newBooks()
-			b.longest = 5000
-			b.policies(&fsm.Policies{Put: []policy.Policy{p}}, 0)
+			b := newOracle()
+			b.maxLeaseTTL = 5000
+			b.applyPolicyChange(&fsm.Policies{Put: []policy.Policy{p}}, 0)
 			for i, l := range tt.lines {
 				e := &publicEffect{index: uint64(i + 1), now: 1100}
 				switch {
@@ -522,11 +522,11 @@ func TestStrictBooks(t *testing.T) {
 				case l.wants > 0:
 					e.cmd, e.result = &fsm.Reserve{Policy: "p", Key: "a", Wants: l.wants},
 						fsm.Result{ResultDetails: fsm.ResultDetails{Reserved: &l.r}}
-					b.public(e, Problem{})
+					b.applyPublic(e, Problem{})
 				default:
 					e.cmd, e.result = &fsm.Check{Policy: "p", Keys: []string{"a"}, Cost: int64(l.cost)},
 						fsm.Result{Decisions: []strategy.Decision{l.d}}
-					b.public(e, Problem{})
+					b.applyPublic(e, Problem{})
 				}
 			}
 			text := ""
@@ -540,8 +540,8 @@ func TestStrictBooks(t *testing.T) {
 	}
 }
 
-// TestLeasedTokensBook: what edges lease of a token budget is gone for debits, and for other edges.
-func TestLeasedTokensBook(t *testing.T) {
+// TestLeasedTokensOracle: what edges lease of a token budget is gone for debits, and for other edges.
+func TestLeasedTokensOracle(t *testing.T) {
 	for _, tt := range []struct {
 		name          string
 		granted, left escrow.Credits // to the second edge, after 4 leased and 3 debited of 10
@@ -553,18 +553,18 @@ func TestLeasedTokensBook(t *testing.T) {
 		{"debits do not count", 3, 3, 0, "says that 3 are left"},
 		{"leased tokens do not count", 3, 0, 6, "a debit of 1"},
 	} {
-		b := newBooks()
-		b.longest = 1000
+		b := newOracle()
+		b.maxLeaseTTL = 1000
 		p := policy.Policy{Name: "p", Kind: policy.Meter, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
-		b.policies(&fsm.Policies{Put: []policy.Policy{p}}, 0)
+		b.applyPolicyChange(&fsm.Policies{Put: []policy.Policy{p}}, 0)
 		addLeased := func(holder escrow.HolderID, granted, left escrow.Credits) {
 			e := &effect{now: 100, cmd: &fsm.Exchange{EdgeID: "e"}, result: fsm.Result{Session: holder}}
 			a := fsm.LeaseResponse{Window: escrow.Window{End: 1000}, Granted: granted, TTL: 899, Limit: 10, Left: left}
-			b.settle(e, &fsm.LeaseRequest{Policy: "p", Key: "a", Need: 1, Want: 4}, &a, false)
+			b.applyExchange(e, &fsm.LeaseRequest{Policy: "p", Key: "a", Need: 1, Want: 4}, &a, false)
 		}
 		debit := func(tokens, remaining int64) {
 			d := strategy.Decision{Allowed: true, Limit: 10, Remaining: remaining, ResetAt: 1000}
-			b.public(&publicEffect{
+			b.applyPublic(&publicEffect{
 				now: 100, cmd: &fsm.Debit{Policy: "p", Key: "a", Tokens: tokens}, result: fsm.Result{Decisions: []strategy.Decision{d}},
 			}, Problem{})
 		}
@@ -585,8 +585,8 @@ func TestLeasedTokensBook(t *testing.T) {
 	}
 }
 
-// TestMeterBook: a meter that forgets, or that counts what it denied.
-func TestMeterBook(t *testing.T) {
+// TestMeterOracle: a meter that forgets, or that counts what it denied.
+func TestMeterOracle(t *testing.T) {
 	p := &policy.Policy{Name: "p", Kind: policy.Meter, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
 	type line struct {
 		now       clock.Millis
@@ -605,7 +605,7 @@ func TestMeterBook(t *testing.T) {
 		{"allows when empty", []line{{100, 10, true, 0}, {200, 1, true, 0}}, true},
 		{"carries over", []line{{100, 9, true, 1}, {1000, 1, true, 0}}, true},
 	} {
-		b, bad := newMeterBook(), problems{}
+		b, bad := newMeterOracle(), problems{}
 		for _, l := range tt.lines {
 			end := l.now/1000*1000 + 1000
 			d := strategy.Decision{Allowed: l.allowed, Limit: 10, Remaining: l.remaining, ResetAt: int64(end)}
@@ -627,7 +627,7 @@ func TestStrictModel(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	answers := func(costs ...int64) (all []strategy.Decision) { // at 1000, 1001, ...; 0 peeks
+	responses := func(costs ...int64) (all []strategy.Decision) { // at 1000, 1001, ...; 0 peeks
 		var state strategy.State
 		for i, c := range costs {
 			if c == 0 {
@@ -643,7 +643,7 @@ func TestStrictModel(t *testing.T) {
 			ClientId: int(call), Call: call, Return: ret, Input: strictOp{now: now, cost: max(1, cost), peek: cost == 0}, Output: d,
 		}
 	}
-	d := answers(2, 1, 0, 1)
+	d := responses(2, 1, 0, 1)
 	for _, tt := range []struct {
 		name string
 		h    []porcupine.Operation
@@ -658,7 +658,7 @@ func TestStrictModel(t *testing.T) {
 		{"an allowance that was not there", []porcupine.Operation{
 			op(0, 9, 1000, 2, d[0]), op(10, 19, 1001, 1, d[1]), op(20, 29, 1003, 1, d[1]),
 		}, porcupine.Illegal},
-		{"a stale peek", []porcupine.Operation{op(0, 9, 1000, 2, d[0]), op(10, 19, 1002, 0, answers(0)[0])}, porcupine.Illegal},
+		{"a stale peek", []porcupine.Operation{op(0, 9, 1000, 2, d[0]), op(10, 19, 1002, 0, responses(0)[0])}, porcupine.Illegal},
 		{"a peek by a clock that lags", []porcupine.Operation{
 			op(0, 9, 1000, 2, d[0]), op(10, 19, 1001, 1, d[1]), op(20, 29, 990, 0, s.Peek(stateAfter(s), 1001)),
 		}, porcupine.Ok},
@@ -680,22 +680,22 @@ func stateAfter(s strategy.Strategy) *strategy.State {
 func TestSpans(t *testing.T) {
 	for _, tt := range []struct {
 		name string
-		list []admittance
+		list []allowedCheck
 		over float64
 	}{
-		{"a burst and the rate", []admittance{{0, 1, 3}, {100, 2, 1}, {300, 3, 2}}, 0},
-		{"a long rest saves no more than the burst", []admittance{{0, 1, 1}, {9000, 2, 4}}, 1},
-		{"a burst twice", []admittance{{0, 1, 3}, {100, 2, 3}}, 2},
-		{"a drizzle above the rate", []admittance{{0, 1, 1}, {50, 2, 1}, {100, 3, 1}, {150, 4, 1}, {200, 5, 1}, {250, 6, 1}}, 0.5},
+		{"a burst and the rate", []allowedCheck{{0, 1, 3}, {100, 2, 1}, {300, 3, 2}}, 0},
+		{"a long rest saves no more than the burst", []allowedCheck{{0, 1, 1}, {9000, 2, 4}}, 1},
+		{"a burst twice", []allowedCheck{{0, 1, 3}, {100, 2, 3}}, 2},
+		{"a drizzle above the rate", []allowedCheck{{0, 1, 1}, {50, 2, 1}, {100, 3, 1}, {150, 4, 1}, {200, 5, 1}, {250, 6, 1}}, 0.5},
 	} {
 		if over, _ := overBucket(tt.list, 3, 0.01); over != tt.over {
 			t.Errorf("%s: %g over, want %g", tt.name, over, tt.over)
 		}
 	}
-	if over, _ := overLog([]admittance{{0, 1, 2}, {99, 2, 1}, {100, 3, 2}}, 3, 100); over != 0 {
+	if over, _ := overLog([]allowedCheck{{0, 1, 2}, {99, 2, 1}, {100, 3, 2}}, 3, 100); over != 0 {
 		t.Errorf("a log that forgets in time is %g over", over)
 	}
-	if over, at := overLog([]admittance{{0, 1, 2}, {99, 2, 2}}, 3, 100); over != 1 || at.index != 2 {
+	if over, at := overLog([]allowedCheck{{0, 1, 2}, {99, 2, 2}}, 3, 100); over != 1 || at.index != 2 {
 		t.Errorf("a log that forgets early is %g over at %d, want 1 at 2", over, at.index)
 	}
 }

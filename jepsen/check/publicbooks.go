@@ -13,14 +13,14 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// public enters a command of the public contract.
-func (b *books) public(e *publicEffect, at Problem) {
+// applyPublic enters a command of the public contract.
+func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 	switch c := e.cmd.(type) {
 	case *fsm.Check:
 		p, known := b.policy[c.Policy]
 		switch {
 		case known && p.Kind == policy.Fair:
-			b.share(&p, c, e, at)
+			b.applyTenantCheck(&p, c, e, at)
 			return
 		case !known || !p.UsesLedger():
 			return // porcupine checks it
@@ -28,16 +28,16 @@ func (b *books) public(e *publicEffect, at Problem) {
 		e.windows = make([]*Window, len(c.Keys))
 		for i, key := range c.Keys {
 			if e.result.KeyErrs == nil || e.result.KeyErrs[i] == nil {
-				e.windows[i] = b.strict(&p, key, escrow.Credits(c.Cost), &e.result.Decisions[i], e, at)
+				e.windows[i] = b.applyStrictCheck(&p, key, escrow.Credits(c.Cost), &e.result.Decisions[i], e, at)
 			}
 		}
 	case *fsm.Reserve:
 		if p, known := b.policy[c.Policy]; known {
-			e.windows = []*Window{b.reserve(&p, c, e.result.Reserved, e, at)}
+			e.windows = []*Window{b.applyFleetLease(&p, c, e.result.Reserved, e, at)}
 		}
 	case *fsm.Debit:
 		switch p, known := b.policy[c.Policy]; {
-		case !known || b.blind:
+		case !known || b.hasGap:
 		case e.now < b.reopens[c.Policy]:
 			if e.result.Decisions[0].Allowed {
 				b.debited.add(at, "a debit of %s is allowed before the policy serves again after a recovery, at %d",
@@ -48,7 +48,7 @@ func (b *books) public(e *publicEffect, at Problem) {
 		}
 	case *fsm.Admit:
 		switch p, known := b.policy[c.Policy]; {
-		case !known || b.blind:
+		case !known || b.hasGap:
 		case e.now < b.reopens[c.Policy]:
 			if e.result.Admission.Allowed {
 				b.held.add(at, "a slot of %s is given before the policy serves again after a recovery, at %d",
@@ -61,14 +61,14 @@ func (b *books) public(e *publicEffect, at Problem) {
 	case *fsm.Release:
 		b.slots.drop(c.LeaseID)
 	case *fsm.Heartbeat:
-		if !b.blind {
-			b.slots.beat(e.result.Beat, e.now, at, &b.held)
+		if !b.hasGap {
+			b.slots.heartbeat(e.result.Beat, e.now, at, &b.held)
 		}
 	}
 }
 
 // windowTo returns the window of a budget that ends at end, which it may open.
-func (b *books) windowTo(budget history.Budget, p *policy.Policy, end clock.Millis, e *publicEffect, at Problem) *Window {
+func (b *oracle) windowTo(budget history.Budget, p *policy.Policy, end clock.Millis, e *publicEffect, at Problem) *Window {
 	w := b.open[budget]
 	if w != nil && w.End == end {
 		return w
@@ -82,16 +82,16 @@ func (b *books) windowTo(budget history.Budget, p *policy.Policy, end clock.Mill
 		b.clock.add(at, "a check at %d is about a window to %d, by the policy it ends at %d", e.now, end, is.End)
 	}
 	w = &Window{
-		WindowID: WindowID{budget, is.Start, b.life}, End: end, Peak: p.Limit, OpenedAt: e.index, Opened: e.at, Ended: history.Never,
+		WindowID: WindowID{budget, is.Start, b.recoveries}, End: end, Peak: p.Limit, OpenedAt: e.index, Opened: e.at, Ended: history.Never,
 		Holders: make(map[escrow.HolderID]escrow.Allotment), guessed: true,
 	}
-	b.enter(w)
+	b.applyTotals(w)
 	return w
 }
 
-// strict enters a check that a ledger decided and returns its window, nil if it was
+// applyStrictCheck enters a check that a ledger decided and returns its window, nil if it was
 // denied.
-func (b *books) strict(p *policy.Policy, key string, cost escrow.Credits, d *strategy.Decision, e *publicEffect, at Problem) *Window {
+func (b *oracle) applyStrictCheck(p *policy.Policy, key string, cost escrow.Credits, d *strategy.Decision, e *publicEffect, at Problem) *Window {
 	budget := history.Budget{Policy: p.Name, Key: key}
 	at.Budget = budget.String()
 	if b.isOnHold(budget, e.now) {
@@ -102,7 +102,7 @@ func (b *books) strict(p *policy.Policy, key string, cost escrow.Credits, d *str
 	}
 	var out escrow.Credits
 	if w := b.open[budget]; w != nil {
-		out = w.Out()
+		out = w.Outstanding()
 	}
 	left := max(0, p.Limit-out)
 	replied := escrow.Credits(d.Remaining)
@@ -126,8 +126,8 @@ func (b *books) strict(p *policy.Policy, key string, cost escrow.Credits, d *str
 	return w
 }
 
-// reserve enters a Fleet lease and returns its window.
-func (b *books) reserve(p *policy.Policy, c *fsm.Reserve, r *fsm.Reserved, e *publicEffect, at Problem) *Window {
+// applyFleetLease enters a Fleet lease and returns its window.
+func (b *oracle) applyFleetLease(p *policy.Policy, c *fsm.Reserve, r *fsm.Reserved, e *publicEffect, at Problem) *Window {
 	budget := history.Budget{Policy: p.Name, Key: c.Key}
 	at.Budget = budget.String()
 	if b.isOnHold(budget, e.now) {
@@ -138,7 +138,7 @@ func (b *books) reserve(p *policy.Policy, c *fsm.Reserve, r *fsm.Reserved, e *pu
 	}
 	var out escrow.Credits
 	if w := b.open[budget]; w != nil {
-		out = w.Out()
+		out = w.Outstanding()
 	}
 	left := max(0, p.Limit-out)
 	if want := min(escrow.Credits(c.Wants), left); r.Granted != want || r.Left != left-want || r.Limit != p.Limit {
@@ -170,9 +170,9 @@ func meterOf(p *policy.Policy, key string) meterID {
 	return meterID{history.Budget{Policy: p.Pool, Key: key}, p.Cadence.Period}
 }
 
-// A meterBook counts what each meter served. No workload changes a prefix in the middle of a
+// A meterOracle counts what each meter served. No workload changes a prefix in the middle of a
 // window.
-type meterBook struct{ served map[meterID]*served }
+type meterOracle struct{ served map[meterID]*served }
 
 type served struct {
 	end    clock.Millis
@@ -180,10 +180,10 @@ type served struct {
 	leased escrow.Credits
 }
 
-func newMeterBook() *meterBook { return &meterBook{make(map[meterID]*served)} }
+func newMeterOracle() *meterOracle { return &meterOracle{make(map[meterID]*served)} }
 
 // of returns what a meter has served in the window that runs.
-func (b *meterBook) of(id meterID, p *policy.Policy, now clock.Millis) *served {
+func (b *meterOracle) of(id meterID, p *policy.Policy, now clock.Millis) *served {
 	s := b.served[id]
 	if s == nil || now >= s.end {
 		s = &served{end: p.Cadence.At(now).End}
@@ -199,7 +199,7 @@ func (s *served) addLeased(n escrow.Credits) {
 }
 
 // step keeps windows of which tokens are leased for what they had left.
-func (b *meterBook) step(before, to, longest clock.Millis) {
+func (b *meterOracle) step(before, to, longest clock.Millis) {
 	for _, s := range b.served {
 		if s.leased > 0 && s.end > before {
 			s.end = max(s.end, to+min(s.end-before, longest+clock.Resolution))
@@ -207,7 +207,7 @@ func (b *meterBook) step(before, to, longest clock.Millis) {
 	}
 }
 
-func (b *meterBook) debit(p *policy.Policy, c *fsm.Debit, d *strategy.Decision, now clock.Millis, at Problem, bad *problems) {
+func (b *meterOracle) debit(p *policy.Policy, c *fsm.Debit, d *strategy.Decision, now clock.Millis, at Problem, bad *problems) {
 	id := meterOf(p, c.Key)
 	at.Budget = id.String()
 	s := b.of(id, p, now)
@@ -224,8 +224,8 @@ func (b *meterBook) debit(p *policy.Policy, c *fsm.Debit, d *strategy.Decision, 
 	}
 }
 
-// A slotBook knows the slots that are held.
-type slotBook struct {
+// A slotOracle knows the slots that are held.
+type slotOracle struct {
 	held  map[string]*heldSlot // by lease id
 	fence uint64               // newest
 	taken int
@@ -249,10 +249,10 @@ const freeWithin = time.Duration(fsm.SlotTTL)*time.Millisecond + time.Second
 // longIdle is how long a cluster with a leader appends nothing, at most: a few ticks.
 const longIdle = 500 * time.Millisecond
 
-func newSlotBook() *slotBook { return &slotBook{held: make(map[string]*heldSlot)} }
+func newSlotOracle() *slotOracle { return &slotOracle{held: make(map[string]*heldSlot)} }
 
-// end reclaims what has ended.
-func (b *slotBook) end(now clock.Millis) {
+// expire reclaims what has ended.
+func (b *slotOracle) expire(now clock.Millis) {
 	for id, s := range b.held {
 		if s.end <= now {
 			delete(b.held, id)
@@ -262,7 +262,7 @@ func (b *slotBook) end(now clock.Millis) {
 }
 
 // shift keeps slots for what they had left, after a step of the clock.
-func (b *slotBook) shift(by clock.Millis) {
+func (b *slotOracle) shift(by clock.Millis) {
 	for _, s := range b.held {
 		s.end += by
 		s.kept = s.kept.Add(time.Duration(by) * time.Millisecond)
@@ -270,7 +270,7 @@ func (b *slotBook) shift(by clock.Millis) {
 }
 
 // idle is told for how long nothing was appended.
-func (b *slotBook) idle(d time.Duration) {
+func (b *slotOracle) idle(d time.Duration) {
 	if d < longIdle {
 		return
 	}
@@ -279,10 +279,10 @@ func (b *slotBook) idle(d time.Duration) {
 	}
 }
 
-func (b *slotBook) drop(id string) { delete(b.held, id) }
+func (b *slotOracle) drop(id string) { delete(b.held, id) }
 
 // inUse counts the slots of a policy.
-func (b *slotBook) inUse(policy string) (n int64) {
+func (b *slotOracle) inUse(policy string) (n int64) {
 	for _, s := range b.held {
 		if s.policy == policy {
 			n++
@@ -300,7 +300,7 @@ func concurrencyLimitOf(p *policy.Policy, a *fsm.Admission) (n int64, known bool
 	return a.Limit, p.Strategy == ""
 }
 
-func (b *slotBook) admit(p *policy.Policy, a *fsm.Admission, now clock.Millis, at Problem, bad *problems) {
+func (b *slotOracle) admit(p *policy.Policy, a *fsm.Admission, now clock.Millis, at Problem, bad *problems) {
 	n := b.inUse(p.Name)
 	maxSlots, known := concurrencyLimitOf(p, a)
 	at.Budget = p.Name
@@ -311,7 +311,7 @@ func (b *slotBook) admit(p *policy.Policy, a *fsm.Admission, now clock.Millis, a
 		if known && a.Axis == fsm.AxisConcurrency && n < maxSlots {
 			bad.add(at, "a slot is denied at %d, while %d of %d are held", now, n, maxSlots)
 		}
-		b.age(p.Name, at, bad)
+		b.checkExpiry(p.Name, at, bad)
 		return
 	}
 	if known && n >= maxSlots {
@@ -330,8 +330,8 @@ func (b *slotBook) admit(p *policy.Policy, a *fsm.Admission, now clock.Millis, a
 	b.held[a.LeaseID] = &heldSlot{p.Name, now + fsm.SlotTTL, at.At}
 }
 
-// age checks that the slots which keep a request out are not held for too long.
-func (b *slotBook) age(policy string, at Problem, bad *problems) {
+// checkExpiry checks that the slots which keep a request out are not held for too long.
+func (b *slotOracle) checkExpiry(policy string, at Problem, bad *problems) {
 	for id, s := range b.held {
 		if s.policy != policy {
 			continue
@@ -344,7 +344,7 @@ func (b *slotBook) age(policy string, at Problem, bad *problems) {
 	}
 }
 
-func (b *slotBook) beat(r *fsm.HeartbeatResult, now clock.Millis, at Problem, bad *problems) {
+func (b *slotOracle) heartbeat(r *fsm.HeartbeatResult, now clock.Millis, at Problem, bad *problems) {
 	for _, id := range r.Live {
 		s := b.held[id]
 		if s == nil {
@@ -362,36 +362,36 @@ func (b *slotBook) beat(r *fsm.HeartbeatResult, now clock.Millis, at Problem, ba
 
 // publicSlots checks slots: by the books, and by what their holders say.
 func publicSlots(x *Case, p *problems) {
-	p.take(x.Story.books.held)
-	x.comeBack(p)
-	held := make(map[string][]*history.Held)
+	p.take(x.Replayed.oracle.held)
+	x.checkNoSlotRevived(p)
+	held := make(map[string][]*history.SlotHold)
 	left := 0
 	for _, c := range x.History {
 		for i := range c.Held {
 			h := &c.Held[i]
 			held[h.Policy] = append(held[h.Policy], h)
-			if h.Left {
+			if h.Abandoned {
 				left++
 			}
 		}
 	}
 	for _, name := range sortedKeys(held) {
-		most, at := together(held[name])
-		maxSlots := x.Story.Policies[name].Guard.MaxLimit
+		most, at := maxOverlap(held[name])
+		maxSlots := x.Replayed.Policies[name].Guard.MaxLimit
 		if most > maxSlots {
 			p.add(Problem{At: at, Budget: name}, "%d slots of %s are held at once, as their holders see it, the limit is never above %d",
 				most, name, maxSlots)
 		}
 		p.stat("slots of "+name, "%d held, at most %d at once of %d", len(held[name]), most, maxSlots)
 	}
-	if held := x.Story.books.slots; held.taken > 0 {
+	if held := x.Replayed.oracle.slots; held.taken > 0 {
 		p.stat("held for longest without being kept", "%v", held.oldest.Round(time.Millisecond))
 	}
-	p.stat("slots taken, reclaimed, left on purpose", "%d, %d, %d", x.Story.books.slots.taken, x.Story.books.slots.ended, left)
+	p.stat("slots taken, reclaimed, left on purpose", "%d, %d, %d", x.Replayed.oracle.slots.taken, x.Replayed.oracle.slots.ended, left)
 }
 
-// comeBack checks that no slot is told to live after it was told to be reclaimed.
-func (x *Case) comeBack(p *problems) {
+// checkNoSlotRevived checks that no slot is told to live after it was told to be reclaimed.
+func (x *Case) checkNoSlotRevived(p *problems) {
 	gone := make(map[string]*history.Op) // the first to be told
 	beats := make([]*history.Op, 0)
 	for _, o := range x.ops {
@@ -399,15 +399,15 @@ func (x *Case) comeBack(p *problems) {
 			beats = append(beats, o)
 		}
 	}
-	slices.SortStableFunc(beats, func(a, b *history.Op) int { return int(int64(a.Answer.Index) - int64(b.Answer.Index)) })
+	slices.SortStableFunc(beats, func(a, b *history.Op) int { return int(int64(a.PublicReply.Index) - int64(b.PublicReply.Index)) })
 	for _, o := range beats {
-		for _, id := range o.Answer.Live {
-			if g := gone[id]; g != nil && g.Answer.Index < o.Answer.Index {
+		for _, id := range o.PublicReply.Live {
+			if g := gone[id]; g != nil && g.PublicReply.Index < o.PublicReply.Index {
 				p.add(place(o), "slot %s is told to live at index %d, it was told to be reclaimed at index %d",
-					id, o.Answer.Index, g.Answer.Index)
+					id, o.PublicReply.Index, g.PublicReply.Index)
 			}
 		}
-		for _, id := range o.Answer.Reclaimed {
+		for _, id := range o.PublicReply.Reclaimed {
 			if gone[id] == nil {
 				gone[id] = o
 			}
@@ -415,9 +415,9 @@ func (x *Case) comeBack(p *problems) {
 	}
 }
 
-// together returns how many of the spans have an instant in common, at most, and
+// maxOverlap returns how many of the spans have an instant in common, at most, and
 // one that they have.
-func together(all []*history.Held) (most int, at history.Time) {
+func maxOverlap(all []*history.SlotHold) (most int, at history.Time) {
 	type edge struct {
 		at    history.Time
 		begin bool

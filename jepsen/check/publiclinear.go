@@ -39,8 +39,8 @@ type strictKey struct {
 // first returns the state with which a key begins. After a recovery, a strategy without windows
 // begins as if all of it had just been used.
 func (x *Case) first(k strictKey, s strategy.Strategy) (from strictState) {
-	if of := x.Story.Policies[k.Policy]; k.life > 0 && !of.UsesLedger() {
-		from.now = x.Story.Recoveries[k.life-1].Clock
+	if of := x.Replayed.Policies[k.Policy]; k.life > 0 && !of.UsesLedger() {
+		from.now = x.Replayed.Recoveries[k.life-1].Clock
 		s.Check(&from.State, int64(from.now), s.Limit())
 	}
 	return from
@@ -48,7 +48,7 @@ func (x *Case) first(k strictKey, s strategy.Strategy) (from strictState) {
 
 // onHold reports whether a key was to give nothing out, since the cluster had been recovered.
 func (x *Case) onHold(k strictKey, now clock.Millis) bool {
-	return k.life > 0 && now < x.Story.Recoveries[k.life-1].Reopens[k.Policy]
+	return k.life > 0 && now < x.Replayed.Recoveries[k.life-1].HoldUntil[k.Policy]
 }
 
 // strictModel is one key under a strategy, from a state on.
@@ -89,21 +89,21 @@ func strictModel(s strategy.Strategy, first strictState) porcupine.Model {
 // policies that only checks spend from. What became of calls with an unknown
 // outcome is known from the log, as with exchanges.
 func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
-	if len(x.Story.Bridged)+len(x.Story.Missing) > 0 {
+	if len(x.Replayed.Bridged)+len(x.Replayed.Missing) > 0 {
 		return nil // the states after a gap are not known
 	}
 	shared := make(map[string]bool) // with others than checks, or with other keys
-	for name, p := range x.Story.Policies {
+	for name, p := range x.Replayed.Policies {
 		shared[name] = p.Kind == policy.Fair
 	}
-	for _, all := range x.Story.Effects {
+	for _, all := range x.Replayed.Effects {
 		for _, e := range all {
 			for i := range e.cmd.Leases {
 				shared[e.cmd.Leases[i].Policy] = true
 			}
 		}
 	}
-	for _, e := range x.Story.Public {
+	for _, e := range x.Replayed.Public {
 		switch c := e.cmd.(type) {
 		case *fsm.Reserve:
 			shared[c.Policy] = true
@@ -112,7 +112,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 		}
 	}
 	keys := make(map[strictKey][]porcupine.Operation)
-	known := x.knownBy()
+	known := x.appliedBy()
 	for _, o := range x.ops {
 		if o.Kind != history.KindPublic || shared[o.Public.Policy] || x.local(o.Public.Policy) {
 			continue
@@ -120,17 +120,17 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 		e := x.public.effectOf[o]
 		switch {
 		case o.Public.Method == history.Peek && o.Outcome == history.OK:
-			k := strictKey{history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}, x.Story.life(o.Answer.Index)}
-			if !x.onHold(k, o.Answer.Clock) {
+			k := strictKey{history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}, x.Replayed.recoveriesBefore(o.PublicReply.Index)}
+			if !x.onHold(k, o.PublicReply.Clock) {
 				keys[k] = append(keys[k], porcupine.Operation{
-					ClientId: len(keys[k]), Input: strictOp{k.Budget, o.Answer.Clock, 1, true}, Call: int64(o.At),
-					Output: o.Answer.Decisions[0], Return: int64(o.Ended),
+					ClientId: len(keys[k]), Input: strictOp{k.Budget, o.PublicReply.Clock, 1, true}, Call: int64(o.At),
+					Output: o.PublicReply.Decisions[0], Return: int64(o.Ended),
 				})
 			}
 		case e == nil || o.Public.Method != history.Check && o.Public.Method != history.CheckMany:
 		default:
 			for i, key := range o.Public.Keys {
-				k := strictKey{history.Budget{Policy: o.Public.Policy, Key: key}, x.Story.life(e.index)}
+				k := strictKey{history.Budget{Policy: o.Public.Policy, Key: key}, x.Replayed.recoveriesBefore(e.index)}
 				if x.onHold(k, e.now) {
 					continue
 				}
@@ -142,7 +142,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 				}
 				op.Output = e.result.Decisions[i]
 				if o.Outcome == history.OK {
-					op.Output, op.Return = o.Answer.Decisions[i], int64(o.Ended)
+					op.Output, op.Return = o.PublicReply.Decisions[i], int64(o.Ended)
 				}
 				keys[k] = append(keys[k], op)
 			}
@@ -153,7 +153,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 
 // publicOrder checks that calls take effect between being sent and being answered.
 func publicOrder(x *Case, p *problems) {
-	x.answeredInOrder(p)
+	x.checkRealTimeOrder(p)
 	keys := x.strictKeys()
 	ops, largest := 0, 0
 	for _, b := range slices.SortedFunc(maps.Keys(keys), func(a, b strictKey) int {
@@ -163,7 +163,7 @@ func publicOrder(x *Case, p *problems) {
 		ops += len(h)
 		largest = max(largest, len(h))
 		at := Problem{Budget: b.String(), At: timeOf(h)}
-		of := x.Story.Policies[b.Policy]
+		of := x.Replayed.Policies[b.Policy]
 		s, err := strategy.New(of.Params())
 		switch {
 		case err != nil:
@@ -182,14 +182,14 @@ func publicOrder(x *Case, p *problems) {
 	}
 	p.stat("keys", "%d, the largest with %d operations", len(keys), largest)
 	p.stat("operations", "%d, want %d", ops, x.Need.PublicLinear)
-	if ops < x.Need.PublicLinear && len(x.Story.Bridged) == 0 {
+	if ops < x.Need.PublicLinear && len(x.Replayed.Bridged) == 0 {
 		p.add(Problem{}, "porcupine saw %d operations, want at least %d", ops, x.Need.PublicLinear)
 	}
 }
 
-// answeredInOrder checks that a call which was sent after another, or an exchange,
+// checkRealTimeOrder checks that a call which was sent after another, or an exchange,
 // was answered comes after it in the log; a peek, no earlier.
-func (x *Case) answeredInOrder(p *problems) {
+func (x *Case) checkRealTimeOrder(p *problems) {
 	var sent []*history.Op // by the time of their call
 	for _, o := range x.ops {
 		if indexOf(o) > 0 {

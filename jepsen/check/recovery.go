@@ -20,29 +20,29 @@ type Recovery struct {
 	Clock      clock.Millis // where its clock begins
 	At         history.Time // when that was
 	Backup     bool         // it was made of a backup, and not of what a node had
-	// Back says that the clock was set back. A window that the lost cluster had opened may then
+	// ClockSetBack says that the clock was set back. A window that the lost cluster had opened may then
 	// be opened again, and counts as another one.
-	Back bool
-	// Reopens says from when each policy gives something out.
-	Reopens map[string]clock.Millis
+	ClockSetBack bool
+	// HoldUntil says from when each policy gives something out.
+	HoldUntil map[string]clock.Millis
 }
 
-// life returns how many recoveries were before an entry.
-func (s *Story) life(index uint64) (n int) {
+// recoveriesBefore returns how many recoveries were before an entry.
+func (s *ReplayedLog) recoveriesBefore(index uint64) (n int) {
 	for n < len(s.Recoveries) && s.Recoveries[n].Index <= index {
 		n++
 	}
 	return n
 }
 
-// setBack reports whether a recovery set the clock back between two entries.
-func (s *Story) setBack(a, b uint64) bool {
-	return slices.ContainsFunc(s.Recoveries, func(r Recovery) bool { return r.Back && a < r.Index && r.Index <= b })
+// clockSetBack reports whether a recovery set the clock back between two entries.
+func (s *ReplayedLog) clockSetBack(a, b uint64) bool {
+	return slices.ContainsFunc(s.Recoveries, func(r Recovery) bool { return r.ClockSetBack && a < r.Index && r.Index <= b })
 }
 
 // recover goes on from the state with which a new generation begins, if that is what comes
 // next in the log. It has to be the older state, recovered, and nothing else.
-func (n *narrator) recover(gap raftlog.Gap) bool {
+func (n *replayer) recover(gap raftlog.Gap) bool {
 	n.compareSnapshots(gap.From)
 	if n.Last == 0 || len(n.snapshots) == 0 || n.snapshots[0].Index > gap.To {
 		return false
@@ -53,38 +53,38 @@ func (n *narrator) recover(gap raftlog.Gap) bool {
 		return false // jump says what is wrong, or knows less of it
 	}
 	r := Recovery{
-		Index:      s.Index,
-		Generation: m.Generation(),
-		Clock:      m.Now(),
-		At:         n.wall.At(int64(m.Now()) * clock.NanosPerMilli),
-		Backup:     n.backup != nil,
-		Back:       m.Now() < n.now,
+		Index:        s.Index,
+		Generation:   m.Generation(),
+		Clock:        m.Now(),
+		At:           n.wall.At(int64(m.Now()) * clock.NanosPerMilli),
+		Backup:       n.backup != nil,
+		ClockSetBack: m.Now() < n.now,
 	}
 	from := n.machine
 	if r.Backup {
 		from = n.backup
 	}
-	if err := renew(from, m, n.Last); err != nil || from.Index() != s.Index {
+	if err := recoverMachine(from, m, n.Last); err != nil || from.Index() != s.Index {
 		return false // it is a later state
 	}
 	if got, want := m.Freeze().Digest(), from.Freeze().Digest(); got != want {
 		n.replica.add(Problem{At: r.At, Index: r.Index}, "generation %d begins with a state with digest %.16s, "+
 			"the state that it was made of has %.16s once it is recovered", r.Generation, got, want)
 	}
-	n.books.recover(m, n.now, &r)
-	n.LeftOut += s.Index - gap.From + 1
+	n.oracle.recover(m, n.now, &r)
+	n.SkippedIndexes += s.Index - gap.From + 1
 	n.machine, n.now, n.backup, n.Last = m, m.Now(), nil, s.Index
 	n.Recoveries = append(n.Recoveries, r)
 	return true
 }
 
-// overRecovery reports whether an effect is that of a call with an idempotency key which was
+// spansRecovery reports whether an effect is that of a call with an idempotency key which was
 // repeated over a recovery: the new cluster does not know the key, and counts the call again.
-func (x *Case) overRecovery(calls []*history.Op, e *publicEffect, latest history.Time, p publicCalls) bool {
-	life := x.Story.life(e.index)
+func (x *Case) spansRecovery(calls []*history.Op, e *publicEffect, latest history.Time, p publicCalls) bool {
+	life := x.Replayed.recoveriesBefore(e.index)
 	return slices.ContainsFunc(calls, func(o *history.Op) bool {
 		last := p.effectOf[o]
-		if o.At > latest || last == nil || x.Story.life(last.index) <= life || p.forgotten[o][life] {
+		if o.At > latest || last == nil || x.Replayed.recoveriesBefore(last.index) <= life || p.forgotten[o][life] {
 			return false
 		}
 		if p.forgotten[o] == nil {
@@ -95,8 +95,8 @@ func (x *Case) overRecovery(calls []*history.Op, e *publicEffect, latest history
 	})
 }
 
-// renew recovers a machine as the other one was. last is the last entry of the lost cluster.
-func renew(m, as *fsm.Machine, last uint64) error {
+// recoverMachine recovers a machine as the other one was. last is the last entry of the lost cluster.
+func recoverMachine(m, as *fsm.Machine, last uint64) error {
 	c := fsm.Recover{Generation: as.Generation(), To: as.Now()}
 	as.Audits(0, func(a *fsm.AuditRecord) bool {
 		c.AuditNote = a.AuditNote // the last one
@@ -119,23 +119,23 @@ type lostWindow struct {
 
 // recover starts over with the policies of an older state. before is what the clock of the
 // lost cluster showed.
-func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
+func (b *oracle) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	lost, was := b.open, b.policy
 	b.open, b.limits, b.policy = make(map[history.Budget]*Window), make(map[string]escrow.Credits), make(map[string]policy.Policy)
-	b.before, b.life = make(map[history.Budget]*Window), b.life+1
-	b.slots, b.meters, b.blind = &slotBook{
+	b.before, b.recoveries = make(map[history.Budget]*Window), b.recoveries+1
+	b.slots, b.meters, b.hasGap = &slotOracle{
 		held:   make(map[string]*heldSlot),
 		fence:  b.slots.fence,
 		taken:  b.slots.taken,
 		ended:  b.slots.ended,
 		oldest: b.slots.oldest,
-	}, newMeterBook(), false
+	}, newMeterOracle(), false
 	_, policies := m.Policies()
 	for i := range policies {
 		b.limits[policies[i].Name], b.policy[policies[i].Name] = policies[i].Limit, policies[i].Policy
 	}
 	b.recordHolds(m)
-	r.Reopens = b.reopens
+	r.HoldUntil = b.reopens
 	for _, p := range b.policy {
 		if least := b.holdUntil(&p, r.Clock); b.reopens[p.Name] < least && !m.Inherits(p.Name) {
 			b.conserve.add(Problem{At: r.At, Index: r.Index, Budget: p.Name},
@@ -158,7 +158,7 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 		if w.leased() > 0 {
 			b.lost = append(b.lost, lostWindow{w, r.Clock + left + clock.Resolution})
 		}
-		if !r.Back && !w.draining && was[budget.Policy].Cadence == b.policy[budget.Policy].Cadence {
+		if !r.ClockSetBack && !w.draining && was[budget.Policy].Cadence == b.policy[budget.Policy].Cadence {
 			b.before[budget] = w
 		}
 	}
@@ -167,13 +167,13 @@ func (b *books) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 
 // holdUntil is the rule of docs/guarantees.md: until when a policy gives nothing out after a
 // recovery at an instant.
-func (b *books) holdUntil(p *policy.Policy, at clock.Millis) clock.Millis {
+func (b *oracle) holdUntil(p *policy.Policy, at clock.Millis) clock.Millis {
 	until := at
 	if p.UsesLedger() || p.Kind == policy.Meter {
 		until = p.Cadence.At(at).End
 	}
 	if p.Serves(policy.Lease) {
-		longest := p.Cadence.MaxLeaseTTL(b.longest)
+		longest := p.Cadence.MaxLeaseTTL(b.maxLeaseTTL)
 		if p.Cadence.Kind == escrow.Fixed {
 			longest = min(longest, p.Cadence.Period)
 		}
@@ -191,12 +191,12 @@ func (b *books) holdUntil(p *policy.Policy, at clock.Millis) clock.Millis {
 
 // isOnHold reports whether a budget gives nothing out at an instant, since the cluster was
 // recovered.
-func (b *books) isOnHold(budget history.Budget, now clock.Millis) bool {
+func (b *oracle) isOnHold(budget history.Budget, now clock.Millis) bool {
 	return b.open[budget] == nil && now < b.reopens[budget.Policy]
 }
 
-// endLost ends the windows of the lost cluster of which nobody can spend any more.
-func (b *books) endLost(now clock.Millis, index uint64, at history.Time) {
+// expireLostWindows ends the windows of the lost cluster of which nobody can spend any more.
+func (b *oracle) expireLostWindows(now clock.Millis, index uint64, at history.Time) {
 	kept := b.lost[:0]
 	for _, l := range b.lost {
 		if l.until <= now {
@@ -209,9 +209,9 @@ func (b *books) endLost(now clock.Millis, index uint64, at history.Time) {
 	b.lost = kept
 }
 
-// follow notes which window of the lost cluster a new one goes on with, if it does: then both
+// linkLostWindow notes which window of the lost cluster a new one goes on with, if it does: then both
 // together have one limit.
-func (b *books) follow(w *Window) {
+func (b *oracle) linkLostWindow(w *Window) {
 	if old := b.before[w.Budget]; old != nil && w.Start < old.End {
 		w.Continues = old
 	}

@@ -14,14 +14,14 @@ import (
 )
 
 // backup saves the state as `tkcoord snapshot save` does.
-func (s *stage) backup() raftlog.Snapshot {
+func (s *fixture) backup() raftlog.Snapshot {
 	b := saveSnapshot(s, s.machine, s.index)
 	b.Backup = true
 	return b
 }
 
 // recover loses the cluster and restores it from an older state.
-func (s *stage) recover(from raftlog.Snapshot) {
+func (s *fixture) recover(from raftlog.Snapshot) {
 	s.Helper()
 	m, err := from.Restore()
 	if err != nil {
@@ -50,15 +50,15 @@ func newRestored(t testing.TB) *play {
 	p := newPlay(t)
 	b := p.backup()
 	p.pass(time.Second)
-	o := p.exchange("e2", history.RoleEdge, ask(hot, 0, 0, 0, 100, 100))
-	p.window = o.Reply.Answers[0].Start
+	o := p.exchange("e2", history.RoleEdge, leaseRequest(hot, 0, 0, 0, 100, 100))
+	p.window = o.Reply.Responses[0].Start
 	p.admit("e2", hot, p.window, 60)
 	p.recover(b)
 	for range 2 {
-		p.exchange("e2", history.RoleEdge, ask(hot, 0, 0, 0, 100, 100))
+		p.exchange("e2", history.RoleEdge, leaseRequest(hot, 0, 0, 0, 100, 100))
 		p.pass(2 * time.Second)
 	}
-	now := p.exchange("e2", history.RoleEdge, ask(hot, 0, 0, 0, 100, 100)).Reply.Answers[0]
+	now := p.exchange("e2", history.RoleEdge, leaseRequest(hot, 0, 0, 0, 100, 100)).Reply.Responses[0]
 	p.admit("e2", hot, now.Start, 100)
 	return p
 }
@@ -95,8 +95,8 @@ func TestRecovery(t *testing.T) {
 				!strings.Contains(text, tt.text) {
 				t.Errorf("fails %q, want %q with %q:\n%s", names, tt.want, tt.text, text)
 			}
-			if len(x.Story.Recoveries) != 1 || len(x.Story.Bridged) != 0 {
-				t.Errorf("recoveries %+v, bridged %v", x.Story.Recoveries, x.Story.Bridged)
+			if len(x.Replayed.Recoveries) != 1 || len(x.Replayed.Bridged) != 0 {
+				t.Errorf("recoveries %+v, bridged %v", x.Replayed.Recoveries, x.Replayed.Bridged)
 			}
 		})
 	}
@@ -106,8 +106,8 @@ func TestRecovery(t *testing.T) {
 func TestWindowGoesOn(t *testing.T) {
 	x := newRestored(t).finish()
 	var lost, next *Window
-	for _, w := range x.Story.Windows {
-		if w.Budget == hot && w.Life == 1 {
+	for _, w := range x.Replayed.Windows {
+		if w.Budget == hot && w.Recoveries == 1 {
 			if next == nil || w.Start > next.Start {
 				next = w
 			}
@@ -120,11 +120,11 @@ func TestWindowGoesOn(t *testing.T) {
 	if !slices.Equal(names, []string{"I1 limit"}) || !strings.Contains(text, "60 units were admitted in window") {
 		t.Errorf("fails %q:\n%s", names, text)
 	}
-	b := newBooks()
+	b := newOracle()
 	b.before = map[history.Budget]*Window{hot: lost}
 	for _, start := range []clock.Millis{lost.Start, lost.End - 1, lost.End} {
-		w := &Window{WindowID: WindowID{Budget: hot, Start: start, Life: 1}}
-		b.enter(w)
+		w := &Window{WindowID: WindowID{Budget: hot, Start: start, Recoveries: 1}}
+		b.applyTotals(w)
 		if (w.Continues == lost) != (start < lost.End) {
 			t.Errorf("a window from %d on continues %v, the lost one is [%d, %d)", start, w.Continues, lost.Start, lost.End)
 		}
@@ -139,14 +139,14 @@ func TestClockSetBack(t *testing.T) {
 	p.entry(fsm.Step{To: p.clock() + ahead})
 	p.epoch += ahead
 	p.pass(4 * time.Second) // the windows that the step made longer are over
-	o := p.exchange("e2", history.RoleEdge, ask(hot, 0, 0, 0, 100, 100))
-	first := o.Reply.Answers[0]
+	o := p.exchange("e2", history.RoleEdge, leaseRequest(hot, 0, 0, 0, 100, 100))
+	first := o.Reply.Responses[0]
 	p.admit("e2", hot, first.Start, first.Granted)
 	p.epoch -= ahead
 	p.recover(saveSnapshot(t, p.machine, p.index))
 	p.faults = append(p.faults[:1], Fault{Nemesis: "recover-clock", From: from, To: p.at})
 	p.pass(time.Duration(first.Start+10-p.clock()) * time.Millisecond)
-	again := p.exchange("e2", history.RoleEdge, ask(hot, 0, 0, 0, 100, 100)).Reply.Answers[0]
+	again := p.exchange("e2", history.RoleEdge, leaseRequest(hot, 0, 0, 0, 100, 100)).Reply.Responses[0]
 	p.admit("e2", hot, again.Start, 100)
 	if again.Start != first.Start || again.Granted != 100 {
 		t.Fatalf("granted %+v, and before the recovery %+v: want the same window", again, first)
@@ -166,7 +166,7 @@ func TestRepeatedOverRecovery(t *testing.T) {
 		p.recover(b)
 		p.pass(2 * time.Second)
 		answered := p.call("c1", history.Check, "hot", 1, "z")
-		answered.At, answered.Public.Once = sent.At, once
+		answered.At, answered.Public.IdempotencyKey = sent.At, once
 		p.clients["c1"].Ops = []history.Op{*answered}
 		if names, text := failing(t, p.finish()); !slices.Equal(names, want) {
 			t.Errorf("with the key %q it fails %q, want %q:\n%s", once, names, want, text)
@@ -179,14 +179,14 @@ func TestRevokedAndLost(t *testing.T) {
 	p := newPlay(t)
 	p.entry(fsm.Policies{Put: []policy.Policy{limitPolicy("slow", 100, 60_000)}})
 	slow := history.Budget{Policy: "slow", Key: "a"}
-	p.exchange("e2", history.RoleEdge, ask(slow, 0, 0, 0, 10, 10))
+	p.exchange("e2", history.RoleEdge, leaseRequest(slow, 0, 0, 0, 10, 10))
 	p.entry(fsm.Policies{Put: []policy.Policy{limitPolicy("slow", 100, 1000)}})
 	p.recover(saveSnapshot(t, p.machine, p.index))
 	x := p.finish()
 	if names, text := failing(t, x); len(names) > 0 {
 		t.Errorf("fails %q:\n%s", names, text)
 	}
-	if r := x.Story.Recoveries[0]; r.Reopens["slow"] < r.Clock+20_000 {
-		t.Errorf("it serves again %d ms after the recovery, edges may have leases for 30 s", r.Reopens["slow"]-r.Clock)
+	if r := x.Replayed.Recoveries[0]; r.HoldUntil["slow"] < r.Clock+20_000 {
+		t.Errorf("it serves again %d ms after the recovery, edges may have leases for 30 s", r.HoldUntil["slow"]-r.Clock)
 	}
 }

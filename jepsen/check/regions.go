@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A use is units of a window that a client admitted, or was told that it may.
-type use struct {
+// A admission is units of a window that a client admitted, or was told that it may.
+type admission struct {
 	WindowID // Start is the window's number in all clusters; minus its end if no log tells the start
 	units    escrow.Credits
 	at       history.Time // it was decided then or later; 0 if that is not known
@@ -19,32 +19,32 @@ type use struct {
 	debit    bool // by a call, which may cross the budget
 }
 
-// uses returns all that one cluster gave to clients of budgets with windows.
-func (x *Case) uses() (all []use) {
+// allAdmissions returns all that one cluster gave to clients of budgets with windows.
+func (x *Case) allAdmissions() (all []admission) {
 	for _, c := range x.History {
 		for _, a := range c.Admitted {
-			all = append(all, use{WindowID: WindowID{Budget: a.Budget, Start: a.Window}, units: a.Units, at: a.Last, client: c.Client})
+			all = append(all, admission{WindowID: WindowID{Budget: a.Budget, Start: a.Window}, units: a.Units, at: a.Last, client: c.Client})
 		}
 	}
 	for _, o := range x.ops {
 		if o.Kind != history.KindPublic || o.Outcome != history.OK || o.Public.Method == history.Peek {
 			continue
 		}
-		if p := x.Story.Policies[o.Public.Policy]; !p.Serves(policy.Lease) {
+		if p := x.Replayed.Policies[o.Public.Policy]; !p.Serves(policy.Lease) {
 			continue
 		}
 		add := func(key string, end clock.Millis, units escrow.Credits) {
 			id := WindowID{Budget: history.Budget{Policy: o.Public.Policy, Key: key}}
-			id.Start = x.Story.starts[ending{id.Budget, end}]
+			id.Start = x.Replayed.starts[windowEnd{id.Budget, end}]
 			if id.Start == 0 {
 				id.Start = -end
 			}
-			all = append(all, use{id, units, o.At, o.Client, o.Public.Method == history.Debit})
+			all = append(all, admission{id, units, o.At, o.Client, o.Public.Method == history.Debit})
 		}
-		if o.Answer.Granted > 0 {
-			add(o.Public.Keys[0], o.Answer.End, o.Answer.Granted)
+		if o.PublicReply.Granted > 0 {
+			add(o.Public.Keys[0], o.PublicReply.End, o.PublicReply.Granted)
 		}
-		for i, d := range o.Answer.Decisions {
+		for i, d := range o.PublicReply.Decisions {
 			if d.Allowed {
 				add(o.Public.Keys[i], clock.Millis(d.ResetAt), escrow.Credits(o.Public.Amount))
 			}
@@ -63,8 +63,8 @@ func regionLimits(x *Case, p *problems) {
 	}
 	sums := make(map[WindowID]*sum)
 	for _, c := range x.clusters {
-		for _, u := range c.uses() {
-			if x.Story.Policies[u.Policy].Kind == policy.Fair {
+		for _, u := range c.allAdmissions() {
+			if x.Replayed.Policies[u.Policy].Kind == policy.Fair {
 				u.Key = "" // tenants have one limit
 			}
 			if sums[u.WindowID] == nil {
@@ -80,7 +80,7 @@ func regionLimits(x *Case, p *problems) {
 	}
 	shared, full := 0, 0
 	for _, id := range sortedWindows(sums) {
-		s, limit := sums[id], x.Story.Policies[id.Policy].Limit
+		s, limit := sums[id], x.Replayed.Policies[id.Policy].Limit
 		if s.units > limit+s.crossing {
 			p.add(Problem{At: s.last, Budget: id.String()}, "%d units were admitted in window %d, its limit is %d: %v",
 				s.units, id.Start, limit, s.by)
@@ -103,15 +103,15 @@ func regionLimits(x *Case, p *problems) {
 func regionEscrows(x *Case, p *problems) {
 	for _, r := range x.clusters[1:] {
 		sums, closest, alone := make(map[WindowID]escrow.Credits), time.Hour, 0
-		for _, u := range r.uses() {
+		for _, u := range r.allAdmissions() {
 			sums[u.WindowID] += u.units
-			w := x.Story.Windows[x.windowOf(&history.Admission{Budget: u.Budget, Admitted: history.Admitted{Window: u.Start, First: u.at}})]
-			if w == nil || w.Ended == history.Never || u.at == 0 || x.Story.Policies[u.Policy].RegionMinimum > 0 {
+			w := x.Replayed.Windows[x.windowOf(&history.Admission{Budget: u.Budget, Admitted: history.Admitted{Window: u.Start, First: u.at}})]
+			if w == nil || w.Ended == history.Never || u.at == 0 || x.Replayed.Policies[u.Policy].RegionMinimum > 0 {
 				continue
 			}
 			late := u.at.Sub(w.Ended)
 			closest = min(closest, -late)
-			if late > placeWithin+x.Wall.Bend() {
+			if late > placeWithin+x.Wall.MaxSkew() {
 				p.add(Problem{
 					At:     u.at,
 					Client: u.client,
@@ -120,10 +120,10 @@ func regionEscrows(x *Case, p *problems) {
 				}, "%s admitted %v after window [%d, %d) had ended at the root", r.Name, late, w.Start, w.End)
 			}
 		}
-		kept := x.keptBy(regionEdge + r.Name)
+		kept := x.outstandingOf(regionEdge + r.Name)
 		for _, id := range sortedWindows(sums) {
-			of := x.Story.Policies[id.Policy]
-			if id.Start < 0 || len(x.Story.Bridged)+len(x.Story.Missing) > 0 {
+			of := x.Replayed.Policies[id.Policy]
+			if id.Start < 0 || len(x.Replayed.Bridged)+len(x.Replayed.Missing) > 0 {
 				continue
 			}
 			if own := of.RegionMinimum.Of(of.Limit); sums[id] > kept[id]+own {
@@ -138,13 +138,13 @@ func regionEscrows(x *Case, p *problems) {
 	}
 }
 
-// keptBy returns what an edge was granted and did not return, by the number of the window.
-func (x *Case) keptBy(edge string) map[WindowID]escrow.Credits {
+// outstandingOf returns what an edge was granted and did not return, by the number of the window.
+func (x *Case) outstandingOf(edge string) map[WindowID]escrow.Credits {
 	kept := make(map[WindowID]escrow.Credits)
-	for id, w := range x.Story.Windows {
+	for id, w := range x.Replayed.Windows {
 		for h, a := range w.Holders {
-			id.Life = 0
-			if x.Story.EdgeOf[h] == edge {
+			id.Recoveries = 0
+			if x.Replayed.EdgeOf[h] == edge {
 				kept[id] += a.Granted - a.Returned
 			}
 		}
@@ -163,15 +163,15 @@ func regionService(x *Case, p *problems) {
 				again[what] = at
 			}
 		}
-		for _, u := range r.uses() {
-			if x.Story.Policies[u.Policy].Cadence.Period <= 1000 { // a longer window may be spent
+		for _, u := range r.allAdmissions() {
+			if x.Replayed.Policies[u.Policy].Cadence.Period <= 1000 { // a longer window may be spent
 				did("admissions of "+u.Policy, u.at)
 			}
 		}
 		for _, c := range r.History {
 			for _, h := range c.Held {
 				// A lock may stay elsewhere, and a root that was recovered gives no shares for long.
-				if c.Role == history.RoleEdge && x.Story.Policies[h.Policy].Guard.MaxLimit > 1 && len(x.Story.Recoveries) == 0 {
+				if c.Role == history.RoleEdge && x.Replayed.Policies[h.Policy].Guard.MaxLimit > 1 && len(x.Replayed.Recoveries) == 0 {
 					did("shares of "+h.Policy, h.First)
 				}
 			}

@@ -9,20 +9,20 @@ import (
 // replicas checks I9: the comparison at the end of the run, every comparison
 // that the nodes made themselves, and all snapshots, against the replay.
 func replicas(x *Case, p *problems) {
-	p.take(x.Story.replica)
-	for _, a := range x.Story.Alarms {
+	p.take(x.Replayed.replica)
+	for _, a := range x.Replayed.Alarms {
 		if a.Kind == "digest" {
 			p.add(Problem{}, "the cluster raised an alarm against %s: %s", a.Node, a.Detail)
 		}
 	}
-	p.stat("snapshots compared", "%d", len(x.Story.Log.Snapshots))
-	p.stat("digests in the log", "%d", len(x.Story.Digests))
+	p.stat("snapshots compared", "%d", len(x.Replayed.Log.Snapshots))
+	p.stat("digests in the log", "%d", len(x.Replayed.Digests))
 	if x.Digests == nil {
 		p.add(Problem{}, "the replicas were not compared at the end")
 		return
 	}
-	want, known := x.Story.Digests[x.Digests.Index]
-	if !known && !x.Story.missing(x.Digests.Index) {
+	want, known := x.Replayed.Digests[x.Digests.Index]
+	if !known && !x.Replayed.missing(x.Digests.Index) {
 		p.add(Problem{Index: x.Digests.Index}, "the replicas were compared at entry %d, which the log does not have", x.Digests.Index)
 	}
 	for _, node := range x.Nodes {

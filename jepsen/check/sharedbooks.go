@@ -7,53 +7,53 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A checked is what checks took of the budget of a Fair policy in the window until end. What edges
+// A tenantUsage is what checks took of the budget of a Fair policy in the window until end. What edges
 // hold of it for its tenants is in the windows of the books.
-type checked struct {
+type tenantUsage struct {
 	end   clock.Millis
 	units escrow.Credits
 }
 
-// share enters a check that tenants of a Fair policy made.
-func (b *books) share(p *policy.Policy, c *fsm.Check, e *publicEffect, at Problem) {
+// applyTenantCheck enters a check that tenants of a Fair policy made.
+func (b *oracle) applyTenantCheck(p *policy.Policy, c *fsm.Check, e *publicEffect, at Problem) {
 	for i := range c.Keys {
 		if e.result.KeyErrs != nil && e.result.KeyErrs[i] != nil || !e.result.Decisions[i].Allowed {
 			continue
 		}
-		if end := p.Cadence.At(e.now).End; b.checked[p.Name].end != end {
-			b.checked[p.Name] = checked{end: end}
+		if end := p.Cadence.At(e.now).End; b.tenantUsage[p.Name].end != end {
+			b.tenantUsage[p.Name] = tenantUsage{end: end}
 		}
-		if out := b.sharedOut(p, e.now); out+escrow.Credits(c.Cost) > p.Limit {
+		if out := b.sharedOutstanding(p, e.now); out+escrow.Credits(c.Cost) > p.Limit {
 			b.conserve.add(at, "a check of %d is allowed to %q, while %d of %d are out for all tenants", c.Cost, c.Keys[i], out, p.Limit)
 		}
-		t := b.checked[p.Name]
+		t := b.tenantUsage[p.Name]
 		t.units += escrow.Credits(c.Cost)
-		b.checked[p.Name] = t
+		b.tenantUsage[p.Name] = t
 	}
 }
 
-// sharedOut returns what is out of the budget of a Fair policy in the window that runs at now.
-func (b *books) sharedOut(p *policy.Policy, now clock.Millis) (out escrow.Credits) {
+// sharedOutstanding returns what is out of the budget of a Fair policy in the window that runs at now.
+func (b *oracle) sharedOutstanding(p *policy.Policy, now clock.Millis) (out escrow.Credits) {
 	end := p.Cadence.At(now).End
-	if t := b.checked[p.Name]; t.end == end {
+	if t := b.tenantUsage[p.Name]; t.end == end {
 		out = t.units
 	}
 	for budget, w := range b.open {
 		if budget.Policy == p.Name && p.Cadence.At(w.Start).End == end {
-			out += w.Out()
+			out += w.Outstanding()
 		}
 	}
 	return out
 }
 
-// shared reports whether w is a part of a budget that tenants share now.
-func (b *books) shared(w *Window, now clock.Millis) bool {
+// isShared reports whether w is a part of a budget that tenants share now.
+func (b *oracle) isShared(w *Window, now clock.Millis) bool {
 	return b.policy[w.Policy].Kind == policy.Fair && !b.leftBehind(w, now)
 }
 
 // leftBehind reports whether a step of the clock began another window of a budget that tenants share. Of
 // the one before nothing is leased any more, and it ends when nobody can spend what was.
-func (b *books) leftBehind(w *Window, now clock.Millis) bool {
+func (b *oracle) leftBehind(w *Window, now clock.Millis) bool {
 	p := b.policy[w.Policy]
 	return p.Kind == policy.Fair && p.Cadence.At(w.Start).End != p.Cadence.At(now).End
 }

@@ -35,7 +35,7 @@ func publicShares(x *Case, p *problems) {
 		}
 	}
 	leased := make(map[string]bool)
-	for _, all := range x.Story.Effects {
+	for _, all := range x.Replayed.Effects {
 		for _, e := range all {
 			for i := range e.cmd.Leases {
 				leased[e.cmd.Leases[i].Policy] = true
@@ -44,20 +44,20 @@ func publicShares(x *Case, p *problems) {
 	}
 	windows, admitted := make(map[string]*sharedWindow), make(map[sharedID]int64)
 	count, full, denied := 0, 0, 0
-	for _, e := range x.Story.Public { // in the order of the log
+	for _, e := range x.Replayed.Public { // in the order of the log
 		c, ok := e.cmd.(*fsm.Check)
-		if !ok || x.Story.Policies[c.Policy].Kind != policy.Fair {
+		if !ok || x.Replayed.Policies[c.Policy].Kind != policy.Fair {
 			continue
 		}
-		of := x.Story.Policies[c.Policy]
+		of := x.Replayed.Policies[c.Policy]
 		w := windows[c.Policy]
 		if w == nil {
 			w = &sharedWindow{known: make(map[string]int64), leased: leased[c.Policy]}
 			windows[c.Policy] = w
 		}
 		at, decisions := Problem{At: e.at, Index: e.index, Budget: c.Policy}, e.result.Decisions
-		if o := opOf[e]; o != nil && len(o.Answer.Decisions) == len(c.Keys) {
-			decisions = o.Answer.Decisions
+		if o := opOf[e]; o != nil && len(o.PublicReply.Decisions) == len(c.Keys) {
+			decisions = o.PublicReply.Decisions
 		}
 		w.largest = max(w.largest, c.Cost)
 		for i, tenant := range c.Keys {
@@ -102,7 +102,7 @@ func (x *Case) checkLeasedShares(admitted map[sharedID]int64, p *problems) {
 	units := int64(0)
 	all := x.admissions()
 	for _, id := range sortedWindows(all) {
-		of := x.Story.Policies[id.Policy]
+		of := x.Replayed.Policies[id.Policy]
 		if of.Kind != policy.Fair {
 			continue
 		}

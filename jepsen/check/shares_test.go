@@ -31,10 +31,10 @@ limiters:
 		p.call("mixed", history.Check, "mixed", 5, "a")
 	}
 	b := history.Budget{Policy: "mixed", Key: "b"}
-	a := p.exchange("e1", history.RoleEdge, ask(b, 0, 0, 0, 5, 5)).Reply.Answers[0]
+	a := p.exchange("e1", history.RoleEdge, leaseRequest(b, 0, 0, 0, 5, 5)).Reply.Responses[0]
 	p.admit("e1", b, a.Start, a.Granted)
 	p.call("mixed", history.CheckMany, "mixed", 1, slices.Repeat([]string{"a"}, 12)...)
-	p.exchange("e1", history.RoleEdge, ask(b, a.Start, a.Granted, 0, 0, 0))
+	p.exchange("e1", history.RoleEdge, leaseRequest(b, a.Start, a.Granted, 0, 0, 0))
 	return p
 }
 
@@ -48,16 +48,16 @@ func TestShares(t *testing.T) {
 	}{
 		{"none", func(*publicPlay) {}, nil, ""},
 		{"a tenant that gets all and more", func(p *publicPlay) {
-			for i := range p.op("team", 2).Answer.Decisions {
-				p.op("team", 2).Answer.Decisions[i].Allowed = true
+			for i := range p.op("team", 2).PublicReply.Decisions {
+				p.op("team", 2).PublicReply.Decisions[i].Allowed = true
 			}
 		}, []string{"P1 decided", "P6 shares"}, "21 units were admitted for all tenants of team"},
 		{"a tenant that comes late to nothing", func(p *publicPlay) {
-			p.op("team", 3).Answer.Decisions[0].Allowed = false
+			p.op("team", 3).PublicReply.Decisions[0].Allowed = false
 		}, []string{"P1 decided", "P6 shares"}, `tenant "b" is denied 1 and has 0`},
 		{"checks that do not see what edges have of another tenant", func(p *publicPlay) {
-			for i := range p.op("mixed", 2).Answer.Decisions {
-				p.op("mixed", 2).Answer.Decisions[i].Allowed = true
+			for i := range p.op("mixed", 2).PublicReply.Decisions {
+				p.op("mixed", 2).PublicReply.Decisions[i].Allowed = true
 			}
 		}, []string{"P1 decided", "P6 shares"}, "checks and edges admitted more than 20 for all tenants of mixed"},
 	} {

@@ -14,9 +14,9 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A stage makes histories by hand: a state machine, a log and clients that are
+// A fixture makes histories by hand: a state machine, a log and clients that are
 // told what happens and when. What it makes is good unless a test spoils it.
-type stage struct {
+type fixture struct {
 	testing.TB
 	machine *fsm.Machine
 	log     raftlog.Log
@@ -37,15 +37,15 @@ const (
 	wallZero = int64(1_800_000_000_000_000_000) // the machine's wall clock at real time 0
 )
 
-func newStage(t testing.TB, policies ...policy.Policy) *stage {
-	s := &stage{
+func newStage(t testing.TB, policies ...policy.Policy) *fixture {
+	s := &fixture{
 		TB: t, machine: fsm.New(), at: 1000 * ms, epoch: 1_800_000_000_000, clients: make(map[string]*history.Client),
 		seq: make(map[string]uint64), session: make(map[string]uint64),
 	}
 	s.meta = Meta{
-		Nodes: []string{"n1", "n2", "n3"}, Nemeses: []string{"pause"}, Linear: []string{"cell"}, Need: DefaultNeeds(),
+		Nodes: []string{"n1", "n2", "n3"}, Nemeses: []string{"pause"}, Linear: []string{"cell"}, Need: DefaultRequirements(),
 		Wall: history.WallClock{
-			{Mono: 0, Wall: wallZero, Within: 1}, {Mono: 3600_000 * ms, Wall: wallZero + int64(3600_000*ms), Within: 1},
+			{Mono: 0, Wall: wallZero, Uncertainty: 1}, {Mono: 3600_000 * ms, Wall: wallZero + int64(3600_000*ms), Uncertainty: 1},
 		},
 	}
 	n := &s.meta.Need
@@ -65,12 +65,12 @@ func limitPolicy(name string, limit escrow.Credits, period escrow.Millis) policy
 }
 
 // clock is the cluster clock at the present real time.
-func (s *stage) clock() clock.Millis { return s.epoch + clock.Millis(s.at/ms) }
+func (s *fixture) clock() clock.Millis { return s.epoch + clock.Millis(s.at/ms) }
 
-func (s *stage) pass(d time.Duration) { s.at += history.Time(d) }
+func (s *fixture) pass(d time.Duration) { s.at += history.Time(d) }
 
 // entry appends one entry that is made now.
-func (s *stage) entry(cmds ...fsm.Command) fsm.Outcome {
+func (s *fixture) entry(cmds ...fsm.Command) fsm.Outcome {
 	s.Helper()
 	var b fsm.Batch
 	for _, c := range cmds {
@@ -88,11 +88,11 @@ func (s *stage) entry(cmds ...fsm.Command) fsm.Outcome {
 	return out
 }
 
-func (s *stage) client(name, role string) *history.Client {
+func (s *fixture) client(name, role string) *history.Client {
 	c := s.clients[name]
 	if c == nil {
 		c = &history.Client{
-			Head: history.Head{Version: 1, Client: name, Role: role, Edge: name, Began: s.at}, Complete: true,
+			Header: history.Header{Version: 1, Client: name, Role: role, Edge: name, Began: s.at}, Complete: true,
 			Names: make(map[int]history.Budget),
 		}
 		s.clients[name] = c
@@ -112,19 +112,19 @@ func key(c *history.Client, b history.Budget) int {
 }
 
 // exchange asks and is answered within 3 ms.
-func (s *stage) exchange(name, role string, asks ...fsm.LeaseRequest) *history.Op {
+func (s *fixture) exchange(name, role string, asks ...fsm.LeaseRequest) *history.Op {
 	s.Helper()
 	s.seq[name]++
 	return s.send(name, role, s.seq[name], asks...)
 }
 
 // send is exchange with a sequence number of its own.
-func (s *stage) send(name, role string, seq uint64, asks ...fsm.LeaseRequest) *history.Op {
+func (s *fixture) send(name, role string, seq uint64, asks ...fsm.LeaseRequest) *history.Op {
 	s.Helper()
 	c := s.client(name, role)
 	req := &history.Exchange{Edge: name, Incarnation: 7, Session: s.session[name], Seq: seq}
 	for _, a := range asks {
-		req.Asks = append(req.Asks, history.Ask{
+		req.Requests = append(req.Requests, history.LeaseRequest{
 			Key: key(c, history.Budget{Policy: a.Policy, Key: a.Key}), Window: a.Window, Used: a.Used, Returned: a.Returned,
 			Need: a.Need, Want: a.Want,
 		})
@@ -146,7 +146,7 @@ func (s *stage) send(name, role string, seq uint64, asks ...fsm.LeaseRequest) *h
 	o.Ended = s.at
 	o.Reply = &history.Reply{Session: uint64(res.Session), Index: out.Index, Clock: out.Now}
 	for i := range res.Leases {
-		o.Reply.Answers = append(o.Reply.Answers, answerOf(&res.Leases[i]))
+		o.Reply.Responses = append(o.Reply.Responses, toLeaseResponse(&res.Leases[i]))
 	}
 	s.at += ms
 	c.Ops = append(c.Ops, o)
@@ -154,22 +154,22 @@ func (s *stage) send(name, role string, seq uint64, asks ...fsm.LeaseRequest) *h
 }
 
 // admit records that an edge admitted units now.
-func (s *stage) admit(name string, b history.Budget, window escrow.Millis, units escrow.Credits) {
+func (s *fixture) admit(name string, b history.Budget, window escrow.Millis, units escrow.Credits) {
 	c := s.client(name, history.RoleEdge)
 	c.Admitted = append(c.Admitted, history.Admission{Budget: b, Admitted: history.Admitted{
-		Key: key(c, b), Window: window, Units: units, Times: int64(units), First: s.at, Last: s.at,
+		Key: key(c, b), Window: window, Units: units, Count: int64(units), First: s.at, Last: s.at,
 	}})
 }
 
-func (s *stage) deny(name string, b history.Budget) {
+func (s *fixture) deny(name string, b history.Budget) {
 	c := s.client(name, history.RoleEdge)
 	c.Denied = append(c.Denied, history.Denial{
-		Budget: b, Denied: history.Denied{Key: key(c, b), Why: "local", Units: 1, Times: 1, First: s.at, Last: s.at},
+		Budget: b, Denied: history.Denied{Key: key(c, b), Reason: "local", Units: 1, Count: 1, First: s.at, Last: s.at},
 	})
 }
 
 // finish ends the run: last write, digests, phases.
-func (s *stage) finish() *Case {
+func (s *fixture) finish() *Case {
 	last := s.exchange("final", history.RoleDirect)
 	s.meta.Last = &LastWrite{At: last.At, Took: last.Ended.Sub(last.At), Index: last.Reply.Index}
 	out := s.entry(fsm.Digest{})

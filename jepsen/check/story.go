@@ -23,9 +23,9 @@ type Step struct {
 	Wall clock.Millis
 	// Now is the cluster clock after the stamp, and Jump by how much a step of
 	// the clock in the same entry then moved it.
-	Now  clock.Millis
-	Jump clock.Millis
-	Out  escrow.Credits // over all budgets, after the entry
+	Now         clock.Millis
+	Jump        clock.Millis
+	Outstanding escrow.Credits // over all budgets, after the entry
 }
 
 // A RequestID names a request: repeats of it have the same one.
@@ -35,8 +35,8 @@ type RequestID struct {
 	Seq         uint64
 }
 
-// A Story is what the committed log says happened, in order.
-type Story struct {
+// A ReplayedLog is what the committed log says happened, in order.
+type ReplayedLog struct {
 	Settings fsm.Settings
 	Steps    []Step
 	// Effects are the exchanges that were settled, by request, in the order of
@@ -58,24 +58,24 @@ type Story struct {
 	Log     *raftlog.Log
 	Bridged []raftlog.Gap // replaced by a snapshot
 	Missing []raftlog.Gap // not replaced by anything
-	// Recoveries are those whose beginning is known, in their order, and LeftOut counts the
+	// Recoveries are those whose beginning is known, in their order, and SkippedIndexes counts the
 	// indexes that recoveries left out and nobody ever wrote.
-	Recoveries []Recovery
-	LeftOut    uint64
+	Recoveries     []Recovery
+	SkippedIndexes uint64
 
-	starts                 map[ending]clock.Millis // see named
-	peeks                  map[*history.Op]*peeked
-	books                  *books
+	starts                 map[windowEnd]clock.Millis // see named
+	peeks                  map[*history.Op]*peekResult
+	oracle                 *oracle
 	replay, replica, skews problems
 }
 
-// Covered returns the share of the committed log that was replayed.
-func (s *Story) Covered() float64 {
+// Coverage returns the share of the committed log that was replayed.
+func (s *ReplayedLog) Coverage() float64 {
 	missing := uint64(0)
 	for _, g := range append(s.Bridged, s.Missing...) {
 		missing += g.To - g.From + 1
 	}
-	written := s.Log.Committed - s.LeftOut
+	written := s.Log.Committed - s.SkippedIndexes
 	if written == 0 {
 		return 0
 	}
@@ -87,7 +87,7 @@ func (id RequestID) String() string {
 }
 
 // Describe says what entry index holds, for people.
-func (s *Story) Describe(index uint64) string {
+func (s *ReplayedLog) Describe(index uint64) string {
 	var b strings.Builder
 	for i := range s.Log.Entries {
 		e := &s.Log.Entries[i]

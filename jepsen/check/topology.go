@@ -33,13 +33,13 @@ const (
 // newTopologyCase is NewCase for a run with regions. logs has that of the root, and then those of m.Regions.
 func newTopologyCase(m Meta, h history.History, logs []*raftlog.Log, f []Fault, lines []LogLine) *Case {
 	ops := h.Ops()
-	root := &Case{Meta: m, History: slices.Clone(h), Faults: f, Story: Replay(logs[0], m.Wall, ops...)}
+	root := &Case{Meta: m, History: slices.Clone(h), Faults: f, Replayed: Replay(logs[0], m.Wall, ops...)}
 	root.Name = "root"
 	clusters := []*Case{root}
 	for i, of := range m.Regions {
-		r := &Case{Meta: of, Story: Replay(logs[i+1], m.Wall)}
+		r := &Case{Meta: of, Replayed: Replay(logs[i+1], m.Wall)}
 		r.Phases, r.Wall = m.Phases, m.Wall
-		maps.Copy(r.Story.Policies, root.Story.Policies)
+		maps.Copy(r.Replayed.Policies, root.Replayed.Policies)
 		r.History = slices.DeleteFunc(slices.Clone(h), func(c *history.Client) bool { return !r.has(c.Client) })
 		root.History = slices.DeleteFunc(root.History, func(c *history.Client) bool { return r.has(c.Client) })
 		for _, fault := range f {
@@ -69,7 +69,7 @@ func newTopologyCase(m Meta, h history.History, logs []*raftlog.Log, f []Fault, 
 	return &Case{
 		Meta:     m,
 		History:  h,
-		Story:    root.Story,
+		Replayed: root.Replayed,
 		Faults:   f,
 		Lines:    lines,
 		ops:      ops,
@@ -87,15 +87,15 @@ func (x *Case) decides(o *history.Op) (region, root bool) {
 	if o.Kind != history.KindPublic {
 		return true, false
 	}
-	switch kind := x.Story.Policies[o.Public.Policy].Kind; o.Public.Method {
+	switch kind := x.Replayed.Policies[o.Public.Policy].Kind; o.Public.Method {
 	case history.Check, history.CheckMany:
 		region = kind == policy.Federated || kind == policy.Fair
 	case history.Debit: // the root decides one that may cross the budget
 		if o.Outcome != history.OK {
 			return true, true
 		}
-		region = !x.Story.missing(o.Answer.Index) && !slices.ContainsFunc(x.Story.Public, func(e *publicEffect) bool {
-			return e.index == o.Answer.Index && e.now == o.Answer.Clock && alike(e, o.Answer)
+		region = !x.Replayed.missing(o.PublicReply.Index) && !slices.ContainsFunc(x.Replayed.Public, func(e *publicEffect) bool {
+			return e.index == o.PublicReply.Index && e.now == o.PublicReply.Clock && replyMatches(e, o.PublicReply)
 		})
 	}
 	return region, !region
@@ -108,7 +108,7 @@ func withRootsIDs(o *history.Op) *history.Op {
 		return o
 	}
 	lists := [][]string{o.Public.Keys}
-	if a := o.Answer; a != nil {
+	if a := o.PublicReply; a != nil {
 		a.Lease, lists = strings.TrimPrefix(a.Lease, mark), append(lists, a.Live, a.Reclaimed)
 	}
 	for _, ids := range lists {
@@ -140,16 +140,16 @@ func (c Checker) judgeTopology(x *Case, all *problems) {
 	}
 }
 
-// An ending names a window as answers of the public contract do.
-type ending struct {
+// An windowEnd names a window as answers of the public contract do.
+type windowEnd struct {
 	history.Budget
 	end clock.Millis
 }
 
-// named notes the start of a window that a cluster has received or sent. After a step of the clock two
+// recordWindowStart notes the start of a window that a cluster has received or sent. After a step of the clock two
 // windows may have the same end: then it is 0.
-func (s *Story) named(policy, key string, w escrow.Window) {
-	id := ending{history.Budget{Policy: policy, Key: key}, w.End}
+func (s *ReplayedLog) recordWindowStart(policy, key string, w escrow.Window) {
+	id := windowEnd{history.Budget{Policy: policy, Key: key}, w.End}
 	if start, known := s.starts[id]; known && start != w.Start {
 		w.Start = 0
 	}

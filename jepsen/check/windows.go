@@ -11,8 +11,8 @@ import (
 // the same instant, whatever becomes of its policy, unless a recovery set the clock back.
 type WindowID struct {
 	history.Budget
-	Start clock.Millis
-	Life  int // how many recoveries were before it
+	Start      clock.Millis
+	Recoveries int // how many recoveries were before it
 }
 
 // A Window is one window as the log tells it.
@@ -42,8 +42,8 @@ type Window struct {
 	draining bool
 }
 
-// Out returns the credits that are gone or in the hands of holders.
-func (w *Window) Out() escrow.Credits { return w.Taken + w.leased() }
+// Outstanding returns the credits that are gone or in the hands of holders.
+func (w *Window) Outstanding() escrow.Credits { return w.Taken + w.leased() }
 
 // leased returns those that may still be spent.
 func (w *Window) leased() (out escrow.Credits) {
@@ -67,8 +67,8 @@ func (w *Window) spendable() bool {
 	return w.Given > 0
 }
 
-// callIn ends the windows of a policy as a corrected period does.
-func (b *books) callIn(policy string, now clock.Millis) {
+// revokeWindows ends the windows of a policy as a corrected period does.
+func (b *oracle) revokeWindows(policy string, now clock.Millis) {
 	for budget, w := range b.open {
 		if budget.Policy != policy || w.draining || w.Given > 0 {
 			continue
@@ -82,9 +82,9 @@ func (b *books) callIn(policy string, now clock.Millis) {
 	}
 }
 
-// conclude ends a window that was revoked, if an ask says that its last credits
+// endIfDrained ends a window that was revoked, if an ask says that its last credits
 // are spent or come back.
-func (b *books) conclude(w *Window, e *effect, a *fsm.LeaseRequest) {
+func (b *oracle) endIfDrained(w *Window, e *effect, a *fsm.LeaseRequest) {
 	if h, known := w.Holders[e.result.Session]; known && a.Window == w.Start {
 		h.Used, h.Returned = max(h.Used, a.Used), max(h.Returned, a.Returned)
 		w.Holders[e.result.Session] = h
@@ -92,12 +92,12 @@ func (b *books) conclude(w *Window, e *effect, a *fsm.LeaseRequest) {
 	if !w.spendable() {
 		w.End = e.now
 		b.soonest = min(b.soonest, w.End)
-		b.end(e.now, e.index, e.at)
+		b.expireWindows(e.now, e.index, e.at)
 	}
 }
 
-// end closes the windows that are over at now.
-func (b *books) end(now clock.Millis, index uint64, at history.Time) {
+// expireWindows closes the windows that are over at now.
+func (b *oracle) expireWindows(now clock.Millis, index uint64, at history.Time) {
 	if now < b.soonest {
 		return
 	}
@@ -111,12 +111,12 @@ func (b *books) end(now clock.Millis, index uint64, at history.Time) {
 		b.closed = append(b.closed, w)
 		delete(b.open, budget)
 	}
-	b.endLost(now, index, at)
+	b.expireLostWindows(now, index, at)
 }
 
-// step checks that a step of the clock to a new time stretched each window with credits out as
+// applyClockStep checks that a step of the clock to a new time stretched each window with credits out as
 // it had to, and takes over the new ends.
-func (b *books) step(before, to clock.Millis, v *fsm.View, at Problem) {
+func (b *oracle) applyClockStep(before, to clock.Millis, v *fsm.View, at Problem) {
 	for i := range b.lost {
 		b.lost[i].until += to - before
 	}
@@ -155,9 +155,9 @@ func (b *books) step(before, to clock.Millis, v *fsm.View, at Problem) {
 }
 
 // load takes over the policies and windows of a state that was not replayed.
-func (b *books) load(m *fsm.Machine) {
+func (b *oracle) load(m *fsm.Machine) {
 	before := b.open
-	b.longest, b.open = m.Settings().MaxLeaseTTL, make(map[history.Budget]*Window)
+	b.maxLeaseTTL, b.open = m.Settings().MaxLeaseTTL, make(map[history.Budget]*Window)
 	clear(b.limits)
 	clear(b.policy)
 	_, policies := m.Policies()
@@ -165,14 +165,14 @@ func (b *books) load(m *fsm.Machine) {
 		b.limits[policies[i].Name] = policies[i].Limit
 		b.policy[policies[i].Name] = policies[i].Policy
 	}
-	b.slots, b.meters = newSlotBook(), newMeterBook()
-	b.blind = true
+	b.slots, b.meters = newSlotOracle(), newMeterOracle()
+	b.hasGap = true
 	m.Freeze().Budgets(func(s fsm.BudgetState) bool {
 		if s.Window.End <= m.Now() {
 			return true
 		}
 		w := &Window{
-			WindowID: WindowID{history.Budget{Policy: s.Policy, Key: s.Key}, s.Window.Start, b.life}, End: s.Window.End,
+			WindowID: WindowID{history.Budget{Policy: s.Policy, Key: s.Key}, s.Window.Start, b.recoveries}, End: s.Window.End,
 			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, longest: s.MaxLeaseTTL, draining: s.MaxLeaseTTL == 0,
 			Taken: s.Taken, Given: s.Untracked, Holders: make(map[escrow.HolderID]escrow.Allotment),
 		}
@@ -182,7 +182,7 @@ func (b *books) load(m *fsm.Machine) {
 		if old := before[w.Budget]; old != nil && old.Start == w.Start {
 			delete(before, w.Budget)
 		}
-		b.enter(w)
+		b.applyTotals(w)
 		return true
 	})
 	for _, w := range before {

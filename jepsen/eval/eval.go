@@ -18,14 +18,14 @@ import (
 
 // A Case is one demand for one budget.
 type Case struct {
-	Shape   Shape
-	Load    float64 // demand of all edges, as part of the limit
-	Edges   int
-	Limit   int           // of a window
-	Window  time.Duration // its length, a part of 1000 s
-	Windows int           // with the warm-up
-	Trip    time.Duration // mean time from an edge to the cluster and back
-	Seed    uint64
+	Shape     Shape
+	Load      float64 // demand of all edges, as part of the limit
+	Edges     int
+	Limit     int           // of a window
+	Window    time.Duration // its length, a part of 1000 s
+	Windows   int           // with the warm-up
+	RoundTrip time.Duration // mean time from an edge to the cluster and back
+	Seed      uint64
 }
 
 // warmUp is how many windows at the begin do not count: edges learn the demand in them.
@@ -57,10 +57,10 @@ const enough = 0.99
 
 // A Result is what a rule made of a case.
 type Result struct {
-	Used      float64 // of what a central counter would have admitted
-	Exchanges float64 // for each window
-	Least     float64 // exchanges that Clairvoyant needs
-	Over      int     // the most that was admitted in a window beyond the limit: always 0 or less
+	Used         float64 // of what a central counter would have admitted
+	Exchanges    float64 // for each window
+	MinExchanges float64 // exchanges that Clairvoyant needs
+	Over         int     // the most that was admitted in a window beyond the limit: always 0 or less
 }
 
 // Run plays one case.
@@ -153,7 +153,7 @@ func compare(ctx context.Context, c Case, fixed []int64) (Row, error) {
 	if err != nil {
 		return row, err
 	}
-	row.Results[Clairvoyant] = Result{Used: 1, Exchanges: ours.Least, Least: ours.Least}
+	row.Results[Clairvoyant] = Result{Used: 1, Exchanges: ours.MinExchanges, MinExchanges: ours.MinExchanges}
 	for _, r := range []Rule{{Name: EOQ, Sizing: policy.EOQ}, {Name: Predicted, Sizing: policy.PredictiveEOQ}} {
 		if _, err := play(r); err != nil {
 			return row, err

@@ -54,11 +54,11 @@ func TestShapes(t *testing.T) {
 			t.Errorf("%s: edges do the same whatever their policy says of sizes: %+v", shape, all)
 		}
 		for rule, r := range rows[0].Results {
-			if r.Over > 0 || r.Used <= 0.3 || r.Used > 1 || r.Least > r.Exchanges {
+			if r.Over > 0 || r.Used <= 0.3 || r.Used > 1 || r.MinExchanges > r.Exchanges {
 				t.Errorf("%s: %s: %+v", shape, rule, r)
 			}
-			if least := rows[0].Results[Forecast].Least; r.Least != least {
-				t.Errorf("%s: %s has another demand: %v edges are admitted something, and %v", shape, rule, r.Least, least)
+			if least := rows[0].Results[Forecast].MinExchanges; r.MinExchanges != least {
+				t.Errorf("%s: %s has another demand: %v edges are admitted something, and %v", shape, rule, r.MinExchanges, least)
 			}
 		}
 		sim, err := newSimulation(c, Rule{Name: Forecast})

@@ -15,21 +15,21 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A Spread is a case whose edges are in regions, one after the other in turn. The Shape of the case is ignored.
-type Spread struct {
+// A RegionCase is a case whose edges are in regions, one after the other in turn. The Shape of the case is ignored.
+type RegionCase struct {
 	Case
-	Regions int
-	Far     time.Duration // from a region to the root and back
-	Skew    float64       // the part of the demand that is in one region alone; the rest is spread evenly
-	Moves   bool          // in the middle of each window that part moves to the next region
+	Regions       int
+	RootRoundTrip time.Duration // from a region to the root and back
+	Skew          float64       // the part of the demand that is in one region alone; the rest is spread evenly
+	Moves         bool          // in the middle of each window that part moves to the next region
 }
 
 // A RootResult is a Result with what the root had to do in each window.
 type RootResult struct {
 	Result
-	Trips, Bytes float64 // exchanges, and their size in both directions
-	Asks         float64 // those of them that were about the budget
-	Waited       float64 // the part of the requests that waited for half a round trip to the root, or longer
+	Trips, Bytes    float64 // exchanges, and their size in both directions
+	BudgetExchanges float64 // those of them that were about the budget
+	Waited          float64 // the part of the requests that waited for half a round trip to the root, or longer
 }
 
 // A region is a cluster below the owner of a simulation, with its real leader.
@@ -43,12 +43,12 @@ type region struct {
 // A regionSimulation is a simulation with regions.
 type regionSimulation struct {
 	*simulation
-	spread             Spread
-	trips, bytes, asks int
+	spread                        RegionCase
+	trips, bytes, budgetExchanges int
 }
 
-// RunSpread plays one case.
-func RunSpread(s Spread, r Rule) (RootResult, error) {
+// RunRegionCase plays one case.
+func RunRegionCase(s RegionCase, r Rule) (RootResult, error) {
 	c, err := newCountry(s, r)
 	if err != nil {
 		return RootResult{}, err
@@ -57,13 +57,13 @@ func RunSpread(s Spread, r Rule) (RootResult, error) {
 	return c.result(), nil
 }
 
-func newCountry(s Spread, r Rule) (*regionSimulation, error) {
+func newCountry(s RegionCase, r Rule) (*regionSimulation, error) {
 	t, err := newSimulation(s.Case, r)
 	if err != nil {
 		return nil, err
 	}
 	c := &regionSimulation{simulation: t, spread: s}
-	t.slow = clock.Nanos(s.Far / 2)
+	t.slow = clock.Nanos(s.RootRoundTrip / 2)
 	for i := range s.Regions {
 		r, err := c.newRegion(i)
 		if err != nil {
@@ -82,7 +82,7 @@ func (c *regionSimulation) result() RootResult {
 		offered += w.offered
 	}
 	return RootResult{
-		c.simulation.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.asks) / n, float64(c.waited) / float64(offered),
+		c.simulation.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.budgetExchanges) / n, float64(c.waited) / float64(offered),
 	}
 }
 
@@ -137,7 +137,7 @@ func (c *regionSimulation) lead(r *region) {
 		c.wake(r, clock.Nanos(max(0, due-r.Now()))*clock.NanosPerMilli)
 		return
 	}
-	way := func() clock.Nanos { return clock.Nanos(c.spread.Far/2) + c.way() }
+	way := func() clock.Nanos { return clock.Nanos(c.spread.RootRoundTrip/2) + c.way() }
 	r.asking, r.wakeAt = true, 0
 	c.after(way(), func() {
 		deliverReply := c.serve(r, q)
@@ -155,7 +155,7 @@ func (c *regionSimulation) serve(r *region, q *federation.Request) (deliverReply
 	res, err := c.owner.RegionExchange(context.Background(), req)
 	must(err)
 	if c.counts() {
-		c.trips, c.asks, c.bytes = c.trips+1, c.asks+len(q.Leases), c.bytes+proto.Size(req)+proto.Size(res)
+		c.trips, c.budgetExchanges, c.bytes = c.trips+1, c.budgetExchanges+len(q.Leases), c.bytes+proto.Size(req)+proto.Size(res)
 	}
 	return func() {
 		to, result := wire.RegionExchangeResult(res)
@@ -190,25 +190,25 @@ func (c *regionSimulation) demand(edge int) (clock.Nanos, bool) {
 
 // spread returns a case of three regions with five edges each, 100 ms from the root, and a fifth more demand
 // than the limit.
-func spread(limit int, skew float64) Spread {
-	return Spread{
+func spread(limit int, skew float64) RegionCase {
+	return RegionCase{
 		Case: Case{
-			Load:    1.2,
-			Edges:   15,
-			Limit:   limit,
-			Window:  10 * time.Second,
-			Windows: warmUp + 20,
-			Trip:    2 * time.Millisecond,
-			Seed:    1,
+			Load:      1.2,
+			Edges:     15,
+			Limit:     limit,
+			Window:    10 * time.Second,
+			Windows:   warmUp + 20,
+			RoundTrip: 2 * time.Millisecond,
+			Seed:      1,
 		},
-		Regions: 3,
-		Far:     100 * time.Millisecond,
-		Skew:    skew,
+		Regions:       3,
+		RootRoundTrip: 100 * time.Millisecond,
+		Skew:          skew,
 	}
 }
 
 // fleet returns the case of ten regions with so many edges in all. The demand is always the same.
-func fleet(edges int) Spread {
+func fleet(edges int) RegionCase {
 	s := spread(100_000, 0.5)
 	s.Regions, s.Edges, s.Windows = 10, edges, warmUp+2
 	return s
@@ -224,13 +224,13 @@ func Scale(ctx context.Context) (string, error) {
 			return "", err
 		}
 		s := fleet(edges)
-		r, err := RunSpread(s, Rule{Name: Forecast})
+		r, err := RunRegionCase(s, Rule{Name: Forecast})
 		if err != nil {
 			return "", err
 		}
 		seconds := s.Window.Seconds()
 		fmt.Fprintf(&b, "| %d | %.3f | %d | %.0f | %.1f | %.0f | %.1f |\n",
-			edges, r.Used, r.Over, r.Exchanges/seconds, r.Trips/seconds, r.Bytes/seconds, r.Asks/float64(s.Regions))
+			edges, r.Used, r.Over, r.Exchanges/seconds, r.Trips/seconds, r.Bytes/seconds, r.BudgetExchanges/float64(s.Regions))
 	}
 	return b.String(), nil
 }

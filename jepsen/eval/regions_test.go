@@ -8,9 +8,9 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-func play(t *testing.T, s Spread, r Rule) RootResult {
+func play(t *testing.T, s RegionCase, r Rule) RootResult {
 	t.Helper()
-	res, err := RunSpread(s, r)
+	res, err := RunRegionCase(s, r)
 	if err != nil || res.Over > 0 {
 		t.Fatalf("%+v: %+v, %v", s, res, err)
 	}
@@ -56,7 +56,7 @@ var node = Rule{Batch: 8, ShrinkWhenScarce: true}
 
 // newKey plays the first two windows of a key in three regions, as tkjepsen regions does on real
 // processes. drive makes the requests of one window, at once or later.
-func newKey(t *testing.T, s Spread, r Rule, drive func(c *regionSimulation, regions []int)) RootResult {
+func newKey(t *testing.T, s RegionCase, r Rule, drive func(c *regionSimulation, regions []int)) RootResult {
 	s.Window, s.Windows = 5*time.Second, warmUp+2
 	c, err := newCountry(s, r)
 	if err != nil {
@@ -100,7 +100,7 @@ func TestNewKey(t *testing.T) {
 	}{"in turn": {inTurn, 1, node}, "at random": {atRandom, 1.2, node}, "edges": {atRandom, 1.2, Rule{}}} {
 		for _, skew := range []float64{0, 0.75, 1} {
 			s, used, trips := spread(300, skew), 0.0, 0.0
-			s.Edges, s.Load, s.Trip, s.Far = 9, driver.load, 3*time.Millisecond, 4*time.Millisecond
+			s.Edges, s.Load, s.RoundTrip, s.RootRoundTrip = 9, driver.load, 3*time.Millisecond, 4*time.Millisecond
 			for s.Seed = range seeds {
 				r := newKey(t, s, driver.rule, driver.drive)
 				used, trips = used+r.Used/seeds, trips+r.Trips/seeds
@@ -119,7 +119,7 @@ func TestNewKey(t *testing.T) {
 func TestRetriesEnd(t *testing.T) {
 	for far, longest := range map[time.Duration]time.Duration{4: 200, 300: 700} {
 		s := spread(300, 0)
-		s.Edges, s.Far = 3, far*time.Millisecond
+		s.Edges, s.RootRoundTrip = 3, far*time.Millisecond
 		denied := 0
 		newKey(t, s, node, func(c *regionSimulation, _ []int) {
 			for range s.Limit {
@@ -130,13 +130,13 @@ func TestRetriesEnd(t *testing.T) {
 				c.request(1, func() {
 					denied++
 					if time.Duration(c.now-came) > longest*time.Millisecond {
-						t.Errorf("%v from the root: a denial took %v", s.Far, time.Duration(c.now-came))
+						t.Errorf("%v from the root: a denial took %v", s.RootRoundTrip, time.Duration(c.now-came))
 					}
 				})
 			})
 		})
 		if denied != 2 {
-			t.Errorf("%v from the root: %d of 2 requests were decided", s.Far, denied)
+			t.Errorf("%v from the root: %d of 2 requests were decided", s.RootRoundTrip, denied)
 		}
 	}
 }

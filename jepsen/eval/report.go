@@ -130,7 +130,7 @@ func (r *Report) Trips() string {
 	var b strings.Builder
 	b.WriteString("| round trip | tkcoord | eoq | best batch |\n|--:|--:|--:|--:|\n")
 	for _, row := range r.Distant {
-		fmt.Fprintf(&b, "| %d ms |%s\n", row.Trip.Milliseconds(), row.cells(Forecast, EOQ, Hindsight))
+		fmt.Fprintf(&b, "| %d ms |%s\n", row.RoundTrip.Milliseconds(), row.cells(Forecast, EOQ, Hindsight))
 	}
 	return b.String()
 }

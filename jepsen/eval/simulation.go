@@ -204,7 +204,7 @@ func (t *simulation) step(e *simEdge) {
 
 // way returns how long a message takes.
 func (t *simulation) way() clock.Nanos {
-	mean := float64(t.Trip) / 2
+	mean := float64(t.RoundTrip) / 2
 	return clock.Nanos(mean * (0.4 + 1.2*t.roads.Float64()))
 }
 
@@ -221,6 +221,6 @@ func (t *simulation) result() Result {
 	n := float64(t.Windows - warmUp)
 	r.Used = float64(served) / float64(max(most, 1))
 	r.Exchanges = float64(t.exchanges) / n
-	r.Least = float64(askers) / n
+	r.MinExchanges = float64(askers) / n
 	return r
 }

@@ -27,8 +27,8 @@ func (t Time) Sub(u Time) time.Duration { return time.Duration(t - u) }
 type WallPair struct {
 	Mono Time  `json:"mono"`
 	Wall int64 `json:"wall"` // Unix nanoseconds
-	// Within is how far Wall may be from what it was at Mono.
-	Within time.Duration `json:"within"`
+	// Uncertainty is how far Wall may be from what it was at Mono.
+	Uncertainty time.Duration `json:"within"`
 }
 
 // PairNow reads both clocks, several times, and keeps the tightest pair.
@@ -38,7 +38,7 @@ func PairNow() WallPair {
 		before := Now()
 		wall := time.Now().UnixNano()
 		after := Now()
-		if p := (WallPair{before + (after-before)/2, wall, after.Sub(before)/2 + 1}); i == 0 || p.Within < best.Within {
+		if p := (WallPair{before + (after-before)/2, wall, after.Sub(before)/2 + 1}); i == 0 || p.Uncertainty < best.Uncertainty {
 			best = p
 		}
 	}
@@ -69,14 +69,14 @@ func (w WallClock) At(wall int64) Time {
 	return from.Mono + Time(d)
 }
 
-// Bend returns by how much the wall clock was set or slewed against the
+// MaxSkew returns by how much the wall clock was set or slewed against the
 // monotonic one between any two neighbouring pairs, at most. What At says is
 // off by no more than that, and the pairs' own error.
-func (w WallClock) Bend() time.Duration {
+func (w WallClock) MaxSkew() time.Duration {
 	var worst time.Duration
 	for i := 1; i < len(w); i++ {
 		d := time.Duration((w[i].Wall - w[i-1].Wall) - int64(w[i].Mono-w[i-1].Mono))
-		worst = max(worst, d.Abs()+w[i].Within+w[i-1].Within)
+		worst = max(worst, d.Abs()+w[i].Uncertainty+w[i-1].Uncertainty)
 	}
 	return worst
 }

@@ -15,7 +15,7 @@ import (
 func create(t *testing.T, name string) (*Writer, string) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), FileName(name))
-	w, err := Create(path, Head{Client: name, Role: "test"})
+	w, err := Create(path, Header{Client: name, Role: "test"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -37,8 +37,8 @@ func readBack(t *testing.T, path string) *Client {
 func TestOperationsComeBack(t *testing.T) {
 	w, path := create(t, "edge-1")
 	key := w.Key("hot", "a")
-	req := &Exchange{Edge: "edge-1", Incarnation: 7, Seq: 1, Asks: []Ask{{Key: key, Need: 3, Want: 8}}}
-	reply := &Reply{Session: 1, Index: 12, Clock: 1000, Answers: []Answer{{Start: 0, End: 2000, Granted: 8, TTL: 999, Limit: 10, Left: 2}}}
+	req := &Exchange{Edge: "edge-1", Incarnation: 7, Seq: 1, Requests: []LeaseRequest{{Key: key, Need: 3, Want: 8}}}
+	reply := &Reply{Session: 1, Index: 12, Clock: 1000, Responses: []LeaseResponse{{Start: 0, End: 2000, Granted: 8, TTL: 999, Limit: 10, Left: 2}}}
 	first := w.Call(Call{Kind: KindExchange, Target: "n1", Exchange: req})
 	w.Return(Return{Op: first, At: Now(), Outcome: OK, Reply: reply})
 	lost := w.Call(Call{Kind: KindExchange, Target: "n2", Exchange: req, Repeat: first})
@@ -69,7 +69,7 @@ func TestSumsAreExact(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		runs++
 		path := filepath.Join(dir, time.Now().Format("150405.000000000")+"-"+string(rune('a'+runs%26))+".jsonl")
-		w, err := Create(path, Head{Client: "e"})
+		w, err := Create(path, Header{Client: "e"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -80,8 +80,8 @@ func TestSumsAreExact(t *testing.T) {
 		want := map[[2]string]total{}
 		at := Now()
 		for range rapid.IntRange(1, 60).Draw(t, "admissions") {
-			at += Time(rapid.Int64Range(0, int64(2*Slot)).Draw(t, "later"))
-			when := at - Time(rapid.Int64Range(0, int64(Slot)).Draw(t, "held up"))
+			at += Time(rapid.Int64Range(0, int64(2*BucketWidth)).Draw(t, "later"))
+			when := at - Time(rapid.Int64Range(0, int64(BucketWidth)).Draw(t, "held up"))
 			key, window := rapid.SampledFrom([]string{"a", "b"}).Draw(t, "key"), rapid.SampledFrom([]int64{1000, 2000}).Draw(t, "window")
 			n := rapid.Int64Range(1, 5).Draw(t, "n")
 			w.Admit("p", key, window, n, when)
@@ -92,7 +92,7 @@ func TestSumsAreExact(t *testing.T) {
 			}
 			want[id] = total{s.units + n, s.times + 1, min(s.first, when), max(s.last, when)}
 			if rapid.Bool().Draw(t, "settle") {
-				if err := w.Settle(); err != nil {
+				if err := w.Flush(); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -116,7 +116,7 @@ func TestSumsAreExact(t *testing.T) {
 			if !seen {
 				s.first = a.First
 			}
-			got[id] = total{s.units + int64(a.Units), s.times + a.Times, min(s.first, a.First), max(s.last, a.Last)}
+			got[id] = total{s.units + int64(a.Units), s.times + a.Count, min(s.first, a.First), max(s.last, a.Last)}
 		}
 		if !reflect.DeepEqual(got, want) {
 			t.Fatalf("sums are %v, want %v", got, want)
@@ -138,7 +138,7 @@ func TestUnplacedAdmissionHidesItsInstant(t *testing.T) {
 	if len(c.Admitted) != 1 || c.Admitted[0].Last != 0 || c.Admitted[0].Units != 1 {
 		t.Errorf("admissions are %+v", c.Admitted)
 	}
-	if len(c.Denied) != 1 || c.Denied[0].Why != "local" || c.Denied[0].Units != 2 {
+	if len(c.Denied) != 1 || c.Denied[0].Reason != "local" || c.Denied[0].Units != 2 {
 		t.Errorf("denials are %+v", c.Denied)
 	}
 }
@@ -206,7 +206,7 @@ func TestValidate(t *testing.T) {
 }
 
 func TestWallClock(t *testing.T) {
-	w := WallClock{{Mono: 1000, Wall: 50_000, Within: 1}, {Mono: 2000, Wall: 51_000, Within: 1}, {Mono: 3000, Wall: 52_100, Within: 1}}
+	w := WallClock{{Mono: 1000, Wall: 50_000, Uncertainty: 1}, {Mono: 2000, Wall: 51_000, Uncertainty: 1}, {Mono: 3000, Wall: 52_100, Uncertainty: 1}}
 	for _, tt := range []struct {
 		wall int64
 		want Time
@@ -215,7 +215,7 @@ func TestWallClock(t *testing.T) {
 			t.Errorf("At(%d) = %d, want %d", tt.wall, got, tt.want)
 		}
 	}
-	if got := w.Bend(); got != 102 {
+	if got := w.MaxSkew(); got != 102 {
 		t.Errorf("Bend() = %d, want 102", got)
 	}
 	p := PairNow()

@@ -28,9 +28,9 @@ type Public struct {
 	Keys    []string `json:"keys,omitempty"` // the lease ids of Release and Heartbeat
 	Amount  int64    `json:"n,omitempty"`
 	Dropped bool     `json:"dropped,omitempty"`
-	// Once is the idempotency key. The call was then sent until it was answered, and
+	// IdempotencyKey is the idempotency key. The call was then sent until it was answered, and
 	// perhaps once more: together that is one operation.
-	Once string `json:"once,omitempty"`
+	IdempotencyKey string `json:"once,omitempty"`
 }
 
 // PublicReply is its response. One that the cluster did not make, because nobody
@@ -55,16 +55,16 @@ type PublicReply struct {
 	Other *PublicReply `json:"other,omitempty"`
 }
 
-// Held says when the holder of a slot took it for its own: between the first and
+// SlotHold says when the holder of a slot took it for its own: between the first and
 // the last time that it looked at its clock and found so. Nobody knows it better:
 // after Last it may have held it a moment longer, never shorter.
-type Held struct {
+type SlotHold struct {
 	Policy string `json:"policy"`
 	Lease  string `json:"lease"`
 	First  Time   `json:"f"`
 	Last   Time   `json:"l"`
-	// Left: neither released nor kept until it was lost, so that it ends by itself.
-	Left bool `json:"left,omitempty"`
+	// Abandoned: neither released nor kept until it was lost, so that it ends by itself.
+	Abandoned bool `json:"left,omitempty"`
 	// Wrote is the number that the resource took from the holder, 0 for none. Refused says that it refused the
 	// holder's token, and StillHeld that the slot was held after that.
 	Wrote     int64 `json:"wrote,omitempty"`

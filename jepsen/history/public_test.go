@@ -18,14 +18,14 @@ func TestPublicCallsComeBack(t *testing.T) {
 	}
 	w.Return(Return{Op: w.Call(Call{Kind: KindPublic, Public: call}), At: Now(), Outcome: OK, Public: reply})
 	w.Call(Call{Kind: KindPublic, Lane: 1, Public: call})
-	held := Held{Policy: "s", Lease: "1-2", First: 3, Last: 4, Left: true}
+	held := SlotHold{Policy: "s", Lease: "1-2", First: 3, Last: 4, Abandoned: true}
 	w.Hold(held)
 	c := readBack(t, path)
 	if err := (History{c}).Validate(); err != nil {
 		t.Fatal(err)
 	}
-	if len(c.Ops) != 2 || !reflect.DeepEqual(c.Ops[0].Public, call) || !reflect.DeepEqual(c.Ops[0].Answer, reply) ||
-		c.Ops[1].Answer != nil || c.Ops[1].Outcome != Info {
+	if len(c.Ops) != 2 || !reflect.DeepEqual(c.Ops[0].Public, call) || !reflect.DeepEqual(c.Ops[0].PublicReply, reply) ||
+		c.Ops[1].PublicReply != nil || c.Ops[1].Outcome != Info {
 		t.Errorf("calls came back as %+v", c.Ops)
 	}
 	if len(c.Held) != 1 || c.Held[0] != held {
@@ -33,7 +33,7 @@ func TestPublicCallsComeBack(t *testing.T) {
 	}
 }
 
-func TestPublicAnswersFit(t *testing.T) {
+func TestPublicRepliesAreValidated(t *testing.T) {
 	one := []strategy.Decision{{Allowed: true}}
 	for _, tt := range []struct {
 		name string

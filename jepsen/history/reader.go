@@ -19,11 +19,11 @@ func (b Budget) String() string { return b.Policy + "/" + b.Key }
 
 // A Client is one file.
 type Client struct {
-	Head
+	Header
 	Ops      []Op // by the time of their call
 	Admitted []Admission
 	Denied   []Denial
-	Held     []Held // by the time of their end
+	Held     []SlotHold // by the time of their end
 	// Truncated: the file ends in the middle of a line, as it does when its
 	// client is killed.
 	Truncated bool
@@ -38,12 +38,12 @@ type Op struct {
 	Client string
 	Call
 	// Ended and Outcome are Never and Info for an operation that did not return.
-	Ended   Time
-	Outcome Outcome
-	Error   string
-	Reply   *Reply
-	Version uint64
-	Answer  *PublicReply // of a public call
+	Ended       Time
+	Outcome     Outcome
+	Error       string
+	Reply       *Reply
+	Version     uint64
+	PublicReply *PublicReply // of a public call
 }
 
 // An Admission is an Admitted whose key has its name.
@@ -138,7 +138,7 @@ func (c *Client) take(l *line, n int, open map[int64]int) error {
 		if l.Head.Client == "" {
 			return errors.New("the client has no name")
 		}
-		c.Head = *l.Head
+		c.Header = *l.Head
 	case l.Name != nil:
 		c.Names[l.Name.Key] = Budget{l.Name.Policy, l.Name.Name}
 	case l.Call != nil:
@@ -180,7 +180,7 @@ func (c *Client) end(r *Return, open map[int64]int) error {
 	if o.Ended != Never {
 		return fmt.Errorf("operation %d returns twice", r.Op)
 	}
-	o.Ended, o.Outcome, o.Error, o.Reply, o.Version, o.Answer = r.At, r.Outcome, r.Error, r.Reply, r.Version, r.Public
+	o.Ended, o.Outcome, o.Error, o.Reply, o.Version, o.PublicReply = r.At, r.Outcome, r.Error, r.Reply, r.Version, r.Public
 	return nil
 }
 

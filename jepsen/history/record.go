@@ -30,8 +30,8 @@ type Time int64
 // Never is the return of an operation that did not return.
 const Never Time = 1<<63 - 1
 
-// A Head begins each file.
-type Head struct {
+// A Header begins each file.
+type Header struct {
 	Version int    `json:"version"`
 	Client  string `json:"client"` // unique in a run
 	Role    string `json:"role"`
@@ -99,15 +99,15 @@ type Return struct {
 
 // An Exchange is the request of the Edge service.
 type Exchange struct {
-	Edge        string `json:"edge"`
-	Incarnation uint64 `json:"inc"`
-	Session     uint64 `json:"session,omitempty"`
-	Seq         uint64 `json:"seq"`
-	Asks        []Ask  `json:"asks,omitempty"`
+	Edge        string         `json:"edge"`
+	Incarnation uint64         `json:"inc"`
+	Session     uint64         `json:"session,omitempty"`
+	Seq         uint64         `json:"seq"`
+	Requests    []LeaseRequest `json:"asks,omitempty"`
 }
 
-// An Ask is one budget of an exchange. Key is an index into the file's names.
-type Ask struct {
+// An LeaseRequest is one budget of an exchange. Key is an index into the file's names.
+type LeaseRequest struct {
 	Key      int            `json:"k"`
 	Window   escrow.Millis  `json:"w,omitempty"`
 	Used     escrow.Credits `json:"u,omitempty"`
@@ -119,14 +119,14 @@ type Ask struct {
 
 // A Reply is the response to an exchange.
 type Reply struct {
-	Session uint64        `json:"session"`
-	Index   uint64        `json:"index"`
-	Clock   escrow.Millis `json:"clock"`
-	Answers []Answer      `json:"answers,omitempty"`
+	Session   uint64          `json:"session"`
+	Index     uint64          `json:"index"`
+	Clock     escrow.Millis   `json:"clock"`
+	Responses []LeaseResponse `json:"answers,omitempty"`
 }
 
-// An Answer is about one ask.
-type Answer struct {
+// An LeaseResponse is about one ask.
+type LeaseResponse struct {
 	Problem string         `json:"problem,omitempty"` // reason, if it was refused
 	Start   escrow.Millis  `json:"w,omitempty"`
 	End     escrow.Millis  `json:"e,omitempty"`
@@ -156,7 +156,7 @@ type Admitted struct {
 	Key    int            `json:"k"`
 	Window escrow.Millis  `json:"w"` // its start, as the edge knew it
 	Units  escrow.Credits `json:"n"`
-	Times  int64          `json:"c"`
+	Count  int64          `json:"c"`
 	// Instants of the first and the last admission: when the edge read its clock
 	// to decide. Last is 0 if that could not be told; see traffic.
 	First Time `json:"f"`
@@ -165,22 +165,22 @@ type Admitted struct {
 
 // A Denied sums refused requests of one key in one slot.
 type Denied struct {
-	Key   int            `json:"k"`
-	Why   string         `json:"why"`
-	Units escrow.Credits `json:"n"`
-	Times int64          `json:"c"`
-	First Time           `json:"f"`
-	Last  Time           `json:"l"`
+	Key    int            `json:"k"`
+	Reason string         `json:"why"`
+	Units  escrow.Credits `json:"n"`
+	Count  int64          `json:"c"`
+	First  Time           `json:"f"`
+	Last   Time           `json:"l"`
 }
 
 // A line of a file holds one of these.
 type line struct {
-	Head     *Head     `json:"head,omitempty"`
+	Head     *Header   `json:"head,omitempty"`
 	Name     *KeyName  `json:"key,omitempty"`
 	Call     *Call     `json:"call,omitempty"`
 	Return   *Return   `json:"ret,omitempty"`
 	Admitted *Admitted `json:"adm,omitempty"`
 	Denied   *Denied   `json:"den,omitempty"`
-	Held     *Held     `json:"held,omitempty"`
+	Held     *SlotHold `json:"held,omitempty"`
 	End      *Time     `json:"end,omitempty"` // the client closed its record: nothing is missing
 }

@@ -6,12 +6,12 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Slot is how long one sum of admissions lasts. A shorter one makes larger
+// BucketWidth is how long one sum of admissions lasts. A shorter one makes larger
 // files; a longer one loses more when a client is killed.
-const Slot = 5 * time.Millisecond
+const BucketWidth = 5 * time.Millisecond
 
-// slotKey tells sums apart: why is empty for admissions.
-type slotKey struct {
+// bucketKey tells sums apart: why is empty for admissions.
+type bucketKey struct {
 	key    int
 	window int64
 	why    string
@@ -19,7 +19,7 @@ type slotKey struct {
 
 // A sum is one open slot.
 type sum struct {
-	slot        Time // when it began, a multiple of Slot
+	start       Time // when it began, a multiple of Slot
 	units       int64
 	times       int64
 	first, last Time
@@ -27,26 +27,26 @@ type sum struct {
 }
 
 // sums are the open slots of a writer, at most one for each budget and window.
-type sums struct{ open map[slotKey]*sum }
+type sums struct{ open map[bucketKey]*sum }
 
-func newSums() sums { return sums{make(map[slotKey]*sum)} }
+func newSums() sums { return sums{make(map[bucketKey]*sum)} }
 
 // add puts units into the slot of at, after writing the one before. An instant
 // that comes late, because its goroutine was held up, goes into the slot that is
 // open: first and last keep it.
-func (s sums) add(w *Writer, k slotKey, units int64, at Time) {
+func (s sums) add(w *Writer, k bucketKey, units int64, at Time) {
 	known := at != 0
 	if !known {
 		at = w.now()
 	}
-	slot := at - at%Time(Slot)
+	slot := at - at%Time(BucketWidth)
 	o := s.open[k]
-	if o != nil && slot > o.slot {
+	if o != nil && slot > o.start {
 		s.write(w, k, o)
 		o = nil
 	}
 	if o == nil {
-		o = &sum{slot: slot, first: at, last: at}
+		o = &sum{start: slot, first: at, last: at}
 		s.open[k] = o
 	}
 	o.units += units
@@ -55,19 +55,19 @@ func (s sums) add(w *Writer, k slotKey, units int64, at Time) {
 	o.first, o.last = min(o.first, at), max(o.last, at)
 }
 
-// settle writes the slots that are over at now.
-func (s sums) settle(w *Writer, now Time) {
+// flush writes the slots that are over at now.
+func (s sums) flush(w *Writer, now Time) {
 	for k, o := range s.open {
-		if now-o.slot >= Time(Slot) {
+		if now-o.start >= Time(BucketWidth) {
 			s.write(w, k, o)
 			delete(s.open, k)
 		}
 	}
 }
 
-func (s sums) write(w *Writer, k slotKey, o *sum) {
+func (s sums) write(w *Writer, k bucketKey, o *sum) {
 	if k.why != "" {
-		w.put(line{Denied: &Denied{Key: k.key, Why: k.why, Units: escrow.Credits(o.units), Times: o.times, First: o.first, Last: o.last}})
+		w.put(line{Denied: &Denied{Key: k.key, Reason: k.why, Units: escrow.Credits(o.units), Count: o.times, First: o.first, Last: o.last}})
 		return
 	}
 	last := o.last
@@ -75,6 +75,6 @@ func (s sums) write(w *Writer, k slotKey, o *sum) {
 		last = 0
 	}
 	w.put(line{Admitted: &Admitted{
-		Key: k.key, Window: escrow.Millis(k.window), Units: escrow.Credits(o.units), Times: o.times, First: o.first, Last: last,
+		Key: k.key, Window: escrow.Millis(k.window), Units: escrow.Credits(o.units), Count: o.times, First: o.first, Last: last,
 	}})
 }

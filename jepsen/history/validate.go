@@ -51,7 +51,7 @@ func (c *Client) validate() error {
 	}
 	for i := range c.Admitted {
 		a := &c.Admitted[i]
-		if a.Units <= 0 || a.Times <= 0 || a.Last != 0 && a.Last < a.First {
+		if a.Units <= 0 || a.Count <= 0 || a.Last != 0 && a.Last < a.First {
 			report("admissions of %s: %+v", a.Budget, a.Admitted)
 		}
 	}
@@ -93,15 +93,15 @@ func (c *Client) fits(o *Op) error {
 	case o.Kind == KindExchange && o.Exchange == nil, o.Kind == KindPolicies && o.Policies == nil, o.Kind == KindPublic && o.Public == nil:
 		return fmt.Errorf("%s without a request", o.Kind)
 	case o.Kind == KindPublic && o.Outcome == OK:
-		return o.Answer.fits(o.Public)
+		return o.PublicReply.fits(o.Public)
 	case o.Kind != KindExchange || o.Outcome != OK:
 		return nil
 	case o.Reply == nil:
 		return errors.New("an exchange that is ok has no reply")
-	case len(o.Reply.Answers) != len(o.Exchange.Asks):
-		return fmt.Errorf("%d answers to %d asks", len(o.Reply.Answers), len(o.Exchange.Asks))
+	case len(o.Reply.Responses) != len(o.Exchange.Requests):
+		return fmt.Errorf("%d answers to %d asks", len(o.Reply.Responses), len(o.Exchange.Requests))
 	}
-	for _, a := range o.Exchange.Asks {
+	for _, a := range o.Exchange.Requests {
 		if _, known := c.Names[a.Key]; !known {
 			return fmt.Errorf("key %d has no name", a.Key)
 		}

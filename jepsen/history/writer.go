@@ -31,7 +31,7 @@ type name struct{ policy, key string }
 
 // Create begins a record in a file. One that exists is an error: a client that
 // starts again is another client.
-func Create(path string, h Head) (*Writer, error) {
+func Create(path string, h Header) (*Writer, error) {
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
 	if err != nil {
 		return nil, fmt.Errorf("begin a history: %w", err)
@@ -41,7 +41,7 @@ func Create(path string, h Head) (*Writer, error) {
 
 // NewWriter begins a record whose times are read from now, which any number of
 // goroutines may call at once.
-func NewWriter(to io.WriteCloser, h Head, now func() Time) (*Writer, error) {
+func NewWriter(to io.WriteCloser, h Header, now func() Time) (*Writer, error) {
 	w := &Writer{now: now, file: to, buf: bufio.NewWriterSize(to, 64<<10), names: make(map[name]int), sums: newSums()}
 	w.enc = json.NewEncoder(w.buf)
 	h.Version = Version
@@ -113,31 +113,31 @@ func (w *Writer) Return(r Return) {
 func (w *Writer) Admit(policy, key string, window, units int64, at Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.sums.add(w, slotKey{key: w.key(policy, key), window: window}, units, at)
+	w.sums.add(w, bucketKey{key: w.key(policy, key), window: window}, units, at)
 }
 
 // Deny adds a request that was refused at an instant.
 func (w *Writer) Deny(policy, key, why string, units int64, at Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.sums.add(w, slotKey{key: w.key(policy, key), why: why}, units, at)
+	w.sums.add(w, bucketKey{key: w.key(policy, key), why: why}, units, at)
 }
 
 // Hold records for how long a slot was held.
-func (w *Writer) Hold(h Held) {
+func (w *Writer) Hold(h SlotHold) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.put(line{Held: &h})
 	w.flush()
 }
 
-// Settle writes out all sums whose slots are over, and returns the first error
+// Flush writes out all sums whose slots are over, and returns the first error
 // of the record. Call it about once per Slot: what it has not written is lost
 // when the process is killed.
-func (w *Writer) Settle() error {
+func (w *Writer) Flush() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.sums.settle(w, w.now())
+	w.sums.flush(w, w.now())
 	w.flush()
 	return w.err
 }
@@ -146,7 +146,7 @@ func (w *Writer) Settle() error {
 func (w *Writer) Close() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.sums.settle(w, Never)
+	w.sums.flush(w, Never)
 	now := w.now()
 	w.put(line{End: &now})
 	w.flush()

@@ -16,8 +16,8 @@ import (
 	"google.golang.org/grpc/keepalive"
 )
 
-// askTime bounds a request to one node: one that is paused does not answer.
-const askTime = time.Second
+// requestTimeout bounds a request to one node: one that is paused does not answer.
+const requestTimeout = time.Second
 
 // Conn returns the harness's connection to a node's public services. It comes back
 // by itself after the node was away.
@@ -31,7 +31,7 @@ func (n *Node) Conn() (*grpc.ClientConn, error) {
 	conn, err := grpc.NewClient("passthrough:///"+n.Direct,
 		grpc.WithTransportCredentials(n.cluster.Credentials()),
 		grpc.WithContextDialer(n.cluster.Dial),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: askTime}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: requestTimeout}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 2 * time.Second}),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
@@ -49,7 +49,7 @@ func (n *Node) Status(ctx context.Context) (*tkcoordv1.StatusResponse, error) {
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, askTime)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	return tkcoordv1.NewAdminClient(conn).Status(ctx, &tkcoordv1.StatusRequest{})
 }
@@ -60,7 +60,7 @@ var ErrNotReady = errors.New("not ready")
 // Ready reports why a node should not be sent traffic now, nil if it should. An error
 // that is not ErrNotReady means that the node did not say.
 func (n *Node) Ready(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, askTime)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.HTTP+"/readyz", nil)
 	if err != nil {

@@ -49,7 +49,7 @@ func (n *Node) Bootstrap(ctx context.Context, nodes ...*Node) (*tkcoordv1.Bootst
 	}
 	req.Nodes = nil
 	for _, o := range nodes {
-		req.Nodes = append(req.Nodes, o.Calls)
+		req.Nodes = append(req.Nodes, o.GRPCAddr)
 	}
 	return n.bootstrap(ctx, req)
 }
@@ -70,7 +70,7 @@ func (c *Cluster) bootstrapRequest() (*tkcoordv1.BootstrapRequest, error) {
 	}}
 	req.LocalPolicies = c.root != nil
 	for _, n := range c.nodes {
-		req.Nodes = append(req.Nodes, n.Calls)
+		req.Nodes = append(req.Nodes, n.GRPCAddr)
 	}
 	policies, err := c.Policies()
 	for _, p := range policies {

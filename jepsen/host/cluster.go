@@ -23,8 +23,8 @@ type Cluster struct {
 	net   network
 	nodes []*Node
 	edges []*Edge
-	quota *Quota   // nil where there is none
-	tls   *pki.TLS // the harness's own; nil without TLS
+	quota *CPUQuota // nil where there is none
+	tls   *pki.TLS  // the harness's own; nil without TLS
 	files pki.Files
 
 	regions []*Cluster
@@ -55,7 +55,7 @@ func Open(cfg Config) (_ *Cluster, err error) {
 			err = errors.Join(err, c.Close())
 		}
 	}()
-	if q, err := OpenQuota(cfg.RunID); err == nil {
+	if q, err := OpenCPUQuota(cfg.RunID); err == nil {
 		c.quota = q
 	} else {
 		cfg.Log.Info("processors are taken away with signals instead of quotas", "reason", err)
@@ -137,9 +137,9 @@ func (c *Cluster) ended(e Exit) {
 	}
 }
 
-// Died returns the processes that ended without having been told to, oldest
+// UnexpectedExits returns the processes that ended without having been told to, oldest
 // first.
-func (c *Cluster) Died() []Exit {
+func (c *Cluster) UnexpectedExits() []Exit {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return append([]Exit(nil), c.died...)
@@ -154,8 +154,8 @@ func (c *Cluster) Nodes() []*Node { return c.nodes }
 // Edges returns all edges, e1 first.
 func (c *Cluster) Edges() []*Edge { return c.edges }
 
-// Quota returns the control groups of the run, nil if there are none.
-func (c *Cluster) Quota() *Quota { return c.quota }
+// CPUQuota returns the control groups of the run, nil if there are none.
+func (c *Cluster) CPUQuota() *CPUQuota { return c.quota }
 
 // Node returns the node of a name, nil if there is none.
 func (c *Cluster) Node(name string) *Node {
@@ -197,7 +197,7 @@ func (c *Cluster) start(ctx context.Context) error {
 	if err := c.bootstrap(ctx); err != nil {
 		return err
 	}
-	if err := c.Serving(ctx); err != nil {
+	if err := c.AwaitServing(ctx); err != nil {
 		return err
 	}
 	if err := c.addRegions(ctx); err != nil {
@@ -222,20 +222,20 @@ func (c *Cluster) carry() {
 	})
 }
 
-// Serving returns when all nodes serve. It fails if one of them does not run.
-func (c *Cluster) Serving(ctx context.Context) error {
+// AwaitServing returns when all nodes serve. It fails if one of them does not run.
+func (c *Cluster) AwaitServing(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, n := range c.nodes {
-		g.Go(func() error { return n.Serving(ctx) })
+		g.Go(func() error { return n.AwaitServing(ctx) })
 	}
 	return g.Wait()
 }
 
-// Ensure starts the nodes that do not run, and returns when all serve.
-func (c *Cluster) Ensure(ctx context.Context) error {
+// EnsureRunning starts the nodes that do not run, and returns when all serve.
+func (c *Cluster) EnsureRunning(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	for _, n := range c.nodes {
-		g.Go(func() error { return n.Ensure(ctx) })
+		g.Go(func() error { return n.EnsureRunning(ctx) })
 	}
 	return g.Wait()
 }

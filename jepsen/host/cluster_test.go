@@ -15,8 +15,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
 
-// standIns returns the configuration of a cluster of stand-ins.
-func standIns(t testing.TB, m Mode) Config {
+// fakeNodes returns the configuration of a cluster of stand-ins.
+func fakeNodes(t testing.TB, m Mode) Config {
 	t.Helper()
 	self, err := os.Executable()
 	if err != nil {
@@ -66,7 +66,7 @@ func inEachMode(t *testing.T, test func(*testing.T, Mode)) {
 
 func TestClusterLives(t *testing.T) {
 	inEachMode(t, func(t *testing.T, m Mode) {
-		c := startCluster(t, standIns(t, m))
+		c := startCluster(t, fakeNodes(t, m))
 		ctx := soon(t)
 		leader, err := c.Leader(ctx)
 		if err != nil || leader.Name() != "n1" {
@@ -88,7 +88,7 @@ func TestClusterLives(t *testing.T) {
 		if _, err := c.Leader(ctx); !errors.Is(err, ErrNoLeader) {
 			t.Errorf("Leader = %v without the leader, want ErrNoLeader", err)
 		}
-		if err := c.Ensure(ctx); err != nil {
+		if err := c.EnsureRunning(ctx); err != nil {
 			t.Fatal(err)
 		}
 		eventually(t, "n3 leads again", func() bool {
@@ -103,7 +103,7 @@ func TestClusterLives(t *testing.T) {
 		if err := c.Stop(ctx); err != nil {
 			t.Error(err)
 		}
-		if died := c.Died(); len(died) > 0 {
+		if died := c.UnexpectedExits(); len(died) > 0 {
 			t.Errorf("died without having been told to: %+v", died)
 		}
 	})
@@ -122,14 +122,14 @@ func dialer(t testing.TB, script string) func(int) []string {
 // A flow from an edge to one node is cut, and nothing else.
 func TestClusterDistinguishesFlows(t *testing.T) {
 	inEachMode(t, func(t *testing.T, m Mode) {
-		cfg := standIns(t, m)
+		cfg := fakeNodes(t, m)
 		cfg.Edges = 2
 		c := startCluster(t, cfg)
 		raft := c.Nodes()[0].place.public.String()
 		// Each edge asks the echo behind n1's raft port and says when it has the
 		// answer.
 		for _, e := range c.Edges() {
-			e.Run(dialer(t, `exec 3<>/dev/tcp/`+raft+`/7701; echo listening; echo hello >&3; read answer <&3; echo "ready $answer"`))
+			e.SetCommand(dialer(t, `exec 3<>/dev/tcp/`+raft+`/7701; echo listening; echo hello >&3; read answer <&3; echo "ready $answer"`))
 		}
 		cut := netfault.Flow{From: "n1", To: "e1", Class: netfault.Raft}
 		uncut := c.Net.Add(func(f netfault.Flow) netfault.Effect { return netfault.Effect{Cut: f == cut} })
@@ -156,7 +156,7 @@ func TestClusterDistinguishesFlows(t *testing.T) {
 }
 
 func TestNodeFollowsItsFaultFile(t *testing.T) {
-	c := startCluster(t, standIns(t, Loopback))
+	c := startCluster(t, fakeNodes(t, Loopback))
 	n1, n2 := c.Nodes()[0], c.Nodes()[1]
 	if err := n2.FaultFile.Change(func(f *faulthook.Faults) { f.WallOffsetMS = -1_000_000 }); err != nil {
 		t.Fatal(err)
@@ -179,7 +179,7 @@ func TestNodeFollowsItsFaultFile(t *testing.T) {
 }
 
 func TestClusterNoticesDeaths(t *testing.T) {
-	cfg := standIns(t, Loopback)
+	cfg := fakeNodes(t, Loopback)
 	cfg.Nodes = 1
 	c := startCluster(t, cfg)
 	n := c.Nodes()[0]
@@ -193,10 +193,10 @@ func TestClusterNoticesDeaths(t *testing.T) {
 	if err := n.Wait(soon(t)); err != nil {
 		t.Fatal(err)
 	}
-	if died := c.Died(); len(died) != 1 || died[0].Name != "n1" || died[0].State != "exit status 2" {
+	if died := c.UnexpectedExits(); len(died) != 1 || died[0].Name != "n1" || died[0].State != "exit status 2" {
 		t.Errorf("died: %+v, want one exit of n1 with status 2", died)
 	}
-	if got := n.Trouble(); len(got) != 1 || got[0] != "panic: asked to" {
+	if got := n.FatalLogLines(); len(got) != 1 || got[0] != "panic: asked to" {
 		t.Errorf("trouble %q, want the panic", got)
 	}
 	log, err := os.ReadFile(filepath.Join(cfg.Dir, "n1", "output.log"))
@@ -207,9 +207,9 @@ func TestClusterNoticesDeaths(t *testing.T) {
 
 // Two runs at once must not meet.
 func TestLoopbackRunsAreApart(t *testing.T) {
-	a, b := startCluster(t, standIns(t, Loopback)), startCluster(t, standIns(t, Loopback))
-	if a.Nodes()[0].Calls == b.Nodes()[0].Calls {
-		t.Errorf("two runs use %s", a.Nodes()[0].Calls)
+	a, b := startCluster(t, fakeNodes(t, Loopback)), startCluster(t, fakeNodes(t, Loopback))
+	if a.Nodes()[0].GRPCAddr == b.Nodes()[0].GRPCAddr {
+		t.Errorf("two runs use %s", a.Nodes()[0].GRPCAddr)
 	}
 }
 

@@ -50,7 +50,7 @@ func crashingHarness(arg string) error {
 
 func TestHarnessThatIsKilledLeavesNothing(t *testing.T) {
 	inEachMode(t, func(t *testing.T, m Mode) {
-		openCluster(t, standIns(t, m)) // skips the test where the mode does not work
+		openCluster(t, fakeNodes(t, m)) // skips the test where the mode does not work
 		cmd := exec.Command(os.Args[0])
 		cmd.Env = append(os.Environ(), crashingEnv+"="+t.TempDir()+"|"+string(m))
 		cmd.Stderr = os.Stderr

@@ -13,7 +13,7 @@ import (
 
 func needPower(t *testing.T) {
 	t.Helper()
-	if why := Lacks(t.Context(), CanCutPower); why != "" {
+	if why := MissingCapability(t.Context(), CanCutPower); why != "" {
 		testenv.SkipMissing(t, string(CanCutPower), why)
 	}
 }
@@ -35,12 +35,12 @@ func mounted(t *testing.T, dir string) (all []string) {
 
 func TestPowerCut(t *testing.T) {
 	needPower(t)
-	cfg := standIns(t, Loopback)
+	cfg := fakeNodes(t, Loopback)
 	cfg.Nodes, cfg.Disks = 1, true
 	c := startCluster(t, cfg)
 	n := c.Nodes()[0]
 	for name, sync := range map[string]bool{"synced": true, "late": false} {
-		f, err := os.Create(filepath.Join(n.Data, name))
+		f, err := os.Create(filepath.Join(n.DataDir, name))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -55,8 +55,8 @@ func TestPowerCut(t *testing.T) {
 	if err := n.CutPower(); err != nil {
 		t.Fatal(err)
 	}
-	if n.Running() || len(c.Died()) > 0 {
-		t.Errorf("after the cut the node runs: %t, died by itself: %v", n.Running(), c.Died())
+	if n.Running() || len(c.UnexpectedExits()) > 0 {
+		t.Errorf("after the cut the node runs: %t, died by itself: %v", n.Running(), c.UnexpectedExits())
 	}
 	if err := n.CutPower(); err != nil {
 		t.Errorf("a cut while it is down: %v", err)

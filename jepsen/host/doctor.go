@@ -28,8 +28,8 @@ const (
 	CanCutPower Capability = "power"
 )
 
-// A Finding is what was found out about one capability by trying it.
-type Finding struct {
+// A ProbeResult is what was found out about one capability by trying it.
+type ProbeResult struct {
 	Capability Capability `json:"capability"`
 	OK         bool       `json:"ok"`
 	For        string     `json:"for"` // what it is needed for
@@ -55,11 +55,11 @@ func probes() []probe {
 }
 
 // Probe tries out what this machine can do.
-func Probe(ctx context.Context) []Finding {
-	var all []Finding
+func Probe(ctx context.Context) []ProbeResult {
+	var all []ProbeResult
 	for _, p := range probes() {
-		why := Lacks(ctx, p.capability)
-		all = append(all, Finding{Capability: p.capability, For: p.purpose, OK: why == "", Why: why})
+		why := MissingCapability(ctx, p.capability)
+		all = append(all, ProbeResult{Capability: p.capability, For: p.purpose, OK: why == "", Why: why})
 	}
 	return all
 }
@@ -85,16 +85,16 @@ func probePackets() error {
 }
 
 func probeQuota() error {
-	q, err := OpenQuota(NewRunID())
+	q, err := OpenCPUQuota(NewRunID())
 	if err != nil {
 		return err
 	}
 	return q.Close()
 }
 
-// Lacks returns why the cluster cannot be given a fault that needs something, ""
+// MissingCapability returns why the cluster cannot be given a fault that needs something, ""
 // if it can.
-func (c *Cluster) Lacks(need Capability) string {
+func (c *Cluster) MissingCapability(need Capability) string {
 	switch need {
 	case CanPackets, CanNetns:
 		if c.cfg.Mode != Netns {
@@ -113,14 +113,14 @@ func (c *Cluster) Lacks(need Capability) string {
 			return "the nodes have no disks of their own"
 		}
 	default:
-		return Lacks(context.Background(), need)
+		return MissingCapability(context.Background(), need)
 	}
 	return ""
 }
 
-// Lacks tries out one capability, and returns in one line why this machine does not have
+// MissingCapability tries out one capability, and returns in one line why this machine does not have
 // it, "" if it does.
-func Lacks(ctx context.Context, need Capability) string {
+func MissingCapability(ctx context.Context, need Capability) string {
 	for _, p := range probes() {
 		if p.capability == need {
 			if err := p.try(ctx); err != nil {

@@ -23,15 +23,15 @@ func (n *Node) Duplicate() (duplicate *Node, remove func() error, err error) {
 	}
 	port := func(of int) string { return at(p.listen, of+duplicatePortOffset) }
 	t := &Node{
-		FaultFile: faulthook.NewFile(filepath.Join(dir, "faults.json")), Data: filepath.Join(dir, "data"),
-		Calls: port(portCalls), Direct: port(portCalls), HTTP: port(portHTTP), gossip: port(portGossip),
+		FaultFile: faulthook.NewFile(filepath.Join(dir, "faults.json")), DataDir: filepath.Join(dir, "data"),
+		GRPCAddr: port(portCalls), Direct: port(portCalls), HTTP: port(portHTTP), gossip: port(portGossip),
 		cluster: c, place: p, tls: n.tls,
 	}
-	t.SetFlags("--node-id="+n.Name(), "--grpc="+t.Calls, "--raft="+port(portRaft), "--gossip="+t.gossip, "--http="+t.HTTP,
+	t.SetFlags("--node-id="+n.Name(), "--grpc="+t.GRPCAddr, "--raft="+port(portRaft), "--gossip="+t.gossip, "--http="+t.HTTP,
 		"--advertise="+p.listen.String())
 	t.Process, err = c.process(n.Name()+"-dup", dir, p, t.argv, c.cfg.Env)
 	if err != nil {
 		return nil, nil, err
 	}
-	return t, func() error { return errors.Join(t.close(), os.RemoveAll(t.Data)) }, nil
+	return t, func() error { return errors.Join(t.close(), os.RemoveAll(t.DataDir)) }, nil
 }

@@ -35,9 +35,9 @@ func (c *Cluster) openEdge(i int) (*Edge, error) {
 	return e, err
 }
 
-// Run sets the command line of each life, counted from 0. An edge that was
+// SetCommand sets the command line of each life, counted from 0. An edge that was
 // killed and is started again is another client, so it needs another name.
-func (e *Edge) Run(argv func(life int) []string) {
+func (e *Edge) SetCommand(argv func(life int) []string) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.argv = argv

@@ -110,9 +110,9 @@ func (l *logFile) Close() error {
 	return nil
 }
 
-// Trouble returns the lines of the log that no fault excuses: panics, fatal
+// FatalLogLines returns the lines of the log that no fault excuses: panics, fatal
 // errors, data races.
-func (p *Process) Trouble() []string {
+func (p *Process) FatalLogLines() []string {
 	p.log.mu.Lock()
 	defer p.log.mu.Unlock()
 	return append([]string(nil), p.log.trouble...)

@@ -71,7 +71,7 @@ func (l *loopback) relay(name string, p place) error {
 	}{{portCalls, netfault.Calls}, {portRaft, netfault.Raft}, {portGossip, netfault.Gossip}} {
 		r, err := netfault.ListenRelay(netfault.RelayConfig{
 			Table: l.table, To: name, Class: d.class, Listen: at(p.public, d.port), Target: at(p.listen, d.port),
-			Who: l.owners.Who, Seed: l.seed,
+			Who: l.owners.HostOf, Seed: l.seed,
 		})
 		if err != nil {
 			return err
@@ -161,7 +161,7 @@ func probeLoopback() error {
 	}
 	defer peer.Close()
 	l.owners.Starting("self")(os.Getpid())
-	if l.owners.Who(peer) != "self" {
+	if l.owners.HostOf(peer) != "self" {
 		return errors.New("the process that made a connection cannot be told, so its host cannot be either")
 	}
 	return nil

@@ -9,7 +9,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	standin.MainIfAsked()
+	standin.MainIfRequested()
 	if arg := os.Getenv(crashingEnv); arg != "" {
 		fmt.Fprintln(os.Stderr, crashingHarness(arg))
 		os.Exit(1)

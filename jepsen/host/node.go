@@ -22,11 +22,11 @@ type Node struct {
 	*Process
 	FaultFile *faulthook.File // its clocks and its log store
 
-	// Calls is the gRPC address that edges and other nodes use, through whatever
+	// GRPCAddr is the gRPC address that edges and other nodes use, through whatever
 	// faults there are.
-	Calls string
-	// Data is the directory of its log and snapshots.
-	Data string
+	GRPCAddr string
+	// DataDir is the directory of its log and snapshots.
+	DataDir string
 	// Direct and HTTP are the addresses that the harness uses, see Cluster.Dial.
 	Direct, HTTP string
 
@@ -55,8 +55,8 @@ func (c *Cluster) openNode(i int) (*Node, error) {
 	}
 	n := &Node{
 		FaultFile: faulthook.NewFile(filepath.Join(dir, "faults.json")),
-		Calls:     at(p.public, portCalls),
-		Data:      filepath.Join(dir, "data"),
+		GRPCAddr:  at(p.public, portCalls),
+		DataDir:   filepath.Join(dir, "data"),
 		Direct:    at(p.listen, portCalls),
 		HTTP:      at(p.listen, portHTTP),
 		cluster:   c, place: p, gossip: at(p.public, portGossip),
@@ -75,7 +75,7 @@ func (c *Cluster) openNode(i int) (*Node, error) {
 	if err != nil {
 		return n, errors.Join(err, n.Close())
 	}
-	n.Data = filepath.Join(n.disk.dir, "data")
+	n.DataDir = filepath.Join(n.disk.dir, "data")
 	return n, nil
 }
 
@@ -102,7 +102,7 @@ func (n *Node) argv(int) []string {
 		c.Binary, "serve",
 		"--node-id=" + n.Name(),
 		"--cluster=" + n.cluster.Name(),
-		"--data=" + n.Data,
+		"--data=" + n.DataDir,
 		"--fault-file=" + n.FaultFile.Path(),
 		"--grpc=" + at(n.place.listen, portCalls),
 		"--raft=" + at(n.place.listen, portRaft),
@@ -136,14 +136,14 @@ func (n *Node) argv(int) []string {
 	return argv
 }
 
-// Serving returns when the node of the present life serves. It fails if the node
+// AwaitServing returns when the node of the present life serves. It fails if the node
 // ends before, or advertises an address at which no fault would reach it.
-func (n *Node) Serving(ctx context.Context) error {
+func (n *Node) AwaitServing(ctx context.Context) error {
 	line, err := n.AwaitListening(ctx)
 	if err != nil {
 		return err
 	}
-	for _, part := range []string{"grpc=" + n.Calls, "raft=" + at(n.place.public, portRaft), "gossip=" + n.gossip} {
+	for _, part := range []string{"grpc=" + n.GRPCAddr, "raft=" + at(n.place.public, portRaft), "gossip=" + n.gossip} {
 		if !strings.Contains(line+" ", " "+part+" ") {
 			return fmt.Errorf("%s advertises %q, want %s in it: faults would pass it by", n.Name(), line, part)
 		}
@@ -152,10 +152,10 @@ func (n *Node) Serving(ctx context.Context) error {
 	return err
 }
 
-// Ensure starts the node if it does not run, and returns when it serves.
-func (n *Node) Ensure(ctx context.Context) error {
+// EnsureRunning starts the node if it does not run, and returns when it serves.
+func (n *Node) EnsureRunning(ctx context.Context) error {
 	if err := n.Start(); err != nil && !errors.Is(err, ErrRunning) {
 		return err
 	}
-	return n.Serving(ctx)
+	return n.AwaitServing(ctx)
 }

@@ -35,7 +35,7 @@ func (p *Process) Pause() (resume func() error, err error) {
 }
 
 // stopped adds to the reasons for a life to be paused. The caller holds mu.
-func (p *Process) stopped(l *life, by int) error {
+func (p *Process) stopped(l *execution, by int) error {
 	before := l.stops
 	l.stops += by
 	if p.life != l || (before > 0) == (l.stops > 0) {
@@ -54,11 +54,11 @@ func (p *Process) stopped(l *life, by int) error {
 // The cycle of a process that is starved with signals.
 const starveCycle = 100 * time.Millisecond
 
-// Starve leaves the process only a share of one processor, between 0 and 1,
+// ThrottleCPU leaves the process only a share of one processor, between 0 and 1,
 // until ctx ends: with the kernel's quota if it has one, else by pausing it for
 // the rest of each cycle. It returns when ctx has ended. Lives that begin in
 // between are starved as well.
-func (p *Process) Starve(ctx context.Context, share float64, q *Quota) error {
+func (p *Process) ThrottleCPU(ctx context.Context, share float64, q *CPUQuota) error {
 	if q != nil {
 		if err := q.Set(p.spec.Name, share); err != nil {
 			return err

@@ -65,14 +65,14 @@ type Process struct {
 	ownsThread bool
 
 	mu     sync.Mutex // guards the rest
-	life   *life      // nil while it does not run
+	life   *execution // nil while it does not run
 	lives  int        // begun so far
 	closed bool
 	exits  []Exit
 }
 
-// A life is the time from one start of a process to its end.
-type life struct {
+// A execution is the time from one start of a process to its end.
+type execution struct {
 	cmd          *exec.Cmd
 	ended        chan struct{} // closed when it has been waited for
 	exitExpected bool          // it has been ended, or will be in a moment
@@ -115,7 +115,7 @@ func (p *Process) Start() error {
 }
 
 // start begins a life that as many faults as maybe may end, see Excuse.
-func (p *Process) start(maybe int) (*life, error) {
+func (p *Process) start(maybe int) (*execution, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
@@ -133,7 +133,7 @@ func (p *Process) start(maybe int) (*life, error) {
 	if err := p.begin(cmd); err != nil {
 		return nil, fmt.Errorf("start %s: %w", p.spec.Name, err)
 	}
-	l := &life{cmd: cmd, ended: make(chan struct{}), maybe: maybe}
+	l := &execution{cmd: cmd, ended: make(chan struct{}), maybe: maybe}
 	p.life = l
 	p.lives++
 	if p.spec.Started != nil {
@@ -167,7 +167,7 @@ func CleanEnviron() []string {
 }
 
 // wait sees to the end of a life.
-func (p *Process) wait(l *life) {
+func (p *Process) wait(l *execution) {
 	_ = l.cmd.Wait() // how it ended is in ProcessState
 	p.mu.Lock()
 	p.life = nil
@@ -211,7 +211,7 @@ func (p *Process) PID() int {
 }
 
 // expectExit says that an end of the present life is no surprise, and returns it.
-func (p *Process) expectExit() (*life, error) {
+func (p *Process) expectExit() (*execution, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.life == nil {
@@ -221,10 +221,10 @@ func (p *Process) expectExit() (*life, error) {
 	return p.life, nil
 }
 
-// Excuse says that the present life may end by itself, as a fault that is about
+// ExpectExit says that the present life may end by itself, as a fault that is about
 // to be injected asks for it. withdraw says that it may no longer; it may be
 // called twice.
-func (p *Process) Excuse() (withdraw func(), err error) {
+func (p *Process) ExpectExit() (withdraw func(), err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	l := p.life

@@ -139,7 +139,7 @@ func TestProcessEndsByItself(t *testing.T) {
 		if e := p.Exits(); len(e) != 1 || e[0].Expected || e[0].State != tt.state {
 			t.Errorf("%s: exits %+v, want %s", tt.script, e, tt.state)
 		}
-		if got := p.Trouble(); len(got) != tt.trouble {
+		if got := p.FatalLogLines(); len(got) != tt.trouble {
 			t.Errorf("%s: trouble %q, want %d lines", tt.script, got, tt.trouble)
 		}
 	}
@@ -152,7 +152,7 @@ func TestExcusedEndIsNoSurprise(t *testing.T) {
 		if _, err := p.AwaitReady(soon(t)); err != nil {
 			t.Fatal(err)
 		}
-		withdraw, err := p.Excuse()
+		withdraw, err := p.ExpectExit()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -232,10 +232,10 @@ func TestStarve(t *testing.T) {
 	for _, kind := range []string{"signals", "quota"} {
 		t.Run(kind, func(t *testing.T) {
 			p := newShell(t, spin)
-			var q *Quota
+			var q *CPUQuota
 			if kind == "quota" {
 				var err error
-				q, err = OpenQuota(NewRunID())
+				q, err = OpenCPUQuota(NewRunID())
 				if err != nil {
 					testenv.SkipMissing(t, string(CanQuota), err)
 				}
@@ -257,7 +257,7 @@ func TestStarve(t *testing.T) {
 			before := ticks(p.PID())
 			ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
 			defer cancel()
-			if err := p.Starve(ctx, 0.1, q); err != nil {
+			if err := p.ThrottleCPU(ctx, 0.1, q); err != nil {
 				t.Fatal(err)
 			}
 			// 10 % of 50 ticks, and the rest of the first cycle or two.

@@ -18,10 +18,10 @@ import (
 // up its share waits for the rest of it.
 const quotaPeriod = 100_000
 
-// A Quota bounds the processor time of the processes of one run: a control group
+// A CPUQuota bounds the processor time of the processes of one run: a control group
 // for each, of version 1 or 2, next to the harness's own. Safe for concurrent
 // use.
-type Quota struct {
+type CPUQuota struct {
 	base  string // directory that groups are made in
 	limit string // the file that bounds a group
 	run   string
@@ -30,14 +30,14 @@ type Quota struct {
 	groups map[string]string
 }
 
-// OpenQuota finds the control groups of this machine, and fails if none can be
+// OpenCPUQuota finds the control groups of this machine, and fails if none can be
 // made and bounded.
-func OpenQuota(runID string) (*Quota, error) {
+func OpenCPUQuota(runID string) (*CPUQuota, error) {
 	base, limit, err := findGroups()
 	if err != nil {
 		return nil, err
 	}
-	q := &Quota{base: base, limit: limit, run: runID, groups: make(map[string]string)}
+	q := &CPUQuota{base: base, limit: limit, run: runID, groups: make(map[string]string)}
 	return q, errors.Join(q.Set("probe", 0.5), q.Close())
 }
 
@@ -96,7 +96,7 @@ func isDir(path string) bool {
 }
 
 // Add puts a process of a host into the host's group.
-func (q *Quota) Add(host string, pid int) error {
+func (q *CPUQuota) Add(host string, pid int) error {
 	dir, err := q.group(host)
 	if err != nil {
 		return err
@@ -105,7 +105,7 @@ func (q *Quota) Add(host string, pid int) error {
 }
 
 // Set bounds a host's processes to a share of one processor, 0 for no bound.
-func (q *Quota) Set(host string, share float64) error {
+func (q *CPUQuota) Set(host string, share float64) error {
 	dir, err := q.group(host)
 	if err != nil {
 		return err
@@ -124,7 +124,7 @@ func (q *Quota) Set(host string, share float64) error {
 }
 
 // group returns the directory of a host's group, which it makes if need be.
-func (q *Quota) group(host string) (string, error) {
+func (q *CPUQuota) group(host string) (string, error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if dir := q.groups[host]; dir != "" {
@@ -146,7 +146,7 @@ func writeGroup(dir, file, value string) error {
 }
 
 // Close removes the groups. Their processes must have ended.
-func (q *Quota) Close() error {
+func (q *CPUQuota) Close() error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	var errs []error

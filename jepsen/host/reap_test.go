@@ -67,7 +67,7 @@ func TestReapRemovesOnlyLeftovers(t *testing.T) {
 	if err != nil {
 		testenv.SkipMissing(t, string(CanQuota), err)
 	}
-	if _, err := OpenQuota(NewRunID()); err != nil {
+	if _, err := OpenCPUQuota(NewRunID()); err != nil {
 		testenv.SkipMissing(t, string(CanQuota), err)
 	}
 	leftover := Prefix + deadRun(t) + "-n1"

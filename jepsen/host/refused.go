@@ -5,10 +5,10 @@ import (
 	"errors"
 )
 
-// StartRefused begins a life that should end by itself before it listens, since the
+// StartExpectingRefusal begins a life that should end by itself before it listens, since the
 // program refuses what it finds, and returns the last line that it printed. A process
 // that listens after all is left running, and the line is empty.
-func (p *Process) StartRefused(ctx context.Context) (line string, err error) {
+func (p *Process) StartExpectingRefusal(ctx context.Context) (line string, err error) {
 	l, err := p.start(1)
 	if err != nil {
 		return "", err

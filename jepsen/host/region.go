@@ -34,10 +34,10 @@ func (c *Cluster) Name() string { return cmp.Or(c.region, clusterName) }
 // Prefix begins the names of its hosts: "us-" in the region us, and "" at the root.
 func (c *Cluster) Prefix() string { return strings.TrimPrefix(c.region+"-", "-") }
 
-// Addresses returns Node.Calls of all nodes.
+// Addresses returns Node.GRPCAddr of all nodes.
 func (c *Cluster) Addresses() (all []string) {
 	for _, n := range c.nodes {
-		all = append(all, n.Calls)
+		all = append(all, n.GRPCAddr)
 	}
 	return all
 }
@@ -46,7 +46,7 @@ func (c *Cluster) Addresses() (all []string) {
 // need not carry it, which matters with a thousand connections.
 func (c *Cluster) DialNear(ctx context.Context, address string) (conn net.Conn, err error) {
 	for _, n := range c.nodes {
-		if n.Calls == address {
+		if n.GRPCAddr == address {
 			err = n.place.thread.Do(func() (err error) {
 				conn, err = new(net.Dialer).DialContext(ctx, "tcp", n.Direct)
 				return err
@@ -78,8 +78,8 @@ func (c *Cluster) SetRoundTrip(d time.Duration) {
 	})
 }
 
-// Ties returns what the leader knows of the parent and the regions.
-func (c *Cluster) Ties(ctx context.Context) (*tkcoordv1.RegionsGetResponse, error) {
+// RegionStatus returns what the leader knows of the parent and the regions.
+func (c *Cluster) RegionStatus(ctx context.Context) (*tkcoordv1.RegionsGetResponse, error) {
 	leader, err := c.Leader(ctx)
 	if err != nil {
 		return nil, err
@@ -117,7 +117,7 @@ func (c *Cluster) addRegion(ctx context.Context, name string) error {
 // linked returns when a region has the policies of its root.
 func (c *Cluster) linked(ctx context.Context) error {
 	for c.root != nil && c.root.cfg.Policies != "" {
-		t, err := c.Ties(ctx)
+		t, err := c.RegionStatus(ctx)
 		if len(t.GetParent().GetEscrows()) > 0 {
 			break
 		}

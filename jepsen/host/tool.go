@@ -16,14 +16,14 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 )
 
-// Tool runs a command of tkcoord for an operator of this node, and returns what it printed.
-func (n *Node) Tool(ctx context.Context, args ...string) ([]byte, error) {
+// RunCLI runs a command of tkcoord for an operator of this node, and returns what it printed.
+func (n *Node) RunCLI(ctx context.Context, args ...string) ([]byte, error) {
 	return n.cluster.tool(ctx, n.place.thread, args)
 }
 
-// Tool runs a command of tkcoord that asks the cluster, on a machine of its own that no fault
+// RunCLI runs a command of tkcoord that asks the cluster, on a machine of its own that no fault
 // affects, and returns what it printed.
-func (c *Cluster) Tool(ctx context.Context, args ...string) ([]byte, error) {
+func (c *Cluster) RunCLI(ctx context.Context, args ...string) ([]byte, error) {
 	var endpoints []string
 	for _, n := range c.nodes {
 		endpoints = append(endpoints, n.Direct)
@@ -51,23 +51,23 @@ func (c *Cluster) tool(ctx context.Context, on *netfault.Thread, args []string) 
 	return out.Bytes(), nil
 }
 
-// Kept returns the directories that have the logs of a node from before recoveries, and the
+// PreservedLogDirs returns the directories that have the logs of a node from before recoveries, and the
 // backups that it was made of, laid out as data directories.
-func Kept(data string) ([]string, error) { return filepath.Glob(data + "-kept-*") }
+func PreservedLogDirs(data string) ([]string, error) { return filepath.Glob(data + "-kept-*") }
 
-// KeepLog copies the log of a node that is down, before a recovery deletes it.
-func (n *Node) KeepLog() error {
+// PreserveLog copies the log of a node that is down, before a recovery deletes it.
+func (n *Node) PreserveLog() error {
 	const file = "raft/raft.db"
-	log, err := os.ReadFile(filepath.Join(n.Data, file))
+	log, err := os.ReadFile(filepath.Join(n.DataDir, file))
 	if err != nil {
 		return err
 	}
 	return n.keep(map[string][]byte{file: log})
 }
 
-// KeepBackup copies a backup from which the cluster is restored. It is laid out as a snapshot
+// PreserveBackup copies a backup from which the cluster is restored. It is laid out as a snapshot
 // of raft, under a name that begins with raftlog.BackupPrefix.
-func (n *Node) KeepBackup(path string) error {
+func (n *Node) PreserveBackup(path string) error {
 	data, err := os.ReadFile(path)
 	if err != nil {
 		return err
@@ -84,15 +84,15 @@ func (n *Node) KeepBackup(path string) error {
 	})
 }
 
-// KeepSnapshots copies the snapshots of a node that is down: those with which a new generation
+// PreserveSnapshots copies the snapshots of a node that is down: those with which a new generation
 // begins, before the node replaces them.
-func (n *Node) KeepSnapshots() error {
+func (n *Node) PreserveSnapshots() error {
 	const dir = "raft/snapshots"
 	to, err := n.nextKept()
 	if err != nil {
 		return err
 	}
-	return os.CopyFS(filepath.Join(to, dir), os.DirFS(filepath.Join(n.Data, dir)))
+	return os.CopyFS(filepath.Join(to, dir), os.DirFS(filepath.Join(n.DataDir, dir)))
 }
 
 // keep writes files to the next directory of Kept.
@@ -111,6 +111,6 @@ func (n *Node) keep(files map[string][]byte) error {
 }
 
 func (n *Node) nextKept() (string, error) {
-	before, err := Kept(n.Data)
-	return fmt.Sprintf("%s-kept-%d", n.Data, len(before)), err
+	before, err := PreservedLogDirs(n.DataDir)
+	return fmt.Sprintf("%s-kept-%d", n.DataDir, len(before)), err
 }

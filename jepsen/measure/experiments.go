@@ -192,7 +192,7 @@ func killLeader(l *lab, c *host.Cluster) {
 		again = append(again, fmt.Sprint(took.Milliseconds()))
 		l.want(took < time.Second || c == l.root, "a grant within a second")
 		l.until(killed.Add(mayWait))
-		l.ok(leader.Ensure(l.ctx))
+		l.ok(leader.EnsureRunning(l.ctx))
 	}
 	l.work.Wait()
 	l.row("through | requests | denied | longest wait, ms | a new key is granted after, ms")

@@ -83,7 +83,7 @@ func (l *lab) nextWindow() time.Time {
 
 // trips returns how many exchanges the root has had with all regions, for whatever reason.
 func (l *lab) trips() (n int) {
-	ties, err := l.root.Ties(l.ctx)
+	ties, err := l.root.RegionStatus(l.ctx)
 	l.ok(err)
 	for _, r := range ties.GetRegions() {
 		n += int(r.Exchanges)

@@ -10,9 +10,9 @@ type candidate struct {
 	flaw   uint32 // index+1 into batch.flaws if it breaks an invariant, else 0
 }
 
-// A flaw is something that must not be: a state, or a step. A state counts when
+// A violation is something that must not be: a state, or a step. A state counts when
 // it turns out to be new.
-type flaw struct {
+type violation struct {
 	parent stateID
 	action Action
 	err    error
@@ -25,7 +25,7 @@ type flaw struct {
 type batch struct {
 	cands []candidate
 	data  []byte
-	flaws []flaw
+	flaws []violation
 
 	// cands[order[i]], starts[s] <= i < starts[s+1], belong to shard s.
 	order  []uint32

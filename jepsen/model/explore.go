@@ -30,7 +30,7 @@ type checker[S fmt.Stringer] struct {
 	distinct uint64
 
 	violations uint64
-	first      *flaw
+	first      *violation
 
 	started  time.Time
 	reported time.Time

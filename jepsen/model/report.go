@@ -6,7 +6,7 @@ import (
 )
 
 // count adds up the flaws of a batch and remembers the first of all.
-func (e *checker[S]) count(flaws []flaw) {
+func (e *checker[S]) count(flaws []violation) {
 	for _, f := range flaws {
 		if !f.counts {
 			continue

@@ -29,7 +29,7 @@ func (e *checker[S]) trace(r rules[S]) (*Trace, error) {
 }
 
 // path follows the links from a flaw back to an initial state.
-func (e *checker[S]) path(f *flaw) Path {
+func (e *checker[S]) path(f *violation) Path {
 	var actions []Action
 	at := link{f.parent, f.action}
 	for at.parent != noState {

@@ -102,7 +102,7 @@ func (w *worker[S]) step(parent stateID, a Action, out *batch) error {
 	w.generated++
 	w.taken[a.Kind()]++
 	if err := guard(func() error { return w.m.Apply(w.state, a) }); err != nil {
-		out.flaws = append(out.flaws, flaw{parent, a, err, true, true})
+		out.flaws = append(out.flaws, violation{parent, a, err, true, true})
 		w.state = w.m.New() // Apply may have left it in pieces
 		return nil
 	}
@@ -123,7 +123,7 @@ func (w *worker[S]) submit(s S, parent stateID, a Action, out *batch) error {
 	}
 	c := candidate{sum: sum, parent: parent, action: a, offset: uint32(offset)}
 	if err := guard(func() error { return w.m.Check(s) }); err != nil {
-		out.flaws = append(out.flaws, flaw{parent: parent, action: a, err: err})
+		out.flaws = append(out.flaws, violation{parent: parent, action: a, err: err})
 		c.flaw = uint32(len(out.flaws))
 	}
 	out.cands = append(out.cands, c)

@@ -11,16 +11,16 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// startAhead lies to a majority about the date. Stop waits until the cluster adopts that date, and is
+// startFutureClock lies to a majority about the date. Stop waits until the cluster adopts that date, and is
 // the operator then.
-func startAhead(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+func startFutureClock(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 	nodes, err := majority().pick(ctx, c, rng)
 	if err != nil {
 		return Fault{}, err
 	}
 	const day = 24 * time.Hour
 	by := between(rng, 30*day, 3650*day) // NB: further than the run lasts, so that no window comes twice
-	f, err := mislead(c, rng, clockedNodes(nodes), func(f *faulthook.Faults) string {
+	f, err := skewClocks(c, rng, clockedNodes(nodes), func(f *faulthook.Faults) string {
 		f.WallOffsetMS = by.Milliseconds()
 		return fmt.Sprintf("%+d days", by/day)
 	})

@@ -22,7 +22,7 @@ func startRestore(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, 
 		return Fault{}, err
 	}
 	backup := filepath.Join(c.Config().Dir, "backup.snap")
-	if _, err := c.Tool(ctx, "snapshot", "save", backup, "--overwrite"); err != nil {
+	if _, err := c.RunCLI(ctx, "snapshot", "save", backup, "--overwrite"); err != nil {
 		return Fault{}, err
 	}
 	wait := untilAged(policies, clock.Millis(time.Now().UnixMilli()))
@@ -63,11 +63,11 @@ func restoreBackup(ctx context.Context, c *host.Cluster, rng *rand.Rand, backup 
 		return err
 	}
 	// What the lost cluster had acknowledged is for the verdict, and for nobody else.
-	if err := errors.Join(newest.KeepLog(), newest.KeepBackup(backup)); err != nil {
+	if err := errors.Join(newest.PreserveLog(), newest.PreserveBackup(backup)); err != nil {
 		return err
 	}
 	for _, n := range c.Nodes() {
-		if err := os.RemoveAll(n.Data); err != nil {
+		if err := os.RemoveAll(n.DataDir); err != nil {
 			return err
 		}
 	}
@@ -80,6 +80,6 @@ func restoreBackup(ctx context.Context, c *host.Cluster, rng *rand.Rand, backup 
 	}
 	first := shuffled(c, rng)[0]
 	// NB: with --force, as in recoverFrom.
-	return beginGeneration(ctx, c, first, "snapshot", "restore", backup, "--data", first.Data, "--node-id", first.Name(),
+	return beginGeneration(ctx, c, first, "snapshot", "restore", backup, "--data", first.DataDir, "--node-id", first.Name(),
 		"--yes", "--force")
 }

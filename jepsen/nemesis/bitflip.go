@@ -39,7 +39,7 @@ func startFlipping(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault,
 // expectRefusal starts a node with one flipped bit, and takes the damage back once the node has
 // refused to start.
 func expectRefusal(ctx context.Context, n *host.Node, rng *rand.Rand) error {
-	flipped, undo, err := raftlog.FlipBit(n.Data, rng)
+	flipped, undo, err := raftlog.FlipBit(n.DataDir, rng)
 	if errors.Is(err, raftlog.ErrNoRecord) {
 		return nil // the node has not written anything yet
 	}
@@ -48,7 +48,7 @@ func expectRefusal(ctx context.Context, n *host.Node, rng *rand.Rand) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, listenTime)
 	defer cancel()
-	said, err := n.StartRefused(ctx)
+	said, err := n.StartExpectingRefusal(ctx)
 	switch {
 	case err != nil:
 		return err

@@ -13,16 +13,16 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// A lie is one way in which a clock is wrong. skew sets it in a fault file and
+// A clockFault is one way in which a clock is wrong. skew sets it in a fault file and
 // says what was drawn; the zero value of those fields takes it back.
-type lie struct {
+type clockFault struct {
 	name, about string
 	skew        func(c *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string
 	excuses     []string
 }
 
-func lies() []lie {
-	return []lie{
+func clockFaults() []clockFault {
+	return []clockFault{
 		{"bump", "let wall clocks jump, by milliseconds or by minutes", func(_ *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 			f.WallOffsetMS = jump(rng)
 			return fmt.Sprintf("%+d ms", f.WallOffsetMS)
@@ -75,18 +75,18 @@ func rateWithin(rng *rand.Rand, bound int64) int64 {
 // clocks are never touched. Edges are lied to as well.
 func clocks() []Nemesis {
 	var all []Nemesis
-	for _, l := range lies() {
+	for _, l := range clockFaults() {
 		all = append(all, Nemesis{
-			Name: "clock-" + l.name, About: l.about, Excuses: l.excuses,
+			Name: "clock-" + l.name, Description: l.about, ExpectedErrors: l.excuses,
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
-				return deceive(ctx, c, rng, l)
+				return skewingNemesis(ctx, c, rng, l)
 			},
 		})
 	}
 	return append(all, Nemesis{
-		Name: "clock-step", About: "let the wall clocks of a majority jump ahead together, so that the cluster clock steps",
-		Excuses: []string{clockAhead},
-		Start:   startStep,
+		Name: "clock-step", Description: "let the wall clocks of a majority jump ahead together, so that the cluster clock steps",
+		ExpectedErrors: []string{clockAhead},
+		Start:          startStep,
 	})
 }
 
@@ -107,7 +107,7 @@ func startStep(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, err
 		return most
 	}
 	by := ahead(ctx) + 2000 + rng.Int64N(58_000)
-	f, err := mislead(c, rng, clockedNodes(nodes), func(f *faulthook.Faults) string {
+	f, err := skewClocks(c, rng, clockedNodes(nodes), func(f *faulthook.Faults) string {
 		f.WallOffsetMS = by
 		return fmt.Sprintf("%+d ms", by)
 	})
@@ -122,14 +122,14 @@ func startStep(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, err
 	return f, err
 }
 
-// A clocked host has a fault file.
-type clocked struct {
+// A clockHost host has a fault file.
+type clockHost struct {
 	name      string
 	faultFile *faulthook.File
 }
 
-// deceive lies to some nodes and some edges, to each in its own way.
-func deceive(ctx context.Context, c *host.Cluster, rng *rand.Rand, l lie) (Fault, error) {
+// skewingNemesis lies to some nodes and some edges, to each in its own way.
+func skewingNemesis(ctx context.Context, c *host.Cluster, rng *rand.Rand, l clockFault) (Fault, error) {
 	nodes, err := someNodes().pick(ctx, c, rng)
 	if err != nil {
 		return Fault{}, err
@@ -137,23 +137,23 @@ func deceive(ctx context.Context, c *host.Cluster, rng *rand.Rand, l lie) (Fault
 	victims := clockedNodes(nodes)
 	if edges, err := someEdges(c, rng); err == nil {
 		for _, e := range edges {
-			victims = append(victims, clocked{e.Name(), e.FaultFile})
+			victims = append(victims, clockHost{e.Name(), e.FaultFile})
 		}
 	}
-	return mislead(c, rng, victims, func(f *faulthook.Faults) string { return l.skew(c, rng, f) })
+	return skewClocks(c, rng, victims, func(f *faulthook.Faults) string { return l.skew(c, rng, f) })
 }
 
-func clockedNodes(nodes []*host.Node) []clocked {
-	var all []clocked
+func clockedNodes(nodes []*host.Node) []clockHost {
+	var all []clockHost
 	for _, n := range nodes {
-		all = append(all, clocked{n.Name(), n.FaultFile})
+		all = append(all, clockHost{n.Name(), n.FaultFile})
 	}
 	return all
 }
 
-// mislead sets the clocks of the victims wrong by skew, which says how, for a
+// skewClocks sets the clocks of the victims wrong by skew, which says how, for a
 // time in which leases end.
-func mislead(c *host.Cluster, rng *rand.Rand, victims []clocked, skew func(*faulthook.Faults) string) (Fault, error) {
+func skewClocks(c *host.Cluster, rng *rand.Rand, victims []clockHost, skew func(*faulthook.Faults) string) (Fault, error) {
 	f := Fault{Hold: between(rng, c.Config().MaxLease, c.Config().MaxLease*3+time.Second)}
 	f.Stop = func(context.Context) error {
 		var errs []error

@@ -20,10 +20,10 @@ func Combine(parts ...Nemesis) Nemesis {
 	var all Nemesis
 	var titles, abouts []string
 	for _, p := range parts {
-		titles, abouts = append(titles, p.Name), append(abouts, p.About)
-		all.Needs, all.Excuses = append(all.Needs, p.Needs...), append(all.Excuses, p.Excuses...)
+		titles, abouts = append(titles, p.Name), append(abouts, p.Description)
+		all.Needs, all.ExpectedErrors = append(all.Needs, p.Needs...), append(all.ExpectedErrors, p.ExpectedErrors...)
 	}
-	all.Name, all.About = strings.Join(titles, "+"), strings.Join(abouts, "; ")
+	all.Name, all.Description = strings.Join(titles, "+"), strings.Join(abouts, "; ")
 	all.Start = func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 		return startParts(ctx, c, rng, parts)
 	}
@@ -59,11 +59,11 @@ func startParts(ctx context.Context, c *host.Cluster, rng *rand.Rand, parts []Ne
 	return all, nil
 }
 
-// Draw draws count nemeses from a list, each a combination of 1 to most of
+// RandomCombinations draws count nemeses from a list, each a combination of 1 to most of
 // different families. Equal seeds draw equal lists. No single nemesis is drawn
 // again before all have been drawn, except where a combination has no room for
 // those that are left, so that a long run misses none.
-func Draw(seed uint64, from []Nemesis, count, most int) []Nemesis {
+func RandomCombinations(seed uint64, from []Nemesis, count, most int) []Nemesis {
 	if len(from) == 0 {
 		return nil
 	}
@@ -84,7 +84,7 @@ func Draw(seed uint64, from []Nemesis, count, most int) []Nemesis {
 			parts = append(parts, deck[i])
 			deck = slices.Delete(deck, i, i+1)
 		}
-		slices.SortStableFunc(parts, func(a, b Nemesis) int { return order(a.Breaks, b.Breaks) })
+		slices.SortStableFunc(parts, func(a, b Nemesis) int { return order(a.MayLoseLeader, b.MayLoseLeader) })
 		drawn = append(drawn, Combine(parts...))
 	}
 	return drawn
@@ -94,7 +94,7 @@ func Draw(seed uint64, from []Nemesis, count, most int) []Nemesis {
 // none can.
 func nextFitting(deck, parts []Nemesis) int {
 	return slices.IndexFunc(deck, func(n Nemesis) bool {
-		return !slices.ContainsFunc(parts, func(p Nemesis) bool { return n.Alone || p.Alone || n.Family() == p.Family() })
+		return !slices.ContainsFunc(parts, func(p Nemesis) bool { return n.Exclusive || p.Exclusive || n.Family() == p.Family() })
 	})
 }
 

@@ -14,21 +14,21 @@ import (
 // disks are replaced, as an operator does it who goes by /readyz alone.
 func disks() []Nemesis {
 	all := []Nemesis{{
-		Name:  "disk-rolling",
-		About: "give each node an empty disk, one after the other, as soon as the last one is ready",
-		Alone: true, // another fault at that time may take the last copy of what was promised
-		Start: startReplacing,
+		Name:        "disk-rolling",
+		Description: "give each node an empty disk, one after the other, as soon as the last one is ready",
+		Exclusive:   true, // another fault at that time may take the last copy of what was promised
+		Start:       startReplacing,
 	}, {
-		Name:  "disk-flip-record",
-		About: "flip bits in the log entries or the vote of a node that is down, and expect the node to refuse to start",
-		Alone: true, // as above
-		Start: startFlipping,
+		Name:        "disk-flip-record",
+		Description: "flip bits in the log entries or the vote of a node that is down, and expect the node to refuse to start",
+		Exclusive:   true, // as above
+		Start:       startFlipping,
 	}}
 	for _, p := range parts() {
 		all = append(all, Nemesis{
-			Name:  "disk-lose-" + p.name,
-			About: "take " + p.about + " away from a node that is down, start it, and do what it says",
-			Alone: true, // as above
+			Name:        "disk-lose-" + p.name,
+			Description: "take " + p.about + " away from a node that is down, start it, and do what it says",
+			Exclusive:   true, // as above
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				return losePart(ctx, c, rng, p)
 			},
@@ -84,12 +84,12 @@ func endNode(ctx context.Context, n *host.Node, crash bool) error {
 
 // restartFromRecovery starts a node that is down with an empty disk, and returns when it is ready.
 func restartFromRecovery(ctx context.Context, n *host.Node) error {
-	if err := errors.Join(os.RemoveAll(n.Data), n.Start()); err != nil {
+	if err := errors.Join(os.RemoveAll(n.DataDir), n.Start()); err != nil {
 		return fmt.Errorf("replace the disk of %s: %w", n.Name(), err)
 	}
 	ctx, cancel := context.WithTimeout(ctx, replaceTime)
 	defer cancel()
-	if err := n.Serving(ctx); err != nil {
+	if err := n.AwaitServing(ctx); err != nil {
 		return fmt.Errorf("%s with an empty disk: %w", n.Name(), err)
 	}
 	return nil

@@ -83,7 +83,7 @@ func losePart(ctx context.Context, c *host.Cluster, rng *rand.Rand, p part) (Fau
 	if take == nil {
 		take = os.RemoveAll
 	}
-	if err := errors.Join(endNode(ctx, n, crash), take(filepath.Join(n.Data, p.path))); err != nil {
+	if err := errors.Join(endNode(ctx, n, crash), take(filepath.Join(n.DataDir, p.path))); err != nil {
 		return Fault{}, errors.Join(err, ignore(n.Start(), host.ErrRunning))
 	}
 	return f, nil
@@ -96,7 +96,7 @@ const listenTime = 30 * time.Second
 func restore(ctx context.Context, n *host.Node, p part) error {
 	bounded, cancel := context.WithTimeout(ctx, listenTime)
 	defer cancel()
-	said, err := n.StartRefused(bounded)
+	said, err := n.StartExpectingRefusal(bounded)
 	switch {
 	case err != nil:
 		return err
@@ -105,7 +105,7 @@ func restore(ctx context.Context, n *host.Node, p part) error {
 	case said == "":
 		ready, cancel := context.WithTimeout(ctx, replaceTime)
 		defer cancel()
-		return n.Serving(ready)
+		return n.AwaitServing(ready)
 	case !strings.Contains(said, advice):
 		err = fmt.Errorf("%w: %s has lost %s and said %q, want what to do: %q", ErrBroken, n.Name(), p.about, said, advice)
 	}

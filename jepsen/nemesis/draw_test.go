@@ -12,7 +12,7 @@ import (
 func TestNames(t *testing.T) {
 	seen := make(map[string]bool)
 	for _, n := range All() {
-		if seen[n.Name] || n.About == "" || n.Start == nil || n.Family() == n.Name || strings.ContainsAny(n.Name, "+ ,") {
+		if seen[n.Name] || n.Description == "" || n.Start == nil || n.Family() == n.Name || strings.ContainsAny(n.Name, "+ ,") {
 			t.Errorf("nemesis %q is not fit for the list", n.Name)
 		}
 		seen[n.Name] = true
@@ -32,8 +32,8 @@ func TestDraw(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		seed := rapid.Uint64().Draw(t, "seed")
 		count, most := rapid.IntRange(0, 40).Draw(t, "count"), rapid.IntRange(1, 4).Draw(t, "most")
-		drawn := Draw(seed, all, count, most)
-		again := Draw(seed, all, count, most)
+		drawn := RandomCombinations(seed, all, count, most)
+		again := RandomCombinations(seed, all, count, most)
 		var singles []string
 		for i, n := range drawn {
 			if n.Name != again[i].Name {
@@ -45,13 +45,13 @@ func TestDraw(t *testing.T) {
 			for _, name := range parts {
 				p, _ := Find(name)
 				families = append(families, p.Family())
-				if p.Alone && len(parts) > 1 {
+				if p.Exclusive && len(parts) > 1 {
 					t.Fatalf("%s: %s leaves nothing to others", n.Name, name)
 				}
-				if broken && !p.Breaks {
+				if broken && !p.MayLoseLeader {
 					t.Fatalf("%s: %s starts when there may be no leader", n.Name, name)
 				}
-				broken = broken || p.Breaks
+				broken = broken || p.MayLoseLeader
 			}
 			slices.Sort(families)
 			if len(parts) > most || len(slices.Compact(families)) != len(parts) {
@@ -73,12 +73,12 @@ func TestDraw(t *testing.T) {
 
 func TestDrawFromFew(t *testing.T) {
 	one, _ := Find("kill-one")
-	for _, n := range Draw(1, []Nemesis{one}, 3, 3) {
+	for _, n := range RandomCombinations(1, []Nemesis{one}, 3, 3) {
 		if n.Name != "kill-one" {
 			t.Errorf("drawn %s from a list of kill-one", n.Name)
 		}
 	}
-	if got := Draw(1, nil, 3, 3); got != nil {
+	if got := RandomCombinations(1, nil, 3, 3); got != nil {
 		t.Errorf("drawn %v from nothing", got)
 	}
 }

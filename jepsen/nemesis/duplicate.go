@@ -14,10 +14,10 @@ import (
 // duplicates are nodes under a name that another one has, as when a machine is copied.
 func duplicates() []Nemesis {
 	return []Nemesis{{
-		Name:  "duplicate-init",
-		About: "start an empty node under the name of one that runs, and found a cluster once more: of it, of the members, of both",
-		Alone: true, // if the node that has the name is down, its duplicate takes its place by right
-		Start: startDuplicate,
+		Name:        "duplicate-init",
+		Description: "start an empty node under the name of one that runs, and found a cluster once more: of it, of the members, of both",
+		Exclusive:   true, // if the node that has the name is down, its duplicate takes its place by right
+		Start:       startDuplicate,
 	}}
 }
 
@@ -25,7 +25,7 @@ func duplicates() []Nemesis {
 func startDuplicate(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 	arrived, cancel := context.WithTimeout(ctx, replaceTime)
 	defer cancel()
-	if err := c.Serving(arrived); err != nil { // another fault may just have ended
+	if err := c.AwaitServing(arrived); err != nil { // another fault may just have ended
 		return Fault{}, err
 	}
 	n := shuffled(c, rng)[0]
@@ -47,7 +47,7 @@ func startDuplicate(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault
 	harm := make(chan error, 1)
 	go func() { harm <- watchReady(wctx, c) }()
 	return Fault{
-		Targets: []string{n.Name()}, Detail: "duplicate at " + duplicate.Calls, Hold: between(rng, time.Second, 3*time.Second),
+		Targets: []string{n.Name()}, Detail: "duplicate at " + duplicate.GRPCAddr, Hold: between(rng, time.Second, 3*time.Second),
 		Stop: func(ctx context.Context) error {
 			err := errors.Join(refusesDuplicate(ctx, duplicate), bootstrapsNothing(ctx, c, duplicate, status.ClusterId))
 			unwatch()

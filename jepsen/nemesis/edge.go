@@ -11,8 +11,8 @@ import (
 // edges crash and pause with leases in hand.
 func edges() []Nemesis {
 	all := []Nemesis{{
-		Name:  "edge-crash",
-		About: "crash edges with leases in hand; they come back as new clients",
+		Name:        "edge-crash",
+		Description: "crash edges with leases in hand; they come back as new clients",
 		Start: func(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 			edges, err := someEdges(c, rng)
 			if err != nil {
@@ -27,8 +27,8 @@ func edges() []Nemesis {
 	}}
 	for _, length := range pauseLengths() {
 		all = append(all, Nemesis{
-			Name:  "edge-pause-" + length.name,
-			About: "pause edges with leases in hand, " + length.about,
+			Name:        "edge-pause-" + length.name,
+			Description: "pause edges with leases in hand, " + length.about,
 			Start: func(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				edges, err := someEdges(c, rng)
 				if err != nil {

@@ -12,9 +12,9 @@ import (
 // leaders move leadership without any failure.
 func leaders() []Nemesis {
 	return []Nemesis{{
-		Name:  "leader-transfer",
-		About: "hand leadership from node to node, over and over",
-		Start: startTransfers,
+		Name:        "leader-transfer",
+		Description: "hand leadership from node to node, over and over",
+		Start:       startTransfers,
 	}}
 }
 

@@ -12,16 +12,16 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
 
-// An ailment is what is wrong with links.
-type ailment struct {
+// An linkFault is what is wrong with links.
+type linkFault struct {
 	name, about string
 	needs       []host.Capability
 	draw        func(rng *rand.Rand) netfault.Effect
 }
 
-func ailments() []ailment {
+func linkFaults() []linkFault {
 	packets := []host.Capability{host.CanPackets}
-	return []ailment{
+	return []linkFault{
 		{"delay", "delay everything", nil, func(rng *rand.Rand) netfault.Effect {
 			return netfault.Effect{Delay: between(rng, 10*time.Millisecond, 120*time.Millisecond)}
 		}},
@@ -49,21 +49,23 @@ func ailments() []ailment {
 // links make the network bad without cutting it.
 func links() []Nemesis {
 	var all []Nemesis
-	for _, a := range ailments() {
+	for _, a := range linkFaults() {
 		all = append(all, Nemesis{
-			Name:  "link-" + a.name,
-			About: a.about + ", on some directed links or on all",
-			Needs: a.needs,
-			Start: func(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) { return ail(c, rng, a) },
+			Name:        "link-" + a.name,
+			Description: a.about + ", on some directed links or on all",
+			Needs:       a.needs,
+			Start: func(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+				return degradeLinks(c, rng, a)
+			},
 		})
 	}
 	return all
 }
 
-// ail draws the links and what is wrong with them. Each directed link between
+// degradeLinks draws the links and what is wrong with them. Each directed link between
 // nodes is bad with a probability of a third, two thirds or one; those of edges
 // likewise.
-func ail(c *host.Cluster, rng *rand.Rand, a ailment) (Fault, error) {
+func degradeLinks(c *host.Cluster, rng *rand.Rand, a linkFault) (Fault, error) {
 	bad := make(map[[2]string]bool)
 	share := 1 + rng.IntN(3)
 	hosts := slices.Concat(names(c.Nodes()), names(c.Edges()))

@@ -14,13 +14,13 @@ import (
 // members are taken out by mistake.
 func members() []Nemesis {
 	var all []Nemesis
-	for _, who := range []choice{oneNode(), theLeader()} {
+	for _, who := range []nodeSelector{oneNode(), theLeader()} {
 		all = append(all, Nemesis{
 			Name: "member-remove-" + who.name,
-			About: "remove " + who.about + ", which is healthy, from the cluster, start it again as it is, which does not help, " +
+			Description: "remove " + who.about + ", which is healthy, from the cluster, start it again as it is, which does not help, " +
 				"and then with an empty disk",
-			Breaks: who.breaks, Excuses: []string{"this node was removed from the cluster"},
-			Alone: true, // without another node there may be no majority
+			MayLoseLeader: who.breaks, ExpectedErrors: []string{"this node was removed from the cluster"},
+			Exclusive: true, // without another node there may be no majority
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				return removeMember(ctx, c, rng, who)
 			},
@@ -30,13 +30,13 @@ func members() []Nemesis {
 }
 
 // removeMember removes a node, which goes on running. Stop is the operator who sees the mistake.
-func removeMember(ctx context.Context, c *host.Cluster, rng *rand.Rand, who choice) (Fault, error) {
+func removeMember(ctx context.Context, c *host.Cluster, rng *rand.Rand, who nodeSelector) (Fault, error) {
 	if len(c.Nodes()) < 3 {
 		return Fault{}, fmt.Errorf("%w: without a majority left, nothing would be", ErrSkipped)
 	}
 	arrived, cancel := context.WithTimeout(ctx, replaceTime)
 	defer cancel()
-	if err := c.Serving(arrived); err != nil { // another fault may just have ended
+	if err := c.AwaitServing(arrived); err != nil { // another fault may just have ended
 		return Fault{}, err
 	}
 	nodes, err := who.pick(ctx, c, rng)
@@ -44,7 +44,7 @@ func removeMember(ctx context.Context, c *host.Cluster, rng *rand.Rand, who choi
 		return Fault{}, err
 	}
 	n := nodes[0]
-	if _, err := c.Tool(ctx, "member", "remove", n.Name(), "--yes"); err != nil {
+	if _, err := c.RunCLI(ctx, "member", "remove", n.Name(), "--yes"); err != nil {
 		return Fault{}, err
 	}
 	return Fault{

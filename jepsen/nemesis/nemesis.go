@@ -30,18 +30,18 @@ var ErrBroken = errors.New("not as promised")
 type Nemesis struct {
 	// Name is FAMILY-VARIANT. Nemeses of one family are not combined: they would
 	// undo each other's work, or do the same twice.
-	Name  string
-	About string // what it does, for people
+	Name        string
+	Description string // what it does, for people
 	// Needs are what the cluster must be able to take.
 	Needs []host.Capability
-	// Excuses are parts of log lines of level error that the fault explains.
-	Excuses []string
-	// Breaks says that the cluster has no leader while it lasts, or may have none.
+	// ExpectedErrors are parts of log lines of level error that the fault explains.
+	ExpectedErrors []string
+	// MayLoseLeader says that the cluster has no leader while it lasts, or may have none.
 	// In what Draw combines it starts last, as others may look for a leader.
-	Breaks bool
-	// Alone says that it leaves nothing for others to hit. Draw does not combine
+	MayLoseLeader bool
+	// Exclusive says that it leaves nothing for others to hit. Draw does not combine
 	// it.
-	Alone bool
+	Exclusive bool
 	// Start injects the fault and returns once it is in effect. What it draws
 	// from rng decides everything that is up to it. An error wrapping ErrSkipped
 	// says that this cluster offers no target.
@@ -70,7 +70,7 @@ type Fault struct {
 // family here.
 func All() []Nemesis {
 	return slices.Concat(
-		kills(), powers(), pauses(), restarts(), disks(), recoveries(), members(), duplicates(), partitions(), links(),
+		kills(), powerCuts(), pauses(), restarts(), disks(), recoveries(), members(), duplicates(), partitions(), links(),
 		clocks(), stores(), processors(), leaders(), snapshots(), edges(),
 	)
 }
@@ -92,12 +92,12 @@ func Find(name string) (Nemesis, bool) {
 	return Combine(parts...), true
 }
 
-// Lacks returns why a nemesis cannot run on a cluster, "" if nothing is known to
+// MissingCapability returns why a nemesis cannot run on a cluster, "" if nothing is known to
 // be missing.
-func (n Nemesis) Lacks(c *host.Cluster) string {
+func (n Nemesis) MissingCapability(c *host.Cluster) string {
 	var lacks []string
 	for _, need := range n.Needs {
-		if why := c.Lacks(need); why != "" {
+		if why := c.MissingCapability(need); why != "" {
 			lacks = append(lacks, why)
 		}
 	}

@@ -92,18 +92,18 @@ func partitions() []Nemesis {
 	var all []Nemesis
 	for _, s := range splits() {
 		all = append(all, Nemesis{
-			Name:   "partition-" + s.name,
-			About:  "cut " + s.about,
-			Breaks: true, // until the next election, or for as long as it lasts
+			Name:          "partition-" + s.name,
+			Description:   "cut " + s.about,
+			MayLoseLeader: true, // until the next election, or for as long as it lasts
 			Start: func(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				return cutNodes(c, rng, s, names(shuffled(c, rng)), anyClass)
 			},
 		})
 	}
 	return append(all, Nemesis{
-		Name:   "partition-leader",
-		About:  "cut the leader from the others",
-		Breaks: true,
+		Name:          "partition-leader",
+		Description:   "cut the leader from the others",
+		MayLoseLeader: true,
 		Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 			leader, err := awaitLeader(ctx, c)
 			if err != nil {
@@ -112,15 +112,15 @@ func partitions() []Nemesis {
 			return cutNodes(c, rng, splits()[0], leaderFirst(leader, names(shuffled(c, rng))), anyClass)
 		},
 	}, Nemesis{
-		Name:  "partition-gossip",
-		About: "cut a majority from the rest for gossip only, so that nodes think each other dead which are not",
+		Name:        "partition-gossip",
+		Description: "cut a majority from the rest for gossip only, so that nodes think each other dead which are not",
 		Start: func(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 			return cutNodes(c, rng, splits()[1], names(shuffled(c, rng)), func(c netfault.Class) bool { return c == netfault.Gossip })
 		},
 	}, Nemesis{
-		Name:  "partition-clients",
-		About: "cut edges from all nodes, or their requests or their answers only",
-		Start: cutClients,
+		Name:        "partition-clients",
+		Description: "cut edges from all nodes, or their requests or their answers only",
+		Start:       cutClients,
 	})
 }
 

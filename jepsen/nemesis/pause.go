@@ -32,12 +32,12 @@ func pauseLengths() []pauseLength {
 // VM does.
 func pauses() []Nemesis {
 	var all []Nemesis
-	for _, who := range []choice{oneNode(), theLeader(), majority(), allNodes()} {
+	for _, who := range []nodeSelector{oneNode(), theLeader(), majority(), allNodes()} {
 		for _, length := range pauseLengths() {
 			all = append(all, Nemesis{
-				Name:   "pause-" + who.name + "-" + length.name,
-				About:  "pause " + who.about + " " + length.about,
-				Breaks: who.breaks,
+				Name:          "pause-" + who.name + "-" + length.name,
+				Description:   "pause " + who.about + " " + length.about,
+				MayLoseLeader: who.breaks,
 				Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 					nodes, err := who.pick(ctx, c, rng)
 					if err != nil {

@@ -9,17 +9,17 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// powers cut the power. After a crash the kernel still writes what it was given; here
+// powerCuts cut the power. After a crash the kernel still writes what it was given; here
 // only what was synced is left.
-func powers() []Nemesis {
+func powerCuts() []Nemesis {
 	var all []Nemesis
-	for _, who := range []choice{oneNode(), theLeader(), allNodes()} {
+	for _, who := range []nodeSelector{oneNode(), theLeader(), allNodes()} {
 		all = append(all, Nemesis{
-			Name:   "power-cut-" + who.name,
-			About:  "cut the power of " + who.about + ", so that all is lost that was not synced, and start again what is down",
-			Needs:  []host.Capability{host.CanCutPower},
-			Breaks: who.breaks,
-			Alone:  true, // another fault might start a node while its disk is away
+			Name:          "power-cut-" + who.name,
+			Description:   "cut the power of " + who.about + ", so that all is lost that was not synced, and start again what is down",
+			Needs:         []host.Capability{host.CanCutPower},
+			MayLoseLeader: who.breaks,
+			Exclusive:     true, // another fault might start a node while its disk is away
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)
 				if err != nil {

@@ -14,10 +14,10 @@ import (
 // container limits do.
 func processors() []Nemesis {
 	var all []Nemesis
-	for _, who := range []choice{oneNode(), theLeader(), allNodes()} {
+	for _, who := range []nodeSelector{oneNode(), theLeader(), allNodes()} {
 		all = append(all, Nemesis{
-			Name:  "cpu-" + who.name,
-			About: "leave " + who.about + " a small share of a processor",
+			Name:        "cpu-" + who.name,
+			Description: "leave " + who.about + " a small share of a processor",
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)
 				if err != nil {
@@ -25,13 +25,13 @@ func processors() []Nemesis {
 				}
 				share := 0.03 + 0.22*rng.Float64()
 				how := "by quota"
-				if c.Quota() == nil {
+				if c.CPUQuota() == nil {
 					how = "by pausing in turns"
 				}
 				return Fault{
 					Targets: names(nodes), Detail: fmt.Sprintf("%.0f%% %s", 100*share, how),
 					Hold: between(rng, elections(c, 3), elections(c, 3)+4*time.Second),
-					Stop: starve(c, nodes, share),
+					Stop: throttleCPU(c, nodes, share),
 				}, nil
 			},
 		})
@@ -39,12 +39,12 @@ func processors() []Nemesis {
 	return all
 }
 
-// starve begins at once and goes on until stop is called.
-func starve(c *host.Cluster, nodes []*host.Node, share float64) (stop func(context.Context) error) {
+// throttleCPU begins at once and goes on until stop is called.
+func throttleCPU(c *host.Cluster, nodes []*host.Node, share float64) (stop func(context.Context) error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, len(nodes))
 	for _, n := range nodes {
-		go func() { done <- n.Starve(ctx, share, c.Quota()) }()
+		go func() { done <- n.ThrottleCPU(ctx, share, c.CPUQuota()) }()
 	}
 	return func(context.Context) error {
 		cancel()

@@ -17,22 +17,22 @@ import (
 // operators.
 func recoveries() []Nemesis {
 	return []Nemesis{{
-		Name:  "recover-newest",
-		About: "crash all nodes, take all disks away but the one with the newest log, make a cluster of it, and let the others join",
-		Alone: true, // what another fault does to the last copy nobody could put right
-		Start: startRecovery,
+		Name:        "recover-newest",
+		Description: "crash all nodes, take all disks away but the one with the newest log, make a cluster of it, and let the others join",
+		Exclusive:   true, // what another fault does to the last copy nobody could put right
+		Start:       startRecovery,
 	}, {
-		Name:  "recover-backup",
-		About: "save a backup, crash all nodes when it is no longer new, take all disks away, and make a cluster of the backup",
-		Alone: true, // as above
-		Start: startRestore,
+		Name:        "recover-backup",
+		Description: "save a backup, crash all nodes when it is no longer new, take all disks away, and make a cluster of the backup",
+		Exclusive:   true, // as above
+		Start:       startRestore,
 	}, {
 		Name: "recover-clock",
-		About: "let the wall clocks of a majority run years ahead and the cluster clock follow, put them right, stop all nodes, " +
+		Description: "let the wall clocks of a majority run years ahead and the cluster clock follow, put them right, stop all nodes, " +
 			"and make a cluster of the last one",
-		Excuses: []string{clockAhead},
-		Alone:   true, // as above
-		Start:   startAhead,
+		ExpectedErrors: []string{clockAhead},
+		Exclusive:      true, // as above
+		Start:          startFutureClock,
 	}}
 }
 
@@ -62,7 +62,7 @@ func newestLog(ctx context.Context, c *host.Cluster) (*host.Node, error) {
 	var all []found
 	for _, n := range c.Nodes() {
 		f := found{node: n}
-		out, err := n.Tool(ctx, "recover", "--data", n.Data, "--dry-run", "--output", "json")
+		out, err := n.RunCLI(ctx, "recover", "--data", n.DataDir, "--dry-run", "--output", "json")
 		if err != nil {
 			return nil, err
 		}
@@ -76,30 +76,30 @@ func newestLog(ctx context.Context, c *host.Cluster) (*host.Node, error) {
 
 // recoverFrom makes a cluster of what a node has, and has the others join. All are down.
 func recoverFrom(ctx context.Context, c *host.Cluster, n *host.Node) error {
-	if err := n.KeepLog(); err != nil {
+	if err := n.PreserveLog(); err != nil {
 		return err
 	}
 	// NB: with --force, since relays of the harness answer at the addresses of dead nodes.
-	return beginGeneration(ctx, c, n, "recover", "--data", n.Data, "--yes", "--force")
+	return beginGeneration(ctx, c, n, "recover", "--data", n.DataDir, "--yes", "--force")
 }
 
 // beginGeneration makes a cluster of one node by a command, starts it, and has the others join
 // it with empty disks.
 func beginGeneration(ctx context.Context, c *host.Cluster, first *host.Node, command ...string) error {
-	if _, err := first.Tool(ctx, command...); err != nil {
+	if _, err := first.RunCLI(ctx, command...); err != nil {
 		return fmt.Errorf("%w: %w", ErrBroken, err)
 	}
-	if err := errors.Join(first.KeepSnapshots(), first.Start()); err != nil {
+	if err := errors.Join(first.PreserveSnapshots(), first.Start()); err != nil {
 		return err
 	}
 	for _, n := range c.Nodes() {
 		if n != first {
-			if err := errors.Join(os.RemoveAll(n.Data), n.Start()); err != nil {
+			if err := errors.Join(os.RemoveAll(n.DataDir), n.Start()); err != nil {
 				return err
 			}
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, replaceTime)
 	defer cancel()
-	return c.Serving(ctx)
+	return c.AwaitServing(ctx)
 }

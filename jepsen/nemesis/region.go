@@ -27,7 +27,7 @@ func OverRegions() []Nemesis {
 // inRegion has a nemesis hit one region.
 func inRegion(n Nemesis) Nemesis {
 	start := n.Start
-	n.Name, n.About = check.InRegion+n.Name, "in one region: "+n.About
+	n.Name, n.Description = check.InRegion+n.Name, "in one region: "+n.Description
 	n.Start = func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 		r, err := oneRegion(c, rng)
 		if err != nil {
@@ -66,7 +66,7 @@ func wans() (all []Nemesis) {
 			Jitter: 300 * time.Millisecond,
 		}},
 	} {
-		all = append(all, Nemesis{Name: "wan-" + w.name, About: w.about, Start: w.start})
+		all = append(all, Nemesis{Name: "wan-" + w.name, Description: w.about, Start: w.start})
 	}
 	return all
 }

@@ -12,13 +12,13 @@ import (
 // restarts are those that an operator does, in order.
 func restarts() []Nemesis {
 	return []Nemesis{{
-		Name:  "restart-rolling",
-		About: "stop each node in order and start it again, one after the other",
-		Start: startRolling,
+		Name:        "restart-rolling",
+		Description: "stop each node in order and start it again, one after the other",
+		Start:       startRolling,
 	}, {
-		Name:   "restart-all",
-		About:  "stop the whole cluster in order, and start it again",
-		Breaks: true, Alone: true,
+		Name:          "restart-all",
+		Description:   "stop the whole cluster in order, and start it again",
+		MayLoseLeader: true, Exclusive: true,
 		Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 			nodes := shuffled(c, rng)
 			f := Fault{
@@ -91,5 +91,5 @@ func roll(ctx context.Context, c *host.Cluster, nodes []*host.Node) error {
 func settle(ctx context.Context, c *host.Cluster, n *host.Node) {
 	ctx, cancel := context.WithTimeout(ctx, elections(c, 10))
 	defer cancel()
-	_ = n.Serving(ctx) // it need not, see roll
+	_ = n.AwaitServing(ctx) // it need not, see roll
 }

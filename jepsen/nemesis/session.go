@@ -28,11 +28,11 @@ type Session struct {
 
 	mu     sync.Mutex // guards the rest
 	begun  uint64     // faults so far; each has randomness of its own
-	active []*Active
+	active []*ActiveFault
 }
 
-// An Active is a fault that was begun and not yet ended.
-type Active struct {
+// An ActiveFault is a fault that was begun and not yet ended.
+type ActiveFault struct {
 	Fault
 	Name string
 
@@ -51,13 +51,13 @@ func NewSession(c *host.Cluster, t *Timeline, seed uint64) *Session {
 
 // Begin starts a nemesis. An error wrapping ErrSkipped says that it cannot run
 // here. A nemesis that is active already is refused.
-func (s *Session) Begin(ctx context.Context, n Nemesis) (*Active, error) {
+func (s *Session) Begin(ctx context.Context, n Nemesis) (*ActiveFault, error) {
 	rng, err := s.admit(n)
 	if err != nil {
 		return nil, err
 	}
 	before := s.traffic()
-	if why := n.Lacks(s.cluster); why != "" {
+	if why := n.MissingCapability(s.cluster); why != "" {
 		s.timeline.Record(check.Event{Nemesis: n.Name, Phase: PhaseSkip, Detail: why})
 		return nil, fmt.Errorf("%s: %w: %s", n.Name, ErrSkipped, why)
 	}
@@ -74,7 +74,7 @@ func (s *Session) Begin(ctx context.Context, n Nemesis) (*Active, error) {
 		return nil, fmt.Errorf("start %s: %w", n.Name, err)
 	}
 	s.timeline.Record(check.Event{Nemesis: n.Name, Phase: check.PhaseStart, Targets: f.Targets, Detail: f.Detail})
-	a := &Active{Fault: f, Name: n.Name, session: s, before: before}
+	a := &ActiveFault{Fault: f, Name: n.Name, session: s, before: before}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.active = append(s.active, a)
@@ -85,7 +85,7 @@ func (s *Session) Begin(ctx context.Context, n Nemesis) (*Active, error) {
 func (s *Session) admit(n Nemesis) (*rand.Rand, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if slices.ContainsFunc(s.active, func(a *Active) bool { return a.Name == n.Name }) {
+	if slices.ContainsFunc(s.active, func(a *ActiveFault) bool { return a.Name == n.Name }) {
 		return nil, fmt.Errorf("%s is active already", n.Name)
 	}
 	s.begun++
@@ -94,7 +94,7 @@ func (s *Session) admit(n Nemesis) (*rand.Rand, error) {
 
 // End takes the fault back. It does so even when ctx has ended, within a bound of
 // its own; later calls return what the first did.
-func (a *Active) End(ctx context.Context) error {
+func (a *ActiveFault) End(ctx context.Context) error {
 	a.end.Do(func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), stopBound)
 		defer cancel()
@@ -110,7 +110,7 @@ func (a *Active) End(ctx context.Context) error {
 		s.timeline.Record(e)
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		s.active = slices.DeleteFunc(s.active, func(o *Active) bool { return o == a })
+		s.active = slices.DeleteFunc(s.active, func(o *ActiveFault) bool { return o == a })
 	})
 	return a.err
 }

@@ -22,7 +22,7 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	standin.MainIfAsked()
+	standin.MainIfRequested()
 	os.Exit(m.Run())
 }
 
@@ -69,7 +69,7 @@ func newStageOn(t testing.TB, mode host.Mode, nodes, edges int, disks bool) *sta
 		t.Fatal(err)
 	}
 	for _, e := range c.Edges() {
-		e.Run(func(int) []string { return []string{"/bin/sh", "-c", "exec sleep 1000"} })
+		e.SetCommand(func(int) []string { return []string{"/bin/sh", "-c", "exec sleep 1000"} })
 		if err := e.Start(); err != nil {
 			t.Fatal(err)
 		}
@@ -91,7 +91,7 @@ func (s *stage) whole(t testing.TB) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
-	if err := s.cluster.Serving(ctx); err != nil {
+	if err := s.cluster.AwaitServing(ctx); err != nil {
 		t.Error(err)
 	}
 	for _, n := range s.cluster.Nodes() {
@@ -112,7 +112,7 @@ func (s *stage) whole(t testing.TB) {
 			t.Errorf("%v: %+v", f, e)
 		}
 	}
-	if died := s.cluster.Died(); len(died) > 0 {
+	if died := s.cluster.UnexpectedExits(); len(died) > 0 {
 		t.Errorf("died: %+v", died)
 	}
 }
@@ -126,7 +126,7 @@ func TestEveryNemesis(t *testing.T) {
 				testenv.SkipMissing(t, string(host.CanNetns), "network namespaces need root")
 			}
 			t.Parallel()
-			disks := host.Lacks(t.Context(), host.CanCutPower) == ""
+			disks := host.MissingCapability(t.Context(), host.CanCutPower) == ""
 			s := newStageOn(t, mode, 5, 2, disks)
 			ran, skipped := 0, 0
 			for _, n := range All() {
@@ -153,7 +153,7 @@ func TestEveryNemesis(t *testing.T) {
 				}
 			}
 			s.whole(t)
-			faults := check.Pair(s.events(t))
+			faults := check.PairEvents(s.events(t))
 			if len(faults) != ran || ran+skipped != len(All()) {
 				t.Errorf("%d faults recorded, %d of %d nemeses ran, %d cannot", len(faults), ran, len(All()), skipped)
 			}
@@ -161,8 +161,8 @@ func TestEveryNemesis(t *testing.T) {
 				if f.To == history.Never || f.To < f.From {
 					t.Errorf("%s lasts from %d to %d", f.Nemesis, f.From, f.To)
 				}
-				if len(f.Broken) > 0 {
-					t.Errorf("%s of %v found %q, and nothing is wrong", f.Nemesis, f.Targets, f.Broken)
+				if len(f.Violations) > 0 {
+					t.Errorf("%s of %v found %q, and nothing is wrong", f.Nemesis, f.Targets, f.Violations)
 				}
 			}
 		})
@@ -191,7 +191,7 @@ func TestSkipped(t *testing.T) {
 			t.Errorf("%s is recorded as %v", name, got)
 		}
 	}
-	if got := check.Pair(s.events(t)); len(got) != 0 {
+	if got := check.PairEvents(s.events(t)); len(got) != 0 {
 		t.Errorf("what was skipped counts as injected: %+v", got)
 	}
 	s.whole(t) // kill-one was taken back when edge-crash found no edge
@@ -215,8 +215,8 @@ func TestBrokenPromiseIsRecorded(t *testing.T) {
 	if err := s.Run(t.Context(), fake("a-a", &notes, nil, fmt.Errorf("%w: n1 is two", ErrBroken))); err != nil {
 		t.Errorf("Run = %v, want nil", err)
 	}
-	got := check.Pair(s.events(t))
-	if len(got) != 1 || got[0].To == history.Never || len(got[0].Broken) != 1 || !strings.Contains(got[0].Broken[0], "n1 is two") {
+	got := check.PairEvents(s.events(t))
+	if len(got) != 1 || got[0].To == history.Never || len(got[0].Violations) != 1 || !strings.Contains(got[0].Violations[0], "n1 is two") {
 		t.Errorf("recorded %+v", got)
 	}
 }
@@ -249,7 +249,7 @@ func TestCombineStopsInOppositeOrder(t *testing.T) {
 	}
 }
 
-func TestSessionKeepsBooks(t *testing.T) {
+func TestSessionTracksFaults(t *testing.T) {
 	s := newStage(t, host.Loopback, 3, 1)
 	ctx := t.Context()
 	var notes []string
@@ -264,7 +264,7 @@ func TestSessionKeepsBooks(t *testing.T) {
 	if err := errors.Join(a.End(ctx)); !errors.Is(err, broken) {
 		t.Errorf("End = %v, want the error of Stop", err)
 	}
-	if got := check.Pair(s.events(t)); len(got) != 1 || got[0].To != history.Never {
+	if got := check.PairEvents(s.events(t)); len(got) != 1 || got[0].To != history.Never {
 		t.Errorf("a fault that could not be taken back is recorded as %+v", got)
 	}
 	if _, err := s.Begin(ctx, fake("a-a", &notes, nil, nil)); err != nil {
@@ -320,7 +320,7 @@ func TestHeal(t *testing.T) {
 		t.Error(err)
 	}
 	s.whole(t)
-	for _, f := range check.Pair(s.events(t)) {
+	for _, f := range check.PairEvents(s.events(t)) {
 		if f.To == history.Never {
 			t.Errorf("%s was not recorded as taken back", f.Nemesis)
 		}

@@ -18,13 +18,13 @@ var stormFlags = []string{"--snapshot-threshold=8", "--trailing-logs=4", "--snap
 func snapshots() []Nemesis {
 	return []Nemesis{{
 		Name: "snapshot-storm",
-		About: "restart the nodes with tiny snapshot thresholds and crash one, which must then be sent a snapshot; " +
+		Description: "restart the nodes with tiny snapshot thresholds and crash one, which must then be sent a snapshot; " +
 			"restart with ordinary ones",
-		Start: startStorm,
+		Start: startFrequentSnapshots,
 	}}
 }
 
-func startStorm(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+func startFrequentSnapshots(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 	nodes := shuffled(c, rng)
 	setFlags(nodes, stormFlags...)
 	lagging := nodes[0]

@@ -14,51 +14,51 @@ import (
 // stores make the writes of raft's log slow, or hang.
 func stores() []Nemesis {
 	var all []Nemesis
-	for _, who := range []choice{oneNode(), theLeader(), allNodes()} {
+	for _, who := range []nodeSelector{oneNode(), theLeader(), allNodes()} {
 		all = append(all, Nemesis{
-			Name:  "store-slow-" + who.name,
-			About: "make each log write of " + who.about + " slow",
+			Name:        "store-slow-" + who.name,
+			Description: "make each log write of " + who.about + " slow",
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)
 				if err != nil {
 					return Fault{}, err
 				}
 				delay := between(rng, 20*time.Millisecond, 2*c.Config().Heartbeat)
-				return hinder(ctx, nodes, Fault{
+				return injectStoreFault(ctx, nodes, Fault{
 					Detail: fmt.Sprintf("%v per write", delay.Round(time.Millisecond)),
 					Hold:   between(rng, elections(c, 2), elections(c, 2)+4*time.Second),
 				}, func(f *faulthook.Faults) { f.StoreDelayMS = delay.Milliseconds() })
 			},
 		})
 	}
-	for _, who := range []choice{oneNode(), theLeader()} {
+	for _, who := range []nodeSelector{oneNode(), theLeader()} {
 		all = append(all, Nemesis{
-			Name:    "store-hang-" + who.name,
-			Breaks:  who.breaks,
-			About:   "let a log write of " + who.about + " hang; a node gives up after its deadline, and is started again",
-			Excuses: []string{"node stops"},
+			Name:           "store-hang-" + who.name,
+			MayLoseLeader:  who.breaks,
+			Description:    "let a log write of " + who.about + " hang; a node gives up after its deadline, and is started again",
+			ExpectedErrors: []string{"node stops"},
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)
 				if err != nil {
 					return Fault{}, err
 				}
-				return hinder(ctx, nodes, Fault{Hold: between(rng, time.Second, writeDeadline*3/2)},
+				return injectStoreFault(ctx, nodes, Fault{Hold: between(rng, time.Second, writeDeadline*3/2)},
 					func(f *faulthook.Faults) { f.StoreHang = true })
 			},
 		})
 	}
-	for _, who := range []choice{oneNode(), theLeader(), allNodes()} {
+	for _, who := range []nodeSelector{oneNode(), theLeader(), allNodes()} {
 		all = append(all, Nemesis{
-			Name:    "store-full-" + who.name,
-			Breaks:  who.breaks,
-			About:   "let the disk of " + who.about + " be full; a node ends at its next write, and is started again when there is room",
-			Excuses: []string{"node stops"},
+			Name:           "store-full-" + who.name,
+			MayLoseLeader:  who.breaks,
+			Description:    "let the disk of " + who.about + " be full; a node ends at its next write, and is started again when there is room",
+			ExpectedErrors: []string{"node stops"},
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)
 				if err != nil {
 					return Fault{}, err
 				}
-				return hinder(ctx, nodes, Fault{Hold: between(rng, elections(c, 1), elections(c, 4))},
+				return injectStoreFault(ctx, nodes, Fault{Hold: between(rng, elections(c, 1), elections(c, 4))},
 					func(f *faulthook.Faults) { f.StoreFull = true })
 			},
 		})
@@ -70,12 +70,12 @@ func stores() []Nemesis {
 // store.DefaultConfig.
 const writeDeadline = 5 * time.Second
 
-// hinder changes the fault files of nodes. While it lasts, a node may end by
+// injectStoreFault changes the fault files of nodes. While it lasts, a node may end by
 // itself. Stop takes it back and starts those that did.
-func hinder(ctx context.Context, nodes []*host.Node, f Fault, edit func(*faulthook.Faults)) (Fault, error) {
+func injectStoreFault(ctx context.Context, nodes []*host.Node, f Fault, edit func(*faulthook.Faults)) (Fault, error) {
 	var withdraw []func()
 	for _, n := range nodes {
-		if w, err := n.Excuse(); err == nil {
+		if w, err := n.ExpectExit(); err == nil {
 			withdraw = append(withdraw, w)
 		}
 	}

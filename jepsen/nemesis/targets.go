@@ -8,8 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// A choice picks the nodes that a fault hits.
-type choice struct {
+// A nodeSelector picks the nodes that a fault hits.
+type nodeSelector struct {
 	name   string
 	about  string
 	breaks bool // without them the cluster has no leader
@@ -23,24 +23,24 @@ func shuffled(c *host.Cluster, rng *rand.Rand) []*host.Node {
 	return all
 }
 
-func oneNode() choice {
-	return choice{"one", "a node", false, func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
+func oneNode() nodeSelector {
+	return nodeSelector{"one", "a node", false, func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
 		return shuffled(c, rng)[:1], nil
 	}}
 }
 
 // theLeader picks the node that leads now. While none leads there is nothing to
 // hit: another node would be another fault.
-func theLeader() choice {
-	return choice{"leader", "the leader", true, func(ctx context.Context, c *host.Cluster, _ *rand.Rand) ([]*host.Node, error) {
+func theLeader() nodeSelector {
+	return nodeSelector{"leader", "the leader", true, func(ctx context.Context, c *host.Cluster, _ *rand.Rand) ([]*host.Node, error) {
 		leader, err := awaitLeader(ctx, c)
 		return []*host.Node{leader}, err
 	}}
 }
 
 // minority picks as many nodes as a cluster must be able to do without.
-func minority() choice {
-	return choice{"minority", "as many nodes as the cluster can do without", false,
+func minority() nodeSelector {
+	return nodeSelector{"minority", "as many nodes as the cluster can do without", false,
 		func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
 			n := (len(c.Nodes()) - 1) / 2
 			if n == 0 {
@@ -50,21 +50,21 @@ func minority() choice {
 		}}
 }
 
-func majority() choice {
-	return choice{"majority", "a majority", true, func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
+func majority() nodeSelector {
+	return nodeSelector{"majority", "a majority", true, func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
 		return shuffled(c, rng)[:len(c.Nodes())/2+1], nil
 	}}
 }
 
-func allNodes() choice {
-	return choice{"all", "all nodes", true, func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
+func allNodes() nodeSelector {
+	return nodeSelector{"all", "all nodes", true, func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
 		return shuffled(c, rng), nil
 	}}
 }
 
 // someNodes picks any number of nodes but none.
-func someNodes() choice {
-	return choice{"some", "some nodes", true, func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
+func someNodes() nodeSelector {
+	return nodeSelector{"some", "some nodes", true, func(_ context.Context, c *host.Cluster, rng *rand.Rand) ([]*host.Node, error) {
 		return shuffled(c, rng)[:1+rng.IntN(len(c.Nodes()))], nil
 	}}
 }

@@ -52,9 +52,9 @@ func (o *Owners) Remove(pid int) {
 	delete(o.hosts, pid)
 }
 
-// Who returns the host at the other end, "" if it is no process that was added
+// HostOf returns the host at the other end, "" if it is no process that was added
 // or has just gone.
-func (o *Owners) Who(c net.Conn) string {
+func (o *Owners) HostOf(c net.Conn) string {
 	inode, err := peerInode(c)
 	if err != nil || inode == 0 {
 		return ""

@@ -23,7 +23,7 @@ func peerInode(c net.Conn) (uint32, error) {
 // Messages of the kernel's socket diagnostics, see sock_diag(7).
 const (
 	diagRequestLen = 56
-	diagAnswerLen  = 72
+	diagReplyLen   = 72
 	diagInode      = 68 // where the inode lies in a response
 )
 
@@ -45,7 +45,7 @@ func inodeOf(local, remote netip.AddrPort) (uint32, error) {
 	if err != nil {
 		return 0, fmt.Errorf("socket diagnostics: %w", err)
 	}
-	return diagAnswer(answer[:n])
+	return parseDiagReply(answer[:n])
 }
 
 // diagRequest is a netlink header and an inet_diag_req_v2 about one socket.
@@ -67,8 +67,8 @@ func diagRequest(local, remote netip.AddrPort) []byte {
 	return native.AppendUint64(b, ^uint64(0)) // no cookie is known
 }
 
-// diagAnswer returns the inode that a response tells.
-func diagAnswer(b []byte) (uint32, error) {
+// parseDiagReply returns the inode that a response tells.
+func parseDiagReply(b []byte) (uint32, error) {
 	if len(b) < unix.SizeofNlMsghdr+4 {
 		return 0, errors.New("socket diagnostics: a short answer")
 	}
@@ -76,7 +76,7 @@ func diagAnswer(b []byte) (uint32, error) {
 	if kind == unix.NLMSG_ERROR {
 		return 0, fmt.Errorf("socket diagnostics: %w", unix.Errno(-int32(binary.NativeEndian.Uint32(body))))
 	}
-	if kind != unix.SOCK_DIAG_BY_FAMILY || len(body) < diagAnswerLen {
+	if kind != unix.SOCK_DIAG_BY_FAMILY || len(body) < diagReplyLen {
 		return 0, fmt.Errorf("socket diagnostics: an answer of kind %d and %d bytes", kind, len(body))
 	}
 	return binary.NativeEndian.Uint32(body[diagInode:]), nil

@@ -318,7 +318,7 @@ func TestOwners(t *testing.T) {
 	}
 	defer peer.Close()
 	o := NewOwners()
-	if got := o.Who(peer); got != "" {
+	if got := o.HostOf(peer); got != "" {
 		t.Errorf("an unknown process is host %q", got)
 	}
 	o.Starting("init")(1) // holds no socket of ours, or may not be looked at
@@ -326,7 +326,7 @@ func TestOwners(t *testing.T) {
 	// A process connects before its parent knows its number.
 	started := o.Starting("self")
 	who := make(chan string, 1)
-	go func() { who <- o.Who(peer) }()
+	go func() { who <- o.HostOf(peer) }()
 	select {
 	case got := <-who:
 		t.Fatalf("while the process starts, its connection is from host %q", got)
@@ -337,7 +337,7 @@ func TestOwners(t *testing.T) {
 		t.Errorf("the connection is from host %q, want self", got)
 	}
 	o.Remove(os.Getpid())
-	if got := o.Who(peer); got != "" {
+	if got := o.HostOf(peer); got != "" {
 		t.Errorf("a process that was removed is host %q", got)
 	}
 }

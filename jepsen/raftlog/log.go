@@ -26,8 +26,8 @@ type Entry struct {
 	Data        []byte
 }
 
-// Command reports whether the state machine applies the entry.
-func (e *Entry) Command() bool { return e.Type == raft.LogCommand }
+// IsCommand reports whether the state machine applies the entry.
+func (e *Entry) IsCommand() bool { return e.Type == raft.LogCommand }
 
 // A Snapshot is one snapshot file of one node.
 type Snapshot struct {
@@ -44,15 +44,15 @@ type Log struct {
 	Committed uint64
 	Entries   []Entry    // by index, each once
 	Snapshots []Snapshot // by index
-	// Seen are digests that a node's state had after entries, by index.
-	Seen map[uint64]Seen
+	// Observed are digests that a node's state had after entries, by index.
+	Observed map[uint64]ObservedDigest
 	// Conflicts describes entries at or below Committed on which nodes disagree:
 	// that must never happen.
 	Conflicts []string
 }
 
-// Seen is the digest of a node's state.
-type Seen struct{ Node, Digest string }
+// ObservedDigest is the digest of a node's state.
+type ObservedDigest struct{ Node, Digest string }
 
 // A NodeLog is what one node holds.
 type NodeLog struct {

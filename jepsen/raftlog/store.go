@@ -72,7 +72,7 @@ func entryOf(l *raft.Log) Entry {
 	if !l.AppendedAt.IsZero() {
 		e.Wall = l.AppendedAt.UnixNano()
 	}
-	if e.Command() {
+	if e.IsCommand() {
 		e.Data = l.Data
 	}
 	return e

@@ -149,7 +149,7 @@ func describe(x *check.Case, verdict string, p check.Problem) offence {
 		}
 	}
 	if p.Index != 0 {
-		o.Entry = x.Story.Describe(p.Index)
+		o.Entry = x.Replayed.Describe(p.Index)
 	}
 	return o
 }

@@ -25,11 +25,11 @@ type series struct {
 	ok, fail, info   []float64 // exchanges per second, by outcome
 	p50, p99         []float64 // of acknowledged exchanges, ms; NaN where there were none
 	outstanding      []float64 // credits at the end of each step; NaN before the log begins
-	leaders          []reign
+	leaders          []leaderTerm
 }
 
-// A reign is a term of the log with entries.
-type reign struct {
+// A leaderTerm is a term of the log with entries.
+type leaderTerm struct {
 	term     uint64
 	from, to history.Time
 }
@@ -65,7 +65,7 @@ func (s *series) clients(x *check.Case) {
 		}
 		for i := range c.Denied {
 			if b, ok := s.bin(c.Denied[i].First); ok {
-				s.denied[b] += float64(c.Denied[i].Times) * perSecond
+				s.denied[b] += float64(c.Denied[i].Count) * perSecond
 			}
 		}
 	}
@@ -102,14 +102,14 @@ func (s *series) log(x *check.Case) {
 	for b := range s.outstanding {
 		s.outstanding[b] = math.NaN()
 	}
-	for i := range x.Story.Steps {
-		step := &x.Story.Steps[i]
+	for i := range x.Replayed.Steps {
+		step := &x.Replayed.Steps[i]
 		if b, ok := s.bin(step.At); ok {
-			s.outstanding[b] = float64(step.Out)
+			s.outstanding[b] = float64(step.Outstanding)
 		}
 		last := len(s.leaders) - 1
 		if last < 0 || s.leaders[last].term != step.Term {
-			s.leaders = append(s.leaders, reign{step.Term, step.At, step.At})
+			s.leaders = append(s.leaders, leaderTerm{step.Term, step.At, step.At})
 			last++
 		}
 		s.leaders[last].to = step.At

@@ -49,7 +49,7 @@ func (r *runner) faults(ctx context.Context) error {
 	errs = append(errs, session.Heal(ctx))
 	hctx, cancel := context.WithTimeout(ctx, bootTime)
 	defer cancel()
-	return errors.Join(append(errs, r.each(func(x *runner) error { return x.cluster.Ensure(hctx) }))...)
+	return errors.Join(append(errs, r.each(func(x *runner) error { return x.cluster.EnsureRunning(hctx) }))...)
 }
 
 // leastTurn is the shortest time that a fault and the pause after it are given.

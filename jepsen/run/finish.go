@@ -58,7 +58,7 @@ func (r *runner) stacks(of func(*host.Node) bool) {
 		if !of(n) {
 			continue
 		}
-		withdraw, err := n.Excuse()
+		withdraw, err := n.ExpectExit()
 		if err != nil {
 			continue // it does not run
 		}
@@ -173,7 +173,7 @@ func (r *runner) collect() error {
 	var nodes []raftlog.NodeLog
 	for _, n := range r.meta.Nodes {
 		data := filepath.Join(r.path(check.HostsDir), n, "data")
-		kept, err := host.Kept(data)
+		kept, err := host.PreservedLogDirs(data)
 		if err != nil {
 			return err
 		}

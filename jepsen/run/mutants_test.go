@@ -93,7 +93,7 @@ func TestCaught(t *testing.T) {
 func TestMixKeepsToLoopback(t *testing.T) {
 	cuts := 0
 	for seed := range uint64(100) {
-		s := Mix(seed)
+		s := RandomScenario(seed)
 		all, left := len(s.Nemeses), s.WithoutPowerCuts()
 		cuts += len(left)
 		if len(left)+len(s.Nemeses) != all || len(s.Requires()) > 0 {

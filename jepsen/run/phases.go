@@ -47,7 +47,7 @@ func (r *runner) stop(ctx context.Context) {
 	if err := r.cluster.Stop(ctx); err != nil {
 		r.meta.Died = append(r.meta.Died, err.Error())
 	}
-	for _, e := range r.cluster.Died() {
+	for _, e := range r.cluster.UnexpectedExits() {
 		r.meta.Died = append(r.meta.Died, fmt.Sprintf("%s (%s) ended without having been told to", e.Name, e.State))
 	}
 }
@@ -132,7 +132,7 @@ func (r *runner) startClients(ctx context.Context) error {
 		if err := spec.Write(path); err != nil {
 			return err
 		}
-		e.Run(func(life int) []string {
+		e.SetCommand(func(life int) []string {
 			return []string{r.Client, "edge", "--spec", path, "--life", strconv.Itoa(life)}
 		})
 		if err := e.Start(); err != nil {

@@ -96,7 +96,7 @@ func (r *runner) open() (err error) {
 	}
 	for _, name := range r.s.Nemeses {
 		n, _ := nemesis.Find(name) // Validate found it
-		r.meta.Excused = append(r.meta.Excused, n.Excuses...)
+		r.meta.Excused = append(r.meta.Excused, n.ExpectedErrors...)
 	}
 	if err := os.Mkdir(r.path(check.ClientsDir), 0o755); err != nil {
 		return err
@@ -130,7 +130,7 @@ func (r *runner) openRecords() (err error) {
 	}
 	name := r.cluster.Prefix() + "final"
 	r.final, err = history.Create(filepath.Join(r.path(check.ClientsDir), history.FileName(name)),
-		history.Head{Client: name, Role: history.RoleDirect, Edge: "final"})
+		history.Header{Client: name, Role: history.RoleDirect, Edge: "final"})
 	return err
 }
 

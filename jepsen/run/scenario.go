@@ -142,8 +142,8 @@ func (s Scenario) Command() string {
 }
 
 // needs are what the run must have seen, for what it does.
-func (s Scenario) needs(w traffic.Workload) check.Needs {
-	n := w.Needs
+func (s Scenario) needs(w traffic.Workload) check.Requirements {
+	n := w.Requirements
 	some := func(part string) bool {
 		return slices.ContainsFunc(s.Nemeses, func(n string) bool { return strings.Contains(n, part) })
 	}
@@ -174,9 +174,9 @@ func (s Scenario) needs(w traffic.Workload) check.Needs {
 // tenth returns n/10, rounded up, so that a positive requirement stays positive.
 func tenth[T ~int | ~int64](n T) T { return (n + 9) / 10 }
 
-// Mix draws a scenario from a seed: any workload, two nemeses, now and then five
+// RandomScenario draws a scenario from a seed: any workload, two nemeses, now and then five
 // nodes, TLS or short logs.
-func Mix(seed uint64) Scenario {
+func RandomScenario(seed uint64) Scenario {
 	rng := rand.New(rand.NewPCG(seed, 7))
 	s := DefaultScenario()
 	s.Name, s.Seed = fmt.Sprintf("mix-%d", seed), seed
@@ -186,7 +186,7 @@ func Mix(seed uint64) Scenario {
 	if len(w.Regions) > 0 {
 		s.Edges, from = 2, nemesis.OverRegions()
 	}
-	for _, n := range nemesis.Draw(seed, from, 3, 2) {
+	for _, n := range nemesis.RandomCombinations(seed, from, 3, 2) {
 		s.Nemeses = append(s.Nemeses, n.Name)
 	}
 	if rng.IntN(4) == 0 {

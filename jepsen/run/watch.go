@@ -39,7 +39,7 @@ func (r *runner) keepSnapshots() error {
 		errs = append(errs, x.keepSnapshots())
 	}
 	for _, n := range r.cluster.Nodes() {
-		errs = append(errs, r.archive.Collect(n.Name(), n.Data))
+		errs = append(errs, r.archive.Collect(n.Name(), n.DataDir))
 	}
 	return errors.Join(errs...)
 }

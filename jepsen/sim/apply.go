@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// learn takes over how far the log is committed and applies it a little later.
-func (n *node) learn(commit uint64) {
+// advanceCommit takes over how far the log is committed and applies it a little later.
+func (n *node) advanceCommit(commit uint64) {
 	if commit <= n.commit {
 		return
 	}
@@ -21,24 +21,24 @@ func (n *node) learn(commit uint64) {
 	if n.role != leader && n.w.rnd.IntN(50) == 0 {
 		lag += n.w.gap(200 * time.Millisecond)
 	}
-	n.in(lag, func() {
+	n.after(lag, func() {
 		n.applying = false
 		for n.applied < n.commit && n.w.res.Violation == nil {
 			n.applied++
 			n.apply(n.applied, n.log[n.applied-n.first])
 		}
 		n.saveSnapshot()
-		n.pump()
+		n.proposePending()
 	})
 }
 
 // apply executes one committed entry, as transport.Replica does.
 func (n *node) apply(index uint64, e *entry) {
 	w := n.w
-	first := w.books.committed(index, e)
+	first := w.oracle.recordCommit(index, e)
 	if e.barrier {
 		if n.role == leader && e.term == n.term {
-			n.lead()
+			n.startLeading()
 		}
 		return
 	}
@@ -53,15 +53,15 @@ func (n *node) apply(index uint64, e *entry) {
 	if out.Now < before {
 		w.fail("node %d: the clock ran back from %d to %d", n.id, before, out.Now)
 	}
-	w.note("apply", n.id, int64(index), int64(out.Now), int64(len(e.calls)))
+	w.record("apply", n.id, int64(index), int64(out.Now), int64(len(e.calls)))
 	if first {
-		w.books.executed(n, e, out)
+		w.oracle.recordResults(n, e, out)
 	}
 	if out.DigestDue {
-		w.books.digest(n, index)
+		w.oracle.compareDigest(n, index)
 	}
 	if own {
-		n.settle(e, out)
+		n.completeCalls(e, out)
 	}
 }
 
@@ -77,7 +77,7 @@ func (n *node) saveSnapshot() {
 	}
 	n.saving = true
 	view, index := n.machine.Freeze(), n.applied
-	n.in(n.w.gap(50*time.Millisecond), func() {
+	n.after(n.w.gap(50*time.Millisecond), func() {
 		var b bytes.Buffer
 		if _, err := view.WriteTo(&b); err != nil {
 			n.w.fail("node %d: %v", n.id, err)
@@ -86,7 +86,7 @@ func (n *node) saveSnapshot() {
 			n.saving = false
 			if index > n.snap.index {
 				n.compact(snapshot{index, term, b.Bytes()}, n.w.cfg.snapTrail)
-				n.w.note("snapshot", n.id, int64(index), int64(b.Len()), int64(n.last()))
+				n.w.record("snapshot", n.id, int64(index), int64(b.Len()), int64(n.last()))
 				if n.w.rnd.IntN(3) == 0 {
 					n.w.backup = n.snap
 				}

@@ -8,10 +8,10 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// books are kept outside of the system, by somebody who knows the real time: each
+// oracle are kept outside of the system, by somebody who knows the real time: each
 // admission by budget and window, when each window ended at its owner, and the
 // committed log.
-type books struct {
+type oracle struct {
 	w         *world
 	log       []*entry  // committed, without those that all replicas have left behind
 	first     uint64    // index of log[0]
@@ -46,13 +46,13 @@ type window struct {
 
 const forever = clock.MaxInstant + 1
 
-func newBooks(w *world) books {
-	return books{w: w, first: 1, open: make([]*window, len(w.cfg.keys)), soonest: forever, digests: make(map[uint64]string)}
+func newOracle(w *world) oracle {
+	return oracle{w: w, first: 1, open: make([]*window, len(w.cfg.keys)), soonest: forever, digests: make(map[uint64]string)}
 }
 
-// committed compares an entry with the one that others applied at its index. It
+// recordCommit compares an entry with the one that others applied at its index. It
 // reports whether this is the first time that somebody applies it.
-func (b *books) committed(index uint64, e *entry) (first bool) {
+func (b *oracle) recordCommit(index uint64, e *entry) (first bool) {
 	next := b.first + uint64(len(b.log))
 	switch {
 	case index == next:
@@ -67,8 +67,8 @@ func (b *books) committed(index uint64, e *entry) (first bool) {
 	return false
 }
 
-// executed takes over what the first replica to execute an entry found.
-func (b *books) executed(n *node, e *entry, out fsm.Outcome) {
+// recordResults takes over what the first replica to execute an entry found.
+func (b *oracle) recordResults(n *node, e *entry, out fsm.Outcome) {
 	if out.Now < b.now || e.made < b.newest {
 		b.w.fail("entry %d: the cluster clock ran back from %d to %d", out.Index, b.now, out.Now)
 	}
@@ -83,14 +83,14 @@ func (b *books) executed(n *node, e *entry, out fsm.Outcome) {
 		}
 		for j := range out.Results[i].Leases {
 			if a := &out.Results[i].Leases[j]; a.Err == nil {
-				b.seen(c.asks[j], a, e)
+				b.observeWindow(c.budgets[j], a, e)
 			}
 		}
 	}
 	if out.Stepped {
 		b.w.res.Steps++
-		b.reopen(n.machine)
-		b.stretched(n, e)
+		b.recordHolds(n.machine)
+		b.recordClockStep(n, e)
 	}
 	const kept = 1 << 14
 	if len(b.log) >= 2*kept {
@@ -100,9 +100,9 @@ func (b *books) executed(n *node, e *entry, out fsm.Outcome) {
 	}
 }
 
-// seen opens the window that a response is about, or compares it with what is
+// observeWindow opens the window that a response is about, or compares it with what is
 // known.
-func (b *books) seen(id int, a *fsm.LeaseResponse, e *entry) {
+func (b *oracle) observeWindow(id int, a *fsm.LeaseResponse, e *entry) {
 	switch {
 	case a.Granted == 0 && a.Window.Start == b.at:
 		return // on hold, or as good as that
@@ -139,7 +139,7 @@ func (b *books) seen(id int, a *fsm.LeaseResponse, e *entry) {
 }
 
 // closeUntil closes the windows that a stamp made at a real instant ended.
-func (b *books) closeUntil(stamp millis, made time.Duration) {
+func (b *oracle) closeUntil(stamp millis, made time.Duration) {
 	if stamp < b.soonest {
 		return
 	}
@@ -157,20 +157,20 @@ func (b *books) closeUntil(stamp millis, made time.Duration) {
 }
 
 // close ends a window. Lemma 2: nothing was admitted since.
-func (b *books) close(o *window, made time.Duration) {
+func (b *oracle) close(o *window, made time.Duration) {
 	if o.closed {
 		return
 	}
 	o.closed, o.closedAt = true, made
-	b.w.note("close", o.budget, int64(o.start), int64(o.admitted), int64(made))
+	b.w.record("close", o.budget, int64(o.start), int64(o.admitted), int64(made))
 	if o.admitted > 0 && o.last >= made {
 		b.w.fail("budget %d: a credit of window [%d, %d) was admitted %v after the stamp that ended it (Lemma 2)",
 			o.budget, o.start, o.end, o.last-made)
 	}
 }
 
-// stretched reads the ends of the live windows after a step.
-func (b *books) stretched(n *node, e *entry) {
+// recordClockStep reads the ends of the live windows after a step.
+func (b *oracle) recordClockStep(n *node, e *entry) {
 	ends := make(map[string]escrow.Window)
 	n.machine.Freeze().Budgets(func(s fsm.BudgetState) bool {
 		ends[s.Policy+"\x00"+s.Key] = s.Window
@@ -190,7 +190,7 @@ func (b *books) stretched(n *node, e *entry) {
 
 // windowOf returns the window that begins at start, nil if another one has begun since. An
 // answer of a lost cluster may arrive late.
-func (b *books) windowOf(id int, start millis, generation uint64) *window {
+func (b *oracle) windowOf(id int, start millis, generation uint64) *window {
 	if o := b.open[id]; o != nil && o.start == start && o.generation == generation {
 		return o
 	}

@@ -2,11 +2,11 @@ package sim
 
 import "time"
 
-// calm ends a storm: everything is healed, and after a while all must be alive
+// beginQuietPhase ends a storm: everything is healed, and after a while all must be alive
 // again. Pauses end by themselves.
-func (w *world) calm() {
-	w.storm++
-	w.note("calm", -1, int64(w.storm), 0, 0)
+func (w *world) beginQuietPhase() {
+	w.phase++
+	w.record("calm", -1, int64(w.phase), 0, 0)
 	w.healNetwork()
 	for _, n := range w.nodes {
 		n.stall = 0
@@ -15,38 +15,38 @@ func (w *world) calm() {
 		}
 	}
 	for _, e := range w.edges {
-		e.in(0, e.refresh)
+		e.after(0, e.refresh)
 	}
 	since := w.now
-	w.after(w.cfg.calmFor, func() {
-		w.alive(since)
-		w.storm++
-		w.after(w.cfg.stormFor, w.calm)
+	w.after(w.cfg.quietFor, func() {
+		w.checkLiveness(since)
+		w.phase++
+		w.after(w.cfg.faultsFor, w.beginQuietPhase)
 	})
 }
 
-// alive checks what must hold once everything was whole for a while: one node
+// checkLiveness checks what must hold once everything was whole for a while: one node
 // leads and commits, all have applied what was committed a moment ago, and every
 // edge has had a response, unless it was waiting to take its name back.
-func (w *world) alive(since time.Duration) {
-	w.res.Calms++
+func (w *world) checkLiveness(since time.Duration) {
+	w.res.QuietPhases++
 	leads := 0
 	for _, n := range w.nodes {
 		if n.leads {
 			leads++
 		}
-		if lag := w.books.first + uint64(len(w.books.log)) - 1 - n.applied; lag > maxLag {
+		if lag := w.oracle.first + uint64(len(w.oracle.log)) - 1 - n.applied; lag > maxLag {
 			w.fail("node %d is %d entries behind after %v of calm", n.id, lag, w.now-since)
 		}
 	}
 	if leads != 1 {
 		w.fail("%d nodes lead after %v of calm", leads, w.now-since)
 	}
-	if quiet := w.now - w.books.newest; quiet > 5*time.Second {
+	if quiet := w.now - w.oracle.newest; quiet > 5*time.Second {
 		w.fail("nothing was committed for %v of calm", quiet)
 	}
 	for _, e := range w.edges {
-		if e.answered < since && e.replacedUntil < since+longestPause {
+		if e.lastReplyAt < since && e.replacedUntil < since+longestPause {
 			w.fail("edge %d had no answer in %v of calm", e.id, w.now-since)
 		}
 	}

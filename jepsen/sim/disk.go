@@ -88,7 +88,7 @@ func (n *node) fsync(done func()) {
 func (n *node) sync() {
 	covered := n.waiting
 	n.waiting, n.syncing = nil, true
-	n.in(n.w.cfg.fsync/4+n.w.gap(n.w.cfg.fsync*3/4)+n.stall, func() {
+	n.after(n.w.cfg.fsync/4+n.w.gap(n.w.cfg.fsync*3/4)+n.stall, func() {
 		n.syncing = false
 		if len(n.waiting) > 0 {
 			n.sync()

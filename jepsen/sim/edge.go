@@ -34,7 +34,7 @@ type edge struct {
 	cut         uint8 // cut has a bit for each node that the edge cannot reach.
 	pausedUntil time.Duration
 	quietUntil  time.Duration // No requests arrive before quietUntil.
-	answered    time.Duration // answered is when an exchange last succeeded.
+	lastReplyAt time.Duration // answered is when an exchange last succeeded.
 	// replacedUntil is when the SDK resumes its exchanges after it lost its name twice to delayed
 	// requests of earlier incarnations. See escrow.Holder.NextReclaimAt.
 	replacedUntil time.Duration
@@ -73,8 +73,8 @@ func (e *edge) boot() {
 		w.fail("edge %d: %v", e.id, err)
 		return
 	}
-	w.note("boot", e.id, int64(e.steps.Holder().Incarnation), int64(at), int64(n))
-	e.in(w.gap(w.cfg.beat), e.beat)
+	w.record("boot", e.id, int64(e.steps.Holder().Incarnation), int64(at), int64(n))
+	e.after(w.gap(w.cfg.beat), e.generateLoad)
 }
 
 // openSDK creates the SDK's edge for a new process. A third of the processes request fixed batches,
@@ -87,7 +87,7 @@ func (e *edge) openSDK() (err error) {
 	cfg.Rates = clock.Rates{} // The SDK must learn the cluster's rates from the responses.
 	cfg.Monotonic = func() clock.Nanos { return w.reading(&e.mono) }
 	cfg.OnAdmit = func(policy, key string, n int64, window escrow.Window, _ clock.Nanos) {
-		w.books.admit(e, e.account(policy, key), window, escrow.Credits(n))
+		w.oracle.admit(e, e.account(policy, key), window, escrow.Credits(n))
 	}
 	e.sdk, e.steps, err = private.Edge.NewSteps(cfg, w.id())
 	if err != nil || w.rnd.IntN(3) > 0 {
@@ -108,8 +108,8 @@ func (e *edge) account(policy, key string) *account {
 	return e.accounts[slices.IndexFunc(e.accounts, func(a *account) bool { return a.policy == policy && a.key == key })]
 }
 
-// in schedules do in this life of the process, after the pause if it is paused.
-func (e *edge) in(d time.Duration, do func()) {
+// after schedules do in this life of the process, after the pause if it is paused.
+func (e *edge) after(d time.Duration, do func()) {
 	life := e.life
 	e.w.after(d, func() { e.run(life, do) })
 }
@@ -124,8 +124,8 @@ func (e *edge) run(life uint64, do func()) {
 	}
 }
 
-// beat sends a few requests to the SDK, unless the application is idle, and schedules the next beat.
-func (e *edge) beat() {
+// generateLoad sends a few requests to the SDK, unless the application is idle, and schedules the next beat.
+func (e *edge) generateLoad() {
 	w := e.w
 	if w.now >= e.quietUntil && w.rnd.IntN(100) == 0 {
 		e.quietUntil = w.now + w.gap(8*time.Second)
@@ -137,7 +137,7 @@ func (e *edge) beat() {
 		}
 	}
 	e.step()
-	e.in(w.cfg.beat/2+w.gap(w.cfg.beat/2), e.beat)
+	e.after(w.cfg.beat/2+w.gap(w.cfg.beat/2), e.generateLoad)
 }
 
 // request asks the SDK to admit n units. Half of the requests wait for an exchange if the edge has no
@@ -150,9 +150,9 @@ func (e *edge) request(a *account, n int64) {
 	}
 }
 
-// lastMoment requests a credit just before the deadline of a lease, which is
+// requestNearDeadline requests a credit just before the deadline of a lease, which is
 // where a wrong deadline shows.
-func (e *edge) lastMoment(a *account, deadline clock.Nanos) {
+func (e *edge) requestNearDeadline(a *account, deadline clock.Nanos) {
 	before := time.Duration(e.w.rnd.Int64N(int64(2 * time.Millisecond)))
 	if e.w.rnd.IntN(2) == 0 {
 		before = time.Microsecond
@@ -161,7 +161,7 @@ func (e *edge) lastMoment(a *account, deadline clock.Nanos) {
 	if at <= e.w.now {
 		return
 	}
-	e.in(at-e.w.now, func() {
+	e.after(at-e.w.now, func() {
 		e.request(a, 1)
 		e.step()
 	})
@@ -183,7 +183,7 @@ func (e *edge) step() {
 		return // The earlier timer sets a new one when it fires.
 	}
 	e.wakeAt = at
-	e.in(at-w.now, func() {
+	e.after(at-w.now, func() {
 		if e.wakeAt == at {
 			e.wakeAt = 0
 			e.step()

@@ -33,51 +33,51 @@ func (n *node) awaitElection() {
 
 // watchElection stands for election whenever nothing was received for long enough.
 func (n *node) watchElection() {
-	n.in(max(n.quiet-n.w.now, time.Millisecond), func() {
+	n.after(max(n.quiet-n.w.now, time.Millisecond), func() {
 		if n.role == leader {
 			n.awaitElection()
 		} else if n.w.now >= n.quiet {
-			n.stand()
+			n.campaign()
 		}
 		n.watchElection()
 	})
 }
 
-// stand begins a term of its own and asks for votes.
-func (n *node) stand() {
+// campaign begins a term of its own and asks for votes.
+func (n *node) campaign() {
 	n.awaitElection()
 	n.term, n.vote = n.term+1, n.id+1
 	n.role, n.leader, n.votes = candidate, -1, 1
 	term, last, lastTerm := n.term, n.last(), n.lastTerm()
-	n.w.note("stand", n.id, int64(term), int64(last), int64(lastTerm))
+	n.w.record("stand", n.id, int64(term), int64(last), int64(lastTerm))
 	n.fsync(func() {
 		for _, to := range n.w.nodes {
 			if to != n {
-				n.sendTo(to, func() { to.askedToVote(n, term, last, lastTerm) })
+				n.sendTo(to, func() { to.handleVoteRequest(n, term, last, lastTerm) })
 			}
 		}
 	})
 }
 
-// observe takes over a newer term.
-func (n *node) observe(term uint64) {
+// observeTerm takes over a newer term.
+func (n *node) observeTerm(term uint64) {
 	if term > n.term {
 		n.term, n.vote = term, 0
-		n.follow(-1)
+		n.becomeFollower(-1)
 	}
 }
 
-// follow ends a candidacy or a leadership.
-func (n *node) follow(whom int) {
+// becomeFollower ends a candidacy or a leadership.
+func (n *node) becomeFollower(whom int) {
 	if n.role == leader {
-		n.w.note("deposed", n.id, int64(n.term), int64(n.commit), int64(n.last()))
-		n.abandon()
+		n.w.record("deposed", n.id, int64(n.term), int64(n.commit), int64(n.last()))
+		n.stopLeading()
 	}
 	n.role, n.leader = follower, whom
 }
 
-func (n *node) askedToVote(from *node, term, last, lastTerm uint64) {
-	n.observe(term)
+func (n *node) handleVoteRequest(from *node, term, last, lastTerm uint64) {
+	n.observeTerm(term)
 	mine := n.lastTerm()
 	current := lastTerm > mine || lastTerm == mine && last >= n.last()
 	if term < n.term || !current || n.vote != 0 && n.vote != from.id+1 {
@@ -87,13 +87,13 @@ func (n *node) askedToVote(from *node, term, last, lastTerm uint64) {
 	n.awaitElection()
 	// NB: the vote is on the disk before it is given.
 	n.fsync(func() {
-		n.sendTo(from, func() { from.elected(term) })
+		n.sendTo(from, func() { from.handleVote(term) })
 	})
 }
 
-// elected counts a vote. Messages may come twice; with three replicas two votes
+// handleVote counts a vote. Messages may come twice; with three replicas two votes
 // decide, and of a voter's two the second finds a leader.
-func (n *node) elected(term uint64) {
+func (n *node) handleVote(term uint64) {
 	if n.role != candidate || n.term != term {
 		return
 	}
@@ -105,7 +105,7 @@ func (n *node) elected(term uint64) {
 	for i := range n.next {
 		n.next[i], n.match[i], n.sending[i], n.awaits[i], n.contact[i] = n.last()+1, 0, 0, 0, n.w.now
 	}
-	n.w.note("elected", n.id, int64(term), int64(n.commit), int64(n.last()))
+	n.w.record("elected", n.id, int64(term), int64(n.commit), int64(n.last()))
 	n.append(&entry{term: term, barrier: true})
 	n.heartbeat(term)
 }
@@ -125,23 +125,23 @@ func (n *node) heartbeat(term uint64) {
 			responded++
 		}
 		if n.sending[i] > n.w.now {
-			n.remind(to)
+			n.sendHeartbeat(to)
 		} else {
 			n.replicate(to, true)
 		}
 	}
 	if responded < majority {
-		n.follow(-1)
+		n.becomeFollower(-1)
 		return
 	}
-	n.in(n.w.cfg.election/5, func() { n.heartbeat(term) })
+	n.after(n.w.cfg.election/5, func() { n.heartbeat(term) })
 }
 
-// remind tells a follower who leads while a larger message is under way or lost.
-func (n *node) remind(to *node) {
+// sendHeartbeat tells a follower who leads while a larger message is under way or lost.
+func (n *node) sendHeartbeat(to *node) {
 	match := n.match[to.id]
 	if t, known := n.termAt(match); known || match == 0 {
 		term, commit := n.term, min(n.commit, match)
-		n.sendTo(to, func() { to.received(n, 0, term, match, t, nil, commit) })
+		n.sendTo(to, func() { to.handleAppend(n, 0, term, match, t, nil, commit) })
 	}
 }

@@ -28,9 +28,9 @@ func (e *edge) send(req *tkcoordv1.ExchangeRequest) {
 	x, c := &exchange{req: req, sentAt: w.reading(&e.mono)}, &call{}
 	for _, ask := range req.LeaseRequests {
 		a := e.account(ask.Policy, ask.Key)
-		x.accounts, c.asks = append(x.accounts, a), append(c.asks, a.id)
+		x.accounts, c.budgets = append(x.accounts, a), append(c.budgets, a.id)
 	}
-	c.lastFinalReport = e.finalReportIn(req, c.asks)
+	c.lastFinalReport = e.finalReportIn(req, c.budgets)
 	c.reply = func(n *node, o outcome) {
 		hint := n.leader
 		w.send(e.cut&bit != 0, func() {
@@ -41,7 +41,7 @@ func (e *edge) send(req *tkcoordv1.ExchangeRequest) {
 	w.send(e.cut&bit != 0, func() {
 		to.run(to.life, func() { to.serveExchange(req, c) })
 	})
-	e.in(w.cfg.timeout, func() { e.receive(x, &outcome{unknown: true}, -1) })
+	e.after(w.cfg.timeout, func() { e.receive(x, &outcome{unknown: true}, -1) })
 }
 
 // serveExchange converts a request to a command, as the gRPC server does, and proposes it.
@@ -49,7 +49,7 @@ func (n *node) serveExchange(req *tkcoordv1.ExchangeRequest, c *call) {
 	cmd, err := wire.ExchangeCommand(req, n.cluster())
 	switch {
 	case err != nil:
-		c.answer(n, outcome{Result: fsm.Result{Err: err}})
+		c.complete(n, outcome{Result: fsm.Result{Err: err}})
 	case len(cmd.Leases) != len(req.LeaseRequests):
 		n.w.fail("%s asks for something that is out of range: %v", req.EdgeId, req.LeaseRequests)
 	default:
@@ -82,7 +82,7 @@ func (e *edge) receive(x *exchange, o *outcome, hint int) {
 		}
 		_ = e.steps.Complete(x.sentAt, nil, errUnanswered) // It returns the error that it is given.
 	case recovered || errors.Is(o.Err, fsm.ErrSession) || errors.Is(o.Err, fsm.ErrReplaced):
-		w.note("session", e.id, int64(x.req.Session), int64(o.index), int64(x.req.Generation))
+		w.record("session", e.id, int64(x.req.Session), int64(o.index), int64(x.req.Generation))
 		_ = e.steps.Complete(x.sentAt, nil, wire.MachineErrors.Status(o.Err, ""))
 		if errors.Is(e.sdk.Err(), sdk.ErrReplaced) {
 			e.replacedUntil = e.mono.when(e.steps.Holder().ReclaimedAt + escrow.ReclaimInterval)
@@ -98,27 +98,27 @@ func (e *edge) receive(x *exchange, o *outcome, hint int) {
 // receiveResponse hands the response to an exchange that was applied to the SDK.
 func (e *edge) receiveResponse(x *exchange, o *outcome) {
 	w := e.w
-	possible := w.checkAnswers(e, x, o)
+	possible := w.checkResponses(e, x, o)
 	res := wire.ExchangeResponse(x.req, wire.Applied{Result: &o.Result, Index: o.index, Now: o.now}, o.cluster)
-	if w.opt.Broken.NoMargin {
+	if w.opt.Disabled.NoMargin {
 		res.DriftPpm, res.SlewPpm = 0, 0
 	}
-	if w.opt.Broken.ReadAfterReply {
+	if w.opt.Disabled.ReadAfterReply {
 		x.sentAt = w.reading(&e.mono)
 	}
-	w.note("answer", e.id, int64(o.index), int64(o.Session), int64(len(o.Leases)))
+	w.record("answer", e.id, int64(o.index), int64(o.Session), int64(len(o.Leases)))
 	if err := e.steps.Complete(x.sentAt, res, nil); err != nil {
 		if possible {
 			w.fail("edge %d: an honest response was rejected: %v", e.id, err)
 		}
 		return
 	}
-	e.fails, e.answered = 0, w.now
+	e.fails, e.lastReplyAt = 0, w.now
 	w.res.Exchanges++
 	for _, a := range x.accounts {
 		a.replyIndex = o.index
 		if h, deadline := e.steps.Lease(a.policy, a.key); h.Unspent() > 0 && w.rnd.IntN(4) == 0 {
-			e.lastMoment(a, deadline)
+			e.requestNearDeadline(a, deadline)
 		}
 	}
 }

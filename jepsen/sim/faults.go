@@ -35,10 +35,10 @@ var allFaults = []fault{
 
 // nextFault lets one fault happen, unless it is calm, and schedules the next.
 func (w *world) nextFault() {
-	if w.storm%2 == 0 {
+	if w.phase%2 == 0 {
 		f := w.cfg.faults[w.rnd.IntN(len(w.cfg.faults))]
 		w.res.Faults++
-		w.note(f.name, -1, int64(w.storm), 0, 0)
+		w.record(f.name, -1, int64(w.phase), 0, 0)
 		f.do(w)
 	}
 	w.after(w.gap(w.cfg.faultGap), w.nextFault)
@@ -46,9 +46,9 @@ func (w *world) nextFault() {
 
 // until schedules the end of a fault, unless the storm ends before.
 func (w *world) until(d time.Duration, end func()) {
-	storm := w.storm
+	storm := w.phase
 	w.after(d, func() {
-		if w.storm == storm {
+		if w.phase == storm {
 			end()
 		}
 	})
@@ -139,24 +139,24 @@ func (w *world) driftAll() {
 	}
 }
 
-// some calls f with a few edges.
-func (w *world) some(f func(*edge)) {
+// forSomeEdges calls f with a few edges.
+func (w *world) forSomeEdges(f func(*edge)) {
 	for range 1 + w.rnd.IntN(1+len(w.edges)/20) {
 		f(w.edges[w.rnd.IntN(len(w.edges))])
 	}
 }
 
-func (w *world) crashEdges() { w.some((*edge).boot) }
+func (w *world) crashEdges() { w.forSomeEdges((*edge).boot) }
 
 func (w *world) pauseEdges() {
 	d := min(w.gap(10*time.Second), longestPause)
-	w.some(func(e *edge) { e.pausedUntil = w.now + d })
+	w.forSomeEdges(func(e *edge) { e.pausedUntil = w.now + d })
 }
 
 // cutEdges keeps edges from some nodes, or all of them.
 func (w *world) cutEdges() {
 	d := w.gap(20 * time.Second)
-	w.some(func(e *edge) {
+	w.forSomeEdges(func(e *edge) {
 		e.cut = uint8(w.rnd.IntN(1 << replicas))
 		w.until(d, func() { e.cut = 0 })
 	})

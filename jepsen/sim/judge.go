@@ -8,11 +8,11 @@ import (
 
 // admit counts an admission at this instant. G1: no more than the highest limit
 // in force, and nothing after the window ended at its owner.
-func (b *books) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) {
+func (b *oracle) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) {
 	w, o := b.w, b.windowOf(a.id, in.Start, e.steps.Holder().Generation)
 	w.res.Admissions++
 	w.res.Credits += uint64(n)
-	w.note("admit", e.id, int64(a.id), int64(in.Start), int64(n))
+	w.record("admit", e.id, int64(a.id), int64(in.Start), int64(n))
 	if o == nil {
 		w.fail("budget %d: edge %d admitted in window %v, which has ended (Lemma 2)", a.id, e.id, in)
 		return
@@ -29,10 +29,10 @@ func (b *books) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) {
 	}
 }
 
-// checkAnswers checks that the cluster refused no ask of an exchange (G3), and granted no less than in
+// checkResponses checks that the cluster refused no ask of an exchange (G3), and granted no less than in
 // its earlier answers (G2). It reports whether the SDK should accept the responses. The SDK must reject
 // them if their entry also stepped the clock past the end of a window.
-func (w *world) checkAnswers(e *edge, x *exchange, o *outcome) (possible bool) {
+func (w *world) checkResponses(e *edge, x *exchange, o *outcome) (possible bool) {
 	possible = true
 	for i, a := range o.Leases {
 		if a.Err != nil {
@@ -42,22 +42,22 @@ func (w *world) checkAnswers(e *edge, x *exchange, o *outcome) (possible bool) {
 			continue
 		}
 		ask := x.req.LeaseRequests[i]
-		answer := escrow.LeaseResponse{Window: a.Window, Now: o.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
+		response := escrow.LeaseResponse{Window: a.Window, Now: o.now, Granted: a.Granted, TTL: a.TTL, Limit: a.Limit, Left: a.Left}
 		report := escrow.Report{Window: millis(ask.WindowStartMs), Used: escrow.Credits(ask.Used), Returned: escrow.Credits(ask.Returned)}
-		if !answer.ValidFor(report) {
+		if !response.ValidFor(report) {
 			possible = false
-		} else if h, _ := e.steps.Lease(ask.Policy, ask.Key); h.ConflictsWith(answer) {
-			w.fail("edge %d, budget %d: entry %d answers %+v, it has %+v (G2)", e.id, x.accounts[i].id, o.index, answer, h)
+		} else if h, _ := e.steps.Lease(ask.Policy, ask.Key); h.ConflictsWith(response) {
+			w.fail("edge %d, budget %d: entry %d answers %+v, it has %+v (G2)", e.id, x.accounts[i].id, o.index, response, h)
 		}
 	}
 	return possible
 }
 
-// digest compares a replica's state with what the others had at the same index,
+// compareDigest compares a replica's state with what the others had at the same index,
 // and checks the invariants of every ledger.
-func (b *books) digest(n *node, index uint64) {
+func (b *oracle) compareDigest(n *node, index uint64) {
 	d := n.machine.Freeze().Digest()
-	b.w.note("digest", n.id, int64(index), int64(len(d)), int64(d[0])<<8|int64(d[1]))
+	b.w.record("digest", n.id, int64(index), int64(len(d)), int64(d[0])<<8|int64(d[1]))
 	other, known := b.digests[index]
 	if known {
 		b.w.res.Digests++
@@ -72,13 +72,13 @@ func (b *books) digest(n *node, index uint64) {
 		delete(b.digests, b.digestIdx[0])
 		b.digestIdx = b.digestIdx[1:]
 	}
-	if err := b.sound(n); err != nil {
+	if err := b.checkState(n); err != nil {
 		b.w.fail("node %d after entry %d: %v", n.id, index, err)
 	}
 }
 
-// sound checks the state of a node.
-func (b *books) sound(n *node) error {
+// checkState checks the state of a node.
+func (b *oracle) checkState(n *node) error {
 	if b.learnt {
 		return n.machine.CheckConsistency()
 	}
@@ -93,7 +93,7 @@ func (w *world) checkAll() {
 		if !n.up {
 			continue
 		}
-		if err := w.books.sound(n); err != nil {
+		if err := w.oracle.checkState(n); err != nil {
 			w.fail("node %d at the end: %v", n.id, err)
 		}
 		if newest == nil || n.applied > newest.applied {

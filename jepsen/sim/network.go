@@ -11,8 +11,8 @@ type network struct {
 	dropped uint64
 }
 
-// travel draws how long a message takes.
-func (w *world) travel() time.Duration {
+// messageDelay draws how long a message takes.
+func (w *world) messageDelay() time.Duration {
 	return w.cfg.delay + w.gap(w.cfg.jitter+w.net.slow)
 }
 
@@ -22,9 +22,9 @@ func (w *world) send(cut bool, deliver func()) {
 		w.net.dropped++
 		return
 	}
-	w.after(w.travel(), deliver)
+	w.after(w.messageDelay(), deliver)
 	if w.chance(w.cfg.dup) {
-		late := w.travel()
+		late := w.messageDelay()
 		if w.rnd.IntN(4) == 0 {
 			late += w.gap(2 * time.Second) // lay in a queue somewhere
 		}

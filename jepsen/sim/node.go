@@ -51,7 +51,7 @@ func (n *node) start() {
 	if n.snap.data != nil {
 		n.restore(n.snap)
 	}
-	w.note("start", n.id, int64(n.life), int64(n.snap.index), int64(n.last()))
+	w.record("start", n.id, int64(n.life), int64(n.snap.index), int64(n.last()))
 	n.awaitElection()
 	n.watchElection()
 }
@@ -63,12 +63,12 @@ func (n *node) stop() {
 	}
 	n.up = false
 	n.life++
-	n.abandon()
+	n.stopLeading()
 	kept := n.durable
 	if n.last() > kept {
 		kept += n.w.rnd.Uint64N(n.last() - kept + 1)
 	}
-	n.w.note("stop", n.id, int64(n.durable), int64(kept), int64(n.last()))
+	n.w.record("stop", n.id, int64(n.durable), int64(kept), int64(n.last()))
 	n.truncate(kept + 1)
 	n.durable = kept
 	n.waiting, n.syncing, n.writes = nil, false, n.writes+1
@@ -87,7 +87,7 @@ func (n *node) restore(s snapshot) {
 	n.machine, n.applied = m, s.index
 	n.source.RecordApplied(m.Now(), n.w.reading(&n.mono))
 	n.w.res.Restores++
-	n.w.note("restore", n.id, int64(s.index), int64(m.Now()), 0)
+	n.w.record("restore", n.id, int64(s.index), int64(m.Now()), 0)
 }
 
 // run calls do in a life of the process, after the pause if it is paused.
@@ -101,8 +101,8 @@ func (n *node) run(life uint64, do func()) {
 	}
 }
 
-// in schedules do in this life of the process.
-func (n *node) in(d time.Duration, do func()) {
+// after schedules do in this life of the process.
+func (n *node) after(d time.Duration, do func()) {
 	life := n.life
 	n.w.after(d, func() { n.run(life, do) })
 }

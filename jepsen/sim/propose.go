@@ -26,7 +26,7 @@ type proposer struct {
 // A call is one command that waits for its result.
 type call struct {
 	command         []byte
-	asks            []int // budgets, for an exchange
+	budgets         []int // budgets, for an exchange
 	lastFinalReport *finalReport
 	reply           func(*node, outcome)
 }
@@ -43,25 +43,25 @@ type outcome struct {
 // maxQueue bounds the commands that wait.
 const maxQueue = 16_384
 
-// lead begins a leader's work: the clock goes on from the newest applied entry.
-func (n *node) lead() {
+// startLeading begins a leader's work: the clock goes on from the newest applied entry.
+func (n *node) startLeading() {
 	w := n.w
 	n.source.BecomeLeader()
 	n.leads, n.stamps, n.spoke = true, 0, w.now
 	n.responded, n.late = [replicas]bool{}, nil
 	n.early = n.clock()
 	w.res.Leaders++
-	w.note("lead", n.id, int64(n.term), int64(n.early), int64(n.wallClock()))
-	n.found()
-	n.watchSilence(n.term)
-	n.watchWalls(n.term)
+	w.record("lead", n.id, int64(n.term), int64(n.early), int64(n.wallClock()))
+	n.bootstrap()
+	n.tickWhenIdle(n.term)
+	n.steerClock(n.term)
 	n.watchDigests(n.term)
-	n.pump()
+	n.proposePending()
 }
 
-// found gives a new cluster its first entry. The time is that of the middle one of its
+// bootstrap gives a new cluster its first entry. The time is that of the middle one of its
 // founders' clocks, which may have been any.
-func (n *node) found() {
+func (n *node) bootstrap() {
 	if n.machine.ClusterID() == "" {
 		n.propose(&call{
 			command: fsm.Encode(fsm.Bootstrap{ClusterID: "sim", Settings: n.w.cfg.Settings, At: n.wallClock(), Policies: n.w.cfg.policies}),
@@ -69,23 +69,23 @@ func (n *node) found() {
 	}
 }
 
-// abandon ends it. What was not proposed is refused; what is in flight may still
+// stopLeading ends it. What was not proposed is refused; what is in flight may still
 // be committed by the next leader.
-func (n *node) abandon() {
+func (n *node) stopLeading() {
 	n.source.BecomeFollower()
 	queue, uncommitted := n.queue, n.uncommitted
 	n.leads, n.queue, n.uncommitted = false, nil, nil
 	for _, c := range queue {
-		c.answer(n, outcome{refused: true})
+		c.complete(n, outcome{refused: true})
 	}
 	for _, e := range uncommitted {
 		for _, c := range e.calls {
-			c.answer(n, outcome{unknown: true})
+			c.complete(n, outcome{unknown: true})
 		}
 	}
 }
 
-func (c *call) answer(n *node, o outcome) {
+func (c *call) complete(n *node, o outcome) {
 	if c.reply != nil {
 		c.reply(n, o)
 	}
@@ -94,15 +94,15 @@ func (c *call) answer(n *node, o outcome) {
 // propose takes a command or refuses it.
 func (n *node) propose(c *call) {
 	if !n.leads || len(n.queue) >= maxQueue {
-		c.answer(n, outcome{refused: true})
+		c.complete(n, outcome{refused: true})
 		return
 	}
 	n.queue = append(n.queue, c)
-	n.pump()
+	n.proposePending()
 }
 
-// pump proposes what waits while there is room in flight.
-func (n *node) pump() {
+// proposePending proposes what waits while there is room in flight.
+func (n *node) proposePending() {
 	for n.leads && len(n.queue) > 0 && len(n.uncommitted) < n.w.cfg.inFlight {
 		n.finishBatch(min(len(n.queue), n.w.cfg.maxBatch))
 	}
@@ -119,12 +119,12 @@ func (n *node) finishBatch(count int) {
 	}
 	e.made = w.now
 	e.stamp = n.clock()
-	if w.opt.Broken.StampBeforeFinish {
+	if w.opt.Disabled.StampBeforeFinish {
 		n.early, e.stamp = e.stamp, n.early
 	}
 	n.stamps = max(n.stamps, e.stamp)
 	e.stamp = n.stamps
-	w.books.newestClock = max(w.books.newestClock, e.stamp)
+	w.oracle.newestClock = max(w.oracle.newestClock, e.stamp)
 	e.data = n.batch.Finish(e.stamp, n.proposer.id)
 	n.spoke = w.now
 	n.uncommitted = append(n.uncommitted, e)
@@ -133,39 +133,39 @@ func (n *node) finishBatch(count int) {
 
 // clock reads what the next stamp would be.
 func (n *node) clock() clock.Millis {
-	if n.w.opt.Broken.WallClockLeader {
+	if n.w.opt.Disabled.WallClockLeader {
 		return n.wallClock()
 	}
 	return min(n.source.At(n.w.reading(&n.mono)), clock.MaxInstant)
 }
 
-// settle answers the calls of an own entry.
-func (n *node) settle(e *entry, out fsm.Outcome) {
+// completeCalls answers the calls of an own entry.
+func (n *node) completeCalls(e *entry, out fsm.Outcome) {
 	i := slices.Index(n.uncommitted, e)
 	if i < 0 {
 		return // its leadership ended: the calls were told so
 	}
 	n.uncommitted = slices.Delete(n.uncommitted, i, i+1)
 	for i, c := range e.calls {
-		c.answer(n, outcome{Result: out.Results[i], index: out.Index, now: out.Now, cluster: n.cluster()})
+		c.complete(n, outcome{Result: out.Results[i], index: out.Index, now: out.Now, cluster: n.cluster()})
 	}
 }
 
-// watchSilence proposes an empty entry when the log was silent for a tick: the
+// tickWhenIdle proposes an empty entry when the log was silent for a tick: the
 // clock of the state machine only moves with entries.
-func (n *node) watchSilence(term uint64) {
+func (n *node) tickWhenIdle(term uint64) {
 	if !n.leads || n.term != term {
 		return
 	}
 	if n.w.now-n.spoke >= n.w.cfg.tick && len(n.uncommitted) < n.w.cfg.inFlight {
 		n.finishBatch(0)
 	}
-	n.in(max(n.spoke+n.w.cfg.tick-n.w.now, time.Millisecond*5), func() { n.watchSilence(term) })
+	n.after(max(n.spoke+n.w.cfg.tick-n.w.now, time.Millisecond*5), func() { n.tickWhenIdle(term) })
 }
 
 // watchDigests makes all replicas compute digests of their states now and then.
 func (n *node) watchDigests(term uint64) {
-	n.in(n.w.cfg.digestGap, func() {
+	n.after(n.w.cfg.digestGap, func() {
 		if n.leads && n.term == term {
 			n.propose(&call{command: fsm.Encode(fsm.Digest{})})
 			n.watchDigests(term)

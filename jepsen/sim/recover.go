@@ -19,7 +19,7 @@ func (w *world) loseCluster() {
 	}
 	left := w.anyNode()
 	if m := left.survivingState(); m != nil && m.ClusterID() != "" {
-		w.renew(m, left.last())
+		w.installRecovered(m, left.last())
 	}
 	w.startLater()
 }
@@ -51,15 +51,15 @@ func (n *node) survivingState() *fsm.Machine {
 	return m
 }
 
-// renew gives all nodes the state m, after a recovery. last is the newest entry of the lost
+// installRecovered gives all nodes the state m, after a recovery. last is the newest entry of the lost
 // cluster that is known.
-func (w *world) renew(m *fsm.Machine, last uint64) {
+func (w *world) installRecovered(m *fsm.Machine, last uint64) {
 	wall := beginning + clock.Millis(w.now/time.Millisecond) // of whoever recovers it
-	c := fsm.Recover{Generation: m.NextGeneration(wall), To: max(wall, w.books.newestClock), Learn: w.rnd.IntN(2) == 0}
+	c := fsm.Recover{Generation: m.NextGeneration(wall), To: max(wall, w.oracle.newestClock), Learn: w.rnd.IntN(2) == 0}
 	if w.rnd.IntN(4) == 0 {
 		c.To = wall // R3 may not hold: the clock ran ahead, and is put right
 	}
-	if !w.opt.Broken.NoRecovery {
+	if !w.opt.Disabled.NoRecovery {
 		index, entry := m.RecoveryEntry(c)
 		out, err := m.Apply(max(index, last+1), entry, true)
 		err = errors.Join(err, firstError(out))
@@ -81,8 +81,8 @@ func (w *world) renew(m *fsm.Machine, last uint64) {
 		n.disk = disk{term: term, first: m.Index() + 1, durable: m.Index(), snap: snapshot{m.Index(), term, data.Bytes()}}
 	}
 	w.res.Recoveries++
-	w.note("recover", -1, int64(m.Index()), int64(m.Now()), int64(m.Generation()))
-	w.books.recovered(m)
+	w.record("recover", -1, int64(m.Index()), int64(m.Now()), int64(m.Generation()))
+	w.oracle.recordRecovery(m)
 }
 
 func firstError(out fsm.Outcome) error {
@@ -97,7 +97,7 @@ func firstError(out fsm.Outcome) error {
 // A finalReport has the last totals of a holder whose cluster was recovered.
 type finalReport struct {
 	incarnation uint64
-	asks        []*tkcoordv1.LeaseRequest
+	requests    []*tkcoordv1.LeaseRequest
 	ids         []int // of the budgets
 	counted     bool  // by the books
 }
@@ -109,7 +109,7 @@ func (e *edge) finalReportIn(req *tkcoordv1.ExchangeRequest, ids []int) *finalRe
 		return nil
 	}
 	if e.lastFinalReport == nil || e.lastFinalReport.incarnation != req.Incarnation {
-		e.lastFinalReport = &finalReport{incarnation: req.Incarnation, asks: req.LeaseRequests, ids: ids}
+		e.lastFinalReport = &finalReport{incarnation: req.Incarnation, requests: req.LeaseRequests, ids: ids}
 	}
 	return e.lastFinalReport
 }
@@ -124,9 +124,9 @@ type recovery struct {
 	learnt       bool                    // once
 }
 
-// recovered begins the books of a new generation. The windows of the lost cluster end when
+// recordRecovery begins the books of a new generation. The windows of the lost cluster end when
 // their policies open again.
-func (b *books) recovered(m *fsm.Machine) {
+func (b *oracle) recordRecovery(m *fsm.Machine) {
 	r := &b.recovery
 	for _, o := range b.open {
 		if o != nil && !o.closed {
@@ -146,11 +146,11 @@ func (b *books) recovered(m *fsm.Machine) {
 	clear(b.open)
 	b.log, b.first = nil, m.Index()+1
 	b.now, b.newestClock, b.generation = m.Now(), m.Now(), m.Generation()
-	b.reopen(m)
+	b.recordHolds(m)
 }
 
-// reopen notes from when each policy gives something out.
-func (b *books) reopen(m *fsm.Machine) {
+// recordHolds notes from when each policy gives something out.
+func (b *oracle) recordHolds(m *fsm.Machine) {
 	b.opens = make(map[string]clock.Millis)
 	for _, r := range m.Reopens() {
 		b.opens[r.Policy] = r.At
@@ -161,7 +161,7 @@ func (b *books) reopen(m *fsm.Machine) {
 }
 
 // closeLost ends the windows of the lost cluster whose policies a stamp opens.
-func (b *books) closeLost(stamp millis, made time.Duration) {
+func (b *oracle) closeLost(stamp millis, made time.Duration) {
 	kept := b.lost[:0]
 	for _, o := range b.lost {
 		if opens := b.opens[b.w.cfg.keys[o.budget].policy]; stamp < opens {
@@ -178,22 +178,22 @@ func (b *books) closeLost(stamp millis, made time.Duration) {
 // applyFinalReport counts the last totals of a holder of a lost cluster, if they come before the policy
 // opens again. Such a cluster counts them, too, if the window goes on. It stops counting at the
 // regular end of the recovery's window, even if a clock step has stretched the window beyond it.
-func (b *books) applyFinalReport(f *finalReport, now millis) {
+func (b *oracle) applyFinalReport(f *finalReport, now millis) {
 	if f.counted {
 		return
 	}
 	f.counted = true
-	for i, a := range f.asks {
+	for i, a := range f.requests {
 		cadence := b.w.policyOf(a.Policy).Cadence
 		if now < min(b.opens[a.Policy], cadence.At(b.at).End) && cadence.At(millis(a.WindowStartMs)).End > b.at {
 			b.reportedUsed[f.ids[i]] += escrow.Credits(a.Used)
-			b.w.note("told", f.ids[i], a.WindowStartMs, a.Used, int64(now))
+			b.w.record("told", f.ids[i], a.WindowStartMs, a.Used, int64(now))
 		}
 	}
 }
 
 // reportedUsedOf returns what counts in a new window of a budget from before the recovery.
-func (b *books) reportedUsedOf(id int, start millis) escrow.Credits {
+func (b *oracle) reportedUsedOf(id int, start millis) escrow.Credits {
 	if b.reportedUsed == nil || start >= b.w.policyOf(b.w.cfg.keys[id].policy).Cadence.At(b.at).End {
 		return 0
 	}

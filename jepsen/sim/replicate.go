@@ -58,7 +58,7 @@ func (n *node) replicate(to *node, beat bool) {
 	}
 	number := n.dispatch(to, n.w.cfg.election/2+100*time.Millisecond)
 	term, commit := n.term, n.commit
-	n.sendTo(to, func() { to.received(n, number, term, prev, prevTerm, entries, commit) })
+	n.sendTo(to, func() { to.handleAppend(n, number, term, prev, prevTerm, entries, commit) })
 }
 
 // dispatch numbers the message that is then under way to a follower, until it is
@@ -72,7 +72,7 @@ func (n *node) dispatch(to *node, timeout time.Duration) (number uint64) {
 func (n *node) sendSnapshot(to *node) {
 	number := n.dispatch(to, time.Second)
 	term, s := n.term, n.snap
-	n.w.note("install", to.id, int64(s.index), int64(len(s.data)), int64(term))
+	n.w.record("install", to.id, int64(s.index), int64(len(s.data)), int64(term))
 	n.sendTo(to, func() {
 		if !to.acceptsTerm(n, term) {
 			return
@@ -87,31 +87,31 @@ func (n *node) sendSnapshot(to *node) {
 			to.commit = s.index
 			to.restore(s)
 		}
-		to.fsync(func() { to.answer(n, number, term, true, s.index) })
+		to.fsync(func() { to.sendAppendReply(n, number, term, true, s.index) })
 	})
 }
 
 // acceptsTerm reports whether a message of a leader is of the current term.
 func (n *node) acceptsTerm(from *node, term uint64) bool {
-	n.observe(term)
+	n.observeTerm(term)
 	if term < n.term {
 		newer := n.term
-		n.sendTo(from, func() { from.observe(newer) })
+		n.sendTo(from, func() { from.observeTerm(newer) })
 		return false
 	}
-	n.follow(from.id)
+	n.becomeFollower(from.id)
 	n.awaitElection()
 	return true
 }
 
-// received takes over entries that follow one that both logs have.
-func (n *node) received(from *node, number, term, prev, prevTerm uint64, entries []*entry, commit uint64) {
+// handleAppend takes over entries that follow one that both logs have.
+func (n *node) handleAppend(from *node, number, term, prev, prevTerm uint64, entries []*entry, commit uint64) {
 	if !n.acceptsTerm(from, term) {
 		return
 	}
 	have, known := n.termAt(prev)
 	if prev > 0 && prev > n.snap.index && (!known || have != prevTerm) {
-		n.answer(from, number, term, false, min(n.last(), prev-1))
+		n.sendAppendReply(from, number, term, false, min(n.last(), prev-1))
 		return
 	}
 	wrote := false
@@ -132,21 +132,21 @@ func (n *node) received(from *node, number, term, prev, prevTerm uint64, entries
 		wrote = true
 	}
 	match := prev + uint64(len(entries))
-	n.learn(min(commit, match))
+	n.advanceCommit(min(commit, match))
 	if !wrote && match <= n.durable {
-		n.answer(from, number, term, true, match)
+		n.sendAppendReply(from, number, term, true, match)
 		return
 	}
-	n.persist(func(uint64) { n.answer(from, number, term, true, match) })
+	n.persist(func(uint64) { n.sendAppendReply(from, number, term, true, match) })
 }
 
-// answer tells the leader how far the log agrees, or where it may.
-func (n *node) answer(to *node, number, term uint64, agreed bool, index uint64) {
+// sendAppendReply tells the leader how far the log agrees, or where it may.
+func (n *node) sendAppendReply(to *node, number, term uint64, agreed bool, index uint64) {
 	wall := n.wallClock()
-	n.sendTo(to, func() { to.answered(n.id, number, term, agreed, index, wall) })
+	n.sendTo(to, func() { to.handleAppendReply(n.id, number, term, agreed, index, wall) })
 }
 
-func (n *node) answered(from int, number, term uint64, agreed bool, index uint64, wall clock.Millis) {
+func (n *node) handleAppendReply(from int, number, term uint64, agreed bool, index uint64, wall clock.Millis) {
 	if n.role != leader || n.term != term {
 		return
 	}
@@ -177,7 +177,7 @@ func (n *node) advance() {
 			}
 		}
 		if t, ok := n.termAt(m); have >= majority && ok && t == n.term && m > n.commit {
-			n.learn(m)
+			n.advanceCommit(m)
 		}
 	}
 }

@@ -29,11 +29,11 @@ func TestPromisesHold(t *testing.T) {
 		sum.Restores += r.Restores
 		sum.Steps += r.Steps
 		sum.Digests += r.Digests
-		sum.Calms += r.Calms
+		sum.QuietPhases += r.QuietPhases
 		sum.Leaders += r.Leaders
 		sum.Recoveries += r.Recoveries
 	}
-	if sum.Admissions == 0 || sum.Restores == 0 || sum.Steps == 0 || sum.Digests == 0 || sum.Calms == 0 || sum.Leaders < 24 ||
+	if sum.Admissions == 0 || sum.Restores == 0 || sum.Steps == 0 || sum.Digests == 0 || sum.QuietPhases == 0 || sum.Leaders < 24 ||
 		sum.Recoveries == 0 {
 		t.Errorf("too little happened for the checks to mean anything: %+v", sum)
 	}
@@ -77,7 +77,7 @@ func TestSpanOnlyCuts(t *testing.T) {
 // TestBrokenRulesAreFound switches off one detail of the proofs at a time. Each
 // must show within a few seeds.
 func TestBrokenRulesAreFound(t *testing.T) {
-	for name, rules := range map[string]Rules{
+	for name, rules := range map[string]DisabledRules{
 		"NoMargin":        {NoMargin: true},
 		"ReadAfterReply":  {ReadAfterReply: true},
 		"StampBeforeSeal": {StampBeforeFinish: true},
@@ -87,7 +87,7 @@ func TestBrokenRulesAreFound(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			for seed := range uint64(12) {
-				r := Run(Options{Seed: seed, Edges: 40, Span: 4 * time.Minute, Broken: rules})
+				r := Run(Options{Seed: seed, Edges: 40, Span: 4 * time.Minute, Disabled: rules})
 				if r.Violation != nil {
 					t.Logf("seed %d at %v: %s", seed, r.Violation.At, r.Violation.What)
 					return

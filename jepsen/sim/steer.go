@@ -16,8 +16,8 @@ const (
 	steerEvery              = time.Second
 )
 
-// watchWalls follows the voters' median wall clock while the node leads.
-func (n *node) watchWalls(term uint64) {
+// steerClock follows the voters' median wall clock while the node leads.
+func (n *node) steerClock(term uint64) {
 	if !n.leads || n.term != term {
 		return
 	}
@@ -33,15 +33,15 @@ func (n *node) watchWalls(term uint64) {
 		switch {
 		case len(n.late) < stepRounds:
 			n.source.Steer(lag, n.w.cfg.Rates.Slew, at)
-		case n.w.opt.Broken.NoStretch:
+		case n.w.opt.Disabled.NoStretch:
 			n.source.RecordApplied(now+lag, at)
 		default:
 			to := min(now+slices.Min(n.late), clock.MaxInstant)
-			n.w.note("step", n.id, int64(now), int64(to), int64(lag))
+			n.w.record("step", n.id, int64(now), int64(to), int64(lag))
 			n.propose(&call{command: fsm.Encode(fsm.Step{To: to})})
 		}
 	}
-	n.in(steerEvery, func() { n.watchWalls(term) })
+	n.after(steerEvery, func() { n.steerClock(term) })
 }
 
 // median returns how far the cluster clock lags the middle of the voters' wall

@@ -11,16 +11,16 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A swarm is the configuration of one run. It is drawn from the seed, so that
+// A runConfig is the configuration of one run. It is drawn from the seed, so that
 // rare combinations of sizes, delays and faults become common over many seeds.
-type swarm struct {
+type runConfig struct {
 	fsm.Settings
-	policies []policy.Policy
-	keys     []budget
-	faults   []fault       // those that may happen
-	faultGap time.Duration // mean, between two faults
-	stormFor time.Duration // faults happen for this long
-	calmFor  time.Duration // then everything is healed for this long
+	policies  []policy.Policy
+	keys      []budget
+	faults    []fault       // those that may happen
+	faultGap  time.Duration // mean, between two faults
+	faultsFor time.Duration // faults happen for this long
+	quietFor  time.Duration // then everything is healed for this long
 
 	delay     time.Duration // of a message, at least
 	jitter    time.Duration // exponential, on top
@@ -57,8 +57,8 @@ func span(r *rand.Rand, lo, hi time.Duration) time.Duration {
 	return lo + time.Duration(r.Int64N(int64(hi-lo)+1))
 }
 
-func drawSwarm(r *rand.Rand, edges int) swarm {
-	s := swarm{Settings: fsm.DefaultSettings()}
+func randomConfig(r *rand.Rand, edges int) runConfig {
+	s := runConfig{Settings: fsm.DefaultSettings()}
 	s.Rates.Drift = pick(r, clock.PPM(500), 500, 5000, 20_000)
 	s.Rates.Slew = pick(r, clock.PPM(500), 500, 5000, 20_000)
 	s.MaxLeaseTTL = pick(r, clock.Millis(2000), 5000, 10_000, 30_000)
@@ -74,8 +74,8 @@ func drawSwarm(r *rand.Rand, edges int) swarm {
 		s.faults = allFaults
 	}
 	s.faultGap = span(r, 2*time.Second, 15*time.Second)
-	s.stormFor = span(r, 40*time.Second, 180*time.Second)
-	s.calmFor = 30 * time.Second
+	s.faultsFor = span(r, 40*time.Second, 180*time.Second)
+	s.quietFor = 30 * time.Second
 
 	s.delay = span(r, 50*time.Microsecond, 5*time.Millisecond)
 	s.jitter = span(r, 10*time.Microsecond, 10*time.Millisecond)
@@ -101,7 +101,7 @@ func drawSwarm(r *rand.Rand, edges int) swarm {
 
 // drawPolicies draws a few policies with keys of which some are shared by very
 // many edges.
-func (s *swarm) drawPolicies(r *rand.Rand, edges int) {
+func (s *runConfig) drawPolicies(r *rand.Rand, edges int) {
 	names := []string{"api", "login", "search"}[:1+r.IntN(3)]
 	for _, name := range names {
 		p := policy.Policy{

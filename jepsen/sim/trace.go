@@ -30,9 +30,9 @@ func (r record) String() string {
 	return fmt.Sprintf("%15d %-10s %4d %d %d %d", int64(r.at), r.kind, r.who, r.n[0], r.n[1], r.n[2])
 }
 
-// note adds a record. The kind is a constant of the source, so its length and
+// record adds a record. The kind is a constant of the source, so its length and
 // first letters tell it apart.
-func (w *world) note(kind string, who int, a, b, c int64) {
+func (w *world) record(kind string, who int, a, b, c int64) {
 	r := record{w.now, kind, who, [3]int64{a, b, c}}
 	t := &w.trace
 	t.last[t.count%uint64(len(t.last))] = r

@@ -15,18 +15,18 @@ import (
 // Options say what to run. Seed, Edges and Broken decide what happens; Span only
 // when it ends.
 type Options struct {
-	Seed   uint64
-	Edges  int           // at least 1
-	Span   time.Duration // of virtual time
-	Broken Rules         // to see that the checks find it
-	Trace  io.Writer     // takes the trace as text; nil for none
+	Seed     uint64
+	Edges    int           // at least 1
+	Span     time.Duration // of virtual time
+	Disabled DisabledRules // to see that the checks find it
+	Trace    io.Writer     // takes the trace as text; nil for none
 	// Progress is called once in a virtual minute if it is not nil.
 	Progress func(Result)
 }
 
-// Rules are details that carry the guarantees, to be switched off one at a time.
+// DisabledRules are details that carry the guarantees, to be switched off one at a time.
 // The zero value is all of them in force.
-type Rules struct {
+type DisabledRules struct {
 	NoMargin          bool // edges use the whole ttl
 	ReadAfterReply    bool // edges count the ttl from when they have the response
 	StampBeforeFinish bool // the stamp is read before commands join the batch
@@ -37,22 +37,22 @@ type Rules struct {
 
 // A Result is what a run did so far.
 type Result struct {
-	Seed       uint64
-	Span       time.Duration // of virtual time
-	Hash       uint64        // of the trace
-	Events     uint64        // of the queue
-	Entries    uint64        // committed
-	Exchanges  uint64        // answered
-	Admissions uint64
-	Credits    uint64 // admitted
-	Leaders    uint64 // elected and past their barrier
-	Restores   uint64 // of snapshots
-	Steps      uint64 // of the clock
-	Digests    uint64 // compared between replicas
-	Recoveries uint64 // of a cluster that was lost
-	Faults     uint64
-	Calms      uint64 // in which all came back to life
-	Violation  *Violation
+	Seed        uint64
+	Span        time.Duration // of virtual time
+	Hash        uint64        // of the trace
+	Events      uint64        // of the queue
+	Entries     uint64        // committed
+	Exchanges   uint64        // answered
+	Admissions  uint64
+	Credits     uint64 // admitted
+	Leaders     uint64 // elected and past their barrier
+	Restores    uint64 // of snapshots
+	Steps       uint64 // of the clock
+	Digests     uint64 // compared between replicas
+	Recoveries  uint64 // of a cluster that was lost
+	Faults      uint64
+	QuietPhases uint64 // in which all came back to life
+	Violation   *Violation
 }
 
 // A Violation is a promise that was not kept.
@@ -67,7 +67,7 @@ const replicas = 3
 // A world is one run. Everything in it belongs to one goroutine.
 type world struct {
 	opt    Options
-	cfg    swarm
+	cfg    runConfig
 	rnd    *rand.Rand
 	now    time.Duration                        // real time, known to nobody in the world
 	queue  deadline.Heap[time.Duration, func()] // the events that are scheduled
@@ -75,10 +75,10 @@ type world struct {
 	nodes  [replicas]*node
 	edges  []*edge
 	net    network
-	books  books
+	oracle oracle
 	backup snapshot // of the cluster, at some time
 	nextID uint64   // of proposers and edge processes
-	storm  uint64   // counts calms, so that faults of the storm before end
+	phase  uint64   // counts calms, so that faults of the storm before end
 	res    Result
 }
 
@@ -115,9 +115,9 @@ func Run(o Options) Result {
 func newWorld(o Options) *world {
 	w := &world{opt: o, rnd: rand.New(rand.NewPCG(o.Seed, 0x746b73696d))}
 	w.res.Seed = o.Seed
-	w.cfg = drawSwarm(w.rnd, o.Edges)
+	w.cfg = randomConfig(w.rnd, o.Edges)
 	w.trace.text = o.Trace
-	w.books = newBooks(w)
+	w.oracle = newOracle(w)
 	for i := range w.nodes {
 		w.nodes[i] = newNode(w, i)
 	}
@@ -127,7 +127,7 @@ func newWorld(o Options) *world {
 	for _, n := range w.nodes {
 		n.start()
 	}
-	w.after(w.cfg.stormFor, w.calm)
+	w.after(w.cfg.faultsFor, w.beginQuietPhase)
 	w.after(w.gap(w.cfg.faultGap), w.nextFault)
 	return w
 }

@@ -24,7 +24,7 @@ type AdminLoad struct {
 	Periods []escrow.Millis `json:"periods,omitempty"`
 }
 
-func runAdmin(ctx context.Context, r *running) error {
+func runAdmin(ctx context.Context, r *program) error {
 	var endpoints []tkcoordv1.AdminClient
 	for _, a := range r.Addresses {
 		conn, err := r.dial(a)
@@ -34,7 +34,7 @@ func runAdmin(ctx context.Context, r *running) error {
 		defer func(c *grpc.ClientConn) { _ = c.Close() }(conn) // nothing is under way
 		endpoints = append(endpoints, tkcoordv1.NewAdminClient(conn))
 	}
-	o := &operator{running: r, random: rand.New(rand.NewPCG(r.Seed, 2000)), endpoints: endpoints, policies: slices.Clone(r.Admin.Policies)}
+	o := &operator{program: r, random: rand.New(rand.NewPCG(r.Seed, 2000)), endpoints: endpoints, policies: slices.Clone(r.Admin.Policies)}
 	r.started()
 	t := time.NewTicker(r.Admin.Every)
 	defer t.Stop()
@@ -51,7 +51,7 @@ func runAdmin(ctx context.Context, r *running) error {
 
 // An operator changes policies; it is the only one who does.
 type operator struct {
-	*running
+	*program
 	random    *rand.Rand
 	endpoints []tkcoordv1.AdminClient
 	policies  []policy.Policy // as they should be

@@ -39,8 +39,8 @@ func (b *budget) next(random *rand.Rand, limit int64) *tkcoordv1.LeaseRequest {
 	return a
 }
 
-// learn takes over a response, which may be older than what is known.
-func (b *budget) learn(a *tkcoordv1.LeaseResponse) {
+// applyResponse takes over a response, which may be older than what is known.
+func (b *budget) applyResponse(a *tkcoordv1.LeaseResponse) {
 	switch {
 	case a.WindowStartMs > b.window:
 		*b = budget{window: a.WindowStartMs, granted: a.Granted}
@@ -49,9 +49,9 @@ func (b *budget) learn(a *tkcoordv1.LeaseResponse) {
 	}
 }
 
-// learn takes over what came of an exchange; state is held. A session that has ended, or a
+// applyResponse takes over what came of an exchange; state is held. A session that has ended, or a
 // holder whose totals are refused, starts over as another holder.
-func (h *holder) learn(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse, err error) {
+func (h *holder) applyResponse(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse, err error) {
 	if err != nil {
 		if status.Code(err) == codes.Aborted && req.Incarnation == h.incarnation {
 			h.startOver()
@@ -64,7 +64,7 @@ func (h *holder) learn(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeRe
 	h.session = res.Session
 	for i, a := range res.LeaseResponses {
 		if b := h.budgets[req.LeaseRequests[i].Key]; b != nil && a.Problem == nil {
-			b.learn(a)
+			b.applyResponse(a)
 		}
 	}
 }

@@ -27,14 +27,14 @@ type DirectLoad struct {
 	Repeats float64 `json:"repeats"`
 }
 
-// askTime bounds one exchange. Above a commit, below an election, so that faults
+// requestTimeout bounds one exchange. Above a commit, below an election, so that faults
 // leave unknown outcomes behind.
-const askTime = 500 * time.Millisecond
+const requestTimeout = 500 * time.Millisecond
 
 // keptRequests is how far back a late repeat may reach.
 const keptRequests = 64
 
-func runDirect(ctx context.Context, r *running) error {
+func runDirect(ctx context.Context, r *program) error {
 	endpoints := make([]tkcoordv1.EdgeClient, len(r.Addresses))
 	for i, a := range r.Addresses {
 		conn, err := r.dial(a)
@@ -49,7 +49,7 @@ func runDirect(ctx context.Context, r *running) error {
 	for i := range r.Direct.Clients {
 		random := rand.New(rand.NewPCG(r.Seed, uint64(1000+i)))
 		c := &holder{
-			running: r, random: random, endpoints: endpoints, lane: 10 * i,
+			program: r, random: random, endpoints: endpoints, lane: 10 * i,
 			edge:        fmt.Sprintf("%s-%d", r.Client, i), // another life is another holder
 			incarnation: random.Uint64() | 1, budgets: make(map[string]*budget),
 		}
@@ -62,7 +62,7 @@ func runDirect(ctx context.Context, r *running) error {
 // A holder is one client. Its lanes follow from lane: repeats that are under way
 // at once have their own.
 type holder struct {
-	*running
+	*program
 	endpoints []tkcoordv1.EdgeClient
 	lane      int
 	edge      string
@@ -98,7 +98,7 @@ func (h *holder) work(ctx context.Context) {
 // turn does one thing.
 func (h *holder) turn(ctx context.Context) {
 	if h.random.Float64() >= h.Direct.Repeats || len(h.sent) == 0 {
-		h.ask(ctx, h.next(), h.lane)
+		h.sendNew(ctx, h.next(), h.lane)
 		return
 	}
 	switch h.random.IntN(4) {
@@ -143,8 +143,8 @@ func (h *holder) next() *tkcoordv1.ExchangeRequest {
 	}
 }
 
-// ask sends a request for the first time and keeps it.
-func (h *holder) ask(ctx context.Context, req *tkcoordv1.ExchangeRequest, lane int) {
+// sendNew sends a request for the first time and keeps it.
+func (h *holder) sendNew(ctx context.Context, req *tkcoordv1.ExchangeRequest, lane int) {
 	op := h.send(ctx, req, lane, 0)
 	h.sent = append(h.sent, sentRequest{op, proto.CloneOf(req)})
 	if len(h.sent) > keptRequests {
@@ -160,7 +160,7 @@ func (h *holder) repeat(ctx context.Context, s sentRequest, lane int) {
 // is the operation that it repeats, 0 for none, and -1 for one that is under
 // way.
 func (h *holder) send(ctx context.Context, req *tkcoordv1.ExchangeRequest, lane int, repeat int64) int64 {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), askTime)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), requestTimeout)
 	defer cancel()
 	h.state.Lock()
 	i := h.random.IntN(len(h.endpoints))
@@ -173,6 +173,6 @@ func (h *holder) send(ctx context.Context, req *tkcoordv1.ExchangeRequest, lane 
 	h.record.Return(exchangeReturn(op, at, res, err))
 	h.state.Lock()
 	defer h.state.Unlock()
-	h.learn(req, res, err)
+	h.applyResponse(req, res, err)
 	return op
 }

@@ -54,7 +54,7 @@ const workers = 2
 // checkTime bounds one Check.
 const checkTime = 100 * time.Millisecond
 
-func runEdge(ctx context.Context, r *running) error {
+func runEdge(ctx context.Context, r *program) error {
 	cfg := edge.DefaultConfig()
 	cfg.Addresses, cfg.EdgeID, cfg.Rates = r.Addresses, r.Identity, r.Rates
 	cfg.IdleAfter, cfg.Horizon = r.Edge.IdleAfter, r.Edge.Horizon
@@ -98,7 +98,7 @@ func runEdge(ctx context.Context, r *running) error {
 }
 
 // debit debits tokens until ctx ends.
-func (r *running) debit(ctx context.Context, m *edge.Meter, policy string, random *rand.Rand) {
+func (r *program) debit(ctx context.Context, m *edge.Meter, policy string, random *rand.Rand) {
 	t := time.NewTicker(time.Second / time.Duration(r.Edge.Debits))
 	defer t.Stop()
 	for {
@@ -163,7 +163,7 @@ func (e *edgeDebits) call(
 	if !again {
 		e.lanes++
 		op = e.record.Call(history.Call{Kind: history.KindPublic, Lane: e.lanes, Target: target, Public: &history.Public{
-			Method: history.Debit, Policy: d.Policy, Keys: []string{d.Key}, Amount: d.Tokens, Once: d.IdempotencyKey,
+			Method: history.Debit, Policy: d.Policy, Keys: []string{d.Key}, Amount: d.Tokens, IdempotencyKey: d.IdempotencyKey,
 		}})
 		e.open[d.IdempotencyKey] = op
 	}
@@ -188,7 +188,7 @@ func (e *edgeDebits) call(
 }
 
 // work makes requests until ctx ends.
-func (r *running) work(ctx context.Context, e *edge.Edge, random *rand.Rand) {
+func (r *program) work(ctx context.Context, e *edge.Edge, random *rand.Rand) {
 	load := r.Edge
 	var zipf *rand.Zipf
 	if load.Zipf > 1 {
@@ -234,7 +234,7 @@ func keyName(i int) string {
 }
 
 // request makes one request and records a denial; admissions record themselves.
-func (r *running) request(ctx context.Context, l *edge.Limiter, key string, n int64, wait bool) {
+func (r *program) request(ctx context.Context, l *edge.Limiter, key string, n int64, wait bool) {
 	if !wait {
 		if !l.TryAllow(key, n) {
 			r.record.Deny(l.Policy(), key, "local", n, history.Now())

@@ -15,9 +15,9 @@ import (
 
 // A GuardLoad is what one edge does under one concurrency limit.
 type GuardLoad struct {
-	Policy  string        `json:"policy"`
-	Callers int           `json:"callers"` // each makes one request after the other
-	Longest time.Duration `json:"longest"` // that a request takes
+	Policy      string        `json:"policy"`
+	Callers     int           `json:"callers"` // each makes one request after the other
+	MaxDuration time.Duration `json:"longest"` // that a request takes
 	// Counts: each request raises the number that the resource keeps. The limit must be 1.
 	Counts bool `json:"counts,omitempty"`
 	// Permits: no edge keeps a share. Over regions only tokens of permits are ordered.
@@ -27,13 +27,13 @@ type GuardLoad struct {
 func guards() Workload {
 	edges := aside()
 	edges.Guards = []GuardLoad{
-		{Policy: "pool", Callers: 12, Longest: 1500 * time.Millisecond},
-		{Policy: "adaptive", Callers: 8, Longest: 200 * time.Millisecond},
-		{Policy: "estimated", Callers: 8, Longest: 200 * time.Millisecond},
-		{Policy: "lock", Callers: 1, Longest: 200 * time.Millisecond, Counts: true},
+		{Policy: "pool", Callers: 12, MaxDuration: 1500 * time.Millisecond},
+		{Policy: "adaptive", Callers: 8, MaxDuration: 200 * time.Millisecond},
+		{Policy: "estimated", Callers: 8, MaxDuration: 200 * time.Millisecond},
+		{Policy: "lock", Callers: 1, MaxDuration: 200 * time.Millisecond, Counts: true},
 	}
 	return Workload{
-		Name: "guards", About: "edges have shares of a fixed concurrency limit, beside holders of slots, and of adaptive ones; " +
+		Name: "guards", Description: "edges have shares of a fixed concurrency limit, beside holders of slots, and of adaptive ones; " +
 			"under a lock they write to a resource that checks fencing tokens",
 		Policies: append(parsed(`version: 2
 limiters:
@@ -43,13 +43,13 @@ limiters:
   lock: { concurrency: { minLimit: 1, maxLimit: 1, heartbeatMs: 250 } }
 `), window("aside", 300, 1000)),
 		Edge: edges, Resource: true,
-		Public: &PublicLoad{Holders: 6, Keys: 1, Guards: []string{"pool"}},
-		Needs:  publicNeeds(func(n *check.Needs) { n.Public, n.Slots, n.Writes = 50, 300, 5 }),
+		Public:       &PublicLoad{Holders: 6, Keys: 1, Guards: []string{"pool"}},
+		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.Slots, n.Writes = 50, 300, 5 }),
 	}
 }
 
 // guard makes requests until ctx ends. It fails if the guard still counts some then.
-func (r *running) guard(ctx context.Context, e *edge.Edge, load GuardLoad, stream uint64) error {
+func (r *program) guard(ctx context.Context, e *edge.Edge, load GuardLoad, stream uint64) error {
 	// Some edges keep a share also where others queue, so that both meet.
 	mode := edge.GuardMode(r.Seed % 2)
 	if load.Permits {
@@ -65,7 +65,7 @@ func (r *running) guard(ctx context.Context, e *edge.Edge, load GuardLoad, strea
 		callers.Go(func() {
 			for ctx.Err() == nil {
 				if s, err := g.Acquire(ctx, 1); err == nil {
-					r.occupy(ctx, load, s, time.Duration(random.Int64N(int64(load.Longest))))
+					r.occupy(ctx, load, s, time.Duration(random.Int64N(int64(load.MaxDuration))))
 				}
 				wait(ctx, time.Duration(random.IntN(30))*time.Millisecond)
 			}
@@ -80,15 +80,15 @@ func (r *running) guard(ctx context.Context, e *edge.Edge, load GuardLoad, strea
 
 // occupy holds a slot for some time. If it counts, it writes at the end whether it still has the slot or not,
 // as a process does that was paused.
-func (r *running) occupy(ctx context.Context, load GuardLoad, s edge.Slot, d time.Duration) {
+func (r *program) occupy(ctx context.Context, load GuardLoad, s edge.Slot, d time.Duration) {
 	defer s.Release(edge.OK)
-	var read resourceAnswer
+	var read resourceResponse
 	if load.Counts {
-		read = r.askResource(resourceState{Token: s.Token()})
+		read = r.callResource(resourceState{Token: s.Token()})
 	}
 	h := heldFor(ctx, load.Policy, s.Token(), s.Held, d)
 	if read.Accepted {
-		read = r.askResource(resourceState{Token: s.Token(), Count: read.Count + 1})
+		read = r.callResource(resourceState{Token: s.Token(), Count: read.Count + 1})
 	}
 	if read.Accepted {
 		h.Wrote = read.Count
@@ -101,8 +101,8 @@ func (r *running) occupy(ctx context.Context, load GuardLoad, s edge.Slot, d tim
 }
 
 // heldFor waits for d, or as long as held says yes, and returns when it did.
-func heldFor(ctx context.Context, policy string, token uint64, held func() bool, d time.Duration) history.Held {
-	h := history.Held{Policy: policy, Lease: strconv.FormatUint(token, 10)}
+func heldFor(ctx context.Context, policy string, token uint64, held func() bool, d time.Duration) history.SlotHold {
+	h := history.SlotHold{Policy: policy, Lease: strconv.FormatUint(token, 10)}
 	for until := time.Now().Add(d); ctx.Err() == nil; wait(ctx, lookEvery) {
 		at := history.Now() // NB: no later than the look
 		if !held() {

@@ -55,7 +55,7 @@ func outcome(err error) history.Outcome {
 func exchangeCall(w *history.Writer, req *tkcoordv1.ExchangeRequest, target string) history.Call {
 	x := &history.Exchange{Edge: req.EdgeId, Incarnation: req.Incarnation, Session: req.Session, Seq: req.Seq}
 	for _, a := range req.LeaseRequests {
-		x.Asks = append(x.Asks, history.Ask{
+		x.Requests = append(x.Requests, history.LeaseRequest{
 			Key: w.Key(a.Policy, a.Key), Window: escrow.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used),
 			Returned: escrow.Credits(a.Returned), Need: escrow.Credits(a.Need), Want: escrow.Credits(a.Want),
 			Expect: escrow.Credits(a.ExpectedDemand),
@@ -74,10 +74,10 @@ func exchangeReturn(op int64, at history.Time, res *tkcoordv1.ExchangeResponse, 
 	r.Reply = &history.Reply{Session: res.Session, Index: res.Index, Clock: escrow.Millis(res.ClockMs)}
 	for _, a := range res.LeaseResponses {
 		if p := a.GetProblem(); p != nil {
-			r.Reply.Answers = append(r.Reply.Answers, history.Answer{Problem: p.Reason.String()})
+			r.Reply.Responses = append(r.Reply.Responses, history.LeaseResponse{Problem: p.Reason.String()})
 			continue
 		}
-		r.Reply.Answers = append(r.Reply.Answers, history.Answer{
+		r.Reply.Responses = append(r.Reply.Responses, history.LeaseResponse{
 			Start: escrow.Millis(a.WindowStartMs), End: escrow.Millis(a.WindowEndMs), Granted: escrow.Credits(a.Granted),
 			TTL:   escrow.Millis(a.TtlMs),
 			Limit: escrow.Credits(a.Limit), Left: escrow.Credits(a.Available), Retry: escrow.Millis(a.RetryAfterMs),

@@ -14,7 +14,7 @@ import (
 const permitTTL = 1200 * time.Millisecond
 
 // openQueue returns an edge for those who wait for permits.
-func (r *running) openQueue(ctx context.Context) (*edge.Edge, error) {
+func (r *program) openQueue(ctx context.Context) (*edge.Edge, error) {
 	creds, err := r.credentials()
 	if err != nil {
 		return nil, err
@@ -28,7 +28,7 @@ func (r *running) openQueue(ctx context.Context) (*edge.Edge, error) {
 
 // queueUp waits for a permit, holds it for some time and gives it back, again and again until ctx ends. A
 // permit counts as held as long as the SDK says so.
-func (r *running) queueUp(ctx context.Context, e *edge.Edge, random *rand.Rand) {
+func (r *program) queueUp(ctx context.Context, e *edge.Edge, random *rand.Rand) {
 	for ctx.Err() == nil {
 		policy := r.Public.Queues[random.IntN(len(r.Public.Queues))]
 		s, err := e.Semaphore(policy, edge.SemaphoreOptions{TTL: permitTTL})

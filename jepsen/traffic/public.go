@@ -28,8 +28,8 @@ type PublicLoad struct {
 	Keys    int `json:"keys"`    // of each policy
 	// Calls says what they do, each as often as it is listed.
 	Calls []PublicCall `json:"calls,omitempty"`
-	// Once lists policies of which every other call that counts has an idempotency key.
-	Once []string `json:"once,omitempty"`
+	// IdempotentPolicies lists policies of which every other call that counts has an idempotency key.
+	IdempotentPolicies []string `json:"once,omitempty"`
 	// Hog is a policy with windows of hogWindow, "" for none. Half of the clients want all of it as one
 	// tenant. Others come in the second half of each window.
 	Hog string `json:"hog,omitempty"`
@@ -45,12 +45,12 @@ type PublicLoad struct {
 
 // A PublicCall is one kind of call: of an amount from 1 to Most.
 type PublicCall struct {
-	Method history.Method `json:"method"`
-	Policy string         `json:"policy"`
-	Most   int64          `json:"most"`
+	Method    history.Method `json:"method"`
+	Policy    string         `json:"policy"`
+	MaxAmount int64          `json:"most"`
 }
 
-func runPublic(ctx context.Context, r *running) error {
+func runPublic(ctx context.Context, r *program) error {
 	var endpoints []publicEndpoint
 	for _, a := range r.Addresses {
 		conn, err := r.dial(a)
@@ -73,7 +73,7 @@ func runPublic(ctx context.Context, r *running) error {
 		}
 	}
 	for i := range r.Public.Clients + r.Public.Holders {
-		c := &caller{running: r, endpoints: endpoints, lane: i, random: rand.New(rand.NewPCG(r.Seed, uint64(3000+i)))}
+		c := &caller{program: r, endpoints: endpoints, lane: i, random: rand.New(rand.NewPCG(r.Seed, uint64(3000+i)))}
 		if i < r.Public.Clients {
 			work.Go(func() { c.work(ctx) })
 		} else {
@@ -93,7 +93,7 @@ type publicEndpoint struct {
 
 // A caller makes one call at a time.
 type caller struct {
-	*running
+	*program
 	endpoints []publicEndpoint
 	lane      int
 	named     int // calls with an idempotency key so far
@@ -114,7 +114,7 @@ func (c *caller) work(ctx context.Context) {
 			continue
 		}
 		what := c.Public.Calls[c.random.IntN(len(c.Public.Calls))]
-		call := history.Public{Method: what.Method, Policy: what.Policy, Amount: 1 + c.random.Int64N(what.Most)}
+		call := history.Public{Method: what.Method, Policy: what.Policy, Amount: 1 + c.random.Int64N(what.MaxAmount)}
 		for n := 1; n > 0; n-- {
 			call.Keys = append(call.Keys, keyName(c.random.IntN(c.Public.Keys)))
 			if len(call.Keys) == 1 && what.Method == history.CheckMany {
@@ -141,14 +141,14 @@ func (c *caller) hog() history.Public {
 // call makes a call through some node and records it. The reply is nil unless the
 // cluster answered.
 func (c *caller) call(call history.Public) *history.PublicReply {
-	if call.Method != history.Peek && slices.Contains(c.Public.Once, call.Policy) && c.random.IntN(2) == 0 {
+	if call.Method != history.Peek && slices.Contains(c.Public.IdempotentPolicies, call.Policy) && c.random.IntN(2) == 0 {
 		c.named++
-		call.Once = fmt.Sprintf("%s/%d/%d", c.Client, c.lane, c.named)
+		call.IdempotencyKey = fmt.Sprintf("%s/%d/%d", c.Client, c.lane, c.named)
 	}
 	d := c.endpoints[c.random.IntN(len(c.endpoints))]
 	op := c.record.Call(history.Call{Kind: history.KindPublic, Lane: c.lane, Target: d.address, Public: &call})
 	ret := c.try(d, &call)
-	if call.Once != "" {
+	if call.IdempotencyKey != "" {
 		c.callWithRetry(&call, &ret)
 	}
 	ret.Op = op
@@ -182,11 +182,11 @@ func (c *caller) callWithRetry(call *history.Public, ret *history.Return) {
 // try sends a call to a node once.
 func (c *caller) try(d publicEndpoint, call *history.Public) history.Return {
 	// NB: a call that has begun is finished when the program ends.
-	ctx, cancel := context.WithTimeout(context.Background(), askTime)
+	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
 	defer cancel()
 	ctx = metadata.AppendToOutgoingContext(ctx, reason.IndexHeader, "1")
-	if call.Once != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, reason.IdempotencyHeader, call.Once)
+	if call.IdempotencyKey != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, reason.IdempotencyHeader, call.IdempotencyKey)
 	}
 	var header metadata.MD
 	reply, err := d.call(ctx, call, grpc.Header(&header))

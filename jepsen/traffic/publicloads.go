@@ -30,8 +30,8 @@ func aside() EdgeLoad {
 	}
 }
 
-func publicNeeds(edit func(*check.Needs)) check.Needs {
-	return needs(func(n *check.Needs) {
+func publicNeeds(edit func(*check.Requirements)) check.Requirements {
+	return needs(func(n *check.Requirements) {
 		n.Admissions, n.Denials, n.Windows, n.Full = 1000, 50, 8, 4
 		edit(n)
 	})
@@ -39,7 +39,7 @@ func publicNeeds(edit func(*check.Needs)) check.Needs {
 
 func strict() Workload {
 	w := Workload{
-		Name: "strict", About: "strict checks, of one key and of many, and peeks of every strategy, on a few keys at their limits",
+		Name: "strict", Description: "strict checks, of one key and of many, and peeks of every strategy, on a few keys at their limits",
 		Policies: append(parsed(`version: 2
 limiters:
   even: { strategy: gcra, limit: 20, period: 1s, burst: 6 }
@@ -48,9 +48,9 @@ limiters:
   sliding: { strategy: slidingWindow, limit: 20, period: 1s, buckets: 10 }
   log: { strategy: slidingWindowLog, limit: 20, period: 1s }
 `), window("aside", 300, 1000)),
-		Edge:   aside(),
-		Public: &PublicLoad{Clients: 8, Rate: 20, Keys: 2, Once: []string{"even", "fixed", "log"}},
-		Needs:  publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.PublicLinear = 800, 100, 800 }),
+		Edge:         aside(),
+		Public:       &PublicLoad{Clients: 8, Rate: 20, Keys: 2, IdempotentPolicies: []string{"even", "fixed", "log"}},
+		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.PublicLinear = 800, 100, 800 }),
 	}
 	for _, name := range []string{"even", "bucket", "fixed", "sliding", "log"} {
 		w.Public.Calls = append(w.Public.Calls,
@@ -70,21 +70,21 @@ limiters:
 	edges := aside()
 	edges.Meters, edges.Block, edges.Debits, edges.Tokens = []string{"fleet", "part", "tokens"}, 12, 40, 5
 	return Workload{
-		Name: "debits", About: "clients and edges, which lease blocks, debit tokens from meters that run dry in every window; " +
+		Name: "debits", Description: "clients and edges, which lease blocks, debit tokens from meters that run dry in every window; " +
 			"two policies share one, and an operator deletes one of them and recreates it",
 		Policies: append(policies, window("aside", 300, 1000)),
 		Edge:     edges,
-		Public: &PublicLoad{Clients: 8, Rate: 20, Keys: 2, Once: []string{"fleet"}, Calls: []PublicCall{
+		Public: &PublicLoad{Clients: 8, Rate: 20, Keys: 2, IdempotentPolicies: []string{"fleet"}, Calls: []PublicCall{
 			{history.Debit, "fleet", 30}, {history.Debit, "part", 30}, {history.Debit, "tokens", 15},
 		}},
-		Admin: &AdminLoad{Every: 250 * time.Millisecond, Policies: policies[1:2], Churn: true}, // part: they are sorted
-		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.Changes = 800, 50, 20 }),
+		Admin:        &AdminLoad{Every: 250 * time.Millisecond, Policies: policies[1:2], Churn: true}, // part: they are sorted
+		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.Changes = 800, 50, 20 }),
 	}
 }
 
 func slots() Workload {
 	return Workload{
-		Name: "slots", About: "holders take, keep, release and abandon slots: of a fixed concurrency limit, of one that adapts, " +
+		Name: "slots", Description: "holders take, keep, release and abandon slots: of a fixed concurrency limit, of one that adapts, " +
 			"and of one with a rate beside it; others queue for permits",
 		Policies: append(parsed(`version: 2
 limiters:
@@ -96,20 +96,20 @@ limiters:
 `), window("aside", 300, 1000)),
 		Edge: aside(),
 		Public: &PublicLoad{
-			Holders: 20,
-			Keys:    2,
-			Guards:  []string{"narrow", "adaptive", "both"},
-			Once:    []string{"narrow", "both"},
-			Waiters: 8,
-			Queues:  []string{"lock", "few"},
+			Holders:            20,
+			Keys:               2,
+			Guards:             []string{"narrow", "adaptive", "both"},
+			IdempotentPolicies: []string{"narrow", "both"},
+			Waiters:            8,
+			Queues:             []string{"lock", "few"},
 		},
-		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.Slots = 500, 50, 40 }),
+		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.Slots = 500, 50, 40 }),
 	}
 }
 
 func shares() Workload {
 	return Workload{
-		Name: "shares", About: "tenants check for more than there is of budgets that they share; " +
+		Name: "shares", Description: "tenants check for more than there is of budgets that they share; " +
 			"one of them wants all before the others come, and edges lease for them and return much",
 		Policies: append(parsed(`version: 2
 limiters:
@@ -130,17 +130,17 @@ limiters:
 			IdleAfter: 60 * time.Millisecond,
 			Horizon:   150 * time.Millisecond,
 		},
-		Public: &PublicLoad{Clients: 10, Rate: 25, Keys: 4, Hog: "late", Once: []string{"weighted"}, Calls: []PublicCall{
+		Public: &PublicLoad{Clients: 10, Rate: 25, Keys: 4, Hog: "late", IdempotentPolicies: []string{"weighted"}, Calls: []PublicCall{
 			{history.Check, "tenants", 2}, {history.Check, "tenants", 2}, {history.CheckMany, "tenants", 1}, {history.Check, "weighted", 3},
 			{history.Check, "contract", 3}, {history.Check, "leased", 8},
 		}},
-		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied = 800, 50 }),
+		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied = 800, 50 }),
 	}
 }
 
 func mixed() Workload {
 	return Workload{
-		Name: "mixed", About: "edges, strict checks, nodes with leases of their own and reservations spend from the same budgets; " +
+		Name: "mixed", Description: "edges, strict checks, nodes with leases of their own and reservations spend from the same budgets; " +
 			"debits and slots beside them",
 		Policies: parsed(`version: 2
 limiters:
@@ -164,7 +164,7 @@ limiters:
 			Horizon:   150 * time.Millisecond,
 		},
 		Public: &PublicLoad{
-			Clients: 8, Rate: 30, Keys: 2, Holders: 6, Guards: []string{"narrow"}, Once: []string{"shared", "meter"},
+			Clients: 8, Rate: 30, Keys: 2, Holders: 6, Guards: []string{"narrow"}, IdempotentPolicies: []string{"shared", "meter"},
 			Calls: []PublicCall{
 				{history.Check, "shared", 25}, {history.Check, "shared", 25}, {history.CheckMany, "shared", 10},
 				{history.Peek, "shared", 1},
@@ -173,6 +173,8 @@ limiters:
 				{history.Check, "paced", 4}, {history.Debit, "meter", 40}, {history.Debit, "part", 20},
 			},
 		},
-		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.Slots, n.Shared, n.Local = 800, 50, 10, 10, 100 }),
+		Requirements: publicNeeds(func(n *check.Requirements) {
+			n.Public, n.PublicDenied, n.Slots, n.Shared, n.Local = 800, 50, 10, 10, 100
+		}),
 	}
 }

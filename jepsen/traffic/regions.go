@@ -18,7 +18,7 @@ func (w Workload) InRegion() Workload {
 
 func regions() Workload {
 	return Workload{
-		Name: "regions", About: "a root and two regions spend from the same budgets: leases, checks with and without a minimum, " +
+		Name: "regions", Description: "a root and two regions spend from the same budgets: leases, checks with and without a minimum, " +
 			"debits and tenants",
 		Regions: []string{"us", "eu"},
 		// Credits of ample are left when its windows end. A window of long outlasts the restore of a region.
@@ -36,23 +36,23 @@ limiters:
 			On: 900 * time.Millisecond, Off: 400 * time.Millisecond, IdleAfter: 150 * time.Millisecond, Horizon: 500 * time.Millisecond,
 			Meters: []string{"tokens"}, Block: 12, Debits: 20, Tokens: 5,
 		},
-		Public: &PublicLoad{Clients: 6, Rate: 12, Keys: 2, Once: []string{"tokens"}, Calls: []PublicCall{
+		Public: &PublicLoad{Clients: 6, Rate: 12, Keys: 2, IdempotentPolicies: []string{"tokens"}, Calls: []PublicCall{
 			{history.Check, "closed", 4}, {history.Check, "reserved", 4}, {history.Check, "tenants", 4}, {history.Debit, "tokens", 20},
 			{history.Reserve, "closed", 4},
 		}},
-		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.Local, n.Regional = 500, 20, 100, 20 }),
+		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.Local, n.Regional = 500, 20, 100, 20 }),
 	}
 }
 
 func regionsGuards() Workload {
 	edges := aside()
 	edges.Guards = []GuardLoad{
-		{Policy: "pool", Callers: 6, Longest: 500 * time.Millisecond}, {Policy: "estimated", Callers: 6, Longest: 200 * time.Millisecond},
+		{Policy: "pool", Callers: 6, MaxDuration: 500 * time.Millisecond}, {Policy: "estimated", Callers: 6, MaxDuration: 200 * time.Millisecond},
 	}
-	edges.Guards = append(edges.Guards, GuardLoad{Policy: "lock", Callers: 1, Longest: 200 * time.Millisecond, Counts: true, Permits: true})
+	edges.Guards = append(edges.Guards, GuardLoad{Policy: "lock", Callers: 1, MaxDuration: 200 * time.Millisecond, Counts: true, Permits: true})
 	return Workload{
 		Name: "regions-guards",
-		About: "edges of a root and two regions have shares of the same concurrency limits; strict checks, peeks, " +
+		Description: "edges of a root and two regions have shares of the same concurrency limits; strict checks, peeks, " +
 			"slots and permits are forwarded to the root",
 		Regions: []string{"us", "eu"},
 		Policies: append(parsed(`version: 2
@@ -67,12 +67,14 @@ limiters:
 `), window("aside", 900, 1000)),
 		Edge: edges, Resource: true,
 		Public: &PublicLoad{
-			Clients: 3, Rate: 12, Keys: 2, Once: []string{"even", "narrow"}, Holders: 3, Guards: []string{"pool", "narrow"},
+			Clients: 3, Rate: 12, Keys: 2, IdempotentPolicies: []string{"even", "narrow"}, Holders: 3, Guards: []string{"pool", "narrow"},
 			Waiters: 2, Queues: []string{"few"},
 			Calls: []PublicCall{
 				{history.Check, "even", 4}, {history.Peek, "even", 1}, {history.CheckMany, "fixed", 2}, {history.Check, "aside", 8},
 			},
 		},
-		Needs: publicNeeds(func(n *check.Needs) { n.Public, n.PublicDenied, n.Slots, n.Writes, n.Regional = 400, 20, 200, 5, 5 }),
+		Requirements: publicNeeds(func(n *check.Requirements) {
+			n.Public, n.PublicDenied, n.Slots, n.Writes, n.Regional = 400, 20, 200, 5, 5
+		}),
 	}
 }

@@ -23,8 +23,8 @@ type resourceState struct {
 	Count int64
 }
 
-// A resourceAnswer has the state after a request. It is zero if there was no response.
-type resourceAnswer struct {
+// A resourceResponse has the state after a request. It is zero if there was no response.
+type resourceResponse struct {
 	resourceState
 	Accepted bool
 }
@@ -32,11 +32,11 @@ type resourceAnswer struct {
 const resourceTime = time.Second // for one request
 
 // resourceSocket is not in the directory of the run, whose name may be too long for a socket.
-func (r *running) resourceSocket() string {
+func (r *program) resourceSocket() string {
 	return filepath.Join("/tmp", fmt.Sprintf("tkjepsen-%.8x.sock", sha256.Sum256([]byte(r.Records))))
 }
 
-func (r *running) askResource(q resourceState) (a resourceAnswer) {
+func (r *program) callResource(q resourceState) (a resourceResponse) {
 	conn, err := net.DialTimeout("unix", r.resourceSocket(), resourceTime)
 	if err != nil {
 		return a
@@ -49,7 +49,7 @@ func (r *running) askResource(q resourceState) (a resourceAnswer) {
 	return a
 }
 
-func runResource(ctx context.Context, r *running) error {
+func runResource(ctx context.Context, r *program) error {
 	file := filepath.Join(filepath.Dir(r.Records), "resource.json")
 	var state resourceState
 	data, err := os.ReadFile(file)
@@ -70,7 +70,7 @@ func runResource(ctx context.Context, r *running) error {
 		var conn net.Conn
 		conn, err = lis.Accept()
 		if err == nil {
-			err = state.answer(conn, file)
+			err = state.serve(conn, file)
 		}
 	}
 	if ctx.Err() != nil {
@@ -79,8 +79,8 @@ func runResource(ctx context.Context, r *running) error {
 	return err
 }
 
-// answer answers one request. It fails only if the state cannot be stored.
-func (s *resourceState) answer(conn net.Conn, file string) error {
+// serve answers one request. It fails only if the state cannot be stored.
+func (s *resourceState) serve(conn net.Conn, file string) error {
 	defer conn.Close()
 	var q resourceState
 	if errors.Join(conn.SetDeadline(time.Now().Add(resourceTime)), json.NewDecoder(conn).Decode(&q)) != nil {
@@ -97,6 +97,6 @@ func (s *resourceState) answer(conn net.Conn, file string) error {
 			return err
 		}
 	}
-	_ = json.NewEncoder(conn).Encode(resourceAnswer{*s, accepted}) // the caller may be gone
+	_ = json.NewEncoder(conn).Encode(resourceResponse{*s, accepted}) // the caller may be gone
 	return nil
 }

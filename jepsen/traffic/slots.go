@@ -32,7 +32,7 @@ func (c *caller) holdSlots(ctx context.Context) {
 			wait(ctx, time.Duration(20+c.random.IntN(60))*time.Millisecond)
 			continue
 		}
-		h := &hold{caller: c, sent: sent, Held: history.Held{Policy: policy, Lease: r.Lease}}
+		h := &hold{caller: c, sent: sent, SlotHold: history.SlotHold{Policy: policy, Lease: r.Lease}}
 		h.work(ctx)
 	}
 }
@@ -42,7 +42,7 @@ func (c *caller) holdSlots(ctx context.Context) {
 // kept it.
 type hold struct {
 	*caller
-	history.Held
+	history.SlotHold
 	sent clock.Nanos
 }
 
@@ -51,7 +51,7 @@ func (h *hold) work(ctx context.Context) {
 	until := time.Now().Add(time.Duration(h.random.Int64N(int64(longestHold))))
 	beat := time.Now().Add(beatEvery)
 	end, beats := h.random.IntN(10), h.random.IntN(4) > 0
-	for h.mine() && time.Now().Before(until) && ctx.Err() == nil {
+	for h.isHeld() && time.Now().Before(until) && ctx.Err() == nil {
 		if beats && time.Now().After(beat) {
 			if !h.keep() {
 				break
@@ -60,15 +60,15 @@ func (h *hold) work(ctx context.Context) {
 		}
 		wait(ctx, lookEvery)
 	}
-	h.Left = end < 2 && ctx.Err() == nil
+	h.Abandoned = end < 2 && ctx.Err() == nil
 	if h.First != 0 {
-		h.record.Hold(h.Held)
+		h.record.Hold(h.SlotHold)
 	}
-	if !h.mine() && beats == (end%2 == 0) { // too late: what is gone stays gone
+	if !h.isHeld() && beats == (end%2 == 0) { // too late: what is gone stays gone
 		wait(ctx, lateBeat)
 		h.keep()
 	}
-	if !h.Left {
+	if !h.Abandoned {
 		h.call(history.Public{Method: history.Release, Keys: []string{h.Lease}, Dropped: end == 2})
 	}
 	if end == 3 { // as is what was given back
@@ -76,8 +76,8 @@ func (h *hold) work(ctx context.Context) {
 	}
 }
 
-// mine looks whether the slot is still held.
-func (h *hold) mine() bool {
+// isHeld looks whether the slot is still held.
+func (h *hold) isHeld() bool {
 	at := history.Now() // NB: no later than the reading
 	if h.clocks.Monotonic()-h.sent >= h.Rates.Usable(fsm.SlotTTL) {
 		return false

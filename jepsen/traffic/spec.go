@@ -87,16 +87,16 @@ func Run(ctx context.Context, s Spec, log *slog.Logger, started func()) error {
 	}
 	defer stop()
 	w, err := history.Create(filepath.Join(s.Records, history.FileName(s.Client)),
-		history.Head{Client: s.Client, Role: role, Edge: s.Identity})
+		history.Header{Client: s.Client, Role: role, Edge: s.Identity})
 	if err != nil {
 		return err
 	}
-	r := &running{Spec: s, record: w, clocks: clocks, log: log, started: started}
+	r := &program{Spec: s, record: w, clocks: clocks, log: log, started: started}
 	settled := make(chan struct{})
 	sctx, cancel := context.WithCancel(context.Background())
 	go func() {
 		defer close(settled)
-		r.settle(sctx)
+		r.flushHistory(sctx)
 	}()
 	err = run(ctx, r)
 	cancel()
@@ -104,7 +104,7 @@ func Run(ctx context.Context, s Spec, log *slog.Logger, started func()) error {
 	return errors.Join(err, w.Close())
 }
 
-func (s *Spec) program() (role string, run func(context.Context, *running) error) {
+func (s *Spec) program() (role string, run func(context.Context, *program) error) {
 	switch {
 	case s.Edge != nil:
 		return history.RoleEdge, runEdge
@@ -120,8 +120,8 @@ func (s *Spec) program() (role string, run func(context.Context, *running) error
 	return "", nil
 }
 
-// A running program has its record and its clocks.
-type running struct {
+// A program program has its record and its clocks.
+type program struct {
 	Spec
 	record  *history.Writer
 	clocks  *clocks
@@ -129,10 +129,10 @@ type running struct {
 	started func()
 }
 
-// settle writes sums as their slots end. A record that cannot be written ends
+// flushHistory writes sums as their slots end. A record that cannot be written ends
 // the program: a run without it would be judged by half.
-func (r *running) settle(ctx context.Context) {
-	t := time.NewTicker(history.Slot)
+func (r *program) flushHistory(ctx context.Context) {
+	t := time.NewTicker(history.BucketWidth)
 	defer t.Stop()
 	for {
 		select {
@@ -140,7 +140,7 @@ func (r *running) settle(ctx context.Context) {
 			return
 		case <-t.C:
 		}
-		if err := r.record.Settle(); err != nil {
+		if err := r.record.Flush(); err != nil {
 			r.log.Error("the record cannot be written", "err", err)
 			os.Exit(1)
 		}
@@ -148,7 +148,7 @@ func (r *running) settle(ctx context.Context) {
 }
 
 // credentials are those of the program's connections.
-func (r *running) credentials() (credentials.TransportCredentials, error) {
+func (r *program) credentials() (credentials.TransportCredentials, error) {
 	if r.TLS == (pki.Files{}) {
 		return insecure.NewCredentials(), nil
 	}
@@ -160,7 +160,7 @@ func (r *running) credentials() (credentials.TransportCredentials, error) {
 }
 
 // dial connects to one node.
-func (r *running) dial(address string) (*grpc.ClientConn, error) {
+func (r *program) dial(address string) (*grpc.ClientConn, error) {
 	creds, err := r.credentials()
 	if err != nil {
 		return nil, err

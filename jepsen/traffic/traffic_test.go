@@ -33,7 +33,7 @@ func TestWorkloads(t *testing.T) {
 			specs := w.Specs(2, Spec{
 				Seed: 3, Addresses: []string{node.address}, Records: dir, FaultFile: bend.Path(), Rates: clock.DefaultRates(),
 			})
-			meta := check.Meta{Linear: []string{CellPolicy}, Wall: history.WallClock{history.PairNow()}, Need: w.Needs}
+			meta := check.Meta{Linear: []string{CellPolicy}, Wall: history.WallClock{history.PairNow()}, Need: w.Requirements}
 			meta.Phases.Boot, meta.Phases.Warm = history.Now(), history.Now()
 			ctx, cancel := context.WithTimeout(t.Context(), 700*time.Millisecond)
 			defer cancel()

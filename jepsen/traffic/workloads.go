@@ -13,18 +13,18 @@ import (
 // A Workload says what the programs of a run do, and what a run with it must
 // have seen to count.
 type Workload struct {
-	Name     string
-	About    string
-	Policies []policy.Policy
-	Regions  []string // each has the same programs as the root
-	Edge     EdgeLoad
-	Public   *PublicLoad // nil for none
-	Admin    *AdminLoad  // nil for none
-	Resource bool        // there is a process that checks fencing tokens
+	Name        string
+	Description string
+	Policies    []policy.Policy
+	Regions     []string // each has the same programs as the root
+	Edge        EdgeLoad
+	Public      *PublicLoad // nil for none
+	Admin       *AdminLoad  // nil for none
+	Resource    bool        // there is a process that checks fencing tokens
 	// Direct clients run with every workload, beside the edges and under a policy
 	// of their own.
-	Direct DirectLoad
-	Needs  check.Needs
+	Direct       DirectLoad
+	Requirements check.Requirements
 }
 
 // CellPolicy is that of the direct clients: porcupine checks its budgets.
@@ -92,8 +92,8 @@ func window(name string, limit escrow.Credits, period escrow.Millis) policy.Poli
 }
 
 // needs raises the default needs.
-func needs(edit func(*check.Needs)) check.Needs {
-	n := check.DefaultNeeds()
+func needs(edit func(*check.Requirements)) check.Requirements {
+	n := check.DefaultRequirements()
 	n.Repeats = 5
 	edit(&n)
 	return n
@@ -101,7 +101,7 @@ func needs(edit func(*check.Needs)) check.Needs {
 
 func hot() Workload {
 	return Workload{
-		Name: "hot", About: "every edge spends from the same three budgets as fast as it can, far beyond their limits",
+		Name: "hot", Description: "every edge spends from the same three budgets as fast as it can, far beyond their limits",
 		Policies: []policy.Policy{window("hot", 1000, 1000)},
 		Edge: EdgeLoad{
 			Policies:  []string{"hot"},
@@ -112,13 +112,13 @@ func hot() Workload {
 			IdleAfter: 500 * time.Millisecond,
 			Horizon:   300 * time.Millisecond,
 		},
-		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 10_000, 1000, 20, 10 }),
+		Requirements: needs(func(n *check.Requirements) { n.Admissions, n.Denials, n.Windows, n.Full = 10_000, 1000, 20, 10 }),
 	}
 }
 
 func zipf() Workload {
 	return Workload{
-		Name: "zipf", About: "many budgets, a few of them hot: some run dry, most are touched now and then",
+		Name: "zipf", Description: "many budgets, a few of them hot: some run dry, most are touched now and then",
 		Policies: []policy.Policy{window("zipf", 300, 1000)},
 		Edge: EdgeLoad{
 			Policies:  []string{"zipf"},
@@ -130,13 +130,13 @@ func zipf() Workload {
 			IdleAfter: 500 * time.Millisecond,
 			Horizon:   500 * time.Millisecond,
 		},
-		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 200, 5 }),
+		Requirements: needs(func(n *check.Requirements) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 200, 5 }),
 	}
 }
 
 func boundaries() Workload {
 	return Workload{
-		Name: "boundaries", About: "windows of 200 ms: most of what can go wrong happens where one ends and the next begins",
+		Name: "boundaries", Description: "windows of 200 ms: most of what can go wrong happens where one ends and the next begins",
 		Policies: []policy.Policy{window("short", 200, 200)},
 		Edge: EdgeLoad{
 			Policies:  []string{"short"},
@@ -147,13 +147,13 @@ func boundaries() Workload {
 			IdleAfter: 200 * time.Millisecond,
 			Horizon:   100 * time.Millisecond,
 		},
-		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 100, 20 }),
+		Requirements: needs(func(n *check.Requirements) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 100, 20 }),
 	}
 }
 
 func returns() Workload {
 	return Workload{
-		Name: "returns", About: "edges work in turns and give back what they did not spend, " +
+		Name: "returns", Description: "edges work in turns and give back what they did not spend, " +
 			"within windows long enough for others to spend it",
 		Policies: []policy.Policy{window("bursts", 2000, 3000)},
 		Edge: EdgeLoad{
@@ -161,13 +161,13 @@ func returns() Workload {
 			Off:       350 * time.Millisecond,
 			IdleAfter: 60 * time.Millisecond, Horizon: 400 * time.Millisecond,
 		},
-		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 8, 4 }),
+		Requirements: needs(func(n *check.Requirements) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 8, 4 }),
 	}
 }
 
 func long() Workload {
 	return Workload{
-		Name: "long", About: "windows that last for longer than an outage, beside short ones: what is granted twice within one shows",
+		Name: "long", Description: "windows that last for longer than an outage, beside short ones: what is granted twice within one shows",
 		Policies: []policy.Policy{window("long", 1500, 6000), window("brief", 300, 500)},
 		Edge: EdgeLoad{
 			Policies:  []string{"long", "brief"},
@@ -178,14 +178,14 @@ func long() Workload {
 			IdleAfter: 500 * time.Millisecond,
 			Horizon:   300 * time.Millisecond,
 		},
-		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full = 10_000, 1000, 20, 10 }),
+		Requirements: needs(func(n *check.Requirements) { n.Admissions, n.Denials, n.Windows, n.Full = 10_000, 1000, 20, 10 }),
 	}
 }
 
 func limits() Workload {
 	base := []policy.Policy{window("moving", 1500, 1500)}
 	return Workload{
-		Name: "limits", About: "an operator raises and lowers limits in the middle of windows that are being spent",
+		Name: "limits", Description: "an operator raises and lowers limits in the middle of windows that are being spent",
 		Policies: base,
 		Edge: EdgeLoad{
 			Policies:  []string{"moving"},
@@ -197,14 +197,16 @@ func limits() Workload {
 			Horizon:   300 * time.Millisecond,
 		},
 		Admin: &AdminLoad{Every: 300 * time.Millisecond, Policies: base},
-		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full, n.Changes = 8000, 500, 10, 5, 15 }),
+		Requirements: needs(func(n *check.Requirements) {
+			n.Admissions, n.Denials, n.Windows, n.Full, n.Changes = 8000, 500, 10, 5, 15
+		}),
 	}
 }
 
 func churn() Workload {
 	base := []policy.Policy{window("one", 400, 500), window("two", 800, 1000), window("three", 200, 250)}
 	return Workload{
-		Name: "churn", About: "policies are deleted, recreated and given other windows while edges spend under them",
+		Name: "churn", Description: "policies are deleted, recreated and given other windows while edges spend under them",
 		Policies: base,
 		Edge: EdgeLoad{
 			Policies:  []string{"one", "two", "three"},
@@ -221,6 +223,8 @@ func churn() Workload {
 			Churn:    true,
 			Periods:  []escrow.Millis{250, 500, 800, 1000, 2000},
 		},
-		Needs: needs(func(n *check.Needs) { n.Admissions, n.Denials, n.Windows, n.Full, n.Changes = 3000, 100, 30, 5, 20 }),
+		Requirements: needs(func(n *check.Requirements) {
+			n.Admissions, n.Denials, n.Windows, n.Full, n.Changes = 3000, 100, 30, 5, 20
+		}),
 	}
 }

@@ -43,7 +43,7 @@ func startLoad(ctx context.Context, c *host.Cluster, edges int) (*load, error) {
 		cfg := edge.DefaultConfig()
 		cfg.EdgeID = fmt.Sprintf("edge-%d", i)
 		for _, n := range c.Nodes() {
-			cfg.Addresses = append(cfg.Addresses, n.Calls)
+			cfg.Addresses = append(cfg.Addresses, n.GRPCAddr)
 		}
 		e, err := edge.Open(ctx, cfg)
 		if err != nil {

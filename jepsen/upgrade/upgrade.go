@@ -38,7 +38,7 @@ type run struct {
 // Run does it, and reports everything that was wrong: replicas that differ, a limit
 // that was exceeded, a use that was forgotten, an old build that was let in.
 func Run(ctx context.Context, o Options) error {
-	if err := underLoad(ctx, o, 0, (*run).way); err != nil {
+	if err := underLoad(ctx, o, 0, (*run).runSteps); err != nil {
 		return err
 	}
 	o.Dir = filepath.Join(o.Dir, "unattended")
@@ -77,11 +77,11 @@ func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*ru
 	for _, r.cluster = range root.WithRegions() {
 		err = errors.Join(err, way(r, ctx), l.serves(ctx, "after "+r.cluster.Name()))
 	}
-	return errors.Join(err, l.end(), r.books(ctx, l))
+	return errors.Join(err, l.end(), r.compareUsage(ctx, l))
 }
 
-// way is what happens to the cluster.
-func (r *run) way(ctx context.Context) error {
+// runSteps is what happens to the cluster.
+func (r *run) runSteps(ctx context.Context) error {
 	status, err := r.cluster.Nodes()[0].Status(ctx)
 	if err != nil {
 		return err
@@ -148,7 +148,7 @@ func (r *run) replace(ctx context.Context, n *host.Node, binary string) error {
 	if err := n.Stop(ctx); err != nil {
 		return err
 	}
-	return n.Ensure(ctx)
+	return n.EnsureRunning(ctx)
 }
 
 // admin calls f with the endpoint of a node until it works or the step's time is over: a
@@ -233,11 +233,11 @@ func (r *run) refused(ctx context.Context) error {
 	}
 	fmt.Fprintf(r.Out, "refused: %s\n", last)
 	n.SetBinary(r.Next)
-	return n.Ensure(ctx)
+	return n.EnsureRunning(ctx)
 }
 
-// books compares what edges admitted with what the cluster counts.
-func (r *run) books(ctx context.Context, l *load) error {
+// compareUsage compares what edges admitted with what the cluster counts.
+func (r *run) compareUsage(ctx context.Context, l *load) error {
 	return r.admin(ctx, func(ctx context.Context, c tkcoordv1.AdminClient) error {
 		res, err := c.GetPolicies(ctx, &tkcoordv1.GetPoliciesRequest{Names: []string{policyName}})
 		if err != nil {

@@ -45,7 +45,7 @@ It fails with status 1 if no cluster can be run here at all.`,
 
 // A diagnosis is what the doctor says.
 type diagnosis struct {
-	Findings []host.Finding `json:"findings"`
+	Findings []host.ProbeResult `json:"findings"`
 	// Skipped are the nemeses that cannot run, by mode; a mode that this machine
 	// does not have is missing.
 	Skipped map[host.Mode][]string `json:"skipped"`
@@ -53,8 +53,8 @@ type diagnosis struct {
 }
 
 // has reports whether a capability was found.
-func has(all []host.Finding, c host.Capability) bool {
-	return slices.ContainsFunc(all, func(f host.Finding) bool { return f.Capability == c && f.OK })
+func has(all []host.ProbeResult, c host.Capability) bool {
+	return slices.ContainsFunc(all, func(f host.ProbeResult) bool { return f.Capability == c && f.OK })
 }
 
 // modes are what each mode needs of the machine, and what its clusters lack on
@@ -68,7 +68,7 @@ var modes = []struct {
 	{host.Netns, host.CanNetns, []host.Capability{host.CanLoopback}},
 }
 
-func skipped(found []host.Finding) map[host.Mode][]string {
+func skipped(found []host.ProbeResult) map[host.Mode][]string {
 	out := make(map[host.Mode][]string)
 	for _, m := range modes {
 		if !has(found, m.needs) {

@@ -22,7 +22,7 @@ hits the root, and with region- before its name it hits one region.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			t := tabwriter.NewWriter(c.OutOrStdout(), 0, 0, 2, ' ', 0)
 			for _, w := range traffic.Workloads() {
-				fmt.Fprintf(t, "workload\t%s\t%s\n", w.Name, w.About)
+				fmt.Fprintf(t, "workload\t%s\t%s\n", w.Name, w.Description)
 			}
 			for _, s := range run.CI() {
 				fmt.Fprintf(t, "scenario\t%s\t%s with %s\n", s.Name, s.Workload, strings.Join(s.Nemeses, ", "))
@@ -31,7 +31,7 @@ hits the root, and with region- before its name it hits one region.`,
 				fmt.Fprintf(t, "mutant\t%s\t%s\n", p.Name, p.About)
 			}
 			for _, n := range append(nemesis.All(), nemesis.OverRegions()...) {
-				fmt.Fprintf(t, "nemesis\t%s\t%s", n.Name, n.About)
+				fmt.Fprintf(t, "nemesis\t%s\t%s", n.Name, n.Description)
 				for _, need := range n.Needs {
 					fmt.Fprintf(t, " (needs %s)", need)
 				}

@@ -59,15 +59,15 @@ func TestDoctor(t *testing.T) {
 }
 
 func TestDiagnosis(t *testing.T) {
-	found := func(caps ...host.Capability) (all []host.Finding) {
+	found := func(caps ...host.Capability) (all []host.ProbeResult) {
 		for _, c := range caps {
-			all = append(all, host.Finding{Capability: c, OK: true})
+			all = append(all, host.ProbeResult{Capability: c, OK: true})
 		}
-		return append(all, host.Finding{Capability: "other", Why: "not here"})
+		return append(all, host.ProbeResult{Capability: "other", Why: "not here"})
 	}
 	for _, tt := range []struct {
 		name  string
-		found []host.Finding
+		found []host.ProbeResult
 		code  int
 		modes int
 	}{

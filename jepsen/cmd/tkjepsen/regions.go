@@ -40,7 +40,7 @@ Exit status: 0 if all targets are met, 1 if one is missed or a limit is exceeded
 				return err
 			}
 			o.Dir, o.Binary, o.Out = f.out, programs.Node, cmd.OutOrStdout()
-			o.Loopback = o.Loopback || host.Lacks(cmd.Context(), host.CanNetns) != ""
+			o.Loopback = o.Loopback || host.MissingCapability(cmd.Context(), host.CanNetns) != ""
 			missed, err := measure.Run(cmd.Context(), o)
 			if err != nil && cmd.Context().Err() == nil {
 				return fmt.Errorf("%w; what the nodes said is in %s", err, f.out)

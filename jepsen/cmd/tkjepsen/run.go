@@ -138,7 +138,7 @@ func (f *runFlags) run(cmd *cobra.Command) error {
 // with the reason. Both are empty if the machine can run the scenario.
 func lacks(ctx context.Context, s run.Scenario) (host.Capability, string) {
 	for _, c := range s.Requires() {
-		if why := host.Lacks(ctx, c); why != "" {
+		if why := host.MissingCapability(ctx, c); why != "" {
 			return c, why
 		}
 	}
@@ -160,7 +160,7 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 	}
 	s := f.scenario
 	if !cmd.Flags().Changed("workload") && !cmd.Flags().Changed("nemesis") {
-		mix := run.Mix(s.Seed)
+		mix := run.RandomScenario(s.Seed)
 		for _, flag := range []struct {
 			name string
 			keep func()

@@ -60,7 +60,7 @@ func TestGateIsFixed(t *testing.T) {
 func TestCommandRepeatsScenario(t *testing.T) {
 	all := run.CI()
 	for seed := range uint64(20) {
-		all = append(all, run.Mix(seed+1))
+		all = append(all, run.RandomScenario(seed+1))
 	}
 	for _, s := range all {
 		f := runFlags{scenario: run.DefaultScenario()}
@@ -99,11 +99,11 @@ func TestSelection(t *testing.T) {
 		}
 	}
 	for seed := range uint64(50) {
-		s := run.Mix(seed)
+		s := run.RandomScenario(seed)
 		if err := s.Validate(); err != nil || len(s.Nemeses) == 0 {
 			t.Errorf("seed %d: %+v, %v", seed, s, err)
 		}
-		if again := run.Mix(seed); !slices.Equal(again.Nemeses, s.Nemeses) || again.Workload != s.Workload {
+		if again := run.RandomScenario(seed); !slices.Equal(again.Nemeses, s.Nemeses) || again.Workload != s.Workload {
 			t.Errorf("seed %d draws %+v and then %+v", seed, s, again)
 		}
 	}

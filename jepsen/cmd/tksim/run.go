@@ -17,14 +17,14 @@ import (
 // rules names what can be switched off with --break.
 var rules = []struct {
 	name string
-	set  func(*sim.Rules)
+	set  func(*sim.DisabledRules)
 }{
-	{"margin", func(r *sim.Rules) { r.NoMargin = true }},
-	{"read-before-sending", func(r *sim.Rules) { r.ReadAfterReply = true }},
-	{"stamp-after-finish", func(r *sim.Rules) { r.StampBeforeFinish = true }},
-	{"own-clock", func(r *sim.Rules) { r.WallClockLeader = true }},
-	{"stretch", func(r *sim.Rules) { r.NoStretch = true }},
-	{"recovery", func(r *sim.Rules) { r.NoRecovery = true }},
+	{"margin", func(r *sim.DisabledRules) { r.NoMargin = true }},
+	{"read-before-sending", func(r *sim.DisabledRules) { r.ReadAfterReply = true }},
+	{"stamp-after-finish", func(r *sim.DisabledRules) { r.StampBeforeFinish = true }},
+	{"own-clock", func(r *sim.DisabledRules) { r.WallClockLeader = true }},
+	{"stretch", func(r *sim.DisabledRules) { r.NoStretch = true }},
+	{"recovery", func(r *sim.DisabledRules) { r.NoRecovery = true }},
 }
 
 func ruleNames() string {
@@ -59,7 +59,7 @@ func (j *job) options() (sim.Options, error) {
 	found := j.broken == ""
 	for _, r := range rules {
 		if r.name == j.broken {
-			r.set(&o.Broken)
+			r.set(&o.Disabled)
 			found = true
 		}
 	}
@@ -131,7 +131,7 @@ func line(r sim.Result, cpu time.Duration) string {
 	return fmt.Sprintf("seed %d: %v, %d entries, %d exchanges, %d admissions, %d faults, %d leaders, %d restores, %d steps, "+
 		"%d recoveries, %d digests, %d calms; trace %016x; %.1f simulated seconds per CPU second",
 		r.Seed, r.Span.Round(time.Second), r.Entries, r.Exchanges, r.Admissions, r.Faults, r.Leaders, r.Restores,
-		r.Steps, r.Recoveries, r.Digests, r.Calms, r.Hash, r.Span.Seconds()/max(cpu.Seconds(), 1e-9))
+		r.Steps, r.Recoveries, r.Digests, r.QuietPhases, r.Hash, r.Span.Seconds()/max(cpu.Seconds(), 1e-9))
 }
 
 // judge prints a violation and how to see it again.

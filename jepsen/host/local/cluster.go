@@ -150,7 +150,7 @@ func (c *Cluster) AwaitLeader(ctx context.Context, after uint64) (index int, ter
 func (c *Cluster) Failures() []string {
 	var failures []string
 	for _, n := range c.Nodes {
-		for _, line := range n.Trouble() {
+		for _, line := range n.FatalLogLines() {
 			failures = append(failures, n.Name()+": "+line)
 		}
 		for _, exit := range n.Exits() {

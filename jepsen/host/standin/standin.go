@@ -30,12 +30,12 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Env makes a test binary a stand-in, if its TestMain calls MainIfAsked.
+// Env makes a test binary a stand-in, if its TestMain calls MainIfRequested.
 const Env = "TKJEPSEN_STANDIN=1"
 
-// MainIfAsked runs the stand-in and ends the process if the environment says so.
+// MainIfRequested runs the stand-in and ends the process if the environment says so.
 // Otherwise it returns.
-func MainIfAsked() {
+func MainIfRequested() {
 	if name, value, _ := strings.Cut(Env, "="); os.Getenv(name) != value {
 		return
 	}

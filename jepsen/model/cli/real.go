@@ -73,7 +73,7 @@ var worldFlags = []worldFlag{
 	{"slew", "ppm by which a leader may be slewed", func(w *real.World) any { return (*int64)(&w.Slew) }},
 	{"clocks", "worst (slow clients, fast nodes) or all assignments", func(w *real.World) any { return (*string)(&w.Clocks) }},
 	{"requests", "requests of a client under way", func(w *real.World) any { return &w.Requests }},
-	{"answers", "answers to a client under way", func(w *real.World) any { return &w.Answers }},
+	{"answers", "answers to a client under way", func(w *real.World) any { return &w.Responses }},
 	{"pipeline", "entries stamped and not committed; 0 commits at once", func(w *real.World) any { return &w.Pipeline }},
 	{"faults", "how many of the following in one run", func(w *real.World) any { return &w.Any }},
 	{"duplicates", "messages delivered again", func(w *real.World) any { return &w.Duplicates }},

@@ -64,7 +64,7 @@ own. The root has slots, too. --rule breaks one rule, which must be refuted.`,
 			f.Int8Var(&w.Lags, "lags", w.Lags, "ticks by which the clock of the region falls behind")
 			f.BoolVar(&w.Edge, "edge", w.Edge, "there is an edge")
 			f.BoolVar(&w.Slots, "slots", w.Slots, "clients ask the region for slots")
-			f.BoolVar(&w.Calm, "calm", w.Calm, "nobody reports that it wants less")
+			f.BoolVar(&w.NoDecrease, "calm", w.NoDecrease, "nobody reports that it wants less")
 			rule := f.String("rule", "", fmt.Sprint("rule to break, one of ", shares.RegionRules()))
 			return func() (model.Runner, error) {
 				w.Rule = shares.Rule(*rule)

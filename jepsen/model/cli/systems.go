@@ -59,7 +59,7 @@ It is the leasing system in other words, and has its state counts.`,
 	}
 }
 
-func defineLeasing(c *cobra.Command, holders string, words reference.Words) func() (model.Runner, error) {
+func defineLeasing(c *cobra.Command, holders string, words reference.Vocabulary) func() (model.Runner, error) {
 	m := &reference.Leasing{Words: words}
 	f := c.Flags()
 	f.IntVar(&m.Nodes, holders, 2, "number of "+holders)

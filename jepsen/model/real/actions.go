@@ -174,7 +174,7 @@ func (s *state) leaderActions(dst []model.Action) []model.Action {
 	if w.Rule == EarlyStamp && s.read == 0 {
 		dst = append(dst, by(readStamp, 0))
 	}
-	if s.stampIsNews() {
+	if s.stampAdvances() {
 		dst = append(dst, by(stamp, 0))
 	}
 	if s.left.Steps > 0 {
@@ -193,9 +193,9 @@ func (s *state) leaderActions(dst []model.Action) []model.Action {
 	return dst
 }
 
-// stampIsNews reports whether an entry without a command would move the clock of
+// stampAdvances reports whether an entry without a command would move the clock of
 // the state machine. Others change nothing.
-func (s *state) stampIsNews() bool {
+func (s *state) stampAdvances() bool {
 	newest := s.now
 	for i := range s.pending {
 		newest = max(newest, s.pending[i].stamp)
@@ -308,7 +308,7 @@ const (
 	aChange
 )
 
-func (e *entry) form(f *form) {
+func (e *entry) form(f *codec) {
 	nums(f, &e.change)
 	num(f, &e.what)
 	f.instant(&e.stamp)

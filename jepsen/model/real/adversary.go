@@ -25,8 +25,8 @@ const (
 // Credulous: an edge takes whatever comes for the response to its request.
 const Credulous Rule = "credulous"
 
-// lies appends what the adversary may answer to an edge.
-func (r *leases) lies(dst []model.Action, i int) []model.Action {
+// forgedResponses appends what the adversary may answer to an edge.
+func (r *leases) forgedResponses(dst []model.Action, i int) []model.Action {
 	if r.left.Forgeries == 0 || len(r.edges[i].requests) == 0 {
 		return dst
 	}
@@ -38,8 +38,8 @@ func (r *leases) lies(dst []model.Action, i int) []model.Action {
 	return append(dst, choice{process: i, place: otherCluster}.of(lie), choice{process: i, place: oldError}.of(lie))
 }
 
-// receiveLie has an edge receive a lie.
-func (r *leases) receiveLie(i, what int) error {
+// receiveForged has an edge receive a lie.
+func (r *leases) receiveForged(i, what int) error {
 	e := &r.edges[i]
 	q := slices.MaxFunc(e.requests, compareRequests) // what was just asked
 	asked := q.Holder
@@ -74,5 +74,5 @@ func (r *leases) receiveLie(i, what int) error {
 		ttl:     a.TTL,
 		back:    a.IsRecall(),
 	}, choice{})
-	return r.receive(i, choice{place: len(e.answers) - 1})
+	return r.receive(i, choice{place: len(e.responses) - 1})
 }

@@ -20,7 +20,7 @@ var blockLeasing = engine{
 		{"lie about tokens", "the adversary answers % with lie #"},
 		{"debit beside blocks", "debit by choice #"},
 	},
-	room: func(s *state) room {
+	newState: func(s *state) engineState {
 		return &blocks{leases: leases{plain: plain{s}, edges: make([]edge, s.w.Clients)}}
 	},
 	rules: blockRules,
@@ -50,7 +50,7 @@ func (r *blocks) policy(limit int, length clock.Millis) policy.Policy {
 // changes: only the limit. With other windows, or made again, a budget starts over.
 func (r *blocks) changes(c change) bool { return r.plain.changes(c) }
 
-func (r *blocks) form(f *form) {
+func (r *blocks) form(f *codec) {
 	r.leases.form(f)
 	f.bits(&r.exists)
 	f.instant(&r.meter.End)
@@ -137,10 +137,10 @@ func (r *blocks) applied(e *entry) error {
 
 // check: what edges leased is counted for as long as they may use it.
 func (r *blocks) check() error {
-	if r.w.Rule == Intact && r.open && !r.called && r.now < r.window.End && r.out() > 0 &&
-		(!r.exists || r.meter.End < r.window.End || r.meter.Leased < r.out() || r.meter.Served < r.meter.Leased) {
+	if r.w.Rule == Intact && r.open && !r.called && r.now < r.window.End && r.outstanding() > 0 &&
+		(!r.exists || r.meter.End < r.window.End || r.meter.Leased < r.outstanding() || r.meter.Served < r.meter.Leased) {
 		return fmt.Errorf("Blocks: %d are leased in %s, the meter has %d of %d before %d",
-			r.out(), r.span(r.window), r.meter.Leased, r.meter.Served, r.rel(r.meter.End))
+			r.outstanding(), r.span(r.window), r.meter.Leased, r.meter.Served, r.rel(r.meter.End))
 	}
 	return r.leases.check()
 }

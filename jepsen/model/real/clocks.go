@@ -173,7 +173,7 @@ func advance(p clock.Sample, at clock.Nanos) clock.Sample {
 
 // formNode writes or reads the i-th node. The leader must be none before the first is
 // read.
-func (c *cluster) formNode(f *form, i int) {
+func (c *cluster) formNode(f *codec, i int) {
 	n := &c.nodes[i]
 	leads := c.leader == i
 	f.bits(&n.fast, &n.fresh, &leads, &n.source.Leading)

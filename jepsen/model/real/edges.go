@@ -73,9 +73,9 @@ func (r *leases) store(i int, real *escrow.Lease) {
 	r.edges[i].lease = lease{real.Holding(), until}
 }
 
-// ask sends a request with the totals as they are, for a grant that leaves so
+// sendRequest sends a request with the totals as they are, for a grant that leaves so
 // many credits to spend.
-func (r *leases) ask(i int, c choice) {
+func (r *leases) sendRequest(i int, c choice) {
 	e, unspent := &r.edges[i], escrow.Credits(r.w.Wants[c.place])
 	h := e.lease.Holding
 	h.Returned += e.promised
@@ -84,7 +84,7 @@ func (r *leases) ask(i int, c choice) {
 	if r.w.Rule == Increments {
 		q.more = max(0, q.Want-h.Granted)
 	}
-	e.ask(q, c)
+	e.send(q, c)
 }
 
 // nextSeq returns a number above all that are under way or known.
@@ -163,7 +163,7 @@ func (r *leases) startOver(e *edge) {
 	}
 	e.StartOver(next)
 	e.lease, e.promised = lease{}, 0
-	e.answers = e.answers[:0]
+	e.responses = e.responses[:0]
 }
 
 // canSpend reports whether the lease admits a unit now.
@@ -182,9 +182,9 @@ func (r *leases) spend(i int) error {
 	return r.admit(r.state, r.edges[i].lease.Window.Start)
 }
 
-// giveBack takes a unit away from what may be spent. It is reported with the next
+// returnCredits takes a unit away from what may be spent. It is reported with the next
 // ask.
-func (r *leases) giveBack(i int) {
+func (r *leases) returnCredits(i int) {
 	e := &r.edges[i]
 	if r.w.Rule == ReportFirst {
 		e.promised++

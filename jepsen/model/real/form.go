@@ -7,10 +7,10 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A form is a state as bytes, being written or read. Whatever is part of a state
+// A codec is a state as bytes, being written or read. Whatever is part of a state
 // lists its fields in one method that does both. Numbers are small, most of them
 // take one byte.
-type form struct {
+type codec struct {
 	reading bool
 	buf     []byte // what was written, or is left to be read
 	bad     bool   // what was read is no state
@@ -18,14 +18,14 @@ type form struct {
 	base    clock.Millis // instants are near it
 }
 
-func (w *World) writing(dst []byte) form { return form{buf: dst, w: w, base: w.base()} }
+func (w *World) writing(dst []byte) codec { return codec{buf: dst, w: w, base: w.base()} }
 
 type integer interface {
 	~int | ~int64 | ~uint8 | ~uint32 | ~uint64
 }
 
 // num is a number.
-func num[T integer](f *form, p *T) {
+func num[T integer](f *codec, p *T) {
 	if f.reading {
 		*p = T(f.next())
 	} else {
@@ -34,13 +34,13 @@ func num[T integer](f *form, p *T) {
 }
 
 // nums are numbers.
-func nums[T integer](f *form, list ...*T) {
+func nums[T integer](f *codec, list ...*T) {
 	for _, p := range list {
 		num(f, p)
 	}
 }
 
-func (f *form) put(n int64) {
+func (f *codec) put(n int64) {
 	if 0 <= n && n < 0x40 {
 		f.buf = append(f.buf, byte(n)<<1)
 		return
@@ -48,7 +48,7 @@ func (f *form) put(n int64) {
 	f.buf = binary.AppendVarint(f.buf, n)
 }
 
-func (f *form) next() int64 {
+func (f *codec) next() int64 {
 	if len(f.buf) > 0 && f.buf[0] < 0x80 {
 		n := int64(f.buf[0])
 		f.buf = f.buf[1:]
@@ -65,7 +65,7 @@ func (f *form) next() int64 {
 
 // instant is an instant on the cluster clock, by its distance to the base; 0 is
 // itself.
-func (f *form) instant(t *clock.Millis) {
+func (f *codec) instant(t *clock.Millis) {
 	switch {
 	case !f.reading && *t == 0:
 		f.put(0)
@@ -84,7 +84,7 @@ func (f *form) instant(t *clock.Millis) {
 }
 
 // pair is what a clock.Source noted, by how long it is ago.
-func (f *form) pair(p *clock.Sample, at clock.Nanos) {
+func (f *codec) pair(p *clock.Sample, at clock.Nanos) {
 	f.instant(&p.Now)
 	if p.Now == 0 {
 		p.At = 0
@@ -96,7 +96,7 @@ func (f *form) pair(p *clock.Sample, at clock.Nanos) {
 }
 
 // bits are booleans, as one number.
-func (f *form) bits(bits ...*bool) {
+func (f *codec) bits(bits ...*bool) {
 	if f.reading {
 		n := f.next()
 		for i, b := range bits {
@@ -114,7 +114,7 @@ func (f *form) bits(bits ...*bool) {
 }
 
 // list is a list, whose parts are zero before they are read.
-func list[T any](f *form, l *[]T, part func(*T, *form)) {
+func list[T any](f *codec, l *[]T, part func(*T, *codec)) {
 	n := len(*l)
 	num(f, &n)
 	if f.reading {

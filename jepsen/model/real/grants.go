@@ -52,7 +52,7 @@ func (r *leases) commit(e *entry, c choice) error {
 		}
 		return fmt.Errorf("an honest ask: %w", a.Err)
 	}
-	r.asked(r.state)
+	r.recordRequest(r.state)
 	if !r.previous.open || r.previous.window.Start != a.Window.Start || had.holder != x.record.holder {
 		knew = escrow.Allotment{}
 	}
@@ -168,7 +168,7 @@ func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotmen
 	if now.Granted > max(old.Granted, want) {
 		return fmt.Errorf("G3: granted %d, and %d before, to one that asked for %d in all", now.Granted, old.Granted, want)
 	}
-	if out := r.out(); now.Granted > old.Granted && out > limit {
+	if out := r.outstanding(); now.Granted > old.Granted && out > limit {
 		return fmt.Errorf("Σ(granted−returned) is %d above the limit %d after a grant", out, limit)
 	}
 	if a.TTL > max(0, min(r.window.End-r.now-1, r.w.MaxLeaseTTL)) {
@@ -177,8 +177,8 @@ func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotmen
 	return nil
 }
 
-// out is what holders have of the newest window.
-func (r *leases) out() escrow.Credits {
+// outstanding is what holders have of the newest window.
+func (r *leases) outstanding() escrow.Credits {
 	var out escrow.Credits
 	for _, a := range r.lost {
 		out += a.Granted - a.Returned
@@ -195,7 +195,7 @@ func (r *leases) check() error {
 	if !r.open {
 		return nil
 	}
-	if err := r.ledger.check(r.out()); err != nil {
+	if err := r.ledger.check(r.outstanding()); err != nil {
 		return err
 	}
 	for i := range r.edges {

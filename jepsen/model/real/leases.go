@@ -15,7 +15,7 @@ import (
 var leasing = engine{
 	name:     "leases",
 	kinds:    []kind{{"return", "% returns 1"}, {"lie", "the adversary answers % with lie #"}},
-	room:     func(s *state) room { return &leases{plain: plain{s}, edges: make([]edge, s.w.Clients)} },
+	newState: func(s *state) engineState { return &leases{plain: plain{s}, edges: make([]edge, s.w.Clients)} },
 	rules:    leasingRules,
 	pipeline: true,
 }
@@ -72,7 +72,7 @@ func (r *leases) changes(c change) bool {
 	return c.delete || p.exists && !p.deleted && (c.limit != 0 && p.limit != c.limit || c.length != 0 && int(p.length) != c.length)
 }
 
-func (r *leases) form(f *form) {
+func (r *leases) form(f *codec) {
 	r.ledger.form(f)
 	num(f, &r.returns)
 	if r.open {
@@ -82,9 +82,9 @@ func (r *leases) form(f *form) {
 	}
 }
 
-func allotment(a *escrow.Allotment, f *form) { nums(f, &a.Granted, &a.Returned, &a.Used) }
+func allotment(a *escrow.Allotment, f *codec) { nums(f, &a.Granted, &a.Returned, &a.Used) }
 
-func (r *leases) formKept(f *form, i int) {
+func (r *leases) formKept(f *codec, i int) {
 	e := &r.edges[i]
 	x := &e.record
 	replaced := x.replaced != [4]uint64{}
@@ -108,7 +108,7 @@ func (r *leases) formKept(f *form, i int) {
 }
 
 // formClient writes or reads an edge with its part of the pending entries.
-func (r *leases) formClient(f *form, i int) {
+func (r *leases) formClient(f *codec, i int) {
 	r.formKept(f, i)
 	e := &r.edges[i]
 	l := &e.lease
@@ -122,7 +122,7 @@ func (r *leases) formClient(f *form, i int) {
 		*l = lease{}
 	}
 	list(f, &e.requests, (*request).form)
-	list(f, &e.answers, (*responseMessage).form)
+	list(f, &e.responses, (*responseMessage).form)
 	for k := range r.pending {
 		mine := r.pending[k].what == aCall && r.requests[k].edge == i
 		f.bits(&mine)
@@ -133,12 +133,12 @@ func (r *leases) formClient(f *form, i int) {
 	}
 }
 
-func identity(f *form, h *escrow.Holder) {
+func identity(f *codec, h *escrow.Holder) {
 	num(f, &h.Incarnation)
 	num(f, &h.Session)
 }
 
-func (q *request) form(f *form) {
+func (q *request) form(f *codec) {
 	identity(f, &q.Holder)
 	num(f, &q.Seq)
 	num(f, &q.sent)
@@ -149,7 +149,7 @@ func (q *request) form(f *form) {
 	}
 }
 
-func (a *responseMessage) form(f *form) {
+func (a *responseMessage) form(f *codec) {
 	f.bits(&a.refused, &a.back)
 	num(f, &a.session)
 	num(f, &a.until)
@@ -176,10 +176,10 @@ func (r *leases) actions(dst []model.Action) []model.Action {
 		if r.left.Deaths > 0 {
 			dst = append(dst, by(die, i))
 		}
-		dst = r.lies(dst, i)
+		dst = r.forgedResponses(dst, i)
 	}
 	if len(r.pending) > 0 && r.pending[0].what == aCall {
-		dst = choice{}.sending(dst, commit, len(r.edges[r.requests[0].edge].answers), r.w.Answers, true)
+		dst = choice{}.sending(dst, commit, len(r.edges[r.requests[0].edge].responses), r.w.Responses, true)
 	}
 	return dst
 }
@@ -189,19 +189,19 @@ func (r *leases) do(kind uint8, c choice) error {
 	e := &r.edges[i]
 	switch kind {
 	case call:
-		r.ask(i, c)
+		r.sendRequest(i, c)
 	case receive:
 		return r.receive(i, c)
 	case spend:
 		return r.spend(i)
 	case giveBack:
 		r.returns--
-		r.giveBack(i)
+		r.returnCredits(i)
 	case die:
 		r.startOver(e)
 	case lie:
 		r.left.spend(&r.left.Forgeries)
-		return r.receiveLie(i, c.place)
+		return r.receiveForged(i, c.place)
 	case serve:
 		r.requests[len(r.pending)] = pendingRequest{i, e.arrive(c)}
 		return r.finishBatch(entry{what: aCall}, c)
@@ -224,11 +224,11 @@ func (r *leases) asks(i int, f func(*request)) {
 func (r *leases) counts() counts {
 	n := counts{admitted: int(r.admitted), holders: len(r.lost)}
 	if r.open {
-		n.out = int(r.out())
+		n.out = int(r.outstanding())
 	}
 	for i := range r.edges {
 		e := &r.edges[i]
-		n.messages += len(e.requests) + len(e.answers)
+		n.messages += len(e.requests) + len(e.responses)
 		n.holders += order(e.known)
 	}
 	return n
@@ -259,7 +259,7 @@ func (r *leases) describeClient(b *strings.Builder, i int) {
 		}
 		b.WriteByte(')')
 	})
-	for _, a := range e.answers {
+	for _, a := range e.responses {
 		switch {
 		case a.refused:
 			b.WriteString(" !(no session)")
@@ -355,7 +355,7 @@ func leasingRules() []Refutation {
 		in(KeptDeadline, 13, "G1: admitted in", func(w *World) { w.Returns, w.Wants, w.Steps, w.Jumps = 1, []int{0, 1}, 1, []int{5} }),
 		in(Increments, 4, "G3", func(w *World) { w.Duplicates = 1 }),
 		in(ReportFirst, 11, "G1: 2 admitted", func(w *World) { w.Clients, w.Returns, w.Wants = 2, 1, []int{0, 1} }),
-		in(RollBack, 11, "G1: 2 admitted", func(w *World) { w.Duplicates, w.Answers = 1, 2 }),
+		in(RollBack, 11, "G1: 2 admitted", func(w *World) { w.Duplicates, w.Responses = 1, 2 }),
 		in(ForgetUsed, 10, "G1: 2 admitted", func(w *World) { w.Clients = 2 }),
 		in(CutAtOnce, 5, "G1: admitted in", func(w *World) { w.Changes, w.Lengths = 1, []int{7} }),
 		in(ExtendOverLimit, 10, "G1: 2 admitted", func(w *World) {

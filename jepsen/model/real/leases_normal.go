@@ -23,7 +23,7 @@ func (r *leases) normalise() {
 			r.rankSeqs(i, incarnation)
 		}
 		slices.SortFunc(e.requests, compareRequests)
-		slices.SortFunc(e.answers, compareAnswers)
+		slices.SortFunc(e.responses, compareResponses)
 	}
 }
 
@@ -38,14 +38,14 @@ func (r *leases) dropDead(e *edge) {
 		return // there old answers do bring something
 	}
 	l := &e.lease
-	for k := range e.answers {
-		a := &e.answers[k]
+	for k := range e.responses {
+		a := &e.responses[k]
 		a.ttl = 0
 		if a.until <= r.tick {
 			a.until = 0
 		}
 	}
-	e.answers = slices.DeleteFunc(e.answers, func(a responseMessage) bool {
+	e.responses = slices.DeleteFunc(e.responses, func(a responseMessage) bool {
 		switch {
 		case a.refused, a.back:
 			return false
@@ -63,8 +63,8 @@ func (r *leases) mentions(i int, f func(*escrow.HolderID)) {
 	e := &r.edges[i]
 	f(&e.Session)
 	r.asks(i, func(q *request) { f(&q.Session) })
-	for k := range e.answers {
-		f(&e.answers[k].session)
+	for k := range e.responses {
+		f(&e.responses[k].session)
 	}
 }
 
@@ -90,7 +90,7 @@ func (r *leases) normaliseHolders(i int) {
 		next = 2 // 1 is the holder of a session
 	}
 	slices.SortFunc(e.requests, compareRequests)
-	slices.SortFunc(e.answers, compareAnswers)
+	slices.SortFunc(e.responses, compareResponses)
 	r.mentions(i, rename)
 }
 
@@ -133,7 +133,7 @@ func compareRequests(a, b request) int {
 	return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Seq, b.Seq))
 }
 
-func compareAnswers(a, b responseMessage) int {
+func compareResponses(a, b responseMessage) int {
 	return cmp.Or(
 		cmp.Compare(order(a.refused), order(b.refused)), cmp.Compare(order(a.back), order(b.back)), cmp.Compare(a.session, b.session),
 		cmp.Compare(a.window, b.window), cmp.Compare(a.granted, b.granted), cmp.Compare(a.until, b.until), cmp.Compare(a.ttl, b.ttl),

@@ -30,7 +30,7 @@ func (w *World) unopened() ledger {
 	return ledger{window: escrow.Window{Start: w.base() - w.Length, End: w.base()}}
 }
 
-func (l *ledger) form(f *form) {
+func (l *ledger) form(f *codec) {
 	f.bits(&l.open, &l.called)
 	length := l.window.End - l.window.Start
 	f.instant(&l.window.Start)
@@ -93,8 +93,8 @@ func (l *ledger) progress(s *state, was *ledger) error {
 	return nil
 }
 
-// asked notes that something was asked for under the limit in force.
-func (l *ledger) asked(s *state) { l.most = max(l.most, escrow.Credits(s.policy.limit)) }
+// recordRequest notes that something was asked for under the limit in force.
+func (l *ledger) recordRequest(s *state) { l.most = max(l.most, escrow.Credits(s.policy.limit)) }
 
 // admit counts a unit that was admitted now in the window that starts at start,
 // and reports if that breaks G1: if the window has ended at its owner, or if more

@@ -11,12 +11,12 @@ import (
 // place, or they never arrive. One that never arrives may as well stay under way to
 // the end.
 type link[Q, A any] struct {
-	requests []Q
-	answers  []A
+	requests  []Q
+	responses []A
 }
 
-// ask puts a request under way.
-func (l *link[Q, A]) ask(q Q, c choice) {
+// send puts a request under way.
+func (l *link[Q, A]) send(q Q, c choice) {
 	if c.victim > 0 {
 		l.requests = slices.Delete(l.requests, c.victim-1, c.victim)
 	}
@@ -35,19 +35,19 @@ func (l *link[Q, A]) arrive(c choice) Q {
 // reply puts a response under way.
 func (l *link[Q, A]) reply(a A, c choice) {
 	switch {
-	case c.victim > len(l.answers):
+	case c.victim > len(l.responses):
 		return
 	case c.victim > 0:
-		l.answers = slices.Delete(l.answers, c.victim-1, c.victim)
+		l.responses = slices.Delete(l.responses, c.victim-1, c.victim)
 	}
-	l.answers = append(l.answers, a)
+	l.responses = append(l.responses, a)
 }
 
 // receive returns the response that reaches the client.
 func (l *link[Q, A]) receive(c choice) A {
-	a := l.answers[c.place]
+	a := l.responses[c.place]
 	if !c.keep {
-		l.answers = slices.Delete(l.answers, c.place, c.place+1)
+		l.responses = slices.Delete(l.responses, c.place, c.place+1)
 	}
 	return a
 }
@@ -57,7 +57,7 @@ func (l *link[Q, A]) receive(c choice) A {
 func (l *link[Q, A]) arrivals(dst []model.Action, s *state, i int, answered func(k int) bool) []model.Action {
 	copies := []bool{false, true}[:1+min(1, s.left.Duplicates)]
 	for _, keep := range copies {
-		for k := range l.answers {
+		for k := range l.responses {
 			dst = append(dst, choice{process: i, place: k, keep: keep}.of(receive))
 		}
 		if !s.canFinishBatch() {
@@ -66,7 +66,7 @@ func (l *link[Q, A]) arrivals(dst []model.Action, s *state, i int, answered func
 		for k := range l.requests {
 			c := choice{process: i, place: k, keep: keep}
 			if answered(k) {
-				dst = c.sending(dst, serve, len(l.answers), s.w.Answers, true)
+				dst = c.sending(dst, serve, len(l.responses), s.w.Responses, true)
 			} else {
 				dst = append(dst, c.of(serve))
 			}

@@ -28,7 +28,7 @@ func busy() map[string]World {
 		case "blocks":
 			w = Blocks()
 		}
-		w.Traffic, w.Clocks, w.Requests, w.Answers = []string{name}, AllClocks, 4, 4
+		w.Traffic, w.Clocks, w.Requests, w.Responses = []string{name}, AllClocks, 4, 4
 		w.Any, w.Duplicates, w.Limit, w.Limits, w.Windows = 9, 0, 2, []int{1, 2, 3}, 2
 		worlds[name] = w
 	}

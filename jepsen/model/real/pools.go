@@ -22,8 +22,8 @@ var pooling = engine{
 		{"debit together", "debit by choice #"}, {"debit beside", "% debits by choice #"},
 		{"put beside", "% gets prefix #"}, {"drop beside", "% is deleted"},
 	},
-	room:  newPools,
-	rules: poolingRules,
+	newState: newPools,
+	rules:    poolingRules,
 }
 
 const (
@@ -80,7 +80,7 @@ func (p *besidePolicy) has() int {
 	return p.prefix
 }
 
-func newPools(s *state) room {
+func newPools(s *state) engineState {
 	r := &pools{plain: plain{s}, beside: make([]besidePolicy, s.w.Clients)}
 	for _, length := range append([]int{int(s.w.Length)}, s.w.Lengths...) {
 		if p := clock.Millis(length); r.meter(1, p) == nil {
@@ -124,7 +124,7 @@ func (r *pools) changes(c change) bool {
 	return c.delete || p.exists && !p.deleted && (c.limit != 0 && p.limit != c.limit || c.length != 0 && int(p.length) != c.length)
 }
 
-func (r *pools) form(f *form) {
+func (r *pools) form(f *codec) {
 	f.instant(&r.kept)
 	for i := range r.meters {
 		m := &r.meters[i]
@@ -135,14 +135,14 @@ func (r *pools) form(f *form) {
 	}
 }
 
-func (r *pools) formKept(f *form, i int) {
+func (r *pools) formKept(f *codec, i int) {
 	p := &r.beside[i]
 	f.bits(&p.exists, &p.deleted)
 	nums(f, &p.prefix, &p.past)
 	f.instant(&p.until)
 }
 
-func (r *pools) formClient(f *form, i int) {
+func (r *pools) formClient(f *codec, i int) {
 	r.formKept(f, i)
 	num(f, &r.beside[i].began)
 }

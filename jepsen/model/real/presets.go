@@ -7,7 +7,7 @@ func Small() World {
 		Traffic: []string{"leases"}, Clients: 2, Leaders: 2,
 		Windows: 1, Length: 10, MaxLeaseTTL: 1000, Limit: 1, Wants: []int{1}, Debits: []int{1},
 		Time: Time{Beat: 4, Drift: 250_000}, Clocks: WorstClocks,
-		Requests: 1, Answers: 1,
+		Requests: 1, Responses: 1,
 		Faults: Faults{Any: 100},
 	}
 }

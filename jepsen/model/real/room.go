@@ -15,25 +15,25 @@ import (
 // rules can be broken. Another engine is another file, and a line in this list.
 type engine struct {
 	name     string
-	kinds    []kind            // of actions, besides those that all have
-	room     func(*state) room // a new one, whose content does not matter
+	kinds    []kind                   // of actions, besides those that all have
+	newState func(*state) engineState // a new one, whose content does not matter
 	rules    func() []Refutation
 	pipeline bool // its calls can wait in entries that are not committed
 }
 
 var engines = []engine{leasing, slotting, sharing, metering, pooling, sharesOfOne, blockLeasing, tenantLeasing, stacking}
 
-// A room is the part of a state that belongs to its engine. Clients are numbered;
+// A engineState is the part of a state that belongs to its engine. Clients are numbered;
 // what is about one of them alone is written by itself, so that clients can change
 // places.
-type room interface {
+type engineState interface {
 	// begin makes the initial state.
 	begin()
 	// form writes or reads what is about no client alone, formClient what is about
 	// one, and formKept only what the state machine keeps of it.
-	form(*form)
-	formClient(f *form, i int)
-	formKept(f *form, i int)
+	form(*codec)
+	formClient(f *codec, i int)
+	formKept(f *codec, i int)
 	// normalise brings the room into normal form, see state.normalise.
 	normalise()
 	describe(*strings.Builder)

@@ -15,10 +15,10 @@ import (
 // Shares: tenants of equal weight check for units of one budget. Each client is a tenant,
 // which may ask at any time.
 var sharesOfOne = engine{
-	name:  "shares",
-	kinds: []kind{{"check as a tenant", "% checks 1"}},
-	room:  func(s *state) room { return &shares{plain: plain{s}, tenants: make([]tenant, s.w.Clients)} },
-	rules: sharesRules,
+	name:     "shares",
+	kinds:    []kind{{"check as a tenant", "% checks 1"}},
+	newState: func(s *state) engineState { return &shares{plain: plain{s}, tenants: make([]tenant, s.w.Clients)} },
+	rules:    sharesRules,
 }
 
 const demand = firstOwn
@@ -53,12 +53,12 @@ func (r *shares) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *shares) form(f *form) {
+func (r *shares) form(f *codec) {
 	nums(f, &r.admitted, &r.least, &r.most)
 	f.instant(&r.end)
 }
 
-func (r *shares) formKept(f *form, i int) {
+func (r *shares) formKept(f *codec, i int) {
 	t := &r.tenants[i]
 	f.bits(&t.exists)
 	num(f, &t.Window)
@@ -66,7 +66,7 @@ func (r *shares) formKept(f *form, i int) {
 	nums(f, &t.Credits, &t.Share, &t.Debt, &t.NextDebt)
 }
 
-func (r *shares) formClient(f *form, i int) {
+func (r *shares) formClient(f *codec, i int) {
 	t := &r.tenants[i]
 	r.formKept(f, i)
 	f.instant(&t.asked)

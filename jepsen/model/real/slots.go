@@ -14,10 +14,10 @@ import (
 // Slotting: clients take slots of a fixed limit, keep them, give them back or
 // abandon them.
 var slotting = engine{
-	name:  "slots",
-	kinds: []kind{{"beat", "% beats"}, {"release", "% releases"}},
-	room:  func(s *state) room { return &slots{plain: plain{s}, clients: make([]slotClient, s.w.Clients)} },
-	rules: slottingRules,
+	name:     "slots",
+	kinds:    []kind{{"beat", "% beats"}, {"release", "% releases"}},
+	newState: func(s *state) engineState { return &slots{plain: plain{s}, clients: make([]slotClient, s.w.Clients)} },
+	rules:    slottingRules,
 }
 
 const (
@@ -46,7 +46,7 @@ type slotClient struct {
 	holds int
 	until int            // first tick at which it may rely on it no more; 0 if that has passed
 	slots []clock.Millis // their ends at the cluster, 0 for one that is no more
-	link[slotRequest, slotAnswer]
+	link[slotRequest, slotResponse]
 }
 
 type verb uint8
@@ -72,9 +72,9 @@ const (
 	gone
 )
 
-// A slotAnswer is a message to a client. Denials are not modelled: hearing one
+// A slotResponse is a message to a client. Denials are not modelled: hearing one
 // changes nothing.
-type slotAnswer struct {
+type slotResponse struct {
 	outcome outcome
 	slot    int
 	until   int // that the client has if this is received before
@@ -90,30 +90,30 @@ func (r *slots) policy(limit int, _ clock.Millis) policy.Policy {
 
 func (r *slots) changes(c change) bool { return c.delete || r.plain.changes(c) }
 
-func (r *slots) form(f *form) {
+func (r *slots) form(f *codec) {
 	num(f, &r.most)
 	list(f, &r.orphans, instant)
 }
 
-func instant(t *clock.Millis, f *form) { f.instant(t) }
+func instant(t *clock.Millis, f *codec) { f.instant(t) }
 
-func (r *slots) formKept(f *form, i int) { list(f, &r.clients[i].slots, instant) }
+func (r *slots) formKept(f *codec, i int) { list(f, &r.clients[i].slots, instant) }
 
-func (r *slots) formClient(f *form, i int) {
+func (r *slots) formClient(f *codec, i int) {
 	c := &r.clients[i]
 	r.formKept(f, i)
 	nums(f, &c.holds, &c.until)
 	list(f, &c.requests, (*slotRequest).form)
-	list(f, &c.answers, (*slotAnswer).form)
+	list(f, &c.responses, (*slotResponse).form)
 }
 
-func (q *slotRequest) form(f *form) {
+func (q *slotRequest) form(f *codec) {
 	num(f, &q.verb)
 	f.bits(&q.void)
 	nums(f, &q.sent, &q.slot)
 }
 
-func (a *slotAnswer) form(f *form) {
+func (a *slotResponse) form(f *codec) {
 	num(f, &a.outcome)
 	nums(f, &a.slot, &a.until)
 }
@@ -145,9 +145,9 @@ func (r *slots) do(kind uint8, ch choice) error {
 	switch kind {
 	case call: // it listens no more to what it asked before
 		c.giveUp()
-		c.ask(slotRequest{verb: anAdmit, sent: r.tick}, ch)
+		c.send(slotRequest{verb: anAdmit, sent: r.tick}, ch)
 	case beat:
-		c.ask(slotRequest{verb: aBeat, sent: r.tick, slot: c.holds}, ch)
+		c.send(slotRequest{verb: aBeat, sent: r.tick, slot: c.holds}, ch)
 		if r.w.Rule == UnackedHeartbeat {
 			c.until = r.until(i, r.tick)
 		}
@@ -157,7 +157,7 @@ func (r *slots) do(kind uint8, ch choice) error {
 		if r.w.Rule != ReleaseFirst {
 			c.holds, c.until = 0, 0
 		}
-		c.ask(q, ch)
+		c.send(q, ch)
 	case receive:
 		r.receive(i, ch)
 	case die:
@@ -174,7 +174,7 @@ func (c *slotClient) giveUp() {
 	for k := range c.requests {
 		c.requests[k].void = true
 	}
-	c.answers = c.answers[:0]
+	c.responses = c.responses[:0]
 }
 
 // until returns the first tick at which a client relies no more on a slot that it
@@ -259,7 +259,7 @@ func (r *slots) admit(i int, q slotRequest, ch choice) error {
 	}
 	c.slots = append(c.slots, r.orphans[orphans])
 	r.orphans = r.orphans[:orphans]
-	c.reply(slotAnswer{admitted, len(c.slots), r.until(i, q.sent)}, ch)
+	c.reply(slotResponse{admitted, len(c.slots), r.until(i, q.sent)}, ch)
 	return nil
 }
 
@@ -286,7 +286,7 @@ func (r *slots) keep(i int, q slotRequest, id string, ch choice) error {
 	if !alive && r.w.Rule == Revive {
 		*end, alive = r.now+fsm.SlotTTL, true
 	}
-	a := slotAnswer{outcome: gone, slot: q.slot}
+	a := slotResponse{outcome: gone, slot: q.slot}
 	if alive {
 		a.outcome, a.until = live, r.until(i, q.sent)
 	}
@@ -336,13 +336,13 @@ func (r *slots) sweepable() bool { return false }
 
 // check: the clients that take themselves for holding a slot are not too many.
 func (r *slots) check() error {
-	if n := r.believers(); n > r.most {
+	if n := r.activeHolders(); n > r.most {
 		return fmt.Errorf("Slots: %d hold one, the limit is %d", n, r.most)
 	}
 	return nil
 }
 
-func (r *slots) believers() (n int) {
+func (r *slots) activeHolders() (n int) {
 	for i := range r.clients {
 		n += order(r.clients[i].holds != 0 && r.tick < r.clients[i].until)
 	}
@@ -371,9 +371,9 @@ func (r *slots) each(f func(end *clock.Millis)) {
 }
 
 func (r *slots) counts() counts {
-	n := counts{admitted: r.believers(), holders: r.live()}
+	n := counts{admitted: r.activeHolders(), holders: r.live()}
 	for i := range r.clients {
-		n.messages += len(r.clients[i].requests) + len(r.clients[i].answers)
+		n.messages += len(r.clients[i].requests) + len(r.clients[i].responses)
 	}
 	return n
 }

@@ -18,7 +18,7 @@ func (r *slots) normalise() {
 		}
 		r.dropDead(i)
 		slices.SortFunc(c.requests, compareSlotRequests)
-		slices.SortFunc(c.answers, func(a, b slotAnswer) int {
+		slices.SortFunc(c.responses, func(a, b slotResponse) int {
 			return cmp.Or(cmp.Compare(a.outcome, b.outcome), cmp.Compare(a.until, b.until), cmp.Compare(a.slot, b.slot))
 		})
 		r.nameSlots(c)
@@ -52,12 +52,12 @@ func (r *slots) dropDead(i int) {
 	if late {
 		return // there an old answer does bring something
 	}
-	for k := range c.answers {
-		if a := &c.answers[k]; a.until <= r.tick {
+	for k := range c.responses {
+		if a := &c.responses[k]; a.until <= r.tick {
 			a.until = 0
 		}
 	}
-	c.answers = slices.DeleteFunc(c.answers, func(a slotAnswer) bool {
+	c.responses = slices.DeleteFunc(c.responses, func(a slotResponse) bool {
 		return a.outcome != admitted && a.slot != c.holds || a.outcome == live && a.until <= c.until
 	})
 }
@@ -81,8 +81,8 @@ func (r *slots) nameSlots(c *slotClient) {
 	for k := range c.requests {
 		rename(&c.requests[k].slot)
 	}
-	for k := range c.answers {
-		rename(&c.answers[k].slot)
+	for k := range c.responses {
+		rename(&c.responses[k].slot)
 	}
 	for i, end := range c.slots {
 		if names[i+1] == 0 {
@@ -127,7 +127,7 @@ func (r *slots) describeClient(b *strings.Builder, i int) {
 		fmt.Fprintf(b, " ?(%s%s%s)",
 			[...]string{"", "admit", "keep", "release"}[q.verb], slot(q.slot), map[bool]string{true: " void"}[q.void])
 	}
-	for _, a := range c.answers {
+	for _, a := range c.responses {
 		fmt.Fprintf(b, " !(%s%s%s)", [...]string{"", "admitted", "live", "gone"}[a.outcome], slot(a.slot), r.before(a.until))
 	}
 }

@@ -12,10 +12,10 @@ import (
 
 // Stacking: the world of units with a second budget. A request takes a unit of that, or one of each.
 var stacking = engine{
-	name:  "stacks",
-	kinds: []kind{{"check the first", "check the first"}, {"check the second", "check the second"}, {"check both", "check both"}},
-	room:  func(s *state) room { return &stacks{units: sharing.room(s).(*units)} },
-	rules: stackingRules,
+	name:     "stacks",
+	kinds:    []kind{{"check the first", "check the first"}, {"check the second", "check the second"}, {"check both", "check both"}},
+	newState: func(s *state) engineState { return &stacks{units: sharing.newState(s).(*units)} },
+	rules:    stackingRules,
 }
 
 const (
@@ -38,7 +38,7 @@ func (r *stacks) begin() {
 	r.second = r.w.unopened()
 }
 
-func (r *stacks) form(f *form) {
+func (r *stacks) form(f *codec) {
 	r.units.form(f)
 	r.second.form(f)
 	num(f, &r.charged)
@@ -61,13 +61,13 @@ func (r *stacks) do(kind uint8, ch choice) error {
 	if kind == checkBoth {
 		cmd.Parts, ledgers = append(cmd.Parts, fsm.Part{Policy: policyName, Key: budgetKey, Cost: 1}), append(ledgers, &r.ledger)
 	}
-	before := [...]escrow.Credits{r.charged, r.out()}
+	before := [...]escrow.Credits{r.charged, r.outstanding()}
 	res, err := r.propose(cmd)
 	err = errors.Join(err, res.Err)
 	if err != nil {
 		return fmt.Errorf("Stack: %w", err)
 	}
-	after, allowed := [...]escrow.Credits{r.charged, r.out()}, true
+	after, allowed := [...]escrow.Credits{r.charged, r.outstanding()}, true
 	for i, l := range ledgers {
 		full := l.open && r.now < l.window.End && int(after[i]) >= r.state.policy.limit
 		if !res.Decisions[i].Allowed && !full {
@@ -82,7 +82,7 @@ func (r *stacks) do(kind uint8, ch choice) error {
 		return nil
 	}
 	for _, l := range ledgers {
-		l.asked(r.state)
+		l.recordRequest(r.state)
 		err = errors.Join(err, l.admit(r.state, l.window.Start))
 	}
 	return err

@@ -15,7 +15,7 @@ type state struct {
 
 	cluster
 	now    clock.Millis // of the state machine
-	policy terms
+	policy policyState
 	left   Faults
 
 	// Entries that the leader stamped and that are not committed, oldest first.
@@ -24,7 +24,7 @@ type state struct {
 
 	fast    [maxProcesses]bool // the clients' clocks
 	traffic int                // index into engines
-	room    room               // of that engine
+	room    engineState        // of that engine
 
 	alike bool // Canonicalise: processes may change places as it is encoded
 
@@ -33,7 +33,7 @@ type state struct {
 	last    int      // tick
 	options []change // of the policy
 	own     uint8    // see World.own
-	rooms   []room
+	rooms   []engineState
 	drivers []*driver
 	was     struct {
 		now   clock.Millis
@@ -41,8 +41,8 @@ type state struct {
 	}
 }
 
-// terms are what the state machine knows of the policy.
-type terms struct {
+// policyState are what the state machine knows of the policy.
+type policyState struct {
 	exists    bool
 	deleted   bool // but its window goes on
 	limit     int
@@ -56,7 +56,7 @@ func (w *World) New() *state { return w.with(make([]*driver, len(engines))) }
 
 // with returns an empty state that is driven by drivers.
 func (w *World) with(drivers []*driver) *state {
-	s := &state{w: w, last: w.last(), options: w.changes(), drivers: drivers, rooms: make([]room, len(engines))}
+	s := &state{w: w, last: w.last(), options: w.changes(), drivers: drivers, rooms: make([]engineState, len(engines))}
 	s.cluster = cluster{time: &w.Time, leader: -1, nodes: make([]node, w.Leaders)}
 	return s
 }
@@ -67,7 +67,7 @@ func (s *state) enter(traffic int) {
 		return
 	}
 	if s.rooms[traffic] == nil {
-		s.rooms[traffic] = engines[traffic].room(s)
+		s.rooms[traffic] = engines[traffic].newState(s)
 	}
 	s.traffic, s.room, s.own = traffic, s.rooms[traffic], s.w.own(traffic)
 }
@@ -92,7 +92,7 @@ func (w *World) Init(emit func(*state)) {
 func (w *World) begin(name string, fast func(process int) bool) *state {
 	s := w.New()
 	s.now, s.left = w.base(), w.Faults
-	s.policy = terms{exists: true, limit: w.Limit, length: w.Length}
+	s.policy = policyState{exists: true, limit: w.Limit, length: w.Length}
 	for i := range w.Clients {
 		s.fast[i] = fast(i)
 	}
@@ -129,7 +129,7 @@ func (w *World) Decode(s *state, data []byte) error {
 	return nil
 }
 
-func (s *state) form(f *form) {
+func (s *state) form(f *codec) {
 	traffic := s.traffic
 	num(f, &traffic)
 	if f.reading {
@@ -161,7 +161,7 @@ func (s *state) form(f *form) {
 }
 
 // formHead is what the state machine has besides records of a room.
-func (s *state) formHead(f *form) {
+func (s *state) formHead(f *codec) {
 	p := &s.policy
 	f.instant(&s.now)
 	f.bits(&p.exists, &p.deleted)
@@ -171,7 +171,7 @@ func (s *state) formHead(f *form) {
 	f.instant(&p.forgotten)
 }
 
-func (s *state) formClient(f *form, i int) {
+func (s *state) formClient(f *codec, i int) {
 	f.bits(&s.fast[i])
 	s.room.formClient(f, i)
 }
@@ -196,7 +196,7 @@ func (s *state) formClient(f *form, i int) {
 func (w *World) Canonicalise(s *state) { s.alike = true }
 
 // processes writes or reads n parts, sorted if they are alike.
-func (s *state) processes(f *form, n int, part func(f *form, i int)) {
+func (s *state) processes(f *codec, n int, part func(f *codec, i int)) {
 	var ends [maxProcesses + 1]int
 	ends[0] = len(f.buf)
 	for i := range n {

@@ -22,8 +22,10 @@ var tenantLeasing = engine{
 		{"lease for a tenant", "the edge leases 1 for %"},
 		{"return of a tenant", "the edge returns 1 of %"},
 	},
-	room:  func(s *state) room { return &tenantLeases{plain: plain{s}, tenants: make([]borrower, s.w.Clients)} },
-	rules: borrowingRules,
+	newState: func(s *state) engineState {
+		return &tenantLeases{plain: plain{s}, tenants: make([]leasingTenant, s.w.Clients)}
+	},
+	rules: tenantLeaseRules,
 }
 
 const (
@@ -34,7 +36,7 @@ const (
 
 type tenantLeases struct {
 	plain
-	tenants []borrower
+	tenants []leasingTenant
 	edge    bool // it has a session
 
 	// The world's own account of the window until end, by the responses alone.
@@ -43,8 +45,8 @@ type tenantLeases struct {
 	end     clock.Millis
 }
 
-// A borrower is a tenant for which an edge leases.
-type borrower struct {
+// A leasingTenant is a tenant for which an edge leases.
+type leasingTenant struct {
 	exists bool // its account
 	fair.Account
 
@@ -66,13 +68,13 @@ func (r *tenantLeases) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *tenantLeases) form(f *form) {
+func (r *tenantLeases) form(f *codec) {
 	f.bits(&r.edge)
 	nums(f, &r.checked, &r.most)
 	f.instant(&r.end)
 }
 
-func (r *tenantLeases) formKept(f *form, i int) {
+func (r *tenantLeases) formKept(f *codec, i int) {
 	t := &r.tenants[i]
 	f.bits(&t.exists, &t.open, &t.known)
 	num(f, &t.Window)
@@ -84,7 +86,7 @@ func (r *tenantLeases) formKept(f *form, i int) {
 	t.window.End = t.window.Start + length
 }
 
-func (r *tenantLeases) formClient(f *form, i int) {
+func (r *tenantLeases) formClient(f *codec, i int) {
 	t := &r.tenants[i]
 	r.formKept(f, i)
 	num(f, &t.has)
@@ -278,7 +280,7 @@ func (r *tenantLeases) describeClient(b *strings.Builder, i int) {
 // ReturnsTwice: what an edge returns of a tenant's share comes back twice.
 const ReturnsTwice Rule = "share-returned-twice"
 
-func borrowingRules() []Refutation {
+func tenantLeaseRules() []Refutation {
 	return []Refutation{
 		refuted("tenant-leases", ReturnsTwice, 5, "G1: 3 are out", func(w *World) { w.Limit = 2 }),
 	}

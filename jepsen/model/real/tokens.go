@@ -15,10 +15,10 @@ import (
 // Metering: debits of one meter, of which one has an idempotency key. Nobody holds
 // anything, so the clients do not matter: anything may be debited at any time.
 var metering = engine{
-	name:  "tokens",
-	kinds: []kind{{"debit", "debit by choice #"}, {"debit under a key", "debit under a key"}},
-	room:  func(s *state) room { return &tokens{plain: plain{s}} },
-	rules: meteringRules,
+	name:     "tokens",
+	kinds:    []kind{{"debit", "debit by choice #"}, {"debit under a key", "debit under a key"}},
+	newState: func(s *state) engineState { return &tokens{plain: plain{s}} },
+	rules:    meteringRules,
 }
 
 const (
@@ -54,7 +54,7 @@ func (r *tokens) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *tokens) form(f *form) {
+func (r *tokens) form(f *codec) {
 	f.bits(&r.exists, &r.remembered, &r.counted)
 	f.instant(&r.meter.End)
 	num(f, &r.meter.Served)
@@ -62,8 +62,8 @@ func (r *tokens) form(f *form) {
 	f.instant(&r.end)
 }
 
-func (r *tokens) formKept(*form, int)                  {}
-func (r *tokens) formClient(*form, int)                {}
+func (r *tokens) formKept(*codec, int)                 {}
+func (r *tokens) formClient(*codec, int)               {}
 func (r *tokens) describeClient(*strings.Builder, int) {}
 
 func (r *tokens) actions(dst []model.Action) []model.Action {
@@ -167,7 +167,7 @@ func (r *tokens) restored() {
 	switch r.w.Rule {
 	case ForgetMeters:
 		r.exists, r.meter = false, escrow.Meter{}
-	case ForgetAnswers:
+	case ForgetReplies:
 		r.remembered = false
 	}
 }
@@ -184,7 +184,7 @@ func (r *tokens) show(img *fsm.Image) {
 	img.Replies[0] = fsm.ReplyImage{ID: debitID}
 	if r.remembered {
 		if !r.responseMessage.Exists {
-			r.responseMessage = r.w.firstAnswer()
+			r.responseMessage = r.w.firstReply()
 		}
 		img.Replies[0] = r.responseMessage
 		img.Replies[0].End = r.now + fsm.IdempotencyTTL
@@ -192,10 +192,10 @@ func (r *tokens) show(img *fsm.Image) {
 	}
 }
 
-// firstAnswer is what the state machine remembers of the debit with a key if that is
+// firstReply is what the state machine remembers of the debit with a key if that is
 // the first of all. Which answer it was does not matter to how a state goes on, so
 // all have this one.
-func (w *World) firstAnswer() fsm.ReplyImage {
+func (w *World) firstReply() fsm.ReplyImage {
 	s := w.begin("tokens", func(int) bool { return false })
 	if err := s.room.do(retryDebit, choice{}); err != nil {
 		panic(err) // NB: no world can do without
@@ -229,8 +229,8 @@ func (r *tokens) describe(b *strings.Builder) {
 const (
 	// ForgetMeters: meters are no part of snapshots.
 	ForgetMeters Rule = "debit-forgotten"
-	// ForgetAnswers: nor is what is remembered of calls with an idempotency key.
-	ForgetAnswers Rule = "idempotency-forgotten"
+	// ForgetReplies: nor is what is remembered of calls with an idempotency key.
+	ForgetReplies Rule = "idempotency-forgotten"
 	// CutDebit: the debit that crosses the budget is counted up to the budget only.
 	CutDebit Rule = "debit-cut"
 	// RestartMeters: a changed budget begins a window again.
@@ -240,7 +240,7 @@ const (
 func meteringRules() []Refutation {
 	return []Refutation{
 		refuted("tokens", ForgetMeters, 3, "Debits: 2 served", func(w *World) { w.Restores = 1 }),
-		refuted("tokens", ForgetAnswers, 3, "Once: the same debit", func(w *World) { w.Restores = 1 }),
+		refuted("tokens", ForgetReplies, 3, "Once: the same debit", func(w *World) { w.Restores = 1 }),
 		refuted("tokens", CutDebit, 3, "Debits: 4 served", func(w *World) { w.Changes, w.Limits, w.Debits = 1, []int{2}, []int{2} }),
 		refuted("tokens", RestartMeters, 4, "Debits: 3 served", func(w *World) { w.Changes, w.Limits = 1, []int{2} }),
 	}

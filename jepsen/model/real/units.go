@@ -16,10 +16,10 @@ import (
 // Sharing: strict checks, Fleet leases and the lease of an edge draw on one budget. The
 // first client is the edge, the others take Fleet leases; who checks does not matter.
 var sharing = engine{
-	name:  "units",
-	kinds: []kind{{"check", "check 1"}},
-	room:  func(s *state) room { return &units{plain: plain{s}, clients: make([]unitClient, s.w.Clients)} },
-	rules: sharingRules,
+	name:     "units",
+	kinds:    []kind{{"check", "check 1"}},
+	newState: func(s *state) engineState { return &units{plain: plain{s}, clients: make([]unitClient, s.w.Clients)} },
+	rules:    sharingRules,
 }
 
 const check = firstOwn
@@ -43,7 +43,7 @@ type unitClient struct {
 	record bool // the state machine has its session
 	known  bool // and an allotment of the newest window
 	escrow.Allotment
-	link[unitRequest, unitAnswer]
+	link[unitRequest, unitResponse]
 }
 
 type unitRequest struct {
@@ -53,7 +53,7 @@ type unitRequest struct {
 	used, want escrow.Credits // totals of an edge
 }
 
-type unitAnswer struct {
+type unitResponse struct {
 	start   clock.Millis
 	granted escrow.Credits
 	until   int // that the client has if this is received before
@@ -70,35 +70,35 @@ func (r *units) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *units) form(f *form) {
+func (r *units) form(f *codec) {
 	r.ledger.form(f)
 	nums(f, &r.taken, &r.given)
 }
 
-func (r *units) formKept(f *form, i int) {
+func (r *units) formKept(f *codec, i int) {
 	c := &r.clients[i]
 	f.bits(&c.edge, &c.record, &c.known)
 	nums(f, &c.Granted, &c.Used)
 }
 
-func (r *units) formClient(f *form, i int) {
+func (r *units) formClient(f *codec, i int) {
 	c := &r.clients[i]
 	r.formKept(f, i)
 	f.instant(&c.start)
 	nums(f, &c.granted, &c.used)
 	num(f, &c.until)
 	list(f, &c.requests, (*unitRequest).form)
-	list(f, &c.answers, (*unitAnswer).form)
+	list(f, &c.responses, (*unitResponse).form)
 }
 
-func (q *unitRequest) form(f *form) {
+func (q *unitRequest) form(f *codec) {
 	f.bits(&q.void)
 	num(f, &q.sent)
 	f.instant(&q.start)
 	nums(f, &q.used, &q.want)
 }
 
-func (a *unitAnswer) form(f *form) {
+func (a *unitResponse) form(f *codec) {
 	f.instant(&a.start)
 	num(f, &a.granted)
 	num(f, &a.until)
@@ -133,11 +133,11 @@ func (r *units) do(kind uint8, ch choice) error {
 	switch kind {
 	case call:
 		if c.edge {
-			c.ask(unitRequest{sent: r.tick, start: c.start, used: c.used, want: c.used + 1}, ch)
+			c.send(unitRequest{sent: r.tick, start: c.start, used: c.used, want: c.used + 1}, ch)
 			return nil
 		}
 		c.giveUp()
-		c.ask(unitRequest{sent: r.tick}, ch)
+		c.send(unitRequest{sent: r.tick}, ch)
 	case receive:
 		c.take(c.receive(ch))
 	case spend:
@@ -163,11 +163,11 @@ func (c *unitClient) giveUp() {
 	for k := range c.requests {
 		c.requests[k].void = true
 	}
-	c.answers = c.answers[:0]
+	c.responses = c.responses[:0]
 }
 
 // take takes over a response.
-func (c *unitClient) take(a unitAnswer) {
+func (c *unitClient) take(a unitResponse) {
 	switch {
 	case !c.edge:
 		c.giveUp()
@@ -205,9 +205,9 @@ func (r *units) settle(i int, q unitRequest, ch choice) error {
 	if now := r.given + r.taken; r.now < r.window.End && r.w.Rule == Intact && now < before && r.admitted > 0 {
 		return fmt.Errorf("what was checked and reserved fell from %d to %d", before, now)
 	}
-	r.asked(r.state)
+	r.recordRequest(r.state)
 	a := &res.Leases[0]
-	r.clients[i].reply(unitAnswer{a.Window.Start, a.Granted, r.until(i, q.sent, a.TTL)}, ch)
+	r.clients[i].reply(unitResponse{a.Window.Start, a.Granted, r.until(i, q.sent, a.TTL)}, ch)
 	return nil
 }
 
@@ -221,12 +221,12 @@ func (r *units) reserve(i int, q unitRequest, ch choice) error {
 	if err != nil {
 		return fmt.Errorf("Reserve: %w", err)
 	}
-	r.asked(r.state)
+	r.recordRequest(r.state)
 	if r.w.Rule == FleetUncounted {
 		r.given = 0
 	}
 	if g := res.Reserved; g.Granted > 0 && !q.void {
-		r.clients[i].reply(unitAnswer{g.Window.Start, g.Granted, r.until(i, q.sent, g.Window.TTL(r.now, r.w.MaxLeaseTTL))}, ch)
+		r.clients[i].reply(unitResponse{g.Window.Start, g.Granted, r.until(i, q.sent, g.Window.TTL(r.now, r.w.MaxLeaseTTL))}, ch)
 	}
 	return nil
 }
@@ -243,12 +243,12 @@ func (r *units) check1() error {
 		return fmt.Errorf("Check: %w", err)
 	}
 	if !res.Decisions[0].Allowed {
-		if limit := escrow.Credits(r.state.policy.limit); !r.open || r.now >= r.window.End || r.out() < limit {
-			return fmt.Errorf("Check: denied with %d of %d out", r.out(), limit)
+		if limit := escrow.Credits(r.state.policy.limit); !r.open || r.now >= r.window.End || r.outstanding() < limit {
+			return fmt.Errorf("Check: denied with %d of %d out", r.outstanding(), limit)
 		}
 		return nil
 	}
-	r.asked(r.state)
+	r.recordRequest(r.state)
 	if r.w.Rule == FreeChecks {
 		r.taken = 0
 	}
@@ -267,8 +267,8 @@ func (r *units) applied(e *entry) error {
 
 func (r *units) sweepable() bool { return r.open && r.now >= r.window.End }
 
-// out is what is gone of the window.
-func (r *units) out() escrow.Credits {
+// outstanding is what is gone of the window.
+func (r *units) outstanding() escrow.Credits {
 	out := r.taken + r.given
 	for i := range r.clients {
 		out += r.clients[i].Granted
@@ -282,14 +282,14 @@ func (r *units) check() error {
 			return fmt.Errorf("ledger: %+v", a)
 		}
 	}
-	return r.ledger.check(r.out())
+	return r.ledger.check(r.outstanding())
 }
 
 func (r *units) counts() counts {
-	n := counts{admitted: int(r.admitted), out: int(r.out())}
+	n := counts{admitted: int(r.admitted), out: int(r.outstanding())}
 	for i := range r.clients {
 		c := &r.clients[i]
-		n.messages += len(c.requests) + len(c.answers)
+		n.messages += len(c.requests) + len(c.responses)
 		n.holders += order(c.known)
 	}
 	return n
@@ -352,12 +352,12 @@ func (r *units) normalise() {
 				c.requests[k].sent = longAgo
 			}
 		}
-		for k := range c.answers {
-			if c.answers[k].until <= r.tick {
-				c.answers[k].until = 0
+		for k := range c.responses {
+			if c.responses[k].until <= r.tick {
+				c.responses[k].until = 0
 			}
 		}
-		c.answers = slices.DeleteFunc(c.answers, func(a unitAnswer) bool {
+		c.responses = slices.DeleteFunc(c.responses, func(a unitResponse) bool {
 			if !c.edge {
 				return a.until == 0
 			}
@@ -367,7 +367,7 @@ func (r *units) normalise() {
 			return cmp.Or(cmp.Compare(order(a.void), order(b.void)), cmp.Compare(a.sent, b.sent), cmp.Compare(a.start, b.start),
 				cmp.Compare(a.used, b.used), cmp.Compare(a.want, b.want))
 		})
-		slices.SortFunc(c.answers, func(a, b unitAnswer) int {
+		slices.SortFunc(c.responses, func(a, b unitResponse) int {
 			return cmp.Or(cmp.Compare(a.until, b.until), cmp.Compare(a.start, b.start), cmp.Compare(a.granted, b.granted))
 		})
 	}
@@ -394,7 +394,7 @@ func (r *units) describeClient(b *strings.Builder, i int) {
 	for _, q := range c.requests {
 		fmt.Fprintf(b, " ?(t=%d want %d%s)", q.sent, q.want, map[bool]string{true: " void"}[q.void])
 	}
-	for _, a := range c.answers {
+	for _, a := range c.responses {
 		fmt.Fprintf(b, " !(%d of %d%s)", a.granted, r.rel(a.start), r.before(a.until))
 	}
 }

@@ -31,7 +31,7 @@ type World struct {
 
 	// What may be under way: requests and responses of each client, and entries that
 	// are stamped and not committed; 0 commits an entry as it is stamped.
-	Requests, Answers, Pipeline int
+	Requests, Responses, Pipeline int
 
 	Faults
 	// Recovers: what a fault took away comes back by itself. Somebody leads when
@@ -124,7 +124,7 @@ func (w *World) Validate() error {
 	within("beat", 1, 100_000, int(w.Beat))
 	within("drift", 0, int(clock.MaxRate), int(w.Drift))
 	within("slew", 0, int(clock.MaxRate), int(w.Slew))
-	within("requests and answers", 1, maxInTransit, w.Requests, w.Answers)
+	within("requests and answers", 1, maxInTransit, w.Requests, w.Responses)
 	within("pipeline", 0, maxPipeline, w.Pipeline)
 	within("wants, debits and jumps to choose from", 0, maxOptions, len(w.Wants), len(w.Debits), len(w.Jumps))
 	within("idle", 0, 1000, int(w.Idle))

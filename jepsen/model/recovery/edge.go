@@ -75,7 +75,7 @@ func (e *edge) wants(s *state) bool {
 	return !waits && (e.Last.Incarnation != 0 || e.Held.Unspent() == 0 || s.real() >= e.Until || s.Lost && s.w.Learn && e.GrantedIn == 1)
 }
 
-func (e *edge) ask(s *state) {
+func (e *edge) sendRequest(s *state) {
 	if e.Last.Incarnation != 0 {
 		e.Last.Seq++
 		e.Request = request{

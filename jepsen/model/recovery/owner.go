@@ -49,8 +49,8 @@ const (
 	policyID   = 1
 )
 
-// found returns a new cluster.
-func (w *World) found(now clock.Millis) owner {
+// bootstrap returns a new cluster.
+func (w *World) bootstrap(now clock.Millis) owner {
 	return owner{Now: int64(now), NextHolder: 1, Recovery: fsm.Recovery{Generation: 1}}
 }
 

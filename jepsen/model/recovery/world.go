@@ -121,7 +121,7 @@ func (w *World) Init(emit func(*state)) {
 	s := w.New()
 	s.Ahead = 1000 * int64(w.Length)
 	s.Start = s.Ahead
-	s.Cluster = w.found(s.clock())
+	s.Cluster = w.bootstrap(s.clock())
 	for i := range s.Edges {
 		s.Edges[i].Incarnation = 1
 	}
@@ -201,7 +201,7 @@ func (s *state) do(a model.Action) error {
 	case recover:
 		return s.recover(clock.Millis(w.Jumps[i]))
 	case ask:
-		s.Edges[i].ask(s)
+		s.Edges[i].sendRequest(s)
 	case serve:
 		return s.serve(i, &s.Cluster)
 	case stray:

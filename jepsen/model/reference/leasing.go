@@ -24,17 +24,17 @@ type Leasing struct {
 	Return  bool // nodes may give credits back within the window
 	Tighten int  // subtracted from the bound; 1 must be refuted
 
-	Words Words
+	Words Vocabulary
 }
 
-// Words are the names that a run is told in. They do not change the model.
-type Words struct{ pool, credits, node string }
+// Vocabulary are the names that a run is told in. They do not change the model.
+type Vocabulary struct{ pool, credits, node string }
 
 // Leased are the words of leases from a counter, Federated those of regions that
 // draw escrow from a global budget, which is the same system.
 var (
-	Leased    = Words{"pool", "credits", "node"}
-	Federated = Words{"budget", "escrow", "region"}
+	Leased    = Vocabulary{"pool", "credits", "node"}
+	Federated = Vocabulary{"budget", "escrow", "region"}
 )
 
 const (
@@ -47,7 +47,7 @@ const (
 // A leasingState is the pool, what each node holds, and what was admitted in
 // the window.
 type leasingState struct {
-	words    *Words
+	words    *Vocabulary
 	pool     int
 	credits  []int
 	admitted int

@@ -75,7 +75,7 @@ func (v variant) String() string {
 	return strings.Join(words, "+")
 }
 
-func (v variant) model(nodes, limit, batch int, w Words) *Leasing {
+func (v variant) model(nodes, limit, batch int, w Vocabulary) *Leasing {
 	return &Leasing{Nodes: nodes, Limit: limit, Batch: batch, Coupled: v.coupled, Return: v.giveBack, Words: w}
 }
 

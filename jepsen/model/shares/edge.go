@@ -40,7 +40,7 @@ func (e *edge) leave(w *World, tick int8) {
 	h := e.holding()
 	e.Seq++
 	u := h.Leave(uint64(e.Seq))
-	if w.Rule == AnswerAfterLeave {
+	if w.Rule == ResponseAfterLeave {
 		h.FirstSeq = 0
 	}
 	e.hold(h)
@@ -58,7 +58,7 @@ func (e *edge) receive(w *World, tick int8, m shareMessage) error {
 		x.Holder = h.Holder
 	}
 	sent := m.Sent
-	if w.Rule == FromAnswer {
+	if w.Rule == FromResponse {
 		sent = tick
 	}
 	if m.Seq > 0 {

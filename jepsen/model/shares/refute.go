@@ -37,7 +37,7 @@ func Refutations() []Refutation {
 	add(ShareAndUse, 8, "InFlight", still)
 	add(LookFirst, 12, "InFlight", still)
 	add(ReadLate, 11, "InFlight", func(w *World) { w.Ticks, w.Steps = 2, true })
-	add(FromAnswer, 6, "InFlight", func(*World) {})
+	add(FromResponse, 6, "InFlight", func(*World) {})
 	add(GoesOn, 6, "InFlight", func(*World) {})
 	add(CancelLate, 7, "InFlight", func(w *World) { w.Ticks, w.TTL, w.Abort = 2, 2, 1 })
 	add(FenceTakes, 7, "Agree", func(*World) {})
@@ -48,7 +48,7 @@ func Refutations() []Refutation {
 	add(OpensAtOnce, 6, "InFlight", func(w *World) { w.Restores = 1 })
 	add(SameNumbers, 9, "Agree", func(w *World) { w.Restores = 1 })
 	add(Forgotten, 6, "InFlight", func(w *World) { w.Remakes = 1 })
-	add(AnswerAfterLeave, 10, "InFlight", func(w *World) { w.Leave = true })
+	add(ResponseAfterLeave, 10, "InFlight", func(w *World) { w.Leave = true })
 	add(LowerIfAsked, 7, "InFlight", func(w *World) { w.Slots, w.Limit, w.Lowers = false, 2, 1 })
 	add(NoStretch, 6, "InFlight", func(w *World) { w.Jumps = 1 })
 
@@ -61,7 +61,7 @@ func Refutations() []Refutation {
 	region(ReportsUses, 14, nested)
 	region(ReportsShares, 14, nested)
 	region(BeforeLog, 14, nested)
-	region(LongerTTL, 9, Regions{Limit: 1, TTL: 1, Below: 2, Ticks: 1, Edge: true, Calm: true})
+	region(LongerTTL, 9, Regions{Limit: 1, TTL: 1, Below: 2, Ticks: 1, Edge: true, NoDecrease: true})
 	region(LongerSlot, 6, Regions{Limit: 1, TTL: 1, Below: 2, Ticks: 1, Slots: true})
 	return all
 }
@@ -70,8 +70,8 @@ func Refutations() []Refutation {
 func Rules() []Rule {
 	return []Rule{
 		PushExtends, Torn, AnyOrder, QuietBirth, AnyAcknowledged, SlotsApart, ShareOnly, ShareAndUse, LookFirst,
-		ReadLate, FromAnswer, GoesOn, CancelLate,
-		FenceTakes, EndShortened, OldShare, AnyName, OldDeadline, OpensAtOnce, SameNumbers, Forgotten, AnswerAfterLeave,
+		ReadLate, FromResponse, GoesOn, CancelLate,
+		FenceTakes, EndShortened, OldShare, AnyName, OldDeadline, OpensAtOnce, SameNumbers, Forgotten, ResponseAfterLeave,
 		LowerIfAsked, NoStretch,
 	}
 }

@@ -12,15 +12,15 @@ import (
 // the root the region is a holder; to the edge it is the owner of what it holds. Both take slots
 // from what they have. The replicas of the region have its holding and its limit in one log.
 type Regions struct {
-	Ticks int8 // until time ends
-	Limit int8 // requests in flight
-	TTL   int8 // for how long the region may go on that receives nothing
-	Below int8 // the same for edges and slots of the region, as long as the region may
-	Lags  int8 // ticks by which the clock of the region falls behind, after failovers
-	Edge  bool // there is an edge
-	Slots bool // clients ask the region for slots
-	Calm  bool // nobody reports that it wants less
-	Rule  Rule // that is broken
+	Ticks      int8 // until time ends
+	Limit      int8 // requests in flight
+	TTL        int8 // for how long the region may go on that receives nothing
+	Below      int8 // the same for edges and slots of the region, as long as the region may
+	Lags       int8 // ticks by which the clock of the region falls behind, after failovers
+	Edge       bool // there is an edge
+	Slots      bool // clients ask the region for slots
+	NoDecrease bool // nobody reports that it wants less
+	Rule       Rule // that is broken
 }
 
 // Validate reports the first thing that makes no sense.
@@ -122,12 +122,12 @@ func (w *Regions) Actions(dst []model.Action, s *nested) []model.Action {
 	serves := s.Tick < r.Until
 	add(s.Tick < w.Ticks, passTime)
 	add(s.Tick < w.Ticks && s.Left > 0, regionLag)
-	add(!w.Calm && s.reports(0) != unnumbered(r.Reports[0]), regionAsk)
+	add(!w.NoDecrease && s.reports(0) != unnumbered(r.Reports[0]), regionAsk)
 	add(s.reports(w.Limit) != unnumbered(r.Reports[0]), regionWant)
 	add(w.Rule == BeforeLog && r.Shares[0].Generation > max(r.Applied, s.Noted), regionNote)
 	add(r.Reports[0].Seq > 0, rootServe)
 	add(r.Shares[0].Holder > 0, regionReceive)
-	add(w.Edge && !w.Calm && e.unsent(s.Tick, 0), edgeAsk)
+	add(w.Edge && !w.NoDecrease && e.unsent(s.Tick, 0), edgeAsk)
 	add(w.Edge && e.unsent(s.Tick, w.Limit), edgeWant)
 	add(e.Reports[0].Seq > 0 && serves, regionServe)
 	add(e.Shares[0].Holder > 0, edgeReceive)

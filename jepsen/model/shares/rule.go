@@ -27,8 +27,8 @@ const (
 	LookFirst Rule = "look-first"
 	// ReadLate: a holder counts, and reads its deadline after that.
 	ReadLate Rule = "read-late"
-	// FromAnswer: a holder counts the time from when it was answered.
-	FromAnswer Rule = "from-answer"
+	// FromResponse: a holder counts the time from when it was answered.
+	FromResponse Rule = "from-answer"
 	// GoesOn: requests go on after the deadline of their holder.
 	GoesOn Rule = "goes-on"
 	// CancelLate: requests end in time after they were cancelled, which happens late.
@@ -49,8 +49,8 @@ const (
 	SameNumbers Rule = "same-numbers"
 	// Forgotten: a policy that is deleted and made again has forgotten who holds what.
 	Forgotten Rule = "forgotten"
-	// AnswerAfterLeave: a holder that left listens to answers from before.
-	AnswerAfterLeave Rule = "answer-after-leave"
+	// ResponseAfterLeave: a holder that left listens to answers from before.
+	ResponseAfterLeave Rule = "answer-after-leave"
 	// LowerIfAsked: shares are lowered if somebody lacks something, and not because the limit
 	// came down.
 	LowerIfAsked Rule = "lower-if-asked"

@@ -198,7 +198,7 @@ func (e *edge) forget(w *World, tick int8, o *owner) {
 	}
 	for k := range e.Shares {
 		m := &e.Shares[k]
-		late := m.Seq == 0 && w.Rule != PushExtends || m.Seq > 0 && m.Sent+m.TTL <= max(e.Until, tick) && w.Rule != FromAnswer
+		late := m.Seq == 0 && w.Rule != PushExtends || m.Seq > 0 && m.Sent+m.TTL <= max(e.Until, tick) && w.Rule != FromResponse
 		switch {
 		case m.Holder != e.Holder && w.Rule != AnyName, m.Generation <= e.Applied && late, m.Seq > 0 && m.Seq < e.First:
 			*m = shareMessage{}

@@ -130,8 +130,8 @@ func (s *State) tamper(i int, f func(*fsm.Packed)) {
 	s.Clusters[i].Machine = s.w.machines.change(p, func(*fsm.Machine) {})
 }
 
-// rootAnswer returns what the root would say about the budget now.
-func (s *State) rootAnswer() *fsm.LeaseResponse {
+// rootResponse returns what the root would say about the budget now.
+func (s *State) rootResponse() *fsm.LeaseResponse {
 	c := &s.Clusters[root]
 	_, r := s.w.machines.apply(c.Machine,
 		c.entry(&fsm.Exchange{EdgeID: "probe", Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: thePolicy, Key: theKey}}}))

@@ -41,11 +41,11 @@ var kinds = []kind{
 	{"lease", "the edge of X spends what it has, and asks for a credit", nil, anywhere, func(s *State, i int) { s.lease(i, true, 1) }},
 	{"renew", "the edge of X asks for more time", nil, (*State).holds, func(s *State, i int) { s.lease(i, false, 0) }},
 	{"return", "the edge of X returns what it has", returns, (*State).holds, (*State).edgeReturns},
-	{"ask", "X asks for a credit", requests, inRegion, func(s *State, i int) { s.ask(i, true, 1) }},
+	{"ask", "X asks for a credit", requests, inRegion, func(s *State, i int) { s.sendRequest(i, true, 1) }},
 	{"report", "X reports its totals", requests, func(s *State, i int) bool {
 		return s.at(i).escrow.Granted > 0
-	}, func(s *State, i int) { s.ask(i, true, 0) }},
-	{"sample", "X asks about nothing", requests, inRegion, func(s *State, i int) { s.ask(i, false, 0) }},
+	}, func(s *State, i int) { s.sendRequest(i, true, 0) }},
+	{"sample", "X asks about nothing", requests, inRegion, func(s *State, i int) { s.sendRequest(i, false, 0) }},
 	mail("serve", "the parent answers the newest request of X", 0, false), mail("receive", "X receives that response", 0, true),
 	mail("serve-old", "the parent answers an older request of X", 1, false),
 	mail("receive-old", "X receives the response to an older request", 1, true),
@@ -95,8 +95,8 @@ func (w *World) fraction(credits int8) policy.Fraction {
 	return policy.Whole / policy.Fraction(w.Limit) * policy.Fraction(credits)
 }
 
-// found makes the clusters, a tick before a window begins, and links them.
-func (s *State) found() {
+// bootstrap makes the clusters, a tick before a window begins, and links them.
+func (s *State) bootstrap() {
 	w, settings := s.w, fsm.DefaultSettings()
 	settings.Rates, settings.MaxLeaseTTL = clock.Rates{}, clock.Millis(w.MaxLeaseTTL)*tick
 	for i := range w.Regions + 1 {
@@ -116,7 +116,7 @@ func (s *State) found() {
 			s.tick(root)
 		}
 		for i := 1; i <= w.Regions; i++ {
-			s.ask(i, false, 0)
+			s.sendRequest(i, false, 0)
 			s.deliver(i)
 			s.lease(i, false, 0)
 		}
@@ -174,8 +174,8 @@ func (s *State) restore(i int) {
 	}
 }
 
-// ask sends a request of a region: about the budget or about nothing.
-func (s *State) ask(i int, about bool, need escrow.Credits) {
+// sendRequest sends a request of a region: about the budget or about nothing.
+func (s *State) sendRequest(i int, about bool, need escrow.Credits) {
 	if s.at(i).parentRequest.Incarnation == 0 {
 		s.startOver(i, 0)
 	}

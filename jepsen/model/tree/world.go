@@ -130,7 +130,7 @@ func (w *World) New() *State { return &State{w: w} }
 // Init implements model.Model. The regions know the policy and their minimums, and a window begins.
 func (w *World) Init(emit func(*State)) {
 	s := w.New()
-	s.found()
+	s.bootstrap()
 	s.Left, s.Now = w.Budget, 0
 	emit(s)
 }
@@ -165,7 +165,7 @@ func (w *World) Check(s *State) error {
 		if all.spend(e) == 0 || w.Minimum > 0 || w.Resizes > 0 {
 			continue
 		}
-		if now := s.rootAnswer(); int16(now.Window.Start) > e.Start && now.Left > 0 {
+		if now := s.rootResponse(); int16(now.Window.Start) > e.Start && now.Left > 0 {
 			return fmt.Errorf("Window: the edge of %s can spend in window %d, and the root is in %v", names[i], e.Start, now.Window)
 		}
 	}
