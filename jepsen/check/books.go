@@ -199,13 +199,13 @@ func (b *oracle) openWindow(budget history.Budget, before *Window, ans *fsm.Leas
 		WindowID: WindowID{budget, ans.Window.Start, b.recoveries}, End: ans.Window.End, Peak: ans.Limit, OpenedAt: e.index, Opened: e.at,
 		Ended: history.Never, Holders: make(map[escrow.HolderID]escrow.Allotment),
 	}
-	b.applyTotals(w)
+	b.addWindow(w)
 	return w
 }
 
-func (b *oracle) applyTotals(w *Window) {
-	if p, known := b.policy[w.Policy]; known && !w.draining && w.longest == 0 {
-		w.longest = p.Cadence.MaxLeaseTTL(b.maxLeaseTTL)
+func (b *oracle) addWindow(w *Window) {
+	if p, known := b.policy[w.Policy]; known && !w.draining && w.maxLeaseTTL == 0 {
+		w.maxLeaseTTL = p.Cadence.MaxLeaseTTL(b.maxLeaseTTL)
 	}
 	b.linkLostWindow(w)
 	b.open[w.Budget] = w

@@ -85,7 +85,7 @@ func (b *oracle) windowTo(budget history.Budget, p *policy.Policy, end clock.Mil
 		WindowID: WindowID{budget, is.Start, b.recoveries}, End: end, Peak: p.Limit, OpenedAt: e.index, Opened: e.at, Ended: history.Never,
 		Holders: make(map[escrow.HolderID]escrow.Allotment), guessed: true,
 	}
-	b.applyTotals(w)
+	b.addWindow(w)
 	return w
 }
 

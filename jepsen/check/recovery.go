@@ -146,7 +146,7 @@ func (b *oracle) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 		b.closed = append(b.closed, w)
 		left := w.End - before
 		if !w.draining {
-			left = min(left, w.longest)
+			left = min(left, w.maxLeaseTTL)
 		}
 		// A window that was revoked has leases of an earlier period, as far as the older state knows.
 		if p, known := b.policy[budget.Policy]; known && !r.Backup && w.draining && w.spendable() && p.Serves(policy.Lease) &&

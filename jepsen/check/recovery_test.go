@@ -124,7 +124,7 @@ func TestWindowGoesOn(t *testing.T) {
 	b.before = map[history.Budget]*Window{hot: lost}
 	for _, start := range []clock.Millis{lost.Start, lost.End - 1, lost.End} {
 		w := &Window{WindowID: WindowID{Budget: hot, Start: start, Recoveries: 1}}
-		b.applyTotals(w)
+		b.addWindow(w)
 		if (w.Continues == lost) != (start < lost.End) {
 			t.Errorf("a window from %d on continues %v, the lost one is [%d, %d)", start, w.Continues, lost.Start, lost.End)
 		}

@@ -38,8 +38,8 @@ type Window struct {
 	guessed bool
 	// The maximum lease TTL of the window, and whether it was revoked: nothing is leased
 	// of it any more, and it ends when nobody can spend what was.
-	longest  clock.Millis
-	draining bool
+	maxLeaseTTL clock.Millis
+	draining    bool
 }
 
 // Outstanding returns the credits that are gone or in the hands of holders.
@@ -75,7 +75,7 @@ func (b *oracle) revokeWindows(policy string, now clock.Millis) {
 		}
 		end := max(now, w.Start+1)
 		if w.spendable() {
-			end = now + w.longest + clock.Resolution
+			end = now + w.maxLeaseTTL + clock.Resolution
 		}
 		w.End, w.draining = min(w.End, end), true
 		b.soonest = min(b.soonest, w.End)
@@ -125,7 +125,7 @@ func (b *oracle) applyClockStep(before, to clock.Millis, v *fsm.View, at Problem
 	for budget, w := range b.open {
 		left := w.End - before
 		if !w.draining {
-			left = min(left, w.longest)
+			left = min(left, w.maxLeaseTTL)
 		}
 		if left > 0 && w.leased() > 0 {
 			want[budget] = max(w.End, to+left)
@@ -173,7 +173,7 @@ func (b *oracle) load(m *fsm.Machine) {
 		}
 		w := &Window{
 			WindowID: WindowID{history.Budget{Policy: s.Policy, Key: s.Key}, s.Window.Start, b.recoveries}, End: s.Window.End,
-			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, longest: s.MaxLeaseTTL, draining: s.MaxLeaseTTL == 0,
+			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, maxLeaseTTL: s.MaxLeaseTTL, draining: s.MaxLeaseTTL == 0,
 			Taken: s.Taken, Given: s.Untracked, Holders: make(map[escrow.HolderID]escrow.Allotment),
 		}
 		for _, h := range s.Holders {
@@ -182,7 +182,7 @@ func (b *oracle) load(m *fsm.Machine) {
 		if old := before[w.Budget]; old != nil && old.Start == w.Start {
 			delete(before, w.Budget)
 		}
-		b.applyTotals(w)
+		b.addWindow(w)
 		return true
 	})
 	for _, w := range before {

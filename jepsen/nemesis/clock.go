@@ -79,7 +79,7 @@ func clocks() []Nemesis {
 		all = append(all, Nemesis{
 			Name: "clock-" + l.name, Description: l.about, ExpectedErrors: l.excuses,
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
-				return skewingNemesis(ctx, c, rng, l)
+				return injectClockFault(ctx, c, rng, l)
 			},
 		})
 	}
@@ -128,8 +128,8 @@ type clockHost struct {
 	faultFile *faulthook.File
 }
 
-// skewingNemesis lies to some nodes and some edges, to each in its own way.
-func skewingNemesis(ctx context.Context, c *host.Cluster, rng *rand.Rand, l clockFault) (Fault, error) {
+// injectClockFault lies to some nodes and some edges, to each in its own way.
+func injectClockFault(ctx context.Context, c *host.Cluster, rng *rand.Rand, l clockFault) (Fault, error) {
 	nodes, err := someNodes().pick(ctx, c, rng)
 	if err != nil {
 		return Fault{}, err

@@ -155,7 +155,7 @@ func (s *state) isNew(memory map[string]bool) bool {
 	d := s.driver()
 	f := s.w.writing(d.scratch[:0])
 	s.formHead(&f)
-	s.room.form(&f)
+	s.room.encode(&f)
 	for i := range s.w.Clients {
 		s.room.formKept(&f, i)
 	}

@@ -72,7 +72,7 @@ func (r *leases) changes(c change) bool {
 	return c.delete || p.exists && !p.deleted && (c.limit != 0 && p.limit != c.limit || c.length != 0 && int(p.length) != c.length)
 }
 
-func (r *leases) form(f *codec) {
+func (r *leases) encode(f *codec) {
 	r.ledger.form(f)
 	num(f, &r.returns)
 	if r.open {

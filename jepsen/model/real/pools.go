@@ -124,7 +124,7 @@ func (r *pools) changes(c change) bool {
 	return c.delete || p.exists && !p.deleted && (c.limit != 0 && p.limit != c.limit || c.length != 0 && int(p.length) != c.length)
 }
 
-func (r *pools) form(f *codec) {
+func (r *pools) encode(f *codec) {
 	f.instant(&r.kept)
 	for i := range r.meters {
 		m := &r.meters[i]

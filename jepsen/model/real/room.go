@@ -29,9 +29,9 @@ var engines = []engine{leasing, slotting, sharing, metering, pooling, sharesOfOn
 type engineState interface {
 	// begin makes the initial state.
 	begin()
-	// form writes or reads what is about no client alone, formClient what is about
+	// encode writes or reads what is about no client alone, formClient what is about
 	// one, and formKept only what the state machine keeps of it.
-	form(*codec)
+	encode(*codec)
 	formClient(f *codec, i int)
 	formKept(f *codec, i int)
 	// normalise brings the room into normal form, see state.normalise.

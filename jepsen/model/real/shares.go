@@ -53,7 +53,7 @@ func (r *shares) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *shares) form(f *codec) {
+func (r *shares) encode(f *codec) {
 	nums(f, &r.admitted, &r.least, &r.most)
 	f.instant(&r.end)
 }

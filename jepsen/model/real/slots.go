@@ -90,7 +90,7 @@ func (r *slots) policy(limit int, _ clock.Millis) policy.Policy {
 
 func (r *slots) changes(c change) bool { return c.delete || r.plain.changes(c) }
 
-func (r *slots) form(f *codec) {
+func (r *slots) encode(f *codec) {
 	num(f, &r.most)
 	list(f, &r.orphans, instant)
 }

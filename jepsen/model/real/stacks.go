@@ -38,8 +38,8 @@ func (r *stacks) begin() {
 	r.second = r.w.unopened()
 }
 
-func (r *stacks) form(f *codec) {
-	r.units.form(f)
+func (r *stacks) encode(f *codec) {
+	r.units.encode(f)
 	r.second.form(f)
 	num(f, &r.charged)
 }

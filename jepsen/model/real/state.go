@@ -156,7 +156,7 @@ func (s *state) form(f *codec) {
 		list(f, &s.pending, (*entry).form)
 	}
 	s.processes(f, s.w.Leaders, s.formNode)
-	s.room.form(f)
+	s.room.encode(f)
 	s.processes(f, s.w.Clients, s.formClient)
 }
 

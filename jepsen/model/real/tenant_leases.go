@@ -68,7 +68,7 @@ func (r *tenantLeases) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *tenantLeases) form(f *codec) {
+func (r *tenantLeases) encode(f *codec) {
 	f.bits(&r.edge)
 	nums(f, &r.checked, &r.most)
 	f.instant(&r.end)

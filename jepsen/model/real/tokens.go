@@ -54,7 +54,7 @@ func (r *tokens) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *tokens) form(f *codec) {
+func (r *tokens) encode(f *codec) {
 	f.bits(&r.exists, &r.remembered, &r.counted)
 	f.instant(&r.meter.End)
 	num(f, &r.meter.Served)

@@ -70,7 +70,7 @@ func (r *units) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *units) form(f *codec) {
+func (r *units) encode(f *codec) {
 	r.ledger.form(f)
 	nums(f, &r.taken, &r.given)
 }
