@@ -58,7 +58,7 @@ const (
 	failover = "failover" // over and over, beside shared traffic, until told to stop
 )
 
-// A job is what a suite is told to do.
+// A job describes the work that a suite is asked to do.
 type job struct {
 	Client  string     `json:"client"`
 	Mode    string     `json:"mode"`
@@ -84,7 +84,7 @@ type suite struct {
 	tests     []*test
 	version   string
 	responses int
-	moved     chan struct{} // closed when answers grows
+	moved     chan struct{} // closed when responses grows
 }
 
 func newSuite(c *client, t *tools, j job, log string, stop <-chan struct{}) (*suite, error) {

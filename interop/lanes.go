@@ -48,7 +48,7 @@ const (
 type tally struct {
 	policy   string
 	limit    int64
-	admitted int64 // units that some client was told it may use
+	admitted int64 // units that were allowed to any client
 	unknown  int64 // units of calls without a response
 	denied   int   // calls
 	wrong    []string

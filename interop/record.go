@@ -106,7 +106,7 @@ type event struct {
 	Retry  int64  `json:"retry"`
 }
 
-// unavailable is the code of errors that say that nobody answered.
+// unavailable is the code of errors that mean that no node responded.
 const unavailable = "UNAVAILABLE"
 
 // interrupted reports whether a call got no response from the cluster, so that it

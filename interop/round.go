@@ -223,11 +223,12 @@ func (r *round) note(format string, args ...any) {
 	r.notes = append(r.notes, text)
 }
 
-// more is how many answers every client gets between two things that happen to the
+// more is the number of responses that every client must receive between two disruptions of the
 // cluster.
 const more = 40
 
-// traffic returns when every suite has had more answers.
+// traffic returns when every suite has received the number of further responses that the constant
+// more gives.
 func traffic(ctx context.Context, suites []*suite) error {
 	ctx, cancel := context.WithTimeout(ctx, trafficTime)
 	defer cancel()

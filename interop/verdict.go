@@ -36,7 +36,7 @@ func (v *verdict) fail(format string, args ...any) {
 	}
 }
 
-// judge looks at everything that a suite told. It must have ended.
+// judge checks everything that a suite reported. The suite must have ended.
 func (s *suite) judge(err error, outages []outage) *verdict {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -194,8 +194,7 @@ func (v *verdict) judgeTests(s *suite, outages []outage) {
 	}
 }
 
-// judgeOutage measures how long the client had to do without answers, however often
-// it asked.
+// judgeOutage measures for how long the client received no response, however often it called.
 func (v *verdict) judgeOutage(s *suite) {
 	calls := slices.Clone(s.calls)
 	slices.SortFunc(calls, func(a, b *call) int { return cmp.Compare(a.Begin, b.Begin) })

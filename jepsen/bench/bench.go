@@ -19,7 +19,7 @@ import (
 	"time"
 )
 
-// Config says what to measure and for how long.
+// Config selects the measurements and their durations.
 type Config struct {
 	Binary   string        // the tkcoord program that runs the nodes
 	Dir      string        // scratch; removed by the caller
@@ -47,7 +47,7 @@ type Row struct {
 	Samples int     `json:"samples,omitempty"`
 }
 
-// A Report is what a run measured.
+// A Report holds the results of a benchmark run.
 type Report struct {
 	When     time.Time `json:"when"`
 	Machine  string    `json:"machine"`

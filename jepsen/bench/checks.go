@@ -31,8 +31,8 @@ const (
 `
 )
 
-// A checkLoad is callers that have checks decided as fast as they are answered, at
-// all nodes in turn, each caller at one. Every check is allowed.
+// A checkLoad is a set of closed-loop callers that send checks. The callers are spread over all
+// nodes, and each uses one node. Every check is allowed.
 type checkLoad struct {
 	policy  string
 	callers int

@@ -142,8 +142,8 @@ func startProbeEdge(ctx context.Context, nodes []string) (*probeEdge, error) {
 	return w, nil
 }
 
-// warmUp is how long the witness may take to learn what it needs: the first
-// requests of a key find no credits.
+// warmUp is how long the probe edge may take to learn its demand. The first requests for a key find
+// no credits.
 const warmUp = 4 * time.Second
 
 // counts ends the traffic and returns what became of it.

@@ -16,8 +16,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A load is callers that exchange as fast as they are answered. Every ask raises
-// a grant, so every one is a change that is replicated and synced.
+// A load is a set of closed-loop callers that send exchanges. Every lease request increases a
+// grant, so every one is a change that is replicated and synced.
 type load struct {
 	callers  int
 	budgets  int // per exchange
@@ -82,7 +82,8 @@ func (cl *cluster) load(ctx context.Context, l load) (sample, error) {
 	return cl.measure(ctx, callers, l.duration)
 }
 
-// measure lets callers exchange as fast as they are answered.
+// measure lets each caller send its next exchange as soon as it has the response to the previous
+// one.
 func (cl *cluster) measure(ctx context.Context, callers []*caller, duration time.Duration) (sample, error) {
 	var s sample
 	var mu sync.Mutex

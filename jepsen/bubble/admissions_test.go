@@ -104,7 +104,8 @@ func countAdmissions(t *testing.T, policies string, setup func(*cluster) ([]*clu
 	}
 }
 
-// runClients sends requests through one storm and the calm after it, and checks the admissions.
+// runClients sends requests during one fault phase and the quiet phase after it, and checks the
+// admissions.
 func (c *cluster) runClients(clusters []*cluster, requesters []requester) (budgets, total int) {
 	var mu sync.Mutex
 	admitted := make(map[string]int)

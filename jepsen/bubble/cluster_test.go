@@ -191,7 +191,7 @@ func (c *cluster) replied(client int, index uint64) {
 	}
 }
 
-// run lives through storms and calms, and judges what was recorded.
+// run alternates fault phases and quiet phases, and then checks the records.
 func (c *cluster) run() {
 	ctx, cancel := context.WithCancel(context.Background())
 	c.phases.Boot = c.time()

@@ -26,8 +26,8 @@ func (c *cluster) keep(w *history.Writer, r *record) {
 	c.records = append(c.records, r)
 }
 
-// elsewhere are the checkers of what a run in a bubble does not have, or what is
-// watched while it goes on: calms, ends of processes, faults.
+// elsewhere lists the checkers that do not apply to a run in a bubble, or whose properties are
+// checked while the run is in progress: liveness, process exits and faults.
 var elsewhere = []string{"cluster time", "I10 liveness", "I12 logs", "traffic", "faults", "identity", "last write"}
 
 // judge has the checkers of the fault suite judge the records and the committed log.

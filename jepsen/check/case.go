@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 )
 
-// A Case is a run, ready to be judged.
+// A Case holds all records of a run, prepared for the checkers.
 type Case struct {
 	Meta
 	History  history.History
@@ -91,8 +91,8 @@ func (x *Case) resolve() {
 	slices.SortFunc(x.orphans, func(a, b *effect) int { return int(int64(a.index) - int64(b.index)) })
 }
 
-// effectOf finds the effect that a reply is about. One entry may hold the same
-// request twice; then it is the one that was answered alike, if there is one.
+// effectOf finds the effect that a reply belongs to. One entry may contain the same request twice;
+// effectOf then prefers the effect whose responses match the reply.
 func effectOf(all []*effect, r *history.Reply, taken map[*effect]bool) *effect {
 	var found *effect
 	for _, e := range all {
@@ -118,7 +118,7 @@ func sameResponses(e *effect, r *history.Reply) bool {
 	return true
 }
 
-// missing reports whether the story does not tell what happened at an index.
+// missing reports whether the replay does not know what happened at an index.
 func (s *ReplayedLog) missing(index uint64) bool {
 	if index > s.Log.Committed {
 		return false // it must not be: what was acknowledged is committed

@@ -129,9 +129,8 @@ func (l *driftBound) place(c clock.Millis, t history.Time) float64 {
 	return float64(c)*clock.NanosPerMilli - l.rate*float64(t)
 }
 
-// clientClocks checks the clocks of replies, which follow the log: an exchange
-// that was answered before another was sent has no later clock and comes before
-// it in the log.
+// clientClocks checks that the clocks in replies follow the log. If an exchange completed before
+// another was sent, its clock is not later than the other's, and it comes first in the log.
 func (x *Case) clientClocks(p *problems) {
 	for _, c := range x.History {
 		newest := make(map[int]*history.Op) // by lane

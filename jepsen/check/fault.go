@@ -6,7 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// An Event is one thing that a nemesis did.
+// An Event is one action of a nemesis, such as starting or stopping a fault.
 type Event struct {
 	At      history.Time `json:"at"`
 	Nemesis string       `json:"nemesis"`
@@ -22,7 +22,7 @@ const (
 	PhaseStop   = "stop"   // it was taken back
 )
 
-// A Fault is one fault from its beginning to its end.
+// A Fault describes one injected fault, from its start to its end.
 type Fault struct {
 	Nemesis    string
 	Targets    []string

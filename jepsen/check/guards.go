@@ -11,8 +11,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// A guardOracle knows from reports and their responses which edges have a share of a concurrency limit.
-// That they never use too much together is judged with the slots, see publicSlots.
+// A guardOracle tracks which edges have a share of a concurrency limit, using only reports and
+// their responses.
 type guardOracle struct {
 	sharers         map[sharerID]*sharer
 	shared          map[string]bool // policies of which edges had shares

@@ -66,8 +66,8 @@ func place(o *history.Op) Problem {
 	return at
 }
 
-// compare checks that an exchange stands in the log as it was asked, and if it
-// was answered, as it was answered.
+// compare checks that the log has an exchange as it was sent and, if the client received a reply,
+// with the same responses.
 func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 	c := x.History.Client(o.Client)
 	at := place(o)
@@ -121,7 +121,7 @@ func toLeaseResponse(a *fsm.LeaseResponse) history.LeaseResponse {
 	}
 }
 
-// repeats checks I4. The books do, while the log is replayed.
+// repeats reports violations of I4, which the oracle finds while the log is replayed.
 func repeats(x *Case, p *problems) {
 	p.take(x.Replayed.oracle.repeat)
 	sent, effective := 0, x.repeated()

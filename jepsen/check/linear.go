@@ -19,8 +19,8 @@ const (
 	linearOps  = 2000 // of one cell
 )
 
-// A linearOp is an ask about one cell, and its response. Need and Want are totals
-// of the cell's window.
+// A linearOp is a lease request for one cell, and its response. Need and Want are totals for the
+// cell's window.
 type linearOp struct {
 	cell           WindowID
 	holder         escrow.HolderID
@@ -33,10 +33,10 @@ type linearResponse struct {
 	resolved             bool // the client never saw it; the log has it
 }
 
-// linearCells returns the operations that porcupine checks, by cell: exchanges
-// with one ask under the policies that are meant for it. What became of those
-// with an unknown outcome is known from the log: a real answer whose arrival
-// nobody saw, and by when it was given, or nothing at all.
+// linearCells returns the operations that porcupine checks, by cell. They are the exchanges that
+// have a single lease request, for one of the policies in Meta.Linear. The log resolves an exchange
+// with an unknown outcome: either it had no effect, or it has a response that the client did not
+// receive, and a time by which that response was produced.
 func (x *Case) linearCells() map[WindowID][]porcupine.Operation {
 	cells := make(map[WindowID][]porcupine.Operation)
 	clients := make(map[string]int)
@@ -91,8 +91,8 @@ func (x *Case) appliedBy() func(index uint64) history.Time {
 	}
 }
 
-// linearize puts an ask into terms of the window that its response is about. The
-// client's own response counts where there is one.
+// linearize expresses a lease request in terms of the window of its response. It uses the response
+// that the client received, if there is one.
 func linearize(cell WindowID, ask history.LeaseRequest, o *history.Op, e *effect) (linearOp, linearResponse) {
 	a := toLeaseResponse(&e.result.Leases[0])
 	if o.Outcome == history.OK {
@@ -146,8 +146,8 @@ func timeOf(h []porcupine.Operation) history.Time {
 	return history.Time(h[0].Call)
 }
 
-// logOrder checks that an exchange which was answered before another was sent
-// comes before it in the log, for all clients together.
+// logOrder checks, across all clients, that an exchange that completed before another was sent
+// comes first in the log.
 func (x *Case) logOrder(p *problems) {
 	var answered []*history.Op
 	for _, o := range x.ops {

@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// settleTime is left out of the latencies after the faults: what waited for them
-// to end is answered in it.
+// settleTime is the time after the faults that is excluded from latencies, because requests that
+// were blocked by the faults complete during it.
 const settleTime = time.Second
 
 // liveness checks I10: after the faults an exchange succeeds soon, all nodes
@@ -53,11 +53,13 @@ func liveness(x *Case, p *problems) {
 	}
 }
 
-// asksEnough is how often a client asks after the faults that has to be answered then.
+// asksEnough is the number of requests after the faults from which on a client must have received a
+// response.
 const asksEnough = 5
 
-// checkClientsRecovered checks that no client is left behind: one that was answered before the faults, and
-// goes on asking, is answered after them. It may have to start over for that.
+// checkClientsRecovered checks that every client that received responses before the faults, and
+// keeps sending requests, also receives a response after them. The client may have to start over to
+// get one.
 func (x *Case) checkClientsRecovered(p *problems) {
 	for _, c := range x.History {
 		before, asked, answered := false, 0, 0

@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// Meta describes a run: how it was started, when its phases were, and what its
-// end was found to be. It is the file run.json.
+// Meta describes a run: its configuration, the times of its phases, and the state of the cluster at
+// its end. It is stored as run.json.
 type Meta struct {
 	Name     string    `json:"name"` // of the scenario
 	Seed     uint64    `json:"seed"`
@@ -29,20 +29,20 @@ type Meta struct {
 	Digests   *Digests          `json:"digests,omitempty"`
 	Last      *LastWrite        `json:"last_write,omitempty"`
 	Need      Requirements      `json:"need"`
-	// Linear names the policies whose budgets porcupine checks: few operations,
-	// one ask each.
+	// Linear names the policies whose budgets porcupine checks. They have few operations, each with
+	// one lease request.
 	Linear []string `json:"linear"`
 	// Excused are parts of log lines that the faults of this run explain.
 	Excused []string `json:"excused,omitempty"`
-	// Died tells of processes that ended without having been told to, or did not
-	// when they were.
+	// Died describes the processes that exited unexpectedly, or that did not exit when they were
+	// asked to.
 	Died []string `json:"died,omitempty"`
 	// Regions have their Name, Nodes, Committed, Digests, Last, Need and Linear. Their hosts, clients
 	// and files have names that begin with Name and a hyphen.
 	Regions []Meta `json:"regions,omitempty"`
 }
 
-// Phases are the instants at which the phases of a run began.
+// Phases holds the times at which the phases of a run began.
 type Phases struct {
 	Boot   history.Time `json:"boot"`
 	Warm   history.Time `json:"warm"`   // traffic begins
@@ -52,14 +52,14 @@ type Phases struct {
 	End    history.Time `json:"end"`
 }
 
-// Digests is the comparison of all replicas at the end of a run.
+// Digests holds the state digests of all replicas at the end of a run.
 type Digests struct {
 	Index uint64            `json:"index"`
 	Nodes map[string]string `json:"nodes"` // digest, or "error: ..."
 	Took  time.Duration     `json:"took"`  // from the first attempt to the response of all nodes
 }
 
-// LastWrite is the exchange that ends a run.
+// LastWrite describes the final exchange of a run, which must succeed.
 type LastWrite struct {
 	At    history.Time  `json:"at"`
 	Took  time.Duration `json:"took"`
@@ -67,7 +67,8 @@ type LastWrite struct {
 	Error string        `json:"error,omitempty"`
 }
 
-// Requirements are what a run must have seen and done to count.
+// Requirements are the thresholds that a run must meet to pass: enough activity of each kind, and a
+// quick enough recovery from the faults.
 type Requirements struct {
 	Exchanges  int            `json:"exchanges"`  // acknowledged, all clients together
 	WarmRate   float64        `json:"warm_rate"`  // acknowledged exchanges per second before the first fault

@@ -28,13 +28,13 @@ type publicEffect struct {
 	windows []*Window
 }
 
-// A peekResult is what a replay answers to a Peek.
+// A peekResult is the response that the replay computes for a Peek.
 type peekResult struct {
 	strategy.Decision
 	err error
 }
 
-// peeksOf returns the peeks that were answered, by entry.
+// peeksOf returns the peeks that received a response, by log index.
 func peeksOf(ops []*history.Op) map[uint64][]*history.Op {
 	all := make(map[uint64][]*history.Op)
 	for _, o := range ops {
@@ -45,7 +45,7 @@ func peeksOf(ops []*history.Op) map[uint64][]*history.Op {
 	return all
 }
 
-// replayPeeks answers the peeks that were answered after an entry.
+// replayPeeks recomputes the peeks that were served from the state after an entry.
 func (n *replayer) replayPeeks(index uint64) {
 	for _, o := range n.pendingPeeks[index] {
 		d, err := n.machine.Peek(o.Public.Policy, o.Public.Keys[0], o.PublicReply.Clock)
@@ -91,8 +91,9 @@ func indexOf(o *history.Op) uint64 {
 	return 0
 }
 
-// A callSignature is what a command and a call have in common: calls have no identity.
-// Those of one shape that the same entry answers alike may stand for each other.
+// A callSignature holds the fields that a command and a call have in common. They are matched by
+// it, because calls have no identity. Calls that have the same signature, and get the same response
+// from the same entry, are interchangeable.
 type callSignature struct {
 	method       history.Method
 	policy, keys string
@@ -155,9 +156,9 @@ func replyMatches(e *publicEffect, r *history.PublicReply) bool {
 	return reflect.DeepEqual(want, got)
 }
 
-// resolvePublic finds the effect of every call: of one that was answered where its
-// answer says, of one with an unknown outcome something that is left over in the
-// log, of its shape and no earlier than it was sent.
+// resolvePublic finds the effect of every call. A call with a response is looked up in the entry
+// that the response names. A call with an unknown outcome is matched with an unclaimed command that
+// has its signature and is not older than the call.
 func (x *Case) resolvePublic() publicCalls {
 	p := publicCalls{effectOf: make(map[*history.Op]*publicEffect), forgotten: make(map[*history.Op]map[int]bool)}
 	left := make(map[uint64][]*publicEffect) // by entry
@@ -290,8 +291,7 @@ func describeCall(c *history.Public) string {
 	return fmt.Sprintf("%s of %d of %s %q", c.Method, c.Amount, c.Policy, c.Keys)
 }
 
-// comparePeek checks that a peek was answered with what the state after its entry
-// has.
+// comparePeek checks that the response to a peek matches the state after its entry.
 func (x *Case) comparePeek(o *history.Op, p *problems) {
 	r := x.Replayed.peeks[o]
 	switch {
@@ -406,8 +406,8 @@ func (x *Case) nodeAdmissions(p *problems) map[*Window]escrow.Credits {
 	return sums
 }
 
-// publicSums sums what clients were told that they may use of each window of a
-// ledger, and how much of that nodes said from leases.
+// publicSums sums, for each window of a ledger, the units that responses allowed clients to use,
+// and the part of them that nodes allowed from their own leases.
 func (x *Case) publicSums(p *problems) (sums map[*Window]escrow.Credits, nodes escrow.Credits) {
 	sums = x.nodeAdmissions(p)
 	for _, n := range sums {
@@ -430,8 +430,8 @@ func (x *Case) publicSums(p *problems) (sums map[*Window]escrow.Credits, nodes e
 	return sums, nodes
 }
 
-// publicLimits checks the limits by what clients were told, and not by what the
-// log says that they were.
+// publicLimits checks the limits against the responses that clients received, not against the
+// results in the log.
 func publicLimits(x *Case, p *problems) {
 	edges := x.admissions()
 	sums, nodes := x.publicSums(p)
@@ -476,7 +476,7 @@ func publicLimits(x *Case, p *problems) {
 	x.credits(p)
 }
 
-// An allowedCheck is a check that a client was told may pass.
+// An allowedCheck is a check whose response allowed the request.
 type allowedCheck struct {
 	now   clock.Millis
 	index uint64
@@ -607,7 +607,7 @@ func overLog(list []allowedCheck, limit float64, period clock.Millis) (worst flo
 	return worst, at
 }
 
-// publicDebits checks meters: by the books, and by what clients were told.
+// publicDebits checks meters, both with the oracle and against the responses that clients received.
 func publicDebits(x *Case, p *problems) {
 	p.take(x.Replayed.oracle.debited)
 	type meter struct {

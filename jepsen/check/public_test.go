@@ -405,8 +405,7 @@ func TestStepEndsWhatNobodyHolds(t *testing.T) {
 	}
 }
 
-// TestSlotOracle gives the book of slots what a state machine with a mistake would
-// say.
+// TestSlotOracle gives the slot oracle the results of a faulty state machine.
 func TestSlotOracle(t *testing.T) {
 	p := &policy.Policy{Name: "p", Kind: policy.Guarded}
 	p.Guard.MinLimit, p.Guard.MaxLimit = 1, 1

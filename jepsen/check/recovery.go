@@ -11,9 +11,9 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A Recovery is where a cluster that was lost starts over, from an older state. What the lost
-// one had acknowledged after that state is forgotten, and no credits of it may be in use when
-// any are given out again; see docs/guarantees.md.
+// A Recovery is a point at which a lost cluster restarts from an older state. Whatever the lost
+// cluster acknowledged after that state is forgotten, and none of its credits may still be
+// spendable when the new cluster begins to grant; see docs/guarantees.md.
 type Recovery struct {
 	Index      uint64       // of the snapshot with which the new generation begins
 	Generation uint64       //

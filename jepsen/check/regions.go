@@ -10,7 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A admission is units of a window that a client admitted, or was told that it may.
+// An admission is a number of units of one window that a client admitted, or that a response
+// allowed it to use.
 type admission struct {
 	WindowID // Start is the window's number in all clusters; minus its end if no log tells the start
 	units    escrow.Credits
@@ -98,8 +99,9 @@ func regionLimits(x *Case, p *problems) {
 	p.stat("windows", "%d, %d of them used in all clusters, %d spent to the last unit", len(sums), shared, full)
 }
 
-// regionEscrows holds each region to the books of the root: how much it had of a window, and until when.
-// This shows a credit that is leased twice also where the limit is far away.
+// regionEscrows checks each region against the oracle of the root, which knows how many credits of
+// a window the region had, and until when. This detects a credit that is leased twice even if usage
+// is far below the limit.
 func regionEscrows(x *Case, p *problems) {
 	for _, r := range x.clusters[1:] {
 		sums, closest, alone := make(map[WindowID]escrow.Credits), time.Hour, 0

@@ -6,7 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A sharedWindow is one of a Fair policy, as those were told who checked.
+// A sharedWindow is a window of a Fair policy, reconstructed from the responses to checks.
 type sharedWindow struct {
 	end      int64
 	admitted int64
@@ -26,7 +26,8 @@ func (w *sharedWindow) next(end, length int64) {
 	w.end, w.admitted, w.has = end, 0, make(map[string]int64)
 }
 
-// publicShares checks budgets that tenants share, by what they were told.
+// publicShares checks the budgets that tenants share, using the responses that the tenants
+// received.
 func publicShares(x *Case, p *problems) {
 	opOf := make(map[*publicEffect]*history.Op)
 	for o, e := range x.public.effectOf {

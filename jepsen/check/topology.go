@@ -18,7 +18,8 @@ import (
 // InRegion begins the name of a nemesis that hits one region.
 const InRegion = "region-"
 
-// regionEdge begins the edge id that a region has in the books of the root. Like a node it keeps no record.
+// regionEdge is the prefix of the edge ID that a region has at the root. Like a node, a region
+// records no history.
 const regionEdge = nodeEdge + "region "
 
 // A scope says what a checker is given of a run with regions.
@@ -140,7 +141,7 @@ func (c Checker) judgeTopology(x *Case, all *problems) {
 	}
 }
 
-// An windowEnd names a window as answers of the public contract do.
+// A windowEnd identifies a window by its end, as responses of the public contract do.
 type windowEnd struct {
 	history.Budget
 	end clock.Millis

@@ -17,7 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// A Verdict is what one checker found.
+// A Verdict is the result of one checker.
 type Verdict struct {
 	Name  string `json:"name"`
 	Claim string `json:"claim"` // what holds if it is OK
@@ -29,7 +29,7 @@ type Verdict struct {
 	Stats []Stat `json:"stats,omitempty"`
 }
 
-// A Problem is one thing that must not be, and where to find it.
+// A Problem describes one violation and where it occurred.
 type Problem struct {
 	Text string `json:"text"`
 	// Where it belongs on the time line; 0 if it has no place there.
@@ -41,7 +41,7 @@ type Problem struct {
 	place  int          // in the entry
 }
 
-// A Stat is a number with its name.
+// A Stat is a named statistic in a Verdict.
 type Stat struct {
 	Name  string `json:"name"`
 	Value string `json:"value"`
@@ -77,7 +77,7 @@ func (p *problems) take(from problems) {
 	p.stats = append(p.stats, from.stats...)
 }
 
-// A Checker judges one claim.
+// A Checker verifies one property of a run.
 type Checker struct {
 	Name  string
 	Claim string

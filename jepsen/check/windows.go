@@ -7,15 +7,15 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// A WindowID names one window of one budget. No two windows of a budget begin at
-// the same instant, whatever becomes of its policy, unless a recovery set the clock back.
+// A WindowID identifies one window of one budget. No two windows of a budget start at the same
+// time, even if its policy changes, unless a recovery set the clock back.
 type WindowID struct {
 	history.Budget
 	Start      clock.Millis
 	Recoveries int // how many recoveries were before it
 }
 
-// A Window is one window as the log tells it.
+// A Window is one window of a budget, reconstructed from the log.
 type Window struct {
 	WindowID
 	End     clock.Millis   // on the cluster clock, stretched as the log says
@@ -82,8 +82,8 @@ func (b *oracle) revokeWindows(policy string, now clock.Millis) {
 	}
 }
 
-// endIfDrained ends a window that was revoked, if an ask says that its last credits
-// are spent or come back.
+// endIfDrained ends a revoked window if a lease request reports its last credits as spent or
+// returned.
 func (b *oracle) endIfDrained(w *Window, e *effect, a *fsm.LeaseRequest) {
 	if h, known := w.Holders[e.result.Session]; known && a.Window == w.Start {
 		h.Used, h.Returned = max(h.Used, a.Used), max(h.Returned, a.Returned)

@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A Shape says how the demand for a budget is spread over edges and time.
+// A Shape determines how the demand for a budget is distributed over edges and time.
 type Shape string
 
 // Shapes of demand. Requests cost 1 and come at random.

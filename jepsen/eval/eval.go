@@ -16,7 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// A Case is one demand for one budget.
+// A Case describes one budget and the demand for it.
 type Case struct {
 	Shape     Shape
 	Load      float64 // demand of all edges, as part of the limit
@@ -31,7 +31,7 @@ type Case struct {
 // warmUp is how many windows at the begin do not count: edges learn the demand in them.
 const warmUp = 3
 
-// A Rule says how many credits an edge asks for.
+// A Rule determines how many credits an edge requests.
 type Rule struct {
 	Name             string
 	Batch            int64 // always so many; 0: what it expects to need
@@ -55,7 +55,7 @@ var batches = []int64{1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000}
 // enough is the part of a budget that should be used.
 const enough = 0.99
 
-// A Result is what a rule made of a case.
+// A Result holds the measurements of one Rule in one Case.
 type Result struct {
 	Used         float64 // of what a central counter would have admitted
 	Exchanges    float64 // for each window

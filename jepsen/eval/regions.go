@@ -15,7 +15,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A RegionCase is a case whose edges are in regions, one after the other in turn. The Shape of the case is ignored.
+// A RegionCase is a Case whose edges are assigned to regions in round-robin order. The Shape of the
+// Case is ignored.
 type RegionCase struct {
 	Case
 	Regions       int
@@ -24,7 +25,7 @@ type RegionCase struct {
 	Moves         bool          // in the middle of each window that part moves to the next region
 }
 
-// A RootResult is a Result with what the root had to do in each window.
+// A RootResult is a Result together with the load on the root per window.
 type RootResult struct {
 	Result
 	Trips, Bytes    float64 // exchanges, and their size in both directions

@@ -22,8 +22,8 @@ func (t Time) Add(d time.Duration) Time { return t + Time(d) }
 // Sub returns the span from u to t.
 func (t Time) Sub(u Time) time.Duration { return time.Duration(t - u) }
 
-// A WallPair is one reading of both clocks of the machine. Raft dates entries
-// by the wall clock; pairs place them among the records.
+// A WallPair is a simultaneous reading of the machine's monotonic clock and wall clock. Raft
+// timestamps entries with the wall clock, and pairs convert those timestamps to Time.
 type WallPair struct {
 	Mono Time  `json:"mono"`
 	Wall int64 `json:"wall"` // Unix nanoseconds
@@ -45,8 +45,8 @@ func PairNow() WallPair {
 	return best
 }
 
-// A WallClock translates dates into records' time by pairs that were read
-// during a run, oldest first.
+// A WallClock converts wall-clock times to Time. It consists of the pairs that were read during a
+// run, oldest first.
 type WallClock []WallPair
 
 // At returns when the machine's wall clock showed wall. Between two pairs the

@@ -5,7 +5,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A Method is one of the public contract.
+// A Method names an RPC of the public contract.
 type Method string
 
 // The methods that clients call.
@@ -20,24 +20,24 @@ const (
 	Heartbeat Method = "heartbeat"
 )
 
-// Public is a call of the public contract. Amount is the cost, the tokens or what
-// is wanted.
+// Public is the request of a call of the public contract. Amount is the cost, the number of tokens,
+// or the number of credits requested.
 type Public struct {
 	Method  Method   `json:"m"`
 	Policy  string   `json:"policy,omitempty"`
 	Keys    []string `json:"keys,omitempty"` // the lease ids of Release and Heartbeat
 	Amount  int64    `json:"n,omitempty"`
 	Dropped bool     `json:"dropped,omitempty"`
-	// IdempotencyKey is the idempotency key. The call was then sent until it was answered, and
-	// perhaps once more: together that is one operation.
+	// IdempotencyKey is the call's idempotency key, if any. A call with a key was retried until it
+	// received a response, and perhaps once more. All attempts together are one operation.
 	IdempotencyKey string `json:"once,omitempty"`
 }
 
-// PublicReply is its response. One that the cluster did not make, because nobody
-// could decide, is recorded as an outcome that is unknown.
+// PublicReply is the response to a Public call. A response from a node's fail mode, produced
+// because the cluster could not decide, is recorded as an unknown outcome instead.
 type PublicReply struct {
-	// Index is that of the entry that decided, and Clock the clock of the cluster
-	// after it. A Peek was answered from the state after that entry, at that time.
+	// Index is the index of the entry that decided the call, and Clock is the cluster clock after
+	// that entry. A Peek was served from the state after that entry, at that time.
 	Index uint64        `json:"index,omitempty"`
 	Clock escrow.Millis `json:"clock"`
 	// Local: the node decided, from credits that it holds. There is no Index then.
@@ -55,9 +55,9 @@ type PublicReply struct {
 	Other *PublicReply `json:"other,omitempty"`
 }
 
-// SlotHold says when the holder of a slot took it for its own: between the first and
-// the last time that it looked at its clock and found so. Nobody knows it better:
-// after Last it may have held it a moment longer, never shorter.
+// A SlotHold records when a client considered a slot its own. First and Last are the first and the
+// last time at which the client read its clock and found the slot still valid. The client may have
+// held the slot slightly beyond Last, but never for a shorter time.
 type SlotHold struct {
 	Policy string `json:"policy"`
 	Lease  string `json:"lease"`

@@ -12,12 +12,12 @@ import (
 	"slices"
 )
 
-// A Budget names what is counted: a key under a policy.
+// A Budget identifies a key of a policy.
 type Budget struct{ Policy, Key string }
 
 func (b Budget) String() string { return b.Policy + "/" + b.Key }
 
-// A Client is one file.
+// A Client is the history of one client, read from one file.
 type Client struct {
 	Header
 	Ops      []Op // by the time of their call
@@ -33,7 +33,7 @@ type Client struct {
 	Names map[int]Budget
 }
 
-// An Op is an operation from its call to its return.
+// An Op is an operation: a Call joined with its Return.
 type Op struct {
 	Client string
 	Call
@@ -46,13 +46,13 @@ type Op struct {
 	PublicReply *PublicReply // of a public call
 }
 
-// An Admission is an Admitted whose key has its name.
+// An Admission is an Admitted record whose key number has been resolved to a Budget.
 type Admission struct {
 	Budget
 	Admitted
 }
 
-// A Denial is a Denied whose key has its name.
+// A Denial is a Denied record whose key number has been resolved to a Budget.
 type Denial struct {
 	Budget
 	Denied
@@ -61,7 +61,7 @@ type Denial struct {
 // Budget returns what a key number of this client's file means.
 func (c *Client) Budget(key int) Budget { return c.Names[key] }
 
-// A History is all clients of a run, by name.
+// A History holds the histories of all clients of a run, ordered by name.
 type History []*Client
 
 // Glob matches the files of a directory that are histories.

@@ -22,15 +22,14 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Time is a reading of the machine's CLOCK_MONOTONIC in nanoseconds. All
-// processes of a run are on one machine and share that clock, also those whose
-// own clocks are bent.
+// A Time is a reading of the machine's CLOCK_MONOTONIC in nanoseconds. All processes of a run are
+// on one machine and share this clock, even those that have clock faults injected.
 type Time int64
 
 // Never is the return of an operation that did not return.
 const Never Time = 1<<63 - 1
 
-// A Header begins each file.
+// A Header is the first record of each file.
 type Header struct {
 	Version int    `json:"version"`
 	Client  string `json:"client"` // unique in a run
@@ -69,7 +68,7 @@ const (
 	Info Outcome = "info" // unknown: it may take effect, now or later
 )
 
-// A Call is an operation that is about to be sent.
+// A Call records an operation that is about to be sent.
 type Call struct {
 	Op int64 `json:"op"` // unique in the file
 	// Lane tells apart what one client does at a time: operations of one lane
@@ -86,7 +85,7 @@ type Call struct {
 	Repeat int64 `json:"repeat,omitempty"`
 }
 
-// A Return is the end of an operation.
+// A Return records the result of an operation.
 type Return struct {
 	Op      int64        `json:"op"`
 	At      Time         `json:"at"`
@@ -97,7 +96,7 @@ type Return struct {
 	Public  *PublicReply `json:"public,omitempty"` // of a public call that is OK
 }
 
-// An Exchange is the request of the Edge service.
+// An Exchange is a request to the Edge service.
 type Exchange struct {
 	Edge        string         `json:"edge"`
 	Incarnation uint64         `json:"inc"`
@@ -106,7 +105,8 @@ type Exchange struct {
 	Requests    []LeaseRequest `json:"asks,omitempty"`
 }
 
-// An LeaseRequest is one budget of an exchange. Key is an index into the file's names.
+// A LeaseRequest is the part of an exchange that concerns one budget. Key is the number of a
+// KeyName in the same file.
 type LeaseRequest struct {
 	Key      int            `json:"k"`
 	Window   escrow.Millis  `json:"w,omitempty"`
@@ -125,7 +125,7 @@ type Reply struct {
 	Responses []LeaseResponse `json:"answers,omitempty"`
 }
 
-// An LeaseResponse is about one ask.
+// A LeaseResponse is the response to one LeaseRequest.
 type LeaseResponse struct {
 	Problem string         `json:"problem,omitempty"` // reason, if it was refused
 	Start   escrow.Millis  `json:"w,omitempty"`
@@ -137,33 +137,33 @@ type LeaseResponse struct {
 	Retry   escrow.Millis  `json:"retry,omitempty"`
 }
 
-// PolicyChanges is what a change of policies asked for: new limits by name, and
-// names that were deleted.
+// PolicyChanges is a request to change policies: new limits by policy name, and the names of
+// policies to delete.
 type PolicyChanges struct {
 	Limits map[string]escrow.Credits `json:"limits,omitempty"`
 	Delete []string                  `json:"delete,omitempty"`
 }
 
-// A KeyName gives a number to a key of a policy.
+// A KeyName assigns a number to a key of a policy, for use in later records of the same file.
 type KeyName struct {
 	Key    int    `json:"k"`
 	Policy string `json:"policy"`
 	Name   string `json:"name"`
 }
 
-// An Admitted sums the admissions of one budget and window in one slot.
+// An Admitted record sums the admissions of one budget and window in one time bucket.
 type Admitted struct {
 	Key    int            `json:"k"`
 	Window escrow.Millis  `json:"w"` // its start, as the edge knew it
 	Units  escrow.Credits `json:"n"`
 	Count  int64          `json:"c"`
-	// Instants of the first and the last admission: when the edge read its clock
-	// to decide. Last is 0 if that could not be told; see traffic.
+	// First and Last are the times at which the edge read its clock to decide the first and the
+	// last admission. Last is 0 if the time of an admission is unknown; see package traffic.
 	First Time `json:"f"`
 	Last  Time `json:"l"`
 }
 
-// A Denied sums refused requests of one key in one slot.
+// A Denied record sums the denied requests of one key in one time bucket.
 type Denied struct {
 	Key    int            `json:"k"`
 	Reason string         `json:"why"`

@@ -10,23 +10,23 @@ import (
 // files; a longer one loses more when a client is killed.
 const BucketWidth = 5 * time.Millisecond
 
-// bucketKey tells sums apart: why is empty for admissions.
+// A bucketKey identifies a sum. Its field why is empty for admissions.
 type bucketKey struct {
 	key    int
 	window int64
 	why    string
 }
 
-// A sum is one open slot.
+// A sum accumulates one time bucket that has not been written yet.
 type sum struct {
-	start       Time // when it began, a multiple of Slot
+	start       Time // a multiple of BucketWidth
 	units       int64
 	times       int64
 	first, last Time
 	unplaced    bool // the instant of some admission in it is not known
 }
 
-// sums are the open slots of a writer, at most one for each budget and window.
+// sums holds a Writer's unwritten time buckets, at most one for each bucketKey.
 type sums struct{ open map[bucketKey]*sum }
 
 func newSums() sums { return sums{make(map[bucketKey]*sum)} }

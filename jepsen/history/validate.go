@@ -5,10 +5,9 @@ import (
 	"fmt"
 )
 
-// Validate reports what breaks the assumptions under which a history means
-// something, so that no checker draws conclusions from a broken record:
-// operations that return before they are called, overlapping operations of one
-// lane, answers that do not fit their requests, sums that cannot be.
+// Validate reports inconsistencies in the history, so that no checker draws conclusions from a
+// corrupt record: operations that return before they are called, overlapping operations of one
+// lane, responses that do not match their requests, and impossible sums.
 func (h History) Validate() error {
 	var errs []error
 	names := make(map[string]bool)

@@ -10,10 +10,9 @@ import (
 	"sync"
 )
 
-// A Writer records one client. Calls and returns are with the operating system
-// when its methods return, so they survive the client's death. All methods may
-// be called by any number of goroutines at once; the first error stays, and Err
-// and Close return it.
+// A Writer records the history of one client. Calls and returns are written to the operating system
+// before the methods return, so they survive a crash of the client. A Writer is safe for concurrent
+// use. It keeps its first error, which Err and Close return.
 type Writer struct {
 	now func() Time
 
@@ -108,8 +107,7 @@ func (w *Writer) Return(r Return) {
 	w.flush()
 }
 
-// Admit adds an admission that was decided at an instant, 0 if that cannot be
-// told.
+// Admit records an admission and the time at which it was decided, which is 0 if it is unknown.
 func (w *Writer) Admit(policy, key string, window, units int64, at Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -131,9 +129,8 @@ func (w *Writer) Hold(h SlotHold) {
 	w.flush()
 }
 
-// Flush writes out all sums whose slots are over, and returns the first error
-// of the record. Call it about once per Slot: what it has not written is lost
-// when the process is killed.
+// Flush writes the sums of all time buckets that have ended, and returns the Writer's first error.
+// Call it about once per BucketWidth, because unwritten sums are lost if the process is killed.
 func (w *Writer) Flush() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

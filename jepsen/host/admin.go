@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/keepalive"
 )
 
-// requestTimeout bounds a request to one node: one that is paused does not answer.
+// requestTimeout bounds a request to one node, because a paused node does not respond.
 const requestTimeout = time.Second
 
 // Conn returns the harness's connection to a node's public services. It comes back
@@ -82,11 +82,11 @@ func (n *Node) Ready(ctx context.Context) error {
 	return fmt.Errorf("%s is %w: %s", n.Name(), ErrNotReady, strings.TrimSpace(string(why)))
 }
 
-// ErrNoLeader means that no node that answers leads.
+// ErrNoLeader means that none of the nodes that respond is the leader.
 var ErrNoLeader = errors.New("no node leads")
 
-// Leader returns the node that leads in the newest term, or ErrNoLeader. Nodes
-// that do not answer are passed over, so it may be out of date.
+// Leader returns the leader of the newest term, or ErrNoLeader. It skips nodes that do not respond,
+// so the result may be out of date.
 func (c *Cluster) Leader(ctx context.Context) (*Node, error) {
 	answers := make([]*tkcoordv1.StatusResponse, len(c.nodes))
 	done := make(chan struct{})

@@ -13,7 +13,7 @@ import (
 // Program is the package that nodes are built from.
 const Program = "github.com/tkcoord/tkcoord/cmd/tkcoord"
 
-// BuildOptions say how to build a program of this module.
+// BuildOptions configure the build of a program of this module.
 type BuildOptions struct {
 	Package string   // import path
 	Tags    []string // beside faults, without which a program has no fault hooks

@@ -15,7 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
 
-// A Cluster is the nodes and edges of one run, and the network between them.
+// A Cluster manages the nodes and edges of one run, and the network between them.
 type Cluster struct {
 	Net *netfault.Table // what happens between hosts, by their names
 
@@ -137,8 +137,7 @@ func (c *Cluster) ended(e Exit) {
 	}
 }
 
-// UnexpectedExits returns the processes that ended without having been told to, oldest
-// first.
+// UnexpectedExits returns the exits that the harness neither caused nor expected, oldest first.
 func (c *Cluster) UnexpectedExits() []Exit {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -11,11 +11,11 @@ import (
 
 	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/internal/testenv"
-	"github.com/tkcoord/tkcoord/jepsen/host/standin"
+	"github.com/tkcoord/tkcoord/jepsen/host/fakenode"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
 
-// fakeNodes returns the configuration of a cluster of stand-ins.
+// fakeNodes returns the configuration of a cluster of fake nodes.
 func fakeNodes(t testing.TB, m Mode) Config {
 	t.Helper()
 	self, err := os.Executable()
@@ -24,7 +24,7 @@ func fakeNodes(t testing.TB, m Mode) Config {
 	}
 	c := DefaultConfig()
 	c.Dir, c.RunID, c.Binary, c.Mode = t.TempDir(), NewRunID(), self, m
-	c.Env = []string{standin.Env}
+	c.Env = []string{fakenode.Env}
 	return c
 }
 

@@ -8,8 +8,8 @@ import (
 	"strings"
 )
 
-// A Capability is something that a fault or a mode needs of the machine, or of
-// how the cluster was set up.
+// A Capability is a feature of the machine, or of the cluster's setup, that a fault or a network
+// mode requires.
 type Capability string
 
 const (
@@ -28,7 +28,7 @@ const (
 	CanCutPower Capability = "power"
 )
 
-// A ProbeResult is what was found out about one capability by trying it.
+// A ProbeResult reports whether an attempt to use a capability succeeded.
 type ProbeResult struct {
 	Capability Capability `json:"capability"`
 	OK         bool       `json:"ok"`

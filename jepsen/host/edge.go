@@ -8,8 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/faulthook"
 )
 
-// An Edge is a host that runs a client of the cluster. What it runs is set with
-// Run, before it is started.
+// An Edge is a host that runs a client of the cluster. Call SetCommand before starting it.
 type Edge struct {
 	*Process
 	FaultFile *faulthook.File // its clocks, if its program follows it

@@ -5,11 +5,11 @@ import (
 	"os"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/jepsen/host/standin"
+	"github.com/tkcoord/tkcoord/jepsen/host/fakenode"
 )
 
 func TestMain(m *testing.M) {
-	standin.MainIfRequested()
+	fakenode.MainIfRequested()
 	if arg := os.Getenv(crashingEnv); arg != "" {
 		fmt.Fprintln(os.Stderr, crashingHarness(arg))
 		os.Exit(1)

@@ -48,7 +48,7 @@ type network interface {
 	close() error
 }
 
-// A Mode is how the hosts of a run are connected.
+// A Mode selects how the hosts of a run are connected.
 type Mode string
 
 const (

@@ -23,7 +23,7 @@ var (
 	ErrNotRunning = errors.New("it does not run")
 )
 
-// A Spec says what a process runs and where.
+// A Spec configures a Process: its command line, its environment and its log file.
 type Spec struct {
 	Name string // of the host, unique in a run
 	// Argv returns the command line of a life, counted from 0; its first element
@@ -46,7 +46,7 @@ type Spec struct {
 	Ended   func(Exit)
 }
 
-// An Exit is the end of one life of a process.
+// An Exit describes how one execution of a process ended.
 type Exit struct {
 	Name  string
 	PID   int
@@ -56,8 +56,8 @@ type Exit struct {
 	Expected bool
 }
 
-// A Process is one program of a run, which can be started, stopped, paused and
-// killed over and over. Safe for concurrent use.
+// A Process is one program of a run. It can be started, stopped, paused and killed repeatedly. It
+// is safe for concurrent use.
 type Process struct {
 	spec Spec
 	log  *logFile
@@ -71,7 +71,7 @@ type Process struct {
 	exits  []Exit
 }
 
-// A execution is the time from one start of a process to its end.
+// An execution, also called a life, lasts from one start of a process to its exit.
 type execution struct {
 	cmd          *exec.Cmd
 	ended        chan struct{} // closed when it has been waited for
@@ -114,7 +114,8 @@ func (p *Process) Start() error {
 	return err
 }
 
-// start begins a life that as many faults as maybe may end, see Excuse.
+// start begins an execution of the process. maybe is the number of faults that may make it exit;
+// see ExpectExit.
 func (p *Process) start(maybe int) (*execution, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -18,9 +18,8 @@ import (
 // up its share waits for the rest of it.
 const quotaPeriod = 100_000
 
-// A CPUQuota bounds the processor time of the processes of one run: a control group
-// for each, of version 1 or 2, next to the harness's own. Safe for concurrent
-// use.
+// A CPUQuota limits the CPU time of the processes of one run. It creates a control group (version 1
+// or 2) for each host, as a sibling of the harness's own group. It is safe for concurrent use.
 type CPUQuota struct {
 	base  string // directory that groups are made in
 	limit string // the file that bounds a group

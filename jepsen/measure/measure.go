@@ -23,7 +23,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// Options say what to measure.
+// Options select and configure the measurements.
 type Options struct {
 	Dir      string   // for what the nodes write
 	Binary   string   // tkcoord, with its fault hooks

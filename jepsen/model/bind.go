@@ -5,8 +5,8 @@ import (
 	"fmt"
 )
 
-// A Runner is a model whose type of state is hidden, so that models can stand
-// in one table.
+// A Runner is a Model with its state type erased, so that different models can be listed in one
+// table.
 type Runner interface {
 	Explore(context.Context, Options) (*Result, error)
 	Replay(Path) (*Trace, error)

@@ -17,8 +17,8 @@ package model
 
 import "fmt"
 
-// An Action names one step that a system can take. Its kind is an index into
-// Model.Kinds; the argument is the model's own.
+// An Action identifies one step that a system can take. Its kind is an index into Model.Kinds, and
+// the model defines the meaning of its argument.
 type Action uint32
 
 // maxArg is the largest argument: what is left of 32 bits below the kind.

@@ -11,8 +11,8 @@ import (
 // which six name its shard: half of that range leaves room for uneven shards.
 const maxStates = 1 << 31
 
-// Options say how far and how to explore. Nothing in here changes the counts of
-// an exploration that runs to its end, except Symmetry.
+// Options configure an exploration and its limits. Only Symmetry affects the counts of an
+// exploration that runs to completion.
 type Options struct {
 	// Workers is the number of goroutines. Results do not depend on it, the
 	// counterexample included.

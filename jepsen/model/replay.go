@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// A Trace is a path with what was seen along it. The last step is the one whose
-// state, or which itself, broke an invariant.
+// A Trace is a Path together with the states along it. The last step, or the state that it leads
+// to, violates an invariant.
 type Trace struct {
 	Path      Path   `json:"path"`
 	Steps     []Step `json:"steps"` // the initial state first, so one more than actions

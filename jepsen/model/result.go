@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// A Stop says why an exploration ended.
+// A Stop is the reason why an exploration ended.
 type Stop string
 
 const (

@@ -156,8 +156,8 @@ func (w *worker[S]) verify(data []byte) error {
 	return nil
 }
 
-// A PanicError is a panic in Apply or Check, which counts as a violation: the
-// real code that a model may drive panics where an invariant of its own broke.
+// A PanicError is a panic in Apply or Check. It counts as a violation, because the real code that a
+// model runs panics when one of its own invariants is broken.
 type PanicError struct {
 	Value any
 	Stack []byte

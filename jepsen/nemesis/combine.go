@@ -59,10 +59,10 @@ func startParts(ctx context.Context, c *host.Cluster, rng *rand.Rand, parts []Ne
 	return all, nil
 }
 
-// RandomCombinations draws count nemeses from a list, each a combination of 1 to most of
-// different families. Equal seeds draw equal lists. No single nemesis is drawn
-// again before all have been drawn, except where a combination has no room for
-// those that are left, so that a long run misses none.
+// RandomCombinations draws count nemeses from a list. Each combines between 1 and most nemeses of
+// different families. Equal seeds give equal results. A nemesis is not drawn again before all
+// others have been drawn, unless none of the remaining ones fits the combination, so that a long
+// run misses none.
 func RandomCombinations(seed uint64, from []Nemesis, count, most int) []Nemesis {
 	if len(from) == 0 {
 		return nil

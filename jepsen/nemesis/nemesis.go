@@ -26,21 +26,21 @@ var ErrSkipped = errors.New("skipped")
 // returns with it is no failure of the harness: it goes into the record, for the verdict.
 var ErrBroken = errors.New("not as promised")
 
-// A Nemesis is one way to hurt a cluster.
+// A Nemesis injects one kind of fault into a cluster.
 type Nemesis struct {
 	// Name is FAMILY-VARIANT. Nemeses of one family are not combined: they would
 	// undo each other's work, or do the same twice.
 	Name        string
 	Description string // what it does, for people
-	// Needs are what the cluster must be able to take.
+	// Needs lists the capabilities that the cluster must have for this fault.
 	Needs []host.Capability
 	// ExpectedErrors are parts of log lines of level error that the fault explains.
 	ExpectedErrors []string
-	// MayLoseLeader says that the cluster has no leader while it lasts, or may have none.
-	// In what Draw combines it starts last, as others may look for a leader.
+	// MayLoseLeader is true if the cluster may have no leader during the fault. RandomCombinations
+	// starts such a fault last, because the others may look for a leader.
 	MayLoseLeader bool
-	// Exclusive says that it leaves nothing for others to hit. Draw does not combine
-	// it.
+	// Exclusive is true if the fault leaves no target for other faults. RandomCombinations does not
+	// combine it.
 	Exclusive bool
 	// Start injects the fault and returns once it is in effect. What it draws
 	// from rng decides everything that is up to it. An error wrapping ErrSkipped
@@ -54,7 +54,7 @@ func (n Nemesis) Family() string {
 	return family
 }
 
-// A Fault is a nemesis at work.
+// A Fault describes a fault that a nemesis has injected, and how to undo it.
 type Fault struct {
 	Targets []string // names of hosts
 	Detail  string   // what was drawn, for people

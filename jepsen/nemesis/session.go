@@ -20,7 +20,7 @@ import (
 // nodes is the longest.
 const stopBound = 3 * time.Minute
 
-// A Session hurts one cluster. Safe for concurrent use, as when faults overlap.
+// A Session injects faults into one cluster. It is safe for concurrent use, so faults may overlap.
 type Session struct {
 	cluster  *host.Cluster
 	timeline *Timeline
@@ -31,7 +31,7 @@ type Session struct {
 	active []*ActiveFault
 }
 
-// An ActiveFault is a fault that was begun and not yet ended.
+// An ActiveFault is a fault that has been started and has not yet been ended.
 type ActiveFault struct {
 	Fault
 	Name string

@@ -17,16 +17,16 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/check"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/host"
-	"github.com/tkcoord/tkcoord/jepsen/host/standin"
+	"github.com/tkcoord/tkcoord/jepsen/host/fakenode"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )
 
 func TestMain(m *testing.M) {
-	standin.MainIfRequested()
+	fakenode.MainIfRequested()
 	os.Exit(m.Run())
 }
 
-// A stage is a session on a cluster of stand-ins.
+// A stage is a session on a cluster of fake nodes.
 type stage struct {
 	*Session
 	cluster  *host.Cluster
@@ -46,7 +46,7 @@ func newStageOn(t testing.TB, mode host.Mode, nodes, edges int, disks bool) *sta
 	}
 	cfg := host.DefaultConfig()
 	cfg.Dir, cfg.RunID, cfg.Binary, cfg.Mode = t.TempDir(), host.NewRunID(), self, mode
-	cfg.Nodes, cfg.Edges, cfg.Env, cfg.Disks = nodes, edges, []string{standin.Env}, disks
+	cfg.Nodes, cfg.Edges, cfg.Env, cfg.Disks = nodes, edges, []string{fakenode.Env}, disks
 	cfg.Heartbeat, cfg.MaxLease = 50*time.Millisecond, 200*time.Millisecond
 	path := filepath.Join(cfg.Dir, "events.jsonl")
 	timeline, err := CreateTimeline(path)

@@ -19,10 +19,9 @@ const (
 	PhaseExit = "exit" // a process ended, by a fault or by itself
 )
 
-// A Timeline is the record of what was done to a cluster when: a file of
-// check.Events, one JSON object per line, each written through to the operating
-// system. Safe for concurrent use. The first error of a write stays, and Close
-// returns it.
+// A Timeline records the faults of a run in a file of check.Event values, one JSON object per line.
+// Each event is written to the operating system immediately. A Timeline is safe for concurrent use.
+// It keeps the first write error, which Close returns.
 type Timeline struct {
 	mu   sync.Mutex // guards the rest
 	file *os.File

@@ -8,8 +8,7 @@ import (
 	"net/netip"
 )
 
-// DatagramRelayConfig says which endpoint of which host a relay of datagrams stands
-// in front of.
+// DatagramRelayConfig selects the host and the endpoint that a DatagramRelay forwards to.
 type DatagramRelayConfig struct {
 	Table  *Table
 	To     string // host behind the relay
@@ -22,9 +21,9 @@ type DatagramRelayConfig struct {
 	Seed uint64
 }
 
-// A DatagramRelay passes the datagrams to one UDP endpoint of a host through the
-// table. The host sees the relay as their source, so it is for protocols that
-// carry the address to answer to, as memberlist's does.
+// A DatagramRelay forwards datagrams to one UDP endpoint of a host, and applies the faults of a
+// Table to them. The host sees the relay as their source, so the protocol must carry its own reply
+// address, as memberlist's does.
 type DatagramRelay struct {
 	cfg  DatagramRelayConfig
 	conn *net.UDPConn

@@ -14,7 +14,7 @@ package netfault
 
 import "time"
 
-// Class is what a flow is about, told by the port at either end.
+// Class is the kind of traffic in a flow. It is determined by the port at either end.
 type Class uint8
 
 const (
@@ -26,7 +26,7 @@ const (
 
 func (c Class) String() string { return [...]string{"other", "raft", "calls", "gossip"}[c] }
 
-// Ports tells classes apart. A port that is not listed is Other.
+// Ports maps ports to classes. A port that is not listed has the class Other.
 type Ports map[uint16]Class
 
 // Classify returns the class of traffic between two ports.
@@ -37,14 +37,14 @@ func (p Ports) Classify(a, b uint16) Class {
 	return p[b]
 }
 
-// A Flow is what travels one way between two hosts for one purpose. Answers
-// travel in the flow of the opposite direction.
+// A Flow is the traffic of one class in one direction between two hosts. Responses belong to the
+// flow in the opposite direction.
 type Flow struct {
 	From, To string // names of hosts
 	Class    Class
 }
 
-// An Effect is what happens to a flow. The zero value is a perfect link.
+// An Effect describes the faults of a flow. The zero value is a link without faults.
 type Effect struct {
 	// Cut makes everything vanish, as in a black hole: nobody is told.
 	Cut bool

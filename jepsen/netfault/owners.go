@@ -8,10 +8,10 @@ import (
 	"sync/atomic"
 )
 
-// Owners names the host that a connection on loopback comes from, by the process
-// that made it. Source addresses would not tell: every process dials from
-// 127.0.0.1 unless it binds first, which no program under test has reason to do.
-// Safe for concurrent use.
+// Owners identifies the host that a loopback connection comes from, by the process that opened the
+// connection. The source address cannot identify it, because every process dials from 127.0.0.1
+// unless it binds first, which the programs under test do not do. Owners is safe for concurrent
+// use.
 type Owners struct {
 	starting sync.RWMutex // held for reading while a process starts
 
@@ -29,10 +29,10 @@ type Owners struct {
 // NewOwners knows no process.
 func NewOwners() *Owners { return &Owners{hosts: make(map[int]string)} }
 
-// Starting says that a process of a host is about to start. started must be
-// called once, with its number, or 0 if it could not be started. Who waits for
-// it: a process may connect before its parent has been told its number, and a
-// connection that nobody owns would be spared all faults for as long as it lives.
+// Starting announces that a process of a host is about to start. The caller must call started once,
+// with the PID, or with 0 if the process could not be started. HostOf waits for that call, because
+// a process may connect before its parent knows the PID, and a connection without an owner would
+// escape all faults.
 func (o *Owners) Starting(host string) (started func(pid int)) {
 	o.starting.RLock()
 	return func(pid int) {

@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// RelayConfig says which endpoint of which host a relay stands in front of.
+// RelayConfig selects the host and the endpoint that a Relay forwards to.
 type RelayConfig struct {
 	Table  *Table
 	To     string // host behind the relay
@@ -26,11 +26,10 @@ type RelayConfig struct {
 // maxRelayed bounds the connections of one relay; more are refused.
 const maxRelayed = 1024
 
-// A Relay passes the connections to one endpoint of a host on loopback through the
-// table. What one end sends is held while its flow is cut, and arrives after the
-// cut unless an end gave up, as with TCP over a link that comes back. That a
-// cut keeps a connection from being made shows as a connection that stays
-// silent: a relay cannot leave a SYN unanswered.
+// A Relay forwards loopback connections to one endpoint of a host, and applies the faults of a
+// Table to them. While a flow is cut, its data is held back. The data is delivered after the cut
+// unless one side has given up, as with TCP over a link that recovers. A relay cannot ignore a SYN,
+// so a connection that is opened during a cut succeeds but stays silent.
 type Relay struct {
 	cfg      RelayConfig
 	listener net.Listener

@@ -7,9 +7,8 @@ import (
 	"sync/atomic"
 )
 
-// A Table says what happens to each flow. Faults are laid over each other and
-// taken away one by one, in any order, so that several can be under way at once
-// and each undoes itself only. Safe for concurrent use.
+// A Table holds the current faults of each flow. Faults can overlap, and can be removed in any
+// order without affecting each other. A Table is safe for concurrent use.
 type Table struct {
 	version atomic.Uint64 // grows with each change
 
@@ -98,7 +97,7 @@ func (t *Table) Counts() map[Flow]Counts {
 	return out
 }
 
-// Counts are numbers of packets or, for connections, of pieces of at most
+// Counts holds the statistics of a flow. They count packets or, for connections, chunks of at most
 // pieceSize bytes.
 type Counts struct {
 	Passed     int64 // delivered, copies included
@@ -107,7 +106,7 @@ type Counts struct {
 	Delayed    int64 // came late, or wait
 }
 
-// A Link is one flow as its carriers see it.
+// A Link is the state of one flow, for use by the switch or relay that carries it.
 type Link struct {
 	table *Table
 	flow  Flow

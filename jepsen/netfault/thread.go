@@ -9,11 +9,10 @@ import (
 // ErrClosed is returned for work that is given to something that was closed.
 var ErrClosed = errors.New("closed")
 
-// A Thread is an operating system thread that lives until Close. Two things
-// belong to threads and not to goroutines: the network namespace that sockets
-// and child processes are made in, and the death of a parent, which ends its
-// children. Processes that must not outlive the harness, and must not be ended
-// before it, are started on a Thread.
+// A Thread is an operating system thread that lives until Close. Two things depend on the thread
+// rather than the goroutine: the network namespace in which sockets and child processes are
+// created, and the parent-death signal that kills child processes. A process that must end with the
+// harness, but not earlier, is therefore started on a Thread.
 type Thread struct {
 	work  chan func()
 	ended chan struct{}

@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-// A Plot is a chart of lines, as an SVG.
+// A Plot is a line chart that is written as SVG.
 type Plot struct {
 	Title  string
 	XLabel string

@@ -24,9 +24,9 @@ const (
 // BackupPrefix begins the names of snapshots that are backups, see Snapshot.Backup.
 const BackupPrefix = "backup-"
 
-// An Archive keeps the snapshots of a run's nodes, so that they outlive the nodes'
-// own housekeeping. They are links, which cost nothing, and copies of those that lie on
-// another file system. Not safe for concurrent use.
+// An Archive preserves the snapshots of a run's nodes, which would otherwise delete old ones. It
+// uses hard links, and copies snapshots that are on another file system. It is not safe for
+// concurrent use.
 type Archive struct {
 	dir  string
 	kept map[string]bool

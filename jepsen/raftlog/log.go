@@ -37,7 +37,7 @@ type Snapshot struct {
 	Backup      bool   // the next generation of the cluster was made of it
 }
 
-// A Log is the committed log of a run, as far as it can be known.
+// A Log is the committed log of a run, as far as it can be reconstructed.
 type Log struct {
 	// Committed is the index up to which entries are known to be committed.
 	// What nodes hold beyond it is left out.
@@ -51,10 +51,10 @@ type Log struct {
 	Conflicts []string
 }
 
-// ObservedDigest is the digest of a node's state.
+// An ObservedDigest is the digest that a node's state had after an entry.
 type ObservedDigest struct{ Node, Digest string }
 
-// A NodeLog is what one node holds.
+// A NodeLog holds the log entries of one node.
 type NodeLog struct {
 	Node    string
 	Entries []Entry

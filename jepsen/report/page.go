@@ -17,7 +17,7 @@ import (
 //go:embed page.html
 var pageText string
 
-// A View is porcupine's page about one cell.
+// A View is porcupine's visualization of one cell.
 type View struct {
 	Title string
 	Page  string // empty if there is nothing to show

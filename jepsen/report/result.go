@@ -16,7 +16,7 @@ const (
 	PorcupineFile = "porcupine.html"
 )
 
-// A Result is the verdict on a run, for programs.
+// A Result is the machine-readable outcome of a run.
 type Result struct {
 	OK       bool            `json:"ok"`
 	Name     string          `json:"name"`

@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// Options say where and with what a run is done.
+// Options give the directory and the programs for a run.
 type Options struct {
 	Dir     string // of the run; made, and must not hold another run
 	Node    string // tkcoord, built with its fault hooks
@@ -25,7 +25,7 @@ type Options struct {
 	Progress io.Writer
 }
 
-// Programs are built once and used by any number of runs.
+// Programs are the executables of a run. They are built once, and any number of runs can use them.
 type Programs struct{ Node, Client string }
 
 // clientProgram is the package that clients are built from.

@@ -18,7 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/traffic"
 )
 
-// A Scenario is what one run does.
+// A Scenario defines one run: its cluster, its workload and its faults.
 type Scenario struct {
 	Name     string
 	Workload string

@@ -34,7 +34,7 @@ type edge struct {
 	cut         uint8 // cut has a bit for each node that the edge cannot reach.
 	pausedUntil time.Duration
 	quietUntil  time.Duration // No requests arrive before quietUntil.
-	lastReplyAt time.Duration // answered is when an exchange last succeeded.
+	lastReplyAt time.Duration // lastReplyAt is when an exchange last succeeded.
 	// replacedUntil is when the SDK resumes its exchanges after it lost its name twice to delayed
 	// requests of earlier incarnations. See escrow.Holder.NextReclaimAt.
 	replacedUntil time.Duration
@@ -140,8 +140,9 @@ func (e *edge) generateLoad() {
 	e.after(w.cfg.beat/2+w.gap(w.cfg.beat/2), e.generateLoad)
 }
 
-// request asks the SDK to admit n units. Half of the requests wait for an exchange if the edge has no
-// credits. The decision is ignored, because the books learn of every admission through OnAdmit.
+// request asks the SDK to admit n units. Half of the requests wait for an exchange if the edge has
+// no credits. The decision is ignored, because the oracle learns of every admission through
+// OnAdmit.
 func (e *edge) request(a *account, n int64) {
 	if e.w.rnd.IntN(2) == 0 {
 		e.sdk.Limiter(a.policy).TryAllow(a.key, n)

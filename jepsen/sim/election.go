@@ -13,8 +13,8 @@ type election struct {
 	next    [replicas]uint64
 	match   [replicas]uint64
 	sending [replicas]time.Duration // when the message under way may be given up, 0 for none
-	awaits  [replicas]uint64        // its number, 0 once it was answered
-	contact [replicas]time.Duration // last answer in this term
+	awaits  [replicas]uint64        // its number, 0 once the follower has replied
+	contact [replicas]time.Duration // last reply in this term
 }
 
 type role int

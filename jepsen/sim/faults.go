@@ -33,7 +33,7 @@ var allFaults = []fault{
 	{"lose", (*world).loseCluster},
 }
 
-// nextFault lets one fault happen, unless it is calm, and schedules the next.
+// nextFault injects one fault, except in a quiet phase, and schedules the next.
 func (w *world) nextFault() {
 	if w.phase%2 == 0 {
 		f := w.cfg.faults[w.rnd.IntN(len(w.cfg.faults))]
@@ -76,7 +76,8 @@ func (w *world) crash(n *node) {
 	})
 }
 
-// longestPause lets a process that was paused when the calm began wake up in it.
+// longestPause is short enough that a process that is paused when a quiet phase begins resumes
+// during that phase.
 const longestPause = 10 * time.Second
 
 func (w *world) pauseNode() {

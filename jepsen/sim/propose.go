@@ -31,7 +31,7 @@ type call struct {
 	reply           func(*node, outcome)
 }
 
-// An outcome answers a call: not proposed, unknown, or applied.
+// An outcome is the result of a call: not proposed, unknown, or applied.
 type outcome struct {
 	refused, unknown bool
 	fsm.Result
@@ -101,7 +101,7 @@ func (n *node) propose(c *call) {
 	n.proposePending()
 }
 
-// proposePending proposes what waits while there is room in flight.
+// proposePending proposes the waiting calls, as long as more entries may be in flight.
 func (n *node) proposePending() {
 	for n.leads && len(n.queue) > 0 && len(n.uncommitted) < n.w.cfg.inFlight {
 		n.finishBatch(min(len(n.queue), n.w.cfg.maxBatch))
@@ -139,11 +139,11 @@ func (n *node) clock() clock.Millis {
 	return min(n.source.At(n.w.reading(&n.mono)), clock.MaxInstant)
 }
 
-// completeCalls answers the calls of an own entry.
+// completeCalls completes the calls of an entry that this node proposed.
 func (n *node) completeCalls(e *entry, out fsm.Outcome) {
 	i := slices.Index(n.uncommitted, e)
 	if i < 0 {
-		return // its leadership ended: the calls were told so
+		return // its leadership ended, which completed the calls
 	}
 	n.uncommitted = slices.Delete(n.uncommitted, i, i+1)
 	for i, c := range e.calls {

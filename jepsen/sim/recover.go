@@ -99,11 +99,11 @@ type finalReport struct {
 	incarnation uint64
 	requests    []*tkcoordv1.LeaseRequest
 	ids         []int // of the budgets
-	counted     bool  // by the books
+	counted     bool  // by the oracle
 }
 
-// finalReportIn returns the final report that a request carries, or nil for an ordinary request. Retries of
-// a final report have the same result, so that the books count it once.
+// finalReportIn returns the final report that a request carries, or nil for an ordinary request.
+// Retries of a final report have the same result, so that the oracle counts it once.
 func (e *edge) finalReportIn(req *tkcoordv1.ExchangeRequest, ids []int) *finalReport {
 	if req.Generation == e.steps.Holder().Generation {
 		return nil
@@ -114,7 +114,7 @@ func (e *edge) finalReportIn(req *tkcoordv1.ExchangeRequest, ids []int) *finalRe
 	return e.lastFinalReport
 }
 
-// A recovery is what the books know of the last one.
+// A recovery is what the oracle knows about the last recovery.
 type recovery struct {
 	at           clock.Millis            // where the cluster clock started over
 	opens        map[string]clock.Millis // from when each policy gives something out
@@ -124,8 +124,8 @@ type recovery struct {
 	learnt       bool                    // once
 }
 
-// recordRecovery begins the books of a new generation. The windows of the lost cluster end when
-// their policies open again.
+// recordRecovery starts a new generation in the oracle. The windows of the lost cluster end when
+// the recovery holds of their policies end.
 func (b *oracle) recordRecovery(m *fsm.Machine) {
 	r := &b.recovery
 	for _, o := range b.open {

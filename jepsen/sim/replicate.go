@@ -61,8 +61,8 @@ func (n *node) replicate(to *node, beat bool) {
 	n.sendTo(to, func() { to.handleAppend(n, number, term, prev, prevTerm, entries, commit) })
 }
 
-// dispatch numbers the message that is then under way to a follower, until it is
-// answered or given up.
+// dispatch numbers the message that is sent to a follower. The message is in flight until the
+// follower replies or the leader gives up.
 func (n *node) dispatch(to *node, timeout time.Duration) (number uint64) {
 	number = n.w.id()
 	n.awaits[to.id], n.sending[to.id] = number, n.w.now+timeout

@@ -12,8 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Options say what to run. Seed, Edges and Broken decide what happens; Span only
-// when it ends.
+// Options configure a simulation. Seed, Edges and Disabled determine what happens; Span determines
+// only when the simulation ends.
 type Options struct {
 	Seed     uint64
 	Edges    int           // at least 1
@@ -24,8 +24,8 @@ type Options struct {
 	Progress func(Result)
 }
 
-// DisabledRules are details that carry the guarantees, to be switched off one at a time.
-// The zero value is all of them in force.
+// DisabledRules selects safety rules to switch off, one at a time, to test that the checks detect
+// their absence. The zero value keeps all rules.
 type DisabledRules struct {
 	NoMargin          bool // edges use the whole ttl
 	ReadAfterReply    bool // edges count the ttl from when they have the response
@@ -35,14 +35,14 @@ type DisabledRules struct {
 	NoRecovery        bool // a cluster goes on from an older state as if nothing had happened
 }
 
-// A Result is what a run did so far.
+// A Result holds the statistics of a run so far, and its violation, if any.
 type Result struct {
 	Seed        uint64
 	Span        time.Duration // of virtual time
 	Hash        uint64        // of the trace
 	Events      uint64        // of the queue
 	Entries     uint64        // committed
-	Exchanges   uint64        // answered
+	Exchanges   uint64        // that received a response
 	Admissions  uint64
 	Credits     uint64 // admitted
 	Leaders     uint64 // elected and past their barrier
@@ -55,7 +55,7 @@ type Result struct {
 	Violation   *Violation
 }
 
-// A Violation is a promise that was not kept.
+// A Violation describes a guarantee that a run broke.
 type Violation struct {
 	At   time.Duration
 	What string
@@ -78,7 +78,7 @@ type world struct {
 	oracle oracle
 	backup snapshot // of the cluster, at some time
 	nextID uint64   // of proposers and edge processes
-	phase  uint64   // counts calms, so that faults of the storm before end
+	phase  uint64   // changes with each phase, so that the faults of an earlier phase end
 	res    Result
 }
 

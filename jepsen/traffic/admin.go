@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// AdminLoad is what an operator does to policies that are in use.
+// AdminLoad configures a client that changes policies while they are in use.
 type AdminLoad struct {
 	Every    time.Duration   `json:"every"`
 	Policies []policy.Policy `json:"policies"` // as they were in the beginning

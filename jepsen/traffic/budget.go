@@ -16,9 +16,8 @@ type budget struct {
 
 func (b *budget) unspent() int64 { return b.granted - b.returned - b.used }
 
-// next changes the holder's totals in some way that is allowed, and makes the
-// ask that says so. Totals only grow, and credits are taken away before they are
-// reported as returned.
+// next makes a random valid change to the holder's totals, and builds the lease request that
+// reports it. Totals only grow, and credits are removed before they are reported as returned.
 func (b *budget) next(random *rand.Rand, limit int64) *tkcoordv1.LeaseRequest {
 	gone := b.used + b.returned
 	a := &tkcoordv1.LeaseRequest{WindowStartMs: b.window}

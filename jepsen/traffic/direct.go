@@ -13,10 +13,9 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// DirectLoad is what clients do that speak the protocol by hand: they take, give
-// back, report and read, one budget at a time, and misbehave as networks do:
-// they send the same request twice, at once and much later, and overtake
-// themselves.
+// DirectLoad configures clients that use the exchange protocol without the SDK. They request,
+// return, report and read credits, one budget at a time. They also imitate a faulty network: they
+// reorder their requests, and send duplicates both immediately and much later.
 type DirectLoad struct {
 	Clients int    `json:"clients"`
 	Policy  string `json:"policy"`

@@ -19,8 +19,7 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// EdgeLoad is what one edge does: requests through the SDK, as an application
-// makes them.
+// EdgeLoad configures one edge, which makes requests through the SDK as an application does.
 type EdgeLoad struct {
 	Policies []string `json:"policies"` // a request picks one
 	Keys     int      `json:"keys"`
@@ -143,8 +142,9 @@ func Recorder(w *history.Writer) grpc.UnaryClientInterceptor {
 	}
 }
 
-// edgeDebits records debits that an edge sends until they are answered, under one idempotency key.
-// Together that is one operation, and one without a response has an unknown outcome.
+// edgeDebits records the debits that an edge retries under one idempotency key until it receives a
+// response. All attempts together are one operation, whose outcome is unknown if there was no
+// response.
 type edgeDebits struct {
 	record *history.Writer
 	mu     sync.Mutex // guards the rest
@@ -175,7 +175,7 @@ func (e *edgeDebits) call(
 		return err
 	}
 	reply := withDecisions(&history.PublicReply{}, decision)
-	// A node that has just started passes answers on before it knows the id of its cluster.
+	// A node that has just started forwards responses before it knows the ID of its cluster.
 	nameless := slices.Contains(header.Get(reason.ResponseToHeader), " "+d.IdempotencyKey)
 	if !decided(header, reply) || reply.Local || nameless {
 		return nil // the edge does not accept it either

@@ -13,7 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// A GuardLoad is what one edge does under one concurrency limit.
+// A GuardLoad configures the requests of one edge under one concurrency limit.
 type GuardLoad struct {
 	Policy      string        `json:"policy"`
 	Callers     int           `json:"callers"` // each makes one request after the other

@@ -19,14 +19,14 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// PublicLoad is what clients of the public contract do, through all nodes. A call
-// without an idempotency key is made once: if its outcome is unknown that is left at
-// that. They share all keys.
+// PublicLoad configures clients that call the public contract through all nodes. A call without an
+// idempotency key is not retried, even if its outcome is unknown. All clients use the same keys.
 type PublicLoad struct {
 	Clients int `json:"clients"` // that check, debit and reserve
 	Rate    int `json:"rate"`    // calls per second and client
 	Keys    int `json:"keys"`    // of each policy
-	// Calls says what they do, each as often as it is listed.
+	// Calls lists the calls that the clients make. A call that is listed more often is made more
+	// often.
 	Calls []PublicCall `json:"calls,omitempty"`
 	// IdempotentPolicies lists policies of which every other call that counts has an idempotency key.
 	IdempotentPolicies []string `json:"once,omitempty"`
@@ -43,7 +43,7 @@ type PublicLoad struct {
 	Queues []string `json:"queues,omitempty"`
 }
 
-// A PublicCall is one kind of call: of an amount from 1 to Most.
+// A PublicCall is one kind of call. Each call has an amount between 1 and MaxAmount.
 type PublicCall struct {
 	Method    history.Method `json:"method"`
 	Policy    string         `json:"policy"`
@@ -138,8 +138,8 @@ func (c *caller) hog() history.Public {
 	return call
 }
 
-// call makes a call through some node and records it. The reply is nil unless the
-// cluster answered.
+// call makes a call through some node and records it. The reply is nil unless the cluster
+// responded.
 func (c *caller) call(call history.Public) *history.PublicReply {
 	if call.Method != history.Peek && slices.Contains(c.Public.IdempotentPolicies, call.Policy) && c.random.IntN(2) == 0 {
 		c.named++
@@ -159,8 +159,8 @@ func (c *caller) call(call history.Public) *history.PublicReply {
 // retryTimeout is how long a call with an idempotency key is repeated: above an election.
 const retryTimeout = 5 * time.Second
 
-// callWithRetry repeats a call with an idempotency key at other nodes until one answers. Some
-// that were answered are sent again, as if the response had been lost.
+// callWithRetry retries a call with an idempotency key at other nodes until one responds. Some
+// calls are sent again after their response, as if it had been lost.
 func (c *caller) callWithRetry(call *history.Public, ret *history.Return) {
 	doubt := ret.Outcome == history.Info
 	for end := time.Now().Add(retryTimeout); ret.Public == nil && time.Now().Before(end); {
@@ -212,8 +212,8 @@ func publicOutcome(m history.Method, err error) history.Outcome {
 	return o
 }
 
-// decided takes over the entry that decided, and reports whether somebody did: an
-// answer that a node made up has no instant in it.
+// decided records which entry decided the call, and reports whether the call was decided at all. A
+// response from a node's fail mode has no timestamp.
 func decided(header metadata.MD, r *history.PublicReply) bool {
 	index, now := header.Get(reason.IndexHeader), header.Get(reason.ClockHeader)
 	if len(index) == 0 && len(r.Decisions) == 1 && r.Decisions[0].ResetAt != 0 {

@@ -79,7 +79,7 @@ func runResource(ctx context.Context, r *program) error {
 	return err
 }
 
-// serve answers one request. It fails only if the state cannot be stored.
+// serve handles one request. It fails only if the state cannot be stored.
 func (s *resourceState) serve(conn net.Conn, file string) error {
 	defer conn.Close()
 	var q resourceState

@@ -26,7 +26,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// A Spec says what one program does. Of Edge, Direct, Public, Admin and Resource one is set.
+// A Spec configures one client program. Exactly one of Edge, Direct, Public, Admin and Resource is
+// set.
 type Spec struct {
 	Client    string   `json:"client"` // name of its record
 	Identity  string   `json:"identity"`
@@ -120,7 +121,7 @@ func (s *Spec) program() (role string, run func(context.Context, *program) error
 	return "", nil
 }
 
-// A program program has its record and its clocks.
+// A program is a running client program, with its history and its clocks.
 type program struct {
 	Spec
 	record  *history.Writer

@@ -10,8 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A Workload says what the programs of a run do, and what a run with it must
-// have seen to count.
+// A Workload defines the client programs of a run, and the requirements that the run must meet.
 type Workload struct {
 	Name        string
 	Description string

@@ -20,7 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// Options say what to upgrade.
+// Options configure an upgrade test.
 type Options struct {
 	Dir         string // for what the nodes write
 	This, Next  string // the two builds

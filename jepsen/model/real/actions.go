@@ -303,7 +303,7 @@ type content uint8
 
 const (
 	nothing content = iota
-	aCall           // the room knows which
+	aCall           // the engine's state knows which
 	aStep
 	aChange
 )

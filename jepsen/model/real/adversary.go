@@ -25,7 +25,7 @@ const (
 // Credulous: an edge takes whatever comes for the response to its request.
 const Credulous Rule = "credulous"
 
-// forgedResponses appends what the adversary may answer to an edge.
+// forgedResponses appends the responses that the adversary may send to an edge.
 func (r *leases) forgedResponses(dst []model.Action, i int) []model.Action {
 	if r.left.Forgeries == 0 || len(r.edges[i].requests) == 0 {
 		return dst

@@ -4,7 +4,7 @@ import "github.com/tkcoord/tkcoord/clock"
 
 const million = 1_000_000
 
-// A Time says how clocks run.
+// Time configures the clocks of a World.
 type Time struct {
 	// Beat is the real time between two ticks, in ms. A clock advances in it by
 	// Beat·(1±Drift). Slew lets a leader run faster or slower than its clock.

@@ -89,7 +89,7 @@ func (s *state) take(m *fsm.Machine) error {
 	p.exists, p.deleted, p.since = q.Exists, q.Deleted, q.NotBefore
 	if q.Exists && q.Limit > 0 {
 		p.limit = int(q.Limit)
-		if q.Cadence.Period > 0 { // a room may count without windows
+		if q.Cadence.Period > 0 { // an engine may count without windows
 			p.length = q.Cadence.Period
 		}
 	}

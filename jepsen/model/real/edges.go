@@ -22,7 +22,7 @@ type edge struct {
 	allotment escrow.Allotment // of the record's holder in the newest window
 	known     bool             // the ledger has one for that holder
 
-	link[request, responseMessage] // requests by incarnation and number, answers in order of their fields
+	link[request, responseMessage] // requests by incarnation and number, responses in order of their fields
 }
 
 // A lease is an escrow.Lease as plain values, which wake brings to life. Readings

@@ -24,9 +24,9 @@ func holder(edge int, n escrow.HolderID) escrow.HolderID {
 	return escrow.HolderID(edge)*holdersPerEdge + n
 }
 
-// commit has an ask applied, checks what became of it and sends the response. The
-// leader answers, if there is one: a response that is sent later, when the leader has
-// applied the entry, is one that took longer to arrive.
+// commit applies a lease request, checks the result and sends the response, if there is a leader. A
+// response that the leader sends later, after applying the entry, is equivalent to one that is
+// delayed in the network.
 func (r *leases) commit(e *entry, c choice) error {
 	ask := r.requests[0]
 	x, q := &r.edges[ask.edge], &ask.request
@@ -145,9 +145,8 @@ func (r *leases) applied(e *entry) error {
 	return nil
 }
 
-// checkGrant reports a grant that is more than the ask is for, or than the limit
-// allows, or that ran back. Had is the session before it, and old what that had been
-// granted of the window.
+// checkGrant reports a grant that exceeds the lease request or the limit, or that decreased. had is
+// the session before the request, and old is what that session had been granted of the window.
 func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotment, a *fsm.LeaseResponse) error {
 	if !r.open {
 		return nil // a request only

@@ -27,15 +27,14 @@ func (r *leases) normalise() {
 	}
 }
 
-// dropDead drops answers that change nothing whenever they arrive: losing them is
-// always possible, so no other state is missed. They are those to a session that
-// the edge has left, and those that bring no credits and no time that it does not
-// have. Totals only grow, and so do deadlines unless all credits are given back,
-// so that stays so.
+// dropDead drops the responses that would have no effect, whenever they arrived. A response can
+// always be lost, so this omits no state. It drops responses to a session that the edge has left,
+// and responses that add neither credits nor time. These can never become useful, because totals
+// only grow, and so do deadlines unless all credits are returned.
 func (r *leases) dropDead(e *edge) {
 	switch r.w.Rule {
 	case Increments, RollBack, LateReading, ReportFirst:
-		return // there old answers do bring something
+		return // in that case old responses do have an effect
 	}
 	l := &e.lease
 	for k := range e.responses {

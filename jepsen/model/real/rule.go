@@ -1,9 +1,9 @@
 package real
 
-// A Rule is one that carries weight. A world that breaks it must be refuted, and
-// the same world with everything intact must not: that shows both that the rule
-// is needed and that the checks can fail. All of them are broken in the world
-// around the core, by doing what a program without the rule would do.
+// A Rule names a safety rule that can be disabled. The model checker must find a violation without
+// the rule, and none in the same world with it. This shows both that the rule is needed and that
+// the checks can fail. Rules are disabled in the model around the real code, which imitates a
+// program that lacks the rule.
 type Rule string
 
 // Rules of time. Those of an engine are where it is.
@@ -28,7 +28,7 @@ const (
 	KeptStamp Rule = "kept-stamp"
 )
 
-// A Refutation is a rule and a small world in which breaking it shows.
+// A Refutation pairs a rule with a small world in which disabling the rule causes a violation.
 type Refutation struct {
 	Rule Rule
 	// Intact is the world in which everything holds, and Broken the same without

@@ -195,7 +195,7 @@ func (r *slots) receive(i int, ch choice) {
 	}
 	switch {
 	case a.outcome == admitted:
-		c.giveUp() // on other answers to the same call
+		c.giveUp() // on other responses to the same call
 		c.holds, c.until = a.slot, a.until
 	case a.slot != c.holds:
 	case a.outcome == live:

@@ -50,7 +50,7 @@ func (r *slots) dropDead(i int) {
 		return q.slot != 0 && c.slots[q.slot-1] == 0 && (q.verb == aRelease || q.slot != c.holds)
 	})
 	if late {
-		return // there an old answer does bring something
+		return // in that case an old response does have an effect
 	}
 	for k := range c.responses {
 		if a := &c.responses[k]; a.until <= r.tick {

@@ -28,8 +28,8 @@ type state struct {
 
 	alike bool // Canonicalise: processes may change places as it is encoded
 
-	// No part of the state: what follows from the world and the traffic, the rooms
-	// and drivers of all engines, and what was before the newest entry.
+	// The remaining fields are not part of the state. They hold values derived from the world and
+	// the traffic, the states and drivers of all engines, and values from before the newest entry.
 	last    int      // tick
 	options []change // of the policy
 	own     uint8    // see World.own
@@ -160,7 +160,7 @@ func (s *state) form(f *codec) {
 	s.processes(f, s.w.Clients, s.formClient)
 }
 
-// formHead is what the state machine has besides records of a room.
+// serializeHead writes or reads the state machine's fields, except for the records of an engine.
 func (s *state) formHead(f *codec) {
 	p := &s.policy
 	f.instant(&s.now)

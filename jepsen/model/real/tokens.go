@@ -192,9 +192,9 @@ func (r *tokens) show(img *fsm.Image) {
 	}
 }
 
-// firstReply is what the state machine remembers of the debit with a key if that is
-// the first of all. Which answer it was does not matter to how a state goes on, so
-// all have this one.
+// firstReply returns the reply that the state machine stores for the debit with an idempotency key,
+// if that is the first debit. The content of the reply does not affect later states, so all states
+// use this one.
 func (w *World) firstReply() fsm.ReplyImage {
 	s := w.begin("tokens", func(int) bool { return false })
 	if err := s.room.do(retryDebit, choice{}); err != nil {

@@ -179,8 +179,8 @@ func (c *unitClient) take(a unitResponse) {
 	}
 }
 
-// newestSeq is the number of the edge's newest exchange. This room does not count exchanges. It treats
-// each as the newest, unless its total shows that a later one has overtaken it.
+// newestSeq is the number of the edge's newest exchange. This engine does not count exchanges. It
+// treats each as the newest, unless its total shows that a later one has overtaken it.
 const newestSeq = 2
 
 // settle serves the exchange of an edge.

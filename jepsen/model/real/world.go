@@ -8,11 +8,10 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// A World is a small cluster and its clients: how many there are, what may go
-// wrong, and how often. Every bound costs states; Leases and Calls are the smallest
-// worlds in which everything happens.
+// A World configures a small cluster and its clients: their numbers, and which faults may happen
+// how often. Raising any bound increases the number of states.
 //
-// Counts that are zero switch the thing off.
+// A count of zero disables the corresponding feature.
 type World struct {
 	Traffic []string // names of Traffics; each is explored by itself
 	Clients int      // processes that ask
@@ -50,7 +49,7 @@ type World struct {
 	raw bool // tests only: leave states as they come
 }
 
-// Faults says how often things may go wrong in one run.
+// Faults bounds the number of faults in one execution.
 type Faults struct {
 	Duplicates int // a message is delivered again after it was delivered
 	Elections  int // a node is elected
@@ -59,7 +58,7 @@ type Faults struct {
 	Steps      int // the clock steps by one of World.Jumps
 	Changes    int // the policy changes
 	Deaths     int // a client crashes
-	Forgeries  int // an adversary answers an edge in the place of its cluster
+	Forgeries  int // an adversary responds to an edge in place of its cluster
 	Restores   int // the state is restored from a snapshot. If it may be, all invariants of the machine are checked as well
 
 	Any int // all of these together
@@ -85,7 +84,7 @@ func (f *Faults) normalise() {
 	f.Any = min(f.Any, sum)
 }
 
-// Clocks says at which ends of the drift the clocks run.
+// Clocks selects which clocks run at the fast end of the drift bound, and which at the slow end.
 type Clocks string
 
 const (

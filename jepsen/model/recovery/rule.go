@@ -1,7 +1,7 @@
 package recovery
 
-// A Rule is one that a recovery rests on. A world that breaks it must be refuted, and the
-// same world with all rules must not.
+// A Rule names a safety rule of recovery that can be disabled. The model checker must find a
+// violation without the rule, and none in the same world with it.
 type Rule string
 
 const (
@@ -20,7 +20,7 @@ const (
 	SameHolders Rule = "same-holders"
 )
 
-// A Refutation is a rule and a small world in which breaking it shows.
+// A Refutation pairs a rule with a small world in which disabling the rule causes a violation.
 type Refutation struct {
 	Rule   Rule
 	Intact World

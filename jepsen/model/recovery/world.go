@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
-// A World is a small cluster with two edges, and what may happen to it.
+// A World configures a small cluster with two edges, and the faults that may happen.
 type World struct {
 	Ticks       int          // of Beat, until time ends
 	Beat        clock.Millis // between two ticks

@@ -16,8 +16,8 @@ const (
 
 var fleetKinds = []string{"Reallocate", "Join", "Leave", "Acquire", "Release"}
 
-// A Hold is the part of the limit that a node is taken to occupy when the share
-// of another is computed.
+// A Hold selects how much of the limit a node is assumed to occupy when the share of another node
+// is computed.
 type Hold string
 
 const (
@@ -36,7 +36,8 @@ func (h Hold) of(share, inflight int) int {
 	return 0
 }
 
-// A Target is the share that a node would get if nobody stood in the way.
+// A Target selects the share that a node would get if the shares of the other nodes did not
+// constrain it.
 type Target string
 
 const (

@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// A Rule says how much of the limit is reserved for a node.
+// A Rule selects how much of the limit is reserved for a node.
 type Rule string
 
 const (

@@ -27,7 +27,7 @@ type Leasing struct {
 	Words Vocabulary
 }
 
-// Vocabulary are the names that a run is told in. They do not change the model.
+// A Vocabulary selects the names that are used to print an execution. It does not change the model.
 type Vocabulary struct{ pool, credits, node string }
 
 // Leased are the words of leases from a counter, Federated those of regions that

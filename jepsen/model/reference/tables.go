@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
-// A Source says where the numbers of a row come from.
+// A Source identifies where the expected numbers of a Row come from.
 type Source string
 
 const (
@@ -16,7 +16,7 @@ const (
 	Derived   Source = "re-derived" // from the published actions; at most the maxima were published
 )
 
-// A Row is an exploration whose numbers are known.
+// A Row is an exploration together with its expected numbers.
 type Row struct {
 	System string
 	Size   string
@@ -28,8 +28,7 @@ type Row struct {
 	run model.Runner
 }
 
-// Want are the numbers of a row. Those that are not known are zero, and are not
-// compared.
+// Want holds the expected numbers of a Row. Unknown numbers are zero, and are not compared.
 type Want struct {
 	Distinct  uint64
 	Generated uint64
@@ -39,7 +38,7 @@ type Want struct {
 	Inflight  int64
 }
 
-// A Cell is one number of a row, as explored and as known.
+// A Cell holds the measured and the expected value of one number of a Row.
 type Cell struct {
 	Name string `json:"name"`
 	Got  int64  `json:"got"`

@@ -2,7 +2,7 @@ package shares
 
 import "github.com/tkcoord/tkcoord/jepsen/model"
 
-// A Refutation is a rule, and a small world in which breaking it shows.
+// A Refutation pairs a rule with a small world in which disabling the rule causes a violation.
 type Refutation struct {
 	Rule           Rule
 	Broken, Intact model.Runner

@@ -8,9 +8,10 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
-// Regions is a world with a region between the owner, which is called the root here, and an edge. To
-// the root the region is a holder; to the edge it is the owner of what it holds. Both take slots
-// from what they have. The replicas of the region have its holding and its limit in one log.
+// Regions is a model with a region between the limit's owner, here called the root, and an edge.
+// The region is a holder for the root, and the owner of its share for the edge. Both the root and
+// the region grant slots from their own capacity. The region's replicas keep its holding and its
+// limit in one log.
 type Regions struct {
 	Ticks      int8 // until time ends
 	Limit      int8 // requests in flight

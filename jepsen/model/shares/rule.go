@@ -1,7 +1,7 @@
 package shares
 
-// A Rule is one that the promise rests on. A world that breaks it must be refuted, and the same
-// world with all rules must not.
+// A Rule names a safety rule that can be disabled. The model checker must find a violation without
+// the rule, and none in the same world with it.
 type Rule string
 
 const (
@@ -27,7 +27,7 @@ const (
 	LookFirst Rule = "look-first"
 	// ReadLate: a holder counts, and reads its deadline after that.
 	ReadLate Rule = "read-late"
-	// FromResponse: a holder counts the time from when it was answered.
+	// FromResponse makes a holder count the TTL from the arrival of the response.
 	FromResponse Rule = "from-answer"
 	// GoesOn: requests go on after the deadline of their holder.
 	GoesOn Rule = "goes-on"
@@ -49,7 +49,7 @@ const (
 	SameNumbers Rule = "same-numbers"
 	// Forgotten: a policy that is deleted and made again has forgotten who holds what.
 	Forgotten Rule = "forgotten"
-	// ResponseAfterLeave: a holder that left listens to answers from before.
+	// ResponseAfterLeave makes a holder that has left accept responses to its earlier reports.
 	ResponseAfterLeave Rule = "answer-after-leave"
 	// LowerIfAsked: shares are lowered if somebody lacks something, and not because the limit
 	// came down.

@@ -8,7 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
-// A World is a concurrency limit with a few edges, and what may happen to them. Time is counted in ticks.
+// A World configures one concurrency limit, a few edges, and the faults that may happen. Time is
+// counted in ticks.
 type World struct {
 	Edges int  // one or two
 	Ticks int8 // until time ends

@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A Rule names a shortcut. The real code has no switch for it: the world changes a message or a state as
-// code with that shortcut would have made it.
+// A Rule names an unsafe shortcut. The real code has no switch for it, so the model changes a
+// message or a state as code with that shortcut would.
 type Rule string
 
 // The shortcuts.
@@ -78,7 +78,7 @@ func (s *State) breakLink(i int, l *fsm.ParentReply) {
 	}
 }
 
-// A Refutation is a shortcut, and a small world in which it breaks a promise.
+// A Refutation pairs a shortcut with a small world in which it violates an invariant.
 type Refutation struct {
 	Rule   Rule
 	Breaks string

@@ -24,7 +24,7 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
-// A World says how large the tree is, and what may happen in it.
+// A World configures the size of the tree and the events that may happen in it.
 type World struct {
 	Regions     int  // 1 or 2
 	Deep        bool // the second region is a region of the first
@@ -39,7 +39,7 @@ type World struct {
 	machines machines
 }
 
-// A Budget says how often each thing may happen.
+// A Budget bounds how often each kind of event may happen.
 type Budget struct {
 	Ticks, Requests int8
 	Returns         int8 // of edges and regions

@@ -8,9 +8,9 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// oracle are a second set of ledgers, kept from requests and responses alone and
-// in the dumbest way: the rules of the contract, spelled out, with a map and a
-// loop. They accept any answer that the contract allows and report the others.
+// An oracle is a second set of ledgers, computed only from requests and responses. It implements
+// the rules of the contract in the simplest way, independently of the state machine. It accepts
+// every response that the contract allows, and reports all others.
 type oracle struct {
 	guards      guardOracle
 	limits      map[string]escrow.Credits // of the policies in force
@@ -53,7 +53,7 @@ func (b *oracle) recordHolds(m *fsm.Machine) {
 	}
 }
 
-// An effect is an exchange that the log settled.
+// An effect is the result of an exchange that was applied from the log.
 type effect struct {
 	index  uint64
 	at     history.Time
@@ -65,8 +65,8 @@ type effect struct {
 	overtaken bool
 }
 
-// applyExchange enters one answer. repeated says that the same request was settled
-// before.
+// applyExchange checks and records the response to one lease request. repeated is true if the same
+// request has taken effect before.
 func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseResponse, repeated bool) {
 	if ans.Err != nil {
 		return

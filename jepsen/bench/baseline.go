@@ -51,7 +51,7 @@ func (y *baseline) dial(address string) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
 
-// waitReady returns once each process answers a call.
+// waitReady returns when every process has responded to a call.
 func (y *baseline) waitReady(ctx context.Context, call func(context.Context, *grpc.ClientConn) error) error {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
@@ -78,8 +78,8 @@ func (y *baseline) waitReady(ctx context.Context, call func(context.Context, *gr
 	return nil
 }
 
-// load has callers call as fast as they are answered, spread over all processes, which is faster than
-// asking one. call is given the number of the caller and of its call.
+// load runs closed-loop callers, spread over all processes, which is faster than calling one
+// process. call receives the number of the caller and the number of its call.
 func (y *baseline) load(
 	ctx context.Context, callers int, d time.Duration, call func(ctx context.Context, c *grpc.ClientConn, caller, n int) error,
 ) (sample, error) {

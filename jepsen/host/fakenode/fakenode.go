@@ -1,9 +1,9 @@
-// Package standin is a fake `tkcoord serve` for the tests of the harness itself. It accepts the
+// Package fakenode is a fake `tkcoord serve` for the tests of the harness itself. It accepts the
 // same flags, prints the same startup lines, responds to the requests that the harness sends, and
 // obeys its fault file. A test runs its own binary as the fake, which starts in milliseconds.
 //
 // This package is not a stable API.
-package standin
+package fakenode
 
 import (
 	"context"
@@ -30,11 +30,11 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Env makes a test binary a stand-in, if its TestMain calls MainIfRequested.
+// Env makes a test binary run as a fake node, if its TestMain calls MainIfRequested.
 const Env = "TKJEPSEN_STANDIN=1"
 
-// MainIfRequested runs the stand-in and ends the process if the environment says so.
-// Otherwise it returns.
+// MainIfRequested runs the fake node and exits, if the environment contains Env. Otherwise it
+// returns.
 func MainIfRequested() {
 	if name, value, _ := strings.Cut(Env, "="); os.Getenv(name) != value {
 		return
@@ -201,8 +201,8 @@ func openDirectory(data string) error {
 	}
 }
 
-// admin answers for a cluster whose leader stands in a file, n1 at first, and the
-// addresses of whose first nodes in another.
+// admin is a fake Admin service. One file holds the name of the cluster's leader, initially n1, and
+// another holds the addresses of the initial nodes.
 type admin struct {
 	tkcoordv1.UnimplementedAdminServer
 	name, leader, bootstrapFile string

@@ -151,7 +151,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 	return keys
 }
 
-// publicOrder checks that calls take effect between being sent and being answered.
+// publicOrder checks that each call takes effect between its request and its response.
 func publicOrder(x *Case, p *problems) {
 	x.checkRealTimeOrder(p)
 	keys := x.strictKeys()
@@ -187,8 +187,8 @@ func publicOrder(x *Case, p *problems) {
 	}
 }
 
-// checkRealTimeOrder checks that a call which was sent after another, or an exchange,
-// was answered comes after it in the log; a peek, no earlier.
+// checkRealTimeOrder checks that a call that was sent after another call or an exchange had
+// completed comes later in the log. A peek may also be at the same index.
 func (x *Case) checkRealTimeOrder(p *problems) {
 	var sent []*history.Op // by the time of their call
 	for _, o := range x.ops {

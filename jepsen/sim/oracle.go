@@ -8,8 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// oracle are kept outside of the system, by somebody who knows the real time: each
-// admission by budget and window, when each window ended at its owner, and the
+// An oracle observes the simulation from outside and knows the real time. It records every
+// admission by budget and window, the time at which each window ended at its owner, and the
 // committed log.
 type oracle struct {
 	w         *world
@@ -188,8 +188,8 @@ func (b *oracle) recordClockStep(n *node, e *entry) {
 	b.closeUntil(n.machine.Now(), e.made)
 }
 
-// windowOf returns the window that begins at start, nil if another one has begun since. An
-// answer of a lost cluster may arrive late.
+// windowOf returns the window that begins at start, or nil if another one has begun since. A
+// response of a lost cluster may arrive late.
 func (b *oracle) windowOf(id int, start millis, generation uint64) *window {
 	if o := b.open[id]; o != nil && o.start == start && o.generation == generation {
 		return o

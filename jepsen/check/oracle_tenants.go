@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A tenantUsage is what checks took of the budget of a Fair policy in the window until end. What edges
-// hold of it for its tenants is in the windows of the books.
+// A tenantUsage is the amount that checks took from the budget of a Fair policy in the window that
+// ends at end. The credits that edges hold for tenants are counted in the oracle's windows instead.
 type tenantUsage struct {
 	end   clock.Millis
 	units escrow.Credits

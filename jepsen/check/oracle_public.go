@@ -224,7 +224,7 @@ func (b *meterOracle) debit(p *policy.Policy, c *fsm.Debit, d *strategy.Decision
 	}
 }
 
-// A slotOracle knows the slots that are held.
+// A slotOracle tracks the slots that are held.
 type slotOracle struct {
 	held  map[string]*heldSlot // by lease id
 	fence uint64               // newest
@@ -269,7 +269,7 @@ func (b *slotOracle) shift(by clock.Millis) {
 	}
 }
 
-// idle is told for how long nothing was appended.
+// idle takes into account a period during which no entry was appended.
 func (b *slotOracle) idle(d time.Duration) {
 	if d < longIdle {
 		return
@@ -360,7 +360,7 @@ func (b *slotOracle) heartbeat(r *fsm.HeartbeatResult, now clock.Millis, at Prob
 	}
 }
 
-// publicSlots checks slots: by the books, and by what their holders say.
+// publicSlots checks slots, both with the oracle and against the records of their holders.
 func publicSlots(x *Case, p *problems) {
 	p.take(x.Replayed.oracle.held)
 	x.checkNoSlotRevived(p)
@@ -390,9 +390,9 @@ func publicSlots(x *Case, p *problems) {
 	p.stat("slots taken, reclaimed, left on purpose", "%d, %d, %d", x.Replayed.oracle.slots.taken, x.Replayed.oracle.slots.ended, left)
 }
 
-// checkNoSlotRevived checks that no slot is told to live after it was told to be reclaimed.
+// checkNoSlotRevived checks that no slot is reported as live after it was reported as reclaimed.
 func (x *Case) checkNoSlotRevived(p *problems) {
-	gone := make(map[string]*history.Op) // the first to be told
+	gone := make(map[string]*history.Op) // the first operation that reported the slot as reclaimed
 	beats := make([]*history.Op, 0)
 	for _, o := range x.ops {
 		if o.Kind == history.KindPublic && o.Public.Method == history.Heartbeat && o.Outcome == history.OK {

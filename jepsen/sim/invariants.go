@@ -29,9 +29,10 @@ func (b *oracle) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) 
 	}
 }
 
-// checkResponses checks that the cluster refused no ask of an exchange (G3), and granted no less than in
-// its earlier answers (G2). It reports whether the SDK should accept the responses. The SDK must reject
-// them if their entry also stepped the clock past the end of a window.
+// checkResponses checks that the cluster refused no lease request of an exchange (G3), and granted
+// no less than in its earlier responses (G2). It reports whether the SDK should accept the
+// responses. The SDK must reject them if their entry also stepped the clock past the end of a
+// window.
 func (w *world) checkResponses(e *edge, x *exchange, o *outcome) (possible bool) {
 	possible = true
 	for i, a := range o.Leases {

@@ -14,7 +14,7 @@ import (
 // checkEvery is how many entries go by between two visits of the whole state.
 const checkEvery = 32
 
-// A replayer reads the log: the state machine, and what was gathered so far.
+// A replayer holds the state of a replay: the state machine, and the results so far.
 type replayer struct {
 	*ReplayedLog
 	wall      history.WallClock
@@ -24,13 +24,14 @@ type replayer struct {
 	since     int // entries since the whole state was checked
 	// backup is what the next generation is made of, if it is not what a node had.
 	backup *fsm.Machine
-	// pendingPeeks are the peeks that are to be answered, by the entry after which they were.
+	// pendingPeeks holds the peeks that remain to be recomputed, by the index of the entry after
+	// which they were served.
 	pendingPeeks map[uint64][]*history.Op
 	seqs         map[escrow.HolderID]uint64 // highest number of an exchange, by holder
 }
 
-// Replay replays a log through the state machine and keeps books beside it. On the
-// way it answers the peeks among the operations once more.
+// Replay applies a log to the state machine and to the oracle. It also recomputes the responses to
+// the peeks among ops.
 func Replay(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *ReplayedLog {
 	n := &replayer{
 		ReplayedLog: &ReplayedLog{
@@ -97,7 +98,7 @@ func (n *replayer) restoreSnapshot(gap raftlog.Gap, s raftlog.Snapshot) bool {
 	return true
 }
 
-// applyEntry takes one entry. It reports false if the story cannot go on.
+// applyEntry replays one entry. It reports false if the replay cannot continue.
 func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 	n.compareSnapshots(e.Index)
 	n.Last = e.Index

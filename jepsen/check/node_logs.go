@@ -59,8 +59,8 @@ func suspicious(text string) bool {
 	return false
 }
 
-// A LogLine is a line of a node's log that may be a problem, with what follows
-// it if that is no log line: the stack of a panic.
+// A LogLine is a line of a node's output that may indicate a problem, together with any following
+// lines that are not log records, such as the stack trace of a panic.
 type LogLine struct {
 	Node string
 	N    int // line number

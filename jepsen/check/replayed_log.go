@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A Step is one entry of the log as the state machine took it.
+// A Step describes one log entry after the state machine has applied it.
 type Step struct {
 	Index uint64
 	Term  uint64
@@ -28,14 +28,15 @@ type Step struct {
 	Outstanding escrow.Credits // over all budgets, after the entry
 }
 
-// A RequestID names a request: repeats of it have the same one.
+// A RequestID identifies an exchange request. Retries of a request have the same RequestID.
 type RequestID struct {
 	Edge        string
 	Incarnation uint64
 	Seq         uint64
 }
 
-// A ReplayedLog is what the committed log says happened, in order.
+// A ReplayedLog is the result of replaying the committed log: its entries, their effects and the
+// windows of all budgets.
 type ReplayedLog struct {
 	Settings fsm.Settings
 	Steps    []Step

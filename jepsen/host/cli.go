@@ -95,7 +95,7 @@ func (n *Node) PreserveSnapshots() error {
 	return os.CopyFS(filepath.Join(to, dir), os.DirFS(filepath.Join(n.DataDir, dir)))
 }
 
-// keep writes files to the next directory of Kept.
+// keep writes files to the next of the directories that PreservedLogDirs returns.
 func (n *Node) keep(files map[string][]byte) error {
 	dir, err := n.nextKept()
 	if err != nil {

@@ -10,9 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// An engine is one kind of traffic with all that the model checker knows about it: who
-// asks for what, what the state machine keeps of it, what must hold, and which
-// rules can be broken. Another engine is another file, and a line in this list.
+// An engine models one kind of traffic: the clients' requests, the state machine's records of them,
+// the invariants, and the rules that can be disabled. To add an engine, write a new file and list
+// its engine in engines.
 type engine struct {
 	name     string
 	kinds    []kind                   // of actions, besides those that all have
@@ -23,9 +23,8 @@ type engine struct {
 
 var engines = []engine{leasing, slotting, sharing, metering, pooling, sharesOfOne, blockLeasing, tenantLeasing, stacking}
 
-// A engineState is the part of a state that belongs to its engine. Clients are numbered;
-// what is about one of them alone is written by itself, so that clients can change
-// places.
+// An engineState is the part of a state that belongs to its engine. Clients are numbered, and the
+// data of each client is serialized separately, so that clients can be permuted.
 type engineState interface {
 	// begin makes the initial state.
 	begin()
@@ -34,7 +33,7 @@ type engineState interface {
 	encode(*codec)
 	formClient(f *codec, i int)
 	formKept(f *codec, i int)
-	// normalise brings the room into normal form, see state.normalise.
+	// normalise brings the engine's state into normal form; see state.normalise.
 	normalise()
 	describe(*strings.Builder)
 	describeClient(b *strings.Builder, i int)
@@ -49,7 +48,8 @@ type engineState interface {
 	// change of it would be one.
 	policy(limit int, length clock.Millis) policy.Policy
 	changes(change) bool
-	// show adds the room's records to an image, take takes over what became of them.
+	// show adds the engine's records to an image of the state machine, and take reads them back
+	// after the machine has changed them.
 	show(*fsm.Image)
 	take(*fsm.Image) error
 	// sweepable reports whether a sweep would forget something.
@@ -68,7 +68,7 @@ type engineState interface {
 // counts are what a run reports the largest values of.
 type counts struct{ admitted, out, holders, messages int }
 
-// plain is what most rooms have in common.
+// plain has the defaults that most implementations of engineState share.
 type plain struct{ *state }
 
 func (plain) commit(*entry, choice) error { panic("no pipeline") } // World.Validate
