@@ -53,9 +53,9 @@ func liveness(x *Case, p *problems) {
 	}
 }
 
-// asksEnough is the number of requests after the faults from which on a client must have received a
+// minRequestsAfterFaults is the number of requests after the faults from which on a client must have received a
 // response.
-const asksEnough = 5
+const minRequestsAfterFaults = 5
 
 // checkClientsRecovered checks that every client that received responses before the faults, and
 // keeps sending requests, also receives a response after them. The client may have to start over to
@@ -75,7 +75,7 @@ func (x *Case) checkClientsRecovered(p *problems) {
 				}
 			}
 		}
-		if before && asked >= asksEnough && answered == 0 {
+		if before && asked >= minRequestsAfterFaults && answered == 0 {
 			p.add(Problem{At: x.Phases.Healed, Client: c.Client}, "%s asked %d times after the faults, and was never answered",
 				c.Client, asked)
 		}

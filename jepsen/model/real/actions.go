@@ -308,7 +308,7 @@ const (
 	aChange
 )
 
-func (e *entry) form(f *codec) {
+func (e *entry) serialize(f *codec) {
 	nums(f, &e.change)
 	num(f, &e.what)
 	f.instant(&e.stamp)

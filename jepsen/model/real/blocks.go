@@ -50,8 +50,8 @@ func (r *blocks) policy(limit int, length clock.Millis) policy.Policy {
 // changes: only the limit. With other windows, or made again, a budget starts over.
 func (r *blocks) changes(c change) bool { return r.plain.changes(c) }
 
-func (r *blocks) encode(f *codec) {
-	r.leases.encode(f)
+func (r *blocks) serialize(f *codec) {
+	r.leases.serialize(f)
 	f.bits(&r.exists)
 	f.instant(&r.meter.End)
 	nums(f, &r.meter.Served, &r.meter.Leased)

@@ -171,9 +171,9 @@ func advance(p clock.Sample, at clock.Nanos) clock.Sample {
 	return clock.Sample{Now: p.Now + clock.Millis(d/clock.NanosPerMilli), At: at - d%clock.NanosPerMilli}
 }
 
-// formNode writes or reads the i-th node. The leader must be none before the first is
+// serializeNode writes or reads the i-th node. The leader must be none before the first is
 // read.
-func (c *cluster) formNode(f *codec, i int) {
+func (c *cluster) serializeNode(f *codec, i int) {
 	n := &c.nodes[i]
 	leads := c.leader == i
 	f.bits(&n.fast, &n.fresh, &leads, &n.source.Leading)

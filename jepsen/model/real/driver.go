@@ -154,10 +154,10 @@ func sound(m *fsm.Machine) error {
 func (s *state) isNew(memory map[string]bool) bool {
 	d := s.driver()
 	f := s.w.writing(d.scratch[:0])
-	s.formHead(&f)
-	s.room.encode(&f)
+	s.serializeHead(&f)
+	s.room.serialize(&f)
 	for i := range s.w.Clients {
-		s.room.formKept(&f, i)
+		s.room.serializeStored(&f, i)
 	}
 	d.scratch = f.buf
 	if memory[string(f.buf)] {

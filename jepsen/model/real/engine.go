@@ -28,11 +28,11 @@ var engines = []engine{leasing, slotting, sharing, metering, pooling, sharesOfOn
 type engineState interface {
 	// begin makes the initial state.
 	begin()
-	// encode writes or reads what is about no client alone, formClient what is about
-	// one, and formKept only what the state machine keeps of it.
-	encode(*codec)
-	formClient(f *codec, i int)
-	formKept(f *codec, i int)
+	// serialize writes or reads what is about no client alone, serializeClient what is about
+	// one, and serializeStored only what the state machine keeps of it.
+	serialize(*codec)
+	serializeClient(f *codec, i int)
+	serializeStored(f *codec, i int)
 	// normalise brings the engine's state into normal form; see state.normalise.
 	normalise()
 	describe(*strings.Builder)

@@ -72,8 +72,8 @@ func (r *leases) changes(c change) bool {
 	return c.delete || p.exists && !p.deleted && (c.limit != 0 && p.limit != c.limit || c.length != 0 && int(p.length) != c.length)
 }
 
-func (r *leases) encode(f *codec) {
-	r.ledger.form(f)
+func (r *leases) serialize(f *codec) {
+	r.ledger.serialize(f)
 	num(f, &r.returns)
 	if r.open {
 		list(f, &r.lost, allotment)
@@ -84,7 +84,7 @@ func (r *leases) encode(f *codec) {
 
 func allotment(a *escrow.Allotment, f *codec) { nums(f, &a.Granted, &a.Returned, &a.Used) }
 
-func (r *leases) formKept(f *codec, i int) {
+func (r *leases) serializeStored(f *codec, i int) {
 	e := &r.edges[i]
 	x := &e.record
 	replaced := x.replaced != [4]uint64{}
@@ -107,9 +107,9 @@ func (r *leases) formKept(f *codec, i int) {
 	}
 }
 
-// formClient writes or reads an edge with its part of the pending entries.
-func (r *leases) formClient(f *codec, i int) {
-	r.formKept(f, i)
+// serializeClient writes or reads an edge with its part of the pending entries.
+func (r *leases) serializeClient(f *codec, i int) {
+	r.serializeStored(f, i)
 	e := &r.edges[i]
 	l := &e.lease
 	identity(f, &e.Holder)
@@ -121,14 +121,14 @@ func (r *leases) formClient(f *codec, i int) {
 	} else if f.reading {
 		*l = lease{}
 	}
-	list(f, &e.requests, (*request).form)
-	list(f, &e.responses, (*responseMessage).form)
+	list(f, &e.requests, (*request).serialize)
+	list(f, &e.responses, (*responseMessage).serialize)
 	for k := range r.pending {
 		mine := r.pending[k].what == aCall && r.requests[k].edge == i
 		f.bits(&mine)
 		if mine {
 			r.requests[k].edge = i
-			r.requests[k].form(f)
+			r.requests[k].serialize(f)
 		}
 	}
 }
@@ -138,7 +138,7 @@ func identity(f *codec, h *escrow.Holder) {
 	num(f, &h.Session)
 }
 
-func (q *request) form(f *codec) {
+func (q *request) serialize(f *codec) {
 	identity(f, &q.Holder)
 	num(f, &q.Seq)
 	num(f, &q.sent)
@@ -149,7 +149,7 @@ func (q *request) form(f *codec) {
 	}
 }
 
-func (a *responseMessage) form(f *codec) {
+func (a *responseMessage) serialize(f *codec) {
 	f.bits(&a.refused, &a.back)
 	num(f, &a.session)
 	num(f, &a.until)

@@ -30,7 +30,7 @@ func (w *World) unopened() ledger {
 	return ledger{window: escrow.Window{Start: w.base() - w.Length, End: w.base()}}
 }
 
-func (l *ledger) form(f *codec) {
+func (l *ledger) serialize(f *codec) {
 	f.bits(&l.open, &l.called)
 	length := l.window.End - l.window.Start
 	f.instant(&l.window.Start)

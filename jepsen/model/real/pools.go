@@ -124,7 +124,7 @@ func (r *pools) changes(c change) bool {
 	return c.delete || p.exists && !p.deleted && (c.limit != 0 && p.limit != c.limit || c.length != 0 && int(p.length) != c.length)
 }
 
-func (r *pools) encode(f *codec) {
+func (r *pools) serialize(f *codec) {
 	f.instant(&r.kept)
 	for i := range r.meters {
 		m := &r.meters[i]
@@ -135,15 +135,15 @@ func (r *pools) encode(f *codec) {
 	}
 }
 
-func (r *pools) formKept(f *codec, i int) {
+func (r *pools) serializeStored(f *codec, i int) {
 	p := &r.beside[i]
 	f.bits(&p.exists, &p.deleted)
 	nums(f, &p.prefix, &p.past)
 	f.instant(&p.until)
 }
 
-func (r *pools) formClient(f *codec, i int) {
-	r.formKept(f, i)
+func (r *pools) serializeClient(f *codec, i int) {
+	r.serializeStored(f, i)
 	num(f, &r.beside[i].began)
 }
 

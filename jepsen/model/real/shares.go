@@ -53,12 +53,12 @@ func (r *shares) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *shares) encode(f *codec) {
+func (r *shares) serialize(f *codec) {
 	nums(f, &r.admitted, &r.least, &r.most)
 	f.instant(&r.end)
 }
 
-func (r *shares) formKept(f *codec, i int) {
+func (r *shares) serializeStored(f *codec, i int) {
 	t := &r.tenants[i]
 	f.bits(&t.exists)
 	num(f, &t.Window)
@@ -66,9 +66,9 @@ func (r *shares) formKept(f *codec, i int) {
 	nums(f, &t.Credits, &t.Share, &t.Debt, &t.NextDebt)
 }
 
-func (r *shares) formClient(f *codec, i int) {
+func (r *shares) serializeClient(f *codec, i int) {
 	t := &r.tenants[i]
-	r.formKept(f, i)
+	r.serializeStored(f, i)
 	f.instant(&t.asked)
 	f.bits(&t.returned)
 	num(f, &t.has)

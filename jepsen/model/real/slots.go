@@ -90,30 +90,30 @@ func (r *slots) policy(limit int, _ clock.Millis) policy.Policy {
 
 func (r *slots) changes(c change) bool { return c.delete || r.plain.changes(c) }
 
-func (r *slots) encode(f *codec) {
+func (r *slots) serialize(f *codec) {
 	num(f, &r.most)
 	list(f, &r.orphans, instant)
 }
 
 func instant(t *clock.Millis, f *codec) { f.instant(t) }
 
-func (r *slots) formKept(f *codec, i int) { list(f, &r.clients[i].slots, instant) }
+func (r *slots) serializeStored(f *codec, i int) { list(f, &r.clients[i].slots, instant) }
 
-func (r *slots) formClient(f *codec, i int) {
+func (r *slots) serializeClient(f *codec, i int) {
 	c := &r.clients[i]
-	r.formKept(f, i)
+	r.serializeStored(f, i)
 	nums(f, &c.holds, &c.until)
-	list(f, &c.requests, (*slotRequest).form)
-	list(f, &c.responses, (*slotResponse).form)
+	list(f, &c.requests, (*slotRequest).serialize)
+	list(f, &c.responses, (*slotResponse).serialize)
 }
 
-func (q *slotRequest) form(f *codec) {
+func (q *slotRequest) serialize(f *codec) {
 	num(f, &q.verb)
 	f.bits(&q.void)
 	nums(f, &q.sent, &q.slot)
 }
 
-func (a *slotResponse) form(f *codec) {
+func (a *slotResponse) serialize(f *codec) {
 	num(f, &a.outcome)
 	nums(f, &a.slot, &a.until)
 }

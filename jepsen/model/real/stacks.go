@@ -38,9 +38,9 @@ func (r *stacks) begin() {
 	r.second = r.w.unopened()
 }
 
-func (r *stacks) encode(f *codec) {
-	r.units.encode(f)
-	r.second.form(f)
+func (r *stacks) serialize(f *codec) {
+	r.units.serialize(f)
+	r.second.serialize(f)
 	num(f, &r.charged)
 }
 

@@ -114,7 +114,7 @@ var errCorrupt = errors.New("not a state of this world")
 // Encode implements model.Model.
 func (w *World) Encode(dst []byte, s *state) []byte {
 	f := w.writing(dst)
-	s.form(&f)
+	s.serialize(&f)
 	return f.buf
 }
 
@@ -122,14 +122,14 @@ func (w *World) Encode(dst []byte, s *state) []byte {
 func (w *World) Decode(s *state, data []byte) error {
 	f := w.writing(data)
 	f.reading = true
-	s.form(&f)
+	s.serialize(&f)
 	if f.bad || len(f.buf) > 0 {
 		return errCorrupt
 	}
 	return nil
 }
 
-func (s *state) form(f *codec) {
+func (s *state) serialize(f *codec) {
 	traffic := s.traffic
 	num(f, &traffic)
 	if f.reading {
@@ -141,7 +141,7 @@ func (s *state) form(f *codec) {
 		s.leader, s.left, s.alike = -1, Faults{}, false // the rest is overwritten
 	}
 	num(f, &s.tick)
-	s.formHead(f)
+	s.serializeHead(f)
 	possible := s.w.Faults.kinds()
 	for i, n := range s.left.kinds() {
 		if *possible[i] > 0 {
@@ -153,15 +153,15 @@ func (s *state) form(f *codec) {
 		f.instant(&s.read)
 	}
 	if s.w.Pipeline > 0 {
-		list(f, &s.pending, (*entry).form)
+		list(f, &s.pending, (*entry).serialize)
 	}
-	s.processes(f, s.w.Leaders, s.formNode)
-	s.room.encode(f)
-	s.processes(f, s.w.Clients, s.formClient)
+	s.processes(f, s.w.Leaders, s.serializeNode)
+	s.room.serialize(f)
+	s.processes(f, s.w.Clients, s.serializeClient)
 }
 
 // serializeHead writes or reads the state machine's fields, except for the records of an engine.
-func (s *state) formHead(f *codec) {
+func (s *state) serializeHead(f *codec) {
 	p := &s.policy
 	f.instant(&s.now)
 	f.bits(&p.exists, &p.deleted)
@@ -171,9 +171,9 @@ func (s *state) formHead(f *codec) {
 	f.instant(&p.forgotten)
 }
 
-func (s *state) formClient(f *codec, i int) {
+func (s *state) serializeClient(f *codec, i int) {
 	f.bits(&s.fast[i])
-	s.room.formClient(f, i)
+	s.room.serializeClient(f, i)
 }
 
 // Canonicalise implements model.Symmetric. Clients are alike, and so are nodes, but

@@ -68,13 +68,13 @@ func (r *tenantLeases) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *tenantLeases) encode(f *codec) {
+func (r *tenantLeases) serialize(f *codec) {
 	f.bits(&r.edge)
 	nums(f, &r.checked, &r.most)
 	f.instant(&r.end)
 }
 
-func (r *tenantLeases) formKept(f *codec, i int) {
+func (r *tenantLeases) serializeStored(f *codec, i int) {
 	t := &r.tenants[i]
 	f.bits(&t.exists, &t.open, &t.known)
 	num(f, &t.Window)
@@ -86,9 +86,9 @@ func (r *tenantLeases) formKept(f *codec, i int) {
 	t.window.End = t.window.Start + length
 }
 
-func (r *tenantLeases) formClient(f *codec, i int) {
+func (r *tenantLeases) serializeClient(f *codec, i int) {
 	t := &r.tenants[i]
-	r.formKept(f, i)
+	r.serializeStored(f, i)
 	num(f, &t.has)
 	f.instant(&t.of)
 }

@@ -54,7 +54,7 @@ func (r *tokens) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *tokens) encode(f *codec) {
+func (r *tokens) serialize(f *codec) {
 	f.bits(&r.exists, &r.remembered, &r.counted)
 	f.instant(&r.meter.End)
 	num(f, &r.meter.Served)
@@ -62,8 +62,8 @@ func (r *tokens) encode(f *codec) {
 	f.instant(&r.end)
 }
 
-func (r *tokens) formKept(*codec, int)                 {}
-func (r *tokens) formClient(*codec, int)               {}
+func (r *tokens) serializeStored(*codec, int)          {}
+func (r *tokens) serializeClient(*codec, int)          {}
 func (r *tokens) describeClient(*strings.Builder, int) {}
 
 func (r *tokens) actions(dst []model.Action) []model.Action {

@@ -70,35 +70,35 @@ func (r *units) policy(limit int, length clock.Millis) policy.Policy {
 	return p
 }
 
-func (r *units) encode(f *codec) {
-	r.ledger.form(f)
+func (r *units) serialize(f *codec) {
+	r.ledger.serialize(f)
 	nums(f, &r.taken, &r.given)
 }
 
-func (r *units) formKept(f *codec, i int) {
+func (r *units) serializeStored(f *codec, i int) {
 	c := &r.clients[i]
 	f.bits(&c.edge, &c.record, &c.known)
 	nums(f, &c.Granted, &c.Used)
 }
 
-func (r *units) formClient(f *codec, i int) {
+func (r *units) serializeClient(f *codec, i int) {
 	c := &r.clients[i]
-	r.formKept(f, i)
+	r.serializeStored(f, i)
 	f.instant(&c.start)
 	nums(f, &c.granted, &c.used)
 	num(f, &c.until)
-	list(f, &c.requests, (*unitRequest).form)
-	list(f, &c.responses, (*unitResponse).form)
+	list(f, &c.requests, (*unitRequest).serialize)
+	list(f, &c.responses, (*unitResponse).serialize)
 }
 
-func (q *unitRequest) form(f *codec) {
+func (q *unitRequest) serialize(f *codec) {
 	f.bits(&q.void)
 	num(f, &q.sent)
 	f.instant(&q.start)
 	nums(f, &q.used, &q.want)
 }
 
-func (a *unitResponse) form(f *codec) {
+func (a *unitResponse) serialize(f *codec) {
 	f.instant(&a.start)
 	num(f, &a.granted)
 	num(f, &a.until)
