@@ -70,7 +70,7 @@ type cluster struct {
 type stats struct {
 	Seeds     int
 	Simulated time.Duration
-	Longest   time.Duration // calm until all were well again
+	Longest   time.Duration // longest recovery from a fault phase
 
 	Entries, Exchanges, Failed, Windows                   int
 	Faults, Crashes, EdgeCrashes, Fatal                   int
@@ -267,7 +267,7 @@ func (c *cluster) bootstrap(ctx context.Context) {
 	}
 }
 
-// weather is a storm: faults, one after the other.
+// weather runs a fault phase: it injects faults one after the other.
 func (c *cluster) weather() {
 	c.storms.Add(1)
 	for end := time.Now().Add(c.swarm.storm); time.Now().Before(end); time.Sleep(c.gap(c.swarm.faultGap)) {

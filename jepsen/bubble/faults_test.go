@@ -47,7 +47,7 @@ func (c *cluster) leader() *member {
 	return c.any()
 }
 
-// until schedules the end of a fault, unless the storm ends before.
+// until schedules the end of a fault, unless the fault phase ends first.
 func (c *cluster) until(d time.Duration, end func()) {
 	storm := c.storms.Load()
 	c.after(d, func() {

@@ -19,7 +19,7 @@ type swarm struct {
 	policies []policy.Policy
 	faults   []fault
 	faultGap time.Duration // mean, between two faults
-	rounds   int           // of storm and calm
+	rounds   int           // each has a fault phase and a quiet phase
 	storm    time.Duration
 
 	base, jitter time.Duration // of messages

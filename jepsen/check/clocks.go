@@ -8,7 +8,7 @@ import (
 )
 
 // clocks checks I7: that stamps never run back, that windows end and ttls last
-// as the books say, and Lemma 1 on the run's own dates.
+// as the oracle expects, and Lemma 1 on the run's own dates.
 //
 // The lemma bounds how far the cluster clock moves between two stamps by the
 // time between their makings. Those are not recorded, but bounded: stamp i was
@@ -139,8 +139,9 @@ func (x *Case) clientClocks(p *problems) {
 			if o.Kind != history.KindExchange || o.Outcome != history.OK {
 				continue
 			}
-			if before := newest[o.Lane]; before != nil && (o.Reply.Clock < before.Reply.Clock && !x.Replayed.clockSetBack(before.Reply.Index,
-				o.Reply.Index) || o.Reply.Index <= before.Reply.Index) {
+			if before := newest[o.Lane]; before != nil &&
+				(o.Reply.Clock < before.Reply.Clock && !x.Replayed.clockSetBack(before.Reply.Index,
+					o.Reply.Index) || o.Reply.Index <= before.Reply.Index) {
 				p.add(place(o), "the reply of operation %d has clock %d and index %d, the one before had %d and %d",
 					o.Op, o.Reply.Clock, o.Reply.Index, before.Reply.Clock, before.Reply.Index)
 			}

@@ -121,7 +121,8 @@ func lastWrite(x *Case, p *problems) {
 	case l.Error != "":
 		p.add(Problem{At: l.At}, "the last write failed: %s", l.Error)
 	case !x.Replayed.missing(l.Index) && l.Index > x.Replayed.Last:
-		p.add(Problem{At: l.At, Index: l.Index}, "the last write was acknowledged at index %d, the log ends at %d", l.Index, x.Replayed.Last)
+		p.add(Problem{At: l.At, Index: l.Index}, "the last write was acknowledged at index %d, the log ends at %d",
+			l.Index, x.Replayed.Last)
 	default:
 		p.stat("took", "%v", l.Took)
 		p.stat("index", "%d", l.Index)

@@ -91,7 +91,9 @@ func (b *oracle) windowTo(budget history.Budget, p *policy.Policy, end clock.Mil
 
 // applyStrictCheck enters a check that a ledger decided and returns its window, nil if it was
 // denied.
-func (b *oracle) applyStrictCheck(p *policy.Policy, key string, cost escrow.Credits, d *strategy.Decision, e *publicEffect, at Problem) *Window {
+func (b *oracle) applyStrictCheck(
+	p *policy.Policy, key string, cost escrow.Credits, d *strategy.Decision, e *publicEffect, at Problem,
+) *Window {
 	budget := history.Budget{Policy: p.Name, Key: key}
 	at.Budget = budget.String()
 	if b.isOnHold(budget, e.now) {

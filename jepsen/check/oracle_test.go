@@ -24,7 +24,9 @@ type entered struct {
 
 func (l entered) settle(b *oracle, index uint64) {
 	e := &effect{index: index, now: l.now, cmd: &fsm.Exchange{EdgeID: "e"}, result: fsm.Result{Session: l.holder}}
-	b.applyExchange(e, &fsm.LeaseRequest{Policy: "p", Key: "a", Window: l.window, Used: l.used, Returned: l.returned, Need: l.need, Want: l.want},
+	b.applyExchange(e, &fsm.LeaseRequest{
+		Policy: "p", Key: "a", Window: l.window, Used: l.used, Returned: l.returned, Need: l.need, Want: l.want,
+	},
 		&fsm.LeaseResponse{
 			Window: escrow.Window{Start: l.start, End: l.end}, Granted: l.granted, Left: l.left, Limit: l.limit, TTL: l.ttl,
 			RetryAfter: l.retry,

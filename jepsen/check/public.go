@@ -267,13 +267,15 @@ func decided(x *Case, p *problems) {
 			named++
 		}
 		if other := o.PublicReply.Other; other != nil {
-			p.add(place(o), "%s was answered %+v, and then %+v under the same idempotency key", describeCall(o.Public), *o.PublicReply, *other)
+			p.add(place(o), "%s was answered %+v, and then %+v under the same idempotency key",
+				describeCall(o.Public), *o.PublicReply, *other)
 		}
 		if e == nil {
 			continue
 		}
 		if !replyMatches(e, o.PublicReply) {
-			p.add(place(o), "%s was answered %+v, a replay of entry %d gives %+v", describeCall(o.Public), *o.PublicReply, e.index, replyOf(e))
+			p.add(place(o), "%s was answered %+v, a replay of entry %d gives %+v",
+				describeCall(o.Public), *o.PublicReply, e.index, replyOf(e))
 		}
 		if c := o.PublicReply.Clock; c != e.now {
 			p.add(place(o), "the answer says that the clock was %d, at entry %d it was %d", c, e.index, e.now)

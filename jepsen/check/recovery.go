@@ -23,7 +23,7 @@ type Recovery struct {
 	// ClockSetBack says that the clock was set back. A window that the lost cluster had opened may then
 	// be opened again, and counts as another one.
 	ClockSetBack bool
-	// HoldUntil says from when each policy gives something out.
+	// HoldUntil is the end of each policy's recovery hold, on the cluster clock.
 	HoldUntil map[string]clock.Millis
 }
 

@@ -24,7 +24,12 @@ type admission struct {
 func (x *Case) allAdmissions() (all []admission) {
 	for _, c := range x.History {
 		for _, a := range c.Admitted {
-			all = append(all, admission{WindowID: WindowID{Budget: a.Budget, Start: a.Window}, units: a.Units, at: a.Last, client: c.Client})
+			all = append(all, admission{
+				WindowID: WindowID{Budget: a.Budget, Start: a.Window},
+				units:    a.Units,
+				at:       a.Last,
+				client:   c.Client,
+			})
 		}
 	}
 	for _, o := range x.ops {
@@ -107,7 +112,10 @@ func regionEscrows(x *Case, p *problems) {
 		sums, closest, alone := make(map[WindowID]escrow.Credits), time.Hour, 0
 		for _, u := range r.allAdmissions() {
 			sums[u.WindowID] += u.units
-			w := x.Replayed.Windows[x.windowOf(&history.Admission{Budget: u.Budget, Admitted: history.Admitted{Window: u.Start, First: u.at}})]
+			w := x.Replayed.Windows[x.windowOf(&history.Admission{
+				Budget:   u.Budget,
+				Admitted: history.Admitted{Window: u.Start, First: u.at},
+			})]
 			if w == nil || w.Ended == history.Never || u.at == 0 || x.Replayed.Policies[u.Policy].RegionMinimum > 0 {
 				continue
 			}

@@ -37,7 +37,9 @@ func TestRegionVerdicts(t *testing.T) {
 			s := newStage(t, f.Policies...)
 			s.entry(fsm.ChangeRegion{Action: fsm.AddRegion, Name: "us"})
 			grant := func() escrow.Millis {
-				x := fsm.Exchange{EdgeID: "us", Incarnation: 7, Seq: s.index, Leases: []fsm.LeaseRequest{leaseRequest(hot, 0, 0, 0, 30, 30)}}
+				x := fsm.Exchange{
+					EdgeID: "us", Incarnation: 7, Seq: s.index, Leases: []fsm.LeaseRequest{leaseRequest(hot, 0, 0, 0, 30, 30)},
+				}
 				return s.entry(&fsm.RegionExchange{Exchange: x, ClusterID: "u", OwnGeneration: 1}).Results[0].Leases[0].Window.Start
 			}
 			first := grant()

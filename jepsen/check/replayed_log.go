@@ -59,8 +59,8 @@ type ReplayedLog struct {
 	Log     *raftlog.Log
 	Bridged []raftlog.Gap // replaced by a snapshot
 	Missing []raftlog.Gap // not replaced by anything
-	// Recoveries are those whose beginning is known, in their order, and SkippedIndexes counts the
-	// indexes that recoveries left out and nobody ever wrote.
+	// Recoveries lists, in order, the recoveries whose initial state is known. SkippedIndexes
+	// counts the log indexes that recoveries skipped and that were never written.
 	Recoveries     []Recovery
 	SkippedIndexes uint64
 

@@ -58,7 +58,9 @@ func TestSameRequestTwiceInOneEntry(t *testing.T) {
 				Edge: "d3", Incarnation: 7, Seq: 1, Requests: []history.LeaseRequest{{Key: key(c, cell), Need: 2, Want: 9}},
 			}},
 			Ended: p.at, Outcome: history.OK,
-			Reply: &history.Reply{Session: uint64(out.Results[0].Session), Index: out.Index, Clock: out.Now, Responses: []history.LeaseResponse{a}},
+			Reply: &history.Reply{
+				Session: uint64(out.Results[0].Session), Index: out.Index, Clock: out.Now, Responses: []history.LeaseResponse{a},
+			},
 		})
 	}
 	p.pass(5 * time.Millisecond)

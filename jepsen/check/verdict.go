@@ -5,7 +5,7 @@
 //
 // The checkers compare three sources. The clients' histories say what was admitted and
 // acknowledged, and when. The Raft log says what the cluster decided; it is replayed both through
-// the real state machine and through a deliberately simple reference ledger (the type books). The
+// the real state machine and through a deliberately simple reference ledger (the type oracle). The
 // timestamps that Raft gives to log entries place the histories and the log on one timeline.
 //
 // This package is not a stable API.

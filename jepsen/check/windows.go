@@ -42,7 +42,7 @@ type Window struct {
 	draining    bool
 }
 
-// Outstanding returns the credits that are gone or in the hands of holders.
+// Outstanding returns the credits of the window that were granted or taken, and not returned.
 func (w *Window) Outstanding() escrow.Credits { return w.Taken + w.leased() }
 
 // leased returns those that may still be spent.

@@ -48,7 +48,7 @@ type regionSimulation struct {
 	trips, bytes, budgetExchanges int
 }
 
-// RunRegionCase plays one case.
+// RunRegionCase simulates one case.
 func RunRegionCase(s RegionCase, r Rule) (RootResult, error) {
 	c, err := newCountry(s, r)
 	if err != nil {
@@ -83,7 +83,8 @@ func (c *regionSimulation) result() RootResult {
 		offered += w.offered
 	}
 	return RootResult{
-		c.simulation.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.budgetExchanges) / n, float64(c.waited) / float64(offered),
+		c.simulation.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.budgetExchanges) / n,
+		float64(c.waited) / float64(offered),
 	}
 }
 

@@ -38,7 +38,9 @@ func TestOperationsComeBack(t *testing.T) {
 	w, path := create(t, "edge-1")
 	key := w.Key("hot", "a")
 	req := &Exchange{Edge: "edge-1", Incarnation: 7, Seq: 1, Requests: []LeaseRequest{{Key: key, Need: 3, Want: 8}}}
-	reply := &Reply{Session: 1, Index: 12, Clock: 1000, Responses: []LeaseResponse{{Start: 0, End: 2000, Granted: 8, TTL: 999, Limit: 10, Left: 2}}}
+	reply := &Reply{
+		Session: 1, Index: 12, Clock: 1000, Responses: []LeaseResponse{{Start: 0, End: 2000, Granted: 8, TTL: 999, Limit: 10, Left: 2}},
+	}
 	first := w.Call(Call{Kind: KindExchange, Target: "n1", Exchange: req})
 	w.Return(Return{Op: first, At: Now(), Outcome: OK, Reply: reply})
 	lost := w.Call(Call{Kind: KindExchange, Target: "n2", Exchange: req, Repeat: first})
@@ -206,7 +208,9 @@ func TestValidate(t *testing.T) {
 }
 
 func TestWallClock(t *testing.T) {
-	w := WallClock{{Mono: 1000, Wall: 50_000, Uncertainty: 1}, {Mono: 2000, Wall: 51_000, Uncertainty: 1}, {Mono: 3000, Wall: 52_100, Uncertainty: 1}}
+	w := WallClock{
+		{Mono: 1000, Wall: 50_000, Uncertainty: 1}, {Mono: 2000, Wall: 51_000, Uncertainty: 1}, {Mono: 3000, Wall: 52_100, Uncertainty: 1},
+	}
 	for _, tt := range []struct {
 		wall int64
 		want Time

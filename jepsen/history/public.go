@@ -63,7 +63,8 @@ type SlotHold struct {
 	Lease  string `json:"lease"`
 	First  Time   `json:"f"`
 	Last   Time   `json:"l"`
-	// Abandoned: neither released nor kept until it was lost, so that it ends by itself.
+	// Abandoned is true if the client neither released the slot nor kept it until it was lost, so
+	// that the slot expires by itself.
 	Abandoned bool `json:"left,omitempty"`
 	// Wrote is the number that the resource took from the holder, 0 for none. Refused says that it refused the
 	// holder's token, and StillHeld that the slot was held after that.

@@ -2,16 +2,16 @@
 // to its own file as it runs. The reader merges the files and validates that the recording is
 // consistent.
 //
-// A file is a sequence of JSON lines: first a Head, then key names, calls, returns, and sums of
+// A file is a sequence of JSON lines: first a Header, then key names, calls, returns, and sums of
 // admissions and denials. A call is written to the operating system before its request is sent, so
 // even a client that is killed leaves no operation unrecorded. The outcome of a call is unknown if
 // the call has no return, or if it returned Info.
 //
 // Operations are recorded individually. Admissions are too numerous for that, so they are summed
-// exactly for each budget, window and time slot of a few milliseconds, together with the times of
+// exactly for each budget, window and time bucket of a few milliseconds, together with the times of
 // the first and the last admission. This loses nothing that the checkers need: limits apply to the
 // sums, and only the last admission of a window matters for the time by which the window must have
-// ended. A client that is killed loses the sums of its open time slots. That can only make the
+// ended. A client that is killed loses the sums of its open time buckets. That can only make the
 // totals too small, so it may hide a violation that lasted a few milliseconds, but it cannot
 // produce a false one.
 //

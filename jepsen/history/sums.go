@@ -67,7 +67,9 @@ func (s sums) flush(w *Writer, now Time) {
 
 func (s sums) write(w *Writer, k bucketKey, o *sum) {
 	if k.why != "" {
-		w.put(line{Denied: &Denied{Key: k.key, Reason: k.why, Units: escrow.Credits(o.units), Count: o.times, First: o.first, Last: o.last}})
+		w.put(line{
+			Denied: &Denied{Key: k.key, Reason: k.why, Units: escrow.Credits(o.units), Count: o.times, First: o.first, Last: o.last},
+		})
 		return
 	}
 	last := o.last

@@ -21,8 +21,8 @@ func (n *Node) RunCLI(ctx context.Context, args ...string) ([]byte, error) {
 	return n.cluster.tool(ctx, n.place.thread, args)
 }
 
-// RunCLI runs a command of tkcoord that asks the cluster, on a machine of its own that no fault
-// affects, and returns what it printed.
+// RunCLI runs a tkcoord command against the cluster, from a host that no fault affects, and returns
+// its output.
 func (c *Cluster) RunCLI(ctx context.Context, args ...string) ([]byte, error) {
 	var endpoints []string
 	for _, n := range c.nodes {
@@ -51,8 +51,8 @@ func (c *Cluster) tool(ctx context.Context, on *netfault.Thread, args []string) 
 	return out.Bytes(), nil
 }
 
-// PreservedLogDirs returns the directories that have the logs of a node from before recoveries, and the
-// backups that it was made of, laid out as data directories.
+// PreservedLogDirs returns the directories that hold a node's logs from before recoveries, and the
+// backups from which it was restored. Each is laid out as a data directory.
 func PreservedLogDirs(data string) ([]string, error) { return filepath.Glob(data + "-kept-*") }
 
 // PreserveLog copies the log of a node that is down, before a recovery deletes it.

@@ -92,8 +92,7 @@ func probeQuota() error {
 	return q.Close()
 }
 
-// MissingCapability returns why the cluster cannot be given a fault that needs something, ""
-// if it can.
+// MissingCapability returns the reason why the cluster lacks a capability, or "" if it has it.
 func (c *Cluster) MissingCapability(need Capability) string {
 	switch need {
 	case CanPackets, CanNetns:

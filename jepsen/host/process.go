@@ -222,9 +222,8 @@ func (p *Process) expectExit() (*execution, error) {
 	return p.life, nil
 }
 
-// ExpectExit says that the present life may end by itself, as a fault that is about
-// to be injected asks for it. withdraw says that it may no longer; it may be
-// called twice.
+// ExpectExit declares that the current execution may exit by itself, because of a fault that is
+// about to be injected. withdraw cancels the declaration, and may be called twice.
 func (p *Process) ExpectExit() (withdraw func(), err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -5,9 +5,9 @@ import (
 	"errors"
 )
 
-// StartExpectingRefusal begins a life that should end by itself before it listens, since the
-// program refuses what it finds, and returns the last line that it printed. A process
-// that listens after all is left running, and the line is empty.
+// StartExpectingRefusal starts the process, which is expected to refuse to run and to exit before
+// it listens. It returns the last line that the process printed. If the process does listen, it is
+// left running, and the line is empty.
 func (p *Process) StartExpectingRefusal(ctx context.Context) (line string, err error) {
 	l, err := p.start(1)
 	if err != nil {

@@ -34,7 +34,7 @@ type Nemesis struct {
 	Description string // what it does, for people
 	// Needs lists the capabilities that the cluster must have for this fault.
 	Needs []host.Capability
-	// ExpectedErrors are parts of log lines of level error that the fault explains.
+	// ExpectedErrors lists substrings of the error-level log lines that the fault explains.
 	ExpectedErrors []string
 	// MayLoseLeader is true if the cluster may have no leader during the fault. RandomCombinations
 	// starts such a fault last, because the others may look for a leader.

@@ -49,9 +49,10 @@ func stores() []Nemesis {
 	}
 	for _, who := range []nodeSelector{oneNode(), theLeader(), allNodes()} {
 		all = append(all, Nemesis{
-			Name:           "store-full-" + who.name,
-			MayLoseLeader:  who.breaks,
-			Description:    "let the disk of " + who.about + " be full; a node ends at its next write, and is started again when there is room",
+			Name:          "store-full-" + who.name,
+			MayLoseLeader: who.breaks,
+			Description: "let the disk of " + who.about + " be full; a node ends at its next write, " +
+				"and is started again when there is room",
 			ExpectedErrors: []string{"node stops"},
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)

@@ -52,8 +52,8 @@ func (o *Owners) Remove(pid int) {
 	delete(o.hosts, pid)
 }
 
-// HostOf returns the host at the other end, "" if it is no process that was added
-// or has just gone.
+// HostOf returns the host at the other end of a connection, or "" if the process there is unknown
+// or has just exited.
 func (o *Owners) HostOf(c net.Conn) string {
 	inode, err := peerInode(c)
 	if err != nil || inode == 0 {

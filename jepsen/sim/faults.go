@@ -44,7 +44,7 @@ func (w *world) nextFault() {
 	w.after(w.gap(w.cfg.faultGap), w.nextFault)
 }
 
-// until schedules the end of a fault, unless the storm ends before.
+// until schedules the end of a fault, unless the fault phase ends first.
 func (w *world) until(d time.Duration, end func()) {
 	storm := w.phase
 	w.after(d, func() {

@@ -2,8 +2,8 @@ package sim
 
 import "time"
 
-// beginQuietPhase ends a storm: everything is healed, and after a while all must be alive
-// again. Pauses end by themselves.
+// beginQuietPhase ends a fault phase. It heals all faults, except pauses, which end by themselves,
+// and schedules the liveness check and the next fault phase.
 func (w *world) beginQuietPhase() {
 	w.phase++
 	w.record("calm", -1, int64(w.phase), 0, 0)
@@ -25,9 +25,9 @@ func (w *world) beginQuietPhase() {
 	})
 }
 
-// checkLiveness checks what must hold once everything was whole for a while: one node
-// leads and commits, all have applied what was committed a moment ago, and every
-// edge has had a response, unless it was waiting to take its name back.
+// checkLiveness checks what must hold at the end of a quiet phase: one node leads and commits, no
+// node lags by more than maxLag entries, and every edge has received a response, unless it was
+// waiting to reclaim its ID.
 func (w *world) checkLiveness(since time.Duration) {
 	w.res.QuietPhases++
 	leads := 0

@@ -47,9 +47,16 @@ limiters:
 func regionsGuards() Workload {
 	edges := aside()
 	edges.Guards = []GuardLoad{
-		{Policy: "pool", Callers: 6, MaxDuration: 500 * time.Millisecond}, {Policy: "estimated", Callers: 6, MaxDuration: 200 * time.Millisecond},
+		{Policy: "pool", Callers: 6, MaxDuration: 500 * time.Millisecond},
+		{Policy: "estimated", Callers: 6, MaxDuration: 200 * time.Millisecond},
 	}
-	edges.Guards = append(edges.Guards, GuardLoad{Policy: "lock", Callers: 1, MaxDuration: 200 * time.Millisecond, Counts: true, Permits: true})
+	edges.Guards = append(edges.Guards, GuardLoad{
+		Policy:      "lock",
+		Callers:     1,
+		MaxDuration: 200 * time.Millisecond,
+		Counts:      true,
+		Permits:     true,
+	})
 	return Workload{
 		Name: "regions-guards",
 		Description: "edges of a root and two regions have shares of the same concurrency limits; strict checks, peeks, " +

@@ -229,7 +229,7 @@ func (r *tokens) describe(b *strings.Builder) {
 const (
 	// ForgetMeters: meters are no part of snapshots.
 	ForgetMeters Rule = "debit-forgotten"
-	// ForgetReplies: nor is what is remembered of calls with an idempotency key.
+	// ForgetReplies omits the stored replies of calls with an idempotency key from snapshots.
 	ForgetReplies Rule = "idempotency-forgotten"
 	// CutDebit: the debit that crosses the budget is counted up to the budget only.
 	CutDebit Rule = "debit-cut"
