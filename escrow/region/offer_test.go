@@ -12,13 +12,13 @@ func TestOffer(t *testing.T) {
 	// The cases are sequences of these events.
 	type event = func(*fixture)
 	var (
-		granted     event = func(f *fixture) { f.grant(100_000, 40, 5000) }
-		recalled    event = func(f *fixture) { f.grant(100_000, 40, 0) }
-		guaranteed  event = (*fixture).guarantee
-		election    event = func(f *fixture) { f.Term++ }
-		unreachable event = func(f *fixture) { f.Parent.Unreachable = true }
-		removed     event = func(f *fixture) { f.Parent.Unreachable, f.Parent.Removed = true, true }
-		newPolicies event = func(f *fixture) { f.Parent.Root.PolicyVersion++ }
+		granted     = func(f *fixture) { f.grant(100_000, 40, 5000) }
+		recalled    = func(f *fixture) { f.grant(100_000, 40, 0) }
+		guaranteed  = (*fixture).guarantee
+		election    = func(f *fixture) { f.Term++ }
+		unreachable = func(f *fixture) { f.Parent.Unreachable = true }
+		removed     = func(f *fixture) { f.Parent.Unreachable, f.Parent.Removed = true, true }
+		newPolicies = func(f *fixture) { f.Parent.Root.PolicyVersion++ }
 	)
 	wait := func(ms clock.Millis) event { return func(f *fixture) { f.Now += ms } }
 	reply := func(ms clock.Millis) event { return func(f *fixture) { f.reply(ms, rootAt(100_000+ms)) } }

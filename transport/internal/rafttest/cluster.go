@@ -157,7 +157,7 @@ func NewCluster(t testing.TB, n int, setup func(i int, n *Node)) Cluster {
 	}
 	t.Cleanup(func() {
 		for _, n := range c {
-			n.Shutdown().Error()
+			_ = n.Shutdown().Error()
 			n.Transport.Close()
 		}
 	})
