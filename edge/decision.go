@@ -52,7 +52,8 @@ const (
 	// FromRefusal means that the edge repeated an earlier denial by the cluster, that the request
 	// exceeds the policy's whole limit, or that a guard was full.
 	FromRefusal
-	// FromFail means that the cluster was unreachable and the fail policy decided.
+	// FromFail means that the fail policy decided, because the cluster was unreachable or was a
+	// region that could not reach its parent.
 	FromFail
 )
 

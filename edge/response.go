@@ -16,8 +16,8 @@ const (
 	// A key that was denied credits caches the denial, but requests credits again before the window
 	// ends, because other edges may return some. The base cache time is 1/denyCacheDivisor of the
 	// rest of the window, and at most maxDenyCacheBase. It grows with the number of lease requests
-	// that the cluster has refused in the window. All edges together therefore retry only a few
-	// dozen times, regardless of the number of edges and of denied requests.
+	// that the cluster has refused in the window, so the edges retry less often as refusals
+	// accumulate.
 	denyCacheDivisor = 32
 	maxDenyCacheBase = clock.Nanos(250 * time.Millisecond)
 	// errorCacheTTL is the longest time for which a key repeats an error from the cluster, or a

@@ -103,8 +103,8 @@ func (s Slot) Held() bool {
 }
 
 // Token returns the slot's fencing token; see [Permit.Token]. Several slots of one process may have
-// the same token. The token is 0 for a slot that the cluster does not count, which happens in
-// shadow mode and for requests that are admitted while the cluster is unreachable; see
+// the same token. The token is 0 for a slot that the cluster does not count: that of a request
+// that only Config.Shadow admits, or that is admitted while the cluster is unreachable; see
 // GuardOptions.LocalLimit. Tokens of shares are ordered only within one cluster. For a lock across
 // regions use the mode [Permits], whose tokens come from the root cluster.
 func (s Slot) Token() uint64 { return s.token }

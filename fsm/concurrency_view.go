@@ -19,7 +19,8 @@ type Occupancy struct {
 	Config concurrency.Config
 	// Limit is the concurrency limit that is currently in force.
 	Limit int64
-	// Slots is the number of slots that are held.
+	// Slots is the number of slots that Admit has granted and that are still held. It excludes
+	// permits, and requests under the shares of edges.
 	Slots int64
 	// Reclaimed counts the shares that have expired because their edge stopped reporting, over all
 	// keys of the policy.

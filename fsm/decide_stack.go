@@ -32,7 +32,8 @@ type Part struct {
 	Policy, Key string
 	Cost        int64 // in [1, strategy.MaxCost]; in a Consume it may also be 0
 	// Limit lowers the policy's limit for this request only. It is in [0, strategy.MaxCost], where
-	// 0 means the policy's limit. Only Plain policies that use ledgers accept a Limit.
+	// 0 means the policy's limit. Only a fixedWindow or non-rolling quota policy without a block
+	// (policy.Plain) accepts a Limit.
 	Limit int64
 }
 

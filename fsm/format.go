@@ -93,7 +93,8 @@ func (m *Machine) checkClusterVersion(h header, commands reader) error {
 	return nil
 }
 
-// raiseClusterVersion executes a RaiseClusterVersion. The cluster version never decreases.
+// raiseClusterVersion raises the cluster version to the log format of the current entry. It never
+// lowers the version.
 func (m *Machine) raiseClusterVersion(RaiseClusterVersion) Result {
 	m.clusterVersion = max(m.clusterVersion, m.format)
 	return Result{}

@@ -16,8 +16,8 @@ type source interface {
 	// grant records the totals of a request that has passed checkTotals, raises the holder's grant
 	// within a.supply, and fills in resp.
 	grant(a *locatedRequest, b *budget, resp *LeaseResponse)
-	// countOverspent records the usage that a known holder reports in a request that has failed
-	// checkTotals.
+	// countOverspent counts any usage beyond the grant of a known holder, in a request that has
+	// failed checkTotals.
 	countOverspent(a *locatedRequest, b *budget)
 }
 

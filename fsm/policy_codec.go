@@ -50,7 +50,7 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 }
 
 // Flags of an encoded policy. hasReference is the value of Sharing.Reference. The other flags
-// indicate optional fields, which follow at the end of the policy in this order.
+// indicate optional fields, which follow at the end of the policy in this order. Bit 2 is unused.
 const (
 	hasReference     = 1 << 0
 	hasRegionMinimum = 1 << 1

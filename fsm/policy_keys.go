@@ -132,7 +132,7 @@ func (m *Machine) checkState(key string, id uint32, rule *stateRule) error {
 	case p.statesID != id:
 		return fmt.Errorf("%q: id %d is not that of the states of policy %q", key[4:], id, p.Name)
 	case !rule.has(&p.Policy):
-		return fmt.Errorf("%q of policy %q, whose keys have none", key[4:], p.Name)
+		return fmt.Errorf("%q belongs to policy %q, which keeps no records of this kind", key[4:], p.Name)
 	}
 	return nil
 }

@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 )
 
-// Parent returns what this cluster knows about its parent. Its Owner is "" if the cluster is not a
-// region.
+// Parent returns what this cluster knows about its parent. The Owner field of the result is the
+// parent's cluster ID, or "" if this cluster is not a region.
 func (s *state) Parent() region.ParentState { return s.regions.parent }
 
 // Rates returns the bounds on clock rate error that holders of this cluster must assume: the widest

@@ -131,7 +131,8 @@ type tableSpec[V any] struct {
 	// through this spec, for example because their engine removes them itself.
 	expiresAt func(*Machine, *V) clock.Millis
 	onRemove  func(*Machine, *V)
-	// isExpired replaces expiresAt for records whose expiry is not a time on the cluster clock.
+	// isExpired replaces expiresAt for records whose expiry is not a time on the cluster clock. It
+	// needs onRemove too.
 	isExpired func(*Machine, *V) bool
 
 	// onClockStep is called for each record when the cluster clock steps from before to now. It

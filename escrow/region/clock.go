@@ -53,9 +53,9 @@ type ParentState struct {
 }
 
 // Latest returns an upper bound on the root's clock when the clock of the region's leader shows
-// now (Lemma 3 in docs/guarantees.md). Granted credits are spent by this bound. Latest returns 0
-// and false unless the clock sample is from the given term, because the clock of a new leader may
-// be behind that of the previous one.
+// now (Lemma 3 in docs/guarantees.md). The region computes lease TTLs from this bound. Latest
+// returns 0 and false unless the clock sample is from the given term, because the clock of a new
+// leader may be behind that of the previous one.
 func (p *ParentState) Latest(term uint64, now clock.Millis) (at clock.Millis, ok bool) {
 	if p.Root.Latest == 0 || p.Term != term {
 		return 0, false
@@ -63,9 +63,9 @@ func (p *ParentState) Latest(term uint64, now clock.Millis) (at clock.Millis, ok
 	return min(p.Root.Latest+p.Root.Rates.MaxElapsed(now-p.SentAt), clock.MaxInstant), true
 }
 
-// Earliest returns a lower bound on the root's clock when the region's clock shows now, or 0 before
-// the first reply. It never decreases. Windows of a guaranteed minimum open by this bound. The bound
-// may be too high if the root lost time in an election or an outage.
+// Earliest returns a low estimate of the root's clock when the region's clock shows now, or 0 before
+// the first reply. It never decreases, and it decides when the windows of a guaranteed minimum open.
+// It is a lower bound unless the root lost time in an election or an outage.
 func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
 	if p.LastReplyAt == 0 {
 		return 0

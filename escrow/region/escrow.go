@@ -112,7 +112,8 @@ func (e *Escrow) Holding() escrow.Holding {
 // Check returns an error if the invariant is broken or the window is empty.
 func (e *Escrow) Check() error {
 	if w := e.Window(); e.Free() < 0 || e.Returned > e.Granted || w.Start >= w.End {
-		return fmt.Errorf("in %v: %d are out of %d + %d − %d", w, e.Outstanding(), e.Minimum, e.Granted, e.Returned)
+		return fmt.Errorf("inconsistent escrow in window %v: outstanding %d, minimum %d, granted %d, returned %d",
+			w, e.Outstanding(), e.Minimum, e.Granted, e.Returned)
 	}
 	return nil
 }
