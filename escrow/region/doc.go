@@ -46,7 +46,7 @@
 //
 // A policy may guarantee each region a part of every window, which the root withholds from all
 // other holders. The region may spend that part even while the root is unreachable. It then opens
-// windows by a lower bound on the root's clock, and spends each window's minimum once. A minimum
+// windows by a low estimate of the root's clock, and spends each window's minimum once. A minimum
 // changes in two steps: the root sends a [MinimumUpdate], and withholds the larger of the old and
 // the new size until a [MinimumAck] says from which window on the old size is no longer in use.
 //
