@@ -64,20 +64,22 @@ type Request struct {
 // Release when the work is done.
 type Admission struct {
 	// Decision is the decision of the Binding axis. If the request is allowed, it is the decision
-	// of the limiter with the smallest Remaining, or of the guard if there is no limiter.
+	// of the limiter with the smallest Remaining, or of the guard if there is no limiter. With
+	// Config.Shadow, a limiter that would have denied the request takes precedence.
 	Decision
 	// Binding is the axis that denied the request or failed with an error. It is empty if the
 	// request is allowed.
 	Binding Axis
-	// Slot is the request's slot in the guard. It is the zero Slot if there is no guard or the
-	// request is denied.
+	// Slot is the request's slot in the guard. It is the zero Slot if there is no guard, if the
+	// request is denied, or if the guard admitted the request only because of Config.Shadow.
 	Slot
 }
 
 // Admit acquires a slot from Guard, charges 1 to Rate, and charges r.Cost to Cost. If any axis
-// denies the request, nothing is taken. Admit waits as [Guard.Acquire] and [Limiter.Check] do, and
-// returns their errors, except that it reports [ErrFull] as a denial. If it returns an error,
-// Allowed says what the fail policy decided.
+// denies the request, nothing is taken, apart from the exceptions that [CheckAll] documents. Admit
+// waits as [Guard.Acquire] and [Limiter.Check] do, and returns their errors, except that it reports
+// [ErrFull] as a denial. Allowed is valid even with an error: the fail policy or Config.Shadow may
+// have admitted the request.
 //
 // Rate and Cost are decided together, as by [CheckAll], and must belong to the same Edge.
 func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
@@ -131,8 +133,8 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 // edge cannot know when a request in flight will finish.
 const fullRetryAfter = 100 * time.Millisecond
 
-// decision converts the guard's result for a key to a Decision, with the limit and the remaining
-// capacity according to the cluster's latest response.
+// decision converts the guard's result for a key to a Decision. Limit comes from the cluster's
+// latest share. Remaining estimates the free capacity over all processes, and is 0 for a denial.
 func (g *Guard) decision(key string, allowed bool) Decision {
 	d := Decision{Allowed: allowed, Source: FromCredits, ResetAt: time.Now()}
 	if o := g.find(g.edge.keyOf(key)); o != nil {

@@ -22,15 +22,17 @@ type Batch struct {
 	// needs them.
 	LowWater int64
 	// ReturnIdle is how long a key must be unused before its credits are returned. Positive values
-	// below 10 ms count as 10 ms. The credits are returned at most twice ReturnIdle after the key's
-	// last use. If ReturnIdle is 0, the key keeps its credits until their window ends.
+	// below 10 ms count as 10 ms. While the cluster is reachable, the credits are returned within
+	// about twice ReturnIdle of the key's last use, except that a key that serves TryAllow may keep
+	// one. If ReturnIdle is 0, the key keeps its credits until their window ends.
 	ReturnIdle time.Duration
 	// EOQ, if it is not zero, makes each key learn its own batch size between 1 and 1,000,000,
 	// starting from Size.
 	EOQ EOQ
 
 	// shrinkWhenScarce lets a key hold fewer than Size credits if it is unlikely to spend them. It
-	// is set through hooks.ShrinkWhenScarce.
+	// applies if the budget is leased through a region, or if credits are scarce and other edges
+	// share the budget. It is set through hooks.ShrinkWhenScarce.
 	shrinkWhenScarce bool
 	// fromPolicy is true if the cluster sent this Batch as part of the policy, and false if it came
 	// from SetBatch.
@@ -97,12 +99,12 @@ func (b *Batch) lowWater(grantable escrow.Credits) int64 {
 	return b.LowWater
 }
 
-// maxHeld returns the largest number of credits that a key holds, unless a single request needed
-// more than Size.
+// maxHeld returns Size plus LowWater, which is the most credits that a key normally holds once its
+// waiting requests have been served.
 func (b *Batch) maxHeld() escrow.Credits { return escrow.Credits(b.Size + b.LowWater) }
 
-// keepsIdleCredits reports whether an idle key keeps its credits until the window ends. b may be
-// nil.
+// keepsIdleCredits reports whether an idle key keeps its credits until the window ends. It returns
+// false if b is nil.
 func (b *Batch) keepsIdleCredits() bool { return b != nil && b.ReturnIdle == 0 }
 
 // keepAliveInterval is the longest time between two exchanges of an edge whose idle keys keep their
@@ -111,7 +113,8 @@ func (b *Batch) keepsIdleCredits() bool { return b != nil && b.ReturnIdle == 0 }
 const keepAliveInterval = clock.Nanos(2 * time.Minute)
 
 // untilKeepAlive returns the time until the edge must send an exchange to keep its session alive.
-// It returns never if the edge has no session, or no limiter that keeps idle credits.
+// It returns the constant never if the edge has no session, or if none of its limiters has ever
+// been set to keep idle credits.
 func (e *Edge) untilKeepAlive(now clock.Nanos) clock.Nanos {
 	if !e.needsKeepAlive.Load() || e.holder.Session == 0 {
 		return never

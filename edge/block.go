@@ -71,8 +71,9 @@ func (m *Meter) failBlockDebit(name string, n int64, err error) (Decision, error
 	return m.errorDecisionLocked(k, n, err)
 }
 
-// leasedRemaining returns how much of a key's budget is left according to the latest lease
-// response, including the block that this edge holds. known is false if there is no such response.
+// leasedRemaining estimates how many tokens of a key's budget are left according to the latest
+// lease response, including the block that this edge holds. Once that response's window has ended,
+// the estimate is the whole limit. known is false if there is no such response, or it was an error.
 func (m *Meter) leasedRemaining(name string) (left int64, known bool) {
 	if m.err != nil {
 		return 0, false
@@ -102,8 +103,8 @@ func (k *Key) mayRequestBlock(at clock.Nanos) bool {
 // needed if an exchange that was already in flight brings more credits.
 const returnBlockRounds = 3
 
-// returnBlock returns the key's unspent credits, and waits until the cluster has acknowledged that
-// or ctx ends.
+// returnBlock returns the key's unspent credits, if it has any, to the cluster. It waits until the
+// cluster has responded, the wait fails, or ctx ends.
 func (k *Key) returnBlock(ctx context.Context) {
 	for range returnBlockRounds {
 		k.edge.mu.Lock()

@@ -15,8 +15,9 @@ import (
 // raised.
 const limitCacheTTL = clock.Nanos(time.Second)
 
-// A waiter is one call of Check that is waiting for a lease response for its key. n is the number
-// of credits that it needs.
+// A waiter is one caller, such as a check, a debit or a grant request, that is waiting for a lease
+// response for its key. n is the number of credits that it needs, or 0 if it only waits for the
+// response.
 type waiter struct {
 	n escrow.Credits
 	// done receives one value: nil when the lease response has arrived, or the error that ends the
@@ -28,8 +29,9 @@ type waiter struct {
 // enough credits or has a cached denial. Otherwise it waits for an exchange with the cluster, which
 // all concurrent checks of the key share. It waits for further exchanges until it gets credits, the
 // cluster has none left, or ctx ends, but for at most Config.UnavailableAfter plus
-// Config.AttemptTimeout. Under a leaky bucket policy, Check also waits for the request's turn, and
-// denies the request if ctx ends first.
+// Config.AttemptTimeout. Under a strict policy, which has no credits to lease, Check sends the
+// request to the cluster instead. Under a leaky bucket policy, Check also waits for the request's
+// turn, and denies the request if ctx ends first.
 //
 // A denial is not an error. An error means that the cluster made no decision. If the error is
 // [ErrUnavailable], Decision.Allowed follows [Config.Fail]. With every other error, including that
@@ -79,32 +81,34 @@ func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, h *hold) (Deci
 		}
 		if err := k.wait(ctx, w); err != nil {
 			if errors.Is(err, errWaitTimeout) && from == FromExchange {
-				// The cluster has responded during this check, so the timeout is not an outage.
+				// The cluster has responded at least once during this check, so do not treat the
+				// timeout as an outage.
 				err = ErrContended
 			}
 			return k.errorDecision(err)
 		}
 		if from == FromExchange {
-			// The previous response did not help: other requests took the credits, or the window is
-			// about to end.
+			// This is at least the second response. The previous one did not help, for example
+			// because other requests took the credits or the window is about to end.
 			time.Sleep(recheckDelay)
 		}
 		from = FromExchange
 	}
 }
 
-// recheckDelay is how long Check sleeps before it tries again, once two lease responses have left
-// it without credits.
+// recheckDelay is how long Check sleeps after the second lease response that it waits for, and
+// after each later one, before it tries to spend credits again.
 const recheckDelay = time.Millisecond
 
 // errWaitTimeout is the error of a request that has waited for the cluster for
-// Config.UnavailableAfter plus Config.AttemptTimeout.
+// Config.UnavailableAfter plus Config.AttemptTimeout, or for GuardOptions.MaxWait without a valid
+// share. It wraps ErrUnavailable.
 var errWaitTimeout = fmt.Errorf("%w within Config.UnavailableAfter", ErrUnavailable)
 
-// cachedDecision decides a request for which the key has no credits, if that is possible without
-// contacting the cluster: the edge has stopped, the cluster is unreachable, or a denial or an error
-// is cached. known is false if none of these applies. from is FromExchange if this check has
-// already waited for a response, and FromCredits if not.
+// cachedDecision decides a request for which the key has too few credits, if that is possible
+// without contacting the cluster: the edge has stopped, the cluster is unreachable, a denial or an
+// error is cached, or n exceeds the policy's whole limit. known is false if none of these applies.
+// from is FromExchange if this check has already waited for a response, and FromCredits if not.
 func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, known bool, err error) {
 	if err := k.edge.stopped(); err != nil {
 		d, err := k.errorDecision(err)
@@ -156,7 +160,8 @@ func (k *Key) denial(at clock.Nanos, n int64, from Source) Decision {
 }
 
 // errorDecision returns the Decision and the error for a request that failed with err. It applies
-// the fail policy if err is ErrUnavailable, and denies the request otherwise.
+// the fail policy if err wraps ErrUnavailable. Otherwise it denies the request, unless
+// Config.Shadow is set.
 func (k *Key) errorDecision(err error) (Decision, error) {
 	l := k.limiter
 	d := Decision{}
@@ -194,7 +199,8 @@ func (k *Key) addWaiter(n escrow.Credits) *waiter {
 	return w
 }
 
-// wait blocks until w is woken, ctx ends, or the edge shuts down.
+// wait blocks until w is woken, ctx ends, or the edge shuts down. It returns nil only if w was
+// woken by a lease response.
 func (k *Key) wait(ctx context.Context, w *waiter) error {
 	select {
 	case err := <-w.done:

@@ -10,9 +10,10 @@ import (
 )
 
 // Close shuts the edge down. It stops admitting requests, reports the final totals and the pending
-// tokens of meters, returns unspent credits, and stops all goroutines. It takes at most
-// Config.CloseTimeout. An error describes what could not be returned; no process can use those
-// credits until their windows end. Later calls return the same result.
+// tokens of meters, returns unspent credits, and stops all goroutines. It waits for the cluster for
+// at most Config.CloseTimeout. An error describes what could not be reported or returned; no
+// process can use such credits until their windows end. An edge that is in the state [ErrReplaced]
+// returns no credits or shares, and reports no error for that. Later calls return the same result.
 //
 // Calls of Acquire that are waiting fail with [ErrClosed] and leave their queues. The contexts of
 // all slots and permits are canceled immediately, and Close waits for up to half of CloseTimeout

@@ -87,25 +87,29 @@ type Config struct {
 	// after the first failure, the fail policy decides immediately, even for requests with short
 	// deadlines.
 	Fail Fail
-	// Shadow makes the edge decide and count requests as usual, but admit all of them. A request
-	// that would have been denied has Decision.Shadow set and is counted in [Stats].
+	// Shadow makes limiters, meters and guards decide requests as usual, but admit all of them. A
+	// request that would have been denied has Decision.Shadow set and, at a limiter or guard, is
+	// counted in [Stats]. Shadow has no effect on a [Semaphore].
 	Shadow bool
 	// MaxKeys bounds the number of keys in all limiters together, in [1, 1<<24]. Each key takes
 	// about 500 bytes. At the bound, a new key evicts a key that has been granted no credits in its
-	// window. If there is no such key, the request fails with [ErrTooManyKeys]. A key that has been
-	// granted credits is kept until its window ends, so with daily windows MaxKeys must exceed the
-	// number of distinct keys in a day.
+	// window. If the edge finds no such key, the request fails with [ErrTooManyKeys]. A key that
+	// has been granted credits is kept until its window ends, so with daily windows MaxKeys must
+	// exceed the number of distinct keys in a day. The same bound applies separately to the keys of
+	// all guards together, and to the keys of each meter.
 	MaxKeys int
 
 	// IdleAfter is how long a key must be unused before its credits are returned, from 10 ms to 1
-	// h. The credits are returned at most twice IdleAfter after the key's last use, or after an
-	// eighth of the window if they are less than a hundredth of the remaining budget. A large value
-	// withholds credits from other edges. A small value causes more exchanges for keys that are
-	// used only occasionally.
+	// h. A limiter with a Batch uses Batch.ReturnIdle instead. The credits are normally returned
+	// within twice IdleAfter of the key's last use. A key that holds a negligible part of the
+	// remaining budget, below 1%, may keep it for an eighth of the rest of the window. A large
+	// value withholds credits from other edges. A small value causes more exchanges for keys that
+	// are used only occasionally.
 	IdleAfter time.Duration
 	// Horizon is how far the forecast of a key's demand looks back and ahead, from 10 ms to 1 h. A
-	// key in steady use holds enough credits for at most Horizon or the rest of the window,
-	// whichever is shorter. A short Horizon adapts to changes sooner and causes more exchanges.
+	// key in steady use holds about enough credits for Horizon or the rest of the window, whichever
+	// is shorter. It may hold more if they are a negligible part of the budget. A short Horizon
+	// adapts to changes sooner and causes more exchanges.
 	Horizon time.Duration
 	// AttemptTimeout is the timeout of one request to one node, from 1 ms to 1 min. After it, the
 	// edge tries the next node. It must be longer than a round trip to the cluster plus a Raft
@@ -113,9 +117,9 @@ type Config struct {
 	AttemptTimeout time.Duration
 	// UnavailableAfter is how long exchanges must keep failing before the edge treats the cluster
 	// as unreachable, from 0 to 1 h. Until then, Allow and Check wait for credits; afterwards the
-	// fail policy decides immediately. No request therefore waits for credits for longer than
-	// UnavailableAfter plus AttemptTimeout. UnavailableAfter should be longer than a leader
-	// election, which takes about a second.
+	// fail policy decides immediately. They therefore never wait for credits for longer than
+	// UnavailableAfter plus AttemptTimeout, although CheckAll may wait that long more than once.
+	// UnavailableAfter should be longer than a leader election, which takes about a second.
 	UnavailableAfter time.Duration
 	// CloseTimeout bounds how long Close spends returning credits, and how long releasing a permit or
 	// leaving its queue waits for the cluster. It is from 0, which means not to wait, to 1 h.
@@ -131,8 +135,8 @@ type Config struct {
 	Monotonic func() clock.Nanos
 	// OnAdmit, if not nil, is called for every request that is admitted from leased credits, with
 	// the number of units, the lease's window, and the time of the admission according to
-	// Monotonic. It runs synchronously in Allow, TryAllow and Check, and may be called
-	// concurrently.
+	// Monotonic. It runs synchronously in the call that admits the request, such as Allow, CheckAll
+	// or Debit, and may be called concurrently.
 	OnAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
 	// Logger receives messages about an unreachable cluster, ended sessions and errors. It must not
 	// be nil.

@@ -17,8 +17,8 @@ type debitCall struct {
 	req *throttlekitv1.DebitRequest
 	// sent is the time, on the edge's clock, just before the call was first sent.
 	sent clock.Nanos
-	// pending is how many of the call's tokens are pending: already admitted by the fail policy,
-	// but not yet counted by the cluster.
+	// pending is how many of the call's tokens are pending: already admitted by the fail policy or
+	// by shadow mode after an error, but not known to be counted by the cluster.
 	pending int64
 	// maybeExecuted is true if a node may have executed the call although no response arrived.
 	maybeExecuted bool

@@ -13,21 +13,24 @@ type Decision struct {
 	// Allowed is true if the request may proceed.
 	Allowed bool
 	// Limit is the policy's limit for one window or, under a fairEscrow policy, the tenant's share
-	// of it. It is 0 if the edge does not know the limit yet.
+	// of it. In the decision of a guard, it is the concurrency limit. It is 0 if the edge does not
+	// know the limit yet, and in a decision that comes with an error from a limiter or meter.
 	Limit int64
 	// Remaining estimates how many more units can be admitted in the window. It is Held + Left, but
-	// at most Limit.
+	// at most Limit. In the decision of a guard, it estimates how many more requests can be in
+	// flight.
 	Remaining int64
 	// Held is the number of unspent credits that this edge holds. Left is the number that the
 	// cluster could still grant at its latest response. While a response is being applied, Left may
 	// come from that response and the following fields from the previous one.
 	Held, Left int64
-	// ResetAt is the end of the window on the cluster clock, and ResetAfter is the time until then.
-	// Both are zero if they are unknown.
+	// ResetAt is the end of the window on the cluster clock (the root's, for a budget that is
+	// leased through a region), and ResetAfter estimates the time until then. Each is zero if it is
+	// unknown. A guard has no window, and sets ResetAt to the current local time.
 	ResetAt    time.Time
 	ResetAfter time.Duration
 	// RetryAfter is how long the client should wait before it retries a denied request. It is 0 if
-	// the request is within the limit.
+	// the request is within the limit, or if a limiter or meter denied it because of an error.
 	RetryAfter time.Duration
 	// Window is the length of the policy's window. It is 0 for calendar windows, whose length
 	// varies, for decisions that the cluster made itself (strict policies, and debits without a
@@ -43,14 +46,16 @@ type Decision struct {
 type Source uint8
 
 const (
-	// NoSource means that the request failed with an error to which the fail policy does not apply.
+	// NoSource means that a check or debit failed with an error to which the fail policy does not
+	// apply.
 	NoSource Source = iota
-	// FromCredits means that the edge decided from the credits that it already held.
+	// FromCredits means that the edge decided from the credits that it already held, or that a
+	// guard admitted the request.
 	FromCredits
 	// FromExchange means that the request waited for a response from the cluster.
 	FromExchange
 	// FromRefusal means that the edge repeated an earlier denial by the cluster, that the request
-	// exceeds the policy's whole limit, or that a guard was full.
+	// exceeds the policy's whole limit, or that a guard rejected the request, even with an error.
 	FromRefusal
 	// FromFail means that the fail policy decided, because the cluster was unreachable or was a
 	// region that could not reach its parent.
@@ -71,27 +76,30 @@ func (s Source) String() string {
 	return "none"
 }
 
-// A keyStatus summarizes the cluster's latest response for a key. It is immutable, so that several
-// keys can share one. For that reason the remaining budget, which differs between keys, is kept in
-// Key.grantable.
+// A keyStatus summarizes the cluster's latest lease response for a key or, under a strict policy,
+// its latest denial. It is immutable, so that several keys can share one. For that reason the
+// remaining budget, which differs between keys, is kept in Key.grantable.
 type keyStatus struct {
 	// err is the error with which the cluster rejected the request. If it is set, only receivedAt
 	// is also set.
 	err error
-	// exhausted is true if the budget was too small for the request. Requests are then denied until
-	// retryAt, unless other edges return credits.
+	// exhausted is true if the cluster granted fewer credits than the key needed, or denied a
+	// strict check. Requests without credits are then expected to be denied until retryAt, although
+	// other edges may return credits earlier.
 	exhausted bool
 	// minDenied is the smallest request, in units, to which the denial applies. Smaller requests
 	// are still sent to the cluster. It is 0 unless the policy is strict.
 	minDenied int64
 	limit     escrow.Credits
-	// end is the end of the window on the cluster clock.
+	// end is the end of the window on the cluster clock, or on the root's clock for a budget that
+	// is leased through a region.
 	end clock.Millis
 	// windowEndAt is the approximate end of the window on the edge's clock.
 	windowEndAt clock.Nanos
 	// retryAt is when a denied request may succeed, on the edge's clock.
 	retryAt clock.Nanos
-	// windowLen is the length of the policy's window, or 0 for calendar windows.
+	// windowLen is the length of the policy's window, or 0 for calendar windows and strict
+	// policies.
 	windowLen clock.Millis
 	// receivedAt is when the response arrived, on the edge's clock.
 	receivedAt clock.Nanos

@@ -10,7 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
 
-// delegator implements edgehook.Delegator.
+// A delegator is an edge inside a node that leases credits in order to pass them on to the node's
+// clients, and admits no requests itself. It implements edgehook.Delegator.
 type delegator struct{ edge *Edge }
 
 func newDelegator(cfg Config) (edgehook.Delegator, error) {
@@ -31,7 +32,8 @@ func (d delegator) Close() { d.edge.Abandon() }
 // maxGrantRequest bounds the credits of one GrantRequest, so that the sum of many cannot overflow.
 const maxGrantRequest = 1 << 40
 
-// grantHandle implements edgehook.GrantHandle.
+// A grantHandle settles the credits of one Grant, which are on hold in the key's lease: Use counts
+// them as spent, and Return makes them available again. It implements edgehook.GrantHandle.
 type grantHandle struct {
 	key   *Key
 	lease *escrow.Lease
@@ -94,11 +96,13 @@ type delegationState struct {
 	// requested is the sum of the credits of the grant requests that takeGrant has not finished
 	// yet, including those whose lease response has already arrived.
 	requested escrow.Credits
-	// expect is GrantRequest.Expect of the latest grant request. sentExpect is the value that the
+	// expect is how many credits the delegator's clients need in a whole window, according to
+	// GrantRequest.Expect of the latest grant request. sentExpect is the value of expect that the
 	// latest lease request sent to the cluster.
 	expect, sentExpect int64
-	// others is the demand per window of the budget's other holders, and holders is the number of
-	// all its holders, according to the latest response.
+	// others is the expected demand, in credits per window, of the budget's other holders. holders
+	// is the number of holders whose demand the cluster counts. Both come from the latest lease
+	// response.
 	others, holders int64
 }
 
@@ -149,8 +153,8 @@ func (k *Key) delegatorRequest(l *escrow.Lease, now clock.Nanos) (escrow.LeaseRe
 // returns them.
 const delegatorReturnDelay = clock.Nanos(50 * time.Millisecond)
 
-// scheduleDelegatorReview is scheduleReview for a delegator. It schedules a review only if the key
-// has credits to return.
+// scheduleDelegatorReview schedules a review of a delegator's key after delegatorReturnDelay if the
+// key has undelegated credits of the current window to return. Otherwise it cancels the review.
 func (e *Edge) scheduleDelegatorReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	if l.Left() > 0 && now < k.windowEndAt {
 		e.due.set(k, now+delegatorReturnDelay)
@@ -159,8 +163,8 @@ func (e *Edge) scheduleDelegatorReview(k *Key, l *escrow.Lease, now clock.Nanos)
 	}
 }
 
-// reviewDelegatorKey is review for a delegator. It returns all credits of the key that have not
-// been delegated.
+// reviewDelegatorKey handles a delegator's key whose review is due: it returns to the cluster all
+// credits of the key that have not been delegated.
 func (e *Edge) reviewDelegatorKey(k *Key, l *escrow.Lease) {
 	if l.Return(l.Left()) > 0 {
 		e.queueReport(k, true)

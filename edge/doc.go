@@ -3,7 +3,8 @@
 //
 // A process opens one [Edge]. The edge leases credits from a tkcoord cluster in the background, and
 // admits most requests from those credits in nanoseconds, without a network call. All edges together
-// never admit more than the limit of a policy.
+// never admit more than the limit of a policy, unless an option such as [FailOpen] or
+// [Config.Shadow] allows it. A [Meter] can exceed its budget by less than one debit.
 //
 //	cfg := edge.DefaultConfig()
 //	cfg.Addresses = []string{"10.0.0.1:7700", "10.0.0.2:7700", "10.0.0.3:7700"}

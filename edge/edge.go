@@ -22,7 +22,8 @@ import (
 type Edge struct {
 	// origin is the offset of the edge's clock: Config.Monotonic() = now() + origin.
 	origin clock.Nanos
-	// onAdmit is a copy of Config.OnAdmit.
+	// onAdmit, if not nil, is called for each admission from leased credits. It is a copy of
+	// Config.OnAdmit.
 	onAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
 	cfg     Config
 	log     *slog.Logger
@@ -31,8 +32,8 @@ type Edge struct {
 	queue   queue
 	reports reportQueue
 	grid    clockGrid
-	// unreachable is true while exchanges have been failing for longer than
-	// Config.UnavailableAfter.
+	// unreachable becomes true when exchanges have been failing for Config.UnavailableAfter, and
+	// false with the next successful exchange.
 	unreachable atomic.Bool
 	// unreachableErr is the error that callers get while unreachable is true.
 	unreachableErr atomic.Pointer[error]
@@ -40,8 +41,9 @@ type Edge struct {
 	stopErr atomic.Pointer[error]
 	// tickets has one ticket for each caller that waits for permits or holds them.
 	tickets openTickets
-	// needsKeepAlive is true if some limiter lets idle keys keep their credits. The edge must then
-	// keep its session from expiring; see keepAliveInterval.
+	// needsKeepAlive is true once any limiter has been set to let idle keys keep their credits, and
+	// is never reset. The edge then sends an exchange at least once per keepAliveInterval, so that
+	// its session does not expire.
 	needsKeepAlive atomic.Bool
 	// replacedUntil is nonzero while another process has taken over this edge's EdgeID. It is the
 	// time, on the edge's clock, at which this edge reclaims the ID.
@@ -89,7 +91,9 @@ type Edge struct {
 	guardKeyCount int
 	// keyCount is the number of keys in all limiters together. Config.MaxKeys bounds it.
 	keyCount int
-	// evicted and tooManyKeys are reported in the Stats fields of the same names.
+	// evicted counts the limiter keys that were evicted to make room for new ones. tooManyKeys
+	// counts the requests for which a limiter or guard could not add a key because of
+	// Config.MaxKeys.
 	evicted     uint64
 	tooManyKeys uint64
 
@@ -110,8 +114,8 @@ type Edge struct {
 	// postponed has the keys that have credits to return, but keep them until an exchange shows
 	// that the cluster is reachable.
 	postponed []*Key
-	// holder is the identity under which the cluster knows this edge: cluster ID, generation,
-	// incarnation and session.
+	// holder is the identity under which the cluster knows this edge (cluster ID, generation,
+	// incarnation and session), with the sequence number of the latest exchange.
 	holder escrow.Holder
 	// finalReport has the totals from before a cluster recovery that the edge still has to report.
 	finalReport finalReport
@@ -141,28 +145,32 @@ type Edge struct {
 	trafficReportedAt clock.Nanos
 	// lastReplyAt is when the latest successful exchange completed, on the edge's clock.
 	lastReplyAt clock.Nanos
-	// closing is true once Close has begun to return all credits. The edge then prefetches no more.
+	// closing is true once Close or Abandon has stopped the leases. The edge then prefetches no
+	// more credits.
 	closing bool
 	// staleProbeAt is the earliest time, on the edge's clock, at which probeStaleKeys runs again.
 	staleProbeAt clock.Nanos
-	// consecutiveFailures counts the exchanges that have failed since the last successful one.
+	// consecutiveFailures counts the exchanges that have failed since the last successful one. It
+	// leaves out canceled exchanges, and errors that only make the edge start over as a new holder.
 	consecutiveFailures int
 	// failingSince is when the first of the consecutive failed exchanges was sent, on the edge's
 	// clock.
 	failingSince clock.Nanos
-	// rtt is the moving average of the round-trip time of exchanges.
+	// rtt is the moving average of the round-trip time of successful exchanges, without the time
+	// for which the leader delayed them on purpose.
 	rtt clock.Nanos
 
-	// These counters are reported by Stats.
+	// These fields count the successful exchanges, the lease requests in them, the failed
+	// exchanges, and the sessions that the cluster ended. Stats reports them.
 	exchanges, leaseRequests, failures, sessionsEnded uint64
 }
 
 // Open starts an edge. It waits for the first exchange with the cluster until ctx ends, but for at
 // most Config.AttemptTimeout. The caller must call [Edge.Close] when it no longer needs the edge.
 //
-// Open returns an error if cfg is invalid or a file that cfg names cannot be loaded. An unreachable
-// cluster is not an error: the edge keeps retrying, and [Config.Fail] decides requests in the
-// meantime.
+// Open returns an error if cfg is invalid, a file that cfg names cannot be loaded, or the metrics
+// cannot be registered with Config.Meter. An unreachable cluster is not an error: the edge keeps
+// retrying, and [Config.Fail] decides requests in the meantime.
 func Open(ctx context.Context, cfg Config) (*Edge, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("open edge: %w", err)
@@ -272,11 +280,13 @@ func (e *Edge) refresh() {
 	e.queue.signal()
 }
 
-// Err reports why the edge has stopped requesting credits. It returns [ErrClosed] after Close,
-// [ErrReplaced] for up to a minute after another process took over the EdgeID, and nil otherwise.
+// Err reports why the edge has stopped requesting credits. It returns [ErrClosed] after Close or
+// Abandon, [ErrReplaced] for up to a minute while the edge waits to reclaim its EdgeID from another
+// process, and nil otherwise.
 func (e *Edge) Err() error { return e.stopped() }
 
-// stopped implements Err.
+// stopped returns ErrClosed if the edge has shut down, ErrReplaced while it waits to reclaim its
+// EdgeID, and nil otherwise.
 func (e *Edge) stopped() error {
 	if err := e.stopErr.Load(); err != nil {
 		return *err

@@ -39,10 +39,11 @@ type sizer struct {
 	// batch is a copy of base with the size that was learned for the current window.
 	batch     Batch
 	predictor forecast.Predictor
-	// endAt is the end, on the edge's clock, of the window whose demand is being measured. It is 0
-	// until the first response in that window.
+	// endAt is the approximate end, on the edge's clock, of the window whose demand is being
+	// measured. It is 0 until the first response in that window.
 	endAt clock.Nanos
-	// priorDemand is the key's total demand before the window that is being measured.
+	// priorDemand is the number of credits that the key's requests had spent or been denied when
+	// the current measurement began.
 	priorDemand int64
 }
 
@@ -92,7 +93,8 @@ func (s *sizer) observe(demanded int64, predicted float64) {
 	s.batch.Size = int64(size)
 }
 
-// setWindowEnd records when the current window ends, unless that is already known. s may be nil.
+// setWindowEnd records endAt, on the edge's clock, as the end of the window that is being measured,
+// unless that end is already known. It does nothing if s is nil.
 func (s *sizer) setWindowEnd(endAt clock.Nanos) {
 	if s != nil && s.endAt == 0 {
 		s.endAt = endAt
@@ -118,8 +120,8 @@ func (l *Limiter) applyPolicyBatch(w *tkcoordv1.Batch) {
 		EOQ:        EOQ{w.OrderCost, w.StrandPenalty, w.Predicted}, fromPolicy: true,
 	}
 	if old != nil && *old == b || b.Validate() != nil {
-		// The settings are unchanged or invalid. Invalid settings come from a newer cluster version
-		// that this edge does not support.
+		// The settings are unchanged or invalid. A newer cluster version may send settings that
+		// this edge does not support.
 		return
 	}
 	if l.batch.CompareAndSwap(old, new(b)) && b.keepsIdleCredits() {

@@ -5,18 +5,20 @@ import "errors"
 // These errors report that the edge could not get a decision from the cluster, or the state of
 // slots and permits. A rate limit denial is a [Decision], not an error.
 var (
-	// ErrUnavailable means that the key has no credits and the cluster has not responded for
-	// Config.UnavailableAfter, or is a region that is cut off from its parent. The fail policy
-	// decided the request.
+	// ErrUnavailable means that the request needed the cluster and got no usable response: attempts
+	// have been failing or timing out for Config.UnavailableAfter, or the cluster is a region that
+	// is cut off from its parent. An exchange that the cluster rejects as a whole counts as a
+	// failed attempt. At a limiter or meter, the fail policy decided the request. A guard or
+	// semaphore that returns this error has granted nothing.
 	ErrUnavailable = errors.New("the cluster is unreachable and the edge has no credits")
 	// ErrOtherCluster means that the response came from a different cluster than the one this edge
 	// belongs to. An error that wraps it also wraps ErrUnavailable. See Config.ClusterID.
 	ErrOtherCluster = errors.New("a different cluster responded")
 	// ErrClosed means that the edge has been closed.
 	ErrClosed = errors.New("the edge is closed")
-	// ErrReplaced means that another process uses the same EdgeID, and has taken it over from this
-	// edge twice within a minute. This edge spends the credits that it still holds, and then denies
-	// requests. It reclaims the EdgeID after a minute.
+	// ErrReplaced means that another process uses the same EdgeID, and has taken it over again less
+	// than a minute after this edge reclaimed it. This edge spends the credits that it still holds,
+	// and then denies requests. It reclaims the EdgeID when that minute is over.
 	ErrReplaced = errors.New("another process runs with this edge_id")
 	// ErrFull means that a Guard has no capacity for the request and the caller may not wait any
 	// longer, or that Semaphore.TryAcquire would have to wait.
@@ -32,20 +34,23 @@ var (
 // does not apply, so that neither a misspelled policy name nor a flood of made-up keys can disable
 // a limit.
 var (
-	// ErrUnknownPolicy means that the cluster has no policy with this name. The edge caches the
-	// error for about a second, or until the policies change.
+	// ErrUnknownPolicy means that the cluster has no policy with this name. Limiters and guards
+	// cache the error briefly, typically for up to a second, or until the policies change.
 	ErrUnknownPolicy = errors.New("unknown policy")
-	// ErrInvalid means that an argument, such as the policy name, the key or n, is out of range.
+	// ErrInvalid means that an argument, such as the policy name, the key or n, is out of range or
+	// malformed. [Edge.Guard] also returns it for a guard that cannot be added to the edge.
 	ErrInvalid = errors.New("out of range")
-	// ErrTooManyKeys means that the edge already has Config.MaxKeys keys and cannot evict any of
-	// them yet, or that it already has limiters or meters for 10,000 policies.
+	// ErrTooManyKeys means that a new key would exceed Config.MaxKeys and the edge found no key to
+	// evict, or that the edge already has limiters or meters for 10,000 policies.
 	ErrTooManyKeys = errors.New("too many keys at this edge")
-	// ErrContended means that the cluster kept granting credits, but until the edge's timeout they
-	// were always taken by other requests first or had expired on arrival. Credits expire on
-	// arrival if the policy's window is shorter than a round trip to the cluster.
+	// ErrContended means that the cluster responded, but the request got no credits that it could
+	// use before the edge gave up. Typically other requests took the credits first, or the credits
+	// expired on arrival or while CheckAll waited for another part. Credits expire on arrival if
+	// the policy's window is shorter than a round trip to the cluster.
 	ErrContended = errors.New("the granted credits were spent or expired before the request could use them")
-	// ErrExhausted means that the cluster has reached one of its capacity limits: the number of
-	// keys of the policy, or the number of holders of the budget.
+	// ErrExhausted means that a node is overloaded, or that the cluster has reached a bound on the
+	// size of its state, such as the number of keys of the policy, of holders of a budget or share,
+	// or of semaphore tickets. It does not mean that a rate limit was reached.
 	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
 	// ErrUnsupported means that the policy does not support the operation, for example Debit on a
 	// policy without a token budget, or Check on a concurrency policy.

@@ -21,13 +21,13 @@ const (
 	// Config.MaxKeys keys, and at most once per staleProbeInterval.
 	staleProbeFillNum, staleProbeFillDen = 3, 4
 	staleProbeInterval                   = clock.NanosPerMilli * 1000
-	// evictScan is the number of slots that one insertion scans in its own limiter, and again in
-	// all other limiters together.
+	// evictScan is the largest number of hash table slots that one insertion scans for a key to
+	// evict in its own limiter, and again in all other limiters together.
 	evictScan = 512
 )
 
 // addKey returns the key of l with the given name, and adds it if necessary. It fails with
-// ErrTooManyKeys if the edge is full and no key can be evicted.
+// ErrTooManyKeys if the edge has Config.MaxKeys keys and a bounded scan finds none to evict.
 func (e *Edge) addKey(l *Limiter, name string) (*Key, error) {
 	e.tablesMu.Lock()
 	defer e.tablesMu.Unlock()
@@ -62,8 +62,9 @@ func (e *Edge) evict(l *Limiter) bool {
 	return false
 }
 
-// evictFrom scans up to *budget slots of l for a key to evict, starting where the previous scan
-// stopped. It subtracts the scanned slots from *budget, and reports whether it evicted a key.
+// evictFrom scans up to *budget slots of l's hash table for a key to evict, starting where the
+// previous scan stopped. It subtracts the scanned slots from *budget, and reports whether it
+// evicted a key.
 func (e *Edge) evictFrom(l *Limiter, budget *int) bool {
 	slots := *l.keys.slots.Load()
 	for n := min(*budget, len(slots)); n > 0; n-- {

@@ -17,7 +17,8 @@ type flushPlan struct {
 	// keys is the number of keys at the front of Edge.pending that flushAt takes into account. It
 	// is 0 if there is no plan.
 	keys int
-	// flushAt is the earliest time, on the edge's clock, by which one of those keys must be sent.
+	// flushAt is when the exchange must be sent, on the edge's clock. It is the earliest of the
+	// deadlines of those keys.
 	flushAt clock.Nanos
 }
 
@@ -39,9 +40,9 @@ func (e *Edge) canDelayFlush(now clock.Nanos) bool {
 
 // flushDelay returns how long the lease request of a queued key without waiters can be delayed. It
 // returns 0 if the key has a Batch, has no lease for the current window or does not know its limit,
-// if its credits may run out or expire during the delay, if credits are scarce (other edges may
-// need the ones that the key returns), or if the window is short (keys then prefetch only at the
-// last moment).
+// if the key is in use and its credits may run out or expire during the delay, if credits are
+// scarce (other edges may need the ones that the key returns), or if the window is short (keys then
+// prefetch only at the last moment).
 func (e *Edge) flushDelay(k *Key, now clock.Nanos) clock.Nanos {
 	l := k.lease.Load()
 	if l == nil || now >= k.windowEndAt || k.safetyFactor <= 0 || !e.hasLongWindow(k) || k.limiter.limit.Load() == 0 ||

@@ -25,8 +25,8 @@ func (g *clockGrid) observe(cluster clock.Millis, now clock.Nanos) {
 	g.offset.Store(ahead)
 }
 
-// alignDown returns the latest time on the edge's clock, no later than at, at which the cluster
-// clock shows a multiple of step.
+// alignDown returns the latest time on the edge's clock, no later than the argument at, when the
+// estimated cluster clock shows a multiple of step.
 func (g *clockGrid) alignDown(at, step clock.Nanos) clock.Nanos {
 	return at - clock.Nanos(uint64(int64(at)+g.offset.Load())%uint64(step))
 }

@@ -37,7 +37,9 @@ type Guard struct {
 	// cells is a pool of *cell, so that acquiring a slot does not allocate.
 	cells sync.Pool
 
-	// These counters are reported in the GuardStats fields of the same names.
+	// refused counts the calls that were rejected, or would have been without Config.Shadow. fenced
+	// counts how often a share expired and its slots were canceled. unguarded counts the calls that
+	// got a slot without a share during an outage.
 	refused, fenced, unguarded atomic.Int64
 }
 
@@ -53,15 +55,18 @@ type GuardOptions struct {
 	MaxWait time.Duration
 	// Mode selects whether requests are counted in this process or by the cluster.
 	Mode GuardMode
-	// LocalLimit is the number of requests per key that this process may have in flight while its
-	// share has expired and the cluster is unreachable. The policy's limit can be exceeded during
-	// that time. With a LocalLimit, an outage does not cancel the contexts of slots from a share,
-	// although it still cancels those of slots that hold permits. If LocalLimit is 0, the policy
-	// decides if it sets onCoordinatorOutage: local-only, and Config.Fail decides otherwise.
+	// LocalLimit is the number of requests per key that this process may have in flight while it
+	// has no usable share and the cluster, or a region's parent, is unreachable. The policy's limit
+	// can be exceeded during that time. With a LocalLimit, an outage does not cancel the contexts
+	// of slots from a share, although it still cancels those of slots that hold permits.
+	//
+	// If LocalLimit is 0 and the policy sets onCoordinatorOutage: local-only, the process uses its
+	// own estimate of the limit. Otherwise Config.Fail admits all such requests or none.
 	LocalLimit int64
-	// OnFenced, if not nil, is called in a new goroutine whenever the share of a key expires
-	// because it was not renewed. The contexts of the key's slots have already been canceled by
-	// then.
+	// OnFenced, if not nil, is called in a new goroutine when the share of a key expires because it
+	// was not renewed. The contexts of the key's slots from that share have already been canceled
+	// by then. OnFenced is not called for an outage during which the guard may admit requests
+	// without a share, as with LocalLimit, FailOpen or Config.Shadow.
 	OnFenced func(key string)
 }
 
@@ -69,10 +74,11 @@ type GuardOptions struct {
 type GuardMode uint8
 
 const (
-	// Auto uses Shares, except where shares would have to move between processes constantly. It
-	// uses Permits if the limit is below 4 or below twice the number of processes, and for a
-	// request that needs more than an equal share of the limit. A key on which TryAcquire has been
-	// called keeps its share.
+	// Auto uses the mode Shares, except where shares would have to move between processes
+	// constantly. It uses the mode Permits for a whole key if the limit is below 4 or below twice
+	// the number of processes, unless TryAcquire has been called on that key. It also uses permits
+	// for a single request that is larger than this process's share, if the request needs more than
+	// an equal share of the limit or, with MaxWaiting, has waited for a heartbeat interval.
 	Auto GuardMode = iota
 	// Shares counts all requests locally, against this process's share. A request that needs more
 	// than an equal share of the limit is rejected if it is still waiting after one heartbeat
@@ -80,7 +86,7 @@ const (
 	Shares
 	// Permits sends each request to the cluster, as a [Semaphore] does. Requests of all processes
 	// are served in order of arrival, and each costs a round trip. TryAcquire always fails in this
-	// mode.
+	// mode, unless Config.Shadow is set.
 	Permits
 )
 
@@ -116,17 +122,18 @@ func (e *Edge) Guard(policy string, o GuardOptions) (*Guard, error) {
 func (g *Guard) Policy() string { return g.policy }
 
 // Acquire returns a slot for work that counts as n requests (1 if n <= 0). The caller must release
-// the slot when the work is done. Callers are served in order of arrival.
+// the slot when the work is done. Callers that wait for this process's share are served in order of
+// arrival.
 //
 // If this process's share is full but the limit appears to have capacity, Acquire waits for a
 // larger share. That usually takes a few milliseconds and, without GuardOptions.MaxWaiting, at most
 // Config.UnavailableAfter plus Config.AttemptTimeout. If the limit itself is reached, Acquire waits
 // only if MaxWaiting allows it.
 //
-// Acquire can fail with [ErrFull], the error of ctx, [ErrUnavailable], [ErrInvalid] (also if n
-// exceeds the policy's minLimit), [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted],
-// [ErrReplaced] or [ErrClosed]. With Config.Shadow it never fails, and never waits for other
-// requests to finish.
+// Acquire can fail with [ErrFull], the error of ctx, [ErrUnavailable], [ErrInvalid] (for example if
+// n exceeds the policy's minLimit), [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted],
+// [ErrRefused], [ErrReplaced] or [ErrClosed]. With Config.Shadow it never fails, and never waits
+// for other requests to finish.
 func (g *Guard) Acquire(ctx context.Context, n int64) (Slot, error) { return g.AcquireKey(ctx, "", n) }
 
 // TryAcquire is like Acquire but never waits. It therefore rejects the first request, when the
@@ -134,8 +141,9 @@ func (g *Guard) Acquire(ctx context.Context, n int64) (Slot, error) { return g.A
 func (g *Guard) TryAcquire(n int64) (Slot, bool) { return g.TryAcquireKey("", n) }
 
 // AcquireKey is like Acquire, for a policy that has a separate limit for each key (perKey). The key
-// must be valid UTF-8. A key that is unused for a few seconds is evicted. AcquireKey fails with
-// [ErrTooManyKeys] if more than Config.MaxKeys keys would be in use.
+// must be valid UTF-8. A non-empty key that is unused for six heartbeat intervals is evicted.
+// AcquireKey fails with [ErrTooManyKeys] if the edge's guards would together have more than
+// Config.MaxKeys keys.
 func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, error) {
 	n = max(n, 1)
 	for {
@@ -160,7 +168,8 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 	}
 }
 
-// TryAcquireKey is like AcquireKey but never waits. See [Guard.TryAcquire].
+// TryAcquireKey is like AcquireKey but never waits. It therefore rejects the first request for a
+// key, when the process has no share of that key yet.
 func (g *Guard) TryAcquireKey(key string, n int64) (Slot, bool) {
 	n = max(n, 1)
 	o, err := g.keyFor(key)
@@ -249,7 +258,8 @@ type GuardStats struct {
 	// Limit is the current concurrency limit of one key, according to the cluster's latest
 	// response. It is the maximum over all keys.
 	Limit int64
-	// Share is the number of requests that this process may have in flight.
+	// Share is the number of requests that this process may have in flight under its unexpired
+	// shares.
 	Share int64
 	// InUse is the number of requests in flight in this process, including those that hold permits.
 	InUse int64
@@ -257,10 +267,11 @@ type GuardStats struct {
 	Waiting int64
 	// Refused counts the calls that were rejected, or would have been without Config.Shadow.
 	Refused int64
-	// Fenced counts how often a share expired because it was not renewed.
+	// Fenced counts how often a share expired because it was not renewed, and the contexts of its
+	// slots were canceled.
 	Fenced int64
-	// Unguarded counts the calls that got a slot without a share, while the cluster was
-	// unreachable.
+	// Unguarded counts the calls that got a slot without a share, while the cluster or a region's
+	// parent was unreachable.
 	Unguarded int64
 }
 

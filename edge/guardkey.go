@@ -30,9 +30,10 @@ type guardKey struct {
 	edge  *Edge
 	guard *Guard
 	epoch atomic.Pointer[shareEpoch]
-	// token is the fencing token for new slots. It is a copy of holding.Applied.
+	// token is the fencing token for new slots: the generation of the latest share that was
+	// applied, which is the latest nonzero value of holding.Applied.
 	token atomic.Uint64
-	// peak is the highest in-flight count since the last heartbeat.
+	// peak is the highest number of requests in flight under the share since the last heartbeat.
 	peak atomic.Int64
 	// localEstimate is the concurrency limit that this edge's own adaptive estimator allows, or
 	// math.MaxInt64 if the edge has no estimator.
@@ -40,8 +41,8 @@ type guardKey struct {
 	// slowPath is true if a new request must not take a slot directly, because other callers are
 	// waiting or the key uses permits.
 	slowPath atomic.Bool
-	// wakeOnRelease is true if releasing a slot must call review, because a local caller or the
-	// cluster is waiting for requests to finish.
+	// wakeOnRelease is true if releasing a slot must call review, because a local caller, the
+	// cluster or Edge.Close is waiting for requests to finish.
 	wakeOnRelease atomic.Bool
 	// adaptive is true if the policy's limit is adaptive, so that Release must record samples.
 	adaptive atomic.Bool
@@ -53,22 +54,25 @@ type guardKey struct {
 
 	samples samples
 
-	// mu guards the remaining fields, and all writes to the fields above except those on the fast
-	// path of a request. The lock order is Edge.mu, mu, Edge.tablesMu.
+	// mu guards the remaining fields, and writes to the fields above, except the writes that a
+	// request makes when it takes or releases a slot. samples has its own mutex, which also guards
+	// writes to localEstimate. The lock order is Edge.mu, mu, Edge.tablesMu.
 	mu sync.Mutex
 	// holding is the protocol state of the share. Its Word is only a copy of word, which
 	// loadHolding refreshes.
 	holding share.Holding
-	// config has the policy's concurrency settings. It is zero before the first response.
+	// config has the policy's concurrency settings. It is zero until a response has brought a
+	// share.
 	config concurrency.Config
-	// problem is the error with which the cluster rejected the latest report, or nil.
+	// problem is the error with which the cluster rejected the latest report, or nil. It is nil if
+	// a region only waits for its parent or cannot reach it.
 	problem error
 	// endErr is errKeyEvicted or ErrClosed once the key has permanently stopped admitting requests.
 	endErr error
 
 	// waiters is the FIFO queue of *guardWaiter that wait for capacity in the share.
 	waiters list.List
-	// wanted is the sum of n over all waiters.
+	// wanted is the number of requests that the callers in waiters need together.
 	wanted int64
 	// tickets is the number of callers that are waiting for permits from the cluster.
 	tickets int
@@ -88,8 +92,8 @@ type guardKey struct {
 
 	// demand tracks the recent peak of the key's requests, from which want sizes the share.
 	demand share.Demand
-	// refused is the number of requests that were rejected since the last report. They count as
-	// demand.
+	// refused is the number of requests that were rejected for lack of capacity since the last
+	// report. A call for n requests adds n. They count as demand.
 	refused int64
 	// usedAt is when the key was last seen in use, on the edge's clock.
 	usedAt clock.Nanos
@@ -103,13 +107,14 @@ type guardKey struct {
 	// reportQueued is true while the key's report is waiting for an exchange or is part of the
 	// exchange in flight.
 	reportQueued bool
-	// timer calls review at timerAt.
+	// timer calls review at timerAt, which is on the edge's clock.
 	timer   *time.Timer
 	timerAt clock.Nanos
 }
 
-// A shareEpoch is a period during which a share was renewed without a gap. All slots of an epoch
-// share one context, which is canceled when the share expires.
+// A shareEpoch is a period during which a share was not fenced. All slots of an epoch share one
+// context, which is canceled when the share is fenced or the key ends. A slot that holds permits
+// has an epoch of its own, with the permit's context and only ctx and isValid set.
 type shareEpoch struct {
 	// until is the share's deadline on the edge's clock. It is a copy of holding.Deadline.
 	until  atomic.Int64
@@ -137,8 +142,8 @@ func newGuardKey(g *Guard, key string) *guardKey {
 
 func (o *guardKey) count() share.Word { return share.Word(o.word.Load()) }
 
-// takeInTurn is take for a newly arrived request. It fails if the request would overtake waiting
-// callers or must use permits.
+// takeInTurn counts n newly arrived requests against the share and returns their slot. It returns
+// the zero Slot if they would overtake waiting callers, if the key uses permits, or if take fails.
 func (o *guardKey) takeInTurn(n int64) Slot {
 	if o.slowPath.Load() {
 		return Slot{}
@@ -266,9 +271,9 @@ func (o *guardKey) publish() {
 	o.epoch.Load().until.Store(int64(h.Deadline))
 }
 
-// fence ends the current epoch and cancels the context of its slots if the share has expired,
-// unless a local limit applies. The size of the share is unchanged, and the share becomes usable
-// again with the next response.
+// fence ends the current epoch and cancels the context of its slots if the share has expired. It
+// does not if localLimit is positive, unless the cluster rejected the latest report. The size of
+// the share is unchanged, and the share becomes usable again with the next response that renews it.
 func (o *guardKey) fence(now clock.Nanos) {
 	h, g := &o.holding, o.guard
 	if h.Deadline <= 0 || now < h.Deadline || o.localLimit() > 0 && o.problem == nil {
@@ -319,8 +324,8 @@ func (o *guardKey) takeOrLocal(n int64, now clock.Nanos) Slot {
 	return s
 }
 
-// end permanently stops the key from admitting requests. It cancels the context of its slots, and
-// fails all waiters with err.
+// end permanently stops the key from admitting requests. It cancels the context of the slots that
+// count against its share, and fails all waiters with err.
 func (o *guardKey) end(err error) {
 	o.endErr = err
 	o.word.And(share.MaxShare) // Set the share to 0 and keep the in-flight count.

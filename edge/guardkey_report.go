@@ -22,11 +22,12 @@ const (
 	// lingerPerHolder, multiplied by the number of holders, is how long the leader may delay an
 	// urgent report in order to commit it together with those of other edges.
 	lingerPerHolder = clock.NanosPerMilli / 50
-	// idleHeartbeats is the number of heartbeat intervals without a request after which a key is
-	// evicted.
+	// idleHeartbeats is the number of heartbeat intervals without a request after which a non-empty
+	// key is evicted.
 	idleHeartbeats = 6
 	// sampleReportInterval is the average interval, over all edges together, between reports whose
-	// only purpose is to deliver latency samples so that an adaptive limit can grow.
+	// only purpose is to deliver latency samples so that an adaptive limit can grow. It also serves
+	// as the pause between the reports of a key that has no valid share.
 	sampleReportInterval = 50 * clock.NanosPerMilli
 )
 
@@ -39,10 +40,10 @@ func (o *guardKey) heartbeatInterval() clock.Nanos {
 	return clock.Nanos(o.config.Heartbeat) * clock.NanosPerMilli
 }
 
-// nextHeartbeat returns the time of the key's next heartbeat. All keys of an edge with the same
-// interval have their heartbeats at the same time, so that they share an exchange. The time is
-// aligned to the cluster clock, so that about one in heartbeatPhases edges reports at the same
-// instant.
+// nextHeartbeat returns the time of the key's next heartbeat, on the edge's clock. All keys of an
+// edge with the same interval have their heartbeats at the same time, so that they share an
+// exchange. The time is aligned to the cluster clock, so that about one in heartbeatPhases edges
+// reports at the same instant.
 func (o *guardKey) nextHeartbeat(now clock.Nanos) clock.Nanos {
 	every := o.heartbeatInterval()
 	phase := every / heartbeatPhases
@@ -72,9 +73,9 @@ func (o *guardKey) want() int64 {
 	return min(o.demand.Want(), o.localEstimate.Load(), concurrency.MaxMaxLimit)
 }
 
-// urgentAt returns the time at which the key should send a report ahead of its heartbeat, for
-// example to get a larger share or to confirm a smaller one. It returns never if a report would
-// only renew the share.
+// urgentAt returns the time, on the edge's clock, at which the key should send a report ahead of
+// its heartbeat, for example to get a larger share or to confirm a smaller one. It returns the
+// constant never if an early report would not help.
 func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 	h, want, holders := o.loadHolding(), o.want(), o.lastShare.Load().Holders
 	switch {

@@ -123,8 +123,9 @@ func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
 	return c, nil
 }
 
-// maxWaiting returns how many callers may wait for other requests to finish. Callers that only wait
-// for the cluster to grant a larger share do not count against this bound.
+// maxWaiting returns how many callers may wait for other requests to finish, which is none with
+// Config.Shadow. Callers that only wait for the cluster to grant a larger share do not count
+// against this bound.
 func (o *guardKey) maxWaiting() int {
 	if o.edge.cfg.Shadow {
 		return 0
@@ -169,8 +170,10 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 	return nil
 }
 
-// attainableShare estimates the largest share that this edge can get soon: the part of the limit
-// that the other holders do not use, or an equal share of the limit if that is more.
+// attainableShare estimates the largest share that this edge can get soon. With a valid share, that
+// is the largest of the current share, the part of the limit that the other holders do not use, and
+// an equal share of the limit, but at most localEstimate. While the key is isolated, it is the
+// local limit.
 func (o *guardKey) attainableShare(now clock.Nanos) int64 {
 	switch f := o.lastShare.Load(); {
 	case o.isIsolated(now):
@@ -221,8 +224,8 @@ func (o *guardKey) pruneWaiters(now clock.Nanos) {
 	})
 }
 
-// failWaiters calls errFor for each waiter in order, and ends the wait of those for which errFor
-// returns an error.
+// failWaiters calls errFor for each waiter, oldest first, and ends the wait of those for which
+// errFor returns an error.
 func (o *guardKey) failWaiters(errFor func(*guardWaiter) error) {
 	for at := o.waiters.Front(); at != nil; {
 		c := at.Value.(*guardWaiter)
@@ -233,7 +236,8 @@ func (o *guardKey) failWaiters(errFor func(*guardWaiter) error) {
 	}
 }
 
-// finishWaiter removes c from the queue and sends it err, which is nil if c has a slot.
+// finishWaiter removes c from the queue and sends it err, which is nil if c has a slot. If err is
+// errUsePermits, c counts as waiting for permits from now on.
 func (o *guardKey) finishWaiter(c *guardWaiter, err error) {
 	o.waiters.Remove(c.elem)
 	o.wanted, c.elem = o.wanted-c.n, nil
@@ -244,8 +248,9 @@ func (o *guardKey) finishWaiter(c *guardWaiter, err error) {
 	c.done <- err
 }
 
-// chooseMode decides whether all requests of the key use permits instead of the share. See
-// GuardMode.
+// chooseMode decides whether all requests of the key use permits instead of the share. They do in
+// the mode Permits, and in the mode Auto if the limit is too small to divide among the holders and
+// usedTryAcquire is false.
 func (o *guardKey) chooseMode(now clock.Nanos) {
 	f, mode := o.lastShare.Load(), o.guard.opts.Mode
 	limitTooSmall := f.Holders > 0 && f.Limit < 2*max(f.Holders, 2)
@@ -263,9 +268,10 @@ func (o *guardKey) mayUsePermits(now clock.Nanos) bool {
 	return o.guard.opts.Mode != Shares && now < o.holding.Deadline && !o.edge.unreachable.Load()
 }
 
-// needsPermits reports whether a call for n requests must use permits instead of the share. That
-// includes a call that needs more than an equal share: two edges that each waited for more than
-// half of the limit would both get half, and neither could proceed.
+// needsPermits reports whether a call for n requests must use permits instead of the share. It is
+// false unless mayUsePermits is true. Permits are needed if the whole key uses them, or if n
+// exceeds both the current share and an equal share: two edges that each waited for more than half
+// of the limit would both get half, and neither could proceed.
 func (o *guardKey) needsPermits(n int64, now clock.Nanos) bool {
 	f := o.lastShare.Load()
 	return o.mayUsePermits(now) && (o.permitModeSince != 0 || n > o.count().Share() && n*f.Holders > f.Limit)

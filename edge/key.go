@@ -12,18 +12,19 @@ import (
 // A Key is the state of one key of a policy at this edge. A caller that uses the same key often can
 // get it once from [Limiter.Key] and save the lookup. A Key is safe for concurrent use.
 type Key struct {
-	// The fields up to nonBlocking are those that an admission reads. They fill one 64-byte cache
-	// line.
+	// The fields up to and including nonBlocking are those that an admission reads. They fill one
+	// 64-byte cache line.
 	hash uint64
 	name string
-	// lease holds the key's credits. Each window has a new lease. It is nil before the first
-	// response.
+	// lease holds the key's credits. Each window has a new lease. It is nil before the first lease
+	// response, and again after the edge has started over as a new holder.
 	lease atomic.Pointer[escrow.Lease]
 	// lowWater triggers an exchange for more credits when the lease has this many credits or fewer.
 	// A negative value disables that.
 	lowWater atomic.Int64
-	// piggybackMark is like lowWater, but the key only joins an exchange that is sent for other
-	// keys. It is at least lowWater.
+	// piggybackMark is the number of remaining credits at or below which the key joins an exchange
+	// that is sent for other keys, without causing one. It is at least lowWater, and a negative
+	// value disables it.
 	piggybackMark atomic.Int64
 	edge          *Edge
 	// state says where the key is in the exchange cycle. Only a goroutine that holds Edge.mu moves
@@ -43,24 +44,25 @@ type Key struct {
 	// nonBlocking is true once TryAllow has been called. Such callers cannot wait for credits, so
 	// the key prefetches more eagerly.
 	nonBlocking atomic.Bool
-	// deniedFromCache is true if a request got a cached denial since the key's last review. The
-	// review counts that as activity.
+	// deniedFromCache is true if a call of Allow or Check got a cached denial since the key's last
+	// review. The review treats that as activity.
 	deniedFromCache atomic.Bool
-	// hasWaiters is false if waiters is empty, which lets the loop skip the mutex. It is written
-	// with mu held.
+	// hasWaiters is false only if waiters is empty, which lets the loop skip the mutex. It may stay
+	// true after the last waiter has given up. It is written with mu held.
 	hasWaiters atomic.Bool
 	limiter    *Limiter
 	// denyCachedUntil is the time, on the edge's clock, until which requests that find no credits
 	// get the cached denial or error instead of causing an exchange.
 	denyCachedUntil atomic.Int64
-	// missed is the size of the largest request for which TryAllow had no credits, and which no
-	// lease response has covered yet.
+	// missed is the size, in credits, of the largest request that found too few credits without
+	// becoming a waiter, as in TryAllow, and that no lease response has covered yet. It is 0 if
+	// there is none.
 	missed atomic.Int64
 	// status summarizes the cluster's latest response for the key. It is nil before the first
-	// response.
+	// response, and is reset to nil when the edge starts over or learns that the policy is strict.
 	status atomic.Pointer[keyStatus]
-	// grantable is the number of credits that the cluster could still grant at its latest response.
-	// It is only informational.
+	// grantable is the number of credits that the cluster could still grant at its latest response;
+	// under fairEscrow, to this tenant. It is shown to callers, and never decides a request.
 	grantable atomic.Int64
 	// next links the key to the following key in the queue's lock-free stack.
 	next *Key
@@ -70,10 +72,11 @@ type Key struct {
 // coldState holds the fields of a Key that an admission does not read. It is allocated separately,
 // so that the hot fields of many keys are close together in memory.
 type coldState struct {
-	// denied counts the denied requests that have not been reported to the cluster yet.
+	// denied is the number of requests that the edge denied for lack of credits and has not
+	// reported to the cluster yet.
 	denied atomic.Int64
-	// deniedCredits is the total number of credits that denied requests asked for. The forecast
-	// counts them as demand.
+	// deniedCredits is the total number of credits that denied requests asked for, except requests
+	// that could never be served. The forecast treats these credits as demand.
 	deniedCredits atomic.Int64
 
 	// mu guards waiters and waitersInFlight.
@@ -112,7 +115,8 @@ const (
 	stateHeld
 	// statePiggyback means that the key joins the next exchange that is sent for other keys.
 	statePiggyback
-	// stateQueued means that the key is waiting for the next exchange.
+	// stateQueued means that the key is waiting for the next exchange or, in Edge.parentRetries,
+	// for its retry time.
 	stateQueued
 	// stateInFlight means that the key is part of the exchange in flight.
 	stateInFlight
@@ -132,20 +136,21 @@ func (k *Key) Allow(ctx context.Context, n int64) bool {
 	if _, ok := k.spend(at, max(n, 1)); ok {
 		return true
 	}
-	// If check fails, d already reflects the fail policy and the error has been counted.
+	// If check fails, d already reflects the fail policy, and the statistics include the request.
 	d, _ := k.check(ctx, at, n, nil)
 	return d.Allowed
 }
 
 // TryAllow admits a request for n units (1 if n <= 0) if the edge holds enough credits. It never
-// waits and never allocates. Without enough credits it returns false, or the result of the fail
-// policy if the cluster is unreachable, and the edge requests credits in the background for later
-// calls.
+// waits for the cluster, and does not allocate unless the key has been evicted. Without enough
+// credits it denies the request, and the edge requests credits in the background for later calls.
+// If the cluster is unreachable and the budget is not known to be used up, the fail policy decides
+// instead.
 //
-// TryAllow therefore denies the first request for a key. For a key that is in use, the edge
-// requests credits as soon as the next window begins. With ten-second windows and demand below the
-// limit, TryAllow denies less than 1% of requests. Under a policy whose credits cannot be leased,
-// such as gcra, it denies every request.
+// TryAllow therefore denies the first request for a key. For a key that is in use and has no
+// [Batch], the edge requests credits as soon as the next window begins. With ten-second windows and
+// demand below the limit, TryAllow denies less than 1% of requests. Under a policy whose credits
+// cannot be leased, such as gcra, it denies every request.
 func (k *Key) TryAllow(n int64) bool {
 	n = max(n, 1)
 	if !k.nonBlocking.Load() {
@@ -189,8 +194,8 @@ func (k *Key) refill(left int64) {
 	}
 }
 
-// handleMiss decides a call of TryAllow for which the key has too few credits, and requests credits
-// for later calls.
+// handleMiss decides a call of TryAllow for which the key has too few credits. It requests credits
+// for later calls, unless that is pointless, for example while a denial is cached.
 func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 	e := k.edge
 	if e.stopped() != nil || n > int64(escrow.MaxCredits) || k.tooLarge(at, n) {

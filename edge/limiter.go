@@ -21,7 +21,8 @@ type Limiter struct {
 	// batch has the limiter's batch settings. If it is nil, leases are sized from the demand
 	// forecast.
 	batch atomic.Pointer[Batch]
-	// limit is the policy's limit according to the latest response, or 0 if it is unknown.
+	// limit is the policy's limit for one window according to the latest lease response. It is 0
+	// before the first one and after a policy change.
 	limit atomic.Int64
 	// unknownUntil is the time, on the edge's clock, until which requests fail with
 	// ErrUnknownPolicy without contacting the cluster.
@@ -30,12 +31,13 @@ type Limiter struct {
 	// cluster.
 	strict atomic.Bool
 
-	// failures tracks consecutive failures of the Check and Debit RPCs under this policy.
+	// failures records since when the Check and Debit RPCs under this policy have all been failing.
 	failures failureStreak
 
-	// admitted counts the units that the cluster admitted in strict checks.
+	// admitted is the total number of units that the cluster admitted in strict checks.
 	admitted atomic.Int64
-	// These counters are reported in the PolicyStats fields of the same names.
+	// These are the numbers of requests that were denied, that were denied but admitted by shadow
+	// mode, and that the fail policy admitted and denied. PolicyStats reports them.
 	denied, shadowed, failedOpen, failedClosed atomic.Int64
 
 	// evictCursor is the index of the slot in the table keys at which the previous eviction scan
@@ -44,7 +46,8 @@ type Limiter struct {
 	// spent is the number of credits that were spent from leases that have since been replaced.
 	// Edge.mu guards it.
 	spent escrow.Credits
-	// lastStatus is the latest result of internStatus. Edge.mu guards it.
+	// lastStatus is the keyStatus that internStatus returned most recently, kept so that other keys
+	// can share it. Edge.mu guards it.
 	lastStatus *keyStatus
 	// regional is true if the cluster is a region and the policy's budget belongs to the root
 	// cluster. Edge.mu guards it.
@@ -145,7 +148,8 @@ func (l *Limiter) Policy() string { return l.policy }
 // The result remains usable even if the edge later evicts the key.
 func (l *Limiter) Key(name string) (*Key, error) { return l.key(l.edge.keyOf(name)) }
 
-// key is like Key, for a name that keyOf has already normalized.
+// key returns the key with the given name, and creates it if necessary. The name must already have
+// been normalized by keyOf.
 func (l *Limiter) key(name string) (*Key, error) {
 	if k := l.keys.find(name); k != nil {
 		return k, nil
@@ -178,8 +182,8 @@ func (l *Limiter) recordDenial() (allowed bool) {
 	return l.edge.cfg.Shadow
 }
 
-// applyFailPolicy decides and counts a request for which the edge has no credits while the cluster is
-// unreachable.
+// applyFailPolicy decides a request for which the edge has no credits while the cluster, or a
+// region's parent, is unreachable. It records the result in the statistics.
 func (l *Limiter) applyFailPolicy() (allowed bool) {
 	if l.edge.cfg.Fail == FailOpen {
 		l.failedOpen.Add(1)

@@ -142,8 +142,8 @@ func (e *Edge) requeueBatch(b *exchangeBatch) {
 
 // recordFailure handles a failed exchange. Once exchanges have been failing for
 // Config.UnavailableAfter, it marks the cluster as unreachable and wakes all waiters with
-// ErrUnavailable. An error that ends the session, or that makes the edge switch to a new cluster,
-// does not count as a failure.
+// ErrUnavailable, unless the edge is closing. An error that handleSessionError handles, or that
+// makes the edge switch to a new cluster, does not count as a failure.
 func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 	if e.handleSessionError(err, now) {
 		return
@@ -182,9 +182,10 @@ func (e *Edge) requeue(k *Key) {
 	e.queue.flushNow()
 }
 
-// backoff returns how long to wait after a failed attempt. It returns 0 if the attempt failed only
-// because the session had ended. The delay does not extend past the end of Config.UnavailableAfter,
-// so that waiting callers learn on time that the cluster is unreachable.
+// backoff returns how long to wait after a failed attempt. It returns 0 if no attempt since the
+// last success has counted as a failure, for example if the session has merely ended. The delay
+// does not extend past the end of Config.UnavailableAfter, so that waiting callers learn on time
+// that the cluster is unreachable.
 func (e *Edge) backoff() time.Duration {
 	e.mu.Lock()
 	defer e.mu.Unlock()

@@ -17,7 +17,8 @@ import (
 // streamed response. All processes share the budget, which is a tokenBudget or fleetBudget policy
 // of the ThrottleKit contract. A debit is admitted if any budget was left before it, and is then
 // counted in full. Once the budget is used up, further debits are denied. All processes together
-// therefore exceed the budget of a window by less than one debit.
+// therefore exceed the budget of a window by less than one debit, apart from what [FailOpen] and
+// Config.Shadow admit.
 //
 // By default each debit is one RPC to the cluster. After [Meter.SetBatch], the edge leases blocks
 // of tokens and debits them locally. The bound on the overshoot is the same.
@@ -47,19 +48,20 @@ type meterKey struct {
 	// inFlight is closed when the key's Debit RPC in flight finishes. It is nil if there is no such
 	// RPC.
 	inFlight chan struct{}
-	// unconfirmed is a failed call with pending tokens that the cluster may have executed. It is
-	// sent again before the next debit.
+	// unconfirmed is a failed call with pending tokens that the cluster may have executed, or nil.
+	// It is sent again before the next debit, unless it is older than debitRetryPeriod by then.
 	unconfirmed *debitCall
 
-	// limit, left (the remaining budget) and resetAt come from the cluster's latest decision. They
-	// are zero before the first one.
+	// limit is the budget of one window and left is the remaining budget, both in tokens. resetAt
+	// is the end of the window on the cluster clock. All three come from the cluster's latest
+	// decision on a debit, and are zero before the first one.
 	limit, left int64
 	resetAt     time.Time
 	// deniedUntil is the time, on the edge's clock, until which the latest denial is repeated
 	// without an RPC.
 	deniedUntil clock.Nanos
-	// windowEndAt is the end, on the edge's clock, of the window in which the latest denial
-	// occurred.
+	// windowEndAt is the approximate end, on the edge's clock, of the window in which the latest
+	// denial occurred.
 	windowEndAt clock.Nanos
 }
 
@@ -89,10 +91,11 @@ func (e *Edge) Meter(policy string) *Meter {
 }
 
 // SetBatch makes the meter lease blocks of b.Size tokens from the cluster and debit them locally.
-// Other processes see a leased block as used. The unused part is returned when the key has been
-// idle for b.ReturnIdle, and at Close. If neither the block nor the remaining budget covers a
-// debit, the edge returns the rest of its block and lets the cluster decide the debit. SetBatch
-// returns an error if a field of b is out of range.
+// Other processes see a leased block as used. The unused part is returned at Close and, if
+// b.ReturnIdle is not 0, when the key has been idle for that long. If neither the block nor the
+// remaining budget covers a debit, the edge returns the rest of its block and lets the cluster
+// decide the debit. SetBatch returns an error if a field of b is out of range, or if the meter is
+// unusable, for example because its policy name is invalid.
 //
 // A debit may be denied while other processes still hold unused tokens in their blocks. Choose a
 // Size that is small relative to the budget, and a ReturnIdle that is short relative to the window.
@@ -189,7 +192,8 @@ func (m *Meter) validateDebit(key string, n int64) error {
 const meterEvictScan = 64
 
 // key returns the state of the named key, and creates it if necessary. If the meter is full, it
-// evicts a key that has neither pending tokens nor an RPC in flight. m.mu must be held.
+// evicts a key that has neither pending tokens nor an RPC in flight, and fails with ErrTooManyKeys
+// if it finds none. m.mu must be held.
 func (m *Meter) key(name string) (*meterKey, error) {
 	if k := m.keys[name]; k != nil {
 		return k, nil
@@ -215,7 +219,8 @@ func (m *Meter) key(name string) (*meterKey, error) {
 	return k, nil
 }
 
-// denial returns the Decision that repeats the cluster's latest denial at time at.
+// denial returns the Decision that repeats the cluster's latest denial. at is the current time on
+// the edge's clock.
 func (k *meterKey) denial(at clock.Nanos) Decision {
 	left := time.Duration(max(0, k.windowEndAt-at))
 	return Decision{Limit: k.limit, ResetAt: k.resetAt, ResetAfter: left, RetryAfter: max(left, time.Millisecond), Source: FromRefusal}
@@ -257,8 +262,9 @@ func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n 
 	}
 }
 
-// applyDecision records the cluster's decision on a debit that was sent at time sent, and converts
-// it to a Decision. After a denial, pending tokens stay pending and are charged to the next window.
+// applyDecision records the cluster's decision on a debit that was sent at time sent on the edge's
+// clock, and converts it to a Decision. After a denial, pending tokens stay pending and are sent
+// again with a later debit.
 func (k *meterKey) applyDecision(d *throttlekitv1.Decision, sent, now clock.Nanos) Decision {
 	k.limit, k.left, k.resetAt = d.GetLimit(), d.GetRemaining(), time.UnixMilli(d.GetResetAt())
 	if d.GetAllowed() {
@@ -289,7 +295,8 @@ func (m *Meter) errorDecision(k *meterKey, n int64, err error) (Decision, error)
 	return m.errorDecisionLocked(k, n, err)
 }
 
-// errorDecisionLocked is errorDecision for a caller that holds m.mu.
+// errorDecisionLocked returns the Decision and the error for a debit of n tokens that failed with
+// err, and adds admitted tokens to k.pending unless k is nil. m.mu must be held.
 func (m *Meter) errorDecisionLocked(k *meterKey, n int64, err error) (Decision, error) {
 	d := Decision{}
 	if errors.Is(err, ErrUnavailable) {
@@ -305,9 +312,12 @@ func (m *Meter) errorDecisionLocked(k *meterKey, n int64, err error) (Decision, 
 // Remaining estimates how many tokens of a key's budget are left, without contacting the cluster.
 // The estimate is the lower of two values: the remaining budget in the latest lease response plus
 // the tokens that this edge holds, and the remaining budget in the cluster's latest decision on a
-// debit minus the tokens that the fail policy has admitted since. Other processes may have used
-// tokens since those responses. Once the window has ended, the estimate starts from the whole
-// budget again. known is false before the first response.
+// debit minus the admitted tokens that the cluster has not counted yet. Other processes may have
+// used tokens since those responses. known is false before the first response.
+//
+// Once the window has ended, the estimate starts from the whole budget again. For the second value,
+// Remaining compares the window's end on the cluster clock with this machine's wall clock, so an
+// offset between those clocks makes that happen early or late.
 func (m *Meter) Remaining(key string) (left int64, known bool) {
 	left, known = m.leasedRemaining(key)
 	m.mu.Lock()
@@ -327,8 +337,9 @@ func (m *Meter) Remaining(key string) (left int64, known bool) {
 	return max(0, left), true
 }
 
-// Flush reports the tokens that the fail policy admitted during an outage, so that the cluster
-// counts them. Tokens that the cluster denies stay pending until the next window.
+// Flush reports the tokens that the fail policy or shadow mode admitted after an error, so that the
+// cluster counts them. If the cluster denies them because the budget is used up, that is not an
+// error: they stay pending, and a later debit or Flush sends them again.
 func (m *Meter) Flush(ctx context.Context) error {
 	m.mu.Lock()
 	names := make([]string, 0, len(m.keys))

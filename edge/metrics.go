@@ -10,8 +10,8 @@ import (
 	"go.opentelemetry.io/otel/metric"
 )
 
-// instrument registers the edge's metrics with m. All values are read from Stats at collection
-// time, so metrics add no cost to requests. No metric has a key as an attribute.
+// instrument registers the edge's metrics with m, unless m is nil. All values are read at
+// collection time, so metrics add no cost to requests. No metric has a key as an attribute.
 func (e *Edge) instrument(m metric.Meter) error {
 	if m == nil {
 		return nil
@@ -93,7 +93,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 	if err != nil {
 		return fmt.Errorf("register instruments: %w", err)
 	}
-	// Unregister fails only if it has already been called.
+	// The edge is shutting down when it unregisters, so it ignores an error.
 	e.unregisterMetrics = func() { _ = reg.Unregister() }
 	return nil
 }

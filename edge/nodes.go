@@ -28,8 +28,8 @@ import (
 )
 
 const (
-	// maxConns is the number of open connections from which connect closes the connections to
-	// former leaders.
+	// Once maxConns connections are open, connect closes those to former leaders before it opens
+	// another one.
 	maxConns = 16
 	// leaderAvoidTime is how long the edge ignores hints that name a leader that it failed to
 	// reach.
@@ -51,11 +51,13 @@ type nodePool struct {
 	addresses []string
 	// next, modulo len(addresses), is the index of the address to use while no leader is known.
 	next int
-	// leader is the leader's address. It is empty if the leader is unknown or did not respond.
+	// leader is the leader's address. It is empty if the leader is unknown, or was forgotten after
+	// a failed RPC or an invalid response.
 	leader string
-	// avoided is the address of the most recent leader that did not respond.
+	// avoided is the address of the most recent leader to which an RPC failed.
 	avoided string
-	// avoidUntil is the time until which hints that name avoided are ignored.
+	// avoidUntil is the time, according to time.Now, until which leader hints that name the address
+	// in avoided are ignored.
 	avoidUntil time.Time
 	conns      map[string]*grpc.ClientConn
 	closed     bool
@@ -89,7 +91,7 @@ func newNodePool(cfg Config) (*nodePool, error) {
 		grpc.WithDisableRetry(), // The edge does its own retries, at a different node.
 		grpc.WithIdleTimeout(0), // Keep idle connections open, so that the next exchange is fast.
 		grpc.WithDisableServiceConfig(),
-		grpc.WithNoProxy(), // see Config.DialOptions
+		grpc.WithNoProxy(), // Ignore HTTPS_PROXY; see Config.DialOptions.
 	}
 	if cfg.TokenFile != "" {
 		token, err := secretfile.OpenToken(cfg.TokenFile, cfg.Logger)
@@ -155,8 +157,9 @@ func callNode[Q, R any](
 	return res, err
 }
 
-// call implements callFunc. If the node is unavailable or cannot reach a leader, the next RPC uses
-// another node.
+// call sends req to one node, as a Debit RPC if it is a DebitRequest and as a Check RPC otherwise,
+// and returns the value of the header reason.ResponseToHeader. If the node is unavailable or cannot
+// reach a leader, the next RPC uses another node.
 func (n *nodePool) call(ctx context.Context, req, res proto.Message) (responseTo string, err error) {
 	address, conn, err := n.pick()
 	if err != nil {
@@ -201,7 +204,8 @@ func isNodeFailure(ctx context.Context, err error) bool {
 	return false
 }
 
-// skipNode makes the next RPC use another node. It is called after a node has sent an invalid response.
+// skipNode forgets the leader and moves on to the next configured address. It is called after a
+// node has sent an invalid response.
 func (n *nodePool) skipNode() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -255,8 +259,9 @@ func (n *nodePool) closeStaleConns() {
 	}
 }
 
-// recordFailure records that an RPC to address failed with err. The next RPC goes to the leader if
-// err names one, and otherwise to the next configured address.
+// recordFailure records that an RPC to address failed with err. If address is the leader or the
+// current configured address, the pool moves on from it. If err names a different leader, that hint
+// is passed to followLeader.
 func (n *nodePool) recordFailure(address string, err error) {
 	leader := reason.Leader(err)
 	n.mu.Lock()
@@ -272,8 +277,8 @@ func (n *nodePool) recordFailure(address string, err error) {
 	}
 }
 
-// followLeader directs future RPCs to the given leader address. It ignores an address that recently
-// failed to respond, because that address may be reachable only from other nodes.
+// followLeader directs future RPCs to the given leader address. It ignores the address of a leader
+// to which an RPC failed recently, because that address may be reachable only from other nodes.
 func (n *nodePool) followLeader(leader string) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

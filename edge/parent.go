@@ -32,7 +32,8 @@ type parentRetryList struct {
 }
 
 // scheduleParentRetry takes k out of the finished exchange, and schedules a retry after the delay
-// that the region suggests in p.
+// that the region suggests in p, or earlier if other keys retry earlier. An edge that is closing
+// schedules no retry.
 func (e *Edge) scheduleParentRetry(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
 	k.outcomeUnknown = false
 	if e.closing {

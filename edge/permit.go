@@ -23,7 +23,8 @@ import (
 type Permit struct {
 	ticket *ticket
 	token  uint64
-	// until is the time, on the edge's clock, at which the permits expire unless they are renewed.
+	// until is the time, on the edge's clock, at which the edge treats the permits as lost unless
+	// they are renewed. The cluster expires them later.
 	until   atomic.Int64
 	release sync.Once
 	// renewDone is closed when renewLoop has returned.
@@ -38,10 +39,10 @@ type Permit struct {
 func (p *Permit) Token() uint64 { return p.token }
 
 // Context returns a context that is canceled when the permits are lost or released. context.Cause
-// then returns [ErrLost], [ErrClosed] or [ErrReleased]. If renewals fail, the context is canceled
-// an eighth of the TTL before the cluster can grant the permits to another process, so that the
-// work has time to stop. [Edge.Close] also cancels the context, but the holder must still call
-// Release.
+// then returns an error that matches [ErrLost], [ErrClosed] or [ErrReleased]. If renewals fail, the
+// context is canceled at least an eighth of SemaphoreOptions.TTL before the cluster can grant the
+// permits to another process, so that the work has time to stop. [Edge.Close] also cancels the
+// context, but the holder must still call Release.
 func (p *Permit) Context() context.Context { return p.ticket.ctx }
 
 // Held reports whether the permits are still held. It reads the clock, so after a process pause it
@@ -51,8 +52,8 @@ func (p *Permit) Held() bool {
 }
 
 // Release returns the permits to the cluster and cancels Context. It waits for the cluster's
-// acknowledgement for at most Config.CloseTimeout. If no node responds, the permits expire after
-// the TTL. Only the first call has an effect.
+// acknowledgement for at most Config.CloseTimeout. If no node responds, the permits expire
+// SemaphoreOptions.TTL after their latest renewal. Only the first call has an effect.
 func (p *Permit) Release() {
 	p.release.Do(func() {
 		t := p.ticket

@@ -12,8 +12,8 @@ type queue struct {
 	top atomic.Pointer[Key]
 	// wake wakes the loop. It buffers one signal.
 	wake chan struct{}
-	// urgent is true if a caller needs a queued key's credits now, so that the next exchange must
-	// not be delayed.
+	// urgent is true if the next exchange must not be delayed, for example because a caller needs a
+	// queued key's credits now.
 	urgent atomic.Bool
 }
 

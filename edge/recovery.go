@@ -14,10 +14,11 @@ import (
 // them, and the edge drops its leases. The cluster may ask the edge to report how much of those
 // leases it had used.
 
-// A finalReport has the last totals of the holder that this edge was before a cluster recovery.
+// A finalReport has the final totals of the holder that this edge was before a cluster recovery.
 type finalReport struct {
 	escrow.Holder
-	// requests has one entry for each key whose totals the cluster has not acknowledged yet.
+	// requests has the entries of the report that the cluster has not acknowledged yet, one for
+	// each key that has used credits.
 	requests []*tkcoordv1.LeaseRequest
 	// sent is the number of entries at the front of requests that the exchange in flight carries.
 	sent int

@@ -12,7 +12,8 @@ import (
 // loopState is the state that the exchange loop keeps for one key. Edge.mu guards it.
 type loopState struct {
 	demandState
-	// missedInFlight is the value that Key.missed had when the lease request in flight was built.
+	// missedInFlight is the size, in credits, of the largest missed request that the lease request
+	// in flight covers. It is copied from Key.missed when that lease request is built.
 	missedInFlight escrow.Credits
 	// reportInFlight has the totals that the lease request in flight reports.
 	reportInFlight escrow.Report
@@ -21,8 +22,8 @@ type loopState struct {
 	// outcomeUnknown is true if a lease request got no response, so the cluster may have granted
 	// credits that the edge does not know of.
 	outcomeUnknown bool
-	// urgent is true if callers are waiting for the lease request in flight, or if it covers a
-	// request that found too few credits; see Key.missed.
+	// urgent is true if callers are waiting for the lease request in flight, or if that lease
+	// request covers an earlier request, such as a TryAllow, that found too few credits.
 	urgent bool
 	// needsCredits is true if the lease request in flight is urgent, or was sent because the key is
 	// low on credits.
@@ -30,7 +31,8 @@ type loopState struct {
 	// mustReport makes the key send a lease request even if it needs no credits, to report its
 	// totals or renew its lease.
 	mustReport bool
-	// noPrefetch limits the next lease request to the credits that waiting callers need.
+	// noPrefetch limits the next lease request to the credits that waiting callers and Key.missed
+	// need.
 	noPrefetch bool
 	// negligible is the number of credits that the key may hold unused, because so few make no
 	// difference to other edges. See keepSurplusUntil.
@@ -44,13 +46,15 @@ type loopState struct {
 // loopState, it is kept when the edge starts a new session.
 type demandState struct {
 	forecast forecast.Demand
-	// hasOtherHolders is true if the cluster's latest response said that other edges hold credits
-	// of the same budget.
+	// hasOtherHolders is true if the cluster's latest response counted more than one holder of the
+	// budget.
 	hasOtherHolders bool
-	// safetyFactor sets how many credits the key holds relative to its forecast demand. It is
-	// positive if the latest response showed that credits are plentiful. See forecast.Budget.
+	// safetyFactor is how many standard deviations of its demand the key may hold beyond the
+	// forecast. It is positive if the latest response showed that credits are plentiful, and
+	// negative if they are scarce. forecast.Budget computes it.
 	safetyFactor float64
-	// windowLen is the length of the policy's window, or 0 before the first response.
+	// windowLen is the length of the window in the latest lease response, or 0 before the first
+	// one.
 	windowLen clock.Nanos
 	// delegation is the extra state of a delegator's key. It is nil in an ordinary edge.
 	delegation *delegationState
@@ -87,9 +91,13 @@ type exchangeBatch struct {
 	guardKeys []*guardKey
 }
 
-// buildExchange builds the next exchange from the queued keys, oldest first. It returns nil if
-// nothing needs to be sent yet. The exchange reports each key's current totals. Totals only grow,
-// so they cover anything that an earlier, failed exchange reported.
+// buildExchange builds the next exchange from the queued keys, oldest first, and from the
+// concurrency and traffic reports that are due. After a cluster recovery, the final report is sent
+// before any of those. The result is nil if nothing needs to be sent yet, or while another process
+// has the EdgeID.
+//
+// The exchange reports each key's current totals. Totals only grow, so they cover anything that an
+// earlier, failed exchange reported.
 //
 // e.mu must be held.
 func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
@@ -135,7 +143,7 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 	h.Seq++
 	b.req.EdgeId, b.req.Incarnation, b.req.Session, b.req.Seq = e.cfg.EdgeID, h.Incarnation, uint64(h.Session), h.Seq
 	b.req.ClusterId, b.req.Generation = h.Owner, h.Generation
-	// Slow down back-to-back exchanges for new keys; see minNewKeysToLinger.
+	// Slow down back-to-back exchanges for new keys, so that they do not flood the cluster's log.
 	if b.newKeys >= minNewKeysToLinger && now-e.lastReplyAt < newKeysLinger {
 		b.linger = max(b.linger, newKeysLinger)
 	}
@@ -147,8 +155,8 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 	return b
 }
 
-// addLeaseRequests adds a lease request for each of keys to b until b is full, and returns the keys
-// that did not fit.
+// addLeaseRequests adds a lease request to b for each of keys that has something to request or
+// report, until b is full. It returns the keys that did not fit.
 func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) (rest []*Key) {
 	// Allocate all lease requests at once.
 	requests := make([]tkcoordv1.LeaseRequest, min(len(keys), maxLeaseRequests-len(b.keys)))
@@ -215,7 +223,7 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 	batch := e.batchFor(k, now)
 	stock := e.targetStock(k, now)
 	if batch == nil && need == 0 && !needsReply && !k.mustReport && stock <= k.currentCredits(l, h, now) {
-		// The key has enough credits for the rest of the window, so disable refills.
+		// The key already holds its target stock, so disable refills.
 		k.setRefillMarks(-1, -1)
 		return false
 	}
@@ -252,8 +260,8 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 	return true
 }
 
-// windowLeft returns the time until the key's window ends. If the window has already ended, it
-// returns the length of a whole window. It returns 0 before the first response.
+// windowLeft returns the estimated time until the key's window ends. If the window has already
+// ended, it returns the length of a whole window. It returns 0 before the first response.
 func (k *Key) windowLeft(now clock.Nanos) clock.Nanos {
 	if now < k.windowEndAt {
 		return k.windowEndAt - now

@@ -15,9 +15,9 @@ import (
 const (
 	// A key that was denied credits caches the denial, but requests credits again before the window
 	// ends, because other edges may return some. The base cache time is 1/denyCacheDivisor of the
-	// rest of the window, and at most maxDenyCacheBase. It grows with the number of lease requests
-	// that the cluster has refused in the window, so the edges retry less often as refusals
-	// accumulate.
+	// rest of the window, and at most maxDenyCacheBase. It is multiplied by one plus the number of
+	// lease requests in the window that got less than they needed, so the edges retry less often as
+	// such refusals accumulate.
 	denyCacheDivisor = 32
 	maxDenyCacheBase = clock.Nanos(250 * time.Millisecond)
 	// errorCacheTTL is the longest time for which a key repeats an error from the cluster, or a
@@ -94,7 +94,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	// credits.
 	e.replaceLease(k, l)
 
-	// This estimate of the window's end is late by the time that the response spent in transit.
+	// This estimate of the window's end is too late by the response's transit time.
 	k.windowEndAt = now + clock.Nanos(res.Window.End-res.Now)*clock.NanosPerMilli
 	partial, length := wire.RetryAfterMs > 0, clock.Millis(wire.WindowMs)
 	storeIfChanged(&k.limiter.limit, int64(res.Limit))
@@ -176,8 +176,8 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	k.mustReport = recalled
 }
 
-// replaceLease makes l the lease of k, unless it already is. It stops the old lease, so that no
-// more of its credits are spent, and adds its used credits to the statistics.
+// replaceLease makes l, which may be nil, the lease of k, unless it already is. It stops the old
+// lease, so that no more of its credits are spent, and adds its used credits to the statistics.
 func (e *Edge) replaceLease(k *Key, l *escrow.Lease) {
 	if k.lease.Load() == l {
 		return
@@ -194,10 +194,10 @@ func (e *Edge) replaceLease(k *Key, l *escrow.Lease) {
 	k.usedSeen -= used // Make usedSeen relative to the new lease, whose totals start at 0.
 }
 
-// cacheDenial sets the time until which k denies requests without contacting the cluster. partial
-// is true if the cluster granted less than k needed; if it is false, the cached denial is cleared.
-// refusals is the number of lease requests from all edges that the cluster has refused in this
-// window.
+// cacheDenial sets the time until which k denies requests that find no credits without contacting
+// the cluster. partial is true if the cluster granted less than k needed; if it is false, the
+// cached denial is cleared. refusals is the number of lease requests from all edges that got less
+// than they needed in this window.
 func (e *Edge) cacheDenial(k *Key, partial bool, refusals int64, now clock.Nanos) {
 	if !partial {
 		storeIfChanged(&k.denyCachedUntil, 0)
@@ -226,7 +226,7 @@ func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disa
 		}
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
 		if e.call != nil {
-			// The policy is strict. The woken waiters send their requests to the cluster.
+			// The policy cannot be leased. The woken waiters send their requests to the cluster.
 			if !k.limiter.strict.Swap(true) {
 				e.log.Info("this policy cannot be leased: each request is sent to the cluster",
 					"policy", k.limiter.policy)
@@ -260,7 +260,8 @@ func (k *Key) cacheError(p *tkcoordv1.Problem, now clock.Nanos) {
 	k.setRefillMarks(-1, -1)
 }
 
-// errorOf returns the error of this package that corresponds to a reason sent by the cluster.
+// errorOf returns the error of this package that corresponds to a reason sent by the cluster, or
+// ErrRefused if there is none.
 func errorOf(r tkcoordv1.Reason) error {
 	switch r {
 	case tkcoordv1.Reason_REASON_UNKNOWN_POLICY:

@@ -17,8 +17,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// A callFunc sends one throttlekit.v1 RPC to one node. responseTo is the value of the response
-// header reason.ResponseToHeader, which identifies the cluster and the request.
+// A callFunc sends one throttlekit.v1 RPC to one node. The result answers is the value of the
+// response header reason.ResponseToHeader, which identifies the cluster and the request.
 type callFunc = func(ctx context.Context, req, res proto.Message) (answers string, err error)
 
 // An idempotentRequest is a request with an idempotency key, which makes it safe to retry.
@@ -30,10 +30,12 @@ type idempotentRequest interface {
 // maxRetryDelay is the upper bound of the random delay between two attempts of callWithRetry.
 const maxRetryDelay = 50 * time.Millisecond
 
-// callWithRetry sends req to one node after another until a node responds, Config.UnavailableAfter
-// has elapsed, or the exchange loop has found the cluster to be unreachable. All attempts carry the
-// same idempotency key, so a retry is harmless if a node executed the request but its response was
-// lost. If err is not nil, maybeExecuted reports whether that may have happened.
+// callWithRetry sends req to one node after another until it gets a valid response or an error that
+// is not worth retrying. It gives up once attempts have been failing for Config.UnavailableAfter,
+// including those of earlier calls in streak, or the exchange loop has found the cluster to be
+// unreachable. All attempts carry the same idempotency key, so a retry is harmless if a node
+// executed the request but its response was lost. If err is not nil, maybeExecuted reports whether
+// that may have happened.
 //
 // The error wraps ErrUnavailable only if the edge's own timeouts have expired. If ctx ends first,
 // the error is that of ctx, and the edge goes on to find out whether the cluster is unreachable,
@@ -108,7 +110,8 @@ type failureStreak struct {
 	first, last clock.Nanos
 }
 
-// maxStreakGap is the longest time between two failures that count as the same outage.
+// maxStreakGap is the longest time from one failure to the start of the next failed attempt for
+// which both belong to the same outage.
 const maxStreakGap = clock.Nanos(10 * time.Second)
 
 // extend records an attempt that was sent at sent and failed at now. It returns the time at which

@@ -13,19 +13,20 @@ import (
 // lease, prefetch, or return credits. Requests never update the schedule: the loop detects activity
 // from the lease's used total. All times are on the edge's clock.
 type schedule struct {
-	// due is the time of the key's next review.
+	// due is the time of the key's next review, on the edge's clock. It is meaningful only while
+	// the key is in Edge.due.
 	due clock.Nanos
 	// heapHandle is the key's position in Edge.due.
 	heapHandle deadline.Handle
 	// windowEndAt is the approximate end of the current window, on the edge's clock.
 	windowEndAt clock.Nanos
-	// renewable is true if the lease expires well before its window ends, and can be extended by
-	// another lease request.
+	// renewable is true if the lease's TTL ends before its window does, so that another lease
+	// request can extend the lease.
 	renewable bool
 	// renewAt is when to renew the lease, on the edge's clock, or never.
 	renewAt clock.Nanos
-	// returnAt is when to return the excess of a grant that was too small for the waiting requests,
-	// or 0 if there is none.
+	// returnAt is when, on the edge's clock, to return the excess of a grant that was too small for
+	// the waiting requests. It is 0 if there is no such excess.
 	returnAt clock.Nanos
 	// activeAt is when the loop last noticed that the key was in use, on the edge's clock.
 	activeAt clock.Nanos
@@ -106,10 +107,10 @@ func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 // CheckAll.
 const holdReviewInterval = 100 * clock.NanosPerMilli
 
-// keepSurplusUntil returns the time until which an idle key neither returns its credits nor reports
-// its totals. It returns 0 unless the credits that the cluster counts as outstanding at this key
-// are negligible. Without this delay, a key that is used only occasionally would cost two lease
-// requests for each admitted request.
+// keepSurplusUntil returns the time, on the edge's clock, until which an idle key neither returns
+// its credits nor reports its totals. It returns 0 if the cluster believes that the key has more
+// than k.negligible unspent credits. Without this delay, a key that is used only occasionally would
+// cost two lease requests for each admitted request.
 func (k *Key) keepSurplusUntil(l *escrow.Lease) clock.Nanos {
 	acked := k.acked.In(l.Window())
 	if l.Totals().Granted-acked.Used-acked.Returned > k.negligible {
@@ -131,7 +132,8 @@ func (k *Key) prefetchesNextWindow() bool {
 }
 
 // review handles a key whose review is due. Depending on the key's state, it requests credits of
-// the next window, renews the lease, or returns unused credits.
+// the next window, renews the lease, returns unused credits, reports the totals, or only schedules
+// the next review.
 func (e *Edge) review(k *Key, now clock.Nanos) {
 	l := k.lease.Load()
 	if l == nil || !k.isAtRest() {

@@ -37,8 +37,8 @@ type SemaphoreOptions struct {
 	// unreachable, the permits are lost after about seven eighths of TTL, so TTL should be well
 	// above the time of a leader election, which is about a second.
 	TTL time.Duration
-	// Waiting, if not nil, is called when Acquire has to wait, and again whenever the caller's
-	// position in the queue changes. It must return quickly.
+	// Waiting, if not nil, is called when Acquire has to wait, and again whenever the edge learns
+	// that Queue.Ahead or Queue.Holder has changed. It must return quickly.
 	Waiting func(Queue)
 }
 
@@ -86,13 +86,13 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 // Acquire returns either a permit or an error. Before it returns an error, it releases its place in
 // the queue and any permits that were granted meanwhile. That takes one round trip after ctx has
 // ended, and at most Config.CloseTimeout; if no node responds in that time, the place expires after
-// the TTL.
+// SemaphoreOptions.TTL.
 //
 // Acquire fails with [ErrUnavailable] if the cluster does not respond for Config.UnavailableAfter
-// or, once the caller is in the queue, for the TTL. It can also fail with the error of ctx,
-// [ErrUnknownPolicy], [ErrUnsupported], [ErrInvalid] (for example if n exceeds the policy's
-// minLimit), [ErrExhausted] or [ErrClosed]. Config.Fail and Config.Shadow have no effect: only the
-// cluster grants permits.
+// or, once the caller is in the queue, for SemaphoreOptions.TTL. It can also fail with
+// context.Cause(ctx), [ErrUnknownPolicy], [ErrUnsupported], [ErrInvalid] (for example if n exceeds
+// the policy's minLimit), [ErrExhausted], [ErrRefused] or [ErrClosed]. Config.Fail and
+// Config.Shadow have no effect: only the cluster grants permits.
 func (s *Semaphore) Acquire(ctx context.Context, key string, n int64) (*Permit, error) {
 	return s.acquire(ctx, escrow.KeyOf(key), n, true)
 }
@@ -202,7 +202,8 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 				return nil, final
 			}
 		default:
-			// The cluster keeps the ticket's place for the TTL, so tolerate failures for that long.
+			// The cluster keeps the ticket's place for SemaphoreOptions.TTL, so tolerate failures
+			// for that long.
 			lastReplyAt, timeout = now, t.s.opts.TTL
 			if p := t.newPermit(res, sent); p != nil {
 				return p, nil
@@ -249,8 +250,8 @@ func (t *ticket) send(ctx context.Context, wait time.Duration) (*tkcoordv1.Acqui
 	return res, nil
 }
 
-// notifyWaiting calls SemaphoreOptions.Waiting if the queue position in res differs from the one in
-// the previous call.
+// notifyWaiting calls SemaphoreOptions.Waiting if the queue position or the holder in res differs
+// from what it reported before, unless res says that the ticket's turn has come.
 func (t *ticket) notifyWaiting(res *tkcoordv1.AcquireResponse) {
 	if q := (Queue{Key: t.req.Key, Ahead: res.Ahead, Holder: res.Holder}); !res.RetryNow && q != t.lastPosition {
 		t.lastPosition = q

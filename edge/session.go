@@ -59,8 +59,8 @@ func (e *Edge) reclaimID(now clock.Nanos) {
 	e.startOver()
 }
 
-// rejectWaiters fails all waiting requests with ErrReplaced. Call it after setting replacedUntil,
-// so that no new requests start to wait.
+// rejectWaiters fails the waiting requests of the keys in e.queue and e.pending with ErrReplaced.
+// Call it after setting replacedUntil, so that no new requests start to wait.
 func (e *Edge) rejectWaiters() {
 	for {
 		e.pending = e.queue.drain(e.pending)
@@ -116,8 +116,8 @@ func (e *Edge) eachKey(f func(*Key)) {
 	e.visitKeys(slices.Collect(maps.Values(e.limiters)), f)
 }
 
-// visitKeys calls f for each key of the given limiters. The order is random unless the edge is
-// deterministic. e.tablesMu must be held.
+// visitKeys calls f for each key of the given limiters. The keys are sorted by policy and name if
+// e.deterministic is set, and in an unspecified order otherwise. e.tablesMu must be held.
 func (e *Edge) visitKeys(limiters []*Limiter, f func(*Key)) {
 	keys := func(yield func(*Key) bool) {
 		for _, l := range limiters {
@@ -135,9 +135,9 @@ func (e *Edge) visitKeys(limiters []*Limiter, f func(*Key)) {
 }
 
 // applyPolicyVersion records the policy version in an exchange response. If the version has
-// changed, it clears the cached denials of all limiters. An edge without a Watch stream also
-// refreshes all its leases. Other edges leave that to the stream, which names the policies that
-// changed. e.mu must be held.
+// changed, it clears the cached limits, denials and errors of all limiters. An edge without a Watch
+// stream also refreshes all its leases and shares. Other edges leave that to the stream, which
+// names the policies that changed. e.mu must be held.
 func (e *Edge) applyPolicyVersion(version uint64) {
 	known := e.policyVersion
 	e.policyVersion = version

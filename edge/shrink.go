@@ -17,7 +17,7 @@ const (
 	// allows.
 	burstRate = 4
 	// A burst has ended after a pause of burstPause times the average interval between two spent
-	// credits.
+	// credits, but at least minReturnIdle and at most the limiter's usual idle time.
 	burstPause = 8
 	// burstSample is the smallest number of spent credits from which a burst is detected.
 	burstSample = 4
@@ -27,9 +27,10 @@ const (
 // demand often stops abruptly, so the key then counts as idle after a short pause, and returns its
 // credits.
 type burst struct {
-	// filledAt is when the key last received credits, or 0 if it has run out of them since.
+	// filledAt is when recordFill started the current measurement of the spending rate, on the
+	// edge's clock. It is 0 if there is none, as after the key has run out of credits.
 	filledAt clock.Nanos
-	// taken is the value of Key.totalAdmitted at filledAt.
+	// taken is the total number of credits that the key had spent at filledAt.
 	taken int64
 	// pause is the idle time after which the burst counts as over, or 0 if the key is not in a
 	// burst.
@@ -37,7 +38,8 @@ type burst struct {
 }
 
 // recordFill records that k has received credits for waiting requests, which starts a measurement
-// of its spending rate.
+// of its spending rate. It does so only with b.shrinkWhenScarce, and for a budget that a region
+// leases from the root.
 func (k *Key) recordFill(b *Batch, now clock.Nanos) {
 	if b.shrinkWhenScarce && k.limiter.regional {
 		k.burst.filledAt, k.burst.taken = now, k.totalAdmitted
@@ -62,7 +64,8 @@ func (e *Edge) detectBurst(k *Key, now clock.Nanos) {
 	}
 }
 
-// idleAt returns the time at which k becomes idle, unless it is used again before then.
+// idleAt returns the time, on the edge's clock, at which k becomes idle unless it is used again
+// before then.
 func (k *Key) idleAt() clock.Nanos {
 	if k.burst.pause > 0 {
 		return k.activeAt + k.burst.pause
@@ -73,13 +76,13 @@ func (k *Key) idleAt() clock.Nanos {
 // keepsIdleCredits reports whether k keeps its credits while it is idle.
 func (k *Key) keepsIdleCredits(b *Batch) bool { return b.keepsIdleCredits() && k.burst.pause == 0 }
 
-// manyBatches is the ratio of limit to batch size from which an unused batch is too small to
+// If the limit is at least manyBatches times the batch size, an unused batch is too small to
 // matter.
 const manyBatches = 1024
 
 // keepFactor returns the safety factor that determines how many credits k keeps. A key with a Batch
 // may send no further lease request in this window, and so never learn that credits have become
-// scarce. In a region it therefore assumes that they are scarce.
+// scarce. In a region its factor is therefore at most 0, unless the batch is too small to matter.
 func (k *Key) keepFactor(b *Batch) float64 {
 	if b != nil && k.limiter.regional && k.limiter.limit.Load()/manyBatches < b.Size {
 		return min(k.stockFactor(), 0)

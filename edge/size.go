@@ -12,7 +12,7 @@ import (
 const (
 	// A new key, which may never be used again, prefetches initialPrefetch credits beyond its need.
 	// If 1/initialPrefetchDivisor of the limit is more, it prefetches that many, up to
-	// maxInitialPrefetch.
+	// maxInitialPrefetch. It prefetches nothing while the limit is unknown.
 	initialPrefetch        = 4
 	initialPrefetchDivisor = 1024
 	maxInitialPrefetch     = 32
@@ -113,8 +113,8 @@ func (k *Key) setRefillMarks(low, piggyback int64) {
 }
 
 // lingerFor returns how long the leader may delay k's lease request, in order to put the exchanges
-// of several edges into one log entry. See ExchangeRequest.linger_ms. It returns 0 if a caller is
-// waiting or k holds no credits.
+// of several edges into one log entry. See ExchangeRequest.linger_ms. It returns 0 if the lease
+// request is urgent, k holds no credits, or the edge is closing.
 func (e *Edge) lingerFor(k *Key, held escrow.Credits, now clock.Nanos) clock.Nanos {
 	if k.urgent || held == 0 || e.closing {
 		return 0
@@ -129,9 +129,10 @@ func (e *Edge) hasLongWindow(k *Key) bool {
 }
 
 // lowWater returns the number of remaining credits at which k requests more. The mark covers the
-// demand during one round trip or, if credits are plentiful, during a leader election. The result
-// is -1, which disables refills, if k holds no credits (left) or the cluster has none to grant
-// (grantable).
+// expected demand during one round trip or, in a long window with plentiful credits, during a
+// leader election. It is at most half of left, the credits that k holds now. The result is -1,
+// which disables refills, if k holds no credits, the cluster has none to grant (grantable), or the
+// mark would be 0 for a key that does not serve TryAllow.
 func (e *Edge) lowWater(k *Key, left, grantable escrow.Credits) int64 {
 	if left <= 0 || grantable <= 0 {
 		return -1

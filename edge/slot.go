@@ -25,7 +25,8 @@ type cell struct {
 	generation atomic.Uint64
 	key        *guardKey
 	n          int64
-	// inUse is this edge's in-flight count when the slot was acquired, including the slot itself.
+	// inUse is the number of requests in flight under the edge's share when the slot was acquired,
+	// including the slot's own n. For a slot that holds permits it is just n.
 	inUse int64
 	// start is the time, on the edge's clock, from which the request's latency is measured.
 	start clock.Nanos
@@ -68,8 +69,9 @@ func (s Slot) Release(outcome Outcome) {
 }
 
 // Do calls work, and then releases the slot with the outcome that work returns. The context that
-// work receives is canceled when ctx or the slot's context is. The outcome is replaced by Dropped
-// if work panics or ctx has ended, and by Ignored if the slot's context has ended.
+// work receives is canceled when ctx or the slot's context is. If work panics, the outcome is
+// Dropped. Otherwise it is replaced by Ignored if the slot's context has ended, and by Dropped if
+// only ctx has.
 func (s Slot) Do(ctx context.Context, work func(context.Context) Outcome) {
 	outcome, slotCtx := Dropped, s.Context()
 	defer func() { s.Release(outcome) }()
@@ -85,10 +87,14 @@ func (s Slot) Do(ctx context.Context, work func(context.Context) Outcome) {
 }
 
 // Context returns a context that is canceled when this process is fenced, which means that its
-// share was not renewed in time or the edge was closed. context.Cause then returns [ErrLost] or
-// [ErrClosed]. The work must stop within three quarters of the policy's heartbeatMs (750 ms by
-// default), after which the cluster may give its capacity to other processes. Do not use the
-// context after Release, which may or may not cancel it.
+// share was not renewed in time or the edge was closed. context.Cause then returns an error that
+// matches [ErrLost] or [ErrClosed]. The work must stop within three quarters of the policy's
+// heartbeatMs (750 ms by default), after which the cluster may give its capacity to other
+// processes. Do not use the context after Release, which may or may not cancel it.
+//
+// An expired share does not cancel the context if the guard may admit requests without a share, for
+// example because of GuardOptions.LocalLimit or [FailOpen]. A slot that holds permits has their
+// context; see [Permit.Context].
 func (s Slot) Context() context.Context {
 	if s.epoch == nil {
 		return context.Background()
@@ -96,8 +102,9 @@ func (s Slot) Context() context.Context {
 	return s.epoch.ctx
 }
 
-// Held reports whether the cluster still counts the slot against the limit. It reads the clock, so
-// after a process pause it may return false before Context is canceled.
+// Held reports whether the slot has not been released and the cluster is certain to still count it
+// against the limit. It reads the clock, so after a process pause it may return false before
+// Context is canceled.
 func (s Slot) Held() bool {
 	return s.token != 0 && s.cell.generation.Load() == s.generation && s.epoch.isValid()
 }

@@ -25,9 +25,10 @@ type StackDecision struct {
 	// Decision is the decision on the whole request. It equals the decision of the Binding part,
 	// and is the zero Decision if Binding is -1.
 	Decision
-	// Binding is the index of the part that denied the request or failed; if several did, the one
-	// with the longest RetryAfter. If the request is allowed, Binding is the part with the smallest
-	// Remaining. It is -1 if no part determined the result.
+	// Binding is the index of the part that denied the request, with or without an error; if
+	// several did, the one with the longest RetryAfter. If the request is allowed, Binding is the
+	// part with the smallest Remaining. It is -1 if the list of parts is invalid, or if the
+	// condition of [CheckAllIf] denied the request.
 	Binding int
 	// Parts has one decision for each part, whose Allowed is true unless that part denied the
 	// request. After one part has denied it, the cluster is not consulted about the others, so
@@ -133,8 +134,8 @@ func (c *charge) putBack() {
 	}
 }
 
-// decide charges all parts or none, and returns the index of the binding part. See
-// StackDecision.Binding.
+// decide charges all parts or none. It returns the index of the part that denied the request or, if
+// none did, of the part with the smallest Remaining. The index is -1 if cond denied the request.
 func (s stack) decide(ctx context.Context, cond func() bool) (binding int, err error) {
 	defer s.putBack() // Release the credits on hold even if cond panics.
 	e := s[0].Limiter.edge
@@ -203,8 +204,8 @@ func (s stack) begin(e *Edge, at clock.Nanos) (possible bool) {
 	return possible
 }
 
-// holdRounds bounds how often a request puts credits on hold again because the previous ones
-// expired while it was waiting.
+// holdRounds is the number of rounds of stack.admit after which parts that still lack credits fail
+// with ErrContended. It ends a request whose credits on hold keep expiring while it waits.
 const holdRounds = 8
 
 // admit puts credits on hold for the leased parts, evaluates cond, and sends the strict parts to
@@ -235,8 +236,8 @@ func (s stack) admit(ctx context.Context, e *Edge, at clock.Nanos, cond func() b
 }
 
 // holdCredits puts credits on hold for each open part whose policy can be leased, and waits for
-// credits if necessary. It returns the time after its last wait, and false if a part denied the
-// request. If giveUp is true, open parts fail with ErrContended.
+// credits if necessary. It returns the time on the edge's clock after any waits, and false if a
+// part denied the request. If giveUp is true, open parts fail with ErrContended.
 func (s stack) holdCredits(ctx context.Context, at clock.Nanos, giveUp bool) (clock.Nanos, bool) {
 	for i := range s {
 		c := &s[i]

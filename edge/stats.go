@@ -14,14 +14,17 @@ type Stats struct {
 	Exchanges uint64
 	// LeaseRequests counts the lease requests in successful exchanges, over all keys.
 	LeaseRequests uint64
-	// Failures counts the exchanges that failed, except those that only ended the session.
+	// Failures counts the exchanges that failed. It excludes those that SessionsEnded counts, that
+	// made the edge switch to a new cluster, or that were canceled by its shutdown.
 	Failures uint64
-	// SessionsEnded counts how often the cluster ended the edge's session.
+	// SessionsEnded counts how often the cluster ended the edge's session, including when another
+	// process took over the EdgeID or the cluster was recovered.
 	SessionsEnded uint64
 	// Unreachable is true while the edge treats the cluster as unreachable, so that the fail policy
 	// decides requests without credits.
 	Unreachable bool
-	// RoundTrip is the moving average of the round-trip time of exchanges.
+	// RoundTrip is the moving average of the round-trip time of successful exchanges, without the
+	// time for which the leader delayed them on purpose.
 	RoundTrip time.Duration
 	// Keys is the current number of keys in all limiters.
 	Keys int
@@ -45,7 +48,7 @@ type PolicyStats struct {
 	// Spent counts the units that were admitted, from leased credits or by strict checks at the
 	// cluster.
 	Spent int64
-	// Denied counts the denied requests.
+	// Denied counts the denied requests, including those that were denied because of an error.
 	Denied int64
 	// Shadowed counts the requests in Denied that shadow mode admitted anyway.
 	Shadowed int64

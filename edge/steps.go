@@ -14,7 +14,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
 
-// steps implements edgehook.Steps.
+// steps implements edgehook.Steps: it lets a simulation drive an edge that has no goroutines, and
+// deliver the edge's exchanges itself.
 type steps struct {
 	edge *Edge
 	// batch is the exchange in flight, or nil.

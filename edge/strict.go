@@ -25,7 +25,8 @@ func (k *Key) checkAtCluster(ctx context.Context, n int64) (Decision, error) {
 }
 
 // checkAtCluster sends all open parts of the stack to the cluster in one Check RPC, and records
-// each part's decision. It reports whether all of them were allowed.
+// each part's decision. It reports whether all of them were allowed, by the cluster or by the fail
+// policy.
 func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 	open := make([]int, 0, 4)
 	req := &throttlekitv1.CheckRequest{IdempotencyKey: rand.Text()}
@@ -83,7 +84,7 @@ func (s stack) costOf(k *Key) (n int64) {
 }
 
 // awaitTurn sleeps for the delay of ms milliseconds that a leaky bucket imposed on a request. It
-// returns false if ctx ends or the edge shuts down first.
+// returns false if ctx ends or the edge shuts down first. In shadow mode it does not sleep.
 func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 	if ms <= 0 || e.cfg.Shadow {
 		return true
@@ -105,8 +106,8 @@ func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos
 	now, left := e.now(), escrow.Credits(d.GetRemaining())
 	status := &keyStatus{
 		limit: escrow.Credits(d.GetLimit()), end: clock.Millis(d.GetResetAt()), receivedAt: now,
-		// This uses the wall clock, which is acceptable because the value only feeds
-		// Decision.ResetAfter.
+		// This compares the cluster clock with the local wall clock, which is acceptable because
+		// the value only feeds Decision.ResetAfter.
 		windowEndAt: now + clock.Nanos(max(0, time.Until(time.UnixMilli(d.GetResetAt())))),
 		retryAt:     sent + clock.Nanos(min(max(0, d.GetRetryAfterMs()), int64(escrow.MaxPeriod)))*clock.NanosPerMilli,
 	}

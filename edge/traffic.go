@@ -8,14 +8,15 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// traffic counts the admissions that the edge decided locally for one key. Key.denied counts the
-// denials. The counts are added to exchanges that are sent anyway, and the cluster uses them only
-// for metrics.
+// traffic holds the number of leased credits that one key's admitted requests have spent, as of the
+// latest tally. Key.denied holds the number of denied requests. Both are added to exchanges that
+// are sent anyway, and the cluster uses them only for metrics.
 type traffic struct {
 	// admitted is the number of credits that requests have spent and that have not been reported as
 	// traffic yet.
 	admitted escrow.Credits
-	// totalAdmitted is the number of credits that requests have spent since the key was created.
+	// totalAdmitted is the number of credits that requests have spent from the key's creation until
+	// the latest tally.
 	totalAdmitted int64
 	// tallied is the part of the current lease's used total that has already been added to
 	// admitted.
@@ -24,8 +25,9 @@ type traffic struct {
 	listed bool
 }
 
-// Traffic is reported at most once per trafficInterval, and one report is bounded by maxTrafficKeys
-// and maxTrafficBytes. Keys that do not fit wait for the next report.
+// Traffic is reported at most once per trafficInterval, except while the edge is closing. One
+// report is bounded by maxTrafficKeys and maxTrafficBytes. Keys that do not fit wait for the next
+// report.
 const (
 	trafficInterval = time.Second
 	maxTrafficKeys  = 4096
@@ -39,8 +41,9 @@ func (e *Edge) tally(k *Key) {
 	}
 }
 
-// tallyUsed is tally for a caller that has already read used, the used total of k's lease. It also
-// lists k for the next traffic report.
+// tallyUsed adds the credits that were spent since the previous tally to k's traffic, given used,
+// the used total of k's lease. If the edge reports traffic and k has unreported admissions or
+// denials, it makes sure that k is in e.trafficKeys.
 func (e *Edge) tallyUsed(k *Key, used escrow.Credits) {
 	k.admitted += used - k.tallied
 	k.totalAdmitted += int64(used - k.tallied)

@@ -39,12 +39,14 @@ type Agent struct {
 	node  *transport.Node
 	peers *peers
 	loop  atomic.Pointer[leaderLoop] // nil while the node is not the leader
-	// lastError says why the last request to the parent failed or, if it succeeded, why the root's
-	// policies could not be copied. It is nil if there is no such problem.
+	// lastError describes the most recent problem of this node as the region's leader: a request to
+	// the parent failed, a command could not be committed, or the root's policies could not be
+	// copied. A successful request resets it to nil, unless the policies still cannot be copied.
 	lastError atomic.Pointer[string]
 	closeOnce sync.Once
 
-	// These counters are described in Stats.
+	// These counters count events on this node since it started. The fields of Stats with the same
+	// names say which events.
 	succeeded, failed, waits, returned, termsWithoutReply, forwarded atomic.Uint64
 }
 
@@ -69,7 +71,8 @@ func (a *Agent) Close() (err error) {
 	return err
 }
 
-// RecordDemand implements transport.Agent. It passes the demand in one log entry to the Leader.
+// RecordDemand implements transport.Agent. It passes the demand that one log entry has reported to
+// the Leader. The demand is dropped if this node is not the leader, or the loop's inbox is full.
 func (a *Agent) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 	for i := range demands {
 		if demands[i].Waits {
@@ -81,7 +84,9 @@ func (a *Agent) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 	}
 }
 
-// RetryDelay implements wire.ParentWaiter; see Leader.RetryDelay.
+// RetryDelay implements wire.ParentWaiter. It returns how long a request that waits for the parent
+// should pause before it is retried, or the error with which the parent has recently refused the
+// key. The pause is retryPause if this node is not the leader.
 func (a *Agent) RetryDelay(policy, key string) (time.Duration, error) {
 	if l := a.loop.Load(); l != nil {
 		return l.leader.RetryDelay(policy, key)
@@ -89,7 +94,8 @@ func (a *Agent) RetryDelay(policy, key string) (time.Duration, error) {
 	return retryPause, nil
 }
 
-// retryPause is the time between two attempts of a call.
+// retryPause is the time between two attempts of a forwarded call. Other pauses of the Agent are
+// this time or a multiple of it.
 const retryPause = 20 * time.Millisecond
 
 // identity returns the identity that the region sends to its parent, and whether the parent is
@@ -158,15 +164,19 @@ func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 type Stats struct {
 	// Succeeded and Failed count the requests to the parent that succeeded and failed.
 	Succeeded, Failed uint64
-	// Waits counts how often a client or an edge was told to wait for the parent.
+	// Waits counts the demands that made the leader contact the parent at once (fsm.Demand.Waits):
+	// requests that had to wait for the parent, and debits and Consume parts that the region passed
+	// on to the root.
 	Waits uint64
-	// Returned counts how often the region returned credits of a key.
+	// Returned counts the committed returns of surplus credits that this node has proposed, one for
+	// each key. It is not a number of credits.
 	Returned uint64
 	// TermsWithoutReply counts the terms in which this node was the leader and never received a reply.
 	TermsWithoutReply uint64
 	// Forwarded counts the calls that this node tried to forward to the parent.
 	Forwarded uint64
-	// RoundTrip is the result of Leader.RoundTrip, or 0 while the node is not the leader.
+	// RoundTrip is the average time from sending a request to the parent until its reply is
+	// committed. It is 0 while the node is not the leader, and before the first reply of its term.
 	RoundTrip time.Duration
 }
 

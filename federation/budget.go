@@ -28,8 +28,9 @@ type budget struct {
 	fromHolder bool
 	// reportOnly is true if the newest demand was a holder's report that needed no credits.
 	reportOnly bool
-	// demandEnded is true if all holders have reported that their demand has ended. The region then
-	// keeps no credits.
+	// demandEnded is true if the holders have reported that they expect no demand and have no
+	// unspent credits, and either other holders of the parent may need the region's surplus or the
+	// window has ended. The region then keeps no spare credits. New demand resets the flag.
 	demandEnded bool
 
 	retryState
@@ -37,7 +38,8 @@ type budget struct {
 	// direct forecasts the demand of the checks and debits that the region decides, and of the
 	// requests that waited at its holders; see fsm.Demand.Cost.
 	direct forecast.Demand
-	// directCost is the total cost of those requests after trackedSince.
+	// directCost is the total cost, in credits, of the requests that direct covers, since
+	// trackedSince.
 	directCost escrow.Credits
 
 	// trackedSince is when the leader began to track the key, and lastDemandAt is when it last saw
@@ -57,8 +59,9 @@ const (
 	// maxBudgets bounds the number of keys that a leader tracks, at about 300 bytes each. Beyond
 	// the bound, it tracks only keys for which a request waits, up to twice as many.
 	maxBudgets = 1 << 20
-	// maxRequestBytes bounds the size of the lease requests in one request to the parent.
-	// leaseRequestBytes is the size of one lease request without its policy name and key.
+	// maxRequestBytes is the approximate bound on the size of the lease requests in one request to
+	// the parent, and of the policies in one fsm.Mirror command. leaseRequestBytes is the estimated
+	// size of one lease request without its policy name and key.
 	maxRequestBytes, leaseRequestBytes = 384 << 10, 96
 )
 
@@ -107,7 +110,8 @@ func (l *Leader) dueBudgets(now clock.Millis) (due []*budget) {
 	return due
 }
 
-// viewOf returns the current view of a budget. ok is false if the region does not have its policy.
+// viewOf returns the current view of a budget. ok is false unless the region has inherited the
+// budget's policy and that policy serves leases.
 func (l *Leader) viewOf(m *fsm.Machine, b *budget, now clock.Millis) (v view, ok bool) {
 	e := m.Escrow(b.policy, b.key)
 	if e.Limit == 0 {
@@ -117,7 +121,8 @@ func (l *Leader) viewOf(m *fsm.Machine, b *budget, now clock.Millis) (v view, ok
 }
 
 // estimateRootClock estimates what the root's clock will show when a request that is sent now
-// arrives.
+// arrives. The result is the region's upper bound on that clock or, without a clock sample from
+// this term, its low estimate.
 func (l *Leader) estimateRootClock(m *fsm.Machine, now clock.Millis) clock.Millis {
 	p := m.Parent()
 	if at, ok := p.Latest(l.term, now); ok {
@@ -147,7 +152,8 @@ func (l *Leader) surplusToReturn(m *fsm.Machine, due []*budget, now clock.Millis
 }
 
 // addLeaseRequests reviews the due budgets. It adds a lease request to q for each budget that needs
-// one, and schedules the next review of the others.
+// one. Each of the others is scheduled for another review, or forgotten if it is idle or its policy
+// is gone.
 func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 	now := q.SentAt
 	for _, b := range due {
@@ -175,7 +181,7 @@ func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 	}
 }
 
-// rootClockMargin returns by how many ms the root's clock may be behind the estimate of
+// rootClockMargin estimates by how many ms the root's clock may be behind the result of
 // Leader.estimateRootClock. The newest request may have been slower than the next one will be, and
 // clocks drift.
 func (l *Leader) rootClockMargin(m *fsm.Machine, now clock.Millis) clock.Millis {

@@ -20,7 +20,8 @@ type Log interface {
 	// not modify the state.
 	Query(f func(*fsm.Machine))
 	// Commit proposes a valid command and waits until it is applied. It fails if the state machine
-	// refuses the command, or the leader's term has ended.
+	// refuses the command, or if the proposal fails, for example because the leader's term has
+	// ended.
 	Commit(fsm.Command) error
 	// Now reads the region's cluster clock.
 	Now() clock.Millis
@@ -71,21 +72,25 @@ type Leader struct {
 	seq uint64
 	// heartbeat is the current interval between heartbeats.
 	heartbeat clock.Millis
-	// heartbeatAt is when the next heartbeat is due. No request is sent before notBefore.
+	// heartbeatAt is when the next heartbeat is due. No request is sent before notBefore, which is
+	// set after a failure and after a reply that grants nothing.
 	heartbeatAt, notBefore clock.Millis
 	// lastReplyAt is when the newest reply was committed. failingSince is when the first failed
 	// request after that reply was sent. Each is 0 if there is none.
 	lastReplyAt, failingSince clock.Millis
-	// lastRTT is the newest round-trip time, and minRTT is the minimum of the recent ones.
+	// lastRTT is the newest round-trip time in ms, capped at unreachableAfter. minRTT approximates
+	// the minimum of the recent ones: it rises by at most 1 ms with each reply.
 	lastRTT, minRTT clock.Millis
 	// parentVersion is the version of the parent's policies in the newest reply.
 	parentVersion uint64
 
 	// mu guards the fields below. The owner of the Leader may read them without it.
 	mu sync.Mutex
-	// avgRTT is the moving average of the time from sending a request until its reply is committed.
+	// avgRTT is the moving average of the time, in ms, from sending a request until its reply is
+	// committed. It is 0 before the first reply.
 	avgRTT clock.Millis
-	// sentAt is when the request in flight was sent, or 0.
+	// sentAt is when the newest request was sent. It is 0 before the first request, and is reset to
+	// 0 when a reply is committed, but not when a request fails.
 	sentAt clock.Millis
 	// refused holds the keys that the parent has recently refused because it has reached a bound on
 	// its keys or holders.
@@ -123,8 +128,9 @@ func (l *Leader) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 func (l *Leader) ForceHeartbeat() { l.heartbeatAt = 0 }
 
 // Next returns the request to send now. If there is none, it returns the instant at which to call
-// Next again; new demand is a reason to call it earlier. Next may commit commands, and returns the
-// error of Log.Commit.
+// Next again; new demand is a reason to call it earlier. Next may commit a command that starts a
+// session or returns credits. It returns the error of that commit only if it has no request to
+// send.
 func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 	now := l.log.Now()
 	if now < l.notBefore {
@@ -225,9 +231,10 @@ func (l *Leader) recordRoundTrip(trip clock.Millis) {
 	l.avgRTT, l.lastRTT, l.minRTT, l.sentAt = (3*l.avgRTT+min(trip, 2*l.avgRTT+2)+2)/4, trip, min(l.minRTT+1, trip), 0
 }
 
-// HandleFailure handles a request that did not get a valid reply. Depending on the cause, which may be
-// an error of the parent's state machine, the region starts a new session or declares the parent
-// unreachable. The result is the error of Log.Commit.
+// HandleFailure handles a request that got no valid reply, or whose reply could not be committed.
+// It schedules a retry after a pause. Depending on the cause, which may be an error of the parent's
+// state machine, the region may also start a new session, raise fsm.AlarmDestroyed, or declare the
+// parent unreachable. The result is the error of Log.Commit.
 func (l *Leader) HandleFailure(q *Request, cause error) error {
 	now := l.log.Now()
 	if l.failingSince == 0 {
@@ -252,7 +259,7 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 			return err
 		}
 	}
-	// A parent that refuses a region with a session no longer withholds that region's guaranteed
+	// A parent that refuses a region with a session may no longer withhold that region's guaranteed
 	// minimums, so the region must drop them by starting a new session.
 	replaced := errors.Is(cause, fsm.ErrRegion) && q.Session != 0
 	if replaced || errors.Is(cause, fsm.ErrSession) || errors.Is(cause, fsm.ErrReplaced) || errors.Is(cause, ErrTotalsMismatch) {
@@ -266,7 +273,8 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostContact})
 }
 
-// raiseDestroyedAlarm raises fsm.AlarmDestroyed unless it is in force.
+// raiseDestroyedAlarm commits fsm.AlarmDestroyed to the region's log, unless that alarm is already
+// raised.
 func (l *Leader) raiseDestroyedAlarm() error {
 	raised := false
 	l.log.Query(func(m *fsm.Machine) { raised = m.HasAlarm(fsm.AlarmDestroyed) })

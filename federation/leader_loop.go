@@ -46,9 +46,9 @@ type leaderLoop struct {
 	mirrorAt, mirrorPause clock.Millis
 }
 
-// inboxSize is the capacity of leaderLoop.inbox. It suffices for the log entries that are applied
-// during one slow request. If the inbox is full, demand is dropped. Requests that wait are retried,
-// and report their demand again.
+// inboxSize is the capacity of leaderLoop.inbox. It is meant to hold the demand of all log entries
+// that are applied during one slow request. If the inbox is full, demand and the parent's
+// notifications are dropped. Requests that wait are retried, and report their demand again.
 const inboxSize = 1 << 13
 
 // Lead implements transport.Agent. It runs a Leader until ctx ends.
@@ -168,7 +168,9 @@ func (l *leaderLoop) send(to *peer, q *Request) (escrow.Holder, *fsm.Result, err
 	return holder, result, nil
 }
 
-// handleFailure logs why q has failed, and passes the failure to the Leader.
+// handleFailure logs why q has failed, makes the next request prefer another node, and passes the
+// failure to the Leader. If the parent was recovered and is learning its holders' usage, it first
+// sends the region's final report. It does nothing if the term has ended.
 func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 	if l.ctx.Err() != nil {
 		return nil
@@ -189,7 +191,8 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 	if errors.Is(err, fsm.ErrRegion) {
 		if l.refusal != err.Error() {
 			l.refusal = err.Error()
-			level := slog.LevelWarn // A new region is refused until an operator adds it.
+			// This is only a warning, because a new region is refused until an operator adds it.
+			level := slog.LevelWarn
 			if errors.Is(err, fsm.ErrDestroyed) {
 				level = slog.LevelError
 			}
@@ -212,7 +215,8 @@ func (l *leaderLoop) sendFinalReport(to *peer, last *Request) {
 	var reports []fsm.LeaseRequest
 	l.forEachEscrow(func(e *fsm.EscrowState) {
 		if a := e.Report(); e.Outstanding > 0 && e.Granted > 0 {
-			// Edges may spend their leases before they learn of the recovery.
+			// All leased credits are reported as used, because edges may spend them before they
+			// learn of the recovery.
 			a.Used = min(e.Outstanding, e.Granted-e.Returned)
 			reports = append(reports, a)
 		}
@@ -258,8 +262,8 @@ func (l *leaderLoop) adoptEscrows() {
 	}
 }
 
-// mirrorPolicies fetches the root's policies from the parent and commits them. It skips the
-// policies that this version cannot read.
+// mirrorPolicies fetches the root's policies from the parent and commits them. A policy that this
+// version cannot read is treated as absent, so the region deletes its earlier copy of that policy.
 func (l *leaderLoop) mirrorPolicies(to *peer) error {
 	ctx, cancel := context.WithTimeout(l.ctx, 10*time.Second)
 	defer cancel()
@@ -314,13 +318,14 @@ func (l *leaderLoop) watchParent() {
 	}
 }
 
-// Query implements Log.
+// Query implements Log. It calls f with this node's replica of the state machine.
 func (l *leaderLoop) Query(f func(*fsm.Machine)) { l.node.Replica().Query(f) }
 
-// Now implements Log.
+// Now implements Log. It reads the region's cluster clock on this node.
 func (l *leaderLoop) Now() clock.Millis { return l.node.ClusterTime() }
 
-// Commit implements Log.
+// Commit implements Log. It proposes c through this node, and waits until c is applied, the
+// proposal fails, or the term ends.
 func (l *leaderLoop) Commit(c fsm.Command) error {
 	applied, err := l.node.Propose(l.ctx, c)
 	if back, ok := c.(fsm.ReturnCredits); ok && err == nil {

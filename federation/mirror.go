@@ -13,8 +13,9 @@ func (l *Leader) HasStalePolicies() (outdated bool) {
 	return outdated
 }
 
-// Mirror replaces the policies that the region has inherited with all, which must be valid. version
-// is the version of the parent's policies. A large change is split into several log entries.
+// Mirror replaces the policies that the region has inherited with the policies in all, which must
+// be valid. version is the version of the parent's policies, and Mirror fails if it is older than
+// the version in the parent's newest reply. A large change is split into several log entries.
 func (l *Leader) Mirror(version uint64, all []policy.Policy) error {
 	if version < l.parentVersion {
 		return fmt.Errorf("the parent's node has policy version %d, but its leader has version %d", version, l.parentVersion)

@@ -39,7 +39,8 @@ type peers struct {
 const (
 	// maxLearned bounds the number of learned peers. The oldest one is dropped first.
 	maxLearned = 8
-	// maxPolicyBytes bounds the size of the response that contains all policies.
+	// maxPolicyBytes bounds the size of any response of the parent. The largest is the response
+	// that contains all policies.
 	maxPolicyBytes = 256 << 20
 )
 

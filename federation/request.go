@@ -15,11 +15,11 @@ import (
 // A Request is one request of a region to its parent.
 type Request struct {
 	fsm.RegionExchange
-	// Parent is the id of the parent cluster, or "" if the parent has never replied.
+	// Parent is the id of the parent cluster, or "" if this cluster has not joined a parent yet.
 	Parent string
 	// Term is the Raft term of the leader that sends the request.
 	Term uint64
-	// SentAt is the clock of that leader, read before it sent the request.
+	// SentAt is the region's cluster clock, which the leader read before it sent the request.
 	SentAt clock.Millis
 }
 
@@ -43,8 +43,9 @@ func NewRequest(name string, m *fsm.Machine, term, after uint64, now clock.Milli
 	}}
 }
 
-// ErrTotalsMismatch means that the parent's totals of granted, used or returned credits conflict
-// with the region's. The region must start a new session.
+// ErrTotalsMismatch means that the parent has rejected the totals that the region reported: they
+// exceed the region's grant, are lower than earlier totals, or are for a window that has not begun
+// at the parent. The region must start a new session.
 var ErrTotalsMismatch = errors.New("the parent's totals differ from those of this region")
 
 // ValidateReply validates the reply r to this request, and returns the command that applies it to the
@@ -73,8 +74,9 @@ func (q *Request) ValidateReply(to escrow.Holder, r *fsm.Result) (*fsm.ParentRep
 	return reply, nil
 }
 
-// addGrants validates the parent's responses to the lease requests, and adds them to the command as
-// grants.
+// addGrants validates the parent's responses to the lease requests, and adds them to reply as
+// grants. It skips a response that is an error, unless the error rejects the region's totals: then
+// it fails with ErrTotalsMismatch.
 func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseResponse) error {
 	for i := range responses {
 		req, a := &q.Leases[i], &responses[i]
@@ -108,8 +110,8 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 	return nil
 }
 
-// addShares validates the parent's responses to the concurrency reports, and adds them to the
-// command as shares.
+// addShares validates the parent's responses to the concurrency reports, and adds them to reply as
+// shares. It skips errors, and the responses to reports that give up a share.
 func (q *Request) addShares(reply *fsm.ParentReply, shares []fsm.ShareResponse) error {
 	for i := range shares {
 		switch u, s := &q.ConcurrencyReports[i], &shares[i]; {

@@ -14,7 +14,9 @@ const (
 	// all regions together, for each key and window. So an exhausted key causes no further round
 	// trips, however often it is requested.
 	maxRetries = 3
-	// maxRetryTime bounds the total round-trip time of the retries, in ms.
+	// maxRetryTime bounds the estimated total round-trip time of the retries, in ms. It is also how
+	// long after a deferred denial was requested that the leader asks the parent for the true
+	// remainder, if no retry has done so.
 	maxRetryTime clock.Millis = 250
 	// returnTime is roughly how many ms a region needs to notice the end of a short burst.
 	returnTime clock.Millis = 20
@@ -35,11 +37,13 @@ type retryState struct {
 	retryAt clock.Millis
 }
 
-// deferDenials makes requests wait where a retry may help. It changes the reply to say that the
-// parent has one credit left. No grant changes, so the limit is not affected.
+// deferDenials makes requests wait instead of being denied, for each key for which asking the
+// parent again may help. It changes the reply to say that the parent has one credit of that key
+// left. No grant changes, so the limit is not affected.
 //
-// NB: the true number must follow soon; see view.isStale. If the parent becomes unreachable before
-// that, the key is left to the fail policy instead of being denied.
+// NB: the leader must soon ask the parent for the true number; see view.isStale. If the parent
+// becomes unreachable before that, requests for the key are decided by the fail policy instead of
+// being denied.
 func (l *Leader) deferDenials(reply *fsm.ParentReply) {
 	now := l.log.Now()
 	trip := now - reply.SentAt

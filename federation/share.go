@@ -20,8 +20,8 @@ type sharedLimit struct {
 	// due is when to check whether the report has changed. renewAt is when to send it even if it
 	// has not.
 	due, renewAt clock.Millis
-	// rttSum and rttCount are the sum and the number of the latencies that edges have reported
-	// since sentAt.
+	// rttSum is the sum, in ms, of the latencies that edges have reported since sentAt, and
+	// rttCount is the number of those reports.
 	rttSum, rttCount clock.Millis
 	// dropped is true if an edge has reported since sentAt that a request failed in a way that
 	// indicates overload.
@@ -29,10 +29,11 @@ type sharedLimit struct {
 }
 
 const (
-	// reportPause is the shortest time between two reports about one limit, in ms.
+	// reportPause is for how many ms after a report about a limit the leader delays a report of
+	// changes to that limit. A scheduled renewal may come sooner.
 	reportPause clock.Millis = 20
-	// maxReportBytes bounds the size of the concurrency reports in one request, so that they fit
-	// into one log entry together with the lease requests.
+	// maxReportBytes is the approximate bound on the size of the concurrency reports in one
+	// request, so that they fit into one log entry together with the lease requests.
 	maxReportBytes = 64 << 10
 )
 
@@ -50,14 +51,16 @@ func (l *Leader) recordConcurrencyReport(d *fsm.Demand) {
 	l.markDue(c)
 }
 
-// markDue makes a limit due, so that the next request checks whether its report has changed.
+// markDue schedules a check of whether the report on a limit has changed. The check is due
+// reportPause after the previous report, unless it is already due earlier.
 func (l *Leader) markDue(c *sharedLimit) {
 	c.due = min(c.due, c.sentAt+reportPause)
 	l.reportsDue = min(l.reportsDue, c.due)
 }
 
-// HandleSharePush makes the region report on a limit immediately, because the parent has changed the
-// region's share of it.
+// HandleSharePush makes the region report on a limit even if the report has not changed, as soon as
+// reportPause has passed since the previous report. It is called when the parent has changed the
+// region's share of the limit, and when a request with a report on it has failed.
 func (l *Leader) HandleSharePush(policy, key string) {
 	if c := l.sharedLimits[limitID{policy, key}]; c != nil {
 		c.renewAt = 0

@@ -10,9 +10,10 @@ import (
 )
 
 // This file decides how many credits a region requests and keeps. These amounts affect
-// availability, but never the limit. A region holds the credits that it expects to need, but at
-// most half of its proportional part of the remaining budget. So it makes a few requests in each
-// window, and most of a budget is still at the root if demand moves to another region.
+// availability, but never the limit. A region holds the credits that it expects to need, but
+// normally at most half of its proportional part of the remaining budget. So it makes a few
+// requests in each window, and most of a budget is still at the root if demand moves to another
+// region.
 const (
 	// horizon is for how many ms of expected demand a region holds credits. It is therefore roughly
 	// how long the region can keep serving while its parent is unreachable.
@@ -20,9 +21,10 @@ const (
 	// forecastMemory is how many ms of history the region's forecast of direct checks and debits covers.
 	// Edges forecast their own demand.
 	forecastMemory clock.Millis = 10_000
-	// firstRequestDivisor and maxFirstRequest give the least that a region aims to hold after a
-	// request found too few credits, such as the first request for a new key: 1/firstRequestDivisor
-	// of the limit, but at most maxFirstRequest credits.
+	// firstRequestDivisor and maxFirstRequest give a floor for the forecast after a request found
+	// too few credits, such as the first request for a new key: 1/firstRequestDivisor of the limit,
+	// but at most maxFirstRequest credits. The floor does not apply if the budget is too scarce for
+	// a safety margin, and the other bounds in creditsToHold take precedence.
 	firstRequestDivisor, maxFirstRequest = 32, 32
 	// burstDivisor limits what a region holds during a burst to 1/burstDivisor of the limit, or to the
 	// demand of a few round trips if that is more. If the demand comes from holders, the region may
@@ -38,8 +40,8 @@ const (
 	// minPrefetch is the smallest number of credits that a region requests ahead of need if the budget
 	// has other holders.
 	minPrefetch = 3
-	// hotRate is the demand, in credits per ms, from which a region requests credits for a key's
-	// next window before any request has to wait.
+	// hotRate is the lowest demand, in credits per ms, at which a region requests credits for a
+	// key's next window before any request has to wait.
 	hotRate = 1.0 / 1000
 )
 
@@ -50,11 +52,11 @@ type view struct {
 	fsm.EscrowState
 	// now is the region's clock, and roundTrip is the average round-trip time to the parent in ms.
 	now, roundTrip clock.Millis
-	// ended is true if the region has no escrow for the current window, because the escrow's window
-	// is over or it never had one.
+	// ended is true if the region has no escrow for the current window, because it never had one or
+	// the escrow's window is over by the estimate of the root's clock.
 	ended bool
-	// timeLeft and windowLength are the remaining and the total duration, in ms, of the window that
-	// the parent's next reply will be about.
+	// timeLeft is the estimated remaining duration, and windowLength the total duration, of the
+	// window that the parent's next reply will be about. Both are in ms.
 	timeLeft, windowLength clock.Millis
 	// spare is the number of granted credits that the region has not spent, leased or returned. It
 	// is negative while the region uses its guaranteed minimum.
@@ -112,7 +114,9 @@ func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 // demand has changed.
 func (v *view) grace() clock.Millis { return graceOf(v.windowLength, v.roundTrip) }
 
-// graceOf returns the result of view.grace for a window length and a round-trip time, all in ms.
+// graceOf returns for how many ms a region tolerates a pause in demand, given the window length and
+// the round-trip time in ms: 1/reviewsPerWindow of the window up to one second, or four round trips
+// if that is longer.
 func graceOf(window, trip clock.Millis) clock.Millis {
 	return max(min(window/reviewsPerWindow, 1000), 4*trip)
 }
@@ -208,8 +212,9 @@ func (v *view) isStale() bool {
 }
 
 // creditsToKeep returns how many spare credits the region keeps; the region returns the rest to the
-// parent. This threshold is above the target of creditsToHold, so that credits do not move back and
-// forth. A result of escrow.MaxCredits means that nothing is returned.
+// parent. While the parent has enough credits, this threshold is well above the forecast demand, so
+// that credits do not move back and forth. A result of escrow.MaxCredits means that nothing is
+// returned.
 func (v *view) creditsToKeep() escrow.Credits {
 	switch {
 	case v.Recalled, v.demandEnded:
@@ -290,8 +295,9 @@ func (v *view) isLow(available, hold escrow.Credits) bool {
 	return available <= max(hold/4, escrow.Credits(v.rate*float64(2*v.roundTrip)))
 }
 
-// prefetchPause returns for how many ms the region makes no requests ahead of need for a key, after the
-// parent has granted less than it wanted.
+// prefetchPause returns for how many ms the region makes no requests ahead of need for a key, after
+// the parent has granted less than the region wanted, has recalled its credits, or has replied with
+// a grant that is not current.
 func (v *view) prefetchPause() clock.Millis {
 	return min(max(min(v.timeLeft/reviewsPerWindow, 250)*clock.Millis(1+v.AllHolders.Refusals), v.grace()), v.timeLeft)
 }

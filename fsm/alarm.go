@@ -10,7 +10,7 @@ import (
 // Alarm is the command that raises or clears an alarm. An alarm is identified by its Kind and Node.
 type Alarm struct {
 	Kind string // such as "digest" or "clock"
-	// Node names the node that the alarm concerns. It may be empty.
+	// Node names the node that the alarm concerns. It is "" if the alarm is not tied to one node.
 	Node string
 	// Detail describes the problem to the operator.
 	Detail string
@@ -51,7 +51,8 @@ type RaisedAlarm struct {
 }
 
 // applyAlarm raises or clears an alarm. Raising an active alarm again updates its Detail and keeps
-// the time at which it was first raised.
+// the time at which it was first raised. A new alarm is refused with ErrExhausted if maxAlarms
+// alarms are active.
 func (m *Machine) applyAlarm(c Alarm) Result {
 	i := slices.IndexFunc(m.alarms, func(a RaisedAlarm) bool { return a.Kind == c.Kind && a.Node == c.Node })
 	switch {

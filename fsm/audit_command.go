@@ -10,8 +10,8 @@ import (
 )
 
 // Audited is the command that executes an operator's command and writes an audit record for it.
-// Both happen in one command, so that the log never has the change without the record, or the
-// record without the change. A policy change that changes nothing writes no record.
+// Both happen in one command, so that the change is never applied without its record. A refused
+// command gets a record too, but a policy change that succeeds without changing anything gets none.
 type Audited struct {
 	// Command is the change to execute: a Policies, ChangeRegion or RaiseClusterVersion command. It
 	// is nil for a record of an action that is not a command of the state machine.
@@ -19,41 +19,45 @@ type Audited struct {
 	Note    AuditNote
 }
 
-// An AuditNote is the description of an operator's request that the receiving node supplies for the
-// audit record. Each string has at most MaxNoteLen bytes.
+// An AuditNote describes an operator's request for the audit record. It is filled in outside the
+// state machine, normally by the node that received the request. Each string has at most MaxNoteLen
+// bytes.
 type AuditNote struct {
-	// Who is the authenticated name of the caller, or "" if the caller did not have to
-	// authenticate.
+	// Who is the authenticated name of the caller, or "" if the caller is anonymous. For an offline
+	// recovery, it is the user's login name.
 	Who  string
 	Role string
 	// Auth is the method by which the caller authenticated.
 	Auth string
-	// From is the caller's network address.
+	// From is the caller's network address or, for an offline recovery, the host name.
 	From string
-	// Node is the node that received the request.
+	// Node is the name of the node that received the request. It is "" if no node did, as in an
+	// offline recovery.
 	Node string
-	// Wall is the wall clock of that node, in Unix ms.
+	// Wall is when the request was received, in Unix ms on the wall clock of the receiving machine.
 	Wall clock.Millis
 	// What names the action, such as "policies" or "member remove". It is never empty.
 	What string
-	// On names the target of the action, such as a node. It is "" for a policy change, whose
-	// targets are in AuditRecord.Changes.
+	// On names the target of the action, such as a node or a region. It may be "". A policy change
+	// lists its targets in AuditRecord.Changes instead.
 	On string
-	// Before and After describe the old and the new state, for actions other than policy changes.
+	// Before and After describe the old and the new state, such as the previous leader. Either may
+	// be "". A policy change uses AuditRecord.Changes instead.
 	Before, After string
-	// Outcome is the result of the action. If the note accompanies a command, the result of that
-	// command determines the outcome, and both Outcome and Reason must be zero.
+	// Outcome is the result of the action. In an Audited that has a Command, Outcome and Reason
+	// must be zero, because the state machine takes the outcome from the result of that command.
 	Outcome AuditOutcome
 	// Reason explains why the action was refused, or why its outcome is unknown.
 	Reason string
 	// Denied is true if the caller was not authorized to make the request. Such records are kept in
 	// a separate ring, so that unauthorized callers cannot evict the records of operators.
 	Denied bool
-	// Skipped is the number of earlier denied requests that got no record because there were too
-	// many.
+	// Skipped is set only if Denied is true. It is the number of unauthorized requests that Node
+	// left without a record since its previous such record, because they came too fast or their
+	// record could not be committed.
 	Skipped uint64
-	// Ends is the number of the earlier record with the outcome AuditBegun whose final outcome this
-	// record gives. It is 0 if there is no such record.
+	// Ends is the AuditRecord.Number of the earlier AuditBegun record for the same action, if this
+	// record gives that action's outcome. Otherwise it is 0.
 	Ends uint64
 }
 
@@ -66,9 +70,10 @@ type AuditOutcome uint8
 const (
 	// AuditDone means that the action succeeded.
 	AuditDone AuditOutcome = iota
-	// AuditRefused means that the action was refused and changed nothing.
+	// AuditRefused means that the action was refused or failed, and did not take effect.
 	AuditRefused
-	// AuditBegun means that the action has started. A later record gives its final outcome.
+	// AuditBegun means that the action is about to start. A later record normally gives the
+	// outcome, and refers to this record in AuditNote.Ends.
 	AuditBegun
 	// AuditUnknown means that it could not be determined whether the action took effect.
 	AuditUnknown
@@ -189,7 +194,8 @@ func (r *reader) auditedCommand() *Audited {
 }
 
 // runAudited executes an Audited command: it runs the inner command, if there is one, and adds an
-// audit record with its outcome.
+// audit record with the outcome. It adds no record for a policy change that succeeds without
+// changing anything, or for an outcome that the audit log already has.
 func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	inner := *r
 	c := r.auditedCommand()
@@ -222,9 +228,9 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	return nil
 }
 
-// refusals lists, by code, the errors with which the state machine refuses an audited command.
-// Audit records store the code and not the error text, because texts may differ between versions of
-// the program and replicas must agree. Codes are never reused.
+// refusals lists, by code, the errors that an audit record can give for a refused command. Audit
+// records store the code and not the error text, because texts may differ between versions of the
+// program and replicas must agree. Codes are never reused.
 var refusals = [...]error{1: ErrVersion, 2: ErrUnknownPolicy, 3: ErrExhausted, 4: errors.New("a field is out of range"), 5: ErrRegion}
 
 // refusedField is the code in refusals for a field that is out of range. It also stands for any

@@ -12,9 +12,9 @@ import (
 )
 
 // auditEngine keeps the audit log. Its records form two rings: one for requests of authorized
-// callers, and one for requests that were denied. When a new record makes its ring exceed the bound
-// on the number or size of records, the ring's oldest records are dropped. The newest record of a
-// ring is never dropped.
+// callers, and one for requests of unauthorized callers (AuditNote.Denied). When a new record makes
+// its ring exceed the bound on the number or size of records, the ring's oldest records are
+// dropped. The newest record of a ring is never dropped.
 type auditEngine struct {
 	// m is the machine that owns the engine. It is nil in a View.
 	m *Machine
@@ -22,8 +22,8 @@ type auditEngine struct {
 	// records holds the records of both rings, by record number.
 	records *cow.Table[AuditRecord]
 
-	// The following fields are derived from the records, and are not in snapshots.
-	// last is the number of the newest record.
+	// The fields last and rings are derived from the records, and are not in snapshots. last is the
+	// AuditRecord.Number of the newest record, or 0 if there is none.
 	last uint64
 	// rings holds the ring for authorized requests at index 0, and the ring for denied requests at
 	// index 1.
@@ -37,13 +37,14 @@ func newAuditEngine(m *Machine) auditEngine { return auditEngine{m: m} }
 type AuditRecord struct {
 	// Number is the record's sequence number among all records of the cluster, starting at 1.
 	Number uint64
-	// Index is the index of the log entry that wrote the record.
+	// Index is the Raft index of the log entry that wrote the record.
 	Index uint64
 	// At is when the record was written, on the cluster clock. A recovery may have set that clock
 	// back since.
 	At clock.Millis
 	AuditNote
-	// Changes lists the affected policies if the action was a policy change.
+	// Changes lists the old and new definitions of the policies that a Policies or Bootstrap
+	// command changed, or would have changed if it had not been refused.
 	Changes []PolicyChange
 	// OmittedChanges is the number of policy changes that did not fit into Changes.
 	OmittedChanges int
@@ -60,11 +61,11 @@ type AuditRecord struct {
 // An auditRing lists the records that the audit log keeps of one kind of request, authorized or
 // denied.
 type auditRing struct {
-	// numbers lists the numbers of the records in the ring, oldest first.
+	// numbers lists the AuditRecord.Number of each record in the ring, oldest first.
 	numbers []uint64
-	// bytes is the total encoded size of those records.
+	// bytes is the total encoded size of the records in the ring.
 	bytes int
-	// total counts all records that were ever added to the ring, including dropped ones.
+	// total is the number of records that were ever added to the ring, including dropped ones.
 	total uint64
 }
 
@@ -130,9 +131,9 @@ func (e *auditEngine) ringOf(a *AuditRecord) *auditRing {
 	return &e.rings[0]
 }
 
-// alreadyEnded reports whether a gives the final outcome of an action for which the log already has
-// one. This happens when a leader that loses its leadership and the next leader both record how the
-// action ended.
+// alreadyEnded reports whether the record a gives the outcome of an action whose outcome is already
+// in the audit log. This happens when a leader that loses its leadership and the next leader both
+// record how the action ended.
 func (e *auditEngine) alreadyEnded(a *AuditRecord) (found bool) {
 	if a.Ends != 0 {
 		e.listRecords(a.Ends, func(b *AuditRecord) bool {
@@ -143,8 +144,8 @@ func (e *auditEngine) alreadyEnded(a *AuditRecord) (found bool) {
 	return found
 }
 
-// addRecord stores a record under the next number, which it returns. It then drops the oldest
-// records of the record's ring until the ring is within its bounds.
+// addRecord stores a record under the next sequence number, which it returns. It then drops the
+// oldest records of the same ring until the ring is within its bounds or holds only the new record.
 func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
 	ring := e.ringOf(a)
 	e.last++
@@ -219,12 +220,12 @@ func (e *auditEngine) checkRings() error {
 
 // AuditLogStats describes the extent of the audit log at the time of a call to Machine.Audits.
 type AuditLogStats struct {
-	// Last is the number of the newest record, or 0 if no record was ever written.
+	// Last is the sequence number of the newest record, or 0 if no record was ever written.
 	Last uint64
-	// Dropped and DroppedDenied count the old records that were evicted from the ring for
-	// authorized requests and from the ring for denied requests.
+	// Dropped and DroppedDenied are how many records were ever evicted from the ring for authorized
+	// requests and from the ring for denied requests, respectively.
 	Dropped, DroppedDenied uint64
-	// Missed counts the records that the call would have returned if they had not been evicted.
+	// Missed is how many evicted records had a sequence number above the call's argument after.
 	Missed uint64
 }
 
@@ -234,7 +235,8 @@ func (m *Machine) Audits(after uint64, f func(*AuditRecord) bool) AuditLogStats 
 	return m.audit.listRecords(after, f)
 }
 
-// listRecords implements Machine.Audits.
+// listRecords calls f for the records of both rings whose number is above after, in ascending
+// order, until f returns false.
 func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) AuditLogStats {
 	var left [2][]uint64
 	for i := range e.rings {

@@ -19,7 +19,9 @@ import (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// errCorrupt is wrapped by the errors for an entry or a snapshot record that cannot be decoded.
+// errCorrupt is wrapped by the errors for a malformed log entry or snapshot record, such as one
+// that is truncated or has a value out of range. The errors for an unsupported format and an
+// unknown command kind do not wrap it.
 var errCorrupt = errors.New("entry is damaged")
 
 // A Batch builds one log entry. Add the commands first, then read the clock and pass the reading to
@@ -29,8 +31,8 @@ type Batch struct {
 	// Format is the log format of the entry and its commands. 0 means OldestFormat, which every
 	// replica can read.
 	Format Format
-	// Term is the Raft term in which the proposer is the leader. Replicas skip the entry if it is
-	// committed in another term; see IsVoid. 0 means that any term is acceptable.
+	// Term is the Raft term in which the proposer is the leader. Replicas skip the entry if Raft
+	// appends it to the log in another term; see IsVoid. 0 means that any term is acceptable.
 	Term uint64
 
 	buf   []byte
@@ -126,8 +128,9 @@ func hasValidChecksum(e []byte) bool {
 
 // A header holds the fields that precede the commands in a log entry.
 type header struct {
-	format   Format
-	term     uint64 // see IsVoid
+	format Format
+	// term is the Raft term in which the entry was proposed, or 0 if it is valid in any term.
+	term     uint64
 	stamp    clock.Millis
 	proposer uint64
 	count    int
@@ -187,7 +190,7 @@ func appendStrings(b []byte, list []string) []byte {
 }
 
 // Proposer returns the ID of the process that proposed an entry (see Batch.Finish), or 0 if the
-// entry is too short. It does not verify the entry.
+// entry's header is truncated or malformed. It does not verify the checksum.
 func Proposer(entry []byte) uint64 {
 	r := reader{buf: entry}
 	r.u8()
@@ -197,7 +200,7 @@ func Proposer(entry []byte) uint64 {
 }
 
 // validateByDecoding implements Validate for a command whose decoder checks the range of every
-// field: it encodes the command and reports whether decoding fails.
+// field: it encodes the command, and returns a FieldError if decoding fails.
 func validateByDecoding[C Command](c C, read func(*reader) C) error {
 	r := reader{buf: c.append(nil), format: NewestFormat}
 	read(&r)
@@ -207,7 +210,8 @@ func validateByDecoding[C Command](c C, read func(*reader) C) error {
 	return nil
 }
 
-// appendList appends the length of all, and then each element as encoded by one.
+// appendList appends the length of the slice all to b, and then each element, which the function
+// one encodes.
 func appendList[T any](b []byte, all []T, one func([]byte, *T) []byte) []byte {
 	b = appendNumbers(b, len(all))
 	for i := range all {

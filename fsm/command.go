@@ -46,8 +46,8 @@ const (
 	KindUpgradeProbe Kind = 255 // only for upgrade tests
 )
 
-// A Command is one operation on the state machine. A log entry holds a batch of commands. This file
-// declares the commands that concern the whole machine, and each engine declares its own.
+// A Command is one operation on the state machine. A log entry holds a batch of commands. Each
+// engine declares its own commands, and machineCommands lists those that belong to no engine.
 //
 // Propose a command only if Validate returns nil, because an out-of-range value in the log would
 // halt every replica.
@@ -74,14 +74,16 @@ type Bootstrap struct {
 	Policies []policy.Policy
 	// AuditNote says who bootstrapped the cluster. If it is zero, no audit record is written.
 	AuditNote AuditNote
-	// Local has the same meaning as Policies.Local.
+	// Local declares that the initial policies apply to this cluster only, rather than coming from
+	// the root. It has the same effect as Policies.Local.
 	Local bool
 }
 
-// Step is the command for a clock step: it moves the cluster clock forward to To. The leader
-// proposes it when the cluster clock lags the median of the voters' wall clocks, typically because
-// the cluster was down. Windows with leased credits are extended; see clock.Stretch. If To is not
-// later than the cluster clock, nothing changes.
+// Step is the command for a clock step: it moves the cluster clock forward to To, in Unix ms. The
+// leader proposes it when the cluster clock lags the median of the voters' wall clocks, typically
+// because the cluster was down. Records that clients rely on, such as slots and windows with leased
+// credits, are extended; see Machine.applyClockStep. If To is not later than the cluster clock,
+// nothing changes.
 type Step struct{ To clock.Millis }
 
 // Digest asks every replica to compute the digest of its state. The command only sets

@@ -8,15 +8,15 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// concurrencyEngine enforces concurrency limits. Each Guarded policy has one limit, which is stored
-// in its guard (concurrency_guard.go) and applies to each key separately if the policy sets perKey.
-// Clients use the limit through three protocols, which all count against it:
+// concurrencyEngine enforces concurrency limits. Each policy of kind policy.Guarded has one limit,
+// which is stored in its guard (concurrency_guard.go) and applies to each key separately if the
+// policy sets perKey. Clients use the limit through three protocols, which all count against it:
 //
 //   - A slot is the right to have one request in flight (concurrency_slot*.go).
 //   - A ticket waits in a queue for the permits of a semaphore, and then holds them under a fencing
 //     token (concurrency_ticket*.go).
-//   - A share is a part of the limit that an edge manages by itself (concurrency_share*.go).
-//     Package concurrency/share has the rules.
+//   - A share is a part of the limit that an edge or a region manages by itself
+//     (concurrency_share*.go). Package concurrency/share has the rules.
 type concurrencyEngine struct {
 	// m is the machine that owns the engine. It is nil in a View.
 	m *Machine
@@ -35,7 +35,7 @@ type concurrencyEngine struct {
 	slotExpiries slotExpiryQueue
 	// queues orders the waiting tickets of each key, and all tickets by expiry time.
 	queues ticketQueues
-	// tombstoneOrder lists the tombstones, oldest first.
+	// tombstoneOrder lists the IDs of the tickets that have a tombstone, oldest tombstone first.
 	tombstoneOrder []TicketID
 	// shareExpiries orders the shared limits by the earliest time at which one of their shares may
 	// expire.
@@ -46,7 +46,7 @@ type concurrencyEngine struct {
 	key []byte
 	// shareEnv is the argument that updateSharedLimit passes to the methods of share.Pool.
 	shareEnv share.Env
-	// estimates collects the limits that edges have estimated; see applyMemberChange.
+	// estimates is the buffer in which applyMemberChange collects the edges' estimates of a limit.
 	estimates []int64
 }
 

@@ -7,23 +7,27 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A guard holds the concurrency limit of a policy, and counts the records that use the limit.
+// A guard holds the concurrency limit of a policy, and the number of records that use the limit.
 //
 // Invariant: inflight, tickets and sharedLimits equal the numbers of slot, ticket and sharedLimit
-// records that have the guard's id. Nothing is granted while slots, permits and shares together are
-// at or above the limit. Their sum can exceed the limit after the limit has been lowered.
+// records that have the guard's id. No further capacity is granted while slots, permits and shares
+// together are at or above the limit, which applies to each key if the policy sets perKey. Their
+// sum can exceed the limit, for example after the limit has been lowered.
 type guard struct {
 	// id identifies the guard in its slots, tickets and shared limits.
 	id uint32
-	// inflight is the number of slots that are held.
+	// inflight is the number of slots that are held. It excludes permits, and requests under
+	// shares.
 	inflight int64
 	// tickets is the number of tickets that hold permits or wait for them.
 	tickets int64
 	// sharedLimits is the number of keys for which edges have shares.
 	sharedLimits int64
-	// reclaimed counts the shares that have expired because their edge stopped reporting.
+	// reclaimed is the cumulative number of shares that expired because no report renewed them.
 	reclaimed int64
-	// limiter computes the current limit, which may adapt to the latency of requests.
+	// limiter computes a limit, which may adapt to the latency of requests. That limit is in force
+	// unless policyState.concurrencyLimit overrides it, for example with the edges' estimates or a
+	// region's share.
 	limiter concurrency.Limiter
 	// retired is true if the policy was deleted or changed to another kind while slots, permits or
 	// shares were still held. They count against the limit again if the policy is recreated before
@@ -54,8 +58,9 @@ func (e *concurrencyEngine) applyPolicy(p *policyState) {
 	}
 }
 
-// retireGuard ends the concurrency limit of a policy. Waiting tickets are dropped. Slots, permits
-// and shares can no longer be renewed, so the guard is removed when the last of them has expired.
+// retireGuard ends the concurrency limit of a policy. Waiting tickets are dropped, and slots,
+// permits and shares can no longer be renewed. The guard is removed as soon as all of them have
+// been released or have expired, which may be at once.
 func (e *concurrencyEngine) retireGuard(p *policyState) {
 	switch {
 	case p.guard == nil:
@@ -77,8 +82,8 @@ func (e *concurrencyEngine) dropGuard(p *policyState) {
 	p.guard = nil
 }
 
-// resetGuard resets the counts of a policy's guard after a recovery, which has dropped all slots,
-// tickets and shares.
+// resetGuard zeroes the record counts of a policy's guard after a recovery, which has dropped all
+// slots, tickets and shares. It removes a retired guard.
 func (e *concurrencyEngine) resetGuard(p *policyState) {
 	if p.guard == nil {
 		return
@@ -89,8 +94,9 @@ func (e *concurrencyEngine) resetGuard(p *policyState) {
 	}
 }
 
-// releaseSlot removes a slot, and reports to the adaptive limiter how long the slot was held and
-// whether its request failed. It then offers the freed capacity to waiting tickets and to edges.
+// releaseSlot removes a slot. Unless the guard is retired, it reports to the limiter how long the
+// slot was held and whether its request failed (dropped), and offers the freed capacity to waiting
+// tickets and to edges.
 func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool) {
 	p := e.m.policies.Edit([]byte(e.m.names[s.guard]))
 	g := p.guard

@@ -13,23 +13,25 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// A sharedLimit records which edges have shares of the concurrency limit of one key. It exists only
-// while at least one edge has a share. Slots and permits are counted elsewhere, but are granted
-// only if the sharedLimit has capacity left for them; see freePermits.
+// A sharedLimit records which edges, or regions, have shares of the concurrency limit of one key.
+// It exists only while at least one of them has a share, which may be of size 0. Slots and permits
+// have their own records, but are granted only if the sharedLimit has capacity left for them; see
+// freePermits.
 type sharedLimit struct {
 	share.Pool
 	// guard is the id of the policy's guard.
 	guard uint32
 	key   string
-	// estimate aggregates the limits that the edges have estimated themselves. It is 0 if no edge
-	// has reported one.
+	// estimate is the aggregate, by the policy's Guard.Aggregate rule, of the limits that the edges
+	// have estimated themselves. It is recomputed only after the limit has been redivided, and is 0
+	// if there were no estimates or the policy never had such a rule.
 	estimate int64
 	// fromParent is the region's own share of the limit. It is set only in a region, under a policy
 	// of the root.
 	fromParent regionShare
 
-	// expiryCheckAt is the time under which the record is queued in shareExpiries, or 0 if it is
-	// not queued. It is not replicated state.
+	// expiryCheckAt is when expireShares next examines the record, on the cluster clock, or 0 if
+	// the record is not queued in shareExpiries. It is not replicated state.
 	expiryCheckAt clock.Millis
 }
 
@@ -83,8 +85,8 @@ func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedL
 	return c
 }
 
-// concurrencyLimit returns how many requests for a key may be in flight now. c is the key's
-// sharedLimit, or nil if it has none.
+// concurrencyLimit returns the concurrency limit that is in force for a key at now, on the cluster
+// clock. c is the key's sharedLimit, or nil if the key has none.
 func (p *policyState) concurrencyLimit(c *sharedLimit, now clock.Millis) int64 {
 	g, others := p.guard, p.guard.sharedLimits
 	if c != nil && c.key == "" {
@@ -92,8 +94,8 @@ func (p *policyState) concurrencyLimit(c *sharedLimit, now clock.Millis) int64 {
 	}
 	switch {
 	case g.retired, p.isOnHold(nil, now) && !p.hasLedgers:
-		// Nothing may start under a retired guard or during a recovery hold. A policy with ledgers
-		// is exempt here, because it enforces the hold when it charges its rate limit.
+		// Nothing may start under a retired guard or during a recovery hold. For a policy with
+		// ledgers, the hold is enforced not here but when its rate limit is charged.
 		return 0
 	case !p.Guard.PerKey && others > 0:
 		// The policy used to have a limit for each key, and shares of those limits have not expired
@@ -135,8 +137,9 @@ type SharePush struct {
 	share.Share
 }
 
-// recordRefusal counts a refused request for n slots or permits. If edges have shares of the limit,
-// it also records the unmet demand there, so that their shares are lowered to free capacity.
+// recordRefusal adds one refusal to the policy's counters, for a request for n slots or permits. If
+// edges have shares of the limit, it also records the unmet demand in the sharedLimit, so that
+// those shares may be lowered to free capacity.
 func (e *concurrencyEngine) recordRefusal(p *policyState, key string, n int64) {
 	p.Counters.refused++
 	if c := e.editSharedLimit(p, key); c != nil {
@@ -144,9 +147,9 @@ func (e *concurrencyEngine) recordRefusal(p *policyState, key string, n int64) {
 	}
 }
 
-// applyMemberChange updates a sharedLimit after an edge has joined, left or reported, and then
-// serves waiting tickets. It deletes a sharedLimit that has no edges left, so the caller must not
-// use c afterwards.
+// applyMemberChange updates a sharedLimit after an edge has joined, left, expired or reported, and
+// then serves waiting tickets. It deletes a sharedLimit that has no more edges, so the caller must
+// not use c afterwards.
 func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 	id, key := c.guard, c.key
 	switch {
@@ -241,5 +244,5 @@ func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 	return l.m.concurrency.sharedLimitKey(c.guard, c.key), c
 }
 
-// requestCount reads a number of concurrent requests, which is at most share.MaxShare.
+// requestCount reads a number from 0 to share.MaxShare, typically a number of concurrent requests.
 func (r *reader) requestCount() int64 { return int64(r.count(share.MaxShare)) }

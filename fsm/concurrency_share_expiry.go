@@ -13,7 +13,8 @@ type sharedLimitID struct {
 	key   string
 }
 
-// scheduleShareExpiry ensures that expireShares examines c no later than the given time.
+// scheduleShareExpiry ensures that expireShares examines c once the cluster clock reaches at, or
+// earlier.
 func (e *concurrencyEngine) scheduleShareExpiry(c *sharedLimit, at clock.Millis) {
 	if c.expiryCheckAt == 0 || at < c.expiryCheckAt {
 		c.expiryCheckAt = at

@@ -15,21 +15,23 @@ import (
 const (
 	// MaxConcurrencyReports bounds the number of concurrency reports in one exchange.
 	MaxConcurrencyReports = 1024
-	// maxShareHolders bounds the number of edges that have a share of one limit. Each edge takes
-	// 128 bytes plus its name.
+	// maxShareHolders bounds the number of edges and regions that have a share of one limit. Each
+	// takes about 128 bytes of memory plus its name.
 	maxShareHolders = 20_000
 )
 
-// A ConcurrencyReport is an edge's report on its use of the concurrency limit of one key. The
-// fields have the same meaning as in the message ConcurrencyReport of tkcoord.v1. The fields Seq,
-// Name and IsRegion are ignored, and are filled in from the enclosing exchange.
+// A ConcurrencyReport is the report of an edge or a region on its use of the concurrency limit of
+// one key. It corresponds to the message ConcurrencyReport of tkcoord.v1. The embedded fields Seq,
+// Name and IsRegion are not encoded: the state machine fills them in from the enclosing exchange.
 type ConcurrencyReport struct {
 	Policy, Key string
 	share.Report
-	// RTT is the median latency in ms of the requests that the edge has completed since its last
-	// report, or 0 if there were none.
+	// RTT is the median latency, in ms, of a sample of the requests that the edge has completed
+	// since its previous report. It is 0 if the edge reports no latency, for example because no
+	// request completed or the limit is fixed.
 	RTT clock.Millis
-	// Dropped is true if one of those requests failed in a way that indicates overload.
+	// Dropped is true if a request that the edge has completed since its previous report failed in
+	// a way that indicates overload.
 	Dropped bool
 }
 
@@ -48,12 +50,13 @@ func (u *ConcurrencyReport) Validate() error {
 
 // A ShareResponse is the response to one ConcurrencyReport. If Err is not nil, the other fields are
 // zero, and the report had no effect unless Err is region.ErrPending or
-// region.ErrParentUnreachable. Only Holder is set if the report had Leave set, or if it came from
-// an edge without a share and a newer exchange of that edge was applied first.
+// region.ErrParentUnreachable. All fields except Holder are zero if the report had Leave set, or if
+// it came from an edge without a share and a newer exchange of that edge was applied first.
 type ShareResponse struct {
 	Err error
 	share.Share
-	// Config is the policy's concurrency configuration, adjusted for the current number of edges.
+	// Config is the policy's concurrency configuration, with a longer Heartbeat if many edges share
+	// the limit.
 	Config concurrency.Config
 }
 
@@ -83,7 +86,8 @@ var exchangeWithReportsCommand = commandSpec{
 	},
 }
 
-// applyReport applies one concurrency report of the holder h, and returns the holder's new share.
+// applyReport applies one concurrency report of the holder h. It returns the holder's current
+// share, an empty share if the holder is leaving or must not get one, or an error.
 func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport) ShareResponse {
 	p, err := e.m.policyFor([]byte(u.Policy), policy.Acquire)
 	if err == nil {
@@ -98,8 +102,8 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	if c != nil && c.Member(h) != nil {
 		fresh = u.Seq > c.Member(h).Seq
 	} else if s, _ := e.m.sessions.lookUp(u.Name); u.Leave || u.Seq < s.seq {
-		// A delayed report must not create a share, because the edge may have left in a newer
-		// exchange.
+		// The edge has no share. It gets none if it is leaving, or if the report was delayed,
+		// because the edge may have left in a newer exchange.
 		return none
 	} else {
 		c, err = e.prepareForNewHolder(p, u.Key, c)

@@ -24,8 +24,8 @@ type heldSlot struct {
 	nonce [16]byte
 	// guard is the id of the policy's guard.
 	guard uint32
-	// inflightAtStart is how many requests were in flight when the slot was taken, including its
-	// own.
+	// inflightAtStart is the load when the slot was taken: the held slots, including this one, plus
+	// an estimate of the requests in flight under the shares of edges. It excludes permits.
 	inflightAtStart int64
 	// start is when the slot was taken, on the cluster clock.
 	start clock.Millis

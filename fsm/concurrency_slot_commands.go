@@ -10,9 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Admit is the command that takes a slot of a Guarded policy. If the policy also has a rate
-// strategy, Admit charges a cost of 1 to Key as well. If either limit denies the request, nothing
-// is taken from the other.
+// Admit is the command that takes a slot under a policy's concurrency limit. If the policy also has
+// a rate strategy, Admit charges a cost of 1 to Key as well. If either limit denies the request,
+// nothing is taken from the other.
 type Admit struct {
 	Policy, Key string
 	// Nonce is a random value that becomes part of the lease id.
@@ -23,12 +23,12 @@ type Admit struct {
 // has expired, it has no effect.
 type Release struct {
 	LeaseID string
-	// Dropped is true if the request failed, which lowers an adaptive limit.
+	// Dropped is true if the request failed. An adaptive limit treats that as a sign of overload.
 	Dropped bool
 }
 
-// Heartbeat is the command that renews up to MaxLeaseIDs slots, so that they expire SlotTTL from
-// now.
+// Heartbeat is the command that renews up to MaxLeaseIDs slots, so that they expire SlotTTL ms
+// after the command is applied, on the cluster clock.
 type Heartbeat struct{ LeaseIDs []string }
 
 func (*Admit) kind() Kind     { return KindAdmit }
@@ -131,11 +131,11 @@ const (
 // A HeartbeatResult is the result of a Heartbeat. Each lease id of the command appears in one of
 // the two lists, which keep the order of the command.
 type HeartbeatResult struct {
-	// Live lists the slots that were renewed. They are held until NextDeadline, on the cluster
-	// clock.
+	// Live lists the lease ids of the slots that were renewed. Unless released or renewed again,
+	// those slots expire at NextDeadline, on the cluster clock.
 	Live []string
-	// Reclaimed lists the slots that were not renewed: they have expired, never existed, or their
-	// policy no longer limits concurrency.
+	// Reclaimed lists the lease ids that were not renewed: the slot has expired, was released, was
+	// lost in a recovery or never existed, or its policy no longer limits concurrency.
 	Reclaimed    []string
 	NextDeadline clock.Millis
 }
@@ -188,8 +188,8 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		Allowed: true, Limit: limit, Remaining: max(0, e.freePermits(p, "")-1), ResetAt: int64(e.m.now),
 	}}
 	if p.isOnHold(nil, e.m.now) && !p.hasLedgers {
-		// The policy is on a recovery hold. A policy with ledgers does not get here, because it
-		// enforces the hold when its rate limit is charged below.
+		// The policy is on a recovery hold. A policy with ledgers skips this branch, because its
+		// hold is enforced when its rate limit is charged below.
 		a.Allowed, a.Remaining, a.RetryAfter, a.Axis = false, 0, int64(p.notBefore-e.m.now), AxisConcurrency
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{Admission: a}}

@@ -12,10 +12,10 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// expireSlots releases the slots that were not renewed in time, and counts their requests as
-// failed. It runs before the commands of an entry, so that no command can renew an expired slot. It
-// releases slots in the order of expiry time and fencing token, so that the adaptive limiters of
-// all replicas see the same sequence of samples.
+// expireSlots releases the slots that were not renewed in time, and reports their requests to the
+// limiter as failed. It runs before the commands of an entry, so that no command can renew an
+// expired slot. It releases slots sorted by expiry time and fencing token, so that the adaptive
+// limiters of all replicas see the same sequence of samples.
 func (e *concurrencyEngine) expireSlots() {
 	for _, entry := range e.slotExpiries.popDue(e.m.now) {
 		if s := e.slots.Edit(e.slotKey(entry.fence)); s != nil && s.expiresAt == entry.at {
@@ -28,8 +28,9 @@ func (e *concurrencyEngine) expireSlots() {
 	}
 }
 
-// A slotExpiry is a queue entry that says when the slot with a fencing token expires. The entry
-// becomes stale when the slot is released or renewed.
+// A slotExpiry is a queue entry that says when, on the cluster clock, the slot with the fencing
+// token fence expires. The entry becomes stale when the slot is released or its expiry time
+// changes.
 type slotExpiry struct {
 	at    clock.Millis
 	fence uint64
@@ -46,9 +47,10 @@ type slotExpiryQueue struct {
 	next int
 }
 
-// push appends an entry. Before it grows the slice, it drops the popped entries and, if the
-// remaining entries far outnumber the slots, the stale ones. So the queue's length stays within a
-// small multiple of the number of slots, however often they are renewed.
+// push appends an entry. If the slice is full, push first tries to free at least half of it by
+// dropping the popped entries and, if the remaining entries far outnumber the slots, the stale
+// ones. So the slice's size stays within a small multiple of the peak number of slots, however
+// often they are renewed.
 func (q *slotExpiryQueue) push(e slotExpiry, slots *cow.Table[heldSlot]) {
 	if n := len(q.list); n == cap(q.list) && n > 0 {
 		keep := q.list[q.next:]

@@ -15,9 +15,8 @@ type TicketID [16]byte
 
 // These constants bound the lifetime and the number of tickets.
 const (
-	// MinTicketTTL and MaxTicketTTL bound for how many ms a ticket lasts after its last Acquire.
-	// After a recovery, no permits are granted for at least MaxTicketTTL, so that all lost tickets
-	// have expired.
+	// MinTicketTTL and MaxTicketTTL are the bounds of Acquire.TTL, in ms. After a recovery, no
+	// permits are granted for at least MaxTicketTTL, so that all lost tickets have expired.
 	MinTicketTTL clock.Millis = 1000
 	MaxTicketTTL clock.Millis = 30_000
 	// maxTickets bounds the total number of tickets of all policies. A ticket takes about 250 bytes
@@ -33,9 +32,9 @@ type ticket struct {
 	key   string
 	// permits is how many permits the ticket holds or waits for.
 	permits int64
-	// order is the ticket's position in the queue: among the tickets of one key, a lower value is
+	// order is the ticket's sort key in the queue: among the tickets of one key, a lower value is
 	// served first. Like the fencing token of a slot, it consists of the log index and the position
-	// of the command that created the ticket.
+	// within that entry of the command that created the ticket.
 	order uint64
 	// token is the fencing token of the permits. It is 0 while the ticket waits.
 	token uint64
@@ -45,8 +44,8 @@ type ticket struct {
 	holder string
 }
 
-// ticketTable describes the table of tickets, which hold or wait for permits of Guarded policies.
-// Permits count against the same limit as the policy's slots.
+// ticketTable describes the table of tickets, which hold or wait for permits under a policy's
+// concurrency limit. Permits count against the same limit as the policy's slots.
 var ticketTable = tableSpec[ticket]{
 	name: "ticket", record: recordTicket, shards: edgeShards,
 	table: func(s *state) **cow.Table[ticket] { return &s.concurrency.tickets },
@@ -87,26 +86,27 @@ func (e *concurrencyEngine) checkTicket(_ string, t *ticket) error {
 	return nil
 }
 
-// nextToken returns a new fencing token, which is larger than all earlier ones. A token is at least
-// the cluster clock in microseconds, so that tokens keep growing even if the cluster is
-// bootstrapped again from nothing. The clock counts milliseconds, which leaves 1000 tokens for each
-// tick before tokens run ahead of it.
+// nextToken returns a new fencing token for permits, which is larger than all earlier ones. A token
+// is at least the cluster clock in microseconds, so that tokens keep growing even if the cluster is
+// bootstrapped again from nothing. The clock ticks once per millisecond, so tokens run ahead of it
+// only if more than 1000 are issued per tick.
 func (e *concurrencyEngine) nextToken() uint64 {
 	e.m.token = max(e.m.token+1, uint64(e.m.now)*1000)
 	return e.m.token
 }
 
-// recoveryTokenGap is how much a recovery adds to the fencing token counter. It exceeds the number
-// of tokens that the lost cluster can have issued after the recovered state. It also equals about
-// twelve days of clock time in microseconds, which covers a clock that was wrong by that much.
+// recoveryTokenGap is how much a recovery adds to the fencing token counter, so that new tokens are
+// above those that the lost cluster issued after the recovered state. It is assumed to exceed the
+// number of those tokens. Tokens follow the cluster clock in microseconds, so the gap also covers a
+// clock that was wrong by up to about twelve days.
 const recoveryTokenGap = 1 << 40
 
-// maxToken bounds fencing tokens. Tokens that follow the clock stay exactly representable as IEEE
-// doubles until the year 2255.
+// maxToken is the largest fencing token counter that a snapshot may contain. Tokens that follow the
+// clock are much smaller: they stay below 2^53, and so exact as IEEE doubles, until the year 2255.
 const maxToken = 1 << 60
 
-// removeTicket deletes a ticket. The caller must then call serveNext, so that waiting tickets get
-// the freed permits.
+// removeTicket deletes a ticket, and a retired guard that has no other records. Unless the guard is
+// retired, the caller must then call serveNext, so that waiting tickets get the freed permits.
 func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
 	p := e.m.policies.Edit([]byte(e.m.names[t.guard]))
 	e.queues.remove(id, t)
@@ -138,9 +138,9 @@ func (p *policyState) checkConcurrencyKey(key string) error {
 
 // acquire executes an Acquire command. A command with a token only renews permits; see
 // renewPermits. Otherwise acquire renews the ticket if it exists, or creates it at the end of the
-// queue. It then serves the queue, so a new ticket gets its permits at once if they are free. No
-// ticket is created if it has a tombstone, or if the client would have to wait and does not want
-// to.
+// queue. It then serves the queue, so a new ticket gets its permits at once if they are free and no
+// other ticket waits. No ticket is created if the command is refused with an error, if the ticket
+// has a tombstone, or if the client would have to wait and Wait is false.
 func (e *concurrencyEngine) acquire(c Acquire) Result {
 	t := e.tickets.Edit(c.Ticket[:])
 	if c.Token != 0 {
@@ -153,7 +153,8 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	switch {
 	case err != nil:
 		if t != nil && t.token == 0 {
-			// The policy has changed, so that the waiting ticket can no longer be served.
+			// The client gets an error, typically because the policy has changed, so its waiting
+			// ticket must not stay in the queue.
 			e.endTicket(c.Ticket)
 		}
 		return Result{Err: err}
@@ -187,7 +188,7 @@ func (e *concurrencyEngine) releaseTicket(c ReleaseTicket) Result {
 	return Result{}
 }
 
-// endTicket removes a ticket, if it exists, and serves the tickets that wait behind it.
+// endTicket removes a ticket, if it exists, and then serves the waiting tickets of the same key.
 func (e *concurrencyEngine) endTicket(id TicketID) {
 	if t := e.tickets.Get(id[:]); t != nil {
 		guard, key := t.guard, t.key

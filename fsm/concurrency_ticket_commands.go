@@ -9,10 +9,10 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Acquire is the command that requests permits of a Guarded policy. Requests are served first come,
-// first served. The ticket keeps its position in the queue, and later its permits, for TTL ms after
-// each Acquire that names it. A client therefore polls and renews by repeating the command with the
-// same fields.
+// Acquire is the command that requests permits under a policy's concurrency limit. Requests are
+// served first come, first served. The ticket keeps its position in the queue, and later its
+// permits, for at least TTL ms after each Acquire that names it. A client therefore polls and
+// renews by repeating the command, with Token set once it has one.
 type Acquire struct {
 	Policy, Key string
 	Ticket      TicketID
@@ -22,17 +22,19 @@ type Acquire struct {
 	// command with a token only renews the permits, and only if they are still held under that
 	// token.
 	Token uint64
-	// TTL is the lifetime of the ticket in ms, from MinTicketTTL to MaxTicketTTL.
+	// TTL is for how many ms, on the cluster clock, this command keeps the ticket alive. It is from
+	// MinTicketTTL to MaxTicketTTL, and never shortens the life of an existing ticket.
 	TTL clock.Millis
-	// Wait is true if the ticket should join the queue when too few permits are free.
+	// Wait is true if a new ticket should join the queue when it cannot be served at once, because
+	// too few permits are free or other tickets wait.
 	Wait bool
 	// Holder is the client's name, which is only for display. It has at most MaxEdgeIDLen bytes.
 	Holder string
 }
 
-// ReleaseTicket is the command that releases a ticket's permits, or its position in the queue. An
-// Acquire for the same ticket that is applied within the next tombstoneTTL ms gets nothing; see
-// tombstone.
+// ReleaseTicket is the command that releases a ticket's permits, or its position in the queue. It
+// leaves a tombstone, normally for tombstoneTTL ms. While the tombstone exists, an Acquire for the
+// same ticket neither gets permits nor joins the queue.
 type ReleaseTicket struct{ Ticket TicketID }
 
 func (Acquire) kind() Kind       { return KindAcquire }
@@ -91,19 +93,22 @@ var releaseTicketCommand = newCommandSpec(KindReleaseTicket, (*reader).releaseTi
 
 // A Permit is the result of an Acquire. If Token is not 0, the client holds the permits. If Token
 // is 0 and TTL is positive, the ticket is waiting in the queue. If both are 0, the client neither
-// holds permits nor waits: its permits have expired or can no longer be renewed, the ticket was
-// released, or too few permits were free and the client did not want to wait.
+// holds permits nor waits, for example because its permits have expired or can no longer be
+// renewed, the ticket was released, or the request could not be served at once and Acquire.Wait was
+// false.
 type Permit struct {
 	// Token is the fencing token. It is larger than the tokens of all permits that were granted
 	// earlier.
 	Token uint64
-	// TTL is for how many ms the ticket lasts, counted from the stamp of the log entry. A client
-	// must allow for clock drift; see clock.Rates.Usable.
+	// TTL is for how many ms the ticket lasts, on the cluster clock, from when the command was
+	// applied. A client must allow for clock drift; see clock.Rates.Usable.
 	TTL clock.Millis
-	// Ahead is the number of tickets that wait in front of this one.
+	// Ahead is the number of tickets that wait in front of this one. If the request was refused
+	// because Acquire.Wait was false, it is the length of the queue.
 	Ahead int64
-	// Holder names one of the clients that hold permits of the key. It is "" if none is known, or
-	// if this ticket holds permits.
+	// Holder names one of the clients that hold permits of the key. It is "" if this ticket holds
+	// permits, and may also be "" although other clients do, such as after the most recently served
+	// one has released its permits.
 	Holder string
 }
 

@@ -17,9 +17,9 @@ import (
 type ticketQueues struct {
 	// byGuard holds the queues of each guard that has tickets, by guard id.
 	byGuard map[uint32]*guardQueues
-	// expiries says when to check whether a ticket has expired. A renewal does not move the
-	// ticket's entry, so the heap differs between replicas that restored different snapshots. Its
-	// order must therefore have no effect on the state.
+	// expiries says when, on the cluster clock, to check whether a ticket has expired. A renewal
+	// does not move the ticket's entry, so the heap may differ between replicas that restored
+	// different snapshots. Its order must therefore have no effect on the state.
 	expiries deadline.Heap[clock.Millis, ticketRef]
 }
 
@@ -34,7 +34,8 @@ type guardQueues struct {
 type keyQueue struct {
 	// held is the number of permits that are held.
 	held int64
-	// lastServed is the ticket that most recently got permits.
+	// lastServed is the ticket of this key that most recently got permits, and may no longer exist.
+	// rebuildQueues considers only the tickets that still exist.
 	lastServed TicketID
 	// waiters lists the waiting tickets, in the order in which they are served.
 	waiters waitList
@@ -91,7 +92,9 @@ func (q *ticketQueues) add(id TicketID, t *ticket) {
 	l.wanted += t.permits
 }
 
-// remove reverses add, and deletes the queue of the key if it has no tickets left.
+// remove takes a ticket out of the index: it subtracts the permits of a served ticket from the held
+// ones, or removes a waiting ticket from its queue. It deletes the queue of a key that has no more
+// tickets.
 func (q *ticketQueues) remove(id TicketID, t *ticket) {
 	g := q.byGuard[t.guard]
 	l := g.byKey[t.key]
@@ -110,15 +113,16 @@ func (q *ticketQueues) remove(id TicketID, t *ticket) {
 }
 
 // permitsAvailable reports whether a new request can get n permits of a key now. It cannot while
-// any ticket waits, because requests are served in order.
+// any ticket waits for that key, because requests are served first come, first served.
 func (e *concurrencyEngine) permitsAvailable(p *policyState, key string, n int64) bool {
 	l := e.queues.forKey(p.guard.id, key)
 	return (l == nil || l.waiters.len == 0) && n <= e.freePermits(p, key)
 }
 
-// freePermits returns how much of a key's limit is not taken by slots, permits or the shares of
-// edges. The result may be negative after the limit was lowered. freePermits calls editSharedLimit,
-// so it may change the shares of edges.
+// freePermits returns how many slots or permits of a key may be granted now: the limit minus the
+// held slots, permits and shares, and minus the capacity that is set aside for edges whose shares
+// are too small. The result may be negative after the limit was lowered. freePermits calls
+// editSharedLimit, so it may change the shares of edges.
 func (e *concurrencyEngine) freePermits(p *policyState, key string) (n int64) {
 	c := e.editSharedLimit(p, key)
 	if c == nil {
@@ -139,9 +143,9 @@ func (e *concurrencyEngine) heldPermits(p *policyState, key string) int64 {
 	return p.guard.inflight
 }
 
-// serveQueue grants permits to the waiting tickets of a key, in order. It stops at the first ticket
-// for which too few permits are free, because smaller requests behind that ticket could otherwise
-// starve it.
+// serveQueue grants permits to the waiting tickets of a key, oldest first. It stops at the first
+// ticket for which too few permits are free, because smaller requests behind that ticket could
+// otherwise starve it.
 func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 	for l := e.queues.forKey(p.guard.id, key); l != nil && l.waiters.len > 0 && !p.guard.retired; {
 		next := l.waiters.first()
@@ -159,8 +163,9 @@ func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
 	e.editSharedLimit(p, key) // As a side effect, this offers the remaining free capacity to edges.
 }
 
-// serveNext calls serveQueue after a ticket, slot or share of a guard was removed. It does nothing
-// if the guard is retired or no longer exists.
+// serveNext grants free permits to the waiting tickets of a key, for a caller that has only the
+// guard's id. Call it when capacity may have been freed. It does nothing if the guard is retired or
+// no longer exists.
 func (e *concurrencyEngine) serveNext(guard uint32, key string) {
 	p := e.m.owner(guard)
 	if p == nil || p.guard == nil || p.guard.id != guard || p.guard.retired {

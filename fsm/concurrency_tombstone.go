@@ -11,8 +11,8 @@ import (
 )
 
 const (
-	// tombstoneTTL is for how many ms after its release, on the cluster clock, a ticket cannot be
-	// created again.
+	// tombstoneTTL is for how many ms after its first release, on the cluster clock, a ticket
+	// cannot be created again, unless its tombstone is evicted earlier because of maxTombstones.
 	tombstoneTTL = MaxTicketTTL
 	// maxTombstones bounds the total number of tombstones of all policies. At the bound, a new one
 	// replaces the oldest.
@@ -26,8 +26,8 @@ const (
 type tombstone struct {
 	// expiresAt is when the tombstone is dropped, on the cluster clock.
 	expiresAt clock.Millis
-	// order consists of the log index and the position of the ReleaseTicket command, like
-	// ticket.order.
+	// order sorts tombstones that expire at the same time. It consists of the log index and the
+	// position within that entry of the ReleaseTicket command.
 	order uint64
 }
 

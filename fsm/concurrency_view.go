@@ -15,17 +15,18 @@ import (
 // An Occupancy describes how the concurrency limit of one key is divided among slots, edges and
 // tickets.
 type Occupancy struct {
-	// Config is the policy's concurrency configuration, adjusted for the current number of edges.
+	// Config is the policy's concurrency configuration, with a longer Heartbeat if many edges share
+	// the limit.
 	Config concurrency.Config
 	// Limit is the concurrency limit that is currently in force.
 	Limit int64
 	// Slots is the number of slots that Admit has granted and that are still held. It excludes
 	// permits, and requests under the shares of edges.
 	Slots int64
-	// Reclaimed counts the shares that have expired because their edge stopped reporting, over all
-	// keys of the policy.
+	// Reclaimed is the cumulative number of shares that expired because no report renewed them,
+	// over all keys of the policy.
 	Reclaimed int64
-	// Shares lists the shares of edges, largest first.
+	// Shares lists the shares of edges and regions, sorted by Member.Hold, largest first.
 	Shares []share.Member
 	// Tickets lists the tickets in the order of their creation, so those that hold permits come
 	// before those that wait.
@@ -38,13 +39,14 @@ type TicketState struct {
 	N      int64
 	// Token is the fencing token of the permits. It is 0 while the ticket waits.
 	Token uint64
-	// order is a copy of ticket.order, by which Occupancy.Tickets is sorted.
+	// order is the sort key of Occupancy.Tickets. It is lower for a ticket that was created
+	// earlier.
 	order uint64
 }
 
 // OccupancyOf describes the concurrency limit of a key. The key must be "" unless the policy has a
-// limit per key. OccupancyOf takes time proportional to the number of all tickets. It fails with
-// ErrUnknownPolicy or a FieldError.
+// limit per key. OccupancyOf scans the tickets of all policies. It fails with ErrUnknownPolicy or a
+// FieldError.
 func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	p := v.policies.Get([]byte(name))
 	switch {
@@ -107,10 +109,11 @@ func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 	return s
 }
 
-// A GuardStatus is the current state of the concurrency limit of a Guarded policy.
+// A GuardStatus is the current state of the concurrency limit of a policy.
 type GuardStatus struct {
-	// Limit is how many requests may be in flight. If the policy sets perKey, it applies to each
-	// key.
+	// Limit is the concurrency limit, which applies to each key if the policy sets perKey. If edges
+	// have shares for the key "", it is the limit in force for that key. Otherwise it is the
+	// limiter's value, which ignores a recovery hold, the edges' estimates and a region's share.
 	Limit int64
 	// InFlight is the number of held slots and permits of all keys, plus the in-flight requests
 	// that edges last reported for the key "".
@@ -120,9 +123,9 @@ type GuardStatus struct {
 	// wait at edges plus the number of permits that tickets wait for. If the policy sets perKey,
 	// these three fields cover only the key "".
 	Shared, Recalled, Waiting int64
-	// Reclaimed counts the shares that have expired because their edge stopped reporting.
+	// Reclaimed is the cumulative number of shares that expired because no report renewed them.
 	Reclaimed int64
-	// LastRTT is the limiter's newest latency sample, in ms.
+	// LastRTT is the limiter's newest latency sample, in ms, or 0 if it has none.
 	LastRTT clock.Millis
 	// LowestRTT is the lowest of the limiter's recent latency samples, in ms. Sampled is false if
 	// the limiter has no sample yet.
@@ -132,11 +135,13 @@ type GuardStatus struct {
 
 // A SlotState describes one held slot.
 type SlotState struct {
-	// Policy is the name of the slot's policy, or "" if the policy no longer exists.
+	// Policy is the name of the slot's policy, which may have been deleted since the slot was
+	// taken.
 	Policy  string
 	Fence   uint64
 	LeaseID string
-	// AtAcquire is how many requests were in flight when the slot was taken, including its own.
+	// AtAcquire is the load when the slot was taken: the held slots, including this one, plus an
+	// estimate of the requests in flight under the shares of edges. It excludes permits.
 	AtAcquire int64
 	// Start is when the slot was taken, and End is when it expires unless it is renewed. Both are
 	// on the cluster clock.
@@ -154,8 +159,8 @@ func (v *View) Slots(f func(SlotState) bool) {
 	}
 }
 
-// SlotPolicy returns the name of the policy under which a slot was taken. held is false if the lease id names no slot.
-// SlotPolicy only reads, so it may run concurrently with other queries.
+// SlotPolicy returns the name of the policy under which a slot was taken. held is false if the
+// lease id names no slot. SlotPolicy only reads, so it may run concurrently with other queries.
 func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 	fence, nonce, ok := parseLeaseID([]byte(leaseID))
 	if !ok {

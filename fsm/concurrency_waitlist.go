@@ -9,7 +9,7 @@ import (
 
 // A waiter is the entry of one waiting ticket in a waitList.
 type waiter struct {
-	// order is a copy of ticket.order, by which the list is sorted.
+	// order is the sort key of the list, copied from ticket.order. A lower value is served first.
 	order uint64
 	id    TicketID
 	// permits is how many permits the ticket requests. It is set to 0 to mark the entry as removed.

@@ -11,25 +11,32 @@ import (
 // Counters are statistics of one policy, summed over its keys. A sum that exceeds math.MaxInt64 is
 // reported as math.MaxInt64.
 type Counters struct {
-	// LiveKeys is the number of keys that currently have a record. LiveCapacity, LiveOutstanding
-	// and LiveUsed are sums over the ledgers of those keys, so they are 0 for a policy without
-	// ledgers. For a token budget, they cover only the leased tokens.
+	// LiveKeys is the number of keys that currently have a record, such as a ledger, a rate state
+	// or a meter. Slots, tickets and concurrency shares are not included. LiveCapacity,
+	// LiveOutstanding and LiveUsed are sums over the ledgers of those keys, so for a token budget
+	// they cover only the leased tokens. Machine.Policies makes two exceptions: for a fairEscrow
+	// policy they describe the common budget, and for a policy that a region inherits they describe
+	// the region's escrows.
 	LiveKeys                                int64
 	LiveCapacity, LiveOutstanding, LiveUsed escrow.Credits
-	// GrantedTotal, ReturnedTotal and Used are cumulative since the policy was created.
+	// GrantedTotal, ReturnedTotal and Used are cumulative over all windows. A cost that is charged
+	// directly, without a lease, is added to both GrantedTotal and Used.
 	GrantedTotal, ReturnedTotal, Used escrow.Credits
-	// Refused counts denials, and lease requests that were granted less than they needed.
+	// Refused is the cumulative number of denied requests, and of lease requests that were granted
+	// less than they needed. A region leaves out the requests that its parent may still cover.
 	Refused int64
-	// RefusedForOthers counts the refusals that happened because the remaining credits were held
-	// back for other tenants.
+	// RefusedForOthers is the number of refusals, under a fairEscrow policy, that happened although
+	// the budget was not exhausted, because the remaining credits were held back for other tenants.
 	RefusedForOthers int64
-	// WorstOvershoot is the largest value of used − capacity in any window, where capacity is the
-	// highest that the window ever had. It is positive only if a limit was exceeded. used is the
-	// usage that holders reported, even if that is more than they were granted.
+	// WorstOvershoot is the largest value of used − capacity in any window, or 0 if that was never
+	// positive. capacity is the highest that the window ever had or, in a region, the credits that
+	// the region holds. used includes the usage that holders reported, even if that is more than
+	// they were granted.
 	WorstOvershoot escrow.Credits
 }
 
-// counters is the replicated form of Counters.
+// counters holds a policy's statistics as they are kept in the replicated state. The method export
+// converts them to Counters.
 //
 // Invariant: keys is the number of the policy's ledgers; capacity, outstanding and used are sums
 // over those ledgers; and states is the number of its per-key state records (see
@@ -68,9 +75,9 @@ func (c *counters) addAllotmentChange(before, after escrow.Allotment) {
 	c.usedTotal = saturatingAdd(c.usedTotal, after.Used-before.Used)
 }
 
-// addWithoutHolder adds credits that have no holder to the cumulative counters. spent credits were
-// charged directly, by a command such as Check or Consume, and untracked credits were granted as a
-// Fleet lease.
+// addWithoutHolder adds credits that have no holder to the cumulative counters. spent is the
+// credits that were charged directly, by a command such as Check or Consume. untracked is the
+// credits that were granted as a Fleet lease.
 func (c *counters) addWithoutHolder(spent, untracked escrow.Credits) {
 	c.granted = saturatingAdd(c.granted, spent+untracked)
 	c.usedTotal = saturatingAdd(c.usedTotal, spent)
@@ -113,8 +120,8 @@ func (r *reader) counters() counters {
 	}
 }
 
-// A sum128 is a 128-bit sum of credits. 64 bits are not enough, because the limits of about a
-// thousand keys with the largest limit would overflow them.
+// A sum128 is a 128-bit sum of credits. An int64 is not enough, because the limits of about a
+// thousand keys with the largest limit would overflow it.
 type sum128 struct{ hi, lo uint64 }
 
 func (s *sum128) add(n escrow.Credits) {

@@ -10,11 +10,13 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Check is the command for a strict check. It charges Cost to each of the Keys, in order and at the
-// same instant. Each key is decided independently: a denied key is charged nothing, and the other
-// keys may still be allowed. A key that is listed twice is charged twice.
+// Check is the command for a strict check. It charges Cost to each of the Keys, from the first to
+// the last, all at the same instant on the cluster clock. Each key is decided independently: a
+// denied key is charged nothing, and the other keys may still be allowed. A key that is listed
+// twice is charged twice.
 //
-// The policy must have a rate-limiting strategy and no concurrency guard.
+// The policy must serve policy.Check, which token budgets and concurrency limits do not. Under a
+// policy of the root, a region may refuse the whole command with ErrForward or a PendingError.
 type Check struct {
 	Policy string
 	Keys   []string // at most MaxCheckKeys; each may be ""
@@ -132,7 +134,8 @@ type finder interface {
 }
 
 // finderOf returns the table that holds the per-key records of a policy with a strategy, and the ID
-// that prefixes the policy's keys in that table.
+// that prefixes the policy's keys in that table. The records are budgets, tenant accounts or rate
+// states.
 func (m *Machine) finderOf(p *policyState) (finder, uint32) {
 	switch {
 	case p.hasLedgers:
@@ -161,8 +164,9 @@ func (m *Machine) locateKeys(p *policyState, keys []locatedKey) {
 	t.Prefetch()
 }
 
-// expectCheck implements commandSpec.expect for a Check with one key. For a Check with several
-// keys, Machine.locateKeys does the prefetching.
+// expectCheck reads a Check with one key ahead of its execution, and marks the key's record for
+// prefetching. It returns false, without reading the keys, if the policy is unknown or the Check
+// does not have exactly one key. Machine.locateKeys prefetches the records of a larger Check.
 func (m *Machine) expectCheck(r *reader) bool {
 	c := r.checkHead()
 	p := m.policies.Edit(c.policy)
@@ -175,8 +179,8 @@ func (m *Machine) expectCheck(r *reader) bool {
 }
 
 // charge decides whether a key of a policy with a strategy can pay cost, charges the key if so, and
-// stores the decision in d. It returns an error, and charges nothing, if the key is new and the
-// maximum number of keys is reached.
+// stores the decision in d. It returns an error that wraps ErrExhausted, and charges nothing, if
+// the key needs a new record and the maximum number of keys is reached.
 func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) (err error) {
 	switch {
 	case p.hasLedgers:

@@ -10,17 +10,20 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Consume is the command that records costs that may already have been incurred. It charges each
-// part in full, in order and independently of the other parts, even if that puts the key into debt.
-// The decision for a part says whether its cost was within the limit. A part with a cost of 0
-// charges nothing, and is allowed if at least one unit is left. A part is not charged if a recovery
-// hold blocks its key, or if its key is new and the maximum number of keys is reached.
+// Consume is the command that records costs that may already have been incurred. It charges the
+// parts from the first to the last, each independently of the others, even if that puts the key
+// into debt. The debt may be capped: for example, a window of a Fair policy counts at most twice
+// its limit. The decision for a part says whether its cost was within the limit, except that a
+// token budget also allows the one cost that crosses its limit. A part with a cost of 0 charges
+// nothing, and is allowed if at least one unit is left. A part is not charged if a recovery hold
+// blocks its key, or if its key is new and the maximum number of keys is reached.
 //
 // Every policy must serve policy.Consume; otherwise nothing is charged. The Result has Decisions,
-// KeyErrs and Consumed; see Result.Consumptions.
+// KeyErrs and Consumed, which Result.Consumptions combines into one value for each part.
 //
-// For a policy inherited from the root, a region charges only its own guaranteed minimum (see
-// regionEngine.consume). The caller forwards the rest of the cost to the root.
+// For a policy inherited from the root, a region pays what it can from its escrow if it has a
+// guaranteed minimum, and otherwise charges nothing (see regionEngine.consume). The caller forwards
+// the rest of the cost to the root.
 type Consume struct {
 	Parts []Part // 1 to MaxParts; a Cost may be 0
 }
@@ -30,20 +33,24 @@ type Consumed struct {
 	Balances []Balance // one for each part
 }
 
-// A Balance describes the ledger of a part after it was charged. Net is the limit of the window
-// minus the regions' guaranteed minimums and everything that was charged or leased, and is negative
-// if the key is in debt. Leased is the number of leased credits that may be unspent. Both are 0 for
-// a token budget, a Fair policy and a strategy without a ledger. For a policy that a region has
-// inherited, see regionEngine.consume instead.
+// A Balance describes the ledger of a part after it was charged. Net is the policy's limit, or
+// Part.Limit if that is lower, minus the regions' guaranteed minimums and everything that was
+// charged or leased, and is negative if the key is in debt. Leased is the number of credits that
+// holders have leased and not yet reported as used or returned; it excludes Fleet leases. Both are
+// 0 for a token budget, a Fair policy and a strategy without a ledger, during a recovery hold, and
+// for a part that failed. Under a policy that a region has inherited, Leased is 0 and Net is the
+// negated cost that the root must still count.
 type Balance struct{ Net, Leased escrow.Credits }
 
-// A Recall identifies a budget that denied a part of a Consume while holders may have unspent
-// credits of that budget. Every replica produces the same recalls, so that each node can return the
-// credits that it holds. Recalls are not replicated state: if one is lost, the credits are merely
-// returned later.
+// A Recall asks the nodes of this cluster to return the unspent credits that they have leased of
+// one budget. A part of a Consume produces a Recall if holders may have such credits, and either
+// the budget's ledger denied the part or, in a region, the escrow did not pay for all of it. Every
+// replica produces the same recalls, so each node learns of them by applying the log. Recalls are
+// not replicated state: if one is lost, the credits are merely returned later.
 type Recall struct{ Policy, Key string }
 
-// Consumptions returns the result of each part of a Consume whose Err is nil.
+// Consumptions returns the decision, the balance and the error of each part of a Consume. r must be
+// the Result of a Consume, and r.Err must be nil.
 func (r *Result) Consumptions() []strategy.Consumption {
 	all := make([]strategy.Consumption, len(r.Decisions))
 	for i, b := range r.Consumed.Balances {

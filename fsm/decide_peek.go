@@ -7,10 +7,11 @@ import (
 )
 
 // Peek returns a decision that says whether a request of cost 1 would be allowed for a key, without
-// changing any state. Its Remaining is what the key has left before that request. It evaluates the
-// key at now, or at the cluster clock if that is later. It returns ErrUnknownPolicy if the policy
-// does not exist, ErrUnsupported if the policy does not serve policy.Peek, and ErrForward if this
-// region inherited the policy from the root.
+// changing any state. The decision's Remaining is the number of units that the key has available
+// before that request. Peek evaluates the key at now, in Unix ms, or at the time of the cluster
+// clock if that is later. It returns ErrUnknownPolicy if the policy does not exist, ErrUnsupported
+// if the policy does not serve policy.Peek, and ErrForward if this region inherited the policy from
+// the root.
 //
 // Peek and Forecast may be called concurrently with each other, but not with Apply.
 func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, error) {
@@ -31,8 +32,9 @@ func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, e
 }
 
 // Forecast returns how many requests of the given cost a key could make now, and when its budget is
-// replenished. cost must be in [1, strategy.MaxCost]. The meaning of now and the errors are the
-// same as for Peek.
+// replenished. cost must be in [1, strategy.MaxCost]. Like Peek, it evaluates the key at now or at
+// the time of the cluster clock, whichever is later, and may fail with ErrUnknownPolicy,
+// ErrUnsupported or ErrForward. It returns a FieldError if cost is out of range.
 func (m *Machine) Forecast(name, key string, cost int64, now clock.Millis) (strategy.Forecast, error) {
 	now = max(now, m.now)
 	p, err := m.localPolicyForRead(name, policy.Forecast)

@@ -32,8 +32,9 @@ type Part struct {
 	Policy, Key string
 	Cost        int64 // in [1, strategy.MaxCost]; in a Consume it may also be 0
 	// Limit lowers the policy's limit for this request only. It is in [0, strategy.MaxCost], where
-	// 0 means the policy's limit. Only a fixedWindow or non-rolling quota policy without a block
-	// (policy.Plain) accepts a Limit.
+	// 0 means the policy's limit. Only a policy of the kind policy.Plain whose strategy is
+	// fixedWindow or a non-rolling quota accepts a Limit. Any other policy refuses the whole
+	// command with a FieldError.
 	Limit int64
 }
 
@@ -112,12 +113,14 @@ type stackPart struct {
 	policyName []byte // points into the entry
 	locatedKey
 	cost   int64
-	limit  int64 // Part.Limit
+	limit  int64 // Part.Limit: a lower limit for this request, or 0 for none
 	policy *policyState
 	// first is the index of the first part with the same policy and key. That part carries the
 	// summed cost of all of them.
 	first int
 	// needsRecord is true if the key has no record yet, so that charging the part creates one.
+	// checkPartsCapacity clears it for a denied part. It is never set under a Fair policy, where
+	// testPart itself creates the tenant's account.
 	needsRecord bool
 	strategy.Decision
 }
@@ -143,8 +146,8 @@ func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 		}
 		m.chargeParts(parts, true)
 	}
-	// Charging the denied parts spends nothing. It counts their refusals and sets their retry
-	// times.
+	// Charging the denied parts spends nothing. It only adds them to their policies' counters of
+	// refusals and sets their retry times.
 	m.chargeParts(parts, false)
 	if !m.wantResults {
 		return Result{}
@@ -203,8 +206,8 @@ func (p *policyState) checkPartLimit(limit int64) error {
 }
 
 // testPart sets the decision that a part would get, without charging it. For a Fair policy, the
-// test still records that the tenant made a request, as a denial does, and returns an error if the
-// maximum number of tenants is reached.
+// test still creates the tenant's account and makes the tenant active in the window. It returns an
+// error if the tenant is new and the maximum number of keys is reached.
 func (m *Machine) testPart(x *stackPart) (err error) {
 	switch p := x.policy; {
 	case p.hasLedgers:
@@ -242,8 +245,9 @@ func (m *Machine) checkPartsCapacity(parts []stackPart) error {
 	return nil
 }
 
-// chargeParts charges the parts that testPart allowed if allowed is true, and otherwise the parts
-// that it denied.
+// chargeParts processes the parts whose decision from testPart equals allowed. If allowed is true,
+// it spends their costs. If allowed is false, it spends nothing, and only records their refusals
+// and sets their retry times.
 func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 	for i := range parts {
 		switch x := &parts[i]; {

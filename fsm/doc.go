@@ -3,7 +3,7 @@
 //
 // [Machine.Apply] is a pure function of the state and one log entry. The package reads no clock,
 // draws no random numbers and starts no goroutines, and the iteration order of a Go map never
-// affects the state. The leader that proposes an entry puts the time and all identities into it.
+// affects the state. The leader that proposes an entry puts the time and all random values into it.
 // Equal logs therefore produce equal snapshots on every replica, and replicas compare their states
 // by the hash of the snapshot, the digest.
 //
@@ -13,7 +13,7 @@
 // its stamp. For each entry, Machine.Apply
 //
 //  1. advances the cluster clock to the stamp, unless the clock is already later;
-//  2. expires the slots, tickets, shares and stored responses whose time has passed;
+//  2. removes the records with an exact expiry time, such as slots and tickets, that are due;
 //  3. executes each command in the engine that owns it, and fills in a [Result];
 //  4. sweeps a few shards of the tables for records that no longer have an effect.
 //
@@ -70,7 +70,7 @@
 // If no engine can count it, add one:
 //
 //  1. In NAME_engine.go, declare the engine, its records and a tableSpec for each table.
-//  2. Give its commands numbers in command.go, and its records numbers in tables.go.
+//  2. Assign a number to each of its commands in command.go, and to each record type in tables.go.
 //  3. In engines.go, add the engine, its tables and its commands to the lists, and call it from the
 //     functions that concern it. If it serves [Check] or [Consume], add a case in decide_*.go.
 //  4. If holders can keep its credits or slots, add a case to holdEnd in recover_hold.go, so that a

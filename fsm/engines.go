@@ -7,8 +7,9 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// This file contains every place where the machine calls all engines. The package comment explains
-// how to add an engine.
+// This file lists the engines with their tables and commands, and has the functions that pass
+// record expiry and policy changes on to the engines. The package comment explains how to add an
+// engine.
 
 // engines are the parts of the state machine. Each engine owns its tables, the state that it derives
 // from them, and its scratch memory. Only the files with an engine's prefix use its fields, which
@@ -51,7 +52,7 @@ var tables = [...]anyTable{
 // commandList lists all commands.
 var commandList = slices.Concat(
 	machineCommands,
-	[]commandSpec{checkCommand, stackCommand, consumeCommand}, // the policy selects the engine
+	[]commandSpec{checkCommand, stackCommand, consumeCommand}, // the engine depends on the named policy
 	[]commandSpec{exchangeCommand, reserveCommand},
 	[]commandSpec{debitCommand},
 	[]commandSpec{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, exchangeWithReportsCommand},
@@ -60,9 +61,9 @@ var commandList = slices.Concat(
 	regionCommands,
 )
 
-// expireRecords removes the records that expire at an exact time. It runs before the commands of
-// each entry, so that no command sees an expired record. Machine.sweep removes other records
-// lazily.
+// expireRecords removes the records that expire at an exact time. Examples are slots, tickets and
+// stored responses. It runs before the commands of each entry, so that no command sees such a
+// record after its expiry. Machine.sweep removes other records lazily.
 func (m *Machine) expireRecords() {
 	m.concurrency.expireRecords()
 	m.idempotency.expireResponses()
@@ -80,8 +81,9 @@ func (m *Machine) prepareEngines(p *policyState) error {
 	)
 }
 
-// applyPolicyToEngines lets each engine update its state after a policy was changed or deleted. p
-// is the policy after the change, and before is the policy before it.
+// applyPolicyToEngines lets each engine update its state after a policy was added, changed or
+// deleted. p is the policy after the change, and before is the policy before it. For a new policy,
+// before has only the name.
 func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 	m.updateKeyStates(p, before)
 	m.concurrency.applyPolicy(p)

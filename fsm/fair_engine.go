@@ -44,8 +44,8 @@ type account struct {
 	fair.Account
 	// policy is the policyState.statesID of the account's policy.
 	policy uint32
-	// expiresAt is the time from which the account no longer affects any decision, and may be
-	// removed. It is computed from the other fields.
+	// expiresAt is the time, on the cluster clock, from which the account no longer affects any
+	// decision, and may be removed. It is computed from the other fields.
 	expiresAt clock.Millis
 }
 
@@ -158,17 +158,20 @@ func (e *fairEngine) rebuildAllocators() {
 	})
 }
 
-// windowNumber returns the number by which package fair identifies the window that ends at the
-// given time.
+// windowNumber returns the number by which package fair identifies the window that ends at end, on
+// the cluster clock. Consecutive windows have consecutive numbers.
 func (p *policyState) windowNumber(end clock.Millis) int64 { return int64(end / p.Cadence.Period) }
 
-// windowStart returns the start time of the window with the given number; see windowNumber.
+// windowStart returns the start, on the cluster clock, of the window to which windowNumber gives
+// this number. The result is capped at clock.MaxInstant.
 func (p *policyState) windowStart(number int64) clock.Millis {
 	return min(clock.MaxInstant, clock.Millis(number-1)*p.Cadence.Period)
 }
 
 // charge decides a request of a tenant under a Fair policy, and spends its cost if the request is
-// allowed. If dryRun is true, it returns the decision without spending anything.
+// allowed. If dryRun is true, it spends nothing, but still creates the tenant's account and makes
+// the tenant active in the window. During a recovery hold, it denies the request and changes
+// nothing.
 func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, dryRun bool) (strategy.Decision, error) {
 	if p.isOnHold(nil, e.m.now) {
 		return strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - e.m.now)}, nil
@@ -236,7 +239,9 @@ func (e *fairEngine) editAccount(p *policyState, k *locatedKey) (*account, error
 
 // expectNamedTenants opens an account for each tenant that the policy lists by name, as if the
 // tenant had been active in the previous window. The allocator then holds back the tenant's share
-// before its first request. Tenants for which there is no capacity in the table are skipped.
+// before its first request. It skips patterns, tenants that already have an account, and tenants
+// beyond the maximum number of keys. It does nothing unless p is a Fair policy of this cluster that
+// is not deleted and does not set Sharing.Reference.
 func (e *fairEngine) expectNamedTenants(p *policyState) {
 	if p.Kind != policy.Fair || p.deleted || p.inherited || p.Sharing.Reference {
 		return
@@ -269,7 +274,8 @@ func (e *fairEngine) checkAccount(key string, a *account) error {
 }
 
 // checkAllocators checks that each allocator is consistent with its accounts, and that no tenant's
-// ledger has leased more credits than the tenant's account has been granted.
+// ledger has more credits outstanding than the tenant's account has been granted. Ledgers whose
+// window has ended, was revoked or is stale are exempt.
 func (e *fairEngine) checkAllocators() error {
 	if e.accounts.Len()+len(e.allocators) == 0 {
 		return nil
@@ -306,7 +312,8 @@ func (e *fairEngine) checkAllocators() error {
 
 // consume executes one part of a Consume command under a Fair policy. The cost has already been
 // incurred, so it is charged to the tenant even if the decision is a denial, except during a
-// recovery hold. A cost of 0 only asks whether one more credit would be allowed.
+// recovery hold or if no account can be created. A window counts at most twice the policy's limit
+// in this way. A cost of 0 only asks whether one more credit would be allowed.
 func (e *fairEngine) consume(p *policyState, tenant []byte, cost escrow.Credits) (strategy.Decision, error) {
 	k := locatedKey{key: tenant, at: e.m.locateKey(p, tenant)}
 	d, err := e.charge(p, &k, max(cost, 1), cost == 0)

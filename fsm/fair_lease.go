@@ -19,8 +19,9 @@ type tenantLease struct {
 	at        cow.Location
 	allocator *fair.Allocator
 	request   fair.Request
-	// available is how many more credits the allocator allows the tenant. It is negative if the
-	// limit was lowered below what is already granted.
+	// available is how many more credits the allocator allows the tenant. It is negative if all
+	// tenants together have more than the limit, because the limit was lowered or a Consume
+	// exceeded it.
 	available escrow.Credits
 }
 
@@ -42,16 +43,18 @@ func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.C
 	return t, nil
 }
 
-// findSupply implements source. It reports the policy's whole limit as the capacity. The capacity
-// is lowered to the tenant's share only when the request is granted, because computing the share
-// makes the tenant active, which an invalid request must not do.
+// findSupply implements source. It sets the capacity as if the tenant had the policy's whole
+// budget, and marks a stale window as draining. Only fairEngine.grant replaces that capacity with
+// what the allocator allows the tenant, because asking the allocator makes the tenant active, which
+// an invalid request must not do.
 func (e *fairEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b, err := e.m.ledgers.findSupply(a)
 	a.supply.draining = a.supply.draining || a.supply.live && a.state.windowIsStale(b, e.m.now)
 	return b, err
 }
 
-// grant implements source.
+// grant implements source. It leases at most the credits that the allocator allows the tenant, and
+// records the granted and returned credits in both the tenant's ledger and its account.
 func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	if a.want == 0 && !a.supply.live { // A request for no credits must not make the tenant active.
 		e.m.ledgers.respondWithoutGrant(resp, a.state, &a.supply, a.supply.capacity)
@@ -88,18 +91,19 @@ func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	t.fillResponse(resp)
 }
 
-// countOverspent implements source.
+// countOverspent implements source. It records usage beyond the holder's grant in the tenant's
+// ledger and the policy's counters, but not in the tenant's account.
 func (e *fairEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
-// fillResponse adds the tenant's share to a lease response, and replaces the figures of the
-// tenant's ledger with those of the policy's whole budget. Edges need the latter to judge whether
-// credits are scarce. Left stays 0 if the tenant may not have more credits now, however many remain
-// for other tenants.
+// fillResponse adds the tenant's share to a lease response, and replaces resp.Left and the demand
+// and holders in resp.Outlook, which describe the tenant's ledger, with the values for the policy's
+// whole budget. Edges need those to judge whether credits are scarce. resp.Left stays 0 if the
+// tenant may not have more credits now, however many remain for other tenants.
 func (t *tenantLease) fillResponse(resp *LeaseResponse) {
 	if resp.Left > 0 {
 		resp.Left = max(0, t.request.Limit-t.allocator.Granted(t.request.Window))
 	}
-	if t.available < 0 { // The limit was lowered, so a TTL of 0 recalls the tenant's leased credits.
+	if t.available < 0 { // The tenants have more than the limit, so a TTL of 0 recalls the lease.
 		resp.TTL = 0
 	}
 	d := t.allocator.Outlook()
@@ -109,9 +113,9 @@ func (t *tenantLease) fillResponse(resp *LeaseResponse) {
 }
 
 // windowIsStale reports whether b is the ledger of a tenant under a Fair policy, and the allocator
-// does not track its window. That happens if the clock has stepped past the window, or if the
-// window has Fleet leases from before the policy became Fair. Credits that were granted in such a
-// window stay valid, but no more are granted.
+// does not track its window. That happens if a clock step extended the window beyond its regular
+// end and that end has passed, or if the window has Fleet leases from before the policy became
+// Fair. Credits that were granted in such a window stay valid, but no more are granted.
 func (p *policyState) windowIsStale(b *budget, now clock.Millis) bool {
 	return p.Kind == policy.Fair && (b.Untracked() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End)
 }

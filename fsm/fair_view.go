@@ -25,11 +25,12 @@ type TenantUsage struct {
 	// Expected is the number of tenants that have made no request in the window yet, but are
 	// expected to.
 	Expected int
-	// List holds the tenants that have used the most credits, in descending order of use and then
-	// by name.
+	// List holds the tenants with the most credits in the window, spent or leased, sorted by
+	// descending credits and then by name. It may include expected tenants, which have 0.
 	List []TenantShare
 
-	// windowNumber identifies Window in the tenants' accounts; see policyState.windowNumber.
+	// windowNumber is the number of the current window, which is what fair.Account.Window holds for
+	// a tenant that has made a request in it.
 	windowNumber int64
 	// sum totals the weights of the tenants, from which their shares are computed.
 	sum fair.WeightSum
@@ -39,14 +40,16 @@ type TenantUsage struct {
 type TenantShare struct {
 	Tenant string
 	// Account is the tenant's account for the current window. Its Share is the number of credits
-	// that the tenant's weight guarantees it, given the current set of tenants.
+	// that the tenant's weight guarantees it, given the current set of tenants. For an expected
+	// tenant, Account.Window is an earlier window, and Credits, Refused and Exhausted are 0.
 	fair.Account
 	// Expected is true if the tenant has made no request in the window yet.
 	Expected bool
 }
 
 // TenantUsageOf returns the usage of the named Fair policy, listing at most maxTenants tenants. It
-// fails with ErrUnknownPolicy, or with ErrUnsupported if the policy is of another kind.
+// fails with ErrUnknownPolicy, or with ErrUnsupported if the policy is of another kind. The
+// accounts of an inherited policy are kept by the root, so a region does not see them.
 func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) {
 	p := v.policies.Get([]byte(name))
 	switch {
@@ -114,8 +117,8 @@ func (v *View) collectTenants(byID map[uint32]*TenantUsage, maxTenants int) {
 	}
 }
 
-// add counts a tenant and appends it to List. It trims List from time to time, so that the memory
-// used does not grow with the number of tenants.
+// add includes a tenant in the totals Tenants and Used, or in Expected, and appends it to List. It
+// trims List from time to time, so that the memory used does not grow with the number of tenants.
 func (s *TenantUsage) add(tenant string, a fair.Account, maxTenants int) {
 	x := TenantShare{Tenant: tenant, Account: a, Expected: a.Window != s.windowNumber}
 	x.Share = s.sum.ShareOf(&a, s.Limit)
@@ -156,7 +159,9 @@ func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 
 // A TenantState is the stored account of one tenant of a Fair policy.
 type TenantState struct {
-	// Policy and Tenant identify the account. Policy is "" if the policy no longer exists.
+	// Policy and Tenant identify the account. Policy is "" if the account is an orphan that the
+	// sweep has not removed yet, because its policy was deleted or changed in a way that discards
+	// the accounts, such as a new period.
 	Policy, Tenant string
 	fair.Account
 }

@@ -12,8 +12,8 @@ import (
 //
 // The cluster version is the newest format that may appear in a cluster's log. It is part of the
 // replicated state: Bootstrap and RaiseClusterVersion set it to the format of their entry.
-// RaiseClusterVersion is proposed only once every voter can read that format. The first byte of an
-// entry thus tells a release whether it can continue.
+// RaiseClusterVersion is proposed only once every voter can read that format. An entry's first byte
+// is its format, so that byte alone tells a release whether it can execute the entry.
 //
 // To change the encoding or the behavior of a command, follow these rules:
 //
@@ -33,8 +33,8 @@ const OldestFormat Format = 3
 // should use NewestFormat, which is higher in builds for upgrade tests.
 const currentFormat Format = 3
 
-// Errors for a log or a snapshot that this release cannot read. Apply wraps them together with
-// ErrHalt, and Restore together with ErrSnapshot.
+// Errors for a log or a snapshot that this release cannot read. An error of Apply that wraps one of
+// them also wraps ErrHalt, and an error of Restore also wraps ErrSnapshot.
 var (
 	// ErrOldFormat means that an older release wrote the data, in a format that this release no
 	// longer reads.
@@ -79,7 +79,8 @@ func CheckEntryFormat(entry []byte) error {
 func (m *Machine) ClusterVersion() Format { return m.clusterVersion }
 
 // checkClusterVersion returns an error if an entry's format is higher than the cluster version,
-// unless the entry begins with a RaiseClusterVersion or the cluster is not bootstrapped yet.
+// unless the entry's first command is a RaiseClusterVersion, which may be wrapped in an Audited, or
+// the cluster is not bootstrapped yet.
 func (m *Machine) checkClusterVersion(h header, commands reader) error {
 	first := commands.buf
 	if h.count > 0 && len(first) > 1 && Kind(first[0]) == KindAudited {

@@ -9,13 +9,15 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Idempotent wraps a command so that it is executed at most once per idempotency key. The first
-// Idempotent with a given Key executes the command, and the response is stored for IdempotencyTTL.
-// During that time, every other Idempotent with the same Key changes nothing and gets the stored
-// response, or ErrOtherRequest if it wraps a different command.
+// Idempotent wraps a command so that a retry with the same idempotency key does not execute it
+// again. The first Idempotent with a given Key executes the command, and the response is stored for
+// IdempotencyTTL. During that time, every other Idempotent with the same Key changes nothing and
+// gets the stored response, or ErrOtherRequest if it wraps a different command.
 //
-// The response to a refused command is not stored, so the next Idempotent with the same Key
-// executes the command again. While the stored responses have reached Settings.MaxResponses, an
+// A denial is stored like any other response. But if the command fails with an error, as a whole or
+// for every key, nothing is stored, and the next Idempotent with the same Key executes the command
+// again. A recovery drops all stored responses. Each stored response weighs as much as its number
+// of decisions, and at least 1. While the total weight is at least Settings.MaxResponses, an
 // Idempotent with a new Key is refused with ErrExhausted.
 type Idempotent struct {
 	Key     IdempotencyKey
@@ -26,8 +28,8 @@ type Idempotent struct {
 // the same key for two different requests.
 type IdempotencyKey [16]byte
 
-// IdempotencyTTL is how long a response is stored after the entry that produced it, on the cluster
-// clock. A clock step does not shorten that time.
+// IdempotencyTTL is how long a response is stored after the entry that produced it, in ms on the
+// cluster clock. A clock step does not shorten that time.
 const IdempotencyTTL clock.Millis = 60_000
 
 // Validate reports the first field of the command that is out of range.
@@ -67,7 +69,8 @@ type idempotentView struct {
 	// command reads the wrapped command, starting at its kind. It is valid until the next
 	// Idempotent is decoded.
 	command *reader
-	// requestHash is the hash of the encoded command without its nonce; see commandSpec.nonceLen.
+	// requestHash is the hash of the encoded wrapped command without its nonce, the random bytes at
+	// its end that differ between retries.
 	requestHash uint64
 }
 
@@ -108,8 +111,10 @@ func (r *reader) decodeIdempotent() *Idempotent {
 	return c
 }
 
-// runIdempotent executes the wrapped command and stores its response. If a response is already
-// stored for the idempotency key, it replays that response instead.
+// runIdempotent executes the wrapped command and, unless the command fails with an error, stores
+// its response. If a response is already stored for the idempotency key, it replays that response
+// instead, or sets ErrOtherRequest if the response belongs to a different command. It sets
+// ErrExhausted, without executing the command, if no more responses can be stored.
 func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	o := r.idempotent()
 	if r.err != nil {
@@ -144,8 +149,8 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	return nil
 }
 
-// isRefused reports whether the command produced no decision at all, because it failed as a whole
-// or for every key.
+// isRefused reports whether the command failed with an error, either as a whole or for every key. A
+// denial is not an error.
 func (r *Result) isRefused() bool {
 	return r.Err != nil || len(r.KeyErrs) > 0 && !slices.Contains(r.KeyErrs, nil)
 }

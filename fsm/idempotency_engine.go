@@ -11,20 +11,20 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// idempotencyEngine stores the response to each Idempotent command for IdempotencyTTL, so that a
-// retried request gets the same response and is not executed again.
+// idempotencyEngine stores the responses to Idempotent commands, except errors, for IdempotencyTTL,
+// so that a retried request gets the same response and is not executed again.
 type idempotencyEngine struct {
 	m *Machine // nil in a View
 
 	responses *cow.Table[storedResponse] // by IdempotencyKey
 
 	// State that is derived from responses.
-	queue     responseQueue // the responses' keys, in order of expiry
-	decisions int           // the sum of the responses' weights; see Result.weight
+	queue     responseQueue // the responses' keys, earliest expiry first
+	decisions int           // the responses' total weight, which Settings.MaxResponses bounds
 
 	// Scratch memory.
 	reply  []byte           // an encoded response
-	reader reader           // reads reply
+	reader reader           // decodes the buffer in the field reply
 	result Result           // the response that setWeight decodes
 	firsts []FirstExecution // unused memory for Result.First; see allocFromSlab
 }
@@ -36,7 +36,8 @@ type storedResponse struct {
 	requestHash uint64       // detects reuse of the key for another command
 	expiresAt   clock.Millis // on the cluster clock
 	reply       string       // the Result, encoded by appendReply
-	// weight is Result.weight of the reply. It is derived, and not written to snapshots.
+	// weight is how much the response counts against Settings.MaxResponses: the number of its
+	// decisions, but at least 1. It is derived from reply, and not written to snapshots.
 	weight uint32
 }
 
@@ -102,8 +103,8 @@ func (e *idempotencyEngine) expireResponses() {
 	}
 }
 
-// A responseQueue lists the keys of the stored responses in order of expiry. That is also the order
-// in which they were stored, because all responses have the same TTL.
+// A responseQueue lists the keys of the stored responses, earliest expiry first. That is also the
+// order in which they were stored, because all responses have the same TTL.
 //
 // Invariant: list[next:] contains the key of each stored response exactly once.
 type responseQueue struct {

@@ -6,13 +6,15 @@ import (
 	"slices"
 )
 
-// Check reports every violated invariant of the machine, every exceeded limit, and every holder
-// that reported spending more than it was granted. It is meant for tests, simulations and audits,
-// because it visits every holder of every budget.
+// Check returns an error that joins the findings of CheckConsistency and checkOvershoot:
+// inconsistencies in the state, policies whose limit was ever exceeded, and holders that reported
+// spending more than they were granted. It is meant for tests, simulations and audits, because it
+// visits every holder of every budget.
 func (m *Machine) Check() error { return errors.Join(m.CheckConsistency(), m.checkOvershoot()) }
 
-// checkOvershoot reports the policies whose limit was exceeded, and the holders that reported
-// spending more than they were granted.
+// checkOvershoot returns an error that names each policy whose counters record an overshoot, in any
+// window so far, and each holder in the table of budgets that reported spending more than it was
+// granted.
 func (m *Machine) checkOvershoot() error {
 	var errs []error
 	for name, p := range m.policies.Sorted() {
@@ -23,9 +25,10 @@ func (m *Machine) checkOvershoot() error {
 	return errors.Join(append(errs, m.ledgers.checkReportedUse())...)
 }
 
-// CheckConsistency is like Check, but omits the invariants that depend on the usage that holders
-// report. Use it after a recovery with Recover.Learn, when holders may report more usage than the
-// limit allows.
+// CheckConsistency returns an error if a record is invalid, or if the counters and the derived
+// state do not match the records. Unlike Check, it accepts exceeded limits and holders that
+// overspent. Use it after a recovery with Recover.Learn, when holders may report more usage than
+// the limit allows.
 func (m *Machine) CheckConsistency() error {
 	errs := []error{m.checkHead()}
 	sums := make(map[uint32]*counters) // recomputed from the records, by owner ID
@@ -64,8 +67,9 @@ func (m *Machine) CheckConsistency() error {
 	return errors.Join(errs...)
 }
 
-// checkHead returns an error if the state outside the tables, which a snapshot stores in its head
-// record, is invalid.
+// checkHead returns an error if the applied index or the next holder or policy ID is out of range,
+// or if the time of an alarm or of the latest policy removal is ahead of the cluster clock. This
+// state is outside the tables, and a snapshot stores it in its head record.
 func (m *Machine) checkHead() error {
 	switch {
 	case m.index > maxIndex:

@@ -11,8 +11,9 @@ import (
 )
 
 // Reserve is the command that grants a Fleet lease, which is a grant to a client that never reports
-// its usage. It grants Wants credits of a key, or as many as are left. The credits are valid for
-// the rest of the window and cannot be returned. The policy must be Federated.
+// its usage. It grants Wants credits of a key, or as many as the window still has, which may be
+// none. The credits are valid for the rest of the window and cannot be returned. The policy must be
+// of the kind policy.Federated. A region refuses an inherited policy with ErrForward.
 type Reserve struct {
 	Policy, Key string
 	Wants       int64 // in [1, strategy.MaxCost]
@@ -32,9 +33,9 @@ var reserveCommand = allowIdempotent(newCommandSpec(KindReserve, (*reader).amoun
 // Reserved is the response to a Reserve.
 type Reserved struct {
 	Granted escrow.Credits // in [0, Reserve.Wants]
-	Left    escrow.Credits // credits of the window that can still be granted
+	Left    escrow.Credits // credits of the window that can still be granted after this grant
 	Limit   escrow.Credits // the policy's limit
-	Window  escrow.Window  // the window in which the credits may be spent
+	Window  escrow.Window  // on the cluster clock: the credits' window, or the period of a recovery hold
 }
 
 var reservedReply = replyCodec{
@@ -77,8 +78,8 @@ func (e *ledgerEngine) reserve(c amountView) Result {
 }
 
 // charge decides a strict check against the key's ledger, which is the same ledger that grants
-// leases. As long as no credits are leased, the decisions equal those of the fixedWindow and quota
-// strategies.
+// leases. Without leases, debt, guaranteed minimums and recovery holds, the decisions equal those
+// of the fixedWindow and quota strategies.
 func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision) error {
 	b, w, left, err := e.findCredits(p, k, cost)
 	*d = strategy.Decision{Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
@@ -100,8 +101,10 @@ func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits
 }
 
 // findCredits returns a key's budget for writing, its current window, and the number of credits
-// that are left in the window. If at least need credits are left, findCredits opens the window if
-// necessary. Otherwise it returns a nil budget.
+// that are still available in the window. If at least need credits are available, findCredits opens
+// the window if necessary. Otherwise, as during a recovery hold, it returns a nil budget and no
+// error. It fails with ErrExhausted if it would have to create a budget beyond the maximum number
+// of keys.
 func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Credits) (*budget, escrow.Window, escrow.Credits, error) {
 	key := e.m.tableKey(p.id, k.key)
 	b := e.budgets.EditAt(k.at, key)
@@ -127,7 +130,8 @@ func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Cr
 
 // consume executes one part of a Consume for a policy that uses ledgers. The remaining credits pay
 // for as much of the cost as possible, and the rest becomes debt. During a recovery hold, the part
-// is denied and nothing is charged. ownLimit is Part.Limit.
+// is denied and nothing is charged. ownLimit is Part.Limit: a lower limit by which only this part
+// is decided, or 0 for none.
 func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance, error) {
 	at, tableKey := e.m.locateKey(p, key), e.m.tableKey(p.id, key)
 	b := e.budgets.EditAt(at, tableKey)
@@ -167,14 +171,17 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 	return e.m.denial(limit, from.End), balance, nil
 }
 
-// creditsLeft returns how many credits a key has left at now, and the window to which they belong.
+// creditsLeft returns how many credits of a key can still be spent or granted at now, on the
+// cluster clock, and the window to which they belong. During a recovery hold, it returns 0 and the
+// period of the hold.
 func (e *ledgerEngine) creditsLeft(p *policyState, key string, now clock.Millis) (escrow.Credits, escrow.Window) {
 	b := e.budgets.Get(newTableKey(p.id, key))
 	from := p.supplyOf(b, now)
 	return from.left(b), from.Window
 }
 
-// testPart implements Machine.testPart for a policy that uses ledgers.
+// testPart sets the decision that a part of a Stack would get from its key's ledger, and sets
+// x.needsRecord. It charges nothing, so the decision's Remaining is the value before the charge.
 func (e *ledgerEngine) testPart(x *stackPart) {
 	p := x.policy
 	b := e.budgets.Get(e.m.tableKey(p.id, x.key))

@@ -14,9 +14,10 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// ledgerEngine keeps the ledger of each key that counts in windows. It settles the exchanges of
-// edges, and it charges strict checks and Fleet leases to the same ledgers. The credits that a
-// ledger grants come from a source, which may be another engine.
+// ledgerEngine keeps the ledger of each key that is limited per window, except that the region
+// engine keeps the ledgers of inherited policies. It settles the exchanges of edges, and it charges
+// strict checks and Fleet leases to the same ledgers. The credits that a ledger grants come from a
+// source, which may be another engine.
 type ledgerEngine struct {
 	m *Machine // nil in a View
 
@@ -67,7 +68,8 @@ var budgetTable = tableSpec[budget]{
 	hooks: hooks{keyed: true},
 }
 
-// preparePolicy returns an error if a policy that needs ledgers has no valid windows.
+// preparePolicy returns an error if a policy that needs ledgers has an invalid limit or cadence, or
+// if a policy of the kind policy.Federated has a strategy without ledgers.
 func (*ledgerEngine) preparePolicy(p *policyState) error {
 	switch {
 	case p.hasLedgers:
@@ -78,7 +80,8 @@ func (*ledgerEngine) preparePolicy(p *policyState) error {
 	return nil
 }
 
-// finder returns the table of budgets as a finder.
+// finder returns the table of budgets, in which callers locate a key's record before they charge
+// it.
 func (e *ledgerEngine) finder() finder { return e.budgets }
 
 // all yields every budget with its key in the table, for reading only.
@@ -99,7 +102,9 @@ type supply struct {
 	capacity escrow.Credits
 	// live is true if the key's ledger is already open for this window.
 	live bool
-	// draining is true if the window was revoked, so that the ledger grants no more leases.
+	// draining is true if the window must grant no more leases: it was revoked, it is a stale
+	// window of a Fair policy (see windowIsStale), or it belongs to a region's escrow whose lease
+	// TTL is 0.
 	draining bool
 	// onHold is true during a recovery hold, when nothing is granted or admitted.
 	onHold bool
@@ -107,13 +112,15 @@ type supply struct {
 
 // supplyOf returns a key's supply at now. Its capacity is the policy's limit, minus the regions'
 // guaranteed minimums and the key's debt. b is the key's budget, or nil if the key has none yet.
-// During a recovery hold, the supply's window is the period of the hold.
+// During a recovery hold, the supply's window is the period of the hold, and its capacity is the
+// whole limit, none of which can be granted. now is on the cluster clock.
 func (p *policyState) supplyOf(b *budget, now clock.Millis) (s supply) {
 	s.set(p, b, now)
 	return s
 }
 
-// set is like policyState.supplyOf, but stores the result in s.
+// set overwrites s with the window and the capacity of a key at now, which policyState.supplyOf
+// returns by value. b is the key's budget, or nil.
 func (s *supply) set(p *policyState, b *budget, now clock.Millis) {
 	*s = supply{}
 	switch {
@@ -133,7 +140,8 @@ func (s *supply) set(p *policyState, b *budget, now clock.Millis) {
 	}
 }
 
-// left returns how many credits of the supply can still be granted. b is the key's budget.
+// left returns how many credits of the supply can still be granted. b is the key's budget, and may
+// be nil unless s.live is true.
 func (s *supply) left(b *budget) escrow.Credits {
 	if s.onHold {
 		return 0
@@ -164,7 +172,7 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 
 // checkHolderCapacity returns an error if adding a holder to a budget would exceed the maximum
 // number of holders, or of keys if the budget is new. b is nil if the budget has no record yet, and
-// live is supply.live.
+// live is true if b's ledger is open for the current window.
 func (e *ledgerEngine) checkHolderCapacity(p *policyState, b *budget, live bool) error {
 	switch {
 	case b == nil && (p.Kind == policy.Fair || p.Kind == policy.Meter):
@@ -293,8 +301,8 @@ func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 	return err
 }
 
-// checkReportedUse returns an error for every holder that reported spending more than it was
-// granted.
+// checkReportedUse returns an error that names every holder in the table of budgets that reported
+// spending more than it was granted.
 func (e *ledgerEngine) checkReportedUse() error {
 	var errs []error
 	for key, b := range e.budgets.Sorted() {

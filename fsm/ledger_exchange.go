@@ -29,12 +29,14 @@ type Exchange struct {
 type LeaseRequest struct {
 	Policy, Key string
 	// Window is the start of the window to which the totals refer, or 0 if the edge has no window
-	// yet.
+	// yet. It is in Unix ms on the cluster clock or, for a policy that a region has inherited, on
+	// the root's clock.
 	Window clock.Millis
 	// Used and Returned are the total credits that the edge has spent and returned in that window.
 	Used, Returned escrow.Credits
 	// Need is the smallest grant that is useful to the edge, and Want is the grant that it would
-	// like. Both are totals for the window.
+	// like. Both are totals for the window, in credits, and so include what the edge was already
+	// granted.
 	Need, Want escrow.Credits
 	// Expect is how many credits the edge expects to need in the whole window, or 0 if it gives no
 	// estimate.
@@ -199,7 +201,8 @@ func (a *leaseRequestView) readFast(b []byte) int {
 	}
 	numbers := key + 1 + int(b[key])
 	var n [6]uint64
-	// The first number is a time, and the others are credits, so limit changes after the first.
+	// The first number is a time, and the others are credits, so the upper bound in the variable
+	// limit changes after the first number.
 	at, limit := numbers, uint64(clock.MaxInstant)
 	for i := range n {
 		if at >= len(b) {
@@ -220,8 +223,8 @@ func (a *leaseRequestView) readFast(b []byte) int {
 	return at
 }
 
-// decodeExchange decodes an Exchange with its lease requests. The result does not point into the
-// entry.
+// decodeExchange decodes an Exchange with its lease requests, but not the concurrency reports that
+// may follow them. The result does not point into the entry.
 func (r *reader) decodeExchange() *Exchange {
 	x := &Exchange{
 		EdgeID: r.string(MaxEdgeIDLen), Incarnation: r.u64(),

@@ -6,9 +6,10 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// learnUsage records the usage that a holder from before the last recovery reports, if the usage
-// belongs to a window that continues after the recovery. It does so even if Recover.Learn was not
-// set; see keepBudgets for the reason.
+// learnUsage records the usage that a holder from before the latest recovery reports, if the usage
+// belongs to a window that continues after the recovery, the policy has hasLedgers set, and its
+// learning window is open (see Machine.learningWindow). It does so even if Recover.Learn was not
+// set, because a second recovery with Learn would need the usage.
 func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 	p, r := a.state, &e.m.recovery
 	w, open := e.m.learningWindow(p)
@@ -49,8 +50,9 @@ func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 }
 
-// recoverFrom carries over the state that must survive a recovery. old is the engine before the
-// recovery, and before is the cluster clock at that time.
+// recoverFrom extends the recovery holds for revoked windows, and carries over the usage of windows
+// that have not ended. old is the engine, and before is the cluster clock, in the state that is
+// being recovered.
 func (e *ledgerEngine) recoverFrom(old *ledgerEngine, before clock.Millis) {
 	e.holdRevoked(old.budgets, before)
 	e.keepBudgets(old.budgets)
@@ -60,7 +62,7 @@ func (e *ledgerEngine) recoverFrom(old *ledgerEngine, before clock.Millis) {
 // holders may still spend credits of those windows. A revoked window may belong to an earlier
 // cadence, so policyState.maxSpendTime does not cover its leases.
 func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Millis) {
-	// left is the longest remaining lifetime of a revoked window, by policy ID.
+	// left is the longest remaining lifetime of a revoked window, in ms, by policy ID.
 	left := make(map[uint32]clock.Millis)
 	for _, b := range budgets.Sorted() {
 		if b.maxLeaseTTL == 0 {
@@ -75,8 +77,9 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 }
 
 // keepBudgets carries over the usage that the state before the recovery had recorded for windows
-// that have not ended. A recovery without Recover.Learn does not need that usage, but a second
-// recovery with Learn would.
+// that have not ended, with their Fleet leases and debt. It does so only for policies that have
+// hasLedgers set and an open learning window (see Machine.learningWindow). A recovery without
+// Recover.Learn does not need that usage, but a second recovery with Learn would.
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range before.Sorted() {
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))

@@ -6,16 +6,17 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// maxLeaseTTL returns the maximum lease TTL for new windows of the policy. The result fits in 32
-// bits.
+// maxLeaseTTL returns the maximum lease TTL for new windows of the policy, in ms. The result fits
+// in 32 bits.
 func (p *policyState) maxLeaseTTL(s Settings) clock.Millis {
 	return p.Cadence.MaxLeaseTTL(s.MaxLeaseTTL)
 }
 
-// ttl returns the TTL for a lease on the budget that is granted or renewed at now. It is 0 if the
-// window is revoked, or while more credits are outstanding than the capacity allows, as after a
-// lowered limit or a debt. Holders that receive a TTL of 0 return their unspent credits, and
-// unreachable holders stop spending when their leases expire.
+// ttl returns the TTL in ms for a lease on the budget that is granted or renewed at now, on the
+// cluster clock. It is 0 if the window is revoked or ends within clock.Resolution, and while more
+// credits are outstanding than the capacity allows, as after a lowered limit or a debt. Holders
+// that receive a TTL of 0 return their unspent credits, and unreachable holders stop spending when
+// their leases expire.
 func (b *budget) ttl(now clock.Millis) clock.Millis {
 	if b.Outstanding() > b.Capacity() {
 		return 0
@@ -25,9 +26,9 @@ func (b *budget) ttl(now clock.Millis) clock.Millis {
 
 // revokeWindows revokes the current windows of the policies with the given IDs. The leases of a
 // revoked window are no longer renewed, and the window ends as soon as no holder can spend its
-// credits, after one maximum lease TTL at the latest. A window with Fleet leases keeps its end, and
-// is revoked only if it belongs to a token budget. revokeWindows visits every budget in the table,
-// which is acceptable because revocations are rare.
+// credits, at the latest after one maximum lease TTL plus clock.Resolution. A window with Fleet
+// leases keeps its end, and is revoked only if it belongs to a token budget. revokeWindows visits
+// every budget in the table, which is acceptable because revocations are rare.
 func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 	if len(ids) == 0 {
 		return
@@ -48,8 +49,9 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 	e.budgets.ResetExpiry()
 }
 
-// revokedWindowEnd returns the new end of a window that is being revoked: now if no holder has
-// unspent credits, and otherwise the time by which all of its leases have expired.
+// revokedWindowEnd returns the time, on the cluster clock, by which a window that is being revoked
+// can end: now if no holder has unspent credits, and otherwise a time by which all of its leases
+// have expired. The result may be later than the window's current end, which then stays.
 func (e *ledgerEngine) revokedWindowEnd(b *budget) clock.Millis {
 	if !b.HasUnspent() {
 		return e.m.now
@@ -59,7 +61,7 @@ func (e *ledgerEngine) revokedWindowEnd(b *budget) clock.Millis {
 
 // stretch extends the window when the cluster clock steps from before to after, so that its leases
 // keep their remaining lifetime. A revoked window no longer records the TTL of its leases, so it
-// keeps all the time that it had left.
+// keeps its whole remaining duration.
 func (b *budget) stretch(before, after clock.Millis) {
 	maxTTL := clock.Millis(b.maxLeaseTTL)
 	if maxTTL == 0 {

@@ -58,8 +58,8 @@ func (e *ledgerEngine) runExchange(r *reader, res *Result) error {
 	return nil
 }
 
-// settleRequests processes lease requests in order, and stores the response to requests[i] in
-// responses[i]. responses is empty if the caller of Apply does not need results.
+// settleRequests processes lease requests from the first to the last, and stores the response to
+// requests[i] in responses[i]. responses is empty if the caller of Apply does not need results.
 func (e *ledgerEngine) settleRequests(c caller, requests []locatedRequest, responses []LeaseResponse) {
 	for i := range requests {
 		resp := &e.discarded
@@ -74,8 +74,9 @@ func (e *ledgerEngine) settleRequests(c caller, requests []locatedRequest, respo
 // A locatedRequest is a lease request together with its policy and the location of its budget.
 type locatedRequest struct {
 	leaseRequestView
-	// state is the request's policy, for writing, or nil if the policy is unknown. The pointer
-	// stays valid because no policy is added or removed during an exchange.
+	// state is the request's policy, for writing, or nil if no policy has that name. It may be a
+	// deleted policy. The pointer stays valid because no policy is added or removed during an
+	// exchange.
 	state *policyState
 	// at is the location of the budget in its table.
 	at cow.Location
@@ -122,8 +123,9 @@ func (e *ledgerEngine) locateRequests(requests []locatedRequest) {
 	e.budgets.Prefetch()
 }
 
-// expectExchange implements commandSpec.expect for an Exchange with at most one lease request. For
-// a larger Exchange, locateRequests prefetches the budgets.
+// expectExchange reads an Exchange ahead of its execution, and marks the edge's session for
+// prefetching, as well as the budget if there is exactly one lease request. If there are more, it
+// returns false without reading them, and locateRequests prefetches their budgets later.
 func (e *ledgerEngine) expectExchange(r *reader) bool {
 	x, a := r.exchangeHead(), &e.requests[0]
 	e.m.sessions.expect(x.edgeID)
@@ -234,8 +236,9 @@ func (e *ledgerEngine) countOverspent(a *locatedRequest, b *budget) {
 }
 
 // checkFinalReport checks the usage that a holder reports after its session has ended. It does not
-// change the ledger. If the holder used more than its grant, the excess counts towards the policy's
-// worst overshoot, as in countOverspent.
+// change the ledger. If the holder used more than its grant in the current window, and that takes
+// the window's usage above its peak capacity, checkFinalReport raises the policy's worst overshoot
+// accordingly. It does not look at a region's escrows.
 func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *locatedRequest) {
 	p := a.state
 	if p == nil || p.deleted || !p.servesLeases {
@@ -276,7 +279,8 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	return after.Granted
 }
 
-// respondWithoutGrant fills in the response to a lease request that is granted nothing.
+// respondWithoutGrant fills in the response to a lease request that is granted nothing. left is the
+// value for resp.Left, the number of credits that the window can still grant.
 func (e *ledgerEngine) respondWithoutGrant(resp *LeaseResponse, p *policyState, from *supply, left escrow.Credits) {
 	resp.setBudget(p, from.Window, left)
 	resp.TTL = from.TTL(e.m.now, p.maxLeaseTTL(e.m.settings))

@@ -11,24 +11,29 @@ import (
 // ledgerEngine.settleRequest treats all sources alike, and Machine.sourceOf selects one.
 type source interface {
 	// findSupply sets a.supply, and returns the key's budget for writing, or nil if the key has
-	// none. If it returns an error, the lease request is refused.
+	// none. The region engine always returns nil, because it keeps its ledgers in its escrows. If
+	// findSupply returns an error, the lease request is refused.
 	findSupply(a *locatedRequest) (*budget, error)
 	// grant records the totals of a request that has passed checkTotals, raises the holder's grant
-	// within a.supply, and fills in resp.
+	// as far as the source allows, and fills in resp. It may instead refuse the request by setting
+	// resp.Err, for example at the maximum number of holders.
 	grant(a *locatedRequest, b *budget, resp *LeaseResponse)
-	// countOverspent counts any usage beyond the grant of a known holder, in a request that has
-	// failed checkTotals.
+	// countOverspent updates the policy's worst overshoot if a holder reports usage beyond its
+	// grant. It is called for a request that has failed checkTotals, if the ledger has an entry for
+	// the holder.
 	countOverspent(a *locatedRequest, b *budget)
 }
 
-// findSupply implements source. The supply is the limit of the policy.
+// findSupply implements source. The supply's capacity is the policy's limit, minus the regions'
+// guaranteed minimums and the key's debt. It never fails.
 func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b := e.budgets.EditAt(a.at, a.tableKey)
 	a.supply.set(a.state, b, e.m.now)
 	return b, nil
 }
 
-// grant implements source.
+// grant implements source. It leases credits from the key's own ledger, and tells a holder whose
+// need is not met to retry when the window ends.
 func (e *ledgerEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	if e.prepareGrant(a, b, resp) {
 		b = e.currentBudget(a, b)
@@ -59,8 +64,10 @@ func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseRes
 	return true
 }
 
-// settleRevoked processes a lease request for a revoked window. It records the totals, and grants
-// no credits of that window.
+// settleRevoked processes a lease request for a draining window, which was revoked or is a stale
+// window of a Fair policy. It records the totals, and grants no credits of that window. If no
+// holder has unspent credits any more, it ends the window and settles the request in the next one,
+// which may grant credits.
 func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	want := a.want
 	a.want = 0
@@ -89,7 +96,7 @@ func (e *ledgerEngine) currentBudget(a *locatedRequest, b *budget) *budget {
 
 // respondWithGrant fills in the response to a lease request. granted is the holder's total grant.
 // If that is less than the holder needs, the request counts as refused, and the holder is told to
-// try again after retry ms.
+// try again after retry ms, but at least 1 ms.
 func (e *ledgerEngine) respondWithGrant(a *locatedRequest, b *budget, granted escrow.Credits, retry clock.Millis, resp *LeaseResponse) {
 	resp.setBudget(a.state, a.supply.Window, b.Left())
 	resp.Granted, resp.TTL = granted, b.ttl(e.m.now)

@@ -5,22 +5,26 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A BudgetState is a copy of the current state of one budget, for tests and tools.
+// A BudgetState is a copy of the stored state of one budget, for tests and tools. Its Window is on
+// the cluster clock, and may have ended if the sweep has not removed the budget yet.
 type BudgetState struct {
 	Policy, Key string
 	Window      escrow.Window
-	MaxLeaseTTL clock.Millis // 0 once the window is revoked
+	MaxLeaseTTL clock.Millis // in ms; 0 once the window is revoked
 	Capacity    escrow.Credits
 	// Peak is the highest Capacity that the window has had.
 	Peak              escrow.Credits
 	Outstanding, Used escrow.Credits
-	// Taken and Untracked are the parts of Outstanding that no holder has. Taken was spent by
-	// strict checks and Consume commands, and is also part of Used. Untracked was granted as Fleet
-	// leases.
+	// Taken and Untracked are the parts of Outstanding that no holder has. Taken was spent by the
+	// cluster itself, for example for strict checks and Consume commands, and is included in Used.
+	// Untracked was granted as Fleet leases.
 	Taken, Untracked escrow.Credits
-	// Debt is the cost that Consume charged beyond the capacity. It is not part of Outstanding.
-	Debt    escrow.Credits
-	History escrow.Outlook // see escrow.Ledger.History
+	// Debt is the cost that Consume commands charged in this window after its credits ran out. It
+	// is not part of Outstanding.
+	Debt escrow.Credits
+	// History holds the expected demand and the number of holders of the previous window, which
+	// are 0 if unknown, and the number of refused lease requests in this window.
+	History escrow.Outlook
 	Holders []HolderState
 }
 
@@ -29,7 +33,7 @@ type HolderState struct {
 	Holder escrow.HolderID
 	escrow.Allotment
 	// Expect is how many credits the holder expects to need in the window, or 0 if it gave no
-	// estimate.
+	// estimate. The estimate was capped at the budget's capacity when it was recorded.
 	Expect escrow.Credits
 }
 
@@ -43,8 +47,8 @@ func (s *BudgetState) fill(policy string, b *budget) {
 	})
 }
 
-// Budgets calls f for each budget with a record, in the order of the snapshot,
-// until f returns false.
+// Budgets calls f for each stored budget, in the order in which a snapshot lists them, until f
+// returns false. It does not visit a region's escrows.
 func (v *View) Budgets(f func(BudgetState) bool) {
 	names := v.policyNames()
 	for k, b := range v.ledgers.budgets.Sorted() {

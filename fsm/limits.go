@@ -13,9 +13,9 @@ import (
 const (
 	MaxKeyLen        = escrow.MaxKeyLen // bytes
 	MaxEdgeIDLen     = 128              // bytes
-	MaxLeaseRequests = 4096             // in one Exchange
+	MaxLeaseRequests = 4096             // in one Exchange; also grants or returns in a region's command
 	MaxBatchCmds     = 4096             // commands in one entry
-	MaxEntryBytes    = 512 << 10        // total size of the commands in one entry
+	MaxEntryBytes    = 512 << 10        // total bytes of the encoded commands in one entry
 	maxNodeIDLen     = 128              // bytes
 	maxAlarmKind     = 64               // bytes
 	maxDetailLen     = 4096             // bytes in Alarm.Detail
@@ -24,9 +24,10 @@ const (
 	maxPolicyBatch   = 10_000           // policies to put, and policies to delete, in one command
 )
 
-// A FieldError reports that a field of a request is out of range. The request had no effect.
+// A FieldError reports that a field of a request is invalid, for example out of range. The request
+// was refused, and nothing was charged or granted for it.
 type FieldError struct {
-	Field string // the field's name in the protobuf message
+	Field string // usually the field's name in the protobuf message
 	Value string
 	Want  string // describes the allowed values
 }
@@ -54,7 +55,8 @@ func abbreviate(key string) string {
 	return key
 }
 
-// isPrintable reports whether s is valid UTF-8 without ASCII control characters and U+FFFD.
+// isPrintable reports whether s is valid UTF-8 and contains neither an ASCII control character nor
+// U+FFFD.
 func isPrintable(s string) bool {
 	for _, r := range s {
 		if r < 0x20 || r == 0x7f || r == utf8.RuneError {

@@ -34,10 +34,12 @@ type Machine struct {
 
 	// format is the entry's log format, which selects the rules for its commands.
 	format Format
-	// term is the Raft term of the leader that proposed the entry; see Batch.Term.
+	// term is the Raft term of the leader that proposed the entry, from Batch.Term. It is 0 if the
+	// proposer set none.
 	term uint64
 	// wantResults is true if the caller of Apply needs the results. Only the node that proposed the
-	// entry does. It is also true on every replica while the command in an Idempotent runs.
+	// entry does. During an Idempotent or a RegionExchange it is true on every replica, because
+	// their results affect the replicated state.
 	wantResults bool
 	// outcome accumulates the value that Apply returns.
 	outcome Outcome
@@ -45,8 +47,8 @@ type Machine struct {
 	commands reader
 	// position is the index of the current command within the entry.
 	position int
-	// newKeys counts the entry's attempts to create a record for a new key, whether or not they
-	// succeeded. The sweep does more work when it is high.
+	// newKeys is roughly the number of the entry's attempts to create a per-key record, whether or
+	// not they succeeded. The sweep does more work when it is high.
 	newKeys int
 	// keyBuf is the buffer that Machine.tableKey returns.
 	keyBuf  []byte
@@ -70,16 +72,16 @@ type state struct {
 	nextHolder escrow.HolderID
 	// nextPolicy is the next ID that Machine.newID assigns to a policy; see policyState.ids.
 	nextPolicy uint32
-	// policyVersion increases with every change to the policies.
+	// policyVersion increases with every change to the policies, and with every recovery.
 	policyVersion uint64
-	// policyRemovedAt is when the sweep last removed a deleted policy, or 0 if it never did. The
-	// windows of a newly created policy start no earlier, because it may reuse the removed policy's
-	// name.
+	// policyRemovedAt is when the sweep last removed a deleted policy, on the cluster clock. It is
+	// 0 if the sweep has removed none since Bootstrap or the most recent recovery. The windows of a
+	// newly created policy start no earlier, because it may reuse the removed policy's name.
 	policyRemovedAt clock.Millis
 	// sweepCursor is the shard that the sweep visits next.
 	sweepCursor uint32
-	// token is the latest number that was issued as a permit's fencing token or as a concurrency
-	// share's generation.
+	// token is at least the highest number that was issued as a permit's fencing token or as a
+	// concurrency share's generation. Both come from this one counter, which a recovery advances.
 	token uint64
 	// upgradeProbes counts the executed UpgradeProbe commands.
 	upgradeProbes uint64
@@ -102,7 +104,7 @@ type scratch struct {
 
 // The number of shards in each table.
 const (
-	budgetShards = 4096 // also for rate states, meters, accounts and escrows
+	budgetShards = 4096 // for budgets, rate states, meters, accounts and escrows
 	edgeShards   = 1024 // for sessions, stored responses and the concurrency engine's tables
 	policyShards = 256
 	auditShards  = 64
@@ -150,9 +152,10 @@ func (m *Machine) Settings() Settings { return m.settings }
 // the last applied entry. The caller must skip entries for which IsVoid returns true.
 // Outcome.Results is filled in only if results is true; followers do not need it.
 //
-// Every error wraps ErrHalt. It means that the entry is corrupt, is out of order, precedes
-// Bootstrap, or has a format that this release cannot read or that is above the cluster version.
-// The replica must then stop, because it would otherwise diverge from the others.
+// Every error wraps ErrHalt. It means that the entry is corrupt, has an index that is not above
+// Machine.Index, precedes Bootstrap, or has a format that this release cannot read or that is above
+// the cluster version. The replica must then stop, because it would otherwise diverge from the
+// others.
 func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, error) {
 	h, r, err := openEntry(entry)
 	if err != nil {

@@ -14,10 +14,11 @@ import (
 // to the number of shards as a snapshot does.
 //
 // An image lists every record that may come to exist, and the Exists field of each says whether it
-// does. An image omits state that has no effect on later results: the cluster id, alarms, the
-// version of the policies, and counters.
+// does. An image omits state that has no effect on the results that the model checker examines,
+// such as the cluster id, alarms, the version of the policies, and counters.
 type Image struct {
-	// Index is the index of the last applied log entry, from which fencing tokens are derived.
+	// Index is the index of the last applied log entry, from which the fencing tokens of slots are
+	// derived.
 	Index    uint64
 	Now      clock.Millis
 	Settings Settings
@@ -151,8 +152,8 @@ func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 	return nil
 }
 
-// countState counts a loaded per-key record under the policy that owns id, or as an orphan if no
-// policy does.
+// countState increments the number of per-key state records of the policy that owns id, or the
+// number of orphans with that id if no policy does.
 func (m *Machine) countState(id uint32) {
 	if name, owned := m.names[id]; owned {
 		m.policies.Edit([]byte(name)).Counters.states++

@@ -21,7 +21,7 @@ type Packed struct {
 }
 
 // Pack returns the state of m. It first resets the fields of m that have no effect on grants, so
-// that equivalent states compare equal: the log index, the sweep position, the statistics, the
+// that equivalent states compare equal: the log index, the sweep position, most statistics, the
 // history of demand, and the times at which holders were last seen.
 func (m *Machine) Pack() Packed {
 	m.index, m.sweepCursor = 0, 0
@@ -63,8 +63,9 @@ func (m *Machine) Unpack(p Packed) error {
 	return nil
 }
 
-// SweepAll immediately removes all expired records that the next entries would sweep gradually.
-// Only the model checker may call it, because a replica that did would diverge from the others.
+// SweepAll immediately removes the expired records of a small machine, which the next entries would
+// sweep gradually. Only the model checker may call it, because a replica that did would diverge
+// from the others.
 func (m *Machine) SweepAll() {
 	for range budgetShards / sweepShards {
 		m.sweep()

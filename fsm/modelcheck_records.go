@@ -16,11 +16,12 @@ type PolicyImage struct {
 	policy.Policy
 	Exists bool
 	ID     uint32
-	// NotBefore is the earliest start time for a new window of the policy.
+	// NotBefore is the earliest start time for a new window of the policy, on the cluster clock.
 	NotBefore clock.Millis
-	// HeldAt is when a recovery put the policy on hold; see Recover.
+	// HeldAt is when the policy's most recent recovery hold began, on the cluster clock.
 	HeldAt clock.Millis
-	// Deleted is true if the policy was deleted, but some of its windows have not ended yet.
+	// Deleted is true if the policy was deleted, but the sweep has not removed its record yet, for
+	// example because one of its windows has not ended.
 	Deleted bool
 	// StatesID is the id under which the policy's rate states, meters or accounts are stored, or 0 if it
 	// has none.
@@ -308,7 +309,9 @@ type SlotImage struct {
 	Nonce  [16]byte
 	// Guard is the GuardImage.ID of the slot's policy.
 	Guard uint32
-	// AtAcquire, Start and End have the same meaning as in SlotState.
+	// AtAcquire is the number of requests in flight under the guard when the slot was acquired,
+	// including the slot's own. Start is when the slot was acquired and End is when it expires,
+	// both on the cluster clock.
 	AtAcquire  int64
 	Start, End clock.Millis
 }

@@ -71,10 +71,10 @@ var policiesCommand = allowAudited(newCommandSpec(KindPolicies, (*reader).polici
 //
 // A new limit applies to each current window from the window's next use. Some changes, such as a
 // new cadence, revoke the current windows (see revokesWindows and ledgerEngine.revokeWindows), and
-// new windows start once those have ended. A deleted policy refuses all requests immediately, and
-// its current windows are revoked too. Its record stays until those windows have ended, so that a
-// new policy with the same name cannot grant the outstanding credits again. The engines handle all
-// other changes; see applyPolicyToEngines.
+// new windows start once those have ended. A deleted policy refuses all new requests immediately,
+// and its current windows are revoked too. Its record stays until those windows have ended, so that
+// a new policy with the same name cannot grant the outstanding credits again. The engines handle
+// all other changes; see applyPolicyToEngines.
 func (m *Machine) applyPolicies(c Policies) Result {
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
@@ -215,7 +215,8 @@ func (m *Machine) checkRules(c Policies) error {
 	for i := range c.Put {
 		p := &c.Put[i]
 		changed[p.Name] = p
-		// This includes every Domain policy, which holds the rules, because it serves no operation.
+		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
+		// the rules therefore sets mayBreakRules too.
 		mayBreakRules = mayBreakRules || !p.Serves(policy.Consume)
 		if p.Kind == policy.Domain {
 			domains = append(domains, p)

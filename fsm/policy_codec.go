@@ -14,8 +14,9 @@ import (
 // maxEnumLen is the maximum length of the name of a strategy, mode, meter or algorithm.
 const maxEnumLen = 64 // bytes
 
-// appendPolicy appends the encoding of a policy. The layout does not depend on the policy's kind,
-// and equal policies have equal encodings. Floating-point numbers are encoded as their exact bits.
+// appendPolicy appends the encoding of a policy. All kinds of policies share one layout, in which a
+// few fields are omitted when unused. Equal policies have equal encodings. Floating-point numbers
+// are encoded as their exact bits.
 func appendPolicy(b []byte, p *policy.Policy) []byte {
 	b = appendString(b, p.Name)
 	b = append(b, byte(p.Kind))

@@ -9,11 +9,11 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Some policies keep a state record for each key, in the table of one engine: a rate state, a token
-// budget's meter or a tenant's account. The table keys of all those records begin with the same ID,
-// policyState.statesID. When the policy is deleted or changes incompatibly, the records become
-// useless. They are not deleted at once: the policy drops the ID, and the records remain as orphans
-// until the sweep removes them.
+// Some policies keep a state record for each key, in the table of one engine: a rate state, the
+// meter of a token budget without a pool, or a tenant's account. The table keys of all those
+// records begin with the same ID, policyState.statesID. When the policy is deleted or changes
+// incompatibly, the records become useless. They are not deleted at once: the policy drops the ID,
+// and the records remain as orphans until the sweep removes them.
 
 // A stateRule says which policies keep their per-key state in a given table.
 type stateRule struct {
@@ -25,8 +25,8 @@ type stateRule struct {
 }
 
 // keyStateTable completes the spec of a table whose records are per-key states, by adding the
-// counting of records and the handling of orphans. expires returns the time from which a record no
-// longer has any effect.
+// counting of records and the handling of orphans. expires returns the time on the cluster clock
+// from which a record no longer has any effect.
 func keyStateTable[V any](e tableSpec[V], rule stateRule, expires func(*V) clock.Millis) tableSpec[V] {
 	e.states = &rule
 	e.tally = func(c *counters, _ *V) { c.states++ }

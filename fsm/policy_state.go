@@ -22,14 +22,16 @@ type policyState struct {
 	// statesID prefixes the table keys of the policy's per-key state records, such as rate states
 	// or meters. It is 0 if the policy is deleted or keeps no per-key state.
 	statesID uint32
-	// notBefore is the earliest start of a new window, so that the windows of a budget never
-	// overlap or start at the same instant. It is the latest of these times: the last change that
-	// restarted the windows (see restartsWindows), state.policyRemovedAt when the policy was
-	// created, the end of the last window that the sweep removed (a key without a record may have
-	// had a window until then), and the end of a recovery hold.
+	// notBefore is the earliest start of a new window, on the cluster clock, so that the windows of
+	// a budget never overlap or start at the same instant. It is the latest of these times: the
+	// last change that restarted the windows (see restartsWindows), state.policyRemovedAt when the
+	// policy was created, the latest end of a window that the sweep removed (a key without a record
+	// may have had a window until then), and the end of a recovery hold. A recovery first resets it
+	// to the new cluster clock.
 	notBefore clock.Millis
-	// heldAt is when the policy was last put on a recovery hold. While the cluster clock is earlier
-	// than notBefore, only windows that began before heldAt may grant credits; see isOnHold.
+	// heldAt is when the policy's most recent recovery hold began, on the cluster clock. A recovery
+	// sets it even if the policy needs no hold. While the cluster clock is earlier than notBefore,
+	// only windows that began before heldAt may grant credits; see isOnHold.
 	heldAt clock.Millis
 	// past is the token pool that the policy has left, if any; its tokens still count there until
 	// past.end.
@@ -37,26 +39,30 @@ type policyState struct {
 	// deleted is true if the policy was deleted. Its record stays until its budgets and other state
 	// are gone; see Machine.canRemovePolicy.
 	deleted bool
-	// guard is the concurrency state of a Guarded policy. If the policy is deleted or changes its
-	// kind, the guard stays, retired, while it is still in use. Otherwise it is nil.
+	// guard is the concurrency state of a policy of kind policy.Guarded. If the policy is deleted
+	// or changes its kind, the guard stays, retired, while it is still in use. All other policies
+	// have a nil guard.
 	guard    *guard
 	Counters counters
 	policyTopology
 
-	// The remaining fields are derived from Policy by Machine.preparePolicy.
+	// The remaining fields are not in snapshots. Machine.preparePolicy derives them from Policy and
+	// the cluster's recovery.
 
 	// hasLedgers is true if each key counts against a ledger of its own: Policy.UsesLedger is true
 	// and the policy is not Fair. It is false for Fair policies and token budgets, although they
 	// record their leases in ledgers.
 	hasLedgers bool
-	// servesLeases caches Serves(policy.Lease).
+	// servesLeases is true if holders can lease the policy's credits. It caches
+	// Serves(policy.Lease).
 	servesLeases bool
-	// adaptiveTier is the value for LeaseResponse.Tier. Responses share it, so it must never be
-	// modified.
+	// adaptiveTier is a copy of Policy.Tier if edges adapt their batch sizes, and nil otherwise.
+	// Lease responses share it, so it must never be modified.
 	adaptiveTier *policy.Tier
 	// rate is the strategy of a policy that the rate engine decides, and nil for other policies.
 	rate strategy.Strategy
-	// stateAfterRecovery is the rate state of a key that has no record; see setStateAfterRecovery.
+	// stateAfterRecovery is the rate state of a key that has no record: exhausted at the time of
+	// the most recent recovery, or the zero state if there was none.
 	stateAfterRecovery strategy.State
 	// weights holds the tenant weights of a Fair policy.
 	weights *policy.WeightTable

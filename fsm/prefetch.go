@@ -2,9 +2,9 @@ package fsm
 
 import "github.com/tkcoord/tkcoord/fsm/internal/cow"
 
-// readAhead prefetches the records that the entry's next commands will need. left is the number of
-// commands that have not been executed yet. It returns how many commands to execute before calling
-// it again.
+// readAhead prefetches the records that the entry's next commands will need. It prefetches nothing
+// if the state is small or few commands remain. left is the number of the entry's commands that
+// have not been executed yet. It returns how many commands to execute before calling it again.
 func (m *Machine) readAhead(left int) (commands int) {
 	if left < 4 || m.countKeyRecords()+m.sessions.count()+m.idempotency.count() <= cow.PrefetchThreshold {
 		return left

@@ -69,7 +69,8 @@ func (*rateEngine) preparePolicy(p *policyState) (err error) {
 // finder returns the table of rate states as a finder.
 func (e *rateEngine) finder() finder { return e.states }
 
-// charge implements Machine.charge for a strategy that does not use a ledger.
+// charge decides whether a key can pay cost now, charges the key if so, and stores the decision in
+// d. It fails with ErrExhausted if an allowed key is new and the maximum number of keys is reached.
 func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) (err error) {
 	key := e.m.tableKey(p.statesID, k.key)
 	c := e.states.EditAt(k.at, key)
@@ -106,7 +107,8 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, key []byte, cos
 }
 
 // consume executes one part of a Consume for a strategy that does not use a ledger. It charges the
-// cost even if the decision is a denial.
+// cost even if the decision is a denial. It charges nothing and fails with ErrExhausted if the key
+// is new and the maximum number of keys is reached.
 func (e *rateEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, error) {
 	now := int64(e.m.now)
 	if cost == 0 {
@@ -143,7 +145,8 @@ func (e *rateEngine) stateOf(p *policyState, key string) *strategy.State {
 	return &p.stateAfterRecovery
 }
 
-// testPart implements Machine.testPart for a strategy that does not use a ledger.
+// testPart stores in x the decision that this part of a Stack would get, and whether its key needs
+// a new record. It charges nothing.
 func (e *rateEngine) testPart(x *stackPart) {
 	p := x.policy
 	s := &p.stateAfterRecovery
@@ -156,8 +159,8 @@ func (e *rateEngine) testPart(x *stackPart) {
 	x.Allowed, x.RetryAfter = p.rate.Test(s, int64(e.m.now), strategy.Cost(x.cost)).Allowed, 0
 }
 
-// A RateKeyState describes one key in the rate engine, for tests and tools. From Expires on, the
-// key behaves like a key that was never used.
+// A RateKeyState describes one key in the rate engine, for tests and tools. From Expires on, which
+// is a time on the cluster clock, the key behaves like a key that was never used.
 type RateKeyState struct {
 	// Policy is "" if the record is an orphan: its policy was deleted or changed its strategy, and
 	// the sweep has not removed the record yet.

@@ -16,7 +16,7 @@ type reader struct {
 	format Format // the format of the entry or snapshot
 	err    error
 
-	commands *[256]commandSpec // specs by Kind; nil when reading a snapshot
+	commands *[256]commandSpec // specs by Kind; nil if the data has no command kinds, as in a snapshot
 	// inner is reused to read the command inside each Idempotent.
 	inner *reader
 }

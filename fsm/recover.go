@@ -34,13 +34,14 @@ type Recover struct {
 	// be greater than the generation of the restored state, and must differ between two recoveries
 	// from the same backup. Use NextGeneration to choose it.
 	Generation uint64
-	// To is the new value of the cluster clock. It may be earlier than the clock of the restored
-	// state.
+	// To is the new value of the cluster clock, in Unix ms. It may be earlier than the clock of the
+	// restored state.
 	To clock.Millis
-	// Learn reopens budgets after one maximum lease TTL, instead of at their next window. It does
-	// not apply to Fair policies and token pools. The usage in the restored state and the usage
-	// that edges report in the meantime count against the limit. Edges that do not report may have
-	// used the rest of the limit; see Reopening.MaxUnreported.
+	// Learn reopens budgets as soon as the lost cluster's leases have expired, which takes up to
+	// one maximum lease TTL, instead of at their next window. It does not apply to Fair policies
+	// and token pools. The usage in the restored state and the usage that edges report in the
+	// meantime count against the limit. Edges that do not report may have used the rest of the
+	// limit; see Reopening.MaxUnreported.
 	Learn bool
 	// AuditNote says who recovered the cluster. If it is zero, no audit record is written.
 	AuditNote AuditNote
@@ -85,7 +86,7 @@ func (m *Machine) Generation() uint64 { return m.recovery.Generation }
 // Recovery describes the cluster's last recovery.
 func (m *Machine) Recovery() Recovery { return m.recovery }
 
-// Generation is like Machine.Generation, for the view.
+// Generation returns the cluster's generation at the time of the view, or 0 before Bootstrap.
 func (v *View) Generation() uint64 { return v.recovery.Generation }
 
 // NextGeneration returns the generation to use for a recovery at the given wall-clock time, in Unix
@@ -119,22 +120,25 @@ type Reopening struct {
 	// requests.
 	At clock.Millis
 	// MaxUnreported is the most credits per key that edges may have used without being counted, if
-	// they do not report their usage before At. It is 0 unless Recover.Learn was set.
+	// they do not report their usage before At. It is the policy's limit if Recover.Learn reopens
+	// the policy before its next window, and 0 otherwise.
 	MaxUnreported escrow.Credits
 }
 
 // A Recovery describes a cluster's last recovery.
 type Recovery struct {
-	// Generation is the cluster's generation; see Machine.Generation.
+	// Generation is 0 before Bootstrap, 1 until the first recovery, and then the most recent
+	// Recover.Generation.
 	Generation uint64
-	// Learn is the value of Recover.Learn.
+	// Learn is true if the recovery reopens budgets before their next window, from the usage that
+	// edges report; see Recover.Learn.
 	Learn bool
-	// At is the time at which the recovery restarted the cluster clock, or 0 if the cluster was
-	// never recovered.
+	// At is the value to which the recovery set the cluster clock, in Unix ms, or 0 if the cluster
+	// was never recovered.
 	At clock.Millis
-	// Began is At plus the length of every later clock step, so that now − Began is the time that
-	// has really elapsed since the recovery. A lease from the lost cluster has expired once that
-	// time exceeds its TTL.
+	// Began is At plus the length of every later clock step, so that now − Began is the time since
+	// the recovery on the cluster clock, without the time that steps skipped. A lease from the lost
+	// cluster has expired once that time exceeds its TTL.
 	Began clock.Millis
 	// FirstHolder is the first holder ID of this generation. Lower IDs belong to earlier
 	// generations.
@@ -214,8 +218,8 @@ const recoveredVersions = 1000
 type GenerationError struct {
 	// Got is the generation that the edge sent, and Current is the cluster's.
 	Got, Current uint64
-	// Learns is true if the edge's generation is the older one, so that the cluster records the
-	// usage in the refused exchange.
+	// Learns is true if the edge's generation is the older one, so that the cluster may still
+	// record the usage that the refused exchange reports; see ledgerEngine.learnUsage.
 	Learns bool
 }
 
@@ -226,7 +230,7 @@ func (e *GenerationError) Error() string {
 func (e *GenerationError) Unwrap() error { return ErrGeneration }
 
 // CheckGeneration returns an error if the generation that an edge sent differs from the cluster's.
-// 0 means unknown, and is accepted.
+// It returns nil if either generation is 0, which means unknown.
 func (r *Recovery) CheckGeneration(generation uint64) *GenerationError {
 	if generation == 0 || r.Generation == 0 || generation == r.Generation {
 		return nil

@@ -16,7 +16,8 @@ import (
 //
 //   - A budget that counts in windows is held until the window that contains the recovery has
 //     ended, and until all leases have expired, which takes at most the policy's maximum lease TTL.
-//     With Recover.Learn, only the second condition applies, unless the budget is shared.
+//     With Recover.Learn, only the second condition applies, unless tenants or a pool share the
+//     budget. In a region, the budgets of the root get no recovery hold.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
 //     maximum TTL.
 //   - A strategy without windows has no holders, so it needs no hold. Every key starts as if it had
@@ -25,8 +26,8 @@ import (
 // A policy on hold responds as if its window were exhausted.
 
 // isOnHold reports whether a recovery hold blocks a key at now. b is the key's budget, or nil if it
-// has none. A window that began before the hold is not blocked, because it was opened in the
-// current generation.
+// has none. A key is exempt while it has a current window that began before the hold, because that
+// window was opened in the current generation.
 func (p *policyState) isOnHold(b *budget, now clock.Millis) bool {
 	return now < p.notBefore && (b == nil || now >= b.Window().End || b.Window().Start >= p.heldAt)
 }
@@ -46,8 +47,8 @@ func (m *Machine) resetAfterRecovery(p *policyState) {
 // in a pool.
 func (p *policyState) sharesBudget() bool { return p.Pool != "" || p.Kind == policy.Fair }
 
-// maxSpendTime returns how long credits of the policy may be spent after they were granted or
-// renewed.
+// maxSpendTime returns an upper bound, in ms, on how long leased credits of the policy may be spent
+// after they were granted or renewed.
 func (p *policyState) maxSpendTime(s Settings) clock.Millis {
 	if p.Cadence.Kind == escrow.Fixed {
 		return min(p.maxLeaseTTL(s), p.Cadence.Period)
@@ -67,8 +68,9 @@ func (m *Machine) startHold(p *policyState, maxTTL clock.Millis) {
 	}
 }
 
-// holdEnd returns the time from which nothing that the lost cluster granted under p can be in use,
-// assuming leases with a TTL of at most maxTTL. It returns 0 if the policy needs no hold.
+// holdEnd returns the time on the cluster clock from which nothing that the lost cluster granted
+// under p can be in use, assuming leases with a TTL of at most maxTTL. It returns 0 if the policy
+// needs no hold.
 func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
 	// An inherited policy needs no hold for its credits, because the root still counts those that
@@ -117,9 +119,10 @@ func (m *Machine) extendHolds(before, now clock.Millis) {
 }
 
 // learningWindow returns the window in which usage from the lost cluster is counted: from the
-// recovery to the end of the policy's window at that time. open is false if that window has ended,
-// if it ends before the lost cluster's leases expire, or if the policy cannot learn usage. In
-// particular, a shared budget cannot, and reopens with its next window.
+// recovery to the end of the policy's window at that time. open is false if the cluster was never
+// recovered, if that window has ended, if it ends before the lost cluster's leases expire, or if
+// the policy cannot learn usage. In particular, a shared budget cannot, and reopens with its next
+// window.
 func (m *Machine) learningWindow(p *policyState) (w escrow.Window, open bool) {
 	r := &m.recovery
 	if r.At == 0 || p == nil || p.deleted || p.inherited || !p.hasLedgers && p.Kind != policy.Meter || p.sharesBudget() {

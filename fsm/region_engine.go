@@ -40,14 +40,15 @@ type regionEngine struct {
 	m *Machine
 
 	topology
-	// escrows holds the credits that this region has of the root's budgets, by policy name and key;
-	// see escrowKey.
+	// escrows holds the credits that this region has of the root's budgets. The table key is the
+	// policy name, a zero byte, and the budget's key.
 	escrows *cow.Table[regionEscrow]
 
 	// The following fields are derived from the escrows and the policies, and are not in snapshots.
 	// sums holds the totals over the escrows of each policy, by policy name.
 	sums map[string]*escrowSums
-	// withMinimums caches the result of policiesWithMinimums.
+	// withMinimums caches the names of the policies that configure a guaranteed minimum or still
+	// withhold one. Read it through policiesWithMinimums.
 	withMinimums []string
 	// withMinimumsVersion is the version of the policies for which withMinimums was computed.
 	withMinimumsVersion uint64
@@ -72,14 +73,15 @@ func (e *regionEngine) forView() regionEngine { return regionEngine{topology: e.
 type topology struct {
 	// parent is this cluster's state as a region. parent.Owner is "" if the cluster is a root.
 	parent region.ParentState
-	// regions lists the regions that an operator has added to this cluster, sorted by name.
+	// regions lists the regions that an operator has added to this cluster, sorted by name. A
+	// removed region stays in the list until it is declared destroyed.
 	regions []RegionState
 	// applicants lists the clusters that have tried to join without having been added. destroyed
 	// lists the former regions that an operator has declared destroyed. This cluster refuses
 	// requests from both.
 	applicants, destroyed []RegionState
-	// steppedAt is the cluster clock just after the last clock step that happened while the cluster
-	// had regions. It is 0 if there was no such step.
+	// steppedAt is this cluster's clock just after the most recent clock step that happened while
+	// the cluster had regions. It is 0 if there was no such step, and a recovery resets it to 0.
 	steppedAt clock.Millis
 	// minimumGeneration is the highest generation number that this cluster has assigned to a
 	// guaranteed minimum.
@@ -111,9 +113,9 @@ var regionCommands = []commandSpec{
 		func(m *Machine, c ReturnCredits) Result { return m.regions.returnCredits(c) }),
 }
 
-// applyClockStep updates the topology after this cluster's clock has jumped forward from before.
-// The clock sample of the parent stays valid: the step only raises the upper bound on the root's
-// clock, which is safe.
+// applyClockStep updates the topology after this cluster's clock has jumped forward from before to
+// its present value. A region's sample of the root's clock stays valid: the step only raises the
+// upper bound on that clock, which is safe.
 func (e *regionEngine) applyClockStep(before clock.Millis) {
 	if len(e.regions) > 0 {
 		e.steppedAt = e.m.now
@@ -121,9 +123,9 @@ func (e *regionEngine) applyClockStep(before clock.Millis) {
 	e.parent.Step(e.m.now - before)
 }
 
-// applyRecovery resets the topology after this cluster was recovered from a backup or a lost
-// quorum. The cluster starts a new session at its parent, without credits, and its own regions must
-// start new sessions with it.
+// applyRecovery updates the topology after this cluster was recovered from a backup or a lost
+// quorum. The cluster keeps its parent and its list of regions. It starts a new session at its
+// parent, without credits, and its own regions must start new sessions with it.
 func (e *regionEngine) applyRecovery() {
 	e.parent = region.ParentState{
 		Holder: escrow.Holder{Owner: e.parent.Owner, Generation: e.parent.Generation},
@@ -144,8 +146,8 @@ func (e *regionEngine) applyRecovery() {
 	})
 }
 
-// appendTopology appends the snapshot encoding of the topology to b. It appends nothing for a
-// cluster that never had a parent or a region.
+// appendTopology appends the snapshot encoding of the topology to b. It appends nothing if the
+// topology is empty, as it is in a standalone cluster that no other cluster has tried to join.
 func (f *topology) appendTopology(b []byte) []byte {
 	p := &f.parent
 	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.steppedAt == 0 &&
@@ -196,8 +198,8 @@ func (r *reader) holder() escrow.Holder {
 type policyTopology struct {
 	// inherited is true if this cluster is a region and the policy is a copy of one of the root's.
 	inherited bool
-	// local is true if an operator has declared that the policy is meant for this cluster alone;
-	// see Policies.Local.
+	// local is true if an operator has declared, with Policies.Local, that the policy is meant to
+	// count only the requests of this cluster.
 	local bool
 	// minimum is this region's guaranteed minimum under the policy. It is zero at the root.
 	minimum region.Minimum

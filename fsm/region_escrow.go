@@ -28,7 +28,9 @@ type escrowSums struct {
 	policy string
 	// keys is the number of escrows.
 	keys int64
-	// held, outstanding and used are the sums of the escrows' Held, Outstanding and Used credits.
+	// held, outstanding and used are sums over the escrows: the credits that the region has,
+	// whether spent or not; those that it has spent or leased; and those that are known to be
+	// spent.
 	held, outstanding, used sum128
 }
 
@@ -66,8 +68,8 @@ func (e *regionEngine) editEscrow(name string, key []byte) *regionEscrow {
 	return e.escrows.Edit(e.key)
 }
 
-// returnAllBut gives up all but keep of the escrow's free granted credits, as region.Escrow.Return
-// does, and updates the policy's totals.
+// returnAllBut gives up the granted credits that the region has neither spent nor leased, except
+// for keep of them, and updates the policy's totals.
 func (s *regionEscrow) returnAllBut(keep escrow.Credits) {
 	s.removeFromSums()
 	s.Return(keep)

@@ -28,7 +28,8 @@ type RegionExchange struct {
 	Exchange
 	// ClusterID is the cluster id of the region.
 	ClusterID string
-	// OwnGeneration is the region's own recovery generation. Exchange.Generation is the parent's.
+	// OwnGeneration is the region's own generation, which increases with each recovery of the
+	// region. Exchange.Generation is the parent's generation, as far as the region knows it.
 	OwnGeneration uint64
 	// RoundTrip is the region's average round-trip time to the parent in ms, for status output.
 	RoundTrip clock.Millis
@@ -48,10 +49,11 @@ type ParentStatus struct {
 	PolicyVersion uint64
 	// Removed is true if an operator has removed the region at the parent.
 	Removed bool
-	// Unreachable is true if the parent is itself a region and cannot reach its own parent.
+	// Unreachable is true if the parent is itself a region and gets no grants from its own parent:
+	// it or one of its ancestors has lost contact with the next cluster up, or was removed there.
 	Unreachable bool
 	// MinimumUpdates lists the changes of guaranteed minimums that the region has not acknowledged
-	// yet.
+	// yet, at most MaxMinimumUpdates of them.
 	MinimumUpdates []region.MinimumUpdate
 }
 
@@ -111,8 +113,8 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 		run = exchangeWithReportsCommand.run
 	}
 	wanted := e.m.wantResults
-	// The count of refusals below is replicated state and is computed from the responses, so
-	// followers must build them too.
+	// RegionState.Refused is replicated state and is computed from the responses, so followers must
+	// build the responses too.
 	e.m.wantResults = true
 	var res Result
 	err = run(e.m, &reader{buf: x.Exchange.append(nil), format: e.m.format}, &res)
@@ -140,8 +142,9 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 }
 
 // identifyRegion returns the state of the region that sent x, updated with the sender's cluster id
-// and generation. It returns an error that wraps ErrRegion if the sender is not the cluster that is
-// registered under that name.
+// and generation. It returns an error that wraps ErrRegion if it refuses the sender, for example
+// because the sender was never added, was declared destroyed, or is not the cluster that has joined
+// under that name. The first two cases are also recorded in the topology.
 func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 	if x.ClusterID == e.m.clusterID || x.ClusterID == e.parent.Owner || x.ClusterID == e.parent.Root.ID {
 		return RegionState{}, fmt.Errorf("%w: cluster %q would be a region of itself: remove its --parent flag", ErrRegion, x.EdgeID)
@@ -191,7 +194,8 @@ func (e *regionEngine) restrictExchange(x *RegionExchange, canGrant bool) {
 }
 
 // rootClock returns the description of the root's clock that this cluster sends to its regions. The
-// root reads its own clock. A region passes on its clock sample, with an updated upper bound.
+// root reads its own clock. A region passes on its clock sample with an updated upper bound
+// (Latest), which is 0 if the region has no valid sample from the current Raft term.
 func (e *regionEngine) rootClock() region.RootClock {
 	if e.parent.Owner == "" {
 		return region.RootClock{

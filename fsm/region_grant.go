@@ -15,23 +15,29 @@ import (
 // the parent. They are not replicated state.
 type Demand struct {
 	Policy, Key string
-	// Holder is the edge or region that sent the request. It is 0 for a check or a debit.
+	// Holder is the edge or region that sent the lease request or concurrency report. It is 0 for
+	// other demand, such as a check, a debit or a Consume.
 	Holder escrow.HolderID
-	// Shortfall is the number of credits that the request needed and did not get.
+	// Shortfall is the number of credits that the request needed and did not get. If the region
+	// could not decide the request, Shortfall is the request's whole cost or need, which may be
+	// more than is missing.
 	Shortfall escrow.Credits
-	// Waits is true if the request is waiting for the parent's reply, so the leader should contact
-	// the parent at once.
+	// Waits is true if the leader should contact the parent at once. Either the request is waiting
+	// for the parent's reply, or it is a debit or Consume for which the root may need the credits
+	// that the region holds.
 	Waits bool
-	// Cost is the cost of a check or debit that the region has decided. For a lease request, it is
-	// the number of credits that were granted for requests already waiting at the holder.
+	// Cost is the cost of a check, debit or Consume that the region has decided, whether allowed or
+	// denied. For a lease request, it is the number of new credits that were granted for requests
+	// already waiting at the holder.
 	Cost escrow.Credits
 	// Report is the holder's report if the demand is for a concurrency limit, and nil if it is for
 	// a budget.
 	Report *ConcurrencyReport
 }
 
-// reportDemand adds d to the outcome of the entry. It does so only on the node that needs the
-// entry's results, which is the leader that proposed it.
+// reportDemand adds d, for the given policy and key, to the outcome of the entry. It does nothing
+// unless the command's results are being built. Only the leader that proposed the entry acts on the
+// demand.
 func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
 	if e.m.wantResults {
 		d.Policy, d.Key = p.Name, string(key)
@@ -46,8 +52,8 @@ type offer struct {
 }
 
 // offerOf returns what the region may spend or lease for a key now. It creates the key's escrow if
-// a guaranteed minimum applies. It fails with region.ErrPending, region.ErrParentUnreachable or
-// ErrExhausted.
+// a guaranteed minimum applies, and may change the escrow even if it fails, as region.Escrow.Offer
+// does. Its errors match region.ErrPending, region.ErrParentUnreachable or ErrExhausted.
 func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 	in, s := e.regionInputs(p), e.editEscrow(p.Name, key)
 	if s == nil {
@@ -92,13 +98,18 @@ func (e *regionEngine) findSupply(a *locatedRequest) (*budget, error) {
 	return nil, nil
 }
 
-// countOverspent implements source.
+// countOverspent implements source. If the usage that the holder reports takes the escrow's used
+// credits beyond the credits that the region holds, the excess counts towards the policy's worst
+// overshoot. The escrow does not change.
 func (e *regionEngine) countOverspent(a *locatedRequest, _ *budget) {
 	c := &a.state.Counters
 	c.overshoot = max(c.overshoot, e.offer.Used()-a.have.Used+a.used-a.supply.capacity)
 }
 
-// grant implements source.
+// grant implements source. It leases credits to the holder from the offer that findSupply has
+// stored, fills in resp, and reports the demand to the region's leader. If the holder's need is not
+// met, resp either denies the rest until the window ends, or has ParentErr set because the parent
+// may have more credits.
 func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 	p, o := a.state, e.offer
 	granted, err := e.raiseGrant(&o, a)
@@ -234,12 +245,14 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 	return d
 }
 
-// debit executes a Debit command in a region, under a policy of the root.
+// debit executes a Debit command in a region, under a policy of the root. It fails with a
+// PendingError if the decision needs a reply from the parent.
 //
 // A token budget allows one debit to exceed what remains of it. Only the root can pick that one
 // debit among all regions. So if some tokens remain in the tree but too few for the debit, or if
 // the parent is recalling its tokens, the region gives up its free granted tokens and sets
-// ForwardToRoot in the result. The caller must then forward the debit to the root.
+// ForwardToRoot in the result. The caller must then forward the debit to the root. While the parent
+// is unreachable, such a debit fails with a PendingError instead.
 func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	n := escrow.Credits(c.n)
 	o, err := e.offerOf(p, c.key)
@@ -277,9 +290,10 @@ var forwardToRootReply = replyCodec{
 // consume executes one part of a Consume command in a region, under a policy of the root.
 //
 // The root cannot spend the region's guaranteed minimum, so a region that has one pays from its
-// escrow first. The part is allowed if the escrow covers the cost. Otherwise the negated Net of the
-// returned Balance is the cost that the root must still count. In that case the region also recalls
-// the credits that its nodes hold, and returns its free granted credits to the parent.
+// escrow first, and allows the part if the escrow covers the cost. If it does not, or if the region
+// has no minimum, the decision is zero, and the negated Net of the returned Balance is the cost
+// that the root must still count. In that case the region also recalls the credits that it has
+// leased to its holders, and gives up its free granted credits.
 func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
 	if p.minimum.Credits > 0 {
 		o, err := e.offerOf(p, key)

@@ -35,7 +35,8 @@ type LocalPolicy struct {
 type LocalReport struct {
 	// Policies has at most 1024 entries, whose names total at most 16 KiB.
 	Policies []LocalPolicy
-	// Omitted is the number of local policies that did not fit into Policies.
+	// Omitted is the number of local policies that did not fit into Policies, or into the reports
+	// of the regions below. It saturates at maxOmitted.
 	Omitted uint64
 }
 
@@ -120,7 +121,8 @@ func (e *regionEngine) updatePolicyAlarms() {
 	e.raiseReplacedAlarm(e.regions...)
 }
 
-// updateUndeclaredAlarm raises or clears AlarmUndeclared.
+// updateUndeclaredAlarm raises AlarmUndeclared if this cluster is a region and one of its own
+// policies was not declared local. Otherwise it clears the alarm.
 func (e *regionEngine) updateUndeclaredAlarm() {
 	var names []string
 	if e.parent.Owner != "" {

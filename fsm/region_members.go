@@ -17,27 +17,34 @@ const (
 	maxAuthority  = 16 << 10
 )
 
-// A RegionState is what a parent knows about one of its regions.
+// A RegionState is what a parent knows about one of its regions. The records of applicants and of
+// destroyed regions have the same type, with only some of the fields set.
 type RegionState struct {
 	Name string
 	// ClusterID and Generation identify the cluster that has joined under this name. They are ""
-	// and 0 until its first request. The parent accepts only that cluster, because two clusters
-	// with one name would both spend the region's guaranteed minimum.
+	// and 0 until its first successful exchange. The parent accepts only that cluster, in that
+	// generation or a later one, because two clusters with one name would both spend the region's
+	// guaranteed minimum.
 	ClusterID  string
 	Generation uint64
-	// Removed is true after RemoveRegion. The parent then grants the region nothing more.
+	// Removed is true from a RemoveRegion command until the next AddRegion. The parent grants the
+	// region nothing during that time.
 	Removed bool
 	// Authority holds the PEM-encoded CA certificates that are trusted for this region alone, or
 	// "".
 	Authority string
-	// LastSeen is the time of the region's last exchange on the parent's clock, or 0 if there was
-	// none.
+	// LastSeen is the time of the region's most recent successful exchange, on the parent's cluster
+	// clock. It is 0 if there was none, and a recovery of the parent resets it to 0. For an
+	// applicant or a destroyed region, it is the time of the most recent refused request.
 	LastSeen clock.Millis
-	// RoundTrip is the round-trip time in ms that the region reported in its last exchange.
+	// RoundTrip is the average round-trip time in ms that the region reported in its most recent
+	// successful exchange.
 	RoundTrip clock.Millis
 	// Exchanges counts the region's successful exchanges.
 	Exchanges uint64
-	// Refused counts the region's lease requests that were granted less than they needed.
+	// Refused counts the region's lease requests that were granted less than they needed and were
+	// given a RetryAfter. It excludes requests that failed with an error, and requests whose
+	// outcome depended on this cluster's own parent.
 	Refused uint64
 	// Local is the region's newest report of its local policies.
 	Local LocalReport
@@ -71,7 +78,8 @@ func (f *topology) putRegion(r RegionState) {
 // result.
 func (s *state) Regions() []RegionState { return s.regions.regions }
 
-// ChangeRegion is an operator's command. It adds, removes or destroys a region, or makes this region
+// ChangeRegion is an operator's command. At a parent it adds or removes a region, declares a region
+// destroyed, or clears the alarm about a destroyed region. In a region it can also make the region
 // leave its parent.
 type ChangeRegion struct {
 	// Action selects the operation.
@@ -94,9 +102,10 @@ const (
 	// counted until their windows end. Its guaranteed minimums stay withheld until it acknowledges
 	// that they have ended.
 	RemoveRegion
-	// DestroyRegion makes the parent forget a region. The region's guaranteed minimums become
-	// available to other holders from their next windows on, so none of its nodes may ever run
-	// again. If one does, the parent refuses it and raises AlarmReturned.
+	// DestroyRegion deletes a region from the parent's list of regions. The region's guaranteed
+	// minimums become available to other holders from their next windows on, so none of its nodes
+	// may ever run again. If one does, the parent refuses it and raises AlarmReturned. The command
+	// fails if the region's last successful exchange was less than livenessTimeout ago.
 	DestroyRegion
 	// LeaveParent makes this region forget its parent and the root's policies.
 	LeaveParent
@@ -122,8 +131,9 @@ func (r *reader) changeRegion() ChangeRegion {
 	return ChangeRegion{RegionChange(r.count(uint64(ClearRegionAlarm))), r.string(maxRegionName), r.string(maxAuthority)}
 }
 
-// livenessTimeout is for how many ms a region must have been silent before the parent accepts that
-// its nodes are stopped. A running region sends heartbeats much more often.
+// livenessTimeout is for how many ms of the parent's cluster clock a region must have been silent
+// before the parent accepts that its nodes are stopped. A running region sends heartbeats much more
+// often.
 const livenessTimeout clock.Millis = 10_000
 
 func (e *regionEngine) changeRegion(c ChangeRegion) Result {

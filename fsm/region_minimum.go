@@ -38,8 +38,9 @@ func (p *policyState) checkNoActiveMinimum() error {
 }
 
 // reconcileMinimums applies the acknowledgements in a region's request, updates the region's
-// minimums under all policies, and returns the updates that the region has not acknowledged. Only
-// the root guarantees minimums.
+// minimums under all policies, and returns up to MaxMinimumUpdates updates that the region has not
+// acknowledged. It does nothing if this cluster is itself a region, because only the root
+// guarantees minimums.
 func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.MinimumUpdate) {
 	if e.parent.Owner != "" {
 		return nil
@@ -94,7 +95,9 @@ func (e *regionEngine) policiesWithMinimums() []string {
 	return e.withMinimums
 }
 
-// applyMinimumUpdate records, in a region, the new size of a guaranteed minimum.
+// applyMinimumUpdate records, in a region, the new size of a guaranteed minimum. It ignores an
+// update that is not newer than the present size, is larger than the policy allows, or is for a
+// policy that the region has not inherited.
 func (e *regionEngine) applyMinimumUpdate(u *region.MinimumUpdate) {
 	if p := e.m.policies.Edit([]byte(u.Policy)); p != nil && p.inherited {
 		p.minimum.Apply(new(e.regionPolicy(p)), u.MinimumSize, e.parent.Earliest(e.m.now))

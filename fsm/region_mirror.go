@@ -19,11 +19,12 @@ type Mirror struct {
 }
 
 // AlarmPolicy is the kind of the alarm that is raised when a policy of the root replaces a local
-// policy of a region. Both the parent and the region raise it. It ends when an operator next
-// changes the cluster's policies, or after policyAlarmTTL.
+// policy of a region. Both the parent and the region raise it. An operator's next change of the
+// cluster's policies clears it, and so does the first exchange between parent and region after
+// policyAlarmTTL. A parent raises it again if it then finds the conflict in a region's report.
 const AlarmPolicy = "policy"
 
-// policyAlarmTTL is for how many ms AlarmPolicy stays raised: one hour.
+// policyAlarmTTL is the age, in ms on the cluster clock, at which AlarmPolicy expires: one hour.
 const policyAlarmTTL clock.Millis = 3_600_000
 
 // expirePolicyAlarm clears AlarmPolicy if it was raised at least policyAlarmTTL ago.
@@ -90,8 +91,8 @@ func (m *Machine) Inherits(name string) bool {
 	return p != nil && p.inherited && !p.deleted
 }
 
-// leaveParent turns this region into a standalone cluster. It drops the region's escrows and
-// shares, and deletes all inherited policies.
+// leaveParent turns this region into a cluster without a parent. It drops the region's escrows,
+// shares and guaranteed minimums, and deletes all inherited policies.
 func (e *regionEngine) leaveParent() Result {
 	if e.parent.Owner == "" {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}

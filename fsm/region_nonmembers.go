@@ -16,7 +16,8 @@ const (
 	// maxApplicants bounds the number of applicants that a parent remembers. At the bound, a new
 	// applicant replaces the one that has been silent longest.
 	maxApplicants = 16
-	// applicantTTL is for how many ms an applicant stays listed after its last request.
+	// applicantTTL is for how many ms of the cluster clock an applicant stays listed after its most
+	// recent request.
 	applicantTTL clock.Millis = 60_000
 	// maxDestroyed bounds the number of destroyed regions that a parent remembers. At the bound, a
 	// new entry replaces the oldest. That region is then treated like any unknown cluster.
@@ -27,7 +28,8 @@ const (
 // was disconnected, it may have spent guaranteed minimums that the root had already released to
 // other holders.
 const (
-	// AlarmReturned is raised at the parent. AddRegion or ClearRegionAlarm ends it.
+	// AlarmReturned is raised at the parent. It ends when AddRegion or ClearRegionAlarm has been
+	// applied to each destroyed region that has contacted the parent again.
 	AlarmReturned = "region-returned"
 	// AlarmDestroyed is raised in the region. It ends when the parent accepts the region again, or
 	// with LeaveParent.
@@ -38,8 +40,9 @@ const (
 // wraps ErrRegion.
 var ErrDestroyed = fmt.Errorf("%w: this region was declared destroyed", ErrRegion)
 
-// Applicants returns the clusters that were refused within the last minute because no operator has
-// added them, in the order of their last requests.
+// Applicants returns the clusters that were refused within the past minute because no operator has
+// added them, at most maxApplicants of them. The cluster whose request is the most recent comes
+// last.
 func (m *Machine) Applicants() []RegionState {
 	return slices.DeleteFunc(slices.Clone(m.regions.applicants), func(r RegionState) bool { return m.now-r.LastSeen >= applicantTTL })
 }

@@ -18,9 +18,10 @@ func (s *state) Parent() region.ParentState { return s.regions.parent }
 func (m *Machine) Rates() clock.Rates { return m.settings.Rates.Widest(m.regions.parent.Root.Rates) }
 
 // ParentReply is the command that commits a reply of the parent to the log of a region. It fails
-// with escrow.ErrUnexpectedResponse if a newer reply was applied already, or if the reply is
-// addressed to another holder or to the leader of another term. It fails with ErrRegion if this
-// cluster is a root on which other regions still depend.
+// with escrow.ErrUnexpectedResponse if this reply or a newer one was applied already, or if the
+// reply is addressed to another holder or to the leader of another term. It fails with
+// escrow.ErrOtherOwner if the reply comes from a cluster other than the region's parent, and with
+// ErrRegion if this cluster is a root on which other regions still depend.
 type ParentReply struct {
 	// Term and SentAt are the Raft term and the cluster clock of the region's leader.
 	//
@@ -31,9 +32,11 @@ type ParentReply struct {
 	// To is the holder to which the parent has addressed the reply.
 	To escrow.Holder
 	ParentStatus
-	// Grants holds the parent's responses to the region's lease requests.
+	// Grants holds the parent's responses to the region's lease requests, except those that are
+	// errors.
 	Grants []region.Grant
-	// Shares holds the parent's responses to the region's concurrency reports.
+	// Shares holds the shares that the parent has granted in response to the region's concurrency
+	// reports.
 	Shares []ShareGrant
 }
 
@@ -76,8 +79,9 @@ func (r *reader) rootClock() region.RootClock {
 	}
 }
 
-// applyReply executes a ParentReply command. It records the region's session and the new clock
-// sample, and then applies the grants, shares and minimum updates in the reply.
+// applyReply executes a ParentReply command. It records the region's session. If the reply has a
+// clock sample, it records the sample and then applies the grants and shares. It applies the
+// minimum updates only if the region has copied the parent's current policies.
 func (e *regionEngine) applyReply(c *ParentReply) Result {
 	p := &e.parent
 	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {

@@ -22,21 +22,24 @@ type regionShare struct {
 	// applied is the generation of the newest share that the region has applied, or 0 if it has
 	// none.
 	applied share.Generation
-	// size is how many requests may be in flight in the region.
+	// size is how many requests may be in flight in the region until the share expires.
 	size int64
-	// limit, holders and others are the Limit, Holders and Others that the parent has reported; see
-	// share.Share.
+	// limit is the whole concurrency limit, holders is the number of holders that share it, and
+	// others estimates the requests in flight outside this region. All three are as the parent has
+	// reported them.
 	limit, holders, others int64
 	// term is the Raft term in which the share was applied. The share is valid only in that term,
 	// because the next leader's clock may be behind.
 	term uint64
-	// sentAt is when the region's leader sent its request, on the region's clock. The share expires
-	// ttl ms later.
+	// sentAt is when the region's leader sent its request, on the region's cluster clock. The share
+	// expires ttl ms later, less a margin for clock drift. ttl is set to 0 when the region drops
+	// its clock sample.
 	sentAt, ttl clock.Millis
 }
 
-// applyShare records a share that the parent has granted to this region. The clock sample from the
-// same reply must have been applied already.
+// applyShare records a share that the parent has granted to this region. It ignores a share that is
+// older than the present one, or is for a limit of which none of the region's edges has a share.
+// The clock sample from the same reply must have been applied already.
 func (e *regionEngine) applyShare(x *ShareGrant) {
 	p := e.m.policies.Edit([]byte(x.Policy))
 	if p == nil || !p.inherited || p.guard == nil {
@@ -54,7 +57,8 @@ func (e *regionEngine) applyShare(x *ShareGrant) {
 }
 
 // addTreeTotals changes a share for one of the region's edges so that its Limit, Holders and Others
-// describe the whole tree of clusters, and not only this region.
+// describe the whole tree of clusters, and not only this region. Holders is an estimate, which
+// assumes that each holder of the parent has as many holders as this region.
 func (x *regionShare) addTreeTotals(s *share.Share) {
 	if x.applied != 0 {
 		s.Limit, s.Holders, s.Others = x.limit, s.Holders*max(1, x.holders), s.Others+x.others
@@ -78,14 +82,15 @@ func (e *regionEngine) capShareTTL(c *sharedLimit, a ShareResponse) ShareRespons
 type RegionShareState struct {
 	// Report is the concurrency report that the region should send to its parent.
 	Report share.Report
-	// Share is how many requests may be in flight in the region.
+	// Share is how many requests may be in flight in the region according to its newest share,
+	// which may have expired.
 	Share int64
 	// Heartbeat is the policy's interval between reports, in ms.
 	Heartbeat clock.Millis
 }
 
 // RegionShare returns the state of the region's share of a concurrency limit of the root. ok is
-// false if none of the region's edges has a share of that limit.
+// false if the region has inherited no such limit, or none of its edges has a share of it.
 func (m *Machine) RegionShare(name, key string) (x RegionShareState, ok bool) {
 	p := m.policies.Get([]byte(name))
 	if p == nil || !p.inherited || p.guard == nil {

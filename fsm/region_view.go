@@ -30,10 +30,11 @@ type EscrowState struct {
 	// LastReplyAt is when the parent last replied about this window, on the region's clock, or 0 if
 	// it has not.
 	LastReplyAt clock.Millis
-	// Current is true if the parent has replied about this budget since the root's policies last
-	// changed.
+	// Current is true if the parent's newest grant for this window was made under the newest
+	// version of the root's policies that the region has heard of.
 	Current bool
-	// Recalled is true if the parent has asked the region to return its unspent credits.
+	// Recalled is true if Current is true and the parent's newest grant has a TTL of 0, which asks
+	// the region to return its unspent credits.
 	Recalled bool
 
 	// Limit, Cadence and Federated describe the policy. They are zero if the region has not
@@ -103,11 +104,13 @@ func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 // A RegionHolding is the parent's view of what one region holds under one policy.
 type RegionHolding struct {
 	Region, Policy string
-	// Keys is the number of keys for which the region holds credits or a share.
+	// Keys is the number of keys for which the region has a share, or an entry in the ledger of the
+	// current window.
 	Keys int64
-	// Held and Used are the credits that the region holds and has reported as used, summed over the
-	// current windows. For a concurrency limit, Held is the region's share, and Used is the part of
-	// the share that the region wants.
+	// Held is the credits that the region was granted and has not returned, whether spent or not,
+	// and Used is those that it has reported as used. Both are summed over the current windows of
+	// all keys. For a concurrency limit, Held is how many requests the region may have in flight,
+	// and Used is how many of them it wants.
 	Held, Used escrow.Credits
 	// Minimum is the guaranteed minimum that the root currently withholds for the region from each
 	// key.

@@ -9,7 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Errors that refuse a single command or lease request. The refused operation has no effect.
+// Errors that refuse a single command or lease request. The refused operation grants and charges
+// nothing.
 var (
 	// ErrAlreadyInitialized refuses a second Bootstrap.
 	ErrAlreadyInitialized = errors.New("the cluster is already initialized")
@@ -22,8 +23,9 @@ var (
 	ErrExhausted = errors.New("a bound is reached")
 	// ErrFutureWindow means that a lease request refers to a window after the current one.
 	ErrFutureWindow = errors.New("the window has not begun")
-	// ErrSession means that the edge's session has ended, because another process uses the same
-	// edge_id or the edge was idle for too long. The edge must not spend its credits any more.
+	// ErrSession means that the edge's session has ended, for example because another process uses
+	// the same edge_id, the edge was idle for too long, or the edge's region started a new session
+	// with its parent. The edge must not spend its credits any more.
 	ErrSession = errors.New("session is not current")
 	// ErrReplaced means that another process with the same edge_id has permanently replaced this
 	// incarnation.
@@ -46,7 +48,8 @@ var ErrHalt = errors.New("state machine halted")
 type Result struct {
 	// Err is not nil if the whole command was refused.
 	Err error
-	// Session is the edge's session, for an Exchange or a RegionExchange.
+	// Session is the ID of the sender's session, for an Exchange or a RegionExchange. It is 0 if
+	// Err is set.
 	Session escrow.HolderID
 	// Leases has one response for each element of Exchange.Leases.
 	Leases []LeaseResponse
@@ -57,7 +60,7 @@ type Result struct {
 	Version uint64
 
 	// Decisions has one element for each key of a Check, one for each part of a Stack or a Consume,
-	// and one for a Debit.
+	// and one for a Debit. It is empty if Err or ForwardToRoot is set.
 	Decisions []strategy.Decision
 	// KeyErrs is nil, or has one element for each decision. An element wraps ErrExhausted if its
 	// key was refused because the maximum number of keys was reached, and is nil otherwise. A
@@ -76,12 +79,15 @@ type LeaseResponse struct {
 	Window escrow.Window
 	// Granted is the total number of credits granted to the edge in Window.
 	Granted escrow.Credits
-	// TTL is how long the edge may spend its credits, in ms on the cluster clock. If it is 0, the
-	// edge should return its unspent credits.
+	// TTL is how long the edge may spend its credits, in ms on the cluster clock, or on the root's
+	// clock if RootClock is set. If it is 0, the edge should return its unspent credits.
 	TTL clock.Millis
 	// Limit is the policy's limit.
 	Limit escrow.Credits
-	// Left is how many credits of the window can still be granted.
+	// Left is how many credits of the window can still be granted, to all holders together. For a
+	// Fair policy it covers all tenants, but is 0 if this tenant may get no more now. For a budget
+	// of the root, a region only estimates it, from its own available credits and its parent's most
+	// recent reply.
 	Left escrow.Credits
 	// Length is the policy's window length in ms, or 0 for calendar windows.
 	Length clock.Millis
@@ -98,10 +104,12 @@ type LeaseResponse struct {
 	// are 0 unless the policy is Fair.
 	TenantShare, Headroom escrow.Credits
 
-	// RootClock and ParentErr are set only by a region, for a budget that the root owns. RootClock
-	// is the time on the root's clock, to which Window refers. ParentErr is ErrPending or
-	// ErrParentUnreachable if the edge's need was not met but the parent may have more credits.
-	// RetryAfter is 0 in that case.
+	// RootClock and ParentErr are set only by a region, for a budget that the root owns. Window is
+	// then on the root's clock, and RootClock is the instant on that clock from which TTL counts
+	// (region.Offer.RootNow). It is an upper bound on the root's current time, or a low estimate
+	// while the parent is unreachable and the region relies on its guaranteed minimum. ParentErr is
+	// ErrPending or ErrParentUnreachable if the edge's need was not met but the parent may have
+	// more credits. RetryAfter is 0 in that case.
 	RootClock clock.Millis
 	ParentErr error
 }
@@ -116,7 +124,8 @@ type Outcome struct {
 
 	// The remaining fields report events to subscribers.
 
-	// ChangedPolicies lists the policies that were added, changed or deleted.
+	// ChangedPolicies lists the names of the policies that were added, changed, declared local or
+	// deleted.
 	ChangedPolicies []string
 	// Stepped is true after a clock step or a recovery.
 	Stepped bool
@@ -132,7 +141,7 @@ type Outcome struct {
 	Pushes []SharePush
 	// Recalls lists the budgets whose leased credits the nodes should return.
 	Recalls []Recall
-	// Demands lists what a region needs from its parent. It is set only if the caller of Apply
+	// Demands lists what a region needs from its parent. It is complete only if the caller of Apply
 	// asked for results.
 	Demands []Demand
 }
@@ -145,9 +154,9 @@ type ResultDetails struct {
 	Beat         *HeartbeatResult // for Heartbeat
 	Permit       *Permit          // for Acquire
 	Consumed     *Consumed        // for Consume
-	Audit        uint64           // for Audited: the number of its record, or 0 if it wrote none
+	Audit        uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none
 	ParentStatus *ParentStatus    // for RegionExchange
-	// ForwardToRoot is true if a region did not count a Debit, because the root must decide it.
+	// ForwardToRoot is true if a region did not charge a Debit, because the root must decide it.
 	ForwardToRoot bool
 }
 

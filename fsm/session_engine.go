@@ -33,8 +33,8 @@ type session struct {
 	previous escrow.HolderID
 	// seq is the highest sequence number received from the current incarnation.
 	seq uint64
-	// lastSeenAt is the time of the last accepted exchange, on the cluster clock. A clock step
-	// moves it forward.
+	// lastSeenAt is the time of the most recent accepted exchange, on the cluster clock. A clock
+	// step moves it forward.
 	lastSeenAt clock.Millis
 	// isRegion is true for the session of a region, which never expires. It is derived from the
 	// edge ID.
@@ -81,11 +81,12 @@ type caller struct {
 // openSession finds or creates the session of an edge. claimed is the session ID that the edge
 // sent, or 0 if it has none. The rules are:
 //
-//   - An unknown edge that claims no session gets a new session, and so becomes a new holder.
+//   - An unknown edge that claims no session gets a new session, and so becomes a new holder. It is
+//     refused with ErrExhausted if there are already Settings.MaxEdges sessions.
 //   - If the same incarnation retries without claiming a session, it gets the same session.
-//   - A new incarnation replaces the previous one. The session remembers the last four replaced
-//     incarnations and refuses them with ErrReplaced, so that a late message cannot undo the
-//     replacement.
+//   - A new incarnation that claims no session replaces the previous one. The session remembers the
+//     last four replaced incarnations and refuses them with ErrReplaced, so that a late message
+//     cannot undo the replacement.
 //   - A claimed session that is not the current one is refused with ErrSession.
 func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escrow.HolderID, seq uint64) (caller, error) {
 	s := e.edges.Edit(id)
@@ -151,7 +152,8 @@ func (e *sessionEngine) lookUp(id string) (s session, ok bool) {
 	return session{}, false
 }
 
-// expect notes that the session of an edge will be needed soon. See Machine.readAhead.
+// expect marks the session of an edge for prefetching, because a command will need it soon. See
+// Machine.readAhead.
 func (e *sessionEngine) expect(id []byte) { e.edges.ExpectKey(id) }
 
 // end ends the session of an edge or a region, if it has one.

@@ -12,25 +12,28 @@ import (
 type Settings struct {
 	// Rates bounds the drift of monotonic clocks and the slew of the cluster clock.
 	Rates clock.Rates
-	// MaxLeaseTTL caps the TTL of every lease, in ms. The TTL otherwise depends on the length of
-	// the window; see escrow.Cadence.MaxLeaseTTL. With a lower value, unreachable edges stop sooner
-	// after a policy change. On the other hand, edges renew more often (every TTL/2), and can serve
-	// for less time without the cluster.
+	// MaxLeaseTTL caps the TTL of the credits that this cluster leases to edges and regions from
+	// its own budgets, in ms. The TTL otherwise depends on the length of the window; see
+	// escrow.Cadence.MaxLeaseTTL. With a lower value, unreachable edges stop sooner after a policy
+	// change. On the other hand, edges renew more often (every TTL/2), and can serve for less time
+	// without the cluster.
 	MaxLeaseTTL clock.Millis
-	// SessionIdle is how many ms an edge may go without an exchange before its session expires. The
-	// edge's credits stay outstanding until their windows end.
+	// SessionIdle is how many ms an edge may go without an exchange before the sweep may remove its
+	// session. The sessions of regions never expire. A removed session's credits stay outstanding
+	// until their windows end.
 	SessionIdle clock.Millis
-	// The next four fields bound the size of the state. A command that would exceed one of them is
-	// refused with ErrExhausted.
+	// The next four fields bound the size of the state. Once a bound is reached, a command, key or
+	// lease request that needs another record is refused with ErrExhausted.
 	MaxBudgets int // per-key records, such as budgets and rate states, over all policies
 	MaxEdges   int // sessions
 	MaxHolders int // holders of one budget in one window
-	// MaxResponses is the maximum number of decisions that are stored for idempotent requests; see
-	// Idempotent. Each decision takes about 150 bytes for one minute.
+	// MaxResponses is the number of stored decisions at which new Idempotent commands are refused.
+	// One response with many decisions may take the total above it. Each decision takes about 150
+	// bytes of memory, and is kept for IdempotencyTTL.
 	MaxResponses int
 	// MaxAudits and MaxAuditBytes bound the number and the total size of the retained audit
-	// records. The oldest records are dropped first. Records of denied requests are retained
-	// separately, up to a tenth of each bound.
+	// records. The oldest records are dropped first, and the newest one is always kept. Records of
+	// denied requests are retained separately, up to a tenth of each bound.
 	MaxAudits, MaxAuditBytes int
 }
 

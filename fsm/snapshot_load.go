@@ -14,11 +14,12 @@ type loader struct {
 	m       *Machine
 	format  Format
 	reader  reader           // reads the current record
-	kind    byte             // the kind of the previous record
-	records map[uint32]int64 // counts the loaded records by the ID of their owner
+	kind    byte             // the kind of the previous record, or 0 before the first
+	records map[uint32]int64 // the number of loaded records for each policy-owned ID
 }
 
-// load checks that a record is in order, decodes it and adds it to the machine.
+// load decodes and validates one record, and adds it to the machine. It fails if the record is
+// misplaced: the first record must be the only head, and the kinds must not decrease.
 func (l *loader) load(kind byte, body []byte) error {
 	if kind < l.kind || kind == recordHead && l.kind == recordHead || l.kind == 0 && kind != recordHead {
 		return fmt.Errorf("a record of kind %d comes after one of kind %d", kind, l.kind)

@@ -1,13 +1,13 @@
 package fsm
 
 // applyClockStep moves the cluster clock forward to c.To. Records that a client may still rely on
-// keep their remaining lifetime: slots, tickets, concurrency shares and stored responses, and, up
-// to the maximum lease TTL, windows with leased credits. The skipped time does not count as idle
-// time of an edge, because all sessions would otherwise expire.
+// keep their remaining lifetime: slots, tickets, tombstones, concurrency shares and stored
+// responses, and, up to the maximum lease TTL, windows with leased credits. The skipped time does
+// not count as idle time of an edge, because all sessions would otherwise expire.
 //
-// Rate states, and budgets and meters without leases, treat the step as elapsed time, because no
-// client relies on their deadlines. A step visits every record, which is acceptable because steps
-// are rare.
+// Other records, such as rate states, and budgets and meters without leases, treat the step as
+// elapsed time, because no client relies on their deadlines. A step visits every record of most
+// tables, which is acceptable because steps are rare.
 func (m *Machine) applyClockStep(c Step) Result {
 	if c.To <= m.now {
 		return Result{}

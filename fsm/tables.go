@@ -8,8 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 )
 
-// The kinds of records in a snapshot. Records appear in this order, except that recordEnd is last.
-// The numbers are never reused.
+// The kinds of records in a snapshot. Records appear in ascending order of these numbers, except
+// that recordEnd is last. The numbers are never reused.
 const (
 	recordEnd         = 0
 	recordHead        = 1 // all state that is not in a table
@@ -47,14 +47,15 @@ type anyTable interface {
 	// resetExpiry tells the table that records may expire earlier than it assumed; see
 	// cow.Table.ResetExpiry.
 	resetExpiry(*state)
-	// prefetch calls cow.Table.Prefetch.
+	// prefetch loads into the CPU cache the records that the table was told to expect.
 	prefetch(*state)
 	// writeAll writes all records to a snapshot.
 	writeAll(*state, *recordWriter)
 	// readOne decodes one record of a snapshot, stores it and validates it.
 	readOne(*loader, *reader) error
 	// sweepShard removes the expired records of one shard. It returns how many records it visited,
-	// and the next non-empty shard before end, or end if there is none.
+	// and the next non-empty shard before end, or end if there is none or the table has no expiry
+	// rule.
 	sweepShard(m *Machine, shard, end int) (visited, next int)
 	// stepAll adjusts all records for a clock step from before to now.
 	stepAll(m *Machine, before, now clock.Millis)
@@ -73,17 +74,19 @@ type sized interface{ Len() int }
 
 // hooks are the fields of a tableSpec that do not depend on its value type.
 type hooks struct {
-	// states is nil unless the records are per-key states; see keyStateTable.
+	// states says which policies keep their per-key state (rate states, meters or accounts) in this
+	// table. keyStateTable sets it, and it is nil for all other tables.
 	states *stateRule
-	// keyed is true if the records count against Settings.MaxBudgets. Per-key states count even if
-	// it is false.
+	// keyed makes each record of the table count against Settings.MaxBudgets, the bound on the
+	// number of per-key records. A table that sets states need not set keyed, because its records
+	// always count against that bound.
 	keyed bool
 	// ignoredByIdle is true if Machine.Idle ignores the table, because its records stand for no
 	// credits or slots.
 	ignoredByIdle bool
 
-	// rebuild recomputes the state that the engine derives from the records, after a restore, a
-	// recovery or a clock step. It may be nil.
+	// rebuild recomputes the state that the engine derives from the records, after they were
+	// loaded, dropped by a recovery, or changed by onClockStep. It may be nil.
 	rebuild func(*Machine)
 	// check reports violations of invariants that involve more than one record. It may be nil.
 	check func(*Machine) error
@@ -116,13 +119,12 @@ type tableSpec[V any] struct {
 	// append encodes a record for a snapshot, starting with its key, and read decodes it.
 	append func(b []byte, key string, v *V) []byte
 	read   func(*loader, *reader) (key []byte, v *V)
-	// validate returns an error if a record is invalid. It is also called for each record that is
-	// loaded from a snapshot.
+	// validate returns an error if a record is invalid. Restore and Machine.CheckConsistency call
+	// it for each record.
 	validate func(m *Machine, key string, v *V) error
 
 	// owner returns the policy-owned ID to which a record belongs (see policyState.ids), and tally
-	// adds the record to the sums for that ID. Both are nil if the records do not belong to a
-	// policy.
+	// adds the record to the sums for that ID. Both are nil if the records have no such ID.
 	owner func(*V) uint32
 	tally func(*counters, *V)
 
@@ -136,8 +138,8 @@ type tableSpec[V any] struct {
 	isExpired func(*Machine, *V) bool
 
 	// onClockStep is called for each record when the cluster clock steps from before to now. It
-	// moves the record's deadlines, so that the record keeps its remaining lifetime. If it is nil,
-	// the step counts as elapsed time.
+	// postpones the deadlines that clients rely on, so that the step does not cut them short. If it
+	// is nil, the step counts as elapsed time.
 	onClockStep func(v *V, before, now clock.Millis)
 
 	// image returns the i-th record of this table that img lists, or nil after the last one. The

@@ -6,9 +6,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Debit is the command that counts tokens that a client has already spent, under a Meter policy. It
-// is denied, and counts nothing, if the budget was exhausted before the command. So the one debit
-// that crosses the budget is allowed in full.
+// Debit is the command that counts tokens that a client has already spent, under a policy of kind
+// policy.Meter. It is denied, and counts nothing, if the budget was exhausted before the command or
+// the policy is in a recovery hold. The one debit that crosses the budget is allowed in full.
 type Debit struct {
 	Policy, Key string
 	// Tokens is the number of tokens, from 1 to strategy.MaxCost.
@@ -48,8 +48,8 @@ func (e *tokenEngine) expectDebit(r *reader) bool {
 	return true
 }
 
-// debit executes a Debit command, and stores the decision in res. It returns an error if it refuses
-// the command.
+// debit executes a Debit command, and stores the decision in res. A denial is a decision. An error
+// means that the command could not be decided, for example because the policy is unknown.
 func (e *tokenEngine) debit(c *amountView, res *Result) error {
 	p, err := e.m.policyFor(c.policy, policy.Debit)
 	if err != nil {

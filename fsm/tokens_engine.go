@@ -32,7 +32,8 @@ type tokenEngine struct {
 
 func newTokenEngine(m *Machine) tokenEngine { return tokenEngine{m: m, pools: make(map[string]*pool)} }
 
-// A meter counts the tokens of one key of a Meter policy.
+// A meter counts the tokens of one key in one window, under a token budget (policy.Meter) that has
+// no pool.
 type meter struct {
 	escrow.Meter
 	// policy is the policyState.statesID of the meter's policy.
@@ -91,7 +92,7 @@ func (r *reader) meter() escrow.Meter {
 
 // editMeter returns the meter of a key for writing. The meter belongs to the named pool, or to the
 // policy itself if pool is "". editMeter creates the meter if necessary, and resets it if its
-// window has ended.
+// window has ended. It fails only if there is no capacity for another key.
 func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escrow.Meter, error) {
 	if pool != "" {
 		return e.editPoolMeter(p, pool, key)

@@ -27,7 +27,8 @@ func (e *tokenEngine) findSupply(a *locatedRequest) (*budget, error) {
 	return b, err
 }
 
-// grant implements source.
+// grant implements source. It grants tokens through the key's ledger, and adds the change in the
+// ledger's outstanding tokens to the key's meters.
 func (e *tokenEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	if a.want > 0 {
 		resp.Err = e.ensureMeters(a.state, a.key)
@@ -45,7 +46,8 @@ func (e *tokenEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	e.m.ledgers.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)
 }
 
-// countOverspent implements source.
+// countOverspent implements source. Usage beyond the holder's grant is recorded in the key's ledger
+// and the policy's counters, but not in the meter.
 func (e *tokenEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
 // effectiveMeter returns a copy of the key's meter for the current window, without changing any
@@ -118,8 +120,8 @@ func (e *tokenEngine) countLeased(p *policyState, key []byte, n escrow.Credits) 
 	e.countLeasedIn(p, p.Pool, key, n)
 }
 
-// countLeasedIn is countLeased for a single meter: that of the named pool, or the policy's own if
-// pool is "". The meter must exist; see ensureMeters.
+// countLeasedIn adds n leased tokens, which may be negative, to one meter of the key: that of the
+// named pool, or the policy's own if pool is "". ensureMeters must have created the meter.
 func (e *tokenEngine) countLeasedIn(p *policyState, pool string, key []byte, n escrow.Credits) {
 	x, err := e.editMeter(p, pool, key)
 	if err != nil {

@@ -20,10 +20,11 @@ type poolMeter struct {
 	pool *pool
 }
 
-// A pool counts the meters (keys) of one token pool. It is derived from the poolMeters table, and
-// exists only while it has meters.
+// A pool records how many keys have a meter in one token pool. It is derived from the poolMeters
+// table, and exists only while it has meters.
 type pool struct {
-	// id is the result of poolID.
+	// id encodes the pool's window length and name, and is the prefix of the table keys of its
+	// meters; see poolID.
 	id   string
 	keys int
 }
@@ -99,8 +100,8 @@ func (e *tokenEngine) poolOf(id []byte) *pool {
 	return p
 }
 
-// removeFromPool updates the count of a pool after its meter x was deleted, and drops the pool if
-// it has no meters left.
+// removeFromPool decrements the number of keys in a pool after its meter x was deleted, and drops
+// the pool if no meters remain.
 func (e *tokenEngine) removeFromPool(x *poolMeter) {
 	x.pool.keys--
 	if x.pool.keys == 0 {
@@ -124,7 +125,8 @@ func (e *tokenEngine) poolKeys(p *policyState) int64 {
 }
 
 // editPoolMeter returns the meter of a key in the named pool for writing. It creates the meter if
-// necessary, and resets it if its window has ended.
+// necessary, and resets it if its window has ended. It fails only if there is no capacity for
+// another key.
 func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*escrow.Meter, error) {
 	e.key = poolID(e.key[:0], name, p.Cadence.Period)
 	id := len(e.key)
@@ -156,8 +158,8 @@ type pastPool struct {
 	end clock.Millis
 }
 
-// previousPool returns the pool that the policy has left. ok is true if the policy's tokens must
-// still be counted there as well.
+// previousPool returns the name of the pool to which the policy used to belong. ok is true if the
+// policy's tokens must still be counted in that pool as well as in its present meter.
 func (p *policyState) previousPool(now clock.Millis) (name string, ok bool) {
 	return p.past.name, now < p.past.end && p.past.name != p.Pool && p.past.period == p.Cadence.Period
 }
@@ -180,7 +182,7 @@ func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
 	}
 }
 
-// checkPools checks that the count of each pool equals the number of its meters.
+// checkPools checks that the keys field of each pool equals the number of its meters.
 func (e *tokenEngine) checkPools() error {
 	keys := map[*pool]int{}
 	for _, x := range e.poolMeters.Sorted() {

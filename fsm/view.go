@@ -18,8 +18,8 @@ type View struct {
 	Pause func()
 }
 
-// Freeze returns a view of the current state, in constant time. Call View.Release when the view is
-// no longer needed.
+// Freeze returns a view of the current state, in a time that does not grow with the number of
+// records. Call View.Release when the view is no longer needed.
 func (m *Machine) Freeze() *View {
 	v := &View{state: m.state}
 	v.alarms = slices.Clone(m.alarms)
@@ -52,15 +52,15 @@ type PolicyStatus struct {
 	Counters Counters
 	Guard    GuardStatus // zero unless the policy is Guarded
 	// HeldBack is the number of credits that a Fair policy holds back for tenants that are expected
-	// later in the window.
+	// later in the window. It is 0 if Inherited is true.
 	HeldBack escrow.Credits
 	// Inherited is true if this cluster is a region and the policy belongs to the root. Counters
 	// then describe the region's escrows.
 	Inherited bool
-	// Local is true if the policy was declared local; see Policies.Local.
+	// Local is true if the policy was declared to apply to this cluster only, with Policies.Local.
 	Local bool
-	// RegionMinimumCredits is this region's guaranteed minimum for each key in the current window.
-	// It is 0 outside a region.
+	// RegionMinimumCredits is this region's guaranteed minimum for each key in the current window,
+	// by the region's estimate of the root's clock. It is 0 unless Inherited is true.
 	RegionMinimumCredits escrow.Credits
 }
 
@@ -100,8 +100,8 @@ func (m *Machine) PolicyVersion() uint64 { return m.policyVersion }
 // states and meters, and the number of sessions.
 func (m *Machine) Sizes() (budgets, edges int) { return m.countKeyRecords(), m.sessions.count() }
 
-// Idle reports whether the machine has no record that a client relies on, such as a budget, meter or
-// slot.
+// Idle reports whether the machine has no records other than policies, sessions, stored responses,
+// tombstones and audit records. Expired records count until they are removed.
 func (m *Machine) Idle() bool {
 	for _, t := range m.tables {
 		if !t.tableHooks().ignoredByIdle && t.len(&m.state) > 0 {
