@@ -343,7 +343,8 @@ func recentDenials(denials []Denial) []RecentDenial {
 }
 
 // KeepBusiest keeps the n policies with the most requests, in their existing order, and adds the
-// number of removed policies to Meta.OmittedPolicies. n must be at least 1.
+// number of removed policies to Meta.OmittedPolicies. It also removes the guards of the removed
+// policies. n must not be negative.
 func (s *Snapshot) KeepBusiest(n int) {
 	if len(s.Policies) <= n {
 		return
@@ -353,7 +354,7 @@ func (s *Snapshot) KeepBusiest(n int) {
 		totals[i] = p.Analytics.Total
 	}
 	slices.SortFunc(totals, func(a, b int64) int { return cmp.Compare(b, a) })
-	least := totals[n-1]
+	least := totals[max(n-1, 0)] // If n is 0, then ties is 0 too, and no policy is kept.
 	// ties is how many policies with exactly least requests are kept.
 	ties := 0
 	for _, t := range totals[:n] {
@@ -369,4 +370,9 @@ func (s *Snapshot) KeepBusiest(n int) {
 		}
 		return p.Analytics.Total < least
 	})
+	kept := make(map[string]bool, n)
+	for _, p := range s.Policies {
+		kept[p.Name] = true
+	}
+	s.Guards = slices.DeleteFunc(s.Guards, func(g Guard) bool { return !kept[g.Name] })
 }

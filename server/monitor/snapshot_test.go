@@ -75,7 +75,7 @@ func TestBusiest(t *testing.T) {
 	for _, c := range []struct {
 		n    int
 		want string
-	}{{5, "abcd"}, {4, "abcd"}, {3, "abd"}, {2, "ad"}, {1, "d"}} {
+	}{{5, "abcd"}, {4, "abcd"}, {3, "abd"}, {2, "ad"}, {1, "d"}, {0, ""}} {
 		var s Snapshot
 		for i, total := range []int64{5, 1, 1, 7} {
 			s.Policies = append(s.Policies, PolicyView{Name: string(rune('a' + i)), Analytics: Analytics{Total: total}})

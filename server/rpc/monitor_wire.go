@@ -19,7 +19,8 @@ import (
 const maxSnapshotBytes = 3 << 20
 
 // wireSnapshot converts a snapshot to its message. If the message would exceed maxSnapshotBytes,
-// wireSnapshot omits the least busy policies and adds a warning with their number.
+// wireSnapshot omits the least busy policies and their guards, and adds a warning with the number
+// of omitted policies. It returns an error if the message is too large even without any policy.
 func wireSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 	warnings := s.Meta.Warnings
 	for {
@@ -29,8 +30,11 @@ func wireSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 		}
 		n := len(s.Policies)
 		size := proto.Size(out)
-		if size <= maxSnapshotBytes || n == 0 {
+		if size <= maxSnapshotBytes {
 			return out, nil
+		}
+		if n == 0 {
+			return nil, fmt.Errorf("got %d bytes without any policy, want at most %d", size, maxSnapshotBytes)
 		}
 		s.KeepBusiest(min(n*9/10, int(float64(n)*maxSnapshotBytes/float64(size))))
 		s.Meta.Warnings = append(slices.Clip(warnings),

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -21,6 +22,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 )
 
 var denied = strategy.Decision{Limit: 10, ResetAt: 99, RetryAfter: 7}
@@ -226,5 +228,31 @@ func TestLargeSnapshot(t *testing.T) {
 	}
 	if !slices.ContainsFunc(s.Policies, func(p monitor.PolicyView) bool { return p.Name == busy }) {
 		t.Error("the one that is busy was left out")
+	}
+}
+
+// A snapshot stays within maxSnapshotBytes even if it is too large for reasons other than its
+// policies.
+func TestSnapshotSizeBound(t *testing.T) {
+	var guarded monitor.View
+	for i := range 10_000 {
+		name := fmt.Sprintf("%s%05d", strings.Repeat("x", 250), i)
+		guarded.Policies = append(guarded.Policies, monitor.ConfiguredPolicy{Name: name, Kind: monitor.Admitter})
+		guarded.Guards = append(guarded.Guards, monitor.Guard{Name: name})
+	}
+	s := monitor.NewSnapshot(guarded, nil)
+	out, err := wireSnapshot(&s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	sameName := func(p *throttlekitv1.PolicySummary, g *throttlekitv1.GuardSummary) bool { return p.Name == g.Name }
+	size := proto.Size(out)
+	if size > maxSnapshotBytes || len(out.Policies) < 1000 || !slices.EqualFunc(out.Policies, out.Guards, sameName) {
+		t.Errorf("%d bytes, %d policies, %d guards; want many policies, each with its guard", size, len(out.Policies), len(out.Guards))
+	}
+
+	s = monitor.NewSnapshot(monitor.View{Node: strings.Repeat("x", maxSnapshotBytes), Policies: guarded.Policies[:1]}, nil)
+	if out, err := wireSnapshot(&s); err == nil {
+		t.Errorf("a snapshot that cannot fit was converted to %d bytes, want an error", proto.Size(out))
 	}
 }
