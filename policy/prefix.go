@@ -79,6 +79,9 @@ func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, 
 		return // the policy declares two blocks, which was already reported
 	}
 	if prefix == "" || len(prefix) > MaxNameLen {
+		if written == nil {
+			return // the prefix is the policy's name, which was already reported as invalid
+		}
 		t.warnOrReject(written.line, at, "got %d bytes: a prefix has 1 to %d bytes here, so the budget belongs to this policy alone",
 			len(prefix), MaxNameLen)
 		prefix = p.Name

@@ -23,3 +23,14 @@ func TestPoolsOfOtherLengths(t *testing.T) {
 		}
 	}
 }
+
+// A fleetBudget policy without a prefix uses its name as the prefix. If the name has an invalid
+// length, only the name is reported.
+func TestPoolOfInvalidName(t *testing.T) {
+	for _, name := range []string{"", strings.Repeat("x", MaxNameLen+1)} {
+		_, err := Parse("f", []byte(`{"version": 2, "limiters": {"`+name+`": {"fleetBudget": {"budget": 1, "windowMs": 1000}}}}`))
+		if err == nil || !strings.Contains(err.Error(), "a name must have") || strings.Contains(err.Error(), "prefix") {
+			t.Errorf("a name of %d bytes: %v, want an error about the name only", len(name), err)
+		}
+	}
+}
