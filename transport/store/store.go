@@ -169,10 +169,6 @@ func OpenFiles(c Config) (Disk, error) {
 	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
 		return Disk{}, err
 	}
-	dir := filepath.Join(c.Dir, "snapshots") // the name that Raft uses
-	if err := removeUnfinished(dir); err != nil {
-		return Disk{}, fmt.Errorf("remove unfinished snapshots: %w", err)
-	}
 	snaps, err := raft.NewFileSnapshotStoreWithLogger(c.Dir, c.Retain, hraft.NewLogger(c.Log))
 	if err != nil {
 		return Disk{}, fmt.Errorf("open snapshots: %w", err)
@@ -180,6 +176,12 @@ func OpenFiles(c Config) (Disk, error) {
 	bolt, err := openBolt(filepath.Join(c.Dir, LogFileName))
 	if err != nil {
 		return Disk{}, fmt.Errorf("open log: %w", err)
+	}
+	// Remove unfinished snapshots only while holding the lock on the log file. Without the lock, they
+	// may belong to a running node.
+	dir := filepath.Join(c.Dir, "snapshots") // the name that Raft uses
+	if err := removeUnfinished(dir); err != nil {
+		return Disk{}, errors.Join(fmt.Errorf("remove unfinished snapshots: %w", err), bolt.Close())
 	}
 	return Disk{Log: bolt, Snapshots: snapshotFiles{snaps, dir}}, nil
 }

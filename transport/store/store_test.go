@@ -70,17 +70,25 @@ func TestStoresReopen(t *testing.T) {
 	}
 }
 
-// A second process that opens the same directory fails quickly instead of waiting.
+// A second process that opens the same directory fails quickly instead of waiting, and does not
+// delete the snapshot that the first process is writing.
 func TestStoresHeldByAnother(t *testing.T) {
 	t.Parallel() // it mostly waits
 	dir := t.TempDir()
-	openTestStores(t, dir)
+	_, trans := raft.NewInmemTransport("")
+	sink, err := openTestStores(t, dir).Snapshots.Create(1, 40, 1, raft.Configuration{}, 1, trans)
+	if err != nil {
+		t.Fatal(err)
+	}
 	c := DefaultConfig(dir, time.Second)
 	if s, err := Open(c); err == nil {
 		s.Close()
 		t.Error("a data directory was opened twice")
 	} else if !strings.Contains(err.Error(), "open log: timeout") {
 		t.Errorf("OpenStores = %v, want a timeout", err)
+	}
+	if err := sink.Close(); err != nil {
+		t.Errorf("the first process could not finish its snapshot: %v", err)
 	}
 }
 
