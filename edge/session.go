@@ -59,11 +59,11 @@ func (e *Edge) reclaimID(now clock.Nanos) {
 	e.startOver()
 }
 
-// rejectWaiters fails the waiting requests of the keys in e.queue and e.pending with ErrReplaced.
-// Call it after setting replacedUntil, so that no new requests start to wait.
+// rejectWaiters fails all waiting requests with ErrReplaced. Call it after setting replacedUntil,
+// so that no new requests start to wait. e.mu must be held.
 func (e *Edge) rejectWaiters() {
 	for {
-		e.pending = e.queue.drain(e.pending)
+		e.drainQueue()
 		if len(e.pending) == 0 {
 			return
 		}

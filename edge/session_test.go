@@ -141,6 +141,37 @@ func TestTwoProcessesWithOneName(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
+// TestReplacedRejectsPiggybackWaiter checks that a request fails with ErrReplaced if it waits on a
+// key that was in piggybackKeys. Such a key is not added to the queue again when it gains a waiter.
+func TestReplacedRejectsPiggybackWaiter(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.edge()
+		l := e.Limiter("p")
+		b.check(l, "k", 1)
+		time.Sleep(10 * b.rtt) // Let any prefetch complete.
+		k := l.keys.find("k")
+
+		e.mu.Lock() // Keep the loop from sending the key.
+		defer e.mu.Unlock()
+		k.refill(k.lowWater.Load() + 1)
+		e.drainQueue()
+		if len(e.piggybackKeys) != 1 {
+			t.Fatalf("%d keys piggyback, want 1", len(e.piggybackKeys))
+		}
+		w := k.addWaiter(50)
+		e.replacedUntil.Store(int64(e.now()) + int64(time.Minute))
+		e.rejectWaiters()
+		select {
+		case err := <-w.done:
+			if !errors.Is(err, ErrReplaced) {
+				t.Errorf("the waiter received %v, want ErrReplaced", err)
+			}
+		default:
+			t.Error("the waiter is still waiting, want ErrReplaced")
+		}
+	}, perWindow("p", 100, time.Hour))
+}
+
 // TestCloseWhileReplaced checks that an edge whose ID was taken over closes immediately, without
 // returning credits or reclaiming the ID.
 func TestCloseWhileReplaced(t *testing.T) {
