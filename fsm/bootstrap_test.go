@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"errors"
+	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/policy"
@@ -36,5 +37,20 @@ func TestRefusedBootstrapChangesNothing(t *testing.T) {
 	if res.Err == nil || j.m.ClusterID() != "" || j.m.Now() != 0 || j.m.PolicyVersion() != 0 {
 		t.Errorf("two policies of one name: %v, cluster %q at %d, version %d; want an error and nothing else",
 			res.Err, j.m.ClusterID(), j.m.Now(), j.m.PolicyVersion())
+	}
+}
+
+// A Bootstrap also changes nothing if its policies are each valid, but an Envoy rule names a policy
+// that cannot count requests.
+func TestBootstrapWithRefusedRuleChangesNothing(t *testing.T) {
+	rules := policy.RulesOf([]policy.Rule{{Descriptor: policy.ParseDescriptor("a"), Policy: "lock"}})
+	policies := []policy.Policy{{Name: "d/", Kind: policy.Domain, MaxKeys: 1, Rules: rules}, lockPolicy("lock", 3, true)}
+	j := &journal{t: t, m: New()}
+	res := j.apply(Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: 5, Policies: policies}).Results[0]
+	if res.Err == nil || !strings.Contains(res.Err.Error(), "names this policy") {
+		t.Fatalf("Bootstrap = %v, want the rule to be refused", res.Err)
+	}
+	if j.m.ClusterID() != "" || j.m.Now() != 0 || j.m.PolicyVersion() != 0 {
+		t.Errorf("cluster %q at %d, version %d; want no change", j.m.ClusterID(), j.m.Now(), j.m.PolicyVersion())
 	}
 }

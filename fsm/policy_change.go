@@ -79,7 +79,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
 	}
-	if err := cmp.Or(m.checkPolicies(c), m.regions.checkPolicyChange(c), m.checkRules(c)); err != nil {
+	if err := m.validatePolicyChange(c); err != nil {
 		return Result{Err: err}
 	}
 	m.applyAlarm(Alarm{Kind: AlarmPolicy, Clear: true})
@@ -117,6 +117,12 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		m.policyVersion++
 	}
 	return Result{Version: m.policyVersion}
+}
+
+// validatePolicyChange returns an error if the policies that c puts or deletes must be refused. It
+// does not change the state.
+func (m *Machine) validatePolicyChange(c Policies) error {
+	return cmp.Or(m.checkPolicies(c), m.regions.checkPolicyChange(c), m.checkRules(c))
 }
 
 // checkPolicies returns an error if any part of the change is invalid or would exceed the maximum
