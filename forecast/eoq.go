@@ -53,10 +53,10 @@ func (c LearnerConfig) Validate() error {
 		v    float64
 		ok   bool
 	}{
-		{"order", c.OrderCost, c.OrderCost > 0 && c.OrderCost <= MaxPrice},
-		{"strand", c.StrandCost, c.StrandCost > 0 && c.StrandCost <= MaxPrice},
-		{"least", c.MinSize, c.MinSize >= 1}, {"most", c.MaxSize, c.MaxSize >= c.MinSize}, {"first", c.InitialSize, true},
-		{"step", c.Step, c.Step > 0}, {"epsilon", c.Epsilon, c.Epsilon > 0},
+		{"OrderCost", c.OrderCost, c.OrderCost > 0 && c.OrderCost <= MaxPrice},
+		{"StrandCost", c.StrandCost, c.StrandCost > 0 && c.StrandCost <= MaxPrice},
+		{"MinSize", c.MinSize, c.MinSize >= 1}, {"MaxSize", c.MaxSize, c.MaxSize >= c.MinSize}, {"InitialSize", c.InitialSize, true},
+		{"Step", c.Step, c.Step > 0}, {"Epsilon", c.Epsilon, c.Epsilon > 0},
 	} {
 		if !f.ok || math.IsNaN(f.v) || math.IsInf(f.v, 0) {
 			errs = append(errs, fmt.Errorf("%s: %v is out of range", f.name, f.v))
