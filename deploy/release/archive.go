@@ -26,8 +26,11 @@ type file struct {
 // name. It returns an error if no file matches.
 func readFiles(pattern, prefix string) (all []file, err error) {
 	paths, err := filepath.Glob(pattern) // Glob sorts its result, which keeps the release reproducible.
-	if err != nil || len(paths) == 0 {
-		return nil, fmt.Errorf("no files at %s: %w", pattern, err)
+	if err != nil {
+		return nil, fmt.Errorf("pattern %s: %w", pattern, err)
+	}
+	if len(paths) == 0 {
+		return nil, fmt.Errorf("no files at %s", pattern)
 	}
 	for _, p := range paths {
 		data, err := os.ReadFile(p)
