@@ -106,11 +106,11 @@ func TestRestoreChecksContent(t *testing.T) {
 			p := policyOf(m, "tokens")
 			c := &rateState{*cellOf(m), p.statesID}
 			m.rates.states.Put(m.tableKey(p.statesID, []byte("c")), c)
-		}, "rate state \"c\" of policy \"tokens\""},
+		}, "rate state \"c\" belongs to policy \"tokens\""},
 		{"a meter of a strategy", func(m *Machine) {
 			p := policyOf(m, "rate")
 			m.tokens.meters.Put(m.tableKey(p.statesID, []byte("x")), &meter{escrow.Meter{End: 1, Served: 1}, p.statesID})
-		}, "meter \"x\" of policy \"rate\""},
+		}, "meter \"x\" belongs to policy \"rate\""},
 		{"an empty rate state", func(m *Machine) {
 			*cellOf(m) = strategy.State{}
 		}, "is empty"},
@@ -125,7 +125,7 @@ func TestRestoreChecksContent(t *testing.T) {
 			m.fair.accounts.Put(m.tableKey(p.statesID, []byte("x")), &account{
 				Account: fair.Account{Window: 1, Weight: 1}, policy: p.statesID,
 			})
-		}, "account \"x\" of policy \"tokens\""},
+		}, "account \"x\" belongs to policy \"tokens\""},
 		{"a meter that leased more than it served", func(m *Machine) {
 			m.tokens.meters.Edit(m.tableKey(policyOf(m, "tokens").statesID, []byte("k"))).Leased = 100
 		}, "of which 100 are leased"},
