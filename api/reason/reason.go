@@ -10,6 +10,8 @@
 package reason
 
 import (
+	"time"
+
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/status"
 )
@@ -47,7 +49,8 @@ const (
 	NotLeader = "NOT_LEADER"
 	// NotServing means that the node is not ready, has an alarm or is shutting down. See LeaderKey.
 	NotServing = "NOT_SERVING"
-	// Overloaded means that too many requests are waiting. The request was not executed.
+	// Overloaded means that a node shed the request, because the caller sends more than its share of
+	// what the cluster can serve. The request was not executed. See RetryDelay.
 	Overloaded = "OVERLOADED"
 	// OutcomeUnknown means that the request may or may not have been executed.
 	OutcomeUnknown = "OUTCOME_UNKNOWN"
@@ -129,3 +132,15 @@ func Of(err error) string { return Info(err).GetReason() }
 
 // Leader returns the leader's gRPC address from an error that a node returned, or "" if err has none.
 func Leader(err error) string { return Info(err).GetMetadata()[LeaderKey] }
+
+// RetryDelay returns how long a node has asked the caller to wait before it sends more requests, or
+// 0 if err has no google.rpc.RetryInfo detail. Every error with the reason Overloaded has one.
+// Callers should add random jitter, so that they do not all return at the same moment.
+func RetryDelay(err error) time.Duration {
+	for _, d := range status.Convert(err).Details() {
+		if info, ok := d.(*errdetails.RetryInfo); ok {
+			return max(0, info.GetRetryDelay().AsDuration())
+		}
+	}
+	return 0
+}

@@ -5,11 +5,13 @@ import (
 	"errors"
 	"slices"
 	"strconv"
+	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/protoadapt"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/escrow/region"
@@ -43,7 +45,8 @@ var MachineErrors = ErrorTable{
 
 // Status converts the errors in the table, [fsm.FieldError] and [fsm.GenerationError] to status
 // errors, and returns a status error unchanged. It returns nil for any other error. If leader is not
-// empty, a status with the code Unavailable names it as the address to try instead.
+// empty, a status with the code Unavailable names it as the address to try instead. The delay of a
+// [RetryError] becomes a RetryInfo detail.
 func (t ErrorTable) Status(err error, leader string) error {
 	if _, ok := status.FromError(err); ok {
 		return err
@@ -67,7 +70,11 @@ func (t ErrorTable) Status(err error, leader string) error {
 		if row.Code == codes.Unavailable && leader != "" {
 			metadata = map[string]string{reason.LeaderKey: leader}
 		}
-		return Error(row.Code, err.Error(), row.Reason, metadata)
+		info := &errdetails.ErrorInfo{Reason: row.Reason, Domain: reason.Domain, Metadata: metadata}
+		if retry, ok := errors.AsType[*RetryError](err); ok {
+			return withDetails(row.Code, err.Error(), info, &errdetails.RetryInfo{RetryDelay: durationpb.New(retry.Delay)})
+		}
+		return withDetails(row.Code, err.Error(), info)
 	}
 	return nil
 }
@@ -86,8 +93,21 @@ func (t ErrorTable) FromStatus(err error) error {
 	if s.Code() == codes.DeadlineExceeded {
 		cause = errors.Join(cause, context.DeadlineExceeded)
 	}
+	if delay := reason.RetryDelay(err); delay > 0 {
+		cause = &RetryError{Err: cause, Delay: delay}
+	}
 	return WithMessage(cause, s.Message())
 }
+
+// A RetryError adds to an error of an ErrorTable the time that the caller should wait before it
+// sends more requests. Clients read the delay with [reason.RetryDelay].
+type RetryError struct {
+	Err   error
+	Delay time.Duration
+}
+
+func (e *RetryError) Error() string { return e.Err.Error() }
+func (e *RetryError) Unwrap() error { return e.Err }
 
 // Error returns a status error with an ErrorInfo detail. why is one of the constants of package
 // reason, and metadata may be nil.

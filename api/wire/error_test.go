@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"google.golang.org/grpc/status"
@@ -23,5 +24,21 @@ func TestMachineErrorsRoundTrip(t *testing.T) {
 	}
 	if s := MachineErrors.Status(errors.New("disk full"), ""); s != nil {
 		t.Errorf("Status of an unlisted error = %v, want nil", s)
+	}
+}
+
+// TestRetryDelaySurvivesForwarding converts an error as the leader does, and then as the follower
+// that has forwarded the call does.
+func TestRetryDelaySurvivesForwarding(t *testing.T) {
+	row := MachineErrors[0]
+	atLeader := MachineErrors.Status(fmt.Errorf("policy p: %w", &RetryError{Err: row.Err, Delay: 250 * time.Millisecond}), "")
+	atFollower := MachineErrors.Status(MachineErrors.FromStatus(atLeader), "")
+	for _, s := range []error{atLeader, atFollower} {
+		if reason.Of(s) != row.Reason || reason.RetryDelay(s) != 250*time.Millisecond {
+			t.Errorf("%v has reason %q and delay %v, want %q and 250ms", s, reason.Of(s), reason.RetryDelay(s), row.Reason)
+		}
+	}
+	if got := reason.RetryDelay(MachineErrors.Status(row.Err, "")); got != 0 {
+		t.Errorf("RetryDelay of an error without a delay = %v, want 0", got)
 	}
 }
