@@ -21,7 +21,7 @@ const domain = "clock escrow strategy concurrency policy"
 
 // mayImport maps a directory to the project's packages that its non-test files may import, separated
 // by spaces. A key or a package stands for its whole directory tree, and the longest matching key
-// applies. A directory may always import the packages under its own key, and internal/mutant.
+// applies. A directory may always import the packages under its own key, and those in everywhere.
 var mayImport = map[string]string{
 	// The deterministic core.
 	"clock":       "",
@@ -42,27 +42,28 @@ var mayImport = map[string]string{
 	"edge/internal": "clock concurrency api/tkcoordv1 edge internal/private server/servertest",
 
 	// The Raft node.
-	"transport":            "clock escrow policy access fsm transport internal/pki",
-	"transport/internal":   "",
+	"transport":            "clock escrow policy access fsm transport internal/capacity internal/loglimit internal/pki",
+	"transport/internal":   "internal/loglimit",
 	"transport/store":      "fsm transport/internal",
-	"transport/gossip":     "transport/internal",
+	"transport/gossip":     "transport/internal internal/loglimit",
 	"transport/stream":     "access fsm transport/internal transport/store internal/pki",
-	"transport/membership": "transport/internal transport/gossip transport/stream",
+	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
 
 	// The server and its command line.
 	"access":         "internal/secretfile",
 	"federation":     domain + " api forecast fsm transport internal/deadline",
 	"server/monitor": "strategy",
 	"server/tier":    domain + " edge internal/edgehook internal/private",
-	"server/rpc":     domain + " access api fsm transport server/monitor internal/pki internal/rpclimit",
+	"server/rpc":     domain + " access api fsm transport server/monitor internal/capacity internal/pki internal/rpclimit",
 	"server/envoy": domain + " access api/envoyv1 edge server/tier " +
-		"internal/deadline internal/edgehook internal/private internal/rpclimit",
+		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server":            domain + " access federation fsm transport server/envoy server/monitor server/rpc server/tier internal/pki",
 	"server/servertest": domain + " edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm server transport internal/ca internal/faulthook " +
 		"internal/pki internal/ports internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
+	"internal/capacity":    "internal/loglimit",
 	"internal/ca":          "access internal/pki",
 	"internal/edgehook":    "clock escrow api/tkcoordv1",
 	"internal/fakecluster": domain + " api fsm",
@@ -75,8 +76,11 @@ var mayImport = map[string]string{
 	"jepsen":   domain + " access api edge federation fsm server transport internal",
 }
 
+// everywhere lists the leaf packages that every directory may import.
+var everywhere = []string{"internal/bound", "internal/mutant"}
+
 // corePackages must be deterministic: they use no clock, I/O, randomness or concurrency.
-var corePackages = strings.Fields(domain + " forecast fsm internal/deadline")
+var corePackages = strings.Fields(domain + " forecast fsm internal/bound internal/deadline")
 
 // floatPackages are the core packages that may use float64. The ThrottleKit contract defines the
 // strategies and the adaptive limit in IEEE doubles, with a fixed order of operations. Package policy
@@ -179,7 +183,7 @@ func layerOf(dir string) string {
 
 // importAllowed reports whether the files of a layer may import the package in dir.
 func importAllowed(layer, dir string) bool {
-	if layerOf(dir) == layer || dir == "internal/mutant" {
+	if layerOf(dir) == layer || slices.Contains(everywhere, dir) {
 		return true
 	}
 	return slices.ContainsFunc(strings.Fields(mayImport[layer]), func(root string) bool { return inTree(dir, root) })

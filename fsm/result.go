@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -20,7 +21,7 @@ var (
 	ErrVersion = errors.New("the policies changed since the plan was made")
 	// ErrExhausted means that the state has reached a bound on its size, such as a policy's maxKeys
 	// or one of the Settings. It does not mean that a rate limit was reached.
-	ErrExhausted = errors.New("a bound is reached")
+	ErrExhausted = bound.ErrReached
 	// ErrFutureWindow means that a lease request refers to a window after the current one.
 	ErrFutureWindow = errors.New("the window has not begun")
 	// ErrSession means that the edge's session has ended, for example because another process uses

@@ -155,6 +155,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 		watchNode(own, s.node),
 		watchGuards(contract, s.node),
 		watchHub(own, s.hub),
+		watchBounds(own, s.node),
 		watchRegions(own, s.node),
 		watchParent(own, s.node, s.parent),
 		watchCertificates(own, s.cfg.Node.TLS),

@@ -12,8 +12,8 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/tkcoord/tkcoord/internal/loglimit"
 	"github.com/tkcoord/tkcoord/transport/gossip"
-	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
 	"github.com/tkcoord/tkcoord/transport/membership"
 	"github.com/tkcoord/tkcoord/transport/stream"
 )

@@ -20,6 +20,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/transport/gossip"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
@@ -139,6 +140,7 @@ type Node struct {
 	wasInitialized bool // the data directory belonged to an initialized cluster at startup
 	members        *membership.Controller
 	replica        *Replica
+	bounds         *capacity.Monitor
 	clock          *ClusterClock
 	proposer       *Proposer
 	loop           *LeadershipLoop
@@ -175,6 +177,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	n := &Node{
 		cfg:           cfg,
 		log:           cfg.Log,
+		bounds:        capacity.NewMonitor(cfg.Log),
 		leaderChanged: make(chan struct{}),
 		inboundClosed: make(chan struct{}, 1),
 		initiating:    make(chan struct{}, 1),
@@ -211,6 +214,9 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	})
 	return n, nil
 }
+
+// Bounds returns the monitor of the node's bounds, with which its services create their pools.
+func (n *Node) Bounds() *capacity.Monitor { return n.bounds }
 
 // openRaft opens the data directory, the stores and the Raft connections, and starts Raft.
 func (n *Node) openRaft() (err error) {

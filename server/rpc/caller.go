@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 )
@@ -37,6 +38,21 @@ const (
 func (c Caller) LogValue() slog.Value {
 	return slog.GroupValue(slog.String("name", c.Name), slog.String("role", string(c.Role)), slog.String("via", c.Via),
 		slog.String("address", c.Address))
+}
+
+// nodeOwner is the owner of what nodes hold on their own behalf, such as the sessions of their tiers.
+const nodeOwner bound.Owner = "the cluster's nodes"
+
+// Owner returns the owner to which the caller's use of bounded resources is charged. All anonymous
+// callers are one owner. c is nil for the node itself.
+func (c *Caller) Owner() bound.Owner {
+	switch {
+	case c == nil:
+		return nodeOwner
+	case c.Via == "":
+		return ""
+	}
+	return bound.Named(c.Principal())
 }
 
 // callerKey is the context key of the *Caller.

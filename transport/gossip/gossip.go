@@ -13,8 +13,8 @@ import (
 	"github.com/hashicorp/memberlist"
 	"github.com/hashicorp/raft"
 
+	"github.com/tkcoord/tkcoord/internal/loglimit"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
-	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
 )
 
 // State is the liveness of a node according to gossip.

@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/loglimit"
 	"github.com/tkcoord/tkcoord/internal/ports"
-	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 

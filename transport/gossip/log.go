@@ -5,7 +5,7 @@ import (
 	"log/slog"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
+	"github.com/tkcoord/tkcoord/internal/loglimit"
 )
 
 // logLevels maps the prefixes of memberlist's log lines to log levels. memberlist's errors become

@@ -10,8 +10,8 @@ import (
 	"github.com/hashicorp/raft"
 	autopilot "github.com/hashicorp/raft-autopilot"
 
+	"github.com/tkcoord/tkcoord/internal/loglimit"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
-	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
 )
 
 // A leadership is the state of one call of Lead. Each term starts with an empty one.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/tkcoord/tkcoord/transport/internal/loglimit"
+	"github.com/tkcoord/tkcoord/internal/loglimit"
 )
 
 // NewLogger returns a logger for hashicorp/raft that forwards all messages to log. The hclog
