@@ -43,6 +43,9 @@ const (
 	KindStack   Kind = 24
 	KindConsume Kind = 40
 
+	KindSequenced   Kind = 25
+	KindEndSequence Kind = 26
+
 	KindUpgradeProbe Kind = 255 // only for upgrade tests
 )
 

@@ -28,6 +28,7 @@ const (
 	recordEscrow      = 14
 
 	recordTombstone = 15
+	recordSequence  = 16
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the

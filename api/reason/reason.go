@@ -67,6 +67,15 @@ const (
 	ClusterRecovered = "CLUSTER_RECOVERED"
 )
 
+// These reasons refuse an item of Edge.Decide, which the sender must then put into a new batch.
+const (
+	// SequenceEpoch means that the batch does not have the current epoch of its sequence. See
+	// EpochKey and LevelKey.
+	SequenceEpoch = "SEQUENCE_EPOCH"
+	// BatchReused means that the batch was acknowledged, or that its number belongs to another batch.
+	BatchReused = "BATCH_REUSED"
+)
+
 // These reasons occur only in administrative requests.
 const (
 	// PolicyVersion means that the policies are not at the version that the request expects.
@@ -114,6 +123,11 @@ const (
 	AcceptsReportsKey = "accepts_reports"
 	// DelayKey holds the number of milliseconds to wait before the next attempt, in decimal.
 	DelayKey = "retry_after_ms"
+	// EpochKey holds the current epoch of a sequence of batches, in decimal.
+	EpochKey = "epoch"
+	// LevelKey says which cluster an epoch belongs to, in decimal: 0 is the cluster that answered, 1
+	// is its parent, and so on.
+	LevelKey = "level"
 )
 
 // Info returns the ErrorInfo detail of an error that a node returned, or nil if err has no detail

@@ -1978,7 +1978,7 @@ var File_tkcoord_v1_edge_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\n" +
 	"\x15tkcoord/v1/edge.proto\x12\n" +
-	"tkcoord.v1\"\x84\x02\n" +
+	"tkcoord.v1\x1a\x17tkcoord/v1/decide.proto\"\x84\x02\n" +
 	"\x0eAcquireRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
@@ -2164,12 +2164,14 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x10REASON_EXHAUSTED\x10\x06\x12\x16\n" +
 	"\x12REASON_UNSUPPORTED\x10\a\x12\x12\n" +
 	"\x0eREASON_PENDING\x10\b\x12\x1d\n" +
-	"\x19REASON_PARENT_UNREACHABLE\x10\t2\xa7\x02\n" +
+	"\x19REASON_PARENT_UNREACHABLE\x10\t2\xbc\x03\n" +
 	"\x04Edge\x12E\n" +
 	"\bExchange\x12\x1b.tkcoord.v1.ExchangeRequest\x1a\x1c.tkcoord.v1.ExchangeResponse\x12>\n" +
 	"\x05Watch\x12\x18.tkcoord.v1.WatchRequest\x1a\x19.tkcoord.v1.WatchResponse0\x01\x12B\n" +
 	"\aAcquire\x12\x1a.tkcoord.v1.AcquireRequest\x1a\x1b.tkcoord.v1.AcquireResponse\x12T\n" +
-	"\rReleaseTicket\x12 .tkcoord.v1.ReleaseTicketRequest\x1a!.tkcoord.v1.ReleaseTicketResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\rReleaseTicket\x12 .tkcoord.v1.ReleaseTicketRequest\x1a!.tkcoord.v1.ReleaseTicketResponse\x12C\n" +
+	"\x06Decide\x12\x19.tkcoord.v1.DecideRequest\x1a\x1a.tkcoord.v1.DecideResponse(\x010\x01\x12N\n" +
+	"\vEndSequence\x12\x1e.tkcoord.v1.EndSequenceRequest\x1a\x1f.tkcoord.v1.EndSequenceResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_edge_proto_rawDescOnce sync.Once
@@ -2205,6 +2207,10 @@ var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(*WatchRequest)(nil),          // 16: tkcoord.v1.WatchRequest
 	(*WatchResponse)(nil),         // 17: tkcoord.v1.WatchResponse
 	(*Leader)(nil),                // 18: tkcoord.v1.Leader
+	(*DecideRequest)(nil),         // 19: tkcoord.v1.DecideRequest
+	(*EndSequenceRequest)(nil),    // 20: tkcoord.v1.EndSequenceRequest
+	(*DecideResponse)(nil),        // 21: tkcoord.v1.DecideResponse
+	(*EndSequenceResponse)(nil),   // 22: tkcoord.v1.EndSequenceResponse
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
 	11, // 0: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
@@ -2225,12 +2231,16 @@ var file_tkcoord_v1_edge_proto_depIdxs = []int32{
 	16, // 15: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
 	1,  // 16: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
 	3,  // 17: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
-	12, // 18: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	17, // 19: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	2,  // 20: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	4,  // 21: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
-	18, // [18:22] is the sub-list for method output_type
-	14, // [14:18] is the sub-list for method input_type
+	19, // 18: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
+	20, // 19: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
+	12, // 20: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	17, // 21: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	2,  // 22: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	4,  // 23: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
+	21, // 24: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
+	22, // 25: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
+	20, // [20:26] is the sub-list for method output_type
+	14, // [14:20] is the sub-list for method input_type
 	14, // [14:14] is the sub-list for extension type_name
 	14, // [14:14] is the sub-list for extension extendee
 	0,  // [0:14] is the sub-list for field type_name
@@ -2241,6 +2251,7 @@ func file_tkcoord_v1_edge_proto_init() {
 	if File_tkcoord_v1_edge_proto != nil {
 		return
 	}
+	file_tkcoord_v1_decide_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -23,14 +23,17 @@ const (
 	Edge_Watch_FullMethodName         = "/tkcoord.v1.Edge/Watch"
 	Edge_Acquire_FullMethodName       = "/tkcoord.v1.Edge/Acquire"
 	Edge_ReleaseTicket_FullMethodName = "/tkcoord.v1.Edge/ReleaseTicket"
+	Edge_Decide_FullMethodName        = "/tkcoord.v1.Edge/Decide"
+	Edge_EndSequence_FullMethodName   = "/tkcoord.v1.Edge/EndSequence"
 )
 
 // EdgeClient is the client API for Edge service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Edge is the service through which edges lease credits, shares of concurrency limits and permits.
-// It can be called on any node, because followers forward calls to the leader.
+// Edge is the service through which edges lease credits, shares of concurrency limits and permits,
+// and send their strict checks and debits. It can be called on any node, because followers forward
+// calls to the leader.
 type EdgeClient interface {
 	// Exchange settles many budgets of one edge in one call. The edge reports the credits that it has
 	// used and returned, and requests larger grants. All amounts are totals for their window, so a
@@ -70,6 +73,17 @@ type EdgeClient interface {
 	// does not exist is not an error. For the next 30 s, an Acquire with the same ticket gets
 	// nothing, so it is harmless if a ReleaseTicket overtakes its Acquire.
 	ReleaseTicket(ctx context.Context, in *ReleaseTicketRequest, opts ...grpc.CallOption) (*ReleaseTicketResponse, error)
+	// Decide executes batches of checks and debits, for any mix of policies. Each item is authorized,
+	// decided, counted and traced like a call of throttlekit.v1.RateLimiter, and its error affects no
+	// other item. Several batches can be in progress, and their responses arrive in any order. An
+	// item without a result can be retried on any stream to any node; see BatchHeader.
+	//
+	// When the node shuts down, or the caller's credentials change or expire, the node finishes the
+	// batches that it has started and ends the stream.
+	Decide(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[DecideRequest, DecideResponse], error)
+	// EndSequence makes the cluster forget a sequence of batches, which it would otherwise do after
+	// 10 minutes. Ending a sequence that does not exist is not an error.
+	EndSequence(ctx context.Context, in *EndSequenceRequest, opts ...grpc.CallOption) (*EndSequenceResponse, error)
 }
 
 type edgeClient struct {
@@ -129,12 +143,36 @@ func (c *edgeClient) ReleaseTicket(ctx context.Context, in *ReleaseTicketRequest
 	return out, nil
 }
 
+func (c *edgeClient) Decide(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[DecideRequest, DecideResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Edge_ServiceDesc.Streams[1], Edge_Decide_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[DecideRequest, DecideResponse]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Edge_DecideClient = grpc.BidiStreamingClient[DecideRequest, DecideResponse]
+
+func (c *edgeClient) EndSequence(ctx context.Context, in *EndSequenceRequest, opts ...grpc.CallOption) (*EndSequenceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(EndSequenceResponse)
+	err := c.cc.Invoke(ctx, Edge_EndSequence_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // EdgeServer is the server API for Edge service.
 // All implementations must embed UnimplementedEdgeServer
 // for forward compatibility.
 //
-// Edge is the service through which edges lease credits, shares of concurrency limits and permits.
-// It can be called on any node, because followers forward calls to the leader.
+// Edge is the service through which edges lease credits, shares of concurrency limits and permits,
+// and send their strict checks and debits. It can be called on any node, because followers forward
+// calls to the leader.
 type EdgeServer interface {
 	// Exchange settles many budgets of one edge in one call. The edge reports the credits that it has
 	// used and returned, and requests larger grants. All amounts are totals for their window, so a
@@ -174,6 +212,17 @@ type EdgeServer interface {
 	// does not exist is not an error. For the next 30 s, an Acquire with the same ticket gets
 	// nothing, so it is harmless if a ReleaseTicket overtakes its Acquire.
 	ReleaseTicket(context.Context, *ReleaseTicketRequest) (*ReleaseTicketResponse, error)
+	// Decide executes batches of checks and debits, for any mix of policies. Each item is authorized,
+	// decided, counted and traced like a call of throttlekit.v1.RateLimiter, and its error affects no
+	// other item. Several batches can be in progress, and their responses arrive in any order. An
+	// item without a result can be retried on any stream to any node; see BatchHeader.
+	//
+	// When the node shuts down, or the caller's credentials change or expire, the node finishes the
+	// batches that it has started and ends the stream.
+	Decide(grpc.BidiStreamingServer[DecideRequest, DecideResponse]) error
+	// EndSequence makes the cluster forget a sequence of batches, which it would otherwise do after
+	// 10 minutes. Ending a sequence that does not exist is not an error.
+	EndSequence(context.Context, *EndSequenceRequest) (*EndSequenceResponse, error)
 	mustEmbedUnimplementedEdgeServer()
 }
 
@@ -195,6 +244,12 @@ func (UnimplementedEdgeServer) Acquire(context.Context, *AcquireRequest) (*Acqui
 }
 func (UnimplementedEdgeServer) ReleaseTicket(context.Context, *ReleaseTicketRequest) (*ReleaseTicketResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReleaseTicket not implemented")
+}
+func (UnimplementedEdgeServer) Decide(grpc.BidiStreamingServer[DecideRequest, DecideResponse]) error {
+	return status.Error(codes.Unimplemented, "method Decide not implemented")
+}
+func (UnimplementedEdgeServer) EndSequence(context.Context, *EndSequenceRequest) (*EndSequenceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method EndSequence not implemented")
 }
 func (UnimplementedEdgeServer) mustEmbedUnimplementedEdgeServer() {}
 func (UnimplementedEdgeServer) testEmbeddedByValue()              {}
@@ -282,6 +337,31 @@ func _Edge_ReleaseTicket_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Edge_Decide_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(EdgeServer).Decide(&grpc.GenericServerStream[DecideRequest, DecideResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Edge_DecideServer = grpc.BidiStreamingServer[DecideRequest, DecideResponse]
+
+func _Edge_EndSequence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EndSequenceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EdgeServer).EndSequence(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Edge_EndSequence_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EdgeServer).EndSequence(ctx, req.(*EndSequenceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Edge_ServiceDesc is the grpc.ServiceDesc for Edge service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -301,12 +381,22 @@ var Edge_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "ReleaseTicket",
 			Handler:    _Edge_ReleaseTicket_Handler,
 		},
+		{
+			MethodName: "EndSequence",
+			Handler:    _Edge_EndSequence_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "Watch",
 			Handler:       _Edge_Watch_Handler,
 			ServerStreams: true,
+		},
+		{
+			StreamName:    "Decide",
+			Handler:       _Edge_Decide_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
 		},
 	},
 	Metadata: "tkcoord/v1/edge.proto",

@@ -228,7 +228,12 @@ type Call struct {
 	Scope []byte `protobuf:"bytes,6,opt,name=scope,proto3" json:"scope,omitempty"`
 	// For Release and Heartbeat, the policies whose slots the caller may name, as in Caller.policies.
 	// An empty list allows all slots.
-	Policies      []string `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
+	Policies []string `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
+	// For an item of Edge.Decide, the header of its batch and its position in the batch. The sequence
+	// ID is already scoped to the caller, and the first epoch is that of the receiving cluster. Such
+	// a call takes effect once, even if it is forwarded several times.
+	Batch         *BatchHeader `protobuf:"bytes,8,opt,name=batch,proto3" json:"batch,omitempty"`
+	Position      uint32       `protobuf:"varint,9,opt,name=position,proto3" json:"position,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -310,6 +315,20 @@ func (x *Call) GetPolicies() []string {
 		return x.Policies
 	}
 	return nil
+}
+
+func (x *Call) GetBatch() *BatchHeader {
+	if x != nil {
+		return x.Batch
+	}
+	return nil
+}
+
+func (x *Call) GetPosition() uint32 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
 }
 
 type RunResponse struct {
@@ -622,7 +641,7 @@ var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/relay.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xb8\x01\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x17tkcoord/v1/decide.proto\"\xb8\x01\n" +
 	"\n" +
 	"RunRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
@@ -638,7 +657,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xd0\x01\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\x9b\x02\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -647,7 +666,9 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\vsecret_hash\x18\x05 \x01(\fR\n" +
 	"secretHash\x12\x14\n" +
 	"\x05scope\x18\x06 \x01(\fR\x05scope\x12\x1a\n" +
-	"\bpolicies\x18\a \x03(\tR\bpolicies\"J\n" +
+	"\bpolicies\x18\a \x03(\tR\bpolicies\x12-\n" +
+	"\x05batch\x18\b \x01(\v2\x17.tkcoord.v1.BatchHeaderR\x05batch\x12\x1a\n" +
+	"\bposition\x18\t \x01(\rR\bposition\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"l\n" +
@@ -691,23 +712,25 @@ var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*ConsumeRequest)(nil),         // 5: tkcoord.v1.ConsumeRequest
 	(*ConsumeResponse)(nil),        // 6: tkcoord.v1.ConsumeResponse
 	(*Consumption)(nil),            // 7: tkcoord.v1.Consumption
-	(*throttlekitv1.Part)(nil),     // 8: throttlekit.v1.Part
-	(*throttlekitv1.Decision)(nil), // 9: throttlekit.v1.Decision
+	(*BatchHeader)(nil),            // 8: tkcoord.v1.BatchHeader
+	(*throttlekitv1.Part)(nil),     // 9: throttlekit.v1.Part
+	(*throttlekitv1.Decision)(nil), // 10: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
-	2, // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
-	1, // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
-	4, // 2: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
-	8, // 3: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
-	7, // 4: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
-	9, // 5: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
-	0, // 6: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
-	3, // 7: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
-	7, // [7:8] is the sub-list for method output_type
-	6, // [6:7] is the sub-list for method input_type
-	6, // [6:6] is the sub-list for extension type_name
-	6, // [6:6] is the sub-list for extension extendee
-	0, // [0:6] is the sub-list for field type_name
+	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
+	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
+	8,  // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	4,  // 3: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
+	9,  // 4: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
+	7,  // 5: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
+	10, // 6: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
+	0,  // 7: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
+	3,  // 8: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
+	8,  // [8:9] is the sub-list for method output_type
+	7,  // [7:8] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }
@@ -715,6 +738,7 @@ func file_tkcoord_v1_relay_proto_init() {
 	if File_tkcoord_v1_relay_proto != nil {
 		return
 	}
+	file_tkcoord_v1_decide_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
