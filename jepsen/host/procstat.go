@@ -47,3 +47,18 @@ func (p *Process) CPUTime() time.Duration {
 	}
 	return total
 }
+
+// PeakMemory returns the most resident memory that the process has had since it was last started,
+// in bytes. It returns 0 if the process is not running, or if the system has no /proc.
+func (p *Process) PeakMemory() int64 {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.PID()))
+	if err != nil {
+		return 0
+	}
+	_, rest, _ := strings.Cut(string(status), "VmHWM:")
+	var kibibytes int64
+	if _, err := fmt.Sscan(rest, &kibibytes); err != nil {
+		return 0
+	}
+	return kibibytes << 10
+}

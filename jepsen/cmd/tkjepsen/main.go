@@ -42,8 +42,8 @@ func exitCode(err error) int {
 // commands returns the root's commands. A new one is added here.
 func commands() []*cobra.Command {
 	return []*cobra.Command{
-		newRunCommand(), newCheckCommand(), newMutantsCommand(), newUpgradeCommand(), newRegionsCommand(), newDoctorCommand(),
-		newListCommand(), newEdgeCommand(),
+		newRunCommand(), newCheckCommand(), newMutantsCommand(), newUpgradeCommand(), newOverloadCommand(), newRegionsCommand(),
+		newDoctorCommand(), newListCommand(), newEdgeCommand(),
 	}
 }
 

@@ -1,0 +1,69 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/overload"
+)
+
+func newOverloadCommand() *cobra.Command {
+	var o overload.Options
+	c := &cobra.Command{
+		Use:   "overload",
+		Short: "Flood a cluster with strict checks, and check that other callers are not harmed",
+		Long: `Overload holds three nodes to a part of a core each, measures their capacity, and
+lets one caller flood them with strict checks. Other callers must keep their lock,
+share and lease, and their own strict checks must be decided. The leader must stay,
+"policy apply" must work, memory must be bounded, and service must be normal again
+within seconds. The rate of decisions during each flood is reported but not judged.
+
+The nodes are throttled with control groups (version 1 or 2), which usually needs
+root, and otherwise with SIGSTOP and SIGCONT.`,
+		Args:    cobra.NoArgs,
+		PreRunE: func(*cobra.Command, []string) error { return o.Validate() },
+		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+			if _, err := host.Reap(); err != nil {
+				return fmt.Errorf("clean up after earlier runs: %w", err)
+			}
+			o.Out = cmd.OutOrStdout()
+			o.Dir, err = os.MkdirTemp("", "tkjepsen-overload-")
+			if err != nil {
+				return err
+			}
+			err = runOverload(cmd, o)
+			if err != nil && cmd.Context().Err() == nil {
+				fmt.Fprintf(o.Out, "\nThe logs and data of the nodes are in %s\n", o.Dir)
+				return err
+			}
+			return errors.Join(err, os.RemoveAll(o.Dir))
+		},
+	}
+	f := c.Flags()
+	f.Float64Var(&o.Share, "share", 0.06, "`part` of one core that each node may use")
+	f.DurationVar(&o.Duration, "time", 9*time.Second, "how long each flood lasts")
+	f.StringSliceVar(&o.Only, "only", nil, "`floods` to run: "+strings.Join(overload.Floods(), ", ")+" (default: all)")
+	f.BoolVar(&o.Signals, "signals", false, "throttle the nodes with signals even if control groups are available")
+	f.StringVar(&o.Binary, "tkcoord", "", "`path` of the tkcoord program to test; by default it is built from this repository")
+	return c
+}
+
+func runOverload(cmd *cobra.Command, o overload.Options) error {
+	if o.Binary == "" {
+		o.Binary = filepath.Join(o.Dir, "tkcoord")
+		if err := host.Build(cmd.Context(), host.BuildOptions{Package: host.Program, NoFaults: true, Out: o.Binary}); err != nil {
+			return err
+		}
+	}
+	passed, err := overload.Run(cmd.Context(), o)
+	if err == nil && !passed {
+		return errFound
+	}
+	return err
+}

@@ -1,0 +1,97 @@
+package overload
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+const (
+	// lockTTL is shorter than the SDK's default, so that a short flood can outlast it.
+	lockTTL = 6 * time.Second
+	// bystanderRate is how many requests each bystander makes per second.
+	bystanderRate = 10
+)
+
+// bystanders are the callers that a flood must not harm. Their certificates and policies differ
+// from the flooder's, and each has its own edge or connections.
+type bystanders struct {
+	key    string // under all of their policies
+	edges  edges
+	lock   *edge.Permit
+	share  edge.Slot
+	leased edges
+	sdk    edges
+	unary  client
+}
+
+// bystanderTallies are the outcomes of the bystanders' requests during a flood.
+type bystanderTallies struct{ leased, sdk, unary *tally }
+
+// startBystanders acquires a lock, a slot from a share, and a lease, all for the given key. If it
+// succeeds, the caller must call close.
+func startBystanders(ctx context.Context, c *cluster, key string) (_ *bystanders, err error) {
+	b := &bystanders{key: key}
+	defer func() {
+		if err != nil {
+			b.close()
+		}
+	}()
+	for _, caller := range []string{holderName, holderName, holderName, lightName} {
+		e, err := c.openEdge(ctx, caller)
+		if err != nil {
+			return nil, err
+		}
+		b.edges = append(b.edges, e)
+	}
+	b.leased, b.sdk = b.edges[2:3], b.edges[3:4]
+	b.unary, err = c.connect(ctx, lightName, nodeCount)
+	if err != nil {
+		return nil, err
+	}
+	semaphore, err := b.edges[0].Semaphore(lockPolicy, edge.SemaphoreOptions{TTL: lockTTL})
+	if err != nil {
+		return nil, err
+	}
+	b.lock, err = semaphore.Acquire(ctx, key, 1)
+	if err != nil {
+		return nil, fmt.Errorf("acquire the lock: %w", err)
+	}
+	guard, err := b.edges[1].Guard(sharePolicy, edge.GuardOptions{Mode: edge.Shares})
+	if err != nil {
+		return nil, err
+	}
+	b.share, err = guard.AcquireKey(ctx, key, 1)
+	if err != nil {
+		return nil, fmt.Errorf("acquire a share: %w", err)
+	}
+	if checkOnce(ctx, b.leased.check, 0, leasePolicy, key) != allowed {
+		return nil, errors.New("the first request under the leased policy was not allowed")
+	}
+	return b, nil
+}
+
+// work sends the bystanders' requests for the duration d.
+func (b *bystanders) work(ctx context.Context, d time.Duration) (t bystanderTallies) {
+	send := func(check checkFunc, policy string) *tally {
+		return openLoop(ctx, bystanderRate, d, func(ctx context.Context, n int) outcome { return check(ctx, n, policy, b.key) })
+	}
+	var wg sync.WaitGroup
+	wg.Go(func() { t.leased = send(b.leased.check, leasePolicy) })
+	wg.Go(func() { t.sdk = send(b.sdk.check, lightPolicy) })
+	wg.Go(func() { t.unary = send(b.unary.check, lightPolicy) })
+	wg.Wait()
+	return t
+}
+
+// losses returns why the lock and the share were lost. An error is nil if there was no loss.
+func (b *bystanders) losses() (lock, share error) {
+	return context.Cause(b.lock.Context()), context.Cause(b.share.Context())
+}
+
+// close ends the edges. They return nothing, because the next flood's bystanders use another key.
+func (b *bystanders) close() { b.edges.abandon() }
