@@ -46,6 +46,8 @@ const (
 	KindSequenced   Kind = 25
 	KindEndSequence Kind = 26
 
+	KindSweep Kind = 60
+
 	KindUpgradeProbe Kind = 255 // only for upgrade tests
 )
 
@@ -115,6 +117,7 @@ var machineCommands = []commandSpec{
 		asCommand, (*Machine).raiseClusterVersion)),
 	policiesCommand,
 	recoverCommand,
+	sweepCommand,
 	upgradeProbeCommand,
 }
 

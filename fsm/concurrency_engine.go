@@ -71,3 +71,21 @@ func (e *concurrencyEngine) expireRecords() {
 	e.expireShares()
 	e.expireTombstones()
 }
+
+// nextExpiry returns a time before which expireRecords removes no slot, ticket or share. The queues
+// keep entries for records that were released, so they are ignored while their table is empty.
+func (e *concurrencyEngine) nextExpiry() clock.Millis {
+	next := clock.MaxInstant
+	if q := &e.slotExpiries; e.slots.Len() > 0 && q.next < len(q.list) {
+		next = q.list[q.next].at
+	}
+	if e.tickets.Len() > 0 && e.queues.expiries.Len() > 0 {
+		at, _ := e.queues.expiries.Peek()
+		next = min(next, at)
+	}
+	if e.sharedLimits.Len() > 0 && e.shareExpiries.Len() > 0 {
+		at, _ := e.shareExpiries.Peek()
+		next = min(next, at)
+	}
+	return next
+}

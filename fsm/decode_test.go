@@ -23,6 +23,7 @@ func TestDecodeReversesFinish(t *testing.T) {
 			}, Delete: []string{"q"}, ExpectVersion: 1,
 		},
 		Digest{},
+		Sweep{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
 		&Stack{Parts: []Part{{"p", "k", 1, 0}, {"q", "", 300, 0}}, Any: true},
 		&Consume{Parts: []Part{{"p", "k", 0, 7}, {"q", "", 300, 0}}},

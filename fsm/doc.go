@@ -58,7 +58,7 @@
 //     selects the engine.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine last, because it builds on ledgers and concurrency shares.
-//  7. sweep.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the whole state.
+//  7. sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the whole state.
 //
 // The files modelcheck_*.go serve only the model checker, and nextformat*.go only the upgrade tests.
 // The transcripts in testdata show commands with their results, and are a good way to see an engine

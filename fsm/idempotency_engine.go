@@ -103,6 +103,14 @@ func (e *idempotencyEngine) expireResponses() {
 	}
 }
 
+// nextExpiry returns when the oldest stored response expires, or clock.MaxInstant if there is none.
+func (e *idempotencyEngine) nextExpiry() clock.Millis {
+	if e.queue.next == len(e.queue.list) {
+		return clock.MaxInstant
+	}
+	return e.responses.Get(e.queue.list[e.queue.next][:]).expiresAt
+}
+
 // A responseQueue lists the keys of the stored responses, earliest expiry first. That is also the
 // order in which they were stored, because all responses have the same TTL.
 //

@@ -50,6 +50,8 @@ type Machine struct {
 	// newKeys is roughly the number of the entry's attempts to create a per-key record, whether or
 	// not they succeeded. The sweep does more work when it is high.
 	newKeys int
+	// sweepEffort is EntriesPerSweep if the entry has a Sweep command, and otherwise 1.
+	sweepEffort int
 	// keyBuf is the buffer that Machine.tableKey returns.
 	keyBuf  []byte
 	scratch scratch
@@ -168,6 +170,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
 	}
 	m.index, m.format, m.term, m.wantResults, m.newKeys = index, h.format, h.term, results, 0
+	m.sweepEffort = 1
 	// Reuse the previous entry's inner reader, to avoid an allocation.
 	r.inner = m.commands.inner
 	m.outcome, m.commands = Outcome{Index: index}, r
@@ -194,7 +197,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	if left := len(m.commands.buf); left > 0 {
 		return Outcome{}, fmt.Errorf("%w: entry %d: %d bytes follow its last command", ErrHalt, index, left)
 	}
-	m.sweep()
+	m.sweep(m.sweepEffort)
 	m.outcome.Now = m.now
 	return m.outcome, nil
 }

@@ -66,11 +66,7 @@ func (m *Machine) Unpack(p Packed) error {
 // SweepAll immediately removes the expired records of a small machine, which the next entries would
 // sweep gradually. Only the model checker may call it, because a replica that did would diverge
 // from the others.
-func (m *Machine) SweepAll() {
-	for range budgetShards / sweepShards {
-		m.sweep()
-	}
-}
+func (m *Machine) SweepAll() { m.sweep(EntriesPerSweep) }
 
 // The following methods change records in place, which is safe because the model checker freezes no
 // views.

@@ -44,6 +44,8 @@ func drawLog(t *rapid.T, n int, settings Settings) (log [][]byte, m *Machine) {
 				cmds = append(cmds, c)
 			case s.one("alarm", 2) == 1:
 				cmds = append(cmds, Alarm{Kind: "clock", Node: fmt.Sprint(s.one("node", 3)), Clear: s.one("clear", 2) == 1})
+			case s.one("sweep", 2) == 1:
+				cmds = append(cmds, Sweep{})
 			default:
 				cmds = append(cmds, Digest{})
 			}

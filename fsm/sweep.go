@@ -10,14 +10,33 @@ const (
 	sweepShards  = 64
 )
 
+// EntriesPerSweep is the number of entries after which the sweep has done as much work as in one
+// entry with a Sweep command.
+const EntriesPerSweep = budgetShards / sweepShards
+
+// Sweep makes the sweep after its entry do the work of EntriesPerSweep entries, which covers a small
+// state completely. The leader proposes it when there are too few entries to keep the sweep going.
+type Sweep struct{}
+
+// Validate always returns nil.
+func (Sweep) Validate() error { return nil }
+
+func (Sweep) kind() Kind             { return KindSweep }
+func (Sweep) append(b []byte) []byte { return b }
+
+var sweepCommand = newCommandSpec(KindSweep, func(*reader) Sweep { return Sweep{} }, asCommand, func(m *Machine, _ Sweep) Result {
+	m.sweepEffort = EntriesPerSweep
+	return Result{}
+})
+
 // sweep removes records that no longer have any effect: budgets, meters and accounts whose window
 // has ended, expired rate states and escrows, orphans (see policy_keys.go), idle sessions, and
 // deleted policies (see canRemovePolicy). It visits a few shards after each entry, the same ones on
-// every replica.
+// every replica. effort multiplies the bounds sweepRecords and sweepShards.
 //
 // The removal is safe, because credits of an ended window cannot be spent, later windows start
 // after that window, and an edge whose session was removed gets ErrSession.
-func (m *Machine) sweep() {
+func (m *Machine) sweep(effort int) {
 	var list [len(tables)]anyTable
 	nonEmpty := list[:0]
 	for _, t := range tables { // most tables are usually empty
@@ -25,10 +44,10 @@ func (m *Machine) sweep() {
 			nonEmpty = append(nonEmpty, t)
 		}
 	}
-	visited, maxVisits := 0, sweepRecords+2*m.newKeys
+	visited, maxVisits := 0, effort*sweepRecords+2*m.newKeys
 	// left is the number of shards that the sweep may still pass. The outer loop repeats when the
 	// cursor wraps around.
-	for left := min(sweepShards+2*m.newKeys, budgetShards); left > 0 && visited < maxVisits; {
+	for left := min(effort*sweepShards+2*m.newKeys, budgetShards); left > 0 && visited < maxVisits; {
 		var due [len(list)]int // for each table in nonEmpty, its next shard with records
 		i, end := int(m.sweepCursor), min(int(m.sweepCursor)+left, budgetShards)
 		for i < end && visited < maxVisits {

@@ -58,6 +58,8 @@ type anyTable interface {
 	// and the next non-empty shard before end, or end if there is none or the table has no expiry
 	// rule.
 	sweepShard(m *Machine, shard, end int) (visited, next int)
+	// nextSweep returns a time before which sweepShard removes no record by its expiry time.
+	nextSweep(*state) clock.Millis
 	// stepAll adjusts all records for a clock step from before to now.
 	stepAll(m *Machine, before, now clock.Millis)
 	// checkAll validates all records, and adds each one to the sums for its owner's ID.
@@ -200,6 +202,13 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, func(v *V) { e.onRemove(m, v) })
 	}
 	return visited, t.NextShard(shard+1, end)
+}
+
+func (e *tableSpec[V]) nextSweep(s *state) clock.Millis {
+	if e.expiresAt == nil {
+		return clock.MaxInstant
+	}
+	return e.of(s).NextExpiry()
 }
 
 func (e *tableSpec[V]) stepAll(m *Machine, before, now clock.Millis) {

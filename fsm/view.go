@@ -43,6 +43,11 @@ func (v *View) Release() {
 	v.policies, v.engines = nil, engines{} // Make later reads panic, instead of seeing an empty state.
 }
 
+// AdvanceClock makes the view describe its records as of now, on the cluster clock, if that is later
+// than the last entry. The view then differs from every replica's state, so it must not be written
+// or hashed.
+func (v *View) AdvanceClock(now clock.Millis) { v.now = max(v.now, now) }
+
 // Index returns the index of the last entry in the view.
 func (v *View) Index() uint64 { return v.index }
 

@@ -199,7 +199,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 			n.applyCommand(c.Command, res, at)
 		}
 	case fsm.ChangeRegion: // the harness only adds regions, which changes no budget
-	case fsm.RaiseClusterVersion: // changes no budget
+	case fsm.RaiseClusterVersion, fsm.Sweep: // change no budget
 	case fsm.Acquire, fsm.ReleaseTicket: // judged by what holders say, see publicSlots
 	case *fsm.Idempotent:
 		if res.First == nil { // else it was done before

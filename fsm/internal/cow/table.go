@@ -209,6 +209,18 @@ func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Mil
 	return before
 }
 
+// NextExpiry returns a time before which DeleteExpired deletes no value, or clock.MaxInstant if the
+// table is empty.
+func (t *Table[V]) NextExpiry() clock.Millis {
+	next := clock.MaxInstant
+	for i := range t.shards {
+		if s := &t.shards[i]; s.len > 0 {
+			next = min(next, s.minExpiry)
+		}
+	}
+	return next
+}
+
 // NextShard returns the first shard in [i, end) that has values, or end if there is none.
 func (t *Table[V]) NextShard(i, end int) int { return t.filled.next(i, end) }
 

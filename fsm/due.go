@@ -1,0 +1,25 @@
+package fsm
+
+import "github.com/tkcoord/tkcoord/clock"
+
+// Only a log entry advances the machine's clock, so nothing expires while no entry is applied. The
+// methods in this file tell a leader without commands when an entry would have an effect.
+// Their results are lower bounds, which may differ between replicas: an entry with that stamp may
+// find nothing to do, and then moves the bound forward.
+
+// NextExpiry returns the earliest time on the cluster clock at which a slot, a ticket or a
+// concurrency share may expire, which frees capacity that a client may be waiting for. It returns
+// clock.MaxInstant if there are none.
+func (m *Machine) NextExpiry() clock.Millis { return m.concurrency.nextExpiry() }
+
+// NextSweep returns the earliest time on the cluster clock at which a Sweep may remove a record
+// that nobody waits for, such as the budget of an ended window. It returns clock.MaxInstant if there
+// are none. It ignores tombstones, escrows and deleted policies. The cost grows with the number of
+// shards, not with the number of records.
+func (m *Machine) NextSweep() clock.Millis {
+	next := m.idempotency.nextExpiry()
+	for _, t := range m.tables {
+		next = min(next, t.nextSweep(&m.state))
+	}
+	return next
+}
