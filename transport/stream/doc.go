@@ -9,7 +9,8 @@
 // A [Transport] is the raft.Transport on top of a Layer.
 //
 // Start reading at layer.go. hello.go has the wire format of the handshake, handshake.go its rules,
-// and transport.go the corrections to hashicorp/raft's own transport.
+// transport.go the corrections to hashicorp/raft's own transport, and commits.go the messages that
+// tell followers the commit index.
 //
 // This package is not a stable API.
 package stream

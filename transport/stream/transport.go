@@ -20,12 +20,14 @@ import (
 //   - It records which peers acknowledge this leader, for linearizable reads.
 //   - It never sends the placeholder for a snapshot's last entry; see store.BoundaryEntry.
 //   - It bounds the size and the commit index of an AppendEntries request; see trim.
+//   - It tells followers promptly when their entries are committed; see commitAnnouncer.
 //   - It delivers a TimeoutNow request for this node itself in memory, so that the node can start
 //     its own election.
 type Transport struct {
 	*raft.NetworkTransport
 	hraft.Acks
 
+	commits   commitAnnouncer
 	stream    *Layer
 	addresses raft.ServerAddressProvider // if nil, the addresses in Raft's configuration are used
 }
@@ -50,7 +52,7 @@ const MaxIdleConns = 3
 // Raft's configuration is used only if addresses returns an error. Closing the Transport also
 // closes s.
 func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logger) *Transport {
-	return &Transport{
+	t := &Transport{
 		stream:    s,
 		addresses: addresses,
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
@@ -65,6 +67,21 @@ func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logg
 			MsgpackUseNewTimeFormat: true,
 		}),
 	}
+	t.commits.pending = make(map[raft.ServerID]*announcement)
+	t.commits.send = func(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest) {
+		_ = t.AppendEntries(id, address, req, &raft.AppendEntriesResponse{}) // Raft's own requests detect failures.
+	}
+	return t
+}
+
+// AnnounceCommits makes t tell followers the commit index of r, the Raft that uses t, as soon as it
+// moves. Without this call they learn it with the next entry, or after raft.Config.CommitTimeout.
+func (t *Transport) AnnounceCommits(r RaftState) { t.commits.setRaft(r) }
+
+// Close implements raft.WithClose.
+func (t *Transport) Close() error {
+	t.commits.setRaft(nil)
+	return t.NetworkTransport.Close()
 }
 
 // dialAddress returns the address of a server for the NetworkTransport, which also uses it as the
@@ -92,9 +109,13 @@ func (t *Transport) AppendEntries(
 		}
 	}
 	trim(args)
-	return t.Track(id, args, resp, func() error {
+	err := t.Track(id, args, resp, func() error {
 		return t.NetworkTransport.AppendEntries(id, t.dialAddress(id, address), args, resp)
 	})
+	if err == nil && resp.Success {
+		t.commits.recordAppended(id, address, args)
+	}
+	return err
 }
 
 // trim removes entries from the end of a request that is too large, and lowers the request's commit
