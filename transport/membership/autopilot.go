@@ -181,6 +181,12 @@ func (d pilotDelegate) fetch(ctx context.Context, id raft.ServerID) autopilot.Se
 	if !ok || !p.Present() {
 		return autopilot.ServerStats{LastContact: noContact}
 	}
+	if s := d.l.pilot.GetState().Servers[id]; s != nil && s.HasVotingRights() && s.Health.Healthy &&
+		s.Stats.LastIndex == d.m.raft.LastIndex() {
+		// The voter has reported the last entry already, so an idle leader need not ask again. A
+		// non-voter is always asked, because it must respond to be promoted.
+		return autopilot.ServerStats{LastContact: d.l.contact.unreachableFor(id), LastTerm: s.Stats.LastTerm, LastIndex: s.Stats.LastIndex}
+	}
 	index, term, err := d.m.cfg.Stats(ctx, p)
 	if err != nil {
 		return autopilot.ServerStats{LastContact: noContact}

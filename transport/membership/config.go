@@ -39,7 +39,7 @@ type Config struct {
 	// with a leader before it considers itself removed.
 	RemovedAfter time.Duration
 	// Interval is how often a node checks gossip when no change is signaled, and how often the
-	// leader calls Stats for each server.
+	// leader calls Stats for each non-voter, and for each voter that may lack entries.
 	Interval time.Duration
 
 	// Stats requests the index and term of the last entry in another server's log.
