@@ -27,7 +27,7 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 			for _, x := range m.Regions() {
 				by := metric.WithAttributes(attribute.String("region", x.Name))
 				if x.LastSeen != 0 && !x.Removed {
-					o.ObserveInt64(silence, int64(m.Now()-x.LastSeen), by)
+					o.ObserveInt64(silence, int64(max(m.Now(), n.ClusterTime())-x.LastSeen), by)
 				}
 				o.ObserveInt64(exchanges, int64(x.Exchanges), by)
 				o.ObserveInt64(refused, int64(x.Refused), by)
@@ -67,7 +67,7 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 			}
 			o.ObserveInt64(unreachable, boolToInt(p.Unreachable || p.Owner == ""))
 			if p.SentAt != 0 {
-				o.ObserveInt64(age, int64(m.Now()-p.SentAt))
+				o.ObserveInt64(age, int64(max(m.Now(), n.ClusterTime())-p.SentAt))
 			}
 			_, all := m.Policies()
 			for _, x := range all[:min(len(all), maxPolicySeries)] {

@@ -5,6 +5,9 @@ import (
 	"time"
 )
 
+// catchUpRetryInterval is the delay before a follower asks an unresponsive leader again.
+const catchUpRetryInterval = 500 * time.Millisecond
+
 // trackCatchUp maintains n.caughtUp until ctx ends. After each change of leader, it clears the
 // flag, and sets it again once the replica has caught up with the new leader. Raft's commit index
 // cannot show that, because a follower that has just started or was partitioned does not know the
@@ -13,7 +16,7 @@ func (n *Node) trackCatchUp(ctx context.Context) error {
 	for ctx.Err() == nil {
 		changed := n.LeaderChanged()
 		n.caughtUp.Store(false)
-		pause := n.cfg.Tick
+		pause := catchUpRetryInterval
 		if n.awaitCatchUp(ctx, changed) {
 			n.caughtUp.Store(true)
 			pause = time.Hour
@@ -29,8 +32,9 @@ func (n *Node) trackCatchUp(ctx context.Context) error {
 	return nil
 }
 
-// awaitCatchUp waits until the replica has applied every entry that the leader has applied now. It
-// returns false if there is no leader, if the leader does not respond, or if changed is closed
+// awaitCatchUp waits until the replica has applied an entry that the leader proposes after the
+// call. That entry also gives this node a current sample of the cluster clock. awaitCatchUp returns
+// false if there is no leader, if the leader does not respond, or if changed is closed
 // first.
 func (n *Node) awaitCatchUp(ctx context.Context, changed <-chan struct{}) bool {
 	if n.leading.Load() {
@@ -51,12 +55,9 @@ func (n *Node) awaitCatchUp(ctx context.Context, changed <-chan struct{}) bool {
 	}()
 	actx, done := context.WithTimeout(ctx, peerTimeout)
 	defer done()
-	s, err := n.peers.Stats(actx, l.Address)
+	last, err := n.peers.Tick(actx, l.Address)
 	if err != nil {
 		return false
 	}
-	// NB: the leader's last entry may be one of Raft's internal entries, which the state machine
-	// never sees. The wait then ends with the next entry, which the leader writes within
-	// NodeConfig.Tick.
-	return n.replica.applied.Wait(ctx, s.AppliedIndex) == nil
+	return n.replica.applied.Wait(ctx, last+1) == nil
 }

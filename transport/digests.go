@@ -37,6 +37,43 @@ const (
 	digestErrorGrace = 3 * time.Second
 )
 
+// maxSkippedDigests is the number of consecutive periodic comparisons that an idle cluster omits.
+// The next one takes place, because faulty memory can change a state without a log entry.
+const maxSkippedDigests = 59
+
+// compareDigestsPeriodically calls CompareDigests every NodeConfig.DigestEvery until ctx ends. It
+// omits a comparison if all replicas agreed in the last one, and only periodic entries have followed.
+// A node that restarts requests a tick, and so causes a comparison too.
+func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
+	if n.cfg.DigestEvery <= 0 {
+		<-ctx.Done()
+		return nil
+	}
+	t := time.NewTicker(n.cfg.DigestEvery)
+	defer t.Stop()
+	agreedAt, skipped := uint64(0), 0 // agreedAt is the logPosition of the last comparison that found no fault
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-t.C:
+		}
+		position := n.logPosition()
+		if position == agreedAt && skipped < maxSkippedDigests {
+			skipped++
+			continue
+		}
+		agreedAt, skipped = 0, 0
+		r, err := n.CompareDigests(ctx)
+		if err != nil && ctx.Err() == nil {
+			n.log.Warn("digests not compared", "err", err)
+		}
+		if err == nil && r.Equal && !slices.ContainsFunc(r.Nodes, func(d NodeDigest) bool { return d.Digest == "" }) {
+			agreedAt = position + 1 // the comparison has added one entry
+		}
+	}
+}
+
 // CompareDigests makes all replicas compute the digest of their state at the same log index, and
 // compares the digests. If a majority agrees, it raises AlarmDigest for each node that differs, and
 // that node stops serving. If all nodes agree, it clears those alarms. It fails with ErrNotLeader

@@ -31,6 +31,7 @@
 //	proposer.go    batching
 //	replica.go     the adapter between Raft and the state machine
 //	clocks.go      the cluster clock, and how the leader steers it
+//	ticks.go       when an idle leader writes an entry
 //	leadership.go  starting and stopping the leader's work
 //	reads.go       linearizable reads that do not write to the log
 //

@@ -125,7 +125,11 @@ func TestNoFalseFastFailover(t *testing.T) {
 	if l.raft.State() != raft.Leader {
 		t.Error("the leader was deposed")
 	}
-	if !f[1].replaceLeader(t.Context()) {
+	first := f[0]
+	if f[1].candidate().precedes(first.candidate()) {
+		first = f[1]
+	}
+	if !first.replaceLeader(t.Context()) {
 		t.Error("nobody would ever replace it: the test shows nothing")
 	}
 }

@@ -63,11 +63,11 @@ type NodeConfig struct {
 	SnapshotThreshold, TrailingLogs uint64
 	SnapshotInterval                time.Duration
 	Proposer                        ProposerConfig
-	// Tick is how long the leader waits without commands before it writes an empty entry to advance
-	// the cluster clock.
+	// Tick is how often an idle leader writes a log entry although nothing is due. If all nodes
+	// restart, the cluster clock lags by up to Tick more than their downtime, until it is stepped.
 	Tick time.Duration
-	// DigestEvery is how often the leader compares the digests of all replicas. 0 disables the
-	// comparison.
+	// DigestEvery is how often the leader compares the digests of all replicas, if the log has
+	// grown. 0 disables the comparison.
 	DigestEvery time.Duration
 	// DeadAfter is how long a server must be unreachable before the leader removes it.
 	DeadAfter time.Duration
@@ -106,7 +106,7 @@ func DefaultNodeConfig() NodeConfig {
 		// With a snapshot every 16,384 entries, a restart replays about that many entries.
 		SnapshotThreshold: 16_384, TrailingLogs: 32_768, SnapshotInterval: 30 * time.Second,
 		Proposer:    DefaultProposerConfig(),
-		Tick:        500 * time.Millisecond,
+		Tick:        30 * time.Second,
 		DigestEvery: time.Minute,
 		DeadAfter:   5 * time.Minute,
 
@@ -156,6 +156,7 @@ type Node struct {
 	configIndex        atomic.Uint64 // log index that must be committed before the node is ready; see isConfigCommitted
 	inboundClosed      chan struct{} // signaled when an inbound Raft connection has closed
 	elections          atomic.Uint64 // leader changes seen
+	periodicEntries    atomic.Uint64 // entries that this node proposed although nothing was due
 	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
 	lag                atomic.Int64  // ms of cluster clock lag behind the voters' median, as last measured as leader
 	closed             atomic.Bool
@@ -256,6 +257,7 @@ func (n *Node) openRaft() (err error) {
 		}
 		return fmt.Errorf("start raft: %w", err)
 	}
+	n.trans.AnnounceCommits(n.raft)
 	// After a recovery, the new generation may be recorded only in the snapshot that Raft has just
 	// restored.
 	n.replica.Query(func(m *fsm.Machine) {
@@ -345,7 +347,9 @@ func (n *Node) raftConfig() *raft.Config {
 	rc.LocalID = n.id
 	rc.HeartbeatTimeout, rc.ElectionTimeout = c.Heartbeat, c.Heartbeat
 	rc.LeaderLeaseTimeout = c.Heartbeat // reads do not rely on the lease; they confirm with a quorum
-	rc.CommitTimeout = min(c.Heartbeat/10, maxCommitTimeout)
+	// The transport announces commits, so CommitTimeout only retries the replication to a follower
+	// that was unreachable.
+	rc.CommitTimeout = min(c.Heartbeat/2, maxCommitTimeout)
 	rc.MaxAppendEntries = 512
 	rc.SnapshotThreshold, rc.TrailingLogs, rc.SnapshotInterval = c.SnapshotThreshold, c.TrailingLogs, c.SnapshotInterval
 	rc.ShutdownOnRemove = false // a removed node keeps running, to report its removal
@@ -354,9 +358,8 @@ func (n *Node) raftConfig() *raft.Config {
 	return rc
 }
 
-// maxCommitTimeout bounds how long a follower waits to learn that the last entry is committed when
-// no further entry follows.
-const maxCommitTimeout = 25 * time.Millisecond
+// maxCommitTimeout bounds raft.Config.CommitTimeout.
+const maxCommitTimeout = 500 * time.Millisecond
 
 // Run does the node's background work until ctx ends. It returns after all goroutines that it
 // started have exited.
@@ -405,7 +408,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	var work sync.WaitGroup
 	n.proposer.term = term
 	n.proposer.setAccepting(true)
-	work.Go(func() { n.proposer.lead(ctx, n.cfg.Tick) })
+	work.Go(func() { n.proposer.lead(ctx) })
 	defer func() {
 		n.leading.Store(false)
 		n.notifyLeaderChanged()
@@ -425,6 +428,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	g, gctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return n.members.Lead(gctx) })
 	g.Go(func() error { return n.steerClock(gctx) })
+	g.Go(func() error { return n.tickWhenDue(gctx) })
 	g.Go(func() error { return n.runAgent(gctx, term) })
 	g.Go(func() error { return n.compareDigestsPeriodically(gctx) })
 	g.Go(func() error { return n.autoRaiseVersion(gctx) })
@@ -484,26 +488,6 @@ func (n *Node) steerClock(ctx context.Context) error {
 			n.updateNameConflictAlarm(ctx)
 			n.updateSnapshotAlarm(ctx)
 		})
-}
-
-// compareDigestsPeriodically calls CompareDigests every NodeConfig.DigestEvery until ctx ends.
-func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
-	if n.cfg.DigestEvery <= 0 {
-		<-ctx.Done()
-		return nil
-	}
-	t := time.NewTicker(n.cfg.DigestEvery)
-	defer t.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-t.C:
-		}
-		if _, err := n.CompareDigests(ctx); err != nil && ctx.Err() == nil {
-			n.log.Warn("digests not compared", "err", err)
-		}
-	}
 }
 
 // Propose commits a command to the log and returns its result; see Proposer.Propose. It fails

@@ -16,6 +16,8 @@ import (
 type Peers interface {
 	// Stats returns a node's log position and wall clock.
 	Stats(ctx context.Context, address string) (PeerStats, error)
+	// Tick calls Node.Tick on the node at address.
+	Tick(ctx context.Context, address string) (lastIndex uint64, err error)
 	// Digest returns the digest of a node's state at a log index, or "" if the node has not
 	// computed it yet.
 	Digest(ctx context.Context, address string, index uint64) (string, error)
@@ -31,8 +33,9 @@ type Peers interface {
 type PeerStats struct {
 	ID                                string
 	LastTerm, LastIndex, AppliedIndex uint64
-	// Wall is the node's wall clock in Unix ms when it responded.
-	Wall         clock.Millis
+	// Wall is the node's wall clock and Clock is its estimate of the cluster clock, both in Unix ms,
+	// when it responded.
+	Wall, Clock  clock.Millis
 	NameConflict string     // describes another cluster with the same name; "" if none was seen
 	Newest       fsm.Format // newest log format that the node can read
 }
@@ -68,26 +71,41 @@ type voterSample struct {
 	offset clock.Millis // the voter's wall clock minus the cluster clock
 }
 
+// maxFollowerClockLag is how far a follower's estimate of the cluster clock may lag behind the
+// leader's clock, in addition to a round trip.
+const maxFollowerClockLag clock.Millis = 250
+
 // medianLag requests the voters' wall clocks and returns how far the cluster clock lags behind
 // their median. It returns false unless a majority of the voters, counting this node, responded. It
 // also updates n.voterStats.
+//
+// A follower that applied the last entry late, for example after a pause, estimates the cluster clock
+// too low until the next entry, and would set the clock back if it became the leader. medianLag
+// proposes a tick if it finds such a follower, whether or not that follower votes.
 func (n *Node) medianLag(ctx context.Context) (clock.Millis, bool) {
-	voters, others := n.voters()
+	voters, _ := n.voters()
+	others := slices.DeleteFunc(n.Members(), func(m MemberStatus) bool { return m.ServerID == string(n.id) || m.Replaced })
 	type answer struct {
-		id string
+		MemberStatus
 		voterSample
 	}
 	answers := queryVoters(ctx, others, func(ctx context.Context, m MemberStatus) (answer, error) {
 		before := n.clock.Now()
 		s, err := n.peers.Stats(ctx, m.GRPCAddress)
+		after := n.clock.Now()
+		if err == nil && s.AppliedIndex >= n.raft.LastIndex() && before-s.Clock > maxFollowerClockLag+after-before {
+			n.proposer.tick()
+		}
 		// Assume that the voter read its clock halfway through the round trip.
-		return answer{m.ServerID, voterSample{s, s.Wall - (before+n.clock.Now())/2}}, err
+		return answer{m, voterSample{s, s.Wall - (before+after)/2}}, err
 	})
 	lags := []clock.Millis{n.clock.WallOffset()}
 	samples := make(map[string]voterSample, len(answers))
 	for _, a := range answers {
-		lags = append(lags, a.offset)
-		samples[a.id] = a.voterSample
+		if a.Voter {
+			lags = append(lags, a.offset)
+			samples[a.ServerID] = a.voterSample
+		}
 	}
 	n.mu.Lock()
 	n.voterStats = samples

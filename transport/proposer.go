@@ -79,6 +79,7 @@ type Proposer struct {
 	bytes    int
 	flushAt  time.Time     // earliest linger deadline in the queue; zero to flush immediately
 	wakeup   chan struct{} // signaled when the queue may be non-empty
+	ticks    chan struct{} // signaled when an entry is wanted even without commands
 	paused   bool          // no batch is taken from the queue
 	inFlight int           // number of batches that were taken and have not completed
 	drained  chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
@@ -89,7 +90,19 @@ type Proposer struct {
 // time on the cluster clock for an entry.
 func NewProposer(cfg ProposerConfig, id uint64, apply func([]byte, time.Duration) raft.ApplyFuture, stamp func() clock.Millis) *Proposer {
 	oldest := func() fsm.Format { return fsm.OldestFormat }
-	return &Proposer{cfg: cfg, id: id, apply: apply, stamp: stamp, clusterVersion: oldest, wakeup: make(chan struct{}, 1)}
+	return &Proposer{
+		cfg: cfg, id: id, apply: apply, stamp: stamp, clusterVersion: oldest,
+		wakeup: make(chan struct{}, 1), ticks: make(chan struct{}, 1),
+	}
+}
+
+// tick makes lead propose another entry, which is empty if no command is queued. It does not wait.
+// A tick is never refused, and one that is requested before lead runs is kept until then.
+func (p *Proposer) tick() {
+	select {
+	case p.ticks <- struct{}{}:
+	default:
+	}
 }
 
 func (p *Proposer) signal() {
@@ -99,21 +112,17 @@ func (p *Proposer) signal() {
 	}
 }
 
-// lead proposes queued commands until ctx is cancelled by the loss of leadership. If there is no
-// command for the duration tick, it proposes an empty entry, because only entries advance the state
-// machine's clock and end windows.
+// lead proposes queued commands until ctx is cancelled by the loss of leadership.
 //
 // lead returns after all its entries in flight have completed. Commands that are still queued fail
 // with ErrNotLeader.
-func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
+func (p *Proposer) lead(ctx context.Context) {
 	slots := make(chan struct{}, p.cfg.InFlight)
 	var inFlight sync.WaitGroup
 	defer func() {
 		p.setAccepting(false)
 		inFlight.Wait()
 	}()
-	idle := time.NewTimer(tick)
-	defer idle.Stop()
 	var batch fsm.Batch
 	for {
 		select {
@@ -121,13 +130,12 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 			return
 		case slots <- struct{}{}:
 		}
-		idle.Reset(tick)
 		stamp := p.stamp
 		if mutant.Active(mutant.StampEarly) {
 			early := p.stamp()
 			stamp = func() clock.Millis { return early }
 		}
-		calls, ok := p.nextBatch(ctx, idle.C)
+		calls, ok := p.nextBatch(ctx)
 		if !ok {
 			return
 		}
@@ -162,10 +170,10 @@ func (p *Proposer) lead(ctx context.Context, tick time.Duration) {
 	}
 }
 
-// nextBatch waits for the next batch of calls. If tick fires while the queue is empty, it returns
+// nextBatch waits for the next batch of calls. If tick is called while the queue is empty, it returns
 // an empty batch, whose entry carries only a stamp. During a pause it keeps waiting. It returns
 // false when ctx ends.
-func (p *Proposer) nextBatch(ctx context.Context, tick <-chan time.Time) ([]*call, bool) {
+func (p *Proposer) nextBatch(ctx context.Context) ([]*call, bool) {
 	for tickDue := false; ; {
 		calls, rest := p.takeBatch(tickDue)
 		if len(calls) > 0 {
@@ -185,7 +193,7 @@ func (p *Proposer) nextBatch(ctx context.Context, tick <-chan time.Time) ([]*cal
 		select {
 		case <-ctx.Done():
 			return nil, false
-		case <-tick:
+		case <-p.ticks:
 			tickDue = true
 		case <-due:
 		case <-p.wakeup:

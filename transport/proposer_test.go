@@ -70,7 +70,7 @@ func newProposing(t testing.TB, n int, setup func(*rafttest.Node, *ProposerConfi
 		p.setAccepting(true)
 		go func() {
 			defer close(ended)
-			p.Proposer.lead(ctx, time.Hour)
+			p.Proposer.lead(ctx)
 		}()
 		p.stop = func() { cancel(); <-ended }
 		t.Cleanup(func() {
@@ -237,7 +237,7 @@ func queueing(t *testing.T, cfg ProposerConfig, stamp func() clock.Millis, f fun
 		p.setAccepting(true)
 		go func() {
 			defer close(ended)
-			p.lead(ctx, time.Hour)
+			p.lead(ctx)
 		}()
 		first := make(chan error, 1)
 		go func() {
@@ -551,45 +551,6 @@ func TestStepBeginsItsEntry(t *testing.T) {
 	})
 }
 
-// An idle leader writes one empty entry for each tick to advance the clock, and none while commands
-// arrive.
-func TestTicks(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		h := newHeldRaft(t)
-		begin := time.Now()
-		p := NewProposer(DefaultProposerConfig(), 1, func(e []byte, d time.Duration) raft.ApplyFuture {
-			f := h.apply(e, d)
-			h.release(len(h.seen()) - 1)
-			return f
-		}, func() clock.Millis { return clock.Millis(time.Since(begin).Milliseconds()) })
-		ctx, cancel := context.WithCancel(t.Context())
-		var lead sync.WaitGroup
-		p.setAccepting(true)
-		lead.Go(func() { p.lead(ctx, 500*time.Millisecond) })
-		time.Sleep(time.Minute + time.Millisecond)
-		e := h.seen()
-		if len(e) != 120 {
-			t.Errorf("%d entries in a silent minute, want 120", len(e))
-		}
-		for i := range e {
-			if len(e[i].Commands) != 0 || e[i].Stamp != clock.Millis(500*(i+1)) {
-				t.Fatalf("entry %d: %+v, want an empty one under %d", i, e[i], 500*(i+1))
-			}
-		}
-		for i := range 1000 {
-			if _, err := p.Propose(ctx, session(fmt.Sprint(i))); err != nil {
-				t.Fatal(err)
-			}
-			time.Sleep(100 * time.Millisecond)
-		}
-		if n := len(h.seen()) - len(e); n != 1000 {
-			t.Errorf("%d entries for 1000 commands, want no ticks between them", n)
-		}
-		cancel()
-		lead.Wait()
-	})
-}
-
 // Commands that may linger are proposed together with a command that may not, or when the earliest
 // linger deadline passes, or at the next tick.
 func TestLinger(t *testing.T) {
@@ -638,6 +599,7 @@ func TestLinger(t *testing.T) {
 
 		propose("d", 2*time.Hour, time.Hour)
 		time.Sleep(time.Hour)
+		p.tick()
 		goes("the clock needs an entry", 1)
 		wait.Wait()
 		stays("in the end", 4)

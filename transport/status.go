@@ -171,6 +171,14 @@ func (n *Node) Status() NodeStatus {
 // for other nodes.
 func (n *Node) ClusterTime() clock.Millis { return n.clock.Now() }
 
+// CurrentView returns a frozen view of the replica as of the current time on the cluster clock, for
+// reading only; see fsm.View.AdvanceClock. The caller must pass the view to Replica.Release.
+func (n *Node) CurrentView() *fsm.View {
+	v := n.replica.Freeze()
+	v.AdvanceClock(n.clock.Now())
+	return v
+}
+
 // Wall returns this machine's wall clock in Unix ms.
 func (n *Node) Wall() clock.Millis { return n.cfg.Clocks.Wall() }
 

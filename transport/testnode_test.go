@@ -257,8 +257,17 @@ func (c *testNodes) Stats(_ context.Context, address string) (PeerStats, error) 
 	s := n.Status()
 	return PeerStats{
 		ID: s.ID, LastTerm: s.LastTerm, LastIndex: s.LastIndex, AppliedIndex: s.AppliedIndex, Wall: s.Wall, Newest: fsm.NewestFormat,
-		NameConflict: s.NameConflict,
+		Clock: s.Clock, NameConflict: s.NameConflict,
 	}, nil
+}
+
+// Tick implements Peers.
+func (c *testNodes) Tick(_ context.Context, address string) (uint64, error) {
+	n, err := c.at(address)
+	if err != nil {
+		return 0, err
+	}
+	return n.Tick(), nil
 }
 
 // LeaderGone implements Peers.

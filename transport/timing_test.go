@@ -25,7 +25,7 @@ func TestTiming(t *testing.T) {
 	timed.setAccepting(true)
 	go func() {
 		defer close(ended)
-		timed.Proposer.lead(ctx, 1<<40)
+		timed.Proposer.lead(ctx)
 	}()
 	defer func() { cancel(); <-ended }()
 	for i := range 2*keptTimes + 3 {

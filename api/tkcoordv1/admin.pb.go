@@ -3840,7 +3840,9 @@ type StatsResponse struct {
 	NewestFormat uint32 `protobuf:"varint,6,opt,name=newest_format,json=newestFormat,proto3" json:"newest_format,omitempty"`
 	// Describes another cluster with the same name that the node has encountered. It is empty if
 	// there is none.
-	NameConflict  string `protobuf:"bytes,7,opt,name=name_conflict,json=nameConflict,proto3" json:"name_conflict,omitempty"`
+	NameConflict string `protobuf:"bytes,7,opt,name=name_conflict,json=nameConflict,proto3" json:"name_conflict,omitempty"`
+	// The node's estimate of the cluster clock, in Unix milliseconds.
+	ClockMs       int64 `protobuf:"varint,8,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3924,6 +3926,94 @@ func (x *StatsResponse) GetNameConflict() string {
 	return ""
 }
 
+func (x *StatsResponse) GetClockMs() int64 {
+	if x != nil {
+		return x.ClockMs
+	}
+	return 0
+}
+
+type TickRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TickRequest) Reset() {
+	*x = TickRequest{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TickRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TickRequest) ProtoMessage() {}
+
+func (x *TickRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
+func (*TickRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+}
+
+type TickResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The index of the last entry in the node's log before the requested one.
+	LastIndex     uint64 `protobuf:"varint,1,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TickResponse) Reset() {
+	*x = TickResponse{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TickResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TickResponse) ProtoMessage() {}
+
+func (x *TickResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
+func (*TickResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *TickResponse) GetLastIndex() uint64 {
+	if x != nil {
+		return x.LastIndex
+	}
+	return 0
+}
+
 type StateDigestRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Index         uint64                 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
@@ -3933,7 +4023,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3945,7 +4035,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3958,7 +4048,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -3977,7 +4067,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3989,7 +4079,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4002,7 +4092,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -4022,7 +4112,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4034,7 +4124,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4047,7 +4137,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -4068,7 +4158,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4080,7 +4170,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4093,7 +4183,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -4127,7 +4217,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4139,7 +4229,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4152,7 +4242,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -4192,7 +4282,8 @@ func (x *LeaderGoneRequest) GetLastIndex() uint64 {
 
 type LeaderGoneResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// True if the leader has no connection to this node, and its port refuses new connections.
+	// True if the leader has no connection to this node and its port refuses new connections, or if
+	// this node has received nothing from the leader for the heartbeat timeout.
 	Gone bool `protobuf:"varint,1,opt,name=gone,proto3" json:"gone,omitempty"`
 	// True if the caller should start the election, while this node waits.
 	CandidateGoesFirst bool `protobuf:"varint,2,opt,name=candidate_goes_first,json=candidateGoesFirst,proto3" json:"candidate_goes_first,omitempty"`
@@ -4202,7 +4293,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4214,7 +4305,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4227,7 +4318,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -4264,7 +4355,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4276,7 +4367,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4289,7 +4380,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -4349,7 +4440,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4361,7 +4452,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4374,7 +4465,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -4474,7 +4565,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4486,7 +4577,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4499,7 +4590,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -4654,7 +4745,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4666,7 +4757,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4679,7 +4770,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -4706,7 +4797,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4718,7 +4809,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4731,7 +4822,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -4751,7 +4842,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4763,7 +4854,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4776,7 +4867,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -5107,7 +5198,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xe3\x01\n" +
+	"\fStatsRequest\"\xfe\x01\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -5116,7 +5207,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\rapplied_index\x18\x04 \x01(\x04R\fappliedIndex\x12\x17\n" +
 	"\awall_ms\x18\x05 \x01(\x03R\x06wallMs\x12#\n" +
 	"\rnewest_format\x18\x06 \x01(\rR\fnewestFormat\x12#\n" +
-	"\rname_conflict\x18\a \x01(\tR\fnameConflict\"*\n" +
+	"\rname_conflict\x18\a \x01(\tR\fnameConflict\x12\x19\n" +
+	"\bclock_ms\x18\b \x01(\x03R\aclockMs\"\r\n" +
+	"\vTickRequest\"-\n" +
+	"\fTickResponse\x12\x1d\n" +
+	"\n" +
+	"last_index\x18\x01 \x01(\x04R\tlastIndex\"*\n" +
 	"\x12StateDigestRequest\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\"-\n" +
 	"\x13StateDigestResponse\x12\x16\n" +
@@ -5195,9 +5291,10 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x11GetClusterVersion\x12$.tkcoord.v1.GetClusterVersionRequest\x1a%.tkcoord.v1.GetClusterVersionResponse\x12f\n" +
 	"\x13RaiseClusterVersion\x12&.tkcoord.v1.RaiseClusterVersionRequest\x1a'.tkcoord.v1.RaiseClusterVersionResponse\x12E\n" +
 	"\bGetAudit\x12\x1b.tkcoord.v1.GetAuditRequest\x1a\x1c.tkcoord.v1.GetAuditResponse\x12?\n" +
-	"\x06Digest\x12\x19.tkcoord.v1.DigestRequest\x1a\x1a.tkcoord.v1.DigestResponse2\xe9\x03\n" +
+	"\x06Digest\x12\x19.tkcoord.v1.DigestRequest\x1a\x1a.tkcoord.v1.DigestResponse2\xa4\x04\n" +
 	"\x04Node\x12<\n" +
-	"\x05Stats\x12\x18.tkcoord.v1.StatsRequest\x1a\x19.tkcoord.v1.StatsResponse\x12N\n" +
+	"\x05Stats\x12\x18.tkcoord.v1.StatsRequest\x1a\x19.tkcoord.v1.StatsResponse\x129\n" +
+	"\x04Tick\x12\x17.tkcoord.v1.TickRequest\x1a\x18.tkcoord.v1.TickResponse\x12N\n" +
 	"\vStateDigest\x12\x1e.tkcoord.v1.StateDigestRequest\x1a\x1f.tkcoord.v1.StateDigestResponse\x12K\n" +
 	"\n" +
 	"LeaderGone\x12\x1d.tkcoord.v1.LeaderGoneRequest\x1a\x1e.tkcoord.v1.LeaderGoneResponse\x12]\n" +
@@ -5217,7 +5314,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_admin_proto_rawDescData
 }
 
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*BootstrapRequest)(nil),            // 0: tkcoord.v1.BootstrapRequest
 	(*ClusterSettings)(nil),             // 1: tkcoord.v1.ClusterSettings
@@ -5268,27 +5365,29 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*NodeDigest)(nil),                  // 46: tkcoord.v1.NodeDigest
 	(*StatsRequest)(nil),                // 47: tkcoord.v1.StatsRequest
 	(*StatsResponse)(nil),               // 48: tkcoord.v1.StatsResponse
-	(*StateDigestRequest)(nil),          // 49: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 50: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 51: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 52: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 53: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 54: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 55: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 56: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 57: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),                // 58: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 59: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 60: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 61: tkcoord.v1.Sharing.WeightsEntry
-	(*Leader)(nil),                      // 62: tkcoord.v1.Leader
-	(*ShareTerms)(nil),                  // 63: tkcoord.v1.ShareTerms
+	(*TickRequest)(nil),                 // 49: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 50: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 51: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 52: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 53: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 54: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 55: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 56: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 57: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 58: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 59: tkcoord.v1.AuditRecord
+	(*PolicyChange)(nil),                // 60: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 61: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 62: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 63: tkcoord.v1.Sharing.WeightsEntry
+	(*Leader)(nil),                      // 64: tkcoord.v1.Leader
+	(*ShareTerms)(nil),                  // 65: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	1,  // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
 	14, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
 	5,  // 2: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	62, // 3: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	64, // 3: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	10, // 4: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	11, // 5: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
 	21, // 6: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
@@ -5299,22 +5398,22 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	19, // 11: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
 	16, // 12: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
 	15, // 13: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	61, // 14: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
+	63, // 14: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
 	14, // 15: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
 	22, // 16: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	63, // 17: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	65, // 17: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
 	26, // 18: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
 	27, // 19: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
 	30, // 20: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
 	14, // 21: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	62, // 22: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	64, // 22: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
 	41, // 23: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
 	46, // 24: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	57, // 25: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	58, // 26: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	59, // 25: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	60, // 26: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
 	14, // 27: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
 	14, // 28: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	57, // 29: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	59, // 29: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
 	8,  // 30: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
 	0,  // 31: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
 	12, // 32: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
@@ -5324,39 +5423,41 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	31, // 36: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
 	35, // 37: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
 	37, // 38: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	51, // 39: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	53, // 39: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
 	39, // 40: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
 	42, // 41: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	55, // 42: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	57, // 42: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
 	44, // 43: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
 	47, // 44: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	49, // 45: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	53, // 46: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	3,  // 47: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	6,  // 48: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	59, // 49: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	9,  // 50: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	2,  // 51: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	13, // 52: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	34, // 53: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	29, // 54: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	25, // 55: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	32, // 56: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	36, // 57: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	38, // 58: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	52, // 59: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	40, // 60: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	43, // 61: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	56, // 62: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	45, // 63: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	48, // 64: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	50, // 65: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	54, // 66: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	4,  // 67: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	7,  // 68: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	60, // 69: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	50, // [50:70] is the sub-list for method output_type
-	30, // [30:50] is the sub-list for method input_type
+	49, // 45: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	51, // 46: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	55, // 47: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	3,  // 48: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	6,  // 49: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	61, // 50: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	9,  // 51: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	2,  // 52: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	13, // 53: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	34, // 54: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	29, // 55: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	25, // 56: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	32, // 57: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	36, // 58: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	38, // 59: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	54, // 60: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	40, // 61: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	43, // 62: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	58, // 63: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	45, // 64: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	48, // 65: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	50, // 66: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	52, // 67: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	56, // 68: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	4,  // 69: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	7,  // 70: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	62, // 71: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	51, // [51:72] is the sub-list for method output_type
+	30, // [30:51] is the sub-list for method input_type
 	30, // [30:30] is the sub-list for extension type_name
 	30, // [30:30] is the sub-list for extension extendee
 	0,  // [0:30] is the sub-list for field type_name
@@ -5374,7 +5475,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   62,
+			NumMessages:   64,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -688,6 +688,7 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 
 const (
 	Node_Stats_FullMethodName            = "/tkcoord.v1.Node/Stats"
+	Node_Tick_FullMethodName             = "/tkcoord.v1.Node/Tick"
 	Node_StateDigest_FullMethodName      = "/tkcoord.v1.Node/StateDigest"
 	Node_LeaderGone_FullMethodName       = "/tkcoord.v1.Node/LeaderGone"
 	Node_PrepareBootstrap_FullMethodName = "/tkcoord.v1.Node/PrepareBootstrap"
@@ -704,11 +705,14 @@ type NodeClient interface {
 	// Stats returns this node's position in the log, its wall clock and the newest log format that it
 	// reads.
 	Stats(ctx context.Context, in *StatsRequest, opts ...grpc.CallOption) (*StatsResponse, error)
+	// Tick makes the leader write a log entry, even if it has no commands. A follower that has applied
+	// that entry has caught up, and knows the cluster clock.
+	Tick(ctx context.Context, in *TickRequest, opts ...grpc.CallOption) (*TickResponse, error)
 	// StateDigest returns the digest of this node's state at a log index. It fails with NOT_FOUND if
 	// the node has not computed that digest yet.
 	StateDigest(ctx context.Context, in *StateDigestRequest, opts ...grpc.CallOption) (*StateDigestResponse, error)
-	// LeaderGone reports whether a leader's process has exited, as far as this node can tell. A
-	// follower asks in order to start an election without waiting for its election timeout.
+	// LeaderGone reports whether a leader has exited or is silent, as far as this node can tell. A
+	// follower asks in order to start an election without waiting for Raft's randomized timeout.
 	LeaderGone(ctx context.Context, in *LeaderGoneRequest, opts ...grpc.CallOption) (*LeaderGoneResponse, error)
 	// PrepareBootstrap asks this node to promise that it takes part in the bootstrap of one cluster,
 	// and in no other bootstrap for 30 s. It is safe to retry.
@@ -733,6 +737,16 @@ func (c *nodeClient) Stats(ctx context.Context, in *StatsRequest, opts ...grpc.C
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(StatsResponse)
 	err := c.cc.Invoke(ctx, Node_Stats_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *nodeClient) Tick(ctx context.Context, in *TickRequest, opts ...grpc.CallOption) (*TickResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(TickResponse)
+	err := c.cc.Invoke(ctx, Node_Tick_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -798,11 +812,14 @@ type NodeServer interface {
 	// Stats returns this node's position in the log, its wall clock and the newest log format that it
 	// reads.
 	Stats(context.Context, *StatsRequest) (*StatsResponse, error)
+	// Tick makes the leader write a log entry, even if it has no commands. A follower that has applied
+	// that entry has caught up, and knows the cluster clock.
+	Tick(context.Context, *TickRequest) (*TickResponse, error)
 	// StateDigest returns the digest of this node's state at a log index. It fails with NOT_FOUND if
 	// the node has not computed that digest yet.
 	StateDigest(context.Context, *StateDigestRequest) (*StateDigestResponse, error)
-	// LeaderGone reports whether a leader's process has exited, as far as this node can tell. A
-	// follower asks in order to start an election without waiting for its election timeout.
+	// LeaderGone reports whether a leader has exited or is silent, as far as this node can tell. A
+	// follower asks in order to start an election without waiting for Raft's randomized timeout.
 	LeaderGone(context.Context, *LeaderGoneRequest) (*LeaderGoneResponse, error)
 	// PrepareBootstrap asks this node to promise that it takes part in the bootstrap of one cluster,
 	// and in no other bootstrap for 30 s. It is safe to retry.
@@ -825,6 +842,9 @@ type UnimplementedNodeServer struct{}
 
 func (UnimplementedNodeServer) Stats(context.Context, *StatsRequest) (*StatsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Stats not implemented")
+}
+func (UnimplementedNodeServer) Tick(context.Context, *TickRequest) (*TickResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Tick not implemented")
 }
 func (UnimplementedNodeServer) StateDigest(context.Context, *StateDigestRequest) (*StateDigestResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method StateDigest not implemented")
@@ -876,6 +896,24 @@ func _Node_Stats_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(NodeServer).Stats(ctx, req.(*StatsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Node_Tick_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(TickRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NodeServer).Tick(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Node_Tick_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NodeServer).Tick(ctx, req.(*TickRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -980,6 +1018,10 @@ var Node_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Stats",
 			Handler:    _Node_Stats_Handler,
+		},
+		{
+			MethodName: "Tick",
+			Handler:    _Node_Tick_Handler,
 		},
 		{
 			MethodName: "StateDigest",

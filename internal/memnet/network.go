@@ -43,6 +43,8 @@ type Network struct {
 	loss float64
 	// extraLoss is the loss probability that Degrade added.
 	extraLoss float64
+	// messages is the result of Messages.
+	messages int
 }
 
 type link struct{ from, to string }
@@ -137,10 +139,18 @@ func (n *Network) Degrade(jitter time.Duration, loss float64) {
 	n.extraJitter, n.extraLoss = jitter, loss
 }
 
+// Messages returns the number of packets and writes to connections that the network has carried.
+func (n *Network) Messages() int {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.messages
+}
+
 // delay returns a random one-way delay for a message, including retransmissions.
 func (n *Network) delay(from, to string) time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	n.messages++
 	d := n.latency + time.Duration(n.rnd.ExpFloat64()*float64(n.jitter+n.extraJitter))
 	for range 5 {
 		if n.rnd.Float64() >= n.loss+n.extraLoss {

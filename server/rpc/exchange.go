@@ -22,9 +22,8 @@ func exchangeResponse(d *dispatcher, req *tkcoordv1.ExchangeRequest, a *transpor
 	return res, nil
 }
 
-// maxLinger bounds how long an exchange may wait to share a log entry with other commands. It is at
-// most half the interval between the entries of an idle log, so that the added delay does not
-// outweigh the saved work.
+// maxLinger bounds how long an exchange may wait to share a log entry with other commands. A longer
+// delay would outweigh the saved work.
 const maxLinger = 250 * time.Millisecond
 
 // linger returns how long the call may wait to share a log entry with other commands.

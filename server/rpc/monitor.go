@@ -68,7 +68,7 @@ func (m *Monitor) view() monitor.View {
 		slots += g.Inflight
 	}
 	return monitor.View{
-		At: int64(now), Node: m.node.ID(), Policies: c.policies, Guards: c.guards, Stats: c.fairStats(m.node.Replica()),
+		At: int64(now), Node: m.node.ID(), Policies: c.policies, Guards: c.guards, Stats: c.fairStats(m.node),
 		Health:   &monitor.Health{Backend: "raft", FailMode: m.failMode, Reachable: &reachable, LeaseTableSize: &slots},
 		Forecast: func(policy, key string) (strategy.Forecast, bool) { return m.forecast(policy, key, now) },
 	}
@@ -104,12 +104,12 @@ const (
 
 // fairStats returns, for each of the first maxStatPolicies fair policies, how its budget is divided
 // among its tenants.
-func (c *monitorConfig) fairStats(r *transport.Replica) (all []monitor.Stat) {
+func (c *monitorConfig) fairStats(n *transport.Node) (all []monitor.Stat) {
 	if !c.hasFair {
 		return nil
 	}
-	view := r.Freeze()
-	defer r.Release(view)
+	view := n.CurrentView()
+	defer n.Replica().Release(view)
 	shares := view.AllTenantUsage(maxStatTenants)
 	for _, s := range shares[:min(len(shares), maxStatPolicies)] {
 		v := monitor.TenantUsage{

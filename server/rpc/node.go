@@ -33,9 +33,15 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		LastIndex:    s.LastIndex,
 		AppliedIndex: s.AppliedIndex,
 		WallMs:       int64(s.Wall),
+		ClockMs:      int64(s.Clock),
 		NewestFormat: uint32(fsm.NewestFormat),
 		NameConflict: s.NameConflict,
 	}, nil
+}
+
+// Tick makes the leader write a log entry, for a follower that is catching up.
+func (n *Node) Tick(context.Context, *tkcoordv1.TickRequest) (*tkcoordv1.TickResponse, error) {
+	return &tkcoordv1.TickResponse{LastIndex: n.node.Tick()}, nil
 }
 
 // StateDigest returns the digest of this node's state at a log index.
@@ -106,9 +112,23 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 		LastIndex:    s.LastIndex,
 		AppliedIndex: s.AppliedIndex,
 		Wall:         clock.Millis(s.WallMs),
+		Clock:        clock.Millis(s.ClockMs),
 		Newest:       fsm.Format(min(s.NewestFormat, math.MaxUint8)),
 		NameConflict: s.NameConflict,
 	}, nil
+}
+
+// Tick implements transport.Peers.
+func (p Peers) Tick(ctx context.Context, address string) (uint64, error) {
+	conn, err := p.Forwarder.ConnTo(address)
+	if err != nil {
+		return 0, err
+	}
+	res, err := tkcoordv1.NewNodeClient(conn).Tick(ctx, &tkcoordv1.TickRequest{})
+	if err != nil {
+		return 0, fmt.Errorf("request a tick from %s: %w", address, err)
+	}
+	return res.LastIndex, nil
 }
 
 // Digest implements transport.Peers. It returns "" if the peer has no digest for the index yet.

@@ -14,7 +14,7 @@ func (a *Admin) GetOccupancy(ctx context.Context, req *tkcoordv1.GetOccupancyReq
 		if err := a.node.ReadBarrier(ctx); err != nil {
 			return nil, err
 		}
-		view := a.node.Replica().Freeze()
+		view := a.node.CurrentView()
 		defer a.node.Replica().Release(view)
 		return wire.GetOccupancyResponse(view, req)
 	})

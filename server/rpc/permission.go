@@ -80,6 +80,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Region_Forward_FullMethodName:  regionRoles,
 
 	tkcoordv1.Node_Stats_FullMethodName:            nodeRoles,
+	tkcoordv1.Node_Tick_FullMethodName:             nodeRoles,
 	tkcoordv1.Node_StateDigest_FullMethodName:      nodeRoles,
 	tkcoordv1.Node_LeaderGone_FullMethodName:       nodeRoles,
 	tkcoordv1.Node_PrepareBootstrap_FullMethodName: nodeRoles,

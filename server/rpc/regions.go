@@ -33,7 +33,7 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 			node.Replica().Query(func(m *fsm.Machine) { regions = m.Regions() })
 			var holdings []fsm.RegionHolding
 			if req.Holdings && len(regions) > 0 {
-				view := node.Replica().Freeze()
+				view := node.CurrentView()
 				defer node.Replica().Release(view)
 				holdings = view.RegionHoldings()
 			}

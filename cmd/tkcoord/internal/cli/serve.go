@@ -97,11 +97,11 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.contract.register(f)
 	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat,
 		"time without a heartbeat from the leader after which nodes start an election; a failover takes about twice this")
-	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "how long the leader waits without commands before it writes an empty log entry")
+	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "how often an idle leader writes a log entry although nothing expires")
 	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "entries after which a snapshot is taken")
 	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "entries kept after a snapshot for nodes that are behind")
 	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval, "how often --snapshot-threshold is checked")
-	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery, "how often all replicas are compared; 0 means never")
+	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery, "how often changed replicas are compared; 0 means never")
 	f.DurationVar(&o.tuning.DeadAfter, "dead-after", o.tuning.DeadAfter,
 		"how long a node must be unreachable before it is removed from the cluster")
 	f.DurationVar(&o.tuning.RaiseClusterVersionAfter, "raise-cluster-version-after", o.tuning.RaiseClusterVersionAfter,
@@ -129,7 +129,7 @@ func (o *serveOptions) validate() error {
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
 	t := &o.tuning
 	want(t.Heartbeat >= 50*time.Millisecond && t.Heartbeat <= 30*time.Second, "heartbeat", t.Heartbeat, "50ms to 30s")
-	want(t.Tick >= 10*time.Millisecond && t.Tick <= 10*time.Second, "tick", t.Tick, "10ms to 10s")
+	want(t.Tick >= 10*time.Millisecond && t.Tick <= 10*time.Minute, "tick", t.Tick, "10ms to 10m")
 	want(t.SnapshotThreshold >= 8, "snapshot-threshold", t.SnapshotThreshold, "at least 8")
 	want(t.SnapshotInterval >= 50*time.Millisecond, "snapshot-interval", t.SnapshotInterval, "at least 50ms")
 	want(t.DigestEvery == 0 || t.DigestEvery >= time.Second, "digest-every", t.DigestEvery, "0 or at least 1s")
