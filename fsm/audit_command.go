@@ -13,8 +13,8 @@ import (
 // Both happen in one command, so that the change is never applied without its record. A refused
 // command gets a record too, but a policy change that succeeds without changing anything gets none.
 type Audited struct {
-	// Command is the change to execute: a Policies, ChangeRegion or RaiseClusterVersion command. It
-	// is nil for a record of an action that is not a command of the state machine.
+	// Command is the change to execute: a Policies, ChangeRegion, SetBounds or RaiseClusterVersion
+	// command. It is nil for a record of an action that is not a command of the state machine.
 	Command Command
 	Note    AuditNote
 }

@@ -136,7 +136,8 @@ func drawCommand() *rapid.Generator[Command] {
 			return Bootstrap{ClusterID: text.Draw(t, "cluster"), Settings: Settings{
 				Rates:       clock.Rates{Drift: ppm.Draw(t, "drift"), Slew: ppm.Draw(t, "slew")},
 				MaxLeaseTTL: millis.Draw(t, "longest"), SessionIdle: millis.Draw(t, "idle"),
-				MaxBudgets: bound.Draw(t, "budgets"), MaxEdges: bound.Draw(t, "edges"), MaxHolders: bound.Draw(t, "holders"),
+				MaxBudgets: bound.Draw(t, "budgets"), MaxSessions: bound.Draw(t, "edges"), MaxHolders: bound.Draw(t, "holders"),
+				MaxTickets: bound.Draw(t, "tickets"), MaxSlots: bound.Draw(t, "slots"), MaxLeases: bound.Draw(t, "leases"),
 				MaxResponses: bound.Draw(t, "answers"), MaxAudits: bound.Draw(t, "audits"), MaxAuditBytes: bound.Draw(t, "auditBytes"),
 			}, At: millis.Draw(t, "at"), Policies: some(rapid.SliceOfN(pol, 0, 3).Draw(t, "policies")), AuditNote: note.Draw(t, "asked")}
 		case KindStep:
@@ -255,9 +256,9 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 		{"maximum lease TTL", settings(func(s *Settings) { s.MaxLeaseTTL = -1 }), "max_lease_ttl"},
 		{"session idle", settings(func(s *Settings) { s.SessionIdle = clock.MaxInstant + 1 }), "session_idle"},
 		{"budgets", settings(func(s *Settings) { s.MaxBudgets = -1 }), "max_budgets"},
-		{"edges", settings(func(s *Settings) { s.MaxEdges = -1 }), "max_edges"},
+		{"edges", settings(func(s *Settings) { s.MaxSessions = -1 }), "max_sessions"},
 		{"holders", settings(func(s *Settings) { s.MaxHolders = -1 }), "max_holders"},
-		{"responses", settings(func(s *Settings) { s.MaxResponses = -1 }), "max_answers"},
+		{"responses", settings(func(s *Settings) { s.MaxResponses = -1 }), "max_responses"},
 		{"step", Step{To: clock.MaxInstant + 1}, "to"},
 		{"step back", Step{To: -1}, "to"},
 		{"put", Policies{Put: make([]policy.Policy, maxPolicyBatch+1)}, "put"},

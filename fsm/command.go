@@ -45,6 +45,8 @@ const (
 
 	KindSequenced   Kind = 25
 	KindEndSequence Kind = 26
+	KindOnBehalf    Kind = 50
+	KindSetBounds   Kind = 51
 
 	KindSweep Kind = 60
 

@@ -35,8 +35,8 @@ type concurrencyEngine struct {
 	slotExpiries slotExpiryQueue
 	// queues orders the waiting tickets of each key, and all tickets by expiry time.
 	queues ticketQueues
-	// tombstoneOrder lists the IDs of the tickets that have a tombstone, oldest tombstone first.
-	tombstoneOrder []TicketID
+	// tombstoneOrder orders the tombstones of each caller by age.
+	tombstoneOrder tombstoneQueues
 	// shareExpiries orders the shared limits by the earliest time at which one of their shares may
 	// expire.
 	shareExpiries deadline.Heap[clock.Millis, sharedLimitID]

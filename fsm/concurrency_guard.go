@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"encoding/binary"
+	"math"
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/policy"
@@ -106,6 +107,7 @@ func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool)
 	} else if g.unused() {
 		e.dropGuard(p)
 	}
+	e.m.bounds.release(boundSlots, s.caller, 1)
 	e.slots.Delete(e.slotKey(fence))
 	if g.tickets+g.sharedLimits > 0 {
 		e.serveNext(g.id, "")
@@ -137,8 +139,8 @@ func (r *reader) guardState(c concurrency.Config) *guard {
 	}
 	g := &guard{
 		id:           r.id(),
-		inflight:     int64(r.count(maxSlots)),
-		tickets:      int64(r.count(maxTickets)),
+		inflight:     int64(r.count(math.MaxInt32)),
+		tickets:      int64(r.count(math.MaxInt32)),
 		sharedLimits: int64(r.id()),
 		reclaimed:    int64(r.int()),
 		retired:      r.bool(),

@@ -63,7 +63,7 @@ type ShareResponse struct {
 // exchangeWithReportsCommand is an Exchange that carries concurrency reports. The reports are
 // encoded and executed after the lease requests.
 var exchangeWithReportsCommand = commandSpec{
-	kind: KindConcurrencyReports,
+	kind: KindConcurrencyReports, chargesCaller: true,
 	read: func(r *reader) Command { return r.exchangeWithReports() },
 	skip: func(r *reader) { r.exchangeWithReports() },
 	run: func(m *Machine, r *reader, res *Result) error {
@@ -151,7 +151,7 @@ func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *s
 		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w",
 			p.guard.sharedLimits, p.Name, ErrExhausted)
 	}
-	if err := e.m.checkRecordCapacity(); err != nil {
+	if err := e.m.checkRecordCapacity(p); err != nil {
 		return nil, err
 	}
 	e.sharedLimits.Put(e.sharedLimitKey(p.guard.id, key), &sharedLimit{guard: p.guard.id, key: key})

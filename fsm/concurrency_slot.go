@@ -8,14 +8,15 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // SlotTTL is for how many ms, on the cluster clock, a slot is held after the Admit that took it,
 // and after each Heartbeat that renews it.
 const SlotTTL clock.Millis = 2000
 
-// maxSlots bounds the total number of slots of all policies. A slot takes about 150 bytes.
-const maxSlots = 1_000_000
+// maxInflight caps heldSlot.inflightAtStart.
+const maxInflight = 1_000_000
 
 // A heldSlot is the right of one client to have one request in flight. It is stored under its
 // fencing token.
@@ -31,6 +32,8 @@ type heldSlot struct {
 	start clock.Millis
 	// expiresAt is when the slot is reclaimed unless it is renewed, on the cluster clock.
 	expiresAt clock.Millis
+	// caller is the caller against whose part of Settings.MaxSlots the slot counts.
+	caller bound.Owner
 }
 
 // slotTable describes the table of held slots.
@@ -40,13 +43,14 @@ var slotTable = tableSpec[heldSlot]{
 	append: func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
 	read: func(_ *loader, r *reader) ([]byte, *heldSlot) {
 		return r.fixed(8), &heldSlot{
-			nonce: r.nonce(), guard: r.id(), inflightAtStart: int64(r.count(maxSlots)), start: r.millis(),
-			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))),
+			nonce: r.nonce(), guard: r.id(), inflightAtStart: int64(r.count(maxInflight)), start: r.millis(),
+			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))), caller: r.caller(),
 		}
 	},
 	validate: func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
 	owner:    func(s *heldSlot) uint32 { return s.guard },
 	tally:    func(c *counters, _ *heldSlot) { c.states++ },
+	charge:   func(_ *Machine, s *heldSlot) charge { return charge{boundSlots, s.caller, 1} },
 	onClockStep: func(s *heldSlot, before, now clock.Millis) {
 		s.start, s.expiresAt = s.start+now-before, s.expiresAt+now-before
 	},
@@ -129,16 +133,10 @@ func unhex(c byte) byte {
 	return 255
 }
 
-func (e *concurrencyEngine) checkSlotCapacity() error {
-	if e.slots.Len() >= maxSlots {
-		return fmt.Errorf("slots: the cluster holds %d, the maximum: %w", e.slots.Len(), ErrExhausted)
-	}
-	return nil
-}
-
 // addSlot stores a slot that the current command has taken, and returns its fencing token.
 func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 	fence := e.m.index<<positionBits | uint64(e.m.position)
+	s.caller = e.m.bounds.take(boundSlots, 1)
 	e.slots.Put(e.slotKey(fence), s)
 	e.slotExpiries.push(slotExpiry{s.expiresAt, fence}, e.slots)
 	return fence
@@ -149,7 +147,7 @@ func appendSlot(b []byte, s *heldSlot) []byte {
 	b = binary.AppendUvarint(b, uint64(s.guard))
 	b = binary.AppendUvarint(b, uint64(s.inflightAtStart))
 	b = binary.AppendUvarint(b, uint64(s.start))
-	return binary.AppendUvarint(b, uint64(s.expiresAt))
+	return appendCaller(binary.AppendUvarint(b, uint64(s.expiresAt)), s.caller)
 }
 
 func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {

@@ -69,7 +69,7 @@ var admitCommand = func() commandSpec {
 		return &Admit{Policy: string(v.policy), Key: string(v.key), Nonce: v.nonce}
 	}, func(m *Machine, c admitView) Result { return m.concurrency.admit(c) }))
 	c.nonceLen = len(Admit{}.Nonce)
-	return c
+	return chargeCaller(c)
 }()
 
 // A releaseView is a decoded Release whose id points into the log entry, which avoids a copy.
@@ -199,7 +199,7 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		e.recordRefusal(p, "", 1)
 		return Result{ResultDetails: ResultDetails{Admission: a}}
 	}
-	if err := e.checkSlotCapacity(); err != nil {
+	if err := e.m.bounds.check(boundSlots, 1); err != nil {
 		return Result{Err: err}
 	}
 	if p.Strategy != "" {
@@ -218,7 +218,7 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 	s := heldSlot{
 		nonce:           c.nonce,
 		guard:           g.id,
-		inflightAtStart: min(g.inflight+inShares, maxSlots),
+		inflightAtStart: min(g.inflight+inShares, maxInflight),
 		start:           e.m.now,
 		expiresAt:       e.m.now + SlotTTL,
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -13,15 +14,12 @@ import (
 // guess it and release the ticket.
 type TicketID [16]byte
 
-// These constants bound the lifetime and the number of tickets.
+// These constants bound the lifetime of tickets.
 const (
 	// MinTicketTTL and MaxTicketTTL are the bounds of Acquire.TTL, in ms. After a recovery, no
 	// permits are granted for at least MaxTicketTTL, so that all lost tickets have expired.
 	MinTicketTTL clock.Millis = 1000
 	MaxTicketTTL clock.Millis = 30_000
-	// maxTickets bounds the total number of tickets of all policies. A ticket takes about 250 bytes
-	// plus its key.
-	maxTickets = 100_000
 )
 
 // A ticket is one client's request for permits. It first holds the client's position in the queue,
@@ -42,6 +40,8 @@ type ticket struct {
 	expiresAt clock.Millis
 	// holder is the client's name, which is only for display.
 	holder string
+	// caller is the caller against whose part of Settings.MaxTickets the ticket counts.
+	caller bound.Owner
 }
 
 // ticketTable describes the table of tickets, which hold or wait for permits under a policy's
@@ -54,17 +54,18 @@ var ticketTable = tableSpec[ticket]{
 		b = binary.AppendUvarint(appendString(b, t.key), uint64(t.permits))
 		b = binary.AppendUvarint(b, t.order)
 		b = binary.AppendUvarint(b, t.token)
-		return appendString(binary.AppendUvarint(b, uint64(t.expiresAt)), t.holder)
+		return appendCaller(appendString(binary.AppendUvarint(b, uint64(t.expiresAt)), t.holder), t.caller)
 	},
 	read: func(_ *loader, r *reader) ([]byte, *ticket) {
 		return r.fixed(len(TicketID{})), &ticket{
 			guard: r.id(), key: r.string(MaxKeyLen), permits: r.permits(), order: r.uvarint(), token: r.uvarint(),
-			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + MaxTicketTTL))), holder: r.string(MaxEdgeIDLen),
+			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + MaxTicketTTL))), holder: r.string(MaxEdgeIDLen), caller: r.caller(),
 		}
 	},
 	validate:    func(m *Machine, key string, t *ticket) error { return m.concurrency.checkTicket(key, t) },
 	owner:       func(t *ticket) uint32 { return t.guard },
 	tally:       func(c *counters, _ *ticket) { c.states++ },
+	charge:      func(_ *Machine, t *ticket) charge { return charge{boundTickets, t.caller, 1} },
 	onClockStep: func(t *ticket, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
 		rebuild: func(m *Machine) { m.concurrency.rebuildQueues() },
@@ -110,6 +111,7 @@ const maxToken = 1 << 60
 func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
 	p := e.m.policies.Edit([]byte(e.m.names[t.guard]))
 	e.queues.remove(id, t)
+	e.m.bounds.release(boundTickets, t.caller, 1)
 	e.tickets.Delete(id[:])
 	p.guard.tickets--
 	if p.guard.retired && p.guard.unused() {
@@ -165,11 +167,13 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	case t == nil && !c.Wait && !e.permitsAvailable(p, c.Key, c.N):
 		e.recordRefusal(p, c.Key, c.N)
 		return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
-	case t == nil && e.tickets.Len() >= maxTickets:
-		return Result{Err: fmt.Errorf("ticket: %d callers hold permits or wait, the maximum: %w", maxTickets, ErrExhausted)}
 	case t == nil:
+		if err := e.m.bounds.check(boundTickets, 1); err != nil {
+			return Result{Err: err}
+		}
 		t = e.tickets.Put(c.Ticket[:], &ticket{
 			guard: p.guard.id, key: c.Key, permits: c.N, order: e.m.index<<positionBits | uint64(e.m.position), holder: c.Holder,
+			caller: e.m.bounds.take(boundTickets, 1),
 		})
 		p.guard.tickets++
 		e.queues.add(c.Ticket, t)

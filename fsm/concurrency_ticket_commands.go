@@ -85,11 +85,11 @@ func (r *reader) permits() int64 {
 	return n
 }
 
-var acquireCommand = newCommandSpec(KindAcquire, (*reader).acquire, asCommand,
-	func(m *Machine, c Acquire) Result { return m.concurrency.acquire(c) })
+var acquireCommand = chargeCaller(newCommandSpec(KindAcquire, (*reader).acquire, asCommand,
+	func(m *Machine, c Acquire) Result { return m.concurrency.acquire(c) }))
 
-var releaseTicketCommand = newCommandSpec(KindReleaseTicket, (*reader).releaseTicket, asCommand,
-	func(m *Machine, c ReleaseTicket) Result { return m.concurrency.releaseTicket(c) })
+var releaseTicketCommand = chargeCaller(newCommandSpec(KindReleaseTicket, (*reader).releaseTicket, asCommand,
+	func(m *Machine, c ReleaseTicket) Result { return m.concurrency.releaseTicket(c) }))
 
 // A Permit is the result of an Acquire. If Token is not 0, the client holds the permits. If Token
 // is 0 and TTL is positive, the ticket is waiting in the queue. If both are 0, the client neither

@@ -26,7 +26,10 @@ func TestTicketCostIsIndependentOfQueueLength(t *testing.T) {
 	}
 }
 
-// ticketCosts returns the CPU time of several operations on maxTickets tickets that are spread over
+// manyTickets is the most tickets that one caller can have with the default settings.
+const manyTickets = 100_000
+
+// ticketCosts returns the CPU time of several operations on manyTickets tickets that are spread over
 // the given number of keys.
 func ticketCosts(t *testing.T, keys int) map[string]time.Duration {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 1, true))
@@ -56,20 +59,20 @@ func ticketCosts(t *testing.T, keys int) map[string]time.Duration {
 	var snapshot bytes.Buffer
 	restore := func() {
 		m, err := Restore(bytes.NewReader(snapshot.Bytes()))
-		if err != nil || m.concurrency.tickets.Len() != maxTickets {
+		if err != nil || m.concurrency.tickets.Len() != manyTickets {
 			t.Fatalf("the tickets were not restored: %v", err)
 		}
 		j.m = m
 	}
 
-	measure("joining the queue", func() { forTickets(0, maxTickets, 1, acquire) })
+	measure("joining the queue", func() { forTickets(0, manyTickets, 1, acquire) })
 	if _, err := j.m.Freeze().WriteTo(&snapshot); err != nil {
 		t.Fatal(err)
 	}
 	measure("restoring", restore)
-	measure("releasing and granting", func() { forTickets(0, maxTickets/5, 1, release) })
-	measure("leaving the queue", func() { forTickets(maxTickets/4, maxTickets*3/4, 3, release) })
-	measure("finding positions", func() { forTickets(maxTickets*3/4, maxTickets, 1, acquire) })
+	measure("releasing and granting", func() { forTickets(0, manyTickets/5, 1, release) })
+	measure("leaving the queue", func() { forTickets(manyTickets/4, manyTickets*3/4, 3, release) })
+	measure("finding positions", func() { forTickets(manyTickets*3/4, manyTickets, 1, acquire) })
 	measure("deleting the policy", func() { j.apply(Policies{Delete: []string{"p"}}) })
 	restore()
 	j.now += MaxTicketTTL

@@ -1,17 +1,16 @@
 package fsm
 
 import (
-	"bytes"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
 	"testing"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/policy"
-	"pgregory.net/rapid"
 )
 
 // lockPolicy returns a policy with a fixed number of permits, which applies to each key if perKey
@@ -319,41 +318,5 @@ func TestAcquireAfterReleaseGetsNothing(t *testing.T) {
 	j.apply()
 	if j.m.concurrency.tombstones.Len() != 0 {
 		t.Errorf("%d tombstones have not expired", j.m.concurrency.tombstones.Len())
-	}
-}
-
-// At the bound the oldest tombstone is dropped, and a restored replica agrees on which one that is.
-func TestTombstonesAreBounded(t *testing.T) {
-	m := newJournal(t, DefaultSettings()).m
-	ticket := func(i int) (id TicketID) {
-		binary.BigEndian.PutUint64(id[:], uint64(2*maxTombstones-i))
-		return id
-	}
-	release := func(from, to int) {
-		var b Batch
-		for i := from; i < to; i++ {
-			b.Add(ReleaseTicket{ticket(i)})
-		}
-		if _, err := m.Apply(m.Index()+1, b.Finish(1000, 1), false); err != nil {
-			t.Fatal(err)
-		}
-	}
-	for i := 0; i < maxTombstones; i += 512 {
-		release(i, i+512)
-	}
-	var snapshot bytes.Buffer
-	if _, err := m.Freeze().WriteTo(&snapshot); err != nil {
-		t.Fatal(err)
-	}
-	m, err := Restore(&snapshot)
-	if err != nil {
-		t.Fatal(err)
-	}
-	release(maxTombstones, maxTombstones+3)
-	for i, want := range map[int]bool{0: false, 2: false, 3: true, maxTombstones + 2: true} {
-		id := ticket(i)
-		if got := m.concurrency.tombstones.Get(id[:]) != nil; got != want {
-			t.Errorf("ticket %d has a tombstone: %v, want %v", i, got, want)
-		}
 	}
 }

@@ -4,20 +4,18 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
-const (
-	// tombstoneTTL is for how many ms after its first release, on the cluster clock, a ticket
-	// cannot be created again, unless its tombstone is evicted earlier because of maxTombstones.
-	tombstoneTTL = MaxTicketTTL
-	// maxTombstones bounds the total number of tombstones of all policies. At the bound, a new one
-	// replaces the oldest.
-	maxTombstones = 1 << 16
-)
+// tombstoneTTL is for how many ms after its first release, on the cluster clock, a ticket cannot be
+// created again, unless its caller's later tombstones evict it earlier.
+const tombstoneTTL = MaxTicketTTL
 
 // A tombstone records that a ticket was released. A client that stops waiting cannot cancel an
 // Acquire that is still in flight, and its ReleaseTicket may reach the log first. Without the
@@ -29,6 +27,8 @@ type tombstone struct {
 	// order sorts tombstones that expire at the same time. It consists of the log index and the
 	// position within that entry of the ReleaseTicket command.
 	order uint64
+	// caller is the caller that released the ticket.
+	caller bound.Owner
 }
 
 // tombstoneTable describes the table of tombstones, whose keys are ticket ids.
@@ -36,13 +36,18 @@ var tombstoneTable = tableSpec[tombstone]{
 	name: "tombstone", record: recordTombstone, shards: edgeShards,
 	table: func(s *state) **cow.Table[tombstone] { return &s.concurrency.tombstones },
 	append: func(b []byte, key string, t *tombstone) []byte {
-		return binary.AppendUvarint(binary.AppendUvarint(append(b, key...), uint64(t.expiresAt)), t.order)
+		return appendCaller(binary.AppendUvarint(binary.AppendUvarint(append(b, key...), uint64(t.expiresAt)), t.order), t.caller)
 	},
 	read: func(_ *loader, r *reader) ([]byte, *tombstone) {
 		id := r.fixed(len(TicketID{}))
-		return id, &tombstone{expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + tombstoneTTL))), order: r.uvarint()}
+		return id, &tombstone{
+			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + tombstoneTTL))),
+			order:     r.uvarint(),
+			caller:    r.caller(),
+		}
 	},
 	validate:    func(m *Machine, id string, t *tombstone) error { return m.concurrency.checkTombstone(id, t) },
+	charge:      func(_ *Machine, t *tombstone) charge { return charge{boundTombstones, t.caller, 1} },
 	onClockStep: func(t *tombstone, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
 		ignoredByIdle: true,
@@ -51,34 +56,72 @@ var tombstoneTable = tableSpec[tombstone]{
 	},
 }
 
-// addTombstone records that a ticket was released, unless the ticket has a tombstone already.
+// tombstoneQueues orders the tombstones of each caller by age. It is derived from the table.
+type tombstoneQueues struct {
+	// byCaller lists the IDs of each caller's tombstones, oldest first. No list is empty.
+	byCaller map[bound.Owner][]TicketID
+	// expiries has one entry for each key of byCaller, at or before the expiry of its oldest tombstone.
+	expiries deadline.Heap[clock.Millis, bound.Owner]
+}
+
+func (q *tombstoneQueues) push(id TicketID, t *tombstone) {
+	if q.byCaller == nil {
+		q.byCaller = make(map[bound.Owner][]TicketID)
+	}
+	if _, ok := q.byCaller[t.caller]; !ok {
+		q.expiries.Push(t.expiresAt, t.caller)
+	}
+	q.byCaller[t.caller] = append(q.byCaller[t.caller], id)
+}
+
+// addTombstone records that a ticket was released, unless the ticket has a tombstone already. If the
+// caller has reached its part of the bound, the tombstone replaces that caller's oldest one. A caller
+// that has neither room nor a tombstone gets none.
 func (e *concurrencyEngine) addTombstone(id TicketID) {
 	if e.tombstones.Get(id[:]) != nil {
 		return
 	}
-	if e.tombstones.Len() >= maxTombstones {
-		e.dropOldestTombstone()
+	if caller := e.m.bounds.currentCaller(); !e.m.bounds.hasRoom(boundTombstones, 1) {
+		if len(e.tombstoneOrder.byCaller[caller]) == 0 {
+			return
+		}
+		e.dropOldestTombstone(caller)
 	}
-	e.tombstones.Put(id[:], &tombstone{expiresAt: e.m.now + tombstoneTTL, order: e.m.index<<positionBits | uint64(e.m.position)})
-	e.tombstoneOrder = append(e.tombstoneOrder, id)
+	e.tombstoneOrder.push(id, e.tombstones.Put(id[:], &tombstone{
+		expiresAt: e.m.now + tombstoneTTL, order: e.m.index<<positionBits | uint64(e.m.position),
+		caller: e.m.bounds.take(boundTombstones, 1),
+	}))
 }
 
-func (e *concurrencyEngine) dropOldestTombstone() {
-	e.tombstones.Delete(e.tombstoneOrder[0][:])
-	e.tombstoneOrder = e.tombstoneOrder[1:]
+// dropOldestTombstone removes the oldest tombstone of a caller. It may leave an empty list in
+// e.tombstoneOrder, which the calling function must fill or delete.
+func (e *concurrencyEngine) dropOldestTombstone(caller bound.Owner) {
+	ids := e.tombstoneOrder.byCaller[caller]
+	e.tombstones.Delete(ids[0][:])
+	e.tombstoneOrder.byCaller[caller] = ids[1:]
+	e.m.bounds.release(boundTombstones, caller, 1)
 }
 
 func (e *concurrencyEngine) expireTombstones() {
-	for len(e.tombstoneOrder) > 0 && e.tombstones.Get(e.tombstoneOrder[0][:]).expiresAt <= e.m.now {
-		e.dropOldestTombstone()
+	for q := &e.tombstoneOrder; q.expiries.Due(e.m.now); {
+		_, caller := q.expiries.Pop()
+		for len(q.byCaller[caller]) > 0 {
+			if at := e.tombstones.Get(q.byCaller[caller][0][:]).expiresAt; at > e.m.now {
+				q.expiries.Push(at, caller)
+				break
+			}
+			e.dropOldestTombstone(caller)
+		}
+		if len(q.byCaller[caller]) == 0 {
+			delete(q.byCaller, caller)
+		}
 	}
 }
 
 func (e *concurrencyEngine) rebuildTombstoneOrder() { e.tombstoneOrder = e.tombstonesByAge() }
 
-// tombstonesByAge returns the ids of the tickets that have a tombstone, in the order in which they
-// were released.
-func (e *concurrencyEngine) tombstonesByAge() []TicketID {
+// tombstonesByAge derives the queues of tombstones from the table.
+func (e *concurrencyEngine) tombstonesByAge() (q tombstoneQueues) {
 	var ids []TicketID
 	for id := range e.tombstones.Sorted() {
 		ids = append(ids, TicketID([]byte(id)))
@@ -87,13 +130,16 @@ func (e *concurrencyEngine) tombstonesByAge() []TicketID {
 		x, y := e.tombstones.Get(a[:]), e.tombstones.Get(b[:])
 		return cmp.Or(cmp.Compare(x.expiresAt, y.expiresAt), cmp.Compare(x.order, y.order))
 	})
-	return ids
+	for _, id := range ids {
+		q.push(id, e.tombstones.Get(id[:]))
+	}
+	return q
 }
 
 func (e *concurrencyEngine) checkTombstoneOrder() error {
-	if !slices.Equal(e.tombstoneOrder, e.tombstonesByAge()) {
-		return fmt.Errorf("the list of %d tombstones differs from the %d records, ordered by age",
-			len(e.tombstoneOrder), e.tombstones.Len())
+	have, want := &e.tombstoneOrder, e.tombstonesByAge()
+	if !maps.EqualFunc(have.byCaller, want.byCaller, slices.Equal) || have.expiries.Len() != want.expiries.Len() {
+		return fmt.Errorf("the queues of %d callers differ from the %d tombstones, ordered by age", len(have.byCaller), e.tombstones.Len())
 	}
 	return nil
 }

@@ -56,7 +56,8 @@ var checkCommand = allowIdempotent(commandSpec{
 			r.key()
 		}
 	},
-	run: (*Machine).runCheck, expect: (*Machine).expectCheck,
+	countDecisions: func(r reader) int { return r.checkHead().keys },
+	run:            (*Machine).runCheck, expect: (*Machine).expectCheck,
 })
 
 func (c *Check) append(b []byte) []byte {

@@ -11,6 +11,12 @@ type commandSpec struct {
 	allowsIdempotent bool
 	// allowsAudited is true if the command may be wrapped in an Audited.
 	allowsAudited bool
+	// chargesCaller is true if the command may create records that count against its caller's part of
+	// a bound. Only such a command may be wrapped in an OnBehalf.
+	chargesCaller bool
+	// countDecisions returns how many decisions the encoded command asks for, without advancing the
+	// reader. It is nil for commands that never have more than a few.
+	countDecisions func(reader) int
 	// nonceLen is the number of random bytes at the end of the encoded command. They differ between
 	// retries, so they are ignored when an Idempotent compares requests.
 	nonceLen int
@@ -57,6 +63,12 @@ func allowIdempotent(c commandSpec) commandSpec {
 // allowAudited returns c with allowsAudited set. It is for commands that an operator can request.
 func allowAudited(c commandSpec) commandSpec {
 	c.allowsAudited = true
+	return c
+}
+
+// chargeCaller returns c with chargesCaller set.
+func chargeCaller(c commandSpec) commandSpec {
+	c.chargesCaller = true
 	return c
 }
 
@@ -113,6 +125,9 @@ func (r *reader) decodeCommand() (Command, error) {
 func MinFormat(c Command) Format {
 	if idem, ok := c.(*Idempotent); ok {
 		return max(commands[KindIdempotent].since, MinFormat(idem.Command))
+	}
+	if b, ok := c.(*OnBehalf); ok {
+		return max(commands[KindOnBehalf].since, MinFormat(b.Command))
 	}
 	if a, ok := c.(*Audited); ok && a.Command != nil {
 		return max(commands[KindAudited].since, MinFormat(a.Command))

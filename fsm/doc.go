@@ -37,6 +37,7 @@
 //	idempotency_*   responses to requests with an idempotency key
 //	audit_*         the audit log
 //	region_*        this cluster's parent, its regions, and its escrows   escrow/region
+//	bounds_*        the records that each caller and policy holds         internal/bound
 //
 // The packages in the last column hold the arithmetic as pure functions and value types. The engines
 // store those values, decode commands, and enforce the bounds of the state.

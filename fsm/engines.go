@@ -26,6 +26,7 @@ type engines struct {
 	idempotency idempotencyEngine
 	audit       auditEngine
 	regions     regionEngine
+	bounds      boundEngine
 }
 
 // newEngines returns the engines of m. Their tables are nil until anyTable.open creates them.
@@ -40,6 +41,7 @@ func newEngines(m *Machine) engines {
 		idempotency: newIdempotencyEngine(m),
 		audit:       newAuditEngine(m),
 		regions:     newRegionEngine(m),
+		bounds:      newBoundEngine(m),
 	}
 }
 
@@ -59,6 +61,7 @@ var commandList = slices.Concat(
 	[]commandSpec{idempotentCommand},
 	[]commandSpec{auditedCommand},
 	regionCommands,
+	[]commandSpec{onBehalfCommand, setBoundsCommand},
 )
 
 // expireRecords removes the records that expire at an exact time. Examples are slots, tickets and

@@ -22,6 +22,7 @@ var enginePrefixes = map[string]string{
 	"concurrencyEngine": "concurrency_",
 	"idempotencyEngine": "idempotency_",
 	"auditEngine":       "audit_",
+	"boundEngine":       "bounds_",
 	"regionEngine":      "region_",
 }
 

@@ -42,7 +42,7 @@ func newGenerator(t *rapid.T, m *Machine) *generator {
 func tightSettings() Settings {
 	return Settings{
 		Rates: clock.DefaultRates(), MaxLeaseTTL: 40, SessionIdle: 400,
-		MaxBudgets: 7, MaxEdges: 3, MaxHolders: 3, MaxResponses: 5,
+		MaxBudgets: 7, MaxSessions: 3, MaxHolders: 3, MaxResponses: 5, MaxTickets: 40, MaxSlots: 40, MaxLeases: 1000,
 		MaxAudits: 4, MaxAuditBytes: 4000,
 	}
 }

@@ -17,8 +17,9 @@ import (
 // A denial is stored like any other response. But if the command fails with an error, as a whole or
 // for every key, nothing is stored, and the next Idempotent with the same Key executes the command
 // again. A recovery drops all stored responses. Each stored response weighs as much as its number
-// of decisions, and at least 1. While the total weight is at least Settings.MaxResponses, an
-// Idempotent with a new Key is refused with ErrExhausted.
+// of decisions, and at least 1. An Idempotent with a new Key is refused with ErrExhausted if its
+// response would exceed its caller's part of Settings.MaxResponses. The few parts of a Stack or a
+// Consume count as one for that check.
 type Idempotent struct {
 	Key     IdempotencyKey
 	Command Command // a *Check, *Stack, *Consume, *Reserve, *Debit or *Admit
@@ -43,7 +44,7 @@ func (c *Idempotent) Validate() error {
 func (*Idempotent) kind() Kind { return KindIdempotent }
 
 var idempotentCommand = commandSpec{
-	kind: KindIdempotent,
+	kind: KindIdempotent, chargesCaller: true,
 	read: func(r *reader) Command { return r.decodeIdempotent() },
 	skip: func(r *reader) { r.idempotent() },
 	run:  func(m *Machine, r *reader, res *Result) error { return m.idempotency.runIdempotent(r, res) },
@@ -114,7 +115,7 @@ func (r *reader) decodeIdempotent() *Idempotent {
 // runIdempotent executes the wrapped command and, unless the command fails with an error, stores
 // its response. If a response is already stored for the idempotency key, it replays that response
 // instead, or sets ErrOtherRequest if the response belongs to a different command. It sets
-// ErrExhausted, without executing the command, if no more responses can be stored.
+// ErrExhausted, without executing the command, if the caller has no room for the response.
 func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	o := r.idempotent()
 	if r.err != nil {
@@ -128,13 +129,17 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		e.replayResponse(a, res)
 		return nil
 	}
-	if n := e.decisions; n >= e.m.settings.MaxResponses {
-		res.Err = fmt.Errorf("idempotency keys: the cluster stores %d responses, the maximum (max_answers): %w", n, ErrExhausted)
+	wrapped, weight := o.command.command(), 1
+	if wrapped.countDecisions != nil {
+		weight = max(1, wrapped.countDecisions(*o.command))
+	}
+	if err := e.m.bounds.check(boundResponses, weight); err != nil {
+		res.Err = err
 		return nil
 	}
 	wanted := e.m.wantResults
 	e.m.wantResults = true // NB: Every replica stores the response, so followers need the result too.
-	err := o.command.command().run(e.m, o.command, res)
+	err := wrapped.run(e.m, o.command, res)
 	e.m.wantResults = wanted
 	if err != nil || res.isRefused() {
 		return err

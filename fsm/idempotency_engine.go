@@ -3,12 +3,12 @@ package fsm
 import (
 	"cmp"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // idempotencyEngine stores the responses to Idempotent commands, except errors, for IdempotencyTTL,
@@ -19,8 +19,7 @@ type idempotencyEngine struct {
 	responses *cow.Table[storedResponse] // by IdempotencyKey
 
 	// State that is derived from responses.
-	queue     responseQueue // the responses' keys, earliest expiry first
-	decisions int           // the responses' total weight, which Settings.MaxResponses bounds
+	queue responseQueue // the responses' keys, earliest expiry first
 
 	// Scratch memory.
 	reply  []byte           // an encoded response
@@ -39,6 +38,8 @@ type storedResponse struct {
 	// weight is how much the response counts against Settings.MaxResponses: the number of its
 	// decisions, but at least 1. It is derived from reply, and not written to snapshots.
 	weight uint32
+	// caller is the caller against whose part of Settings.MaxResponses the weight counts.
+	caller bound.Owner
 }
 
 // responseTable describes the table of stored responses.
@@ -49,7 +50,7 @@ var responseTable = tableSpec[storedResponse]{
 		b = append(b, key...)
 		b = binary.LittleEndian.AppendUint64(b, a.requestHash)
 		b = binary.AppendUvarint(b, uint64(a.expiresAt))
-		return appendString(b, a.reply)
+		return appendCaller(appendString(b, a.reply), a.caller)
 	},
 	read: func(l *loader, r *reader) ([]byte, *storedResponse) {
 		id := r.fixed(len(IdempotencyKey{}))
@@ -57,11 +58,13 @@ var responseTable = tableSpec[storedResponse]{
 			requestHash: r.u64(),
 			expiresAt:   clock.Millis(r.count(uint64(clock.MaxInstant + IdempotencyTTL))),
 			reply:       r.string(maxRecord),
+			caller:      r.caller(),
 		}
 		l.m.idempotency.setWeight(a)
 		return id, a
 	},
 	validate:    func(m *Machine, id string, a *storedResponse) error { return m.idempotency.checkResponse(id, a) },
+	charge:      func(_ *Machine, a *storedResponse) charge { return charge{boundResponses, a.caller, int(a.weight)} },
 	onClockStep: func(a *storedResponse, before, now clock.Millis) { a.expiresAt += now - before },
 	image:       images[storedResponse](func(img *Image) []ReplyImage { return img.Replies }),
 	hooks: hooks{
@@ -75,8 +78,8 @@ var responseTable = tableSpec[storedResponse]{
 func (e *idempotencyEngine) count() int { return e.responses.Len() }
 
 func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
+	a.caller = e.m.bounds.take(boundResponses, int(a.weight))
 	e.responses.Put(id, a)
-	e.decisions += int(a.weight)
 	e.queue.push(IdempotencyKey(id))
 }
 
@@ -97,7 +100,7 @@ func (e *idempotencyEngine) expireResponses() {
 		if a.expiresAt > e.m.now {
 			return
 		}
-		e.decisions -= int(a.weight)
+		e.m.bounds.release(boundResponses, a.caller, int(a.weight))
 		e.responses.Delete(id)
 		e.queue.next++
 	}
@@ -129,25 +132,22 @@ func (q *responseQueue) push(id IdempotencyKey) {
 	q.list = append(q.list, id)
 }
 
-// rebuildQueue recomputes e.queue and e.decisions from the stored responses.
+// rebuildQueue recomputes e.queue from the stored responses.
 func (e *idempotencyEngine) rebuildQueue() {
 	if e.responses.Len() == 0 && len(e.queue.list) == 0 {
 		return
 	}
-	e.queue, e.decisions = responseQueue{list: make([]IdempotencyKey, 0, e.responses.Len())}, 0
-	for id, a := range e.responses.Sorted() {
+	e.queue = responseQueue{list: make([]IdempotencyKey, 0, e.responses.Len())}
+	for id := range e.responses.Sorted() {
 		e.queue.list = append(e.queue.list, IdempotencyKey([]byte(id)))
-		e.decisions += int(a.weight)
 	}
 	slices.SortFunc(e.queue.list, func(a, b IdempotencyKey) int {
 		return cmp.Compare(e.responses.Get(a[:]).expiresAt, e.responses.Get(b[:]).expiresAt)
 	})
 }
 
-// checkQueue returns an error if e.queue or e.decisions does not match the stored responses.
+// checkQueue returns an error if e.queue does not match the stored responses.
 func (e *idempotencyEngine) checkQueue() error {
-	var errs []error
-	weight := 0
 	queued := make(map[IdempotencyKey]bool)
 	last := clock.Millis(0)
 	for _, id := range e.queue.list[e.queue.next:] {
@@ -157,14 +157,10 @@ func (e *idempotencyEngine) checkQueue() error {
 		}
 		queued[id], last = true, a.expiresAt
 	}
-	for _, a := range e.responses.Sorted() {
-		weight += int(a.weight)
+	if e.responses.Len() != len(queued) {
+		return fmt.Errorf("%d of %d responses are queued", len(queued), e.responses.Len())
 	}
-	if e.responses.Len() != len(queued) || weight != e.decisions {
-		errs = append(errs, fmt.Errorf("%d responses with %d decisions are counted as %d, and %d are queued",
-			e.responses.Len(), weight, e.decisions, len(queued)))
-	}
-	return errors.Join(errs...)
+	return nil
 }
 
 // checkResponse returns an error if a stored response cannot be decoded, or if its times, index or

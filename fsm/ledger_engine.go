@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -52,11 +54,14 @@ var budgetTable = tableSpec[budget]{
 	append: func(b []byte, key string, x *budget) []byte {
 		return appendDebt(appendBudget(appendString(b, key), x), x.debt)
 	},
-	touch:     func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
-	read:      (*loader).budget,
-	validate:  func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
-	owner:     func(b *budget) uint32 { return b.policy },
-	tally:     func(c *counters, b *budget) { c.add(&b.Ledger) },
+	touch:    func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
+	read:     (*loader).budget,
+	validate: func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
+	owner:    func(b *budget) uint32 { return b.policy },
+	tally:    func(c *counters, b *budget) { c.add(&b.Ledger) },
+	charge: func(m *Machine, b *budget) charge {
+		return charge{boundLeases, bound.Owner(m.names[b.policy]), b.Holders()}
+	},
 	expiresAt: func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
 	onRemove:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
@@ -163,6 +168,7 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
 		p.Counters.remove(&b.Ledger)
+		e.m.bounds.addLeases(p.Name, -b.Holders())
 		b.Ledger, b.debt = b.Next(s.Window, s.capacity), 0
 	}
 	b.maxLeaseTTL = uint32(p.maxLeaseTTL(e.m.settings))
@@ -171,29 +177,32 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 }
 
 // checkHolderCapacity returns an error if adding a holder to a budget would exceed the maximum
-// number of holders, or of keys if the budget is new. b is nil if the budget has no record yet, and
+// number of holders or leases, or of keys if the budget is new. b is nil if the budget has no record yet, and
 // live is true if b's ledger is open for the current window.
 func (e *ledgerEngine) checkHolderCapacity(p *policyState, b *budget, live bool) error {
 	switch {
 	case b == nil && (p.Kind == policy.Fair || p.Kind == policy.Meter):
 		// The key already counts against the policy's maxKeys through the tenant's account or the
 		// meter, so check only the cluster-wide bound.
-		return e.m.checkRecordCapacity()
+		return cmp.Or(e.m.checkRecordCapacity(p), e.m.bounds.checkLeases(p))
 	case b == nil:
-		return e.m.checkKeyCapacity(p)
+		return cmp.Or(e.m.checkKeyCapacity(p), e.m.bounds.checkLeases(p))
 	case live:
-		return e.checkHolderLimit(&b.Ledger)
+		return e.checkHolderLimit(p, &b.Ledger)
+	case b.Holders() == 0:
+		return e.m.bounds.checkLeases(p)
 	}
-	return nil
+	return nil // The new window frees the leases of the ended one.
 }
 
-// checkHolderLimit returns an error if a ledger has as many holders as the settings allow.
-func (e *ledgerEngine) checkHolderLimit(l *escrow.Ledger) error {
+// checkHolderLimit returns an error if a ledger has as many holders as the settings allow, or its
+// policy has reached its part of Settings.MaxLeases.
+func (e *ledgerEngine) checkHolderLimit(p *policyState, l *escrow.Ledger) error {
 	if l.Holders() >= e.m.settings.MaxHolders {
 		return fmt.Errorf("key: %d edges have requested it in window %v, the maximum: %w: %w",
 			l.Holders(), l.Window(), escrow.ErrTooManyHolders, ErrExhausted)
 	}
-	return nil
+	return e.m.bounds.checkLeases(p)
 }
 
 // forgetBudget is called when the sweep removes a budget. It subtracts the ledger from the policy's
@@ -203,6 +212,7 @@ func (e *ledgerEngine) checkHolderLimit(l *escrow.Ledger) error {
 func (e *ledgerEngine) forgetBudget(b *budget) {
 	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 	p.Counters.remove(&b.Ledger)
+	e.m.bounds.addLeases(p.Name, -b.Holders())
 	p.notBefore = max(p.notBefore, b.Window().End)
 }
 

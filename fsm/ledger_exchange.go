@@ -101,7 +101,7 @@ func (a *LeaseRequest) Validate() error {
 func creditsOutOfRange(c escrow.Credits) bool { return c < 0 || c > escrow.MaxCredits }
 
 var exchangeCommand = commandSpec{
-	kind: KindExchange,
+	kind: KindExchange, chargesCaller: true,
 	read: func(r *reader) Command { return r.decodeExchange() },
 	skip: func(r *reader) {
 		var a leaseRequestView

@@ -30,8 +30,8 @@ func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 	}
 	c := &p.Counters
 	c.remove(&b.Ledger)
-	before := b.Used()
-	if have, known := b.AllotmentOf(x.session); known || b.Holders() < e.m.settings.MaxHolders {
+	before, holders := b.Used(), b.Holders()
+	if have, known := b.AllotmentOf(x.session); known || e.checkHolderLimit(p, &b.Ledger) == nil {
 		if all := b.Outstanding() + a.used - have.Used; e.m.now < p.notBefore && all > p.Limit {
 			// The lost cluster granted all of these credits, so its limit was higher than the limit
 			// in the recovered state. Raise the capacity temporarily: the usage is not an
@@ -46,6 +46,7 @@ func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 		b.Take(left)
 	}
 	c.add(&b.Ledger)
+	e.m.bounds.addLeases(p.Name, b.Holders()-holders)
 	c.usedTotal = saturatingAdd(c.usedTotal, b.Used()-before)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 }
@@ -90,6 +91,7 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 			})
 			kept.debt = b.debt
 			p.Counters.add(&kept.Ledger)
+			e.m.bounds.addLeases(p.Name, kept.Holders())
 		}
 	}
 }

@@ -259,7 +259,7 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	c, h, have, capacity := &a.state.Counters, a.holder, a.have, a.supply.capacity
 	c.capacity.addSigned(capacity - b.Capacity())
 	b.SetCapacity(capacity)
-	outstanding, used := b.Outstanding(), b.Used()
+	outstanding, used, holders := b.Outstanding(), b.Used(), b.Holders()
 	after := escrow.Allotment{Granted: have.Granted, Returned: max(have.Returned, a.returned), Used: max(have.Used, a.used)}
 	if after != have {
 		if err := b.Report(h, a.returned, a.used); err != nil {
@@ -272,6 +272,7 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	if a.want > have.Granted {
 		after.Granted = b.Grant(h, b.Target(h, a.need, a.want))
 	}
+	e.m.bounds.addLeases(a.state.Name, b.Holders()-holders)
 	c.outstanding.addSigned(b.Outstanding() - outstanding)
 	c.used.addSigned(b.Used() - used)
 	c.addAllotmentChange(have, after)

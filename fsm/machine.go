@@ -147,7 +147,7 @@ func (m *Machine) Index() uint64 { return m.index }
 // ClusterID returns the cluster's ID, or "" before Bootstrap.
 func (m *Machine) ClusterID() string { return m.clusterID }
 
-// Settings returns the settings that the cluster was bootstrapped with, or zero before Bootstrap.
+// Settings returns the cluster's settings, or zero before Bootstrap.
 func (m *Machine) Settings() Settings { return m.settings }
 
 // Apply executes the log entry with the given Raft index, which must be greater than the index of
@@ -217,5 +217,7 @@ func (m *Machine) runNextCommand(res *Result) error {
 		// A valid log begins with Bootstrap.
 		return ErrNotInitialized
 	}
-	return c.run(m, &m.commands, res)
+	err := c.run(m, &m.commands, res)
+	res.Reached = m.bounds.takeReached()
+	return err
 }

@@ -15,7 +15,8 @@ import (
 //
 // An image lists every record that may come to exist, and the Exists field of each says whether it
 // does. An image omits state that has no effect on the results that the model checker examines,
-// such as the cluster id, alarms, the version of the policies, and counters.
+// such as the cluster id, alarms, the version of the policies, and counters. All of its records
+// belong to the anonymous caller.
 type Image struct {
 	// Index is the index of the last applied log entry, from which the fencing tokens of slots are
 	// derived.
@@ -43,6 +44,7 @@ func (m *Machine) Load(img *Image) error {
 	m.recovery, m.token = img.Recovery, 0
 	clear(m.names)
 	clear(m.orphans)
+	m.bounds.resetAll()
 	m.tokens.clearPools()
 	for _, t := range tables {
 		if err := t.loadAll(m, img); err != nil {
@@ -123,6 +125,9 @@ func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
 		}
 		if e.states != nil {
 			m.countState(e.owner(at))
+		}
+		if e.charge != nil {
+			m.bounds.add(e.charge(m, at))
 		}
 	}
 	if e.rebuild != nil {

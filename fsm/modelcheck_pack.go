@@ -52,6 +52,7 @@ func (m *Machine) Unpack(p Packed) error {
 	m.ledgers.clearForUnpack()
 	m.regions.clearForUnpack()
 	clear(m.names)
+	m.bounds.resetAll()
 	m.alarms = nil
 	l := loader{m: m, format: NewestFormat, records: make(map[uint32]int64)}
 	for r := (reader{buf: []byte(p.rest + p.Escrows)}); len(r.buf) > 0; {

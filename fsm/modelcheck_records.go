@@ -125,7 +125,7 @@ func (img *EdgeImage) key(*Machine) []byte { return []byte(img.ID) }
 func (img *EdgeImage) exists() bool { return img.Exists }
 
 func (img *EdgeImage) load(_ *Machine, s *session) error {
-	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Previous, img.Seq, img.LastSeenAt, false}
+	*s = session{img.Incarnation, img.Replaced, img.Holder, img.Previous, img.Seq, img.LastSeenAt, false, ""}
 	return nil
 }
 
@@ -324,7 +324,7 @@ func (s *SlotImage) key(m *Machine) []byte { return m.concurrency.slotKey(s.Fenc
 func (s *SlotImage) exists() bool { return s.Exists }
 
 func (s *SlotImage) load(m *Machine, v *heldSlot) error {
-	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End}
+	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End, ""}
 	if p := m.owner(s.Guard); p == nil || p.guard == nil || p.guard.id != s.Guard {
 		return fmt.Errorf("id %d is not that of a guard", s.Guard)
 	}

@@ -187,7 +187,7 @@ func (m *Machine) countKeyRecords() (n int) {
 }
 
 // checkKeyCapacity returns an error that wraps ErrExhausted if one more key would exceed the
-// policy's maxKeys or Settings.MaxBudgets. It also counts the attempt in m.newKeys.
+// policy's maxKeys or its part of Settings.MaxBudgets. It also counts the attempt in m.newKeys.
 func (m *Machine) checkKeyCapacity(p *policyState) error {
 	m.newKeys++
 	return m.checkKeyCapacityAfter(p, 0, 0)
@@ -210,17 +210,9 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, addedToPolicy, addedInTo
 	if keys >= int64(p.MaxKeys) {
 		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
 	}
-	return m.checkMaxBudgets(m.countKeyRecords() + addedInTotal)
+	return m.bounds.checkBudgets(p, addedToPolicy, addedInTotal)
 }
 
-// checkRecordCapacity returns an error if one more record would exceed Settings.MaxBudgets.
-func (m *Machine) checkRecordCapacity() error { return m.checkMaxBudgets(m.countKeyRecords()) }
-
-// checkMaxBudgets returns an error if n records leave no capacity for another one under
+// checkRecordCapacity returns an error if one more record would exceed the policy's part of
 // Settings.MaxBudgets.
-func (m *Machine) checkMaxBudgets(n int) error {
-	if n >= m.settings.MaxBudgets {
-		return fmt.Errorf("key: the cluster holds %d budgets, the maximum: %w", n, ErrExhausted)
-	}
-	return nil
-}
+func (m *Machine) checkRecordCapacity(p *policyState) error { return m.bounds.checkBudgets(p, 0, 0) }

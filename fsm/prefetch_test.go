@@ -59,7 +59,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "0cdf5956c4f783da47ecb93fdc2c29102cd59ea7c6e0f79cd18584a83c91d71d"
+	const want = "49ff653c7e86fb21f8fc438fc70ea67960e37926583de77145e7f725085fa195"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.count(), m.idempotency.count())

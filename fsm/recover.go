@@ -185,6 +185,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.alarms = nil
 	m.outcome.AlarmsChanged, m.outcome.Stepped = true, true
 	clear(m.orphans)
+	m.bounds.resetAll()
 	for _, t := range tables {
 		if t == anyTable(&policyTable) || t == anyTable(&auditTable) {
 			continue

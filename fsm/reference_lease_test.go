@@ -54,7 +54,8 @@ func (r *reference) settle(
 		if m.policies.Get([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= int64(p.MaxKeys) {
 			return LeaseResponse{Err: ErrExhausted}, nil
 		}
-		if int64(m.ledgers.budgets.Len())+keys[""] >= int64(r.settings.MaxBudgets) {
+		free := int64(r.settings.MaxBudgets-m.ledgers.budgets.Len()) - keys[""]
+		if m.policies.Get([]byte(a.Policy)).Counters.keys+keys[a.Policy] >= 4*free {
 			return LeaseResponse{Err: ErrExhausted}, nil
 		}
 		keys[a.Policy]++

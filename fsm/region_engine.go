@@ -99,8 +99,8 @@ var (
 
 // regionCommands are the commands about parents and regions.
 var regionCommands = []commandSpec{
-	newCommandSpec(KindRegionExchange, (*reader).regionExchange, asCommand,
-		func(m *Machine, c *RegionExchange) Result { return m.regions.runExchange(c) }),
+	chargeCaller(newCommandSpec(KindRegionExchange, (*reader).regionExchange, asCommand,
+		func(m *Machine, c *RegionExchange) Result { return m.regions.runExchange(c) })),
 	allowAudited(newCommandSpec(KindChangeRegion, (*reader).changeRegion, asCommand,
 		func(m *Machine, c ChangeRegion) Result { return m.regions.changeRegion(c) })),
 	newCommandSpec(KindParentReply, (*reader).parentReply, asCommand,

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -25,6 +26,8 @@ type regionEscrow struct {
 // escrowSums holds the totals over all stored escrows of one policy, for status queries and for the
 // bound on the number of keys.
 type escrowSums struct {
+	// bounds counts the holders of the escrows as leases of the policy.
+	bounds *boundEngine
 	policy string
 	// keys is the number of escrows.
 	keys int64
@@ -44,6 +47,9 @@ var escrowTable = tableSpec[regionEscrow]{
 			return fmt.Errorf("escrow %q %w", key, err)
 		}
 		return nil
+	},
+	charge: func(_ *Machine, s *regionEscrow) charge {
+		return charge{boundLeases, bound.Owner(s.sums.policy), s.Holders()}
 	},
 	isExpired: func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.regions.parent, m.now) },
 	onRemove: func(m *Machine, s *regionEscrow) {
@@ -161,6 +167,12 @@ func (e *regionEngine) returnCredits(c ReturnCredits) Result {
 
 // addToSums adds the escrow to the totals of its policy. removeFromSums reverses that.
 func (s *regionEscrow) addToSums() {
+	s.addCreditsToSums()
+	s.sums.bounds.addLeases(s.sums.policy, s.Holders())
+}
+
+// addCreditsToSums is addToSums for an escrow from a snapshot, whose leases the loader counts.
+func (s *regionEscrow) addCreditsToSums() {
 	s.sums.keys++
 	s.sums.held.add(s.Held())
 	s.sums.outstanding.add(s.Outstanding())
@@ -168,6 +180,7 @@ func (s *regionEscrow) addToSums() {
 }
 
 func (s *regionEscrow) removeFromSums() {
+	s.sums.bounds.addLeases(s.sums.policy, -s.Holders())
 	s.sums.keys--
 	s.sums.held.sub(s.Held())
 	s.sums.outstanding.sub(s.Outstanding())
@@ -176,9 +189,17 @@ func (s *regionEscrow) removeFromSums() {
 
 func (e *regionEngine) sumsOf(name string) *escrowSums {
 	if e.sums[name] == nil {
-		e.sums[name] = &escrowSums{policy: name}
+		e.sums[name] = &escrowSums{policy: name, bounds: &e.m.bounds}
 	}
 	return e.sums[name]
+}
+
+// countEscrows returns the number of keys of a policy that have an escrow.
+func (e *regionEngine) countEscrows(name string) int64 {
+	if s := e.sums[name]; s != nil {
+		return s.keys
+	}
+	return 0
 }
 
 // resetEmptySums clears the totals of all policies if the escrows table is empty, as it is after a
@@ -239,6 +260,6 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 		Retention: region.Retention{GrantEnd: r.millis(), StepMargin: r.millis(), MinimumEnd: r.millis()},
 		Upstream:  r.upstream(),
 	}}
-	s.addToSums()
+	s.addCreditsToSums()
 	return key, s
 }

@@ -77,10 +77,10 @@ func (e *regionEngine) checkEscrowCapacity(p *policyState) error {
 	e.m.newKeys++
 	// The root enforces maxKeys. A region forgets keys later than the root does, so it allows twice
 	// as many.
-	if s := e.sums[p.Name]; s != nil && s.keys >= 2*int64(p.MaxKeys) {
-		return fmt.Errorf("key: this region has escrows of %d keys of policy %q, twice its maxKeys: %w", s.keys, p.Name, ErrExhausted)
+	if n := e.countEscrows(p.Name); n >= 2*int64(p.MaxKeys) {
+		return fmt.Errorf("key: this region has escrows of %d keys of policy %q, twice its maxKeys: %w", n, p.Name, ErrExhausted)
 	}
-	return e.m.checkRecordCapacity()
+	return e.m.checkRecordCapacity(p)
 }
 
 // findSupply implements source. The supply consists of the credits that the region holds in escrow
@@ -148,7 +148,7 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 		return 0, nil
 	}
 	if !known {
-		if err := e.m.ledgers.checkHolderLimit(&o.Ledger); err != nil {
+		if err := e.m.ledgers.checkHolderLimit(p, &o.Ledger); err != nil {
 			return 0, err
 		}
 	}

@@ -213,6 +213,9 @@ func (e *regionEngine) resetHolder(as escrow.Holder) {
 		e.m.sessions.endAll()
 	}
 	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}
+	for _, s := range e.escrows.Sorted() {
+		s.removeFromSums()
+	}
 	e.escrows.Clear()
 	e.resetEmptySums()
 	e.m.concurrency.dropRegionShares()

@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // drawLog generates a log of n entries with a few commands each, starting with a Bootstrap. It also
@@ -24,7 +25,7 @@ func drawLog(t *rapid.T, n int, settings Settings) (log [][]byte, m *Machine) {
 	entry := func(cmds ...Command) {
 		var b Batch
 		for _, c := range cmds {
-			b.Add(c)
+			b.Add(OnBehalfOf(pick(s, "caller", "", "shop", bound.Named("eu").Member("shop")), c))
 		}
 		log = append(log, b.Finish(s.stamp(), 7))
 		out, err := m.Apply(uint64(2*len(log)), log[len(log)-1], true)
@@ -176,7 +177,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 		// Raise the size limits, because a key that is refused at a limit may be accepted a little
 		// later.
 		wide := tightSettings()
-		wide.MaxBudgets, wide.MaxEdges, wide.MaxHolders = 1000, 1000, 1000
+		wide.MaxBudgets, wide.MaxSessions, wide.MaxHolders = 1000, 1000, 1000
 		_, m := drawLog(rt, 10, wide)
 		// Keep the sessions alive. Once a session is swept, an exchange that it would have refused
 		// starts a new holder.

@@ -450,7 +450,7 @@ func TestSlotExpiryQueueStaysShort(t *testing.T) {
 	}
 }
 
-// TestRequestBounds checks that a new key or slot is refused at each size limit, and that existing
+// TestRequestBounds checks that a new key is refused at each size limit, and that existing
 // ones keep working.
 func TestRequestBounds(t *testing.T) {
 	s := DefaultSettings()
@@ -478,21 +478,6 @@ func TestRequestBounds(t *testing.T) {
 	r = j.apply(&Admit{Policy: "both", Key: "k"}).Results[0]
 	if !errors.Is(r.Err, ErrExhausted) || r.Admission != nil || j.m.concurrency.slots.Len() != 0 {
 		t.Errorf("admitted without a record: %+v, %d slots", r, j.m.concurrency.slots.Len())
-	}
-	j.now = 2000
-	for range 64 {
-		j.apply()
-	}
-	if n := j.m.concurrency.slots.Len(); n != 0 {
-		t.Fatalf("%d slots have not expired", n)
-	}
-	for fence := range uint64(maxSlots) {
-		j.m.concurrency.slots.Put(j.m.concurrency.slotKey(fence), &heldSlot{})
-	}
-	r = j.apply(&Admit{Policy: "both", Key: "k"}).Results[0]
-	j.m.concurrency.slots.Clear()
-	if !errors.Is(r.Err, ErrExhausted) || j.m.countKeyRecords() != 0 {
-		t.Errorf("one slot above the bound: %+v, %d records", r, j.m.countKeyRecords())
 	}
 }
 

@@ -69,6 +69,10 @@ type Result struct {
 	KeyErrs []error
 	ResultDetails
 
+	// Reached is not nil if the command, or one of its keys or lease requests, found that its caller or
+	// policy has reached its part of a bound. It is for logs and metrics, and is not stored.
+	Reached *bound.Error
+
 	// First is not nil if this Result replays the stored response to an earlier Idempotent.
 	First *FirstExecution
 }

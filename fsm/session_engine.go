@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // sessionEngine keeps the session of each edge and region. A session identifies the holder to which
@@ -39,6 +40,8 @@ type session struct {
 	// isRegion is true for the session of a region, which never expires. It is derived from the
 	// edge ID.
 	isRegion bool
+	// caller is the caller that opened the session, against whose part of Settings.MaxSessions it counts.
+	caller bound.Owner
 }
 
 // sessionTable describes the table of sessions, which is keyed by edge ID.
@@ -58,7 +61,8 @@ var sessionTable = tableSpec[session]{
 		}
 		return s.lastSeenAt + m.settings.SessionIdle + 1
 	},
-	onRemove:    func(*Machine, *session) {},
+	onRemove:    func(m *Machine, s *session) { m.bounds.release(boundSessions, s.caller, 1) },
+	charge:      func(_ *Machine, s *session) charge { return charge{boundSessions, s.caller, 1} },
 	onClockStep: func(s *session, before, now clock.Millis) { s.lastSeenAt += now - before },
 	image:       images[session](func(img *Image) []EdgeImage { return img.Edges }),
 	hooks: hooks{
@@ -82,7 +86,7 @@ type caller struct {
 // sent, or 0 if it has none. The rules are:
 //
 //   - An unknown edge that claims no session gets a new session, and so becomes a new holder. It is
-//     refused with ErrExhausted if there are already Settings.MaxEdges sessions.
+//     refused with ErrExhausted if its caller has reached its part of Settings.MaxSessions.
 //   - If the same incarnation retries without claiming a session, it gets the same session.
 //   - A new incarnation that claims no session replaces the previous one. The session remembers the
 //     last four replaced incarnations and refuses them with ErrReplaced, so that a late message
@@ -94,13 +98,14 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 		if claimed != 0 {
 			return caller{}, fmt.Errorf("session: %d of edge_id %q has ended: %w", claimed, id, ErrSession)
 		}
-		if e.edges.Len() >= e.m.settings.MaxEdges {
-			return caller{}, fmt.Errorf("edge_id: there are %d edges, the maximum: %w", e.edges.Len(), ErrExhausted)
+		if err := e.m.bounds.check(boundSessions, 1); err != nil {
+			return caller{}, err
 		}
 		s = e.edges.Put(id, &session{
 			incarnation: incarnation,
 			holder:      e.newHolder(),
 			isRegion:    bytes.HasPrefix(id, []byte(regionIDPrefix)),
+			caller:      e.m.bounds.take(boundSessions, 1),
 		})
 	}
 	if s.incarnation != incarnation {
@@ -157,11 +162,19 @@ func (e *sessionEngine) lookUp(id string) (s session, ok bool) {
 func (e *sessionEngine) expect(id []byte) { e.edges.ExpectKey(id) }
 
 // end ends the session of an edge or a region, if it has one.
-func (e *sessionEngine) end(id string) { e.edges.Delete([]byte(id)) }
+func (e *sessionEngine) end(id string) {
+	if s := e.edges.Get([]byte(id)); s != nil {
+		e.m.bounds.release(boundSessions, s.caller, 1)
+		e.edges.Delete([]byte(id))
+	}
+}
 
 // endAll ends the sessions of all edges and regions of this cluster, so that they must start new
 // ones.
-func (e *sessionEngine) endAll() { e.edges.Clear() }
+func (e *sessionEngine) endAll() {
+	e.edges.Clear()
+	e.m.bounds.reset(boundSessions)
+}
 
 func appendSession(b []byte, s *session) []byte {
 	b = binary.LittleEndian.AppendUint64(b, s.incarnation)
@@ -171,7 +184,7 @@ func appendSession(b []byte, s *session) []byte {
 	b = binary.AppendUvarint(b, uint64(s.holder))
 	b = binary.AppendUvarint(b, uint64(s.previous))
 	b = binary.AppendUvarint(b, s.seq)
-	return binary.AppendUvarint(b, uint64(s.lastSeenAt))
+	return appendCaller(binary.AppendUvarint(b, uint64(s.lastSeenAt)), s.caller)
 }
 
 func (r *reader) session() *session {
@@ -183,6 +196,7 @@ func (r *reader) session() *session {
 	s.previous = escrow.HolderID(r.uvarint())
 	s.seq = r.uvarint()
 	s.lastSeenAt = r.millis()
+	s.caller = r.caller()
 	return s
 }
 

@@ -3,12 +3,14 @@ package fsm
 import (
 	"encoding/binary"
 	"fmt"
+	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Settings are cluster-wide parameters. They are fixed when the cluster is bootstrapped, because
-// all nodes and edges must use the same values.
+// Settings are cluster-wide parameters. They are part of the replicated state, because all nodes and
+// edges must use the same values. Bootstrap sets them, and SetBounds can change those that
+// Settings.Limits lists.
 type Settings struct {
 	// Rates bounds the drift of monotonic clocks and the slew of the cluster clock.
 	Rates clock.Rates
@@ -22,15 +24,21 @@ type Settings struct {
 	// session. The sessions of regions never expire. A removed session's credits stay outstanding
 	// until their windows end.
 	SessionIdle clock.Millis
-	// The next four fields bound the size of the state. Once a bound is reached, a command, key or
-	// lease request that needs another record is refused with ErrExhausted.
-	MaxBudgets int // per-key records, such as budgets and rate states, over all policies
-	MaxEdges   int // sessions
-	MaxHolders int // holders of one budget in one window
-	// MaxResponses is the number of stored decisions at which new Idempotent commands are refused.
-	// One response with many decisions may take the total above it. Each decision takes about 150
-	// bytes of memory, and is kept for IdempotencyTTL.
+	// The next six fields bound the size of the state. Each bound is divided among callers or
+	// policies (see boundEngine), of which one alone can take 80 %. A command, key or lease request
+	// that needs another record beyond its part is refused with ErrExhausted.
+	MaxSessions int // of edges and regions
+	// MaxResponses bounds the decisions in the stored responses to Idempotent commands. Each decision
+	// takes about 150 bytes of memory, and is kept for IdempotencyTTL.
 	MaxResponses int
+	MaxTickets   int // each takes about 250 bytes plus its key; also bounds the tombstones
+	MaxSlots     int // each takes about 150 bytes
+	MaxBudgets   int // per-key records, such as budgets and rate states, over all policies
+	MaxLeases    int // the sum, over all budgets and escrows, of their holders
+	// MaxHolders bounds the holders of one budget in one window, and so the time that an operation on
+	// one ledger can take. It is not divided, because it affects only the callers of that key, and each
+	// of them can spend the whole budget anyway.
+	MaxHolders int
 	// MaxAudits and MaxAuditBytes bound the number and the total size of the retained audit
 	// records. The oldest records are dropped first, and the newest one is always kept. Records of
 	// denied requests are retained separately, up to a tenth of each bound.
@@ -43,10 +51,13 @@ func DefaultSettings() Settings {
 		Rates:         clock.DefaultRates(),
 		MaxLeaseTTL:   600_000,
 		SessionIdle:   1_200_000,
-		MaxBudgets:    8_000_000,
-		MaxEdges:      200_000,
+		MaxBudgets:    10_000_000,
+		MaxLeases:     25_000_000,
+		MaxTickets:    125_000,
+		MaxSlots:      1_250_000,
+		MaxSessions:   250_000,
 		MaxHolders:    200_000,
-		MaxResponses:  4_000_000,
+		MaxResponses:  5_000_000,
 		MaxAudits:     10_000,
 		MaxAuditBytes: 4 << 20,
 	}
@@ -70,14 +81,17 @@ func (s Settings) Validate() error {
 		bound int
 	}{
 		{"max_budgets", s.MaxBudgets},
-		{"max_edges", s.MaxEdges},
+		{"max_sessions", s.MaxSessions},
+		{"max_tickets", s.MaxTickets},
+		{"max_slots", s.MaxSlots},
+		{"max_leases", s.MaxLeases},
 		{"max_holders", s.MaxHolders},
-		{"max_answers", s.MaxResponses},
+		{"max_responses", s.MaxResponses},
 		{"audit_records", s.MaxAudits},
 		{"audit_bytes", s.MaxAuditBytes},
 	} {
-		if f.bound < 1 {
-			return fieldError(f.field, f.bound, "at least 1")
+		if f.bound < 1 || f.bound > math.MaxInt32 {
+			return fieldError(f.field, f.bound, "1 to %d", math.MaxInt32)
 		}
 	}
 	return nil
@@ -86,7 +100,8 @@ func (s Settings) Validate() error {
 func appendSettings(b []byte, s Settings) []byte {
 	for _, n := range [...]int64{
 		int64(s.Rates.Drift), int64(s.Rates.Slew), int64(s.MaxLeaseTTL), int64(s.SessionIdle),
-		int64(s.MaxBudgets), int64(s.MaxEdges), int64(s.MaxHolders), int64(s.MaxResponses),
+		int64(s.MaxBudgets), int64(s.MaxSessions), int64(s.MaxHolders), int64(s.MaxResponses),
+		int64(s.MaxTickets), int64(s.MaxSlots), int64(s.MaxLeases),
 		int64(s.MaxAudits), int64(s.MaxAuditBytes),
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
@@ -100,9 +115,12 @@ func (r *reader) settings() Settings {
 		MaxLeaseTTL:   r.millis(),
 		SessionIdle:   r.millis(),
 		MaxBudgets:    r.int(),
-		MaxEdges:      r.int(),
+		MaxSessions:   r.int(),
 		MaxHolders:    r.int(),
 		MaxResponses:  r.int(),
+		MaxTickets:    r.int(),
+		MaxSlots:      r.int(),
+		MaxLeases:     r.int(),
 		MaxAudits:     r.int(),
 		MaxAuditBytes: r.int(),
 	}

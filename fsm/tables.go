@@ -64,6 +64,8 @@ type anyTable interface {
 	stepAll(m *Machine, before, now clock.Millis)
 	// checkAll validates all records, and adds each one to the sums for its owner's ID.
 	checkAll(m *Machine, sums map[uint32]*counters) error
+	// chargeAll calls f with the charge of each record, if the table has charges.
+	chargeAll(m *Machine, f func(charge))
 	// loadAll and saveAll copy the records from and to an Image, for the model checker.
 	loadAll(*Machine, *Image) error
 	saveAll(*Machine, *Image) error
@@ -131,6 +133,10 @@ type tableSpec[V any] struct {
 	owner func(*V) uint32
 	tally func(*counters, *V)
 
+	// charge says which bound a record counts against, and for whom. It may be nil. The machine counts
+	// the records that it loads, and the engine must count those that it adds and removes.
+	charge func(*Machine, *V) charge
+
 	// expiresAt returns the time on the cluster clock from which the sweep may remove a record, and
 	// the sweep calls onRemove when it does. Both are nil if the sweep does not expire the records
 	// through this spec, for example because their engine removes them itself.
@@ -188,7 +194,19 @@ func (e *tableSpec[V]) readOne(l *loader, r *reader) error {
 			l.m.orphans[id]++
 		}
 	}
+	if e.charge != nil {
+		l.m.bounds.add(e.charge(l.m, v))
+	}
 	return e.validate(l.m, string(key), v)
+}
+
+func (e *tableSpec[V]) chargeAll(m *Machine, f func(charge)) {
+	if e.charge == nil {
+		return
+	}
+	for _, v := range e.of(&m.state).Sorted() {
+		f(e.charge(m, v))
+	}
 }
 
 func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int) {

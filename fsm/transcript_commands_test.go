@@ -175,7 +175,7 @@ func (p *words) bootstrap() Bootstrap {
 		case "budgets":
 			g.Settings.MaxBudgets = int(p.number())
 		case "edges":
-			g.Settings.MaxEdges = int(p.number())
+			g.Settings.MaxSessions = int(p.number())
 		case "holders":
 			g.Settings.MaxHolders = int(p.number())
 		case "responses":

@@ -3,6 +3,8 @@ package server
 import (
 	"context"
 
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
@@ -14,14 +16,16 @@ func watchBounds(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
 	limit := r.gauge("tkcoord.bound.limit", "", "Limit of a bound, for all callers together.")
 	used := r.gauge("tkcoord.bound.used", "", "Units of a bound that all callers together hold.")
-	largest := r.gauge("tkcoord.bound.largest_caller", "", "Units of a bound that the caller with the most units holds.")
+	largest := r.gauge("tkcoord.bound.largest_caller", "", "Units of a bound that the caller or policy with the most units holds.")
 	refused := r.counter("tkcoord.bound.refused", "",
 		"Requests that this node refused because their caller had reached its part of a bound.")
 	if r.err != nil {
 		return r.err
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
-		for _, s := range n.Bounds().Pools() {
+		var replicated []bound.Status
+		n.Replica().Query(func(m *fsm.Machine) { replicated = m.Bounds() })
+		for _, s := range append(replicated, n.Bounds().Pools()...) {
 			by := metric.WithAttributes(attribute.String("bound", string(s.Bound)))
 			o.ObserveInt64(limit, int64(s.Limit), by)
 			o.ObserveInt64(used, int64(s.Used), by)

@@ -111,7 +111,10 @@ type ClusterSettings struct {
 	AuditRecords int64 `protobuf:"varint,5,opt,name=audit_records,json=auditRecords,proto3" json:"audit_records,omitempty"`
 	// The maximum total size of the audit records that the cluster keeps, in bytes. 0 selects the
 	// default.
-	AuditBytes    int64 `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`
+	AuditBytes int64 `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`
+	// The limits of the cluster's bounds, by the names that GetBounds lists. A bound that is absent
+	// gets its default.
+	Bounds        map[string]int64 `protobuf:"bytes,15,rep,name=bounds,proto3" json:"bounds,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -188,6 +191,271 @@ func (x *ClusterSettings) GetAuditBytes() int64 {
 	return 0
 }
 
+func (x *ClusterSettings) GetBounds() map[string]int64 {
+	if x != nil {
+		return x.Bounds
+	}
+	return nil
+}
+
+type GetBoundsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetBoundsRequest) Reset() {
+	*x = GetBoundsRequest{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetBoundsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetBoundsRequest) ProtoMessage() {}
+
+func (x *GetBoundsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetBoundsRequest.ProtoReflect.Descriptor instead.
+func (*GetBoundsRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{2}
+}
+
+type GetBoundsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the called node.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The bounds of the replicated state, as of the called node's replica.
+	ClusterBounds []*Bound `protobuf:"bytes,2,rep,name=cluster_bounds,json=clusterBounds,proto3" json:"cluster_bounds,omitempty"`
+	// The bounds of the called node, which its flags set.
+	NodeBounds    []*Bound `protobuf:"bytes,3,rep,name=node_bounds,json=nodeBounds,proto3" json:"node_bounds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetBoundsResponse) Reset() {
+	*x = GetBoundsResponse{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetBoundsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetBoundsResponse) ProtoMessage() {}
+
+func (x *GetBoundsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetBoundsResponse.ProtoReflect.Descriptor instead.
+func (*GetBoundsResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *GetBoundsResponse) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *GetBoundsResponse) GetClusterBounds() []*Bound {
+	if x != nil {
+		return x.ClusterBounds
+	}
+	return nil
+}
+
+func (x *GetBoundsResponse) GetNodeBounds() []*Bound {
+	if x != nil {
+		return x.NodeBounds
+	}
+	return nil
+}
+
+// Bound describes the use of a bounded resource that is divided among callers or policies.
+type Bound struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Limit int64                  `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	Used  int64                  `protobuf:"varint,3,opt,name=used,proto3" json:"used,omitempty"`
+	// The caller or policy that holds the most units, or empty if no units are used.
+	Largest       string `protobuf:"bytes,4,opt,name=largest,proto3" json:"largest,omitempty"`
+	LargestUsed   int64  `protobuf:"varint,5,opt,name=largest_used,json=largestUsed,proto3" json:"largest_used,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Bound) Reset() {
+	*x = Bound{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Bound) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Bound) ProtoMessage() {}
+
+func (x *Bound) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Bound.ProtoReflect.Descriptor instead.
+func (*Bound) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Bound) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Bound) GetLimit() int64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *Bound) GetUsed() int64 {
+	if x != nil {
+		return x.Used
+	}
+	return 0
+}
+
+func (x *Bound) GetLargest() string {
+	if x != nil {
+		return x.Largest
+	}
+	return ""
+}
+
+func (x *Bound) GetLargestUsed() int64 {
+	if x != nil {
+		return x.LargestUsed
+	}
+	return 0
+}
+
+type SetBoundsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The new limits, by the names of bounds of the replicated state. Other bounds stay as they are.
+	Limits        map[string]int64 `protobuf:"bytes,1,rep,name=limits,proto3" json:"limits,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetBoundsRequest) Reset() {
+	*x = SetBoundsRequest{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetBoundsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetBoundsRequest) ProtoMessage() {}
+
+func (x *SetBoundsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetBoundsRequest.ProtoReflect.Descriptor instead.
+func (*SetBoundsRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *SetBoundsRequest) GetLimits() map[string]int64 {
+	if x != nil {
+		return x.Limits
+	}
+	return nil
+}
+
+type SetBoundsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetBoundsResponse) Reset() {
+	*x = SetBoundsResponse{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetBoundsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetBoundsResponse) ProtoMessage() {}
+
+func (x *SetBoundsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetBoundsResponse.ProtoReflect.Descriptor instead.
+func (*SetBoundsResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{6}
+}
+
 type BootstrapResponse struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -201,7 +469,7 @@ type BootstrapResponse struct {
 
 func (x *BootstrapResponse) Reset() {
 	*x = BootstrapResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -213,7 +481,7 @@ func (x *BootstrapResponse) String() string {
 func (*BootstrapResponse) ProtoMessage() {}
 
 func (x *BootstrapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -226,7 +494,7 @@ func (x *BootstrapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BootstrapResponse.ProtoReflect.Descriptor instead.
 func (*BootstrapResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *BootstrapResponse) GetClusterId() string {
@@ -266,7 +534,7 @@ type PrepareBootstrapRequest struct {
 
 func (x *PrepareBootstrapRequest) Reset() {
 	*x = PrepareBootstrapRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -278,7 +546,7 @@ func (x *PrepareBootstrapRequest) String() string {
 func (*PrepareBootstrapRequest) ProtoMessage() {}
 
 func (x *PrepareBootstrapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -291,7 +559,7 @@ func (x *PrepareBootstrapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareBootstrapRequest.ProtoReflect.Descriptor instead.
 func (*PrepareBootstrapRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PrepareBootstrapRequest) GetClusterId() string {
@@ -353,7 +621,7 @@ type PrepareBootstrapResponse struct {
 
 func (x *PrepareBootstrapResponse) Reset() {
 	*x = PrepareBootstrapResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -365,7 +633,7 @@ func (x *PrepareBootstrapResponse) String() string {
 func (*PrepareBootstrapResponse) ProtoMessage() {}
 
 func (x *PrepareBootstrapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -378,7 +646,7 @@ func (x *PrepareBootstrapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareBootstrapResponse.ProtoReflect.Descriptor instead.
 func (*PrepareBootstrapResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PrepareBootstrapResponse) GetServerId() string {
@@ -483,7 +751,7 @@ type GossipPeer struct {
 
 func (x *GossipPeer) Reset() {
 	*x = GossipPeer{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -495,7 +763,7 @@ func (x *GossipPeer) String() string {
 func (*GossipPeer) ProtoMessage() {}
 
 func (x *GossipPeer) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -508,7 +776,7 @@ func (x *GossipPeer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GossipPeer.ProtoReflect.Descriptor instead.
 func (*GossipPeer) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GossipPeer) GetServerId() string {
@@ -535,7 +803,7 @@ type StageBootstrapRequest struct {
 
 func (x *StageBootstrapRequest) Reset() {
 	*x = StageBootstrapRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -547,7 +815,7 @@ func (x *StageBootstrapRequest) String() string {
 func (*StageBootstrapRequest) ProtoMessage() {}
 
 func (x *StageBootstrapRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -560,7 +828,7 @@ func (x *StageBootstrapRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageBootstrapRequest.ProtoReflect.Descriptor instead.
 func (*StageBootstrapRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StageBootstrapRequest) GetEntry() []byte {
@@ -578,7 +846,7 @@ type StageBootstrapResponse struct {
 
 func (x *StageBootstrapResponse) Reset() {
 	*x = StageBootstrapResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -590,7 +858,7 @@ func (x *StageBootstrapResponse) String() string {
 func (*StageBootstrapResponse) ProtoMessage() {}
 
 func (x *StageBootstrapResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -603,7 +871,7 @@ func (x *StageBootstrapResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StageBootstrapResponse.ProtoReflect.Descriptor instead.
 func (*StageBootstrapResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 type StatusRequest struct {
@@ -614,7 +882,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -626,7 +894,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -639,7 +907,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 type StatusResponse struct {
@@ -697,7 +965,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -709,7 +977,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -722,7 +990,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StatusResponse) GetNodeId() string {
@@ -961,7 +1229,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -973,7 +1241,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -986,7 +1254,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Member) GetNodeId() string {
@@ -1110,7 +1378,7 @@ type Alarm struct {
 
 func (x *Alarm) Reset() {
 	*x = Alarm{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1122,7 +1390,7 @@ func (x *Alarm) String() string {
 func (*Alarm) ProtoMessage() {}
 
 func (x *Alarm) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1135,7 +1403,7 @@ func (x *Alarm) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alarm.ProtoReflect.Descriptor instead.
 func (*Alarm) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Alarm) GetKind() string {
@@ -1179,7 +1447,7 @@ type GetPoliciesRequest struct {
 
 func (x *GetPoliciesRequest) Reset() {
 	*x = GetPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1191,7 +1459,7 @@ func (x *GetPoliciesRequest) String() string {
 func (*GetPoliciesRequest) ProtoMessage() {}
 
 func (x *GetPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1204,7 +1472,7 @@ func (x *GetPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*GetPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *GetPoliciesRequest) GetNames() []string {
@@ -1237,7 +1505,7 @@ type GetPoliciesResponse struct {
 
 func (x *GetPoliciesResponse) Reset() {
 	*x = GetPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1249,7 +1517,7 @@ func (x *GetPoliciesResponse) String() string {
 func (*GetPoliciesResponse) ProtoMessage() {}
 
 func (x *GetPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1262,7 +1530,7 @@ func (x *GetPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*GetPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetPoliciesResponse) GetVersion() uint64 {
@@ -1332,7 +1600,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1344,7 +1612,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1357,7 +1625,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Policy) GetName() string {
@@ -1494,7 +1762,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1506,7 +1774,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1519,7 +1787,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Rule) GetEntries() string {
@@ -1600,7 +1868,7 @@ type Sharing struct {
 
 func (x *Sharing) Reset() {
 	*x = Sharing{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1880,7 @@ func (x *Sharing) String() string {
 func (*Sharing) ProtoMessage() {}
 
 func (x *Sharing) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1893,7 @@ func (x *Sharing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sharing.ProtoReflect.Descriptor instead.
 func (*Sharing) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Sharing) GetReference() bool {
@@ -1659,7 +1927,7 @@ type Rate struct {
 
 func (x *Rate) Reset() {
 	*x = Rate{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1671,7 +1939,7 @@ func (x *Rate) String() string {
 func (*Rate) ProtoMessage() {}
 
 func (x *Rate) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1684,7 +1952,7 @@ func (x *Rate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rate.ProtoReflect.Descriptor instead.
 func (*Rate) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Rate) GetLimit() float64 {
@@ -1754,7 +2022,7 @@ type Tier struct {
 
 func (x *Tier) Reset() {
 	*x = Tier{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1766,7 +2034,7 @@ func (x *Tier) String() string {
 func (*Tier) ProtoMessage() {}
 
 func (x *Tier) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1779,7 +2047,7 @@ func (x *Tier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tier.ProtoReflect.Descriptor instead.
 func (*Tier) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Tier) GetMode() string {
@@ -1870,7 +2138,7 @@ type Guard struct {
 
 func (x *Guard) Reset() {
 	*x = Guard{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1882,7 +2150,7 @@ func (x *Guard) String() string {
 func (*Guard) ProtoMessage() {}
 
 func (x *Guard) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1895,7 +2163,7 @@ func (x *Guard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Guard.ProtoReflect.Descriptor instead.
 func (*Guard) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Guard) GetMinLimit() int64 {
@@ -2022,7 +2290,7 @@ type Cadence struct {
 
 func (x *Cadence) Reset() {
 	*x = Cadence{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2034,7 +2302,7 @@ func (x *Cadence) String() string {
 func (*Cadence) ProtoMessage() {}
 
 func (x *Cadence) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2047,7 +2315,7 @@ func (x *Cadence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cadence.ProtoReflect.Descriptor instead.
 func (*Cadence) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Cadence) GetKind() string {
@@ -2100,7 +2368,7 @@ type PolicyStatus struct {
 
 func (x *PolicyStatus) Reset() {
 	*x = PolicyStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2112,7 +2380,7 @@ func (x *PolicyStatus) String() string {
 func (*PolicyStatus) ProtoMessage() {}
 
 func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2125,7 +2393,7 @@ func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyStatus.ProtoReflect.Descriptor instead.
 func (*PolicyStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PolicyStatus) GetPolicy() *Policy {
@@ -2183,7 +2451,7 @@ type PolicyCounters struct {
 
 func (x *PolicyCounters) Reset() {
 	*x = PolicyCounters{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2195,7 +2463,7 @@ func (x *PolicyCounters) String() string {
 func (*PolicyCounters) ProtoMessage() {}
 
 func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2208,7 +2476,7 @@ func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyCounters.ProtoReflect.Descriptor instead.
 func (*PolicyCounters) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PolicyCounters) GetLiveKeys() int64 {
@@ -2289,7 +2557,7 @@ type Staleness struct {
 
 func (x *Staleness) Reset() {
 	*x = Staleness{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2301,7 +2569,7 @@ func (x *Staleness) String() string {
 func (*Staleness) ProtoMessage() {}
 
 func (x *Staleness) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2314,7 +2582,7 @@ func (x *Staleness) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staleness.ProtoReflect.Descriptor instead.
 func (*Staleness) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Staleness) GetNodeId() string {
@@ -2352,7 +2620,7 @@ type GetOccupancyRequest struct {
 
 func (x *GetOccupancyRequest) Reset() {
 	*x = GetOccupancyRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2364,7 +2632,7 @@ func (x *GetOccupancyRequest) String() string {
 func (*GetOccupancyRequest) ProtoMessage() {}
 
 func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2377,7 +2645,7 @@ func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyRequest.ProtoReflect.Descriptor instead.
 func (*GetOccupancyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetOccupancyRequest) GetPolicy() string {
@@ -2437,7 +2705,7 @@ type GetOccupancyResponse struct {
 
 func (x *GetOccupancyResponse) Reset() {
 	*x = GetOccupancyResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2449,7 +2717,7 @@ func (x *GetOccupancyResponse) String() string {
 func (*GetOccupancyResponse) ProtoMessage() {}
 
 func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2462,7 +2730,7 @@ func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyResponse.ProtoReflect.Descriptor instead.
 func (*GetOccupancyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *GetOccupancyResponse) GetLimit() int64 {
@@ -2585,7 +2853,7 @@ type EdgeShare struct {
 
 func (x *EdgeShare) Reset() {
 	*x = EdgeShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2597,7 +2865,7 @@ func (x *EdgeShare) String() string {
 func (*EdgeShare) ProtoMessage() {}
 
 func (x *EdgeShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2610,7 +2878,7 @@ func (x *EdgeShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EdgeShare.ProtoReflect.Descriptor instead.
 func (*EdgeShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *EdgeShare) GetEdge() string {
@@ -2691,7 +2959,7 @@ type Ticket struct {
 
 func (x *Ticket) Reset() {
 	*x = Ticket{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2703,7 +2971,7 @@ func (x *Ticket) String() string {
 func (*Ticket) ProtoMessage() {}
 
 func (x *Ticket) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2716,7 +2984,7 @@ func (x *Ticket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ticket.ProtoReflect.Descriptor instead.
 func (*Ticket) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Ticket) GetHolder() string {
@@ -2752,7 +3020,7 @@ type GetSharesRequest struct {
 
 func (x *GetSharesRequest) Reset() {
 	*x = GetSharesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2764,7 +3032,7 @@ func (x *GetSharesRequest) String() string {
 func (*GetSharesRequest) ProtoMessage() {}
 
 func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2777,7 +3045,7 @@ func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesRequest.ProtoReflect.Descriptor instead.
 func (*GetSharesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *GetSharesRequest) GetPolicy() string {
@@ -2817,7 +3085,7 @@ type GetSharesResponse struct {
 
 func (x *GetSharesResponse) Reset() {
 	*x = GetSharesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2829,7 +3097,7 @@ func (x *GetSharesResponse) String() string {
 func (*GetSharesResponse) ProtoMessage() {}
 
 func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2842,7 +3110,7 @@ func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesResponse.ProtoReflect.Descriptor instead.
 func (*GetSharesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *GetSharesResponse) GetClockMs() int64 {
@@ -2933,7 +3201,7 @@ type TenantShare struct {
 
 func (x *TenantShare) Reset() {
 	*x = TenantShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2945,7 +3213,7 @@ func (x *TenantShare) String() string {
 func (*TenantShare) ProtoMessage() {}
 
 func (x *TenantShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2958,7 +3226,7 @@ func (x *TenantShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantShare.ProtoReflect.Descriptor instead.
 func (*TenantShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *TenantShare) GetTenant() string {
@@ -3025,7 +3293,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3037,7 +3305,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3050,7 +3318,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 type SaveSnapshotResponse struct {
@@ -3063,7 +3331,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3075,7 +3343,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3088,7 +3356,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -3116,7 +3384,7 @@ type ApplyPoliciesRequest struct {
 
 func (x *ApplyPoliciesRequest) Reset() {
 	*x = ApplyPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3128,7 +3396,7 @@ func (x *ApplyPoliciesRequest) String() string {
 func (*ApplyPoliciesRequest) ProtoMessage() {}
 
 func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3141,7 +3409,7 @@ func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ApplyPoliciesRequest) GetPut() []*Policy {
@@ -3182,7 +3450,7 @@ type ApplyPoliciesResponse struct {
 
 func (x *ApplyPoliciesResponse) Reset() {
 	*x = ApplyPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3194,7 +3462,7 @@ func (x *ApplyPoliciesResponse) String() string {
 func (*ApplyPoliciesResponse) ProtoMessage() {}
 
 func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3207,7 +3475,7 @@ func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ApplyPoliciesResponse) GetVersion() uint64 {
@@ -3226,7 +3494,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3238,7 +3506,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3251,7 +3519,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *TransferLeadershipRequest) GetNodeId() string {
@@ -3270,7 +3538,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3282,7 +3550,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3295,7 +3563,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() *Leader {
@@ -3314,7 +3582,7 @@ type RemoveMemberRequest struct {
 
 func (x *RemoveMemberRequest) Reset() {
 	*x = RemoveMemberRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3326,7 +3594,7 @@ func (x *RemoveMemberRequest) String() string {
 func (*RemoveMemberRequest) ProtoMessage() {}
 
 func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3339,7 +3607,7 @@ func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberRequest.ProtoReflect.Descriptor instead.
 func (*RemoveMemberRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *RemoveMemberRequest) GetNodeId() string {
@@ -3357,7 +3625,7 @@ type RemoveMemberResponse struct {
 
 func (x *RemoveMemberResponse) Reset() {
 	*x = RemoveMemberResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3369,7 +3637,7 @@ func (x *RemoveMemberResponse) String() string {
 func (*RemoveMemberResponse) ProtoMessage() {}
 
 func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3382,7 +3650,7 @@ func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberResponse.ProtoReflect.Descriptor instead.
 func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 type GetClusterVersionRequest struct {
@@ -3393,7 +3661,7 @@ type GetClusterVersionRequest struct {
 
 func (x *GetClusterVersionRequest) Reset() {
 	*x = GetClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3405,7 +3673,7 @@ func (x *GetClusterVersionRequest) String() string {
 func (*GetClusterVersionRequest) ProtoMessage() {}
 
 func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3418,7 +3686,7 @@ func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 type GetClusterVersionResponse struct {
@@ -3433,7 +3701,7 @@ type GetClusterVersionResponse struct {
 
 func (x *GetClusterVersionResponse) Reset() {
 	*x = GetClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3445,7 +3713,7 @@ func (x *GetClusterVersionResponse) String() string {
 func (*GetClusterVersionResponse) ProtoMessage() {}
 
 func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3458,7 +3726,7 @@ func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetClusterVersionResponse) GetClusterVersion() uint32 {
@@ -3496,7 +3764,7 @@ type VoterFormat struct {
 
 func (x *VoterFormat) Reset() {
 	*x = VoterFormat{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3508,7 +3776,7 @@ func (x *VoterFormat) String() string {
 func (*VoterFormat) ProtoMessage() {}
 
 func (x *VoterFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3521,7 +3789,7 @@ func (x *VoterFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VoterFormat.ProtoReflect.Descriptor instead.
 func (*VoterFormat) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *VoterFormat) GetNodeId() string {
@@ -3555,7 +3823,7 @@ type RaiseClusterVersionRequest struct {
 
 func (x *RaiseClusterVersionRequest) Reset() {
 	*x = RaiseClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3567,7 +3835,7 @@ func (x *RaiseClusterVersionRequest) String() string {
 func (*RaiseClusterVersionRequest) ProtoMessage() {}
 
 func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3580,7 +3848,7 @@ func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RaiseClusterVersionRequest) GetTo() uint32 {
@@ -3599,7 +3867,7 @@ type RaiseClusterVersionResponse struct {
 
 func (x *RaiseClusterVersionResponse) Reset() {
 	*x = RaiseClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3611,7 +3879,7 @@ func (x *RaiseClusterVersionResponse) String() string {
 func (*RaiseClusterVersionResponse) ProtoMessage() {}
 
 func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3624,7 +3892,7 @@ func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *RaiseClusterVersionResponse) GetClusterVersion() uint32 {
@@ -3642,7 +3910,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3654,7 +3922,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3667,7 +3935,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 type DigestResponse struct {
@@ -3682,7 +3950,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3694,7 +3962,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3707,7 +3975,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *DigestResponse) GetIndex() uint64 {
@@ -3743,7 +4011,7 @@ type NodeDigest struct {
 
 func (x *NodeDigest) Reset() {
 	*x = NodeDigest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3755,7 +4023,7 @@ func (x *NodeDigest) String() string {
 func (*NodeDigest) ProtoMessage() {}
 
 func (x *NodeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3768,7 +4036,7 @@ func (x *NodeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDigest.ProtoReflect.Descriptor instead.
 func (*NodeDigest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *NodeDigest) GetNodeId() string {
@@ -3800,7 +4068,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3812,7 +4080,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3825,7 +4093,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 type StatsResponse struct {
@@ -3849,7 +4117,7 @@ type StatsResponse struct {
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3861,7 +4129,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3874,7 +4142,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *StatsResponse) GetNodeId() string {
@@ -3941,7 +4209,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3953,7 +4221,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3966,7 +4234,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 type TickResponse struct {
@@ -3979,7 +4247,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3991,7 +4259,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4004,7 +4272,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -4023,7 +4291,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4035,7 +4303,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4048,7 +4316,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -4067,7 +4335,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4079,7 +4347,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4092,7 +4360,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -4112,7 +4380,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4124,7 +4392,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4137,7 +4405,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -4158,7 +4426,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4170,7 +4438,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4183,7 +4451,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -4217,7 +4485,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4229,7 +4497,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4242,7 +4510,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -4293,7 +4561,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4305,7 +4573,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4318,7 +4586,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -4355,7 +4623,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4367,7 +4635,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4380,7 +4648,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -4440,7 +4708,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4452,7 +4720,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4465,7 +4733,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -4565,7 +4833,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4577,7 +4845,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4590,7 +4858,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -4745,7 +5013,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4757,7 +5025,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4770,7 +5038,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -4797,7 +5065,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4809,7 +5077,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4822,7 +5090,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -4842,7 +5110,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4854,7 +5122,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4867,7 +5135,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -4887,7 +5155,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05nodes\x18\x01 \x03(\tR\x05nodes\x127\n" +
 	"\bsettings\x18\x02 \x01(\v2\x1b.tkcoord.v1.ClusterSettingsR\bsettings\x12.\n" +
 	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\x12%\n" +
-	"\x0elocal_policies\x18\x04 \x01(\bR\rlocalPolicies\"\xf6\x01\n" +
+	"\x0elocal_policies\x18\x04 \x01(\bR\rlocalPolicies\"\xf2\x02\n" +
 	"\x0fClusterSettings\x12'\n" +
 	"\x10max_lease_ttl_ms\x18\x01 \x01(\x03R\rmaxLeaseTtlMs\x12&\n" +
 	"\x0fsession_idle_ms\x18\x02 \x01(\x03R\rsessionIdleMs\x12&\n" +
@@ -4895,7 +5163,29 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x0eclock_slew_ppm\x18\x04 \x01(\x03R\fclockSlewPpm\x12#\n" +
 	"\raudit_records\x18\x05 \x01(\x03R\fauditRecords\x12\x1f\n" +
 	"\vaudit_bytes\x18\x06 \x01(\x03R\n" +
-	"auditBytes\"\x80\x01\n" +
+	"auditBytes\x12?\n" +
+	"\x06bounds\x18\x0f \x03(\v2'.tkcoord.v1.ClusterSettings.BoundsEntryR\x06bounds\x1a9\n" +
+	"\vBoundsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x12\n" +
+	"\x10GetBoundsRequest\"\x9a\x01\n" +
+	"\x11GetBoundsResponse\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x128\n" +
+	"\x0ecluster_bounds\x18\x02 \x03(\v2\x11.tkcoord.v1.BoundR\rclusterBounds\x122\n" +
+	"\vnode_bounds\x18\x03 \x03(\v2\x11.tkcoord.v1.BoundR\n" +
+	"nodeBounds\"\x82\x01\n" +
+	"\x05Bound\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x12\n" +
+	"\x04used\x18\x03 \x01(\x03R\x04used\x12\x18\n" +
+	"\alargest\x18\x04 \x01(\tR\alargest\x12!\n" +
+	"\flargest_used\x18\x05 \x01(\x03R\vlargestUsed\"\x8f\x01\n" +
+	"\x10SetBoundsRequest\x12@\n" +
+	"\x06limits\x18\x01 \x03(\v2(.tkcoord.v1.SetBoundsRequest.LimitsEntryR\x06limits\x1a9\n" +
+	"\vLimitsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\x13\n" +
+	"\x11SetBoundsResponse\"\x80\x01\n" +
 	"\x11BootstrapResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x19\n" +
@@ -5276,7 +5566,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x12AppendAuditRequest\x12/\n" +
 	"\x06record\x18\x01 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x06record\"-\n" +
 	"\x13AppendAuditResponse\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number2\x90\t\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number2\xa4\n" +
+	"\n" +
 	"\x05Admin\x12?\n" +
 	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12H\n" +
 	"\tBootstrap\x12\x1c.tkcoord.v1.BootstrapRequest\x1a\x1d.tkcoord.v1.BootstrapResponse\x12N\n" +
@@ -5289,7 +5580,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\fRemoveMember\x12\x1f.tkcoord.v1.RemoveMemberRequest\x1a .tkcoord.v1.RemoveMemberResponse\x12Z\n" +
 	"\x0fCheckSafeToStop\x12\".tkcoord.v1.CheckSafeToStopRequest\x1a#.tkcoord.v1.CheckSafeToStopResponse\x12`\n" +
 	"\x11GetClusterVersion\x12$.tkcoord.v1.GetClusterVersionRequest\x1a%.tkcoord.v1.GetClusterVersionResponse\x12f\n" +
-	"\x13RaiseClusterVersion\x12&.tkcoord.v1.RaiseClusterVersionRequest\x1a'.tkcoord.v1.RaiseClusterVersionResponse\x12E\n" +
+	"\x13RaiseClusterVersion\x12&.tkcoord.v1.RaiseClusterVersionRequest\x1a'.tkcoord.v1.RaiseClusterVersionResponse\x12H\n" +
+	"\tGetBounds\x12\x1c.tkcoord.v1.GetBoundsRequest\x1a\x1d.tkcoord.v1.GetBoundsResponse\x12H\n" +
+	"\tSetBounds\x12\x1c.tkcoord.v1.SetBoundsRequest\x1a\x1d.tkcoord.v1.SetBoundsResponse\x12E\n" +
 	"\bGetAudit\x12\x1b.tkcoord.v1.GetAuditRequest\x1a\x1c.tkcoord.v1.GetAuditResponse\x12?\n" +
 	"\x06Digest\x12\x19.tkcoord.v1.DigestRequest\x1a\x1a.tkcoord.v1.DigestResponse2\xa4\x04\n" +
 	"\x04Node\x12<\n" +
@@ -5314,153 +5607,168 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_admin_proto_rawDescData
 }
 
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 64)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*BootstrapRequest)(nil),            // 0: tkcoord.v1.BootstrapRequest
 	(*ClusterSettings)(nil),             // 1: tkcoord.v1.ClusterSettings
-	(*BootstrapResponse)(nil),           // 2: tkcoord.v1.BootstrapResponse
-	(*PrepareBootstrapRequest)(nil),     // 3: tkcoord.v1.PrepareBootstrapRequest
-	(*PrepareBootstrapResponse)(nil),    // 4: tkcoord.v1.PrepareBootstrapResponse
-	(*GossipPeer)(nil),                  // 5: tkcoord.v1.GossipPeer
-	(*StageBootstrapRequest)(nil),       // 6: tkcoord.v1.StageBootstrapRequest
-	(*StageBootstrapResponse)(nil),      // 7: tkcoord.v1.StageBootstrapResponse
-	(*StatusRequest)(nil),               // 8: tkcoord.v1.StatusRequest
-	(*StatusResponse)(nil),              // 9: tkcoord.v1.StatusResponse
-	(*Member)(nil),                      // 10: tkcoord.v1.Member
-	(*Alarm)(nil),                       // 11: tkcoord.v1.Alarm
-	(*GetPoliciesRequest)(nil),          // 12: tkcoord.v1.GetPoliciesRequest
-	(*GetPoliciesResponse)(nil),         // 13: tkcoord.v1.GetPoliciesResponse
-	(*Policy)(nil),                      // 14: tkcoord.v1.Policy
-	(*Rule)(nil),                        // 15: tkcoord.v1.Rule
-	(*Sharing)(nil),                     // 16: tkcoord.v1.Sharing
-	(*Rate)(nil),                        // 17: tkcoord.v1.Rate
-	(*Tier)(nil),                        // 18: tkcoord.v1.Tier
-	(*Guard)(nil),                       // 19: tkcoord.v1.Guard
-	(*Cadence)(nil),                     // 20: tkcoord.v1.Cadence
-	(*PolicyStatus)(nil),                // 21: tkcoord.v1.PolicyStatus
-	(*PolicyCounters)(nil),              // 22: tkcoord.v1.PolicyCounters
-	(*Staleness)(nil),                   // 23: tkcoord.v1.Staleness
-	(*GetOccupancyRequest)(nil),         // 24: tkcoord.v1.GetOccupancyRequest
-	(*GetOccupancyResponse)(nil),        // 25: tkcoord.v1.GetOccupancyResponse
-	(*EdgeShare)(nil),                   // 26: tkcoord.v1.EdgeShare
-	(*Ticket)(nil),                      // 27: tkcoord.v1.Ticket
-	(*GetSharesRequest)(nil),            // 28: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),           // 29: tkcoord.v1.GetSharesResponse
-	(*TenantShare)(nil),                 // 30: tkcoord.v1.TenantShare
-	(*SaveSnapshotRequest)(nil),         // 31: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),        // 32: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),        // 33: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),       // 34: tkcoord.v1.ApplyPoliciesResponse
-	(*TransferLeadershipRequest)(nil),   // 35: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 36: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),         // 37: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),        // 38: tkcoord.v1.RemoveMemberResponse
-	(*GetClusterVersionRequest)(nil),    // 39: tkcoord.v1.GetClusterVersionRequest
-	(*GetClusterVersionResponse)(nil),   // 40: tkcoord.v1.GetClusterVersionResponse
-	(*VoterFormat)(nil),                 // 41: tkcoord.v1.VoterFormat
-	(*RaiseClusterVersionRequest)(nil),  // 42: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 43: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 44: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 45: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 46: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 47: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 48: tkcoord.v1.StatsResponse
-	(*TickRequest)(nil),                 // 49: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 50: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 51: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 52: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 53: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 54: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 55: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 56: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 57: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 58: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 59: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),                // 60: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 61: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 62: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 63: tkcoord.v1.Sharing.WeightsEntry
-	(*Leader)(nil),                      // 64: tkcoord.v1.Leader
-	(*ShareTerms)(nil),                  // 65: tkcoord.v1.ShareTerms
+	(*GetBoundsRequest)(nil),            // 2: tkcoord.v1.GetBoundsRequest
+	(*GetBoundsResponse)(nil),           // 3: tkcoord.v1.GetBoundsResponse
+	(*Bound)(nil),                       // 4: tkcoord.v1.Bound
+	(*SetBoundsRequest)(nil),            // 5: tkcoord.v1.SetBoundsRequest
+	(*SetBoundsResponse)(nil),           // 6: tkcoord.v1.SetBoundsResponse
+	(*BootstrapResponse)(nil),           // 7: tkcoord.v1.BootstrapResponse
+	(*PrepareBootstrapRequest)(nil),     // 8: tkcoord.v1.PrepareBootstrapRequest
+	(*PrepareBootstrapResponse)(nil),    // 9: tkcoord.v1.PrepareBootstrapResponse
+	(*GossipPeer)(nil),                  // 10: tkcoord.v1.GossipPeer
+	(*StageBootstrapRequest)(nil),       // 11: tkcoord.v1.StageBootstrapRequest
+	(*StageBootstrapResponse)(nil),      // 12: tkcoord.v1.StageBootstrapResponse
+	(*StatusRequest)(nil),               // 13: tkcoord.v1.StatusRequest
+	(*StatusResponse)(nil),              // 14: tkcoord.v1.StatusResponse
+	(*Member)(nil),                      // 15: tkcoord.v1.Member
+	(*Alarm)(nil),                       // 16: tkcoord.v1.Alarm
+	(*GetPoliciesRequest)(nil),          // 17: tkcoord.v1.GetPoliciesRequest
+	(*GetPoliciesResponse)(nil),         // 18: tkcoord.v1.GetPoliciesResponse
+	(*Policy)(nil),                      // 19: tkcoord.v1.Policy
+	(*Rule)(nil),                        // 20: tkcoord.v1.Rule
+	(*Sharing)(nil),                     // 21: tkcoord.v1.Sharing
+	(*Rate)(nil),                        // 22: tkcoord.v1.Rate
+	(*Tier)(nil),                        // 23: tkcoord.v1.Tier
+	(*Guard)(nil),                       // 24: tkcoord.v1.Guard
+	(*Cadence)(nil),                     // 25: tkcoord.v1.Cadence
+	(*PolicyStatus)(nil),                // 26: tkcoord.v1.PolicyStatus
+	(*PolicyCounters)(nil),              // 27: tkcoord.v1.PolicyCounters
+	(*Staleness)(nil),                   // 28: tkcoord.v1.Staleness
+	(*GetOccupancyRequest)(nil),         // 29: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),        // 30: tkcoord.v1.GetOccupancyResponse
+	(*EdgeShare)(nil),                   // 31: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                      // 32: tkcoord.v1.Ticket
+	(*GetSharesRequest)(nil),            // 33: tkcoord.v1.GetSharesRequest
+	(*GetSharesResponse)(nil),           // 34: tkcoord.v1.GetSharesResponse
+	(*TenantShare)(nil),                 // 35: tkcoord.v1.TenantShare
+	(*SaveSnapshotRequest)(nil),         // 36: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),        // 37: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),        // 38: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),       // 39: tkcoord.v1.ApplyPoliciesResponse
+	(*TransferLeadershipRequest)(nil),   // 40: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 41: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),         // 42: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),        // 43: tkcoord.v1.RemoveMemberResponse
+	(*GetClusterVersionRequest)(nil),    // 44: tkcoord.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil),   // 45: tkcoord.v1.GetClusterVersionResponse
+	(*VoterFormat)(nil),                 // 46: tkcoord.v1.VoterFormat
+	(*RaiseClusterVersionRequest)(nil),  // 47: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 48: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 49: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 50: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 51: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 52: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 53: tkcoord.v1.StatsResponse
+	(*TickRequest)(nil),                 // 54: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 55: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 56: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 57: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 58: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 59: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 60: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 61: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 62: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 63: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 64: tkcoord.v1.AuditRecord
+	(*PolicyChange)(nil),                // 65: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 66: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 67: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 68: tkcoord.v1.ClusterSettings.BoundsEntry
+	nil,                                 // 69: tkcoord.v1.SetBoundsRequest.LimitsEntry
+	nil,                                 // 70: tkcoord.v1.Sharing.WeightsEntry
+	(*Leader)(nil),                      // 71: tkcoord.v1.Leader
+	(*ShareTerms)(nil),                  // 72: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	1,  // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
-	14, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	5,  // 2: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	64, // 3: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
-	10, // 4: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
-	11, // 5: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	21, // 6: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	23, // 7: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	20, // 8: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	17, // 9: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	18, // 10: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
-	19, // 11: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
-	16, // 12: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
-	15, // 13: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	63, // 14: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
-	14, // 15: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	22, // 16: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	65, // 17: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	26, // 18: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	27, // 19: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	30, // 20: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
-	14, // 21: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	64, // 22: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	41, // 23: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	46, // 24: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	59, // 25: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	60, // 26: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	14, // 27: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	14, // 28: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	59, // 29: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	8,  // 30: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	0,  // 31: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	12, // 32: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	33, // 33: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	28, // 34: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	24, // 35: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	31, // 36: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	35, // 37: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	37, // 38: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	53, // 39: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	39, // 40: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	42, // 41: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	57, // 42: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	44, // 43: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	47, // 44: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	49, // 45: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	51, // 46: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	55, // 47: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	3,  // 48: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	6,  // 49: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	61, // 50: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	9,  // 51: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	2,  // 52: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	13, // 53: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	34, // 54: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	29, // 55: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	25, // 56: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	32, // 57: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	36, // 58: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	38, // 59: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	54, // 60: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	40, // 61: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	43, // 62: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	58, // 63: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	45, // 64: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	48, // 65: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	50, // 66: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	52, // 67: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	56, // 68: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	4,  // 69: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	7,  // 70: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	62, // 71: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	51, // [51:72] is the sub-list for method output_type
-	30, // [30:51] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	19, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
+	68, // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
+	4,  // 3: tkcoord.v1.GetBoundsResponse.cluster_bounds:type_name -> tkcoord.v1.Bound
+	4,  // 4: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
+	69, // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
+	10, // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
+	71, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	15, // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
+	16, // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
+	26, // 10: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	28, // 11: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	25, // 12: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	22, // 13: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	23, // 14: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
+	24, // 15: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
+	21, // 16: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
+	20, // 17: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	70, // 18: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
+	19, // 19: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	27, // 20: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	72, // 21: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	31, // 22: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	32, // 23: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	35, // 24: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	19, // 25: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	71, // 26: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	46, // 27: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	51, // 28: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	64, // 29: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	65, // 30: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	19, // 31: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	19, // 32: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	64, // 33: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	13, // 34: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	0,  // 35: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	17, // 36: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	38, // 37: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	33, // 38: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	29, // 39: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	36, // 40: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	40, // 41: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	42, // 42: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	58, // 43: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	44, // 44: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	47, // 45: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	2,  // 46: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	5,  // 47: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	62, // 48: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	49, // 49: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	52, // 50: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	54, // 51: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	56, // 52: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	60, // 53: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	8,  // 54: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	11, // 55: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	66, // 56: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	14, // 57: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	7,  // 58: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	18, // 59: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	39, // 60: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	34, // 61: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	30, // 62: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	37, // 63: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	41, // 64: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	43, // 65: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	59, // 66: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	45, // 67: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	48, // 68: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	3,  // 69: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	6,  // 70: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	63, // 71: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	50, // 72: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	53, // 73: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	55, // 74: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	57, // 75: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	61, // 76: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	9,  // 77: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	12, // 78: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	67, // 79: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	57, // [57:80] is the sub-list for method output_type
+	34, // [34:57] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -5475,7 +5783,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   64,
+			NumMessages:   71,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -31,6 +31,8 @@ const (
 	Admin_CheckSafeToStop_FullMethodName     = "/tkcoord.v1.Admin/CheckSafeToStop"
 	Admin_GetClusterVersion_FullMethodName   = "/tkcoord.v1.Admin/GetClusterVersion"
 	Admin_RaiseClusterVersion_FullMethodName = "/tkcoord.v1.Admin/RaiseClusterVersion"
+	Admin_GetBounds_FullMethodName           = "/tkcoord.v1.Admin/GetBounds"
+	Admin_SetBounds_FullMethodName           = "/tkcoord.v1.Admin/SetBounds"
 	Admin_GetAudit_FullMethodName            = "/tkcoord.v1.Admin/GetAudit"
 	Admin_Digest_FullMethodName              = "/tkcoord.v1.Admin/Digest"
 )
@@ -81,6 +83,10 @@ type AdminClient interface {
 	// format. The change cannot be undone. It fails with FAILED_PRECONDITION if a voter is too old or
 	// does not respond.
 	RaiseClusterVersion(ctx context.Context, in *RaiseClusterVersionRequest, opts ...grpc.CallOption) (*RaiseClusterVersionResponse, error)
+	// GetBounds reports the limit and the use of each bound of the cluster and of the called node.
+	GetBounds(ctx context.Context, in *GetBoundsRequest, opts ...grpc.CallOption) (*GetBoundsResponse, error)
+	// SetBounds atomically changes limits of the replicated state. It is safe to retry.
+	SetBounds(ctx context.Context, in *SetBoundsRequest, opts ...grpc.CallOption) (*SetBoundsResponse, error)
 	// GetAudit returns audit records, which show who changed the policies, the membership, the
 	// cluster version and so on, or tried to.
 	GetAudit(ctx context.Context, in *GetAuditRequest, opts ...grpc.CallOption) (*GetAuditResponse, error)
@@ -226,6 +232,26 @@ func (c *adminClient) RaiseClusterVersion(ctx context.Context, in *RaiseClusterV
 	return out, nil
 }
 
+func (c *adminClient) GetBounds(ctx context.Context, in *GetBoundsRequest, opts ...grpc.CallOption) (*GetBoundsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetBoundsResponse)
+	err := c.cc.Invoke(ctx, Admin_GetBounds_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) SetBounds(ctx context.Context, in *SetBoundsRequest, opts ...grpc.CallOption) (*SetBoundsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetBoundsResponse)
+	err := c.cc.Invoke(ctx, Admin_SetBounds_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) GetAudit(ctx context.Context, in *GetAuditRequest, opts ...grpc.CallOption) (*GetAuditResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetAuditResponse)
@@ -292,6 +318,10 @@ type AdminServer interface {
 	// format. The change cannot be undone. It fails with FAILED_PRECONDITION if a voter is too old or
 	// does not respond.
 	RaiseClusterVersion(context.Context, *RaiseClusterVersionRequest) (*RaiseClusterVersionResponse, error)
+	// GetBounds reports the limit and the use of each bound of the cluster and of the called node.
+	GetBounds(context.Context, *GetBoundsRequest) (*GetBoundsResponse, error)
+	// SetBounds atomically changes limits of the replicated state. It is safe to retry.
+	SetBounds(context.Context, *SetBoundsRequest) (*SetBoundsResponse, error)
 	// GetAudit returns audit records, which show who changed the policies, the membership, the
 	// cluster version and so on, or tried to.
 	GetAudit(context.Context, *GetAuditRequest) (*GetAuditResponse, error)
@@ -343,6 +373,12 @@ func (UnimplementedAdminServer) GetClusterVersion(context.Context, *GetClusterVe
 }
 func (UnimplementedAdminServer) RaiseClusterVersion(context.Context, *RaiseClusterVersionRequest) (*RaiseClusterVersionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RaiseClusterVersion not implemented")
+}
+func (UnimplementedAdminServer) GetBounds(context.Context, *GetBoundsRequest) (*GetBoundsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetBounds not implemented")
+}
+func (UnimplementedAdminServer) SetBounds(context.Context, *SetBoundsRequest) (*SetBoundsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetBounds not implemented")
 }
 func (UnimplementedAdminServer) GetAudit(context.Context, *GetAuditRequest) (*GetAuditResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetAudit not implemented")
@@ -580,6 +616,42 @@ func _Admin_RaiseClusterVersion_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_GetBounds_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetBoundsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetBounds(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetBounds_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetBounds(ctx, req.(*GetBoundsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_SetBounds_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetBoundsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).SetBounds(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_SetBounds_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).SetBounds(ctx, req.(*SetBoundsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_GetAudit_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetAuditRequest)
 	if err := dec(in); err != nil {
@@ -666,6 +738,14 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RaiseClusterVersion",
 			Handler:    _Admin_RaiseClusterVersion_Handler,
+		},
+		{
+			MethodName: "GetBounds",
+			Handler:    _Admin_GetBounds_Handler,
+		},
+		{
+			MethodName: "SetBounds",
+			Handler:    _Admin_SetBounds_Handler,
 		},
 		{
 			MethodName: "GetAudit",

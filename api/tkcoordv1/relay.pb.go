@@ -232,8 +232,11 @@ type Call struct {
 	// For an item of Edge.Decide, the header of its batch and its position in the batch. The sequence
 	// ID is already scoped to the caller, and the first epoch is that of the receiving cluster. Such
 	// a call takes effect once, even if it is forwarded several times.
-	Batch         *BatchHeader `protobuf:"bytes,8,opt,name=batch,proto3" json:"batch,omitempty"`
-	Position      uint32       `protobuf:"varint,9,opt,name=position,proto3" json:"position,omitempty"`
+	Batch    *BatchHeader `protobuf:"bytes,8,opt,name=batch,proto3" json:"batch,omitempty"`
+	Position uint32       `protobuf:"varint,9,opt,name=position,proto3" json:"position,omitempty"`
+	// The caller against whose part of the cluster's bounds the call counts. It is empty if the caller
+	// is not authenticated. A parent counts the call against the forwarding region as well.
+	Owner         string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -329,6 +332,13 @@ func (x *Call) GetPosition() uint32 {
 		return x.Position
 	}
 	return 0
+}
+
+func (x *Call) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
 }
 
 type RunResponse struct {
@@ -657,7 +667,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\x9b\x02\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xb1\x02\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -668,7 +678,8 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x05scope\x18\x06 \x01(\fR\x05scope\x12\x1a\n" +
 	"\bpolicies\x18\a \x03(\tR\bpolicies\x12-\n" +
 	"\x05batch\x18\b \x01(\v2\x17.tkcoord.v1.BatchHeaderR\x05batch\x12\x1a\n" +
-	"\bposition\x18\t \x01(\rR\bposition\"J\n" +
+	"\bposition\x18\t \x01(\rR\bposition\x12\x14\n" +
+	"\x05owner\x18\x0f \x01(\tR\x05owner\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"l\n" +

@@ -2,11 +2,14 @@ package wire
 
 import (
 	"cmp"
+	"maps"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -125,15 +128,35 @@ func AlarmToProto(a fsm.RaisedAlarm) *tkcoordv1.Alarm {
 }
 
 // SettingsFromProto converts the settings for a new cluster. It returns the defaults if s is nil,
-// and uses the default for an audit bound that is 0.
-func SettingsFromProto(s *tkcoordv1.ClusterSettings) fsm.Settings {
+// and uses the default for an audit bound that is 0. It fails if a setting is out of range.
+func SettingsFromProto(s *tkcoordv1.ClusterSettings) (fsm.Settings, error) {
 	settings := fsm.DefaultSettings()
 	if s == nil {
-		return settings
+		return settings, nil
 	}
 	settings.MaxLeaseTTL, settings.SessionIdle = clock.Millis(s.MaxLeaseTtlMs), clock.Millis(s.SessionIdleMs)
 	settings.Rates = clock.Rates{Drift: clock.PPM(s.ClockDriftPpm), Slew: clock.PPM(s.ClockSlewPpm)}
 	settings.MaxAudits = int(cmp.Or(s.AuditRecords, int64(settings.MaxAudits)))
 	settings.MaxAuditBytes = int(cmp.Or(s.AuditBytes, int64(settings.MaxAuditBytes)))
-	return settings
+	return settings.WithLimits(LimitsFromProto(s.Bounds))
+}
+
+// LimitsFromProto converts the limits of bounds, and sorts them by name.
+func LimitsFromProto(limits map[string]int64) (all []fsm.Limit) {
+	for _, name := range slices.Sorted(maps.Keys(limits)) {
+		all = append(all, fsm.Limit{Bound: bound.Name(name), Value: int(limits[name])})
+	}
+	return all
+}
+
+// BoundsToProto converts the status of bounds.
+func BoundsToProto(bounds []bound.Status) (all []*tkcoordv1.Bound) {
+	for _, s := range bounds {
+		b := &tkcoordv1.Bound{Name: string(s.Bound), Limit: int64(s.Limit), Used: int64(s.Used), LargestUsed: int64(s.LargestHeld)}
+		if s.LargestHeld > 0 {
+			b.Largest = s.Largest.String()
+		}
+		all = append(all, b)
+	}
+	return all
 }

@@ -31,7 +31,7 @@ const alpha = 4
 // A Name identifies a bound in errors, metrics and logs, for example "sessions".
 type Name string
 
-// Flag returns the flag of tkcoord serve that sets the limit of the bound.
+// Flag returns the command-line flag that sets the limit of the bound.
 func (n Name) Flag() string { return "--max-" + strings.ReplaceAll(string(n), "_", "-") }
 
 // Room returns how many more units an owner may take if it has held units, and free units of the

@@ -66,6 +66,12 @@ func (u *Usage) addToAccount(o Owner, n int) Owner {
 	return a.owner
 }
 
+// Reset releases the units of all owners.
+func (u *Usage) Reset() {
+	u.used = 0
+	clear(u.accounts)
+}
+
 // Equal reports whether every owner holds the same number of units in u and in v.
 func (u *Usage) Equal(v *Usage) bool { return u.used == v.used && maps.Equal(u.accounts, v.accounts) }
 

@@ -16,7 +16,8 @@ import (
 
 // A Monitor collects the state of a node's bounds. It is safe for concurrent use.
 type Monitor struct {
-	log *loglimit.Logger
+	log      *slog.Logger
+	throttle *loglimit.Logger
 
 	mu       sync.Mutex // guards the fields below
 	pools    []*Pool
@@ -25,22 +26,33 @@ type Monitor struct {
 
 // NewMonitor returns a Monitor that writes to log.
 func NewMonitor(log *slog.Logger) *Monitor {
-	return &Monitor{log: loglimit.New(log), refusals: make(map[bound.Name]int64)}
+	return &Monitor{log: log, throttle: loglimit.New(log), refusals: make(map[bound.Name]int64)}
 }
 
 // Report counts a refusal if err wraps a *bound.Error, and does nothing otherwise. It logs at most
 // one line a minute for each bound and owner.
 func (m *Monitor) Report(err error) {
-	e, ok := errors.AsType[*bound.Error](err)
-	if !ok {
-		return
+	if e, ok := errors.AsType[*bound.Error](err); ok {
+		m.ReportFor(e.Owner, e)
 	}
+}
+
+// ReportFor is like Report for a bound whose owners need not be callers. caller is the caller whose
+// request was refused.
+func (m *Monitor) ReportFor(caller bound.Owner, e *bound.Error) {
 	m.mu.Lock()
 	m.refusals[e.Bound]++
 	m.mu.Unlock()
 	// The key leaves out the member, because an owner can invent any number of members.
-	m.log.Log(slog.LevelWarn, string(e.Bound)+" "+string(e.Owner.Root()), "a caller has reached its part of a bound",
-		"caller", e.Owner.String(), "bound", string(e.Bound), "held", e.Held, "used", e.Used, "limit", e.Limit, "flag", e.Bound.Flag())
+	if !m.throttle.Allow(string(e.Bound) + " " + string(e.Owner.Root())) {
+		return
+	}
+	attrs := []any{"caller", caller.String(), "bound", string(e.Bound)}
+	if e.Owner != caller {
+		attrs = append(attrs, "of", e.Owner.String())
+	}
+	m.log.Warn("a caller has reached its part of a bound",
+		append(attrs, "held", e.Held, "used", e.Used, "limit", e.Limit, "flag", e.Bound.Flag())...)
 }
 
 // Refusals returns how many refusals at a bound were reported since the Monitor was created.

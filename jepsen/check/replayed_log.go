@@ -102,6 +102,9 @@ func (s *ReplayedLog) Describe(index uint64) string {
 		}
 		fmt.Fprintf(&b, "stamp %d\n", parts.Stamp)
 		for _, c := range parts.Commands {
+			if wrapper, ok := c.(*fsm.OnBehalf); ok {
+				c = wrapper.Command
+			}
 			text := fmt.Sprintf("%T %+v", c, c)
 			if x, ok := c.(*fsm.Exchange); ok {
 				text = fmt.Sprintf("exchange of %s, incarnation %x, session %d, seq %d: %+v",

@@ -194,12 +194,15 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 		if !c.Clear {
 			n.Alarms = append(n.Alarms, fsm.RaisedAlarm{Kind: c.Kind, Node: c.Node, Detail: c.Detail, At: n.now})
 		}
+	case *fsm.OnBehalf:
+		n.applyCommand(c.Command, res, at)
 	case *fsm.Audited:
 		if c.Command != nil {
 			n.applyCommand(c.Command, res, at)
 		}
 	case fsm.ChangeRegion: // the harness only adds regions, which changes no budget
 	case fsm.RaiseClusterVersion, fsm.Sweep: // change no budget
+	case fsm.SetBounds: // changes no budget
 	case fsm.Acquire, fsm.ReleaseTicket: // judged by what holders say, see publicSlots
 	case *fsm.Idempotent:
 		if res.First == nil { // else it was done before

@@ -111,8 +111,11 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 
 // Bootstrap bootstraps a new cluster, with this node as the initiator.
 func (a *Admin) Bootstrap(ctx context.Context, req *tkcoordv1.BootstrapRequest) (*tkcoordv1.BootstrapResponse, error) {
-	f := transport.BootstrapConfig{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: wire.SettingsFromProto(req.Settings)}
-	var err error
+	settings, err := wire.SettingsFromProto(req.Settings)
+	if err != nil {
+		return nil, toStatus(err, "", a.log)
+	}
+	f := transport.BootstrapConfig{Nodes: req.Nodes, Local: req.LocalPolicies, Settings: settings}
 	f.Policies, err = wire.PoliciesFromProto("policies", req.Policies)
 	if err != nil {
 		return nil, toStatus(err, "", a.log)

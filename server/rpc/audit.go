@@ -47,6 +47,7 @@ type Change struct {
 const (
 	changePolicies       = "policy apply"
 	changeClusterVersion = "cluster-version raise"
+	changeBounds         = "bounds set"
 	changeBootstrap      = "init"
 	changeSnapshot       = "snapshot save"
 )
@@ -149,6 +150,7 @@ func (e auditedError) Unwrap() error { return e.error }
 var auditedMethods = map[string]string{
 	"ApplyPolicies": changePolicies, "RemoveMember": transport.AuditRemove, "TransferLeadership": transport.AuditTransfer,
 	"RaiseClusterVersion": changeClusterVersion, "Bootstrap": changeBootstrap, "SaveSnapshot": changeSnapshot,
+	"SetBounds": changeBounds,
 }
 
 // recordDenied writes an audit record, in the background, for a request that the caller was not

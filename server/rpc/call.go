@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
@@ -38,6 +39,8 @@ type call struct {
 
 	// scope identifies the caller that the idempotency key belongs to; see callerScope.
 	scope []byte
+	// owner is the caller against whose part of the bounds the call counts.
+	owner bound.Owner
 	// policies lists the policies whose slots the call may name; see dispatcher.confine. An empty
 	// list allows all policies.
 	policies []string
@@ -55,7 +58,7 @@ type call struct {
 // from the metadata in ctx, and fails if that key is malformed.
 func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	n := operationNumbers[typeName(req)]
-	c = &call{operation: operations[n], number: n, req: req}
+	c = &call{operation: operations[n], number: n, req: req, owner: ownerIn(ctx)}
 	if r, ok := req.(interface{ GetIdempotencyKey() string }); ok {
 		c.idempotencyKey, err = idempotencyKeyOf(ctx, r.GetIdempotencyKey())
 	}
@@ -100,7 +103,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	}
 	c.wire = &tkcoordv1.Call{
 		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
-		Scope: c.scope, Policies: c.policies,
+		Scope: c.scope, Policies: c.policies, Owner: string(c.owner),
 	}
 	return c.wire, nil
 }
@@ -109,7 +112,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 // cannot be decoded.
 func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
-	c.scope, c.policies = w.GetScope(), w.GetPolicies()
+	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
 	if int(c.number) >= len(operations) || operations[c.number] == nil {
 		c.err = fmt.Errorf("%w: this node runs another version and does not support operation %d", transport.ErrNotLeader, c.number)
 		return

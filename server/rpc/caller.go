@@ -51,8 +51,23 @@ func (c *Caller) Owner() bound.Owner {
 		return nodeOwner
 	case c.Via == "":
 		return ""
+	case c.Role == access.Region:
+		return regionOwner(c.Name)
 	}
 	return bound.Named(c.Principal())
+}
+
+func regionOwner(region string) bound.Owner { return bound.Named("region " + region) }
+
+// ownerKey is the context key of the owner of a call that a region has forwarded.
+type ownerKey struct{}
+
+// ownerIn returns the owner to which the request of ctx is charged.
+func ownerIn(ctx context.Context) bound.Owner {
+	if owner, ok := ctx.Value(ownerKey{}).(bound.Owner); ok {
+		return owner
+	}
+	return callerIn(ctx).Owner()
 }
 
 // callerKey is the context key of the *Caller.

@@ -47,6 +47,9 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 	for i, r := range d.node.ProposeAll(ctx, cmds, linger) {
 		c, a := callOf[i], &r.Applied
 		d.traces.recordProposal(d.traceContext(ctx, c), begun, a, r.Err)
+		if a.Reached != nil {
+			d.node.Bounds().ReportFor(c.owner, a.Reached)
+		}
 		c.err = r.Err
 		if c.err == nil {
 			c.err = d.toContractError(c, d.checkPending(a))
@@ -78,7 +81,7 @@ func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 	if err := d.confineSlots(c, cmd); err != nil {
 		return nil, err
 	}
-	return c.makeIdempotent(cmd), nil
+	return fsm.OnBehalfOf(c.owner, c.makeIdempotent(cmd)), nil
 }
 
 // traceContext returns the context in which to trace c. For a forwarded call, the context carries

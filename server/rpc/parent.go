@@ -194,7 +194,7 @@ func (d *dispatcher) heartbeatInRegion(ctx context.Context, c *call, req *thrott
 		}
 		res = c.res.(*throttlekitv1.HeartbeatResponse)
 	}
-	atParent := &call{operation: c.operation, number: c.number, req: parentReq, policies: c.policies}
+	atParent := &call{operation: c.operation, number: c.number, req: parentReq, policies: c.policies, owner: c.owner}
 	if err := d.forwardToParent(ctx, atParent); err != nil && len(res.LiveIds) == 0 {
 		return err
 	}

@@ -139,14 +139,15 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 }
 
 // serveForwarded executes a call that the named region has forwarded. It first scopes the call's
-// idempotency key, edge ID and ticket to that region. It refuses exchanges.
+// idempotency key, owner, edge ID and ticket to that region. It refuses exchanges.
 func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (err error) {
 	d := r.edges.dispatcher
 	// If this cluster is itself a region, its local policies are not visible to its own regions.
 	if _, own := d.policiesByOwner(c); own != "" && d.parentState().Owner != "" {
 		return fmt.Errorf("policy: %s: %w", quoted(own), fsm.ErrUnknownPolicy)
 	}
-	c.scope = regionScope(region, c.scope)
+	c.scope, c.owner = regionScope(region, c.scope), regionOwner(region).Member(c.owner.String())
+	ctx = context.WithValue(ctx, ownerKey{}, c.owner)
 	switch req := c.req.(type) {
 	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest:
 		// NB: A forwarded exchange could impersonate any holder.

@@ -44,7 +44,7 @@ func (s *state) driver() *driver {
 		d = &driver{machine: fsm.New(), checked: make(map[string]bool), restored: make(map[string]bool)}
 		d.img.Settings = fsm.Settings{
 			Rates: s.w.rates(), MaxLeaseTTL: s.w.MaxLeaseTTL, SessionIdle: s.w.Idle,
-			MaxBudgets: 10, MaxEdges: 10, MaxHolders: 100, MaxResponses: 10,
+			MaxBudgets: 13, MaxSessions: 13, MaxHolders: 100, MaxResponses: 13, MaxTickets: 100, MaxSlots: 100, MaxLeases: 10_000,
 		}
 		if s.w.Idle == 0 {
 			d.img.Settings.SessionIdle = clock.MaxInstant

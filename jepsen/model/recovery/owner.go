@@ -83,10 +83,13 @@ func (w *World) show(o *owner, img *fsm.Image) {
 		Settings: fsm.Settings{
 			MaxLeaseTTL:  w.MaxLeaseTTL,
 			SessionIdle:  clock.MaxInstant,
-			MaxBudgets:   10,
-			MaxEdges:     10,
+			MaxBudgets:   13,
+			MaxSessions:  13,
 			MaxHolders:   2 * edges,
-			MaxResponses: 10,
+			MaxResponses: 13,
+			MaxTickets:   100,
+			MaxSlots:     100,
+			MaxLeases:    10_000,
 		},
 		Policies: []fsm.PolicyImage{{Exists: true, ID: policyID, NotBefore: clock.Millis(o.Since), HeldAt: clock.Millis(o.Closed),
 			Policy: policy.Policy{

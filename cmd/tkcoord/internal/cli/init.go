@@ -17,11 +17,12 @@ import (
 	"google.golang.org/grpc"
 )
 
-// clusterOptions are the settings that are fixed when a cluster is bootstrapped.
+// clusterOptions are the settings with which a cluster is bootstrapped.
 type clusterOptions struct {
 	maxLeaseTTL, sessionIdle time.Duration
 	drift, slew              int64
 	auditRecords, auditBytes int64
+	bounds                   boundOptions
 }
 
 func defaultClusterOptions() clusterOptions {
@@ -41,6 +42,7 @@ func (o *clusterOptions) register(f *pflag.FlagSet) {
 	f.Int64Var(&o.slew, "clock-slew-ppm", o.slew, "maximum rate at which the cluster clock slews towards the wall clocks, in ppm")
 	f.Int64Var(&o.auditRecords, "audit-records", o.auditRecords, "how many audit records the cluster keeps, see tkcoord audit")
 	f.Int64Var(&o.auditBytes, "audit-bytes", o.auditBytes, "maximum total size of the audit records, in bytes")
+	o.bounds.register(f, true)
 }
 
 func (o *clusterOptions) validate() error {
@@ -57,14 +59,14 @@ func (o *clusterOptions) validate() error {
 	want(o.slew >= 0 && o.slew <= int64(clock.MaxRate), "clock-slew-ppm", o.slew, fmt.Sprintf("0 to %d", clock.MaxRate))
 	want(o.auditRecords >= 100 && o.auditRecords <= 1_000_000, "audit-records", o.auditRecords, "100 to 1000000")
 	want(o.auditBytes >= 1<<20 && o.auditBytes <= 1<<30, "audit-bytes", o.auditBytes, "1048576 to 1073741824")
-	return errors.Join(errs...)
+	return errors.Join(append(errs, o.bounds.validate())...)
 }
 
 func (o *clusterOptions) toProto() *tkcoordv1.ClusterSettings {
 	return &tkcoordv1.ClusterSettings{
 		MaxLeaseTtlMs: o.maxLeaseTTL.Milliseconds(), SessionIdleMs: o.sessionIdle.Milliseconds(),
 		ClockDriftPpm: o.drift, ClockSlewPpm: o.slew,
-		AuditRecords: o.auditRecords, AuditBytes: o.auditBytes,
+		AuditRecords: o.auditRecords, AuditBytes: o.auditBytes, Bounds: o.bounds.given(),
 	}
 }
 
@@ -89,8 +91,8 @@ Nothing is changed unless every named node responds, is empty, and sees no node
 of an existing cluster. It is therefore safe to run the command again: if the
 nodes already form a cluster, it only reports that.
 
-The settings below apply to the whole cluster and cannot be changed later.
-This command ignores --addr.`,
+The settings below apply to the whole cluster. Only the bounds can be changed
+later, with 'tkcoord bounds set'. This command ignores --addr.`,
 		Example: `  tkcoord init 10.0.0.1:7700 10.0.0.2:7700 10.0.0.3:7700 --policies limits.yaml --tls-dir tls
   tkcoord init 127.0.0.1`,
 		Args:              wantArgs(1, -1, "the gRPC addresses of the first nodes"),

@@ -61,6 +61,7 @@ func commands(a *cli) []*cobra.Command {
 		newDigestCommand(a),
 		newRefusedCommand(a),
 		newClusterVersionCommand(a),
+		newBoundsCommand(a),
 		newSnapshotCommand(a),
 		newRecoverCommand(a),
 		newAuditCommand(a),

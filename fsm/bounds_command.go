@@ -1,0 +1,161 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/internal/bound"
+)
+
+// OnBehalf wraps a command to name its caller. The sessions, stored responses, tickets and slots that
+// the command creates count against that caller's part of their bounds. Those of a command that is
+// not wrapped count against the part of the anonymous caller. Use OnBehalfOf to create one.
+type OnBehalf struct {
+	Caller  bound.Owner
+	Command Command
+}
+
+// OnBehalfOf returns the command that executes c for a caller. That is c itself if the caller is
+// anonymous, or if c creates no records that are charged to callers.
+func OnBehalfOf(caller bound.Owner, c Command) Command {
+	if caller == "" || !commands[c.kind()].chargesCaller {
+		return c
+	}
+	return &OnBehalf{Caller: caller, Command: c}
+}
+
+func (*OnBehalf) kind() Kind { return KindOnBehalf }
+
+// Validate reports the first field that is out of range, including those of the wrapped command.
+func (c *OnBehalf) Validate() error {
+	switch {
+	case len(c.Caller) > bound.MaxOwnerLen:
+		return fieldError("caller", abbreviate(string(c.Caller)), "at most %d bytes", bound.MaxOwnerLen)
+	case !commands[c.Command.kind()].chargesCaller:
+		return fieldError("command", fmt.Sprintf("%T", c.Command), "a command that creates records for its caller")
+	}
+	return c.Command.Validate()
+}
+
+func (c *OnBehalf) append(b []byte) []byte {
+	return appendCommand(appendCaller(b, c.Caller), c.Command)
+}
+
+func appendCaller(b []byte, caller bound.Owner) []byte { return appendString(b, string(caller)) }
+
+func (r *reader) caller() bound.Owner { return bound.Owner(r.bytes(bound.MaxOwnerLen)) }
+
+// onBehalfHead reads an OnBehalf up to the fields of the wrapped command. The spec of that command
+// is nil if r.err is set.
+func (r *reader) onBehalfHead() (caller []byte, wrapped *commandSpec) {
+	caller, wrapped = r.bytes(bound.MaxOwnerLen), r.command()
+	if wrapped != nil && !wrapped.chargesCaller {
+		r.fail("a command that cannot name its caller")
+		return nil, nil
+	}
+	return caller, wrapped
+}
+
+var onBehalfCommand = commandSpec{
+	kind: KindOnBehalf,
+	read: func(r *reader) Command {
+		caller, wrapped := r.onBehalfHead()
+		if wrapped == nil {
+			return nil
+		}
+		return &OnBehalf{Caller: bound.Owner(caller), Command: wrapped.read(r)}
+	},
+	skip: func(r *reader) {
+		if _, wrapped := r.onBehalfHead(); wrapped != nil {
+			wrapped.skip(r)
+		}
+	},
+	run: func(m *Machine, r *reader, res *Result) error { return m.bounds.runOnBehalf(r, res) },
+	expect: func(m *Machine, r *reader) bool {
+		_, wrapped := r.onBehalfHead()
+		return wrapped != nil && wrapped.expect != nil && wrapped.expect(m, r)
+	},
+}
+
+func (e *boundEngine) runOnBehalf(r *reader, res *Result) error {
+	caller, wrapped := r.onBehalfHead()
+	if wrapped == nil {
+		return r.err
+	}
+	e.caller = bound.Owner(caller)
+	err := wrapped.run(e.m, r, res)
+	e.caller = ""
+	return err
+}
+
+// SetBounds is the command that changes bounds of the replicated state, all of them or none. A limit
+// below the current use removes no records; new ones are refused until enough have ended.
+type SetBounds struct{ Limits []Limit }
+
+// A Limit is the value of one of the bounds that Settings.Limits lists.
+type Limit struct {
+	Bound bound.Name
+	Value int
+}
+
+// maxBoundName bounds the length of Limit.Bound in bytes, and maxLimits the limits in a SetBounds.
+const maxBoundName, maxLimits = 64, 64
+
+func (SetBounds) kind() Kind { return KindSetBounds }
+
+// Validate returns an error if a bound is unknown or its value is out of range.
+func (c SetBounds) Validate() error {
+	if len(c.Limits) == 0 || len(c.Limits) > maxLimits {
+		return fieldError("limits", fmt.Sprintf("%d of them", len(c.Limits)), "1 to %d", maxLimits)
+	}
+	_, err := DefaultSettings().WithLimits(c.Limits)
+	return err
+}
+
+func (c SetBounds) append(b []byte) []byte {
+	b = binary.AppendUvarint(b, uint64(len(c.Limits)))
+	for _, l := range c.Limits {
+		b = binary.AppendUvarint(appendString(b, string(l.Bound)), uint64(l.Value))
+	}
+	return b
+}
+
+func (r *reader) setBounds() (c SetBounds) {
+	for n := r.count(maxLimits); n > 0 && r.err == nil; n-- {
+		c.Limits = append(c.Limits, Limit{Bound: bound.Name(r.string(maxBoundName)), Value: r.int()})
+	}
+	return c
+}
+
+var setBoundsCommand = allowAudited(newCommandSpec(KindSetBounds, (*reader).setBounds, asCommand, func(m *Machine, c SetBounds) Result {
+	settings, err := m.settings.WithLimits(c.Limits)
+	if err == nil {
+		m.settings = settings
+	}
+	return Result{Err: err}
+}))
+
+// Limits returns the bounds that SetBounds can change.
+func (s Settings) Limits() []Limit {
+	var all []Limit
+	for _, spec := range boundSpecs[:boundTombstones] {
+		all = append(all, Limit{spec.name, *spec.limit(&s)})
+	}
+	return all
+}
+
+// WithLimits returns s with the given bounds changed. It fails if a bound is not among those that
+// Limits returns, or if the resulting settings are not valid.
+func (s Settings) WithLimits(limits []Limit) (Settings, error) {
+next:
+	for _, l := range limits {
+		for _, spec := range boundSpecs[:boundTombstones] {
+			if spec.name == l.Bound {
+				*spec.limit(&s) = l.Value
+				continue next
+			}
+		}
+		return Settings{}, fieldError("bound", string(l.Bound), "the name of a bound of the cluster")
+	}
+	return s, s.Validate()
+}
