@@ -81,7 +81,7 @@ func (l *LeadershipLoop) Run(ctx context.Context, r leadershipRaft, lead func(ct
 	var retry <-chan time.Time
 	stop := ctx.Done()
 	for {
-		if leads && current == nil && retry == nil {
+		if leads && current == nil && retry == nil && ctx.Err() == nil {
 			current = startLeaderLoop(ctx, r.CurrentTerm(), lead)
 		}
 		select {

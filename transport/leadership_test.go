@@ -188,6 +188,24 @@ func TestLeadershipFlapping(t *testing.T) {
 	}
 }
 
+// Run does not call lead after its context has ended. A select statement chooses at random between
+// the end of the context and a pending change, so the test makes many attempts.
+func TestLeadershipAfterTheEnd(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	for range 100 {
+		loop := NewLeadershipLoop(slog.New(slog.DiscardHandler))
+		loop.changes <- true
+		err := loop.Run(ctx, &fakeLeadership{}, func(context.Context, uint64) error {
+			t.Error("lead was called")
+			return nil
+		})
+		if !errors.Is(err, context.Canceled) {
+			t.Fatalf("Run = %v, want context.Canceled", err)
+		}
+	}
+}
+
 // A leader whose work fails transfers leadership to another node.
 func TestLeadershipGivesUp(t *testing.T) {
 	broken := errors.New("barrier timed out")
