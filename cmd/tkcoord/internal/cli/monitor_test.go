@@ -50,8 +50,12 @@ func startObserved(t *testing.T, nodes int) *realCluster {
 			return err == nil && len(res.Snapshot.Policies) == 2
 		})
 	}
-	// The counts cover one minute, so a test must run within a single minute.
-	within(t, "a minute has at least 20 s left", func() bool { return time.Now().UnixMilli()%monitor.WindowMs < 40_000 })
+	// The counts cover one minute, so a test must run within a single minute. The minute must also have
+	// begun on the cluster clock, which may be slightly behind the wall clock.
+	within(t, "a minute has begun and has at least 20 s left", func() bool {
+		elapsed := time.Now().UnixMilli() % monitor.WindowMs
+		return elapsed >= 2_000 && elapsed < 40_000
+	})
 	return c
 }
 
