@@ -37,6 +37,9 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	if p.RegionMinimum != 0 {
 		flags |= hasRegionMinimum
 	}
+	if p.NoDenialCache {
+		flags |= hasNoDenialCache
+	}
 	if p.Rules != "" {
 		flags |= hasRules
 	}
@@ -50,11 +53,13 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	return b
 }
 
-// Flags of an encoded policy. hasReference is the value of Sharing.Reference. The other flags
-// indicate optional fields, which follow at the end of the policy in this order. Bit 2 is unused.
+// Flags of an encoded policy. hasReference and hasNoDenialCache are the values of Sharing.Reference
+// and NoDenialCache. The other flags indicate optional fields, which follow at the end of the policy
+// in this order.
 const (
 	hasReference     = 1 << 0
 	hasRegionMinimum = 1 << 1
+	hasNoDenialCache = 1 << 2
 	hasRules         = 1 << 3
 )
 
@@ -89,6 +94,7 @@ func (r *reader) policy() policy.Policy {
 		Guard:    r.guard(),
 	}
 	flags := r.u8()
+	p.NoDenialCache = flags&hasNoDenialCache != 0
 	p.Sharing = policy.Sharing{Reference: flags&hasReference != 0, Weights: policy.Weights(r.string(policy.MaxWeightBytes))}
 	if flags&hasRegionMinimum != 0 {
 		p.RegionMinimum = policy.Fraction(r.count(uint64(policy.Whole)))

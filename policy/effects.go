@@ -30,6 +30,8 @@ const (
 	noteWeights   = "the new weights apply from each tenant's next request; usage so far still counts"
 	noteRules     = "the new rules apply immediately, in their new order"
 	noteNoRules   = "requests that Envoy sends for this domain are no longer limited"
+	noteCache     = "denials are cached for up to 1s from now on"
+	noteNoCache   = "denials are no longer cached: each repeated denial costs a command in the log"
 	noteMoreKeys  = "more keys are accepted immediately"
 	noteFewerKeys = "keys that are in use stay; new ones are refused until there are fewer than the new bound"
 	noteDelete    = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
@@ -124,6 +126,8 @@ func effects(o, n Policy) []string {
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)
 	note(sameKind && n.Sharing.Weights != o.Sharing.Weights, noteWeights)
 	note(sameKind && n.Rules != o.Rules, noteRules)
+	note(o.NoDenialCache && n.CachesDenials(), noteCache)
+	note(n.NoDenialCache && !o.NoDenialCache, noteNoCache)
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	return notes

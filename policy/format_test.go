@@ -54,6 +54,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 		default:
 			drawStrategy(t, &p)
 		}
+		p.NoDenialCache = p.acceptsCacheDenials() && rapid.Bool().Draw(t, "noDenialCache")
 		return p
 	})
 }

@@ -46,7 +46,7 @@ func (p *Policy) Serves(op Operation) bool {
 	case Check:
 		return p.Kind == Plain || p.Kind == TwoTier || p.Kind == Federated || p.Kind == Fair
 	case Peek, Forecast:
-		return p.Serves(Check) && !p.DecidedByNodes() && p.Kind != Fair
+		return p.Kind == Plain || p.Kind == TwoTier && p.Tier.Mode == Strict
 	case Lease:
 		return p.UsesLedger() && p.Kind != Guarded && !p.Sharing.Reference || p.Kind == Meter
 	case Reserve:
@@ -63,14 +63,13 @@ func (p *Policy) Serves(op Operation) bool {
 	return false
 }
 
-// DecidedByNodes reports whether each node may decide checks locally. Otherwise every check is a
-// command in the Raft log.
-func (p *Policy) DecidedByNodes() bool {
-	return p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode != Strict
+// CachesDenials reports whether nodes and edges may answer a request by repeating a recent denial
+// of a strict check or a debit, instead of sending the request through the Raft log.
+func (p *Policy) CachesDenials() bool {
+	return (p.Serves(Check) || p.Serves(Debit)) && !p.NoDenialCache && p.Tier.Mode != Strict
 }
 
-// LeasedByNodes reports whether nodes decide checks from credits that they have leased. It implies
-// DecidedByNodes.
+// LeasedByNodes reports whether nodes decide checks from credits that they have leased.
 func (p *Policy) LeasedByNodes() bool {
 	return p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode == Leased
 }

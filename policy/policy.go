@@ -47,7 +47,7 @@ type Kind uint8
 const (
 	// Plain has a strategy and no block. Every check is decided through the log or from a lease.
 	Plain Kind = iota
-	// TwoTier has a strategy and a twoTier block. Unless its mode is strict, nodes decide checks locally.
+	// TwoTier has a strategy and a twoTier block. In the mode leased, nodes decide checks locally.
 	TwoTier
 	// Federated has a strategy and a federated block. Nodes decide checks from leased credits.
 	Federated
@@ -96,10 +96,10 @@ func ParseKind(name string) (Kind, error) {
 type Mode string
 
 const (
-	// Strict decides every check with a command in the Raft log.
+	// Strict decides every check with a command in the Raft log, even a repeated denial.
 	Strict Mode = "strict"
-	// CachedDeny is like Strict, except that a node repeats a denial locally until its RetryAfter
-	// has passed.
+	// CachedDeny is like Strict, except that a node may answer a repeated denial from its cache, as
+	// it does under a Plain policy.
 	CachedDeny Mode = "cached-deny"
 	// Leased lets a node spend leased credits, and request Batch more when they run low.
 	Leased Mode = "leased"
@@ -172,6 +172,9 @@ type Policy struct {
 	// use while its recorded usage can still affect a decision. A new key beyond the bound is
 	// refused with an error. No other key is evicted, because that key could then exceed its limit.
 	MaxKeys int
+	// NoDenialCache is true if the file says cacheDenials: false. It is set only for policies that
+	// serve Check or Debit. See CachesDenials.
+	NoDenialCache bool
 	// Rate holds the parameters of a strategy that keeps a strategy.State per key: gcra,
 	// tokenBucket, leakyBucket, slidingWindow, slidingWindowLog or a rolling quota. It is zero for
 	// policies that use a ledger or have no strategy. Params returns the parameters of any

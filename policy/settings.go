@@ -51,7 +51,10 @@ func (w *writer) intOr(key string, n, def int64) {
 // which Format writes them.
 func settings(p Policy) []setting {
 	var w writer
-	if p.Kind == Meter || p.Kind == Fair { // all settings of these kinds are inside the block
+	if p.NoDenialCache {
+		w.word("cacheDenials", "false", "")
+	}
+	if p.Kind == Meter || p.Kind == Fair { // all other settings of these kinds are inside the block
 		kinds[p.Kind].write(&w, &p)
 		return w.list
 	}

@@ -14,7 +14,7 @@ var blocks = []string{
 // policyKeys lists the keys of a policy other than blocks.
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
-	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "maxKeys", "prefix",
+	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "maxKeys", "cacheDenials", "prefix",
 }
 
 const defaultBuckets = 10 // the ThrottleKit contract's default
@@ -43,8 +43,17 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 	} else {
 		what = m.readRate(&p)
 	}
+	if p.acceptsCacheDenials() && m.find("cacheDenials") != nil {
+		p.NoDenialCache = !m.boolean("cacheDenials")
+	}
 	m.reportUnread(what, slices.Concat(policyKeys, blocks))
 	return p
+}
+
+// acceptsCacheDenials reports whether the key cacheDenials applies to p. It does not apply to the
+// twoTier modes strict and cached-deny, which already say whether denials are cached.
+func (p *Policy) acceptsCacheDenials() bool {
+	return (p.Serves(Check) || p.Serves(Debit)) && p.Tier.Mode != Strict && p.Tier.Mode != CachedDeny
 }
 
 // onlyBlock returns the name of the block that the policy declares, or "" if it has none. If it

@@ -10,16 +10,18 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
-	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/monitor"
-	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel/attribute"
 	otelprom "go.opentelemetry.io/otel/exporters/prometheus"
 	"go.opentelemetry.io/otel/metric"
 	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
 	"google.golang.org/grpc/codes"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // metrics holds the OpenTelemetry instruments of one node. Their values are exposed to Prometheus
@@ -156,10 +158,22 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 		watchGuards(contract, s.node),
 		watchHub(own, s.hub),
 		watchBounds(own, s.node),
+		watchDenialCache(own, s.rpc),
 		watchRegions(own, s.node),
 		watchParent(own, s.node, s.parent),
 		watchCertificates(own, s.cfg.Node.TLS),
 	)
+}
+
+// watchDenialCache registers the counter of the denials that the node repeats from its cache.
+func watchDenialCache(meter metric.Meter, s *rpc.Server) error {
+	_, err := meter.Int64ObservableCounter("tkcoord.denials.cached",
+		metric.WithDescription("Checks and debits that this node denied from its cache of recent denials, without a log entry."),
+		metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
+			o.Observe(s.CachedDenials())
+			return nil
+		}))
+	return err
 }
 
 // watchNode registers the metrics for the state of the Raft node, and those of watchPolicies.

@@ -25,7 +25,8 @@ const (
 )
 
 // If a request to a throttlekit.v1 service carries IndexHeader with any value, the response carries
-// both of these headers, provided that the cluster decided the request through its log.
+// both of these headers, provided that the cluster decided the request through its log. Such a
+// request is never answered from a node's cache of denials.
 const (
 	// IndexHeader carries the index of the log entry that decided the request. For Peek and Forecast
 	// it is the index of the last entry before the read.

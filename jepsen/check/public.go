@@ -352,7 +352,7 @@ func (x *Case) shared() (n int) {
 // local reports whether nodes may decide checks of a policy.
 func (x *Case) local(name string) bool {
 	p := x.Replayed.Policies[name]
-	return p.DecidedByNodes()
+	return p.LeasedByNodes()
 }
 
 // nodeAdmissions sums what nodes admitted from leases, by window.

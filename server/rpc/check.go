@@ -32,7 +32,7 @@ const (
 )
 
 // A localTier decides checks on this node from leased credits. It is used for the policies for
-// which policy.Policy.DecidedByNodes is true.
+// which policy.Policy.LeasedByNodes is true.
 type localTier interface {
 	Check(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error)
 	CheckAll(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error)
@@ -100,7 +100,7 @@ func (r *RateLimiter) decideLocallyOrDispatch(
 	ctx context.Context, e *catalogEntry, c *call, keys []string, cost int64,
 ) ([]*throttlekitv1.Decision, error) {
 	known := e != nil && e.Serves(policy.Check)
-	local := known && r.tier != nil && e.DecidedByNodes() && r.dispatcher.node.Serving() == nil
+	local := known && r.tier != nil && e.LeasedByNodes() && r.dispatcher.node.Serving() == nil
 	if !local && !(known && needsNoDecision(keys, cost)) {
 		if err := r.dispatcher.dispatch(ctx, c); err != nil {
 			return nil, err

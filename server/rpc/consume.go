@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
@@ -25,9 +26,12 @@ import (
 func (s *Server) Consume(ctx context.Context, parts []policy.Part) []strategy.Consumption {
 	d, ctx := s.limiter.dispatcher, withCaller(ctx, nil)
 	b := consumeBatch{parts: slices.Clone(parts), results: make([]strategy.Consumption, len(parts))}
+	policies, sent := d.catalog.current.Load(), time.Now()
 	var own, inherited []int
 	for i, p := range parts {
-		if e := d.catalog.find(p.Policy.Name); e != nil && e.inherited {
+		if denial, ok := d.cachedConsumption(policies, p, sent); ok {
+			b.results[i] = denial
+		} else if e := policies.byName[p.Policy.Name]; e != nil && e.inherited {
 			inherited = append(inherited, i)
 		} else {
 			own = append(own, i)
@@ -39,6 +43,9 @@ func (s *Server) Consume(ctx context.Context, parts []policy.Part) []strategy.Co
 	}
 	b.send(ctx, d.dispatchInCluster, own)
 	atRoot.Wait()
+	for _, i := range slices.Concat(own, inherited) {
+		d.recordConsumption(policies, parts[i], b.results[i], sent)
+	}
 	return b.results
 }
 

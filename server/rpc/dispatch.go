@@ -8,14 +8,16 @@ import (
 	"strconv"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 )
 
 // A dispatcher routes calls to the node that can execute them: this node if it is the leader,
@@ -24,6 +26,7 @@ type dispatcher struct {
 	node    *transport.Node
 	relay   *relay
 	catalog *catalog
+	denials denialCache
 	// parent is nil in a root cluster.
 	parent Parent
 	// hub receives the traffic that edges report.
@@ -53,14 +56,32 @@ func (notInitializedError) Unwrap() error { return errLeaderless }
 //   - transport.ErrOutcomeUnknown means that the call may still take effect. dispatch does not
 //     retry a call that could then count twice; see call.isRepeatable.
 //   - Any other error, from this node, the leader or the parent, means that the call was rejected.
+//
+// A check or debit that repeats a recent denial is answered from the denialCache instead.
 func (d *dispatcher) dispatch(ctx context.Context, c *call) error {
+	if needsLogDecision(ctx, c) {
+		return d.dispatchToLog(ctx, c)
+	}
+	switch req := c.req.(type) {
+	case *throttlekitv1.CheckRequest:
+		return d.dispatchCheck(ctx, c, req)
+	case *throttlekitv1.CheckManyRequest:
+		return d.dispatchCheckMany(ctx, c, req)
+	case *throttlekitv1.DebitRequest:
+		return d.dispatchDebit(ctx, c, req)
+	}
+	return d.dispatchToLog(ctx, c)
+}
+
+// dispatchToLog is like dispatch, but does not use the cache of denials.
+func (d *dispatcher) dispatchToLog(ctx context.Context, c *call) error {
 	if d.parent != nil {
 		return d.dispatchInRegion(ctx, c)
 	}
 	return d.dispatchInCluster(ctx, c)
 }
 
-// dispatchInCluster is like dispatch, but never forwards to the parent cluster. It retries
+// dispatchInCluster is like dispatchToLog, but never forwards to the parent cluster. It retries
 // dispatchOnce for as long as a retry is safe and time remains.
 func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
 	ctx, cancel, retryUntil := withDispatchTimeout(ctx)

@@ -9,7 +9,8 @@
 //	RateLimiter.Check
 //	RateLimiter.checkKeys                  wraps the request in a call
 //	RateLimiter.decideLocallyOrDispatch    sends two-tier checks to checkOnTier instead
-//	dispatcher.dispatch                    in a region, may choose forwardToParent instead
+//	dispatcher.dispatch                    may answer from the denialCache
+//	dispatcher.dispatchToLog               in a region, may choose forwardToParent instead
 //	dispatcher.dispatchInCluster           waits for a leader and retries
 //	dispatcher.dispatchOnce
 //	    |                  |

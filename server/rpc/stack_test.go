@@ -15,7 +15,7 @@ import (
 
 const stackedPolicies = `version: 2
 limiters:
-  user: { strategy: gcra, limit: 2, period: 1d }
+  user: { strategy: gcra, limit: 2, period: 1d, cacheDenials: false }
   team: { strategy: tokenBucket, capacity: 3, refillPerSec: 0.000001 }
   plan: { strategy: quota, limit: 4, resetCadence: fixed, period: 3000d }
   slow: { strategy: leakyBucket, ratePerSec: 0.001, maxQueueMs: 3000000 }

@@ -27,16 +27,12 @@ func grantAll(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.Exc
 // BenchmarkCheck measures one check from credits that the node already holds.
 func BenchmarkCheck(b *testing.B) {
 	rate := strategy.Params{Name: strategy.TokenBucket, Capacity: 1e15, RefillPerSec: 1e6}
-	denied := leasedBy(rate, policy.Tier{})
-	denied.Tier.Mode = policy.CachedDeny
 	for _, bm := range []struct {
 		name   string
 		policy policy.Policy
-		cost   int64 // of the first check
 	}{
-		{"credits", leasedBy(rate, policy.Tier{Batch: 1e9}), 1},
-		{"ledger", leased(escrow.MaxCredits, time.Hour, policy.Tier{Batch: 1e9}), 1},
-		{"denied", denied, 2e15},
+		{"credits", leasedBy(rate, policy.Tier{Batch: 1e9})},
+		{"ledger", leased(escrow.MaxCredits, time.Hour, policy.Tier{Batch: 1e9})},
 	} {
 		for _, keys := range []int{1, 1024} {
 			b.Run(fmt.Sprintf("%s/keys=%d", bm.name, keys), func(b *testing.B) {
@@ -49,7 +45,7 @@ func BenchmarkCheck(b *testing.B) {
 				names := make([]string, keys)
 				for i := range names {
 					names[i] = fmt.Sprintf("2001:db8:%x:%x::", i*7919&0xffff, i)
-					if _, err := tier.Check(b.Context(), &bm.policy, names[i], bm.cost); err != nil {
+					if _, err := tier.Check(b.Context(), &bm.policy, names[i], 1); err != nil {
 						b.Fatal(err)
 					}
 				}
@@ -57,7 +53,7 @@ func BenchmarkCheck(b *testing.B) {
 				b.ReportAllocs()
 				i := 0
 				for b.Loop() {
-					if got, err := tier.Check(ctx, &bm.policy, names[i&(keys-1)], 1); err != nil || got.Allowed != (bm.name != "denied") {
+					if got, err := tier.Check(ctx, &bm.policy, names[i&(keys-1)], 1); err != nil || !got.Allowed {
 						b.Fatal(got, err)
 					}
 					i++

@@ -174,49 +174,6 @@ const maxSpan = clock.Nanos(10*366*24) * clock.Nanos(time.Hour)
 
 // spanUntil returns the time between from and instant, both in Unix ms, clamped to [0, maxSpan].
 func spanUntil(instant int64, from clock.Millis) clock.Nanos {
-	return nanos(instant - int64(from))
-}
-
-func nanos(ms int64) clock.Nanos {
+	ms := instant - int64(from)
 	return clock.Nanos(min(max(ms, 0), int64(maxSpan/clock.NanosPerMilli))) * clock.NanosPerMilli
-}
-
-// checkCachingDenials makes a strict check. If the check is denied with a RetryAfter, the node
-// repeats that denial for the key, without using the log, until RetryAfter has passed.
-func (t *Tier) checkCachingDenials(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
-	b, err := t.batchPolicies.get(p, t.newBatchPolicy)
-	if err != nil {
-		return strategy.Decision{}, err
-	}
-	s := t.shard(b, key)
-	sent := t.now()
-	if d, ok := s.cachedDenial(b, key, sent); ok {
-		return d, nil
-	}
-	d, _, err := t.authority(ctx, p.Name, key, cost)
-	if err == nil && !d.Allowed && d.RetryAfter > 0 {
-		s.cacheDenial(b, key, &d, sent)
-	}
-	return d, err
-}
-
-// cachedDenial returns the cached denial of key, if there is one that has not expired.
-func (s *shard) cachedDenial(b *batchPolicy, key string, now clock.Nanos) (strategy.Decision, bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	e := s.find(b, key, now)
-	if e == nil || now >= e.deniedUntil {
-		return strategy.Decision{}, false
-	}
-	left := int64((e.deniedUntil - now + clock.NanosPerMilli - 1) / clock.NanosPerMilli)
-	return strategy.Decision{Limit: e.last.Limit, ResetAt: e.last.ResetAt, RetryAfter: left}, true
-}
-
-// cacheDenial caches the denial d. sent is when the request was sent, on the node's monotonic clock.
-func (s *shard) cacheDenial(b *batchPolicy, key string, d *strategy.Decision, sent clock.Nanos) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if e := s.findOrAdd(b, key, sent); e != nil {
-		e.last, e.deniedUntil = *d, sent+nanos(d.RetryAfter)
-	}
 }

@@ -265,18 +265,6 @@ func TestPolicyChangeDropsCredits(t *testing.T) {
 			}
 		}
 	}
-
-	p = policy.Policy{Name: "denies", Kind: policy.TwoTier, Tier: policy.Tier{Mode: policy.CachedDeny}, MaxKeys: 1}
-	for range 2 {
-		if got, err := tier.Check(t.Context(), &p, "b", 101); err != nil || got.Allowed {
-			t.Fatalf("%+v, %v", got, err)
-		}
-	}
-	before, q := d.questions(), p
-	q.MaxKeys = 2
-	if _, err := tier.Check(t.Context(), &q, "b", 101); err != nil || d.questions() != before+1 {
-		t.Errorf("a denial of the policy before is repeated: %v", err)
-	}
 }
 
 // Many callers check a few keys in a small table, while the policy changes, debits fail and callers

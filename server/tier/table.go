@@ -51,9 +51,7 @@ type holding struct {
 	last strategy.Decision
 	// windowEndsAt is when last.ResetAt is reached.
 	windowEndsAt clock.Nanos
-	// deniedUntil is when the cached denial in last expires.
-	deniedUntil clock.Nanos
-	usedAt      clock.Nanos
+	usedAt       clock.Nanos
 	// fetch is the fetch in flight, or nil.
 	fetch *fetch
 	// removed is true once the holding has been removed from its shard.

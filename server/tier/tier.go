@@ -1,6 +1,6 @@
 // Package tier decides checks at a node without a Raft log entry for each check. It serves twoTier
-// policies in the modes leased and cached-deny, and federated policies. The node holds credits, so
-// a check needs a log entry only when the node needs more credits.
+// policies in the mode leased, and federated policies. The node holds credits, so a check needs a
+// log entry only when the node needs more credits.
 //
 // For a policy that uses a ledger, the node acts as an edge of its own cluster; see package edge.
 // The credits expire with their window, regardless of windowCoupled, and the limit is never
@@ -150,10 +150,6 @@ func New(cfg Config) (*Tier, error) {
 func (t *Tier) Check(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
 	if cost < 1 || cost > strategy.MaxCost {
 		return strategy.Decision{}, fmt.Errorf("cost: got %d, want 1 to %d", cost, int64(strategy.MaxCost))
-	}
-	// A policy in the mode cached-deny is decided by nodes, but has no leases.
-	if p.DecidedByNodes() && !p.LeasedByNodes() {
-		return t.checkCachingDenials(ctx, p, key, cost)
 	}
 	if !p.LeasedByNodes() {
 		return t.checkStrict(ctx, p, key, cost)

@@ -117,16 +117,18 @@ type policyReport struct {
 	Kind     string `json:"kind"`
 	Strategy string `json:"strategy"` // empty if the policy has none
 	// Limit is the limit of a windowed policy or a meter. It is 0 for other policies.
-	Limit    int64             `json:"limit"`
-	Cadence  *cadenceReport    `json:"cadence"`
-	MaxKeys  int64             `json:"max_keys"`
-	Rate     *rateReport       `json:"rate,omitempty"`
-	Tier     *tierReport       `json:"tier,omitempty"`
-	Batch    int64             `json:"batch,omitempty"`
-	Meter    string            `json:"meter,omitempty"`
-	Guard    *guardReport      `json:"guard,omitempty"`
-	Rules    []*tkcoordv1.Rule `json:"rules,omitempty"`
-	Counters countersReport    `json:"counters"`
+	Limit   int64             `json:"limit"`
+	Cadence *cadenceReport    `json:"cadence"`
+	MaxKeys int64             `json:"max_keys"`
+	Rate    *rateReport       `json:"rate,omitempty"`
+	Tier    *tierReport       `json:"tier,omitempty"`
+	Batch   int64             `json:"batch,omitempty"`
+	Meter   string            `json:"meter,omitempty"`
+	Guard   *guardReport      `json:"guard,omitempty"`
+	Rules   []*tkcoordv1.Rule `json:"rules,omitempty"`
+	// NoDenialCache is true if the policy says cacheDenials: false.
+	NoDenialCache bool           `json:"no_denial_cache,omitempty"`
+	Counters      countersReport `json:"counters"`
 }
 
 type cadenceReport struct {
@@ -203,7 +205,7 @@ func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
 func newPolicyReport(p *tkcoordv1.Policy) policyReport {
 	r := policyReport{
 		Name: p.GetName(), Kind: p.GetKind(), Strategy: p.GetStrategy(), Limit: p.GetLimit(), MaxKeys: p.GetMaxKeys(),
-		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(),
+		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(), NoDenialCache: p.GetNoDenialCache(),
 	}
 	if c := p.GetCadence(); c != nil {
 		r.Cadence = &cadenceReport{c.GetKind(), c.GetPeriodMs(), c.GetAnchorMs(), c.GetOffsetMinutes(), c.GetWeekStart()}
