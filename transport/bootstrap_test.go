@@ -55,7 +55,8 @@ func TestLogGoneIdentityKept(t *testing.T) {
 	n := c.followers(l)[0]
 	n.halt()
 	for _, part := range []struct{ lose, want string }{
-		{filepath.Join("raft", "raft.db"), "the log is gone"},
+		{raftDirectory, "the log is gone"},
+		{filepath.Join(raftDirectory, store.BoltFileName), "with the vote is gone"},
 		{identityFile, "is missing"},
 	} {
 		path := filepath.Join(n.cfg.DataDir, part.lose)
@@ -72,7 +73,8 @@ func TestLogGoneIdentityKept(t *testing.T) {
 		if err == nil {
 			_ = node.Close()
 		}
-		if err := errors.Join(cfg.RaftListener.Close(), os.Rename(path+".away", path)); err != nil && !errors.Is(err, net.ErrClosed) {
+		if err := errors.Join(cfg.RaftListener.Close(), os.RemoveAll(path), os.Rename(path+".away", path)); err != nil &&
+			!errors.Is(err, net.ErrClosed) {
 			t.Fatal(err)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -51,7 +52,7 @@ func TestOpenOfflineStoreStopsBefore(t *testing.T) {
 	third, fourth := add("third"), add("fourth")
 	c.stop()
 	dir := n.cfg.DataDir
-	rafttest.DamageEntry(t, filepath.Join(dir, raftDirectory, store.LogFileName), fourth)
+	damageEntry(t, dir, fourth)
 
 	for stopBefore, want := range map[uint64]error{0: store.ErrDamaged, fourth + 1: store.ErrDamaged, compacted: ErrCannotStop} {
 		if _, err := OpenOfflineStore(dir, stopBefore, quiet); !errors.Is(err, want) {
@@ -93,7 +94,7 @@ func TestOpenOfflineStoreStopsBefore(t *testing.T) {
 func TestNodeRefusesADamagedEntry(t *testing.T) {
 	t.Parallel()
 	n, dir := stoppedSingleNode(t)
-	rafttest.DamageEntry(t, filepath.Join(dir, raftDirectory, store.LogFileName), 2)
+	damageEntry(t, dir, 2)
 	n.cfg.RaftListener = listenAgain(t, n.cfg.RaftAddress)
 	_, err := OpenNode(n.cfg)
 	if damaged, ok := errors.AsType[*store.DamagedEntryError](err); !ok || damaged.Index != 2 {
@@ -110,4 +111,14 @@ func TestDamagedEntryIsNotVoid(t *testing.T) {
 	if !errors.Is(r.Halted(), fsm.ErrHalt) {
 		t.Errorf("Halted = %v, want ErrHalt", r.Halted())
 	}
+}
+
+// damageEntry flips a bit in an entry of the stopped node whose data directory is dir.
+func damageEntry(t *testing.T, dir string, index uint64) {
+	t.Helper()
+	disk, err := store.OpenFiles(store.DefaultConfig(filepath.Join(dir, raftDirectory), time.Second))
+	if err != nil {
+		t.Fatal(err)
+	}
+	rafttest.DamageEntry(t, disk.Log, index)
 }

@@ -38,7 +38,8 @@ type NodeConfig struct {
 	Version string // release of the program, for display only
 
 	DataDir      string
-	RaftListener net.Listener // owned by the node once OpenNode is called
+	LogStore     store.Backend // see store.Config.Backend
+	RaftListener net.Listener  // owned by the node once OpenNode is called
 	// RaftDial and OpenDisk are replaced by tests that simulate the network and the disk. See
 	// stream.Config.Dial and store.Config.Open.
 	RaftDial func(hostport string, timeout time.Duration) (net.Conn, error)
@@ -100,7 +101,7 @@ type NodeConfig struct {
 func DefaultNodeConfig() NodeConfig {
 	return NodeConfig{
 		Cluster: "tkcoord", Region: "default",
-		RaftDial: stream.DialTCP, OpenDisk: store.OpenFiles,
+		RaftDial: stream.DialTCP, OpenDisk: store.OpenFiles, LogStore: store.WAL,
 		Gossip:    gossip.DefaultConfig(),
 		Heartbeat: time.Second,
 		// With a snapshot every 16,384 entries, a restart replays about that many entries.
@@ -227,6 +228,7 @@ func (n *Node) openRaft() (err error) {
 	}
 	sc := store.DefaultConfig(filepath.Join(c.DataDir, raftDirectory), c.Heartbeat)
 	sc.Fatal, sc.Observe, sc.Delay, sc.Open, sc.Log = c.Fatal, c.Observe, c.Delay, c.OpenDisk, n.log
+	sc.Backend = c.LogStore
 	n.stores, err = store.Open(sc)
 	if err != nil {
 		return fmt.Errorf("open stores: %w", err)

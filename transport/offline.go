@@ -72,7 +72,7 @@ func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *Offli
 	if err != nil {
 		return nil, err
 	}
-	if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.LogFileName)); err != nil {
+	if _, err := os.Stat(filepath.Join(dir, raftDirectory, store.BoltFileName)); err != nil {
 		// NB: this is checked first, because opening a missing log would create it.
 		return nil, fmt.Errorf("%s: %w: %w", dir, store.ErrIncomplete, err)
 	}
@@ -118,7 +118,10 @@ func (r *OfflineStore) open() (err error) {
 	if errors.Is(err, bolterrors.ErrTimeout) {
 		return fmt.Errorf("%w: another process has %s open", ErrNodeRunning, r.dir)
 	}
-	return err
+	if err != nil {
+		return errors.Join(err, chownToDirOwner(r.dir))
+	}
+	return nil
 }
 
 // ReplayThrough applies the log up to and including an entry to a separate copy of the state, and
@@ -128,8 +131,9 @@ func (r *OfflineStore) ReplayThrough(index uint64) error {
 	return err
 }
 
-// Close closes the stores and unlocks the data directory.
-func (r *OfflineStore) Close() error { return r.stores.Close() }
+// Close closes the stores and unlocks the data directory. Even reading may have created files, which
+// Close gives to the owner of the directory.
+func (r *OfflineStore) Close() error { return errors.Join(r.stores.Close(), chownToDirOwner(r.dir)) }
 
 // A replayResult is the state after the last entry of a log.
 type replayResult struct {

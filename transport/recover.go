@@ -81,10 +81,7 @@ func (r *OfflineStore) writeSnapshot(self raft.Server, term uint64) error {
 	if err != nil {
 		return fmt.Errorf("write the new state: %w", err)
 	}
-	if err := (&snapshotWriter{view: r.Machine.Freeze(), log: r.log}).Persist(sink); err != nil {
-		return err
-	}
-	return chownToDirOwner(r.dir)
+	return (&snapshotWriter{view: r.Machine.Freeze(), log: r.log}).Persist(sink)
 }
 
 // RestoreBackup creates the data directory of a new node that forms a single-node cluster with the

@@ -177,14 +177,13 @@ func TestRecoverIsOneStep(t *testing.T) {
 	t.Run("before the old log is deleted", func(t *testing.T) {
 		dir, old := copyOf(t, dir), copyOf(t, dir)
 		recoverNow(t, dir)
-		log, err := os.ReadFile(filepath.Join(old, raftDirectory, store.LogFileName))
+		snapshots := filepath.Join(raftDirectory, "snapshots")
+		err := errors.Join(os.RemoveAll(filepath.Join(old, snapshots)),
+			os.Rename(filepath.Join(dir, snapshots), filepath.Join(old, snapshots)))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if err := os.WriteFile(filepath.Join(dir, raftDirectory, store.LogFileName), log, 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if g, last := look(dir); g < 2 || last <= before {
+		if g, last := look(old); g < 2 || last <= before {
 			t.Errorf("generation %d up to entry %d, want the new one", g, last)
 		}
 	})

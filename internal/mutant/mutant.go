@@ -101,4 +101,6 @@ const (
 
 	// RecordUnchecked makes the log store skip the checksums of entries.
 	RecordUnchecked Name = "record-unchecked"
+	// WatermarkIgnored makes the log store accept a log that ends below its watermark.
+	WatermarkIgnored Name = "watermark-ignored"
 )

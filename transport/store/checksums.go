@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"io"
 	"maps"
 	"slices"
 	"sync/atomic"
@@ -107,16 +108,15 @@ func (s checksummedLog) GetLog(index uint64, out *raft.Log) error {
 // stableKey is the only key that a checksummedValues uses in the store below it.
 var stableKey = []byte("tkcoord/values")
 
-// checksummedValues is a raft.StableStore that keeps all its values in one checksummed record: the
-// term, the vote, the node's identity and a few others.
+// checksummedValues keeps all values of a node in one checksummed record: the term, the vote, the
+// node's identity, the watermark, the list of segments and a few others.
 //
 // A checksum for each value would not be enough. A flipped bit in a key makes its value disappear,
 // and raft takes a missing vote for one that was never cast. With one record the identity
 // disappears too, and a node refuses to start without its identity.
 type checksummedValues struct {
-	store   raft.StableStore
-	values  atomic.Pointer[map[string][]byte] // as stored; the map is replaced, never changed
-	writing chan struct{}                     // full during a write; not a mutex, which would stop the virtual time of tests
+	store  raft.StableStore
+	values atomic.Pointer[map[string][]byte] // as stored; the map is replaced, never changed
 }
 
 // openValues reads the record. It fails with ErrDamaged if the checksum does not match.
@@ -135,7 +135,7 @@ func openValues(store raft.StableStore) (*checksummedValues, error) {
 	case !isKeyNotFound(err):
 		return nil, fmt.Errorf("read the term and the vote: %w", err)
 	}
-	s := &checksummedValues{store: store, writing: make(chan struct{}, 1)}
+	s := &checksummedValues{store: store}
 	s.values.Store(&values)
 	return s, nil
 }
@@ -143,12 +143,23 @@ func openValues(store raft.StableStore) (*checksummedValues, error) {
 // errKeyNotFound has the text by which raft recognises a missing value.
 var errKeyNotFound = errors.New("not found")
 
-// Set implements raft.StableStore, as do the methods below.
-func (s *checksummedValues) Set(key, value []byte) error {
-	s.writing <- struct{}{}
-	defer func() { <-s.writing }()
-	values := maps.Clone(*s.values.Load())
-	values[string(key)] = bytes.Clone(value)
+// all returns the values, which the caller must not change.
+func (s *checksummedValues) all() map[string][]byte { return *s.values.Load() }
+
+func (s *checksummedValues) get(key string) ([]byte, error) {
+	value, ok := s.all()[key]
+	if !ok {
+		return nil, errKeyNotFound
+	}
+	return bytes.Clone(value), nil
+}
+
+// set changes several values in one write. Calls of set must not be concurrent with each other.
+func (s *checksummedValues) set(changes map[string][]byte) error {
+	values := maps.Clone(s.all())
+	for key, value := range changes {
+		values[key] = bytes.Clone(value)
+	}
 	body, err := json.Marshal(values)
 	if err != nil {
 		return err
@@ -160,43 +171,9 @@ func (s *checksummedValues) Set(key, value []byte) error {
 	return nil
 }
 
-func (s *checksummedValues) Get(key []byte) ([]byte, error) {
-	value, ok := (*s.values.Load())[string(key)]
-	if !ok {
-		return nil, errKeyNotFound
-	}
-	return bytes.Clone(value), nil
-}
-
-func (s *checksummedValues) SetUint64(key []byte, value uint64) error {
-	return s.Set(key, binary.BigEndian.AppendUint64(nil, value))
-}
-
-func (s *checksummedValues) GetUint64(key []byte) (uint64, error) {
-	value, err := s.Get(key)
-	if err != nil {
-		return 0, err
-	}
-	if len(value) != 8 {
-		return 0, fmt.Errorf("the value of %q is not a number", key)
-	}
-	return binary.BigEndian.Uint64(value), nil
-}
-
-// A checksummedFile is a LogFile whose log and values are both checksummed.
+// A checksummedFile is a LogFile whose log is a ChecksummedLog.
 type checksummedFile struct {
 	raft.LogStore
 	raft.StableStore
-	close func() error
-}
-
-func (f checksummedFile) Close() error { return f.close() }
-
-// withChecksums adds checksums to everything that is stored in file.
-func withChecksums(file LogFile) (LogFile, error) {
-	values, err := openValues(file)
-	if err != nil {
-		return nil, err
-	}
-	return checksummedFile{ChecksummedLog(file), values, file.Close}, nil
+	io.Closer
 }

@@ -81,32 +81,35 @@ func storedRecords(t *testing.T, path string, indexes ...uint64) (records [][]by
 	return records
 }
 
-// A flipped bit in any byte of a stored record, its key included, is either reported when the node
-// starts or changes nothing that the node reads.
-func TestFlippedBitInTheLogFile(t *testing.T) {
-	t.Parallel()
+// A flipped bit in any byte of a stored record, including its key or its frame, is either reported
+// when the node starts or changes nothing that the node reads.
+func TestFlippedBitInTheLogFile(t *testing.T) { forEachBackend(t, testFlippedBitInTheLogFile) }
+
+func testFlippedBitInTheLogFile(t *testing.T, backend Backend) {
 	dir := t.TempDir()
-	s := openTestStores(t, dir)
-	err := errors.Join(s.Stable.SetUint64([]byte("CurrentTerm"), 3), s.Stable.Set([]byte("LastVoteCand"), []byte("b")))
-	if err := errors.Join(err, s.Log.StoreLogs(entriesOfEachType()), s.Close()); err != nil {
-		t.Fatal(err)
-	}
+	s := openConfigured(t, testConfig(dir, backend))
+	entries := entriesOfEachType()
+	must(t, s.Stable.SetUint64([]byte("CurrentTerm"), 3), s.Stable.Set([]byte("LastVoteCand"), []byte("b")),
+		s.Log.StoreLogs(entries[:3]), s.Log.StoreLogs(entries[3:]), s.Close())
 	want, err := storedContent(dir)
-	if err != nil {
-		t.Fatal(err)
+	must(t, err)
+	path := filepath.Join(dir, BoltFileName)
+	if backend == WAL {
+		path = newestSegment(t, dir)
 	}
-	path := filepath.Join(dir, LogFileName)
-	file, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
+	file := readFile(t, path)
+	var records [][]byte
+	if backend == WAL {
+		file = file[:len(bytes.TrimRight(file, "\x00"))+16]
+		records = [][]byte{file}
+	} else {
+		records = storedRecords(t, path, 1, 5)
 	}
-	for _, record := range storedRecords(t, path, 1, 5) {
+	for _, record := range records {
 		for i := range record {
 			damaged := bytes.Clone(record)
 			damaged[i] ^= 1 << ((i + 1) % 8) // the lowest bit in the last byte of an entry's key
-			if err := os.WriteFile(path, bytes.ReplaceAll(file, record, damaged), 0o600); err != nil {
-				t.Fatal(err)
-			}
+			must(t, os.WriteFile(path, bytes.ReplaceAll(file, record, damaged), 0o600))
 			if got, err := storedContent(dir); !errors.Is(err, ErrDamaged) && got != want {
 				t.Fatalf("byte %d of %q is damaged: got %s, %v; want ErrDamaged or %s", i, record, got, err, want)
 			}
@@ -170,6 +173,14 @@ func writeEmptySnapshot(t *testing.T, s *Store, index uint64) {
 	}
 }
 
+// openUnchecked opens the log in dir below its checksums.
+func openUnchecked(t *testing.T, dir string) LogFile {
+	t.Helper()
+	disk, err := OpenFiles(DefaultConfig(dir, time.Second))
+	must(t, err)
+	return disk.Log
+}
+
 // A damaged entry that the snapshot covers does not keep a node from starting.
 func TestDamagedEntryBeforeTheSnapshot(t *testing.T) {
 	dir := t.TempDir()
@@ -181,7 +192,7 @@ func TestDamagedEntryBeforeTheSnapshot(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	rafttest.DamageEntry(t, filepath.Join(dir, LogFileName), 3)
+	rafttest.DamageEntry(t, openUnchecked(t, dir), 3)
 	s = openTestStores(t, dir)
 	first, last, _, err := logBounds(s.Log, s.Snapshots)
 	if err := errors.Join(err, s.VerifyComplete(), s.VerifyLog()); err != nil || first != 4 || last != 5 {
@@ -201,7 +212,7 @@ func TestDamagedSnapshotCoversNothing(t *testing.T) {
 	if err := errors.Join(err, s.Close()); err != nil {
 		t.Fatal(err)
 	}
-	rafttest.DamageEntry(t, filepath.Join(dir, LogFileName), 3)
+	rafttest.DamageEntry(t, openUnchecked(t, dir), 3)
 	if err := os.WriteFile(filepath.Join(dir, "snapshots", list[0].ID, "state.bin"), []byte("damaged"), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -210,10 +221,7 @@ func TestDamagedSnapshotCoversNothing(t *testing.T) {
 	if s, err := Open(c); err == nil {
 		t.Errorf("the stores were opened; closing them: %v", s.Close())
 	}
-	file, err := openBolt(filepath.Join(dir, LogFileName))
-	if err != nil {
-		t.Fatal(err)
-	}
+	file := openUnchecked(t, dir)
 	defer file.Close()
 	if first, err := file.FirstIndex(); err != nil || first != 1 {
 		t.Errorf("the log begins at entry %d, %v; want 1", first, err)

@@ -1,14 +1,17 @@
 // Package store keeps a node's Raft log, vote and snapshots on disk.
 //
-// [Open] returns a [Store] with the three stores that hashicorp/raft needs. They are raft-boltdb and
-// Raft's snapshot files, wrapped in layers that each correct one weakness of those libraries. A call
-// from Raft passes through the layers in this order:
+// [Open] returns a [Store] with the three stores that hashicorp/raft needs. They are raft-wal,
+// raft-boltdb and Raft's snapshot files, wrapped in layers that each correct one weakness of those
+// libraries. A call from Raft passes through the layers in this order:
 //
 //	boundary.go   keeps the log consistent with the newest snapshot
 //	raft.LogCache serves the newest entries from memory
 //	chunked.go    deletes long ranges in pieces, so that appends do not wait for a compaction
 //	failstop.go   stops the node when a write fails or hangs
 //	checksums.go  detects damaged entries and a damaged vote
+//	files.go      selects the backend of the log, and moves the watermark with the end of the log
+//	watermark.go  keeps the watermark, which detects that the newest writes are lost
+//	wal.go        adapts raft-wal, whose files are in segments.go; bolt.go adapts raft-boltdb
 //
 // Start reading at store.go, which assembles the layers. snapshotfiles.go adds checksums and
 // incremental syncs to snapshots. formats.go and verify.go have the checks that run when a node

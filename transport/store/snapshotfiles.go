@@ -153,3 +153,20 @@ func (s *snapshotFile) Cancel() error {
 	_ = s.file.Close()
 	return s.SnapshotSink.Cancel()
 }
+
+// removeUnfinished deletes snapshots that a crash interrupted. Raft never deletes them, and each
+// may be as large as a complete snapshot.
+func removeUnfinished(dir string) error {
+	entries, err := os.ReadDir(dir)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	for _, e := range entries {
+		if e.IsDir() && strings.HasSuffix(e.Name(), ".tmp") {
+			if err := os.RemoveAll(filepath.Join(dir, e.Name())); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}

@@ -4,27 +4,26 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
-	"path/filepath"
-	"runtime/debug"
-	"strings"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/raft"
-	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
-	"go.etcd.io/bbolt"
-	bolterrors "go.etcd.io/bbolt/errors"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
 // Config specifies where a node stores its log, its vote and its snapshots, and how slow the disk
 // may be.
 type Config struct {
-	// Dir is the directory of the log file and the snapshots, which a node keeps inside its data
+	// Dir is the directory of the log and the snapshots, which a node keeps inside its data
 	// directory. It is created if it does not exist. Only one process at a time may have it open.
 	Dir string
+
+	// Backend stores the entries of a new log. A log that has had entries stays in its
+	// backend. If Backend is "", an existing log keeps its backend, and a new one gets WAL.
+	Backend Backend
+
+	// SegmentSize is the size in bytes at which WAL begins a new file. Space is freed in whole files, so
+	// up to that many bytes of deleted entries remain on disk. A new file costs three syncs.
+	SegmentSize int
 
 	// Retain is how many snapshots are kept, at least 1. Raft uses an older one
 	// only if the newest cannot be read and the log continues from it.
@@ -60,12 +59,20 @@ type Config struct {
 	Open func(Config) (Disk, error)
 
 	Log *slog.Logger
+
+	// beforeSync is called before each sync of a segment and each transaction of bbolt. Tests use it to
+	// copy the files as a crash would leave them.
+	beforeSync func()
 }
 
 // A Disk holds the files of one node's stores.
 type Disk struct {
 	Log       LogFile
 	Snapshots raft.SnapshotStore
+
+	// Watermark returns the index that the log or the newest snapshot must reach, because the entries up
+	// to it were durably stored. Syncs implements Store.Syncs. Both are nil for a disk in memory.
+	Watermark, Syncs func() uint64
 }
 
 // A LogFile holds a log and a vote. Writes must be durable and atomic: after a crash, every write
@@ -80,13 +87,14 @@ type LogFile interface {
 // twice that timeout, but at least 5 s, to tolerate volumes that pause.
 func DefaultConfig(dir string, election time.Duration) Config {
 	return Config{
-		Dir:      dir,
-		Retain:   3,
-		Cache:    128,
-		Deadline: max(2*election, 5*time.Second),
-		Fatal:    func(error) {},
-		Open:     OpenFiles,
-		Log:      slog.New(slog.DiscardHandler),
+		Dir:         dir,
+		Retain:      3,
+		Cache:       128,
+		SegmentSize: 8 << 20,
+		Deadline:    max(2*election, 5*time.Second),
+		Fatal:       func(error) {},
+		Open:        OpenFiles,
+		Log:         slog.New(slog.DiscardHandler),
 	}
 }
 
@@ -98,6 +106,8 @@ func (c Config) Validate() error {
 		text  string
 	}{
 		{c.Dir == "", "no data directory"},
+		{!slices.Contains([]Backend{"", WAL, BoltDB}, c.Backend), fmt.Sprintf("unknown log store %q", c.Backend)},
+		{c.SegmentSize < 1 || c.SegmentSize > 1<<30, "the segment size must be between 1 byte and 1 GiB"},
 		{c.Retain < 1, "at least one snapshot must be retained"},
 		{c.Cache < 1, "at least one entry must be cached"},
 		{c.Deadline <= 0, "the write deadline must be positive"},
@@ -121,18 +131,16 @@ type Store struct {
 
 	file LogFile
 	stop *failStop
-}
 
-// openTimeout is how long Open waits for another process to unlock the log file. By default bbolt
-// would wait forever, and the node would appear to hang.
-const openTimeout = 2 * time.Second
+	watermark, syncs func() uint64 // see Disk; may be nil
+}
 
 // Open opens or creates the stores in c.Dir. The caller must call Close.
 //
 // It fails with fsm.ErrOldFormat or fsm.ErrNewFormat, and leaves the log and the complete snapshots
 // unchanged, if the stores are in a log format that this release cannot read. It fails with
-// ErrDamaged if the term and the vote cannot be read. Damaged entries after the newest snapshot are
-// reported by VerifyLog.
+// ErrDamaged if the term and the vote cannot be read. Damaged or lost entries after the newest snapshot
+// are reported by VerifyLog.
 func Open(c Config) (*Store, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("store config: %w", err)
@@ -141,49 +149,20 @@ func Open(c Config) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	file, err := withChecksums(disk.Log)
-	if err != nil {
-		return nil, errors.Join(err, disk.Log.Close())
-	}
-	disk.Log = file
+	disk.Log = checksummedFile{ChecksummedLog(disk.Log), disk.Log, disk.Log}
 	if err := checkFormats(disk); err != nil {
 		return nil, errors.Join(err, disk.Log.Close())
 	}
 	if err := dropDamagedPrefix(disk, c.Log); err != nil {
 		return nil, errors.Join(err, disk.Log.Close())
 	}
-	s := &Store{file: disk.Log, stop: &failStop{
+	s := &Store{file: disk.Log, watermark: disk.Watermark, syncs: disk.Syncs, stop: &failStop{
 		store: disk.Log, deadline: c.Deadline, fatal: c.Fatal, observe: c.Observe, delay: c.Delay, now: time.Now,
 	}}
 	if err := s.assemble(c, disk.Snapshots); err != nil {
 		return nil, errors.Join(err, s.Close())
 	}
 	return s, nil
-}
-
-// LogFileName is the name of the file in Config.Dir that holds the log and the vote.
-const LogFileName = "raft.db"
-
-// OpenFiles opens the files in c.Dir. It is Config.Open of a real node.
-func OpenFiles(c Config) (Disk, error) {
-	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
-		return Disk{}, err
-	}
-	snaps, err := raft.NewFileSnapshotStoreWithLogger(c.Dir, c.Retain, hraft.NewLogger(c.Log))
-	if err != nil {
-		return Disk{}, fmt.Errorf("open snapshots: %w", err)
-	}
-	bolt, err := openBolt(filepath.Join(c.Dir, LogFileName))
-	if err != nil {
-		return Disk{}, fmt.Errorf("open log: %w", err)
-	}
-	// Remove unfinished snapshots only while holding the lock on the log file. Without the lock, they
-	// may belong to a running node.
-	dir := filepath.Join(c.Dir, "snapshots") // the name that Raft uses
-	if err := removeUnfinished(dir); err != nil {
-		return Disk{}, errors.Join(fmt.Errorf("remove unfinished snapshots: %w", err), bolt.Close())
-	}
-	return Disk{Log: bolt, Snapshots: snapshotFiles{snaps, dir}}, nil
 }
 
 func (s *Store) assemble(c Config, snaps raft.SnapshotStore) error {
@@ -205,55 +184,13 @@ const ResetAdvice = "if it cannot be restored, clear the data directory: the nod
 // ErrDamaged means that the data on disk differs from what was written, so the log cannot be used.
 var ErrDamaged = errors.New("the log is damaged")
 
-// openBolt opens the file that holds the log and the vote. It fails with ErrDamaged if the file's
-// pages are inconsistent. bbolt panics in that case, and the file stays open and locked until the
-// process exits.
-//
-// The freelist is kept only in memory. Writing it with each commit would make appends an order of
-// magnitude slower once a compaction has freed half of the file. Rebuilding it at startup costs a
-// scan of the file, and is just as safe. The file never shrinks.
-func openBolt(path string) (_ *raftboltdb.BoltStore, err error) {
-	// Reading a truncated file through its memory mapping causes a fault, which this turns into a panic.
-	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
-	defer func() {
-		if p := recover(); p != nil {
-			err = fmt.Errorf("%w: %v", ErrDamaged, p)
-		}
-		if errors.Is(err, bolterrors.ErrInvalid) || errors.Is(err, bolterrors.ErrChecksum) ||
-			errors.Is(err, bolterrors.ErrVersionMismatch) {
-			err = fmt.Errorf("%w: %w", ErrDamaged, err)
-		}
-	}()
-	if err := verifyBoltKeys(path); err != nil {
-		return nil, err
+// Syncs returns how often the log and the stable store have synced a file or a directory in order to
+// write. It does not count the syncs of snapshots.
+func (s *Store) Syncs() uint64 {
+	if s.syncs == nil {
+		return 0
 	}
-	return raftboltdb.New(raftboltdb.Options{
-		Path: path,
-		BoltOptions: &bbolt.Options{
-			NoFreelistSync: true,
-			FreelistType:   bbolt.FreelistMapType,
-			Timeout:        openTimeout,
-		},
-		NoSync:                  mutant.Active(mutant.NoSync),
-		MsgpackUseNewTimeFormat: true, // both formats are read, this one is smaller
-	})
-}
-
-// removeUnfinished deletes snapshots that a crash interrupted. Raft never deletes them, and each
-// may be as large as a complete snapshot.
-func removeUnfinished(dir string) error {
-	entries, err := os.ReadDir(dir)
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return err
-	}
-	for _, e := range entries {
-		if e.IsDir() && strings.HasSuffix(e.Name(), ".tmp") {
-			if err := os.RemoveAll(filepath.Join(dir, e.Name())); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
+	return s.syncs()
 }
 
 // Close closes the log file. Shut Raft down first. Reads that Raft still makes for its metrics then

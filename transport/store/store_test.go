@@ -18,7 +18,35 @@ import (
 
 func openTestStores(t testing.TB, dir string) *Store {
 	t.Helper()
-	c := DefaultConfig(dir, 250*time.Millisecond)
+	return openConfigured(t, DefaultConfig(dir, 250*time.Millisecond))
+}
+
+// testConfig returns a configuration whose segments hold about ten small entries.
+func testConfig(dir string, backend Backend) Config {
+	c := DefaultConfig(dir, time.Hour)
+	c.Backend, c.SegmentSize = backend, 512
+	return c
+}
+
+func forEachBackend(t *testing.T, test func(*testing.T, Backend)) {
+	t.Parallel()
+	for _, backend := range []Backend{WAL, BoltDB} {
+		t.Run(string(backend), func(t *testing.T) {
+			t.Parallel()
+			test(t, backend)
+		})
+	}
+}
+
+func must(t testing.TB, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func openConfigured(t testing.TB, c Config) *Store {
+	t.Helper()
 	c.Fatal = func(err error) { t.Errorf("fatal: %v", err) }
 	s, err := Open(c)
 	if err != nil {
@@ -33,9 +61,11 @@ func openTestStores(t testing.TB, dir string) *Store {
 }
 
 // What one process wrote, the next one reads.
-func TestStoresReopen(t *testing.T) {
+func TestStoresReopen(t *testing.T) { forEachBackend(t, testStoresReopen) }
+
+func testStoresReopen(t *testing.T, backend Backend) {
 	dir := t.TempDir()
-	s := openTestStores(t, dir)
+	s := openConfigured(t, testConfig(dir, backend))
 	_, trans := raft.NewInmemTransport("")
 	sink, err := s.Snapshots.Create(1, 40, 1, raft.Configuration{}, 1, trans)
 	err = errors.Join(err, s.Log.StoreLogs(rafttest.Entries(1, 100, 1)), s.Stable.SetUint64([]byte("CurrentTerm"), 7))
@@ -61,6 +91,9 @@ func TestStoresReopen(t *testing.T) {
 		if err := s.Log.GetLog(i, &l); err != nil || string(l.Data) != fmt.Sprintf("%d/1", i) {
 			t.Fatalf("GetLog(%d) = %q, %v", i, l.Data, err)
 		}
+	}
+	if err := s.Log.GetLog(39, &raft.Log{}); !errors.Is(err, raft.ErrLogNotFound) {
+		t.Errorf("GetLog of a deleted entry = %v, want ErrLogNotFound", err)
 	}
 	if err := s.Log.GetLog(40, &raft.Log{}); err != nil {
 		t.Errorf("GetLog at the end of the snapshot = %v", err)
@@ -97,8 +130,8 @@ func TestStoreConfigValidate(t *testing.T) {
 		t.Errorf("defaults: %v", err)
 	}
 	err := Config{}.Validate()
-	if n := strings.Count(fmt.Sprint(err), "\n") + 1; n != 7 {
-		t.Errorf("empty config has %d problems, want 7:\n%v", n, err)
+	if n := strings.Count(fmt.Sprint(err), "\n") + 1; n != 8 {
+		t.Errorf("empty config has %d problems, want 8:\n%v", n, err)
 	}
 	for election, want := range map[time.Duration]time.Duration{
 		250 * time.Millisecond: 5 * time.Second, 10 * time.Second: 20 * time.Second,
@@ -178,7 +211,7 @@ func BenchmarkAppendDuringCompaction(b *testing.B) {
 			var worst time.Duration
 			for b.Loop() {
 				b.StopTimer()
-				s := openTestStores(b, b.TempDir())
+				s := openConfigured(b, testConfig(b.TempDir(), BoltDB))
 				l := chunkedLog{s.stop, chunk}
 				data := make([]byte, 128)
 				next := uint64(1)
@@ -223,11 +256,11 @@ func BenchmarkAppendDuringCompaction(b *testing.B) {
 // A log whose pages were damaged is refused with a reason, and nothing panics.
 func TestStoresDamagedLog(t *testing.T) {
 	dir := t.TempDir()
-	s := openTestStores(t, dir)
+	s := openConfigured(t, testConfig(dir, BoltDB))
 	if err := errors.Join(s.Log.StoreLogs(rafttest.Entries(1, 3000, 1)), s.Close()); err != nil {
 		t.Fatal(err)
 	}
-	whole, err := os.ReadFile(filepath.Join(dir, LogFileName))
+	whole, err := os.ReadFile(filepath.Join(dir, BoltFileName))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -239,7 +272,7 @@ func TestStoresDamagedLog(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir := t.TempDir()
-			if err := os.WriteFile(filepath.Join(dir, LogFileName), damage(slices.Clone(whole)), 0o600); err != nil {
+			if err := os.WriteFile(filepath.Join(dir, BoltFileName), damage(slices.Clone(whole)), 0o600); err != nil {
 				t.Fatal(err)
 			}
 			s, err := Open(DefaultConfig(dir, time.Second))

@@ -1,14 +1,11 @@
 package store
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"log/slog"
-	"os"
 
 	"github.com/hashicorp/raft"
-	"go.etcd.io/bbolt"
 )
 
 // A node reads its whole log when it starts, so that damage is reported before the node votes or
@@ -67,11 +64,11 @@ func newestSnapshotIsIntact(snapshots raft.SnapshotStore) bool {
 }
 
 // VerifyLog returns a *DamagedEntryError for the first entry after the newest snapshot that is
-// damaged or missing.
+// damaged or missing. That includes entries that are missing from the end of the log.
 func (s *Store) VerifyLog() error {
-	_, last, covered, err := logBounds(s.file, s.Snapshots)
+	_, last, covered, err := s.Bounds()
 	for i := covered + 1; i <= last && err == nil; i++ {
-		_, err = readEntry(s.file, i)
+		_, err = s.ReadEntry(i)
 	}
 	return err
 }
@@ -90,52 +87,33 @@ func (s *Store) VerifyComplete() error {
 }
 
 // Bounds returns the first and the last index of the log, which are 0 if it is empty, and the index
-// of the newest snapshot, which is 0 if there is none.
+// of the newest snapshot, which is 0 if there is none. If the log has lost its end, and the snapshot
+// does not cover the loss, last is the index at which the log should end.
 func (s *Store) Bounds() (first, last, snapshot uint64, err error) {
-	return logBounds(s.file, s.Snapshots)
+	first, last, snapshot, err = logBounds(s.file, s.Snapshots)
+	if mark := s.watermarkIndex(); mark > snapshot {
+		last = max(last, mark)
+	}
+	return first, last, snapshot, err
+}
+
+func (s *Store) watermarkIndex() uint64 {
+	if s.watermark == nil {
+		return 0
+	}
+	return s.watermark()
 }
 
 // ReadEntry reads an entry that the log must have. Every error is a [*DamagedEntryError]. Unlike a
 // read from s.Log, a failed ReadEntry does not stop the store, so a recovery can read on past a
 // damaged entry.
-func (s *Store) ReadEntry(index uint64) (*raft.Log, error) { return readEntry(s.file, index) }
-
-// The buckets of raft-boltdb.
-const (
-	boltLogBucket    = "logs"
-	boltValuesBucket = "conf"
-)
-
-// verifyBoltKeys fails with ErrDamaged if a key in a bbolt file is damaged. A record's checksum
-// cannot detect that, because the record is no longer found. A damaged bucket name would look like
-// an empty log, and keys that are out of order make bbolt panic in its own goroutine, where the
-// panic cannot be recovered. So the file is scanned once before it is opened for writing.
-func verifyBoltKeys(path string) (err error) {
-	if info, err := os.Stat(path); err != nil || info.Size() == 0 {
-		return nil // the caller creates the file, or reports why it cannot
+func (s *Store) ReadEntry(index uint64) (*raft.Log, error) {
+	l, err := readEntry(s.file, index)
+	if err == nil {
+		return l, nil
 	}
-	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: openTimeout})
-	if err != nil {
-		return err
+	if last, lastErr := s.file.LastIndex(); lastErr == nil && last < index && index <= s.watermarkIndex() {
+		err = &DamagedEntryError{index, fmt.Errorf("the end of the log is lost: this node had stored entries up to %d", s.watermarkIndex())}
 	}
-	defer func() { err = errors.Join(err, db.Close()) }()
-	return db.View(func(tx *bbolt.Tx) error {
-		return tx.ForEach(func(name []byte, b *bbolt.Bucket) error {
-			if b == nil || string(name) != boltLogBucket && string(name) != boltValuesBucket {
-				return fmt.Errorf("%w: it has an unknown bucket %.20q", ErrDamaged, name)
-			}
-			var previous []byte
-			return b.ForEach(func(key, _ []byte) error {
-				expected := len(key) == 8
-				if string(name) == boltValuesBucket {
-					expected = bytes.Equal(key, stableKey)
-				}
-				if !expected || bytes.Compare(previous, key) >= 0 || b.Get(key) == nil {
-					return fmt.Errorf("%w: the key %.20x in bucket %s is out of place", ErrDamaged, key, name)
-				}
-				previous = key
-				return nil
-			})
-		})
-	})
+	return l, err
 }

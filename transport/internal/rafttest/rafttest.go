@@ -6,6 +6,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"testing"
@@ -13,7 +14,6 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"github.com/hashicorp/raft"
-	"github.com/hashicorp/raft-boltdb/v2"
 	"go.uber.org/goleak"
 )
 
@@ -76,17 +76,22 @@ func Entries(from, to, term uint64) []*raft.Log {
 	return es
 }
 
-// DamageEntry flips a bit in the term of an entry in the log file at path, which must not be open.
-func DamageEntry(t testing.TB, path string, index uint64) {
+// DamageEntry flips a bit in the term of an entry, and closes log. log must be the store below the
+// checksums.
+func DamageEntry(t testing.TB, log interface {
+	raft.LogStore
+	io.Closer
+}, index uint64,
+) {
 	t.Helper()
-	file, err := raftboltdb.New(raftboltdb.Options{Path: path, MsgpackUseNewTimeFormat: true})
-	if err != nil {
-		t.Fatal(err)
+	last, err := log.LastIndex()
+	var entries []*raft.Log
+	for i := index; i <= last; i++ {
+		entries = append(entries, new(raft.Log))
+		err = errors.Join(err, log.GetLog(i, entries[i-index]))
 	}
-	var l raft.Log
-	err = file.GetLog(index, &l)
-	l.Term ^= 1
-	if err := errors.Join(err, file.StoreLog(&l), file.Close()); err != nil {
+	entries[0].Term ^= 1
+	if err := errors.Join(err, log.DeleteRange(index, last), log.StoreLogs(entries), log.Close()); err != nil {
 		t.Fatal(err)
 	}
 }

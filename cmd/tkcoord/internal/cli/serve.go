@@ -24,6 +24,7 @@ import (
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // serveOptions are the settings of one node.
@@ -70,6 +71,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.cluster, "cluster", o.cluster, "`name` of the cluster; nodes of another one are refused")
 	f.StringVar(&o.region, "region", o.region, "`name` of this node's location, for display only; see --parent for regions")
 	f.StringVar(&o.data, "data", o.data, "`directory` of this node's log and snapshots")
+	f.StringVar((*string)(&o.tuning.LogStore), "log-store", string(o.tuning.LogStore),
+		"`store` for the log of a new data directory: wal or boltdb; an existing log stays in its store")
 	f.StringVar(&o.grpc, "grpc", o.grpc, "`address` for edges, operators and forwarding")
 	f.StringVar(&o.raft, "raft", o.raft, "`address` for raft")
 	f.StringVar(&o.gossip, "gossip", o.gossip, "`address` for gossip, TCP and UDP")
@@ -128,6 +131,7 @@ func (o *serveOptions) validate() error {
 	key, err := base64.StdEncoding.DecodeString(o.gossipKey)
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
 	t := &o.tuning
+	want(t.LogStore == store.WAL || t.LogStore == store.BoltDB, "log-store", t.LogStore, "wal or boltdb")
 	want(t.Heartbeat >= 50*time.Millisecond && t.Heartbeat <= 30*time.Second, "heartbeat", t.Heartbeat, "50ms to 30s")
 	want(t.Tick >= 10*time.Millisecond && t.Tick <= 10*time.Minute, "tick", t.Tick, "10ms to 10m")
 	want(t.SnapshotThreshold >= 8, "snapshot-threshold", t.SnapshotThreshold, "at least 8")
