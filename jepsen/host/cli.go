@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -57,12 +58,18 @@ func PreservedLogDirs(data string) ([]string, error) { return filepath.Glob(data
 
 // PreserveLog copies the log of a node that is down, before a recovery deletes it.
 func (n *Node) PreserveLog() error {
-	const file = "raft/raft.db"
-	log, err := os.ReadFile(filepath.Join(n.DataDir, file))
+	names, err := fs.Glob(os.DirFS(n.DataDir), "raft/wal/*.wal")
 	if err != nil {
 		return err
 	}
-	return n.keep(map[string][]byte{file: log})
+	files := make(map[string][]byte)
+	for _, name := range append(names, "raft/raft.db") {
+		files[name], err = os.ReadFile(filepath.Join(n.DataDir, name))
+		if err != nil {
+			return err
+		}
+	}
+	return n.keep(files)
 }
 
 // PreserveBackup copies a backup from which the cluster is restored. It is laid out as a snapshot

@@ -22,13 +22,14 @@ func startFlipping(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault,
 	}
 	n := shuffled(c, rng)[0]
 	bits := rand.New(rand.NewPCG(rng.Uint64(), rng.Uint64()))
-	if err := endNode(ctx, n, rng.IntN(2) == 0); err != nil {
+	crash := rng.IntN(2) == 0
+	if err := endNode(ctx, n, crash); err != nil {
 		return Fault{}, errors.Join(err, ignore(n.Start(), host.ErrRunning))
 	}
 	stop := func(ctx context.Context) error {
 		var err error
 		for i := 0; i < flipsPerFault && err == nil; i++ {
-			err = expectRefusal(ctx, n, bits)
+			err = expectRefusal(ctx, n, crash, bits)
 		}
 		// A node that started in spite of the damage is replaced too, so that the run can go on.
 		return errors.Join(err, ignore(n.Kill(), host.ErrNotRunning), restartFromRecovery(ctx, n))
@@ -38,8 +39,8 @@ func startFlipping(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault,
 
 // expectRefusal starts a node with one flipped bit, and takes the damage back once the node has
 // refused to start.
-func expectRefusal(ctx context.Context, n *host.Node, rng *rand.Rand) error {
-	flipped, undo, err := raftlog.FlipBit(n.DataDir, rng)
+func expectRefusal(ctx context.Context, n *host.Node, crashed bool, rng *rand.Rand) error {
+	flipped, undo, err := raftlog.FlipBit(n.DataDir, crashed, rng)
 	if errors.Is(err, raftlog.ErrNoRecord) {
 		return nil // the node has not written anything yet
 	}

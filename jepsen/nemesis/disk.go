@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 )
 
 // disks are replaced, as an operator does it who goes by /readyz alone.
@@ -23,6 +24,11 @@ func disks() []Nemesis {
 		Description: "flip bits in the log entries or the vote of a node that is down, and expect the node to refuse to start",
 		Exclusive:   true, // as above
 		Start:       startFlipping,
+	}, {
+		Name:        "disk-torn-write",
+		Description: "kill a node, leave a part of one more write in its log, and expect the node to start",
+		Exclusive:   true, // another fault might start the node while its files change
+		Start:       startTearing,
 	}}
 	for _, p := range parts() {
 		all = append(all, Nemesis{
@@ -35,6 +41,28 @@ func disks() []Nemesis {
 		})
 	}
 	return all
+}
+
+// startTearing kills a node and tears its next write. A power cut does that too, but only by chance.
+func startTearing(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+	if len(c.Nodes()) < 3 {
+		return Fault{}, fmt.Errorf("%w: the other nodes must be a majority", ErrSkipped)
+	}
+	n := shuffled(c, rng)[0]
+	if err := errors.Join(endNode(ctx, n, true), raftlog.TearWrite(n.DataDir, rng)); err != nil {
+		return Fault{}, errors.Join(err, ignore(n.Start(), host.ErrRunning))
+	}
+	stop := func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, replaceTime)
+		defer cancel()
+		said, err := n.StartExpectingRefusal(ctx)
+		if err == nil && said != "" {
+			err = fmt.Errorf("%w: %s refused to start after a torn write: %s", ErrBroken, n.Name(), said)
+			return errors.Join(err, restartFromRecovery(ctx, n))
+		}
+		return errors.Join(err, n.AwaitServing(ctx))
+	}
+	return Fault{Targets: names([]*host.Node{n}), Stop: stop}, nil
 }
 
 func startReplacing(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {

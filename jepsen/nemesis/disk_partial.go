@@ -11,31 +11,44 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/raftlog"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // A part of a data directory is lost at once: a volume that is not mounted, a file that
 // was not in the backup.
 type part struct {
 	name, about string
-	path        string // below the data directory
 	// needed says that a node cannot do without it. Without snapshots it can, as long as
 	// its log is whole.
 	needed bool
-	// take takes it away; nil removes it.
-	take func(path string) error
+	// take takes the part away from a data directory. crashed says that the node did not shut down.
+	// take returns raftlog.ErrNoRecord if the node has no such part.
+	take func(data string, crashed bool, rng *rand.Rand) error
 }
 
 func parts() []part {
+	const bolt, snapshots = "raft/" + store.BoltFileName, "raft/snapshots"
+	log := []string{bolt, "raft/" + store.SegmentsDirName, "raft/" + store.WatermarkFileName}
 	return []part{
-		{"log", "log and vote", "raft/raft.db", true, nil},
-		{"identity", "the file that says who it is", "identity", true, nil},
-		{"snapshots", "the snapshots", "raft/snapshots", false, nil},
-		{"bit", "a bit of each snapshot", "raft/snapshots", false, flipBits},
-		{"head", "the first pages of the log", "raft/raft.db", true, clearHead},
-		{"tail", "the end of the log", "raft/raft.db", true, func(path string) error {
-			return os.Truncate(path, int64(3*os.Getpagesize()))
-		}},
-		{"all", "the whole data directory", "", false, nil},
+		{"log", "log and vote", true, atPaths(os.RemoveAll, log...)},
+		{"vote", "the file with the vote", true, atPaths(os.RemoveAll, bolt)},
+		{"identity", "the file that says who it is", true, atPaths(os.RemoveAll, "identity")},
+		{"snapshots", "the snapshots", false, atPaths(os.RemoveAll, snapshots)},
+		{"bit", "a bit of each snapshot", false, atPaths(flipBits, snapshots)},
+		{"head", "the first pages of the file with the vote", true, atPaths(clearHead, bolt)},
+		{"tail", "the end of the log", true, raftlog.LoseTail},
+		{"all", "the whole data directory", false, atPaths(os.RemoveAll, "")},
+	}
+}
+
+// atPaths returns a part.take that calls damage with each of the paths below the data directory.
+func atPaths(damage func(path string) error, paths ...string) func(string, bool, *rand.Rand) error {
+	return func(data string, _ bool, _ *rand.Rand) (err error) {
+		for _, path := range paths {
+			err = errors.Join(err, damage(filepath.Join(data, path)))
+		}
+		return err
 	}
 }
 
@@ -79,11 +92,14 @@ func losePart(ctx context.Context, c *host.Cluster, rng *rand.Rand, p part) (Fau
 		Targets: names([]*host.Node{n}), Detail: map[bool]string{true: "after a crash", false: "after a stop in order"}[crash],
 		Hold: between(rng, 0, elections(c, 2)), Stop: func(ctx context.Context) error { return restore(ctx, n, p) },
 	}
-	take := p.take
-	if take == nil {
-		take = os.RemoveAll
+	err := endNode(ctx, n, crash)
+	if err == nil {
+		err = p.take(n.DataDir, crash, rng)
 	}
-	if err := errors.Join(endNode(ctx, n, crash), take(filepath.Join(n.DataDir, p.path))); err != nil {
+	if errors.Is(err, raftlog.ErrNoRecord) {
+		p.needed, err = false, nil
+	}
+	if err != nil {
 		return Fault{}, errors.Join(err, ignore(n.Start(), host.ErrRunning))
 	}
 	return f, nil

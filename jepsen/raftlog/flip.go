@@ -11,10 +11,11 @@ import (
 	"slices"
 
 	"github.com/hashicorp/raft"
+	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"go.etcd.io/bbolt"
 )
 
-// ErrNoRecord means that a node's store has no record that FlipBit could damage.
+// ErrNoRecord means that a node's store has no record that FlipBit or LoseTail could damage.
 var ErrNoRecord = errors.New("the store has no record")
 
 // A record is a key with its value, which lie side by side in a bbolt file.
@@ -23,12 +24,28 @@ type record struct {
 	key, value []byte
 }
 
-// FlipBit flips one bit in the store of a stopped node, in place. The bit is anywhere in the key or
-// the value of a record that the node needs: an entry after its newest snapshot, or the record of
-// its term and vote. Bits that leave the decoded entry as it was are not drawn.
+// FlipBit flips one bit in the store of a stopped node, in place. The bit is anywhere in a record
+// that the node needs, including its key or its frame: an entry after its newest snapshot, or the
+// record of its term and vote. Bits that leave the decoded entry as it was are not drawn. crashed is
+// as for LoseTail.
 //
 // flipped describes the bit, and undo writes the file back as it was.
-func FlipBit(data string, rng *rand.Rand) (flipped string, undo func() error, err error) {
+func FlipBit(data string, crashed bool, rng *rand.Rand) (flipped string, undo func() error, err error) {
+	frames, err := neededFrames(data, crashed)
+	if err != nil {
+		return "", nil, err
+	}
+	if len(frames) == 0 || rng.IntN(5) == 0 {
+		return flipInBolt(data, rng)
+	}
+	if rng.IntN(3) == 0 {
+		frames = frames[len(frames)-1:] // raft-wal treats its last append differently
+	}
+	return flipInFrame(frames[rng.IntN(len(frames))], rng)
+}
+
+// flipInBolt implements FlipBit for the bbolt file.
+func flipInBolt(data string, rng *rand.Rand) (flipped string, undo func() error, err error) {
 	path := filepath.Join(data, storeFile)
 	original, err := os.ReadFile(path)
 	if err != nil {
@@ -72,10 +89,8 @@ func FlipBit(data string, rng *rand.Rand) (flipped string, undo func() error, er
 	}
 }
 
-// drawRecord returns an entry after the newest snapshot four times out of five, and otherwise the
-// record of the term and the vote.
-func drawRecord(data string, rng *rand.Rand) (r record, err error) {
-	covered := uint64(0)
+// newestSnapshotIndex returns the last entry that a node's snapshots cover, or 0.
+func newestSnapshotIndex(data string) (covered uint64) {
 	snapshots, _ := os.ReadDir(filepath.Join(data, snapshotsDir)) // without the directory there are none
 	for _, s := range snapshots {
 		var term, index uint64
@@ -83,6 +98,13 @@ func drawRecord(data string, rng *rand.Rand) (r record, err error) {
 			covered = max(covered, index)
 		}
 	}
+	return covered
+}
+
+// drawRecord returns an entry after the newest snapshot four times out of five, if the bbolt file has
+// one, and otherwise the record of the term and the vote.
+func drawRecord(data string, rng *rand.Rand) (r record, err error) {
+	covered := newestSnapshotIndex(data)
 	db, err := bbolt.Open(filepath.Join(data, storeFile), 0o600, &bbolt.Options{ReadOnly: true, Timeout: openTimeout})
 	if err != nil {
 		return r, err
@@ -109,7 +131,7 @@ func drawRecord(data string, rng *rand.Rand) (r record, err error) {
 // decodeEntry returns all fields of a stored entry as text, without verifying its checksum, or why
 // the entry cannot be decoded.
 func decodeEntry(path string, index uint64) string {
-	s, err := openStore(path)
+	s, err := raftboltdb.New(raftboltdb.Options{Path: path, BoltOptions: &bbolt.Options{ReadOnly: true, Timeout: openTimeout}})
 	if err != nil {
 		return err.Error()
 	}
@@ -118,5 +140,9 @@ func decodeEntry(path string, index uint64) string {
 	if err := s.GetLog(index, &l); err != nil {
 		return err.Error()
 	}
+	return formatEntry(&l)
+}
+
+func formatEntry(l *raft.Log) string {
 	return fmt.Sprintf("%d %d %d %x %x %v", l.Index, l.Term, l.Type, l.Data, l.Extensions, l.AppendedAt.UTC())
 }

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
-	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"github.com/klauspost/compress/zstd"
 
 	"github.com/tkcoord/tkcoord/fsm"
@@ -63,53 +62,85 @@ func TestMerge(t *testing.T) {
 	}
 }
 
-func TestReadNode(t *testing.T) {
+// writeNode returns the data directory of a node that has stored three entries, in two appends.
+func writeNode(t *testing.T, backend store.Backend, at time.Time) string {
+	t.Helper()
 	dir := t.TempDir()
-	if n, err := ReadNode("a", dir); err != nil || len(n.Entries) != 0 {
+	c := store.DefaultConfig(filepath.Join(dir, "raft"), time.Hour)
+	c.Backend = backend
+	s, err := store.Open(c)
+	if err != nil {
+		t.Fatal(err)
+	}
+	err = errors.Join(s.Stable.SetUint64([]byte("CurrentTerm"), 3),
+		s.Log.StoreLog(&raft.Log{Index: 1, Term: 2, Type: raft.LogCommand, Data: []byte("cmd"), AppendedAt: at}),
+		s.Log.StoreLogs([]*raft.Log{
+			{Index: 2, Term: 2, Type: raft.LogConfiguration, Data: []byte("servers")},
+			{Index: 3, Term: 3, Type: raft.LogNoop},
+		}), s.Close())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// startError returns the error with which a node would refuse its log.
+func startError(dir string) error {
+	s, err := store.Open(store.DefaultConfig(filepath.Join(dir, "raft"), time.Hour))
+	if err != nil {
+		return err
+	}
+	return errors.Join(s.VerifyLog(), s.Close())
+}
+
+func TestReadNode(t *testing.T) {
+	if n, err := ReadNode("a", t.TempDir()); err != nil || len(n.Entries) != 0 {
 		t.Fatalf("a node that wrote nothing: %v, %v", n, err)
 	}
-	path := filepath.Join(dir, storeFile)
-	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-		t.Fatal(err)
-	}
-	s, err := raftboltdb.New(raftboltdb.Options{Path: path, MsgpackUseNewTimeFormat: true})
-	if err != nil {
-		t.Fatal(err)
-	}
 	at := time.Unix(1_800_000_000, 123)
-	err = store.ChecksummedLog(s).StoreLogs([]*raft.Log{
-		{Index: 5, Term: 2, Type: raft.LogCommand, Data: []byte("cmd"), AppendedAt: at},
-		{Index: 6, Term: 2, Type: raft.LogConfiguration, Data: []byte("servers")},
-		{Index: 7, Term: 3, Type: raft.LogNoop},
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := s.Close(); err != nil {
-		t.Fatal(err)
-	}
-	n, err := ReadNode("a", dir)
 	want := []Entry{
-		{Index: 5, Term: 2, Wall: at.UnixNano(), Data: []byte("cmd")},
-		{Index: 6, Term: 2, Type: raft.LogConfiguration},
-		{Index: 7, Term: 3, Type: raft.LogNoop},
+		{Index: 1, Term: 2, Wall: at.UnixNano(), Data: []byte("cmd")},
+		{Index: 2, Term: 2, Type: raft.LogConfiguration},
+		{Index: 3, Term: 3, Type: raft.LogNoop},
 	}
-	if err != nil || !reflect.DeepEqual(n.Entries, want) {
-		t.Errorf("ReadNode() = %+v, %v", n.Entries, err)
+	for _, backend := range []store.Backend{store.WAL, store.BoltDB} {
+		if n, err := ReadNode("a", writeNode(t, backend, at)); err != nil || !reflect.DeepEqual(n.Entries, want) {
+			t.Errorf("%s: ReadNode() = %+v, %v", backend, n.Entries, err)
+		}
 	}
+}
 
-	// The reader notices every bit that FlipBit flips, unless the bit is in a key.
-	rng := rand.New(rand.NewPCG(1, 2))
-	for range 200 {
-		flipped, undo, err := FlipBit(dir, rng)
-		if err != nil {
-			t.Fatal(err)
+// The faults reach the files of either backend: a node refuses every flipped bit and every lost tail,
+// and accepts every torn write.
+func TestDamage(t *testing.T) {
+	for _, backend := range []store.Backend{store.WAL, store.BoltDB} {
+		rng := rand.New(rand.NewPCG(1, 2))
+		dir, inEntries := writeNode(t, backend, time.Unix(1_800_000_000, 123)), 0
+		for range 100 {
+			flipped, undo, err := FlipBit(dir, false, rng)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := startError(dir); !errors.Is(err, store.ErrDamaged) {
+				t.Errorf("%s: after flipping %s: %v, want ErrDamaged", backend, flipped, err)
+			}
+			if err := errors.Join(undo(), startError(dir)); err != nil {
+				t.Fatal(err)
+			}
+			inEntries += strings.Count(flipped, "of entry")
 		}
-		if _, err := ReadNode("a", dir); !errors.Is(err, store.ErrDamaged) && !strings.Contains(flipped, "key") {
-			t.Errorf("after flipping %s: ReadNode = %v, want ErrDamaged", flipped, err)
+		if inEntries < 50 {
+			t.Errorf("%s: %d of 100 bits were in entries, want most", backend, inEntries)
 		}
-		if err := undo(); err != nil {
-			t.Fatal(err)
+		for i := range 6 {
+			dir := writeNode(t, backend, time.Time{})
+			if err := errors.Join(TearWrite(dir, rng), startError(dir)); err != nil {
+				t.Errorf("%s: after a torn write: %v", backend, err)
+			}
+			dir = writeNode(t, backend, time.Time{})
+			if err := errors.Join(LoseTail(dir, i%2 == 0, rng), startError(dir)); !errors.Is(err, store.ErrDamaged) {
+				t.Errorf("%s: after losing the tail: %v, want ErrDamaged", backend, err)
+			}
 		}
 	}
 }

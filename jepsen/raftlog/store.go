@@ -8,15 +8,14 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
-	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
-	"go.etcd.io/bbolt"
 
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // Where a node keeps its log and snapshots below its data directory.
 const (
-	storeFile    = "raft/raft.db"
+	storeFile    = "raft/" + store.BoltFileName
+	segmentsDir  = "raft/" + store.SegmentsDirName
 	snapshotsDir = "raft/snapshots"
 )
 
@@ -31,12 +30,12 @@ func ReadNode(node, data string) (_ NodeLog, err error) {
 	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
 		return n, nil
 	}
-	file, err := openStore(path)
+	disk, err := store.OpenFiles(store.DefaultConfig(filepath.Dir(path), time.Second))
 	if err != nil {
 		return n, fmt.Errorf("open the log of %s: %w", node, err)
 	}
-	defer func() { err = errors.Join(err, file.Close()) }()
-	s := store.ChecksummedLog(file)
+	defer func() { err = errors.Join(err, disk.Log.Close()) }()
+	s := store.ChecksummedLog(disk.Log)
 	first, err := s.FirstIndex()
 	if err != nil {
 		return n, fmt.Errorf("log of %s: %w", node, err)
@@ -44,6 +43,9 @@ func ReadNode(node, data string) (_ NodeLog, err error) {
 	last, err := s.LastIndex()
 	if err != nil {
 		return n, fmt.Errorf("log of %s: %w", node, err)
+	}
+	if mark := disk.Watermark(); 0 < last && max(last, newestSnapshotIndex(data)) < mark {
+		return n, fmt.Errorf("log of %s: %w: it ends at entry %d instead of %d", node, store.ErrDamaged, last, mark)
 	}
 	for i := first; 0 < i && i <= last; i++ {
 		var l raft.Log
@@ -57,14 +59,6 @@ func ReadNode(node, data string) (_ NodeLog, err error) {
 		n.Entries = append(n.Entries, entryOf(&l))
 	}
 	return n, nil
-}
-
-func openStore(path string) (*raftboltdb.BoltStore, error) {
-	return raftboltdb.New(raftboltdb.Options{
-		Path:                    path,
-		BoltOptions:             &bbolt.Options{ReadOnly: true, Timeout: openTimeout},
-		MsgpackUseNewTimeFormat: true,
-	})
 }
 
 func entryOf(l *raft.Log) Entry {

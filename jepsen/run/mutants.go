@@ -99,6 +99,8 @@ func Mutants() []Mutant {
 		newMutant(mutant.VoteForgotten, "lets a node that has lost its log rejoin under its old Raft identity", "identity",
 			"hot", nil, "disk-lose-log"),
 		newMutant(mutant.RecordUnchecked, "makes the log store skip the checksums of entries", "identity", "hot", nil, "disk-flip-record"),
+		newMutant(mutant.WatermarkIgnored, "lets a node start although the end of its log is lost", "identity", "hot",
+			nil, "disk-lose-tail"),
 		newMutant(mutant.DuplicateJoins, "adds a node although a running member has the same name", "identity", "hot",
 			nil, "duplicate-init"),
 		newMutant(mutant.InitiatorTime, "starts the cluster clock from the wall clock of the bootstrap's initiator alone",

@@ -157,7 +157,11 @@ func (r *runner) openCluster(policies string) (err error) {
 	if r.s.Netns {
 		cfg.Mode = host.Netns
 	}
-	cfg.Flags = []string{"--digest-every=2s"}
+	// Small segments make the log begin a new one every few seconds, so that faults strike then too.
+	cfg.Flags = []string{"--digest-every=2s", "--fault-segment-size=65536"}
+	if r.s.LogStore != "" {
+		cfg.Flags = append(cfg.Flags, "--log-store="+r.s.LogStore)
+	}
 	if !r.s.Compact {
 		cfg.Flags = append(cfg.Flags, "--trailing-logs=1000000000")
 	}

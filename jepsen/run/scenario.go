@@ -29,6 +29,7 @@ type Scenario struct {
 	Time     time.Duration // of traffic
 	Netns    bool          // network namespaces instead of loopback
 	TLS      bool
+	LogStore string // the nodes' --log-store; "" for their default
 	// DriftPPM is what the cluster is formed to bear of clocks that run fast or
 	// slow. The guard grows with it: at 500 it hides errors of a millisecond.
 	DriftPPM int64
@@ -121,6 +122,9 @@ func (s Scenario) Flags() []string {
 	}
 	if len(s.Nemeses) > 0 {
 		flags = append(flags, "--nemesis", strings.Join(s.Nemeses, ","))
+	}
+	if s.LogStore != "" {
+		flags = append(flags, "--log-store", s.LogStore)
 	}
 	if s.InitiatorClock != 0 {
 		flags = append(flags, "--initiator-clock", s.InitiatorClock.String())

@@ -66,6 +66,7 @@ done.`,
 		"`duration` by which the wall clock of the bootstrapping node is wrong, such as 87600h for ten years")
 	c.Flags().BoolVar(&s.Netns, "netns", false, "hosts are network namespaces: needs root, and packets can be mistreated")
 	c.Flags().BoolVar(&s.TLS, "tls", false, "secure all connections")
+	c.Flags().StringVar(&s.LogStore, "log-store", "", "`store` of the nodes' logs: wal (the default) or boltdb")
 	c.Flags().BoolVar(&s.Compact, "compact", false, "most nodes keep little log and take many snapshots")
 	c.Flags().BoolVar(&s.Untimed, "untimed", false, "do not judge latency and throughput, which depend on the speed of this machine")
 	c.Flags().BoolVar(&s.Race, "race", false, "build the programs with the race detector")
@@ -151,7 +152,7 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 		all := run.CI()
 		for i := range all {
 			all[i].Seed = cmp.Or(f.scenario.Seed, all[i].Seed)
-			all[i].Race = f.scenario.Race
+			all[i].Race, all[i].LogStore = f.scenario.Race, f.scenario.LogStore
 		}
 		return all, nil
 	}
@@ -167,6 +168,7 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 		}{
 			{"time", func() { mix.Time = s.Time }}, {"nodes", func() { mix.Nodes = s.Nodes }}, {"edges", func() { mix.Edges = s.Edges }},
 			{"drift-ppm", func() { mix.DriftPPM = s.DriftPPM }}, {"tls", func() { mix.TLS = s.TLS }},
+			{"log-store", func() { mix.LogStore = s.LogStore }},
 			{"compact", func() { mix.Compact = s.Compact }},
 			{"initiator-clock", func() { mix.InitiatorClock = s.InitiatorClock }},
 		} {

@@ -3,6 +3,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"os"
@@ -54,12 +55,15 @@ func (d fullDisk) SetUint64(k []byte, v uint64) error {
 }
 
 type faultOptions struct {
-	faultFile string // written by the fault suite
+	faultFile   string // written by the fault suite
+	segmentSize int    // replaces store.Config.SegmentSize unless it is 0
 }
 
 func registerFaults(f *pflag.FlagSet, o *serveOptions) {
 	f.StringVar(&o.faultFile, "fault-file", "", "`file` that says how this node's clocks and log store fail")
 	_ = f.MarkHidden("fault-file") // fails only for a flag that is not defined
+	f.IntVar(&o.segmentSize, "fault-segment-size", 0, "`bytes` in a segment of the log")
+	_ = f.MarkHidden("fault-segment-size")
 }
 
 // injectFaults makes the node's clocks, delays and log store follow the fault file. An invalid file
@@ -76,6 +80,7 @@ func injectFaults(o *serveOptions, n *transport.NodeConfig) error {
 	n.Clocks = transport.Clocks{Monotonic: s.Monotonic, Wall: s.Wall}
 	n.Delay = s.Delay
 	n.OpenDisk = func(c store.Config) (store.Disk, error) {
+		c.SegmentSize = cmp.Or(o.segmentSize, c.SegmentSize)
 		d, err := store.OpenFiles(c)
 		if err == nil {
 			d.Log = fullDisk{d.Log, s.Full}
