@@ -4,7 +4,9 @@
 // raft-boltdb and Raft's snapshot files, wrapped in layers that each correct one weakness of those
 // libraries. A call from Raft passes through the layers in this order:
 //
+//	guard.go      refuses a write for which the disk has no room, without stopping the node
 //	boundary.go   keeps the log consistent with the newest snapshot
+//	sizes.go      knows the size of the log in bytes
 //	raft.LogCache serves the newest entries from memory
 //	chunked.go    deletes long ranges in pieces, so that appends do not wait for a compaction
 //	failstop.go   stops the node when a write fails or hangs
@@ -16,6 +18,9 @@
 // Start reading at store.go, which assembles the layers. snapshotfiles.go adds checksums and
 // incremental syncs to snapshots. formats.go and verify.go have the checks that run when a node
 // starts. docs/decisions/log-store.md gives the reasons for the design.
+//
+// space.go watches the file system and keeps a reserve of space. trim.go deletes what a snapshot has
+// made unnecessary.
 //
 // This package is not a stable API.
 package store

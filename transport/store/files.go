@@ -42,6 +42,8 @@ func OpenFiles(c Config) (Disk, error) {
 	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
 		return Disk{}, err
 	}
+	usage := func() (Usage, error) { return measureFileSystem(c.Dir) }
+	_ = newSpace(c.Dir, usage).claimMetadata() // without that space, opening the files may still succeed
 	snaps, err := raft.NewFileSnapshotStoreWithLogger(c.Dir, c.Retain, hraft.NewLogger(c.Log))
 	if err != nil {
 		return Disk{}, fmt.Errorf("open snapshots: %w", err)
@@ -61,6 +63,7 @@ func OpenFiles(c Config) (Disk, error) {
 		Snapshots: snapshotFiles{snaps, dir},
 		Watermark: files.values.watermarkIndex,
 		Syncs:     files.syncs.count.Load,
+		Usage:     usage,
 	}, nil
 }
 

@@ -73,6 +73,8 @@ type Disk struct {
 	// Watermark returns the index that the log or the newest snapshot must reach, because the entries up
 	// to it were durably stored. Syncs implements Store.Syncs. Both are nil for a disk in memory.
 	Watermark, Syncs func() uint64
+	// Usage measures the file system that holds the files. If it is nil, space is not watched.
+	Usage func() (Usage, error)
 }
 
 // A LogFile holds a log and a vote. Writes must be durable and atomic: after a crash, every write
@@ -90,7 +92,7 @@ func DefaultConfig(dir string, election time.Duration) Config {
 		Dir:         dir,
 		Retain:      3,
 		Cache:       128,
-		SegmentSize: 8 << 20,
+		SegmentSize: MaxGrowth,
 		Deadline:    max(2*election, 5*time.Second),
 		Fatal:       func(error) {},
 		Open:        OpenFiles,
@@ -128,9 +130,13 @@ type Store struct {
 	Log       raft.LogStore
 	Stable    raft.StableStore
 	Snapshots raft.SnapshotStore
+	Sizes     *Sizes // of the entries in Log
+	Space     *Space // of the file system
 
-	file LogFile
-	stop *failStop
+	file      LogFile
+	stop      *failStop
+	unguarded raft.LogStore      // Log without its guardedLog
+	snapshots raft.SnapshotStore // Disk.Snapshots
 
 	watermark, syncs func() uint64 // see Disk; may be nil
 }
@@ -159,6 +165,7 @@ func Open(c Config) (*Store, error) {
 	s := &Store{file: disk.Log, watermark: disk.Watermark, syncs: disk.Syncs, stop: &failStop{
 		store: disk.Log, deadline: c.Deadline, fatal: c.Fatal, observe: c.Observe, delay: c.Delay, now: time.Now,
 	}}
+	s.Space, s.snapshots = newSpace(c.Dir, disk.Usage), disk.Snapshots
 	if err := s.assemble(c, disk.Snapshots); err != nil {
 		return nil, errors.Join(err, s.Close())
 	}
@@ -170,8 +177,13 @@ func (s *Store) assemble(c Config, snaps raft.SnapshotStore) error {
 	if err != nil {
 		return err
 	}
-	s.Stable = s.stop
-	s.Log, s.Snapshots, err = newBoundary(cached, snaps, func(err error) { _ = s.stop.fail("boundary", err) })
+	s.Sizes, err = measureLog(s.file)
+	if err != nil {
+		return err
+	}
+	s.unguarded, snaps, err = newBoundary(sizedLog{cached, s.Sizes}, snaps, func(err error) { _ = s.stop.fail("boundary", err) })
+	s.Log = &guardedLog{LogStore: s.unguarded, space: s.Space}
+	s.Stable, s.Snapshots = guardedStable{s.stop, s.Space}, guardedSnapshots{snaps, s.Space}
 	return err
 }
 
