@@ -4,6 +4,8 @@ import (
 	"errors"
 	"io"
 	"log/slog"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -23,6 +25,8 @@ import (
 //   - It tells followers promptly when their entries are committed; see commitAnnouncer.
 //   - It delivers a TimeoutNow request for this node itself in memory, so that the node can start
 //     its own election.
+//   - It passes AppendEntries requests through a filter; see [AppendFilter].
+//   - It records which followers are catching up from a snapshot; see [Transport.CatchingUp].
 type Transport struct {
 	*raft.NetworkTransport
 	hraft.Acks
@@ -30,6 +34,12 @@ type Transport struct {
 	commits   commitAnnouncer
 	stream    *Layer
 	addresses raft.ServerAddressProvider // if nil, the addresses in Raft's configuration are used
+	catchUps  catchUps
+
+	inbound   chan raft.RPC // the requests that have passed the filter
+	filter    atomic.Pointer[AppendFilter]
+	closed    chan struct{}
+	closeOnce sync.Once
 }
 
 // RPCTimeout bounds one request and its response, including the time that the peer takes to write
@@ -53,6 +63,8 @@ const MaxIdleConns = 3
 // closes s.
 func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logger) *Transport {
 	t := &Transport{
+		inbound:   make(chan raft.RPC),
+		closed:    make(chan struct{}),
 		stream:    s,
 		addresses: addresses,
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
@@ -71,6 +83,7 @@ func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logg
 	t.commits.send = func(id raft.ServerID, address raft.ServerAddress, req *raft.AppendEntriesRequest) {
 		_ = t.AppendEntries(id, address, req, &raft.AppendEntriesResponse{}) // Raft's own requests detect failures.
 	}
+	go t.passInbound()
 	return t
 }
 
@@ -81,6 +94,7 @@ func (t *Transport) AnnounceCommits(r RaftState) { t.commits.setRaft(r) }
 // Close implements raft.WithClose.
 func (t *Transport) Close() error {
 	t.commits.setRaft(nil)
+	t.closeOnce.Do(func() { close(t.closed) })
 	return t.NetworkTransport.Close()
 }
 
@@ -108,12 +122,14 @@ func (t *Transport) AppendEntries(
 			return errBoundaryEntry
 		}
 	}
+	committed := args.LeaderCommitIndex
 	trim(args)
 	err := t.Track(id, args, resp, func() error {
 		return t.NetworkTransport.AppendEntries(id, t.dialAddress(id, address), args, resp)
 	})
 	if err == nil && resp.Success {
 		t.commits.recordAppended(id, address, args)
+		t.catchUps.recordAppended(id, args, committed)
 	}
 	return err
 }
@@ -155,8 +171,12 @@ func (t *Transport) RequestPreVote(
 
 func (t *Transport) InstallSnapshot(
 	id raft.ServerID, address raft.ServerAddress, args *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse, data io.Reader,
-) error {
-	return t.NetworkTransport.InstallSnapshot(id, t.dialAddress(id, address), args, resp, data)
+) (err error) {
+	t.catchUps.trackSnapshot(id, args.LastLogIndex, func() bool {
+		err = t.NetworkTransport.InstallSnapshot(id, t.dialAddress(id, address), args, resp, data)
+		return err == nil && resp.Success
+	})
+	return err
 }
 
 func (t *Transport) TimeoutNow(
