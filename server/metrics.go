@@ -195,6 +195,11 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 	saved := r.gauge("tkcoord.snapshot.saved", "s",
 		"Unix time at which a snapshot was last saved from this node. Absent if none was saved since the node started.")
 	unrestorable := r.counter("tkcoord.snapshot.unrestorable", "", "Snapshots that this node discarded because it could not restore them.")
+	logSize := r.gauge("tkcoord.raft.log_size", "By", "Size of the entries in this node's Raft log.")
+	diskSize := r.gauge("tkcoord.disk.size", "By", "Size of the file system that holds the data directory. "+
+		"Like the other disk metrics, it is absent if the node cannot measure it.")
+	diskAvailable := r.gauge("tkcoord.disk.available", "By", "Free space of that file system, including the node's reserve file.")
+	diskNeeded := r.gauge("tkcoord.disk.needed", "By", "Available space below which the node raises the alarm disk-space.")
 	budgets := r.gauge("tkcoord.budgets", "", "Number of budgets in the replicated state.")
 	edges := r.gauge("tkcoord.edges", "", "Number of edge sessions.")
 	alarms := r.gauge("tkcoord.alarms", "", "Active alarms, by kind.")
@@ -212,6 +217,12 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 		o.ObserveInt64(unrestorable, int64(s.Unrestorable))
 		o.ObserveInt64(serving, boolToInt(n.Ready() == nil))
 		o.ObserveInt64(deciding, boolToInt(s.NotServing == nil))
+		o.ObserveInt64(logSize, s.LogBytes)
+		if s.Disk.Size > 0 {
+			o.ObserveInt64(diskSize, s.Disk.Size)
+			o.ObserveInt64(diskAvailable, s.Disk.Available)
+			o.ObserveInt64(diskNeeded, s.Disk.Needed)
+		}
 		if s.ClockValid {
 			o.ObserveInt64(offset, int64(s.Wall-s.Clock))
 		}
@@ -227,7 +238,7 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 			o.ObserveInt64(budgets, int64(b))
 			o.ObserveInt64(edges, int64(e))
 			kinds := map[string]int64{
-				transport.AlarmDigest: 0, transport.AlarmClock: 0, transport.AlarmSnapshot: 0,
+				transport.AlarmDigest: 0, transport.AlarmClock: 0, transport.AlarmSnapshot: 0, transport.AlarmDiskSpace: 0,
 				fsm.AlarmReturned: 0, fsm.AlarmDestroyed: 0, fsm.AlarmPolicy: 0, fsm.AlarmUndeclared: 0,
 			}
 			for _, a := range m.Alarms() {

@@ -29,6 +29,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 const metricsPage = "../docs/metrics.md"
@@ -75,6 +76,7 @@ func TestMetricsPage(t *testing.T) {
 	authority := newAuthority(t)
 	c := servertest.NewCluster(t, observedPolicies, servertest.WithServerConfig(func(cfg *server.Config) {
 		cfg.Node.TLS = nodeTLS(t, authority, cfg.Node.ID, cfg.Node.Cluster)
+		cfg.Node.OpenDisk = store.OpenFiles // a log in memory has no disk metrics
 	}))
 	generateTraffic(t, c, edges)
 	certifiedEdge(t, authority, edges)
@@ -297,7 +299,7 @@ func (r *instruments) table(t *testing.T, prefix string, seen map[string]shown) 
 		i := r.made[n]
 		base := strings.ReplaceAll(n, ".", "_")
 		var s shown
-		for _, suffix := range []string{"", "_total", "_seconds", "_milliseconds", "_ratio"} {
+		for _, suffix := range []string{"", "_total", "_seconds", "_milliseconds", "_bytes", "_ratio"} {
 			if found, ok := seen[base+suffix]; ok {
 				s = found
 			}

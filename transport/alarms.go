@@ -20,6 +20,8 @@ const (
 	AlarmNameConflict = "name-conflict"
 	// AlarmSnapshot means that the leader's newest snapshot could not be restored.
 	AlarmSnapshot = "snapshot"
+	// AlarmDiskSpace means that a voter has less free disk space than it needs.
+	AlarmDiskSpace = "disk-space"
 )
 
 // hasAlarm reports whether the alarm of the given kind is raised. node is the server id that the

@@ -39,6 +39,7 @@
 //
 //	bootstrapping a cluster   bootstrap.go and bootstrap_*.go
 //	the data directory        identity.go, seeds.go, removed.go, verifysnapshot.go
+//	compaction and disk space compaction.go, diskspace.go, diskalarm.go, restriction.go
 //	addresses of other nodes  directory.go, directoryprobe.go
 //	fast failover             leadergone.go
 //	health and status         ready.go, catchup.go, status.go, safetostop.go, digests.go, alarms.go

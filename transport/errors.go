@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // Errors of this package, grouped by when they occur.
@@ -18,6 +19,10 @@ var (
 	// ErrClusterVersion means that the command needs a higher cluster version. The command succeeds
 	// once all nodes are upgraded and the cluster version is raised.
 	ErrClusterVersion = errors.New("the cluster version is too low for this: upgrade all nodes, then see `tkcoord cluster-version`")
+
+	// ErrNoSpace means that the leader, or so many voters that no majority remains, are short of
+	// disk space. The command succeeds once they have room again.
+	ErrNoSpace = store.ErrNoSpace
 
 	// The following error occurs after a command was proposed.
 

@@ -49,6 +49,7 @@ func TestOpenOfflineStoreStopsBefore(t *testing.T) {
 	if err := n.raft.Snapshot().Error(); err != nil {
 		t.Fatal(err)
 	}
+	eventually(t, "the log is trimmed", func() bool { return n.compactor.trimmedFor.Load() >= compacted })
 	third, fourth := add("third"), add("fourth")
 	c.stop()
 	dir := n.cfg.DataDir

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"net"
 	"path/filepath"
@@ -58,12 +59,20 @@ type NodeConfig struct {
 	// election. A new leader takes over after about twice that time, or immediately if the leader's
 	// process has exited. With 250 ms or less, load on the machine is enough to cause elections.
 	Heartbeat time.Duration
-	// Raft takes a snapshot after SnapshotThreshold new entries, and keeps the last TrailingLogs
-	// entries in the log. A follower that is further behind is sent the whole snapshot. Raft checks
-	// whether a snapshot is due every one to two times SnapshotInterval.
-	SnapshotThreshold, TrailingLogs uint64
-	SnapshotInterval                time.Duration
-	Proposer                        ProposerConfig
+	// A node takes a snapshot as soon as the entries after the last one take SnapshotBytes, or as
+	// much as the state if that is larger. It also takes one after SnapshotThreshold entries, but not
+	// before one to two times SnapshotInterval has passed since the last one.
+	SnapshotBytes     int64
+	SnapshotThreshold uint64
+	SnapshotInterval  time.Duration
+	// Of the entries that a snapshot covers, the log keeps at most TrailingLogs entries and
+	// TrailingBytes bytes. A follower that is further behind is sent the whole snapshot.
+	TrailingLogs  uint64
+	TrailingBytes int64
+	// DiskReserve is how many bytes the node sets aside for the time when its disk is full. Renewals
+	// may use three quarters of them. The rest is for the operators' commands and the leader's own.
+	DiskReserve int64
+	Proposer    ProposerConfig
 	// Tick is how often an idle leader writes a log entry although nothing is due. If all nodes
 	// restart, the cluster clock lags by up to Tick more than their downtime, until it is stepped.
 	Tick time.Duration
@@ -104,8 +113,10 @@ func DefaultNodeConfig() NodeConfig {
 		RaftDial: stream.DialTCP, OpenDisk: store.OpenFiles, LogStore: store.WAL,
 		Gossip:    gossip.DefaultConfig(),
 		Heartbeat: time.Second,
-		// With a snapshot every 16,384 entries, a restart replays about that many entries.
-		SnapshotThreshold: 16_384, TrailingLogs: 32_768, SnapshotInterval: 30 * time.Second,
+		// A restart replays 32 MiB of entries in less than two seconds.
+		SnapshotBytes: 32 << 20, SnapshotThreshold: 16_384, SnapshotInterval: 30 * time.Second,
+		TrailingBytes: 64 << 20, TrailingLogs: 32_768,
+		DiskReserve: 16 << 20,
 		Proposer:    DefaultProposerConfig(),
 		Tick:        30 * time.Second,
 		DigestEvery: time.Minute,
@@ -132,6 +143,8 @@ type Node struct {
 	log            *slog.Logger
 	stores         *store.Store
 	snapshots      *verifiedSnapshots // wraps stores.Snapshots; raft uses this store
+	disk           *diskWatcher
+	compactor      *compactor
 	stream         *stream.Layer
 	trans          *stream.Transport
 	raft           *raft.Raft
@@ -161,8 +174,9 @@ type Node struct {
 	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
 	lag                atomic.Int64  // ms of cluster clock lag behind the voters' median, as last measured as leader
 	closed             atomic.Bool
-	unsupportedVersion atomic.Uint32          // the cluster version, if this release cannot read it; otherwise 0
-	supersededBy       atomic.Pointer[string] // identity of the recovered cluster that excludes this node, or nil
+	unsupportedVersion atomic.Uint32              // the cluster version, if this release cannot read it; otherwise 0
+	supersededBy       atomic.Pointer[string]     // identity of the recovered cluster that excludes this node, or nil
+	voterDisks         atomic.Pointer[voterDisks] // as last seen as leader; nil before that
 
 	replayMu sync.Mutex // serializes the log replays of QueryStale
 
@@ -196,7 +210,11 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 	if err := n.openRaft(); err != nil {
 		return n, err
 	}
+	n.disk = newDiskWatcher(n.stores.Space, cfg.DiskReserve, n.log)
+	n.compactor = newCompactor(n)
+	n.trans.FilterAppends(n.compactor.filterAppend)
 	n.proposer = NewProposer(cfg.Proposer, ownID, n.raft.Apply, n.clock.Stamp)
+	n.proposer.restrict = n.restrictProposals
 	n.proposer.predictOutcome, n.proposer.clusterVersion = n.predictOutcome, n.replica.ClusterVersion
 	if cfg.Timed {
 		n.proposer.times = n.replica.timesOf
@@ -353,8 +371,8 @@ func (n *Node) raftConfig() *raft.Config {
 	// that was unreachable.
 	rc.CommitTimeout = min(c.Heartbeat/2, maxCommitTimeout)
 	rc.MaxAppendEntries = 512
-	rc.SnapshotThreshold, rc.TrailingLogs, rc.SnapshotInterval = c.SnapshotThreshold, c.TrailingLogs, c.SnapshotInterval
-	rc.ShutdownOnRemove = false // a removed node keeps running, to report its removal
+	rc.SnapshotThreshold, rc.TrailingLogs = math.MaxUint64, math.MaxUint64 // the compactor does this work
+	rc.ShutdownOnRemove = false                                            // a removed node keeps running, to report its removal
 	rc.NoLegacyTelemetry = true
 	rc.Logger = hraft.NewLogger(c.Log)
 	return rc
@@ -377,6 +395,7 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	g.Go(func() error { return n.loop.Run(gctx, controllerTransfer{n.raft, n.members}, n.lead) })
 	g.Go(func() error { return n.watchLeader(gctx) })
 	g.Go(func() error { return n.trackCatchUp(gctx) })
+	g.Go(func() error { return n.compactor.run(gctx) })
 	g.Go(func() error { return n.watchLeaderProcess(gctx) })
 	if n.cfg.TLS != nil {
 		// After a renewal, streams are opened again so that peers see the new certificate before the old one expires.
@@ -436,6 +455,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	g.Go(func() error { return n.autoRaiseVersion(gctx) })
 	g.Go(func() error { return n.finishOpenAudits(gctx) })
 	g.Go(func() error { return n.watchServing(gctx) })
+	g.Go(func() error { return n.watchVoterDisks(gctx) })
 	if err := g.Wait(); err != nil && ctx.Err() == nil {
 		return err
 	}

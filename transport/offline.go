@@ -204,11 +204,15 @@ func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayResult, err
 }
 
 // readState reads the state from a snapshot.
-func readState(in io.Reader) (*fsm.Machine, error) { return readStatePaced(in, nil) }
+func readState(in io.Reader) (*fsm.Machine, error) {
+	m, _, err := readStatePaced(in, nil)
+	return m, err
+}
 
 // readStatePaced is like readState, but calls pause, if it is not nil, between pieces of the work.
+// It also returns the uncompressed size of the state in bytes.
 // A panic is returned as an error, so that verifying a snapshot never crashes a healthy process.
-func readStatePaced(in io.Reader, pause func()) (_ *fsm.Machine, err error) {
+func readStatePaced(in io.Reader, pause func()) (_ *fsm.Machine, size int64, err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("%w: panic: %v", fsm.ErrSnapshot, p)
@@ -216,13 +220,16 @@ func readStatePaced(in io.Reader, pause func()) (_ *fsm.Machine, err error) {
 	}()
 	z, err := zstd.NewReader(in)
 	if err != nil {
-		return nil, err
+		return nil, 0, err
 	}
 	defer z.Close()
+	counted := &countingWriter{w: io.Discard}
+	state := io.TeeReader(z, counted)
 	if pause != nil {
-		return fsm.Restore(pacedReader{z, pause})
+		state = pacedReader{state, pause}
 	}
-	return fsm.Restore(z)
+	m, err := fsm.Restore(state)
+	return m, counted.n, err
 }
 
 func backupMembers(conf raft.Configuration) (all []BackupMember) {

@@ -38,6 +38,7 @@ type PeerStats struct {
 	Wall, Clock  clock.Millis
 	NameConflict string     // describes another cluster with the same name; "" if none was seen
 	Newest       fsm.Format // newest log format that the node can read
+	Disk         DiskStatus
 }
 
 // peerTimeout bounds one request to another node, or one round of concurrent requests.

@@ -38,8 +38,9 @@ type call struct {
 	encoded     []byte
 	format      fsm.Format // log format of encoded, which also determines the command's semantics
 	first       bool       // the command must be the first of its entry; see startsEntry
-	queued      int64      // when the call was queued, in Unix ns; 0 unless calls are timed
-	lingerSince time.Time  // when the call was queued, if it may linger; otherwise zero
+	necessity   necessity
+	queued      int64     // when the call was queued, in Unix ns; 0 unless calls are timed
+	lingerSince time.Time // when the call was queued, if it may linger; otherwise zero
 	waited      time.Duration
 	state       atomic.Int32 // callQueued, then either callAbandoned, or callTaken and callCompleted
 	reply       Reply        // valid once state is callCompleted
@@ -66,8 +67,8 @@ func (c *call) complete(r Reply) {
 // Propose commits a command to the log and returns its result. The caller must have validated the
 // lease requests of an fsm.Exchange. The errors are:
 //
-//   - ErrNotLeader, ErrOverloaded, ErrTooLarge, ErrClusterVersion, or the error of the command's
-//     Validate method: nothing was proposed.
+//   - ErrNotLeader, ErrOverloaded, ErrNoSpace, ErrTooLarge, ErrClusterVersion, or the error of the
+//     command's Validate method: nothing was proposed.
 //   - ErrOutcomeUnknown: the command may still take effect.
 //   - ctx's error, wrapped together with either ErrNotProposed or ErrOutcomeUnknown.
 //
@@ -107,6 +108,7 @@ func (p *Proposer) proposeAll(ctx context.Context, f fsm.Format, cmds []fsm.Comm
 	for i, cmd := range cmds {
 		c := &all.calls[i]
 		c.proposal, c.format, c.first = all, f, startsEntry(cmd)
+		c.necessity = necessityOf(cmd)
 		var err error
 		c.encoded, err = p.encode(f, cmd)
 		if err != nil {

@@ -71,6 +71,7 @@ type Proposer struct {
 	id             uint64                                  // written into each entry, so that the local replica builds its results
 	predictOutcome func(entry []byte) (fsm.Outcome, error) // used only by a mutant; see ackEarly
 	times          func(index uint64) applyTimes           // if not nil, results carry a Timing
+	restrict       func() restriction                      // if not nil, returns which commands the log has no room for
 
 	mu        sync.Mutex // guards the fields below
 	accepting bool
@@ -176,6 +177,7 @@ func (p *Proposer) lead(ctx context.Context) {
 func (p *Proposer) nextBatch(ctx context.Context) ([]*call, bool) {
 	for tickDue := false; ; {
 		calls, rest := p.takeBatch(tickDue)
+		calls = p.applyRestriction(calls)
 		if len(calls) > 0 {
 			if ctx.Err() == nil {
 				return calls, true
@@ -307,6 +309,8 @@ func (p *Proposer) awaitOutcome(ctx context.Context, future raft.ApplyFuture) (f
 	}
 	switch {
 	case err == nil:
+	case errors.Is(err, ErrNoSpace): // the store refused the entry, and Raft has stepped down
+		return fsm.Outcome{}, err
 	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipTransferInProgress), errors.Is(err, raft.ErrEnqueueTimeout):
 		return fsm.Outcome{}, fmt.Errorf("%w: %w", ErrNotLeader, err)
 	default:

@@ -44,6 +44,9 @@ type Replica struct {
 	notice         atomic.Pointer[Notice] // replaced at each change
 	halted         atomic.Pointer[error]  // why the replica stopped applying entries, or nil
 
+	stateSize atomic.Int64 // uncompressed size in bytes of the snapshot that was last written or restored
+	hurry     atomic.Bool  // views do not pause, because the log is waiting for a snapshot
+
 	lastRestoredAudit atomic.Uint64         // number of the last audit record in the snapshot restored at startup
 	agent             atomic.Pointer[Agent] // nil unless the node has a parent
 
@@ -315,9 +318,12 @@ func (r *Replica) freeze() *fsm.View {
 // 10 ms.
 const viewPause = time.Millisecond
 
-// pause sleeps for viewPause, unless the node is closing. Concurrent views pause one after another,
-// so that together they use about as much CPU as one view.
+// pause sleeps for viewPause, unless the node is closing or in a hurry. Concurrent views pause one
+// after another, so that together they use about as much CPU as one view.
 func (r *Replica) pause() {
+	if r.hurry.Load() {
+		return
+	}
 	r.pausing <- struct{}{}
 	defer func() { <-r.pausing }()
 	select {
@@ -340,10 +346,11 @@ func (r *Replica) Snapshot() (raft.FSMSnapshot, error) {
 // could be read and its checksum is right.
 func (r *Replica) Restore(in io.ReadCloser) (err error) {
 	defer func() { err = errors.Join(err, in.Close()) }()
-	m, err := readState(in)
+	m, size, err := readStatePaced(in, nil)
 	if err != nil {
 		return fmt.Errorf("restore: %w", err)
 	}
+	r.stateSize.Store(size)
 	r.mu.Lock()
 	if r.machine.Index() == 0 {
 		r.lastRestoredAudit.Store(m.Audits(math.MaxUint64-1, nil).Last)
@@ -409,6 +416,9 @@ func (p *snapshotWriter) Persist(sink raft.SnapshotSink) error {
 	}
 	if err := sink.Close(); err != nil {
 		return fmt.Errorf("persist snapshot %s: %w", sink.ID(), err)
+	}
+	if p.replica != nil {
+		p.replica.stateSize.Store(n)
 	}
 	p.log.Info("snapshot written", "index", p.view.Index(), "bytes", n)
 	return nil

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"strconv"
 	"time"
 
@@ -143,7 +144,9 @@ type NodeStatus struct {
 	// it has sent none.
 	LastBackup   clock.Millis
 	Unrestorable uint64 // snapshots that were discarded since the start because they could not be restored
-	NotServing   error  // the error of Ready, or else of CheckAvailable
+	Disk         DiskStatus
+	LogBytes     int64 // size of the entries in the log
+	NotServing   error // the error of Ready, or else of CheckAvailable
 }
 
 // Status describes this node.
@@ -164,6 +167,7 @@ func (n *Node) Status() NodeStatus {
 		Leading:      n.leading.Load(), Elections: n.elections.Load(), LastBackup: clock.Millis(n.lastBackup.Load()),
 		NotServing:   cmp.Or(n.Ready(), n.CheckAvailable()),
 		Unrestorable: n.snapshots.failures.Load(),
+		Disk:         n.disk.status(), LogBytes: n.stores.Sizes.Between(0, math.MaxUint64),
 	}
 }
 

@@ -67,7 +67,7 @@ func (s *verifiedSink) Close() error {
 		return s.err
 	}
 	s.closed = true
-	_, err := readStatePaced(&s.written, s.pause)
+	_, _, err := readStatePaced(&s.written, s.pause)
 	s.written = bytes.Buffer{}
 	s.store.newest.Store(&err)
 	if err == nil {

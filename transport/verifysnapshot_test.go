@@ -3,6 +3,7 @@ package transport
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -11,7 +12,7 @@ import (
 // reports it until a later snapshot can be restored.
 func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
 	t.Parallel()
-	c := newTestNodes(t, 1, func(cfg *NodeConfig) { cfg.TrailingLogs = 1 })
+	c := newTestNodes(t, 1, func(cfg *NodeConfig) { cfg.TrailingLogs, cfg.SnapshotInterval = 1, 10*time.Millisecond })
 	n := c.ready()
 	bounds := func() (first, covered uint64) {
 		first, _, covered, err := n.stores.Bounds()
@@ -23,6 +24,11 @@ func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
 	if err := n.raft.Snapshot().Error(); err != nil {
 		t.Fatal(err)
 	}
+	trimmed := func() bool {
+		_, covered := bounds()
+		return n.compactor.trimmedFor.Load() == covered
+	}
+	eventually(t, "the log is trimmed", trimmed)
 	first, covered := bounds()
 
 	// No log leads to a state that cannot be restored, so an image puts one into the replica: a
@@ -56,6 +62,7 @@ func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
 	if err := n.raft.Snapshot().Error(); err != nil {
 		t.Fatal(err)
 	}
+	eventually(t, "the log is trimmed", trimmed)
 	if f, s := bounds(); f <= first || s <= covered {
 		t.Errorf("the log begins at %d and the snapshot ends at %d, want more than %d and %d", f, s, first, covered)
 	}

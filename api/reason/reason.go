@@ -52,6 +52,8 @@ const (
 	// Overloaded means that a node shed the request, because the caller sends more than its share of
 	// what the cluster can serve. The request was not executed. See RetryDelay.
 	Overloaded = "OVERLOADED"
+	// NoSpace means that too many nodes are short of disk space. The request was not executed.
+	NoSpace = "NO_SPACE"
 	// OutcomeUnknown means that the request may or may not have been executed.
 	OutcomeUnknown = "OUTCOME_UNKNOWN"
 )

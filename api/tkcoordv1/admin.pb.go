@@ -21,6 +21,59 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// DiskLevel says how short of disk space a node is.
+type DiskLevel int32
+
+const (
+	// The node has the space that it needs.
+	DiskLevel_DISK_LEVEL_UNSPECIFIED DiskLevel = 0
+	// The node has less space than it needs.
+	DiskLevel_DISK_LEVEL_LOW DiskLevel = 1
+	// The node has also used up three quarters of its reserve.
+	DiskLevel_DISK_LEVEL_FULL DiskLevel = 2
+)
+
+// Enum value maps for DiskLevel.
+var (
+	DiskLevel_name = map[int32]string{
+		0: "DISK_LEVEL_UNSPECIFIED",
+		1: "DISK_LEVEL_LOW",
+		2: "DISK_LEVEL_FULL",
+	}
+	DiskLevel_value = map[string]int32{
+		"DISK_LEVEL_UNSPECIFIED": 0,
+		"DISK_LEVEL_LOW":         1,
+		"DISK_LEVEL_FULL":        2,
+	}
+)
+
+func (x DiskLevel) Enum() *DiskLevel {
+	p := new(DiskLevel)
+	*p = x
+	return p
+}
+
+func (x DiskLevel) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (DiskLevel) Descriptor() protoreflect.EnumDescriptor {
+	return file_tkcoord_v1_admin_proto_enumTypes[0].Descriptor()
+}
+
+func (DiskLevel) Type() protoreflect.EnumType {
+	return &file_tkcoord_v1_admin_proto_enumTypes[0]
+}
+
+func (x DiskLevel) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use DiskLevel.Descriptor instead.
+func (DiskLevel) EnumDescriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{0}
+}
+
 type BootstrapRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The gRPC addresses of one to five nodes.
@@ -959,8 +1012,10 @@ type StatusResponse struct {
 	// The names of the clusters that have asked to become regions of this cluster and have not been
 	// added.
 	RegionApplicants []string `protobuf:"bytes,29,rep,name=region_applicants,json=regionApplicants,proto3" json:"region_applicants,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The disk of this node. It is set only while the node is short of space.
+	LowDisk       *DiskStatus `protobuf:"bytes,30,opt,name=low_disk,json=lowDisk,proto3" json:"low_disk,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1192,6 +1247,13 @@ func (x *StatusResponse) GetParentJoinProblem() string {
 func (x *StatusResponse) GetRegionApplicants() []string {
 	if x != nil {
 		return x.RegionApplicants
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetLowDisk() *DiskStatus {
+	if x != nil {
+		return x.LowDisk
 	}
 	return nil
 }
@@ -4119,7 +4181,8 @@ type StatsResponse struct {
 	// there is none.
 	NameConflict string `protobuf:"bytes,7,opt,name=name_conflict,json=nameConflict,proto3" json:"name_conflict,omitempty"`
 	// The node's estimate of the cluster clock, in Unix milliseconds.
-	ClockMs       int64 `protobuf:"varint,8,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	ClockMs       int64       `protobuf:"varint,8,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	Disk          *DiskStatus `protobuf:"bytes,9,opt,name=disk,proto3" json:"disk,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4210,6 +4273,85 @@ func (x *StatsResponse) GetClockMs() int64 {
 	return 0
 }
 
+func (x *StatsResponse) GetDisk() *DiskStatus {
+	if x != nil {
+		return x.Disk
+	}
+	return nil
+}
+
+// DiskStatus describes the file system of a node's data directory. All fields are zero if the node
+// cannot measure it.
+type DiskStatus struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Level     DiskLevel              `protobuf:"varint,1,opt,name=level,proto3,enum=tkcoord.v1.DiskLevel" json:"level,omitempty"`
+	SizeBytes int64                  `protobuf:"varint,2,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
+	// The free space, including the node's reserve file.
+	AvailableBytes int64 `protobuf:"varint,3,opt,name=available_bytes,json=availableBytes,proto3" json:"available_bytes,omitempty"`
+	// The space for the reserve, the log's next writes and the next snapshot.
+	NeededBytes   int64 `protobuf:"varint,4,opt,name=needed_bytes,json=neededBytes,proto3" json:"needed_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiskStatus) Reset() {
+	*x = DiskStatus{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiskStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiskStatus) ProtoMessage() {}
+
+func (x *DiskStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
+func (*DiskStatus) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *DiskStatus) GetLevel() DiskLevel {
+	if x != nil {
+		return x.Level
+	}
+	return DiskLevel_DISK_LEVEL_UNSPECIFIED
+}
+
+func (x *DiskStatus) GetSizeBytes() int64 {
+	if x != nil {
+		return x.SizeBytes
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetAvailableBytes() int64 {
+	if x != nil {
+		return x.AvailableBytes
+	}
+	return 0
+}
+
+func (x *DiskStatus) GetNeededBytes() int64 {
+	if x != nil {
+		return x.NeededBytes
+	}
+	return 0
+}
+
 type TickRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -4218,7 +4360,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4230,7 +4372,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4243,7 +4385,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 type TickResponse struct {
@@ -4256,7 +4398,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4268,7 +4410,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4281,7 +4423,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -4300,7 +4442,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4312,7 +4454,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4325,7 +4467,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -4344,7 +4486,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4356,7 +4498,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4369,7 +4511,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -4389,7 +4531,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4401,7 +4543,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4414,7 +4556,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -4435,7 +4577,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4447,7 +4589,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4460,7 +4602,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -4494,7 +4636,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4506,7 +4648,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4519,7 +4661,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -4570,7 +4712,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4582,7 +4724,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4595,7 +4737,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -4632,7 +4774,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4644,7 +4786,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4657,7 +4799,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -4717,7 +4859,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4729,7 +4871,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4742,7 +4884,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -4842,7 +4984,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4854,7 +4996,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4867,7 +5009,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -5022,7 +5164,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5034,7 +5176,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5047,7 +5189,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -5074,7 +5216,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5086,7 +5228,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5099,7 +5241,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -5119,7 +5261,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5131,7 +5273,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5144,7 +5286,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -5231,7 +5373,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x15StageBootstrapRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x18\n" +
 	"\x16StageBootstrapResponse\"\x0f\n" +
-	"\rStatusRequest\"\xd0\a\n" +
+	"\rStatusRequest\"\x83\b\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
@@ -5267,7 +5409,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05stale\x18\x1a \x01(\bR\x05stale\x12-\n" +
 	"\x12parent_unreachable\x18\x1b \x01(\bR\x11parentUnreachable\x12.\n" +
 	"\x13parent_join_problem\x18\x1c \x01(\tR\x11parentJoinProblem\x12+\n" +
-	"\x11region_applicants\x18\x1d \x03(\tR\x10regionApplicants\"\xae\x03\n" +
+	"\x11region_applicants\x18\x1d \x03(\tR\x10regionApplicants\x121\n" +
+	"\blow_disk\x18\x1e \x01(\v2\x16.tkcoord.v1.DiskStatusR\alowDisk\"\xae\x03\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12!\n" +
@@ -5498,7 +5641,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xfe\x01\n" +
+	"\fStatsRequest\"\xaa\x02\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -5508,7 +5651,15 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\awall_ms\x18\x05 \x01(\x03R\x06wallMs\x12#\n" +
 	"\rnewest_format\x18\x06 \x01(\rR\fnewestFormat\x12#\n" +
 	"\rname_conflict\x18\a \x01(\tR\fnameConflict\x12\x19\n" +
-	"\bclock_ms\x18\b \x01(\x03R\aclockMs\"\r\n" +
+	"\bclock_ms\x18\b \x01(\x03R\aclockMs\x12*\n" +
+	"\x04disk\x18\t \x01(\v2\x16.tkcoord.v1.DiskStatusR\x04disk\"\xa4\x01\n" +
+	"\n" +
+	"DiskStatus\x12+\n" +
+	"\x05level\x18\x01 \x01(\x0e2\x15.tkcoord.v1.DiskLevelR\x05level\x12\x1d\n" +
+	"\n" +
+	"size_bytes\x18\x02 \x01(\x03R\tsizeBytes\x12'\n" +
+	"\x0favailable_bytes\x18\x03 \x01(\x03R\x0eavailableBytes\x12!\n" +
+	"\fneeded_bytes\x18\x04 \x01(\x03R\vneededBytes\"\r\n" +
 	"\vTickRequest\"-\n" +
 	"\fTickResponse\x12\x1d\n" +
 	"\n" +
@@ -5576,7 +5727,11 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x12AppendAuditRequest\x12/\n" +
 	"\x06record\x18\x01 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x06record\"-\n" +
 	"\x13AppendAuditResponse\x12\x16\n" +
-	"\x06number\x18\x01 \x01(\x04R\x06number2\xa4\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number*P\n" +
+	"\tDiskLevel\x12\x1a\n" +
+	"\x16DISK_LEVEL_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eDISK_LEVEL_LOW\x10\x01\x12\x13\n" +
+	"\x0fDISK_LEVEL_FULL\x10\x022\xa4\n" +
 	"\n" +
 	"\x05Admin\x12?\n" +
 	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12H\n" +
@@ -5617,168 +5772,174 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_admin_proto_rawDescData
 }
 
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 71)
+var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
-	(*BootstrapRequest)(nil),            // 0: tkcoord.v1.BootstrapRequest
-	(*ClusterSettings)(nil),             // 1: tkcoord.v1.ClusterSettings
-	(*GetBoundsRequest)(nil),            // 2: tkcoord.v1.GetBoundsRequest
-	(*GetBoundsResponse)(nil),           // 3: tkcoord.v1.GetBoundsResponse
-	(*Bound)(nil),                       // 4: tkcoord.v1.Bound
-	(*SetBoundsRequest)(nil),            // 5: tkcoord.v1.SetBoundsRequest
-	(*SetBoundsResponse)(nil),           // 6: tkcoord.v1.SetBoundsResponse
-	(*BootstrapResponse)(nil),           // 7: tkcoord.v1.BootstrapResponse
-	(*PrepareBootstrapRequest)(nil),     // 8: tkcoord.v1.PrepareBootstrapRequest
-	(*PrepareBootstrapResponse)(nil),    // 9: tkcoord.v1.PrepareBootstrapResponse
-	(*GossipPeer)(nil),                  // 10: tkcoord.v1.GossipPeer
-	(*StageBootstrapRequest)(nil),       // 11: tkcoord.v1.StageBootstrapRequest
-	(*StageBootstrapResponse)(nil),      // 12: tkcoord.v1.StageBootstrapResponse
-	(*StatusRequest)(nil),               // 13: tkcoord.v1.StatusRequest
-	(*StatusResponse)(nil),              // 14: tkcoord.v1.StatusResponse
-	(*Member)(nil),                      // 15: tkcoord.v1.Member
-	(*Alarm)(nil),                       // 16: tkcoord.v1.Alarm
-	(*GetPoliciesRequest)(nil),          // 17: tkcoord.v1.GetPoliciesRequest
-	(*GetPoliciesResponse)(nil),         // 18: tkcoord.v1.GetPoliciesResponse
-	(*Policy)(nil),                      // 19: tkcoord.v1.Policy
-	(*Rule)(nil),                        // 20: tkcoord.v1.Rule
-	(*Sharing)(nil),                     // 21: tkcoord.v1.Sharing
-	(*Rate)(nil),                        // 22: tkcoord.v1.Rate
-	(*Tier)(nil),                        // 23: tkcoord.v1.Tier
-	(*Guard)(nil),                       // 24: tkcoord.v1.Guard
-	(*Cadence)(nil),                     // 25: tkcoord.v1.Cadence
-	(*PolicyStatus)(nil),                // 26: tkcoord.v1.PolicyStatus
-	(*PolicyCounters)(nil),              // 27: tkcoord.v1.PolicyCounters
-	(*Staleness)(nil),                   // 28: tkcoord.v1.Staleness
-	(*GetOccupancyRequest)(nil),         // 29: tkcoord.v1.GetOccupancyRequest
-	(*GetOccupancyResponse)(nil),        // 30: tkcoord.v1.GetOccupancyResponse
-	(*EdgeShare)(nil),                   // 31: tkcoord.v1.EdgeShare
-	(*Ticket)(nil),                      // 32: tkcoord.v1.Ticket
-	(*GetSharesRequest)(nil),            // 33: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),           // 34: tkcoord.v1.GetSharesResponse
-	(*TenantShare)(nil),                 // 35: tkcoord.v1.TenantShare
-	(*SaveSnapshotRequest)(nil),         // 36: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),        // 37: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),        // 38: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),       // 39: tkcoord.v1.ApplyPoliciesResponse
-	(*TransferLeadershipRequest)(nil),   // 40: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 41: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),         // 42: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),        // 43: tkcoord.v1.RemoveMemberResponse
-	(*GetClusterVersionRequest)(nil),    // 44: tkcoord.v1.GetClusterVersionRequest
-	(*GetClusterVersionResponse)(nil),   // 45: tkcoord.v1.GetClusterVersionResponse
-	(*VoterFormat)(nil),                 // 46: tkcoord.v1.VoterFormat
-	(*RaiseClusterVersionRequest)(nil),  // 47: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 48: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 49: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 50: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 51: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 52: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 53: tkcoord.v1.StatsResponse
-	(*TickRequest)(nil),                 // 54: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 55: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 56: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 57: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 58: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 59: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 60: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 61: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 62: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 63: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 64: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),                // 65: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 66: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 67: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 68: tkcoord.v1.ClusterSettings.BoundsEntry
-	nil,                                 // 69: tkcoord.v1.SetBoundsRequest.LimitsEntry
-	nil,                                 // 70: tkcoord.v1.Sharing.WeightsEntry
-	(*Leader)(nil),                      // 71: tkcoord.v1.Leader
-	(*ShareTerms)(nil),                  // 72: tkcoord.v1.ShareTerms
+	(DiskLevel)(0),                      // 0: tkcoord.v1.DiskLevel
+	(*BootstrapRequest)(nil),            // 1: tkcoord.v1.BootstrapRequest
+	(*ClusterSettings)(nil),             // 2: tkcoord.v1.ClusterSettings
+	(*GetBoundsRequest)(nil),            // 3: tkcoord.v1.GetBoundsRequest
+	(*GetBoundsResponse)(nil),           // 4: tkcoord.v1.GetBoundsResponse
+	(*Bound)(nil),                       // 5: tkcoord.v1.Bound
+	(*SetBoundsRequest)(nil),            // 6: tkcoord.v1.SetBoundsRequest
+	(*SetBoundsResponse)(nil),           // 7: tkcoord.v1.SetBoundsResponse
+	(*BootstrapResponse)(nil),           // 8: tkcoord.v1.BootstrapResponse
+	(*PrepareBootstrapRequest)(nil),     // 9: tkcoord.v1.PrepareBootstrapRequest
+	(*PrepareBootstrapResponse)(nil),    // 10: tkcoord.v1.PrepareBootstrapResponse
+	(*GossipPeer)(nil),                  // 11: tkcoord.v1.GossipPeer
+	(*StageBootstrapRequest)(nil),       // 12: tkcoord.v1.StageBootstrapRequest
+	(*StageBootstrapResponse)(nil),      // 13: tkcoord.v1.StageBootstrapResponse
+	(*StatusRequest)(nil),               // 14: tkcoord.v1.StatusRequest
+	(*StatusResponse)(nil),              // 15: tkcoord.v1.StatusResponse
+	(*Member)(nil),                      // 16: tkcoord.v1.Member
+	(*Alarm)(nil),                       // 17: tkcoord.v1.Alarm
+	(*GetPoliciesRequest)(nil),          // 18: tkcoord.v1.GetPoliciesRequest
+	(*GetPoliciesResponse)(nil),         // 19: tkcoord.v1.GetPoliciesResponse
+	(*Policy)(nil),                      // 20: tkcoord.v1.Policy
+	(*Rule)(nil),                        // 21: tkcoord.v1.Rule
+	(*Sharing)(nil),                     // 22: tkcoord.v1.Sharing
+	(*Rate)(nil),                        // 23: tkcoord.v1.Rate
+	(*Tier)(nil),                        // 24: tkcoord.v1.Tier
+	(*Guard)(nil),                       // 25: tkcoord.v1.Guard
+	(*Cadence)(nil),                     // 26: tkcoord.v1.Cadence
+	(*PolicyStatus)(nil),                // 27: tkcoord.v1.PolicyStatus
+	(*PolicyCounters)(nil),              // 28: tkcoord.v1.PolicyCounters
+	(*Staleness)(nil),                   // 29: tkcoord.v1.Staleness
+	(*GetOccupancyRequest)(nil),         // 30: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),        // 31: tkcoord.v1.GetOccupancyResponse
+	(*EdgeShare)(nil),                   // 32: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                      // 33: tkcoord.v1.Ticket
+	(*GetSharesRequest)(nil),            // 34: tkcoord.v1.GetSharesRequest
+	(*GetSharesResponse)(nil),           // 35: tkcoord.v1.GetSharesResponse
+	(*TenantShare)(nil),                 // 36: tkcoord.v1.TenantShare
+	(*SaveSnapshotRequest)(nil),         // 37: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),        // 38: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),        // 39: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),       // 40: tkcoord.v1.ApplyPoliciesResponse
+	(*TransferLeadershipRequest)(nil),   // 41: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 42: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),         // 43: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),        // 44: tkcoord.v1.RemoveMemberResponse
+	(*GetClusterVersionRequest)(nil),    // 45: tkcoord.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil),   // 46: tkcoord.v1.GetClusterVersionResponse
+	(*VoterFormat)(nil),                 // 47: tkcoord.v1.VoterFormat
+	(*RaiseClusterVersionRequest)(nil),  // 48: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 49: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 50: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 51: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 52: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 53: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 54: tkcoord.v1.StatsResponse
+	(*DiskStatus)(nil),                  // 55: tkcoord.v1.DiskStatus
+	(*TickRequest)(nil),                 // 56: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 57: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 58: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 59: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 60: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 61: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 62: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 63: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 64: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 65: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 66: tkcoord.v1.AuditRecord
+	(*PolicyChange)(nil),                // 67: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 68: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 69: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 70: tkcoord.v1.ClusterSettings.BoundsEntry
+	nil,                                 // 71: tkcoord.v1.SetBoundsRequest.LimitsEntry
+	nil,                                 // 72: tkcoord.v1.Sharing.WeightsEntry
+	(*Leader)(nil),                      // 73: tkcoord.v1.Leader
+	(*ShareTerms)(nil),                  // 74: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
-	1,  // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
-	19, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	68, // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
-	4,  // 3: tkcoord.v1.GetBoundsResponse.cluster_bounds:type_name -> tkcoord.v1.Bound
-	4,  // 4: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	69, // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
-	10, // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	71, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
-	15, // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
-	16, // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	26, // 10: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	28, // 11: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	25, // 12: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	22, // 13: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	23, // 14: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
-	24, // 15: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
-	21, // 16: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
-	20, // 17: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	70, // 18: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
-	19, // 19: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	27, // 20: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	72, // 21: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	31, // 22: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	32, // 23: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	35, // 24: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
-	19, // 25: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	71, // 26: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	46, // 27: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	51, // 28: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	64, // 29: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	65, // 30: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	19, // 31: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	19, // 32: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	64, // 33: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	13, // 34: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	0,  // 35: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	17, // 36: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	38, // 37: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	33, // 38: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	29, // 39: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	36, // 40: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	40, // 41: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	42, // 42: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	58, // 43: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	44, // 44: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	47, // 45: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	2,  // 46: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	5,  // 47: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	62, // 48: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	49, // 49: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	52, // 50: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	54, // 51: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	56, // 52: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	60, // 53: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	8,  // 54: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	11, // 55: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	66, // 56: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	14, // 57: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	7,  // 58: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	18, // 59: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	39, // 60: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	34, // 61: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	30, // 62: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	37, // 63: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	41, // 64: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	43, // 65: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	59, // 66: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	45, // 67: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	48, // 68: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	3,  // 69: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	6,  // 70: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	63, // 71: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	50, // 72: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	53, // 73: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	55, // 74: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	57, // 75: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	61, // 76: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	9,  // 77: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	12, // 78: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	67, // 79: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	57, // [57:80] is the sub-list for method output_type
-	34, // [34:57] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	2,  // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
+	20, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
+	70, // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
+	5,  // 3: tkcoord.v1.GetBoundsResponse.cluster_bounds:type_name -> tkcoord.v1.Bound
+	5,  // 4: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
+	71, // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
+	11, // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
+	73, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	16, // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
+	17, // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
+	55, // 10: tkcoord.v1.StatusResponse.low_disk:type_name -> tkcoord.v1.DiskStatus
+	27, // 11: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	29, // 12: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	26, // 13: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	23, // 14: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	24, // 15: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
+	25, // 16: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
+	22, // 17: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
+	21, // 18: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	72, // 19: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
+	20, // 20: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	28, // 21: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	74, // 22: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	32, // 23: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	33, // 24: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	36, // 25: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	20, // 26: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	73, // 27: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	47, // 28: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	52, // 29: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	55, // 30: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	0,  // 31: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	66, // 32: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	67, // 33: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	20, // 34: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	20, // 35: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	66, // 36: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	14, // 37: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	1,  // 38: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	18, // 39: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	39, // 40: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	34, // 41: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	30, // 42: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	37, // 43: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	41, // 44: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	43, // 45: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	60, // 46: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	45, // 47: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	48, // 48: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	3,  // 49: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	6,  // 50: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	64, // 51: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	50, // 52: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	53, // 53: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	56, // 54: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	58, // 55: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	62, // 56: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	9,  // 57: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	12, // 58: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	68, // 59: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	15, // 60: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	8,  // 61: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	19, // 62: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	40, // 63: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	35, // 64: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	31, // 65: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	38, // 66: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	42, // 67: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	44, // 68: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	61, // 69: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	46, // 70: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	49, // 71: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	4,  // 72: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	7,  // 73: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	65, // 74: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	51, // 75: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	54, // 76: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	57, // 77: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	59, // 78: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	63, // 79: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	10, // 80: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	13, // 81: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	69, // 82: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	60, // [60:83] is the sub-list for method output_type
+	37, // [37:60] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -5792,13 +5953,14 @@ func file_tkcoord_v1_admin_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   71,
+			NumEnums:      1,
+			NumMessages:   72,
 			NumExtensions: 0,
 			NumServices:   2,
 		},
 		GoTypes:           file_tkcoord_v1_admin_proto_goTypes,
 		DependencyIndexes: file_tkcoord_v1_admin_proto_depIdxs,
+		EnumInfos:         file_tkcoord_v1_admin_proto_enumTypes,
 		MessageInfos:      file_tkcoord_v1_admin_proto_msgTypes,
 	}.Build()
 	File_tkcoord_v1_admin_proto = out.File

@@ -163,7 +163,7 @@ func (r *runner) openCluster(policies string) (err error) {
 		cfg.Flags = append(cfg.Flags, "--log-store="+r.s.LogStore)
 	}
 	if !r.s.Compact {
-		cfg.Flags = append(cfg.Flags, "--trailing-logs=1000000000")
+		cfg.Flags = append(cfg.Flags, "--trailing-logs=1000000000", "--trailing-bytes=1TiB")
 	}
 	cfg.Ended = r.timeline.Exit
 	log, err := os.Create(r.path("harness.log"))

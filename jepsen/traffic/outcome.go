@@ -44,7 +44,7 @@ func outcome(err error) history.Outcome {
 	case codes.InvalidArgument, codes.Aborted, codes.ResourceExhausted, codes.FailedPrecondition, codes.NotFound:
 		return history.Fail
 	case codes.Unavailable:
-		if why == reason.NotLeader || why == reason.NotServing {
+		if why == reason.NotLeader || why == reason.NotServing || why == reason.NoSpace {
 			return history.Fail
 		}
 	}

@@ -77,6 +77,9 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		Elections: s.Elections, Serving: s.NotServing == nil, ClusterVersion: uint32(a.node.Replica().ClusterVersion()),
 		LastTerm: s.LastTerm,
 	}
+	if s.Disk.Level != transport.DiskOK {
+		res.LowDisk = diskToProto(s.Disk)
+	}
 	res.Stale = res.Leader == nil
 	if s.NotServing != nil {
 		res.NotServingReason = s.NotServing.Error()

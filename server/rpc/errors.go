@@ -26,6 +26,7 @@ var errorTable = slices.Concat(wire.ErrorTable{
 	// Nothing was proposed, so the client can retry at another node.
 	{Err: transport.ErrNotLeader, Code: codes.Unavailable, Reason: reason.NotLeader},
 	{Err: transport.ErrOverloaded, Code: codes.ResourceExhausted, Reason: reason.Overloaded},
+	{Err: transport.ErrNoSpace, Code: codes.Unavailable, Reason: reason.NoSpace},
 	{Err: transport.ErrTooLarge, Code: codes.InvalidArgument, Reason: reason.TooLarge},
 	// Nothing was proposed.
 	{Err: context.DeadlineExceeded, Code: codes.DeadlineExceeded},

@@ -67,7 +67,7 @@ func (c *call) makeIdempotent(cmd fsm.Command) fsm.Command {
 // keepOutcomeUnknown adjusts the error of a retry that follows an attempt with an unknown outcome.
 // If err says that the retry had no effect, the outcome of the call as a whole is still unknown.
 func keepOutcomeUnknown(err error) error {
-	for _, notExecuted := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded} {
+	for _, notExecuted := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded, transport.ErrNoSpace} {
 		if errors.Is(err, notExecuted) {
 			return fmt.Errorf("%w: an earlier attempt may have taken effect, and the last attempt failed: %w",
 				transport.ErrOutcomeUnknown, err)

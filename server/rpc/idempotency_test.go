@@ -115,7 +115,7 @@ func TestResponseToHeader(t *testing.T) {
 
 // A retry that had no effect does not resolve the unknown outcome of an earlier attempt.
 func TestUnknownOutcomeSurvivesRetries(t *testing.T) {
-	for _, err := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded} {
+	for _, err := range []error{transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrOverloaded, transport.ErrNoSpace} {
 		if got := keepOutcomeUnknown(fmt.Errorf("x: %w", err)); !errors.Is(got, transport.ErrOutcomeUnknown) {
 			t.Errorf("%v became %v", err, got)
 		}

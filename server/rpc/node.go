@@ -36,12 +36,24 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		ClockMs:      int64(s.Clock),
 		NewestFormat: uint32(fsm.NewestFormat),
 		NameConflict: s.NameConflict,
+		Disk:         diskToProto(s.Disk),
 	}, nil
 }
 
 // Tick makes the leader write a log entry, for a follower that is catching up.
 func (n *Node) Tick(context.Context, *tkcoordv1.TickRequest) (*tkcoordv1.TickResponse, error) {
 	return &tkcoordv1.TickResponse{LastIndex: n.node.Tick()}, nil
+}
+
+func diskToProto(d transport.DiskStatus) *tkcoordv1.DiskStatus {
+	return &tkcoordv1.DiskStatus{Level: tkcoordv1.DiskLevel(d.Level), SizeBytes: d.Size, AvailableBytes: d.Available, NeededBytes: d.Needed}
+}
+
+func diskFromProto(d *tkcoordv1.DiskStatus) transport.DiskStatus {
+	level := min(max(d.GetLevel(), 0), tkcoordv1.DiskLevel_DISK_LEVEL_FULL)
+	return transport.DiskStatus{
+		Level: transport.DiskLevel(level), Size: d.GetSizeBytes(), Available: d.GetAvailableBytes(), Needed: d.GetNeededBytes(),
+	}
 }
 
 // StateDigest returns the digest of this node's state at a log index.
@@ -115,6 +127,7 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 		Clock:        clock.Millis(s.ClockMs),
 		Newest:       fsm.Format(min(s.NewestFormat, math.MaxUint8)),
 		NameConflict: s.NameConflict,
+		Disk:         diskFromProto(s.Disk),
 	}, nil
 }
 

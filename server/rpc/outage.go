@@ -38,7 +38,8 @@ func hasShortDeadline(ctx context.Context, begin time.Time) bool {
 // the caller's deadline.
 func (r *RateLimiter) isOutage(ctx context.Context, begin time.Time, err error) bool {
 	parentUnreachable := errors.Is(err, region.ErrParentUnreachable) && !errors.Is(err, context.DeadlineExceeded)
-	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentUnreachable || errors.Is(err, transport.ErrOverloaded)
+	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentUnreachable ||
+		errors.Is(err, transport.ErrOverloaded) || errors.Is(err, transport.ErrNoSpace)
 }
 
 // watchLeader keeps leaderUnreachable up to date until ctx ends. During an outage a probe is nearly always in flight, so the end of

@@ -68,6 +68,7 @@ func publicStatus(err error, log *slog.Logger) error {
 		{transport.ErrNotLeader, reason.NotLeader},
 		{transport.ErrNotProposed, reason.NotLeader},
 		{transport.ErrOverloaded, reason.Overloaded},
+		{transport.ErrNoSpace, reason.NoSpace},
 		{region.ErrParentUnreachable, reason.ParentUnreachable},
 	} {
 		if errors.Is(err, u.err) {

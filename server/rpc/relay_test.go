@@ -309,6 +309,7 @@ func TestErrorsAreForwarded(t *testing.T) {
 		{fmt.Errorf("%w: %w", transport.ErrNotProposed, context.DeadlineExceeded), transport.ErrNotLeader, codes.Unavailable},
 		{fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.DeadlineExceeded), transport.ErrOutcomeUnknown, codes.Unavailable},
 		{transport.ErrOverloaded, transport.ErrOverloaded, codes.Unavailable},
+		{transport.ErrNoSpace, transport.ErrNoSpace, codes.Unavailable},
 		{transport.ErrTooLarge, transport.ErrTooLarge, codes.InvalidArgument},
 		{fsm.ErrSession, fsm.ErrSession, codes.Aborted},
 		{fsm.ErrExhausted, fsm.ErrExhausted, codes.ResourceExhausted},

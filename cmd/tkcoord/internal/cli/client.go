@@ -169,7 +169,7 @@ func tryEachNode[R any](
 		why, leader := reason.Of(err), reason.Leader(err)
 		outcomeUnknown := why == "" || why == reason.OutcomeUnknown
 		code := status.Code(err)
-		retryable := code == codes.Unavailable || code == codes.Unknown
+		retryable := code == codes.Unavailable && why != reason.NoSpace || code == codes.Unknown
 		if !retryable || outcomeUnknown && e == retryUnsafe {
 			return zero, explainRPCError(ctx, addr, c.timeout, e, err)
 		}

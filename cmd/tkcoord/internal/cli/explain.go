@@ -25,6 +25,7 @@ var errPoliciesChanged = errors.New("the policies were changed concurrently")
 var hintsByReason = map[string]string{
 	reason.UnknownPolicy: "tkcoord policy get --counters lists the policies",
 	reason.Overloaded:    "try again later",
+	reason.NoSpace:       "tkcoord status names the nodes that need more disk space",
 	reason.TooLarge:      "split the change into smaller ones",
 }
 
@@ -37,6 +38,7 @@ func explainRPCError(ctx context.Context, addr string, timeout time.Duration, e 
 	switch {
 	case why == reason.PolicyVersion:
 		return errPoliciesChanged
+	case why == reason.NoSpace: // the request was not executed
 	case e != retrySafe && (timedOut || canceled || code == codes.Unavailable || code == codes.Unknown):
 		return fmt.Errorf("%s: %w: %w", addr, errUnknownOutcome, describeRPCError(err))
 	case timedOut:

@@ -103,7 +103,12 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "how often an idle leader writes a log entry although nothing expires")
 	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "entries after which a snapshot is taken")
 	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "entries kept after a snapshot for nodes that are behind")
-	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval, "how often --snapshot-threshold is checked")
+	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval,
+		"minimum time between a snapshot and one that --snapshot-threshold causes")
+	f.Var((*byteSize)(&o.tuning.SnapshotBytes), "snapshot-bytes",
+		"`size` of new log entries after which a snapshot is taken; the size of the state is used if that is larger")
+	f.Var((*byteSize)(&o.tuning.TrailingBytes), "trailing-bytes", "maximum `size` of the entries that --trailing-logs keeps")
+	f.Var((*byteSize)(&o.tuning.DiskReserve), "disk-reserve", "`size` of the disk space that is set aside for when the disk is full")
 	f.DurationVar(&o.tuning.DigestEvery, "digest-every", o.tuning.DigestEvery, "how often changed replicas are compared; 0 means never")
 	f.DurationVar(&o.tuning.DeadAfter, "dead-after", o.tuning.DeadAfter,
 		"how long a node must be unreachable before it is removed from the cluster")
@@ -136,6 +141,8 @@ func (o *serveOptions) validate() error {
 	want(t.Tick >= 10*time.Millisecond && t.Tick <= 10*time.Minute, "tick", t.Tick, "10ms to 10m")
 	want(t.SnapshotThreshold >= 8, "snapshot-threshold", t.SnapshotThreshold, "at least 8")
 	want(t.SnapshotInterval >= 50*time.Millisecond, "snapshot-interval", t.SnapshotInterval, "at least 50ms")
+	want(t.SnapshotBytes >= 1<<20, "snapshot-bytes", byteSize(t.SnapshotBytes), "at least 1MiB")
+	want(t.DiskReserve >= 16<<20, "disk-reserve", byteSize(t.DiskReserve), "at least 16MiB")
 	want(t.DigestEvery == 0 || t.DigestEvery >= time.Second, "digest-every", t.DigestEvery, "0 or at least 1s")
 	want(t.DeadAfter >= time.Second, "dead-after", t.DeadAfter, "at least 1s")
 	want(t.Proposer.InFlight >= 1 && t.Proposer.InFlight <= 64, "proposals-in-flight", t.Proposer.InFlight, "1 to 64")

@@ -31,6 +31,7 @@ func (r *statusReport) findProblems(results []statusResult) {
 			problem("cluster %s asks to be a region of this one; to accept it, run: tkcoord region add %[1]s", name)
 		}
 	}
+	r.findLowDisks(results)
 	if r.MedianLagMs != nil {
 		if lag := time.Duration(*r.MedianLagMs) * time.Millisecond; lag.Abs() > maxClockLag {
 			problem("the cluster clock is %s the voters' median wall clock", lagText(lag))
@@ -116,5 +117,21 @@ func lagText(d time.Duration) string {
 		return (-d).String() + " ahead of"
 	default:
 		return "in sync with"
+	}
+}
+
+// findLowDisks adds a problem for each node that reports a lack of disk space. The node's own report
+// has the current figures, and is available even if no leader can record the alarm.
+func (r *statusReport) findLowDisks(results []statusResult) {
+	for _, a := range results {
+		disk := a.res.GetLowDisk()
+		if disk == nil {
+			continue
+		}
+		problem := fmt.Sprintf("%s is short of disk space: %d MiB of %d MiB are available",
+			a.res.NodeId, disk.AvailableBytes>>20, disk.SizeBytes>>20)
+		if !slices.Contains(r.Problems, problem) { // a node may have been queried at two addresses
+			r.Problems = append(r.Problems, problem)
+		}
 	}
 }
