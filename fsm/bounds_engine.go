@@ -9,7 +9,7 @@ import (
 )
 
 // boundEngine divides the bounds of the replicated state by the rule of package bound. Sessions,
-// stored responses, tickets, tombstones and slots are charged to the caller whose command created
+// stored responses, sequences, tickets, tombstones and slots are charged to the caller whose command created
 // them (see OnBehalf), and each such record names its caller. Per-key records and leases are charged
 // to their policy, because all callers of the policy share them.
 //
@@ -35,6 +35,7 @@ type boundID int
 const (
 	boundSessions boundID = iota
 	boundResponses
+	boundBatchResponses
 	boundTickets
 	boundSlots
 	boundBudgets
@@ -50,13 +51,14 @@ var boundSpecs = [numBounds]struct {
 	name  bound.Name
 	limit func(*Settings) *int
 }{
-	boundSessions:   {"sessions", func(s *Settings) *int { return &s.MaxSessions }},
-	boundResponses:  {"responses", func(s *Settings) *int { return &s.MaxResponses }},
-	boundTickets:    {"tickets", func(s *Settings) *int { return &s.MaxTickets }},
-	boundSlots:      {"slots", func(s *Settings) *int { return &s.MaxSlots }},
-	boundBudgets:    {"budgets", func(s *Settings) *int { return &s.MaxBudgets }},
-	boundLeases:     {"leases", func(s *Settings) *int { return &s.MaxLeases }},
-	boundTombstones: {"tombstones", func(s *Settings) *int { return &s.MaxTickets }},
+	boundSessions:       {"sessions", func(s *Settings) *int { return &s.MaxSessions }},
+	boundResponses:      {"responses", func(s *Settings) *int { return &s.MaxResponses }},
+	boundBatchResponses: {"batch_responses", func(s *Settings) *int { return &s.MaxBatchResponses }},
+	boundTickets:        {"tickets", func(s *Settings) *int { return &s.MaxTickets }},
+	boundSlots:          {"slots", func(s *Settings) *int { return &s.MaxSlots }},
+	boundBudgets:        {"budgets", func(s *Settings) *int { return &s.MaxBudgets }},
+	boundLeases:         {"leases", func(s *Settings) *int { return &s.MaxLeases }},
+	boundTombstones:     {"tombstones", func(s *Settings) *int { return &s.MaxTickets }},
 }
 
 // A charge is the number of units of a bound that one record takes, and their owner.
@@ -67,6 +69,9 @@ type charge struct {
 }
 
 func (e *boundEngine) limit(id boundID) int { return *boundSpecs[id].limit(&e.m.settings) }
+
+// used returns the number of units of a bound that all owners hold.
+func (e *boundEngine) used(id boundID) int { return e.usage[id].Used() }
 
 // currentCaller returns the caller of the command that is being executed.
 func (e *boundEngine) currentCaller() bound.Owner { return e.caller }
@@ -104,7 +109,7 @@ func (e *boundEngine) take(id boundID, n int) bound.Owner { return e.usage[id].A
 // release returns the n units of a removed record to a bound.
 func (e *boundEngine) release(id boundID, owner bound.Owner, n int) { e.usage[id].Add(owner, -n) }
 
-// add counts a record that was loaded.
+// add counts a record that was loaded, or whose size has changed.
 func (e *boundEngine) add(c charge) { e.usage[c.bound].Add(c.owner, c.units) }
 
 // reset forgets the usage of a bound whose records were all dropped.

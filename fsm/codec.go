@@ -72,7 +72,7 @@ func Encode(c Command) []byte { return OldestFormat.Encode(c) }
 // MinFormat): such a command in the log would halt every replica, and halt it again after each
 // restart.
 func (f Format) Encode(c Command) []byte {
-	b := appendCommand(nil, c)
+	b := appendCommand(make([]byte, 0, 96), c) // Most commands fit, so the buffer need not grow.
 	new(reader).mustRead(f, c, b)
 	return b
 }

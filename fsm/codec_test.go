@@ -5,15 +5,17 @@ import (
 	"errors"
 	"math"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
+
+	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
-	"pgregory.net/rapid"
 )
 
 // decodeEntry decodes a finished entry into commands of the same types that were added to it.
@@ -138,7 +140,8 @@ func drawCommand() *rapid.Generator[Command] {
 				MaxLeaseTTL: millis.Draw(t, "longest"), SessionIdle: millis.Draw(t, "idle"),
 				MaxBudgets: bound.Draw(t, "budgets"), MaxSessions: bound.Draw(t, "edges"), MaxHolders: bound.Draw(t, "holders"),
 				MaxTickets: bound.Draw(t, "tickets"), MaxSlots: bound.Draw(t, "slots"), MaxLeases: bound.Draw(t, "leases"),
-				MaxResponses: bound.Draw(t, "answers"), MaxAudits: bound.Draw(t, "audits"), MaxAuditBytes: bound.Draw(t, "auditBytes"),
+				MaxBatchResponses: bound.Draw(t, "batchResponses"),
+				MaxResponses:      bound.Draw(t, "answers"), MaxAudits: bound.Draw(t, "audits"), MaxAuditBytes: bound.Draw(t, "auditBytes"),
 			}, At: millis.Draw(t, "at"), Policies: some(rapid.SliceOfN(pol, 0, 3).Draw(t, "policies")), AuditNote: note.Draw(t, "asked")}
 		case KindStep:
 			return Step{To: millis.Draw(t, "to")}
@@ -188,6 +191,17 @@ func drawCommand() *rapid.Generator[Command] {
 			return &Idempotent{
 				Key: IdempotencyKey(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "id")), Command: command(t, KindCheck, KindAdmit),
 			}
+		case KindSequenced:
+			h := BatchHeader{
+				Sequence: SequenceID{rapid.Byte().Draw(t, "sequence")}, Epoch: rapid.Uint64().Draw(t, "epoch"),
+				Number: rapid.Uint64Min(1000).Draw(t, "number"), Nonce: rapid.Uint64().Draw(t, "nonce"),
+				Unacknowledged: some(rapid.SliceOfNDistinct(rapid.Uint64Range(1, 999), 0, 3, rapid.ID).Draw(t, "unacknowledged")),
+			}
+			slices.Sort(h.Unacknowledged)
+			position := rapid.IntRange(0, MaxBatchItems-1).Draw(t, "position")
+			return &Sequenced{Batch: h, Position: position, Command: command(t, KindCheck, KindAdmit)}
+		case KindEndSequence:
+			return EndSequence{SequenceID{rapid.Byte().Draw(t, "sequence")}}
 		case KindRaiseClusterVersion:
 			return RaiseClusterVersion{}
 		case KindRecover:
@@ -204,7 +218,12 @@ func drawCommand() *rapid.Generator[Command] {
 		}
 		return Digest{}
 	}
-	return rapid.Custom(func(t *rapid.T) Command { return command(t, KindBootstrap, KindReleaseTicket) })
+	return rapid.Custom(func(t *rapid.T) Command {
+		if rapid.IntRange(0, 9).Draw(t, "sequenced") == 9 {
+			return command(t, KindSequenced, KindEndSequence)
+		}
+		return command(t, KindBootstrap, KindReleaseTicket)
+	})
 }
 
 // some returns nil for an empty list, because an empty list is decoded as nil.

@@ -34,8 +34,8 @@ func (c *Check) Validate() error {
 		return fieldError("keys", fmt.Sprintf("%d of them", len(c.Keys)), "at most %d", MaxCheckKeys)
 	}
 	for i, k := range c.Keys {
-		if err := checkKey(fmt.Sprintf("keys[%d]", i), k); err != nil {
-			return err
+		if checkKey("", k) != nil { // The name of the field is formatted only for an error.
+			return checkKey(fmt.Sprintf("keys[%d]", i), k)
 		}
 	}
 	return checkAmount("cost", c.Cost)

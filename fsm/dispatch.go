@@ -7,7 +7,7 @@ type commandSpec struct {
 	kind Kind
 	// since is the first log format that has the command. 0 means OldestFormat.
 	since Format
-	// allowsIdempotent is true if the command may be wrapped in an Idempotent.
+	// allowsIdempotent is true if the command may be wrapped in an Idempotent or a Sequenced.
 	allowsIdempotent bool
 	// allowsAudited is true if the command may be wrapped in an Audited.
 	allowsAudited bool
@@ -128,6 +128,9 @@ func MinFormat(c Command) Format {
 	}
 	if b, ok := c.(*OnBehalf); ok {
 		return max(commands[KindOnBehalf].since, MinFormat(b.Command))
+	}
+	if s, ok := c.(*Sequenced); ok {
+		return max(commands[KindSequenced].since, MinFormat(s.Command))
 	}
 	if a, ok := c.(*Audited); ok && a.Command != nil {
 		return max(commands[KindAudited].since, MinFormat(a.Command))

@@ -35,6 +35,7 @@
 //	fair_*          each tenant's share of a common budget                escrow/fair
 //	concurrency_*   slots, semaphore permits and the shares of edges      concurrency, concurrency/share
 //	idempotency_*   responses to requests with an idempotency key
+//	sequence_*      responses to the unacknowledged batches of each edge
 //	audit_*         the audit log
 //	region_*        this cluster's parent, its regions, and its escrows   escrow/region
 //	bounds_*        the records that each caller and policy holds         internal/bound

@@ -24,6 +24,7 @@ type engines struct {
 	fair        fairEngine
 	concurrency concurrencyEngine
 	idempotency idempotencyEngine
+	sequences   sequenceEngine
 	audit       auditEngine
 	regions     regionEngine
 	bounds      boundEngine
@@ -39,6 +40,7 @@ func newEngines(m *Machine) engines {
 		fair:        newFairEngine(m),
 		concurrency: newConcurrencyEngine(m),
 		idempotency: newIdempotencyEngine(m),
+		sequences:   newSequenceEngine(m),
 		audit:       newAuditEngine(m),
 		regions:     newRegionEngine(m),
 		bounds:      newBoundEngine(m),
@@ -48,7 +50,7 @@ func newEngines(m *Machine) engines {
 // tables lists all tables, in the order of their records in a snapshot.
 var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
-	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable,
+	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 }
 
 // commandList lists all commands.
@@ -59,6 +61,7 @@ var commandList = slices.Concat(
 	[]commandSpec{debitCommand},
 	[]commandSpec{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, exchangeWithReportsCommand},
 	[]commandSpec{idempotentCommand},
+	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},
 	regionCommands,
 	[]commandSpec{onBehalfCommand, setBoundsCommand},

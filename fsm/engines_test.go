@@ -21,6 +21,7 @@ var enginePrefixes = map[string]string{
 	"fairEngine":        "fair_",
 	"concurrencyEngine": "concurrency_",
 	"idempotencyEngine": "idempotency_",
+	"sequenceEngine":    "sequence_",
 	"auditEngine":       "audit_",
 	"boundEngine":       "bounds_",
 	"regionEngine":      "region_",

@@ -149,13 +149,31 @@ func (s *generator) lease() string {
 }
 
 // maybeIdempotent wraps a third of the eligible commands in an Idempotent, and sometimes repeats an
-// earlier one.
+// earlier one, or makes the command an item of a batch instead.
 func (s *generator) maybeIdempotent(c Command) Command {
 	if !commands[c.kind()].allowsIdempotent || s.one("once", 3) < 2 {
 		return c
+	}
+	if s.queues && s.one("sequenced", 2) == 1 {
+		return s.sequenced(c)
 	}
 	if len(s.idempotents) > 0 && s.one("again", 2) == 1 {
 		return s.idempotents[len(s.idempotents)-1-s.one("ago", min(5, len(s.idempotents)))]
 	}
 	return &Idempotent{Key: IdempotencyKey{byte(s.one("id", 200))}, Command: c}
+}
+
+// sequenced makes c an item of one of a few batches, or sometimes ends a sequence instead.
+func (s *generator) sequenced(c Command) Command {
+	id := s.one("sequence", len(s.epochs))
+	h := BatchHeader{Sequence: SequenceID{byte(id)}, Epoch: s.epochs[id], Number: uint64(1 + s.one("batch", 5))}
+	if s.one("end", 10) == 9 {
+		return EndSequence{h.Sequence}
+	}
+	for n := uint64(1); n < h.Number; n++ {
+		if s.one("unacknowledged", 2) == 1 {
+			h.Unacknowledged = append(h.Unacknowledged, n)
+		}
+	}
+	return &Sequenced{Batch: h, Position: s.one("position", 3), Command: c}
 }

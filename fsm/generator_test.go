@@ -1,12 +1,14 @@
 package fsm
 
 import (
+	"errors"
 	"fmt"
+
+	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
-	"pgregory.net/rapid"
 )
 
 // A generator produces random commands that are likely to exercise the current state of a machine.
@@ -19,9 +21,11 @@ type generator struct {
 	edges [4]generatorEdge
 
 	wide        bool // also generate all kinds of policies, and commands other than exchanges
-	queues      bool // also generate tickets, which an Image cannot represent
+	queues      bool // also generate tickets and sequences, which an Image cannot represent
 	leases      []string
 	idempotents []*Idempotent
+	// epochs has the epoch of each of the two sequences.
+	epochs [2]uint64
 }
 
 type generatorEdge struct {
@@ -43,7 +47,8 @@ func tightSettings() Settings {
 	return Settings{
 		Rates: clock.DefaultRates(), MaxLeaseTTL: 40, SessionIdle: 400,
 		MaxBudgets: 7, MaxSessions: 3, MaxHolders: 3, MaxResponses: 5, MaxTickets: 40, MaxSlots: 40, MaxLeases: 1000,
-		MaxAudits: 4, MaxAuditBytes: 4000,
+		MaxBatchResponses: 30,
+		MaxAudits:         4, MaxAuditBytes: 4000,
 	}
 }
 
@@ -176,6 +181,12 @@ func (s *generator) initialPolicies() Policies {
 func (s *generator) observeResult(c Command, r Result) {
 	if o, ok := c.(*Idempotent); ok {
 		s.idempotents = append(s.idempotents, o)
+	}
+	if e, ok := errors.AsType[*EpochError](r.Err); ok {
+		if b, ok := c.(*OnBehalf); ok {
+			c = b.Command
+		}
+		s.epochs[c.(*Sequenced).Batch.Sequence[0]] = e.Current
 	}
 	if r.Admission != nil && r.Admission.LeaseID != "" {
 		s.leases = append(s.leases, r.Admission.LeaseID)

@@ -38,6 +38,11 @@ func TestEncodings(t *testing.T) {
 		Recover{Generation: 1 << 40, To: 3000, Learn: true},
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"},
 		ReleaseTicket{TicketID{2}},
+		&Sequenced{
+			Batch:    BatchHeader{Sequence: SequenceID{3}, Epoch: 1 << 20, Number: 300, Nonce: 1 << 60, Unacknowledged: []uint64{7, 299}},
+			Position: 200, Command: &Debit{Policy: "p", Key: "k", Tokens: 2},
+		},
+		EndSequence{SequenceID{3}},
 		&Exchange{
 			EdgeID: "e", Incarnation: 1, Seq: 2, ConcurrencyReports: []ConcurrencyReport{
 				{

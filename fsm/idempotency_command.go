@@ -55,30 +55,39 @@ var idempotentCommand = commandSpec{
 	},
 }
 
-// append prefixes the wrapped command with its length, so that a reader can find the end of the
+func (c *Idempotent) append(b []byte) []byte { return appendWrapped(append(b, c.Key[:]...), c.Command) }
+
+// appendWrapped prefixes a wrapped command with its length, so that a reader can find the end of the
 // command without decoding it.
-func (c *Idempotent) append(b []byte) []byte {
-	b = append(b, c.Key[:]...)
-	wrapped := appendCommand(nil, c.Command)
-	b = binary.AppendUvarint(b, uint64(len(wrapped)))
-	return append(b, wrapped...)
+func appendWrapped(b []byte, c Command) []byte {
+	start := len(b)
+	b = appendCommand(b, c)
+	var length [binary.MaxVarintLen64]byte
+	return slices.Insert(b, start, binary.AppendUvarint(length[:0], uint64(len(b)-start))...)
 }
 
 // An idempotentView is a decoded Idempotent that points into the entry.
 type idempotentView struct {
 	key []byte
-	// command reads the wrapped command, starting at its kind. It is valid until the next
-	// Idempotent is decoded.
+	wrappedView
+}
+
+// A wrappedView is the command inside an Idempotent or a Sequenced. It points into the entry.
+type wrappedView struct {
+	// command reads the wrapped command, starting at its kind. It is valid until the next wrapped
+	// command is decoded.
 	command *reader
 	// requestHash is the hash of the encoded wrapped command without its nonce, the random bytes at
 	// its end that differ between retries.
 	requestHash uint64
 }
 
-// idempotent decodes an Idempotent, and checks that the wrapped command is well formed and may be
-// wrapped.
 func (r *reader) idempotent() idempotentView {
-	o := idempotentView{key: r.fixed(len(IdempotencyKey{}))}
+	return idempotentView{key: r.fixed(len(IdempotencyKey{})), wrappedView: r.wrapped()}
+}
+
+// wrapped decodes a wrapped command, and checks that it is well formed and may be wrapped.
+func (r *reader) wrapped() (o wrappedView) {
 	body := r.bytes(MaxEntryBytes)
 	if r.inner == nil {
 		r.inner = new(reader)
@@ -129,29 +138,45 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		e.replayResponse(a, res)
 		return nil
 	}
-	wrapped, weight := o.command.command(), 1
-	if wrapped.countDecisions != nil {
-		weight = max(1, wrapped.countDecisions(*o.command))
-	}
-	if err := e.m.bounds.check(boundResponses, weight); err != nil {
+	if err := e.m.bounds.check(boundResponses, o.maxWeight()); err != nil {
 		res.Err = err
 		return nil
 	}
-	wanted := e.m.wantResults
-	e.m.wantResults = true // NB: Every replica stores the response, so followers need the result too.
-	err := wrapped.run(e.m, o.command, res)
-	e.m.wantResults = wanted
-	if err != nil || res.isRefused() {
+	reply, err := e.executeWrapped(o.command, res)
+	if reply == nil {
 		return err
 	}
-	e.reply = appendReply(e.reply[:0], FirstExecution{e.m.index, e.m.now}, res)
 	e.storeResponse(o.key, &storedResponse{
 		requestHash: o.requestHash,
 		expiresAt:   e.m.now + IdempotencyTTL,
-		reply:       string(e.reply),
+		reply:       string(reply),
 		weight:      res.weight(),
 	})
 	return nil
+}
+
+// maxWeight returns the most that the response to the wrapped command can weigh; see Result.weight.
+func (o *wrappedView) maxWeight() int {
+	body := o.command.buf
+	defer func() { o.command.buf = body }()
+	if c := o.command.command(); c.countDecisions != nil {
+		return max(1, c.countDecisions(*o.command))
+	}
+	return 1
+}
+
+// executeWrapped executes a wrapped command, and returns its encoded Result, which is valid until the
+// next command. The reply is nil if the command was refused or cannot be decoded.
+func (e *idempotencyEngine) executeWrapped(command *reader, res *Result) (reply []byte, _ error) {
+	wanted := e.m.wantResults
+	e.m.wantResults = true // NB: Every replica stores the response, so followers need the result too.
+	err := command.command().run(e.m, command, res)
+	e.m.wantResults = wanted
+	if err != nil || res.isRefused() {
+		return nil, err
+	}
+	e.reply = appendReply(e.reply[:0], FirstExecution{e.m.index, e.m.now}, res)
+	return e.reply, nil
 }
 
 // isRefused reports whether the command failed with an error, either as a whole or for every key. A

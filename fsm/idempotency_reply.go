@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// The Result of a command in an Idempotent is stored in an encoded form, called a reply:
+// The Result of a command in an Idempotent or a Sequenced is stored in an encoded form, called a reply:
 //
 //	kind u8 | index uvarint | now uvarint | the kind's fields
 //
@@ -97,7 +97,12 @@ func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
 // replayResponse decodes a stored response into res, which must be zero.
 func (e *idempotencyEngine) replayResponse(a *storedResponse, res *Result) {
 	e.reply = append(e.reply[:0], a.reply...)
-	e.reader.buf, e.reader.err = e.reply, nil
+	e.replayReply(e.reply, res)
+}
+
+// replayReply decodes a reply into res, which must be zero.
+func (e *idempotencyEngine) replayReply(reply []byte, res *Result) {
+	e.reader.buf, e.reader.err = reply, nil
 	res.First = &allocFromSlab(&e.firsts, 1, 64)[0]
 	e.reader.reply(res)
 }

@@ -38,8 +38,8 @@ type Machine struct {
 	// proposer set none.
 	term uint64
 	// wantResults is true if the caller of Apply needs the results. Only the node that proposed the
-	// entry does. During an Idempotent or a RegionExchange it is true on every replica, because
-	// their results affect the replicated state.
+	// entry does. During an Idempotent, a Sequenced or a RegionExchange it is true on every replica,
+	// because their results affect the replicated state.
 	wantResults bool
 	// outcome accumulates the value that Apply returns.
 	outcome Outcome

@@ -17,7 +17,7 @@ type reader struct {
 	err    error
 
 	commands *[256]commandSpec // specs by Kind; nil if the data has no command kinds, as in a snapshot
-	// inner is reused to read the command inside each Idempotent.
+	// inner is reused to read the command inside each Idempotent or Sequenced.
 	inner *reader
 }
 

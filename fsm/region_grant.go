@@ -279,8 +279,8 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	return Result{Decisions: list}
 }
 
-// forwardToRootReply stores the ForwardToRoot result of a debit that has an idempotency key. A retry of the
-// debit is then forwarded to the root again, which recognizes the key.
+// forwardToRootReply stores the ForwardToRoot result of a debit in an Idempotent or a Sequenced. A
+// retry of the debit is then forwarded to the root again, which recognizes it.
 var forwardToRootReply = replyCodec{
 	matches: func(r *Result) bool { return r.ForwardToRoot },
 	append:  func(b []byte, _ *Result) []byte { return b },

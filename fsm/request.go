@@ -10,7 +10,7 @@ import (
 
 // This file has helpers for the commands that serve the ThrottleKit contract. Unlike an Exchange,
 // those commands have no sequence numbers: each one is executed as often as it appears in the log,
-// unless it is wrapped in an Idempotent.
+// unless it is wrapped in an Idempotent or a Sequenced.
 
 // Size limits for the commands that serve the ThrottleKit contract.
 const (

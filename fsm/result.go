@@ -73,7 +73,7 @@ type Result struct {
 	// policy has reached its part of a bound. It is for logs and metrics, and is not stored.
 	Reached *bound.Error
 
-	// First is not nil if this Result replays the stored response to an earlier Idempotent.
+	// First is not nil if this Result replays the stored response to an earlier Idempotent or Sequenced.
 	First *FirstExecution
 }
 

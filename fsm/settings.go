@@ -24,17 +24,20 @@ type Settings struct {
 	// session. The sessions of regions never expire. A removed session's credits stay outstanding
 	// until their windows end.
 	SessionIdle clock.Millis
-	// The next six fields bound the size of the state. Each bound is divided among callers or
+	// The next seven fields bound the size of the state. Each bound is divided among callers or
 	// policies (see boundEngine), of which one alone can take 80 %. A command, key or lease request
 	// that needs another record beyond its part is refused with ErrExhausted.
 	MaxSessions int // of edges and regions
 	// MaxResponses bounds the decisions in the stored responses to Idempotent commands. Each decision
 	// takes about 150 bytes of memory, and is kept for IdempotencyTTL.
 	MaxResponses int
-	MaxTickets   int // each takes about 250 bytes plus its key; also bounds the tombstones
-	MaxSlots     int // each takes about 150 bytes
-	MaxBudgets   int // per-key records, such as budgets and rate states, over all policies
-	MaxLeases    int // the sum, over all budgets and escrows, of their holders
+	// MaxBatchResponses bounds the decisions in the unacknowledged batches of Sequenced commands, each of
+	// which takes about 30 bytes. A batch counts as one more, and a sequence as eight more.
+	MaxBatchResponses int
+	MaxTickets        int // each takes about 250 bytes plus its key; also bounds the tombstones
+	MaxSlots          int // each takes about 150 bytes
+	MaxBudgets        int // per-key records, such as budgets and rate states, over all policies
+	MaxLeases         int // the sum, over all budgets and escrows, of their holders
 	// MaxHolders bounds the holders of one budget in one window, and so the time that an operation on
 	// one ledger can take. It is not divided, because it affects only the callers of that key, and each
 	// of them can spend the whole budget anyway.
@@ -48,18 +51,19 @@ type Settings struct {
 // DefaultSettings returns the settings of a new cluster.
 func DefaultSettings() Settings {
 	return Settings{
-		Rates:         clock.DefaultRates(),
-		MaxLeaseTTL:   600_000,
-		SessionIdle:   1_200_000,
-		MaxBudgets:    10_000_000,
-		MaxLeases:     25_000_000,
-		MaxTickets:    125_000,
-		MaxSlots:      1_250_000,
-		MaxSessions:   250_000,
-		MaxHolders:    200_000,
-		MaxResponses:  5_000_000,
-		MaxAudits:     10_000,
-		MaxAuditBytes: 4 << 20,
+		Rates:             clock.DefaultRates(),
+		MaxLeaseTTL:       600_000,
+		SessionIdle:       1_200_000,
+		MaxBudgets:        10_000_000,
+		MaxLeases:         25_000_000,
+		MaxTickets:        125_000,
+		MaxSlots:          1_250_000,
+		MaxBatchResponses: 8_000_000,
+		MaxSessions:       250_000,
+		MaxHolders:        200_000,
+		MaxResponses:      5_000_000,
+		MaxAudits:         10_000,
+		MaxAuditBytes:     4 << 20,
 	}
 }
 
@@ -84,6 +88,7 @@ func (s Settings) Validate() error {
 		{"max_sessions", s.MaxSessions},
 		{"max_tickets", s.MaxTickets},
 		{"max_slots", s.MaxSlots},
+		{"max_batch_responses", s.MaxBatchResponses},
 		{"max_leases", s.MaxLeases},
 		{"max_holders", s.MaxHolders},
 		{"max_responses", s.MaxResponses},
@@ -101,7 +106,7 @@ func appendSettings(b []byte, s Settings) []byte {
 	for _, n := range [...]int64{
 		int64(s.Rates.Drift), int64(s.Rates.Slew), int64(s.MaxLeaseTTL), int64(s.SessionIdle),
 		int64(s.MaxBudgets), int64(s.MaxSessions), int64(s.MaxHolders), int64(s.MaxResponses),
-		int64(s.MaxTickets), int64(s.MaxSlots), int64(s.MaxLeases),
+		int64(s.MaxTickets), int64(s.MaxSlots), int64(s.MaxLeases), int64(s.MaxBatchResponses),
 		int64(s.MaxAudits), int64(s.MaxAuditBytes),
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
@@ -111,17 +116,18 @@ func appendSettings(b []byte, s Settings) []byte {
 
 func (r *reader) settings() Settings {
 	return Settings{
-		Rates:         clock.Rates{Drift: clock.PPM(r.count(uint64(clock.MaxRate))), Slew: clock.PPM(r.count(uint64(clock.MaxRate)))},
-		MaxLeaseTTL:   r.millis(),
-		SessionIdle:   r.millis(),
-		MaxBudgets:    r.int(),
-		MaxSessions:   r.int(),
-		MaxHolders:    r.int(),
-		MaxResponses:  r.int(),
-		MaxTickets:    r.int(),
-		MaxSlots:      r.int(),
-		MaxLeases:     r.int(),
-		MaxAudits:     r.int(),
-		MaxAuditBytes: r.int(),
+		Rates:             clock.Rates{Drift: clock.PPM(r.count(uint64(clock.MaxRate))), Slew: clock.PPM(r.count(uint64(clock.MaxRate)))},
+		MaxLeaseTTL:       r.millis(),
+		SessionIdle:       r.millis(),
+		MaxBudgets:        r.int(),
+		MaxSessions:       r.int(),
+		MaxHolders:        r.int(),
+		MaxResponses:      r.int(),
+		MaxTickets:        r.int(),
+		MaxSlots:          r.int(),
+		MaxLeases:         r.int(),
+		MaxBatchResponses: r.int(),
+		MaxAudits:         r.int(),
+		MaxAuditBytes:     r.int(),
 	}
 }

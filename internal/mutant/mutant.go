@@ -43,6 +43,9 @@ const (
 	CheckTwice Name = "check-twice"
 	// KeyIgnored ignores idempotency keys, so that a retried call counts again.
 	KeyIgnored Name = "key-ignored"
+	// BatchForgotten ignores the stored responses of an edge's batches, so that a retried item counts
+	// again.
+	BatchForgotten Name = "batch-forgotten"
 	// StrictApart makes strict checks ignore the credits that were granted to edges.
 	StrictApart Name = "strict-apart"
 	// SlotNotKept acknowledges a heartbeat without renewing its slots.

@@ -1,6 +1,7 @@
 package check
 
 import (
+	"errors"
 	"strings"
 	"time"
 
@@ -208,6 +209,11 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 		if res.First == nil { // else it was done before
 			n.applyCommand(c.Command, res, at)
 		}
+	case *fsm.Sequenced:
+		if _, refused := errors.AsType[*fsm.EpochError](res.Err); res.First == nil && !refused && !errors.Is(res.Err, fsm.ErrBatchReused) {
+			n.applyCommand(c.Command, res, at)
+		}
+	case fsm.EndSequence: // changes no budget
 	default:
 		n.applyPublic(&publicEffect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res}, at)
 	}
