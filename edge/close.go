@@ -56,6 +56,9 @@ func (e *Edge) shutdown(graceful bool) error {
 	if graceful { // The connections must stay open until the ReleaseTicket requests in flight have finished.
 		awaitRemoval(ctx, slices.DeleteFunc(tickets, func(t *ticket) bool { return t.inUse.Load() }))
 	}
+	if e.decider != nil {
+		e.decider.close(ctx, graceful)
+	}
 	e.unregisterMetrics()
 	if e.nodes != nil {
 		errs = append(errs, e.nodes.close())

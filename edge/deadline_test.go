@@ -8,7 +8,8 @@ import (
 	"time"
 
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
 // deadlineLimit is the limit of every policy of inDeadlineBubble.
@@ -76,16 +77,16 @@ func admitVerb(x Axes) verb {
 func inDeadlineBubble(t *testing.T, f func(t *testing.T, b *bubble, e *Edge)) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge(func(c *Config) { c.Fail = FailOpen })
-		e.call = func(ctx context.Context, req, res proto.Message) (string, error) {
+		serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
 			b.mu.Lock()
 			blocked := b.hold != nil
 			b.mu.Unlock()
 			if blocked {
 				<-ctx.Done()
-				return "", status.FromContextError(ctx.Err()).Err()
+				return nil, status.FromContextError(ctx.Err()).Err()
 			}
-			return b.call(ctx, req, res)
-		}
+			return b.decide(ctx, req)
+		})
 		f(t, b, e)
 	}, perWindow("window", deadlineLimit, time.Hour), smooth("smooth", deadlineLimit, time.Hour),
 		metering("tokens", deadlineLimit, time.Hour), semaphore("slots", deadlineLimit))
@@ -140,7 +141,7 @@ func TestFailOpenWithShortDeadlines(t *testing.T) {
 				}
 				t.Run(fmt.Sprint(v.name, "/", outage, "/cancels=", cancels), func(t *testing.T) {
 					inDeadlineBubble(t, func(t *testing.T, b *bubble, e *Edge) {
-						request, call := v.open(t, e), e.call
+						request := v.open(t, e)
 						var restore func()
 						switch outage {
 						case "refused":
@@ -149,8 +150,8 @@ func TestFailOpenWithShortDeadlines(t *testing.T) {
 						case "silent":
 							restore = b.block()
 						default: // A region that is cut off from its parent still responds to exchanges.
-							e.call = func(context.Context, proto.Message, proto.Message) (string, error) { return "", errDown }
-							restore = func() { e.call = call }
+							serveBatches(e, failBatches(errDown))
+							restore = func() { serveBatches(e, b.decide) }
 						}
 						if got := request.admitted(9, interval, timeout, cancels); got != 0 {
 							t.Errorf("admitted %d requests before Config.UnavailableAfter had elapsed, want 0", got)

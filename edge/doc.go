@@ -44,14 +44,18 @@
 // An edge can lease the credits of policies that count in fixed windows: fixedWindow, quotas that
 // are not rolling, token budgets, and fairEscrow except in its reference mode. The other policies,
 // such as gcra, token buckets and sliding windows, are strict. For them, Allow and Check send each
-// request to the cluster and cache denials, and TryAllow denies every request.
+// request to the cluster and cache denials, and TryAllow denies every request. The concurrent strict
+// checks and debits of a process travel in batches on one stream, and each is charged once even if
+// the edge has to repeat it after a failover.
 //
 // # When the cluster is unreachable
 //
 // An edge keeps spending the credits that it holds until their lease expires. [Config.Fail] decides
 // a request only if the edge has no credits and the cluster has not responded for
 // [Config.UnavailableAfter], or is a region that is cut off from its parent. The default is to deny
-// the request.
+// the request. If the cluster is overloaded, the edge waits for as long as the cluster asks, plus a
+// random time, before it tries again. Requests that get no decision in time fail with
+// [ErrOverloaded], and Config.Fail decides them too.
 //
 // # Reading order for maintainers
 //
@@ -69,5 +73,7 @@
 //     close.go shuts the edge down.
 //  5. Features on top of the loop: stack.go, strict.go for strict checks, meter.go, guard.go with
 //     guardkey.go, and semaphore.go.
-//  6. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.
+//  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
+//     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
+//  7. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.
 package edge

@@ -10,6 +10,7 @@ import (
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -77,9 +78,9 @@ type Edge struct {
 	closeOnce         sync.Once
 	closeErr          error
 
-	// call sends a Check or Debit RPC to a node, for a request that the edge cannot decide from
-	// leased credits. It is nil if Config.exchange is set.
-	call callFunc
+	// decider sends the checks and debits that the edge cannot decide from leased credits to the
+	// cluster. It is nil if Config.exchange is set.
+	decider *decider
 
 	// tablesMu guards the fields in this group, and writes to the key tables of limiters and
 	// guards. A goroutine that needs both mutexes locks mu first.
@@ -156,6 +157,8 @@ type Edge struct {
 	// failingSince is when the first of the consecutive failed exchanges was sent, on the edge's
 	// clock.
 	failingSince clock.Nanos
+	// retryHint is how long the node has asked the edge to wait after the latest failed exchange.
+	retryHint time.Duration
 	// rtt is the moving average of the round-trip time of successful exchanges, without the time
 	// for which the leader delayed them on purpose.
 	rtt clock.Nanos
@@ -182,7 +185,7 @@ func Open(ctx context.Context, cfg Config) (*Edge, error) {
 		if err != nil {
 			return nil, fmt.Errorf("open edge: %w", err)
 		}
-		e.exchange, e.call = e.nodes.exchange, e.nodes.call
+		e.exchange, e.decider = e.nodes.exchange, newDecider(e, e.nodes)
 	}
 	if err := e.instrument(cfg.Meter); err != nil {
 		return nil, fmt.Errorf("open edge: %w", err)
@@ -295,6 +298,13 @@ func (e *Edge) stopped() error {
 		return ErrReplaced
 	}
 	return nil
+}
+
+// clusterID returns the ID of the cluster to which the edge belongs, or "" if it does not know it yet.
+func (e *Edge) clusterID() string {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.holder.Owner
 }
 
 // now reads the edge's clock, which is Config.Monotonic counted from the creation of the edge. The

@@ -14,6 +14,9 @@ var (
 	// ErrOtherCluster means that the response came from a different cluster than the one this edge
 	// belongs to. An error that wraps it also wraps ErrUnavailable. See Config.ClusterID.
 	ErrOtherCluster = errors.New("a different cluster responded")
+	// ErrOverloaded means that the cluster has shed the request, and the edge's retries, because it
+	// receives more than it can serve. An error that wraps it also wraps ErrUnavailable.
+	ErrOverloaded = errors.New("the cluster is overloaded")
 	// ErrClosed means that the edge has been closed.
 	ErrClosed = errors.New("the edge is closed")
 	// ErrReplaced means that another process uses the same EdgeID, and has taken it over again less
@@ -48,9 +51,9 @@ var (
 	// expired on arrival or while CheckAll waited for another part. Credits expire on arrival if
 	// the policy's window is shorter than a round trip to the cluster.
 	ErrContended = errors.New("the granted credits were spent or expired before the request could use them")
-	// ErrExhausted means that a node is overloaded, or that the cluster has reached a bound on the
-	// size of its state, such as the number of keys of the policy, of holders of a budget or share,
-	// or of semaphore tickets. It does not mean that a rate limit was reached.
+	// ErrExhausted means that the cluster has reached a bound on the size of its state, such as the
+	// number of keys of the policy, of holders of a budget or share, or of semaphore tickets.
+	// It does not mean that a rate limit was reached.
 	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
 	// ErrUnsupported means that the policy does not support the operation, for example Debit on a
 	// policy without a token budget, or Check on a concurrency policy.

@@ -31,7 +31,7 @@ type Limiter struct {
 	// cluster.
 	strict atomic.Bool
 
-	// failures records since when the Check and Debit RPCs under this policy have all been failing.
+	// failures records since when the strict checks and debits under this policy have all been failing.
 	failures failureStreak
 
 	// admitted is the total number of units that the cluster admitted in strict checks.

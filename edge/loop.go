@@ -2,7 +2,6 @@ package edge
 
 import (
 	"context"
-	"fmt"
 	"math"
 	"time"
 
@@ -18,6 +17,9 @@ const (
 	minBackoff = 10 * time.Millisecond
 	maxBackoff = time.Second
 )
+
+// backoffLimit returns the upper bound of the delay after a failure that follows n earlier ones.
+func backoffLimit(n int) time.Duration { return min(minBackoff<<min(n, 20), maxBackoff) }
 
 // run is the exchange loop. It sends one exchange at a time to the cluster, until ctx ends.
 func (e *Edge) run(ctx context.Context) {
@@ -159,11 +161,12 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 		e.failingSince = sent
 	}
 	e.consecutiveFailures++
+	e.retryHint = retryHint(err)
 	if now-e.failingSince < clock.Nanos(e.cfg.UnavailableAfter) || e.closing {
 		return
 	}
 	e.forceExchange = true // Keep retrying until the cluster responds, even if no caller is waiting.
-	cause := fmt.Errorf("%w: %w", ErrUnavailable, err)
+	cause := unavailableError(err)
 	e.unreachableErr.Store(&cause)
 	if !e.unreachable.Swap(true) {
 		e.log.Warn("the cluster is unreachable: the fail policy decides requests that have no credits", "fail", e.cfg.Fail, "err", err)
@@ -185,14 +188,14 @@ func (e *Edge) requeue(k *Key) {
 // backoff returns how long to wait after a failed attempt. It returns 0 if no attempt since the
 // last success has counted as a failure, for example if the session has merely ended. The delay
 // does not extend past the end of Config.UnavailableAfter, so that waiting callers learn on time
-// that the cluster is unreachable.
+// that the cluster is unreachable. The time that an overloaded node has asked for is added to it.
 func (e *Edge) backoff() time.Duration {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.consecutiveFailures == 0 {
 		return 0
 	}
-	pause := time.Duration(e.randN(int64(min(minBackoff<<min(e.consecutiveFailures-1, 20), maxBackoff))))
+	pause := time.Duration(e.randN(int64(max(e.retryHint, backoffLimit(e.consecutiveFailures-1)))))
 	// Retry sooner while a concurrency share may still be renewed in time.
 	if e.reports.hasDue() && e.now()-e.lastReplyAt < clock.Nanos(concurrency.MaxShareTTL)*clock.NanosPerMilli {
 		pause = min(pause, time.Duration(e.randN(int64(maxReportBackoff))))
@@ -200,5 +203,5 @@ func (e *Edge) backoff() time.Duration {
 	if left := time.Duration(e.failingSince-e.now()) + e.cfg.UnavailableAfter; left > 0 {
 		pause = min(pause, left)
 	}
-	return pause
+	return e.retryHint + pause
 }

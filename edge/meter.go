@@ -20,7 +20,7 @@ import (
 // therefore exceed the budget of a window by less than one debit, apart from what [FailOpen] and
 // Config.Shadow admit.
 //
-// By default each debit is one RPC to the cluster. After [Meter.SetBatch], the edge leases blocks
+// By default each debit is sent to the cluster. After [Meter.SetBatch], the edge leases blocks
 // of tokens and debits them locally. The bound on the overshoot is the same.
 //
 // A Meter is safe for concurrent use.
@@ -45,11 +45,10 @@ type meterKey struct {
 	// pending is the number of tokens that the fail policy or shadow mode admitted after an error,
 	// and that the cluster has not counted yet.
 	pending int64
-	// inFlight is closed when the key's Debit RPC in flight finishes. It is nil if there is no such
-	// RPC.
+	// inFlight is closed when the key's debit in flight finishes. It is nil if there is no such debit.
 	inFlight chan struct{}
 	// unconfirmed is a failed call with pending tokens that the cluster may have executed, or nil.
-	// It is sent again before the next debit, unless it is older than debitRetryPeriod by then.
+	// The edge goes on retrying it, and the next debit waits for its result.
 	unconfirmed *debitCall
 
 	// limit is the budget of one window and left is the remaining budget, both in tokens. resetAt
@@ -81,7 +80,7 @@ func (e *Edge) Meter(policy string) *Meter {
 	case len(e.meters) >= maxLimiters:
 		m.err = fmt.Errorf("policy %q would be one of more than %d: %w", policy, maxLimiters, ErrTooManyKeys)
 		return m
-	case e.call == nil:
+	case e.decider == nil:
 		m.err = fmt.Errorf("policy %q: an edge without connections cannot debit: %w", policy, ErrUnsupported)
 		return m
 	}
@@ -117,9 +116,9 @@ const maxDenialAge = clock.Nanos(time.Second)
 // Decision.Allowed follows [Config.Fail]. With every other error, including that of ctx,
 // Decision.Allowed is false unless Config.Shadow is set.
 //
-// Each debit has an idempotency key, so it is counted once even if it is sent several times. If no
-// response arrives and the fail policy admits the tokens, the debit is sent again with the key's
-// next debit. Tokens can be counted twice only after 30 s without a response. That may cause an
+// A debit is counted once, even if the edge has to send it several times. If no response arrives
+// and the fail policy admits the tokens, the edge goes on retrying the debit in the background.
+// Tokens can be counted twice only after 30 s without a response. That may cause an
 // early denial, but never admits too much.
 func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error) {
 	n = max(n, 1)
@@ -233,20 +232,18 @@ func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n 
 	k.inFlight = done
 	defer close(done)
 	for {
-		q := k.unconfirmed // First retry a call that the cluster may already have counted.
-		if q != nil && m.edge.now()-q.sent >= debitRetryPeriod {
-			q = nil
-		}
-		again := q != nil
+		q := k.unconfirmed // First wait for a call that the cluster may already have counted.
+		again := q != nil && m.edge.decider.resume(ctx, &q.item)
 		if !again {
-			q = m.newDebitCall(name, k.pending, n)
+			q = m.submitDebit(ctx, name, k.pending, n)
 		}
 		m.mu.Unlock()
-		d, err := m.sendDebit(ctx, q)
+		res, err := m.edge.decider.wait(ctx, &q.item)
 		m.mu.Lock()
 		if err != nil {
 			return m.handleDebitError(k, q, n, err)
 		}
+		d := res.Decision
 		k.unconfirmed = nil
 		if d.GetAllowed() {
 			k.pending -= min(q.pending, k.pending)

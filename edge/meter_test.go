@@ -10,16 +10,16 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 )
 
 // metering returns a meter policy with the given budget of tokens per window.
@@ -29,43 +29,11 @@ func metering(name string, budget escrow.Credits, length time.Duration) policy.P
 	return p
 }
 
-// call is a callFunc that reaches the cluster.
-func (b *bubble) call(ctx context.Context, req, res proto.Message) (answers string, err error) {
-	time.Sleep(b.rtt / 2)
-	defer time.Sleep(b.rtt / 2)
-	if err := ctx.Err(); err != nil {
-		return "", status.FromContextError(err).Err()
-	}
-	var got proto.Message
-	var idempotencyKey string
-	switch r := req.(type) {
-	case *throttlekitv1.DebitRequest:
-		b.countRequest(r.Key)
-		idempotencyKey = r.IdempotencyKey
-		got, err = b.Debit(ctx, r)
-	case *throttlekitv1.CheckRequest:
-		b.countRequest(r.Key)
-		idempotencyKey = r.IdempotencyKey
-		got, err = b.Check(ctx, r)
-	default:
-		panic(fmt.Sprintf("%T", req))
-	}
-	if err != nil {
-		return "", err
-	}
-	if b.loses() {
-		return "", errLost
-	}
-	proto.Merge(res, got)
-	b.Query(func(m *fsm.Machine) { answers = m.ClusterID() + " " + idempotencyKey })
-	return answers, nil
-}
-
 // meter returns a meter of policy p at a new edge, which debits from blocks unless size is 0.
 func (b *bubble) meter(size int64, change ...func(*Config)) *Meter {
 	b.t.Helper()
 	e := b.edge(change...)
-	e.call = b.call
+	serveBatches(e, b.decide)
 	m := e.Meter("p")
 	if size == 0 {
 		return m
@@ -271,7 +239,7 @@ func TestMeterErrors(t *testing.T) {
 			t.Run(fmt.Sprint(tt.name, " ", fail), func(t *testing.T) {
 				inBubble(t, func(t *testing.T, b *bubble) {
 					e := b.edge(func(c *Config) { c.Fail = fail })
-					e.call = b.call
+					serveBatches(e, b.decide)
 					b.SetFailure(tt.down)
 					m := e.Meter(tt.policy)
 					d, err := m.Debit(t.Context(), tt.key, tt.n)
@@ -299,16 +267,16 @@ func TestMeterErrors(t *testing.T) {
 	}
 }
 
-// TestMeterWaits checks that a key has one Debit RPC in flight at a time, and that waiting debits
+// TestMeterWaits checks that a key has one debit in flight at a time, and that waiting debits
 // can be canceled.
 func TestMeterWaits(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0)
 		hold := make(chan struct{})
-		m.edge.call = func(ctx context.Context, req, res proto.Message) (string, error) {
+		serveBatches(m.edge, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
 			<-hold
-			return b.call(ctx, req, res)
-		}
+			return b.decide(ctx, req)
+		})
 		var work sync.WaitGroup
 		for range 3 {
 			work.Go(func() { b.take(m, "k", 1) })
@@ -335,12 +303,12 @@ func TestMeterWaits(t *testing.T) {
 // admitted them during an RPC that did not include them.
 func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		m := b.meter(0, func(c *Config) { c.Fail = FailOpen })
+		m := b.meter(0, func(c *Config) { c.Fail, c.AttemptTimeout = FailOpen, time.Minute })
 		hold := make(chan struct{})
-		m.edge.call = func(ctx context.Context, req, res proto.Message) (string, error) {
+		serveBatches(m.edge, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
 			<-hold
-			return b.call(context.WithoutCancel(ctx), req, res)
-		}
+			return b.decide(context.WithoutCancel(ctx), req)
+		})
 		var work sync.WaitGroup
 		work.Go(func() { b.take(m, "k", 1) })
 		synctest.Wait()
@@ -360,28 +328,29 @@ func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 	}, metering("p", 10, time.Hour))
 }
 
-// TestMeterRemembersAnUnknownOutcome: once an attempt may have been counted, the debit keeps its idempotency key, even if all later
-// attempts certainly had no effect.
+// TestMeterRemembersAnUnknownOutcome: once an attempt may have been counted, the debit keeps its place in its batch, even if
+// all later attempts certainly had no effect.
 func TestMeterRemembersAnUnknownOutcome(t *testing.T) {
 	notLeader, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: reason.NotLeader, Domain: reason.Domain})
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0, func(c *Config) { c.Fail = FailOpen })
+		b.take(m, "other", 1) // The sequence gets its epoch.
 		counted := false
-		m.edge.call = func(ctx context.Context, req, res proto.Message) (string, error) {
+		serveBatches(m.edge, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
 			if counted {
-				return "", notLeader.Err()
+				return nil, notLeader.Err()
 			}
 			counted = true
-			_, _ = b.call(ctx, req, res)
-			return "", errLost
-		}
+			_, _ = b.decide(ctx, req)
+			return nil, errLost
+		})
 		for _, n := range []int64{30, 2} { // The second debit sends the first one again.
 			if d, err := m.Debit(t.Context(), "k", n); !d.Allowed || !errors.Is(err, ErrUnavailable) {
 				t.Fatalf("debit of %d: %+v, %v, want an admission by the fail policy", n, d, err)
 			}
 			time.Sleep(time.Second)
 		}
-		m.edge.call = b.call
+		serveBatches(m.edge, b.decide)
 		if d := b.take(m, "k", 1); d.Remaining != 67 {
 			t.Errorf("%d of 100 remain, want 67: 30, 2 and 1 are each counted once", d.Remaining)
 		}
@@ -453,7 +422,7 @@ func TestMeterNeedsConnections(t *testing.T) {
 // BenchmarkMeter: one iteration is one debit from a block.
 func BenchmarkMeter(b *testing.B) {
 	e := stocked(b, []string{"k"}).edge
-	e.call = func(context.Context, proto.Message, proto.Message) (string, error) { return "", errDown }
+	serveBatches(e, failBatches(errDown))
 	m := e.Meter("p")
 	if err := m.SetBatch(Batch{Size: 100}); err != nil {
 		b.Fatal(err)

@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,11 +12,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/pki"
-	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
@@ -24,7 +20,11 @@ import (
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/secretfile"
 )
 
 const (
@@ -157,24 +157,24 @@ func callNode[Q, R any](
 	return res, err
 }
 
-// call sends req to one node, as a Debit RPC if it is a DebitRequest and as a Check RPC otherwise,
-// and returns the value of the header reason.ResponseToHeader. If the node is unavailable or cannot
-// reach a leader, the next RPC uses another node.
-func (n *nodePool) call(ctx context.Context, req, res proto.Message) (responseTo string, err error) {
-	address, conn, err := n.pick()
+// endSequence sends an EndSequence RPC to one node.
+func (n *nodePool) endSequence(ctx context.Context, req *tkcoordv1.EndSequenceRequest) error {
+	_, err := callNode(ctx, n, req, tkcoordv1.EdgeClient.EndSequence)
+	return err
+}
+
+// maxDecideResponseBytes bounds a response of Decide, in which every item may have a long error.
+const maxDecideResponseBytes = 16 << 20
+
+// openDecide opens a Decide stream to the node at address. The stream ends with ctx.
+func (n *nodePool) openDecide(ctx context.Context, address string) (decideClient, error) {
+	n.mu.Lock()
+	conn, err := n.connect(address)
+	n.mu.Unlock()
 	if err != nil {
-		return "", err
+		return nil, err
 	}
-	method := throttlekitv1.RateLimiter_Check_FullMethodName
-	if _, ok := req.(*throttlekitv1.DebitRequest); ok {
-		method = throttlekitv1.RateLimiter_Debit_FullMethodName
-	}
-	var header metadata.MD
-	err = conn.Invoke(ctx, method, req, res, grpc.Header(&header))
-	if isNodeFailure(ctx, err) {
-		n.recordFailure(address, err)
-	}
-	return strings.Join(header.Get(reason.ResponseToHeader), ","), err
+	return tkcoordv1.NewEdgeClient(conn).Decide(ctx, grpc.MaxCallRecvMsgSize(maxDecideResponseBytes))
 }
 
 // errAttemptTimeout is the cause of a context from attemptContext whose own timeout has expired.
@@ -217,19 +217,27 @@ func (n *nodePool) skipNode() {
 func (n *nodePool) pick() (string, *grpc.ClientConn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.closed {
-		return "", nil, ErrClosed
-	}
-	address := n.leader
-	if address == "" {
-		address = n.addresses[n.next%len(n.addresses)]
-	}
+	address := n.addressLocked()
 	conn, err := n.connect(address)
 	return address, conn, err
 }
 
+// address returns the address to use next.
+func (n *nodePool) address() string {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.addressLocked()
+}
+
+func (n *nodePool) addressLocked() string {
+	return cmp.Or(n.leader, n.addresses[n.next%len(n.addresses)])
+}
+
 // connect returns the connection to address, and creates it if necessary. n.mu must be held.
 func (n *nodePool) connect(address string) (*grpc.ClientConn, error) {
+	if n.closed {
+		return nil, ErrClosed
+	}
 	if c, ok := n.conns[address]; ok {
 		return c, nil
 	}
@@ -261,8 +269,12 @@ func (n *nodePool) closeStaleConns() {
 
 // recordFailure records that an RPC to address failed with err. If address is the leader or the
 // current configured address, the pool moves on from it. If err names a different leader, that hint
-// is passed to followLeader.
+// is passed to followLeader. An overloaded node is kept, because a detour through another node would
+// only add to the leader's work.
 func (n *nodePool) recordFailure(address string, err error) {
+	if reason.Of(err) == reason.Overloaded {
+		return
+	}
 	leader := reason.Leader(err)
 	n.mu.Lock()
 	if n.leader == address {

@@ -12,20 +12,20 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/fakecluster"
-	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/grpc/test/bufconn"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A fleet is an in-memory cluster of a few nodes, which edges reach over gRPC.
@@ -60,6 +60,8 @@ type node struct {
 	lis    *bufconn.Listener
 	server *grpc.Server
 	calls  int // guarded by f.mu
+	// silent makes the node ignore the requests of Decide streams.
+	silent bool
 }
 
 func newFleet(t *testing.T, policies ...policy.Policy) *fleet {
@@ -125,6 +127,25 @@ func (n *node) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.LeaderHeader, leader))
 	}
 	return n.f.exchange(ctx, req)
+}
+
+func (n *node) Decide(stream tkcoordv1.Edge_DecideServer) error {
+	for {
+		req, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		if n.silent {
+			continue
+		}
+		res, err := n.f.Decide(stream.Context(), req)
+		if err == nil {
+			err = stream.Send(res)
+		}
+		if err != nil {
+			return err
+		}
+	}
 }
 
 func (n *node) Watch(_ *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
@@ -242,8 +263,8 @@ func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
 			_, err := (&Semaphore{edge: e, policy: "p"}).newTicket("", 1, true).send(ctx, 0)
 			return err
 		},
-		"Check": func(ctx context.Context, e *Edge) error {
-			_, err := e.callWithRetry(ctx, new(failureStreak), &throttlekitv1.CheckRequest{Policy: "p"}, &throttlekitv1.CheckResponse{})
+		"Debit": func(ctx context.Context, e *Edge) error {
+			_, err := e.Meter("p").Debit(ctx, "k", 1)
 			return err
 		},
 	}
@@ -254,6 +275,9 @@ func TestCallerDeadlineIsNotBlamedOnNode(t *testing.T) {
 				f.leader = "n2"
 				cfg := f.config("n1", "n2", "n3")
 				cfg.DialOptions = append(cfg.DialOptions, grpc.WithUnaryInterceptor(neverRespondExceptToExchange))
+				for _, n := range f.nodes {
+					n.silent = true
+				}
 				e := openEdge(t, cfg)
 				ctx, cancel := context.WithTimeout(t.Context(), timeout)
 				defer cancel()

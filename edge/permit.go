@@ -4,18 +4,18 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	mathrand "math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 // A Permit represents the permits that one call of [Semaphore.Acquire] obtained. The edge renews
@@ -111,7 +111,7 @@ func (p *Permit) renewLoop(sent clock.Nanos) {
 			return
 		}
 		if err != nil { // Retry soon. The permits stay valid until their deadline.
-			next = e.now() + clock.Nanos(mathrand.N(maxTicketRetryDelay))
+			next = e.now() + clock.Nanos(retryDelay(err, maxRetryJitter))
 			continue
 		}
 		if mutant.Active(mutant.ReadLate) {

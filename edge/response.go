@@ -225,7 +225,7 @@ func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disa
 			e.log.Warn("unknown policy", "policy", k.limiter.policy)
 		}
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
-		if e.call != nil {
+		if e.decider != nil {
 			// The policy cannot be leased. The woken waiters send their requests to the cluster.
 			if !k.limiter.strict.Swap(true) {
 				e.log.Info("this policy cannot be leased: each request is sent to the cluster",

@@ -103,10 +103,6 @@ func (s *Semaphore) TryAcquire(ctx context.Context, key string, n int64) (*Permi
 	return s.acquire(ctx, escrow.KeyOf(key), n, false)
 }
 
-// maxTicketRetryDelay is the upper bound of the random delay before a ticket's request is sent
-// again, after an error or a long poll that returned early.
-const maxTicketRetryDelay = 50 * time.Millisecond
-
 func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool) (*Permit, error) {
 	if n < 1 || !utf8.ValidString(key) {
 		return nil, fmt.Errorf("%d permits of a key of %d bytes, want at least 1, and UTF-8: %w", n, len(key), ErrInvalid)
@@ -142,14 +138,11 @@ type ticket struct {
 
 func (s *Semaphore) newTicket(key string, n int64, wait bool) *ticket {
 	e := s.edge
-	e.mu.Lock()
-	cluster := e.holder.Owner
-	e.mu.Unlock()
 	id := make([]byte, 16)
 	_, _ = crand.Read(id) // never fails
 	t := &ticket{s: s, removed: make(chan struct{}), lastPosition: Queue{Ahead: -1}, req: &tkcoordv1.AcquireRequest{
 		Policy: s.policy, Key: key, Ticket: id, N: n, TtlMs: s.opts.TTL.Milliseconds(), Wait: wait,
-		ClusterId: cluster, EdgeId: e.cfg.EdgeID,
+		ClusterId: e.clusterID(), EdgeId: e.cfg.EdgeID,
 		// A random first sequence number keeps a response for another ticket from being accepted
 		// for this one.
 		Seq: mathrand.Uint64(),
@@ -212,7 +205,7 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 				return nil, ErrFull
 			}
 			t.notifyWaiting(res)
-			again := res.RetryNow || poll == 0 || now-sent > clock.Nanos(maxTicketRetryDelay)
+			again := res.RetryNow || poll == 0 || now-sent > clock.Nanos(maxRetryJitter)
 			poll = t.s.opts.TTL / 4
 			if again {
 				continue
@@ -221,7 +214,7 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 		select {
 		// Pause before the next poll. A node that is shutting down responds immediately, which
 		// would cause a busy loop.
-		case <-time.After(mathrand.N(maxTicketRetryDelay)):
+		case <-time.After(retryDelay(err, maxRetryJitter)):
 		case <-ctx.Done():
 			return nil, context.Cause(ctx)
 		}
@@ -283,7 +276,7 @@ func (t *ticket) release() {
 			return
 		}
 		select {
-		case <-time.After(mathrand.N(maxTicketRetryDelay)):
+		case <-time.After(retryDelay(err, maxRetryJitter)):
 		case <-ctx.Done():
 			return
 		}

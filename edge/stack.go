@@ -42,13 +42,13 @@ type StackDecision struct {
 // needed but unreachable. CheckAll is safe for concurrent use.
 //
 // If the edge holds credits for all parts, CheckAll makes no network call. All parts whose policies
-// cannot be leased, such as gcra, are decided in one RPC. While a request waits for one part, the
+// cannot be leased, such as gcra, are decided together. While a request waits for one part, the
 // credits of its other parts are on hold. If those are the last credits, other requests are denied
 // in the meantime.
 //
 // A request that is not admitted may still be charged to the parts that the cluster decides. That
 // happens if the response is lost, if ctx ends while the request is queued in a leaky bucket, or if
-// the credits on hold expire during the RPC and cannot be replaced. It never causes too many
+// the credits on hold expire in the meantime and cannot be replaced. It never causes too many
 // requests to be admitted.
 func CheckAll(ctx context.Context, parts ...Part) (StackDecision, error) {
 	return CheckAllIf(ctx, nil, parts...)

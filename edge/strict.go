@@ -2,7 +2,6 @@ package edge
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"time"
@@ -16,6 +15,12 @@ import (
 // quotas have no fixed window whose budget could be divided among edges. For these strict policies,
 // Allow, Check and CheckAll send each request to the cluster.
 
+// A checkCall is a strict check that the edge has sent to the cluster.
+type checkCall struct {
+	item
+	req throttlekitv1.CheckRequest
+}
+
 // checkAtCluster sends a request for n units of k to the cluster, and returns the cluster's
 // decision.
 func (k *Key) checkAtCluster(ctx context.Context, n int64) (Decision, error) {
@@ -24,12 +29,13 @@ func (k *Key) checkAtCluster(ctx context.Context, n int64) (Decision, error) {
 	return s[0].Decision, s[0].err
 }
 
-// checkAtCluster sends all open parts of the stack to the cluster in one Check RPC, and records
+// checkAtCluster sends all open parts of the stack to the cluster as one check, and records
 // each part's decision. It reports whether all of them were allowed, by the cluster or by the fail
 // policy.
 func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 	open := make([]int, 0, 4)
-	req := &throttlekitv1.CheckRequest{IdempotencyKey: rand.Text()}
+	call := new(checkCall)
+	req := &call.req
 	for i := range s {
 		c := &s[i]
 		if !c.isOpen() {
@@ -43,13 +49,15 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 		}
 	}
 	sent := e.now()
-	var res throttlekitv1.CheckResponse
-	_, err := e.callWithRetry(ctx, &s[open[0]].Limiter.failures, req, &res)
+	call.check.Check, call.streak = req, &s[open[0]].Limiter.failures
+	e.decider.submit(ctx, &call.item)
+	res, err := e.decider.wait(ctx, &call.item)
+	parts := res.GetParts()
 	if len(open) == 1 {
-		res.Parts = []*throttlekitv1.Decision{res.Decision}
+		parts = []*throttlekitv1.Decision{res.GetDecision()}
 	}
-	if err == nil && len(res.Parts) != len(open) {
-		err = fmt.Errorf("the node decided %d of %d parts: %w", len(res.Parts), len(open), ErrUnsupported)
+	if err == nil && len(parts) != len(open) {
+		err = fmt.Errorf("the node decided %d of %d parts: %w", len(parts), len(open), ErrUnsupported)
 	}
 	inTime := err == nil && e.awaitTurn(ctx, res.Decision.GetDelayMs())
 	ok = true
@@ -57,13 +65,13 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 		switch c := &s[i]; {
 		case err != nil:
 			c.settle(c.key.handleCheckError(err, len(open) == 1))
-		case !inTime && res.Parts[n].GetDelayMs() > 0:
+		case !inTime && parts[n].GetDelayMs() > 0:
 			// The request stopped waiting for its turn in a leaky bucket, so it is denied.
-			d := c.key.applyDecision(res.Parts[n], c.Cost, sent)
-			d.Allowed, d.RetryAfter = c.Limiter.recordDenial(), time.Duration(res.Parts[n].DelayMs)*time.Millisecond
+			d := c.key.applyDecision(parts[n], c.Cost, sent)
+			d.Allowed, d.RetryAfter = c.Limiter.recordDenial(), time.Duration(parts[n].DelayMs)*time.Millisecond
 			c.settle(d, nil)
 		default:
-			c.settle(c.key.applyDecision(res.Parts[n], s.costOf(c.key), sent), nil)
+			c.settle(c.key.applyDecision(parts[n], s.costOf(c.key), sent), nil)
 			if res.Decision.GetAllowed() {
 				c.Limiter.admitted.Add(c.Cost)
 			}
@@ -104,7 +112,7 @@ func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decision {
 	e := k.edge
 	now, left := e.now(), escrow.Credits(d.GetRemaining())
-	status := &keyStatus{
+	status := keyStatus{
 		limit: escrow.Credits(d.GetLimit()), end: clock.Millis(d.GetResetAt()), receivedAt: now,
 		// This compares the cluster clock with the local wall clock, which is acceptable because
 		// the value only feeds Decision.ResetAfter.
@@ -116,7 +124,7 @@ func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos
 	}
 	status.exhausted, status.minDenied = true, n
 	k.grantable.Store(int64(left))
-	k.status.Store(status)
+	k.status.Store(new(status)) // Only a denial allocates.
 	// Cache the denial only briefly, because an operator may raise the limit.
 	k.denyCachedUntil.Store(int64(min(status.retryAt, now+e.jitter(errorCacheTTL))))
 	denied := status.decision(now, false, FromExchange, 0, left)

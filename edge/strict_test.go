@@ -9,12 +9,14 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
-	"google.golang.org/protobuf/proto"
 )
 
 // smooth returns a strict policy, which cannot be leased, with the given limit per period.
@@ -28,7 +30,7 @@ func smooth(name string, limit float64, period time.Duration) policy.Policy {
 // asking opens an edge that can also send strict checks to the cluster.
 func (b *bubble) asking(change ...func(*Config)) *Edge {
 	e := b.edge(change...)
-	e.call = b.call
+	serveBatches(e, b.decide)
 	return e
 }
 
@@ -122,50 +124,47 @@ func TestStrictPolicyWhileUnreachable(t *testing.T) {
 	}
 }
 
-// A faultyProxy is a faulty proxy between edges and their cluster. It responds to strict checks with
+// A faultyProxy is a faulty proxy between edges and their cluster. It responds to batches with
 // replayed responses, forged ones, or those of another cluster.
 type faultyProxy struct {
 	b, other *bubble
 	mu       sync.Mutex // guards the rest
 	rnd      *rand.Rand
-	heard    []seenResponse
+	heard    []*tkcoordv1.DecideResponse
 }
 
-type seenResponse struct {
-	answers string
-	res     *throttlekitv1.CheckResponse
-}
-
-func (a *faultyProxy) call(ctx context.Context, req, res proto.Message) (string, error) {
+func (a *faultyProxy) decide(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
 	a.mu.Lock()
-	what := a.rnd.IntN(8)
-	var old seenResponse
+	what := a.rnd.IntN(10)
+	var old *tkcoordv1.DecideResponse
 	if len(a.heard) > 0 {
-		old = a.heard[a.rnd.IntN(len(a.heard))]
+		old = proto.CloneOf(a.heard[a.rnd.IntN(len(a.heard))])
 	}
 	a.mu.Unlock()
-	switch what {
-	case 0:
-		if old.res != nil {
-			proto.Merge(res, old.res)
-			return old.answers, nil
-		}
-	case 1: // a node without a leader that fails open
-		res.(*throttlekitv1.CheckResponse).Decision = &throttlekitv1.Decision{Allowed: true, Limit: 10, Remaining: 10}
-		return "", nil
-	case 2:
-		return a.other.call(ctx, req, res)
-	case 3: // The request arrives, but the response is lost.
-		_, _ = a.b.call(ctx, req, proto.Clone(res))
-		return "", errDown
+	switch {
+	case what == 0 && old != nil:
+		return old, nil
+	case what == 1 && old != nil: // The response to another edge's batch with the same number.
+		old.Number = req.Header.Number
+		return old, nil
+	case what == 2:
+		return a.other.decide(ctx, req)
+	case what == 3: // Another cluster that allows the request without looking at its cluster ID.
+		allowed := &tkcoordv1.BatchResult{Position: req.Items[0].Position, Decision: &throttlekitv1.Decision{Allowed: true}}
+		return &tkcoordv1.DecideResponse{
+			Number: req.Header.Number, Nonce: req.Header.Nonce, ClusterId: "other", Results: []*tkcoordv1.BatchResult{allowed},
+		}, nil
+	case what == 4: // The request arrives, but the response is lost.
+		_, _ = a.b.decide(ctx, req)
+		return nil, errDown
 	}
-	answers, err := a.b.call(ctx, req, res)
+	res, err := a.b.decide(ctx, req)
 	if err == nil {
 		a.mu.Lock()
 		defer a.mu.Unlock()
-		a.heard = append(a.heard, seenResponse{answers, proto.CloneOf(res.(*throttlekitv1.CheckResponse))})
+		a.heard = append(a.heard, res)
 	}
-	return answers, err
+	return res, err
 }
 
 // TestInvalidResponses checks that a replayed, forged or foreign response admits no request, and
@@ -181,7 +180,7 @@ func TestInvalidResponses(t *testing.T) {
 			admitted := 0
 			for i := range 3 {
 				e := b.edge(func(c *Config) { c.EdgeID = fmt.Sprint("edge-", i) })
-				e.call = a.call
+				serveBatches(e, a.decide)
 				for range 60 {
 					if e.Limiter("p").Allow(t.Context(), "k", 1) {
 						admitted++

@@ -2,12 +2,12 @@ package edge
 
 import (
 	"context"
-	"math/rand/v2"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
 // A broken Watch stream is reopened after a random delay of up to maxWatchRetryDelay, or after
@@ -23,7 +23,7 @@ const (
 func (e *Edge) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := e.watchOnce(ctx)
-		pause := rand.N(maxWatchRetryDelay)
+		pause := retryDelay(err, maxWatchRetryDelay)
 		if status.Code(err) == codes.Unimplemented {
 			pause = watchUnimplementedDelay
 		}

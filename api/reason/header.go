@@ -15,10 +15,6 @@ const (
 const (
 	// LeaderHeader carries the leader's gRPC address.
 	LeaderHeader = "tkcoord-leader"
-	// ResponseToHeader identifies the responding cluster and the request. Its value is the cluster ID,
-	// a space and the request's idempotency key. It is absent if the request has no such key, or if
-	// the node answered according to its fail mode.
-	ResponseToHeader = "tkcoord-response-to"
 	// MissingNodesHeader lists the nodes that did not contribute to a response of Monitor.GetSnapshot,
 	// with one value for each node.
 	MissingNodesHeader = "tkcoord-missing-nodes"

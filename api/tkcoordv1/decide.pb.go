@@ -32,7 +32,10 @@ type DecideRequest struct {
 	// shortly before then. 0 selects the timeout of a unary call without a deadline.
 	TimeoutMs int64 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	// The cluster to which the sender belongs; see ExchangeRequest.cluster_id.
-	ClusterId     string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	ClusterId string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// True if the items have been sent before. A node then does not answer them from its cache of
+	// denials, because the cluster may have allowed and charged them.
+	Retry         bool `protobuf:"varint,5,opt,name=retry,proto3" json:"retry,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -93,6 +96,13 @@ func (x *DecideRequest) GetClusterId() string {
 		return x.ClusterId
 	}
 	return ""
+}
+
+func (x *DecideRequest) GetRetry() bool {
+	if x != nil {
+		return x.Retry
+	}
+	return false
 }
 
 // BatchHeader identifies a batch, and acknowledges earlier ones. The cluster executes each item of
@@ -571,14 +581,15 @@ var File_tkcoord_v1_decide_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/decide.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xab\x01\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xc1\x01\n" +
 	"\rDecideRequest\x12/\n" +
 	"\x06header\x18\x01 \x01(\v2\x17.tkcoord.v1.BatchHeaderR\x06header\x12+\n" +
 	"\x05items\x18\x02 \x03(\v2\x15.tkcoord.v1.BatchItemR\x05items\x12\x1d\n" +
 	"\n" +
 	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x04 \x01(\tR\tclusterId\"\x9c\x01\n" +
+	"cluster_id\x18\x04 \x01(\tR\tclusterId\x12\x14\n" +
+	"\x05retry\x18\x05 \x01(\bR\x05retry\"\x9c\x01\n" +
 	"\vBatchHeader\x12\x1f\n" +
 	"\vsequence_id\x18\x01 \x01(\fR\n" +
 	"sequenceId\x12\x16\n" +

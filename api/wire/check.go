@@ -56,6 +56,8 @@ func StackCommand(req *throttlekitv1.CheckRequest) (*fsm.Stack, error) {
 // CheckResponse converts the result of the command that CheckCommand returned for req.
 func CheckResponse(req *throttlekitv1.CheckRequest, r *fsm.Result) (*throttlekitv1.CheckResponse, error) {
 	switch {
+	case len(r.Decisions) != 1+len(req.Also): // A caller has made the hashes of two requests collide.
+		return nil, fsm.ErrOtherRequest
 	case IsStack(req):
 		need := strategy.All
 		if req.AnyOf {

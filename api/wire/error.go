@@ -35,6 +35,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrExhausted, Code: codes.ResourceExhausted, Reason: reason.Exhausted},
 	{Err: fsm.ErrVersion, Code: codes.FailedPrecondition, Reason: reason.PolicyVersion},
 	{Err: fsm.ErrOtherRequest, Code: codes.InvalidArgument, Reason: reason.IdempotencyKeyReused},
+	{Err: fsm.ErrBatchReused, Code: codes.Aborted, Reason: reason.BatchReused},
 	{Err: fsm.ErrUnknownPolicy, Code: codes.NotFound, Reason: reason.UnknownPolicy},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
 	{Err: region.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},
@@ -43,8 +44,8 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrRegion, Code: codes.FailedPrecondition, Reason: reason.Region},
 }
 
-// Status converts the errors in the table, [fsm.FieldError] and [fsm.GenerationError] to status
-// errors, and returns a status error unchanged. It returns nil for any other error. If leader is not
+// Status converts the errors in the table, [fsm.FieldError], [fsm.GenerationError] and
+// [fsm.EpochError] to status errors, and returns a status error unchanged. It returns nil for any other error. If leader is not
 // empty, a status with the code Unavailable names it as the address to try instead. The delay of a
 // [RetryError] becomes a RetryInfo detail.
 func (t ErrorTable) Status(err error, leader string) error {
@@ -61,6 +62,9 @@ func (t ErrorTable) Status(err error, leader string) error {
 		return Error(codes.Aborted, err.Error(), reason.ClusterRecovered, map[string]string{
 			reason.GenerationKey: strconv.FormatUint(g.Current, 10), reason.AcceptsReportsKey: strconv.FormatBool(g.Learns),
 		})
+	}
+	if e, ok := errors.AsType[*fsm.EpochError](err); ok {
+		return epochStatus(err.Error(), strconv.FormatUint(e.Current, 10), 0)
 	}
 	for _, row := range t {
 		if !errors.Is(err, row.Err) {

@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 )
 
 var (
@@ -78,4 +79,10 @@ func Status(err error) error {
 		return s
 	}
 	return status.Error(codes.Internal, err.Error())
+}
+
+// EncodeStatus encodes a status error for a response of Edge.Decide.
+func EncodeStatus(err error) []byte {
+	encoded, _ := proto.Marshal(status.Convert(err).Proto()) // The messages of tests are valid UTF-8.
+	return encoded
 }

@@ -51,13 +51,15 @@ const retryPause = time.Millisecond
 // Consume charges costs that may already be spent, and returns a result for each part. It waits for
 // a leader until ctx ends, and charges each part at most once.
 func (c *Cluster) Consume(ctx context.Context, parts []policy.Part) []strategy.Consumption {
-	req, key := wire.ConsumeRequest(parts), rand.Text()
+	req := wire.ConsumeRequest(parts)
+	var key fsm.IdempotencyKey
+	_, _ = rand.Read(key[:]) // never fails
 	handle := func() (*tkcoordv1.ConsumeResponse, error) {
 		cmd, err := wire.ConsumeCommand(req)
 		if err != nil {
 			return nil, err
 		}
-		a, err := c.Apply(idempotent(cmd, "", key))
+		a, err := c.Apply(&fsm.Idempotent{Key: key, Command: cmd})
 		if err != nil {
 			return nil, err
 		}

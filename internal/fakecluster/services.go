@@ -2,15 +2,14 @@ package fakecluster
 
 import (
 	"context"
-	"crypto/sha256"
-	"fmt"
+
+	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
-	"google.golang.org/protobuf/proto"
 )
 
 // This file has the calls of the gRPC services that edges and regions use.
@@ -112,7 +111,7 @@ func (c *Cluster) check(ctx context.Context, req *throttlekitv1.CheckRequest) (*
 		if err != nil {
 			return nil, err
 		}
-		a, err := c.Apply(idempotent(cmd, req.Policy, req.IdempotencyKey))
+		a, err := c.Apply(cmd)
 		if err != nil {
 			return nil, err
 		}
@@ -122,23 +121,60 @@ func (c *Cluster) check(ctx context.Context, req *throttlekitv1.CheckRequest) (*
 	return res, now, err
 }
 
-// Debit serves RateLimiter.Debit.
-func (c *Cluster) Debit(ctx context.Context, req *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
-	return roundTrip(ctx, c, func() (*throttlekitv1.DebitResponse, error) {
-		a, err := c.Apply(idempotent(wire.DebitCommand(req), req.Policy, req.IdempotencyKey))
-		if err != nil {
-			return nil, err
+// Decide serves one request of Edge.Decide with a single response. Each item gets a log entry of its
+// own. An error stands for the end of the stream.
+func (c *Cluster) Decide(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+	return roundTrip(ctx, c, func() (*tkcoordv1.DecideResponse, error) {
+		cluster := c.state()
+		res := &tkcoordv1.DecideResponse{Number: req.Header.GetNumber(), Nonce: req.Header.GetNonce(), ClusterId: cluster.ID}
+		if err := cluster.CheckID(req.ClusterId); err != nil {
+			res.Status = EncodeStatus(err)
+			return res, nil
 		}
-		return wire.DebitResponse(a.Result), nil
+		for _, item := range req.Items {
+			result := &tkcoordv1.BatchResult{Position: item.Position}
+			if err := c.decideItem(req.Header, item, result); err != nil {
+				result.Status = EncodeStatus(Status(err))
+			}
+			res.Results = append(res.Results, result)
+		}
+		return res, nil
 	})
 }
 
-// idempotent wraps a command so that it is executed only once for each idempotency key. As on a
-// real node, the key is scoped to the kind of command and the policy, and an empty key has no effect.
-func idempotent(cmd fsm.Command, policy, key string) fsm.Command {
-	if key == "" {
-		return cmd
+// decideItem executes an item of a batch, and stores its decision in result.
+func (c *Cluster) decideItem(h *tkcoordv1.BatchHeader, item *tkcoordv1.BatchItem, result *tkcoordv1.BatchResult) (err error) {
+	var cmd fsm.Command = wire.DebitCommand(item.GetDebit())
+	check := item.GetCheck()
+	if check != nil {
+		cmd, err = wire.CheckCommand(check)
 	}
-	sum := sha256.Sum256(fmt.Appendf(nil, "%T %q %q", cmd, policy, key))
-	return &fsm.Idempotent{Key: fsm.IdempotencyKey(sum[:]), Command: cmd}
+	if err == nil {
+		cmd, err = wire.SequencedCommand(h, item.Position, cmd)
+	}
+	if err != nil {
+		return err
+	}
+	a, err := c.Apply(cmd)
+	if err != nil {
+		return err
+	}
+	if check == nil {
+		result.Decision = wire.DebitResponse(a.Result).Decision
+		return nil
+	}
+	res, err := wire.CheckResponse(check, a.Result)
+	result.Decision, result.Parts = res.GetDecision(), res.GetParts()
+	return err
+}
+
+// EndSequence serves Edge.EndSequence.
+func (c *Cluster) EndSequence(ctx context.Context, req *tkcoordv1.EndSequenceRequest) (*tkcoordv1.EndSequenceResponse, error) {
+	return roundTrip(ctx, c, func() (*tkcoordv1.EndSequenceResponse, error) {
+		cmd, err := wire.EndSequenceCommand(req)
+		if cmd != nil {
+			err = c.Commit(cmd)
+		}
+		return &tkcoordv1.EndSequenceResponse{}, err
+	})
 }

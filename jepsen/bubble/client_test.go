@@ -53,7 +53,7 @@ func (k *client) once(ctx context.Context, life int) {
 	}
 	cfg.DialOptions = []grpc.DialOption{
 		grpc.WithContextDialer(h.Dial),
-		grpc.WithChainUnaryInterceptor(k.observeResponse, traffic.Recorder(w)),
+		grpc.WithChainUnaryInterceptor(k.observeResponse, traffic.Recorder(w)), grpc.WithChainStreamInterceptor(traffic.ItemRecorder(w)),
 	}
 	cfg.Horizon, cfg.IdleAfter = k.c.swarm.horizon, k.c.swarm.idleAfter
 	cfg.Rates, cfg.Monotonic = k.c.swarm.settings.Rates, mono.now

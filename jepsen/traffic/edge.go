@@ -4,19 +4,16 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 )
 
 // EdgeLoad configures one edge, which makes requests through the SDK as an application does.
@@ -65,7 +62,10 @@ func runEdge(ctx context.Context, r *program) error {
 	if err != nil {
 		return err
 	}
-	cfg.DialOptions = []grpc.DialOption{grpc.WithTransportCredentials(creds), grpc.WithChainUnaryInterceptor(Recorder(r.record))}
+	cfg.DialOptions = []grpc.DialOption{
+		grpc.WithTransportCredentials(creds),
+		grpc.WithChainUnaryInterceptor(Recorder(r.record)), grpc.WithChainStreamInterceptor(ItemRecorder(r.record)),
+	}
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		return err
@@ -119,18 +119,11 @@ func (r *program) debit(ctx context.Context, m *edge.Meter, policy string, rando
 	}
 }
 
-// Recorder records the exchanges of an edge, and the debits that it has nodes decide.
+// Recorder records the exchanges of an edge.
 func Recorder(w *history.Writer) grpc.UnaryClientInterceptor {
-	debits := edgeDebits{record: w, open: make(map[string]int64)}
 	return func(
 		ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 	) error {
-		if d, ok := req.(*throttlekitv1.DebitRequest); ok {
-			return debits.call(ctx, d, conn.Target(), func(ctx context.Context, opt grpc.CallOption) (*throttlekitv1.Decision, error) {
-				err := invoke(ctx, method, req, reply, conn, append(opts, opt)...)
-				return reply.(*throttlekitv1.DebitResponse).GetDecision(), err
-			})
-		}
 		x, ok := req.(*tkcoordv1.ExchangeRequest)
 		if !ok {
 			return invoke(ctx, method, req, reply, conn, opts...)
@@ -140,51 +133,6 @@ func Recorder(w *history.Writer) grpc.UnaryClientInterceptor {
 		w.Return(exchangeReturn(op, w.Now(), reply.(*tkcoordv1.ExchangeResponse), err))
 		return err
 	}
-}
-
-// edgeDebits records the debits that an edge retries under one idempotency key until it receives a
-// response. All attempts together are one operation, whose outcome is unknown if there was no
-// response.
-type edgeDebits struct {
-	record *history.Writer
-	mu     sync.Mutex // guards the rest
-	lanes  int
-	open   map[string]int64 // operations by idempotency key
-}
-
-func (e *edgeDebits) call(
-	ctx context.Context,
-	d *throttlekitv1.DebitRequest,
-	target string,
-	send func(context.Context, grpc.CallOption) (*throttlekitv1.Decision, error),
-) error {
-	e.mu.Lock()
-	op, again := e.open[d.IdempotencyKey]
-	if !again {
-		e.lanes++
-		op = e.record.Call(history.Call{Kind: history.KindPublic, Lane: e.lanes, Target: target, Public: &history.Public{
-			Method: history.Debit, Policy: d.Policy, Keys: []string{d.Key}, Amount: d.Tokens, IdempotencyKey: d.IdempotencyKey,
-		}})
-		e.open[d.IdempotencyKey] = op
-	}
-	e.mu.Unlock()
-	var header metadata.MD
-	decision, err := send(metadata.AppendToOutgoingContext(ctx, reason.IndexHeader, "1"), grpc.Header(&header))
-	at := history.Now()
-	if err != nil {
-		return err
-	}
-	reply := withDecisions(&history.PublicReply{}, decision)
-	// A node that has just started forwards responses before it knows the ID of its cluster.
-	nameless := slices.Contains(header.Get(reason.ResponseToHeader), " "+d.IdempotencyKey)
-	if !decided(header, reply) || reply.Local || nameless {
-		return nil // the edge does not accept it either
-	}
-	e.mu.Lock()
-	delete(e.open, d.IdempotencyKey)
-	e.mu.Unlock()
-	e.record.Return(history.Return{Op: op, At: at, Outcome: history.OK, Public: reply})
-	return nil
 }
 
 // work makes requests until ctx ends.

@@ -30,11 +30,16 @@ func (s *Server) authorize(ctx context.Context, method string) (_ context.Contex
 			s.audit.recordDenied(withCaller(ctx, c), method, status.Convert(err).Message())
 			return nil, false, err
 		}
-		// A lenient node also gets here if the caller's role forbids the method. Such a caller is
-		// not confined, so that a second checkPermission does not count the request again.
-		confined = len(c.Policies) > 0 && slices.Contains(permissions[method], c.Role)
+		confined = s.isConfined(c, method)
 	}
 	return withCaller(ctx, c), confined, s.checkServiceSecret(ctx, c, method)
+}
+
+// isConfined reports whether the policies in c's requests to a method must be checked. On a lenient
+// node, a caller whose role forbids the method is not confined, so that a second checkPermission does
+// not count the request again.
+func (s *Server) isConfined(c *Caller, method string) bool {
+	return !s.authDisabled() && len(c.Policies) > 0 && slices.Contains(permissions[method], c.Role)
 }
 
 // checkPermission returns nil if c may call method and, unless req is nil, use the policies that

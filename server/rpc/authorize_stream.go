@@ -62,7 +62,8 @@ func (s *Server) watchStream(g *guardedStream, method string) (err error) {
 			err = s.reauthorize(g.ctx, method)
 		}
 	}
-	if method == tkcoordv1.Relay_Run_FullMethodName { // Batches in progress hold the calls of other callers, so let them finish.
+	if method == tkcoordv1.Relay_Run_FullMethodName || method == tkcoordv1.Edge_Decide_FullMethodName {
+		// The batches in progress were authorized when they arrived, so let them finish.
 		finish()
 		select {
 		case <-g.ctx.Done():

@@ -4,6 +4,11 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
+
+	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -14,9 +19,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/transport"
-	spb "google.golang.org/genproto/googleapis/rpc/status"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 )
 
 // A call is one request on its way through the dispatcher, together with its metadata and, once it
@@ -28,6 +30,12 @@ type call struct {
 	req    proto.Message
 	// idempotencyKey is empty if the request has no idempotency key.
 	idempotencyKey string
+	// batch and position identify an item of Edge.Decide, which needs no idempotency key. batch is nil
+	// for all other calls. Its sequence ID is scoped to the caller, and the items of a batch share it.
+	batch    *tkcoordv1.BatchHeader
+	position uint32
+	// firstAttempt is true for an item that its edge sends for the first time.
+	firstAttempt bool
 	// secretDigest is the digest of the secret that a Fleet caller presented. It is nil if the
 	// caller presented none, and for other services.
 	secretDigest []byte
@@ -72,8 +80,11 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 }
 
 // isRepeatable reports whether the call can be sent again without being counted twice, because a
-// repetition has no effect or because the call has an idempotency key.
+// repetition has no effect or because the cluster recognizes it.
 func (c *call) isRepeatable() bool {
+	if c.batch != nil {
+		return true
+	}
 	if req, ok := c.req.(*tkcoordv1.ConsumeRequest); ok && c.idempotencyKey == "" {
 		return !slices.ContainsFunc(req.GetParts(), func(p *throttlekitv1.Part) bool { return p.GetCost() > 0 })
 	}
@@ -103,7 +114,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	}
 	c.wire = &tkcoordv1.Call{
 		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
-		Scope: c.scope, Policies: c.policies, Owner: string(c.owner),
+		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position,
 	}
 	return c.wire, nil
 }
@@ -113,6 +124,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
+	c.batch, c.position = w.GetBatch(), w.GetPosition()
 	if int(c.number) >= len(operations) || operations[c.number] == nil {
 		c.err = fmt.Errorf("%w: this node runs another version and does not support operation %d", transport.ErrNotLeader, c.number)
 		return
@@ -134,6 +146,14 @@ func (c *call) decodeReply(r *tkcoordv1.Reply) error {
 		return fmt.Errorf("%w: cannot decode the reply: %w", transport.ErrOutcomeUnknown, err)
 	}
 	return nil
+}
+
+// encodeStatus encodes a status for a Reply or a response of Edge.Decide.
+func encodeStatus(s *status.Status) []byte {
+	p := s.Proto()
+	p.Message = strings.ToValidUTF8(p.Message, "?")
+	encoded, _ := proto.Marshal(p) // Marshal cannot fail, because the message is now valid UTF-8.
+	return encoded
 }
 
 // decodeStatus converts the encoded status in another node's reply back to the error that the other

@@ -41,7 +41,7 @@ type localTier interface {
 
 // Check charges a cost to a key if the policy allows it. A denied check is charged nothing.
 func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
-	req.Key = escrow.KeyOf(req.Key)
+	shortenKeys(req)
 	if wire.IsStack(req) {
 		return r.checkStack(ctx, req)
 	}
@@ -50,6 +50,14 @@ func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest
 		return nil, err
 	}
 	return &throttlekitv1.CheckResponse{Decision: all[0]}, nil
+}
+
+// shortenKeys replaces the long keys in req by their hashes.
+func shortenKeys(req *throttlekitv1.CheckRequest) {
+	req.Key = escrow.KeyOf(req.Key)
+	for _, p := range req.Also {
+		p.Key = escrow.KeyOf(p.Key)
+	}
 }
 
 // CheckMany checks several keys in order, at the same instant, and returns a separate decision for
@@ -78,18 +86,39 @@ func (r *RateLimiter) checkKeys(ctx context.Context, req proto.Message, keys []s
 	if err != nil {
 		return r.applyFailMode(ctx, begin, e, c, len(keys), err)
 	}
-	r.dispatcher.sendResponseToHeader(ctx, c)
-	if e == nil { // The catalog did not have the policy yet.
-		r.dispatcher.catalog.refresh()
-		e = r.dispatcher.catalog.find(c.policy())
-	}
-	if e != nil && len(all) > 0 {
-		took := time.Since(begin) / time.Duration(len(all))
-		for i, d := range all {
-			r.recorder.Decision(ctx, e.Name, e.Strategy, keys[i], cost, wire.DecisionFromProto(d), took)
-		}
+	took := time.Since(begin)
+	for i, d := range all {
+		r.recordDecision(ctx, c.policy(), keys[i], cost, d, took/time.Duration(len(all)))
 	}
 	return all, nil
+}
+
+// recordDecision records the decision for one key, unless its policy has just been deleted.
+func (r *RateLimiter) recordDecision(ctx context.Context, name, key string, cost int64, d *throttlekitv1.Decision, took time.Duration) {
+	e := r.dispatcher.catalog.find(name)
+	if e == nil { // The catalog may be behind the replica.
+		r.dispatcher.catalog.refresh()
+		e = r.dispatcher.catalog.find(name)
+	}
+	if e != nil {
+		r.recorder.Decision(ctx, e.Name, e.Strategy, key, cost, wire.DecisionFromProto(d), took)
+	}
+}
+
+// recordCheck records the response to a check of one key or a stack.
+func (r *RateLimiter) recordCheck(
+	ctx context.Context, req *throttlekitv1.CheckRequest, res *throttlekitv1.CheckResponse, took time.Duration,
+) {
+	if !wire.IsStack(req) {
+		r.recordDecision(ctx, req.Policy, req.Key, wire.Cost(req.Cost), res.Decision, took)
+	} else if cmd, err := wire.StackCommand(req); err == nil {
+		r.recorder.StackDecision(ctx, r.dispatcher.catalog.resolveCurrentParts(cmd), wire.StackDecisionFromProto(res), took)
+	}
+}
+
+// isDecidedLocally reports whether this node's tier decides the checks of a policy. e may be nil.
+func (r *RateLimiter) isDecidedLocally(e *catalogEntry) bool {
+	return e != nil && e.Serves(policy.Check) && r.tier != nil && e.LeasedByNodes() && r.dispatcher.node.Serving() == nil
 }
 
 // decideLocallyOrDispatch decides a check on this node's tier if the policy allows that, and
@@ -100,8 +129,7 @@ func (r *RateLimiter) decideLocallyOrDispatch(
 	ctx context.Context, e *catalogEntry, c *call, keys []string, cost int64,
 ) ([]*throttlekitv1.Decision, error) {
 	known := e != nil && e.Serves(policy.Check)
-	local := known && r.tier != nil && e.LeasedByNodes() && r.dispatcher.node.Serving() == nil
-	if !local && !(known && needsNoDecision(keys, cost)) {
+	if !r.isDecidedLocally(e) && !(known && needsNoDecision(keys, cost)) {
 		if err := r.dispatcher.dispatch(ctx, c); err != nil {
 			return nil, err
 		}
@@ -150,15 +178,22 @@ func (r *RateLimiter) applyFailMode(
 		// There is no policy whose limit the response could report, or the client has gone.
 		return nil, public
 	}
-	outage := r.isOutage(ctx, begin, err)
-	if outage || !r.dispatcher.knowsLeader() { // A caller's deadline alone must not raise the alert for undecided checks.
-		r.countUndecided(keys)
-	}
+	outage := r.noteUndecided(ctx, begin, keys, err)
 	// A federated check never fails open. The tier denies it during an outage, and a check that
 	// times out before the tier has done so must get the same result.
 	allowed := outage && r.failMode == FailOpen && e.Kind != policy.Federated
 	r.log.Debug("check answered without a decision", "policy", e.Name, "allowed", allowed, "err", err)
 	return repeatDecision(keys, fallbackDecision(e.reportedLimit, allowed)), nil
+}
+
+// noteUndecided counts the keys of a check that arrived at begin and that the cluster failed to decide
+// with err. It returns the result of isOutage.
+func (r *RateLimiter) noteUndecided(ctx context.Context, begin time.Time, keys int, err error) (outage bool) {
+	outage = r.isOutage(ctx, begin, err)
+	if outage || !r.dispatcher.knowsLeader() { // A caller's deadline alone must not raise the alert for undecided checks.
+		r.countUndecided(keys)
+	}
+	return outage
 }
 
 func checkCommand(_ *dispatcher, req *throttlekitv1.CheckRequest) (fsm.Command, error) {

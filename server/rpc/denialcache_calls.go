@@ -23,10 +23,10 @@ import (
 func (s *Server) CachedDenials() int64 { return s.limiter.dispatcher.denials.hits.Load() }
 
 // needsLogDecision reports whether c must not be answered from the cache. A call with an idempotency
-// key may repeat a call that was allowed, and a client that asks for reason.IndexHeader expects the
-// position of its own decision in the log.
+// key, or a retried item of a batch, may repeat a call that was allowed. A client that asks for
+// reason.IndexHeader expects the position of its own decision in the log.
 func needsLogDecision(ctx context.Context, c *call) bool {
-	return c.idempotencyKey != "" || metadata.ValueFromIncomingContext(ctx, reason.IndexHeader) != nil
+	return c.idempotencyKey != "" || c.batch != nil && !c.firstAttempt || metadata.ValueFromIncomingContext(ctx, reason.IndexHeader) != nil
 }
 
 // cacheableRequest returns the request that consists of parts. It returns false if a policy is
@@ -43,51 +43,72 @@ func (p *catalogSnapshot) cacheableRequest(op policy.Operation, parts ...fsm.Par
 	return r, true
 }
 
-// dispatchCheck implements dispatch for a check of one key or a stack.
-func (d *dispatcher) dispatchCheck(ctx context.Context, c *call, req *throttlekitv1.CheckRequest) error {
-	stack, err := wire.StackCommand(req)
-	if err != nil {
-		return d.dispatchToLog(ctx, c) // An unknown policy takes precedence over this error.
-	}
-	r, cacheable := d.catalog.current.Load().cacheableRequest(policy.Check, stack.Parts...)
-	if !cacheable {
-		return d.dispatchToLog(ctx, c)
-	}
-	r.anyOf = stack.Any
+// dispatchCached implements dispatch for a check of one key, a stack or a debit.
+func (d *dispatcher) dispatchCached(ctx context.Context, c *call) error {
 	sent := time.Now()
-	if denial, ok := d.denials.lookup(r, sent); ok {
-		c.res, err = wire.CheckResponse(req, &fsm.Result{Decisions: denial.Parts})
-		c.clock = denial.clock
-		return err
-	}
-	if err := d.dispatchToLog(ctx, c); err != nil {
-		return err
-	}
-	res, err := stackResponse(c)
-	if err != nil {
-		return err
-	}
-	d.denials.record(r, logDecision{StackDecision: wire.StackDecisionFromProto(res), clock: c.clock, sent: sent, received: time.Now()})
-	return nil
-}
-
-// dispatchDebit implements dispatch for a debit.
-func (d *dispatcher) dispatchDebit(ctx context.Context, c *call, req *throttlekitv1.DebitRequest) error {
-	r, cacheable := d.catalog.current.Load().cacheableRequest(policy.Debit, fsm.Part{Policy: req.Policy, Key: req.Key, Cost: req.Tokens})
-	if !cacheable {
-		return d.dispatchToLog(ctx, c)
-	}
-	r.parts[0].Cost = 0 // An exhausted token budget denies every debit, however small.
-	sent := time.Now()
-	if denial, ok := d.denials.lookup(r, sent); ok {
-		c.res = wire.DebitResponse(&fsm.Result{Decisions: denial.Parts})
+	r, found := d.answerFromCache(c, sent)
+	if found {
 		return nil
 	}
 	if err := d.dispatchToLog(ctx, c); err != nil {
 		return err
 	}
-	decision := wire.DecisionFromProto(c.res.(*throttlekitv1.DebitResponse).Decision)
-	d.denials.record(r, logDecision{StackDecision: onePart(decision), clock: c.clock, sent: sent, received: time.Now()})
+	return d.updateCache(c, r, sent, time.Now())
+}
+
+// answerFromCache looks up a check of one key, a stack or a debit. If it finds a denial, it stores the
+// response in c. Otherwise r is the argument for updateCache, and has no parts if c is not cacheable.
+func (d *dispatcher) answerFromCache(c *call, now time.Time) (r cacheableRequest, found bool) {
+	r, cacheable := d.catalog.current.Load().cacheableCall(c)
+	if !cacheable {
+		return cacheableRequest{}, false
+	}
+	denial, found := d.denials.lookup(r, now)
+	if !found {
+		return r, false
+	}
+	result := &fsm.Result{Decisions: denial.Parts}
+	if req, ok := c.req.(*throttlekitv1.CheckRequest); ok {
+		res, err := wire.CheckResponse(req, result)
+		c.res, c.clock = res, denial.clock
+		return r, err == nil
+	}
+	c.res = wire.DebitResponse(result)
+	return r, true
+}
+
+// cacheableCall is like cacheableRequest for a check of one key, a stack or a debit.
+func (p *catalogSnapshot) cacheableCall(c *call) (r cacheableRequest, cacheable bool) {
+	if req, ok := c.req.(*throttlekitv1.DebitRequest); ok {
+		// The cost is 0, because an exhausted token budget denies every debit, however small.
+		r, cacheable = p.cacheableRequest(policy.Debit, fsm.Part{Policy: req.Policy, Key: req.Key})
+		return r, cacheable && req.Tokens <= strategy.MaxCost
+	}
+	req := c.req.(*throttlekitv1.CheckRequest)
+	if !wire.IsStack(req) {
+		r, cacheable = p.cacheableRequest(policy.Check, fsm.Part{Policy: req.Policy, Key: req.Key, Cost: wire.Cost(req.Cost)})
+	} else if stack, err := wire.StackCommand(req); err == nil {
+		r, cacheable = p.cacheableRequest(policy.Check, stack.Parts...)
+	}
+	r.anyOf = req.AnyOf
+	return r, cacheable
+}
+
+// updateCache records the response in c, which the log has decided between sent and received. r comes
+// from answerFromCache. updateCache fails if the response does not cover the request.
+func (d *dispatcher) updateCache(c *call, r cacheableRequest, sent, received time.Time) error {
+	if len(r.parts) == 0 {
+		return nil
+	}
+	decision := logDecision{clock: c.clock, sent: sent, received: received}
+	if res, ok := c.res.(*throttlekitv1.DebitResponse); ok {
+		decision.StackDecision = onePart(wire.DecisionFromProto(res.Decision))
+	} else if res, err := stackResponse(c); err == nil {
+		decision.StackDecision = wire.StackDecisionFromProto(res)
+	} else {
+		return err
+	}
+	d.denials.record(r, decision)
 	return nil
 }
 

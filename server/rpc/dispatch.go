@@ -63,12 +63,10 @@ func (d *dispatcher) dispatch(ctx context.Context, c *call) error {
 		return d.dispatchToLog(ctx, c)
 	}
 	switch req := c.req.(type) {
-	case *throttlekitv1.CheckRequest:
-		return d.dispatchCheck(ctx, c, req)
+	case *throttlekitv1.CheckRequest, *throttlekitv1.DebitRequest:
+		return d.dispatchCached(ctx, c)
 	case *throttlekitv1.CheckManyRequest:
 		return d.dispatchCheckMany(ctx, c, req)
-	case *throttlekitv1.DebitRequest:
-		return d.dispatchDebit(ctx, c, req)
 	}
 	return d.dispatchToLog(ctx, c)
 }
@@ -139,24 +137,62 @@ func (d *dispatcher) dispatchOnce(ctx context.Context, c *call, leaderChanged <-
 	return errLeaderless
 }
 
+// dispatchAllOnce is like dispatchOnce for independent, repeatable calls, which usually share one log
+// entry. It stores the result in each call.
+func (d *dispatcher) dispatchAllOnce(ctx context.Context, calls []*call) {
+	leaderChanged := d.node.LeaderChanged()
+	l, ok := d.node.Leader()
+	if ok && l.ID == d.node.ID() {
+		d.executeAsLeader(ctx, 0, calls...)
+		return
+	}
+	// Queue all calls before waiting for the first one, so that the relay sends them together.
+	pending := make([]*pendingCall, len(calls))
+	for i, c := range calls {
+		c.err = errLeaderless
+		if ok && l.Address != "" {
+			pending[i], c.err = d.sendToLeader(ctx, l.Address, c, c.trace)
+		}
+	}
+	for i, c := range calls {
+		if c.err == nil {
+			c.err = c.awaitReply(ctx, pending[i], leaderChanged)
+		}
+	}
+}
+
 // forwardToLeader sends c through the relay to the leader at address, and stores the response in c.
 func (d *dispatcher) forwardToLeader(ctx context.Context, address string, c *call, leaderChanged <-chan struct{}) error {
-	w, err := c.toWire(d.traces.encodeSpan(ctx))
+	pending, err := d.sendToLeader(ctx, address, c, d.traces.encodeSpan(ctx))
 	if err != nil {
 		return err
+	}
+	return c.awaitReply(ctx, pending, leaderChanged)
+}
+
+// sendToLeader queues c in the relay to the leader at address. trace is the call's encoded span, or nil.
+func (d *dispatcher) sendToLeader(ctx context.Context, address string, c *call, trace []byte) (*pendingCall, error) {
+	w, err := c.toWire(trace)
+	if err != nil {
+		return nil, err
 	}
 	if len(w.Request) > fsm.MaxEntryBytes && c.toCommand != nil && d.catalog.current.Load().require(c) == nil {
 		// NB: The leader would reject most requests of this size, and sending one delays other
 		// calls, so validate it here first.
 		if _, err := d.buildCommand(c); err != nil {
-			return err
+			return nil, err
 		}
 	}
 	if len(w.Request) > maxForwardedBytes {
-		return fmt.Errorf("request of %d bytes, at most %d can be forwarded to the leader: %w",
+		return nil, fmt.Errorf("request of %d bytes, at most %d can be forwarded to the leader: %w",
 			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
-	r, err := d.relay.roundTrip(ctx, address, w, c.isRepeatable(), leaderChanged)
+	return d.relay.send(ctx, address, w)
+}
+
+// awaitReply waits for the leader's reply to c, which sendToLeader has queued, and stores it in c.
+func (c *call) awaitReply(ctx context.Context, pending *pendingCall, leaderChanged <-chan struct{}) error {
+	r, err := pending.await(ctx, c.isRepeatable(), leaderChanged)
 	if err != nil {
 		return err
 	}

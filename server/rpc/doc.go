@@ -16,7 +16,7 @@
 //	    |                  |
 //	    | on the leader    | on a follower
 //	    |                  dispatcher.forwardToLeader
-//	    |                  relay.roundTrip     batches calls on one stream
+//	    |                  relay.send          batches calls on one stream
 //	    |                  Relay.serveBatch    receives them on the leader
 //	    v                  v
 //	dispatcher.executeAsLeader             builds the command and proposes it
@@ -27,17 +27,22 @@
 // dispatchOnce. Administrative requests bypass the dispatcher: serveAtLeader forwards them to the
 // leader as ordinary gRPC requests.
 //
+// The SDK sends its strict checks and debits in batches on a Decide stream. Server.serveItems turns
+// each item into a call. The calls of a batch make their first attempt together, in
+// dispatcher.dispatchAllOnce. An item that needs more than that joins the path above.
+//
 // # Outcomes
 //
 // A call that fails either had no effect or has an unknown outcome, and every step preserves that
 // distinction. A call with an unknown outcome is retried only if it cannot count twice, because it
-// is idempotent by nature or has an idempotency key.
+// is idempotent by nature, has an idempotency key, or is an item of a numbered batch.
 //
 // # Reading order
 //
 //  1. server.go has the configuration and registers the services.
 //  2. operation.go lists the methods that the leader executes, and call.go defines a call.
-//  3. check.go, dispatch.go and execute.go contain the path above.
+//  3. check.go, dispatch.go and execute.go contain the path above, and decide.go and
+//     decide_batch.go the Decide stream.
 //  4. relay.go, relay_stream.go and relay_server.go forward calls to the leader.
 //  5. errors.go maps errors to status codes. outage.go decides when the fail mode applies.
 //  6. register.go, identify.go, authorize.go and permission.go authenticate and authorize callers.

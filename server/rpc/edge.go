@@ -18,6 +18,7 @@ import (
 // Edge serves tkcoord.v1.Edge.
 type Edge struct {
 	tkcoordv1.UnimplementedEdgeServer
+	server     *Server
 	dispatcher *dispatcher
 	log        *slog.Logger
 	// drain is closed when the node begins to shut down.

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -81,7 +82,14 @@ func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 	if err := d.confineSlots(c, cmd); err != nil {
 		return nil, err
 	}
-	return fsm.OnBehalfOf(c.owner, c.makeIdempotent(cmd)), nil
+	if c.batch == nil {
+		return fsm.OnBehalfOf(c.owner, c.makeIdempotent(cmd)), nil
+	}
+	cmd, err = wire.SequencedCommand(c.batch, c.position, cmd)
+	if err != nil {
+		return nil, err
+	}
+	return fsm.OnBehalfOf(c.owner, cmd), nil
 }
 
 // traceContext returns the context in which to trace c. For a forwarded call, the context carries

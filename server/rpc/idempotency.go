@@ -5,22 +5,13 @@ import (
 	"errors"
 	"fmt"
 
+	"google.golang.org/grpc/metadata"
+
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 )
-
-// sendResponseToHeader sends reason.ResponseToHeader, which identifies the cluster and the request, if
-// the call has an idempotency key.
-func (d *dispatcher) sendResponseToHeader(ctx context.Context, c *call) {
-	if c.idempotencyKey != "" {
-		// SetHeader fails only if the response has already been sent.
-		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.ResponseToHeader, d.node.Replica().Notice().ClusterID+" "+c.idempotencyKey))
-	}
-}
 
 // maxIdempotencyKey is the maximum length of an idempotency key in bytes. A UUID has 36.
 const maxIdempotencyKey = 64

@@ -7,14 +7,14 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A call with an idempotency key takes effect once, and every repetition gets the same response,
@@ -86,30 +86,6 @@ func TestIdempotencyKeys(t *testing.T) {
 				}
 			}
 		})
-	}
-}
-
-// The response to a call with an idempotency key has a header that names the cluster and the key.
-func TestResponseToHeader(t *testing.T) {
-	t.Parallel() // The test mostly waits.
-	c := startNodes(t, 3, contractPolicies, nil)
-	for i, n := range c.nodes {
-		for policy, once := range map[string]string{"window": fmt.Sprint("a b", i), "leased": fmt.Sprint("c", i), "tokens": ""} {
-			var md metadata.MD
-			var err error
-			want := c.nodes[0].node.Replica().Notice().ClusterID + " " + once
-			if once == "" {
-				_, err = n.rate().Debit(t.Context(), &throttlekitv1.DebitRequest{Policy: policy, Tokens: 1, IdempotencyKey: "d"},
-					grpc.Header(&md))
-				want += "d"
-			} else {
-				_, err = n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{Policy: policy, Key: "signed", IdempotencyKey: once},
-					grpc.Header(&md))
-			}
-			if got := md.Get(reason.ResponseToHeader); err != nil || len(got) != 1 || got[0] != want {
-				t.Errorf("%s at node %d: %v, %q, want %q", policy, i, err, got, want)
-			}
-		}
 	}
 }
 

@@ -17,23 +17,30 @@ import (
 // operations lists the methods that the dispatcher executes at the leader. Nodes identify a
 // forwarded call by its index in this array, so the index of an operation must never change.
 var operations = [...]*operation{
-	1:  writeOperation(throttlekitv1.RateLimiter_Check_FullMethodName, policy.Check, checkCommand, checkResponse),
-	2:  readOperation(throttlekitv1.RateLimiter_Peek_FullMethodName, policy.Peek, readPeek),
-	3:  readOperation(throttlekitv1.RateLimiter_Forecast_FullMethodName, policy.Forecast, readForecast),
-	4:  writeOperation(throttlekitv1.RateLimiter_Debit_FullMethodName, policy.Debit, debitCommand, debitResponse),
-	5:  writeOperation(throttlekitv1.RateLimiter_Admit_FullMethodName, policy.Admit, admitCommand, admitResponse),
-	6:  writeOperation(throttlekitv1.RateLimiter_Release_FullMethodName, noPolicy, releaseCommand, releaseResponse),
-	7:  writeOperation(throttlekitv1.RateLimiter_Heartbeat_FullMethodName, noPolicy, heartbeatCommand, heartbeatResponse),
-	8:  writeOperation(throttlekitv1.Fleet_Reserve_FullMethodName, policy.Reserve, reserveCommand, reserveResponse),
-	9:  writeOperation(throttlekitv1.RateLimiter_CheckMany_FullMethodName, policy.Check, checkManyCommand, checkManyResponse),
-	10: writeOperation(tkcoordv1.Edge_Exchange_FullMethodName, noPolicy, exchangeCommand, exchangeResponse),
-	11: writeOperation(tkcoordv1.Edge_Acquire_FullMethodName, policy.Acquire, acquireCommand, acquireResponse),
-	12: writeOperation(tkcoordv1.Edge_ReleaseTicket_FullMethodName, noPolicy, releaseTicketCommand, releaseTicketResponse),
-	13: writeOperation(tkcoordv1.Region_Exchange_FullMethodName, noPolicy, regionExchangeCommand, regionExchangeResponse),
+	checkOperation: writeOperation(throttlekitv1.RateLimiter_Check_FullMethodName, policy.Check, checkCommand, checkResponse),
+	2:              readOperation(throttlekitv1.RateLimiter_Peek_FullMethodName, policy.Peek, readPeek),
+	3:              readOperation(throttlekitv1.RateLimiter_Forecast_FullMethodName, policy.Forecast, readForecast),
+	debitOperation: writeOperation(throttlekitv1.RateLimiter_Debit_FullMethodName, policy.Debit, debitCommand, debitResponse),
+	5:              writeOperation(throttlekitv1.RateLimiter_Admit_FullMethodName, policy.Admit, admitCommand, admitResponse),
+	6:              writeOperation(throttlekitv1.RateLimiter_Release_FullMethodName, noPolicy, releaseCommand, releaseResponse),
+	7:              writeOperation(throttlekitv1.RateLimiter_Heartbeat_FullMethodName, noPolicy, heartbeatCommand, heartbeatResponse),
+	8:              writeOperation(throttlekitv1.Fleet_Reserve_FullMethodName, policy.Reserve, reserveCommand, reserveResponse),
+	9:              writeOperation(throttlekitv1.RateLimiter_CheckMany_FullMethodName, policy.Check, checkManyCommand, checkManyResponse),
+	10:             writeOperation(tkcoordv1.Edge_Exchange_FullMethodName, noPolicy, exchangeCommand, exchangeResponse),
+	11:             writeOperation(tkcoordv1.Edge_Acquire_FullMethodName, policy.Acquire, acquireCommand, acquireResponse),
+	12:             writeOperation(tkcoordv1.Edge_ReleaseTicket_FullMethodName, noPolicy, releaseTicketCommand, releaseTicketResponse),
+	13:             writeOperation(tkcoordv1.Region_Exchange_FullMethodName, noPolicy, regionExchangeCommand, regionExchangeResponse),
 	// Server.Consume has no gRPC method of its own, so it uses the name of the Envoy method that it
 	// serves.
 	14: writeOperation(envoyv1.ShouldRateLimit, noPolicy, consumeCommand, consumeResponse),
+	15: writeOperation(tkcoordv1.Edge_EndSequence_FullMethodName, noPolicy, endSequenceCommand, endSequenceResponse),
 }
+
+// These are the indexes in operations of the methods that an item of Edge.Decide can call.
+const (
+	checkOperation = 1
+	debitOperation = 4
+)
 
 // operationNumbers maps the type name of a request to its index in operations.
 var operationNumbers = func() map[protoreflect.FullName]uint32 {

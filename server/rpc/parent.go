@@ -97,8 +97,7 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
 		return d.forwardToParent(ctx, c)
 	}
-	if e := d.catalog.find(c.policy()); e != nil && e.inherited && e.Serves(c.needs) && (!e.ServedFromEscrow(c.needs) ||
-		len(extraParts(c.req)) > 0) {
+	if d.belongsToParent(c) {
 		return d.forwardToParent(ctx, c)
 	}
 	waiting, cancel, _ := withDispatchTimeout(ctx)
@@ -128,6 +127,23 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	}
 }
 
+// belongsToParent reports whether this cluster is a region that forwards c without consulting its own
+// log.
+func (d *dispatcher) belongsToParent(c *call) bool {
+	if d.parent == nil {
+		return false
+	}
+	e := d.catalog.find(c.policy())
+	return e != nil && e.inherited && e.Serves(c.needs) && (!e.ServedFromEscrow(c.needs) || len(extraParts(c.req)) > 0)
+}
+
+// awaitsParent reports whether err, the result of a call in this cluster's log, makes dispatchInRegion
+// wait for the parent or forward the call.
+func awaitsParent(err error) bool {
+	why := reason.Of(err)
+	return why == reason.Pending || why == reason.ForwardToParent || errors.Is(err, fsm.ErrForward)
+}
+
 // parentSlotPrefix marks the lease ID of a slot that the parent cluster granted.
 const parentSlotPrefix = "up."
 
@@ -148,11 +164,17 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 		return fmt.Errorf("request of %d bytes, at most %d are forwarded to the root: %w",
 			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
+	if c.batch != nil {
+		// The parent keeps its own record of the edge's sequence. It therefore recognizes a retry,
+		// whichever node of this region forwards it.
+		w = proto.CloneOf(w)
+		w.Batch.Epochs = wire.ParentEpochs(w.Batch.Epochs)
+	}
 	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
 	reply, err := d.parent.Forward(ctx, w, c.isRepeatable())
 	if err == nil {
-		err = c.decodeReply(reply)
+		err = wire.FromParent(c.decodeReply(reply))
 	}
 	if err != nil {
 		return err

@@ -52,7 +52,6 @@ func dispatchPublic[Response proto.Message](ctx context.Context, d *dispatcher, 
 	if err != nil {
 		return none, d.callerStatus(ctx, begin, err)
 	}
-	d.sendResponseToHeader(ctx, c)
 	return c.res.(Response), nil
 }
 

@@ -139,7 +139,7 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 }
 
 // serveForwarded executes a call that the named region has forwarded. It first scopes the call's
-// idempotency key, owner, edge ID and ticket to that region. It refuses exchanges.
+// idempotency key, owner, edge ID, ticket and sequence to that region. It refuses exchanges.
 func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (err error) {
 	d := r.edges.dispatcher
 	// If this cluster is itself a region, its local policies are not visible to its own regions.
@@ -148,6 +148,9 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 	}
 	c.scope, c.owner = regionScope(region, c.scope), regionOwner(region).Member(c.owner.String())
 	ctx = context.WithValue(ctx, ownerKey{}, c.owner)
+	if c.batch != nil {
+		c.batch.SequenceId = scopedSequence(regionScope(region, nil), c.batch.SequenceId)
+	}
 	switch req := c.req.(type) {
 	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest:
 		// NB: A forwarded exchange could impersonate any holder.
@@ -161,6 +164,9 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 	case *tkcoordv1.ReleaseTicketRequest:
 		req.Ticket = scopedTicket(c.scope, req.Ticket)
 		c.res, err = r.edges.ReleaseTicket(ctx, req)
+	case *tkcoordv1.EndSequenceRequest:
+		req.SequenceId = scopedSequence(regionScope(region, nil), req.SequenceId)
+		c.res, err = r.edges.endSequence(ctx, req)
 	default:
 		err = d.dispatch(ctx, c)
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
 
@@ -69,10 +70,8 @@ func (g guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
 func (s *Server) guardUnary(method string, next grpc.MethodHandler) grpc.MethodHandler {
 	limit := decodeLimit(method, false)
 	return func(srv any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (res any, err error) {
-		if s.cfg.Observe != nil {
-			start := time.Now()
-			defer func() { s.cfg.Observe(method, status.Code(err), time.Since(start)) }()
-		}
+		start := time.Now()
+		defer func() { s.observeCall(method, status.Code(err), time.Since(start)) }()
 		ctx, confined, err := s.authorize(ctx, method)
 		if err != nil {
 			return nil, err
@@ -84,6 +83,13 @@ func (s *Server) guardUnary(method string, next grpc.MethodHandler) grpc.MethodH
 			named, _ := req.(policyRequest)
 			return s.checkPermission(callerIn(ctx), nil, method, named)
 		}, nil)
+	}
+}
+
+// observeCall reports a finished call to Config.Observe, if that is set.
+func (s *Server) observeCall(method string, code codes.Code, took time.Duration) {
+	if s.cfg.Observe != nil {
+		s.cfg.Observe(method, code, took)
 	}
 }
 

@@ -43,13 +43,9 @@ func (r *relay) close() {
 	r.running.Wait()
 }
 
-// roundTrip sends c to the node at address, on behalf of the caller in ctx, and waits for the
-// reply. If no reply arrives, the error says whether the call may have taken effect, as described
-// at dispatcher.dispatch. When leaderChanged is closed, roundTrip returns at once if the call has
-// not been sent yet or is repeatable.
-func (r *relay) roundTrip(
-	ctx context.Context, address string, c *tkcoordv1.Call, repeatable bool, leaderChanged <-chan struct{},
-) (*tkcoordv1.Reply, error) {
+// send queues c for the node at address, on behalf of the caller in ctx. After an error, the call has
+// no effect.
+func (r *relay) send(ctx context.Context, address string, c *tkcoordv1.Call) (*pendingCall, error) {
 	w := &pendingCall{call: c, caller: callerIn(ctx), done: make(chan relayResult, 1)}
 	var ok bool
 	w.deadline, ok = ctx.Deadline()
@@ -63,6 +59,13 @@ func (r *relay) roundTrip(
 	if !stream.enqueue(w) {
 		return nil, fmt.Errorf("%w: the stream to %s ended", transport.ErrNotLeader, address)
 	}
+	return w, nil
+}
+
+// await waits for the reply to a call that relay.send has queued. If no reply arrives, the error says
+// whether the call may have taken effect, as described at dispatcher.dispatch. When leaderChanged is
+// closed, await returns at once if the call has not been sent yet or is repeatable.
+func (w *pendingCall) await(ctx context.Context, repeatable bool, leaderChanged <-chan struct{}) (*tkcoordv1.Reply, error) {
 	for {
 		select {
 		case p := <-w.done:

@@ -5,18 +5,18 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"strings"
 	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
-	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 )
 
 // Relay serves tkcoord.v1.Relay, through which followers forward calls to the leader.
@@ -165,7 +165,6 @@ func (c *call) encodeReply(reply *tkcoordv1.Reply, buffer []byte, log *slog.Logg
 	if timedOut { // The reason still says whether the call may have taken effect.
 		s.Code = int32(codes.DeadlineExceeded)
 	}
-	s.Message = strings.ToValidUTF8(s.Message, "?")
-	reply.Status, _ = proto.Marshal(s) // Marshal cannot fail, because the message is now valid UTF-8.
+	reply.Status = encodeStatus(status.FromProto(s))
 	return buffer
 }

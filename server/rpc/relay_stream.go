@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -9,9 +10,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc"
 )
 
 // A pendingCall is a relayed call that is waiting for the other node's reply.
@@ -155,6 +157,7 @@ func (s *relayStream) nextBatch(ctx context.Context) (batch []*pendingCall) {
 		}
 		if w.claimed.CompareAndSwap(false, true) {
 			batch, size = append(batch, w), size+len(w.call.Request)+w.caller.size()
+			size += binary.MaxVarintLen64 * (len(w.call.Batch.GetUnacknowledged()) + len(w.call.Batch.GetEpochs()))
 			for _, p := range w.call.Policies {
 				size += len(p) + 3
 			}

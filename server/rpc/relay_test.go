@@ -94,7 +94,11 @@ func relayTo(t *testing.T) (f *fakeLeader, r *relay, address string) {
 func (r *relay) startCall(ctx context.Context, address, request string, repeatable bool, leaderChanged <-chan struct{}) <-chan relayResult {
 	done := make(chan relayResult, 1)
 	go func() {
-		reply, err := r.roundTrip(ctx, address, &tkcoordv1.Call{Request: []byte(request)}, repeatable, leaderChanged)
+		var reply *tkcoordv1.Reply
+		pending, err := r.send(ctx, address, &tkcoordv1.Call{Request: []byte(request)})
+		if err == nil {
+			reply, err = pending.await(ctx, repeatable, leaderChanged)
+		}
 		done <- relayResult{reply, err}
 	}()
 	return done

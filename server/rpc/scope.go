@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// Callers choose their own idempotency keys and ticket ids. Before such an identifier enters the log, it is hashed
-// with a scope that stands for the caller, so that no caller can name what belongs to another one. The node that
+// Callers choose their own idempotency keys, ticket IDs and sequence IDs. Before such an identifier enters the log,
+// it is hashed with a scope that stands for the caller, so that no caller can name what belongs to another one. The node that
 // authenticates the caller computes the scope, and a parent cluster narrows the scope to the forwarding region.
 
 // scopeLen is the length in bytes of a scope and of a scoped identifier.
@@ -55,6 +55,16 @@ func scopedTicket(scope, ticket []byte) []byte {
 		return ticket
 	}
 	id := hashParts("ticket", string(scope), string(ticket))
+	return id[:]
+}
+
+// scopedSequence returns the ID under which the log keeps a caller's sequence of batches. A malformed
+// ID is returned unchanged, so that validation rejects it later.
+func scopedSequence(scope, sequence []byte) []byte {
+	if len(sequence) != len(fsm.SequenceID{}) {
+		return sequence
+	}
+	id := hashParts("sequence", string(scope), string(sequence))
 	return id[:]
 }
 

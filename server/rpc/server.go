@@ -52,7 +52,8 @@ type Config struct {
 	DenyList *pki.DenyList
 	// Dial opens connections to other nodes. If it is nil, the server uses TCP.
 	Dial func(ctx context.Context, hostport string) (net.Conn, error)
-	// Observe is called after every unary request, for metrics. It may be nil.
+	// Observe is called after every unary request and every item of Edge.Decide, for metrics. It may
+	// be nil.
 	Observe func(method string, code codes.Code, took time.Duration)
 	Log     *slog.Logger
 
@@ -151,7 +152,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		grpc.WaitForHandlers(true),
 	)...)
 	s.registerPublic()
-	s.edges = &Edge{dispatcher: s.limiter.dispatcher, log: cfg.Log, drain: s.drain}
+	s.edges = &Edge{server: s, dispatcher: s.limiter.dispatcher, log: cfg.Log, drain: s.drain}
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,

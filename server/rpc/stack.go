@@ -8,7 +8,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -18,9 +17,6 @@ import (
 // override.
 func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
 	begin := time.Now()
-	for _, p := range req.Also {
-		p.Key = escrow.KeyOf(p.Key)
-	}
 	cmd, err := wire.StackCommand(req)
 	if err != nil {
 		return nil, publicStatus(err, r.log)
@@ -30,11 +26,7 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 		return nil, publicStatus(err, r.log)
 	}
 	res, err := r.decideStack(ctx, c, cmd)
-	parts := r.dispatcher.catalog.resolveParts(cmd)
-	if parts == nil { // The catalog may be behind the replica.
-		r.dispatcher.catalog.refresh()
-		parts = r.dispatcher.catalog.resolveParts(cmd)
-	}
+	parts := r.dispatcher.catalog.resolveCurrentParts(cmd)
 	if err != nil {
 		if parts == nil { // NB: The fail mode must not hide a misspelled policy name.
 			return nil, publicStatus(err, r.log)
@@ -48,7 +40,6 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 		}
 		return &throttlekitv1.CheckResponse{Decision: all[0]}, nil
 	}
-	r.dispatcher.sendResponseToHeader(ctx, c)
 	r.recorder.StackDecision(ctx, parts, wire.StackDecisionFromProto(res), time.Since(begin))
 	return res, nil
 }
@@ -135,6 +126,16 @@ func (r *Recorder) StackDecision(ctx context.Context, parts []policy.Part, v str
 func extraParts(req any) []*throttlekitv1.Part {
 	check, _ := req.(*throttlekitv1.CheckRequest)
 	return check.GetAlso()
+}
+
+// resolveCurrentParts is like resolveParts, but refreshes the catalog before it returns nil, because
+// the catalog may be behind the replica.
+func (c *catalog) resolveCurrentParts(cmd *fsm.Stack) []policy.Part {
+	if parts := c.resolveParts(cmd); parts != nil {
+		return parts
+	}
+	c.refresh()
+	return c.resolveParts(cmd)
 }
 
 // resolveParts returns the parts of cmd with their policies. It returns nil if any of the policies

@@ -14,9 +14,13 @@ import (
 	"go.opentelemetry.io/otel/codes"
 	"go.opentelemetry.io/otel/metric/noop"
 	"go.opentelemetry.io/otel/propagation"
+	semconv "go.opentelemetry.io/otel/semconv/v1.43.0"
 	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/genproto/googleapis/rpc/code"
 	"google.golang.org/grpc"
+	grpccodes "google.golang.org/grpc/codes"
 	"google.golang.org/grpc/stats"
+	"google.golang.org/grpc/status"
 )
 
 // A tracing creates the spans of a node: one for each request that isTracedCall selects, with a
@@ -66,11 +70,37 @@ var tracedServices = []string{
 	tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName,
 }
 
-// isTracedCall reports whether a request gets a span. Watch streams do not, because they stay open
-// for as long as the client wants.
+// isTracedCall reports whether a request gets a span. Streams do not, because they stay open for as
+// long as the client wants. The items of a Decide stream get spans of their own; see startItem.
 func isTracedCall(c *stats.RPCTagInfo) bool {
 	service, method, _ := strings.Cut(strings.TrimPrefix(c.FullMethodName, "/"), "/")
-	return slices.Contains(tracedServices, service) && method != "Watch"
+	return slices.Contains(tracedServices, service) && method != "Watch" && method != "Decide"
+}
+
+// startItem starts the span for an item of Edge.Decide, as otelgrpc does for a unary call of
+// fullMethod. parent is BatchItem.trace.
+func (t *tracing) startItem(ctx context.Context, fullMethod string, parent []byte) trace.Span {
+	name := strings.TrimPrefix(fullMethod, "/")
+	_, span := t.tracer.Start(t.withRemoteSpan(ctx, parent), name, trace.WithSpanKind(trace.SpanKindServer))
+	if span.IsRecording() {
+		span.SetAttributes(semconv.RPCSystemNameGRPC, semconv.RPCMethod(name))
+	}
+	return span
+}
+
+// endItem ends a span from startItem, which may be nil. err is the item's status error, or nil. As in
+// otelgrpc, only the codes that blame the server mark the span as failed.
+func endItem(span trace.Span, err error) {
+	if span == nil || !span.IsRecording() {
+		return
+	}
+	s := status.Convert(err)
+	span.SetAttributes(semconv.RPCResponseStatusCode(code.Code(s.Code()).String()))
+	switch s.Code() {
+	case grpccodes.Unknown, grpccodes.DeadlineExceeded, grpccodes.Unimplemented, grpccodes.Internal, grpccodes.Unavailable:
+		span.SetStatus(codes.Error, s.Message())
+	}
+	span.End()
 }
 
 // recordProposal creates the span for a command that was proposed at begun, as a child of the span

@@ -1,0 +1,296 @@
+package edge
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+)
+
+// A decider sends an edge's strict checks and debits, its items, to the cluster in batches on one
+// stream. It retries an item until the item has a result or its caller has given up. The cluster
+// recognizes a retry by the number of its batch and its position there; see BatchHeader in
+// decide.proto. A decider is safe for concurrent use.
+//
+// A batch collects items until it is first sent. That happens at once unless an earlier batch still
+// waits for its first response, so batches grow with the load and a lone caller never waits.
+type decider struct {
+	edge  *Edge
+	nodes decideNodes
+	// goroutines tracks the goroutines of all streams.
+	goroutines sync.WaitGroup
+
+	// mu guards the remaining fields, and all batches, items and streams. No goroutine blocks while it
+	// holds mu.
+	mu sync.Mutex
+	// sequence and epochs go into the headers of new batches. They are replaced, never modified.
+	sequence []byte
+	epochs   []uint64
+	// lastNumber is the number of the most recent batch.
+	lastNumber uint64
+	// unsent has the batches without a number, oldest first. Only the first can have an attempt.
+	unsent []*itemBatch
+	// open has the batches that have a number and are not acknowledged, in ascending order.
+	open []*itemBatch
+	// stream is the stream for new attempts, or nil.
+	stream *decideStream
+	// lastSentAt is when the most recent batch got its number, on the edge's clock.
+	lastSentAt clock.Nanos
+	// woken is the number of callers that the most recent response woke.
+	woken int
+
+	// pausedUntil is the time, on the edge's clock, before which nothing is sent because the cluster is
+	// overloaded. pauseErr is the error that started the pause, and overloads counts the pauses since
+	// the cluster last accepted a batch.
+	pausedUntil clock.Nanos
+	pauseErr    error
+	overloads   int
+
+	// timer calls schedule at timerAt, on the edge's clock. timerAt is never if it is stopped.
+	timer   *time.Timer
+	timerAt clock.Nanos
+	closed  bool
+}
+
+const (
+	// A batch is full when it has maxBatchDecisions decisions or maxBatchBytes bytes of names.
+	maxBatchDecisions = 512
+	maxBatchBytes     = 128 << 10
+	// No further batch is sent while the open batches number maxOpenBatches or have maxOpenDecisions
+	// decisions. Both are below the bounds of the cluster.
+	maxOpenBatches   = 1000
+	maxOpenDecisions = 16_000
+	// maxBatchDelay is how long after the previous batch a batch is sent even if the previous one has
+	// no response yet. It keeps a distant cluster from costing a caller two round trips.
+	maxBatchDelay = clock.Nanos(5 * time.Millisecond)
+	// Once more than fewOpenBatches are open, each of them adds openBatchDelay to the time between two
+	// batches. Slow items then share their batches instead of reaching maxOpenBatches: at a round trip
+	// of 150 ms to a region's parent, at most about 120 batches are open, 1.2 ms apart.
+	fewOpenBatches = 16
+	openBatchDelay = clock.Nanos(10 * time.Microsecond)
+)
+
+func newDecider(e *Edge, nodes decideNodes) *decider {
+	d := &decider{edge: e, nodes: nodes, timerAt: never}
+	d.startSequence()
+	return d
+}
+
+// submit queues an item for a caller that then calls wait with the same context.
+func (d *decider) submit(ctx context.Context, it *item) {
+	it.done, it.trace = make(chan struct{}, 1), encodeSpan(ctx)
+	now := d.edge.now()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	it.startWaiting(ctx, now)
+	if d.closed {
+		it.finish(nil, ErrClosed)
+	} else if d.enqueue(it) {
+		d.schedule(now)
+	}
+}
+
+// enqueue adds an item to the newest unsent batch. It reports whether that may change what is due.
+func (d *decider) enqueue(it *item) (reschedule bool) {
+	if len(d.unsent) == 0 || d.unsent[len(d.unsent)-1].isFull() {
+		d.unsent = append(d.unsent, &itemBatch{waitingSince: never})
+	}
+	b := d.unsent[len(d.unsent)-1]
+	reschedule = it.since < b.waitingSince
+	b.add(it)
+	return reschedule || b.isFull()
+}
+
+// wait returns the result of an item, after submit or resume. The error wraps ErrUnavailable only if
+// the edge's own timeouts have expired: the item's attempts have been failing for
+// Config.UnavailableAfter, including those of earlier items in its streak, or the exchange loop has
+// found the cluster to be unreachable. If ctx ends first, the error is that of ctx, and the edge goes
+// on to find out whether the cluster is unreachable, for the sake of later callers.
+func (d *decider) wait(ctx context.Context, it *item) (*tkcoordv1.BatchResult, error) {
+	select {
+	case <-it.done:
+	case <-ctx.Done():
+		d.mu.Lock()
+		it.giveUp(ctx.Err())
+		d.mu.Unlock()
+		<-it.done
+	}
+	if it.err == nil {
+		return it.result, nil
+	}
+	if (ctx.Err() != nil || errors.Is(it.err, ErrUnavailable)) && !d.isPaused() {
+		d.edge.probeCluster()
+	}
+	if ctx.Err() != nil {
+		return nil, ctx.Err()
+	}
+	return nil, it.err
+}
+
+func (d *decider) isPaused() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.edge.now() < d.pausedUntil
+}
+
+// retain follows a failed wait for an item with item.outlivesCaller. If wanted is true and the cluster
+// may have executed the item, the decider goes on retrying it for up to maxRetryAge, and retain returns
+// true. Otherwise the item is dropped.
+func (d *decider) retain(it *item, wanted bool) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if wanted && (it.maybeExecuted || it.inFlight || it.lateResult != nil) {
+		return true
+	}
+	it.finished = true
+	return false
+}
+
+// resume lets a caller wait again for a retained item. It returns false if the item has failed for good.
+func (d *decider) resume(ctx context.Context, it *item) bool {
+	now := d.edge.now()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if it.finished && it.lateResult == nil {
+		return false
+	}
+	it.startWaiting(ctx, now)
+	if it.finished {
+		it.wake(it.lateResult, nil)
+		return true
+	}
+	it.batch.retryAt, it.batch.waitingSince = now, min(it.batch.waitingSince, now)
+	d.schedule(now)
+	return true
+}
+
+// schedule does everything that is due at now, and sets the timer for the rest. d.mu must be held, as
+// for all methods below.
+func (d *decider) schedule(now clock.Nanos) {
+	if d.closed {
+		return
+	}
+	next := never
+	for _, list := range [...][]*itemBatch{d.open, d.unsent} {
+		for _, b := range list {
+			next = min(next, d.enforceTimeouts(b, now))
+		}
+	}
+	// A batch that leaves d.open is acknowledged by the next new batch.
+	d.open, d.unsent = slices.DeleteFunc(d.open, (*itemBatch).isDone), slices.DeleteFunc(d.unsent, (*itemBatch).isDone)
+	for _, b := range d.open {
+		next = min(next, d.attemptAt(b, b.retryAt, now))
+	}
+	if len(d.unsent) > 0 {
+		b := d.unsent[0]
+		next = min(next, d.attemptAt(b, max(b.retryAt, d.nextBatchAt(b)), now))
+	}
+	d.setTimer(next, now)
+}
+
+// enforceTimeouts ends the attempt of b if it has timed out, and fails the callers that cannot get a
+// result within Config.UnavailableAfter plus Config.AttemptTimeout. It returns when to look at b again.
+func (d *decider) enforceTimeouts(b *itemBatch, now clock.Nanos) clock.Nanos {
+	cfg := &d.edge.cfg
+	if b.stream != nil && now >= b.attemptedAt+clock.Nanos(cfg.AttemptTimeout) {
+		d.endStream(b.stream, errStreamTimeout, now)
+	}
+	earliestResult, err := now, errWaitTimeout
+	if b.stream == nil && now < d.pausedUntil {
+		earliestResult, err = d.pausedUntil, d.pauseErr
+	}
+	patience := clock.Nanos(cfg.UnavailableAfter + cfg.AttemptTimeout)
+	if b.waitingSince <= earliestResult-patience {
+		b.giveUpWaitingSince(earliestResult-patience, err)
+	}
+	if b.waitingSince == never {
+		return never
+	}
+	return b.waitingSince + patience
+}
+
+// nextBatchAt returns the earliest time at which b, the first unsent batch, may be sent.
+func (d *decider) nextBatchAt(b *itemBatch) clock.Nanos {
+	var delay clock.Nanos
+	if len(d.open) > fewOpenBatches {
+		delay = clock.Nanos(len(d.open)) * openBatchDelay
+	}
+	decisions := 0
+	for _, earlier := range d.open {
+		decisions += earlier.decisions
+		if earlier.stream != nil && !earlier.answered && !b.isFull() {
+			delay = max(delay, maxBatchDelay)
+		}
+	}
+	if len(d.open) >= maxOpenBatches || decisions >= maxOpenDecisions {
+		return never
+	}
+	return d.lastSentAt + delay
+}
+
+// attemptAt starts an attempt of b if it has none and the time at has come. It returns when to look at
+// b again.
+func (d *decider) attemptAt(b *itemBatch, at, now clock.Nanos) clock.Nanos {
+	if b.stream == nil {
+		at = max(at, d.pausedUntil)
+		if at > now {
+			return at
+		}
+		b.attemptedAt, b.answered = now, false
+		d.currentStream().enqueue(b)
+	}
+	return b.attemptedAt + clock.Nanos(d.edge.cfg.AttemptTimeout)
+}
+
+// setTimer makes sure that schedule runs again at the time at, or earlier.
+func (d *decider) setTimer(at, now clock.Nanos) {
+	if at >= d.timerAt {
+		return
+	}
+	d.timerAt = at
+	if d.timer != nil {
+		d.timer.Reset(time.Duration(at - now))
+		return
+	}
+	d.timer = time.AfterFunc(time.Duration(at-now), func() {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.timerAt = never
+		d.schedule(d.edge.now())
+	})
+}
+
+// close fails all items with ErrClosed, and waits for the goroutines of the streams. If graceful is
+// true, it then makes one attempt, until ctx ends, to remove the cluster's record of the sequence,
+// which otherwise expires. close locks d.mu itself.
+func (d *decider) close(ctx context.Context, graceful bool) {
+	d.mu.Lock()
+	d.closed = true
+	if d.timer != nil {
+		d.timer.Stop()
+	}
+	if d.stream != nil {
+		d.stream.stop()
+	}
+	for _, b := range slices.Concat(d.open, d.unsent) {
+		if b.stream != nil {
+			b.stream.stop()
+		}
+		for it := range b.pending {
+			it.finish(nil, ErrClosed)
+		}
+	}
+	req := &tkcoordv1.EndSequenceRequest{SequenceId: d.sequence, Epochs: d.epochs}
+	d.mu.Unlock()
+	d.goroutines.Wait()
+	if graceful && len(req.Epochs) > 0 && !d.edge.unreachable.Load() {
+		ctx, cancel := context.WithTimeout(ctx, d.edge.cfg.AttemptTimeout)
+		defer cancel()
+		req.ClusterId = d.edge.clusterID()
+		_ = d.nodes.endSequence(ctx, req)
+	}
+}

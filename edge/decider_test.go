@@ -1,0 +1,390 @@
+package edge
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/fakecluster"
+)
+
+// A decideFunc serves one request of a Decide stream with one response. An error ends the stream.
+type decideFunc func(context.Context, *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error)
+
+// funcNodes is a decideNodes whose streams call a decideFunc for each request, concurrently.
+type funcNodes struct {
+	decide  atomic.Pointer[decideFunc]
+	streams atomic.Int64
+}
+
+// serveBatches makes f serve the batches of e from now on.
+func serveBatches(e *Edge, f decideFunc) {
+	if e.decider == nil {
+		e.decider = newDecider(e, new(funcNodes))
+	}
+	e.decider.nodes.(*funcNodes).decide.Store(&f)
+}
+
+func failBatches(err error) decideFunc {
+	return func(context.Context, *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) { return nil, err }
+}
+
+func (*funcNodes) address() string                                                  { return "node" }
+func (*funcNodes) endSequence(context.Context, *tkcoordv1.EndSequenceRequest) error { return nil }
+func (*funcNodes) recordFailure(string, error)                                      {}
+
+func (n *funcNodes) openDecide(ctx context.Context, _ string) (decideClient, error) {
+	n.streams.Add(1)
+	return &funcStream{nodes: n, ctx: ctx, responses: make(chan funcResponse)}, nil
+}
+
+type funcStream struct {
+	nodes     *funcNodes
+	ctx       context.Context
+	responses chan funcResponse
+}
+
+type funcResponse struct {
+	res *tkcoordv1.DecideResponse
+	err error
+}
+
+func (s *funcStream) Send(req *tkcoordv1.DecideRequest) error {
+	go func() {
+		res, err := (*s.nodes.decide.Load())(s.ctx, req)
+		select {
+		case s.responses <- funcResponse{res, err}:
+		case <-s.ctx.Done():
+		}
+	}()
+	return nil
+}
+
+func (s *funcStream) Recv() (*tkcoordv1.DecideResponse, error) {
+	select {
+	case r := <-s.responses:
+		return r.res, r.err
+	case <-s.ctx.Done():
+		return nil, status.FromContextError(s.ctx.Err()).Err()
+	}
+}
+
+// decide is a decideFunc that reaches the cluster, with the network's delay and losses.
+func (b *bubble) decide(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+	b.calls.Add(1)
+	defer b.calls.Done()
+	time.Sleep(b.rtt / 2)
+	defer time.Sleep(b.rtt / 2)
+	if len(req.Header.Epochs) > 0 || b.hasFailure(ctx) { // The request that only fetches the epoch is not counted.
+		for _, item := range req.Items {
+			b.countRequest(cmp.Or(item.GetCheck().GetKey(), item.GetDebit().GetKey()))
+		}
+	}
+	res, err := b.Decide(ctx, req)
+	if err == nil && b.loses() {
+		return nil, errLost
+	}
+	return res, err
+}
+
+// hasFailure reports whether the cluster fails all requests.
+func (b *bubble) hasFailure(ctx context.Context) bool {
+	_, err := b.Peek(ctx, "", "")
+	return status.Code(err) != codes.NotFound
+}
+
+// charged returns how many units of a key the cluster has charged under a policy from smooth, whose
+// period is so long that nothing is replenished.
+func (b *bubble) charged(name, key string) int64 {
+	b.t.Helper()
+	var limit, left int64
+	b.Query(func(m *fsm.Machine) {
+		f, err := m.Forecast(name, key, 1, m.Now())
+		d, _ := m.Peek(name, key, m.Now())
+		if err != nil {
+			b.t.Fatal(err)
+		}
+		limit, left = d.Limit, f.SpendableNow
+	})
+	return limit - left
+}
+
+const year = 365 * 24 * time.Hour
+
+// warm returns an edge whose sequence has its epoch, and the limiter of policy p.
+func (b *bubble) warm(change ...func(*Config)) (*Edge, *Limiter) {
+	e := b.asking(change...)
+	b.check(e.Limiter("p"), "warm", 1)
+	return e, e.Limiter("p")
+}
+
+// TestConcurrentChecksShareBatches also checks that the cluster's state does not grow with the number of
+// checks.
+func TestConcurrentChecksShareBatches(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e, _ := b.warm()
+		var batches atomic.Int64
+		serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+			batches.Add(1)
+			return b.decide(ctx, req)
+		})
+		var work sync.WaitGroup
+		for i := range 32 {
+			work.Go(func() {
+				for range 25 {
+					b.check(e.Limiter([]string{"p", "q"}[i%2]), fmt.Sprint("k", i), 1)
+					b.take(e.Meter("tokens"), fmt.Sprint("k", i), 1)
+				}
+			})
+		}
+		work.Wait()
+		// A caller waits for at most two batches for each of its 50 requests, and the first ones of q for an exchange.
+		if n, streams := batches.Load(), e.decider.nodes.(*funcNodes).streams.Load(); n > 104 || streams != 1 {
+			t.Errorf("1600 requests took %d batches on %d streams, want at most 104 on one", n, streams)
+		}
+		if sequences, weight := b.Machine().Sequences(); sequences != 1 || weight > 8+1+32 {
+			t.Errorf("the cluster keeps %d sequences of weight %d, want one with the last batch", sequences, weight)
+		}
+	}, smooth("p", 1000, year), smooth("q", 1000, year), metering("tokens", 1000, time.Hour))
+}
+
+func TestLoneCheckTakesOneRoundTrip(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		_, l := b.warm()
+		for range 3 {
+			start := time.Now()
+			b.check(l, "k", 1)
+			if took := time.Since(start); took != b.rtt {
+				t.Errorf("a check took %v, want %v", took, b.rtt)
+			}
+		}
+	}, smooth("p", 1000, year))
+}
+
+// TestAdmittedEqualsCharged loses, delays and duplicates messages, and restarts the cluster. The
+// duplicates arrive up to an hour late, when the cluster has forgotten the sequence.
+func TestAdmittedEqualsCharged(t *testing.T) {
+	for seed := range uint64(4) {
+		inBubble(t, func(t *testing.T, b *bubble) {
+			e, l := b.warm(func(c *Config) { c.UnavailableAfter = 20 * time.Second })
+			var mu sync.Mutex // guards random
+			random := rand.New(rand.NewPCG(seed, 9))
+			serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+				mu.Lock()
+				fault, late := random.IntN(12), time.Duration(1<<random.IntN(23))*time.Millisecond
+				mu.Unlock()
+				b.calls.Go(func() {
+					time.Sleep(late)
+					_, _ = b.Decide(context.Background(), req)
+				})
+				if fault == 0 {
+					return nil, errLost
+				}
+				res, err := b.decide(ctx, req)
+				switch fault {
+				case 1:
+					return nil, cmp.Or(b.Restart(), errLost)
+				case 2:
+					<-ctx.Done()
+					return nil, errLost
+				case 3:
+					time.Sleep(100 * time.Millisecond)
+				}
+				return res, err
+			})
+			var work sync.WaitGroup
+			for range 8 {
+				work.Go(func() {
+					for range 25 {
+						if d, err := l.Check(t.Context(), "k", 1); err != nil || !d.Allowed {
+							t.Errorf("Check = %+v, %v", d, err)
+						}
+					}
+				})
+			}
+			work.Wait()
+			for range 128 { // Log entries make the cluster sweep the idle sequence.
+				time.Sleep(time.Minute)
+				b.apply(t, fsm.Digest{})
+			}
+			if got := b.charged("p", "k"); got != 200 {
+				t.Errorf("seed %d: 200 checks were admitted, and %d charged", seed, got)
+			}
+			if d := b.check(l, "k", 1); !d.Allowed || d.Remaining != 799 {
+				t.Errorf("seed %d: the first check after the sequence has expired: %+v, want 799 remaining", seed, d)
+			}
+		}, smooth("p", 1000, year))
+	}
+}
+
+// TestSlowBatchHoldsUpNoOther lets one batch take 150 ms and then die, before or after the cluster has
+// executed it. Later batches commit meanwhile, and the retry is still charged once.
+func TestSlowBatchHoldsUpNoOther(t *testing.T) {
+	for _, executed := range []bool{false, true} {
+		inBubble(t, func(t *testing.T, b *bubble) {
+			e, l := b.warm()
+			serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+				if req.Retry || req.Items[0].GetCheck().Key != "slow" {
+					return b.decide(ctx, req)
+				}
+				if executed {
+					_, _ = b.decide(ctx, req)
+				}
+				time.Sleep(150 * time.Millisecond)
+				return nil, errLost
+			})
+			var slow sync.WaitGroup
+			slow.Go(func() { b.check(l, "slow", 1) })
+			synctest.Wait()
+			for range 10 {
+				start := time.Now()
+				b.check(l, "fast", 1)
+				if took := time.Since(start); took > b.rtt+time.Duration(maxBatchDelay) {
+					t.Errorf("a check behind the slow one took %v", took)
+				}
+			}
+			slow.Wait()
+			if slow, fast := b.charged("p", "slow"), b.charged("p", "fast"); slow != 1 || fast != 10 {
+				t.Errorf("executed = %v: %d slow and %d fast checks were charged, want 1 and 10", executed, slow, fast)
+			}
+		}, smooth("p", 1000, year))
+	}
+}
+
+func TestCallerThatLeftIsNotCharged(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e, l := b.warm()
+		var first sync.WaitGroup
+		first.Go(func() { b.check(l, "first", 1) })
+		synctest.Wait()
+		for _, timeout := range []time.Duration{0, b.rtt / 4} { // Both end while the first batch is in flight.
+			ctx, cancel := context.WithTimeout(t.Context(), timeout)
+			_, checkErr := l.Check(ctx, "k", 1)
+			_, debitErr := e.Meter("tokens").Debit(ctx, "k", 1)
+			cancel()
+			if !errors.Is(checkErr, context.DeadlineExceeded) || !errors.Is(debitErr, context.DeadlineExceeded) {
+				t.Errorf("with a timeout of %v: %v and %v", timeout, checkErr, debitErr)
+			}
+		}
+		first.Wait()
+		time.Sleep(time.Second)
+		if checks, debits := b.charged("p", "k"), b.served("k"); checks+debits != 0 {
+			t.Errorf("%d checks and %d debits were charged, want none", checks, debits)
+		}
+	}, smooth("p", 1000, year), metering("tokens", 1000, time.Hour))
+}
+
+// TestClonedEdgeGetsItsOwnDecisions gives two edges the same sequence, as cloning a virtual machine does.
+func TestClonedEdgeGetsItsOwnDecisions(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		original, l := b.warm()
+		clone := b.asking(func(c *Config) { c.EdgeID = "clone" })
+		clone.decider.sequence, clone.decider.epochs = original.decider.sequence, original.decider.epochs
+		clone.decider.lastNumber = original.decider.lastNumber
+		for range 5 {
+			b.check(l, "k", 1)
+			b.check(clone.Limiter("p"), "k", 1)
+		}
+		if got := b.charged("p", "k"); got != 10 {
+			t.Errorf("10 checks were admitted, and %d charged", got)
+		}
+	}, smooth("p", 1000, year))
+}
+
+// TestEndOfWorkingStreamIsRetried ends a stream as a node does whose caller's token has been replaced.
+// Only a new stream that is refused too fails the check.
+func TestEndOfWorkingStreamIsRetried(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e, l := b.warm(func(c *Config) { c.UnavailableAfter = 0 })
+		expired := status.Error(codes.Unauthenticated, "the token is unknown")
+		serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+			if !req.Retry {
+				return nil, expired
+			}
+			return b.decide(ctx, req)
+		})
+		b.check(l, "k", 1)
+		serveBatches(e, failBatches(expired))
+		if d, err := l.Check(t.Context(), "k", 1); d.Allowed || !errors.Is(err, ErrRefused) {
+			t.Errorf("Check = %+v, %v, want ErrRefused", d, err)
+		}
+	}, smooth("p", 1000, year))
+}
+
+// shed returns the response of a node that refuses a whole request with err.
+func shed(req *tkcoordv1.DecideRequest, err error) *tkcoordv1.DecideResponse {
+	return &tkcoordv1.DecideResponse{Number: req.Header.Number, Nonce: req.Header.Nonce, Status: fakecluster.EncodeStatus(err)}
+}
+
+// TestStreamBacksOffWhenOverloaded checks that no batch follows a shed one before the node's hint has
+// passed, however many callers arrive, and that the callers get the fail policy in time.
+func TestStreamBacksOffWhenOverloaded(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e, l := b.warm(func(c *Config) { c.Fail = FailOpen })
+		var times attemptTimes
+		serveBatches(e, func(_ context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+			times.record()
+			return shed(req, errShed), nil
+		})
+		var work sync.WaitGroup
+		for range 300 {
+			work.Go(func() {
+				start := time.Now()
+				d, err := l.Check(t.Context(), "k", 1)
+				if took := time.Since(start); !errors.Is(err, ErrOverloaded) || !errors.Is(err, ErrUnavailable) || d.Source != FromFail ||
+					took > e.cfg.UnavailableAfter+e.cfg.AttemptTimeout {
+					t.Errorf("Check = %+v, %v after %v", d, err, took)
+				}
+			})
+			time.Sleep(10 * time.Millisecond)
+		}
+		work.Wait()
+		times.expectBackoff(t)
+		serveBatches(e, b.decide)
+		time.Sleep(shedHint + maxBackoff)
+		if d := b.check(l, "k", 1); d.Remaining != 999 || e.decider.nodes.(*funcNodes).streams.Load() != 1 {
+			t.Errorf("after the overload: %+v, want the first charge, on the same stream", d)
+		}
+	}, smooth("p", 1000, year))
+}
+
+// attemptTimes collects the times at which requests reach a node.
+type attemptTimes struct {
+	mu  sync.Mutex
+	all []time.Time
+}
+
+func (a *attemptTimes) record() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.all = append(a.all, time.Now())
+}
+
+// expectBackoff checks that there were several pauses, each at least shedHint, and not all alike. Requests
+// at the same instant count as one.
+func (a *attemptTimes) expectBackoff(t *testing.T) {
+	t.Helper()
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	var pauses []time.Duration
+	all := slices.CompactFunc(a.all, time.Time.Equal)
+	for i := 1; i < len(all); i++ {
+		pauses = append(pauses, all[i].Sub(all[i-1]))
+	}
+	if len(pauses) < 2 || slices.Min(pauses) < shedHint || slices.Min(pauses) == slices.Max(pauses) {
+		t.Errorf("the pauses were %v, want random ones of at least %v", pauses, shedHint)
+	}
+}

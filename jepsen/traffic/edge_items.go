@@ -1,0 +1,128 @@
+package traffic
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/jepsen/history"
+)
+
+// ItemRecorder records the strict checks and debits that an edge sends on its Decide streams. All
+// attempts of an item together are one operation, whose outcome is unknown if there was no decision.
+func ItemRecorder(w *history.Writer) grpc.StreamClientInterceptor {
+	items := &edgeItems{record: w, open: make(map[itemID]*openItem)}
+	return func(
+		ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
+	) (grpc.ClientStream, error) {
+		if method != tkcoordv1.Edge_Decide_FullMethodName {
+			return open(ctx, desc, conn, method, opts...)
+		}
+		// With the header, the log decides every item, and no node answers from its cache of denials.
+		stream, err := open(metadata.AppendToOutgoingContext(ctx, reason.IndexHeader, "1"), desc, conn, method, opts...)
+		if err != nil {
+			return nil, err
+		}
+		return &recordedStream{ClientStream: stream, items: items, target: conn.Target()}, nil
+	}
+}
+
+// edgeItems holds the items of one edge that have no decision yet.
+type edgeItems struct {
+	record *history.Writer
+	mu     sync.Mutex // guards the rest
+	lanes  int
+	open   map[itemID]*openItem
+}
+
+// An itemID identifies an item by the nonce of its batch and its position.
+type itemID struct {
+	nonce    uint64
+	position uint32
+}
+
+type openItem struct {
+	op       int64
+	attempts int
+}
+
+// A recordedStream is a Decide stream whose messages are recorded.
+type recordedStream struct {
+	grpc.ClientStream
+	items  *edgeItems
+	target string
+}
+
+// SendMsg implements grpc.ClientStream.
+func (s *recordedStream) SendMsg(m any) error {
+	s.items.recordRequest(m.(*tkcoordv1.DecideRequest), s.target)
+	return s.ClientStream.SendMsg(m)
+}
+
+// RecvMsg implements grpc.ClientStream.
+func (s *recordedStream) RecvMsg(m any) error {
+	err := s.ClientStream.RecvMsg(m)
+	if err == nil {
+		s.items.recordResponse(m.(*tkcoordv1.DecideResponse))
+	}
+	return err
+}
+
+func (e *edgeItems) recordRequest(req *tkcoordv1.DecideRequest, target string) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, item := range req.Items {
+		id := itemID{req.Header.Nonce, item.Position}
+		if e.open[id] == nil {
+			c, d := item.GetCheck(), item.GetDebit()
+			call := &history.Public{Method: history.Debit, Policy: d.GetPolicy(), Keys: []string{d.GetKey()}, Amount: d.GetTokens()}
+			if c != nil {
+				call = &history.Public{Method: history.Check, Policy: c.Policy, Keys: []string{c.Key}, Amount: c.Cost}
+			}
+			// To the checker, an item is a call with an idempotency key: it may take effect only once.
+			call.IdempotencyKey = fmt.Sprintf("%x/%d", id.nonce, id.position)
+			e.lanes++
+			e.open[id] = &openItem{op: e.record.Call(history.Call{Kind: history.KindPublic, Lane: e.lanes, Target: target, Public: call})}
+		}
+		e.open[id].attempts++
+	}
+}
+
+func (e *edgeItems) recordResponse(res *tkcoordv1.DecideResponse) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, r := range res.Results {
+		id := itemID{res.Nonce, r.Position}
+		item := e.open[id]
+		switch {
+		case item == nil:
+			continue
+		case r.Index != 0 && res.ClusterId != "": // The edge refuses a decision from a node that does not know its cluster yet.
+			reply := withDecisions(&history.PublicReply{Index: r.Index, Clock: clock.Millis(r.ClockMs)}, r.Decision)
+			e.record.Return(history.Return{Op: item.op, At: e.record.Now(), Outcome: history.OK, Public: reply})
+		case item.attempts == 1 && reasonOf(r.Status) == reason.SequenceEpoch: // The edge sends it again as a new item.
+			e.record.Return(history.Return{Op: item.op, At: e.record.Now(), Outcome: history.Fail})
+		default:
+			continue
+		}
+		delete(e.open, id)
+	}
+}
+
+// reasonOf returns the reason in an encoded google.rpc.Status, or "" if it has none.
+func reasonOf(encoded []byte) string {
+	var s spb.Status
+	if proto.Unmarshal(encoded, &s) != nil {
+		return ""
+	}
+	return reason.Of(status.ErrorProto(&s))
+}

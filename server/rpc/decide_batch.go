@@ -1,0 +1,259 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"go.opentelemetry.io/otel/trace"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// An itemBatch is one request of a Decide stream while the node serves it.
+type itemBatch struct {
+	server *Server
+	req    *tkcoordv1.DecideRequest
+	// begin is when the node started on the request.
+	begin time.Time
+	// owner is the caller against whose part of the bounds the items count.
+	owner bound.Owner
+	// confined is true if the caller may use only some policies.
+	confined bool
+}
+
+// A batchItem is one check or debit of an itemBatch.
+type batchItem struct {
+	call
+	// span is nil if tracing is off.
+	span trace.Span
+	// cacheable is the argument for dispatcher.updateCache.
+	cacheable cacheableRequest
+}
+
+// serveItems decides the items of one request, and passes their results to send. The items that this
+// cluster's log decides at the first attempt are proposed together, and their results make up the
+// first response. Each other item goes on like a unary call, and its result is sent when it is ready.
+func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, send func(*tkcoordv1.DecideResponse)) {
+	b := &itemBatch{server: s, req: req, begin: time.Now(), owner: ownerIn(ctx)}
+	b.confined = s.isConfined(callerIn(ctx), tkcoordv1.Edge_Decide_FullMethodName)
+	if err := b.validate(); err != nil {
+		send(b.refusal(err))
+		return
+	}
+	req.Header.SequenceId = scopedSequence(callerScope(callerIn(ctx)), req.Header.SequenceId)
+	if req.TimeoutMs > 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Duration(min(req.TimeoutMs, maxBatchTimeout.Milliseconds()))*time.Millisecond)
+		defer cancel()
+	}
+	done, slow := b.decideTogether(ctx)
+	finished := make(chan *batchItem, len(slow))
+	for _, x := range slow {
+		go func() { // The loop below waits for the goroutine.
+			s.limiter.decideAlone(x.context(ctx), &x.call)
+			finished <- x
+		}()
+	}
+	send(b.response(ctx, done))
+	for left := len(slow); left > 0; left -= len(done) {
+		done = append(done[:0], <-finished)
+		for len(finished) > 0 {
+			done = append(done, <-finished)
+		}
+		send(b.response(ctx, done))
+	}
+}
+
+// validate returns an error if the request as a whole must be refused.
+func (b *itemBatch) validate() error {
+	if err := b.server.limiter.dispatcher.checkClusterID(b.req.ClusterId); err != nil {
+		return err
+	}
+	next := uint32(0)
+	for _, item := range b.req.Items {
+		switch {
+		case item.Position < next || item.Position >= fsm.MaxBatchItems:
+			want := fmt.Sprintf("ascending numbers below %d", fsm.MaxBatchItems)
+			return &fsm.FieldError{Field: "position", Value: fmt.Sprint(item.Position), Want: want}
+		case item.Request == nil:
+			return &fsm.FieldError{Field: "request", Value: "none", Want: "a check or a debit"}
+		}
+		next = item.Position + 1
+	}
+	header, err := wire.BatchHeaderFromProto(b.req.Header)
+	if err != nil {
+		return err
+	}
+	return header.Validate()
+}
+
+// decideTogether makes one attempt at all items that this cluster's log decides. It returns the items
+// that have their result, and those that need RateLimiter.decideAlone.
+func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem) {
+	r, items := b.server.limiter, make([]batchItem, len(b.req.Items))
+	done = make([]*batchItem, 0, len(items))
+	together, calls := make([]*batchItem, 0, len(items)), make([]*call, 0, len(items))
+	for i := range items {
+		x := &items[i]
+		b.initItem(ctx, x, b.req.Items[i])
+		switch {
+		case x.err != nil:
+			done = append(done, x)
+		case r.usesTier(&x.call) || r.dispatcher.belongsToParent(&x.call):
+			slow = append(slow, x)
+		case x.answerFromCache(ctx, r.dispatcher, b.begin):
+			done = append(done, x)
+		default:
+			together, calls = append(together, x), append(calls, &x.call)
+		}
+	}
+	if len(calls) == 0 {
+		return done, slow
+	}
+	ctx, cancel, _ := withDispatchTimeout(ctx)
+	defer cancel()
+	r.dispatcher.dispatchAllOnce(ctx, calls)
+	received := time.Now()
+	for _, x := range together {
+		if x.err == nil {
+			x.err = r.dispatcher.updateCache(&x.call, x.cacheable, b.begin, received)
+		}
+		if x.err != nil && ctx.Err() == nil && (canRetry(&x.call, x.err) || awaitsParent(x.err)) {
+			slow = append(slow, x)
+		} else {
+			done = append(done, x)
+		}
+	}
+	return done, slow
+}
+
+// initItem makes x the call for an item, and starts its span. It sets x.err if the caller may not use
+// the item's policies.
+func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.BatchItem) {
+	var req policyRequest
+	if check := item.GetCheck(); check != nil {
+		shortenKeys(check)
+		x.req, x.number, req = check, checkOperation, check
+	} else {
+		debit := item.GetDebit()
+		debit.Key = escrow.KeyOf(debit.Key)
+		x.req, x.number, req = debit, debitOperation, debit
+	}
+	x.operation, x.batch, x.position = operations[x.number], b.req.Header, item.Position
+	x.owner, x.firstAttempt = b.owner, !b.req.Retry
+	if traces := b.server.traces; traces != nil {
+		x.span = traces.startItem(ctx, x.fullMethod, item.Trace)
+		x.trace = traces.encodeSpan(x.context(ctx))
+	}
+	if b.confined {
+		x.err = b.server.checkPermission(callerIn(ctx), nil, x.fullMethod, req)
+	}
+}
+
+// answerFromCache reports whether the node's cache of denials has provided the item's result.
+func (x *batchItem) answerFromCache(ctx context.Context, d *dispatcher, now time.Time) (found bool) {
+	if !needsLogDecision(ctx, &x.call) {
+		x.cacheable, found = d.answerFromCache(&x.call, now)
+	}
+	return found
+}
+
+// context returns the context of the batch with the item's span.
+func (x *batchItem) context(ctx context.Context) context.Context {
+	if x.span == nil {
+		return ctx
+	}
+	return trace.ContextWithSpan(ctx, x.span)
+}
+
+// usesTier reports whether this node's tier decides c, which is an item of a batch. A stack goes to
+// the log, as it does if it has an idempotency key, so that a retry is recognized.
+func (r *RateLimiter) usesTier(c *call) bool {
+	req, ok := c.req.(*throttlekitv1.CheckRequest)
+	return ok && !wire.IsStack(req) && r.isDecidedLocally(r.dispatcher.catalog.find(req.Policy))
+}
+
+// decideAlone decides an item of a batch in the same way as a unary call, and stores the result in c.
+// c.err is the error of an earlier attempt, or nil if there was none.
+func (r *RateLimiter) decideAlone(ctx context.Context, c *call) {
+	earlier := c.err
+	c.firstAttempt = c.firstAttempt && earlier == nil
+	if req, ok := c.req.(*throttlekitv1.CheckRequest); ok && earlier == nil && !wire.IsStack(req) {
+		all, err := r.decideLocallyOrDispatch(ctx, r.dispatcher.catalog.find(req.Policy), c, []string{req.Key}, wire.Cost(req.Cost))
+		c.err = err
+		if err == nil {
+			c.res = &throttlekitv1.CheckResponse{Decision: all[0]}
+		}
+		return
+	}
+	c.err = r.dispatcher.dispatch(ctx, c)
+	if errors.Is(earlier, transport.ErrOutcomeUnknown) {
+		c.err = keepOutcomeUnknown(c.err)
+	}
+}
+
+// response returns a response with the results of the items, and records the items as finished.
+func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1.DecideResponse {
+	res, took := b.emptyResponse(), time.Since(b.begin)
+	res.Results = make([]*tkcoordv1.BatchResult, len(items))
+	results := make([]tkcoordv1.BatchResult, len(items)) // All results share one allocation.
+	for i, x := range items {
+		result := &results[i]
+		res.Results[i], result.Position = result, x.position
+		if x.err != nil {
+			result.Status = encodeStatus(status.Convert(b.finishFailed(ctx, x, took)))
+			continue
+		}
+		result.Index, result.ClockMs = x.index, int64(x.clock)
+		switch r := x.res.(type) {
+		case *throttlekitv1.CheckResponse:
+			result.Decision, result.Parts = r.Decision, r.Parts
+			b.server.limiter.recordCheck(x.context(ctx), x.req.(*throttlekitv1.CheckRequest), r, took)
+		case *throttlekitv1.DebitResponse:
+			result.Decision = r.Decision
+		}
+		b.server.observeCall(x.fullMethod, codes.OK, took)
+		endItem(x.span, nil)
+	}
+	return res
+}
+
+// finishFailed records an item that has failed after the time took, and returns its status error.
+func (b *itemBatch) finishFailed(ctx context.Context, x *batchItem, took time.Duration) error {
+	r := b.server.limiter
+	public := publicStatus(x.err, r.log)
+	endItem(x.span, public)
+	if reason.Of(public) == reason.SequenceEpoch { // This is a step of the protocol. The item is counted when it comes again.
+		return public
+	}
+	b.server.observeCall(x.fullMethod, status.Code(public), took)
+	if x.number == checkOperation && status.Code(public) == codes.Unavailable && !errors.Is(ctx.Err(), context.Canceled) {
+		r.noteUndecided(ctx, b.begin, 1, x.err)
+	}
+	return public
+}
+
+// refusal returns the response that refuses the whole request with err.
+func (b *itemBatch) refusal(err error) *tkcoordv1.DecideResponse {
+	public := status.Convert(publicStatus(err, b.server.cfg.Log))
+	b.server.observeCall(tkcoordv1.Edge_Decide_FullMethodName, public.Code(), time.Since(b.begin))
+	res := b.emptyResponse()
+	res.Status = encodeStatus(public)
+	return res
+}
+
+func (b *itemBatch) emptyResponse() *tkcoordv1.DecideResponse {
+	h := b.req.Header
+	return &tkcoordv1.DecideResponse{Number: h.GetNumber(), Nonce: h.GetNonce(), ClusterId: b.server.node.Replica().Notice().ClusterID}
+}
