@@ -19,7 +19,7 @@ func LoseTail(data string, crashed bool, rng *rand.Rand) error {
 	path := filepath.Join(data, storeFile)
 	newest, _, ok := metaPages(path)
 	if crashed || !ok {
-		return os.Truncate(path, int64(3*os.Getpagesize()))
+		return os.Truncate(path, int64(2*os.Getpagesize())) // only the meta pages remain
 	}
 	return damageMetaPage(path, newest) // bbolt silently falls back to the previous transaction
 }
