@@ -45,41 +45,53 @@ func (o Options) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Run runs the test and reports whether the cluster passed. It returns an error if it could not
-// run the test. When it returns, also because ctx has ended, the nodes and their control groups
-// are gone.
-func Run(ctx context.Context, o Options) (passed bool, err error) {
+// DefaultOptions returns the options of the gate's run. The caller must set Binary, Dir and Out.
+func DefaultOptions() Options { return Options{Share: 0.06, Duration: 9 * time.Second} }
+
+// A Summary is the outcome of a run.
+type Summary struct {
+	// Passed is true if the cluster withstood all floods.
+	Passed bool
+	// Capacity is the peak rate of unary strict checks that the throttled cluster decided, per second.
+	Capacity float64
+	// Decided is the number of calls that were decided per second during each flood, by its name.
+	Decided map[string]float64
+}
+
+// Run runs the test. It returns an error only if it could not do so. When it returns, also because
+// ctx has ended, the nodes and their control groups are gone.
+func Run(ctx context.Context, o Options) (_ Summary, err error) {
 	c, err := startCluster(ctx, o)
 	if err != nil {
-		return false, err
+		return Summary{}, err
 	}
 	defer func() { err = errors.Join(err, c.close()) }()
 	r := &run{Options: o, cluster: c}
 	r.flooder, err = c.connect(ctx, flooderName, floodConnections)
 	if err != nil {
-		return false, err
+		return Summary{}, err
 	}
 	c.throttle(o.Share)
 	fmt.Fprintf(o.Out, "three nodes with mutual TLS, each held to %.0f%% of a core by %s\n", 100*o.Share, c.throttleMethod())
 	if err := r.measureCapacity(ctx); err != nil {
-		return false, err
+		return Summary{}, err
 	}
-	passed = true
+	s := Summary{Passed: true, Capacity: r.capacity, Decided: map[string]float64{}}
 	for _, f := range floods {
 		if len(o.Only) > 0 && !slices.Contains(o.Only, f.name) {
 			continue
 		}
 		res, err := r.runFlood(ctx, f)
 		if err != nil {
-			return false, fmt.Errorf("flood %s: %w", f.name, err)
+			return Summary{}, fmt.Errorf("flood %s: %w", f.name, err)
 		}
 		res.print(o.Out)
-		passed = passed && len(res.violations()) == 0
+		s.Passed, s.Decided[f.name] = s.Passed && len(res.violations()) == 0, res.load.decisionRate()
 		if !res.recovered {
 			break // The next flood would not start from a healthy cluster.
 		}
 	}
-	return passed, nil
+	return s, nil
 }
 
 // A run is the state that the phases share.

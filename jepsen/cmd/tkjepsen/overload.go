@@ -6,15 +6,15 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
+
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/overload"
 )
 
 func newOverloadCommand() *cobra.Command {
-	var o overload.Options
+	o := overload.DefaultOptions()
 	c := &cobra.Command{
 		Use:   "overload",
 		Short: "Flood a cluster with strict checks, and check that other callers are not harmed",
@@ -46,8 +46,8 @@ root, and otherwise with SIGSTOP and SIGCONT.`,
 		},
 	}
 	f := c.Flags()
-	f.Float64Var(&o.Share, "share", 0.06, "`part` of one core that each node may use")
-	f.DurationVar(&o.Duration, "time", 9*time.Second, "how long each flood lasts")
+	f.Float64Var(&o.Share, "share", o.Share, "`part` of one core that each node may use")
+	f.DurationVar(&o.Duration, "time", o.Duration, "how long each flood lasts")
 	f.StringSliceVar(&o.Only, "only", nil, "`floods` to run: "+strings.Join(overload.Floods(), ", ")+" (default: all)")
 	f.BoolVar(&o.Signals, "signals", false, "throttle the nodes with signals even if control groups are available")
 	f.StringVar(&o.Binary, "tkcoord", "", "`path` of the tkcoord program to test; by default it is built from this repository")
@@ -61,8 +61,8 @@ func runOverload(cmd *cobra.Command, o overload.Options) error {
 			return err
 		}
 	}
-	passed, err := overload.Run(cmd.Context(), o)
-	if err == nil && !passed {
+	summary, err := overload.Run(cmd.Context(), o)
+	if err == nil && !summary.Passed {
 		return errFound
 	}
 	return err
