@@ -5,13 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
-	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/jepsen/host"
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
 // A baseline is another program that the same run measures: as many processes as there are
@@ -47,7 +46,7 @@ func (rawBytes) Unmarshal(b []byte, v any) error {
 	return nil
 }
 
-func (y *baseline) dial(address string) (*grpc.ClientConn, error) {
+func dial(address string) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()))
 }
 
@@ -56,7 +55,7 @@ func (y *baseline) waitReady(ctx context.Context, call func(context.Context, *gr
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for _, address := range y.clients {
-		conn, err := y.dial(address)
+		conn, err := dial(address)
 		if err != nil {
 			return err
 		}
@@ -83,42 +82,18 @@ func (y *baseline) waitReady(ctx context.Context, call func(context.Context, *gr
 func (y *baseline) load(
 	ctx context.Context, callers int, d time.Duration, call func(ctx context.Context, c *grpc.ClientConn, caller, n int) error,
 ) (sample, error) {
-	var s sample
-	var mu sync.Mutex
 	var conns []*grpc.ClientConn
 	for _, a := range y.clients {
-		c, err := y.dial(a)
+		c, err := dial(a)
 		if err != nil {
-			return s, err
+			return sample{}, err
 		}
 		defer c.Close()
 		conns = append(conns, c)
 	}
-	begin, cpu := time.Now(), y.cpu()
-	end := begin.Add(d)
-	g, ctx := errgroup.WithContext(ctx)
-	for i := range callers {
-		g.Go(func() error {
-			var took []time.Duration
-			for t, n := time.Now(), 0; t.Before(end); n++ {
-				if err := call(ctx, conns[i%len(conns)], i, n); err != nil {
-					return err
-				}
-				now := time.Now()
-				took = append(took, now.Sub(t))
-				t = now
-			}
-			mu.Lock()
-			defer mu.Unlock()
-			s.latencies = append(s.latencies, took...)
-			return nil
-		})
-	}
-	if err := g.Wait(); err != nil {
-		return s, err
-	}
-	s.ops, s.took, s.cpu = len(s.latencies), time.Since(begin), y.cpu()-cpu
-	return s, nil
+	return closedLoop(ctx, callers, d, y.cpu, func(ctx context.Context, caller, n int) error {
+		return call(ctx, conns[caller%len(conns)], caller, n)
+	})
 }
 
 func (y *baseline) cpu() (sum time.Duration) {

@@ -1,8 +1,9 @@
 // Package bench benchmarks a cluster of real node processes. It measures the throughput of grants,
 // exchanges and ThrottleKit checks, the admissions of edges, concurrency limits, the cost of many
-// lease holders, the latency during snapshots and digests of a large state, failover times, and
-// spurious elections on a busy machine. If etcd or Gubernator is installed, it measures them too,
-// for comparison.
+// lease holders, the latency during snapshots and digests of a large state, failover times,
+// spurious elections on a busy machine, the processor time of an idle cluster, and the rate of
+// decisions under overload. If etcd, Gubernator or Redis is installed, it measures them too, for
+// comparison.
 //
 // Systems that are compared take turns within one run, because machines differ and the speed of a
 // shared machine changes from minute to minute.
@@ -16,6 +17,7 @@ import (
 	"fmt"
 	"io"
 	"runtime"
+	"slices"
 	"time"
 )
 
@@ -32,7 +34,11 @@ type Config struct {
 	Etcd     string        // path of the etcd program, "" leaves it out
 	// Gubernator is the path of that program, "" leaves it out.
 	Gubernator string
-	Progress   io.Writer
+	// Redis is the path of redis-server or valkey-server, "" leaves it out.
+	Redis string
+	// Against is the path of another tkcoord program with which the latency of checks is compared, or "".
+	Against  string
+	Progress io.Writer
 }
 
 // A Row is one line of the report.
@@ -47,6 +53,21 @@ type Row struct {
 	Samples int     `json:"samples,omitempty"`
 }
 
+// A Ratio compares two results of one run. If they were measured in several rounds, Value is the
+// median of the ratios within each round, and Min and Max are their range.
+type Ratio struct {
+	Name  string  `json:"name"`
+	Value float64 `json:"value"`
+	Min   float64 `json:"min"`
+	Max   float64 `json:"max"`
+}
+
+// newRatio summarizes the ratios of one or more rounds.
+func newRatio(name string, rounds ...float64) Ratio {
+	slices.Sort(rounds)
+	return Ratio{Name: name, Value: rounds[len(rounds)/2], Min: rounds[0], Max: rounds[len(rounds)-1]}
+}
+
 // A Report holds the results of a benchmark run.
 type Report struct {
 	When     time.Time `json:"when"`
@@ -55,13 +76,15 @@ type Report struct {
 	Nodes    int       `json:"nodes"`
 	Duration string    `json:"duration"`
 	Rows     []Row     `json:"rows"`
+	Ratios   []Ratio   `json:"ratios,omitempty"`
 	// What was asked for and could not be measured, with the reason.
 	Skipped []string `json:"skipped,omitempty"`
 }
 
 // Measurements in the order in which they run.
 var Measurements = []string{
-	"grants", "exchanges", "checks", "checkmany", "leased", "etcd", "edges", "guards", "holders", "freeze", "failover", "busy",
+	"grants", "exchanges", "checkmany", "leased", "etcd", "checks", "idle", "overload",
+	"edges", "guards", "holders", "freeze", "failover", "busy",
 }
 
 // Run makes the measurements. The report is complete as far as it got when an
@@ -72,8 +95,17 @@ func Run(ctx context.Context, c Config) (*Report, error) {
 		Go: runtime.Version(), Nodes: c.Nodes, Duration: c.Duration.String(),
 	}
 	var err error
-	if c.wants("grants") || c.wants("exchanges") || c.wants("etcd") || c.wants("checks") || c.wants("checkmany") || c.wants("leased") {
+	if c.wants("grants") || c.wants("exchanges") || c.wants("etcd") || c.wants("checkmany") || c.wants("leased") {
 		err = c.throughput(ctx, r)
+	}
+	if err == nil && c.wants("checks") {
+		err = c.strictChecks(ctx, r)
+	}
+	if err == nil && c.wants("idle") {
+		err = c.idle(ctx, r)
+	}
+	if err == nil && c.wants("overload") {
+		err = c.overload(ctx, r)
 	}
 	if err == nil && c.wants("edges") {
 		err = c.edges(ctx, r)
@@ -122,20 +154,27 @@ const (
 	measuredWindow = time.Hour
 )
 
+// The reasons for which another program is skipped.
+const (
+	noEtcd       = "etcd: no etcd program found (Debian's package is etcd-server)"
+	noGubernator = "Gubernator: no gubernator program found"
+	noRedis      = "Redis: no redis-server or valkey-server program found (Debian's package is redis-server)"
+)
+
 // Loads of checks, by the name of the measurement.
 var checkings = []struct {
 	name string
 	checkLoad
 	row, unit, note string
 }{
-	{"checks", checkLoad{strictPolicy, checkCallers, 1, strictKeys, 1}, "strict checks", "checks/s", "gcra, callers at all nodes"},
 	{"checkmany", checkLoad{strictPolicy, batchCallers, keysPerBatch, strictKeys, 1}, "strict checks in batches", "keys/s",
 		"gcra, CheckMany of 100 keys, callers at all nodes"},
 	{"leased", checkLoad{leasedPolicy, checkCallers, 1, leasedKeys, leasedKeys}, "leased checks", "checks/s",
 		"twoTier, 200 keys, batch 10000, callers at all nodes"},
 }
 
-// throughput compares grants, exchanges and checks with etcd's puts, round by round.
+// throughput compares grants, exchanges and checks with etcd's puts, round by round. A call with
+// many budgets or keys is compared with a transaction of as many puts.
 func (c *Config) throughput(ctx context.Context, r *Report) error {
 	cl, err := startCluster(ctx, c, "throughput")
 	if err != nil {
@@ -145,7 +184,7 @@ func (c *Config) throughput(ctx context.Context, r *Report) error {
 	var etcd *etcdCluster
 	if c.wants("etcd") {
 		if c.Etcd == "" {
-			r.Skipped = append(r.Skipped, "etcd: no etcd program found (Debian's package is etcd-server)")
+			r.Skipped = append(r.Skipped, noEtcd)
 		} else {
 			etcd, err = startEtcd(ctx, c)
 			if err != nil {
@@ -155,7 +194,7 @@ func (c *Config) throughput(ctx context.Context, r *Report) error {
 			}
 		}
 	}
-	var grants, singles, puts []sample
+	var grants, singles, puts, transactions []sample
 	checked := make([][]sample, len(checkings))
 	for round := range c.Rounds {
 		c.logf("round %d of %d", round+1, c.Rounds)
@@ -189,29 +228,37 @@ func (c *Config) throughput(ctx context.Context, r *Report) error {
 				return fmt.Errorf("etcd: %w", err)
 			}
 			puts = append(puts, s)
+			s, err = etcd.transactions(ctx, grantCallers, grantBudgets, c.Duration)
+			if err != nil {
+				return fmt.Errorf("etcd: %w", err)
+			}
+			transactions = append(transactions, s)
 		}
 	}
-	put := 0.0
+	etcdRate := map[int]float64{} // calls per second, by the number of puts in a call
 	if len(puts) > 0 {
-		m := middle(puts)
-		put = m.rate()
-		r.Rows = append(r.Rows, m.row("etcd durable puts", "puts/s", 1, fmt.Sprintf("%d callers, one put per grant", etcdCallers)))
+		one, many := middle(puts), middle(transactions)
+		etcdRate[1], etcdRate[grantBudgets] = one.rate(), many.rate()
+		r.Rows = append(r.Rows,
+			one.row("etcd durable puts", "puts/s", 1, fmt.Sprintf("%d callers, one put per call", etcdCallers)),
+			many.row("etcd durable puts in transactions", "puts/s", grantBudgets,
+				fmt.Sprintf("%d callers, %d puts per transaction", grantCallers, grantBudgets)))
 	}
 	if len(grants) > 0 {
 		m := middle(grants)
 		r.Rows = append(r.Rows, m.row("budget grants", "grants/s", grantBudgets,
-			fmt.Sprintf("%d callers, %d budgets per exchange%s", grantCallers, grantBudgets, ratio(m.rate()*grantBudgets, put))))
+			fmt.Sprintf("%d callers, %d budgets per exchange%s", grantCallers, grantBudgets, ratio(m.rate(), etcdRate[grantBudgets]))))
 	}
 	if len(singles) > 0 {
 		m := middle(singles)
 		r.Rows = append(r.Rows, m.row("single-budget exchanges", "exchanges/s", 1,
-			fmt.Sprintf("%d callers%s", singleCallers, ratio(m.rate(), put))))
+			fmt.Sprintf("%d callers%s", singleCallers, ratio(m.rate(), etcdRate[1]))))
 	}
 	for i, m := range checkings {
 		if len(checked[i]) > 0 {
 			s := middle(checked[i])
 			r.Rows = append(r.Rows,
-				s.row(m.row, m.unit, m.keys, fmt.Sprintf("%d callers, %s%s", m.callers, m.note, ratio(s.rate()*float64(m.keys), put))))
+				s.row(m.row, m.unit, m.keys, fmt.Sprintf("%d callers, %s%s", m.callers, m.note, ratio(s.rate(), etcdRate[m.keys]))))
 		}
 	}
 	return nil

@@ -4,32 +4,35 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 )
 
-// Policies of the checks, with limits that are not reached, and their callers as
-// the published targets have them.
+// The policies of the checks, and their callers. The limits are never reached, so that no check is
+// answered from a cache of denials. A measurement fails if a check is denied.
 const (
-	strictPolicy  = "strict"
-	leasedPolicy  = "leased"
-	checkCallers  = 64
-	batchCallers  = 16
-	keysPerBatch  = 100
-	strictKeys    = checkCallers * keysPerCaller
-	leasedKeys    = 200
-	checkPolicies = `  strict: { strategy: gcra, limit: 1000000000, period: 1s, burst: 1000000000 }
-  leased:
+	strictPolicy = "strict"
+	strictLimit  = 10_000_000
+	strictPeriod = 365 * 24 * time.Hour // so long that a key's state outlives the gap between its checks
+	strictKeys   = 10_000
+	leasedPolicy = "leased"
+	leasedKeys   = 200
+	checkCallers = 64
+	batchCallers = 16
+	keysPerBatch = 100
+)
+
+var checkPolicies = fmt.Sprintf(`  %s: { strategy: gcra, limit: %d, period: %d }
+  %s:
     strategy: fixedWindow
     limit: 9007199254740991
     period: 3600000
     twoTier: { batch: 10000, windowCoupled: true }
-`
-)
+`, strictPolicy, strictLimit, strictPeriod.Milliseconds(), leasedPolicy)
 
 // A checkLoad is a set of closed-loop callers that send checks. The callers are spread over all
 // nodes, and each uses one node. Every check is allowed.
@@ -43,84 +46,62 @@ type checkLoad struct {
 
 var errDenied = errors.New("a check was denied")
 
-// checks measures a load of checks.
-func (cl *cluster) checks(ctx context.Context, l checkLoad, duration time.Duration) (sample, error) {
-	var clients []throttlekitv1.RateLimiterClient
-	for i := range l.callers {
-		if i >= connsPerNode*len(cl.Nodes) { // share a connection
-			clients = append(clients, clients[i-connsPerNode*len(cl.Nodes)])
-			continue
-		}
-		address := cl.Nodes[i%len(cl.Nodes)].GRPC
-		conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-		if err != nil {
-			return sample{}, err
-		}
-		defer conn.Close()
-		clients = append(clients, throttlekitv1.NewRateLimiterClient(conn))
-	}
-	called := make([]int, len(clients))
-	err := l.drive(ctx, clients, func(caller int, _ time.Duration) bool { // so that connections, keys and leases are there
-		called[caller]++
-		return called[caller] < l.warm
-	})
-	if err != nil {
-		return sample{}, err
-	}
-	var s sample
-	begin, cpu := time.Now(), cl.cpu()
-	took := make([][]time.Duration, len(clients))
-	err = l.drive(ctx, clients, func(caller int, d time.Duration) bool {
-		took[caller] = append(took[caller], d)
-		return time.Since(begin) < duration
-	})
-	if err != nil {
-		return sample{}, err
-	}
-	for _, t := range took {
-		s.latencies = append(s.latencies, t...)
-	}
-	s.ops, s.took, s.cpu = len(s.latencies), time.Since(begin), cl.cpu()-cpu
-	if s.ops == 0 {
-		return s, errNoSamples
-	}
-	return s, nil
-}
-
 // connsPerNode connections to each node are shared by the callers.
 const connsPerNode = 2
 
-// drive has all callers call until more says that it is enough.
-func (l checkLoad) drive(
-	ctx context.Context, clients []throttlekitv1.RateLimiterClient, more func(caller int, took time.Duration) bool,
-) error {
-	g, ctx := errgroup.WithContext(ctx)
-	for i, c := range clients {
-		g.Go(func() error {
-			for n := i * keysPerCaller; ; n += l.keys {
-				begin := time.Now()
-				if err := l.call(ctx, c, n); transient(err) {
-					time.Sleep(retryPause)
-					continue
-				} else if err != nil {
-					return err
-				}
-				if !more(i, time.Since(begin)) {
-					return nil
-				}
-			}
-		})
+// connect returns clients whose connections go to the addresses in turn, and a function that closes them.
+func connect(addresses []string) (clients []throttlekitv1.RateLimiterClient, closeAll func(), err error) {
+	var conns []*grpc.ClientConn
+	closeAll = func() {
+		for _, conn := range conns {
+			_ = conn.Close() // No call is in flight.
+		}
 	}
-	return g.Wait()
+	for _, address := range slices.Repeat(addresses, connsPerNode) {
+		conn, err := dial(address)
+		if err != nil {
+			closeAll()
+			return nil, nil, err
+		}
+		conns, clients = append(conns, conn), append(clients, throttlekitv1.NewRateLimiterClient(conn))
+	}
+	return clients, closeAll, nil
+}
+
+// checks measures a load of checks.
+func (cl *cluster) checks(ctx context.Context, l checkLoad, duration time.Duration) (sample, error) {
+	clients, closeAll, err := connect(cl.Addresses())
+	if err != nil {
+		return sample{}, err
+	}
+	defer closeAll()
+	call := func(ctx context.Context, caller, n int) error {
+		return l.call(ctx, clients[caller%len(clients)], caller*keysPerCaller+n*l.keys)
+	}
+	// The first calls create the connections, keys and leases.
+	if _, err := closedLoop(ctx, l.callers, 0, cl.cpu, func(ctx context.Context, caller, _ int) (err error) {
+		for n := 0; n < l.warm && err == nil; n++ {
+			err = call(ctx, caller, n)
+		}
+		return err
+	}); err != nil {
+		return sample{}, err
+	}
+	return closedLoop(ctx, l.callers, duration, cl.cpu, call)
+}
+
+// checkKey sends one Check, which must be allowed.
+func checkKey(ctx context.Context, c throttlekitv1.RateLimiterClient, policy, key string) error {
+	res, err := c.Check(ctx, &throttlekitv1.CheckRequest{Policy: policy, Key: key})
+	if err == nil && !res.Decision.Allowed {
+		return errDenied
+	}
+	return err
 }
 
 func (l checkLoad) call(ctx context.Context, c throttlekitv1.RateLimiterClient, n int) error {
 	if l.keys == 1 {
-		res, err := c.Check(ctx, &throttlekitv1.CheckRequest{Policy: l.policy, Key: l.key(n)})
-		if err == nil && !res.Decision.Allowed {
-			return errDenied
-		}
-		return err
+		return checkKey(ctx, c, l.policy, l.key(n))
 	}
 	req := &throttlekitv1.CheckManyRequest{Policy: l.policy}
 	for i := range l.keys {

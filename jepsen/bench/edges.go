@@ -59,7 +59,7 @@ func (c *Config) edges(ctx context.Context, r *Report) error {
 	defer cl.stop()
 	var g *gubernator
 	if c.Gubernator == "" {
-		r.Skipped = append(r.Skipped, "Gubernator: no gubernator program found")
+		r.Skipped = append(r.Skipped, noGubernator)
 	} else {
 		g, err = startGubernator(ctx, c)
 		if err != nil {

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"slices"
 	"text/tabwriter"
 )
 
@@ -13,10 +14,19 @@ func (r *Report) WriteTable(w io.Writer) error {
 	t := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(t, "measurement\tresult\tunit\tp50 ms\tp99 ms\tserver CPU us\tnote")
 	for _, row := range r.Rows {
-		fmt.Fprintf(t, "%s\t%.0f\t%s\t%.1f\t%.1f\t%.1f\t%s\n", row.Name, row.Value, row.Unit, row.P50, row.P99, row.CPU, row.Note)
+		fmt.Fprintf(t, "%s\t%.0f\t%s\t%.2f\t%.1f\t%.1f\t%s\n", row.Name, row.Value, row.Unit, row.P50, row.P99, row.CPU, row.Note)
 	}
-	for _, s := range r.Skipped {
-		fmt.Fprintf(t, "skipped\t\t\t\t\t\t%s\n", s)
+	if len(r.Ratios) > 0 {
+		fmt.Fprintln(t, "\nratio\tmedian\trange of the rounds")
+	}
+	for _, ratio := range r.Ratios {
+		fmt.Fprintf(t, "%s\t%.2f\t%.2f to %.2f\n", ratio.Name, ratio.Value, ratio.Min, ratio.Max)
+	}
+	if len(r.Skipped) > 0 {
+		fmt.Fprintln(t)
+	}
+	for _, s := range slices.Compact(slices.Sorted(slices.Values(r.Skipped))) {
+		fmt.Fprintf(t, "skipped %s\n", s)
 	}
 	return t.Flush()
 }

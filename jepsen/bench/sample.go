@@ -2,8 +2,11 @@ package bench
 
 import (
 	"cmp"
+	"context"
 	"slices"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 )
 
 // A sample is one measurement of a load.
@@ -13,6 +16,38 @@ type sample struct {
 	latencies []time.Duration
 	cpu       time.Duration // of the server processes
 }
+
+// closedLoop measures callers that each make their next call as soon as the previous one has
+// returned. Every caller makes at least one call. call receives the number of the caller and the
+// number of its call, and cpu returns the processor time that the servers have used so far.
+func closedLoop(
+	ctx context.Context, callers int, d time.Duration, cpu func() time.Duration, call func(ctx context.Context, caller, n int) error,
+) (sample, error) {
+	latencies := make([][]time.Duration, callers)
+	begin, cpuBefore := time.Now(), cpu()
+	g, ctx := errgroup.WithContext(ctx)
+	for caller := range callers {
+		g.Go(func() error {
+			for sent, n := time.Now(), 0; n == 0 || sent.Sub(begin) < d; n++ {
+				if err := call(ctx, caller, n); err != nil {
+					return err
+				}
+				now := time.Now()
+				latencies[caller], sent = append(latencies[caller], now.Sub(sent)), now
+			}
+			return nil
+		})
+	}
+	if err := g.Wait(); err != nil {
+		return sample{}, err
+	}
+	s := sample{took: time.Since(begin), cpu: cpu() - cpuBefore, latencies: slices.Concat(latencies...)}
+	s.ops = len(s.latencies)
+	return s, nil
+}
+
+// medianLatency is in milliseconds.
+func (s *sample) medianLatency() float64 { return ms(quantile(s.latencies, 0.5)) }
 
 func (s *sample) rate() float64 { return float64(s.ops) / s.took.Seconds() }
 
@@ -25,7 +60,7 @@ func (s *sample) cpuPerOp() float64 {
 func (s *sample) row(name, unit string, per int, note string) Row {
 	return Row{
 		Name: name, Value: s.rate() * float64(per), Unit: unit, Note: note, Samples: s.ops,
-		P50: ms(quantile(s.latencies, 0.50)), P99: ms(quantile(s.latencies, 0.99)),
+		P50: s.medianLatency(), P99: ms(quantile(s.latencies, 0.99)),
 		CPU: s.cpuPerOp() / float64(per),
 	}
 }

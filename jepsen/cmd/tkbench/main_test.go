@@ -34,7 +34,8 @@ func TestDocumentedCommands(t *testing.T) {
 			texts = append(texts, string(text))
 		}
 	}
-	matches := commandLine.FindAllStringSubmatch(strings.Join(texts, "\n"), -1)
+	text := strings.ReplaceAll(strings.Join(texts, "\n"), "\\\n", "") // A backslash continues a line.
+	matches := commandLine.FindAllStringSubmatch(text, -1)
 	if len(matches) == 0 {
 		t.Fatal("found no command lines")
 	}
@@ -74,7 +75,7 @@ func TestRun(t *testing.T) {
 	root := newRootCommand()
 	root.SetOut(&stdout)
 	root.SetErr(t.Output())
-	root.SetArgs(strings.Fields("run --only checks --duration 100ms --rounds 1"))
+	root.SetArgs(strings.Fields("run --only checks --duration 100ms --rounds 1 --gubernator off --redis off"))
 	if err := root.ExecuteContext(t.Context()); err != nil {
 		t.Fatal(err)
 	}

@@ -23,34 +23,45 @@ type runOptions struct {
 	json       string
 	etcd       string
 	gubernator string
+	redis      string
 }
 
 func newRunCommand() *cobra.Command {
 	o := runOptions{
-		etcd: "auto", gubernator: "auto",
+		etcd: "auto", gubernator: "auto", redis: "auto",
 		cfg: bench.Config{Nodes: 3, Duration: 5 * time.Second, Rounds: 3, Kills: 50, Holders: 100_000},
 	}
 	cmd := &cobra.Command{
 		Use:   "run",
 		Short: "Measure a cluster of real node processes on this machine",
 		Args:  cobra.NoArgs,
-		Long: `Starts a cluster of node processes on loopback with data in a temporary
-directory, puts load on it and prints a table: budget grants with 100 budgets per
-exchange, single-budget exchanges, checks of the public contract one by one, in
-batches of 100 keys and of a leased policy, what edges admit for each second that the
-nodes compute, what shares of a concurrency limit cost and how fast they move,
-exchanges with few and with many known holders, exchanges while
-snapshots and digests of a million budgets are taken, the time until something new is
-granted after the leader is killed, and how often the leader changes for no reason
-while all processors are busy.
-Where etcd is installed, as many etcd processes do one durable put per grant, and
-where Gubernator is, as many of its processes decide the requests of the edges, in
-turns in the same run. Compare the ratios: machines differ.
+		Long: `Starts clusters of node processes on loopback with data in a temporary
+directory, puts load on them and prints a table. The measurements are:
+
+  grants     budget grants, with 100 budgets in each exchange
+  exchanges  exchanges with one budget
+  checkmany  strict checks in batches of 100 keys
+  leased     checks of a policy that the nodes lease
+  etcd       durable puts of etcd, as a comparison for the four above
+  checks     strict checks through the SDK and as unary calls, from 64 callers and
+             from one, beside Gubernator and beside Redis in memory and durable
+  idle       the processor time of an idle cluster, beside etcd
+  overload   decisions at three times the capacity of three throttled nodes
+  edges      what edges admit for each second that the nodes compute, beside Gubernator
+  guards     what shares of a concurrency limit cost, and how fast they move
+  holders    exchanges with few and with many known holders
+  freeze     exchanges during snapshots and digests of a million budgets
+  failover   the time until something new is granted after the leader fails
+  busy       how often the leader changes while all processors are busy
+
+Other programs are measured if they are installed, in turns in the same run.
+Compare the ratios: machines differ.
 
 Every grant is replicated and synced. No other machine is involved.`,
 		Example: `  tkbench run
   tkbench run --only grants,exchanges,etcd --duration 10s --json bench.json
-  tkbench run --only checks,checkmany,leased
+  tkbench run --only checks,idle,overload --duration 2s --rounds 7
+  tkbench run --only checks --against ./tkcoord-before
   tkbench run --only edges --gubernator ~/go/bin/gubernator
   tkbench run --only freeze
   tkbench run --only failover --kills 10
@@ -70,6 +81,8 @@ Every grant is replicated and synced. No other machine is involved.`,
 	f.StringVar(&o.cfg.Binary, "tkcoord", "", "`path` of the tkcoord program to measure; by default it is built from this repository")
 	f.StringVar(&o.etcd, "etcd", o.etcd, "`path` of the etcd program; auto looks for it, off leaves it out")
 	f.StringVar(&o.gubernator, "gubernator", o.gubernator, "`path` of the gubernator program; auto looks for it, off leaves it out")
+	f.StringVar(&o.redis, "redis", o.redis, "`path` of redis-server or valkey-server; auto looks for them, off leaves them out")
+	f.StringVar(&o.cfg.Against, "against", "", "`path` of another tkcoord program with which to compare the latency of one caller's checks")
 	f.StringVar(&o.json, "json", "", "`file` to write the report to as JSON")
 	return cmd
 }
@@ -94,11 +107,15 @@ func (o *runOptions) validate() error {
 }
 
 func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err error) {
-	o.cfg.Etcd, err = findProgram("etcd", o.etcd)
+	o.cfg.Etcd, err = findProgram("etcd", o.etcd, "etcd")
 	if err != nil {
 		return err
 	}
-	o.cfg.Gubernator, err = findProgram("gubernator", o.gubernator)
+	o.cfg.Gubernator, err = findProgram("gubernator", o.gubernator, "gubernator")
+	if err != nil {
+		return err
+	}
+	o.cfg.Redis, err = findProgram("redis", o.redis, "redis-server", "valkey-server")
 	if err != nil {
 		return err
 	}
@@ -136,22 +153,23 @@ func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err err
 	return report.WriteTable(stdout)
 }
 
-// findProgram returns the path of a program, "" if it is left out or, with auto, not
-// installed.
-func findProgram(name, path string) (string, error) {
+// findProgram returns the path of the program that a flag selects, or "" if the flag leaves it out.
+// With auto, it returns the first of the given names that is installed, or "" if none is.
+func findProgram(flag, path string, names ...string) (string, error) {
 	switch path {
 	case "off":
 		return "", nil
 	case "auto":
-		found, err := exec.LookPath(name)
-		if err != nil {
-			return "", nil
+		for _, name := range names {
+			if found, err := exec.LookPath(name); err == nil {
+				return found, nil
+			}
 		}
-		return found, nil
+		return "", nil
 	}
 	found, err := exec.LookPath(path)
 	if err != nil {
-		return "", fmt.Errorf("--%s: %w", name, err)
+		return "", fmt.Errorf("--%s: %w", flag, err)
 	}
 	return found, nil
 }
