@@ -22,7 +22,7 @@ func (m *Meter) debitFromBlock(ctx context.Context, name string, n int64) (d Dec
 	if left, ok := k.spend(at, n); ok {
 		return k.decision(at, true, FromCredits, left), true, nil
 	}
-	if e.unreachable.Load() {
+	if e.unreachable.Load() || e.rejection.Load() != nil {
 		k.enqueue()          // Keep the loop retrying, so that it notices when the cluster is reachable again.
 		return d, false, nil // Keep the block, which may still serve smaller debits.
 	}

@@ -106,8 +106,8 @@ const recheckDelay = time.Millisecond
 var errWaitTimeout = fmt.Errorf("%w within Config.UnavailableAfter", ErrUnavailable)
 
 // cachedDecision decides a request for which the key has too few credits, if that is possible
-// without contacting the cluster: the edge has stopped, the cluster is unreachable, a denial or an
-// error is cached, or n exceeds the policy's whole limit. known is false if none of these applies.
+// without contacting the cluster: the edge has stopped, the cluster is unreachable or rejects it, a
+// denial or an error is cached, or n exceeds the policy's whole limit. known is false if none of these applies.
 // from is FromExchange if this check has already waited for a response, and FromCredits if not.
 func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, known bool, err error) {
 	if err := k.edge.stopped(); err != nil {
@@ -124,6 +124,10 @@ func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, 
 			return k.denial(at, n, FromRefusal), true, nil
 		}
 		d, err := k.errorDecision(*k.edge.unreachableErr.Load())
+		return d, true, err
+	}
+	if rejection := k.edge.rejection.Load(); rejection != nil && !k.limiter.strict.Load() {
+		d, err := k.errorDecision(*rejection)
 		return d, true, err
 	}
 	status, cached := k.status.Load(), int64(at) < k.denyCachedUntil.Load()

@@ -147,6 +147,8 @@ type Config struct {
 	// exchange replaces the connections to Addresses in the edges that run inside a node. It is set
 	// through hooks.WithExchange.
 	exchange edgehook.ExchangeFunc
+	// divideKeys is set through hooks.DivideKeys.
+	divideKeys bool
 }
 
 // DefaultConfig returns a configuration with default values and a unique EdgeID. The caller must

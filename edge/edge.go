@@ -38,6 +38,9 @@ type Edge struct {
 	unreachable atomic.Bool
 	// unreachableErr is the error that callers get while unreachable is true.
 	unreachableErr atomic.Pointer[error]
+	// rejection is the error that callers without credits get while the cluster rejects the edge's
+	// exchanges as a whole, and nil otherwise. It does not wrap ErrUnavailable.
+	rejection atomic.Pointer[error]
 	// stopErr is set when the edge shuts down, and is the error that callers get from then on.
 	stopErr atomic.Pointer[error]
 	// tickets has one ticket for each caller that waits for permits or holds them.

@@ -7,8 +7,8 @@ import "errors"
 var (
 	// ErrUnavailable means that the request needed the cluster and got no usable response: attempts
 	// have been failing or timing out for Config.UnavailableAfter, or the cluster is a region that
-	// is cut off from its parent. An exchange that the cluster rejects as a whole counts as a
-	// failed attempt. At a limiter or meter, the fail policy decided the request. A guard or
+	// is cut off from its parent. A rejection for a bound or a permission is not an outage; see
+	// ErrExhausted and ErrRefused. At a limiter or meter, the fail policy decided the request. A guard or
 	// semaphore that returns this error has granted nothing.
 	ErrUnavailable = errors.New("the cluster is unreachable and the edge has no credits")
 	// ErrOtherCluster means that the response came from a different cluster than the one this edge

@@ -4,6 +4,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // The number of keys is bounded, but a key that was granted credits must be kept until its window
@@ -34,7 +35,7 @@ func (e *Edge) addKey(l *Limiter, name string) (*Key, error) {
 	if k := l.keys.find(name); k != nil {
 		return k, nil
 	}
-	if e.keyCount >= e.cfg.MaxKeys && !e.evict(l) {
+	if !e.makeRoom(l) {
 		e.tooManyKeys++
 		e.queue.signal() // Wake the loop, so that probeStaleKeys can make keys evictable.
 		return nil, fmt.Errorf("%d keys are in use: %w", e.cfg.MaxKeys, ErrTooManyKeys)
@@ -44,6 +45,16 @@ func (e *Edge) addKey(l *Limiter, name string) (*Key, error) {
 	l.keys.add(k)
 	e.keyCount++
 	return k, nil
+}
+
+// makeRoom reports whether l may add a key, and evicts one if that is necessary.
+func (e *Edge) makeRoom(l *Limiter) bool {
+	free := e.cfg.MaxKeys - e.keyCount
+	if e.cfg.divideKeys && l.keys.live > 0 && bound.Room(l.keys.live, free) == 0 {
+		budget := evictScan
+		return e.evictFrom(l, &budget)
+	}
+	return free > 0 || e.evict(l)
 }
 
 // evict removes one key that is in stateClean, and reports whether it found one. It prefers a key

@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"container/list"
 	"context"
 	"errors"
@@ -165,6 +166,9 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 	case o.isIsolated(now) && o.localLimit() == 0:
 		return *o.edge.unreachableErr.Load()
 	case now >= o.holding.Deadline:
+		if rejection := o.edge.rejection.Load(); rejection != nil {
+			return cmp.Or(o.edge.stopped(), *rejection)
+		}
 		return o.edge.stopped()
 	}
 	return nil

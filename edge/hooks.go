@@ -13,6 +13,11 @@ func (hooks) WithExchange(cfg Config, exchange edgehook.ExchangeFunc) Config {
 	return cfg
 }
 
+func (hooks) DivideKeys(cfg Config) Config {
+	cfg.divideKeys = true
+	return cfg
+}
+
 func (hooks) Refresh(e *Edge) { e.refresh() }
 
 func (hooks) Held(l *Limiter, key string) int64 { return l.heldCredits(key) }

@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
@@ -122,6 +123,9 @@ func (e *Edge) recordSuccess(sent, now clock.Nanos) {
 	if e.unreachable.Swap(false) {
 		e.log.Info("the cluster is reachable again", "attempts", e.consecutiveFailures)
 	}
+	if e.rejection.Swap(nil) != nil {
+		e.log.Info("the cluster accepts this edge again", "attempts", e.consecutiveFailures)
+	}
 	e.consecutiveFailures = 0
 	e.resumePostponed(now)
 }
@@ -162,16 +166,44 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 	}
 	e.consecutiveFailures++
 	e.retryHint = retryHint(err)
+	if why := reason.Of(err); why == reason.Exhausted || why == reason.Forbidden {
+		e.recordRejection(err, now)
+		return
+	}
 	if now-e.failingSince < clock.Nanos(e.cfg.UnavailableAfter) || e.closing {
 		return
 	}
 	e.forceExchange = true // Keep retrying until the cluster responds, even if no caller is waiting.
 	cause := unavailableError(err)
 	e.unreachableErr.Store(&cause)
+	e.rejection.Store(nil)
 	if !e.unreachable.Swap(true) {
 		e.log.Warn("the cluster is unreachable: the fail policy decides requests that have no credits", "fail", e.cfg.Fail, "err", err)
 		e.eachGuardKey(func(o *guardKey) { o.review(now) })
 	}
+	e.failWaiters(cause)
+}
+
+// recordRejection handles an exchange that the cluster rejected as a whole, because the edge's
+// identity has reached its part of a bound or lacks a permission. That is not an outage. If the fail
+// policy applied, a caller could switch its limits off by exhausting its own sessions.
+func (e *Edge) recordRejection(err error, now clock.Nanos) {
+	e.failingSince = now // The cluster has responded, so an outage can begin only from here.
+	if e.closing {
+		return
+	}
+	e.forceExchange = true // Keep retrying until the cluster accepts the edge.
+	cause, _ := classifyError(err)
+	if e.rejection.Swap(&cause) == nil {
+		e.log.Error("the cluster rejects this edge: requests that have no credits are denied", "err", err)
+	}
+	e.unreachable.Store(false)
+	e.eachGuardKey(func(o *guardKey) { o.review(now) })
+	e.failWaiters(cause)
+}
+
+// failWaiters ends all waits for credits with cause. The keys stay queued.
+func (e *Edge) failWaiters(cause error) {
 	e.drainQueue()
 	for _, k := range e.pending {
 		k.wake(cause, math.MaxInt64)

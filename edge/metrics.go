@@ -34,7 +34,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 	held := gauge("tkcoord.edge.held", "{credit}", "Unspent credits that the edge holds, by policy.")
 	exchanges := counter("tkcoord.edge.exchanges", "{exchange}", "Exchanges with the cluster, by whether they succeeded.")
 	keys := gauge("tkcoord.edge.keys", "{key}", "Keys in the table.")
-	unreachable := gauge("tkcoord.edge.cluster_unreachable", "1", "1 while the cluster is unreachable.")
+	unreachable := gauge("tkcoord.edge.cluster_unreachable", "1", "1 while the cluster is unreachable, or rejects the edge.")
 	tooManyKeys := counter("tkcoord.edge.too_many_keys", "{request}", "Requests rejected because the key table was full.")
 	expiresIn := gauge("tkcoord.edge.certificate.expires_in", "s",
 		"Time until this edge's certificate, or that of its issuing authority, expires. Negative after expiry.")

@@ -21,7 +21,8 @@ type Stats struct {
 	// process took over the EdgeID or the cluster was recovered.
 	SessionsEnded uint64
 	// Unreachable is true while the edge treats the cluster as unreachable, so that the fail policy
-	// decides requests without credits.
+	// decides requests without credits. It is also true while the cluster rejects all exchanges of the
+	// edge, in which case those requests are denied.
 	Unreachable bool
 	// RoundTrip is the moving average of the round-trip time of successful exchanges, without the
 	// time for which the leader delayed them on purpose.
@@ -72,7 +73,7 @@ func (e *Edge) Stats() Stats {
 	defer e.tablesMu.Unlock()
 	s := Stats{
 		Exchanges: e.exchanges, LeaseRequests: e.leaseRequests, Failures: e.failures, SessionsEnded: e.sessionsEnded,
-		Unreachable: e.unreachable.Load(), RoundTrip: time.Duration(e.rtt),
+		Unreachable: e.unreachable.Load() || e.rejection.Load() != nil, RoundTrip: time.Duration(e.rtt),
 		Keys: e.keyCount, Evicted: e.evicted, TooManyKeys: e.tooManyKeys, Guards: guards,
 	}
 	for _, l := range e.limiters {

@@ -22,6 +22,10 @@ type EdgeHooks interface {
 	//   - It sends keys unchanged, so they must be in the form that escrow.KeyOf returns.
 	WithExchange(cfg edge.Config, exchange edgehook.ExchangeFunc) edge.Config
 
+	// DivideKeys returns a copy of cfg for an edge that divides cfg.MaxKeys among its policies by the
+	// rule of package bound, because those policies serve different callers.
+	DivideKeys(cfg edge.Config) edge.Config
+
 	// Refresh makes e start an exchange soon, whose response shows whether policies have changed.
 	Refresh(e *edge.Edge)
 

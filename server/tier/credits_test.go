@@ -197,6 +197,19 @@ func TestLateRefill(t *testing.T) {
 	}
 }
 
+// A flood of keys under one policy evicts only keys of that policy.
+func TestEvictionSparesSmallPolicies(t *testing.T) {
+	s, quiet, flood := &newShards(10)[0], &batchPolicy{name: "quiet"}, &batchPolicy{name: "flood"}
+	s.findOrAdd(quiet, "before", 0)
+	for i := range 100 {
+		s.findOrAdd(flood, fmt.Sprint(i), 0)
+	}
+	s.findOrAdd(quiet, "after", 0)
+	if s.find(quiet, "before", 0) == nil || s.find(quiet, "after", 0) == nil || s.find(flood, "99", 0) == nil || len(s.holdings) != 10 {
+		t.Errorf("the shard has %v, want both quiet keys and the newest 8 of the flood", s.holdings)
+	}
+}
+
 // The least recently used key is evicted and loses its credits, unless it has a debit in flight. If
 // no key can be evicted, the check goes through the log.
 func TestEviction(t *testing.T) {

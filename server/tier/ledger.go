@@ -110,7 +110,7 @@ func (t *Tier) openEdge() (*edge.Edge, error) {
 	// With a canceled context Open does not wait for the first exchange. The first check waits for
 	// it instead.
 	cancel()
-	e, err := edge.Open(ready, private.Edge.WithExchange(t.cfg.Edge, t.cfg.Exchange))
+	e, err := edge.Open(ready, private.Edge.DivideKeys(private.Edge.WithExchange(t.cfg.Edge, t.cfg.Exchange)))
 	if err != nil {
 		return nil, err
 	}

@@ -19,22 +19,29 @@ const (
 	minKeysPerShard = 64
 )
 
-// A shard holds a subset of the keys of policies that do not use a ledger, and evicts them in LRU
-// order.
+// A shard holds a subset of the keys of policies that do not use a ledger. When it is full, it evicts
+// the least recently used key of the policy that has the most keys, so that a flood of keys under one
+// policy does not cost the other policies their credits.
 type shard struct {
 	// mu guards the other fields and the shard's holdings.
 	mu       sync.Mutex
 	holdings map[holdingKey]*holding
 	maxKeys  int
 
-	// newest and oldest are the ends of a linked list of the holdings, ordered by their last use.
-	newest, oldest *holding
+	// lists has the holdings of each policy that has any, by the policy's name.
+	lists map[string]*lruList
 
 	// These are the shard's contributions to Stats.Batches, Stats.Refused and Stats.Evicted.
 	batches, refused, evicted uint64
 
 	// closed is true after close. A closed shard adds no holdings, so no new fetch starts.
 	closed bool
+}
+
+// An lruList is a linked list of holdings, ordered by their last use.
+type lruList struct {
+	newest, oldest *holding
+	len            int
 }
 
 type holdingKey struct {
@@ -57,6 +64,7 @@ type holding struct {
 	// removed is true once the holding has been removed from its shard.
 	removed bool
 
+	list         *lruList
 	newer, older *holding
 }
 
@@ -68,6 +76,7 @@ func newShards(maxKeys int) []shard {
 	all := make([]shard, n)
 	for i := range all {
 		all[i].holdings = make(map[holdingKey]*holding)
+		all[i].lists = make(map[string]*lruList)
 		all[i].maxKeys = maxKeys / n
 	}
 	return all
@@ -93,9 +102,9 @@ func (s *shard) find(b *batchPolicy, key string, now clock.Nanos) *holding {
 	if b.coupled && e.credits > 0 && now >= e.windowEndsAt {
 		e.credits = 0
 	}
-	if s.newest != e {
-		s.unlink(e)
-		s.link(e)
+	if e.list.newest != e {
+		e.list.unlink(e)
+		e.list.link(e)
 	}
 	return e
 }
@@ -106,28 +115,50 @@ func (s *shard) findOrAdd(b *batchPolicy, key string, now clock.Nanos) *holding 
 	if e := s.find(b, key, now); e != nil {
 		return e
 	}
-	if s.closed || len(s.holdings) >= s.maxKeys && !s.evict() {
+	if s.closed || len(s.holdings) >= s.maxKeys && !s.evict(s.lists[b.name]) {
 		return nil
 	}
-	e := &holding{holdingKey: holdingKey{b, key}, usedAt: now}
+	if s.lists[b.name] == nil {
+		s.lists[b.name] = new(lruList)
+	}
+	e := &holding{holdingKey: holdingKey{b, key}, usedAt: now, list: s.lists[b.name]}
 	s.holdings[e.holdingKey] = e
-	s.link(e)
+	e.list.link(e)
 	return e
 }
 
 // maxScan bounds how many holdings evict examines.
 const maxScan = 64
 
-// evict removes the least recently used holding and reports whether it found one. It skips holdings
-// with a fetch in flight, because a second fetch could otherwise start for the same key.
-func (s *shard) evict() bool {
-	e := s.oldest
+// longestList returns the list with the most holdings. It prefers own, which may be nil. The shard must
+// not be empty.
+func (s *shard) longestList(own *lruList) *lruList {
+	if own != nil && 2*own.len >= len(s.holdings) {
+		return own
+	}
+	longest := own
+	for _, l := range s.lists {
+		if longest == nil || l.len > longest.len {
+			longest = l
+		}
+	}
+	return longest
+}
+
+// evict removes the least recently used holding of the longest list, and reports whether it found one.
+// own is the list of the policy that needs the room, or nil. evict skips holdings with a fetch in
+// flight, because a second fetch could otherwise start for the same key.
+func (s *shard) evict(own *lruList) bool {
+	e := s.longestList(own).oldest
 	for range maxScan {
 		if e == nil {
 			return false
 		}
 		if e.fetch == nil {
-			s.unlink(e)
+			e.list.unlink(e)
+			if e.list.len == 0 {
+				delete(s.lists, e.policy.name)
+			}
 			delete(s.holdings, e.holdingKey)
 			e.removed = true
 			s.evicted++
@@ -146,32 +177,34 @@ func (s *shard) close() {
 	for _, e := range s.holdings {
 		e.removed = true
 	}
-	s.holdings, s.newest, s.oldest = nil, nil, nil
+	s.holdings, s.lists = nil, nil
 }
 
 // link inserts e into the LRU list as the most recently used holding.
-func (s *shard) link(e *holding) {
-	e.older, e.newer = s.newest, nil
-	if s.newest != nil {
-		s.newest.newer = e
+func (l *lruList) link(e *holding) {
+	e.older, e.newer = l.newest, nil
+	if l.newest != nil {
+		l.newest.newer = e
 	} else {
-		s.oldest = e
+		l.oldest = e
 	}
-	s.newest = e
+	l.newest = e
+	l.len++
 }
 
-func (s *shard) unlink(e *holding) {
+func (l *lruList) unlink(e *holding) {
 	if e.newer != nil {
 		e.newer.older = e.older
 	} else {
-		s.newest = e.older
+		l.newest = e.older
 	}
 	if e.older != nil {
 		e.older.newer = e.newer
 	} else {
-		s.oldest = e.newer
+		l.oldest = e.newer
 	}
 	e.newer, e.older = nil, nil
+	l.len--
 }
 
 func (s *shard) addStats(st *Stats) {
@@ -181,7 +214,7 @@ func (s *shard) addStats(st *Stats) {
 	st.Evicted += s.evicted
 	st.Batches += s.batches
 	st.Refused += s.refused
-	for e := s.newest; e != nil; e = e.older {
+	for _, e := range s.holdings {
 		st.Credits += e.credits
 	}
 }

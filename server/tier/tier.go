@@ -50,7 +50,7 @@ type Config struct {
 	Clock func() clock.Millis
 	// MaxKeys bounds the total number of keys of all policies that do not use a ledger. It must be
 	// in [1, 1<<24]. A key takes about 300 bytes. At the bound, a new key evicts the least recently
-	// used key, whose credits are lost.
+	// used key of the policy with the most keys, and that key's credits are lost.
 	MaxKeys int
 	// BatchTimeout is the timeout of an Authority call that takes a batch. It must be between 1 ms
 	// and 1 minute.

@@ -1,0 +1,104 @@
+package edge
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/grpc/codes"
+)
+
+func failOpen(c *Config) { c.Fail = FailOpen }
+
+// expectRejected checks for longer than Config.UnavailableAfter that e admits nothing, and fails with want.
+func expectRejected(t *testing.T, e *Edge, want error, text string) {
+	t.Helper()
+	g, err := e.Guard("db", GuardOptions{LocalLimit: 5})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 30 {
+		d, err := e.Limiter("p").Check(t.Context(), "k", 1)
+		if d.Allowed || !errors.Is(err, want) || errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), text) {
+			t.Fatalf("Check = %+v, %v; want a denial with %v and %q", d, err, want, text)
+		}
+		if e.Limiter("p").TryAllow("k", 1) {
+			t.Fatal("TryAllow admitted a request")
+		}
+		if _, err := g.Acquire(t.Context(), 1); !errors.Is(err, want) {
+			t.Fatalf("Acquire: %v, want %v", err, want)
+		}
+		time.Sleep(time.Second)
+	}
+}
+
+func rejectionPolicies() []policy.Policy {
+	db := policy.Policy{Name: "db", Kind: policy.Guarded, MaxKeys: 1, Guard: concurrency.DefaultConfig()}
+	return []policy.Policy{perWindow("p", 100, time.Hour), db}
+}
+
+func TestExhaustedSessionsAreNoOutage(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		setSessions := func(n int) {
+			if err := b.Commit(fsm.SetBounds{Limits: []fsm.Limit{{Bound: "sessions", Value: n}}}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		setSessions(1)
+		b.check(b.edge().Limiter("p"), "other", 1)
+		e := b.edge(failOpen)
+		expectRejected(t, e, ErrExhausted, "--max-sessions")
+		setSessions(10)
+		time.Sleep(2 * maxBackoff)
+		if d := b.check(e.Limiter("p"), "k", 1); !d.Allowed || d.Source == FromFail {
+			t.Errorf("after the bound was raised: %+v", d)
+		}
+	}, rejectionPolicies()...)
+}
+
+func TestMissingPermissionIsNoOutage(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		forbidden := wire.Error(codes.PermissionDenied, "Exchange needs the role edge", reason.Forbidden, nil)
+		b.SetFailure(forbidden)
+		e := b.edge(failOpen)
+		expectRejected(t, e, ErrRefused, "needs the role")
+
+		// A real outage still applies the fail policy, and a rejection ends that again.
+		b.SetFailure(errLost)
+		time.Sleep(e.cfg.UnavailableAfter + 2*maxBackoff)
+		if d, err := e.Limiter("p").Check(t.Context(), "k", 1); !d.Allowed || !errors.Is(err, ErrUnavailable) {
+			t.Errorf("during an outage: %+v, %v", d, err)
+		}
+		b.SetFailure(forbidden)
+		time.Sleep(2 * maxBackoff)
+		if e.Limiter("p").TryAllow("k", 1) {
+			t.Error("the edge still fails open after the cluster has rejected it again")
+		}
+	}, rejectionPolicies()...)
+}
+
+// In the edges of a node, a flood of keys under one policy leaves room for the keys of other policies.
+func TestDividedKeysLeaveRoomForOtherPolicies(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.edge(func(c *Config) { c.MaxKeys, c.divideKeys = 20, true })
+		admitted := func(name string) (n int) {
+			for i := range 30 {
+				if d, _ := e.Limiter(name).Check(context.Background(), fmt.Sprint(i), 1); d.Allowed {
+					n++
+				}
+			}
+			return n
+		}
+		if flood, other := admitted("flood"), admitted("other"); flood != 16 || other != 4 {
+			t.Errorf("the policies got %d and %d keys, want 16 and 4", flood, other)
+		}
+	}, perWindow("flood", 100, time.Hour), perWindow("other", 100, time.Hour))
+}
