@@ -53,7 +53,7 @@ func TestExhaustedSessionsAreNoOutage(t *testing.T) {
 			}
 		}
 		setSessions(1)
-		b.check(b.edge().Limiter("p"), "other", 1)
+		b.check(b.edge(func(c *Config) { c.EdgeID = "first" }).Limiter("p"), "other", 1)
 		e := b.edge(failOpen)
 		expectRejected(t, e, ErrExhausted, "--max-sessions")
 		setSessions(10)

@@ -41,6 +41,8 @@ type Config struct {
 
 	// Fail says how checks are answered while the cluster cannot decide them.
 	Fail rpc.FailMode
+	// Limits bounds what clients can keep open at this node.
+	Limits Limits
 	// Monitor enables the Monitor service, which reveals the keys of requests.
 	Monitor bool
 	// Profiles enables /debug/pprof/ on the HTTP listener.
@@ -51,6 +53,13 @@ type Config struct {
 	Parent federation.Config
 	Envoy  EnvoyConfig
 	OTLP   OTLPConfig
+}
+
+// Limits are the bounds of one node that are divided among its callers.
+type Limits struct {
+	RPC rpc.Limits
+	// Quota applies only if the node serves Envoy.
+	Quota quota.Limits
 }
 
 // EnvoyConfig configures the listener for Envoy's rate limit and quota services.
@@ -79,6 +88,7 @@ func DefaultConfig() Config {
 		Node:    transport.DefaultNodeConfig(),
 		Fail:    rpc.FailClosed,
 		Monitor: true,
+		Limits:  Limits{RPC: rpc.DefaultLimits(), Quota: quota.DefaultConfig().Limits},
 		Envoy:   EnvoyConfig{DeliveryDelay: quota.DefaultConfig().DeliveryDelay},
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
 // openEnvoy creates the server for the Envoy listener, if the node has one.
@@ -17,6 +18,7 @@ func (s *Server) openEnvoy() (err error) {
 		return nil
 	}
 	quotas := quota.DefaultConfig()
+	quotas.Limits, quotas.Bounds = s.cfg.Limits.Quota, s.node.Bounds()
 	quotas.DeliveryDelay = s.cfg.Envoy.DeliveryDelay
 	quotas.Edge.EdgeID = nodeEdgePrefix + s.node.ID() + ":envoy"
 	quotas.Exchange = s.rpc.Exchange
@@ -41,6 +43,7 @@ func (s *Server) openEnvoy() (err error) {
 	}
 	if !s.cfg.Envoy.Insecure {
 		cfg.Credentials, cfg.Authorize, cfg.GuardStream = s.rpc.Credentials(), s.rpc.Authorize, s.rpc.GuardStream
+		cfg.Owner = rpc.Owner
 	}
 	s.envoy, err = envoy.NewServer(cfg)
 	return err

@@ -133,6 +133,7 @@ func (s *Server) openRPC() (err error) {
 		Fail:           s.cfg.Fail,
 		Monitor:        s.cfg.Monitor,
 		Hub:            s.hub,
+		Limits:         s.cfg.Limits.RPC,
 		Record:         s.recorder,
 		Observe:        s.metrics.observeCall,
 		Undecided:      s.metrics.observeUndecided,

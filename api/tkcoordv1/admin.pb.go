@@ -147,8 +147,8 @@ func (x *BootstrapRequest) GetLocalPolicies() bool {
 	return false
 }
 
-// ClusterSettings are fixed when a cluster is bootstrapped, because all nodes and edges must use
-// the same values.
+// ClusterSettings are set when a cluster is bootstrapped, because all nodes and edges must use the
+// same values. Only the bounds can be changed later, with SetBounds.
 type ClusterSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The longest time for which an edge may spend a grant without renewing its lease.

@@ -45,7 +45,8 @@ type EdgeClient interface {
 	//   - INVALID_ARGUMENT: a field of the request is invalid.
 	//   - ABORTED: the session is no longer current; see ExchangeRequest.session.
 	//   - FAILED_PRECONDITION: this is not the cluster that ExchangeRequest.cluster_id names.
-	//   - RESOURCE_EXHAUSTED: a capacity limit of the cluster is reached.
+	//   - RESOURCE_EXHAUSTED: with the reason EXHAUSTED, the caller has reached its part of a bound,
+	//     which the message names. That is not an outage, so an edge must not fail open.
 	//   - UNAVAILABLE: no leader accepted the call. Retry it on another node.
 	//   - UNKNOWN: the call may have taken effect, or may still do so. It is safe to retry.
 	//
@@ -184,7 +185,8 @@ type EdgeServer interface {
 	//   - INVALID_ARGUMENT: a field of the request is invalid.
 	//   - ABORTED: the session is no longer current; see ExchangeRequest.session.
 	//   - FAILED_PRECONDITION: this is not the cluster that ExchangeRequest.cluster_id names.
-	//   - RESOURCE_EXHAUSTED: a capacity limit of the cluster is reached.
+	//   - RESOURCE_EXHAUSTED: with the reason EXHAUSTED, the caller has reached its part of a bound,
+	//     which the message names. That is not an outage, so an edge must not fail open.
 	//   - UNAVAILABLE: no leader accepted the call. Retry it on another node.
 	//   - UNKNOWN: the call may have taken effect, or may still do so. It is safe to retry.
 	//

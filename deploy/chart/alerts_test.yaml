@@ -171,6 +171,29 @@ tests:
       - eval_time: 7m
         alertname: TkcoordKeysNearlyFull
         exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api is close to maxKeys, beyond which new keys are refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull'}}]
+  - name: TkcoordBoundNearlyFull
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_bound_used{instance="n1", bound="sessions"}', values: '60x4 61x40'}
+      - {series: 'tkcoord_bound_limit{instance="n1", bound="sessions"}', values: '100x44'}
+      - {series: 'tkcoord_bound_used{instance="n1", bound="tickets"}', values: '61x44'}
+      - {series: 'tkcoord_bound_limit{instance="n1", bound="tickets"}', values: '200x44'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: TkcoordBoundNearlyFull, exp_alerts: []}
+      - eval_time: 7m
+        alertname: TkcoordBoundNearlyFull
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, bound: sessions}, exp_annotations: {summary: "The bound sessions is nearly full at n1: its largest caller will soon be refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordboundnearlyfull'}}]
+  - name: TkcoordBoundReached
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_bound_refused_total{instance="n1", bound="streams"}', values: '0x8 1x80'}
+      - {series: 'tkcoord_bound_refused_total{instance="n1", bound="tickets"}', values: '0x88'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TkcoordBoundReached, exp_alerts: []}
+      - eval_time: 4m
+        alertname: TkcoordBoundReached
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, bound: streams}, exp_annotations: {summary: "n1 refuses a caller that has reached its part of the bound streams", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordboundreached'}}]
+      - {eval_time: 15m, alertname: TkcoordBoundReached, exp_alerts: []}
   - name: TkcoordEdgeDisconnected
     interval: 15s
     input_series:

@@ -19,6 +19,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
@@ -37,7 +38,7 @@ import (
 )
 
 // Config connects a Server to its node. Most of the functions are methods of rpc.Server. Only
-// Credentials, Authorize and GuardStream may be nil.
+// Credentials, Authorize, GuardStream and Owner may be nil.
 type Config struct {
 	// Credentials secures the listener. If it is nil, the listener uses plaintext.
 	Credentials credentials.TransportCredentials
@@ -47,6 +48,8 @@ type Config struct {
 	// GuardStream runs the handler of a stream, and ends the stream when its caller is no longer
 	// authorized.
 	GuardStream func(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error
+	// Owner returns the caller of a stream that GuardStream runs. If it is nil, all callers are one.
+	Owner func(context.Context) bound.Owner
 
 	// Ready returns nil once the node has the cluster's policies, and keeps doing so during later
 	// elections.
@@ -110,6 +113,9 @@ func NewServer(cfg Config) (*Server, error) {
 	if cfg.Authorize == nil {
 		anonymous := new(access.Identity)
 		cfg.Authorize = func(context.Context, string, string) (*access.Identity, error) { return anonymous, nil }
+	}
+	if cfg.Owner == nil {
+		cfg.Owner = func(context.Context) bound.Owner { return "" }
 	}
 	s := &Server{cfg: cfg, health: health.NewServer(), quotas: quotas}
 	s.undecidedLog.Interval, s.unknownDomainLog.Interval = 10*time.Second, time.Minute
@@ -184,7 +190,10 @@ func (s *Server) serveQuotas(stream grpc.ServerStream) error {
 	if s.domains.Load() == nil {
 		return errNotReady
 	}
-	err = s.quotas.Serve(stream.Context(), quotaConn{stream}, identity.MayUse)
+	err = s.quotas.Serve(stream.Context(), quotaConn{stream}, s.cfg.Owner(stream.Context()), identity.MayUse)
+	if errors.Is(err, bound.ErrReached) {
+		return status.Error(codes.ResourceExhausted, err.Error())
+	}
 	if _, ok := status.FromError(err); !ok {
 		return status.Error(codes.Unavailable, err.Error())
 	}

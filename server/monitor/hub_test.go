@@ -152,10 +152,7 @@ func TestShown(t *testing.T) {
 // the same calls.
 func TestConcurrent(t *testing.T) {
 	h := New(Config{Now: func() int64 { return 5 }})
-	w, err := h.Watch("")
-	if err != nil {
-		t.Fatal(err)
-	}
+	w := h.Watch("")
 	defer w.Close() // An unread watcher must not block recording.
 	var wg sync.WaitGroup
 	const each = 500
@@ -183,10 +180,10 @@ func TestConcurrent(t *testing.T) {
 	if r := none.Report("n"); r.Node != "n" || r.Policies != nil {
 		t.Errorf("no hub has seen %+v", r)
 	}
-	if w, err := none.Watch(""); err != nil || drain(w) != "" {
-		t.Errorf("watching no hub: %v", err)
-	} else {
-		w.Close()
+	idle := none.Watch("")
+	defer idle.Close()
+	if got := drain(idle); got != "" {
+		t.Errorf("watching no hub: %q", got)
 	}
 }
 
@@ -194,14 +191,8 @@ func TestWatch(t *testing.T) {
 	now := int64(1)
 	h := newHub(&now)
 	h.RecordDecision("p", "gcra", "before", 1, deny, 0)
-	all, err := h.Watch("")
-	if err != nil {
-		t.Fatal(err)
-	}
-	one, err := h.Watch("p")
-	if err != nil {
-		t.Fatal(err)
-	}
+	all := h.Watch("")
+	one := h.Watch("p")
 	h.RecordDecision("p", "gcra", "a", 1, deny, 0)
 	h.RecordDecision("pp", "gcra", "b", 1, deny, 0)
 	h.RecordDecision("p", "gcra", "c", 1, allow, 0)
@@ -221,14 +212,6 @@ func TestWatch(t *testing.T) {
 	}
 	if got := drain(one); got != "" {
 		t.Errorf("closed: %q", got)
-	}
-	for range MaxWatchers - 1 {
-		if _, err := h.Watch(""); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if _, err := h.Watch(""); err != ErrTooManyWatchers {
-		t.Errorf("one too many: %v", err)
 	}
 }
 
@@ -269,10 +252,7 @@ func TestGate(t *testing.T) {
 // Recording a known policy and key does not allocate.
 func TestRecordAllocates(t *testing.T) {
 	h := New(Config{Now: func() int64 { return 5 }})
-	w, err := h.Watch("q")
-	if err != nil {
-		t.Fatal(err)
-	}
+	w := h.Watch("q")
 	defer w.Close()
 	record := func() {
 		h.RecordDecision("p", "gcra", "k", 1, allow, time.Microsecond)

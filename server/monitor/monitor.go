@@ -38,8 +38,6 @@ const (
 	// MaxKeyLen is how many bytes of a key are kept. Longer keys that share those bytes are counted
 	// as one key.
 	MaxKeyLen = 256
-	// MaxWatchers is the maximum number of open Watchers of a Hub.
-	MaxWatchers = 256
 )
 
 // OtherPolicies is the name under which the policies beyond MaxPolicies are counted together.

@@ -1,14 +1,10 @@
 package monitor
 
 import (
-	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
 )
-
-// ErrTooManyWatchers is returned by Watch if the Hub already has MaxWatchers watchers.
-var ErrTooManyWatchers = errors.New("too many watchers")
 
 // watcherBuffer is how many unread denials are buffered for a watcher. Further denials are dropped.
 const watcherBuffer = 64
@@ -22,19 +18,17 @@ type Watcher struct {
 	hub    *Hub
 }
 
-// Watch returns a Watcher for the denials of policy, or of all policies if policy is empty. It
-// returns ErrTooManyWatchers if the Hub already has MaxWatchers watchers. The caller must close the
-// Watcher when it is done.
-func (h *Hub) Watch(policy string) (*Watcher, error) {
+// Watch returns a Watcher for the denials of policy, or of all policies if policy is empty. Every
+// Watcher adds work to each denial, so the caller must bound their number. It must close the Watcher
+// when it is done.
+func (h *Hub) Watch(policy string) *Watcher {
 	if h == nil {
 		h = new(Hub) // A nil Hub records nothing, so watch a Hub that nobody else uses.
 	}
 	w := &Watcher{c: make(chan Denial, watcherBuffer), policy: policy, hub: h}
 	w.C = w.c
-	if !h.watchers.add(w) {
-		return nil, ErrTooManyWatchers
-	}
-	return w, nil
+	h.watchers.add(w)
+	return w
 }
 
 // Close stops the delivery of denials. It does not close C, from which buffered denials can still
@@ -66,19 +60,15 @@ func (s *watchers) publish(d Denial) {
 	}
 }
 
-func (s *watchers) add(w *Watcher) bool {
+func (s *watchers) add(w *Watcher) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	var all []*Watcher
 	if p := s.all.Load(); p != nil {
 		all = *p
 	}
-	if len(all) >= MaxWatchers {
-		return false
-	}
 	next := append(slices.Clip(all), w) // Clip forces a copy, because publish may be reading the old slice.
 	s.all.Store(&next)
-	return true
 }
 
 func (s *watchers) remove(w *Watcher) {

@@ -32,6 +32,11 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 	}
 	res := msg.(*tkcoordv1.AcquireResponse)
 	if res.Token == 0 && res.TtlMs > 0 && req.WaitMs > 0 {
+		release, err := occupy(ctx, e.waiters)
+		if err != nil {
+			return nil, err
+		}
+		defer release()
 		res.RetryNow = e.awaitTurn(ctx, fsm.TicketID(req.Ticket), time.Duration(min(req.WaitMs, res.TtlMs/2))*time.Millisecond)
 	}
 	return res, nil

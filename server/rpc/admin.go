@@ -13,13 +13,16 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
 // Admin serves tkcoord.v1.Admin.
 type Admin struct {
 	tkcoordv1.UnimplementedAdminServer
-	node *transport.Node
+	// waiters bounds the calls of GetAudit that wait for a record.
+	waiters *capacity.Pool
+	node    *transport.Node
 	// parent is nil if the node was started without --parent.
 	parent    Parent
 	forwarder *Forwarder

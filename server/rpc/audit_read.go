@@ -32,6 +32,11 @@ func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*
 			return a.audit.read(req), nil
 		})
 	}
+	release, err := occupy(ctx, a.waiters)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
 	timeout := time.NewTimer(min(time.Duration(min(req.WaitMs, maxAuditWait.Milliseconds()))*time.Millisecond, maxAuditWait))
 	defer timeout.Stop()
 	for {

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -19,7 +20,8 @@ import (
 // that refuses the request. If confined is true, the caller may use only some policies, and the
 // policies that the request names must still be checked with checkPermission.
 func (s *Server) authorize(ctx context.Context, method string) (_ context.Context, confined bool, _ error) {
-	if err := connectionOf(ctx).check(); err != nil {
+	handshake := authInfoOf(ctx)
+	if err := cmp.Or(handshake.refusal, handshake.conn.check()); err != nil {
 		return nil, false, err
 	}
 	c, forwardedByNode, why := s.identify(ctx)

@@ -16,11 +16,19 @@ const reauthorizeInterval = time.Second
 // GuardStream authorizes a streaming call and runs its handler. The call stays authorized only while
 // the caller's certificate, token, role, policies and secret stay as they are. After a change,
 // GuardStream cancels the context of the handler's stream, also if the stream is idle, and returns
-// a status that names the reason.
+// a status that names the reason. GuardStream refuses a stream beyond the caller's part of
+// Limits.Streams.
 func (s *Server) GuardStream(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error {
 	ctx, _, err := s.authorize(stream.Context(), method)
 	if err != nil {
 		return err
+	}
+	if isBoundedStream(method) {
+		release, err := occupy(ctx, s.pools.streams)
+		if err != nil {
+			return err
+		}
+		defer release()
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)

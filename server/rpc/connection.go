@@ -118,13 +118,15 @@ func (c *connection) watch(raw net.Conn, log *slog.Logger) {
 
 // connectionOf returns the connection of the request in ctx, or nil if the connection does not use
 // TLS.
-func connectionOf(ctx context.Context) *connection {
-	p, _ := peer.FromContext(ctx)
-	if p == nil {
-		return nil
+func connectionOf(ctx context.Context) *connection { return authInfoOf(ctx).conn }
+
+// authInfoOf returns what the handshake learned about the connection of the request in ctx, or the
+// zero value if the request has no connection.
+func authInfoOf(ctx context.Context) (k peerAuthInfo) {
+	if p, _ := peer.FromContext(ctx); p != nil {
+		k, _ = p.AuthInfo.(peerAuthInfo)
 	}
-	k, _ := p.AuthInfo.(peerAuthInfo)
-	return k.conn
+	return k
 }
 
 // check returns the status for calls on a connection whose certificate is no longer valid, and

@@ -46,6 +46,7 @@
 //  4. relay.go, relay_stream.go and relay_server.go forward calls to the leader.
 //  5. errors.go maps errors to status codes. outage.go decides when the fail mode applies.
 //  6. register.go, identify.go, authorize.go and permission.go authenticate and authorize callers.
+//     pools.go divides the node's connections, streams and waiting calls among them.
 //  7. parent.go is a region's side of federation, and region.go is the parent's side.
 //
 // Most other files implement one service or a few related methods.

@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -20,7 +21,9 @@ type Edge struct {
 	tkcoordv1.UnimplementedEdgeServer
 	server     *Server
 	dispatcher *dispatcher
-	log        *slog.Logger
+	// waiters bounds the calls of Acquire that wait for their turn.
+	waiters *capacity.Pool
+	log     *slog.Logger
 	// drain is closed when the node begins to shut down.
 	drain <-chan struct{}
 }

@@ -6,6 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/credentials"
@@ -34,6 +35,13 @@ func (s *Server) Authorize(ctx context.Context, method, policy string) (*access.
 		return nil, err
 	}
 	return &callerIn(ctx).Identity, nil
+}
+
+// Owner returns the owner to which the resources of a stream that GuardStream has authorized are
+// charged. For any other context, it returns the anonymous owner.
+func Owner(ctx context.Context) bound.Owner {
+	caller := CallerOf(ctx)
+	return caller.Owner()
 }
 
 // anonymous is the identity of all callers while authentication is disabled.

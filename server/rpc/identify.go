@@ -45,6 +45,8 @@ type peerAuthInfo struct {
 	noRoleErr error
 	// conn is nil without TLS.
 	conn *connection
+	// refusal is the status for all calls on a connection beyond its caller's part of Limits.Connections.
+	refusal error
 }
 
 // handshakeMethod is recorded in place of a method name when a connection is refused during its handshake.
@@ -66,6 +68,7 @@ func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credent
 	id := peerAuthInfo{AuthInfo: info, caller: caller}
 	t, ok := info.(credentials.TLSInfo)
 	if !ok {
+		conn, id.refusal = s.pools.admitConnection(conn, raw, caller)
 		return conn, id, nil
 	}
 	caller.Via = ByCertificate
@@ -79,6 +82,7 @@ func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credent
 	if err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("certificate of %s: %w", caller.Name, err), conn.Close())
 	}
+	conn, id.refusal = s.pools.admitConnection(conn, raw, caller)
 	id.conn = s.connections.add(conn, raw, p, caller, s.cfg.Log)
 	return id.conn, id, nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -28,9 +29,11 @@ import (
 // Server.checkServiceSecret.
 type Monitor struct {
 	throttlekitv1.UnimplementedMonitorServer
-	node  *transport.Node
-	hub   *monitor.Hub
-	peers *clusterObserver
+	// streams bounds the streams of Watch.
+	streams *capacity.Pool
+	node    *transport.Node
+	hub     *monitor.Hub
+	peers   *clusterObserver
 	// failMode is the node's FailMode: "open" or "closed".
 	failMode string
 	log      *slog.Logger
@@ -158,10 +161,12 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 // and those that the client reads too slowly. It sends the response header once it is subscribed to
 // every reachable node.
 func (m *Monitor) Watch(req *throttlekitv1.WatchRequest, stream grpc.ServerStreamingServer[throttlekitv1.WatchResponse]) error {
-	w, err := m.hub.Watch(req.Policy)
+	release, err := occupy(stream.Context(), m.streams)
 	if err != nil {
-		return status.Error(codes.ResourceExhausted, err.Error())
+		return err
 	}
+	defer release()
+	w := m.hub.Watch(req.Policy)
 	defer w.Close()
 	ctx, cancel := context.WithCancel(stream.Context())
 	remote, listening, ended := make(chan monitor.Denial, 64), make(chan struct{}), make(chan struct{})

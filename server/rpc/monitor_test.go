@@ -74,10 +74,7 @@ func TestWatchRate(t *testing.T) {
 func TestWatchBackPressure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		hub := monitor.New(monitor.Config{Now: func() int64 { return 5 }})
-		watcher, err := hub.Watch("")
-		if err != nil {
-			t.Fatal(err)
-		}
+		watcher := hub.Watch("")
 		defer watcher.Close()
 		w := &watching{full: make(chan struct{})}
 		ctx, cancel := context.WithCancel(t.Context())

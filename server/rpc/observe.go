@@ -48,10 +48,7 @@ func (o *Observe) Denials(req *tkcoordv1.DenialsRequest, stream grpc.ServerStrea
 	if err := o.authorize(ctx); err != nil {
 		return err
 	}
-	w, err := o.hub.Watch(req.Policy)
-	if err != nil {
-		return status.Error(codes.ResourceExhausted, err.Error())
-	}
+	w := o.hub.Watch(req.Policy) // The calling node has counted the watcher against its Limits.MonitorStreams.
 	defer w.Close()
 	if err := stream.SendHeader(nil); err != nil {
 		return err

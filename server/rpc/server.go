@@ -76,6 +76,8 @@ type Config struct {
 	// Refused is called, for metrics, with each request that the caller's role forbids. enforced is
 	// false if Lenient let the request through. Refused may be nil.
 	Refused func(method string, enforced bool)
+	// Limits bounds the connections, streams and waiting calls of clients.
+	Limits Limits
 	// Monitor enables the Monitor service, which exposes the data that Hub has recorded.
 	Monitor bool
 	// Hub holds this node's monitoring data. It may be nil.
@@ -111,6 +113,7 @@ type Server struct {
 	fleetGate, monitorGate secretGate
 	refusals               *refusals
 	connections            connectionSet
+	pools                  pools
 }
 
 // NewServer returns a server for node with all services registered. Call Run to start serving.
@@ -128,6 +131,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		fleetGate:   secretGate{name: "fleet", header: reason.FleetSecretHeader, secrets: secretsOf(cfg.FleetSecrets)},
 		monitorGate: secretGate{name: "monitor", header: reason.MonitorSecretHeader, secrets: secretsOf(cfg.MonitorSecrets)},
 	}
+	s.pools = newPools(node.Bounds(), cfg.Limits)
 	s.refusals = &refusals{observe: cfg.Refused, log: cfg.Log, all: make(map[refusedCaller]*tkcoordv1.Refusal)}
 	if cfg.TLS == nil && cfg.Callers != nil {
 		s.forwarder.token = nodeToken{cfg.Callers}
@@ -152,11 +156,11 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		grpc.WaitForHandlers(true),
 	)...)
 	s.registerPublic()
-	s.edges = &Edge{server: s, dispatcher: s.limiter.dispatcher, log: cfg.Log, drain: s.drain}
+	s.edges = &Edge{waiters: s.pools.waiters, server: s, dispatcher: s.limiter.dispatcher, log: cfg.Log, drain: s.drain}
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
-		log: cfg.Log,
+		waiters: s.pools.waiters, log: cfg.Log,
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
@@ -200,7 +204,7 @@ func (s *Server) registerPublic() {
 		return
 	}
 	throttlekitv1.RegisterMonitorServer(s.grpc, &Monitor{
-		node: s.node, hub: s.cfg.Hub, failMode: string(fail), log: s.cfg.Log, drain: s.drain,
+		node: s.node, hub: s.cfg.Hub, streams: s.pools.monitorStreams, failMode: string(fail), log: s.cfg.Log, drain: s.drain,
 		peers: &clusterObserver{node: s.node, forwarder: s.forwarder, secrets: s.monitorGate.secrets, log: s.cfg.Log},
 	})
 }

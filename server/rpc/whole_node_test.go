@@ -21,6 +21,7 @@ func openWholeNode(node transport.NodeConfig, services rpc.Config) (rpc.WholeNod
 		FleetSecrets:   services.FleetSecrets,
 		MonitorSecrets: services.MonitorSecrets,
 		Fail:           services.Fail,
+		Limits:         server.Limits{RPC: services.Limits},
 		Monitor:        services.Monitor,
 	})
 }

@@ -218,8 +218,8 @@ func TestManyBuckets(t *testing.T) {
 		}
 		c.reports <- m
 		s := w.nodes[0]
-		s.cfg.Edge.MaxKeys = 2 * n
-		_ = s.Serve(ctx, c, func(string) bool { return true })
+		s.bucketPool = s.cfg.Bounds.NewPool("few_buckets", n*5/4)
+		_ = s.Serve(ctx, c, "", func(string) bool { return true })
 		between(t, "buckets with an assignment", len(c.tokens), n, n)
 		between(t, "tokens of the last one", int(c.tokens[fmt.Sprint(n-1)]), 10, 10)
 		between(t, "unassigned", s.Counts.Unassigned.Load(), 12, 12)
@@ -245,7 +245,7 @@ func TestReportsNeverWait(t *testing.T) {
 				between(t, "unread", len(c.reports), 0, 0)
 			}
 		}()
-		_ = w.nodes[0].Serve(ctx, c, func(string) bool { return true })
+		_ = w.nodes[0].Serve(ctx, c, "", func(string) bool { return true })
 		between(t, "buckets with an assignment", len(c.tokens), 300, 300)
 	})
 }

@@ -5,6 +5,8 @@ import (
 	"sync"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -16,6 +18,9 @@ import (
 type inbox struct {
 	// filled signals that there is something to take. It has a buffer of one.
 	filled chan struct{}
+	// The memory of the queued reports is charged to owner in pool.
+	pool  *capacity.Pool
+	owner bound.Owner
 
 	// mu guards the fields below.
 	mu       sync.Mutex
@@ -32,14 +37,10 @@ type message struct {
 	arrived instant
 }
 
-// A stream ends if a usage report arrives while the queued reports take more than about maxInbox
-// bytes of memory. usageBytes is the estimated overhead of each report and of each bucket in it.
-const (
-	maxInbox   = 128 << 20
-	usageBytes = 512
-)
+// usageBytes is the estimated memory overhead of each report and of each bucket in it.
+const usageBytes = 512
 
-var errInboxFull = errors.New("usage reports arrive faster than this node can handle them")
+var errInboxClosed = errors.New("the stream has ended")
 
 // receive adds the usage reports from conn to the inbox until the stream ends.
 func (in *inbox) receive(conn Conn, now func() instant) {
@@ -53,23 +54,38 @@ func (in *inbox) receive(conn Conn, now func() instant) {
 	}
 }
 
-// put queues the result of one call of Recv, and reports whether the stream is still open.
+// put queues the result of one call of Recv, and reports whether the stream is still open. It ends the
+// stream if the owner has no room for the report.
 func (in *inbox) put(m message, err error) (open bool) {
 	bytes := proto.Size(m.UsageReports) + usageBytes*(1+len(m.GetBucketQuotaUsages()))
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.err = err
-	if in.bytes > maxInbox {
-		in.err = errInboxFull
+	if in.err == nil {
+		in.err = err
 	}
-	in.messages, in.bytes = append(in.messages, m), in.bytes+bytes
+	if in.err == nil {
+		in.err = in.pool.Acquire(in.owner, bytes)
+	}
+	if in.err == nil {
+		in.messages, in.bytes = append(in.messages, m), in.bytes+bytes
+	}
 	return in.err == nil
 }
 
-// take removes and returns all queued reports. err is not nil if the stream has ended.
-func (in *inbox) take() (all []message, err error) {
+// take removes and returns all queued reports. The caller must release bytes to the pool when it has
+// handled them. err is not nil if the stream has ended.
+func (in *inbox) take() (all []message, bytes int, err error) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	all, in.messages, in.bytes = in.messages, nil, 0
-	return all, in.err
+	all, bytes = in.messages, in.bytes
+	in.messages, in.bytes = nil, 0
+	return all, bytes, in.err
+}
+
+// close drops the queued reports and refuses further ones.
+func (in *inbox) close() {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	in.pool.Release(in.owner, in.bytes)
+	in.messages, in.bytes, in.err = nil, 0, errInboxClosed
 }

@@ -12,13 +12,16 @@
 package quota
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
+	"log/slog"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
@@ -30,9 +33,11 @@ type Config struct {
 	// Exchange sends the service's lease requests to the cluster.
 	Exchange edgehook.ExchangeFunc
 	// Edge configures the edge through which the service leases credits. Set EdgeID, Logger and
-	// Monotonic. Edge.MaxKeys also bounds the number of buckets of all streams, and one stream may
-	// have half that many. Further buckets get no assignments.
-	Edge edge.Config
+	// Monotonic. New replaces Edge.MaxKeys by Limits.Buckets.
+	Edge   edge.Config
+	Limits Limits
+	// Bounds gets the service's pools. If it is nil, they are not reported.
+	Bounds *capacity.Monitor
 	// DeliveryDelay is the longest time that an assignment is assumed to need to take effect at an
 	// Envoy, in [0, MaxDeliveryDelay]. Tokens that take longer can be spent after their window has
 	// ended. Envoys have no tokens for about DeliveryDelay at the end of each window.
@@ -42,15 +47,28 @@ type Config struct {
 	Reported func(p *policy.Policy, key string, allowed, denied int64)
 }
 
+// Limits bounds the memory of a Service. Each bound is divided among the callers, of which one alone
+// can take 80 %; see package bound. A field that is 0 selects its default.
+type Limits struct {
+	// Streams bounds the open streams.
+	Streams int
+	// Buckets bounds the buckets of all streams. Further buckets get no assignments.
+	Buckets int
+	// ReportBytes bounds the estimated memory of the usage reports that have not been handled yet. A
+	// stream ends if its report does not fit.
+	ReportBytes int
+}
+
 // MaxDeliveryDelay is the largest valid Config.DeliveryDelay.
 const MaxDeliveryDelay = 500 * time.Millisecond
 
 // DefaultConfig returns the default configuration. The caller must still set Exchange, and the
 // fields EdgeID, Logger and Monotonic of Edge.
 func DefaultConfig() Config {
-	e := edge.DefaultConfig()
-	e.MaxKeys = 1 << 18
-	return Config{Edge: e, DeliveryDelay: 20 * time.Millisecond}
+	return Config{
+		Edge: edge.DefaultConfig(), DeliveryDelay: 20 * time.Millisecond,
+		Limits: Limits{Streams: 20_000, Buckets: 1 << 18, ReportBytes: 256 << 20},
+	}
 }
 
 // Counts holds the values of the RLQS metrics, which docs/metrics.md describes.
@@ -71,6 +89,8 @@ type Service struct {
 
 	cfg     Config
 	catalog atomic.Pointer[catalog]
+	// These pools enforce the fields of Config.Limits.
+	streamPool, bucketPool, reportPool *capacity.Pool
 	// draining is closed by Drain.
 	draining  chan struct{}
 	drainOnce sync.Once
@@ -93,22 +113,27 @@ type catalog struct {
 
 // Serve returns these errors when the node ends or refuses a stream.
 var (
-	errDraining       = errors.New("this node is shutting down")
-	errNotReady       = errors.New("this node is not ready")
-	errTooManyStreams = fmt.Errorf("this node has %d streams, the maximum", maxStreams)
+	errDraining = errors.New("this node is shutting down")
+	errNotReady = errors.New("this node is not ready")
 )
-
-// maxStreams bounds the number of open streams of a node.
-const maxStreams = 16_384
 
 // New returns a Service that has no policies yet. The caller must call Close when it is done.
 func New(cfg Config) (*Service, error) {
 	if cfg.DeliveryDelay < 0 || cfg.DeliveryDelay > MaxDeliveryDelay {
 		return nil, fmt.Errorf("DeliveryDelay: got %v, want 0 to %v", cfg.DeliveryDelay, MaxDeliveryDelay)
 	}
-	cfg.Edge = private.Edge.WithExchange(cfg.Edge, cfg.Exchange)
+	l, d := cfg.Limits, DefaultConfig().Limits
+	cfg.Limits = Limits{cmp.Or(l.Streams, d.Streams), cmp.Or(l.Buckets, d.Buckets), cmp.Or(l.ReportBytes, d.ReportBytes)}
+	if cfg.Bounds == nil {
+		cfg.Bounds = capacity.NewMonitor(slog.New(slog.DiscardHandler))
+	}
+	cfg.Edge = private.Edge.DivideKeys(private.Edge.WithExchange(cfg.Edge, cfg.Exchange))
+	cfg.Edge.MaxKeys = cfg.Limits.Buckets
 	s := &Service{
 		cfg:           cfg,
+		streamPool:    cfg.Bounds.NewPool("quota_streams", cfg.Limits.Streams),
+		bucketPool:    cfg.Bounds.NewPool("quota_buckets", cfg.Limits.Buckets),
+		reportPool:    cfg.Bounds.NewPool("quota_report_bytes", cfg.Limits.ReportBytes),
 		draining:      make(chan struct{}),
 		budgets:       map[budgetID]*budget{},
 		unassignedLog: rate.Sometimes{Interval: time.Minute},

@@ -3,6 +3,7 @@ package quota
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"math"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"github.com/tkcoord/tkcoord/policy"
@@ -42,6 +44,8 @@ type stream struct {
 	conn      Conn
 	delegator edgehook.Delegator
 	mayUse    func(policy string) bool
+	// owner is the caller to which the stream, its buckets and its reports are charged.
+	owner bound.Owner
 	// seenCatalog is the version of the policies against which the buckets were last resolved.
 	seenCatalog *catalog
 	buckets     map[string]*bucket
@@ -99,12 +103,15 @@ type bucket struct {
 
 // Serve serves one Envoy's stream until the stream or ctx ends, or the node drains or becomes
 // unready. It returns the reason, or nil if the Envoy closed the stream. The caller must then end
-// the stream. mayUse reports whether this Envoy is authorized to use a policy.
-func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy string) bool) error {
-	defer s.Counts.Streams.Add(-1)
-	if s.Counts.Streams.Add(1) > maxStreams {
-		return errTooManyStreams
+// the stream. owner is the Envoy's identity, against whose part of Config.Limits the stream counts.
+// mayUse reports whether this Envoy is authorized to use a policy.
+func (s *Service) Serve(ctx context.Context, conn Conn, owner bound.Owner, mayUse func(policy string) bool) error {
+	if err := s.streamPool.Acquire(owner, 1); err != nil {
+		return err
 	}
+	defer s.streamPool.Release(owner, 1)
+	s.Counts.Streams.Add(1)
+	defer s.Counts.Streams.Add(-1)
 	delegator, err := s.openDelegator()
 	if err != nil {
 		return err
@@ -114,12 +121,15 @@ func (s *Service) Serve(ctx context.Context, conn Conn, mayUse func(policy strin
 		conn:        conn,
 		delegator:   delegator,
 		mayUse:      mayUse,
+		owner:       owner,
 		seenCatalog: s.catalog.Load(),
 		buckets:     map[string]*bucket{},
 	}
-	in := &inbox{filled: make(chan struct{}, 1)}
+	in := &inbox{filled: make(chan struct{}, 1), pool: s.reportPool, owner: owner}
+	defer in.close()
 	go in.receive(conn, s.now)
 	err = st.run(ctx, in)
+	s.bucketPool.Release(owner, len(st.buckets))
 	for _, b := range st.buckets {
 		s.leaveBudget(b)
 	}
@@ -167,7 +177,8 @@ func (st *stream) run(ctx context.Context, in *inbox) (err error) {
 // until the stream breaks. Unless its ID is too large, a refused bucket is abandoned only at its
 // second report, so that Envoy does not recreate it for every request.
 func (st *stream) handleReports(in *inbox) error {
-	messages, ended := in.take()
+	messages, bytes, ended := in.take()
+	defer st.reportPool.Release(st.owner, bytes)
 	var refused []*envoyv1.Action
 	for _, m := range messages {
 		for _, u := range m.GetBucketQuotaUsages() {
@@ -254,8 +265,9 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 	case !st.mayUse(string(id.Bucket["policy"])):
 		st.warnUnassigned(string(id.Bucket["policy"]), errors.New("this Envoy may not use the policy"))
 		return nil
-	case st.Counts.Buckets.Load() >= int64(st.cfg.Edge.MaxKeys), len(st.buckets) >= st.cfg.Edge.MaxKeys/2:
-		st.warnUnassigned("", errors.New("there are too many buckets: use RLS for limits with many keys"))
+	}
+	if err := st.bucketPool.Acquire(st.owner, 1); err != nil {
+		st.warnUnassigned("", fmt.Errorf("use RLS for limits with many keys: %w", err))
 		return nil
 	}
 	b = &bucket{
@@ -276,6 +288,7 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 func (st *stream) removeBucket(b *bucket) {
 	st.schedule.Remove(&b.heapHandle)
 	delete(st.buckets, b.name)
+	st.bucketPool.Release(st.owner, 1)
 	st.leaveBudget(b)
 }
 

@@ -173,7 +173,7 @@ func (n *node) connect(e *fakeEnvoy) *link {
 	l := &link{envoy: e, reports: make(chan *envoyv1.UsageReports, 100), up: time.Now(), down: time.Now()}
 	l.ctx, l.cut = context.WithCancel(n.ctx)
 	n.streams.Go(func() {
-		_ = n.Serve(l.ctx, l, func(policy string) bool { return policy != "forbidden" })
+		_ = n.Serve(l.ctx, l, "", func(policy string) bool { return policy != "forbidden" })
 		e.do(func() { l.carry(&l.down, l.cut) })
 	})
 	return l

@@ -22,6 +22,7 @@ import (
 	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
@@ -88,11 +89,12 @@ func TestWatched(t *testing.T) {
 	overreportUsage(t, c)
 	saveSnapshot(t, admin.clients["c"]) // the only backup, which then ages
 	sendForbiddenCalls(t, c)
+	exhaustTickets(t, c, admin.clients["c"])
 	denyList := filepath.Join(c.dir, pki.DenyListFile)
 	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
 	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateExpiring", "TkcoordLimitExceeded",
 		"TkcoordBackupOld", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
-		"TkcoordDenyListInvalid")
+		"TkcoordDenyListInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached")
 	replaceFile(t, denyList) // empty, so that nodes can start again
 	for _, f := range faults {
 		change(t, f, func(f *faulthook.Faults) { *f = faulthook.Faults{} })
@@ -240,6 +242,22 @@ func sendForbiddenCalls(t *testing.T, c *children) {
 	t.Cleanup(func() {
 		cancel()
 		running.Wait()
+	})
+}
+
+// exhaustTickets lowers the bound on tickets, and takes tickets until one is refused.
+func exhaustTickets(t *testing.T, c *children, admin tkcoordv1.AdminClient) {
+	t.Helper()
+	within(t, "the bound is lowered", func() bool {
+		_, err := admin.SetBounds(t.Context(), &tkcoordv1.SetBoundsRequest{Limits: map[string]int64{"tickets": 5}})
+		return err == nil
+	})
+	client := tkcoordv1.NewEdgeClient(c.dial(t)[2])
+	req := &tkcoordv1.AcquireRequest{EdgeId: "greedy", Policy: "jobs", Ticket: make([]byte, 16), N: 1, TtlMs: 30_000, Wait: true}
+	within(t, "a ticket is refused", func() bool {
+		req.Ticket[0]++
+		_, err := client.Acquire(t.Context(), req)
+		return reason.Of(err) == reason.Exhausted
 	})
 }
 

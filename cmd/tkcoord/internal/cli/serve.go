@@ -43,6 +43,7 @@ type serveOptions struct {
 	access                        accessOptions
 	parent                        parentOptions
 	envoy                         envoyOptions
+	bounds                        nodeBoundOptions
 	otlp                          string
 	tuning                        transport.NodeConfig
 	contract                      contractAddress
@@ -62,6 +63,7 @@ func defaultServeOptions() serveOptions {
 		nodeID: host, cluster: n.Cluster, region: n.Region, data: "tkcoord-data",
 		grpc: "127.0.0.1:7700", raft: "127.0.0.1:7701", gossip: "127.0.0.1:7702", http: "127.0.0.1:7703",
 		logLevel: "info", logFormat: "text", services: defaultServiceOptions(), access: accessOptions{roles: rolesEnforce},
+		bounds: nodeBoundOptions{server.DefaultConfig().Limits},
 		tuning: n,
 	}
 }
@@ -88,6 +90,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 		"the default is "+pki.DenyListFile+" beside --tls-ca, which need not exist")
 	o.services.register(f)
 	o.access.register(f)
+	o.bounds.register(f)
 	o.parent.register(f)
 	o.envoy.register(f, "see docs/envoy.md")
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see checkSecretFlags
@@ -152,6 +155,7 @@ func (o *serveOptions) validate() error {
 	want(level.UnmarshalText([]byte(o.logLevel)) == nil, "log-level", o.logLevel, "debug, info, warn or error")
 	_, err = newOTLPConfig(o.otlp, os.Getenv)
 	errs = append(errs, o.services.validate(), err)
+	errs = append(errs, o.bounds.validate())
 	secure := o.tls != pki.Files{}
 	errs = append(errs, o.access.validate(secure), o.validateParent(), o.envoy.validate(secure || o.insecure))
 	if secure {
@@ -358,6 +362,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		Fail:          rpc.FailMode(o.services.fail),
 		Monitor:       o.services.monitor != monitorOff,
 		Profiles:      o.profiles,
+		Limits:        o.bounds.Limits,
 		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},
 	}
 	if err := o.access.configure(&c, &o.services, log); err != nil {

@@ -109,6 +109,19 @@ groups:
         annotations:
           summary: "{{ $labels.policy }} is close to maxKeys, beyond which new keys are refused"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull
+      - alert: TkcoordBoundNearlyFull
+        expr: tkcoord_bound_used > 0.6 * tkcoord_bound_limit
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The bound {{ $labels.bound }} is nearly full at {{ $labels.instance }}: its largest caller will soon be refused"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordboundnearlyfull
+      - alert: TkcoordBoundReached
+        expr: increase(tkcoord_bound_refused_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} refuses a caller that has reached its part of the bound {{ $labels.bound }}"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordboundreached
       - alert: TkcoordEdgeDisconnected
         expr: tkcoord_edge_cluster_unreachable_ratio == 1
         for: 1m

@@ -1,0 +1,109 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/capacity"
+	"google.golang.org/grpc/codes"
+)
+
+// Limits bounds what clients can keep open at one node. Each bound is divided among the callers, of
+// which one alone can take 80 %; see package bound. A field that is 0 selects its default.
+type Limits struct {
+	// Connections bounds the connections of clients, but not those with the certificate of a node.
+	// Without TLS, the caller is not known yet, and the bound is divided by IP address.
+	Connections int
+	// Streams bounds the open streams, except those that only nodes or operators may open. An idle
+	// stream takes about 13 KB of memory.
+	Streams int
+	// MonitorStreams bounds the streams of Monitor.Watch, each of which adds work to every denial and
+	// opens a stream to every other node.
+	MonitorStreams int
+	// Waiters bounds the calls whose response is being delayed until a ticket is served or an audit
+	// record is written.
+	Waiters int
+}
+
+// DefaultLimits returns the limits of a node.
+func DefaultLimits() Limits {
+	return Limits{Connections: 25_000, Streams: 50_000, MonitorStreams: 256, Waiters: 50_000}
+}
+
+// pools has one pool for each field of Limits.
+type pools struct {
+	connections, streams, monitorStreams, waiters *capacity.Pool
+}
+
+func newPools(m *capacity.Monitor, l Limits) pools {
+	d := DefaultLimits()
+	return pools{
+		connections:    m.NewPool("connections", cmp.Or(l.Connections, d.Connections)),
+		streams:        m.NewPool("streams", cmp.Or(l.Streams, d.Streams)),
+		monitorStreams: m.NewPool("monitor_streams", cmp.Or(l.MonitorStreams, d.MonitorStreams)),
+		waiters:        m.NewPool("waiters", cmp.Or(l.Waiters, d.Waiters)),
+	}
+}
+
+// occupy charges one unit of a pool to the caller of ctx, until release is called. The error is a
+// status with the reason Exhausted.
+func occupy(ctx context.Context, pool *capacity.Pool) (release func(), err error) {
+	owner := ownerIn(ctx)
+	if err := pool.Acquire(owner, 1); err != nil {
+		return nil, exhaustedStatus(err)
+	}
+	return func() { pool.Release(owner, 1) }, nil
+}
+
+func exhaustedStatus(err error) error {
+	return wire.Error(codes.ResourceExhausted, err.Error(), reason.Exhausted, nil)
+}
+
+// isBoundedStream reports whether the streams of a method count against Limits.Streams. Those of nodes
+// and operators do not, so that they work even if authentication is off and all callers are one.
+func isBoundedStream(method string) bool {
+	roles := permissions[method]
+	return !slices.Equal(roles, nodeRoles) && !slices.Equal(roles, operatorRoles)
+}
+
+// admitConnection charges a connection to its caller until it is closed, and returns the connection
+// that gRPC must use. raw is the connection below TLS.
+//
+// A connection beyond the caller's part is closed after closeGrace, and until then its calls must be
+// refused with the status in refusal. If it were closed at once, the client would take the node for
+// unreachable and apply its fail policy.
+func (p *pools) admitConnection(conn, raw net.Conn, caller *Caller) (_ net.Conn, refusal error) {
+	if caller.Role == access.Node {
+		return conn, nil
+	}
+	owner := caller.Owner()
+	if caller.Via == "" {
+		host, _, _ := net.SplitHostPort(caller.Address) // An address without a port yields the empty host.
+		owner = bound.Named("address " + host)
+	}
+	if err := p.connections.Acquire(owner, 1); err != nil {
+		time.AfterFunc(closeGrace, func() { _ = raw.Close() }) // gRPC then gets a read error and cleans up.
+		return conn, exhaustedStatus(err)
+	}
+	return &chargedConn{Conn: conn, release: sync.OnceFunc(func() { p.connections.Release(owner, 1) })}, nil
+}
+
+// A chargedConn is a connection that counts against Limits.Connections.
+type chargedConn struct {
+	net.Conn
+	release func()
+}
+
+// Close implements net.Conn.
+func (c *chargedConn) Close() error {
+	c.release()
+	return c.Conn.Close()
+}
