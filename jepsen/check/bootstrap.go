@@ -43,7 +43,8 @@ func timeOfDay(x *Case, p *problems) {
 	compared := 0
 	for i := range x.Replayed.Steps {
 		s := &x.Replayed.Steps[i]
-		if x.majorityClockSkewed(s) {
+		// The first leader may commit an empty entry before the one that starts the cluster clock.
+		if beforeBootstrap := compared == 0 && s.Now == 0; beforeBootstrap || x.majorityClockSkewed(s) {
 			continue
 		}
 		compared++
