@@ -203,8 +203,11 @@ func (h *Host) Killed() bool {
 // connectTimeout bounds a call of Dial, as an operating system bounds a connection attempt.
 const connectTimeout = 10 * time.Second
 
+// connectRetryDelay is how often Dial repeats an attempt that got no response, as TCP repeats a SYN.
+const connectRetryDelay = time.Second
+
 // Dial connects to the listener at an ip:port address, which takes one round trip. If the link is
-// cut or no host has that IP address, Dial blocks until ctx ends or the attempt times out.
+// cut or no host has that IP address, Dial retries until ctx ends or connectTimeout has passed.
 func (h *Host) Dial(ctx context.Context, to string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
@@ -225,9 +228,14 @@ func (h *Host) Dial(ctx context.Context, to string) (net.Conn, error) {
 		return fail(syscall.ENETDOWN)
 	}
 	other := h.net.hostAt(ip)
-	if other == nil || h.net.isCut(h.ip, ip) || h.net.isCut(ip, h.ip) {
-		<-ctx.Done()
-		return fail(os.ErrDeadlineExceeded)
+	for other == nil || h.net.isCut(h.ip, ip) || h.net.isCut(ip, h.ip) {
+		if sleep(ctx, connectRetryDelay) != nil {
+			return fail(os.ErrDeadlineExceeded)
+		}
+		if h.Killed() {
+			return fail(syscall.ENETDOWN)
+		}
+		other = h.net.hostAt(ip)
 	}
 	l := other.listener(port)
 	if l == nil {
