@@ -119,7 +119,8 @@ type Config struct {
 	// as unreachable, from 0 to 1 h. Until then, Allow and Check wait for credits; afterwards the
 	// fail policy decides immediately. They therefore never wait for credits for longer than
 	// UnavailableAfter plus AttemptTimeout, although CheckAll may wait that long more than once.
-	// UnavailableAfter should be longer than a leader election, which takes about a second.
+	// UnavailableAfter should be longer than the replacement of a silent leader, which takes a little
+	// longer than the heartbeat timeout of the nodes, by default a second.
 	UnavailableAfter time.Duration
 	// CloseTimeout bounds how long Close spends returning credits, and how long releasing a permit or
 	// leaving its queue waits for the cluster. It is from 0, which means not to wait, to 1 h.
@@ -162,7 +163,7 @@ func DefaultConfig() Config {
 		IdleAfter:        5 * time.Second,
 		Horizon:          10 * time.Second,
 		AttemptTimeout:   500 * time.Millisecond,
-		UnavailableAfter: time.Second,
+		UnavailableAfter: 1500 * time.Millisecond,
 		CloseTimeout:     2 * time.Second,
 		Rates:            clock.DefaultRates(),
 		Monotonic:        func() clock.Nanos { return clock.Nanos(time.Since(base)) },

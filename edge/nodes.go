@@ -1,7 +1,6 @@
 package edge
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -34,6 +33,9 @@ const (
 	// leaderAvoidTime is how long the edge ignores hints that name a leader that it failed to
 	// reach.
 	leaderAvoidTime = 10 * time.Second
+	// timeoutSkipTime is how long the edge prefers the other addresses after an RPC to a node has
+	// timed out. If that node is a silent leader, the other nodes replace it within this time.
+	timeoutSkipTime = time.Second
 )
 
 // A nodePool holds one connection per node address, and chooses the node for each RPC. It chooses
@@ -59,8 +61,10 @@ type nodePool struct {
 	// avoidUntil is the time, according to time.Now, until which leader hints that name the address
 	// in avoided are ignored.
 	avoidUntil time.Time
-	conns      map[string]*grpc.ClientConn
-	closed     bool
+	// skipUntil has, for each of addresses, the time until which the other addresses are preferred.
+	skipUntil []time.Time
+	conns     map[string]*grpc.ClientConn
+	closed    bool
 }
 
 func newNodePool(cfg Config) (*nodePool, error) {
@@ -103,7 +107,7 @@ func newNodePool(cfg Config) (*nodePool, error) {
 	return &nodePool{
 		options: append(options, cfg.DialOptions...), log: cfg.Logger, files: files,
 		addresses: slices.Clone(cfg.Addresses), next: rand.N(len(cfg.Addresses)),
-		conns: make(map[string]*grpc.ClientConn),
+		skipUntil: make([]time.Time, len(cfg.Addresses)), conns: make(map[string]*grpc.ClientConn),
 	}, nil
 }
 
@@ -229,8 +233,19 @@ func (n *nodePool) address() string {
 	return n.addressLocked()
 }
 
+// addressLocked returns the leader's address or, while no leader is known, a configured one. It
+// passes over the nodes that have just timed out, unless all have. n.mu must be held.
 func (n *nodePool) addressLocked() string {
-	return cmp.Or(n.leader, n.addresses[n.next%len(n.addresses)])
+	if n.leader != "" {
+		return n.leader
+	}
+	for range n.addresses {
+		if !time.Now().Before(n.skipUntil[n.next%len(n.addresses)]) {
+			break
+		}
+		n.next++
+	}
+	return n.addresses[n.next%len(n.addresses)]
 }
 
 // connect returns the connection to address, and creates it if necessary. n.mu must be held.
@@ -282,6 +297,10 @@ func (n *nodePool) recordFailure(address string, err error) {
 	}
 	if n.addresses[n.next%len(n.addresses)] == address {
 		n.next++
+	}
+	timedOut := status.Code(err) == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded)
+	if i := slices.Index(n.addresses, address); i >= 0 && timedOut {
+		n.skipUntil[i] = time.Now().Add(timeoutSkipTime)
 	}
 	n.mu.Unlock()
 	if leader != "" && leader != address {
