@@ -41,7 +41,7 @@
 //	the data directory        identity.go, seeds.go, removed.go, verifysnapshot.go
 //	compaction and disk space compaction.go, diskspace.go, diskalarm.go, restriction.go
 //	addresses of other nodes  directory.go, directoryprobe.go
-//	fast failover             leadergone.go
+//	fast failover             leadergone.go, silence.go
 //	health and status         ready.go, catchup.go, status.go, safetostop.go, digests.go, alarms.go
 //	operations on members     memberview.go, audit.go
 //	cluster versions          clusterversion.go

@@ -15,21 +15,21 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 )
 
-// This file implements fast failover: replacing a leader whose process has exited without waiting
-// for a timeout.
+// This file implements fast failover: replacing a leader that is gone without waiting for Raft's
+// timeouts. A leader is gone if its process has exited, or if it is silent; see silence.go.
 //
 // Followers normally start an election after NodeConfig.Heartbeat without contact with the leader.
 // That timeout is long, because a healthy leader on a busy machine may be silent for hundreds of
 // milliseconds. But when a process exits, the kernel immediately closes its connections and refuses
-// new ones. A voter that observes this asks the other voters. If a majority of all voters observes
-// it too, the voter with the newest log starts an election.
+// new ones. A voter that observes an exit or a silence asks the other voters. If the leader is
+// gone for a majority of all voters, the voter with the newest log starts an election.
 //
 // A false detection costs only an election, which is always safe. It is also unlikely, because a
 // majority would have to be wrong:
 //
 //   - a broken link, even one that refuses connections, affects only one voter;
-//   - a leader that hangs or is unreachable does not refuse connections, so the voters wait for the
-//     normal timeout;
+//   - a leader that hangs or is unreachable does not refuse connections, so the voters wait until
+//     it has been silent for the whole timeout;
 //   - a leader that has closed only its listener still has its established connections.
 //
 // The election skips Raft's pre-vote, which peers would reject until their own heartbeat timeouts
@@ -48,14 +48,14 @@ const (
 	// yieldTime is how long a voter refrains from starting an election after it has yielded to
 	// another candidate.
 	yieldTime = 300 * time.Millisecond
-	// exitPollTimeout bounds one round of LeaderGone requests to the other voters.
-	exitPollTimeout = 200 * time.Millisecond
-	// exitPollInterval is the delay before the next round of LeaderGone requests, if too few voters
-	// have noticed the leader's exit.
-	exitPollInterval = 10 * time.Millisecond
+	// gonePollTimeout bounds one round of LeaderGone requests to the other voters.
+	gonePollTimeout = 200 * time.Millisecond
+	// gonePollInterval is the delay before the next round of LeaderGone requests, if too few voters
+	// have noticed that the leader is gone.
+	gonePollInterval = 10 * time.Millisecond
 )
 
-// A Candidate is a voter that wants to start an election because the leader's process has exited.
+// A Candidate is a voter that wants to start an election because the leader is gone.
 type Candidate struct {
 	ID                  string
 	LastTerm, LastIndex uint64 // of the last entry in the candidate's log
@@ -63,14 +63,14 @@ type Candidate struct {
 
 // A LeaderGoneReply is the result of Node.LeaderGone.
 type LeaderGoneReply struct {
-	// Gone is true if the leader's process has exited.
+	// Gone is true if the leader's process has exited, or the leader is silent.
 	Gone bool
 	// Yielded is true if the candidate takes precedence over the responding node, which then starts
 	// no election for yieldTime.
 	Yielded bool
 }
 
-// LeaderGone reports whether the process of server id, the leader of term, has exited, as far as
+// LeaderGone reports whether server id, the leader of term, has exited or is silent, as far as
 // this node can tell. If id is this node, which may have been restarted, LeaderGone reports whether
 // it is no longer the leader of that term.
 //
@@ -83,13 +83,19 @@ func (n *Node) LeaderGone(ctx context.Context, id string, term uint64, c Candida
 	}
 	_, leader := n.raft.LeaderWithID()
 	if !n.running.Load() || n.raft.CurrentTerm() != term || leader != "" && leader != raft.ServerID(id) ||
-		!n.leaderExited(ctx, raft.ServerID(id), term) {
+		!n.leaderSilent() && !n.leaderExited(ctx, raft.ServerID(id), term) {
 		return LeaderGoneReply{}
 	}
 	self := n.candidate()
+	precedes := c.precedes(self)
+	if n.raft.State() == raft.Candidate {
+		// Raft's own timeout has fired, and triggerElection has no effect during a pre-vote. So this
+		// node yields to any candidate for which it could vote.
+		precedes = precedes || c.LastTerm == self.LastTerm && c.LastIndex == self.LastIndex
+	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	first := c.precedes(self) && time.Since(n.candidateAt) > yieldTime
+	first := precedes && time.Since(n.candidateAt) > yieldTime
 	if first {
 		n.yieldedAt = time.Now()
 	}
@@ -109,11 +115,11 @@ func (c Candidate) precedes(o Candidate) bool {
 }
 
 // claimCandidacy records that this node is about to start an election. It returns false if the node
-// has yielded to another candidate within the last yieldTime.
+// has yielded to another candidate, or has claimed the candidacy already, within the last yieldTime.
 func (n *Node) claimCandidacy() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if time.Since(n.yieldedAt) <= yieldTime {
+	if time.Since(n.yieldedAt) <= yieldTime || time.Since(n.candidateAt) <= yieldTime {
 		return false
 	}
 	n.candidateAt = time.Now()
@@ -179,7 +185,7 @@ func (n *Node) watchLeaderProcess(ctx context.Context) error {
 	}
 }
 
-// replaceLeader starts an election if a majority agrees that the leader's process has exited and
+// replaceLeader starts an election if a majority agrees that the leader is gone and
 // this node takes precedence among the candidates. It reports whether it started one.
 func (n *Node) replaceLeader(ctx context.Context) bool {
 	_, leader := n.raft.LeaderWithID()
@@ -187,14 +193,18 @@ func (n *Node) replaceLeader(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.Heartbeat) // after that, Raft's own timeout fires
 	defer cancel()
 	self, ok := mayReplaceLeader(n.members.Configuration(), leader, n.id)
-	if !ok || !n.leaderExited(ctx, leader, term) {
+	silent := n.leaderSilent()
+	if !ok || !silent && !n.leaderExited(ctx, leader, term) {
 		return false
 	}
 	for {
-		agreed := n.quorumConfirmsExit(ctx, leader, term) && n.claimCandidacy()
+		agreed := n.quorumConfirmsGone(ctx, leader, term) && n.claimCandidacy()
 		// NB: start an election only if this node still follows the same leader. If this node has
 		// become the leader, the request would make it step down.
 		if _, now := n.raft.LeaderWithID(); now != leader || n.raft.CurrentTerm() != term || n.raft.State() != raft.Follower {
+			return false
+		}
+		if silent && !n.leaderSilent() {
 			return false
 		}
 		if agreed {
@@ -203,7 +213,7 @@ func (n *Node) replaceLeader(ctx context.Context) bool {
 		select {
 		case <-ctx.Done():
 			return false
-		case <-time.After(exitPollInterval):
+		case <-time.After(gonePollInterval):
 		}
 	}
 }
@@ -215,11 +225,11 @@ func mayReplaceLeader(conf raft.Configuration, leader, id raft.ServerID) (self r
 	return self, ok && self.Suffrage == raft.Voter && leader != "" && leader != id
 }
 
-// quorumConfirmsExit asks the other voters whether the leader's process has exited. It reports
-// whether the voters that confirm the exit form a majority together with this node, and all of them
+// quorumConfirmsGone asks the other voters whether the leader is gone. It reports
+// whether the voters that confirm it form a majority together with this node, and all of them
 // yield to this node.
-func (n *Node) quorumConfirmsExit(ctx context.Context, leader raft.ServerID, term uint64) bool {
-	ctx, cancel := context.WithTimeout(ctx, exitPollTimeout)
+func (n *Node) quorumConfirmsGone(ctx context.Context, leader raft.ServerID, term uint64) bool {
+	ctx, cancel := context.WithTimeout(ctx, gonePollTimeout)
 	defer cancel()
 	count, others := n.voters()
 	others = slices.DeleteFunc(others, func(m MemberStatus) bool { return m.ServerID == string(leader) })

@@ -55,9 +55,9 @@ type NodeConfig struct {
 
 	Gossip gossip.Config // OpenNode fills in the node's identity and its Raft, gRPC and HTTP addresses
 
-	// Heartbeat is how long a follower waits without contact with the leader before it starts an
-	// election. A new leader takes over after about twice that time, or immediately if the leader's
-	// process has exited. With 250 ms or less, load on the machine is enough to cause elections.
+	// Heartbeat is how long the leader's heartbeats may be overdue before the followers start an
+	// election. A new leader takes over just after that time, or immediately if the leader's process
+	// has exited. With 250 ms or less, load on the machine is enough to cause elections.
 	Heartbeat time.Duration
 	// A node takes a snapshot as soon as the entries after the last one take SnapshotBytes, or as
 	// much as the state if that is larger. It also takes one after SnapshotThreshold entries, but not
@@ -174,9 +174,10 @@ type Node struct {
 	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
 	lag                atomic.Int64  // ms of cluster clock lag behind the voters' median, as last measured as leader
 	closed             atomic.Bool
-	unsupportedVersion atomic.Uint32              // the cluster version, if this release cannot read it; otherwise 0
-	supersededBy       atomic.Pointer[string]     // identity of the recovered cluster that excludes this node, or nil
-	voterDisks         atomic.Pointer[voterDisks] // as last seen as leader; nil before that
+	unsupportedVersion atomic.Uint32                 // the cluster version, if this release cannot read it; otherwise 0
+	supersededBy       atomic.Pointer[string]        // identity of the recovered cluster that excludes this node, or nil
+	voterDisks         atomic.Pointer[voterDisks]    // as last seen as leader; nil before that
+	silentAfter        atomic.Pointer[leaderContact] // the contact after which a leader last fell silent, or nil
 
 	replayMu sync.Mutex // serializes the log replays of QueryStale
 
@@ -365,8 +366,8 @@ func (n *Node) raftConfig() *raft.Config {
 	c := n.cfg
 	rc := raft.DefaultConfig()
 	rc.LocalID = n.id
-	rc.HeartbeatTimeout, rc.ElectionTimeout = c.Heartbeat, c.Heartbeat
-	rc.LeaderLeaseTimeout = c.Heartbeat // reads do not rely on the lease; they confirm with a quorum
+	rc.HeartbeatTimeout, rc.ElectionTimeout = silenceTimeout(c.Heartbeat), silenceTimeout(c.Heartbeat)
+	rc.LeaderLeaseTimeout = rc.HeartbeatTimeout // reads do not rely on the lease; they confirm with a quorum
 	// The transport announces commits, so CommitTimeout only retries the replication to a follower
 	// that was unreachable.
 	rc.CommitTimeout = min(c.Heartbeat/2, maxCommitTimeout)
@@ -397,6 +398,7 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	g.Go(func() error { return n.trackCatchUp(gctx) })
 	g.Go(func() error { return n.compactor.run(gctx) })
 	g.Go(func() error { return n.watchLeaderProcess(gctx) })
+	g.Go(func() error { return n.watchLeaderSilence(gctx) })
 	if n.cfg.TLS != nil {
 		// After a renewal, streams are opened again so that peers see the new certificate before the old one expires.
 		g.Go(func() error { return n.cfg.TLS.Watch(gctx, n.trans.CloseStreams) })

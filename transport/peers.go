@@ -23,6 +23,9 @@ type Peers interface {
 	Digest(ctx context.Context, address string, index uint64) (string, error)
 	// LeaderGone calls Node.LeaderGone on the node at address.
 	LeaderGone(ctx context.Context, address, id string, term uint64, c Candidate) (LeaderGoneReply, error)
+	// Disconnect fails all requests that are waiting for the node at address, including those that
+	// were forwarded for clients. Later requests use a new connection.
+	Disconnect(address string)
 	// PrepareBootstrap and StageBootstrap call the Node methods of the same names on the node at
 	// address. See bootstrap.go.
 	PrepareBootstrap(ctx context.Context, address string, req PrepareRequest) (Promise, error)

@@ -279,6 +279,9 @@ func (c *testNodes) LeaderGone(ctx context.Context, address, id string, term uin
 	return n.LeaderGone(ctx, id, term, cand), nil
 }
 
+// Disconnect implements Peers. The nodes call each other without connections.
+func (*testNodes) Disconnect(string) {}
+
 // PrepareBootstrap implements Peers, as does StageBootstrap.
 func (c *testNodes) PrepareBootstrap(_ context.Context, address string, req PrepareRequest) (Promise, error) {
 	n, err := c.at(address)

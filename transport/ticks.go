@@ -41,12 +41,7 @@ func (n *Node) Tick() (lastIndex uint64) {
 func (n *Node) tickWhenDue(ctx context.Context) error {
 	// The sweep last did the work of an fsm.Sweep at sweptAt, when sweptIndex was the last applied entry.
 	sweptAt, sweptIndex := time.Now(), n.replica.applied.Load()
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(min(minTickInterval, n.cfg.Tick)):
-		}
+	for sleep(ctx, min(minTickInterval, n.cfg.Tick)) {
 		index := n.replica.applied.Load()
 		if index-sweptIndex >= fsm.EntriesPerSweep {
 			sweptAt, sweptIndex = time.Now(), index
@@ -70,6 +65,7 @@ func (n *Node) tickWhenDue(ctx context.Context) error {
 		}
 		sweptAt, sweptIndex = time.Now(), n.replica.applied.Load()
 	}
+	return nil
 }
 
 // untilClock returns the time until the cluster clock has passed at, or 0 if it has. The result is

@@ -220,8 +220,8 @@ func canRetry(c *call, err error) bool {
 }
 
 const (
-	// defaultLeaderWait is how long a call without a deadline waits for a leader to be elected. An
-	// election takes about half a second.
+	// defaultLeaderWait is how long a call without a deadline waits for a leader to be elected. A
+	// silent leader is replaced in just over a second.
 	defaultLeaderWait = 2 * time.Second
 	// defaultCallTimeout is the total timeout of a call without a deadline. It is reached only if
 	// the leader has received the call and does not respond.

@@ -40,6 +40,9 @@ type Forwarder struct {
 	// request.
 	token credentials.PerRPCCredentials
 
+	// closing tracks the connections that disconnect is closing.
+	closing sync.WaitGroup
+
 	mu     sync.Mutex // guards the fields below
 	conns  map[string]*grpc.ClientConn
 	closed bool
@@ -107,11 +110,23 @@ func (f *Forwarder) ConnTo(address string) (*grpc.ClientConn, error) {
 	return c, nil
 }
 
+// disconnect closes the connection to the node at address, if there is one. Its calls fail with the
+// code CANCELLED.
+func (f *Forwarder) disconnect(address string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if c, ok := f.conns[address]; ok {
+		delete(f.conns, address)
+		// Close fails the calls at once, but may then wait for seconds to send a GOAWAY frame.
+		f.closing.Go(func() { _ = c.Close() }) // Close fails only if c is closed already.
+	}
+}
+
 // forwardingError classifies the error of a forwarded request. A status from the leader is returned
-// unchanged. A broken connection becomes transport.ErrOutcomeUnknown, because the leader may have
+// unchanged. A broken or closed connection becomes transport.ErrOutcomeUnknown, because the leader may have
 // executed the request.
 func forwardingError(err error) error {
-	if status.Code(err) != codes.Unavailable {
+	if code := status.Code(err); code != codes.Unavailable && code != codes.Canceled {
 		return err
 	}
 	if reason.Of(err) != "" {
@@ -125,6 +140,7 @@ func (f *Forwarder) Close() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.closed = true
+	f.closing.Wait()
 	var errs []error
 	for a, c := range f.conns {
 		errs = append(errs, c.Close())

@@ -65,7 +65,7 @@ func (n *Node) StateDigest(_ context.Context, req *tkcoordv1.StateDigestRequest)
 	return &tkcoordv1.StateDigestResponse{Digest: d}, nil
 }
 
-// LeaderGone reports whether this node can confirm that the process of the given leader has exited.
+// LeaderGone reports whether this node can confirm that the given leader has exited or is silent.
 func (n *Node) LeaderGone(ctx context.Context, req *tkcoordv1.LeaderGoneRequest) (*tkcoordv1.LeaderGoneResponse, error) {
 	b := n.node.LeaderGone(ctx, req.ServerId, req.Term, transport.Candidate{
 		ID:        req.Candidate,
@@ -178,6 +178,9 @@ func (p Peers) LeaderGone(ctx context.Context, address, id string, term uint64, 
 	}
 	return transport.LeaderGoneReply{Gone: b.Gone, Yielded: b.CandidateGoesFirst}, nil
 }
+
+// Disconnect implements transport.Peers.
+func (p Peers) Disconnect(address string) { p.Forwarder.disconnect(address) }
 
 // simplifyDialError reduces the error of an unreachable node to its cause, such as "connection
 // refused", without gRPC's prefixes.

@@ -19,7 +19,7 @@ import (
 // the probes fail.
 
 const (
-	// probeTimeout is how long the leader may take to respond to a probe. It is longer than an election.
+	// probeTimeout is how long the leader may take to respond to a probe. A leader that takes longer is about to be replaced.
 	probeTimeout = time.Second
 	// probeInterval is the pause after a probe that succeeded.
 	probeInterval = 500 * time.Millisecond

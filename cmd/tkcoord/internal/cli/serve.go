@@ -102,7 +102,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.logFormat, "log-format", o.logFormat, "text or json")
 	o.contract.register(f)
 	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat,
-		"time without a heartbeat from the leader after which nodes start an election; a failover takes about twice this")
+		"how long the leader's heartbeats may be overdue before the other nodes elect a new leader")
 	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "how often an idle leader writes a log entry although nothing expires")
 	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "entries after which a snapshot is taken")
 	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "entries kept after a snapshot for nodes that are behind")
