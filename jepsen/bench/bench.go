@@ -84,7 +84,7 @@ type Report struct {
 // Measurements in the order in which they run.
 var Measurements = []string{
 	"grants", "exchanges", "checkmany", "leased", "etcd", "checks", "idle", "overload",
-	"edges", "guards", "holders", "freeze", "failover", "busy",
+	"edges", "guards", "holders", "freeze", "failover", "silent", "busy",
 }
 
 // Run makes the measurements. The report is complete as far as it got when an
@@ -121,6 +121,9 @@ func Run(ctx context.Context, c Config) (*Report, error) {
 	}
 	if err == nil && c.wants("failover") {
 		err = c.failover(ctx, r)
+	}
+	if err == nil && c.wants("silent") {
+		err = c.silent(ctx, r)
 	}
 	if err == nil && c.wants("busy") {
 		err = c.busy(ctx, r)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"runtime"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -129,31 +130,41 @@ func burn(n int) (stop func()) {
 	}
 }
 
-// elections reads etcd's metric.
-func (e *etcdCluster) elections(ctx context.Context) (most int, err error) {
-	for _, address := range e.clients {
+// elections implements counter.
+func (e *etcdCluster) elections(ctx context.Context) (int, error) {
+	changes, err := e.metric(ctx, "etcd_server_leader_changes_seen_total")
+	if err != nil {
+		return 0, err
+	}
+	return slices.Max(changes), nil
+}
+
+// metric returns the value of a metric without labels at each process, or 0 where it is missing.
+func (e *etcdCluster) metric(ctx context.Context, name string) ([]int, error) {
+	values := make([]int, len(e.clients))
+	for i, address := range e.clients {
 		req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/metrics", nil)
 		if err != nil {
-			return 0, err
+			return nil, err
 		}
 		res, err := http.DefaultClient.Do(req)
 		if err != nil {
-			return 0, err
+			return nil, err
 		}
 		lines := bufio.NewScanner(res.Body)
 		for lines.Scan() {
-			if v, ok := strings.CutPrefix(lines.Text(), "etcd_server_leader_changes_seen_total "); ok {
+			if v, ok := strings.CutPrefix(lines.Text(), name+" "); ok {
 				n, err := strconv.ParseFloat(v, 64)
 				if err != nil {
-					return 0, err
+					return nil, err
 				}
-				most = max(most, int(n))
+				values[i] = int(n)
 			}
 		}
 		if err := lines.Err(); err != nil {
-			return 0, err
+			return nil, err
 		}
 		_ = res.Body.Close() // it was read
 	}
-	return most, nil
+	return values, nil
 }
