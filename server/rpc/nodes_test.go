@@ -167,6 +167,10 @@ func (n *testNode) start(setup func(*Config)) {
 	if cfg.Observe != nil {
 		n.Server.cfg.Observe = cfg.Observe
 	}
+	if cfg.Traces != nil {
+		n.traces = newTracing(cfg.Traces)
+		n.limiter.dispatcher.traces = n.traces
+	}
 	ended := make(chan error, 1)
 	go func() { ended <- whole.Run(context.Background()) }()
 	n.conn, err = grpc.NewClient("passthrough:///"+n.cfg.GRPCAddress, grpc.WithTransportCredentials(insecure.NewCredentials()),

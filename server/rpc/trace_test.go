@@ -137,7 +137,7 @@ func TestTracedCalls(t *testing.T) {
 	for method, want := range map[string]bool{
 		"/throttlekit.v1.RateLimiter/Check": true, "/tkcoord.v1.Edge/Exchange": true, "/throttlekit.v1.Monitor/Watch": false,
 		"/tkcoord.v1.Edge/Watch": false, "/tkcoord.v1.Node/Stats": false, "/tkcoord.v1.Observe/Report": false,
-		"/grpc.health.v1.Health/Check": false,
+		"/grpc.health.v1.Health/Check": false, "/tkcoord.v1.Edge/Decide": false,
 	} {
 		if got := isTracedCall(&stats.RPCTagInfo{FullMethodName: method}); got != want {
 			t.Errorf("%s: %v", method, got)
