@@ -117,7 +117,8 @@ func drawCommand() *rapid.Generator[Command] {
 		return policy.Policy{
 			Name: text.Draw(t, "name"), Kind: policy.Kind(rapid.Byte().Draw(t, "kind")),
 			Strategy: policy.Strategy(text.Draw(t, "strategy")), Limit: credits.Draw(t, "limit"), Cadence: cadence.Draw(t, "cadence"),
-			MaxKeys: bound.Draw(t, "maxKeys"), Rate: params.Draw(t, "rate"), Tier: tier.Draw(t, "tier"),
+			OnMaxKeys: policy.Overflow(rapid.IntRange(0, int(policy.Allow)).Draw(t, "onMaxKeys")),
+			MaxKeys:   bound.Draw(t, "maxKeys"), Rate: params.Draw(t, "rate"), Tier: tier.Draw(t, "tier"),
 			Batch: bound.Draw(t, "batch"), Meter: policy.MeterName(text.Draw(t, "meter")), Pool: text.Draw(t, "pool"),
 			Guard:   guard.Draw(t, "guard"),
 			Sharing: policy.Sharing{Reference: rapid.Bool().Draw(t, "reference"), Weights: policy.Weights(text.Draw(t, "weights"))},

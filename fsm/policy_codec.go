@@ -23,7 +23,7 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	b = appendString(b, string(p.Strategy))
 	b = binary.AppendUvarint(b, uint64(p.Limit))
 	b = appendCadence(b, p.Cadence)
-	b = binary.AppendUvarint(b, uint64(p.MaxKeys))
+	b = append(binary.AppendUvarint(b, uint64(p.MaxKeys)), byte(p.OnMaxKeys))
 	b = appendParams(b, &p.Rate)
 	b = appendTier(b, &p.Tier)
 	b = binary.AppendUvarint(b, uint64(p.Batch))
@@ -80,18 +80,19 @@ func (r *reader) policyList() (all []policy.Policy) {
 
 func (r *reader) policy() policy.Policy {
 	p := policy.Policy{
-		Name:     r.string(policy.MaxNameLen),
-		Kind:     policy.Kind(r.u8()),
-		Strategy: policy.Strategy(r.string(maxEnumLen)),
-		Limit:    r.credits(),
-		Cadence:  r.cadence(),
-		MaxKeys:  r.int(),
-		Rate:     r.params(),
-		Tier:     r.tier(),
-		Batch:    r.int(),
-		Meter:    policy.MeterName(r.string(maxEnumLen)),
-		Pool:     r.string(policy.MaxNameLen),
-		Guard:    r.guard(),
+		Name:      r.string(policy.MaxNameLen),
+		Kind:      policy.Kind(r.u8()),
+		Strategy:  policy.Strategy(r.string(maxEnumLen)),
+		Limit:     r.credits(),
+		Cadence:   r.cadence(),
+		MaxKeys:   r.int(),
+		OnMaxKeys: policy.Overflow(r.count(uint64(policy.Allow))),
+		Rate:      r.params(),
+		Tier:      r.tier(),
+		Batch:     r.int(),
+		Meter:     policy.MeterName(r.string(maxEnumLen)),
+		Pool:      r.string(policy.MaxNameLen),
+		Guard:     r.guard(),
 	}
 	flags := r.u8()
 	p.NoDenialCache = flags&hasNoDenialCache != 0

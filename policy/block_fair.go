@@ -39,7 +39,7 @@ var fairBlock = block{
 			mode = reference
 		}
 		w.word("mode", mode, guaranteed)
-		w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
+		w.keyBound(p)
 	},
 	checkStrategy: func(p *Policy) error {
 		if p.Strategy != FixedWindow {
@@ -69,6 +69,7 @@ func (b section) readFair(p *Policy, name string) {
 		p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.Millis(b.whole("windowMs", 1, int64(escrow.MaxPeriod), 0))}
 	}
 	p.MaxKeys = int(b.floor("maxKeys", 1, MaxMaxKeys, int64(p.MaxKeys)))
+	p.OnMaxKeys = b.readOverflow(p.OnMaxKeys)
 	mode, _ := b.choice("mode", guaranteed, "got", []string{guaranteed, reference})
 	p.Sharing = Sharing{Reference: mode == reference, Weights: b.readWeights()}
 	// ignored lists the keys of the ThrottleKit contract that are accepted but do not affect the
@@ -81,7 +82,7 @@ func (b section) readFair(p *Policy, name string) {
 	for _, key := range ignored {
 		b.find(key)
 	}
-	b.reportUnread(name, append(ignored, "limit", "windowMs", "maxKeys", "weights", "mode"))
+	b.reportUnread(name, append(ignored, "limit", "windowMs", "maxKeys", "onMaxKeys", "weights", "mode"))
 }
 
 // readWeights reads the weights key, which maps tenant names and patterns to numbers.

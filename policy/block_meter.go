@@ -19,7 +19,7 @@ var meterBlock = block{
 		w.block = string(p.Meter)
 		w.int("budget", int64(p.Limit))
 		w.int("windowMs", int64(p.Cadence.Period))
-		w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
+		w.keyBound(p)
 		if p.Meter == FleetBudget {
 			w.word("prefix", strconv.Quote(p.Pool), strconv.Quote(p.Name))
 		}
@@ -66,7 +66,8 @@ func (m section) readMeter(p *Policy, name MeterName) {
 		p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.Millis(b.whole("windowMs", 1, int64(escrow.MaxPeriod), 0))}
 	}
 	p.MaxKeys = int(b.floor("maxKeys", 1, MaxMaxKeys, int64(p.MaxKeys)))
-	known := []string{"budget", "windowMs", "maxKeys"}
+	p.OnMaxKeys = b.readOverflow(p.OnMaxKeys)
+	known := []string{"budget", "windowMs", "maxKeys", "onMaxKeys"}
 	if name == FleetBudget {
 		b.prefix()
 		known = append(known, "prefix")

@@ -33,10 +33,17 @@ const (
 	noteCache     = "denials are cached for up to 1s from now on"
 	noteNoCache   = "denials are no longer cached: each repeated denial costs a command in the log"
 	noteMoreKeys  = "more keys are accepted immediately"
-	noteFewerKeys = "keys that are in use stay; new ones are refused until there are fewer than the new bound"
+	noteFewerKeys = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
 	noteDelete    = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
 	noteKept      = "not in the file: kept"
 )
+
+// overflowNotes explains the effect of each value of onMaxKeys.
+var overflowNotes = map[Overflow]string{
+	Sketch: "new keys beyond maxKeys are counted in a sketch, which may deny early but never admits too much",
+	Deny:   "new keys beyond maxKeys are denied",
+	Allow:  "new keys beyond maxKeys are admitted without being counted, so they can exceed the limit",
+}
 
 // These are the methods by which a policy's keys can be counted. When a policy's method changes,
 // its counts are lost.
@@ -130,5 +137,6 @@ func effects(o, n Policy) []string {
 	note(n.NoDenialCache && !o.NoDenialCache, noteNoCache)
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
+	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])
 	return notes
 }

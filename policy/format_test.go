@@ -18,9 +18,10 @@ import (
 func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 	return rapid.Custom(func(t *rapid.T) Policy {
 		p := Policy{
-			Name:    name.Draw(t, "name"),
-			Kind:    Kind(rapid.IntRange(int(Plain), int(Fair)).Draw(t, "kind")),
-			MaxKeys: rapid.OneOf(rapid.Just(DefaultMaxKeys), rapid.IntRange(1, MaxMaxKeys)).Draw(t, "maxKeys"),
+			Name:      name.Draw(t, "name"),
+			Kind:      Kind(rapid.IntRange(int(Plain), int(Fair)).Draw(t, "kind")),
+			MaxKeys:   rapid.OneOf(rapid.Just(DefaultMaxKeys), rapid.IntRange(1, MaxMaxKeys)).Draw(t, "maxKeys"),
+			OnMaxKeys: rapid.SampledFrom([]Overflow{Sketch, Deny, Allow}).Draw(t, "onMaxKeys"),
 		}
 		switch p.Kind {
 		case Meter:

@@ -40,8 +40,8 @@ type File struct {
 //   - As in the contract, a federated sliding window or rolling quota counts in fixed,
 //     epoch-aligned windows, and an anchor has no effect. Such a quota is parsed as a fixed quota.
 //   - anchor is reduced modulo the period, which gives the same windows.
-//   - maxKeys bounds the keys of every policy, not only of meters. Keys beyond the bound are
-//     refused; no key is evicted. The default is DefaultMaxKeys.
+//   - maxKeys bounds the keys of every policy, not only of meters. No key is evicted, and
+//     onMaxKeys says how keys beyond the bound are decided. The default is DefaultMaxKeys.
 //   - capture and replay have no effect, and a heartbeatMs outside the supported range is clamped.
 //     These produce a warning in both versions.
 func Parse(name string, data []byte) (File, error) { return ParseAll([]Source{{name, data}}, false) }

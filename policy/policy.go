@@ -169,9 +169,11 @@ type Policy struct {
 	// Cadence defines the windows of a policy that has a Limit.
 	Cadence escrow.Cadence
 	// MaxKeys bounds the number of keys that are in use at once, in [1, MaxMaxKeys]. A key is in
-	// use while its recorded usage can still affect a decision. A new key beyond the bound is
-	// refused with an error. No other key is evicted, because that key could then exceed its limit.
+	// use while its recorded usage can still affect a decision. No key is evicted, because that key
+	// could then exceed its limit.
 	MaxKeys int
+	// OnMaxKeys says how the requests of new keys beyond MaxKeys are decided.
+	OnMaxKeys Overflow
 	// NoDenialCache is true if the file says cacheDenials: false. It is set only for policies that
 	// serve Check or Debit. See CachesDenials.
 	NoDenialCache bool

@@ -62,7 +62,7 @@ func settings(p Policy) []setting {
 		w.word("strategy", string(p.Strategy), "")
 		w.strategy(&p)
 	}
-	w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
+	w.keyBound(&p)
 	if p.Kind != Plain {
 		kinds[p.Kind].write(&w, &p)
 	}

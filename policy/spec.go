@@ -14,7 +14,7 @@ var blocks = []string{
 // policyKeys lists the keys of a policy other than blocks.
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
-	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "maxKeys", "cacheDenials", "prefix",
+	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "maxKeys", "onMaxKeys", "cacheDenials", "prefix",
 }
 
 const defaultBuckets = 10 // the ThrottleKit contract's default
@@ -29,6 +29,7 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 		return Policy{}
 	}
 	p := Policy{Name: e.key, MaxKeys: int(m.whole("maxKeys", 1, MaxMaxKeys, DefaultMaxKeys))}
+	p.OnMaxKeys = m.readOverflow(Sketch)
 	m.prefix()
 	name, ok := m.onlyBlock()
 	if !ok {

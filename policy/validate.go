@@ -20,6 +20,9 @@ func (p Policy) Validate() error {
 	if p.MaxKeys < 1 || p.MaxKeys > MaxMaxKeys {
 		errs = append(errs, fmt.Errorf("maxKeys %d is outside [1, %d]", p.MaxKeys, MaxMaxKeys))
 	}
+	if !p.OnMaxKeys.known() {
+		errs = append(errs, fmt.Errorf("onMaxKeys %d is unknown", p.OnMaxKeys))
+	}
 	if p.NoDenialCache && !p.acceptsCacheDenials() {
 		errs = append(errs, errors.New("cacheDenials does not apply to a concurrency limit, a domain, or the modes strict and cached-deny"))
 	}

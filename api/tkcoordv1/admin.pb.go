@@ -1638,6 +1638,9 @@ type Policy struct {
 	Cadence *Cadence `protobuf:"bytes,4,opt,name=cadence,proto3" json:"cadence,omitempty"`
 	// The maximum number of keys that the policy tracks at the same time.
 	MaxKeys int64 `protobuf:"varint,5,opt,name=max_keys,json=maxKeys,proto3" json:"max_keys,omitempty"`
+	// How the requests of new keys beyond max_keys are decided: sketch, deny or allow. An empty string
+	// means sketch.
+	OnMaxKeys string `protobuf:"bytes,21,opt,name=on_max_keys,json=onMaxKeys,proto3" json:"on_max_keys,omitempty"`
 	// One of plain, twoTier, federated, meter, guarded, fair and domain. An empty string means plain.
 	Kind string `protobuf:"bytes,6,opt,name=kind,proto3" json:"kind,omitempty"`
 	Rate *Rate  `protobuf:"bytes,7,opt,name=rate,proto3" json:"rate,omitempty"`
@@ -1725,6 +1728,13 @@ func (x *Policy) GetMaxKeys() int64 {
 		return x.MaxKeys
 	}
 	return 0
+}
+
+func (x *Policy) GetOnMaxKeys() string {
+	if x != nil {
+		return x.OnMaxKeys
+	}
+	return ""
 }
 
 func (x *Policy) GetKind() string {
@@ -5442,13 +5452,14 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
 	"\bpolicies\x18\x02 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12+\n" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
-	"\tin_region\x18\x04 \x01(\bR\binRegion\"\x8e\x04\n" +
+	"\tin_region\x18\x04 \x01(\bR\binRegion\"\xae\x04\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
 	"\x05limit\x18\x03 \x01(\x03R\x05limit\x12-\n" +
 	"\acadence\x18\x04 \x01(\v2\x13.tkcoord.v1.CadenceR\acadence\x12\x19\n" +
-	"\bmax_keys\x18\x05 \x01(\x03R\amaxKeys\x12\x12\n" +
+	"\bmax_keys\x18\x05 \x01(\x03R\amaxKeys\x12\x1e\n" +
+	"\von_max_keys\x18\x15 \x01(\tR\tonMaxKeys\x12\x12\n" +
 	"\x04kind\x18\x06 \x01(\tR\x04kind\x12$\n" +
 	"\x04rate\x18\a \x01(\v2\x10.tkcoord.v1.RateR\x04rate\x12$\n" +
 	"\x04tier\x18\b \x01(\v2\x10.tkcoord.v1.TierR\x04tier\x12\x14\n" +

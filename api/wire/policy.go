@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -18,6 +19,9 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 		Name: p.Name, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit), MaxKeys: int64(p.MaxKeys),
 		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, RegionMinimumPpm: uint32(p.RegionMinimum),
 		NoDenialCache: p.NoDenialCache,
+	}
+	if p.OnMaxKeys != policy.Sketch {
+		w.OnMaxKeys = p.OnMaxKeys.String()
 	}
 	if c := p.Cadence; c != (escrow.Cadence{}) {
 		w.Cadence = &tkcoordv1.Cadence{
@@ -76,6 +80,10 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 		if err != nil {
 			return q, err
 		}
+	}
+	q.OnMaxKeys, err = policy.ParseOverflow(cmp.Or(p.GetOnMaxKeys(), policy.Sketch.String()))
+	if err != nil {
+		return q, err
 	}
 	q.Cadence, err = cadenceFromProto(p.GetCadence())
 	if err != nil {

@@ -126,6 +126,8 @@ type policyReport struct {
 	Meter   string            `json:"meter,omitempty"`
 	Guard   *guardReport      `json:"guard,omitempty"`
 	Rules   []*tkcoordv1.Rule `json:"rules,omitempty"`
+	// OnMaxKeys is empty for the default, sketch.
+	OnMaxKeys string `json:"on_max_keys,omitempty"`
 	// NoDenialCache is true if the policy says cacheDenials: false.
 	NoDenialCache bool           `json:"no_denial_cache,omitempty"`
 	Counters      countersReport `json:"counters"`
@@ -205,7 +207,7 @@ func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
 func newPolicyReport(p *tkcoordv1.Policy) policyReport {
 	r := policyReport{
 		Name: p.GetName(), Kind: p.GetKind(), Strategy: p.GetStrategy(), Limit: p.GetLimit(), MaxKeys: p.GetMaxKeys(),
-		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(), NoDenialCache: p.GetNoDenialCache(),
+		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(), NoDenialCache: p.GetNoDenialCache(), OnMaxKeys: p.GetOnMaxKeys(),
 	}
 	if c := p.GetCadence(); c != nil {
 		r.Cadence = &cadenceReport{c.GetKind(), c.GetPeriodMs(), c.GetAnchorMs(), c.GetOffsetMinutes(), c.GetWeekStart()}

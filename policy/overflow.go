@@ -1,0 +1,65 @@
+package policy
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// Overflow says how a policy decides the requests of a new key when it has no room for the key's
+// record. A policy file sets it with the key onMaxKeys.
+type Overflow uint8
+
+const (
+	// Sketch counts such keys together in a count-min sketch, which may deny a request early but
+	// never admits too much. A Fair policy cannot use a sketch, and treats Sketch like Deny.
+	Sketch Overflow = iota
+	// Deny denies all requests of such keys.
+	Deny
+	// Allow admits the requests of such keys without counting them, so they can exceed the limit.
+	Allow
+)
+
+var overflowNames = []string{Sketch: "sketch", Deny: "deny", Allow: "allow"}
+
+func (o Overflow) String() string {
+	if o.known() {
+		return overflowNames[o]
+	}
+	return fmt.Sprintf("Overflow(%d)", uint8(o))
+}
+
+func (o Overflow) known() bool { return int(o) < len(overflowNames) }
+
+// ParseOverflow is the inverse of Overflow.String.
+func ParseOverflow(name string) (Overflow, error) {
+	if i := slices.Index(overflowNames, name); i >= 0 {
+		return Overflow(i), nil
+	}
+	return 0, fmt.Errorf("onMaxKeys: got %.40q, want one of %s", name, strings.Join(overflowNames, ", "))
+}
+
+// Overflow returns how the policy really decides the requests of keys for which it has no room. That
+// is OnMaxKeys, except that a Fair policy denies instead of using a sketch: a tenant's share depends
+// on which other tenants are active, and a sketch does not record that.
+func (p *Policy) Overflow() Overflow {
+	if p.Kind == Fair && p.OnMaxKeys == Sketch {
+		return Deny
+	}
+	return p.OnMaxKeys
+}
+
+// readOverflow reads the key onMaxKeys, and returns def if it is absent or invalid.
+func (m section) readOverflow(def Overflow) Overflow {
+	name, ok := m.choice("onMaxKeys", def.String(), "got", overflowNames)
+	if !ok {
+		return def
+	}
+	return Overflow(slices.Index(overflowNames, name))
+}
+
+// keyBound writes the keys maxKeys and onMaxKeys.
+func (w *writer) keyBound(p *Policy) {
+	w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
+	w.word("onMaxKeys", p.OnMaxKeys.String(), Sketch.String())
+}
