@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"time"
+
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // Axes combines up to three limits on a request: concurrency, rate and cost. A nil field imposes no
@@ -137,7 +139,7 @@ const fullRetryAfter = 100 * time.Millisecond
 // latest share. Remaining estimates the free capacity over all processes, and is 0 for a denial.
 func (g *Guard) decision(key string, allowed bool) Decision {
 	d := Decision{Allowed: allowed, Source: FromCredits, ResetAt: time.Now()}
-	if o := g.find(g.edge.keyOf(key)); o != nil {
+	if o := g.find(escrow.KeyOf(key)); o != nil {
 		f := o.lastShare.Load()
 		d.Limit, d.Remaining = f.Limit, max(0, f.Limit-f.Others-o.count().InUse())
 	}

@@ -14,7 +14,7 @@ import (
 // the cluster counts leased tokens as used and might otherwise deny the debit.
 func (m *Meter) debitFromBlock(ctx context.Context, name string, n int64) (d Decision, decided bool, err error) {
 	e := m.edge
-	k, err := m.limiter.key(e.keyOf(name))
+	k, err := m.limiter.key(name)
 	if err != nil {
 		return d, false, nil // The key could not be created, so it has no block.
 	}
@@ -78,7 +78,7 @@ func (m *Meter) leasedRemaining(name string) (left int64, known bool) {
 	if m.err != nil {
 		return 0, false
 	}
-	k := m.limiter.keys.find(m.edge.keyOf(name))
+	k := m.limiter.keys.find(name)
 	if k == nil {
 		return 0, false
 	}

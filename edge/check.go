@@ -30,7 +30,8 @@ type waiter struct {
 // all concurrent checks of the key share. It waits for further exchanges until it gets credits, the
 // cluster has none left, or ctx ends, but for at most Config.UnavailableAfter plus
 // Config.AttemptTimeout. Under a strict policy, which has no credits to lease, Check sends the
-// request to the cluster instead. Under a leaky bucket policy, Check also waits for the request's
+// request to the cluster instead. It also does so if the policy has too many keys to lease this
+// one. Under a leaky bucket policy, Check also waits for the request's
 // turn, and denies the request if ctx ends first.
 //
 // A denial is not an error. An error means that the cluster made no decision. If the error is
@@ -63,7 +64,7 @@ func (k *Key) check(ctx context.Context, at clock.Nanos, n int64, h *hold) (Deci
 		if d, known, err := k.cachedDecision(at, n, from); known {
 			return d, err
 		}
-		if k.limiter.strict.Load() {
+		if k.isStrict(at) {
 			if h != nil {
 				return Decision{Allowed: true}, nil
 			}
@@ -134,6 +135,8 @@ func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, 
 	switch {
 	case status == nil || n < status.minDenied || !cached && !k.tooLarge(at, n):
 		return Decision{}, false, nil
+	case k.leaseRefused(at):
+		return Decision{}, false, nil
 	case status.err != nil:
 		d, err := k.errorDecision(status.err)
 		return d, true, err
@@ -144,6 +147,18 @@ func (k *Key) cachedDecision(at clock.Nanos, n int64, from Source) (d Decision, 
 		}
 	}
 	return k.denial(at, n, from), true, nil
+}
+
+// isStrict reports whether the requests of the key that find no credits are sent to the cluster at
+// time at, instead of waiting for a lease.
+func (k *Key) isStrict(at clock.Nanos) bool { return k.limiter.strict.Load() || k.leaseRefused(at) }
+
+// leaseRefused reports whether the cluster has recently had no room to record a lease of the key, and
+// this edge can make strict checks instead. The cluster decides those even for a policy that has
+// reached maxKeys.
+func (k *Key) leaseRefused(at clock.Nanos) bool {
+	status := k.status.Load()
+	return status != nil && errors.Is(status.err, ErrExhausted) && int64(at) < k.denyCachedUntil.Load() && k.edge.decider != nil
 }
 
 // tooLarge reports whether n exceeds the policy's limit according to a recent response.

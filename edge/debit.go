@@ -24,7 +24,7 @@ type debitCall struct {
 // submitDebit submits a call that debits n new tokens together with the key's pending tokens.
 func (m *Meter) submitDebit(ctx context.Context, key string, pending, n int64) *debitCall {
 	q := &debitCall{sent: m.edge.now(), pending: pending}
-	q.req.Policy, q.req.Key, q.req.Tokens = m.policy, m.edge.keyOf(key), min(pending+n, int64(escrow.MaxCredits))
+	q.req.Policy, q.req.Key, q.req.Tokens = m.policy, key, min(pending+n, int64(escrow.MaxCredits))
 	q.debit.Debit, q.streak, q.outlivesCaller = &q.req, &m.limiter.failures, true
 	m.edge.decider.submit(ctx, &q.item)
 	return q

@@ -52,8 +52,9 @@ var (
 	// the policy's window is shorter than a round trip to the cluster.
 	ErrContended = errors.New("the granted credits were spent or expired before the request could use them")
 	// ErrExhausted means that the cluster has reached a bound on the size of its state, such as the
-	// number of keys of the policy, of holders of a budget or share, or of semaphore tickets.
-	// It does not mean that a rate limit was reached.
+	// number of keys of a concurrency limit, of holders of a share, or of semaphore tickets. It does
+	// not mean that a rate limit was reached. A rate limit or a meter that has reached maxKeys still
+	// decides requests, as its onMaxKeys says.
 	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
 	// ErrUnsupported means that the policy does not support the operation, for example Debit on a
 	// policy without a token budget, or Check on a concurrency policy.

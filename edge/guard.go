@@ -10,6 +10,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // A Guard limits the number of requests in flight across all processes. It needs a policy that has
@@ -194,7 +195,7 @@ func (g *Guard) keyFor(key string) (*guardKey, error) {
 	if o := g.unkeyed.Load(); o != nil && key == "" {
 		return o, nil
 	}
-	key = g.edge.keyOf(key)
+	key = escrow.KeyOf(key)
 	if o := g.find(key); o != nil {
 		return o, nil
 	}

@@ -64,7 +64,7 @@ const (
 // Allow reports whether a request for n units of the named key is admitted. It waits for the
 // cluster if the edge has no credits. See [Key.Allow].
 func (l *Limiter) Allow(ctx context.Context, key string, n int64) bool {
-	key = l.edge.keyOf(key)
+	key = escrow.KeyOf(key)
 	if k := l.keys.find(key); k != nil { // l.key does the same lookup, but doing it here saves 2 ns.
 		return k.Allow(ctx, n)
 	}
@@ -77,7 +77,7 @@ func (l *Limiter) Allow(ctx context.Context, key string, n int64) bool {
 
 // TryAllow is like Allow but never waits, so it denies the first request for a key. See
 // [Key.TryAllow].
-func (l *Limiter) TryAllow(key string, n int64) bool { return l.tryAllow(l.edge.keyOf(key), n) }
+func (l *Limiter) TryAllow(key string, n int64) bool { return l.tryAllow(escrow.KeyOf(key), n) }
 
 func (l *Limiter) tryAllow(key string, n int64) bool {
 	if k := l.keys.find(key); k != nil {
@@ -92,7 +92,7 @@ func (l *Limiter) tryAllow(key string, n int64) bool {
 
 // Check is like Allow but returns the full decision and any error. See [Key.Check].
 func (l *Limiter) Check(ctx context.Context, key string, n int64) (Decision, error) {
-	return l.check(ctx, l.edge.keyOf(key), n, nil)
+	return l.check(ctx, escrow.KeyOf(key), n, nil)
 }
 
 func (l *Limiter) check(ctx context.Context, key string, n int64, h *hold) (Decision, error) {
@@ -106,7 +106,7 @@ func (l *Limiter) check(ctx context.Context, key string, n int64, h *hold) (Deci
 // heldCredits returns how many credits of a key this edge can spend now. It sends no request to the
 // cluster.
 func (l *Limiter) heldCredits(key string) int64 {
-	k := l.keys.find(l.edge.keyOf(key))
+	k := l.keys.find(escrow.KeyOf(key))
 	if k == nil {
 		return 0
 	}
@@ -118,7 +118,7 @@ func (l *Limiter) heldCredits(key string) int64 {
 // asks for credits again.
 func (l *Limiter) returnCredits(key string) {
 	e := l.edge
-	k := l.keys.find(e.keyOf(key))
+	k := l.keys.find(escrow.KeyOf(key))
 	if k == nil {
 		return
 	}
@@ -143,13 +143,13 @@ func (l *Limiter) returnCredits(key string) {
 // Policy returns the policy's name.
 func (l *Limiter) Policy() string { return l.policy }
 
-// Key returns the key with the given name, which must be non-empty UTF-8. A name of more than 1024
-// bytes is replaced by its hash; see escrow.KeyOf. Key fails with [ErrInvalid] or [ErrTooManyKeys].
+// Key returns the key with the given name, which must be non-empty UTF-8. A name of more than 80
+// bytes is shortened with a hash; see escrow.KeyOf. Key fails with [ErrInvalid] or [ErrTooManyKeys].
 // The result remains usable even if the edge later evicts the key.
-func (l *Limiter) Key(name string) (*Key, error) { return l.key(l.edge.keyOf(name)) }
+func (l *Limiter) Key(name string) (*Key, error) { return l.key(escrow.KeyOf(name)) }
 
 // key returns the key with the given name, and creates it if necessary. The name must already have
-// been normalized by keyOf.
+// been shortened by escrow.KeyOf.
 func (l *Limiter) key(name string) (*Key, error) {
 	if k := l.keys.find(name); k != nil {
 		return k, nil
@@ -157,20 +157,10 @@ func (l *Limiter) key(name string) (*Key, error) {
 	if l.err != nil {
 		return nil, l.err
 	}
-	if name == "" || len(name) > escrow.MaxKeyLen || !utf8.ValidString(name) {
-		return nil, fmt.Errorf("key of %d bytes, want 1 to %d bytes of UTF-8: %w", len(name), escrow.MaxKeyLen, ErrInvalid)
+	if name == "" || !utf8.ValidString(name) {
+		return nil, fmt.Errorf("key of %d bytes, want non-empty UTF-8: %w", len(name), ErrInvalid)
 	}
 	return l.edge.addKey(l, name)
-}
-
-// keyOf returns the form of a key that the cluster stores, in which long names are hashed. An edge
-// with Config.exchange runs inside a node, and its callers pass names that are already in that
-// form.
-func (e *Edge) keyOf(name string) string {
-	if e.cfg.exchange != nil {
-		return name
-	}
-	return escrow.KeyOf(name)
 }
 
 // recordDenial counts a denied request, and reports whether shadow mode admits it anyway.

@@ -125,8 +125,9 @@ func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error
 	if err := m.validateDebit(key, n); err != nil {
 		return m.errorDecision(nil, n, err)
 	}
+	key = escrow.KeyOf(key)
 	if m.limiter.batch.Load() != nil {
-		if k := m.limiter.keys.find(m.edge.keyOf(key)); k != nil {
+		if k := m.limiter.keys.find(key); k != nil {
 			// This is the fast path of debitFromBlock, inlined for speed.
 			at := m.edge.now()
 			if left, ok := k.spend(at, n); ok {
@@ -316,6 +317,7 @@ func (m *Meter) errorDecisionLocked(k *meterKey, n int64, err error) (Decision, 
 // Remaining compares the window's end on the cluster clock with this machine's wall clock, so an
 // offset between those clocks makes that happen early or late.
 func (m *Meter) Remaining(key string) (left int64, known bool) {
+	key = escrow.KeyOf(key)
 	left, known = m.leasedRemaining(key)
 	m.mu.Lock()
 	defer m.mu.Unlock()

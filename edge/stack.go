@@ -267,7 +267,7 @@ func (s stack) holdCredits(ctx context.Context, at clock.Nanos, giveUp bool) (cl
 // exchange instead of waiting for one each.
 func (s stack) prefetch(at clock.Nanos) {
 	for i := range s {
-		if c := &s[i]; c.isOpen() && int64(c.key.held(at)) < c.Cost && !c.Limiter.strict.Load() {
+		if c := &s[i]; c.isOpen() && int64(c.key.held(at)) < c.Cost && !c.key.isStrict(at) {
 			c.key.recordMiss(c.Cost)
 			c.key.enqueue()
 		}

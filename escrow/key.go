@@ -2,33 +2,41 @@ package escrow
 
 import (
 	"crypto/sha256"
-	"encoding/hex"
-	"strings"
+	"encoding/base64"
+	"unicode/utf8"
 )
 
-// MaxKeyLen is the maximum length of a budget's key, in bytes.
-const MaxKeyLen = 1024
+const (
+	// MaxKeyLen is the maximum length of a key in the log and in the state, in bytes. KeyOf shortens
+	// longer keys.
+	MaxKeyLen = 80
+	// KeyPrefixLen is the number of bytes at the start of a key that KeyOf always keeps.
+	KeyPrefixLen = 48
+	// keyHashLen is the number of bytes of SHA-256 in a shortened key. They take 27 characters.
+	keyHashLen = 20
+)
 
-// hashedKeyPrefix is the prefix of keys that are the hash of a client's key.
-const hashedKeyPrefix = "long-key:sha256:"
-
-// KeyOf maps a key supplied by a client to the key used in the log: the key itself, or its hash if
-// it is longer than MaxKeyLen. Keys that look like such a hash are hashed too, so a client cannot
-// address the budget of a long key without knowing that key. KeyOf is therefore not idempotent:
-// call it exactly once, where the key enters the system.
+// KeyOf maps a key supplied by a client to the key that the cluster stores, so that a key's memory
+// does not depend on its length. A key of up to MaxKeyLen bytes stays as it is. A longer key becomes
+// its first KeyPrefixLen bytes, extended to the end of a UTF-8 sequence, followed by "#" and 160 bits
+// of the SHA-256 of the whole key in base64url.
+//
+// KeyOf is idempotent, so the SDK, a region and the root can each apply it to the same request. A
+// shortened key is therefore a second name of the same budget. Nobody can compute that name without
+// knowing the whole key.
 func KeyOf(name string) string {
-	if len(name) < len(hashedKeyPrefix)+2*sha256.Size {
-		// Nearly all keys are shorter than a hashed key. This fast path is small enough to be
-		// inlined.
+	if len(name) <= MaxKeyLen { // This fast path is small enough to be inlined.
 		return name
 	}
-	return keyOfLong(name)
+	return shortenKey(name)
 }
 
-func keyOfLong(name string) string {
-	if len(name) <= MaxKeyLen && !strings.HasPrefix(name, hashedKeyPrefix) {
-		return name
+func shortenKey(name string) string {
+	n := KeyPrefixLen
+	for n < KeyPrefixLen+utf8.UTFMax-1 && !utf8.RuneStart(name[n]) {
+		n++
 	}
 	sum := sha256.Sum256([]byte(name))
-	return hashedKeyPrefix + hex.EncodeToString(sum[:])
+	short := append(append(make([]byte, 0, MaxKeyLen), name[:n]...), '#')
+	return string(base64.RawURLEncoding.AppendEncode(short, sum[:keyHashLen]))
 }

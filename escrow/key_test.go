@@ -3,20 +3,37 @@ package escrow
 import (
 	"strings"
 	"testing"
+	"unicode/utf8"
+
+	"pgregory.net/rapid"
 )
 
 // Nodes and edges of all versions must agree on these.
 func TestKeyOf(t *testing.T) {
 	longest := strings.Repeat("k", MaxKeyLen)
-	const hash = "long-key:sha256:011cc8dcade24f43d2d7f95605d8481da1d0b86475def49be02bfc20cee86e65"
 	for _, tt := range []struct{ name, want string }{
-		{"", ""}, {"k", "k"}, {hash[:79], hash[:79]}, {longest, longest},
-		{longest + "k", hash},
-		// otherwise anyone who sees the hash could exhaust the budget of its key
-		{hash, "long-key:sha256:3381eed99c02bed2f0571e1c9577db6f3b634fe0d4bed1a8b28129b5639d4c47"},
+		{"", ""}, {"k", "k"}, {longest, longest},
+		{longest + "k", longest[:KeyPrefixLen] + "#Fj9qN0CrEbREMt6L0Qn_6BZ6MY0"},
 	} {
 		if got := KeyOf(tt.name); got != tt.want {
-			t.Errorf("KeyOf(%.90q of %d bytes) = %q, want %q", tt.name, len(tt.name), got, tt.want)
+			t.Errorf("KeyOf(%q) = %q, want %q", tt.name, got, tt.want)
 		}
 	}
+}
+
+func TestKeyOfShortensEveryKey(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		name := rapid.StringN(MaxKeyLen/2, 2*MaxKeyLen, -1).Draw(t, "name")
+		key := KeyOf(name)
+		switch {
+		case len(key) > MaxKeyLen || !utf8.ValidString(key):
+			t.Fatalf("KeyOf = %q, want at most %d bytes of UTF-8", key, MaxKeyLen)
+		case !strings.HasPrefix(key, name[:min(len(name), KeyPrefixLen)]):
+			t.Fatalf("KeyOf = %q, which lacks the prefix", key)
+		case KeyOf(key) != key:
+			t.Fatalf("KeyOf(%q) = %q, want it unchanged", key, KeyOf(key))
+		case KeyOf(name+"x") == key:
+			t.Fatalf("a longer name also becomes %q", key)
+		}
+	})
 }

@@ -47,8 +47,8 @@ func apply(t interface{ Fatal(...any) }, m *Machine, stamp clock.Millis, command
 
 func refuseNone(t testing.TB, out Outcome) Outcome {
 	for _, r := range out.Results {
-		if r.Err != nil || r.KeyErrs != nil {
-			t.Fatal(r.Err, r.KeyErrs)
+		if r.Err != nil {
+			t.Fatal(r.Err)
 		}
 	}
 	return out

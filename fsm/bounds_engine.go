@@ -151,6 +151,12 @@ func (e *boundEngine) checkBudgets(p *policyState, addedToPolicy, addedInTotal i
 	return e.refuse(boundBudgets, policyOwner(p.Name), held, used)
 }
 
+// hasBudgetRoom reports whether checkBudgets(p, 0, 0) would succeed. It records no refusal, so it may
+// run concurrently with itself.
+func (e *boundEngine) hasBudgetRoom(p *policyState) bool {
+	return bound.Room(e.keyRecordsOf(p), e.limit(boundBudgets)-e.m.countKeyRecords()) > 0
+}
+
 // keyRecordsOf returns how many of the records that count against Settings.MaxBudgets belong to a
 // policy. The meters of a pool count for each of its policies.
 func (e *boundEngine) keyRecordsOf(p *policyState) int {

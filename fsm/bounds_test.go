@@ -35,13 +35,14 @@ func (j *journal) restart() {
 	j.m = m
 }
 
-// firstError returns the error of a command, or else that of its first key or lease request.
+// firstError returns the error of a command, or else the bound that made its first key overflow, or
+// the error of its first lease request.
 func firstError(r *Result) error {
 	switch {
 	case r.Err != nil:
 		return r.Err
-	case len(r.KeyErrs) > 0:
-		return r.KeyErrs[0]
+	case len(r.Decisions) > 0 && r.Decisions[0].Overflow && r.Reached != nil:
+		return r.Reached
 	case len(r.Leases) > 0:
 		return r.Leases[0].Err
 	}

@@ -73,7 +73,9 @@ type Command interface {
 type Bootstrap struct {
 	// ClusterID is random, so it distinguishes clusters that have the same name.
 	ClusterID string
-	Settings  Settings
+	// Secret must be random, and must not be derived from anything that callers can learn.
+	Secret   Secret
+	Settings Settings
 	// At is the initial value of the cluster clock: the median of the initial voters' wall clocks.
 	// It is in Unix ms. If the entry's stamp is later, the clock starts at the stamp instead.
 	At clock.Millis
@@ -155,7 +157,7 @@ func (Digest) Validate() error { return nil }
 func (RaiseClusterVersion) Validate() error { return nil }
 
 func (c Bootstrap) append(b []byte) []byte {
-	b = appendString(b, c.ClusterID)
+	b = append(appendString(b, c.ClusterID), c.Secret[:]...)
 	b = appendSettings(b, c.Settings)
 	b = binary.AppendUvarint(b, uint64(c.At))
 	return appendAuditNote(appendBool(appendPolicies(b, c.Policies), c.Local), &c.AuditNote)
@@ -163,16 +165,21 @@ func (c Bootstrap) append(b []byte) []byte {
 
 func (r *reader) bootstrap() Bootstrap {
 	return Bootstrap{
-		ClusterID: r.string(maxClusterID), Settings: r.settings(), At: r.millis(),
+		ClusterID: r.string(maxClusterID), Secret: r.secret(), Settings: r.settings(), At: r.millis(),
 		Policies: r.policyList(), Local: r.bool(), AuditNote: r.auditNote(),
 	}
+}
+
+func (r *reader) secret() (s Secret) {
+	copy(s[:], r.fixed(len(s)))
+	return s
 }
 
 func (c Step) append(b []byte) []byte              { return binary.AppendUvarint(b, uint64(c.To)) }
 func (Digest) append(b []byte) []byte              { return b }
 func (RaiseClusterVersion) append(b []byte) []byte { return b }
 
-// applyBootstrap sets the cluster's ID, clock, settings and initial policies.
+// applyBootstrap sets the cluster's ID, secret, clock, settings and initial policies.
 func (m *Machine) applyBootstrap(c Bootstrap) Result {
 	if m.clusterID != "" {
 		return Result{Err: fmt.Errorf("cluster_id: %q, this one is %q: %w", c.ClusterID, m.clusterID, ErrAlreadyInitialized)}
@@ -182,7 +189,7 @@ func (m *Machine) applyBootstrap(c Bootstrap) Result {
 		return Result{Err: err}
 	}
 	m.clusterID, m.settings, m.clusterVersion = c.ClusterID, c.Settings, m.format
-	m.recovery.Generation = 1
+	m.secret, m.recovery.Generation = c.Secret, 1
 	m.advanceClock(c.At)
 	if c.AuditNote != (AuditNote{}) {
 		a := AuditRecord{AuditNote: c.AuditNote}

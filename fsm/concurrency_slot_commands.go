@@ -144,16 +144,15 @@ var admissionReply = replyCodec{
 	matches: func(r *Result) bool { return r.Admission != nil },
 	append: func(b []byte, r *Result) []byte {
 		a := r.Admission
-		b = appendDecision(b, &a.Decision, nil)
+		b = appendDecision(b, &a.Decision)
 		b = appendString(b, a.LeaseID)
 		b = binary.AppendUvarint(b, a.Fence)
 		b = binary.AppendUvarint(b, uint64(a.ExpiresAt))
 		return appendString(b, a.Axis)
 	},
 	read: func(r *reader, res *Result) {
-		d, _ := r.decision()
 		res.Admission = &Admission{
-			Decision:  d,
+			Decision:  r.decision(),
 			LeaseID:   r.string(MaxLeaseIDLen),
 			Fence:     r.uvarint(),
 			ExpiresAt: clock.Millis(r.uvarint()),
@@ -204,10 +203,7 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 	}
 	if p.Strategy != "" {
 		var d strategy.Decision
-		err := e.m.charge(p, &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}, 1, &d)
-		if err != nil {
-			return Result{Err: err}
-		}
+		e.m.charge(p, &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}, 1, &d)
 		a.Decision = combine(a.Decision, d)
 		if !d.Allowed {
 			a.Axis = AxisRate
@@ -232,6 +228,7 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 func combine(a, b strategy.Decision) strategy.Decision {
 	return strategy.Decision{
 		Allowed:    a.Allowed && b.Allowed,
+		Overflow:   a.Overflow || b.Overflow,
 		Limit:      min(a.Limit, b.Limit),
 		Remaining:  min(a.Remaining, b.Remaining),
 		ResetAt:    max(a.ResetAt, b.ResetAt),

@@ -28,6 +28,9 @@ type Counters struct {
 	// RefusedForOthers is the number of refusals, under a fairEscrow policy, that happened although
 	// the budget was not exhausted, because the remaining credits were held back for other tenants.
 	RefusedForOthers int64
+	// OverflowAllowed and OverflowDenied are the cumulative numbers of requests that were allowed and
+	// denied for keys without a record, because the policy had no room for one.
+	OverflowAllowed, OverflowDenied int64
 	// WorstOvershoot is the largest value of used − capacity in any window, or 0 if that was never
 	// positive. capacity is the highest that the window ever had or, in a region, the credits that
 	// the region holds. used includes the usage that holders reported, even if that is more than
@@ -45,10 +48,11 @@ type counters struct {
 	keys                        int64
 	capacity, outstanding, used sum128
 	// granted, returned and usedTotal are cumulative, and saturate at math.MaxInt64.
-	granted, returned, usedTotal escrow.Credits
-	refused, refusedForOthers    int64
-	overshoot                    escrow.Credits
-	states                       int64
+	granted, returned, usedTotal    escrow.Credits
+	refused, refusedForOthers       int64
+	overflowAllowed, overflowDenied int64
+	overshoot                       escrow.Credits
+	states                          int64
 }
 
 // add adds a ledger to the sums.
@@ -83,6 +87,15 @@ func (c *counters) addWithoutHolder(spent, untracked escrow.Credits) {
 	c.usedTotal = saturatingAdd(c.usedTotal, spent)
 }
 
+// countOverflow counts one decision for a key that overflows.
+func (c *counters) countOverflow(allowed bool) {
+	if allowed {
+		c.overflowAllowed++
+	} else {
+		c.overflowDenied++
+	}
+}
+
 // saturatingAdd returns a + b, or math.MaxInt64 if the sum overflows. a and b must not be negative.
 func saturatingAdd(a, b escrow.Credits) escrow.Credits { return a + min(b, math.MaxInt64-a) }
 
@@ -92,6 +105,7 @@ func (c *counters) export() Counters {
 		LiveUsed:     c.used.credits(),
 		GrantedTotal: c.granted, ReturnedTotal: c.returned, Used: c.usedTotal,
 		Refused: c.refused, RefusedForOthers: c.refusedForOthers, WorstOvershoot: c.overshoot,
+		OverflowAllowed: c.overflowAllowed, OverflowDenied: c.overflowDenied,
 	}
 }
 
@@ -104,6 +118,7 @@ func appendCounters(b []byte, c *counters) []byte {
 	}
 	for _, n := range [...]escrow.Credits{
 		c.granted, c.returned, c.usedTotal, escrow.Credits(c.refused), escrow.Credits(c.refusedForOthers),
+		escrow.Credits(c.overflowAllowed), escrow.Credits(c.overflowDenied),
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
@@ -116,7 +131,7 @@ func (r *reader) counters() counters {
 		keys: int64(r.count(math.MaxInt64)), states: int64(r.count(math.MaxInt64)),
 		capacity: sum128{r.uvarint(), r.uvarint()}, outstanding: sum128{r.uvarint(), r.uvarint()}, used: sum128{r.uvarint(), r.uvarint()},
 		granted: total(), returned: total(), usedTotal: total(), refused: int64(total()), refusedForOthers: int64(total()),
-		overshoot: escrow.Credits(r.varint()),
+		overflowAllowed: int64(total()), overflowDenied: int64(total()), overshoot: escrow.Credits(r.varint()),
 	}
 }
 

@@ -82,6 +82,8 @@ func (r *reader) checkHead() checkView {
 type locatedKey struct {
 	key []byte // points into the entry
 	at  cow.Location
+	// estimate, if not nil, replaces the sketch's estimate of the key; see Machine.testPart.
+	estimate *strategy.Summary
 }
 
 // runCheck executes a Check. It reads all keys even if the command is refused, so that r ends up at
@@ -117,9 +119,7 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 				if m.wantResults {
 					d = &res.Decisions[done+i]
 				}
-				if err := m.charge(p, &keys[i], c.cost, d); err != nil && m.wantResults {
-					res.setDecision(done+i, *d, err)
-				}
+				m.charge(p, &keys[i], c.cost, d)
 			}
 		}
 		done += len(keys)
@@ -180,21 +180,19 @@ func (m *Machine) expectCheck(r *reader) bool {
 }
 
 // charge decides whether a key of a policy with a strategy can pay cost, charges the key if so, and
-// stores the decision in d. It returns an error that wraps ErrExhausted, and charges nothing, if
-// the key needs a new record and the maximum number of keys is reached.
-func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) (err error) {
+// stores the decision in d.
+func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) {
 	switch {
 	case p.hasLedgers:
-		err = m.ledgers.charge(p, k, escrow.Credits(cost), d)
+		m.ledgers.charge(p, k, escrow.Credits(cost), d)
 	case p.Kind == policy.Fair:
-		*d, err = m.fair.charge(p, k, escrow.Credits(cost), false)
+		*d = m.fair.charge(p, k, escrow.Credits(cost), false)
 	default:
-		err = m.rates.charge(p, k, cost, d)
+		m.rates.charge(p, k, cost, d)
 	}
-	if err == nil && !d.Allowed {
+	if !d.Allowed {
 		p.Counters.refused++
 	}
-	return err
 }
 
 // allocDecisions returns a slice of n zero decisions.

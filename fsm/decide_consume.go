@@ -16,10 +16,10 @@ import (
 // its limit. The decision for a part says whether its cost was within the limit, except that a
 // token budget also allows the one cost that crosses its limit. A part with a cost of 0 charges
 // nothing, and is allowed if at least one unit is left. A part is not charged if a recovery hold
-// blocks its key, or if its key is new and the maximum number of keys is reached.
+// blocks its key, or if its key overflows under a policy without a sketch (see decide_overflow.go).
 //
-// Every policy must serve policy.Consume; otherwise nothing is charged. The Result has Decisions,
-// KeyErrs and Consumed, which Result.Consumptions combines into one value for each part.
+// Every policy must serve policy.Consume; otherwise nothing is charged. The Result has Decisions
+// and Consumed, which Result.Consumptions combines into one value for each part.
 //
 // For a policy inherited from the root, a region pays what it can from its escrow if it has a
 // guaranteed minimum, and otherwise charges nothing (see regionEngine.consume). The caller forwards
@@ -38,7 +38,7 @@ type Consumed struct {
 // charged or leased, and is negative if the key is in debt. Leased is the number of credits that
 // holders have leased and not yet reported as used or returned; it excludes Fleet leases. Both are
 // 0 for a token budget, a Fair policy and a strategy without a ledger, during a recovery hold, and
-// for a part that failed. Under a policy that a region has inherited, Leased is 0 and Net is the
+// for a key that onMaxKeys denies. Under a policy that a region has inherited, Leased is 0 and Net is the
 // negated cost that the root must still count.
 type Balance struct{ Net, Leased escrow.Credits }
 
@@ -49,15 +49,12 @@ type Balance struct{ Net, Leased escrow.Credits }
 // not replicated state: if one is lost, the credits are merely returned later.
 type Recall struct{ Policy, Key string }
 
-// Consumptions returns the decision, the balance and the error of each part of a Consume. r must be
+// Consumptions returns the decision and the balance of each part of a Consume. r must be
 // the Result of a Consume, and r.Err must be nil.
 func (r *Result) Consumptions() []strategy.Consumption {
 	all := make([]strategy.Consumption, len(r.Decisions))
 	for i, b := range r.Consumed.Balances {
 		all[i] = strategy.Consumption{Decision: r.Decisions[i], Balance: int64(b.Net), Leased: int64(b.Leased)}
-		if r.KeyErrs != nil {
-			all[i].Err = r.KeyErrs[i]
-		}
 	}
 	return all
 }
@@ -137,21 +134,20 @@ func (m *Machine) consume(c *Consume) Result {
 			continue
 		}
 		var d strategy.Decision
-		var err error
 		switch {
 		case p.Kind == policy.Meter:
-			d, err = m.tokens.consume(p, key, cost)
+			d = m.tokens.consume(p, key, cost)
 		case p.Kind == policy.Fair:
-			d, err = m.fair.consume(p, key, cost)
+			d = m.fair.consume(p, key, cost)
 		case p.hasLedgers:
-			d, balances[i], err = m.ledgers.consume(p, key, cost, escrow.Credits(part.Limit))
+			d, balances[i] = m.ledgers.consume(p, key, cost, escrow.Credits(part.Limit))
 		default:
-			d, err = m.rates.consume(p, key, cost)
+			d = m.rates.consume(p, key, cost)
 		}
-		if err == nil && cost > 0 && !d.Allowed {
+		if cost > 0 && !d.Allowed {
 			p.Counters.refused++
 		}
-		res.setDecision(i, d, err)
+		res.Decisions[i] = d
 	}
 	return res
 }

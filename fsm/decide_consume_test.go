@@ -2,15 +2,15 @@ package fsm
 
 import (
 	"bytes"
-	"errors"
 	"reflect"
 	"strings"
 	"testing"
 
+	"pgregory.net/rapid"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
-	"pgregory.net/rapid"
 )
 
 func policiesOfFile(t testing.TB, limiters string) []policy.Policy {
@@ -73,10 +73,10 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
 
 func TestConsumeChargesOtherPartsIfOneHasNoRoom(t *testing.T) {
 	few := fixed("few", 5, 1000)
-	few.MaxKeys = 1
+	few.MaxKeys, few.OnMaxKeys = 1, policy.Deny
 	j := newJournal(t, DefaultSettings(), few, fixed("other", 5, 1000))
 	got := j.apply(&Consume{Parts: []Part{{"few", "a", 1, 0}, {"few", "b", 1, 0}, {"other", "b", 2, 0}}}).Results[0].Consumptions()
-	if !got[0].Allowed || !errors.Is(got[1].Err, ErrExhausted) || got[2].Remaining != 3 {
+	if !got[0].Allowed || got[1].Allowed || !got[1].Overflow || got[2].Remaining != 3 {
 		t.Errorf("Consume = %+v, want the first and the last part charged", got)
 	}
 }

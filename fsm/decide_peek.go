@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -20,15 +21,29 @@ func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, e
 	if err != nil {
 		return strategy.Decision{}, err
 	}
-	if !p.hasLedgers {
-		return p.rate.Peek(m.rates.stateOf(p, key), int64(now)), nil
+	return m.peek(p, []byte(key), now), nil
+}
+
+// peek implements Peek for a policy of this cluster that has a strategy and is not Fair.
+func (m *Machine) peek(p *policyState, key []byte, now clock.Millis) (d strategy.Decision) {
+	var recorded bool
+	if p.hasLedgers {
+		var left escrow.Credits
+		var w escrow.Window
+		left, w, recorded = m.ledgers.creditsLeft(p, key, now)
+		d = strategy.Decision{Allowed: left >= 1, Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
+		if !d.Allowed {
+			d.RetryAfter = int64(w.End - now)
+		}
+	} else {
+		var s strategy.State
+		s, recorded = m.rates.stateOf(p, &locatedKey{key: key}, now)
+		d = p.rate.Peek(&s, int64(now))
 	}
-	left, w := m.ledgers.creditsLeft(p, key, now)
-	d := strategy.Decision{Allowed: left >= 1, Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
-	if !d.Allowed {
-		d.RetryAfter = int64(w.End - now)
+	if !recorded && !m.hasRoom(p) {
+		p.markOverflow(&d, now)
 	}
-	return d, nil
+	return d
 }
 
 // Forecast returns how many requests of the given cost a key could make now, and when its budget is
@@ -44,9 +59,10 @@ func (m *Machine) Forecast(name, key string, cost int64, now clock.Millis) (stra
 	if err := checkAmount("cost", cost); err != nil {
 		return strategy.Forecast{}, err
 	}
-	if !p.hasLedgers {
-		return p.rate.Forecast(m.rates.stateOf(p, key), int64(now), strategy.Cost(cost)), nil
+	d := m.peek(p, []byte(key), now)
+	if p.hasLedgers || d.Overflow && p.Overflow() == policy.Deny {
+		return strategy.Forecast{SpendableNow: d.Remaining / cost, NextReplenishAt: d.ResetAt, FullAt: d.ResetAt}, nil
 	}
-	left, w := m.ledgers.creditsLeft(p, key, now)
-	return strategy.Forecast{SpendableNow: int64(left) / cost, NextReplenishAt: int64(w.End), FullAt: int64(w.End)}, nil
+	s, _ := m.rates.stateOf(p, &locatedKey{key: []byte(key)}, now)
+	return p.rate.Forecast(&s, int64(now), strategy.Cost(cost)), nil
 }

@@ -119,9 +119,11 @@ type stackPart struct {
 	// summed cost of all of them.
 	first int
 	// needsRecord is true if the key has no record yet, so that charging the part creates one.
-	// checkPartsCapacity clears it for a denied part. It is never set under a Fair policy, where
-	// testPart itself creates the tenant's account.
+	// markOverflowingParts clears it for a part that will get no record. It is never set under a Fair
+	// policy, where testPart itself creates the tenant's account.
 	needsRecord bool
+	// tested is the sketch's estimate of the key when the part was tested.
+	tested strategy.Summary
 	strategy.Decision
 }
 
@@ -131,19 +133,19 @@ func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 	if err := m.resolveParts(parts); err != nil {
 		return Result{Err: err}
 	}
+	for i := range parts {
+		if x := &parts[i]; x.first == i {
+			m.testPart(x)
+		}
+	}
+	m.markOverflowingParts(parts)
 	some, all := false, true
 	for i := range parts {
 		if x := &parts[i]; x.first == i {
-			if err := m.testPart(x); err != nil {
-				return Result{Err: err}
-			}
 			some, all = some || x.Allowed, all && x.Allowed
 		}
 	}
 	if all || some && anyOf {
-		if err := m.checkPartsCapacity(parts); err != nil {
-			return Result{Err: err}
-		}
 		m.chargeParts(parts, true)
 	}
 	// Charging the denied parts spends nothing. It only adds them to their policies' counters of
@@ -206,27 +208,30 @@ func (p *policyState) checkPartLimit(limit int64) error {
 }
 
 // testPart sets the decision that a part would get, without charging it. For a Fair policy, the
-// test still creates the tenant's account and makes the tenant active in the window. It returns an
-// error if the tenant is new and the maximum number of keys is reached.
-func (m *Machine) testPart(x *stackPart) (err error) {
-	switch p := x.policy; {
-	case p.hasLedgers:
+// test still creates the tenant's account and makes the tenant active in the window.
+func (m *Machine) testPart(x *stackPart) {
+	p := x.policy
+	if p.Kind == policy.Fair {
+		x.Decision = m.fair.charge(p, &x.locatedKey, escrow.Credits(x.cost), true)
+		return
+	}
+	// NB: The charge must start from the same estimate as the test. Charging an earlier part may raise
+	// cells that this key shares, which adds nothing to this key's own usage.
+	x.tested = m.estimateOf(p, &x.locatedKey, m.now)
+	x.estimate = &x.tested
+	if p.hasLedgers {
 		m.ledgers.testPart(x)
-	case p.Kind == policy.Fair:
-		x.Decision, err = m.fair.charge(p, &x.locatedKey, escrow.Credits(x.cost), true)
-	default:
+	} else {
 		m.rates.testPart(x)
 	}
-	return err
 }
 
-// checkPartsCapacity returns an error if creating records for all new keys of the allowed parts
-// would exceed a maximum number of keys.
-func (m *Machine) checkPartsCapacity(parts []stackPart) error {
+// markOverflowingParts applies onMaxKeys to the parts whose keys will find no room when the allowed
+// parts are charged in order.
+func (m *Machine) markOverflowingParts(parts []stackPart) {
 	addedInTotal := 0
 	for i := range parts {
 		x := &parts[i]
-		x.needsRecord = x.needsRecord && x.Allowed
 		if !x.needsRecord {
 			continue
 		}
@@ -236,13 +241,15 @@ func (m *Machine) checkPartsCapacity(parts []stackPart) error {
 				addedToPolicy++
 			}
 		}
-		if err := m.checkKeyCapacityAfter(x.policy, addedToPolicy, addedInTotal); err != nil {
+		if m.checkKeyCapacityAfter(x.policy, addedToPolicy, addedInTotal) != nil {
 			m.newKeys++ // makes the sweep free more records
-			return err
+			x.policy.markOverflow(&x.Decision, m.now)
 		}
-		addedInTotal++
+		x.needsRecord = x.Allowed && !x.Overflow
+		if x.needsRecord {
+			addedInTotal++
+		}
 	}
-	return nil
 }
 
 // chargeParts processes the parts whose decision from testPart equals allowed. If allowed is true,
@@ -252,16 +259,21 @@ func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 	for i := range parts {
 		switch x := &parts[i]; {
 		case x.first != i || x.Allowed != allowed:
+		case !allowed && x.Overflow && x.policy.Overflow() == policy.Deny:
+			// NB: Machine.charge could admit this part, in the room that was meant for an earlier one.
+			x.policy.Counters.refused++
+			x.policy.Counters.countOverflow(false)
 		case x.limit == 0:
-			// charge cannot fail here: checkPartsCapacity succeeded, or the part is denied and
-			// needs no new record.
-			_ = m.charge(x.policy, &x.locatedKey, x.cost, &x.Decision)
+			m.charge(x.policy, &x.locatedKey, x.cost, &x.Decision)
 		case allowed: // charge ignores Part.Limit, so keep the decision from testPart.
-			_ = m.charge(x.policy, &x.locatedKey, x.cost, new(strategy.Decision))
+			m.charge(x.policy, &x.locatedKey, x.cost, new(strategy.Decision))
 			x.Remaining -= x.cost
 		default:
 			x.policy.Counters.refused++
 			x.RetryAfter = x.ResetAt - int64(m.now)
+			if x.Overflow {
+				x.policy.Counters.countOverflow(false)
+			}
 		}
 	}
 }

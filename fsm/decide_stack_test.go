@@ -53,20 +53,18 @@ func TestStackIsItsChecks(outer *testing.T) {
 }
 
 func TestStackThatFailsChargesNothing(t *testing.T) {
-	few, shared, settings := fixed("few", 5, 1000), fixed("fair", 5, 1000), DefaultSettings()
-	few.MaxKeys, shared.Kind, settings.MaxBudgets = 1, policy.Fair, 3
+	shared := fixed("fair", 5, 1000)
+	shared.Kind = policy.Fair
 	for name, c := range map[string]struct {
 		also []Part
 		want error // nil: a field is out of range
 	}{
 		"a typo":                {[]Part{{"typo", "k", 1, 0}}, ErrUnknownPolicy},
 		"a lock":                {[]Part{{"lock", "k", 1, 0}}, ErrUnsupported},
-		"keys of a policy":      {[]Part{{"few", "k", 1, 0}, {"few", "l", 1, 0}}, ErrExhausted},
-		"keys of the cluster":   {[]Part{{"few", "k", 1, 0}, {"leaky", "k", 1, 0}, {"fair", "k", 1, 0}}, ErrExhausted},
 		"two tenants":           {[]Part{{"fair", "k", 3, 0}, {"fair", "l", 3, 0}}, nil},
 		"a sum that is too big": {[]Part{{"p", "k", strategy.MaxCost, 0}}, nil},
 	} {
-		j := newJournal(t, settings, fixed("p", 5, 1000), few, shared, rated("leaky", leaking), lockPolicy("lock", 1, false))
+		j := newJournal(t, DefaultSettings(), fixed("p", 5, 1000), shared, lockPolicy("lock", 1, false))
 		err := j.apply(&Stack{Parts: append([]Part{{"p", "k", 1, 0}}, c.also...)}).Results[0].Err
 		if _, field := errors.AsType[*FieldError](err); field != (c.want == nil) || !field && !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)

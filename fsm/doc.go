@@ -33,6 +33,7 @@
 //	rate_*          the state of keys under GCRA, token buckets, etc.     strategy
 //	tokens_*        token budgets, and the pools that share them          escrow
 //	fair_*          each tenant's share of a common budget                escrow/fair
+//	sketch_*        the usage of keys for which a policy has no room      strategy
 //	concurrency_*   slots, semaphore permits and the shares of edges      concurrency, concurrency/share
 //	idempotency_*   responses to requests with an idempotency key
 //	sequence_*      responses to the unacknowledged batches of each edge
@@ -57,7 +58,7 @@
 //  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (its
 //     session), ledger_settle.go and ledger_source.go (the grant), and ledger_revoke.go.
 //  5. decide_*.go has the commands that decide a request directly, without a lease. The policy
-//     selects the engine.
+//     selects the engine. decide_overflow.go explains what happens to keys beyond maxKeys.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine last, because it builds on ledgers and concurrency shares.
 //  7. sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the whole state.

@@ -22,6 +22,7 @@ type engines struct {
 	rates       rateEngine
 	tokens      tokenEngine
 	fair        fairEngine
+	sketches    sketchEngine
 	concurrency concurrencyEngine
 	idempotency idempotencyEngine
 	sequences   sequenceEngine
@@ -38,6 +39,7 @@ func newEngines(m *Machine) engines {
 		rates:       newRateEngine(m),
 		tokens:      newTokenEngine(m),
 		fair:        newFairEngine(m),
+		sketches:    newSketchEngine(m),
 		concurrency: newConcurrencyEngine(m),
 		idempotency: newIdempotencyEngine(m),
 		sequences:   newSequenceEngine(m),
@@ -51,6 +53,7 @@ func newEngines(m *Machine) engines {
 var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
+	&sketchTable,
 }
 
 // commandList lists all commands.
@@ -92,6 +95,9 @@ func (m *Machine) prepareEngines(p *policyState) error {
 // before has only the name.
 func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 	m.updateKeyStates(p, before)
+	if p.deleted || revokesWindows(before, &p.Policy) {
+		m.sketches.drop(p.id)
+	}
 	m.concurrency.applyPolicy(p)
 	m.tokens.applyPolicy(p, before)
 	m.fair.applyPolicy(p)

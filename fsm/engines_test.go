@@ -18,6 +18,7 @@ var enginePrefixes = map[string]string{
 	"ledgerEngine":      "ledger_",
 	"rateEngine":        "rate_",
 	"tokenEngine":       "tokens_",
+	"sketchEngine":      "sketch_",
 	"fairEngine":        "fair_",
 	"concurrencyEngine": "concurrency_",
 	"idempotencyEngine": "idempotency_",

@@ -172,13 +172,13 @@ func (p *policyState) windowStart(number int64) clock.Millis {
 // allowed. If dryRun is true, it spends nothing, but still creates the tenant's account and makes
 // the tenant active in the window. During a recovery hold, it denies the request and changes
 // nothing.
-func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, dryRun bool) (strategy.Decision, error) {
+func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, dryRun bool) strategy.Decision {
 	if p.isOnHold(nil, e.m.now) {
-		return strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - e.m.now)}, nil
+		return strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - e.m.now)}
 	}
 	a, err := e.editAccount(p, k)
 	if err != nil {
-		return strategy.Decision{}, err
+		return e.decideOverflow(p, cost, dryRun)
 	}
 	x := e.allocatorOf(p)
 	q := &e.request
@@ -196,7 +196,21 @@ func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, 
 	return strategy.Decision{
 		Allowed: r.Allowed, Limit: int64(r.Allowance), Remaining: int64(r.Left),
 		ResetAt: int64(e.m.now + q.Length - q.Elapsed), RetryAfter: int64(r.RetryAfter),
-	}, nil
+	}
+}
+
+// decideOverflow decides the request of a tenant for whose account there is no room. Such a request
+// takes nothing from the other tenants' budget.
+func (e *fairEngine) decideOverflow(p *policyState, cost escrow.Credits, dryRun bool) strategy.Decision {
+	d := e.m.denial(p.Limit, p.Cadence.At(e.m.now).End)
+	if cost <= p.Limit {
+		d.Allowed, d.Remaining, d.RetryAfter = true, int64(p.Limit-cost), 0
+	}
+	p.markOverflow(&d, e.m.now)
+	if !dryRun {
+		p.Counters.countOverflow(d.Allowed)
+	}
+	return d
 }
 
 // fairRequest returns the allocator request for a tenant that wants to spend cost credits at the
@@ -247,11 +261,12 @@ func (e *fairEngine) expectNamedTenants(p *policyState) {
 		return
 	}
 	for name, weight := range p.Sharing.Weights.All() {
-		key := e.m.tableKey(p.statesID, []byte(name))
+		tenant := []byte(escrow.KeyOf(name))
+		key := e.m.tableKey(p.statesID, tenant)
 		if policy.IsPattern(name) || e.accounts.Get(key) != nil {
 			continue
 		}
-		k := locatedKey{key: []byte(name), at: e.accounts.Locate(key)}
+		k := locatedKey{key: tenant, at: e.accounts.Locate(key)}
 		a, err := e.editAccount(p, &k)
 		if err != nil {
 			return
@@ -314,19 +329,19 @@ func (e *fairEngine) checkAllocators() error {
 // incurred, so it is charged to the tenant even if the decision is a denial, except during a
 // recovery hold or if no account can be created. A window counts at most twice the policy's limit
 // in this way. A cost of 0 only asks whether one more credit would be allowed.
-func (e *fairEngine) consume(p *policyState, tenant []byte, cost escrow.Credits) (strategy.Decision, error) {
+func (e *fairEngine) consume(p *policyState, tenant []byte, cost escrow.Credits) strategy.Decision {
 	k := locatedKey{key: tenant, at: e.m.locateKey(p, tenant)}
-	d, err := e.charge(p, &k, max(cost, 1), cost == 0)
-	if err != nil || d.Allowed || cost == 0 || p.isOnHold(nil, e.m.now) {
-		return d, err
+	d := e.charge(p, &k, max(cost, 1), cost == 0)
+	if d.Allowed || cost == 0 || p.isOnHold(nil, e.m.now) {
+		return d
 	}
 	a, err := e.editAccount(p, &k)
 	if err != nil {
-		return strategy.Decision{}, err
+		return d
 	}
 	alloc, req := e.allocatorOf(p), p.fairRequest(tenant, cost, e.m.now)
 	alloc.Overdraw(&a.Account, &req)
 	e.updateExpiry(p, k.at, a, alloc)
 	p.Counters.addWithoutHolder(cost, 0)
-	return d, nil
+	return d
 }

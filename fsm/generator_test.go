@@ -22,6 +22,7 @@ type generator struct {
 
 	wide        bool // also generate all kinds of policies, and commands other than exchanges
 	queues      bool // also generate tickets and sequences, which an Image cannot represent
+	noSketches  bool // generate no policy with a sketch, which an Image cannot represent
 	leases      []string
 	idempotents []*Idempotent
 	// epochs has the epoch of each of the two sequences.
@@ -168,6 +169,10 @@ func (s *generator) policy(name string) policy.Policy {
 	p.MaxKeys = pick(s, "maxKeys", 1000, 3, 1)
 	if s.wide {
 		s.widen(&p)
+	}
+	p.OnMaxKeys = pick(s, "onMaxKeys", policy.Sketch, policy.Sketch, policy.Deny, policy.Allow)
+	if s.noSketches && p.OnMaxKeys == policy.Sketch {
+		p.OnMaxKeys = policy.Deny
 	}
 	return p
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/cespare/xxhash/v2"
+
 	"github.com/tkcoord/tkcoord/clock"
 )
 
@@ -172,17 +173,11 @@ func (e *idempotencyEngine) executeWrapped(command *reader, res *Result) (reply 
 	e.m.wantResults = true // NB: Every replica stores the response, so followers need the result too.
 	err := command.command().run(e.m, command, res)
 	e.m.wantResults = wanted
-	if err != nil || res.isRefused() {
+	if err != nil || res.Err != nil {
 		return nil, err
 	}
 	e.reply = appendReply(e.reply[:0], FirstExecution{e.m.index, e.m.now}, res)
 	return e.reply, nil
-}
-
-// isRefused reports whether the command failed with an error, either as a whole or for every key. A
-// denial is not an error.
-func (r *Result) isRefused() bool {
-	return r.Err != nil || len(r.KeyErrs) > 0 && !slices.Contains(r.KeyErrs, nil)
 }
 
 // weight returns how much a stored response counts against Settings.MaxResponses: the number of its

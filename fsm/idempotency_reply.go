@@ -34,17 +34,13 @@ type replyCodec struct {
 // are never reused.
 var replyCodecs = [...]replyCodec{1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply}
 
-// decisionsReply encodes a Result that has only Decisions and KeyErrs.
+// decisionsReply encodes a Result that has only Decisions.
 var decisionsReply = replyCodec{
 	matches: func(r *Result) bool { return r.ResultDetails == ResultDetails{} },
 	append: func(b []byte, r *Result) []byte {
 		b = binary.AppendUvarint(b, uint64(len(r.Decisions)))
 		for i := range r.Decisions {
-			var err error
-			if r.KeyErrs != nil {
-				err = r.KeyErrs[i]
-			}
-			b = appendDecision(b, &r.Decisions[i], err)
+			b = appendDecision(b, &r.Decisions[i])
 		}
 		return b
 	},
@@ -52,17 +48,16 @@ var decisionsReply = replyCodec{
 		n := int(r.count(min(MaxCheckKeys, uint64(len(r.buf)))))
 		res.Decisions = make([]strategy.Decision, n)
 		for i := range res.Decisions {
-			d, err := r.decision()
-			res.setDecision(i, d, err)
+			res.Decisions[i] = r.decision()
 		}
 	},
 }
 
 // Flags of an encoded decision.
 const (
-	flagAllowed   = 1
-	flagExhausted = 2 // no decision: the maximum number of keys was reached
-	flagDelayed   = 4 // the encoding includes Decision.Delay
+	flagAllowed  = 1
+	flagOverflow = 2
+	flagDelayed  = 4 // the encoding includes Decision.Delay
 )
 
 func appendReply(b []byte, f FirstExecution, r *Result) []byte {
@@ -73,16 +68,16 @@ func appendReply(b []byte, f FirstExecution, r *Result) []byte {
 	return replyCodecs[kind].append(b, r)
 }
 
-func appendDecision(b []byte, d *strategy.Decision, err error) []byte {
+func appendDecision(b []byte, d *strategy.Decision) []byte {
 	var flags byte
 	if d.Allowed {
 		flags |= flagAllowed
 	}
-	if err != nil {
-		flags |= flagExhausted
-	}
 	if d.Delay > 0 {
 		flags |= flagDelayed
+	}
+	if d.Overflow {
+		flags |= flagOverflow
 	}
 	b = append(b, flags)
 	for _, n := range [...]int64{d.Limit, d.Remaining, d.ResetAt, d.RetryAfter} {
@@ -125,18 +120,12 @@ func (r *reader) reply(res *Result) {
 	replyCodecs[kind].read(r, res)
 }
 
-func (r *reader) decision() (d strategy.Decision, err error) {
+func (r *reader) decision() (d strategy.Decision) {
 	flags := r.u8()
 	d.Allowed, d.Limit, d.Remaining, d.ResetAt, d.RetryAfter = flags&flagAllowed != 0, r.varint(), r.varint(), r.varint(), r.varint()
+	d.Overflow = flags&flagOverflow != 0
 	if flags&flagDelayed != 0 {
 		d.Delay = int32(r.count(strategy.MaxQueue))
 	}
-	if flags&flagExhausted != 0 {
-		return strategy.Decision{}, errReplayedExhausted
-	}
-	return d, nil
+	return d
 }
-
-// errReplayedExhausted is the error in a replayed response for a key that was originally refused
-// because the maximum number of keys was reached.
-var errReplayedExhausted = fmt.Errorf("key: the maximum number of keys was reached when this request was first executed: %w", ErrExhausted)

@@ -29,7 +29,7 @@ func TestIdempotentExecutesOnce(t *testing.T) {
 		if a, b := formatResult(first), formatResult(want); a != b || first.First != nil {
 			rt.Fatalf("%+v is answered %s once, and %s alone", c, a, b)
 		}
-		if !first.isRefused() {
+		if first.Err == nil {
 			repeat(t, rt, m, o, first)
 			return
 		}
@@ -62,9 +62,6 @@ func repeat(tb testing.TB, t *rapid.T, m *Machine, o *Idempotent, first Result) 
 // formatResult formats a result for comparison. Of errors, it shows only whether they are nil.
 func formatResult(r Result) string {
 	s := fmt.Sprintf("%v %+v", r.Err != nil, r.Decisions)
-	for _, err := range r.KeyErrs {
-		s += fmt.Sprint(" ", err != nil)
-	}
 	if r.Reserved != nil {
 		s += fmt.Sprintf(" %+v", *r.Reserved)
 	}

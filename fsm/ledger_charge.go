@@ -61,90 +61,95 @@ func (e *ledgerEngine) reserve(c amountView) Result {
 	if err != nil {
 		return Result{Err: err}
 	}
-	b, w, left, err := e.findCredits(p, &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}, 1)
-	res := &Reserved{Left: left, Limit: p.Limit, Window: w}
-	switch {
-	case err != nil:
-		return Result{Err: err}
-	case b == nil:
+	var d strategy.Decision
+	b, from := e.findCredits(p, &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}, 1, &d)
+	res := &Reserved{Left: escrow.Credits(d.Remaining), Limit: p.Limit, Window: from.Window}
+	if !d.Allowed {
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{Reserved: res}}
 	}
-	res.Granted = b.GrantUntracked(escrow.Credits(c.n))
+	res.Granted = min(escrow.Credits(c.n), res.Left)
 	res.Left -= res.Granted
-	p.Counters.outstanding.add(res.Granted)
 	p.Counters.addWithoutHolder(0, res.Granted)
+	switch {
+	case b != nil:
+		p.Counters.outstanding.add(b.GrantUntracked(res.Granted))
+	case p.Overflow() == policy.Sketch:
+		e.addToSketch(p, c.key, &from, res.Granted).leased = true
+	}
 	return Result{ResultDetails: ResultDetails{Reserved: res}}
 }
 
 // charge decides a strict check against the key's ledger, which is the same ledger that grants
 // leases. Without leases, debt, guaranteed minimums and recovery holds, the decisions equal those
 // of the fixedWindow and quota strategies.
-func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision) error {
-	b, w, left, err := e.findCredits(p, k, cost)
-	*d = strategy.Decision{Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
-	switch {
-	case err != nil:
-		*d = strategy.Decision{}
-		return err
-	case b == nil:
-		d.RetryAfter = int64(w.End - e.m.now)
-		return nil
+func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision) {
+	b, from := e.findCredits(p, k, cost, d)
+	if !d.Allowed {
+		return
 	}
-	b.Take(cost)
-	p.Counters.outstanding.add(cost)
-	p.Counters.used.add(cost)
+	d.Remaining -= int64(cost)
 	p.Counters.addWithoutHolder(cost, 0)
-	p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
-	d.Allowed, d.Remaining = true, int64(left-cost)
-	return nil
+	switch {
+	case b != nil:
+		b.Take(cost)
+		p.Counters.outstanding.add(cost)
+		p.Counters.used.add(cost)
+		p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
+	case p.Overflow() == policy.Sketch:
+		e.addToSketch(p, k.key, &from, cost)
+	}
 }
 
-// findCredits returns a key's budget for writing, its current window, and the number of credits
-// that are still available in the window. If at least need credits are available, findCredits opens
-// the window if necessary. Otherwise, as during a recovery hold, it returns a nil budget and no
-// error. It fails with ErrExhausted if it would have to create a budget beyond the maximum number
-// of keys.
-func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Credits) (*budget, escrow.Window, escrow.Credits, error) {
+// findCredits decides whether a key may take need credits, and stores the decision in d, with the
+// Remaining from before the charge. It returns the key's supply. If the key may take the credits and
+// does not overflow, findCredits also returns its budget for writing, with the window open.
+func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Credits, d *strategy.Decision) (*budget, supply) {
 	key := e.m.tableKey(p.id, k.key)
 	b := e.budgets.EditAt(k.at, key)
-	from := p.supplyOf(b, e.m.now)
+	from := e.supplyOf(p, k, b, e.m.now)
 	left := from.left(b)
-	if need > left {
-		return nil, from.Window, left, nil
+	*d = strategy.Decision{Allowed: need <= left, Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(from.End)}
+	if !d.Allowed {
+		d.RetryAfter = int64(from.End - e.m.now)
 	}
-	if b == nil {
-		if err := e.m.checkKeyCapacity(p); err != nil {
-			return nil, from.Window, left, err
-		}
-	}
-	if !from.live {
+	switch {
+	case b == nil && e.m.checkKeyCapacity(p) != nil:
+		e.m.overflow(p, d)
+		return nil, from
+	case !d.Allowed:
+		return nil, from
+	case !from.live:
 		b = e.openWindow(p, k.at, key, b, &from)
-	} else if b.Capacity() != from.capacity {
+	case b.Capacity() != from.capacity:
 		p.Counters.remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
 		p.Counters.add(&b.Ledger)
 	}
-	return b, from.Window, left, nil
+	return b, from
+}
+
+// addToSketch counts n more credits of a key that overflows in the window of its supply, and returns
+// the key's page.
+func (e *ledgerEngine) addToSketch(p *policyState, key []byte, from *supply, n escrow.Credits) *sketchPage {
+	return e.m.sketches.record(p, p.sketchID(), key, strategy.WindowSummary(int64(from.sketched+n), int64(from.End)))
 }
 
 // consume executes one part of a Consume for a policy that uses ledgers. The remaining credits pay
 // for as much of the cost as possible, and the rest becomes debt. During a recovery hold, the part
 // is denied and nothing is charged. ownLimit is Part.Limit: a lower limit by which only this part
 // is decided, or 0 for none.
-func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance, error) {
+func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance) {
 	at, tableKey := e.m.locateKey(p, key), e.m.tableKey(p.id, key)
 	b := e.budgets.EditAt(at, tableKey)
-	from, limit := p.supplyOf(b, e.m.now), min(p.Limit, cmp.Or(ownLimit, p.Limit))
+	from, limit := e.supplyOf(p, &locatedKey{key: key}, b, e.m.now), min(p.Limit, cmp.Or(ownLimit, p.Limit))
 	if from.onHold {
-		return e.m.denial(limit, from.End), Balance{}, nil
+		return e.m.denial(limit, from.End), Balance{}
+	}
+	if b == nil && e.m.checkKeyCapacity(p) != nil {
+		return e.consumeOverflow(p, key, &from, cost, limit)
 	}
 	if cost > 0 {
-		if b == nil {
-			if err := e.m.checkKeyCapacity(p); err != nil {
-				return strategy.Decision{}, Balance{}, err
-			}
-		}
 		taken := min(cost, from.left(b))
 		if !from.live {
 			b, from.live = e.openWindow(p, at, tableKey, b, &from), true
@@ -161,23 +166,46 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 	if from.live {
 		balance.Net -= b.Outstanding() + b.debt
 		balance.Leased = max(0, b.Outstanding()-b.Used()-b.Untracked())
+	} else {
+		balance.Net -= from.sketched
 	}
-	if balance.Net > 0 || balance.Net == 0 && cost > 0 {
-		return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(balance.Net), ResetAt: int64(from.End)}, balance, nil
-	}
-	if balance.Leased > 0 {
+	d := e.decideByBalance(balance.Net, cost, limit, from.End)
+	if !d.Allowed && balance.Leased > 0 {
 		e.m.outcome.Recalls = append(e.m.outcome.Recalls, Recall{p.Name, string(key)})
 	}
-	return e.m.denial(limit, from.End), balance, nil
+	return d, balance
+}
+
+// consumeOverflow is like consume for a key that overflows. limit is the limit of this part.
+func (e *ledgerEngine) consumeOverflow(p *policyState, key []byte, from *supply, cost, limit escrow.Credits) (strategy.Decision, Balance) {
+	net := p.rootCapacity(from.Window) - (p.Limit - limit) - from.sketched - cost
+	d := e.decideByBalance(net, cost, limit, from.End)
+	if sketched := e.m.overflow(p, &d); sketched && cost > 0 {
+		e.addToSketch(p, key, from, cost)
+	}
+	if p.Overflow() == policy.Deny {
+		return d, Balance{}
+	}
+	p.Counters.addWithoutHolder(cost, 0)
+	return d, Balance{Net: net}
+}
+
+// decideByBalance returns the decision for a part of a Consume whose key has the balance net after
+// the cost, in a window that ends at end.
+func (e *ledgerEngine) decideByBalance(net, cost, limit escrow.Credits, end clock.Millis) strategy.Decision {
+	if net > 0 || net == 0 && cost > 0 {
+		return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(net), ResetAt: int64(end)}
+	}
+	return e.m.denial(limit, end)
 }
 
 // creditsLeft returns how many credits of a key can still be spent or granted at now, on the
-// cluster clock, and the window to which they belong. During a recovery hold, it returns 0 and the
-// period of the hold.
-func (e *ledgerEngine) creditsLeft(p *policyState, key string, now clock.Millis) (escrow.Credits, escrow.Window) {
+// cluster clock, the window to which they belong, and whether the key has a record. During a recovery
+// hold, it returns 0 and the period of the hold.
+func (e *ledgerEngine) creditsLeft(p *policyState, key []byte, now clock.Millis) (left escrow.Credits, w escrow.Window, recorded bool) {
 	b := e.budgets.Get(newTableKey(p.id, key))
-	from := p.supplyOf(b, now)
-	return from.left(b), from.Window
+	from := e.supplyOf(p, &locatedKey{key: key}, b, now)
+	return from.left(b), from.Window, b != nil
 }
 
 // testPart sets the decision that a part of a Stack would get from its key's ledger, and sets
@@ -185,7 +213,7 @@ func (e *ledgerEngine) creditsLeft(p *policyState, key string, now clock.Millis)
 func (e *ledgerEngine) testPart(x *stackPart) {
 	p := x.policy
 	b := e.budgets.Get(e.m.tableKey(p.id, x.key))
-	from := p.supplyOf(b, e.m.now)
+	from := e.supplyOf(p, &x.locatedKey, b, e.m.now)
 	limit := p.Limit
 	if x.limit > 0 {
 		limit = min(limit, escrow.Credits(x.limit))

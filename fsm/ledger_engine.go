@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // ledgerEngine keeps the ledger of each key that is limited per window, except that the region
@@ -42,7 +43,8 @@ type budget struct {
 	// revoked: no more leases are granted or renewed; see ledgerEngine.revokeWindows.
 	maxLeaseTTL uint32
 	// debt is the cost that Consume commands charged in this window after the credits ran out, at
-	// most escrow.MaxCredits. It lowers the capacity, so returned credits pay it off first.
+	// most escrow.MaxCredits. It also includes the sketch's estimate of the key when the record was
+	// created. It lowers the capacity, so returned credits pay it off first.
 	debt escrow.Credits
 }
 
@@ -65,7 +67,8 @@ var budgetTable = tableSpec[budget]{
 	expiresAt: func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
 	onRemove:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
-		if b.HasLeased() && !mutant.Active(mutant.NoStretch) {
+		// A debt may stand for Fleet leases that a sketch has counted.
+		if (b.HasLeased() || b.debt > 0) && !mutant.Active(mutant.NoStretch) {
 			b.stretch(before, now)
 		}
 	},
@@ -105,6 +108,9 @@ func (p *policyState) checkWindows() error {
 type supply struct {
 	escrow.Window
 	capacity escrow.Credits
+	// sketched is the sketch's estimate of the credits that a key without a budget has used in the
+	// window. It is already subtracted from capacity.
+	sketched escrow.Credits
 	// live is true if the key's ledger is already open for this window.
 	live bool
 	// draining is true if the window must grant no more leases: it was revoked, it is a stale
@@ -116,16 +122,26 @@ type supply struct {
 }
 
 // supplyOf returns a key's supply at now. Its capacity is the policy's limit, minus the regions'
-// guaranteed minimums and the key's debt. b is the key's budget, or nil if the key has none yet.
-// During a recovery hold, the supply's window is the period of the hold, and its capacity is the
-// whole limit, none of which can be granted. now is on the cluster clock.
-func (p *policyState) supplyOf(b *budget, now clock.Millis) (s supply) {
+// guaranteed minimums and the key's debt or estimate. b is the key's budget, or nil if the key has
+// none yet. During a recovery hold, the supply's window is the period of the hold, and its capacity
+// is the whole limit, none of which can be granted. now is on the cluster clock.
+func (e *ledgerEngine) supplyOf(p *policyState, k *locatedKey, b *budget, now clock.Millis) (s supply) {
 	s.set(p, b, now)
+	if b == nil && !s.onHold {
+		s.subtractEstimate(e.m.estimateOf(p, k, now))
+	}
 	return s
 }
 
-// set overwrites s with the window and the capacity of a key at now, which policyState.supplyOf
-// returns by value. b is the key's budget, or nil.
+// subtractEstimate lowers the capacity of a key without a budget by the sketch's estimate. If the
+// estimate includes Fleet leases of a window that ends later, the supply's window lasts as long.
+func (s *supply) subtractEstimate(usage strategy.Summary) {
+	s.sketched = escrow.Credits(usage.Units())
+	s.capacity, s.End = max(0, s.capacity-s.sketched), max(s.End, clock.Millis(usage.Expires()))
+}
+
+// set overwrites s with the window and the capacity of a key at now, like ledgerEngine.supplyOf but
+// without regard to the sketch. b is the key's budget, or nil.
 func (s *supply) set(p *policyState, b *budget, now clock.Millis) {
 	*s = supply{}
 	switch {
@@ -165,7 +181,7 @@ func (s *supply) left(b *budget) escrow.Credits {
 // key's budget from an earlier window, or nil if the key has none.
 func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b *budget, s *supply) *budget {
 	if b == nil {
-		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
+		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id, debt: s.sketched}, s.End)
 	} else {
 		p.Counters.remove(&b.Ledger)
 		e.m.bounds.addLeases(p.Name, -b.Holders())

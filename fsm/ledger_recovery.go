@@ -21,10 +21,15 @@ func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 	b := e.budgets.EditAt(a.at, key)
 	switch {
 	case b == nil:
+		from := supply{Window: w, capacity: p.Limit}
+		from.subtractEstimate(e.m.estimateOf(p, &locatedKey{key: a.key}, e.m.now))
 		if e.m.checkKeyCapacity(p) != nil {
+			// The sketch cannot recognize a repeated report, and counts it again. That is safe.
+			e.addToSketch(p, a.key, &from, a.used)
 			return
 		}
-		b = e.openWindow(p, a.at, key, nil, &supply{Window: w, capacity: p.Limit})
+		from.capacity = p.Limit // The reported usage counts in full, whatever the estimate is.
+		b = e.openWindow(p, a.at, key, nil, &from)
 	case e.m.now >= b.Window().End:
 		return
 	}

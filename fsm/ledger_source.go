@@ -25,10 +25,13 @@ type source interface {
 }
 
 // findSupply implements source. The supply's capacity is the policy's limit, minus the regions'
-// guaranteed minimums and the key's debt. It never fails.
+// guaranteed minimums and the key's debt or estimate. It never fails.
 func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b := e.budgets.EditAt(a.at, a.tableKey)
 	a.supply.set(a.state, b, e.m.now)
+	if b == nil && a.state.hasLedgers && !a.supply.onHold {
+		a.supply.subtractEstimate(e.m.estimateOf(a.state, &locatedKey{key: a.key}, e.m.now))
+	}
 	return b, nil
 }
 

@@ -68,6 +68,7 @@ type state struct {
 	now clock.Millis
 	// clusterID is empty before Bootstrap.
 	clusterID string
+	secret    Secret
 	recovery  Recovery
 	settings  Settings
 	// nextHolder is the holder ID for the next new session.

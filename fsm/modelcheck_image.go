@@ -69,7 +69,7 @@ func (m *Machine) Save(img *Image) error {
 }
 
 // Images lists the records of the engines in an Image, with one slice for each table. The other
-// tables, such as those of tickets, sequences, shared limits and escrows, must be empty when an Image is
+// tables, such as those of tickets, sequences, sketch pages, shared limits and escrows, must be empty when an Image is
 // saved.
 type Images struct {
 	Budgets    []BudgetImage

@@ -50,7 +50,7 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m, other := New(), New()
 		s := newGenerator(t, m)
-		s.wide = rapid.Bool().Draw(t, "wide")
+		s.wide, s.noSketches = rapid.Bool().Draw(t, "wide"), true
 		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
 		one(t, m, s.now, s.initialPolicies())
 		for range rapid.IntRange(1, 40).Draw(t, "entries") {

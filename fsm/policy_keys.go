@@ -76,11 +76,13 @@ func (m *Machine) updateKeyStates(p *policyState, before *policy.Policy) {
 	}
 }
 
-// dropStates turns a policy's per-key state records into orphans, which the sweep removes later.
+// dropStates turns a policy's per-key state records into orphans, which the sweep removes later,
+// and drops the sketch that complements them.
 func (m *Machine) dropStates(p *policyState) {
 	if p.statesID == 0 {
 		return
 	}
+	m.sketches.drop(p.statesID)
 	delete(m.names, p.statesID)
 	if p.Counters.states > 0 {
 		m.orphans[p.statesID] = int(p.Counters.states)
@@ -174,7 +176,7 @@ func setTableKey(b *[]byte, policyID uint32, key []byte) {
 }
 
 // newTableKey is like Machine.tableKey, but allocates the result, so it is safe for concurrent use.
-func newTableKey(id uint32, key string) []byte {
+func newTableKey[K string | []byte](id uint32, key K) []byte {
 	return append(binary.BigEndian.AppendUint32(make([]byte, 0, 4+len(key)), id), key...)
 }
 
@@ -197,20 +199,29 @@ func (m *Machine) checkKeyCapacity(p *policyState) error {
 // addedToPolicy of them belong to p, and addedInTotal counts those of all policies. It does not
 // change m.newKeys.
 func (m *Machine) checkKeyCapacityAfter(p *policyState, addedToPolicy, addedInTotal int) error {
-	keys := p.Counters.keys + p.Counters.states
-	switch {
-	case p.Pool != "":
-		keys = m.tokens.poolKeys(p)
-	case p.Kind == policy.Fair || p.Kind == policy.Meter:
-		// Count only the tenants or meters, because a key that also has a ledger must not count
-		// twice.
-		keys = p.Counters.states
-	}
-	keys += int64(addedToPolicy)
+	keys := m.countKeys(p) + int64(addedToPolicy)
 	if keys >= int64(p.MaxKeys) {
 		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
 	}
 	return m.bounds.checkBudgets(p, addedToPolicy, addedInTotal)
+}
+
+// hasRoom reports whether checkKeyCapacity would succeed. It may run concurrently with itself.
+func (m *Machine) hasRoom(p *policyState) bool {
+	return m.countKeys(p) < int64(p.MaxKeys) && m.bounds.hasBudgetRoom(p)
+}
+
+// countKeys returns the number of keys that count against the policy's maxKeys.
+func (m *Machine) countKeys(p *policyState) int64 {
+	switch {
+	case p.Pool != "":
+		return m.tokens.poolKeys(p)
+	case p.Kind == policy.Fair || p.Kind == policy.Meter:
+		// Count only the tenants or meters, because a key that also has a ledger must not count
+		// twice.
+		return p.Counters.states
+	}
+	return p.Counters.keys + p.Counters.states
 }
 
 // checkRecordCapacity returns an error if one more record would exceed the policy's part of

@@ -61,9 +61,9 @@ type policyState struct {
 	adaptiveTier *policy.Tier
 	// rate is the strategy of a policy that the rate engine decides, and nil for other policies.
 	rate strategy.Strategy
-	// stateAfterRecovery is the rate state of a key that has no record: exhausted at the time of
-	// the most recent recovery, or the zero state if there was none.
-	stateAfterRecovery strategy.State
+	// usageAfterRecovery is the least usage of a key that has no rate state: exhausted at the time
+	// of the most recent recovery, or zero if there was none.
+	usageAfterRecovery strategy.Summary
 	// weights holds the tenant weights of a Fair policy.
 	weights *policy.WeightTable
 }
@@ -96,7 +96,7 @@ func (m *Machine) preparePolicy(p *policyState) error {
 	if err := m.prepareEngines(p); err != nil {
 		return err
 	}
-	m.setStateAfterRecovery(p)
+	m.setUsageAfterRecovery(p)
 	return nil
 }
 

@@ -12,7 +12,7 @@ import (
 
 // anyCommand returns a random command. Most of the kinds that it returns support prefetching.
 func anyCommand(rnd *rand.Rand) Command {
-	key := func() string { return fmt.Sprintf("%0*d", rnd.IntN(2)*130, rnd.IntN(20_000)) }
+	key := func() string { return fmt.Sprintf("%0*d", rnd.IntN(2)*MaxKeyLen, rnd.IntN(20_000)) }
 	name := []string{"gcra", "window", "window", "meter", "unknown"}[rnd.IntN(5)]
 	n := []int{0, 1, 1, 1, 1, 1, 2, 40}[rnd.IntN(8)]
 	switch rnd.IntN(9) {
@@ -59,7 +59,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "1855834f9ce275e7835450b7d7e5f455efb55097f4751984f0750c3c9b57d2d1"
+	const want = "00abe6336c44c8c26e90fb16eccffd98ad946095905c07ebfea8c4554267d8c5"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.count(), m.idempotency.count())

@@ -70,93 +70,104 @@ func (*rateEngine) preparePolicy(p *policyState) (err error) {
 func (e *rateEngine) finder() finder { return e.states }
 
 // charge decides whether a key can pay cost now, charges the key if so, and stores the decision in
-// d. It fails with ErrExhausted if an allowed key is new and the maximum number of keys is reached.
-func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) (err error) {
-	key := e.m.tableKey(p.statesID, k.key)
-	c := e.states.EditAt(k.at, key)
+// d.
+func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) {
+	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
 	if c == nil {
-		*d, err = e.chargeNewKey(p, k, key, cost)
-		return err
+		*d = e.chargeNewKey(p, k, cost, false)
+		return
 	}
 	*d = p.rate.Check(&c.State, int64(e.m.now), strategy.Cost(cost))
 	if d.Allowed {
 		e.states.NoteExpiry(k.at, clock.Millis(c.Expires()))
 		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
 	}
-	return nil
 }
 
-// chargeNewKey charges a key that has no record. It creates the record only if the request is
-// allowed.
-func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, key []byte, cost int64) (strategy.Decision, error) {
-	e.initial = strategy.State{}
-	if e.m.now < clock.Millis(p.stateAfterRecovery.Expires()) {
-		e.initial = p.stateAfterRecovery.Clone()
+// chargeNewKey charges a key that has no record. If incurred is true, it charges the cost even if the
+// decision is a denial. It stores a charged key's state in a new record or, if the key overflows, in
+// the sketch.
+func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, cost int64, incurred bool) strategy.Decision {
+	now, usage := int64(e.m.now), e.usageOfNewKey(p, k, e.m.now)
+	e.initial = usage.State(p.rate, now)
+	d := p.rate.Check(&e.initial, now, strategy.Cost(cost))
+	charged := d.Allowed || incurred
+	if charged && !d.Allowed {
+		d = e.addDebt(p, &e.initial, cost)
 	}
-	d := p.rate.Check(&e.initial, int64(e.m.now), strategy.Cost(cost))
-	if !d.Allowed {
-		return d, nil
+	if e.m.checkKeyCapacity(p) != nil {
+		sketched := e.m.overflow(p, &d)
+		if sketched && charged {
+			e.m.sketches.record(p, p.sketchID(), k.key, usage.Add(p.rate, &e.initial, now, strategy.Cost(cost)))
+		}
+		charged = d.Allowed || sketched && charged
+	} else if charged {
+		e.states.PutAt(k.at, e.m.tableKey(p.statesID, k.key), &rateState{e.initial, p.statesID}, clock.Millis(e.initial.Expires()))
+		p.Counters.states++
 	}
-	if err := e.m.checkKeyCapacity(p); err != nil {
-		return strategy.Decision{}, err
+	if charged {
+		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
 	}
-	e.states.PutAt(k.at, key, &rateState{e.initial, p.statesID}, clock.Millis(e.initial.Expires()))
-	p.Counters.states++
-	p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
-	return d, nil
+	return d
+}
+
+// usageOfNewKey returns an upper bound on the usage of a key that has no record.
+func (e *rateEngine) usageOfNewKey(p *policyState, k *locatedKey, now clock.Millis) strategy.Summary {
+	return e.m.estimateOf(p, k, now).Join(p.usageAfterRecovery, p.rate, int64(now))
 }
 
 // consume executes one part of a Consume for a strategy that does not use a ledger. It charges the
-// cost even if the decision is a denial. It charges nothing and fails with ErrExhausted if the key
-// is new and the maximum number of keys is reached.
-func (e *rateEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, error) {
-	now := int64(e.m.now)
+// cost even if the decision is a denial.
+func (e *rateEngine) consume(p *policyState, key []byte, cost escrow.Credits) strategy.Decision {
 	if cost == 0 {
-		return p.rate.Peek(e.stateOf(p, string(key)), now), nil
+		return e.m.peek(p, key, e.m.now)
 	}
 	k := locatedKey{key: key, at: e.m.locateKey(p, key)}
-	var d strategy.Decision
-	if err := e.charge(p, &k, int64(cost), &d); err != nil || d.Allowed {
-		return d, err
-	}
-	tableKey := e.m.tableKey(p.statesID, key)
-	c := e.states.EditAt(k.at, tableKey)
+	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, key))
 	if c == nil {
-		if err := e.m.checkKeyCapacity(p); err != nil {
-			return strategy.Decision{}, err
-		}
-		c = e.states.PutAt(k.at, tableKey, &rateState{p.stateAfterRecovery.Clone(), p.statesID}, 0)
-		p.Counters.states++
+		return e.chargeNewKey(p, &k, int64(cost), true)
 	}
-	p.rate.Consume(&c.State, now, strategy.Cost(int64(cost)))
+	d := p.rate.Check(&c.State, int64(e.m.now), strategy.Cost(int64(cost)))
+	if !d.Allowed {
+		d = e.addDebt(p, &c.State, int64(cost))
+	}
 	e.states.NoteExpiry(k.at, clock.Millis(c.Expires()))
 	p.Counters.addWithoutHolder(cost, 0)
-	d = p.rate.Peek(&c.State, now)
-	d.Allowed, d.RetryAfter = false, max(1, d.RetryAfter)
-	return d, nil
+	return d
 }
 
-// stateOf returns the state of a key, for reading only. For a key without a record, that is
-// p.stateAfterRecovery.
-func (e *rateEngine) stateOf(p *policyState, key string) *strategy.State {
-	if c := e.states.Get(newTableKey(p.statesID, key)); c != nil {
-		return &c.State
+// addDebt charges a cost that the strategy has denied to s, and returns the denial that describes s
+// afterwards.
+func (e *rateEngine) addDebt(p *policyState, s *strategy.State, cost int64) strategy.Decision {
+	p.rate.Consume(s, int64(e.m.now), strategy.Cost(cost))
+	d := p.rate.Peek(s, int64(e.m.now))
+	d.Allowed, d.RetryAfter = false, max(1, d.RetryAfter)
+	return d
+}
+
+// stateOf returns the state of a key at now, for reading only, and whether the key has a record. It
+// may run concurrently with itself.
+func (e *rateEngine) stateOf(p *policyState, k *locatedKey, now clock.Millis) (s strategy.State, recorded bool) {
+	if c := e.states.Get(newTableKey(p.statesID, k.key)); c != nil {
+		return c.State, true
 	}
-	return &p.stateAfterRecovery
+	return e.usageOfNewKey(p, k, now).State(p.rate, int64(now)), false
 }
 
 // testPart stores in x the decision that this part of a Stack would get, and whether its key needs
 // a new record. It charges nothing.
 func (e *rateEngine) testPart(x *stackPart) {
-	p := x.policy
-	s := &p.stateAfterRecovery
+	p, now := x.policy, int64(e.m.now)
+	s := &e.initial
 	if c := e.states.Get(e.m.tableKey(p.statesID, x.key)); c != nil {
 		s = &c.State
+	} else {
+		e.initial, x.needsRecord = e.usageOfNewKey(p, &x.locatedKey, e.m.now).State(p.rate, now), true
 	}
 	// Take Remaining from Peek, because a part that is never charged must report the state before
 	// the charge. Take only Allowed from Test.
-	x.Decision, x.needsRecord = p.rate.Peek(s, int64(e.m.now)), s == &p.stateAfterRecovery
-	x.Allowed, x.RetryAfter = p.rate.Test(s, int64(e.m.now), strategy.Cost(x.cost)).Allowed, 0
+	x.Decision = p.rate.Peek(s, now)
+	x.Allowed, x.RetryAfter = p.rate.Test(s, now, strategy.Cost(x.cost)).Allowed, 0
 }
 
 // A RateKeyState describes one key in the rate engine, for tests and tools. From Expires on, which

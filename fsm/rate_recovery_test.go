@@ -39,8 +39,8 @@ func TestRateStatesAreSafeAfterRecovery(t *testing.T) {
 				}
 				m := Machine{state: state{recovery: Recovery{At: clock.Millis(now)}}}
 				x := policyState{Policy: policy.Policy{Name: "p"}, rate: s}
-				m.setStateAfterRecovery(&x)
-				after := x.stateAfterRecovery.Clone()
+				m.setUsageAfterRecovery(&x)
+				after := x.usageAfterRecovery.State(s, now)
 				for range 12 {
 					if cost, ok := use(&after); ok && !s.Check(&all, now, float64(cost)).Allowed {
 						t.Fatalf("%d admitted at %d, which the limit does not allow", cost, now)

@@ -164,10 +164,10 @@ func (r *reader) recovery() Recovery {
 	}
 }
 
-// applyRecover starts a new generation. It keeps the policies and the audit log, and drops the
+// applyRecover starts a new generation. It keeps the secret, the policies and the audit log, and drops the
 // alarms, sessions, slots, stored responses and other per-key records. The recovery hold makes the
-// dropped records unnecessary, and their times refer to the old cluster clock. The ledger and token
-// engines then carry over the usage that Recover.Learn needs.
+// dropped records unnecessary, and their times refer to the old cluster clock. The ledger, token and
+// sketch engines then carry over the usage that Recover.Learn needs.
 func (m *Machine) applyRecover(c Recover) Result {
 	if c.Generation <= m.recovery.Generation {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}
@@ -202,6 +202,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.policies.EditAll(m.resetAfterRecovery)
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.tokens.recoverFrom(&old.tokens)
+	m.sketches.recoverFrom(&old.sketches)
 	if c.AuditNote != (AuditNote{}) {
 		m.audit.addRecord(&AuditRecord{AuditNote: c.AuditNote})
 	}

@@ -21,7 +21,7 @@ import (
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
 //     maximum TTL.
 //   - A strategy without windows has no holders, so it needs no hold. Every key starts as if it had
-//     been exhausted at the time of the recovery; see setStateAfterRecovery.
+//     been exhausted at the time of the recovery; see setUsageAfterRecovery.
 //
 // A policy on hold responds as if its window were exhausted.
 
@@ -40,7 +40,7 @@ func (m *Machine) resetAfterRecovery(p *policyState) {
 	m.concurrency.resetGuard(p)
 	p.notBefore, p.heldAt, p.past = m.now, m.now, pastPool{}
 	m.startHold(p, p.maxSpendTime(m.settings))
-	m.setStateAfterRecovery(p)
+	m.setUsageAfterRecovery(p)
 }
 
 // sharesBudget reports whether the policy's budget is shared among tenants, or with other policies
@@ -95,13 +95,12 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	return until
 }
 
-// setStateAfterRecovery sets the rate state of keys that have no record. In a recovered cluster,
-// that is the state of a key that was exhausted at the time of the recovery. Otherwise it is the
-// zero state.
-func (m *Machine) setStateAfterRecovery(p *policyState) {
-	p.stateAfterRecovery = strategy.State{}
+// setUsageAfterRecovery sets the least usage of keys that have no rate state. In a recovered
+// cluster, that is the usage of a key that was exhausted at the time of the recovery.
+func (m *Machine) setUsageAfterRecovery(p *policyState) {
+	p.usageAfterRecovery = strategy.Summary{}
 	if p.rate != nil && m.recovery.At > 0 {
-		p.stateAfterRecovery = strategy.ExhaustedState(p.rate, int64(m.recovery.At))
+		p.usageAfterRecovery = strategy.Exhausted(p.rate, int64(m.recovery.At))
 	}
 }
 

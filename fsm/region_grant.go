@@ -167,7 +167,7 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 }
 
 // runCheck executes a Check command in a region, under a policy of the root. It fails with
-// ErrForward if only the root serves checks of the policy. If any key needs a reply from the parent
+// ErrForward if only the root serves checks of the policy, or if the region has no room for a key. If any key needs a reply from the parent
 // first, runCheck charges no key and fails with a PendingError. The caller can therefore retry the
 // whole command without being charged twice.
 func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Result, _ error) {
@@ -194,6 +194,9 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 			// credits are missing for the first occurrence that the available credits do not cover.
 			err = o.UndecidedError(cost - o.Available%cost)
 		}
+		if errors.Is(err, ErrExhausted) {
+			return Result{Err: p.forwardError()}, nil
+		}
 		if errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable) {
 			e.reportDemand(p, key, Demand{Shortfall: total, Waits: errors.Is(err, region.ErrPending)})
 			res.Err = &PendingError{p.Name, string(key), err}
@@ -204,10 +207,8 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Res
 	}
 	res.Decisions = e.m.allocDecisions(len(keys))
 	for i, key := range keys {
-		if o, err := e.offerOf(p, key); err != nil {
-			res.setDecision(i, strategy.Decision{}, err)
-		} else {
-			res.setDecision(i, e.charge(p, key, &o, cost), nil)
+		if o, err := e.offerOf(p, key); err == nil { // The loop above has ruled out an error.
+			res.Decisions[i] = e.charge(p, key, &o, cost)
 		}
 	}
 	return res, nil
@@ -267,8 +268,8 @@ func (e *regionEngine) debit(p *policyState, c amountView) Result {
 	case errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable):
 		e.reportDemand(p, c.key, Demand{Shortfall: n, Waits: errors.Is(err, region.ErrPending)})
 		return Result{Err: &PendingError{p.Name, string(c.key), err}}
-	case err != nil:
-		return Result{Err: err}
+	case err != nil: // The region has no room for the key.
+		return Result{Err: p.forwardError()}
 	case crossesBudget:
 		o.returnAllBut(0)
 		e.reportDemand(p, c.key, Demand{Waits: true})

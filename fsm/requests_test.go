@@ -1,18 +1,18 @@
 package fsm
 
 import (
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"testing"
+
+	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
-	"pgregory.net/rapid"
 )
 
 // rated returns a policy with a rate strategy.
@@ -68,7 +68,7 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 				now += clock.Millis(rapid.SampledFrom([]int64{0, 0, 1, 30, 100, 333, 2000, 40 * 86_400_000}).Draw(t, "pause"))
 				r := one(t, m, now, c)
 				for i, k := range c.Keys {
-					if want := reference.Check(states[k], int64(now), float64(c.Cost)); r.Decisions[i] != want || r.KeyErrs != nil {
+					if want := reference.Check(states[k], int64(now), float64(c.Cost)); r.Decisions[i] != want {
 						t.Fatalf("%+v at %d: %q got %+v, want %+v", c, now, k, r.Decisions[i], want)
 					}
 				}
@@ -456,7 +456,7 @@ func TestRequestBounds(t *testing.T) {
 	s := DefaultSettings()
 	s.MaxBudgets = 5
 	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1000, Burst: 9})
-	gcra.MaxKeys = 2
+	gcra.MaxKeys, gcra.OnMaxKeys = 2, policy.Deny
 	both := gcra
 	both.Name, both.Kind, both.Guard = "both", policy.Guarded, concurrency.DefaultConfig()
 	j := newJournal(t, s, gcra, both, fixed("window", 9, 1000))
@@ -465,18 +465,18 @@ func TestRequestBounds(t *testing.T) {
 		return j.apply(&Check{Policy: name, Keys: keys, Cost: 1}).Results[0]
 	}
 	r := check("gcra", "a", "b", "c", "a")
-	if !r.Decisions[0].Allowed || !r.Decisions[1].Allowed || !r.Decisions[3].Allowed || r.Decisions[2] != (strategy.Decision{}) {
+	if !r.Decisions[0].Allowed || !r.Decisions[1].Allowed || !r.Decisions[3].Allowed {
 		t.Errorf("two keys of two are %+v", r)
 	}
-	if len(r.KeyErrs) != 4 || !errors.Is(r.KeyErrs[2], ErrExhausted) || r.KeyErrs[0] != nil || r.KeyErrs[1] != nil || r.KeyErrs[3] != nil {
-		t.Errorf("a third key: %v, want ErrExhausted for it alone", r.KeyErrs)
+	if d := r.Decisions[2]; d.Allowed || !d.Overflow || r.Decisions[3].Overflow {
+		t.Errorf("a third key: %+v, want a denial for it alone", r.Decisions)
 	}
-	if r := check("window", "a", "b", "c", "d"); r.KeyErrs == nil || r.KeyErrs[2] != nil || !errors.Is(r.KeyErrs[3], ErrExhausted) {
-		t.Errorf("a sixth record: %+v, want ErrExhausted", r)
+	if r := check("window", "a", "b", "c", "d"); r.Decisions[2].Overflow || !r.Decisions[3].Overflow {
+		t.Errorf("a sixth record: %+v, want it to overflow", r)
 	}
 	// No slot is taken if the rate cannot be charged.
 	r = j.apply(&Admit{Policy: "both", Key: "k"}).Results[0]
-	if !errors.Is(r.Err, ErrExhausted) || r.Admission != nil || j.m.concurrency.slots.Len() != 0 {
+	if r.Admission.Allowed || !r.Admission.Overflow || j.m.concurrency.slots.Len() != 0 {
 		t.Errorf("admitted without a record: %+v, %d slots", r, j.m.concurrency.slots.Len())
 	}
 }

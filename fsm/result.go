@@ -19,8 +19,9 @@ var (
 	ErrUnknownPolicy = errors.New("unknown policy")
 	// ErrVersion means that Policies.ExpectVersion is not the current policy version.
 	ErrVersion = errors.New("the policies changed since the plan was made")
-	// ErrExhausted means that the state has reached a bound on its size, such as a policy's maxKeys
-	// or one of the Settings. It does not mean that a rate limit was reached.
+	// ErrExhausted means that the state has reached a bound on its size, such as one of the
+	// Settings, or a policy's maxKeys for a lease request. It does not mean that a rate limit was
+	// reached.
 	ErrExhausted = bound.ErrReached
 	// ErrFutureWindow means that a lease request refers to a window after the current one.
 	ErrFutureWindow = errors.New("the window has not begun")
@@ -63,10 +64,6 @@ type Result struct {
 	// Decisions has one element for each key of a Check, one for each part of a Stack or a Consume,
 	// and one for a Debit. It is empty if Err or ForwardToRoot is set.
 	Decisions []strategy.Decision
-	// KeyErrs is nil, or has one element for each decision. An element wraps ErrExhausted if its
-	// key was refused because the maximum number of keys was reached, and is nil otherwise. A
-	// refused key has a zero decision, and was not charged.
-	KeyErrs []error
 	ResultDetails
 
 	// Reached is not nil if the command, or one of its keys or lease requests, found that its caller or
@@ -163,16 +160,4 @@ type ResultDetails struct {
 	ParentStatus *ParentStatus    // for RegionExchange
 	// ForwardToRoot is true if a region did not charge a Debit, because the root must decide it.
 	ForwardToRoot bool
-}
-
-// setDecision stores the decision and the error, if any, for the i-th key.
-func (r *Result) setDecision(i int, d strategy.Decision, err error) {
-	r.Decisions[i] = d
-	if err == nil {
-		return
-	}
-	if r.KeyErrs == nil {
-		r.KeyErrs = make([]error, len(r.Decisions))
-	}
-	r.KeyErrs[i] = err
 }

@@ -122,7 +122,7 @@ func (s *state) write(w *recordWriter) {
 func (s *state) appendHead(b []byte) []byte {
 	b = binary.AppendUvarint(b, s.index)
 	b = binary.AppendUvarint(b, uint64(s.now))
-	b = appendString(b, s.clusterID)
+	b = append(appendString(b, s.clusterID), s.secret[:]...)
 	b = s.appendRecovery(b)
 	b = appendSettings(b, s.settings)
 	b = binary.AppendUvarint(b, uint64(s.nextHolder))

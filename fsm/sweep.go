@@ -30,7 +30,7 @@ var sweepCommand = newCommandSpec(KindSweep, func(*reader) Sweep { return Sweep{
 })
 
 // sweep removes records that no longer have any effect: budgets, meters and accounts whose window
-// has ended, expired rate states and escrows, orphans (see policy_keys.go), idle sessions, and
+// has ended, expired rate states, escrows and sketch pages, orphans (see policy_keys.go), idle sessions, and
 // deleted policies (see canRemovePolicy). It visits a few shards after each entry, the same ones on
 // every replica. effort multiplies the bounds sweepRecords and sweepShards.
 //
@@ -76,7 +76,8 @@ func (m *Machine) sweep(effort int) {
 // canRemovePolicy reports whether p is deleted and no longer has any state that a new policy with
 // the same name would have to respect.
 func (m *Machine) canRemovePolicy(p *policyState) bool {
-	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.regions.minimumsEnded(p)
+	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.regions.minimumsEnded(p) &&
+		m.sketches.bytes(sketchID(p.id)) == 0
 }
 
 func (m *Machine) onPolicyRemoved(p *policyState) {

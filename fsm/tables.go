@@ -27,8 +27,9 @@ const (
 	recordSharedLimit = 13
 	recordEscrow      = 14
 
-	recordTombstone = 15
-	recordSequence  = 16
+	recordTombstone  = 15
+	recordSketchPage = 24
+	recordSequence   = 16
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the

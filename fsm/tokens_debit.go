@@ -63,8 +63,11 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 	if p.isOnHold(nil, e.m.now) {
 		p.Counters.refused++
 		list[0] = strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - e.m.now)}
-	} else if err := e.countTokens(p, c.key, escrow.Credits(c.n), &list[0]); err != nil {
-		return err
+	} else if e.countTokens(p, c.key, escrow.Credits(c.n), &list[0]) != nil {
+		list[0] = e.countOverflow(p, c.key, escrow.Credits(c.n), false)
+		if !list[0].Allowed {
+			p.Counters.refused++
+		}
 	}
 	res.Decisions = list
 	return nil
@@ -72,7 +75,7 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 
 // countTokens decides a debit, and stores the decision in d, which must be zero. If the debit is
 // allowed, it adds the tokens to the key's meter, and also to the meter in the policy's previous
-// pool if that still applies.
+// pool if that still applies. It fails, and counts nothing, if the key overflows.
 func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Credits, d *strategy.Decision) error {
 	left := p.Limit
 	past, moved := p.previousPool(e.m.now)
@@ -111,32 +114,54 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 // consume executes one part of a Consume command under a token budget. The tokens are counted even
 // if the budget was already exhausted, except during a recovery hold. As with Debit, the cost that
 // crosses the budget is allowed.
-func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, error) {
-	if p.isOnHold(nil, e.m.now) {
-		return e.m.denial(p.Limit, p.notBefore), nil
+func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) strategy.Decision {
+	switch {
+	case p.isOnHold(nil, e.m.now):
+		return e.m.denial(p.Limit, p.notBefore)
+	case cost > 0 && e.ensureMeters(p, key) != nil:
+		return e.countOverflow(p, key, cost, true)
 	}
-	before := e.effectiveMeter(p, key)
+	d := e.testTokens(p, key, cost)
 	if cost > 0 {
-		pools := []string{p.Pool}
-		if past, moved := p.previousPool(e.m.now); moved {
-			pools = append(pools, past)
-		}
-		// All meters are created first, so that either all of them are charged or none.
-		if err := e.ensureMeters(p, key); err != nil {
-			return strategy.Decision{}, err
-		}
-		for _, pool := range pools {
-			x, err := e.editMeter(p, pool, key)
-			if err != nil {
-				return strategy.Decision{}, err
-			}
-			x.Consume(cost)
-		}
-		p.Counters.addWithoutHolder(cost, 0)
+		e.addTokens(p, key, cost)
 	}
-	left := p.Limit - before.Served
+	return d
+}
+
+// countOverflow decides and counts the tokens of a key that lacks a meter for which there is no room.
+// If incurred is true, the tokens count even if the budget was already exhausted.
+func (e *tokenEngine) countOverflow(p *policyState, key []byte, tokens escrow.Credits, incurred bool) strategy.Decision {
+	d := e.testTokens(p, key, tokens)
+	if sketched := e.m.overflow(p, &d); d.Allowed || sketched && incurred {
+		e.addTokens(p, key, tokens)
+	}
+	return d
+}
+
+// testTokens returns the decision for a key that spends the given number of tokens, and counts nothing.
+func (e *tokenEngine) testTokens(p *policyState, key []byte, tokens escrow.Credits) strategy.Decision {
+	x := e.effectiveMeter(p, key)
+	left := p.Limit - x.Served
 	if left <= 0 {
-		return e.m.denial(p.Limit, before.End), nil
+		return e.m.denial(p.Limit, x.End)
 	}
-	return strategy.Decision{Allowed: true, Limit: int64(p.Limit), Remaining: int64(max(0, left-cost)), ResetAt: int64(before.End)}, nil
+	return strategy.Decision{Allowed: true, Limit: int64(p.Limit), Remaining: int64(max(0, left-tokens)), ResetAt: int64(x.End)}
+}
+
+// addTokens counts tokens in the key's meter, and in that of the policy's previous pool if it still
+// applies. The sketch stands in for a meter for which there is no room.
+func (e *tokenEngine) addTokens(p *policyState, key []byte, tokens escrow.Credits) {
+	pools := []string{p.Pool}
+	if past, moved := p.previousPool(e.m.now); moved {
+		pools = append(pools, past)
+	}
+	for _, pool := range pools {
+		if x, err := e.editMeter(p, pool, key); err == nil {
+			x.Consume(tokens)
+		} else if p.Overflow() == policy.Sketch {
+			before := e.meterOfNewKey(p, pool, key)
+			e.m.sketches.record(p, p.meterSketchID(pool), key, strategy.WindowSummary(int64(before.Served+tokens), int64(before.End)))
+		}
+	}
+	p.Counters.addWithoutHolder(tokens, 0)
 }

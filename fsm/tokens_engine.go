@@ -105,13 +105,32 @@ func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escro
 		if err := e.m.checkKeyCapacity(p); err != nil {
 			return nil, err
 		}
-		end := p.Cadence.At(e.m.now).End
-		x = e.meters.PutAt(at, k, &meter{escrow.Meter{End: end}, p.statesID}, end)
+		initial := e.meterOfNewKey(p, "", key)
+		x = e.meters.PutAt(at, k, &meter{initial, p.statesID}, initial.End)
 		p.Counters.states++
 	case e.m.now >= x.End:
 		x.Meter = escrow.Meter{End: p.Cadence.At(e.m.now).End}
 	}
 	return &x.Meter, nil
+}
+
+// meterOfNewKey returns the meter of a key that has no record in the named pool, or in the policy
+// itself if pool is "". The meter has served the sketch's estimate of the key.
+func (e *tokenEngine) meterOfNewKey(p *policyState, pool string, key []byte) escrow.Meter {
+	x := escrow.Meter{End: p.Cadence.At(e.m.now).End}
+	if !e.m.sketches.isEmpty() {
+		x.Served = escrow.Credits(e.m.sketches.estimate(p.meterSketchID(pool), key, nil, e.m.now).Units())
+	}
+	return x
+}
+
+// meterSketchID returns the ID of the sketch of the named pool, or of the policy's own meters if pool
+// is "".
+func (p *policyState) meterSketchID(pool string) []byte {
+	if pool != "" {
+		return poolID(nil, pool, p.Cadence.Period)
+	}
+	return sketchID(p.statesID)
 }
 
 // recoverFrom carries the counts of meters across a recovery. old is the engine's state before the

@@ -74,7 +74,10 @@ func (e *tokenEngine) currentMeter(p *policyState, pool string, key []byte) escr
 	} else if y := e.meters.Get(e.m.tableKey(p.statesID, key)); y != nil {
 		x = &y.Meter
 	}
-	if x == nil || e.m.now >= x.End {
+	switch {
+	case x == nil:
+		return e.meterOfNewKey(p, pool, key)
+	case e.m.now >= x.End:
 		return escrow.Meter{End: p.Cadence.At(e.m.now).End}
 	}
 	return *x

@@ -138,9 +138,9 @@ func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*e
 		if err := e.m.checkKeyCapacity(p); err != nil {
 			return nil, err
 		}
-		in, end := e.poolOf(e.key[:id]), p.Cadence.At(e.m.now).End
+		in, initial := e.poolOf(e.key[:id]), e.meterOfNewKey(p, name, key)
 		in.keys++
-		x = e.poolMeters.PutAt(at, e.key, &poolMeter{escrow.Meter{End: end}, in}, end)
+		x = e.poolMeters.PutAt(at, e.key, &poolMeter{initial, in}, initial.End)
 	case e.m.now >= x.End:
 		x.Meter = escrow.Meter{End: p.Cadence.At(e.m.now).End}
 	}

@@ -121,16 +121,18 @@ func TestPoolIsBounded(t *testing.T) {
 	p, q := fleet("p", "x", 10), fleet("q", "x", 10)
 	p.MaxKeys, q.MaxKeys = 1, 2
 	j := newJournal(t, DefaultSettings(), p, q)
-	debit := func(name, key string) error { return j.apply(&Debit{Policy: name, Key: key, Tokens: 1}).Results[0].Err }
-	if a, b, c, d := debit("p", "1"), debit("p", "2"), debit("q", "2"), debit("q", "3"); a != nil || b == nil || c != nil || d == nil {
-		t.Errorf("got %v, %v, %v, %v", a, b, c, d)
+	overflows := func(name, key string) bool {
+		return j.apply(&Debit{Policy: name, Key: key, Tokens: 1}).Results[0].Decisions[0].Overflow
+	}
+	if a, b, c, d := overflows("p", "1"), overflows("p", "2"), overflows("q", "2"), overflows("q", "3"); a || !b || c || !d {
+		t.Errorf("the debits overflow: %v, %v, %v, %v, want every second one", a, b, c, d)
 	}
 	j.now = 100
 	for range 70 {
 		j.apply()
 	}
-	if err := debit("p", "3"); err != nil {
-		t.Error(err)
+	if overflows("p", "3") {
+		t.Error("a key overflows in the next window")
 	}
 }
 

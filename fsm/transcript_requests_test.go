@@ -176,7 +176,10 @@ func readOnlyQuery(t testing.TB, m *Machine, line string) string {
 	var got string
 	if word == "peek" {
 		d, err := m.Peek(name, key, at)
-		got = describeDecision(d, err)
+		got = describeDecision(d)
+		if err != nil {
+			got = "refused: " + err.Error()
+		}
 	} else if f, err := m.Forecast(name, key, cost, at); err != nil {
 		got = "refused: " + err.Error()
 	} else {
@@ -188,10 +191,7 @@ func readOnlyQuery(t testing.TB, m *Machine, line string) string {
 	return got
 }
 
-func describeDecision(d strategy.Decision, err error) string {
-	if err != nil {
-		return "refused: " + err.Error()
-	}
+func describeDecision(d strategy.Decision) string {
 	s := "deny"
 	if d.Allowed {
 		s = "allow"
@@ -199,6 +199,9 @@ func describeDecision(d strategy.Decision, err error) string {
 	s += fmt.Sprintf(", %d of %d left, reset %d", d.Remaining, d.Limit, d.ResetAt)
 	if d.RetryAfter != 0 {
 		s += fmt.Sprintf(", retry after %d", d.RetryAfter)
+	}
+	if d.Overflow {
+		s += ", beyond maxKeys"
 	}
 	return s
 }
@@ -214,21 +217,17 @@ func describeRequest(c Command, r Result) (lines []string) {
 		add("replayed from entry %d at %d:", r.First.Index, r.First.Now)
 	}
 	for i, d := range r.Decisions {
-		var err error
-		if r.KeyErrs != nil {
-			err = r.KeyErrs[i]
-		}
 		name := ""
 		if x, ok := c.(*Check); ok {
 			name = fmt.Sprintf("%q: ", x.Keys[i])
 		}
-		add("%s%s", name, describeDecision(d, err))
+		add("%s%s", name, describeDecision(d))
 	}
 	if x := r.Reserved; x != nil {
 		add("granted %d in %v, left %d of %d", x.Granted, x.Window, x.Left, x.Limit)
 	}
 	if a := r.Admission; a != nil {
-		add("%s", describeDecision(a.Decision, nil))
+		add("%s", describeDecision(a.Decision))
 		if a.Axis != "" {
 			add("denied by %s", a.Axis)
 		}

@@ -59,6 +59,9 @@ type PolicyStatus struct {
 	// HeldBack is the number of credits that a Fair policy holds back for tenants that are expected
 	// later in the window. It is 0 if Inherited is true.
 	HeldBack escrow.Credits
+	// SketchBytes is the memory that the policy's sketch takes. Policies with the same pool share one
+	// sketch.
+	SketchBytes int64
 	// Inherited is true if this cluster is a region and the policy belongs to the root. Counters
 	// then describe the region's escrows.
 	Inherited bool
@@ -74,7 +77,7 @@ type PolicyStatus struct {
 func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 	for _, p := range m.policies.Sorted() {
 		if !p.deleted {
-			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.export(), Local: p.local}
+			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.export(), Local: p.local, SketchBytes: m.sketches.bytes(p.sketchID())}
 			switch {
 			case p.Pool != "":
 				s.Counters.LiveKeys = m.tokens.poolKeys(p)

@@ -17,6 +17,7 @@ import (
 const (
 	MaxWeights     = 1000     // the number of tenant names and patterns
 	MaxWeightBytes = 64 << 10 // the length of a Weights value
+	maxTenantLen   = 1024     // bytes
 )
 
 // Weights holds the weights of a Fair policy's tenants, encoded as a string so that policies are
@@ -81,9 +82,12 @@ func (w Weights) validate() error {
 // checkTenant returns an error if name is not a valid tenant name or pattern.
 func checkTenant(name string) error {
 	switch {
-	case name == "" || len(name) > escrow.MaxKeyLen || !utf8.ValidString(name) || strings.ContainsFunc(name, unicode.IsControl):
+	case name == "" || len(name) > maxTenantLen || !utf8.ValidString(name) || strings.ContainsFunc(name, unicode.IsControl):
 		return fmt.Errorf("weight of %.40q: a tenant or pattern has 1 to %d bytes of UTF-8 without control characters",
-			name, escrow.MaxKeyLen)
+			name, maxTenantLen)
+	case IsPattern(name) && len(name) > escrow.KeyPrefixLen+1:
+		return fmt.Errorf("weight of %.40q: a pattern has at most %d bytes before its *, because the rest of a long key is hashed",
+			name, escrow.KeyPrefixLen)
 	case isReservedKey(name):
 		return fmt.Errorf("weight of %q: the name is reserved in the ThrottleKit contract", name)
 	}
@@ -122,7 +126,7 @@ func (w Weights) Table() *WeightTable {
 	for name, x := range w.All() {
 		before, pattern := strings.CutSuffix(name, "*")
 		if !pattern {
-			s.names[name] = x
+			s.names[escrow.KeyOf(name)] = x
 			continue
 		}
 		s.patterns[before] = x
@@ -137,7 +141,7 @@ func (w Weights) Table() *WeightTable {
 }
 
 // Lookup returns a tenant's weight: the one for its exact name, or else for the longest matching
-// pattern, or else fair.One.
+// pattern, or else fair.One. tenant must be in the form that escrow.KeyOf returns.
 func (s *WeightTable) Lookup(tenant []byte) fair.Weight {
 	if s == nil {
 		return fair.One

@@ -284,6 +284,11 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	refused := r.counter("tkcoord.policy.refused", "", "Lease requests of edges that were granted less than they needed.")
 	over := r.gauge("tkcoord.policy.worst_overshoot", "{credit}",
 		"Largest usage of any window minus that window's limit. A value above 0 means that the limit was exceeded.")
+	overflowAllowed := r.counter("tkcoord.policy.overflow_allowed", "",
+		"Requests that were allowed for keys beyond maxKeys, by the sketch or by onMaxKeys: allow.")
+	overflowDenied := r.counter("tkcoord.policy.overflow_denied", "",
+		"Requests that were denied for keys beyond maxKeys, by the sketch or by onMaxKeys: deny.")
+	sketchSize := r.gauge("tkcoord.policy.sketch_size", "By", "Memory of the sketch that counts the policy's keys beyond maxKeys.")
 	heldBack := r.gauge("tkcoord.policy.held_back", "{credit}",
 		"Credits of a fair policy that are held back for tenants that were active in recent windows and may return.")
 	others := r.counter("tkcoord.policy.refused_for_others", "",
@@ -307,7 +312,8 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 				rest = addPolicyStatus(rest, p)
 				continue
 			}
-			observePolicy(o, p, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over)
+			observePolicy(o, p, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over,
+				overflowAllowed, overflowDenied, sketchSize)
 			by := metric.WithAttributes(attribute.String("policy", p.Name))
 			if p.Kind == policy.Fair {
 				o.ObserveInt64(heldBack, int64(p.HeldBack), by)
@@ -324,7 +330,8 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 		}
 		if len(all) > maxPolicySeries {
 			rest.Name = "other"
-			observePolicy(o, rest, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over)
+			observePolicy(o, rest, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over,
+				overflowAllowed, overflowDenied, sketchSize)
 		}
 		return nil
 	}, r.all...)
@@ -401,6 +408,7 @@ func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Obse
 	for i, v := range []int64{
 		int64(p.Limit), c.LiveKeys, int64(p.MaxKeys), int64(c.LiveCapacity), int64(c.LiveOutstanding), int64(c.LiveUsed),
 		int64(c.GrantedTotal), int64(c.ReturnedTotal), int64(c.Used), c.Refused, int64(c.WorstOvershoot),
+		c.OverflowAllowed, c.OverflowDenied, p.SketchBytes,
 	} {
 		o.ObserveInt64(to[i], v, at)
 	}
@@ -419,6 +427,9 @@ func addPolicyStatus(a, b fsm.PolicyStatus) fsm.PolicyStatus {
 	x.ReturnedTotal += y.ReturnedTotal
 	x.Used += y.Used
 	x.Refused += y.Refused
+	x.OverflowAllowed += y.OverflowAllowed
+	x.OverflowDenied += y.OverflowDenied
+	a.SketchBytes += b.SketchBytes
 	x.WorstOvershoot = max(x.WorstOvershoot, y.WorstOvershoot, escrow.Credits(0))
 	return a
 }

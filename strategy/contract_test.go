@@ -101,7 +101,7 @@ func cadenceBounds(c escrow.Cadence, now double) (double, double) {
 
 // reply is D(allowed, limit, remaining, resetAt, retry).
 func reply(allowed bool, limit, remaining, resetAt, retry double) Decision {
-	return Decision{allowed, 0, limit.int(), remaining.int(), resetAt.int(), retry.int()}
+	return Decision{allowed, false, 0, limit.int(), remaining.int(), resetAt.int(), retry.int()}
 }
 
 type gcraModel struct {

@@ -15,6 +15,10 @@ const MaxCost = 1<<53 - 1
 // doubles. Here they are truncated towards zero and clamped to the range of int64.
 type Decision struct {
 	Allowed bool
+	// Overflow is true if the key has no state of its own because its policy has reached the maximum
+	// number of keys, so that the policy's sketch or its setting onMaxKeys decided. Only the state
+	// machine sets it.
+	Overflow bool
 	// Delay is how many ms an admitted request must wait before it proceeds. It is 0 except under
 	// Leaky.
 	Delay int32

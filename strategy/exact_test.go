@@ -54,10 +54,10 @@ func (g *exactGCRA) check(now int64, cost float64) Decision {
 	next := sum(tat, times(g.t, fraction(cost)))
 	at := minus(next, g.tau)
 	if t.Cmp(at) < 0 {
-		return Decision{false, 0, floorOf(g.burst), left(over(minus(g.tau, minus(tat, t)), g.t)), ceilOf(tat), ceilOf(minus(at, t))}
+		return Decision{false, false, 0, floorOf(g.burst), left(over(minus(g.tau, minus(tat, t)), g.t)), ceilOf(tat), ceilOf(minus(at, t))}
 	}
 	g.tat = next
-	return Decision{true, 0, floorOf(g.burst), left(over(minus(g.tau, minus(next, t)), g.t)), ceilOf(next), 0}
+	return Decision{true, false, 0, floorOf(g.burst), left(over(minus(g.tau, minus(next, t)), g.t)), ceilOf(next), 0}
 }
 
 func (g *exactGCRA) follow(s *State, _ int64) { g.tat = fraction(s.a) }
@@ -78,11 +78,12 @@ func (b *exactBucket) check(now int64, cost float64) Decision {
 	price := fraction(cost)
 	if tok.Cmp(price) < 0 {
 		return Decision{
-			false, 0, floorOf(b.capacity), left(tok), now + ceilOf(over(minus(b.capacity, tok), b.r)), ceilOf(over(minus(price, tok), b.r)),
+			false, false, 0, floorOf(b.capacity), left(tok), now + ceilOf(over(minus(b.capacity, tok), b.r)),
+			ceilOf(over(minus(price, tok), b.r)),
 		}
 	}
 	b.tokens, b.last = minus(tok, price), now
-	return Decision{true, 0, floorOf(b.capacity), left(b.tokens), now + ceilOf(over(minus(b.capacity, b.tokens), b.r)), 0}
+	return Decision{true, false, 0, floorOf(b.capacity), left(b.tokens), now + ceilOf(over(minus(b.capacity, b.tokens), b.r)), 0}
 }
 
 func (b *exactBucket) follow(s *State, now int64) {
@@ -124,7 +125,7 @@ func (r *exactRing) check(now int64, cost float64) Decision {
 	}
 	est = sum(est, times(old, weight))
 	p, end := sum(est, price), times(whole64(c+1), r.w)
-	d := Decision{p.Cmp(r.limit) <= 0, 0, floorOf(r.limit), left(minus(r.limit, est)), ceilOf(sum(end, r.period)), 0}
+	d := Decision{p.Cmp(r.limit) <= 0, false, 0, floorOf(r.limit), left(minus(r.limit, est)), ceilOf(sum(end, r.period)), 0}
 	if d.Allowed {
 		r.counts[c] = sum(r.get(c), price)
 		d.Remaining = left(minus(r.limit, p))

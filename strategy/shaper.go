@@ -95,12 +95,14 @@ func (l *shaper) Forecast(s *State, now int64, cost float64) Forecast {
 	return f
 }
 
-// ExhaustedState returns the state of a key that has used as much as the strategy allows at now.
-func ExhaustedState(by Strategy, now int64) (s State) {
+// Exhausted returns the Summary of a key that has used as much as the strategy allows at now. The
+// strategy must not have fixed windows.
+func Exhausted(by Strategy, now int64) Summary {
+	var s State
 	if l, ok := by.(*shaper); ok {
 		// In the worst case, a request of the maximum cost is at the end of a full queue.
 		now += ceil(l.bucket.maxQueue)
 	}
-	by.Check(&s, now, by.Limit())
-	return s
+	by.Consume(&s, now, by.Limit())
+	return Summary{}.Add(by, &s, now, by.Limit())
 }

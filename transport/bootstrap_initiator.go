@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -73,6 +74,7 @@ func (n *Node) Bootstrap(ctx context.Context, f BootstrapConfig) (BootstrapResul
 			At:        r.medianWallClock(),
 			AuditNote: f.By,
 		}
+		_, _ = rand.Read(g.Secret[:]) // crypto/rand.Read never fails.
 		if err := r.commit(ctx, g); err != nil {
 			return BootstrapResult{}, err
 		}

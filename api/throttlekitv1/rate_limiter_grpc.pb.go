@@ -50,10 +50,10 @@ const (
 //
 //   - NOT_FOUND: there is no such policy.
 //   - UNIMPLEMENTED: the policy's kind does not support the operation.
-//   - INVALID_ARGUMENT: a key is too long, there are too many keys, or the idempotency key was used
-//     for a different request.
-//   - RESOURCE_EXHAUSTED: the policy has reached its maximum number of keys, or the cluster cannot
-//     store more responses for idempotency keys.
+//   - INVALID_ARGUMENT: a request has too many keys, or the idempotency key was used for a different
+//     request.
+//   - RESOURCE_EXHAUSTED: the cluster cannot store more slots, or more responses for idempotency
+//     keys. A policy that has reached its maximum number of keys still decides.
 //   - UNAVAILABLE: no leader responded. Check and CheckMany do not fail in this case, but respond
 //     according to the node's fail mode.
 type RateLimiterClient interface {
@@ -188,10 +188,10 @@ func (c *rateLimiterClient) Heartbeat(ctx context.Context, in *HeartbeatRequest,
 //
 //   - NOT_FOUND: there is no such policy.
 //   - UNIMPLEMENTED: the policy's kind does not support the operation.
-//   - INVALID_ARGUMENT: a key is too long, there are too many keys, or the idempotency key was used
-//     for a different request.
-//   - RESOURCE_EXHAUSTED: the policy has reached its maximum number of keys, or the cluster cannot
-//     store more responses for idempotency keys.
+//   - INVALID_ARGUMENT: a request has too many keys, or the idempotency key was used for a different
+//     request.
+//   - RESOURCE_EXHAUSTED: the cluster cannot store more slots, or more responses for idempotency
+//     keys. A policy that has reached its maximum number of keys still decides.
 //   - UNAVAILABLE: no leader responded. Check and CheckMany do not fail in this case, but respond
 //     according to the node's fail mode.
 type RateLimiterServer interface {

@@ -35,7 +35,8 @@ const (
 	Reason_REASON_BACKWARDS Reason = 4
 	// window_start_ms names a window that has not begun.
 	Reason_REASON_FUTURE_WINDOW Reason = 5
-	// A capacity limit is reached, such as the keys of the policy or the holders of the budget.
+	// A capacity limit is reached, such as the keys of the policy or the holders of the budget. The
+	// cluster still decides strict checks and debits of a key whose lease is refused for this reason.
 	Reason_REASON_EXHAUSTED Reason = 6
 	// The policy has no credits to lease.
 	Reason_REASON_UNSUPPORTED Reason = 7
@@ -103,7 +104,8 @@ func (Reason) EnumDescriptor() ([]byte, []int) {
 type AcquireRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// At most 1024 bytes. It must be empty unless the policy has a limit for each key (perKey).
+	// A key of more than 80 bytes is shortened with a hash, and pushes name it in that form. It must
+	// be empty unless the policy has a limit for each key (perKey).
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// 16 random bytes, chosen again for each acquisition. Tickets are scoped to the authenticated
 	// caller: the same bytes from another caller name another ticket.
@@ -593,7 +595,8 @@ func (x *ExchangeRequest) GetConcurrencyReports() []*ConcurrencyReport {
 type ConcurrencyReport struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// At most 1024 bytes. It must be empty unless the policy has a limit for each key (perKey).
+	// A key of more than 80 bytes is shortened with a hash, and pushes name it in that form. It must
+	// be empty unless the policy has a limit for each key (perKey).
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The latest Share.generation that the edge had applied before it read in_use, or 0 if there is
 	// none.
@@ -1151,7 +1154,7 @@ func (x *Traffic) GetDenied() int64 {
 type LeaseRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// At most 1024 bytes. It may be empty.
+	// A key of more than 80 bytes is shortened with a hash. It may be empty.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The start of the window to which the totals belong, from an earlier response. If the edge knows
 	// no window, this field and all totals are 0. If the window has ended, used and returned are not

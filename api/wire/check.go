@@ -1,8 +1,6 @@
 package wire
 
 import (
-	"fmt"
-
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -64,27 +62,15 @@ func CheckResponse(req *throttlekitv1.CheckRequest, r *fsm.Result) (*throttlekit
 			need = strategy.Any
 		}
 		return StackDecisionToProto(req, strategy.Combine(need, r.Decisions)), nil
-	case len(r.KeyErrs) > 0:
-		return nil, r.KeyErrs[0]
 	}
 	return &throttlekitv1.CheckResponse{Decision: DecisionToProto(&r.Decisions[0])}, nil
 }
 
 // CheckManyCommand converts a request of RateLimiter.CheckMany.
 func CheckManyCommand(req *throttlekitv1.CheckManyRequest) (*fsm.Check, error) {
-	keys, bytes := req.GetKeys(), 0
+	keys := req.GetKeys()
 	if len(keys) > fsm.MaxCheckKeys {
 		return nil, tooMany("keys", len(keys), fsm.MaxCheckKeys)
-	}
-	for _, key := range keys {
-		bytes += len(key)
-	}
-	if bytes > fsm.MaxEntryBytes {
-		return nil, &fsm.FieldError{
-			Field: "keys",
-			Value: fmt.Sprintf("%d bytes in all", bytes),
-			Want:  fmt.Sprintf("at most %d", fsm.MaxEntryBytes),
-		}
 	}
 	return &fsm.Check{Policy: req.GetPolicy(), Keys: keys, Cost: Cost(req.GetCost())}, nil
 }

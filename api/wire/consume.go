@@ -4,6 +4,7 @@ import (
 	"errors"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -18,7 +19,7 @@ func ConsumeRequest(parts []policy.Part) *tkcoordv1.ConsumeRequest {
 func ConsumeCommand(req *tkcoordv1.ConsumeRequest) (*fsm.Consume, error) {
 	cmd := &fsm.Consume{Parts: make([]fsm.Part, len(req.GetParts()))}
 	for i, p := range req.GetParts() {
-		cmd.Parts[i] = fsm.Part{Policy: p.GetPolicy(), Key: p.GetKey(), Cost: p.GetCost(), Limit: p.GetLimit()}
+		cmd.Parts[i] = fsm.Part{Policy: p.GetPolicy(), Key: escrow.KeyOf(p.GetKey()), Cost: p.GetCost(), Limit: p.GetLimit()}
 	}
 	return cmd, cmd.Validate()
 }

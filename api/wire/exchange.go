@@ -45,7 +45,7 @@ func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, 
 
 func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.LeaseRequest {
 	return fsm.LeaseRequest{
-		Policy: a.GetPolicy(), Key: a.GetKey(), Window: clock.Millis(a.GetWindowStartMs()),
+		Policy: a.GetPolicy(), Key: escrow.KeyOf(a.GetKey()), Window: clock.Millis(a.GetWindowStartMs()),
 		Used: escrow.Credits(a.GetUsed()), Returned: escrow.Credits(a.GetReturned()),
 		Need: escrow.Credits(a.GetNeed()), Want: escrow.Credits(a.GetWant()),
 		// An expected demand that is out of range is clamped and not rejected, because it is only a
@@ -154,7 +154,7 @@ func SetRetryDelays(parent ParentWaiter, req *tkcoordv1.ExchangeRequest, res *tk
 		if p.GetReason() != tkcoordv1.Reason_REASON_PENDING {
 			return p
 		}
-		wait, err := parent.RetryDelay(policy, key)
+		wait, err := parent.RetryDelay(policy, escrow.KeyOf(key))
 		if err != nil {
 			return problemToProto(err)
 		}

@@ -170,7 +170,7 @@ tests:
       - {eval_time: 5m, alertname: TkcoordKeysNearlyFull, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordKeysNearlyFull
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api is close to maxKeys, beyond which new keys are refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api is close to maxKeys, beyond which new keys are not counted exactly", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull'}}]
   - name: TkcoordBoundNearlyFull
     interval: 15s
     input_series:

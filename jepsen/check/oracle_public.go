@@ -27,7 +27,7 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 		}
 		e.windows = make([]*Window, len(c.Keys))
 		for i, key := range c.Keys {
-			if e.result.KeyErrs == nil || e.result.KeyErrs[i] == nil {
+			if !e.result.Decisions[i].Overflow {
 				e.windows[i] = b.applyStrictCheck(&p, key, escrow.Credits(c.Cost), &e.result.Decisions[i], e, at)
 			}
 		}

@@ -17,7 +17,7 @@ type tenantUsage struct {
 // applyTenantCheck enters a check that tenants of a Fair policy made.
 func (b *oracle) applyTenantCheck(p *policy.Policy, c *fsm.Check, e *publicEffect, at Problem) {
 	for i := range c.Keys {
-		if e.result.KeyErrs != nil && e.result.KeyErrs[i] != nil || !e.result.Decisions[i].Allowed {
+		if e.result.Decisions[i].Overflow || !e.result.Decisions[i].Allowed {
 			continue
 		}
 		if end := p.Cadence.At(e.now).End; b.tenantUsage[p.Name].end != end {

@@ -255,7 +255,7 @@ func (s *Server) preview(ctx context.Context, it *item) {
 	p := it.part(1)
 	if p.UsesLeasedCredits() {
 		it.Decision, err = s.cfg.Tier.Preview(ctx, p)
-		if !errors.Is(err, edge.ErrTooManyKeys) {
+		if !errors.Is(err, edge.ErrTooManyKeys) && !errors.Is(err, edge.ErrExhausted) {
 			return
 		}
 	}

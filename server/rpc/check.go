@@ -222,15 +222,7 @@ func checkManyResponse(d *dispatcher, req *throttlekitv1.CheckManyRequest, a *tr
 	if a == nil {
 		return &throttlekitv1.CheckManyResponse{Decisions: repeatDecision(len(req.GetKeys()), d.denialFor(req.GetPolicy()))}, nil
 	}
-	res := &throttlekitv1.CheckManyResponse{Decisions: wire.DecisionsToProto(a.Decisions)}
-	for i, err := range a.KeyErrs {
-		if err != nil {
-			// The key hit a capacity bound. It is denied instead of failing the request, because
-			// the other keys were charged.
-			res.Decisions[i] = d.denialFor(req.GetPolicy())
-		}
-	}
-	return res, nil
+	return &throttlekitv1.CheckManyResponse{Decisions: wire.DecisionsToProto(a.Decisions)}, nil
 }
 
 // denialFor returns a denial under the named policy, for a check that was rejected without

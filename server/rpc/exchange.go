@@ -43,7 +43,8 @@ func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 			continue
 		}
 		d.hub.RecordTraffic(monitor.Traffic{
-			Policy: p.Name, Strategy: string(p.Strategy), Key: t.Key, Admitted: t.Admitted, Denied: t.Denied, Limit: p.reportedLimit,
+			Policy: p.Name, Strategy: string(p.Strategy), Key: escrow.KeyOf(t.Key), Admitted: t.Admitted, Denied: t.Denied,
+			Limit: p.reportedLimit,
 		})
 	}
 }

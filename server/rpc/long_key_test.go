@@ -8,9 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A key of any length has its own budget, which is the same for all methods. The hash that replaces
-// a long key internally names a different budget when it is sent as a key, so someone who reads the
-// hash in a report cannot exhaust the key's budget.
+// A key of any length has its own budget, which is the same for all methods. The shortened
+// form of a long key, which the SDK sends and reports show, names the same budget.
 func TestLongKeys(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 1, contractPolicies, nil).nodes[0]
@@ -78,8 +77,8 @@ func TestLongKeys(t *testing.T) {
 		if !tt.use(long) || tt.left(long) {
 			t.Errorf("%s: a long key was refused, or does not find what it used", tt.name)
 		}
-		if !tt.left(long+"k") || !tt.left(escrow.KeyOf(long)) {
-			t.Errorf("%s: another key has the budget of a long one", tt.name)
+		if !tt.left(long+"k") || tt.left(escrow.KeyOf(long)) {
+			t.Errorf("%s: another key has the budget of a long one, or its shortened form does not", tt.name)
 		}
 	}
 }

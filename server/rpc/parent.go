@@ -42,9 +42,9 @@ func (d *dispatcher) parentState() (p region.ParentState) {
 
 // checkPending returns the error of an applied command. In a region, a command may need credits
 // that the parent has yet to grant, or may have to be forwarded to the parent. For such a command,
-// checkPending returns an UNAVAILABLE status with a retry delay, which dispatchInRegion acts on. If
-// the node has no link to the parent, or the parent has refused the key, it returns an error that
-// says so.
+// checkPending returns an UNAVAILABLE status with a retry delay, which dispatchInRegion acts on. It
+// returns fsm.ErrForward if the parent has refused to lease the key, and
+// region.ErrParentUnreachable if the node has no link to the parent.
 func (d *dispatcher) checkPending(a *transport.Applied) error {
 	pending, _ := errors.AsType[*fsm.PendingError](a.Err)
 	why := reason.Pending
@@ -59,7 +59,8 @@ func (d *dispatcher) checkPending(a *transport.Applied) error {
 	}
 	wait, err := d.parent.RetryDelay(pending.Policy, pending.Key)
 	if err != nil {
-		return err
+		// The parent has no room to lease the key to this region, but can still decide the request.
+		return fmt.Errorf("%v: %w", err, fsm.ErrForward)
 	}
 	delay := strconv.FormatInt(wait.Milliseconds(), 10)
 	return wire.Error(codes.Unavailable, pending.Err.Error(), why, map[string]string{reason.DelayKey: delay})

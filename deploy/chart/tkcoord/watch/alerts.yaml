@@ -107,7 +107,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.policy }} is close to maxKeys, beyond which new keys are refused"
+          summary: "{{ $labels.policy }} is close to maxKeys, beyond which new keys are not counted exactly"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull
       - alert: TkcoordBoundNearlyFull
         expr: tkcoord_bound_used > 0.6 * tkcoord_bound_limit

@@ -1,0 +1,67 @@
+package fsm
+
+import (
+	"fmt"
+	"io"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A key overflows if it has no record and its policy has no room for one; see Machine.checkKeyCapacity. Every
+// engine decides such a key in the same steps. It first decides the request as if the key had a record
+// with the sketch's estimate. If that admits the request, Machine.overflow applies the policy's
+// onMaxKeys. A decision of this kind has Overflow set.
+//
+// Whatever onMaxKeys says, a key without a record starts from its estimate, and so does the record
+// that the key gets once there is room. Otherwise the key could use its limit a second time.
+
+// Secret is the key of the hash function that assigns keys to the cells of sketches. It is chosen at
+// random when a cluster is bootstrapped, and is stored only in the log and in snapshots.
+type Secret [32]byte
+
+// Format implements fmt.Formatter, and hides the secret from every formatting verb.
+func (Secret) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, "[secret]") }
+
+// overflow completes the decision d for a key that overflows, and counts it. It reports whether the
+// caller must record the key's cost in the sketch, if that cost is charged.
+func (m *Machine) overflow(p *policyState, d *strategy.Decision) (sketched bool) {
+	p.markOverflow(d, m.now)
+	p.Counters.countOverflow(d.Allowed)
+	return p.Overflow() == policy.Sketch
+}
+
+// markOverflow marks d as the decision for a key that overflows at now, on the cluster clock. If the
+// policy denies such keys, d becomes a denial until the time at which a record would have been reset,
+// because other records probably expire within the same time.
+func (p *policyState) markOverflow(d *strategy.Decision, now clock.Millis) {
+	d.Overflow = true
+	if p.Overflow() == policy.Deny {
+		d.ResetAt = max(d.ResetAt, int64(now)+1)
+		d.Allowed, d.Remaining, d.Delay, d.RetryAfter = false, 0, 0, max(d.RetryAfter, d.ResetAt-int64(now))
+	}
+}
+
+// estimateOf returns the sketch's estimate for a key without a record, under a policy with a strategy
+// that is not Fair. It may run concurrently with itself.
+func (m *Machine) estimateOf(p *policyState, k *locatedKey, now clock.Millis) strategy.Summary {
+	if k.estimate != nil {
+		return *k.estimate
+	}
+	if m.sketches.isEmpty() {
+		return strategy.Summary{}
+	}
+	return m.sketches.estimate(p.sketchID(), k.key, p.rate, now)
+}
+
+// sketchID returns the ID of the sketch in which the policy counts keys that overflow.
+func (p *policyState) sketchID() []byte {
+	switch {
+	case p.Kind == policy.Meter:
+		return p.meterSketchID(p.Pool)
+	case p.hasLedgers:
+		return sketchID(p.id)
+	}
+	return sketchID(p.statesID)
+}
