@@ -1,7 +1,6 @@
 package check
 
 import (
-	"errors"
 	"strings"
 	"time"
 
@@ -210,7 +209,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 			n.applyCommand(c.Command, res, at)
 		}
 	case *fsm.Sequenced:
-		if _, refused := errors.AsType[*fsm.EpochError](res.Err); res.First == nil && !refused && !errors.Is(res.Err, fsm.ErrBatchReused) {
+		if res.First == nil {
 			n.applyCommand(c.Command, res, at)
 		}
 	case fsm.EndSequence: // changes no budget

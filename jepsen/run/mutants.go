@@ -62,6 +62,8 @@ func Mutants() []Mutant {
 		newMutant(mutant.LocalRead, "lets any node serve a Peek from its own replica, without a read barrier", "P3 order", "strict", nil),
 		newMutant(mutant.CheckTwice, "forwards a call to the leader again if the first attempt is slow", "P1 decided", "strict", nil),
 		newMutant(mutant.KeyIgnored, "ignores idempotency keys, so that a retried call counts again", "P1 decided", "debits", nil),
+		newMutant(mutant.BatchForgotten, "ignores the stored responses of an edge's batches, so that a retried item counts again",
+			"P1 decided", "strict", nil),
 		newMutant(mutant.StrictApart, "makes strict checks ignore the credits that were granted to edges", "P2 limits", "mixed", nil),
 		newMutant(mutant.SlotNotKept, "acknowledges a heartbeat without renewing its slots", "P5 slots", "slots", nil),
 		newMutant(mutant.SlotRevived, "lets a heartbeat revive a slot that has already ended", "P5 slots", "slots", nil),

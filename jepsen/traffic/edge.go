@@ -36,6 +36,8 @@ type EdgeLoad struct {
 	Debits int         `json:"debits,omitempty"`
 	Tokens int64       `json:"tokens,omitempty"`
 	Guards []GuardLoad `json:"guards,omitempty"`
+	// Strict lists policies that cannot be leased, under which the edge makes a few checks a second.
+	Strict []string `json:"strict,omitempty"`
 	// IdleAfter and Horizon are those of the SDK.
 	IdleAfter time.Duration `json:"idle_after"`
 	Horizon   time.Duration `json:"horizon"`
@@ -81,6 +83,9 @@ func runEdge(ctx context.Context, r *program) error {
 			return err
 		}
 		work.Go(func() { r.debit(ctx, m, p, rand.New(rand.NewPCG(r.Seed, uint64(workers+i)))) })
+	}
+	for _, p := range r.Edge.Strict {
+		work.Go(func() { r.checkStrictly(ctx, e.Limiter(p)) })
 	}
 	for i, load := range r.Edge.Guards {
 		work.Go(func() {

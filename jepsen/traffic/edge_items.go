@@ -4,18 +4,43 @@ import (
 	"context"
 	"fmt"
 	"sync"
+	"time"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
+
+// checkStrictly makes strict checks until ctx ends. ItemRecorder records them.
+func (r *program) checkStrictly(ctx context.Context, l *edge.Limiter) {
+	t := time.NewTicker(200 * time.Millisecond)
+	defer t.Stop()
+	for i := 0; ; i++ {
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.C:
+			l.Allow(ctx, keyName(i%r.Edge.Keys), 1)
+		}
+	}
+}
+
+// loseEvery makes ItemRecorder lose the response to one in so many checks, so that every run has retries
+// of items that were executed.
+const loseEvery = 10
+
+// errResponseLost ends a stream without making the edge leave its node.
+var errResponseLost = wire.Error(codes.Unavailable, "the response was lost on purpose", reason.Reconnect, nil)
 
 // ItemRecorder records the strict checks and debits that an edge sends on its Decide streams. All
 // attempts of an item together are one operation, whose outcome is unknown if there was no decision.
@@ -53,6 +78,8 @@ type itemID struct {
 type openItem struct {
 	op       int64
 	attempts int
+	// loses is true if the response to the first attempt is to be lost.
+	loses bool
 }
 
 // A recordedStream is a Decide stream whose messages are recorded.
@@ -71,10 +98,10 @@ func (s *recordedStream) SendMsg(m any) error {
 // RecvMsg implements grpc.ClientStream.
 func (s *recordedStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
-	if err == nil {
-		s.items.recordResponse(m.(*tkcoordv1.DecideResponse))
+	if err != nil {
+		return err
 	}
-	return err
+	return s.items.recordResponse(m.(*tkcoordv1.DecideResponse))
 }
 
 func (e *edgeItems) recordRequest(req *tkcoordv1.DecideRequest, target string) {
@@ -92,14 +119,21 @@ func (e *edgeItems) recordRequest(req *tkcoordv1.DecideRequest, target string) {
 			call.IdempotencyKey = fmt.Sprintf("%x/%d", id.nonce, id.position)
 			e.lanes++
 			e.open[id] = &openItem{op: e.record.Call(history.Call{Kind: history.KindPublic, Lane: e.lanes, Target: target, Public: call})}
+			e.open[id].loses = c != nil && e.lanes%loseEvery == 0
 		}
 		e.open[id].attempts++
 	}
 }
 
-func (e *edgeItems) recordResponse(res *tkcoordv1.DecideResponse) {
+// recordResponse records the decisions in res, or returns an error if res is to be lost.
+func (e *edgeItems) recordResponse(res *tkcoordv1.DecideResponse) error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+	for _, r := range res.Results {
+		if item := e.open[itemID{res.Nonce, r.Position}]; item != nil && item.loses && item.attempts == 1 {
+			return errResponseLost
+		}
+	}
 	for _, r := range res.Results {
 		id := itemID{res.Nonce, r.Position}
 		item := e.open[id]
@@ -116,6 +150,7 @@ func (e *edgeItems) recordResponse(res *tkcoordv1.DecideResponse) {
 		}
 		delete(e.open, id)
 	}
+	return nil
 }
 
 // reasonOf returns the reason in an encoded google.rpc.Status, or "" if it has none.

@@ -52,6 +52,7 @@ limiters:
 		Public:       &PublicLoad{Clients: 8, Rate: 20, Keys: 2, IdempotentPolicies: []string{"even", "fixed", "log"}},
 		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.PublicLinear = 800, 100, 800 }),
 	}
+	w.Edge.Strict = []string{"bucket", "sliding"}
 	for _, name := range []string{"even", "bucket", "fixed", "sliding", "log"} {
 		w.Public.Calls = append(w.Public.Calls,
 			PublicCall{history.Check, name, 4}, PublicCall{history.Check, name, 4}, PublicCall{history.CheckMany, name, 2},
