@@ -10,7 +10,9 @@ import (
 	"math/rand/v2"
 	"net"
 	"os"
+	"strconv"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -49,6 +51,9 @@ type Network struct {
 
 type link struct{ from, to string }
 
+// firstEphemeralPort is the lowest local port of an outgoing connection.
+const firstEphemeralPort = 1 << 15
+
 // retransmitDelay is the extra delay of a TCP segment each time it is lost.
 const retransmitDelay = 200 * time.Millisecond
 
@@ -65,6 +70,8 @@ func New(cfg Config) *Network {
 type Host struct {
 	net *Network
 	ip  string
+	// dials counts the outgoing connections, so that each gets a port of its own.
+	dials atomic.Uint32
 
 	mu   sync.Mutex // guards the fields below
 	dead bool
@@ -242,7 +249,8 @@ func (h *Host) Dial(ctx context.Context, to string) (net.Conn, error) {
 		return fail(syscall.ECONNREFUSED)
 	}
 	forward, back := newPipes(h.net, h.ip, ip)
-	client := &conn{in: back, out: forward, local: address(net.JoinHostPort(h.ip, "0")), remote: address(to)}
+	localPort := strconv.Itoa(firstEphemeralPort + int(h.dials.Add(1)%firstEphemeralPort))
+	client := &conn{in: back, out: forward, local: address(net.JoinHostPort(h.ip, localPort)), remote: address(to)}
 	server := &conn{in: forward, out: back, local: client.remote, remote: client.local}
 	h.net.addConn(client)
 	h.net.addConn(server)
