@@ -54,14 +54,23 @@ func ServerOptions(maxMessage int) []grpc.ServerOption {
 // stream's RecvMsg or the decoding function of a unary handler. Receive returns the status
 // INVALID_ARGUMENT if the message exceeds the limit, and otherwise the error of recv.
 func Receive(recv func(any) error, m any, limit Limit) error {
-	r := &request{message: m, limit: limit}
+	return ReceiveAdmitted(recv, m, limit, nil)
+}
+
+// An Admitter decides whether a message that has arrived is decoded.
+type Admitter interface {
+	// Admit may block, and must not keep encoded. Its error is a status error.
+	Admit(encoded []byte) error
+}
+
+// ReceiveAdmitted is like Receive, but asks admitter before it decodes the message, and returns the
+// admitter's error. admitter may be nil.
+func ReceiveAdmitted(recv func(any) error, m any, limit Limit, admitter Admitter) error {
+	r := &request{message: m, limit: limit, admitter: admitter}
 	if err := recv(r); err != nil {
 		return err
 	}
-	if r.tooLarge != nil {
-		return status.Error(codes.InvalidArgument, r.tooLarge.Error())
-	}
-	return nil
+	return r.refusal
 }
 
 // A request carries a limit into the codec and the verdict out of it. The codec cannot return the
@@ -69,7 +78,8 @@ func Receive(recv func(any) error, m any, limit Limit) error {
 type request struct {
 	message  any
 	limit    Limit
-	tooLarge *TooLargeError
+	admitter Admitter
+	refusal  error
 }
 
 type codec struct{ encoding.CodecV2 }
@@ -78,28 +88,34 @@ type codec struct{ encoding.CodecV2 }
 func (codec) Unmarshal(data mem.BufferSlice, v any) error {
 	r, ok := v.(*request)
 	if !ok {
-		return unmarshal(data, v, Small)
+		return (&request{message: v, limit: Small}).unmarshal(data)
 	}
-	err := unmarshal(data, r.message, r.limit)
+	err := r.unmarshal(data)
 	if tooLarge, ok := errors.AsType[*TooLargeError](err); ok {
-		r.tooLarge = tooLarge
+		r.refusal = status.Error(codes.InvalidArgument, tooLarge.Error())
 		return nil
 	}
 	return err
 }
 
-func unmarshal(data mem.BufferSlice, v any, limit Limit) error {
-	m, ok := v.(proto.Message)
+func (r *request) unmarshal(data mem.BufferSlice) error {
+	m, ok := r.message.(proto.Message)
 	if !ok {
-		return fmt.Errorf("%T is not a protobuf message", v)
+		return fmt.Errorf("%T is not a protobuf message", r.message)
 	}
 	size := data.Len()
-	allowed := limit(size)
+	allowed := r.limit(size)
 	if size > allowed { // do not even copy the message
 		return &TooLargeError{Limit: allowed}
 	}
 	buf := data.MaterializeToBuffer(mem.DefaultBufferPool())
 	defer buf.Free()
+	if r.admitter != nil {
+		r.refusal = r.admitter.Admit(buf.ReadOnlyData())
+	}
+	if r.refusal != nil {
+		return nil
+	}
 	return Unmarshal(buf.ReadOnlyData(), m, allowed)
 }
 
