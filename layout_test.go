@@ -50,14 +50,17 @@ var mayImport = map[string]string{
 	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
 
 	// The server and its command line.
-	"access":         "internal/secretfile",
-	"federation":     domain + " api forecast fsm transport internal/deadline",
-	"server/monitor": "strategy",
-	"server/tier":    domain + " edge internal/edgehook internal/private",
-	"server/rpc":     domain + " access api fsm transport server/monitor internal/capacity internal/pki internal/rpclimit",
-	"server/envoy": domain + " access api/envoyv1 edge server/tier " +
+	"access":           "internal/secretfile",
+	"federation":       domain + " api forecast fsm transport internal/deadline",
+	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
+	"server/monitor":   "strategy",
+	"server/tier":      domain + " edge internal/edgehook internal/private",
+	"server/rpc": domain +
+		" access api fsm transport server/admission server/monitor internal/capacity internal/pki internal/rpclimit",
+	"server/envoy": domain + " access api/envoyv1 edge server/admission server/tier " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
-	"server":            domain + " access federation fsm transport server/envoy server/monitor server/rpc server/tier internal/pki",
+	"server": domain +
+		" access federation fsm transport server/admission server/envoy server/monitor server/rpc server/tier internal/pki",
 	"server/servertest": domain + " edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm server transport internal/ca internal/faulthook " +
 		"internal/pki internal/ports internal/secretfile internal/spelling internal/wan",

@@ -20,6 +20,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/protobuf/proto"
 )
 
 // Config says how a region connects to its parent.
@@ -110,8 +112,11 @@ func (a *Agent) identity() (identity *tkcoordv1.RegionIdentity, unreachable bool
 // Forward implements rpc.Parent. It sends a call to the parent, and retries at other nodes of the
 // parent until ctx ends or the parent is declared unreachable. A call whose outcome is unknown is
 // retried only if it is repeatable.
-func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error) {
+func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error) {
 	a.forwarded.Add(1)
+	if highPriority {
+		ctx = metadata.AppendToOutgoingContext(ctx, reason.HighPriorityHeader, "true")
+	}
 	for last := region.ErrParentUnreachable; ; {
 		who, unreachable := a.identity()
 		if unreachable {
@@ -119,7 +124,7 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 		}
 		if to, ready := a.peers.pick(); ready {
 			req := &tkcoordv1.RegionForwardRequest{Identity: who, Call: c, Nonce: rand.Uint64()}
-			res, err := to.Forward(ctx, req)
+			res, err := to.clientFor(highPriority).Forward(ctx, req)
 			if err == nil && res.Nonce == req.Nonce && res.Reply != nil {
 				if len(res.Reply.Status) > 0 {
 					a.peers.markFailed(to) // the node may be partitioned from its leader
@@ -127,6 +132,11 @@ func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool)
 				return res.Reply, nil
 			}
 			a.peers.markFailed(to)
+			if reason.Of(err) == reason.Overloaded && !errors.Is(last, transport.ErrOutcomeUnknown) {
+				// The client must back off. A retry here would add to the parent's load.
+				encoded, err := proto.Marshal(status.Convert(err).Proto())
+				return &tkcoordv1.Reply{Status: encoded}, err
+			}
 			if reason.Of(err) == "" {
 				// The error has no reason, so the parent may have executed the call. An error with
 				// a reason would prove that it did not.

@@ -20,7 +20,25 @@ type peer struct {
 	tkcoordv1.RegionClient
 	address string
 	conn    *grpc.ClientConn
+	// checks carries the forwarded calls of normal priority, so that the region's exchanges do not
+	// wait behind them. It is opened by the first such call.
+	checks *grpc.ClientConn
 }
+
+// clientFor returns the client for a forwarded call. While the connection for checks is not ready,
+// all calls use the main connection.
+func (p *peer) clientFor(highPriority bool) tkcoordv1.RegionClient {
+	if highPriority {
+		return p.RegionClient
+	}
+	if p.checks.GetState() != connectivity.Ready {
+		p.checks.Connect()
+		return p.RegionClient
+	}
+	return tkcoordv1.NewRegionClient(p.checks)
+}
+
+func (p *peer) close() error { return errors.Join(p.conn.Close(), p.checks.Close()) }
 
 // peers holds a connection to each known node of the parent. All connections are kept open, because
 // opening one across a WAN takes longer than an election. It is safe for concurrent use.
@@ -72,8 +90,12 @@ func (p *peers) add(address string) error {
 	if err != nil {
 		return fmt.Errorf("connect to %s: %w", address, err)
 	}
+	checks, err := grpc.NewClient("passthrough:///"+address, p.options...)
+	if err != nil {
+		return errors.Join(fmt.Errorf("connect to %s: %w", address, err), conn.Close())
+	}
 	conn.Connect()
-	p.all = append(p.all, &peer{tkcoordv1.NewRegionClient(conn), address, conn})
+	p.all = append(p.all, &peer{tkcoordv1.NewRegionClient(conn), address, conn, checks})
 	return nil
 }
 
@@ -112,7 +134,7 @@ func (p *peers) addLearned(address string) {
 		return
 	}
 	if len(p.all) == p.configured+maxLearned {
-		_ = p.all[p.configured].conn.Close() // Close fails only if the connection is already closed.
+		_ = p.all[p.configured].close() // Closing fails only if a connection is already closed.
 		p.all = slices.Delete(p.all, p.configured, p.configured+1)
 		p.next %= len(p.all)
 	}
@@ -123,7 +145,7 @@ func (p *peers) close() (err error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, x := range p.all {
-		err = errors.Join(err, x.conn.Close())
+		err = errors.Join(err, x.close())
 	}
 	return err
 }

@@ -6,6 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
@@ -43,6 +44,9 @@ type Config struct {
 	Fail rpc.FailMode
 	// Limits bounds what clients can keep open at this node.
 	Limits Limits
+	// MaxQueueDelay is how long the calls of one caller may wait for admission before the node sheds
+	// that caller's excess. Zero selects the default.
+	MaxQueueDelay time.Duration
 	// Monitor enables the Monitor service, which reveals the keys of requests.
 	Monitor bool
 	// Profiles enables /debug/pprof/ on the HTTP listener.
@@ -85,10 +89,11 @@ type OTLPConfig struct {
 // addresses.
 func DefaultConfig() Config {
 	return Config{
-		Node:    transport.DefaultNodeConfig(),
-		Fail:    rpc.FailClosed,
-		Monitor: true,
-		Limits:  Limits{RPC: rpc.DefaultLimits(), Quota: quota.DefaultConfig().Limits},
-		Envoy:   EnvoyConfig{DeliveryDelay: quota.DefaultConfig().DeliveryDelay},
+		Node:          transport.DefaultNodeConfig(),
+		Fail:          rpc.FailClosed,
+		Monitor:       true,
+		MaxQueueDelay: admission.DefaultMaxDelay,
+		Limits:        Limits{RPC: rpc.DefaultLimits(), Quota: quota.DefaultConfig().Limits},
+		Envoy:         EnvoyConfig{DeliveryDelay: quota.DefaultConfig().DeliveryDelay},
 	}
 }

@@ -30,16 +30,19 @@ func (s *Server) openEnvoy() (err error) {
 		})
 	}
 	cfg := envoy.Config{
-		Ready:    s.envoyReadiness(s.parent != nil),
-		Policies: s.rpc.Policies,
-		Clock:    s.node.ClusterTime,
-		Tier:     s.tier,
-		Peek:     s.rpc.Peek,
-		Consume:  s.rpc.Consume,
-		Record:   s.recorder.StackDecision,
-		Quota:    quotas,
-		Meter:    s.metrics.meter(),
-		Log:      s.log,
+		Ready:       s.envoyReadiness(s.parent != nil),
+		Credentials: s.rpc.InsecureCredentials(),
+		Gate:        s.rpc.Gate(),
+		GateName:    s.rpc.GateName,
+		Policies:    s.rpc.Policies,
+		Clock:       s.node.ClusterTime,
+		Tier:        s.tier,
+		Peek:        s.rpc.Peek,
+		Consume:     s.rpc.Consume,
+		Record:      s.recorder.StackDecision,
+		Quota:       quotas,
+		Meter:       s.metrics.meter(),
+		Log:         s.log,
 	}
 	if !s.cfg.Envoy.Insecure {
 		cfg.Credentials, cfg.Authorize, cfg.GuardStream = s.rpc.Credentials(), s.rpc.Authorize, s.rpc.GuardStream

@@ -35,6 +35,7 @@ type metrics struct {
 	// These are the synchronous instruments; createInstruments describes them.
 	store     metric.Float64Histogram
 	calls     metric.Float64Histogram
+	queued    metric.Float64Histogram
 	undecided metric.Int64Counter
 	refused   metric.Int64Counter
 	// labelCache caches the results of the method labels, keyed by its four arguments.
@@ -103,6 +104,12 @@ func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	if err != nil {
 		return err
 	}
+	m.queued, err = meter.Float64Histogram("tkcoord.admission.delay",
+		metric.WithUnit("s"), metric.WithDescription("Time that a call waited for admission. Calls that did not wait are not counted."),
+		metric.WithExplicitBucketBoundaries(.001, .01, .025, .05, .1, .25, .5, 1, 2.5))
+	if err != nil {
+		return err
+	}
 	m.undecided, err = meter.Int64Counter("tkcoord.undecided",
 		metric.WithDescription("Checks that the cluster could not decide, so that the fail mode applied. "+
 			"Each key of a batch counts as one check."))
@@ -158,6 +165,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 		watchNode(own, s.node),
 		watchGuards(contract, s.node),
 		watchHub(own, s.hub),
+		watchAdmission(own, s.rpc),
 		watchBounds(own, s.node),
 		watchDenialCache(own, s.rpc),
 		watchRegions(own, s.node),

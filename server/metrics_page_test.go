@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"flag"
 	"fmt"
@@ -24,6 +25,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/monitor"
@@ -79,6 +81,7 @@ func TestMetricsPage(t *testing.T) {
 		cfg.Node.OpenDisk = store.OpenFiles // a log in memory has no disk metrics
 	}))
 	generateTraffic(t, c, edges)
+	waitForAdmission(t, c.Nodes[0].Server().RPC().Gate())
 	certifiedEdge(t, authority, edges)
 	ofRegion := labelsOf(t, c.NewRegion("eu").Nodes[0].Server().Gatherer())
 	seen, seenByEdges := labelsOf(t, c.Nodes[0].Server().Gatherer()), labelsOf(t, reg)
@@ -331,4 +334,22 @@ func replaced(t *testing.T, page, part, table string) string {
 		t.Fatalf("%s has no part %s", metricsPage, part)
 	}
 	return page[:i+len(begin)] + table + page[j:]
+}
+
+// waitForAdmission holds calls in a gate until one has to wait.
+func waitForAdmission(t *testing.T, gate *admission.Gate) {
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	for {
+		ticket, err := gate.Enqueue(ctx, admission.Request{Caller: "test", Weight: admission.CallWeight})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer ticket.Done()
+		if ticket.Queued() {
+			cancel()
+			_ = ticket.Wait(ctx) // The wait is recorded whatever its result.
+			return
+		}
+	}
 }

@@ -134,6 +134,8 @@ func (s *Server) openRPC() (err error) {
 		Monitor:        s.cfg.Monitor,
 		Hub:            s.hub,
 		Limits:         s.cfg.Limits.RPC,
+		MaxQueueDelay:  s.cfg.MaxQueueDelay,
+		Queued:         s.metrics.observeQueued,
 		Record:         s.recorder,
 		Observe:        s.metrics.observeCall,
 		Undecided:      s.metrics.observeUndecided,

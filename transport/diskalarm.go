@@ -117,7 +117,11 @@ func (n *Node) updateDiskAlarms(ctx context.Context, reported map[string]DiskSta
 	// Nothing commits while a majority has no room at all, and the caller must go on watching then.
 	bounded, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
-	for _, r := range n.ProposeAll(bounded, changes, 0) {
+	requests := make([]Request, len(changes))
+	for i, cmd := range changes {
+		requests[i] = Request{Command: cmd, HighPriority: true}
+	}
+	for _, r := range n.ProposeAll(bounded, requests, 0) {
 		if r.Err != nil && ctx.Err() == nil {
 			n.log.Debug("alarm not recorded, will try again", "err", r.Err)
 		}

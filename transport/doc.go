@@ -29,6 +29,7 @@
 //	node.go        how a node is opened, run and closed; Node.lead lists the leader's work
 //	proposal.go    a command from the caller's side
 //	proposer.go    batching
+//	queue.go       which commands go into the next entry
 //	replica.go     the adapter between Raft and the state machine
 //	clocks.go      the cluster clock, and how the leader steers it
 //	ticks.go       when an idle leader writes an entry

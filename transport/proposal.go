@@ -20,6 +20,16 @@ type Applied struct {
 	Timing *Timing       // nil unless NodeConfig.Timed
 }
 
+// A Request is one command of ProposeAll.
+type Request struct {
+	Command fsm.Command
+	// Keys estimates the work of applying the command, as a number of keys; see ProposerConfig.MaxKeys.
+	Keys int
+	// HighPriority lets the command overtake the commands that do not have it. All commands of
+	// Propose have it.
+	HighPriority bool
+}
+
 // A Reply is the result and the error of one command of ProposeAll, as Propose would return them.
 type Reply struct {
 	Applied Applied
@@ -35,16 +45,18 @@ type proposal struct {
 
 // A call tracks one command from the queue to its reply.
 type call struct {
-	encoded     []byte
-	format      fsm.Format // log format of encoded, which also determines the command's semantics
-	first       bool       // the command must be the first of its entry; see startsEntry
-	necessity   necessity
-	queued      int64     // when the call was queued, in Unix ns; 0 unless calls are timed
-	lingerSince time.Time // when the call was queued, if it may linger; otherwise zero
-	waited      time.Duration
-	state       atomic.Int32 // callQueued, then either callAbandoned, or callTaken and callCompleted
-	reply       Reply        // valid once state is callCompleted
-	proposal    *proposal
+	encoded      []byte
+	keys         int
+	highPriority bool
+	format       fsm.Format // log format of encoded, which also determines the command's semantics
+	first        bool       // the command must be the first of its entry; see startsEntry
+	necessity    necessity
+	queued       int64     // when the call was queued, in Unix ns; 0 unless calls are timed
+	lingerSince  time.Time // when the call was queued, if it may linger; otherwise zero
+	waited       time.Duration
+	state        atomic.Int32 // callQueued, then either callAbandoned, or callTaken and callCompleted
+	reply        Reply        // valid once state is callCompleted
+	proposal     *proposal
 }
 
 const (
@@ -81,7 +93,7 @@ func (p *Proposer) Propose(ctx context.Context, cmd fsm.Command) (Applied, error
 // proposeIn is like Propose, but encodes the command in log format f. It is for the commands that
 // set the cluster version, which is the format of their entry.
 func (p *Proposer) proposeIn(ctx context.Context, f fsm.Format, cmd fsm.Command) (Applied, error) {
-	r := p.proposeAll(ctx, f, []fsm.Command{cmd}, 0)[0]
+	r := p.proposeAll(ctx, f, []Request{{Command: cmd, HighPriority: true}}, 0)[0]
 	return r.Applied, r.Err
 }
 
@@ -93,20 +105,21 @@ func (p *Proposer) proposeIn(ctx context.Context, f fsm.Format, cmd fsm.Command)
 // linger is how long the commands may wait in the queue to share an entry with other commands,
 // because an entry costs far more than an additional command in it. Pass 0 if a client is waiting
 // for the result.
-func (p *Proposer) ProposeAll(ctx context.Context, cmds []fsm.Command, linger time.Duration) []Reply {
-	return p.proposeAll(ctx, p.clusterVersion(), cmds, linger)
+func (p *Proposer) ProposeAll(ctx context.Context, requests []Request, linger time.Duration) []Reply {
+	return p.proposeAll(ctx, p.clusterVersion(), requests, linger)
 }
 
-func (p *Proposer) proposeAll(ctx context.Context, f fsm.Format, cmds []fsm.Command, linger time.Duration) []Reply {
-	replies := make([]Reply, len(cmds))
-	if len(cmds) == 0 {
+func (p *Proposer) proposeAll(ctx context.Context, f fsm.Format, requests []Request, linger time.Duration) []Reply {
+	replies := make([]Reply, len(requests))
+	if len(requests) == 0 {
 		return replies
 	}
-	all := &proposal{calls: make([]call, len(cmds)), done: make(chan struct{})}
-	all.pending.Store(int64(len(cmds)))
-	valid := make([]*call, 0, len(cmds))
-	for i, cmd := range cmds {
-		c := &all.calls[i]
+	all := &proposal{calls: make([]call, len(requests)), done: make(chan struct{})}
+	all.pending.Store(int64(len(requests)))
+	valid := make([]*call, 0, len(requests))
+	for i, r := range requests {
+		c, cmd := &all.calls[i], r.Command
+		c.keys, c.highPriority = r.Keys, r.HighPriority
 		c.proposal, c.format, c.first = all, f, startsEntry(cmd)
 		c.necessity = necessityOf(cmd)
 		var err error
@@ -150,8 +163,7 @@ func (p *Proposer) encode(f fsm.Format, cmd fsm.Command) ([]byte, error) {
 	return encoded, nil
 }
 
-// enqueue appends calls to the queue. It completes a call with ErrNotLeader or ErrOverloaded if the
-// call cannot be queued.
+// enqueue appends calls to the queue. It completes them with ErrNotLeader if the queue is closed.
 func (p *Proposer) enqueue(calls []*call, linger time.Duration) {
 	var now int64
 	if p.times != nil {
@@ -164,20 +176,16 @@ func (p *Proposer) enqueue(calls []*call, linger time.Duration) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if !p.accepting {
+		p.refuse(calls)
+		return
+	}
 	for _, c := range calls {
-		switch {
-		case !p.accepting:
-			c.complete(Reply{Err: ErrNotLeader})
-		case len(p.queue) >= p.cfg.MaxQueue || p.bytes+len(c.encoded) > p.cfg.MaxQueueBytes:
-			c.complete(Reply{Err: fmt.Errorf("%d commands of %d bytes wait: %w", len(p.queue), p.bytes, ErrOverloaded)})
-		default:
-			c.queued, c.lingerSince = now, lingerSince
-			if len(p.queue) == 0 || due.Before(p.flushAt) {
-				p.flushAt = due
-			}
-			p.queue = append(p.queue, c)
-			p.bytes += len(c.encoded)
+		c.queued, c.lingerSince = now, lingerSince
+		if p.queue.isEmpty() || due.Before(p.flushAt) {
+			p.flushAt = due
 		}
+		p.queue.push(c)
 	}
 	p.signal()
 }
@@ -197,11 +205,11 @@ func (c *call) result(ctx context.Context) Reply {
 
 // ProposeAll calls Proposer.ProposeAll. If this node is not the leader, all commands fail with
 // ErrNotLeader.
-func (n *Node) ProposeAll(ctx context.Context, cmds []fsm.Command, linger time.Duration) []Reply {
+func (n *Node) ProposeAll(ctx context.Context, requests []Request, linger time.Duration) []Reply {
 	if n.leading.Load() {
-		return n.proposer.ProposeAll(ctx, cmds, linger)
+		return n.proposer.ProposeAll(ctx, requests, linger)
 	}
-	replies := make([]Reply, len(cmds))
+	replies := make([]Reply, len(requests))
 	for i := range replies {
 		replies[i].Err = ErrNotLeader
 	}

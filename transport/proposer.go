@@ -17,7 +17,7 @@ import (
 var (
 	// ErrNotProposed means that the caller's context ended while the command was still queued.
 	ErrNotProposed = errors.New("not proposed")
-	// ErrOverloaded means that the queue of commands is full. The caller should retry later.
+	// ErrOverloaded means that the node has more work than it can do. The caller should retry later.
 	ErrOverloaded = errors.New("overloaded")
 	// ErrTooLarge means that the command does not fit into one log entry.
 	ErrTooLarge = errors.New("command too large")
@@ -30,15 +30,14 @@ type ProposerConfig struct {
 	// command.
 	MaxCommands int
 	MaxBytes    int
+	// MaxKeys bounds the time that an entry takes to apply, and so the time for which it delays the
+	// next entry. A batch takes no more commands of one priority once they have MaxKeys keys.
+	MaxKeys int
 	// InFlight is the maximum number of entries that have been submitted to Raft and not yet
 	// applied. While the maximum is reached, new commands accumulate for the next entry, so a value
 	// of 1 gives few, large entries. A higher value helps only if batches are full and processors
 	// are idle.
 	InFlight int
-	// MaxQueue and MaxQueueBytes bound the queued commands. When either is reached, Propose fails
-	// with ErrOverloaded.
-	MaxQueue      int
-	MaxQueueBytes int
 	// EnqueueTimeout is how long raft may take to accept an entry.
 	EnqueueTimeout time.Duration
 }
@@ -48,9 +47,8 @@ func DefaultProposerConfig() ProposerConfig {
 	return ProposerConfig{
 		MaxCommands:    1024,
 		MaxBytes:       fsm.MaxEntryBytes,
+		MaxKeys:        4096,
 		InFlight:       1,
-		MaxQueue:       16_384,
-		MaxQueueBytes:  32 << 20,
 		EnqueueTimeout: 2 * time.Second,
 	}
 }
@@ -59,6 +57,9 @@ func DefaultProposerConfig() ProposerConfig {
 // queues the commands that arrive, and then proposes them together as the next entry. Entries
 // therefore grow with the load, and a command never waits for a batch to fill unless its caller
 // allows it to linger; see ProposeAll.
+//
+// The queue holds only commands whose callers are waiting, and has no bound of its own. The node's
+// admission control bounds the callers, with the help of Node.Backlogged.
 //
 // Propose is safe for concurrent use. Commands are accepted from the call of setAccepting(true)
 // until lead returns.
@@ -75,15 +76,13 @@ type Proposer struct {
 
 	mu        sync.Mutex // guards the fields below
 	accepting bool
-	queue     []*call
-	// bytes is the total size of the encoded commands in queue.
-	bytes    int
-	flushAt  time.Time     // earliest linger deadline in the queue; zero to flush immediately
-	wakeup   chan struct{} // signaled when the queue may be non-empty
-	ticks    chan struct{} // signaled when an entry is wanted even without commands
-	paused   bool          // no batch is taken from the queue
-	inFlight int           // number of batches that were taken and have not completed
-	drained  chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
+	queue     commandQueue
+	flushAt   time.Time     // earliest linger deadline in the queue; zero to flush immediately
+	wakeup    chan struct{} // signaled when the queue may be non-empty
+	ticks     chan struct{} // signaled when an entry is wanted even without commands
+	paused    bool          // no batch is taken from the queue
+	inFlight  int           // number of batches that were taken and have not completed
+	drained   chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
 }
 
 // NewProposer returns a Proposer that does not accept commands yet. id must be non-zero and must
@@ -214,22 +213,20 @@ func (p *Proposer) refuse(calls []*call) bool {
 // setAccepting opens or closes the queue. Commands that are still queued fail with ErrNotLeader.
 func (p *Proposer) setAccepting(accepting bool) {
 	p.mu.Lock()
-	refused := p.queue
-	p.accepting, p.queue, p.bytes = accepting, nil, 0
+	refused := p.queue.takeAll()
+	p.accepting = accepting
 	p.mu.Unlock()
 	p.refuse(refused)
 }
 
-// takeBatch removes a batch from the front of the queue. All commands of a batch have the same log
-// format, because an entry has only one, and a command that must start an entry ends the batch
-// before it.
+// takeBatch removes the next batch from the queue.
 //
 // If all queued commands may still linger and force is false, takeBatch returns no calls, and rest
 // is the time until the earliest linger deadline.
 func (p *Proposer) takeBatch(force bool) (calls []*call, rest time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.paused || len(p.queue) == 0 {
+	if p.paused || p.queue.isEmpty() {
 		return nil, 0
 	}
 	if !p.flushAt.IsZero() && !force {
@@ -238,28 +235,10 @@ func (p *Proposer) takeBatch(force bool) (calls []*call, rest time.Duration) {
 			return nil, rest
 		}
 	}
-	size, n := 0, 0
-	for _, c := range p.queue {
-		if len(calls) == p.cfg.MaxCommands || size+len(c.encoded) > p.cfg.MaxBytes ||
-			len(calls) > 0 && (c.first || c.format != calls[0].format) {
-			break
-		}
-		n++
-		p.bytes -= len(c.encoded)
-		if c.state.CompareAndSwap(callQueued, callTaken) {
-			calls = append(calls, c)
-			size += len(c.encoded)
-			if !c.lingerSince.IsZero() {
-				c.waited = time.Since(c.lingerSince)
-			}
-		}
-	}
-	p.queue = p.queue[n:]
-	if len(p.queue) > 0 {
+	calls = p.queue.takeBatch(&p.cfg)
+	if !p.queue.isEmpty() {
 		p.flushAt = time.Time{}
 		p.signal()
-	} else {
-		p.queue = nil
 	}
 	if len(calls) > 0 {
 		p.inFlight++

@@ -268,44 +268,41 @@ func queueing(t *testing.T, cfg ProposerConfig, stamp func() clock.Millis, f fun
 
 func fixedStamp() clock.Millis { return 1 }
 
-// While entries are in flight, commands wait in a bounded queue. A caller that gives up while its
+func requestsFor(cmds ...fsm.Command) (all []Request) {
+	for _, cmd := range cmds {
+		all = append(all, Request{Command: cmd})
+	}
+	return all
+}
+
+// While entries are in flight, commands wait in a queue. A caller that gives up while its
 // command is queued learns that nothing was proposed.
 func TestProposeQueue(t *testing.T) {
-	size := len(fsm.Encode(session("e0")))
-	byCount, byBytes := DefaultProposerConfig(), DefaultProposerConfig()
-	byCount.MaxQueue, byBytes.MaxQueueBytes = 2, 2*size
-	for name, cfg := range map[string]ProposerConfig{"commands": byCount, "bytes": byBytes} {
-		t.Run(name, func(t *testing.T) {
-			queueing(t, cfg, fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
-				ctx, cancel := context.WithCancelCause(t.Context())
-				why := errors.New("the caller hung up")
-				var gone, stays error
-				var wait sync.WaitGroup
-				wait.Go(func() { _, gone = p.Propose(ctx, session("e0")) })
-				synctest.Wait()
-				wait.Go(func() { _, stays = p.Propose(t.Context(), session("e1")) })
-				synctest.Wait()
-				if _, err := p.Propose(t.Context(), session("e2")); !errors.Is(err, ErrOverloaded) {
-					t.Errorf("Propose = %v, want ErrOverloaded", err)
-				}
-				cancel(why)
-				synctest.Wait()
-				if !errors.Is(gone, ErrNotProposed) || !errors.Is(gone, why) || errors.Is(gone, ErrOutcomeUnknown) {
-					t.Errorf("the caller that gave up: %v, want ErrNotProposed and its cause", gone)
-				}
-				h.release(0)
-				synctest.Wait()
-				if e := h.seen(); len(e) != 2 || len(e[1].Commands) != 1 || e[1].Commands[0].(*fsm.Exchange).EdgeID != "e1" {
-					t.Errorf("entries %+v, want the first and one with e1 alone", e)
-				}
-				h.release(1)
-				wait.Wait()
-				if stays != nil {
-					t.Errorf("the caller that waited: %v", stays)
-				}
-			})
-		})
-	}
+	queueing(t, DefaultProposerConfig(), fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
+		ctx, cancel := context.WithCancelCause(t.Context())
+		why := errors.New("the caller hung up")
+		var gone, stays error
+		var wait sync.WaitGroup
+		wait.Go(func() { _, gone = p.Propose(ctx, session("e0")) })
+		synctest.Wait()
+		wait.Go(func() { _, stays = p.Propose(t.Context(), session("e1")) })
+		synctest.Wait()
+		cancel(why)
+		synctest.Wait()
+		if !errors.Is(gone, ErrNotProposed) || !errors.Is(gone, why) || errors.Is(gone, ErrOutcomeUnknown) {
+			t.Errorf("the caller that gave up: %v, want ErrNotProposed and its cause", gone)
+		}
+		h.release(0)
+		synctest.Wait()
+		if e := h.seen(); len(e) != 2 || len(e[1].Commands) != 1 || e[1].Commands[0].(*fsm.Exchange).EdgeID != "e1" {
+			t.Errorf("entries %+v, want the first and one with e1 alone", e)
+		}
+		h.release(1)
+		wait.Wait()
+		if stays != nil {
+			t.Errorf("the caller that waited: %v", stays)
+		}
+	})
 }
 
 // A caller that gives up after its batch was submitted gets ErrOutcomeUnknown.
@@ -559,7 +556,7 @@ func TestLinger(t *testing.T) {
 		var wait sync.WaitGroup
 		propose := func(edge string, linger, waits time.Duration) {
 			wait.Go(func() {
-				r := p.ProposeAll(t.Context(), []fsm.Command{session(edge)}, linger)[0]
+				r := p.ProposeAll(t.Context(), requestsFor(session(edge)), linger)[0]
 				if r.Err != nil || r.Applied.Waited != waits {
 					t.Errorf("%s: waited %v, %v, want %v", edge, r.Applied.Waited, r.Err, waits)
 				}
@@ -635,7 +632,7 @@ func TestProposeAll(t *testing.T) {
 	for len(fsm.Encode(big)) <= 4096 {
 		big.Leases = append(big.Leases, fsm.LeaseRequest{Policy: "p", Key: strings.Repeat("k", fsm.MaxKeyLen)})
 	}
-	all := n.ProposeAll(t.Context(), []fsm.Command{session("a"), session(""), big, fsm.Policies{Delete: []string{"none"}}, session("b")}, 0)
+	all := n.ProposeAll(t.Context(), requestsFor(session("a"), session(""), big, fsm.Policies{Delete: []string{"none"}}, session("b")), 0)
 	switch {
 	case len(all) != 5:
 		t.Fatalf("%d replies to 5 commands", len(all))
@@ -652,13 +649,13 @@ func TestProposeAll(t *testing.T) {
 	}
 	done, cancel := context.WithCancel(t.Context())
 	cancel()
-	for i, r := range n.ProposeAll(done, []fsm.Command{session("c"), session("d")}, 0) {
+	for i, r := range n.ProposeAll(done, requestsFor(session("c"), session("d")), 0) {
 		if r.Err != nil && !errors.Is(r.Err, ErrNotProposed) && !errors.Is(r.Err, ErrOutcomeUnknown) {
 			t.Errorf("command %d of a caller that has gone: %v", i, r.Err)
 		}
 	}
 	n.stop()
-	for i, r := range n.ProposeAll(t.Context(), []fsm.Command{session("e"), session("f")}, 0) {
+	for i, r := range n.ProposeAll(t.Context(), requestsFor(session("e"), session("f")), 0) {
 		if !errors.Is(r.Err, ErrNotLeader) {
 			t.Errorf("command %d after leadership: %v, want ErrNotLeader", i, r.Err)
 		}

@@ -79,7 +79,7 @@ func largeCheck() fsm.Command {
 // grow appends about 256 KB to the log through the current leader.
 func (c *testNodes) grow() (err error) {
 	check := largeCheck()
-	for _, r := range c.leader().ProposeAll(c.t.Context(), []fsm.Command{check, check, check, check, check, check, check, check}, 0) {
+	for _, r := range c.leader().ProposeAll(c.t.Context(), requestsFor(check, check, check, check, check, check, check, check), 0) {
 		err = errors.Join(err, r.Err)
 	}
 	return err

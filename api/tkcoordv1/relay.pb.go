@@ -37,6 +37,8 @@ type RunRequest struct {
 	// For each call, the position of its caller in callers, counted from 1. A value of 0, or a
 	// missing value, means the node that sends the batch.
 	CallerIndexes []uint32 `protobuf:"varint,6,rep,packed,name=caller_indexes,json=callerIndexes,proto3" json:"caller_indexes,omitempty"`
+	// True if the calls are renewals, releases or probes, which must not wait behind checks.
+	HighPriority  bool `protobuf:"varint,7,opt,name=high_priority,json=highPriority,proto3" json:"high_priority,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -104,6 +106,13 @@ func (x *RunRequest) GetCallerIndexes() []uint32 {
 		return x.CallerIndexes
 	}
 	return nil
+}
+
+func (x *RunRequest) GetHighPriority() bool {
+	if x != nil {
+		return x.HighPriority
+	}
+	return false
 }
 
 // Caller identifies the person or program on whose behalf a node forwards a call. The receiver
@@ -651,7 +660,7 @@ var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/relay.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x17tkcoord/v1/decide.proto\"\xb8\x01\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x17tkcoord/v1/decide.proto\"\xdd\x01\n" +
 	"\n" +
 	"RunRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
@@ -659,7 +668,8 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\x12&\n" +
 	"\x05calls\x18\x04 \x03(\v2\x10.tkcoord.v1.CallR\x05calls\x12,\n" +
 	"\acallers\x18\x05 \x03(\v2\x12.tkcoord.v1.CallerR\acallers\x12%\n" +
-	"\x0ecaller_indexes\x18\x06 \x03(\rR\rcallerIndexes\"\xa5\x01\n" +
+	"\x0ecaller_indexes\x18\x06 \x03(\rR\rcallerIndexes\x12#\n" +
+	"\rhigh_priority\x18\a \x01(\bR\fhighPriority\"\xa5\x01\n" +
 	"\x06Caller\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x1a\n" +

@@ -60,6 +60,16 @@ tests:
       - eval_time: 3m
         alertname: TkcoordParentUnreachable
         exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 cannot reach its parent, and has only its guaranteed minimums", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable'}}]
+  - name: TkcoordOverloaded
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_admission_shed_total{instance="n1", priority="normal"}', values: '0x4 7x60'}
+      - {series: 'tkcoord_admission_shed_total{instance="n2", priority="normal"}', values: '0x4 0+10x60'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: TkcoordOverloaded, exp_alerts: []}
+      - eval_time: 9m
+        alertname: TkcoordOverloaded
+        exp_alerts: [{exp_labels: {severity: warning, instance: n2, priority: normal}, exp_annotations: {summary: "n2 is shedding calls of normal priority: its log names the callers", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordoverloaded'}}]
   - name: TkcoordVoterMissing
     interval: 15s
     input_series:

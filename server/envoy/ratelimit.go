@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -66,6 +67,9 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	}
 	allowed, err := s.decide(callCtx, items)
 	s.decideShadow(callCtx, items, allowed, err == nil)
+	if errors.Is(err, admission.ErrOverloaded) {
+		return nil, admission.Status(err)
+	}
 	if err != nil {
 		return nil, status.Error(codes.Unavailable, "no decision: "+status.Convert(err).Message())
 	}

@@ -12,8 +12,10 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/tier"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -53,7 +55,13 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	if err != nil {
 		t.Fatal(err)
 	}
+	gate := admission.NewGate(admission.Config{
+		MaxDelay: admission.DefaultMaxDelay, Bytes: capacity.NewMonitor(log).NewPool("request_bytes", admission.DefaultMaxBytes),
+		Progress: func() uint64 { return 0 }, Backlogged: func(admission.Priority) bool { return false },
+		Observe: func(admission.Priority, time.Duration) {}, Log: log,
+	})
 	n.Server, err = NewServer(Config{
+		Gate: gate, GateName: func(context.Context) string { return "envoy" },
 		Ready:    func() error { return map[bool]error{true: errNotReady}[n.behind.Load()] },
 		Policies: c.Policies, Clock: fakecluster.WallClock, Tier: credits, Peek: c.Peek, Meter: noop.Meter{}, Log: log,
 		Quota:   quota.Config{Exchange: c.Exchange, Edge: cfg.Edge},

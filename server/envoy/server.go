@@ -22,6 +22,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/tier"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -50,6 +51,10 @@ type Config struct {
 	GuardStream func(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error
 	// Owner returns the caller of a stream that GuardStream runs. If it is nil, all callers are one.
 	Owner func(context.Context) bound.Owner
+
+	// Gate admits the node's calls, and GateName returns the name under which a call enters it.
+	Gate     *admission.Gate
+	GateName func(context.Context) string
 
 	// Ready returns nil once the node has the cluster's policies, and keeps doing so during later
 	// elections.
@@ -122,7 +127,7 @@ func NewServer(cfg Config) (*Server, error) {
 	s.reports.SetLimit(maxPendingReports)
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),
-		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096),
+		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096), grpc.InTapHandle(cfg.Gate.Tap(classify, cfg.GateName)),
 		// The window sizes and the number of workers are the same as in rpc.NewServer, which gives
 		// the reasons.
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128),
@@ -148,14 +153,21 @@ func NewServer(cfg Config) (*Server, error) {
 	return s, s.instrument(cfg.Meter)
 }
 
-// handleCall is the gRPC handler of RLS. It authorizes the caller before it decodes the request.
+// classify implements admission.Classifier.
+func classify(_ context.Context, method string) (admission.Priority, bool) {
+	return admission.Normal, method == envoyv1.ShouldRateLimit
+}
+
+// handleCall is the gRPC handler of RLS. It authorizes and admits the call before it decodes the request.
 func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 	identity, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, "")
 	if err != nil {
 		return nil, err
 	}
+	call := s.cfg.Gate.NewCall(ctx, s.cfg.GateName(ctx), admission.Normal)
+	defer call.Finish()
 	req := new(envoyv1.RateLimitRequest)
-	if err := rpclimit.Receive(read, req, requestLimit); err != nil {
+	if err := rpclimit.ReceiveAdmitted(read, req, requestLimit, call); err != nil {
 		return nil, err
 	}
 	// A caller that is restricted to some policies must be allowed to use the request's domain.
@@ -164,7 +176,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 			return nil, err
 		}
 	}
-	res, err := s.shouldRateLimit(ctx, req)
+	res, err := s.shouldRateLimit(call, req)
 	s.counts.recordCall(res, err)
 	if err != nil {
 		s.undecidedLog.Do(func() {
@@ -190,7 +202,8 @@ func (s *Server) serveQuotas(stream grpc.ServerStream) error {
 	if s.domains.Load() == nil {
 		return errNotReady
 	}
-	err = s.quotas.Serve(stream.Context(), quotaConn{stream}, s.cfg.Owner(stream.Context()), identity.MayUse)
+	conn := quotaConn{stream, s.cfg.Gate, s.cfg.GateName(stream.Context())}
+	err = s.quotas.Serve(stream.Context(), conn, s.cfg.Owner(stream.Context()), identity.MayUse)
 	if errors.Is(err, bound.ErrReached) {
 		return status.Error(codes.ResourceExhausted, err.Error())
 	}
@@ -201,13 +214,21 @@ func (s *Server) serveQuotas(stream grpc.ServerStream) error {
 }
 
 // A quotaConn adapts a stream to quota.Conn.
-type quotaConn struct{ stream grpc.ServerStream }
+type quotaConn struct {
+	stream grpc.ServerStream
+	gate   *admission.Gate
+	caller string
+}
 
 func (c quotaConn) Send(m *envoyv1.QuotaResponse) error { return c.stream.SendMsg(m) }
 
+// Recv admits each report with high priority, because reports renew the Envoy's assignments. A
+// report that is shed ends the stream, which is the only way in which RLQS can refuse it.
 func (c quotaConn) Recv() (*envoyv1.UsageReports, error) {
+	call := c.gate.NewCall(c.stream.Context(), c.caller, admission.High)
+	defer call.Finish()
 	m := new(envoyv1.UsageReports)
-	if err := rpclimit.Receive(c.stream.RecvMsg, m, reportLimit); err != nil {
+	if err := rpclimit.ReceiveAdmitted(c.stream.RecvMsg, m, reportLimit, call); err != nil {
 		return nil, err
 	}
 	return m, nil

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/protobuf/encoding/protojson"
 )
 
@@ -37,6 +38,7 @@ func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*
 		return nil, err
 	}
 	defer release()
+	admission.Leave(ctx)
 	timeout := time.NewTimer(min(time.Duration(min(req.WaitMs, maxAuditWait.Milliseconds()))*time.Millisecond, maxAuditWait))
 	defer timeout.Stop()
 	for {

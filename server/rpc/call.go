@@ -94,6 +94,25 @@ func (c *call) isRepeatable() bool {
 	return !counts || c.idempotencyKey != ""
 }
 
+// countKeys returns the number of keys, slots or budgets that the call names.
+func (c *call) countKeys() int {
+	switch req := c.req.(type) {
+	case *throttlekitv1.CheckRequest:
+		return 1 + len(req.Also)
+	case *throttlekitv1.CheckManyRequest:
+		return len(req.Keys)
+	case *throttlekitv1.HeartbeatRequest:
+		return len(req.LeaseIds)
+	case *tkcoordv1.ConsumeRequest:
+		return len(req.Parts)
+	case *tkcoordv1.ExchangeRequest:
+		return len(req.LeaseRequests) + len(req.ConcurrencyReports)
+	case *tkcoordv1.RegionExchangeRequest:
+		return len(req.Exchange.GetLeaseRequests()) + len(req.Exchange.GetConcurrencyReports())
+	}
+	return 1
+}
+
 // policy returns the name of the policy in the request, or "" if the request names no policy.
 func (c *call) policy() string {
 	if r, ok := c.req.(interface{ GetPolicy() string }); ok {

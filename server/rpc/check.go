@@ -20,7 +20,7 @@ import (
 
 // A FailMode determines the response of Check and CheckMany when the cluster cannot decide, because
 // the leader is unreachable or does not respond. A check that merely exceeded its own short
-// deadline is denied in both modes.
+// deadline, or that timed out under overload, is denied in both modes.
 type FailMode string
 
 const (
@@ -167,7 +167,7 @@ func (r *RateLimiter) applyFailMode(
 	case codes.NotFound, codes.Unimplemented, codes.InvalidArgument, codes.PermissionDenied, codes.Unauthenticated:
 		return nil, public
 	}
-	if reason.Of(public) == reason.Exhausted {
+	if why := reason.Of(public); why == reason.Exhausted || why == reason.Overloaded {
 		return nil, public
 	}
 	if e == nil { // The catalog may be behind the replica.

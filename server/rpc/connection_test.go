@@ -122,7 +122,7 @@ func startConnectionTest(t *testing.T, node *transport.Node) *connectionTest {
 	c.server = NewServer(cfg, node)
 	c.server.grpc.Stop()
 	options := append(rpclimit.ServerOptions(MaxMessage), grpc.Creds(identifyingCredentials{cfg.TLS.Credentials(), c.server}))
-	server := guardedServer{grpc.NewServer(options...), c.server}
+	server := guardedServer{grpc.NewServer(options...), c.server, c.server.grpc.gated}
 	tkcoordv1.RegisterEdgeServer(server, slowEdge{})
 	listener := bufconn.Listen(1 << 16)
 	go func() { _ = server.Serve(listener) }()

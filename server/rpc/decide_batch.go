@@ -17,8 +17,14 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/protobuf/proto"
 )
+
+// itemWeight is the weight of one item in the gate. An item is a command of its own, so it costs more
+// than a key of CheckMany, and less than a unary call.
+const itemWeight = admission.CallWeight / 4
 
 // An itemBatch is one request of a Decide stream while the node serves it.
 type itemBatch struct {
@@ -44,6 +50,7 @@ type batchItem struct {
 // serveItems decides the items of one request, and passes their results to send. The items that this
 // cluster's log decides at the first attempt are proposed together, and their results make up the
 // first response. Each other item goes on like a unary call, and its result is sent when it is ready.
+// The request passes the gate as a whole. If it is shed, the stream stays open.
 func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, send func(*tkcoordv1.DecideResponse)) {
 	b := &itemBatch{server: s, req: req, begin: time.Now(), owner: ownerIn(ctx)}
 	b.confined = s.isConfined(callerIn(ctx), tkcoordv1.Edge_Decide_FullMethodName)
@@ -57,6 +64,13 @@ func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, s
 		ctx, cancel = context.WithTimeout(ctx, time.Duration(min(req.TimeoutMs, maxBatchTimeout.Milliseconds()))*time.Millisecond)
 		defer cancel()
 	}
+	gated := s.gate.NewCall(ctx, callerIn(ctx).gateName(), admission.Normal)
+	defer gated.Finish()
+	if err := gated.AdmitWeight(admission.CallWeight+itemWeight*len(req.Items), proto.Size(req)); err != nil {
+		send(b.refusal(err))
+		return
+	}
+	ctx = gated
 	done, slow := b.decideTogether(ctx)
 	finished := make(chan *batchItem, len(slow))
 	for _, x := range slow {

@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -24,7 +25,8 @@ import (
 // otherwise the leader, or in a region possibly the parent cluster. It is safe for concurrent use.
 type dispatcher struct {
 	node    *transport.Node
-	relay   *relay
+	relays  *relays
+	gate    *admission.Gate
 	catalog *catalog
 	denials denialCache
 	// parent is nil in a root cluster.
@@ -96,7 +98,11 @@ func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
 		if outcomeUnknown {
 			err = keepOutcomeUnknown(err)
 		}
-		if err == nil || !canRetry(c, err) || !waitBeforeRetry(ctx, err, leaderChanged, retryUntil) {
+		if err == nil || !canRetry(c, err) {
+			return err
+		}
+		admission.Yield(ctx)
+		if !waitBeforeRetry(ctx, err, leaderChanged, retryUntil) {
 			return err
 		}
 		outcomeUnknown = errors.Is(err, transport.ErrOutcomeUnknown)
@@ -187,7 +193,7 @@ func (d *dispatcher) sendToLeader(ctx context.Context, address string, c *call, 
 		return nil, fmt.Errorf("request of %d bytes, at most %d can be forwarded to the leader: %w",
 			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
-	return d.relay.send(ctx, address, w)
+	return d.relays.pick(ctx, c.priority).send(ctx, address, w)
 }
 
 // awaitReply waits for the leader's reply to c, which sendToLeader has queued, and stores it in c.

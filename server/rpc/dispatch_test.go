@@ -147,7 +147,7 @@ func TestFailMode(t *testing.T) {
 		}
 	}
 	within(t, "no leader is known", func() bool { _, ok := alone.node.Leader(); return !ok })
-	d := &dispatcher{node: alone.node, relay: alone.relay, catalog: alone.catalog, log: alone.cfg.Log}
+	d := &dispatcher{node: alone.node, relays: alone.relays, gate: alone.gate, catalog: alone.catalog, log: alone.cfg.Log}
 	limit := map[string]int64{"window": 5, "spaced": 3, "bucket": 4, "global": 20, "leased": 50}
 	var asking sync.WaitGroup // The calls run concurrently, because each one waits for its timeout.
 	var undecided atomic.Int64
@@ -236,7 +236,7 @@ func TestFailMode(t *testing.T) {
 		late := &catalog{replica: alone.node.Replica()}
 		late.current.Store(newCatalogSnapshot(0, nil))
 		r := &RateLimiter{
-			dispatcher: &dispatcher{node: d.node, relay: d.relay, catalog: late, log: d.log}, failMode: FailOpen,
+			dispatcher: &dispatcher{node: d.node, relays: d.relays, gate: d.gate, catalog: late, log: d.log}, failMode: FailOpen,
 			countUndecided: func(int) {}, log: d.log,
 		}
 		if res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil || !res.Decision.Allowed {
@@ -350,7 +350,9 @@ func TestNewPolicyAtAFollower(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	c := startNodes(t, 3, contractPolicies, nil)
 	n := c.follower()
-	d := &dispatcher{node: n.node, relay: n.relay, catalog: &catalog{replica: n.node.Replica()}, log: slog.New(slog.DiscardHandler)}
+	d := &dispatcher{
+		node: n.node, relays: n.relays, gate: n.gate, catalog: &catalog{replica: n.node.Replica()}, log: slog.New(slog.DiscardHandler),
+	}
 	d.catalog.current.Store(newCatalogSnapshot(0, nil)) // Start with an empty catalog.
 	r := &RateLimiter{dispatcher: d, failMode: FailClosed, countUndecided: func(int) {}, log: d.log}
 	res, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window", Key: "k"})

@@ -5,7 +5,7 @@
 //
 // A strict check, which is a check that the Raft log decides, takes this path:
 //
-//	Server.guardUnary                      authorizes the caller and decodes the request
+//	Server.guardUnary                      authorizes, admits and decodes the request
 //	RateLimiter.Check
 //	RateLimiter.checkKeys                  wraps the request in a call
 //	RateLimiter.decideLocallyOrDispatch    sends two-tier checks to checkOnTier instead
@@ -43,8 +43,9 @@
 //  2. operation.go lists the methods that the leader executes, and call.go defines a call.
 //  3. check.go, dispatch.go and execute.go contain the path above, and decide.go and
 //     decide_batch.go the Decide stream.
-//  4. relay.go, relay_stream.go and relay_server.go forward calls to the leader.
+//  4. relay.go, relay_stream.go, relay_server.go and relay_group.go forward calls to the leader.
 //  5. errors.go maps errors to status codes. outage.go decides when the fail mode applies.
+//     admission.go gives each method its priority in the node's admission.Gate.
 //  6. register.go, identify.go, authorize.go and permission.go authenticate and authorize callers.
 //     pools.go divides the node's connections, streams and waiting calls among them.
 //  7. parent.go is a region's side of federation, and region.go is the parent's side.

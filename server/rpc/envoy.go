@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 )
 
 // This file has the methods of Server that the Envoy listener uses; see package envoy.
@@ -18,6 +19,11 @@ import (
 // checked with Authorize.
 func (s *Server) Credentials() credentials.TransportCredentials {
 	return s.credentials()
+}
+
+// InsecureCredentials is like Credentials, for a listener without TLS whose requests are not authorized.
+func (s *Server) InsecureCredentials() credentials.TransportCredentials {
+	return identifyingCredentials{insecure.NewCredentials(), s}
 }
 
 // Authorize authenticates and authorizes a request on a listener that uses Credentials. It returns

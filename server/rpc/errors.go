@@ -11,6 +11,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/membership"
 )
@@ -53,6 +54,9 @@ var errNotServing = errors.New("this node does not serve")
 func toStatus(err error, leader string, log *slog.Logger) error {
 	if err == nil {
 		return nil
+	}
+	if errors.Is(err, transport.ErrOverloaded) {
+		err = &wire.RetryError{Err: err, Delay: admission.RetryDelay}
 	}
 	if s := errorTable.Status(err, leader); s != nil {
 		return s

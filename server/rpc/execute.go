@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -24,8 +26,8 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 		return
 	}
 	policies := d.catalog.current.Load()
-	// callOf[i] is the call of cmds[i].
-	cmds, callOf := make([]fsm.Command, 0, len(calls)), make([]*call, 0, len(calls))
+	// callOf[i] is the call of requests[i].
+	requests, callOf := make([]transport.Request, 0, len(calls)), make([]*call, 0, len(calls))
 	var reads []*call
 	for _, c := range calls {
 		if c.read != nil || policies.require(c) != nil {
@@ -37,15 +39,19 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 		cmd, err := d.buildCommand(c)
 		c.err = err
 		if cmd != nil {
-			cmds, callOf = append(cmds, cmd), append(callOf, c)
+			requests = append(requests, transport.Request{Command: cmd, Keys: c.countKeys(), HighPriority: c.priority == admission.High})
+			callOf = append(callOf, c)
 		}
+	}
+	if !slices.ContainsFunc(requests, func(r transport.Request) bool { return r.HighPriority }) {
+		linger = max(linger, d.gate.Linger())
 	}
 	var reading sync.WaitGroup
 	if len(reads) > 0 {
 		reading.Go(func() { d.readAfterBarrier(ctx, reads) })
 	}
 	begun := time.Now()
-	for i, r := range d.node.ProposeAll(ctx, cmds, linger) {
+	for i, r := range d.node.ProposeAll(ctx, requests, linger) {
 		c, a := callOf[i], &r.Applied
 		d.traces.recordProposal(d.traceContext(ctx, c), begun, a, r.Err)
 		if a.Reached != nil {

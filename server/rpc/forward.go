@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -26,7 +27,7 @@ var errNoLeader = errors.New("no leader to forward to")
 // forth.
 const forwardedByHeader = "tkcoord-forwarded-by"
 
-// A Forwarder maintains one gRPC connection to each node that this node talks to. It is safe for
+// A Forwarder maintains the gRPC connections to the nodes that this node talks to. It is safe for
 // concurrent use.
 type Forwarder struct {
 	node  *transport.Node
@@ -44,8 +45,15 @@ type Forwarder struct {
 	closing sync.WaitGroup
 
 	mu     sync.Mutex // guards the fields below
-	conns  map[string]*grpc.ClientConn
+	conns  map[route]*grpc.ClientConn
 	closed bool
+}
+
+// A route identifies a connection. Relayed calls of normal priority have a connection of their own,
+// so that no other request waits behind them in a socket.
+type route struct {
+	address  string
+	priority admission.Priority
 }
 
 // NewForwarder returns a Forwarder that opens its connections on demand. If dial is nil, the
@@ -53,7 +61,7 @@ type Forwarder struct {
 func NewForwarder(
 	node *transport.Node, creds credentials.TransportCredentials, dial func(ctx context.Context, hostport string) (net.Conn, error),
 ) *Forwarder {
-	return &Forwarder{node: node, creds: creds, dial: dial, conns: make(map[string]*grpc.ClientConn)}
+	return &Forwarder{node: node, creds: creds, dial: dial, conns: make(map[route]*grpc.ClientConn)}
 }
 
 // LeaderConn returns a connection to the leader, and the context in which to forward the request of
@@ -78,12 +86,16 @@ func (f *Forwarder) LeaderConn(ctx context.Context) (context.Context, *grpc.Clie
 // ConnTo returns the shared connection to the node at address, and creates the connection if
 // necessary.
 func (f *Forwarder) ConnTo(address string) (*grpc.ClientConn, error) {
+	return f.connFor(route{address, admission.High})
+}
+
+func (f *Forwarder) connFor(to route) (*grpc.ClientConn, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.closed {
 		return nil, fmt.Errorf("%w: this node is shutting down", errNoLeader)
 	}
-	if c, ok := f.conns[address]; ok {
+	if c, ok := f.conns[to]; ok {
 		return c, nil
 	}
 	options := []grpc.DialOption{
@@ -102,23 +114,25 @@ func (f *Forwarder) ConnTo(address string) (*grpc.ClientConn, error) {
 		options = append(options, grpc.WithPerRPCCredentials(f.token))
 	}
 	options = append(options, f.traces.dialOptions()...)
-	c, err := grpc.NewClient("passthrough:///"+address, options...)
+	c, err := grpc.NewClient("passthrough:///"+to.address, options...)
 	if err != nil {
-		return nil, fmt.Errorf("connect to %s: %w", address, err)
+		return nil, fmt.Errorf("connect to %s: %w", to.address, err)
 	}
-	f.conns[address] = c
+	f.conns[to] = c
 	return c, nil
 }
 
-// disconnect closes the connection to the node at address, if there is one. Its calls fail with the
+// disconnect closes the connections to the node at address, if there are any. Their calls fail with the
 // code CANCELLED.
 func (f *Forwarder) disconnect(address string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if c, ok := f.conns[address]; ok {
-		delete(f.conns, address)
-		// Close fails the calls at once, but may then wait for seconds to send a GOAWAY frame.
-		f.closing.Go(func() { _ = c.Close() }) // Close fails only if c is closed already.
+	for _, p := range admission.Priorities {
+		if c, ok := f.conns[route{address, p}]; ok {
+			delete(f.conns, route{address, p})
+			// Close fails the calls at once, but may then wait for seconds to send a GOAWAY frame.
+			f.closing.Go(func() { _ = c.Close() }) // Close fails only if c is closed already.
+		}
 	}
 }
 

@@ -24,6 +24,8 @@ var gracefulGoAway = []byte{0, 0, 8, frameGoAway, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xf
 // between two of them. gRPC need not know about the frame, because it refuses no stream.
 type drainableConn struct {
 	net.Conn
+	// incomplete follows the frames in the other direction. It may be nil.
+	incomplete *incompleteRequests
 
 	// mu serializes writes and guards the fields below.
 	mu sync.Mutex
@@ -40,6 +42,27 @@ type drainableConn struct {
 	wanted bool
 	// sent is true once gRPC or flushGoAway has written a GOAWAY frame.
 	sent bool
+}
+
+// Read implements net.Conn. It fails, so that gRPC closes the connection, if the client's incomplete
+// requests take too much memory. A single call cannot be refused in that state.
+func (c *drainableConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if c.incomplete == nil {
+		return n, err
+	}
+	if err := c.incomplete.advance(p[:n]); err != nil {
+		return 0, err
+	}
+	return n, err
+}
+
+// Close implements net.Conn.
+func (c *drainableConn) Close() error {
+	if c.incomplete != nil {
+		c.incomplete.close()
+	}
+	return c.Conn.Close()
 }
 
 // Write implements net.Conn.
@@ -89,5 +112,8 @@ func (c *drainableConn) advance(p []byte) {
 		c.headerLen, c.payloadLeft = 0, int(c.header[0])<<16|int(c.header[1])<<8|int(c.header[2])
 		c.mayFollow = kind != frameHeaders && kind != frameContinuation || flags&flagEndHeaders != 0
 		c.sent = c.sent || kind == frameGoAway
+		if kind == frameResetStream && c.incomplete != nil {
+			c.incomplete.reset(streamIDOf(&c.header))
+		}
 	}
 }

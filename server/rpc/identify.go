@@ -11,6 +11,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
@@ -55,7 +56,8 @@ const handshakeMethod = "TLS handshake"
 // ServerHandshake implements credentials.TransportCredentials.
 func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	s, caller := k.server, &Caller{Address: raw.RemoteAddr().String()}
-	conn, info, err := k.TransportCredentials.ServerHandshake(raw)
+	paced := s.gate.NewConn(raw)
+	conn, info, err := k.TransportCredentials.ServerHandshake(paced)
 	if revoked, ok := errors.AsType[*pki.RevokedError](err); ok {
 		caller.Via = ByCertificate
 		// A certificate without a role still yields a name.
@@ -68,8 +70,8 @@ func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credent
 	id := peerAuthInfo{AuthInfo: info, caller: caller}
 	t, ok := info.(credentials.TLSInfo)
 	if !ok {
-		conn, id.refusal = s.pools.admitConnection(conn, raw, caller)
-		return conn, id, nil
+		conn, id.refusal = s.pools.admitConnection(conn, paced, caller)
+		return s.watchFrames(conn, paced, caller), id, nil
 	}
 	caller.Via = ByCertificate
 	caller.Identity, id.noRoleErr = access.IdentifyCertificate(t.State.PeerCertificates[0], s.node.Cluster())
@@ -82,9 +84,16 @@ func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credent
 	if err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("certificate of %s: %w", caller.Name, err), conn.Close())
 	}
-	conn, id.refusal = s.pools.admitConnection(conn, raw, caller)
-	id.conn = s.connections.add(conn, raw, p, caller, s.cfg.Log)
+	conn, id.refusal = s.pools.admitConnection(conn, paced, caller)
+	id.conn = s.connections.add(s.watchFrames(conn, paced, caller), paced, p, caller, s.cfg.Log)
 	return id.conn, id, nil
+}
+
+// watchFrames wraps a connection whose handshake is complete. paced is the same connection below TLS.
+func (s *Server) watchFrames(conn net.Conn, paced *admission.Conn, caller *Caller) *drainableConn {
+	c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(s.gate.IncompleteAccount(caller.gateName()))}
+	paced.Drain = c.goAway
+	return c
 }
 
 // Clone implements credentials.TransportCredentials.

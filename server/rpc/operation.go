@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -60,6 +61,7 @@ func typeName(m proto.Message) protoreflect.FullName { return m.ProtoReflect().D
 type operation struct {
 	// fullMethod is the full gRPC method name, as used in permissions.
 	fullMethod string
+	priority   admission.Priority
 	// newRequest and newResponse return empty messages of the method's types.
 	newRequest, newResponse func() proto.Message
 	// needs is the operation that the request's policy must support, or noPolicy.
@@ -90,7 +92,7 @@ func writeOperation[Q, R any, Request message[Q], Response message[R]](rpc strin
 	command func(*dispatcher, Request) (fsm.Command, error), respond func(*dispatcher, Request, *transport.Applied) (Response, error),
 ) *operation {
 	return &operation{
-		fullMethod: rpc, newRequest: newEmpty[Q, Request], newResponse: newEmpty[R, Response], needs: needs,
+		fullMethod: rpc, priority: priorityOf(rpc), newRequest: newEmpty[Q, Request], newResponse: newEmpty[R, Response], needs: needs,
 		toCommand: func(d *dispatcher, req proto.Message) (fsm.Command, error) { return command(d, req.(Request)) },
 		toResponse: func(d *dispatcher, req proto.Message, a *transport.Applied) (proto.Message, error) {
 			return respond(d, req.(Request), a)
@@ -104,7 +106,7 @@ func readOperation[Q, R any, Request message[Q], Response message[R]](rpc string
 	read func(*fsm.Machine, Request, clock.Millis) (Response, error),
 ) *operation {
 	return &operation{
-		fullMethod: rpc, newRequest: newEmpty[Q, Request], newResponse: newEmpty[R, Response], needs: needs,
+		fullMethod: rpc, priority: priorityOf(rpc), newRequest: newEmpty[Q, Request], newResponse: newEmpty[R, Response], needs: needs,
 		read: func(m *fsm.Machine, req proto.Message, now clock.Millis) (proto.Message, error) {
 			return read(m, req.(Request), now)
 		},

@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -35,11 +36,14 @@ func hasShortDeadline(ctx context.Context, begin time.Time) bool {
 }
 
 // isOutage reports whether err, the failure of a check that arrived at begin, is the cluster's fault and not possibly the result of
-// the caller's deadline.
+// the caller's deadline or of overload, both of which a caller can bring about.
 func (r *RateLimiter) isOutage(ctx context.Context, begin time.Time, err error) bool {
-	parentUnreachable := errors.Is(err, region.ErrParentUnreachable) && !errors.Is(err, context.DeadlineExceeded)
-	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentUnreachable ||
-		errors.Is(err, transport.ErrOverloaded) || errors.Is(err, transport.ErrNoSpace)
+	timedOut := errors.Is(err, context.DeadlineExceeded)
+	if errors.Is(err, transport.ErrOverloaded) || timedOut && r.dispatcher.gate.Overloaded() && r.dispatcher.knowsLeader() {
+		return false
+	}
+	parentUnreachable := errors.Is(err, region.ErrParentUnreachable) && !timedOut
+	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentUnreachable || errors.Is(err, transport.ErrNoSpace)
 }
 
 // watchLeader keeps leaderUnreachable up to date until ctx ends. During an outage a probe is nearly always in flight, so the end of
@@ -64,12 +68,16 @@ func (r *RateLimiter) watchLeader(ctx context.Context) {
 }
 
 // probeLeader reports whether a leader that still has its quorum responds within probeTimeout. The probe is a Peek without a policy.
-// It takes the same path as a check and writes nothing to the log, and the leader responds with NOT_FOUND after a read barrier.
+// It takes the same path as a renewal, so overload does not delay it. It writes nothing to the log,
+// and the leader responds with NOT_FOUND after a read barrier.
 func (d *dispatcher) probeLeader(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout+responseMargin)
 	defer cancel()
 	c, err := newCall(ctx, &throttlekitv1.PeekRequest{})
 	if err == nil {
+		urgent := *c.operation
+		urgent.priority = admission.High
+		c.operation = &urgent
 		err = d.dispatchInCluster(ctx, c)
 	}
 	code := status.Code(publicStatus(err, d.log))

@@ -11,6 +11,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -67,6 +68,7 @@ func TestFailOpenWithShortDeadlines(t *testing.T) {
 }
 
 func TestIsOutage(t *testing.T) {
+	r := &RateLimiter{dispatcher: &dispatcher{gate: admission.NewGate(admission.Config{})}}
 	begin := time.Now()
 	timedOut := fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.DeadlineExceeded)
 	for _, tt := range []struct {
@@ -77,12 +79,13 @@ func TestIsOutage(t *testing.T) {
 	}{
 		{"short deadline", time.Second, timedOut, false},
 		{"long deadline", shortDeadline, timedOut, true},
+		{"shed by the leader", shortDeadline, keepOutcomeUnknown(transport.ErrOverloaded), false},
 		{"election", time.Second, errLeaderless, false},
 		{"the parent is unreachable", time.Millisecond, region.ErrParentUnreachable, true},
 		{"no time to ask the parent", time.Millisecond, fmt.Errorf("%w: %w", region.ErrParentUnreachable, context.DeadlineExceeded), false},
 	} {
 		ctx, cancel := context.WithDeadline(t.Context(), begin.Add(tt.deadline))
-		if got := new(RateLimiter).isOutage(ctx, begin, tt.err); got != tt.want {
+		if got := r.isOutage(ctx, begin, tt.err); got != tt.want {
 			t.Errorf("%s: isOutage = %v, want %v", tt.name, got, tt.want)
 		}
 		cancel()

@@ -19,6 +19,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -28,8 +29,9 @@ type Parent interface {
 	wire.ParentWaiter
 	// Forward sends a call to the parent and returns the reply. It sends the call more than once
 	// only if repeatable is true. Errors wrap region.ErrParentUnreachable if nothing was sent, and
-	// otherwise transport.ErrOutcomeUnknown. If ctx ended first, they also wrap its error.
-	Forward(ctx context.Context, c *tkcoordv1.Call, repeatable bool) (*tkcoordv1.Reply, error)
+	// otherwise transport.ErrOutcomeUnknown. If ctx ended first, they also wrap its error. If the parent
+	// sheds the call, the reply carries its status.
+	Forward(ctx context.Context, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error)
 	// Describe fills in the parent's addresses, the round-trip time and the current problem of the
 	// link, if any.
 	Describe(*tkcoordv1.ParentStatus)
@@ -108,6 +110,7 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 		info := reason.Info(err)
 		why := info.GetReason()
 		if why == reason.Pending || why == reason.ForwardToParent {
+			admission.Yield(ctx)
 			ms, _ := strconv.Atoi(info.GetMetadata()[reason.DelayKey])
 			select {
 			case <-time.After(time.Duration(max(1, ms)) * time.Millisecond):
@@ -173,7 +176,8 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	}
 	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
-	reply, err := d.parent.Forward(ctx, w, c.isRepeatable())
+	admission.Yield(ctx)
+	reply, err := d.parent.Forward(ctx, w, c.isRepeatable(), c.priority == admission.High)
 	if err == nil {
 		err = wire.FromParent(c.decodeReply(reply))
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/capacity"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc/codes"
 )
 
@@ -31,16 +32,18 @@ type Limits struct {
 	// Waiters bounds the calls whose response is being delayed until a ticket is served or an audit
 	// record is written.
 	Waiters int
+	// RequestBytes bounds the memory of the calls that are arriving, waiting for admission or in progress.
+	RequestBytes int
 }
 
 // DefaultLimits returns the limits of a node.
 func DefaultLimits() Limits {
-	return Limits{Connections: 25_000, Streams: 50_000, MonitorStreams: 256, Waiters: 50_000}
+	return Limits{Connections: 25_000, Streams: 50_000, MonitorStreams: 256, Waiters: 50_000, RequestBytes: admission.DefaultMaxBytes}
 }
 
 // pools has one pool for each field of Limits.
 type pools struct {
-	connections, streams, monitorStreams, waiters *capacity.Pool
+	connections, streams, monitorStreams, waiters, requestBytes *capacity.Pool
 }
 
 func newPools(m *capacity.Monitor, l Limits) pools {
@@ -50,6 +53,7 @@ func newPools(m *capacity.Monitor, l Limits) pools {
 		streams:        m.NewPool("streams", cmp.Or(l.Streams, d.Streams)),
 		monitorStreams: m.NewPool("monitor_streams", cmp.Or(l.MonitorStreams, d.MonitorStreams)),
 		waiters:        m.NewPool("waiters", cmp.Or(l.Waiters, d.Waiters)),
+		requestBytes:   m.NewPool("request_bytes", cmp.Or(l.RequestBytes, d.RequestBytes)),
 	}
 }
 

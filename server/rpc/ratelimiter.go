@@ -66,7 +66,6 @@ func publicStatus(err error, log *slog.Logger) error {
 		{transport.ErrOutcomeUnknown, reason.OutcomeUnknown},
 		{transport.ErrNotLeader, reason.NotLeader},
 		{transport.ErrNotProposed, reason.NotLeader},
-		{transport.ErrOverloaded, reason.Overloaded},
 		{transport.ErrNoSpace, reason.NoSpace},
 		{region.ErrParentUnreachable, reason.ParentUnreachable},
 	} {

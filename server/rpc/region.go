@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -124,6 +125,11 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 	if err := r.authorizeJoined(ctx, req.Identity, false); err != nil {
 		return nil, err
 	}
+	gated := r.edges.dispatcher.gate.NewCall(ctx, callerIn(ctx).gateName(), priorityOfForwarded(req.Call))
+	defer gated.Finish()
+	if err := gated.Admit(req.Call.GetRequest()); err != nil {
+		return nil, err
+	}
 	var c call
 	c.decodeCall(req.Call)
 	if c.err == nil && c.needs == policy.Reserve && len(r.fleetGate.secrets()) > 0 {
@@ -131,11 +137,19 @@ func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardReques
 		c.err = r.fleetGate.checkDigest(c.secretDigest)
 	}
 	if c.err == nil {
-		c.err = r.serveForwarded(withCaller(ctx, nil), req.Identity.GetRegion(), &c)
+		c.err = r.serveForwarded(withCaller(gated, nil), req.Identity.GetRegion(), &c)
 	}
 	res := &tkcoordv1.RegionForwardResponse{Reply: &tkcoordv1.Reply{}, Nonce: req.Nonce}
 	c.encodeReply(res.Reply, nil, r.edges.log)
 	return res, nil
+}
+
+// priorityOfForwarded returns the priority of a call that has not been decoded yet.
+func priorityOfForwarded(w *tkcoordv1.Call) admission.Priority {
+	if n := int(w.GetOperation()); n < len(operations) && operations[n] != nil {
+		return operations[n].priority
+	}
+	return admission.Normal
 }
 
 // serveForwarded executes a call that the named region has forwarded. It first scopes the call's

@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -44,6 +45,8 @@ func isPublic(method string) bool { return slices.Contains(permissions[method], 
 type guardedServer struct {
 	*grpc.Server
 	owner *Server
+	// gated has the priority of each registered method whose calls pass the gate on arrival.
+	gated map[string]admission.Priority
 }
 
 // RegisterService implements grpc.ServiceRegistrar.
@@ -51,7 +54,11 @@ func (g guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	guarded := *desc
 	guarded.Methods, guarded.Streams = slices.Clone(desc.Methods), slices.Clone(desc.Streams)
 	for i, m := range desc.Methods {
-		guarded.Methods[i].Handler = g.owner.guardUnary("/"+desc.ServiceName+"/"+m.MethodName, m.Handler)
+		method := "/" + desc.ServiceName + "/" + m.MethodName
+		guarded.Methods[i].Handler = g.owner.guardUnary(method, m.Handler)
+		if isGatedOnArrival(method) {
+			g.gated[method] = priorityOf(method)
+		}
 	}
 	for i, m := range desc.Streams {
 		method := "/" + desc.ServiceName + "/" + m.StreamName
@@ -65,10 +72,10 @@ func (g guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	g.Server.RegisterService(&guarded, impl)
 }
 
-// guardUnary returns a handler that checks the caller's role, decodes the request, checks the
+// guardUnary returns a handler that checks the caller's role, waits for admission, decodes the request, checks the
 // policies that the request names, and then calls next. It reports each call to Config.Observe.
 func (s *Server) guardUnary(method string, next grpc.MethodHandler) grpc.MethodHandler {
-	limit := decodeLimit(method, false)
+	limit, gated, priority := decodeLimit(method, false), isGatedOnArrival(method), priorityOf(method)
 	return func(srv any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (res any, err error) {
 		start := time.Now()
 		defer func() { s.observeCall(method, status.Code(err), time.Since(start)) }()
@@ -76,8 +83,14 @@ func (s *Server) guardUnary(method string, next grpc.MethodHandler) grpc.MethodH
 		if err != nil {
 			return nil, err
 		}
+		var admitter rpclimit.Admitter
+		if gated {
+			call := s.gate.NewCall(ctx, callerIn(ctx).gateName(), priority)
+			defer call.Finish()
+			ctx, admitter = call, call
+		}
 		return next(srv, ctx, func(req any) error {
-			if err := rpclimit.Receive(decode, req, limit); err != nil || !confined {
+			if err := rpclimit.ReceiveAdmitted(decode, req, limit, admitter); err != nil || !confined {
 				return err
 			}
 			named, _ := req.(policyRequest)

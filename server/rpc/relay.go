@@ -8,14 +8,16 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// A relay forwards calls to other nodes. All calls to the same node share one relayStream. While
+// A relay forwards the calls of one priority to other nodes. All calls to the same node share one relayStream. While
 // earlier batches are in flight, new calls accumulate into the next batch, so the cost per call
 // falls as the load rises. A relay is safe for concurrent use.
 type relay struct {
 	forwarder *Forwarder
+	priority  admission.Priority
 	log       interface{ Debug(string, ...any) }
 
 	mu sync.Mutex // guards the fields below
@@ -27,9 +29,43 @@ type relay struct {
 	running sync.WaitGroup
 }
 
+// relays holds a node's relays. The leader replies to a batch as a whole, so calls that must not wait
+// for each other need different relays.
+type relays struct {
+	// excess is for the callers who are being shed, and regular for all others. Both are indexed by priority.
+	regular, excess [len(admission.Priorities)]*relay
+}
+
+func newRelays(f *Forwarder, log interface{ Debug(string, ...any) }) *relays {
+	all := new(relays)
+	for _, p := range admission.Priorities {
+		all.regular[p], all.excess[p] = newRelay(f, p, log), newRelay(f, p, log)
+	}
+	return all
+}
+
+// pick returns the relay for the call of ctx.
+func (all *relays) pick(ctx context.Context, p admission.Priority) *relay {
+	if admission.IsExcess(ctx) {
+		return all.excess[p]
+	}
+	return all.regular[p]
+}
+
+func (all *relays) isBacklogged(p admission.Priority) bool {
+	return all.regular[p].isBacklogged() || all.excess[p].isBacklogged()
+}
+
+func (all *relays) close() {
+	for _, p := range admission.Priorities {
+		all.regular[p].close()
+		all.excess[p].close()
+	}
+}
+
 // newRelay returns a relay that opens its streams on demand.
-func newRelay(f *Forwarder, log interface{ Debug(string, ...any) }) *relay {
-	r := &relay{forwarder: f, log: log, streams: make(map[string]*relayStream)}
+func newRelay(f *Forwarder, p admission.Priority, log interface{ Debug(string, ...any) }) *relay {
+	r := &relay{forwarder: f, priority: p, log: log, streams: make(map[string]*relayStream)}
 	r.ctx, r.stop = context.WithCancel(context.Background())
 	return r
 }
@@ -87,6 +123,18 @@ func (w *pendingCall) await(ctx context.Context, repeatable bool, leaderChanged 
 	}
 }
 
+// isBacklogged reports whether the last batch of any stream had no room for all queued calls.
+func (r *relay) isBacklogged() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, stream := range r.streams {
+		if stream.overflowed.Load() {
+			return true
+		}
+	}
+	return false
+}
+
 // streamTo returns the stream to the node at address, and opens one if necessary.
 func (r *relay) streamTo(address string) (*relayStream, error) {
 	r.mu.Lock()
@@ -97,11 +145,11 @@ func (r *relay) streamTo(address string) (*relayStream, error) {
 	if r.ctx.Err() != nil {
 		return nil, errors.New("this node is shutting down")
 	}
-	conn, err := r.forwarder.ConnTo(address)
+	conn, err := r.forwarder.connFor(route{address, r.priority})
 	if err != nil {
 		return nil, err
 	}
-	stream := newRelayStream()
+	stream := newRelayStream(r.priority)
 	r.streams[address] = stream
 	r.running.Go(func() {
 		err := stream.run(r.ctx, tkcoordv1.NewRelayClient(conn))

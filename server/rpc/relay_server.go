@@ -15,7 +15,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -80,59 +79,35 @@ func (r *Relay) Run(stream tkcoordv1.Relay_RunServer) error {
 	}
 }
 
-// serveBatch decodes, authorizes and executes the calls of one batch, and returns a reply for each
-// call.
+// serveBatch admits, decodes, authorizes and executes the calls of one batch, and returns a reply for
+// each call. The calls of each caller pass the gate together, under that caller's name.
 func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkcoordv1.RunResponse {
 	ctx, cancel := context.WithTimeout(ctx, min(time.Duration(req.TimeoutMs)*time.Millisecond, maxBatchTimeout))
 	defer cancel()
 	all := make([]call, len(req.Calls))
-	// accepted collects the calls that were decoded and authorized.
-	accepted := make([]*call, 0, len(all))
-	// Index 0 stays nil and stands for the relaying node itself.
-	callers := make([]*Caller, 1+len(req.Callers))
-	for i, w := range req.Callers {
-		callers[1+i] = callerFromWire(w)
-	}
-	// Each call has its own limit on its decoded size. To bound their sum, only those calls are
-	// decoded that relayStream.nextBatch could have put into one batch.
-	decodedBytes := 0
-	for i := range all {
-		c := &all[i]
+	// The groups that need not wait are executed together, so that they share a log entry.
+	var admitted []*relayedGroup
+	var waiting sync.WaitGroup
+	for _, g := range groupByCaller(req, all) {
+		var err error
+		g.ticket, err = r.dispatcher.gate.Enqueue(ctx, g.request)
 		switch {
-		case i >= maxBatchCalls:
-			c.err = &fsm.FieldError{
-				Field: "calls",
-				Value: fmt.Sprintf("%d of them", len(all)),
-				Want:  fmt.Sprintf("at most %d", maxBatchCalls),
-			}
-		case decodedBytes >= maxBatchBytes:
-			c.err = fmt.Errorf("calls: a batch ends after %d bytes of requests: %w", maxBatchBytes, transport.ErrTooLarge)
+		case err != nil:
+			g.refuse(err)
+		case g.ticket.Queued():
+			waiting.Go(func() {
+				if err := g.ticket.Wait(ctx); err != nil {
+					g.refuse(err)
+					return
+				}
+				r.execute(ctx, g)
+			})
 		default:
-			c.decodeCall(req.Calls[i])
-			decodedBytes += len(req.Calls[i].GetRequest())
-		}
-		callerIndex := uint32(0)
-		if i < len(req.CallerIndexes) {
-			callerIndex = req.CallerIndexes[i]
-		}
-		if c.err == nil && int(callerIndex) >= len(callers) {
-			c.err = &fsm.FieldError{
-				Field: "caller_indexes",
-				Value: fmt.Sprint(callerIndex),
-				Want:  fmt.Sprintf("at most %d", len(req.Callers)),
-			}
-		}
-		if c.err == nil {
-			c.err = r.authorize(ctx, callers[callerIndex], c)
-		}
-		if c.err == nil {
-			r.dispatcher.confine(c, callers[callerIndex])
-			accepted = append(accepted, c)
+			admitted = append(admitted, g)
 		}
 	}
-	// NB: The linger time is 0, because a batch that waited for other commands would occupy one of
-	// the few batches that a node may have in flight.
-	r.dispatcher.executeAsLeader(ctx, 0, accepted...)
+	r.execute(ctx, admitted...)
+	waiting.Wait()
 	res := &tkcoordv1.RunResponse{Id: req.Id, Replies: make([]*tkcoordv1.Reply, len(all))}
 	replies := make([]tkcoordv1.Reply, len(all)) // All replies share one allocation.
 	var buffer []byte                            // All encoded responses share this buffer.
@@ -141,6 +116,30 @@ func (r *Relay) serveBatch(ctx context.Context, req *tkcoordv1.RunRequest) *tkco
 		res.Replies[i] = &replies[i]
 	}
 	return res
+}
+
+// execute decodes, authorizes and executes the calls of groups that have been admitted.
+func (r *Relay) execute(ctx context.Context, groups ...*relayedGroup) {
+	var accepted []*call
+	for _, g := range groups {
+		for _, m := range g.members {
+			c := m.call
+			c.decodeCall(m.wire)
+			if c.err == nil {
+				c.err = r.authorize(ctx, m.caller, c)
+			}
+			if c.err == nil {
+				r.dispatcher.confine(c, m.caller)
+				accepted = append(accepted, c)
+			}
+		}
+	}
+	// NB: The linger time is 0, because a batch that waited for other commands would occupy one of
+	// the few batches that a node may have in flight.
+	r.dispatcher.executeAsLeader(ctx, 0, accepted...)
+	for _, g := range groups {
+		g.ticket.Done()
+	}
 }
 
 // encodeReply stores the result of c in reply. It appends the encoded response to buffer and

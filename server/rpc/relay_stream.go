@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -42,10 +44,11 @@ const (
 	// that just misses a batch would wait for two log entries. With many, the batches would be
 	// small.
 	maxBatchesInFlight = 2
-	// A batch is complete once it has maxBatchCalls calls or maxBatchBytes bytes. Its last call may
-	// take it beyond maxBatchBytes. The batch then still fits into MaxMessage, allowing for 250
+	// A batch is complete once it has maxBatchCalls calls, maxBatchKeys keys or maxBatchBytes bytes. Its last call may
+	// take it beyond the last two. The batch then still fits into MaxMessage, allowing for 250
 	// bytes of overhead per call.
 	maxBatchCalls = 1024
+	maxBatchKeys  = 4096
 	maxBatchBytes = 256 << 10
 	// maxForwardedBytes bounds the encoded request of a forwarded call. It is twice the maximum
 	// size of a log entry.
@@ -53,46 +56,53 @@ const (
 	// maxRepliesBytes bounds the response to a batch. It is large because short requests can have
 	// much longer responses.
 	maxRepliesBytes = 64 << 20
-	// maxQueuedCalls bounds the calls that are waiting to be sent. Further calls fail with
-	// transport.ErrOverloaded.
-	maxQueuedCalls = 16_384
 )
 
 // A relayStream is the client side of one Relay.Run stream to another node. It sends queued calls
 // in batches and delivers the replies. Once it has ended, the relay opens a new stream for the next
-// call.
+// call. The queue has no bound of its own, because the gate bounds the calls that can reach it.
 type relayStream struct {
-	queue chan *pendingCall
+	priority admission.Priority
+	// queued is signaled when the queue may have become non-empty.
+	queued chan struct{}
+	// overflowed is true if the last batch left calls in the queue.
+	overflowed atomic.Bool
 	// slots is a semaphore that holds one token for each batch in flight.
 	slots chan struct{}
 
-	mu sync.Mutex // guards the fields below
+	mu    sync.Mutex // guards the fields below
+	queue []*pendingCall
 	// inFlight maps batch IDs to the batches that may have been sent and have no reply yet.
 	inFlight map[uint64][]*pendingCall
 	// ended is true once failPending has run. No call can be queued after that.
 	ended bool
 }
 
-func newRelayStream() *relayStream {
+func newRelayStream(p admission.Priority) *relayStream {
 	return &relayStream{
-		queue:    make(chan *pendingCall, maxQueuedCalls),
+		priority: p,
+		queued:   make(chan struct{}, 1),
 		slots:    make(chan struct{}, maxBatchesInFlight),
 		inFlight: make(map[uint64][]*pendingCall),
 	}
 }
 
-// enqueue queues a call for the next batch. It returns false if the stream has ended. If the queue
-// is full, the call fails through its done channel.
+// enqueue queues a call for the next batch. It returns false if the stream has ended.
 func (s *relayStream) enqueue(w *pendingCall) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.ended {
 		return false
 	}
+	if len(s.queue) == cap(s.queue) {
+		// Without this, withdrawn calls would pile up while the other node does not reply.
+		s.queue = slices.DeleteFunc(s.queue, func(w *pendingCall) bool { return w.claimed.Load() })
+		s.queue = slices.Grow(s.queue, len(s.queue))
+	}
+	s.queue = append(s.queue, w)
 	select {
-	case s.queue <- w:
+	case s.queued <- struct{}{}:
 	default:
-		w.done <- relayResult{err: fmt.Errorf("%d calls are waiting to be forwarded: %w", maxQueuedCalls, transport.ErrOverloaded)}
 	}
 	return true
 }
@@ -132,7 +142,9 @@ func (s *relayStream) sendBatches(ctx context.Context, stream tkcoordv1.Relay_Ru
 		s.mu.Lock()
 		s.inFlight[id] = batch
 		s.mu.Unlock()
-		if stream.Send(batchRequest(id, batch)) != nil {
+		req := batchRequest(id, batch)
+		req.HighPriority = s.priority == admission.High
+		if stream.Send(req) != nil {
 			return // receiveReplies reports the error.
 		}
 	}
@@ -140,29 +152,37 @@ func (s *relayStream) sendBatches(ctx context.Context, stream tkcoordv1.Relay_Ru
 
 // nextBatch waits for at least one call, and returns as many queued calls as fit into a batch. It
 // returns nil if ctx ends first.
-func (s *relayStream) nextBatch(ctx context.Context) (batch []*pendingCall) {
-	for size := 0; len(batch) < maxBatchCalls && size < maxBatchBytes; {
-		var w *pendingCall
-		select {
-		case w = <-s.queue:
-		default:
-			if len(batch) > 0 {
-				return batch
-			}
-			select {
-			case w = <-s.queue:
-			case <-ctx.Done():
-				return nil
-			}
+func (s *relayStream) nextBatch(ctx context.Context) []*pendingCall {
+	for {
+		if batch := s.takeBatch(); len(batch) > 0 {
+			return batch
 		}
-		if w.claimed.CompareAndSwap(false, true) {
-			batch, size = append(batch, w), size+len(w.call.Request)+w.caller.size()
-			size += binary.MaxVarintLen64 * (len(w.call.Batch.GetUnacknowledged()) + len(w.call.Batch.GetEpochs()))
-			for _, p := range w.call.Policies {
-				size += len(p) + 3
-			}
+		select {
+		case <-s.queued:
+		case <-ctx.Done():
+			return nil
 		}
 	}
+}
+
+// takeBatch is like nextBatch, but does not wait.
+func (s *relayStream) takeBatch() (batch []*pendingCall) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for size, keys := 0, 0; len(s.queue) > 0 && len(batch) < maxBatchCalls && size < maxBatchBytes && keys < maxBatchKeys; {
+		w := s.queue[0]
+		s.queue[0], s.queue = nil, s.queue[1:]
+		if !w.claimed.CompareAndSwap(false, true) {
+			continue
+		}
+		batch, size = append(batch, w), size+len(w.call.Request)+w.caller.size()
+		size += binary.MaxVarintLen64 * (len(w.call.Batch.GetUnacknowledged()) + len(w.call.Batch.GetEpochs()))
+		keys += admission.Weigh(w.call.Request) - admission.CallWeight
+		for _, p := range w.call.Policies {
+			size += len(p) + 3
+		}
+	}
+	s.overflowed.Store(len(s.queue) > 0)
 	return batch
 }
 
@@ -227,9 +247,8 @@ func (s *relayStream) failPending(err error) {
 	defer s.mu.Unlock()
 	s.ended = true
 	why := fmt.Errorf("%w: the leader closed the relay stream", transport.ErrNotLeader)
-	for len(s.queue) > 0 {
-		failCalls([]*pendingCall{<-s.queue}, why)
-	}
+	failCalls(s.queue, why)
+	s.queue = nil
 	if err != nil {
 		why = fmt.Errorf("%w: connection to the leader: %w", transport.ErrOutcomeUnknown, err)
 	}

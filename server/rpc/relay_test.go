@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -81,7 +82,7 @@ func relayTo(t *testing.T) (f *fakeLeader, r *relay, address string) {
 	tkcoordv1.RegisterRelayServer(s, f)
 	go s.Serve(l)
 	forward := NewForwarder(nil, insecure.NewCredentials(), nil)
-	r = newRelay(forward, slog.New(slog.DiscardHandler))
+	r = newRelay(forward, admission.Normal, slog.New(slog.DiscardHandler))
 	t.Cleanup(func() {
 		r.close()
 		forward.Close()
@@ -118,7 +119,12 @@ func (r *relay) awaitQueued(t *testing.T, address string, n int) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		l := r.streams[address]
-		return l != nil && len(l.queue) == n
+		if l == nil {
+			return false
+		}
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		return len(l.queue) == n
 	})
 }
 
@@ -312,7 +318,7 @@ func TestErrorsAreForwarded(t *testing.T) {
 		{transport.ErrNotLeader, transport.ErrNotLeader, codes.Unavailable},
 		{fmt.Errorf("%w: %w", transport.ErrNotProposed, context.DeadlineExceeded), transport.ErrNotLeader, codes.Unavailable},
 		{fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.DeadlineExceeded), transport.ErrOutcomeUnknown, codes.Unavailable},
-		{transport.ErrOverloaded, transport.ErrOverloaded, codes.Unavailable},
+		{transport.ErrOverloaded, transport.ErrOverloaded, codes.ResourceExhausted},
 		{transport.ErrNoSpace, transport.ErrNoSpace, codes.Unavailable},
 		{transport.ErrTooLarge, transport.ErrTooLarge, codes.InvalidArgument},
 		{fsm.ErrSession, fsm.ErrSession, codes.Aborted},
@@ -353,7 +359,7 @@ func TestRelayStreamBoundsBatches(t *testing.T) {
 		{"the last goes beyond", 2, maxBatchBytes - 1, 2, 1},
 		{"the largest", maxBatchCalls - 1, maxBatchBytes / maxBatchCalls, maxBatchCalls - 1, 1},
 	} {
-		l := newRelayStream()
+		l := newRelayStream(admission.Normal)
 		for range c.many {
 			l.enqueue(&pendingCall{call: &tkcoordv1.Call{
 				Operation: 9, Request: make([]byte, c.bytes),

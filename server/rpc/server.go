@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel/trace"
@@ -84,6 +85,10 @@ type Config struct {
 	Hub *monitor.Hub
 	// Parent is the link to this cluster's parent. It is nil in a root cluster.
 	Parent Parent
+	// MaxQueueDelay is admission.Config.MaxDelay. Zero selects the default.
+	MaxQueueDelay time.Duration
+	// Queued is called, for metrics, with each call that had to wait for admission. It may be nil.
+	Queued func(p admission.Priority, waited time.Duration)
 	// Record records every decision. It may be nil.
 	Record *Recorder
 	// Traces provides the tracer for requests and proposals. If it is nil, tracing is off. Also set
@@ -97,7 +102,8 @@ type Server struct {
 	grpc      guardedServer
 	health    *health.Server
 	forwarder *Forwarder
-	relay     *relay
+	relays    *relays
+	gate      *admission.Gate
 	catalog   *catalog
 	node      *transport.Node
 	// drain is closed when the server begins to shut down.
@@ -142,10 +148,12 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	if cfg.Callers != nil {
 		s.roles = cfg.Callers.Snapshot()
 	}
-	s.relay = newRelay(s.forwarder, cfg.Log)
-	s.grpc.owner = s
+	s.relays = newRelays(s.forwarder, cfg.Log)
+	s.gate = s.newGate()
+	s.grpc.owner, s.grpc.gated = s, make(map[string]admission.Priority)
 	s.grpc.Server = grpc.NewServer(append(slices.Concat(s.traces.serverOptions(), rpclimit.ServerOptions(MaxMessage)),
 		grpc.Creds(s.credentials()),
+		grpc.InTapHandle(s.gate.Tap(s.classify, s.GateName)),
 		grpc.MaxConcurrentStreams(4096),
 		// With dynamic windows, gRPC would send a ping to estimate the bandwidth after nearly every
 		// request of an edge.
@@ -177,7 +185,8 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 func (s *Server) registerPublic() {
 	d := &dispatcher{
 		node:    s.node,
-		relay:   s.relay,
+		relays:  s.relays,
+		gate:    s.gate,
 		catalog: s.catalog,
 		parent:  s.cfg.Parent,
 		hub:     s.cfg.Hub,
@@ -241,7 +250,7 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 		s.grpc.GracefulStop() // This call returns once s.stop has stopped the server.
 		err = nil
 	}
-	s.relay.close()
+	s.relays.close()
 	if cerr := s.forwarder.Close(); err == nil {
 		err = cerr
 	}

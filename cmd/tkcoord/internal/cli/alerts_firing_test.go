@@ -97,6 +97,12 @@ func TestWatched(t *testing.T) {
 		"TkcoordDenyListInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached")
 	replaceFile(t, denyList) // empty, so that nodes can start again
 	for _, f := range faults {
+		change(t, f, func(f *faulthook.Faults) { f.StoreDelayMS = 150 })
+	}
+	stopFlood := floodWithChecks(t, c)
+	w.expect("TkcoordOverloaded")
+	stopFlood()
+	for _, f := range faults {
 		change(t, f, func(f *faulthook.Faults) { *f = faulthook.Faults{} })
 	}
 
@@ -135,6 +141,28 @@ func TestWatched(t *testing.T) {
 		if !slices.Contains(w.fired(), a.Alert) {
 			t.Errorf("no fault makes %s fire", a.Alert)
 		}
+	}
+}
+
+// floodWithChecks keeps more large checks in flight than a cluster with slow disks can serve, until
+// the returned function is called.
+func floodWithChecks(t *testing.T, c *children) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+	client := throttlekitv1.NewRateLimiterClient(c.dial(t)[0])
+	req := &throttlekitv1.CheckManyRequest{Policy: "api", Keys: make([]string, 4096)}
+	var running sync.WaitGroup
+	for range 64 {
+		running.Go(func() {
+			for ctx.Err() == nil {
+				if _, err := client.CheckMany(ctx, req); err != nil {
+					time.Sleep(100 * time.Millisecond)
+				}
+			}
+		})
+	}
+	return func() {
+		cancel()
+		running.Wait()
 	}
 }
 

@@ -24,7 +24,7 @@ var errPoliciesChanged = errors.New("the policies were changed concurrently")
 // hintsByReason maps the reason of a node's error to advice for the user.
 var hintsByReason = map[string]string{
 	reason.UnknownPolicy: "tkcoord policy get --counters lists the policies",
-	reason.Overloaded:    "try again later",
+	reason.Overloaded:    "the node shed this call, so nothing was changed; try again in a moment, and see docs/overload.md",
 	reason.NoSpace:       "tkcoord status names the nodes that need more disk space",
 	reason.TooLarge:      "split the change into smaller ones",
 }

@@ -44,6 +44,7 @@ type serveOptions struct {
 	parent                        parentOptions
 	envoy                         envoyOptions
 	bounds                        nodeBoundOptions
+	maxQueueDelay                 time.Duration
 	otlp                          string
 	tuning                        transport.NodeConfig
 	contract                      contractAddress
@@ -64,7 +65,7 @@ func defaultServeOptions() serveOptions {
 		grpc: "127.0.0.1:7700", raft: "127.0.0.1:7701", gossip: "127.0.0.1:7702", http: "127.0.0.1:7703",
 		logLevel: "info", logFormat: "text", services: defaultServiceOptions(), access: accessOptions{roles: rolesEnforce},
 		bounds: nodeBoundOptions{server.DefaultConfig().Limits},
-		tuning: n,
+		tuning: n, maxQueueDelay: server.DefaultConfig().MaxQueueDelay,
 	}
 }
 
@@ -91,6 +92,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.services.register(f)
 	o.access.register(f)
 	o.bounds.register(f)
+	f.DurationVar(&o.maxQueueDelay, "max-queue-delay", o.maxQueueDelay,
+		"how long the calls of one caller may wait before the node sheds that caller's excess; see docs/overload.md")
 	o.parent.register(f)
 	o.envoy.register(f, "see docs/envoy.md")
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see checkSecretFlags
@@ -138,6 +141,9 @@ func (o *serveOptions) validate() error {
 	want(o.data != "", "data", `""`, "a directory")
 	key, err := base64.StdEncoding.DecodeString(o.gossipKey)
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
+	want(o.maxQueueDelay >= 50*time.Millisecond && o.maxQueueDelay <= time.Minute, "max-queue-delay", o.maxQueueDelay, "50ms to 1m")
+	// A smaller bound could refuse a single request of the largest size.
+	want(o.bounds.RPC.RequestBytes >= 32<<20, "max-request-bytes", o.bounds.RPC.RequestBytes, "at least 33554432")
 	t := &o.tuning
 	want(t.LogStore == store.WAL || t.LogStore == store.BoltDB, "log-store", t.LogStore, "wal or boltdb")
 	want(t.Heartbeat >= 50*time.Millisecond && t.Heartbeat <= 30*time.Second, "heartbeat", t.Heartbeat, "50ms to 30s")
@@ -363,6 +369,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		Monitor:       o.services.monitor != monitorOff,
 		Profiles:      o.profiles,
 		Limits:        o.bounds.Limits,
+		MaxQueueDelay: o.maxQueueDelay,
 		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},
 	}
 	if err := o.access.configure(&c, &o.services, log); err != nil {

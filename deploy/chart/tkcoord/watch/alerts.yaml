@@ -36,6 +36,13 @@ groups:
         annotations:
           summary: "The region of {{ $labels.instance }} cannot reach its parent, and has only its guaranteed minimums"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable
+      - alert: TkcoordOverloaded
+        expr: rate(tkcoord_admission_shed_total[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is shedding calls of {{ $labels.priority }} priority: its log names the callers"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordoverloaded
       - alert: TkcoordVoterMissing
         expr: max by (job) (tkcoord_voters_missing) > 0 # only the current leader reports this metric
         for: 2m

@@ -1,0 +1,219 @@
+package admission
+
+import (
+	"container/heap"
+	"time"
+)
+
+// A lane admits the calls of one priority while their weight in progress is below a limit, and
+// queues the others. Callers take turns by start-time fair queueing (Goyal, Vin and Cheng, 1996):
+// each flow has a tag that grows by the weight of each call that it was served, and the flow with
+// the lowest tag goes next. A flow that was idle starts from the tag that was served last.
+//
+// Invariant: if any call is waiting, then inProgress >= limit or the call waits for a pulse. The gate's mutex guards a lane.
+type lane struct {
+	// flows has an entry for each caller that has calls in the lane, or whose past still matters.
+	flows map[string]*flow
+	// regular and excess hold the flows that have waiting calls. excess has those that are being shed.
+	regular, excess flowHeap
+	// tag is the tag that was served last, which the paper calls virtual time.
+	tag int64
+
+	// limit, inProgress and waiting are weights. control.go adapts limit.
+	limit, inProgress, waiting int
+	// heldUntil is the earliest time at which limit may grow again.
+	heldUntil time.Time
+	// paced is true while the lane has a shed caller and the pacer is active. The calls of shed
+	// callers are then admitted only in pulses.
+	paced bool
+	pacer *pacer
+	// shed counts the calls that were shed.
+	shed int64
+}
+
+// smallWeight is the weight in progress up to which a caller may exceed the limit; see admitsAtOnce.
+const smallWeight = 8 * CallWeight
+
+// occupancy returns the weight with which a call counts against the limit. It is capped, so that one
+// large call does not close the lane. The caller's tag grows by the full weight nevertheless.
+func occupancy(weight int) int { return min(weight, minLimit/2) }
+
+func (l *lane) flowOf(caller string) *flow {
+	f := l.flows[caller]
+	if f == nil {
+		f = &flow{caller: caller, lastWeight: CallWeight}
+		l.flows[caller] = f
+	}
+	return f
+}
+
+// room returns the weight that the lane can admit for a shed caller before any call has to end.
+func (l *lane) room() int {
+	room := max(0, l.limit-l.inProgress)
+	if l.paced {
+		return min(room, int((1-maxReadShare)*l.pacer.budget))
+	}
+	return room
+}
+
+// admitsAtOnce reports whether a new call of f need not wait. A caller with only a few small calls may
+// exceed the limit, so that it does not depend on how long the calls of other callers take.
+func (l *lane) admitsAtOnce(f *flow, req *Request) bool {
+	switch {
+	case l.paced && f.isShed():
+		// A relayed call has already waited for a pulse of the node that received it.
+		return req.Relayed && l.pacer.admitCredit > -l.pacer.budget && l.inProgress < l.limit
+	case f.waiting > 0:
+		return false
+	case f.inProgress+req.Weight <= smallWeight && !f.isShed():
+		return l.inProgress < 2*l.limit
+	}
+	return l.inProgress < l.limit
+}
+
+// admit counts a call as in progress.
+func (l *lane) admit(t *Ticket) {
+	f, weight := t.flow, t.req.Weight
+	t.state = admitted
+	l.inProgress += occupancy(weight)
+	f.inProgress += weight
+	f.served += float64(weight)
+	l.pacer.chargeAdmission(float64(weight), l.paced && f.isShed())
+	if l.waiting > 0 { // Work that nobody else was waiting for is not held against the caller.
+		f.tag = max(f.tag, l.tag) + int64(weight)
+	}
+}
+
+// release stops counting a call as in progress.
+func (l *lane) release(t *Ticket) {
+	l.inProgress -= occupancy(t.req.Weight)
+	t.flow.inProgress -= t.req.Weight
+	l.dispatch()
+	l.forgetIfIdle(t.flow)
+}
+
+func (l *lane) enqueue(t *Ticket) {
+	f := t.flow
+	if f.waiting == 0 {
+		f.tag, f.waitingSince, f.drained = max(f.tag, l.tag), t.since, 0
+	}
+	t.place = f.queueOf(t).PushBack(t)
+	f.waiting += t.req.Weight
+	f.patience = t.patience
+	l.waiting += t.req.Weight
+	l.reposition(f)
+}
+
+func (l *lane) dequeue(t *Ticket) {
+	f := t.flow
+	f.queueOf(t).Remove(t.place)
+	f.waiting -= t.req.Weight
+	l.waiting -= t.req.Weight
+	l.reposition(f)
+}
+
+// reposition updates the heaps after the tag, the queue or the shedding state of f has changed.
+func (l *lane) reposition(f *flow) {
+	if f.heap != nil {
+		heap.Remove(f.heap, f.index)
+	}
+	switch {
+	case f.waiting == 0:
+		f.heap = nil
+		return
+	case f.isShed():
+		f.heap = &l.excess
+	default:
+		f.heap = &l.regular
+	}
+	heap.Push(f.heap, f)
+}
+
+// dispatch admits waiting calls while there is room, except those that must wait for a pulse.
+func (l *lane) dispatch() {
+	for l.admitNext(!l.paced) {
+	}
+}
+
+// admitNext admits the waiting call whose turn it is, and reports whether there was one and it had
+// room. It passes over shed callers unless withExcess is true.
+func (l *lane) admitNext(withExcess bool) bool {
+	var f *flow
+	if len(l.regular) > 0 {
+		f = l.regular[0]
+	}
+	if withExcess && len(l.excess) > 0 && (f == nil || l.excess[0].tag < f.tag) {
+		f = l.excess[0]
+	}
+	if f == nil || l.inProgress >= l.limit {
+		return false
+	}
+	t := f.next()
+	l.tag = max(l.tag, f.tag)
+	f.drained += t.req.Weight
+	l.admit(t)
+	l.dequeue(t)
+	close(t.decided)
+	return true
+}
+
+// shedOverdue sheds the calls of f that have waited too long. now is the queue clock.
+func (l *lane) shedOverdue(f *flow, now, maxDelay time.Duration) {
+	if f.isSwamped(now, maxDelay) {
+		f.shedFor = shedMemory
+	}
+	for t := f.overdue(now, maxDelay); t != nil; t = f.overdue(now, maxDelay) {
+		// A caller with less than half the average backlog suffers from the overload, and does not cause it.
+		if f.waiting*(len(l.regular)+len(l.excess)) >= l.waiting/2 {
+			f.shedFor = shedMemory
+		}
+		l.countShed(f)
+		l.dequeue(t)
+		t.state = shed
+		close(t.decided)
+	}
+	l.reposition(f)
+}
+
+// refuse counts a call of f that is shed on arrival.
+func (l *lane) refuse(f *flow) {
+	f.shedFor = shedMemory
+	l.countShed(f)
+}
+
+func (l *lane) countShed(f *flow) {
+	l.shed++
+	f.unreported = true
+}
+
+// forgetIfIdle deletes a flow if a new flow would be treated the same.
+func (l *lane) forgetIfIdle(f *flow) {
+	if f.inProgress == 0 && f.waiting == 0 && !f.isShed() && (f.tag <= l.tag || l.waiting == 0) {
+		delete(l.flows, f.caller)
+	}
+}
+
+// A flowHeap implements heap.Interface, with the lowest tag first.
+type flowHeap []*flow
+
+func (h *flowHeap) Len() int           { return len(*h) }
+func (h *flowHeap) Less(i, j int) bool { return (*h)[i].tag < (*h)[j].tag }
+
+func (h *flowHeap) Swap(i, j int) {
+	all := *h
+	all[i], all[j] = all[j], all[i]
+	all[i].index, all[j].index = i, j
+}
+
+func (h *flowHeap) Push(x any) {
+	f := x.(*flow)
+	f.index = len(*h)
+	*h = append(*h, f)
+}
+
+func (h *flowHeap) Pop() any {
+	all, last := *h, len(*h)-1
+	f := all[last]
+	all[last], *h = nil, all[:last]
+	return f
+}

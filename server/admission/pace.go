@@ -1,0 +1,128 @@
+package admission
+
+import (
+	"math"
+	"time"
+)
+
+// Shedding alone does not protect a node whose processor time is rationed, for example by a cgroup.
+// Refusals cost time too, and even a few calls in progress keep the node busy writing small log
+// entries. Once the ration is spent, the whole process stalls, Raft and renewals included. While a
+// caller is shed and the process stalls, the pacer therefore meters all work for shed callers, both
+// reading their connections and admitting their calls. It does that work in pulses, so that the calls
+// share system calls and log entries.
+
+const (
+	// pulseInterval is the time from one pulse to the next.
+	pulseInterval = 80 * time.Millisecond
+	// pacedLinger is the result of Gate.Linger while the pacer is active. It lets the pulses of all
+	// nodes share a log entry.
+	pacedLinger = 60 * time.Millisecond
+	// targetStall is the part of the time for which the pacer lets the process stall.
+	targetStall = 0.3
+	// gain is how fast the rate follows the stalls: by a factor of e for each 1/gain seconds of
+	// stalls above or below the target.
+	gain = 1.5
+	// startPart is the initial rate as a part of the usage before pacing, which has saturated the node.
+	startPart = 0.4
+	// minRate is the lowest rate in weight per second. It keeps a shed caller from starving.
+	minRate = 128 * CallWeight
+	// refusalWeight is the work of reading a call's headers and refusing it, and bytesPerReadWeight
+	// is the number of bytes that take as long to read as one key takes to check.
+	refusalWeight      = CallWeight / 4
+	bytesPerReadWeight = 1024
+	// maxReadShare is the part of the rate that reading may take. Reading comes first, because calls
+	// that wait in a socket reach their deadlines unnoticed.
+	maxReadShare = 0.75
+	// usageWindow is the time over which the pacer averages the work that was done.
+	usageWindow = 500 * time.Millisecond
+	// pacingMemory is how long pacing continues after the last stall.
+	pacingMemory = 3 * time.Second
+)
+
+// A pacer meters the work for shed callers. A pulse takes two ticks: connections are read after the
+// first, and calls are admitted at the second. The gate's mutex guards a pacer.
+type pacer struct {
+	active    bool
+	lastStall time.Time
+	// rate is the permitted work, and usage is the recent work, in weight per second.
+	rate, usage float64
+	// spent is the work since the last tick, and readSpent is the work of reading since the last pulse.
+	spent, readSpent float64
+
+	lastPulse time.Time
+	// reading is true between the two ticks of a pulse.
+	reading bool
+	// budget is the work that the current pulse may do. readCredit and admitCredit are what remains
+	// for reading and for admitting. A negative credit is a debt that later pulses pay off.
+	budget, readCredit, admitCredit float64
+	// resumed is closed when paused connections should try again. It is nil if none is paused.
+	resumed chan struct{}
+}
+
+// tick advances the pacer by elapsed, of which the process was stalled for stalled. shedding is true
+// if any caller is being shed. tick reports whether paced lanes should admit calls now.
+func (p *pacer) tick(now time.Time, elapsed, stalled time.Duration, shedding bool) (admit bool) {
+	keep := math.Exp(-float64(elapsed) / float64(usageWindow))
+	p.usage, p.spent = p.usage*keep+p.spent/usageWindow.Seconds(), 0
+	if stalled > 0 {
+		p.lastStall = now
+	}
+	if !shedding || now.Sub(p.lastStall) > pacingMemory {
+		p.active = false
+		p.resumeReads()
+		return false
+	}
+	if !p.active {
+		*p = pacer{active: true, lastStall: p.lastStall, usage: p.usage, rate: p.usage * startPart, lastPulse: now}
+	}
+	p.rate *= math.Exp(gain * (targetStall*elapsed.Seconds() - stalled.Seconds()))
+	// A rate far above the usage would take too long to come down when it is needed.
+	p.rate = max(minRate, min(p.rate, 4*p.usage))
+	switch {
+	case p.reading:
+		p.reading = false
+		p.admitCredit = min(0, p.admitCredit) + max((1-maxReadShare)*p.budget, p.budget-p.readSpent)
+		return true
+	case now.Sub(p.lastPulse) >= pulseInterval:
+		p.budget = p.rate * min(now.Sub(p.lastPulse), 2*pulseInterval).Seconds()
+		p.reading, p.lastPulse, p.readSpent = true, now, 0
+		p.readCredit = min(0, p.readCredit) + maxReadShare*p.budget
+		p.resumeReads()
+	}
+	return false
+}
+
+// chargeAdmission accounts for an admitted call. metered is true if the call needs credit.
+func (p *pacer) chargeAdmission(weight float64, metered bool) {
+	p.spent += weight
+	if metered {
+		p.admitCredit -= weight
+	}
+}
+
+// chargeRead accounts for work on a shed caller's connection.
+func (p *pacer) chargeRead(weight float64) {
+	p.spent += weight
+	p.readSpent += weight
+	p.readCredit -= weight
+}
+
+// pauseRead returns nil if the active pacer lets a connection be read, and otherwise a channel to wait
+// for before asking again.
+func (p *pacer) pauseRead() <-chan struct{} {
+	if p.reading && p.readCredit > 0 {
+		return nil
+	}
+	if p.resumed == nil {
+		p.resumed = make(chan struct{})
+	}
+	return p.resumed
+}
+
+func (p *pacer) resumeReads() {
+	if p.resumed != nil {
+		close(p.resumed)
+		p.resumed = nil
+	}
+}

@@ -1,0 +1,270 @@
+package server_test
+
+import (
+	"cmp"
+	"context"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/servertest"
+	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+const overloadPolicies = `version: 2
+limiters:
+  wide: {strategy: gcra, limit: 100000000, period: 1s}
+  lock: {concurrency: {minLimit: 1, maxLimit: 1}}
+  pool: {concurrency: {minLimit: 1000, maxLimit: 1000}}
+`
+
+// slowSync is the duration of a write to the log of a slow cluster. An entry takes two of them, and
+// holds one call of a flood.
+const slowSync = 50 * time.Millisecond
+
+// newSlowCluster starts three nodes that fail open, and whose capacity is limited by their disks.
+func newSlowCluster(t *testing.T) *servertest.Cluster {
+	var slow atomic.Bool
+	c := servertest.NewCluster(t, overloadPolicies, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
+		cfg.Fail = rpc.FailOpen
+		cfg.Node.Delay = func(string) {
+			if slow.Load() {
+				time.Sleep(slowSync)
+			}
+		}
+	}))
+	slow.Store(true)
+	t.Cleanup(func() { slow.Store(false) })
+	return c
+}
+
+func followerOf(c *servertest.Cluster) *servertest.Node {
+	if c.Leader() == c.Nodes[0] {
+		return c.Nodes[1]
+	}
+	return c.Nodes[0]
+}
+
+// repeat calls f concurrently, once in each interval of the duration d, and waits for all calls.
+func repeat(ctx context.Context, interval, d time.Duration, f func(context.Context)) {
+	var calls sync.WaitGroup
+	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(interval) {
+		calls.Go(func() {
+			ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+			defer cancel()
+			f(ctx)
+		})
+	}
+	calls.Wait()
+}
+
+// One caller sends five times the capacity to a node. Another caller of the same node keeps its lock
+// and its slot, and its checks are decided. The flood never gets the fail mode's admission.
+func TestOverload(t *testing.T) {
+	for name, target := range map[string]func(*servertest.Cluster) *servertest.Node{
+		"leader":   (*servertest.Cluster).Leader,
+		"follower": followerOf,
+		"region":   func(c *servertest.Cluster) *servertest.Node { return c.NewRegion("eu").Nodes[0] },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { testOverload(t, target(newSlowCluster(t)), name != "region") })
+		})
+	}
+}
+
+// testOverload floods a node. sharesFairly is false for a region, whose callers are one caller to its parent.
+func testOverload(t *testing.T, node *servertest.Node, sharesFairly bool) {
+	const duration = 4 * time.Second
+	flooder, other := throttlekitv1.NewRateLimiterClient(node.Conn()), throttlekitv1.NewRateLimiterClient(node.Conn())
+	slot, err := other.Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "pool"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var decided, shed atomic.Int64
+	var callers sync.WaitGroup
+	callers.Go(func() {
+		req := &throttlekitv1.CheckManyRequest{Policy: "wide", Keys: make([]string, 4096)}
+		repeat(t.Context(), 2*slowSync/5, duration, func(ctx context.Context) {
+			res, err := flooder.CheckMany(ctx, req)
+			switch {
+			case reason.Of(err) == reason.Overloaded && reason.RetryDelay(err) > 0:
+				shed.Add(1)
+			case err != nil:
+				t.Errorf("a call of the flood: %v", err)
+			case res.Decisions[0].ResetAt != 0:
+				decided.Add(1)
+			case res.Decisions[0].Allowed:
+				t.Error("a call of the flood was allowed without a decision")
+			}
+		})
+	})
+	callers.Go(func() {
+		repeat(t.Context(), 250*time.Millisecond, duration, func(ctx context.Context) {
+			begin := time.Now()
+			res, err := other.Heartbeat(ctx, &throttlekitv1.HeartbeatRequest{LeaseIds: []string{slot.LeaseId}})
+			// A renewal waits for at most the entry in flight and its own.
+			if took := time.Since(begin); len(res.GetLiveIds()) != 1 || took > 5*slowSync {
+				t.Errorf("a heartbeat took %v and returned %v, %v", took, res, err)
+			}
+		})
+	})
+	if sharesFairly {
+		time.Sleep(duration / 2)
+		repeat(t.Context(), 250*time.Millisecond, duration/2, func(ctx context.Context) {
+			begin := time.Now()
+			res, err := other.Check(ctx, &throttlekitv1.CheckRequest{Policy: "wide", Key: "light"})
+			if took := time.Since(begin); res.GetDecision().GetResetAt() == 0 || took > time.Second {
+				t.Errorf("a light caller's check took %v and returned %v, %v", took, res, err)
+			}
+		})
+	}
+	callers.Wait()
+	if capacity := int64(duration / (2 * slowSync)); decided.Load() < capacity*6/10 || shed.Load() < 2*capacity {
+		t.Errorf("%d calls of the flood were decided and %d were shed, with a capacity of %d", decided.Load(), shed.Load(), capacity)
+	}
+	time.Sleep(time.Second)
+	if res, err := flooder.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "wide"}); res.GetDecision().GetResetAt() == 0 {
+		t.Errorf("after the flood: %v, %v", res, err)
+	}
+}
+
+// Callers who wait for a lock, or for an election, do not count as work in progress.
+func TestWaitingCallersAreNotWork(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, overloadPolicies, servertest.WithNodes(3))
+		inProgress := func(p admission.Priority) (weight int) {
+			for _, n := range c.Nodes {
+				if n.Server() != nil {
+					weight += n.Server().RPC().Gate().Stats(p).InProgress
+				}
+			}
+			return weight
+		}
+		lock, err := c.NewEdge().Semaphore("lock", edge.SemaphoreOptions{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		var callers sync.WaitGroup
+		for range 5 {
+			callers.Go(func() {
+				permit, err := lock.Acquire(t.Context(), "", 1)
+				if err != nil {
+					t.Error(err)
+					return
+				}
+				time.Sleep(time.Second)
+				permit.Release()
+			})
+		}
+		time.Sleep(500 * time.Millisecond)
+		synctest.Wait()
+		if got := inProgress(admission.High); got != 0 {
+			t.Errorf("the callers in a lock's queue have the weight %d", got)
+		}
+		callers.Wait()
+
+		survivor := followerOf(c)
+		client := throttlekitv1.NewRateLimiterClient(survivor.Conn())
+		for _, n := range c.Nodes {
+			if n != survivor {
+				n.Kill()
+			}
+		}
+		time.Sleep(5 * time.Second)
+		callers.Go(func() { _, _ = client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "wide"}) })
+		time.Sleep(500 * time.Millisecond)
+		synctest.Wait()
+		if got := inProgress(admission.Normal); got != 0 {
+			t.Errorf("a check that waits for a leader has the weight %d", got)
+		}
+		callers.Wait()
+	})
+}
+
+// exhaustMemory takes all of a node's memory for requests, until the returned function is called.
+func exhaustMemory(n *servertest.Node) (release func()) {
+	var releases []func()
+	for size := admission.DefaultMaxBytes; size > 0; {
+		charge, taken := n.Server().RPC().Gate().IncompleteAccount(strconv.Itoa(len(releases))), size
+		if charge(taken) != nil {
+			size /= 2
+			continue
+		}
+		releases = append(releases, func() { _ = charge(-taken) })
+	}
+	return func() {
+		for _, release := range releases {
+			release()
+		}
+	}
+}
+
+// Every way into a node leads through its gate. A shed call gets a retry delay, however it arrived.
+func TestOverloadAtEveryEntrance(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, overloadPolicies, servertest.WithNodes(3))
+		check := &throttlekitv1.CheckRequest{Policy: "wide"}
+		checkAt := func(n *servertest.Node) func() error {
+			client := throttlekitv1.NewRateLimiterClient(n.Conn())
+			return func() error {
+				_, err := client.Check(t.Context(), check)
+				return err
+			}
+		}
+		stream, err := tkcoordv1.NewEdgeClient(c.Leader().Conn()).Decide(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		envoy := c.EnvoyConn()
+		entrances := map[string]func() error{
+			"unary":   checkAt(c.Leader()),
+			"relayed": checkAt(followerOf(c)),
+			"region":  checkAt(c.NewRegion("eu").Nodes[0]),
+			"stream": func() error {
+				header := &tkcoordv1.BatchHeader{SequenceId: make([]byte, 16), Number: 1}
+				if err := stream.Send(&tkcoordv1.DecideRequest{Header: header}); err != nil {
+					return err
+				}
+				res, err := stream.Recv()
+				var refusal spb.Status
+				return cmp.Or(err, proto.Unmarshal(res.GetStatus(), &refusal), status.ErrorProto(&refusal))
+			},
+			"envoy": func() error {
+				req := &envoyv1.RateLimitRequest{Domain: "web", Descriptors: []*envoyv1.Descriptor{{}}}
+				return envoy.Invoke(t.Context(), envoyv1.ShouldRateLimit, req, new(envoyv1.RateLimitResponse))
+			},
+		}
+		for name, call := range entrances {
+			full := []*servertest.Node{c.Leader()}
+			if name == "envoy" || name == "region" { // They may use any node.
+				full = c.Nodes
+			}
+			var releases []func()
+			for _, n := range full {
+				releases = append(releases, exhaustMemory(n))
+			}
+			if err := call(); reason.Of(err) != reason.Overloaded || reason.RetryDelay(err) != admission.RetryDelay {
+				t.Errorf("%s: %v, want OVERLOADED with a retry delay", name, err)
+			}
+			for _, release := range releases {
+				release()
+			}
+			if err := call(); err != nil {
+				t.Errorf("%s, after the overload: %v", name, err)
+			}
+		}
+	})
+}
