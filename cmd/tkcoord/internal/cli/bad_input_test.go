@@ -233,9 +233,9 @@ func TestBadExchanges(t *testing.T) {
 	for i := range many {
 		many[i] = &tkcoordv1.LeaseRequest{Policy: "api", Key: fmt.Sprint(i), Want: 1}
 	}
-	heavy := make([]*tkcoordv1.LeaseRequest, 600)
+	heavy := make([]*tkcoordv1.LeaseRequest, 2000)
 	for i := range heavy {
-		heavy[i] = &tkcoordv1.LeaseRequest{Policy: "api", Key: fmt.Sprintf("%01000d", i), Want: 1}
+		heavy[i] = &tkcoordv1.LeaseRequest{Policy: strings.Repeat("p", 256), Key: fmt.Sprintf("%080d", i), Want: 1}
 	}
 	tests := []struct {
 		name  string
