@@ -81,7 +81,7 @@ func FuzzDecode(f *testing.F) {
 func FuzzLeaseRequest(f *testing.F) {
 	for _, a := range []LeaseRequest{
 		{Policy: "p", Key: "k", Window: 1 << 40, Used: 1, Returned: 2, Need: 128, Want: 400, Expect: 5},
-		{Policy: strings.Repeat("p", policy.MaxNameLen+1)}, {Key: strings.Repeat("k", 127)}, {Key: strings.Repeat("k", 128)},
+		{Policy: strings.Repeat("p", policy.MaxNameLen+1)}, {Key: strings.Repeat("k", MaxKeyLen)}, {Key: strings.Repeat("k", MaxKeyLen+1)},
 		{Window: clock.MaxInstant, Expect: escrow.MaxCredits}, {Window: clock.MaxInstant + 1}, {Used: escrow.MaxCredits + 1}, {Expect: -1},
 	} {
 		f.Add(append(appendLeaseRequest(nil, &a), 0, 0))
