@@ -96,7 +96,8 @@ const (
 	DuplicateJoins Name = "duplicate-joins"
 	// InitiatorTime starts the cluster clock from the wall clock of the bootstrap's initiator alone.
 	InitiatorTime Name = "initiator-time"
-	// NoSync makes the log store acknowledge writes before they are synced to disk.
+	// NoSync makes the default log store acknowledge entries before they are synced to disk, and ignore
+	// the watermark that would reveal their loss.
 	NoSync Name = "nosync"
 	// HoldAged starts the recovery hold at the time of the backup, so that it does not cover leases
 	// granted later.

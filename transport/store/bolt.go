@@ -12,8 +12,6 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	"go.etcd.io/bbolt"
 	bolterrors "go.etcd.io/bbolt/errors"
-
-	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A boltFile is a raft-boltdb store that counts its syncs.
@@ -74,7 +72,6 @@ func openBolt(path string) (_ *raftboltdb.BoltStore, err error) {
 			FreelistType:   bbolt.FreelistMapType,
 			Timeout:        openTimeout,
 		},
-		NoSync:                  mutant.Active(mutant.NoSync),
 		MsgpackUseNewTimeFormat: true, // both formats are read, this one is smaller
 	})
 }

@@ -190,9 +190,9 @@ func (f *segmentFile) fillStep() error {
 
 // Sync makes the content and the size of the file durable.
 func (f *segmentFile) Sync() error {
-	if mutant.Active(mutant.NoSync) {
-		return nil
-	}
 	f.syncs.add(1)
+	if mutant.Active(mutant.NoSync) && f.syncs.count.Load()%100 != 0 {
+		return nil // a log that is never synced would be lost as a whole, and leave no cluster to judge
+	}
 	return syncData(f.File)
 }
