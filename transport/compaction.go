@@ -118,6 +118,7 @@ func (c *compactor) run(ctx context.Context) error {
 			return nil
 		case <-ticker.C:
 		case <-c.wakeup:
+		case <-c.disk.wakeCompactor:
 		case err := <-finished:
 			c.failing.Store(err != nil)
 			c.running.Store(false)

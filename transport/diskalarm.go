@@ -67,7 +67,7 @@ func (n *Node) watchVoterDisks(ctx context.Context) error {
 		case <-ctx.Done():
 			return nil
 		case <-ticker.C:
-		case <-n.disk.changed:
+		case <-n.disk.wakeLeader:
 		}
 	}
 }

@@ -51,16 +51,17 @@ type diskWatcher struct {
 	reserve int64 // NodeConfig.DiskReserve
 	log     *slog.Logger
 
-	snapshotSize  atomic.Int64  // size of the newest snapshot on disk
-	reserveFailed atomic.Bool   // the last attempt to fill the reserve file failed
-	changed       chan struct{} // signaled when the level has changed
+	snapshotSize  atomic.Int64 // size of the newest snapshot on disk
+	reserveFailed atomic.Bool  // the last attempt to fill the reserve file failed
+	// wakeLeader and wakeCompactor are signaled when the level has changed.
+	wakeLeader, wakeCompactor chan struct{}
 
 	mu    sync.Mutex // guards level, and orders the measurements
 	level DiskLevel
 }
 
 func newDiskWatcher(space *store.Space, reserve int64, log *slog.Logger) *diskWatcher {
-	return &diskWatcher{space: space, reserve: reserve, log: log, changed: make(chan struct{}, 1)}
+	return &diskWatcher{space: space, reserve: reserve, log: log, wakeLeader: make(chan struct{}, 1), wakeCompactor: make(chan struct{}, 1)}
 }
 
 // reserveFileSize includes store.MaxGrowth, because every append claims that much.
@@ -97,9 +98,11 @@ func (w *diskWatcher) announce(d DiskStatus) {
 	case w.level == DiskOK:
 		w.log.Error("disk space is low", "available_bytes", d.Available, "needed_bytes", d.Needed)
 	}
-	select {
-	case w.changed <- struct{}{}:
-	default:
+	for _, wake := range []chan struct{}{w.wakeLeader, w.wakeCompactor} {
+		select {
+		case wake <- struct{}{}:
+		default:
+		}
 	}
 }
 
