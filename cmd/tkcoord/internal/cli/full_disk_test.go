@@ -36,9 +36,9 @@ func fill(t testing.TB, c tkcoordv1.EdgeClient, seq *uint64) bool {
 	return true
 }
 
-// A node whose disk is full stops, whether it is the leader or a follower, and logs the reason in
-// one line. The other nodes keep granting. Once there is space again, the node rejoins from its
-// disk.
+// A node whose write fails although the file system reports free space stops, whether it is the
+// leader or a follower, and logs the reason in one line. The other nodes keep granting. Once it can
+// write again, the node rejoins from its disk.
 func TestFullDisk(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
