@@ -21,6 +21,7 @@ bootstrap: false
 settings: {}
 
 storage:
+  # "Disk space" in docs/operations.md says how much a node can take.
   size: 10Gi
   # "" is the default class of the Kubernetes cluster.
   class: ""

@@ -127,7 +127,9 @@ func TestWatched(t *testing.T) {
 	running.Wait()
 	w.expect("TkcoordVoterMissing")
 
-	dead.start() // NB: the node may take longer to become ready than the shortened alerts wait.
+	dead.args = append(dead.args, "--disk-reserve", "1000TiB") // more than its disk has
+	// NB: the node may take longer to become ready than the shortened alerts wait.
+	dead.start()
 	tkcoord(t, "member", "remove", dead.name, "--yes", "--addr", strings.Join(c.addresses(), ","),
 		"--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key).wants(t, exitDone, "")
 	for _, n := range c.nodes { // two nodes are left
@@ -136,7 +138,8 @@ func TestWatched(t *testing.T) {
 			break
 		}
 	}
-	w.expect("TkcoordNotReady", "TkcoordNotDeciding", "TkcoordNoLeader", "TkcoordUndecided", "TkcoordEdgeDisconnected")
+	w.expect("TkcoordNotReady", "TkcoordNotDeciding", "TkcoordNoLeader", "TkcoordUndecided", "TkcoordEdgeDisconnected",
+		"TkcoordDiskSpaceLow")
 	for _, a := range readAlerts(t) {
 		if !slices.Contains(w.fired(), a.Alert) {
 			t.Errorf("no fault makes %s fire", a.Alert)

@@ -77,6 +77,13 @@ groups:
         annotations:
           summary: "Writes to the log of {{ $labels.instance }} are slow: latencies close to --heartbeat cause elections"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordslowdisk
+      - alert: TkcoordDiskSpaceLow
+        expr: tkcoord_disk_available_bytes - tkcoord_disk_needed_bytes < clamp_max(tkcoord_disk_size_bytes / 10, 2^30)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is running out of disk space"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddiskspacelow
       - alert: TkcoordWallClock
         expr: abs(tkcoord_clock_wall_offset_milliseconds) > 1000
         for: 1m
