@@ -78,7 +78,7 @@ func (d *decider) applyResponse(s *decideStream, res *tkcoordv1.DecideResponse) 
 	}
 	// Only the first response speaks for this cluster. Later ones may come from a region's parent, whose
 	// overload must not delay the other policies.
-	if first && f != nil && f.why == reason.Overloaded {
+	if first && f != nil && isBackpressure(f.why) {
 		d.pause(f, now)
 	} else if first {
 		d.overloads = 0
@@ -264,7 +264,7 @@ func (d *decider) endStream(s *decideStream, err error, now clock.Nanos) {
 		d.stream = nil
 	}
 	f := newFailure(err)
-	if f.why == reason.Overloaded {
+	if isBackpressure(f.why) {
 		d.pause(f, now)
 	} else if f.blamesNode() {
 		d.nodes.recordFailure(s.address, err)

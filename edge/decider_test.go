@@ -16,7 +16,9 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
 )
@@ -357,6 +359,32 @@ func TestStreamBacksOffWhenOverloaded(t *testing.T) {
 		time.Sleep(shedHint + maxBackoff)
 		if d := b.check(l, "k", 1); d.Remaining != 999 || e.decider.nodes.(*funcNodes).streams.Load() != 1 {
 			t.Errorf("after the overload: %+v, want the first charge, on the same stream", d)
+		}
+	}, smooth("p", 1000, year))
+}
+
+// A cluster without disk space gets fewer batches than there are callers, and the fail policy decides.
+func TestStreamBacksOffWithoutSpace(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e, l := b.warm(func(c *Config) { c.Fail = FailOpen })
+		var batches atomic.Int64
+		serveBatches(e, func(_ context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+			batches.Add(1)
+			return shed(req, wire.Error(codes.Unavailable, "not enough disk space", reason.NoSpace, nil)), nil
+		})
+		const callers = 1000
+		var work sync.WaitGroup
+		for range callers {
+			work.Go(func() {
+				if d, err := l.Check(t.Context(), "k", 1); !errors.Is(err, ErrUnavailable) || d.Source != FromFail {
+					t.Errorf("Check = %+v, %v; want the fail policy", d, err)
+				}
+			})
+			time.Sleep(10 * time.Millisecond)
+		}
+		work.Wait()
+		if n := batches.Load(); n > callers/5 {
+			t.Errorf("%d callers sent %d batches, want at most a fifth as many", callers, n)
 		}
 	}, smooth("p", 1000, year))
 }

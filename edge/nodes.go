@@ -287,7 +287,7 @@ func (n *nodePool) closeStaleConns() {
 // is passed to followLeader. An overloaded node is kept, because a detour through another node would
 // only add to the leader's work.
 func (n *nodePool) recordFailure(address string, err error) {
-	if reason.Of(err) == reason.Overloaded {
+	if isBackpressure(reason.Of(err)) {
 		return
 	}
 	leader := reason.Leader(err)

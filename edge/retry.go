@@ -34,6 +34,10 @@ func retryDelay(err error, jitter time.Duration) time.Duration {
 	return hint + mathrand.N(max(hint, jitter))
 }
 
+// isBackpressure reports whether an error's reason means that the cluster works but accepts no more
+// requests for now. Neither another node nor an immediate retry helps then.
+func isBackpressure(why string) bool { return why == reason.Overloaded || why == reason.NoSpace }
+
 // unavailableError returns the error for callers of a request that failed with err and may be retried.
 func unavailableError(err error) error {
 	if reason.Of(err) == reason.Overloaded {
