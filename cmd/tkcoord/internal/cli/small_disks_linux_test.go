@@ -29,6 +29,7 @@ var mounts = flag.Bool("mounts", false, "also run nodes on small file systems; n
 const smallDiskPolicies = `version: 1
 limiters:
   p: {strategy: gcra, limit: 1000000000, period: 1s}
+  slots: {concurrency: {minLimit: 1, maxLimit: 1}}
 `
 
 // Three nodes have disks of 128 MiB and the default settings. No node stops, neither when clients
@@ -54,7 +55,8 @@ func TestSmallDisks(t *testing.T) {
 			c.flood(64 << 20)
 
 			refusesChecks := func(s *tkcoordv1.StatusResponse) bool {
-				return len(s.Alarms) == len(c.nodes) && reason.Of(c.check(0, "key")) == reason.NoSpace
+				_, err := c.limiters[0].Admit(t.Context(), &throttlekitv1.AdmitRequest{Policy: "slots"})
+				return len(s.Alarms) == len(c.nodes) && reason.Of(err) == reason.NoSpace && c.check(0, "key") != nil
 			}
 			c.keepFull("checks are refused", c.nodes, refusesChecks)
 			c.admin.changePolicy(t, nil, 1)
@@ -116,11 +118,14 @@ func startOnSmallDisks(t *testing.T, logStore string) *smallDisks {
 	return c
 }
 
-// check sends one CheckMany call to the i-th node.
+// check sends one CheckMany call to the i-th node. It fails unless the cluster allowed the keys.
 func (c *smallDisks) check(i int, keys ...string) error {
 	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 	defer cancel()
-	_, err := c.limiters[i%len(c.limiters)].CheckMany(ctx, &throttlekitv1.CheckManyRequest{Policy: "p", Keys: keys, Cost: 1})
+	res, err := c.limiters[i%len(c.limiters)].CheckMany(ctx, &throttlekitv1.CheckManyRequest{Policy: "p", Keys: keys, Cost: 1})
+	if err == nil && !res.Decisions[0].Allowed {
+		return errors.New("the fail mode denied the call")
+	}
 	return err
 }
 
