@@ -39,7 +39,7 @@ func (n *Node) Tick() (lastIndex uint64) {
 
 // tickWhenDue proposes the ticks and sweeps that the state machine needs, until ctx ends.
 func (n *Node) tickWhenDue(ctx context.Context) error {
-	// The sweep last did the work of an fsm.Sweep at sweptAt, when sweptIndex was the last applied entry.
+	// The sweep last did the work of an fsm.Sweep at sweptAt, up to the entry sweptIndex.
 	sweptAt, sweptIndex := time.Now(), n.replica.applied.Load()
 	for sleep(ctx, min(minTickInterval, n.cfg.Tick)) {
 		index := n.replica.applied.Load()
