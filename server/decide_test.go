@@ -292,6 +292,41 @@ func TestSlowChecksHoldUpNoOthers(t *testing.T) {
 	})
 }
 
+// TestOddRequestsSpoilNoBatch sends ordinary checks at the same moment as requests that a gRPC message could
+// not carry as they are, or that the cluster refuses.
+func TestOddRequestsSpoilNoBatch(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster := servertest.NewCluster(t, streamPolicies)
+		e, huge := cluster.NewEdge(), strings.Repeat("k", 3<<20)
+		var callers sync.WaitGroup
+		for _, c := range []struct {
+			request func(context.Context, string, int64) (edge.Decision, error)
+			key     string
+			n       int64
+			want    error
+		}{
+			{e.Limiter("team").Check, huge, 1, nil},
+			{e.Meter("tokens").Debit, huge, 1, nil},
+			{e.Limiter("team").Check, "\xff", 1, edge.ErrInvalid},
+			{e.Meter("tokens").Debit, "\xff", 1, edge.ErrInvalid},
+			{e.Meter("tokens").Debit, "k", 1 << 62, edge.ErrInvalid},
+			{e.Meter("missing").Debit, "k", 1, edge.ErrUnknownPolicy},
+			{e.Meter("team").Debit, "k", 1, edge.ErrUnsupported},
+			{e.Limiter("user").Check, "k", 1, nil},
+		} {
+			callers.Go(func() {
+				for range 3 {
+					if d, err := c.request(t.Context(), c.key, c.n); !errors.Is(err, c.want) || d.Allowed != (c.want == nil) {
+						t.Errorf("%d units of %.8q: %+v, %v, want %v", c.n, c.key, d, err, c.want)
+					}
+				}
+			})
+		}
+		callers.Wait()
+	})
+}
+
 // TestStreamUsesTheNodesShortcuts checks that the tier and the cache of denials serve the SDK as they
 // serve unary calls, except that a retry is never answered from the cache.
 func TestStreamUsesTheNodesShortcuts(t *testing.T) {
