@@ -255,6 +255,9 @@ func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n 
 		}
 		k.inFlight = nil
 		decision := k.applyDecision(d, q.sent, m.edge.now())
+		if res.NoCache {
+			k.deniedUntil = 0
+		}
 		m.mu.Unlock()
 		return m.applyShadow(decision), nil
 	}

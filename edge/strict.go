@@ -67,11 +67,11 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
 			c.settle(c.key.handleCheckError(err, len(open) == 1))
 		case !inTime && parts[n].GetDelayMs() > 0:
 			// The request stopped waiting for its turn in a leaky bucket, so it is denied.
-			d := c.key.applyDecision(parts[n], c.Cost, sent)
+			d := c.key.applyDecision(parts[n], c.Cost, sent, !res.NoCache)
 			d.Allowed, d.RetryAfter = c.Limiter.recordDenial(), time.Duration(parts[n].DelayMs)*time.Millisecond
 			c.settle(d, nil)
 		default:
-			c.settle(c.key.applyDecision(parts[n], s.costOf(c.key), sent), nil)
+			c.settle(c.key.applyDecision(parts[n], s.costOf(c.key), sent, !res.NoCache), nil)
 			if res.Decision.GetAllowed() {
 				c.Limiter.admitted.Add(c.Cost)
 			}
@@ -106,10 +106,10 @@ func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 	return false
 }
 
-// applyDecision converts the cluster's decision on a strict check for n units. It caches a denial,
-// so that requests for n or more units are denied locally until they could be allowed, but for at
-// most errorCacheTTL.
-func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos) Decision {
+// applyDecision converts the cluster's decision on a strict check for n units. If cache is true, it
+// caches a denial, so that requests for n or more units are denied locally until they could be
+// allowed, but for at most errorCacheTTL.
+func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos, cache bool) Decision {
 	e := k.edge
 	now, left := e.now(), escrow.Credits(d.GetRemaining())
 	status := keyStatus{
@@ -125,8 +125,11 @@ func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos
 	status.exhausted, status.minDenied = true, n
 	k.grantable.Store(int64(left))
 	k.status.Store(new(status)) // Only a denial allocates.
-	// Cache the denial only briefly, because an operator may raise the limit.
-	k.denyCachedUntil.Store(int64(min(status.retryAt, now+e.jitter(errorCacheTTL))))
+	cachedUntil := now
+	if cache { // Cache the denial only briefly, because an operator may raise the limit.
+		cachedUntil = min(status.retryAt, now+e.jitter(errorCacheTTL))
+	}
+	k.denyCachedUntil.Store(int64(cachedUntil))
 	denied := status.decision(now, false, FromExchange, 0, left)
 	// Bypass Key.deny, which would report a denial that the cluster has already counted.
 	denied.Allowed = k.limiter.recordDenial()

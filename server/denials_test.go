@@ -163,6 +163,32 @@ func TestCachedDenialEndsAtRetryAfter(t *testing.T) {
 	})
 }
 
+// An edge of the SDK repeats denials too, unless the policy switches that off.
+func TestRepeatedDenialsAtEdges(t *testing.T) {
+	t.Parallel()
+	runDenialTest(t, limitsOfTen["gcra"], nil, func(t *denialTest) {
+		e := t.cluster.NewEdge()
+		const repeats = 20
+		repeat := func(policy string) uint64 {
+			limiter := e.Limiter(policy)
+			if !limiter.Allow(t.Context(), "k", 10) || limiter.Allow(t.Context(), "k", 1) {
+				t.Fatalf("%s does not allow exactly 10 units", policy)
+			}
+			return t.entriesDuring(func() {
+				for range repeats {
+					limiter.Allow(t.Context(), "k", 1)
+				}
+			})
+		}
+		if n := repeat("cached"); n != 0 {
+			t.Errorf("%d repeated denials wrote %d entries, want none", repeats, n)
+		}
+		if n := repeat("uncached"); n < repeats {
+			t.Errorf("%d denials with cacheDenials: false wrote %d entries, want one each", repeats, n)
+		}
+	})
+}
+
 func TestPolicyChangeDropsCachedDenials(t *testing.T) {
 	t.Parallel()
 	runDenialTest(t, limitsOfTen["fixedWindow"], spendByCheck, func(t *denialTest) {

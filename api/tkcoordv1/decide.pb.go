@@ -399,8 +399,11 @@ type BatchResult struct {
 	Status []byte `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
 	// The index of the log entry that decided the item, and the cluster clock at that entry in Unix
 	// milliseconds. Both are 0 if the node decided the item itself.
-	Index         uint64 `protobuf:"varint,5,opt,name=index,proto3" json:"index,omitempty"`
-	ClockMs       int64  `protobuf:"varint,6,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	Index   uint64 `protobuf:"varint,5,opt,name=index,proto3" json:"index,omitempty"`
+	ClockMs int64  `protobuf:"varint,6,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	// If true, the decision is a denial that the edge must not repeat from its cache, because a policy
+	// of the item does not cache denials.
+	NoCache       bool `protobuf:"varint,7,opt,name=no_cache,json=noCache,proto3" json:"no_cache,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -475,6 +478,13 @@ func (x *BatchResult) GetClockMs() int64 {
 		return x.ClockMs
 	}
 	return 0
+}
+
+func (x *BatchResult) GetNoCache() bool {
+	if x != nil {
+		return x.NoCache
+	}
+	return false
 }
 
 type EndSequenceRequest struct {
@@ -609,14 +619,15 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x03 \x01(\tR\tclusterId\x121\n" +
 	"\aresults\x18\x04 \x03(\v2\x17.tkcoord.v1.BatchResultR\aresults\x12\x16\n" +
-	"\x06status\x18\x05 \x01(\fR\x06status\"\xd8\x01\n" +
+	"\x06status\x18\x05 \x01(\fR\x06status\"\xf3\x01\n" +
 	"\vBatchResult\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x124\n" +
 	"\bdecision\x18\x02 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
 	"\x05parts\x18\x03 \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12\x16\n" +
 	"\x06status\x18\x04 \x01(\fR\x06status\x12\x14\n" +
 	"\x05index\x18\x05 \x01(\x04R\x05index\x12\x19\n" +
-	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\"l\n" +
+	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x12\x19\n" +
+	"\bno_cache\x18\a \x01(\bR\anoCache\"l\n" +
 	"\x12EndSequenceRequest\x12\x1f\n" +
 	"\vsequence_id\x18\x01 \x01(\fR\n" +
 	"sequenceId\x12\x16\n" +

@@ -237,6 +237,10 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 		case *throttlekitv1.DebitResponse:
 			result.Decision = r.Decision
 		}
+		if !result.Decision.GetAllowed() {
+			_, cacheable := b.server.catalog.current.Load().cacheableCall(&x.call)
+			result.NoCache = !cacheable
+		}
 		b.server.observeCall(x.fullMethod, codes.OK, took)
 		endItem(x.span, nil)
 	}
