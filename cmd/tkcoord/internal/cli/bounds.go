@@ -19,12 +19,13 @@ import (
 
 // boundUsage has the help text of the flag of each bound of the replicated state.
 var boundUsage = map[bound.Name]string{
-	"sessions":  "maximum number of sessions of edges and regions",
-	"responses": "maximum number of decisions that are remembered for retries",
-	"tickets":   "maximum number of tickets that hold or wait for permits",
-	"slots":     "maximum number of slots taken with Admit",
-	"budgets":   "maximum number of keys of all policies",
-	"leases":    "maximum number of leases, counting one for each key and edge",
+	"sessions":        "maximum number of sessions of edges and regions",
+	"responses":       "maximum number of decisions that are remembered for calls with an idempotency key",
+	"batch_responses": "maximum number of decisions that are remembered until the SDK acknowledges them",
+	"tickets":         "maximum number of tickets that hold or wait for permits",
+	"slots":           "maximum number of slots taken with Admit",
+	"budgets":         "maximum number of keys of all policies",
+	"leases":          "maximum number of leases, counting one for each key and edge",
 }
 
 // boundOptions are the flags for the bounds of the replicated state.
