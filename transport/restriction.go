@@ -23,6 +23,8 @@ const (
 // they may also ask for new leases.
 func necessityOf(cmd fsm.Command) necessity {
 	switch cmd := cmd.(type) {
+	case *fsm.OnBehalf:
+		return necessityOf(cmd.Command)
 	case fsm.Bootstrap, fsm.Step, fsm.Sweep, fsm.Policies, fsm.Digest, fsm.Alarm, fsm.RaiseClusterVersion, *fsm.Audited,
 		fsm.ChangeRegion, fsm.ParentLost, fsm.Mirror, fsm.UpgradeProbe:
 		return essential
