@@ -29,7 +29,8 @@ var mounts = flag.Bool("mounts", false, "also run nodes on small file systems; n
 const smallDiskPolicies = `version: 1
 limiters:
   p: {strategy: gcra, limit: 1000000000, period: 1s}
-  slots: {concurrency: {minLimit: 1, maxLimit: 1}}
+  slots:
+    concurrency: {minLimit: 1, maxLimit: 1}
 `
 
 // Three nodes have disks of 128 MiB and the default settings. No node stops, neither when clients
