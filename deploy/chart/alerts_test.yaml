@@ -124,16 +124,11 @@ tests:
         exp_alerts: [{exp_labels: {severity: warning, instance: n1, op: log}, exp_annotations: {summary: "Writes to the log of n1 are slow: latencies close to --heartbeat cause elections", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordslowdisk'}}]
   - name: TkcoordDiskSpaceLow
     interval: 15s
-    input_series: # n1 is low. n2 has more than a tenth of a small disk, and n3 more than 1 GiB of a large one.
-      - {series: 'tkcoord_disk_size_bytes{instance="n1"}', values: '10000000000+0x20'}
-      - {series: 'tkcoord_disk_available_bytes{instance="n1"}', values: '1100000000+0x20'}
+    input_series:
+      - {series: 'tkcoord_disk_available_bytes{instance="n1"}', values: '700000000+0x20'}
       - {series: 'tkcoord_disk_needed_bytes{instance="n1"}', values: '200000000+0x20'}
-      - {series: 'tkcoord_disk_size_bytes{instance="n2"}', values: '1000000000+0x20'}
-      - {series: 'tkcoord_disk_available_bytes{instance="n2"}', values: '200000000+0x20'}
+      - {series: 'tkcoord_disk_available_bytes{instance="n2"}', values: '700000000+0x20'}
       - {series: 'tkcoord_disk_needed_bytes{instance="n2"}', values: '50000000+0x20'}
-      - {series: 'tkcoord_disk_size_bytes{instance="n3"}', values: '500000000000+0x20'}
-      - {series: 'tkcoord_disk_available_bytes{instance="n3"}', values: '2000000000+0x20'}
-      - {series: 'tkcoord_disk_needed_bytes{instance="n3"}', values: '50000000+0x20'}
     alert_rule_test:
       - {eval_time: 30s, alertname: TkcoordDiskSpaceLow, exp_alerts: []}
       - eval_time: 2m

@@ -78,7 +78,7 @@ groups:
           summary: "Writes to the log of {{ $labels.instance }} are slow: latencies close to --heartbeat cause elections"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordslowdisk
       - alert: TkcoordDiskSpaceLow
-        expr: tkcoord_disk_available_bytes - tkcoord_disk_needed_bytes < clamp_max(tkcoord_disk_size_bytes / 10, 2^30)
+        expr: tkcoord_disk_available_bytes < 4 * tkcoord_disk_needed_bytes
         for: 1m
         labels: {severity: warning}
         annotations:
