@@ -178,7 +178,7 @@ func TestLongKey(t *testing.T) {
 	k.state.Store(stateEvicted)
 	l.keys.remove(k)
 	k.TryAllow(1)
-	if again, err := l.Key(long); err != nil || again == k || again.missed.Load() != 1 || l.keys.live != 2 {
+	if again, err := l.Key(long); err != nil || again == k || again.missed.Load() != 1 || l.keys.live != 1 {
 		t.Errorf("a forgotten key did not find itself: %v, %d keys", err, l.keys.live)
 	}
 }
