@@ -9,7 +9,7 @@ import (
 // A flow is the state of one caller in one lane. The gate's mutex guards it.
 //
 // As in CoDel (Nichols and Jacobson, 2012), a queue that drains is tolerated, and a standing queue is
-// not. Shedding begins when the flow's queue has not been empty for Config.MaxDelay and its oldest
+// not. Shedding begins when the flow's queue has not been empty for as long as a call may wait and its oldest
 // call is overdue, or earlier if the queue is far too long. From then on the flow may queue only as
 // much as it is served within a short target
 // delay, and further calls are refused on arrival, which is the cheapest moment.
@@ -85,7 +85,7 @@ func (f *flow) isSwamped(now, maxDelay time.Duration) bool {
 
 // overdue returns a ticket that must be shed at the time now on the queue clock, or nil.
 func (f *flow) overdue(now, maxDelay time.Duration) *Ticket {
-	if !f.isShed() && now-f.waitingSince < maxDelay {
+	if !f.isShed() && now-f.waitingSince < max(f.patience, maxDelay/4) {
 		return nil
 	}
 	for _, first := range []*list.Element{f.direct.Front(), f.relayed.Front()} {

@@ -240,7 +240,7 @@ func (t *Ticket) Done() {
 	t.state = done
 	switch was {
 	case waiting:
-		l.dequeue(t)
+		l.abandon(t, t.gate.queueClock)
 	case admitted:
 		l.release(t)
 	}

@@ -171,6 +171,23 @@ func TestFloodIsShedAndOthersAreServed(t *testing.T) {
 	}
 }
 
+// A caller who sends in bursts and gives up quickly never has a standing queue.
+func TestImpatientBurstsAreShed(t *testing.T) {
+	runNode(t, func(t *testing.T, n *testNode) {
+		var flood tally
+		for range 10 {
+			for range capacityPerSecond {
+				n.call(check("shop"), 200*time.Millisecond, &flood)
+			}
+			time.Sleep(300 * time.Millisecond)
+		}
+		n.running.Wait()
+		if flood.shed < 4*flood.timedOut {
+			t.Errorf("the flood: %+v, want the excess shed and not timed out", &flood)
+		}
+	})
+}
+
 func TestFloodsShareTheCapacityByWeight(t *testing.T) {
 	for _, p := range Priorities {
 		runNode(t, func(t *testing.T, n *testNode) {

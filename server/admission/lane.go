@@ -175,6 +175,16 @@ func (l *lane) shedOverdue(f *flow, now, maxDelay time.Duration) {
 	l.reposition(f)
 }
 
+// abandon removes a waiting call whose caller has left. now is the queue clock. Callers with short
+// timeouts keep their queue from standing in this way, so a call that is given up in a long queue
+// starts shedding too.
+func (l *lane) abandon(t *Ticket, now time.Duration) {
+	if f := t.flow; now-t.since >= max(t.patience/2, tickInterval) && f.waiting > minLimit {
+		f.shedFor = shedMemory
+	}
+	l.dequeue(t)
+}
+
 // refuse counts a call of f that is shed on arrival.
 func (l *lane) refuse(f *flow) {
 	f.shedFor = shedMemory

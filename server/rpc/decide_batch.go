@@ -24,7 +24,7 @@ import (
 
 // itemWeight is the weight of one item in the gate. An item is a command of its own, so it costs more
 // than a key of CheckMany, and less than a unary call.
-const itemWeight = admission.CallWeight / 4
+const itemWeight = admission.CallWeight / 2
 
 // An itemBatch is one request of a Decide stream while the node serves it.
 type itemBatch struct {
