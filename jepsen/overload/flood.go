@@ -142,7 +142,7 @@ func (all edges) check(ctx context.Context, n int, policy, key string) outcome {
 		return allowed
 	case err == nil:
 		return denied
-	case errors.Is(err, edge.ErrExhausted):
+	case errors.Is(err, edge.ErrOverloaded):
 		return shed
 	case errors.Is(err, context.DeadlineExceeded):
 		return timedOut
