@@ -18,7 +18,7 @@ const (
 	minLimit = 64 * CallWeight
 	maxLimit = 4096 * CallWeight
 
-	tickInterval = 20 * time.Millisecond
+	tickInterval = 25 * time.Millisecond
 	// maxSchedulingDelay is the lateness of a tick above which the node is short of processor time.
 	maxSchedulingDelay = 25 * time.Millisecond
 	// holdTime is how long a limit stays down after it was lowered. It is longer than the default

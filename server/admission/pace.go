@@ -14,7 +14,7 @@ import (
 
 const (
 	// pulseInterval is the time from one pulse to the next.
-	pulseInterval = 80 * time.Millisecond
+	pulseInterval = 75 * time.Millisecond
 	// pacedLinger is the result of Gate.Linger while the pacer is active. It lets the pulses of all
 	// nodes share a log entry.
 	pacedLinger = 60 * time.Millisecond
