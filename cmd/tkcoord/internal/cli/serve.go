@@ -10,6 +10,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -290,6 +291,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Error("node stops", attrs...)
 		os.Exit(exitFailed) // NB: Raft must not keep running without its store.
 	}
+	defer runtime.KeepAlive(newBallast(os.Getenv))
 	s, err := server.Open(c)
 	if err != nil {
 		return explainStartError(err)
