@@ -64,7 +64,7 @@ func newDiskWatcher(space *store.Space, reserve int64, log *slog.Logger) *diskWa
 	return &diskWatcher{space: space, reserve: reserve, log: log, wakeLeader: make(chan struct{}, 1), wakeCompactor: make(chan struct{}, 1)}
 }
 
-// reserveFileSize includes store.MaxGrowth, because every append claims that much.
+// reserveFileSize includes store.MaxGrowth, because no append is made with less.
 func (w *diskWatcher) reserveFileSize() int64 { return w.reserve + store.MaxGrowth }
 
 // status measures the file system, which takes one system call.

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"sync"
 	"sync/atomic"
+	"syscall"
 
 	"github.com/hashicorp/raft"
 
@@ -43,12 +44,16 @@ func OpenFiles(c Config) (Disk, error) {
 		return Disk{}, err
 	}
 	usage := func() (Usage, error) { return measureFileSystem(c.Dir) }
-	_ = newSpace(c.Dir, usage).claimMetadata() // without that space, opening the files may still succeed
+	space := newSpace(c.Dir, usage)
+	_ = space.claimMetadata() // without that space, opening the files may still succeed
 	snaps, err := raft.NewFileSnapshotStoreWithLogger(c.Dir, c.Retain, hraft.NewLogger(c.Log))
 	if err != nil {
 		return Disk{}, fmt.Errorf("open snapshots: %w", err)
 	}
 	files, err := openLogFiles(c)
+	if errors.Is(err, syscall.ENOSPC) && space.claim(MaxGrowth+appendKeeps, 0) == nil {
+		files, err = openLogFiles(c) // with room for a copy of the last segment; see segmentFiler.RecoverTail
+	}
 	if err != nil {
 		return Disk{}, fmt.Errorf("open log: %w", err)
 	}
@@ -64,6 +69,7 @@ func OpenFiles(c Config) (Disk, error) {
 		Watermark: files.values.watermarkIndex,
 		Syncs:     files.syncs.count.Load,
 		Usage:     usage,
+		inBolt:    files.wal == nil,
 	}, nil
 }
 

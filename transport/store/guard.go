@@ -16,6 +16,13 @@ const (
 	smallWrite = 128 << 10
 )
 
+// These are the bytes that one write may allocate in addition to its data. A segment grows in steps,
+// and bbolt rewrites a page with up to four entries of the largest size.
+const (
+	walSlack  = growthStep + smallWrite
+	boltSlack = 2<<20 + smallWrite
+)
+
 // ClaimAppend makes room for entries in the log, or fails with ErrNoSpace. Appending to Store.Log
 // does the same, but a follower should refuse a request before Raft has changed anything for it.
 func (s *Space) ClaimAppend(entries []*raft.Log) error {
@@ -23,17 +30,24 @@ func (s *Space) ClaimAppend(entries []*raft.Log) error {
 	for _, e := range entries {
 		size += entrySize(e)
 	}
-	return s.claim(2*size+MaxGrowth, appendKeeps) // bbolt fills its pages only half
+	return s.claimWrite(2*size, appendKeeps) // bbolt fills its pages only half
 }
 
 // ClaimSnapshot makes room for size bytes of a snapshot, or fails with ErrNoSpace. Writing to a
 // snapshot of Store.Snapshots does the same.
-func (s *Space) ClaimSnapshot(size int64) error { return s.claim(size+MaxGrowth, snapshotKeeps) }
+func (s *Space) ClaimSnapshot(size int64) error { return s.claimWrite(size, snapshotKeeps) }
+
+// claimWrite makes room for a write of size bytes, provided that MaxGrowth+keep bytes remain beside
+// it. It releases no more of the reserve than the write can use, because a program that is filling
+// the disk takes the rest.
+func (s *Space) claimWrite(size, keep int64) error {
+	return s.claim(size+s.slack, MaxGrowth-s.slack+keep)
+}
 
 // claimMetadata makes room for opening the log or deleting from it, which may write although they
 // add no entries. If there is no room for the worst case, it settles for the usual one.
 func (s *Space) claimMetadata() error {
-	if s.claim(MaxGrowth, appendKeeps) == nil {
+	if s.claim(s.slack, 0) == nil {
 		return nil
 	}
 	return s.claim(smallWrite, 0)

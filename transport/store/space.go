@@ -14,8 +14,8 @@ import (
 // store is unchanged and remains usable.
 var ErrNoSpace = errors.New("not enough disk space")
 
-// MaxGrowth is how many bytes one write to the log may allocate in addition to its entries. It is
-// the size of the next segment of WAL, and more than the pages that bbolt rewrites.
+// MaxGrowth is how many bytes the log may need in addition to its entries. It is the size of a segment
+// of WAL, which may have to be copied after a crash, and more than the pages that bbolt rewrites.
 const MaxGrowth = 8 << 20
 
 // ReserveFileName is the name of the reserve file in Config.Dir; see Space. The file holds no data,
@@ -39,13 +39,14 @@ type Usage struct {
 type Space struct {
 	measure func() (Usage, error) // nil if the stores are not on a file system
 	path    string                // of the reserve file
+	slack   int64                 // bytes that one write may allocate in addition to its data; walSlack or boltSlack
 
 	mu       sync.Mutex // guards reserved, and the reserve file
 	reserved int64      // size of the reserve file
 }
 
 func newSpace(dir string, measure func() (Usage, error)) *Space {
-	s := &Space{measure: measure, path: filepath.Join(dir, ReserveFileName)}
+	s := &Space{measure: measure, slack: walSlack, path: filepath.Join(dir, ReserveFileName)}
 	s.statReserve()
 	return s
 }

@@ -48,7 +48,7 @@ func TestReserveOutlastsFullDisk(t *testing.T) {
 	for _, step := range []struct {
 		available int64
 		min, max  int64 // size of the reserve file afterwards
-	}{{1 << 30, reserve, reserve}, {reserve, MaxGrowth - smallWrite, MaxGrowth}, {1 << 30, reserve, reserve}} {
+	}{{1 << 30, reserve, reserve}, {reserve, reserve - walSlack - smallWrite, reserve - walSlack}, {1 << 30, reserve, reserve}} {
 		available = step.available
 		last, _ := s.Log.LastIndex()
 		if err := errors.Join(s.Space.Reserve(reserve), s.Log.StoreLog(&raft.Log{Index: last + 1, Term: 1})); err != nil {
@@ -56,6 +56,21 @@ func TestReserveOutlastsFullDisk(t *testing.T) {
 		}
 		if info, err := os.Stat(s.Space.path); err != nil || info.Size() < step.min || info.Size() > step.max {
 			t.Fatalf("with %d bytes the reserve file is %v, %v; want %d to %d bytes", available, info, err, step.min, step.max)
+		}
+	}
+}
+
+// A program that is still writing takes whatever the reserve file gives up and an append does not use.
+func TestReserveOutlastsGrowingFile(t *testing.T) {
+	available := int64(1 << 30)
+	s := openOnSmallDisk(t, &available)
+	if err := s.Space.Reserve(3 * MaxGrowth); err != nil {
+		t.Fatal(err)
+	}
+	for i := range uint64(20) {
+		available = s.Space.reserved
+		if err := s.Log.StoreLog(&raft.Log{Index: i + 1, Term: 1}); err != nil {
+			t.Fatalf("entry %d: %v", i+1, err)
 		}
 	}
 }

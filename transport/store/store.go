@@ -75,6 +75,8 @@ type Disk struct {
 	Watermark, Syncs func() uint64
 	// Usage measures the file system that holds the files. If it is nil, space is not watched.
 	Usage func() (Usage, error)
+
+	inBolt bool // the entries are in the bbolt file
 }
 
 // A LogFile holds a log and a vote. Writes must be durable and atomic: after a crash, every write
@@ -166,6 +168,9 @@ func Open(c Config) (*Store, error) {
 		store: disk.Log, deadline: c.Deadline, fatal: c.Fatal, observe: c.Observe, delay: c.Delay, now: time.Now,
 	}}
 	s.Space, s.snapshots = newSpace(c.Dir, disk.Usage), disk.Snapshots
+	if disk.inBolt {
+		s.Space.slack = boltSlack
+	}
 	if err := s.assemble(c, disk.Snapshots); err != nil {
 		return nil, errors.Join(err, s.Close())
 	}
