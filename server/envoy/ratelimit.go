@@ -304,6 +304,7 @@ func awaitLeakyDelay(ctx context.Context, items []*item) bool {
 	}
 	delay := time.Duration(last.Delay) * time.Millisecond
 	if end, _ := ctx.Deadline(); delay < time.Until(end) {
+		admission.Yield(ctx) // A delayed call is no work, and must not keep other calls waiting.
 		select {
 		case <-time.After(delay):
 			return true

@@ -6,10 +6,15 @@ import (
 	"log/slog"
 	"math"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"go.opentelemetry.io/otel/metric/noop"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/internal/capacity"
@@ -19,9 +24,6 @@ import (
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/tier"
 	"github.com/tkcoord/tkcoord/strategy"
-	"go.opentelemetry.io/otel/metric/noop"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
 const rules = `domain: d
@@ -320,6 +322,26 @@ func TestLeakyBucketDelays(t *testing.T) {
 		if took := time.Since(begin); got != "OKOKOV" || took.Round(50*time.Millisecond) != 100*time.Millisecond {
 			t.Errorf("%s in %v: the second one waits 100 ms, and the third one would wait for too long", got, took)
 		}
+	})
+}
+
+func TestLeakyBucketDelayIsNotWork(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, fakecluster.FromFile(t, "version: 2\nlimiters:\n  d/: {descriptors: {a: {policy: p}}}\n  p: {strategy: "+
+			"leakyBucket, ratePerSec: 1, maxQueueMs: 5000}"), "n")
+		n.ask("a")
+		call := n.cfg.Gate.NewCall(t.Context(), "envoy", admission.Normal)
+		defer call.Finish()
+		if err := call.Admit(nil); err != nil {
+			t.Fatal(err)
+		}
+		var delayed sync.WaitGroup
+		delayed.Go(func() { _, _ = n.shouldRateLimit(call, request("a")) })
+		time.Sleep(500 * time.Millisecond)
+		if got := n.cfg.Gate.Stats(admission.Normal).InProgress; got != 0 {
+			t.Errorf("a call that a leaky bucket delays has the weight %d", got)
+		}
+		delayed.Wait()
 	})
 }
 
