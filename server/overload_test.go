@@ -4,11 +4,17 @@ import (
 	"cmp"
 	"context"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	spb "google.golang.org/genproto/googleapis/rpc/status"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/reason"
@@ -19,9 +25,6 @@ import (
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
-	spb "google.golang.org/genproto/googleapis/rpc/status"
-	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 )
 
 const overloadPolicies = `version: 2
@@ -265,6 +268,45 @@ func TestOverloadAtEveryEntrance(t *testing.T) {
 			if err := call(); err != nil {
 				t.Errorf("%s, after the overload: %v", name, err)
 			}
+		}
+	})
+}
+
+// An edge that reads no responses holds no place in the gate, and the node stops reading its batches.
+func TestEdgeThatDoesNotReadIsNotWork(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		node := servertest.NewCluster(t, overloadPolicies).Leader()
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		stream, err := tkcoordv1.NewEdgeClient(node.Conn(grpc.WithStaticStreamWindowSize(64 << 10))).Decide(ctx)
+		if err != nil {
+			t.Fatal(err)
+		}
+		// A batch has about 256 KiB. Its items fail for lack of an epoch, so its response fills the window.
+		check := &throttlekitv1.CheckRequest{Policy: "wide", Key: strings.Repeat("k", 256)}
+		items := make([]*tkcoordv1.BatchItem, 1024)
+		for i := range items {
+			items[i] = &tkcoordv1.BatchItem{Position: uint32(i), Request: &tkcoordv1.BatchItem_Check{Check: check}}
+		}
+		const batches = 20
+		var sent atomic.Uint64
+		go func() { // The goroutine ends with the stream.
+			for sent.Load() < batches {
+				header := &tkcoordv1.BatchHeader{SequenceId: make([]byte, 16), Number: sent.Load() + 1}
+				if stream.Send(&tkcoordv1.DecideRequest{Header: header, Items: items}) != nil {
+					return
+				}
+				sent.Add(1)
+				time.Sleep(100 * time.Millisecond)
+			}
+		}()
+		time.Sleep(10 * time.Second)
+		synctest.Wait()
+		if got := node.Server().RPC().Gate().Stats(admission.Normal).InProgress; got != 0 {
+			t.Errorf("batches whose responses are not read have the weight %d", got)
+		}
+		if sent.Load() == batches {
+			t.Errorf("the node has read all %d batches, although it cannot respond", batches)
 		}
 	})
 }

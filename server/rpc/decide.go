@@ -29,11 +29,11 @@ func (e *Edge) Decide(stream tkcoordv1.Edge_DecideServer) error {
 	ctx := stream.Context()
 	requests, failed := make(chan *tkcoordv1.DecideRequest), make(chan error, 1)
 	go func() { failed <- receiveBatches(stream, requests) }() // The goroutine ends with the stream.
-	var sending sync.Mutex
+	sending := make(chan struct{}, 1)                          // sending holds a token while a response is being sent.
 	send := func(res *tkcoordv1.DecideResponse) {
-		sending.Lock()
-		defer sending.Unlock()
+		sending <- struct{}{}
 		_ = stream.Send(res) // A failure ends the stream, and the edge retries the batch.
+		<-sending
 	}
 	inProgress := semaphore.NewWeighted(maxStreamItems)
 	var serving sync.WaitGroup
@@ -41,6 +41,10 @@ func (e *Edge) Decide(stream tkcoordv1.Edge_DecideServer) error {
 	for {
 		select {
 		case req := <-requests:
+			// Wait for the response that is being sent. Otherwise an edge that reads no responses would
+			// leave a goroutine behind for each refused batch, which the gate does not account for.
+			sending <- struct{}{}
+			<-sending
 			weight := int64(min(max(len(req.Items), minBatchWeight), fsm.MaxBatchItems))
 			if err := inProgress.Acquire(ctx, weight); err != nil {
 				return err

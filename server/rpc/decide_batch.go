@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -19,7 +21,6 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/protobuf/proto"
 )
 
 // itemWeight is the weight of one item in the gate. An item is a command of its own, so it costs more
@@ -72,14 +73,26 @@ func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, s
 	}
 	ctx = gated
 	done, slow := b.decideTogether(ctx)
+	// The batch makes room in the gate once its items are decided, and not once their results are sent,
+	// because the edge can delay sending for as long as it likes.
+	var undecided atomic.Int64
+	undecided.Store(int64(1 + len(slow)))
+	noteDecided := func() {
+		if undecided.Add(-1) == 0 {
+			admission.Yield(ctx)
+		}
+	}
 	finished := make(chan *batchItem, len(slow))
 	for _, x := range slow {
 		go func() { // The loop below waits for the goroutine.
 			s.limiter.decideAlone(x.context(ctx), &x.call)
+			noteDecided()
 			finished <- x
 		}()
 	}
-	send(b.response(ctx, done))
+	first := b.response(ctx, done)
+	noteDecided()
+	send(first)
 	for left := len(slow); left > 0; left -= len(done) {
 		done = append(done[:0], <-finished)
 		for len(finished) > 0 {
