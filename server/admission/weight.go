@@ -6,9 +6,9 @@ import "google.golang.org/protobuf/encoding/protowire"
 const (
 	// CallWeight is the weight of a call apart from its keys.
 	CallWeight = 16
-	// bytesPerWeight is the number of bytes that take as long to copy, hash and replicate as one key
+	// BytesPerWeight is the number of bytes that take as long to copy, hash and replicate as one key
 	// takes to check.
-	bytesPerWeight = 128
+	BytesPerWeight = 128
 )
 
 // Weigh returns the weight of a call from its encoded request, without decoding it. Each string or
@@ -16,7 +16,7 @@ const (
 // parts of a stack, the lease requests of an exchange, the slots of a heartbeat and the descriptors
 // of Envoy. Weigh stops counting at a malformed field, because decoding will reject the request.
 func Weigh(request []byte) int {
-	weight := CallWeight + len(request)/bytesPerWeight
+	weight := CallWeight + len(request)/BytesPerWeight
 	for len(request) > 0 {
 		_, kind, n := protowire.ConsumeField(request)
 		if n < 0 {

@@ -10,6 +10,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/reason"
@@ -26,6 +27,22 @@ import (
 // itemWeight is the weight of one item in the gate. An item is a command of its own, so it costs more
 // than a key of CheckMany, and less than a unary call.
 const itemWeight = admission.CallWeight / 2
+
+// weighBatch returns the weight and the size in bytes with which a valid request passes the gate. The
+// command of each item repeats the list of unacknowledged batches, so a request of 25 KB can put 8 MB
+// into the log.
+func weighBatch(req *tkcoordv1.DecideRequest) (weight, bytes int) {
+	listBytes, previous := 0, uint64(0)
+	for _, n := range req.Header.Unacknowledged {
+		listBytes, previous = listBytes+protowire.SizeVarint(n-previous), n
+	}
+	repeated := listBytes * len(req.Items)
+	weight = admission.CallWeight + repeated/admission.BytesPerWeight
+	for _, item := range req.Items {
+		weight += itemWeight + len(item.GetCheck().GetAlso())
+	}
+	return weight, proto.Size(req) + repeated
+}
 
 // An itemBatch is one request of a Decide stream while the node serves it.
 type itemBatch struct {
@@ -67,7 +84,7 @@ func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, s
 	}
 	gated := s.gate.NewCall(ctx, callerIn(ctx).gateName(), admission.Normal)
 	defer gated.Finish()
-	if err := gated.AdmitWeight(admission.CallWeight+itemWeight*len(req.Items), proto.Size(req)); err != nil {
+	if err := gated.AdmitWeight(weighBatch(req)); err != nil {
 		send(b.refusal(err))
 		return
 	}

@@ -26,8 +26,11 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
+	"github.com/tkcoord/tkcoord/server/admission"
 )
 
 const decidePolicies = `version: 2
@@ -130,6 +133,30 @@ func TestDecide(t *testing.T) {
 		testSequenceScope(t, c.leader().as(certs.of("ann", access.Edge)), c.follower().as(certs.of("ann", access.Edge)),
 			c.follower().as(certs.of("eve", access.Edge)))
 	})
+}
+
+// The gate sees the work that a batch causes, even if its request is much smaller than its commands.
+func TestWeighBatch(t *testing.T) {
+	req := new(batchSender).request(1 << 62)
+	for range fsm.MaxBatchItems {
+		req.Items = append(req.Items, checkItem("mine", "k", 1))
+	}
+	plain, _ := weighBatch(req)
+	req.Items[0] = checkItem("mine", "k", 1, &throttlekitv1.Part{}, &throttlekitv1.Part{})
+	if weight, _ := weighBatch(req); weight != plain+2 {
+		t.Errorf("with two more keys, the weight is %d, want %d", weight, plain+2)
+	}
+	for i := range uint64(fsm.MaxUnacknowledged) {
+		req.Header.Unacknowledged = append(req.Header.Unacknowledged, (i+1)<<50)
+	}
+	cmd, err := wire.SequencedCommand(req.Header, 0, &fsm.Check{Policy: "mine", Keys: []string{"k"}, Cost: 1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := len(fsm.Encode(cmd)) * len(req.Items) * 9 / 10
+	if weight, size := weighBatch(req); size < want || weight < want/admission.BytesPerWeight {
+		t.Errorf("commands of more than %d bytes have the weight %d and the size %d", want, weight, size)
+	}
 }
 
 // An error affects only its own item.
