@@ -13,8 +13,12 @@ import (
 const (
 	// lockTTL is shorter than the SDK's default, so that a short flood can outlast it.
 	lockTTL = 6 * time.Second
-	// bystanderRate is how many requests each bystander makes per second.
-	bystanderRate = 10
+	// leaseRate is how many requests per second the holder of the lease makes.
+	leaseRate = 20
+	// lightRate is how many strict checks per second the light caller sends in each of its two ways.
+	// It is low because each of them may need a log entry of its own, which costs a throttled leader
+	// as much as dozens of checks in a batch.
+	lightRate = 3
 )
 
 // bystanders are the callers that a flood must not harm. Their certificates and policies differ
@@ -77,13 +81,13 @@ func startBystanders(ctx context.Context, c *cluster, key string) (_ *bystanders
 
 // work sends the bystanders' requests for the duration d.
 func (b *bystanders) work(ctx context.Context, d time.Duration) (t bystanderTallies) {
-	send := func(check checkFunc, policy string) *tally {
-		return openLoop(ctx, bystanderRate, d, func(ctx context.Context, n int) outcome { return check(ctx, n, policy, b.key) })
+	send := func(check checkFunc, policy string, rate float64) *tally {
+		return openLoop(ctx, rate, d, func(ctx context.Context, n int) outcome { return check(ctx, n, policy, b.key) })
 	}
 	var wg sync.WaitGroup
-	wg.Go(func() { t.leased = send(b.leased.check, leasePolicy) })
-	wg.Go(func() { t.sdk = send(b.sdk.check, lightPolicy) })
-	wg.Go(func() { t.unary = send(b.unary.check, lightPolicy) })
+	wg.Go(func() { t.leased = send(b.leased.check, leasePolicy, leaseRate) })
+	wg.Go(func() { t.sdk = send(b.sdk.check, lightPolicy, lightRate) })
+	wg.Go(func() { t.unary = send(b.unary.check, lightPolicy, lightRate) })
 	wg.Wait()
 	return t
 }

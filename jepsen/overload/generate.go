@@ -42,13 +42,17 @@ type tally struct {
 	// steady counts the decisions that arrived after the first quarter of the load and before its
 	// end. It omits the backlog, which would make a short overload look as if it had been carried.
 	steady int
+	// slowest is the longest time that a decided call took.
+	slowest time.Duration
+	// firstMiss and lastMiss are when the first and the last call that was not decided were due.
+	firstMiss, lastMiss time.Duration
 }
 
 // maxLateness is how long after its due time a call still counts as offered.
 const maxLateness = time.Second
 
 func newTally(d time.Duration) *tally {
-	return &tally{begin: time.Now(), duration: d, outcomes: map[outcome]int{}}
+	return &tally{begin: time.Now(), duration: d, outcomes: map[outcome]int{}, firstMiss: d}
 }
 
 // run makes and counts a call that was due at the given time since the start of the load.
@@ -66,7 +70,12 @@ func (t *tally) run(ctx context.Context, call callFunc, n int, due time.Duration
 	if lateness <= maxLateness {
 		t.punctual++
 	}
-	if (o == allowed || o == denied) && ended >= t.duration/4 && ended < t.duration {
+	if o != allowed && o != denied {
+		t.firstMiss, t.lastMiss = min(t.firstMiss, due), max(t.lastMiss, due)
+		return
+	}
+	t.slowest = max(t.slowest, ended-due)
+	if ended >= t.duration/4 && ended < t.duration {
 		t.steady++
 	}
 }
@@ -121,4 +130,13 @@ func (t *tally) String() string {
 		parts = append(parts, fmt.Sprintf("%d %s", t.outcomes[o], o))
 	}
 	return strings.Join(parts, ", ")
+}
+
+// details is like String, and adds the slowest decision and when calls were not decided.
+func (t *tally) details() string {
+	text := fmt.Sprintf("%v; the slowest decision took %.2fs", t, t.slowest.Seconds())
+	if t.decidedPart() < 1 {
+		text += fmt.Sprintf("; misses from %.1fs to %.1fs", t.firstMiss.Seconds(), t.lastMiss.Seconds())
+	}
+	return text
 }

@@ -84,8 +84,9 @@ func (r *result) print(w io.Writer) {
 	} else {
 		line("decisions", "%.0f keys/s", r.load.decisionRate()*batchKeys)
 	}
-	line("busy lease", "%v", r.bystanders.leased)
-	line("light caller", "unary: %v; SDK: %v", r.bystanders.unary, r.bystanders.sdk)
+	line("busy lease", "%s", r.bystanders.leased.details())
+	line("light, unary", "%s", r.bystanders.unary.details())
+	line("light, SDK", "%s", r.bystanders.sdk.details())
 	line("policy apply", "took %.1fs", r.applyTime.Seconds())
 	line("peak memory", "%d MiB", r.peakMemory>>20)
 	if r.recovered {
