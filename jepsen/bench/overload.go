@@ -9,7 +9,7 @@ import (
 )
 
 // overload measures how many checks three throttled nodes decide when they are offered three times
-// their capacity. It uses the fault suite's overload test, whose verdict appears in the progress output.
+// their capacity. It uses the fault suite's overload test, without the other callers.
 func (c *Config) overload(ctx context.Context, r *Report) error {
 	const flood = "3x"
 	o := overload.DefaultOptions()

@@ -33,18 +33,10 @@ type bystanders struct {
 	unary  client
 }
 
-// bystanderTallies are the outcomes of the bystanders' requests during a flood.
-type bystanderTallies struct{ leased, sdk, unary *tally }
-
-// startBystanders acquires a lock, a slot from a share, and a lease, all for the given key. If it
-// succeeds, the caller must call close.
-func startBystanders(ctx context.Context, c *cluster, key string) (_ *bystanders, err error) {
+// startBystanders acquires a lock, a slot from a share, and a lease, all for the given key. They last
+// until the process exits. ctx bounds only the start.
+func startBystanders(ctx context.Context, c *dialer, key string) (_ *bystanders, err error) {
 	b := &bystanders{key: key}
-	defer func() {
-		if err != nil {
-			b.close()
-		}
-	}()
 	for _, caller := range []string{holderName, holderName, holderName, lightName} {
 		e, err := c.openEdge(ctx, caller)
 		if err != nil {
@@ -79,23 +71,38 @@ func startBystanders(ctx context.Context, c *cluster, key string) (_ *bystanders
 	return b, nil
 }
 
+// A bystanderReport is what the bystanders have observed during a flood.
+type bystanderReport struct {
+	Leased, SDK, Unary service
+	// LockLoss and ShareLoss say why the lock and the share were lost. They are empty if there was no loss.
+	LockLoss, ShareLoss string
+}
+
+// A service summarizes the requests of one bystander.
+type service struct {
+	// AllowedPart is the part of the requests that were allowed, from 0 to 1. No limit is reached.
+	AllowedPart float64
+	Details     string
+}
+
 // work sends the bystanders' requests for the duration d.
-func (b *bystanders) work(ctx context.Context, d time.Duration) (t bystanderTallies) {
-	send := func(check checkFunc, policy string, rate float64) *tally {
-		return openLoop(ctx, rate, d, func(ctx context.Context, n int) outcome { return check(ctx, n, policy, b.key) })
+func (b *bystanders) work(ctx context.Context, d time.Duration) (r bystanderReport) {
+	send := func(check checkFunc, policy string, rate float64) service {
+		t := openLoop(ctx, rate, d, func(ctx context.Context, n int) outcome { return check(ctx, n, policy, b.key) })
+		return service{AllowedPart: float64(t.outcomes[allowed]) / float64(max(1, t.calls)), Details: t.details()}
 	}
 	var wg sync.WaitGroup
-	wg.Go(func() { t.leased = send(b.leased.check, leasePolicy, leaseRate) })
-	wg.Go(func() { t.sdk = send(b.sdk.check, lightPolicy, lightRate) })
-	wg.Go(func() { t.unary = send(b.unary.check, lightPolicy, lightRate) })
+	wg.Go(func() { r.Leased = send(b.leased.check, leasePolicy, leaseRate) })
+	wg.Go(func() { r.SDK = send(b.sdk.check, lightPolicy, lightRate) })
+	wg.Go(func() { r.Unary = send(b.unary.check, lightPolicy, lightRate) })
 	wg.Wait()
-	return t
+	return r
 }
 
-// losses returns why the lock and the share were lost. An error is nil if there was no loss.
-func (b *bystanders) losses() (lock, share error) {
-	return context.Cause(b.lock.Context()), context.Cause(b.share.Context())
+// lossOf returns why the context of a lock or a slot has ended, or "" if it has not.
+func lossOf(ctx context.Context) string {
+	if err := context.Cause(ctx); err != nil {
+		return err.Error()
+	}
+	return ""
 }
-
-// close ends the edges. They return nothing, because the next flood's bystanders use another key.
-func (b *bystanders) close() { b.edges.abandon() }

@@ -4,21 +4,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/host/local"
-	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
 )
 
 // The policies of a run. Only scarcePolicy has a limit that is reached, so the nodes cannot answer
@@ -68,9 +65,8 @@ const (
 // host.Cluster, which would relay the nodes' Raft traffic through the process that sends the flood.
 type cluster struct {
 	*local.Cluster
+	dialer
 	dir      string
-	certs    map[string]pki.Files // by the caller's name
-	conns    []*grpc.ClientConn
 	admin    []tkcoordv1.AdminClient
 	revision int // of the policy file
 
@@ -83,7 +79,7 @@ type cluster struct {
 func startCluster(ctx context.Context, o Options) (_ *cluster, err error) {
 	ctx, cancel := context.WithTimeout(ctx, setupTimeout)
 	defer cancel()
-	c := &cluster{dir: o.Dir, certs: map[string]pki.Files{}, unthrottle: func() {}}
+	c := &cluster{dir: o.Dir, dialer: dialer{Certs: map[string]pki.Files{}}, unthrottle: func() {}}
 	nodeFlags, err := c.issueCertificates()
 	if err != nil {
 		return nil, err
@@ -94,7 +90,7 @@ func startCluster(ctx context.Context, o Options) (_ *cluster, err error) {
 	c.Cluster, err = local.Start(ctx, local.Config{
 		Binary: o.Binary, Dir: o.Dir, Name: clusterName, Nodes: nodeCount, Policies: c.policyPath(),
 		NodeSettings: func(name string) (flags, env []string) { return nodeFlags[name], nil },
-		ClientFlags:  tlsFlags(c.certs[operatorName]),
+		ClientFlags:  tlsFlags(c.Certs[operatorName]),
 	})
 	if err != nil {
 		return nil, err
@@ -104,6 +100,7 @@ func startCluster(ctx context.Context, o Options) (_ *cluster, err error) {
 			err = errors.Join(err, c.close())
 		}
 	}()
+	c.Endpoints = c.Addresses()
 	for _, n := range c.Nodes {
 		conn, err := c.dial(operatorName, n.GRPC)
 		if err != nil {
@@ -138,7 +135,7 @@ func (c *cluster) issueCertificates() (nodeFlags map[string][]string, err error)
 		{Name: lightName, Role: access.Edge},
 	} {
 		r.Dir, r.Cluster, r.Validity = dir, clusterName, validity
-		c.certs[r.Name], err = ca.IssueClient(r)
+		c.Certs[r.Name], err = ca.IssueClient(r)
 		if err != nil {
 			return nil, err
 		}
@@ -178,56 +175,11 @@ func (c *cluster) throttleMethod() string {
 // close closes all connections, kills the nodes and removes their control groups.
 func (c *cluster) close() error {
 	c.unthrottle()
-	errs := []error{c.throttlers.Wait()}
-	for _, conn := range c.conns {
-		errs = append(errs, conn.Close())
-	}
-	errs = append(errs, c.Close())
+	errs := []error{c.throttlers.Wait(), c.closeConns(), c.Close()}
 	if c.quota != nil {
 		errs = append(errs, c.quota.Close())
 	}
 	return errors.Join(errs...)
-}
-
-// dial returns a connection with the named caller's certificate, which lasts until close.
-func (c *cluster) dial(caller, address string) (*grpc.ClientConn, error) {
-	tls, err := c.certs[caller].Open(nil)
-	if err != nil {
-		return nil, err
-	}
-	conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithTransportCredentials(tls.Credentials()))
-	if err != nil {
-		return nil, err
-	}
-	c.conns = append(c.conns, conn)
-	return conn, nil
-}
-
-// connect opens n connections for the named caller, spread over the nodes, and waits until each
-// has carried a call.
-func (c *cluster) connect(ctx context.Context, caller string, n int) (client, error) {
-	ctx, cancel := context.WithTimeout(ctx, setupTimeout)
-	defer cancel()
-	var all client
-	for i := range n {
-		conn, err := c.dial(caller, c.Nodes[i%nodeCount].GRPC)
-		if err != nil {
-			return nil, err
-		}
-		all = append(all, throttlekitv1.NewRateLimiterClient(conn))
-		if _, err := all[i].Check(ctx, &throttlekitv1.CheckRequest{Policy: floodPolicy}, grpc.WaitForReady(true)); err != nil {
-			return nil, fmt.Errorf("connect as %s: %w", caller, err)
-		}
-	}
-	return all, nil
-}
-
-// openEdge opens an edge with the SDK's default settings and the named caller's certificate.
-func (c *cluster) openEdge(ctx context.Context, caller string) (*edge.Edge, error) {
-	cfg, files := edge.DefaultConfig(), c.certs[caller]
-	cfg.Addresses, cfg.Logger = c.Addresses(), slog.New(slog.DiscardHandler)
-	cfg.TLSFiles = edge.TLSFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}
-	return edge.Open(ctx, cfg)
 }
 
 // term returns the highest Raft term of any node. An election increases it.

@@ -7,9 +7,9 @@
 // Read the files in this order:
 //
 //  1. overload.go has the phases of a run.
-//  2. cluster.go starts and throttles the nodes, and connects callers to them.
+//  2. cluster.go starts and throttles the nodes, and dialer.go connects callers to them.
 //  3. flood.go has the kinds of calls, and generate.go sends them and counts their outcomes.
-//  4. bystanders.go has the other callers.
+//  4. bystanders.go has the other callers, and bystanders_process.go runs them in their own process.
 //  5. result.go judges and prints what a phase has observed.
 //
 // This package is not a stable API.

@@ -24,11 +24,14 @@ type Options struct {
 	Duration time.Duration
 	// Only lists the floods to run, by the names that Floods returns. An empty list means all.
 	Only []string
+	// Bystanders is the command line of a program that calls RunBystanders. If it is empty, the floods
+	// run without other callers, and only what the flooder and the operator see is judged.
+	Bystanders []string
 	// Out receives the report.
 	Out io.Writer
 }
 
-// Validate returns an error for each field that is out of range. It ignores Binary, Dir and Out.
+// Validate returns an error for each field that is out of range. It does not check paths.
 func (o Options) Validate() error {
 	var errs []error
 	if !(o.Share > 0 && o.Share <= 1) {
@@ -148,15 +151,16 @@ func (r *run) runFlood(ctx context.Context, f flood) (*result, error) {
 	if err != nil {
 		return nil, err
 	}
-	others, err := startBystanders(ctx, r.cluster, f.name)
-	if err != nil {
-		return nil, err
+	finishBystanders := func() (*bystanderReport, error) { return nil, nil }
+	if len(r.Bystanders) > 0 {
+		finishBystanders, err = spawnBystanders(ctx, r.Bystanders, bystanderSpec{&r.cluster.dialer, f.name, r.Duration})
+		if err != nil {
+			return nil, err
+		}
 	}
-	defer others.close()
 
 	var wg sync.WaitGroup
 	wg.Go(func() { res.load = f.send(ctx, r, check) })
-	wg.Go(func() { res.bystanders = others.work(ctx, r.Duration) })
 	wg.Go(func() {
 		scarce := func(ctx context.Context, n int) outcome { return check(ctx, n, scarcePolicy, f.name) }
 		res.scarceAllowed = openLoop(ctx, scarceRate, r.Duration, scarce).outcomes[allowed]
@@ -170,7 +174,10 @@ func (r *run) runFlood(ctx context.Context, f flood) (*result, error) {
 	wg.Wait()
 
 	res.recovery, res.recovered = r.awaitNormalService(ctx)
-	res.lockErr, res.shareErr = others.losses()
+	res.bystanders, err = finishBystanders()
+	if err != nil {
+		return nil, err
+	}
 	// The rest of the limit is used up now. That exceeds it if the cluster has forgotten an admission.
 	for n := 0; n <= scarceLimit && checkOnce(ctx, r.flooder.check, n, scarcePolicy, f.name) == allowed; n++ {
 		res.scarceAllowed++

@@ -63,27 +63,28 @@ func tallyOf(outcomes map[outcome]int) *tally {
 
 func TestViolations(t *testing.T) {
 	healthy := func() *result {
-		served := tallyOf(map[outcome]int{allowed: 10})
+		served := service{AllowedPart: 1}
 		return &result{
 			flood: flood{times: 3}, capacity: 100, load: tallyOf(map[outcome]int{allowed: 80, shed: 220}),
-			bystanders: bystanderTallies{served, served, served}, scarceAllowed: scarceLimit, peakMemory: maxMemory, recovered: true,
+			bystanders:    &bystanderReport{Leased: served, SDK: served, Unary: served},
+			scarceAllowed: scarceLimit, peakMemory: maxMemory, recovered: true,
 		}
 	}
 	if got := healthy().violations(); len(got) > 0 {
 		t.Fatalf("a healthy result has the violations %q", got)
 	}
-	starved, failure := tallyOf(map[outcome]int{allowed: 7, shed: 3}), errors.New("failure")
+	starved := service{AllowedPart: 0.7}
 	for want, spoil := range map[string]func(*result){
 		"offered only":         func(r *result) { r.load.punctual = 200 },
 		"shed no call":         func(r *result) { r.load = tallyOf(map[outcome]int{allowed: 80, timedOut: 220}) },
 		"without a retry hint": func(r *result) { r.load.outcomes[shedWithoutHint] = 1 },
 		"under a limit":        func(r *result) { r.scarceAllowed++ },
-		"its lock":             func(r *result) { r.lockErr = failure },
-		"its share":            func(r *result) { r.shareErr = failure },
-		"its lease":            func(r *result) { r.bystanders.leased = tallyOf(map[outcome]int{allowed: 99, undecided: 1}) },
-		"unary checks":         func(r *result) { r.bystanders.unary = starved },
-		"SDK checks":           func(r *result) { r.bystanders.sdk = starved },
-		"apply a policy":       func(r *result) { r.applyErr = failure },
+		"its lock":             func(r *result) { r.bystanders.LockLoss = "expired" },
+		"its share":            func(r *result) { r.bystanders.ShareLoss = "expired" },
+		"its lease":            func(r *result) { r.bystanders.Leased.AllowedPart = 0.99 },
+		"unary checks":         func(r *result) { r.bystanders.Unary = starved },
+		"SDK checks":           func(r *result) { r.bystanders.SDK = starved },
+		"apply a policy":       func(r *result) { r.applyErr = errors.New("timeout") },
 		"election":             func(r *result) { r.termAfter++ },
 		"memory":               func(r *result) { r.peakMemory++ },
 		"not normal":           func(r *result) { r.recovered = false },

@@ -27,10 +27,9 @@ type result struct {
 	capacity float64 // strict checks per second
 	load     *tally
 
-	bystanders        bystanderTallies
-	lockErr, shareErr error
-	applyErr          error
-	applyTime         time.Duration
+	bystanders *bystanderReport // nil in a run without bystanders
+	applyErr   error
+	applyTime  time.Duration
 	// scarceAllowed counts the allowed checks of one key of scarcePolicy.
 	scarceAllowed int
 
@@ -59,12 +58,13 @@ func (r *result) violations() []string {
 	require(r.load.outcomes[shedWithoutHint] == 0, "calls were shed without a retry hint")
 	require(r.scarceAllowed <= scarceLimit, "%d checks were allowed under a limit of %d", r.scarceAllowed, scarceLimit)
 
-	b := r.bystanders
-	require(r.lockErr == nil, "another caller lost its lock: %v", r.lockErr)
-	require(r.shareErr == nil, "another caller lost its share: %v", r.shareErr)
-	require(b.leased.outcomes[allowed] == b.leased.calls, "another caller lost its lease: %v", b.leased)
-	require(b.unary.decidedPart() >= minLightPart, "too few unary checks of a light caller were decided: %v", b.unary)
-	require(b.sdk.decidedPart() >= minLightPart, "too few SDK checks of a light caller were decided: %v", b.sdk)
+	if b := r.bystanders; b != nil {
+		require(b.LockLoss == "", "another caller lost its lock: %s", b.LockLoss)
+		require(b.ShareLoss == "", "another caller lost its share: %s", b.ShareLoss)
+		require(b.Leased.AllowedPart == 1, "another caller lost its lease")
+		require(b.Unary.AllowedPart >= minLightPart, "too few unary checks of a light caller were decided")
+		require(b.SDK.AllowedPart >= minLightPart, "too few SDK checks of a light caller were decided")
+	}
 	require(r.applyErr == nil, "the operator could not apply a policy: %v", r.applyErr)
 
 	require(r.termAfter == r.termBefore, "there was an election: the term went from %d to %d", r.termBefore, r.termAfter)
@@ -84,9 +84,11 @@ func (r *result) print(w io.Writer) {
 	} else {
 		line("decisions", "%.0f keys/s", r.load.decisionRate()*batchKeys)
 	}
-	line("busy lease", "%s", r.bystanders.leased.details())
-	line("light, unary", "%s", r.bystanders.unary.details())
-	line("light, SDK", "%s", r.bystanders.sdk.details())
+	if b := r.bystanders; b != nil {
+		line("busy lease", "%s", b.Leased.Details)
+		line("light, unary", "%s", b.Unary.Details)
+		line("light, SDK", "%s", b.SDK.Details)
+	}
 	line("policy apply", "took %.1fs", r.applyTime.Seconds())
 	line("peak memory", "%d MiB", r.peakMemory>>20)
 	if r.recovered {
@@ -97,6 +99,6 @@ func (r *result) print(w io.Writer) {
 		line("FAILED", "%s", v)
 	}
 	if len(violations) == 0 {
-		line("ok", "the lock, the share, the lease, the leader and the limit were kept")
+		line("ok", "all requirements were met")
 	}
 }

@@ -51,10 +51,24 @@ root, and otherwise with SIGSTOP and SIGCONT.`,
 	f.StringSliceVar(&o.Only, "only", nil, "`floods` to run: "+strings.Join(overload.Floods(), ", ")+" (default: all)")
 	f.BoolVar(&o.Signals, "signals", false, "throttle the nodes with signals even if control groups are available")
 	f.StringVar(&o.Binary, "tkcoord", "", "`path` of the tkcoord program to test; by default it is built from this repository")
+	c.AddCommand(&cobra.Command{
+		Use:    "bystanders",
+		Short:  "Be the other callers during one flood",
+		Hidden: true,
+		Args:   cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return overload.RunBystanders(cmd.Context(), cmd.InOrStdin(), cmd.OutOrStdout())
+		},
+	})
 	return c
 }
 
 func runOverload(cmd *cobra.Command, o overload.Options) error {
+	self, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	o.Bystanders = []string{self, "overload", "bystanders"}
 	if o.Binary == "" {
 		o.Binary = filepath.Join(o.Dir, "tkcoord")
 		if err := host.Build(cmd.Context(), host.BuildOptions{Package: host.Program, NoFaults: true, Out: o.Binary}); err != nil {
