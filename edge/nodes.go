@@ -29,7 +29,7 @@ import (
 const (
 	// Once maxConns connections are open, connect closes those to former leaders before it opens
 	// another one.
-	maxConns = 16
+	maxConns = 32
 	// leaderAvoidTime is how long the edge ignores hints that name a leader that it failed to
 	// reach.
 	leaderAvoidTime = 10 * time.Second
@@ -38,7 +38,7 @@ const (
 	timeoutSkipTime = time.Second
 )
 
-// A nodePool holds one connection per node address, and chooses the node for each RPC. It chooses
+// A nodePool holds the connections to the nodes, and chooses the node for each RPC. It chooses
 // the leader if the leader is known. Otherwise it uses one configured address until that fails, and
 // then moves to the next.
 type nodePool struct {
@@ -63,8 +63,16 @@ type nodePool struct {
 	avoidUntil time.Time
 	// skipUntil has, for each of addresses, the time until which the other addresses are preferred.
 	skipUntil []time.Time
-	conns     map[string]*grpc.ClientConn
+	conns     map[connKey]*grpc.ClientConn
 	closed    bool
+}
+
+// A connKey identifies a connection of a nodePool.
+type connKey struct {
+	address string
+	// forDecide is true for the connection that carries only the Decide stream. An overloaded node
+	// reads that connection slowly or closes it, which must not delay the edge's renewals.
+	forDecide bool
 }
 
 func newNodePool(cfg Config) (*nodePool, error) {
@@ -107,7 +115,7 @@ func newNodePool(cfg Config) (*nodePool, error) {
 	return &nodePool{
 		options: append(options, cfg.DialOptions...), log: cfg.Logger, files: files,
 		addresses: slices.Clone(cfg.Addresses), next: rand.N(len(cfg.Addresses)),
-		skipUntil: make([]time.Time, len(cfg.Addresses)), conns: make(map[string]*grpc.ClientConn),
+		skipUntil: make([]time.Time, len(cfg.Addresses)), conns: make(map[connKey]*grpc.ClientConn),
 	}, nil
 }
 
@@ -173,7 +181,7 @@ const maxDecideResponseBytes = 16 << 20
 // openDecide opens a Decide stream to the node at address. The stream ends with ctx.
 func (n *nodePool) openDecide(ctx context.Context, address string) (decideClient, error) {
 	n.mu.Lock()
-	conn, err := n.connect(address)
+	conn, err := n.connect(connKey{address: address, forDecide: true})
 	n.mu.Unlock()
 	if err != nil {
 		return nil, err
@@ -222,7 +230,7 @@ func (n *nodePool) pick() (string, *grpc.ClientConn, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	address := n.addressLocked()
-	conn, err := n.connect(address)
+	conn, err := n.connect(connKey{address: address})
 	return address, conn, err
 }
 
@@ -248,36 +256,36 @@ func (n *nodePool) addressLocked() string {
 	return n.addresses[n.next%len(n.addresses)]
 }
 
-// connect returns the connection to address, and creates it if necessary. n.mu must be held.
-func (n *nodePool) connect(address string) (*grpc.ClientConn, error) {
+// connect returns the connection for key, and creates it if necessary. n.mu must be held.
+func (n *nodePool) connect(key connKey) (*grpc.ClientConn, error) {
 	if n.closed {
 		return nil, ErrClosed
 	}
-	if c, ok := n.conns[address]; ok {
+	if c, ok := n.conns[key]; ok {
 		return c, nil
 	}
 	if len(n.conns) >= maxConns {
 		n.closeStaleConns()
 	}
-	target := address
-	if !strings.Contains(address, "://") {
-		target = "passthrough:///" + address
+	target := key.address
+	if !strings.Contains(target, "://") {
+		target = "passthrough:///" + target
 	}
 	c, err := grpc.NewClient(target, n.options...)
 	if err != nil {
-		return nil, fmt.Errorf("connect to %s: %w", address, err)
+		return nil, fmt.Errorf("connect to %s: %w", key.address, err)
 	}
-	n.conns[address] = c
+	n.conns[key] = c
 	return c, nil
 }
 
 // closeStaleConns closes the connections to former leaders that are not among the configured
 // addresses. A Watch stream on such a connection is reopened at another node.
 func (n *nodePool) closeStaleConns() {
-	for a, c := range n.conns {
-		if a != n.leader && !slices.Contains(n.addresses, a) {
+	for key, c := range n.conns {
+		if key.address != n.leader && !slices.Contains(n.addresses, key.address) {
 			_ = c.Close() // Close fails only if the connection is already closed.
-			delete(n.conns, a)
+			delete(n.conns, key)
 		}
 	}
 }
@@ -325,9 +333,9 @@ func (n *nodePool) close() error {
 	defer n.mu.Unlock()
 	n.closed = true
 	var errs []error
-	for a, c := range n.conns {
+	for key, c := range n.conns {
 		errs = append(errs, c.Close())
-		delete(n.conns, a)
+		delete(n.conns, key)
 	}
 	return errors.Join(errs...)
 }

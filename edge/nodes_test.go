@@ -347,6 +347,27 @@ func TestOpenWhileUnreachable(t *testing.T) {
 	})
 }
 
+// The Decide stream does not share its connection with the RPCs that renew leases and locks.
+func TestDecideHasItsOwnConnection(t *testing.T) {
+	cfg := quietConfig()
+	cfg.Addresses = []string{"a:1"}
+	n, err := newNodePool(cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = n.close() }()
+	address, _, err := n.pick()
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, _ = n.openDecide(ctx, address) // The call fails, after it has created its connection.
+	if len(n.conns) != 2 {
+		t.Errorf("the pool has %d connections, want 2", len(n.conns))
+	}
+}
+
 // TestNodesAreBounded checks that connections to former leaders are closed.
 func TestNodesAreBounded(t *testing.T) {
 	cfg := quietConfig()

@@ -38,7 +38,7 @@ type Limits struct {
 
 // DefaultLimits returns the limits of a node.
 func DefaultLimits() Limits {
-	return Limits{Connections: 25_000, Streams: 50_000, MonitorStreams: 256, Waiters: 50_000, RequestBytes: admission.DefaultMaxBytes}
+	return Limits{Connections: 50_000, Streams: 50_000, MonitorStreams: 256, Waiters: 50_000, RequestBytes: admission.DefaultMaxBytes}
 }
 
 // pools has one pool for each field of Limits.

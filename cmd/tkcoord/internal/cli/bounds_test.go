@@ -24,7 +24,7 @@ func TestBounds(t *testing.T) {
 	tkcoord(t, "init", at, "--max-sessions", "2").wants(t, exitUsage, `(?s).*--max-sessions: got 2, want 5 to .*`)
 	tkcoord(t, "init", at, "--max-sessions", "10").wants(t, exitDone, "")
 	expectRow("sessions cluster 0 10 --max-sessions -")
-	expectRow(`connections a \d+ 25000 --max-connections address 127.0.0.1 \(\d+\)`)
+	expectRow(`connections a \d+ 50000 --max-connections address 127.0.0.1 \(\d+\)`)
 
 	tkcoord(t, "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no bound is given.*`)
 	tkcoord(t, "bounds", "set", "--max-tickets", "77", "--addr", at).wants(t, exitDone, "")
