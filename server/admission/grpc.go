@@ -109,6 +109,14 @@ func Leave(ctx context.Context) {
 	}
 }
 
+// CallerName returns the name of the caller of the Call from which ctx derives, or "" if there is none.
+func CallerName(ctx context.Context) string {
+	if c, ok := ctx.Value(callKey{}).(*Call); ok {
+		return c.req.Caller
+	}
+	return ""
+}
+
 // IsExcess reports whether ctx derives from an admitted Call whose caller is being shed. Other nodes
 // are likely to delay such a call, so it should not share a batch with the calls of other callers.
 func IsExcess(ctx context.Context) bool {

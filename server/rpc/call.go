@@ -42,6 +42,8 @@ type call struct {
 	// trace is the encoded span of the node that forwarded the call, or nil if the call is not
 	// traced.
 	trace []byte
+	// gateName is set only for a call that this node makes on its own behalf; see Call.gate_name.
+	gateName string
 	// wire caches the result of toWire for retries. It is never modified once it is set.
 	wire *tkcoordv1.Call
 
@@ -134,6 +136,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	c.wire = &tkcoordv1.Call{
 		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
 		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position,
+		GateName: c.gateName,
 	}
 	return c.wire, nil
 }

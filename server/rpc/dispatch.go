@@ -178,6 +178,9 @@ func (d *dispatcher) forwardToLeader(ctx context.Context, address string, c *cal
 
 // sendToLeader queues c in the relay to the leader at address. trace is the call's encoded span, or nil.
 func (d *dispatcher) sendToLeader(ctx context.Context, address string, c *call, trace []byte) (*pendingCall, error) {
+	if callerIn(ctx) == nil {
+		c.gateName = validUTF8(admission.CallerName(ctx))
+	}
 	w, err := c.toWire(trace)
 	if err != nil {
 		return nil, err

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 
@@ -49,7 +50,7 @@ func groupByCaller(req *tkcoordv1.RunRequest, all []call) (groups []*relayedGrou
 		if all[i].err != nil {
 			continue
 		}
-		name := callers[callerIndex].gateName()
+		name := cmp.Or(w.GetGateName(), callers[callerIndex].gateName())
 		g := byName[name]
 		if g == nil {
 			g = &relayedGroup{request: admission.Request{Caller: name, Priority: priority, Weight: admission.CallWeight, Relayed: true}}
