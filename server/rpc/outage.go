@@ -91,12 +91,12 @@ func (d *dispatcher) knowsLeader() bool {
 }
 
 // callerStatus is like publicStatus, but takes into account the deadline of the request, which
-// arrived at begin. Clients apply their own fail mode on UNAVAILABLE, so a request that merely used
-// up its short deadline while there is a leader gets DEADLINE_EXCEEDED instead, with the same
-// details.
+// arrived at begin. Clients apply their own fail mode on UNAVAILABLE, so a request that times out
+// while there is a leader gets DEADLINE_EXCEEDED instead, with the same details, if its deadline was
+// short or the node is overloaded. A caller can bring about both.
 func (d *dispatcher) callerStatus(ctx context.Context, begin time.Time, err error) error {
 	public := publicStatus(err, d.log)
-	if !errors.Is(err, context.DeadlineExceeded) || !hasShortDeadline(ctx, begin) || !d.knowsLeader() {
+	if !errors.Is(err, context.DeadlineExceeded) || !d.knowsLeader() || !hasShortDeadline(ctx, begin) && !d.gate.Overloaded() {
 		return public
 	}
 	timedOut := status.Convert(public).Proto()
