@@ -9,6 +9,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
@@ -26,13 +27,14 @@ var limitsOfTen = map[string]string{
 }
 
 // denialPolicies returns a file with the policy "cached", the same policy without the cache as
-// "uncached", and a generous policy "wide".
+// "uncached", a generous policy "wide", and the Envoy domain "shop".
 func denialPolicies(spec string) string {
 	return fmt.Sprintf(`version: 2
 limiters:
   cached: {%s}
   uncached: {%[1]s, cacheDenials: false}
   wide: {strategy: gcra, limit: 1000000, period: 1s}
+  shop/: {descriptors: {cached: {policy: cached}, uncached: {policy: uncached}}}
 `, spec)
 }
 
@@ -187,6 +189,41 @@ func TestRepeatedDenialsAtEdges(t *testing.T) {
 			t.Errorf("%d denials with cacheDenials: false wrote %d entries, want one each", repeats, n)
 		}
 	})
+}
+
+// Envoy's requests reach the log as stacks or, under a token budget, as costs to consume.
+func TestRepeatedDenialsForEnvoy(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"gcra", "tokenBudget"} {
+		t.Run(name, func(t *testing.T) { runDenialTest(t, limitsOfTen[name], nil, testRepeatedDenialsForEnvoy) })
+	}
+}
+
+func testRepeatedDenialsForEnvoy(t *denialTest) {
+	conn := t.cluster.EnvoyConn()
+	const requests = 20
+	send := func(policy string) (allowed int) {
+		entries := []*envoyv1.Entry{{Key: policy, Value: []byte("k")}}
+		req := &envoyv1.RateLimitRequest{Domain: "shop", Descriptors: []*envoyv1.Descriptor{{Entries: entries}}}
+		for range requests {
+			var res envoyv1.RateLimitResponse
+			if err := conn.Invoke(t.Context(), envoyv1.ShouldRateLimit, req, &res); err != nil {
+				t.Fatal(err)
+			}
+			if res.OverallCode == envoyv1.Code_CODE_OK {
+				allowed++
+			}
+		}
+		return allowed
+	}
+	for policy, want := range map[string]uint64{"cached": 0, "uncached": requests} {
+		if allowed := send(policy); allowed != 10 {
+			t.Fatalf("%s allowed %d requests, want 10", policy, allowed)
+		}
+		if n := t.entriesDuring(func() { send(policy) }); n != want {
+			t.Errorf("%d repeated denials under %s wrote %d entries, want %d", requests, policy, n, want)
+		}
+	}
 }
 
 func TestPolicyChangeDropsCachedDenials(t *testing.T) {
