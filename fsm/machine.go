@@ -174,7 +174,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	m.sweepEffort = 1
 	// Reuse the previous entry's inner reader, to avoid an allocation.
 	r.inner = m.commands.inner
-	m.outcome, m.commands = Outcome{Index: index}, r
+	m.outcome, m.commands = Outcome{Index: index, Routine: h.count > 0}, r
 	m.advanceClock(h.stamp)
 	m.expireRecords()
 	if results {
@@ -217,6 +217,9 @@ func (m *Machine) runNextCommand(res *Result) error {
 	case m.clusterID == "" && c.kind != KindBootstrap:
 		// A valid log begins with Bootstrap.
 		return ErrNotInitialized
+	}
+	if c.kind != KindSweep && c.kind != KindDigest {
+		m.outcome.Routine = false
 	}
 	err := c.run(m, &m.commands, res)
 	res.Reached = m.bounds.takeReached()

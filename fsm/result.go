@@ -133,6 +133,9 @@ type Outcome struct {
 	Stepped bool
 	// DigestDue is true after a Digest command.
 	DigestDue bool
+	// Routine is true if the entry has commands, and all of them are a Sweep or a Digest, which the
+	// leader proposes periodically even if the cluster is idle.
+	Routine bool
 	// AlarmsChanged is true after an alarm was raised, updated or cleared, and after a recovery.
 	AlarmsChanged bool
 	// Audited is true if the entry added an audit record.

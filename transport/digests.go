@@ -42,7 +42,7 @@ const (
 const maxSkippedDigests = 59
 
 // compareDigestsPeriodically calls CompareDigests every NodeConfig.DigestEvery until ctx ends. It
-// omits a comparison if all replicas agreed in the last one, and only periodic entries have followed.
+// omits a comparison if all replicas agreed in the last one, and only routine entries have followed.
 // A node that restarts requests a tick, and so causes a comparison too.
 func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
 	if n.cfg.DigestEvery <= 0 {
@@ -51,15 +51,14 @@ func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
 	}
 	t := time.NewTicker(n.cfg.DigestEvery)
 	defer t.Stop()
-	agreedAt, skipped := uint64(0), 0 // agreedAt is the logPosition of the last comparison that found no fault
+	agreedAt, skipped := uint64(0), 0 // agreedAt is the log index of the last comparison that found no fault
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-t.C:
 		}
-		position := n.logPosition()
-		if position == agreedAt && skipped < maxSkippedDigests {
+		if n.replica.lastChange.Load() < agreedAt && skipped < maxSkippedDigests {
 			skipped++
 			continue
 		}
@@ -69,7 +68,7 @@ func (n *Node) compareDigestsPeriodically(ctx context.Context) error {
 			n.log.Warn("digests not compared", "err", err)
 		}
 		if err == nil && r.Equal && !slices.ContainsFunc(r.Nodes, func(d NodeDigest) bool { return d.Digest == "" }) {
-			agreedAt = position + 1 // the comparison has added one entry
+			agreedAt = r.Index
 		}
 	}
 }

@@ -170,7 +170,6 @@ type Node struct {
 	configIndex        atomic.Uint64 // log index that must be committed before the node is ready; see isConfigCommitted
 	inboundClosed      chan struct{} // signaled when an inbound Raft connection has closed
 	elections          atomic.Uint64 // leader changes seen
-	periodicEntries    atomic.Uint64 // entries that this node proposed although nothing was due
 	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
 	lag                atomic.Int64  // ms of cluster clock lag behind the voters' median, as last measured as leader
 	closed             atomic.Bool

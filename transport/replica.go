@@ -47,6 +47,7 @@ type Replica struct {
 	stateSize atomic.Int64 // uncompressed size in bytes of the snapshot that was last written or restored
 	hurry     atomic.Bool  // views do not pause, because the log is waiting for a snapshot
 
+	lastChange        atomic.Uint64         // index of the last applied entry that was not fsm.Outcome.Routine
 	lastRestoredAudit atomic.Uint64         // number of the last audit record in the snapshot restored at startup
 	agent             atomic.Pointer[Agent] // nil unless the node has a parent
 
@@ -137,6 +138,9 @@ func (r *Replica) Apply(l *raft.Log) any {
 		return err
 	}
 	r.announce(out)
+	if !out.Routine {
+		r.lastChange.Store(l.Index)
+	}
 	if isOwn && r.timed {
 		t.ended = time.Now()
 		r.times[l.Index%keptTimes] = t

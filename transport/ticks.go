@@ -50,19 +50,15 @@ func (n *Node) tickWhenDue(ctx context.Context) error {
 		var expiry, sweep clock.Millis
 		n.replica.Query(func(m *fsm.Machine) { expiry, sweep = m.NextExpiry(), m.NextSweep() })
 		untilExpiry := n.untilClock(expiry)
-		untilSweep := max(n.untilClock(sweep), minSweepInterval-time.Since(sweptAt))
-		untilPeriodic := n.cfg.Tick - time.Since(sweptAt)
-		if !n.staysIdle(ctx, index, min(untilExpiry, untilSweep, untilPeriodic)) {
+		untilSweep := min(max(n.untilClock(sweep), minSweepInterval-time.Since(sweptAt)), n.cfg.Tick-time.Since(sweptAt))
+		if !n.staysIdle(ctx, index, min(untilExpiry, untilSweep)) {
 			continue
 		}
-		if untilExpiry < min(untilSweep, untilPeriodic) {
+		if untilExpiry < untilSweep {
 			n.proposer.tick()
 			continue
 		}
-		// A sweep that fails is repeated after the next interval.
-		if _, err := n.Propose(ctx, fsm.Sweep{}); err == nil && untilPeriodic < min(untilExpiry, untilSweep) {
-			n.periodicEntries.Add(1)
-		}
+		_, _ = n.Propose(ctx, fsm.Sweep{}) // A sweep that fails is repeated after the next interval.
 		sweptAt, sweptIndex = time.Now(), n.replica.applied.Load()
 	}
 	return nil
@@ -82,6 +78,3 @@ func (n *Node) staysIdle(ctx context.Context, index uint64, d time.Duration) boo
 	defer cancel()
 	return n.replica.applied.Wait(wait, index+1) != nil && ctx.Err() == nil
 }
-
-// logPosition returns a number that changes with every log entry other than the periodic ones.
-func (n *Node) logPosition() uint64 { return n.raft.LastIndex() - n.periodicEntries.Load() }

@@ -79,8 +79,12 @@ func TestIdleClusterIsQuiet(t *testing.T) {
 		index = c.Leader().status().LastIndex
 		mustCheck(t, c, "daily", "a")
 		time.Sleep(time.Minute)
-		if entries := c.Leader().status().LastIndex - index; entries != 4 {
-			t.Errorf("%d entries in a minute, want the check, two periodic ones, and a digest of the changed state", entries)
+		compared := false
+		for ; index <= c.Leader().status().LastIndex && !compared; index++ {
+			_, compared = c.Leader().server.Node().Replica().DigestAt(index)
+		}
+		if !compared {
+			t.Error("the replicas were not compared within a minute of a check")
 		}
 	})
 }
