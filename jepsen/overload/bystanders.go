@@ -2,7 +2,6 @@ package overload
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"time"
@@ -19,6 +18,9 @@ const (
 	// It is low because each of them may need a log entry of its own, which costs a throttled leader
 	// as much as dozens of checks in a batch.
 	lightRate = 3
+	// warmUp is how long the bystanders work before a flood, so that the leased key is a busy one and
+	// all connections are open.
+	warmUp = 2 * time.Second
 )
 
 // bystanders are the callers that a flood must not harm. Their certificates and policies differ
@@ -65,8 +67,8 @@ func startBystanders(ctx context.Context, c *dialer, key string) (_ *bystanders,
 	if err != nil {
 		return nil, fmt.Errorf("acquire a share: %w", err)
 	}
-	if checkOnce(ctx, b.leased.check, 0, leasePolicy, key) != allowed {
-		return nil, errors.New("the first request under the leased policy was not allowed")
+	if leased := b.work(ctx, warmUp).Leased; leased.AllowedPart < 1 {
+		return nil, fmt.Errorf("requests under the leased policy failed before the flood: %s", leased.Details)
 	}
 	return b, nil
 }

@@ -48,7 +48,7 @@ func (o Options) Validate() error {
 	return errors.Join(errs...)
 }
 
-// DefaultOptions returns the options of the gate's run. The caller must set Binary, Dir and Out.
+// DefaultOptions returns the default options. The caller must set Binary, Dir and Out.
 func DefaultOptions() Options { return Options{Share: 0.06, Duration: 9 * time.Second} }
 
 // A Summary is the outcome of a run.
