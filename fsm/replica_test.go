@@ -11,9 +11,9 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
-	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // drawLog generates a log of n entries with a few commands each, starting with a Bootstrap. It also

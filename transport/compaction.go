@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"strconv"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -98,6 +99,8 @@ func (c *compactor) run(ctx context.Context) error {
 	ticker := time.NewTicker(period)
 	defer ticker.Stop()
 	finished := make(chan error, 1)
+	var taking sync.WaitGroup
+	defer taking.Wait()
 	// Entries alone cause no snapshot before countAt, and nothing does before retryAt.
 	countAt, retryAt, retryDelay := c.nextCount(), time.Time{}, period
 	for {
@@ -107,14 +110,11 @@ func (c *compactor) run(ctx context.Context) error {
 			c.replica.hurry.Store(false)
 			if now := time.Now(); !now.Before(retryAt) && c.isSnapshotDue(!now.Before(countAt)) {
 				c.running.Store(true)
-				go func() { finished <- c.takeSnapshot(ctx) }() // ends with ctx
+				taking.Go(func() { finished <- c.takeSnapshot(ctx) }) // ends with ctx
 			}
 		}
 		select {
 		case <-ctx.Done():
-			if c.running.Load() {
-				<-finished
-			}
 			return nil
 		case <-ticker.C:
 		case <-c.wakeup:
