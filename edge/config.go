@@ -78,7 +78,8 @@ type Config struct {
 	DialOptions []grpc.DialOption
 
 	// Fail decides a request only if the edge has no credits for it and the cluster is unreachable.
-	// With FailOpen, the limit can be exceeded during the outage.
+	// A request that an overloaded cluster does not decide in time is treated in the same way; see
+	// ErrOverloaded. With FailOpen, the limit can be exceeded during the outage or the overload.
 	//
 	// The cluster counts as unreachable only after the edge's own timeouts, UnavailableAfter and
 	// AttemptTimeout, or if it is a region that is cut off from its parent. A request whose context

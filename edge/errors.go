@@ -14,8 +14,9 @@ var (
 	// ErrOtherCluster means that the response came from a different cluster than the one this edge
 	// belongs to. An error that wraps it also wraps ErrUnavailable. See Config.ClusterID.
 	ErrOtherCluster = errors.New("a different cluster responded")
-	// ErrOverloaded means that the cluster has shed the request, and the edge's retries, because it
-	// receives more than it can serve. An error that wraps it also wraps ErrUnavailable.
+	// ErrOverloaded means that the cluster has refused the request and all of the edge's retries,
+	// because it receives more calls than it can serve. An error that wraps it also wraps
+	// ErrUnavailable.
 	ErrOverloaded = errors.New("the cluster is overloaded")
 	// ErrClosed means that the edge has been closed.
 	ErrClosed = errors.New("the edge is closed")

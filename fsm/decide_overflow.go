@@ -9,10 +9,10 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A key overflows if it has no record and its policy has no room for one; see Machine.checkKeyCapacity. Every
-// engine decides such a key in the same steps. It first decides the request as if the key had a record
-// with the sketch's estimate. If that admits the request, Machine.overflow applies the policy's
-// onMaxKeys. A decision of this kind has Overflow set.
+// A key overflows if it has no record and its policy has no room for one; see
+// Machine.checkKeyCapacity. Every engine decides such a key in the same steps. It first decides the
+// request as if the key had a record with the sketch's estimate. If that admits the request,
+// Machine.overflow applies the policy's onMaxKeys. A decision of this kind has Overflow set.
 //
 // Whatever onMaxKeys says, a key without a record starts from its estimate, and so does the record
 // that the key gets once there is room. Otherwise the key could use its limit a second time.

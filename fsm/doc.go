@@ -61,7 +61,8 @@
 //     selects the engine. decide_overflow.go explains what happens to keys beyond maxKeys.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine last, because it builds on ledgers and concurrency shares.
-//  7. sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the whole state.
+//  7. sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the
+//     whole state.
 //
 // The files modelcheck_*.go serve only the model checker, and nextformat*.go only the upgrade tests.
 // The transcripts in testdata show commands with their results, and are a good way to see an engine

@@ -44,9 +44,9 @@ type compactor struct {
 type logLimits struct {
 	// threshold is the backlog at which a snapshot is due.
 	threshold int64
-	// backlog is the backlog at which new entries have to wait for a snapshot. Above three quarters of
-	// it, the leader proposes only renewals and its own and the operators' commands. Above half of
-	// it, the snapshot is written without pauses.
+	// backlog is the largest permitted backlog, at which new entries have to wait for a snapshot.
+	// Above three quarters of it, the leader proposes only renewals and its own and the operators'
+	// commands. Above half of it, the snapshot is written without pauses.
 	backlog int64
 	// trailing is how much of the log before the snapshot is kept, and catchUp is how much is kept at
 	// most while a follower needs it.
@@ -65,7 +65,7 @@ const minThreshold = 1 << 20
 // so the log alone never fills the disk, and a node frees its log before it raises an alarm.
 func newLogLimits(c *NodeConfig, stateSize, spare int64) logLimits {
 	threshold := max(c.SnapshotBytes, stateSize)
-	// Whole mebibytes, so that not every change of the free space causes a deletion.
+	// Round down to whole mebibytes, so that not every change of the free space causes a deletion.
 	quarter := max(0, spare/4) &^ (1<<20 - 1)
 	return logLimits{
 		threshold: min(threshold, max(quarter, minThreshold)),

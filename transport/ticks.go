@@ -39,7 +39,8 @@ func (n *Node) Tick() (lastIndex uint64) {
 
 // tickWhenDue proposes the ticks and sweeps that the state machine needs, until ctx ends.
 func (n *Node) tickWhenDue(ctx context.Context) error {
-	// The sweep last did the work of an fsm.Sweep at sweptAt, up to the entry sweptIndex.
+	// sweptAt and sweptIndex are the time and the log index at which an fsm.Sweep, or the
+	// fsm.EntriesPerSweep ordinary entries that do the same work, last completed.
 	sweptAt, sweptIndex := time.Now(), n.replica.applied.Load()
 	for sleep(ctx, min(minTickInterval, n.cfg.Tick)) {
 		index := n.replica.applied.Load()

@@ -9,7 +9,8 @@ import (
 // The bounds by which a flood is judged. They tell a working cluster from a collapsed one, and
 // leave room for a slow or busy machine.
 const (
-	// wholePart is the part of its calls that must be decided for a load to be carried whole.
+	// wholePart is the part of its calls that must be decided for a load to count as "carried
+	// whole", which means that the cluster keeps up with it.
 	wholePart = 0.99
 	// minLightPart is the part of a light caller's strict checks that must be decided.
 	minLightPart = 0.8

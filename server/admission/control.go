@@ -24,7 +24,7 @@ const (
 	// holdTime is how long a limit stays down after it was lowered. It is longer than the default
 	// period of a cgroup's CPU quota, because ticks are punctual until the period's quota is spent.
 	holdTime = 150 * time.Millisecond
-	// stallTime is how long the log may stand still before the queue clock stops.
+	// stallTime is how long the node may apply no log entry before control.queueClock stops.
 	stallTime = 200 * time.Millisecond
 	// maxPause is how far the queue clock advances during a single pause of the process.
 	maxPause = 100 * time.Millisecond

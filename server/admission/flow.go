@@ -8,11 +8,11 @@ import (
 
 // A flow is the state of one caller in one lane. The gate's mutex guards it.
 //
-// As in CoDel (Nichols and Jacobson, 2012), a queue that drains is tolerated, and a standing queue is
-// not. Shedding begins when the flow's queue has not been empty for as long as a call may wait and its oldest
-// call is overdue, or earlier if the queue is far too long. From then on the flow may queue only as
-// much as it is served within a short target
-// delay, and further calls are refused on arrival, which is the cheapest moment.
+// As in CoDel (Nichols and Jacobson, 2012), a queue that drains is tolerated, and a standing queue
+// is not. Shedding begins when the flow's queue has not been empty for as long as a call may wait
+// and its oldest call is overdue, or earlier if the queue is far too long. From then on the flow
+// may queue only as much as it is served within a short target delay, and further calls are refused
+// on arrival, which is the cheapest moment.
 type flow struct {
 	caller string
 	// tag, heap and index belong to the lane's fair queueing.

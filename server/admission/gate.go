@@ -149,7 +149,8 @@ func (g *Gate) Enqueue(ctx context.Context, req Request) (*Ticket, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
-	// Each priority is a member of the caller, so that a caller's checks leave memory for its renewals.
+	// Each priority has its own part of the caller's memory (see bound.Owner.Member), so that a
+	// caller's checks leave memory for its renewals.
 	t := &Ticket{gate: g, req: req, owner: bound.Named(req.Caller).Member(req.Priority.String()), patience: g.cfg.MaxDelay}
 	hasMemory := g.cfg.Bytes.Acquire(t.owner, req.memory()) == nil
 
@@ -250,10 +251,10 @@ func (t *Ticket) Done() {
 	}
 }
 
-// screen predicts the result of Enter for a call of which only the headers have arrived. If refuse is
-// true, the call counts as shed. conn is the call's connection, or nil. A socket that is never
-// empty is the only sign of overload if calls are decided
-// without waiting, for example from the node's own credits.
+// screen predicts the result of Enter for a call of which only the headers have arrived. If refuse
+// is true, the call counts as shed. conn is the call's connection, or nil. A socket that is never
+// empty is the only sign of overload if calls are decided without waiting, for example from the
+// node's own credits.
 func (g *Gate) screen(caller string, p Priority, conn *Conn) (refuse bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -10,7 +10,8 @@ import (
 // each flow has a tag that grows by the weight of each call that it was served, and the flow with
 // the lowest tag goes next. A flow that was idle starts from the tag that was served last.
 //
-// Invariant: if any call is waiting, then inProgress >= limit or the call waits for a pulse. The gate's mutex guards a lane.
+// Invariant: if any call is waiting, then inProgress >= limit or the call waits for a pulse (see
+// pace.go). The gate's mutex guards a lane.
 type lane struct {
 	// flows has an entry for each caller that has calls in the lane, or whose past still matters.
 	flows map[string]*flow
@@ -175,9 +176,9 @@ func (l *lane) shedOverdue(f *flow, now, maxDelay time.Duration) {
 	l.reposition(f)
 }
 
-// abandon removes a waiting call whose caller has left. now is the queue clock. Callers with short
-// timeouts keep their queue from standing in this way, so a call that is given up in a long queue
-// starts shedding too.
+// abandon removes a waiting call whose caller has left. now is the queue clock. The calls of a
+// caller with short timeouts leave the queue before they are overdue, so a call that is abandoned
+// in a long queue also starts shedding.
 func (l *lane) abandon(t *Ticket, now time.Duration) {
 	if f := t.flow; now-t.since >= max(t.patience/2, tickInterval) && f.waiting > minLimit {
 		f.shedFor = shedMemory

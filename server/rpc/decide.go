@@ -19,7 +19,7 @@ const (
 	// maxStreamItems bounds the items of one Decide stream that are in progress. At the bound, the node
 	// stops reading the stream. The SDK stays below it.
 	maxStreamItems = 32_768
-	// minBatchWeight is the least number of items that a batch counts as.
+	// minBatchWeight is the least number of items that a batch counts as against maxStreamItems.
 	minBatchWeight = 16
 )
 

@@ -42,12 +42,14 @@
 //  1. server.go has the configuration and registers the services.
 //  2. operation.go lists the methods that the leader executes, and call.go defines a call.
 //  3. check.go, dispatch.go and execute.go contain the path above, and decide.go and
-//     decide_batch.go the Decide stream.
+//     decide_batch.go the Decide stream. denialcache.go and denialcache_calls.go answer repeated
+//     denials.
 //  4. relay.go, relay_stream.go, relay_server.go and relay_group.go forward calls to the leader.
 //  5. errors.go maps errors to status codes. outage.go decides when the fail mode applies.
 //     admission.go gives each method its priority in the node's admission.Gate.
 //  6. register.go, identify.go, authorize.go and permission.go authenticate and authorize callers.
-//     pools.go divides the node's connections, streams and waiting calls among them.
+//     pools.go divides the node's connections, streams and waiting calls among them, and
+//     incomplete.go counts the bytes of requests that are still arriving.
 //  7. parent.go is a region's side of federation, and region.go is the parent's side.
 //
 // Most other files implement one service or a few related methods.

@@ -43,9 +43,8 @@ func (f boltFile) Set(key, value []byte) error {
 // would wait forever, and the node would appear to hang.
 const openTimeout = 2 * time.Second
 
-// openBolt opens the bbolt file. It fails with ErrDamaged if the file's
-// pages are inconsistent. bbolt panics in that case, and the file stays open and locked until the
-// process exits.
+// openBolt opens the bbolt file. It fails with ErrDamaged if the file's pages are inconsistent.
+// bbolt panics in that case, and the file stays open and locked until the process exits.
 //
 // The freelist is kept only in memory. Writing it with each commit would make appends an order of
 // magnitude slower once a compaction has freed half of the file. Rebuilding it at startup costs a
