@@ -71,7 +71,7 @@ func (g *gossipTransport) WriteTo(b []byte, to string) (time.Time, error) {
 	}
 	p := &memberlist.Packet{Buf: append([]byte(nil), b...), From: g.listen.Addr()}
 	other := n.hostAt(ip)
-	time.AfterFunc(n.delay(g.host.ip, ip), func() {
+	runAfter(n.delay(g.host.ip, ip), func() {
 		if other != nil && !g.host.Killed() {
 			other.receive(p)
 		}

@@ -146,7 +146,7 @@ func (p *pipe) write(b []byte) (int, error) {
 func (p *pipe) send(b []byte) {
 	at := time.Now().Add(p.net.delay(p.from, p.to))
 	if p.readClosed { // The sender gets a reset once the segment has reached the closed end.
-		time.AfterFunc(time.Until(at), p.resetIfReachable)
+		runAfter(time.Until(at), p.resetIfReachable)
 		return
 	}
 	if n := len(p.segments); n > 0 && at.Before(p.segments[n-1].at) {
@@ -154,7 +154,18 @@ func (p *pipe) send(b []byte) {
 	}
 	p.segments = append(p.segments, segment{append([]byte(nil), b...), at})
 	p.size += len(b)
-	time.AfterFunc(time.Until(at), p.wake)
+	runAfter(time.Until(at), p.wake)
+}
+
+// runAfter calls f in a new goroutine after d. It needs no timer if d is not positive. In a synctest
+// bubble, Go 1.26 runs such a timer on the calling thread with state of the race detector that the
+// whole bubble shares, so two of them at once can crash a test that runs with -race.
+func runAfter(d time.Duration, f func()) {
+	if d <= 0 {
+		go f()
+		return
+	}
+	time.AfterFunc(d, f)
 }
 
 // resetIfReachable resets the connection, unless the link is cut in either direction.
