@@ -10,8 +10,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 )
 
 // limitsOfTen has a policy of each kind that goes through the log. Each allows 10 units at once.
@@ -224,6 +227,24 @@ func testRepeatedDenialsForEnvoy(t *denialTest) {
 			t.Errorf("%d repeated denials under %s wrote %d entries, want %d", requests, policy, n, want)
 		}
 	}
+}
+
+// A request for the index of its log entry bypasses the caches of both a region and its parent.
+func TestIndexHeaderBypassesCachedDenials(t *testing.T) {
+	t.Parallel()
+	runDenialTest(t, limitsOfTen["gcra"], spendByCheck, func(t *denialTest) {
+		t.client = throttlekitv1.NewRateLimiterClient(t.cluster.NewRegion("eu").Conn())
+		t.spend("cached", 10)
+		t.spend("cached", 1)
+		ctx := metadata.AppendToOutgoingContext(t.Context(), reason.IndexHeader, "1")
+		var header metadata.MD
+		if _, err := t.client.Check(ctx, &throttlekitv1.CheckRequest{Policy: "cached", Key: "k"}, grpc.Header(&header)); err != nil {
+			t.Fatal(err)
+		}
+		if len(header.Get(reason.IndexHeader)) != 1 {
+			t.Errorf("the response has the headers %v, want the index of an entry", header)
+		}
+	})
 }
 
 func TestPolicyChangeDropsCachedDenials(t *testing.T) {

@@ -182,7 +182,8 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 		req.SequenceId = scopedSequence(regionScope(region, nil), req.SequenceId)
 		c.res, err = r.edges.endSequence(ctx, req)
 	default:
-		err = d.dispatch(ctx, c)
+		// The region's node has its own cache of denials, and may have bypassed it on purpose.
+		err = d.dispatchToLog(ctx, c)
 	}
 	return err
 }
