@@ -7,14 +7,14 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/server/servertest"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 )
 
 // limitsOfTen has a policy of each kind that goes through the log. Each allows 10 units at once.
