@@ -277,7 +277,7 @@ func (n *Node) openRaft() (err error) {
 		}
 		return fmt.Errorf("start raft: %w", err)
 	}
-	n.trans.AnnounceCommits(n.raft)
+	n.trans.Attach(n.raft)
 	// After a recovery, the new generation may be recorded only in the snapshot that Raft has just
 	// restored.
 	n.replica.Query(func(m *fsm.Machine) {

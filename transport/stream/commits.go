@@ -11,7 +11,7 @@ import (
 // Under load, the next entry carries the commit index sooner.
 const announceDelay = 25 * time.Millisecond
 
-// A RaftState is the part of *raft.Raft from which a Transport learns the commit index.
+// A RaftState is the part of *raft.Raft that a Transport reads.
 type RaftState interface {
 	CommitIndex() uint64
 	CurrentTerm() uint64
@@ -49,6 +49,13 @@ func (c *commitAnnouncer) setRaft(r RaftState) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.raft = r
+}
+
+// attachedRaft returns the argument of the latest call of setRaft.
+func (c *commitAnnouncer) attachedRaft() RaftState {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.raft
 }
 
 // recordAppended records that a follower has accepted req. If req has entries that the follower does

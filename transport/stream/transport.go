@@ -25,6 +25,8 @@ import (
 //   - It tells followers promptly when their entries are committed; see commitAnnouncer.
 //   - It delivers a TimeoutNow request for this node itself in memory, so that the node can start
 //     its own election.
+//   - It keeps heartbeats that depose a leader from racing with that leader; see
+//     [Transport.SetHeartbeatHandler].
 //   - It passes AppendEntries requests through a filter; see [AppendFilter].
 //   - It records which followers are catching up from a snapshot; see [Transport.CatchingUp].
 type Transport struct {
@@ -87,9 +89,10 @@ func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logg
 	return t
 }
 
-// AnnounceCommits makes t tell followers the commit index of r, the Raft that uses t, as soon as it
-// moves. Without this call they learn it with the next entry, or after raft.Config.CommitTimeout.
-func (t *Transport) AnnounceCommits(r RaftState) { t.commits.setRaft(r) }
+// Attach gives t the state of r, the Raft that uses t. Until then, followers learn the commit index
+// only with the next entry or after raft.Config.CommitTimeout, and all heartbeats wait for Raft's
+// main loop.
+func (t *Transport) Attach(r RaftState) { t.commits.setRaft(r) }
 
 // Close implements raft.WithClose.
 func (t *Transport) Close() error {

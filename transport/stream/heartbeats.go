@@ -1,0 +1,28 @@
+package stream
+
+import "github.com/hashicorp/raft"
+
+// SetHeartbeatHandler implements raft.Transport. handle gets only the heartbeats that change neither
+// the term nor the state of this node. The others go to Raft's main loop like any other request.
+//
+// Raft handles heartbeats on the transport's goroutines, so that a follower can respond while its
+// main loop writes to the disk. That is unsafe for a heartbeat that deposes this node. The leader's
+// loop does not notice the change until it wakes up, and if a command wakes it, it appends an entry
+// with the new leader's term. Two different entries then have the same index and term, which breaks
+// the Log Matching Property.
+func (t *Transport) SetHeartbeatHandler(handle func(raft.RPC)) {
+	t.NetworkTransport.SetHeartbeatHandler(func(rpc raft.RPC) { t.dispatchHeartbeat(rpc, handle) })
+}
+
+func (t *Transport) dispatchHeartbeat(rpc raft.RPC, handle func(raft.RPC)) {
+	req, r := rpc.Command.(*raft.AppendEntriesRequest), t.commits.attachedRaft()
+	if r != nil && r.State() == raft.Follower && r.CurrentTerm() == req.Term {
+		handle(rpc)
+		return
+	}
+	select {
+	case t.inbound <- rpc:
+	case <-t.closed:
+		rpc.Respond(nil, raft.ErrTransportShutdown)
+	}
+}

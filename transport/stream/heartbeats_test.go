@@ -1,0 +1,36 @@
+package stream
+
+import (
+	"testing"
+
+	"github.com/hashicorp/raft"
+)
+
+// A fixedState is a Raft in term 2.
+type fixedState raft.RaftState
+
+func (fixedState) CommitIndex() uint64     { return 0 }
+func (fixedState) CurrentTerm() uint64     { return 2 }
+func (s fixedState) State() raft.RaftState { return raft.RaftState(s) }
+
+// Only Raft's main loop may change the node's term or state.
+func TestHeartbeatsThatChangeTheStateGoToTheMainLoop(t *testing.T) {
+	for _, c := range []struct {
+		state    raft.RaftState
+		term     uint64
+		wantFast bool
+	}{
+		{raft.Follower, 2, true},
+		{raft.Follower, 3, false},
+		{raft.Candidate, 2, false},
+		{raft.Leader, 3, false},
+	} {
+		trans := &Transport{inbound: make(chan raft.RPC, 1)}
+		trans.Attach(fixedState(c.state))
+		fast := false
+		trans.dispatchHeartbeat(raft.RPC{Command: &raft.AppendEntriesRequest{Term: c.term}}, func(raft.RPC) { fast = true })
+		if queued := len(trans.inbound) == 1; fast != c.wantFast || queued == c.wantFast {
+			t.Errorf("%v in term 2, heartbeat of term %d: handled at once %t, queued %t", c.state, c.term, fast, queued)
+		}
+	}
+}
