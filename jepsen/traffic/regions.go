@@ -71,7 +71,10 @@ limiters:
   few: { concurrency: { minLimit: 2, maxLimit: 2 } }
   even: { strategy: gcra, limit: 20, period: 1s, burst: 6 }
   fixed: { strategy: fixedWindow, limit: 12, period: 500ms }
-`), window("aside", 900, 1000)),
+`),
+			// The root's own edges can use up this budget, so a region may get none of it even without
+			// faults. The checker of a region's service therefore skips windows of more than a second.
+			window("aside", 990, 1100)),
 		Edge: edges, Resource: true,
 		Public: &PublicLoad{
 			Clients: 3, Rate: 12, Keys: 2, IdempotentPolicies: []string{"even", "narrow"}, Holders: 3, Guards: []string{"pool", "narrow"},
