@@ -15,6 +15,8 @@ const MaxCost = 1<<53 - 1
 // doubles. Here they are truncated towards zero and clamped to the range of int64.
 type Decision struct {
 	Allowed bool
+	// Reason says why the request was refused. It is ReasonNone if the policy admitted the request.
+	Reason Reason
 	// Overflow is true if the key has no state of its own because its policy has reached the maximum
 	// number of keys, so that the policy's sketch or its setting onMaxKeys decided. Only the state
 	// machine sets it.

@@ -1,0 +1,47 @@
+package strategy
+
+import "strconv"
+
+// A Reason says why a request was refused. docs/decisions/recalls.md explains when each one applies.
+type Reason uint8
+
+// The reasons for a refusal. All but the last two are denials, which no fail policy overrides.
+const (
+	// ReasonNone belongs to a request that was admitted by its policy.
+	ReasonNone Reason = iota
+	// ReasonLimit means that the units charged to the key leave no room for the request.
+	ReasonLimit
+	// ReasonTooLarge means that the cost exceeds the limit or the burst, so that waiting does not help.
+	ReasonTooLarge
+	// ReasonTooManyKeys means that the policy has reached maxKeys, and that its sketch or its setting
+	// onMaxKeys refused the key.
+	ReasonTooManyKeys
+	// ReasonLeasedElsewhere means that the rest of the limit may be unspent, but is held by a holder
+	// that has not answered a recall, by an Envoy, by a Fleet client, or by a region as its guaranteed
+	// minimum.
+	ReasonLeasedElsewhere
+	// ReasonFairShare means that the rest of a shared budget is kept for other tenants.
+	ReasonFairShare
+	// ReasonRecovering means that the policy is on hold after a recovery of the cluster.
+	ReasonRecovering
+	// ReasonUnavailable means that no cluster decided the request in time, so the fail policy did.
+	ReasonUnavailable
+	// ReasonOverloaded means that the cluster shed the request, so the fail policy decided it.
+	ReasonOverloaded
+
+	// NumReasons is the number of reasons, including ReasonNone.
+	NumReasons = iota
+)
+
+var reasonNames = [NumReasons]string{
+	"NONE", "LIMIT", "TOO_LARGE", "TOO_MANY_KEYS", "LEASED_ELSEWHERE", "FAIR_SHARE", "RECOVERING", "UNAVAILABLE", "OVERLOADED",
+}
+
+// String returns the name under which the APIs, the CLI and the metrics show the reason, such as
+// "LEASED_ELSEWHERE".
+func (r Reason) String() string {
+	if r >= NumReasons {
+		return "Reason(" + strconv.Itoa(int(r)) + ")"
+	}
+	return reasonNames[r]
+}
