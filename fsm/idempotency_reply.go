@@ -58,6 +58,8 @@ const (
 	flagAllowed  = 1
 	flagOverflow = 2
 	flagDelayed  = 4 // the encoding includes Decision.Delay
+	flagDeviates = 8 // the encoding includes Decision.Contract
+	reasonShift  = 4 // the upper four bits are Decision.Reason
 )
 
 func appendReply(b []byte, f FirstExecution, r *Result) []byte {
@@ -69,7 +71,10 @@ func appendReply(b []byte, f FirstExecution, r *Result) []byte {
 }
 
 func appendDecision(b []byte, d *strategy.Decision) []byte {
-	var flags byte
+	flags := byte(d.Reason) << reasonShift
+	if d.Contract != (strategy.Deviation{}) {
+		flags |= flagDeviates
+	}
 	if d.Allowed {
 		flags |= flagAllowed
 	}
@@ -85,6 +90,9 @@ func appendDecision(b []byte, d *strategy.Decision) []byte {
 	}
 	if d.Delay > 0 {
 		b = binary.AppendUvarint(b, uint64(d.Delay))
+	}
+	if flags&flagDeviates != 0 {
+		b = binary.AppendVarint(binary.AppendVarint(b, d.Contract.Remaining), d.Contract.RetryAfter)
 	}
 	return b
 }
@@ -126,6 +134,13 @@ func (r *reader) decision() (d strategy.Decision) {
 	d.Overflow = flags&flagOverflow != 0
 	if flags&flagDelayed != 0 {
 		d.Delay = int32(r.count(strategy.MaxQueue))
+	}
+	if flags&flagDeviates != 0 {
+		d.Contract = strategy.Deviation{Remaining: r.varint(), RetryAfter: r.varint()}
+	}
+	d.Reason = strategy.Reason(flags >> reasonShift)
+	if d.Reason >= strategy.NumReasons {
+		r.fail(fmt.Sprintf("a decision with the reason %d", d.Reason))
 	}
 	return d
 }

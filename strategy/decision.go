@@ -25,13 +25,43 @@ type Decision struct {
 	// Leaky.
 	Delay int32
 	Limit int64 // the value of Strategy.Limit
-	// Remaining is the number of whole units that are left. It is never negative.
+	// Remaining is how many further requests of cost 1 would be admitted now.
 	Remaining int64
 	// ResetAt is when the key's full limit is available again or its window ends, in Unix ms.
 	ResetAt int64
-	// RetryAfter is how many ms to wait before retrying, or 0 if the request was allowed. The retry
-	// is not guaranteed to succeed.
+	// RetryAfter is how many ms to wait before retrying. With ReasonLimit, it is the shortest wait
+	// after which the same request is admitted, if nothing else uses the key. It is 0 if the request
+	// was allowed, and with ReasonTooLarge, because waiting does not help.
 	RetryAfter int64
+	// Contract says how the numbers of the ThrottleKit contract differ from the true numbers above.
+	Contract Deviation
+}
+
+// A Deviation is the error of the ThrottleKit contract's formulas in one Decision: the contract's
+// value minus the true value. Only the frozen fields of the API throttlekit.v1 include the error.
+type Deviation struct{ Remaining, RetryAfter int64 }
+
+// ContractRemaining returns Remaining as the ThrottleKit contract computes it.
+func (d *Decision) ContractRemaining() int64 { return max(0, d.Remaining+d.Contract.Remaining) }
+
+// ContractRetryAfter returns RetryAfter as the ThrottleKit contract computes it.
+func (d *Decision) ContractRetryAfter() int64 { return max(0, d.RetryAfter+d.Contract.RetryAfter) }
+
+// CorrectRemaining sets Remaining to its true value, and leaves ContractRemaining unchanged.
+func (d *Decision) CorrectRemaining(units int64) {
+	d.Remaining, d.Contract.Remaining = units, d.ContractRemaining()-units
+}
+
+// CorrectRetryAfter sets RetryAfter to its true value, in ms, and leaves ContractRetryAfter unchanged.
+func (d *Decision) CorrectRetryAfter(ms int64) {
+	d.RetryAfter, d.Contract.RetryAfter = ms, d.ContractRetryAfter()-ms
+}
+
+// MarkTooLarge gives a denial ReasonTooLarge, and removes its retry time. ContractRetryAfter keeps
+// that time, because the contract has no way to say that waiting does not help.
+func (d *Decision) MarkTooLarge() {
+	d.Reason = ReasonTooLarge
+	d.CorrectRetryAfter(0)
 }
 
 // A Forecast describes how much a key can spend now, and when it can spend more.

@@ -2,7 +2,8 @@ package strategy
 
 import "strconv"
 
-// A Reason says why a request was refused. docs/decisions/recalls.md explains when each one applies.
+// A Reason says why a request was refused. docs/denials.md explains each reason. The values are
+// those of the enum throttlekit.v1.Reason, and are stored in snapshots: never renumber them.
 type Reason uint8
 
 // The reasons for a refusal. All but the last two are denials, which no fail policy overrides.
@@ -45,3 +46,6 @@ func (r Reason) String() string {
 	}
 	return reasonNames[r]
 }
+
+// Undecided reports whether no policy decided the request, so that a fail policy did.
+func (r Reason) Undecided() bool { return r == ReasonUnavailable || r == ReasonOverloaded }

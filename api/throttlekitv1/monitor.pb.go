@@ -268,12 +268,14 @@ type PolicySummary struct {
 	Allowed int64 `protobuf:"varint,4,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	Denied  int64 `protobuf:"varint,5,opt,name=denied,proto3" json:"denied,omitempty"`
 	// The limit in the latest decision, or 0 if there has been none.
-	Limit         int64           `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
-	Latency       *LatencySummary `protobuf:"bytes,7,opt,name=latency,proto3" json:"latency,omitempty"`
-	TopDenied     []*KeyCount     `protobuf:"bytes,8,rep,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
-	TopRequested  []*KeyCount     `protobuf:"bytes,9,rep,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Limit        int64           `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
+	Latency      *LatencySummary `protobuf:"bytes,7,opt,name=latency,proto3" json:"latency,omitempty"`
+	TopDenied    []*KeyCount     `protobuf:"bytes,8,rep,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
+	TopRequested []*KeyCount     `protobuf:"bytes,9,rep,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
+	// The parts of denied that have each reason. Reasons without a denial are omitted.
+	DeniedByReason []*ReasonCount `protobuf:"bytes,100,rep,name=denied_by_reason,json=deniedByReason,proto3" json:"denied_by_reason,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PolicySummary) Reset() {
@@ -369,6 +371,65 @@ func (x *PolicySummary) GetTopRequested() []*KeyCount {
 	return nil
 }
 
+func (x *PolicySummary) GetDeniedByReason() []*ReasonCount {
+	if x != nil {
+		return x.DeniedByReason
+	}
+	return nil
+}
+
+type ReasonCount struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reason        Reason                 `protobuf:"varint,1,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
+	Count         int64                  `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReasonCount) Reset() {
+	*x = ReasonCount{}
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReasonCount) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReasonCount) ProtoMessage() {}
+
+func (x *ReasonCount) ProtoReflect() protoreflect.Message {
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReasonCount.ProtoReflect.Descriptor instead.
+func (*ReasonCount) Descriptor() ([]byte, []int) {
+	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ReasonCount) GetReason() Reason {
+	if x != nil {
+		return x.Reason
+	}
+	return Reason_REASON_UNSPECIFIED
+}
+
+func (x *ReasonCount) GetCount() int64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 type KeyCount struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -380,7 +441,7 @@ type KeyCount struct {
 
 func (x *KeyCount) Reset() {
 	*x = KeyCount{}
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[5]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -392,7 +453,7 @@ func (x *KeyCount) String() string {
 func (*KeyCount) ProtoMessage() {}
 
 func (x *KeyCount) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[5]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -405,7 +466,7 @@ func (x *KeyCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyCount.ProtoReflect.Descriptor instead.
 func (*KeyCount) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{5}
+	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *KeyCount) GetKey() string {
@@ -436,7 +497,7 @@ type LatencySummary struct {
 
 func (x *LatencySummary) Reset() {
 	*x = LatencySummary{}
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[6]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -448,7 +509,7 @@ func (x *LatencySummary) String() string {
 func (*LatencySummary) ProtoMessage() {}
 
 func (x *LatencySummary) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[6]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -461,7 +522,7 @@ func (x *LatencySummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencySummary.ProtoReflect.Descriptor instead.
 func (*LatencySummary) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{6}
+	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *LatencySummary) GetAvgMs() float64 {
@@ -515,7 +576,7 @@ type GuardSummary struct {
 
 func (x *GuardSummary) Reset() {
 	*x = GuardSummary{}
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[7]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -527,7 +588,7 @@ func (x *GuardSummary) String() string {
 func (*GuardSummary) ProtoMessage() {}
 
 func (x *GuardSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[7]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -540,7 +601,7 @@ func (x *GuardSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GuardSummary.ProtoReflect.Descriptor instead.
 func (*GuardSummary) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{7}
+	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GuardSummary) GetName() string {
@@ -598,17 +659,19 @@ type DenialEvent struct {
 	Policy string                 `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
 	Key    string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// For a denied Admit, the limit that denied it: "rate" or "concurrency". Otherwise it is empty.
-	Axis          string `protobuf:"bytes,4,opt,name=axis,proto3" json:"axis,omitempty"`
-	Limit         int64  `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
+	Axis  string `protobuf:"bytes,4,opt,name=axis,proto3" json:"axis,omitempty"`
+	Limit int64  `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The fields remaining and retry_after_ms have the true values; see Decision.exact_remaining.
 	Remaining     int64  `protobuf:"varint,6,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	RetryAfterMs  int64  `protobuf:"varint,7,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	Reason        Reason `protobuf:"varint,100,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DenialEvent) Reset() {
 	*x = DenialEvent{}
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[8]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -620,7 +683,7 @@ func (x *DenialEvent) String() string {
 func (*DenialEvent) ProtoMessage() {}
 
 func (x *DenialEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[8]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -633,7 +696,7 @@ func (x *DenialEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DenialEvent.ProtoReflect.Descriptor instead.
 func (*DenialEvent) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{8}
+	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DenialEvent) GetAt() int64 {
@@ -685,6 +748,13 @@ func (x *DenialEvent) GetRetryAfterMs() int64 {
 	return 0
 }
 
+func (x *DenialEvent) GetReason() Reason {
+	if x != nil {
+		return x.Reason
+	}
+	return Reason_REASON_UNSPECIFIED
+}
+
 type WatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The policy whose denials to stream. An empty string selects all policies.
@@ -695,7 +765,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[9]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -707,7 +777,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[9]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -720,7 +790,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{9}
+	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *WatchRequest) GetPolicy() string {
@@ -739,7 +809,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[10]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +821,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_throttlekit_v1_monitor_proto_msgTypes[10]
+	mi := &file_throttlekit_v1_monitor_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +834,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{10}
+	return file_throttlekit_v1_monitor_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *WatchResponse) GetDenial() *DenialEvent {
@@ -778,7 +848,7 @@ var File_throttlekit_v1_monitor_proto protoreflect.FileDescriptor
 
 const file_throttlekit_v1_monitor_proto_rawDesc = "" +
 	"\n" +
-	"\x1cthrottlekit/v1/monitor.proto\x12\x0ethrottlekit.v1\"\x14\n" +
+	"\x1cthrottlekit/v1/monitor.proto\x12\x0ethrottlekit.v1\x1a!throttlekit/v1/rate_limiter.proto\"\x14\n" +
 	"\x12GetSnapshotRequest\"K\n" +
 	"\x13GetSnapshotResponse\x124\n" +
 	"\bsnapshot\x18\x01 \x01(\v2\x18.throttlekit.v1.SnapshotR\bsnapshot\"\x8b\x02\n" +
@@ -793,7 +863,7 @@ const file_throttlekit_v1_monitor_proto_rawDesc = "" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x12\n" +
 	"\x04mode\x18\x03 \x01(\tR\x04mode\x12!\n" +
 	"\flens_version\x18\x04 \x01(\tR\vlensVersion\x12\x17\n" +
-	"\anode_id\x18\x05 \x01(\tR\x06nodeId\"\xcd\x02\n" +
+	"\anode_id\x18\x05 \x01(\tR\x06nodeId\"\x94\x03\n" +
 	"\rPolicySummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x1a\n" +
@@ -804,7 +874,11 @@ const file_throttlekit_v1_monitor_proto_rawDesc = "" +
 	"\alatency\x18\a \x01(\v2\x1e.throttlekit.v1.LatencySummaryR\alatency\x127\n" +
 	"\n" +
 	"top_denied\x18\b \x03(\v2\x18.throttlekit.v1.KeyCountR\ttopDenied\x12=\n" +
-	"\rtop_requested\x18\t \x03(\v2\x18.throttlekit.v1.KeyCountR\ftopRequested\"2\n" +
+	"\rtop_requested\x18\t \x03(\v2\x18.throttlekit.v1.KeyCountR\ftopRequested\x12E\n" +
+	"\x10denied_by_reason\x18d \x03(\v2\x1b.throttlekit.v1.ReasonCountR\x0edeniedByReason\"S\n" +
+	"\vReasonCount\x12.\n" +
+	"\x06reason\x18\x01 \x01(\x0e2\x16.throttlekit.v1.ReasonR\x06reason\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\x03R\x05count\"2\n" +
 	"\bKeyCount\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x03R\x05count\"z\n" +
@@ -821,7 +895,7 @@ const file_throttlekit_v1_monitor_proto_rawDesc = "" +
 	"\x05share\x18\x04 \x01(\x01R\x05share\x12\x19\n" +
 	"\bl_global\x18\x05 \x01(\x03R\alGlobal\x12\x14\n" +
 	"\x05nodes\x18\x06 \x01(\x03R\x05nodes\x12\x16\n" +
-	"\x06fenced\x18\a \x01(\bR\x06fenced\"\xb5\x01\n" +
+	"\x06fenced\x18\a \x01(\bR\x06fenced\"\xe5\x01\n" +
 	"\vDenialEvent\x12\x0e\n" +
 	"\x02at\x18\x01 \x01(\x03R\x02at\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
@@ -829,7 +903,8 @@ const file_throttlekit_v1_monitor_proto_rawDesc = "" +
 	"\x04axis\x18\x04 \x01(\tR\x04axis\x12\x14\n" +
 	"\x05limit\x18\x05 \x01(\x03R\x05limit\x12\x1c\n" +
 	"\tremaining\x18\x06 \x01(\x03R\tremaining\x12$\n" +
-	"\x0eretry_after_ms\x18\a \x01(\x03R\fretryAfterMs\"&\n" +
+	"\x0eretry_after_ms\x18\a \x01(\x03R\fretryAfterMs\x12.\n" +
+	"\x06reason\x18d \x01(\x0e2\x16.throttlekit.v1.ReasonR\x06reason\"&\n" +
 	"\fWatchRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\"D\n" +
 	"\rWatchResponse\x123\n" +
@@ -850,39 +925,44 @@ func file_throttlekit_v1_monitor_proto_rawDescGZIP() []byte {
 	return file_throttlekit_v1_monitor_proto_rawDescData
 }
 
-var file_throttlekit_v1_monitor_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_throttlekit_v1_monitor_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_throttlekit_v1_monitor_proto_goTypes = []any{
 	(*GetSnapshotRequest)(nil),  // 0: throttlekit.v1.GetSnapshotRequest
 	(*GetSnapshotResponse)(nil), // 1: throttlekit.v1.GetSnapshotResponse
 	(*Snapshot)(nil),            // 2: throttlekit.v1.Snapshot
 	(*MonitorMeta)(nil),         // 3: throttlekit.v1.MonitorMeta
 	(*PolicySummary)(nil),       // 4: throttlekit.v1.PolicySummary
-	(*KeyCount)(nil),            // 5: throttlekit.v1.KeyCount
-	(*LatencySummary)(nil),      // 6: throttlekit.v1.LatencySummary
-	(*GuardSummary)(nil),        // 7: throttlekit.v1.GuardSummary
-	(*DenialEvent)(nil),         // 8: throttlekit.v1.DenialEvent
-	(*WatchRequest)(nil),        // 9: throttlekit.v1.WatchRequest
-	(*WatchResponse)(nil),       // 10: throttlekit.v1.WatchResponse
+	(*ReasonCount)(nil),         // 5: throttlekit.v1.ReasonCount
+	(*KeyCount)(nil),            // 6: throttlekit.v1.KeyCount
+	(*LatencySummary)(nil),      // 7: throttlekit.v1.LatencySummary
+	(*GuardSummary)(nil),        // 8: throttlekit.v1.GuardSummary
+	(*DenialEvent)(nil),         // 9: throttlekit.v1.DenialEvent
+	(*WatchRequest)(nil),        // 10: throttlekit.v1.WatchRequest
+	(*WatchResponse)(nil),       // 11: throttlekit.v1.WatchResponse
+	(Reason)(0),                 // 12: throttlekit.v1.Reason
 }
 var file_throttlekit_v1_monitor_proto_depIdxs = []int32{
 	2,  // 0: throttlekit.v1.GetSnapshotResponse.snapshot:type_name -> throttlekit.v1.Snapshot
 	3,  // 1: throttlekit.v1.Snapshot.meta:type_name -> throttlekit.v1.MonitorMeta
 	4,  // 2: throttlekit.v1.Snapshot.policies:type_name -> throttlekit.v1.PolicySummary
-	7,  // 3: throttlekit.v1.Snapshot.guards:type_name -> throttlekit.v1.GuardSummary
-	8,  // 4: throttlekit.v1.Snapshot.recent_denials:type_name -> throttlekit.v1.DenialEvent
-	6,  // 5: throttlekit.v1.PolicySummary.latency:type_name -> throttlekit.v1.LatencySummary
-	5,  // 6: throttlekit.v1.PolicySummary.top_denied:type_name -> throttlekit.v1.KeyCount
-	5,  // 7: throttlekit.v1.PolicySummary.top_requested:type_name -> throttlekit.v1.KeyCount
-	8,  // 8: throttlekit.v1.WatchResponse.denial:type_name -> throttlekit.v1.DenialEvent
-	0,  // 9: throttlekit.v1.Monitor.GetSnapshot:input_type -> throttlekit.v1.GetSnapshotRequest
-	9,  // 10: throttlekit.v1.Monitor.Watch:input_type -> throttlekit.v1.WatchRequest
-	1,  // 11: throttlekit.v1.Monitor.GetSnapshot:output_type -> throttlekit.v1.GetSnapshotResponse
-	10, // 12: throttlekit.v1.Monitor.Watch:output_type -> throttlekit.v1.WatchResponse
-	11, // [11:13] is the sub-list for method output_type
-	9,  // [9:11] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	8,  // 3: throttlekit.v1.Snapshot.guards:type_name -> throttlekit.v1.GuardSummary
+	9,  // 4: throttlekit.v1.Snapshot.recent_denials:type_name -> throttlekit.v1.DenialEvent
+	7,  // 5: throttlekit.v1.PolicySummary.latency:type_name -> throttlekit.v1.LatencySummary
+	6,  // 6: throttlekit.v1.PolicySummary.top_denied:type_name -> throttlekit.v1.KeyCount
+	6,  // 7: throttlekit.v1.PolicySummary.top_requested:type_name -> throttlekit.v1.KeyCount
+	5,  // 8: throttlekit.v1.PolicySummary.denied_by_reason:type_name -> throttlekit.v1.ReasonCount
+	12, // 9: throttlekit.v1.ReasonCount.reason:type_name -> throttlekit.v1.Reason
+	12, // 10: throttlekit.v1.DenialEvent.reason:type_name -> throttlekit.v1.Reason
+	9,  // 11: throttlekit.v1.WatchResponse.denial:type_name -> throttlekit.v1.DenialEvent
+	0,  // 12: throttlekit.v1.Monitor.GetSnapshot:input_type -> throttlekit.v1.GetSnapshotRequest
+	10, // 13: throttlekit.v1.Monitor.Watch:input_type -> throttlekit.v1.WatchRequest
+	1,  // 14: throttlekit.v1.Monitor.GetSnapshot:output_type -> throttlekit.v1.GetSnapshotResponse
+	11, // 15: throttlekit.v1.Monitor.Watch:output_type -> throttlekit.v1.WatchResponse
+	14, // [14:16] is the sub-list for method output_type
+	12, // [12:14] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_throttlekit_v1_monitor_proto_init() }
@@ -890,13 +970,14 @@ func file_throttlekit_v1_monitor_proto_init() {
 	if File_throttlekit_v1_monitor_proto != nil {
 		return
 	}
+	file_throttlekit_v1_rate_limiter_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_throttlekit_v1_monitor_proto_rawDesc), len(file_throttlekit_v1_monitor_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

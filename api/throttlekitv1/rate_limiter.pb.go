@@ -21,6 +21,84 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Reason says why a request was refused.
+type Reason int32
+
+const (
+	// The policy allowed the request.
+	Reason_REASON_UNSPECIFIED Reason = 0
+	// The limit is used up.
+	Reason_REASON_LIMIT Reason = 1
+	// The cost exceeds the limit or the burst, so waiting does not help.
+	Reason_REASON_TOO_LARGE Reason = 2
+	// The policy has reached maxKeys, and its sketch or its setting onMaxKeys refused the key. The
+	// time to wait may be too long.
+	Reason_REASON_TOO_MANY_KEYS Reason = 3
+	// The rest of the limit may be unspent, but it is leased to a holder that has not returned it.
+	Reason_REASON_LEASED_ELSEWHERE Reason = 4
+	// The rest of a shared budget is kept for other tenants.
+	Reason_REASON_FAIR_SHARE Reason = 5
+	// The policy is on hold after a recovery of the cluster.
+	Reason_REASON_RECOVERING Reason = 6
+	// The cluster could not decide the request in time, so the fail mode did.
+	Reason_REASON_UNAVAILABLE Reason = 7
+	// The cluster was too busy to decide the request, so the fail mode did.
+	Reason_REASON_OVERLOADED Reason = 8
+)
+
+// Enum value maps for Reason.
+var (
+	Reason_name = map[int32]string{
+		0: "REASON_UNSPECIFIED",
+		1: "REASON_LIMIT",
+		2: "REASON_TOO_LARGE",
+		3: "REASON_TOO_MANY_KEYS",
+		4: "REASON_LEASED_ELSEWHERE",
+		5: "REASON_FAIR_SHARE",
+		6: "REASON_RECOVERING",
+		7: "REASON_UNAVAILABLE",
+		8: "REASON_OVERLOADED",
+	}
+	Reason_value = map[string]int32{
+		"REASON_UNSPECIFIED":      0,
+		"REASON_LIMIT":            1,
+		"REASON_TOO_LARGE":        2,
+		"REASON_TOO_MANY_KEYS":    3,
+		"REASON_LEASED_ELSEWHERE": 4,
+		"REASON_FAIR_SHARE":       5,
+		"REASON_RECOVERING":       6,
+		"REASON_UNAVAILABLE":      7,
+		"REASON_OVERLOADED":       8,
+	}
+)
+
+func (x Reason) Enum() *Reason {
+	p := new(Reason)
+	*p = x
+	return p
+}
+
+func (x Reason) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Reason) Descriptor() protoreflect.EnumDescriptor {
+	return file_throttlekit_v1_rate_limiter_proto_enumTypes[0].Descriptor()
+}
+
+func (Reason) Type() protoreflect.EnumType {
+	return &file_throttlekit_v1_rate_limiter_proto_enumTypes[0]
+}
+
+func (x Reason) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Reason.Descriptor instead.
+func (Reason) EnumDescriptor() ([]byte, []int) {
+	return file_throttlekit_v1_rate_limiter_proto_rawDescGZIP(), []int{0}
+}
+
 // Decision is the result for one key.
 type Decision struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -28,17 +106,29 @@ type Decision struct {
 	// The most units that can be taken at once: the burst or capacity of a bucket, or the limit or
 	// budget of a window.
 	Limit int64 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
-	// The whole units that are left after this call. It is never negative.
+	// The whole units that are left after this call, by the formulas of the ThrottleKit contract. It
+	// is never negative. See also exact_remaining.
 	Remaining int64 `protobuf:"varint,3,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	// When the key is fully replenished, or when its window ends. It is 0 only if the node responded
 	// according to its fail mode, because the cluster could not decide.
 	ResetAt int64 `protobuf:"varint,4,opt,name=reset_at,json=resetAt,proto3" json:"reset_at,omitempty"`
-	// How long to wait until the same request can be allowed. It is 0 if the request was allowed.
+	// How long to wait until the same request can be allowed, by the formulas of the ThrottleKit
+	// contract. It is 0 if the request was allowed. See also exact_retry_after_ms.
 	RetryAfterMs int64 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// How long an allowed request must wait before it proceeds. It is 0 except under a leaky bucket.
-	DelayMs       int64 `protobuf:"varint,100,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// How long an allowed request must still wait before it proceeds. It is 0 except under a leaky
+	// bucket, for a request that sets self_paced.
+	DelayMs int64 `protobuf:"varint,100,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
+	// Why the request was refused. It is also set if the node's fail mode allowed the request.
+	Reason Reason `protobuf:"varint,101,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
+	// The true time to wait, which is present only where retry_after_ms is wrong. After a denial with
+	// REASON_LIMIT, the same request is allowed after exactly this time, unless other requests use the
+	// key. It is 0 with REASON_TOO_LARGE, because waiting does not help.
+	ExactRetryAfterMs *int64 `protobuf:"varint,102,opt,name=exact_retry_after_ms,json=exactRetryAfterMs,proto3,oneof" json:"exact_retry_after_ms,omitempty"`
+	// The true number of further requests of cost 1 that would be allowed now, which is present only
+	// where remaining is wrong.
+	ExactRemaining *int64 `protobuf:"varint,103,opt,name=exact_remaining,json=exactRemaining,proto3,oneof" json:"exact_remaining,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Decision) Reset() {
@@ -113,6 +203,27 @@ func (x *Decision) GetDelayMs() int64 {
 	return 0
 }
 
+func (x *Decision) GetReason() Reason {
+	if x != nil {
+		return x.Reason
+	}
+	return Reason_REASON_UNSPECIFIED
+}
+
+func (x *Decision) GetExactRetryAfterMs() int64 {
+	if x != nil && x.ExactRetryAfterMs != nil {
+		return *x.ExactRetryAfterMs
+	}
+	return 0
+}
+
+func (x *Decision) GetExactRemaining() int64 {
+	if x != nil && x.ExactRemaining != nil {
+		return *x.ExactRemaining
+	}
+	return 0
+}
+
 type CheckRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -128,7 +239,11 @@ type CheckRequest struct {
 	// enough is charged.
 	AnyOf bool `protobuf:"varint,102,opt,name=any_of,json=anyOf,proto3" json:"any_of,omitempty"`
 	// The limit override of part 0; see Part.limit.
-	Limit         int64 `protobuf:"varint,103,opt,name=limit,proto3" json:"limit,omitempty"`
+	Limit int64 `protobuf:"varint,103,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Under a leaky bucket, an allowed request must wait for its turn. By default the node holds the
+	// response until then. If self_paced is true, the node responds at once, and the caller must wait
+	// for Decision.delay_ms.
+	SelfPaced     bool `protobuf:"varint,104,opt,name=self_paced,json=selfPaced,proto3" json:"self_paced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -210,6 +325,13 @@ func (x *CheckRequest) GetLimit() int64 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *CheckRequest) GetSelfPaced() bool {
+	if x != nil {
+		return x.SelfPaced
+	}
+	return false
 }
 
 // Part is the cost of a request under one of several policies.
@@ -371,8 +493,10 @@ type CheckManyRequest struct {
 	// The cost to charge to each key.
 	Cost           int64  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
 	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// As CheckRequest.self_paced. By default the node holds the response for the longest delay.
+	SelfPaced     bool `protobuf:"varint,104,opt,name=self_paced,json=selfPaced,proto3" json:"self_paced,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CheckManyRequest) Reset() {
@@ -431,6 +555,13 @@ func (x *CheckManyRequest) GetIdempotencyKey() string {
 		return x.IdempotencyKey
 	}
 	return ""
+}
+
+func (x *CheckManyRequest) GetSelfPaced() bool {
+	if x != nil {
+		return x.SelfPaced
+	}
+	return false
 }
 
 type CheckManyResponse struct {
@@ -1223,14 +1354,19 @@ var File_throttlekit_v1_rate_limiter_proto protoreflect.FileDescriptor
 
 const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
-	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xba\x01\n" +
+	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xfb\x02\n" +
 	"\bDecision\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x1c\n" +
 	"\tremaining\x18\x03 \x01(\x03R\tremaining\x12\x19\n" +
 	"\breset_at\x18\x04 \x01(\x03R\aresetAt\x12$\n" +
 	"\x0eretry_after_ms\x18\x05 \x01(\x03R\fretryAfterMs\x12\x19\n" +
-	"\bdelay_ms\x18d \x01(\x03R\adelayMsJ\x04\b\x06\x10\x10\"\xcc\x01\n" +
+	"\bdelay_ms\x18d \x01(\x03R\adelayMs\x12.\n" +
+	"\x06reason\x18e \x01(\x0e2\x16.throttlekit.v1.ReasonR\x06reason\x124\n" +
+	"\x14exact_retry_after_ms\x18f \x01(\x03H\x00R\x11exactRetryAfterMs\x88\x01\x01\x12,\n" +
+	"\x0fexact_remaining\x18g \x01(\x03H\x01R\x0eexactRemaining\x88\x01\x01B\x17\n" +
+	"\x15_exact_retry_after_msB\x12\n" +
+	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\xeb\x01\n" +
 	"\fCheckRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
@@ -1238,7 +1374,9 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\x12(\n" +
 	"\x04also\x18e \x03(\v2\x14.throttlekit.v1.PartR\x04also\x12\x15\n" +
 	"\x06any_of\x18f \x01(\bR\x05anyOf\x12\x14\n" +
-	"\x05limit\x18g \x01(\x03R\x05limit\"Z\n" +
+	"\x05limit\x18g \x01(\x03R\x05limit\x12\x1d\n" +
+	"\n" +
+	"self_paced\x18h \x01(\bR\tselfPaced\"Z\n" +
 	"\x04Part\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
@@ -1248,12 +1386,14 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
 	"\x05parts\x18d \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12!\n" +
 	"\fbinding_part\x18e \x01(\rR\vbindingPart\x12%\n" +
-	"\x0ebinding_policy\x18f \x01(\tR\rbindingPolicy\"{\n" +
+	"\x0ebinding_policy\x18f \x01(\tR\rbindingPolicy\"\x9a\x01\n" +
 	"\x10CheckManyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12\x12\n" +
 	"\x04cost\x18\x03 \x01(\x03R\x04cost\x12'\n" +
-	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\"K\n" +
+	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\x12\x1d\n" +
+	"\n" +
+	"self_paced\x18h \x01(\bR\tselfPaced\"K\n" +
 	"\x11CheckManyResponse\x126\n" +
 	"\tdecisions\x18\x01 \x03(\v2\x18.throttlekit.v1.DecisionR\tdecisions\"7\n" +
 	"\vPeekRequest\x12\x16\n" +
@@ -1300,7 +1440,17 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x11HeartbeatResponse\x12\x19\n" +
 	"\blive_ids\x18\x01 \x03(\tR\aliveIds\x12#\n" +
 	"\rreclaimed_ids\x18\x02 \x03(\tR\freclaimedIds\x12#\n" +
-	"\rnext_deadline\x18\x03 \x01(\x03R\fnextDeadline2\xe1\x04\n" +
+	"\rnext_deadline\x18\x03 \x01(\x03R\fnextDeadline*\xdc\x01\n" +
+	"\x06Reason\x12\x16\n" +
+	"\x12REASON_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fREASON_LIMIT\x10\x01\x12\x14\n" +
+	"\x10REASON_TOO_LARGE\x10\x02\x12\x18\n" +
+	"\x14REASON_TOO_MANY_KEYS\x10\x03\x12\x1b\n" +
+	"\x17REASON_LEASED_ELSEWHERE\x10\x04\x12\x15\n" +
+	"\x11REASON_FAIR_SHARE\x10\x05\x12\x15\n" +
+	"\x11REASON_RECOVERING\x10\x06\x12\x16\n" +
+	"\x12REASON_UNAVAILABLE\x10\a\x12\x15\n" +
+	"\x11REASON_OVERLOADED\x10\b2\xe1\x04\n" +
 	"\vRateLimiter\x12D\n" +
 	"\x05Check\x12\x1c.throttlekit.v1.CheckRequest\x1a\x1d.throttlekit.v1.CheckResponse\x12P\n" +
 	"\tCheckMany\x12 .throttlekit.v1.CheckManyRequest\x1a!.throttlekit.v1.CheckManyResponse\x12A\n" +
@@ -1323,58 +1473,61 @@ func file_throttlekit_v1_rate_limiter_proto_rawDescGZIP() []byte {
 	return file_throttlekit_v1_rate_limiter_proto_rawDescData
 }
 
+var file_throttlekit_v1_rate_limiter_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_throttlekit_v1_rate_limiter_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_throttlekit_v1_rate_limiter_proto_goTypes = []any{
-	(*Decision)(nil),          // 0: throttlekit.v1.Decision
-	(*CheckRequest)(nil),      // 1: throttlekit.v1.CheckRequest
-	(*Part)(nil),              // 2: throttlekit.v1.Part
-	(*CheckResponse)(nil),     // 3: throttlekit.v1.CheckResponse
-	(*CheckManyRequest)(nil),  // 4: throttlekit.v1.CheckManyRequest
-	(*CheckManyResponse)(nil), // 5: throttlekit.v1.CheckManyResponse
-	(*PeekRequest)(nil),       // 6: throttlekit.v1.PeekRequest
-	(*PeekResponse)(nil),      // 7: throttlekit.v1.PeekResponse
-	(*ForecastRequest)(nil),   // 8: throttlekit.v1.ForecastRequest
-	(*Forecast)(nil),          // 9: throttlekit.v1.Forecast
-	(*ForecastResponse)(nil),  // 10: throttlekit.v1.ForecastResponse
-	(*DebitRequest)(nil),      // 11: throttlekit.v1.DebitRequest
-	(*DebitResponse)(nil),     // 12: throttlekit.v1.DebitResponse
-	(*AdmitRequest)(nil),      // 13: throttlekit.v1.AdmitRequest
-	(*AdmitResponse)(nil),     // 14: throttlekit.v1.AdmitResponse
-	(*ReleaseRequest)(nil),    // 15: throttlekit.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),   // 16: throttlekit.v1.ReleaseResponse
-	(*HeartbeatRequest)(nil),  // 17: throttlekit.v1.HeartbeatRequest
-	(*HeartbeatResponse)(nil), // 18: throttlekit.v1.HeartbeatResponse
+	(Reason)(0),               // 0: throttlekit.v1.Reason
+	(*Decision)(nil),          // 1: throttlekit.v1.Decision
+	(*CheckRequest)(nil),      // 2: throttlekit.v1.CheckRequest
+	(*Part)(nil),              // 3: throttlekit.v1.Part
+	(*CheckResponse)(nil),     // 4: throttlekit.v1.CheckResponse
+	(*CheckManyRequest)(nil),  // 5: throttlekit.v1.CheckManyRequest
+	(*CheckManyResponse)(nil), // 6: throttlekit.v1.CheckManyResponse
+	(*PeekRequest)(nil),       // 7: throttlekit.v1.PeekRequest
+	(*PeekResponse)(nil),      // 8: throttlekit.v1.PeekResponse
+	(*ForecastRequest)(nil),   // 9: throttlekit.v1.ForecastRequest
+	(*Forecast)(nil),          // 10: throttlekit.v1.Forecast
+	(*ForecastResponse)(nil),  // 11: throttlekit.v1.ForecastResponse
+	(*DebitRequest)(nil),      // 12: throttlekit.v1.DebitRequest
+	(*DebitResponse)(nil),     // 13: throttlekit.v1.DebitResponse
+	(*AdmitRequest)(nil),      // 14: throttlekit.v1.AdmitRequest
+	(*AdmitResponse)(nil),     // 15: throttlekit.v1.AdmitResponse
+	(*ReleaseRequest)(nil),    // 16: throttlekit.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),   // 17: throttlekit.v1.ReleaseResponse
+	(*HeartbeatRequest)(nil),  // 18: throttlekit.v1.HeartbeatRequest
+	(*HeartbeatResponse)(nil), // 19: throttlekit.v1.HeartbeatResponse
 }
 var file_throttlekit_v1_rate_limiter_proto_depIdxs = []int32{
-	2,  // 0: throttlekit.v1.CheckRequest.also:type_name -> throttlekit.v1.Part
-	0,  // 1: throttlekit.v1.CheckResponse.decision:type_name -> throttlekit.v1.Decision
-	0,  // 2: throttlekit.v1.CheckResponse.parts:type_name -> throttlekit.v1.Decision
-	0,  // 3: throttlekit.v1.CheckManyResponse.decisions:type_name -> throttlekit.v1.Decision
-	0,  // 4: throttlekit.v1.PeekResponse.decision:type_name -> throttlekit.v1.Decision
-	9,  // 5: throttlekit.v1.ForecastResponse.forecast:type_name -> throttlekit.v1.Forecast
-	0,  // 6: throttlekit.v1.DebitResponse.decision:type_name -> throttlekit.v1.Decision
-	0,  // 7: throttlekit.v1.AdmitResponse.decision:type_name -> throttlekit.v1.Decision
-	1,  // 8: throttlekit.v1.RateLimiter.Check:input_type -> throttlekit.v1.CheckRequest
-	4,  // 9: throttlekit.v1.RateLimiter.CheckMany:input_type -> throttlekit.v1.CheckManyRequest
-	6,  // 10: throttlekit.v1.RateLimiter.Peek:input_type -> throttlekit.v1.PeekRequest
-	8,  // 11: throttlekit.v1.RateLimiter.Forecast:input_type -> throttlekit.v1.ForecastRequest
-	11, // 12: throttlekit.v1.RateLimiter.Debit:input_type -> throttlekit.v1.DebitRequest
-	13, // 13: throttlekit.v1.RateLimiter.Admit:input_type -> throttlekit.v1.AdmitRequest
-	15, // 14: throttlekit.v1.RateLimiter.Release:input_type -> throttlekit.v1.ReleaseRequest
-	17, // 15: throttlekit.v1.RateLimiter.Heartbeat:input_type -> throttlekit.v1.HeartbeatRequest
-	3,  // 16: throttlekit.v1.RateLimiter.Check:output_type -> throttlekit.v1.CheckResponse
-	5,  // 17: throttlekit.v1.RateLimiter.CheckMany:output_type -> throttlekit.v1.CheckManyResponse
-	7,  // 18: throttlekit.v1.RateLimiter.Peek:output_type -> throttlekit.v1.PeekResponse
-	10, // 19: throttlekit.v1.RateLimiter.Forecast:output_type -> throttlekit.v1.ForecastResponse
-	12, // 20: throttlekit.v1.RateLimiter.Debit:output_type -> throttlekit.v1.DebitResponse
-	14, // 21: throttlekit.v1.RateLimiter.Admit:output_type -> throttlekit.v1.AdmitResponse
-	16, // 22: throttlekit.v1.RateLimiter.Release:output_type -> throttlekit.v1.ReleaseResponse
-	18, // 23: throttlekit.v1.RateLimiter.Heartbeat:output_type -> throttlekit.v1.HeartbeatResponse
-	16, // [16:24] is the sub-list for method output_type
-	8,  // [8:16] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	0,  // 0: throttlekit.v1.Decision.reason:type_name -> throttlekit.v1.Reason
+	3,  // 1: throttlekit.v1.CheckRequest.also:type_name -> throttlekit.v1.Part
+	1,  // 2: throttlekit.v1.CheckResponse.decision:type_name -> throttlekit.v1.Decision
+	1,  // 3: throttlekit.v1.CheckResponse.parts:type_name -> throttlekit.v1.Decision
+	1,  // 4: throttlekit.v1.CheckManyResponse.decisions:type_name -> throttlekit.v1.Decision
+	1,  // 5: throttlekit.v1.PeekResponse.decision:type_name -> throttlekit.v1.Decision
+	10, // 6: throttlekit.v1.ForecastResponse.forecast:type_name -> throttlekit.v1.Forecast
+	1,  // 7: throttlekit.v1.DebitResponse.decision:type_name -> throttlekit.v1.Decision
+	1,  // 8: throttlekit.v1.AdmitResponse.decision:type_name -> throttlekit.v1.Decision
+	2,  // 9: throttlekit.v1.RateLimiter.Check:input_type -> throttlekit.v1.CheckRequest
+	5,  // 10: throttlekit.v1.RateLimiter.CheckMany:input_type -> throttlekit.v1.CheckManyRequest
+	7,  // 11: throttlekit.v1.RateLimiter.Peek:input_type -> throttlekit.v1.PeekRequest
+	9,  // 12: throttlekit.v1.RateLimiter.Forecast:input_type -> throttlekit.v1.ForecastRequest
+	12, // 13: throttlekit.v1.RateLimiter.Debit:input_type -> throttlekit.v1.DebitRequest
+	14, // 14: throttlekit.v1.RateLimiter.Admit:input_type -> throttlekit.v1.AdmitRequest
+	16, // 15: throttlekit.v1.RateLimiter.Release:input_type -> throttlekit.v1.ReleaseRequest
+	18, // 16: throttlekit.v1.RateLimiter.Heartbeat:input_type -> throttlekit.v1.HeartbeatRequest
+	4,  // 17: throttlekit.v1.RateLimiter.Check:output_type -> throttlekit.v1.CheckResponse
+	6,  // 18: throttlekit.v1.RateLimiter.CheckMany:output_type -> throttlekit.v1.CheckManyResponse
+	8,  // 19: throttlekit.v1.RateLimiter.Peek:output_type -> throttlekit.v1.PeekResponse
+	11, // 20: throttlekit.v1.RateLimiter.Forecast:output_type -> throttlekit.v1.ForecastResponse
+	13, // 21: throttlekit.v1.RateLimiter.Debit:output_type -> throttlekit.v1.DebitResponse
+	15, // 22: throttlekit.v1.RateLimiter.Admit:output_type -> throttlekit.v1.AdmitResponse
+	17, // 23: throttlekit.v1.RateLimiter.Release:output_type -> throttlekit.v1.ReleaseResponse
+	19, // 24: throttlekit.v1.RateLimiter.Heartbeat:output_type -> throttlekit.v1.HeartbeatResponse
+	17, // [17:25] is the sub-list for method output_type
+	9,  // [9:17] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_throttlekit_v1_rate_limiter_proto_init() }
@@ -1382,18 +1535,20 @@ func file_throttlekit_v1_rate_limiter_proto_init() {
 	if File_throttlekit_v1_rate_limiter_proto != nil {
 		return
 	}
+	file_throttlekit_v1_rate_limiter_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_throttlekit_v1_rate_limiter_proto_rawDesc), len(file_throttlekit_v1_rate_limiter_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_throttlekit_v1_rate_limiter_proto_goTypes,
 		DependencyIndexes: file_throttlekit_v1_rate_limiter_proto_depIdxs,
+		EnumInfos:         file_throttlekit_v1_rate_limiter_proto_enumTypes,
 		MessageInfos:      file_throttlekit_v1_rate_limiter_proto_msgTypes,
 	}.Build()
 	File_throttlekit_v1_rate_limiter_proto = out.File

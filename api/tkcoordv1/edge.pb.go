@@ -1086,9 +1086,13 @@ type Traffic struct {
 	// The credits that admitted requests have spent.
 	Admitted int64 `protobuf:"varint,3,opt,name=admitted,proto3" json:"admitted,omitempty"`
 	// The number of denied requests.
-	Denied        int64 `protobuf:"varint,4,opt,name=denied,proto3" json:"denied,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Denied int64 `protobuf:"varint,4,opt,name=denied,proto3" json:"denied,omitempty"`
+	// The numbers of requests that the edge refused without a decision of a node: from its cache of
+	// denials, or by its fail policy. The index is a throttlekit.v1.Reason, and trailing zeros may be
+	// omitted. A denial that a node sent is not included, because that node has counted it.
+	DeniedByReason []int64 `protobuf:"varint,5,rep,packed,name=denied_by_reason,json=deniedByReason,proto3" json:"denied_by_reason,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Traffic) Reset() {
@@ -1147,6 +1151,13 @@ func (x *Traffic) GetDenied() int64 {
 		return x.Denied
 	}
 	return 0
+}
+
+func (x *Traffic) GetDeniedByReason() []int64 {
+	if x != nil {
+		return x.DeniedByReason
+	}
+	return nil
 }
 
 // LeaseRequest reports a holder's totals for one budget, and requests more of its credits. All
@@ -2077,12 +2088,13 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\taggregate\x18\n" +
 	" \x01(\tR\taggregate\x12\x1d\n" +
 	"\n" +
-	"local_only\x18\v \x01(\bR\tlocalOnly\"g\n" +
+	"local_only\x18\v \x01(\bR\tlocalOnly\"\x91\x01\n" +
 	"\aTraffic\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
 	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12\x16\n" +
-	"\x06denied\x18\x04 \x01(\x03R\x06denied\"\xe1\x01\n" +
+	"\x06denied\x18\x04 \x01(\x03R\x06denied\x12(\n" +
+	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\"\xe1\x01\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +

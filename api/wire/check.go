@@ -1,6 +1,8 @@
 package wire
 
 import (
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -113,16 +115,12 @@ func StackDecisionFromProto(res *throttlekitv1.CheckResponse) strategy.StackDeci
 	return v
 }
 
-// DecisionToProto converts a decision.
+// DecisionToProto converts a decision. The fields remaining and retry_after_ms get the values of the
+// ThrottleKit contract, and the fields with the prefix exact_ get the true values where those differ.
 func DecisionToProto(d *strategy.Decision) *throttlekitv1.Decision {
-	return &throttlekitv1.Decision{
-		Allowed:      d.Allowed,
-		Limit:        d.Limit,
-		Remaining:    d.Remaining,
-		ResetAt:      d.ResetAt,
-		RetryAfterMs: d.RetryAfter,
-		DelayMs:      int64(d.Delay),
-	}
+	w := new(throttlekitv1.Decision)
+	fillDecision(w, d)
+	return w
 }
 
 // DecisionsToProto converts a list of decisions.
@@ -130,24 +128,32 @@ func DecisionsToProto(all []strategy.Decision) []*throttlekitv1.Decision {
 	slab := make([]throttlekitv1.Decision, len(all)) // One allocation serves all messages.
 	out := make([]*throttlekitv1.Decision, len(all))
 	for i := range all {
-		d, w := &all[i], &slab[i]
-		w.Allowed, w.Limit, w.Remaining, w.ResetAt, w.RetryAfterMs = d.Allowed, d.Limit, d.Remaining, d.ResetAt, d.RetryAfter
-		w.DelayMs = int64(d.Delay)
-		out[i] = w
+		out[i] = &slab[i]
+		fillDecision(out[i], &all[i])
 	}
 	return out
 }
 
-// DecisionFromProto is the reverse of DecisionToProto.
-func DecisionFromProto(d *throttlekitv1.Decision) strategy.Decision {
-	return strategy.Decision{
-		Allowed:    d.GetAllowed(),
-		Limit:      d.GetLimit(),
-		Remaining:  d.GetRemaining(),
-		ResetAt:    d.GetResetAt(),
-		RetryAfter: d.GetRetryAfterMs(),
-		Delay:      int32(d.GetDelayMs()),
+func fillDecision(w *throttlekitv1.Decision, d *strategy.Decision) {
+	w.Allowed, w.Reason, w.Limit, w.ResetAt, w.DelayMs = d.Allowed, throttlekitv1.Reason(d.Reason), d.Limit, d.ResetAt, int64(d.Delay)
+	w.Remaining, w.RetryAfterMs = d.ContractRemaining(), d.ContractRetryAfter()
+	if w.Remaining != d.Remaining {
+		w.ExactRemaining = proto.Int64(d.Remaining)
 	}
+	if w.RetryAfterMs != d.RetryAfter {
+		w.ExactRetryAfterMs = proto.Int64(d.RetryAfter)
+	}
+}
+
+// DecisionFromProto is the reverse of DecisionToProto. Remaining and RetryAfter of the result are the
+// true values. d may be nil.
+func DecisionFromProto(d *throttlekitv1.Decision) strategy.Decision {
+	v := strategy.Decision{
+		Allowed: d.GetAllowed(), Reason: strategy.Reason(d.GetReason()), Limit: d.GetLimit(), ResetAt: d.GetResetAt(),
+		Remaining: d.TrueRemaining(), RetryAfter: d.TrueRetryAfterMs(), Delay: int32(d.GetDelayMs()),
+	}
+	v.Contract = strategy.Deviation{Remaining: d.GetRemaining() - v.Remaining, RetryAfter: d.GetRetryAfterMs() - v.RetryAfter}
+	return v
 }
 
 // ForecastToProto converts a forecast.
