@@ -1,10 +1,12 @@
 package escrow
 
-import "maps"
+import (
+	"maps"
+	"slices"
+)
 
-// allotments holds the accounts of a ledger's holders other than the first, in the order in which
-// the holders appeared. A lookup takes constant time: a short list is searched, and a long one has
-// an index.
+// allotments holds the accounts of a ledger's holders other than the first. A lookup takes
+// constant time: a short list is searched, and a long one has an index.
 type allotments struct {
 	list []holderAccount
 	// index maps a holder to its position in list. It is nil while the list is short.
@@ -21,6 +23,7 @@ type account struct {
 	Allotment
 	// expected is the holder's expected demand for the window; see Ledger.SetExpected.
 	expected Credits
+	status   HolderStatus
 }
 
 // minIndexedLen is the list length from which a map lookup is faster than a linear search.
@@ -54,6 +57,20 @@ func (r *allotments) add(h HolderID) *account {
 		}
 	}
 	return &r.list[len(r.list)-1].account
+}
+
+// remove deletes the account of h, which must be present. The last account takes its position.
+func (r *allotments) remove(h HolderID) {
+	last := r.list[len(r.list)-1]
+	i, indexed := r.index[h]
+	if indexed {
+		r.index[last.holder] = i
+		delete(r.index, h)
+	} else {
+		i = int32(slices.IndexFunc(r.list, func(a holderAccount) bool { return a.holder == h }))
+	}
+	r.list[i] = last
+	r.list = r.list[:len(r.list)-1]
 }
 
 func (r *allotments) clone() *allotments {

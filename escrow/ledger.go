@@ -33,8 +33,8 @@ func (a Allotment) Unspent() Credits { return a.Granted - a.Returned - a.Used }
 // A Ledger is the owner's record of one budget in one window. A holder's counters are totals for
 // the window and only grow, so a duplicate or delayed message changes nothing.
 //
-// Two kinds of credits have no holder. Taken credits are spent by the owner itself, for strict
-// checks. Untracked credits are granted to a client that never reports its usage, as in a Fleet
+// Two kinds of credits have no holder. Taken credits were spent by the owner itself, for strict
+// checks, or by a holder that has left. Untracked credits are granted to a client that never reports its usage, as in a Fleet
 // lease.
 //
 // Invariants:
@@ -47,9 +47,11 @@ func (a Allotment) Unspent() Credits { return a.Granted - a.Returned - a.Used }
 //
 // A ledger with a single holder does not allocate. A Ledger is not safe for concurrent use.
 type Ledger struct {
-	// others holds the accounts of all holders but the first, or is nil if there are none. It is
-	// the first field, so that the garbage collector need not scan the rest of the struct.
+	// others holds the accounts of all holders but the first, or is nil if there are none. recall is
+	// nil until the first recall in the window. The pointers come first, so that the garbage collector
+	// need not scan the rest of the struct.
 	others   *allotments
+	recall   *recallState
 	window   Window
 	capacity Credits // the current capacity
 	peak     Credits // the highest capacity so far in this window
@@ -58,6 +60,9 @@ type Ledger struct {
 	used        Credits
 	untracked   Credits
 	outlook     outlook
+	// leaseCost is the typical cost of a request at the latest lease that Target kept above a floor.
+	// It is 0 if there has been no such lease since the last recall of returns.
+	leaseCost uint32
 	// first is the holder that appeared first, or 0 if there is none. firstAccount is its account.
 	first        HolderID
 	firstAccount account
@@ -269,15 +274,43 @@ func (l *Ledger) findOrAdd(h HolderID) *account {
 	return l.others.add(h)
 }
 
-// Each calls f for every holder, in the order of their first appearance.
+// Remove drops the account of h if h has no unspent credits. Its used credits then count as taken.
+// The holder must never be granted credits again, because it would mistake the new total for the old.
+func (l *Ledger) Remove(h HolderID) {
+	a := l.find(h)
+	if a == nil || a.Unspent() != 0 {
+		return
+	}
+	l.setStatus(a, Responsive)
+	l.outlook.expected -= a.expected
+	switch {
+	case h != l.first:
+		l.others.remove(h)
+	case l.others == nil:
+		l.first, l.firstAccount = 0, account{}
+	default:
+		last := l.others.list[len(l.others.list)-1]
+		l.first, l.firstAccount = last.holder, last.account
+		l.others.remove(last.holder)
+	}
+	if l.others != nil && len(l.others.list) == 0 {
+		l.others = nil
+	}
+}
+
+// Each calls f for every holder, in an order that depends only on the calls that the ledger has had.
 func (l *Ledger) Each(f func(HolderID, Allotment)) {
+	l.eachAccount(func(h HolderID, a *account) { f(h, a.Allotment) })
+}
+
+func (l *Ledger) eachAccount(f func(HolderID, *account)) {
 	if l.first == 0 {
 		return
 	}
-	f(l.first, l.firstAccount.Allotment)
+	f(l.first, &l.firstAccount)
 	if l.others != nil {
 		for i := range l.others.list {
-			f(l.others.list[i].holder, l.others.list[i].Allotment)
+			f(l.others.list[i].holder, &l.others.list[i].account)
 		}
 	}
 }
@@ -287,6 +320,9 @@ func (l *Ledger) Clone() Ledger {
 	c := *l
 	if l.others != nil {
 		c.others = l.others.clone()
+	}
+	if l.recall != nil {
+		c.recall = new(*l.recall)
 	}
 	return c
 }

@@ -6,9 +6,17 @@ import (
 	"math/bits"
 )
 
-// This file sizes grants. The demand that each holder expects bounds how many credits it may hold,
-// and the bounds shrink proportionally when the total demand exceeds the capacity; see
-// Ledger.Target. Safety never depends on these estimates.
+// This file sizes grants. A lease leaves credits unleased, so that the requests of other holders find
+// some without a recall; see Ledger.Target. Safety never depends on these rules, or on the estimates
+// that they use.
+
+// FloorRequests is the number of typical requests for which the owner keeps credits unleased. Budgets
+// of that size are never leased to edges, and neither is the end of a larger one, so their decisions
+// are exact and need no recall.
+const FloorRequests = 128
+
+// floorOf returns the floor in credits for requests of a typical cost. A cost of 0 counts as 1.
+func floorOf(cost uint32) Credits { return FloorRequests * Credits(max(1, cost)) }
 
 // An outlook is a ledger's record of the demand for its budget.
 type outlook struct {
@@ -95,30 +103,75 @@ func (l *Ledger) Outlook() Outlook {
 	return Outlook{max(o.expected, o.lastExpected), max(int64(l.Holders()), int64(o.lastHolders)), int64(o.refusals)}
 }
 
-// Target returns the total to which the grant of h should be raised. need is the smallest total
-// that is useful to h, and want is the total that h would like. Beyond need, h gets at most its
-// part of the window, which is proportional to its expected demand:
-//
-//	part = ⌈expected · capacity / max(demand, capacity)⌉
-//
-// where demand is the expected demand of all holders. Credits that h has used or returned count
-// towards its part. Regardless of its part, h may always hold ⌈capacity / (8n)⌉ unspent credits, an
-// eighth of an equal split among the n holders including h. A holder that needs more sends another
-// request. For a holder that gives no estimate, the target is the larger of need and want.
-//
-// The state machine applies this rule, because only it knows the total demand at the time of the
-// grant. Safety never depends on what a holder requests.
-func (l *Ledger) Target(h HolderID, need, want Credits) Credits {
-	need = min(need, MaxCredits)
-	a := l.find(h)
-	if a == nil || a.expected == 0 {
-		return max(need, want)
-	}
-	o := l.Outlook()
-	part := partOf(l.capacity, a.expected, max(o.Demand, l.capacity, 1))
-	minTarget := a.Used + a.Returned + partOf(l.capacity, 1, 8*Credits(o.Holders))
-	return max(need, min(want, max(part, minTarget)))
+// A Claim is a holder's request for a larger grant.
+type Claim struct {
+	// Want is the total grant that the holder would like, and Need is the part of it that is exempt
+	// from the caps of Target.
+	Need, Want Credits
+	// Expected is the holder's demand in the whole window, or 0 if it gives no estimate.
+	Expected Credits
+	// TypicalCost is the cost of a typical request. 0 counts as 1.
+	TypicalCost Credits
+	// NoFloor is true for a holder that may lease down to the last credit, such as a region.
+	NoFloor bool
 }
+
+// Target returns the total to which the grant of h may be raised at now. While h must return its
+// credits, that is its present grant. Otherwise the target is at least c.Need, and beyond that h may
+// hold as many unspent credits as its part, by expected demand, of half of the credits above the floor:
+//
+//	part = ⌈ (Left + unspent − floor)/2 · expected/demand ⌉,  floor = FloorRequests · c.TypicalCost
+//
+// unspent is what h holds already, and demand is the expected demand of all holders. Without an
+// estimate, h gets an equal part. A lease that would cover fewer than two typical requests is not made.
+//
+// The state machine applies this rule, because only it knows the total demand at the time of the grant.
+func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
+	have, known := l.AllotmentOf(h)
+	if l.Recalling(now) == RecallReturns || l.MustReturn(h, now) {
+		return have.Granted
+	}
+	cost := min(max(1, c.TypicalCost), math.MaxUint32)
+	spare := l.Left() + have.Unspent()
+	if !c.NoFloor {
+		spare -= floorOf(uint32(cost))
+	}
+	expected, holders := min(c.Expected, l.capacity), Credits(l.Holders())
+	if !known {
+		holders++
+	}
+	share, all := expected, max(l.outlook.expected-l.Expected(h)+expected, l.outlook.lastExpected)
+	if expected == 0 {
+		share, all = 1, max(holders, Credits(l.outlook.lastHolders))
+	}
+	consumed := have.Used + have.Returned
+	target := min(c.Want, consumed+partOf(max(0, spare/2), share, all))
+	if target-consumed < 2*cost {
+		target = 0
+	}
+	return max(have.Granted, min(max(c.Need, target), MaxCredits))
+}
+
+// Lease raises the grant of h towards its Target, records its expected demand, and returns the total
+// grant. A holder that is granted nothing gets no account.
+func (l *Ledger) Lease(h HolderID, c Claim, now Millis) Credits {
+	have, known := l.AllotmentOf(h)
+	granted := have.Granted
+	if target := l.Target(h, c, now); target > granted && (known || l.Left() > 0) {
+		granted = l.Grant(h, target)
+		if granted > max(have.Granted, c.Need) && !c.NoFloor {
+			l.leaseCost = uint32(min(max(1, c.TypicalCost), math.MaxUint32))
+		}
+	}
+	if granted > 0 {
+		l.SetExpected(h, c.Expected)
+	}
+	return granted
+}
+
+// LeaseCost returns the typical cost by which the ledger judges when to recall early, or 0 if it has
+// no lease to recall.
+func (l *Ledger) LeaseCost() Credits { return Credits(l.leaseCost) }
 
 // partOf returns ⌈c · share / all⌉, for 0 <= share <= all and all > 0.
 func partOf(c, share, all Credits) Credits {

@@ -13,7 +13,7 @@ import (
 // Check is the command for a strict check. It charges Cost to each of the Keys, from the first to
 // the last, all at the same instant on the cluster clock. Each key is decided independently: a
 // denied key is charged nothing, and the other keys may still be allowed. A key that is listed
-// twice is charged twice.
+// twice is charged twice. If any key must wait for a recall, no key is charged; see Result.Wait.
 //
 // The policy must serve policy.Check, which token budgets and concurrency limits do not. Under a
 // policy of the root, a region may refuse the whole command with ErrForward or a PendingError.
@@ -104,6 +104,9 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 	if m.wantResults && err == nil {
 		res.Decisions = m.allocDecisions(c.keys)
 	}
+	if err == nil && p.hasUnspentLeases() {
+		res.Wait = m.recallForKeys(p, c, *r, res.Decisions)
+	}
 	for done := 0; done < c.keys; {
 		keys := m.scratch.keys[:min(c.keys-done, len(m.scratch.keys))]
 		for i := range keys {
@@ -112,7 +115,7 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 		if r.err != nil {
 			return r.err
 		}
-		if err == nil {
+		if err == nil && res.Wait == nil {
 			m.locateKeys(p, keys)
 			for i := range keys {
 				d := &discarded
@@ -125,6 +128,35 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 		done += len(keys)
 	}
 	return nil
+}
+
+// recallForKeys recalls the leased credits that the keys of a Check need. r is a copy of the reader
+// at the first key. If any key must wait, the whole command waits and charges nothing, so that it can
+// be proposed again. recallForKeys then returns the first wait, and fills decisions with its denial.
+func (m *Machine) recallForKeys(p *policyState, c checkView, r reader, decisions []strategy.Decision) (wait *Wait) {
+	var denial strategy.Decision
+	var costs map[string]escrow.Credits // the sum so far for each key, which may be listed many times
+	if c.keys > 1 {
+		costs = make(map[string]escrow.Credits, c.keys)
+	}
+	for range c.keys {
+		key, cost := r.key(), escrow.Credits(c.cost)
+		if r.err != nil {
+			return nil
+		}
+		if costs != nil {
+			cost = min(costs[string(key)]+cost, escrow.MaxCredits)
+			costs[string(key)] = cost
+		}
+		var d strategy.Decision
+		if w := m.recallCredits(p, key, cost, 0, &d); w != nil && wait == nil {
+			wait, denial = w, d
+		}
+	}
+	for i := 0; wait != nil && i < len(decisions); i++ {
+		decisions[i] = denial
+	}
+	return wait
 }
 
 // A finder locates and prefetches records in a cow.Table of any value type.

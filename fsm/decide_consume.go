@@ -3,6 +3,7 @@ package fsm
 import (
 	"cmp"
 	"encoding/binary"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -17,6 +18,9 @@ import (
 // token budget also allows the one cost that crosses its limit. A part with a cost of 0 charges
 // nothing, and is allowed if at least one unit is left. A part is not charged if a recovery hold
 // blocks its key, or if its key overflows under a policy without a sketch (see decide_overflow.go).
+//
+// A part that is denied recalls the key's leased credits. A Consume has a Result.Wait only if all of its
+// costs are 0, so the caller of one that has charged something waits with a second one that has no costs.
 //
 // Every policy must serve policy.Consume; otherwise nothing is charged. The Result has Decisions
 // and Consumed, which Result.Consumptions combines into one value for each part.
@@ -37,17 +41,10 @@ type Consumed struct {
 // Part.Limit if that is lower, minus the regions' guaranteed minimums and everything that was
 // charged or leased, and is negative if the key is in debt. Leased is the number of credits that
 // holders have leased and not yet reported as used or returned; it excludes Fleet leases. Both are
-// 0 for a token budget, a Fair policy and a strategy without a ledger, during a recovery hold, and
-// for a key that onMaxKeys denies. Under a policy that a region has inherited, Leased is 0 and Net is the
-// negated cost that the root must still count.
+// 0 for a Fair policy and a strategy without a ledger, during a recovery hold, and for a key that
+// overflows under a token budget or that onMaxKeys denies. Under a policy that a region has
+// inherited, Leased is 0 and Net is the negated cost that the root must still count.
 type Balance struct{ Net, Leased escrow.Credits }
-
-// A Recall asks the nodes of this cluster to return the unspent credits that they have leased of
-// one budget. A part of a Consume produces a Recall if holders may have such credits, and either
-// the budget's ledger denied the part or, in a region, the escrow did not pay for all of it. Every
-// replica produces the same recalls, so each node learns of them by applying the log. Recalls are
-// not replicated state: if one is lost, the credits are merely returned later.
-type Recall struct{ Policy, Key string }
 
 // Consumptions returns the decision and the balance of each part of a Consume. r must be
 // the Result of a Consume, and r.Err must be nil.
@@ -127,6 +124,7 @@ func (m *Machine) consume(c *Consume) Result {
 	}
 	balances := make([]Balance, len(c.Parts))
 	res := Result{Decisions: m.allocDecisions(len(c.Parts)), ResultDetails: ResultDetails{Consumed: &Consumed{balances}}}
+	var wait *Wait
 	for i, part := range c.Parts {
 		p, key, cost := policies[i], []byte(part.Key), escrow.Credits(part.Cost)
 		if p.inherited {
@@ -136,7 +134,7 @@ func (m *Machine) consume(c *Consume) Result {
 		var d strategy.Decision
 		switch {
 		case p.Kind == policy.Meter:
-			d = m.tokens.consume(p, key, cost)
+			d, balances[i] = m.tokens.consume(p, key, cost)
 		case p.Kind == policy.Fair:
 			d = m.fair.consume(p, key, cost)
 		case p.hasLedgers:
@@ -144,15 +142,35 @@ func (m *Machine) consume(c *Consume) Result {
 		default:
 			d = m.rates.consume(p, key, cost)
 		}
+		if !d.Allowed && !d.Overflow {
+			wait = cmp.Or(wait, m.recallForConsume(p, key, balances[i]))
+		}
 		if cost > 0 && !d.Allowed {
 			p.Counters.refused++
 		}
 		res.Decisions[i] = d
 	}
+	if !slices.ContainsFunc(c.Parts, func(part Part) bool { return part.Cost > 0 }) {
+		res.Wait = wait
+	}
 	return res
 }
 
-// denial returns the decision for a budget that is exhausted until end, on the cluster clock.
-func (m *Machine) denial(limit escrow.Credits, end clock.Millis) strategy.Decision {
-	return strategy.Decision{Limit: int64(limit), ResetAt: int64(end), RetryAfter: int64(end - m.now)}
+// recallForConsume recalls the leased credits of a key for which a part of a Consume was denied.
+// It returns the wait until the key has a credit left, or nil if no credits can be recalled.
+func (m *Machine) recallForConsume(p *policyState, key []byte, balance Balance) *Wait {
+	switch {
+	case p.Kind == policy.Fair:
+		return m.recallCredits(p, key, 1, 0, new(strategy.Decision))
+	case balance.Leased == 0:
+		return nil
+	case p.Kind == policy.Meter:
+		return m.tokens.recallTokens(p, key, new(strategy.Decision))
+	}
+	return m.ledgers.recallForConsume(p, key, balance)
+}
+
+// denial returns the decision for a budget that grants nothing until end, on the cluster clock.
+func (m *Machine) denial(reason strategy.Reason, limit escrow.Credits, end clock.Millis) strategy.Decision {
+	return strategy.Decision{Reason: reason, Limit: int64(limit), ResetAt: int64(end), RetryAfter: int64(end - m.now)}
 }

@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -28,13 +27,7 @@ func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, e
 func (m *Machine) peek(p *policyState, key []byte, now clock.Millis) (d strategy.Decision) {
 	var recorded bool
 	if p.hasLedgers {
-		var left escrow.Credits
-		var w escrow.Window
-		left, w, recorded = m.ledgers.creditsLeft(p, key, now)
-		d = strategy.Decision{Allowed: left >= 1, Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(w.End)}
-		if !d.Allowed {
-			d.RetryAfter = int64(w.End - now)
-		}
+		d, recorded = m.ledgers.peek(p, key, now)
 	} else {
 		var s strategy.State
 		s, recorded = m.rates.stateOf(p, &locatedKey{key: key}, now)

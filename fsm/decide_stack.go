@@ -145,20 +145,49 @@ func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 			some, all = some || x.Allowed, all && x.Allowed
 		}
 	}
+	var wait *Wait
 	if all || some && anyOf {
 		m.chargeParts(parts, true)
+	} else {
+		wait = m.recallForParts(parts, anyOf)
 	}
-	// Charging the denied parts spends nothing. It only adds them to their policies' counters of
-	// refusals and sets their retry times.
-	m.chargeParts(parts, false)
+	if wait == nil {
+		// Charging the denied parts spends nothing. It only adds them to their policies' counters of
+		// refusals and sets their retry times.
+		m.chargeParts(parts, false)
+	}
 	if !m.wantResults {
 		return Result{}
 	}
-	res := Result{Decisions: m.allocDecisions(len(parts))}
+	res := Result{Decisions: m.allocDecisions(len(parts)), Wait: wait}
 	for i := range parts {
 		res.Decisions[i] = parts[parts[i].first].Decision
 	}
 	return res
+}
+
+// recallForParts recalls the leased credits that the denied parts of a denied stack need, and returns
+// the first wait. If the stack would be denied anyway, it starts no recall, and reports a part that
+// lacks only leased credits as allowed, so that the other parts determine the reason and the retry time.
+func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
+	isDenied := func(x *stackPart, i int) bool { return x.first == i && !x.Allowed }
+	mayNeedRecall := func(x *stackPart) bool {
+		return x.Reason == strategy.ReasonLeasedElsewhere || x.Reason == strategy.ReasonFairShare && m.fair.hasLeases(x.policy, x.key)
+	}
+	hopeless := false
+	for i := range parts {
+		hopeless = hopeless || !anyOf && isDenied(&parts[i], i) && !mayNeedRecall(&parts[i])
+	}
+	for i := range parts {
+		switch x := &parts[i]; {
+		case !isDenied(x, i) || !mayNeedRecall(x):
+		case !hopeless:
+			wait = cmp.Or(wait, m.recallCredits(x.policy, x.key, escrow.Credits(x.cost), escrow.Credits(x.limit), &x.Decision))
+		case x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.cost:
+			x.Allowed, x.Reason, x.RetryAfter = true, strategy.ReasonNone, 0
+		}
+	}
+	return wait
 }
 
 // resolveParts looks up the policy and the record location of each part, and merges parts that have
@@ -270,7 +299,6 @@ func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 			x.Remaining -= x.cost
 		default:
 			x.policy.Counters.refused++
-			x.RetryAfter = x.ResetAt - int64(m.now)
 			if x.Overflow {
 				x.policy.Counters.countOverflow(false)
 			}

@@ -31,12 +31,15 @@ type fairEngine struct {
 	// accounts, and is not in snapshots.
 	allocators map[uint32]allocator
 
+	// leasing holds the tenants with leases of each policy, by policyState.statesID. It is derived too.
+	leasing map[uint32]leasingTenants
+
 	// request is scratch memory. A local variable would escape to the heap on each check.
 	request fair.Request
 }
 
 func newFairEngine(m *Machine) fairEngine {
-	return fairEngine{m: m, allocators: make(map[uint32]allocator)}
+	return fairEngine{m: m, allocators: make(map[uint32]allocator), leasing: make(map[uint32]leasingTenants)}
 }
 
 // An account records one tenant's use of the budget of a Fair policy.
@@ -94,8 +97,11 @@ var accountTable = keyStateTable(tableSpec[account]{
 	},
 	image: images[account](func(img *Image) []AccountImage { return img.Accounts }),
 	hooks: hooks{
-		rebuild: func(m *Machine) { m.fair.rebuildAllocators() },
-		check:   func(m *Machine) error { return m.fair.checkAllocators() },
+		rebuild: func(m *Machine) {
+			m.fair.rebuildAllocators()
+			m.fair.rebuildLeasing()
+		},
+		check: func(m *Machine) error { return m.fair.checkAllocators() },
 	},
 }, stateRule{
 	has:        func(p *policy.Policy) bool { return p.Kind == policy.Fair },
@@ -121,6 +127,7 @@ func (e *fairEngine) applyPolicy(p *policyState) {
 	for id := range e.allocators { // any order: the entries are independent
 		if e.m.names[id] == "" {
 			delete(e.allocators, id)
+			delete(e.leasing, id)
 		}
 	}
 }
@@ -174,7 +181,7 @@ func (p *policyState) windowStart(number int64) clock.Millis {
 // nothing.
 func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, dryRun bool) strategy.Decision {
 	if p.isOnHold(nil, e.m.now) {
-		return strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - e.m.now)}
+		return e.m.denial(strategy.ReasonRecovering, p.Limit, p.notBefore)
 	}
 	a, err := e.editAccount(p, k)
 	if err != nil {
@@ -193,18 +200,29 @@ func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, 
 	case !r.Exhausted:
 		p.Counters.refusedForOthers++
 	}
-	return strategy.Decision{
+	d := strategy.Decision{
 		Allowed: r.Allowed, Limit: int64(r.Allowance), Remaining: int64(r.Left),
 		ResetAt: int64(e.m.now + q.Length - q.Elapsed), RetryAfter: int64(r.RetryAfter),
 	}
+	if p.hasUnspentLeases() {
+		if b := e.leasingBudget(p, k.key); b != nil {
+			d.Remaining += int64(b.Unspent())
+		}
+	}
+	if !d.Allowed {
+		e.explainDenial(p, cost, &d)
+	}
+	return d
 }
 
 // decideOverflow decides the request of a tenant for whose account there is no room. Such a request
 // takes nothing from the other tenants' budget.
 func (e *fairEngine) decideOverflow(p *policyState, cost escrow.Credits, dryRun bool) strategy.Decision {
-	d := e.m.denial(p.Limit, p.Cadence.At(e.m.now).End)
+	d := e.m.denial(strategy.ReasonNone, p.Limit, p.Cadence.At(e.m.now).End)
 	if cost <= p.Limit {
 		d.Allowed, d.Remaining, d.RetryAfter = true, int64(p.Limit-cost), 0
+	} else {
+		d.MarkTooLarge()
 	}
 	p.markOverflow(&d, e.m.now)
 	if !dryRun {

@@ -77,6 +77,9 @@ func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Credits)
 	}
 	t.allocator.Adjust(&t.Account, moved)
+	if b.Unspent() > 0 {
+		e.noteLeasing(a.state, a.key, b)
+	}
 	o := b.Outlook()
 	t.allocator.SetDemand(&t.Account, fair.Demand{Expect: o.Demand, Edges: int32(o.Holders)})
 	if granted < a.need {
@@ -88,7 +91,7 @@ func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	}
 	e.updateExpiry(a.state, t.at, t.account, t.allocator)
 	e.m.ledgers.respondWithGrant(a, b, granted, retry, resp)
-	t.fillResponse(resp)
+	t.fillResponse(resp, b.Unspent())
 }
 
 // countOverspent implements source. It records usage beyond the holder's grant in the tenant's
@@ -98,8 +101,9 @@ func (e *fairEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.
 // fillResponse adds the tenant's share to a lease response, and replaces resp.Left and the demand
 // and holders in resp.Outlook, which describe the tenant's ledger, with the values for the policy's
 // whole budget. Edges need those to judge whether credits are scarce. resp.Left stays 0 if the
-// tenant may not have more credits now, however many remain for other tenants.
-func (t *tenantLease) fillResponse(resp *LeaseResponse) {
+// tenant may not have more credits now, however many remain for other tenants. unspent is the
+// number of the tenant's leased credits that may be unspent.
+func (t *tenantLease) fillResponse(resp *LeaseResponse, unspent escrow.Credits) {
 	if resp.Left > 0 {
 		resp.Left = max(0, t.request.Limit-t.allocator.Granted(t.request.Window))
 	}
@@ -110,6 +114,7 @@ func (t *tenantLease) fillResponse(resp *LeaseResponse) {
 	resp.Outlook.Demand, resp.Outlook.Holders = d.Expect, int64(d.Edges)
 	resp.TenantShare = max(1, t.Credits, t.Share)
 	resp.Headroom = min(resp.TenantShare-t.Credits, resp.Left)
+	resp.Remaining = resp.Headroom + unspent
 }
 
 // windowIsStale reports whether b is the ledger of a tenant under a Fair policy, and the allocator

@@ -167,13 +167,14 @@ func (o *wrappedView) maxWeight() int {
 }
 
 // executeWrapped executes a wrapped command, and returns its encoded Result, which is valid until the
-// next command. The reply is nil if the command was refused or cannot be decoded.
+// next command. The reply is nil if the command was refused, must wait for a recall, or cannot be
+// decoded.
 func (e *idempotencyEngine) executeWrapped(command *reader, res *Result) (reply []byte, _ error) {
 	wanted := e.m.wantResults
 	e.m.wantResults = true // NB: Every replica stores the response, so followers need the result too.
 	err := command.command().run(e.m, command, res)
 	e.m.wantResults = wanted
-	if err != nil || res.Err != nil {
+	if err != nil || res.Err != nil || res.Wait != nil {
 		return nil, err
 	}
 	e.reply = appendReply(e.reply[:0], FirstExecution{e.m.index, e.m.now}, res)

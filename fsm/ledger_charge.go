@@ -63,11 +63,14 @@ func (e *ledgerEngine) reserve(c amountView) Result {
 	}
 	var d strategy.Decision
 	b, from := e.findCredits(p, &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}, 1, &d)
-	res := &Reserved{Left: escrow.Credits(d.Remaining), Limit: p.Limit, Window: from.Window}
+	res := &Reserved{Limit: p.Limit, Window: from.Window}
 	if !d.Allowed {
+		// A Fleet client does not wait, but its next request may find the recalled credits.
+		e.m.recallCredits(p, c.key, 1, 0, &d)
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{Reserved: res}}
 	}
+	res.Left = from.left(b)
 	res.Granted = min(escrow.Credits(c.n), res.Left)
 	res.Left -= res.Granted
 	p.Counters.addWithoutHolder(0, res.Granted)
@@ -96,6 +99,9 @@ func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits
 		p.Counters.outstanding.add(cost)
 		p.Counters.used.add(cost)
 		p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
+		if b.NeedsEarlyRecall(b.Left()) {
+			e.recallReturns(p, k.key)
+		}
 	case p.Overflow() == policy.Sketch:
 		e.addToSketch(p, k.key, &from, cost)
 	}
@@ -108,11 +114,7 @@ func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Cr
 	key := e.m.tableKey(p.id, k.key)
 	b := e.budgets.EditAt(k.at, key)
 	from := e.supplyOf(p, k, b, e.m.now)
-	left := from.left(b)
-	*d = strategy.Decision{Allowed: need <= left, Limit: int64(p.Limit), Remaining: int64(left), ResetAt: int64(from.End)}
-	if !d.Allowed {
-		d.RetryAfter = int64(from.End - e.m.now)
-	}
+	*d = e.decide(p, b, from, need, 0, e.m.now)
 	switch {
 	case b == nil && e.m.checkKeyCapacity(p) != nil:
 		e.m.overflow(p, d)
@@ -144,7 +146,7 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 	b := e.budgets.EditAt(at, tableKey)
 	from, limit := e.supplyOf(p, &locatedKey{key: key}, b, e.m.now), min(p.Limit, cmp.Or(ownLimit, p.Limit))
 	if from.onHold {
-		return e.m.denial(limit, from.End), Balance{}
+		return e.m.denial(strategy.ReasonRecovering, limit, from.End), Balance{}
 	}
 	if b == nil && e.m.checkKeyCapacity(p) != nil {
 		return e.consumeOverflow(p, key, &from, cost, limit)
@@ -165,13 +167,16 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 	balance := Balance{Net: p.rootCapacity(from.Window) - (p.Limit - limit)}
 	if from.live {
 		balance.Net -= b.Outstanding() + b.debt
-		balance.Leased = max(0, b.Outstanding()-b.Used()-b.Untracked())
+		balance.Leased = b.Unspent()
 	} else {
 		balance.Net -= from.sketched
 	}
 	d := e.decideByBalance(balance.Net, cost, limit, from.End)
-	if !d.Allowed && balance.Leased > 0 {
-		e.m.outcome.Recalls = append(e.m.outcome.Recalls, Recall{p.Name, string(key)})
+	d.Remaining = int64(max(0, balance.Net+balance.Leased))
+	if !d.Allowed && from.live {
+		var leased leasedCredits
+		leased.add(e.m, &b.Ledger)
+		leased.explainShortfall(&d, max(1-cost, 0)-balance.Net, e.m.now)
 	}
 	return d, balance
 }
@@ -196,32 +201,42 @@ func (e *ledgerEngine) decideByBalance(net, cost, limit escrow.Credits, end cloc
 	if net > 0 || net == 0 && cost > 0 {
 		return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(net), ResetAt: int64(end)}
 	}
-	return e.m.denial(limit, end)
+	return e.m.denial(strategy.ReasonLimit, limit, end)
 }
 
-// creditsLeft returns how many credits of a key can still be spent or granted at now, on the
-// cluster clock, the window to which they belong, and whether the key has a record. During a recovery
-// hold, it returns 0 and the period of the hold.
-func (e *ledgerEngine) creditsLeft(p *policyState, key []byte, now clock.Millis) (left escrow.Credits, w escrow.Window, recorded bool) {
+// peek returns the decision for a cost of 1 at now, on the cluster clock, and whether the key has a
+// record. The decision allows a request that a recall would probably make room for.
+func (e *ledgerEngine) peek(p *policyState, key []byte, now clock.Millis) (d strategy.Decision, recorded bool) {
 	b := e.budgets.Get(newTableKey(p.id, key))
 	from := e.supplyOf(p, &locatedKey{key: key}, b, now)
-	return from.left(b), from.Window, b != nil
+	d = e.decide(p, b, from, 1, 0, now)
+	if d.Reason == strategy.ReasonLeasedElsewhere && from.live &&
+		from.capacity-b.Outstanding()+b.Leased(now, e.m.sessions.isCurrent).Recallable > 0 {
+		d.Allowed, d.Reason, d.RetryAfter = true, strategy.ReasonNone, 0
+	}
+	return d, b != nil
 }
 
 // testPart sets the decision that a part of a Stack would get from its key's ledger, and sets
 // x.needsRecord. It charges nothing, so the decision's Remaining is the value before the charge.
 func (e *ledgerEngine) testPart(x *stackPart) {
-	p := x.policy
-	b := e.budgets.Get(e.m.tableKey(p.id, x.key))
-	from := e.supplyOf(p, &x.locatedKey, b, e.m.now)
-	limit := p.Limit
-	if x.limit > 0 {
-		limit = min(limit, escrow.Credits(x.limit))
-		// Subtract the difference, so that the regions' guaranteed minimums also count against the
-		// lower limit.
-		from.capacity = max(0, from.capacity-(p.Limit-limit))
-	}
-	left := int64(from.left(b))
-	x.Decision = strategy.Decision{Allowed: x.cost <= left, Limit: int64(limit), Remaining: left, ResetAt: int64(from.End)}
+	b := e.budgets.Get(e.m.tableKey(x.policy.id, x.key))
+	from := e.supplyOf(x.policy, &x.locatedKey, b, e.m.now)
+	x.Decision = e.decide(x.policy, b, from, escrow.Credits(x.cost), escrow.Credits(x.limit), e.m.now)
 	x.needsRecord = b == nil
+}
+
+// recallForConsume recalls the leased credits of a key for which a part of a Consume was denied, and
+// returns the wait until one credit is unleased. It returns nil if no credits can be recalled.
+func (e *ledgerEngine) recallForConsume(p *policyState, key []byte, balance Balance) *Wait {
+	b := e.liveBudget(p, key)
+	if b == nil {
+		return nil
+	}
+	if recallable := b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable; recallable < max(1, -balance.Net) {
+		return nil
+	}
+	deadline := e.recallReturns(p, key)
+	b = e.liveBudget(p, key)
+	return p.newWait(key, b.Left()+1-balance.Net, min(deadline, b.Window().End), b.AwaitsAnswers(e.m.now))
 }

@@ -177,6 +177,23 @@ func (s *supply) left(b *budget) escrow.Credits {
 	return max(0, s.capacity-b.Outstanding())
 }
 
+// remaining is like left, but includes the credits that holders may not have spent.
+func (s *supply) remaining(b *budget) escrow.Credits {
+	if !s.live || s.onHold {
+		return s.left(b)
+	}
+	return max(0, s.capacity-b.Used()-b.Untracked())
+}
+
+// lowerLimit applies ownLimit, a Part.Limit or 0, to the supply, and returns the limit that then
+// applies. It subtracts the difference, so that the regions' guaranteed minimums also count against
+// the lower limit.
+func (s *supply) lowerLimit(p *policyState, ownLimit escrow.Credits) escrow.Credits {
+	limit := min(p.Limit, cmp.Or(ownLimit, p.Limit))
+	s.capacity = max(0, s.capacity-(p.Limit-limit))
+	return limit
+}
+
 // openWindow opens a ledger for the window of s, and returns the key's budget for writing. b is the
 // key's budget from an earlier window, or nil if the key has none.
 func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b *budget, s *supply) *budget {
@@ -245,6 +262,12 @@ func appendBudget(b []byte, x *budget) []byte {
 	b = binary.AppendUvarint(b, uint64(past.Demand))
 	b = binary.AppendUvarint(b, uint64(past.Holders))
 	b = binary.AppendUvarint(b, uint64(past.Refusals))
+	b = binary.AppendUvarint(b, uint64(x.LeaseCost()))
+	recall := x.LatestRecall()
+	b = binary.AppendUvarint(b, uint64(recall.Kind))
+	if recall.Kind != escrow.NoRecall {
+		b = appendNumbers(b, recall.End, recall.SilentSince)
+	}
 	b = binary.AppendUvarint(b, uint64(x.Holders()))
 	x.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		b = binary.AppendUvarint(b, uint64(h))
@@ -252,6 +275,7 @@ func appendBudget(b []byte, x *budget) []byte {
 		b = binary.AppendUvarint(b, uint64(a.Returned))
 		b = binary.AppendUvarint(b, uint64(a.Used))
 		b = binary.AppendUvarint(b, uint64(x.Expected(h)))
+		b = binary.AppendUvarint(b, uint64(x.StatusOf(h)))
 	})
 	return b
 }
@@ -286,16 +310,23 @@ func (r *reader) budget(id uint32) *budget {
 	maxTTL := uint32(r.count(math.MaxUint32))
 	taken, given := r.credits(), r.credits()
 	past := escrow.Outlook{Demand: escrow.Credits(r.count(math.MaxInt64)), Holders: int64(r.int()), Refusals: int64(r.int())}
+	leaseCost, recall := r.credits(), escrow.Recall{Kind: escrow.RecallKind(r.count(math.MaxUint8))}
+	if recall.Kind != escrow.NoRecall {
+		recall.End, recall.SilentSince = clock.Millis(r.count(math.MaxInt64)), r.millis()
+	}
 	if r.err != nil {
 		return nil
 	}
 	b := &budget{Ledger: escrow.Open(w, peak), policy: id, maxLeaseTTL: maxTTL}
 	r.failOn(b.LoadHistory(past))
+	r.failOn(b.LoadRecall(recall, leaseCost))
 	for n := r.count(1 << 32); n > 0 && r.err == nil; n-- {
 		h := escrow.HolderID(r.uvarint())
 		a, expect := escrow.Allotment{Granted: r.credits(), Returned: r.credits(), Used: r.credits()}, r.credits()
+		status := escrow.HolderStatus(r.count(math.MaxUint8))
 		if r.err == nil {
 			r.failOn(b.Load(h, a))
+			r.failOn(b.LoadStatus(h, status))
 			b.SetExpected(h, expect)
 		}
 	}

@@ -34,13 +34,37 @@ type LeaseRequest struct {
 	Window clock.Millis
 	// Used and Returned are the total credits that the edge has spent and returned in that window.
 	Used, Returned escrow.Credits
-	// Need is the smallest grant that is useful to the edge, and Want is the grant that it would
-	// like. Both are totals for the window, in credits, and so include what the edge was already
-	// granted.
+	// Want is the grant that the edge would like, and Need is the part of it that is exempt from the
+	// caps of escrow.Ledger.Target. Both are totals for the window, in credits, and so include what
+	// the edge was already granted.
 	Need, Want escrow.Credits
 	// Expect is how many credits the edge expects to need in the whole window, or 0 if it gives no
 	// estimate.
 	Expect escrow.Credits
+	// TypicalCost is the cost of a typical request for the key, in credits. 0 means 1.
+	TypicalCost escrow.Credits
+	// Leave is true if the edge will not request this budget again in its session. If the edge has no
+	// unspent credits, the ledger then drops its account.
+	Leave bool
+	// Irrevocable is true if the holder cannot return its credits on request.
+	Irrevocable bool
+}
+
+// The bits of the number that encodes the flags of a LeaseRequest.
+const (
+	leaseFlagLeave = 1 << iota
+	leaseFlagIrrevocable
+	allLeaseFlags = 1<<iota - 1
+)
+
+func (a *LeaseRequest) flags() (flags uint64) {
+	if a.Leave {
+		flags |= leaseFlagLeave
+	}
+	if a.Irrevocable {
+		flags |= leaseFlagIrrevocable
+	}
+	return flags
 }
 
 func (x *Exchange) kind() Kind {
@@ -92,6 +116,10 @@ func (a *LeaseRequest) Validate() error {
 		return fieldError("need", a.Need, "0 to want (%d)", a.Want)
 	case creditsOutOfRange(a.Expect):
 		return fieldError("expected_demand", a.Expect, "0 to %d", escrow.MaxCredits)
+	case creditsOutOfRange(a.TypicalCost):
+		return fieldError("typical_cost", a.TypicalCost, "0 to %d", escrow.MaxCredits)
+	case a.Leave && a.Want > 0:
+		return fieldError("want", a.Want, "0 if leave is set")
 	case a.Window == 0 && (a.Used != 0 || a.Returned != 0):
 		return fieldError("window_start_ms", a.Window, "the window that used (%d) and returned (%d) are about", a.Used, a.Returned)
 	}
@@ -117,7 +145,7 @@ func (x *Exchange) append(b []byte) []byte {
 	// Estimate the size. Growing the buffer step by step would produce three times as much garbage.
 	size := 64 + len(x.EdgeID)
 	for i := range x.Leases {
-		size += 20 + len(x.Leases[i].Policy) + len(x.Leases[i].Key)
+		size += 22 + len(x.Leases[i].Policy) + len(x.Leases[i].Key)
 	}
 	b = slices.Grow(b, size)
 	b = appendString(b, x.EdgeID)
@@ -143,7 +171,9 @@ func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
 	b = binary.AppendUvarint(b, uint64(a.Returned))
 	b = binary.AppendUvarint(b, uint64(a.Need))
 	b = binary.AppendUvarint(b, uint64(a.Want))
-	return binary.AppendUvarint(b, uint64(a.Expect))
+	b = binary.AppendUvarint(b, uint64(a.Expect))
+	b = binary.AppendUvarint(b, uint64(a.TypicalCost))
+	return binary.AppendUvarint(b, a.flags())
 }
 
 // An exchangeView is the decoded header of an Exchange. edgeID points into the entry, and leases is
@@ -171,7 +201,12 @@ type leaseRequestView struct {
 	used, returned escrow.Credits
 	need, want     escrow.Credits
 	expect         escrow.Credits
+	typicalCost    escrow.Credits
+	flags          uint64
 }
+
+func (a *leaseRequestView) leaves() bool        { return a.flags&leaseFlagLeave != 0 }
+func (a *leaseRequestView) isIrrevocable() bool { return a.flags&leaseFlagIrrevocable != 0 }
 
 // leaseRequest decodes a LeaseRequest into a. Lease requests make up most of the log, so the common
 // case has a fast path.
@@ -186,6 +221,7 @@ func (r *reader) leaseRequest(a *leaseRequestView) {
 func (r *reader) leaseRequestSlow(a *leaseRequestView) {
 	a.policy, a.key, a.window = r.bytes(policy.MaxNameLen), r.bytes(MaxKeyLen), r.millis()
 	a.used, a.returned, a.need, a.want, a.expect = r.credits(), r.credits(), r.credits(), r.credits(), r.credits()
+	a.typicalCost, a.flags = r.credits(), r.count(allLeaseFlags)
 }
 
 // readFast decodes a valid LeaseRequest whose policy and key are each shorter than 128 bytes, and
@@ -194,15 +230,15 @@ func (a *leaseRequestView) readFast(b []byte) int {
 	if len(b) == 0 || b[0] > min(policy.MaxNameLen, 0x7f) {
 		return 0
 	}
-	// key is the offset of the key's length byte, and numbers is the offset of the six numbers.
+	// key is the offset of the key's length byte, and numbers is the offset of the eight numbers.
 	key := 1 + int(b[0])
 	if key >= len(b) || b[key] > min(MaxKeyLen, 0x7f) {
 		return 0
 	}
 	numbers := key + 1 + int(b[key])
-	var n [6]uint64
-	// The first number is a time, and the others are credits, so the upper bound in the variable
-	// limit changes after the first number.
+	var n [8]uint64
+	// The first number is a time, and the next six are credits, so the upper bound in the variable
+	// limit changes after the first number. The flags are checked after the loop.
 	at, limit := numbers, uint64(clock.MaxInstant)
 	for i := range n {
 		if at >= len(b) {
@@ -217,9 +253,13 @@ func (a *leaseRequestView) readFast(b []byte) int {
 		}
 		n[i], at, limit = v, at+size, uint64(escrow.MaxCredits)
 	}
+	if n[7] > allLeaseFlags {
+		return 0
+	}
 	a.policy, a.key, a.window = b[1:key], b[key+1:numbers], clock.Millis(n[0])
 	a.used, a.returned = escrow.Credits(n[1]), escrow.Credits(n[2])
 	a.need, a.want, a.expect = escrow.Credits(n[3]), escrow.Credits(n[4]), escrow.Credits(n[5])
+	a.typicalCost, a.flags = escrow.Credits(n[6]), n[7]
 	return at
 }
 
@@ -231,9 +271,11 @@ func (r *reader) decodeExchange() *Exchange {
 		Session: escrow.HolderID(r.uvarint()), Seq: r.uvarint(), Generation: r.uvarint(),
 	}
 	for n := int(r.count(MaxLeaseRequests)); n > 0 && r.err == nil; n-- {
+		var a leaseRequestView
+		r.leaseRequestSlow(&a)
 		x.Leases = append(x.Leases, LeaseRequest{
-			Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen), Window: r.millis(),
-			Used: r.credits(), Returned: r.credits(), Need: r.credits(), Want: r.credits(), Expect: r.credits(),
+			Policy: string(a.policy), Key: string(a.key), Window: a.window, Used: a.used, Returned: a.returned,
+			Need: a.need, Want: a.want, Expect: a.expect, TypicalCost: a.typicalCost, Leave: a.leaves(), Irrevocable: a.isIrrevocable(),
 		})
 	}
 	return x

@@ -179,6 +179,10 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	if b != nil && a.supply.live {
 		a.have, a.known = b.AllotmentOf(a.holder)
 	}
+	if a.leaves() && !a.known { // The holder had no account, or this is a repeat.
+		e.respondWithoutGrant(resp, p, &a.supply, 0)
+		return
+	}
 	if err := a.checkTotals(a.have, w, a.newest && a.window == w.Start); err != nil {
 		resp.Err = err
 		if a.known {
@@ -266,11 +270,12 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 			panic(fmt.Sprintf("fsm: validated totals of holder %d were refused: %v", h, err))
 		}
 	}
-	if a.newest && (a.want > 0 || a.known) {
-		b.SetExpected(h, a.expect)
-	}
-	if a.want > have.Granted {
-		after.Granted = b.Grant(h, b.Target(h, a.need, a.want))
+	e.m.recordAnswer(a, &b.Ledger)
+	if a.newest && !a.leaves() {
+		after.Granted = b.Lease(h, a.claim(), e.m.now)
+		if !a.known && a.isIrrevocable() { // recordAnswer has found no account.
+			b.RecordAnswer(h, true, e.m.now)
+		}
 	}
 	e.m.bounds.addLeases(a.state.Name, b.Holders()-holders)
 	c.outstanding.addSigned(b.Outstanding() - outstanding)
@@ -280,10 +285,16 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	return after.Granted
 }
 
+// claim returns the request's claim to credits.
+func (a *locatedRequest) claim() escrow.Claim {
+	return escrow.Claim{Need: a.need, Want: a.want, Expected: a.expect, TypicalCost: a.typicalCost, NoFloor: a.isRegion}
+}
+
 // respondWithoutGrant fills in the response to a lease request that is granted nothing. left is the
 // value for resp.Left, the number of credits that the window can still grant.
 func (e *ledgerEngine) respondWithoutGrant(resp *LeaseResponse, p *policyState, from *supply, left escrow.Credits) {
 	resp.setBudget(p, from.Window, left)
+	resp.Remaining = left
 	resp.TTL = from.TTL(e.m.now, p.maxLeaseTTL(e.m.settings))
 }
 

@@ -103,9 +103,16 @@ func (e *ledgerEngine) currentBudget(a *locatedRequest, b *budget) *budget {
 func (e *ledgerEngine) respondWithGrant(a *locatedRequest, b *budget, granted escrow.Credits, retry clock.Millis, resp *LeaseResponse) {
 	resp.setBudget(a.state, a.supply.Window, b.Left())
 	resp.Granted, resp.TTL = granted, b.ttl(e.m.now)
+	resp.Remaining = max(0, b.Capacity()-b.Used()-b.Untracked())
+	if b.MustReturn(a.holder, e.m.now) {
+		resp.TTL = 0
+	}
 	if granted < a.need {
 		a.state.Counters.refused++
 		b.RecordRefusal()
+		if b.Recalling(e.m.now) == escrow.RecallReturns {
+			retry = min(retry, escrow.RecallGrace)
+		}
 		resp.RetryAfter = max(1, retry)
 	}
 	resp.Outlook = b.Outlook()

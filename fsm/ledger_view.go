@@ -25,7 +25,10 @@ type BudgetState struct {
 	// History holds the expected demand and the number of holders of the previous window, which
 	// are 0 if unknown, and the number of refused lease requests in this window.
 	History escrow.Outlook
-	Holders []HolderState
+	// Recall and LeaseCost are the values of escrow.Ledger.LatestRecall and LeaseCost.
+	Recall    escrow.Recall
+	LeaseCost escrow.Credits
+	Holders   []HolderState
 }
 
 // A HolderState holds one holder's totals for a budget.
@@ -35,6 +38,7 @@ type HolderState struct {
 	// Expect is how many credits the holder expects to need in the window, or 0 if it gave no
 	// estimate. The estimate was capped at the budget's capacity when it was recorded.
 	Expect escrow.Credits
+	Status escrow.HolderStatus
 }
 
 func (s *BudgetState) fill(policy string, b *budget) {
@@ -42,8 +46,9 @@ func (s *BudgetState) fill(policy string, b *budget) {
 	s.Capacity, s.Peak, s.Outstanding, s.Used = b.Capacity(), b.Peak(), b.Outstanding(), b.Used()
 	s.Taken, s.Untracked = b.WithoutHolder()
 	s.History, s.Debt = b.History(), b.debt
+	s.Recall, s.LeaseCost = b.LatestRecall(), b.LeaseCost()
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
-		s.Holders = append(s.Holders, HolderState{h, a, b.Expected(h)})
+		s.Holders = append(s.Holders, HolderState{h, a, b.Expected(h), b.StatusOf(h)})
 	})
 }
 

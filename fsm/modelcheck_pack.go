@@ -60,6 +60,7 @@ func (m *Machine) Unpack(p Packed) error {
 			return cmp.Or(r.err, err)
 		}
 	}
+	m.sessions.rebuildEdgeIDs()
 	m.regions.unpackParent(p.Parent)
 	return nil
 }

@@ -150,8 +150,14 @@ func (img *BudgetImage) exists() bool { return img.Exists }
 
 func (img *BudgetImage) load(m *Machine, b *budget) error {
 	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, maxLeaseTTL: uint32(img.MaxLeaseTTL), debt: img.Debt}
+	if err := b.LoadRecall(img.Recall, img.LeaseCost); err != nil {
+		return err
+	}
 	for _, h := range img.Holders {
 		if err := b.Ledger.Load(h.Holder, h.Allotment); err != nil {
+			return err
+		}
+		if err := b.LoadStatus(h.Holder, h.Status); err != nil {
 			return err
 		}
 		b.SetExpected(h.Holder, h.Expect)

@@ -310,9 +310,7 @@ func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) 
 		}
 	}
 	if s := e.editEscrow(p.Name, key); s != nil {
-		if s.Outstanding() > s.Used() {
-			e.m.outcome.Recalls = append(e.m.outcome.Recalls, Recall{p.Name, string(key)})
-		}
+		s.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
 		s.returnAllBut(0)
 		e.reportDemand(p, key, Demand{Waits: true})
 	}

@@ -64,6 +64,10 @@ type Result struct {
 	// Decisions has one element for each key of a Check, one for each part of a Stack or a Consume,
 	// and one for a Debit. It is empty if Err or ForwardToRoot is set.
 	Decisions []strategy.Decision
+	// Wait is not nil if the Decisions are denials that a recall may reverse. The command has then
+	// charged nothing, and an Idempotent or a Sequenced has not stored its result. The caller can
+	// propose the command again after the recall, or use the denials if it cannot wait.
+	Wait *Wait
 	ResultDetails
 
 	// Reached is not nil if the command, or one of its keys or lease requests, found that its caller or
@@ -91,6 +95,9 @@ type LeaseResponse struct {
 	// of the root, a region only estimates it, from its own available credits and its parent's most
 	// recent reply.
 	Left escrow.Credits
+	// Remaining is the limit minus the credits that are known to be used or cannot come back. Unlike
+	// Left, it includes the credits that holders may not have spent yet.
+	Remaining escrow.Credits
 	// Length is the policy's window length in ms, or 0 for calendar windows.
 	Length clock.Millis
 	// RetryAfter is how many ms the edge should wait before its next request, or 0 if its need was
@@ -144,8 +151,10 @@ type Outcome struct {
 	TicketServed bool
 	// Pushes lists the concurrency shares that changed, oldest first.
 	Pushes []SharePush
-	// Recalls lists the budgets whose leased credits the nodes should return.
+	// Recalls lists the notices that holders should receive.
 	Recalls []Recall
+	// Wakeups lists the budgets whose recalls have made progress, possibly more than once.
+	Wakeups []BudgetID
 	// Demands lists what a region needs from its parent. It is complete only if the caller of Apply
 	// asked for results.
 	Demands []Demand

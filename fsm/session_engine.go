@@ -18,9 +18,14 @@ type sessionEngine struct {
 	m *Machine // nil in a View
 
 	edges *cow.Table[session] // by edge ID
+
+	// edgeIDs maps the holder of each current session to its edge ID. It is derived from edges.
+	edgeIDs map[escrow.HolderID]string
 }
 
-func newSessionEngine(m *Machine) sessionEngine { return sessionEngine{m: m} }
+func newSessionEngine(m *Machine) sessionEngine {
+	return sessionEngine{m: m, edgeIDs: make(map[escrow.HolderID]string)}
+}
 
 // A session is the state machine's record of one running edge or region.
 type session struct {
@@ -61,12 +66,13 @@ var sessionTable = tableSpec[session]{
 		}
 		return s.lastSeenAt + m.settings.SessionIdle + 1
 	},
-	onRemove:    func(m *Machine, s *session) { m.bounds.release(boundSessions, s.caller, 1) },
+	onRemove:    func(m *Machine, s *session) { m.sessions.release(s) },
 	charge:      func(_ *Machine, s *session) charge { return charge{boundSessions, s.caller, 1} },
 	onClockStep: func(s *session, before, now clock.Millis) { s.lastSeenAt += now - before },
 	image:       images[session](func(img *Image) []EdgeImage { return img.Edges }),
 	hooks: hooks{
 		ignoredByIdle: true,
+		rebuild:       func(m *Machine) { m.sessions.rebuildEdgeIDs() },
 		check:         func(m *Machine) error { return m.sessions.checkHolders() },
 	},
 }
@@ -80,6 +86,7 @@ type caller struct {
 	// repeated is true if an exchange with this or a higher sequence number was already applied.
 	// Only mutant.GrantTwice uses it.
 	repeated bool
+	isRegion bool
 }
 
 // openSession finds or creates the session of an edge. claimed is the session ID that the edge
@@ -107,6 +114,7 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 			isRegion:    bytes.HasPrefix(id, []byte(regionIDPrefix)),
 			caller:      e.m.bounds.take(boundSessions, 1),
 		})
+		e.edgeIDs[s.holder] = string(id)
 	}
 	if s.incarnation != incarnation {
 		for _, old := range s.replaced {
@@ -122,11 +130,13 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 		copy(s.replaced[1:], s.replaced[:])
 		s.replaced[0], s.previous = s.incarnation, s.holder
 		s.incarnation, s.holder, s.seq = incarnation, e.newHolder(), 0
+		delete(e.edgeIDs, s.previous)
+		e.edgeIDs[s.holder] = string(id)
 	}
 	if claimed != 0 && claimed != s.holder {
 		return caller{}, fmt.Errorf("session: %d, edge_id %q has %d now: %w", claimed, id, s.holder, ErrSession)
 	}
-	c := caller{holder: s.holder, newest: seq >= s.seq, repeated: seq <= s.seq}
+	c := caller{holder: s.holder, newest: seq >= s.seq, repeated: seq <= s.seq, isRegion: s.isRegion}
 	s.seq = max(s.seq, seq)
 	s.lastSeenAt = e.m.now
 	return c, nil
@@ -144,6 +154,25 @@ func (e *sessionEngine) newHolder() escrow.HolderID {
 	h := e.m.nextHolder
 	e.m.nextHolder++
 	return h
+}
+
+// isCurrent reports whether h is the holder of a session that has not ended.
+func (e *sessionEngine) isCurrent(h escrow.HolderID) bool { return e.edgeIDs[h] != "" }
+
+// edgeIDOf returns the edge ID of the current session whose holder is h.
+func (e *sessionEngine) edgeIDOf(h escrow.HolderID) string { return e.edgeIDs[h] }
+
+func (e *sessionEngine) rebuildEdgeIDs() {
+	clear(e.edgeIDs)
+	for id, s := range e.edges.Sorted() {
+		e.edgeIDs[s.holder] = id
+	}
+}
+
+// release updates the derived state for a session that is being deleted.
+func (e *sessionEngine) release(s *session) {
+	e.m.bounds.release(boundSessions, s.caller, 1)
+	delete(e.edgeIDs, s.holder)
 }
 
 // count returns the number of sessions.
@@ -164,7 +193,7 @@ func (e *sessionEngine) expect(id []byte) { e.edges.ExpectKey(id) }
 // end ends the session of an edge or a region, if it has one.
 func (e *sessionEngine) end(id string) {
 	if s := e.edges.Get([]byte(id)); s != nil {
-		e.m.bounds.release(boundSessions, s.caller, 1)
+		e.release(s)
 		e.edges.Delete([]byte(id))
 	}
 }
@@ -173,6 +202,7 @@ func (e *sessionEngine) end(id string) {
 // ones.
 func (e *sessionEngine) endAll() {
 	e.edges.Clear()
+	clear(e.edgeIDs)
 	e.m.bounds.reset(boundSessions)
 }
 
@@ -210,14 +240,16 @@ func (e *sessionEngine) checkSession(id string, s *session) error {
 	return nil
 }
 
-// checkHolders checks that no two sessions have the same holder.
+// checkHolders checks that edgeIDs matches the sessions, which implies that no two sessions have the
+// same holder.
 func (e *sessionEngine) checkHolders() error {
-	holders := make(map[escrow.HolderID]bool, e.edges.Len())
-	for _, s := range e.edges.Sorted() {
-		holders[s.holder] = true
+	for id, s := range e.edges.Sorted() {
+		if e.edgeIDs[s.holder] != id {
+			return fmt.Errorf("edge %q has session %d, which is listed for edge %q", id, s.holder, e.edgeIDs[s.holder])
+		}
 	}
-	if len(holders) != e.edges.Len() {
-		return fmt.Errorf("%d edges have %d sessions", e.edges.Len(), len(holders))
+	if len(e.edgeIDs) != e.edges.Len() {
+		return fmt.Errorf("%d edges have %d sessions", e.edges.Len(), len(e.edgeIDs))
 	}
 	return nil
 }

@@ -62,8 +62,8 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 	list := e.m.allocDecisions(1)
 	if p.isOnHold(nil, e.m.now) {
 		p.Counters.refused++
-		list[0] = strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - e.m.now)}
-	} else if e.countTokens(p, c.key, escrow.Credits(c.n), &list[0]) != nil {
+		list[0] = e.m.denial(strategy.ReasonRecovering, p.Limit, p.notBefore)
+	} else if err := e.countTokens(p, c.key, escrow.Credits(c.n), res, &list[0]); err != nil {
 		list[0] = e.countOverflow(p, c.key, escrow.Credits(c.n), false)
 		if !list[0].Allowed {
 			p.Counters.refused++
@@ -75,8 +75,9 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 
 // countTokens decides a debit, and stores the decision in d, which must be zero. If the debit is
 // allowed, it adds the tokens to the key's meter, and also to the meter in the policy's previous
-// pool if that still applies. It fails, and counts nothing, if the key overflows.
-func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Credits, d *strategy.Decision) error {
+// pool if that still applies. If the debit must wait for a recall, it sets res.Wait. It fails, and
+// counts nothing, if the key overflows.
+func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Credits, res *Result, d *strategy.Decision) error {
 	left := p.Limit
 	past, moved := p.previousPool(e.m.now)
 	if moved {
@@ -92,21 +93,26 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 	}
 	d.Limit, d.ResetAt = int64(p.Limit), int64(x.End)
 	d.Allowed = left > 0 && x.Debit(p.Limit, tokens)
-	if d.Allowed {
-		left -= tokens
-		p.Counters.addWithoutHolder(tokens, 0)
-	} else {
-		p.Counters.refused++
-		d.RetryAfter = int64(x.End - e.m.now)
+	if !d.Allowed {
+		res.Wait = e.recallTokens(p, key, d)
+		if res.Wait == nil {
+			p.Counters.refused++
+		}
+		return nil
 	}
-	d.Remaining = max(0, int64(min(left, p.Limit-x.Served)))
-	if d.Allowed && moved {
-		// NB: this comes last, because editing another meter on the same page of the table may
-		// invalidate x.
+	p.Counters.addWithoutHolder(tokens, 0)
+	d.Remaining = max(0, int64(min(left-tokens, p.Limit-x.Served)))
+	hasLeases := x.Leased > 0
+	if moved {
+		// NB: this comes after the last use of x, because editing another meter on the same page of the
+		// table may invalidate x.
 		if x, err := e.editPoolMeter(p, past, key); err == nil {
 			// editPoolMeter cannot fail here, because the meter was created above.
 			x.Debit(p.Limit, tokens)
 		}
+	}
+	if hasLeases {
+		e.completeAdmission(p, key, d)
 	}
 	return nil
 }
@@ -114,18 +120,25 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 // consume executes one part of a Consume command under a token budget. The tokens are counted even
 // if the budget was already exhausted, except during a recovery hold. As with Debit, the cost that
 // crosses the budget is allowed.
-func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) strategy.Decision {
+func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
 	switch {
 	case p.isOnHold(nil, e.m.now):
-		return e.m.denial(p.Limit, p.notBefore)
+		return e.m.denial(strategy.ReasonRecovering, p.Limit, p.notBefore), Balance{}
 	case cost > 0 && e.ensureMeters(p, key) != nil:
-		return e.countOverflow(p, key, cost, true)
+		return e.countOverflow(p, key, cost, true), Balance{}
 	}
-	d := e.testTokens(p, key, cost)
+	d, before := e.testTokens(p, key, cost), e.effectiveMeter(p, key)
+	var leased leasedCredits
+	e.eachLedger(p, key, &before, func(_ *policyState, b *budget) { leased.add(e.m, &b.Ledger) })
+	if !d.Allowed {
+		leased.explainShortfall(&d, before.Served+1-p.Limit, e.m.now)
+	}
 	if cost > 0 {
 		e.addTokens(p, key, cost)
 	}
-	return d
+	balance := Balance{Net: p.Limit - before.Served - cost, Leased: leased.total}
+	d.Remaining = int64(max(0, balance.Net+balance.Leased))
+	return d, balance
 }
 
 // countOverflow decides and counts the tokens of a key that lacks a meter for which there is no room.
@@ -143,7 +156,7 @@ func (e *tokenEngine) testTokens(p *policyState, key []byte, tokens escrow.Credi
 	x := e.effectiveMeter(p, key)
 	left := p.Limit - x.Served
 	if left <= 0 {
-		return e.m.denial(p.Limit, x.End)
+		return e.m.denial(strategy.ReasonLimit, p.Limit, x.End)
 	}
 	return strategy.Decision{Allowed: true, Limit: int64(p.Limit), Remaining: int64(max(0, left-tokens)), ResetAt: int64(x.End)}
 }

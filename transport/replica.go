@@ -51,7 +51,8 @@ type Replica struct {
 	lastRestoredAudit atomic.Uint64         // number of the last audit record in the snapshot restored at startup
 	agent             atomic.Pointer[Agent] // nil unless the node has a parent
 
-	recalls   chan fsm.Recall // recalls of applied entries that have not been received yet
+	// waiters holds the queues of the requests that wait for recalls at this node. mu guards it.
+	waiters   map[fsm.BudgetID][]*Waiter
 	mailboxes mailboxes
 	applied   hraft.AppliedIndex
 	hashing   sync.WaitGroup
@@ -104,7 +105,7 @@ func NewReplica(log *slog.Logger, c *ClusterClock, ownID uint64, fatal func(erro
 		pausing:      make(chan struct{}, 1),
 		closing:      make(chan struct{}),
 	}
-	r.recalls = make(chan fsm.Recall, maxQueuedRecalls)
+	r.waiters = make(map[fsm.BudgetID][]*Waiter)
 	r.notifyChanged()
 	return r
 }
@@ -172,14 +173,11 @@ func (r *Replica) announce(out fsm.Outcome) {
 	if out.DigestDue {
 		r.startDigest()
 	}
-	if len(out.Pushes) > 0 {
-		r.mailboxes.deliver(out.Pushes)
+	if len(out.Pushes)+len(out.Recalls) > 0 {
+		r.mailboxes.deliver(out.Pushes, out.Recalls)
 	}
-	for _, recall := range out.Recalls {
-		select {
-		case r.recalls <- recall:
-		default: // The channel is full. A request that waits for the credits repeats the recall.
-		}
+	for _, budget := range out.Wakeups {
+		r.wakeWaiters(budget)
 	}
 	if out.TicketServed {
 		r.notifyTicketServed()
@@ -208,13 +206,6 @@ func (r *Replica) notifyTicketServed() {
 	close(r.ticketServed)
 	r.ticketServed = make(chan struct{})
 }
-
-// maxQueuedRecalls bounds the recalls that wait in the channel of Recalls.
-const maxQueuedRecalls = 4096
-
-// Recalls returns the channel with the recalls (requests that a holder return unused credits) that
-// applied entries have produced, for one receiver. Recalls are dropped while the channel is full.
-func (r *Replica) Recalls() <-chan fsm.Recall { return r.recalls }
 
 // TicketServed returns a channel that is closed when a ticket gets its permits after this call, or when a
 // snapshot is restored.
@@ -366,6 +357,7 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 	r.changes = nil
 	r.notifyChanged()
 	r.notifyTicketServed()
+	r.mailboxes.noteMissedRecalls()
 	r.mu.Unlock()
 	r.clock.RecordApplied(m.Now())
 	r.applied.Advance(m.Index())

@@ -1176,17 +1176,27 @@ type LeaseRequest struct {
 	// and their sum must not exceed the grant.
 	Used     int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
 	Returned int64 `protobuf:"varint,5,opt,name=returned,proto3" json:"returned,omitempty"`
-	// need is the smallest total grant that is useful to the edge, and want is the total grant that
-	// it would like, with need <= want. If both are 0, the edge only reports its totals and renews
-	// its lease.
+	// want is the total grant that the edge would like. The cluster caps it, so that credits stay
+	// unleased for other requests. need is the part of want that is exempt from those caps, such as a
+	// batch whose size a policy prescribes, and is normally 0. If both are 0, the edge only reports
+	// its totals and renews its lease.
 	Need int64 `protobuf:"varint,6,opt,name=need,proto3" json:"need,omitempty"`
 	Want int64 `protobuf:"varint,7,opt,name=want,proto3" json:"want,omitempty"`
 	// The credits that the edge expects to need in a whole window, including those that it has spent,
-	// or 0 if it does not know. While a budget is scarce, an edge may hold credits beyond its need in
-	// proportion to this value. It has no effect on the limit.
+	// or 0 if it does not know. The edge may hold unspent credits in proportion to this value. It has
+	// no effect on the limit.
 	ExpectedDemand int64 `protobuf:"varint,8,opt,name=expected_demand,json=expectedDemand,proto3" json:"expected_demand,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The cost of a typical request of this key; 0 means 1. The cluster keeps enough credits for 128
+	// such requests unleased, and makes no lease that covers fewer than two.
+	TypicalCost int64 `protobuf:"varint,9,opt,name=typical_cost,json=typicalCost,proto3" json:"typical_cost,omitempty"`
+	// True if the edge is closing, has used or returned all of its credits, and will not request this
+	// budget again in this session. The cluster then forgets the edge's totals, but not its usage.
+	Leave bool `protobuf:"varint,10,opt,name=leave,proto3" json:"leave,omitempty"`
+	// True if the holder passes its credits on to clients from which it cannot take them back. The
+	// cluster does not recall such credits.
+	Irrevocable   bool `protobuf:"varint,11,opt,name=irrevocable,proto3" json:"irrevocable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LeaseRequest) Reset() {
@@ -1273,6 +1283,27 @@ func (x *LeaseRequest) GetExpectedDemand() int64 {
 		return x.ExpectedDemand
 	}
 	return 0
+}
+
+func (x *LeaseRequest) GetTypicalCost() int64 {
+	if x != nil {
+		return x.TypicalCost
+	}
+	return 0
+}
+
+func (x *LeaseRequest) GetLeave() bool {
+	if x != nil {
+		return x.Leave
+	}
+	return false
+}
+
+func (x *LeaseRequest) GetIrrevocable() bool {
+	if x != nil {
+		return x.Irrevocable
+	}
+	return false
 }
 
 type ExchangeResponse struct {
@@ -1440,7 +1471,7 @@ type LeaseResponse struct {
 	Granted int64 `protobuf:"varint,4,opt,name=granted,proto3" json:"granted,omitempty"`
 	// The TTL of the lease. The edge reads its monotonic clock before it sends the request, and may
 	// spend the credits while less than ttl_ms * (1-drift) / ((1+slew) * (1+drift)) has elapsed since
-	// that reading.
+	// that reading. A TTL of 0 before the end of the window recalls the edge's unspent credits.
 	TtlMs int64 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// The policy's limit for one window.
 	Limit int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -1471,7 +1502,10 @@ type LeaseResponse struct {
 	ClockMs int64 `protobuf:"varint,16,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	// Set by a region if the grant does not cover need although the request was not refused. It says
 	// why the remaining credits are missing, usually REASON_PENDING. retry_after_ms is 0 then.
-	Shortfall     *Problem `protobuf:"bytes,17,opt,name=shortfall,proto3" json:"shortfall,omitempty"`
+	Shortfall *Problem `protobuf:"bytes,17,opt,name=shortfall,proto3" json:"shortfall,omitempty"`
+	// The limit minus the credits that are known to be used, including those that this request has
+	// reported. Unlike available, it includes credits that holders have leased and may not have spent.
+	Remaining     int64 `protobuf:"varint,18,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1623,6 +1657,13 @@ func (x *LeaseResponse) GetShortfall() *Problem {
 		return x.Shortfall
 	}
 	return nil
+}
+
+func (x *LeaseResponse) GetRemaining() int64 {
+	if x != nil {
+		return x.Remaining
+	}
+	return 0
 }
 
 // Batch says how many credits an edge requests at a time. Each key starts with size, and then
@@ -1855,7 +1896,12 @@ type WatchResponse struct {
 	ClusterId string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The shares of this edge that have changed. Some changes may be missing; the next
 	// ExchangeResponse includes them.
-	Shares        []*Share `protobuf:"bytes,5,rep,name=shares,proto3" json:"shares,omitempty"`
+	Shares []*Share `protobuf:"bytes,5,rep,name=shares,proto3" json:"shares,omitempty"`
+	// The budgets for which the cluster waits for a lease request from this edge.
+	Recalls []*RecallNotice `protobuf:"bytes,6,rep,name=recalls,proto3" json:"recalls,omitempty"`
+	// True if recalls may have been lost, which is always so before the first message of a stream.
+	// The edge should report each budget of which it has unspent credits.
+	RecallsMissed bool `protobuf:"varint,7,opt,name=recalls_missed,json=recallsMissed,proto3" json:"recalls_missed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1925,6 +1971,84 @@ func (x *WatchResponse) GetShares() []*Share {
 	return nil
 }
 
+func (x *WatchResponse) GetRecalls() []*RecallNotice {
+	if x != nil {
+		return x.Recalls
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetRecallsMissed() bool {
+	if x != nil {
+		return x.RecallsMissed
+	}
+	return false
+}
+
+// RecallNotice asks a holder to send a lease request for a budget at once, because another request
+// may need the holder's unspent credits. A notice can overtake the response that grants the credits.
+type RecallNotice struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// If true, the holder should first give up its unspent credits. Otherwise it only reports its
+	// totals.
+	ReturnCredits bool `protobuf:"varint,3,opt,name=return_credits,json=returnCredits,proto3" json:"return_credits,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecallNotice) Reset() {
+	*x = RecallNotice{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecallNotice) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecallNotice) ProtoMessage() {}
+
+func (x *RecallNotice) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecallNotice.ProtoReflect.Descriptor instead.
+func (*RecallNotice) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *RecallNotice) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *RecallNotice) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *RecallNotice) GetReturnCredits() bool {
+	if x != nil {
+		return x.ReturnCredits
+	}
+	return false
+}
+
 // Leader identifies the cluster's Raft leader.
 type Leader struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1938,7 +2062,7 @@ type Leader struct {
 
 func (x *Leader) Reset() {
 	*x = Leader{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1950,7 +2074,7 @@ func (x *Leader) String() string {
 func (*Leader) ProtoMessage() {}
 
 func (x *Leader) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1963,7 +2087,7 @@ func (x *Leader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leader.ProtoReflect.Descriptor instead.
 func (*Leader) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Leader) GetNodeId() string {
@@ -2094,7 +2218,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
 	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12\x16\n" +
 	"\x06denied\x18\x04 \x01(\x03R\x06denied\x12(\n" +
-	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\"\xe1\x01\n" +
+	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\"\xbc\x02\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -2103,7 +2227,11 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\breturned\x18\x05 \x01(\x03R\breturned\x12\x12\n" +
 	"\x04need\x18\x06 \x01(\x03R\x04need\x12\x12\n" +
 	"\x04want\x18\a \x01(\x03R\x04want\x12'\n" +
-	"\x0fexpected_demand\x18\b \x01(\x03R\x0eexpectedDemand\"\xbb\x03\n" +
+	"\x0fexpected_demand\x18\b \x01(\x03R\x0eexpectedDemand\x12!\n" +
+	"\ftypical_cost\x18\t \x01(\x03R\vtypicalCost\x12\x14\n" +
+	"\x05leave\x18\n" +
+	" \x01(\bR\x05leave\x12 \n" +
+	"\virrevocable\x18\v \x01(\bR\virrevocable\"\xbb\x03\n" +
 	"\x10ExchangeResponse\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12B\n" +
 	"\x0flease_responses\x18\x02 \x03(\v2\x19.tkcoord.v1.LeaseResponseR\x0eleaseResponses\x12\x19\n" +
@@ -2121,7 +2249,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
 	"\twaited_ms\x18\f \x01(\rR\bwaitedMs\x12)\n" +
-	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xc5\x04\n" +
+	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xe3\x04\n" +
 	"\rLeaseResponse\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -2140,7 +2268,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\ftenant_share\x18\x0e \x01(\x03R\vtenantShare\x12)\n" +
 	"\x10tenant_available\x18\x0f \x01(\x03R\x0ftenantAvailable\x12\x19\n" +
 	"\bclock_ms\x18\x10 \x01(\x03R\aclockMs\x121\n" +
-	"\tshortfall\x18\x11 \x01(\v2\x13.tkcoord.v1.ProblemR\tshortfall\"\xc2\x01\n" +
+	"\tshortfall\x18\x11 \x01(\v2\x13.tkcoord.v1.ProblemR\tshortfall\x12\x1c\n" +
+	"\tremaining\x18\x12 \x01(\x03R\tremaining\"\xc2\x01\n" +
 	"\x05Batch\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\x03R\x04size\x12\x1b\n" +
 	"\tlow_water\x18\x02 \x01(\x03R\blowWater\x12$\n" +
@@ -2157,14 +2286,20 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\fWatchRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\xd7\x01\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\xb2\x02\n" +
 	"\rWatchResponse\x12*\n" +
 	"\x06leader\x18\x01 \x01(\v2\x12.tkcoord.v1.LeaderR\x06leader\x12%\n" +
 	"\x0epolicy_version\x18\x02 \x01(\x04R\rpolicyVersion\x12)\n" +
 	"\x10changed_policies\x18\x03 \x03(\tR\x0fchangedPolicies\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x04 \x01(\tR\tclusterId\x12)\n" +
-	"\x06shares\x18\x05 \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"O\n" +
+	"\x06shares\x18\x05 \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\x122\n" +
+	"\arecalls\x18\x06 \x03(\v2\x18.tkcoord.v1.RecallNoticeR\arecalls\x12%\n" +
+	"\x0erecalls_missed\x18\a \x01(\bR\rrecallsMissed\"_\n" +
+	"\fRecallNotice\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12%\n" +
+	"\x0ereturn_credits\x18\x03 \x01(\bR\rreturnCredits\"O\n" +
 	"\x06Leader\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2201,7 +2336,7 @@ func file_tkcoord_v1_edge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_edge_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(Reason)(0),                   // 0: tkcoord.v1.Reason
 	(*AcquireRequest)(nil),        // 1: tkcoord.v1.AcquireRequest
@@ -2221,11 +2356,12 @@ var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(*Problem)(nil),               // 15: tkcoord.v1.Problem
 	(*WatchRequest)(nil),          // 16: tkcoord.v1.WatchRequest
 	(*WatchResponse)(nil),         // 17: tkcoord.v1.WatchResponse
-	(*Leader)(nil),                // 18: tkcoord.v1.Leader
-	(*DecideRequest)(nil),         // 19: tkcoord.v1.DecideRequest
-	(*EndSequenceRequest)(nil),    // 20: tkcoord.v1.EndSequenceRequest
-	(*DecideResponse)(nil),        // 21: tkcoord.v1.DecideResponse
-	(*EndSequenceResponse)(nil),   // 22: tkcoord.v1.EndSequenceResponse
+	(*RecallNotice)(nil),          // 18: tkcoord.v1.RecallNotice
+	(*Leader)(nil),                // 19: tkcoord.v1.Leader
+	(*DecideRequest)(nil),         // 20: tkcoord.v1.DecideRequest
+	(*EndSequenceRequest)(nil),    // 21: tkcoord.v1.EndSequenceRequest
+	(*DecideResponse)(nil),        // 22: tkcoord.v1.DecideResponse
+	(*EndSequenceResponse)(nil),   // 23: tkcoord.v1.EndSequenceResponse
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
 	11, // 0: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
@@ -2240,25 +2376,26 @@ var file_tkcoord_v1_edge_proto_depIdxs = []int32{
 	14, // 9: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
 	15, // 10: tkcoord.v1.LeaseResponse.shortfall:type_name -> tkcoord.v1.Problem
 	0,  // 11: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
-	18, // 12: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
+	19, // 12: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
 	7,  // 13: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
-	5,  // 14: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
-	16, // 15: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
-	1,  // 16: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	3,  // 17: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
-	19, // 18: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
-	20, // 19: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
-	12, // 20: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	17, // 21: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	2,  // 22: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	4,  // 23: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
-	21, // 24: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
-	22, // 25: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
-	20, // [20:26] is the sub-list for method output_type
-	14, // [14:20] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	18, // 14: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
+	5,  // 15: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
+	16, // 16: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
+	1,  // 17: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
+	3,  // 18: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
+	20, // 19: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
+	21, // 20: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
+	12, // 21: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	17, // 22: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	2,  // 23: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	4,  // 24: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
+	22, // 25: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
+	23, // 26: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
+	21, // [21:27] is the sub-list for method output_type
+	15, // [15:21] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_edge_proto_init() }
@@ -2273,7 +2410,7 @@ func file_tkcoord_v1_edge_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_edge_proto_rawDesc), len(file_tkcoord_v1_edge_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

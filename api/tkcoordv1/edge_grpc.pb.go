@@ -56,8 +56,9 @@ type EdgeClient interface {
 	// CLUSTER_RECOVERED with the metadata generation and accepts_reports (see
 	// ExchangeRequest.generation).
 	Exchange(ctx context.Context, in *ExchangeRequest, opts ...grpc.CallOption) (*ExchangeResponse, error)
-	// Watch streams changes of the leader, of the policies and of the edge's shares. The first
-	// message describes the current state. The stream ends with UNAVAILABLE when the node shuts down.
+	// Watch streams changes of the leader, of the policies and of the edge's shares, and recalls of
+	// the edge's credits. The first message describes the current state. The stream ends with
+	// UNAVAILABLE when the node shuts down.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 	// Acquire requests permits under a policy with a concurrency limit. Requests from all edges are
 	// served first come, first served. A ticket in the replicated state holds first the caller's
@@ -196,8 +197,9 @@ type EdgeServer interface {
 	// CLUSTER_RECOVERED with the metadata generation and accepts_reports (see
 	// ExchangeRequest.generation).
 	Exchange(context.Context, *ExchangeRequest) (*ExchangeResponse, error)
-	// Watch streams changes of the leader, of the policies and of the edge's shares. The first
-	// message describes the current state. The stream ends with UNAVAILABLE when the node shuts down.
+	// Watch streams changes of the leader, of the policies and of the edge's shares, and recalls of
+	// the edge's credits. The first message describes the current state. The stream ends with
+	// UNAVAILABLE when the node shuts down.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	// Acquire requests permits under a policy with a concurrency limit. Requests from all edges are
 	// served first come, first served. A ticket in the replicated state holds first the caller's

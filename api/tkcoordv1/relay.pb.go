@@ -425,7 +425,10 @@ type Reply struct {
 	// last entry before the read. It is 0 if there is no such entry.
 	Index uint64 `protobuf:"varint,3,opt,name=index,proto3" json:"index,omitempty"`
 	// The cluster clock at that entry, in Unix milliseconds.
-	ClockMs       int64 `protobuf:"varint,4,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	ClockMs int64 `protobuf:"varint,4,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	// Set if the response is a denial that a running recall may reverse. The call has had no effect,
+	// and the relaying node may send it again.
+	Wait          *Wait `protobuf:"bytes,5,opt,name=wait,proto3" json:"wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -488,6 +491,91 @@ func (x *Reply) GetClockMs() int64 {
 	return 0
 }
 
+func (x *Reply) GetWait() *Wait {
+	if x != nil {
+		return x.Wait
+	}
+	return nil
+}
+
+// Wait describes the recall for which a call can wait. Its fields are those of fsm.Wait.
+type Wait struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Budget []byte                 `protobuf:"bytes,1,opt,name=budget,proto3" json:"budget,omitempty"`
+	Policy string                 `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key    []byte                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	Cost   int64                  `protobuf:"varint,4,opt,name=cost,proto3" json:"cost,omitempty"`
+	// In Unix milliseconds on the cluster clock.
+	DeadlineMs    int64 `protobuf:"varint,5,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Wait) Reset() {
+	*x = Wait{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Wait) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Wait) ProtoMessage() {}
+
+func (x *Wait) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Wait.ProtoReflect.Descriptor instead.
+func (*Wait) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *Wait) GetBudget() []byte {
+	if x != nil {
+		return x.Budget
+	}
+	return nil
+}
+
+func (x *Wait) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *Wait) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *Wait) GetCost() int64 {
+	if x != nil {
+		return x.Cost
+	}
+	return 0
+}
+
+func (x *Wait) GetDeadlineMs() int64 {
+	if x != nil {
+		return x.DeadlineMs
+	}
+	return 0
+}
+
 // ConsumeRequest charges costs that may already have been incurred. Each part is charged in full,
 // even beyond its limit, and independently of the other parts. No public method takes this message:
 // a node sends it in a Call on behalf of an Envoy proxy.
@@ -503,7 +591,7 @@ type ConsumeRequest struct {
 
 func (x *ConsumeRequest) Reset() {
 	*x = ConsumeRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -515,7 +603,7 @@ func (x *ConsumeRequest) String() string {
 func (*ConsumeRequest) ProtoMessage() {}
 
 func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -528,7 +616,7 @@ func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeRequest.ProtoReflect.Descriptor instead.
 func (*ConsumeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ConsumeRequest) GetParts() []*throttlekitv1.Part {
@@ -556,7 +644,7 @@ type ConsumeResponse struct {
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -568,7 +656,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -581,7 +669,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ConsumeResponse) GetParts() []*Consumption {
@@ -609,7 +697,7 @@ type Consumption struct {
 
 func (x *Consumption) Reset() {
 	*x = Consumption{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -621,7 +709,7 @@ func (x *Consumption) String() string {
 func (*Consumption) ProtoMessage() {}
 
 func (x *Consumption) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -634,7 +722,7 @@ func (x *Consumption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumption.ProtoReflect.Descriptor instead.
 func (*Consumption) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Consumption) GetDecision() *throttlekitv1.Decision {
@@ -704,12 +792,20 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x05owner\x18\x0f \x01(\tR\x05owner\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
-	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"l\n" +
+	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"\x92\x01\n" +
 	"\x05Reply\x12\x1a\n" +
 	"\bresponse\x18\x01 \x01(\fR\bresponse\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\fR\x06status\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x04R\x05index\x12\x19\n" +
-	"\bclock_ms\x18\x04 \x01(\x03R\aclockMs\"e\n" +
+	"\bclock_ms\x18\x04 \x01(\x03R\aclockMs\x12$\n" +
+	"\x04wait\x18\x05 \x01(\v2\x10.tkcoord.v1.WaitR\x04wait\"}\n" +
+	"\x04Wait\x12\x16\n" +
+	"\x06budget\x18\x01 \x01(\fR\x06budget\x12\x16\n" +
+	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x03 \x01(\fR\x03key\x12\x12\n" +
+	"\x04cost\x18\x04 \x01(\x03R\x04cost\x12\x1f\n" +
+	"\vdeadline_ms\x18\x05 \x01(\x03R\n" +
+	"deadlineMs\"e\n" +
 	"\x0eConsumeRequest\x12*\n" +
 	"\x05parts\x18\x01 \x03(\v2\x14.throttlekit.v1.PartR\x05parts\x12'\n" +
 	"\x0fidempotency_key\x18\x02 \x01(\tR\x0eidempotencyKey\"@\n" +
@@ -735,35 +831,37 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*RunRequest)(nil),             // 0: tkcoord.v1.RunRequest
 	(*Caller)(nil),                 // 1: tkcoord.v1.Caller
 	(*Call)(nil),                   // 2: tkcoord.v1.Call
 	(*RunResponse)(nil),            // 3: tkcoord.v1.RunResponse
 	(*Reply)(nil),                  // 4: tkcoord.v1.Reply
-	(*ConsumeRequest)(nil),         // 5: tkcoord.v1.ConsumeRequest
-	(*ConsumeResponse)(nil),        // 6: tkcoord.v1.ConsumeResponse
-	(*Consumption)(nil),            // 7: tkcoord.v1.Consumption
-	(*BatchHeader)(nil),            // 8: tkcoord.v1.BatchHeader
-	(*throttlekitv1.Part)(nil),     // 9: throttlekit.v1.Part
-	(*throttlekitv1.Decision)(nil), // 10: throttlekit.v1.Decision
+	(*Wait)(nil),                   // 5: tkcoord.v1.Wait
+	(*ConsumeRequest)(nil),         // 6: tkcoord.v1.ConsumeRequest
+	(*ConsumeResponse)(nil),        // 7: tkcoord.v1.ConsumeResponse
+	(*Consumption)(nil),            // 8: tkcoord.v1.Consumption
+	(*BatchHeader)(nil),            // 9: tkcoord.v1.BatchHeader
+	(*throttlekitv1.Part)(nil),     // 10: throttlekit.v1.Part
+	(*throttlekitv1.Decision)(nil), // 11: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
 	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
-	8,  // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	9,  // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
 	4,  // 3: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
-	9,  // 4: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
-	7,  // 5: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
-	10, // 6: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
-	0,  // 7: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
-	3,  // 8: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
-	8,  // [8:9] is the sub-list for method output_type
-	7,  // [7:8] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	5,  // 4: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
+	10, // 5: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
+	8,  // 6: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
+	11, // 7: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
+	0,  // 8: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
+	3,  // 9: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
+	9,  // [9:10] is the sub-list for method output_type
+	8,  // [8:9] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }
@@ -778,7 +876,7 @@ func file_tkcoord_v1_relay_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

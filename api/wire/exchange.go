@@ -48,9 +48,11 @@ func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.LeaseRequest {
 		Policy: a.GetPolicy(), Key: escrow.KeyOf(a.GetKey()), Window: clock.Millis(a.GetWindowStartMs()),
 		Used: escrow.Credits(a.GetUsed()), Returned: escrow.Credits(a.GetReturned()),
 		Need: escrow.Credits(a.GetNeed()), Want: escrow.Credits(a.GetWant()),
-		// An expected demand that is out of range is clamped and not rejected, because it is only a
-		// forecast.
-		Expect: min(max(0, escrow.Credits(a.GetExpectedDemand())), escrow.MaxCredits),
+		Leave: a.GetLeave(), Irrevocable: a.GetIrrevocable(),
+		// An expected demand or a typical cost that is out of range is clamped and not rejected,
+		// because it is only a forecast.
+		TypicalCost: min(max(0, escrow.Credits(a.GetTypicalCost())), escrow.MaxCredits),
+		Expect:      min(max(0, escrow.Credits(a.GetExpectedDemand())), escrow.MaxCredits),
 	}
 }
 
@@ -89,7 +91,33 @@ func leaseResponseToProto(a *fsm.LeaseResponse) *tkcoordv1.LeaseResponse {
 		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Available: int64(a.Left), RetryAfterMs: int64(a.RetryAfter), WindowMs: int64(a.Length),
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Refusals: a.Outlook.Refusals, Batch: batchToProto(a.Tier),
 		TenantShare: int64(a.TenantShare), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.RootClock),
-		Shortfall: problemToProto(a.ParentErr),
+		Shortfall: problemToProto(a.ParentErr), Remaining: int64(a.Remaining),
+	}
+}
+
+// RecallsToProto converts the recalls for one holder to the notices of its Watch stream.
+func RecallsToProto(recalls []fsm.Recall) (notices []*tkcoordv1.RecallNotice) {
+	for _, r := range recalls {
+		notices = append(notices, &tkcoordv1.RecallNotice{Policy: r.Policy, Key: r.Key, ReturnCredits: r.Return})
+	}
+	return notices
+}
+
+// WaitToProto converts the Wait of a result for a Reply. It returns nil if w is nil.
+func WaitToProto(w *fsm.Wait) *tkcoordv1.Wait {
+	if w == nil {
+		return nil
+	}
+	return &tkcoordv1.Wait{Budget: []byte(w.Budget), Policy: w.Policy, Key: []byte(w.Key), Cost: int64(w.Cost), DeadlineMs: int64(w.Deadline)}
+}
+
+// WaitFromProto is the inverse of WaitToProto.
+func WaitFromProto(w *tkcoordv1.Wait) *fsm.Wait {
+	if w == nil {
+		return nil
+	}
+	return &fsm.Wait{
+		Budget: fsm.BudgetID(w.Budget), Policy: w.Policy, Key: string(w.Key), Cost: escrow.Credits(w.Cost), Deadline: clock.Millis(w.DeadlineMs),
 	}
 }
 

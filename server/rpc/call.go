@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/status"
@@ -13,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
@@ -36,6 +38,8 @@ type call struct {
 	position uint32
 	// firstAttempt is true for an item that its edge sends for the first time.
 	firstAttempt bool
+	// maxPark bounds how long the call may wait for recalls. If it is 0, only its deadline does.
+	maxPark time.Duration
 	// secretDigest is the digest of the secret that a Fleet caller presented. It is nil if the
 	// caller presented none, and for other services.
 	secretDigest []byte
@@ -62,6 +66,8 @@ type call struct {
 	res   proto.Message
 	index uint64
 	clock clock.Millis
+	// wait is not nil if res is a denial that a recall may reverse; see dispatcher.awaitRecall.
+	wait *fsm.Wait
 }
 
 // newCall creates the call for a client's request. It takes the idempotency key from the request or
@@ -164,6 +170,7 @@ func (c *call) decodeReply(r *tkcoordv1.Reply) error {
 		return decodeStatus(r.Status)
 	}
 	c.res, c.index, c.clock = c.newResponse(), r.GetIndex(), clock.Millis(r.GetClockMs())
+	c.wait = wire.WaitFromProto(r.GetWait())
 	if err := proto.Unmarshal(r.GetResponse(), c.res); err != nil {
 		return fmt.Errorf("%w: cannot decode the reply: %w", transport.ErrOutcomeUnknown, err)
 	}

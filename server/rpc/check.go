@@ -36,7 +36,6 @@ const (
 type localTier interface {
 	Check(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error)
 	CheckAll(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error)
-	Recall(policy, key string)
 }
 
 // Check charges a cost to a key if the policy allows it. A denied check is charged nothing.

@@ -151,16 +151,3 @@ func consumeCommand(_ *dispatcher, req *tkcoordv1.ConsumeRequest) (fsm.Command, 
 func consumeResponse(_ *dispatcher, _ *tkcoordv1.ConsumeRequest, a *transport.Applied) (*tkcoordv1.ConsumeResponse, error) {
 	return wire.ConsumeResponse(&a.Result), nil
 }
-
-// followRecalls makes this node return its leased credits for each key that an applied command
-// recalls, until ctx ends.
-func (s *Server) followRecalls(ctx context.Context) {
-	for s.limiter.tier != nil {
-		select {
-		case <-ctx.Done():
-			return
-		case r := <-s.node.Replica().Recalls():
-			s.limiter.tier.Recall(r.Policy, r.Key)
-		}
-	}
-}

@@ -173,7 +173,7 @@ func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem
 		if x.err == nil {
 			x.err = r.dispatcher.updateCache(&x.call, x.cacheable, b.begin, received)
 		}
-		if x.err != nil && ctx.Err() == nil && (canRetry(&x.call, x.err) || awaitsParent(x.err)) {
+		if x.err == nil && x.wait != nil || x.err != nil && ctx.Err() == nil && (canRetry(&x.call, x.err) || awaitsParent(x.err)) {
 			slow = append(slow, x)
 		} else {
 			done = append(done, x)
@@ -232,8 +232,8 @@ func (r *RateLimiter) usesTier(c *call) bool {
 // c.err is the error of an earlier attempt, or nil if there was none.
 func (r *RateLimiter) decideAlone(ctx context.Context, c *call) {
 	earlier := c.err
-	c.firstAttempt = c.firstAttempt && earlier == nil
-	if req, ok := c.req.(*throttlekitv1.CheckRequest); ok && earlier == nil && !wire.IsStack(req) {
+	c.firstAttempt = c.firstAttempt && earlier == nil && c.wait == nil
+	if req, ok := c.req.(*throttlekitv1.CheckRequest); ok && earlier == nil && c.wait == nil && !wire.IsStack(req) {
 		all, err := r.decideLocallyOrDispatch(ctx, r.dispatcher.catalog.find(req.Policy), c, []string{req.Key}, wire.Cost(req.Cost))
 		c.err = err
 		if err == nil {
@@ -269,7 +269,7 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 		}
 		if !result.Decision.GetAllowed() {
 			_, cacheable := b.server.catalog.current.Load().cacheableCall(&x.call)
-			result.NoCache = !cacheable
+			result.NoCache = !cacheable || x.wait != nil
 		}
 		b.server.observeCall(x.fullMethod, codes.OK, took)
 		endItem(x.span, nil)

@@ -97,7 +97,7 @@ func (p *catalogSnapshot) cacheableCall(c *call) (r cacheableRequest, cacheable 
 // updateCache records the response in c, which the log has decided between sent and received. r comes
 // from answerFromCache. updateCache fails if the response does not cover the request.
 func (d *dispatcher) updateCache(c *call, r cacheableRequest, sent, received time.Time) error {
-	if len(r.parts) == 0 {
+	if len(r.parts) == 0 || c.wait != nil { // A recall may reverse the denial in a moment.
 		return nil
 	}
 	decision := logDecision{clock: c.clock, sent: sent, received: received}
@@ -151,7 +151,9 @@ func (d *dispatcher) dispatchCheckMany(ctx context.Context, c *call, req *thrott
 		decisions[i], fromLog = fromLog[0], fromLog[1:]
 		r.parts[0].Key = key
 		decision := wire.DecisionFromProto(decisions[i])
-		d.denials.record(r, logDecision{StackDecision: onePart(decision), clock: c.clock, sent: sent, received: received})
+		if c.wait == nil {
+			d.denials.record(r, logDecision{StackDecision: onePart(decision), clock: c.clock, sent: sent, received: received})
+		}
 	}
 	c.res = &throttlekitv1.CheckManyResponse{Decisions: decisions}
 	return nil

@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -29,6 +30,8 @@ type dispatcher struct {
 	gate    *admission.Gate
 	catalog *catalog
 	denials denialCache
+	// waiters bounds the calls that are parked during recalls.
+	waiters *capacity.Pool
 	// parent is nil in a root cluster.
 	parent Parent
 	// hub receives the traffic that edges report.
@@ -81,9 +84,25 @@ func (d *dispatcher) dispatchToLog(ctx context.Context, c *call) error {
 	return d.dispatchInCluster(ctx, c)
 }
 
-// dispatchInCluster is like dispatchToLog, but never forwards to the parent cluster. It retries
-// dispatchOnce for as long as a retry is safe and time remains.
+// dispatchInCluster is like dispatchToLog, but never forwards to the parent cluster. If c.wait is set,
+// an earlier attempt has found that c must wait for a recall, and c waits first.
 func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
+	if c.wait == nil {
+		if err := d.dispatchUntilDecided(ctx, c); err != nil {
+			return err
+		}
+	}
+	if c.wait != nil {
+		if err := d.awaitRecall(ctx, c); err != nil {
+			return err
+		}
+	}
+	sendIndexHeaders(ctx, c)
+	return nil
+}
+
+// dispatchUntilDecided retries dispatchOnce for as long as a retry is safe and time remains.
+func (d *dispatcher) dispatchUntilDecided(ctx context.Context, c *call) error {
 	ctx, cancel, retryUntil := withDispatchTimeout(ctx)
 	defer cancel()
 	// outcomeUnknown is true if an earlier attempt may have taken effect.
@@ -92,9 +111,6 @@ func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
 		// NB: Take the channel before looking up the leader, so that no change is missed.
 		leaderChanged := d.node.LeaderChanged()
 		err := d.dispatchOnce(ctx, c, leaderChanged)
-		if err == nil {
-			sendIndexHeaders(ctx, c)
-		}
 		if outcomeUnknown {
 			err = keepOutcomeUnknown(err)
 		}

@@ -9,7 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
@@ -60,7 +59,7 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 }
 
 // Watch streams updates for an edge. They carry the leader's address, the names of changed
-// policies, and the edge's changed shares of concurrency limits.
+// policies, recalls of the edge's credits, and its changed shares of concurrency limits.
 func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
 	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
 		return err
@@ -71,13 +70,13 @@ func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingSer
 
 // watch sends updates for a holder until ctx ends or the node shuts down.
 func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.WatchResponse) error) error {
-	shares := e.dispatcher.node.Replica().OpenMailbox(holder)
-	defer shares.Close()
+	mailbox := e.dispatcher.node.Replica().OpenMailbox(holder)
+	defer mailbox.Close()
 	var last *tkcoordv1.WatchResponse
 	for {
 		// NB: Take the channels before reading the state, so that no change is missed.
 		policies, leader := e.dispatcher.node.Replica().Changed(), e.dispatcher.node.LeaderChanged()
-		if next := e.nextUpdate(last, shares.Take()); next != nil {
+		if next := e.nextUpdate(last, mailbox.Take()); next != nil {
 			if err := send(next); err != nil {
 				return err
 			}
@@ -86,7 +85,7 @@ func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.Wa
 		select {
 		case <-policies:
 		case <-leader:
-		case <-shares.Filled():
+		case <-mailbox.Filled():
 		case <-ctx.Done():
 			return nil
 		case <-e.drain:
@@ -101,11 +100,12 @@ const maxChangedPolicies = 1000
 
 // nextUpdate returns the update that follows last, the previous update of the stream, or nil if
 // nothing has changed. last is nil for the first update of a stream.
-func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, pushes []fsm.SharePush) *tkcoordv1.WatchResponse {
+func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, mail transport.Mail) *tkcoordv1.WatchResponse {
 	next := &tkcoordv1.WatchResponse{
 		Leader:    wireLeader(e.dispatcher.node),
 		ClusterId: e.dispatcher.node.Replica().Notice().ClusterID,
-		Shares:    wire.PushesToProto(pushes),
+		Shares:    wire.PushesToProto(mail.Shares),
+		Recalls:   wire.RecallsToProto(mail.Recalls), RecallsMissed: mail.RecallsMissed,
 	}
 	if last == nil {
 		next.PolicyVersion = e.dispatcher.node.Replica().Notice().PolicyVersion
@@ -116,7 +116,7 @@ func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, pushes []fsm.SharePush)
 	if known && len(names) <= maxChangedPolicies {
 		next.ChangedPolicies = names
 	}
-	if len(pushes) == 0 && version == last.PolicyVersion && next.Leader.GetAddress() == last.Leader.GetAddress() &&
+	if mail.IsEmpty() && version == last.PolicyVersion && next.Leader.GetAddress() == last.Leader.GetAddress() &&
 		next.Leader.GetTerm() == last.Leader.GetTerm() {
 		return nil
 	}

@@ -64,7 +64,7 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 		if c.err != nil {
 			continue
 		}
-		c.index, c.clock = a.Index, a.Now
+		c.index, c.clock, c.wait = a.Index, a.Now, a.Wait
 		// A repeated call with an idempotency key reports the entry that first decided it.
 		if a.First != nil {
 			c.index, c.clock = a.First.Index, a.First.Now

@@ -29,8 +29,8 @@ type Limits struct {
 	// MonitorStreams bounds the streams of Monitor.Watch, each of which adds work to every denial and
 	// opens a stream to every other node.
 	MonitorStreams int
-	// Waiters bounds the calls whose response is being delayed until a ticket is served or an audit
-	// record is written.
+	// Waiters bounds the calls whose response is being delayed until a ticket is served, leased
+	// credits are recalled, or an audit record is written.
 	Waiters int
 	// RequestBytes bounds the memory of the calls that are arriving, waiting for admission or in progress.
 	RequestBytes int

@@ -150,6 +150,7 @@ func (c *call) encodeReply(reply *tkcoordv1.Reply, buffer []byte, log *slog.Logg
 		longer, marshalErr := proto.MarshalOptions{}.MarshalAppend(buffer, c.res)
 		if marshalErr == nil {
 			reply.Response, reply.Index, reply.ClockMs = longer[len(buffer):len(longer):len(longer)], c.index, int64(c.clock)
+			reply.Wait = wire.WaitToProto(c.wait)
 			return longer
 		}
 		err = fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, marshalErr)

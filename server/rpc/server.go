@@ -184,6 +184,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 // nodes need to provide them.
 func (s *Server) registerPublic() {
 	d := &dispatcher{
+		waiters: s.pools.waiters,
 		node:    s.node,
 		relays:  s.relays,
 		gate:    s.gate,
@@ -239,7 +240,6 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	if s.cfg.Fail == FailOpen {
 		tasks.Go(func() { s.limiter.watchLeader(background) })
 	}
-	tasks.Go(func() { s.followRecalls(background) })
 	tasks.Go(func() { s.audit.logRecords(background) })
 	tasks.Go(func() { s.audit.watchRoles(background, s.cfg.Callers, s.roles) })
 	err := <-failed

@@ -21,6 +21,17 @@ func (s *Server) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (
 	return s.edges.Exchange(ctx, req)
 }
 
+// WatchRecalls calls deliver with the messages of Edge.Watch for a holder inside this node, until ctx
+// ends or the node shuts down. id is the edge ID with which the holder calls Exchange.
+func (s *Server) WatchRecalls(ctx context.Context, id string, deliver func(*tkcoordv1.WatchResponse)) {
+	caller := CallerOf(ctx)
+	// The only error says that the node is shutting down.
+	_ = s.edges.watch(ctx, edgeID(&caller, id), func(m *tkcoordv1.WatchResponse) error {
+		deliver(m)
+		return nil
+	})
+}
+
 // CheckStrict makes one check at the leader, with a cost in [1, strategy.MaxCost]. It returns the
 // decision and the time of the decision on the cluster clock. Like a client's check, it waits for a
 // leader. The tier uses CheckStrict to take batches of credits from policies that have no ledger.

@@ -1,0 +1,256 @@
+package escrow
+
+import (
+	"fmt"
+	"math"
+)
+
+// This file has the rules of a recall, by which the owner of a budget gets leased credits back
+// before it denies a request; see G8 in docs/guarantees.md. The limit never depends on these rules.
+// A recall only asks for an early report or return, and credits come back only through Report.
+
+const (
+	// RecallTimeout is how long holders have to answer a recall, in ms.
+	RecallTimeout Millis = 1000
+	// RecallGrace is how long a recall lasts after its last answer, in ms. The requests that waited for
+	// it are decided in that time, before the returned credits can be leased again.
+	RecallGrace Millis = 50
+	// ReportInterval is the minimum time from the end of one recall of a budget to the next recall of
+	// reports, in ms. It bounds the load that requests can cause without being charged.
+	ReportInterval Millis = 200
+)
+
+// A RecallKind says what a recall asks of the holders.
+type RecallKind uint8
+
+const (
+	NoRecall RecallKind = iota
+	// RecallReports asks the holders for their current totals. They keep their credits.
+	RecallReports
+	// RecallReturns asks the holders to return their unspent credits. No credits are granted while it
+	// lasts.
+	RecallReturns
+)
+
+// A Recall is the state of the latest recall in a ledger's window. Its times are on the owner's clock.
+type Recall struct {
+	Kind RecallKind
+	// End is when the recall ends: RecallTimeout after its start, or RecallGrace after its last answer
+	// if that is earlier.
+	End Millis
+	// SilentSince is the end of the first recall in this window that a holder did not answer, or 0.
+	SilentSince Millis
+}
+
+// A HolderStatus says whether the owner can expect a holder to answer a recall.
+type HolderStatus uint8
+
+const (
+	// Responsive is the status of a holder that owes no answer.
+	Responsive HolderStatus = iota
+	// Awaited is the status of a holder that has not answered the latest recall yet. Once that recall
+	// has ended, Awaited means the same as Silent.
+	Awaited
+	// Silent is the status of a holder that did not answer a recall in time. No request waits for it
+	// again, and its lease is not renewed until it has no unspent credits.
+	Silent
+	// Irrevocable is the status of a holder that cannot return credits on request.
+	Irrevocable
+)
+
+// recallState is the part of a Ledger that exists only after a recall.
+type recallState struct {
+	Recall
+	// awaited is the number of accounts with the status Awaited.
+	awaited int
+}
+
+// Leased divides the credits that holders may not have spent by their prospect of coming back.
+// Credits of holders whose sessions have ended are in neither field.
+type Leased struct {
+	// Recallable credits belong to holders that are expected to answer a recall.
+	Recallable Credits
+	// Delayed credits belong to silent and irrevocable holders, which may return them later.
+	Delayed Credits
+}
+
+// Unspent returns how many credits the holders may not have spent, in constant time.
+func (l *Ledger) Unspent() Credits { return max(0, l.outstanding-l.used-l.untracked) }
+
+// Leased classifies the holders' unspent credits at now. hasSession reports whether a holder can still
+// send requests. Leased takes time linear in the number of holders.
+func (l *Ledger) Leased(now Millis, hasSession func(HolderID) bool) (leased Leased) {
+	l.eachAccount(func(h HolderID, a *account) {
+		switch {
+		case a.Unspent() <= 0 || !hasSession(h):
+		case a.status == Responsive || a.status == Awaited && l.Recalling(now) != NoRecall:
+			leased.Recallable += a.Unspent()
+		default:
+			leased.Delayed += a.Unspent()
+		}
+	})
+	return leased
+}
+
+// LatestRecall returns the state of the latest recall in the window, which is zero if there was none.
+func (l *Ledger) LatestRecall() Recall {
+	if l.recall == nil {
+		return Recall{}
+	}
+	return l.recall.Recall
+}
+
+// Recalling returns the kind of the recall that runs at now, or NoRecall.
+func (l *Ledger) Recalling(now Millis) RecallKind {
+	if l.recall == nil || now >= l.recall.End {
+		return NoRecall
+	}
+	return l.recall.Kind
+}
+
+// AwaitsAnswers reports whether a recall runs at now that a holder has yet to answer.
+func (l *Ledger) AwaitsAnswers(now Millis) bool {
+	return l.Recalling(now) != NoRecall && l.recall.awaited > 0
+}
+
+// RecallFor starts or continues the recall for a request that the unleased credits do not cover, but
+// that the recallable credits might. It calls notify for each holder that must be told, and returns the
+// time at which the request should be decided again at the latest.
+//
+// While the ledger has more unleased credits than its floor, the request is unusually large. It is
+// not charged if it turns out not to fit, so it must not interrupt the holders for nothing: it first
+// recalls only their reports, and recalls their credits if it still fits afterwards.
+func (l *Ledger) RecallFor(now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) Millis {
+	running, isLarge := l.Recalling(now), l.Left() > floorOf(l.leaseCost)
+	switch {
+	case running == RecallReturns, running == RecallReports && isLarge && l.AwaitsAnswers(now):
+	case running == RecallReports || !isLarge:
+		l.StartRecall(RecallReturns, now, hasSession, notify)
+	case l.recall != nil && now < l.recall.End+ReportInterval:
+		return l.recall.End + ReportInterval
+	default:
+		l.StartRecall(RecallReports, now, hasSession, notify)
+	}
+	return l.recall.End
+}
+
+// NeedsEarlyRecall reports whether left, the number of unleased credits, has fallen to the floor while
+// leases that were sized by Target are out. Recalling them now spares later requests the wait. After a
+// recall of returns, it is false until the next such lease.
+func (l *Ledger) NeedsEarlyRecall(left Credits) bool {
+	return l.leaseCost > 0 && left <= floorOf(l.leaseCost) && l.Unspent() > 0
+}
+
+// StartRecall starts a recall of the given kind at now, unless returns are already being recalled. It
+// calls notify for each holder that has recallable credits.
+func (l *Ledger) StartRecall(kind RecallKind, now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) {
+	running := l.Recalling(now)
+	if running == RecallReturns {
+		return
+	}
+	if l.recall == nil {
+		l.recall = new(recallState)
+	}
+	r := l.recall
+	r.SilentSince = l.SilentSince(now)
+	l.eachAccount(func(h HolderID, a *account) {
+		if a.status == Awaited && running == NoRecall {
+			l.setStatus(a, Silent)
+		}
+		if (a.status == Responsive || a.status == Awaited) && a.Unspent() > 0 && hasSession(h) {
+			l.setStatus(a, Awaited)
+			notify(h, kind)
+		}
+	})
+	r.Kind, r.End = kind, now+RecallTimeout
+	if r.awaited == 0 {
+		r.End = now + RecallGrace
+	}
+	if kind == RecallReturns {
+		l.leaseCost = 0
+	}
+}
+
+// SilentSince returns the end of the first recall in the window that a holder did not answer, or 0 if
+// there was none before now.
+func (l *Ledger) SilentSince(now Millis) Millis {
+	switch r := l.recall; {
+	case r == nil:
+		return 0
+	case r.SilentSince == 0 && r.awaited > 0 && now >= r.End:
+		return r.End
+	}
+	return l.recall.SilentSince
+}
+
+// RecordAnswer updates the status of h after Report has recorded the totals of its newest request. A
+// holder has answered a recall of reports with any such request, and a recall of returns once it has
+// no unspent credits. irrevocable is true if the holder has declared that it cannot return credits.
+func (l *Ledger) RecordAnswer(h HolderID, irrevocable bool, now Millis) {
+	a := l.find(h)
+	if a == nil {
+		return
+	}
+	waited := l.AwaitsAnswers(now)
+	switch {
+	case irrevocable:
+		l.setStatus(a, Irrevocable)
+	case a.Unspent() <= 0, a.status == Irrevocable, a.status == Awaited && l.Recalling(now) == RecallReports:
+		l.setStatus(a, Responsive)
+	}
+	if waited && l.recall.awaited == 0 {
+		l.recall.End = min(l.recall.End, now+RecallGrace)
+	}
+}
+
+// MustReturn reports whether a response to h at now must tell it to return its unspent credits. Every
+// response repeats that, because the notice of a recall can be lost, or overtake a grant.
+func (l *Ledger) MustReturn(h HolderID, now Millis) bool {
+	if l.recall == nil {
+		return false
+	}
+	status, running := l.StatusOf(h), l.Recalling(now)
+	return status == Silent || status == Awaited && running != RecallReports || status == Responsive && running == RecallReturns
+}
+
+// StatusOf returns the status of h, which is Responsive for an unknown holder.
+func (l *Ledger) StatusOf(h HolderID) HolderStatus {
+	if a := l.find(h); a != nil {
+		return a.status
+	}
+	return Responsive
+}
+
+func (l *Ledger) setStatus(a *account, status HolderStatus) {
+	if a.status == Awaited {
+		l.recall.awaited--
+	}
+	if status == Awaited {
+		l.recall.awaited++
+	}
+	a.status = status
+}
+
+// LoadRecall restores the values of LatestRecall and LeaseCost from a snapshot. It must be called
+// before LoadStatus, and returns an error if a value is out of range.
+func (l *Ledger) LoadRecall(r Recall, leaseCost Credits) error {
+	if r.Kind > RecallReturns || r.Kind == NoRecall && r != (Recall{}) || leaseCost < 0 || leaseCost > math.MaxUint32 {
+		return fmt.Errorf("recall %+v or lease cost %d is out of range", r, leaseCost)
+	}
+	if r.Kind != NoRecall {
+		l.recall = &recallState{Recall: r}
+	}
+	l.leaseCost = uint32(leaseCost)
+	return nil
+}
+
+// LoadStatus restores the status of a holder that Load has added. It returns an error if the holder
+// cannot have that status.
+func (l *Ledger) LoadStatus(h HolderID, status HolderStatus) error {
+	a := l.find(h)
+	if a == nil || status > Irrevocable || l.recall == nil && (status == Awaited || status == Silent) {
+		return fmt.Errorf("holder %d cannot have the status %d", h, status)
+	}
+	l.setStatus(a, status)
+	return nil
+}

@@ -1,0 +1,138 @@
+package fsm
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// The allocator counts leased credits like spent ones. A tenant's own leases can therefore make it
+// seem to have had its share, and the leases of all tenants can make the budget seem exhausted. This
+// file recalls such leases before a request is denied.
+
+// leasingTenants lists the tenants of one Fair policy that have had unspent leased credits in one
+// window. It is derived from the ledgers. A replica that has restored a snapshot lists fewer tenants
+// than the others, so listing a tenant without unspent credits must have no effect.
+type leasingTenants struct {
+	window int64 // see policyState.windowNumber
+	names  map[string]struct{}
+}
+
+// noteLeasing records that a tenant's ledger b has unspent credits.
+func (e *fairEngine) noteLeasing(p *policyState, tenant []byte, b *budget) {
+	window, all := p.windowNumber(p.Cadence.At(b.Window().Start).End), e.leasing[p.statesID]
+	if all.names == nil || window > all.window {
+		all = leasingTenants{window: window, names: make(map[string]struct{})}
+		e.leasing[p.statesID] = all
+	}
+	if _, listed := all.names[string(tenant)]; !listed && window == all.window {
+		all.names[string(tenant)] = struct{}{}
+	}
+}
+
+// rebuildLeasing recomputes e.leasing from the ledgers.
+func (e *fairEngine) rebuildLeasing() {
+	clear(e.leasing)
+	if e.accounts.Len() == 0 {
+		return
+	}
+	for key, b := range e.m.ledgers.all() {
+		if p := e.m.owner(b.policy); p != nil && p.Kind == policy.Fair && b.Unspent() > 0 && b.maxLeaseTTL > 0 {
+			e.noteLeasing(p, []byte(key[4:]), b)
+		}
+	}
+}
+
+// leasingBudget returns a tenant's ledger if it has unspent credits that the allocator counts.
+func (e *fairEngine) leasingBudget(p *policyState, tenant []byte) *budget {
+	b := e.m.ledgers.liveBudget(p, tenant)
+	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || p.windowIsStale(b, e.m.now) {
+		return nil
+	}
+	return b
+}
+
+// hasLeases reports whether a tenant has leased credits that may be unspent.
+func (e *fairEngine) hasLeases(p *policyState, tenant []byte) bool {
+	return e.leasingBudget(p, tenant) != nil
+}
+
+// tenantsWithLeases returns the sorted names of the tenants for which leasingBudget returns a ledger.
+func (e *fairEngine) tenantsWithLeases(p *policyState) []string {
+	names := e.leasing[p.statesID].names
+	maps.DeleteFunc(names, func(name string, _ struct{}) bool { return e.leasingBudget(p, []byte(name)) == nil })
+	return slices.Sorted(maps.Keys(names))
+}
+
+// recallCredits implements Machine.recallCredits for a tenant. If the whole budget lacks credits for
+// the request, it recalls the leases of all tenants. If the request is beyond the tenant's share, it
+// recalls only the tenant's own leases, so that a tenant that is being denied does not disturb others.
+func (e *fairEngine) recallCredits(p *policyState, tenant []byte, cost escrow.Credits, d *strategy.Decision) *Wait {
+	if p.isOnHold(nil, e.m.now) || cost > p.Limit {
+		return nil
+	}
+	tested := e.charge(p, &locatedKey{key: tenant, at: e.m.locateKey(p, tenant)}, cost, true)
+	if tested.Allowed || tested.Overflow {
+		return nil
+	}
+	candidates, missing := []string{string(tenant)}, e.missingCredits(p, cost)
+	if missing > 0 {
+		candidates = e.tenantsWithLeases(p)
+	}
+	var recallable escrow.Credits
+	candidates = slices.DeleteFunc(candidates, func(name string) bool {
+		before := recallable
+		if b := e.leasingBudget(p, []byte(name)); b != nil {
+			recallable += b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
+		}
+		return recallable == before
+	})
+	if recallable < max(1, missing) {
+		return nil
+	}
+	var deadline clock.Millis
+	for _, name := range candidates {
+		deadline = max(deadline, e.m.ledgers.recallReturns(p, []byte(name)))
+	}
+	end := clock.Millis(tested.ResetAt)
+	*d = e.m.denialWhileWaiting(escrow.Credits(tested.Limit), escrow.Credits(tested.Remaining), end)
+	return p.newWait(tenant, cost, min(deadline, end), true)
+}
+
+// missingCredits returns by how much cost exceeds the credits that no tenant has, which may be negative.
+func (e *fairEngine) missingCredits(p *policyState, cost escrow.Credits) escrow.Credits {
+	return cost - p.Limit + e.allocatorOf(p).Granted(p.windowNumber(p.Cadence.At(e.m.now).End))
+}
+
+// explainDenial sets the reason of d, the allocator's denial of a request with the given cost.
+func (e *fairEngine) explainDenial(p *policyState, cost escrow.Credits, d *strategy.Decision) {
+	missing := e.missingCredits(p, cost)
+	switch {
+	case cost > p.Limit:
+		d.MarkTooLarge()
+	case missing <= 0:
+		d.Reason = strategy.ReasonFairShare
+	case !p.hasUnspentLeases():
+		d.Reason = strategy.ReasonLimit
+	default:
+		var all leasedCredits
+		for _, name := range e.tenantsWithLeases(p) {
+			all.add(e.m, &e.leasingBudget(p, []byte(name)).Ledger)
+		}
+		all.explainShortfall(d, missing, e.m.now)
+	}
+}
+
+// awaitsAnswers reports whether a holder has yet to answer a recall under the policy.
+func (e *fairEngine) awaitsAnswers(p *policyState) bool {
+	for name := range e.leasing[p.statesID].names { // any order: the result is the same
+		if b := e.leasingBudget(p, []byte(name)); b != nil && b.AwaitsAnswers(e.m.now) {
+			return true
+		}
+	}
+	return false
+}

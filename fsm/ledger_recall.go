@@ -1,0 +1,228 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Leased credits may be unspent, so they are no reason to deny a request. If the unleased credits do
+// not cover a request and the leased ones might, the machine recalls them, charges nothing, and sets
+// Result.Wait. The waiting request is not part of the replicated state: the node that serves it
+// proposes it again when the recall has made progress. escrow/recall.go has the rules for one ledger.
+
+// A Recall is the notice that asks one holder for a lease request. Every replica produces the same
+// notices, so each node can pass them on to the holders that watch it.
+type Recall struct {
+	Policy, Key string
+	// EdgeID is the ID under which the holder, an edge or a region, has its session.
+	EdgeID string
+	// Return is true if the holder should return its unspent credits, and not only report its totals.
+	Return bool
+}
+
+// A BudgetID identifies a budget for which requests can wait: one key of a policy, one key of a pool
+// of token budgets, or the common budget of all tenants of a Fair policy.
+type BudgetID string
+
+// A Wait describes the recall that may reverse the denial of a command.
+type Wait struct {
+	// Budget is empty if no answer of a holder can end the wait before Deadline.
+	Budget BudgetID
+	// Policy and Key name the part of the command that lacks credits, and Cost is how many it needs.
+	Policy, Key string
+	Cost        escrow.Credits
+	// Deadline is when the command should be proposed again at the latest, on the cluster clock.
+	Deadline clock.Millis
+}
+
+// RecallProgress returns how many credits are available to the requests that wait for w.Budget, and
+// whether holders have yet to answer. If none has, the requests can be decided. The result changes
+// with an entry whose Outcome.Wakeups names the budget, and with time. RecallProgress must not run
+// concurrently with any other method.
+func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswers bool) {
+	p, key := m.policies.Get([]byte(w.Policy)), []byte(w.Key)
+	switch {
+	case p == nil || p.deleted:
+		return 0, false
+	case p.Kind == policy.Meter:
+		return m.tokens.recallProgress(p, key)
+	case p.Kind == policy.Fair:
+		return 0, m.fair.awaitsAnswers(p)
+	}
+	b := m.ledgers.liveBudget(p, key)
+	if b == nil {
+		return 0, false
+	}
+	return b.Left(), b.AwaitsAnswers(m.now)
+}
+
+// budgetID returns the ID of the budget from which a key of the policy draws.
+func (p *policyState) budgetID(key []byte) BudgetID {
+	switch {
+	case p.Kind == policy.Fair:
+		return BudgetID(p.Name)
+	case p.Pool != "":
+		return BudgetID("\x00" + string(poolID(nil, p.Pool, p.Cadence.Period)) + string(key))
+	}
+	return BudgetID(p.Name + "\x00" + string(key))
+}
+
+// hasUnspentLeases reports in constant time whether holders may have unspent credits of any key.
+func (p *policyState) hasUnspentLeases() bool { return p.Counters.outstanding != p.Counters.used }
+
+// newWait returns the Wait for a request of a key. awaitsAnswers is false if only time can end it.
+func (p *policyState) newWait(key []byte, cost escrow.Credits, deadline clock.Millis, awaitsAnswers bool) *Wait {
+	w := &Wait{Policy: p.Name, Key: string(key), Cost: cost, Deadline: deadline}
+	if awaitsAnswers {
+		w.Budget = p.budgetID(key)
+	}
+	return w
+}
+
+// minLeasedRetry is the shortest retry time of a denial with the reason LEASED_ELSEWHERE, in ms.
+const minLeasedRetry = escrow.RecallTimeout
+
+// denialWhileWaiting returns the decision for a request that cannot wait for a recall, in a window
+// that ends at end.
+func (m *Machine) denialWhileWaiting(limit, remaining escrow.Credits, end clock.Millis) strategy.Decision {
+	return strategy.Decision{
+		Reason: strategy.ReasonLeasedElsewhere, Limit: int64(limit), Remaining: int64(remaining), ResetAt: int64(end),
+		RetryAfter: int64(min(minLeasedRetry, end-m.now)),
+	}
+}
+
+// recallCredits recalls leased credits if a request for a key of a policy with a strategy can be
+// admitted only with their help. It then returns what the request must wait for, and stores in d the
+// denial for a request that cannot wait. Otherwise it returns nil. ownLimit is Part.Limit.
+func (m *Machine) recallCredits(p *policyState, key []byte, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
+	switch {
+	case !p.hasUnspentLeases():
+		return nil
+	case p.Kind == policy.Fair:
+		return m.fair.recallCredits(p, key, cost, d)
+	case p.hasLedgers:
+		return m.ledgers.recallCredits(p, key, cost, ownLimit, d)
+	}
+	return nil
+}
+
+// recallCredits implements Machine.recallCredits for a key with a ledger of its own.
+func (e *ledgerEngine) recallCredits(p *policyState, key []byte, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
+	b := e.liveBudget(p, key)
+	if b == nil || b.Unspent() == 0 {
+		return nil
+	}
+	from := e.supplyOf(p, &locatedKey{key: key}, b, e.m.now)
+	limit := from.lowerLimit(p, ownLimit)
+	missing := cost - (from.capacity - b.Outstanding())
+	if from.onHold || missing <= 0 || missing > b.Unspent() || missing > b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable {
+		return nil
+	}
+	*d = e.m.denialWhileWaiting(limit, from.remaining(b), from.End)
+	b = e.budgets.Edit(e.m.tableKey(p.id, key))
+	deadline := b.RecallFor(e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
+	// The wait is for the unleased credits of the ledger, whose capacity does not reflect ownLimit.
+	return p.newWait(key, b.Left()+missing, min(deadline, from.End), b.AwaitsAnswers(e.m.now))
+}
+
+// liveBudget returns the budget of a key for reading, or nil if the key has none in the current window.
+func (e *ledgerEngine) liveBudget(p *policyState, key []byte) *budget {
+	b := e.budgets.Get(e.m.tableKey(p.id, key))
+	if b == nil || e.m.now >= b.Window().End {
+		return nil
+	}
+	return b
+}
+
+// recallReturns recalls the unspent credits of a key, whose ledger must exist. It returns the end of
+// the recall.
+func (e *ledgerEngine) recallReturns(p *policyState, key []byte) (deadline clock.Millis) {
+	b := e.budgets.Edit(e.m.tableKey(p.id, key))
+	b.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
+	return b.LatestRecall().End
+}
+
+// notifier returns a function that adds the notice for one holder of a key to the entry's outcome.
+func (m *Machine) notifier(p *policyState, key []byte) func(escrow.HolderID, escrow.RecallKind) {
+	return func(h escrow.HolderID, kind escrow.RecallKind) {
+		notice := Recall{Policy: p.Name, Key: string(key), EdgeID: m.sessions.edgeIDOf(h), Return: kind == escrow.RecallReturns}
+		m.outcome.Recalls = append(m.outcome.Recalls, notice)
+	}
+}
+
+// recordAnswer updates the recall of a ledger after the totals of a lease request were recorded in
+// it, and wakes the requests that wait for the recall. It drops the account of a holder that leaves.
+func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
+	if l.AwaitsAnswers(m.now) {
+		m.outcome.Wakeups = append(m.outcome.Wakeups, a.state.budgetID(a.key))
+	}
+	if a.newest {
+		l.RecordAnswer(a.holder, a.isIrrevocable(), m.now)
+		if a.leaves() {
+			l.Remove(a.holder)
+		}
+	}
+}
+
+// leasedCredits sums the credits of a budget that are not charged, but that no request can have now.
+type leasedCredits struct {
+	escrow.Leased
+	// total also includes the credits that cannot come back in this window.
+	total escrow.Credits
+	// silentSince is the latest escrow.Ledger.SilentSince of the ledgers.
+	silentSince clock.Millis
+}
+
+// add adds the unspent credits of a ledger, and reports whether any of them are recallable.
+func (c *leasedCredits) add(m *Machine, l *escrow.Ledger) (recallable bool) {
+	more := l.Leased(m.now, m.sessions.isCurrent)
+	c.Recallable, c.Delayed, c.total = c.Recallable+more.Recallable, c.Delayed+more.Delayed, c.total+l.Unspent()
+	c.silentSince = max(c.silentSince, l.SilentSince(m.now))
+	return more.Recallable > 0
+}
+
+// explainShortfall sets the reason and the retry time of d, the denial of a request for which missing
+// more credits would have had to be unleased.
+func (c *leasedCredits) explainShortfall(d *strategy.Decision, missing escrow.Credits, now clock.Millis) {
+	d.Reason, d.RetryAfter = strategy.ReasonLeasedElsewhere, d.ResetAt-int64(now)
+	switch {
+	case missing > c.total:
+		d.Reason = strategy.ReasonLimit
+	case missing > c.Recallable+c.Delayed:
+	case c.silentSince > 0: // The longer a holder has been silent, the less likely it is to come back soon.
+		d.RetryAfter = min(d.RetryAfter, int64(max(minLeasedRetry, now-c.silentSince)))
+	default:
+		d.RetryAfter = min(d.RetryAfter, int64(minLeasedRetry))
+	}
+}
+
+// decide returns the decision for a request of the given cost from a key's supply, with the Remaining
+// from before the charge. b is the key's budget or nil, and ownLimit is Part.Limit. It changes nothing,
+// and starts no recall.
+func (e *ledgerEngine) decide(p *policyState, b *budget, from supply, cost, ownLimit escrow.Credits, now clock.Millis) strategy.Decision {
+	limit := from.lowerLimit(p, ownLimit)
+	d := strategy.Decision{Allowed: cost <= from.left(b), Limit: int64(limit), Remaining: int64(from.remaining(b)), ResetAt: int64(from.End)}
+	if d.Allowed {
+		return d
+	}
+	d.Reason, d.RetryAfter = strategy.ReasonLimit, int64(from.End-now)
+	// The regions' guaranteed minimums and Fleet leases may be unspent too, but never come back.
+	leased, missing := leasedCredits{total: p.Limit - p.rootCapacity(from.Window)}, cost-from.capacity
+	if from.live {
+		leased.total, missing = leased.total+b.Untracked(), missing+b.Outstanding()
+	}
+	switch {
+	case cost > limit:
+		d.MarkTooLarge()
+	case from.onHold:
+		d.Reason = strategy.ReasonRecovering
+	case !from.live:
+		leased.explainShortfall(&d, missing, now)
+	case missing <= leased.total+b.Unspent():
+		leased.add(e.m, &b.Ledger)
+		leased.explainShortfall(&d, missing, now)
+	}
+	return d
+}
