@@ -5,23 +5,17 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/status"
 
-	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport"
-	"google.golang.org/grpc/metadata"
-	"google.golang.org/protobuf/proto"
 )
 
 // Config says how a region connects to its parent.
@@ -46,6 +40,7 @@ type Agent struct {
 	// copied. A successful request resets it to nil, unless the policies still cannot be copied.
 	lastError atomic.Pointer[string]
 	closeOnce sync.Once
+	backlog   callBacklog
 
 	// These counters count events on this node since it started. The fields of Stats with the same
 	// names say which events.
@@ -100,56 +95,10 @@ func (a *Agent) RetryDelay(policy, key string) (time.Duration, error) {
 // this time or a multiple of it.
 const retryPause = 20 * time.Millisecond
 
-// identity returns the identity that the region sends to its parent, and whether the parent is
-// unreachable.
-func (a *Agent) identity() (identity *tkcoordv1.RegionIdentity, unreachable bool) {
-	a.node.Replica().Query(func(m *fsm.Machine) {
-		identity, unreachable = wire.RegionIdentity(a.node.Cluster(), m), m.Parent().Unreachable
-	})
-	return identity, unreachable
-}
-
-// Forward implements rpc.Parent. It sends a call to the parent, and retries at other nodes of the
-// parent until ctx ends or the parent is declared unreachable. A call whose outcome is unknown is
-// retried only if it is repeatable.
-func (a *Agent) Forward(ctx context.Context, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error) {
-	a.forwarded.Add(1)
-	if highPriority {
-		ctx = metadata.AppendToOutgoingContext(ctx, reason.HighPriorityHeader, "true")
-	}
-	for last := region.ErrParentUnreachable; ; {
-		who, unreachable := a.identity()
-		if unreachable {
-			return nil, last
-		}
-		if to, ready := a.peers.pick(); ready {
-			req := &tkcoordv1.RegionForwardRequest{Identity: who, Call: c, Nonce: rand.Uint64()}
-			res, err := to.clientFor(highPriority).Forward(ctx, req)
-			if err == nil && res.Nonce == req.Nonce && res.Reply != nil {
-				if len(res.Reply.Status) > 0 {
-					a.peers.markFailed(to) // the node may be partitioned from its leader
-				}
-				return res.Reply, nil
-			}
-			a.peers.markFailed(to)
-			if reason.Of(err) == reason.Overloaded && !errors.Is(last, transport.ErrOutcomeUnknown) {
-				// The client must back off. A retry here would add to the parent's load.
-				encoded, err := proto.Marshal(status.Convert(err).Proto())
-				return &tkcoordv1.Reply{Status: encoded}, err
-			}
-			if reason.Of(err) == "" {
-				// The error has no reason, so the parent may have executed the call. An error with
-				// a reason would prove that it did not.
-				last = fmt.Errorf("%w: at the parent %s: %s", transport.ErrOutcomeUnknown, to.address, status.Convert(err).Message())
-				if !repeatable && ctx.Err() == nil {
-					return nil, last
-				}
-			}
-		}
-		if ctx.Err() != nil || !sleep(ctx, retryPause) {
-			return nil, fmt.Errorf("%w: %w", last, ctx.Err())
-		}
-	}
+// identity returns the identity that the region sends to its parent.
+func (a *Agent) identity() (identity *tkcoordv1.RegionIdentity) {
+	a.node.Replica().Query(func(m *fsm.Machine) { identity = wire.RegionIdentity(a.node.Cluster(), m) })
+	return identity
 }
 
 // sleep waits for d, and returns false if ctx ends first.
@@ -188,11 +137,21 @@ type Stats struct {
 	// RoundTrip is the average time from sending a request to the parent until its reply is
 	// committed. It is 0 while the node is not the leader, and before the first reply of its term.
 	RoundTrip time.Duration
+	// Calls describes the checks and other calls of normal priority that wait for the parent's reply,
+	// whether they are queued or in flight.
+	Calls Backlog
+}
+
+// A Backlog describes the requests of one kind that wait for the parent.
+type Backlog struct {
+	Len int
+	// Age is how long the oldest request has waited.
+	Age time.Duration
 }
 
 // Stats returns the current values of the counters.
 func (a *Agent) Stats() Stats {
-	s := Stats{a.succeeded.Load(), a.failed.Load(), a.waits.Load(), a.returned.Load(), a.termsWithoutReply.Load(), a.forwarded.Load(), 0}
+	s := Stats{a.succeeded.Load(), a.failed.Load(), a.waits.Load(), a.returned.Load(), a.termsWithoutReply.Load(), a.forwarded.Load(), 0, a.backlog.describe()}
 	if l := a.loop.Load(); l != nil {
 		s.RoundTrip = l.leader.RoundTrip()
 	}

@@ -267,7 +267,7 @@ func (l *leaderLoop) adoptEscrows() {
 func (l *leaderLoop) mirrorPolicies(to *peer) error {
 	ctx, cancel := context.WithTimeout(l.ctx, 10*time.Second)
 	defer cancel()
-	who, _ := l.identity()
+	who := l.identity()
 	res, err := to.Policies(ctx, &tkcoordv1.RegionPoliciesRequest{Identity: who})
 	if err == nil && res.ClusterId != who.ParentId {
 		err = escrow.ErrOtherOwner
@@ -297,7 +297,7 @@ func (l *leaderLoop) mirrorPolicies(to *peer) error {
 // changes.
 func (l *leaderLoop) watchParent() {
 	for again := true; again; again = sleep(l.ctx, 10*retryPause) {
-		who, _ := l.identity()
+		who := l.identity()
 		to, ready := l.peers.pick()
 		if !ready || who.ParentId == "" {
 			continue

@@ -21,24 +21,47 @@ type peer struct {
 	address string
 	conn    *grpc.ClientConn
 	// checks carries the forwarded calls of normal priority, so that the region's exchanges do not
-	// wait behind them. It is opened by the first such call.
+	// wait behind them.
 	checks *grpc.ClientConn
+
+	mu sync.Mutex // guards streams
+	// streams holds the open stream of forwarded calls on each connection. It is nil after close.
+	streams map[*grpc.ClientConn]*callStream
+	running sync.WaitGroup
 }
 
-// clientFor returns the client for a forwarded call. While the connection for checks is not ready,
-// all calls use the main connection.
-func (p *peer) clientFor(highPriority bool) tkcoordv1.RegionClient {
+// streamFor returns the stream for forwarded calls of a priority, and opens one if necessary. It
+// returns nil if the peer is closed. The function who returns the region's identity.
+func (p *peer) streamFor(highPriority bool, who func() *tkcoordv1.RegionIdentity) *callStream {
+	conn := p.checks
 	if highPriority {
-		return p.RegionClient
+		conn = p.conn
 	}
-	if p.checks.GetState() != connectivity.Ready {
-		p.checks.Connect()
-		return p.RegionClient
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s := p.streams[conn]
+	if s == nil && p.streams != nil {
+		s = newCallStream(who)
+		p.streams[conn] = s
+		p.running.Go(func() {
+			err := s.run(tkcoordv1.NewRegionClient(conn))
+			p.mu.Lock()
+			delete(p.streams, conn)
+			p.mu.Unlock()
+			s.failPending(err)
+		})
 	}
-	return tkcoordv1.NewRegionClient(p.checks)
+	return s
 }
 
-func (p *peer) close() error { return errors.Join(p.conn.Close(), p.checks.Close()) }
+// close closes the connections, which ends the streams.
+func (p *peer) close() error {
+	p.mu.Lock()
+	p.streams = nil
+	p.mu.Unlock()
+	defer p.running.Wait()
+	return errors.Join(p.conn.Close(), p.checks.Close())
+}
 
 // peers holds a connection to each known node of the parent. All connections are kept open, because
 // opening one across a WAN takes longer than an election. It is safe for concurrent use.
@@ -95,7 +118,11 @@ func (p *peers) add(address string) error {
 		return errors.Join(fmt.Errorf("connect to %s: %w", address, err), conn.Close())
 	}
 	conn.Connect()
-	p.all = append(p.all, &peer{tkcoordv1.NewRegionClient(conn), address, conn, checks})
+	checks.Connect()
+	p.all = append(p.all, &peer{
+		RegionClient: tkcoordv1.NewRegionClient(conn), address: address, conn: conn, checks: checks,
+		streams: make(map[*grpc.ClientConn]*callStream),
+	})
 	return nil
 }
 
@@ -106,6 +133,9 @@ func (p *peers) pick() (to *peer, ready bool) {
 	first := p.next
 	for n := range p.all {
 		i := (first + n) % len(p.all)
+		if p.all[i].checks.GetState() == connectivity.Idle {
+			p.all[i].checks.Connect()
+		}
 		switch state := p.all[i].conn.GetState(); {
 		case state == connectivity.Idle:
 			p.all[i].conn.Connect()

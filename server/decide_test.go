@@ -83,18 +83,33 @@ func (s trappedStream) RecvMsg(m any) error {
 	return err
 }
 
-// onForward returns the option that calls f after each Forward of a region to its parent.
+// onForward returns the option that calls f after each response to the calls that a region has forwarded.
+// An error of f loses the response and ends the stream.
 func onForward(f func() error) servertest.Option {
 	return servertest.WithServerConfig(func(cfg *server.Config) {
-		cfg.Parent.Options = append(cfg.Parent.Options, grpc.WithChainUnaryInterceptor(func(
-			ctx context.Context, method string, req, res any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
-		) error {
-			if err := invoke(ctx, method, req, res, conn, opts...); err != nil || method != tkcoordv1.Region_Forward_FullMethodName {
-				return err
+		cfg.Parent.Options = append(cfg.Parent.Options, grpc.WithChainStreamInterceptor(func(
+			ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
+		) (grpc.ClientStream, error) {
+			stream, err := open(ctx, desc, conn, method, opts...)
+			if err != nil || method != tkcoordv1.Region_Forward_FullMethodName {
+				return stream, err
 			}
-			return f()
+			return observedStream{stream, f}, nil
 		}))
 	})
+}
+
+// An observedStream calls received after each message that it has received.
+type observedStream struct {
+	grpc.ClientStream
+	received func() error
+}
+
+func (s observedStream) RecvMsg(m any) error {
+	if err := s.ClientStream.RecvMsg(m); err != nil {
+		return err
+	}
+	return s.received()
 }
 
 // openPatientEdge returns an edge whose callers outwait any election.
@@ -265,10 +280,7 @@ func TestSlowChecksHoldUpNoOthers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const roundTrip = 150 * time.Millisecond
-		region := servertest.NewCluster(t, streamPolicies).NewRegion("eu", onForward(func() error {
-			time.Sleep(roundTrip)
-			return nil
-		}))
+		region := servertest.NewCluster(t, streamPolicies).NewRegion("eu", servertest.WithRoundTrip(roundTrip))
 		region.ApplyPolicies("version: 2\nlimiters: {local: {strategy: gcra, limit: 1000, period: 1s}}")
 		e := region.NewEdge()
 		check := func(policy string, least, most time.Duration) {

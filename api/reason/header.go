@@ -9,9 +9,6 @@ const (
 	FleetSecretHeader = "x-fleet-secret"
 	// MonitorSecretHeader carries the secret of the Monitor service.
 	MonitorSecretHeader = "x-monitor-secret"
-	// HighPriorityHeader marks a call of Region.Forward that carries a renewal or a release, so that
-	// the parent can tell it from a check before it reads the request.
-	HighPriorityHeader = "tkcoord-high-priority"
 )
 
 // These are the keys of response metadata.

@@ -775,13 +775,17 @@ func (x *RegionWatchResponse) GetUpdate() *WatchResponse {
 	return nil
 }
 
+// RegionForwardRequest is a batch of calls under one policy.
 type RegionForwardRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Identity *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
-	Call     *Call                  `protobuf:"bytes,2,opt,name=call,proto3" json:"call,omitempty"`
-	// A random number that the response echoes, so that the region can detect a proxy that mixes up
-	// responses.
-	Nonce         uint64 `protobuf:"fixed64,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	// At most 256 calls.
+	Calls []*ForwardedCall `protobuf:"bytes,2,rep,name=calls,proto3" json:"calls,omitempty"`
+	// The policy of the calls, or the first policy of each. The policies of a region take turns in
+	// the parent's admission control.
+	Policy string `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The IDs of earlier calls of this stream whose callers have left. The calls still get replies.
+	Canceled      []uint64 `protobuf:"fixed64,4,rep,packed,name=canceled,proto3" json:"canceled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -823,31 +827,99 @@ func (x *RegionForwardRequest) GetIdentity() *RegionIdentity {
 	return nil
 }
 
-func (x *RegionForwardRequest) GetCall() *Call {
+func (x *RegionForwardRequest) GetCalls() []*ForwardedCall {
+	if x != nil {
+		return x.Calls
+	}
+	return nil
+}
+
+func (x *RegionForwardRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *RegionForwardRequest) GetCanceled() []uint64 {
+	if x != nil {
+		return x.Canceled
+	}
+	return nil
+}
+
+type ForwardedCall struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random number that the reply echoes.
+	Id   uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	Call *Call  `protobuf:"bytes,2,opt,name=call,proto3" json:"call,omitempty"`
+	// How long the parent may take to reply. It excludes the round trip.
+	TimeoutMs     int64 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardedCall) Reset() {
+	*x = ForwardedCall{}
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardedCall) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardedCall) ProtoMessage() {}
+
+func (x *ForwardedCall) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardedCall.ProtoReflect.Descriptor instead.
+func (*ForwardedCall) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ForwardedCall) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ForwardedCall) GetCall() *Call {
 	if x != nil {
 		return x.Call
 	}
 	return nil
 }
 
-func (x *RegionForwardRequest) GetNonce() uint64 {
+func (x *ForwardedCall) GetTimeoutMs() int64 {
 	if x != nil {
-		return x.Nonce
+		return x.TimeoutMs
 	}
 	return 0
 }
 
 type RegionForwardResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Reply         *Reply                 `protobuf:"bytes,1,opt,name=reply,proto3" json:"reply,omitempty"`
-	Nonce         uint64                 `protobuf:"fixed64,2,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	Replies       []*ForwardedReply      `protobuf:"bytes,1,rep,name=replies,proto3" json:"replies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RegionForwardResponse) Reset() {
 	*x = RegionForwardResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -859,7 +931,7 @@ func (x *RegionForwardResponse) String() string {
 func (*RegionForwardResponse) ProtoMessage() {}
 
 func (x *RegionForwardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -872,21 +944,76 @@ func (x *RegionForwardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionForwardResponse.ProtoReflect.Descriptor instead.
 func (*RegionForwardResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
 }
 
-func (x *RegionForwardResponse) GetReply() *Reply {
+func (x *RegionForwardResponse) GetReplies() []*ForwardedReply {
+	if x != nil {
+		return x.Replies
+	}
+	return nil
+}
+
+type ForwardedReply struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	Reply *Reply                 `protobuf:"bytes,2,opt,name=reply,proto3" json:"reply,omitempty"`
+	// True if the node does not serve this region, and has not executed the call. The reply has the
+	// status that says why. Another node may serve the region.
+	Refused       bool `protobuf:"varint,3,opt,name=refused,proto3" json:"refused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ForwardedReply) Reset() {
+	*x = ForwardedReply{}
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ForwardedReply) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ForwardedReply) ProtoMessage() {}
+
+func (x *ForwardedReply) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ForwardedReply.ProtoReflect.Descriptor instead.
+func (*ForwardedReply) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ForwardedReply) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *ForwardedReply) GetReply() *Reply {
 	if x != nil {
 		return x.Reply
 	}
 	return nil
 }
 
-func (x *RegionForwardResponse) GetNonce() uint64 {
+func (x *ForwardedReply) GetRefused() bool {
 	if x != nil {
-		return x.Nonce
+		return x.Refused
 	}
-	return 0
+	return false
 }
 
 type RegionsGetRequest struct {
@@ -900,7 +1027,7 @@ type RegionsGetRequest struct {
 
 func (x *RegionsGetRequest) Reset() {
 	*x = RegionsGetRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -912,7 +1039,7 @@ func (x *RegionsGetRequest) String() string {
 func (*RegionsGetRequest) ProtoMessage() {}
 
 func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -925,7 +1052,7 @@ func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetRequest.ProtoReflect.Descriptor instead.
 func (*RegionsGetRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RegionsGetRequest) GetHoldings() bool {
@@ -954,7 +1081,7 @@ type RegionsGetResponse struct {
 
 func (x *RegionsGetResponse) Reset() {
 	*x = RegionsGetResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -966,7 +1093,7 @@ func (x *RegionsGetResponse) String() string {
 func (*RegionsGetResponse) ProtoMessage() {}
 
 func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -979,7 +1106,7 @@ func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetResponse.ProtoReflect.Descriptor instead.
 func (*RegionsGetResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RegionsGetResponse) GetCluster() string {
@@ -1047,7 +1174,7 @@ type ParentStatus struct {
 
 func (x *ParentStatus) Reset() {
 	*x = ParentStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1059,7 +1186,7 @@ func (x *ParentStatus) String() string {
 func (*ParentStatus) ProtoMessage() {}
 
 func (x *ParentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1072,7 +1199,7 @@ func (x *ParentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParentStatus.ProtoReflect.Descriptor instead.
 func (*ParentStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ParentStatus) GetAddresses() []string {
@@ -1179,7 +1306,7 @@ type EscrowStatus struct {
 
 func (x *EscrowStatus) Reset() {
 	*x = EscrowStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1191,7 +1318,7 @@ func (x *EscrowStatus) String() string {
 func (*EscrowStatus) ProtoMessage() {}
 
 func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1204,7 +1331,7 @@ func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EscrowStatus.ProtoReflect.Descriptor instead.
 func (*EscrowStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *EscrowStatus) GetPolicy() string {
@@ -1288,7 +1415,7 @@ type RegionStatus struct {
 
 func (x *RegionStatus) Reset() {
 	*x = RegionStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1300,7 +1427,7 @@ func (x *RegionStatus) String() string {
 func (*RegionStatus) ProtoMessage() {}
 
 func (x *RegionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1313,7 +1440,7 @@ func (x *RegionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionStatus.ProtoReflect.Descriptor instead.
 func (*RegionStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RegionStatus) GetName() string {
@@ -1405,7 +1532,7 @@ type RegionHolding struct {
 
 func (x *RegionHolding) Reset() {
 	*x = RegionHolding{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1417,7 +1544,7 @@ func (x *RegionHolding) String() string {
 func (*RegionHolding) ProtoMessage() {}
 
 func (x *RegionHolding) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1430,7 +1557,7 @@ func (x *RegionHolding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionHolding.ProtoReflect.Descriptor instead.
 func (*RegionHolding) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RegionHolding) GetPolicy() string {
@@ -1493,7 +1620,7 @@ type RegionsChangeRequest struct {
 
 func (x *RegionsChangeRequest) Reset() {
 	*x = RegionsChangeRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1505,7 +1632,7 @@ func (x *RegionsChangeRequest) String() string {
 func (*RegionsChangeRequest) ProtoMessage() {}
 
 func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1518,7 +1645,7 @@ func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeRequest.ProtoReflect.Descriptor instead.
 func (*RegionsChangeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RegionsChangeRequest) GetChange() string {
@@ -1557,7 +1684,7 @@ type RegionsChangeResponse struct {
 
 func (x *RegionsChangeResponse) Reset() {
 	*x = RegionsChangeResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1569,7 +1696,7 @@ func (x *RegionsChangeResponse) String() string {
 func (*RegionsChangeResponse) ProtoMessage() {}
 
 func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1582,7 +1709,7 @@ func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeResponse.ProtoReflect.Descriptor instead.
 func (*RegionsChangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{23}
 }
 
 var File_tkcoord_v1_region_proto protoreflect.FileDescriptor
@@ -1648,14 +1775,23 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x12RegionWatchRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\"H\n" +
 	"\x13RegionWatchResponse\x121\n" +
-	"\x06update\x18\x01 \x01(\v2\x19.tkcoord.v1.WatchResponseR\x06update\"\x8a\x01\n" +
+	"\x06update\x18\x01 \x01(\v2\x19.tkcoord.v1.WatchResponseR\x06update\"\xb3\x01\n" +
 	"\x14RegionForwardRequest\x126\n" +
-	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x12$\n" +
-	"\x04call\x18\x02 \x01(\v2\x10.tkcoord.v1.CallR\x04call\x12\x14\n" +
-	"\x05nonce\x18\x03 \x01(\x06R\x05nonce\"V\n" +
-	"\x15RegionForwardResponse\x12'\n" +
-	"\x05reply\x18\x01 \x01(\v2\x11.tkcoord.v1.ReplyR\x05reply\x12\x14\n" +
-	"\x05nonce\x18\x02 \x01(\x06R\x05nonce\"/\n" +
+	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x12/\n" +
+	"\x05calls\x18\x02 \x03(\v2\x19.tkcoord.v1.ForwardedCallR\x05calls\x12\x16\n" +
+	"\x06policy\x18\x03 \x01(\tR\x06policy\x12\x1a\n" +
+	"\bcanceled\x18\x04 \x03(\x06R\bcanceled\"d\n" +
+	"\rForwardedCall\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\x12$\n" +
+	"\x04call\x18\x02 \x01(\v2\x10.tkcoord.v1.CallR\x04call\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x03 \x01(\x03R\ttimeoutMs\"M\n" +
+	"\x15RegionForwardResponse\x124\n" +
+	"\areplies\x18\x01 \x03(\v2\x1a.tkcoord.v1.ForwardedReplyR\areplies\"c\n" +
+	"\x0eForwardedReply\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\x12'\n" +
+	"\x05reply\x18\x02 \x01(\v2\x11.tkcoord.v1.ReplyR\x05reply\x12\x18\n" +
+	"\arefused\x18\x03 \x01(\bR\arefused\"/\n" +
 	"\x11RegionsGetRequest\x12\x1a\n" +
 	"\bholdings\x18\x01 \x01(\bR\bholdings\"\x86\x02\n" +
 	"\x12RegionsGetResponse\x12\x18\n" +
@@ -1714,12 +1850,12 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1c\n" +
 	"\tauthority\x18\x03 \x01(\tR\tauthority\x12+\n" +
 	"\x11confirm_destroyed\x18\x04 \x01(\bR\x10confirmDestroyed\"\x17\n" +
-	"\x15RegionsChangeResponse2\xca\x02\n" +
+	"\x15RegionsChangeResponse2\xce\x02\n" +
 	"\x06Region\x12Q\n" +
 	"\bExchange\x12!.tkcoord.v1.RegionExchangeRequest\x1a\".tkcoord.v1.RegionExchangeResponse\x12Q\n" +
 	"\bPolicies\x12!.tkcoord.v1.RegionPoliciesRequest\x1a\".tkcoord.v1.RegionPoliciesResponse\x12J\n" +
-	"\x05Watch\x12\x1e.tkcoord.v1.RegionWatchRequest\x1a\x1f.tkcoord.v1.RegionWatchResponse0\x01\x12N\n" +
-	"\aForward\x12 .tkcoord.v1.RegionForwardRequest\x1a!.tkcoord.v1.RegionForwardResponse2\x9e\x01\n" +
+	"\x05Watch\x12\x1e.tkcoord.v1.RegionWatchRequest\x1a\x1f.tkcoord.v1.RegionWatchResponse0\x01\x12R\n" +
+	"\aForward\x12 .tkcoord.v1.RegionForwardRequest\x1a!.tkcoord.v1.RegionForwardResponse(\x010\x012\x9e\x01\n" +
 	"\aRegions\x12D\n" +
 	"\x03Get\x12\x1d.tkcoord.v1.RegionsGetRequest\x1a\x1e.tkcoord.v1.RegionsGetResponse\x12M\n" +
 	"\x06Change\x12 .tkcoord.v1.RegionsChangeRequest\x1a!.tkcoord.v1.RegionsChangeResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
@@ -1736,7 +1872,7 @@ func file_tkcoord_v1_region_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_region_proto_rawDescData
 }
 
-var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*RegionIdentity)(nil),         // 0: tkcoord.v1.RegionIdentity
 	(*RegionExchangeRequest)(nil),  // 1: tkcoord.v1.RegionExchangeRequest
@@ -1751,63 +1887,67 @@ var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*RegionWatchRequest)(nil),     // 10: tkcoord.v1.RegionWatchRequest
 	(*RegionWatchResponse)(nil),    // 11: tkcoord.v1.RegionWatchResponse
 	(*RegionForwardRequest)(nil),   // 12: tkcoord.v1.RegionForwardRequest
-	(*RegionForwardResponse)(nil),  // 13: tkcoord.v1.RegionForwardResponse
-	(*RegionsGetRequest)(nil),      // 14: tkcoord.v1.RegionsGetRequest
-	(*RegionsGetResponse)(nil),     // 15: tkcoord.v1.RegionsGetResponse
-	(*ParentStatus)(nil),           // 16: tkcoord.v1.ParentStatus
-	(*EscrowStatus)(nil),           // 17: tkcoord.v1.EscrowStatus
-	(*RegionStatus)(nil),           // 18: tkcoord.v1.RegionStatus
-	(*RegionHolding)(nil),          // 19: tkcoord.v1.RegionHolding
-	(*RegionsChangeRequest)(nil),   // 20: tkcoord.v1.RegionsChangeRequest
-	(*RegionsChangeResponse)(nil),  // 21: tkcoord.v1.RegionsChangeResponse
-	(*ExchangeRequest)(nil),        // 22: tkcoord.v1.ExchangeRequest
-	(*ExchangeResponse)(nil),       // 23: tkcoord.v1.ExchangeResponse
-	(*Policy)(nil),                 // 24: tkcoord.v1.Policy
-	(*WatchResponse)(nil),          // 25: tkcoord.v1.WatchResponse
-	(*Call)(nil),                   // 26: tkcoord.v1.Call
-	(*Reply)(nil),                  // 27: tkcoord.v1.Reply
+	(*ForwardedCall)(nil),          // 13: tkcoord.v1.ForwardedCall
+	(*RegionForwardResponse)(nil),  // 14: tkcoord.v1.RegionForwardResponse
+	(*ForwardedReply)(nil),         // 15: tkcoord.v1.ForwardedReply
+	(*RegionsGetRequest)(nil),      // 16: tkcoord.v1.RegionsGetRequest
+	(*RegionsGetResponse)(nil),     // 17: tkcoord.v1.RegionsGetResponse
+	(*ParentStatus)(nil),           // 18: tkcoord.v1.ParentStatus
+	(*EscrowStatus)(nil),           // 19: tkcoord.v1.EscrowStatus
+	(*RegionStatus)(nil),           // 20: tkcoord.v1.RegionStatus
+	(*RegionHolding)(nil),          // 21: tkcoord.v1.RegionHolding
+	(*RegionsChangeRequest)(nil),   // 22: tkcoord.v1.RegionsChangeRequest
+	(*RegionsChangeResponse)(nil),  // 23: tkcoord.v1.RegionsChangeResponse
+	(*ExchangeRequest)(nil),        // 24: tkcoord.v1.ExchangeRequest
+	(*ExchangeResponse)(nil),       // 25: tkcoord.v1.ExchangeResponse
+	(*Policy)(nil),                 // 26: tkcoord.v1.Policy
+	(*WatchResponse)(nil),          // 27: tkcoord.v1.WatchResponse
+	(*Call)(nil),                   // 28: tkcoord.v1.Call
+	(*Reply)(nil),                  // 29: tkcoord.v1.Reply
 }
 var file_tkcoord_v1_region_proto_depIdxs = []int32{
 	0,  // 0: tkcoord.v1.RegionExchangeRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	22, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
+	24, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
 	7,  // 2: tkcoord.v1.RegionExchangeRequest.acks:type_name -> tkcoord.v1.MinimumAck
 	2,  // 3: tkcoord.v1.RegionExchangeRequest.local_policies:type_name -> tkcoord.v1.LocalPolicies
 	3,  // 4: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
-	23, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
+	25, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
 	5,  // 6: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
 	6,  // 7: tkcoord.v1.RegionExchangeResponse.minimum_updates:type_name -> tkcoord.v1.MinimumUpdate
 	0,  // 8: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	24, // 9: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
+	26, // 9: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
 	0,  // 10: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	25, // 11: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
+	27, // 11: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
 	0,  // 12: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	26, // 13: tkcoord.v1.RegionForwardRequest.call:type_name -> tkcoord.v1.Call
-	27, // 14: tkcoord.v1.RegionForwardResponse.reply:type_name -> tkcoord.v1.Reply
-	16, // 15: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
-	18, // 16: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
-	18, // 17: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
-	18, // 18: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
-	17, // 19: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
-	2,  // 20: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	19, // 21: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
-	2,  // 22: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	1,  // 23: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
-	8,  // 24: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
-	10, // 25: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
-	12, // 26: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
-	14, // 27: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
-	20, // 28: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
-	4,  // 29: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
-	9,  // 30: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
-	11, // 31: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
-	13, // 32: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
-	15, // 33: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
-	21, // 34: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
-	29, // [29:35] is the sub-list for method output_type
-	23, // [23:29] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	13, // 13: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
+	28, // 14: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
+	15, // 15: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
+	29, // 16: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
+	18, // 17: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
+	20, // 18: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
+	20, // 19: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
+	20, // 20: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
+	19, // 21: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
+	2,  // 22: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	21, // 23: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
+	2,  // 24: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	1,  // 25: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
+	8,  // 26: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
+	10, // 27: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
+	12, // 28: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
+	16, // 29: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
+	22, // 30: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
+	4,  // 31: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
+	9,  // 32: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
+	11, // 33: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
+	14, // 34: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
+	17, // 35: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
+	23, // 36: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
+	31, // [31:37] is the sub-list for method output_type
+	25, // [25:31] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_region_proto_init() }
@@ -1824,7 +1964,7 @@ func file_tkcoord_v1_region_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_region_proto_rawDesc), len(file_tkcoord_v1_region_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   22,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -39,11 +39,13 @@ type RegionClient interface {
 	Exchange(ctx context.Context, in *RegionExchangeRequest, opts ...grpc.CallOption) (*RegionExchangeResponse, error)
 	// Policies returns the root's policies from this node's replica.
 	Policies(ctx context.Context, in *RegionPoliciesRequest, opts ...grpc.CallOption) (*RegionPoliciesResponse, error)
-	// Watch notifies the region when the policies or its shares have changed, so that it can send an
-	// exchange.
+	// Watch notifies the region when the policies or its shares have changed, or its credits are
+	// recalled, so that it can send an exchange.
 	Watch(ctx context.Context, in *RegionWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RegionWatchResponse], error)
-	// Forward executes a call that a client of the region has made under a policy of the root.
-	Forward(ctx context.Context, in *RegionForwardRequest, opts ...grpc.CallOption) (*RegionForwardResponse, error)
+	// Forward executes calls that clients of the region have made under policies of the root. The
+	// calls are independent, and each gets its reply as soon as it is decided. If the stream ends
+	// with the status OK, the calls without a reply were not executed.
+	Forward(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RegionForwardRequest, RegionForwardResponse], error)
 }
 
 type regionClient struct {
@@ -93,15 +95,18 @@ func (c *regionClient) Watch(ctx context.Context, in *RegionWatchRequest, opts .
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Region_WatchClient = grpc.ServerStreamingClient[RegionWatchResponse]
 
-func (c *regionClient) Forward(ctx context.Context, in *RegionForwardRequest, opts ...grpc.CallOption) (*RegionForwardResponse, error) {
+func (c *regionClient) Forward(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[RegionForwardRequest, RegionForwardResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RegionForwardResponse)
-	err := c.cc.Invoke(ctx, Region_Forward_FullMethodName, in, out, cOpts...)
+	stream, err := c.cc.NewStream(ctx, &Region_ServiceDesc.Streams[1], Region_Forward_FullMethodName, cOpts...)
 	if err != nil {
 		return nil, err
 	}
-	return out, nil
+	x := &grpc.GenericClientStream[RegionForwardRequest, RegionForwardResponse]{ClientStream: stream}
+	return x, nil
 }
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Region_ForwardClient = grpc.BidiStreamingClient[RegionForwardRequest, RegionForwardResponse]
 
 // RegionServer is the server API for Region service.
 // All implementations must embed UnimplementedRegionServer
@@ -117,11 +122,13 @@ type RegionServer interface {
 	Exchange(context.Context, *RegionExchangeRequest) (*RegionExchangeResponse, error)
 	// Policies returns the root's policies from this node's replica.
 	Policies(context.Context, *RegionPoliciesRequest) (*RegionPoliciesResponse, error)
-	// Watch notifies the region when the policies or its shares have changed, so that it can send an
-	// exchange.
+	// Watch notifies the region when the policies or its shares have changed, or its credits are
+	// recalled, so that it can send an exchange.
 	Watch(*RegionWatchRequest, grpc.ServerStreamingServer[RegionWatchResponse]) error
-	// Forward executes a call that a client of the region has made under a policy of the root.
-	Forward(context.Context, *RegionForwardRequest) (*RegionForwardResponse, error)
+	// Forward executes calls that clients of the region have made under policies of the root. The
+	// calls are independent, and each gets its reply as soon as it is decided. If the stream ends
+	// with the status OK, the calls without a reply were not executed.
+	Forward(grpc.BidiStreamingServer[RegionForwardRequest, RegionForwardResponse]) error
 	mustEmbedUnimplementedRegionServer()
 }
 
@@ -141,8 +148,8 @@ func (UnimplementedRegionServer) Policies(context.Context, *RegionPoliciesReques
 func (UnimplementedRegionServer) Watch(*RegionWatchRequest, grpc.ServerStreamingServer[RegionWatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
 }
-func (UnimplementedRegionServer) Forward(context.Context, *RegionForwardRequest) (*RegionForwardResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Forward not implemented")
+func (UnimplementedRegionServer) Forward(grpc.BidiStreamingServer[RegionForwardRequest, RegionForwardResponse]) error {
+	return status.Error(codes.Unimplemented, "method Forward not implemented")
 }
 func (UnimplementedRegionServer) mustEmbedUnimplementedRegionServer() {}
 func (UnimplementedRegionServer) testEmbeddedByValue()                {}
@@ -212,23 +219,12 @@ func _Region_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Region_WatchServer = grpc.ServerStreamingServer[RegionWatchResponse]
 
-func _Region_Forward_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RegionForwardRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(RegionServer).Forward(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Region_Forward_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(RegionServer).Forward(ctx, req.(*RegionForwardRequest))
-	}
-	return interceptor(ctx, in, info, handler)
+func _Region_Forward_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(RegionServer).Forward(&grpc.GenericServerStream[RegionForwardRequest, RegionForwardResponse]{ServerStream: stream})
 }
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Region_ForwardServer = grpc.BidiStreamingServer[RegionForwardRequest, RegionForwardResponse]
 
 // Region_ServiceDesc is the grpc.ServiceDesc for Region service.
 // It's only intended for direct use with grpc.RegisterService,
@@ -245,16 +241,18 @@ var Region_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Policies",
 			Handler:    _Region_Policies_Handler,
 		},
-		{
-			MethodName: "Forward",
-			Handler:    _Region_Forward_Handler,
-		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "Watch",
 			Handler:       _Region_Watch_Handler,
 			ServerStreams: true,
+		},
+		{
+			StreamName:    "Forward",
+			Handler:       _Region_Forward_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
 		},
 	},
 	Metadata: "tkcoord/v1/region.proto",

@@ -15,6 +15,9 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
+// MaxForwardedCalls bounds the calls in one request of Region.Forward.
+const MaxForwardedCalls = 256
+
 // RegionExchangeRequest builds the request with which a region sends the exchange x to its parent.
 // parent is the ID of the parent's cluster, or "" to accept any cluster.
 func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.RegionExchangeRequest {

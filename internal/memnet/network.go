@@ -35,6 +35,8 @@ type Network struct {
 	// cut holds the directed links that are cut.
 	cut   map[link]bool
 	conns map[*conn]struct{}
+	// distance holds the one-way delays that SetDistance added to links.
+	distance map[link]time.Duration
 	// latency is Config.Latency.
 	latency time.Duration
 	// jitter is Config.Jitter.
@@ -61,7 +63,7 @@ const retransmitDelay = 200 * time.Millisecond
 func New(cfg Config) *Network {
 	return &Network{
 		rnd: rand.New(rand.NewPCG(cfg.Seed, 2)), hosts: make(map[string]*Host), cut: make(map[link]bool), conns: make(map[*conn]struct{}),
-		latency: cfg.Latency, jitter: cfg.Jitter, loss: cfg.Loss,
+		latency: cfg.Latency, jitter: cfg.Jitter, loss: cfg.Loss, distance: make(map[link]time.Duration),
 	}
 }
 
@@ -114,6 +116,13 @@ func (n *Network) SetCut(from, to string, cut bool) {
 	n.wakeAll()
 }
 
+// SetDistance adds half of roundTrip to the delay of each message between two IP addresses.
+func (n *Network) SetDistance(a, b string, roundTrip time.Duration) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.distance[link{a, b}], n.distance[link{b, a}] = roundTrip/2, roundTrip/2
+}
+
 // Heal restores all links and undoes Degrade.
 func (n *Network) Heal() {
 	n.mu.Lock()
@@ -158,7 +167,7 @@ func (n *Network) delay(from, to string) time.Duration {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.messages++
-	d := n.latency + time.Duration(n.rnd.ExpFloat64()*float64(n.jitter+n.extraJitter))
+	d := n.latency + n.distance[link{from, to}] + time.Duration(n.rnd.ExpFloat64()*float64(n.jitter+n.extraJitter))
 	for range 5 {
 		if n.rnd.Float64() >= n.loss+n.extraLoss {
 			break

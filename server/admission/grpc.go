@@ -84,6 +84,12 @@ func (c *Call) AdmitWeight(weight, bytes int) (err error) {
 // Finish ends the call.
 func (c *Call) Finish() { c.ticket.Done() }
 
+// Within returns the same call with another context, for one of several parts of a request that have
+// their own deadlines. The call must have been admitted.
+func (c *Call) Within(ctx context.Context) context.Context {
+	return context.WithValue(ctx, callKey{}, c)
+}
+
 type callKey struct{}
 
 // Value implements context.Context.

@@ -6,10 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"google.golang.org/grpc/metadata"
-
 	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -30,10 +27,9 @@ func priorityOf(method string) admission.Priority {
 }
 
 // isGatedOnArrival reports whether guardUnary passes the calls of a unary method through the gate.
-// The Node service belongs to Raft and never waits. Region.Forward enters the gate with the call
-// that it carries.
+// The Node service belongs to Raft and never waits.
 func isGatedOnArrival(method string) bool {
-	return !strings.HasPrefix(method, "/"+tkcoordv1.Node_ServiceDesc.ServiceName+"/") && method != tkcoordv1.Region_Forward_FullMethodName
+	return !strings.HasPrefix(method, "/"+tkcoordv1.Node_ServiceDesc.ServiceName+"/")
 }
 
 // newGate returns the gate of the server's node.
@@ -75,12 +71,6 @@ func (s *Server) GateName(ctx context.Context) string {
 
 // classify implements admission.Classifier for the server's own listener.
 func (s *Server) classify(ctx context.Context, method string) (admission.Priority, bool) {
-	if method == tkcoordv1.Region_Forward_FullMethodName {
-		if metadata.ValueFromIncomingContext(ctx, reason.HighPriorityHeader) != nil {
-			return admission.High, true
-		}
-		return admission.Normal, true
-	}
 	p, ok := s.grpc.gated[method]
 	if ok && p == admission.High {
 		// A request that another node has forwarded must not get that node's connection paced.

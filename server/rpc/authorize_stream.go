@@ -70,7 +70,8 @@ func (s *Server) watchStream(g *guardedStream, method string) (err error) {
 			err = s.reauthorize(g.ctx, method)
 		}
 	}
-	if method == tkcoordv1.Relay_Run_FullMethodName || method == tkcoordv1.Edge_Decide_FullMethodName {
+	switch method {
+	case tkcoordv1.Relay_Run_FullMethodName, tkcoordv1.Edge_Decide_FullMethodName, tkcoordv1.Region_Forward_FullMethodName:
 		// The batches in progress were authorized when they arrived, so let them finish.
 		finish()
 		select {

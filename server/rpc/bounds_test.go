@@ -113,15 +113,13 @@ func TestClusterBoundsAreDividedByCaller(t *testing.T) {
 		forward := func(who string, i int) error {
 			req := &tkcoordv1.AcquireRequest{EdgeId: "pod", Policy: "shop-db", Ticket: ticketID(i), N: 1, TtlMs: 10_000}
 			sent := must(newCall(withCaller(ctx, &Caller{Identity: access.Identity{Name: who}, Via: ByCertificate}), req))
-			var res *tkcoordv1.RegionForwardResponse
+			var reply *tkcoordv1.Reply
 			within(t, "the follower knows the region", func() bool {
 				_ = callAsRegion(t, conn, "eu") // Forward reports the same errors.
-				res, err = tkcoordv1.NewRegionClient(conn).Forward(ctx, &tkcoordv1.RegionForwardRequest{
-					Identity: &tkcoordv1.RegionIdentity{Region: "eu", ClusterId: "eu"}, Call: must(sent.toWire(nil)),
-				})
+				reply, err = forwardAsRegion(t, conn, "eu", must(sent.toWire(nil)))
 				return err == nil
 			})
-			return publicStatus(sent.decodeReply(res.Reply), follower.cfg.Log)
+			return publicStatus(sent.decodeReply(reply), follower.cfg.Log)
 		}
 		for i := range 16 {
 			expectCode(t, "shop within its part", forward("shop", i), codes.OK)

@@ -30,8 +30,10 @@ type Parent interface {
 	// Forward sends a call to the parent and returns the reply. It sends the call more than once
 	// only if repeatable is true. Errors wrap region.ErrParentUnreachable if nothing was sent, and
 	// otherwise transport.ErrOutcomeUnknown. If ctx ended first, they also wrap its error. If the parent
-	// sheds the call, the reply carries its status.
-	Forward(ctx context.Context, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error)
+	// sheds the call, the reply carries its status, and if this node does, the error wraps
+	// transport.ErrOverloaded. ctx must have a deadline. Calls take turns by their policy, which may
+	// be "".
+	Forward(ctx context.Context, policy string, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error)
 	// Describe fills in the parent's addresses, the round-trip time and the current problem of the
 	// link, if any.
 	Describe(*tkcoordv1.ParentStatus)
@@ -160,7 +162,16 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 			Want:  "policies of one cluster, since one log decides all parts",
 		}
 	}
-	w, err := c.toWire(d.traces.encodeSpan(ctx))
+	atParent := *c
+	atParent.wire = nil
+	if h := c.batch; h != nil {
+		// The parent keeps its own record of the edge's sequence. It therefore recognizes a retry,
+		// whichever node of this region forwards it.
+		atParent.batch = &tkcoordv1.BatchHeader{
+			SequenceId: h.SequenceId, Epochs: wire.ParentEpochs(h.Epochs), Number: h.Number, Nonce: h.Nonce, Unacknowledged: h.Unacknowledged,
+		}
+	}
+	w, err := atParent.toWire(d.traces.encodeSpan(ctx))
 	if err != nil {
 		return err
 	}
@@ -168,16 +179,10 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 		return fmt.Errorf("request of %d bytes, at most %d are forwarded to the root: %w",
 			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
-	if c.batch != nil {
-		// The parent keeps its own record of the edge's sequence. It therefore recognizes a retry,
-		// whichever node of this region forwards it.
-		w = proto.CloneOf(w)
-		w.Batch.Epochs = wire.ParentEpochs(w.Batch.Epochs)
-	}
 	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
 	admission.Yield(ctx)
-	reply, err := d.parent.Forward(ctx, w, c.isRepeatable(), c.priority == admission.High)
+	reply, err := d.parent.Forward(ctx, c.firstPolicy(), w, c.isRepeatable(), c.priority == admission.High)
 	if err == nil {
 		err = wire.FromParent(c.decodeReply(reply))
 	}
@@ -189,6 +194,14 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	}
 	sendIndexHeaders(ctx, c)
 	return nil
+}
+
+// firstPolicy returns the name of the first policy in the request, or "" if there is none.
+func (c *call) firstPolicy() string {
+	if req, ok := c.req.(*tkcoordv1.ConsumeRequest); ok && len(req.Parts) > 0 {
+		return req.Parts[0].GetPolicy()
+	}
+	return c.policy()
 }
 
 // forwardRequestToParent creates a call for req, forwards it to the parent cluster and returns the

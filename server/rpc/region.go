@@ -9,8 +9,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -117,73 +115,4 @@ func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStre
 	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Identity.GetRegion()), func(update *tkcoordv1.WatchResponse) error {
 		return stream.Send(&tkcoordv1.RegionWatchResponse{Update: update})
 	})
-}
-
-// Forward executes a call that a region cannot decide itself. The region has already checked the
-// role of its client.
-func (r *Region) Forward(ctx context.Context, req *tkcoordv1.RegionForwardRequest) (*tkcoordv1.RegionForwardResponse, error) {
-	if err := r.authorizeJoined(ctx, req.Identity, false); err != nil {
-		return nil, err
-	}
-	gated := r.edges.dispatcher.gate.NewCall(ctx, callerIn(ctx).gateName(), priorityOfForwarded(req.Call))
-	defer gated.Finish()
-	if err := gated.Admit(req.Call.GetRequest()); err != nil {
-		return nil, err
-	}
-	var c call
-	c.decodeCall(req.Call)
-	if c.err == nil && c.needs == policy.Reserve && len(r.fleetGate.secrets()) > 0 {
-		// Check the Fleet secret here, because the region may have none configured.
-		c.err = r.fleetGate.checkDigest(c.secretDigest)
-	}
-	if c.err == nil {
-		c.err = r.serveForwarded(withCaller(gated, nil), req.Identity.GetRegion(), &c)
-	}
-	res := &tkcoordv1.RegionForwardResponse{Reply: &tkcoordv1.Reply{}, Nonce: req.Nonce}
-	c.encodeReply(res.Reply, nil, r.edges.log)
-	return res, nil
-}
-
-// priorityOfForwarded returns the priority of a call that has not been decoded yet.
-func priorityOfForwarded(w *tkcoordv1.Call) admission.Priority {
-	if n := int(w.GetOperation()); n < len(operations) && operations[n] != nil {
-		return operations[n].priority
-	}
-	return admission.Normal
-}
-
-// serveForwarded executes a call that the named region has forwarded. It first scopes the call's
-// idempotency key, owner, edge ID, ticket and sequence to that region. It refuses exchanges.
-func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (err error) {
-	d := r.edges.dispatcher
-	// If this cluster is itself a region, its local policies are not visible to its own regions.
-	if _, own := d.policiesByOwner(c); own != "" && d.parentState().Owner != "" {
-		return fmt.Errorf("policy: %s: %w", quoted(own), fsm.ErrUnknownPolicy)
-	}
-	c.scope, c.owner = regionScope(region, c.scope), regionOwner(region).Member(c.owner.String())
-	ctx = context.WithValue(ctx, ownerKey{}, c.owner)
-	if c.batch != nil {
-		c.batch.SequenceId = scopedSequence(regionScope(region, nil), c.batch.SequenceId)
-	}
-	switch req := c.req.(type) {
-	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest:
-		// NB: A forwarded exchange could impersonate any holder.
-		return fmt.Errorf("%w: an exchange cannot be forwarded", fsm.ErrRegion)
-	case *tkcoordv1.AcquireRequest:
-		if len(region)+1+len(req.EdgeId) <= fsm.MaxEdgeIDLen {
-			req.EdgeId = region + "/" + req.EdgeId
-		}
-		req.Ticket = scopedTicket(c.scope, req.Ticket)
-		c.res, err = r.edges.Acquire(ctx, req)
-	case *tkcoordv1.ReleaseTicketRequest:
-		req.Ticket = scopedTicket(c.scope, req.Ticket)
-		c.res, err = r.edges.ReleaseTicket(ctx, req)
-	case *tkcoordv1.EndSequenceRequest:
-		req.SequenceId = scopedSequence(regionScope(region, nil), req.SequenceId)
-		c.res, err = r.edges.endSequence(ctx, req)
-	default:
-		// The region's node has its own cache of denials, and may have bypassed it on purpose.
-		err = d.dispatchToLog(ctx, c)
-	}
-	return err
 }

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"context"
 	"errors"
 	"os"
 	"path/filepath"
@@ -28,6 +29,28 @@ func callAsRegion(t *testing.T, conn *grpc.ClientConn, region string) error {
 	return err
 }
 
+// forwardAsRegion sends one call on a Forward stream. It fails unless the node serves the region.
+func forwardAsRegion(t *testing.T, conn *grpc.ClientConn, region string, c *tkcoordv1.Call) (*tkcoordv1.Reply, error) {
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	stream, err := tkcoordv1.NewRegionClient(conn).Forward(ctx)
+	if err != nil {
+		return nil, err
+	}
+	_ = stream.Send(&tkcoordv1.RegionForwardRequest{ // Recv reports the error.
+		Identity: &tkcoordv1.RegionIdentity{Region: region, ClusterId: region},
+		Calls:    []*tkcoordv1.ForwardedCall{{Id: 1, Call: c, TimeoutMs: 30_000}},
+	})
+	res, err := stream.Recv()
+	if err != nil {
+		return nil, err
+	}
+	if r := res.Replies[0]; r.Refused {
+		return nil, toStatus(decodeStatus(r.Reply.Status), "", nil)
+	}
+	return res.Replies[0].Reply, nil
+}
+
 func expectCode(t *testing.T, what string, err error, want codes.Code) {
 	t.Helper()
 	if status.Code(err) != want {
@@ -42,7 +65,7 @@ func expectRefusedAsRegion(t *testing.T, conn *grpc.ClientConn, region string) {
 	expectCode(t, "Exchange", callAsRegion(t, conn, region), codes.FailedPrecondition)
 	_, err := client.Policies(t.Context(), &tkcoordv1.RegionPoliciesRequest{Identity: who})
 	expectCode(t, "Policies", err, codes.FailedPrecondition)
-	_, err = client.Forward(t.Context(), &tkcoordv1.RegionForwardRequest{Identity: who})
+	_, err = forwardAsRegion(t, conn, region, nil)
 	expectCode(t, "Forward", err, codes.FailedPrecondition)
 	stream, err := client.Watch(t.Context(), &tkcoordv1.RegionWatchRequest{Identity: who})
 	if err == nil {
@@ -72,10 +95,9 @@ func TestWhoIsARegion(t *testing.T) {
 	forward := func(req proto.Message) error {
 		c, _ := newCall(t.Context(), req)
 		w, _ := c.toWire(nil)
-		res, err := tkcoordv1.NewRegionClient(us).Forward(t.Context(),
-			&tkcoordv1.RegionForwardRequest{Identity: &tkcoordv1.RegionIdentity{Region: "us", ClusterId: "us"}, Call: w})
+		reply, err := forwardAsRegion(t, us, "us", w)
 		if err == nil {
-			err = toStatus(c.decodeReply(res.Reply), "", n.cfg.Log)
+			err = toStatus(c.decodeReply(reply), "", n.cfg.Log)
 		}
 		return err
 	}

@@ -49,14 +49,13 @@ func TestCallersAreIsolated(t *testing.T) {
 		operator := tkcoordv1.NewRegionsClient(c.leader().as(certs.of("root", access.Operator)))
 		_, err = operator.Change(ctx, &tkcoordv1.RegionsChangeRequest{Change: "add", Region: region})
 		expectCode(t, "adding the region", err, codes.OK)
-		who := &tkcoordv1.RegionIdentity{Region: region, ClusterId: region}
-		var res *tkcoordv1.RegionForwardResponse
+		var reply *tkcoordv1.Reply
 		within(t, "the follower knows the region", func() bool {
 			_ = callAsRegion(t, conn, region) // Forward reports the same errors
-			res, err = tkcoordv1.NewRegionClient(conn).Forward(ctx, &tkcoordv1.RegionForwardRequest{Identity: who, Call: w})
+			reply, err = forwardAsRegion(t, conn, region, w)
 			return err == nil
 		})
-		err = sent.decodeReply(res.Reply)
+		err = sent.decodeReply(reply)
 		return sent.res, err
 	}
 

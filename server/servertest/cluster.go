@@ -48,6 +48,7 @@ type Option func(*options)
 
 type options struct {
 	nodes     int
+	roundTrip time.Duration
 	logger    *slog.Logger
 	configure []func(*server.Config)
 }
@@ -56,6 +57,12 @@ type options struct {
 // loss of one.
 func WithNodes(n int) Option {
 	return func(o *options) { o.nodes = n }
+}
+
+// WithRoundTrip sets the round-trip time between a region and its parent. The default is 0. It has no
+// effect on a root.
+func WithRoundTrip(d time.Duration) Option {
+	return func(o *options) { o.roundTrip = d }
 }
 
 // WithLogger sets the logger of the nodes and of the SDK clients. By default they log nothing.

@@ -66,6 +66,9 @@ func (c *Cluster) newNode() *Node {
 	cfg.Node.Log = c.options.logger.With("cluster", c.name, "node", n.Name)
 	cfg.Node.Fatal = func(err error) { c.t.Errorf("servertest: node %s failed: %v", n.Name, err) }
 	if c.parent != nil {
+		for _, far := range c.parent.Nodes {
+			c.network.SetDistance(n.ip, far.ip, c.options.roundTrip)
+		}
 		cfg.Parent.Addresses = c.parent.addresses(grpcPort)
 		cfg.Parent.Options = []grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials())}
 	}
