@@ -49,7 +49,7 @@ type Guard struct {
 // Config.Fail decides during an outage.
 type GuardOptions struct {
 	// MaxWaiting is the number of Acquire calls per key that may wait for other requests to finish.
-	// Further calls fail with ErrFull. If it is 0, no call waits for other requests.
+	// Further calls fail with ErrFull. Calls that only wait for the cluster's answer do not count.
 	MaxWaiting int
 	// MaxWait bounds how long a call of Acquire waits if MaxWaiting is positive. If it is 0, only
 	// the caller's context bounds the wait.
@@ -57,7 +57,7 @@ type GuardOptions struct {
 	// Mode selects whether requests are counted in this process or by the cluster.
 	Mode GuardMode
 	// LocalLimit is the number of requests per key that this process may have in flight while it
-	// has no usable share and the cluster, or a region's parent, is unreachable. The policy's limit
+	// needs a larger share and the cluster, or a region's parent, is unreachable. The policy's limit
 	// can be exceeded during that time. With a LocalLimit, an outage does not cancel the contexts
 	// of slots from a share, although it still cancels those of slots that hold permits.
 	//
@@ -71,18 +71,24 @@ type GuardOptions struct {
 	OnFenced func(key string)
 }
 
+// matches reports whether two sets of options are equal, as far as functions can be compared.
+func (o GuardOptions) matches(p GuardOptions) bool {
+	return o.MaxWaiting == p.MaxWaiting && o.MaxWait == p.MaxWait && o.Mode == p.Mode && o.LocalLimit == p.LocalLimit &&
+		(o.OnFenced == nil) == (p.OnFenced == nil)
+}
+
 // A GuardMode selects how a [Guard] counts requests against the limit.
 type GuardMode uint8
 
 const (
-	// Auto uses the mode Shares, except where shares would have to move between processes
-	// constantly. It uses the mode Permits for a whole key if the limit is below 4 or below twice
-	// the number of processes, unless TryAcquire has been called on that key. It also uses permits
-	// for a single request that is larger than this process's share, if the request needs more than
-	// an equal share of the limit or, with MaxWaiting, has waited for a heartbeat interval.
+	// Auto uses the mode Shares, except where callers that may wait (MaxWaiting) are better served by
+	// the cluster's queue. With MaxWaiting, it uses the mode Permits for a whole key if the limit is
+	// below 4 or below twice the number of processes, unless TryAcquire has been called on that key.
+	// It then also uses permits for a single request that is larger than this process's share, if the
+	// request needs more than an equal share of the limit or has waited for a heartbeat interval.
 	Auto GuardMode = iota
 	// Shares counts all requests locally, against this process's share. A request that needs more
-	// than an equal share of the limit is rejected if it is still waiting after one heartbeat
+	// than an equal share of the limit is rejected if the limit is still full after one heartbeat
 	// interval.
 	Shares
 	// Permits sends each request to the cluster, as a [Semaphore] does. Requests of all processes
@@ -91,10 +97,10 @@ const (
 	Permits
 )
 
-// Guard creates the guard for the named policy. An edge can have only one guard per policy, so keep
-// the result. Guard returns [ErrInvalid] if an argument is out of range, the guard already exists,
-// or the edge has 10,000 guards. It does not contact the cluster: if the policy does not exist,
-// Acquire returns [ErrUnknownPolicy].
+// Guard returns the guard for the named policy. Repeated calls with the same options return the same
+// guard, which keeps the OnFenced function of the first call. Guard returns [ErrInvalid] if an argument
+// is out of range, the guard already exists with other options, or the edge has 10,000 guards. It does
+// not contact the cluster: if the policy does not exist, Acquire returns [ErrUnknownPolicy].
 func (e *Edge) Guard(policy string, o GuardOptions) (*Guard, error) {
 	if err := checkPolicyName(policy); err != nil {
 		return nil, err
@@ -110,9 +116,13 @@ func (e *Edge) Guard(policy string, o GuardOptions) (*Guard, error) {
 	}
 	e.tablesMu.Lock()
 	defer e.tablesMu.Unlock()
-	if e.guards[policy] != nil || len(e.guards) >= maxLimiters {
-		return nil, fmt.Errorf("policy %q: this edge already has a guard for it, or has reached the maximum of %d guards: %w",
-			policy, maxLimiters, ErrInvalid)
+	switch g := e.guards[policy]; {
+	case g != nil && g.opts.matches(o):
+		return g, nil
+	case g != nil:
+		return nil, fmt.Errorf("policy %q: this edge already has a guard for it with other options: %w", policy, ErrInvalid)
+	case len(e.guards) >= maxLimiters:
+		return nil, fmt.Errorf("policy %q: this edge has reached the maximum of %d guards: %w", policy, maxLimiters, ErrInvalid)
 	}
 	g := &Guard{edge: e, policy: policy, opts: o, cells: sync.Pool{New: func() any { return new(cell) }}}
 	e.guards[policy] = g
@@ -126,10 +136,11 @@ func (g *Guard) Policy() string { return g.policy }
 // the slot when the work is done. Callers that wait for this process's share are served in order of
 // arrival.
 //
-// If this process's share is full but the limit appears to have capacity, Acquire waits for a
-// larger share. That usually takes a few milliseconds and, without GuardOptions.MaxWaiting, at most
-// Config.UnavailableAfter plus Config.AttemptTimeout. If the limit itself is reached, Acquire waits
-// only if MaxWaiting allows it.
+// If this process's share is too small, Acquire asks the cluster, which recalls the idle shares of
+// other processes. That usually takes a few milliseconds and, without GuardOptions.MaxWaiting, at most
+// Config.UnavailableAfter plus Config.AttemptTimeout. If the requests in flight leave no room, Acquire
+// fails with ErrFull within about 50 ms (longer with more than 50 processes), unless MaxWaiting lets it
+// wait. If the cluster does not answer, the error is ErrUnavailable and never ErrFull.
 //
 // Acquire can fail with [ErrFull], the error of ctx, [ErrUnavailable], [ErrInvalid] (for example if
 // n exceeds the policy's minLimit), [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted],
@@ -143,8 +154,8 @@ func (g *Guard) TryAcquire(n int64) (Slot, bool) { return g.TryAcquireKey("", n)
 
 // AcquireKey is like Acquire, for a policy that has a separate limit for each key (perKey). The key
 // must be valid UTF-8. A non-empty key that is unused for six heartbeat intervals is evicted.
-// AcquireKey fails with [ErrTooManyKeys] if the edge's guards would together have more than
-// Config.MaxKeys keys.
+// While the edge's guards together have Config.MaxKeys keys, each request for a further key takes a
+// permit from the cluster. Such a request does not queue, and does not appear in GuardStats.InUse.
 func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, error) {
 	n = max(n, 1)
 	for {
@@ -155,6 +166,8 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 			if s.cell == nil {
 				s, err = o.acquire(ctx, n)
 			}
+		} else if errors.Is(err, errTableFull) && g.edge.nodes != nil {
+			s, err = g.acquireDetached(ctx, escrow.KeyOf(key), n)
 		}
 		switch {
 		case err == nil:
@@ -170,7 +183,7 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 }
 
 // TryAcquireKey is like AcquireKey but never waits. It therefore rejects the first request for a
-// key, when the process has no share of that key yet.
+// key, when the process has no share of that key yet, and requests for keys beyond Config.MaxKeys.
 func (g *Guard) TryAcquireKey(key string, n int64) (Slot, bool) {
 	n = max(n, 1)
 	o, err := g.keyFor(key)
@@ -221,8 +234,7 @@ func (g *Guard) add(key string) (*guardKey, error) {
 	case !utf8.ValidString(key):
 		return nil, fmt.Errorf("key of %d bytes, want UTF-8: %w", len(key), ErrInvalid)
 	case key != "" && e.guardKeyCount >= e.cfg.MaxKeys:
-		e.tooManyKeys++
-		return nil, fmt.Errorf("guards have %d keys in use: %w", e.guardKeyCount, ErrTooManyKeys)
+		return nil, errTableFull
 	}
 	o := newGuardKey(g, key)
 	g.keys.Store(key, o)

@@ -61,6 +61,18 @@ func TestIdleSharesRefuseNothing(t *testing.T) {
 	}
 }
 
+func TestSecondGuardIsTheFirst(t *testing.T) {
+	inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
+		g := w.join(longQueue)
+		if again, err := g.edge.Guard("db", longQueue); again != g.Guard || err != nil {
+			t.Errorf("with the same options: %p, %v; want %p", again, err, g.Guard)
+		}
+		if _, err := g.edge.Guard("db", GuardOptions{}); !errors.Is(err, ErrInvalid) {
+			t.Errorf("with other options: %v", err)
+		}
+	})
+}
+
 func TestReleaseCountsOnce(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
 		g := w.join(GuardOptions{})
@@ -347,7 +359,11 @@ func TestGuardForEachKey(t *testing.T) {
 		ann := acquire("ann", 4, nil)
 		acquire(long, 4, nil)
 		acquire("ann", 1, ErrFull)
-		acquire("cy", 1, ErrTooManyKeys)
+		// The table is full, which only makes further keys slower.
+		cy := acquire("cy", 4, nil)
+		acquire("cy", 1, ErrFull)
+		cy.Release(OK)
+		acquire("cy", 1, nil).Release(OK)
 		ann.Release(OK)
 		time.Sleep(9 * time.Second)
 		if o := w.occupancy("ann"); len(o.Shares) > 0 || o.Reclaimed > 0 || g.Stats().Keys != 1 {

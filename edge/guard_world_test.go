@@ -149,7 +149,7 @@ func (w *guardWorld) load(g *guarded, callers int, n int64, takes func(inFlight 
 	random := testenv.Rand(uint64(callers))
 	for range callers {
 		w.work.Go(func() {
-			for w.ctx.Err() == nil && g.edge.Err() == nil {
+			for w.ctx.Err() == nil && g.edge.stopped() == nil {
 				s, err := g.Acquire(w.ctx, n)
 				if err != nil {
 					time.Sleep(randomDuration(random, 200*time.Millisecond))

@@ -70,6 +70,10 @@ type guardKey struct {
 	// endErr is errKeyEvicted or ErrClosed once the key has permanently stopped admitting requests.
 	endErr error
 
+	// detached is true if the key is not in the guard's table. It then serves a single call, with
+	// permits, and sends no reports.
+	detached bool
+
 	// waiters is the FIFO queue of *guardWaiter that wait for capacity in the share.
 	waiters list.List
 	// wanted is the number of requests that the callers in waiters need together.
@@ -81,7 +85,8 @@ type guardKey struct {
 	// releasing is the number of Permit.Release calls in progress.
 	releasing int
 	// usedTryAcquire is true once a call of TryAcquire has missed the fast path. In Auto mode the
-	// key then keeps a share, because TryAcquire cannot use permits.
+	// key then keeps a share, because TryAcquire cannot use permits. The key also needs a share for its
+	// recent peak, because TryAcquire cannot wait for a larger one.
 	usedTryAcquire bool
 	// parentUnreachable is true if the cluster is a region that has no share to grant because it
 	// cannot reach its parent.
@@ -92,7 +97,7 @@ type guardKey struct {
 
 	// demand tracks the recent peak of the key's requests, from which want sizes the share.
 	demand share.Demand
-	// refused is the number of requests that were rejected for lack of capacity since the last
+	// refused is the number of requests that TryAcquire has rejected for lack of capacity since the last
 	// report. A call for n requests adds n. They count as demand.
 	refused int64
 	// usedAt is when the key was last seen in use, on the edge's clock.
@@ -102,6 +107,20 @@ type guardKey struct {
 	sentAt clock.Nanos
 	// heartbeatAt is the time of the next heartbeat, on the edge's clock.
 	heartbeatAt clock.Nanos
+	// pacedUntil limits the rate of early reports. Each report advances it by reportInterval, from no
+	// earlier than the time of that report, on the edge's clock.
+	pacedUntil clock.Nanos
+	// repliedAt is when the latest response with a share arrived, on the edge's clock.
+	repliedAt clock.Nanos
+	// contendedAt is when the cluster last said that the limit is contended, on the edge's clock. It is
+	// 0 if a later response said otherwise.
+	contendedAt clock.Nanos
+	// full is true while the cluster's statement stands that the limit has no room for this edge's
+	// need: from a response that says so until the share is raised or the edge withdraws its need.
+	full bool
+	// servedAt is when a waiter last got a slot, and refusedAt is when a call was last rejected, on the
+	// edge's clock.
+	servedAt, refusedAt clock.Nanos
 	// renew is true if a report is due even if nothing has changed, in order to renew the share.
 	renew bool
 	// reportQueued is true while the key's report is waiting for an exchange or is part of the
@@ -209,6 +228,9 @@ func (o *guardKey) lockAndReview() {
 // review brings the key up to date: it fences an expired share, runs a heartbeat that is due,
 // serves waiters, and schedules the next report. Call it with o.mu held after every change.
 func (o *guardKey) review(now clock.Nanos) {
+	if o.detached {
+		return
+	}
 	if o.endErr != nil {
 		o.edge.queue.signal() // Close may be waiting for the last request to finish.
 		return
@@ -220,6 +242,7 @@ func (o *guardKey) review(now clock.Nanos) {
 	o.chooseMode(now)
 	o.updateFlags()
 	o.serveWaiters(now)
+	o.rejectExcess(now)
 	o.updateFlags()
 	o.scheduleReport(now)
 }
@@ -229,7 +252,7 @@ func (o *guardKey) review(now clock.Nanos) {
 func (o *guardKey) updateFlags() {
 	waits := o.waiters.Len() > 0
 	setFlag(&o.slowPath, waits || o.permitModeSince != 0)
-	setFlag(&o.wakeOnRelease, waits || o.holding.LastReport.InUse > o.count().Share())
+	setFlag(&o.wakeOnRelease, waits || o.contendedAt != 0 || o.holding.LastReport.InUse > o.count().Share())
 }
 
 // setFlag sets f to value only if that changes f, because every store invalidates the cache line on
@@ -302,22 +325,30 @@ func (o *guardKey) localLimit() int64 {
 	return 0
 }
 
-// isIsolated reports whether the key has no usable share and cannot get one, because the cluster or
-// its parent is unreachable.
+// isCutOff reports whether the key cannot get a larger share, because the cluster or its parent is
+// unreachable.
+func (o *guardKey) isCutOff() bool { return o.edge.unreachable.Load() || o.parentUnreachable }
+
+// isIsolated reports whether the key has no usable share and cannot get one.
 func (o *guardKey) isIsolated(now clock.Nanos) bool {
-	return (now >= o.holding.Deadline || o.permitModeSince != 0) && (o.edge.unreachable.Load() || o.parentUnreachable)
+	return (now >= o.holding.Deadline || o.permitModeSince != 0) && o.isCutOff()
 }
 
-// takeOrLocal is like take, but admits requests up to the local limit while the key is isolated.
+// takeOrLocal is like take, but also admits requests up to the local limit while the key is cut off.
 // Those requests are counted too. The cluster learns of them when it is reachable again, and grants
 // nothing more until they fit within the limit.
 func (o *guardKey) takeOrLocal(n int64, now clock.Nanos) Slot {
-	if !o.isIsolated(now) || o.problem != nil {
-		return o.take(n)
+	if s := o.take(n); s.cell != nil || !o.isCutOff() || o.problem != nil {
+		return s
 	}
 	if n > min(o.localLimit(), math.MaxInt32)-o.count().InUse()-o.permits {
 		return Slot{}
 	}
+	return o.takeUnguarded(n, now)
+}
+
+// takeUnguarded counts n requests although no share covers them, and returns their slot.
+func (o *guardKey) takeUnguarded(n int64, now clock.Nanos) Slot {
 	o.guard.unguarded.Add(1)
 	s := o.newSlot(n, share.Word(o.word.Add(uint64(n))).InUse(), now)
 	s.epoch = o.epoch.Load()

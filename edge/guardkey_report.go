@@ -29,6 +29,12 @@ const (
 	// only purpose is to deliver latency samples so that an adaptive limit can grow. It also serves
 	// as the pause between the reports of a key that has no valid share.
 	sampleReportInterval = 50 * clock.NanosPerMilli
+	// The average interval between an edge's reports of a changed need is intervalPerHolder times the
+	// number of holders, and at least minReportInterval. All edges together therefore send at most
+	// 2,000 such reports a second. An edge that has been quiet may send reportBurst of them at once.
+	intervalPerHolder = clock.NanosPerMilli / 2
+	minReportInterval = 25 * clock.NanosPerMilli
+	reportBurst       = 4
 )
 
 // heartbeatInterval returns the time between two regular reports of the key. Until the cluster has
@@ -73,11 +79,26 @@ func (o *guardKey) want() int64 {
 	return min(o.demand.Want(), o.localEstimate.Load(), concurrency.MaxMaxLimit)
 }
 
+// need returns the part of want that the edge cannot spare: its requests in flight and waiting.
+func (o *guardKey) need(want int64) int64 {
+	if o.usedTryAcquire {
+		return want
+	}
+	return min(want, o.count().InUse()+o.wanted)
+}
+
+// reportInterval returns the average time between two reports of a changed need.
+func (o *guardKey) reportInterval() clock.Nanos {
+	return max(minReportInterval, clock.Nanos(o.lastShare.Load().Holders)*intervalPerHolder)
+}
+
 // urgentAt returns the time, on the edge's clock, at which the key should send a report ahead of
 // its heartbeat, for example to get a larger share or to confirm a smaller one. It returns the
 // constant never if an early report would not help.
 func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 	h, want, holders := o.loadHolding(), o.want(), o.lastShare.Load().Holders
+	need, last, inUse := o.need(want), &h.LastReport, h.Word.InUse()
+	paced := o.pacedUntil - (reportBurst-1)*o.reportInterval()
 	switch {
 	case o.problem != nil, o.parentUnreachable:
 		// An early report would fail again, so wait for the heartbeat.
@@ -87,9 +108,19 @@ func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 		return o.sentAt + min(o.sentAt, sampleReportInterval)
 	case h.OwesReport(), h.LastReport.UsesSlots != (o.permitModeSince != 0):
 		return now
-	case h.WantsMore(want) && h.LastReport.Want < o.attainableShare(now):
-		// If the last report already requested the attainable share, another one would not help.
-		return o.sentAt + h.ReportDelay(want, holders)
+	case need > max(h.Word.Share(), last.Need()) && (!o.full || need > 2*last.Need()):
+		// The edge needs more. At a full limit, only a large increase changes its fair part.
+		return paced
+	case o.contendedAt != 0 && last.InUse > max(inUse, h.Word.Share()):
+		return paced // Capacity that the cluster has recalled has become free.
+	case o.contendedAt != 0 && need < last.Need() && need < h.Word.Share():
+		return paced // Other edges may need the idle part of the share.
+	case need > h.Word.Share() && o.wanted > 0 && !o.full:
+		// The cluster knows the need, but has neither met it nor said that the limit is full.
+		return max(paced, o.sentAt+o.gracePeriod())
+	case o.full && need <= h.Word.Share() && last.Need() > h.Word.Share():
+		// Withdraw the unmet need, unless more calls are about to be rejected.
+		return max(paced, o.refusedAt+o.reportInterval())
 	case want > h.Word.Share() && o.samples.fresh.Load():
 		return o.sentAt + clock.Nanos(holders)*sampleReportInterval
 	}
@@ -108,6 +139,9 @@ func (o *guardKey) scheduleReport(now clock.Nanos) {
 		o.edge.queue.flushNow()
 	default:
 		next = min(next, at)
+	}
+	if c := o.firstExcessWaiter(); c != nil && o.full {
+		next = min(next, c.Value.(*guardWaiter).since+o.gracePeriod())
 	}
 	if until := o.holding.Deadline; until > now {
 		next = min(next, until)
@@ -148,7 +182,12 @@ func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoo
 	h.LastReport.UsesSlots = o.permitModeSince != 0
 	u.Applied, u.InUse, u.Want, u.UsesPermits, u.Waiting = uint64(report.Applied), report.InUse, report.Want, h.LastReport.UsesSlots,
 		min(o.wanted, share.MaxShare)
+	u.Spare = max(0, report.Want-max(o.need(want), report.InUse))
+	h.LastReport.Spare = u.Spare
 	o.samples.fillReport(u)
+	o.full = o.full && h.LastReport.Need() > h.Word.Share()
+	// Heartbeats and acknowledgements are never delayed, so bound the debt that they can run up.
+	o.pacedUntil = min(max(o.pacedUntil, now)+o.reportInterval(), now+reportBurst*o.reportInterval())
 	o.renew, o.refused, o.sentAt = false, 0, now
 	return u, urgent
 }
@@ -192,13 +231,23 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 		})
 		o.publish()
 		o.lastShare.Store(&s)
+		o.repliedAt, o.full = now, s.Full && s.Share >= h.Word.Share() // A push may have overtaken the response.
+		if s.Contended {
+			o.contendedAt = now
+		} else if sent > o.contendedAt {
+			o.contendedAt = 0
+		}
 	})
 }
 
 // applyPush applies a share that the cluster pushed over the Watch stream.
 func (o *guardKey) applyPush(s share.Share) {
-	o.applyUpdate(func(clock.Nanos) {
-		if s.Holder != 0 && o.loadHolding().ApplyPush(s) {
+	o.applyUpdate(func(now clock.Nanos) {
+		if s.Contended {
+			o.contendedAt = now
+		}
+		if before := o.count().Share(); s.Holder != 0 && o.loadHolding().ApplyPush(s) {
+			o.full = o.full && s.Share <= before
 			o.publish()
 			o.lastShare.Store(&s)
 		}
@@ -220,15 +269,15 @@ func (o *guardKey) applyUpdate(update func(now clock.Nanos)) {
 	update(now)
 	o.chooseMode(now)
 	o.serveWaiters(now)
-	o.pruneWaiters(now)
+	o.redirectWaiters(now)
 	o.review(now)
 }
 
 func shareOf(s *tkcoordv1.Share) share.Share {
 	return share.Share{
 		Holder: escrow.HolderID(s.GetSession()), Generation: share.Generation(s.GetGeneration()), Share: s.GetShare(),
-		Recalls: s.GetRecalls(),
-		TTL:     clock.Millis(s.GetTtlMs()), Limit: s.GetLimit(), Holders: s.GetHolders(), Others: s.GetOthersInUse(),
+		Recalls: s.GetRecalls(), Contended: s.GetContended(), Full: s.GetFull(),
+		TTL: clock.Millis(s.GetTtlMs()), Limit: s.GetLimit(), Holders: s.GetHolders(), Others: s.GetOthersInUse(),
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -31,6 +32,7 @@ type guardWaiter struct {
 // application.
 var (
 	errKeyEvicted = errors.New("the key was evicted")
+	errTableFull  = errors.New("the guards have Config.MaxKeys keys")
 	errUsePermits = errors.New("the request must queue at the cluster")
 )
 
@@ -92,11 +94,21 @@ func (o *guardKey) acquire(ctx context.Context, n int64) (Slot, error) {
 		return c.slot, err
 	case ctx.Err() != nil:
 		return Slot{}, ctx.Err()
-	case int64(o.edge.now()) >= o.epoch.Load().until.Load():
-		// The wait timed out without a valid share, so the cause is the cluster and not the limit.
-		return Slot{}, errWaitTimeout
 	}
-	return Slot{}, ErrFull
+	return Slot{}, o.timeoutError(c)
+}
+
+// timeoutError returns the error for a waiter whose time is up. It is ErrFull only if the limit is
+// known to be the cause, and not a cluster that has failed to respond.
+func (o *guardKey) timeoutError(c *guardWaiter) error {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	now := o.edge.now()
+	decided := o.repliedAt > c.since || o.full || o.permitModeSince != 0 || o.fillsLimit(c.n, now)
+	if now >= o.holding.Deadline || o.isCutOff() || !decided {
+		return errWaitTimeout
+	}
+	return ErrFull
 }
 
 // addWaiter appends a waiter for n requests to the queue, or returns the error that rejects the
@@ -111,9 +123,12 @@ func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
 		return nil, err
 	}
 	usePermits := o.needsPermits(n, now)
-	if o.waiters.Len()+o.tickets-o.maxWaiting() >= maxShareWaiters || !usePermits && o.isFull(n, now) {
-		o.refused += n
-		return nil, ErrFull
+	// While the limit is full and the queue does not move, one waiter is enough to use a slot that
+	// becomes free.
+	stalled := o.full && now-o.servedAt > o.gracePeriod() && o.firstExcessWaiter() != nil && o.count().InUse()+n > o.count().Share()
+	if o.waiters.Len()+o.tickets-o.maxWaiting() >= maxShareWaiters || stalled && !usePermits {
+		o.refusedAt = now
+		return nil, o.rejectionError()
 	}
 	c := &guardWaiter{n: n, since: now, done: make(chan error, 1)}
 	c.elem = o.waiters.PushBack(c)
@@ -134,21 +149,48 @@ func (o *guardKey) maxWaiting() int {
 	return o.guard.opts.MaxWaiting
 }
 
-// isFull reports whether a new caller for n requests must be rejected: it would have to wait for
-// other requests to finish, and maxWaiting callers are already waiting for that.
-func (o *guardKey) isFull(n int64, now clock.Nanos) bool {
-	capacity, waiting := o.attainableShare(now)-o.count().InUse(), o.waiters.Len()+o.tickets
-	if o.wanted+n <= capacity {
-		return false
+// gracePeriod returns how long a caller that may not wait for other requests stays in the queue
+// although the limit is full. Other edges need that long to report the requests that have finished.
+func (o *guardKey) gracePeriod() clock.Nanos { return 2 * o.reportInterval() }
+
+// firstExcessWaiter returns the oldest waiter beyond those that maxWaiting allows, or nil.
+func (o *guardKey) firstExcessWaiter() *list.Element {
+	allowed := max(0, o.maxWaiting()-o.tickets)
+	if o.waiters.Len() <= allowed {
+		return nil
 	}
-	for at := o.waiters.Front(); at != nil && o.maxWaiting() > 0 && waiting >= o.maxWaiting(); at = at.Next() {
-		capacity -= at.Value.(*guardWaiter).n
-		if capacity < 0 {
-			break
+	at := o.waiters.Front()
+	for range allowed {
+		at = at.Next()
+	}
+	return at
+}
+
+// rejectExcess rejects the waiters beyond maxWaiting that could only be served after other requests
+// have finished. The edge knows that by itself if its own requests fill the limit. Otherwise the cluster
+// must have said so, and the waiter's grace period must be over. A key that is cut off can get no
+// answer, so it rejects them all.
+func (o *guardKey) rejectExcess(now clock.Nanos) {
+	for at := o.firstExcessWaiter(); at != nil; at = o.firstExcessWaiter() {
+		c := at.Value.(*guardWaiter)
+		if overdue := o.full && now >= c.since+o.gracePeriod(); !overdue && !o.fillsLimit(c.n, now) && !o.isCutOff() {
+			return
 		}
-		waiting--
+		o.refusedAt = now
+		o.finishWaiter(c, o.rejectionError())
 	}
-	return waiting >= o.maxWaiting()
+}
+
+// rejectionError returns the error for a call that the share cannot serve. The limit is known to be
+// the cause only while the cluster responds.
+func (o *guardKey) rejectionError() error {
+	switch {
+	case o.parentUnreachable:
+		return errParentUnreachable
+	case o.edge.unreachable.Load():
+		return *o.edge.unreachableErr.Load()
+	}
+	return ErrFull
 }
 
 // admissionError returns the error that rejects a call for n requests regardless of the available
@@ -161,10 +203,8 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 		return o.problem
 	case n > concurrency.MaxMaxLimit || o.config.MinLimit > 0 && n > int64(o.config.MinLimit):
 		return fmt.Errorf("n: got %d, want at most the minLimit of policy %q: %w", n, o.guard.policy, ErrInvalid)
-	case o.isIsolated(now) && o.localLimit() == 0 && o.parentUnreachable:
-		return errParentUnreachable
 	case o.isIsolated(now) && o.localLimit() == 0:
-		return *o.edge.unreachableErr.Load()
+		return o.rejectionError()
 	case now >= o.holding.Deadline:
 		if rejection := o.edge.rejection.Load(); rejection != nil {
 			return cmp.Or(o.edge.stopped(), *rejection)
@@ -174,55 +214,45 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 	return nil
 }
 
-// attainableShare estimates the largest share that this edge can get soon. With a valid share, that
-// is the largest of the current share, the part of the limit that the other holders do not use, and
-// an equal share of the limit, but at most localEstimate. While the key is isolated, it is the
-// local limit.
-func (o *guardKey) attainableShare(now clock.Nanos) int64 {
-	switch f := o.lastShare.Load(); {
-	case o.isIsolated(now):
-		return o.localLimit()
-	case now >= o.holding.Deadline:
-		// Without a valid share the limit is unknown, so let callers wait for the next response.
-		return concurrency.MaxMaxLimit
-	default:
-		return min(max(o.count().Share(), f.Limit-f.Others, f.Limit/max(1, f.Holders)), o.localEstimate.Load())
-	}
+// fillsLimit reports whether this edge's own requests leave no room for n more, under the limit or
+// under localEstimate. Without a valid share the limit is unknown, and the result is false.
+func (o *guardKey) fillsLimit(n int64, now clock.Nanos) bool {
+	w := o.count()
+	return now < o.holding.Deadline && w.InUse()+n > min(max(w.Share(), o.lastShare.Load().Limit), o.localEstimate.Load())
 }
 
-// serveWaiters gives slots to the waiters in FIFO order. It stops at the first waiter that does not
-// fit, because smaller requests behind that waiter could otherwise starve it.
+// serveWaiters gives slots to the waiters in FIFO order. If callers may wait for other requests, it
+// stops at the first waiter that does not fit, because smaller requests could otherwise starve that
+// waiter. If they may not, every request that fits is served, as a semaphore without a queue would.
 func (o *guardKey) serveWaiters(now clock.Nanos) {
-	for o.waiters.Len() > 0 {
-		c := o.waiters.Front().Value.(*guardWaiter)
-		err := o.admissionError(c.n, now)
-		if err == nil {
-			c.slot = o.takeOrLocal(c.n, now)
-			if c.slot.cell == nil {
-				return
-			}
+	for at := o.waiters.Front(); at != nil; {
+		c := at.Value.(*guardWaiter)
+		at = at.Next()
+		if err := o.admissionError(c.n, now); err != nil {
+			o.finishWaiter(c, err)
+			continue
 		}
-		o.finishWaiter(c, err)
+		c.slot = o.takeOrLocal(c.n, now)
+		if c.slot.cell != nil {
+			o.servedAt = now
+			o.finishWaiter(c, nil)
+		} else if w := o.count(); o.maxWaiting() > 0 || c.n == 1 || w.InUse() >= w.Share() {
+			return
+		}
 	}
 }
 
-// pruneWaiters removes the waiters that the share will not serve soon. It redirects them to permits
-// or rejects them with ErrFull. Call it after serveWaiters, when the cluster has sent a share.
-func (o *guardKey) pruneWaiters(now clock.Nanos) {
-	capacity, waitersAllowed := o.attainableShare(now)-o.count().InUse(), o.maxWaiting()-o.tickets
+// redirectWaiters removes the waiters that the share will not serve soon. It redirects them to permits,
+// or in the mode Shares rejects those that are too large with ErrFull. Call it after serveWaiters, when
+// the cluster has sent a share.
+func (o *guardKey) redirectWaiters(now clock.Nanos) {
+	f := o.lastShare.Load()
 	o.failWaiters(func(c *guardWaiter) error {
-		overdue := c.n > o.count().Share() && now-c.since > o.heartbeatInterval()
-		if o.needsPermits(c.n, now) || overdue && o.maxWaiting() > 0 && o.mayUsePermits(now) {
+		switch overdue := c.n > o.count().Share() && now-c.since > o.heartbeatInterval(); {
+		case o.needsPermits(c.n, now) || overdue && o.mayUsePermits(now):
 			return errUsePermits
-		}
-		f := o.lastShare.Load()
-		if tooLarge := overdue && c.n > 1 && c.n*f.Holders > f.Limit; tooLarge || capacity < c.n && waitersAllowed <= 0 {
-			o.refused += c.n
+		case overdue && o.full && c.n > 1 && c.n*f.Holders > f.Limit:
 			return ErrFull
-		}
-		capacity -= c.n
-		if capacity < 0 {
-			waitersAllowed--
 		}
 		return nil
 	})
@@ -253,12 +283,12 @@ func (o *guardKey) finishWaiter(c *guardWaiter, err error) {
 }
 
 // chooseMode decides whether all requests of the key use permits instead of the share. They do in
-// the mode Permits, and in the mode Auto if the limit is too small to divide among the holders and
-// usedTryAcquire is false.
+// the mode Permits. In the mode Auto they do if callers may wait, the limit is too small to divide
+// among the holders, and usedTryAcquire is false.
 func (o *guardKey) chooseMode(now clock.Nanos) {
 	f, mode := o.lastShare.Load(), o.guard.opts.Mode
 	limitTooSmall := f.Holders > 0 && f.Limit < 2*max(f.Holders, 2)
-	switch usePermits := mode == Permits || mode == Auto && limitTooSmall && !o.usedTryAcquire; {
+	switch usePermits := mode == Permits || o.prefersQueue() && limitTooSmall && !o.usedTryAcquire; {
 	case !usePermits:
 		o.permitModeSince = 0
 	case o.permitModeSince == 0:
@@ -266,10 +296,14 @@ func (o *guardKey) chooseMode(now clock.Nanos) {
 	}
 }
 
+// prefersQueue reports whether the guard is in the mode Auto and lets callers wait. Only such callers
+// gain from permits, which give them a place in the cluster's queue.
+func (o *guardKey) prefersQueue() bool { return o.guard.opts.Mode == Auto && o.maxWaiting() > 0 }
+
 // mayUsePermits reports whether callers can be redirected to permits: the guard's mode allows it,
 // the share has not expired, and the cluster is reachable.
 func (o *guardKey) mayUsePermits(now clock.Nanos) bool {
-	return o.guard.opts.Mode != Shares && now < o.holding.Deadline && !o.edge.unreachable.Load()
+	return (o.guard.opts.Mode == Permits || o.prefersQueue()) && now < o.holding.Deadline && !o.edge.unreachable.Load()
 }
 
 // needsPermits reports whether a call for n requests must use permits instead of the share. It is
@@ -286,22 +320,22 @@ func (o *guardKey) needsPermits(n int64, now clock.Nanos) bool {
 func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, error) {
 	e := o.edge
 	o.mu.Lock()
-	sem := Semaphore{
-		edge:   e,
-		policy: o.guard.policy,
-		opts:   SemaphoreOptions{TTL: time.Duration(o.config.ShareTTL()) * time.Millisecond, Waiting: func(Queue) {}},
-	}
+	sem := Semaphore{edge: e, policy: o.guard.policy, opts: SemaphoreOptions{
+		TTL: cmp.Or(time.Duration(o.config.ShareTTL())*time.Millisecond, defaultTTL), Waiting: func(Queue) {},
+	}}
 	// Capacity may be tied up in unused shares, or in permits whose release is still in flight. The
 	// cluster frees it only for a ticket that waits, so in that case even a caller with mayWait
-	// false waits for up to Config.AttemptTimeout.
+	// false waits, for up to Config.AttemptTimeout after the cluster has queued its ticket.
 	f := o.lastShare.Load()
-	mayFreeSoon := o.releasing > 0 ||
+	mayFreeSoon := o.detached || o.releasing > 0 ||
 		f.Others+c.n <= f.Limit && (o.permitModeSince == 0 || e.now()-o.permitModeSince < 2*o.heartbeatInterval())
 	o.mu.Unlock()
 	if !c.mayWait && mayFreeSoon {
-		var cancel func()
-		ctx, cancel = context.WithTimeoutCause(ctx, e.cfg.AttemptTimeout, ErrFull)
-		defer cancel()
+		var cancel context.CancelCauseFunc
+		ctx, cancel = context.WithCancelCause(ctx)
+		defer cancel(nil)
+		start := sync.OnceFunc(func() { time.AfterFunc(e.cfg.AttemptTimeout, func() { cancel(ErrFull) }) })
+		sem.opts.Waiting = func(Queue) { start() }
 	}
 	p, err := sem.acquire(ctx, o.key, c.n, c.mayWait || mayFreeSoon)
 
@@ -321,6 +355,18 @@ func (o *guardKey) acquirePermits(ctx context.Context, c *guardWaiter) (Slot, er
 	s := o.newSlot(c.n, c.n, e.now())
 	s.cell.permit, s.epoch, s.token = p, &shareEpoch{ctx: p.Context(), isValid: p.Held}, p.Token()
 	return s, nil
+}
+
+// acquireDetached serves a call for a key that the edge has no room to keep. It acquires permits from
+// the cluster, and the fail policy decides if the cluster does not respond.
+func (g *Guard) acquireDetached(ctx context.Context, key string, n int64) (Slot, error) {
+	o := newGuardKey(g, key)
+	o.detached, o.tickets = true, 1
+	s, err := o.acquirePermits(ctx, &guardWaiter{n: n})
+	if errors.Is(err, ErrUnavailable) && g.edge.cfg.Fail == FailOpen {
+		return o.takeUnguarded(n, g.edge.now()), nil
+	}
+	return s, err
 }
 
 // freePermit finishes n requests that hold permit p, and releases p in the background.

@@ -29,11 +29,17 @@ type sharedLimit struct {
 	// fromParent is the region's own share of the limit. It is set only in a region, under a policy
 	// of the root.
 	fromParent regionShare
+	// contendedSince and contendedUntil bound the latest period, on the cluster clock, during which
+	// edges must report promptly when their need falls; see checkFull. A step of the clock may end the
+	// period early, which only makes the next shortage start a new one.
+	contendedSince, contendedUntil clock.Millis
 
 	// expiryCheckAt is when expireShares next examines the record, on the cluster clock, or 0 if
 	// the record is not queued in shareExpiries. It is not replicated state.
 	expiryCheckAt clock.Millis
 }
+
+func (c *sharedLimit) isContended(now clock.Millis) bool { return now < c.contendedUntil }
 
 // sharedLimitTable describes the table of the concurrency limits of which edges have shares.
 var sharedLimitTable = tableSpec[sharedLimit]{
@@ -124,6 +130,7 @@ func (e *concurrencyEngine) updateSharedLimit(c *sharedLimit, change func(*share
 	}
 	for _, s := range t.Pushes {
 		if to := c.Member(s.Holder); to != nil {
+			s.Contended = c.isContended(e.m.now)
 			c.fromParent.addTreeTotals(&s)
 			e.m.outcome.Pushes = append(e.m.outcome.Pushes, SharePush{Edge: to.Name, Policy: e.m.names[c.guard], Key: c.key, Share: s})
 		}
@@ -206,11 +213,11 @@ func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
 func appendSharedLimit(b []byte, _ string, c *sharedLimit) []byte {
 	b = appendString(appendNumbers(b, c.guard), c.key)
 	b = appendNumbers(b, c.estimate, c.Limit, c.Slots, c.RefusedSlots, c.KeptForSlots, c.Shortfall, c.Events, c.HeadSlots, c.QueuedSlots)
-	b = appendNumbers(b, c.OpensAt, c.RefusedAt, c.SlotsSince, c.HeadSince)
+	b = appendNumbers(b, c.OpensAt, c.RefusedAt, c.SlotsSince, c.HeadSince, c.contendedSince, c.contendedUntil)
 	b = appendNumbers(b, uint64(c.NextToLower), uint64(len(c.Members())))
 	for _, x := range c.Members() {
 		b = appendNumbers(b, uint64(x.Holder), uint64(x.Generation), x.Seq)
-		b = appendNumbers(b, x.Share, x.High, x.InUse, x.Want, x.Estimate, x.Waiting)
+		b = appendNumbers(b, x.Share, x.High, x.InUse, x.Want, x.Estimate, x.Waiting, x.Spare)
 		b = appendNumbers(b, x.ExpiresAt, x.TurnSince, x.OverSince)
 		b = appendString(appendBool(b, x.UsesSlots), x.Name)
 	}
@@ -224,14 +231,15 @@ func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 		Limit: r.requestCount(), Slots: sum(), RefusedSlots: sum(), KeptForSlots: sum(), Shortfall: sum(), Events: sum(),
 		HeadSlots: sum(), QueuedSlots: sum(),
 		OpensAt: r.millis(), RefusedAt: r.millis(), SlotsSince: r.millis(), HeadSince: r.millis(),
-		NextToLower: escrow.HolderID(r.uvarint()),
 	}
+	c.contendedSince, c.contendedUntil = r.millis(), clock.Millis(sum())
+	s.NextToLower = escrow.HolderID(r.uvarint())
 	var members []share.Member
 	for n := r.count(maxShareHolders); n > 0 && r.err == nil; n-- {
 		members = append(members, share.Member{
 			Holder: escrow.HolderID(r.uvarint()), Generation: share.Generation(r.uvarint()), Seq: r.uvarint(),
 			Share: r.requestCount(), High: r.requestCount(), InUse: r.requestCount(), Want: r.requestCount(), Estimate: r.requestCount(),
-			Waiting:   r.requestCount(),
+			Waiting: r.requestCount(), Spare: r.requestCount(),
 			ExpiresAt: clock.Millis(sum()), TurnSince: r.millis(), OverSince: r.millis(), UsesSlots: r.bool(), Name: r.string(MaxEdgeIDLen),
 		})
 	}

@@ -18,6 +18,11 @@ const (
 	// maxShareHolders bounds the number of edges and regions that have a share of one limit. Each
 	// takes about 128 bytes of memory plus its name.
 	maxShareHolders = 20_000
+	// contentionTime is for how many ms a concurrency limit stays contended after the needs of its
+	// edges last exceeded it.
+	contentionTime clock.Millis = 1000
+	// refreshTime is how many ms edges have to report their need after their limit became contended.
+	refreshTime clock.Millis = 40
 )
 
 // A ConcurrencyReport is the report of an edge or a region on its use of the concurrency limit of
@@ -40,7 +45,10 @@ func (u *ConcurrencyReport) Validate() error {
 	for _, f := range [...]struct {
 		name string
 		n    int64
-	}{{"in_use", u.InUse}, {"want", u.Want}, {"waiting", u.Waiting}, {"estimate", u.Estimate}, {"rtt_ms", int64(u.RTT)}} {
+	}{
+		{"in_use", u.InUse}, {"want", u.Want}, {"spare", u.Spare}, {"waiting", u.Waiting}, {"estimate", u.Estimate},
+		{"rtt_ms", int64(u.RTT)},
+	} {
 		if f.n < 0 || f.n > share.MaxShare {
 			return fieldError(f.name, f.n, "0 to %d", int64(share.MaxShare))
 		}
@@ -128,14 +136,47 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 		return none
 	}
 	c = e.editSharedLimit(p, u.Key)
+	a := ShareResponse{Share: c.ShareOf(c.Member(h), ttl-clock.Resolution), Config: config}
+	a.Full = !u.IsRegion && c.Member(h).Need() > a.Share.Share && e.checkFull(p, c)
+	a.Contended = c.isContended(e.m.now)
 	// The reporting edge needs no push, because the response carries its share.
 	others := slices.DeleteFunc(e.m.outcome.Pushes[pushes:], func(s SharePush) bool { return s.Holder == h })
 	e.m.outcome.Pushes = e.m.outcome.Pushes[:pushes+len(others)]
-	a := ShareResponse{Share: c.ShareOf(c.Member(h), ttl-clock.Resolution), Config: config}
 	if p.inherited {
 		return e.m.regions.capShareTTL(c, a)
 	}
 	return a
+}
+
+// checkFull reports whether the limit has no room for an edge whose need exceeds its share. The
+// latest reports of the other edges may count requests that have since finished. So when the reported
+// needs first exceed the limit, checkFull only tells those edges that the limit is contended, and gives
+// them refreshTime to report again.
+func (e *concurrencyEngine) checkFull(p *policyState, c *sharedLimit) bool {
+	now, needed := e.m.now, c.Needed(e.m.now)
+	if needed <= c.Limit {
+		return false
+	}
+	begins := !c.isContended(now)
+	c.contendedUntil = now + contentionTime
+	if begins {
+		c.contendedSince = now
+		e.updateSharedLimit(c, func(t *share.Env) {
+			for _, m := range c.Members() {
+				if _, isRegion := RegionOf(m.Name); !isRegion && m.Hold() > 0 {
+					t.Pushes = append(t.Pushes, c.ShareOf(&m, 0))
+				}
+			}
+		})
+	}
+	if x := &c.fromParent; p.inherited {
+		// The region may get more from its parent: the capacity that the other holders do not use and,
+		// if their requests finish soon, an equal part of the limit.
+		if needed <= x.limit-x.others || now-c.contendedSince < contentionTime && c.Limit < x.limit/max(1, x.holders) {
+			return false
+		}
+	}
+	return now-c.contendedSince >= refreshTime
 }
 
 // prepareForNewHolder checks that one more edge can get a share of a key's limit, and returns the
@@ -164,7 +205,7 @@ func appendConcurrencyReports(b []byte, reports []ConcurrencyReport) []byte {
 	for i := range reports {
 		u := &reports[i]
 		b = appendNumbers(appendString(appendString(b, u.Policy), u.Key), u.Applied)
-		b = appendNumbers(b, u.InUse, u.Want, u.Waiting, u.Estimate, int64(u.RTT))
+		b = appendNumbers(b, u.InUse, u.Want, u.Waiting, u.Estimate, int64(u.RTT), u.Spare)
 		b = appendBool(appendBool(appendBool(b, u.UsesSlots), u.Leave), u.Dropped)
 	}
 	return b
@@ -176,6 +217,7 @@ func (r *reader) concurrencyReports() (all []ConcurrencyReport) {
 		u.Applied = share.Generation(r.uvarint())
 		u.InUse, u.Want, u.Waiting, u.Estimate, u.RTT = r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount(),
 			clock.Millis(r.requestCount())
+		u.Spare = r.requestCount()
 		u.UsesSlots, u.Leave, u.Dropped = r.bool(), r.bool(), r.bool()
 		all = append(all, u)
 	}

@@ -47,7 +47,7 @@ func TestEncodings(t *testing.T) {
 			EdgeID: "e", Incarnation: 1, Seq: 2, ConcurrencyReports: []ConcurrencyReport{
 				{
 					Policy: "p", Key: "k", RTT: 6, Dropped: true, Report: share.Report{
-						Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, UsesSlots: true,
+						Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, Spare: 7, UsesSlots: true,
 					},
 				},
 			},

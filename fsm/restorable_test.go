@@ -193,6 +193,7 @@ func (s *extremeGenerator) use(name string) ConcurrencyReport {
 	return ConcurrencyReport{Policy: name, RTT: clock.Millis(requests("rtt")), Dropped: s.one("dropped", 2) == 1, Report: share.Report{
 		Applied: pick[share.Generation](s.generator, "applied", 0, math.MaxUint64), UsesSlots: s.one("queues", 2) == 1,
 		InUse: requests("inUse"), Want: requests("want"), Waiting: requests("waiting"), Estimate: requests("estimate"),
+		Spare: requests("spare"),
 	}}
 }
 

@@ -82,6 +82,12 @@ func describeShare(x share.Share) string {
 	if x.Recalls {
 		s += ", recalling"
 	}
+	if x.Contended {
+		s += ", contended"
+	}
+	if x.Full {
+		s += ", full"
+	}
 	return s
 }
 

@@ -617,7 +617,10 @@ type ConcurrencyReport struct {
 	// if there were none. An adaptive limit is computed from it.
 	RttMs int64 `protobuf:"varint,10,opt,name=rtt_ms,json=rttMs,proto3" json:"rtt_ms,omitempty"`
 	// True if a request has failed since the last report in a way that indicates overload.
-	Dropped       bool `protobuf:"varint,11,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	Dropped bool `protobuf:"varint,11,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// The part of want that no request in flight or waiting needs now. It is granted only while the
+	// limit covers what all edges want.
+	Spare         int64 `protobuf:"varint,12,opt,name=spare,proto3" json:"spare,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -729,6 +732,13 @@ func (x *ConcurrencyReport) GetDropped() bool {
 	return false
 }
 
+func (x *ConcurrencyReport) GetSpare() int64 {
+	if x != nil {
+		return x.Spare
+	}
+	return 0
+}
+
 // Share says how many requests an edge may have in flight under one concurrency limit.
 type Share struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -759,7 +769,15 @@ type Share struct {
 	// The approximate number of requests that all other callers have in flight.
 	OthersInUse int64 `protobuf:"varint,11,opt,name=others_in_use,json=othersInUse,proto3" json:"others_in_use,omitempty"`
 	// Set only in an ExchangeResponse.
-	Terms         *ShareTerms `protobuf:"bytes,12,opt,name=terms,proto3" json:"terms,omitempty"`
+	Terms *ShareTerms `protobuf:"bytes,12,opt,name=terms,proto3" json:"terms,omitempty"`
+	// True if the edges have recently needed more than the limit. The edge should then report soon
+	// after its need (want minus spare) has fallen. A WatchResponse may set this field without a new
+	// generation.
+	Contended bool `protobuf:"varint,13,opt,name=contended,proto3" json:"contended,omitempty"`
+	// True if the share is below the edge's need because the requests that are in flight or waiting
+	// at all edges exceed the limit. Set only in an ExchangeResponse. If the edge does not lower its
+	// need, it is sent a larger share when one becomes available.
+	Full          bool `protobuf:"varint,14,opt,name=full,proto3" json:"full,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -876,6 +894,20 @@ func (x *Share) GetTerms() *ShareTerms {
 		return x.Terms
 	}
 	return nil
+}
+
+func (x *Share) GetContended() bool {
+	if x != nil {
+		return x.Contended
+	}
+	return false
+}
+
+func (x *Share) GetFull() bool {
+	if x != nil {
+		return x.Full
+	}
+	return false
 }
 
 // ShareTerms holds the parts of a policy that an edge with a share needs to know.
@@ -2161,7 +2193,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x12\x1b\n" +
 	"\tlinger_ms\x18\t \x01(\rR\blingerMs\x12N\n" +
 	"\x13concurrency_reports\x18\n" +
-	" \x03(\v2\x1d.tkcoord.v1.ConcurrencyReportR\x12concurrencyReports\"\xa2\x02\n" +
+	" \x03(\v2\x1d.tkcoord.v1.ConcurrencyReportR\x12concurrencyReports\"\xb8\x02\n" +
 	"\x11ConcurrencyReport\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
@@ -2174,7 +2206,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\bestimate\x18\t \x01(\x03R\bestimate\x12\x15\n" +
 	"\x06rtt_ms\x18\n" +
 	" \x01(\x03R\x05rttMs\x12\x18\n" +
-	"\adropped\x18\v \x01(\bR\adropped\"\xe3\x02\n" +
+	"\adropped\x18\v \x01(\bR\adropped\x12\x14\n" +
+	"\x05spare\x18\f \x01(\x03R\x05spare\"\x95\x03\n" +
 	"\x05Share\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
@@ -2190,7 +2223,9 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\aholders\x18\n" +
 	" \x01(\x03R\aholders\x12\"\n" +
 	"\rothers_in_use\x18\v \x01(\x03R\vothersInUse\x12,\n" +
-	"\x05terms\x18\f \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\"\x9e\x01\n" +
+	"\x05terms\x18\f \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\x12\x1c\n" +
+	"\tcontended\x18\r \x01(\bR\tcontended\x12\x12\n" +
+	"\x04full\x18\x0e \x01(\bR\x04full\"\x9e\x01\n" +
 	"\n" +
 	"ShareTerms\x12!\n" +
 	"\fheartbeat_ms\x18\x01 \x01(\x03R\vheartbeatMs\x12\x1b\n" +

@@ -25,7 +25,7 @@ func concurrencyReportFromProto(u *tkcoordv1.ConcurrencyReport) fsm.ConcurrencyR
 		Dropped: u.GetDropped(),
 		Report: share.Report{
 			Applied: share.Generation(u.GetApplied()), InUse: u.GetInUse(), Want: u.GetWant(), Waiting: u.GetWaiting(),
-			Leave: u.GetLeave(), UsesSlots: u.GetUsesPermits(), Estimate: u.GetEstimate(),
+			Leave: u.GetLeave(), UsesSlots: u.GetUsesPermits(), Estimate: u.GetEstimate(), Spare: u.GetSpare(),
 		}}
 }
 
@@ -63,7 +63,7 @@ func PushesToProto(pushes []fsm.SharePush) (all []*tkcoordv1.Share) {
 func shareToProto(s *share.Share) *tkcoordv1.Share {
 	return &tkcoordv1.Share{
 		Session: uint64(s.Holder), Generation: uint64(s.Generation), Share: s.Share, Recalls: s.Recalls, TtlMs: int64(s.TTL),
-		Limit: s.Limit, Holders: s.Holders, OthersInUse: s.Others,
+		Limit: s.Limit, Holders: s.Holders, OthersInUse: s.Others, Contended: s.Contended, Full: s.Full,
 	}
 }
 

@@ -20,6 +20,9 @@ const settleTime clock.Millis = 1000
 // holder wants is divided equally, so that a holder can start more requests without contacting the
 // owner. The remainder from rounding is assigned one unit at a time.
 //
+// A holder wants its recent peak, but the peaks of different holders do not coincide. If the limit
+// does not cover them all, it is scarce, and is divided by what each holder needs now instead.
+//
 // A share is lowered only if another holder needs the capacity, or if the shares together exceed
 // the limit. Nothing changes while every holder has enough.
 func (c *Pool) balance(t *Env) {
@@ -32,25 +35,36 @@ func (c *Pool) balance(t *Env) {
 	c.raiseShares(t)
 }
 
-// computeTargets sets t.targets, the target share of each member, and KeptForSlots.
-func (c *Pool) computeTargets(t *Env) {
+// divide sets t.claims according to t.scarce, and returns the result of water-filling them. overdue
+// is the number of slots that take priority over all shares.
+func (c *Pool) divide(t *Env, overdue int64) (level, rest int64) {
 	// A stuck holder has long-running requests beyond its share, and that capacity is not available
 	// to others. If it were divided as well, the first holder to be raised would take all the
 	// capacity that is really free.
-	overdue := c.overdueSlots(t)
 	capacity := c.Limit - c.Slots - overdue
 	t.claims = t.claims[:0]
 	for i := range c.members {
-		p := claim{0, c.members[i].wants()}
+		p := claim{0, c.members[i].demand(t.scarce)}
 		if m := &c.members[i]; m.isStuck(t.Now) {
 			p.base = m.Hold()
 			capacity -= p.base
 		}
 		t.claims = append(t.claims, p)
 	}
-	slots := claim{c.Slots + overdue, c.Slots + c.RefusedSlots + c.QueuedSlots}
-	t.claims = append(t.claims, slots)
-	level, rest := waterFill(max(0, capacity), t.claims)
+	t.claims = append(t.claims, claim{c.Slots + overdue, c.slotDemand()})
+	return waterFill(max(0, capacity), t.claims)
+}
+
+// computeTargets sets t.scarce, t.targets, the target share of each member, and KeptForSlots.
+func (c *Pool) computeTargets(t *Env) {
+	overdue := c.overdueSlots(t)
+	t.scarce = false
+	level, rest := c.divide(t, overdue)
+	if slices.ContainsFunc(t.claims, func(p claim) bool { return level < p.want }) {
+		t.scarce = true
+		level, rest = c.divide(t, overdue)
+	}
+	slots := t.claims[len(c.members)]
 
 	wanting := t.wanting[:0]
 	for i, p := range t.claims {
@@ -75,7 +89,7 @@ func (c *Pool) computeTargets(t *Env) {
 	for i := range c.members {
 		target := int64(0)
 		if m := &c.members[i]; !m.UsesSlots {
-			target = min(level, m.Want) + spare
+			target = min(level, m.demand(t.scarce)) + spare
 		}
 		t.targets = append(t.targets, target)
 	}
@@ -136,8 +150,9 @@ func (m *Member) isStuck(now clock.Millis) bool {
 	return m.OverSince > 0 && now-m.OverSince >= settleTime
 }
 
-// needsRaise reports whether the holder's share should be raised towards target. A nonzero share
-// that covers the holder's demand is not raised merely because capacity is free.
-func (m *Member) needsRaise(target int64) bool {
-	return m.Share < target && (m.Want > m.Share || m.Share == 0)
+// needsRaise reports whether the holder's share should be raised towards target. A share that covers
+// the holder's demand is not raised merely because capacity is free, unless it is 0 and the limit is
+// not scarce.
+func (m *Member) needsRaise(target int64, scarce bool) bool {
+	return m.Share < target && (m.demand(scarce) > m.Share || m.Share == 0 && !scarce)
 }

@@ -49,7 +49,7 @@ func (c *Pool) Check(newest Generation) error {
 			return fmt.Errorf("holder %d comes after %d", m.Holder, c.members[i-1].Holder)
 		case m.Generation == 0 || m.Generation > newest:
 			return fmt.Errorf("holder %d has generation %d of %d", m.Holder, m.Generation, newest)
-		case m.Share < 0 || m.High < m.Share || m.InUse < 0 || m.Want < 0 || m.ExpiresAt > clock.MaxInstant*2:
+		case m.Share < 0 || m.High < m.Share || m.InUse < 0 || m.Want < 0 || m.Spare < 0 || m.ExpiresAt > clock.MaxInstant*2:
 			return fmt.Errorf("holder %d has an invalid state: %+v", m.Holder, *m)
 		case (m.OverSince != 0) != (m.Hold() > m.Share):
 			return fmt.Errorf("holder %d holds %d with share %d, and more than that since %d", m.Holder, m.Hold(), m.Share, m.OverSince)

@@ -7,7 +7,7 @@ import (
 )
 
 // An edge runs requests, and queues those that exceed its share. It reports every second, and
-// sooner if its Holding says so.
+// sooner if it owes a report or wants more. It claims its whole recent peak, as a region does.
 type edge struct {
 	f          *fleet
 	h          share.Holding
@@ -103,11 +103,14 @@ func (e *edge) next() {
 		e.waiting--
 	}
 	want := e.demand.Want()
-	wait := e.sent + e.h.ReportDelay(want, int64(len(e.f.edges))) - e.f.now
+	wantsMore, wait := want > max(e.h.Word.Share(), e.h.LastReport.Want), e.sent+50*milli-e.f.now
+	if want >= 2*e.h.LastReport.Want {
+		wait = 0
+	}
 	switch {
-	case e.h.OwesReport(), e.h.WantsMore(want) && wait <= 0:
+	case e.h.OwesReport(), wantsMore && wait <= 0:
 		e.report()
-	case e.h.WantsMore(want) && !e.planned:
+	case wantsMore && !e.planned:
 		e.planned = true
 		e.f.after(wait, func() { e.planned = false; e.next() })
 	}
@@ -125,7 +128,6 @@ func (e *edge) report() {
 	seq, use := e.seq, e.h.Report(e.seq, e.demand.Want())
 	sent := f.now
 	e.reportInFlight, e.again, e.sent, e.refused = true, false, sent, 0
-	f.reports++
 	over := func() {
 		if e.reportInFlight && e.seq == seq {
 			e.reportInFlight = false

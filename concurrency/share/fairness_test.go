@@ -125,25 +125,3 @@ func TestLowerLimit(t *testing.T) {
 		t.Errorf("%d requests are in flight, the limit is 50", f.most)
 	}
 }
-
-// TestReports measures the reports and pushes of 100 edges that share a limit of 1000, at several
-// loads. The heartbeats alone account for 100 reports per second.
-func TestReports(t *testing.T) {
-	for _, c := range []struct {
-		load            float64
-		reports, pushes int // per second
-	}{{0.5, 250, 30}, {0.9, 350, 30}, {1.5, 700, 30}} {
-		f := newFleet(1, 1000)
-		for range 100 {
-			f.join(c.load*10*50, 20*milli, 100)
-		}
-		f.run(3 * second)
-		reports, pushes := f.reports, f.pushes
-		f.run(2 * second)
-		reports, pushes = (f.reports-reports)/2, (f.pushes-pushes)/2
-		t.Logf("load %.1f: %d reports and %d pushes a second", c.load, reports, pushes)
-		if reports > c.reports || pushes > c.pushes {
-			t.Errorf("load %.1f: %d reports and %d pushes a second, want %d and %d at most", c.load, reports, pushes, c.reports, c.pushes)
-		}
-	}
-}

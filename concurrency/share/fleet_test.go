@@ -30,7 +30,6 @@ type fleet struct {
 	lost   float64     // the fraction of messages that are lost
 
 	use, most, done int // requests in flight, their peak, and requests completed
-	reports, pushes int
 }
 
 func newFleet(seed uint64, limit int64) *fleet {
@@ -75,7 +74,6 @@ func (f *fleet) entry(do func(*share.Env)) {
 		panic(err)
 	}
 	for _, s := range f.turn.Pushes {
-		f.pushes++
 		e := f.edges[s.Holder-1]
 		f.message(f.trip, func() {
 			e.h.ApplyPush(s)

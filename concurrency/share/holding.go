@@ -115,24 +115,6 @@ func (h *Holding) OwesReport() bool {
 	return h.Recalls && h.LastReport.Applied < h.Applied || h.LastReport.InUse > share && h.Word.InUse() <= share
 }
 
-// WantsMore reports whether want exceeds both the holder's share and the demand that it last
-// reported. Only then is an early report useful. ReportDelay says how early it may be sent.
-func (h *Holding) WantsMore(want int64) bool {
-	return want > h.Word.Share() && want > h.LastReport.Want
-}
-
-// ReportDelay returns how long after its latest report a holder should wait before it reports only
-// a higher demand. holders is the number of holders of the limit. The delay limits such reports to
-// 2,000 per second in total and 20 per second per holder. There is no delay if the demand has at
-// least doubled, so that a new holder reaches its fair share within a few reports.
-func (h *Holding) ReportDelay(want, holders int64) clock.Nanos {
-	const second = 1000 * clock.NanosPerMilli
-	if want >= 2*h.LastReport.Want {
-		return 0
-	}
-	return max(second/20, clock.Nanos(holders)*(second/2000))
-}
-
 // Leave gives up the share and returns the final report, with sequence number seq. No requests may
 // be in flight. The report may be sent more than once, and the holder may rejoin with a later
 // report.

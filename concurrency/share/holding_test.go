@@ -53,12 +53,6 @@ func TestHolding(t *testing.T) {
 		t.Error("owes no report when only the share is in use")
 	}
 	h.Report(4, 3)
-	if h.WantsMore(3) || !h.WantsMore(4) {
-		t.Error("WantsMore must be true only for a demand above the reported one")
-	}
-	if h.ReportDelay(4, 10) != 50*milli || h.ReportDelay(4, 1000) != 500*milli || h.ReportDelay(6, 1000) != 0 {
-		t.Errorf("waits for %d, %d and %d ns", h.ReportDelay(4, 10), h.ReportDelay(4, 1000), h.ReportDelay(6, 1000))
-	}
 
 	h.Word = h.Word.Free(1)
 	if use := h.Leave(5); !use.Leave || h.Take(0, 1) {

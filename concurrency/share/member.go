@@ -20,6 +20,8 @@ type Member struct {
 	InUse int64
 	// Want is the demand in the holder's latest report.
 	Want int64
+	// Spare is the part of Want that the holder did not need at the time of that report.
+	Spare int64
 	// Seq is the sequence number of the holder's latest report.
 	Seq uint64
 	// ExpiresAt is when the pool removes the holder unless the holder reports again.
@@ -48,6 +50,18 @@ func (m *Member) wants() int64 {
 		return 0
 	}
 	return m.Want
+}
+
+// Need returns how large a share the holder needed at the time of its latest report.
+func (m *Member) Need() int64 { return max(0, m.wants()-m.Spare) }
+
+// demand returns the holder's claim on the limit: its need if the limit is scarce, and otherwise all
+// that it wants.
+func (m *Member) demand(scarce bool) int64 {
+	if scarce {
+		return m.Need()
+	}
+	return m.wants()
 }
 
 // ShareOf returns the message that sends member m its share. ttl is 0 for a push.

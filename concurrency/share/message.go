@@ -21,6 +21,9 @@ type Report struct {
 	// Want is how many requests the holder would have in flight without a limit; see Demand. The
 	// owner caps it at MaxShare and, unless IsRegion is set, raises it to InUse.
 	Want int64
+	// Spare is the part of Want that no request in flight or waiting needs now. The owner grants it
+	// only while the limit covers the Want of every holder.
+	Spare int64
 	// Leave is true if the holder has stopped and has nothing in flight; see Holding.Leave.
 	Leave bool
 	// UsesSlots is true if the holder acquires a slot for each request and wants no share. It still
@@ -35,6 +38,9 @@ type Report struct {
 	Estimate int64  // the holder's own estimate of the limit, or 0 for none
 	Waiting  int64  // the number of requests waiting at the holder
 }
+
+// Need returns the part of Want that is not Spare.
+func (u *Report) Need() int64 { return u.Want - u.Spare }
 
 // A Share is the owner's message to a holder, sent as a response or as a push.
 type Share struct {
@@ -52,4 +58,11 @@ type Share struct {
 	Limit, Holders int64
 	// Others estimates the requests in flight at all other holders and under slots; see Pool.Busy.
 	Others int64
+	// Contended is true if the reported needs have recently exceeded the limit. The holder should
+	// then report soon after its need has fallen, so that its capacity can go to other holders.
+	Contended bool
+	// Full is true, only in a response, if the share is below the holder's need because the requests
+	// that are in flight or waiting at all holders exceed the limit. The owner pushes a larger share
+	// when it has one. The Pool sets neither Contended nor Full; see Pool.Needed.
+	Full bool
 }

@@ -13,7 +13,7 @@ func (c *Pool) lowerShares(t *Env) {
 			c.setShare(t, m, 0)
 		}
 		shares += m.Share
-		if target := t.targets[i]; m.needsRaise(target) {
+		if target := t.targets[i]; m.needsRaise(target, t.scarce) {
 			shortfall += max(0, target-m.Hold())
 		} else if !m.isStuck(t.Now) {
 			available += m.Hold() - m.Share // capacity from a lowered share that is not yet acknowledged
@@ -38,7 +38,7 @@ func (c *Pool) raiseShares(t *Env) {
 	free := c.free(t)
 	t.claims, t.wanting = t.claims[:0], t.wanting[:0]
 	for i := range c.members {
-		if m := &c.members[i]; m.needsRaise(t.targets[i]) {
+		if m := &c.members[i]; m.needsRaise(t.targets[i], t.scarce) {
 			t.claims = append(t.claims, claim{m.Hold(), t.targets[i]})
 			t.wanting = append(t.wanting, i)
 		}

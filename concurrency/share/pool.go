@@ -71,6 +71,7 @@ type Env struct {
 	claims  []claim
 	wanting []int   // the indexes of the claims that want more than the level
 	targets []int64 // the target share of each member
+	scarce  bool    // true if the limit does not cover all that the members and the slots want
 }
 
 // ApplyReport records a report from holder h and returns the response. The holder expires if it
@@ -105,6 +106,7 @@ func (c *Pool) ApplyReport(t *Env, h escrow.HolderID, u Report, ttl clock.Millis
 			if !u.IsRegion {
 				m.Want = max(m.Want, m.InUse)
 			}
+			m.Spare = max(0, min(u.Spare, m.Want-m.InUse))
 			m.Estimate, m.Waiting, m.UsesSlots = u.Estimate, u.Waiting, u.UsesSlots
 			if u.Applied >= m.Generation {
 				m.High = m.Share
@@ -196,6 +198,22 @@ func (c *Pool) Outstanding() int64 { return c.Slots + c.held }
 
 // Busy estimates the recent peak number of requests in flight, including slots.
 func (c *Pool) Busy() int64 { return c.Slots + c.busy }
+
+// Needed returns the capacity that slots and holders need according to the latest reports, including
+// the capacity that stuck holders have failed to return. If that is within the limit, every need will
+// be met without waiting for a request to finish. Needed takes time linear in the number of members.
+func (c *Pool) Needed(now clock.Millis) int64 {
+	sum := c.slotDemand()
+	for i := range c.members {
+		m := &c.members[i]
+		if m.isStuck(now) {
+			sum += max(m.Need(), m.Hold())
+		} else {
+			sum += m.Need()
+		}
+	}
+	return sum
+}
 
 // free returns the capacity that can be granted as slots or shares. It is 0 before OpensAt, and
 // afterwards negative if more than the limit is outstanding.

@@ -56,6 +56,9 @@ func (c *Pool) SetQueue(t *Env, first, all int64) {
 	c.countEvent(t)
 }
 
+// slotDemand returns how many slots are held, were refused recently, or are waited for.
+func (c *Pool) slotDemand() int64 { return c.Slots + c.RefusedSlots + c.QueuedSlots }
+
 // overdueSlots returns how many slots take priority over all shares: HeadSlots if the queue has not
 // advanced for settleTime, the head's request fits in the limit, and slots hold less than an equal
 // part of the limit. Otherwise it returns 0.
