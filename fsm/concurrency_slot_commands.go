@@ -190,11 +190,13 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		// The policy is on a recovery hold. A policy with ledgers skips this branch, because its
 		// hold is enforced when its rate limit is charged below.
 		a.Allowed, a.Remaining, a.RetryAfter, a.Axis = false, 0, int64(p.notBefore-e.m.now), AxisConcurrency
+		a.Reason = strategy.ReasonRecovering
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{Admission: a}}
 	}
 	if !e.permitsAvailable(p, "", 1) {
 		a.Allowed, a.RetryAfter, a.Axis = false, max(1, int64(g.limiter.LastRTT())), AxisConcurrency
+		a.Reason = strategy.ReasonLimit
 		e.recordRefusal(p, "", 1)
 		return Result{ResultDetails: ResultDetails{Admission: a}}
 	}
@@ -223,17 +225,15 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 	return Result{ResultDetails: ResultDetails{Admission: a}}
 }
 
-// combine merges the concurrency decision and the rate decision for one request, taking the more
-// restrictive value of each field. This is the "combination algebra" of the ThrottleKit contract.
-func combine(a, b strategy.Decision) strategy.Decision {
-	return strategy.Decision{
-		Allowed:    a.Allowed && b.Allowed,
-		Overflow:   a.Overflow || b.Overflow,
-		Limit:      min(a.Limit, b.Limit),
-		Remaining:  min(a.Remaining, b.Remaining),
-		ResetAt:    max(a.ResetAt, b.ResetAt),
-		RetryAfter: max(a.RetryAfter, b.RetryAfter),
-	}
+// combine merges the concurrency decision that admits a request with its rate decision, taking the
+// more restrictive value of each field. This is the "combination algebra" of the ThrottleKit
+// contract.
+func combine(slots, rate strategy.Decision) strategy.Decision {
+	d := rate
+	d.Limit, d.ResetAt = min(slots.Limit, rate.Limit), max(slots.ResetAt, rate.ResetAt)
+	d.Remaining = min(slots.Remaining, rate.Remaining)
+	d.Contract.Remaining = min(slots.Remaining, rate.ContractRemaining()) - d.Remaining
+	return d
 }
 
 // runHeartbeat executes a Heartbeat command. It renews each named slot for SlotTTL from now, unless

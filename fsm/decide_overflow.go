@@ -37,9 +37,19 @@ func (m *Machine) overflow(p *policyState, d *strategy.Decision) (sketched bool)
 // because other records probably expire within the same time.
 func (p *policyState) markOverflow(d *strategy.Decision, now clock.Millis) {
 	d.Overflow = true
-	if p.Overflow() == policy.Deny {
-		d.ResetAt = max(d.ResetAt, int64(now)+1)
-		d.Allowed, d.Remaining, d.Delay, d.RetryAfter = false, 0, 0, max(d.RetryAfter, d.ResetAt-int64(now))
+	if d.Reason == strategy.ReasonLimit {
+		d.Reason = strategy.ReasonTooManyKeys // The usage is only the sketch's estimate.
+	}
+	if p.Overflow() != policy.Deny {
+		return
+	}
+	tooLarge, resetAt := d.Reason == strategy.ReasonTooLarge, max(d.ResetAt, int64(now)+1)
+	*d = strategy.Decision{
+		Reason: strategy.ReasonTooManyKeys, Overflow: true, Limit: d.Limit, ResetAt: resetAt,
+		RetryAfter: max(d.RetryAfter, resetAt-int64(now)),
+	}
+	if tooLarge {
+		d.MarkTooLarge()
 	}
 }
 

@@ -95,6 +95,7 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, cost int64, inc
 	if charged && !d.Allowed {
 		d = e.addDebt(p, &e.initial, cost)
 	}
+	p.explainNewKey(&d, e.m.now)
 	if e.m.checkKeyCapacity(p) != nil {
 		sketched := e.m.overflow(p, &d)
 		if sketched && charged {
@@ -109,6 +110,19 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, cost int64, inc
 		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
 	}
 	return d
+}
+
+// explainNewKey corrects the reason of a decision for a key that has no record. Nothing is known to
+// be charged to such a key, so the usage that denies it was assumed after a recovery, or was
+// estimated by the sketch.
+func (p *policyState) explainNewKey(d *strategy.Decision, now clock.Millis) {
+	switch {
+	case d.Reason != strategy.ReasonLimit:
+	case int64(now) < p.usageAfterRecovery.Expires():
+		d.Reason = strategy.ReasonRecovering
+	default:
+		d.Reason = strategy.ReasonTooManyKeys
+	}
 }
 
 // usageOfNewKey returns an upper bound on the usage of a key that has no record.
@@ -136,13 +150,11 @@ func (e *rateEngine) consume(p *policyState, key []byte, cost escrow.Credits) st
 	return d
 }
 
-// addDebt charges a cost that the strategy has denied to s, and returns the denial that describes s
-// afterwards.
+// addDebt charges a cost that the strategy has denied to s, and returns the denial that the same cost
+// gets afterwards.
 func (e *rateEngine) addDebt(p *policyState, s *strategy.State, cost int64) strategy.Decision {
 	p.rate.Consume(s, int64(e.m.now), strategy.Cost(cost))
-	d := p.rate.Peek(s, int64(e.m.now))
-	d.Allowed, d.RetryAfter = false, max(1, d.RetryAfter)
-	return d
+	return p.rate.Test(s, int64(e.m.now), strategy.Cost(cost))
 }
 
 // stateOf returns the state of a key at now, for reading only, and whether the key has a record. It
@@ -164,10 +176,12 @@ func (e *rateEngine) testPart(x *stackPart) {
 	} else {
 		e.initial, x.needsRecord = e.usageOfNewKey(p, &x.locatedKey, e.m.now).State(p.rate, now), true
 	}
-	// Take Remaining from Peek, because a part that is never charged must report the state before
-	// the charge. Take only Allowed from Test.
-	x.Decision = p.rate.Peek(s, now)
-	x.Allowed, x.RetryAfter = p.rate.Test(s, now, strategy.Cost(x.cost)).Allowed, 0
+	x.Decision = p.rate.Test(s, now, strategy.Cost(x.cost))
+	if x.Allowed {
+		// A part that is never charged must report the state before the charge.
+		before := p.rate.Peek(s, now)
+		x.Remaining, x.Contract.Remaining, x.ResetAt, x.Delay = before.Remaining, before.Contract.Remaining, before.ResetAt, 0
+	}
 }
 
 // A RateKeyState describes one key in the rate engine, for tests and tools. From Expires on, which

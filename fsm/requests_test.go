@@ -325,6 +325,7 @@ func TestSlots(outer *testing.T) {
 				limit, held := g.limiter.Limit(), int64(len(g.slots))
 				if held >= limit {
 					want := strategy.Decision{Limit: limit, ResetAt: int64(now), RetryAfter: max(1, int64(g.limiter.LastRTT()))}
+					want.Reason = strategy.ReasonLimit
 					if *a != (Admission{Decision: want, Axis: AxisConcurrency}) {
 						t.Fatalf("at %d: %+v with %d of %d slots held, want %+v", now, a, held, limit, want)
 					}

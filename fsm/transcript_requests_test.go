@@ -196,9 +196,9 @@ func describeDecision(d strategy.Decision) string {
 	if d.Allowed {
 		s = "allow"
 	}
-	s += fmt.Sprintf(", %d of %d left, reset %d", d.Remaining, d.Limit, d.ResetAt)
-	if d.RetryAfter != 0 {
-		s += fmt.Sprintf(", retry after %d", d.RetryAfter)
+	s += fmt.Sprintf(", %d of %d left, reset %d", d.ContractRemaining(), d.Limit, d.ResetAt)
+	if d.ContractRetryAfter() != 0 {
+		s += fmt.Sprintf(", retry after %d", d.ContractRetryAfter())
 	}
 	if d.Overflow {
 		s += ", beyond maxKeys"

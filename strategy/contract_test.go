@@ -101,7 +101,16 @@ func cadenceBounds(c escrow.Cadence, now double) (double, double) {
 
 // reply is D(allowed, limit, remaining, resetAt, retry).
 func reply(allowed bool, limit, remaining, resetAt, retry double) Decision {
-	return Decision{allowed, false, 0, limit.int(), remaining.int(), resetAt.int(), retry.int()}
+	return contractDecision(allowed, limit.int(), remaining.int(), resetAt.int(), retry.int())
+}
+
+func contractDecision(allowed bool, limit, remaining, resetAt, retry int64) Decision {
+	return Decision{Allowed: allowed, Limit: limit, Remaining: remaining, ResetAt: resetAt, RetryAfter: retry}
+}
+
+// asContract returns the fields of d that the contract defines, with the contract's values.
+func asContract(d Decision) Decision {
+	return contractDecision(d.Allowed, d.Limit, d.ContractRemaining(), d.ResetAt, d.ContractRetryAfter())
 }
 
 type gcraModel struct {

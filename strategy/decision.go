@@ -25,7 +25,8 @@ type Decision struct {
 	// Leaky.
 	Delay int32
 	Limit int64 // the value of Strategy.Limit
-	// Remaining is how many further requests of cost 1 would be admitted now.
+	// Remaining is how many further requests of cost 1 would be admitted now. Under GCRA and Leaky,
+	// a rounding error can hold back the last of them until the next ms.
 	Remaining int64
 	// ResetAt is when the key's full limit is available again or its window ends, in Unix ms.
 	ResetAt int64

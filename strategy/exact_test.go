@@ -54,10 +54,10 @@ func (g *exactGCRA) check(now int64, cost float64) Decision {
 	next := sum(tat, times(g.t, fraction(cost)))
 	at := minus(next, g.tau)
 	if t.Cmp(at) < 0 {
-		return Decision{false, false, 0, floorOf(g.burst), left(over(minus(g.tau, minus(tat, t)), g.t)), ceilOf(tat), ceilOf(minus(at, t))}
+		return contractDecision(false, floorOf(g.burst), left(over(minus(g.tau, minus(tat, t)), g.t)), ceilOf(tat), ceilOf(minus(at, t)))
 	}
 	g.tat = next
-	return Decision{true, false, 0, floorOf(g.burst), left(over(minus(g.tau, minus(next, t)), g.t)), ceilOf(next), 0}
+	return contractDecision(true, floorOf(g.burst), left(over(minus(g.tau, minus(next, t)), g.t)), ceilOf(next), 0)
 }
 
 func (g *exactGCRA) follow(s *State, _ int64) { g.tat = fraction(s.a) }
@@ -77,13 +77,13 @@ func (b *exactBucket) check(now int64, cost float64) Decision {
 	tok = ratPick(tok.Cmp(b.capacity) > 0, b.capacity, tok)
 	price := fraction(cost)
 	if tok.Cmp(price) < 0 {
-		return Decision{
-			false, false, 0, floorOf(b.capacity), left(tok), now + ceilOf(over(minus(b.capacity, tok), b.r)),
+		return contractDecision(
+			false, floorOf(b.capacity), left(tok), now+ceilOf(over(minus(b.capacity, tok), b.r)),
 			ceilOf(over(minus(price, tok), b.r)),
-		}
+		)
 	}
 	b.tokens, b.last = minus(tok, price), now
-	return Decision{true, false, 0, floorOf(b.capacity), left(b.tokens), now + ceilOf(over(minus(b.capacity, b.tokens), b.r)), 0}
+	return contractDecision(true, floorOf(b.capacity), left(b.tokens), now+ceilOf(over(minus(b.capacity, b.tokens), b.r)), 0)
 }
 
 func (b *exactBucket) follow(s *State, now int64) {
@@ -125,7 +125,7 @@ func (r *exactRing) check(now int64, cost float64) Decision {
 	}
 	est = sum(est, times(old, weight))
 	p, end := sum(est, price), times(whole64(c+1), r.w)
-	d := Decision{p.Cmp(r.limit) <= 0, false, 0, floorOf(r.limit), left(minus(r.limit, est)), ceilOf(sum(end, r.period)), 0}
+	d := contractDecision(p.Cmp(r.limit) <= 0, floorOf(r.limit), left(minus(r.limit, est)), ceilOf(sum(end, r.period)), 0)
 	if d.Allowed {
 		r.counts[c] = sum(r.get(c), price)
 		d.Remaining = left(minus(r.limit, p))
@@ -254,7 +254,7 @@ func (d *drift) run(st Strategy, unit float64, exact exactModel, r *rand.Rand) {
 		if r.IntN(20) == 0 {
 			cost = float64(1 + r.IntN(int(st.Limit())+2))
 		}
-		if !d.count(st.Check(&s, now, cost), exact.check(now, cost)) {
+		if !d.count(asContract(st.Check(&s, now, cost)), exact.check(now, cost)) {
 			exact.follow(&s, now)
 		}
 	}

@@ -62,12 +62,23 @@ func (g *gcra) decide(d *Decision, s *State, now int64, cost float64, take bool)
 	at := next - g.tau
 	if t < at {
 		d.Remaining, d.ResetAt, d.RetryAfter = wholeUnits(g.remainingUnits(tat-t)), ceil(tat), ceil(at-t)
+		g.correctRemaining(d, tat, t, ceil(cost)-1)
+		d.explainDenial(cost > g.burst, s, now)
 		return
 	}
 	if take {
 		*s = State{kind: kindGCRA, a: next, expiresAt: now + max(1, ceil(next-t))}
 	}
 	d.Allowed, d.Remaining, d.ResetAt = true, wholeUnits(g.remainingUnits(next-t)), ceil(next)
+	g.correctRemaining(d, next, t, d.Limit)
+}
+
+// correctRemaining removes the rounding error of the arrival time tat from d.Remaining at the instant
+// t. The result is at most highest.
+func (g *gcra) correctRemaining(d *Decision, tat, t float64, highest int64) {
+	if slack := roundingSlack(t, g.t, g.burst); slack > 0 || d.Remaining > highest {
+		d.CorrectRemaining(min(wholeUnits(g.remainingUnits(tat-t-slack)), highest, d.Limit))
+	}
 }
 
 func (g *gcra) Peek(s *State, now int64) Decision {
@@ -75,8 +86,15 @@ func (g *gcra) Peek(s *State, now int64) Decision {
 	t, tat := float64(now), g.arrival(s, now)
 	d := Decision{Limit: toInt64(g.burst), Remaining: wholeUnits(g.remainingUnits(tat - t)), ResetAt: ceil(tat)}
 	d.Allowed = d.Remaining >= 1
+	// The contract's Peek rounds differently from its Check, so it may deny what Check would admit.
+	if t >= tat+g.t-g.tau {
+		g.correctRemaining(&d, tat, t, d.Limit)
+	} else {
+		d.CorrectRemaining(0)
+	}
 	if !d.Allowed {
 		d.RetryAfter = ceil(tat + g.t - g.tau - t)
+		d.explainDenial(false, s, now)
 	}
 	return d
 }

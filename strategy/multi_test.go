@@ -27,8 +27,8 @@ func TestMulti(t *testing.T) {
 			{0, 3, "allow, rem 7, reset 60000", [2]int64{7, 9}}, // the first has the fewest left
 			{0, 2, "allow, rem 5, reset 60000", [2]int64{5, 5}}, // a tie goes to the first
 			{0, 1, "allow, rem 3, reset 3600000", [2]int64{4, 3}},
-			{0, 2, "deny, rem 3, reset 3600000, retry 3600000", [2]int64{4, 3}},  // nothing is charged
-			{0, 11, "deny, rem 3, reset 3600000, retry 3600000", [2]int64{4, 3}}, // both deny: the longest wait
+			{0, 2, "deny, rem 3, reset 3600000, retry 3600000", [2]int64{4, 3}}, // nothing is charged
+			{0, 5, "deny, rem 3, reset 3600000, retry 3600000", [2]int64{4, 3}}, // both deny: the longest wait
 			{60_000, 1, "allow, rem 1, reset 3600000", [2]int64{9, 1}},
 		}},
 		{Any, []step{

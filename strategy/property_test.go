@@ -116,7 +116,7 @@ func TestModel(t *testing.T) {
 				continue // see TestNothingIsFree
 			}
 			at, price := dbl(float64(now)), dbl(cost)
-			if got, want := st.Peek(&s, now), m.peek(at); got != want {
+			if got, want := asContract(st.Peek(&s, now)), m.peek(at); got != want {
 				t.Fatalf("Peek(%d) = %+v, want %+v", now, got, want)
 			}
 			if got, want := st.Forecast(&s, now, cost), m.forecast(at, price); got != want {
@@ -128,7 +128,7 @@ func TestModel(t *testing.T) {
 				t.Fatalf("Test(%d, %v) changed the state", now, cost)
 			}
 			got, want := st.Check(&s, now, cost), m.check(at, price)
-			if got != want || dry != got {
+			if asContract(got) != want || dry != got {
 				t.Fatalf("Check(%d, %v) = %+v, want %+v; Test = %+v", now, cost, got, want, dry)
 			}
 			if !got.Allowed && !bytes.Equal(s.Append(nil), before.Append(nil)) {

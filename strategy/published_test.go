@@ -116,9 +116,9 @@ func TestPublished(t *testing.T) {
 
 // published writes a decision as the tables do.
 func published(d Decision, t0 int64) string {
-	s := fmt.Sprintf("deny, rem %d, reset %d, retry %d", d.Remaining, d.ResetAt-t0, d.RetryAfter)
+	s := fmt.Sprintf("deny, rem %d, reset %d, retry %d", d.ContractRemaining(), d.ResetAt-t0, d.ContractRetryAfter())
 	if d.Allowed {
-		s = fmt.Sprintf("allow, rem %d, reset %d", d.Remaining, d.ResetAt-t0)
+		s = fmt.Sprintf("allow, rem %d, reset %d", d.ContractRemaining(), d.ResetAt-t0)
 	}
 	return s
 }
@@ -128,7 +128,7 @@ func published(d Decision, t0 int64) string {
 func TestPublishedDrift(t *testing.T) {
 	g := must(t, gcraOf(11, 1000, 20))
 	for _, now := range []int64{1 << 40, 1_234_567_890_123, 1_700_000_000_000, 1_763_000_000_001, 1<<41 - 1} {
-		if d := g.Check(&State{}, now, 1); !d.Allowed || d.Remaining != 18 {
+		if d := g.Check(&State{}, now, 1); !d.Allowed || d.ContractRemaining() != 18 {
 			t.Errorf("Check at %d = %+v, want 18 remaining", now, d)
 		}
 	}

@@ -111,18 +111,36 @@ func (r *ring) decide(s *State, now int64, cost float64, take bool) Decision {
 	}
 	now = clampInstant(now)
 	v := r.read(s, now)
-	d := r.evaluate(&v, now, cost)
-	if d.Allowed {
-		d.Remaining = wholeUnits(r.limit - (v.est + cost))
-		if take {
-			r.take(s, &v, s.isLive(kindRing, now), cost)
-		}
+	d := r.evaluate(s, &v, now, cost)
+	if !d.Allowed {
+		r.correctRemaining(&d, &v, 0)
+		return d
+	}
+	d.Remaining = wholeUnits(r.limit - (v.est + cost))
+	r.correctRemaining(&d, &v, cost)
+	if take {
+		r.take(s, &v, s.isLive(kindRing, now), cost)
 	}
 	return d
 }
 
+// correctRemaining sets d.Remaining to the number of unit requests that would be admitted after
+// charged was added to v. The contract's subtraction can round the weighted bucket differently from
+// the sum that decides those requests.
+func (r *ring) correctRemaining(d *Decision, v *ringView, charged float64) {
+	if v.old == 0 {
+		return
+	}
+	weighted, last := float64(v.old*v.weight), v.full+charged+float64(d.Remaining)
+	if last+weighted+1 <= r.limit {
+		d.CorrectRemaining(d.Remaining + 1)
+	} else if d.Remaining > 0 && last-1+weighted+1 > r.limit {
+		d.CorrectRemaining(d.Remaining - 1)
+	}
+}
+
 // evaluate decides whether cost would be admitted. Remaining in the result does not deduct cost.
-func (r *ring) evaluate(v *ringView, now int64, cost float64) Decision {
+func (r *ring) evaluate(s *State, v *ringView, now int64, cost float64) Decision {
 	p, end := v.est+cost, float64((v.c+1)*r.w)
 	d := Decision{Allowed: p <= r.limit, Limit: toInt64(r.limit), Remaining: wholeUnits(r.limit - v.est), ResetAt: ceil(end + r.period)}
 	if d.Allowed {
@@ -133,7 +151,36 @@ func (r *ring) evaluate(v *ringView, now int64, cost float64) Decision {
 	} else {
 		d.RetryAfter = max(1, ceil(end-float64(now)))
 	}
+	if cost <= r.limit {
+		// The contract looks no further than the end of the current bucket, although the units that
+		// are in the way may stay for a whole window.
+		d.CorrectRetryAfter(shortestWait(r.estimateWait(s, v, now, cost), s.expiresAt-now, func(wait int64) bool {
+			return r.read(s, now+wait).est+cost <= r.limit
+		}))
+	}
+	d.explainDenial(cost > r.limit, s, now)
 	return d
+}
+
+// estimateWait returns how many ms it takes until enough units have left the window for cost to fit,
+// apart from rounding errors. It returns 1 if s has no buckets of the current length.
+func (r *ring) estimateWait(s *State, v *ringView, now int64, cost float64) int64 {
+	if !s.isLive(kindRing, now) || s.b != r.w {
+		return 1
+	}
+	later := v.full + v.old
+	for _, e := range s.history.items() {
+		tick, n := float64(e.at), math.Float64frombits(e.n)
+		if tick < v.c-r.s {
+			continue
+		}
+		later -= n
+		if room := r.limit - cost - later; room >= 0 {
+			// The request fits once the weight of this bucket has fallen to room/n.
+			return ceil(float64((tick+r.s+1-room/n)*r.w) - float64(now))
+		}
+	}
+	return 1
 }
 
 // take adds cost to the newest bucket, and drops the buckets that have left the window.
@@ -176,7 +223,9 @@ func (p *history) put(tick, n float64) {
 func (r *ring) Peek(s *State, now int64) Decision {
 	now = clampInstant(now)
 	v := r.read(s, now)
-	return r.evaluate(&v, now, 1)
+	d := r.evaluate(s, &v, now, 1)
+	r.correctRemaining(&d, &v, 0)
+	return d
 }
 
 func (r *ring) Forecast(s *State, now int64, cost float64) Forecast {

@@ -64,8 +64,12 @@ func (l *shaper) Check(s *State, now int64, cost float64) Decision {
 	if cost <= l.Limit() {
 		shape = l.bucket.Check(s, now, cost)
 	}
-	d := l.Peek(s, now)
+	now = clampInstant(now)
+	d := l.describe(s, now)
 	d.Allowed, d.Delay, d.RetryAfter = shape.Admitted, int32(shape.Delay), shape.RetryAfter
+	if !d.Allowed {
+		l.explainDenial(&d, s, now, cost)
+	}
 	return d
 }
 
@@ -77,11 +81,32 @@ func (l *shaper) Test(s *State, now int64, cost float64) Decision {
 
 func (l *shaper) Peek(s *State, now int64) Decision {
 	now = clampInstant(now)
-	q := l.queueDelay(s, now)
-	return Decision{
-		Allowed: q <= l.bucket.maxQueue, Limit: toInt64(l.Limit()), Remaining: toInt64(l.fits(q, 1)),
+	d := l.describe(s, now)
+	if !d.Allowed {
+		l.explainDenial(&d, s, now, 1)
+	}
+	return d
+}
+
+// describe returns the decision for a cost of 1 that is not charged, without a reason.
+func (l *shaper) describe(s *State, now int64) Decision {
+	q, limit := l.queueDelay(s, now), l.Limit()
+	d := Decision{
+		Allowed: q <= l.bucket.maxQueue, Limit: toInt64(limit), Remaining: toInt64(l.fits(q, 1)),
 		ResetAt: now + ceil(q), RetryAfter: max(0, ceil(q-l.bucket.maxQueue)),
 	}
+	if slack := roundingSlack(float64(now), l.bucket.t, limit); slack > 0 {
+		d.CorrectRemaining(toInt64(l.fits(q-slack, 1)))
+	}
+	return d
+}
+
+func (l *shaper) explainDenial(d *Decision, s *State, now int64, cost float64) {
+	tooLarge := cost > l.Limit()
+	if !tooLarge {
+		d.CorrectRemaining(0) // The queue is full.
+	}
+	d.explainDenial(tooLarge, s, now)
 }
 
 func (l *shaper) Forecast(s *State, now int64, cost float64) Forecast {

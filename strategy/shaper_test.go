@@ -13,11 +13,11 @@ func TestShaper(t *testing.T) {
 		cost float64
 		want Decision
 	}{
-		{1000, 4, Decision{Remaining: 3, ResetAt: 1000, RetryAfter: 300}}, // above the limit
+		{1000, 4, Decision{Reason: ReasonTooLarge, Remaining: 3, ResetAt: 1000, Contract: Deviation{RetryAfter: 300}}},
 		{1000, 1, Decision{Allowed: true, Remaining: 2, ResetAt: 1100}},
 		{1000, 1, Decision{Allowed: true, Delay: 100, Remaining: 1, ResetAt: 1200}},
 		{1010, 3, Decision{Allowed: true, Delay: 190, ResetAt: 1500}},
-		{1249, 1, Decision{ResetAt: 1500, RetryAfter: 1}},
+		{1249, 1, Decision{Reason: ReasonLimit, ResetAt: 1500, RetryAfter: 1}},
 		{1250, 1, Decision{Allowed: true, Delay: 250, ResetAt: 1600}},
 	} {
 		c.want.Limit = 3

@@ -45,5 +45,5 @@ func (n Need) binds(d, earlier *Decision) bool {
 	case d.Allowed:
 		return d.Remaining < earlier.Remaining
 	}
-	return d.RetryAfter > earlier.RetryAfter
+	return d.Wait() > earlier.Wait()
 }

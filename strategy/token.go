@@ -60,6 +60,7 @@ func (b *tokenBucket) decide(d *Decision, s *State, now int64, cost float64, tak
 	tok, at := b.tokens(s, now)
 	if tok < cost {
 		d.Remaining, d.ResetAt, d.RetryAfter = wholeUnits(tok), b.after(now, b.capacity-tok), ceil((cost-tok)/b.r)
+		b.explainDenial(d, s, now, cost)
 		return
 	}
 	n := tok - cost
@@ -75,8 +76,21 @@ func (b *tokenBucket) Peek(s *State, now int64) Decision {
 	d := Decision{Allowed: tok >= 1, Limit: toInt64(b.capacity), Remaining: wholeUnits(tok), ResetAt: b.after(now, b.capacity-tok)}
 	if !d.Allowed {
 		d.RetryAfter = ceil((1 - tok) / b.r)
+		b.explainDenial(&d, s, now, 1)
 	}
 	return d
+}
+
+// explainDenial sets the reason and the true retry time of a denial. The contract's time can be off
+// by 1 ms, because it rounds differently from the refill.
+func (b *tokenBucket) explainDenial(d *Decision, s *State, now int64, cost float64) {
+	if cost <= b.capacity {
+		d.CorrectRetryAfter(shortestWait(d.RetryAfter, s.expiresAt-now, func(wait int64) bool {
+			tok, _ := b.tokens(s, now+wait)
+			return tok >= cost
+		}))
+	}
+	d.explainDenial(cost > b.capacity, s, now)
 }
 
 func (b *tokenBucket) Forecast(s *State, now int64, cost float64) Forecast {

@@ -64,7 +64,7 @@ func (w *window) Check(s *State, now int64, cost float64) Decision {
 	}
 	now = clampInstant(now)
 	start, end, count := w.read(s, now)
-	d = w.evaluate(now, end, count, cost)
+	d = w.evaluate(s, now, end, count, cost)
 	if d.Allowed {
 		d.Remaining = wholeUnits(w.limit - (count + cost))
 		*s = State{kind: kindWindow, a: start, b: count + cost, expiresAt: max(now+1, ceil(end))}
@@ -80,17 +80,18 @@ func (w *window) Test(s *State, now int64, cost float64) Decision {
 func (w *window) Peek(s *State, now int64) Decision {
 	now = clampInstant(now)
 	_, end, count := w.read(s, now)
-	return w.evaluate(now, end, count, 1)
+	return w.evaluate(s, now, end, count, 1)
 }
 
 // evaluate decides whether cost would be admitted. Remaining in the result does not deduct cost.
-func (w *window) evaluate(now int64, end, count, cost float64) Decision {
+func (w *window) evaluate(s *State, now int64, end, count, cost float64) Decision {
 	d := Decision{
 		Allowed: count+cost <= w.limit, Limit: toInt64(w.limit),
 		Remaining: wholeUnits(w.limit - count), ResetAt: ceil(end),
 	}
 	if !d.Allowed {
 		d.RetryAfter = ceil(end - float64(now))
+		d.explainDenial(cost > w.limit, s, now)
 	}
 	return d
 }

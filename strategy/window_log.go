@@ -97,7 +97,7 @@ func (l *windowLog) decide(d *Decision, s *State, now int64, cost float64, take 
 	now = clampInstant(now)
 	v := l.read(s, now)
 	units := math.Ceil(cost)
-	*d = l.evaluate(&v, now, units)
+	*d = l.evaluate(s, &v, now, units)
 	if d.Allowed {
 		d.Remaining = wholeUnits(l.limit - (v.n + units))
 		d.ResetAt = ceil(v.oldestAt(v.at) + l.period)
@@ -109,19 +109,21 @@ func (l *windowLog) decide(d *Decision, s *State, now int64, cost float64, take 
 
 // evaluate decides whether the given number of units would be admitted. Remaining in the result
 // does not deduct them.
-func (l *windowLog) evaluate(v *logView, now int64, units float64) Decision {
+func (l *windowLog) evaluate(s *State, v *logView, now int64, units float64) Decision {
 	d := Decision{
 		Allowed: v.n+units <= l.limit, Limit: toInt64(l.limit),
 		Remaining: wholeUnits(l.limit - v.n), ResetAt: ceil(v.oldestAt(now) + l.period),
 	}
 	switch {
 	case d.Allowed:
+		return d
 	case v.n == 0:
 		d.RetryAfter = toInt64(l.period)
 	default:
 		k := min(max(math.Ceil(v.n+units-l.limit), 1), v.n)
 		d.RetryAfter = max(1, ceil(v.unitAt(k)+l.period-float64(now)))
 	}
+	d.explainDenial(units > l.limit, s, now)
 	return d
 }
 
@@ -146,7 +148,7 @@ func (l *windowLog) take(s *State, v *logView, live bool, units uint64) {
 func (l *windowLog) Peek(s *State, now int64) Decision {
 	now = clampInstant(now)
 	v := l.read(s, now)
-	return l.evaluate(&v, now, 1)
+	return l.evaluate(s, &v, now, 1)
 }
 
 func (l *windowLog) Forecast(s *State, now int64, cost float64) Forecast {
