@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 
@@ -21,6 +22,9 @@ type Check struct {
 	Policy string
 	Keys   []string // at most MaxCheckKeys; each may be ""
 	Cost   int64    // in [1, strategy.MaxCost]
+	// MaxDelay is in [0, strategy.MaxQueue]. If it is not 0, a leaky bucket denies a key that would have
+	// to wait for more than this many ms.
+	MaxDelay int64
 }
 
 func (*Check) kind() Kind { return KindCheck }
@@ -38,14 +42,14 @@ func (c *Check) Validate() error {
 			return checkKey(fmt.Sprintf("keys[%d]", i), k)
 		}
 	}
-	return checkAmount("cost", c.Cost)
+	return cmp.Or(checkAmount("cost", c.Cost), checkMaxDelay(c.MaxDelay))
 }
 
 var checkCommand = allowIdempotent(commandSpec{
 	kind: KindCheck,
 	read: func(r *reader) Command {
 		v := r.checkHead()
-		c := &Check{Policy: string(v.policy), Cost: v.cost}
+		c := &Check{Policy: string(v.policy), Cost: v.cost, MaxDelay: v.maxDelay}
 		for n := v.keys; n > 0 && r.err == nil; n-- {
 			c.Keys = append(c.Keys, string(r.key()))
 		}
@@ -61,7 +65,7 @@ var checkCommand = allowIdempotent(commandSpec{
 })
 
 func (c *Check) append(b []byte) []byte {
-	b = appendString(b, c.Policy)
+	b = appendMaxDelay(appendString(b, c.Policy), c.MaxDelay)
 	b = binary.AppendUvarint(b, uint64(c.Cost))
 	return appendStrings(b, c.Keys)
 }
@@ -69,13 +73,14 @@ func (c *Check) append(b []byte) []byte {
 // A checkView is the decoded header of a Check. policy points into the entry, and keys is the
 // number of encoded keys that follow the header.
 type checkView struct {
-	policy []byte
-	cost   int64
-	keys   int
+	policy   []byte
+	maxDelay int64
+	cost     int64
+	keys     int
 }
 
 func (r *reader) checkHead() checkView {
-	return checkView{policy: r.bytes(policy.MaxNameLen), cost: r.amount(), keys: int(r.count(MaxCheckKeys))}
+	return checkView{policy: r.bytes(policy.MaxNameLen), maxDelay: r.maxDelay(), cost: r.amount(), keys: int(r.count(MaxCheckKeys))}
 }
 
 // A locatedKey is a key to charge, together with the location of its record in a table.
@@ -84,6 +89,7 @@ type locatedKey struct {
 	at  cow.Location
 	// estimate, if not nil, replaces the sketch's estimate of the key; see Machine.testPart.
 	estimate *strategy.Summary
+	maxDelay int64 // see Check.MaxDelay
 }
 
 // runCheck executes a Check. It reads all keys even if the command is refused, so that r ends up at
@@ -110,7 +116,7 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 	for done := 0; done < c.keys; {
 		keys := m.scratch.keys[:min(c.keys-done, len(m.scratch.keys))]
 		for i := range keys {
-			keys[i].key = r.key()
+			keys[i].key, keys[i].maxDelay = r.key(), c.maxDelay
 		}
 		if r.err != nil {
 			return r.err

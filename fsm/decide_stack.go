@@ -24,7 +24,8 @@ type Stack struct {
 	Parts []Part // 1 to MaxParts
 	// Any admits the request if at least one part can pay its cost, and charges only the parts that
 	// can.
-	Any bool
+	Any      bool
+	MaxDelay int64 // as Check.MaxDelay, for each part
 }
 
 // A Part is the cost of a request for one key of one policy.
@@ -56,11 +57,11 @@ func (c *Stack) Validate() error {
 			return fieldError("limit", p.Limit, "0 to %d", int64(strategy.MaxCost))
 		}
 	}
-	return nil
+	return checkMaxDelay(c.MaxDelay)
 }
 
 func (c *Stack) append(b []byte) []byte {
-	b = binary.AppendUvarint(appendBool(b, c.Any), uint64(len(c.Parts)))
+	b = binary.AppendUvarint(appendMaxDelay(appendBool(b, c.Any), c.MaxDelay), uint64(len(c.Parts)))
 	for _, p := range c.Parts {
 		b = binary.AppendUvarint(appendAmount(b, p.Policy, p.Key, p.Cost), uint64(p.Limit))
 	}
@@ -71,7 +72,7 @@ var stackCommand = allowIdempotent(commandSpec{
 	kind: KindStack,
 	read: func(r *reader) Command {
 		c := new(Stack)
-		c.Any = r.stack(func(v amountView, limit int64) {
+		c.Any, c.MaxDelay = r.stack(func(v amountView, limit int64) {
 			c.Parts = append(c.Parts, Part{string(v.policy), string(v.key), v.n, limit})
 		})
 		return c
@@ -79,7 +80,7 @@ var stackCommand = allowIdempotent(commandSpec{
 	skip: func(r *reader) { r.stack(func(amountView, int64) {}) },
 	run: func(m *Machine, r *reader, res *Result) error {
 		m.scratch.parts = m.scratch.parts[:0]
-		anyOf := r.stack(func(v amountView, limit int64) {
+		anyOf, maxDelay := r.stack(func(v amountView, limit int64) {
 			m.scratch.parts = append(m.scratch.parts, stackPart{
 				policyName: v.policy,
 				locatedKey: locatedKey{key: v.key},
@@ -90,14 +91,17 @@ var stackCommand = allowIdempotent(commandSpec{
 		if r.err != nil {
 			return r.err
 		}
+		for i := range m.scratch.parts {
+			m.scratch.parts[i].maxDelay = maxDelay
+		}
 		*res = m.decideStack(m.scratch.parts, anyOf)
 		return nil
 	},
 })
 
-// stack decodes a Stack. It calls each for every part, and returns Stack.Any.
-func (r *reader) stack(each func(v amountView, limit int64)) (anyOf bool) {
-	anyOf = r.bool()
+// stack decodes a Stack. It calls each for every part, and returns Stack.Any and Stack.MaxDelay.
+func (r *reader) stack(each func(v amountView, limit int64)) (anyOf bool, maxDelay int64) {
+	anyOf, maxDelay = r.bool(), r.maxDelay()
 	n := r.count(MaxParts)
 	if n == 0 {
 		r.fail("a stack has no parts")
@@ -105,7 +109,7 @@ func (r *reader) stack(each func(v amountView, limit int64)) (anyOf bool) {
 	for ; n > 0 && r.err == nil; n-- {
 		each(r.amountView(), int64(r.count(strategy.MaxCost)))
 	}
-	return anyOf
+	return anyOf, maxDelay
 }
 
 // A stackPart is the working state of one part while a Stack is decided.

@@ -77,7 +77,7 @@ func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strate
 		*d = e.chargeNewKey(p, k, cost, false)
 		return
 	}
-	*d = p.rate.Check(&c.State, int64(e.m.now), strategy.Cost(cost))
+	*d = strategy.WithMaxDelay(p.rate, k.maxDelay).Check(&c.State, int64(e.m.now), strategy.Cost(cost))
 	if d.Allowed {
 		e.states.NoteExpiry(k.at, clock.Millis(c.Expires()))
 		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
@@ -90,7 +90,7 @@ func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strate
 func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, cost int64, incurred bool) strategy.Decision {
 	now, usage := int64(e.m.now), e.usageOfNewKey(p, k, e.m.now)
 	e.initial = usage.State(p.rate, now)
-	d := p.rate.Check(&e.initial, now, strategy.Cost(cost))
+	d := strategy.WithMaxDelay(p.rate, k.maxDelay).Check(&e.initial, now, strategy.Cost(cost))
 	charged := d.Allowed || incurred
 	if charged && !d.Allowed {
 		d = e.addDebt(p, &e.initial, cost)
@@ -176,7 +176,7 @@ func (e *rateEngine) testPart(x *stackPart) {
 	} else {
 		e.initial, x.needsRecord = e.usageOfNewKey(p, &x.locatedKey, e.m.now).State(p.rate, now), true
 	}
-	x.Decision = p.rate.Test(s, now, strategy.Cost(x.cost))
+	x.Decision = strategy.WithMaxDelay(p.rate, x.maxDelay).Test(s, now, strategy.Cost(x.cost))
 	if x.Allowed {
 		// A part that is never charged must report the state before the charge.
 		before := p.rate.Peek(s, now)

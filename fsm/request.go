@@ -80,6 +80,34 @@ func (r *reader) amount() int64 {
 	return n
 }
 
+func checkMaxDelay(ms int64) error {
+	if ms < 0 || ms > strategy.MaxQueue {
+		return fieldError("max_delay_ms", ms, "0 to %d", strategy.MaxQueue)
+	}
+	return nil
+}
+
+// appendMaxDelay encodes the MaxDelay of a command, in front of a number that is never 0. Few commands
+// have one, so 0 takes no space, and any other value follows a zero byte.
+func appendMaxDelay(b []byte, ms int64) []byte {
+	if ms == 0 {
+		return b
+	}
+	return binary.AppendUvarint(append(b, 0), uint64(ms))
+}
+
+func (r *reader) maxDelay() int64 {
+	if len(r.buf) == 0 || r.buf[0] != 0 {
+		return 0
+	}
+	r.u8()
+	ms := int64(r.count(strategy.MaxQueue))
+	if ms == 0 {
+		r.fail("an amount is 0")
+	}
+	return ms
+}
+
 // An amountView is a decoded Reserve, Debit or Part. policy and key point into the entry.
 type amountView struct {
 	policy, key []byte

@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // openEnvoy creates the server for the Envoy listener, if the node has one.
@@ -26,7 +27,8 @@ func (s *Server) openEnvoy() (err error) {
 	quotas.Edge.Logger = s.log
 	quotas.Reported = func(p *policy.Policy, key string, allowed, denied int64) {
 		s.hub.RecordTraffic(monitor.Traffic{
-			Policy: p.Name, Strategy: string(p.Strategy), Key: key, Admitted: allowed, Denied: denied, Limit: int64(p.Limit),
+			Policy: p.Name, Strategy: string(p.Strategy), Key: key, Admitted: allowed, Limit: int64(p.Limit),
+			Refused: monitor.ReasonCounts{strategy.ReasonLimit: denied}, // An Envoy does not report why it has denied a request.
 		})
 	}
 	cfg := envoy.Config{

@@ -21,6 +21,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -393,6 +394,8 @@ func watchHub(meter metric.Meter, h *monitor.Hub) error {
 		"Checks and admissions that this node decided, and those that edges reported, by policy and outcome.")
 	admitted := r.counter("tkcoord.admitted", "{credit}",
 		"Cost of the requests that this node admitted, and of those that edges reported as admitted, by policy.")
+	refusals := r.counter("tkcoord.refusals", "",
+		"Requests that this node refused, and those that edges reported as refused, by policy and reason.")
 	if r.err != nil {
 		return r.err
 	}
@@ -402,6 +405,11 @@ func watchHub(meter metric.Meter, h *monitor.Hub) error {
 			o.ObserveInt64(decisions, t.Allowed, metric.WithAttributes(by, attribute.Bool("allowed", true)))
 			o.ObserveInt64(decisions, t.Denied, metric.WithAttributes(by, attribute.Bool("allowed", false)))
 			o.ObserveInt64(admitted, t.Units, metric.WithAttributes(by))
+			for reason, n := range t.ByReason {
+				if n > 0 || reason == int(strategy.ReasonLimit) {
+					o.ObserveInt64(refusals, n, metric.WithAttributes(by, attribute.Stringer("reason", strategy.Reason(reason))))
+				}
+			}
 		}
 		return nil
 	}, r.all...)

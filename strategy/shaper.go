@@ -32,10 +32,25 @@ func (p Params) validateLeaky() error {
 // A shaper adapts a LeakyBucket to the Strategy interface. Its limit is the number of units that an
 // empty queue accepts at one instant. Unlike a LeakyBucket it denies a cost above that limit, so
 // that a single request cannot block a key for years.
-type shaper struct{ bucket LeakyBucket }
+type shaper struct {
+	bucket LeakyBucket
+	// maxDelay is the longest wait, in ms, with which Check admits a request. It is at most
+	// bucket.maxQueue.
+	maxDelay float64
+}
 
 func newShaper(p Params) *shaper {
-	return &shaper{LeakyBucket{t: 1000 / p.RefillPerSec, maxQueue: p.Period}}
+	return &shaper{LeakyBucket{t: 1000 / p.RefillPerSec, maxQueue: p.Period}, p.Period}
+}
+
+// WithMaxDelay returns a strategy whose Check and Test are those of s, for a caller that can wait for
+// at most ms milliseconds. A request that would have a longer Delay is denied until the queue is short
+// enough. If ms is 0, or s is not Leaky, the result is s.
+func WithMaxDelay(s Strategy, ms int64) Strategy {
+	if l, ok := s.(*shaper); ok && ms > 0 {
+		return &shaper{l.bucket, min(l.maxDelay, float64(ms))}
+	}
+	return s
 }
 
 func (l *shaper) Name() Name      { return Leaky }
@@ -62,7 +77,8 @@ func (l *shaper) Check(s *State, now int64, cost float64) Decision {
 	}
 	shape := LeakyResult{RetryAfter: ceil(l.Window())}
 	if cost <= l.Limit() {
-		shape = l.bucket.Check(s, now, cost)
+		bucket := LeakyBucket{t: l.bucket.t, maxQueue: l.maxDelay}
+		shape = bucket.Check(s, now, cost)
 	}
 	now = clampInstant(now)
 	d := l.describe(s, now)
@@ -104,7 +120,7 @@ func (l *shaper) describe(s *State, now int64) Decision {
 func (l *shaper) explainDenial(d *Decision, s *State, now int64, cost float64) {
 	tooLarge := cost > l.Limit()
 	if !tooLarge {
-		d.CorrectRemaining(0) // The queue is full.
+		d.CorrectRemaining(0) // The queue is too long for every cost.
 	}
 	d.explainDenial(tooLarge, s, now)
 }

@@ -14,6 +14,7 @@ import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	structpb "google.golang.org/protobuf/types/known/structpb"
 	wrapperspb "google.golang.org/protobuf/types/known/wrapperspb"
 	reflect "reflect"
 	sync "sync"
@@ -391,9 +392,11 @@ type RateLimitResponse struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	OverallCode Code                   `protobuf:"varint,1,opt,name=overall_code,json=overallCode,proto3,enum=tkcoord.envoy.v1.Code" json:"overall_code,omitempty"`
 	// One status for each descriptor, in the same order.
-	Statuses      []*Status `protobuf:"bytes,2,rep,name=statuses,proto3" json:"statuses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Statuses []*Status `protobuf:"bytes,2,rep,name=statuses,proto3" json:"statuses,omitempty"`
+	// Explains a denial; docs/envoy.md lists the fields. It is absent if the request is allowed.
+	DynamicMetadata *structpb.Struct `protobuf:"bytes,6,opt,name=dynamic_metadata,json=dynamicMetadata,proto3" json:"dynamic_metadata,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *RateLimitResponse) Reset() {
@@ -440,12 +443,20 @@ func (x *RateLimitResponse) GetStatuses() []*Status {
 	return nil
 }
 
+func (x *RateLimitResponse) GetDynamicMetadata() *structpb.Struct {
+	if x != nil {
+		return x.DynamicMetadata
+	}
+	return nil
+}
+
 type Status struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Code  Code                   `protobuf:"varint,1,opt,name=code,proto3,enum=tkcoord.envoy.v1.Code" json:"code,omitempty"`
 	// Absent if no limit applies to the descriptor.
-	CurrentLimit       *Limit               `protobuf:"bytes,2,opt,name=current_limit,json=currentLimit,proto3" json:"current_limit,omitempty"`
-	LimitRemaining     uint32               `protobuf:"varint,3,opt,name=limit_remaining,json=limitRemaining,proto3" json:"limit_remaining,omitempty"`
+	CurrentLimit   *Limit `protobuf:"bytes,2,opt,name=current_limit,json=currentLimit,proto3" json:"current_limit,omitempty"`
+	LimitRemaining uint32 `protobuf:"varint,3,opt,name=limit_remaining,json=limitRemaining,proto3" json:"limit_remaining,omitempty"`
+	// For a denial, the time until the request can be allowed. It is absent if waiting does not help.
 	DurationUntilReset *durationpb.Duration `protobuf:"bytes,4,opt,name=duration_until_reset,json=durationUntilReset,proto3" json:"duration_until_reset,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
@@ -581,7 +592,7 @@ var File_tkcoord_envoy_v1_ratelimit_proto protoreflect.FileDescriptor
 
 const file_tkcoord_envoy_v1_ratelimit_proto_rawDesc = "" +
 	"\n" +
-	" tkcoord/envoy/v1/ratelimit.proto\x12\x10tkcoord.envoy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1egoogle/protobuf/wrappers.proto\"\x8b\x01\n" +
+	" tkcoord/envoy/v1/ratelimit.proto\x12\x10tkcoord.envoy.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1cgoogle/protobuf/struct.proto\x1a\x1egoogle/protobuf/wrappers.proto\"\x8b\x01\n" +
 	"\x10RateLimitRequest\x12\x16\n" +
 	"\x06domain\x18\x01 \x01(\tR\x06domain\x12>\n" +
 	"\vdescriptors\x18\x02 \x03(\v2\x1c.tkcoord.envoy.v1.DescriptorR\vdescriptors\x12\x1f\n" +
@@ -600,10 +611,11 @@ const file_tkcoord_envoy_v1_ratelimit_proto_rawDesc = "" +
 	"\bOverride\x12*\n" +
 	"\x11requests_per_unit\x18\x01 \x01(\rR\x0frequestsPerUnit\x12*\n" +
 	"\x04unit\x18\x02 \x01(\x0e2\x16.tkcoord.envoy.v1.UnitR\x04unit\x12E\n" +
-	"\x0funit_multiplier\x18\x03 \x01(\v2\x1c.google.protobuf.UInt32ValueR\x0eunitMultiplier\"\x84\x01\n" +
+	"\x0funit_multiplier\x18\x03 \x01(\v2\x1c.google.protobuf.UInt32ValueR\x0eunitMultiplier\"\xc8\x01\n" +
 	"\x11RateLimitResponse\x129\n" +
 	"\foverall_code\x18\x01 \x01(\x0e2\x16.tkcoord.envoy.v1.CodeR\voverallCode\x124\n" +
-	"\bstatuses\x18\x02 \x03(\v2\x18.tkcoord.envoy.v1.StatusR\bstatuses\"\xe8\x01\n" +
+	"\bstatuses\x18\x02 \x03(\v2\x18.tkcoord.envoy.v1.StatusR\bstatuses\x12B\n" +
+	"\x10dynamic_metadata\x18\x06 \x01(\v2\x17.google.protobuf.StructR\x0fdynamicMetadata\"\xe8\x01\n" +
 	"\x06Status\x12*\n" +
 	"\x04code\x18\x01 \x01(\x0e2\x16.tkcoord.envoy.v1.CodeR\x04code\x12<\n" +
 	"\rcurrent_limit\x18\x02 \x01(\v2\x17.tkcoord.envoy.v1.LimitR\fcurrentLimit\x12'\n" +
@@ -655,7 +667,8 @@ var file_tkcoord_envoy_v1_ratelimit_proto_goTypes = []any{
 	(*Limit)(nil),                  // 8: tkcoord.envoy.v1.Limit
 	(*wrapperspb.UInt64Value)(nil), // 9: google.protobuf.UInt64Value
 	(*wrapperspb.UInt32Value)(nil), // 10: google.protobuf.UInt32Value
-	(*durationpb.Duration)(nil),    // 11: google.protobuf.Duration
+	(*structpb.Struct)(nil),        // 11: google.protobuf.Struct
+	(*durationpb.Duration)(nil),    // 12: google.protobuf.Duration
 }
 var file_tkcoord_envoy_v1_ratelimit_proto_depIdxs = []int32{
 	3,  // 0: tkcoord.envoy.v1.RateLimitRequest.descriptors:type_name -> tkcoord.envoy.v1.Descriptor
@@ -666,16 +679,17 @@ var file_tkcoord_envoy_v1_ratelimit_proto_depIdxs = []int32{
 	10, // 5: tkcoord.envoy.v1.Override.unit_multiplier:type_name -> google.protobuf.UInt32Value
 	1,  // 6: tkcoord.envoy.v1.RateLimitResponse.overall_code:type_name -> tkcoord.envoy.v1.Code
 	7,  // 7: tkcoord.envoy.v1.RateLimitResponse.statuses:type_name -> tkcoord.envoy.v1.Status
-	1,  // 8: tkcoord.envoy.v1.Status.code:type_name -> tkcoord.envoy.v1.Code
-	8,  // 9: tkcoord.envoy.v1.Status.current_limit:type_name -> tkcoord.envoy.v1.Limit
-	11, // 10: tkcoord.envoy.v1.Status.duration_until_reset:type_name -> google.protobuf.Duration
-	0,  // 11: tkcoord.envoy.v1.Limit.unit:type_name -> tkcoord.envoy.v1.Unit
-	10, // 12: tkcoord.envoy.v1.Limit.unit_multiplier:type_name -> google.protobuf.UInt32Value
-	13, // [13:13] is the sub-list for method output_type
-	13, // [13:13] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	11, // 8: tkcoord.envoy.v1.RateLimitResponse.dynamic_metadata:type_name -> google.protobuf.Struct
+	1,  // 9: tkcoord.envoy.v1.Status.code:type_name -> tkcoord.envoy.v1.Code
+	8,  // 10: tkcoord.envoy.v1.Status.current_limit:type_name -> tkcoord.envoy.v1.Limit
+	12, // 11: tkcoord.envoy.v1.Status.duration_until_reset:type_name -> google.protobuf.Duration
+	0,  // 12: tkcoord.envoy.v1.Limit.unit:type_name -> tkcoord.envoy.v1.Unit
+	10, // 13: tkcoord.envoy.v1.Limit.unit_multiplier:type_name -> google.protobuf.UInt32Value
+	14, // [14:14] is the sub-list for method output_type
+	14, // [14:14] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_envoy_v1_ratelimit_proto_init() }

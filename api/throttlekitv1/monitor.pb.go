@@ -272,10 +272,11 @@ type PolicySummary struct {
 	Latency      *LatencySummary `protobuf:"bytes,7,opt,name=latency,proto3" json:"latency,omitempty"`
 	TopDenied    []*KeyCount     `protobuf:"bytes,8,rep,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
 	TopRequested []*KeyCount     `protobuf:"bytes,9,rep,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
-	// The parts of denied that have each reason. Reasons without a denial are omitted.
-	DeniedByReason []*ReasonCount `protobuf:"bytes,100,rep,name=denied_by_reason,json=deniedByReason,proto3" json:"denied_by_reason,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The refused requests of the current window, for each reason that occurred. Those with
+	// REASON_UNAVAILABLE or REASON_OVERLOADED are not part of denied, because nobody decided them.
+	RefusedByReason []*ReasonCount `protobuf:"bytes,100,rep,name=refused_by_reason,json=refusedByReason,proto3" json:"refused_by_reason,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *PolicySummary) Reset() {
@@ -371,9 +372,9 @@ func (x *PolicySummary) GetTopRequested() []*KeyCount {
 	return nil
 }
 
-func (x *PolicySummary) GetDeniedByReason() []*ReasonCount {
+func (x *PolicySummary) GetRefusedByReason() []*ReasonCount {
 	if x != nil {
-		return x.DeniedByReason
+		return x.RefusedByReason
 	}
 	return nil
 }
@@ -863,7 +864,7 @@ const file_throttlekit_v1_monitor_proto_rawDesc = "" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x12\n" +
 	"\x04mode\x18\x03 \x01(\tR\x04mode\x12!\n" +
 	"\flens_version\x18\x04 \x01(\tR\vlensVersion\x12\x17\n" +
-	"\anode_id\x18\x05 \x01(\tR\x06nodeId\"\x94\x03\n" +
+	"\anode_id\x18\x05 \x01(\tR\x06nodeId\"\x96\x03\n" +
 	"\rPolicySummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x1a\n" +
@@ -874,8 +875,8 @@ const file_throttlekit_v1_monitor_proto_rawDesc = "" +
 	"\alatency\x18\a \x01(\v2\x1e.throttlekit.v1.LatencySummaryR\alatency\x127\n" +
 	"\n" +
 	"top_denied\x18\b \x03(\v2\x18.throttlekit.v1.KeyCountR\ttopDenied\x12=\n" +
-	"\rtop_requested\x18\t \x03(\v2\x18.throttlekit.v1.KeyCountR\ftopRequested\x12E\n" +
-	"\x10denied_by_reason\x18d \x03(\v2\x1b.throttlekit.v1.ReasonCountR\x0edeniedByReason\"S\n" +
+	"\rtop_requested\x18\t \x03(\v2\x18.throttlekit.v1.KeyCountR\ftopRequested\x12G\n" +
+	"\x11refused_by_reason\x18d \x03(\v2\x1b.throttlekit.v1.ReasonCountR\x0frefusedByReason\"S\n" +
 	"\vReasonCount\x12.\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x16.throttlekit.v1.ReasonR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x03R\x05count\"2\n" +
@@ -950,7 +951,7 @@ var file_throttlekit_v1_monitor_proto_depIdxs = []int32{
 	7,  // 5: throttlekit.v1.PolicySummary.latency:type_name -> throttlekit.v1.LatencySummary
 	6,  // 6: throttlekit.v1.PolicySummary.top_denied:type_name -> throttlekit.v1.KeyCount
 	6,  // 7: throttlekit.v1.PolicySummary.top_requested:type_name -> throttlekit.v1.KeyCount
-	5,  // 8: throttlekit.v1.PolicySummary.denied_by_reason:type_name -> throttlekit.v1.ReasonCount
+	5,  // 8: throttlekit.v1.PolicySummary.refused_by_reason:type_name -> throttlekit.v1.ReasonCount
 	12, // 9: throttlekit.v1.ReasonCount.reason:type_name -> throttlekit.v1.Reason
 	12, // 10: throttlekit.v1.DenialEvent.reason:type_name -> throttlekit.v1.Reason
 	9,  // 11: throttlekit.v1.WatchResponse.denial:type_name -> throttlekit.v1.DenialEvent

@@ -243,7 +243,11 @@ type CheckRequest struct {
 	// Under a leaky bucket, an allowed request must wait for its turn. By default the node holds the
 	// response until then. If self_paced is true, the node responds at once, and the caller must wait
 	// for Decision.delay_ms.
-	SelfPaced     bool `protobuf:"varint,104,opt,name=self_paced,json=selfPaced,proto3" json:"self_paced,omitempty"`
+	SelfPaced bool `protobuf:"varint,104,opt,name=self_paced,json=selfPaced,proto3" json:"self_paced,omitempty"`
+	// If positive, a leaky bucket denies the request, and does not charge it, if it would have to wait
+	// longer than this. A node that holds the response derives such a bound from the call's deadline,
+	// unless the call has an idempotency key.
+	MaxDelayMs    int64 `protobuf:"varint,105,opt,name=max_delay_ms,json=maxDelayMs,proto3" json:"max_delay_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -332,6 +336,13 @@ func (x *CheckRequest) GetSelfPaced() bool {
 		return x.SelfPaced
 	}
 	return false
+}
+
+func (x *CheckRequest) GetMaxDelayMs() int64 {
+	if x != nil {
+		return x.MaxDelayMs
+	}
+	return 0
 }
 
 // Part is the cost of a request under one of several policies.
@@ -494,7 +505,9 @@ type CheckManyRequest struct {
 	Cost           int64  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
 	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// As CheckRequest.self_paced. By default the node holds the response for the longest delay.
-	SelfPaced     bool `protobuf:"varint,104,opt,name=self_paced,json=selfPaced,proto3" json:"self_paced,omitempty"`
+	SelfPaced bool `protobuf:"varint,104,opt,name=self_paced,json=selfPaced,proto3" json:"self_paced,omitempty"`
+	// As CheckRequest.max_delay_ms, for each key.
+	MaxDelayMs    int64 `protobuf:"varint,105,opt,name=max_delay_ms,json=maxDelayMs,proto3" json:"max_delay_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -562,6 +575,13 @@ func (x *CheckManyRequest) GetSelfPaced() bool {
 		return x.SelfPaced
 	}
 	return false
+}
+
+func (x *CheckManyRequest) GetMaxDelayMs() int64 {
+	if x != nil {
+		return x.MaxDelayMs
+	}
+	return 0
 }
 
 type CheckManyResponse struct {
@@ -1366,7 +1386,7 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x14exact_retry_after_ms\x18f \x01(\x03H\x00R\x11exactRetryAfterMs\x88\x01\x01\x12,\n" +
 	"\x0fexact_remaining\x18g \x01(\x03H\x01R\x0eexactRemaining\x88\x01\x01B\x17\n" +
 	"\x15_exact_retry_after_msB\x12\n" +
-	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\xeb\x01\n" +
+	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\x8d\x02\n" +
 	"\fCheckRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
@@ -1376,7 +1396,9 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x06any_of\x18f \x01(\bR\x05anyOf\x12\x14\n" +
 	"\x05limit\x18g \x01(\x03R\x05limit\x12\x1d\n" +
 	"\n" +
-	"self_paced\x18h \x01(\bR\tselfPaced\"Z\n" +
+	"self_paced\x18h \x01(\bR\tselfPaced\x12 \n" +
+	"\fmax_delay_ms\x18i \x01(\x03R\n" +
+	"maxDelayMs\"Z\n" +
 	"\x04Part\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
@@ -1386,14 +1408,16 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
 	"\x05parts\x18d \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12!\n" +
 	"\fbinding_part\x18e \x01(\rR\vbindingPart\x12%\n" +
-	"\x0ebinding_policy\x18f \x01(\tR\rbindingPolicy\"\x9a\x01\n" +
+	"\x0ebinding_policy\x18f \x01(\tR\rbindingPolicy\"\xbc\x01\n" +
 	"\x10CheckManyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12\x12\n" +
 	"\x04cost\x18\x03 \x01(\x03R\x04cost\x12'\n" +
 	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\x12\x1d\n" +
 	"\n" +
-	"self_paced\x18h \x01(\bR\tselfPaced\"K\n" +
+	"self_paced\x18h \x01(\bR\tselfPaced\x12 \n" +
+	"\fmax_delay_ms\x18i \x01(\x03R\n" +
+	"maxDelayMs\"K\n" +
 	"\x11CheckManyResponse\x126\n" +
 	"\tdecisions\x18\x01 \x03(\v2\x18.throttlekit.v1.DecisionR\tdecisions\"7\n" +
 	"\vPeekRequest\x12\x16\n" +

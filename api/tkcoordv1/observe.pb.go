@@ -154,10 +154,10 @@ type ObservedPolicy struct {
 	LimitAtMs int64 `protobuf:"varint,12,opt,name=limit_at_ms,json=limitAtMs,proto3" json:"limit_at_ms,omitempty"`
 	// The latencies of at most 256 recent decisions.
 	LatenciesMs []float64 `protobuf:"fixed64,13,rep,packed,name=latencies_ms,json=latenciesMs,proto3" json:"latencies_ms,omitempty"`
-	// The parts of denied that have each reason. The index is a throttlekit.v1.Reason.
-	DeniedByReason []int64 `protobuf:"varint,14,rep,packed,name=denied_by_reason,json=deniedByReason,proto3" json:"denied_by_reason,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The refused requests for each reason. The index is a throttlekit.v1.Reason.
+	RefusedByReason []int64 `protobuf:"varint,14,rep,packed,name=refused_by_reason,json=refusedByReason,proto3" json:"refused_by_reason,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *ObservedPolicy) Reset() {
@@ -281,9 +281,9 @@ func (x *ObservedPolicy) GetLatenciesMs() []float64 {
 	return nil
 }
 
-func (x *ObservedPolicy) GetDeniedByReason() []int64 {
+func (x *ObservedPolicy) GetRefusedByReason() []int64 {
 	if x != nil {
-		return x.DeniedByReason
+		return x.RefusedByReason
 	}
 	return nil
 }
@@ -509,7 +509,7 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x19\n" +
 	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x126\n" +
 	"\bpolicies\x18\x03 \x03(\v2\x1a.tkcoord.v1.ObservedPolicyR\bpolicies\x124\n" +
-	"\adenials\x18\x04 \x03(\v2\x1a.tkcoord.v1.ObservedDenialR\adenials\"\x9b\x04\n" +
+	"\adenials\x18\x04 \x03(\v2\x1a.tkcoord.v1.ObservedDenialR\adenials\"\x9d\x04\n" +
 	"\x0eObservedPolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\badmitter\x18\x02 \x01(\bR\badmitter\x12\x1a\n" +
@@ -525,8 +525,8 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	" \x03(\v2\x15.tkcoord.v1.KeyCountsR\x0ftopDeniedByLane\x12\x14\n" +
 	"\x05limit\x18\v \x01(\x03R\x05limit\x12\x1e\n" +
 	"\vlimit_at_ms\x18\f \x01(\x03R\tlimitAtMs\x12!\n" +
-	"\flatencies_ms\x18\r \x03(\x01R\vlatenciesMs\x12(\n" +
-	"\x10denied_by_reason\x18\x0e \x03(\x03R\x0edeniedByReason\"=\n" +
+	"\flatencies_ms\x18\r \x03(\x01R\vlatenciesMs\x12*\n" +
+	"\x11refused_by_reason\x18\x0e \x03(\x03R\x0frefusedByReason\"=\n" +
 	"\tKeyCounts\x120\n" +
 	"\x06counts\x18\x01 \x03(\v2\x18.throttlekit.v1.KeyCountR\x06counts\"\x99\x01\n" +
 	"\x0eObservedDenial\x12\x13\n" +

@@ -20,10 +20,17 @@ func IsStack(req *throttlekitv1.CheckRequest) bool { return len(req.Also) > 0 ||
 // empty.
 func CheckRequest(parts []policy.Part) *throttlekitv1.CheckRequest {
 	first := &parts[0]
-	return &throttlekitv1.CheckRequest{
+	req := &throttlekitv1.CheckRequest{
 		Policy: first.Policy.Name, Key: first.Key, Cost: first.Cost, Limit: first.Limit, Also: partsToProto(parts[1:]),
 	}
+	for i := range parts {
+		req.MaxDelayMs = max(req.MaxDelayMs, parts[i].MaxDelay)
+	}
+	return req
 }
+
+// MaxDelay returns the value of a request's field max_delay_ms, in the range that commands accept.
+func MaxDelay(field int64) int64 { return min(max(field, 0), strategy.MaxQueue) }
 
 func partsToProto(parts []policy.Part) (all []*throttlekitv1.Part) {
 	for _, p := range parts {
@@ -37,7 +44,7 @@ func CheckCommand(req *throttlekitv1.CheckRequest) (fsm.Command, error) {
 	if IsStack(req) {
 		return StackCommand(req)
 	}
-	return &fsm.Check{Policy: req.GetPolicy(), Keys: []string{req.GetKey()}, Cost: Cost(req.GetCost())}, nil
+	return &fsm.Check{Policy: req.Policy, Keys: []string{req.Key}, Cost: Cost(req.Cost), MaxDelay: MaxDelay(req.MaxDelayMs)}, nil
 }
 
 // StackCommand converts a request to an [fsm.Stack] and validates it.
@@ -45,7 +52,7 @@ func StackCommand(req *throttlekitv1.CheckRequest) (*fsm.Stack, error) {
 	if len(req.Also) >= fsm.MaxParts {
 		return nil, tooMany("also", len(req.Also), fsm.MaxParts-1)
 	}
-	cmd := &fsm.Stack{Any: req.AnyOf, Parts: make([]fsm.Part, 0, 1+len(req.Also))}
+	cmd := &fsm.Stack{Any: req.AnyOf, MaxDelay: MaxDelay(req.MaxDelayMs), Parts: make([]fsm.Part, 0, 1+len(req.Also))}
 	cmd.Parts = append(cmd.Parts, fsm.Part{Policy: req.Policy, Key: req.Key, Cost: Cost(req.Cost), Limit: req.Limit})
 	for _, p := range req.Also {
 		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy, Key: p.Key, Cost: Cost(p.Cost), Limit: p.Limit})
@@ -74,7 +81,7 @@ func CheckManyCommand(req *throttlekitv1.CheckManyRequest) (*fsm.Check, error) {
 	if len(keys) > fsm.MaxCheckKeys {
 		return nil, tooMany("keys", len(keys), fsm.MaxCheckKeys)
 	}
-	return &fsm.Check{Policy: req.GetPolicy(), Keys: keys, Cost: Cost(req.GetCost())}, nil
+	return &fsm.Check{Policy: req.GetPolicy(), Keys: keys, Cost: Cost(req.GetCost()), MaxDelay: MaxDelay(req.GetMaxDelayMs())}, nil
 }
 
 // DebitCommand converts a request of RateLimiter.Debit.

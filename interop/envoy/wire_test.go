@@ -37,7 +37,7 @@ func sameMessage(t *testing.T, ours, theirs protoreflect.MessageDescriptor, rece
 		case f.Kind() == protoreflect.BytesKind && g.Kind() == protoreflect.StringKind:
 		case f.Kind() != g.Kind():
 			t.Errorf("%s is %v, want %v", f.FullName(), f.Kind(), g.Kind())
-		case f.Message() != nil:
+		case f.Message() != nil && f.Message() != g.Message():
 			sameMessage(t, f.Message(), g.Message(), received)
 		case f.Enum() != nil:
 			sameEnum(t, f.Enum().Values(), g.Enum().Values(), received)

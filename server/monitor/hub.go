@@ -81,9 +81,9 @@ type Traffic struct {
 	Policy, Strategy, Key string
 	// Admitted is in credits. It equals the number of requests if each request costs 1.
 	Admitted int64
-	// Denied is a number of requests.
-	Denied int64
-	Limit  int64
+	// Refused has numbers of requests.
+	Refused ReasonCounts
+	Limit   int64
 }
 
 // RecordTraffic adds an edge's local decisions to the counts of this node. They do not appear in
@@ -95,9 +95,29 @@ func (h *Hub) RecordTraffic(t Traffic) {
 	h.recorderFor(t.Policy).addTraffic(h.cfg.Now(), truncateKey(t.Key), &t)
 }
 
+// RecordRefusals counts n refused requests by their reason, and in no other way. It is for requests
+// that are not checks, and for those that nobody decided.
+func (h *Hub) RecordRefusals(policy string, reason strategy.Reason, n int) {
+	if h == nil || reason >= strategy.NumReasons {
+		return
+	}
+	var refused ReasonCounts
+	refused[reason] = int64(n)
+	h.recorderFor(policy).addRefusals(h.cfg.Now(), &refused)
+}
+
 func millis(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
 
 func (h *Hub) record(policy string, e event) {
+	if e.d.Reason.Undecided() {
+		if !e.d.Allowed {
+			h.RecordRefusals(policy, e.d.Reason, 1)
+		}
+		return
+	}
+	if e.d.Reason >= strategy.NumReasons { // A later version has decided the request.
+		e.d.Reason = strategy.ReasonNone
+	}
 	e.now = h.cfg.Now()
 	e.key = truncateKey(e.key)
 	if e.d.Allowed {

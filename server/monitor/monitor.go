@@ -96,6 +96,37 @@ func LaneOf(name string) Lane {
 	return None
 }
 
+// ReasonCounts holds a number of refused requests for each strategy.Reason. It includes the requests
+// that a fail policy refused, which are not denials and are left out of all other counts.
+type ReasonCounts [strategy.NumReasons]int64
+
+// Denied returns the number of requests that their policies denied.
+func (c *ReasonCounts) Denied() (sum int64) {
+	for reason, n := range c {
+		if !strategy.Reason(reason).Undecided() {
+			sum = saturatingAdd(sum, n)
+		}
+	}
+	return sum
+}
+
+func (c *ReasonCounts) add(other *ReasonCounts) {
+	for reason, n := range other {
+		c[reason] = saturatingAdd(c[reason], n)
+	}
+}
+
+// byName returns the counts that are not 0, by the name of their reason.
+func (c *ReasonCounts) byName() map[string]int64 {
+	counts := make(map[string]int64)
+	for reason, n := range c {
+		if n > 0 {
+			counts[strategy.Reason(reason).String()] = n
+		}
+	}
+	return counts
+}
+
 // A Denial is one denied request.
 type Denial struct {
 	// At is the time of the denial on the cluster clock, in Unix ms.

@@ -90,6 +90,7 @@ func (t *policyRecorder) promPolicy(k Kind) promPolicy {
 type Totals struct {
 	Policy          string
 	Allowed, Denied int64
+	ByReason        ReasonCounts
 	// Units is the sum of the costs of the allowed requests. It saturates at math.MaxInt64.
 	Units int64
 }
@@ -102,7 +103,9 @@ func (h *Hub) Totals() (all []Totals) {
 	}
 	for _, t := range *h.recorders.Load() {
 		t.mu.Lock()
-		all = append(all, Totals{Policy: t.name, Allowed: t.totals.Allowed, Denied: t.totals.Denied, Units: t.totals.Units})
+		all = append(all, Totals{
+			Policy: t.name, Allowed: t.totals.Allowed, Denied: t.totals.Denied, ByReason: t.totals.ByReason, Units: t.totals.Units,
+		})
 		t.mu.Unlock()
 	}
 	slices.SortFunc(all, func(a, b Totals) int { return cmp.Compare(a.Policy, b.Policy) })

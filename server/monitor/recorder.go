@@ -30,6 +30,7 @@ type policyRecorder struct {
 type analytics struct {
 	allowed, denied  int64
 	byLane           [lanes]int64
+	byReason         ReasonCounts
 	requestedKeys    heavyHitters
 	deniedKeys       heavyHitters
 	deniedKeysByLane [lanes]heavyHitters
@@ -39,6 +40,7 @@ type analytics struct {
 type totals struct {
 	Allowed, Denied int64
 	ByLane          [lanes]int64
+	ByReason        ReasonCounts
 	// Units is the sum of the costs of the allowed requests. It saturates at math.MaxInt64.
 	Units int64
 }
@@ -72,6 +74,8 @@ func (t *policyRecorder) record(e *event) {
 	} else {
 		t.denied++
 		t.totals.Denied++
+		t.byReason[e.d.Reason]++
+		t.totals.ByReason[e.d.Reason]++
 		t.deniedKeys.add(e.key, 1)
 		if e.lane != None {
 			t.byLane[e.lane-1]++
@@ -89,16 +93,31 @@ func (t *policyRecorder) addTraffic(now int64, key string, x *Traffic) {
 	defer t.mu.Unlock()
 	t.advanceWindow(now)
 	t.strategy = x.Strategy
-	t.requestedKeys.add(key, x.Admitted+x.Denied)
+	t.byReason.add(&x.Refused)
+	t.totals.ByReason.add(&x.Refused)
+	denied := x.Refused.Denied()
+	if x.Admitted+denied == 0 {
+		return
+	}
+	t.requestedKeys.add(key, x.Admitted+denied)
 	t.allowed = saturatingAdd(t.allowed, x.Admitted)
 	t.totals.Allowed = saturatingAdd(t.totals.Allowed, x.Admitted)
 	t.totals.Units = saturatingAdd(t.totals.Units, x.Admitted)
-	if x.Denied > 0 {
-		t.denied = saturatingAdd(t.denied, x.Denied)
-		t.totals.Denied = saturatingAdd(t.totals.Denied, x.Denied)
-		t.deniedKeys.add(key, x.Denied)
+	if denied > 0 {
+		t.denied = saturatingAdd(t.denied, denied)
+		t.totals.Denied = saturatingAdd(t.totals.Denied, denied)
+		t.deniedKeys.add(key, denied)
 	}
 	t.limit, t.limitAt = x.Limit, now
+}
+
+// addRefusals counts refused requests by their reason only.
+func (t *policyRecorder) addRefusals(now int64, refused *ReasonCounts) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.advanceWindow(now)
+	t.byReason.add(refused)
+	t.totals.ByReason.add(refused)
 }
 
 // saturatingAdd returns a + b, or math.MaxInt64 if the sum would overflow. Neither argument may be
@@ -122,7 +141,7 @@ func (t *policyRecorder) report() PolicyReport {
 	defer t.mu.Unlock()
 	o := PolicyReport{
 		Name: t.name, Kind: t.kind, Strategy: t.strategy, Window: t.window,
-		Allowed: t.allowed, Denied: t.denied, ByLane: t.byLane,
+		Allowed: t.allowed, Denied: t.denied, ByLane: t.byLane, ByReason: t.byReason,
 		TopRequested: t.requestedKeys.top(), TopDenied: t.deniedKeys.top(),
 		Limit: t.limit, LimitAt: t.limitAt, Latency: t.latency.all(),
 	}

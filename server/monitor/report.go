@@ -26,7 +26,8 @@ type PolicyReport struct {
 	Window          int64
 	Allowed, Denied int64
 	// ByLane counts the denials of each lane, in the order of Lanes.
-	ByLane [lanes]int64
+	ByLane   [lanes]int64
+	ByReason ReasonCounts
 	// TopRequested, TopDenied and each list in TopByLane have at most MaxTopKeys counts, in
 	// descending order. If a list is full, a key that it omits may have been seen as often as its
 	// last key.
@@ -104,6 +105,7 @@ func mergePolicyReports(parts []PolicyReport) PolicyReport {
 		out.Window = max(out.Window, p.Window)
 		out.Allowed += p.Allowed
 		out.Denied += p.Denied
+		out.ByReason.add(&p.ByReason)
 		for i := range p.ByLane {
 			out.ByLane[i] += p.ByLane[i]
 			byLane[i] = append(byLane[i], p.TopByLane[i])

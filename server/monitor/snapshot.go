@@ -20,7 +20,8 @@ const ModeCluster = "cluster"
 
 // A Snapshot is the data that the Monitor service returns, for all nodes of a cluster together. Its
 // JSON encoding is the raw_json of the ThrottleKit contract, extended by the fields nodes, missing,
-// warnings and omittedPolicies of Meta, and the field node of a denial.
+// warnings and omittedPolicies of Meta, the field refusedByReason of Analytics, and the fields node
+// and reason of a denial.
 type Snapshot struct {
 	Meta Meta `json:"meta"`
 	// Policies lists the limiters and then the admitters, each sorted by name, and last
@@ -82,6 +83,9 @@ type Analytics struct {
 	DenyRate     Number     `json:"denyRate"`
 	TopRequested []KeyCount `json:"topRequested"`
 	TopDenied    []KeyCount `json:"topDenied"`
+	// RefusedByReason has the reasons that occurred, by name. UNAVAILABLE and OVERLOADED count requests
+	// that nobody decided, which are not part of Denied and Total.
+	RefusedByReason map[string]int64 `json:"refusedByReason,omitempty"`
 	// DeniedByLane is set only for admitters, and then has all four lanes.
 	DeniedByLane    map[string]int64      `json:"deniedByLane,omitempty"`
 	TopDeniedByLane map[string][]KeyCount `json:"topDeniedByLane,omitempty"`
@@ -166,6 +170,7 @@ type RecentDenial struct {
 	Allowed  bool         `json:"allowed"`
 	Decision DecisionView `json:"decision"`
 	Node     string       `json:"node,omitempty"`
+	Reason   string       `json:"reason,omitempty"` // the name of a strategy.Reason
 }
 
 // A DecisionView is a decision with the JSON encoding of the ThrottleKit contract.
@@ -281,7 +286,7 @@ func (v *View) policy(c ConfiguredPolicy, o *PolicyReport) PolicyView {
 		Name: c.Name, Kind: c.Kind.String(), Strategy: c.Strategy,
 		Analytics: Analytics{
 			WindowStartedAt: o.Window, WindowMs: WindowMs, Allowed: o.Allowed, Denied: o.Denied, Total: o.Allowed + o.Denied,
-			TopRequested: keyCounts(o.TopRequested), TopDenied: keyCounts(o.TopDenied),
+			TopRequested: keyCounts(o.TopRequested), TopDenied: keyCounts(o.TopDenied), RefusedByReason: o.ByReason.byName(),
 		},
 	}
 	if p.Analytics.Total > 0 {
@@ -335,7 +340,7 @@ func recentDenials(denials []Denial) []RecentDenial {
 	out := make([]RecentDenial, len(denials))
 	for i, d := range denials {
 		out[i] = RecentDenial{
-			At: d.At, Policy: d.Policy, Key: d.Key, Lane: d.Lane.String(), Node: d.Node,
+			At: d.At, Policy: d.Policy, Key: d.Key, Lane: d.Lane.String(), Node: d.Node, Reason: d.Decision.Reason.String(),
 			Decision: DecisionView{d.Decision.Allowed, d.Decision.Limit, d.Decision.Remaining, d.Decision.ResetAt, d.Decision.RetryAfter},
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/codes"
@@ -40,11 +41,36 @@ type localTier interface {
 
 // Check charges a cost to a key if the policy allows it. A denied check is charged nothing.
 func (r *RateLimiter) Check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
+	begin := time.Now()
 	shortenKeys(req)
-	if wire.IsStack(req) {
-		return r.checkStack(ctx, req)
+	c, err := newCall(ctx, req)
+	if err != nil {
+		return nil, publicStatus(err, r.log)
 	}
-	all, err := r.checkKeys(ctx, req, []string{req.GetKey()}, wire.Cost(req.GetCost()))
+	if !req.SelfPaced {
+		req.MaxDelayMs = r.boundDelay(ctx, c, req.Policy, req.MaxDelayMs)
+		for _, p := range req.Also {
+			req.MaxDelayMs = r.boundDelay(ctx, c, p.Policy, req.MaxDelayMs)
+		}
+	}
+	res, err := r.checkParts(ctx, begin, c, req)
+	if err != nil || req.SelfPaced || res.Decision.GetDelayMs() == 0 {
+		return res, err
+	}
+	if err := r.holdResponse(ctx, c, append(res.Parts, res.Decision)); err != nil {
+		return nil, err
+	}
+	return res, nil
+}
+
+// checkParts decides the call c of Check, which arrived at begin.
+func (r *RateLimiter) checkParts(
+	ctx context.Context, begin time.Time, c *call, req *throttlekitv1.CheckRequest,
+) (*throttlekitv1.CheckResponse, error) {
+	if wire.IsStack(req) {
+		return r.checkStack(ctx, begin, c, req)
+	}
+	all, err := r.checkKeys(ctx, begin, c, []string{req.GetKey()}, wire.Cost(req.GetCost()))
 	if err != nil {
 		return nil, err
 	}
@@ -62,28 +88,36 @@ func shortenKeys(req *throttlekitv1.CheckRequest) {
 // CheckMany checks several keys in order, at the same instant, and returns a separate decision for
 // each key.
 func (r *RateLimiter) CheckMany(ctx context.Context, req *throttlekitv1.CheckManyRequest) (*throttlekitv1.CheckManyResponse, error) {
+	begin := time.Now()
 	for i, key := range req.Keys {
 		req.Keys[i] = escrow.KeyOf(key)
 	}
-	all, err := r.checkKeys(ctx, req, req.GetKeys(), wire.Cost(req.GetCost()))
+	c, err := newCall(ctx, req)
+	if err != nil {
+		return nil, publicStatus(err, r.log)
+	}
+	if !req.SelfPaced {
+		req.MaxDelayMs = r.boundDelay(ctx, c, req.Policy, req.MaxDelayMs)
+	}
+	all, err := r.checkKeys(ctx, begin, c, req.GetKeys(), wire.Cost(req.GetCost()))
+	if err == nil && !req.SelfPaced {
+		err = r.holdResponse(ctx, c, all)
+	}
 	if err != nil {
 		return nil, err
 	}
 	return &throttlekitv1.CheckManyResponse{Decisions: all}, nil
 }
 
-// checkKeys implements Check and CheckMany. It obtains a decision for each key and records the
-// decisions for monitoring. If that fails, it applies the fail mode.
-func (r *RateLimiter) checkKeys(ctx context.Context, req proto.Message, keys []string, cost int64) ([]*throttlekitv1.Decision, error) {
-	begin := time.Now()
-	c, err := newCall(ctx, req)
-	if err != nil {
-		return nil, publicStatus(err, r.log)
-	}
+// checkKeys decides the call c of Check or CheckMany, which arrived at begin. It obtains a decision for
+// each key and records the decisions for monitoring. If that fails, it applies the fail mode.
+func (r *RateLimiter) checkKeys(
+	ctx context.Context, begin time.Time, c *call, keys []string, cost int64,
+) ([]*throttlekitv1.Decision, error) {
 	e := r.dispatcher.catalog.find(c.policy())
 	all, err := r.decideLocallyOrDispatch(ctx, e, c, keys, cost)
 	if err != nil {
-		return r.applyFailMode(ctx, begin, e, c, len(keys), err)
+		return r.applyFailMode(ctx, begin, e, c, len(keys), false, err)
 	}
 	took := time.Since(begin)
 	for i, d := range all {
@@ -156,9 +190,10 @@ func decisionsIn(res proto.Message) []*throttlekitv1.Decision {
 
 // applyFailMode produces the response to a check that arrived at begin and failed with err. If the
 // cluster could not decide the check, the fail mode decides it during an outage, and otherwise the
-// check is denied. All other errors are returned to the client.
+// check is denied. If failClosed is true, it is always denied. All other errors are returned to the
+// client.
 func (r *RateLimiter) applyFailMode(
-	ctx context.Context, begin time.Time, e *catalogEntry, c *call, keys int, err error,
+	ctx context.Context, begin time.Time, e *catalogEntry, c *call, keys int, failClosed bool, err error,
 ) ([]*throttlekitv1.Decision, error) {
 	public := publicStatus(err, r.log)
 	// The fail mode does not apply to errors that are the request's fault.
@@ -180,10 +215,26 @@ func (r *RateLimiter) applyFailMode(
 	outage := r.noteUndecided(ctx, begin, keys, err)
 	// A federated check never fails open. The tier denies it during an outage, and a check that
 	// times out before the tier has done so must get the same result.
-	allowed := outage && r.failMode == FailOpen && e.Kind != policy.Federated
+	allowed := outage && r.failMode == FailOpen && e.Kind != policy.Federated && !failClosed
 	r.log.Debug("check answered without a decision", "policy", e.Name, "allowed", allowed, "err", err)
-	return repeatDecision(keys, fallbackDecision(e.reportedLimit, allowed)), nil
+	d := strategy.Decision{Allowed: allowed, Reason: strategy.ReasonUnavailable, Limit: e.reportedLimit}
+	retry := unavailableRetryDelay
+	if r.isOverload(err) {
+		d.Reason, retry = strategy.ReasonOverloaded, admission.RetryDelay
+	}
+	if allowed {
+		d.Remaining = d.Limit
+	} else {
+		d.CorrectRetryAfter(retry.Milliseconds())
+	}
+	res := wire.DecisionToProto(&d)
+	r.recorder.recordOutcome(ctx, e, res, keys)
+	return repeatDecision(keys, res), nil
 }
+
+// unavailableRetryDelay is the retry time of a check that is refused because the cluster cannot decide.
+// It is about the duration of an election.
+const unavailableRetryDelay = time.Second
 
 // noteUndecided counts the keys of a check that arrived at begin and that the cluster failed to decide
 // with err. It returns the result of isOutage.
@@ -224,14 +275,14 @@ func checkManyResponse(d *dispatcher, req *throttlekitv1.CheckManyRequest, a *tr
 	return &throttlekitv1.CheckManyResponse{Decisions: wire.DecisionsToProto(a.Decisions)}, nil
 }
 
-// denialFor returns a denial under the named policy, for a check that was rejected without
-// evaluating the policy.
+// denialFor returns the denial of a cost above every possible limit under the named policy. Its field
+// reset_at is 0, because the policy was not evaluated.
 func (d *dispatcher) denialFor(name string) *throttlekitv1.Decision {
 	e := d.catalog.find(name)
 	if e == nil { // The policy has just been deleted.
 		e = &catalogEntry{}
 	}
-	return fallbackDecision(e.reportedLimit, false)
+	return &throttlekitv1.Decision{Reason: throttlekitv1.Reason_REASON_TOO_LARGE, Limit: e.reportedLimit}
 }
 
 // needsNoDecision reports whether the result of a check is known in advance: the check has no keys,
@@ -240,16 +291,6 @@ func (d *dispatcher) denialFor(name string) *throttlekitv1.Decision {
 // is open.)
 func needsNoDecision(keys []string, cost int64) bool {
 	return len(keys) == 0 || cost > strategy.MaxCost
-}
-
-// fallbackDecision returns the decision for a check that was not evaluated against its policy. The
-// reset_at field is 0.
-func fallbackDecision(limit int64, allowed bool) *throttlekitv1.Decision {
-	d := &throttlekitv1.Decision{Allowed: allowed, Limit: limit}
-	if allowed {
-		d.Remaining = d.Limit
-	}
-	return d
 }
 
 func repeatDecision(n int, d *throttlekitv1.Decision) []*throttlekitv1.Decision {

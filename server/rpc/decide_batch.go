@@ -266,6 +266,7 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 			b.server.limiter.recordCheck(x.context(ctx), x.req.(*throttlekitv1.CheckRequest), r, took)
 		case *throttlekitv1.DebitResponse:
 			result.Decision = r.Decision
+			b.server.limiter.recorder.recordOutcome(x.context(ctx), b.server.catalog.find(x.policy()), r.Decision, 1)
 		}
 		if !result.Decision.GetAllowed() {
 			_, cacheable := b.server.catalog.current.Load().cacheableCall(&x.call)

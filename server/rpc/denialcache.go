@@ -43,6 +43,8 @@ type cacheableRequest struct {
 	parts []policy.Part
 	// anyOf is true if the request needs only one of its parts; see fsm.Stack.Any.
 	anyOf bool
+	// maxDelay is the request's field max_delay_ms.
+	maxDelay int64
 	// policyVersion is the version of the catalog from which the policies of parts were taken.
 	policyVersion uint64
 }
@@ -60,10 +62,10 @@ type logDecision struct {
 type cachedDenial struct {
 	logDecision
 	// keyHash identifies the policy and key of the binding part, and selects the bucket. requestHash
-	// identifies the whole request, and minCost is the lowest cost to which the denial applies; see
+	// identifies the whole request, and the denial applies to the costs from minCost to maxCost; see
 	// cacheableRequest.hash.
 	keyHash, requestHash uint64
-	minCost              int64
+	minCost, maxCost     int64
 	expiry               time.Time
 }
 
@@ -80,7 +82,7 @@ func (c *denialCache) lookup(r cacheableRequest, now time.Time) (logDecision, bo
 			if d.keyHash != keyHash || !now.Before(d.expiry) {
 				continue
 			}
-			if hash, cost := r.hash(); hash == d.requestHash && cost >= d.minCost {
+			if hash, cost := r.hash(); hash == d.requestHash && cost >= d.minCost && cost <= d.maxCost {
 				c.hits.Add(1)
 				return d.repeatAt(now), true
 			}
@@ -94,8 +96,11 @@ func (c *denialCache) lookup(r cacheableRequest, now time.Time) (logDecision, bo
 func (d *cachedDenial) repeatAt(now time.Time) logDecision {
 	parts := slices.Clone(d.Parts)
 	for i := range parts {
-		if !parts[i].Allowed {
-			parts[i].RetryAfter -= now.Sub(d.received).Milliseconds()
+		switch p, age := &parts[i], now.Sub(d.received).Milliseconds(); {
+		case p.Reason == strategy.ReasonTooLarge:
+			p.Contract.RetryAfter -= age
+		case !p.Allowed:
+			p.RetryAfter -= age
 		}
 	}
 	return logDecision{
@@ -114,7 +119,7 @@ func (c *denialCache) record(r cacheableRequest, d logDecision) {
 	for _, p := range d.Parts {
 		if !p.Allowed {
 			// RetryAfter counts from a time that was rounded down to a whole millisecond.
-			lifetime = min(lifetime, p.RetryAfter-1)
+			lifetime = min(lifetime, p.Wait()-1, p.ContractRetryAfter()-1)
 		}
 	}
 	added := &cachedDenial{
@@ -124,14 +129,27 @@ func (c *denialCache) record(r cacheableRequest, d logDecision) {
 		return
 	}
 	added.requestHash, added.minCost = r.hash()
+	added.maxCost = highestEquivalentCost(&d.Parts[d.Binding], added.minCost)
 	denials := []*cachedDenial{added}
 	for _, old := range c.bucket(added.keyHash) {
-		replaced := old.requestHash == added.requestHash && old.minCost >= added.minCost
+		replaced := old.requestHash == added.requestHash && old.minCost >= added.minCost && old.maxCost <= added.maxCost
 		if len(denials) < denialsPerBucket && d.received.Before(old.expiry) && !replaced {
 			denials = append(denials, old)
 		}
 	}
 	c.buckets[added.keyHash%denialBuckets].Store(&denials)
+}
+
+// highestEquivalentCost returns the highest cost that a policy with windows denies with the same reason
+// and retry time as in d, which is its denial of cost.
+func highestEquivalentCost(d *strategy.Decision, cost int64) int64 {
+	switch d.Reason {
+	case strategy.ReasonLimit:
+		return max(cost, d.Limit)
+	case strategy.ReasonTooLarge:
+		return strategy.MaxCost
+	}
+	return cost
 }
 
 // forget drops the denials of the keys of parts. It is called when the keys have been charged,
@@ -161,15 +179,16 @@ func hashPartKey(p *policy.Part) uint64 {
 
 // hash returns a hash that is equal for requests that can share a denial.
 //
-// If a request has one part, and its policy counts in windows, then its denial is also the right
-// response to any higher cost, because all of them must wait for the end of the window. Such a cost
-// is returned separately instead of being hashed. In all other cases RetryAfter depends on the cost,
-// so the cost is part of the hash, and the returned cost is 0.
+// If a request has one part, and its policy counts in windows, then its denial may also be the right
+// response to a higher cost, because both must wait for the end of the window. Such a cost is returned
+// separately instead of being hashed. In all other cases RetryAfter depends on the cost, so the cost
+// is part of the hash, and the returned cost is 0.
 func (r cacheableRequest) hash() (hash uint64, cost int64) {
 	var h maphash.Hash
 	h.SetSeed(denialSeed)
 	maphash.WriteComparable(&h, r.policyVersion)
 	maphash.WriteComparable(&h, r.anyOf)
+	maphash.WriteComparable(&h, r.maxDelay)
 	for i := range r.parts {
 		p := &r.parts[i]
 		maphash.WriteComparable(&h, hashPartKey(p))

@@ -90,7 +90,7 @@ func (p *catalogSnapshot) cacheableCall(c *call) (r cacheableRequest, cacheable 
 	} else if stack, err := wire.StackCommand(req); err == nil {
 		r, cacheable = p.cacheableRequest(policy.Check, stack.Parts...)
 	}
-	r.anyOf = req.AnyOf
+	r.anyOf, r.maxDelay = req.AnyOf, req.MaxDelayMs
 	return r, cacheable
 }
 
@@ -119,9 +119,10 @@ func (d *dispatcher) dispatchCheckMany(ctx context.Context, c *call, req *thrott
 	if _, err := wire.CheckManyCommand(req); err != nil || !cacheable {
 		return d.dispatchToLog(ctx, c)
 	}
+	r.maxDelay = req.MaxDelayMs
 	sent := time.Now()
 	decisions := make([]*throttlekitv1.Decision, len(req.Keys))
-	uncached := &throttlekitv1.CheckManyRequest{Policy: req.Policy, Cost: req.Cost}
+	uncached := &throttlekitv1.CheckManyRequest{Policy: req.Policy, Cost: req.Cost, MaxDelayMs: req.MaxDelayMs}
 	for i, key := range req.Keys {
 		r.parts[0].Key = key
 		if denial, ok := d.denials.lookup(r, sent); ok {

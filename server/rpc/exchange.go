@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -39,13 +40,15 @@ func (c *call) linger() time.Duration {
 func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 	for _, t := range traffic[:min(len(traffic), fsm.MaxLeaseRequests)] {
 		p := d.catalog.find(t.GetPolicy())
-		if p == nil || t.Admitted < 0 || t.Denied < 0 || t.Admitted > int64(escrow.MaxCredits) || t.Denied > int64(escrow.MaxCredits) {
+		isInvalid := func(n int64) bool { return n < 0 || n > int64(escrow.MaxCredits) }
+		if p == nil || isInvalid(t.Admitted) || slices.ContainsFunc(t.DeniedByReason, isInvalid) {
 			continue
 		}
-		d.hub.RecordTraffic(monitor.Traffic{
-			Policy: p.Name, Strategy: string(p.Strategy), Key: escrow.KeyOf(t.Key), Admitted: t.Admitted, Denied: t.Denied,
-			Limit: p.reportedLimit,
-		})
+		counts := monitor.Traffic{
+			Policy: p.Name, Strategy: string(p.Strategy), Key: escrow.KeyOf(t.Key), Admitted: t.Admitted, Limit: p.reportedLimit,
+		}
+		copy(counts.Refused[:], t.DeniedByReason)
+		d.hub.RecordTraffic(counts)
 	}
 }
 

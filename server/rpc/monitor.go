@@ -221,7 +221,7 @@ func (m *Monitor) sendDenials(
 
 func denialEvent(d monitor.Denial) *throttlekitv1.DenialEvent {
 	return &throttlekitv1.DenialEvent{
-		At: d.At, Policy: d.Policy, Key: d.Key, Axis: d.Lane.String(),
+		At: d.At, Policy: d.Policy, Key: d.Key, Axis: d.Lane.String(), Reason: throttlekitv1.Reason(d.Decision.Reason),
 		Limit: d.Decision.Limit, Remaining: d.Decision.Remaining, RetryAfterMs: d.Decision.RetryAfter,
 	}
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/protobuf/proto"
@@ -68,6 +69,7 @@ func wireFullSnapshot(s *monitor.Snapshot) (*throttlekitv1.Snapshot, error) {
 		out.RecentDenials = append(out.RecentDenials, &throttlekitv1.DenialEvent{
 			At: d.At, Policy: d.Policy, Key: d.Key, Axis: d.Lane,
 			Limit: d.Decision.Limit, Remaining: d.Decision.Remaining, RetryAfterMs: d.Decision.RetryAfterMs,
+			Reason: throttlekitv1.Reason(throttlekitv1.Reason_value["REASON_"+d.Reason]),
 		})
 	}
 	return out, nil
@@ -86,6 +88,11 @@ func wirePolicyView(p *monitor.PolicyView) *throttlekitv1.PolicySummary {
 		Name: p.Name, Kind: p.Kind, Strategy: p.Strategy, Allowed: p.Analytics.Allowed, Denied: p.Analytics.Denied,
 		Latency:   &throttlekitv1.LatencySummary{},
 		TopDenied: wireKeyCounts(p.Analytics.TopDenied), TopRequested: wireKeyCounts(p.Analytics.TopRequested),
+	}
+	for reason := range strategy.Reason(strategy.NumReasons) {
+		if n := p.Analytics.RefusedByReason[reason.String()]; n > 0 {
+			out.RefusedByReason = append(out.RefusedByReason, &throttlekitv1.ReasonCount{Reason: throttlekitv1.Reason(reason), Count: n})
+		}
 	}
 	if p.Limit != nil {
 		out.Limit = *p.Limit
@@ -114,7 +121,7 @@ func wireReport(r *monitor.Report) *tkcoordv1.ReportResponse {
 		p := &r.Policies[i]
 		o := &tkcoordv1.ObservedPolicy{
 			Name: p.Name, Admitter: p.Kind == monitor.Admitter, Strategy: p.Strategy, WindowStartMs: p.Window, Allowed: p.Allowed,
-			Denied:       p.Denied,
+			Denied: p.Denied, RefusedByReason: p.ByReason[:],
 			TopRequested: wireKeyCounts(p.TopRequested), TopDenied: wireKeyCounts(p.TopDenied),
 			Limit: p.Limit, LimitAtMs: p.LimitAt, LatenciesMs: p.Latency,
 		}
@@ -135,10 +142,7 @@ func wireReport(r *monitor.Report) *tkcoordv1.ReportResponse {
 func wireDenial(d monitor.Denial) *tkcoordv1.ObservedDenial {
 	return &tkcoordv1.ObservedDenial{
 		AtMs: d.At, Policy: d.Policy, Key: d.Key, Lane: d.Lane.String(),
-		Decision: &throttlekitv1.Decision{
-			Allowed: d.Decision.Allowed, Limit: d.Decision.Limit, Remaining: d.Decision.Remaining, ResetAt: d.Decision.ResetAt,
-			RetryAfterMs: d.Decision.RetryAfter,
-		},
+		Decision: wire.DecisionToProto(&d.Decision),
 	}
 }
 
@@ -156,6 +160,7 @@ func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 			o.Kind = monitor.Admitter
 		}
 		copy(o.ByLane[:], p.GetDeniedByLane())
+		copy(o.ByReason[:], p.GetRefusedByReason())
 		for i, l := range head(p.GetTopDeniedByLane(), len(o.TopByLane)) {
 			o.TopByLane[i] = countsFromWire(l.GetCounts())
 		}
@@ -180,15 +185,8 @@ func countsFromWire(in []*throttlekitv1.KeyCount) []monitor.Count {
 }
 
 func denialFromWire(node string, d *tkcoordv1.ObservedDenial) monitor.Denial {
-	x := d.GetDecision()
 	return monitor.Denial{
 		At: d.GetAtMs(), Policy: d.GetPolicy(), Key: d.GetKey(), Lane: monitor.LaneOf(d.GetLane()), Node: node,
-		Decision: strategy.Decision{
-			Allowed:    x.GetAllowed(),
-			Limit:      x.GetLimit(),
-			Remaining:  x.GetRemaining(),
-			ResetAt:    x.GetResetAt(),
-			RetryAfter: x.GetRetryAfterMs(),
-		},
+		Decision: wire.DecisionFromProto(d.GetDecision()),
 	}
 }

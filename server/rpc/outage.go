@@ -39,11 +39,17 @@ func hasShortDeadline(ctx context.Context, begin time.Time) bool {
 // the caller's deadline or of overload, both of which a caller can bring about.
 func (r *RateLimiter) isOutage(ctx context.Context, begin time.Time, err error) bool {
 	timedOut := errors.Is(err, context.DeadlineExceeded)
-	if errors.Is(err, transport.ErrOverloaded) || timedOut && r.dispatcher.gate.Overloaded() && r.dispatcher.knowsLeader() {
+	if r.isOverload(err) {
 		return false
 	}
 	parentUnreachable := errors.Is(err, region.ErrParentUnreachable) && !timedOut
 	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentUnreachable || errors.Is(err, transport.ErrNoSpace)
+}
+
+// isOverload reports whether a check has failed with err because the cluster is too busy.
+func (r *RateLimiter) isOverload(err error) bool {
+	timedOut := errors.Is(err, context.DeadlineExceeded)
+	return errors.Is(err, transport.ErrOverloaded) || timedOut && r.dispatcher.gate.Overloaded() && r.dispatcher.knowsLeader()
 }
 
 // watchLeader keeps leaderUnreachable up to date until ctx ends. During an outage a probe is nearly always in flight, so the end of

@@ -34,6 +34,8 @@ type RateLimiter struct {
 	countUndecided func(keys int)
 	recorder       *Recorder
 	log            *slog.Logger
+	// drain is closed when the node begins to shut down.
+	drain <-chan struct{}
 
 	// leaderUnreachable is true if the latest probe of watchLeader failed. It is always false under
 	// FailClosed.
@@ -105,7 +107,11 @@ func readForecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.
 // Debit records tokens that have already been spent.
 func (r *RateLimiter) Debit(ctx context.Context, req *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
-	return dispatchPublic[*throttlekitv1.DebitResponse](ctx, r.dispatcher, req)
+	res, err := dispatchPublic[*throttlekitv1.DebitResponse](ctx, r.dispatcher, req)
+	if err == nil {
+		r.recorder.recordOutcome(ctx, r.dispatcher.catalog.find(req.Policy), res.Decision, 1)
+	}
+	return res, err
 }
 
 func debitCommand(_ *dispatcher, req *throttlekitv1.DebitRequest) (fsm.Command, error) {

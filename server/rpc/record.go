@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/strategy"
 	"go.opentelemetry.io/otel/attribute"
@@ -106,6 +108,20 @@ func (r *Recorder) Decision(
 	}
 }
 
+// recordOutcome records n requests that got the decision d, but are not checks that a policy decided: debits,
+// and checks that the fail mode answered. Only refusals are counted, and only by their reason.
+func (r *Recorder) recordOutcome(ctx context.Context, e *catalogEntry, d *throttlekitv1.Decision, n int) {
+	if r == nil || e == nil {
+		return
+	}
+	if !d.GetAllowed() {
+		r.hub.RecordRefusals(e.Name, strategy.Reason(d.GetReason()), n)
+	}
+	if span := trace.SpanFromContext(ctx); span.IsRecording() {
+		describeSpan(span, string(e.Strategy), wire.DecisionFromProto(d), "")
+	}
+}
+
 // Admission records the decision of one request for a slot.
 func (r *Recorder) Admission(ctx context.Context, a monitor.Admission) {
 	if r == nil {
@@ -124,16 +140,19 @@ func (r *Recorder) Admission(ctx context.Context, a monitor.Admission) {
 	}
 }
 
-// describeSpan sets the span attributes that the ThrottleKit contract defines. axis names the limit
-// that denied an admission, and is otherwise empty.
-func describeSpan(span trace.Span, strategy string, d strategy.Decision, axis string) {
+// describeSpan sets the span attributes that the ThrottleKit contract defines, and the reason of a
+// refusal. axis names the limit that denied an admission, and is otherwise empty.
+func describeSpan(span trace.Span, strategyName string, d strategy.Decision, axis string) {
 	span.SetAttributes(
-		attribute.String("throttlekit.strategy", strategy),
+		attribute.String("throttlekit.strategy", strategyName),
 		attribute.Bool("throttlekit.allowed", d.Allowed),
 		attribute.Int64("throttlekit.limit", d.Limit),
 		attribute.Int64("throttlekit.remaining", d.Remaining),
 		attribute.Int64("throttlekit.retry_after_ms", d.RetryAfter),
 	)
+	if d.Reason != strategy.ReasonNone {
+		span.SetAttributes(attribute.Stringer("tkcoord.reason", d.Reason))
+	}
 	if axis != "" {
 		span.SetAttributes(attribute.String("throttlekit.binding_axis", axis))
 	}

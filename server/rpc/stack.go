@@ -15,13 +15,10 @@ import (
 
 // checkStack implements Check for a stack, which is a request with several parts or with a limit
 // override.
-func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
-	begin := time.Now()
+func (r *RateLimiter) checkStack(
+	ctx context.Context, begin time.Time, c *call, req *throttlekitv1.CheckRequest,
+) (*throttlekitv1.CheckResponse, error) {
 	cmd, err := wire.StackCommand(req)
-	if err != nil {
-		return nil, publicStatus(err, r.log)
-	}
-	c, err := newCall(ctx, req)
 	if err != nil {
 		return nil, publicStatus(err, r.log)
 	}
@@ -31,12 +28,9 @@ func (r *RateLimiter) checkStack(ctx context.Context, req *throttlekitv1.CheckRe
 		if parts == nil { // NB: The fail mode must not hide a misspelled policy name.
 			return nil, publicStatus(err, r.log)
 		}
-		all, err := r.applyFailMode(ctx, begin, nil, c, 1, err)
+		all, err := r.applyFailMode(ctx, begin, nil, c, 1, mustFailClosed(parts, cmd.Any), err)
 		if err != nil {
 			return nil, err
-		}
-		if mustFailClosed(parts, cmd.Any) {
-			all[0] = fallbackDecision(all[0].Limit, false)
 		}
 		return &throttlekitv1.CheckResponse{Decision: all[0]}, nil
 	}
@@ -147,7 +141,7 @@ func (c *catalog) resolveParts(cmd *fsm.Stack) []policy.Part {
 		if e == nil || !e.Serves(policy.Check) {
 			return nil
 		}
-		parts[i] = policy.Part{Policy: &e.Policy, Key: p.Key, Cost: p.Cost, Limit: p.Limit}
+		parts[i] = policy.Part{Policy: &e.Policy, Key: p.Key, Cost: p.Cost, Limit: p.Limit, MaxDelay: cmd.MaxDelay}
 	}
 	return parts
 }

@@ -107,12 +107,12 @@ func (a *cli) admit(ctx context.Context, c *client, args []string, f admitFlags)
 
 func (r *admitReport) write(a *cli) error {
 	var t table
-	t.row("ADMITTED", "LIMIT", "REMAINING", "RETRY IN", "DENIED BY", "LEASE", "EXPIRES")
+	t.row("ADMITTED", "LIMIT", "REMAINING", "RETRY IN", "REASON", "DENIED BY", "LEASE", "EXPIRES")
 	retry := ""
 	if !r.Allowed {
-		retry = formatDuration(r.RetryAfterMs)
+		retry = retryText(r.Reason, r.RetryAfterMs)
 	}
-	t.row(yesNo(r.Allowed), r.Limit, r.Remaining, retry, r.BindingAxis, r.LeaseID, formatMillis(r.ExpiresAt))
+	t.row(yesNo(r.Allowed), r.Limit, r.Remaining, retry, reasonText(r.Reason), r.BindingAxis, r.LeaseID, formatMillis(r.ExpiresAt))
 	return t.write(a.stdout)
 }
 

@@ -118,7 +118,9 @@ func newCheckReport(args []string, costs []int64) (*checkReport, error) {
 // r. It stops at the first error.
 func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int) error {
 	for range repeat {
-		req := &throttlekitv1.CheckRequest{Policy: r.Policy, Key: r.Key, Cost: r.N, AnyOf: r.Any, IdempotencyKey: rand.Text()}
+		req := &throttlekitv1.CheckRequest{
+			Policy: r.Policy, Key: r.Key, Cost: r.N, AnyOf: r.Any, IdempotencyKey: rand.Text(), SelfPaced: true,
+		}
 		for _, p := range r.Also {
 			req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy, Key: p.Key, Cost: p.N})
 		}

@@ -5,12 +5,15 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -26,7 +29,9 @@ type decisionReport struct {
 	Remaining    int64 `json:"remaining"`
 	ResetAtMs    int64 `json:"reset_at_ms"`
 	ResetAfterMs int64 `json:"reset_after_ms"`
-	RetryAfterMs int64 `json:"retry_after_ms"` // 0 if allowed
+	RetryAfterMs int64 `json:"retry_after_ms"` // 0 if allowed, or if waiting does not help
+	// Reason is the name of a strategy.Reason. It is empty if the request was allowed.
+	Reason string `json:"reason,omitempty"`
 	// WindowMs is the length of the window. It is set only by check --local, and is 0 for calendar
 	// windows.
 	WindowMs int64  `json:"window_ms"`
@@ -39,20 +44,21 @@ type decisionReport struct {
 // fromCluster is the Source of decisions that the cluster made.
 const fromCluster = "cluster"
 
-// newDecisionReport converts a decision of the RateLimiter service. It returns errUndecided if
-// reset_at is 0, which means that the cluster could not decide and the node applied its --fail
-// mode.
-func newDecisionReport(d *throttlekitv1.Decision) (decisionReport, error) {
+// newDecisionReport converts a decision of the RateLimiter service. It returns errUndecided if the
+// cluster could not decide and the node applied its --fail mode.
+func newDecisionReport(res *throttlekitv1.Decision) (decisionReport, error) {
+	d := wire.DecisionFromProto(res)
 	r := decisionReport{
-		Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAtMs: d.GetResetAt(),
-		RetryAfterMs: d.GetRetryAfterMs(), DelayMs: d.GetDelayMs(), Source: fromCluster,
+		Allowed: d.Allowed, Reason: reasonName(d.Reason), Limit: d.Limit, Remaining: d.Remaining, ResetAtMs: d.ResetAt,
+		RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay), Source: fromCluster,
 	}
-	if r.ResetAtMs == 0 {
+	if d.Reason.Undecided() {
 		verb := "denies"
 		if r.Allowed {
 			verb = "allows"
 		}
-		return r, hint(fmt.Errorf("%w; in that case the node %s", errUndecided, verb), "tkcoord status shows whether there is a leader")
+		err := fmt.Errorf("%w because it is %s; in that case the node %s", errUndecided, reasonText(r.Reason), verb)
+		return r, hint(err, "tkcoord status shows whether there is a leader")
 	}
 	r.ResetAfterMs = max(0, r.ResetAtMs-time.Now().UnixMilli())
 	return r, nil
@@ -60,15 +66,37 @@ func newDecisionReport(d *throttlekitv1.Decision) (decisionReport, error) {
 
 var errUndecided = errors.New("the cluster could not decide")
 
+// reasonName returns the name of a reason in JSON output, or "" if there is no reason.
+func reasonName(r strategy.Reason) string {
+	if r == strategy.ReasonNone {
+		return ""
+	}
+	return r.String()
+}
+
+// reasonText returns the name of a reason in words, such as "leased elsewhere".
+func reasonText(name string) string { return strings.ToLower(strings.ReplaceAll(name, "_", " ")) }
+
+// retryText formats the retry time of a denial with the named reason.
+func retryText(reason string, ms int64) string {
+	if reason == strategy.ReasonTooLarge.String() {
+		return "never"
+	}
+	return formatDuration(ms)
+}
+
 // decisionHeader is the table header that matches decisionReport.row.
-var decisionHeader = []any{"ALLOWED", "LIMIT", "REMAINING", "RESET", "RESETS IN", "RETRY IN", "SOURCE"}
+var decisionHeader = []any{"ALLOWED", "LIMIT", "REMAINING", "RESET", "RESETS IN", "RETRY IN", "REASON", "SOURCE"}
 
 func (d *decisionReport) row() []any {
 	retry := ""
 	if !d.Allowed {
-		retry = formatDuration(d.RetryAfterMs)
+		retry = retryText(d.Reason, d.RetryAfterMs)
 	}
-	return []any{yesNo(d.Allowed), d.Limit, d.Remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry, d.Source}
+	return []any{
+		yesNo(d.Allowed), d.Limit, d.Remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry,
+		reasonText(d.Reason), d.Source,
+	}
 }
 
 // showDecision prints one decision, and returns errNo if it is a denial.

@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/server/monitor"
+	"github.com/tkcoord/tkcoord/strategy"
 	"golang.org/x/term"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -34,7 +35,9 @@ func newTopCommand(a *cli) *cobra.Command {
 		GroupID: groupCluster,
 		Short:   "Show what a cluster admits and denies, and which keys are denied most",
 		Long: `Show what a cluster has admitted and denied in the current minute, the most
-frequently denied keys, the concurrency guards, and the latest denials.
+frequently denied keys, the concurrency guards, and the latest denials. The
+counts include the decisions of edges. Requests that were refused because nobody
+could decide them appear as "unavailable" or "overloaded", and not as denied.
 
 Any node can report for the whole cluster. Nodes that it could not reach are
 listed at the top. The view is redrawn every second until Ctrl-C. It is printed
@@ -204,7 +207,7 @@ func policiesTable(s *monitor.Snapshot) *table {
 	all := slices.Clone(s.Policies)
 	slices.SortStableFunc(all, func(a, b monitor.PolicyView) int { return cmp.Compare(b.Analytics.Total, a.Analytics.Total) })
 	t := &table{}
-	t.row("POLICY", "KIND", "ALLOWED", "DENIED", "SHARE", "LIMIT", "P50", "P99", "BY")
+	t.row("POLICY", "KIND", "ALLOWED", "DENIED", "SHARE", "LIMIT", "P50", "P99", "REFUSED FOR")
 	for _, p := range all {
 		limit, p50, p99 := "", "", ""
 		if p.Limit != nil {
@@ -215,7 +218,7 @@ func policiesTable(s *monitor.Snapshot) *table {
 		}
 		t.row(p.Name, cmp.Or(p.Strategy, p.Kind), p.Analytics.Allowed, p.Analytics.Denied,
 			fmt.Sprintf("%.1f %%", 100*float64(p.Analytics.DenyRate)),
-			limit, p50, p99, lanesText(p.Analytics.DeniedByLane))
+			limit, p50, p99, refusalsText(&p.Analytics))
 	}
 	return t
 }
@@ -228,15 +231,24 @@ func milliseconds(n monitor.Number) string {
 	return fmt.Sprintf("%.2f ms", float64(n))
 }
 
-// lanesText lists the number of denials in each lane that has any.
-func lanesText(denied map[string]int64) string {
-	var text []string
-	for _, l := range monitor.Lanes {
-		if n := denied[l.String()]; n > 0 {
-			text = append(text, fmt.Sprintf("%s %d", l, n))
+// refusalsText lists the number of refusals for each reason that has any. For an admitter, the
+// denials in each lane follow in parentheses.
+func refusalsText(a *monitor.Analytics) string {
+	var reasons, lanes []string
+	for r := range strategy.Reason(strategy.NumReasons) {
+		if n := a.RefusedByReason[r.String()]; n > 0 {
+			reasons = append(reasons, fmt.Sprintf("%s %d", reasonText(r.String()), n))
 		}
 	}
-	return strings.Join(text, ", ")
+	for _, l := range monitor.Lanes {
+		if n := a.DeniedByLane[l.String()]; n > 0 {
+			lanes = append(lanes, fmt.Sprintf("%s %d", l, n))
+		}
+	}
+	if lanes == nil {
+		return strings.Join(reasons, ", ")
+	}
+	return strings.TrimSpace(strings.Join(reasons, ", ") + " (" + strings.Join(lanes, ", ") + ")")
 }
 
 func guardsTable(s *monitor.Snapshot) *table {
@@ -271,10 +283,10 @@ func keysTable(s *monitor.Snapshot) *table {
 
 func denialsTable(s *monitor.Snapshot) *table {
 	t := &table{}
-	t.row("NEWEST DENIALS", "POLICY", "KEY", "BY", "RETRY AFTER", "NODE")
+	t.row("NEWEST DENIALS", "POLICY", "KEY", "BY", "REASON", "RETRY AFTER", "NODE")
 	for _, d := range slices.Backward(s.RecentDenials) {
 		t.row(time.UnixMilli(d.At).UTC().Format(time.TimeOnly), d.Policy, shortKey(d.Key), cmp.Or(d.Lane, "rate"),
-			formatDuration(d.Decision.RetryAfterMs), d.Node)
+			reasonText(d.Reason), retryText(d.Reason, d.Decision.RetryAfterMs), d.Node)
 	}
 	return t
 }
