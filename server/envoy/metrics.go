@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/strategy"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 	"google.golang.org/grpc/codes"
@@ -36,6 +37,8 @@ func (c *counts) recordCall(res *envoyv1.RateLimitResponse, err error) {
 	switch {
 	case res.GetOverallCode() == envoyv1.Code_CODE_OK:
 		c.ok.Add(1)
+	case res.GetDynamicMetadata().GetFields()[reasonKey].GetStringValue() == strategy.ReasonUnavailable.String():
+		c.unavailable.Add(1) // A federated policy fails closed, so the response has the code OVER_LIMIT.
 	case err == nil:
 		c.over.Add(1)
 	case status.Code(err) == codes.Unavailable:

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/structpb"
 )
 
 // maxDescriptors bounds the number of descriptors in a request. At most edge.MaxParts of them may
@@ -77,11 +78,25 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	if allowed {
 		res.OverallCode = envoyv1.Code_CODE_OK
 	}
-	now := s.cfg.Clock()
+	now, binding := s.cfg.Clock(), bindingItem(items)
 	for i := range items {
-		res.Statuses[i] = items[i].buildStatus(now)
+		res.Statuses[i] = items[i].buildStatus(now, binding)
+	}
+	if binding != nil {
+		res.DynamicMetadata = binding.buildMetadata()
 	}
 	return res, nil
+}
+
+// bindingItem returns the item with the longest wait among those that deny the request, or nil if no
+// item does.
+func bindingItem(items []item) (binding *item) {
+	for i := range items {
+		if it := &items[i]; it.isOverLimit() && it.isEnforced() && (binding == nil || it.Wait() > binding.Wait()) {
+			binding = it
+		}
+	}
+	return binding
 }
 
 // match returns one item for each descriptor of req, with the descriptor's rule, key and cost.
@@ -179,7 +194,7 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 		switch it := &items[i]; {
 		case !it.isEnforced():
 		case it.rule.Deny != 0:
-			s.deny(it)
+			it.deny()
 			allowed = false
 		case it.reported || it.hits == 0:
 			consumed = append(consumed, it)
@@ -191,7 +206,11 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 		}
 	}
 	err = s.consume(ctx, consumed, (*item).reportedCost)
-	if !allowed || slices.ContainsFunc(consumed, (*item).isOverLimit) {
+	if !allowed {
+		return false, nil
+	}
+	if slices.ContainsFunc(consumed, (*item).isOverLimit) {
+		s.findOtherDenials(ctx, charged)
 		return false, nil
 	}
 	if err != nil {
@@ -205,7 +224,16 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 	if err := s.consume(ctx, meters, (*item).fullCost); err != nil || slices.ContainsFunc(meters, (*item).isOverLimit) {
 		return false, err
 	}
-	return awaitLeakyDelay(ctx, append(charged, consumed...)), nil
+	return s.awaitLeakyDelay(ctx, append(charged, consumed...)), nil
+}
+
+// findOtherDenials sets the decisions of those items of a denied request that would deny it too, so that
+// the response has the longest wait. It charges nothing.
+func (s *Server) findOtherDenials(ctx context.Context, items []*item) {
+	for _, it := range items {
+		s.preview(ctx, it)
+		it.decided = it.isOverLimit()
+	}
 }
 
 // decideShadow decides each item whose rule is in shadow mode, which means that the rule is
@@ -230,7 +258,7 @@ func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decide
 		case it.rule == nil || it.rule.Unlimited || it.isEnforced() || !decided && !it.reported:
 			continue
 		case it.rule.Deny != 0:
-			s.deny(it)
+			it.deny()
 		case it.reported || it.hits == 0 || allowed && it.rule.policy.Kind == policy.Meter:
 			_ = s.consume(ctx, []*item{it}, (*item).fullCost)
 		case allowed:
@@ -245,12 +273,11 @@ func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decide
 }
 
 // deny records a denial for an item whose rule has a limit of 0.
-func (s *Server) deny(it *item) {
-	period := it.rule.Deny
-	it.ResetAt, it.decided = int64((s.cfg.Clock()/period+1)*period), true
+func (it *item) deny() {
+	it.Reason, it.decided = strategy.ReasonTooLarge, true
 }
 
-// preview sets the decision of a shadow item of a denied request, without charging the item. It
+// preview sets the decision of an item of a denied request, without charging the item. It
 // uses the node's credits where possible, so that a flood of denied requests does not reach the
 // Raft log.
 func (s *Server) preview(ctx context.Context, it *item) {
@@ -267,7 +294,9 @@ func (s *Server) preview(ctx context.Context, it *item) {
 	if p.Limit > 0 {
 		// Peek used the policy's limit, so adjust its decision to the descriptor's own limit.
 		it.Remaining -= it.Limit - p.Limit
-		it.Allowed = it.Remaining > 0
+		if it.Allowed && it.Remaining <= 0 {
+			it.Allowed, it.Reason, it.RetryAfter = false, strategy.ReasonLimit, max(1, it.ResetAt-int64(s.cfg.Clock()))
+		}
 	}
 }
 
@@ -277,6 +306,9 @@ func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err 
 	parts := make([]policy.Part, len(items))
 	for i, it := range items {
 		parts[i] = it.part(it.hits)
+		if end, _ := ctx.Deadline(); it.isEnforced() { // A request whose turn would come too late must not be charged.
+			parts[i].MaxDelay = it.rule.policy.MaxDelayWithin(end.Sub(begin).Milliseconds())
+		}
 	}
 	v, err := s.cfg.Tier.CheckAll(ctx, parts)
 	if err != nil {
@@ -294,7 +326,7 @@ func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err 
 // awaitLeakyDelay waits for the longest delay that a leaky bucket assigned to any of the items. If
 // the delay would outlast the call, or if ctx ends first, it marks that item as denied and returns
 // false.
-func awaitLeakyDelay(ctx context.Context, items []*item) bool {
+func (s *Server) awaitLeakyDelay(ctx context.Context, items []*item) bool {
 	if len(items) == 0 {
 		return true
 	}
@@ -303,7 +335,9 @@ func awaitLeakyDelay(ctx context.Context, items []*item) bool {
 		return true
 	}
 	delay := time.Duration(last.Delay) * time.Millisecond
-	if end, _ := ctx.Deadline(); delay < time.Until(end) {
+	end, _ := ctx.Deadline()
+	timeLeft := time.Until(end)
+	if delay < timeLeft {
 		admission.Yield(ctx) // A delayed call is no work, and must not keep other calls waiting.
 		select {
 		case <-time.After(delay):
@@ -311,12 +345,15 @@ func awaitLeakyDelay(ctx context.Context, items []*item) bool {
 		case <-ctx.Done():
 		}
 	}
-	last.Allowed, last.RetryAfter = false, int64(last.Delay)
+	// The item has been charged, so a retry must wait until the queue is short enough for its deadline.
+	last.Allowed, last.Reason, last.Remaining = false, strategy.ReasonLimit, 0
+	last.RetryAfter = max(1, last.ResetAt-int64(s.cfg.Clock())-timeLeft.Milliseconds())
 	return false
 }
 
-// buildStatus returns the item's status for the response. now is the cluster clock.
-func (it *item) buildStatus(now clock.Millis) *envoyv1.Status {
+// buildStatus returns the item's status for the response. now is the cluster clock, and binding is the
+// result of bindingItem.
+func (it *item) buildStatus(now clock.Millis, binding *item) *envoyv1.Status {
 	st := &it.status
 	st.Code = envoyv1.Code_CODE_OK
 	if it.rule != nil && it.rule.Unlimited {
@@ -325,16 +362,35 @@ func (it *item) buildStatus(now clock.Millis) *envoyv1.Status {
 	if !it.decided {
 		return st
 	}
-	ms := it.ResetAt - int64(now)
-	if it.Allowed {
-		st.LimitRemaining = clamp32(it.Remaining)
-	} else if it.RetryAfter > 0 {
-		ms = it.RetryAfter
-	}
+	st.CurrentLimit, st.LimitRemaining = it.rule.limit, clamp32(it.Remaining)
+	denial := it
 	if !it.Allowed && it.isEnforced() {
-		st.Code = envoyv1.Code_CODE_OVER_LIMIT
+		// Envoy takes its headers from any one of the statuses, so each needs the wait of the whole request.
+		st.Code, denial = envoyv1.Code_CODE_OVER_LIMIT, binding
+	}
+	if denial.Reason == strategy.ReasonTooLarge {
+		return st
+	}
+	ms := it.ResetAt - int64(now)
+	if !it.Allowed && denial.RetryAfter > 0 {
+		ms = denial.RetryAfter
 	}
 	it.reset.Seconds = max(1, (ms+999)/1000) // Round up, because Envoy would round down.
-	st.CurrentLimit, st.DurationUntilReset = it.rule.limit, &it.reset
+	st.DurationUntilReset = &it.reset
 	return st
+}
+
+// reasonKey is the field of the dynamic metadata that holds the name of a denial's reason.
+const reasonKey = "reason"
+
+// buildMetadata returns the dynamic metadata for the item's denial.
+func (it *item) buildMetadata() *structpb.Struct {
+	fields := map[string]*structpb.Value{reasonKey: structpb.NewStringValue(it.Reason.String())}
+	if it.rule.Policy != "" {
+		fields["policy"] = structpb.NewStringValue(it.rule.Policy)
+	}
+	if it.Reason != strategy.ReasonTooLarge {
+		fields["retry_after_ms"] = structpb.NewNumberValue(float64(it.RetryAfter))
+	}
+	return &structpb.Struct{Fields: fields}
 }
