@@ -113,8 +113,9 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 	if len(s) == 0 {
 		return a, nil
 	}
-	i, err := s.decide(ctx, nil)
-	d := s[i].Decision
+	s.decide(ctx)
+	i := s.binding()
+	d, err := s[i].Decision, s.errorOf(i)
 	if !d.Allowed {
 		a.Release(Ignored)
 		if i == 0 && x.Rate != nil {
@@ -123,7 +124,7 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 		return Admission{Decision: d, Binding: CostAxis}, err
 	}
 	if a.cell != nil && (s[0].Source != FromCredits || s[len(s)-1].Source != FromCredits) {
-		// Do not count the wait for credits as latency of the guarded service.
+		// Do not count the wait for the cluster as latency of the guarded service.
 		a.cell.start = x.Guard.edge.now()
 	}
 	d.Shadow = d.Shadow || a.Shadow

@@ -8,32 +8,27 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Batch makes a limiter request credits in batches of a fixed or learned size, as the two-tier
-// and federated limits of the ThrottleKit contract do. This bounds the number of credits that an
-// edge holds, and Decision.Held counts down from Size as in the contract's replies. Without a
-// Batch, a limiter sizes its leases from a forecast of its demand.
+// A Batch makes a limiter request credits in batches of a fixed or learned size, as the two-tier limits
+// of the ThrottleKit contract do. A key requests its first batch after its first request, however small
+// the budget is. The cluster recalls a batch like any other lease. Without a Batch, a key must earn its
+// leases, and sizes them from a forecast of its demand.
 type Batch struct {
-	// Size is the number of credits that a key requests when it has too few, in [1,
-	// escrow.MaxCredits]. If a request needs more than Size, the key requests that many instead.
-	// The cluster may grant fewer when little of the budget is left.
+	// Size is the number of credits that a key requests at a time, in [1, escrow.MaxCredits]. The
+	// cluster may grant fewer when little of the budget is left. Requests that cost more than Size are
+	// strict checks.
 	Size int64
-	// LowWater makes a key prefetch another Size credits as soon as it has LowWater credits or
-	// fewer. It is in [0, escrow.MaxCredits]. If it is 0, credits are requested only when a request
-	// needs them.
+	// LowWater makes a key request another Size credits as soon as it has LowWater credits or fewer. It
+	// is in [0, escrow.MaxCredits].
 	LowWater int64
 	// ReturnIdle is how long a key must be unused before its credits are returned. Positive values
 	// below 10 ms count as 10 ms. While the cluster is reachable, the credits are returned within
 	// about twice ReturnIdle of the key's last use, except that a key that serves TryAllow may keep
-	// one. If ReturnIdle is 0, the key keeps its credits until their window ends.
+	// enough for one request. If ReturnIdle is 0, the key keeps its credits until their window ends.
 	ReturnIdle time.Duration
 	// EOQ, if it is not zero, makes each key learn its own batch size between 1 and 1,000,000,
 	// starting from Size.
 	EOQ EOQ
 
-	// shrinkWhenScarce lets a key hold fewer than Size credits if it is unlikely to spend them. It
-	// applies if the budget is leased through a region, or if credits are scarce and other edges
-	// share the budget. It is set through hooks.ShrinkWhenScarce.
-	shrinkWhenScarce bool
 	// fromPolicy is true if the cluster sent this Batch as part of the policy, and false if it came
 	// from SetBatch.
 	fromPolicy bool
@@ -76,33 +71,6 @@ func (l *Limiter) SetBatch(b Batch) error {
 	return nil
 }
 
-// target returns how many credits a key should hold after the next response. need is the number of
-// credits that its callers need, and held is the number that it has now. low is true if the key has
-// reached its low-water mark. The result is held if the key needs no more.
-func (b *Batch) target(need, held escrow.Credits, low bool) escrow.Credits {
-	size := escrow.Credits(b.Size)
-	switch {
-	case need > held:
-		return held + max(size, need)
-	case low:
-		return held + size
-	}
-	return held
-}
-
-// lowWater returns the low-water mark for a key, or -1 if the key should not prefetch. grantable is
-// the number of credits that the cluster can still grant.
-func (b *Batch) lowWater(grantable escrow.Credits) int64 {
-	if b.LowWater == 0 || grantable <= 0 {
-		return -1
-	}
-	return b.LowWater
-}
-
-// maxHeld returns Size plus LowWater, which is the most credits that a key normally holds once its
-// waiting requests have been served.
-func (b *Batch) maxHeld() escrow.Credits { return escrow.Credits(b.Size + b.LowWater) }
-
 // keepsIdleCredits reports whether an idle key keeps its credits until the window ends. It returns
 // false if b is nil.
 func (b *Batch) keepsIdleCredits() bool { return b != nil && b.ReturnIdle == 0 }
@@ -128,15 +96,4 @@ func (l *Limiter) idleAfter() clock.Nanos {
 		return clock.Nanos(max(b.ReturnIdle, minReturnIdle))
 	}
 	return clock.Nanos(l.edge.cfg.IdleAfter)
-}
-
-// currentCredits returns how many unspent credits of lease l belong to the cluster's current
-// window. It returns 0 if the lease appears to be for an earlier window. h must be the same
-// snapshot of l's totals that the lease request is built from, because callers spend credits
-// concurrently.
-func (k *Key) currentCredits(l *escrow.Lease, h escrow.Allotment, now clock.Nanos) escrow.Credits {
-	if l == nil || now >= k.windowEndAt || l.Expired(now) && !k.renewable {
-		return 0
-	}
-	return h.Unspent()
 }

@@ -108,7 +108,7 @@ func (e *Edge) flushTraffic(ctx context.Context) {
 }
 
 // stopLeases stops all leases, so that no more requests are admitted from them. It queues the keys
-// whose totals the cluster may not know, and returns how many there are.
+// for which the cluster may still have an account of this holder, and returns how many there are.
 func (e *Edge) stopLeases() int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -117,17 +117,17 @@ func (e *Edge) stopLeases() int {
 	// Empty all queues. The loop below queues the keys that have something to report.
 	e.pending, e.piggybackKeys = e.queue.drain(e.pending)[:0:0], nil
 	e.due.Clear()
-	e.postponed, e.parentRetries = nil, parentRetryList{}
+	e.postponed = nil
 	e.eachKey(func(k *Key) {
 		k.missed.Store(0)
 		l := k.lease.Load()
 		if l != nil {
-			l.Stop()
+			k.stopLease(l)
 			e.tally(k)
 		}
 		k.state.Store(stateHeld)
-		if k.outcomeUnknown || now < k.windowEndAt && l.Holding().HasUnreported(k.acked) {
-			e.queueReport(k, true)
+		if k.outcomeUnknown || l != nil && now < k.windowEndAt && !k.left {
+			e.requeue(k)
 		} else if l == nil {
 			k.state.Store(stateClean)
 		}

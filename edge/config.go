@@ -49,7 +49,7 @@ type Config struct {
 	Addresses []string
 	// EdgeID identifies this process. It has 1 to 128 bytes and must be unique among running edges.
 	// If two processes use the same EdgeID, they take it over from each other about once a minute,
-	// and the process that has lost it denies requests with [ErrReplaced].
+	// and the process that has lost it gets no leases or shares; see [ErrReplaced].
 	EdgeID string
 	// ClusterID is the ID of the cluster that this edge belongs to, as shown by "tkcoord status".
 	// The edge ignores any other cluster that responds at Addresses, because two clusters with the
@@ -92,36 +92,34 @@ type Config struct {
 	// request that would have been denied has Decision.Shadow set and, at a limiter or guard, is
 	// counted in [Stats]. Shadow has no effect on a [Semaphore].
 	Shadow bool
-	// MaxKeys bounds the number of keys in all limiters together, in [1, 1<<24]. Each key takes
-	// about 500 bytes. At the bound, a new key evicts a key that has been granted no credits in its
-	// window. If the edge finds no such key, the request fails with [ErrTooManyKeys]. A key that
-	// has been granted credits is kept until its window ends, so with daily windows MaxKeys must
-	// exceed the number of distinct keys in a day. The same bound applies separately to the keys of
-	// all guards together, and to the keys of each meter.
+	// NoLeases makes the process lease no credits, so that the cluster decides each of its checks and
+	// debits. Set it in functions and short jobs, which may end without Close and then lose their credits.
+	NoLeases bool
+	// MaxKeys bounds the number of keys in all limiters together, in [1, 1<<24]. Each key takes about
+	// 500 bytes. The edge keeps a key to earn and hold its lease, and to cache its denial. At the bound, a
+	// new key evicts a key that has been granted no credits in its window. If there is none, the new
+	// key's requests are strict checks, so a full table costs only speed. The same bound applies
+	// separately to the keys of all guards together, and to the keys of each meter.
 	MaxKeys int
 
 	// IdleAfter is how long a key must be unused before its credits are returned, from 10 ms to 1
 	// h. A limiter with a Batch uses Batch.ReturnIdle instead. The credits are normally returned
-	// within twice IdleAfter of the key's last use. A key that holds a negligible part of the
-	// remaining budget, below 1%, may keep it for an eighth of the rest of the window. A large
-	// value withholds credits from other edges. A small value causes more exchanges for keys that
-	// are used only occasionally.
+	// within twice IdleAfter of the key's last use. A large value causes more recalls, and a small
+	// value causes more strict checks for keys that are used only occasionally.
 	IdleAfter time.Duration
 	// Horizon is how far the forecast of a key's demand looks back and ahead, from 10 ms to 1 h. A
 	// key in steady use holds about enough credits for Horizon or the rest of the window, whichever
-	// is shorter. It may hold more if they are a negligible part of the budget. A short Horizon
+	// is shorter. A short Horizon
 	// adapts to changes sooner and causes more exchanges.
 	Horizon time.Duration
 	// AttemptTimeout is the timeout of one request to one node, from 1 ms to 1 min. After it, the
 	// edge tries the next node. It must be longer than a round trip to the cluster plus a Raft
 	// commit.
 	AttemptTimeout time.Duration
-	// UnavailableAfter is how long exchanges must keep failing before the edge treats the cluster
-	// as unreachable, from 0 to 1 h. Until then, Allow and Check wait for credits; afterwards the
-	// fail policy decides immediately. They therefore never wait for credits for longer than
-	// UnavailableAfter plus AttemptTimeout, although CheckAll may wait that long more than once.
-	// UnavailableAfter should be longer than the replacement of a silent leader, which takes a little
-	// longer than the heartbeat timeout of the nodes, by default a second.
+	// UnavailableAfter is how long attempts must keep failing before the edge treats the cluster as
+	// unreachable, from 0 to 1 h. Until then, requests without credits wait for the cluster; afterwards
+	// the fail policy decides immediately. No check waits for longer than UnavailableAfter plus
+	// AttemptTimeout. The default outlasts both the replacement of a silent leader and a recall.
 	UnavailableAfter time.Duration
 	// CloseTimeout bounds how long Close spends returning credits, and how long releasing a permit or
 	// leaving its queue waits for the cluster. It is from 0, which means not to wait, to 1 h.
@@ -164,7 +162,7 @@ func DefaultConfig() Config {
 		IdleAfter:        5 * time.Second,
 		Horizon:          10 * time.Second,
 		AttemptTimeout:   500 * time.Millisecond,
-		UnavailableAfter: 1500 * time.Millisecond,
+		UnavailableAfter: 3 * time.Second,
 		CloseTimeout:     2 * time.Second,
 		Rates:            clock.DefaultRates(),
 		Monotonic:        func() clock.Nanos { return clock.Nanos(time.Since(base)) },

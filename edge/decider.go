@@ -195,15 +195,14 @@ func (d *decider) schedule(now clock.Nanos) {
 // enforceTimeouts ends the attempt of b if it has timed out, and fails the callers that cannot get a
 // result within Config.UnavailableAfter plus Config.AttemptTimeout. It returns when to look at b again.
 func (d *decider) enforceTimeouts(b *itemBatch, now clock.Nanos) clock.Nanos {
-	cfg := &d.edge.cfg
-	if b.stream != nil && now >= b.attemptedAt+clock.Nanos(cfg.AttemptTimeout) {
+	if b.stream != nil && now >= d.attemptDeadline(b) {
 		d.endStream(b.stream, errStreamTimeout, now)
 	}
 	earliestResult, err := now, errWaitTimeout
 	if b.stream == nil && now < d.pausedUntil {
 		earliestResult, err = d.pausedUntil, d.pauseErr
 	}
-	patience := clock.Nanos(cfg.UnavailableAfter + cfg.AttemptTimeout)
+	patience := d.patience()
 	if b.waitingSince <= earliestResult-patience {
 		b.giveUpWaitingSince(earliestResult-patience, err)
 	}
@@ -243,7 +242,22 @@ func (d *decider) attemptAt(b *itemBatch, at, now clock.Nanos) clock.Nanos {
 		b.attemptedAt, b.answered = now, false
 		d.currentStream().enqueue(b)
 	}
-	return b.attemptedAt + clock.Nanos(d.edge.cfg.AttemptTimeout)
+	return d.attemptDeadline(b)
+}
+
+// attemptDeadline returns when the current attempt of b times out. Once the node has sent its first
+// response, the remaining items may be waiting for a recall, which is no failure of the node.
+func (d *decider) attemptDeadline(b *itemBatch) clock.Nanos {
+	deadline := b.attemptedAt + clock.Nanos(d.edge.cfg.AttemptTimeout)
+	if b.answered {
+		deadline += maxRecallWait
+	}
+	return deadline
+}
+
+// patience returns the longest time for which a caller waits for its item.
+func (d *decider) patience() clock.Nanos {
+	return clock.Nanos(d.edge.cfg.UnavailableAfter + d.edge.cfg.AttemptTimeout)
 }
 
 // setTimer makes sure that schedule runs again at the time at, or earlier.

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // An item is one strict check or debit of a decider. Its caller sets the first group of fields, which
@@ -28,6 +29,8 @@ type item struct {
 	waiting  bool
 	since    clock.Nanos
 	canceled <-chan struct{}
+	// deadline is the deadline of that context on the edge's clock, or never.
+	deadline clock.Nanos
 	// done receives one value for each wait, after result and err have been set for the caller.
 	done   chan struct{}
 	result *tkcoordv1.BatchResult
@@ -78,6 +81,19 @@ func (it *item) size() (decisions, bytes int) {
 
 func (it *item) startWaiting(ctx context.Context, now clock.Nanos) {
 	it.waiting, it.since, it.canceled = true, now, ctx.Done()
+	it.deadline = never
+	if deadline, ok := ctx.Deadline(); ok {
+		it.deadline = now + clock.Nanos(min(time.Until(deadline), maxDuration))
+	}
+}
+
+// maxRecallWait is how long the cluster may need to recall reports and then credits, with a margin.
+const maxRecallWait = clock.Nanos(2*escrow.RecallTimeout+250) * clock.NanosPerMilli
+
+// recallWait returns how long the cluster may hold the item for a recall. It leaves a fifth of the time
+// for which the caller still waits, so that a denial arrives before the caller gives up.
+func (it *item) recallWait(patience, now clock.Nanos) clock.Nanos {
+	return max(0, min((min(it.deadline, it.since+patience)-now)/5*4, maxRecallWait))
 }
 
 // isCanceled reports whether the context of a waiting caller has ended. The caller may not have noticed
@@ -196,7 +212,7 @@ func (b *itemBatch) giveUpWaitingSince(at clock.Nanos, err error) {
 
 // takeItems returns the items for the current attempt, and marks them as in flight. It leaves out the
 // items whose callers have just left, so that they are not charged.
-func (b *itemBatch) takeItems(now clock.Nanos) []*tkcoordv1.BatchItem {
+func (b *itemBatch) takeItems(patience, now clock.Nanos) []*tkcoordv1.BatchItem {
 	all := make([]*tkcoordv1.BatchItem, 0, len(b.items))
 	slab := make([]tkcoordv1.BatchItem, len(b.items)) // One allocation serves all messages.
 	for position, it := range b.items {
@@ -211,6 +227,7 @@ func (b *itemBatch) takeItems(now clock.Nanos) []*tkcoordv1.BatchItem {
 		if it.debit.Debit != nil {
 			w.Request = &it.debit
 		}
+		w.WaitMs = uint32(it.recallWait(patience, now) / clock.NanosPerMilli)
 		all, it.inFlight = append(all, w), true
 		if it.firstSentAt == 0 {
 			it.firstSentAt = now

@@ -153,7 +153,8 @@ func (d *decider) takeRequests(s *decideStream, clusterID string) (requests []*t
 	now := d.edge.now()
 	for _, b := range s.outbox {
 		req := &tkcoordv1.DecideRequest{
-			Items: b.takeItems(now), TimeoutMs: d.edge.cfg.AttemptTimeout.Milliseconds(), ClusterId: clusterID, Retry: b.header != nil,
+			Items: b.takeItems(d.patience(), now), TimeoutMs: d.edge.cfg.AttemptTimeout.Milliseconds(),
+			ClusterId: clusterID, Retry: b.header != nil,
 		}
 		if len(req.Items) == 0 {
 			d.endAttempt(b)

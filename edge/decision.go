@@ -1,10 +1,13 @@
 package edge
 
 import (
+	"math"
+	"runtime"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A Decision is the result of a rate limit check. All counts are in the units of the policy's
@@ -12,35 +15,65 @@ import (
 type Decision struct {
 	// Allowed is true if the request may proceed.
 	Allowed bool
+	// Reason says why the request was refused. It is also set if only the fail policy or Config.Shadow
+	// allows the request. It is ReasonNone after an error to which the fail policy does not apply.
+	Reason Reason
 	// Limit is the policy's limit for one window or, under a fairEscrow policy, the tenant's share
 	// of it. In the decision of a guard, it is the concurrency limit. It is 0 if the edge does not
 	// know the limit yet, and in a decision that comes with an error from a limiter or meter.
 	Limit int64
-	// Remaining estimates how many more units can be admitted in the window. It is Held + Left, but
-	// at most Limit. In the decision of a guard, it estimates how many more requests can be in
-	// flight.
+	// Remaining is how many more units can be admitted. It is exact while no edge holds a lease of the
+	// key. For a leased key it is too high by what other edges have admitted and this edge has not
+	// learned of yet; see docs/decisions/lease-sizes.md. In the decision of a guard, it estimates how
+	// many more requests can be in flight.
 	Remaining int64
-	// Held is the number of unspent credits that this edge holds. Left is the number that the
-	// cluster could still grant at its latest response. While a response is being applied, Left may
-	// come from that response and the following fields from the previous one.
-	Held, Left int64
+	// Held is the number of unspent credits that this edge holds.
+	Held int64
 	// ResetAt is the end of the window on the cluster clock (the root's, for a budget that is
 	// leased through a region), and ResetAfter estimates the time until then. Each is zero if it is
 	// unknown. A guard has no window, and sets ResetAt to the current local time.
 	ResetAt    time.Time
 	ResetAfter time.Duration
-	// RetryAfter is how long the client should wait before it retries a denied request. It is 0 if
-	// the request is within the limit, or if a limiter or meter denied it because of an error.
+	// RetryAfter is how long the client should wait before it retries a denied request. With
+	// ReasonLimit it is the shortest wait after which the request is admitted, unless other requests use
+	// the key. It is 0 if waiting does not help: with ReasonTooLarge, and with ReasonNone.
 	RetryAfter time.Duration
-	// Window is the length of the policy's window. It is 0 for calendar windows, whose length
-	// varies, for decisions that the cluster made itself (strict policies, and debits without a
-	// leased block), and for guards.
+	// Window is the length of the policy's fixed window. It is 0 for calendar windows, whose length
+	// varies, for strategies without such windows, such as gcra, and for guards.
 	Window time.Duration
 	// Source says how the edge reached the decision.
 	Source Source
 	// Shadow is true if the request is allowed only because Config.Shadow is set.
 	Shadow bool
 }
+
+// A Reason says why a request was refused. Its String method returns a name such as "LIMIT".
+type Reason = strategy.Reason
+
+// All reasons but the last two are denials, which [FailOpen] does not override.
+const (
+	// ReasonNone belongs to a request that its policy has admitted.
+	ReasonNone = strategy.ReasonNone
+	// ReasonLimit means that the limit is used up.
+	ReasonLimit = strategy.ReasonLimit
+	// ReasonTooLarge means that the cost exceeds the limit or the burst, so that waiting does not help.
+	ReasonTooLarge = strategy.ReasonTooLarge
+	// ReasonTooManyKeys means that the policy has reached maxKeys, and has refused the key.
+	ReasonTooManyKeys = strategy.ReasonTooManyKeys
+	// ReasonLeasedElsewhere means that the rest of the limit is leased to a holder that has not returned it.
+	ReasonLeasedElsewhere = strategy.ReasonLeasedElsewhere
+	// ReasonFairShare means that the rest of a shared budget is kept for other tenants.
+	ReasonFairShare = strategy.ReasonFairShare
+	// ReasonRecovering means that the policy is on hold after a recovery of the cluster.
+	ReasonRecovering = strategy.ReasonRecovering
+	// ReasonUnavailable means that the cluster did not decide in time, so the fail policy did.
+	ReasonUnavailable = strategy.ReasonUnavailable
+	// ReasonOverloaded means that the cluster shed the request, so the fail policy decided it.
+	ReasonOverloaded = strategy.ReasonOverloaded
+)
+
+// undecidedRetryAfter is the RetryAfter of a request that the fail policy has denied.
+const undecidedRetryAfter = time.Second
 
 // A Source says how an edge reached a [Decision].
 type Source uint8
@@ -52,10 +85,10 @@ const (
 	// FromCredits means that the edge decided from the credits that it already held, or that a
 	// guard admitted the request.
 	FromCredits
-	// FromExchange means that the request waited for a response from the cluster.
+	// FromExchange means that the cluster decided the request.
 	FromExchange
 	// FromRefusal means that the edge repeated an earlier denial by the cluster, that the request
-	// exceeds the policy's whole limit, or that a guard rejected the request, even with an error.
+	// exceeds every possible limit, or that a guard rejected the request, even with an error.
 	FromRefusal
 	// FromFail means that the fail policy decided, because the cluster was unreachable or was a
 	// region that could not reach its parent.
@@ -76,62 +109,27 @@ func (s Source) String() string {
 	return "none"
 }
 
-// A keyStatus summarizes the cluster's latest lease response for a key or, under a strict policy,
-// its latest denial. It is immutable, so that several keys can share one. For that reason the
-// remaining budget, which differs between keys, is kept in Key.grantable.
+// A keyStatus summarizes the cluster's latest lease response for a key. It is immutable, so that several
+// keys can share one.
 type keyStatus struct {
-	// err is the error with which the cluster rejected the request. If it is set, only receivedAt
-	// is also set.
-	err error
-	// exhausted is true if the cluster granted fewer credits than the key needed, or denied a
-	// strict check. Requests without credits are then expected to be denied until retryAt, although
-	// other edges may return credits earlier.
-	exhausted bool
-	// minDenied is the smallest request, in units, to which the denial applies. Smaller requests
-	// are still sent to the cluster. It is 0 unless the policy is strict.
-	minDenied int64
-	limit     escrow.Credits
+	limit escrow.Credits
 	// end is the end of the window on the cluster clock, or on the root's clock for a budget that
 	// is leased through a region.
 	end clock.Millis
-	// windowEndAt is the approximate end of the window on the edge's clock.
-	windowEndAt clock.Nanos
-	// retryAt is when a denied request may succeed, on the edge's clock.
-	retryAt clock.Nanos
-	// windowLen is the length of the policy's window, or 0 for calendar windows and strict
-	// policies.
+	// windowEndAt is the approximate end of the window, and receivedAt is when the response arrived,
+	// both on the edge's clock.
+	windowEndAt, receivedAt clock.Nanos
+	// windowLen is the length of the policy's window, or 0 for calendar windows.
 	windowLen clock.Millis
-	// receivedAt is when the response arrived, on the edge's clock.
-	receivedAt clock.Nanos
 }
 
-// internStatus returns a keyStatus with the given fields. It reuses the limiter's previous
-// keyStatus if that is equal, which saves allocations because most keys of a policy get the same
-// values in one exchange. Edge.mu must be held.
-func (l *Limiter) internStatus(
-	exhausted bool, limit escrow.Credits, end, length clock.Millis, windowEndAt, receivedAt clock.Nanos,
-) *keyStatus {
-	if a := l.lastStatus; a == nil || a.exhausted != exhausted || a.limit != limit || a.end != end || a.windowLen != length ||
-		a.windowEndAt != windowEndAt ||
-		a.receivedAt != receivedAt {
-		l.lastStatus = &keyStatus{
-			exhausted:   exhausted,
-			limit:       limit,
-			end:         end,
-			windowLen:   length,
-			windowEndAt: windowEndAt,
-			retryAt:     windowEndAt,
-			receivedAt:  receivedAt,
-		}
+// internStatus returns a pointer to a copy of status. It reuses the limiter's previous keyStatus if
+// that is equal, because most keys of a policy get the same values in one exchange. Edge.mu must be held.
+func (l *Limiter) internStatus(status keyStatus) *keyStatus {
+	if l.lastStatus == nil || *l.lastStatus != status {
+		l.lastStatus = new(status)
 	}
 	return l.lastStatus
-}
-
-// exhausted reports whether the cluster's latest response implies that a request for n units is
-// still denied at time at.
-func (k *Key) exhausted(at clock.Nanos, n int64) bool {
-	status := k.status.Load()
-	return status != nil && status.exhausted && n >= status.minDenied && at < status.retryAt
 }
 
 // held returns the number of credits that the key can spend at time at on the edge's clock.
@@ -142,31 +140,61 @@ func (k *Key) held(at clock.Nanos) escrow.Credits {
 	return 0
 }
 
-// decision builds a Decision from the key's latest status. at is the current time on the edge's
-// clock, and held is the number of credits that the key has left.
-func (k *Key) decision(at clock.Nanos, allowed bool, from Source, held escrow.Credits) (d Decision) {
-	status := k.status.Load()
-	if status == nil || status.err != nil {
-		d.Allowed, d.Source, d.Held = allowed, from, int64(held)
-		if l := k.lease.Load(); l != nil && allowed {
-			d.ResetAt = time.UnixMilli(int64(l.Window().End))
+// offsetChanging is the value of Key.remainingOffset while a goroutine that holds Edge.mu changes the
+// key's lease.
+const offsetChanging = math.MinInt64
+
+// localDecision returns the Decision for a request that was admitted from the key's lease at time at on
+// the edge's clock.
+func (k *Key) localDecision(at clock.Nanos) (d Decision) {
+	d.Allowed, d.Source = true, FromCredits
+	for {
+		offset, l, status := k.remainingOffset.Load(), k.lease.Load(), k.status.Load()
+		if offset == offsetChanging {
+			runtime.Gosched()
+			continue
 		}
+		if l == nil { // The edge has just started over.
+			return d
+		}
+		d.Held = int64(l.Left())
+		if k.remainingOffset.Load() != offset {
+			continue
+		}
+		d.Limit, d.Remaining = int64(status.limit), max(0, offset+d.Held)
+		d.ResetAt, d.ResetAfter = time.UnixMilli(int64(status.end)), time.Duration(max(0, status.windowEndAt-at))
+		d.Window = time.Duration(status.windowLen) * time.Millisecond
 		return d
 	}
-	return status.decision(at, allowed, from, held, escrow.Credits(k.grantable.Load()))
 }
 
-// decision builds a Decision from this status. held is the number of credits that the key has left,
-// and grantable is the number that the cluster could still grant.
-func (a *keyStatus) decision(at clock.Nanos, allowed bool, from Source, held, grantable escrow.Credits) (d Decision) {
-	d.Allowed, d.Source, d.Held = allowed, from, int64(held)
-	d.Limit, d.Left = int64(a.limit), int64(grantable)
-	d.Remaining = int64(min(grantable+held, a.limit))
-	d.ResetAt = time.UnixMilli(int64(a.end))
-	d.ResetAfter = time.Duration(max(0, a.windowEndAt-at))
-	d.Window = time.Duration(a.windowLen) * time.Millisecond
-	if !allowed {
-		d.RetryAfter = max(time.Duration(a.retryAt-at), time.Millisecond)
-	}
-	return d
+// publishRemaining ends a change of the key's lease l, during which remainingOffset was offsetChanging.
+// Edge.mu must be held, as for the methods below.
+func (k *Key) publishRemaining(l *escrow.Lease) {
+	h := l.Totals()
+	k.remainingOffset.Store(int64(k.ceiling - h.Granted + h.Returned))
+}
+
+// returnCredits removes up to n credits from the key's lease l, so that its next lease request returns
+// them. It returns how many it removed.
+func (k *Key) returnCredits(l *escrow.Lease, n escrow.Credits) escrow.Credits {
+	k.remainingOffset.Store(offsetChanging)
+	defer k.publishRemaining(l)
+	return l.Return(n)
+}
+
+// stopLease removes all credits from the key's lease l, and expires it.
+func (k *Key) stopLease(l *escrow.Lease) {
+	k.remainingOffset.Store(offsetChanging)
+	defer k.publishRemaining(l)
+	l.Stop()
+}
+
+// lowerRemaining merges the Remaining of a strict decision in the window of l into the key's estimate,
+// and returns the new estimate. The cluster may have decided before or after it got the latest report.
+func (k *Key) lowerRemaining(l *escrow.Lease, remaining int64) int64 {
+	k.ceiling = min(k.ceiling, escrow.Credits(remaining)+k.reportInFlight.In(l.Window()).Used)
+	k.loweredInFlight = true
+	k.publishRemaining(l)
+	return int64(max(0, k.ceiling-l.Used()))
 }

@@ -3,8 +3,11 @@ package edge
 import (
 	"context"
 	"errors"
+	"fmt"
+	"slices"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
@@ -52,47 +55,112 @@ func (h grantHandle) Return(n int64) {
 	}
 }
 
+// A grantWaiter is a grant request for n credits of a key that waits for a lease response.
+type grantWaiter struct {
+	key *Key
+	n   escrow.Credits
+	// sent is true once a lease request has covered the waiter. Edge.mu guards it.
+	sent bool
+	// done receives one value: nil when the response has arrived, or the error that ends the wait.
+	done chan error
+}
+
 func (d delegator) RequestGrants(ctx context.Context, requests []edgehook.GrantRequest) []edgehook.Grant {
 	e := d.edge
-	ctx, cancel := context.WithTimeoutCause(ctx, e.cfg.UnavailableAfter+e.cfg.AttemptTimeout, errWaitTimeout)
-	defer cancel()
-	grants, keys, waiters := make([]edgehook.Grant, len(requests)), make([]*Key, len(requests)), make([]*waiter, len(requests))
+	timeout := time.NewTimer(e.cfg.UnavailableAfter + e.cfg.AttemptTimeout)
+	defer timeout.Stop()
+	grants, waiters := make([]edgehook.Grant, len(requests)), make([]*grantWaiter, len(requests))
 	e.mu.Lock() // Holding the lock for the whole loop also puts all requests into the same exchange.
 	for i := range requests {
-		keys[i], waiters[i], grants[i].Err = e.queueGrantRequest(&requests[i])
+		waiters[i], grants[i].Err = e.queueGrantRequest(&requests[i])
 	}
 	e.mu.Unlock()
-	for i, k := range keys {
-		if k != nil {
-			grants[i] = e.takeGrant(k, waiters[i].n, k.wait(ctx, waiters[i]))
+	for i, w := range waiters {
+		if w == nil {
+			continue
 		}
+		var err error
+		select {
+		case err = <-w.done:
+		case <-e.halted:
+			err = ErrClosed
+		case <-ctx.Done():
+			err = ctx.Err()
+		case <-timeout.C:
+			err = errWaitTimeout
+			timeout.Reset(0) // The later requests have timed out too.
+		}
+		if len(w.done) > 0 { // The response has arrived as well.
+			err = <-w.done
+		}
+		grants[i] = e.takeGrant(w, err)
 	}
 	return grants
 }
 
 // queueGrantRequest adds a waiter for r to its key, and queues the key for the next exchange. e.mu
 // must be held.
-func (e *Edge) queueGrantRequest(r *edgehook.GrantRequest) (*Key, *waiter, error) {
-	limiter, n := e.Limiter(r.Policy), min(max(r.Want, 1), maxGrantRequest)
-	for {
-		k, err := limiter.Key(r.Key)
-		if err != nil {
-			return nil, nil, err
-		}
-		if k.delegation == nil {
-			k.delegation = new(delegationState)
-		}
-		k.delegation.expect = min(r.Expect, int64(escrow.MaxCredits))
-		if w := k.addWaiter(escrow.Credits(n)); w != nil {
-			k.delegation.requested += w.n
-			return k, w, nil
-		}
-		// The key was evicted concurrently, so look it up again.
+func (e *Edge) queueGrantRequest(r *edgehook.GrantRequest) (*grantWaiter, error) {
+	k, err := e.Limiter(r.Policy).Key(r.Key)
+	if err != nil {
+		return nil, err
 	}
+	if !k.enqueue() {
+		return nil, fmt.Errorf("%d keys are in use: %w", e.cfg.MaxKeys, ErrExhausted)
+	}
+	e.reportNow(k)
+	if k.delegation == nil {
+		k.delegation = new(delegationState)
+	}
+	w := &grantWaiter{key: k, n: escrow.Credits(min(max(r.Want, 1), maxGrantRequest)), done: make(chan error, 1)}
+	x := k.delegation
+	x.waiters, x.requested, x.expect = append(x.waiters, w), x.requested+w.n, min(r.Expect, int64(escrow.MaxCredits))
+	return w, nil
+}
+
+// maxPendingDelay bounds the delay before a delegator repeats a request that is pending at a region.
+const maxPendingDelay = 500 * clock.NanosPerMilli
+
+// answerGrantRequests wakes the waiters that the completed lease request of k has covered. p says why the
+// cluster has granted less than they need, and may be nil. If a region is still waiting for credits from
+// its parent, they go on waiting, because Envoy would deny all requests until its next report.
+func (e *Edge) answerGrantRequests(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
+	x := k.delegation
+	var err error
+	switch {
+	case p.GetReason() == tkcoordv1.Reason_REASON_PENDING && len(x.waiters) > 0:
+		e.due.set(k, now+min(clock.Nanos(max(1, p.RetryAfterMs))*clock.NanosPerMilli, maxPendingDelay))
+		return
+	case p != nil:
+		err = fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason))
+	}
+	x.waiters = slices.DeleteFunc(x.waiters, func(w *grantWaiter) bool {
+		if w.sent {
+			w.done <- err
+		}
+		return w.sent
+	})
+}
+
+// failGrantRequests ends the waits of all grant requests with err. Their keys stay queued.
+func (e *Edge) failGrantRequests(err error) {
+	if !e.isDelegator {
+		return
+	}
+	e.eachKey(func(k *Key) {
+		if x := k.delegation; x != nil {
+			for _, w := range x.waiters {
+				w.done <- err
+			}
+			x.waiters = nil
+		}
+	})
 }
 
 // delegationState is the additional state that a delegator keeps for a key. Edge.mu guards it.
 type delegationState struct {
+	// waiters has the grant requests that wait for a lease response.
+	waiters []*grantWaiter
 	// requested is the sum of the credits of the grant requests that takeGrant has not finished
 	// yet, including those whose lease response has already arrived.
 	requested escrow.Credits
@@ -101,30 +169,30 @@ type delegationState struct {
 	// latest lease request sent to the cluster.
 	expect, sentExpect int64
 	// others is the expected demand, in credits per window, of the budget's other holders. holders
-	// is the number of holders whose demand the cluster counts. Both come from the latest lease
-	// response.
-	others, holders int64
+	// is the number of holders whose demand the cluster counts. available is the number of credits
+	// that the cluster can still grant. All three come from the latest lease response.
+	others, holders, available int64
 }
 
-// takeGrant finishes a grant request for n credits whose wait ended with err. It puts up to n
+// takeGrant finishes the grant request w, whose wait ended with err. It puts up to w.n
 // credits of the key's lease on hold, and returns them as a Grant.
-func (e *Edge) takeGrant(k *Key, n escrow.Credits, err error) edgehook.Grant {
+func (e *Edge) takeGrant(w *grantWaiter, err error) edgehook.Grant {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+	k, n := w.key, w.n
+	k.delegation.waiters = slices.DeleteFunc(k.delegation.waiters, func(other *grantWaiter) bool { return other == w })
 	status, l, now := k.status.Load(), k.lease.Load(), e.now()
 	k.delegation.requested -= n
 	switch {
 	case err != nil:
 		return edgehook.Grant{Err: err}
-	case status != nil && status.err != nil:
-		return edgehook.Grant{Err: status.err}
-	case status == nil || l == nil: // The session ended after the response arrived.
+	case l == nil: // The session ended after the response arrived.
 		return edgehook.Grant{Err: ErrUnavailable}
 	}
 	grant := edgehook.Grant{
 		Handle: grantHandle{k, l}, Drift: e.rates.Drift,
 		Window: escrow.Window{Start: l.Window().Start, End: status.end}, Ends: status.windowEndAt + e.origin,
-		Limit: int64(status.limit), Left: k.grantable.Load(), Others: k.delegation.others, Holders: k.delegation.holders,
+		Limit: int64(status.limit), Left: k.delegation.available, Others: k.delegation.others, Holders: k.delegation.holders,
 	}
 	n = min(n, l.Left())
 	if n > 0 {
@@ -145,6 +213,9 @@ func (k *Key) delegatorRequest(l *escrow.Lease, now clock.Nanos) (escrow.LeaseRe
 		// cluster would grant that many extra credits.
 		need = min(need+l.Taken()-h.Used, escrow.MaxCredits)
 	}
+	for _, w := range k.delegation.waiters {
+		w.sent = true
+	}
 	k.delegation.sentExpect = k.delegation.expect
 	return h.Request(need, need), k.delegation.sentExpect
 }
@@ -163,10 +234,10 @@ func (e *Edge) scheduleDelegatorReview(k *Key, l *escrow.Lease, now clock.Nanos)
 	}
 }
 
-// reviewDelegatorKey handles a delegator's key whose review is due: it returns to the cluster all
-// credits of the key that have not been delegated.
-func (e *Edge) reviewDelegatorKey(k *Key, l *escrow.Lease) {
-	if l.Return(l.Left()) > 0 {
-		e.queueReport(k, true)
+// reviewDelegation handles a delegator's key whose review is due. It repeats a pending request, or returns
+// all credits of the lease l that have not been delegated. l may be nil.
+func (k *Key) reviewDelegation(l *escrow.Lease) {
+	if len(k.delegation.waiters) > 0 || l != nil && k.isAtRest() && k.returnCredits(l, l.Left()) > 0 {
+		k.queueReport()
 	}
 }

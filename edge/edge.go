@@ -38,7 +38,7 @@ type Edge struct {
 	unreachable atomic.Bool
 	// unreachableErr is the error that callers get while unreachable is true.
 	unreachableErr atomic.Pointer[error]
-	// rejection is the error that callers without credits get while the cluster rejects the edge's
+	// rejection is the error that guards get while the cluster rejects the edge's
 	// exchanges as a whole, and nil otherwise. It does not wrap ErrUnavailable.
 	rejection atomic.Pointer[error]
 	// stopErr is set when the edge shuts down, and is the error that callers get from then on.
@@ -113,8 +113,10 @@ type Edge struct {
 	due dueHeap
 	// flush records how long the next exchange may be delayed to collect more keys.
 	flush flushPlan
-	// parentRetries has the keys that wait until a region has received credits from its parent.
-	parentRetries parentRetryList
+	// pinnedKeys is the number of keys that cannot be evicted, because they were granted credits.
+	pinnedKeys int
+	// cancelWatch ends the current Watch stream, so that the edge opens another one.
+	cancelWatch context.CancelFunc
 	// postponed has the keys that have credits to return, but keep them until an exchange shows
 	// that the cluster is reachable.
 	postponed []*Key
@@ -147,6 +149,9 @@ type Edge struct {
 	// trafficReportedAt is when the cluster last acknowledged a traffic report, on the edge's
 	// clock, or 0 if it never has.
 	trafficReportedAt clock.Nanos
+	// denialReportAt is when to report denials even without another reason for an exchange, on the
+	// edge's clock, or 0 if there are none.
+	denialReportAt clock.Nanos
 	// lastReplyAt is when the latest successful exchange completed, on the edge's clock.
 	lastReplyAt clock.Nanos
 	// closing is true once Close or Abandon has stopped the leases. The edge then prefetches no
@@ -206,7 +211,8 @@ func newEdge(cfg Config) *Edge {
 	e := &Edge{
 		origin: cfg.Monotonic() - 1, onAdmit: cfg.OnAdmit, cfg: cfg, log: cfg.Logger.With("edge", cfg.EdgeID),
 		randN: rand.Int64N, seed: maphash.MakeSeed(), queue: queue{wake: make(chan struct{}, 1)},
-		cancel: func() {}, firstAttemptDone: make(chan struct{}), halted: make(chan struct{}), unregisterMetrics: func() {},
+		cancel: func() {}, cancelWatch: func() {},
+		firstAttemptDone: make(chan struct{}), halted: make(chan struct{}), unregisterMetrics: func() {},
 		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), guards: make(map[string]*Guard),
 		rates: cfg.Rates, forceExchange: true,
 		holder: escrow.Holder{Owner: cfg.ClusterID}, randomBits: systemRandomBits,
@@ -263,7 +269,7 @@ func (e *Edge) Limiter(policy string) *Limiter {
 	case l.err != nil:
 		return l
 	case len(e.limiters) >= maxLimiters:
-		l.err = fmt.Errorf("policy %q would be one of more than %d: %w", policy, maxLimiters, ErrTooManyKeys)
+		l.err = fmt.Errorf("policy %q would be one of more than %d: %w", policy, maxLimiters, ErrInvalid)
 		return l
 	}
 	e.limiters[policy] = l
@@ -275,15 +281,6 @@ func checkPolicyName(policy string) error {
 		return fmt.Errorf("policy %q, want 1 to %d bytes without control characters: %w", abbreviate(policy), maxPolicyName, ErrInvalid)
 	}
 	return nil
-}
-
-// refresh starts an exchange soon, whose response shows whether policies have changed. Only an edge
-// with Config.exchange needs that, because other edges watch their node.
-func (e *Edge) refresh() {
-	e.mu.Lock()
-	e.forceExchange = !e.closing
-	e.mu.Unlock()
-	e.queue.signal()
 }
 
 // Err reports why the edge has stopped requesting credits. It returns [ErrClosed] after Close or

@@ -42,7 +42,7 @@ type sizer struct {
 	// endAt is the approximate end, on the edge's clock, of the window whose demand is being
 	// measured. It is 0 until the first response in that window.
 	endAt clock.Nanos
-	// priorDemand is the number of credits that the key's requests had spent or been denied when
+	// priorDemand is the number of credits that the key's requests had spent when
 	// the current measurement began.
 	priorDemand int64
 }
@@ -63,22 +63,14 @@ func (e *Edge) batchFor(k *Key, now clock.Nanos) *Batch {
 	if s == nil || s.base != *b {
 		cfg := forecast.DefaultLearner(b.EOQ.OrderCost, b.EOQ.StrandPenalty)
 		cfg.InitialSize = float64(b.Size)
-		s = &sizer{base: *b, batch: *b, predictor: forecast.Predictor{Learner: forecast.NewLearner(cfg)}, priorDemand: e.totalDemand(k)}
+		s = &sizer{base: *b, batch: *b, predictor: forecast.Predictor{Learner: forecast.NewLearner(cfg)}, priorDemand: k.totalAdmitted}
 		s.batch.Size = int64(s.predictor.Learner.Size())
 		k.sizer = s
 	}
 	if s.endAt != 0 && now >= s.endAt {
-		s.observe(e.totalDemand(k), float64(k.forecast.PerWindow(k.windowLen)))
+		s.observe(k.totalAdmitted, float64(k.forecast.PerWindow(k.windowLen)))
 	}
 	return &s.batch
-}
-
-// totalDemand returns the number of credits that all requests for k have spent or were denied so
-// far. The ThrottleKit contract counts only admitted credits, but then a key with many denials
-// would request smaller batches and be denied even more.
-func (e *Edge) totalDemand(k *Key) int64 {
-	e.tally(k)
-	return k.totalAdmitted + k.deniedCredits.Load()
 }
 
 // observe learns from the window that has just ended, and sets the batch size for the next one.

@@ -22,7 +22,8 @@ var (
 	ErrClosed = errors.New("the edge is closed")
 	// ErrReplaced means that another process uses the same EdgeID, and has taken it over again less
 	// than a minute after this edge reclaimed it. This edge spends the credits that it still holds,
-	// and then denies requests. It reclaims the EdgeID when that minute is over.
+	// and then makes only strict checks, while its guards fail with this error. It reclaims the EdgeID
+	// when that minute is over.
 	ErrReplaced = errors.New("another process runs with this edge_id")
 	// ErrFull means that a Guard has no capacity for the request and the caller may not wait any
 	// longer, or that Semaphore.TryAcquire would have to wait.
@@ -44,14 +45,8 @@ var (
 	// ErrInvalid means that an argument, such as the policy name, the key or n, is out of range or
 	// malformed. [Edge.Guard] also returns it for a guard that cannot be added to the edge.
 	ErrInvalid = errors.New("out of range")
-	// ErrTooManyKeys means that a new key would exceed Config.MaxKeys and the edge found no key to
-	// evict, or that the edge already has limiters or meters for 10,000 policies.
+	// ErrTooManyKeys means that a new key of a guard would exceed Config.MaxKeys.
 	ErrTooManyKeys = errors.New("too many keys at this edge")
-	// ErrContended means that the cluster responded, but the request got no credits that it could
-	// use before the edge gave up. Typically other requests took the credits first, or the credits
-	// expired on arrival or while CheckAll waited for another part. Credits expire on arrival if
-	// the policy's window is shorter than a round trip to the cluster.
-	ErrContended = errors.New("the granted credits were spent or expired before the request could use them")
 	// ErrExhausted means that the cluster has reached a bound on the size of its state, such as the
 	// number of keys of a concurrency limit, of holders of a share, or of semaphore tickets. It does
 	// not mean that a rate limit was reached. A rate limit or a meter that has reached maxKeys still

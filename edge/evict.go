@@ -1,8 +1,6 @@
 package edge
 
 import (
-	"fmt"
-
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/bound"
 )
@@ -13,38 +11,50 @@ import (
 // ended, because a step of the cluster clock may extend the window. The rules are therefore:
 //
 //   - A key that was granted no credits is evicted when a new key needs its place.
-//   - When the table is three quarters full, the edge sends lease requests for idle keys whose
+//   - When such keys fill half of the table, the edge sends lease requests for idle keys whose
 //     window appears to have ended. If the response is for a later window, the key has no credits
 //     in that window and can be evicted.
-//   - If no key can be evicted, the new key is rejected.
+//   - If no key can be evicted, the new key stays outside of the table. Its requests are strict checks.
 const (
-	// probeStaleKeys acts if the edge has at least staleProbeFillNum/staleProbeFillDen of
-	// Config.MaxKeys keys, and at most once per staleProbeInterval.
-	staleProbeFillNum, staleProbeFillDen = 3, 4
-	staleProbeInterval                   = clock.NanosPerMilli * 1000
+	// staleProbeInterval is the shortest time between two runs of probeStaleKeys.
+	staleProbeInterval = clock.NanosPerMilli * 1000
 	// evictScan is the largest number of hash table slots that one insertion scans for a key to
 	// evict in its own limiter, and again in all other limiters together.
 	evictScan = 512
 )
 
-// addKey returns the key of l with the given name, and adds it if necessary. It fails with
-// ErrTooManyKeys if the edge has Config.MaxKeys keys and a bounded scan finds none to evict.
-func (e *Edge) addKey(l *Limiter, name string) (*Key, error) {
+// addKey returns the key of l with the given name, and adds it if necessary. If the edge has
+// Config.MaxKeys keys and a bounded scan finds none to evict, the result is in stateEvicted.
+func (e *Edge) addKey(l *Limiter, name string) *Key {
+	if k := l.keys.find(name); k != nil {
+		return k
+	}
 	e.tablesMu.Lock()
 	defer e.tablesMu.Unlock()
 	if k := l.keys.find(name); k != nil {
-		return k, nil
-	}
-	if !e.makeRoom(l) {
-		e.tooManyKeys++
-		e.queue.signal() // Wake the loop, so that probeStaleKeys can make keys evictable.
-		return nil, fmt.Errorf("%d keys are in use: %w", e.cfg.MaxKeys, ErrTooManyKeys)
+		return k
 	}
 	k := &Key{edge: e, limiter: l, name: name, coldState: &coldState{}}
-	k.setRefillMarks(-1, -1)
+	if l.err != nil || !e.makeRoom(l) {
+		e.tooManyKeys++
+		k.state.Store(stateEvicted)
+		e.queue.signal() // Wake the loop, so that probeStaleKeys can make keys evictable.
+		return k
+	}
 	l.keys.add(k)
 	e.keyCount++
-	return k, nil
+	return k
+}
+
+// setPinned records whether k has been granted credits in its window, so that it cannot be evicted. e.mu
+// must be held.
+func (e *Edge) setPinned(k *Key, pinned bool) {
+	if pinned && !k.pinned {
+		e.pinnedKeys++
+	} else if k.pinned && !pinned {
+		e.pinnedKeys--
+	}
+	k.pinned = pinned
 }
 
 // makeRoom reports whether l may add a key, and evicts one if that is necessary.
@@ -94,27 +104,23 @@ func (e *Edge) evictFrom(l *Limiter, budget *int) bool {
 }
 
 // probeStaleKeys queues lease requests for idle keys whose window appears to have ended, so that
-// the responses make them evictable. It acts only while the edge is at least three quarters full
-// and at most once per second, and queues at most as many keys as fit into one exchange. e.mu must
-// be held.
+// the responses make them evictable. It acts only while pinned keys fill half of the table, and at most
+// once per staleProbeInterval. It queues at most as many keys as fit into one exchange. e.mu must be held.
 func (e *Edge) probeStaleKeys(now clock.Nanos) {
-	e.tablesMu.Lock()
-	defer e.tablesMu.Unlock()
-	if e.keyCount*staleProbeFillDen < e.cfg.MaxKeys*staleProbeFillNum || now < e.staleProbeAt {
+	if 2*e.pinnedKeys < e.cfg.MaxKeys || now < e.staleProbeAt {
 		return
 	}
+	e.tablesMu.Lock()
+	defer e.tablesMu.Unlock()
 	e.staleProbeAt = now + staleProbeInterval
 	capacity := maxLeaseRequests - len(e.pending)
 	for _, l := range e.limiters {
-		if int64(now) < l.unknownUntil.Load() {
-			continue
-		}
 		l.keys.each(func(k *Key) bool {
 			if capacity <= 0 {
 				return false
 			}
-			if k.isAtRest() && k.windowEndAt <= now && !k.heapHandle.Queued() {
-				e.queueReport(k, true)
+			if k.isAtRest() && k.windowEndAt <= now && !k.heapHandle.Queued() && int64(now) >= k.leaseAfter.Load() {
+				k.queueReport()
 				capacity--
 			}
 			return true

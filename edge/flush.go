@@ -12,7 +12,7 @@ const maxFlushDelay = clock.Nanos(250 * time.Millisecond)
 
 // A flushPlan records when the next exchange must be sent. An exchange costs the cluster much more
 // than one additional lease request in it. Keys that are only prefetching are therefore held back
-// for a while and sent together. As soon as a caller waits for credits, all queued keys are sent.
+// for a while and sent together. As soon as one key is urgent, all queued keys are sent.
 type flushPlan struct {
 	// keys is the number of keys at the front of Edge.pending that flushAt takes into account. It
 	// is 0 if there is no plan.
@@ -38,18 +38,16 @@ func (e *Edge) canDelayFlush(now clock.Nanos) bool {
 	return now < d.flushAt
 }
 
-// flushDelay returns how long the lease request of a queued key without waiters can be delayed. It
-// returns 0 if the key has a Batch, has no lease for the current window or does not know its limit,
-// if the key is in use and its credits may run out or expire during the delay, if credits are
-// scarce (other edges may need the ones that the key returns), or if the window is short (keys then
-// prefetch only at the last moment).
+// flushDelay returns how long the lease request of a queued key can be delayed. It returns 0 if the key
+// has a Batch or no lease for the current window, if the key is in use and its credits may run out or
+// expire during the delay, if credits are scarce, or if the window is short.
 func (e *Edge) flushDelay(k *Key, now clock.Nanos) clock.Nanos {
 	l := k.lease.Load()
-	if l == nil || now >= k.windowEndAt || k.safetyFactor <= 0 || !e.hasLongWindow(k) || k.limiter.limit.Load() == 0 ||
-		k.limiter.batch.Load() != nil {
+	if l == nil || now >= k.windowEndAt || k.safetyFactor <= 0 || k.windowLen < longWindow || k.limiter.batch.Load() != nil {
 		return 0
 	}
-	if idle := k.noPrefetch && now-k.activeAt >= k.limiter.idleAfter(); !idle {
+	k.noteActivity(now)
+	if !k.isIdle(now) {
 		e.updateForecast(k, now)
 		if l.Deadline()-now < 2*maxFlushDelay || l.Left() <= k.forecast.ReorderPoint(maxFlushDelay+e.rtt, 3) {
 			return 0

@@ -2,6 +2,7 @@ package edge
 
 import (
 	"sync/atomic"
+	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 )
@@ -29,4 +30,13 @@ func (g *clockGrid) observe(cluster clock.Millis, now clock.Nanos) {
 // estimated cluster clock shows a multiple of step.
 func (g *clockGrid) alignDown(at, step clock.Nanos) clock.Nanos {
 	return at - clock.Nanos(uint64(int64(at)+g.offset.Load())%uint64(step))
+}
+
+// clusterTime estimates the cluster clock at the time at on the edge's clock. Before the first response
+// it returns this machine's wall clock.
+func (g *clockGrid) clusterTime(at clock.Nanos) clock.Millis {
+	if offset := g.offset.Load(); offset != 0 {
+		return clock.Millis((at + clock.Nanos(offset)) / clock.NanosPerMilli)
+	}
+	return clock.Millis(time.Now().UnixMilli())
 }

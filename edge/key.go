@@ -2,7 +2,6 @@ package edge
 
 import (
 	"context"
-	"sync"
 	"sync/atomic"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -42,28 +41,14 @@ type Key struct {
 	state atomic.Uint32
 
 	// nonBlocking is true once TryAllow has been called. Such callers cannot wait for credits, so
-	// the key prefetches more eagerly.
+	// the key requests credits even if the budget is small.
 	nonBlocking atomic.Bool
-	// deniedFromCache is true if a call of Allow or Check got a cached denial since the key's last
-	// review. The review treats that as activity.
-	deniedFromCache atomic.Bool
-	// hasWaiters is false only if waiters is empty, which lets the loop skip the mutex. It may stay
-	// true after the last waiter has given up. It is written with mu held.
-	hasWaiters atomic.Bool
-	limiter    *Limiter
-	// denyCachedUntil is the time, on the edge's clock, until which requests that find no credits
-	// get the cached denial or error instead of causing an exchange.
-	denyCachedUntil atomic.Int64
-	// missed is the size, in credits, of the largest request that found too few credits without
-	// becoming a waiter, as in TryAllow, and that no lease response has covered yet. It is 0 if
-	// there is none.
-	missed atomic.Int64
-	// status summarizes the cluster's latest response for the key. It is nil before the first
-	// response, and is reset to nil when the edge starts over or learns that the policy is strict.
-	status atomic.Pointer[keyStatus]
-	// grantable is the number of credits that the cluster could still grant at its latest response;
-	// under fairEscrow, to this tenant. It is shown to callers, and never decides a request.
-	grantable atomic.Int64
+	// remainingOffset is Decision.Remaining minus the credits that are left in the lease, or
+	// offsetChanging.
+	remainingOffset atomic.Int64
+	// status summarizes the cluster's latest lease response. It is not nil if lease is not.
+	status  atomic.Pointer[keyStatus]
+	limiter *Limiter
 	// next links the key to the following key in the queue's lock-free stack.
 	next *Key
 	*coldState
@@ -72,22 +57,19 @@ type Key struct {
 // coldState holds the fields of a Key that an admission does not read. It is allocated separately,
 // so that the hot fields of many keys are close together in memory.
 type coldState struct {
-	// denied is the number of requests that the edge denied for lack of credits and has not
-	// reported to the cluster yet.
-	denied atomic.Int64
-	// deniedCredits is the total number of credits that denied requests asked for, except requests
-	// that could never be served. The forecast treats these credits as demand.
-	deniedCredits atomic.Int64
-
-	// mu guards waiters and waitersInFlight.
-	mu      sync.Mutex
-	waiters []*waiter
-	// waitersInFlight is the number of waiters, from the front of waiters, that the lease request
-	// in flight covers.
-	waitersInFlight int
+	// denial is the cluster's latest denial, or nil.
+	denial atomic.Pointer[cachedDenial]
+	// leaseAfter is the time, on the edge's clock, before which the key requests no credits.
+	leaseAfter atomic.Int64
+	// missed is the cost of the largest call of TryAllow that found too few credits, and that no lease
+	// response has covered yet. It is 0 if there is none.
+	missed atomic.Int64
+	// parentUnreachable is true if the latest lease request failed because the cluster is a region that
+	// is cut off from its parent.
+	parentUnreachable atomic.Bool
 
 	loopState // guarded by Edge.mu
-	traffic   // guarded by Edge.mu
+	traffic
 }
 
 // storeIfChanged stores v in x unless x already has that value. Every store would invalidate the
@@ -96,14 +78,6 @@ func storeIfChanged(x *atomic.Int64, v int64) {
 	if x.Load() != v {
 		x.Store(v)
 	}
-}
-
-// deny counts a denied request for n units, and reports whether shadow mode admits it anyway.
-// Callers pass 0 for a request that must not count as demand in the forecast.
-func (k *Key) deny(n int64) (allowed bool) {
-	k.denied.Add(1)
-	k.deniedCredits.Add(n)
-	return k.limiter.recordDenial()
 }
 
 const (
@@ -115,16 +89,15 @@ const (
 	stateHeld
 	// statePiggyback means that the key joins the next exchange that is sent for other keys.
 	statePiggyback
-	// stateQueued means that the key is waiting for the next exchange or, in Edge.parentRetries,
-	// for its retry time.
+	// stateQueued means that the key is waiting for the next exchange.
 	stateQueued
 	// stateInFlight means that the key is part of the exchange in flight.
 	stateInFlight
 	// stateRequeue means that the key is part of the exchange in flight, and must also be part of
 	// the next one.
 	stateRequeue
-	// stateEvicted means that the key was removed from its table. Its name may now belong to
-	// another Key.
+	// stateEvicted means that the key was removed from its table, or found no room there. Its name
+	// may now belong to another Key.
 	stateEvicted
 )
 
@@ -132,89 +105,88 @@ const (
 // the edge holds enough credits. Otherwise it waits for the cluster as [Key.Check] does. Use Check
 // to find out why a request was denied.
 func (k *Key) Allow(ctx context.Context, n int64) bool {
-	at := k.edge.now()
-	if _, ok := k.spend(at, max(n, 1)); ok {
+	if k.spend(k.edge.now(), max(n, 1)) {
 		return true
 	}
 	// If check fails, d already reflects the fail policy, and the statistics include the request.
-	d, _ := k.check(ctx, at, n, nil)
+	d, _ := k.limiter.check(ctx, k.name, n)
 	return d.Allowed
 }
 
 // TryAllow admits a request for n units (1 if n <= 0) if the edge holds enough credits. It never
-// waits for the cluster, and does not allocate unless the key has been evicted. Without enough
-// credits it denies the request, and the edge requests credits in the background for later calls.
-// If the cluster is unreachable and the budget is not known to be used up, the fail policy decides
-// instead.
+// waits for the cluster. Without enough credits it denies the request, and the edge requests credits in
+// the background for later calls. If the cluster is unreachable and the budget is not known to be used
+// up, the fail policy decides instead.
 //
-// TryAllow therefore denies the first request for a key. For a key that is in use and has no
-// [Batch], the edge requests credits as soon as the next window begins. With ten-second windows and
-// demand below the limit, TryAllow denies less than 1% of requests. Under a policy whose credits
-// cannot be leased, such as gcra, it denies every request.
+// Unlike Allow, TryAllow therefore denies requests that are within the limit, and guarantee G8 does not
+// cover it. It denies the first request for a key, some requests while the key's demand grows, and the
+// requests during one round trip at the start of each window. It denies every request under a policy
+// whose credits cannot be leased, such as gcra, with Config.NoLeases, and for a key that finds no room
+// within Config.MaxKeys.
 func (k *Key) TryAllow(n int64) bool {
 	n = max(n, 1)
 	if !k.nonBlocking.Load() {
 		k.nonBlocking.Store(true)
 	}
 	at := k.edge.now()
-	if _, ok := k.spend(at, n); ok {
-		return true
-	}
-	return k.handleMiss(at, n)
+	return k.spend(at, n) || k.handleMiss(at, n)
 }
 
-// spend takes n credits from the key's lease at time at on the edge's clock, and returns how many
-// are left. It triggers a refill if the key is getting low. ok is false if the lease has expired or
-// has too few credits.
-func (k *Key) spend(at clock.Nanos, n int64) (left escrow.Credits, ok bool) {
+// spend takes n credits from the key's lease at time at on the edge's clock. It returns false if the
+// lease has expired or has too few credits.
+func (k *Key) spend(at clock.Nanos, n int64) bool {
 	l := k.lease.Load()
 	if l == nil {
-		return 0, false
+		return false
 	}
-	left, ok = l.Take(at, escrow.Credits(n))
-	if !ok {
-		return 0, false
+	left, ok := l.Take(at, escrow.Credits(n))
+	if ok && (int64(left) <= k.piggybackMark.Load() || k.edge.onAdmit != nil) {
+		k.afterSpend(l, at, n, left)
 	}
-	if int64(left) <= k.piggybackMark.Load() {
-		k.refill(int64(left))
+	return ok
+}
+
+// afterSpend follows the admission of n units from the lease l, which has left credits now. At or below
+// lowWater the key causes an exchange. At or below piggybackMark it only joins the next one.
+func (k *Key) afterSpend(l *escrow.Lease, at clock.Nanos, n int64, left escrow.Credits) {
+	if int64(left) <= k.lowWater.Load() {
+		k.enqueue()
+	} else if int64(left) <= k.piggybackMark.Load() && k.state.CompareAndSwap(stateHeld, statePiggyback) {
+		k.edge.queue.add(k)
 	}
 	if f := k.edge.onAdmit; f != nil {
 		f(k.limiter.policy, k.name, n, l.Window(), at+k.edge.origin)
 	}
-	return left, true
 }
 
-// refill queues a key whose remaining credits, given in left, have fallen to piggybackMark. At or
-// below lowWater the key causes an exchange; above it, the key only piggybacks on the next one.
-func (k *Key) refill(left int64) {
-	if left <= k.lowWater.Load() {
-		k.enqueue()
-	} else if k.state.CompareAndSwap(stateHeld, statePiggyback) {
-		k.edge.queue.add(k)
-	}
-}
-
-// handleMiss decides a call of TryAllow for which the key has too few credits. It requests credits
-// for later calls, unless that is pointless, for example while a denial is cached.
+// handleMiss decides a call of TryAllow for which the key has too few credits, and requests credits
+// for later calls.
 func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
-	e := k.edge
-	if e.stopped() != nil || n > int64(escrow.MaxCredits) || k.tooLarge(at, n) {
-		return k.deny(0)
+	e, l := k.edge, k.limiter
+	if e.stopErr.Load() != nil || e.cfg.NoLeases || l.err != nil || l.strict.Load() || n > int64(escrow.MaxCredits) {
+		return l.recordDenial(Decision{}).Allowed
 	}
-	if k.limiter.strict.Load() {
-		return k.deny(0)
-	}
-	k.recordMiss(n)
-	if int64(at) >= k.denyCachedUntil.Load() && int64(at) >= k.limiter.unknownUntil.Load() {
-		if !k.enqueue() {
-			return k.limiter.tryAllow(k.name, n) // The key was evicted concurrently, so look it up again.
+	if k.state.Load() == stateEvicted {
+		if current := e.addKey(l, k.name); current.state.Load() != stateEvicted {
+			return current.TryAllow(n)
 		}
+	}
+	reason, wanted := ReasonUnavailable, n
+	if status := k.status.Load(); status != nil && at < status.windowEndAt && k.localDecision(at).Remaining < n {
+		// The request cannot be served, so it is not demand. The key only finds out from time to time
+		// whether the limit has been raised.
+		reason, wanted = ReasonLimit, min(1, int64((at-status.receivedAt)/maxCacheAge))
+	}
+	if wanted > 0 && int64(at) >= k.leaseAfter.Load() {
+		k.recordMiss(wanted)
+		k.enqueue()
 		e.queue.flushNow()
 	}
-	if e.unreachable.Load() && !k.exhausted(at, n) || k.parentUnreachable() {
-		return k.limiter.applyFailPolicy()
+	if reason == ReasonUnavailable && (e.unreachable.Load() || k.parentUnreachable.Load()) {
+		return l.errorDecision(k.name, ErrUnavailable).Allowed
 	}
-	return k.deny(n)
+	k.countDenial(reason)
+	return l.recordDenial(Decision{}).Allowed
 }
 
 // recordMiss records that a request for n units found too few credits, so that the next lease
@@ -228,8 +200,8 @@ func (k *Key) recordMiss(n int64) {
 	}
 }
 
-// enqueue queues the key for the next exchange. It neither blocks nor allocates. It returns false
-// if the key has been evicted.
+// enqueue queues the key for the next exchange. It neither blocks nor allocates, and
+// returns false if the key has been evicted.
 func (k *Key) enqueue() bool {
 	for {
 		switch s := k.state.Load(); s {

@@ -2,7 +2,7 @@ package edge
 
 import (
 	"context"
-	"fmt"
+	"strconv"
 	"sync/atomic"
 	"unicode/utf8"
 
@@ -21,14 +21,11 @@ type Limiter struct {
 	// batch has the limiter's batch settings. If it is nil, leases are sized from the demand
 	// forecast.
 	batch atomic.Pointer[Batch]
-	// limit is the policy's limit for one window according to the latest lease response. It is 0
-	// before the first one and after a policy change.
-	limit atomic.Int64
-	// unknownUntil is the time, on the edge's clock, until which requests fail with
-	// ErrUnknownPolicy without contacting the cluster.
-	unknownUntil atomic.Int64
-	// strict is true if the policy's credits cannot be leased, so that every request is sent to the
-	// cluster.
+	// windowMillis is the length of the policy's fixed window, or 0 if it has none or that is unknown.
+	windowMillis atomic.Int64
+	// policyErr is the latest error that the cluster returned for the policy as a whole, or nil.
+	policyErr atomic.Pointer[cachedError]
+	// strict is true if the policy's credits are known not to be leasable.
 	strict atomic.Bool
 
 	// failures records since when the strict checks and debits under this policy have all been failing.
@@ -49,9 +46,6 @@ type Limiter struct {
 	// lastStatus is the keyStatus that internStatus returned most recently, kept so that other keys
 	// can share it. Edge.mu guards it.
 	lastStatus *keyStatus
-	// regional is true if the cluster is a region and the policy's budget belongs to the root
-	// cluster. Edge.mu guards it.
-	regional bool
 }
 
 const (
@@ -65,120 +59,63 @@ const (
 // cluster if the edge has no credits. See [Key.Allow].
 func (l *Limiter) Allow(ctx context.Context, key string, n int64) bool {
 	key = escrow.KeyOf(key)
-	if k := l.keys.find(key); k != nil { // l.key does the same lookup, but doing it here saves 2 ns.
+	if k := l.keys.find(key); k != nil {
 		return k.Allow(ctx, n)
 	}
-	k, err := l.key(key)
-	if err != nil {
-		return l.recordDenial()
-	}
-	return k.Allow(ctx, n)
+	d, _ := l.check(ctx, key, n)
+	return d.Allowed
 }
 
-// TryAllow is like Allow but never waits, so it denies the first request for a key. See
-// [Key.TryAllow].
-func (l *Limiter) TryAllow(key string, n int64) bool { return l.tryAllow(escrow.KeyOf(key), n) }
-
-func (l *Limiter) tryAllow(key string, n int64) bool {
-	if k := l.keys.find(key); k != nil {
-		return k.TryAllow(n)
-	}
-	k, err := l.key(key)
-	if err != nil {
-		return l.recordDenial()
-	}
-	return k.TryAllow(n)
-}
+// TryAllow is like Allow but never waits, so it can deny a request that is within the limit, such as the
+// first request for a key. See [Key.TryAllow].
+func (l *Limiter) TryAllow(key string, n int64) bool { return l.key(key).TryAllow(n) }
 
 // Check is like Allow but returns the full decision and any error. See [Key.Check].
 func (l *Limiter) Check(ctx context.Context, key string, n int64) (Decision, error) {
-	return l.check(ctx, escrow.KeyOf(key), n, nil)
-}
-
-func (l *Limiter) check(ctx context.Context, key string, n int64, h *hold) (Decision, error) {
-	k, err := l.key(key)
-	if err != nil {
-		return Decision{Allowed: l.recordDenial(), Shadow: l.edge.cfg.Shadow}, err
+	key = escrow.KeyOf(key)
+	if k := l.keys.find(key); k != nil {
+		return k.Check(ctx, n)
 	}
-	return k.check(ctx, l.edge.now(), n, h)
-}
-
-// heldCredits returns how many credits of a key this edge can spend now. It sends no request to the
-// cluster.
-func (l *Limiter) heldCredits(key string) int64 {
-	k := l.keys.find(escrow.KeyOf(key))
-	if k == nil {
-		return 0
-	}
-	return int64(k.held(l.edge.now()))
-}
-
-// returnCredits gives the unspent credits of a key back to the cluster now, and reports the
-// credits that were used. It does not wait for the response. A later request for the key
-// asks for credits again.
-func (l *Limiter) returnCredits(key string) {
-	e := l.edge
-	k := l.keys.find(escrow.KeyOf(key))
-	if k == nil {
-		return
-	}
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	lease := k.lease.Load()
-	if lease == nil || e.stopped() != nil {
-		return
-	}
-	lease.Return(lease.Left())
-	if !lease.Holding().HasUnreported(k.acked) {
-		return
-	}
-	if k.isAtRest() || k.state.Load() == stateQueued {
-		e.queueReport(k, true)
-	} else {
-		k.enqueue() // The key is in flight, so the next exchange carries the new totals.
-	}
-	e.queue.flushNow()
+	return l.check(ctx, key, n)
 }
 
 // Policy returns the policy's name.
 func (l *Limiter) Policy() string { return l.policy }
 
-// Key returns the key with the given name, which must be non-empty UTF-8. A name of more than 80
-// bytes is shortened with a hash; see escrow.KeyOf. Key fails with [ErrInvalid] or [ErrTooManyKeys].
-// The result remains usable even if the edge later evicts the key.
-func (l *Limiter) Key(name string) (*Key, error) { return l.key(escrow.KeyOf(name)) }
-
-// key returns the key with the given name, and creates it if necessary. The name must already have
-// been shortened by escrow.KeyOf.
-func (l *Limiter) key(name string) (*Key, error) {
-	if k := l.keys.find(name); k != nil {
-		return k, nil
-	}
+// Key returns the key with the given name, which may be any string. A name of more than 80 bytes is
+// shortened with a hash; see escrow.KeyOf. Key fails with [ErrInvalid] if the name of the policy is
+// invalid. The result remains usable even if the edge evicts the key, or has no room for it.
+func (l *Limiter) Key(name string) (*Key, error) {
 	if l.err != nil {
 		return nil, l.err
 	}
-	if name == "" || !utf8.ValidString(name) {
-		return nil, fmt.Errorf("key of %d bytes, want non-empty UTF-8: %w", len(name), ErrInvalid)
-	}
-	return l.edge.addKey(l, name)
+	return l.key(name), nil
 }
 
-// recordDenial counts a denied request, and reports whether shadow mode admits it anyway.
-func (l *Limiter) recordDenial() (allowed bool) {
+// key returns the key with the given name, and creates it if necessary.
+func (l *Limiter) key(name string) *Key {
+	if k := l.keys.find(escrow.KeyOf(name)); k != nil {
+		return k
+	}
+	return l.edge.addKey(l, keyName(name))
+}
+
+// keyName returns the name under which the cluster knows a key. Protocol buffers carry only UTF-8, so
+// any other name is sent in quoted form. keyName is idempotent.
+func keyName(name string) string {
+	name = escrow.KeyOf(name)
+	if utf8.ValidString(name) {
+		return name
+	}
+	return escrow.KeyOf(strconv.Quote(name))
+}
+
+// recordDenial counts the denial d, and returns it. In shadow mode the result admits the request.
+func (l *Limiter) recordDenial(d Decision) Decision {
 	l.denied.Add(1)
 	if l.edge.cfg.Shadow {
 		l.shadowed.Add(1)
 	}
-	return l.edge.cfg.Shadow
-}
-
-// applyFailPolicy decides a request for which the edge has no credits while the cluster, or a
-// region's parent, is unreachable. It records the result in the statistics.
-func (l *Limiter) applyFailPolicy() (allowed bool) {
-	if l.edge.cfg.Fail == FailOpen {
-		l.failedOpen.Add(1)
-		return true
-	}
-	l.failedClosed.Add(1)
-	return l.recordDenial()
+	d.Allowed, d.Shadow = l.edge.cfg.Shadow, l.edge.cfg.Shadow
+	return d
 }

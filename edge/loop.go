@@ -2,7 +2,6 @@ package edge
 
 import (
 	"context"
-	"math"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
@@ -132,23 +131,20 @@ func (e *Edge) recordSuccess(sent, now clock.Nanos) {
 
 // requeueBatch puts the keys of a failed exchange back at the front of the queue.
 func (e *Edge) requeueBatch(b *exchangeBatch) {
-	// Queue the keys that wait for a region's parent too, so that recordFailure can wake their
-	// callers.
-	e.queueParentRetries(never)
 	back := make([]*Key, 0, len(b.keys)+len(e.pending))
 	for _, k := range b.keys {
-		k.outcomeUnknown = true
+		k.outcomeUnknown, k.mustReport = k.outcomeUnknown || k.wantsInFlight, true
 		k.state.Store(stateQueued)
 		back = append(back, k)
 	}
 	e.pending = append(back, e.pending...)
 	e.requeueConcurrencyReports(b)
-	e.queue.flushNow() // Callers may be waiting for these keys, so the retry must not be delayed.
+	e.queue.flushNow() // A recall may be waiting for these keys, so the retry must not be delayed.
 }
 
 // recordFailure handles a failed exchange. Once exchanges have been failing for
-// Config.UnavailableAfter, it marks the cluster as unreachable and wakes all waiters with
-// ErrUnavailable, unless the edge is closing. An error that handleSessionError handles, or that
+// Config.UnavailableAfter, it marks the cluster as unreachable, unless the edge is closing.
+// An error that handleSessionError handles, or that
 // makes the edge switch to a new cluster, does not count as a failure.
 func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 	if e.handleSessionError(err, now) {
@@ -161,6 +157,7 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 		err = s
 	}
 	e.failures++
+	e.cancelWatch() // The stream may be connected to the node that has failed.
 	if e.consecutiveFailures == 0 {
 		e.failingSince = sent
 	}
@@ -181,7 +178,7 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 		e.log.Warn("the cluster is unreachable: the fail policy decides requests that have no credits", "fail", e.cfg.Fail, "err", err)
 		e.eachGuardKey(func(o *guardKey) { o.review(now) })
 	}
-	e.failWaiters(cause)
+	e.failGrantRequests(cause)
 }
 
 // recordRejection handles an exchange that the cluster rejected as a whole, because the edge's
@@ -195,23 +192,16 @@ func (e *Edge) recordRejection(err error, now clock.Nanos) {
 	e.forceExchange = true // Keep retrying until the cluster accepts the edge.
 	cause, _ := classifyError(err)
 	if e.rejection.Swap(&cause) == nil {
-		e.log.Error("the cluster rejects this edge: requests that have no credits are denied", "err", err)
+		e.log.Error("the cluster rejects the exchanges of this edge: it gets no leases or shares", "err", err)
 	}
 	e.unreachable.Store(false)
 	e.eachGuardKey(func(o *guardKey) { o.review(now) })
-	e.failWaiters(cause)
-}
-
-// failWaiters ends all waits for credits with cause. The keys stay queued.
-func (e *Edge) failWaiters(cause error) {
-	e.drainQueue()
-	for _, k := range e.pending {
-		k.wake(cause, math.MaxInt64)
-	}
+	e.failGrantRequests(cause)
 }
 
 // requeue queues one key of a finished exchange again, for an immediate retry.
 func (e *Edge) requeue(k *Key) {
+	k.mustReport = true
 	k.state.Store(stateQueued)
 	e.pending = append(e.pending, k)
 	e.queue.flushNow()

@@ -4,11 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"sync"
-	"time"
-	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -20,52 +21,43 @@ import (
 // therefore exceed the budget of a window by less than one debit, apart from what [FailOpen] and
 // Config.Shadow admit.
 //
-// By default each debit is sent to the cluster. After [Meter.SetBatch], the edge leases blocks
-// of tokens and debits them locally. The bound on the overshoot is the same.
+// Like a [Limiter], a meter sends debits to the cluster until a key has earned a lease, and then debits
+// its leased tokens locally. The bound on the overshoot is the same.
 //
 // A Meter is safe for concurrent use.
 type Meter struct {
-	edge   *Edge
-	policy string
-	// limiter leases and holds the blocks of tokens.
+	edge *Edge
+	// limiter leases and holds the tokens, and caches denials.
 	limiter *Limiter
-	// err, if not nil, makes all debits fail, for example because the policy name is too long.
-	err error
 
-	// mu guards the remaining fields and every meterKey in keys.
+	// mu guards keys and their values.
 	mu   sync.Mutex
 	keys map[string]*meterKey
-	// unreachableUntil is the time, on the edge's clock, until which debits go to the fail policy
-	// without an RPC, because a recent RPC failed with ErrUnavailable.
-	unreachableUntil clock.Nanos
 }
 
 // A meterKey is the state of one key of a meter.
 type meterKey struct {
-	// pending is the number of tokens that the fail policy or shadow mode admitted after an error,
-	// and that the cluster has not counted yet.
+	// limit and remaining come from the cluster's latest decision on a debit, and resetAt is the end of
+	// its window on the edge's clock. All are zero before the first decision.
+	limit, remaining int64
+	resetAt          clock.Nanos
+	// pending is the number of tokens that the fail policy or shadow mode admitted after an error, and
+	// that the cluster is not known to have counted. It includes those of unconfirmed.
 	pending int64
-	// inFlight is closed when the key's debit in flight finishes. It is nil if there is no such debit.
-	inFlight chan struct{}
-	// unconfirmed is a failed call with pending tokens that the cluster may have executed, or nil.
-	// The edge goes on retrying it, and the next debit waits for its result.
-	unconfirmed *debitCall
-
-	// limit is the budget of one window and left is the remaining budget, both in tokens. resetAt
-	// is the end of the window on the cluster clock. All three come from the cluster's latest
-	// decision on a debit, and are zero before the first one.
-	limit, left int64
-	resetAt     time.Time
-	// deniedUntil is the time, on the edge's clock, until which the latest denial is repeated
-	// without an RPC.
-	deniedUntil clock.Nanos
-	// windowEndAt is the approximate end, on the edge's clock, of the window in which the latest
-	// denial occurred.
-	windowEndAt clock.Nanos
+	// unconfirmed has the failed calls with pending tokens that the cluster may have executed. The edge
+	// goes on retrying them, so that their tokens are not counted twice.
+	unconfirmed []*debitCall
+	// flushing is closed when the flush of the pending tokens ends. It is nil if there is none.
+	flushing chan struct{}
 }
 
-// Meter returns the meter for the named policy. Repeated calls return the same meter. A new meter
-// sends each debit to the cluster; see [Meter.SetBatch].
+// A debitCall is a debit that a meter has sent to the cluster.
+type debitCall struct {
+	item
+	req throttlekitv1.DebitRequest
+}
+
+// Meter returns the meter for the named policy. Repeated calls return the same meter.
 func (e *Edge) Meter(policy string) *Meter {
 	limiter := e.Limiter(policy)
 	e.tablesMu.Lock()
@@ -73,44 +65,26 @@ func (e *Edge) Meter(policy string) *Meter {
 	if m, ok := e.meters[policy]; ok {
 		return m
 	}
-	m := &Meter{edge: e, policy: policy, keys: make(map[string]*meterKey), err: checkPolicyName(policy)}
-	switch {
-	case m.err != nil:
-		return m
-	case len(e.meters) >= maxLimiters:
-		m.err = fmt.Errorf("policy %q would be one of more than %d: %w", policy, maxLimiters, ErrTooManyKeys)
-		return m
-	case e.decider == nil:
-		m.err = fmt.Errorf("policy %q: an edge without connections cannot debit: %w", policy, ErrUnsupported)
-		return m
+	m := &Meter{edge: e, limiter: limiter, keys: make(map[string]*meterKey)}
+	if limiter.err == nil {
+		e.meters[policy] = m
 	}
-	m.limiter = limiter
-	e.meters[policy] = m
 	return m
 }
 
-// SetBatch makes the meter lease blocks of b.Size tokens from the cluster and debit them locally.
-// Other processes see a leased block as used. The unused part is returned at Close and, if
-// b.ReturnIdle is not 0, when the key has been idle for that long. If neither the block nor the
-// remaining budget covers a debit, the edge returns the rest of its block and lets the cluster
-// decide the debit. SetBatch returns an error if a field of b is out of range, or if the meter is
-// unusable, for example because its policy name is invalid.
-//
-// A debit may be denied while other processes still hold unused tokens in their blocks. Choose a
-// Size that is small relative to the budget, and a ReturnIdle that is short relative to the window.
+// SetBatch makes the meter lease blocks of b.Size tokens, instead of leases that its keys have earned.
+// The unused part of a block is returned when the cluster recalls it, at Close and, if b.ReturnIdle is
+// not 0, when the key has been idle for that long. SetBatch returns an error if a field of b is out of
+// range, or if the name of the policy is invalid.
 func (m *Meter) SetBatch(b Batch) error {
-	if m.err != nil {
-		return m.err
+	if m.limiter.err != nil {
+		return m.limiter.err
 	}
 	return m.limiter.SetBatch(b)
 }
 
-// maxDenialAge is the longest time for which a meter repeats a denial without an RPC. It is shorter
-// than most windows because an operator may raise the budget during a window.
-const maxDenialAge = clock.Nanos(time.Second)
-
-// Debit charges n tokens (1 if n <= 0) to a key, which may be a UTF-8 string of any length and is
-// not truncated. Call Debit before delivering the tokens, and stop at the first denial.
+// Debit charges n tokens (1 if n <= 0) to a key, which may be any string. Call Debit before
+// delivering the tokens, and stop at the first denial. Debit waits as [Key.Check] does.
 //
 // An error means that the cluster made no decision. If the error is [ErrUnavailable],
 // Decision.Allowed follows [Config.Fail]. With every other error, including that of ctx,
@@ -121,222 +95,137 @@ const maxDenialAge = clock.Nanos(time.Second)
 // Tokens can be counted twice only after 30 s without a response. That may cause an
 // early denial, but never admits too much.
 func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error) {
-	n = max(n, 1)
-	if err := m.validateDebit(key, n); err != nil {
-		return m.errorDecision(nil, n, err)
+	l, at := m.limiter, m.edge.now()
+	n, key = max(n, 1), escrow.KeyOf(key)
+	k := l.keys.find(key)
+	if k == nil {
+		key = keyName(key)
+		k = l.keys.find(key)
 	}
-	key = escrow.KeyOf(key)
-	if m.limiter.batch.Load() != nil {
-		if k := m.limiter.keys.find(key); k != nil {
-			// This is the fast path of debitFromBlock, inlined for speed.
-			at := m.edge.now()
-			if left, ok := k.spend(at, n); ok {
-				return k.decision(at, true, FromCredits, left), nil
-			}
-		}
-		if d, decided, err := m.debitFromBlock(ctx, key, n); decided {
-			return d, err
-		}
+	if k != nil && k.spend(at, n) {
+		return k.localDecision(at), nil
 	}
-	for {
-		m.mu.Lock()
-		k, err := m.key(key)
-		if err != nil {
-			m.mu.Unlock()
-			return m.errorDecision(nil, n, err)
-		}
-		at := m.edge.now()
-		switch {
-		case at < k.deniedUntil:
-			d := k.denial(at)
-			m.mu.Unlock()
-			return m.applyShadow(d), nil
-		case m.edge.unreachable.Load():
-			m.mu.Unlock()
-			return m.errorDecision(k, n, *m.edge.unreachableErr.Load())
-		case k.inFlight != nil:
-			done := k.inFlight
-			m.mu.Unlock()
-			select {
-			case <-done:
-			case <-ctx.Done():
-				m.edge.probeCluster()
-				return m.errorDecision(k, n, ctx.Err())
-			}
-			continue
-		case at < m.unreachableUntil:
-			m.mu.Unlock()
-			return m.errorDecision(k, n, ErrUnavailable)
-		}
-		return m.debitAtCluster(ctx, key, k, n)
+	// An exhausted budget denies every debit, so its denial is cached for a cost of 1.
+	if denial := k.findDenial(at, 1); denial != nil {
+		return k.repeatDenial(denial, at), nil
 	}
+	if err := m.validateDebit(n); err != nil {
+		return m.fail(key, n, nil, err)
+	}
+	// The cluster must count the pending tokens first, because they may use the budget up.
+	if err := m.flush(ctx, key); err != nil {
+		return m.fail(key, n, nil, err)
+	}
+	call := m.submitDebit(ctx, key, n)
+	res, err := m.edge.decider.wait(ctx, &call.item)
+	if err != nil {
+		return m.fail(key, n, call, err)
+	}
+	s := stack{{Part: Part{l, key, n}, Decision: m.recordResult(key, res)}}
+	if !s[0].Allowed {
+		s[0].Cost = 1
+	}
+	s.recordDecisions(at, !res.NoCache && s[0].Reason != ReasonTooLarge)
+	return s[0].Decision, nil
 }
 
-// validateDebit returns an error if the arguments of a debit are invalid, or the meter or its edge
-// cannot be used.
-func (m *Meter) validateDebit(key string, n int64) error {
+// validateDebit returns an error if n is out of range, or the meter cannot be used.
+func (m *Meter) validateDebit(n int64) error {
 	switch {
-	case m.err != nil:
-		return m.err
-	case m.edge.stopErr.Load() != nil:
-		return *m.edge.stopErr.Load()
+	case m.limiter.err != nil:
+		return m.limiter.err
+	case m.edge.decider == nil:
+		return fmt.Errorf("an edge without connections cannot debit: %w", ErrUnsupported)
 	case n > int64(escrow.MaxCredits):
 		return fmt.Errorf("n: got %d, want at most %d: %w", n, escrow.MaxCredits, ErrInvalid)
-	case !utf8.ValidString(key):
-		return fmt.Errorf("key of %d bytes, want UTF-8: %w", len(key), ErrInvalid)
 	}
-	return nil
+	return m.edge.knownError()
+}
+
+// submitDebit submits a call that debits n tokens.
+func (m *Meter) submitDebit(ctx context.Context, key string, n int64) *debitCall {
+	call := new(debitCall)
+	call.req.Policy, call.req.Key, call.req.Tokens = m.limiter.policy, key, n
+	call.debit.Debit, call.streak, call.outlivesCaller = &call.req, &m.limiter.failures, true
+	m.edge.decider.submit(ctx, &call.item)
+	return call
+}
+
+// recordResult converts the cluster's result for a debit, and records it for Remaining.
+func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
+	d := m.limiter.decodeDecision(res, 0, res.Decision)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	k, now := m.key(key), m.edge.now()
+	k.limit, k.remaining, k.resetAt = d.Limit, d.Remaining, now+clock.Nanos(d.ResetAfter)
+	return d
+}
+
+// fail returns the Decision and the error for a debit of n tokens that failed with err. call is nil if the
+// debit was not sent. If the fail policy or shadow mode admits the tokens, they become pending.
+func (m *Meter) fail(key string, n int64, call *debitCall, err error) (Decision, error) {
+	d := m.limiter.errorDecision(key, err)
+	unconfirmed := call != nil && m.edge.decider.retain(&call.item, d.Allowed)
+	if d.Allowed && !errors.Is(err, ErrInvalid) {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		k := m.key(key)
+		k.pending = min(k.pending+n, int64(escrow.MaxCredits))
+		if unconfirmed {
+			k.unconfirmed = append(k.unconfirmed, call)
+		}
+	}
+	return d, fmt.Errorf("debit under policy %q: %w", abbreviate(m.limiter.policy), err)
 }
 
 // meterEvictScan is the number of keys that a full meter examines to find one that it can evict.
 const meterEvictScan = 64
 
-// key returns the state of the named key, and creates it if necessary. If the meter is full, it
-// evicts a key that has neither pending tokens nor an RPC in flight, and fails with ErrTooManyKeys
-// if it finds none. m.mu must be held.
-func (m *Meter) key(name string) (*meterKey, error) {
+// key returns the state of the named key, and creates it if necessary. If the meter is full, it evicts a
+// key without pending tokens. If it finds none, the meter does not keep the result. m.mu must be held.
+func (m *Meter) key(name string) *meterKey {
 	if k := m.keys[name]; k != nil {
-		return k, nil
+		return k
 	}
-	if len(m.keys) >= m.edge.cfg.MaxKeys {
-		looked := 0
-		for old, k := range m.keys {
-			if k.pending == 0 && k.inFlight == nil {
-				delete(m.keys, old)
-				break
-			}
-			looked++
-			if looked >= meterEvictScan {
-				break
-			}
+	looked := 0
+	for old, k := range m.keys {
+		if len(m.keys) < m.edge.cfg.MaxKeys || looked == meterEvictScan {
+			break
 		}
-	}
-	if len(m.keys) >= m.edge.cfg.MaxKeys {
-		return nil, fmt.Errorf("%d keys are in use: %w", len(m.keys), ErrTooManyKeys)
-	}
-	k := &meterKey{}
-	m.keys[name] = k
-	return k, nil
-}
-
-// denial returns the Decision that repeats the cluster's latest denial. at is the current time on
-// the edge's clock.
-func (k *meterKey) denial(at clock.Nanos) Decision {
-	left := time.Duration(max(0, k.windowEndAt-at))
-	return Decision{Limit: k.limit, ResetAt: k.resetAt, ResetAfter: left, RetryAfter: max(left, time.Millisecond), Source: FromRefusal}
-}
-
-// debitAtCluster sends n tokens and the key's pending tokens to the cluster, and returns its
-// decision. m.mu must be held, and debitAtCluster unlocks it.
-func (m *Meter) debitAtCluster(ctx context.Context, name string, k *meterKey, n int64) (Decision, error) {
-	done := make(chan struct{})
-	k.inFlight = done
-	defer close(done)
-	for {
-		q := k.unconfirmed // First wait for a call that the cluster may already have counted.
-		again := q != nil && m.edge.decider.resume(ctx, &q.item)
-		if !again {
-			q = m.submitDebit(ctx, name, k.pending, n)
+		if k.pending == 0 && k.flushing == nil {
+			delete(m.keys, old)
 		}
-		m.mu.Unlock()
-		res, err := m.edge.decider.wait(ctx, &q.item)
-		m.mu.Lock()
-		if err != nil {
-			return m.handleDebitError(k, q, n, err)
-		}
-		d := res.Decision
-		k.unconfirmed = nil
-		if d.GetAllowed() {
-			k.pending -= min(q.pending, k.pending)
-		}
-		if again && k.pending+n > 0 {
-			// The retry succeeded, so now send the new tokens. Flush may have none to send.
-			continue
-		}
-		k.inFlight = nil
-		decision := k.applyDecision(d, q.sent, m.edge.now())
-		if res.NoCache {
-			k.deniedUntil = 0
-		}
-		m.mu.Unlock()
-		return m.applyShadow(decision), nil
+		looked++
 	}
+	k := new(meterKey)
+	if len(m.keys) < m.edge.cfg.MaxKeys {
+		m.keys[name] = k
+	}
+	return k
 }
 
-// applyDecision records the cluster's decision on a debit that was sent at time sent on the edge's
-// clock, and converts it to a Decision. After a denial, pending tokens stay pending and are sent
-// again with a later debit.
-func (k *meterKey) applyDecision(d *throttlekitv1.Decision, sent, now clock.Nanos) Decision {
-	k.limit, k.left, k.resetAt = d.GetLimit(), d.GetRemaining(), time.UnixMilli(d.GetResetAt())
-	if d.GetAllowed() {
-		return Decision{Allowed: true, Limit: k.limit, Remaining: k.left, Left: k.left, ResetAt: k.resetAt, Source: FromExchange}
-	}
-	k.left = 0
-	k.windowEndAt = sent + clock.Nanos(min(d.GetRetryAfterMs(), int64(escrow.MaxPeriod)))*clock.NanosPerMilli
-	k.deniedUntil = min(k.windowEndAt, sent+maxDenialAge)
-	denied := k.denial(now)
-	denied.Source = FromExchange
-	return denied
-}
-
-// applyShadow turns a denial into an admission if the edge runs in shadow mode.
-func (m *Meter) applyShadow(d Decision) Decision {
-	if !d.Allowed && m.edge.cfg.Shadow {
-		d.Allowed, d.Shadow = true, true
-	}
-	return d
-}
-
-// errorDecision returns the Decision and the error for a debit of n tokens that failed with err. If
-// the fail policy or shadow mode admits the tokens, they are added to k.pending and reported later.
-// k is nil if the debit has no key state.
-func (m *Meter) errorDecision(k *meterKey, n int64, err error) (Decision, error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.errorDecisionLocked(k, n, err)
-}
-
-// errorDecisionLocked returns the Decision and the error for a debit of n tokens that failed with
-// err, and adds admitted tokens to k.pending unless k is nil. m.mu must be held.
-func (m *Meter) errorDecisionLocked(k *meterKey, n int64, err error) (Decision, error) {
-	d := Decision{}
-	if errors.Is(err, ErrUnavailable) {
-		d.Source, d.Allowed = FromFail, m.edge.cfg.Fail == FailOpen
-	}
-	d = m.applyShadow(d)
-	if d.Allowed && k != nil {
-		k.pending = min(k.pending+n, int64(escrow.MaxCredits))
-	}
-	return d, fmt.Errorf("debit under policy %q: %w", abbreviate(m.policy), err)
-}
-
-// Remaining estimates how many tokens of a key's budget are left, without contacting the cluster.
-// The estimate is the lower of two values: the remaining budget in the latest lease response plus
-// the tokens that this edge holds, and the remaining budget in the cluster's latest decision on a
-// debit minus the admitted tokens that the cluster has not counted yet. Other processes may have
-// used tokens since those responses. known is false before the first response.
-//
-// Once the window has ended, the estimate starts from the whole budget again. For the second value,
-// Remaining compares the window's end on the cluster clock with this machine's wall clock, so an
-// offset between those clocks makes that happen early or late.
+// Remaining estimates how many tokens of a key's budget are left, without contacting the cluster. The
+// estimate is Decision.Remaining of the key's latest debit, minus the admitted tokens that the cluster
+// has not counted yet. Other processes may have used tokens since then. Once the window has ended, the
+// estimate starts from the whole budget again. known is false before the first response.
 func (m *Meter) Remaining(key string) (left int64, known bool) {
-	key = escrow.KeyOf(key)
-	left, known = m.leasedRemaining(key)
+	key = keyName(key)
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	k := m.keys[key]
-	if k == nil || k.resetAt.IsZero() {
-		return left, known
+	k, at := m.keys[key], m.edge.now()
+	if k == nil || k.resetAt == 0 {
+		return 0, false
 	}
-	counted := k.left
-	if !time.Now().Before(k.resetAt) {
-		counted = k.limit
+	left = k.remaining
+	if at >= k.resetAt {
+		left = k.limit
 	}
-	counted -= k.pending
-	if !known || counted < left {
-		left = counted
+	if leased := m.limiter.keys.find(key); leased != nil {
+		if d := leased.localDecision(at); d.ResetAfter > 0 {
+			left = min(left, d.Remaining)
+		}
 	}
-	return max(0, left), true
+	return max(0, left-k.pending), true
 }
 
 // Flush reports the tokens that the fail policy or shadow mode admitted after an error, so that the
@@ -344,42 +233,62 @@ func (m *Meter) Remaining(key string) (left int64, known bool) {
 // error: they stay pending, and a later debit or Flush sends them again.
 func (m *Meter) Flush(ctx context.Context) error {
 	m.mu.Lock()
-	names := make([]string, 0, len(m.keys))
-	for name, k := range m.keys {
-		if k.pending > 0 {
-			names = append(names, name)
-		}
-	}
+	names := slices.Collect(maps.Keys(m.keys))
 	m.mu.Unlock()
 	for _, name := range names {
 		if err := m.flush(ctx, name); err != nil {
-			return fmt.Errorf("flush %q under policy %q: %w", abbreviate(name), m.policy, err)
+			return fmt.Errorf("flush %q under policy %q: %w", abbreviate(name), m.limiter.policy, err)
 		}
 	}
 	return nil
 }
 
-// flush sends the pending tokens of one key to the cluster, after the key's RPC in flight has
-// finished.
+// flush sends the pending tokens of one key to the cluster, if it has any. If another caller is doing so,
+// flush waits for that caller.
 func (m *Meter) flush(ctx context.Context, name string) error {
-	for {
-		m.mu.Lock()
-		k := m.keys[name]
-		switch {
-		case k == nil || k.pending == 0:
-			m.mu.Unlock()
-			return nil
-		case k.inFlight != nil:
-			done := k.inFlight
-			m.mu.Unlock()
-			select {
-			case <-done:
-			case <-ctx.Done():
-				return ctx.Err()
-			}
-		default:
-			_, err := m.debitAtCluster(ctx, name, k, 0)
-			return err
+	m.mu.Lock()
+	k := m.keys[name]
+	if k == nil || k.pending == 0 {
+		m.mu.Unlock()
+		return nil
+	}
+	if done := k.flushing; done != nil {
+		m.mu.Unlock()
+		select {
+		case <-done:
+			return m.edge.knownError()
+		case <-ctx.Done():
+			return ctx.Err()
 		}
 	}
+	calls, unsent := k.unconfirmed, k.pending
+	k.unconfirmed, k.flushing = nil, make(chan struct{})
+	m.mu.Unlock()
+
+	calls = slices.DeleteFunc(calls, func(call *debitCall) bool { return !m.edge.decider.resume(ctx, &call.item) })
+	for _, call := range calls {
+		unsent -= call.req.Tokens
+	}
+	if unsent > 0 {
+		calls = append(calls, m.submitDebit(ctx, name, unsent))
+	}
+	var counted int64
+	var failure error
+	calls = slices.DeleteFunc(calls, func(call *debitCall) bool {
+		res, err := m.edge.decider.wait(ctx, &call.item)
+		if err != nil {
+			failure = err
+			return !m.edge.decider.retain(&call.item, true)
+		}
+		if m.recordResult(name, res).Allowed {
+			counted += call.req.Tokens
+		}
+		return true
+	})
+
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	close(k.flushing)
+	k.pending, k.unconfirmed, k.flushing = max(0, k.pending-counted), append(k.unconfirmed, calls...), nil
+	return failure
 }

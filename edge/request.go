@@ -12,33 +12,27 @@ import (
 // loopState is the state that the exchange loop keeps for one key. Edge.mu guards it.
 type loopState struct {
 	demandState
-	// missedInFlight is the size, in credits, of the largest missed request that the lease request
-	// in flight covers. It is copied from Key.missed when that lease request is built.
+	// missedInFlight is the value of Key.missed that the lease request in flight covers.
 	missedInFlight escrow.Credits
-	// reportInFlight has the totals that the lease request in flight reports.
-	reportInFlight escrow.Report
-	// acked has the latest totals that the cluster has acknowledged.
-	acked escrow.Report
-	// outcomeUnknown is true if a lease request got no response, so the cluster may have granted
-	// credits that the edge does not know of.
+	// reportInFlight has the totals that the latest lease request reports, and acked has the latest
+	// totals that the cluster has acknowledged.
+	reportInFlight, acked escrow.Report
+	// wantsInFlight is true if the latest lease request asks for credits.
+	wantsInFlight bool
+	// outcomeUnknown is true if such a request got no response, so the cluster may have granted credits
+	// that the edge does not know of.
 	outcomeUnknown bool
-	// urgent is true if callers are waiting for the lease request in flight, or if that lease
-	// request covers an earlier request, such as a TryAllow, that found too few credits.
-	urgent bool
-	// needsCredits is true if the lease request in flight is urgent, or was sent because the key is
-	// low on credits.
-	needsCredits bool
-	// mustReport makes the key send a lease request even if it needs no credits, to report its
-	// totals or renew its lease.
-	mustReport bool
-	// noPrefetch limits the next lease request to the credits that waiting callers and Key.missed
-	// need.
-	noPrefetch bool
-	// negligible is the number of credits that the key may hold unused, because so few make no
-	// difference to other edges. See keepSurplusUntil.
-	negligible escrow.Credits
-	// ttl is the lease TTL in the cluster's latest response for the key.
-	ttl clock.Nanos
+	// mustReport makes the key send a lease request even if it needs no credits, to report its totals
+	// or renew its lease. If urgent is true, the leader must not delay that request.
+	mustReport, urgent bool
+	// recalled makes the key return all of its credits with its next lease request.
+	recalled bool
+	// left is true once the cluster has acknowledged that this holder leaves the budget.
+	left bool
+	// ceiling is the key's Remaining plus the credits that were taken from its lease. loweredInFlight is
+	// true if a strict decision has lowered it since the latest lease request was built.
+	ceiling         escrow.Credits
+	loweredInFlight bool
 	schedule
 }
 
@@ -46,19 +40,23 @@ type loopState struct {
 // loopState, it is kept when the edge starts a new session.
 type demandState struct {
 	forecast forecast.Demand
-	// hasOtherHolders is true if the cluster's latest response counted more than one holder of the
-	// budget.
-	hasOtherHolders bool
+	earnings earnings
+	// meanCost is a moving average of the cost of the key's requests, or 0 before the first one.
+	meanCost float64
+	// activeAt is when the key was last known to be in use, on the edge's clock.
+	activeAt clock.Nanos
 	// safetyFactor is how many standard deviations of its demand the key may hold beyond the
 	// forecast. It is positive if the latest response showed that credits are plentiful, and
 	// negative if they are scarce. forecast.Budget computes it.
 	safetyFactor float64
-	// windowLen is the length of the window in the latest lease response, or 0 before the first
-	// one.
+	// windowLen is the length of the key's window, or 0 if it is unknown.
 	windowLen clock.Nanos
+	// leaseBackoff is the length of the latest pause between lease requests, or 0 after a grant.
+	leaseBackoff clock.Nanos
+	// pinned is true while the key is counted in Edge.pinnedKeys.
+	pinned bool
 	// delegation is the extra state of a delegator's key. It is nil in an ordinary edge.
 	delegation *delegationState
-	burst      burst
 	// sizer learns the key's batch size. It is nil unless Batch.EOQ is set.
 	sizer *sizer
 }
@@ -81,8 +79,6 @@ type exchangeBatch struct {
 	// linger is how long the leader may delay this exchange in order to commit it together with
 	// others.
 	linger clock.Nanos
-	// newKeys counts the keys in the batch that have no lease yet.
-	newKeys int
 	// bytes is the approximate encoded size of the lease requests.
 	bytes int
 	// trafficKeys has the key of each entry of req.Traffic, in the same order.
@@ -103,7 +99,6 @@ type exchangeBatch struct {
 func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 	if until := e.replacedUntil.Load(); until != 0 {
 		if int64(now) < until {
-			e.rejectWaiters()
 			return nil
 		}
 		e.reclaimID(now)
@@ -114,9 +109,8 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 	// Read queue.urgent before calling gatherKeys. Callers queue a key before they set that flag,
 	// so gatherKeys is sure to find the key for which it was set.
 	urgent := e.queue.urgent.Swap(false)
-	urgent = e.queueParentRetries(now) || urgent
 	e.gatherKeys(now)
-	e.forceExchange = e.forceExchange || !e.closing && e.untilKeepAlive(now) == 0
+	e.forceExchange = e.forceExchange || !e.closing && min(e.untilKeepAlive(now), e.untilDenialReport(now)) == 0
 	reports := e.reports.hasDue()
 	if !urgent && !reports && e.canDelayFlush(now) {
 		return nil
@@ -143,10 +137,6 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 	h.Seq++
 	b.req.EdgeId, b.req.Incarnation, b.req.Session, b.req.Seq = e.cfg.EdgeID, h.Incarnation, uint64(h.Session), h.Seq
 	b.req.ClusterId, b.req.Generation = h.Owner, h.Generation
-	// Slow down back-to-back exchanges for new keys, so that they do not flood the cluster's log.
-	if b.newKeys >= minNewKeysToLinger && now-e.lastReplyAt < newKeysLinger {
-		b.linger = max(b.linger, newKeysLinger)
-	}
 	e.addConcurrencyReports(b, now)
 	if !e.forceExchange && e.consecutiveFailures == 0 {
 		b.req.LingerMs = uint32(b.linger / clock.NanosPerMilli)
@@ -172,14 +162,10 @@ func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) 
 		k.state.Store(stateInFlight)
 		if e.fillLeaseRequest(k, now, &requests[0]) {
 			b.req.LeaseRequests, requests = append(b.req.LeaseRequests, &requests[0]), requests[1:]
-			l := k.lease.Load()
 			if b.linger > 0 {
-				b.linger = min(b.linger, e.lingerFor(k, k.currentCredits(l, l.Totals(), now), now))
+				b.linger = min(b.linger, e.lingerFor(k, now))
 			}
-			b.keys = append(b.keys, k)
-			if l == nil {
-				b.newKeys++
-			}
+			b.keys, k.urgent = append(b.keys, k), false
 			continue
 		}
 		e.complete(k, false)
@@ -194,77 +180,79 @@ func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) 
 // fillLeaseRequest fills in req, the lease request for k, with the key's totals and the credits
 // that it needs and wants. It returns false if k has nothing to request or report.
 func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseRequest) bool {
-	limit := escrow.Credits(k.limiter.limit.Load())
-	awaited, largest, needsReply := k.countWaiters(limit)
-	missed := escrow.Credits(k.missed.Load())
-	k.missedInFlight = missed
-	if limit > 0 && missed > limit {
-		missed = 0 // No grant can exceed the limit, so request no credits for this miss.
-		needsReply = true
-	}
-	need := min(awaited+missed, escrow.MaxCredits)
-
 	l := k.lease.Load()
-	h := l.Totals()
-	used := h.Used
-	// Count credits that CheckAll has on hold as used, because they cannot serve other requests.
-	h.Used = l.Taken()
-	low := l != nil && int64(h.Unspent()) <= k.piggybackMark.Load()
-	k.urgent = need > 0 || needsReply
-	k.needsCredits = k.urgent || low
-	if !k.needsCredits && !k.mustReport {
-		return false
+	if k.recalled && l != nil {
+		k.returnCredits(l, escrow.MaxCredits)
 	}
-	e.updateForecast(k, now)
-	k.forecast.ObserveRequest(max(largest, missed))
-	if need > 0 {
-		e.detectBurst(k, now)
-	}
-	batch := e.batchFor(k, now)
-	stock := e.targetStock(k, now)
-	if batch == nil && need == 0 && !needsReply && !k.mustReport && stock <= k.currentCredits(l, h, now) {
-		// The key already holds its target stock, so disable refills.
-		k.setRefillMarks(-1, -1)
-		return false
-	}
-	want := need
-	switch {
-	case k.noPrefetch || e.closing || e.isDelegator:
-		// Prefetch nothing.
-	case batch != nil:
-		want = batch.target(need, k.currentCredits(l, h, now), low && need == 0 && !k.mustReport)
-		if k.shrinksToForecast(batch) {
-			want = min(want, need+stock)
-		}
-		if !batch.shrinkWhenScarce || !k.limiter.regional {
-			// Declare the whole batch as needed. Otherwise the cluster would grant only part of it
-			// when the budget is low.
-			need = want
-		}
-	default:
-		want += stock
-	}
-	q := escrow.Holding{Window: l.Window(), Allotment: h}.Request(need, want)
-	q.Used = used
-	expect := int64(k.forecast.PerWindow(k.windowLen))
-	if k.burst.pause > 0 && k.noPrefetch && need == 0 && h.Unspent() == 0 {
-		// The burst is over. Reporting no expected demand makes the region return its credits too.
-		k.burst, expect = burst{}, 0
-	}
+	var q escrow.LeaseRequest
 	if e.isDelegator {
-		q, expect = k.delegatorRequest(l, now)
+		q, req.ExpectedDemand = k.delegatorRequest(l, now)
+	} else {
+		q = e.leaseRequest(k, l, now)
+		req.ExpectedDemand, req.TypicalCost = int64(k.forecast.PerWindow(k.windowLen)), int64(k.typicalCost())
+		if k.windowLen == 0 {
+			req.ExpectedDemand = int64(k.earnings.current)
+		}
 	}
-	k.reportInFlight = q.Report
+	if q.Want == 0 && !k.mustReport && !k.needsRenewal(now) {
+		k.missed.CompareAndSwap(int64(k.missedInFlight), 0)
+		// Lower the marks, so that the key looks at its demand again when it has fewer credits.
+		e.setRefillMarks(k, k.currentCredits(now), k.lowWater.Load() >= 0)
+		return false
+	}
+	k.reportInFlight, k.wantsInFlight = q.Report, q.Want > 0
+	k.mustReport, k.recalled, k.loweredInFlight = false, false, false
 	req.Policy, req.Key, req.WindowStartMs = k.limiter.policy, k.name, int64(q.Window)
-	req.Used, req.Returned, req.Need, req.Want, req.ExpectedDemand = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want), expect
+	req.Used, req.Returned, req.Need, req.Want = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want)
+	req.Leave = e.closing && !k.outcomeUnknown && q.Used+q.Returned == l.Totals().Granted
 	return true
 }
 
+// leaseRequest returns the lease request for a key of an ordinary edge, whose lease l may be nil.
+func (e *Edge) leaseRequest(k *Key, l *escrow.Lease, now clock.Nanos) escrow.LeaseRequest {
+	k.noteActivity(now)
+	e.updateForecast(k, now)
+	k.missedInFlight = escrow.Credits(k.missed.Load())
+	if k.missedInFlight > 0 {
+		k.observeCost(int64(k.missedInFlight))
+		k.urgent = true
+	}
+	// Callers spend credits concurrently, so the size and the request must come from the same totals.
+	h, held := l.Holding(), escrow.Credits(0)
+	if k.hasCurrentLease(now) {
+		held = h.Unspent()
+	}
+	need, want := e.leaseSize(k, held, now)
+	if k.recalled {
+		need, want = 0, 0
+	}
+	return h.Request(need, want)
+}
+
+// hasCurrentLease reports whether the key's lease appears to belong to the cluster's current window.
+func (k *Key) hasCurrentLease(now clock.Nanos) bool {
+	l := k.lease.Load()
+	return l != nil && now < k.windowEndAt && (k.renewable || !l.Expired(now))
+}
+
+// currentCredits returns the unspent credits of the key that belong to the cluster's current window.
+func (k *Key) currentCredits(now clock.Nanos) escrow.Credits {
+	if !k.hasCurrentLease(now) {
+		return 0
+	}
+	return k.lease.Load().Left()
+}
+
+// needsRenewal reports whether the key is in use, and has credits that it can spend only after a renewal.
+func (k *Key) needsRenewal(now clock.Nanos) bool {
+	return k.currentCredits(now) > 0 && k.held(now) == 0 && !k.isIdle(now) && int64(now) >= k.leaseAfter.Load()
+}
+
 // windowLeft returns the estimated time until the key's window ends. If the window has already
-// ended, it returns the length of a whole window. It returns 0 before the first response.
+// ended, it returns the length of a whole window, or 0 if that is unknown.
 func (k *Key) windowLeft(now clock.Nanos) clock.Nanos {
-	if now < k.windowEndAt {
-		return k.windowEndAt - now
+	if now < k.earnings.endAt {
+		return k.earnings.endAt - now
 	}
 	return k.windowLen
 }
@@ -272,11 +260,11 @@ func (k *Key) windowLeft(now clock.Nanos) clock.Nanos {
 // complete ends k's part in an exchange. It queues k again if requeue is set, or if a caller
 // enqueued k during the exchange. Otherwise k goes to stateHeld or stateClean.
 func (e *Edge) complete(k *Key, requeue bool) {
-	k.mustReport, k.noPrefetch = false, false
 	next := stateHeld
 	if k.lease.Load().Totals().CanForget() {
 		next = stateClean
 	}
+	e.setPinned(k, next == stateHeld)
 	if !requeue && k.state.CompareAndSwap(stateInFlight, next) {
 		return
 	}

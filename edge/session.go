@@ -3,7 +3,6 @@ package edge
 import (
 	"cmp"
 	"maps"
-	"math"
 	"slices"
 	"time"
 
@@ -44,10 +43,10 @@ func (e *Edge) handleReplaced(err error, now clock.Nanos) {
 		e.reclaimID(now)
 	default:
 		e.log.Error("two processes run with this edge_id: this one spends its remaining credits, "+
-			"then denies requests until it reclaims the ID",
+			"then makes only strict checks until it reclaims the ID",
 			"after", time.Duration(from-now), "err", err)
 		e.replacedUntil.Store(int64(from))
-		e.rejectWaiters()
+		e.failGrantRequests(ErrReplaced)
 	}
 }
 
@@ -59,39 +58,19 @@ func (e *Edge) reclaimID(now clock.Nanos) {
 	e.startOver()
 }
 
-// rejectWaiters fails all waiting requests with ErrReplaced. Call it after setting replacedUntil,
-// so that no new requests start to wait. e.mu must be held.
-func (e *Edge) rejectWaiters() {
-	for {
-		e.drainQueue()
-		if len(e.pending) == 0 {
-			return
-		}
-		keys := e.pending
-		e.pending = nil
-		for _, k := range keys {
-			// A concurrent request changes the state to stateRequeue, and complete then queues the
-			// key for another pass.
-			k.state.Store(stateInFlight)
-			k.wake(ErrReplaced, math.MaxInt64)
-			e.complete(k, false)
-		}
-	}
-}
-
 // startOver discards all leases and totals, and makes this edge a new holder with a new
 // incarnation. The next exchange opens a new session.
 func (e *Edge) startOver() {
-	e.queueParentRetries(never)
 	e.holder.StartOver(e.newIncarnation())
 	e.forgetShares()
 	e.due.Clear()
 	e.postponed = nil
 	e.eachKey(func(k *Key) {
 		e.replaceLease(k, nil)
-		k.status.Store(nil)
-		k.denyCachedUntil.Store(0)
-		k.setRefillMarks(-1, -1)
+		k.denial.Store(nil)
+		k.leaseAfter.Store(0)
+		e.setRefillMarks(k, 0, false)
+		e.setPinned(k, false)
 		k.loopState = loopState{demandState: k.demandState}
 		k.state.CompareAndSwap(stateHeld, stateClean)
 		// A piggybacking key is already in a queue, so it cannot become clean here. The loop takes
@@ -100,7 +79,7 @@ func (e *Edge) startOver() {
 	})
 }
 
-// halt permanently stops the exchange loop, and makes all waits for credits fail with err. Credits
+// halt permanently stops the exchange loop, and makes all requests that need the cluster fail with err. Credits
 // that the edge already holds can still be spent.
 func (e *Edge) halt(err error) {
 	if e.stopErr.CompareAndSwap(nil, &err) {
@@ -135,7 +114,7 @@ func (e *Edge) visitKeys(limiters []*Limiter, f func(*Key)) {
 }
 
 // applyPolicyVersion records the policy version in an exchange response. If the version has
-// changed, it clears the cached limits, denials and errors of all limiters. An edge without a Watch
+// changed, it clears the cached denials and errors of all limiters. An edge without a Watch
 // stream also refreshes all its leases and shares. Other edges leave that to the stream, which
 // names the policies that changed. e.mu must be held.
 func (e *Edge) applyPolicyVersion(version uint64) {
@@ -147,7 +126,7 @@ func (e *Edge) applyPolicyVersion(version uint64) {
 }
 
 // applyPolicyChange handles a change of the named policies, or of all policies if names is empty.
-// It clears their cached limits, denials and errors. If refreshLeases is true, it also queues a
+// It clears their cached denials and errors. If refreshLeases is true, it also queues a
 // report for each of their guard keys, and for each of their keys that holds credits, because the
 // cluster may want to recall shares or credits. e.mu must be held.
 func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
@@ -161,15 +140,15 @@ func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 		if len(names) > 0 && !slices.Contains(names, name) {
 			continue
 		}
-		l.unknownUntil.Store(0)
-		l.strict.Store(false) // The next exchange shows whether the policy is still strict.
-		l.limit.Store(0)
+		l.policyErr.Store(nil)
+		l.strict.Store(false) // The next response shows whether the policy is still strict.
 		changed = append(changed, l)
 	}
 	e.visitKeys(changed, func(k *Key) {
-		k.denyCachedUntil.Store(0)
-		if l := k.lease.Load(); refreshLeases && l != nil && l.Left() > 0 && k.isAtRest() {
-			e.queueReport(k, false)
+		k.denial.Store(nil)
+		k.leaseAfter.Store(0)
+		if l := k.lease.Load(); refreshLeases && l != nil && l.Left() > 0 {
+			k.queueReport()
 		}
 	})
 }

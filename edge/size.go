@@ -1,152 +1,133 @@
 package edge
 
 import (
+	"time"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/forecast"
 )
 
-// The size of lease requests affects only efficiency, never the limit. Large leases save exchanges,
-// and small leases leave fewer credits unused. A key's target is computed from a forecast of its
-// own demand, and from the demand of all edges that the cluster reports. See package forecast.
+// The size of a lease affects only efficiency, never the limit. Large leases save exchanges, and small
+// leases cause fewer recalls. Within what a key has earned, the size comes from a forecast of its own
+// demand, and from the demand of all edges that the cluster reports. See package forecast.
 const (
-	// A new key, which may never be used again, prefetches initialPrefetch credits beyond its need.
-	// If 1/initialPrefetchDivisor of the limit is more, it prefetches that many, up to
-	// maxInitialPrefetch. It prefetches nothing while the limit is unknown.
-	initialPrefetch        = 4
-	initialPrefetchDivisor = 1024
-	maxInitialPrefetch     = 32
-	// With a limit below smallLimit, each credit that is unused at one edge causes a visible denial
-	// at another. A key then prefetches at most 1/smallLimitDivisor of the limit.
-	smallLimit        = 64
-	smallLimitDivisor = 8
-	// Unless credits are scarce, the idle keys of all edges together may keep 1/negligibleDivisor
-	// of the remaining budget, for 1/negligibleTimeDivisor of the rest of the window.
-	negligibleDivisor     = 128
-	negligibleTimeDivisor = 8
-	// A window counts as long if it lasts at least longWindowFactor times Config.UnavailableAfter.
-	// In a long window a key refills while it still has enough credits to outlast a leader
-	// election, unless credits are scarce.
-	longWindowFactor = 8
-	// maxLinger is the longest time for which the leader may delay an exchange in order to commit
-	// it together with others. The edge has only one exchange in flight, so requests that need
-	// credits in the meantime are delayed too.
-	maxLinger = 20 * clock.NanosPerMilli
-	// If an exchange has at least minNewKeysToLinger keys without a lease, and starts less than
-	// newKeysLinger after the previous response, the leader may delay it by newKeysLinger even
-	// though callers are waiting. Otherwise a steady stream of new keys would make the cluster
-	// write log entries as fast as it can.
-	minNewKeysToLinger = 2
-	newKeysLinger      = 2 * clock.NanosPerMilli
+	// A key requests its first lease of a window once it has earned minEarnedRequests typical requests.
+	// A shorter burst, such as one page load, costs fewer messages as strict checks.
+	minEarnedRequests = 8
+	// minLeaseRequests is the size of the smallest lease that the cluster grants, in typical requests.
+	minLeaseRequests = 2
+	// A key that serves TryAllow declares up to nonBlockingRequests typical requests as needed, so that
+	// it also gets credits of a budget that is otherwise too small to be leased.
+	nonBlockingRequests = 16
+	// failoverTime is how long a cluster with default timeouts needs to replace a silent leader. In a
+	// window of at least longWindow, a key refills while its credits can still outlast that time,
+	// unless credits are scarce.
+	failoverTime = clock.Nanos(1500 * time.Millisecond)
+	longWindow   = 8 * failoverTime
+	// maxLinger is the longest time for which the leader may delay an exchange in order to commit it
+	// together with others. A key accepts at most 1/lingerDivisor of the rest of its window.
+	maxLinger     = 20 * clock.NanosPerMilli
+	lingerDivisor = 32
+	// After a lease request that got no credits, a key requests none for a time that doubles from
+	// minLeaseBackoff to maxLeaseBackoff. Its requests are strict checks meanwhile.
+	minLeaseBackoff = 5 * clock.NanosPerMilli
+	maxLeaseBackoff = clock.Nanos(time.Second)
 )
 
 // horizon returns how far the forecast of k looks back and ahead: Config.Horizon, or the window
 // length if that is shorter.
-func (e *Edge) horizon(k *Key) clock.Nanos { return min(k.windowLen, clock.Nanos(e.cfg.Horizon)) }
+func (e *Edge) horizon(k *Key) clock.Nanos {
+	if k.windowLen == 0 {
+		return clock.Nanos(e.cfg.Horizon)
+	}
+	return min(k.windowLen, clock.Nanos(e.cfg.Horizon))
+}
 
-// updateForecast feeds the credits that requests for k have spent or were denied so far into k's
-// forecast. It skips the forecast before the first response, when the window length and thus the
-// horizon are unknown.
+// updateForecast feeds the units that were admitted for k so far into its forecast. Refused requests
+// are not demand.
 func (e *Edge) updateForecast(k *Key, now clock.Nanos) {
 	e.tally(k)
-	if k.windowLen > 0 {
-		k.forecast.Observe(now, k.totalAdmitted+k.deniedCredits.Load(), e.horizon(k))
-	}
+	k.forecast.Observe(now, k.totalAdmitted, e.horizon(k))
 }
 
-// targetStock returns the stock that k should have: the credits that it holds for future requests,
-// in addition to those that waiting callers need.
-func (e *Edge) targetStock(k *Key, now clock.Nanos) escrow.Credits {
-	limit := escrow.Credits(k.limiter.limit.Load())
-	if k.windowLen == 0 {
-		return min(max(initialPrefetch, min(limit/initialPrefetchDivisor, maxInitialPrefetch)), limit/smallLimitDivisor)
+// leaseSize returns how many credits k should hold after its next lease request, given that it holds
+// held. need is the part of want that is exempt from the cluster's caps. Both are 0 if k should request
+// no credits. Call updateForecast first.
+func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, want escrow.Credits) {
+	if e.closing || k.isIdle(now) || int64(now) < k.leaseAfter.Load() || k.limiter.strict.Load() {
+		return 0, 0
 	}
-	n := k.forecast.Stock(k.stockFactor(), k.windowLeft(now), e.horizon(k))
-	if limit < smallLimit {
-		n = min(n, limit/smallLimitDivisor)
+	cost, missed := k.typicalCost(), escrow.Credits(k.missed.Load())
+	if b := e.batchFor(k, now); b != nil {
+		if size := max(escrow.Credits(b.Size), missed); size >= cost && int64(held) <= max(b.LowWater, int64(max(cost, missed))-1) {
+			return held + size, held + size
+		}
+		return 0, 0
 	}
-	// A negligible number of credits does not affect other edges, so up to that number the key may
-	// hold enough for a whole lease TTL.
-	n = max(n, min(escrow.Credits(k.forecast.ExpectedIn(k.ttl)), k.negligible/2))
-	return max(n, e.idleMinimum(k, now))
-}
-
-// stockFactor returns the safety factor for sizing k's stock. For a key that serves TryAllow it is
-// at least 0, because callers that cannot wait need at least the expected demand in stock.
-func (k *Key) stockFactor() float64 {
+	earned := k.earned(now)
 	if k.nonBlocking.Load() {
-		return max(k.safetyFactor, 0)
+		// Callers that cannot wait need at least the expected demand, and at least one request.
+		stock := min(max(cost, k.forecast.Stock(max(k.safetyFactor, 0), k.windowLeft(now), e.horizon(k))), earned)
+		need, want = missed+min(stock, nonBlockingRequests*cost), missed+stock
+		if want <= held {
+			return 0, 0
+		}
+		return need, want
 	}
-	return k.safetyFactor
+	want = min(k.forecast.Stock(k.safetyFactor, k.windowLeft(now), e.horizon(k)), earned)
+	if want-held < minLeaseRequests*cost || !k.pinned && int64(earned/cost) < e.requestsToEarnLease() {
+		return 0, 0
+	}
+	return 0, want
 }
 
-// idleMinimum returns how many credits k keeps while it is idle. A key that serves TryAllow keeps
-// one, unless credits are scarce and the key is unlikely to need it. Other keys keep none.
-func (e *Edge) idleMinimum(k *Key, now clock.Nanos) escrow.Credits {
-	if !k.nonBlocking.Load() {
-		return 0
-	}
-	if k.safetyFactor > forecast.Scarce {
-		return 1
-	}
-	if mean, _ := k.forecast.Forecast(k.windowLeft(now), e.horizon(k)); mean < 0.5 {
-		return 0
-	}
-	return 1
+// requestsToEarnLease returns how many requests a key must have served before its first lease. A key
+// that has had a lease cannot be evicted until its window ends. The number therefore grows as such
+// keys fill the table, which leaves room for busier keys.
+func (e *Edge) requestsToEarnLease() int64 {
+	return minEarnedRequests * int64(e.cfg.MaxKeys) / int64(max(1, e.cfg.MaxKeys-e.pinnedKeys))
 }
 
-// piggybackMark returns the number of remaining credits at which k joins an exchange that is sent
-// for other keys, or -1 for never. The mark is a quarter of left, the credits that k holds now, so
-// that keys that will soon need a refill share one exchange. grantable is the number of credits
-// that the cluster can still grant.
-func (e *Edge) piggybackMark(k *Key, left, grantable escrow.Credits) int64 {
-	if left <= 0 || grantable <= 0 || k.limiter.batch.Load() != nil {
-		return -1
+// backOffLeases makes k request no credits for a while, but not beyond the end of its window.
+func (e *Edge) backOffLeases(k *Key, now clock.Nanos) {
+	k.leaseBackoff = min(max(2*k.leaseBackoff, minLeaseBackoff, e.rtt), maxLeaseBackoff)
+	until := now + k.leaseBackoff/2 + clock.Nanos(e.randN(int64(k.leaseBackoff/2)))
+	if now < k.earnings.endAt {
+		until = min(until, k.earnings.endAt)
 	}
-	return int64(left / 4)
+	k.leaseAfter.Store(int64(until))
 }
 
-// setRefillMarks sets Key.lowWater and Key.piggybackMark. A value of -1 disables a mark.
-func (k *Key) setRefillMarks(low, piggyback int64) {
+// setRefillMarks sets when k requests more credits, given that it holds left. If refill is false, it
+// disables the marks.
+//
+// Without a Batch, the low-water mark covers the demand during two round trips or, in a long window
+// with plentiful credits, during a leader election. The piggyback mark is a quarter of left, so that
+// keys that will soon need a refill share one exchange.
+func (e *Edge) setRefillMarks(k *Key, left escrow.Credits, refill bool) {
+	low, piggyback := int64(-1), int64(-1)
+	switch b := k.limiter.batch.Load(); {
+	case !refill || left <= 0:
+	case b != nil:
+		low = min(b.LowWater, int64(left)-1)
+		piggyback = low
+	default:
+		mark := min(max(k.forecast.ReorderPoint(2*e.rtt, 3), k.typicalCost()), left/2)
+		if k.safetyFactor > 0 && k.windowLen >= longWindow {
+			mark = max(mark, min(k.forecast.ReorderPoint(failoverTime, 0), left/4))
+		}
+		low, piggyback = int64(mark), int64(max(mark, left/4))
+	}
 	storeIfChanged(&k.lowWater, low)
 	storeIfChanged(&k.piggybackMark, piggyback)
 }
 
 // lingerFor returns how long the leader may delay k's lease request, in order to put the exchanges
-// of several edges into one log entry. See ExchangeRequest.linger_ms. It returns 0 if the lease
-// request is urgent, k holds no credits, or the edge is closing.
-func (e *Edge) lingerFor(k *Key, held escrow.Credits, now clock.Nanos) clock.Nanos {
+// of several edges into one log entry. See ExchangeRequest.linger_ms.
+func (e *Edge) lingerFor(k *Key, now clock.Nanos) clock.Nanos {
+	held := k.currentCredits(now)
 	if k.urgent || held == 0 || e.closing {
 		return 0
 	}
-	return min(k.forecast.TimeToSpend(held, 2*maxLinger)/2, k.windowLeft(now)/denyCacheDivisor)
-}
-
-// hasLongWindow reports whether k's window is long enough for k to hold spare credits that outlast
-// a leader election.
-func (e *Edge) hasLongWindow(k *Key) bool {
-	return k.windowLen >= longWindowFactor*clock.Nanos(e.cfg.UnavailableAfter)
-}
-
-// lowWater returns the number of remaining credits at which k requests more. The mark covers the
-// expected demand during one round trip or, in a long window with plentiful credits, during a
-// leader election. It is at most half of left, the credits that k holds now. The result is -1,
-// which disables refills, if k holds no credits, the cluster has none to grant (grantable), or the
-// mark would be 0 for a key that does not serve TryAllow.
-func (e *Edge) lowWater(k *Key, left, grantable escrow.Credits) int64 {
-	if left <= 0 || grantable <= 0 {
-		return -1
-	}
-	deviations := 1.0
-	if k.nonBlocking.Load() {
-		deviations = 2
-	}
-	low := min(k.forecast.ReorderPoint(e.rtt, deviations), left/2)
-	if k.safetyFactor > 0 && e.hasLongWindow(k) {
-		low = max(low, min(k.forecast.ReorderPoint(clock.Nanos(e.cfg.UnavailableAfter), 0), left/4))
-	}
-	if low == 0 && !k.nonBlocking.Load() {
-		return -1 // Demand is too low to prefetch. A request that finds no credits waits for an exchange.
-	}
-	return int64(low)
+	return min(k.forecast.TimeToSpend(held, 4*maxLinger)/4, k.windowLeft(now)/lingerDivisor)
 }

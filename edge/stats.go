@@ -22,7 +22,7 @@ type Stats struct {
 	SessionsEnded uint64
 	// Unreachable is true while the edge treats the cluster as unreachable, so that the fail policy
 	// decides requests without credits. It is also true while the cluster rejects all exchanges of the
-	// edge, in which case those requests are denied.
+	// edge, which then gets no leases or shares.
 	Unreachable bool
 	// RoundTrip is the moving average of the round-trip time of successful exchanges, without the
 	// time for which the leader delayed them on purpose.
@@ -31,8 +31,7 @@ type Stats struct {
 	Keys int
 	// Evicted counts the keys that were evicted to make room for new ones.
 	Evicted uint64
-	// TooManyKeys counts the requests for which a limiter or guard could not add a key because of
-	// Config.MaxKeys.
+	// TooManyKeys counts how often a limiter or guard could not add a key because of Config.MaxKeys.
 	TooManyKeys uint64
 	// Policies has the statistics of each limiter, sorted by policy name.
 	Policies []PolicyStats

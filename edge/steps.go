@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -22,15 +23,6 @@ type steps struct {
 	batch *exchangeBatch
 	// retryAt is when the backoff after a failed exchange ends, on the edge's clock.
 	retryAt clock.Nanos
-	// waits has the checks that are waiting for a lease response, oldest first.
-	waits []stepCheck
-}
-
-// A stepCheck is a simulated check that is waiting for a lease response.
-type stepCheck struct {
-	key     *Key
-	waiter  *waiter
-	decided func(Decision, error)
 }
 
 func newSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
@@ -50,39 +42,25 @@ func newSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
 	return e, &steps{edge: e}, nil
 }
 
-func (s *steps) Check(policy, key string, n int64, decided func(allowed bool, err error)) {
-	l := s.edge.Limiter(policy)
-	k, err := l.Key(key)
-	if err != nil {
-		decided(l.recordDenial(), err)
-		return
+func (s *steps) Check(policy, key string, n int64, decided func(allowed bool, reason Reason, err error)) *edgehook.StrictCheck {
+	request, sentAt := stack{{Part: Part{s.edge.Limiter(policy), key, n}}}, s.edge.now()
+	finish := func() { decided(request[0].Allowed, request[0].Reason, request[0].err) }
+	if request.decideLocally(s.edge) {
+		finish()
+		return nil
 	}
-	s.try(k, max(n, 1), FromCredits, func(d Decision, err error) { decided(d.Allowed, err) })
+	check := &edgehook.StrictCheck{Request: new(throttlekitv1.CheckRequest), Complete: func(res *tkcoordv1.BatchResult, err error) {
+		if errors.Is(err, ErrUnavailable) {
+			s.edge.probeCluster()
+		}
+		request.applyResult(res, err, sentAt)
+		finish()
+	}}
+	request.fillRequest(check.Request)
+	return check
 }
 
-// try is one iteration of the loop in Key.check. Instead of waiting, it adds the check to s.waits.
-func (s *steps) try(k *Key, n int64, from Source, decided func(Decision, error)) {
-	at := s.edge.now()
-	if left, ok := k.spend(at, n); ok {
-		decided(k.decision(at, true, from, left), nil)
-		return
-	}
-	if d, known, err := k.cachedDecision(at, n, from); known {
-		decided(d, err)
-		return
-	}
-	w := k.addWaiter(escrow.Credits(n))
-	if w == nil { // The key was evicted concurrently, so look it up again.
-		again, err := k.limiter.key(k.name)
-		if err != nil {
-			decided(k.errorDecision(err))
-			return
-		}
-		s.try(again, n, from, decided)
-		return
-	}
-	s.waits = append(s.waits, stepCheck{k, w, decided})
-}
+func (s *steps) Notify(m *tkcoordv1.WatchResponse) { hooks{}.ApplyRecalls(s.edge, m) }
 
 // Next and Complete together are one iteration of Edge.run.
 func (s *steps) Next() (req *tkcoordv1.ExchangeRequest, idle time.Duration) {
@@ -94,7 +72,6 @@ func (s *steps) Next() (req *tkcoordv1.ExchangeRequest, idle time.Duration) {
 		return nil, time.Duration(pause)
 	}
 	s.batch = e.beginAttempt()
-	s.resumeChecks() // An edge that was replaced ends its waiting checks without an exchange.
 	if s.batch == nil {
 		return nil, e.idleTime()
 	}
@@ -111,26 +88,7 @@ func (s *steps) Complete(sentAt clock.Nanos, res *tkcoordv1.ExchangeResponse, er
 	if err != nil {
 		s.retryAt = e.now() + clock.Nanos(e.backoff())
 	}
-	s.resumeChecks()
 	return err
-}
-
-// resumeChecks continues the waiting checks that the edge has woken.
-func (s *steps) resumeChecks() {
-	waits := s.waits
-	s.waits = nil
-	for _, c := range waits {
-		select {
-		case err := <-c.waiter.done:
-			if err != nil {
-				c.decided(c.key.errorDecision(err))
-				continue
-			}
-			s.try(c.key, int64(c.waiter.n), FromExchange, c.decided)
-		default:
-			s.waits = append(s.waits, c)
-		}
-	}
 }
 
 func (s *steps) Holder() escrow.Holder { return s.edge.holder }

@@ -2,18 +2,18 @@ package edge
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Some policies cannot be leased. For example, gcra, token buckets, sliding windows and rolling
-// quotas have no fixed window whose budget could be divided among edges. For these strict policies,
-// Allow, Check and CheckAll send each request to the cluster.
+// A request that the edge cannot decide from its credits is a strict check: the cluster decides it.
+// The edge learns two things from the decision. An admission earns the key a lease, and a denial is
+// cached.
 
 // A checkCall is a strict check that the edge has sent to the cluster.
 type checkCall struct {
@@ -21,84 +21,45 @@ type checkCall struct {
 	req throttlekitv1.CheckRequest
 }
 
-// checkAtCluster sends a request for n units of k to the cluster, and returns the cluster's
-// decision.
-func (k *Key) checkAtCluster(ctx context.Context, n int64) (Decision, error) {
-	s := stack{{Part: Part{Limiter: k.limiter, Cost: n}, hold: hold{key: k}}}
-	s.checkAtCluster(ctx, k.edge)
-	return s[0].Decision, s[0].err
-}
-
-// checkAtCluster sends all open parts of the stack to the cluster as one check, and records
-// each part's decision. It reports whether all of them were allowed, by the cluster or by the fail
-// policy.
-func (s stack) checkAtCluster(ctx context.Context, e *Edge) (ok bool) {
-	open := make([]int, 0, 4)
-	call := new(checkCall)
-	req := &call.req
-	for i := range s {
-		c := &s[i]
-		if !c.isOpen() {
-			continue
-		}
-		open = append(open, i)
-		if len(open) == 1 {
-			req.Policy, req.Key, req.Cost = c.Limiter.policy, c.key.name, c.Cost
-		} else {
-			req.Also = append(req.Also, &throttlekitv1.Part{Policy: c.Limiter.policy, Key: c.key.name, Cost: c.Cost})
-		}
+// checkAtCluster sends the whole stack to the cluster as one check, and records each part's decision.
+func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
+	if e.decider == nil {
+		s.applyResult(nil, fmt.Errorf("an edge without connections makes no strict checks: %w", ErrRefused), 0)
+		return
 	}
-	sent := e.now()
-	call.check.Check, call.streak = req, &s[open[0]].Limiter.failures
+	call, sentAt := new(checkCall), e.now()
+	s.fillRequest(&call.req)
+	call.check.Check, call.streak = &call.req, &s[0].Limiter.failures
 	e.decider.submit(ctx, &call.item)
 	res, err := e.decider.wait(ctx, &call.item)
-	parts := res.GetParts()
-	if len(open) == 1 {
-		parts = []*throttlekitv1.Decision{res.GetDecision()}
+	s.applyResult(res, err, sentAt)
+	delay := time.Duration(min(res.GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
+	if !e.awaitTurn(ctx, delay) {
+		// The request stopped waiting for its turn in a leaky bucket, so it is denied.
+		c := &s[min(longestDelay(res.Parts), len(s)-1)]
+		c.Reason, c.RetryAfter = ReasonLimit, delay
+		c.Decision = c.Limiter.recordDenial(c.Decision)
 	}
-	if err == nil && len(parts) != len(open) {
-		err = fmt.Errorf("the node decided %d of %d parts: %w", len(parts), len(open), ErrUnsupported)
-	}
-	inTime := err == nil && e.awaitTurn(ctx, res.Decision.GetDelayMs())
-	ok = true
-	for n, i := range open {
-		switch c := &s[i]; {
-		case err != nil:
-			c.settle(c.key.handleCheckError(err, len(open) == 1))
-		case !inTime && parts[n].GetDelayMs() > 0:
-			// The request stopped waiting for its turn in a leaky bucket, so it is denied.
-			d := c.key.applyDecision(parts[n], c.Cost, sent, !res.NoCache)
-			d.Allowed, d.RetryAfter = c.Limiter.recordDenial(), time.Duration(parts[n].DelayMs)*time.Millisecond
-			c.settle(d, nil)
-		default:
-			c.settle(c.key.applyDecision(parts[n], s.costOf(c.key), sent, !res.NoCache), nil)
-			if res.Decision.GetAllowed() {
-				c.Limiter.admitted.Add(c.Cost)
-			}
-		}
-		ok = ok && !s[i].isDenied()
-	}
-	return ok
 }
 
-// costOf returns the total cost of the parts that use key k.
-func (s stack) costOf(k *Key) (n int64) {
-	for i := range s {
-		if s[i].key == k {
-			n += s[i].Cost
+// longestDelay returns the index of the part with the longest delay, or 0 if there are no parts.
+func longestDelay(parts []*throttlekitv1.Decision) (longest int) {
+	for i, p := range parts {
+		if p.GetDelayMs() > parts[longest].GetDelayMs() {
+			longest = i
 		}
 	}
-	return n
+	return longest
 }
 
-// awaitTurn sleeps for the delay of ms milliseconds that a leaky bucket imposed on a request. It
-// returns false if ctx ends or the edge shuts down first. In shadow mode it does not sleep.
-func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
-	if ms <= 0 || e.cfg.Shadow {
+// awaitTurn sleeps for the delay that a leaky bucket imposed on a request. It returns false if ctx
+// ends or the edge shuts down first. In shadow mode it does not sleep.
+func (e *Edge) awaitTurn(ctx context.Context, delay time.Duration) bool {
+	if delay <= 0 || e.cfg.Shadow {
 		return true
 	}
 	select {
-	case <-time.After(time.Duration(min(ms, int64(escrow.MaxPeriod))) * time.Millisecond):
+	case <-time.After(delay):
 		return true
 	case <-ctx.Done():
 	case <-e.halted:
@@ -106,46 +67,92 @@ func (e *Edge) awaitTurn(ctx context.Context, ms int64) bool {
 	return false
 }
 
-// applyDecision converts the cluster's decision on a strict check for n units. If cache is true, it
-// caches a denial, so that requests for n or more units are denied locally until they could be
-// allowed, but for at most errorCacheTTL.
-func (k *Key) applyDecision(d *throttlekitv1.Decision, n int64, sent clock.Nanos, cache bool) Decision {
-	e := k.edge
-	now, left := e.now(), escrow.Credits(d.GetRemaining())
-	status := keyStatus{
-		limit: escrow.Credits(d.GetLimit()), end: clock.Millis(d.GetResetAt()), receivedAt: now,
-		// This compares the cluster clock with the local wall clock, which is acceptable because
-		// the value only feeds Decision.ResetAfter.
-		windowEndAt: now + clock.Nanos(max(0, time.Until(time.UnixMilli(d.GetResetAt())))),
-		retryAt:     sent + clock.Nanos(min(max(0, d.GetRetryAfterMs()), int64(escrow.MaxPeriod)))*clock.NanosPerMilli,
+// fillRequest makes req the strict check for the stack.
+func (s stack) fillRequest(req *throttlekitv1.CheckRequest) {
+	req.Policy, req.Key, req.Cost = s[0].Limiter.policy, s[0].Key, s[0].Cost
+	for i := 1; i < len(s); i++ {
+		req.Also = append(req.Also, &throttlekitv1.Part{Policy: s[i].Limiter.policy, Key: s[i].Key, Cost: s[i].Cost})
 	}
-	if d.GetAllowed() {
-		return status.decision(now, true, FromExchange, 0, left)
-	}
-	status.exhausted, status.minDenied = true, n
-	k.grantable.Store(int64(left))
-	k.status.Store(new(status)) // Only a denial allocates.
-	cachedUntil := now
-	if cache { // Cache the denial only briefly, because an operator may raise the limit.
-		cachedUntil = min(status.retryAt, now+e.jitter(errorCacheTTL))
-	}
-	k.denyCachedUntil.Store(int64(cachedUntil))
-	denied := status.decision(now, false, FromExchange, 0, left)
-	// Bypass Key.deny, which would report a denial that the cluster has already counted.
-	denied.Allowed = k.limiter.recordDenial()
-	denied.Shadow = denied.Allowed
-	return denied
 }
 
-// handleCheckError returns the decision for a strict check that failed with err. alone is true if k
-// was the only part of the request. Only then is an error about the policy cached, because
-// otherwise another part may have caused it.
-func (k *Key) handleCheckError(err error, alone bool) (Decision, error) {
-	e := k.edge
-	if alone && (errors.Is(err, ErrUnknownPolicy) || errors.Is(err, ErrUnsupported)) {
-		now := e.now()
-		k.status.Store(&keyStatus{err: err, receivedAt: now})
-		k.denyCachedUntil.Store(int64(now + e.jitter(errorCacheTTL)))
+// applyResult records the result or the error of the stack's strict check, which was sent at sentAt on
+// the edge's clock.
+func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.Nanos) {
+	e, parts := s[0].Limiter.edge, res.GetParts()
+	if len(s) == 1 {
+		parts = []*throttlekitv1.Decision{res.GetDecision()}
 	}
-	return k.errorDecision(err)
+	if err == nil && len(parts) != len(s) {
+		err = fmt.Errorf("the node decided %d of %d parts: %w", len(parts), len(s), ErrUnsupported)
+	}
+	if err != nil {
+		if len(s) == 1 { // With several parts, the edge does not know which policy has caused the error.
+			s[0].Limiter.cachePolicyError(err, e.now())
+		}
+		for i := range s {
+			s[i].fail(err)
+		}
+		return
+	}
+	for i := range s {
+		s[i].Decision = s[i].Limiter.decodeDecision(res, i, parts[i])
+	}
+	s.recordDecisions(sentAt, !res.NoCache)
+}
+
+// decodeDecision converts d, the decision on part i of res. It also records what res says about the
+// part's policy.
+func (l *Limiter) decodeDecision(res *tkcoordv1.BatchResult, i int, d *throttlekitv1.Decision) Decision {
+	if i < len(res.Policies) {
+		storeIfChanged(&l.windowMillis, res.Policies[i].GetWindowMs())
+		if strict := !res.Policies[i].GetLeasable(); strict != l.strict.Load() {
+			l.strict.Store(strict)
+		}
+	}
+	now := res.ClockMs
+	if now == 0 {
+		now = int64(l.edge.grid.clusterTime(l.edge.now()))
+	}
+	duration := func(ms int64) time.Duration {
+		return time.Duration(min(max(0, ms), int64(maxDuration/time.Millisecond))) * time.Millisecond
+	}
+	return Decision{
+		Allowed: d.GetAllowed(), Reason: Reason(d.GetReason()), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
+		ResetAt: time.UnixMilli(d.GetResetAt()), ResetAfter: duration(d.GetResetAt() - now), RetryAfter: duration(d.TrueRetryAfterMs()),
+		Window: duration(l.windowMillis.Load()), Source: FromExchange,
+	}
+}
+
+// maxDuration bounds the durations in a Decision, so that adding one to the edge's clock cannot overflow.
+const maxDuration = 100 * 365 * 24 * time.Hour
+
+// recordDecisions learns from the cluster's decisions, which are in the parts of the stack, and counts
+// them. The request was sent at sentAt on the edge's clock. Denials are cached only if cache is true.
+func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
+	e, binding := s[0].Limiter.edge, s.binding()
+	if s[binding].Allowed {
+		// A lease for one part is useless if another part needs the cluster anyway.
+		earns := !e.cfg.NoLeases
+		for i := range s {
+			earns = earns && s[i].Limiter.canLease(&s[i].Decision, s[i].Cost)
+		}
+		for i := range s {
+			s[i].Limiter.recordAdmission(&s[i], earns)
+		}
+		return
+	}
+	for i := range s {
+		c := &s[i]
+		if c.Allowed {
+			continue
+		}
+		if cache && isCacheable(&c.Decision) {
+			denial := &cachedDenial{Decision: c.Decision, cost: s.costOf(c), coversMore: c.Window > 0, sentAt: sentAt, receivedAt: e.now()}
+			if i == binding {
+				denial.stack = s.fingerprint()
+			}
+			e.addKey(c.Limiter, c.Key).denial.Store(denial)
+		}
+		c.Decision = c.Limiter.recordDenial(c.Decision)
+	}
 }

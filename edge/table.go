@@ -20,8 +20,8 @@ type table struct {
 	live int
 }
 
-// tombstone marks the slot of a removed key. Its name is empty, so it matches no real key.
-var tombstone = new(Key)
+// tombstone marks the slot of a removed key. Its name is not UTF-8, so it matches no key in the table.
+var tombstone = &Key{name: "\xff"}
 
 const minSlots = 16
 

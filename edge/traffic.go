@@ -1,28 +1,31 @@
 package edge
 
 import (
+	"sync/atomic"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// traffic holds the number of leased credits that one key's admitted requests have spent, as of the
-// latest tally. Key.denied holds the number of denied requests. Both are added to exchanges that
-// are sent anyway, and the cluster uses them only for metrics.
+// traffic counts the requests for one key that the edge has decided itself. The cluster uses the counts
+// only for metrics. Edge.mu guards the fields that are not atomic.
 type traffic struct {
+	// denied has the numbers of denials that have not been reported yet, by Reason.
+	denied [strategy.NumReasons]atomic.Int32
 	// admitted is the number of credits that requests have spent and that have not been reported as
 	// traffic yet.
 	admitted escrow.Credits
-	// totalAdmitted is the number of credits that requests have spent from the key's creation until
-	// the latest tally.
+	// totalAdmitted is the demand that the forecast sees: the credits that requests have spent until
+	// the latest tally, and the units that strict checks have earned.
 	totalAdmitted int64
 	// tallied is the part of the current lease's used total that has already been added to
 	// admitted.
 	tallied escrow.Credits
 	// listed is true while the key is in Edge.trafficKeys.
-	listed bool
+	listed atomic.Bool
 }
 
 // Traffic is reported at most once per trafficInterval, except while the edge is closing. One
@@ -41,17 +44,47 @@ func (e *Edge) tally(k *Key) {
 	}
 }
 
-// tallyUsed adds the credits that were spent since the previous tally to k's traffic, given used,
-// the used total of k's lease. If the edge reports traffic and k has unreported admissions or
-// denials, it makes sure that k is in e.trafficKeys.
+// tallyUsed adds the credits that were spent since the previous tally to k's traffic and earnings, given
+// used, the used total of k's lease.
 func (e *Edge) tallyUsed(k *Key, used escrow.Credits) {
-	k.admitted += used - k.tallied
-	k.totalAdmitted += int64(used - k.tallied)
-	k.tallied = used
-	if !e.noTraffic && !k.listed && (k.admitted > 0 || k.denied.Load() > 0) {
-		k.listed = true
+	n := used - k.tallied
+	if n == 0 {
+		return
+	}
+	k.admitted, k.totalAdmitted, k.tallied = k.admitted+n, k.totalAdmitted+int64(n), used
+	k.earnings.add(k.status.Load().end, n)
+	e.listTraffic(k)
+}
+
+// listTraffic adds k to the keys that have traffic to report.
+func (e *Edge) listTraffic(k *Key) {
+	if !e.noTraffic && len(e.trafficKeys) < e.cfg.MaxKeys && !k.listed.Swap(true) {
 		e.trafficKeys = append(e.trafficKeys, k)
 	}
+}
+
+// countDenial counts a denial that the edge has made without the cluster. A key that is only denied sends
+// no lease requests, so the report may need an exchange of its own. Edge.mu must not be held.
+func (k *Key) countDenial(reason Reason) {
+	e := k.edge
+	if e.noTraffic || reason >= strategy.NumReasons || k.denied[reason].Add(1) > 1 {
+		return
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.listTraffic(k)
+	if e.denialReportAt == 0 {
+		e.denialReportAt = e.now() + clock.Nanos(trafficInterval)
+		e.queue.signal()
+	}
+}
+
+// untilDenialReport returns the time until the edge must send an exchange to report denials, or never.
+func (e *Edge) untilDenialReport(now clock.Nanos) clock.Nanos {
+	if e.denialReportAt == 0 {
+		return never
+	}
+	return max(0, max(e.denialReportAt, e.trafficReportedAt+clock.Nanos(trafficInterval))-now)
 }
 
 // addTraffic adds the unreported admission and denial counts to the exchange b, if a traffic report
@@ -67,9 +100,16 @@ func (e *Edge) addTraffic(b *exchangeBatch, now clock.Nanos) {
 			break
 		}
 		b.trafficKeys = append(b.trafficKeys, k)
-		b.req.Traffic = append(b.req.Traffic, &tkcoordv1.Traffic{
-			Policy: k.limiter.policy, Key: k.name, Admitted: int64(k.admitted), Denied: k.denied.Load(),
-		})
+		t := &tkcoordv1.Traffic{Policy: k.limiter.policy, Key: k.name, Admitted: int64(k.admitted)}
+		for reason := range k.denied {
+			if n := k.denied[reason].Load(); n > 0 {
+				t.DeniedByReason = append(append(t.DeniedByReason, make([]int64, reason-len(t.DeniedByReason))...), int64(n))
+			}
+		}
+		b.req.Traffic = append(b.req.Traffic, t)
+	}
+	if len(b.trafficKeys) == len(e.trafficKeys) {
+		e.denialReportAt = 0
 	}
 }
 
@@ -84,8 +124,20 @@ func (e *Edge) ackTraffic(b *exchangeBatch, now clock.Nanos) {
 	for i, k := range b.trafficKeys {
 		t := b.req.Traffic[i]
 		k.admitted -= escrow.Credits(t.Admitted)
-		k.denied.Add(-t.Denied)
-		k.listed = false
+		for reason, n := range t.DeniedByReason {
+			k.denied[reason].Add(-int32(n))
+		}
+		k.listed.Store(false)
 		e.tally(k)
+		denied := false
+		for reason := range k.denied {
+			denied = denied || k.denied[reason].Load() > 0
+		}
+		if denied || k.admitted > 0 {
+			e.listTraffic(k)
+		}
+		if denied && e.denialReportAt == 0 {
+			e.denialReportAt = now
+		}
 	}
 }

@@ -11,15 +11,16 @@ import (
 )
 
 // A broken Watch stream is reopened after a random delay of up to maxWatchRetryDelay, or after
-// watchUnimplementedDelay if the node does not implement the RPC.
+// watchUnimplementedDelay if the node does not implement the RPC. The first delay is well below
+// escrow.RecallTimeout, so that the edge still answers a recall in time.
 const (
-	maxWatchRetryDelay      = time.Second
+	maxWatchRetryDelay      = 500 * time.Millisecond
 	watchUnimplementedDelay = time.Minute
 )
 
 // watch keeps a Watch stream open until ctx ends. The stream announces changes of the leader, of
-// policies and of shares. Without the stream, the edge learns of the same changes later, from its
-// exchanges.
+// policies and of shares, and delivers recalls. Without the stream, the edge learns of all that later,
+// from its exchanges.
 func (e *Edge) watch(ctx context.Context) {
 	for ctx.Err() == nil {
 		err := e.watchOnce(ctx)
@@ -44,6 +45,7 @@ func (e *Edge) watchOnce(ctx context.Context) error {
 	}
 	e.mu.Lock()
 	req := &tkcoordv1.WatchRequest{EdgeId: e.cfg.EdgeID, ClusterId: e.holder.Owner}
+	e.cancelWatch = cancel
 	e.mu.Unlock()
 	stream, err := tkcoordv1.NewEdgeClient(conn).Watch(ctx, req)
 	if err != nil {
@@ -72,6 +74,7 @@ func (e *Edge) applyWatchEvent(m *tkcoordv1.WatchResponse) error {
 		e.nodes.followLeader(at)
 	}
 	e.applyPushedShares(m.GetShares())
+	e.applyRecalls(m)
 	if version := m.GetPolicyVersion(); version != e.watchedVersion {
 		// The first version on the stream is a change only if an exchange has shown a different
 		// one.

@@ -61,8 +61,7 @@ const (
 	settledFraction = 0.6
 )
 
-// Observe records the total number of credits requested up to now. The total only grows, and must
-// include denied requests; otherwise an exhausted budget would look like one without demand. memory
+// Observe records the total number of credits requested up to now. The total only grows. memory
 // is the time constant of the decay, and must be positive.
 //
 // If the demand in the latest eighth of memory differs from the long-term rate by more than chance

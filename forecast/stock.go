@@ -54,16 +54,6 @@ func (d *Demand) Stock(factor float64, rest, memory clock.Nanos) escrow.Credits 
 	return credits(mean + factor*deviation)
 }
 
-// MaxStock returns how many credits a holder may keep before it returns a surplus. It is higher
-// than Stock, so that credits are not repeatedly returned and requested again.
-func (d *Demand) MaxStock(factor float64, rest, memory clock.Nanos) escrow.Credits {
-	mean, deviation := d.Forecast(rest, memory)
-	if factor > 0 {
-		return credits(2 * (mean + 3*deviation + 1))
-	}
-	return credits(mean + deviation + 0.5)
-}
-
 // TimeToSpend returns how long n credits last at the current rate, capped at maxTime.
 func (d *Demand) TimeToSpend(n escrow.Credits, maxTime clock.Nanos) clock.Nanos {
 	if float64(n) >= d.ExpectedIn(maxTime) {

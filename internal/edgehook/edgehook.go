@@ -8,9 +8,11 @@ import (
 	"context"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // Hooks holds an implementation of private.EdgeHooks. Package edge sets it during initialization,
@@ -82,11 +84,14 @@ type GrantHandle interface {
 //
 // Steps is not safe for concurrent use.
 type Steps interface {
-	// Check decides a request for n units as edge.Limiter.Check does. It calls decided once, either
-	// before it returns or during a later call of Next or Complete.
-	Check(policy, key string, n int64, decided func(allowed bool, err error))
+	// Check decides a request for n units as edge.Limiter.Check does, and calls decided once. If the edge
+	// decides the request itself, Check calls decided and returns nil. Otherwise the caller must carry
+	// the returned strict check to the cluster, and complete it.
+	Check(policy, key string, n int64, decided func(allowed bool, reason strategy.Reason, err error)) *StrictCheck
+	// Notify delivers a message of the Watch stream, for example with recall notices.
+	Notify(*tkcoordv1.WatchResponse)
 	// Next returns the exchange that the edge starts now. If there is none to start, req is nil, and
-	// idle is how long the edge sleeps unless a request arrives or an exchange completes.
+	// idle is how long the edge sleeps unless another method is called.
 	Next() (req *tkcoordv1.ExchangeRequest, idle time.Duration)
 	// Complete ends the exchange in flight with its response or its error. sentAt is the reading of
 	// edge.Config.Monotonic from before the request was sent. Complete returns an error if the
@@ -98,4 +103,12 @@ type Steps interface {
 	// Lease returns the totals of a key, and the reading of edge.Config.Monotonic at which its credits
 	// expire. Both are zero if the key has no lease.
 	Lease(policy, key string) (h escrow.Holding, deadline clock.Nanos)
+}
+
+// A StrictCheck is a request of Steps.Check that the cluster must decide.
+type StrictCheck struct {
+	Request *throttlekitv1.CheckRequest
+	// Complete ends the check with the cluster's result, or with an error. The fail policy decides the
+	// request if the error wraps edge.ErrUnavailable.
+	Complete func(res *tkcoordv1.BatchResult, err error)
 }

@@ -3,6 +3,8 @@
 package private
 
 import (
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
@@ -18,7 +20,8 @@ type EdgeHooks interface {
 	//
 	//   - It learns only from its responses that policies changed. See Refresh.
 	//   - It does not report its traffic.
-	//   - It has no meters or semaphores, and serves only policies whose credits can be leased.
+	//   - It has no meters or semaphores, and makes no strict checks. Use DecideLocally instead of
+	//     Allow, Check and CheckAll.
 	//   - It sends keys unchanged, so they must be in the form that escrow.KeyOf returns.
 	WithExchange(cfg edge.Config, exchange edgehook.ExchangeFunc) edge.Config
 
@@ -29,18 +32,28 @@ type EdgeHooks interface {
 	// Refresh makes e start an exchange soon, whose response shows whether policies have changed.
 	Refresh(e *edge.Edge)
 
+	// ApplyRecalls makes e answer the recall notices in m, as if its Watch stream had delivered them.
+	ApplyRecalls(e *edge.Edge, m *tkcoordv1.WatchResponse)
+
+	// ClearBatch undoes l.SetBatch.
+	ClearBatch(l *edge.Limiter)
+
 	// Held returns how many credits of a key the edge can spend now. It sends no request.
 	Held(l *edge.Limiter, key string) int64
 
-	// Return gives the unspent credits of a key back to the cluster now, and reports the credits that
-	// were used. It does not wait for the response.
-	Return(l *edge.Limiter, key string)
+	// Preview returns the decision that the edge's credits or cached denials give for p, and charges
+	// nothing. ok is false if only the cluster can decide.
+	Preview(p edge.Part) (d edge.Decision, ok bool)
 
-	// ShrinkWhenScarce returns a copy of b with which a key holds fewer than b.Size credits if it is
-	// unlikely to spend them in this window. That applies while holders compete for a budget that is
-	// too small for all of them, and always in a region. In a region a key also returns its credits
-	// as soon as a burst of requests has ended.
-	ShrinkWhenScarce(b edge.Batch) edge.Batch
+	// DecideLocally is the first half of edge.CheckAll: it decides a request from the edge's credits
+	// or cached denials, and stores the decision of each part in decisions. If it returns false, nothing
+	// was charged, and the caller must make a strict check.
+	DecideLocally(parts []edge.Part, decisions []edge.Decision) bool
+
+	// RecordDecisions is the second half: it gives the edge the decisions of that strict check, which was
+	// sent at the reading sentAt of edge.Config.Monotonic. An admission earns leases, and a denial is cached
+	// if cache is true. For a key with a lease, RecordDecisions corrects Remaining in decisions.
+	RecordDecisions(parts []edge.Part, decisions []edge.Decision, sentAt clock.Nanos, cache bool)
 
 	// NewDelegator starts a Delegator, which sends nothing before its first request. cfg must come
 	// from WithExchange.

@@ -1,0 +1,62 @@
+package edge
+
+import (
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// maxCacheAge is the longest time for which the edge repeats a denial or an error of the cluster. It
+// bounds both the load that an abusive key causes and the delay after a limit was raised.
+const maxCacheAge = clock.Nanos(time.Second)
+
+// A cachedDenial is the cluster's latest denial of a key. It is immutable.
+type cachedDenial struct {
+	Decision
+	// cost is the cost that was denied. If coversMore is true, every higher cost up to the limit gets
+	// the same denial, with the same time to wait.
+	cost       int64
+	coversMore bool
+	// stack is the fingerprint of the request if this was its binding part, and 0 otherwise.
+	stack uint64
+	// sentAt and receivedAt enclose the time of the decision, on the edge's clock.
+	sentAt, receivedAt clock.Nanos
+}
+
+// isCacheable reports whether the edge may repeat the denial d. A request that could not wait for a
+// recall is told to retry within escrow.RecallTimeout, but the credits are usually back much sooner.
+func isCacheable(d *Decision) bool {
+	return d.Reason != ReasonLeasedElsewhere || d.RetryAfter > time.Duration(escrow.RecallTimeout)*time.Millisecond
+}
+
+// findDenial returns the cached denial that applies to a request for n units at time at, or nil. k may
+// be nil.
+func (k *Key) findDenial(at clock.Nanos, n int64) *cachedDenial {
+	if k == nil {
+		return nil
+	}
+	c := k.denial.Load()
+	if c == nil || n < c.cost {
+		return nil
+	}
+	age := at - c.sentAt
+	switch {
+	case c.Reason == ReasonTooLarge && age < maxCacheAge:
+		return c
+	case age >= clock.Nanos(c.RetryAfter), n > c.cost && (!c.coversMore || n > c.Limit):
+		return nil
+	case age < maxCacheAge, c.Reason == ReasonLimit && k.edge.unreachable.Load():
+		// An outage does not lift a limit that is known to be used up, even under FailOpen.
+		return c
+	}
+	return nil
+}
+
+// repeatDenial returns the Decision that repeats c at time at, and counts it.
+func (k *Key) repeatDenial(c *cachedDenial, at clock.Nanos) Decision {
+	d, age := c.Decision, time.Duration(max(0, at-c.receivedAt))
+	d.Source, d.RetryAfter, d.ResetAfter = FromRefusal, max(0, d.RetryAfter-age), max(0, d.ResetAfter-age)
+	k.countDenial(d.Reason)
+	return k.limiter.recordDenial(d)
+}

@@ -1,0 +1,118 @@
+package edge
+
+import (
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// A lease is earned: a key never holds more credits than this edge has admitted for it in the current
+// window and the previous one. The first requests of a key are therefore strict checks, and a crash
+// loses at most as many credits as the process has served.
+
+// earnings counts the units that this edge has admitted for one key, from leases or by strict checks.
+type earnings struct {
+	// end is the end of the latest window on the cluster clock, and endAt is about the same instant on
+	// the edge's clock.
+	end   clock.Millis
+	endAt clock.Nanos
+	// current and previous are the units admitted in that window and in the one before it.
+	current, previous escrow.Credits
+}
+
+// advance records that the window that ends at end has begun. length is the length of a window, or 0 if
+// it is unknown.
+func (r *earnings) advance(end clock.Millis, endAt, length clock.Nanos) {
+	if end <= r.end {
+		return
+	}
+	next := earnings{end: end, endAt: endAt}
+	if end-r.end <= clock.Millis(length/clock.NanosPerMilli) {
+		next.previous = r.current
+	}
+	*r = next
+}
+
+// add counts n units that were admitted in the window that ends at end.
+func (r *earnings) add(end clock.Millis, n escrow.Credits) {
+	if end >= r.end {
+		r.current = min(r.current+n, escrow.MaxCredits)
+	}
+}
+
+// earned returns the most credits that k may hold at now.
+func (k *Key) earned(now clock.Nanos) escrow.Credits {
+	switch r := &k.earnings; {
+	case now < r.endAt:
+		return r.current + r.previous
+	case now < r.endAt+k.windowLen:
+		return r.current
+	}
+	return 0
+}
+
+// canLease reports whether the cluster might grant a lease for a key whose request for n units got the
+// decision d. It grants none of the last escrow.FloorRequests requests, except to an explicit Batch.
+func (l *Limiter) canLease(d *Decision, n int64) bool {
+	if l.strict.Load() {
+		return false
+	}
+	if l.batch.Load() != nil {
+		return d.Remaining > 0
+	}
+	return d.Remaining/n > int64(escrow.FloorRequests)
+}
+
+// recordAdmission records that the cluster has admitted c. If earns is true, the key requests a lease
+// once it has earned one. For a key with a lease, recordAdmission also corrects c.Remaining by the
+// admissions that the cluster does not know of yet.
+func (l *Limiter) recordAdmission(c *charge, earns bool) {
+	e := l.edge
+	l.admitted.Add(c.Cost)
+	k := l.keys.find(c.Key)
+	if k == nil && !earns {
+		return
+	}
+	if k == nil {
+		k = e.addKey(l, c.Key)
+	}
+	if denial := k.denial.Load(); denial != nil && denial.cost <= c.Cost {
+		k.denial.CompareAndSwap(denial, nil)
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	now, end := e.now(), clock.Millis(c.ResetAt.UnixMilli())
+	if lease := k.lease.Load(); lease != nil && k.status.Load().end == end {
+		c.Remaining, c.Held = k.lowerRemaining(lease, c.Remaining), int64(k.held(now))
+	}
+	if c.Window > 0 {
+		k.windowLen = clock.Nanos(c.Window)
+	}
+	e.tally(k)
+	k.earnings.advance(end, now+clock.Nanos(c.ResetAfter), k.windowLen)
+	k.earnings.add(end, escrow.Credits(c.Cost))
+	if !earns {
+		return
+	}
+	k.totalAdmitted, k.activeAt = k.totalAdmitted+c.Cost, now
+	e.updateForecast(k, now)
+	k.observeCost(c.Cost)
+	if _, want := e.leaseSize(k, k.currentCredits(now), now); want > 0 || k.needsRenewal(now) {
+		k.enqueue()
+		e.queue.flushNow()
+	}
+}
+
+// observeCost updates the key's typical cost with a request for n units. The fast path does not record
+// costs, so the estimate comes from the requests that found no credits.
+func (k *Key) observeCost(n int64) {
+	if k.meanCost == 0 {
+		k.meanCost = float64(n)
+	}
+	k.meanCost += (float64(n) - k.meanCost) / 4
+	k.forecast.ObserveRequest(escrow.Credits(n))
+}
+
+// typicalCost returns the cost of a typical request for k, which is at least 1.
+func (k *Key) typicalCost() escrow.Credits {
+	return min(max(1, escrow.Credits(k.meanCost+0.5)), escrow.MaxCredits)
+}
