@@ -2,7 +2,6 @@ package edge
 
 import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
 
@@ -32,44 +31,41 @@ func (hooks) ApplyRecalls(e *Edge, m *tkcoordv1.WatchResponse) {
 
 func (hooks) ClearBatch(l *Limiter) { l.batch.Store(nil) }
 
-func (hooks) Held(l *Limiter, key string) int64 {
-	if k := l.keys.find(key); k != nil {
-		return int64(k.held(l.edge.now()))
-	}
-	return 0
-}
-
 func (hooks) Preview(p Part) (Decision, bool) {
-	k, at := p.Limiter.keys.find(p.Key), p.Limiter.edge.now()
-	if k != nil && int64(k.held(at)) >= p.Cost {
+	if k, at := p.Limiter.keys.find(p.Key), p.Limiter.edge.now(); k != nil && int64(k.held(at)) >= p.Cost {
 		return k.localDecision(at), true
-	}
-	if denial := k.findDenial(at, p.Cost); denial != nil {
-		return k.repeatDenial(denial, at), true
 	}
 	return Decision{}, false
 }
 
-func (hooks) DecideLocally(parts []Part, decisions []Decision) bool {
-	s, err := newStack(make(stack, 0, 4), parts)
-	if err != nil || !s.decideLocally(s[0].Limiter.edge) {
-		return false
+func (hooks) Spend(p Part) (Decision, bool) {
+	if k, at := p.Limiter.keys.find(p.Key), p.Limiter.edge.now(); k != nil && k.spend(at, p.Cost) {
+		return k.localDecision(at), true
 	}
-	for i := range s {
-		if s[i].err != nil {
-			return false
-		}
-		decisions[i] = s[i].Decision
-	}
-	return true
+	return Decision{}, false
 }
 
-func (hooks) RecordDecisions(parts []Part, decisions []Decision, sentAt clock.Nanos, cache bool) {
+func (hooks) SpendAll(parts []Part) []Decision {
+	s, e := make(stack, 0, 4), parts[0].Limiter.edge
+	for _, p := range parts {
+		s = append(s, charge{Part: p, key: p.Limiter.keys.find(p.Key)})
+	}
+	defer s.putBack()
+	at := e.now()
+	if !s.holdCredits(at) {
+		return nil
+	}
+	s.commit(at)
+	v, _ := s.result() // No part has an error.
+	return v.Parts
+}
+
+func (hooks) RecordAdmission(parts []Part, decisions []Decision) {
 	s := make(stack, 0, 4)
 	for i, p := range parts {
 		s = append(s, charge{Part: p, Decision: decisions[i]})
 	}
-	s.recordDecisions(sentAt-parts[0].Limiter.edge.origin, cache)
+	s.recordDecisions(0, false)
 	for i := range s {
 		decisions[i] = s[i].Decision
 	}

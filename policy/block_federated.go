@@ -7,7 +7,9 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-const defaultFederatedBatch = 16 // the ThrottleKit contract's default
+// DefaultFederatedBatch is the ThrottleKit contract's default for federated.batch. With this value, a
+// node's keys earn their leases as at an edge.
+const DefaultFederatedBatch = 16
 
 // federatedBlock describes policies whose checks nodes decide from leased credits, in any region.
 var federatedBlock = block{
@@ -19,7 +21,7 @@ var federatedBlock = block{
 	},
 	write: func(w *writer, p *Policy) {
 		w.block = "federated"
-		w.intOr("batch", int64(p.Batch), defaultFederatedBatch)
+		w.intOr("batch", int64(p.Batch), DefaultFederatedBatch)
 		if p.RegionMinimum > 0 {
 			w.number("regionMinimum", float64(p.RegionMinimum)/float64(Whole))
 		}
@@ -61,7 +63,7 @@ func (b section) readFederated(p *Policy) {
 		b.warnOrReject(e.node.line, b.at.to("region"), "got %v: must be a string", &e.node)
 	}
 	b.prefix()
-	p.Batch = int(b.floor("batch", 1, int64(escrow.MaxCredits), defaultFederatedBatch))
+	p.Batch = int(b.floor("batch", 1, int64(escrow.MaxCredits), DefaultFederatedBatch))
 	if e := b.find("regionMinimum"); e != nil {
 		if x, ok := b.numberOf(e); !ok || !(x >= 0 && x <= 1) {
 			b.reject(e.node.line, b.at.to("regionMinimum"), "got %v: must be a fraction of the limit, from 0 to 1", &e.node)

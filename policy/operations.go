@@ -69,9 +69,19 @@ func (p *Policy) CachesDenials() bool {
 	return (p.Serves(Check) || p.Serves(Debit)) && !p.NoDenialCache && p.Tier.Mode != Strict
 }
 
-// LeasedByNodes reports whether nodes decide checks from credits that they have leased.
+// LeasedByNodes reports whether nodes decide checks from credits that they have leased. A two-tier policy
+// whose strategy has no fixed windows is strict.
 func (p *Policy) LeasedByNodes() bool {
-	return p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode == Leased
+	return (p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode == Leased) && p.Serves(Lease)
+}
+
+// FixedWindowLength returns the length of the windows in which the policy's credits are counted. It is 0
+// for calendar windows, whose length varies, and for a policy whose credits cannot be leased.
+func (p *Policy) FixedWindowLength() clock.Millis {
+	if p.Cadence.Kind != escrow.Fixed || p.Rate != (strategy.Params{}) {
+		return 0
+	}
+	return p.Cadence.Period
 }
 
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has

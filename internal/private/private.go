@@ -4,7 +4,6 @@ package private
 
 import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
@@ -20,8 +19,8 @@ type EdgeHooks interface {
 	//
 	//   - It learns only from its responses that policies changed. See Refresh.
 	//   - It does not report its traffic.
-	//   - It has no meters or semaphores, and makes no strict checks. Use DecideLocally instead of
-	//     Allow, Check and CheckAll.
+	//   - It has no meters or semaphores, and makes no strict checks. Use Spend and RecordAdmission
+	//     instead of Allow and Check.
 	//   - It sends keys unchanged, so they must be in the form that escrow.KeyOf returns.
 	WithExchange(cfg edge.Config, exchange edgehook.ExchangeFunc) edge.Config
 
@@ -38,22 +37,18 @@ type EdgeHooks interface {
 	// ClearBatch undoes l.SetBatch.
 	ClearBatch(l *edge.Limiter)
 
-	// Held returns how many credits of a key the edge can spend now. It sends no request.
-	Held(l *edge.Limiter, key string) int64
+	// Spend admits p from the edge's credits. If they do not cover p, it returns false and has no effect.
+	Spend(p edge.Part) (d edge.Decision, ok bool)
 
-	// Preview returns the decision that the edge's credits or cached denials give for p, and charges
-	// nothing. ok is false if only the cluster can decide.
+	// Preview is like Spend, but charges nothing.
 	Preview(p edge.Part) (d edge.Decision, ok bool)
 
-	// DecideLocally is the first half of edge.CheckAll: it decides a request from the edge's credits
-	// or cached denials, and stores the decision of each part in decisions. If it returns false, nothing
-	// was charged, and the caller must make a strict check.
-	DecideLocally(parts []edge.Part, decisions []edge.Decision) bool
+	// SpendAll is like Spend for all of 1 to edge.MaxParts parts. It returns the decision of each, or nil.
+	SpendAll(parts []edge.Part) []edge.Decision
 
-	// RecordDecisions is the second half: it gives the edge the decisions of that strict check, which was
-	// sent at the reading sentAt of edge.Config.Monotonic. An admission earns leases, and a denial is cached
-	// if cache is true. For a key with a lease, RecordDecisions corrects Remaining in decisions.
-	RecordDecisions(parts []edge.Part, decisions []edge.Decision, sentAt clock.Nanos, cache bool)
+	// RecordAdmission tells the edge that the cluster has admitted parts in a strict check, which earns
+	// their keys leases. For a key that has a lease, it corrects Remaining in decisions.
+	RecordAdmission(parts []edge.Part, decisions []edge.Decision)
 
 	// NewDelegator starts a Delegator, which sends nothing before its first request. cfg must come
 	// from WithExchange.

@@ -277,20 +277,17 @@ func (it *item) deny() {
 	it.Reason, it.decided = strategy.ReasonTooLarge, true
 }
 
-// preview sets the decision of an item of a denied request, without charging the item. It
-// uses the node's credits where possible, so that a flood of denied requests does not reach the
-// Raft log.
+// preview sets the decision of an item of a denied request, without charging the item. It uses the
+// node's credits where possible.
 func (s *Server) preview(ctx context.Context, it *item) {
-	var err error
-	defer func() { it.decided = err == nil }()
 	p := it.part(1)
-	if p.UsesLeasedCredits() {
-		it.Decision, err = s.cfg.Tier.Preview(ctx, p)
-		if !errors.Is(err, edge.ErrTooManyKeys) && !errors.Is(err, edge.ErrExhausted) {
-			return
-		}
+	it.Decision, it.decided = s.cfg.Tier.Preview(p)
+	if it.decided {
+		return
 	}
+	var err error
 	it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key)
+	it.decided = err == nil
 	if p.Limit > 0 {
 		// Peek used the policy's limit, so adjust its decision to the descriptor's own limit.
 		it.Remaining -= it.Limit - p.Limit

@@ -3,11 +3,7 @@ package rpc
 import (
 	"context"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // UseTier makes t decide the checks that a node may decide locally. It must be called before Run.
@@ -30,20 +26,4 @@ func (s *Server) WatchRecalls(ctx context.Context, id string, deliver func(*tkco
 		deliver(m)
 		return nil
 	})
-}
-
-// CheckStrict makes one check at the leader, with a cost in [1, strategy.MaxCost]. It returns the
-// decision and the time of the decision on the cluster clock. Like a client's check, it waits for a
-// leader. The tier uses CheckStrict to take batches of credits from policies that have no ledger.
-func (s *Server) CheckStrict(ctx context.Context, policy, key string, cost int64) (strategy.Decision, clock.Millis, error) {
-	req := &throttlekitv1.CheckRequest{Policy: policy, Key: key, Cost: cost}
-	c, err := newCall(context.Background(), req) // NB: An idempotency key in ctx belongs to another request.
-	if err == nil {
-		// The node calls on its own behalf, because all of its clients share the credits.
-		err = s.limiter.dispatcher.dispatch(withCaller(ctx, nil), c)
-	}
-	if err != nil {
-		return strategy.Decision{}, 0, err
-	}
-	return wire.DecisionFromProto(c.res.(*throttlekitv1.CheckResponse).Decision), c.clock, nil
 }

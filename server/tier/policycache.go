@@ -8,8 +8,7 @@ import (
 )
 
 // A policyCache holds one value of type B for each policy: the state that a node needs to serve the
-// policy. Any change to a policy replaces its value, so that batches taken under the old policy are
-// not spent under the new one.
+// policy. Any change to a policy replaces its value.
 type policyCache[B any] struct {
 	// mu guards byName.
 	mu     sync.RWMutex

@@ -1,12 +1,11 @@
-// Package tier decides checks at a node without a Raft log entry for each check. It serves twoTier
-// policies in the mode leased, and federated policies. The node holds credits, so a check needs a
-// log entry only when the node needs more credits.
+// Package tier decides the checks of busy keys at a node, without a Raft log entry for each check. It
+// serves twoTier policies in the mode leased, federated policies, and the rules of Envoy's rate limit
+// service, if they count in fixed windows.
 //
-// For a policy that uses a ledger, the node acts as an edge of its own cluster; see package edge.
-// The credits expire with their window, regardless of windowCoupled, and the limit is never
-// exceeded. The other strategies (gcra, tokenBucket and the sliding windows) have no window to
-// which credits could belong. For those, the node takes a batch of credits with one strict check
-// and then spends the batch, as the ThrottleKit contract specifies.
+// The node acts as an edge of its own cluster, and follows the rules of package edge: a check for which
+// it holds no credits goes through the log, a lease is earned unless the policy prescribes a batch, and
+// the cluster can recall the credits. The credits expire with their window, regardless of windowCoupled,
+// and the limit is never exceeded.
 //
 // This package is not a stable API.
 package tier
@@ -15,120 +14,74 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash/maphash"
-	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
-	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// An Authority makes a strict check, which is a check that goes through the Raft log. It returns
-// the decision and the time of the decision on the cluster clock.
-type Authority func(ctx context.Context, policy, key string, cost int64) (strategy.Decision, clock.Millis, error)
+// A Part is the cost of a request under one of several policies.
+type Part = policy.Part
 
 // Config configures a Tier. Start from DefaultConfig.
 type Config struct {
-	// Authority decides the checks that this node cannot decide from its credits. The node also
-	// uses it to take batches of credits.
-	Authority Authority
-	// Stack is like Authority for requests with several parts.
-	Stack StackAuthority
+	// Stack makes a strict check: it decides the parts in one command of the Raft log, and charges all of
+	// them or none.
+	Stack func(ctx context.Context, parts []Part) (strategy.StackDecision, error)
 	// Exchange sends the exchanges of the node's edge to the cluster.
 	Exchange edgehook.ExchangeFunc
+	// WatchRecalls passes the recalls for an edge to deliver, until ctx ends.
+	WatchRecalls func(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse))
 	// Edge configures the edge through which the node leases credits from its cluster. Set EdgeID,
-	// Logger and Monotonic. Fail must be FailClosed, because the callers of Check apply their own
-	// fail policy when no decision can be made.
+	// Logger and Monotonic.
 	Edge edge.Config
 	// Clock returns this node's estimate of the cluster clock.
 	Clock func() clock.Millis
-	// MaxKeys bounds the total number of keys of all policies that do not use a ledger. It must be
-	// in [1, 1<<24]. A key takes about 300 bytes. At the bound, a new key evicts the least recently
-	// used key of the policy with the most keys, and that key's credits are lost.
-	MaxKeys int
-	// BatchTimeout is the timeout of an Authority call that takes a batch. It must be between 1 ms
-	// and 1 minute.
-	BatchTimeout time.Duration
 }
 
-// DefaultConfig returns the default configuration. The caller must still set Authority, Stack,
-// Exchange, Clock and the fields EdgeID, Logger and Monotonic of Edge.
+// DefaultConfig returns the default configuration. The caller must still set the functions, and the
+// fields EdgeID, Logger and Monotonic of Edge.
 func DefaultConfig() Config {
 	e := edge.DefaultConfig()
 	e.MaxKeys = 1 << 18
-	return Config{Edge: e, MaxKeys: 1 << 18, BatchTimeout: 5 * time.Second}
+	return Config{Edge: e}
 }
 
 // Validate returns an error that lists every missing or invalid field, or nil.
 func (c *Config) Validate() error {
-	errs := []error{}
+	var errs []error
 	edgeConfig := private.Edge.WithExchange(c.Edge, c.Exchange)
 	if err := edgeConfig.Validate(); err != nil {
 		errs = append(errs, fmt.Errorf("Edge: %w", err))
 	}
-	if c.Exchange == nil {
-		errs = append(errs, errors.New("Exchange: missing"))
-	}
-	if c.Edge.Fail != edge.FailClosed || c.Edge.Shadow {
-		errs = append(errs, errors.New("Edge: Fail must be FailClosed and Shadow must be false"))
-	}
-	if c.Authority == nil {
-		errs = append(errs, errors.New("Authority: missing"))
-	}
-	if c.Stack == nil {
-		errs = append(errs, errors.New("Stack: missing"))
-	}
-	if c.Clock == nil {
-		errs = append(errs, errors.New("Clock: missing"))
-	}
-	if c.MaxKeys < 1 || c.MaxKeys > 1<<24 {
-		errs = append(errs, fmt.Errorf("MaxKeys: %d is outside [1, %d]", c.MaxKeys, 1<<24))
-	}
-	if c.BatchTimeout < time.Millisecond || c.BatchTimeout > time.Minute {
-		errs = append(errs, fmt.Errorf("BatchTimeout: %v is outside [%v, %v]", c.BatchTimeout, time.Millisecond, time.Minute))
+	if c.Stack == nil || c.Exchange == nil || c.WatchRecalls == nil || c.Clock == nil {
+		errs = append(errs, errors.New("Stack, Exchange, WatchRecalls and Clock: all must be set"))
 	}
 	return errors.Join(errs...)
 }
 
 // A Tier holds the credits of one node and decides checks from them. It is safe for concurrent use.
 type Tier struct {
-	authority Authority
-	now       func() clock.Nanos
-	cfg       Config
-	log       *slog.Logger
-	seed      maphash.Seed
+	cfg Config
+	// ctx ends when the Tier is closed.
+	ctx      context.Context
+	stop     context.CancelFunc
+	watching sync.WaitGroup
 
-	// ctx is the parent context of all fetches. Close and Abandon cancel it.
-	ctx       context.Context
-	stop      context.CancelFunc
-	fetches   sync.WaitGroup
-	closeOnce sync.Once
-
-	// edge is nil until the first check under a policy that uses a ledger.
+	// edge is nil until the first check that may use leased credits.
 	edge atomic.Pointer[edge.Edge]
 	// edgeMu serializes opening the edge with closing the Tier.
-	edgeMu sync.Mutex
-	// closed is guarded by edgeMu.
-	closed bool
-
-	limiters      policyCache[*ledgerLimiter]
-	batchPolicies policyCache[*batchPolicy]
-	// fallbacks counts the checks that went through the log because credits could not decide them.
-	fallbacks atomic.Uint64
-	shards    []shard
-	// refills is a semaphore with one element for each background fetch.
-	refills chan struct{}
+	edgeMu   sync.Mutex
+	limiters policyCache[*edge.Limiter]
 }
-
-// maxRefills bounds the number of concurrent background fetches. A key whose refill is skipped at
-// the bound tries again on its next check.
-const maxRefills = 256
 
 // New returns a Tier that holds no credits. It sends no requests before the first check. The caller
 // must call Close when it is done.
@@ -136,101 +89,125 @@ func New(cfg Config) (*Tier, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("tier: %w", err)
 	}
-	t := &Tier{
-		authority: cfg.Authority, now: cfg.Edge.Monotonic, cfg: cfg, log: cfg.Edge.Logger, seed: maphash.MakeSeed(),
-		shards: newShards(cfg.MaxKeys), refills: make(chan struct{}, maxRefills),
-	}
+	t := &Tier{cfg: cfg}
 	t.ctx, t.stop = context.WithCancel(context.Background())
 	return t, nil
 }
 
-// Check decides a request for key with a cost in [1, strategy.MaxCost]. An error means that no
-// decision was made. The caller must never modify *p, and must pass a different pointer when the
-// policy changes.
+// Check is like CheckAll for a request with one part.
 func (t *Tier) Check(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
-	if cost < 1 || cost > strategy.MaxCost {
-		return strategy.Decision{}, fmt.Errorf("cost: got %d, want 1 to %d", cost, int64(strategy.MaxCost))
+	if p.LeasedByNodes() && cost >= 1 {
+		if l, err := t.limiters.get(p, t.newLimiter); err == nil {
+			if d, ok := private.Edge.Spend(edge.Part{Limiter: l, Key: key, Cost: cost}); ok {
+				return fromEdge(&d), nil
+			}
+		}
 	}
-	if !p.LeasedByNodes() {
-		return t.checkStrict(ctx, p, key, cost)
+	v, err := t.CheckAll(ctx, []Part{{Policy: p, Key: key, Cost: cost}})
+	if err != nil {
+		return strategy.Decision{}, err
 	}
-	spend := t.checkFromBatch
-	if p.UsesLedger() {
-		spend = t.checkFromLease
-	}
-	d, err := spend(ctx, p, key, cost)
-	if errors.Is(err, errUndecided) {
-		t.fallbacks.Add(1)
-		return t.checkStrict(ctx, p, key, cost)
-	}
-	return d, err
+	return v.Decision(), nil
 }
 
-// errUndecided means that a check cannot be decided from the node's credits, and must go through
-// the Raft log instead.
-var errUndecided = errors.New("not decided by credits")
+// CheckAll decides one request under 1 to edge.MaxParts policies, each with a cost in [1,
+// strategy.MaxCost], and charges all of them or none. It uses the node's credits if they cover all parts.
+// Otherwise all parts go through the log.
+//
+// An error means that no decision was made. The caller must never modify a policy, and must pass a
+// different pointer when the policy changes.
+func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.StackDecision, error) {
+	if len(parts) < 1 || len(parts) > edge.MaxParts {
+		return strategy.StackDecision{}, fmt.Errorf("parts: got %d, want 1 to %d", len(parts), edge.MaxParts)
+	}
+	for _, p := range parts {
+		if p.Cost < 1 || p.Cost > strategy.MaxCost {
+			return strategy.StackDecision{}, fmt.Errorf("cost: got %d, want 1 to %d", p.Cost, int64(strategy.MaxCost))
+		}
+	}
+	leased := t.edgeParts(make([]edge.Part, 0, len(parts)), parts)
+	if leased != nil {
+		if admissions := private.Edge.SpendAll(leased); admissions != nil {
+			all := make([]strategy.Decision, len(parts))
+			for i := range all {
+				all[i] = fromEdge(&admissions[i])
+			}
+			return strategy.Combine(strategy.All, all), nil
+		}
+	}
+	v, err := t.cfg.Stack(ctx, parts)
+	switch {
+	case err != nil && ctx.Err() == nil && !errors.Is(err, admission.ErrOverloaded) && slices.ContainsFunc(parts, isFederated):
+		return t.denyUndecided(parts), nil
+	case err == nil && leased != nil && v.Decision().Allowed:
+		t.recordAdmission(parts, leased, v.Parts)
+	}
+	return v, err
+}
 
-// checkStrict decides a check through the Raft log.
-func (t *Tier) checkStrict(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
-	d, _, err := t.authority(ctx, p.Name, key, cost)
-	return d, err
+func isFederated(p Part) bool { return p.Policy.Kind == policy.Federated }
+
+// undecidedRetryAfter is how long a client should wait after a denial that nobody has decided, in ms.
+const undecidedRetryAfter = 1000
+
+// denyUndecided returns the decision for a request with a federated part while the cluster that owns the
+// budget is unreachable. The ThrottleKit contract specifies a denial until the end of the window for this
+// case, and not an error.
+func (t *Tier) denyUndecided(parts []Part) strategy.StackDecision {
+	now, all := t.cfg.Clock(), make([]strategy.Decision, len(parts))
+	for i, p := range parts {
+		all[i].Allowed = true
+		if isFederated(p) {
+			end := p.Policy.Cadence.At(now).End
+			all[i] = strategy.Decision{
+				Reason: strategy.ReasonUnavailable, Limit: int64(p.Policy.Limit), ResetAt: int64(end), RetryAfter: max(1, int64(end-now)),
+			}
+			all[i].CorrectRetryAfter(undecidedRetryAfter)
+		}
+	}
+	return strategy.Combine(strategy.All, all)
+}
+
+// Preview returns the decision with which the node's credits would admit p, and charges nothing. ok is
+// false if they do not cover p.
+func (t *Tier) Preview(p Part) (d strategy.Decision, ok bool) {
+	if e := t.edge.Load(); e != nil && p.UsesLeasedCredits() {
+		if d, ok := private.Edge.Preview(edge.Part{Limiter: e.Limiter(p.Policy.Name), Key: p.Key, Cost: p.Cost}); ok {
+			return fromEdge(&d), true
+		}
+	}
+	return strategy.Decision{}, false
+}
+
+// Refresh makes the node's edge exchange with the cluster now, so that it learns of changed
+// policies before it next needs credits.
+func (t *Tier) Refresh() {
+	if e := t.edge.Load(); e != nil {
+		private.Edge.Refresh(e)
+	}
 }
 
 // Close returns the node's leased credits to the cluster and stops the Tier's goroutines. It takes
-// at most the edge's CloseTimeout plus BatchTimeout. Later checks go through the Raft log. A second
-// call does nothing.
-func (t *Tier) Close() (err error) {
-	t.shutDown(func(e *edge.Edge) { err = e.Close() })
-	return err
+// at most the edge's CloseTimeout. Later checks go through the Raft log.
+func (t *Tier) Close() error {
+	if e := t.shutDown(); e != nil {
+		return e.Close()
+	}
+	return nil
 }
 
 // Abandon is like Close but returns no credits, as if the node had crashed.
-func (t *Tier) Abandon() { t.shutDown((*edge.Edge).Abandon) }
-
-func (t *Tier) shutDown(closeEdge func(*edge.Edge)) {
-	t.closeOnce.Do(func() {
-		t.edgeMu.Lock()
-		t.closed = true
-		t.edgeMu.Unlock()
-		if e := t.edge.Load(); e != nil {
-			closeEdge(e)
-		}
-		for i := range t.shards {
-			// NB: no fetch starts once the shards are closed, so Wait below covers all fetches.
-			t.shards[i].close()
-		}
-		t.stop()
-		t.fetches.Wait()
-	})
+func (t *Tier) Abandon() {
+	if e := t.shutDown(); e != nil {
+		e.Abandon()
+	}
 }
 
-// Stats holds counters since New, and the Tier's current holdings.
-type Stats struct {
-	// Edge is zero before the first check under a policy that uses a ledger.
-	Edge edge.Stats
-	// Keys is the current number of keys of policies that do not use a ledger.
-	Keys int
-	// Credits is the number of credits held for those keys.
-	Credits int64
-	// Evicted counts the keys that were evicted to make room for other keys.
-	Evicted uint64
-	// Batches counts the batches that were granted to the node.
-	Batches uint64
-	// Refused counts the batches that were denied.
-	Refused uint64
-	// Fallbacks counts the checks that went through the Raft log because credits could not decide
-	// them, for example because the key table was full or a grant arrived too late.
-	Fallbacks uint64
-}
-
-// Stats returns the Tier's statistics, summed over all keys.
-func (t *Tier) Stats() Stats {
-	s := Stats{Fallbacks: t.fallbacks.Load()}
-	if e := t.edge.Load(); e != nil {
-		s.Edge = e.Stats()
-	}
-	for i := range t.shards {
-		t.shards[i].addStats(&s)
-	}
-	return s
+// shutDown stops watching for recalls, and returns the node's edge or nil.
+func (t *Tier) shutDown() *edge.Edge {
+	t.edgeMu.Lock()
+	t.stop()
+	t.edgeMu.Unlock()
+	t.watching.Wait()
+	return t.edge.Load()
 }
