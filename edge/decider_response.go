@@ -130,7 +130,7 @@ func (d *decider) applyResults(b *itemBatch, results []*tkcoordv1.BatchResult, n
 		}
 	}
 	if retryable != nil {
-		b.delayRetry(retryable, now)
+		d.delayRetry(b, retryable, now)
 	}
 	if b.inFlight == 0 {
 		d.endAttempt(b)
@@ -146,12 +146,16 @@ func (d *decider) failAttempt(b *itemBatch, f *failure, now clock.Nanos) {
 			d.failItem(b, position, f, now)
 		}
 	}
-	b.delayRetry(f, now)
+	d.delayRetry(b, f, now)
 	d.endAttempt(b)
 }
 
-// delayRetry postpones the next attempt of b after the failure f.
-func (b *itemBatch) delayRetry(f *failure, now clock.Nanos) {
+// delayRetry postpones the next attempt of b after the failure f. Meanwhile the exchange loop looks for
+// the leader, and finds out whether the cluster is unreachable or has been replaced.
+func (d *decider) delayRetry(b *itemBatch, f *failure, now clock.Nanos) {
+	if f.blamesNode() && !isBackpressure(f.why) {
+		d.edge.probeCluster()
+	}
 	jitter := maxRetryJitter
 	if !b.hasWaiters() {
 		jitter = maxBackoff

@@ -187,6 +187,7 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 	var q escrow.LeaseRequest
 	if e.isDelegator {
 		q, req.ExpectedDemand = k.delegatorRequest(l, now)
+		req.Irrevocable = true
 	} else {
 		q = e.leaseRequest(k, l, now)
 		req.ExpectedDemand, req.TypicalCost = int64(k.forecast.PerWindow(k.windowLen)), int64(k.typicalCost())

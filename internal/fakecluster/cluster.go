@@ -44,6 +44,8 @@ type Cluster struct {
 	parent          wire.ParentWaiter
 	subscribers     []func(entry []byte, out *fsm.Outcome)
 	policiesChanged chan struct{} // closed and replaced when the policies change
+	recallProgress  chan struct{} // closed and replaced by each entry that has Wakeups
+	lastWakeup      uint64        // the index of the latest such entry
 	latency         time.Duration
 	failure         error
 	leaderlessUntil time.Time
@@ -54,7 +56,7 @@ func WallClock() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
 
 // New returns a cluster. It fails if the settings or the policies are invalid.
 func New(cfg Config) (*Cluster, error) {
-	c := &Cluster{clock: cfg.Clock, machine: fsm.New(), policiesChanged: make(chan struct{})}
+	c := &Cluster{clock: cfg.Clock, machine: fsm.New(), policiesChanged: make(chan struct{}), recallProgress: make(chan struct{})}
 	if c.clock == nil {
 		c.clock = WallClock
 	}
@@ -164,6 +166,10 @@ func (c *Cluster) applyLocked(next entryFunc) ([]byte, fsm.Outcome, error) {
 	if len(out.ChangedPolicies) > 0 {
 		close(c.policiesChanged)
 		c.policiesChanged = make(chan struct{})
+	}
+	if len(out.Wakeups) > 0 {
+		close(c.recallProgress)
+		c.recallProgress, c.lastWakeup = make(chan struct{}), index
 	}
 	return entry, out, nil
 }

@@ -7,26 +7,16 @@ import (
 	"slices"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // This file has the methods of rpc.Server that the other parts of a node use. Unlike those of
-// rpc.Server, CheckStrict, CheckStack and Peek fail at once if the cluster has no leader.
+// rpc.Server, CheckStack and Peek fail at once if the cluster has no leader.
 
-// CheckStrict makes one check at the leader, and returns the decision with its cluster time.
-func (c *Cluster) CheckStrict(ctx context.Context, policy, key string, cost int64) (strategy.Decision, clock.Millis, error) {
-	res, now, err := c.check(ctx, &throttlekitv1.CheckRequest{Policy: policy, Key: key, Cost: cost})
-	if err != nil {
-		return strategy.Decision{}, 0, err
-	}
-	return wire.DecisionFromProto(res.Decision), now, nil
-}
 
 // CheckStack charges all of the parts or none, in one command.
 func (c *Cluster) CheckStack(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error) {
@@ -59,7 +49,7 @@ func (c *Cluster) Consume(ctx context.Context, parts []policy.Part) []strategy.C
 		if err != nil {
 			return nil, err
 		}
-		a, err := c.Apply(&fsm.Idempotent{Key: key, Command: cmd})
+		a, err := c.applyAndWait(ctx, &fsm.Idempotent{Key: key, Command: cmd}, maxParkTime)
 		if err != nil {
 			return nil, err
 		}
@@ -91,15 +81,4 @@ func (c *Cluster) Policies() (all []*policy.Policy, changed <-chan struct{}) {
 	return all, c.policiesChanged
 }
 
-// followerLag is how long after the leader a follower applies an entry.
-const followerLag = 25 * time.Millisecond
 
-// OnRecall arranges for recall to be called, with the lag of a follower, whenever the log asks the
-// nodes to return their credits for a key.
-func (c *Cluster) OnRecall(recall func(policy, key string)) {
-	c.Subscribe(func(_ []byte, out *fsm.Outcome) {
-		for _, r := range out.Recalls {
-			time.AfterFunc(followerLag, func() { recall(r.Policy, r.Key) })
-		}
-	})
-}

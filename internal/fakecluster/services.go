@@ -2,14 +2,16 @@ package fakecluster
 
 import (
 	"context"
+	"slices"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // This file has the calls of the gRPC services that edges and regions use.
@@ -99,52 +101,63 @@ func (c *Cluster) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicke
 
 // Check serves RateLimiter.Check. It always decides through the log.
 func (c *Cluster) Check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
-	res, _, err := c.check(ctx, req)
-	return res, err
-}
-
-// check also returns the cluster clock at the decision.
-func (c *Cluster) check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, clock.Millis, error) {
-	var now clock.Millis
-	res, err := roundTrip(ctx, c, func() (*throttlekitv1.CheckResponse, error) {
+	return roundTrip(ctx, c, func() (*throttlekitv1.CheckResponse, error) {
 		cmd, err := wire.CheckCommand(req)
 		if err != nil {
 			return nil, err
 		}
-		a, err := c.Apply(cmd)
+		a, err := c.applyAndWait(ctx, cmd, maxParkTime)
 		if err != nil {
 			return nil, err
 		}
-		now = a.Now
 		return wire.CheckResponse(req, a.Result)
 	})
-	return res, now, err
 }
 
-// Decide serves one request of Edge.Decide with a single response. Each item gets a log entry of its
-// own. An error stands for the end of the stream.
-func (c *Cluster) Decide(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+// Decide serves one request of Edge.Decide, and returns its first response. Each item gets a log entry of
+// its own. An error stands for the end of the stream. Each item that waits for a recall gets a further
+// response, which another goroutine passes to later. If later is nil, no item waits.
+func (c *Cluster) Decide(
+	ctx context.Context, req *tkcoordv1.DecideRequest, later func(*tkcoordv1.DecideResponse),
+) (*tkcoordv1.DecideResponse, error) {
 	return roundTrip(ctx, c, func() (*tkcoordv1.DecideResponse, error) {
 		cluster := c.state()
-		res := &tkcoordv1.DecideResponse{Number: req.Header.GetNumber(), Nonce: req.Header.GetNonce(), ClusterId: cluster.ID}
+		respond := func(results ...*tkcoordv1.BatchResult) *tkcoordv1.DecideResponse {
+			h := req.Header
+			return &tkcoordv1.DecideResponse{Number: h.GetNumber(), Nonce: h.GetNonce(), ClusterId: cluster.ID, Results: results}
+		}
+		res := respond()
 		if err := cluster.CheckID(req.ClusterId); err != nil {
 			res.Status = EncodeStatus(err)
 			return res, nil
 		}
 		for _, item := range req.Items {
-			result := &tkcoordv1.BatchResult{Position: item.Position}
-			if err := c.decideItem(req.Header, item, result); err != nil {
-				result.Status = EncodeStatus(Status(err))
+			result, waits := c.decideItem(ctx, req.Header, item, 0)
+			if !waits || later == nil || item.WaitMs == 0 {
+				res.Results = append(res.Results, result)
+				continue
 			}
-			res.Results = append(res.Results, result)
+			go func() {
+				result, _ := c.decideItem(ctx, req.Header, item, time.Duration(item.WaitMs)*time.Millisecond)
+				if ctx.Err() == nil {
+					c.delayMessage()
+					later(respond(result))
+				}
+			}()
 		}
 		return res, nil
 	})
 }
 
-// decideItem executes an item of a batch, and stores its decision in result.
-func (c *Cluster) decideItem(h *tkcoordv1.BatchHeader, item *tkcoordv1.BatchItem, result *tkcoordv1.BatchResult) (err error) {
+// decideItem executes an item of a batch, which may wait for recalls for the time limit. waits is true if a
+// recall may still reverse the result.
+func (c *Cluster) decideItem(
+	ctx context.Context, h *tkcoordv1.BatchHeader, item *tkcoordv1.BatchItem, limit time.Duration,
+) (result *tkcoordv1.BatchResult, waits bool) {
+	result = &tkcoordv1.BatchResult{Position: item.Position}
 	var cmd fsm.Command = wire.DebitCommand(item.GetDebit())
+	var a wire.Applied
+	var err error
 	check := item.GetCheck()
 	if check != nil {
 		cmd, err = wire.CheckCommand(check)
@@ -152,20 +165,26 @@ func (c *Cluster) decideItem(h *tkcoordv1.BatchHeader, item *tkcoordv1.BatchItem
 	if err == nil {
 		cmd, err = wire.SequencedCommand(h, item.Position, cmd)
 	}
-	if err != nil {
-		return err
+	if err == nil {
+		a, err = c.applyAndWait(ctx, cmd, limit)
 	}
-	a, err := c.Apply(cmd)
-	if err != nil {
-		return err
-	}
-	if check == nil {
+	if err == nil && check == nil {
 		result.Decision = wire.DebitResponse(a.Result).Decision
-		return nil
+	} else if err == nil {
+		var res *throttlekitv1.CheckResponse
+		res, err = wire.CheckResponse(check, a.Result)
+		result.Decision, result.Parts = res.GetDecision(), res.GetParts()
 	}
-	res, err := wire.CheckResponse(check, a.Result)
-	result.Decision, result.Parts = res.GetDecision(), res.GetParts()
-	return err
+	if err != nil {
+		result.Status = EncodeStatus(Status(err))
+		return result, false
+	}
+	result.ClockMs, result.NoCache = int64(a.Now), a.Result.Wait != nil
+	policies, _ := c.Policies()
+	result.Policies = wire.ItemTraits(item, func(name string) *tkcoordv1.PolicyTraits {
+		return wire.PolicyTraits(policies[slices.IndexFunc(policies, func(p *policy.Policy) bool { return p.Name == name })])
+	})
+	return result, a.Result.Wait != nil
 }
 
 // EndSequence serves Edge.EndSequence.

@@ -25,12 +25,6 @@ const (
 	// maxPendingReports bounds how many reported costs may still be pending after their calls have
 	// ended. At the bound, a new reported cost is abandoned when its call ends.
 	maxPendingReports = 1 << 14
-
-	// A call waits for recalled credits until its deadline, but for at most recallTimeout; see
-	// awaitRecall. It first checks again after firstRecallPause, and doubles the pause after each
-	// check.
-	recallTimeout    = time.Second
-	firstRecallPause = time.Millisecond
 )
 
 // markReported computes the final value of item.reported, which match has set for each item whose
@@ -95,9 +89,6 @@ func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) in
 	}
 	s.awaitRecall(ctx, parts, results)
 	for i, r := range results {
-		if r.Allowed && r.Leased > 0 { // Count this node's leased credits as remaining, as charge does.
-			r.Remaining += min(r.Leased, s.cfg.Tier.Held(parts[i].Policy.Name, parts[i].Key))
-		}
 		items[i].Decision, items[i].decided = r.Decision, r.Err == nil
 		err = cmp.Or(err, r.Err)
 		if r.Err == nil && parts[i].Cost > 0 {
@@ -111,7 +102,7 @@ func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) in
 // cost, the node keeps trying in the background after that, because Envoy's timeout (20 ms by
 // default) is shorter than an election, and Envoy never repeats a reported cost.
 func (s *Server) submit(ctx context.Context, parts []policy.Part) ([]strategy.Consumption, error) {
-	if !slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Cost > 0 }) {
+	if !slices.ContainsFunc(parts, hasCost) {
 		return s.cfg.Consume(ctx, parts), nil
 	}
 	done := make(chan []strategy.Consumption, 1)
@@ -151,44 +142,36 @@ func (s *Server) finishReports() {
 	_ = s.reports.Wait() // The goroutines return no errors.
 }
 
-// awaitRecall updates the results of the parts that were denied while credits of their keys were
-// leased. Such a denial makes every node return its credits, and the part is allowed if the
-// returned credits cover its cost. The part stays denied if a holder does not respond in time,
-// because that holder may have spent the credits.
+// awaitRecall updates the results of the parts that were denied while credits of their keys were leased.
+// Such a denial recalls the credits, and the part is allowed if the returned credits cover its cost. A
+// Consume that has charged a cost cannot wait for the recall, so awaitRecall sends one without costs. The
+// part stays denied if a holder does not respond in time, because that holder may have spent the credits.
 func (s *Server) awaitRecall(ctx context.Context, parts []policy.Part, results []strategy.Consumption) {
-	deadline := time.Now().Add(recallTimeout)
-	for pause := firstRecallPause; time.Until(deadline) > pause; pause *= 2 {
-		var waiting []int
-		var checks []policy.Part
-		for i, p := range parts {
-			// A key that was exhausted before this cost stays denied, whatever the holders return.
-			if r := &results[i]; !r.Allowed && r.Leased > 0 && r.Balance+r.Leased+p.Cost > 0 {
-				p.Cost = 0
-				waiting, checks = append(waiting, i), append(checks, p)
-			}
-		}
-		if len(waiting) == 0 {
-			return
-		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
-			return
-		}
-		for n, r := range s.cfg.Consume(ctx, checks) {
-			switch i := waiting[n]; {
-			case r.Err != nil:
-				return
-			case parts[i].Cost == 0:
-				results[i] = r
-			case r.ResetAt != results[i].ResetAt:
-				results[i].Leased = 0 // The window that was charged has ended.
-			case r.Balance == 0:
-				r.Allowed, r.RetryAfter = true, 0 // The cost has taken exactly the last credit.
-				results[i] = r
-			default:
-				results[i] = r
-			}
+	if !slices.ContainsFunc(parts, hasCost) {
+		return // The first Consume has already waited.
+	}
+	var waiting []int
+	var checks []policy.Part
+	for i, p := range parts {
+		// A key that was exhausted before this cost stays denied, whatever the holders return.
+		if r := &results[i]; !r.Allowed && r.Leased > 0 && r.Balance+r.Leased+p.Cost > 0 {
+			p.Cost = 0
+			waiting, checks = append(waiting, i), append(checks, p)
 		}
 	}
+	if len(waiting) == 0 {
+		return
+	}
+	for n, r := range s.cfg.Consume(ctx, checks) {
+		i := waiting[n]
+		if r.Err != nil || parts[i].Cost > 0 && r.ResetAt != results[i].ResetAt {
+			continue // There is no new result for the window that was charged.
+		}
+		if parts[i].Cost > 0 && r.Balance == 0 { // The cost has taken exactly the last credit.
+			r.Allowed, r.Reason, r.RetryAfter = true, strategy.ReasonNone, 0
+		}
+		results[i] = r
+	}
 }
+
+func hasCost(p policy.Part) bool { return p.Cost > 0 }
