@@ -192,7 +192,7 @@ func fight(t *testing.T, seed uint64) {
 					t.Errorf("seed %d: admitted of %s at %d", seed, id, now())
 				}
 			}
-			edges = append(edges, connect(t, cfg, (&adversary{gossip: g, rnd: rand.New(rand.NewPCG(seed, uint64(i)))}).exchange))
+			edges = append(edges, b.connect(cfg, (&adversary{gossip: g, rnd: rand.New(rand.NewPCG(seed, uint64(i)))}).exchange))
 		}
 		for range 15_000 {
 			e, name := edges[a.rnd.IntN(len(edges))], draw(a, &[]string{"day", "brief"})

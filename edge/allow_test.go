@@ -28,12 +28,11 @@ func TestAllowWaitsBounded(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
 				e := b.edge(func(c *Config) { c.Fail = fail })
 				l := e.Limiter("p")
-				// The edge learns the limit here, and from now on prefetches a part of it.
-				b.check(l, "other", 1)
-				b.check(l, "held", 1)
+				b.spendLeased(l, "held", 1)
 				defer b.block()()
 				ctx, cancel := context.WithCancel(context.Background())
 				for i, most := range []time.Duration{e.cfg.UnavailableAfter + e.cfg.AttemptTimeout, 0} {
+					time.Sleep(time.Duration(i) * time.Second)
 					start := time.Now()
 					if got, took := l.Allow(ctx, fmt.Sprint("new", i), 1), time.Since(start); got != (fail == FailOpen) || took > most {
 						t.Errorf("request %d: Allow = %v after %v, want the fail policy after at most %v", i+1, got, took, most)

@@ -26,6 +26,8 @@ func stocked(tb testing.TB, names []string) *Limiter {
 			tb.Fatal(err)
 		}
 		h := escrow.Holding{Window: escrow.Window{End: 1 << 40}, Allotment: escrow.Allotment{Granted: escrow.MaxCredits}}
+		k.status.Store(&keyStatus{limit: escrow.MaxCredits})
+		l.edge.setRefillMarks(k, 0, false)
 		k.lease.Store(escrow.NewLease(h, never))
 	}
 	return l

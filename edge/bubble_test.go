@@ -75,6 +75,18 @@ func (b *bubble) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (
 
 // travel delivers a request to the cluster and its response back, with the network's delay.
 func (b *bubble) travel(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+	b.awaitRelease(ctx)
+	time.Sleep(b.rtt / 2)
+	res, err := b.cluster.exchange(ctx, req)
+	if err == nil && b.loses() {
+		res, err = nil, errLost
+	}
+	time.Sleep(b.rtt / 2)
+	return res, err
+}
+
+// awaitRelease waits while requests are blocked, until ctx ends.
+func (b *bubble) awaitRelease(ctx context.Context) {
 	b.mu.Lock()
 	hold := b.hold
 	b.mu.Unlock()
@@ -84,13 +96,6 @@ func (b *bubble) travel(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 		case <-ctx.Done():
 		}
 	}
-	time.Sleep(b.rtt / 2)
-	res, err := b.cluster.exchange(ctx, req)
-	if err == nil && b.loses() {
-		res, err = nil, errLost
-	}
-	time.Sleep(b.rtt / 2)
-	return res, err
 }
 
 // loses reports whether the response to an exchange is lost.
@@ -121,9 +126,51 @@ func (b *bubble) edge(change ...func(*Config)) *Edge {
 	for _, f := range change {
 		f(&cfg)
 	}
-	e := connect(b.t, cfg, b.exchange)
+	e := b.connect(cfg, b.exchange)
 	synctest.Wait()
 	return e
+}
+
+// connect opens an edge whose exchanges go through exchange. Its strict checks and recall notices travel
+// over the bubble's network.
+func (b *bubble) connect(cfg Config, exchange exchangeFunc) *Edge {
+	b.t.Helper()
+	e := connect(b.t, cfg, exchange)
+	serveBatches(e, b.decide)
+	go b.WatchRecalls(b.t.Context(), cfg.EdgeID, func(m *tkcoordv1.WatchResponse) { hooks{}.ApplyRecalls(e, m) })
+	return e
+}
+
+// settle waits until the exchanges that an edge has started are over.
+func (b *bubble) settle() {
+	time.Sleep(5 * b.rtt)
+	synctest.Wait()
+}
+
+// prime makes one request for a key of a limiter with a Batch, and waits for the batch.
+func (b *bubble) prime(l *Limiter, key string) {
+	b.t.Helper()
+	b.check(l, key, 1)
+	b.settle()
+}
+
+// earn makes n requests for a key, which then has a lease if its limit is large enough.
+func (b *bubble) earn(l *Limiter, key string, n int) {
+	b.t.Helper()
+	for range n {
+		b.check(l, key, 1)
+	}
+	b.settle()
+}
+
+// spendLeased leases n credits of a key through TryAllow and spends them. It reports whether that worked.
+func (b *bubble) spendLeased(l *Limiter, key string, n int64) bool {
+	defer b.settle()
+	if l.TryAllow(key, n) {
+		return true
+	}
+	b.settle()
+	return l.TryAllow(key, n)
 }
 
 // check calls Limiter.Check, and fails the test on an error.

@@ -4,10 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"sync"
-	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
@@ -17,14 +14,14 @@ import (
 
 func TestCheckAnswers(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		l := b.edge().Limiter("p")
+		_, l := b.warm()
 		start := time.Now()
 		d := b.check(l, "k", 1)
 		if took := time.Since(start); took != b.rtt {
 			t.Errorf("the first check took %v, want one round trip of %v", took, b.rtt)
 		}
 		want := Decision{
-			Allowed: true, Limit: 100, Remaining: 99, Held: 0, Left: 99, ResetAt: start.Truncate(time.Minute).Add(time.Minute),
+			Allowed: true, Limit: 100, Remaining: 99, ResetAt: start.Truncate(time.Minute).Add(time.Minute),
 			ResetAfter: d.ResetAfter, Window: time.Minute, Source: FromExchange,
 		}
 		d.ResetAt = d.ResetAt.In(want.ResetAt.Location())
@@ -34,46 +31,14 @@ func TestCheckAnswers(t *testing.T) {
 		if left := time.Until(want.ResetAt) - d.ResetAfter; left < -b.rtt || left > b.rtt {
 			t.Errorf("ResetAfter = %v, the window ends in %v", d.ResetAfter, time.Until(want.ResetAt))
 		}
-		b.check(l, "k", 1) // The limit is known by now, so this check prefetches spare credits.
-		start = time.Now()
-		if d := b.check(l, "k", 2); !d.Allowed || d.Source != FromCredits || d.Remaining != 96 || time.Since(start) != 0 {
-			t.Errorf("third check: %+v after %v, want 96 remaining of credits held, at once", d, time.Since(start))
-		}
-		if d := b.check(l, "k", -5); !d.Allowed || d.Remaining != 95 {
-			t.Errorf("Check(k, -5) = %+v, want 1 unit spent and 95 remaining", d)
+		if d := b.check(l, "k", -5); !d.Allowed || d.Remaining != 98 {
+			t.Errorf("Check(k, -5) = %+v, want 1 unit spent and 98 remaining", d)
 		}
 	}, perWindow("p", 100, time.Minute))
 }
 
-// TestCheckSharesExchanges checks that a thousand concurrent checks of one key share one lease
-// request.
-func TestCheckSharesExchanges(t *testing.T) {
-	inBubble(t, func(t *testing.T, b *bubble) {
-		e := b.edge()
-		l := e.Limiter("p")
-		release := b.block()
-		e.Limiter("p").TryAllow("other", 1) // Occupy the edge's only exchange in flight.
-		synctest.Wait()
-		var wg sync.WaitGroup
-		var allowed atomic.Int64
-		for range 1000 {
-			wg.Go(func() {
-				if d, err := l.Check(t.Context(), "k", 1); err == nil && d.Allowed {
-					allowed.Add(1)
-				}
-			})
-		}
-		synctest.Wait()
-		release()
-		wg.Wait()
-		if allowed.Load() != 1000 || b.count("k") != 1 {
-			t.Errorf("%d of 1000 checks allowed with %d exchanges about the key, want all with one", allowed.Load(), b.count("k"))
-		}
-	}, perWindow("p", 100_000, time.Minute))
-}
-
 // TestCheckRemembersRefusal checks that a key with an exhausted budget denies requests from its
-// cache, and occasionally retries because other edges may return credits.
+// cache, and asks again once a second.
 func TestCheckRemembersRefusal(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
@@ -99,8 +64,8 @@ func TestCheckRemembersRefusal(t *testing.T) {
 			}
 			time.Sleep(time.Millisecond)
 		}
-		if n := b.count("k") - before; n != asked || n < 8 || n > 30 {
-			t.Errorf("%d denials in 20 s took %d exchanges, %d of them waited; want 8 to 30", answers, n, asked)
+		if n := b.count("k") - before; n != asked || n < 19 || n > 21 {
+			t.Errorf("%d denials in 20 s took %d messages, %d of them waited; want one a second", answers, n, asked)
 		}
 		time.Sleep(time.Minute)
 		if d := b.check(l, "k", 1); !d.Allowed {
@@ -146,13 +111,13 @@ func TestCheckLearnsOfPolicies(t *testing.T) {
 			t.Errorf("an unknown policy was asked about %d times at once, want 1", n)
 		}
 		b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 2, time.Minute)}})
-		b.check(e.Limiter("q"), "k", 1) // This exchange delivers the new policy version.
+		b.spendLeased(e.Limiter("q"), "k", 1) // This exchange delivers the new policy version.
 		b.check(l, "k", 2)
 		if d := b.check(l, "k", 1); d.Allowed {
 			t.Fatalf("over the limit: %+v", d)
 		}
 		b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 5, time.Minute)}})
-		b.check(e.Limiter("q"), "k2", 1)
+		b.spendLeased(e.Limiter("q"), "k2", 1)
 		if d := b.check(l, "k", 3); !d.Allowed || d.Limit != 5 {
 			t.Errorf("after the limit was raised: %+v", d)
 		}
@@ -164,42 +129,53 @@ func TestCheckLearnsOfPolicies(t *testing.T) {
 	}, perWindow("q", 10, time.Minute))
 }
 
-// TestCheckMoreThanTheLimit checks that a request above the limit takes no credits from other
-// edges, and causes at most one lease request per second.
-func TestCheckMoreThanTheLimit(t *testing.T) {
+// A cached denial is repeated only for a request that would get the same one, and never silences a
+// smaller request.
+func TestCachedDenialsTellTheTruth(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		l := b.edge().Limiter("p")
-		b.check(l, "other", 1) // the limit is known from here on
-		for range 100 {
-			if d := b.check(l, "k", 11); d.Allowed {
-				t.Fatalf("Check(11) under a limit of 10: %+v", d)
+		e := b.edge()
+		for i, tt := range []struct {
+			policy string
+			n      int64
+			reason Reason
+			source Source
+			retry  time.Duration // rounded to seconds
+		}{
+			{"window", 7, ReasonNone, FromExchange, 0},
+			{"window", 11, ReasonTooLarge, FromExchange, 0},
+			{"window", 12, ReasonTooLarge, FromRefusal, 0},
+			{"window", 4, ReasonLimit, FromExchange, time.Minute},
+			{"window", 5, ReasonLimit, FromRefusal, time.Minute},
+			{"window", 11, ReasonTooLarge, FromExchange, 0},
+			{"window", 3, ReasonNone, FromExchange, 0},
+			{"window", int64(escrow.MaxCredits) + 1, ReasonTooLarge, FromRefusal, 0},
+			{"smooth", 10, ReasonNone, FromExchange, 0},
+			{"smooth", 2, ReasonLimit, FromExchange, 12 * time.Second},
+			{"smooth", 2, ReasonLimit, FromRefusal, 12 * time.Second},
+			{"smooth", 3, ReasonLimit, FromExchange, 18 * time.Second},
+		} {
+			d := b.check(e.Limiter(tt.policy), "k", tt.n)
+			if d.Allowed != (tt.reason == ReasonNone) || d.Reason != tt.reason || d.Source != tt.source || d.RetryAfter.Round(time.Second) != tt.retry {
+				t.Errorf("request %d: %+v, want %+v", i, d, tt)
 			}
-			if l.TryAllow("k", 11) {
-				t.Fatal("Allow(11) under a limit of 10")
-			}
 		}
-		if n, out := b.count("k"), b.budget("p", "k").Outstanding; n > 3 || out > 2 {
-			t.Errorf("%d exchanges and %d credits drawn for requests above the limit", n, out)
-		}
-		if d, err := l.Check(t.Context(), "k", int64(escrow.MaxCredits)+1); !errors.Is(err, ErrInvalid) || d.Allowed {
-			t.Errorf("Check(2^53) = %+v, %v", d, err)
-		}
-	}, perWindow("p", 10, time.Minute))
+	}, perWindow("window", 10, time.Minute), smooth("smooth", 10, time.Minute))
 }
 
-// TestCheckReturnsPartialGrant checks that the edge returns credits that were too few for the
-// request.
-func TestCheckReturnsPartialGrant(t *testing.T) {
+// A cached denial of a large request does not hide the credits that the edge holds, and a call of TryAllow
+// above the limit leaves no credits at the edge.
+func TestLargeRequestsDoNoHarm(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
-		other := b.edge(func(c *Config) { c.EdgeID = "edge-2" }).Limiter("p")
-		b.check(other, "k", 300)
-		if d := b.check(l, "k", 800); d.Allowed {
-			t.Fatalf("800 of the 700 left: %+v", d)
+		b.earn(l, "k", 50)
+		if d := b.check(l, "k", 990); d.Allowed || d.Reason != ReasonLimit {
+			t.Errorf("990 of 950: %+v", d)
 		}
-		time.Sleep(100 * time.Millisecond)
-		if d := b.check(other, "k", 600); !d.Allowed {
-			t.Errorf("the other edge wants 600 of 700: %+v", d)
+		if d := b.check(l, "k", 1); !d.Allowed || d.Source != FromCredits {
+			t.Errorf("a small request afterwards: %+v", d)
+		}
+		if b.spendLeased(l, "new", 1001) || b.budget("p", "new").Outstanding != 0 {
+			t.Errorf("after TryAllow(1001): %+v", b.budget("p", "new"))
 		}
 	}, perWindow("p", 1000, time.Minute))
 }
@@ -221,10 +197,6 @@ func TestCheckEndsWithItsContext(t *testing.T) {
 		if d, err := l.Check(canceled, "k", 1); !errors.Is(err, context.Canceled) || d.Allowed || d.Source != NoSource {
 			t.Errorf("Check = %+v, %v", d, err)
 		}
-		k, _ := l.Key("k")
-		if len(k.waiters) != 0 {
-			t.Errorf("%d waiters stayed behind", len(k.waiters))
-		}
 	}, perWindow("p", 10, time.Minute))
 }
 
@@ -244,7 +216,7 @@ func TestKeysOfOneExchange(t *testing.T) {
 	batch := e.buildExchange(at)
 	res := answerAll(batch, 1)
 	for i, a := range res.LeaseResponses {
-		a.Limit, a.Available, a.TenantAvailable, a.WindowEndMs, a.TenantShare = 100, keys[i].left, keys[i].left, keys[i].end, keys[i].part
+		a.Limit, a.Remaining, a.WindowEndMs, a.TenantShare = 100, keys[i].left+1, keys[i].end, keys[i].part
 	}
 	if err := e.applyResponse(batch, res, at, at); err != nil {
 		t.Fatal(err)

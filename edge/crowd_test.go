@@ -49,7 +49,7 @@ func TestCrowd(t *testing.T) {
 			cfg.IdleAfter = 300 * time.Millisecond
 			cfg.MaxKeys = 6
 			cfg.OnAdmit = admitted
-			e := connect(t, cfg, lossy)
+			e := b.connect(cfg, lossy)
 			for g := range 6 {
 				wg.Go(func() {
 					for n := range 400 {

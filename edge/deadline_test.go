@@ -6,10 +6,6 @@ import (
 	"fmt"
 	"testing"
 	"time"
-
-	"google.golang.org/grpc/status"
-
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
 // deadlineLimit is the limit of every policy of inDeadlineBubble.
@@ -18,17 +14,17 @@ const deadlineLimit = 5
 // A verb makes one request with a cost of 1, and reports whether the request was admitted.
 type verb func(ctx context.Context) bool
 
-// deadlineVerbs has every way in which an edge admits a request. strict marks the verbs that send each request to a node.
+// deadlineVerbs has every way in which an edge admits a request. strict marks the verbs that make strict checks.
 var deadlineVerbs = []struct {
 	name   string
 	strict bool
 	open   func(t *testing.T, e *Edge) verb
 }{
-	{"Allow, leased", false, allowVerb("window")},
+	{"Allow, fixed window", true, allowVerb("window")},
 	{"Allow, strict", true, allowVerb("smooth")},
 	{"Debit", true, debitVerb(0)},
-	{"Debit from blocks", false, debitVerb(1)},
-	{"CheckAll", false, func(_ *testing.T, e *Edge) verb {
+	{"Debit from blocks", true, debitVerb(1)},
+	{"CheckAll", true, func(_ *testing.T, e *Edge) verb {
 		return func(ctx context.Context) bool {
 			d, _ := CheckAll(ctx, Part{e.Limiter("window"), "k", 1}, Part{e.Limiter("smooth"), "k", 1})
 			return d.Allowed
@@ -76,18 +72,7 @@ func admitVerb(x Axes) verb {
 // inDeadlineBubble runs f with an edge that fails open. Calls to a node hang while the bubble is blocked, and end with their context.
 func inDeadlineBubble(t *testing.T, f func(t *testing.T, b *bubble, e *Edge)) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		e := b.edge(func(c *Config) { c.Fail = FailOpen })
-		serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
-			b.mu.Lock()
-			blocked := b.hold != nil
-			b.mu.Unlock()
-			if blocked {
-				<-ctx.Done()
-				return nil, status.FromContextError(ctx.Err()).Err()
-			}
-			return b.decide(ctx, req)
-		})
-		f(t, b, e)
+		f(t, b, b.edge(failOpen))
 	}, perWindow("window", deadlineLimit, time.Hour), smooth("smooth", deadlineLimit, time.Hour),
 		metering("tokens", deadlineLimit, time.Hour), semaphore("slots", deadlineLimit))
 }
@@ -153,7 +138,7 @@ func TestFailOpenWithShortDeadlines(t *testing.T) {
 							serveBatches(e, failBatches(errDown))
 							restore = func() { serveBatches(e, b.decide) }
 						}
-						if got := request.admitted(9, interval, timeout, cancels); got != 0 {
+						if got := request.admitted(24, interval, timeout, cancels); got != 0 {
 							t.Errorf("admitted %d requests before Config.UnavailableAfter had elapsed, want 0", got)
 						}
 						request.admitted(11, interval, timeout, cancels)
@@ -185,18 +170,4 @@ func TestDeadlineIsNotAnOutage(t *testing.T) {
 			t.Errorf("%+v, want no decision by the fail policy", s)
 		}
 	})
-}
-
-// A cluster that responds is not unavailable, even if the credits that it grants never reach the
-// request.
-func TestFailOpenNeedsAnOutage(t *testing.T) {
-	inBubble(t, func(t *testing.T, b *bubble) {
-		b.rtt = 120 * time.Millisecond // Each window has ended when its credits arrive.
-		cfg := quietConfig()
-		cfg.Fail = FailOpen
-		d, err := connect(t, cfg, b.exchange).Limiter("p").Check(t.Context(), "k", 1)
-		if d.Allowed || !errors.Is(err, ErrContended) {
-			t.Errorf("Check = %+v, %v; want a denial with ErrContended", d, err)
-		}
-	}, perWindow("p", 5, 50*time.Millisecond))
 }

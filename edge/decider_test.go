@@ -23,7 +23,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
 )
 
-// A decideFunc serves one request of a Decide stream with one response. An error ends the stream.
+// A decideFunc serves one request of a Decide stream and returns the first response. An error ends the stream.
 type decideFunc func(context.Context, *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error)
 
 // funcNodes is a decideNodes whose streams call a decideFunc for each request, concurrently.
@@ -65,15 +65,26 @@ type funcResponse struct {
 }
 
 func (s *funcStream) Send(req *tkcoordv1.DecideRequest) error {
-	go func() {
-		res, err := (*s.nodes.decide.Load())(s.ctx, req)
+	respond := func(res *tkcoordv1.DecideResponse, err error) {
 		select {
 		case s.responses <- funcResponse{res, err}:
 		case <-s.ctx.Done():
 		}
+	}
+	first := make(chan struct{})
+	later := func(res *tkcoordv1.DecideResponse) {
+		<-first
+		respond(res, nil)
+	}
+	go func() {
+		defer close(first)
+		respond((*s.nodes.decide.Load())(context.WithValue(s.ctx, laterKey{}, later), req))
 	}()
 	return nil
 }
+
+// laterKey is the context key of the function with which a decideFunc sends further responses.
+type laterKey struct{}
 
 func (s *funcStream) Recv() (*tkcoordv1.DecideResponse, error) {
 	select {
@@ -88,6 +99,7 @@ func (s *funcStream) Recv() (*tkcoordv1.DecideResponse, error) {
 func (b *bubble) decide(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
 	b.calls.Add(1)
 	defer b.calls.Done()
+	b.awaitRelease(ctx)
 	time.Sleep(b.rtt / 2)
 	defer time.Sleep(b.rtt / 2)
 	if len(req.Header.Epochs) > 0 || b.hasFailure(ctx) { // The request that only fetches the epoch is not counted.
@@ -95,7 +107,8 @@ func (b *bubble) decide(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkc
 			b.countRequest(cmp.Or(item.GetCheck().GetKey(), item.GetDebit().GetKey()))
 		}
 	}
-	res, err := b.Decide(ctx, req)
+	later, _ := ctx.Value(laterKey{}).(func(*tkcoordv1.DecideResponse))
+	res, err := b.Decide(ctx, req, later)
 	if err == nil && b.loses() {
 		return nil, errLost
 	}
@@ -128,7 +141,7 @@ const year = 365 * 24 * time.Hour
 
 // warm returns an edge whose sequence has its epoch, and the limiter of policy p.
 func (b *bubble) warm(change ...func(*Config)) (*Edge, *Limiter) {
-	e := b.asking(change...)
+	e := b.edge(change...)
 	b.check(e.Limiter("p"), "warm", 1)
 	return e, e.Limiter("p")
 }
@@ -153,7 +166,7 @@ func TestConcurrentChecksShareBatches(t *testing.T) {
 			})
 		}
 		work.Wait()
-		// A caller waits for at most two batches for each of its 50 requests, and the first ones of q for an exchange.
+		// A caller waits for at most two batches for each of its 50 requests.
 		if n, streams := batches.Load(), e.decider.nodes.(*funcNodes).streams.Load(); n > 104 || streams != 1 {
 			t.Errorf("1600 requests took %d batches on %d streams, want at most 104 on one", n, streams)
 		}
@@ -190,7 +203,7 @@ func TestAdmittedEqualsCharged(t *testing.T) {
 				mu.Unlock()
 				b.calls.Go(func() {
 					time.Sleep(late)
-					_, _ = b.Decide(context.Background(), req)
+					_, _ = b.Decide(context.Background(), req, nil)
 				})
 				if fault == 0 {
 					return nil, errLost
@@ -293,7 +306,7 @@ func TestCallerThatLeftIsNotCharged(t *testing.T) {
 func TestClonedEdgeGetsItsOwnDecisions(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		original, l := b.warm()
-		clone := b.asking(func(c *Config) { c.EdgeID = "clone" })
+		clone := b.edge(func(c *Config) { c.EdgeID = "clone" })
 		clone.decider.sequence, clone.decider.epochs = original.decider.sequence, original.decider.epochs
 		clone.decider.lastNumber = original.decider.lastNumber
 		for range 5 {

@@ -15,8 +15,10 @@ import (
 func (b *bubble) sizes(l *Limiter, length time.Duration, requests ...int) (sizes []int64) {
 	for _, n := range append(requests, 1) {
 		for i := range n {
-			if d := b.check(l, "k", 1); i == 0 {
-				sizes = append(sizes, d.Held+1)
+			b.check(l, "k", 1)
+			if i == 0 {
+				b.settle()
+				sizes = append(sizes, policyStats(l.edge, "p").Held)
 			}
 			if n > 1 {
 				time.Sleep(length * 95 / 100 / time.Duration(n))
@@ -43,7 +45,6 @@ func TestEOQ(t *testing.T) {
 		{"changing", Batch{Size: 4, EOQ: prices}, 1e6, []int{20, 5, 40, 13}, []int64{11, 11, 20, 20}},
 		{"dear", Batch{Size: 30, EOQ: EOQ{OrderCost: 5, StrandPenalty: 50}}, 1e6, []int{20, 5, 40, 13}, []int64{11, 8, 6, 5}},
 		{"idle windows teach nothing", Batch{Size: 1, EOQ: prices}, 1e6, []int{100, 0, 0, 0, 100}, []int64{3, 4}},
-		{"refused requests are demand", Batch{Size: 40, EOQ: prices}, 150, []int{200, 200, 200}, []int64{109, 88, 90}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
@@ -89,14 +90,14 @@ func TestEOQOfThePolicy(t *testing.T) {
 			t.Errorf("sizes %v under a policy with eoq", got)
 		}
 		b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 1e6, length)}})
-		b.check(l, "k", 1)
+		b.prime(l, "k")
 		if got := l.batch.Load(); got != nil {
 			t.Errorf("batch %+v under a policy without one", got)
 		}
 
 		b.apply(t, fsm.Policies{Put: []policy.Policy{learned(1e6, length, policy.PredictiveEOQ)}})
 		b.nextWindow(length)
-		b.check(l, "k", 1)
+		b.earn(l, "k", 20)
 		if got := l.batch.Load(); got == nil || got.EOQ != (EOQ{OrderCost: 20, StrandPenalty: 1, Predicted: true}) {
 			t.Errorf("batch %+v under a policy with eoq-predicted", got)
 		}

@@ -37,16 +37,14 @@ func TestExchangesAreBounded(t *testing.T) {
 				mu.Unlock()
 				return res, err
 			}
-			l := connect(t, quietConfig(), measured).Limiter("p")
-			var wg sync.WaitGroup
+			l := b.connect(quietConfig(), measured).Limiter("p")
 			for i := range keys {
-				wg.Go(func() {
-					if d, err := l.Check(t.Context(), fmt.Sprintf("%0*d", size, i), 1); err != nil || !d.Allowed {
-						t.Errorf("check %d: %+v, %v", i, d, err)
-					}
-				})
+				l.TryAllow(fmt.Sprintf("%0*d", size, i), 1)
 			}
-			wg.Wait()
+			b.settle()
+			if held := policyStats(l.edge, "p").Held; held != keys {
+				t.Errorf("%d keys hold %d credits, want one each", keys, held)
+			}
 			mu.Lock() // An exchange may be in flight.
 			defer mu.Unlock()
 			if most > maxLeaseRequests || largest > maxLeaseRequestBytes+4096 {
@@ -63,7 +61,7 @@ func TestExchangesAreBounded(t *testing.T) {
 func TestSequence(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var seen []*tkcoordv1.ExchangeRequest
-		l := connect(t, quietConfig(), func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+		l := b.connect(quietConfig(), func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			seen = append(seen, req)
 			if len(seen)%3 == 2 {
 				_, _ = b.exchange(ctx, req) // The response is lost.
@@ -72,7 +70,7 @@ func TestSequence(t *testing.T) {
 			return b.exchange(ctx, req)
 		}).Limiter("p")
 		for i := range 5 {
-			b.check(l, strings.Repeat("k", i+1), 1)
+			b.spendLeased(l, strings.Repeat("k", i+1), 1)
 		}
 		synctest.Wait()
 		for i, req := range seen {
@@ -83,21 +81,20 @@ func TestSequence(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// TestLinger checks that an exchange allows the leader to linger only if no caller is waiting for
-// it, and that the time spent lingering does not count towards the round-trip time.
+// TestLinger checks that an exchange allows the leader to linger only while its keys have
+// credits, and that the time spent lingering does not count towards the round-trip time.
 func TestLinger(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var lingering, urgent atomic.Int64
-		var waiting atomic.Bool
-		e := connect(t, quietConfig(), func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+		e := b.connect(quietConfig(), func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			d := time.Duration(req.LingerMs) * time.Millisecond
 			if d > 0 {
 				lingering.Add(1)
 			} else {
 				urgent.Add(1)
 			}
-			if d > 0 && waiting.Load() || d > time.Duration(maxLinger) {
-				t.Errorf("an exchange may take %v longer, while a request waits: %v", d, waiting.Load())
+			if d > time.Duration(maxLinger) {
+				t.Errorf("an exchange may take %v longer", d)
 			}
 			time.Sleep(d)
 			res, err := b.exchange(ctx, req)
@@ -106,11 +103,7 @@ func TestLinger(t *testing.T) {
 		})
 		l := e.Limiter("p")
 		for range 60_000 {
-			if !l.TryAllow("k", 1) {
-				waiting.Store(true)
-				b.check(l, "k", 1)
-				waiting.Store(false)
-			}
+			b.check(l, "k", 1)
 			time.Sleep(time.Millisecond)
 		}
 		if p, u := lingering.Load(), urgent.Load(); p < 5 || u == 0 || u > 20 || e.Stats().RoundTrip > 2*b.rtt {

@@ -18,9 +18,8 @@ func TestFailPolicy(t *testing.T) {
 				if l.TryAllow("fresh", 1) {
 					t.Error("no credits yet, and the cluster is reachable: TryAllow(fresh) = true")
 				}
-				b.check(l, "held", 1)
-				b.check(l, "held", 1) // The limit is known by now, so this check prefetches spare credits.
-				b.check(l, "spent", 100)
+				b.spendLeased(l, "held", 1)
+				b.spendLeased(l, "spent", 100)
 				if d := b.check(l, "spent", 1); d.Allowed {
 					t.Fatalf("spent key: %+v", d)
 				}
@@ -31,6 +30,10 @@ func TestFailPolicy(t *testing.T) {
 					took < e.cfg.UnavailableAfter || took > 2*e.cfg.UnavailableAfter {
 					t.Errorf("Check = %+v, %v after %v", d, err, took)
 				}
+				if d.Reason != ReasonUnavailable || !d.Allowed && d.RetryAfter != time.Second {
+					t.Errorf("Check = %+v, want the reason UNAVAILABLE and a short wait", d)
+				}
+				time.Sleep(time.Second)
 				start = time.Now()
 				if d, err := l.Check(t.Context(), "new", 1); !errors.Is(err, ErrUnavailable) || d.Allowed != (fail == FailOpen) ||
 					time.Since(start) != 0 {

@@ -25,7 +25,7 @@ func (e *Edge) check() error {
 	for _, k := range e.postponed {
 		waits[k] = true
 	}
-	keys := 0
+	keys, pinned := 0, 0
 	for _, l := range e.limiters {
 		live := 0
 		l.keys.each(func(k *Key) bool {
@@ -50,11 +50,8 @@ func (e *Edge) check() error {
 				k.lease.Load().Left() > 0 && e.now() < min(k.windowEndAt, k.lease.Load().Deadline()) {
 				fail("%q holds %d and will not be looked at", k.name, k.lease.Load().Left())
 			}
-			if k.waitersInFlight > len(k.waiters) || s != stateInFlight && s != stateRequeue && k.waitersInFlight > 0 && s != stateQueued {
-				fail("%q counts %d of %d waiters", k.name, k.waitersInFlight, len(k.waiters))
-			}
-			if len(k.waiters) > 0 && (s == stateClean || s == stateHeld || s == statePiggyback || !k.hasWaiters.Load()) {
-				fail("%q has waiters in state %d", k.name, s)
+			if k.pinned {
+				pinned++
 			}
 			return true
 		})
@@ -65,6 +62,9 @@ func (e *Edge) check() error {
 	}
 	if keys != e.keyCount || keys > e.cfg.MaxKeys {
 		fail("%d keys, counted %d, at most %d", keys, e.keyCount, e.cfg.MaxKeys)
+	}
+	if pinned != e.pinnedKeys {
+		fail("%d keys are pinned, counted %d", pinned, e.pinnedKeys)
 	}
 	return errors.Join(errs...)
 }

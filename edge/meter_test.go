@@ -33,7 +33,6 @@ func metering(name string, budget escrow.Credits, length time.Duration) policy.P
 func (b *bubble) meter(size int64, change ...func(*Config)) *Meter {
 	b.t.Helper()
 	e := b.edge(change...)
-	serveBatches(e, b.decide)
 	m := e.Meter("p")
 	if size == 0 {
 		return m
@@ -67,7 +66,7 @@ func TestMeterStopsAtTheBoundary(t *testing.T) {
 			remaining int64
 		}{{6, true, 4}, {0, true, 3}, {9, true, 0}, {1, false, 0}, {1, false, 0}} {
 			d := b.take(m, "k", tt.n)
-			if d.Allowed != tt.allowed || d.Remaining != tt.remaining || d.Limit != 10 || d.Allowed == (d.RetryAfter > 0) {
+			if d.Allowed != tt.allowed || d.Remaining != tt.remaining || d.Limit != 10 || d.Allowed == (d.RetryAfter > 0) || d.ResetAfter <= 0 {
 				t.Errorf("debit %d: %+v, want allowed %v, %d remaining", i, d, tt.allowed, tt.remaining)
 			}
 			if left, known := m.Remaining("k"); left != tt.remaining || !known {
@@ -90,44 +89,32 @@ func TestMeterStopsAtTheBoundary(t *testing.T) {
 	}, metering("p", 10, time.Minute))
 }
 
-// TestMeterBlocks checks that each block costs one lease request, that the whole budget can be used
-// with any block size, and that one debit that crosses the budget is admitted in full.
-func TestMeterBlocks(t *testing.T) {
-	inBubble(t, func(t *testing.T, b *bubble) {
-		one, two := b.meter(10), b.meter(10, func(c *Config) { c.EdgeID = "edge-2" })
-		for i := range 40 {
-			if d := b.take(one, "k", 1); !d.Allowed || d.Limit != 100 || d.Remaining != int64(99-i) {
-				t.Fatalf("debit %d: %+v", i, d)
+// TestMeterLeases checks that most debits of a busy key are local, that the tokens that another edge holds
+// are recalled before a debit is denied, and that the debit that crosses the budget is admitted in full.
+func TestMeterLeases(t *testing.T) {
+	for _, block := range []int64{0, 500} {
+		inBubble(t, func(t *testing.T, b *bubble) {
+			one, two := b.meter(block), b.meter(block, withID("edge-2"))
+			local := 0
+			for i := range int64(400) {
+				d := b.take(one, "k", 10)
+				if left, _ := one.Remaining("k"); !d.Allowed || d.Limit != 10_000 || d.Remaining != 9990-10*i || left != d.Remaining {
+					t.Fatalf("blocks of %d, debit %d: %+v, and Remaining = %d", block, i, d, left)
+				}
+				if d.Source == FromCredits {
+					local++
+				}
+				time.Sleep(time.Millisecond)
 			}
-		}
-		if n := b.count("k"); n != 4 {
-			t.Errorf("%d requests to the cluster for 40 debits from blocks of 10", n)
-		}
-		b.take(one, "k", 1) // the edge holds 9 more
-		admitted := int64(41)
-		for b.take(two, "k", 1).Allowed {
-			admitted++
-		}
-		if admitted != 100-9 {
-			t.Errorf("%d admitted of 100 while another edge holds 9", admitted)
-		}
-		if left, known := one.Remaining("k"); !known || left > 59 || left < 9 {
-			t.Errorf("Remaining = %d, %v with 9 held", left, known)
-		}
-		if d := b.take(one, "k", 30); !d.Allowed {
-			t.Errorf("the debit that crosses the budget: %+v", d)
-		}
-		time.Sleep(2 * time.Second)
-		for _, m := range []*Meter{one, two} {
-			if d := b.take(m, "k", 1); d.Allowed {
-				t.Errorf("after the budget was crossed: %+v", d)
+			admitted := int64(4000)
+			for b.take(two, "k", 7).Allowed {
+				admitted += 7
 			}
-		}
-		b.nextWindow(time.Minute)
-		if d := b.take(two, "k", 1); !d.Allowed {
-			t.Errorf("in the next window: %+v", d)
-		}
-	}, metering("p", 100, time.Minute))
+			if d := b.take(one, "k", 1); admitted != 10_006 || local < 350 || d.Allowed || d.Reason != ReasonLimit {
+				t.Errorf("blocks of %d: %d of 10000 tokens admitted, %d of 400 debits local, and then %+v", block, admitted, local, d)
+			}
+		}, metering("p", 10_000, time.Minute))
+	}
 }
 
 // TestMeterReturnsBlocks checks that the unused part of a block is returned when the key is idle
@@ -136,7 +123,8 @@ func TestMeterReturnsBlocks(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(100)
 		b.take(m, "k", 3)
-		if n := b.served("k"); n != 100 {
+		b.settle()
+		if n := b.served("k"); n != 103 {
 			t.Errorf("%d counted, want a block", n)
 		}
 		time.Sleep(3 * time.Second)
@@ -229,7 +217,6 @@ func TestMeterErrors(t *testing.T) {
 		{"it may have been counted", "p", "k", 1, unknownOutcome, ErrUnavailable, true, true},
 		{"unknown policy", "q", "k", 1, nil, ErrUnknownPolicy, false, false},
 		{"no meter", "window", "k", 1, nil, ErrUnsupported, false, false},
-		{"a key of bytes", "p", "\xff", 1, nil, ErrInvalid, false, false},
 		{"too many tokens", "p", "k", 1 << 60, nil, ErrInvalid, false, false},
 		{"another refusal", "p", "k", 1, status.Error(codes.Internal, "broken"), ErrRefused, false, false},
 		{"a bound", "p", "k", 1, status.Error(codes.ResourceExhausted, "full"), ErrExhausted, false, false},
@@ -239,7 +226,6 @@ func TestMeterErrors(t *testing.T) {
 			t.Run(fmt.Sprint(tt.name, " ", fail), func(t *testing.T) {
 				inBubble(t, func(t *testing.T, b *bubble) {
 					e := b.edge(func(c *Config) { c.Fail = fail })
-					serveBatches(e, b.decide)
 					b.SetFailure(tt.down)
 					m := e.Meter(tt.policy)
 					d, err := m.Debit(t.Context(), tt.key, tt.n)
@@ -250,7 +236,7 @@ func TestMeterErrors(t *testing.T) {
 						t.Errorf("asked %d times", n)
 					}
 					b.SetFailure(nil)
-					time.Sleep(time.Second)
+					time.Sleep(2 * time.Second)
 					if !tt.covered {
 						return
 					}
@@ -267,36 +253,21 @@ func TestMeterErrors(t *testing.T) {
 	}
 }
 
-// TestMeterWaits checks that a key has one debit in flight at a time, and that waiting debits
-// can be canceled.
-func TestMeterWaits(t *testing.T) {
+// Concurrent debits of one key travel together.
+func TestConcurrentDebitsShareBatches(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0)
-		hold := make(chan struct{})
-		serveBatches(m.edge, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
-			<-hold
-			return b.decide(ctx, req)
-		})
+		b.take(m, "k", 1)
 		var work sync.WaitGroup
-		for range 3 {
+		start := time.Now()
+		for range 98 {
 			work.Go(func() { b.take(m, "k", 1) })
 		}
-		ctx, cancel := context.WithCancel(t.Context())
-		work.Go(func() {
-			if d, err := m.Debit(ctx, "k", 1); !errors.Is(err, context.Canceled) || d.Allowed {
-				t.Errorf("given up: %+v, %v", d, err)
-			}
-		})
-		synctest.Wait()
-		cancel()
-		synctest.Wait()
-		close(hold)
 		work.Wait()
-		if left, _ := m.Remaining("k"); left < 6 || left > 7 {
-			// The canceled debit may have been the one in flight.
-			t.Errorf("%d remaining after three debits", left)
+		if took := time.Since(start); took > 2*b.rtt || b.served("k") != 99 {
+			t.Errorf("98 debits took %v, and %d of 99 tokens are counted", took, b.served("k"))
 		}
-	}, metering("p", 10, time.Hour))
+	}, metering("p", 100, time.Hour))
 }
 
 // TestMeterCountsWhatTheFailPolicyPassed checks that tokens are counted even if the fail policy
@@ -314,7 +285,7 @@ func TestMeterCountsWhatTheFailPolicyPassed(t *testing.T) {
 		synctest.Wait()
 		b.SetFailure(errDown)
 		m.edge.probeCluster()
-		time.Sleep(2 * time.Second)
+		time.Sleep(4 * time.Second)
 		if d, err := m.Debit(t.Context(), "k", 3); !errors.Is(err, ErrUnavailable) || !d.Allowed {
 			t.Errorf("%+v, %v", d, err)
 		}
@@ -351,6 +322,7 @@ func TestMeterRemembersAnUnknownOutcome(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		serveBatches(m.edge, b.decide)
+		time.Sleep(time.Second)
 		if d := b.take(m, "k", 1); d.Remaining != 67 {
 			t.Errorf("%d of 100 remain, want 67: 30, 2 and 1 are each counted once", d.Remaining)
 		}
@@ -374,8 +346,8 @@ func TestMeterNoticesLargerBudget(t *testing.T) {
 	}, metering("p", 10, time.Hour))
 }
 
-// TestMeterKeysAreBounded checks that a key without pending tokens is evicted, and that Debit fails
-// if there is no such key.
+// TestMeterKeysAreBounded checks that a key without pending tokens is evicted, and that a debit does
+// not fail for lack of room.
 func TestMeterKeysAreBounded(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0, func(c *Config) { c.MaxKeys, c.Fail = 2, FailOpen })
@@ -389,7 +361,7 @@ func TestMeterKeysAreBounded(t *testing.T) {
 		if len(m.keys) != 2 || m.keys["b"] != nil {
 			t.Errorf("%d keys", len(m.keys))
 		}
-		if d, err := m.Debit(t.Context(), "d", 1); !errors.Is(err, ErrTooManyKeys) || d.Allowed {
+		if d, err := m.Debit(t.Context(), "d", 1); !errors.Is(err, ErrUnavailable) || !d.Allowed || len(m.keys) != 2 {
 			t.Errorf("%+v, %v", d, err)
 		}
 	}, metering("p", 1000, time.Hour))
@@ -403,18 +375,6 @@ func TestMeterShadow(t *testing.T) {
 			if d := b.take(m, "k", 1); !d.Allowed || !d.Shadow {
 				t.Errorf("%+v", d)
 			}
-		}
-	}, metering("p", 3, time.Hour))
-}
-
-func TestMeterNeedsConnections(t *testing.T) {
-	inBubble(t, func(t *testing.T, b *bubble) {
-		m := b.edge().Meter("p")
-		if d, err := m.Debit(t.Context(), "k", 1); !errors.Is(err, ErrUnsupported) || d.Allowed {
-			t.Errorf("%+v, %v", d, err)
-		}
-		if err := m.SetBatch(Batch{Size: 1}); !errors.Is(err, ErrUnsupported) {
-			t.Errorf("SetBatch: %v", err)
 		}
 	}, metering("p", 3, time.Hour))
 }

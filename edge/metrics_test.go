@@ -21,6 +21,7 @@ func TestMetrics(t *testing.T) {
 		b.check(l, "k", 1) // over the limit
 		b.SetFailure(errDown)
 		_, _ = l.Check(t.Context(), "new", 1)
+		time.Sleep(time.Second)
 		for _, want := range []struct {
 			name  string
 			attrs []attribute.KeyValue

@@ -138,7 +138,7 @@ func (n *node) Decide(stream tkcoordv1.Edge_DecideServer) error {
 		if n.silent {
 			continue
 		}
-		res, err := n.f.Decide(stream.Context(), req)
+		res, err := n.f.Decide(stream.Context(), req, nil)
 		if err == nil {
 			err = stream.Send(res)
 		}

@@ -61,8 +61,8 @@ func TestLoweredLimit(t *testing.T) {
 			s := newSpenders(b)
 			before := s.admitted
 			b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", escrow.Credits(limit), 24*time.Hour)}})
-			b.check(s.edges[0].Limiter("q"), "x", 1) // These two edges learn of the change.
-			b.check(s.edges[2].Limiter("q"), "x", 1)
+			b.spendLeased(s.edges[0].Limiter("q"), "x", 1) // These two edges learn of the change.
+			b.spendLeased(s.edges[2].Limiter("q"), "x", 1)
 			time.Sleep(10 * b.rtt)
 			if held := policyStats(s.edges[0], "p").Held + policyStats(s.edges[2], "p").Held; limit < before && held > 0 {
 				t.Errorf("limit %d: edges that were notified hold %d, and %d were spent before", limit, held, before)
@@ -97,8 +97,6 @@ func TestChangedPeriod(t *testing.T) {
 			b.cut.Store(false)
 			time.Sleep(2 * time.Second)
 			for _, e := range s.edges {
-				// The first edge takes a whole window's budget, because it does not know yet how
-				// small the limit is.
 				time.Sleep(time.Second)
 				if d := b.check(e.Limiter("p"), "k", 1); !d.Allowed ||
 					d.Window != time.Duration(put.Put[0].Cadence.Period)*time.Millisecond {

@@ -1,7 +1,6 @@
 package edge
 
 import (
-	"errors"
 	"testing"
 	"time"
 
@@ -30,9 +29,9 @@ func TestRecovery(t *testing.T) {
 		e := b.edge()
 		l := e.Limiter("p")
 		backup := b.Snapshot()
-		b.check(l, "k", 4)
+		b.spendLeased(l, "k", 4)
 		b.restore(t, backup, 7, false)
-		if d := b.check(l, "new", 1); d.Allowed {
+		if d := b.check(l, "new", 1); d.Allowed || d.Reason != ReasonRecovering || b.spendLeased(l, "new", 1) {
 			t.Errorf("a new key, right after the recovery: %+v", d)
 		}
 		if d := b.check(l, "k", 1); d.Allowed || policyStats(e, "p").Held != 0 {
@@ -46,8 +45,8 @@ func TestRecovery(t *testing.T) {
 			t.Errorf("in the next window: %+v", d)
 		}
 		b.restore(t, backup, 0, false)
-		if d, err := l.Check(t.Context(), "other", 1); !errors.Is(err, ErrUnavailable) || d.Allowed || e.holder.Generation != 7 {
-			t.Errorf("a node of the old generation answers: %+v, %v, %+v", d, err, e.holder)
+		if b.spendLeased(l, "other", 1) || e.Stats().Failures == 0 {
+			t.Errorf("the edge accepts a node of the old generation: %+v", e.Stats())
 		}
 	}, perWindow("p", 10, time.Hour))
 }
@@ -58,13 +57,13 @@ func TestRecoveryLearns(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		b.check(l, "known", 1)
+		b.spendLeased(l, "known", 1)
 		backup := b.Snapshot()
-		b.check(l, "known", 3)
-		b.check(l, "k", 5)
+		b.spendLeased(l, "known", 3)
+		b.spendLeased(l, "k", 5)
 		b.restore(t, backup, 7, true)
-		if d := b.check(l, "k", 1); d.Allowed {
-			t.Errorf("right after the recovery: %+v", d)
+		if b.spendLeased(l, "new", 1) {
+			t.Error("a request is admitted right after the recovery")
 		}
 		time.Sleep(11 * time.Minute)
 		for key, used := range map[string]int64{"known": 4, "k": 5} {

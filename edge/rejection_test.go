@@ -1,7 +1,6 @@
 package edge
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"strings"
@@ -18,7 +17,8 @@ import (
 
 func failOpen(c *Config) { c.Fail = FailOpen }
 
-// expectRejected checks for longer than Config.UnavailableAfter that e admits nothing, and fails with want.
+// expectRejected checks for longer than Config.UnavailableAfter that e gets no leases or shares, and that its
+// guards fail with want.
 func expectRejected(t *testing.T, e *Edge, want error, text string) {
 	t.Helper()
 	g, err := e.Guard("db", GuardOptions{LocalLimit: 5})
@@ -26,14 +26,10 @@ func expectRejected(t *testing.T, e *Edge, want error, text string) {
 		t.Fatal(err)
 	}
 	for range 30 {
-		d, err := e.Limiter("p").Check(t.Context(), "k", 1)
-		if d.Allowed || !errors.Is(err, want) || errors.Is(err, ErrUnavailable) || !strings.Contains(err.Error(), text) {
-			t.Fatalf("Check = %+v, %v; want a denial with %v and %q", d, err, want, text)
-		}
 		if e.Limiter("p").TryAllow("k", 1) {
 			t.Fatal("TryAllow admitted a request")
 		}
-		if _, err := g.Acquire(t.Context(), 1); !errors.Is(err, want) {
+		if _, err := g.Acquire(t.Context(), 1); !errors.Is(err, want) || !strings.Contains(err.Error(), text) {
 			t.Fatalf("Acquire: %v, want %v", err, want)
 		}
 		time.Sleep(time.Second)
@@ -56,10 +52,13 @@ func TestExhaustedSessionsAreNoOutage(t *testing.T) {
 		b.check(b.edge(func(c *Config) { c.EdgeID = "first" }).Limiter("p"), "other", 1)
 		e := b.edge(failOpen)
 		expectRejected(t, e, ErrExhausted, "--max-sessions")
+		if d := b.check(e.Limiter("p"), "k", 1); !d.Allowed || d.Source != FromExchange {
+			t.Errorf("a strict check needs no session: %+v", d)
+		}
 		setSessions(10)
 		time.Sleep(2 * maxBackoff)
-		if d := b.check(e.Limiter("p"), "k", 1); !d.Allowed || d.Source == FromFail {
-			t.Errorf("after the bound was raised: %+v", d)
+		if !b.spendLeased(e.Limiter("p"), "k", 1) {
+			t.Error("the edge gets no lease after the bound was raised")
 		}
 	}, rejectionPolicies()...)
 }
@@ -70,6 +69,9 @@ func TestMissingPermissionIsNoOutage(t *testing.T) {
 		b.SetFailure(forbidden)
 		e := b.edge(failOpen)
 		expectRejected(t, e, ErrRefused, "needs the role")
+		if d, err := e.Limiter("p").Check(t.Context(), "k", 1); d.Allowed || !errors.Is(err, ErrRefused) {
+			t.Errorf("Check = %+v, %v; want a denial with ErrRefused", d, err)
+		}
 
 		// A real outage still applies the fail policy, and a rejection ends that again.
 		b.SetFailure(errLost)
@@ -91,7 +93,7 @@ func TestDividedKeysLeaveRoomForOtherPolicies(t *testing.T) {
 		e := b.edge(func(c *Config) { c.MaxKeys, c.divideKeys = 20, true })
 		admitted := func(name string) (n int) {
 			for i := range 30 {
-				if d, _ := e.Limiter(name).Check(context.Background(), fmt.Sprint(i), 1); d.Allowed {
+				if b.spendLeased(e.Limiter(name), fmt.Sprint(i), 1) {
 					n++
 				}
 			}

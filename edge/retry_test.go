@@ -34,6 +34,8 @@ func TestCallsBackOffWhenOverloaded(t *testing.T) {
 		want         error
 	}{
 		{"exchange", tkcoordv1.Edge_Exchange_FullMethodName, func(ctx context.Context, e *Edge, _ *Semaphore, _ *Permit) error {
+			e.probeCluster()
+			time.Sleep(e.cfg.UnavailableAfter + maxBackoff)
 			_, err := e.Limiter("window").Check(ctx, "k", 1)
 			return err
 		}, ErrOverloaded},

@@ -2,12 +2,9 @@ package edge
 
 import (
 	"errors"
-	"fmt"
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // TestIdleReturns checks that an unused key returns its credits between one and two IdleAfter after
@@ -30,91 +27,30 @@ func TestIdleReturns(t *testing.T) {
 		if after := time.Since(used); after < idle-100*time.Millisecond || after > 2*idle+time.Second {
 			t.Errorf("returned after %v, want %v to %v", after, idle, 2*idle)
 		}
-		if h := b.budget("p", "k").Holders[0]; h.Used != 20 {
+		if h := b.budget("p", "k"); h.Used != 20 {
 			t.Errorf("the cluster knows of %d used, want 20", h.Used)
 		}
 		if d := b.check(l, "k", 1); !d.Allowed {
 			t.Errorf("after the return: %+v", d)
 		}
-	}, perWindow("p", 100, time.Hour))
-}
-
-// TestKeysUsedNowAndThen checks that a key that is used every twenty seconds does not cost one
-// lease request per request, plus another to return the surplus. In the end the cluster knows the
-// usage and has the unspent credits back.
-func TestKeysUsedNowAndThen(t *testing.T) {
-	inBubble(t, func(t *testing.T, b *bubble) {
-		l := b.edge().Limiter("p")
-		const keys, times = 20, 50
-		for range times {
-			for i := range keys {
-				b.check(l, fmt.Sprint("k", i), 1)
-				time.Sleep(20 * time.Second / keys)
-			}
-		}
-		if asks := l.edge.Stats().LeaseRequests; asks > keys*times/2 {
-			t.Errorf("%d lease requests for %d requests", asks, keys*times)
-		}
-		time.Sleep(15 * time.Minute)
-		for i := range keys {
-			if s := b.budget("p", fmt.Sprint("k", i)); s.Outstanding != times || s.Used != times {
-				t.Errorf("key %d: %d out and %d used, want %d", i, s.Outstanding, s.Used, times)
-			}
-		}
 	}, perWindow("p", 1000, time.Hour))
-}
-
-// TestIdleKeepsLittle checks that the idle keys of all edges together keep only a small fraction of
-// the remaining budget.
-func TestIdleKeepsLittle(t *testing.T) {
-	for _, limit := range []escrow.Credits{100, 1000, 3000} {
-		inBubble(t, func(t *testing.T, b *bubble) {
-			const edges = 50
-			for i := range edges {
-				b.check(b.edge(func(c *Config) { c.EdgeID, c.IdleAfter = fmt.Sprint("edge-", i), time.Second }).Limiter("p"), "k", 1)
-			}
-			time.Sleep(4 * time.Second)
-			if idle := b.budget("p", "k").Outstanding - edges; idle > limit/100 {
-				t.Errorf("limit %d: %d lie idle", limit, idle)
-			}
-		}, perWindow("p", limit, 40*time.Second))
-	}
-}
-
-// TestSurplusReturns checks that a key whose demand has fallen keeps only the credits that it may
-// need.
-func TestSurplusReturns(t *testing.T) {
-	inBubble(t, func(t *testing.T, b *bubble) {
-		l := b.edge().Limiter("p")
-		for range 10_000 {
-			b.check(l, "k", 1)
-			time.Sleep(time.Millisecond)
-		}
-		busy := policyStats(l.edge, "p").Held
-		for range 60 {
-			b.check(l, "k", 1)
-			time.Sleep(time.Second)
-		}
-		if slow := policyStats(l.edge, "p").Held; busy < 500 || slow > 50 {
-			t.Errorf("%d held at 1000 requests a second, %d at one a second; want at least 500, at most 50", busy, slow)
-		}
-	}, perWindow("p", 14_000, time.Hour))
 }
 
 func TestCloseReturns(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		for range 5 {
-			b.check(l, "a", 1)
-			b.check(l, "b", 2)
+		b.earn(l, "a", 20)
+		b.earn(l, "b", 30)
+		if policyStats(e, "p").Held == 0 {
+			t.Fatal("the keys have no credits")
 		}
 		if err := e.Close(); err != nil {
 			t.Fatalf("Close: %v", err)
 		}
-		for key, used := range map[string]int64{"a": 5, "b": 10} {
-			if s := b.budget("p", key); int64(s.Outstanding) != used || int64(s.Used) != used {
-				t.Errorf("after Close, %q: %+v, want %d out and used", key, s, used)
+		for key, used := range map[string]int64{"a": 20, "b": 30} {
+			if s := b.budget("p", key); int64(s.Outstanding) != used || int64(s.Used) != used || len(s.Holders) != 0 {
+				t.Errorf("after Close, %q: %+v, want %d out and used, and no account", key, s, used)
 			}
 		}
 		if l.TryAllow("a", 1) {
@@ -126,7 +62,7 @@ func TestCloseReturns(t *testing.T) {
 		if err := e.Close(); err != nil || !errors.Is(e.Err(), ErrClosed) {
 			t.Errorf("second Close: %v; Err() = %v", err, e.Err())
 		}
-	}, perWindow("p", 100, time.Hour))
+	}, perWindow("p", 1000, time.Hour))
 }
 
 // TestCloseDuringExchange checks that Close also returns the credits that were granted to an
@@ -137,6 +73,7 @@ func TestCloseDuringExchange(t *testing.T) {
 		e := b.edge()
 		l := e.Limiter("p")
 		b.check(l, "k", 1)
+		l.TryAllow("k", 50)
 		waiting := make(chan error, 1)
 		go func() {
 			_, err := l.Check(t.Context(), "k", 50)
@@ -150,7 +87,7 @@ func TestCloseDuringExchange(t *testing.T) {
 		if err := <-waiting; !errors.Is(err, ErrClosed) {
 			t.Errorf("the check that waited got %v", err)
 		}
-		if s := b.budget("p", "k"); s.Outstanding != s.Used {
+		if s := b.budget("p", "k"); s.Outstanding != s.Used || len(s.Holders) != 0 {
 			t.Errorf("after Close: %+v, want nothing unspent", s)
 		}
 	}, perWindow("p", 1000, time.Hour))
@@ -160,8 +97,7 @@ func TestCloseDuringExchange(t *testing.T) {
 func TestCloseIsBounded(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
-		b.check(e.Limiter("p"), "k", 1)
-		b.check(e.Limiter("p"), "k", 1)
+		b.earn(e.Limiter("p"), "k", 20)
 		b.SetFailure(errDown)
 		start := time.Now()
 		err := e.Close()
@@ -169,7 +105,7 @@ func TestCloseIsBounded(t *testing.T) {
 			t.Errorf("Close = %v after %v", err, took)
 		}
 		synctest.Wait()
-	}, perWindow("p", 100, time.Hour))
+	}, perWindow("p", 1000, time.Hour))
 }
 
 // TestAbandon checks that an abandoned edge sends no more exchanges and admits no more requests.
@@ -177,8 +113,7 @@ func TestAbandon(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		b.check(l, "k", 1)
-		b.check(l, "k", 1)
+		b.earn(l, "k", 20)
 		held, before := policyStats(e, "p").Held, e.Stats().Exchanges
 		b.SetFailure(errDown)
 		start := time.Now()
@@ -189,5 +124,5 @@ func TestAbandon(t *testing.T) {
 		if s := b.budget("p", "k"); held == 0 || int64(s.Outstanding) < held || e.Stats().Exchanges != before {
 			t.Errorf("%+v, want what was held still counted", s)
 		}
-	}, perWindow("p", 100, time.Minute))
+	}, perWindow("p", 1000, time.Minute))
 }

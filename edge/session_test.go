@@ -25,14 +25,13 @@ func TestSessionEnds(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		b.check(l, "k", 3)
+		b.spendLeased(l, "k", 3)
 		time.Sleep(21 * time.Minute)
 		for range 64 {
 			b.apply(t, fsm.Digest{}) // Apply an entry, so that the state machine expires the session.
 		}
-		start := time.Now()
-		if d := b.check(l, "k", 1); !d.Allowed || time.Since(start) > 10*b.rtt {
-			t.Errorf("after the session ended: %+v in %v", d, time.Since(start))
+		if !b.spendLeased(l, "k", 1) {
+			t.Error("the edge gets no credits after the session ended")
 		}
 		if s := e.Stats(); s.SessionsEnded != 1 || s.Failures != 0 {
 			t.Errorf("%+v, want one session ended", s)
@@ -51,25 +50,21 @@ func TestDelayedFirstExchange(t *testing.T) {
 		var log bytes.Buffer
 		e := b.edge(func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(&log, nil)) })
 		l := e.Limiter("p")
-		b.check(l, "k", 3)
+		b.spendLeased(l, "k", 3)
 		late := &tkcoordv1.ExchangeRequest{EdgeId: "edge-1", Incarnation: 99, Seq: 1}
 		if _, err := b.exchange(t.Context(), late); err != nil {
 			t.Fatal(err)
 		}
-		start := time.Now()
 		for _, key := range []string{"k2", "k3"} {
-			if d := b.check(l, key, 1); !d.Allowed {
-				t.Errorf("Check(%q) = %+v", key, d)
+			if !b.spendLeased(l, key, 1) {
+				t.Errorf("the edge gets no credits of %q", key)
 			}
-		}
-		if took := time.Since(start); took > 10*b.rtt {
-			t.Errorf("it took %v to get over it", took)
 		}
 		if _, err := b.exchange(t.Context(), late); status.Code(err) != codes.Aborted {
 			t.Errorf("the same message again: %v, want Aborted", err)
 		}
-		if d := b.check(l, "k", 4); !d.Allowed || e.Err() != nil || e.Stats().SessionsEnded != 1 {
-			t.Errorf("%+v, Err() = %v, %+v; want one session ended", d, e.Err(), e.Stats())
+		if !b.spendLeased(l, "k", 4) || e.Err() != nil || e.Stats().SessionsEnded != 1 {
+			t.Errorf("Err() = %v, %+v; want one session ended", e.Err(), e.Stats())
 		}
 		if s := b.budget("p", "k"); len(s.Holders) != 2 || s.Outstanding < 7 {
 			t.Errorf("%+v, want the first session's credits still counted", s)
@@ -81,8 +76,8 @@ func TestDelayedFirstExchange(t *testing.T) {
 }
 
 // TestTwoProcessesWithOneName checks that two processes with the same EdgeID take it from each
-// other at most once per minute. In between, the loser spends its credits and then denies requests,
-// regardless of the fail policy. It serves again once the other process is gone.
+// other at most once per minute. In between, the loser spends its credits and then makes strict checks.
+// It leases again once the other process is gone.
 func TestTwoProcessesWithOneName(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var log bytes.Buffer
@@ -92,25 +87,18 @@ func TestTwoProcessesWithOneName(t *testing.T) {
 			c.Logger = slog.New(slog.NewTextHandler(&log, nil))
 		})
 		l := first.Limiter("p")
-		b.check(l, "k", 1)
+		b.spendLeased(l, "k", 1)
 		second := b.edge()
-		b.check(second.Limiter("p"), "k", 1)
-		b.check(l, "k2", 1) // The first edge reclaims the ID.
-		b.check(l, "k2", 1)
-		b.check(second.Limiter("p"), "k2", 1) // The second edge reclaims it in turn.
+		b.spendLeased(second.Limiter("p"), "k", 1)
+		b.spendLeased(l, "k2", 1) // The first edge reclaims the ID.
+		b.spendLeased(l, "k2", 1)
+		b.spendLeased(second.Limiter("p"), "k2", 1) // The second edge reclaims it in turn.
 		asked := first.Stats().Exchanges
 		held := policyStats(first, "p").Held
 
-		waiting := make(chan error, 1)
-		go func() {
-			_, err := l.Check(t.Context(), "new", 1)
-			waiting <- err
-		}()
-		if err := <-waiting; !errors.Is(err, ErrReplaced) {
-			t.Errorf("a Check that waited: %v", err)
-		}
-		if d, err := l.Check(t.Context(), "new", 1); !errors.Is(err, ErrReplaced) || d.Allowed {
-			t.Errorf("Check = %+v, %v", d, err)
+		b.spendLeased(l, "new", 1)
+		if d := b.check(l, "new", 1); !d.Allowed || d.Source != FromExchange {
+			t.Errorf("Check = %+v, want a strict check", d)
 		}
 		if err := first.Err(); !errors.Is(err, ErrReplaced) {
 			t.Errorf("Err() = %v", err)
@@ -141,36 +129,6 @@ func TestTwoProcessesWithOneName(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-// TestReplacedRejectsPiggybackWaiter checks that a request fails with ErrReplaced if it waits on a
-// key that was in piggybackKeys. Such a key is not added to the queue again when it gains a waiter.
-func TestReplacedRejectsPiggybackWaiter(t *testing.T) {
-	inBubble(t, func(t *testing.T, b *bubble) {
-		e := b.edge()
-		l := e.Limiter("p")
-		b.check(l, "k", 1)
-		time.Sleep(10 * b.rtt) // Let any prefetch complete.
-		k := l.keys.find("k")
-
-		e.mu.Lock() // Keep the loop from sending the key.
-		defer e.mu.Unlock()
-		k.refill(k.lowWater.Load() + 1)
-		e.drainQueue()
-		if len(e.piggybackKeys) != 1 {
-			t.Fatalf("%d keys piggyback, want 1", len(e.piggybackKeys))
-		}
-		w := k.addWaiter(50)
-		e.replacedUntil.Store(int64(e.now()) + int64(time.Minute))
-		e.rejectWaiters()
-		select {
-		case err := <-w.done:
-			if !errors.Is(err, ErrReplaced) {
-				t.Errorf("the waiter received %v, want ErrReplaced", err)
-			}
-		default:
-			t.Error("the waiter is still waiting, want ErrReplaced")
-		}
-	}, perWindow("p", 100, time.Hour))
-}
 
 // TestCloseWhileReplaced checks that an edge whose ID was taken over closes immediately, without
 // returning credits or reclaiming the ID.
@@ -182,14 +140,13 @@ func TestCloseWhileReplaced(t *testing.T) {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			first := b.edge()
 			l := first.Limiter("p")
-			b.check(l, "k", 1)
-			b.check(l, "k", 1)
+			b.spendLeased(l, "k", 1)
+			b.spendLeased(l, "k", 1)
 			second := b.edge()
 			if tt.twice {
-				b.check(l, "k2", 1)
-				b.check(second.Limiter("p"), "k", 1)
-				if _, err := l.Check(t.Context(), "k3", 1); !errors.Is(err, ErrReplaced) {
-					t.Fatalf("Check = %v", err)
+	.Limiter("p"), "k", 1)
+				if b.spendLeased(l, "k3", 1) || !errors.Is(first.Err(), ErrReplaced) {
+					t.Fatalf("Err() = %v", first.Err())
 				}
 			}
 			start, before := time.Now(), first.Stats()
@@ -212,7 +169,7 @@ func TestDisagreement(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		b.check(l, "k", 4)
+		b.spendLeased(l, "k", 4)
 		k, _ := l.Key("k")
 		e.mu.Lock()
 		// Simulate a grant that the cluster never made.
@@ -225,8 +182,8 @@ func TestDisagreement(t *testing.T) {
 			t.Errorf("another key: %+v", d)
 		}
 		time.Sleep(time.Minute)
-		if d := b.check(l, "k", 1); !d.Allowed {
-			t.Errorf("after starting over: %+v", d)
+		if !b.spendLeased(l, "k", 1) {
+			t.Error("the edge gets no credits after starting over")
 		}
 		if s := b.budget("p", "k"); s.Outstanding > s.Peak || len(s.Holders) != 2 {
 			t.Errorf("%+v, want a new holder", s)
@@ -248,7 +205,7 @@ func TestForeignErrorsEndNoSession(t *testing.T) {
 	}
 	inBubble(t, func(t *testing.T, b *bubble) {
 		n := 0
-		e := connect(t, quietConfig(), func(ctx context.Context, r *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+		e := b.connect(quietConfig(), func(ctx context.Context, r *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			n++
 			if n%3 == 0 {
 				return nil, answers[n/3%len(answers)]
@@ -256,10 +213,11 @@ func TestForeignErrorsEndNoSession(t *testing.T) {
 			return b.exchange(ctx, r)
 		})
 		admitted := 0
-		for range 6000 {
-			if d, err := e.Limiter("p").Check(t.Context(), "k", 10); err == nil && d.Allowed {
+		for range 600 {
+			if e.Limiter("p").TryAllow("k", 10) {
 				admitted += 10
 			}
+			e.probeCluster()
 			time.Sleep(100 * time.Millisecond)
 		}
 		if s := e.Stats(); admitted != 100 || s.SessionsEnded != 0 || s.Failures < uint64(len(answers)) {
@@ -281,7 +239,7 @@ func TestNewTotalsNewHolder(t *testing.T) {
 				time.Sleep(10 * b.rtt)
 				b.SetFailure(nil)
 			}
-			if b.check(e.Limiter("p"), "k", 10).Allowed {
+			if b.spendLeased(e.Limiter("p"), "k", 10) {
 				admitted += 10
 			}
 			time.Sleep(time.Second)

@@ -3,11 +3,11 @@ package edge
 import (
 	"context"
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -59,15 +59,8 @@ type leader struct {
 type simEdge struct {
 	*Edge
 	ppm    int64
-	checks []simCheck
 	flight *exchangeBatch
 	sent   clock.Nanos
-}
-
-// A simCheck is a simulated Check that is waiting for credits.
-type simCheck struct {
-	k *Key
-	w *waiter
 }
 
 const simPolicy = "p"
@@ -250,41 +243,24 @@ func (w *world) lose(s *simEdge) {
 	s.flight = nil
 }
 
-// join runs the steps of Check up to the point where it waits.
-func (w *world) join(s *simEdge, key string, n int64) {
-	k, err := s.Limiter(simPolicy).Key(key)
+// decide runs the steps of Check. A strict check is decided at once, and does not wait for a recall.
+func (w *world) decide(s *simEdge, key string, n int64) {
+	request := stack{{Part: Part{s.Limiter(simPolicy), key, n}}}
+	if request.decideLocally(s.Edge) {
+		return
+	}
+	a, err := w.c.Apply(fsm.Check{Policy: simPolicy, Keys: []string{key}, Cost: n})
 	if err != nil {
-		return
+		w.t.Fatal(err)
 	}
-	at := s.now()
-	if _, ok := k.spend(at, n); ok {
-		return
+	d := a.Result.Decisions[0]
+	if d.Allowed {
+		w.admitted(simPolicy, key, n, w.budget(key).Window, 0)
 	}
-	if _, known, _ := k.cachedDecision(at, n, FromCredits); known {
-		return
-	}
-	if wt := k.addWaiter(escrow.Credits(n)); wt != nil {
-		s.checks = append(s.checks, simCheck{k, wt})
-	}
-}
-
-// wake runs the steps of Check that follow a response.
-func (w *world) wake(s *simEdge) {
-	s.checks = slices.DeleteFunc(s.checks, func(c simCheck) bool {
-		select {
-		case <-c.w.done:
-			c.k.spend(s.now(), int64(c.w.n))
-			return true
-		default:
-			return false
-		}
-	})
+	request.applyResult(&tkcoordv1.BatchResult{Decision: wire.DecisionToProto(&d), ClockMs: int64(a.Now)}, nil, s.now())
 }
 
 func (w *world) check() {
-	for _, s := range w.edges {
-		w.wake(s)
-	}
 	for _, s := range w.edges {
 		s.mu.Lock()
 		if err := s.check(); err != nil {
@@ -327,14 +303,11 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 				k.TryAllow(1)
 			},
 			"check": func(t *rapid.T) {
-				w.join(w.pick("edge"), rapid.SampledFrom(simKeys).Draw(t, "key"), rapid.Int64Range(1, 8).Draw(t, "n"))
+				w.decide(w.pick("edge"), rapid.SampledFrom(simKeys).Draw(t, "key"), rapid.Int64Range(1, 8).Draw(t, "n"))
 			},
-			"giveUp": func(t *rapid.T) { // The caller of a Check stops waiting.
-				if s := w.pick("edge"); len(s.checks) > 0 {
-					c := s.checks[0]
-					c.k.removeWaiter(c.w)
-					s.checks = s.checks[1:]
-				}
+			"recall": func(t *rapid.T) { // A notice can arrive at any time.
+				notice := &tkcoordv1.RecallNotice{Policy: simPolicy, Key: rapid.SampledFrom(simKeys).Draw(t, "key"), ReturnCredits: true}
+				hooks{}.ApplyRecalls(w.pick("edge").Edge, &tkcoordv1.WatchResponse{Recalls: []*tkcoordv1.RecallNotice{notice}})
 			},
 			"exchange": func(t *rapid.T) { // Run an exchange without faults.
 				s := w.pick("edge")

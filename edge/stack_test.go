@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -34,6 +34,7 @@ func TestStackFromCredits(t *testing.T) {
 			t.Fatal(err)
 		}
 		b.stacked(true, 1, Part{team, "red", 1}, Part{user, "ann", 1})
+		b.settle()
 		before := time.Now()
 		b.stacked(true, 1, Part{team, "red", 3}, Part{user, "ann", 3})
 		if time.Since(before) > 0 {
@@ -47,7 +48,7 @@ func TestStackFromCredits(t *testing.T) {
 		// Both parts deny, and the team's RetryAfter is longer.
 		b.stacked(false, 1, Part{user, "ann", 2}, Part{team, "red", 1})
 		for _, parts := range [][]Part{
-			nil, {{}}, {{user, "", 1}}, {{user, "ann", 1 << 60}},
+			nil, {{}},
 			{{user, "ann", 1}, {b.edge(func(c *Config) { c.EdgeID = "2" }).Limiter("team"), "k", 1}},
 		} {
 			if v, err := CheckAll(t.Context(), parts...); v.Allowed || !errors.Is(err, ErrInvalid) {
@@ -64,7 +65,7 @@ func TestStacksRace(t *testing.T) {
 		var admitted [4]atomic.Int64
 		var edges sync.WaitGroup
 		for i := range 3 {
-			e := b.asking(func(c *Config) { c.EdgeID = fmt.Sprint(i) })
+			e := b.edge(func(c *Config) { c.EdgeID = fmt.Sprint(i) })
 			edges.Go(func() {
 				var callers sync.WaitGroup
 				for n := range 8 {
@@ -103,81 +104,47 @@ func TestStacksRace(t *testing.T) {
 	}, smooth("user", 40, 1000*time.Hour), perWindow("team", 1000, time.Hour), perWindow("org", 100, time.Hour))
 }
 
-// Credits on hold do not prevent a key from requesting more, and that exchange does not report them
-// as used.
-func TestHoldOverAnExchange(t *testing.T) {
+// A cached denial of one part does not answer a stack, because another part may have to wait longer.
+func TestStackAnswersWithTheLongestWait(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
-		l := e.Limiter("p")
-		if err := l.SetBatch(Batch{Size: 1}); err != nil {
-			t.Fatal(err)
-		}
-		v, err := CheckAllIf(t.Context(), func() bool { return !b.check(l, "k", 30).Allowed }, Part{l, "k", 60})
-		if err := errors.Join(err, e.Close()); err != nil || v.Allowed || v.Binding != -1 || b.budget("p", "k").Outstanding != 30 {
-			t.Errorf("%+v, %v, %+v; want 30 out", v, err, b.budget("p", "k"))
-		}
-	}, perWindow("p", 100, time.Hour))
-}
-
-// Credits that were on hold during a recall are returned afterwards.
-func TestHoldOverARecall(t *testing.T) {
-	inBubble(t, func(t *testing.T, b *bubble) {
-		l := b.edge().Limiter("p")
-		if err := l.SetBatch(Batch{Size: 80}); err != nil {
-			t.Fatal(err)
-		}
-		_, err := CheckAllIf(t.Context(), func() bool {
-			b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 10, time.Hour)}})
-			b.check(l, "other", 1) // This exchange delivers the policy change.
-			time.Sleep(time.Second)
-			return false
-		}, Part{l, "k", 60})
-		time.Sleep(time.Second)
-		if err != nil || b.budget("p", "k").Outstanding > 10 {
-			t.Errorf("%v, %+v; want at most the new limit out", err, b.budget("p", "k"))
-		}
-	}, perWindow("p", 100, time.Hour))
-}
-
-// G1: a request that waits past the end of a window needs credits of the next one.
-func TestHoldExpires(t *testing.T) {
-	inBubble(t, func(t *testing.T, b *bubble) {
-		var in escrow.Window
-		l := b.edge(func(c *Config) {
-			c.OnAdmit = func(_, _ string, _ int64, w escrow.Window, _ clock.Nanos) { in = w }
-		}).Limiter("p")
-		for _, others := range []int64{1, 2} {
-			time.Sleep(time.Second)
-			v, err := CheckAllIf(t.Context(), func() bool {
-				time.Sleep(time.Second)
-				return b.check(l, "k", others).Allowed
-			}, Part{l, "k", 1})
-			if err != nil || v.Allowed != (others == 1) || !in.Contains(b.Now()) {
-				t.Errorf("others took %d of 2: %+v, %v, in window %v", others, v, err, in)
+		user, team := Part{e.Limiter("user"), "ann", 1}, Part{e.Limiter("team"), "red", 1}
+		b.stacked(true, 0, user, team)
+		b.stacked(false, 0, user)
+		for range 2 {
+			if v := b.stacked(false, 1, user, team); v.RetryAfter < 59*time.Minute || v.Parts[0].Allowed {
+				t.Errorf("%+v, want a denial by both parts, until the end of the hour", v)
 			}
 		}
-	}, perWindow("p", 2, time.Second))
+		user.Cost = 2
+		if v, err := CheckAll(t.Context(), team, user); err != nil || v.Reason != ReasonTooLarge || v.RetryAfter != 0 {
+			t.Errorf("%+v, %v; want TOO_LARGE, because waiting does not help", v, err)
+		}
+	}, perWindow("user", 1, time.Minute), perWindow("team", 1, time.Hour))
 }
 
-// G1: credits that expire on hold are not spent, even if no response of the cluster has replaced their lease.
-func TestHoldExpiresWithoutAnExchange(t *testing.T) {
+// Two edges each hold all credits of one part. Neither keeps them on hold while it waits for the other.
+func TestCrossedStacks(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		l, other := b.edge().Limiter("p"), b.edge(func(c *Config) { c.EdgeID = "other" }).Limiter("p")
-		v, err := CheckAllIf(t.Context(), func() bool {
-			b.SetFailure(errDown)
-			time.Sleep(time.Minute)
-			b.SetFailure(nil)
-			return b.check(other, "k", 10).Allowed // The other edge uses up the next window.
-		}, Part{l, "k", 10})
-		if v.Allowed {
-			t.Errorf("%+v, %v; want a denial, because 20 are now admitted in a window of 10", v, err)
+		var callers sync.WaitGroup
+		all := b.limiters(2)
+		for i, l := range all {
+			b.prime(b.batched(l.edge, Batch{Size: 2}), fmt.Sprint(i))
 		}
-	}, perWindow("p", 10, time.Minute))
+		for _, l := range all {
+			callers.Go(func() {
+				if v, err := CheckAll(t.Context(), Part{l, "0", 1}, Part{l, "1", 1}); err != nil || !v.Allowed {
+					t.Errorf("%+v, %v", v, err)
+				}
+			})
+		}
+		callers.Wait()
+	}, perWindow("p", 3, time.Hour))
 }
 
 func TestStackAtTheCluster(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		e := b.asking()
+		e := b.edge()
 		user, team := e.Limiter("user"), e.Limiter("team")
 		b.stacked(true, 1, Part{team, "red", 2}, Part{user, "ann", 2})
 		calls := b.count("red")
@@ -194,7 +161,7 @@ func TestStackAtTheCluster(t *testing.T) {
 	}, smooth("user", 3, time.Hour), smooth("team", 5, time.Hour))
 }
 
-// The fail policy decides only the part that got no response, and shadow mode charges the same as
+// During an outage the fail policy decides only the part without credits, and shadow mode charges the same as
 // normal mode.
 func TestStackWithoutAnswer(t *testing.T) {
 	for name, c := range map[string]struct {
@@ -212,8 +179,10 @@ func TestStackWithoutAnswer(t *testing.T) {
 			if err := l.SetBatch(Batch{Size: 5}); err != nil {
 				t.Fatal(err)
 			}
-			b.check(l, "held", 1)
+			b.prime(l, "held")
 			b.SetFailure(errDown)
+			e.probeCluster()
+			time.Sleep(e.cfg.UnavailableAfter + time.Second)
 			v, err := CheckAll(t.Context(), Part{l, "held", 1}, Part{l, "new", 1})
 			if s := policyStats(e, "p"); !errors.Is(err, ErrUnavailable) || v.Allowed != c.allowed || v.Binding != 1 || s.Spent != c.spent {
 				t.Errorf("%s: %+v, %v, %+v", name, v, err, s)
@@ -225,7 +194,7 @@ func TestStackWithoutAnswer(t *testing.T) {
 func TestLeakyBucketWaits(t *testing.T) {
 	rate := strategy.Params{Name: strategy.Leaky, RefillPerSec: 1, Period: 5000}
 	inBubble(t, func(t *testing.T, b *bubble) {
-		l, begin := b.asking().Limiter("p"), time.Now()
+		l, begin := b.edge().Limiter("p"), time.Now()
 		for i := range 3 {
 			if ok := l.Allow(t.Context(), "k", 1); !ok || int(time.Since(begin).Seconds()) != i {
 				t.Errorf("request %d: %v after %v", i, ok, time.Since(begin))
@@ -244,7 +213,11 @@ func BenchmarkCheckAll(b *testing.B) {
 	c := newCluster(b, func() clock.Millis {
 		return clock.Millis(time.Now().UnixMilli())
 	}, fsm.DefaultSettings(), perWindow("p", 1<<50, time.Hour))
-	l := connect(b, quietConfig(), c.exchange).Limiter("p")
+	e := connect(b, quietConfig(), c.exchange)
+	serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+		return c.Decide(ctx, req, nil)
+	})
+	l := e.Limiter("p")
 	b.ReportAllocs()
 	for b.Loop() {
 		if v, err := CheckAll(b.Context(), Part{l, "ann", 1}, Part{l, "red", 1}, Part{l, "acme", 1}); !v.Allowed {

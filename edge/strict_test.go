@@ -27,18 +27,11 @@ func smooth(name string, limit float64, period time.Duration) policy.Policy {
 	}
 }
 
-// asking opens an edge that can also send strict checks to the cluster.
-func (b *bubble) asking(change ...func(*Config)) *Edge {
-	e := b.edge(change...)
-	serveBatches(e, b.decide)
-	return e
-}
-
 // TestEveryPolicyIsServed checks that the usual calls decide exactly under a strict policy, and
 // that a denial is cached for as long as it is valid.
 func TestEveryPolicyIsServed(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		e := b.asking()
+		e := b.edge()
 		l := e.Limiter("p")
 		if !l.Allow(t.Context(), "k", 3) {
 			t.Error("the first request of a key is denied")
@@ -51,7 +44,7 @@ func TestEveryPolicyIsServed(t *testing.T) {
 		}
 		requests := b.count("k")
 		for range 5 {
-			if d := b.check(l, "k", 2); d.Allowed || d.Source != FromRefusal || d.RetryAfter <= 0 || l.Allow(t.Context(), "k", 3) {
+			if d := b.check(l, "k", 2); d.Allowed || d.Source != FromRefusal || d.RetryAfter <= 0 || l.Allow(t.Context(), "k", 2) {
 				t.Errorf("the same again: %+v", d)
 			}
 		}
@@ -78,14 +71,13 @@ func TestEveryPolicyIsServed(t *testing.T) {
 // strict.
 func TestPolicyChangesItsKind(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		l := b.asking().Limiter("p")
+		l := b.edge().Limiter("p")
 		for _, p := range []policy.Policy{smooth("p", 100, time.Minute), perWindow("p", 100, time.Minute), smooth("p", 100, time.Minute)} {
 			b.apply(t, fsm.Policies{Put: []policy.Policy{p}})
-			b.check(l.edge.Limiter("other"), "k", 1) // This exchange delivers the policy change.
-			time.Sleep(time.Minute)                  // Let the earlier leases expire.
-			b.check(l, "k", 1)
-			if asked := l.strict.Load(); asked != (p.Strategy == strategy.GCRA) {
-				t.Errorf("under %s the cluster is asked: %v", p.Strategy, asked)
+			b.spendLeased(l.edge.Limiter("other"), "k", 1) // This exchange delivers the policy change.
+			time.Sleep(2 * time.Minute)                    // Let the earlier leases expire.
+			if leased := b.spendLeased(l, "k", 1); leased == (p.Strategy == strategy.GCRA) {
+				t.Errorf("under %s the key gets a lease: %v", p.Strategy, leased)
 			}
 		}
 	}, smooth("p", 100, time.Minute), perWindow("other", 100, time.Second))
@@ -97,7 +89,7 @@ func TestStrictPolicyWhileUnreachable(t *testing.T) {
 	for _, fail := range []Fail{FailClosed, FailOpen} {
 		t.Run(fail.String(), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
-				e := b.asking(func(c *Config) { c.Fail = fail })
+				e := b.edge(func(c *Config) { c.Fail = fail })
 				l := e.Limiter("p")
 				b.check(l, "k", 1)
 				b.SetFailure(errDown)

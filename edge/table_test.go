@@ -8,7 +8,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
@@ -83,42 +82,29 @@ func TestTableReaders(t *testing.T) {
 	}
 }
 
-// TestMaxKeys checks that keys without credits are evicted, and that keys that have spent credits
-// are kept until the cluster confirms that their window has ended.
+// A full table costs only speed, and visitors do not keep a busy key from earning a lease.
 func TestMaxKeys(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		e := b.edge(func(c *Config) { c.MaxKeys = 10 })
+		e := b.edge(func(c *Config) { c.MaxKeys = 20 })
 		l := e.Limiter("p")
 		for i := range 100 {
-			if _, err := e.Limiter("unknown").Key(fmt.Sprint(i)); err != nil {
-				t.Fatalf("key %d: %v", i, err)
+			for range 1 + i%20 {
+				if d := b.check(l, fmt.Sprint("visitor", i), 1); !d.Allowed {
+					t.Fatalf("visitor %d: %+v", i, d)
+				}
 			}
 		}
-		for i := range 10 {
-			b.check(l, fmt.Sprint("k", i), 1)
+		b.earn(l, "busy", 200)
+		if d, s := b.check(l, "busy", 1), e.Stats(); d.Source != FromCredits || s.Keys != 20 {
+			t.Errorf("a busy key: %+v, with %d keys in the table", d, s.Keys)
 		}
-		d, err := l.Check(t.Context(), "more", 1)
-		if !errors.Is(err, ErrTooManyKeys) || d.Allowed || l.TryAllow("more", 1) {
-			t.Errorf("the 11th key in use: %+v, %v", d, err)
+		for i := range 20 { // TryAllow leases at once, so that no key can be evicted any more.
+			b.spendLeased(l, fmt.Sprint("pinned", i), 1)
 		}
-		if s := e.Stats(); s.Keys != 10 || s.TooManyKeys != 2 || s.Evicted != 100 {
-			t.Errorf("%+v, want 10 keys, 2 times no room, 100 forgotten", s)
+		if d := b.check(l, "more", 1); !d.Allowed || d.Remaining != 9999 || l.keys.find("more") != nil {
+			t.Errorf("a key that finds no room: %+v", d)
 		}
-		// The keys return their idle credits, but have still spent some in this window.
-		time.Sleep(30 * time.Second)
-		if _, err := l.Check(t.Context(), "more", 1); !errors.Is(err, ErrTooManyKeys) {
-			t.Errorf("while their window lasts: %v", err)
-		}
-		time.Sleep(40 * time.Second)
-		_, _ = l.Check(t.Context(), "more", 1) // This makes the loop probe for stale keys.
-		synctest.Wait()
-		time.Sleep(time.Second)
-		for i := range 10 {
-			if d := b.check(l, fmt.Sprint("n", i), 1); !d.Allowed {
-				t.Errorf("new key in the next window: %+v", d)
-			}
-		}
-	}, perWindow("p", 100, time.Minute))
+	}, perWindow("p", 10_000, 24*time.Hour))
 }
 
 // TestEvictionWaitsForTheCluster covers a window that has ended by this process's clock but not at
@@ -127,23 +113,20 @@ func TestMaxKeys(t *testing.T) {
 func TestEvictionWaitsForTheCluster(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge(func(c *Config) { c.MaxKeys = 1 }).Limiter("p")
-		b.check(l, "k", 10)
+		b.spendLeased(l, "k", 10)
 		b.lag.Store(30_000)
 		time.Sleep(70 * time.Second)
 		for range 5 {
-			if _, err := l.Check(t.Context(), "other", 1); !errors.Is(err, ErrTooManyKeys) {
-				t.Fatalf("Check(other) = %v while the window of k goes on", err)
+			if b.spendLeased(l, "other", 1) || b.spendLeased(l, "k", 1) {
+				t.Fatal("a request is admitted while the window of k goes on")
 			}
 			time.Sleep(time.Second)
 		}
-		if d := b.check(l, "k", 1); d.Allowed {
-			t.Errorf("the 11th of 10: %+v", d)
-		}
 		time.Sleep(30 * time.Second)
-		_, _ = l.Check(t.Context(), "other", 1) // This makes the loop probe for stale keys.
+		l.TryAllow("other", 1) // This makes the loop probe for stale keys.
 		time.Sleep(time.Second)
-		if d := b.check(l, "other", 1); !d.Allowed {
-			t.Errorf("after that window: %+v", d)
+		if !b.spendLeased(l, "other", 1) {
+			t.Error("the key is not evicted after its window")
 		}
 	}, perWindow("p", 10, time.Minute))
 }
@@ -183,11 +166,24 @@ func TestLongKey(t *testing.T) {
 	}
 }
 
+// Any string is a key, with a budget of its own.
+func TestOddKeys(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.edge()
+		for _, key := range []string{"", "\xff", "\xfe", strings.Repeat("\xff", 100)} {
+			for _, want := range []bool{true, false, false} {
+				if check, debit := b.check(e.Limiter("p"), key, 1), b.take(e.Meter("m"), key, 1); check.Allowed != want || debit.Allowed != want {
+					t.Errorf("key %q: %+v and %+v, want allowed = %v", key, check, debit, want)
+				}
+			}
+		}
+	}, perWindow("p", 1, time.Hour), metering("m", 1, time.Hour))
+}
+
 func TestNames(t *testing.T) {
 	e := newEdge(quietConfig())
 	for _, tt := range []struct{ policy, key string }{
 		{"", "k"}, {strings.Repeat("x", 257), "k"}, {"a\nb", "k"}, {"a\xff", "k"},
-		{"p", ""}, {"p", "\xff"},
 	} {
 		if _, err := e.Limiter(tt.policy).Key(tt.key); !errors.Is(err, ErrInvalid) {
 			t.Errorf("Limiter(%q).Key(%q): %v, want ErrInvalid", tt.policy, tt.key, err)

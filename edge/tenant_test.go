@@ -14,7 +14,7 @@ func TestTenantSeesItsShare(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		api := connect(t, quietConfig(), newFleet(t, file.Policies...).exchange).Limiter("api")
+		api := openEdge(t, newFleet(t, file.Policies...).config("n1")).Limiter("api")
 		for tenant, part := range map[string]int64{"gold": 750, "tin": 250} {
 			if d, err := api.Check(t.Context(), tenant, 10); err != nil || d.Limit != part || d.Remaining != part-10 {
 				t.Errorf("%s: %+v, %v", tenant, d, err)

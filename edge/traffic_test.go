@@ -33,7 +33,9 @@ func TestTrafficIsReportedOnce(t *testing.T) {
 					t.Errorf("%v", x)
 				}
 				admitted.Add(x.Admitted)
-				denied.Add(x.Denied)
+				for _, n := range x.DeniedByReason {
+					denied.Add(n)
+				}
 			}
 			return res, nil
 		}
@@ -76,33 +78,29 @@ func TestTrafficIsReportedOnce(t *testing.T) {
 	}, perWindow("p", 40, 3*time.Second))
 }
 
-// An edge that has spent and reported all its credits has nothing to return. Close must still
-// report its denials.
-func TestCloseFlushesTraffic(t *testing.T) {
+// Denials from the cache are reported with their reason, although their key sends no lease requests. The
+// cluster has counted the other decisions itself.
+func TestCachedDenialsAreReported(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var admitted, denied atomic.Int64
-		e := b.edge()
-		e.mu.Lock()
-		e.noTraffic = false // Report traffic, as an edge with its own connections does.
-		exchange := e.exchange
-		e.exchange = func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
+		e := b.connect(quietConfig(), func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			for _, x := range req.Traffic {
 				admitted.Add(x.Admitted)
-				denied.Add(x.Denied)
+				denied.Add(x.DeniedByReason[ReasonLimit])
 			}
-			return exchange(ctx, req)
-		}
+			return b.exchange(ctx, req)
+		})
+		e.mu.Lock()
+		e.noTraffic = false // Report traffic, as an edge with its own connections does.
 		e.mu.Unlock()
-		for i := range 7 {
-			if d, err := e.Limiter("p").Check(t.Context(), "a", 1); err != nil || d.Allowed != (i < 5) {
-				t.Fatalf("%d: %+v, %v", i, d, err)
-			}
+		b.earn(e.Limiter("p"), "a", 8)
+		time.Sleep(2 * time.Second)
+		if admitted.Load() != 0 || denied.Load() != 2 {
+			t.Errorf("the edge reported %d admitted and %d denied, want 0 and 2", admitted.Load(), denied.Load())
 		}
-		if err := e.Close(); err != nil {
-			t.Fatal(err)
-		}
-		if admitted, denied := admitted.Load(), denied.Load(); admitted != 5 || denied != 2 {
-			t.Errorf("the cluster counted %d admitted and %d denied, want 5 and 2", admitted, denied)
+		b.earn(e.Limiter("p"), "a", 4)
+		if err := e.Close(); err != nil || denied.Load() != 5 {
+			t.Errorf("Close = %v, with %d denials reported, want 5", err, denied.Load())
 		}
 	}, perWindow("p", 5, time.Minute))
 }

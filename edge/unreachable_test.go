@@ -42,8 +42,7 @@ func TestKeepsWhatItHolds(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		b.check(l, "k", 1)
-		b.check(l, "k", 1)
+		b.earn(l, "k", 20)
 		b.SetFailure(errDown)
 		time.Sleep(20 * time.Second)
 		if s := b.budget("p", "k"); s.Outstanding == s.Used {
@@ -51,7 +50,7 @@ func TestKeepsWhatItHolds(t *testing.T) {
 		}
 		b.SetFailure(nil)
 		time.Sleep(2 * time.Second)
-		if s := b.budget("p", "k"); s.Outstanding != 2 || s.Used != 2 {
+		if s := b.budget("p", "k"); s.Outstanding != 20 || s.Used != 20 {
 			t.Errorf("after the outage: %+v, want the idle credits returned", s)
 		}
 	}, perWindow("p", 1000, 24*time.Hour))

@@ -41,6 +41,19 @@ func (c *clusters) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest)
 	return c.bubble.exchange(ctx, req)
 }
 
+// connect opens an edge whose exchanges and strict checks both follow the route.
+func (c *clusters) connect(cfg Config) *Edge {
+	e := connect(c.t, cfg, c.exchange)
+	serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+		if c.strays.Load() {
+			time.Sleep(c.rtt)
+			return c.other.Decide(ctx, req, nil)
+		}
+		return c.decide(ctx, req)
+	})
+	return e
+}
+
 // spend admits as many requests as it can while the route alternates between the clusters.
 func (c *clusters) spend(e *Edge) (admitted int) {
 	for turn := range 20 {
@@ -62,7 +75,7 @@ func TestTwoClusters(t *testing.T) {
 		inClusters(t, func(t *testing.T, c *clusters) {
 			cfg := quietConfig()
 			cfg.ClusterID = id
-			e := connect(t, cfg, c.exchange)
+			e := c.connect(cfg)
 			if n := c.spend(e); n != 100 {
 				t.Errorf("with id %q %d admitted of 100", id, n)
 			}
@@ -82,7 +95,7 @@ func TestAcceptNewCluster(t *testing.T) {
 	inClusters(t, func(t *testing.T, c *clusters) {
 		cfg := quietConfig()
 		cfg.AcceptNewCluster = true
-		if n := c.spend(connect(t, cfg, c.exchange)); n != 200 {
+		if n := c.spend(c.connect(cfg)); n != 200 {
 			t.Errorf("%d admitted of 100 in each of two clusters", n)
 		}
 	})

@@ -43,8 +43,8 @@ func TestAllowKeepsGoing(t *testing.T) {
 func TestRenewal(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge(func(c *Config) { c.IdleAfter = time.Hour }).Limiter("p")
-		b.check(l, "k", 1)
-		b.check(l, "k", 1)
+		b.spendLeased(l, "k", 1)
+		b.spendLeased(l, "k", 1)
 		for range 150 { // an hour: leases last three minutes
 			time.Sleep(24 * time.Second)
 			if !l.TryAllow("k", 1) {
@@ -58,8 +58,7 @@ func TestRenewal(t *testing.T) {
 
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.edge().Limiter("p")
-		b.check(l, "k", 1)
-		b.check(l, "k", 1)
+		b.earn(l, "k", 20)
 		time.Sleep(20 * time.Second)
 		synctest.Wait()
 		before := b.count("k")
@@ -79,7 +78,8 @@ func TestDeadlines(t *testing.T) {
 		e := b.edge(func(c *Config) { c.IdleAfter = time.Hour })
 		l := e.Limiter("p")
 		sent := e.now()
-		b.check(l, "k", 5)
+		l.TryAllow("k", 5)
+		b.settle()
 		at := clock.Nanos(b.rtt / 2) // when the cluster stamped it
 		ttl := clock.Millis(1000) - clock.Millis(int64(sent+at)/clock.NanosPerMilli) - clock.Resolution
 		k, _ := l.Key("k")
@@ -100,7 +100,8 @@ func TestGuardsForWiderRates(t *testing.T) {
 			e := b.edge(func(c *Config) { c.Rates = tt.own })
 			l := e.Limiter("p")
 			start := e.now()
-			b.check(l, "k", 5)
+			l.TryAllow("k", 5)
+			b.settle()
 			k, _ := l.Key("k")
 			if got, want := k.lease.Load().Deadline(), start+tt.want.Usable(180_000); got != want {
 				t.Errorf("with rates %+v the deadline is %d, want %d", tt.own, got, want)
@@ -136,7 +137,7 @@ func TestStaleResponseIsIgnored(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		b.check(l, "k", 1)
+		b.spendLeased(l, "k", 1)
 		k, _ := l.Key("k")
 		e.mu.Lock()
 		defer e.mu.Unlock()
@@ -215,7 +216,8 @@ func TestEdgeTakesTheWiderRates(t *testing.T) {
 				SlewPpm:        uint32(tc.other.Slew),
 				LeaseResponses: []*tkcoordv1.LeaseResponse{{WindowStartMs: 1, WindowEndMs: 60_001, Granted: 10, TtlMs: 30_000, Limit: 10}},
 			}
-			if err := e.applyResponse(&exchangeBatch{keys: []*Key{k}}, res, 5, 6); err != nil {
+			batch := &exchangeBatch{keys: []*Key{k}, req: &tkcoordv1.ExchangeRequest{LeaseRequests: []*tkcoordv1.LeaseRequest{{}}}}
+			if err := e.applyResponse(batch, res, 5, 6); err != nil {
 				t.Fatal(err)
 			}
 			if got, want := k.lease.Load().Deadline(), 5+tc.want.Usable(30_000); got != want {
