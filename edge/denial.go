@@ -11,6 +11,9 @@ import (
 // bounds both the load that an abusive key causes and the delay after a limit was raised.
 const maxCacheAge = clock.Nanos(time.Second)
 
+// errorCacheTTL is the longest time for which a guard repeats an error of the cluster.
+const errorCacheTTL = time.Duration(maxCacheAge)
+
 // A cachedDenial is the cluster's latest denial of a key. It is immutable.
 type cachedDenial struct {
 	Decision

@@ -129,7 +129,6 @@ func TestTwoProcessesWithOneName(t *testing.T) {
 	}, perWindow("p", 100, time.Hour))
 }
 
-
 // TestCloseWhileReplaced checks that an edge whose ID was taken over closes immediately, without
 // returning credits or reclaiming the ID.
 func TestCloseWhileReplaced(t *testing.T) {
@@ -144,7 +143,8 @@ func TestCloseWhileReplaced(t *testing.T) {
 			b.spendLeased(l, "k", 1)
 			second := b.edge()
 			if tt.twice {
-	.Limiter("p"), "k", 1)
+				b.spendLeased(l, "k2", 1)
+				b.spendLeased(second.Limiter("p"), "k", 1)
 				if b.spendLeased(l, "k3", 1) || !errors.Is(first.Err(), ErrReplaced) {
 					t.Fatalf("Err() = %v", first.Err())
 				}

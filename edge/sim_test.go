@@ -249,7 +249,7 @@ func (w *world) decide(s *simEdge, key string, n int64) {
 	if request.decideLocally(s.Edge) {
 		return
 	}
-	a, err := w.c.Apply(fsm.Check{Policy: simPolicy, Keys: []string{key}, Cost: n})
+	a, err := w.c.Apply(&fsm.Check{Policy: simPolicy, Keys: []string{key}, Cost: n})
 	if err != nil {
 		w.t.Fatal(err)
 	}

@@ -213,7 +213,10 @@ type BatchItem struct {
 	Request isBatchItem_Request `protobuf_oneof:"request"`
 	// If the caller is in a trace, the trace ID, span ID and flags of its W3C trace context, 25 bytes
 	// in all.
-	Trace         []byte `protobuf:"bytes,4,opt,name=trace,proto3" json:"trace,omitempty"`
+	Trace []byte `protobuf:"bytes,4,opt,name=trace,proto3" json:"trace,omitempty"`
+	// How long the item may wait for a recall of leased credits, even beyond timeout_ms. After that time
+	// it is denied with the reason LEASED_ELSEWHERE. With 0 it does not wait.
+	WaitMs        uint32 `protobuf:"varint,5,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -287,6 +290,13 @@ func (x *BatchItem) GetTrace() []byte {
 	return nil
 }
 
+func (x *BatchItem) GetWaitMs() uint32 {
+	if x != nil {
+		return x.WaitMs
+	}
+	return 0
+}
+
 type isBatchItem_Request interface {
 	isBatchItem_Request()
 }
@@ -305,7 +315,8 @@ func (*BatchItem_Debit) isBatchItem_Request() {}
 
 // DecideResponse has results for one DecideRequest. The first response to a request has the results
 // of all items that the cluster's log could decide at once, even if there are none. Items that take
-// longer, for example because a region forwards them to its parent, follow in further responses.
+// longer, for example because they wait for a recall or a region forwards them to its parent,
+// follow in further responses.
 type DecideResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number and the nonce of the batch.
@@ -403,7 +414,9 @@ type BatchResult struct {
 	ClockMs int64  `protobuf:"varint,6,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	// If true, the decision is a denial that the edge must not repeat from its cache, because a policy
 	// of the item does not cache denials.
-	NoCache       bool `protobuf:"varint,7,opt,name=no_cache,json=noCache,proto3" json:"no_cache,omitempty"`
+	NoCache bool `protobuf:"varint,7,opt,name=no_cache,json=noCache,proto3" json:"no_cache,omitempty"`
+	// The policy of each part of a decided item, if the node knows all of them.
+	Policies      []*PolicyTraits `protobuf:"bytes,8,rep,name=policies,proto3" json:"policies,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -487,6 +500,68 @@ func (x *BatchResult) GetNoCache() bool {
 	return false
 }
 
+func (x *BatchResult) GetPolicies() []*PolicyTraits {
+	if x != nil {
+		return x.Policies
+	}
+	return nil
+}
+
+// PolicyTraits describes a policy to an edge that has no lease under it.
+type PolicyTraits struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// True if an edge can lease the policy's credits.
+	Leasable bool `protobuf:"varint,1,opt,name=leasable,proto3" json:"leasable,omitempty"`
+	// The length of the policy's fixed window. It is 0 for calendar windows and other strategies.
+	WindowMs      int64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PolicyTraits) Reset() {
+	*x = PolicyTraits{}
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PolicyTraits) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PolicyTraits) ProtoMessage() {}
+
+func (x *PolicyTraits) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PolicyTraits.ProtoReflect.Descriptor instead.
+func (*PolicyTraits) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *PolicyTraits) GetLeasable() bool {
+	if x != nil {
+		return x.Leasable
+	}
+	return false
+}
+
+func (x *PolicyTraits) GetWindowMs() int64 {
+	if x != nil {
+		return x.WindowMs
+	}
+	return 0
+}
+
 type EndSequenceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The sequence and its epochs, as in BatchHeader. The sequence is ended in each cluster whose
@@ -501,7 +576,7 @@ type EndSequenceRequest struct {
 
 func (x *EndSequenceRequest) Reset() {
 	*x = EndSequenceRequest{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -513,7 +588,7 @@ func (x *EndSequenceRequest) String() string {
 func (*EndSequenceRequest) ProtoMessage() {}
 
 func (x *EndSequenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -526,7 +601,7 @@ func (x *EndSequenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSequenceRequest.ProtoReflect.Descriptor instead.
 func (*EndSequenceRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *EndSequenceRequest) GetSequenceId() []byte {
@@ -558,7 +633,7 @@ type EndSequenceResponse struct {
 
 func (x *EndSequenceResponse) Reset() {
 	*x = EndSequenceResponse{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -570,7 +645,7 @@ func (x *EndSequenceResponse) String() string {
 func (*EndSequenceResponse) ProtoMessage() {}
 
 func (x *EndSequenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -583,7 +658,7 @@ func (x *EndSequenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSequenceResponse.ProtoReflect.Descriptor instead.
 func (*EndSequenceResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{7}
 }
 
 var File_tkcoord_v1_decide_proto protoreflect.FileDescriptor
@@ -606,12 +681,13 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\x06epochs\x18\x02 \x03(\x04R\x06epochs\x12\x16\n" +
 	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05nonce\x18\x04 \x01(\x06R\x05nonce\x12&\n" +
-	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xb4\x01\n" +
+	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xcd\x01\n" +
 	"\tBatchItem\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x124\n" +
 	"\x05check\x18\x02 \x01(\v2\x1c.throttlekit.v1.CheckRequestH\x00R\x05check\x124\n" +
 	"\x05debit\x18\x03 \x01(\v2\x1c.throttlekit.v1.DebitRequestH\x00R\x05debit\x12\x14\n" +
-	"\x05trace\x18\x04 \x01(\fR\x05traceB\t\n" +
+	"\x05trace\x18\x04 \x01(\fR\x05trace\x12\x17\n" +
+	"\await_ms\x18\x05 \x01(\rR\x06waitMsB\t\n" +
 	"\arequest\"\xa8\x01\n" +
 	"\x0eDecideResponse\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
@@ -619,7 +695,7 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x03 \x01(\tR\tclusterId\x121\n" +
 	"\aresults\x18\x04 \x03(\v2\x17.tkcoord.v1.BatchResultR\aresults\x12\x16\n" +
-	"\x06status\x18\x05 \x01(\fR\x06status\"\xf3\x01\n" +
+	"\x06status\x18\x05 \x01(\fR\x06status\"\xa9\x02\n" +
 	"\vBatchResult\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x124\n" +
 	"\bdecision\x18\x02 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
@@ -627,7 +703,11 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\x06status\x18\x04 \x01(\fR\x06status\x12\x14\n" +
 	"\x05index\x18\x05 \x01(\x04R\x05index\x12\x19\n" +
 	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x12\x19\n" +
-	"\bno_cache\x18\a \x01(\bR\anoCache\"l\n" +
+	"\bno_cache\x18\a \x01(\bR\anoCache\x124\n" +
+	"\bpolicies\x18\b \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"G\n" +
+	"\fPolicyTraits\x12\x1a\n" +
+	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
+	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\"l\n" +
 	"\x12EndSequenceRequest\x12\x1f\n" +
 	"\vsequence_id\x18\x01 \x01(\fR\n" +
 	"sequenceId\x12\x16\n" +
@@ -648,32 +728,34 @@ func file_tkcoord_v1_decide_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_decide_proto_rawDescData
 }
 
-var file_tkcoord_v1_decide_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_tkcoord_v1_decide_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_tkcoord_v1_decide_proto_goTypes = []any{
 	(*DecideRequest)(nil),              // 0: tkcoord.v1.DecideRequest
 	(*BatchHeader)(nil),                // 1: tkcoord.v1.BatchHeader
 	(*BatchItem)(nil),                  // 2: tkcoord.v1.BatchItem
 	(*DecideResponse)(nil),             // 3: tkcoord.v1.DecideResponse
 	(*BatchResult)(nil),                // 4: tkcoord.v1.BatchResult
-	(*EndSequenceRequest)(nil),         // 5: tkcoord.v1.EndSequenceRequest
-	(*EndSequenceResponse)(nil),        // 6: tkcoord.v1.EndSequenceResponse
-	(*throttlekitv1.CheckRequest)(nil), // 7: throttlekit.v1.CheckRequest
-	(*throttlekitv1.DebitRequest)(nil), // 8: throttlekit.v1.DebitRequest
-	(*throttlekitv1.Decision)(nil),     // 9: throttlekit.v1.Decision
+	(*PolicyTraits)(nil),               // 5: tkcoord.v1.PolicyTraits
+	(*EndSequenceRequest)(nil),         // 6: tkcoord.v1.EndSequenceRequest
+	(*EndSequenceResponse)(nil),        // 7: tkcoord.v1.EndSequenceResponse
+	(*throttlekitv1.CheckRequest)(nil), // 8: throttlekit.v1.CheckRequest
+	(*throttlekitv1.DebitRequest)(nil), // 9: throttlekit.v1.DebitRequest
+	(*throttlekitv1.Decision)(nil),     // 10: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_decide_proto_depIdxs = []int32{
-	1, // 0: tkcoord.v1.DecideRequest.header:type_name -> tkcoord.v1.BatchHeader
-	2, // 1: tkcoord.v1.DecideRequest.items:type_name -> tkcoord.v1.BatchItem
-	7, // 2: tkcoord.v1.BatchItem.check:type_name -> throttlekit.v1.CheckRequest
-	8, // 3: tkcoord.v1.BatchItem.debit:type_name -> throttlekit.v1.DebitRequest
-	4, // 4: tkcoord.v1.DecideResponse.results:type_name -> tkcoord.v1.BatchResult
-	9, // 5: tkcoord.v1.BatchResult.decision:type_name -> throttlekit.v1.Decision
-	9, // 6: tkcoord.v1.BatchResult.parts:type_name -> throttlekit.v1.Decision
-	7, // [7:7] is the sub-list for method output_type
-	7, // [7:7] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	1,  // 0: tkcoord.v1.DecideRequest.header:type_name -> tkcoord.v1.BatchHeader
+	2,  // 1: tkcoord.v1.DecideRequest.items:type_name -> tkcoord.v1.BatchItem
+	8,  // 2: tkcoord.v1.BatchItem.check:type_name -> throttlekit.v1.CheckRequest
+	9,  // 3: tkcoord.v1.BatchItem.debit:type_name -> throttlekit.v1.DebitRequest
+	4,  // 4: tkcoord.v1.DecideResponse.results:type_name -> tkcoord.v1.BatchResult
+	10, // 5: tkcoord.v1.BatchResult.decision:type_name -> throttlekit.v1.Decision
+	10, // 6: tkcoord.v1.BatchResult.parts:type_name -> throttlekit.v1.Decision
+	5,  // 7: tkcoord.v1.BatchResult.policies:type_name -> tkcoord.v1.PolicyTraits
+	8,  // [8:8] is the sub-list for method output_type
+	8,  // [8:8] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_decide_proto_init() }
@@ -691,7 +773,7 @@ func file_tkcoord_v1_decide_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_decide_proto_rawDesc), len(file_tkcoord_v1_decide_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -17,7 +17,6 @@ import (
 // This file has the methods of rpc.Server that the other parts of a node use. Unlike those of
 // rpc.Server, CheckStack and Peek fail at once if the cluster has no leader.
 
-
 // CheckStack charges all of the parts or none, in one command.
 func (c *Cluster) CheckStack(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error) {
 	res, err := c.Check(ctx, wire.CheckRequest(parts))
@@ -80,5 +79,3 @@ func (c *Cluster) Policies() (all []*policy.Policy, changed <-chan struct{}) {
 	}
 	return all, c.policiesChanged
 }
-
-

@@ -99,9 +99,6 @@ func newSimulation(c Case, r Rule) (*simulation, error) {
 		}
 		if r.Batch > 0 {
 			b := edge.Batch{Size: r.Batch}
-			if r.ShrinkWhenScarce {
-				b = private.Edge.ShrinkWhenScarce(b)
-			}
 			if err := e.Limiter(onePolicy).SetBatch(b); err != nil {
 				return nil, err
 			}
@@ -162,7 +159,7 @@ func (t *simulation) request(i int, decided func()) {
 	if w.offered <= t.Limit {
 		w.askers[i] = true
 	}
-	e.Check(onePolicy, oneKey, 1, func(allowed bool, err error) {
+	e.Check(onePolicy, oneKey, 1, func(allowed bool, _ edge.Reason, err error) {
 		must(err)
 		if t.counts() && t.now-came >= t.slow {
 			t.waited++

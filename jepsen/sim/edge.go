@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"github.com/tkcoord/tkcoord/internal/private"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // An edge is an application process that uses the SDK. The SDK decides its requests and builds its
@@ -147,7 +148,7 @@ func (e *edge) request(a *account, n int64) {
 	if e.w.rnd.IntN(2) == 0 {
 		e.sdk.Limiter(a.policy).TryAllow(a.key, n)
 	} else {
-		e.steps.Check(a.policy, a.key, n, func(bool, error) {})
+		e.steps.Check(a.policy, a.key, n, func(bool, strategy.Reason, error) {})
 	}
 }
 

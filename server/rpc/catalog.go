@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -50,6 +51,8 @@ type catalogEntry struct {
 	reportedLimit int64
 	// inherited is true if this cluster is a region and the policy belongs to the root.
 	inherited bool
+	// traits describes the policy to edges. It is shared between responses, and never modified.
+	traits *tkcoordv1.PolicyTraits
 }
 
 func newCatalog(r *transport.Replica) *catalog {
@@ -94,6 +97,7 @@ func newCatalogSnapshot(version uint64, all []fsm.PolicyStatus) *catalogSnapshot
 	p := &catalogSnapshot{version: version, byName: make(map[string]*catalogEntry, len(all))}
 	for i := range all {
 		e := &catalogEntry{Policy: all[i].Policy, reportedLimit: reportedLimit(&all[i].Policy), inherited: all[i].Inherited}
+		e.traits = wire.PolicyTraits(&e.Policy)
 		p.all, p.byName[e.Name] = append(p.all, e), e
 		p.servesFleet = p.servesFleet || e.Serves(policy.Reserve)
 	}
@@ -197,4 +201,12 @@ func quoted(name string) string {
 	enc.SetEscapeHTML(false)
 	_ = enc.Encode(name) // Encoding a string cannot fail.
 	return strings.TrimSuffix(b.String(), "\n")
+}
+
+// findTraits returns the traits of the named policy, or nil if it is unknown.
+func (c *catalog) findTraits(name string) *tkcoordv1.PolicyTraits {
+	if e := c.find(name); e != nil {
+		return e.traits
+	}
+	return nil
 }

@@ -156,13 +156,13 @@ func (r *RateLimiter) isDecidedLocally(e *catalogEntry) bool {
 
 // decideLocallyOrDispatch decides a check on this node's tier if the policy allows that, and
 // otherwise dispatches the check to the leader. A check for which needsNoDecision is true is
-// answered at once. e is the policy's catalog entry, or nil. The tier ignores idempotency keys, so
-// a repeated check that is decided locally counts again.
+// answered at once. e is the policy's catalog entry, or nil. A check with an idempotency key goes
+// to the leader, because only the log recognizes a repeat.
 func (r *RateLimiter) decideLocallyOrDispatch(
 	ctx context.Context, e *catalogEntry, c *call, keys []string, cost int64,
 ) ([]*throttlekitv1.Decision, error) {
 	known := e != nil && e.Serves(policy.Check)
-	if !r.isDecidedLocally(e) && !(known && needsNoDecision(keys, cost)) {
+	if (!r.isDecidedLocally(e) || c.idempotencyKey != "") && !(known && needsNoDecision(keys, cost)) {
 		if err := r.dispatcher.dispatch(ctx, c); err != nil {
 			return nil, err
 		}

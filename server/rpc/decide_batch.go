@@ -63,6 +63,8 @@ type batchItem struct {
 	span trace.Span
 	// cacheable is the argument for dispatcher.updateCache.
 	cacheable cacheableRequest
+	// traits describes the item's policies to the edge.
+	traits []*tkcoordv1.PolicyTraits
 }
 
 // serveItems decides the items of one request, and passes their results to send. The items that this
@@ -77,6 +79,7 @@ func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, s
 		return
 	}
 	req.Header.SequenceId = scopedSequence(callerScope(callerIn(ctx)), req.Header.SequenceId)
+	stream := ctx
 	if req.TimeoutMs > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, time.Duration(min(req.TimeoutMs, maxBatchTimeout.Milliseconds()))*time.Millisecond)
@@ -102,7 +105,7 @@ func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, s
 	finished := make(chan *batchItem, len(slow))
 	for _, x := range slow {
 		go func() { // The loop below waits for the goroutine.
-			s.limiter.decideAlone(x.context(ctx), &x.call)
+			b.decideAlone(ctx, stream, x)
 			noteDecided()
 			finished <- x
 		}()
@@ -143,7 +146,7 @@ func (b *itemBatch) validate() error {
 }
 
 // decideTogether makes one attempt at all items that this cluster's log decides. It returns the items
-// that have their result, and those that need RateLimiter.decideAlone.
+// that have their result, and those that need decideAlone.
 func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem) {
 	r, items := b.server.limiter, make([]batchItem, len(b.req.Items))
 	done = make([]*batchItem, 0, len(items))
@@ -154,7 +157,7 @@ func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem
 		switch {
 		case x.err != nil:
 			done = append(done, x)
-		case r.usesTier(&x.call) || r.dispatcher.belongsToParent(&x.call):
+		case r.dispatcher.belongsToParent(&x.call):
 			slow = append(slow, x)
 		case x.answerFromCache(ctx, r.dispatcher, b.begin):
 			done = append(done, x)
@@ -196,6 +199,8 @@ func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.
 	}
 	x.operation, x.batch, x.position = operations[x.number], b.req.Header, item.Position
 	x.owner, x.firstAttempt = b.owner, !b.req.Retry
+	x.maxPark = min(max(time.Duration(item.WaitMs)*time.Millisecond, time.Nanosecond), maxParkTime)
+	x.traits = wire.ItemTraits(item, b.server.catalog.findTraits)
 	if traces := b.server.traces; traces != nil {
 		x.span = traces.startItem(ctx, x.fullMethod, item.Trace)
 		x.trace = traces.encodeSpan(x.context(ctx))
@@ -221,29 +226,22 @@ func (x *batchItem) context(ctx context.Context) context.Context {
 	return trace.ContextWithSpan(ctx, x.span)
 }
 
-// usesTier reports whether this node's tier decides c, which is an item of a batch. A stack goes to
-// the log, as it does if it has an idempotency key, so that a retry is recognized.
-func (r *RateLimiter) usesTier(c *call) bool {
-	req, ok := c.req.(*throttlekitv1.CheckRequest)
-	return ok && !wire.IsStack(req) && r.isDecidedLocally(r.dispatcher.catalog.find(req.Policy))
-}
-
-// decideAlone decides an item of a batch in the same way as a unary call, and stores the result in c.
-// c.err is the error of an earlier attempt, or nil if there was none.
-func (r *RateLimiter) decideAlone(ctx context.Context, c *call) {
-	earlier := c.err
-	c.firstAttempt = c.firstAttempt && earlier == nil && c.wait == nil
-	if req, ok := c.req.(*throttlekitv1.CheckRequest); ok && earlier == nil && c.wait == nil && !wire.IsStack(req) {
-		all, err := r.decideLocallyOrDispatch(ctx, r.dispatcher.catalog.find(req.Policy), c, []string{req.Key}, wire.Cost(req.Cost))
-		c.err = err
-		if err == nil {
-			c.res = &throttlekitv1.CheckResponse{Decision: all[0]}
-		}
-		return
+// decideAlone decides an item of a batch in the same way as a unary call, and stores the result in x. It
+// never uses the node's tier, because only the log recognizes a retry. x.err is the error of an earlier
+// attempt, or nil if there was none. ctx is the context of the batch, and stream is that of its stream.
+func (b *itemBatch) decideAlone(ctx, stream context.Context, x *batchItem) {
+	earlier := x.err
+	x.firstAttempt = x.firstAttempt && earlier == nil && x.wait == nil
+	if deadline, ok := ctx.Deadline(); ok && (earlier == nil || awaitsParent(earlier)) {
+		// The item may wait for a recall, here or at the root, even beyond the timeout of the batch.
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(context.WithoutCancel(ctx), deadline.Add(x.maxPark))
+		defer cancel()
+		defer context.AfterFunc(stream, cancel)()
 	}
-	c.err = r.dispatcher.dispatch(ctx, c)
+	x.err = b.server.limiter.dispatcher.dispatch(x.context(ctx), &x.call)
 	if errors.Is(earlier, transport.ErrOutcomeUnknown) {
-		c.err = keepOutcomeUnknown(c.err)
+		x.err = keepOutcomeUnknown(x.err)
 	}
 }
 
@@ -259,7 +257,7 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 			result.Status = encodeStatus(status.Convert(b.finishFailed(ctx, x, took)))
 			continue
 		}
-		result.Index, result.ClockMs = x.index, int64(x.clock)
+		result.Index, result.ClockMs, result.Policies = x.index, int64(x.clock), x.traits
 		switch r := x.res.(type) {
 		case *throttlekitv1.CheckResponse:
 			result.Decision, result.Parts = r.Decision, r.Parts

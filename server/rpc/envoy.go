@@ -70,7 +70,7 @@ func (s *Server) Policies() (all []*policy.Policy, changed <-chan struct{}) {
 	return all, changed
 }
 
-// Peek asks the leader for the decision that a check with a cost of 1 would get. Like CheckStrict,
+// Peek asks the leader for the decision that a check with a cost of 1 would get. Like CheckStack,
 // it waits for a leader.
 func (s *Server) Peek(ctx context.Context, policy, key string) (strategy.Decision, error) {
 	c, err := newCall(context.Background(), &throttlekitv1.PeekRequest{Policy: policy, Key: key})

@@ -59,14 +59,14 @@ func stackResponse(c *call) (*throttlekitv1.CheckResponse, error) {
 	return res, nil
 }
 
-// decideStack decides a stack on this node's tier if at least one part uses leased credits, and
+// decideStack decides a stack on this node's tier if all parts may use leased credits, and
 // otherwise dispatches it to the leader. A stack with an idempotency key, or one that need not
 // charge all of its parts (cmd.Any), always goes to the leader, because only the log can provide
 // those semantics.
 func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) (*throttlekitv1.CheckResponse, error) {
 	if r.tier != nil && c.idempotencyKey == "" && !cmd.Any && r.dispatcher.node.Serving() == nil {
-		if parts := r.dispatcher.catalog.resolveParts(cmd); slices.ContainsFunc(parts,
-			func(p policy.Part) bool { return p.UsesLeasedCredits() }) {
+		if parts := r.dispatcher.catalog.resolveParts(cmd); parts != nil && !slices.ContainsFunc(parts,
+			func(p policy.Part) bool { return !p.UsesLeasedCredits() }) {
 			ctx, cancel, _ := withDispatchTimeout(ctx)
 			defer cancel()
 			v, err := r.tier.CheckAll(ctx, parts)
@@ -83,7 +83,7 @@ func (r *RateLimiter) decideStack(ctx context.Context, c *call, cmd *fsm.Stack) 
 }
 
 // CheckStack asks the leader to decide 1 to fsm.MaxParts parts in one command, which charges all of
-// them or none. Like CheckStrict, it waits for a leader.
+// them or none. Like a client's check, it waits for a leader.
 func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error) {
 	// NB: An idempotency key in ctx belongs to another request.
 	c, err := newCall(context.Background(), wire.CheckRequest(parts))
