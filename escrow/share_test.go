@@ -9,21 +9,22 @@ import (
 func TestTarget(t *testing.T) {
 	type other struct{ expect, granted Credits }
 	for _, tc := range []struct {
-		name       string
-		capacity   Credits
-		others     []other
-		expect     Credits
-		need, want Credits
-		target     Credits
+		name     string
+		capacity Credits
+		others   []other
+		claim    Claim
+		target   Credits
 	}{
-		{"plenty: what it expects", 1000, []other{{100, 100}}, 80, 1, 100, 80},
-		{"plenty: what it wants", 1000, []other{{100, 100}}, 80, 1, 50, 50},
-		{"it does not say: what it wants", 1000, []other{{100, 100}}, 0, 1, 100, 100},
-		{"scarce: its part", 1000, []other{{1500, 0}}, 500, 1, 500, 334},
-		{"scarce: more than all counts as all", 1000, []other{{1 << 50, 0}}, 1000, 1, 1000, 500},
-		{"little expected: an eighth of an equal part", 1000, []other{{1000, 0}}, 1, 1, 500, 63},
-		{"a need beats the part", 100, []other{{100, 0}}, 10, 80, 80, 80},
-		{"a need beyond all", 100, nil, 10, MaxCredits + 5, MaxCredits + 9, MaxCredits},
+		{"what it wants", 1128, nil, Claim{Want: 50}, 50},
+		{"half of what is above the floor", 1128, nil, Claim{Want: 900}, 500},
+		{"the floor grows with the cost", 2280, nil, Claim{Want: 900, TypicalCost: 10}, 500},
+		{"a region has no floor", 100, nil, Claim{Want: 90, NoFloor: true}, 50},
+		{"a small limit is not leased", 128, nil, Claim{Want: 50}, 0},
+		{"its part by demand", 1228, []other{{300, 100}}, Claim{Want: 900, Expected: 100}, 125},
+		{"an equal part without an estimate", 1228, []other{{300, 100}}, Claim{Want: 900}, 250},
+		{"no lease for one request", 10_000, nil, Claim{Want: 19, TypicalCost: 10}, 0},
+		{"a need is exempt", 100, []other{{100, 10}}, Claim{Need: 80, Want: 90}, 80},
+		{"a need beyond all", 100, nil, Claim{Need: MaxCredits + 5, Want: MaxCredits + 9}, MaxCredits},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			l := Open(Window{0, 1000}, tc.capacity)
@@ -31,17 +32,16 @@ func TestTarget(t *testing.T) {
 				l.SetExpected(HolderID(i+2), o.expect)
 				l.Grant(HolderID(i+2), o.granted)
 			}
-			l.SetExpected(1, tc.expect)
-			if got := l.Target(1, tc.need, tc.want); got != tc.target {
-				t.Fatalf("Target(1, %d, %d) = %d, want %d", tc.need, tc.want, got, tc.target)
+			if got := l.Target(1, tc.claim, 0); got != tc.target {
+				t.Fatalf("Target(%+v) = %d, want %d", tc.claim, got, tc.target)
 			}
 		})
 	}
 }
 
-// Whatever demand holders expect and in whatever order they request, each can get its part, so none
-// starves because others came first. No input makes the arithmetic overflow.
-func TestTargetsOfAll(t *testing.T) {
+// Whatever holders want and in whatever order they ask, their leases leave the floor unleased, and a
+// repeated request gains nothing. No input makes the arithmetic overflow.
+func TestLeasesLeaveTheFloor(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		credits := rapid.Custom(func(t *rapid.T) Credits {
 			return Credits(rapid.Int64Range(0, int64(MaxCredits)).Draw(t, "credits") >> rapid.IntRange(0, 52).Draw(t, "shift"))
@@ -51,33 +51,48 @@ func TestTargetsOfAll(t *testing.T) {
 			l.SetExpected(1, credits.Draw(t, "expected before"))
 			l = l.Next(Window{1000, 2000}, l.Capacity())
 		}
-		n := rapid.IntRange(1, 5).Draw(t, "holders")
-		for h := range n {
-			l.SetExpected(HolderID(h+1), max(1, credits.Draw(t, "expect")))
-		}
-		for h := range n {
-			id := HolderID(h + 1)
-			need := credits.Draw(t, "need")
-			want := need + credits.Draw(t, "more")
-			target := l.Target(id, need, want)
-			if target < need || target > max(need, want) {
-				t.Fatalf("Target(%d, %d, %d) = %d", id, need, want, target)
+		cost := Credits(rapid.IntRange(1, 1000).Draw(t, "cost"))
+		for range 20 {
+			h := HolderID(rapid.IntRange(1, 5).Draw(t, "holder"))
+			claim := Claim{Want: credits.Draw(t, "want"), Expected: credits.Draw(t, "expected"), TypicalCost: cost}
+			granted := l.Lease(h, claim, 1000)
+			if again := l.Lease(h, claim, 1000); again != granted {
+				t.Fatalf("the same request raised a grant from %d to %d", granted, again)
 			}
-			if more := l.Target(id, need, want+1); more < target {
-				t.Fatalf("Target(%d, %d, %d) = %d, and %d for one more", id, need, want, target, more)
-			}
-			g := l.Grant(id, l.Target(id, 0, want)) // nobody needs anything now
-			if again := l.Grant(id, l.Target(id, 0, want)); again != g {
-				t.Fatalf("the same request raised a grant from %d to %d", g, again)
-			}
-			expect, demand := l.Expected(id), max(l.Outlook().Demand, l.Capacity())
-			part := partOf(l.Capacity(), expect, max(1, demand)) - Credits(n) // rounded up for each
-			if floor := l.Capacity() / 8; g < min(want, part-floor) {
-				t.Fatalf("holder %d got %d of %d, though its part is %d", id, g, want, part)
+			if l.Left() < min(l.Capacity(), FloorRequests*cost) {
+				t.Fatalf("%+v leaves %d of %d credits", claim, l.Left(), l.Capacity())
 			}
 		}
 		if err := l.Check(); err != nil {
 			t.Fatal(err)
+		}
+	})
+}
+
+// Removing holders in any order keeps their usage and the other accounts, with and without an index.
+func TestRemoveHolders(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		l := Open(Window{0, 1000}, 10_000)
+		var holders []HolderID
+		for i := range rapid.IntRange(1, 2*minIndexedLen).Draw(t, "holders") {
+			h := HolderID(i + 1)
+			holders = append(holders, h)
+			l.Lease(h, Claim{Need: Credits(h), Want: Credits(h), Expected: 5}, 0)
+		}
+		outstanding := l.Outstanding()
+		order := rapid.Permutation(holders).Draw(t, "order")
+		for i, h := range order {
+			l.Remove(h)
+			if a, _ := l.AllotmentOf(h); a.Granted != Credits(h) {
+				t.Fatalf("holder %d with unspent credits has %+v", h, a)
+			}
+			if err := l.Report(h, 0, Credits(h)); err != nil {
+				t.Fatal(err)
+			}
+			l.Remove(h)
+			if err := l.Check(); err != nil || l.HasHolder(h) || l.Holders() != len(order)-i-1 || l.Outstanding() != outstanding {
+				t.Fatalf("after removing %d: %d holders, %d of %d outstanding, %v", h, l.Holders(), l.Outstanding(), outstanding, err)
+			}
 		}
 	})
 }

@@ -74,11 +74,11 @@ func TestOneCallerCannotExhaustABound(t *testing.T) {
 		}},
 		{bound: "slots", owner: "shop", once: true, take: func(who string, _ int) Command { return &Admit{Policy: who + "-lock"} }},
 		{bound: "budgets", owner: "policy shop", take: func(who string, i int) Command {
-			lease := LeaseRequest{Policy: who, Key: fmt.Sprint(i), Want: 1}
+			lease := LeaseRequest{Policy: who, Key: fmt.Sprint(i), Need: 1, Want: 1}
 			return &Exchange{EdgeID: who, Incarnation: 1, Seq: 1, Leases: []LeaseRequest{lease}}
 		}},
 		{bound: "leases", owner: "policy shop", take: func(who string, i int) Command {
-			return &Exchange{EdgeID: fmt.Sprint(who, i), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: who, Want: 1}}}
+			return &Exchange{EdgeID: fmt.Sprint(who, i), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: who, Need: 1, Want: 1}}}
 		}},
 	} {
 		t.Run(string(tt.bound), func(t *testing.T) {

@@ -84,11 +84,11 @@ func TestStackBesideOthers(t *testing.T) {
 	}, &Check{"leaky", []string{"k"}, 1})
 	c := &Stack{Parts: []Part{{"p", "k", 2, 0}, {"leaky", "k", 1, 0}, {"p", "k", 2, 0}}}
 	res := j.apply(&Idempotent{IdempotencyKey{1}, c}, &Idempotent{IdempotencyKey{1}, c}, c).Results
-	if d := res[0].Decisions; d[0].Remaining != 3 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {
+	if d := res[0].Decisions; d[0].Remaining != 6 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {
 		t.Errorf("%+v, and repeated %+v", d, res[1].Decisions)
 	}
-	if d := res[2].Decisions; d[0].Allowed || d[0].Remaining != 3 || !d[1].Allowed || d[1].Remaining != 1 || d[1].Delay != 0 {
-		t.Errorf("4 of the 3 that are left: %+v", d)
+	if d := res[2].Decisions; d[0].Allowed || res[2].Wait == nil || d[0].Remaining != 6 || !d[1].Allowed || d[1].Remaining != 1 || d[1].Delay != 0 {
+		t.Errorf("4 of the 3 that are unleased: %+v", d)
 	}
 }
 

@@ -56,7 +56,8 @@
 //     results. format.go explains how the encoding may change between releases.
 //  3. policy_state.go and policy_change.go hold the policies. policy_keys.go ties records to them.
 //  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (its
-//     session), ledger_settle.go and ledger_source.go (the grant), and ledger_revoke.go.
+//     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go and
+//     ledger_revoke.go.
 //  5. decide_*.go has the commands that decide a request directly, without a lease. The policy
 //     selects the engine. decide_overflow.go explains what happens to keys beyond maxKeys.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region

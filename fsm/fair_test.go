@@ -191,7 +191,7 @@ func TestEdgesLearnDemandOfAllTenants(t *testing.T) {
 	ask := func(edge, tenant string, expect escrow.Credits, now clock.Millis) LeaseResponse {
 		seq++
 		x := &Exchange{
-			EdgeID: edge, Incarnation: 1, Seq: seq, Leases: []LeaseRequest{{Policy: "p", Key: tenant, Need: 1, Want: 5, Expect: expect}},
+			EdgeID: edge, Incarnation: 1, Seq: seq, Leases: []LeaseRequest{{Policy: "p", Key: tenant, Need: 5, Want: 5, Expect: expect}},
 		}
 		return apply(t, m, now, x).Results[0].Leases[0]
 	}

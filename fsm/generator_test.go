@@ -140,6 +140,8 @@ func (s *generator) ask(h escrow.HolderID) LeaseRequest {
 	a.Need = min(pick(s, "need", have.Granted, have.Granted+1, have.Granted+20, 0, 1, 300), escrow.MaxCredits)
 	a.Want = min(a.Need+pick[escrow.Credits](s, "want", 0, 1, 50, 1000), escrow.MaxCredits)
 	a.Expect = pick[escrow.Credits](s, "expect", 0, 0, 7, 150, 1, escrow.MaxCredits)
+	a.TypicalCost = pick[escrow.Credits](s, "typical cost", 0, 0, 2, escrow.MaxCredits)
+	a.Irrevocable = s.one("irrevocable", 8) == 7
 	return a
 }
 

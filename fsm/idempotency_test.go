@@ -29,12 +29,12 @@ func TestIdempotentExecutesOnce(t *testing.T) {
 		if a, b := formatResult(first), formatResult(want); a != b || first.First != nil {
 			rt.Fatalf("%+v is answered %s once, and %s alone", c, a, b)
 		}
-		if first.Err == nil {
+		if first.Err == nil && first.Wait == nil {
 			repeat(t, rt, m, o, first)
 			return
 		}
 		if m.Freeze().Digest() != alone.Freeze().Digest() {
-			rt.Fatalf("%+v was refused, and something of it is kept", c)
+			rt.Fatalf("%+v was refused or must wait, and something of it is kept", c)
 		}
 	})
 }

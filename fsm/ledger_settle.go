@@ -154,6 +154,10 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	}
 	a.have, a.known = escrow.Allotment{}, false
 	src := e.m.sourceOf(p)
+	if p.NeverLeases {
+		a.need, a.want = 0, 0
+		defer refuseLease(a, resp)
+	}
 	b, err := src.findSupply(a)
 	if err != nil {
 		resp.Err = err
@@ -191,6 +195,15 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 		return
 	}
 	src.grant(a, b, resp)
+}
+
+// refuseLease changes the response to a lease request under a policy that says leasing: never. A holder
+// that still has credits from before that setting is told to return them, and any other is refused.
+func refuseLease(a *locatedRequest, resp *LeaseResponse) {
+	resp.TTL = 0
+	if a.have.Unspent() <= 0 {
+		*resp = LeaseResponse{Err: fmt.Errorf("policy: %q says leasing: never: %w", a.state.Name, ErrUnsupported)}
+	}
 }
 
 // dropStale clears the parts of a request that are out of date. current is true if the request's
@@ -285,9 +298,10 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	return after.Granted
 }
 
-// claim returns the request's claim to credits.
+// claim returns the request's claim to credits. A source that may grant nothing clears only a.want,
+// so that the unmet need still counts as a refusal.
 func (a *locatedRequest) claim() escrow.Claim {
-	return escrow.Claim{Need: a.need, Want: a.want, Expected: a.expect, TypicalCost: a.typicalCost, NoFloor: a.isRegion}
+	return escrow.Claim{Need: min(a.need, a.want), Want: a.want, Expected: a.expect, TypicalCost: a.typicalCost, NoFloor: a.isRegion}
 }
 
 // respondWithoutGrant fills in the response to a lease request that is granted nothing. left is the

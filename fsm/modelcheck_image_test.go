@@ -96,7 +96,7 @@ func inFull(c Command, r Result) string {
 // Save fails if the machine has a record that the image does not list.
 func TestImageMustListAllRecords(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 100))
-	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Want: 1}}})
+	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 1}}})
 	img := &Image{Policies: make([]PolicyImage, 1), Edges: []EdgeImage{{ID: "e"}}}
 	img.Policies[0].Name = "p"
 	if err := j.m.Save(img); err == nil {

@@ -40,6 +40,9 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	if p.NoDenialCache {
 		flags |= hasNoDenialCache
 	}
+	if p.NeverLeases {
+		flags |= hasNeverLeases
+	}
 	if p.Rules != "" {
 		flags |= hasRules
 	}
@@ -53,14 +56,15 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	return b
 }
 
-// Flags of an encoded policy. hasReference and hasNoDenialCache are the values of Sharing.Reference
-// and NoDenialCache. The other flags indicate optional fields, which follow at the end of the policy
-// in this order.
+// Flags of an encoded policy. hasReference, hasNoDenialCache and hasNeverLeases are the values of the
+// policy's boolean fields. The other flags indicate optional fields, which follow at the end of the
+// policy in this order.
 const (
 	hasReference     = 1 << 0
 	hasRegionMinimum = 1 << 1
 	hasNoDenialCache = 1 << 2
 	hasRules         = 1 << 3
+	hasNeverLeases   = 1 << 4
 )
 
 func appendPolicies(b []byte, all []policy.Policy) []byte {
@@ -95,7 +99,7 @@ func (r *reader) policy() policy.Policy {
 		Guard:     r.guard(),
 	}
 	flags := r.u8()
-	p.NoDenialCache = flags&hasNoDenialCache != 0
+	p.NoDenialCache, p.NeverLeases = flags&hasNoDenialCache != 0, flags&hasNeverLeases != 0
 	p.Sharing = policy.Sharing{Reference: flags&hasReference != 0, Weights: policy.Weights(r.string(policy.MaxWeightBytes))}
 	if flags&hasRegionMinimum != 0 {
 		p.RegionMinimum = policy.Fraction(r.count(uint64(policy.Whole)))

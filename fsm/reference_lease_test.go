@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"fmt"
+	"math"
 	"math/big"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -78,17 +79,13 @@ func (r *reference) settle(
 	}
 	l.capacity = p.Limit
 	l.peak = max(l.peak, p.Limit)
-	enters := func(want escrow.Credits) {
-		if !overtaken && (l.holders[h] != nil || want > 0) {
-			l.expect[h] = min(a.Expect, l.capacity)
-		}
-	}
+	q := a
+	q.Used, q.Returned, q.Need, q.Want = used, returned, need, want
 	if l.maxLeaseTTL > 0 {
-		enters(want)
-		return r.grant(p, l, h, used, returned, need, want), nil
+		return r.grant(p, l, h, q, overtaken), nil
 	}
-	enters(0)
-	resp := r.grant(p, l, h, used, returned, need, 0)
+	q.Want = 0
+	resp := r.grant(p, l, h, q, overtaken)
 	if !l.spendable() && w.Start < r.now {
 		l.window.End = r.now
 		return r.settle(m, h, newest, overtaken, a, keys)
@@ -114,20 +111,26 @@ func (r *reference) window(m *Machine, p *refPolicy, l *refLedger) (escrow.Windo
 	return w, false, nil
 }
 
-func (r *reference) grant(p *refPolicy, l *refLedger, h escrow.HolderID, used, returned, need, want escrow.Credits) LeaseResponse {
-	a := l.holders[h]
+func (r *reference) grant(p *refPolicy, l *refLedger, h escrow.HolderID, q LeaseRequest, overtaken bool) LeaseResponse {
+	a, need := l.holders[h], q.Need
 	if a == nil {
 		a = &escrow.Allotment{}
 	}
-	a.Used, a.Returned = max(a.Used, used), max(a.Returned, returned)
-	if want > a.Granted {
-		l.holders[h] = a
-		a.Granted += max(0, min(l.target(h, need, want)-a.Granted, l.left()))
+	a.Used, a.Returned = max(a.Used, q.Used), max(a.Returned, q.Returned)
+	if q.Want > a.Granted {
+		a.Granted += max(0, min(l.target(h, a, q)-a.Granted, l.left()))
+	}
+	if a.Granted > 0 && !overtaken {
+		l.holders[h], l.expect[h] = a, min(q.Expect, l.capacity)
 	}
 	if a.Granted < need {
 		l.past.Refusals++
 	}
 	resp := r.answer(p, l.window, a.Granted, l.left(), need)
+	resp.Remaining = l.capacity
+	for _, other := range l.holders {
+		resp.Remaining = max(0, resp.Remaining-other.Used)
+	}
 	resp.Outlook = escrow.Outlook{
 		Demand: max(l.expected(), l.past.Demand), Holders: max(int64(len(l.holders)), l.past.Holders), Refusals: l.past.Refusals,
 	}
@@ -146,27 +149,29 @@ func (l *refLedger) expected() (sum escrow.Credits) {
 	return sum
 }
 
-// target computes the size of a grant with exact fractions. Beyond its need, a holder may have a
-// part of the capacity in proportion to its expected demand, or an eighth of an equal part.
-func (l *refLedger) target(h escrow.HolderID, need, want escrow.Credits) escrow.Credits {
-	a, expect := l.holders[h], l.expect[h]
-	if expect == 0 {
-		return max(need, want)
+// target computes the size of a grant with exact fractions. Beyond its need, a holder may hold its
+// part, by expected demand, of half of the credits above the floor, if that covers two requests.
+func (l *refLedger) target(h escrow.HolderID, a *escrow.Allotment, q LeaseRequest) escrow.Credits {
+	expect, cost := min(q.Expect, l.capacity), min(max(1, q.TypicalCost), math.MaxUint32)
+	holders := int64(len(l.holders))
+	if l.holders[h] == nil {
+		holders++
 	}
-	ratio := func(n, of escrow.Credits) *big.Rat { return new(big.Rat).SetFrac64(int64(n), int64(of)) }
-	capacity := new(big.Rat).SetInt64(int64(l.capacity))
-	part := ratio(expect, max(l.expected(), l.past.Demand, l.capacity))
-	part.Mul(part, capacity).Sub(part, ratio(a.Used+a.Returned, 1))
-	if equal := ratio(1, 8*max(escrow.Credits(len(l.holders)), escrow.Credits(l.past.Holders))); part.Cmp(equal.Mul(equal, capacity)) < 0 {
-		part = equal
+	part := big.NewRat(1, max(holders, l.past.Holders))
+	if expect > 0 {
+		part = big.NewRat(int64(expect), int64(max(l.expected()-l.expect[h]+expect, l.past.Demand)))
 	}
+	part.Mul(part, big.NewRat(int64(max(0, l.left()+a.Unspent()-128*cost)/2), 1))
 	up := new(big.Int).Add(part.Num(), new(big.Int).Sub(part.Denom(), big.NewInt(1)))
-	share := escrow.Credits(up.Div(up, part.Denom()).Int64())
-	return max(min(need, escrow.MaxCredits), min(want, a.Used+a.Returned+share))
+	held := min(q.Want-a.Used-a.Returned, escrow.Credits(up.Div(up, part.Denom()).Int64()))
+	if held < 2*cost {
+		return q.Need
+	}
+	return max(q.Need, a.Used+a.Returned+held)
 }
 
 func (r *reference) answer(p *refPolicy, w escrow.Window, granted, left, need escrow.Credits) LeaseResponse {
-	resp := LeaseResponse{Window: w, Granted: granted, Left: left, Limit: p.Limit}
+	resp := LeaseResponse{Window: w, Granted: granted, Left: left, Remaining: left, Limit: p.Limit}
 	resp.TTL = min(w.End-r.now-clock.Resolution, p.Cadence.MaxLeaseTTL(r.settings.MaxLeaseTTL))
 	if p.Cadence.Kind == escrow.Fixed {
 		resp.Length = p.Cadence.Period

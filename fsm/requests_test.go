@@ -245,7 +245,7 @@ func TestMeters(outer *testing.T) {
 				d.largest = max(d.largest, n)
 				want.Allowed, want.Remaining = true, max(0, int64(p.Limit)-d.served)
 			} else {
-				want.RetryAfter = want.ResetAt - now
+				want.Reason, want.RetryAfter = strategy.ReasonLimit, want.ResetAt-now
 			}
 			if got != want {
 				t.Fatalf("debit of %d from %s at %d: %+v, want %+v", n, k, now, got, want)

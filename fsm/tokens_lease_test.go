@@ -97,7 +97,8 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 					end = a.Window.End
 				}
 				free := max(0, budget-leased()-debited)
-				if more := a.Granted - h.Granted; more != max(0, min(free, q.Want-h.Granted)) {
+				// A response without a TTL belongs to a recall, during which nothing is granted.
+				if more := a.Granted - h.Granted; more != max(0, min(free, q.Want-h.Granted)) && (more != 0 || a.TTL > 0) {
 					t.Fatalf("%v with %+v wants %d in all at %d and gets %d more of %d: %+v", at, h, q.Want, now, more, free, a)
 				}
 				h.Granted = a.Granted

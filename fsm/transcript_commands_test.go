@@ -15,11 +15,12 @@ import (
 //	bootstrap ID [max-lease-ttl MS] [idle MS] [budgets N] [edges N] [holders N] [responses N]
 //	step TO
 //	recover GENERATION TO [learn]
-//	policies [put NAME RATE [BLOCK] [keys N]; ] [delete NAME; ] [expect VERSION]
+//	policies [put NAME RATE [BLOCK] [keys N] [never-leases] [pool NAME]; ] [delete NAME; ] [expect VERSION]
 //	edge ID/INCARNATION session S seq N [generation G][: LEASE_REQUEST; LEASE_REQUEST ...]
 //	alarm KIND NODE DETAIL     clear KIND NODE     digest
 //	broken HOW                 an entry that cannot be applied
 //	check POLICY COST: [KEY ...]           - is the empty key
+//	stack POLICY/KEY COST [POLICY/KEY COST ...]
 //	reserve POLICY/KEY WANTS   debit POLICY/KEY TOKENS
 //	admit POLICY/KEY NONCE     release LEASE [dropped]     heartbeat [LEASE ...]
 //	idempotent ID COMMAND      one of check, reserve, debit and admit; ID is 1 to 9
@@ -32,7 +33,8 @@ import (
 //	come any number of weighs TENANT THOUSANDTHS.
 //	LEASE is INDEX.POSITION/NONCE, or any other word as it is.
 //	CADENCE is 1000, 1000@250, day, week, month, month+60 or month-60.
-//	LEASE_REQUEST is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N].
+//	LEASE_REQUEST is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N] [expect N] [cost N]
+//	[leave] [irrevocable].
 //
 // transcript_concurrency_test.go and transcript_region_test.go list further commands.
 
@@ -65,7 +67,7 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 			cmds = append(cmds, Alarm{Kind: p.next(), Node: p.next(), Clear: true})
 		case "digest":
 			cmds = append(cmds, Digest{})
-		case "check", "reserve", "debit", "admit", "release", "heartbeat":
+		case "check", "stack", "reserve", "debit", "admit", "release", "heartbeat":
 			cmds = append(cmds, p.request(word))
 		case "acquire":
 			cmds = append(cmds, p.acquire())
@@ -270,6 +272,12 @@ func (p *words) ask() LeaseRequest {
 			a.Returned = escrow.Credits(p.number())
 		case "expect":
 			a.Expect = escrow.Credits(p.number())
+		case "cost":
+			a.TypicalCost = escrow.Credits(p.number())
+		case "leave":
+			a.Leave = true
+		case "irrevocable":
+			a.Irrevocable = true
 		default:
 			p.t.Fatalf("%q: unknown word %q", p.line, w)
 		}

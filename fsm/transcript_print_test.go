@@ -44,6 +44,16 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 	for _, p := range out.Pushes {
 		lines = append(lines, fmt.Sprintf("push to %s: %s/%s %s", holderName(p.Edge), p.Policy, p.Key, describeShare(p.Share)))
 	}
+	for _, r := range out.Recalls {
+		what := "a report"
+		if r.Return {
+			what = "its credits"
+		}
+		lines = append(lines, fmt.Sprintf("recall %s/%s: %s owes %s", r.Policy, r.Key, holderName(r.EdgeID), what))
+	}
+	for _, budget := range out.Wakeups {
+		lines = append(lines, fmt.Sprintf("wake the waiters of %q", budget))
+	}
 	for _, d := range out.Demands {
 		lines = append(lines, describeDemand(d))
 	}

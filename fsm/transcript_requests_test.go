@@ -32,6 +32,10 @@ func (p *words) policy() policy.Policy {
 			q.Kind, q.Batch = policy.Federated, 16
 		case "minimum":
 			q.RegionMinimum = policy.Whole / 100 * policy.Fraction(p.number())
+		case "never-leases":
+			q.NeverLeases = true
+		case "pool":
+			q.Pool, q.Meter = p.next(), policy.FleetBudget
 		case "per-key":
 			q.Guard.PerKey = true
 		case "fair", "reference":
@@ -115,6 +119,13 @@ func (p *words) request(word string) Command {
 			c.Keys = append(c.Keys, strings.TrimPrefix(k, "-"))
 		}
 		return c
+	case "stack":
+		c := &Stack{}
+		for len(p.list) > 0 {
+			name, key, _ := strings.Cut(p.next(), "/")
+			c.Parts = append(c.Parts, Part{Policy: name, Key: key, Cost: p.number()})
+		}
+		return c
 	case "release":
 		return &Release{LeaseID: lease(p.next()), Dropped: len(p.list) > 0}
 	case "heartbeat":
@@ -192,7 +203,7 @@ func readOnlyQuery(t testing.TB, m *Machine, line string) string {
 }
 
 func describeDecision(d strategy.Decision) string {
-	s := "deny"
+	s := "deny " + d.Reason.String()
 	if d.Allowed {
 		s = "allow"
 	}
@@ -222,6 +233,9 @@ func describeRequest(c Command, r Result) (lines []string) {
 			name = fmt.Sprintf("%q: ", x.Keys[i])
 		}
 		add("%s%s", name, describeDecision(d))
+	}
+	if r.Wait != nil {
+		add("waits for %d of %s/%s until %d", r.Wait.Cost, r.Wait.Policy, r.Wait.Key, r.Wait.Deadline)
 	}
 	if x := r.Reserved; x != nil {
 		add("granted %d in %v, left %d of %d", x.Granted, x.Window, x.Left, x.Limit)

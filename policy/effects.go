@@ -32,6 +32,8 @@ const (
 	noteNoRules   = "requests that Envoy sends for this domain are no longer limited"
 	noteCache     = "denials are cached for up to 1s from now on"
 	noteNoCache   = "denials are no longer cached: each repeated denial costs a command in the log"
+	noteLeasing   = "busy keys may be leased from now on"
+	noteNoLeasing = "edges return their credits, and each request costs a command in the log from now on"
 	noteMoreKeys  = "more keys are accepted immediately"
 	noteFewerKeys = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
 	noteDelete    = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
@@ -135,6 +137,8 @@ func effects(o, n Policy) []string {
 	note(sameKind && n.Rules != o.Rules, noteRules)
 	note(o.NoDenialCache && n.CachesDenials(), noteCache)
 	note(n.NoDenialCache && !o.NoDenialCache, noteNoCache)
+	note(o.NeverLeases && !n.NeverLeases && n.Serves(Lease), noteLeasing)
+	note(n.NeverLeases && !o.NeverLeases && o.Serves(Lease), noteNoLeasing)
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])

@@ -56,6 +56,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 			drawStrategy(t, &p)
 		}
 		p.NoDenialCache = p.acceptsCacheDenials() && rapid.Bool().Draw(t, "noDenialCache")
+		p.NeverLeases = p.acceptsLeasing() && rapid.Bool().Draw(t, "neverLeases")
 		return p
 	})
 }

@@ -93,5 +93,5 @@ func (p *Policy) FixedWindowLength() clock.Millis {
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has
 // granted to the region. A region forwards all other operations on the root's policies.
 func (p *Policy) ServedFromEscrow(op Operation) bool {
-	return p.Serves(Lease) && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))
+	return p.Serves(Lease) && !p.NeverLeases && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))
 }

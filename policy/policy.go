@@ -177,6 +177,9 @@ type Policy struct {
 	// NoDenialCache is true if the file says cacheDenials: false. It is set only for policies that
 	// serve Check or Debit. See CachesDenials.
 	NoDenialCache bool
+	// NeverLeases is true if the file says leasing: never, so that the root's log decides every request.
+	// The policy still serves Lease, because holders may have credits from before the setting to return.
+	NeverLeases bool
 	// Rate holds the parameters of a strategy that keeps a strategy.State per key: gcra,
 	// tokenBucket, leakyBucket, slidingWindow, slidingWindowLog or a rolling quota. It is zero for
 	// policies that use a ledger or have no strategy. Params returns the parameters of any

@@ -54,6 +54,9 @@ func settings(p Policy) []setting {
 	if p.NoDenialCache {
 		w.word("cacheDenials", "false", "")
 	}
+	if p.NeverLeases {
+		w.word("leasing", "never", "")
+	}
 	if p.Kind == Meter || p.Kind == Fair { // all other settings of these kinds are inside the block
 		kinds[p.Kind].write(&w, &p)
 		return w.list

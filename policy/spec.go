@@ -14,7 +14,7 @@ var blocks = []string{
 // policyKeys lists the keys of a policy other than blocks.
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
-	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "maxKeys", "onMaxKeys", "cacheDenials", "prefix",
+	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix",
 }
 
 const defaultBuckets = 10 // the ThrottleKit contract's default
@@ -47,6 +47,10 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 	if p.acceptsCacheDenials() && m.find("cacheDenials") != nil {
 		p.NoDenialCache = !m.boolean("cacheDenials")
 	}
+	if p.acceptsLeasing() {
+		leasing, _ := m.choice("leasing", "auto", "got", []string{"auto", "never"})
+		p.NeverLeases = leasing == "never"
+	}
 	m.reportUnread(what, slices.Concat(policyKeys, blocks))
 	return p
 }
@@ -55,6 +59,12 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 // twoTier modes strict and cached-deny, which already say whether denials are cached.
 func (p *Policy) acceptsCacheDenials() bool {
 	return (p.Serves(Check) || p.Serves(Debit)) && p.Tier.Mode != Strict && p.Tier.Mode != CachedDeny
+}
+
+// acceptsLeasing reports whether the key leasing applies to p. It does not apply to the blocks federated
+// and twoTier, whose purpose is to say how credits are leased.
+func (p *Policy) acceptsLeasing() bool {
+	return (p.Serves(Check) || p.Serves(Debit)) && p.Kind != Federated && p.Kind != TwoTier
 }
 
 // onlyBlock returns the name of the block that the policy declares, or "" if it has none. If it

@@ -1659,6 +1659,8 @@ type Policy struct {
 	RegionMinimumPpm uint32 `protobuf:"varint,14,opt,name=region_minimum_ppm,json=regionMinimumPpm,proto3" json:"region_minimum_ppm,omitempty"`
 	// If true, nodes and edges do not cache the denials of strict checks and debits.
 	NoDenialCache bool `protobuf:"varint,20,opt,name=no_denial_cache,json=noDenialCache,proto3" json:"no_denial_cache,omitempty"`
+	// If true, no credits are leased, so the root's log decides every request.
+	NeverLeases bool `protobuf:"varint,22,opt,name=never_leases,json=neverLeases,proto3" json:"never_leases,omitempty"`
 	// The rules of a domain, in order.
 	Rules         []*Rule `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1803,6 +1805,13 @@ func (x *Policy) GetRegionMinimumPpm() uint32 {
 func (x *Policy) GetNoDenialCache() bool {
 	if x != nil {
 		return x.NoDenialCache
+	}
+	return false
+}
+
+func (x *Policy) GetNeverLeases() bool {
+	if x != nil {
+		return x.NeverLeases
 	}
 	return false
 }
@@ -5452,7 +5461,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
 	"\bpolicies\x18\x02 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12+\n" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
-	"\tin_region\x18\x04 \x01(\bR\binRegion\"\xae\x04\n" +
+	"\tin_region\x18\x04 \x01(\bR\binRegion\"\xd1\x04\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
@@ -5470,7 +5479,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x04pool\x18\f \x01(\tR\x04pool\x12-\n" +
 	"\asharing\x18\r \x01(\v2\x13.tkcoord.v1.SharingR\asharing\x12,\n" +
 	"\x12region_minimum_ppm\x18\x0e \x01(\rR\x10regionMinimumPpm\x12&\n" +
-	"\x0fno_denial_cache\x18\x14 \x01(\bR\rnoDenialCache\x12&\n" +
+	"\x0fno_denial_cache\x18\x14 \x01(\bR\rnoDenialCache\x12!\n" +
+	"\fnever_leases\x18\x16 \x01(\bR\vneverLeases\x12&\n" +
 	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\"\xe9\x01\n" +
 	"\x04Rule\x12\x18\n" +
 	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +

@@ -19,6 +19,7 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 		Name: p.Name, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit), MaxKeys: int64(p.MaxKeys),
 		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, RegionMinimumPpm: uint32(p.RegionMinimum),
 		NoDenialCache: p.NoDenialCache,
+		NeverLeases:   p.NeverLeases,
 	}
 	if p.OnMaxKeys != policy.Sketch {
 		w.OnMaxKeys = p.OnMaxKeys.String()
@@ -73,6 +74,7 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 		Name: p.GetName(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()), MaxKeys: int(p.GetMaxKeys()),
 		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
 		NoDenialCache: p.GetNoDenialCache(),
+		NeverLeases:   p.GetNeverLeases(),
 	}
 	var err error
 	if p.GetKind() != "" { // An empty kind means Plain.

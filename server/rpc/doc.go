@@ -11,7 +11,8 @@
 //	RateLimiter.decideLocallyOrDispatch    sends two-tier checks to checkOnTier instead
 //	dispatcher.dispatch                    may answer from the denialCache
 //	dispatcher.dispatchToLog               in a region, may choose forwardToParent instead
-//	dispatcher.dispatchInCluster           waits for a leader and retries
+//	dispatcher.dispatchInCluster           parks the call if leased credits must be recalled
+//	dispatcher.dispatchUntilDecided        waits for a leader and retries
 //	dispatcher.dispatchOnce
 //	    |                  |
 //	    | on the leader    | on a follower
@@ -41,7 +42,7 @@
 //
 //  1. server.go has the configuration and registers the services.
 //  2. operation.go lists the methods that the leader executes, and call.go defines a call.
-//  3. check.go, dispatch.go and execute.go contain the path above, and decide.go and
+//  3. check.go, dispatch.go, park.go and execute.go contain the path above, and decide.go and
 //     decide_batch.go the Decide stream. denialcache.go and denialcache_calls.go answer repeated
 //     denials.
 //  4. relay.go, relay_stream.go, relay_server.go and relay_group.go forward calls to the leader.

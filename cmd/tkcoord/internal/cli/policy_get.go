@@ -129,8 +129,10 @@ type policyReport struct {
 	// OnMaxKeys is empty for the default, sketch.
 	OnMaxKeys string `json:"on_max_keys,omitempty"`
 	// NoDenialCache is true if the policy says cacheDenials: false.
-	NoDenialCache bool           `json:"no_denial_cache,omitempty"`
-	Counters      countersReport `json:"counters"`
+	NoDenialCache bool `json:"no_denial_cache,omitempty"`
+	// NeverLeases is true if the policy says leasing: never.
+	NeverLeases bool           `json:"never_leases,omitempty"`
+	Counters    countersReport `json:"counters"`
 }
 
 type cadenceReport struct {
@@ -208,6 +210,7 @@ func newPolicyReport(p *tkcoordv1.Policy) policyReport {
 	r := policyReport{
 		Name: p.GetName(), Kind: p.GetKind(), Strategy: p.GetStrategy(), Limit: p.GetLimit(), MaxKeys: p.GetMaxKeys(),
 		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(), NoDenialCache: p.GetNoDenialCache(), OnMaxKeys: p.GetOnMaxKeys(),
+		NeverLeases: p.GetNeverLeases(),
 	}
 	if c := p.GetCadence(); c != nil {
 		r.Cadence = &cadenceReport{c.GetKind(), c.GetPeriodMs(), c.GetAnchorMs(), c.GetOffsetMinutes(), c.GetWeekStart()}
