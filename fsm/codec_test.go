@@ -165,6 +165,7 @@ func drawCommand() *rapid.Generator[Command] {
 		case KindCheck:
 			return &Check{
 				Policy: text.Draw(t, "policy"), Keys: some(rapid.SliceOfN(text, 0, 3).Draw(t, "keys")), Cost: cost.Draw(t, "cost"),
+				MaxDelay: rapid.Int64Range(0, strategy.MaxQueue).Draw(t, "max delay"),
 			}
 		case KindReserve:
 			return &Reserve{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Wants: cost.Draw(t, "wants")}

@@ -45,7 +45,7 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
 			key := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key")
 			cost := rapid.SampledFrom([]int64{0, 1, 5, 21, strategy.MaxCost}).Draw(t, "cost")
 			c := &Idempotent{Key: IdempotencyKey{i}, Command: &Consume{Parts: []Part{{name, key, cost, 0}, {name, key, 0, 0}}}}
-			res := j.apply(c, c, &Check{name, []string{key}, 1}).Results
+			res := j.apply(c, c, &Check{Policy: name, Keys: []string{key}, Cost: 1}).Results
 			first, again := res[0].Consumptions(), res[1].Consumptions()
 			if !reflect.DeepEqual(first, again) {
 				t.Fatalf("the first result is %+v, and the repeated one %+v", first, again)

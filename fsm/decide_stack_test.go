@@ -30,7 +30,8 @@ func TestStackIsItsChecks(outer *testing.T) {
 			for _, p := range rapid.Permutation(all).Draw(t, "policies")[:rapid.IntRange(1, 4).Draw(t, "parts")] {
 				key, cost := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key"), rapid.Int64Range(1, 5).Draw(t, "cost")
 				c.Parts = append(c.Parts, Part{p.Name, key, cost, 0})
-				checks, denied = append(checks, &Check{p.Name, []string{key}, cost}), append(denied, &Check{p.Name, []string{key}, 1000})
+				checks = append(checks, &Check{Policy: p.Name, Keys: []string{key}, Cost: cost})
+				denied = append(denied, &Check{Policy: p.Name, Keys: []string{key}, Cost: 1000})
 			}
 			before := bytesOf(outer, single.m.Freeze())
 			got, want := stacked.apply(c).Results[0], single.apply(checks...).Results
@@ -81,7 +82,7 @@ func TestStackBesideOthers(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000), rated("leaky", leaking))
 	j.apply(&Exchange{
 		EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 3, Want: 3}},
-	}, &Check{"leaky", []string{"k"}, 1})
+	}, &Check{Policy: "leaky", Keys: []string{"k"}, Cost: 1})
 	c := &Stack{Parts: []Part{{"p", "k", 2, 0}, {"leaky", "k", 1, 0}, {"p", "k", 2, 0}}}
 	res := j.apply(&Idempotent{IdempotencyKey{1}, c}, &Idempotent{IdempotencyKey{1}, c}, c).Results
 	if d := res[0].Decisions; d[0].Remaining != 6 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {

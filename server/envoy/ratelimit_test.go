@@ -227,7 +227,7 @@ func TestStatusFieldsForHeaders(t *testing.T) {
 		n := startNode(t, fakecluster.FromFile(t, rules), "n")
 		n.play("20500ms\nsmooth=a +2 → OK 0/2")
 		for text, want := range map[string]string{
-			"user=a": "usual UNIT_MINUTE 0 40", "path=/a//b": " UNIT_SECOND 30 10", "user=banned": " UNIT_HOUR 0 3580",
+			"user=a": "usual UNIT_MINUTE 0 40", "path=/a//b": " UNIT_SECOND 30 10", "user=banned": " UNIT_HOUR 0 0",
 			"smooth=a": " UNIT_MINUTE 0 30",
 		} {
 			res, err := n.shouldRateLimit(t.Context(), request(text))
@@ -236,7 +236,7 @@ func TestStatusFieldsForHeaders(t *testing.T) {
 			}
 			l := res.Statuses[0].CurrentLimit
 			if got := fmt.Sprintf("%s %v %d %d",
-				l.Name, l.Unit, l.UnitMultiplier.GetValue(), res.Statuses[0].DurationUntilReset.Seconds); got != want {
+				l.Name, l.Unit, l.UnitMultiplier.GetValue(), res.Statuses[0].DurationUntilReset.GetSeconds()); got != want {
 				t.Errorf("%s: %q, want %q", text, got, want)
 			}
 		}

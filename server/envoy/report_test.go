@@ -150,7 +150,7 @@ func TestPrepaidRuleChargesAllOrNone(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		startNode(t, fakecluster.FromFile(t, tokenRules), "n").play(`
 			upload=u +70 upload=all +70 → OK 30/100 30/100
-			upload=v +40 upload=all +40 calls=v → OVER_LIMIT 100/100 0/100! 100/100
+			upload=v +40 upload=all +40 calls=v → OVER_LIMIT 100/100 30/100! 100/100
 			upload=v +0 upload=all +0 calls=v +0 → OK 100/100 30/100 100/100`)
 	})
 }

@@ -34,13 +34,15 @@ func golden(t *testing.T, file string, got []byte) {
 func twoNodes() (a, b *Hub) {
 	now := int64(2*WindowMs + 500)
 	a, b = newHub(&now), newHub(&now)
+	denial := strategy.Decision{Reason: strategy.ReasonLimit, Limit: 10, ResetAt: 120_900, RetryAfter: 400}
 	a.RecordDecision("api", "gcra", "ann", 1, strategy.Decision{Allowed: true, Limit: 10, Remaining: 9}, 2*time.Millisecond)
-	a.RecordDecision("api", "gcra", "bob", 1, strategy.Decision{Limit: 10, ResetAt: 120_900, RetryAfter: 400}, 4*time.Millisecond)
-	b.RecordDecision("api", "gcra", "bob", 1, strategy.Decision{Limit: 10, ResetAt: 120_900, RetryAfter: 400}, 6*time.Millisecond)
+	a.RecordDecision("api", "gcra", "bob", 1, denial, 4*time.Millisecond)
+	b.RecordDecision("api", "gcra", "bob", 1, denial, 6*time.Millisecond)
+	b.RecordDecision("api", "gcra", "bob", 1, strategy.Decision{Reason: strategy.ReasonUnavailable}, time.Second) // This is no denial.
 	b.RecordDecision("deleted", "gcra", "zoe", 1, allow, 0)
 	b.RecordAdmission(Admission{
-		Policy: "jobs", Key: "cem", Decision: strategy.Decision{Limit: 3, ResetAt: 120_500, RetryAfter: 1}, Lane: Concurrency,
-		Took: time.Millisecond,
+		Policy: "jobs", Key: "cem", Decision: strategy.Decision{Reason: strategy.ReasonLimit, Limit: 3, ResetAt: 120_500, RetryAfter: 1},
+		Lane: Concurrency, Took: time.Millisecond,
 	})
 	return a, b
 }

@@ -154,9 +154,9 @@ func TestFailMode(t *testing.T) {
 	for _, fail := range []FailMode{FailClosed, FailOpen} {
 		r := &RateLimiter{dispatcher: d, failMode: fail, countUndecided: func(n int) { undecided.Add(int64(n)) }, log: alone.cfg.Log}
 		for policy, limit := range limit {
-			want := &throttlekitv1.Decision{Limit: limit}
+			want := &throttlekitv1.Decision{Limit: limit, Reason: throttlekitv1.Reason_REASON_UNAVAILABLE, ExactRetryAfterMs: new(int64(1000))}
 			if fail == FailOpen && policy != "global" { // A federated policy never fails open.
-				want.Allowed, want.Remaining = true, limit
+				want.Allowed, want.Remaining, want.ExactRetryAfterMs = true, limit, nil
 			}
 			asking.Go(func() {
 				res, err := r.CheckMany(shortContext(t), &throttlekitv1.CheckManyRequest{Policy: policy, Keys: []string{"a", "b", "a"}})

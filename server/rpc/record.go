@@ -98,7 +98,7 @@ func (r *Recorder) Decision(
 	}
 	if d.Allowed {
 		r.checks.Add(ctx, 1, by.allowed...)
-	} else {
+	} else if !d.Reason.Undecided() {
 		r.checks.Add(ctx, 1, by.denied...)
 	}
 	r.remaining.Record(ctx, d.Remaining, by.strategy...)

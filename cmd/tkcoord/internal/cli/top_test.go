@@ -22,15 +22,16 @@ func TestTopView(t *testing.T) {
 			{Name: "busy", Kind: "limiter", Strategy: "quota", Limit: &limit, Latency: &monitor.Latency{P50: 1.5, P99: 20},
 				Analytics: monitor.Analytics{
 					Allowed: 3, Denied: 1, Total: 4, DenyRate: .25, TopDenied: []monitor.KeyCount{{Key: "\x1b[31mann", Count: 1}},
+					RefusedByReason: map[string]int64{"TOO_LARGE": 1, "UNAVAILABLE": 7},
 				}},
 			{Name: "jobs", Kind: "admitter",
 				Analytics: monitor.Analytics{Denied: 2, Total: 2, DenyRate: 1, TopDenied: []monitor.KeyCount{{Key: "", Count: 2}},
-					DeniedByLane: map[string]int64{"rate": 0, "concurrency": 2}}},
+					DeniedByLane: map[string]int64{"rate": 0, "concurrency": 2}, RefusedByReason: map[string]int64{"LIMIT": 2}}},
 		},
 		Guards: []monitor.Guard{{Name: "jobs", Limit: 3, Inflight: 2}},
 		RecentDenials: []monitor.RecentDenial{
-			{At: 80_000, Policy: "busy", Key: "old"},
-			{At: 90_000, Policy: "jobs", Key: strings.Repeat("k", 50), Lane: "concurrency", Node: "b"},
+			{At: 80_000, Policy: "busy", Key: "old", Reason: "TOO_LARGE"},
+			{At: 90_000, Policy: "jobs", Key: strings.Repeat("k", 50), Lane: "concurrency", Node: "b", Reason: "LIMIT"},
 		},
 	}
 	raw, err := json.Marshal(s)
@@ -44,9 +45,9 @@ func TestTopView(t *testing.T) {
 	const want = `1970-01-01T00:01:30.500Z  2 nodes reporting through a, 30s into the minute
 ! node c did not answer�[2J
 
-POLICY  KIND      ALLOWED  DENIED  SHARE    LIMIT  P50      P99       BY
-busy    quota     3        1       25.0 %   10     1.50 ms  20.00 ms  -
-jobs    admitter  0        2       100.0 %  -      -        -         concurrency 2
+POLICY  KIND      ALLOWED  DENIED  SHARE    LIMIT  P50      P99       REFUSED FOR
+busy    quota     3        1       25.0 %   10     1.50 ms  20.00 ms  too large 1, unavailable 7
+jobs    admitter  0        2       100.0 %  -      -        -         limit 2 (concurrency 2)
 quiet   gcra      0        0       0.0 %    -      -        -         -
 
 GUARD  HELD  LIMIT  LOWEST ROUND TRIP  LAST
@@ -56,9 +57,9 @@ DENIED MOST  TIMES  POLICY
 ""           2      jobs
 �[31mann     1      busy
 
-NEWEST DENIALS  POLICY  KEY                             BY           RETRY AFTER  NODE
-00:01:30        jobs    kkkkkkkkkkkkkkkkkkkkkkkkkkk...  concurrency  0s           b
-00:01:20        busy    old                             rate         0s           -
+NEWEST DENIALS  POLICY  KEY                             BY           REASON     RETRY AFTER  NODE
+00:01:30        jobs    kkkkkkkkkkkkkkkkkkkkkkkkkkk...  concurrency  limit      0s           b
+00:01:20        busy    old                             rate         too large  never        -
 `
 	if got != want {
 		t.Errorf("got\n%swant\n%s", got, want)

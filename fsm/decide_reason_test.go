@@ -1,0 +1,59 @@
+package fsm
+
+import (
+	"testing"
+
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A key with a record is denied for its own usage. A key that overflows is denied for the number of keys,
+// and a cost above the limit is too large for both.
+func TestReasonsAtMaxKeys(t *testing.T) {
+	forEachFlooded(t, 1, func(t *testing.T, p policy.Policy) {
+		for _, p.OnMaxKeys = range []policy.Overflow{policy.Sketch, policy.Deny} {
+			j := newJournal(t, DefaultSettings(), p)
+			for _, c := range []struct {
+				key  string
+				want strategy.Reason
+			}{{"first", strategy.ReasonLimit}, {"second", strategy.ReasonTooManyKeys}} {
+				j.spend(&p, c.key, floodedLimit)
+				if d := j.spend(&p, c.key, 1); d.Allowed || d.Reason != c.want || d.RetryAfter <= 0 {
+					t.Errorf("%v: the %s key got %+v, want %v", p.OnMaxKeys, c.key, d, c.want)
+				}
+				if d := j.spend(&p, c.key, floodedLimit+1); p.Kind != policy.Meter && (d.Reason != strategy.ReasonTooLarge || d.RetryAfter != 0) {
+					t.Errorf("%v: a cost above the limit got %+v for the %s key", p.OnMaxKeys, d, c.key)
+				}
+			}
+		}
+	})
+}
+
+// After a recovery, a key that has never been used is not told that it has used up its limit.
+func TestReasonAfterRecovery(t *testing.T) {
+	forEachFlooded(t, 100, func(t *testing.T, p policy.Policy) {
+		j := newJournal(t, DefaultSettings(), p)
+		j.now = 1_700_000_000_500
+		j.apply(Recover{Generation: j.m.NextGeneration(j.now), To: j.now})
+		if d := j.spend(&p, "new", 1); d.Allowed || d.Reason != strategy.ReasonRecovering || d.RetryAfter <= 0 {
+			t.Errorf("Check = %+v", d)
+		}
+		if d, err := j.m.Peek("p", "new", 0); err == nil && d.Reason != strategy.ReasonRecovering {
+			t.Errorf("Peek = %+v", d)
+		}
+	})
+}
+
+// A stored reply keeps every field of a decision that a response can have.
+func TestReplyKeepsDecision(t *testing.T) {
+	for reason := range strategy.Reason(strategy.NumReasons) {
+		want := strategy.Decision{
+			Reason: reason, Overflow: true, Delay: 1, Limit: 2, Remaining: 3, ResetAt: 4, RetryAfter: 50,
+			Contract: strategy.Deviation{Remaining: -1, RetryAfter: -int64(reason)},
+		}
+		r := reader{buf: appendDecision(nil, &want)}
+		if got := r.decision(); got != want || r.err != nil || len(r.buf) > 0 {
+			t.Errorf("%+v was read as %+v, %v", want, got, r.err)
+		}
+	}
+}
