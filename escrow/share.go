@@ -114,6 +114,9 @@ type Claim struct {
 	TypicalCost Credits
 	// NoFloor is true for a holder that may lease down to the last credit, such as a region.
 	NoFloor bool
+	// Withheld is the part of Left that does not count towards the holder's part. It is for a region,
+	// whose ledger has no capacity of its own.
+	Withheld Credits
 }
 
 // Target returns the total to which the grant of h may be raised at now. While h must return its
@@ -132,7 +135,7 @@ func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 		return have.Granted
 	}
 	cost := min(max(1, c.TypicalCost), math.MaxUint32)
-	spare := l.Left() + have.Unspent()
+	spare := l.Left() - c.Withheld + have.Unspent()
 	if !c.NoFloor {
 		spare -= floorOf(uint32(cost))
 	}

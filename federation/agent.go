@@ -44,7 +44,7 @@ type Agent struct {
 
 	// These counters count events on this node since it started. The fields of Stats with the same
 	// names say which events.
-	succeeded, failed, waits, returned, termsWithoutReply, forwarded atomic.Uint64
+	succeeded, failed, recalled, termsWithoutReply, forwarded atomic.Uint64
 }
 
 // Open starts connecting to the parent and registers the Agent with the node. Call it before the
@@ -71,24 +71,9 @@ func (a *Agent) Close() (err error) {
 // RecordDemand implements transport.Agent. It passes the demand that one log entry has reported to
 // the Leader. The demand is dropped if this node is not the leader, or the loop's inbox is full.
 func (a *Agent) RecordDemand(now clock.Millis, demands []fsm.Demand) {
-	for i := range demands {
-		if demands[i].Waits {
-			a.waits.Add(1)
-		}
-	}
 	if l := a.loop.Load(); l != nil {
 		l.post(func() { l.leader.RecordDemand(now, demands) })
 	}
-}
-
-// RetryDelay implements wire.ParentWaiter. It returns how long a request that waits for the parent
-// should pause before it is retried, or the error with which the parent has recently refused the
-// key. The pause is retryPause if this node is not the leader.
-func (a *Agent) RetryDelay(policy, key string) (time.Duration, error) {
-	if l := a.loop.Load(); l != nil {
-		return l.leader.RetryDelay(policy, key)
-	}
-	return retryPause, nil
 }
 
 // retryPause is the time between two attempts of a forwarded call. Other pauses of the Agent are
@@ -123,13 +108,8 @@ func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 type Stats struct {
 	// Succeeded and Failed count the requests to the parent that succeeded and failed.
 	Succeeded, Failed uint64
-	// Waits counts the demands that made the leader contact the parent at once (fsm.Demand.Waits):
-	// requests that had to wait for the parent, and debits and Consume parts that the region passed
-	// on to the root.
-	Waits uint64
-	// Returned counts the committed returns of surplus credits that this node has proposed, one for
-	// each key. It is not a number of credits.
-	Returned uint64
+	// Recalled counts the parent's notices that have recalled the reports or the credits of a key.
+	Recalled uint64
 	// TermsWithoutReply counts the terms in which this node was the leader and never received a reply.
 	TermsWithoutReply uint64
 	// Forwarded counts the calls that this node tried to forward to the parent.
@@ -140,6 +120,8 @@ type Stats struct {
 	// Calls describes the checks and other calls of normal priority that wait for the parent's reply,
 	// whether they are queued or in flight.
 	Calls Backlog
+	// Keys describes the keys that wait for their turn in an exchange. Only the leader has any.
+	Keys Backlog
 }
 
 // A Backlog describes the requests of one kind that wait for the parent.
@@ -151,9 +133,12 @@ type Backlog struct {
 
 // Stats returns the current values of the counters.
 func (a *Agent) Stats() Stats {
-	s := Stats{a.succeeded.Load(), a.failed.Load(), a.waits.Load(), a.returned.Load(), a.termsWithoutReply.Load(), a.forwarded.Load(), 0, a.backlog.describe()}
+	s := Stats{
+		Succeeded: a.succeeded.Load(), Failed: a.failed.Load(), Recalled: a.recalled.Load(), TermsWithoutReply: a.termsWithoutReply.Load(),
+		Forwarded: a.forwarded.Load(), Calls: a.backlog.describe(),
+	}
 	if l := a.loop.Load(); l != nil {
-		s.RoundTrip = l.leader.RoundTrip()
+		s.RoundTrip, s.Keys = l.leader.RoundTrip(), l.leader.Backlog()
 	}
 	return s
 }

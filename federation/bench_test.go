@@ -48,7 +48,7 @@ func BenchmarkKeys(b *testing.B) {
 		must(l.Mirror(1, file.Policies))
 		begin := time.Now()
 		for i := range keys {
-			l.RecordDemand(start, []fsm.Demand{{Policy: "api", Key: fmt.Sprintf("%016d", i), Shortfall: 1, Waits: true}})
+			l.RecordDemand(start, []fsm.Demand{{Policy: "api", Key: fmt.Sprintf("%016d", i), Holder: 1, Shortfall: 2, Need: 2}})
 		}
 		ask()
 		b.ReportMetric(float64(atRoot)/keys, "root-ns/ask")
@@ -82,7 +82,7 @@ func BenchmarkRegionLease(b *testing.B) {
 		b.Run(c.name, func(b *testing.B) {
 			x, m := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1}, c.load(c.Snapshot())
 			for i := range 100 {
-				x.Leases = append(x.Leases, fsm.LeaseRequest{Policy: "api", Key: fmt.Sprint(i), Need: 1, Want: 5})
+				x.Leases = append(x.Leases, fsm.LeaseRequest{Policy: "api", Key: fmt.Sprint(i), Need: 5, Want: 5})
 			}
 			batch := fsm.Batch{Term: c.term}
 			batch.Add(x)

@@ -1,6 +1,7 @@
 package federation
 
 import (
+	"container/list"
 	"errors"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -14,50 +15,52 @@ import (
 // A limitID identifies a budget or a concurrency limit.
 type limitID struct{ policy, key string }
 
-// A budget is what the leader remembers about the demand for one key. From time to time the leader
-// reviews each budget: it decides whether to request credits, to return some, or to forget the key.
-// All instants are on the region's clock.
+// A budget is what the leader remembers about a key that is busy, or of which the region holds
+// credits. From time to time the leader reviews each budget: it decides whether to request credits,
+// to report or return some, or to forget the key. All instants are on the region's clock.
 type budget struct {
 	limitID
-	// shortfall is the number of credits that requests needed and did not get since the last review.
-	shortfall escrow.Credits
-	// waiting is true if a request was told to wait for the parent since the last review.
-	waiting bool
 
-	// fromHolder is true if the newest demand came from a holder, and not from a check or a debit.
-	fromHolder bool
-	// reportOnly is true if the newest demand was a holder's report that needed no credits.
-	reportOnly bool
-	// demandEnded is true if the holders have reported that they expect no demand and have no
-	// unspent credits, and either other holders of the parent may need the region's surplus or the
-	// window has ended. The region then keeps no spare credits. New demand resets the flag.
-	demandEnded bool
-
-	retryState
-
-	// direct forecasts the demand of the checks and debits that the region decides, and of the
-	// requests that waited at its holders; see fsm.Demand.Cost.
-	direct forecast.Demand
-	// directCost is the total cost, in credits, of the requests that direct covers, since
-	// trackedSince.
+	// direct forecasts the demand of checks and debits, whether the region decides or forwards them.
+	// directCost is their total cost since trackedSince.
+	direct     forecast.Demand
 	directCost escrow.Credits
+	// typicalCost is a moving average of the cost of one request.
+	typicalCost float64
+	// claims holds the latest lease request of each holder that got less than it wanted.
+	claims map[escrow.HolderID]claim
+	admitted
 
-	// trackedSince is when the leader began to track the key, and lastDemandAt is when it last saw
-	// demand for the key. askedAt is when it last asked the parent about the key, and grantedAt is
-	// when the grant last grew. Before noPrefetchUntil, the leader asks for more credits only if a
-	// request waits.
-	trackedSince, lastDemandAt, askedAt, grantedAt, noPrefetchUntil clock.Millis
-	// lastReport is the newest report of the region's totals to which the parent has replied.
+	// trackedSince is when the first counted request of the key arrived, and lastDemandAt is when the
+	// latest one did. askedAt is when the leader last sent a lease request for the key. Before
+	// pausedUntil, it requests no more credits.
+	trackedSince, lastDemandAt, askedAt, pausedUntil clock.Millis
+	// askedSeq is the sequence number of the newest request to the parent that names the key.
+	askedSeq uint64
+	// lastReport is the newest report of the region's totals that is in flight or was answered.
 	lastReport escrow.Report
-	// grantedBefore is the total that had been granted when the newest lease request was made.
-	grantedBefore escrow.Credits
+	// capped is the number of free credits that the region had after the parent last granted less than
+	// the region wanted. It is 0 if the parent granted everything.
+	capped escrow.Credits
+
+	recallState
 
 	heapHandle deadline.Handle // the position in Leader.schedule
+	// queue is the queue in which the budget has waited for its review since dueAt, or nil.
+	queue *fairQueue[*budget]
+	place *list.Element
+	dueAt clock.Millis
+}
+
+// A claim is the part of a holder's lease request that the region could not grant.
+type claim struct {
+	shortfall, need, expect escrow.Credits
+	at                      clock.Millis
 }
 
 const (
-	// maxBudgets bounds the number of keys that a leader tracks, at about 300 bytes each. Beyond
-	// the bound, it tracks only keys for which a request waits, up to twice as many.
+	// maxBudgets bounds the number of keys that a leader tracks, at about 400 bytes each. One policy
+	// may have only as many as are still free. Keys that the parent recalls are exempt.
 	maxBudgets = 1 << 20
 	// maxRequestBytes is the approximate bound on the size of the lease requests in one request to
 	// the parent, and of the policies in one fsm.Mirror command. leaseRequestBytes is the estimated
@@ -71,41 +74,104 @@ func (l *Leader) budgetOf(x limitID, now clock.Millis) *budget {
 	if b == nil {
 		b = &budget{limitID: x, trackedSince: now, lastDemandAt: now}
 		l.budgets[x] = b
+		l.budgetsOf[x.policy]++
 	}
 	return b
 }
 
-// recordBudgetDemand records demand for a budget, and schedules the budget for review.
+// forgetBudget removes a budget that is neither scheduled nor queued.
+func (l *Leader) forgetBudget(b *budget) {
+	delete(l.budgets, b.limitID)
+	l.budgetsOf[b.policy]--
+	if l.budgetsOf[b.policy] == 0 {
+		delete(l.budgetsOf, b.policy)
+	}
+}
+
+// Adopt makes the leader track a key of which an earlier leader has left unspent credits.
+func (l *Leader) Adopt(policy, key string) {
+	now := l.log.Now()
+	l.scheduleBy(l.budgetOf(limitID{policy, key}, now), now)
+}
+
+// recordBudgetDemand records demand for a budget. If the key is busy, it schedules a review.
 func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
-	x := limitID{d.Policy, d.Key}
-	if len(l.budgets) >= maxBudgets && l.budgets[x] == nil && (!d.Waits || len(l.budgets) >= 2*maxBudgets) {
+	b := l.budgets[limitID{d.Policy, d.Key}]
+	if b == nil {
+		b = l.trackIfBusy(now, d)
+	}
+	if b == nil {
 		return
 	}
-	b := l.budgetOf(x, now)
-	if !b.busy {
-		b.busy, b.busySince = true, now
+	b.lastDemandAt = now
+	if cost := float64(max(1, d.Cost)); b.typicalCost == 0 {
+		b.typicalCost = cost
+	} else {
+		b.typicalCost += (cost - b.typicalCost) / 8
 	}
-	b.fromHolder = d.Holder != 0
-	b.reportOnly = b.fromHolder && d.Shortfall == 0 && d.Cost == 0 && !d.Waits
-	b.demandEnded = b.demandEnded && b.reportOnly
-	b.lastDemandAt, b.waiting = now, b.waiting || d.Waits
-	if now < b.retryAt {
-		// Waiting requests repeat their demand until retryAt, so only the largest shortfall counts,
-		// and not the sum.
-		b.shortfall = max(0, b.shortfall-d.Shortfall)
-	}
-	b.shortfall, b.directCost = min(b.shortfall+d.Shortfall, escrow.MaxCredits), min(b.directCost+d.Cost, 1<<62)
-	if b.waiting {
-		now = 0 // A budget with waiting requests is reviewed before all others.
+	switch {
+	case d.Holder == 0:
+		b.directCost = min(b.directCost+d.Cost, 1<<62)
+		if d.Forwarded {
+			b.forwarded = min(b.forwarded+d.Cost, escrow.MaxCredits)
+		}
+	case d.Shortfall == 0:
+		delete(b.claims, d.Holder)
+	default:
+		if b.claims == nil {
+			b.claims = make(map[escrow.HolderID]claim)
+		}
+		b.claims[d.Holder] = claim{shortfall: d.Shortfall, need: d.Need, expect: d.Expect, at: now}
 	}
 	l.scheduleBy(b, now)
 }
 
-// dueBudgets removes the budgets that are due from the schedule, as many as fit into one request.
-func (l *Leader) dueBudgets(now clock.Millis) (due []*budget) {
-	for bytes := 0; l.schedule.Due(now) && len(due) < fsm.MaxLeaseRequests && bytes < maxRequestBytes; {
-		_, b := l.schedule.Pop()
-		due, bytes = append(due, b), bytes+len(b.policy)+len(b.key)+leaseRequestBytes
+// trackIfBusy counts demand for a key without a budget. If the key is busy, it returns a new budget
+// with the key's earlier demand.
+func (l *Leader) trackIfBusy(now clock.Millis, d *fsm.Demand) *budget {
+	if d.Holder != 0 && d.Shortfall == 0 || l.budgetsOf[d.Policy] >= maxBudgets-len(l.budgets) {
+		return nil
+	}
+	earlier, busy := l.slow.count(now, d)
+	// A holder asks for no more than it has admitted, so a large request shows that the key is busy.
+	if !busy && d.Need == 0 && d.Shortfall/max(1, d.Cost) < busyRequests {
+		return nil
+	}
+	b := l.budgetOf(limitID{d.Policy, d.Key}, earlier.firstAt)
+	b.directCost, b.forwarded = earlier.cost, earlier.forwarded
+	return b
+}
+
+// scheduleBy makes a budget due for review at the given instant, unless it is already due earlier.
+func (l *Leader) scheduleBy(b *budget, at clock.Millis) {
+	if b.queue == nil {
+		l.schedule.Advance(&b.heapHandle, at, b)
+	}
+}
+
+// queueDueBudgets moves the budgets that are due from the schedule to their queues.
+func (l *Leader) queueDueBudgets(now clock.Millis) {
+	for l.schedule.Due(now) {
+		at, b := l.schedule.Pop()
+		b.queue, b.dueAt = &l.due, at
+		if b.recalled || b.reportAt != 0 {
+			b.queue = &l.dueRecalled
+		}
+		b.place = b.queue.push(b.policy, b)
+	}
+}
+
+// takeDueBudgets removes as many budgets from the queues as fit into one request. Recalled budgets
+// come first, and within each queue the policies take turns.
+func (l *Leader) takeDueBudgets() (due []*budget) {
+	bytes := 0
+	for _, queue := range []*fairQueue[*budget]{&l.dueRecalled, &l.due} {
+		for queue.size > 0 && len(due) < fsm.MaxLeaseRequests && bytes < maxRequestBytes {
+			policy, _ := queue.nextTurn(nil)
+			b := queue.pop(policy)
+			b.queue, b.place = nil, nil
+			due, bytes = append(due, b), bytes+len(b.policy)+len(b.key)+leaseRequestBytes
+		}
 	}
 	return due
 }
@@ -131,53 +197,56 @@ func (l *Leader) estimateRootClock(m *fsm.Machine, now clock.Millis) clock.Milli
 	return p.Earliest(now)
 }
 
-// surplusToReturn returns the command that gives up the credits that the region does not need.
-// Nothing is returned while the parent does not reply, because then no cluster could use those
-// credits.
-func (l *Leader) surplusToReturn(m *fsm.Machine, due []*budget, now clock.Millis) (surplus fsm.ReturnCredits) {
+// idleCredits returns the command that gives up the free credits of the keys without recent demand.
+// Nothing is returned while the parent does not reply, because then no cluster could use the credits.
+func (l *Leader) idleCredits(m *fsm.Machine, due []*budget, now clock.Millis) (idle fsm.ReturnCredits) {
 	if l.failingSince != 0 || l.lastReplyAt == 0 {
-		return surplus
+		return idle
 	}
 	for _, b := range due {
-		if v, ok := l.viewOf(m, b, now); ok && !v.ended && (!b.waiting || v.Recalled) && v.spare > v.creditsToKeep() {
-			surplus.Returns = append(surplus.Returns, fsm.CreditReturn{
-				Policy: b.policy,
-				Key:    b.key,
-				Window: v.Window.Start,
-				Keep:   v.creditsToKeep(),
-			})
+		if now-b.lastDemandAt < horizon {
+			continue
+		}
+		if v, ok := l.viewOf(m, b, now); ok && !v.ended && min(v.Free, v.Holding.Unspent()) > 0 {
+			idle.Returns = append(idle.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key})
 		}
 	}
-	return surplus
+	return idle
 }
 
 // addLeaseRequests reviews the due budgets. It adds a lease request to q for each budget that needs
-// one. Each of the others is scheduled for another review, or forgotten if it is idle or its policy
-// is gone.
+// one. Each of the others is scheduled for another review, or forgotten.
 func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 	now := q.SentAt
 	for _, b := range due {
 		v, ok := l.viewOf(m, b, now)
 		if !ok {
-			delete(l.budgets, b.limitID)
+			l.forgetBudget(b)
 			continue
 		}
-		if early := v.Window.End + l.rootClockMargin(m, now) - l.estimateRootClock(m, now); v.ended && early > 0 && v.Window.End != 0 {
+		b.recalled = v.Recalled && !v.ended
+		reportsNow := b.reportAt != 0 && (now >= b.reportAt || !v.AwaitsAnswers)
+		if early := v.Window.End + l.rootClockMargin(m, now) - l.estimateRootClock(m, now); v.ended && early > 0 && !reportsNow {
 			l.scheduleBy(b, now+early) // An earlier request could be answered for the old window.
 			continue
 		}
-		if now < b.retryAt && !v.ended {
-			l.scheduleBy(b, b.retryAt)
+		a, inFlight := v.Report(), b.askedSeq > l.repliedSeq
+		a.Expect, a.TypicalCost = v.expect, escrow.Credits(b.typicalCost)
+		if !inFlight {
+			a.Need, a.Want = v.totalsToRequest()
+		}
+		switch {
+		case a.Want > 0, reportsNow, v.hasReturnToReport(), !inFlight && v.needsRefresh():
+			q.Leases, b.askedAt, b.askedSeq = append(q.Leases, a), now, q.Seq
+			b.lastReport = escrow.Report{Window: a.Window, Used: a.Used, Returned: a.Returned}
+			if reportsNow {
+				b.reportAt = 0
+			}
+		case !inFlight && b.reportAt == 0 && v.canForget():
+			l.forgetBudget(b)
 			continue
 		}
-		a, asks := v.leaseRequest()
-		b.shortfall, b.waiting = 0, false
-		if asks {
-			q.Leases, b.grantedBefore = append(q.Leases, a), v.Granted
-			b.askedAt, b.mayRetry = now, v.Federated && b.fromHolder && a.Want > 0
-		} else {
-			l.scheduleReview(&v)
-		}
+		l.scheduleBy(b, v.nextReview())
 	}
 }
 
@@ -189,58 +258,38 @@ func (l *Leader) rootClockMargin(m *fsm.Machine, now clock.Millis) clock.Millis 
 	return min(l.lastRTT-l.minRTT, l.minRTT/2) + m.Rates().MaxElapsed(age) - age + clock.Resolution
 }
 
-// scheduleReview schedules the next review of a budget, or forgets the budget if it is idle.
-func (l *Leader) scheduleReview(v *view) {
-	v.busy = v.rate > 0
-	switch {
-	case v.ended && v.rate >= hotRate && v.Outstanding > 0:
-		l.scheduleBy(v.budget, max(v.noPrefetchUntil, v.now+v.grace()))
-	case !v.ended && v.retryAt != 0:
-		l.scheduleBy(v.budget, max(v.askedAt+maxRetryTime, v.now+returnTime))
-	case v.ended, v.rate == 0 && v.spare <= 0 && (v.directCost == 0 || v.now > v.lastDemandAt+forecastMemory):
-		delete(l.budgets, v.limitID)
-	case v.rate == 0:
-		l.scheduleBy(v.budget, min(max(v.lastDemandAt+v.timeLeft/reviewsPerWindow, v.now+v.grace()), v.now+v.timeLeft))
-	default:
-		l.scheduleBy(v.budget, v.now+min(max(min(v.timeLeft, horizon)/reviewsPerWindow, v.grace()/2), v.timeLeft))
-	}
-}
-
 // recordLeaseResponse updates a budget after the parent's response to its lease request has been
 // committed.
 func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.LeaseRequest, a *fsm.LeaseResponse, now clock.Millis) {
 	b := l.budgetOf(limitID{req.Policy, req.Key}, now)
-	if a.Err != nil {
-		b.noPrefetchUntil = now + refusalTTL
-		if errors.Is(a.Err, region.ErrPending) {
-			// The parent is a region that is waiting for its own parent.
-			b.noPrefetchUntil = now + minHeartbeat
-		}
-		l.scheduleBy(b, b.noPrefetchUntil)
-		l.recordRefusal(b.limitID, a.Err, now)
-		return
-	}
 	l.scheduleBy(b, now)
-	b.lastReport = (escrow.Report{Window: req.Window, Used: req.Used, Returned: req.Returned})
-	if a.Window.Start != req.Window {
-		b.grantedBefore = 0
+	if a.Err != nil {
+		b.pausedUntil, b.lastReport = now+refusalPause, escrow.Report{}
+		if errors.Is(a.Err, region.ErrNoEscrow) { // The parent is a region that is asking its own parent.
+			b.pausedUntil = now + minHeartbeat
+		}
+		return
 	}
 	if a.TTL > 0 && a.TTL < a.Window.End-m.Parent().Root.Latest-clock.Resolution {
 		l.heartbeat = max(min(l.heartbeat, a.TTL/3), minHeartbeat)
 	}
 	v, ok := l.viewOf(m, b, now)
-	b.noPrefetchUntil = 0
-	if a.Granted > b.grantedBefore {
-		b.grantedAt = now
+	if !ok {
+		return
+	}
+	b.recalled = v.Recalled && !v.ended
+	wanted := req.Want
+	if a.Window.Start != req.Window { // The parent has counted the request from 0 in a new window.
+		wanted -= req.Used + req.Returned
 	}
 	switch {
-	case !ok:
 	case v.ended:
-		b.noPrefetchUntil = now + clock.Resolution
-	case a.Granted < req.Want || !v.Current || v.Recalled:
-		b.noPrefetchUntil = now + v.prefetchPause()
+		b.pausedUntil = now + clock.Resolution
+	case !v.Current || v.Recalled || a.Granted < wanted && float64(v.Free) < 2*b.typicalCost:
+		b.pausedUntil, b.capped = now+min(max(shortagePause, 2*l.avgRTT), v.timeLeft), 0
+	case a.Granted < wanted:
+		b.pausedUntil, b.capped = now+l.avgRTT, v.Free
+	case req.Want > 0:
+		b.capped = 0
 	}
 }
-
-// scheduleBy makes a budget due for review at the given instant, unless it is already due earlier.
-func (l *Leader) scheduleBy(b *budget, at clock.Millis) { l.schedule.Advance(&b.heapHandle, at, b) }

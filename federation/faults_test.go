@@ -99,7 +99,7 @@ func TestFaults(t *testing.T) {
 }
 
 func faults(t *testing.T, rnd *rand.Rand) {
-	const limit, largest = 40, 9
+	const limit, largest = 40, 3
 	root := newRoot(t, federated(limit, "5s", 0.2)+", "+db+", llm: {fleetBudget: {budget: 40, windowMs: 5000}}, fair: {fairEscrow: "+
 		"{limit: 40, windowMs: 5000}}")
 	root.region("us")
@@ -117,7 +117,7 @@ func faults(t *testing.T, rnd *rand.Rand) {
 		if name == "llm" {
 			cmd, bound = &fsm.Debit{Policy: name, Key: "k", Tokens: cost}, limit+largest-1
 		}
-		if r := c.do(cmd); len(r.Decisions) > 0 && r.Decisions[0].Allowed {
+		if r := c.try(cmd); len(r.Decisions) > 0 && r.Decisions[0].Allowed {
 			window := fmt.Sprint(name, " until ", r.Decisions[0].ResetAt)
 			admitted[window] += cost
 			if admitted[window] > bound || name != "api" && r.Decisions[0].ResetAt <= int64(root.Now()) {
@@ -132,6 +132,9 @@ func faults(t *testing.T, rnd *rand.Rand) {
 		}
 		if sum > 20 {
 			t.Fatalf("%d requests are in flight after a report in %s", sum, g.at.name)
+		}
+		if c.parent != nil && rnd.IntN(4) == 0 { // The key is too slow to earn an escrow, but an edge needs one.
+			c.leader.RecordDemand(c.Now(), []fsm.Demand{{Policy: name, Key: "k", Holder: 1, Shortfall: 10, Need: 10}})
 		}
 		root.advance(clock.Millis(rnd.IntN(60)))
 		c.injectFault(rnd, backups[c])

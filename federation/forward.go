@@ -33,7 +33,8 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 			return nil, last
 		}
 		if to, ready := a.peers.pick(); ready {
-			reply, err := a.forwardOnce(ctx, to, &forwardedCall{policy: policy, call: c, roundTrip: roundTripOf(&parent)}, highPriority)
+			attempt := &forwardedCall{policy: policy, call: c, roundTrip: time.Duration(parent.RoundTrip()) * time.Millisecond}
+			reply, err := a.forwardOnce(ctx, to, attempt, highPriority)
 			mayHaveRun := errors.Is(last, transport.ErrOutcomeUnknown)
 			switch {
 			case mayHaveRun && (errors.Is(err, transport.ErrOverloaded) || codeOf(reply) == codes.ResourceExhausted):
@@ -79,12 +80,6 @@ func codeOf(reply *tkcoordv1.Reply) codes.Code {
 		return codes.Unknown
 	}
 	return codes.Code(s.Code)
-}
-
-// roundTripOf returns the duration of the region's latest exchange with its parent. Every node knows
-// it from the log. The cap matters after a step of the region's clock, which inflates the duration.
-func roundTripOf(p *region.ParentState) time.Duration {
-	return min(time.Duration(p.LastReplyAt-p.SentAt)*time.Millisecond, time.Second)
 }
 
 // A callBacklog tracks the forwarded calls that have no result yet. It is safe for concurrent use.

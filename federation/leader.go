@@ -2,7 +2,7 @@ package federation
 
 import (
 	"errors"
-	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -36,20 +36,26 @@ const (
 	// unreachableAfter is for how long requests may fail before the parent is declared unreachable.
 	// It is longer than an election at the parent.
 	unreachableAfter clock.Millis = 2000
-	// refusalTTL is for how long the region remembers that the parent has refused a key.
-	refusalTTL clock.Millis = 1000
+	// minRequestInterval is the least time between two requests while the first one is in flight.
+	minRequestInterval clock.Millis = 10
 	// maxRetryPause bounds the pause before a failed request is retried. maxRefusedPause applies
 	// instead if the parent has refused the region, because each refused request costs the parent a
 	// log entry and only an operator can end the refusal.
 	maxRetryPause, maxRefusedPause clock.Millis = 250, 1000
 )
 
+// requestsPerRoundTrip is how many requests a Leader sends at most in the time of one round trip. A
+// recall or a refill therefore waits for only that fraction of a round trip. Twice as many requests
+// may be in flight.
+const requestsPerRoundTrip = 6
+
 // A Leader decides what a region sends to its parent during one Raft term, and commits the replies.
-// It starts no goroutines and does no network I/O. Its owner calls Next, sends the request, and
-// calls either Leader.HandleReply or Leader.HandleFailure before it calls Next again.
+// It starts no goroutines and does no network I/O. Its owner calls Next and sends the request, and may
+// call Next again before the reply arrives. It passes the outcome of each request to HandleReply or
+// HandleFailure, in the order of the requests. A failure abandons all requests in flight.
 //
-// Only Leader.RetryDelay and RoundTrip may be called concurrently with other methods. All instants are
-// on the region's clock.
+// Only RoundTrip and Backlog may be called concurrently with other methods. All instants are on the
+// region's clock.
 type Leader struct {
 	// name is the name of the region.
 	name string
@@ -58,8 +64,17 @@ type Leader struct {
 	// newIncarnation returns a random number other than 0.
 	newIncarnation func() uint64
 
-	budgets      map[limitID]*budget
-	schedule     deadline.Heap[clock.Millis, *budget] // the budgets, by the time of their next review
+	slow    slowKeys
+	budgets map[limitID]*budget
+	// budgetsOf counts the budgets of each policy.
+	budgetsOf map[string]int
+	// Each budget is either in schedule, by the time of its next review, or waits for that review in due
+	// or, if the parent waits for its answer, in dueRecalled.
+	schedule         deadline.Heap[clock.Millis, *budget]
+	due, dueRecalled fairQueue[*budget]
+	// recalls holds the parent's notices that are not in the log yet.
+	recalls []fsm.CreditReturn
+
 	sharedLimits map[limitID]*sharedLimit
 	// reportsDue is the earliest instant at which a concurrency limit is due for review.
 	reportsDue clock.Millis
@@ -68,8 +83,11 @@ type Leader struct {
 
 	local localReporter
 
-	// seq is the sequence number of the newest request.
-	seq uint64
+	// inFlight holds the requests that have no outcome yet, oldest first.
+	inFlight []*Request
+	// seq is the sequence number of the newest request, and repliedSeq that of the newest one that is
+	// no longer in flight.
+	seq, repliedSeq uint64
 	// heartbeat is the current interval between heartbeats.
 	heartbeat clock.Millis
 	// heartbeatAt is when the next heartbeat is due. No request is sent before notBefore, which is
@@ -89,26 +107,18 @@ type Leader struct {
 	// avgRTT is the moving average of the time, in ms, from sending a request until its reply is
 	// committed. It is 0 before the first reply.
 	avgRTT clock.Millis
-	// sentAt is when the newest request was sent. It is 0 before the first request, and is reset to
-	// 0 when a reply is committed, but not when a request fails.
-	sentAt clock.Millis
-	// refused holds the keys that the parent has recently refused because it has reached a bound on
-	// its keys or holders.
-	refused map[limitID]refusal
-}
-
-// A refusal is the parent's error for one key, and the instant until which the region repeats it.
-type refusal struct {
-	err   error
-	until clock.Millis
+	// backlog is the number of budgets that the latest call of Next left waiting for their review, and
+	// backlogSince is when the first of them became due.
+	backlog      int
+	backlogSince clock.Millis
 }
 
 // NewLeader returns the Leader of the named region for one term. The function newIncarnation must
 // return random numbers other than 0.
 func NewLeader(name string, term uint64, log Log, newIncarnation func() uint64) *Leader {
 	return &Leader{
-		name: name, term: term, log: log, newIncarnation: newIncarnation, heartbeat: maxHeartbeat,
-		budgets: make(map[limitID]*budget), sharedLimits: make(map[limitID]*sharedLimit), refused: make(map[limitID]refusal),
+		name: name, term: term, log: log, newIncarnation: newIncarnation, heartbeat: maxHeartbeat, slow: newSlowKeys(),
+		budgets: make(map[limitID]*budget), budgetsOf: make(map[string]int), sharedLimits: make(map[limitID]*sharedLimit),
 	}
 }
 
@@ -128,50 +138,101 @@ func (l *Leader) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 func (l *Leader) ForceHeartbeat() { l.heartbeatAt = 0 }
 
 // Next returns the request to send now. If there is none, it returns the instant at which to call
-// Next again; new demand is a reason to call it earlier. Next may commit a command that starts a
-// session or returns credits. It returns the error of that commit only if it has no request to
-// send.
+// Next again; new demand, a recall and the outcome of a request are reasons to call it earlier. Next
+// may commit a command that starts a session or returns credits. It returns the error of that commit
+// only if it has no request to send.
 func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
-	now := l.log.Now()
-	if now < l.notBefore {
-		return nil, l.notBefore, nil
-	}
-	var surplus fsm.ReturnCredits
 	var p region.ParentState
 	l.log.Query(func(m *fsm.Machine) { p = m.Parent() })
+	err = l.commitRecalls()
+	now := l.log.Now()
+	l.queueDueBudgets(now)
+	defer l.publishBacklog()
+	if at := l.earliestRequest(&p); now < at {
+		return nil, at, err
+	}
 	if p.Incarnation == 0 {
 		return nil, now, l.startNewSession(0)
 	}
-	budgets := l.dueBudgets(now)
-	l.log.Query(func(m *fsm.Machine) { surplus = l.surplusToReturn(m, budgets, now) })
-	if len(surplus.Returns) > 0 {
-		err = l.log.Commit(surplus) // If the commit fails, the request does not report the return.
+	budgets := l.takeDueBudgets()
+	var idle fsm.ReturnCredits
+	l.log.Query(func(m *fsm.Machine) { idle = l.idleCredits(m, budgets, now) })
+	if len(idle.Returns) > 0 {
+		err = l.log.Commit(idle) // If the commit fails, the request does not report the return.
 	}
 	// NB: the clock is read before the request is sent. A later reading would extend the region's
 	// leases by the duration of the round trip.
 	now = l.log.Now()
+	// Shares and local policies are in only one request in flight, whose reply says what to report next.
+	mayReport := !slices.ContainsFunc(l.inFlight, func(q *Request) bool { return len(q.ConcurrencyReports) > 0 || q.Local != nil })
 	l.log.Query(func(m *fsm.Machine) {
 		q = NewRequest(l.name, m, l.term, l.seq, now)
 		l.addLeaseRequests(m, q, budgets)
-		l.addConcurrencyReports(m, q)
-		q.Local = l.local.pending(m, now)
+		if mayReport {
+			l.addConcurrencyReports(m, q)
+			q.Local = l.local.pending(m, now)
+		}
 		for _, name := range l.acks {
 			q.Acks = append(q.Acks, m.MinimumAck(name))
 		}
 	})
-	if len(q.Leases)+len(q.ConcurrencyReports) == 0 && q.Local == nil && now < l.heartbeatAt {
-		due = min(l.heartbeatAt, l.reportsDue)
-		if l.schedule.Len() > 0 {
-			at, _ := l.schedule.Peek()
-			due = min(due, at)
-		}
-		return nil, due, err
+	if len(q.Leases)+len(q.ConcurrencyReports) == 0 && q.Local == nil && (now < l.heartbeatAt || len(l.inFlight) > 0) {
+		return nil, l.nextDue(now, mayReport), err
 	}
-	l.seq, q.RoundTrip = q.Seq, l.avgRTT
+	l.seq, q.RoundTrip, l.inFlight = q.Seq, l.avgRTT, append(l.inFlight, q)
+	return q, now, nil
+}
+
+// earliestRequest returns the instant before which no request may be sent, unless one in flight gets
+// its outcome. Requests overlap only while the parent replies and the region has a session.
+func (l *Leader) earliestRequest(p *region.ParentState) clock.Millis {
+	if len(l.inFlight) == 0 {
+		return l.notBefore
+	}
+	if p.Session == 0 || l.lastReplyAt == 0 || l.failingSince != 0 || len(l.inFlight) >= 2*requestsPerRoundTrip {
+		return l.log.Now() + maxHeartbeat
+	}
+	return max(l.notBefore, l.inFlight[len(l.inFlight)-1].SentAt+max(l.avgRTT/requestsPerRoundTrip, minRequestInterval))
+}
+
+// nextDue returns when Next may have a request, after it has found none at now.
+func (l *Leader) nextDue(now clock.Millis, mayReport bool) clock.Millis {
+	if l.due.size+l.dueRecalled.size > 0 {
+		return now
+	}
+	due := l.heartbeatAt
+	if len(l.inFlight) > 0 {
+		due = now + maxHeartbeat
+	}
+	if mayReport {
+		due = min(due, l.reportsDue)
+	}
+	if l.schedule.Len() > 0 {
+		at, _ := l.schedule.Peek()
+		due = min(due, at)
+	}
+	return due
+}
+
+func (l *Leader) publishBacklog() {
+	since := clock.MaxInstant
+	for _, queue := range []*fairQueue[*budget]{&l.due, &l.dueRecalled} {
+		queue.eachOldest(func(b *budget) { since = min(since, b.dueAt) })
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.sentAt = now
-	return q, now, nil
+	l.backlog, l.backlogSince = l.due.size+l.dueRecalled.size, since
+}
+
+// Backlog describes the keys that wait for their turn to be included in a request.
+func (l *Leader) Backlog() Backlog {
+	now := l.log.Now()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.backlog == 0 {
+		return Backlog{}
+	}
+	return Backlog{Len: l.backlog, Age: time.Duration(now-l.backlogSince) * time.Millisecond}
 }
 
 // HandleReply validates the reply r to the request q and commits it. The argument to is the holder that
@@ -184,11 +245,12 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 	if mutant.Active(mutant.SampleLate) {
 		reply.SentAt = l.log.Now()
 	}
-	l.deferDenials(reply)
+	l.recallOvertakenGrants(reply, q.Seq)
 	if err := l.log.Commit(reply); err != nil {
 		return err
 	}
 	now := l.log.Now()
+	l.inFlight, l.repliedSeq = slices.DeleteFunc(l.inFlight, func(other *Request) bool { return other.Seq <= q.Seq }), q.Seq
 	l.recordRoundTrip(now - q.SentAt)
 	l.local.acknowledge(q.Local)
 	l.lastReplyAt, l.failingSince, l.parentVersion, l.acks = now, 0, reply.PolicyVersion, nil
@@ -203,10 +265,9 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 	for i, u := range q.ConcurrencyReports {
 		if c := l.sharedLimits[limitID{u.Policy, u.Key}]; c != nil {
 			l.markDue(c)
-			if errors.Is(r.Shares[i].Err, region.ErrPending) {
+			if errors.Is(r.Shares[i].Err, region.ErrNoEscrow) {
 				c.renewAt = 0
 			}
-			l.recordRefusal(c.limitID, r.Shares[i].Err, now)
 		}
 	}
 	l.heartbeatAt = q.SentAt + l.heartbeat
@@ -228,7 +289,7 @@ func (l *Leader) recordRoundTrip(trip clock.Millis) {
 		// A much faster trip resets the average, because the first requests also open connections.
 		l.avgRTT, l.minRTT = trip, trip
 	}
-	l.avgRTT, l.lastRTT, l.minRTT, l.sentAt = (3*l.avgRTT+min(trip, 2*l.avgRTT+2)+2)/4, trip, min(l.minRTT+1, trip), 0
+	l.avgRTT, l.lastRTT, l.minRTT = (3*l.avgRTT+min(trip, 2*l.avgRTT+2)+2)/4, trip, min(l.minRTT+1, trip)
 }
 
 // HandleFailure handles a request that got no valid reply, or whose reply could not be committed.
@@ -245,12 +306,7 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 		maxPause = maxRefusedPause
 	}
 	l.heartbeatAt, l.notBefore = 0, now+min(10+(now-l.failingSince)/16, maxPause)
-	for _, a := range q.Leases {
-		l.scheduleBy(l.budgetOf(limitID{a.Policy, a.Key}, now), now)
-	}
-	for _, u := range q.ConcurrencyReports {
-		l.HandleSharePush(u.Policy, u.Key)
-	}
+	l.abandonRequests(now)
 	if g, ok := errors.AsType[*fsm.GenerationError](cause); ok && g.Current > q.Generation && g.Current <= fsm.MaxGeneration {
 		return l.startNewSession(g.Current)
 	}
@@ -273,6 +329,21 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostContact})
 }
 
+// abandonRequests makes the next requests repeat everything that the requests in flight have reported.
+func (l *Leader) abandonRequests(now clock.Millis) {
+	for _, q := range l.inFlight {
+		for _, a := range q.Leases {
+			b := l.budgetOf(limitID{a.Policy, a.Key}, now)
+			b.reportAt = now
+			l.scheduleBy(b, now)
+		}
+		for _, u := range q.ConcurrencyReports {
+			l.HandleSharePush(u.Policy, u.Key)
+		}
+	}
+	l.inFlight, l.repliedSeq = nil, l.seq
+}
+
 // raiseDestroyedAlarm commits fsm.AlarmDestroyed to the region's log, unless that alarm is already
 // raised.
 func (l *Leader) raiseDestroyedAlarm() error {
@@ -289,45 +360,11 @@ func (l *Leader) raiseDestroyedAlarm() error {
 // the parent's new generation if the parent was recovered, and 0 otherwise.
 func (l *Leader) startNewSession(generation uint64) error {
 	clear(l.budgets)
+	clear(l.budgetsOf)
 	l.schedule.Clear()
+	l.due, l.dueRecalled, l.recalls = fairQueue[*budget]{}, fairQueue[*budget]{}, nil
 	l.acks, l.heartbeatAt, l.local = nil, 0, localReporter{}
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostSession, Incarnation: l.newIncarnation(), Generation: generation})
-}
-
-// maxRefused bounds the number of refusals that a Leader remembers.
-const maxRefused = 1 << 16
-
-// recordRefusal remembers that the parent has no capacity for a key, so that requests for the key
-// fail and do not wait. It ignores all errors except fsm.ErrExhausted.
-func (l *Leader) recordRefusal(x limitID, err error, now clock.Millis) {
-	if !errors.Is(err, fsm.ErrExhausted) {
-		return
-	}
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if len(l.refused) >= maxRefused {
-		clear(l.refused)
-	}
-	l.refused[x] = refusal{fmt.Errorf("at the parent: %w", err), now + refusalTTL}
-}
-
-// RetryDelay implements wire.ParentWaiter. It returns how long a request that waits for the parent should pause
-// before it is retried, or the error with which the parent has recently refused the key.
-func (l *Leader) RetryDelay(policy, key string) (time.Duration, error) {
-	now := l.log.Now()
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if r := l.refused[limitID{policy, key}]; now < r.until {
-		return 0, r.err
-	}
-	wait := l.avgRTT
-	if l.sentAt != 0 {
-		wait -= now - l.sentAt
-	}
-	if wait <= 0 { // the reply is late
-		wait = min(max(-wait/4, l.avgRTT/8), 50)
-	}
-	return time.Duration(wait+2) * time.Millisecond, nil
 }
 
 // RoundTrip returns the average time from sending a request until its reply is committed. It is 0

@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
@@ -31,6 +32,11 @@ type leaderLoop struct {
 	leader *Leader
 	// inbox carries calls of the Leader's methods from other goroutines to the loop.
 	inbox chan func()
+	// exchanges holds the requests in flight, oldest first, and sending counts their goroutines.
+	exchanges []*exchange
+	sending   sync.WaitGroup
+	// watch is the current stream of the parent's notifications, or nil.
+	watch atomic.Pointer[parentWatch]
 	// warnedUnreachable is true if the loop has logged that the parent is unreachable, and has had
 	// no reply since.
 	warnedUnreachable bool
@@ -46,9 +52,27 @@ type leaderLoop struct {
 	mirrorAt, mirrorPause clock.Millis
 }
 
+// An exchange is one request to the parent while it is in flight.
+type exchange struct {
+	q      *Request
+	to     *peer
+	cancel context.CancelFunc
+	// done is closed when the fields below are set. They are the results of leaderLoop.send.
+	done   chan struct{}
+	holder escrow.Holder
+	result *fsm.Result
+	err    error
+}
+
+// A parentWatch is a stream of notifications from one node of the parent.
+type parentWatch struct {
+	from   *peer
+	cancel context.CancelFunc
+}
+
 // inboxSize is the capacity of leaderLoop.inbox. It is meant to hold the demand of all log entries
-// that are applied during one slow request. If the inbox is full, demand and the parent's
-// notifications are dropped. Requests that wait are retried, and report their demand again.
+// that are applied during one slow commit. If the inbox is full, demand is dropped, which makes the
+// region request fewer credits.
 const inboxSize = 1 << 13
 
 // Lead implements transport.Agent. It runs a Leader until ctx ends.
@@ -67,6 +91,7 @@ func (a *Agent) Lead(ctx context.Context, term uint64) {
 	}
 	a.loop.Store(nil)
 	helpers.Wait()
+	l.sending.Wait()
 	if l.leader.lastReplyAt == 0 {
 		a.termsWithoutReply.Add(1)
 	}
@@ -80,10 +105,28 @@ func (l *leaderLoop) post(f func()) {
 	}
 }
 
-// step sends one request to the parent, or waits until there may be a reason to send one.
+// postOrWait has the loop call f, and waits for room in the inbox.
+func (l *leaderLoop) postOrWait(f func()) {
+	select {
+	case l.inbox <- f:
+	case <-l.ctx.Done():
+	}
+}
+
+// step handles the outcome of the oldest request, sends one request to the parent, or waits until
+// there may be a reason to do either.
 func (l *leaderLoop) step() error {
 	for range len(l.inbox) {
 		(<-l.inbox)()
+	}
+	var oldestDone chan struct{}
+	if len(l.exchanges) > 0 {
+		oldestDone = l.exchanges[0].done
+	}
+	select {
+	case <-oldestDone:
+		return l.finishExchange()
+	default:
 	}
 	// NB: the channel is taken before Next, so that no change of the local policies is missed.
 	changed := l.node.Replica().Changed()
@@ -92,28 +135,48 @@ func (l *leaderLoop) step() error {
 		return err
 	}
 	if q != nil {
-		return l.exchange(q)
+		l.startExchange(q)
+		return nil
 	}
 	select {
 	case <-l.ctx.Done():
 	case <-time.After(time.Duration(due-l.Now()) * time.Millisecond):
 	case <-changed:
+	case <-oldestDone:
 	case f := <-l.inbox:
 		f()
 	}
 	return nil
 }
 
-// exchange sends q, passes the outcome to the Leader, and copies the parent's policies if they have
-// changed.
-func (l *leaderLoop) exchange(q *Request) error {
-	to, _ := l.peers.pick()
-	holder, result, err := l.send(to, q)
+// startExchange sends q without waiting for the reply.
+func (l *leaderLoop) startExchange(q *Request) {
+	x := &exchange{q: q, done: make(chan struct{})}
+	x.to, _ = l.peers.pick()
+	ctx, cancel := context.WithTimeout(l.ctx, l.timeoutOf(q))
+	x.cancel, l.exchanges = cancel, append(l.exchanges, x)
+	l.sending.Go(func() {
+		defer cancel()
+		x.holder, x.result, x.err = l.send(ctx, x.to, q)
+		close(x.done)
+	})
+}
+
+// finishExchange passes the outcome of the oldest request to the Leader, and copies the parent's
+// policies if they have changed.
+func (l *leaderLoop) finishExchange() error {
+	x := l.exchanges[0]
+	l.exchanges = slices.Delete(l.exchanges, 0, 1)
+	to, err := x.to, x.err
 	if err == nil {
-		err = l.leader.HandleReply(q, holder, result)
+		err = l.leader.HandleReply(x.q, x.holder, x.result)
 	}
 	if err != nil {
-		return l.handleFailure(to, q, err)
+		for _, abandoned := range l.exchanges {
+			abandoned.cancel()
+		}
+		l.exchanges = nil
+		return l.handleFailure(to, x.q, err)
 	}
 	l.succeeded.Add(1)
 	if l.refusal != "" {
@@ -147,15 +210,18 @@ func (l *leaderLoop) recordMirrorResult(err error) {
 	l.mirrorError, l.mirrorAt, l.mirrorPause = new(err.Error()), l.Now()+l.mirrorPause, min(2*l.mirrorPause+minHeartbeat, 10*maxHeartbeat)
 }
 
-// send sends q to one node of the parent. It returns the reply and the holder that the reply is
-// addressed to.
-func (l *leaderLoop) send(to *peer, q *Request) (escrow.Holder, *fsm.Result, error) {
+// timeoutOf returns how long the parent may take to reply to q.
+func (l *leaderLoop) timeoutOf(q *Request) time.Duration {
 	timeout := 500*time.Millisecond + 3*cmp.Or(l.leader.RoundTrip(), 300*time.Millisecond) + time.Duration(len(q.Leases))*time.Millisecond
 	if l.warnedUnreachable { // The round trip may have become longer.
 		timeout = max(timeout, time.Duration(unreachableAfter)*time.Millisecond)
 	}
-	ctx, cancel := context.WithTimeout(l.ctx, timeout)
-	defer cancel()
+	return timeout
+}
+
+// send sends q to one node of the parent. It returns the reply and the holder that the reply is
+// addressed to. It is safe for concurrent use.
+func (l *leaderLoop) send(ctx context.Context, to *peer, q *Request) (escrow.Holder, *fsm.Result, error) {
 	var header metadata.MD
 	res, err := to.Exchange(ctx, wire.RegionExchangeRequest(&q.RegionExchange, q.Parent), grpc.Header(&header))
 	if err != nil {
@@ -182,6 +248,9 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 	l.failed.Add(1)
 	l.lastError.Store(&problem)
 	l.peers.markFailed(to)
+	if w := l.watch.Load(); w != nil && w.from == to {
+		w.cancel() // A node that is silent would hold back the parent's recalls.
+	}
 	if g, ok := errors.AsType[*fsm.GenerationError](err); ok && g.Learns {
 		l.cfg.Log.Warn("the parent was recovered: starting a new session", "generation", g.Current)
 		l.sendFinalReport(to, q)
@@ -214,10 +283,10 @@ func (l *leaderLoop) sendFinalReport(to *peer, last *Request) {
 	}
 	var reports []fsm.LeaseRequest
 	l.forEachEscrow(func(e *fsm.EscrowState) {
-		if a := e.Report(); e.Outstanding > 0 && e.Granted > 0 {
+		if a := e.Report(); e.Granted > 0 && e.Spent+e.Leased > e.Minimum {
 			// All leased credits are reported as used, because edges may spend them before they
 			// learn of the recovery.
-			a.Used = min(e.Outstanding, e.Granted-e.Returned)
+			a.Used = e.Spent + e.Leased - e.Minimum
 			reports = append(reports, a)
 		}
 	})
@@ -227,7 +296,10 @@ func (l *leaderLoop) sendFinalReport(to *peer, last *Request) {
 			bytes += len(reports[n].Policy) + len(reports[n].Key) + leaseRequestBytes
 		}
 		q.Leases, q.ConcurrencyReports, reports = reports[:n], nil, reports[n:]
-		if _, _, err := l.send(to, &q); !errors.Is(err, fsm.ErrGeneration) {
+		ctx, cancel := context.WithTimeout(l.ctx, l.timeoutOf(&q))
+		_, _, err := l.send(ctx, to, &q)
+		cancel()
+		if !errors.Is(err, fsm.ErrGeneration) {
 			l.cfg.Log.Warn("could not report all credits that this region has used to the recovered parent", "keys",
 				n+len(reports), "err", err)
 			return
@@ -246,18 +318,22 @@ func (l *leaderLoop) forEachEscrow(f func(*fsm.EscrowState)) {
 	})
 }
 
-// adoptEscrows makes the Leader review the free credits that earlier leaders have left in escrow,
+// adoptEscrows makes the Leader review the unspent credits that earlier leaders have left in escrow,
 // so that it returns those for which there is no demand.
 func (l *leaderLoop) adoptEscrows() {
-	var held []fsm.Demand
+	var held []limitID
 	l.forEachEscrow(func(e *fsm.EscrowState) {
-		if e.Granted > e.Outstanding && len(held) < maxBudgets {
-			held = append(held, fsm.Demand{Policy: e.Policy, Key: e.Key})
+		if e.Unspent() > 0 && len(held) < maxBudgets {
+			held = append(held, limitID{e.Policy, e.Key})
 		}
 	})
 	for some := range slices.Chunk(held, fsm.MaxLeaseRequests) {
 		if sleep(l.ctx, retryPause) {
-			l.RecordDemand(l.Now(), some)
+			l.postOrWait(func() {
+				for _, x := range some {
+					l.leader.Adopt(x.policy, x.key)
+				}
+			})
 		}
 	}
 }
@@ -293,27 +369,42 @@ func (l *leaderLoop) mirrorPolicies(to *peer) error {
 }
 
 // watchParent follows the parent's stream of notifications, and makes the Leader send a request as
-// soon as policies or shares have changed. It only reduces latency: heartbeats find the same
-// changes.
+// soon as policies or shares have changed or credits are recalled. Without the stream, the Leader
+// learns the same from its heartbeats and reports, but too late for a request that waits for a recall.
 func (l *leaderLoop) watchParent() {
-	for again := true; again; again = sleep(l.ctx, 10*retryPause) {
+	for again := true; again; again = sleep(l.ctx, 5*retryPause) {
 		who := l.identity()
 		to, ready := l.peers.pick()
 		if !ready || who.ParentId == "" {
 			continue
 		}
-		stream, err := to.Watch(l.ctx, &tkcoordv1.RegionWatchRequest{Identity: who})
+		ctx, cancel := context.WithCancel(l.ctx)
+		l.watch.Store(&parentWatch{to, cancel})
+		stream, err := to.Watch(ctx, &tkcoordv1.RegionWatchRequest{Identity: who})
 		for err == nil {
 			var res *tkcoordv1.RegionWatchResponse
 			res, err = stream.Recv()
-			l.post(func() {
-				if res.GetUpdate().GetPolicyVersion() > l.leader.parentVersion {
-					l.leader.ForceHeartbeat()
-				}
-				for _, s := range res.GetUpdate().GetShares() {
-					l.leader.HandleSharePush(s.Policy, s.Key)
-				}
-			})
+			l.postOrWait(func() { l.handleUpdate(res.GetUpdate()) })
+		}
+		cancel()
+	}
+}
+
+// handleUpdate passes a notification of the parent to the Leader. update may be nil.
+func (l *leaderLoop) handleUpdate(update *tkcoordv1.WatchResponse) {
+	if update.GetPolicyVersion() > l.leader.parentVersion {
+		l.leader.ForceHeartbeat()
+	}
+	for _, s := range update.GetShares() {
+		l.leader.HandleSharePush(s.Policy, s.Key)
+	}
+	if update.GetRecallsMissed() {
+		l.leader.HandleMissedRecalls()
+	}
+	for _, r := range update.GetRecalls() {
+		if a := (fsm.LeaseRequest{Policy: r.Policy, Key: r.Key}); a.Validate() == nil {
+			l.recalled.Add(1)
+			l.leader.HandleRecall(r.Policy, r.Key, r.ReturnCredits)
 		}
 	}
 }
@@ -328,8 +419,5 @@ func (l *leaderLoop) Now() clock.Millis { return l.node.ClusterTime() }
 // proposal fails, or the term ends.
 func (l *leaderLoop) Commit(c fsm.Command) error {
 	applied, err := l.node.Propose(l.ctx, c)
-	if back, ok := c.(fsm.ReturnCredits); ok && err == nil {
-		l.returned.Add(uint64(len(back.Returns)))
-	}
 	return cmp.Or(err, applied.Err)
 }

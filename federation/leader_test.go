@@ -25,7 +25,6 @@ func TestOneLimit(t *testing.T) {
 	paris := eu.region("paris")
 	d := us.call(check("api", 30, "k")).Decisions[0]
 	root.want("the end of the window, by the root's clock", d.ResetAt, start+minute)
-	root.advance(20_000) // The region us returns the credits that it does not need.
 	root.want("admitted two levels down", paris.drain("api"), 70)
 	root.want("admitted after that", us.drain("api")+eu.drain("api")+root.drain("api"), 0)
 	root.nextWindow(minute)
@@ -48,7 +47,7 @@ func TestWhatIsForwarded(t *testing.T) {
 	for _, cmd := range []fsm.Command{
 		check("plain", 1, "k"), check("rate", 1, "k"), check("old", 1, "k"), &fsm.Admit{Policy: "db"},
 		&fsm.Reserve{Policy: "api", Wants: 1},
-		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Stack{Parts: []fsm.Part{{Policy: "api", Cost: 1}}},
+		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Stack{Parts: []fsm.Part{{Policy: "api", Cost: 1}, {Policy: "rate", Cost: 1}}},
 	} {
 		root.want(fmt.Sprintf("%T %[1]v", cmd), us.Commit(cmd), fsm.ErrForward)
 	}
@@ -56,33 +55,47 @@ func TestWhatIsForwarded(t *testing.T) {
 	root.want("peek", err, fsm.ErrForward)
 }
 
+// decides reports whether the cluster admits a command without its parent.
+func (c *cluster) decides(cmd fsm.Command) bool {
+	r := c.do(cmd)
+	return len(r.Decisions) > 0 && r.Decisions[0].Allowed
+}
+
 func TestNewLeaderLeasesAfterOneRequest(t *testing.T) {
 	us := newRoot(t, federated(1000, "1m", 0)).region("us")
-	us.call(check("api", 1, "a", "b"))
+	us.warm("api")
 	us.elect()
-	us.want("before the request", us.Commit(check("api", 1, "a")), region.ErrPending)
+	us.want("before the request", us.decides(check("api", 1, "k")), false)
 	us.elect()
 	us.exchange()
 	us.want("lease requests in the request", len(us.requests[len(us.requests)-1].Leases), 0)
-	us.must(us.Commit(check("api", 1, "a", "b")))
+	us.want("after the request", us.decides(check("api", 1, "k")), true)
 	us.must(us.Commit(fsm.ParentLost{Lost: fsm.LostClockSample}))
-	us.want("without the clock sample", us.Commit(check("api", 1, "a")), region.ErrPending)
+	us.want("without the clock sample", us.decides(check("api", 1, "k")), false)
 }
 
-// A command that must wait for one key charges none of its other keys, because the whole command
-// will be retried.
+// A command that must be forwarded for one key charges none of its other keys in the region.
 func TestAllKeysOrNone(t *testing.T) {
-	us := newRoot(t, "api: {fairEscrow: {limit: 100, windowMs: 60000}}").region("us")
-	us.call(check("api", 1, "k"))
-	us.want("with a new key", us.Commit(check("api", 1, "k", "new")), region.ErrPending)
-	us.want("charged", us.Machine().Escrow("api", "k").Outstanding, 1)
-	us.want("the last of many", us.call(check("api", 1, strings.Split(strings.Repeat("k", 20), "")...)).Decisions[19].Allowed, true)
+	us := newRoot(t, "api: {fairEscrow: {limit: 1000, windowMs: 60000}}, "+strings.Replace(federated(1000, "1m", 0), "api", "other", 1)).
+		region("us")
+	us.warm("api")
+	us.warm("other")
+	stack := func(key string) fsm.Command {
+		return &fsm.Stack{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1}, {Policy: "other", Key: key, Cost: 1}}}
+	}
+	tooMany := slices.Repeat([]string{"k"}, int(us.Machine().Escrow("api", "k").Free)+1)
+	for _, cmd := range []fsm.Command{check("api", 1, "k", "new"), stack("new"), check("api", 1, tooMany...)} {
+		us.want(fmt.Sprintf("forwarding %+v", cmd), us.do(cmd).ForwardToRoot, true)
+	}
+	us.want("charged", us.Machine().Escrow("api", "k").Spent, 0)
+	us.want("a stack that the escrows cover", us.decides(stack("k")), true)
+	us.want("charged", us.Machine().Escrow("api", "k").Spent+us.Machine().Escrow("other", "k").Spent, 2)
 }
 
 func TestFailClosed(t *testing.T) {
 	root := newRoot(t, federated(100_000, "10m", 0))
 	us := root.region("us")
-	us.call(check("api", 1, "k"))
+	us.warm("api")
 	us.requestsLost = true
 	root.advance(25_000)
 	root.want("within the maximum lease TTL", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
@@ -140,9 +153,10 @@ func TestGrantsExpireDespiteMinimum(t *testing.T) {
 	root := newRoot(t, federated(10_000, "10m", 0.001))
 	us := root.region("us")
 	root.nextWindow(10 * minute)
-	us.call(check("api", 50, "k"))
+	us.leader.RecordDemand(us.Now(), []fsm.Demand{{Policy: "api", Key: "k", Holder: 1, Shortfall: 50, Need: 50}})
+	root.runExchanges()
+	root.want("held", us.Machine().Escrow("api", "k").Free, 60)
 	us.repliesLost = true
-	us.leader.failingSince = us.Now() // This keeps the region from returning credits.
 	root.advance(minute)
 	root.want("admitted", us.drain("api"), 10)
 }
@@ -150,8 +164,8 @@ func TestGrantsExpireDespiteMinimum(t *testing.T) {
 func TestLoweredLimit(t *testing.T) {
 	root := newRoot(t, federated(10_000, "1h", 0))
 	us := root.region("us")
-	us.call(check("api", 10, "k"))
-	root.must(root.put(federated(15, "1h", 0)))
+	us.warm("api")
+	root.must(root.put(federated(busyRequests+5, "1h", 0)))
 	root.advance(5000)
 	n := us.drain("api")
 	root.advance(3000)
@@ -259,7 +273,7 @@ func TestOnlyOneDebitCrossesTheBudget(t *testing.T) {
 	}, []bool{true, true, false, false})
 	root.nextWindow(minute - 1000)
 	root.want("the repeat", debit(eu, 2, 600), true)
-	root.want("what it took of the next window", eu.Machine().Escrow("llm", "k").Outstanding, 0)
+	root.want("what it took of the next window", eu.Machine().Escrow("llm", "k").Spent, 0)
 }
 
 // Weights hold across regions, and a tenant gains nothing by being active in two regions.
@@ -280,20 +294,19 @@ func TestTenantsOverRegions(t *testing.T) {
 	}
 }
 
+// The root decides the requests of a key for which it has no record.
 func TestKeysThatTheRootRefuses(t *testing.T) {
-	us := newRoot(t, "api: {strategy: fixedWindow, limit: 9, period: 1m, maxKeys: 1, federated: {}}").region("us")
-	us.call(check("api", 1, "a"))
-	us.do(check("api", 1, "b"))
-	us.advance(10)
-	_, err := us.leader.RetryDelay("api", "b")
-	us.want("the second key", err, fsm.ErrExhausted)
+	us := newRoot(t, "api: {strategy: fixedWindow, limit: 90, period: 1m, maxKeys: 1, federated: {}}").region("us")
+	us.call(check("api", 1, "first"))
+	us.want("admitted", us.drain("api"), 90)
+	us.want("forwarded", us.forwarded, 92)
 }
 
 // A proxy between the region and its parent may forge or replay any reply.
 func TestInvalidRepliesAreRefused(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
-	us.do(check("api", 1, "k"))
+	us.leader.HandleRecall("api", "k", true)
 	q, _, _ := us.leader.Next()
 	for name, forge := range map[string]func(*escrow.Holder, *fsm.Result){
 		"an older request":   func(h *escrow.Holder, _ *fsm.Result) { h.Seq-- },
@@ -314,67 +327,51 @@ func TestInvalidRepliesAreRefused(t *testing.T) {
 	root.want("the same again", us.leader.HandleReply(q, to, r), escrow.ErrUnexpectedResponse)
 }
 
-// If several regions have a burst one after another, none of them keeps so many credits that the
-// next one is denied.
+// If several regions have a burst one after another, the credits that one keeps are recalled for the next.
 func TestBurstsInTurn(t *testing.T) {
 	root := newRoot(t, federated(300, "1m", 0))
 	regions := []*cluster{root.region("us"), root.region("eu"), root.region("ap")}
 	for range 2 {
 		admitted := 0
 		for _, r := range regions {
-			for range 25 {
+			for range 50 {
 				root.advance(10)
-				if r.call(check("api", 4, "k")).Decisions[0].Allowed {
-					admitted += 4
+				if r.call(check("api", 2, "k")).Decisions[0].Allowed {
+					admitted += 2
 				}
 			}
 		}
 		root.nextWindow(minute)
-		if admitted < 288 {
+		if admitted != 300 {
 			t.Errorf("%d of 300 were admitted", admitted)
 		}
 	}
 }
 
-// lease makes an edge of the cluster request credits, and retries while the region waits for its
-// parent.
-func (c *cluster) lease(name string, need escrow.Credits) fsm.LeaseResponse {
-	for range 400 {
-		a := c.do(&fsm.Exchange{
-			EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: name, Key: "k", Need: need, Want: need}},
-		}).Leases[0]
-		if a.Err != region.ErrPending && a.ParentErr != region.ErrPending {
-			return a
-		}
-		c.advance(10)
-	}
-	c.t.Fatalf("an edge waits for ever in %s", c.name)
-	return fsm.LeaseResponse{}
+// exchangeAs sends one lease request of the edge "e" for the key "k".
+func (c *cluster) exchangeAs(a fsm.LeaseRequest) fsm.LeaseResponse {
+	a.Key = "k"
+	c.edgeSeq++
+	return c.do(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: c.edgeSeq, Leases: []fsm.LeaseRequest{a}}).Leases[0]
 }
 
-// A region that got the last credits of a budget keeps denying requests if it is partitioned later.
-// If it returned an error instead, the edge's fail policy could admit them.
+// lease makes an edge of the cluster request credits until it has them, or for a second.
+func (c *cluster) lease(name string, need escrow.Credits) (a fsm.LeaseResponse) {
+	for n := 0; n < 100 && a.Granted < need; n++ {
+		c.advance(10)
+		a = c.exchangeAs(fsm.LeaseRequest{Policy: name, Need: need, Want: need})
+	}
+	return a
+}
+
+// A region that is cut off cannot know that the limit is used up, so it never says that.
 func TestExhaustedBeforePartition(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0))
 	us := root.region("us")
-	root.lease("api", 90)
-	root.want("granted", us.lease("api", 10).Granted, 10)
-	root.advance(400)
+	root.want("admitted", us.drain("api"), 100)
 	us.requestsLost = true
 	root.advance(4500)
-	a := us.lease("api", 11)
-	root.want("the errors, and whether it is denied", []any{a.Err, a.ParentErr, a.RetryAfter > 0}, []any{nil, nil, true})
-}
-
-func TestOnlyFederatedPoliciesRetry(t *testing.T) {
-	root := newRoot(t, federated(100, "1m", 0)+", plain: {strategy: fixedWindow, limit: 100, period: 1m}")
-	us := root.region("us")
-	for name, trips := range map[string]int{"plain": 1, "api": 1 + maxRetries} {
-		root.lease(name, 100)
-		us.requests = nil
-		us.lease(name, 1)
-		root.want("trips before a denial of "+name, len(us.requests), trips)
-	}
+	root.want("a further check", us.Commit(check("api", 1, "k")), region.ErrParentUnreachable)
 }
 
 func TestRecalledCreditsAreNotLeased(t *testing.T) {
@@ -382,13 +379,7 @@ func TestRecalledCreditsAreNotLeased(t *testing.T) {
 	us := root.region("us")
 	us.lease("api", 10)
 	root.must(root.put(federated(5, "1h", 0)))
-	for n := 0; n < 1000 && !us.Machine().Escrow("api", "k").Recalled; n++ {
-		root.now += 10
-		// Only one exchange runs, because the region returns the credits with its next request.
-		us.exchange()
-	}
-	e := us.Machine().Escrow("api", "k")
-	root.want("it holds recalled credits", e.Recalled && e.Granted-e.Returned > e.Outstanding, true)
+	root.advance(5000)
 	a := us.lease("api", 11)
 	root.want("error, grant and ttl", []any{a.Err, a.Granted, a.TTL}, []any{nil, 10, 0})
 }
@@ -400,7 +391,7 @@ func TestEdgeOverspendsInRegion(t *testing.T) {
 	// The test uses a copy, because any overshoot in the tree's own machines fails the test.
 	m := us.load(us.Snapshot())
 	b := fsm.Batch{Term: us.term}
-	b.Add(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 2, Leases: []fsm.LeaseRequest{ask}})
+	b.Add(&fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: us.edgeSeq + 1, Leases: []fsm.LeaseRequest{ask}})
 	out, err := m.Apply(m.Index()+1, b.Finish(us.Now(), 1), true)
 	root.must(err)
 	root.want("it is refused", errors.Is(out.Results[0].Leases[0].Err, escrow.ErrOverspent), true)

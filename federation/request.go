@@ -96,16 +96,16 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 		case !response.ValidFor(escrow.Report{Window: req.Window, Used: req.Used, Returned: req.Returned}):
 			return fmt.Errorf("%w: %+v is not a valid lease response", escrow.ErrUnexpectedResponse, response)
 		}
-		g := region.Grant{
+		obtainable := a.Remaining
+		if a.Window.Start == req.Window {
+			obtainable = min(obtainable+req.Used, escrow.MaxCredits)
+		}
+		reply.Grants = append(reply.Grants, region.Grant{
 			Policy: req.Policy, Key: req.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
-			Upstream: region.Upstream{ParentLeft: a.Left, TenantShare: a.TenantShare, Headroom: a.Headroom, AllHolders: a.Outlook},
-		}
-		if a.RetryAfter > 0 {
-			// The parent did not meet the need, so this region cannot get the credits that the
-			// parent reports as left.
-			g.ParentLeft = 0
-		}
-		reply.Grants = append(reply.Grants, g)
+			Upstream: region.Upstream{
+				ParentLeft: a.Left, Obtainable: obtainable, TenantShare: a.TenantShare, Headroom: a.Headroom, AllHolders: a.Outlook,
+			},
+		})
 	}
 	return nil
 }

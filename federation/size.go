@@ -5,299 +5,207 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/forecast"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// This file decides how many credits a region requests and keeps. These amounts affect
-// availability, but never the limit. A region holds the credits that it expects to need, but
-// normally at most half of its proportional part of the remaining budget. So it makes a few
-// requests in each window, and most of a budget is still at the root if demand moves to another
-// region.
+// This file decides how many credits a region requests. The amounts affect how many requests wait for
+// the root, but neither the limit nor which requests are admitted. A region holds the credits that it
+// expects to need, but never more than it has admitted in this window and the previous one. The parent
+// applies the other caps; see escrow.Ledger.Target.
 const (
 	// horizon is for how many ms of expected demand a region holds credits. It is therefore roughly
-	// how long the region can keep serving while its parent is unreachable.
+	// how long the region can keep serving while its parent is unreachable. The region returns the
+	// credits of a key that has had no demand for that long.
 	horizon clock.Millis = 30_000
-	// forecastMemory is how many ms of history the region's forecast of direct checks and debits covers.
-	// Edges forecast their own demand.
+	// forecastMemory is how many ms of history the region's forecast of checks and debits covers. Edges
+	// forecast their own demand.
 	forecastMemory clock.Millis = 10_000
-	// firstRequestDivisor and maxFirstRequest give a floor for the forecast after a request found
-	// too few credits, such as the first request for a new key: 1/firstRequestDivisor of the limit,
-	// but at most maxFirstRequest credits. The floor does not apply if the budget is too scarce for
-	// a safety margin, and the other bounds in creditsToHold take precedence.
-	firstRequestDivisor, maxFirstRequest = 32, 32
-	// burstDivisor limits what a region holds during a burst to 1/burstDivisor of the limit, or to the
-	// demand of a few round trips if that is more. If the demand comes from holders, the region may
-	// also hold as many credits as it has already spent or leased.
-	burstDivisor = 64
-	// negligibleDivisor defines a negligible surplus: at most 1/negligibleDivisor of the credits
-	// that the parent can still grant, divided by the number of holders. After the newest demand,
-	// the region keeps such a surplus for 1/reviewsPerWindow of the rest of the window.
-	negligibleDivisor = 16
-	// reviewsPerWindow is roughly how many times a region reviews the credits that it holds before their
-	// window ends.
-	reviewsPerWindow = 16
-	// minPrefetch is the smallest number of credits that a region requests ahead of need if the budget
-	// has other holders.
-	minPrefetch = 3
-	// hotRate is the lowest demand, in credits per ms, at which a region requests credits for a
-	// key's next window before any request has to wait.
-	hotRate = 1.0 / 1000
+	// refreshInterval is how often, in ms, a region reports its usage of a key and learns that of the
+	// other holders. A holder's unmet lease request also counts as demand for that long.
+	refreshInterval clock.Millis = 2000
+	// shortagePause is for how many ms a region requests no credits of a key after the parent has
+	// granted none, and refusalPause after the parent has responded with an error.
+	shortagePause, refusalPause clock.Millis = 250, 1000
+	// safetyDeviations is the number of standard deviations that a region holds beyond its forecast.
+	safetyDeviations = 2
 )
 
+// An admitted counts the credits of one key that a region has admitted.
+type admitted struct {
+	// window is the current window on the root's clock, or zero before the first review.
+	window escrow.Window
+	// forwarded is the cost of the requests that the region has forwarded in that window. The leader
+	// does not learn the root's decisions, so it counts each request that the budget might still cover.
+	// spent is the number of credits that are known to be spent from the escrow.
+	forwarded, spent escrow.Credits
+	// previous is the sum of both in the previous window.
+	previous escrow.Credits
+}
+
+// advance moves the counts to the window w. age is for how many ms the key has been counted.
+func (a *admitted) advance(w escrow.Window, age clock.Millis) {
+	switch length := w.End - w.Start; {
+	case w.Start <= a.window.Start:
+	case a.window == escrow.Window{}:
+		if age > length { // Some of the first requests belong to earlier windows.
+			a.forwarded = escrow.Credits(float64(a.forwarded) * float64(length) / float64(age))
+		}
+		a.window = w
+	case w.Start == a.window.End:
+		*a = admitted{window: w, previous: a.forwarded + a.spent}
+	default:
+		*a = admitted{window: w}
+	}
+}
+
 // A view combines the leader's demand record and the replicated escrow of one budget at one
-// instant. Its methods compute how many credits to request or return.
+// instant. Its methods compute how many credits to request.
 type view struct {
 	*budget
 	fsm.EscrowState
 	// now is the region's clock, and roundTrip is the average round-trip time to the parent in ms.
 	now, roundTrip clock.Millis
 	// ended is true if the region has no escrow for the current window, because it never had one or
-	// the escrow's window is over by the estimate of the root's clock.
+	// the escrow's window is over by the estimate of the root's clock. Free and Leased are 0 then.
 	ended bool
-	// timeLeft is the estimated remaining duration, and windowLength the total duration, of the
-	// window that the parent's next reply will be about. Both are in ms.
-	timeLeft, windowLength clock.Millis
-	// spare is the number of granted credits that the region has not spent, leased or returned. It
-	// is negative while the region uses its guaranteed minimum.
-	spare escrow.Credits
-	// expect is the region's forecast demand for a whole window, in credits.
+	// timeLeft is the estimated remaining duration, in ms, of the window that the parent's next reply
+	// will be about.
+	timeLeft clock.Millis
+	// claimed is the sum of the holders' claims.
+	claimed claim
+	// expect is the region's forecast demand for a whole window, in credits, and rate is the same in
+	// credits per ms. Both are 0 while the key is idle.
 	expect escrow.Credits
-	// rate is the forecast demand in credits per ms. It is 0 while the key is idle.
-	rate float64
+	rate   float64
 }
 
 func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPerMilli }
 
 // viewAt returns the view of a budget with the escrow e. now is the region's clock, root is the
-// estimate of the root's clock, and trip is the round-trip time. It also updates the budget's
-// forecast and its demandEnded flag.
+// estimate of the root's clock, and trip is the round-trip time. It also brings the budget's forecast,
+// claims and counts up to date.
 func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
-	next := e.Cadence.At(min(max(root, e.Window.End), clock.MaxInstant))
-	v := view{
-		budget:       b,
-		EscrowState:  e,
-		now:          now,
-		roundTrip:    trip,
-		ended:        root >= e.Window.End-clock.Resolution,
-		windowLength: next.End - next.Start,
-	}
-	v.timeLeft, v.spare, v.expect = e.Window.End-root, e.Granted-e.Returned-e.Outstanding, e.Expect
+	v := view{budget: b, EscrowState: e, now: now, roundTrip: trip, ended: root >= e.Window.End-clock.Resolution}
+	w := e.Window
 	if v.ended {
-		v.timeLeft, v.spare, v.Unspent, v.ParentLeft = min(next.End-root, v.windowLength), 0, 0, e.Limit
-	} else if root-e.Window.Start < v.grace() {
-		// The window has just begun, so most edges have not reported their demand for it yet.
-		v.expect = max(e.Expect, e.PreviousExpect)
+		w, v.Free, v.Leased = e.Cadence.At(min(max(root, e.Window.End), clock.MaxInstant)), 0, 0
 	}
-	// NB: demandEnded stays true while the key is idle. Once the surplus has been returned,
-	// isSurplusNeeded may report false, and if that reset the flag, the region would request the
-	// same credits again.
-	idle := b.reportOnly && b.shortfall == 0 && !b.waiting && e.Expect == 0 && e.Unspent == 0 && e.Outstanding > 0
-	b.demandEnded = idle && (b.demandEnded || v.ended || v.isSurplusNeeded())
-	if b.demandEnded {
-		return v
+	length := w.End - w.Start
+	v.timeLeft = min(w.End-root, length)
+	if e.Window.Start == b.window.Start {
+		b.spent = e.Spent
+	}
+	b.advance(w, now-b.trackedSince)
+	for h, c := range b.claims {
+		if now-c.at >= refreshInterval {
+			delete(b.claims, h)
+			continue
+		}
+		v.claimed.shortfall, v.claimed.need = min(v.claimed.shortfall+c.shortfall, e.Limit), min(v.claimed.need+c.need, e.Limit)
+		v.claimed.expect = min(v.claimed.expect+c.expect, escrow.MaxCredits)
 	}
 	if b.directCost > 0 {
-		b.direct.Observe(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(v.windowLength, forecastMemory)))
+		b.direct.Observe(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(length, forecastMemory)))
 	}
-	v.expect = min(max(v.expect, b.direct.PerWindow(nanos(v.windowLength))), escrow.MaxCredits)
-	rate := float64(v.expect) / float64(v.windowLength)
-	// Edges send a request when they have spent their credits. If the silence has lasted longer
-	// than that should take, the demand has ended and the rate stays 0.
-	if silence := now - b.lastDemandAt - v.grace(); float64(silence)*rate <= float64(e.Unspent)+2 && silence < horizon {
-		v.rate = rate
+	if now-b.lastDemandAt >= horizon {
+		return v
 	}
+	v.expect = max(b.direct.PerWindow(nanos(length)), v.claimed.expect, e.Expect)
+	if !v.ended && root-w.Start < refreshInterval { // Most holders have not sent a request in this window yet.
+		v.expect = max(v.expect, e.PreviousExpect)
+	}
+	v.expect = min(v.expect, escrow.MaxCredits)
+	v.rate = float64(v.expect) / float64(length)
 	return v
 }
 
-// grace returns for how many ms a region tolerates a pause in demand before it concludes that the
-// demand has changed.
-func (v *view) grace() clock.Millis { return graceOf(v.windowLength, v.roundTrip) }
-
-// graceOf returns for how many ms a region tolerates a pause in demand, given the window length and
-// the round-trip time in ms: 1/reviewsPerWindow of the window up to one second, or four round trips
-// if that is longer.
-func graceOf(window, trip clock.Millis) clock.Millis {
-	return max(min(window/reviewsPerWindow, 1000), 4*trip)
+// isBusy reports whether an escrow pays for the key.
+func (v *view) isBusy() bool {
+	requests := busyRequests * max(1, v.typicalCost)
+	return 2*v.rate*float64(busyPeriod) >= requests || float64(v.claimed.shortfall) >= requests
 }
 
-// forecastDemand forecasts the credits that the region will spend or lease until the horizon or the end of
-// the window, whichever is first. It returns the mean, the standard deviation, and the number of
-// standard deviations that the region may hold as a safety margin.
-func (v *view) forecastDemand() (mean, deviation, factor float64) {
-	all := v.rate * float64(min(v.timeLeft, horizon))
-	factor = forecast.Budget{Limit: v.Limit, Left: v.ParentLeft, Demand: max(v.AllHolders.Demand, v.expect), Holders: v.AllHolders.Holders}.
-		SafetyFactor(nanos(v.timeLeft), nanos(v.windowLength), nanos(horizon))
-	// Edges are assumed to still hold half of the leased credits that they have not reported as
-	// used, which reduces the need. But edges that see few requests hold nothing and send each
-	// request to the region, so the mean is at least the direct demand.
-	direct := min(all, v.direct.ExpectedIn(nanos(min(v.timeLeft, horizon))))
-	return max(direct, all-float64(v.Unspent)/2), math.Sqrt(all), factor
-}
-
-// usableMinimum returns how many credits of the guaranteed minimum the region plans to spend. It saves the
-// minimum for an outage of the parent until the window ends within the horizon. From then on it
-// uses the minimum, which would otherwise expire unspent.
-func (v *view) usableMinimum() escrow.Credits {
-	if v.timeLeft > horizon {
-		return 0
-	}
-	return v.Minimum
-}
-
-// creditsToHold returns how many free credits the region should have, in addition to those that waiting
-// requests need.
+// creditsToHold returns how many free credits the region should have.
 func (v *view) creditsToHold() escrow.Credits {
-	mean, deviation, factor := v.forecastDemand()
-	n := mean + factor*deviation
-	if v.shortfall > 0 && factor > 0 {
-		n = max(n, float64(min(v.Limit/firstRequestDivisor, maxFirstRequest)))
+	if !v.isBusy() {
+		return v.claimed.need
 	}
-	if v.isBursting() {
-		bound := max(float64(v.Limit/burstDivisor), v.rate*float64(4*v.roundTrip))
-		if v.Expect > 0 {
-			// The demand comes from holders, which have credits of their own and report when a
-			// burst ends.
-			bound = max(bound, float64(v.Outstanding))
-		}
-		n = min(n, bound)
-		if v.shortfall == 0 && bound < maxFirstRequest {
-			return 0 // So few credits are not worth a separate round trip.
-		}
-	}
-	part := float64(min(v.ParentLeft+max(0, v.spare+v.usableMinimum()), v.Limit))
-	if v.expect > 0 {
-		part *= float64(v.expect) / float64(max(v.AllHolders.Demand, v.expect))
-	}
-	// soon is the demand of one grace period. Such a small amount may exceed half of the region's
-	// part, to save a round trip.
-	soon := v.rate * float64(v.grace())
-	return escrow.Credits(max(0, min(n, max(part/2, min(soon, math.Ceil(part))))))
+	mean := v.rate * float64(min(v.timeLeft, horizon))
+	// The holders are assumed to have spent half of the credits that they have not reported yet.
+	demand := mean + safetyDeviations*math.Sqrt(mean*v.typicalCost) - float64(v.Leased)/2
+	hold := max(escrow.Credits(min(demand, float64(v.Limit))), v.claimed.shortfall)
+	// A holder wants only what it has admitted itself, which includes checks that the region forwards
+	// without an entry in its log.
+	earned := max(v.forwarded+v.spent+v.previous-v.Leased, v.claimed.shortfall)
+	return max(min(hold, earned), v.claimed.need)
 }
 
-// isBursting reports whether demand has just begun at a rate that the budget cannot sustain. Such
-// demand may end at any moment, and the credits that the region then holds are unavailable to other
-// regions until it notices and returns them.
-func (v *view) isBursting() bool {
-	age := v.now - v.trackedSince
-	if v.ended {
-		// Without a current window, the only evidence is the forecast that edges made before the
-		// demand paused.
-		return v.grantedAt == 0 && v.expect >= v.Limit/2
-	}
-	return age < 4*v.grace() && float64(v.Outstanding)*float64(v.windowLength) > 2*float64(v.Limit)*float64(age)
-}
-
-// negligibleSurplus returns the largest surplus that is negligible to other holders, and so is not worth
-// returning; see negligibleDivisor.
-func (v *view) negligibleSurplus() escrow.Credits {
-	return v.ParentLeft / escrow.Credits(negligibleDivisor*max(1, v.AllHolders.Holders))
-}
-
-// isSurplusNeeded reports whether other holders may need the region's spare credits: the surplus is not
-// negligible, or the budget is being used up faster than its window elapses.
-func (v *view) isSurplusNeeded() bool {
-	return v.spare > v.negligibleSurplus() || float64(v.ParentLeft+v.spare)*float64(v.windowLength) < float64(v.Limit)*float64(v.timeLeft)
-}
-
-// isStale reports whether the region should refresh its information from the parent. It does so to
-// learn whether its spare credits have become scarce elsewhere, or to learn the true remainder
-// after deferDenials has replaced it.
-func (v *view) isStale() bool {
-	if v.retryAt != 0 {
-		return v.now-v.askedAt >= maxRetryTime
-	}
-	return v.spare > v.negligibleSurplus() && v.AllHolders.Holders > 1 && v.AllHolders.Demand < v.Limit && v.now-max(v.LastReplyAt,
-		v.askedAt) > max(min(v.windowLength, horizon)/4, v.grace())
-}
-
-// creditsToKeep returns how many spare credits the region keeps; the region returns the rest to the
-// parent. While the parent has enough credits, this threshold is well above the forecast demand, so
-// that credits do not move back and forth. A result of escrow.MaxCredits means that nothing is
-// returned.
-func (v *view) creditsToKeep() escrow.Credits {
-	switch {
-	case v.Recalled, v.demandEnded:
-		return 0
-	case v.now < v.grantedAt+v.grace(), v.spare <= v.negligibleSurplus() && v.now < v.lastDemandAt+v.timeLeft/reviewsPerWindow:
-		return escrow.MaxCredits
-	}
-	mean, deviation, factor := v.forecastDemand()
-	if factor > 0 && v.ParentLeft > v.spare {
-		mean, deviation = 2*mean, 6*deviation
-	}
-	keep := max(0, escrow.Credits(min(mean+deviation, float64(escrow.MaxCredits)))-v.usableMinimum())
-	if v.spare-keep <= v.spare/4 || v.rate > 0 && v.spare-keep <= v.negligibleSurplus() {
-		return escrow.MaxCredits
-	}
-	return keep
-}
-
-// leaseRequest returns the lease request to send to the parent for this budget. ok is false if the region
-// has nothing to request or report.
-func (v *view) leaseRequest() (a fsm.LeaseRequest, ok bool) {
-	a = v.Report()
-	reported := v.lastReport
-	if reported.Window != a.Window {
-		reported = escrow.Report{}
-	}
-	hold, need := v.creditsToHold(), min(v.shortfall, v.Limit)
-	if !v.ended {
-		need = max(0, need-v.spare-v.Minimum)
-	}
-	available := v.spare + v.usableMinimum()
-	more := need > 0 || v.shortfall+hold > available
-	switch {
-	case v.waiting && (v.ended || v.LastReplyAt <= v.lastDemandAt || need > 0 && v.ParentLeft > 0):
-	case v.ended:
-		if v.rate < hotRate || v.Outstanding == 0 || v.now < v.noPrefetchUntil {
-			return a, false
-		}
-	case v.Recalled || v.now < v.noPrefetchUntil:
-		more = false
-		if a.Returned == reported.Returned && !(v.retryAt != 0 && v.isStale()) {
-			return a, false
-		}
-	case need > 0, v.rate > 0 && (!v.Current || more && v.isLow(available, hold)):
-	default:
-		more = false
-		if a.Returned == reported.Returned && !v.isStale() && (v.rate > 0 || v.spare > 0 || a.Used == reported.Used) {
-			return a, false
-		}
-	}
-	if v.rate > 0 {
-		a.Expect = v.expect
-	}
-	if !more || v.Recalled && !v.ended || a.Returned != reported.Returned && need == 0 && !v.ended {
-		return a, true
+// totalsToRequest returns the totals Need and Want for a lease request, or zeros if the region
+// should not request credits now.
+func (v *view) totalsToRequest() (need, want escrow.Credits) {
+	hold := v.creditsToHold()
+	more, needed := hold-v.Free, v.claimed.need-v.Free
+	if v.now < v.pausedUntil || needed <= 0 && (float64(more) < 2*v.typicalCost || !v.isLow(hold) && !v.needsRefresh()) {
+		return 0, 0
 	}
 	have := v.Holding.Unspent()
 	if v.ended {
 		have = 0
 	}
-	want := have + max(need, min(v.shortfall, v.Limit)+hold-available)
-	if need > 0 {
-		// A parent that is short of credits grants little more than the need. So the need includes
-		// the requests that are expected to arrive during two round trips.
-		need = min(have+need+escrow.Credits(min(v.rate*float64(2*v.roundTrip), float64(v.Limit))), want)
+	if needed > 0 {
+		needed += have
 	}
-	q := v.Holding.Request(need, want)
-	a.Need, a.Want = q.Need, q.Want
-	return a, true
+	r := v.Report()
+	consumed := escrow.Holding{Allotment: escrow.Allotment{Used: r.Used, Returned: r.Returned}}
+	q := consumed.Request(needed, have+more)
+	return q.Need, q.Want
 }
 
-// isLow reports whether the region's free credits (available) have fallen so far below the target
-// (hold) that the region should ask its parent for more before any request has to wait.
-func (v *view) isLow(available, hold escrow.Credits) bool {
-	if v.ParentLeft == 0 || v.AllHolders.Holders > 1 && hold-available < minPrefetch {
+// isLow reports whether the region's free credits have fallen so far below hold, or below what the
+// parent was willing to grant, that the region should request more.
+func (v *view) isLow(hold escrow.Credits) bool {
+	if v.capped > 0 {
+		return v.Free <= min(hold, v.capped)/2
+	}
+	return v.Free <= max(hold/2, min(hold-hold/4, escrow.Credits(v.rate*float64(3*v.roundTrip))))
+}
+
+// hasReturnToReport reports whether the region has returned credits that it has not reported, or has
+// made other progress towards answering a recall.
+func (v *view) hasReturnToReport() bool {
+	reported := v.lastReport.In(v.Window)
+	if v.ended || v.now < v.pausedUntil && v.lastReport == (escrow.Report{}) {
 		return false
 	}
-	return available <= max(hold/4, escrow.Credits(v.rate*float64(2*v.roundTrip)))
+	return v.Returned != reported.Returned || v.Recalled && v.Used != reported.Used
 }
 
-// prefetchPause returns for how many ms the region makes no requests ahead of need for a key, after
-// the parent has granted less than the region wanted, has recalled its credits, or has replied with
-// a grant that is not current.
-func (v *view) prefetchPause() clock.Millis {
-	return min(max(min(v.timeLeft/reviewsPerWindow, 250)*clock.Millis(1+v.AllHolders.Refusals), v.grace()), v.timeLeft)
+// needsRefresh reports whether the region should send a lease request even if it wants no credits,
+// to renew its lease after a change of the policies, to report its usage, or to learn that of others.
+func (v *view) needsRefresh() bool {
+	switch {
+	case v.ended || v.Granted == 0 || v.now < v.pausedUntil:
+		return false
+	case !v.Current && v.Holding.Unspent() > 0:
+		return true
+	}
+	return v.now-v.askedAt >= refreshInterval && (v.HasUnreported(v.lastReport) || v.lastDemandAt > v.askedAt && v.Holding.Unspent() > 0)
+}
+
+// canForget reports whether the leader may forget the budget: the key is not busy, and the parent
+// knows that the region has no unspent credits of it.
+func (v *view) canForget() bool {
+	settled := v.ended || v.Holding.Unspent() == 0 && !v.HasUnreported(v.lastReport)
+	return settled && v.creditsToHold() == 0 && (!v.isBusy() || v.ended) && v.now-v.trackedSince >= refreshInterval
+}
+
+// nextReview returns when the budget should be reviewed again if it has no new demand.
+func (v *view) nextReview() clock.Millis {
+	at := v.now + max(min(refreshInterval, v.timeLeft), 1)
+	for _, earlier := range []clock.Millis{v.pausedUntil, v.reportAt} {
+		if earlier > v.now {
+			at = min(at, earlier)
+		}
+	}
+	return at
 }

@@ -40,6 +40,12 @@ type cluster struct {
 	// requestsLost drops the cluster's requests to its parent, and repliesLost drops the replies.
 	requestsLost, repliesLost bool
 	requests                  []*Request
+	// edgeSeq is the sequence number of the latest exchange of the edge "e".
+	edgeSeq uint64
+	// notices holds the recalls that the cluster has sent to its holders.
+	notices []fsm.Recall
+	// forwarded counts the commands that the cluster has forwarded to its parent.
+	forwarded int
 	// problem is the error of the newest request to the parent, or nil.
 	problem error
 }
@@ -141,7 +147,7 @@ func (c *cluster) do(cmd fsm.Command) fsm.Result {
 }
 
 // onEntry applies a log entry to the follower. It passes the entry's demand to the cluster's
-// Leader, and its share pushes to the Leaders of the regions.
+// Leader, and its share pushes and recalls to the Leaders of the regions.
 func (c *cluster) onEntry(entry []byte, out *fsm.Outcome) {
 	_, err := c.follower.Apply(out.Index, entry, false)
 	c.must(err)
@@ -150,6 +156,14 @@ func (c *cluster) onEntry(entry []byte, out *fsm.Outcome) {
 		for _, r := range c.all {
 			if r.parent == c && p.Edge == fsm.RegionEdgeID(r.name) && !r.repliesLost {
 				r.leader.HandleSharePush(p.Policy, p.Key)
+			}
+		}
+	}
+	for _, notice := range out.Recalls {
+		c.notices = append(c.notices, notice)
+		for _, r := range c.all {
+			if r.parent == c && notice.EdgeID == fsm.RegionEdgeID(r.name) && !r.repliesLost {
+				r.leader.HandleRecall(notice.Policy, notice.Key, notice.Return)
 			}
 		}
 	}
@@ -190,11 +204,16 @@ func (c *cluster) step(by clock.Millis) {
 func (tr *tree) advance(d clock.Millis) {
 	for end := tr.now + d; tr.now < end; {
 		tr.now += min(end-tr.now, max(10, d/200))
-		for _, c := range tr.all {
-			for n := 0; c.parent != nil && c.exchange(); n++ {
-				if n > 10 {
-					tr.t.Fatalf("%s asks without a pause: %+v", c.name, c.requests[len(c.requests)-1])
-				}
+		tr.runExchanges()
+	}
+}
+
+// runExchanges runs the exchanges of all regions that are due.
+func (tr *tree) runExchanges() {
+	for _, c := range tr.all {
+		for n := 0; c.parent != nil && c.exchange(); n++ {
+			if n > 10 {
+				tr.t.Fatalf("%s asks without a pause: %+v", c.name, c.requests[len(c.requests)-1])
 			}
 		}
 	}
@@ -244,21 +263,38 @@ func (c *cluster) policies() (version uint64, all []policy.Policy) {
 	return version, all
 }
 
-// call runs a command as the server does: it retries while the region waits for its parent, and
-// forwards a debit that the root must decide.
+// try makes one attempt at a command. It forwards the command to the parent if the region says so.
+func (c *cluster) try(cmd fsm.Command) fsm.Result {
+	r := c.do(cmd)
+	switch {
+	case !r.ForwardToRoot:
+		return r
+	case c.requestsLost:
+		return fsm.Result{Err: region.ErrParentUnreachable}
+	}
+	c.forwarded++
+	return c.parent.try(cmd)
+}
+
+// call runs a command as the server does, which also waits for recalls. The region's leader gets its
+// turn after the command.
 func (c *cluster) call(cmd fsm.Command) fsm.Result {
 	for end := c.now + 4000; c.now < end; c.advance(10) {
-		r := c.do(cmd)
-		if r.ForwardToRoot {
-			c.advance(10)
-			return c.parent.call(cmd)
-		}
-		if !errors.Is(r.Err, region.ErrPending) {
+		if r := c.try(cmd); r.Wait == nil {
+			c.runExchanges()
 			return r
 		}
 	}
 	c.t.Fatalf("%+v waits for ever in %s", cmd, c.name)
 	return fsm.Result{}
+}
+
+// warm makes the key "k" busy in a region, at the cost of busyRequests credits.
+func (c *cluster) warm(name string) {
+	for range busyRequests {
+		c.must(c.call(check(name, 1, "k")).Err)
+	}
+	c.want("whether "+c.name+" holds credits", c.Machine().Escrow(name, "k").Free > 0, true)
 }
 
 func check(name string, cost int64, keys ...string) *fsm.Check {

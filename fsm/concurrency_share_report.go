@@ -57,7 +57,7 @@ func (u *ConcurrencyReport) Validate() error {
 }
 
 // A ShareResponse is the response to one ConcurrencyReport. If Err is not nil, the other fields are
-// zero, and the report had no effect unless Err is region.ErrPending or
+// zero, and the report had no effect unless Err is region.ErrNoEscrow or
 // region.ErrParentUnreachable. All fields except Holder are zero if the report had Leave set, or if
 // it came from an edge without a share and a newer exchange of that edge was applied first.
 type ShareResponse struct {

@@ -17,7 +17,7 @@ import (
 // twice is charged twice. If any key must wait for a recall, no key is charged; see Result.Wait.
 //
 // The policy must serve policy.Check, which token budgets and concurrency limits do not. Under a
-// policy of the root, a region may refuse the whole command with ErrForward or a PendingError.
+// policy of the root, a region decides either all keys or none; see regionEngine.decide.
 type Check struct {
 	Policy string
 	Keys   []string // at most MaxCheckKeys; each may be ""

@@ -17,7 +17,7 @@ import (
 // part; see strategy.StackDecision. If the Result has an error, nothing was charged.
 //
 // Every policy must serve policy.Check. A region refuses a Stack that names an inherited policy
-// with ErrForward, and a Stack may name only one tenant of each Fair policy. Parts with the same
+// with ErrForward, unless regionEngine.decideStack serves it. A Stack may name only one tenant of each Fair policy. Parts with the same
 // policy and key are merged into one part, which has the sum of their costs and the lowest of their
 // limits.
 type Stack struct {
@@ -134,6 +134,9 @@ type stackPart struct {
 // decideStack first tests all parts and then charges them. Once resolveParts has merged duplicates,
 // no two parts draw on the same credits, so each charge has the outcome that its test predicted.
 func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
+	if res, ok := m.regions.decideStack(parts); ok {
+		return res
+	}
 	if err := m.resolveParts(parts); err != nil {
 		return Result{Err: err}
 	}

@@ -46,6 +46,8 @@ func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswe
 	switch {
 	case p == nil || p.deleted:
 		return 0, false
+	case p.inherited:
+		return m.regions.recallProgress(p, key)
 	case p.Kind == policy.Meter:
 		return m.tokens.recallProgress(p, key)
 	case p.Kind == policy.Fair:
@@ -61,6 +63,7 @@ func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswe
 // budgetID returns the ID of the budget from which a key of the policy draws.
 func (p *policyState) budgetID(key []byte) BudgetID {
 	switch {
+	case p.inherited: // A region has an escrow for each key.
 	case p.Kind == policy.Fair:
 		return BudgetID(p.Name)
 	case p.Pool != "":

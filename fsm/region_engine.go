@@ -27,7 +27,8 @@ import (
 //	region_parent.go      the parent's replies, and what they say about the root's clock
 //	region_mirror.go      the copies of the root's policies
 //	region_escrow.go      the credits that the region holds of the root's budgets
-//	region_grant.go       how the region spends them on leases, checks and debits
+//	region_grant.go       how the region leases them to its own holders
+//	region_decide.go      how it spends them on checks, stacks and debits, or forwards those
 //	region_share.go       the region's share of a concurrency limit
 //
 // Both sides:

@@ -74,12 +74,22 @@ func (e *regionEngine) editEscrow(name string, key []byte) *regionEscrow {
 	return e.escrows.Edit(e.key)
 }
 
-// returnAllBut gives up the granted credits that the region has neither spent nor leased, except
-// for keep of them, and updates the policy's totals.
-func (s *regionEscrow) returnAllBut(keep escrow.Credits) {
+// returnFree gives up the granted credits that the region has neither spent nor leased, and updates
+// the policy's totals.
+func (s *regionEscrow) returnFree() {
 	s.removeFromSums()
-	s.Return(keep)
+	s.Return()
 	s.addToSums()
+}
+
+// recallCredits answers a recall of the parent as far as the region can at once. It gives up the free
+// credits, and recalls those of the region's holders unless the guaranteed minimum covers them.
+// region.Escrow.Offer gives up each credit that a holder then returns.
+func (e *regionEngine) recallCredits(p *policyState, key []byte, s *regionEscrow) {
+	s.returnFree()
+	if s.Holding().Unspent() > 0 {
+		s.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
+	}
 }
 
 // newEscrow creates the record for a key. Call it directly after editEscrow has returned nil for that
@@ -120,23 +130,25 @@ func (e *regionEngine) applyGrant(g *region.Grant) {
 	in := e.regionInputs(p)
 	s.ApplyGrant(&in, g)
 	s.addToSums()
+	if s.IsRecalled() {
+		e.recallCredits(p, []byte(g.Key), s)
+	}
 }
 
-// ReturnCredits is the command with which a region gives up surplus credits in its escrows.
+// ReturnCredits is the command with which a region gives up the free credits of some of its escrows,
+// because their keys are idle or the parent recalls them.
 //
 // NB: the region reports the credits to its parent as returned only after this command is in its
 // log. Otherwise its next leader could lease credits that the parent has granted to another holder.
 type ReturnCredits struct{ Returns []CreditReturn }
 
-// A CreditReturn gives up the surplus credits of one escrow.
+// A CreditReturn names one escrow in a ReturnCredits.
 type CreditReturn struct {
 	Policy, Key string
-	// Window is the start of the window, on the root's clock. The return is ignored if the escrow
-	// is in another window.
-	Window clock.Millis
-	// Keep is how many granted credits the region keeps, in addition to those that it has already
-	// spent or leased.
-	Keep escrow.Credits
+	// Recall is the parent's recall, which the region passes on to its holders, or escrow.NoRecall. A
+	// recall of reports gives up nothing. A recall of returns ends the lease, as a grant with a TTL of 0
+	// does.
+	Recall escrow.RecallKind
 }
 
 func (ReturnCredits) kind() Kind { return KindReturnCredits }
@@ -146,20 +158,28 @@ func (c ReturnCredits) Validate() error { return validateByDecoding(c, (*reader)
 
 func (c ReturnCredits) append(b []byte) []byte {
 	return appendList(b, c.Returns, func(b []byte, k *CreditReturn) []byte {
-		return appendNumbers(appendAmount(b, k.Policy, k.Key, int64(k.Window)), k.Keep)
+		return append(appendString(appendString(b, k.Policy), k.Key), byte(k.Recall))
 	})
 }
 
 func (r *reader) returnCredits() ReturnCredits {
 	return ReturnCredits{readList(r, MaxLeaseRequests, func(r *reader) CreditReturn {
-		return CreditReturn{r.policyName(), r.string(MaxKeyLen), r.millis(), r.credits()}
+		return CreditReturn{r.policyName(), r.string(MaxKeyLen), escrow.RecallKind(r.count(uint64(escrow.RecallReturns)))}
 	})}
 }
 
 func (e *regionEngine) returnCredits(c ReturnCredits) Result {
 	for _, k := range c.Returns {
-		if s := e.editEscrow(k.Policy, []byte(k.Key)); s != nil && s.Window().Start == k.Window {
-			s.returnAllBut(k.Keep)
+		key := []byte(k.Key)
+		switch p, s := e.m.policies.Get([]byte(k.Policy)), e.editEscrow(k.Policy, key); {
+		case p == nil || s == nil:
+		case k.Recall == escrow.RecallReturns:
+			s.LeaseLength = 0
+			e.recallCredits(p, key, s)
+		case k.Recall == escrow.RecallReports:
+			s.StartRecall(escrow.RecallReports, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
+		default:
+			s.returnFree()
 		}
 	}
 	return Result{}
@@ -211,16 +231,13 @@ func (e *regionEngine) resetEmptySums() {
 }
 
 func appendUpstream(b []byte, s *region.Upstream) []byte {
-	return appendNumbers(appendNumbers(b, s.ParentLeft, s.TenantShare, s.Headroom, s.AllHolders.Demand), s.AllHolders.Holders,
-		s.AllHolders.Refusals)
+	return appendNumbers(appendNumbers(b, s.ParentLeft, s.Obtainable, s.TenantShare, s.Headroom, s.AllHolders.Demand), s.AllHolders.Holders)
 }
 
 func (r *reader) upstream() region.Upstream {
 	return region.Upstream{
-		ParentLeft: r.credits(), TenantShare: r.credits(), Headroom: r.credits(),
-		AllHolders: escrow.Outlook{
-			Demand: escrow.Credits(r.int()), Holders: int64(r.count(math.MaxInt32)), Refusals: int64(r.count(math.MaxInt32)),
-		},
+		ParentLeft: r.credits(), Obtainable: r.credits(), TenantShare: r.credits(), Headroom: r.credits(),
+		AllHolders: escrow.Outlook{Demand: escrow.Credits(r.int()), Holders: int64(r.count(math.MaxInt32))},
 	}
 }
 

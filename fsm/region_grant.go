@@ -1,13 +1,10 @@
 package fsm
 
 import (
-	"errors"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A Demand notifies the leader of a region that a request has used, or tried to use, a budget or a
@@ -18,18 +15,13 @@ type Demand struct {
 	// Holder is the edge or region that sent the lease request or concurrency report. It is 0 for
 	// other demand, such as a check, a debit or a Consume.
 	Holder escrow.HolderID
-	// Shortfall is the number of credits that the request needed and did not get. If the region
-	// could not decide the request, Shortfall is the request's whole cost or need, which may be
-	// more than is missing.
-	Shortfall escrow.Credits
-	// Waits is true if the leader should contact the parent at once. Either the request is waiting
-	// for the parent's reply, or it is a debit or Consume for which the root may need the credits
-	// that the region holds.
-	Waits bool
-	// Cost is the cost of a check, debit or Consume that the region has decided, whether allowed or
-	// denied. For a lease request, it is the number of new credits that were granted for requests
-	// already waiting at the holder.
+	// Cost is the cost of a check, debit or Consume. For a lease request, it is the holder's typical cost.
 	Cost escrow.Credits
+	// Forwarded is true if the escrow did not cover the check or debit.
+	Forwarded bool
+	// Shortfall is the number of credits that a lease request wanted and did not get, and Need is how
+	// many of them it needed. Expect is LeaseRequest.Expect.
+	Shortfall, Need, Expect escrow.Credits
 	// Report is the holder's report if the demand is for a concurrency limit, and nil if it is for
 	// a budget.
 	Report *ConcurrencyReport
@@ -45,6 +37,13 @@ func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
 	}
 }
 
+// reportClaim reports the demand of a lease request after which the holder's granted total is granted.
+func (e *regionEngine) reportClaim(a *locatedRequest, granted escrow.Credits) {
+	e.reportDemand(a.state, a.key, Demand{
+		Holder: a.holder, Cost: a.typicalCost, Shortfall: max(0, a.want-granted), Need: max(0, a.need-granted), Expect: a.expect,
+	})
+}
+
 // An offer is a region.Offer together with the record of its escrow.
 type offer struct {
 	*regionEscrow
@@ -53,15 +52,15 @@ type offer struct {
 
 // offerOf returns what the region may spend or lease for a key now. It creates the key's escrow if
 // a guaranteed minimum applies, and may change the escrow even if it fails, as region.Escrow.Offer
-// does. Its errors match region.ErrPending, region.ErrParentUnreachable or ErrExhausted.
+// does. Its errors match region.ErrNoEscrow, region.ErrParentUnreachable or ErrExhausted.
 func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 	in, s := e.regionInputs(p), e.editEscrow(p.Name, key)
 	if s == nil {
+		if _, ok := in.MinimumWindow(); !ok {
+			return offer{}, e.parent.NoEscrowError()
+		}
 		if err := e.checkEscrowCapacity(p); err != nil {
 			return offer{}, err
-		}
-		if _, ok := in.MinimumWindow(); !ok {
-			return offer{}, e.parent.UndecidedError()
 		}
 		s = e.newEscrow(p)
 	}
@@ -89,7 +88,7 @@ func (e *regionEngine) findSupply(a *locatedRequest) (*budget, error) {
 	o, err := e.offerOf(a.state, a.key)
 	if err != nil {
 		a.dropStale(false)
-		e.reportDemand(a.state, a.key, Demand{Holder: a.holder, Shortfall: a.need, Waits: errors.Is(err, region.ErrPending)})
+		e.reportClaim(a, 0)
 		return nil, err
 	}
 	e.offer = o
@@ -107,9 +106,7 @@ func (e *regionEngine) countOverspent(a *locatedRequest, _ *budget) {
 }
 
 // grant implements source. It leases credits to the holder from the offer that findSupply has
-// stored, fills in resp, and reports the demand to the region's leader. If the holder's need is not
-// met, resp either denies the rest until the window ends, or has ParentErr set because the parent
-// may have more credits.
+// stored, fills in resp, and reports the demand to the region's leader. It never waits for the parent.
 func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 	p, o := a.state, e.offer
 	granted, err := e.raiseGrant(&o, a)
@@ -117,37 +114,33 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	if err != nil {
 		return
 	}
-	w, shortfall := o.Window(), max(0, a.need-granted)
-	*resp = LeaseResponse{RootClock: o.RootNow, Granted: granted, TTL: o.TTL, Outlook: o.TreeOutlook()}
-	resp.setBudget(p, w, min(o.Remaining(), p.Limit))
+	w := o.Window()
+	*resp = LeaseResponse{
+		RootClock: o.RootNow, Granted: granted, TTL: o.TTL, Remaining: min(o.Remaining(), p.Limit), Outlook: o.TreeOutlook(),
+	}
+	resp.setBudget(p, w, min(o.Free()+o.ParentLeft, p.Limit))
+	if o.MustReturn(a.holder, e.m.now) {
+		resp.TTL = 0
+	}
 	if o.TenantShare > 0 {
-		resp.TenantShare, resp.Headroom = o.TenantShare, min(o.Headroom+o.Available, o.TenantShare)
+		resp.TenantShare, resp.Headroom = o.TenantShare, min(o.Headroom+o.Free(), o.TenantShare)
+		resp.Remaining = min(resp.Remaining, o.TenantShare)
 	}
-	if shortfall > 0 {
-		resp.ParentErr = o.UndecidedError(1)
-		if resp.ParentErr == nil {
-			p.Counters.refused++
-			o.RecordRefusal()
-			resp.RetryAfter = w.End - o.RootNow
-		}
+	if granted < a.need { // More credits may arrive from the parent one round trip from now.
+		p.Counters.refused++
+		resp.RetryAfter = max(1, min(e.parent.RoundTrip(), w.End-o.RootNow))
 	}
-	cost := max(0, min(a.need, granted)-a.have.Granted)
-	e.reportDemand(p, a.key, Demand{
-		Holder:    a.holder,
-		Shortfall: shortfall,
-		Waits:     errors.Is(resp.ParentErr, region.ErrPending),
-		Cost:      cost,
-	})
+	e.reportClaim(a, granted)
 }
 
 // raiseGrant records the totals that a holder reports in a lease request, and leases it more
 // credits from the offer. It returns the holder's granted total for the window.
 func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, error) {
-	p, h, have, known := a.state, a.holder, a.have, a.known
-	if !known && a.want == 0 {
+	p, h := a.state, a.holder
+	if !a.known && a.want == 0 {
 		return 0, nil
 	}
-	if !known {
+	if !a.known {
 		if err := e.m.ledgers.checkHolderLimit(p, &o.Ledger); err != nil {
 			return 0, err
 		}
@@ -157,162 +150,21 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 	if err := o.Report(h, a.returned, a.used); err != nil {
 		panic(fmt.Sprintf("fsm: validated totals of holder %d were refused: %v", h, err))
 	}
-	if a.newest {
-		o.SetExpected(h, min(a.expect, p.Limit))
-	}
-	o.Lease(h, a.need, a.want)
 	after, _ := o.AllotmentOf(h)
-	p.Counters.addAllotmentChange(have, after)
+	e.m.recordAnswer(a, &o.Ledger)
+	if o.IsRecalled() {
+		o.Return()
+	} else if !e.parent.Unreachable { // Otherwise the lease of the returned credits may have ended.
+		o.Available = o.Free()
+	}
+	if a.newest && !a.leaves() {
+		claim := a.claim()
+		claim.Expected = min(claim.Expected, p.Limit)
+		after.Granted = o.Offer.Lease(h, claim, e.m.now)
+		if !a.known && a.isIrrevocable() { // recordAnswer has found no account.
+			o.RecordAnswer(h, true, e.m.now)
+		}
+	}
+	p.Counters.addAllotmentChange(a.have, after)
 	return after.Granted, nil
-}
-
-// runCheck executes a Check command in a region, under a policy of the root. It fails with
-// ErrForward if only the root serves checks of the policy, or if the region has no room for a key. If any key needs a reply from the parent
-// first, runCheck charges no key and fails with a PendingError. The caller can therefore retry the
-// whole command without being charged twice.
-func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (res Result, _ error) {
-	keys := make([][]byte, 0, c.keys)
-	for range c.keys {
-		keys = append(keys, r.key())
-	}
-	if r.err != nil || !p.ServedFromEscrow(policy.Check) {
-		return Result{Err: p.forwardError()}, r.err
-	}
-	cost, costs := escrow.Credits(c.cost), make(map[string]escrow.Credits, 1)
-	for _, key := range keys {
-		costs[string(key)] = min(costs[string(key)]+cost, escrow.MaxCredits)
-	}
-	for _, key := range keys {
-		total := costs[string(key)]
-		delete(costs, string(key))
-		if total == 0 {
-			continue // The key is listed more than once, and was handled already.
-		}
-		o, err := e.offerOf(p, key)
-		if err == nil && total > o.Available {
-			// Each occurrence of the key in the command costs cost. The argument is how many
-			// credits are missing for the first occurrence that the available credits do not cover.
-			err = o.UndecidedError(cost - o.Available%cost)
-		}
-		if errors.Is(err, ErrExhausted) {
-			return Result{Err: p.forwardError()}, nil
-		}
-		if errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable) {
-			e.reportDemand(p, key, Demand{Shortfall: total, Waits: errors.Is(err, region.ErrPending)})
-			res.Err = &PendingError{p.Name, string(key), err}
-		}
-	}
-	if res.Err != nil {
-		return res, nil
-	}
-	res.Decisions = e.m.allocDecisions(len(keys))
-	for i, key := range keys {
-		if o, err := e.offerOf(p, key); err == nil { // The loop above has ruled out an error.
-			res.Decisions[i] = e.charge(p, key, &o, cost)
-		}
-	}
-	return res, nil
-}
-
-// A PendingError names a key that a region cannot decide until its parent has replied. It wraps
-// region.ErrPending or region.ErrParentUnreachable.
-type PendingError struct {
-	Policy, Key string
-	Err         error
-}
-
-func (e *PendingError) Error() string { return fmt.Sprintf("policy: %q: %v", e.Policy, e.Err) }
-func (e *PendingError) Unwrap() error { return e.Err }
-
-// charge spends cost credits from the offer and returns an allowing decision, or returns a denial
-// if too few credits are available.
-func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.Credits) strategy.Decision {
-	d := strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(o.Window().End)}
-	o.removeFromSums()
-	d.Allowed = o.Spend(cost)
-	o.addToSums()
-	if d.Allowed {
-		p.Counters.addWithoutHolder(cost, 0)
-		e.reportDemand(p, key, Demand{Cost: cost})
-	} else {
-		p.Counters.refused++
-		d.RetryAfter = d.ResetAt - int64(o.RootNow)
-		e.reportDemand(p, key, Demand{Cost: cost, Shortfall: cost})
-	}
-	d.Remaining = int64(min(o.Remaining(), p.Limit))
-	if o.TenantShare > 0 {
-		d.Limit, d.Remaining = int64(o.TenantShare), int64(min(o.Headroom+o.Available, o.TenantShare))
-	}
-	return d
-}
-
-// debit executes a Debit command in a region, under a policy of the root. It fails with a
-// PendingError if the decision needs a reply from the parent.
-//
-// A token budget allows one debit to exceed what remains of it. Only the root can pick that one
-// debit among all regions. So if some tokens remain in the tree but too few for the debit, or if
-// the parent is recalling its tokens, the region gives up its free granted tokens and sets
-// ForwardToRoot in the result. The caller must then forward the debit to the root. While the parent
-// is unreachable, such a debit fails with a PendingError instead.
-func (e *regionEngine) debit(p *policyState, c amountView) Result {
-	n := escrow.Credits(c.n)
-	o, err := e.offerOf(p, c.key)
-	if err == nil && n > o.Available {
-		err = o.UndecidedError(n - o.Available)
-	}
-	crossesBudget := err == nil && n > o.Available && (o.TTL == 0 || o.Available+o.ParentLeft > 0)
-	if crossesBudget && e.parent.Unreachable {
-		err = region.ErrParentUnreachable
-	}
-	switch {
-	case errors.Is(err, region.ErrPending) || errors.Is(err, region.ErrParentUnreachable):
-		e.reportDemand(p, c.key, Demand{Shortfall: n, Waits: errors.Is(err, region.ErrPending)})
-		return Result{Err: &PendingError{p.Name, string(c.key), err}}
-	case err != nil: // The region has no room for the key.
-		return Result{Err: p.forwardError()}
-	case crossesBudget:
-		o.returnAllBut(0)
-		e.reportDemand(p, c.key, Demand{Waits: true})
-		return Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
-	}
-	list := e.m.allocDecisions(1)
-	list[0] = e.charge(p, c.key, &o, n)
-	return Result{Decisions: list}
-}
-
-// forwardToRootReply stores the ForwardToRoot result of a debit in an Idempotent or a Sequenced. A
-// retry of the debit is then forwarded to the root again, which recognizes it.
-var forwardToRootReply = replyCodec{
-	matches: func(r *Result) bool { return r.ForwardToRoot },
-	append:  func(b []byte, _ *Result) []byte { return b },
-	read:    func(_ *reader, res *Result) { res.ForwardToRoot = true },
-}
-
-// consume executes one part of a Consume command in a region, under a policy of the root.
-//
-// The root cannot spend the region's guaranteed minimum, so a region that has one pays from its
-// escrow first, and allows the part if the escrow covers the cost. If it does not, or if the region
-// has no minimum, the decision is zero, and the negated Net of the returned Balance is the cost
-// that the root must still count. In that case the region also recalls the credits that it has
-// leased to its holders, and gives up its free granted credits.
-func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
-	if p.minimum.Credits > 0 {
-		o, err := e.offerOf(p, key)
-		if err == nil && o.Available >= max(cost, 1) {
-			return e.charge(p, key, &o, cost), Balance{}
-		}
-		if err == nil && o.Available > 0 {
-			cost -= o.Available
-			e.charge(p, key, &o, o.Available)
-		}
-		if errors.Is(err, region.ErrPending) {
-			e.reportDemand(p, key, Demand{Waits: true})
-		}
-	}
-	if s := e.editEscrow(p.Name, key); s != nil {
-		s.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
-		s.returnAllBut(0)
-		e.reportDemand(p, key, Demand{Waits: true})
-	}
-	return strategy.Decision{}, Balance{Net: -cost}
 }

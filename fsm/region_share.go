@@ -67,12 +67,12 @@ func (x *regionShare) addTreeTotals(s *share.Share) {
 
 // capShareTTL shortens the TTL of a share for an edge, so that it expires no later than the
 // region's own share. If the region's share has expired or is from an earlier term, the response is
-// region.ErrPending or region.ErrParentUnreachable instead.
+// region.ErrNoEscrow or region.ErrParentUnreachable instead.
 func (e *regionEngine) capShareTTL(c *sharedLimit, a ShareResponse) ShareResponse {
 	x := &c.fromParent
 	a.TTL = min(a.TTL, x.ttl-e.m.Rates().MaxElapsed(e.m.now-x.sentAt))
 	if a.TTL <= 0 || x.term != e.m.term {
-		return ShareResponse{Err: e.parent.UndecidedError()}
+		return ShareResponse{Err: e.parent.NoEscrowError()}
 	}
 	x.addTreeTotals(&a.Share)
 	return a

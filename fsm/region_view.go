@@ -8,40 +8,35 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // An EscrowState describes the credits that a region holds of one budget of the root. Window is
 // zero if the region has no escrow for the key.
 type EscrowState struct {
 	Policy, Key string
-	// Holding has the totals to report to the parent. Granted credits count as used before those of
-	// the guaranteed minimum do.
+	// Holding has the totals to report to the parent.
 	escrow.Holding
 	region.Upstream
-	// Minimum is the region's guaranteed minimum in this window. Outstanding is how many credits
-	// the region has spent or leased, whether they were granted or are part of the minimum.
-	Minimum, Outstanding escrow.Credits
-	// Unspent is how many leased credits the region's holders have not yet reported as used.
-	Unspent escrow.Credits
+	// Minimum is the region's guaranteed minimum in this window.
+	Minimum escrow.Credits
+	// Spent, Leased and Free divide the credits that the region holds, whether they were granted or are
+	// part of the minimum: those that are known to be spent, those that the region's holders have not
+	// reported as used, and the rest.
+	Spent, Leased, Free escrow.Credits
 	// Expect is the demand per window that the holders of the current window have forecast.
 	// PreviousExpect is the same sum for the previous window.
 	Expect, PreviousExpect escrow.Credits
-	// LastReplyAt is when the parent last replied about this window, on the region's clock, or 0 if
-	// it has not.
-	LastReplyAt clock.Millis
 	// Current is true if the parent's newest grant for this window was made under the newest
 	// version of the root's policies that the region has heard of.
 	Current bool
-	// Recalled is true if Current is true and the parent's newest grant has a TTL of 0, which asks
-	// the region to return its unspent credits.
-	Recalled bool
+	// Recalled is true while the parent wants the region's unspent credits back. AwaitsAnswers is true
+	// if one of the region's own holders has yet to answer a recall.
+	Recalled, AwaitsAnswers bool
 
-	// Limit, Cadence and Federated describe the policy. They are zero if the region has not
-	// inherited a policy with this name that serves leases.
-	Limit     escrow.Credits
-	Cadence   escrow.Cadence
-	Federated bool
+	// Limit and Cadence describe the policy. They are zero if the region has not inherited a policy
+	// with this name that serves leases.
+	Limit   escrow.Credits
+	Cadence escrow.Cadence
 }
 
 // Report returns a lease request that reports the escrow's totals to the parent and asks for
@@ -73,17 +68,16 @@ func (v *View) Escrows(f func(EscrowState) bool) {
 func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
 	if p := st.policies.Get([]byte(name)); p != nil && p.inherited && !p.deleted && p.servesLeases {
-		e.Limit, e.Cadence, e.Federated = p.Limit, p.Cadence, p.Kind == policy.Federated
+		e.Limit, e.Cadence = p.Limit, p.Cadence
 	}
 	if s == nil {
 		return e
 	}
 	e.Holding = s.Holding()
-	e.Upstream, e.Minimum, e.Outstanding, e.Unspent = s.Upstream, s.Minimum, s.Outstanding(), s.Outstanding()-s.Used()
+	e.Upstream, e.Minimum, e.Spent, e.Leased, e.Free = s.Upstream, s.Minimum, s.Used(), s.Unspent(), s.Free()
 	e.Expect, e.PreviousExpect = s.TotalExpected(), s.History().Demand
-	e.LastReplyAt = s.LastReplyAt
 	e.Current = s.PolicyVersion == st.regions.parent.Root.PolicyVersion
-	e.Recalled = e.Current && s.LeaseLength == 0
+	e.Recalled, e.AwaitsAnswers = s.IsRecalled(), s.AwaitsAnswers(st.now)
 	return e
 }
 

@@ -101,7 +101,7 @@ type LeaseResponse struct {
 	// Length is the policy's window length in ms, or 0 for calendar windows.
 	Length clock.Millis
 	// RetryAfter is how many ms the edge should wait before its next request, or 0 if its need was
-	// met or ParentErr is set.
+	// met.
 	RetryAfter clock.Millis
 	// Outlook summarizes the demand that all holders of the budget expect.
 	Outlook escrow.Outlook
@@ -113,14 +113,11 @@ type LeaseResponse struct {
 	// are 0 unless the policy is Fair.
 	TenantShare, Headroom escrow.Credits
 
-	// RootClock and ParentErr are set only by a region, for a budget that the root owns. Window is
-	// then on the root's clock, and RootClock is the instant on that clock from which TTL counts
-	// (region.Offer.RootNow). It is an upper bound on the root's current time, or a low estimate
-	// while the parent is unreachable and the region relies on its guaranteed minimum. ParentErr is
-	// ErrPending or ErrParentUnreachable if the edge's need was not met but the parent may have
-	// more credits. RetryAfter is 0 in that case.
+	// RootClock is set only by a region, for a budget that the root owns. Window is then on the root's
+	// clock, and RootClock is the instant on that clock from which TTL counts (region.Offer.RootNow).
+	// It is an upper bound on the root's current time, or a low estimate while the parent is
+	// unreachable and the region relies on its guaranteed minimum.
 	RootClock clock.Millis
-	ParentErr error
 }
 
 // An Outcome is the result of one log entry.
@@ -170,6 +167,7 @@ type ResultDetails struct {
 	Consumed     *Consumed        // for Consume
 	Audit        uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none
 	ParentStatus *ParentStatus    // for RegionExchange
-	// ForwardToRoot is true if a region did not charge a Debit, because the root must decide it.
+	// ForwardToRoot is true if a region did not charge a Check, a Stack or a Debit, because its
+	// escrows do not cover the command. The root must decide it.
 	ForwardToRoot bool
 }

@@ -101,9 +101,6 @@ func describeAnswer(a LeaseResponse) string {
 	if a.RootClock != 0 {
 		s += fmt.Sprintf(", root clock %d", a.RootClock)
 	}
-	if a.ParentErr != nil {
-		s += ", the rest is undecided: " + a.ParentErr.Error()
-	}
 	return s
 }
 

@@ -26,10 +26,10 @@ import (
 //	reply to INCARNATION session S seq N term T sent-at MS stamp MS version V [removed]
 //	      [: GRANT; MINIMUM; SHARE ...]
 //	mirror VERSION: CHANGES                as for the command policies
-//	return POLICY/KEY in START keep N
+//	return POLICY/KEY [recalled | reports]
 //	lost contact     lost clock-sample     lost session INCARNATION
 //
-//	GRANT is grant POLICY/KEY TOTAL in START..END ttl MS left N.
+//	GRANT is grant POLICY/KEY TOTAL in START..END ttl MS left N. No other holder has unspent credits.
 //	MINIMUM is minimum POLICY CREDITS generation G from START.
 //	SHARE is share POLICY/KEY N of LIMIT generation G holders N others N ttl MS.
 
@@ -98,6 +98,7 @@ func (p *words) grant() region.Grant {
 	g.Window = escrow.Window{Start: clock.Millis(p.parse(start)), End: clock.Millis(p.parse(end))}
 	g.TTL = p.millis("ttl")
 	g.ParentLeft = escrow.Credits(p.labeled("left"))
+	g.Obtainable = g.ParentLeft + g.Granted
 	return g
 }
 
@@ -129,7 +130,13 @@ func (p *words) parentLost() ParentLost {
 
 func (p *words) giveBack() ReturnCredits {
 	name, key, _ := strings.Cut(p.next(), "/")
-	return ReturnCredits{Returns: []CreditReturn{{Policy: name, Key: key, Window: p.millis("in"), Keep: escrow.Credits(p.labeled("keep"))}}}
+	k := CreditReturn{Policy: name, Key: key}
+	if p.accept("recalled") {
+		k.Recall = escrow.RecallReturns
+	} else if p.accept("reports") {
+		k.Recall = escrow.RecallReports
+	}
+	return ReturnCredits{Returns: []CreditReturn{k}}
 }
 
 // holderName returns a printable name for the edge id of an edge or a region.
@@ -157,11 +164,13 @@ func describeDemand(d Demand) string {
 	if d.Report != nil {
 		return s + fmt.Sprintf("want %d", d.Report.Want)
 	}
-	s += fmt.Sprintf("cost %d, lacking %d", d.Cost, d.Shortfall)
-	if d.Waits {
-		s += ", waiting"
+	switch {
+	case d.Holder != 0:
+		return s + fmt.Sprintf("lacking %d, of which %d are needed", d.Shortfall, d.Need)
+	case d.Forwarded:
+		return s + fmt.Sprintf("cost %d, not covered", d.Cost)
 	}
-	return s
+	return s + fmt.Sprintf("cost %d", d.Cost)
 }
 
 // describeRegions prints what a parent knows about its regions.
@@ -209,7 +218,7 @@ func describeParent(m *Machine) (lines []string) {
 			note = ", recalled"
 		}
 		add("escrow %s/%s %v: granted %d, returned %d, minimum %d, out %d, unspent %d, parent has %d left%s",
-			e.Policy, e.Key, e.Window, e.Granted, e.Returned, e.Minimum, e.Outstanding, e.Unspent, e.ParentLeft, note)
+			e.Policy, e.Key, e.Window, e.Granted, e.Returned, e.Minimum, e.Spent+e.Leased, e.Leased, e.ParentLeft, note)
 	}
 	return lines
 }

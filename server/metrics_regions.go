@@ -49,8 +49,10 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 	trip := r.gauge("tkcoord.parent.round_trip", "ms",
 		"Time from sending a request to the parent until its response is committed. Only the leader reports it.")
 	exchanges := r.counter("tkcoord.parent.exchanges", "", "Exchanges of this node with the parent, by whether the parent responded.")
-	waits := r.counter("tkcoord.parent.waits", "", "Number of times that this node made an edge or a call wait for the parent.")
-	returns := r.counter("tkcoord.parent.returns", "", "Number of times that this node returned the credits of a key to the parent.")
+	backlog := r.gauge("tkcoord.parent.backlog", "",
+		"Requests that wait for the parent, by kind: forwarded calls without a reply, and keys that wait for their turn in an exchange.")
+	backlogAge := r.gauge("tkcoord.parent.backlog_age", "ms", "Time for which the oldest request in the backlog has waited, by kind.")
+	recalls := r.counter("tkcoord.parent.recalls", "", "Notices with which the parent has recalled the reports or the credits of a key.")
 	forwarded := r.counter("tkcoord.parent.forwarded", "", "Calls that this node forwarded to the parent.")
 	termsWithoutReply := r.counter("tkcoord.parent.terms_without_reply", "",
 		"Raft terms in which this node was the leader and got no response from the parent.")
@@ -85,8 +87,12 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 		}
 		o.ObserveInt64(exchanges, int64(s.Succeeded), metric.WithAttributes(attribute.Bool("answered", true)))
 		o.ObserveInt64(exchanges, int64(s.Failed), metric.WithAttributes(attribute.Bool("answered", false)))
-		o.ObserveInt64(waits, int64(s.Waits))
-		o.ObserveInt64(returns, int64(s.Returned))
+		for kind, b := range map[string]federation.Backlog{"call": s.Calls, "key": s.Keys} {
+			by := metric.WithAttributes(attribute.String("kind", kind))
+			o.ObserveInt64(backlog, int64(b.Len), by)
+			o.ObserveInt64(backlogAge, b.Age.Milliseconds(), by)
+		}
+		o.ObserveInt64(recalls, int64(s.Recalled))
 		o.ObserveInt64(forwarded, int64(s.Forwarded))
 		o.ObserveInt64(termsWithoutReply, int64(s.TermsWithoutReply))
 		return nil

@@ -98,18 +98,13 @@ const (
 const (
 	// ParentUnreachable means that the region needs its parent to decide, and cannot reach it.
 	ParentUnreachable = "PARENT_UNREACHABLE"
-	// Forward means that only the root can decide the request, and the node has no link to a parent.
+	// Forward means that only the root can decide the request. A client sees it only if the node has no
+	// link to a parent.
 	Forward = "FORWARD"
 	// Region means that the request does not fit the cluster's position in its tree.
 	Region = "REGION"
 	// RegionDestroyed means that the parent has declared the calling region destroyed.
 	RegionDestroyed = "REGION_DESTROYED"
-	// Pending tells the node that received a request to retry it at the region's leader, which is
-	// waiting for its parent. See DelayKey. Nodes send this reason only to each other.
-	Pending = "PENDING"
-	// ForwardToParent tells the node that received a request to forward it to the parent, once the region
-	// has returned its credits. See DelayKey. Nodes send this reason only to each other.
-	ForwardToParent = "FORWARD_TO_PARENT"
 )
 
 // These are the keys in the metadata of an ErrorInfo detail.
@@ -123,8 +118,6 @@ const (
 	// AcceptsReportsKey holds "true" if the recovered cluster still counts the usage that holders of the
 	// previous generation report, and "false" otherwise.
 	AcceptsReportsKey = "accepts_reports"
-	// DelayKey holds the number of milliseconds to wait before the next attempt, in decimal.
-	DelayKey = "retry_after_ms"
 	// EpochKey holds the current epoch of a sequence of batches, in decimal.
 	EpochKey = "epoch"
 	// LevelKey says which cluster an epoch belongs to, in decimal: 0 is the cluster that answered, 1

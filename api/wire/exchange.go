@@ -2,7 +2,6 @@ package wire
 
 import (
 	"errors"
-	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -91,7 +90,7 @@ func leaseResponseToProto(a *fsm.LeaseResponse) *tkcoordv1.LeaseResponse {
 		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Available: int64(a.Left), RetryAfterMs: int64(a.RetryAfter), WindowMs: int64(a.Length),
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Refusals: a.Outlook.Refusals, Batch: batchToProto(a.Tier),
 		TenantShare: int64(a.TenantShare), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.RootClock),
-		Shortfall: problemToProto(a.ParentErr), Remaining: int64(a.Remaining),
+		Remaining: int64(a.Remaining),
 	}
 }
 
@@ -145,7 +144,7 @@ var problemTable = []struct {
 	{fsm.ErrFutureWindow, tkcoordv1.Reason_REASON_FUTURE_WINDOW, "window_start_ms"},
 	{fsm.ErrExhausted, tkcoordv1.Reason_REASON_EXHAUSTED, "key"},
 	{fsm.ErrUnsupported, tkcoordv1.Reason_REASON_UNSUPPORTED, "policy"},
-	{region.ErrPending, tkcoordv1.Reason_REASON_PENDING, ""},
+	{region.ErrNoEscrow, tkcoordv1.Reason_REASON_PENDING, ""},
 	{region.ErrParentUnreachable, tkcoordv1.Reason_REASON_PARENT_UNREACHABLE, ""},
 }
 
@@ -162,38 +161,4 @@ func problemToProto(err error) *tkcoordv1.Problem {
 		}
 	}
 	return &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_UNSPECIFIED, Message: err.Error()}
-}
-
-// A ParentWaiter knows when a region expects its parent to respond about a key.
-type ParentWaiter interface {
-	// RetryDelay returns the time until the parent's next response is expected, which is at least 1
-	// ms. If the parent has recently refused this key, RetryDelay returns that error instead.
-	RetryDelay(policy, key string) (time.Duration, error)
-}
-
-// SetRetryDelays sets the retry delay of each problem in res that has the reason REASON_PENDING,
-// which means that this region is waiting for its parent. If the parent has refused the key, it
-// replaces the problem with that refusal. It does nothing if parent is nil.
-func SetRetryDelays(parent ParentWaiter, req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) {
-	if parent == nil {
-		return
-	}
-	withDelay := func(p *tkcoordv1.Problem, policy, key string) *tkcoordv1.Problem {
-		if p.GetReason() != tkcoordv1.Reason_REASON_PENDING {
-			return p
-		}
-		wait, err := parent.RetryDelay(policy, escrow.KeyOf(key))
-		if err != nil {
-			return problemToProto(err)
-		}
-		p.RetryAfterMs = wait.Milliseconds()
-		return p
-	}
-	for i, a := range res.LeaseResponses {
-		q := req.LeaseRequests[i]
-		a.Problem, a.Shortfall = withDelay(a.Problem, q.GetPolicy(), q.GetKey()), withDelay(a.Shortfall, q.GetPolicy(), q.GetKey())
-	}
-	for i, s := range res.Shares {
-		s.Problem = withDelay(s.Problem, req.ConcurrencyReports[i].GetPolicy(), req.ConcurrencyReports[i].GetKey())
-	}
 }

@@ -25,7 +25,7 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 	for _, a := range x.Leases {
 		w.LeaseRequests = append(w.LeaseRequests, &tkcoordv1.LeaseRequest{
 			Policy: a.Policy, Key: a.Key, WindowStartMs: int64(a.Window), Used: int64(a.Used), Returned: int64(a.Returned),
-			Need: int64(a.Need), Want: int64(a.Want), ExpectedDemand: int64(a.Expect),
+			Need: int64(a.Need), Want: int64(a.Want), ExpectedDemand: int64(a.Expect), TypicalCost: int64(a.TypicalCost),
 		})
 	}
 	for _, u := range x.ConcurrencyReports {
@@ -143,14 +143,15 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 	}
 	for _, a := range x.GetLeaseResponses() {
 		r.Leases = append(r.Leases, fsm.LeaseResponse{
-			Err: problemFromProto(a.Problem), ParentErr: problemFromProto(a.Shortfall), Window: escrow.Window{
+			Err: problemFromProto(a.Problem), Window: escrow.Window{
 				Start: clock.Millis(a.WindowStartMs),
 				End:   clock.Millis(a.WindowEndMs),
 			},
 			Granted: escrow.Credits(a.Granted), TTL: clock.Millis(a.TtlMs), Limit: escrow.Credits(a.Limit),
 			Left:        escrow.Credits(a.Available),
+			Remaining:   escrow.Credits(a.Remaining),
 			RetryAfter:  clock.Millis(a.RetryAfterMs),
-			Outlook:     escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders, Refusals: a.Refusals},
+			Outlook:     escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders},
 			TenantShare: escrow.Credits(a.TenantShare), Headroom: escrow.Credits(a.TenantAvailable), RootClock: clock.Millis(a.ClockMs),
 		})
 	}

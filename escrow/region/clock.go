@@ -73,6 +73,10 @@ func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
 	return min(p.EarliestAtReply+p.Root.Rates.MinElapsed(now-p.LastReplyAt), clock.MaxInstant)
 }
 
+// RoundTrip returns the duration of the latest exchange with the parent in ms, but at most a second.
+// The cap matters after a step of the region's clock, which inflates the duration.
+func (p *ParentState) RoundTrip() clock.Millis { return min(p.LastReplyAt-p.SentAt, 1000) }
+
 // IsStale reports whether a reply must be refused because the region has already applied a newer
 // one. The reply is to the request with the sequence number seq, and contains root.
 func (p *ParentState) IsStale(seq uint64, root *RootClock) bool {
@@ -105,11 +109,11 @@ func (p *ParentState) Step(by clock.Millis) {
 	}
 }
 
-// UndecidedError returns the error for a request that the region cannot decide without its parent:
-// ErrParentUnreachable or ErrPending.
-func (p *ParentState) UndecidedError() error {
+// NoEscrowError returns the error for a request for which the region holds nothing that it may use:
+// ErrParentUnreachable or ErrNoEscrow.
+func (p *ParentState) NoEscrowError() error {
 	if p.Unreachable {
 		return ErrParentUnreachable
 	}
-	return ErrPending
+	return ErrNoEscrow
 }

@@ -42,13 +42,14 @@ type Grant struct {
 	Upstream
 }
 
-// Upstream is what the parent reports about the rest of a budget. The region uses it to choose
-// between denying a request and waiting, and to size its requests. The limit does not depend on it.
+// Upstream is what the parent reports about the rest of a budget. The region uses it to size leases and
+// to estimate what remains. The limit does not depend on it.
 type Upstream struct {
-	// ParentLeft is how many more credits the parent could grant to this region. If the parent
-	// reports 0 and the region's leader is going to retry, the leader stores 1, so that requests
-	// wait and are not denied.
+	// ParentLeft is the number of credits that the parent has not leased.
 	ParentLeft escrow.Credits
+	// Obtainable is how many of the parent's credits the region could use in the whole window, if the
+	// other holders used no more than they have reported.
+	Obtainable escrow.Credits
 	// TenantShare is the tenant's weighted share of a fair-share policy, and Headroom is how much of that
 	// share the parent can still grant. Both are 0 for other policies.
 	TenantShare, Headroom escrow.Credits
@@ -100,12 +101,12 @@ func (e *Escrow) Held() escrow.Credits { return e.Minimum + e.Granted - e.Return
 // Free returns the credits that the region has neither spent nor leased.
 func (e *Escrow) Free() escrow.Credits { return min(e.Held(), escrow.MaxCredits) - e.Outstanding() }
 
-// Holding returns the totals that the region reports to its parent. Granted credits count as used
-// before those of the guaranteed minimum do.
+// Holding returns the totals that the region reports to its parent. The guaranteed minimum is spent
+// first, because it cannot be recalled for the requests of other regions.
 func (e *Escrow) Holding() escrow.Holding {
 	return escrow.Holding{
 		Window:    e.Window(),
-		Allotment: escrow.Allotment{Granted: e.Granted, Returned: e.Returned, Used: min(e.Used(), e.Granted-e.Returned)},
+		Allotment: escrow.Allotment{Granted: e.Granted, Returned: e.Returned, Used: max(0, e.Used()-e.Minimum)},
 	}
 }
 
@@ -131,7 +132,6 @@ func (e *Escrow) ApplyGrant(in *Inputs, g *Grant) {
 	case g.Window.Start < e.Window().Start:
 		// The region has opened a window with its minimum before the root did, so the parent has
 		// nothing to grant in that window yet.
-		e.LastReplyAt, e.ParentLeft = in.Now, 0
 		return
 	}
 	// The root may have moved the end of the window in either direction.
@@ -162,9 +162,11 @@ func (e *Escrow) open(in *Inputs, w escrow.Window) {
 	*e = Escrow{
 		Ledger:    e.Next(w, escrow.MaxCredits),
 		Minimum:   in.Minimum.In(in.Policy.Cadence, w.Start, in.Parent.Earliest(in.Now)),
-		Upstream:  Upstream{ParentLeft: in.Policy.Limit, AllHolders: e.AllHolders},
+		Upstream:  Upstream{AllHolders: e.AllHolders},
 		Retention: e.Retention,
 	}
+	rest := max(0, in.Policy.Limit-e.Minimum)
+	e.ParentLeft, e.Obtainable = rest, rest
 	if e.Minimum > 0 {
 		e.Retention.MinimumEnd = max(e.Retention.MinimumEnd, in.Policy.windowEnd(w.Start))
 	}
@@ -175,14 +177,17 @@ func (p *Policy) windowEnd(at clock.Millis) clock.Millis {
 	return min(p.Cadence.At(at).End, clock.MaxInstant)
 }
 
-// Return gives up all but keep of the granted credits that are neither spent nor leased. The region
-// may report the new total to its parent only after the return is in its log. Otherwise its next
-// leader could spend the credits again.
-func (e *Escrow) Return(keep escrow.Credits) {
-	n := max(0, e.Granted-e.Returned-e.Outstanding()-keep)
+// Return gives up the granted credits that are neither spent nor leased. The region may report the new
+// total to its parent only after the return is in its log. Otherwise its next leader could spend the
+// credits again.
+func (e *Escrow) Return() {
+	n := min(e.Granted-e.Returned, e.Held()-e.Outstanding())
 	e.Returned += n
 	e.ParentLeft = min(e.ParentLeft+n, escrow.MaxCredits)
 }
+
+// IsRecalled reports whether the parent wants the region's unspent credits back.
+func (e *Escrow) IsRecalled() bool { return e.LeaseLength == 0 && e.LastReplyAt != 0 }
 
 // Expired reports whether the region may forget the escrow when its clock shows now.
 //

@@ -26,7 +26,8 @@ func newFixture() *fixture {
 
 // grant applies a grant for the window that starts at start. The parent has 30 credits left.
 func (f *fixture) grant(start clock.Millis, total escrow.Credits, ttl clock.Millis) {
-	f.ApplyGrant(&f.Inputs, &Grant{Window: testPolicy.Cadence.At(start), Granted: total, TTL: ttl, Upstream: Upstream{ParentLeft: 30}})
+	upstream := Upstream{ParentLeft: 30, Obtainable: 70}
+	f.ApplyGrant(&f.Inputs, &Grant{Window: testPolicy.Cadence.At(start), Granted: total, TTL: ttl, Upstream: upstream})
 }
 
 // reply advances the region's clock by ms, and applies a reply that took no time.
@@ -55,14 +56,12 @@ func TestEscrowTotals(t *testing.T) {
 		{"a larger total adds the difference", func(f *fixture) { f.grant(100_000, 70, 5000) }, totals{100_000, 70, 0, 55, 30}},
 		{"a smaller total takes nothing away", func(f *fixture) { f.grant(100_000, 20, 5000) }, totals{100_000, 40, 0, 25, 30}},
 		{"a later window starts from zero", func(f *fixture) { f.grant(110_000, 10, 5000) }, totals{110_000, 10, 0, 10, 30}},
-		{"an earlier window adds nothing", func(f *fixture) { f.grant(90_000, 70, 5000) }, totals{100_000, 40, 0, 25, 0}},
-		{"a return keeps what it is told to", func(f *fixture) { f.Return(5) }, totals{100_000, 40, 20, 5, 50}},
-		{"a return never includes spent credits", func(f *fixture) { f.Return(0) }, totals{100_000, 40, 25, 0, 55}},
-		{"a return may keep everything", func(f *fixture) { f.Return(26) }, totals{100_000, 40, 0, 25, 30}},
+		{"an earlier window adds nothing", func(f *fixture) { f.grant(90_000, 70, 5000) }, totals{100_000, 40, 0, 25, 30}},
+		{"a return never includes spent credits", func(f *fixture) { f.Return() }, totals{100_000, 40, 25, 0, 55}},
 		{
 			"a repeated grant does not undo a return",
 			func(f *fixture) {
-				f.Return(0)
+				f.Return()
 				f.grant(100_000, 40, 5000)
 			},
 			totals{100_000, 40, 25, 0, 30},
@@ -73,7 +72,7 @@ func TestEscrowTotals(t *testing.T) {
 				f.guarantee()
 				f.reply(10_000, rootAt(110_000))
 				f.grant(110_000, 10, 5000)
-				f.Return(0)
+				f.Return()
 			},
 			totals{110_000, 10, 10, 20, 40},
 		},
@@ -94,12 +93,12 @@ func TestEscrowTotals(t *testing.T) {
 	}
 }
 
-func TestHoldingReportsOnlyGrantedCredits(t *testing.T) {
+func TestHoldingCountsTheMinimumFirst(t *testing.T) {
 	f := newFixture()
 	f.guarantee()
 	f.grant(100_000, 10, 5000)
 	f.Take(25)
-	if got, want := f.Holding().Allotment, (escrow.Allotment{Granted: 10, Used: 10}); got != want {
+	if got, want := f.Holding().Allotment, (escrow.Allotment{Granted: 10, Used: 5}); got != want {
 		t.Errorf("Holding() = %+v, want %+v", got, want)
 	}
 	f.Take(6)
@@ -121,7 +120,7 @@ func TestExpired(t *testing.T) {
 		change  func(*fixture)
 		want    bool
 	}{
-		{"everything was returned, but the window runs", 40, func(f *fixture) { f.Return(0) }, false},
+		{"everything was returned, but the window runs", 40, func(f *fixture) { f.Return() }, false},
 		{"only the region's clock has passed the window", 40, func(f *fixture) { f.Now += 60_000 }, false},
 		{"a timestamp is just before the end", 40, func(f *fixture) { f.reply(60_000, rootAt(109_999)) }, false},
 		{"a timestamp is at the end", 40, func(f *fixture) { f.reply(10_000, rootAt(110_000)) }, true},

@@ -2,25 +2,23 @@ package region
 
 import (
 	"errors"
+	"fmt"
 	"math"
-	"math/bits"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// Errors for a request that a region can neither allow nor deny. Nothing was counted.
+// Errors for a key of which a region can neither spend nor lease anything at present.
 var (
-	// ErrPending means that the region needs a reply from its parent first. Retry soon.
-	ErrPending = errors.New("the region is asking its parent")
-	// ErrParentUnreachable means that the region needs a reply from its parent, which is
-	// unreachable.
+	// ErrNoEscrow means that the region has no valid grant of the key. The root decides its requests.
+	ErrNoEscrow = errors.New("the region holds nothing of this key yet")
+	// ErrBetweenWindows means that the window of a guaranteed minimum may have ended, and that the next
+	// one opens within escrow.RecallTimeout. It wraps ErrNoEscrow.
+	ErrBetweenWindows = fmt.Errorf("%w: its next window is about to open", ErrNoEscrow)
+	// ErrParentUnreachable means that the region needs its parent, which is unreachable.
 	ErrParentUnreachable = errors.New("the parent of this region does not answer")
 )
-
-// upstreamTTL is for how many ms a region denies requests because its parent reported too few
-// credits left. After that, requests wait for a new reply.
-const upstreamTTL clock.Millis = 1000
 
 // An Offer is what a region may spend or lease from one Escrow during one command.
 type Offer struct {
@@ -35,9 +33,6 @@ type Offer struct {
 	Available escrow.Credits
 
 	escrow *Escrow
-	parent *ParentState
-	// upstreamKnown is true if the escrow's ParentLeft is recent, or no newer value can be had.
-	upstreamKnown bool
 }
 
 // MinimumWindow returns the window in which the region may now spend its guaranteed minimum. ok is
@@ -52,23 +47,25 @@ func (in *Inputs) MinimumWindow() (w escrow.Window, ok bool) {
 	return w, in.Minimum.In(in.Policy.Cadence, w.Start, earliest) > 0
 }
 
-// Offer returns what the region may do with the escrow now. It fails with ErrPending or
-// ErrParentUnreachable if the region cannot decide requests without its parent.
+// Offer returns what the region may do with the escrow now. It fails with one of the errors above if
+// the region may use none of it.
 //
 // Offer may change the escrow, even if it fails: it opens the next window of a guaranteed minimum,
-// and it gives up granted credits (see Return) whose lease has ended while the parent is
-// unreachable.
+// and it gives up granted credits (see Return) that the parent recalls, or whose lease has ended while
+// the parent is unreachable.
 func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	if w, ok := in.MinimumWindow(); ok && e.precedes(w) {
 		e.open(in, w)
 	}
 	parent, w := in.Parent, e.Window()
 	if parent.Removed {
-		return Offer{}, parent.UndecidedError()
+		return Offer{}, parent.NoEscrowError()
 	}
-	recent := e.LastReplyAt != 0 && in.Now-e.LastReplyAt < upstreamTTL
+	if e.IsRecalled() {
+		e.Return()
+	}
 	latest, sampled := parent.Latest(in.Term, in.Now)
-	o := Offer{RootNow: max(latest, w.Start), Available: e.Free(), escrow: e, parent: parent, upstreamKnown: recent || parent.Unreachable}
+	o := Offer{RootNow: max(latest, w.Start), Available: e.Free(), escrow: e}
 
 	// The lease is valid with a clock sample of this term, unless the root's policies have changed
 	// since the grant: a change may have shortened the window.
@@ -79,56 +76,37 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 		if o.TTL > 0 {
 			return o, nil
 		}
-		if recalled := e.LeaseLength == 0 && recent && w.TTL(o.RootNow, 1) > 0; recalled {
-			o.Available = 0
-			return o, nil
-		}
+	}
+	// During a recall the holders must be able to report, and their leases are not renewed. All that is
+	// still available belongs to the guaranteed minimum.
+	holdsGrant := e.Granted > e.Returned
+	if sampled && e.IsRecalled() && !parent.Unreachable && (holdsGrant || e.Minimum == 0) && w.TTL(o.RootNow, 1) > 0 {
+		return o, nil
 	}
 
 	// Without a valid lease, only the guaranteed minimum may be spent.
+	if e.Minimum == 0 {
+		return Offer{}, parent.NoEscrowError()
+	}
 	earliest := parent.Earliest(in.Now)
-	switch {
-	case e.Minimum == 0:
-		return Offer{}, parent.UndecidedError()
-	case parent.Unreachable:
-		e.Return(0)
+	if parent.Unreachable {
+		e.Return()
 		o.RootNow, o.Available = max(earliest, w.Start), e.Free()
-	case !sampled || e.Granted > e.Returned:
-		return Offer{}, ErrPending
 	}
 	o.TTL = w.TTL(o.RootNow, in.Policy.MaxLeaseTTL)
 	switch {
-	case o.TTL > 0:
+	case o.TTL > 0 && (parent.Unreachable || sampled && !holdsGrant):
 		return o, nil
-	case earliest < w.End: // the next window is about to open
-		return Offer{}, ErrPending
+	case o.TTL == 0 && earliest < w.End && w.End-earliest <= escrow.RecallTimeout:
+		return Offer{}, ErrBetweenWindows
 	}
-	return Offer{}, parent.UndecidedError()
+	return Offer{}, parent.NoEscrowError()
 }
 
-// UndecidedError says what becomes of a request that the available credits do not cover. The
-// argument shortfall is how many credits are missing. UndecidedError returns nil if the request
-// must be denied, and ErrPending or ErrParentUnreachable if the parent may have the missing
-// credits.
-func (o *Offer) UndecidedError(shortfall escrow.Credits) error {
-	if o.expectsNoMore() || o.upstreamKnown && o.escrow.ParentLeft < shortfall {
-		return nil
-	}
-	return o.parent.UndecidedError()
-}
-
-// Remaining estimates how many credits requests in this region can still get in the window.
-func (o *Offer) Remaining() escrow.Credits {
-	if o.expectsNoMore() {
-		return o.Available
-	}
-	return min(o.Available+o.escrow.ParentLeft, escrow.MaxCredits)
-}
-
-// expectsNoMore reports whether the region expects nothing more from its parent: the parent recalls its
-// credits, or it is unreachable and the region relies on its guaranteed minimum.
-func (o *Offer) expectsNoMore() bool {
-	return o.TTL == 0 || o.parent.Unreachable && o.escrow.Minimum > 0
+// Remaining estimates how many credits requests in this region can still get in the window. It
+// includes the credits that holders may not have spent.
+func (e *Escrow) Remaining() escrow.Credits {
+	return max(e.Free(), min(e.Minimum+e.Obtainable, escrow.MaxCredits)-e.Used())
 }
 
 // Spend spends cost credits in the region itself, all or none, and reports whether it did.
@@ -141,31 +119,27 @@ func (o *Offer) Spend(cost escrow.Credits) bool {
 	return true
 }
 
-// Lease raises the granted total of the region's holder h towards want. It meets need as far as the
-// escrow allows, and beyond that adds at most the holder's proportionalPart. Both need and want are
-// totals for the window. Lease grants nothing while the parent recalls its credits.
-func (o *Offer) Lease(h escrow.HolderID, need, want escrow.Credits) {
-	if o.TTL == 0 {
-		return
-	}
+// Lease raises the granted total of the region's holder h as escrow.Ledger.Lease does, with the
+// available credits in place of a capacity, and returns the total. It grants nothing while the parent
+// recalls its credits. now is the region's clock.
+//
+// The floor applies to the region and its parent together. So the region leases all of its escrow while
+// the parent has credits left, and nothing of a small limit or of the end of a large one.
+func (o *Offer) Lease(h escrow.HolderID, c escrow.Claim, now clock.Millis) escrow.Credits {
 	e := o.escrow
 	have, _ := e.AllotmentOf(h)
-	target := max(need, min(want, max(need, have.Granted)+e.proportionalPart(h)))
-	e.Grant(h, min(target, have.Granted+e.Free()))
-	o.Available = e.Free()
-}
-
-// proportionalPart returns how many credits h may get beyond its need: a part of the free credits in
-// proportion to its expected demand, rounded up. So the first edge that asks in a window leaves
-// credits for the others. A holder that has reported no expected demand gets an equal part.
-func (e *Escrow) proportionalPart(h escrow.HolderID) escrow.Credits {
-	all, expected := e.Outlook(), e.Expected(h)
-	if expected == 0 {
-		return e.Free() / escrow.Credits(max(1, all.Holders))
+	leasable, floor := o.Available, escrow.Credits(0)
+	if o.TTL == 0 {
+		leasable = 0
 	}
-	hi, lo := bits.Mul64(uint64(e.Free()), uint64(expected))
-	quotient, remainder := bits.Div64(hi, lo, uint64(all.Demand)) // cannot overflow: expected <= Demand
-	return escrow.Credits(quotient + min(remainder, 1))
+	if !c.NoFloor {
+		floor = max(0, escrow.FloorRequests*min(max(1, c.TypicalCost), math.MaxUint32)-e.ParentLeft)
+	}
+	c.Need, c.Want = min(c.Need, have.Granted+leasable), min(c.Want, have.Granted+leasable)
+	c.NoFloor, c.Withheld = true, e.Left()-leasable+floor
+	granted := e.Ledger.Lease(h, c, now)
+	o.Available -= granted - have.Granted
+	return granted
 }
 
 // TreeOutlook estimates the demand and the number of holders in the whole tree. It assumes that

@@ -33,26 +33,29 @@ func TestOffer(t *testing.T) {
 	}{
 		{"the ttl is reduced by the round trip", []event{granted}, 40, 4979, nil},
 		{"the last millisecond of the lease", []event{granted, wait(4978)}, 40, 1, nil},
-		{"the lease has ended", []event{granted, wait(4979)}, 0, 0, ErrPending},
+		{"the lease has ended", []event{granted, wait(4979)}, 0, 0, ErrNoEscrow},
 		{"any reply renews the lease", []event{granted, reply(3000)}, 40, 4999, nil},
 		{"the lease ends with the window", []event{granted, reply(9000)}, 40, 998, nil},
-		{"a new leader waits for a reply", []event{granted, election}, 0, 0, ErrPending},
+		{"a new leader needs a reply", []event{granted, election}, 0, 0, ErrNoEscrow},
 		{"a new leader keeps the totals", []event{granted, spend(15), election, reply(1000)}, 25, 4999, nil},
-		{"new policies end the lease", []event{granted, newPolicies}, 0, 0, ErrPending},
+		{"new policies end the lease", []event{granted, newPolicies}, 0, 0, ErrNoEscrow},
 		{"a recall leaves nothing available", []event{granted, recalled}, 0, 0, nil},
-		{"an old recall is checked again", []event{granted, recalled, wait(1000)}, 0, 0, ErrPending},
+		{"a recall outlasts a change of the policies", []event{granted, recalled, newPolicies}, 0, 0, nil},
+		{"a recall ends with the next grant", []event{granted, recalled, granted}, 40, 4979, nil},
 		{"the lease outlasts the loss of the parent", []event{granted, unreachable, wait(1000)}, 40, 3979, nil},
 		{"the lease ends without the parent", []event{granted, unreachable, wait(5000)}, 0, 0, ErrParentUnreachable},
 		{"a removed region has nothing", []event{guaranteed, granted, removed}, 0, 0, ErrParentUnreachable},
 
 		{"the minimum needs no grant", []event{guaranteed}, 20, 9978, nil},
 		{"the minimum adds to a grant", []event{guaranteed, granted}, 60, 4979, nil},
-		{"a new leader with a minimum waits for a reply", []event{guaranteed, election}, 0, 0, ErrPending},
+		{"a new leader with a minimum needs a reply", []event{guaranteed, election}, 0, 0, ErrNoEscrow},
 		{"the minimum survives an election without the parent", []event{guaranteed, election, unreachable}, 20, 9999, nil},
-		{"an ended lease waits for renewal", []event{guaranteed, granted, wait(5000)}, 0, 0, ErrPending},
-		{"only the minimum outlasts the lease", []event{guaranteed, granted, spend(30), unreachable, wait(5000)}, 20, 5000, nil},
+		{"an ended lease needs a renewal", []event{guaranteed, granted, wait(5000)}, 0, 0, ErrNoEscrow},
+		{"only the minimum outlasts the lease", []event{guaranteed, granted, spend(5), unreachable, wait(5000)}, 15, 5000, nil},
+		{"the minimum is spent first", []event{guaranteed, granted, spend(30), unreachable, wait(5000)}, 0, 5000, nil},
+		{"a recall leaves the rest of the minimum", []event{guaranteed, granted, spend(5), recalled}, 15, 9978, nil},
 		{"each window has a new minimum", []event{guaranteed, granted, spend(60), unreachable, wait(10_001)}, 20, 9999, nil},
-		{"the bounds are in different windows", []event{guaranteed, wait(9990)}, 0, 0, ErrPending},
+		{"the bounds are in different windows", []event{guaranteed, wait(9990)}, 0, 0, ErrBetweenWindows},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -83,38 +86,14 @@ func (f *fixture) mustOffer(t *testing.T, ttl, age clock.Millis) Offer {
 	return o
 }
 
-func TestUndecided(t *testing.T) {
-	// The region holds 40 credits, and the parent has reported 30 more.
-	tests := []struct {
-		name                    string
-		ttl, age                clock.Millis
-		unreachable, guaranteed bool
-		lack, remaining         escrow.Credits
-		want                    error // nil is a denial
-	}{
-		{name: "the parent has enough", ttl: 5000, lack: 30, remaining: 70, want: ErrPending},
-		{name: "the parent has too few", ttl: 5000, age: 999, lack: 31, remaining: 70},
-		{name: "the parent had too few a second ago", ttl: 5000, age: 1000, lack: 31, remaining: 70, want: ErrPending},
-		{name: "the parent recalls its credits", lack: 1},
-		{name: "an unreachable parent had enough", ttl: 5000, unreachable: true, lack: 30, remaining: 70, want: ErrParentUnreachable},
-		{name: "an unreachable parent had too few", ttl: 5000, age: 3000, unreachable: true, lack: 31, remaining: 70},
-		{name: "the region relies on its minimum", ttl: 5000, unreachable: true, guaranteed: true, lack: 1, remaining: 60},
-	}
-	for _, tt := range tests {
-		t.Run(tt.name, func(t *testing.T) {
-			f := newFixture()
-			f.Parent.Unreachable = tt.unreachable
-			if tt.guaranteed {
-				f.guarantee()
-			}
-			o := f.mustOffer(t, tt.ttl, tt.age)
-			if err := o.UndecidedError(tt.lack); !errors.Is(err, tt.want) {
-				t.Errorf("Undecided(%d) = %v, want %v", tt.lack, err, tt.want)
-			}
-			if got := o.Remaining(); got != tt.remaining {
-				t.Errorf("Remaining() = %d, want %d", got, tt.remaining)
-			}
-		})
+func TestRemaining(t *testing.T) {
+	f := newFixture()
+	f.guarantee()
+	f.grant(100_000, 40, 5000)
+	f.Take(25)
+	f.Grant(1, 10)
+	if got := f.Remaining(); got != 65 {
+		t.Errorf("Remaining() = %d, want 65: the minimum of 20 and 70 of the parent, less 25 that are spent", got)
 	}
 }
 
@@ -129,28 +108,29 @@ func TestSpendIsAllOrNothing(t *testing.T) {
 func TestLease(t *testing.T) {
 	// The region holds 40 credits. Holder 1 asks; holder 2 expects to need 70.
 	tests := []struct {
-		name                 string
-		ttl                  clock.Millis
-		expected, need, want escrow.Credits
-		granted              escrow.Credits
+		name                string
+		ttl                 clock.Millis
+		parentLeft, granted escrow.Credits
+		claim               escrow.Claim
 	}{
-		{"a small want is met", 5000, 10, 1, 3, 3},
-		{"a large want gets the need and a ration", 5000, 10, 2, 40, 7},
-		{"the ration is rounded up", 5000, 1, 0, 40, 1},
-		{"without an expected demand the ration is an equal part", 5000, 0, 2, 40, 22},
-		{"the need is met beyond the ration", 5000, 10, 40, 40, 40},
-		{"no need exceeds the escrow", 5000, 10, 41, 90, 40},
-		{"a recall grants nothing", 0, 10, 1, 3, 0},
+		{"a small want is met", 5000, 1000, 3, escrow.Claim{Expected: 70, Want: 3}},
+		{"a large want gets its part of half", 5000, 1000, 10, escrow.Claim{Expected: 70, Want: 40}},
+		{"no lease covers only one request", 5000, 1000, 0, escrow.Claim{Expected: 70, Want: 40, TypicalCost: 6}},
+		{"the floor includes what the parent has left", 5000, 108, 5, escrow.Claim{Expected: 70, Want: 40}},
+		{"nothing is leased below the floor", 5000, 88, 0, escrow.Claim{Expected: 70, Want: 40}},
+		{"a region has no floor", 5000, 0, 10, escrow.Claim{Expected: 70, Want: 40, NoFloor: true}},
+		{"the need is exempt", 5000, 0, 40, escrow.Claim{Expected: 10, Need: 40, Want: 40}},
+		{"no need exceeds the escrow", 5000, 1000, 40, escrow.Claim{Expected: 10, Need: 41, Want: 90}},
+		{"a recall grants nothing", 0, 1000, 0, escrow.Claim{Expected: 10, Need: 1, Want: 3}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			f := newFixture()
 			o := f.mustOffer(t, tt.ttl, 0)
-			f.SetExpected(1, tt.expected)
+			f.ParentLeft = tt.parentLeft
 			f.SetExpected(2, 70)
-			o.Lease(1, tt.need, tt.want)
-			if got, _ := f.AllotmentOf(1); got.Granted != tt.granted {
-				t.Errorf("Lease(1, %d, %d) granted %d, want %d", tt.need, tt.want, got.Granted, tt.granted)
+			if got := o.Lease(1, tt.claim, f.Now); got != tt.granted {
+				t.Errorf("Lease(1, %+v) granted %d, want %d", tt.claim, got, tt.granted)
 			}
 			if err := f.Check(); err != nil {
 				t.Error(err)

@@ -41,7 +41,6 @@ type Cluster struct {
 	mu              sync.Mutex // guards the fields below
 	machine         *fsm.Machine
 	term            uint64
-	parent          wire.ParentWaiter
 	subscribers     []func(entry []byte, out *fsm.Outcome)
 	policiesChanged chan struct{} // closed and replaced when the policies change
 	recallProgress  chan struct{} // closed and replaced by each entry that has Wakeups

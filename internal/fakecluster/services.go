@@ -16,26 +16,11 @@ import (
 
 // This file has the calls of the gRPC services that edges and regions use.
 
-// SetParent makes the cluster a region whose leader is parent. Responses then tell a holder whose
-// request is pending when to retry.
-func (c *Cluster) SetParent(parent wire.ParentWaiter) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.parent = parent
-}
-
 func (c *Cluster) state() (s wire.Cluster) {
 	c.Query(func(m *fsm.Machine) {
 		s = wire.Cluster{ID: m.ClusterID(), Recovery: m.Recovery(), PolicyVersion: m.PolicyVersion(), Rates: m.Rates()}
 	})
 	return s
-}
-
-func (c *Cluster) postpone(req *tkcoordv1.ExchangeRequest, res *tkcoordv1.ExchangeResponse) {
-	c.mu.Lock()
-	parent := c.parent
-	c.mu.Unlock()
-	wire.SetRetryDelays(parent, req, res)
 }
 
 // Exchange serves Edge.Exchange.
@@ -49,9 +34,7 @@ func (c *Cluster) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) 
 		if err != nil {
 			return nil, err
 		}
-		res := wire.ExchangeResponse(req, a, c.state())
-		c.postpone(req, res)
-		return res, nil
+		return wire.ExchangeResponse(req, a, c.state()), nil
 	})
 }
 
@@ -67,9 +50,7 @@ func (c *Cluster) RegionExchange(ctx context.Context, req *tkcoordv1.RegionExcha
 		if err != nil {
 			return nil, err
 		}
-		res := wire.RegionExchangeResponse(req, a, c.state())
-		c.postpone(req.Exchange, res.Exchange)
-		return res, nil
+		return wire.RegionExchangeResponse(req, a, c.state()), nil
 	})
 }
 

@@ -100,7 +100,6 @@ func (c *regionSimulation) newRegion(i int) (*region, error) {
 		return nil, err
 	}
 	r := &region{Cluster: o, leader: federation.NewLeader(name, 0, o, func() uint64 { return c.roads.Uint64() | 1 })}
-	o.SetParent(r.leader)
 	o.Subscribe(func(_ []byte, out *fsm.Outcome) {
 		if len(out.Demands) > 0 {
 			r.leader.RecordDemand(out.Now, out.Demands)

@@ -77,18 +77,6 @@ func (b *consumeBatch) sendToRoot(ctx context.Context, d *dispatcher, indexes []
 		}
 	}
 	b.send(ctx, d.dispatch, forwarded)
-
-	// The root's recall reaches only the root's nodes. A Consume without a cost in the
-	// region's own log recalls the credits that are held here.
-	var recalled []policy.Part
-	for _, i := range forwarded {
-		if r := b.results[i]; !r.Allowed && r.Leased > 0 {
-			recalled = append(recalled, policy.Part{Policy: b.parts[i].Policy, Key: b.parts[i].Key})
-		}
-	}
-	if len(recalled) > 0 {
-		_, _ = runConsume(ctx, d.dispatchInCluster, recalled) // If the recall fails, the credits return later.
-	}
 	for _, i := range withMinimum {
 		// A Leased of 0 keeps the caller from polling for recalled credits. The region would serve
 		// such a poll from its guaranteed minimum, which says nothing about the debt at the root.

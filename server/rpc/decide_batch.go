@@ -176,7 +176,7 @@ func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem
 		if x.err == nil {
 			x.err = r.dispatcher.updateCache(&x.call, x.cacheable, b.begin, received)
 		}
-		if x.err == nil && x.wait != nil || x.err != nil && ctx.Err() == nil && (canRetry(&x.call, x.err) || awaitsParent(x.err)) {
+		if x.err == nil && x.wait != nil || x.err != nil && ctx.Err() == nil && (canRetry(&x.call, x.err) || errors.Is(x.err, fsm.ErrForward)) {
 			slow = append(slow, x)
 		} else {
 			done = append(done, x)
@@ -231,8 +231,9 @@ func (x *batchItem) context(ctx context.Context) context.Context {
 // attempt, or nil if there was none. ctx is the context of the batch, and stream is that of its stream.
 func (b *itemBatch) decideAlone(ctx, stream context.Context, x *batchItem) {
 	earlier := x.err
-	x.firstAttempt = x.firstAttempt && earlier == nil && x.wait == nil
-	if deadline, ok := ctx.Deadline(); ok && (earlier == nil || awaitsParent(earlier)) {
+	hasNoEffect := earlier == nil || errors.Is(earlier, fsm.ErrForward)
+	x.firstAttempt = x.firstAttempt && hasNoEffect && x.wait == nil
+	if deadline, ok := ctx.Deadline(); ok && hasNoEffect {
 		// The item may wait for a recall, here or at the root, even beyond the timeout of the batch.
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithDeadline(context.WithoutCancel(ctx), deadline.Add(x.maxPark))

@@ -18,9 +18,7 @@ func exchangeCommand(d *dispatcher, req *tkcoordv1.ExchangeRequest) (fsm.Command
 
 func exchangeResponse(d *dispatcher, req *tkcoordv1.ExchangeRequest, a *transport.Applied) (*tkcoordv1.ExchangeResponse, error) {
 	d.recordTraffic(req.Traffic)
-	res := wire.ExchangeResponse(req, wireApplied(a), d.cluster())
-	wire.SetRetryDelays(d.parent, req, res)
-	return res, nil
+	return wire.ExchangeResponse(req, wireApplied(a), d.cluster()), nil
 }
 
 // maxLinger bounds how long an exchange may wait to share a log entry with other commands. A longer

@@ -59,7 +59,7 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 		}
 		c.err = r.Err
 		if c.err == nil {
-			c.err = d.toContractError(c, d.checkPending(a))
+			c.err = d.toContractError(c, d.errorOf(a))
 		}
 		if c.err != nil {
 			continue

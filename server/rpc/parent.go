@@ -5,9 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strconv"
+	"slices"
 	"strings"
-	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -26,7 +25,6 @@ import (
 // A Parent is the link from a node of a region to the parent cluster. It must be safe for
 // concurrent use.
 type Parent interface {
-	wire.ParentWaiter
 	// Forward sends a call to the parent and returns the reply. It sends the call more than once
 	// only if repeatable is true. Errors wrap region.ErrParentUnreachable if nothing was sent, and
 	// otherwise transport.ErrOutcomeUnknown. If ctx ended first, they also wrap its error. If the parent
@@ -44,30 +42,16 @@ func (d *dispatcher) parentState() (p region.ParentState) {
 	return p
 }
 
-// checkPending returns the error of an applied command. In a region, a command may need credits
-// that the parent has yet to grant, or may have to be forwarded to the parent. For such a command,
-// checkPending returns an UNAVAILABLE status with a retry delay, which dispatchInRegion acts on. It
-// returns fsm.ErrForward if the parent has refused to lease the key, and
-// region.ErrParentUnreachable if the node has no link to the parent.
-func (d *dispatcher) checkPending(a *transport.Applied) error {
-	pending, _ := errors.AsType[*fsm.PendingError](a.Err)
-	why := reason.Pending
+// errorOf returns the error of an applied command. That is fsm.ErrForward if the command must be
+// forwarded to the parent, or region.ErrParentUnreachable if this node has no link to the parent.
+func (d *dispatcher) errorOf(a *transport.Applied) error {
 	switch {
-	case a.ForwardToRoot:
-		pending, why = &fsm.PendingError{Err: fsm.ErrForward}, reason.ForwardToParent
-	case pending == nil || !errors.Is(pending.Err, region.ErrPending):
+	case !a.ForwardToRoot:
 		return a.Err
-	}
-	if d.parent == nil {
+	case d.parent == nil:
 		return region.ErrParentUnreachable
 	}
-	wait, err := d.parent.RetryDelay(pending.Policy, pending.Key)
-	if err != nil {
-		// The parent has no room to lease the key to this region, but can still decide the request.
-		return fmt.Errorf("%v: %w", err, fsm.ErrForward)
-	}
-	delay := strconv.FormatInt(wait.Milliseconds(), 10)
-	return wire.Error(codes.Unavailable, pending.Err.Error(), why, map[string]string{reason.DelayKey: delay})
+	return fsm.ErrForward
 }
 
 // policiesByOwner returns the name of one policy of c that is inherited from the root, and of one
@@ -88,8 +72,8 @@ func (d *dispatcher) policiesByOwner(c *call) (inherited, own string) {
 }
 
 // dispatchInRegion implements dispatch on a node of a region. It forwards calls that only the root
-// can decide to the parent. It dispatches the other calls within this cluster, and retries them
-// while the region is waiting for credits from the parent.
+// can decide to the parent. It dispatches the other calls within this cluster, and forwards those
+// that the region's escrows do not cover. If c.err is fsm.ErrForward, an earlier attempt has found that.
 func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	switch req := c.req.(type) {
 	case *throttlekitv1.ReleaseRequest:
@@ -102,35 +86,18 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
 		return d.forwardToParent(ctx, c)
 	}
-	if d.belongsToParent(c) {
+	if d.belongsToParent(c) || errors.Is(c.err, fsm.ErrForward) {
 		return d.forwardToParent(ctx, c)
 	}
-	waiting, cancel, _ := withDispatchTimeout(ctx)
-	defer cancel()
-	for {
-		err := d.dispatchInCluster(ctx, c)
-		info := reason.Info(err)
-		why := info.GetReason()
-		if why == reason.Pending || why == reason.ForwardToParent {
-			admission.Yield(ctx)
-			ms, _ := strconv.Atoi(info.GetMetadata()[reason.DelayKey])
-			select {
-			case <-time.After(time.Duration(max(1, ms)) * time.Millisecond):
-			case <-waiting.Done():
-				return fmt.Errorf("%w in time: %w", region.ErrParentUnreachable, waiting.Err())
-			}
-		}
-		if why == reason.ForwardToParent || errors.Is(err, fsm.ErrForward) {
-			return d.forwardToParent(ctx, c)
-		}
-		if why == reason.UnknownPolicy && d.parentState().Owner == "" {
-			text := status.Convert(err).Message() + "; this cluster has not joined its parent: run tkcoord regions for the reason"
-			return wire.Error(codes.NotFound, text, why, nil)
-		}
-		if why != reason.Pending {
-			return err
-		}
+	err := d.dispatchInCluster(ctx, c)
+	switch {
+	case errors.Is(err, fsm.ErrForward):
+		return d.forwardToParent(ctx, c)
+	case reason.Of(err) == reason.UnknownPolicy && d.parentState().Owner == "":
+		text := status.Convert(err).Message() + "; this cluster has not joined its parent: run tkcoord regions for the reason"
+		return wire.Error(codes.NotFound, text, reason.UnknownPolicy, nil)
 	}
+	return err
 }
 
 // belongsToParent reports whether this cluster is a region that forwards c without consulting its own
@@ -139,15 +106,11 @@ func (d *dispatcher) belongsToParent(c *call) bool {
 	if d.parent == nil {
 		return false
 	}
-	e := d.catalog.find(c.policy())
-	return e != nil && e.inherited && e.Serves(c.needs) && (!e.ServedFromEscrow(c.needs) || len(extraParts(c.req)) > 0)
-}
-
-// awaitsParent reports whether err, the result of a call in this cluster's log, makes dispatchInRegion
-// wait for the parent or forward the call.
-func awaitsParent(err error) bool {
-	why := reason.Of(err)
-	return why == reason.Pending || why == reason.ForwardToParent || errors.Is(err, fsm.ErrForward)
+	needsRoot := func(name string) bool {
+		e := d.catalog.find(name)
+		return e != nil && e.inherited && e.Serves(c.needs) && !e.ServedFromEscrow(c.needs)
+	}
+	return needsRoot(c.policy()) || slices.ContainsFunc(extraParts(c.req), func(p *throttlekitv1.Part) bool { return needsRoot(p.GetPolicy()) })
 }
 
 // parentSlotPrefix marks the lease ID of a slot that the parent cluster granted.

@@ -83,9 +83,7 @@ func regionExchangeCommand(d *dispatcher, req *tkcoordv1.RegionExchangeRequest) 
 func regionExchangeResponse(
 	d *dispatcher, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied,
 ) (*tkcoordv1.RegionExchangeResponse, error) {
-	res := wire.RegionExchangeResponse(req, wireApplied(a), d.cluster())
-	wire.SetRetryDelays(d.parent, req.Exchange, res.Exchange)
-	return res, nil
+	return wire.RegionExchangeResponse(req, wireApplied(a), d.cluster()), nil
 }
 
 // Policies returns the policies of the root cluster.

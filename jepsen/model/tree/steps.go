@@ -52,7 +52,12 @@ var kinds = []kind{
 	{"give-back", "X gives back what it has not leased", returns, func(s *State, i int) bool {
 		return spare(s.at(i).escrow) > 0
 	}, func(s *State, i int) {
-		s.commit(i, fsm.ReturnCredits{Returns: []fsm.CreditReturn{{Policy: thePolicy, Key: theKey, Window: s.at(i).escrow.Window.Start}}})
+		s.commit(i, fsm.ReturnCredits{Returns: []fsm.CreditReturn{{Policy: thePolicy, Key: theKey}}})
+	}},
+	{"recall", "X receives a notice that recalls its credits", returns, func(s *State, i int) bool {
+		return s.at(i).escrow.Unspent() > 0
+	}, func(s *State, i int) {
+		s.commit(i, fsm.ReturnCredits{Returns: []fsm.CreditReturn{{Policy: thePolicy, Key: theKey, Recall: escrow.RecallReturns}}})
 	}},
 	{"sweep", "X forgets what it may", nil, anywhere, (*State).sweep},
 	{"elect", "X gets a new leader", func(b *Budget, i int) *int8 {
@@ -89,7 +94,7 @@ func mail(name, text string, slot int, responseMessage bool) kind {
 	}, func(s *State, i int) { s.serve(i, slot) }}
 }
 
-func spare(e fsm.EscrowState) escrow.Credits { return max(0, e.Granted-e.Returned-e.Outstanding) }
+func spare(e fsm.EscrowState) escrow.Credits { return min(e.Granted-e.Returned, e.Free) }
 
 func (w *World) fraction(credits int8) policy.Fraction {
 	return policy.Whole / policy.Fraction(w.Limit) * policy.Fraction(credits)
@@ -329,7 +334,7 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 			TTL:     a.TTL,
 		}
 		switch {
-		case errors.Is(a.Err, region.ErrPending), errors.Is(a.Err, region.ErrParentUnreachable), errors.Is(a.Err, fsm.ErrUnknownPolicy):
+		case errors.Is(a.Err, region.ErrNoEscrow), errors.Is(a.Err, region.ErrParentUnreachable), errors.Is(a.Err, fsm.ErrUnknownPolicy):
 			return
 		case a.Err == nil && !response.ValidFor(q.Report) && s.w.Rule == Intact && i != root:
 			panic(fmt.Sprintf("a valid response is rejected: %+v to %+v", response, q))

@@ -161,7 +161,7 @@ func (t *regionDemo) render() (screen, line string) {
 			}
 		})
 		admitted, held := s.admitted.Swap(0), e.Minimum+e.Granted-e.Returned
-		leased, has := int(min(e.Outstanding, limit)*width/limit), int(min(held, limit)*width/limit)
+		leased, has := int(min(e.Spent+e.Leased, limit)*width/limit), int(min(held, limit)*width/limit)
 		bar := strings.Repeat("#", leased) + strings.Repeat("+", has-leased) + strings.Repeat(".", width-has)
 		fmt.Fprintf(&b, "%-8.8s %-7s %10d %9d  %s %d\n", s.name, parent, admitted, s.denied.Swap(0), bar, held)
 		line += fmt.Sprintf("%s %4d/s escrow %-5d ", s.name, admitted, held)

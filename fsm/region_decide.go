@@ -1,0 +1,215 @@
+package fsm
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A region never denies a request under a policy of the root, because it cannot know that the limit is
+// used up. It admits the request if its escrows cover all of it, and otherwise leaves it to the root.
+
+// An escrowPart is the cost of a command for one key of an inherited policy.
+type escrowPart struct {
+	policy *policyState
+	key    []byte
+	cost   escrow.Credits
+}
+
+// decide executes a check, a stack or a debit whose parts all have policies that are served from
+// escrows. Parts may repeat a key. The result is one of these, and only the first charges anything:
+//
+//   - Each part is allowed.
+//   - Wait is set, if the guaranteed minimum will cover the command once the region's holders have
+//     answered a recall or the next window has opened.
+//   - ForwardToRoot is set.
+//   - Err wraps region.ErrParentUnreachable.
+func (e *regionEngine) decide(parts []escrowPart) Result {
+	// waiting is the first part that the region can cover later.
+	var waiting *escrowPart
+	forward := false
+	for _, x := range sumCosts(parts) {
+		switch o, err := e.offerOf(x.policy, x.key); {
+		case err == nil && x.cost <= o.Available:
+		case err == nil && e.canRecallFor(&o, x.cost), errors.Is(err, region.ErrBetweenWindows) && x.cost <= x.policy.minimum.Credits:
+			if waiting == nil {
+				waiting = &x
+			}
+		default:
+			forward = true
+			// A request that the root will deny is no reason to hold credits.
+			if x.cost <= x.policy.Limit && (err != nil || x.cost <= o.Remaining()) {
+				e.reportDemand(x.policy, x.key, Demand{Cost: x.cost, Forwarded: true})
+			}
+		}
+	}
+	switch {
+	case forward && e.parent.Unreachable:
+		return Result{Err: fmt.Errorf("policy: %q: %w", parts[0].policy.Name, region.ErrParentUnreachable)}
+	case forward:
+		return Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
+	case waiting != nil:
+		return e.waitFor(waiting, parts)
+	}
+	res := Result{Decisions: e.m.allocDecisions(len(parts))}
+	for i, x := range parts {
+		if o, err := e.offerOf(x.policy, x.key); err == nil { // The loop above has ruled out an error.
+			res.Decisions[i] = e.charge(x.policy, x.key, &o, x.cost)
+		}
+	}
+	return res
+}
+
+// sumCosts returns one part for each key, with the sum of the key's costs.
+func sumCosts(parts []escrowPart) []escrowPart {
+	if len(parts) == 1 {
+		return parts
+	}
+	type budgetKey struct {
+		policy *policyState
+		key    string
+	}
+	sums, places := make([]escrowPart, 0, len(parts)), make(map[budgetKey]int, len(parts))
+	for _, x := range parts {
+		k := budgetKey{x.policy, string(x.key)}
+		if i, known := places[k]; known {
+			sums[i].cost = min(sums[i].cost+x.cost, escrow.MaxCredits+1)
+		} else {
+			places[k], sums = len(sums), append(sums, x)
+		}
+	}
+	return sums
+}
+
+// canRecallFor reports whether a request that the available credits do not cover should wait for the
+// region's own holders. The root cannot spend the guaranteed minimum, so the region recalls that
+// itself. Granted credits are left to the root's recall, unless the parent is unreachable.
+func (e *regionEngine) canRecallFor(o *offer, cost escrow.Credits) bool {
+	missing := cost - o.Available
+	if missing > o.Unspent() || cost > o.Minimum-o.Used() && (!e.parent.Unreachable || o.TTL == 0) {
+		return false
+	}
+	return missing <= o.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
+}
+
+// waitFor returns the result of a command with the given parts that must wait for the part x. It
+// starts the recall that x needs.
+func (e *regionEngine) waitFor(x *escrowPart, parts []escrowPart) Result {
+	p, res := x.policy, Result{Decisions: e.m.allocDecisions(len(parts))}
+	reason, retry := strategy.ReasonLeasedElsewhere, minLeasedRetry
+	o, err := e.offerOf(p, x.key)
+	end, remaining := o.Window().End, min(o.Remaining(), p.Limit)
+	if err == nil {
+		o.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
+		retry = min(retry, end-o.RootNow)
+		res.Wait = p.newWait(x.key, x.cost, min(o.LatestRecall().End, e.m.now+retry), true)
+	} else {
+		reason, retry = strategy.ReasonUnavailable, e.parent.Root.Rates.MaxElapsed(end-e.parent.Earliest(e.m.now))+clock.Resolution
+		res.Wait = p.newWait(x.key, x.cost, e.m.now+retry, false)
+	}
+	for i := range res.Decisions {
+		res.Decisions[i] = strategy.Decision{
+			Reason: reason, Limit: int64(p.Limit), Remaining: int64(remaining), ResetAt: int64(end), RetryAfter: int64(retry),
+		}
+	}
+	return res
+}
+
+// recallProgress implements Machine.RecallProgress for an inherited policy.
+func (e *regionEngine) recallProgress(p *policyState, key []byte) (available escrow.Credits, awaitsAnswers bool) {
+	s := e.escrows.Get(escrowKey(nil, p.Name, key))
+	if s == nil {
+		return 0, false
+	}
+	return s.Free(), s.AwaitsAnswers(e.m.now)
+}
+
+// charge spends cost credits that the offer covers, and returns the decision.
+func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.Credits) strategy.Decision {
+	d := strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(o.Window().End)}
+	o.removeFromSums()
+	d.Allowed = o.Spend(cost)
+	o.addToSums()
+	p.Counters.addWithoutHolder(cost, 0)
+	e.reportDemand(p, key, Demand{Cost: cost})
+	d.Remaining = int64(min(o.Remaining(), p.Limit))
+	if o.TenantShare > 0 {
+		d.Limit, d.Remaining = int64(o.TenantShare), min(d.Remaining, int64(o.TenantShare))
+	}
+	return d
+}
+
+// runCheck executes a Check command in a region, under a policy of the root. It fails with ErrForward
+// if only the root serves checks of the policy.
+func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (Result, error) {
+	parts := make([]escrowPart, 0, min(c.keys, len(r.buf)))
+	for n := c.keys; n > 0 && r.err == nil; n-- {
+		parts = append(parts, escrowPart{p, r.key(), escrow.Credits(c.cost)})
+	}
+	if r.err != nil || !p.ServedFromEscrow(policy.Check) {
+		return Result{Err: p.forwardError()}, r.err
+	}
+	return e.decide(parts), nil
+}
+
+// decideStack executes a Stack whose parts all have inherited policies that are served from escrows,
+// and none of which lowers its limit or names a second tenant. ok is false for any other stack.
+func (e *regionEngine) decideStack(stack []stackPart) (res Result, ok bool) {
+	if e.parent.Owner == "" {
+		return res, false
+	}
+	var parts []escrowPart
+	for i := range stack {
+		x := &stack[i]
+		p, err := e.m.policyFor(x.policyName, policy.Check)
+		if err != nil || !p.inherited || !p.ServedFromEscrow(policy.Check) || x.limit > 0 {
+			return res, false
+		}
+		if p.Kind == policy.Fair && slices.ContainsFunc(parts, func(y escrowPart) bool { return y.policy == p && !bytes.Equal(y.key, x.key) }) {
+			return res, false
+		}
+		parts = append(parts, escrowPart{p, x.key, escrow.Credits(x.cost)})
+	}
+	return e.decide(parts), true
+}
+
+// debit executes a Debit command in a region, under a policy of the root. A token budget allows one
+// debit to exceed what remains of it, which only the root can pick among all regions.
+func (e *regionEngine) debit(p *policyState, c amountView) Result {
+	return e.decide([]escrowPart{{p, c.key, escrow.Credits(c.n)}})
+}
+
+// forwardToRootReply stores a ForwardToRoot result in an Idempotent or a Sequenced. A retry is then
+// forwarded to the root again, which recognizes it, even if the region has got credits in the meantime.
+var forwardToRootReply = replyCodec{
+	matches: func(r *Result) bool { return r.ForwardToRoot },
+	append:  func(b []byte, _ *Result) []byte { return b },
+	read:    func(_ *reader, res *Result) { res.ForwardToRoot = true },
+}
+
+// consume executes one part of a Consume command in a region, under a policy of the root.
+//
+// The root cannot spend the region's guaranteed minimum, so a region that has one pays from its
+// escrow first, and allows the part if the escrow covers the cost. If it does not, or if the region
+// has no minimum, the decision is zero, and the negated Net of the returned Balance is the cost
+// that the root must still count.
+func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
+	if p.minimum.Credits > 0 {
+		o, err := e.offerOf(p, key)
+		if err == nil && o.Available >= max(cost, 1) {
+			return e.charge(p, key, &o, cost), Balance{}
+		}
+		if err == nil && o.Available > 0 {
+			cost -= o.Available
+			e.charge(p, key, &o, o.Available)
+		}
+	}
+	return strategy.Decision{}, Balance{Net: -cost}
+}
