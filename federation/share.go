@@ -111,7 +111,7 @@ func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Mil
 	}
 	parentWaits := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share ||
 		u.UsesSlots != c.lastReport.UsesSlots
-	needsMore := u.Want > x.Share && (u.Want > c.lastReport.Want || c.rttCount > 0)
+	needsMore := u.Want > x.Share && (u.Want > c.lastReport.Want || c.rttCount > 0) || u.Need() > max(x.Share, c.lastReport.Need())
 	ok = now >= c.renewAt || parentWaits || needsMore
 	if ok {
 		every := max(x.Heartbeat, reportPause)

@@ -110,7 +110,7 @@ func (m *Machine) RegionShare(name, key string) (x RegionShareState, ok bool) {
 	for _, e := range c.Members() {
 		u.UsesSlots, u.Waiting = u.UsesSlots && e.UsesSlots, min(u.Waiting+e.Waiting, share.MaxShare)
 		if !e.UsesSlots {
-			u.Want = min(u.Want+e.Want, share.MaxShare)
+			u.Want, u.Spare = min(u.Want+e.Want, share.MaxShare), min(u.Spare+e.Spare, share.MaxShare)
 		}
 	}
 	return RegionShareState{u, c.fromParent.size, p.Guard.Heartbeat}, true

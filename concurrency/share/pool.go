@@ -103,10 +103,11 @@ func (c *Pool) ApplyReport(t *Env, h escrow.HolderID, u Report, ttl clock.Millis
 		c.updateMember(t, m, func() {
 			m.Seq, m.InUse = u.Seq, min(max(0, u.InUse), MaxShare)
 			m.Want = min(max(0, u.Want), MaxShare)
+			m.Spare = min(max(0, u.Spare), m.Want)
 			if !u.IsRegion {
 				m.Want = max(m.Want, m.InUse)
+				m.Spare = min(m.Spare, m.Want-m.InUse)
 			}
-			m.Spare = max(0, min(u.Spare, m.Want-m.InUse))
 			m.Estimate, m.Waiting, m.UsesSlots = u.Estimate, u.Waiting, u.UsesSlots
 			if u.Applied >= m.Generation {
 				m.High = m.Share
