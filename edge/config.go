@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"reflect"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -42,7 +43,8 @@ func (f Fail) String() string {
 // the edge trusts.
 type TLSFiles struct{ Cert, Key, CA string }
 
-// A Config configures an [Edge]. Start from [DefaultConfig], because the zero Config is not valid.
+// A Config configures an [Edge]. Only Addresses is required. Any other field that has its zero value
+// takes the value that it has in [DefaultConfig].
 type Config struct {
 	// Addresses lists cluster nodes as host:port. The edge can use any node, and discovers the
 	// leader through it. List several nodes, in case one is down.
@@ -117,12 +119,12 @@ type Config struct {
 	// commit.
 	AttemptTimeout time.Duration
 	// UnavailableAfter is how long attempts must keep failing before the edge treats the cluster as
-	// unreachable, from 0 to 1 h. Until then, requests without credits wait for the cluster; afterwards
+	// unreachable, up to 1 h. Until then, requests without credits wait for the cluster; afterwards
 	// the fail policy decides immediately. No check waits for longer than UnavailableAfter plus
 	// AttemptTimeout. The default outlasts both the replacement of a silent leader and a recall.
 	UnavailableAfter time.Duration
 	// CloseTimeout bounds how long Close spends returning credits, and how long releasing a permit or
-	// leaving its queue waits for the cluster. It is from 0, which means not to wait, to 1 h.
+	// leaving its queue waits for the cluster. It is at most 1 h.
 	CloseTimeout time.Duration
 
 	// Rates bounds the error of this machine's clock. The cluster sends its own bounds with each
@@ -138,8 +140,8 @@ type Config struct {
 	// Monotonic. It runs synchronously in the call that admits the request, such as Allow, CheckAll
 	// or Debit, and may be called concurrently.
 	OnAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
-	// Logger receives messages about an unreachable cluster, ended sessions and errors. It must not
-	// be nil.
+	// Logger receives messages about an unreachable cluster, ended sessions and errors. The
+	// default is slog.Default().
 	Logger *slog.Logger
 	// Meter, if not nil, is used to create the edge's OpenTelemetry metrics. See docs/metrics.md.
 	Meter metric.Meter
@@ -170,6 +172,18 @@ func DefaultConfig() Config {
 	}
 }
 
+// withDefaults returns c with the default value in each field that is zero.
+func (c *Config) withDefaults() Config {
+	full := *c
+	fields, defaults := reflect.ValueOf(&full).Elem(), reflect.ValueOf(DefaultConfig())
+	for i := range fields.NumField() {
+		if f := fields.Field(i); f.CanSet() && f.IsZero() {
+			f.Set(defaults.Field(i))
+		}
+	}
+	return full
+}
+
 // defaultID returns an EdgeID made of the host name, the process ID and a random suffix that makes
 // it unique.
 func defaultID() string {
@@ -189,6 +203,11 @@ const (
 
 // Validate returns an error that lists every invalid field, or nil.
 func (c *Config) Validate() error {
+	full := c.withDefaults()
+	return full.validate()
+}
+
+func (c *Config) validate() error {
 	var errs []error
 	check := func(ok bool, format string, args ...any) {
 		if !ok {
@@ -225,8 +244,6 @@ func (c *Config) Validate() error {
 	if err := c.Rates.Validate(); err != nil {
 		errs = append(errs, fmt.Errorf("Rates: %w", err))
 	}
-	check(c.Monotonic != nil, "Monotonic: missing")
-	check(c.Logger != nil, "Logger: missing")
 	return errors.Join(errs...)
 }
 

@@ -323,7 +323,7 @@ func TestClonedEdgeGetsItsOwnDecisions(t *testing.T) {
 // Only a new stream that is refused too fails the check.
 func TestEndOfWorkingStreamIsRetried(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		e, l := b.warm(func(c *Config) { c.UnavailableAfter = 0 })
+		e, l := b.warm(func(c *Config) { c.UnavailableAfter = time.Nanosecond })
 		expired := status.Error(codes.Unauthenticated, "the token is unknown")
 		serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
 			if !req.Retry {

@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"context"
 	crand "crypto/rand"
 	"encoding/binary"
@@ -69,11 +70,8 @@ type Edge struct {
 	cancel context.CancelFunc
 	// goroutines tracks the edge's background goroutines, so that Close can wait for them.
 	goroutines sync.WaitGroup
-	// firstAttemptOnce closes firstAttemptDone.
-	firstAttemptOnce sync.Once
-	// firstAttemptDone is closed when the first exchange has succeeded or failed. Open waits for
-	// it.
-	firstAttemptDone chan struct{}
+	// contact records whether any node has accepted the edge yet.
+	contact firstContact
 	// halted is closed when Close or Abandon sets stopErr.
 	halted chan struct{}
 	// unregisterMetrics removes the edge's callback from Config.Meter.
@@ -181,9 +179,11 @@ type Edge struct {
 //
 // Open returns an error if cfg is invalid, a file that cfg names cannot be loaded, or the metrics
 // cannot be registered with Config.Meter. An unreachable cluster is not an error: the edge keeps
-// retrying, and [Config.Fail] decides requests in the meantime.
+// retrying, and [Config.Fail] decides requests in the meantime. If no node has accepted the edge when
+// Open returns, Open logs the cause, and [Edge.Err] returns it until a node does.
 func Open(ctx context.Context, cfg Config) (*Edge, error) {
-	if err := cfg.Validate(); err != nil {
+	cfg = cfg.withDefaults()
+	if err := cfg.validate(); err != nil {
 		return nil, fmt.Errorf("open edge: %w", err)
 	}
 	e := newEdge(cfg)
@@ -199,10 +199,7 @@ func Open(ctx context.Context, cfg Config) (*Edge, error) {
 		return nil, fmt.Errorf("open edge: %w", err)
 	}
 	e.start()
-	select {
-	case <-e.firstAttemptDone:
-	case <-ctx.Done():
-	}
+	e.awaitContact(ctx)
 	return e, nil
 }
 
@@ -212,12 +209,13 @@ func newEdge(cfg Config) *Edge {
 		origin: cfg.Monotonic() - 1, onAdmit: cfg.OnAdmit, cfg: cfg, log: cfg.Logger.With("edge", cfg.EdgeID),
 		randN: rand.Int64N, seed: maphash.MakeSeed(), queue: queue{wake: make(chan struct{}, 1)},
 		cancel: func() {}, cancelWatch: func() {},
-		firstAttemptDone: make(chan struct{}), halted: make(chan struct{}), unregisterMetrics: func() {},
+		halted: make(chan struct{}), unregisterMetrics: func() {},
 		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), guards: make(map[string]*Guard),
 		rates: cfg.Rates, forceExchange: true,
 		holder: escrow.Holder{Owner: cfg.ClusterID}, randomBits: systemRandomBits,
 	}
 	e.holder.Incarnation = e.newIncarnation()
+	e.contact.init()
 	if cfg.exchange != nil {
 		e.exchange, e.noTraffic = withValidation(cfg.exchange), true
 	}
@@ -283,10 +281,14 @@ func checkPolicyName(policy string) error {
 	return nil
 }
 
-// Err reports why the edge has stopped requesting credits. It returns [ErrClosed] after Close or
-// Abandon, [ErrReplaced] for up to a minute while the edge waits to reclaim its EdgeID from another
-// process, and nil otherwise.
-func (e *Edge) Err() error { return e.stopped() }
+// Err reports why the edge cannot use the cluster. It returns [ErrClosed] after Close or Abandon, and
+// [ErrReplaced] for up to a minute while the edge waits to reclaim its EdgeID from another process.
+//
+// Until a node has accepted the edge for the first time, Err returns the cause of the latest failure,
+// which is often a mistake in the configuration: an error that matches [ErrUnavailable] for a wrong
+// address or certificate, or [ErrRefused] for a missing permission. Later outages do not make Err
+// return an error, so it is suitable for a readiness check.
+func (e *Edge) Err() error { return cmp.Or(e.stopped(), e.contact.err()) }
 
 // stopped returns ErrClosed if the edge has shut down, ErrReplaced while it waits to reclaim its
 // EdgeID, and nil otherwise.

@@ -121,7 +121,7 @@ func (w *guardWorld) join(o GuardOptions, settings ...func(*Config)) *guarded {
 	}
 	w.edges.Store(cfg.EdgeID, g)
 	e.start()
-	<-e.firstAttemptDone
+	<-e.contact.settled
 	return g
 }
 

@@ -87,8 +87,11 @@ func (e *Edge) endAttempt(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, err
 
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.firstAttemptOnce.Do(func() { close(e.firstAttemptDone) })
-	return e.finishExchange(b, res, err, sent, now, canceled)
+	err = e.finishExchange(b, res, err, sent, now, canceled)
+	if !canceled {
+		e.recordContact(err)
+	}
+	return err
 }
 
 // finishExchange applies the response to b or, if the exchange failed, queues its keys again. A

@@ -21,6 +21,9 @@ func failOpen(c *Config) { c.Fail = FailOpen }
 // guards fail with want.
 func expectRejected(t *testing.T, e *Edge, want error, text string) {
 	t.Helper()
+	if err := e.Err(); !errors.Is(err, want) || !strings.Contains(err.Error(), text) {
+		t.Errorf("Err() = %v, want %v and %q", err, want, text)
+	}
 	g, err := e.Guard("db", GuardOptions{LocalLimit: 5})
 	if err != nil {
 		t.Fatal(err)
