@@ -5,8 +5,6 @@ import (
 	"context"
 	"errors"
 	"time"
-
-	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // Axes combines up to three limits on a request: concurrency, rate and cost. A nil field imposes no
@@ -89,8 +87,8 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 	var err error
 	if g := x.Guard; g != nil {
 		a.Slot, err = g.AcquireKey(ctx, r.GuardKey, 1)
-		if err != nil || x.Rate == nil && x.Cost == nil {
-			a.Decision = g.decision(r.GuardKey, err == nil)
+		if err != nil || a.token == 0 || x.Rate == nil && x.Cost == nil {
+			a.Decision = g.decision(r.GuardKey, a.Slot, err)
 		}
 		// In shadow mode, the guard returns the zero Slot and no error for a request that it would
 		// have rejected.
@@ -127,7 +125,7 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 		// Do not count the wait for the cluster as latency of the guarded service.
 		a.cell.start = x.Guard.edge.now()
 	}
-	d.Shadow = d.Shadow || a.Shadow
+	d.Shadow, d.Reason = d.Shadow || a.Shadow, cmp.Or(d.Reason, a.Reason)
 	a.Decision = d
 	return a, err
 }
@@ -138,14 +136,26 @@ const fullRetryAfter = 100 * time.Millisecond
 
 // decision converts the guard's result for a key to a Decision. Limit comes from the cluster's
 // latest share. Remaining estimates the free capacity over all processes, and is 0 for a denial.
-func (g *Guard) decision(key string, allowed bool) Decision {
-	d := Decision{Allowed: allowed, Source: FromCredits, ResetAt: time.Now()}
-	if o := g.find(escrow.KeyOf(key)); o != nil {
+func (g *Guard) decision(key string, s Slot, err error) Decision {
+	d := Decision{Allowed: err == nil, Source: FromCredits, ResetAt: time.Now()}
+	onHold := false
+	if o := g.find(keyName(key)); o != nil {
 		f := o.lastShare.Load()
 		d.Limit, d.Remaining = f.Limit, max(0, f.Limit-f.Others-o.count().InUse())
+		onHold = f.Limit == 0 && f.Holders > 0
 	}
-	if !allowed {
+	if err != nil {
 		d.Remaining, d.RetryAfter, d.Source = 0, fullRetryAfter, FromRefusal
+	}
+	switch refused := errors.Is(err, ErrFull) || err == nil && s.cell == nil; { // The zero Slot is from Config.Shadow.
+	case refused && onHold:
+		d.Reason = ReasonRecovering
+	case refused:
+		d.Reason = ReasonLimit
+	case errors.Is(err, ErrOverloaded):
+		d.Source, d.Reason = FromFail, ReasonOverloaded
+	case errors.Is(err, ErrUnavailable), err == nil && s.token == 0:
+		d.Source, d.Reason = FromFail, ReasonUnavailable
 	}
 	return d
 }

@@ -10,7 +10,7 @@ var (
 	// is cut off from its parent. A rejection for a bound or a permission is not an outage; see
 	// ErrExhausted and ErrRefused. At a limiter or meter, the fail policy decided the request. A guard or
 	// semaphore that returns this error has granted nothing.
-	ErrUnavailable = errors.New("the cluster is unreachable and the edge has no credits")
+	ErrUnavailable = errors.New("the cluster is unreachable")
 	// ErrOtherCluster means that the response came from a different cluster than the one this edge
 	// belongs to. An error that wraps it also wraps ErrUnavailable. See Config.ClusterID.
 	ErrOtherCluster = errors.New("a different cluster responded")
@@ -43,10 +43,8 @@ var (
 	// cache the error briefly, typically for up to a second, or until the policies change.
 	ErrUnknownPolicy = errors.New("unknown policy")
 	// ErrInvalid means that an argument, such as the policy name, the key or n, is out of range or
-	// malformed. [Edge.Guard] also returns it for a guard that cannot be added to the edge.
+	// malformed. [Edge.Guard] also returns it for a guard that exists with other options.
 	ErrInvalid = errors.New("out of range")
-	// ErrTooManyKeys means that a new key of a guard would exceed Config.MaxKeys.
-	ErrTooManyKeys = errors.New("too many keys at this edge")
 	// ErrExhausted means that the cluster has reached a bound on the size of its state, such as the
 	// number of keys of a concurrency limit, of holders of a share, or of semaphore tickets. It does
 	// not mean that a rate limit was reached. A rate limit or a meter that has reached maxKeys still

@@ -7,10 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/concurrency/share"
-	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // A Guard limits the number of requests in flight across all processes. It needs a policy that has
@@ -152,8 +150,8 @@ func (g *Guard) Acquire(ctx context.Context, n int64) (Slot, error) { return g.A
 // process has no share yet, and requests that arrive faster than the share grows.
 func (g *Guard) TryAcquire(n int64) (Slot, bool) { return g.TryAcquireKey("", n) }
 
-// AcquireKey is like Acquire, for a policy that has a separate limit for each key (perKey). The key
-// must be valid UTF-8. A non-empty key that is unused for six heartbeat intervals is evicted.
+// AcquireKey is like Acquire, for a policy that has a separate limit for each key (perKey). Any
+// string is a key. A non-empty key that is unused for six heartbeat intervals is evicted.
 // While the edge's guards together have Config.MaxKeys keys, each request for a further key takes a
 // permit from the cluster. Such a request does not queue, and does not appear in GuardStats.InUse.
 func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, error) {
@@ -167,7 +165,7 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 				s, err = o.acquire(ctx, n)
 			}
 		} else if errors.Is(err, errTableFull) && g.edge.nodes != nil {
-			s, err = g.acquireDetached(ctx, escrow.KeyOf(key), n)
+			s, err = g.acquireDetached(ctx, keyName(key), n)
 		}
 		switch {
 		case err == nil:
@@ -208,7 +206,7 @@ func (g *Guard) keyFor(key string) (*guardKey, error) {
 	if o := g.unkeyed.Load(); o != nil && key == "" {
 		return o, nil
 	}
-	key = escrow.KeyOf(key)
+	key = keyName(key)
 	if o := g.find(key); o != nil {
 		return o, nil
 	}
@@ -231,8 +229,6 @@ func (g *Guard) add(key string) (*guardKey, error) {
 		return o, nil
 	case e.stopErr.Load() != nil:
 		return nil, ErrClosed
-	case !utf8.ValidString(key):
-		return nil, fmt.Errorf("key of %d bytes, want UTF-8: %w", len(key), ErrInvalid)
 	case key != "" && e.guardKeyCount >= e.cfg.MaxKeys:
 		return nil, errTableFull
 	}

@@ -167,14 +167,14 @@ func TestGuardTellsFullFromUndecided(t *testing.T) {
 		inGuardWorld(t, semaphore("db", 10), func(t *testing.T, w *guardWorld) {
 			_, other, _ := holdAll(w, func(c *Config) { c.Fail, c.UnavailableAfter = fail, time.Second })
 			axes := Axes{Guard: other.Guard}
-			if a, err := axes.Admit(w.ctx, Request{}); a.Allowed || err != nil {
+			if a, err := axes.Admit(w.ctx, Request{}); a.Allowed || a.Reason != ReasonLimit || err != nil {
 				t.Errorf("at the limit: %+v, %v", a, err)
 			}
 			time.Sleep(100 * time.Millisecond)
 			other.cut.Store(true)
 			_, _ = axes.Admit(w.ctx, Request{}) // This call waits until the cluster counts as unreachable.
 			a, err := axes.Admit(w.ctx, Request{})
-			if a.Allowed != (fail == FailOpen) || errors.Is(err, ErrUnavailable) == a.Allowed {
+			if a.Allowed != (fail == FailOpen) || a.Reason != ReasonUnavailable || errors.Is(err, ErrUnavailable) == a.Allowed {
 				t.Errorf("fail %v, without a cluster: %+v, %v", fail, a, err)
 			}
 		})

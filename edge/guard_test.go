@@ -362,6 +362,7 @@ func TestGuardForEachKey(t *testing.T) {
 		// The table is full, which only makes further keys slower.
 		cy := acquire("cy", 4, nil)
 		acquire("cy", 1, ErrFull)
+		acquire("\xff", 4, nil).Release(OK)
 		cy.Release(OK)
 		acquire("cy", 1, nil).Release(OK)
 		ann.Release(OK)
@@ -371,6 +372,14 @@ func TestGuardForEachKey(t *testing.T) {
 		}
 		acquire(long, 1, ErrFull)
 		acquire("ann", 4, nil)
+	})
+	inGuardWorld(t, p, func(t *testing.T, w *guardWorld) {
+		g := w.join(GuardOptions{})
+		for _, key := range []string{"", "\xff", "\xfe"} {
+			if _, err := g.AcquireKey(w.ctx, key, 4); err != nil {
+				t.Errorf("key %q: %v", key, err)
+			}
+		}
 	})
 }
 

@@ -8,7 +8,6 @@ import (
 	mathrand "math/rand/v2"
 	"sync/atomic"
 	"time"
-	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -94,18 +93,18 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 // the policy's minLimit), [ErrExhausted], [ErrRefused] or [ErrClosed]. Config.Fail and
 // Config.Shadow have no effect: only the cluster grants permits.
 func (s *Semaphore) Acquire(ctx context.Context, key string, n int64) (*Permit, error) {
-	return s.acquire(ctx, escrow.KeyOf(key), n, true)
+	return s.acquire(ctx, keyName(key), n, true)
 }
 
 // TryAcquire is like Acquire but does not wait for other holders. It fails with [ErrFull] if too
 // few permits are free, or if other callers are waiting.
 func (s *Semaphore) TryAcquire(ctx context.Context, key string, n int64) (*Permit, error) {
-	return s.acquire(ctx, escrow.KeyOf(key), n, false)
+	return s.acquire(ctx, keyName(key), n, false)
 }
 
 func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool) (*Permit, error) {
-	if n < 1 || !utf8.ValidString(key) {
-		return nil, fmt.Errorf("%d permits of a key of %d bytes, want at least 1, and UTF-8: %w", n, len(key), ErrInvalid)
+	if n < 1 {
+		return nil, fmt.Errorf("%d permits, want at least 1: %w", n, ErrInvalid)
 	}
 	p, err := s.newTicket(key, n, wait).acquire(ctx)
 	if err != nil {

@@ -92,7 +92,7 @@ func TestOutcomes(t *testing.T) {
 			name: "error, fail closed", d: edge.Decision{Source: edge.FromFail}, err: edge.ErrUnavailable, code: codes.Unavailable,
 			text: "rate limiter unavailable",
 		},
-		{name: "too many keys", err: edge.ErrTooManyKeys, code: codes.Unavailable, text: "rate limiter unavailable"},
+		{name: "a bound of the cluster", err: edge.ErrExhausted, code: codes.Unavailable, text: "rate limiter unavailable"},
 		{
 			name: "structured", d: allowed, change: func(o *Options) { o.Style = headers.Structured },
 			metadata: `ratelimit="api";r=9;t=5 ratelimit-policy="api";q=10;w=60`,
