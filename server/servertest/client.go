@@ -56,7 +56,18 @@ func (n *Node) Conn(opts ...grpc.DialOption) *grpc.ClientConn {
 // quota services. It waits until a node accepts the connection, which is closed when the test ends.
 func (c *Cluster) EnvoyConn(opts ...grpc.DialOption) *grpc.ClientConn {
 	c.t.Helper()
-	conn := c.dial(c.addresses(envoyPort), opts)
+	return c.dialEnvoy(c.addresses(envoyPort), opts)
+}
+
+// EnvoyConn is like [Cluster.EnvoyConn], but the connection uses only this node.
+func (n *Node) EnvoyConn(opts ...grpc.DialOption) *grpc.ClientConn {
+	n.cluster.t.Helper()
+	return n.cluster.dialEnvoy([]string{n.address(envoyPort)}, opts)
+}
+
+func (c *Cluster) dialEnvoy(addresses []string, opts []grpc.DialOption) *grpc.ClientConn {
+	c.t.Helper()
+	conn := c.dial(addresses, opts)
 	// The Envoy listener starts to accept connections slightly after its node has become ready.
 	c.await("connect to the Envoy listener", func() error {
 		conn.Connect()

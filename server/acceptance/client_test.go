@@ -1,0 +1,187 @@
+package acceptance
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+var long = flag.Bool("long", false, "run more windows, edges and seeds")
+
+// ifLong returns full if the flag -long is set, and otherwise quick.
+func ifLong[T any](full, quick T) T {
+	if *long {
+		return full
+	}
+	return quick
+}
+
+// runOnCluster runs test in parallel with other tests, on virtual time, with three nodes.
+func runOnCluster(t *testing.T, policies string, test func(*testing.T, *servertest.Cluster)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) { test(t, servertest.NewCluster(t, policies, servertest.WithNodes(3))) })
+}
+
+// A client makes requests through one edge or at one node. The responses of every API are converted to
+// the fields Allowed, Reason, Remaining and RetryAfter, as far as the API has them.
+type client func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error)
+
+// An api is a way to reach the cluster.
+type api struct {
+	name string
+	// newClient returns the client with the given index, which is a new edge or a connection to a node.
+	newClient func(c *servertest.Cluster, index int) client
+	// atNodes is true if clients connect to nodes, so that three clients are as good as any number.
+	atNodes bool
+	// debits is true if the API needs a token budget.
+	debits bool
+}
+
+// outerPolicy is the second part of every stack. It has so many credits that it denies nothing.
+const outerPolicy = "outer"
+
+// envoyDomain has a descriptor for each policy, with the policy's name as its key.
+const envoyDomain = "shop"
+
+var (
+	sdk = api{name: "SDK", newClient: func(c *servertest.Cluster, _ int) client { return limiterClient(c.NewEdge()) }}
+
+	sdkStack = api{name: "SDK stack", newClient: func(c *servertest.Cluster, _ int) client {
+		e := c.NewEdge()
+		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+			d, err := edge.CheckAll(ctx,
+				edge.Part{Limiter: e.Limiter(outerPolicy), Key: "all"}, edge.Part{Limiter: e.Limiter(policy), Key: key, Cost: cost})
+			return d.Decision, err
+		}
+	}}
+
+	sdkMeter = api{name: "SDK meter", debits: true, newClient: func(c *servertest.Cluster, _ int) client {
+		e := c.NewEdge()
+		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+			return e.Meter(policy).Debit(ctx, key, cost)
+		}
+	}}
+
+	contractCheck = api{name: "Check", atNodes: true, newClient: func(c *servertest.Cluster, i int) client { return checkClient(c, i) }}
+
+	contractStack = api{name: "Check stack", atNodes: true, newClient: func(c *servertest.Cluster, i int) client {
+		return checkClient(c, i, &throttlekitv1.Part{Policy: outerPolicy, Key: "all"})
+	}}
+
+	contractDebit = api{name: "Debit", atNodes: true, debits: true, newClient: func(c *servertest.Cluster, i int) client {
+		stub := throttlekitv1.NewRateLimiterClient(c.Nodes[i].Conn())
+		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+			res, err := stub.Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: cost})
+			return convertDecision(res.GetDecision()), err
+		}
+	}}
+
+	envoyRLS = api{name: "RLS", atNodes: true, newClient: envoyClient}
+
+	allAPIs = []api{sdk, sdkStack, sdkMeter, contractCheck, contractStack, contractDebit, envoyRLS}
+)
+
+// newClients returns n clients, or one for each node if the API is served by nodes.
+func (a api) newClients(c *servertest.Cluster, n int) []client {
+	if a.atNodes {
+		n = len(c.Nodes)
+	}
+	clients := make([]client, n)
+	for i := range clients {
+		clients[i] = a.newClient(c, i)
+	}
+	return clients
+}
+
+func limiterClient(e *edge.Edge) client {
+	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+		return e.Limiter(policy).Check(ctx, key, cost)
+	}
+}
+
+func checkClient(c *servertest.Cluster, node int, also ...*throttlekitv1.Part) client {
+	stub := throttlekitv1.NewRateLimiterClient(c.Nodes[node].Conn())
+	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+		res, err := stub.Check(ctx, &throttlekitv1.CheckRequest{Policy: policy, Key: key, Cost: cost, Also: also})
+		return convertDecision(res.GetDecision()), err
+	}
+}
+
+func convertDecision(d *throttlekitv1.Decision) edge.Decision {
+	return edge.Decision{
+		Allowed: d.GetAllowed(), Reason: edge.Reason(d.GetReason()), Remaining: d.TrueRemaining(),
+		RetryAfter: time.Duration(d.TrueRetryAfterMs()) * time.Millisecond,
+	}
+}
+
+func envoyClient(c *servertest.Cluster, node int) client {
+	conn := c.Nodes[node].EnvoyConn()
+	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+		req := &envoyv1.RateLimitRequest{
+			Domain: envoyDomain, HitsAddend: uint32(cost),
+			Descriptors: []*envoyv1.Descriptor{{Entries: []*envoyv1.Entry{{Key: policy, Value: []byte(key)}}}},
+		}
+		var res envoyv1.RateLimitResponse
+		if err := conn.Invoke(ctx, envoyv1.ShouldRateLimit, req, &res); err != nil {
+			return edge.Decision{}, err
+		}
+		return edge.Decision{Allowed: res.OverallCode == envoyv1.Code_CODE_OK, Remaining: int64(res.Statuses[0].LimitRemaining)}, nil
+	}
+}
+
+// policyFile returns a policy file with outerPolicy, the given policies, and envoyDomain. specs maps
+// each name to the policy's keys in YAML's flow style.
+func policyFile(specs map[string]string) string {
+	text, rules := "version: 2\nlimiters:\n  "+outerPolicy+": {strategy: fixedWindow, limit: 100000000, period: 1h}\n", ""
+	for name, spec := range specs {
+		text += fmt.Sprintf("  %s: {%s}\n", name, spec)
+		rules += fmt.Sprintf("      %s: {policy: %[1]s, prepaid: true}\n", name)
+	}
+	return text + "  " + envoyDomain + "/:\n    descriptors:\n" + rules
+}
+
+// A request is one request of an open-loop workload.
+type request struct {
+	at     time.Duration // at is the time since the start of the workload.
+	client int           // client is taken modulo the number of clients.
+	key    string
+	cost   int64
+}
+
+// A response is a request with its decision.
+type response struct {
+	request
+	edge.Decision
+}
+
+// send makes each request at its time, without waiting for earlier ones, and returns the responses in
+// the order of the requests. An error or a decision by the fail policy fails the test.
+func send(t *testing.T, clients []client, policy string, requests []request) []response {
+	responses := make([]response, len(requests))
+	var pending sync.WaitGroup
+	for i, r := range requests {
+		pending.Add(1)
+		time.AfterFunc(r.at, func() {
+			defer pending.Done()
+			d, err := clients[r.client%len(clients)](t.Context(), policy, r.key, r.cost)
+			if err != nil || d.Reason.Undecided() {
+				t.Errorf("%s: request %+v was not decided: %v, %v", policy, r, d.Reason, err)
+			}
+			responses[i] = response{r, d}
+		})
+	}
+	pending.Wait()
+	return responses
+}
+
+// sleepUntilMultiple sleeps until the next time that is a multiple of d.
+func sleepUntilMultiple(d time.Duration) { time.Sleep(time.Until(time.Now().Truncate(d).Add(d))) }

@@ -1,0 +1,7 @@
+// Package acceptance judges whole clusters by what their clients see. It has only tests.
+//
+// The tests run three nodes and SDK clients with the default configuration on virtual time, send the
+// traffic of typical users through each API, and compare the decisions with those of one central
+// limiter (G8 in docs/guarantees.md). They know nothing about leases or recalls. With -long they run
+// more windows, more edges and more seeds.
+package acceptance
