@@ -9,7 +9,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 )
 
 const tokenRules = `domain: edge
@@ -91,9 +90,7 @@ func TestCostsAfterTheResponse(t *testing.T) {
 		ratelimit, _ = startRatelimit(t, []string{tokenRules})
 		dial(t, ratelimit)
 	}
-	if left := time.Until(time.Now().Truncate(24 * time.Hour).Add(24 * time.Hour)); left < 2*time.Minute {
-		<-time.After(left + 2*time.Second) // The windows must not end during the test.
-	}
+	awaitRoomInDay()
 	want := map[string]int{
 		"user with cost 1000": 10000, "user with cost 3000": 12000, "user with cost 6000": 12000, "user with cost 25000": 25000,
 		"shared org": 60000,

@@ -1,6 +1,7 @@
 package envoy
 
 import (
+	"context"
 	"fmt"
 	"math"
 	"net"
@@ -32,6 +33,29 @@ func dial(t *testing.T, at string) rls.RateLimitServiceClient {
 		return res.GetStatus() == grpc_health_v1.HealthCheckResponse_SERVING
 	})
 	return rls.NewRateLimitServiceClient(conn)
+}
+
+// roundRobin sends each request to the next of its servers, as Envoy's load balancer does. It is not safe
+// for concurrent use.
+type roundRobin struct {
+	servers []rls.RateLimitServiceClient
+	sent    int
+}
+
+func (r *roundRobin) ShouldRateLimit(
+	ctx context.Context, req *rls.RateLimitRequest, opts ...grpc.CallOption,
+) (*rls.RateLimitResponse, error) {
+	r.sent++
+	return r.servers[r.sent%len(r.servers)].ShouldRateLimit(ctx, req, opts...)
+}
+
+// dialAll returns a client that uses all nodes in turn.
+func (c *cluster) dialAll() *roundRobin {
+	all := new(roundRobin)
+	for _, n := range c.nodes {
+		all.servers = append(all.servers, dial(c.t, n.envoy))
+	}
+	return all
 }
 
 func awaitListener(t *testing.T, at string) {
@@ -70,6 +94,7 @@ descriptors:
   - { key: shadow, shadow_mode: true, rate_limit: { unit: minute, requests_per_unit: 1 } }
   - { key: free, rate_limit: { unlimited: true } }
   - { key: none, rate_limit: { unit: day, requests_per_unit: 0 } }
+  - { key: daily, rate_limit: { unit: day, requests_per_unit: 100 } }
   - { key: instead, rate_limit: { unit: week, requests_per_unit: 9, replaces: [ { name: real } ] } }
 `
 
@@ -84,7 +109,7 @@ func TestTheirRequests(t *testing.T) {
 	}
 	t.Run("tkcoord", func(t *testing.T) {
 		c := startCluster(t, false, strings.Join(files, "\n---\n"))
-		replay(t, dial(t, c.nodes[1].envoy))
+		replay(t, c.dialAll())
 		for _, n := range c.nodes {
 			check(t, n.Kill())
 		}
@@ -119,7 +144,8 @@ func formatResponse(res *rls.RateLimitResponse, err error) string {
 	s := res.OverallCode.String() + ":"
 	for _, st := range res.Statuses {
 		s += fmt.Sprint(" ", st.Code, " ", st.LimitRemaining)
-		if l := st.CurrentLimit; l != nil && st.DurationUntilReset.GetSeconds() > 0 {
+		// A limit of 0 has no reset time at tkcoord, because waiting does not help.
+		if l := st.CurrentLimit; l != nil && (st.DurationUntilReset.GetSeconds() > 0 || l.RequestsPerUnit == 0) {
 			s += fmt.Sprint(" ", l.RequestsPerUnit, "/", l.Unit, l.Name)
 		}
 	}
@@ -150,6 +176,10 @@ func replay(t *testing.T, server rls.RateLimitServiceClient) {
 	for i := 1; i <= 11; i++ {
 		expect(request("share-threshold-test", fmt.Sprint("files=files/", i)), "%s: %[1]s %d 10/HOUR", code[i <= 10], max(0, 10-i))
 		expect(request("share-threshold-test", fmt.Sprint("files_no_share=files_no_share/", i)), "OK: OK 9 10/HOUR")
+	}
+	// A client that uses exactly its limit is never denied, and sees it count down.
+	for i := 1; i <= 101; i++ {
+		expect(request("service", "daily=1"), "%s: %[1]s %d 100/DAY", code[i <= 100], max(0, 100-i))
 	}
 	// TestEmptyDomain, TestEmptyDescriptors, TestUnlimited, TestService
 	expect(request("", "hello=world"), "rate limit domain must not be empty")
