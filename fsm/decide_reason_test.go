@@ -21,7 +21,8 @@ func TestReasonsAtMaxKeys(t *testing.T) {
 				if d := j.spend(&p, c.key, 1); d.Allowed || d.Reason != c.want || d.RetryAfter <= 0 {
 					t.Errorf("%v: the %s key got %+v, want %v", p.OnMaxKeys, c.key, d, c.want)
 				}
-				if d := j.spend(&p, c.key, floodedLimit+1); p.Kind != policy.Meter && (d.Reason != strategy.ReasonTooLarge || d.RetryAfter != 0) {
+				d := j.spend(&p, c.key, floodedLimit+1)
+				if p.Kind != policy.Meter && (d.Reason != strategy.ReasonTooLarge || d.RetryAfter != 0) {
 					t.Errorf("%v: a cost above the limit got %+v for the %s key", p.OnMaxKeys, d, c.key)
 				}
 			}

@@ -40,7 +40,8 @@ func pacedCalls(t *testing.T, cluster *servertest.Cluster) map[string]func(conte
 			return allowed(res.GetDecision(), err)
 		},
 		"stack": func(ctx context.Context, key string) bool {
-			res, err := client.Check(ctx, &throttlekitv1.CheckRequest{Policy: "wide", Also: []*throttlekitv1.Part{{Policy: "paced", Key: key}}})
+			also := []*throttlekitv1.Part{{Policy: "paced", Key: key}}
+			res, err := client.Check(ctx, &throttlekitv1.CheckRequest{Policy: "wide", Also: also})
 			return allowed(res.GetDecision(), err)
 		},
 		"CheckMany": func(ctx context.Context, key string) bool {

@@ -182,7 +182,8 @@ func (s *section) row(row string) (got, want, recorded string, err error) {
 
 func (s *section) decision(d Decision) string {
 	word := map[bool]string{true: "allow", false: "deny"}[d.Allowed]
-	return fmt.Sprintf("%-5s of %d: %d left, reset %+d, retry %d", word, d.Limit, d.ContractRemaining(), d.ResetAt-s.t0, d.ContractRetryAfter())
+	return fmt.Sprintf("%-5s of %d: %d left, reset %+d, retry %d",
+		word, d.Limit, d.ContractRemaining(), d.ResetAt-s.t0, d.ContractRetryAfter())
 }
 
 func (s *section) forecast(f Forecast) string {

@@ -3,11 +3,13 @@
 package edgegrpc
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/clientip"
 	"github.com/tkcoord/tkcoord/edge/headers"
@@ -18,6 +20,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/protoadapt"
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
@@ -100,7 +103,9 @@ type Interceptor struct {
 // New returns an interceptor. A denied call fails with RESOURCE_EXHAUSTED. One
 // that could not be decided is admitted if the edge's fail policy says so, and
 // otherwise fails with UNAVAILABLE. A call whose context ends before the decision
-// is not admitted, and fails with DEADLINE_EXCEEDED or CANCELLED.
+// is not admitted, and fails with DEADLINE_EXCEEDED or CANCELLED. The status of a
+// refusal has the reason in an ErrorInfo detail, and a RetryInfo detail unless waiting
+// does not help.
 func New(l Limiter, o Options) (*Interceptor, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("limit calls: %w", err)
@@ -140,9 +145,9 @@ var errUnavailable = status.Error(codes.Unavailable, "rate limiter unavailable")
 // applyDecision calls OnError or OnLimited, and sets the headers for a call's decision. It returns
 // nil if the call is admitted, and the status error for the client otherwise.
 func (o *Options) applyDecision(ctx context.Context, method string, setHeader func(metadata.MD) error, d edge.Decision, err error) error {
-	if err != nil {
+	if err != nil || d.Reason.Undecided() {
 		if o.OnError != nil {
-			o.OnError(ctx, method, err)
+			o.OnError(ctx, method, cmp.Or(err, edge.ErrUnavailable))
 		}
 		if d.Allowed {
 			return nil
@@ -150,7 +155,7 @@ func (o *Options) applyDecision(ctx context.Context, method string, setHeader fu
 		if ctx.Err() != nil {
 			return status.FromContextError(ctx.Err()).Err()
 		}
-		return errUnavailable
+		return refusalStatus(status.Convert(errUnavailable), d)
 	}
 	if o.Emit {
 		md := metadata.MD{}
@@ -170,12 +175,25 @@ func (o *Options) applyDecision(ctx context.Context, method string, setHeader fu
 	return denialStatus(d)
 }
 
-// denialStatus returns the status error for a denied call. The retry delay appears both in the
-// message and as a RetryInfo detail.
+// denialStatus returns the status error for a denied call. The message has the retry delay too.
 func denialStatus(d edge.Decision) error {
-	ms := headers.RetryAfterMillis(d)
-	s := status.Newf(codes.ResourceExhausted, "rate limit exceeded; retry after %dms", ms)
-	if with, err := s.WithDetails(&errdetails.RetryInfo{RetryDelay: durationpb.New(time.Duration(ms) * time.Millisecond)}); err == nil {
+	message := fmt.Sprintf("rate limit exceeded; retry after %dms", headers.RetryAfterMillis(d))
+	if d.Reason == edge.ReasonTooLarge {
+		message = "the cost of the call exceeds the rate limit; a retry does not help"
+	}
+	return refusalStatus(status.New(codes.ResourceExhausted, message), d)
+}
+
+// refusalStatus returns the error of s, with the reason and the retry delay of d as details.
+func refusalStatus(s *status.Status, d edge.Decision) error {
+	var details []protoadapt.MessageV1
+	if ms := headers.RetryAfterMillis(d); ms > 0 {
+		details = append(details, &errdetails.RetryInfo{RetryDelay: durationpb.New(time.Duration(ms) * time.Millisecond)})
+	}
+	if d.Reason != edge.ReasonNone {
+		details = append(details, &errdetails.ErrorInfo{Domain: reason.Domain, Reason: d.Reason.String()})
+	}
+	if with, err := s.WithDetails(details...); err == nil {
 		s = with
 	}
 	return s.Err()

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/clientip"
 	"github.com/tkcoord/tkcoord/edge/headers"
@@ -69,7 +70,9 @@ func serve(t *testing.T, v *fixedLimiter, o Options) grpc_health_v1.HealthClient
 
 var (
 	allowed = edge.Decision{Allowed: true, Limit: 10, Remaining: 9, ResetAfter: 5 * time.Second, Window: time.Minute}
-	denied  = edge.Decision{Limit: 10, ResetAfter: 5 * time.Second, RetryAfter: 4321 * time.Millisecond, Window: time.Minute}
+	denied  = edge.Decision{
+		Reason: edge.ReasonLimit, Limit: 10, ResetAfter: 5 * time.Second, RetryAfter: 4321 * time.Millisecond, Window: time.Minute,
+	}
 )
 
 func TestOutcomes(t *testing.T) {
@@ -82,10 +85,23 @@ func TestOutcomes(t *testing.T) {
 		text     string
 		metadata string
 	}{
-		{name: "ok", d: allowed, metadata: "ratelimit-limit=10 ratelimit-remaining=9 ratelimit-reset=5"},
+		{
+			name: "ok", d: allowed,
+			metadata: `ratelimit="api";a=9;w=5;r=9;t=5 ratelimit-policy="api";q=10;w=60 ` +
+				"ratelimit-limit=10 ratelimit-remaining=9 ratelimit-reset=5",
+		},
+		{
+			name: "too large", d: edge.Decision{Reason: edge.ReasonTooLarge}, code: codes.ResourceExhausted,
+			text: "the cost of the call exceeds the rate limit; a retry does not help",
+		},
+		{
+			name: "overloaded", d: edge.Decision{Reason: edge.ReasonOverloaded, RetryAfter: time.Second}, err: edge.ErrUnavailable,
+			code: codes.Unavailable, text: "rate limiter unavailable",
+		},
 		{
 			name: "limited", d: denied, code: codes.ResourceExhausted, text: "rate limit exceeded; retry after 4321ms",
-			metadata: "ratelimit-limit=10 ratelimit-remaining=0 ratelimit-reset=5 retry-after=5",
+			metadata: `ratelimit="api";a=0;w=5;r=0;t=5 ratelimit-policy="api";q=10;w=60 ` +
+				"ratelimit-limit=10 ratelimit-remaining=0 ratelimit-reset=5 retry-after=5",
 		},
 		{name: "error, fail open", d: edge.Decision{Allowed: true, Source: edge.FromFail}, err: edge.ErrUnavailable},
 		{
@@ -95,7 +111,7 @@ func TestOutcomes(t *testing.T) {
 		{name: "a bound of the cluster", err: edge.ErrExhausted, code: codes.Unavailable, text: "rate limiter unavailable"},
 		{
 			name: "structured", d: allowed, change: func(o *Options) { o.Style = headers.Structured },
-			metadata: `ratelimit="api";r=9;t=5 ratelimit-policy="api";q=10;w=60`,
+			metadata: `ratelimit="api";a=9;w=5;r=9;t=5 ratelimit-policy="api";q=10;w=60`,
 		},
 		{
 			name: "no headers", d: denied, change: func(o *Options) { o.Emit = false }, code: codes.ResourceExhausted,
@@ -117,6 +133,9 @@ func TestOutcomes(t *testing.T) {
 			_, err := c.Check(t.Context(), &grpc_health_v1.HealthCheckRequest{}, grpc.Header(&header))
 			if s := status.Convert(err); s.Code() != tt.code || s.Message() != tt.text {
 				t.Errorf("call ended with %v %q, want %v %q", s.Code(), s.Message(), tt.code, tt.text)
+			}
+			if got := reason.Of(err); tt.d.Reason != edge.ReasonNone && got != tt.d.Reason.String() {
+				t.Errorf("the status has the reason %q", got)
 			}
 			if got := limits(header); got != tt.metadata {
 				t.Errorf("metadata %s\nwant     %s", got, tt.metadata)

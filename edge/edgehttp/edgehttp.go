@@ -5,6 +5,7 @@
 package edgehttp
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -30,7 +31,7 @@ type Options struct {
 	Key func(*http.Request) string
 	// Cost returns the cost of a request. A value below 1 counts as 1.
 	Cost func(*http.Request) int64
-	// Emit enables the rate limit headers that Style selects, and Retry-After on denials.
+	// Emit enables the rate limit headers that Style selects, and Retry-After on refusals.
 	Emit  bool
 	Style headers.Style
 	// PolicyName is the policy name that appears in the headers. If it is empty, the limiter's
@@ -42,7 +43,7 @@ type Options struct {
 	OnError   func(*http.Request, error)
 	// Limited writes the response to a denied request, after the headers have been set. Unavailable
 	// writes the response to a request that could not be decided and is not admitted. The defaults
-	// send status 429 and 503, with one line of JSON.
+	// send status 429 and 503, with one line of JSON that has the reason and the retry time.
 	Limited, Unavailable func(http.ResponseWriter, *http.Request, edge.Decision)
 }
 
@@ -108,22 +109,24 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 // applyDecision calls OnError or OnLimited, and sets the headers for a request's decision. It
 // reports whether the request is admitted. If it is not, applyDecision writes the response.
 func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.Decision, err error) (pass bool) {
-	if err != nil {
-		if o.OnError != nil {
-			o.OnError(r, err)
-		}
-		if !d.Allowed {
-			o.Unavailable(w, r, d)
-		}
-		return d.Allowed
+	undecided := err != nil || d.Reason.Undecided()
+	if undecided {
+		d.Limit = 0 // The headers must not suggest that the limit is used up.
 	}
 	if o.Emit {
 		for _, f := range o.Style.Of(d, o.PolicyName) {
 			w.Header().Set(f.Name, f.Value)
 		}
 	}
+	if undecided && o.OnError != nil {
+		o.OnError(r, cmp.Or(err, edge.ErrUnavailable))
+	}
 	if d.Allowed {
 		return true
+	}
+	if undecided {
+		o.Unavailable(w, r, d)
+		return false
 	}
 	if o.OnLimited != nil {
 		o.OnLimited(r, d)
@@ -133,15 +136,23 @@ func (o *Options) applyDecision(w http.ResponseWriter, r *http.Request, d edge.D
 }
 
 func writeTooManyRequests(w http.ResponseWriter, _ *http.Request, d edge.Decision) {
-	w.Header().Set("Content-Type", "application/json")
-	w.WriteHeader(http.StatusTooManyRequests)
-	// The write fails only if the client has disconnected.
-	_, _ = fmt.Fprintf(w, `{"error":"Too Many Requests","retryAfterMs":%d}`, headers.RetryAfterMillis(d))
+	writeRefusal(w, http.StatusTooManyRequests, "Too Many Requests", d)
 }
 
-func writeUnavailable(w http.ResponseWriter, _ *http.Request, _ edge.Decision) {
+func writeUnavailable(w http.ResponseWriter, _ *http.Request, d edge.Decision) {
+	writeRefusal(w, http.StatusServiceUnavailable, "rate limiter unavailable", d)
+}
+
+// writeRefusal writes a JSON response. It omits the reason and the retry time if d has none.
+func writeRefusal(w http.ResponseWriter, status int, message string, d edge.Decision) {
+	body := fmt.Sprintf(`{"error":%q`, message)
+	if d.Reason != edge.ReasonNone {
+		body += fmt.Sprintf(`,"reason":%q`, d.Reason)
+	}
+	if ms := headers.RetryAfterMillis(d); ms > 0 {
+		body += fmt.Sprintf(`,"retryAfterMs":%d`, ms)
+	}
 	w.Header().Set("Content-Type", "application/json")
-	w.WriteHeader(http.StatusServiceUnavailable)
-	// The write fails only if the client has disconnected.
-	_, _ = fmt.Fprint(w, `{"error":"rate limiter unavailable"}`)
+	w.WriteHeader(status)
+	_, _ = fmt.Fprint(w, body, "}") // The write fails only if the client has disconnected.
 }

@@ -37,14 +37,17 @@ var (
 	}
 	denied = edge.Decision{
 		Limit: 10, ResetAfter: 5 * time.Second, RetryAfter: 4321 * time.Millisecond, ResetAt: time.Unix(1_700_000_000, 0),
-		Window: time.Minute,
+		Window: time.Minute, Reason: edge.ReasonLimit,
 	}
 	shadow = edge.Decision{
 		Allowed: true, Shadow: true, Limit: 10, ResetAfter: 5 * time.Second, RetryAfter: time.Second, ResetAt: time.Unix(1_700_000_000, 0),
+		Window: time.Minute,
 	}
 )
 
 func TestOutcomes(t *testing.T) {
+	const noneLeft = `RateLimit="api";a=0;w=5;r=0;t=5 RateLimit-Policy="api";q=10;w=60 ` +
+		`RateLimit-Limit=10 RateLimit-Remaining=0 RateLimit-Reset=5`
 	for _, tt := range []struct {
 		name   string
 		d      edge.Decision
@@ -55,10 +58,14 @@ func TestOutcomes(t *testing.T) {
 		// headers has the expected rate limit headers.
 		headers string
 	}{
-		{name: "ok", d: allowed, status: 200, body: "served", headers: "RateLimit-Limit=10 RateLimit-Remaining=9 RateLimit-Reset=5"},
 		{
-			name: "limited", d: denied, status: 429, body: `{"error":"Too Many Requests","retryAfterMs":4321}`,
-			headers: "RateLimit-Limit=10 RateLimit-Remaining=0 RateLimit-Reset=5 Retry-After=5",
+			name: "ok", d: allowed, status: 200, body: "served",
+			headers: `RateLimit="api";a=9;w=5;r=9;t=5 RateLimit-Policy="api";q=10;w=60 ` +
+				`RateLimit-Limit=10 RateLimit-Remaining=9 RateLimit-Reset=5`,
+		},
+		{
+			name: "limited", d: denied, status: 429, body: `{"error":"Too Many Requests","reason":"LIMIT","retryAfterMs":4321}`,
+			headers: noneLeft + " Retry-After=5",
 		},
 		{
 			name: "error, fail open", d: edge.Decision{Allowed: true, Source: edge.FromFail}, err: edge.ErrUnavailable,
@@ -68,27 +75,35 @@ func TestOutcomes(t *testing.T) {
 			name: "error, fail closed", d: edge.Decision{Source: edge.FromFail}, err: edge.ErrUnavailable, status: 503,
 			body: `{"error":"rate limiter unavailable"}`,
 		},
+		{
+			name: "overloaded", d: edge.Decision{Reason: edge.ReasonOverloaded, Limit: 10, RetryAfter: time.Second}, status: 503,
+			body: `{"error":"rate limiter unavailable","reason":"OVERLOADED","retryAfterMs":1000}`, headers: "Retry-After=1",
+		},
+		{
+			name: "too large", d: edge.Decision{Reason: edge.ReasonTooLarge}, status: 429,
+			body: `{"error":"Too Many Requests","reason":"TOO_LARGE"}`,
+		},
 		{name: "unknown policy", err: edge.ErrUnknownPolicy, status: 503, body: `{"error":"rate limiter unavailable"}`},
-		{name: "shadow", d: shadow, status: 200, body: "served", headers: "RateLimit-Limit=10 RateLimit-Remaining=0 RateLimit-Reset=5"},
+		{name: "shadow", d: shadow, status: 200, body: "served", headers: noneLeft},
 		{
 			name: "structured", d: allowed, change: func(o *Options) { o.Style = headers.Structured }, status: 200,
-			body: "served", headers: `RateLimit="api";r=9;t=5 RateLimit-Policy="api";q=10;w=60`,
+			body: "served", headers: `RateLimit="api";a=9;w=5;r=9;t=5 RateLimit-Policy="api";q=10;w=60`,
 		},
 		{name: "structured with a name", d: allowed, change: func(o *Options) {
 			o.Style, o.PolicyName = headers.Structured, "public"
-		}, status: 200, body: "served", headers: `RateLimit="public";r=9;t=5 RateLimit-Policy="public";q=10;w=60`},
+		}, status: 200, body: "served", headers: `RateLimit="public";a=9;w=5;r=9;t=5 RateLimit-Policy="public";q=10;w=60`},
 		{
 			name: "legacy", d: denied, change: func(o *Options) { o.Style = headers.Legacy }, status: 429,
-			body:    `{"error":"Too Many Requests","retryAfterMs":4321}`,
+			body:    `{"error":"Too Many Requests","reason":"LIMIT","retryAfterMs":4321}`,
 			headers: "X-RateLimit-Limit=10 X-RateLimit-Remaining=0 X-RateLimit-Reset=1700000000 Retry-After=5",
 		},
 		{
 			name: "no headers", d: denied, change: func(o *Options) { o.Emit = false }, status: 429,
-			body: `{"error":"Too Many Requests","retryAfterMs":4321}`,
+			body: `{"error":"Too Many Requests","reason":"LIMIT","retryAfterMs":4321}`,
 		},
 		{name: "own answer", d: denied, change: func(o *Options) {
 			o.Limited = func(w http.ResponseWriter, _ *http.Request, d edge.Decision) { http.Error(w, "slow down", 420) }
-		}, status: 420, body: "slow down\n", headers: "RateLimit-Limit=10 RateLimit-Remaining=0 RateLimit-Reset=5 Retry-After=5"},
+		}, status: 420, body: "slow down\n", headers: noneLeft + " Retry-After=5"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			o := DefaultOptions()
@@ -111,7 +126,7 @@ func TestOutcomes(t *testing.T) {
 			if got := limits(w.Header()); got != tt.headers {
 				t.Errorf("headers %s\nwant    %s", got, tt.headers)
 			}
-			if (limited == 1) != (tt.err == nil && !tt.d.Allowed) || (failed == 1) != (tt.err != nil) {
+			if undecided := tt.err != nil || tt.status == 503; (limited == 1) != (!undecided && !tt.d.Allowed) || (failed == 1) != undecided {
 				t.Errorf("OnLimited called %d times, OnError %d times", limited, failed)
 			}
 			if tt.status == 429 && w.Header().Get("Content-Type") != "application/json" {

@@ -14,6 +14,8 @@ func ExampleStyle_Of() {
 		fmt.Printf("%s: %s\n", field.Name, field.Value)
 	}
 	// Output:
+	// RateLimit: "api";a=42;w=30;r=42;t=30
+	// RateLimit-Policy: "api";q=100;w=60
 	// RateLimit-Limit: 100
 	// RateLimit-Remaining: 42
 	// RateLimit-Reset: 30

@@ -10,14 +10,15 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
-// A Style selects one of the three common sets of rate limit headers.
+// A Style selects one of the common sets of rate limit headers.
 type Style uint8
 
 const (
-	// Draft sends RateLimit-Limit, RateLimit-Remaining and RateLimit-Reset, which is the number of
-	// seconds until the window ends.
+	// Draft sends the headers of Structured, and those of the early drafts, which many clients still
+	// read: RateLimit-Limit, RateLimit-Remaining and RateLimit-Reset, which is a number of seconds.
 	Draft Style = iota
-	// Structured sends RateLimit and RateLimit-Policy as HTTP structured fields.
+	// Structured sends only RateLimit and RateLimit-Policy, as draft-ietf-httpapi-ratelimit-headers-12
+	// defines them. RateLimit repeats its parameters a and w under their earlier names, r and t.
 	Structured
 	// Legacy sends X-RateLimit-Limit, X-RateLimit-Remaining and X-RateLimit-Reset, which is the
 	// Unix time in seconds at which the window ends.
@@ -35,39 +36,50 @@ func (s Style) Validate() error {
 // A Field is one header. Its name has the capitalization that is customary in HTTP/1.1.
 type Field struct{ Name, Value string }
 
-// Of returns the headers for a decision under the named policy, including Retry-After for a denial.
-// It returns nil if the decision has no limit, which happens when the cluster has not responded.
-func (s Style) Of(d edge.Decision, policy string) []Field {
-	if d.Limit == 0 {
-		return nil
-	}
-	var fields []Field
-	limit, remaining := strconv.FormatInt(d.Limit, 10), strconv.FormatInt(d.Remaining, 10)
-	delta := strconv.FormatInt(max(0, ceil(d.ResetAfter, time.Second)), 10)
-	switch s {
-	case Structured:
-		name := quoted(policy)
-		window := ""
-		if d.Window > 0 {
-			window = ";w=" + strconv.FormatInt(int64((d.Window+time.Second/2)/time.Second), 10)
+// Of returns the headers for a decision under the named policy. A refusal has Retry-After unless
+// waiting does not help. The other headers are left out if the decision has no limit, which happens when
+// the cluster has not responded.
+func (s Style) Of(d edge.Decision, policy string) (fields []Field) {
+	retry := !d.Allowed && d.RetryAfter > 0
+	if d.Limit > 0 {
+		reset := d.ResetAfter
+		if retry { // The draft requires both headers to name the same time.
+			reset = d.RetryAfter
 		}
-		fields = append(fields, Field{"RateLimit", name + ";r=" + remaining + ";t=" + delta},
-			Field{"RateLimit-Policy", name + ";q=" + limit + window})
-	case Legacy:
-		reset := strconv.FormatInt(ceil(time.Duration(d.ResetAt.UnixMilli())*time.Millisecond, time.Second), 10)
-		fields = append(fields, Field{"X-RateLimit-Limit", limit}, Field{"X-RateLimit-Remaining", remaining},
-			Field{"X-RateLimit-Reset", reset})
-	default:
-		fields = append(fields, Field{"RateLimit-Limit", limit}, Field{"RateLimit-Remaining", remaining}, Field{"RateLimit-Reset", delta})
+		fields = s.limitFields(d, policy, integer(ceil(reset, time.Second)))
 	}
-	if !d.Allowed {
-		fields = append(fields, Field{"Retry-After", strconv.FormatInt(max(1, ceil(d.RetryAfter, time.Second)), 10)})
+	if retry {
+		fields = append(fields, Field{"Retry-After", integer(ceil(d.RetryAfter, time.Second))})
 	}
 	return fields
 }
 
-// RetryAfterMillis returns how long a denied client should wait, in ms, rounded
-// up.
+// limitFields returns the headers that describe the limit. reset is a number of seconds.
+func (s Style) limitFields(d edge.Decision, policy, reset string) []Field {
+	limit, remaining := integer(d.Limit), integer(d.Remaining)
+	if s == Legacy {
+		at := integer(ceil(time.Duration(d.ResetAt.UnixMilli())*time.Millisecond, time.Second))
+		return []Field{{"X-RateLimit-Limit", limit}, {"X-RateLimit-Remaining", remaining}, {"X-RateLimit-Reset", at}}
+	}
+	name, window := quoted(policy), ""
+	if seconds := int64(d.Window.Round(time.Second) / time.Second); seconds > 0 {
+		window = ";w=" + integer(seconds)
+	}
+	fields := []Field{
+		{"RateLimit", name + ";a=" + remaining + ";w=" + reset + ";r=" + remaining + ";t=" + reset},
+		{"RateLimit-Policy", name + ";q=" + limit + window},
+	}
+	if s == Structured {
+		return fields
+	}
+	return append(fields, Field{"RateLimit-Limit", limit}, Field{"RateLimit-Remaining", remaining}, Field{"RateLimit-Reset", reset})
+}
+
+// integer formats n as a structured field integer that is not negative. Those have at most 15 digits.
+func integer(n int64) string { return strconv.FormatInt(min(max(n, 0), 1e15-1), 10) }
+
+// RetryAfterMillis returns how long a denied client should wait, in ms, rounded up. It is 0 if
+// waiting does not help.
 func RetryAfterMillis(d edge.Decision) int64 { return max(0, ceil(d.RetryAfter, time.Millisecond)) }
 
 // ceil is ⌈d/unit⌉.
@@ -79,14 +91,14 @@ func ceil(d, unit time.Duration) int64 {
 	return n
 }
 
-// quoted encodes s as a structured field string. It drops control characters and escapes quotes and
-// backslashes, so that a policy name cannot inject a header.
+// quoted encodes s as a structured field string. It drops all but printable ASCII characters and
+// escapes quotes and backslashes, so that a policy name cannot inject a header.
 func quoted(s string) string {
 	var b strings.Builder
 	b.WriteByte('"')
 	for _, r := range s {
 		switch {
-		case r < 0x20 || r == 0x7f:
+		case r < 0x20 || r >= 0x7f:
 			continue
 		case r == '"' || r == '\\':
 			b.WriteByte('\\')

@@ -23,6 +23,10 @@ func TestFields(t *testing.T) {
 	half.Window = 1500 * time.Millisecond
 	over := allowed
 	over.ResetAfter = 0
+	tooLarge := allowed
+	tooLarge.Allowed, tooLarge.Reason = false, edge.ReasonTooLarge
+	extreme := allowed
+	extreme.Limit, extreme.Window = 1<<53-1, 100*time.Millisecond
 	for _, tt := range []struct {
 		name   string
 		style  Style
@@ -30,28 +34,34 @@ func TestFields(t *testing.T) {
 		policy string
 		want   []Field
 	}{
-		{"draft", Draft, allowed, "api", []Field{{"RateLimit-Limit", "100"}, {"RateLimit-Remaining", "42"}, {"RateLimit-Reset", "13"}}},
+		{"draft", Draft, allowed, "api", []Field{
+			{"RateLimit", `"api";a=42;w=13;r=42;t=13`}, {"RateLimit-Policy", `"api";q=100;w=60`},
+			{"RateLimit-Limit", "100"}, {"RateLimit-Remaining", "42"}, {"RateLimit-Reset", "13"},
+		}},
 		{"draft, denied", Draft, denied, "api", []Field{
-			{"RateLimit-Limit", "100"}, {"RateLimit-Remaining", "0"}, {"RateLimit-Reset", "13"}, {"Retry-After", "2"},
+			{"RateLimit", `"api";a=0;w=2;r=0;t=2`}, {"RateLimit-Policy", `"api";q=100;w=60`},
+			{"RateLimit-Limit", "100"}, {"RateLimit-Remaining", "0"}, {"RateLimit-Reset", "2"}, {"Retry-After", "2"},
 		}},
-		{"a retry is at least a second away", Draft, soon, "api", []Field{
-			{"RateLimit-Limit", "100"}, {"RateLimit-Remaining", "0"}, {"RateLimit-Reset", "13"}, {"Retry-After", "1"},
+		{"a retry is at least a second away", Structured, soon, "api", []Field{
+			{"RateLimit", `"api";a=0;w=1;r=0;t=1`}, {"RateLimit-Policy", `"api";q=100;w=60`}, {"Retry-After", "1"},
 		}},
-		{"the window is over", Draft, over, "api", []Field{
-			{"RateLimit-Limit", "100"}, {"RateLimit-Remaining", "42"}, {"RateLimit-Reset", "0"},
+		{"waiting does not help", Structured, tooLarge, "api", []Field{
+			{"RateLimit", `"api";a=42;w=13;r=42;t=13`}, {"RateLimit-Policy", `"api";q=100;w=60`},
 		}},
-		{"structured", Structured, allowed, "api", []Field{{"RateLimit", `"api";r=42;t=13`}, {"RateLimit-Policy", `"api";q=100;w=60`}}},
-		{"structured, denied", Structured, denied, "api", []Field{
-			{"RateLimit", `"api";r=0;t=13`}, {"RateLimit-Policy", `"api";q=100;w=60`}, {"Retry-After", "2"},
+		{"the window is over", Structured, over, "api", []Field{
+			{"RateLimit", `"api";a=42;w=0;r=42;t=0`}, {"RateLimit-Policy", `"api";q=100;w=60`},
 		}},
-		{"structured, no window of one length", Structured, calendar, "api", []Field{
-			{"RateLimit", `"api";r=42;t=13`}, {"RateLimit-Policy", `"api";q=100`},
+		{"no window of one length", Structured, calendar, "api", []Field{
+			{"RateLimit", `"api";a=42;w=13;r=42;t=13`}, {"RateLimit-Policy", `"api";q=100`},
 		}},
-		{"structured, half seconds round up", Structured, half, "api", []Field{
-			{"RateLimit", `"api";r=42;t=13`}, {"RateLimit-Policy", `"api";q=100;w=2`},
+		{"half seconds round up", Structured, half, "api", []Field{
+			{"RateLimit", `"api";a=42;w=13;r=42;t=13`}, {"RateLimit-Policy", `"api";q=100;w=2`},
 		}},
-		{"structured, a hostile name", Structured, allowed, "a\"b\\c\r\nX: y\x7f", []Field{
-			{"RateLimit", `"a\"b\\cX: y";r=42;t=13`}, {"RateLimit-Policy", `"a\"b\\cX: y";q=100;w=60`},
+		{"a window of 0 s and 16 digits are malformed", Structured, extreme, "api", []Field{
+			{"RateLimit", `"api";a=42;w=13;r=42;t=13`}, {"RateLimit-Policy", `"api";q=999999999999999`},
+		}},
+		{"a hostile name", Structured, allowed, "a\"b\\c\r\nX: y\x7fé", []Field{
+			{"RateLimit", `"a\"b\\cX: y";a=42;w=13;r=42;t=13`}, {"RateLimit-Policy", `"a\"b\\cX: y";q=100;w=60`},
 		}},
 		{"legacy", Legacy, allowed, "api", []Field{
 			{"X-RateLimit-Limit", "100"}, {"X-RateLimit-Remaining", "42"}, {"X-RateLimit-Reset", "1700000041"},

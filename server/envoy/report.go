@@ -91,7 +91,7 @@ func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) in
 	for i, r := range results {
 		items[i].Decision, items[i].decided = r.Decision, r.Err == nil
 		err = cmp.Or(err, r.Err)
-		if r.Err == nil && parts[i].Cost > 0 {
+		if r.Err == nil && (parts[i].Cost > 0 || !r.Allowed) {
 			s.cfg.Record(ctx, parts[i:i+1], strategy.StackDecision{Parts: []strategy.Decision{r.Decision}}, time.Since(begin))
 		}
 	}

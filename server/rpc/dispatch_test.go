@@ -154,7 +154,8 @@ func TestFailMode(t *testing.T) {
 	for _, fail := range []FailMode{FailClosed, FailOpen} {
 		r := &RateLimiter{dispatcher: d, failMode: fail, countUndecided: func(n int) { undecided.Add(int64(n)) }, log: alone.cfg.Log}
 		for policy, limit := range limit {
-			want := &throttlekitv1.Decision{Limit: limit, Reason: throttlekitv1.Reason_REASON_UNAVAILABLE, ExactRetryAfterMs: new(int64(1000))}
+			want := &throttlekitv1.Decision{Limit: limit, Reason: throttlekitv1.Reason_REASON_UNAVAILABLE}
+			want.ExactRetryAfterMs = new(unavailableRetryDelay.Milliseconds())
 			if fail == FailOpen && policy != "global" { // A federated policy never fails open.
 				want.Allowed, want.Remaining, want.ExactRetryAfterMs = true, limit, nil
 			}

@@ -203,7 +203,9 @@ func (s *Server) registerPublic() {
 	if undecided == nil {
 		undecided = func(int) {}
 	}
-	s.limiter = &RateLimiter{dispatcher: d, failMode: fail, countUndecided: undecided, recorder: s.cfg.Record, log: s.cfg.Log, drain: s.drain}
+	s.limiter = &RateLimiter{
+		dispatcher: d, failMode: fail, countUndecided: undecided, recorder: s.cfg.Record, log: s.cfg.Log, drain: s.drain,
+	}
 	throttlekitv1.RegisterRateLimiterServer(s.grpc, s.limiter)
 	throttlekitv1.RegisterFleetServer(s.grpc, &Fleet{dispatcher: d})
 	tkcoordv1.RegisterRelayServer(s.grpc, &Relay{dispatcher: d, authorize: s.authorizeRelayed, log: s.cfg.Log, drain: s.drain})

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/headers"
 	"google.golang.org/grpc"
 )
 
@@ -241,7 +242,7 @@ func (r *checkReport) add(d decisionReport, binding int) {
 func edgeDecision(d edge.Decision) decisionReport {
 	one := decisionReport{
 		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAfterMs: d.ResetAfter.Milliseconds(),
-		RetryAfterMs: d.RetryAfter.Milliseconds(), WindowMs: d.Window.Milliseconds(), Source: d.Source.String(),
+		RetryAfterMs: headers.RetryAfterMillis(d), Reason: reasonName(d.Reason), WindowMs: d.Window.Milliseconds(), Source: d.Source.String(),
 	}
 	if !d.ResetAt.IsZero() {
 		one.ResetAtMs = d.ResetAt.UnixMilli()
