@@ -230,6 +230,7 @@ func (g *Guard) add(key string) (*guardKey, error) {
 	case e.stopErr.Load() != nil:
 		return nil, ErrClosed
 	case key != "" && e.guardKeyCount >= e.cfg.MaxKeys:
+		e.tooManyKeys++
 		return nil, errTableFull
 	}
 	o := newGuardKey(g, key)
