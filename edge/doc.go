@@ -56,7 +56,8 @@
 // the request. If the cluster is overloaded, the edge waits for as long as the cluster asks, plus a
 // random time, before it tries again. Requests that get no decision in time fail with
 // [ErrOverloaded], and Config.Fail decides them too.
-//
+package edge
+
 // # Reading order for maintainers
 //
 // Callers spend credits with atomic operations. One goroutine per edge exchanges messages with the
@@ -76,4 +77,3 @@
 //  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
 //     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
 //  7. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.
-package edge
