@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // maxCacheAge is the longest time for which the edge repeats a denial or an error of the cluster. It
@@ -40,7 +41,7 @@ func (k *Key) findDenial(at clock.Nanos, n int64) *cachedDenial {
 		return nil
 	}
 	c := k.denial.Load()
-	if c == nil || n < c.cost {
+	if c == nil || n < c.cost && !mutant.Active(mutant.DenialAnyCost) {
 		return nil
 	}
 	age := at - c.sentAt
@@ -49,7 +50,7 @@ func (k *Key) findDenial(at clock.Nanos, n int64) *cachedDenial {
 		return c
 	case age >= clock.Nanos(c.RetryAfter), n > c.cost && (!c.coversMore || n > c.Limit):
 		return nil
-	case age < maxCacheAge, c.Reason == ReasonLimit && k.edge.unreachable.Load():
+	case age < maxCacheAge, c.Reason == ReasonLimit && k.edge.unreachable.Load(), mutant.Active(mutant.DenialKept):
 		// An outage does not lift a limit that is known to be used up, even under FailOpen.
 		return c
 	}

@@ -283,6 +283,9 @@ func (l *Ledger) Remove(h HolderID) {
 	}
 	l.setStatus(a, Responsive)
 	l.outlook.expected -= a.expected
+	if mutant.Active(mutant.LeaveForgets) {
+		l.outstanding, l.used = l.outstanding-a.Used, l.used-a.Used
+	}
 	switch {
 	case h != l.first:
 		l.others.remove(h)

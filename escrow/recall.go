@@ -3,6 +3,8 @@ package escrow
 import (
 	"fmt"
 	"math"
+
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // This file has the rules of a recall, by which the owner of a budget gets leased credits back
@@ -195,7 +197,8 @@ func (l *Ledger) RecordAnswer(h HolderID, irrevocable bool, now Millis) {
 	switch {
 	case irrevocable:
 		l.setStatus(a, Irrevocable)
-	case a.Unspent() <= 0, a.status == Irrevocable, a.status == Awaited && l.Recalling(now) == RecallReports:
+	case a.Unspent() <= 0, a.status == Irrevocable, a.status == Awaited && l.Recalling(now) == RecallReports,
+		mutant.Active(mutant.StaleAnswer):
 		l.setStatus(a, Responsive)
 	}
 	if waited && l.recall.awaited == 0 {

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"math"
 	"math/bits"
+
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // This file sizes grants. A lease leaves credits unleased, so that the requests of other holders find
@@ -131,7 +133,7 @@ type Claim struct {
 // The state machine applies this rule, because only it knows the total demand at the time of the grant.
 func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 	have, known := l.AllotmentOf(h)
-	if l.Recalling(now) == RecallReturns || l.MustReturn(h, now) {
+	if (l.Recalling(now) == RecallReturns || l.MustReturn(h, now)) && !mutant.Active(mutant.GrantInRecall) {
 		return have.Granted
 	}
 	cost := min(max(1, c.TypicalCost), math.MaxUint32)

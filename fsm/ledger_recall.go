@@ -3,6 +3,7 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -101,7 +102,7 @@ func (m *Machine) denialWhileWaiting(limit, remaining escrow.Credits, end clock.
 // denial for a request that cannot wait. Otherwise it returns nil. ownLimit is Part.Limit.
 func (m *Machine) recallCredits(p *policyState, key []byte, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
 	switch {
-	case !p.hasUnspentLeases():
+	case !p.hasUnspentLeases(), mutant.Active(mutant.LeasedIsUsed), mutant.Active(mutant.NoRecall):
 		return nil
 	case p.Kind == policy.Fair:
 		return m.fair.recallCredits(p, key, cost, d)
@@ -150,6 +151,9 @@ func (e *ledgerEngine) recallReturns(p *policyState, key []byte) (deadline clock
 // notifier returns a function that adds the notice for one holder of a key to the entry's outcome.
 func (m *Machine) notifier(p *policyState, key []byte) func(escrow.HolderID, escrow.RecallKind) {
 	return func(h escrow.HolderID, kind escrow.RecallKind) {
+		if mutant.Active(mutant.NoNotice) {
+			return
+		}
 		notice := Recall{Policy: p.Name, Key: string(key), EdgeID: m.sessions.edgeIDOf(h), Return: kind == escrow.RecallReturns}
 		m.outcome.Recalls = append(m.outcome.Recalls, notice)
 	}
@@ -191,7 +195,7 @@ func (c *leasedCredits) add(m *Machine, l *escrow.Ledger) (recallable bool) {
 func (c *leasedCredits) explainShortfall(d *strategy.Decision, missing escrow.Credits, now clock.Millis) {
 	d.Reason, d.RetryAfter = strategy.ReasonLeasedElsewhere, d.ResetAt-int64(now)
 	switch {
-	case missing > c.total:
+	case missing > c.total, mutant.Active(mutant.LeasedIsUsed):
 		d.Reason = strategy.ReasonLimit
 	case missing > c.Recallable+c.Delayed:
 	case c.silentSince > 0: // The longer a holder has been silent, the less likely it is to come back soon.

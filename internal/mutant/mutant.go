@@ -63,6 +63,19 @@ const (
 	// LeasedUncounted does not count tokens that are leased to edges against the budget.
 	LeasedUncounted Name = "leased-uncounted"
 
+	// LeasedIsUsed denies a request with the reason LIMIT if only leased credits are left.
+	LeasedIsUsed Name = "leased-is-used"
+	// NoRecall denies a request with the reason LEASED_ELSEWHERE without recalling the leased credits.
+	NoRecall Name = "no-recall"
+	// NoNotice lets a request wait for a recall of which the holders get no notice.
+	NoNotice Name = "no-notice"
+	// GrantInRecall grants leases while credits are being recalled.
+	GrantInRecall Name = "grant-in-recall"
+	// DenialKept makes an edge repeat a denial until its retry time, and not for at most a second.
+	DenialKept Name = "denial-kept"
+	// DenialAnyCost makes an edge repeat a denial for requests with a lower cost too.
+	DenialAnyCost Name = "denial-any-cost"
+
 	// SharesApart computes the shares of a concurrency limit without regard to slots and permits.
 	SharesApart Name = "shares-apart"
 	// InflightIgnored ignores an edge's in-flight count, so that capacity that the edge uses beyond its
