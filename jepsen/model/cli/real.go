@@ -45,6 +45,8 @@ share a budget, and are changed, deleted and made again.`,
 			{"long", "start from a larger world, for hours", real.LongCalls},
 			{"pools", "start from a world in which policies share a budget", real.Pools},
 			{"blocks", "start from a world in which edges lease tokens beside debits", real.Blocks},
+			{"recalls", "start from a world in which strict checks recall leases", real.Recalls},
+			{"floor", "start from a world of recalls with a limit above the floor", real.Floor},
 			{"", "", real.SmallCalls},
 		}.define,
 		flags: worldFlagNames(),
@@ -67,7 +69,7 @@ var worldFlags = []worldFlag{
 	{"max-lease-ttl", "maximum lease TTL in ms", func(w *real.World) any { return (*int64)(&w.MaxLeaseTTL) }},
 	{"limit", "credits or tokens of a window, or slots", func(w *real.World) any { return &w.Limit }},
 	{"wants", "how many unspent credits an edge may ask for", func(w *real.World) any { return &w.Wants }},
-	{"debits", "tokens that a debit may be for", func(w *real.World) any { return &w.Debits }},
+	{"debits", "tokens that a debit may be for, or costs of checks that recall", func(w *real.World) any { return &w.Debits }},
 	{"beat", "real ms between two ticks", func(w *real.World) any { return (*int64)(&w.Beat) }},
 	{"drift", "ppm by which clocks run fast or slow", func(w *real.World) any { return (*int64)(&w.Drift) }},
 	{"slew", "ppm by which a leader may be slewed", func(w *real.World) any { return (*int64)(&w.Slew) }},
@@ -91,13 +93,14 @@ var worldFlags = []worldFlag{
 	{"lengths", "lengths of windows that a change may set", func(w *real.World) any { return &w.Lengths }},
 	{"delete", "a change may delete the policy and bring it back", func(w *real.World) any { return &w.Delete }},
 	{"returns", "credits given back in one run", func(w *real.World) any { return &w.Returns }},
+	{"leaves", "edges may close and leave the ledger, if the traffic is recalls", func(w *real.World) any { return &w.Leaves }},
 	{"idle", "ms of silence that end a session, 0 for never", func(w *real.World) any { return (*int64)(&w.Idle) }},
 	{"rule", fmt.Sprint("rule to break, one of ", real.Rules()), func(w *real.World) any { return (*string)(&w.Rule) }},
 }
 
 // worldFlagNames lists the flags of a world, its presets first.
 func worldFlagNames() []string {
-	names := []string{"ci", "long", "adversary", "pools", "blocks"}
+	names := []string{"ci", "long", "adversary", "pools", "blocks", "recalls", "floor"}
 	for _, f := range worldFlags {
 		names = append(names, f.name)
 	}

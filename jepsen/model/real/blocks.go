@@ -163,6 +163,13 @@ func (r *blocks) show(img *fsm.Image) {
 
 func (r *blocks) take(img *fsm.Image) error {
 	r.exists, r.meter = img.Meters[0].Exists, img.Meters[0].Meter
+	// A recall only withholds grants, so forgetting it omits no run that could exceed the budget. It would
+	// multiply the states by four.
+	b := &img.Budgets[0]
+	b.Recall = escrow.Recall{}
+	for i := range b.Holders {
+		b.Holders[i].Status = escrow.Responsive
+	}
 	return r.leases.take(img)
 }
 

@@ -29,6 +29,8 @@
 //
 // Leases: edges build requests and apply responses as the SDK does.
 //
+// Recalls: strict checks recall the credits of such edges, and each denial must be justified (G8).
+//
 // Slots: a client requests one slot at a time. It relies on the slot for g·(ttl − 1 ms) on its own
 // clock, counted from just before it sent the Admit or Heartbeat that succeeded. The millisecond is
 // the resolution of timestamps. The client ignores a response that arrives after that time, a

@@ -116,6 +116,7 @@ func (s *state) apply(cmd fsm.Command, e *entry) (fsm.Result, error) {
 		return fsm.Result{}, err
 	}
 	s.committed()
+	s.outcome = out
 	if s.now < s.was.now {
 		return fsm.Result{}, fmt.Errorf("Monotone: now %d after %d", s.rel(s.now), s.rel(s.was.now))
 	}

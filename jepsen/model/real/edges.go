@@ -17,10 +17,12 @@ type edge struct {
 	escrow.Holder // without Seq, since it may receive the responses to all that it asked
 	lease         lease
 	promised      escrow.Credits // ReportFirst: reported as returned, not yet taken away
+	closed        bool           // it has sent its last request, which asks to leave the ledger
 
 	record    record
-	allotment escrow.Allotment // of the record's holder in the newest window
-	known     bool             // the ledger has one for that holder
+	allotment escrow.Allotment    // of the record's holder in the newest window
+	status    escrow.HolderStatus // of that holder
+	known     bool                // the ledger has one for that holder
 
 	link[request, responseMessage] // requests by incarnation and number, responses in order of their fields
 }
@@ -37,8 +39,9 @@ type lease struct {
 type request struct {
 	escrow.Holder
 	escrow.LeaseRequest
-	sent int            // tick
-	more escrow.Credits // Increments: by how much the grant is to grow
+	sent  int // tick
+	leave bool
+	more  escrow.Credits // Increments: by how much the grant is to grow
 }
 
 // A responseMessage is what came of a request.
@@ -75,11 +78,17 @@ func (r *leases) store(i int, real *escrow.Lease) {
 
 // sendRequest sends a request with the totals as they are, for a grant that leaves so
 // many credits to spend.
-func (r *leases) sendRequest(i int, c choice) {
-	e, unspent := &r.edges[i], escrow.Credits(r.w.Wants[c.place])
+//
+// A limit that is not above the owner's floor is leased only to requests that are exempt from the floor,
+// as those for a fixed batch are. Under a larger limit, the requests are subject to the owner's caps.
+func (r *leases) sendRequest(i int, unspent escrow.Credits, c choice) {
+	e, exempt := &r.edges[i], unspent
+	if r.w.Limit > escrow.FloorRequests {
+		exempt = 0
+	}
 	h := e.lease.Holding
 	h.Returned += e.promised
-	q := request{Holder: e.Holder, LeaseRequest: h.Request(min(1, unspent), unspent), sent: r.tick}
+	q := request{Holder: e.Holder, LeaseRequest: h.Request(exempt, unspent), sent: r.tick, leave: e.closed}
 	q.Seq = r.nextSeq(i)
 	if r.w.Rule == Increments {
 		q.more = max(0, q.Want-h.Granted)

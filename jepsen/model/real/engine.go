@@ -21,7 +21,7 @@ type engine struct {
 	pipeline bool // its calls can wait in entries that are not committed
 }
 
-var engines = []engine{leasing, slotting, sharing, metering, pooling, sharesOfOne, blockLeasing, tenantLeasing, stacking}
+var engines = []engine{leasing, slotting, sharing, metering, pooling, sharesOfOne, blockLeasing, tenantLeasing, stacking, recalling}
 
 // An engineState is the part of a state that belongs to its engine. Clients are numbered, and the
 // data of each client is serialized separately, so that clients can be permuted.

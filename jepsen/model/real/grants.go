@@ -35,7 +35,7 @@ func (r *leases) commit(e *entry, c choice) error {
 	if err != nil {
 		return err
 	}
-	listens := r.leader >= 0 && q.Incarnation == x.Incarnation
+	listens := r.leader >= 0 && q.Incarnation == x.Incarnation && !x.closed
 	if res.Err != nil {
 		if listens {
 			x.reply(responseMessage{refused: true}, c)
@@ -46,6 +46,10 @@ func (r *leases) commit(e *entry, c choice) error {
 		return fmt.Errorf("refused: %w", res.Err)
 	}
 	a := &res.Leases[0]
+	if x.closed && q.Incarnation == x.Incarnation && (!x.known || r.now >= r.window.End) {
+		// The edge has no account in the current window, so the owner may refuse a request that was overtaken.
+		return nil
+	}
 	if a.Err != nil {
 		if r.w.Rule != Intact || errors.Is(a.Err, fsm.ErrUnknownPolicy) {
 			return nil
@@ -101,7 +105,7 @@ func (r *leases) exchange(i int, q *request) fsm.Command {
 		EdgeID: edgeIDs[i], Incarnation: q.Incarnation, Session: holder(i, q.Session), Seq: q.Seq,
 		Leases: []fsm.LeaseRequest{{
 			Policy: policyName, Key: budgetKey, Window: q.Window,
-			Used: q.Used, Returned: q.Returned, Need: need, Want: want,
+			Used: q.Used, Returned: q.Returned, Need: need, Want: want, Leave: q.leave,
 		}},
 	}
 }
@@ -167,6 +171,9 @@ func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotmen
 	if now.Granted > max(old.Granted, want) {
 		return fmt.Errorf("G3: granted %d, and %d before, to one that asked for %d in all", now.Granted, old.Granted, want)
 	}
+	if r.called && now.Granted > old.Granted {
+		return fmt.Errorf("a grant is raised from %d to %d in %s, which is revoked", old.Granted, now.Granted, r.span(r.window))
+	}
 	if out := r.outstanding(); now.Granted > old.Granted && out > limit {
 		return fmt.Errorf("Σ(granted−returned) is %d above the limit %d after a grant", out, limit)
 	}
@@ -178,7 +185,7 @@ func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotmen
 
 // outstanding is what holders have of the newest window.
 func (r *leases) outstanding() escrow.Credits {
-	var out escrow.Credits
+	out := r.taken
 	for _, a := range r.lost {
 		out += a.Granted - a.Returned
 	}
@@ -220,7 +227,8 @@ var errStranger = errors.New("a holder that nobody was given")
 func (r *leases) take(img *fsm.Image) error {
 	b := &img.Budgets[0]
 	r.ledger.take(b)
-	r.lost = r.lost[:0]
+	// The recall's SilentSince affects only the retry time of a denial, which the model does not examine.
+	r.lost, r.taken, r.leaseCost, r.recall = r.lost[:0], b.Taken, b.LeaseCost, escrow.Recall{Kind: b.Recall.Kind, End: b.Recall.End}
 	for i := range r.edges {
 		r.takeEdge(i, &img.Edges[i], b)
 	}
@@ -232,7 +240,7 @@ func (r *leases) take(img *fsm.Image) error {
 		case slices.ContainsFunc(img.Edges, func(e fsm.EdgeImage) bool { return e.Exists && e.Holder == x.Holder }):
 			found++
 		default:
-			r.lost = append(r.lost, x.Allotment)
+			r.lost = append(r.lost, lostHolder{x.Allotment, x.Status})
 		}
 	}
 	if found+len(r.lost) != len(b.Holders) {
@@ -244,7 +252,7 @@ func (r *leases) take(img *fsm.Image) error {
 func (r *leases) takeEdge(i int, img *fsm.EdgeImage, b *fsm.BudgetImage) {
 	e := &r.edges[i]
 	before := e.record
-	e.record, e.allotment, e.known = record{}, escrow.Allotment{}, false
+	e.record, e.allotment, e.status, e.known = record{}, escrow.Allotment{}, escrow.Responsive, false
 	if !img.Exists {
 		return
 	}
@@ -263,7 +271,7 @@ func (r *leases) takeEdge(i int, img *fsm.EdgeImage, b *fsm.BudgetImage) {
 	e.record = x
 	for _, h := range b.Holders {
 		if h.Holder == img.Holder {
-			e.allotment, e.known = h.Allotment, true
+			e.allotment, e.status, e.known = h.Allotment, h.Status, true
 		}
 	}
 }

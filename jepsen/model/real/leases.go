@@ -30,12 +30,28 @@ const maxPipeline = 3
 type leases struct {
 	plain
 	ledger
-	lost     []escrow.Allotment // of holders that nobody speaks for any more
-	returns  int                // how often credits may still be given back
-	edges    []edge
-	requests [maxPipeline]pendingRequest // asks in pending entries, by the place of the entry
+	lost      []lostHolder
+	taken     escrow.Credits // by strict checks, and by holders that have left
+	recall    escrow.Recall
+	leaseCost escrow.Credits // see escrow.Ledger.LeaseCost
+	returns   int            // how often credits may still be given back
+	edges     []edge
+	requests  [maxPipeline]pendingRequest // asks in pending entries, by the place of the entry
 
 	previous ledger // before the newest entry. No part of the state
+	// hasNotices is true in an engine whose edges return credits on a recall notice.
+	hasNotices bool
+}
+
+// A lostHolder is the account of a holder whose session has ended.
+type lostHolder struct {
+	escrow.Allotment
+	status escrow.HolderStatus
+}
+
+func (h *lostHolder) serialize(f *codec) {
+	allotment(&h.Allotment, f)
+	num(f, &h.status)
 }
 
 // A pendingRequest ask is in an entry that is not committed.
@@ -76,9 +92,12 @@ func (r *leases) serialize(f *codec) {
 	r.ledger.serialize(f)
 	num(f, &r.returns)
 	if r.open {
-		list(f, &r.lost, allotment)
+		list(f, &r.lost, (*lostHolder).serialize)
+		nums(f, &r.taken, &r.leaseCost)
+		num(f, &r.recall.Kind)
+		f.instant(&r.recall.End)
 	} else if f.reading {
-		r.lost = r.lost[:0]
+		r.lost, r.taken, r.leaseCost, r.recall = r.lost[:0], 0, 0, escrow.Recall{}
 	}
 }
 
@@ -90,7 +109,7 @@ func (r *leases) serializeStored(f *codec, i int) {
 	replaced := x.replaced != [4]uint64{}
 	f.bits(&x.exists, &e.known, &replaced)
 	if f.reading {
-		*x, e.allotment = record{exists: x.exists}, escrow.Allotment{}
+		*x, e.allotment, e.status = record{exists: x.exists}, escrow.Allotment{}, escrow.Responsive
 	}
 	if x.exists {
 		nums(f, &x.incarnation, &x.seq)
@@ -104,6 +123,7 @@ func (r *leases) serializeStored(f *codec, i int) {
 	}
 	if e.known {
 		allotment(&e.allotment, f)
+		num(f, &e.status)
 	}
 }
 
@@ -114,6 +134,9 @@ func (r *leases) serializeClient(f *codec, i int) {
 	l := &e.lease
 	identity(f, &e.Holder)
 	num(f, &e.promised)
+	if f.w.Leaves {
+		f.bits(&e.closed)
+	}
 	f.instant(&l.Window.Start)
 	if l.Window.Start != 0 {
 		num(f, &l.until)
@@ -144,6 +167,9 @@ func (q *request) serialize(f *codec) {
 	num(f, &q.sent)
 	f.instant(&q.Window)
 	nums(f, &q.Used, &q.Returned, &q.Want, &q.Need)
+	if f.w.Leaves {
+		f.bits(&q.leave)
+	}
 	if f.w.Rule == Increments {
 		num(f, &q.more)
 	}
@@ -162,11 +188,14 @@ func (r *leases) actions(dst []model.Action) []model.Action {
 	for i := range r.edges {
 		e := &r.edges[i]
 		for k, n := range r.w.Wants {
-			if n > 0 || e.lease.Returned+e.promised > 0 {
+			if !e.closed && (n > 0 || e.lease.Returned+e.promised > 0) {
 				dst = choice{process: i, place: k}.sending(dst, call, len(e.requests), r.w.Requests, false)
 			}
 		}
 		dst = e.arrivals(dst, r.state, i, func(int) bool { return r.w.Pipeline == 0 }) // else the response comes with the commit
+		if e.closed {
+			continue
+		}
 		if r.canSpend(i) {
 			dst = append(dst, by(spend, i))
 		}
@@ -189,7 +218,7 @@ func (r *leases) do(kind uint8, c choice) error {
 	e := &r.edges[i]
 	switch kind {
 	case call:
-		r.sendRequest(i, c)
+		r.sendRequest(i, escrow.Credits(r.w.Wants[c.place]), c)
 	case receive:
 		return r.receive(i, c)
 	case spend:
@@ -237,7 +266,13 @@ func (r *leases) counts() counts {
 func (r *leases) describe(b *strings.Builder) {
 	r.ledger.describe(r.state, b)
 	for _, a := range r.lost {
-		b.WriteString(" lost:" + describe(a))
+		b.WriteString(" lost:" + describe(a.Allotment))
+	}
+	if r.taken > 0 {
+		fmt.Fprintf(b, " taken=%d", r.taken)
+	}
+	if r.now < r.recall.End {
+		fmt.Fprintf(b, " recalls a %s before %d", recallNames[r.recall.Kind], r.rel(r.recall.End))
 	}
 }
 
@@ -245,6 +280,9 @@ func (r *leases) describeClient(b *strings.Builder, i int) {
 	e := &r.edges[i]
 	if e.Incarnation > 1 {
 		fmt.Fprintf(b, "#%d", e.Incarnation)
+	}
+	if e.closed {
+		b.WriteString(" closed")
 	}
 	if e.known {
 		fmt.Fprintf(b, " has %s,", describe(e.allotment))
@@ -290,6 +328,7 @@ func (r *leases) sweepable() bool {
 func (r *leases) show(img *fsm.Image) {
 	r.previous = r.ledger
 	b := r.ledger.show(r.state, img)
+	b.Taken, b.Recall, b.LeaseCost = r.taken, r.recall, r.leaseCost
 	img.Edges = sized(img.Edges, len(r.edges))
 	for i := range r.edges {
 		e, x := &img.Edges[i], &r.edges[i].record
@@ -300,11 +339,11 @@ func (r *leases) show(img *fsm.Image) {
 		e.Exists, e.Incarnation, e.Replaced, e.Holder = true, x.incarnation, x.replaced, holder(i, x.holder)
 		e.Seq, e.LastSeenAt = x.seq, x.seen
 		if r.edges[i].known {
-			b.Holders = append(b.Holders, fsm.HolderState{Holder: e.Holder, Allotment: r.edges[i].allotment})
+			b.Holders = append(b.Holders, fsm.HolderState{Holder: e.Holder, Allotment: r.edges[i].allotment, Status: r.edges[i].status})
 		}
 	}
 	for i, a := range r.lost {
-		b.Holders = append(b.Holders, fsm.HolderState{Holder: firstLost + escrow.HolderID(i), Allotment: a})
+		b.Holders = append(b.Holders, fsm.HolderState{Holder: firstLost + escrow.HolderID(i), Allotment: a.Allotment, Status: a.status})
 	}
 }
 

@@ -11,7 +11,10 @@ import (
 // a deadline that has passed is like none.
 func (r *leases) normalise() {
 	r.ledger.normalise(r.state)
-	slices.SortFunc(r.lost, compareAllotments)
+	slices.SortFunc(r.lost, compareLostHolders)
+	if r.recall.Kind != escrow.NoRecall && r.now >= r.recall.End+escrow.ReportInterval {
+		r.recall.End = r.window.Start // It no longer matters when the recall ended.
+	}
 	for i := range r.edges {
 		e := &r.edges[i]
 		if e.lease.until <= r.tick {
@@ -36,7 +39,7 @@ func (r *leases) dropDead(e *edge) {
 	case Increments, RollBack, LateReading, ReportFirst:
 		return // in that case old responses do have an effect
 	}
-	l := &e.lease
+	l, mayReturn := &e.lease, r.returns > 0 || r.hasNotices
 	for k := range e.responses {
 		a := &e.responses[k]
 		a.ttl = 0
@@ -52,7 +55,7 @@ func (r *leases) dropDead(e *edge) {
 			return true
 		}
 		return a.window < l.Window.Start ||
-			a.window == l.Window.Start && a.granted <= l.Granted && (a.until == 0 || a.until <= l.until && r.returns == 0)
+			a.window == l.Window.Start && a.granted <= l.Granted && (a.until == 0 || a.until <= l.until && !mayReturn)
 	})
 }
 
@@ -124,8 +127,10 @@ func (r *leases) rankSeqs(i int, incarnation uint64) {
 	}
 }
 
-func compareAllotments(a, b escrow.Allotment) int {
-	return cmp.Or(cmp.Compare(a.Granted, b.Granted), cmp.Compare(a.Returned, b.Returned), cmp.Compare(a.Used, b.Used))
+func compareLostHolders(a, b lostHolder) int {
+	return cmp.Or(
+		cmp.Compare(a.Granted, b.Granted), cmp.Compare(a.Returned, b.Returned), cmp.Compare(a.Used, b.Used), cmp.Compare(a.status, b.status),
+	)
 }
 
 func compareRequests(a, b request) int {

@@ -27,6 +27,9 @@ func busy() map[string]World {
 			w = Pools()
 		case "blocks":
 			w = Blocks()
+		case "recalls":
+			w = Recalls()
+			w.Clients = 2
 		}
 		w.Traffic, w.Clocks, w.Requests, w.Responses = []string{name}, AllClocks, 4, 4
 		w.Any, w.Duplicates, w.Limit, w.Limits, w.Windows = 9, 0, 2, []int{1, 2, 3}, 2

@@ -1,5 +1,7 @@
 package real
 
+import "github.com/tkcoord/tkcoord/escrow"
+
 // Small returns a world of edges with leases: two of each and everything that may
 // go wrong switched off.
 func Small() World {
@@ -78,6 +80,25 @@ func Blocks() World {
 	w := CICalls()
 	w.Traffic, w.Limit, w.Returns, w.Windows = []string{"blocks"}, 2, 1, 0
 	w.Debits, w.Limits, w.Jumps = []int{2}, []int{1}, []int{1000}
+	return w
+}
+
+// Recalls returns the world in which strict checks recall the lease of one edge, with any one fault. It
+// lasts until the deadline of a recall has passed. With two edges, it can be explored without faults.
+func Recalls() World {
+	w := CICalls()
+	w.Traffic, w.Clients, w.Limit, w.Windows, w.Leaves = []string{"recalls"}, 1, 2, 0, true
+	w.Debits, w.Limits, w.Jumps = []int{1, 2}, []int{1}, []int{1000}
+	return w
+}
+
+// Floor returns a world of recalls whose limit is above the owner's floor, so that leases are subject
+// to the owner's caps. One cost takes the unleased credits below the floor, which starts a recall early.
+// The other cost is so large that the owner first recalls only reports.
+func Floor() World {
+	const limit = escrow.FloorRequests + 4
+	w := Recalls()
+	w.Limit, w.Wants, w.Debits, w.Limits = limit, []int{2}, []int{limit / 2, limit - 1}, []int{escrow.FloorRequests}
 	return w
 }
 

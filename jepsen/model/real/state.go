@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
 )
 
 // A state is the world at one instant, always in normal form, see normal.go.
@@ -35,6 +36,7 @@ type state struct {
 	own     uint8    // see World.own
 	rooms   []engineState
 	drivers []*driver
+	outcome fsm.Outcome // of the newest entry
 	was     struct {
 		now   clock.Millis
 		limit int

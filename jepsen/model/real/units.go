@@ -11,10 +11,12 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/model"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // Sharing: strict checks, Fleet leases and the lease of an edge draw on one budget. The
 // first client is the edge, the others take Fleet leases; who checks does not matter.
+// The engine forgets a recall after each entry, because its edge returns nothing; see the engine recalls.
 var sharing = engine{
 	name:     "units",
 	kinds:    []kind{{"check", "check 1"}},
@@ -245,6 +247,9 @@ func (r *units) check1() error {
 	if !res.Decisions[0].Allowed {
 		if limit := escrow.Credits(r.state.policy.limit); !r.open || r.now >= r.window.End || r.outstanding() < limit {
 			return fmt.Errorf("Check: denied with %d of %d out", r.outstanding(), limit)
+		}
+		if res.Decisions[0].Reason == strategy.ReasonLimit && int(r.admitted) < r.state.policy.limit {
+			return fmt.Errorf("G8: LIMIT with %d of %d admitted", r.admitted, r.state.policy.limit)
 		}
 		return nil
 	}

@@ -23,7 +23,7 @@ type World struct {
 	MaxLeaseTTL clock.Millis // lease
 	Limit       int          // credits or tokens of a window, or slots, at first
 	Wants       []int        // how many unspent credits an edge may ask for
-	Debits      []int        // how many tokens a debit may be for
+	Debits      []int        // how many tokens a debit may be for, or credits a check in the engine recalls
 
 	Time
 	Clocks Clocks
@@ -42,6 +42,7 @@ type World struct {
 	Lengths []int        // of windows, that a change may set
 	Delete  bool         // a change may delete the policy and bring it back
 	Returns int          // how often edges give a credit back
+	Leaves  bool         // edges of the engine recalls may close, and leave the ledger
 	Idle    clock.Millis // a session ends when it was silent for longer; 0 for never
 
 	Rule Rule // that is broken; Intact for none
@@ -117,9 +118,9 @@ func (w *World) Validate() error {
 	within("windows", 0, 10, w.Windows)
 	within("length", 2, 100_000, int(w.Length))
 	within("max-lease-ttl", 1, 100_000, int(w.MaxLeaseTTL))
-	within("limit", 1, 100, append(w.Limits, w.Limit)...)
+	within("limit", 1, 200, append(w.Limits, w.Limit)...)
 	within("want", 0, 100, w.Wants...)
-	within("debit", 1, 100, w.Debits...)
+	within("debit", 1, 200, w.Debits...)
 	within("beat", 1, 100_000, int(w.Beat))
 	within("drift", 0, int(clock.MaxRate), int(w.Drift))
 	within("slew", 0, int(clock.MaxRate), int(w.Slew))
