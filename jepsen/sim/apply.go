@@ -56,6 +56,7 @@ func (n *node) apply(index uint64, e *entry) {
 	w.record("apply", n.id, int64(index), int64(out.Now), int64(len(e.calls)))
 	if first {
 		w.oracle.recordResults(n, e, out)
+		n.sendNotices(out.Recalls)
 	}
 	if out.DigestDue {
 		w.oracle.compareDigest(n, index)
@@ -63,6 +64,7 @@ func (n *node) apply(index uint64, e *entry) {
 	if own {
 		n.completeCalls(e, out)
 	}
+	n.wakeParked(out.Wakeups)
 }
 
 // saveSnapshot freezes the state once enough was applied. It is written while

@@ -17,6 +17,7 @@ type runConfig struct {
 	fsm.Settings
 	policies  []policy.Policy
 	keys      []budget
+	firstUser int           // keys from this index on are the slow keys of the policy "users"
 	faults    []fault       // those that may happen
 	faultGap  time.Duration // mean, between two faults
 	faultsFor time.Duration // faults happen for this long
@@ -63,6 +64,7 @@ func randomConfig(r *rand.Rand, edges int) runConfig {
 	s.Rates.Slew = pick(r, clock.PPM(500), 500, 5000, 20_000)
 	s.MaxLeaseTTL = pick(r, clock.Millis(2000), 5000, 10_000, 30_000)
 	s.SessionIdle = pick(r, clock.Millis(60_000), 120_000, 600_000)
+	s.demand = 1 + r.IntN(4)
 	s.drawPolicies(r, edges)
 
 	for _, f := range allFaults {
@@ -94,24 +96,31 @@ func randomConfig(r *rand.Rand, edges int) runConfig {
 	s.timeout = span(r, 300*time.Millisecond, 2*time.Second)
 	s.idleAfter = pick(r, 500*time.Millisecond, 2*time.Second, 5*time.Second)
 	s.keysEach = 1 + r.IntN(3)
-	s.demand = 1 + r.IntN(4)
 	s.prefetch = 1 + r.IntN(16)
 	return s
 }
 
-// drawPolicies draws a few policies with keys of which some are shared by very
-// many edges.
+// drawPolicies draws a few policies with keys of which some are shared by very many edges, and one
+// policy with a slow key for each of many users.
 func (s *runConfig) drawPolicies(r *rand.Rand, edges int) {
-	names := []string{"api", "login", "search"}[:1+r.IntN(3)]
-	for _, name := range names {
-		p := policy.Policy{
-			Name: name, Strategy: policy.FixedWindow, MaxKeys: 10_000,
-			Limit:   escrow.Credits(5 + r.IntN(5*edges+20)),
+	add := func(name string, limit escrow.Credits, keys int) {
+		s.policies = append(s.policies, policy.Policy{
+			Name: name, Strategy: policy.FixedWindow, MaxKeys: 10_000, Limit: limit,
 			Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: pick(r, clock.Millis(1000), 3000, 10_000, 30_000, 60_000)},
-		}
-		s.policies = append(s.policies, p)
-		for i := range 2 + edges/20 {
+		})
+		for i := range keys {
 			s.keys = append(s.keys, budget{len(s.keys), name, "tenant-" + strconv.Itoa(i)})
 		}
 	}
+	for _, name := range []string{"api", "login", "search"}[:1+r.IntN(3)] {
+		add(name, s.drawLimit(r, edges), 2+edges/20)
+	}
+	s.firstUser = len(s.keys)
+	add("users", escrow.Credits(1+r.IntN(8)), edges)
+}
+
+// drawLimit draws a limit. Half of the limits are above the owner's floor. Under the others, only edges
+// with fixed batches are likely to get leases.
+func (s *runConfig) drawLimit(r *rand.Rand, edges int) escrow.Credits {
+	return escrow.Credits(5 + r.IntN(5*edges+20) + pick(r, 0, escrow.FloorRequests*s.demand+10*edges))
 }

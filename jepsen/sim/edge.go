@@ -11,7 +11,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 	"github.com/tkcoord/tkcoord/internal/private"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // An edge is an application process that uses the SDK. The SDK decides its requests and builds its
@@ -24,7 +23,8 @@ type edge struct {
 
 	sdk      *sdk.Edge
 	steps    edgehook.Steps
-	accounts []*account
+	accounts []*account // The first regular of them are for its regular keys, and the rest for users.
+	regular  int
 
 	inFlight        *exchange
 	lastFinalReport *finalReport  // bye is the latest final report that the SDK sent after a recovery.
@@ -36,6 +36,7 @@ type edge struct {
 	pausedUntil time.Duration
 	quietUntil  time.Duration // No requests arrive before quietUntil.
 	lastReplyAt time.Duration // lastReplyAt is when an exchange last succeeded.
+	troubledAt  time.Duration // troubledAt is when an exchange or a notice last failed or was slow.
 	// replacedUntil is when the SDK resumes its exchanges after it lost its name twice to delayed
 	// requests of earlier incarnations. See escrow.Holder.NextReclaimAt.
 	replacedUntil time.Duration
@@ -45,6 +46,7 @@ type edge struct {
 type account struct {
 	budget
 	replyIndex uint64 // replyIndex is the log index of the latest response that the SDK accepted.
+	denials    []denial
 }
 
 func newEdge(w *world, id int) *edge {
@@ -52,6 +54,8 @@ func newEdge(w *world, id int) *edge {
 	e.boot()
 	return e
 }
+
+func (e *edge) name() string { return "edge-" + strconv.Itoa(e.id) }
 
 // boot begins a new process, which knows nothing of the one before.
 func (e *edge) boot() {
@@ -63,12 +67,14 @@ func (e *edge) boot() {
 	e.target = w.rnd.IntN(replicas)
 	e.accounts = nil
 	n := 1 + w.rnd.IntN(w.cfg.keysEach)
-	at := w.rnd.IntN(len(w.cfg.keys))
+	shared := w.cfg.keys[:w.cfg.firstUser]
+	at := w.rnd.IntN(len(shared))
 	if w.rnd.IntN(3) == 0 {
 		at = 0 // a budget that very many share
 	}
-	for i := range min(n, len(w.cfg.keys)) {
-		e.accounts = append(e.accounts, &account{budget: w.cfg.keys[(at+i)%len(w.cfg.keys)]})
+	e.regular = min(n, len(shared))
+	for i := range e.regular {
+		e.accounts = append(e.accounts, &account{budget: shared[(at+i)%len(shared)]})
 	}
 	if err := e.openSDK(); err != nil {
 		w.fail("edge %d: %v", e.id, err)
@@ -83,7 +89,7 @@ func (e *edge) boot() {
 func (e *edge) openSDK() (err error) {
 	w := e.w
 	cfg := sdk.DefaultConfig()
-	cfg.EdgeID, cfg.Logger = "edge-"+strconv.Itoa(e.id), slog.New(slog.DiscardHandler)
+	cfg.EdgeID, cfg.Logger = e.name(), slog.New(slog.DiscardHandler)
 	cfg.AttemptTimeout, cfg.IdleAfter = w.cfg.timeout, w.cfg.idleAfter
 	cfg.Rates = clock.Rates{} // The SDK must learn the cluster's rates from the responses.
 	cfg.Monotonic = func() clock.Nanos { return w.reading(&e.mono) }
@@ -132,23 +138,40 @@ func (e *edge) generateLoad() {
 		e.quietUntil = w.now + w.gap(8*time.Second)
 	}
 	if w.now >= e.quietUntil {
-		a := e.accounts[w.rnd.IntN(len(e.accounts))]
+		a := e.accounts[w.rnd.IntN(e.regular)]
 		for range 1 + w.rnd.IntN(3) {
 			e.request(a, int64(1+w.rnd.IntN(w.cfg.demand)))
+		}
+		switch percent := w.rnd.IntN(100); {
+		case percent == 0: // A request that needs much of the limit, or more than all of it.
+			limit := int(w.policyOf(a.policy).Limit)
+			e.check(a, int64(limit/2+w.rnd.IntN(limit/2+2)))
+		case percent <= 20:
+			e.check(e.userAccount(), 1)
 		}
 	}
 	e.step()
 	e.after(w.cfg.beat/2+w.gap(w.cfg.beat/2), e.generateLoad)
 }
 
-// request asks the SDK to admit n units. Half of the requests wait for an exchange if the edge has
-// no credits. The decision is ignored, because the oracle learns of every admission through
-// OnAdmit.
+// userAccount returns the account of a random user, whose requests may arrive at any edge.
+func (e *edge) userAccount() *account {
+	users := e.w.cfg.keys[e.w.cfg.firstUser:]
+	b := users[e.w.rnd.IntN(len(users))]
+	if i := slices.IndexFunc(e.accounts, func(a *account) bool { return a.id == b.id }); i >= 0 {
+		return e.accounts[i]
+	}
+	e.accounts = append(e.accounts, &account{budget: b})
+	return e.accounts[len(e.accounts)-1]
+}
+
+// request asks the SDK to admit n units. Half of the requests go to the owner if the edge has no
+// credits. The oracle learns of every admission through OnAdmit or from the log.
 func (e *edge) request(a *account, n int64) {
 	if e.w.rnd.IntN(2) == 0 {
 		e.sdk.Limiter(a.policy).TryAllow(a.key, n)
 	} else {
-		e.steps.Check(a.policy, a.key, n, func(bool, strategy.Reason, error) {})
+		e.check(a, n)
 	}
 }
 

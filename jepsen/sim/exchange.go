@@ -2,6 +2,7 @@ package sim
 
 import (
 	"errors"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
@@ -14,8 +15,9 @@ import (
 // An exchange is a request of an edge that is in flight.
 type exchange struct {
 	req      *tkcoordv1.ExchangeRequest
-	sentAt   clock.Nanos // sentAt is the edge's clock before the request was sent.
-	accounts []*account  // accounts has one element for each ask of req.
+	sentAt   clock.Nanos   // sentAt is the edge's clock before the request was sent.
+	began    time.Duration // began is the real time of sentAt.
+	accounts []*account    // accounts has one element for each ask of req.
 }
 
 // errUnanswered is what the SDK sees of a timeout, and of a node that does not lead.
@@ -25,7 +27,7 @@ var errUnanswered = errors.New("no leader answered")
 func (e *edge) send(req *tkcoordv1.ExchangeRequest) {
 	w, life, to := e.w, e.life, e.w.nodes[e.target]
 	bit := uint8(1) << to.id
-	x, c := &exchange{req: req, sentAt: w.reading(&e.mono)}, &call{}
+	x, c := &exchange{req: req, sentAt: w.reading(&e.mono), began: w.now}, &call{edge: e, request: req}
 	for _, ask := range req.LeaseRequests {
 		a := e.account(ask.Policy, ask.Key)
 		x.accounts, c.budgets = append(x.accounts, a), append(c.budgets, a.id)
@@ -72,6 +74,9 @@ func (e *edge) receive(x *exchange, o *outcome, hint int) {
 	}
 	e.inFlight = nil
 	w := e.w
+	if o.refused || o.unknown || o.Err != nil || w.now-x.began > promptly {
+		e.troubledAt = max(e.troubledAt, w.now)
+	}
 	_, recovered := errors.AsType[*fsm.GenerationError](o.Err)
 	switch {
 	case o.refused || o.unknown:
@@ -108,6 +113,7 @@ func (e *edge) receiveResponse(x *exchange, o *outcome) {
 	}
 	w.record("answer", e.id, int64(o.index), int64(o.Session), int64(len(o.Leases)))
 	if err := e.steps.Complete(x.sentAt, res, nil); err != nil {
+		e.troubledAt = max(e.troubledAt, w.now)
 		if possible {
 			w.fail("edge %d: an honest response was rejected: %v", e.id, err)
 		}

@@ -4,7 +4,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -187,7 +186,7 @@ func (w *world) startLater() {
 // changeLimit raises or lowers the limit of a policy, if somebody leads.
 func (w *world) changeLimit() {
 	p := &w.cfg.policies[w.rnd.IntN(len(w.cfg.policies))]
-	limit := escrow.Credits(5 + w.rnd.IntN(5*len(w.edges)+20))
+	limit := w.cfg.drawLimit(w.rnd, len(w.edges))
 	for _, n := range w.nodes {
 		if n.up && n.leads {
 			put := *p

@@ -17,15 +17,20 @@ func (b *oracle) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) 
 		w.fail("budget %d: edge %d admitted in window %v, which has ended (Lemma 2)", a.id, e.id, in)
 		return
 	}
-	o.admitted += n
 	o.last = w.now
-	if o.admitted+o.reportedUsed > o.peak {
-		w.fail("budget %d: %d admitted in window [%d, %d) after %d before a recovery, the limit is %d (G1)",
-			a.id, o.admitted, o.start, o.end, o.reportedUsed, o.peak)
-	}
+	b.count(o, n)
 	if o.closed {
 		w.fail("budget %d: edge %d admitted %d in window [%d, %d), %v after the stamp that ended it (Lemma 2)",
 			a.id, e.id, n, o.start, o.end, w.now-o.closedAt)
+	}
+}
+
+// count adds admitted units to a window, and checks its limit (G1).
+func (b *oracle) count(o *window, n escrow.Credits) {
+	o.admitted += n
+	if o.admitted+o.reportedUsed > o.peak {
+		b.w.fail("budget %d: %d admitted in window [%d, %d) after %d before a recovery, the limit is %d (G1)",
+			o.budget, o.admitted, o.start, o.end, o.reportedUsed, o.peak)
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // An oracle observes the simulation from outside and knows the real time. It records every
@@ -38,8 +39,10 @@ type window struct {
 	peak         escrow.Credits // highest limit in force
 	admitted     escrow.Credits
 	reportedUsed escrow.Credits // that count as well, see reportedUsedOf
-	last         time.Duration  // newest admission
+	last         time.Duration  // newest admission from a lease
 	granted      bool           // somebody was granted something: before, it may yet become another window
+	guessed      bool           // only strict checks have used it, and they do not tell its start
+	holders      []holding
 	closed       bool
 	closedAt     time.Duration // when the first stamp that ended it was made
 }
@@ -72,6 +75,10 @@ func (b *oracle) recordResults(n *node, e *entry, out fsm.Outcome) {
 	if out.Now < b.now || e.made < b.newest {
 		b.w.fail("entry %d: the cluster clock ran back from %d to %d", out.Index, b.now, out.Now)
 	}
+	if b.w.now-e.made > promptly || out.Stepped {
+		b.w.troubledAt = b.w.now
+	}
+	now := max(b.now, e.stamp) // until a command of the entry steps the clock
 	b.now, b.newest, b.newestClock = out.Now, e.made, max(b.newestClock, out.Now)
 	if b.generation == 0 {
 		b.generation = n.machine.Generation() // it was bootstrapped
@@ -81,16 +88,26 @@ func (b *oracle) recordResults(n *node, e *entry, out fsm.Outcome) {
 		if c.lastFinalReport != nil {
 			b.applyFinalReport(c.lastFinalReport, out.Now)
 		}
+		if c.stepTo > now {
+			now, b.stepped = c.stepTo, b.stepped+c.stepTo-now
+			b.recordHolds(n.machine)
+			b.recordClockStep(n)
+		}
+		if c.check != nil {
+			b.recordDecision(c.check, &out.Results[i], now, e)
+		}
 		for j := range out.Results[i].Leases {
-			if a := &out.Results[i].Leases[j]; a.Err == nil {
-				b.observeWindow(c.budgets[j], a, e)
+			a := &out.Results[i].Leases[j]
+			if a.Err != nil || a.Granted == 0 && a.Window.Start == b.at {
+				continue // The policy is unknown, or on hold, or as good as that.
 			}
+			b.observeWindow(c.budgets[j], a.Window, a.Granted, a.Limit, e).recordTotals(c, j, out.Results[i].Session, a)
 		}
 	}
 	if out.Stepped {
 		b.w.res.Steps++
 		b.recordHolds(n.machine)
-		b.recordClockStep(n, e)
+		b.closeUntil(out.Now, e.made)
 	}
 	const kept = 1 << 14
 	if len(b.log) >= 2*kept {
@@ -100,42 +117,51 @@ func (b *oracle) recordResults(n *node, e *entry, out fsm.Outcome) {
 	}
 }
 
+// admitStrictly counts a strict check that the owner allowed at the cluster time now. The check counts
+// whether or not its response arrives.
+func (b *oracle) admitStrictly(id int, cost escrow.Credits, d *strategy.Decision, now millis, e *entry) {
+	in, known := escrow.Window{Start: now, End: millis(d.ResetAt)}, false
+	if o := b.open[id]; o != nil && !o.closed && o.end == in.End {
+		in.Start, known = o.start, true
+	}
+	o := b.observeWindow(id, in, cost, escrow.Credits(d.Limit), e)
+	o.guessed = o.guessed || !known
+	b.w.record("take", id, int64(o.start), int64(cost), d.Remaining)
+	b.count(o, cost)
+}
+
 // observeWindow opens the window that a response is about, or compares it with what is
-// known.
-func (b *oracle) observeWindow(id int, a *fsm.LeaseResponse, e *entry) {
+// known. granted is the number of credits that the response gives out.
+func (b *oracle) observeWindow(id int, in escrow.Window, granted, limit escrow.Credits, e *entry) *window {
 	switch {
-	case a.Granted == 0 && a.Window.Start == b.at:
-		return // on hold, or as good as that
-	case a.Granted > 0 && b.now < b.opens[b.w.cfg.keys[id].policy]:
-		b.w.fail("budget %d: %d are granted at %d, and nothing should be since the recovery at %d", id, a.Granted, b.now, b.at)
-	case a.Granted > 0 && b.barred != nil && a.Window.Start < b.barred[id]:
-		b.w.fail("budget %d: a window begins at %d, where one of the lost cluster goes on until %d", id, a.Window.Start, b.barred[id])
+	case granted > 0 && b.now < b.opens[b.w.cfg.keys[id].policy]:
+		b.w.fail("budget %d: %d are granted at %d, and nothing should be since the recovery at %d", id, granted, b.now, b.at)
+	case granted > 0 && b.barred != nil && in.Start < b.barred[id]:
+		b.w.fail("budget %d: a window begins at %d, where one of the lost cluster goes on until %d", id, in.Start, b.barred[id])
 	}
 	o := b.open[id]
-	if o != nil && o.start != a.Window.Start {
-		if a.Window.Start < o.end && o.granted {
-			b.w.fail("budget %d: a window begins at %d, inside [%d, %d)", id, a.Window.Start, o.start, o.end)
+	if o != nil && o.guessed && in.Start < o.start && in.End >= o.end {
+		o.start, o.guessed = in.Start, false
+	}
+	if o != nil && o.start != in.Start {
+		if in.Start < o.end && o.granted {
+			b.w.fail("budget %d: a window begins at %d, inside [%d, %d)", id, in.Start, o.start, o.end)
 		}
 		b.close(o, e.made)
 		o = nil
 	}
 	if o == nil {
-		o = &window{
-			budget:       id,
-			generation:   b.generation,
-			start:        a.Window.Start,
-			end:          a.Window.End,
-			reportedUsed: b.reportedUsedOf(id, a.Window.Start),
-		}
+		o = &window{budget: id, generation: b.generation, start: in.Start, end: in.End, reportedUsed: b.reportedUsedOf(id, in.Start)}
 		b.open[id] = o
 	}
-	if a.Window.End < o.end {
-		b.w.fail("budget %d: window %d ended at %d and now at %d", id, o.start, o.end, a.Window.End)
+	if in.End < o.end {
+		b.w.fail("budget %d: window %d ended at %d and now at %d", id, o.start, o.end, in.End)
 	}
-	o.granted = o.granted || a.Granted > 0
-	o.end = a.Window.End
-	o.peak = max(o.peak, a.Limit)
+	o.granted = o.granted || granted > 0
+	o.end = in.End
+	o.peak = max(o.peak, limit)
 	b.soonest = min(b.soonest, o.end)
+	return o
 }
 
 // closeUntil closes the windows that a stamp made at a real instant ended.
@@ -163,14 +189,14 @@ func (b *oracle) close(o *window, made time.Duration) {
 	}
 	o.closed, o.closedAt = true, made
 	b.w.record("close", o.budget, int64(o.start), int64(o.admitted), int64(made))
-	if o.admitted > 0 && o.last >= made {
+	if o.last > 0 && o.last >= made {
 		b.w.fail("budget %d: a credit of window [%d, %d) was admitted %v after the stamp that ended it (Lemma 2)",
 			o.budget, o.start, o.end, o.last-made)
 	}
 }
 
 // recordClockStep reads the ends of the live windows after a step.
-func (b *oracle) recordClockStep(n *node, e *entry) {
+func (b *oracle) recordClockStep(n *node) {
 	ends := make(map[string]escrow.Window)
 	n.machine.Freeze().Budgets(func(s fsm.BudgetState) bool {
 		ends[s.Policy+"\x00"+s.Key] = s.Window
@@ -181,11 +207,10 @@ func (b *oracle) recordClockStep(n *node, e *entry) {
 			continue
 		}
 		k := b.w.cfg.keys[id]
-		if s, ok := ends[k.policy+"\x00"+k.key]; ok && s.Start == o.start {
+		if s, ok := ends[k.policy+"\x00"+k.key]; ok && s.Start <= o.start && (s.Start == o.start || o.guessed) {
 			o.end = max(o.end, s.End)
 		}
 	}
-	b.closeUntil(n.machine.Now(), e.made)
 }
 
 // windowOf returns the window that begins at start, or nil if another one has begun since. A

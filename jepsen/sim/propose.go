@@ -4,6 +4,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -16,6 +17,7 @@ type proposer struct {
 	leads       bool   // its barrier was applied
 	queue       []*call
 	uncommitted []*entry
+	parked      []*parkedCall  // in order of arrival
 	stamps      clock.Millis   // newest under this leadership
 	late        []clock.Millis // what the latest rounds found, as long as all found the clock late
 	early       clock.Millis   // read when the last batch was closed; see Rules
@@ -25,10 +27,20 @@ type proposer struct {
 
 // A call is one command that waits for its result.
 type call struct {
-	command         []byte
-	budgets         []int // budgets, for an exchange
+	command []byte
+	reply   func(*node, outcome)
+
+	stepTo clock.Millis // of a step of the clock
+
+	// Of an exchange:
+	edge            *edge
+	request         *tkcoordv1.ExchangeRequest
+	budgets         []int
 	lastFinalReport *finalReport
-	reply           func(*node, outcome)
+
+	// Of a strict check:
+	check     *strictCheck
+	parkUntil time.Duration
 }
 
 // An outcome is the result of a call: not proposed, unknown, or applied.
@@ -37,6 +49,7 @@ type outcome struct {
 	fsm.Result
 	index   uint64
 	now     clock.Millis
+	made    time.Duration // when the entry's stamp was read
 	cluster wire.Cluster
 }
 
@@ -51,6 +64,7 @@ func (n *node) startLeading() {
 	n.responded, n.late = [replicas]bool{}, nil
 	n.early = n.clock()
 	w.res.Leaders++
+	w.troubledAt = w.now
 	w.record("lead", n.id, int64(n.term), int64(n.early), int64(n.wallClock()))
 	n.bootstrap()
 	n.tickWhenIdle(n.term)
@@ -147,7 +161,13 @@ func (n *node) completeCalls(e *entry, out fsm.Outcome) {
 	}
 	n.uncommitted = slices.Delete(n.uncommitted, i, i+1)
 	for i, c := range e.calls {
-		c.complete(n, outcome{Result: out.Results[i], index: out.Index, now: out.Now, cluster: n.cluster()})
+		o := outcome{Result: out.Results[i], index: out.Index, now: out.Now, made: e.made, cluster: n.cluster()}
+		if o.Wait != nil && n.w.now < c.parkUntil {
+			n.park(c, o)
+			continue
+		}
+		o.Decisions = slices.Clone(o.Decisions)
+		c.complete(n, o)
 	}
 }
 

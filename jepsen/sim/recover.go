@@ -117,6 +117,7 @@ func (e *edge) finalReportIn(req *tkcoordv1.ExchangeRequest, ids []int) *finalRe
 // A recovery is what the oracle knows about the last recovery.
 type recovery struct {
 	at           clock.Millis            // where the cluster clock started over
+	stepped      clock.Millis            // by how much it has stepped since
 	opens        map[string]clock.Millis // from when each policy gives something out
 	lost         []*window               // whose credits may still be spent until then
 	barred       []clock.Millis          // of each budget: no window begins before, since one of the lost cluster ended then
@@ -133,7 +134,7 @@ func (b *oracle) recordRecovery(m *fsm.Machine) {
 			r.lost = append(r.lost, o)
 		}
 	}
-	r.at, r.learnt = m.Now(), r.learnt || m.Recovery().Learn
+	r.at, r.stepped, r.learnt = m.Now(), 0, r.learnt || m.Recovery().Learn
 	r.barred, r.reportedUsed = make([]clock.Millis, len(b.open)), make([]escrow.Credits, len(b.open))
 	for _, o := range r.lost {
 		switch {

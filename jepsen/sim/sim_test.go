@@ -26,6 +26,7 @@ func TestPromisesHold(t *testing.T) {
 		r := Run(Options{Seed: seed, Edges: 40, Span: 4 * time.Minute})
 		report(t, r)
 		sum.Admissions += r.Admissions
+		sum.Checks, sum.Denials, sum.Waits = sum.Checks+r.Checks, sum.Denials+r.Denials, sum.Waits+r.Waits
 		sum.Restores += r.Restores
 		sum.Steps += r.Steps
 		sum.Digests += r.Digests
@@ -34,7 +35,7 @@ func TestPromisesHold(t *testing.T) {
 		sum.Recoveries += r.Recoveries
 	}
 	if sum.Admissions == 0 || sum.Restores == 0 || sum.Steps == 0 || sum.Digests == 0 || sum.QuietPhases == 0 || sum.Leaders < 24 ||
-		sum.Recoveries == 0 {
+		sum.Recoveries == 0 || sum.Checks == 0 || sum.Denials == 0 || sum.Waits == 0 {
 		t.Errorf("too little happened for the checks to mean anything: %+v", sum)
 	}
 }

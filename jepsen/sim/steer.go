@@ -38,7 +38,7 @@ func (n *node) steerClock(term uint64) {
 		default:
 			to := min(now+slices.Min(n.late), clock.MaxInstant)
 			n.w.record("step", n.id, int64(now), int64(to), int64(lag))
-			n.propose(&call{command: fsm.Encode(fsm.Step{To: to})})
+			n.propose(&call{command: fsm.Encode(fsm.Step{To: to}), stepTo: to})
 		}
 	}
 	n.after(steerEvery, func() { n.steerClock(term) })

@@ -43,13 +43,17 @@ type Result struct {
 	Events      uint64        // of the queue
 	Entries     uint64        // committed
 	Exchanges   uint64        // that received a response
-	Admissions  uint64
-	Credits     uint64 // admitted
-	Leaders     uint64 // elected and past their barrier
-	Restores    uint64 // of snapshots
-	Steps       uint64 // of the clock
-	Digests     uint64 // compared between replicas
-	Recoveries  uint64 // of a cluster that was lost
+	Admissions  uint64        // from leased credits
+	Checks      uint64        // strict checks that the owner decided
+	Denials     uint64        // by the owner, and repeated by edges
+	Waits       uint64        // of checks, for a recall
+	Notices     uint64        // of recalls
+	Credits     uint64        // admitted
+	Leaders     uint64        // elected and past their barrier
+	Restores    uint64        // of snapshots
+	Steps       uint64        // of the clock
+	Digests     uint64        // compared between replicas
+	Recoveries  uint64        // of a cluster that was lost
 	Faults      uint64
 	QuietPhases uint64 // in which all came back to life
 	Violation   *Violation
@@ -66,20 +70,23 @@ const replicas = 3
 
 // A world is one run. Everything in it belongs to one goroutine.
 type world struct {
-	opt    Options
-	cfg    runConfig
-	rnd    *rand.Rand
-	now    time.Duration                        // real time, known to nobody in the world
-	queue  deadline.Heap[time.Duration, func()] // the events that are scheduled
-	trace  trace
-	nodes  [replicas]*node
-	edges  []*edge
-	net    network
-	oracle oracle
-	backup snapshot // of the cluster, at some time
-	nextID uint64   // of proposers and edge processes
-	phase  uint64   // changes with each phase, so that the faults of an earlier phase end
-	res    Result
+	opt       Options
+	cfg       runConfig
+	rnd       *rand.Rand
+	now       time.Duration                        // real time, known to nobody in the world
+	queue     deadline.Heap[time.Duration, func()] // the events that are scheduled
+	trace     trace
+	nodes     [replicas]*node
+	edges     []*edge
+	edgeNamed map[string]*edge
+	net       network
+	oracle    oracle
+	backup    snapshot // of the cluster, at some time
+	nextID    uint64   // of proposers and edge processes
+	phase     uint64   // changes with each phase, so that the faults of an earlier phase end
+	res       Result
+	// troubledAt is when the cluster last changed its leader, committed slowly or stepped its clock.
+	troubledAt time.Duration
 }
 
 // beginning is the civil time at the start of a run, in Unix ms.
@@ -121,8 +128,10 @@ func newWorld(o Options) *world {
 	for i := range w.nodes {
 		w.nodes[i] = newNode(w, i)
 	}
+	w.edgeNamed = make(map[string]*edge)
 	for i := range o.Edges {
 		w.edges = append(w.edges, newEdge(w, i))
+		w.edgeNamed[w.edges[i].name()] = w.edges[i]
 	}
 	for _, n := range w.nodes {
 		n.start()

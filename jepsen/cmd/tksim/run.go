@@ -128,9 +128,11 @@ func (j *job) measured(out io.Writer, o sim.Options) (sim.Result, error) {
 }
 
 func line(r sim.Result, cpu time.Duration) string {
-	return fmt.Sprintf("seed %d: %v, %d entries, %d exchanges, %d admissions, %d faults, %d leaders, %d restores, %d steps, "+
+	return fmt.Sprintf("seed %d: %v, %d entries, %d exchanges, %d admissions from leases, %d strict checks, %d denials, %d waits, "+
+		"%d recall notices, %d faults, %d leaders, %d restores, %d steps, "+
 		"%d recoveries, %d digests, %d calms; trace %016x; %.1f simulated seconds per CPU second",
-		r.Seed, r.Span.Round(time.Second), r.Entries, r.Exchanges, r.Admissions, r.Faults, r.Leaders, r.Restores,
+		r.Seed, r.Span.Round(time.Second), r.Entries, r.Exchanges, r.Admissions, r.Checks, r.Denials, r.Waits,
+		r.Notices, r.Faults, r.Leaders, r.Restores,
 		r.Steps, r.Recoveries, r.Digests, r.QuietPhases, r.Hash, r.Span.Seconds()/max(cpu.Seconds(), 1e-9))
 }
 
