@@ -16,9 +16,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/policy"
@@ -208,6 +206,14 @@ func (c *cluster) newClientHost(i int) *memnet.Host {
 
 // requesters returns one requester for each member, connected to the given port.
 func (c *cluster) requesters(port string, newRequester func(*grpc.ClientConn) requester) (all []requester) {
+	for _, conn := range c.dialMembers(port) {
+		all = append(all, newRequester(conn))
+	}
+	return all
+}
+
+// dialMembers returns one connection to the given port of each member.
+func (c *cluster) dialMembers(port string) (all []*grpc.ClientConn) {
 	for i, address := range c.addresses(port) {
 		conn, err := grpc.NewClient("passthrough:///"+address,
 			grpc.WithContextDialer(c.newClientHost(i).Dial), grpc.WithTransportCredentials(insecure.NewCredentials()))
@@ -215,7 +221,7 @@ func (c *cluster) requesters(port string, newRequester func(*grpc.ClientConn) re
 			panic(err) // The options are constant.
 		}
 		c.closers = append(c.closers, conn)
-		all = append(all, newRequester(conn))
+		all = append(all, conn)
 	}
 	return all
 }
@@ -230,24 +236,33 @@ func checkRequester(conn *grpc.ClientConn) requester {
 	}
 }
 
-func (c *cluster) edgeRequester() requester {
+// openEdge opens an edge on the host of client i.
+func (c *cluster) openEdge(i int) *edge.Edge {
 	cfg := edge.DefaultConfig()
-	cfg.Addresses, cfg.Logger = c.addresses(grpcPort), c.log
-	cfg.DialOptions = []grpc.DialOption{grpc.WithContextDialer(c.newClientHost(members).Dial)}
+	cfg.Addresses, cfg.Logger, cfg.IdleAfter = c.addresses(grpcPort), c.log, c.swarm.idleAfter
+	cfg.DialOptions = []grpc.DialOption{grpc.WithContextDialer(c.newClientHost(i).Dial)}
 	cfg.Rates, cfg.Monotonic = c.swarm.settings.Rates, c.newOscillator().now
-	var window string // The requester is called by one goroutine, and OnAdmit runs inside Allow.
-	cfg.OnAdmit = func(_, _ string, _ int64, w escrow.Window, _ clock.Nanos) { window = fmt.Sprint(int64(w.End)) }
 	e, err := edge.Open(context.Background(), cfg)
 	if err != nil {
 		panic(err) // Open only validates the configuration.
 	}
 	c.closers = append(c.closers, e)
+	return e
+}
+
+// edgeRequester returns a requester that uses the SDK. It has a fixed batch, because a limit this small
+// is not leased otherwise.
+func (c *cluster) edgeRequester() requester {
+	l := c.openEdge(members).Limiter("api")
+	if err := l.SetBatch(edge.Batch{Size: 3}); err != nil {
+		panic(err) // The batch is constant.
+	}
 	return func(ctx context.Context) string {
-		window = "unknown"
-		if !e.Limiter("api").Allow(ctx, "k", 1) {
+		d, _ := l.Check(ctx, "k", 1) // An error comes with a denial.
+		if !d.Allowed {
 			return ""
 		}
-		return window
+		return fmt.Sprint(d.ResetAt.UnixMilli())
 	}
 }
 

@@ -66,10 +66,17 @@ func (k *client) once(ctx context.Context, life int) {
 		k.c.violated("edge %d does not start: %v", k.i, err)
 		return
 	}
+	if k.rnd.IntN(2) == 0 { // Fixed batches are leased even under small limits, and must be recalled.
+		for _, p := range k.c.swarm.policies {
+			if err := e.Limiter(p.Name).SetBatch(edge.Batch{Size: 2 + k.rnd.Int64N(12)}); err != nil {
+				k.c.violated("edge %d: %v", k.i, err)
+			}
+		}
+	}
 	age := time.Duration(k.rnd.ExpFloat64() * float64(20*time.Second))
 	living, cancel := context.WithTimeout(ctx, age)
 	defer cancel()
-	k.traffic(living, e, mono)
+	k.traffic(living, e, w, mono)
 	crashed := ctx.Err() == nil && k.rnd.IntN(2) == 0
 	if crashed {
 		h.Kill()
@@ -84,7 +91,7 @@ func (k *client) once(ctx context.Context, life int) {
 
 // traffic sends requests until ctx ends. Many come around the ends of windows,
 // where a deadline that is too late shows.
-func (k *client) traffic(ctx context.Context, e *edge.Edge, mono *oscillator) {
+func (k *client) traffic(ctx context.Context, e *edge.Edge, w *history.Writer, mono *oscillator) {
 	s := &k.c.swarm
 	for ctx.Err() == nil {
 		p := s.policies[k.rnd.IntN(len(s.policies))]
@@ -103,10 +110,13 @@ func (k *client) traffic(ctx context.Context, e *edge.Edge, mono *oscillator) {
 			}
 		case 2, 3:
 			l.TryAllow(key, n)
+		case 4: // one of many slow keys
+			key = fmt.Sprintf("user%d", k.rnd.IntN(30))
+			fallthrough
 		default:
-			asking, cancel := context.WithTimeout(ctx, time.Second)
-			_, _ = l.Check(asking, key, n) // what it answers, OnAdmit tells
-			cancel()
+			if d := traffic.Check(ctx, w, l, key, n, time.Second); d.Source == edge.FromExchange {
+				k.c.replied(k.i, 0)
+			}
 		}
 		if k.rnd.IntN(200) == 0 {
 			mono.drift(k.c.rate())

@@ -4,7 +4,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -184,7 +183,7 @@ func (c *cluster) outage() {
 // changeLimit raises or lowers the limit of a policy.
 func (c *cluster) changeLimit() {
 	put := c.swarm.policies[c.draw(int64(len(c.swarm.policies)))]
-	put.Limit = escrow.Credits(1 + c.draw(60))
+	put.Limit = drawLimit(c.draw)
 	p := c.leader().running()
 	if p == nil {
 		return

@@ -13,9 +13,11 @@ const maxMutantSeeds = 60
 //	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=ack-early" ./jepsen/bubble -run Mutant -v
 func TestMutant(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+maxMutantSeeds; seed++ {
-		if c := inBubble(t, seed, (*cluster).run); len(c.violations) > 0 {
-			t.Logf("found by seed %d: %s", seed, c.violations[0])
-			return
+		for _, run := range []func(*cluster){(*cluster).runHealthy, (*cluster).run} {
+			if c := inBubble(t, seed, run); len(c.violations) > 0 {
+				t.Logf("found by seed %d: %s", seed, c.violations[0])
+				return
+			}
 		}
 	}
 	t.Fatalf("%d seeds found nothing, or this build has no mutant", maxMutantSeeds)

@@ -47,6 +47,12 @@ func span(r *rand.Rand, lo, hi time.Duration) time.Duration {
 	return lo + time.Duration(r.Int64N(int64(hi-lo)+1))
 }
 
+// drawLimit draws a limit. Half of the limits are above the owner's floor for the clients' costs, so that
+// edges without a fixed batch get leases too.
+func drawLimit(draw func(n int64) int64) escrow.Credits {
+	return escrow.Credits(1 + draw(60) + draw(2)*3*escrow.FloorRequests)
+}
+
 func drawSwarm(r *rand.Rand) swarm {
 	s := swarm{settings: fsm.DefaultSettings()}
 	s.settings.Rates.Drift = pick(r, clock.PPM(500), 5000, 20_000)
@@ -87,7 +93,7 @@ func drawSwarm(r *rand.Rand) swarm {
 	for i := range 1 + r.IntN(2) {
 		s.policies = append(s.policies, policy.Policy{
 			Name: "p" + strconv.Itoa(i), Strategy: policy.FixedWindow, MaxKeys: 100,
-			Limit:   escrow.Credits(1 + r.IntN(60)),
+			Limit:   drawLimit(r.Int64N),
 			Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: pick(r, clock.Millis(1000), 1000, 3000, 10_000, 60_000)},
 		})
 	}

@@ -36,7 +36,7 @@ type play struct {
 func newPlay(t testing.TB) *play {
 	p := &play{fixture: newStage(t, limitPolicy("hot", 100, 1000), limitPolicy("cell", 20, 1000))}
 	p.meta.Phases.Warm = p.at
-	p.first = p.exchange("e1", history.RoleEdge, leaseRequest(hot, 0, 0, 0, 30, 60))
+	p.first = p.exchange("e1", history.RoleEdge, leaseRequest(hot, 0, 0, 0, 60, 60))
 	g1 := p.first.Reply.Responses[0]
 	p.window, p.spent = g1.Start, g1.Granted
 	p.admit("e1", hot, p.window, g1.Granted)

@@ -164,7 +164,7 @@ func (s *fixture) admit(name string, b history.Budget, window escrow.Millis, uni
 func (s *fixture) deny(name string, b history.Budget) {
 	c := s.client(name, history.RoleEdge)
 	c.Denied = append(c.Denied, history.Denial{
-		Budget: b, Denied: history.Denied{Key: key(c, b), Reason: "local", Units: 1, Count: 1, First: s.at, Last: s.at},
+		Budget: b, Denied: history.Denied{Key: key(c, b), Reason: history.NoCredits, Cost: 1, Count: 1, First: s.at, Began: s.at},
 	})
 }
 

@@ -79,14 +79,16 @@ func (x *Case) compare(o *history.Op, e *effect, p *problems) {
 		sent := o.Exchange.Requests[i]
 		b := c.Budget(sent.Key)
 		want := fsm.LeaseRequest{
-			Policy:   b.Policy,
-			Key:      b.Key,
-			Window:   sent.Window,
-			Used:     sent.Used,
-			Returned: sent.Returned,
-			Need:     sent.Need,
-			Want:     sent.Want,
-			Expect:   sent.Expect,
+			Policy:      b.Policy,
+			Key:         b.Key,
+			Window:      sent.Window,
+			Used:        sent.Used,
+			Returned:    sent.Returned,
+			Need:        sent.Need,
+			Want:        sent.Want,
+			Expect:      sent.Expect,
+			TypicalCost: sent.Cost,
+			Leave:       sent.Leave,
 		}
 		if e.cmd.Leases[i] != want {
 			p.add(at, "ask %d was sent as %+v, entry %d has %+v", i, want, e.index, e.cmd.Leases[i])

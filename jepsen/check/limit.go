@@ -105,6 +105,9 @@ func holders(s *spent, w *Window, edgeOf map[escrow.HolderID]string, at Problem,
 	}
 	for _, edge := range slices.Sorted(maps.Keys(s.byEdge)) {
 		at.Client = edge
+		if _, known := kept[edge]; !known && w.Loaded {
+			continue // The edge may have left the ledger in the gap of the log.
+		}
 		if n := s.byEdge[edge]; n > kept[edge] {
 			p.add(at, "%d units were admitted by %s in window %d, for which it was granted %d more than it returned",
 				n, edge, w.Start, kept[edge])

@@ -70,15 +70,18 @@ type LastWrite struct {
 // Requirements are the thresholds that a run must meet to pass: enough activity of each kind, and a
 // quick enough recovery from the faults.
 type Requirements struct {
-	Exchanges  int            `json:"exchanges"`  // acknowledged, all clients together
-	WarmRate   float64        `json:"warm_rate"`  // acknowledged exchanges per second before the first fault
-	Admissions escrow.Credits `json:"admissions"` // units admitted by edges
-	Denials    int64          `json:"denials"`    // requests denied by edges: limits were reached
-	Windows    int            `json:"windows"`    // windows that ended
-	Full       int            `json:"full"`       // windows that were spent to at least half
-	Repeats    int            `json:"repeats"`    // repeated requests that took effect
-	Changes    int            `json:"changes"`    // changes of policies that took effect
-	Linear     int            `json:"linear"`     // operations that porcupine saw
+	Exchanges  int            `json:"exchanges"`         // acknowledged, all clients together
+	WarmRate   float64        `json:"warm_rate"`         // acknowledged exchanges per second before the first fault
+	Admissions escrow.Credits `json:"admissions"`        // units admitted by edges
+	Denials    int64          `json:"denials"`           // requests denied by edges: limits were reached
+	Windows    int            `json:"windows"`           // windows that ended
+	Full       int            `json:"full"`              // windows that were spent to at least half
+	Repeats    int            `json:"repeats"`           // repeated requests that took effect
+	Changes    int            `json:"changes"`           // changes of policies that took effect
+	Linear     int            `json:"linear"`            // operations that porcupine saw
+	Recalls    int            `json:"recalls,omitempty"` // recall notices that were answered in time
+	// PromptAnswers requires that holders answer every recall in time until the first fault.
+	PromptAnswers bool `json:"prompt_answers,omitempty"`
 	// Of calls of the public contract:
 	Public       int           `json:"public,omitempty"`        // decided
 	PublicDenied int           `json:"public_denied,omitempty"` // decided, and denied
@@ -101,5 +104,6 @@ func DefaultRequirements() Requirements {
 	return Requirements{
 		Exchanges: 300, WarmRate: 10, Admissions: 1000, Denials: 1, Windows: 5, Full: 1, Linear: 50, InFlight: 1,
 		Covered: 0.9, FirstReply: 5 * time.Second, CatchUp: 30 * time.Second, SlowFactor: 2, SlowFloor: 750 * time.Millisecond,
+		PromptAnswers: true,
 	}
 }

@@ -13,8 +13,10 @@ import (
 // every response that the contract allows, and reports all others.
 type oracle struct {
 	guards      guardOracle
+	recalls     recallOracle
 	limits      map[string]escrow.Credits // of the policies in force
 	policy      map[string]policy.Policy  // all that there were
+	changed     map[string]bool           // policies that were changed or deleted after their creation
 	slots       *slotOracle
 	meters      *meterOracle
 	tenantUsage map[string]tenantUsage // by Fair policy
@@ -32,13 +34,14 @@ type oracle struct {
 	lost       []lostWindow               // of the cluster before, with credits that may still be spent
 	before     map[history.Budget]*Window // its windows that had not ended
 
-	conserve, repeat, clock, debited, held problems // by the checker that reports them
+	conserve, repeat, clock, debited, held, refused problems // by the checker that reports them
 }
 
 func newOracle() *oracle {
 	return &oracle{
 		limits: make(map[string]escrow.Credits), policy: make(map[string]policy.Policy), open: make(map[history.Budget]*Window),
 		slots: newSlotOracle(), meters: newMeterOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
+		recalls: recallOracle{sessions: make(map[string]sessionRecord)}, changed: make(map[string]bool),
 	}
 }
 
@@ -105,6 +108,10 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	if w != nil && w.guessed && w.End == ans.Window.End {
 		w.Start, w.guessed = start, false
 	}
+	if current := w != nil && w.Start == start; current && w.left[e.result.Session] ||
+		a.Leave && ans.Granted == 0 && (!current || w.Holders[e.result.Session].Granted == 0) {
+		return // The holder is closing and has no account, so it ignores the response.
+	}
 	if (w == nil || w.Start != start) && want == 0 && ans.Granted == 0 {
 		return // a request that opens nothing: the window may yet become another one
 	}
@@ -116,6 +123,7 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	h := e.result.Session
 	before := w.Holders[h]
 	after := escrow.Allotment{Granted: ans.Granted, Returned: max(before.Returned, returned), Used: max(before.Used, used)}
+	b.applyAnswer(w, e, escrow.Allotment{Granted: before.Granted, Returned: after.Returned, Used: after.Used}, after.Granted, at)
 	out, shared := w.Outstanding(), b.isShared(w, e.now)
 	var meter *served // a token budget is shared with debits, and with other policies
 	switch {
@@ -146,12 +154,16 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 			h, want, before.Granted, after.Granted, repeatNote(repeated))
 	case more > free:
 		b.conserve.add(at, "holder %d was given %d more while %d of %d were free", h, more, free, ans.Limit)
-	case !shared && after.Granted < min(need, before.Granted+free-b.regionMinimums(a.Policy)): // tenants leave some to others
+	case shared, ans.TTL == 0: // Tenants leave some to others, and nothing is granted during a recall.
+	case after.Granted < min(need, before.Granted+free-b.regionMinimums(a.Policy)):
 		b.conserve.add(at, "holder %d needs a total of %d, had %d and got %d although %d were free",
 			h, need, before.Granted, after.Granted, free)
 	}
 	if after != (escrow.Allotment{}) || want > 0 {
 		w.Holders[h] = after
+	}
+	if a.Leave && !e.overtaken && after.Unspent() == 0 {
+		w.recordLeave(h)
 	}
 	switch {
 	case meter != nil && !w.draining: // else what comes back stays counted
@@ -240,12 +252,14 @@ func (b *oracle) applyPolicyChange(c *fsm.Policies, now clock.Millis) {
 			(old.Kind == policy.Meter) != (c.Put[i].Kind == policy.Meter)) {
 			b.revokeWindows(c.Put[i].Name, now)
 		}
+		_, b.changed[c.Put[i].Name] = b.policy[c.Put[i].Name]
 		b.limits[c.Put[i].Name] = c.Put[i].Limit
 		b.policy[c.Put[i].Name] = c.Put[i]
 	}
 	for _, name := range c.Delete {
 		b.revokeWindows(name, now)
 		delete(b.limits, name)
+		b.changed[name] = true
 	}
 	for budget, w := range b.open {
 		w.Peak = max(w.Peak, b.limits[budget.Policy])

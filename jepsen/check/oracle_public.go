@@ -26,6 +26,10 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 			return // porcupine checks it
 		}
 		e.windows = make([]*Window, len(c.Keys))
+		if wait := e.result.Wait; wait != nil { // The command charged none of its keys.
+			b.applyWait(&p, c, wait, e, at)
+			return
+		}
 		for i, key := range c.Keys {
 			if !e.result.Decisions[i].Overflow {
 				e.windows[i] = b.applyStrictCheck(&p, key, escrow.Credits(c.Cost), &e.result.Decisions[i], e, at)
@@ -44,7 +48,7 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 					c.Policy, b.reopens[c.Policy])
 			}
 		default:
-			b.meters.debit(&p, c, &e.result.Decisions[0], e.now, at, &b.debited)
+			b.applyDebit(&p, c, e, at)
 		}
 	case *fsm.Admit:
 		switch p, known := b.policy[c.Policy]; {
@@ -102,30 +106,61 @@ func (b *oracle) applyStrictCheck(
 		}
 		return nil
 	}
-	var out escrow.Credits
-	if w := b.open[budget]; w != nil {
-		out = w.Outstanding()
-	}
-	left := max(0, p.Limit-out)
-	replied := escrow.Credits(d.Remaining)
-	if d.Allowed {
-		replied += cost
-	}
-	left = min(left, max(replied, left-b.regionMinimums(p.Name)))
-	if d.Allowed != (cost <= left) {
-		b.conserve.add(at, "a check of %d is answered %+v, while %d of %d are left", cost, *d, left, p.Limit)
+	s := b.shortfallOf(budget, p, cost, e.now)
+	if d.Allowed && s.missing > 0 || !d.Allowed && s.missing+s.withheld <= 0 {
+		b.conserve.add(at, "a check of %d is answered %+v, while %d of %d are left", cost, *d, cost-s.missing, p.Limit)
 	}
 	var w *Window
-	if d.Allowed {
+	remaining := cost - s.missing + s.unspent // Credits of Fleet clients never come back, so they are not included below.
+	if open := b.open[budget]; open != nil {
+		remaining -= open.Given
+	}
+	switch {
+	case d.Allowed:
 		w = b.windowTo(budget, p, clock.Millis(d.ResetAt), e, at)
 		w.Taken += cost
 		w.Peak = max(w.Peak, p.Limit)
-		left -= cost
+		remaining -= cost
+	case (d.Reason == strategy.ReasonTooLarge) != (cost > p.Limit):
+		b.refused.add(at, "a cost of %d under the limit %d is denied with the reason %v", cost, p.Limit, d.Reason)
+	case cost <= p.Limit:
+		b.checkReason(s, d.Reason, false, at)
 	}
-	if d.Limit != int64(p.Limit) || d.Remaining != int64(max(0, left)) || (d.RetryAfter > 0) == d.Allowed {
-		b.conserve.add(at, "a check of %d is answered %+v; %d of %d are left", cost, *d, left, p.Limit)
+	if got := escrow.Credits(d.Remaining); d.Limit != int64(p.Limit) || got > max(0, remaining) || got < remaining-s.withheld ||
+		(d.RetryAfter > 0) != (!d.Allowed && cost <= p.Limit) {
+		b.conserve.add(at, "a check of %d is answered %+v; %d of %d are not known to be used", cost, *d, remaining, p.Limit)
 	}
 	return w
+}
+
+// shortfallOf describes the budget of a ledger before a request of the given cost.
+func (b *oracle) shortfallOf(budget history.Budget, p *policy.Policy, cost escrow.Credits, now clock.Millis) shortfall {
+	s := shortfall{missing: cost - p.Limit, withheld: b.regionMinimums(p.Name)}
+	if w := b.open[budget]; w != nil {
+		s.missing += w.Outstanding()
+		s.unspent, s.stuck = b.unspent(w, now)
+	}
+	return s
+}
+
+// applyWait enters a check that waits for a recall.
+func (b *oracle) applyWait(p *policy.Policy, c *fsm.Check, wait *fsm.Wait, e *publicEffect, at Problem) {
+	budget := history.Budget{Policy: p.Name, Key: wait.Key}
+	at.Budget = budget.String()
+	var cost escrow.Credits // A key may be listed several times.
+	for _, key := range c.Keys {
+		if key == wait.Key {
+			cost += escrow.Credits(c.Cost)
+		}
+	}
+	switch s := b.shortfallOf(budget, p, cost, e.now); {
+	case s.missing+s.withheld <= 0 || s.unspent == 0:
+		b.refused.add(at, "a check of %d waits, while %d of %d are unleased and %d may be unspent", cost, cost-s.missing, p.Limit, s.unspent)
+	case wait.Deadline > e.now+escrow.RecallTimeout:
+		b.refused.add(at, "a check at %d waits until %d", e.now, wait.Deadline)
+	default:
+		b.recalls.waiting = append(b.recalls.waiting, b.open[budget])
+	}
 }
 
 // applyFleetLease enters a Fleet lease and returns its window.
@@ -209,20 +244,36 @@ func (b *meterOracle) step(before, to, longest clock.Millis) {
 	}
 }
 
-func (b *meterOracle) debit(p *policy.Policy, c *fsm.Debit, d *strategy.Decision, now clock.Millis, at Problem, bad *problems) {
-	id := meterOf(p, c.Key)
+// applyDebit enters a debit, and checks its decision.
+func (b *oracle) applyDebit(p *policy.Policy, c *fsm.Debit, e *publicEffect, at Problem) {
+	id, d := meterOf(p, c.Key), e.result.Decisions[0]
 	at.Budget = id.String()
-	s := b.of(id, p, now)
-	before, allowed := s.tokens, s.tokens < p.Limit
+	meter := b.meters.of(id, p, e.now)
+	before, s := meter.tokens, shortfall{missing: meter.tokens + 1 - p.Limit}
+	for budget, w := range b.open {
+		// The tokens of a revoked window stay counted, even if they are returned.
+		if of := b.policy[budget.Policy]; of.Kind == policy.Meter && !w.draining && meterOf(&of, budget.Key) == id {
+			unspent, stuck := b.unspent(w, e.now)
+			s.unspent, s.stuck = s.unspent+unspent, s.stuck+stuck
+		}
+	}
+	allowed := s.missing <= 0
 	if allowed {
-		s.tokens += escrow.Credits(c.Tokens)
+		meter.tokens += escrow.Credits(c.Tokens)
+	} else if !d.Allowed {
+		b.checkReason(s, d.Reason, e.result.Wait != nil, at)
 	}
-	want := strategy.Decision{Allowed: allowed, Limit: int64(p.Limit), Remaining: int64(max(0, p.Limit-s.tokens)), ResetAt: int64(s.end)}
+	want := strategy.Decision{
+		Allowed: allowed, Limit: int64(p.Limit), Remaining: int64(max(0, p.Limit-meter.tokens+s.unspent)), ResetAt: int64(meter.end),
+	}
 	if !allowed {
-		want.RetryAfter = int64(s.end - now)
+		want.Reason, want.RetryAfter = d.Reason, int64(meter.end-e.now)
 	}
-	if *d != want {
-		bad.add(at, "a debit of %d after %d of %d is answered %+v, want %+v", c.Tokens, before, p.Limit, *d, want)
+	if d.Reason == strategy.ReasonLeasedElsewhere && d.RetryAfter > 0 {
+		want.RetryAfter = min(want.RetryAfter, d.RetryAfter)
+	}
+	if d != want {
+		b.debited.add(at, "a debit of %d after %d of %d is answered %+v, want %+v", c.Tokens, before, p.Limit, d, want)
 	}
 }
 

@@ -26,6 +26,9 @@ type publicEffect struct {
 	result fsm.Result
 	// windows in which a ledger was charged, one for each key; nil where none was.
 	windows []*Window
+	// viaTier is true if nodes lease credits of the policy. A node subtracts its own unreported admissions
+	// from the Remaining of a decision.
+	viaTier bool
 }
 
 // A peekResult is the response that the replay computes for a Peek.
@@ -58,8 +61,11 @@ func (n *replayer) applyPublic(e *publicEffect, at Problem) {
 	if e.result.Err != nil || e.result.ForwardToRoot {
 		return
 	}
+	name := commandSignature(e.cmd).policy
+	_, policies := n.machine.Policies()
+	e.viaTier = slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.LeasedByNodes() })
 	n.Public = append(n.Public, e)
-	if !n.machine.Inherits(commandSignature(e.cmd).policy) {
+	if !n.machine.Inherits(name) {
 		n.oracle.applyPublic(e, at)
 	}
 }
@@ -70,7 +76,6 @@ type publicCalls struct {
 	lost     []*history.Op
 	orphans  []*publicEffect
 	unseen   int
-	debits   []*publicEffect // of nodes that hold credits of policies without a ledger
 	// forgotten are effects, by generation, of calls that were repeated over a recovery.
 	forgotten map[*history.Op]map[int]bool
 }
@@ -153,6 +158,12 @@ func replyMatches(e *publicEffect, r *history.PublicReply) bool {
 	if len(want.Decisions)+len(got.Decisions) == 0 {
 		want.Decisions, got.Decisions = nil, nil
 	}
+	if e.viaTier && len(want.Decisions) == len(got.Decisions) {
+		want.Decisions = slices.Clone(want.Decisions)
+		for i := range want.Decisions {
+			want.Decisions[i].Remaining = min(want.Decisions[i].Remaining, got.Decisions[i].Remaining)
+		}
+	}
 	return reflect.DeepEqual(want, got)
 }
 
@@ -188,7 +199,10 @@ func (x *Case) resolvePublic() publicCalls {
 			continue
 		}
 		all := left[o.PublicReply.Index]
-		i := slices.IndexFunc(all, func(e *publicEffect) bool { return commandSignature(e.cmd) == s && replyMatches(e, o.PublicReply) })
+		i := len(all) - 1 // The last match has the lowest Remaining, which leaves the others for replies with more.
+		for i >= 0 && (commandSignature(all[i].cmd) != s || !replyMatches(all[i], o.PublicReply)) {
+			i--
+		}
 		if i < 0 && s.method != history.Admit { // another answer is better evidence than none
 			i = slices.IndexFunc(all, func(e *publicEffect) bool { return commandSignature(e.cmd) == s })
 		}
@@ -206,9 +220,8 @@ func (x *Case) resolvePublic() publicCalls {
 		if !slices.Contains(left[e.index], e) {
 			continue
 		}
-		if c, ok := e.cmd.(*fsm.Check); ok && x.decidedFromCredits(c.Policy) {
-			p.debits = append(p.debits, e)
-			continue
+		if e.result.Wait != nil {
+			continue // It had no effect, and its call was proposed again.
 		}
 		s, latest := commandSignature(e.cmd), e.at.Add(x.Wall.MaxSkew()+placeWithin)
 		if w := waiting[s]; len(w) > 0 && w[0].At <= latest {
@@ -220,13 +233,6 @@ func (x *Case) resolvePublic() publicCalls {
 		}
 	}
 	return p
-}
-
-// decidedFromCredits reports whether nodes decide the checks of a policy, from credits that
-// they debit by checks of their own.
-func (x *Case) decidedFromCredits(name string) bool {
-	p := x.Replayed.Policies[name]
-	return p.LeasedByNodes() && !p.UsesLedger()
 }
 
 // decided checks I3 for the public contract.
@@ -363,8 +369,7 @@ func (x *Case) nodeAdmissions(p *problems) map[*Window]escrow.Credits {
 	}
 	sums := make(map[*Window]escrow.Credits)
 	for _, o := range x.ops {
-		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.PublicReply.Local || !o.PublicReply.Decisions[0].Allowed ||
-			x.decidedFromCredits(o.Public.Policy) {
+		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.PublicReply.Local || !o.PublicReply.Decisions[0].Allowed {
 			continue
 		}
 		b, end := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}, clock.Millis(o.PublicReply.Decisions[0].ResetAt)
@@ -475,7 +480,6 @@ func publicLimits(x *Case, p *problems) {
 		p.stat("units admitted by nodes", "%d", nodes)
 	}
 	x.spans(p)
-	x.credits(p)
 }
 
 // An allowedCheck is a check whose response allowed the request.
@@ -496,15 +500,6 @@ func (x *Case) spans(p *problems) {
 			if d.Allowed {
 				b := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[i]}
 				all[b] = append(all[b], allowedCheck{e.now, e.index, float64(o.Public.Amount)})
-			}
-		}
-	}
-	for _, e := range x.public.debits {
-		c := e.cmd.(*fsm.Check)
-		for i, d := range e.result.Decisions {
-			if d.Allowed {
-				b := history.Budget{Policy: c.Policy, Key: c.Keys[i]}
-				all[b] = append(all[b], allowedCheck{e.now, e.index, float64(c.Cost)})
 			}
 		}
 	}
@@ -545,36 +540,6 @@ func (x *Case) span(b history.Budget, rate strategy.Params, list []allowedCheck,
 			over, at.now, rate)
 	}
 	return true
-}
-
-// credits checks that nodes admitted no more than they debited, of policies without
-// a ledger.
-func (x *Case) credits(p *problems) {
-	if len(x.Replayed.Bridged)+len(x.Replayed.Missing) > 0 {
-		return // what was debited there is not known
-	}
-	spare := make(map[history.Budget]int64)
-	for _, e := range x.public.debits {
-		c := e.cmd.(*fsm.Check)
-		for i, d := range e.result.Decisions {
-			if d.Allowed {
-				spare[history.Budget{Policy: c.Policy, Key: c.Keys[i]}] += c.Cost
-			}
-		}
-	}
-	for _, o := range x.ops {
-		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.PublicReply.Local || !o.PublicReply.Decisions[0].Allowed ||
-			!x.decidedFromCredits(o.Public.Policy) {
-			continue
-		}
-		b := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}
-		spare[b] -= o.Public.Amount
-		if spare[b] < 0 && spare[b]+o.Public.Amount >= 0 {
-			at := place(o)
-			at.Budget = b.String()
-			p.add(at, "nodes admitted more of %s than they debited", b)
-		}
-	}
 }
 
 // overBucket returns by how much the units between any two admittances exceed

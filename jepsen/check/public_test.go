@@ -24,7 +24,6 @@ limiters:
   other: { fleetBudget: { budget: 100, windowMs: 60000 } }
   part: { fleetBudget: { budget: 50, windowMs: 60000, prefix: meter } }
   leased: { strategy: fixedWindow, limit: 20, period: 1s, twoTier: { batch: 8 } }
-  paced: { strategy: gcra, limit: 10, period: 1s, burst: 5, twoTier: { batch: 4 } }
   narrow: { concurrency: { initialLimit: 2, minLimit: 2, maxLimit: 2 } }
 `
 
@@ -159,18 +158,14 @@ func newPublicPlay(t testing.TB) *publicPlay {
 	p.debitWithRetry("retries", "other", 5)
 
 	out := p.entry(&fsm.Exchange{
-		EdgeID: "node:n1", Incarnation: 7, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "leased", Key: "a", Need: 3, Want: 8}},
+		EdgeID: "node:n1", Incarnation: 7, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "leased", Key: "a", Need: 8, Want: 8}},
 	})
 	p.end = int64(out.Results[0].Leases[0].Window.End)
-	p.entry(&fsm.Check{Policy: "paced", Keys: []string{"a"}, Cost: 4})
 	granted := int64(out.Results[0].Leases[0].Granted)
 	p.local("leased", 3, strategy.Decision{Allowed: true, Limit: 20, ResetAt: p.end})
-	p.local("leased", granted-3, strategy.Decision{Allowed: true, Limit: 20, ResetAt: p.end})
-	p.local("paced", 4, strategy.Decision{Allowed: true, Limit: 5, ResetAt: p.end})
-
-	p.call("forwarded", history.Check, "paced", 1, "a") // by a node that ends
+	p.local("leased", granted-4, strategy.Decision{Allowed: true, Limit: 20, ResetAt: p.end})
+	p.local("leased", 1, strategy.Decision{Allowed: true, Limit: 20, ResetAt: p.end})
 	p.pass(100 * time.Millisecond)
-	p.call("forwarded", history.Check, "paced", 1, "a")
 
 	a := p.call("slots", history.Admit, "narrow", 0, "x").PublicReply.Lease
 	from := p.at
@@ -324,15 +319,11 @@ func TestBadPublicRuns(t *testing.T) {
 		}, []string{"P2 limits"}, "than they returned"},
 		{"a node that admits after the end", func(p *publicPlay) {
 			o := p.op("local", 2)
-			o.Public.Policy, o.Public.Amount, p.op("local", 1).PublicReply.Decisions[0].Allowed = "leased", 1, false
 			o.At, o.Ended = p.at, p.at+ms
 		}, []string{"P2 limits"}, "had ended, and admitted in it"},
 		{"a node that admits in no window", func(p *publicPlay) {
 			p.op("local", 1).PublicReply.Decisions[0].ResetAt++
 		}, []string{"P2 limits"}, "which the log does not know"},
-		{"a node that admits more than it debited", func(p *publicPlay) {
-			p.op("local", 2).Public.Amount++
-		}, []string{"P2 limits"}, "more of paced/a than they debited"},
 		{"a node that decides what it may not", func(p *publicPlay) {
 			p.op("local", 0).Public.Policy = "even"
 		}, []string{"P1 decided", "P2 limits"}, "which may not decide that"},
@@ -498,12 +489,12 @@ func TestStrictCheckOracle(t *testing.T) {
 		lines []line
 		want  string
 	}{
-		{"beside a lease", []line{{lease: &lease}, check(4, true, 0, 2000), check(1, false, 0, 2000)}, ""},
+		{"beside a lease", []line{{lease: &lease}, check(4, true, 6, 2000), check(1, false, 6, 2000)}, ""},
 		{"before a lease", []line{check(3, true, 7, 2000), {lease: &after}, reserve(5, 1, 0)}, ""},
 		{"denied for its size", []line{check(11, false, 10, 2000)}, ""},
 		{"apart from leases", []line{{lease: &lease}, check(5, true, 5, 2000)}, "while 4 of 10 are left"},
 		{"denied although there are enough", []line{check(10, false, 10, 2000)}, "while 10 of 10 are left"},
-		{"says that more remain", []line{check(4, true, 7, 2000)}, "6 of 10 are left"},
+		{"says that more remain", []line{check(4, true, 7, 2000)}, "6 of 10 are not known to be used"},
 		{"a lease that does not see checks", []line{check(5, true, 5, 2000), {lease: &lease}}, "was given 6 more while 5 of 10 were free"},
 		{"reserved too much", []line{{lease: &lease}, reserve(5, 5, 0)}, "while 4 of 10 are left"},
 		{"a window of its own", []line{{lease: &lease}, check(1, true, 3, 1999)}, "before the one of [1000, 2000) has ended"},
@@ -523,6 +514,9 @@ func TestStrictCheckOracle(t *testing.T) {
 						fsm.Result{ResultDetails: fsm.ResultDetails{Reserved: &l.r}}
 					b.applyPublic(e, Problem{})
 				default:
+					if l.cost > 10 {
+						l.d.MarkTooLarge()
+					}
 					e.cmd, e.result = &fsm.Check{Policy: "p", Keys: []string{"a"}, Cost: int64(l.cost)},
 						fsm.Result{Decisions: []strategy.Decision{l.d}}
 					b.applyPublic(e, Problem{})
@@ -550,7 +544,7 @@ func TestLeasedTokensOracle(t *testing.T) {
 		{"good", 3, 0, 0, ""},
 		{"leased twice", 4, 0, 0, "given 4 more while 3 of 10 were free"},
 		{"debits do not count", 3, 3, 0, "says that 3 are left"},
-		{"leased tokens do not count", 3, 0, 6, "a debit of 1"},
+		{"leased tokens count as used", 3, 0, 2, "a debit of 1"},
 	} {
 		b := newOracle()
 		b.maxLeaseTTL = 1000
@@ -568,7 +562,7 @@ func TestLeasedTokensOracle(t *testing.T) {
 			}, Problem{})
 		}
 		addLeased(1, 4, 6)
-		debit(3, 3)
+		debit(3, 7) // Leased tokens that may be unspent still remain.
 		if tt.remaining > 0 {
 			debit(1, tt.remaining)
 		} else {
@@ -604,16 +598,17 @@ func TestMeterOracle(t *testing.T) {
 		{"allows when empty", []line{{100, 10, true, 0}, {200, 1, true, 0}}, true},
 		{"carries over", []line{{100, 9, true, 1}, {1000, 1, true, 0}}, true},
 	} {
-		b, bad := newMeterOracle(), problems{}
+		b := newOracle()
 		for _, l := range tt.lines {
 			end := l.now/1000*1000 + 1000
 			d := strategy.Decision{Allowed: l.allowed, Limit: 10, Remaining: l.remaining, ResetAt: int64(end)}
 			if !l.allowed {
-				d.RetryAfter = int64(end - l.now)
+				d.Reason, d.RetryAfter = strategy.ReasonLimit, int64(end-l.now)
 			}
-			b.debit(p, &fsm.Debit{Policy: "p", Key: "a", Tokens: l.tokens}, &d, l.now, Problem{}, &bad)
+			e := &publicEffect{now: l.now, result: fsm.Result{Decisions: []strategy.Decision{d}}}
+			b.applyDebit(p, &fsm.Debit{Policy: "p", Key: "a", Tokens: l.tokens}, e, Problem{})
 		}
-		if (bad.found > 0) != tt.bad {
+		if bad := b.debited; (bad.found > 0) != tt.bad {
 			t.Errorf("%s: problems %+v", tt.name, bad.list)
 		}
 	}

@@ -135,6 +135,7 @@ func (b *oracle) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 		b.limits[policies[i].Name], b.policy[policies[i].Name] = policies[i].Limit, policies[i].Policy
 	}
 	b.recordHolds(m)
+	clear(b.recalls.sessions)
 	r.HoldUntil = b.reopens
 	for _, p := range b.policy {
 		if least := b.holdUntil(&p, r.Clock); b.reopens[p.Name] < least && !m.Inherits(p.Name) {

@@ -1,6 +1,7 @@
 package check
 
 import (
+	"slices"
 	"strings"
 	"time"
 
@@ -59,6 +60,11 @@ func (x *Case) allAdmissions() (all []admission) {
 	return all
 }
 
+// homeOf returns the cluster to which a client sends its calls.
+func (x *Case) homeOf(client string) *Case {
+	return x.clusters[max(0, slices.IndexFunc(x.clusters, func(r *Case) bool { return r.has(client) }))]
+}
+
 // regionLimits adds up what all clusters admitted, by the number of the window. Limits must not change in
 // a run with regions.
 func regionLimits(x *Case, p *problems) {
@@ -78,7 +84,7 @@ func regionLimits(x *Case, p *problems) {
 			}
 			s := sums[u.WindowID]
 			s.units, s.last = s.units+u.units, max(s.last, u.at)
-			s.by[c.Name] += u.units
+			s.by[x.homeOf(u.client).Name] += u.units
 			if u.debit && c == x.clusters[0] {
 				s.crossing = max(s.crossing, u.units-1)
 			}
@@ -173,8 +179,8 @@ func regionService(x *Case, p *problems) {
 				again[what] = at
 			}
 		}
-		for _, u := range r.allAdmissions() {
-			if x.Replayed.Policies[u.Policy].Cadence.Period <= 1000 { // a longer window may be spent
+		for _, u := range append(r.allAdmissions(), x.clusters[0].allAdmissions()...) { // The root decides forwarded calls.
+			if r.has(u.client) && x.Replayed.Policies[u.Policy].Cadence.Period <= 1000 { // a longer window may be spent
 				did("admissions of "+u.Policy, u.at)
 			}
 		}

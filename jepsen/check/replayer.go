@@ -1,7 +1,6 @@
 package check
 
 import (
-	"strings"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -88,9 +87,11 @@ func (n *replayer) restoreSnapshot(gap raftlog.Gap, s raftlog.Snapshot) bool {
 	n.Settings = m.Settings()
 	n.oracle.load(m)
 	n.oracle.guards.load(m)
+	clear(n.oracle.recalls.sessions)
 	n.oracle.recordHolds(m)
 	m.Freeze().Sessions(func(s fsm.SessionState) bool {
 		n.seqs[s.Holder] = s.Seq // exchanges in the gap overtook those that come after it
+		n.oracle.recalls.sessions[shortEdgeID(s.Edge)] = sessionRecord{holder: s.Holder}
 		return true
 	})
 	n.Bridged = append(n.Bridged, raftlog.Gap{From: gap.From, To: s.Index})
@@ -131,6 +132,7 @@ func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 		at.place = i
 		n.applyCommand(c, out.Results[i], at)
 	}
+	n.oracle.recordNotices(out.Recalls, n.now, at)
 	s.Jump = n.machine.Now() - s.Now
 	if s.Jump != 0 {
 		n.now = n.machine.Now()
@@ -156,7 +158,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 	switch c := c.(type) {
 	case fsm.Bootstrap:
 		n.Settings = n.machine.Settings()
-		n.oracle.maxLeaseTTL = n.Settings.MaxLeaseTTL
+		n.oracle.maxLeaseTTL, n.oracle.recalls.sessionIdle = n.Settings.MaxLeaseTTL, n.Settings.SessionIdle
 		n.applyCommand(fsm.Step{To: c.At}, fsm.Result{}, at)
 		n.applyCommand(fsm.Policies{Put: c.Policies}, res, at)
 	case fsm.Step:
@@ -168,9 +170,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 			n.oracle.expireWindows(n.now, at.Index, at.At) // NB: what follows in the entry comes after it
 		}
 	case *fsm.Exchange:
-		// The cluster puts the name in the edge's certificate before its id. The harness
-		// gives each edge a certificate of its own.
-		c.EdgeID = c.EdgeID[strings.LastIndexByte(c.EdgeID, '/')+1:]
+		c.EdgeID = shortEdgeID(c.EdgeID)
 		if res.Err == nil {
 			n.applyExchange(&effect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res})
 		}
@@ -229,6 +229,7 @@ func (n *replayer) applyExchange(e *effect) {
 			e.result.Session, other)
 	}
 	n.EdgeOf[e.result.Session] = e.cmd.EdgeID
+	n.oracle.recalls.sessions[e.cmd.EdgeID] = sessionRecord{e.result.Session, e.now}
 	n.oracle.guards.applyReports(e)
 	if len(e.result.Leases) != len(e.cmd.Leases) {
 		n.replay.add(Problem{At: e.at, Index: e.index}, "%d answers to %d asks", len(e.result.Leases), len(e.cmd.Leases))

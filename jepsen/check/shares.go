@@ -47,7 +47,7 @@ func publicShares(x *Case, p *problems) {
 	count, full, denied := 0, 0, 0
 	for _, e := range x.Replayed.Public { // in the order of the log
 		c, ok := e.cmd.(*fsm.Check)
-		if !ok || x.Replayed.Policies[c.Policy].Kind != policy.Fair {
+		if !ok || x.Replayed.Policies[c.Policy].Kind != policy.Fair || e.result.Wait != nil {
 			continue
 		}
 		of := x.Replayed.Policies[c.Policy]

@@ -33,8 +33,8 @@ limiters:
 	b := history.Budget{Policy: "mixed", Key: "b"}
 	a := p.exchange("e1", history.RoleEdge, leaseRequest(b, 0, 0, 0, 5, 5)).Reply.Responses[0]
 	p.admit("e1", b, a.Start, a.Granted)
-	p.call("mixed", history.CheckMany, "mixed", 1, slices.Repeat([]string{"a"}, 12)...)
 	p.exchange("e1", history.RoleEdge, leaseRequest(b, a.Start, a.Granted, 0, 0, 0))
+	p.call("mixed", history.CheckMany, "mixed", 1, slices.Repeat([]string{"a"}, 12)...)
 	return p
 }
 

@@ -1,6 +1,7 @@
 package check
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"strings"
@@ -88,18 +89,23 @@ func (x *Case) decides(o *history.Op) (region, root bool) {
 	if o.Kind != history.KindPublic {
 		return true, false
 	}
-	switch kind := x.Replayed.Policies[o.Public.Policy].Kind; o.Public.Method {
-	case history.Check, history.CheckMany:
-		region = kind == policy.Federated || kind == policy.Fair
-	case history.Debit: // the root decides one that may cross the budget
-		if o.Outcome != history.OK {
-			return true, true
-		}
-		region = !x.Replayed.missing(o.PublicReply.Index) && !slices.ContainsFunc(x.Replayed.Public, func(e *publicEffect) bool {
-			return e.index == o.PublicReply.Index && e.now == o.PublicReply.Clock && replyMatches(e, o.PublicReply)
-		})
+	of, method := x.Replayed.Policies[o.Public.Policy], o.Public.Method
+	if !of.Serves(policy.Lease) || method != history.Check && method != history.CheckMany && method != history.Debit {
+		return false, true
 	}
-	return region, !region
+	// The region decides if it has credits in escrow, and otherwise forwards the call.
+	if o.Outcome != history.OK {
+		return true, true
+	}
+	r, all := o.PublicReply, x.Replayed.Public
+	if r.Local {
+		return true, false
+	}
+	i, _ := slices.BinarySearchFunc(all, r.Index, func(e *publicEffect, index uint64) int { return cmp.Compare(e.index, index) })
+	for root = x.Replayed.missing(r.Index); !root && i < len(all) && all[i].index == r.Index; i++ {
+		root = all[i].now == r.Clock && commandSignature(all[i].cmd) == signatureOfCall(o.Public) && replyMatches(all[i], r)
+	}
+	return !root, root
 }
 
 // withRootsIDs takes from the lease ids of a call what a region has put before them.

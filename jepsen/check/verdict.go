@@ -132,6 +132,8 @@ func Checkers() []Checker {
 			"who was there in the window before is not denied its part of what is left of this one", publicShares, theRoot},
 		{"P7 guards", "the share of a silent edge is back in time; a resource that checks fencing tokens loses no write, " +
 			"and refuses nobody who holds the lock", guards, theWhole},
+		{"G8 denials", "LIMIT is said only if the reported usage leaves no room, and LEASED_ELSEWHERE only during a recall or of " +
+			"credits that cannot be recalled; edges and nodes only repeat recent denials", falseDenials, theWhole},
 		{"F1 regions", "the root and all regions together admit at most the limit in the window of each number; " +
 			"a meter is overdrawn by less than one debit", withRegions(regionLimits), theWhole},
 		{"F2 escrow", "a region admits at most its minimum and what it was granted and did not return; without a minimum, " +

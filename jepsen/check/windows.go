@@ -40,6 +40,29 @@ type Window struct {
 	// of it any more, and it ends when nobody can spend what was.
 	maxLeaseTTL clock.Millis
 	draining    bool
+	// owed has the recall notices that holders have not answered. It is nil before the first notice.
+	owed map[escrow.HolderID]*notice
+	// left has the holders that have left the ledger. They stay in Holders.
+	left map[escrow.HolderID]bool
+}
+
+// recordLeave notes that a holder without unspent credits has left the ledger.
+func (w *Window) recordLeave(h escrow.HolderID) {
+	if w.left == nil {
+		w.left = make(map[escrow.HolderID]bool)
+	}
+	w.left[h] = true
+}
+
+// needsStretch reports whether a clock step must extend the window, because a holder that has not left
+// or a Fleet client has credits of it.
+func (w *Window) needsStretch() bool {
+	for h, a := range w.Holders {
+		if a.Granted > a.Returned && !w.left[h] {
+			return true
+		}
+	}
+	return w.Given > 0
 }
 
 // Outstanding returns the credits of the window that were granted or taken, and not returned.
@@ -127,7 +150,7 @@ func (b *oracle) applyClockStep(before, to clock.Millis, v *fsm.View, at Problem
 		if !w.draining {
 			left = min(left, w.maxLeaseTTL)
 		}
-		if left > 0 && w.leased() > 0 {
+		if left > 0 && w.needsStretch() {
 			want[budget] = max(w.End, to+left)
 		}
 	}
@@ -166,7 +189,7 @@ func (b *oracle) load(m *fsm.Machine) {
 		b.policy[policies[i].Name] = policies[i].Policy
 	}
 	b.slots, b.meters = newSlotOracle(), newMeterOracle()
-	b.hasGap = true
+	b.hasGap, b.recalls.sessionIdle = true, m.Settings().SessionIdle
 	m.Freeze().Budgets(func(s fsm.BudgetState) bool {
 		if s.Window.End <= m.Now() {
 			return true

@@ -129,7 +129,7 @@ func TestSumsAreExact(t *testing.T) {
 func TestUnplacedAdmissionHidesItsInstant(t *testing.T) {
 	w, path := create(t, "e")
 	w.Admit("p", "a", 1000, 1, 0)
-	w.Deny("p", "a", "local", 2, Now())
+	w.Deny("p", "a", NoCredits, 2, Now())
 	if err := w.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -140,7 +140,7 @@ func TestUnplacedAdmissionHidesItsInstant(t *testing.T) {
 	if len(c.Admitted) != 1 || c.Admitted[0].Last != 0 || c.Admitted[0].Units != 1 {
 		t.Errorf("admissions are %+v", c.Admitted)
 	}
-	if len(c.Denied) != 1 || c.Denied[0].Reason != "local" || c.Denied[0].Units != 2 {
+	if len(c.Denied) != 1 || c.Denied[0].Reason != NoCredits || c.Denied[0].Cost != 2 || c.Denied[0].Began > c.Denied[0].First {
 		t.Errorf("denials are %+v", c.Denied)
 	}
 }

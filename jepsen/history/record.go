@@ -115,6 +115,8 @@ type LeaseRequest struct {
 	Need     escrow.Credits `json:"n,omitempty"`
 	Want     escrow.Credits `json:"x,omitempty"`
 	Expect   escrow.Credits `json:"d,omitempty"`
+	Cost     escrow.Credits `json:"c,omitempty"` // of a typical request
+	Leave    bool           `json:"leave,omitempty"`
 }
 
 // A Reply is the response to an exchange.
@@ -163,15 +165,25 @@ type Admitted struct {
 	Last  Time `json:"l"`
 }
 
-// A Denied record sums the denied requests of one key in one time bucket.
+// A Denied record counts the requests of one key and cost that an edge refused for one reason in
+// one time bucket.
 type Denied struct {
-	Key    int            `json:"k"`
+	Key int `json:"k"`
+	// Reason is the name of a strategy.Reason, or one of NoCredits and NoDecision.
 	Reason string         `json:"why"`
-	Units  escrow.Credits `json:"n"`
+	Cost   escrow.Credits `json:"n"` // of each request
 	Count  int64          `json:"c"`
-	First  Time           `json:"f"`
-	Last   Time           `json:"l"`
+	// First is the earliest time at which one of the requests returned, and Began is the latest time
+	// at which one of them began.
+	First Time `json:"f"`
+	Began Time `json:"b"`
 }
+
+// Reasons in a Denied record for refusals that are outside G8.
+const (
+	NoCredits  = "no credits"  // TryAllow returned false
+	NoDecision = "no decision" // the call returned an error
+)
 
 // A line of a file holds one of these.
 type line struct {

@@ -10,11 +10,12 @@ import (
 // files; a longer one loses more when a client is killed.
 const BucketWidth = 5 * time.Millisecond
 
-// A bucketKey identifies a sum. Its field why is empty for admissions.
+// A bucketKey identifies a sum. Its fields why and cost are zero for admissions.
 type bucketKey struct {
 	key    int
 	window int64
 	why    string
+	cost   int64
 }
 
 // A sum accumulates one time bucket that has not been written yet.
@@ -23,6 +24,7 @@ type sum struct {
 	units       int64
 	times       int64
 	first, last Time
+	began       Time // the latest time at which a denied request began
 	unplaced    bool // the instant of some admission in it is not known
 }
 
@@ -33,8 +35,8 @@ func newSums() sums { return sums{make(map[bucketKey]*sum)} }
 
 // add puts units into the slot of at, after writing the one before. An instant
 // that comes late, because its goroutine was held up, goes into the slot that is
-// open: first and last keep it.
-func (s sums) add(w *Writer, k bucketKey, units int64, at Time) {
+// open: first and last keep it. It returns the sum that it added to.
+func (s sums) add(w *Writer, k bucketKey, units int64, at Time) *sum {
 	known := at != 0
 	if !known {
 		at = w.now()
@@ -53,6 +55,7 @@ func (s sums) add(w *Writer, k bucketKey, units int64, at Time) {
 	o.times++
 	o.unplaced = o.unplaced || !known
 	o.first, o.last = min(o.first, at), max(o.last, at)
+	return o
 }
 
 // flush writes the slots that are over at now.
@@ -68,7 +71,7 @@ func (s sums) flush(w *Writer, now Time) {
 func (s sums) write(w *Writer, k bucketKey, o *sum) {
 	if k.why != "" {
 		w.put(line{
-			Denied: &Denied{Key: k.key, Reason: k.why, Units: escrow.Credits(o.units), Count: o.times, First: o.first, Last: o.last},
+			Denied: &Denied{Key: k.key, Reason: k.why, Cost: escrow.Credits(k.cost), Count: o.times, First: o.first, Began: o.began},
 		})
 		return
 	}

@@ -114,11 +114,12 @@ func (w *Writer) Admit(policy, key string, window, units int64, at Time) {
 	w.sums.add(w, bucketKey{key: w.key(policy, key), window: window}, units, at)
 }
 
-// Deny adds a request that was refused at an instant.
-func (w *Writer) Deny(policy, key, why string, units int64, at Time) {
+// Deny records a refused request that began at began and has just returned.
+func (w *Writer) Deny(policy, key, why string, cost int64, began Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.sums.add(w, bucketKey{key: w.key(policy, key), why: why}, units, at)
+	s := w.sums.add(w, bucketKey{key: w.key(policy, key), why: why, cost: cost}, cost, w.now())
+	s.began = max(s.began, began)
 }
 
 // Hold records for how long a slot was held.

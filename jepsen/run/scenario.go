@@ -159,7 +159,7 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 	}
 	counts := []*int{
 		&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied,
-		&n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional,
+		&n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional, &n.Recalls,
 	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
 	for _, count := range counts {
@@ -171,6 +171,7 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 		}
 		n.Admissions, n.Denials, n.WarmRate = tenth(n.Admissions), tenth(n.Denials), n.WarmRate/10
 		n.FirstReply, n.CatchUp, n.SlowFloor = time.Hour, time.Hour, time.Hour
+		n.PromptAnswers = false
 	}
 	return n
 }

@@ -26,6 +26,11 @@ type EdgeLoad struct {
 	Units int64   `json:"units"` // most that one request takes
 	// Checks is the share of requests that use Check, which may wait.
 	Checks float64 `json:"checks"`
+	// Batch, if it is not 0, is a fixed size for the leases under Policies. Such leases are exempt from
+	// the owner's caps, so the edge holds credits until a budget is used up, and they must be recalled.
+	Batch int64 `json:"batch,omitempty"`
+	// Users is a policy with many slow keys, which are never leased. It may be empty.
+	Users string `json:"users,omitempty"`
 	// On and Off make the edge work in bursts, with a phase of its own.
 	On  time.Duration `json:"on,omitempty"`
 	Off time.Duration `json:"off,omitempty"`
@@ -72,8 +77,18 @@ func runEdge(ctx context.Context, r *program) error {
 	if err != nil {
 		return err
 	}
+	if size := r.Edge.Batch; size > 0 {
+		for _, p := range r.Edge.Policies {
+			if err := e.Limiter(p).SetBatch(edge.Batch{Size: size, LowWater: size / 4, ReturnIdle: r.Edge.IdleAfter}); err != nil {
+				return err
+			}
+		}
+	}
 	r.started()
 	var work sync.WaitGroup
+	if r.Edge.Users != "" {
+		work.Go(func() { r.serveUsers(ctx, e.Limiter(r.Edge.Users), rand.New(rand.NewPCG(r.Seed, 500))) })
+	}
 	for i := range workers {
 		work.Go(func() { r.work(ctx, e, rand.New(rand.NewPCG(r.Seed, uint64(i)))) })
 	}
@@ -113,13 +128,9 @@ func (r *program) debit(ctx context.Context, m *edge.Meter, policy string, rando
 		}
 		key, n := keyName(random.IntN(r.Edge.Keys)), 1+random.Int64N(r.Edge.Tokens)
 		dctx, cancel := context.WithTimeout(ctx, checkTime)
-		if d, err := m.Debit(dctx, key, n); !d.Allowed && ctx.Err() == nil {
-			why := d.Source.String()
-			if err != nil {
-				why = "no answer"
-			}
-			r.record.Deny(policy, key, why, n, history.Now())
-		}
+		began := r.record.Now()
+		d, err := m.Debit(dctx, key, n)
+		recordRefusal(r.record, policy, key, n, began, d, err)
 		cancel()
 	}
 }
@@ -186,23 +197,59 @@ func keyName(i int) string {
 	return "k" + string(rune('a'+i%26)) + string(rune('0'+i/26%10)) + string(rune('0'+i/260%10))
 }
 
-// request makes one request and records a denial; admissions record themselves.
+// request makes one request and records a refusal. Admissions record themselves.
 func (r *program) request(ctx context.Context, l *edge.Limiter, key string, n int64, wait bool) {
-	if !wait {
-		if !l.TryAllow(key, n) {
-			r.record.Deny(l.Policy(), key, "local", n, history.Now())
-		}
+	if wait {
+		Check(ctx, r.record, l, key, n, checkTime)
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, checkTime)
+	if began := r.record.Now(); !l.TryAllow(key, n) {
+		r.record.Deny(l.Policy(), key, history.NoCredits, n, began)
+	}
+}
+
+// Check makes a check that waits for at most timeout, and records a refusal with its reason.
+func Check(ctx context.Context, w *history.Writer, l *edge.Limiter, key string, n int64, timeout time.Duration) edge.Decision {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+	began := w.Now()
 	d, err := l.Check(ctx, key, n)
+	recordRefusal(w, l.Policy(), key, n, began, d, err)
+	return d
+}
+
+// recordRefusal records the result of a check or a debit, unless the request was allowed.
+func recordRefusal(w *history.Writer, policy, key string, n int64, began history.Time, d edge.Decision, err error) {
 	switch {
 	case d.Allowed:
-	case errors.Is(err, context.Canceled): // the program ends
+	case errors.Is(err, context.Canceled): // The program is ending.
 	case err != nil:
-		r.record.Deny(l.Policy(), key, "no answer", n, history.Now())
+		w.Deny(policy, key, history.NoDecision, n, began)
 	default:
-		r.record.Deny(l.Policy(), key, d.Source.String(), n, history.Now())
+		w.Deny(policy, key, d.Reason.String(), n, began)
+	}
+}
+
+// The slow keys of EdgeLoad.Users. With three edges, a key has about two requests in a window, so
+// most keys stay within their limit, some reach it exactly, and some exceed it.
+const (
+	users       = 100
+	userLimit   = 3
+	userWindow  = 3000 // ms
+	userGap     = 40 * time.Millisecond
+	userTimeout = 2 * time.Second
+)
+
+// serveUsers makes a request of a random user every userGap, until ctx ends.
+func (r *program) serveUsers(ctx context.Context, l *edge.Limiter, random *rand.Rand) {
+	t := time.NewTicker(userGap)
+	defer t.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-t.C:
+			Check(ctx, r.record, l, keyName(random.IntN(users)), 1, userTimeout)
+		}
 	}
 }

@@ -35,9 +35,9 @@ func (r *program) checkStrictly(ctx context.Context, l *edge.Limiter) {
 	}
 }
 
-// loseEvery makes ItemRecorder lose the response to one in so many checks, so that every run has retries
-// of items that were executed.
-const loseEvery = 10
+// loseEvery makes ItemRecorder lose the response to one check in each such period, so that every run
+// has retries of items that were executed.
+const loseEvery = time.Second
 
 // errResponseLost ends a stream without making the edge leave its node.
 var errResponseLost = wire.Error(codes.Unavailable, "the response was lost on purpose", reason.Reconnect, nil)
@@ -45,7 +45,7 @@ var errResponseLost = wire.Error(codes.Unavailable, "the response was lost on pu
 // ItemRecorder records the strict checks and debits that an edge sends on its Decide streams. All
 // attempts of an item together are one operation, whose outcome is unknown if there was no decision.
 func ItemRecorder(w *history.Writer) grpc.StreamClientInterceptor {
-	items := &edgeItems{record: w, open: make(map[itemID]*openItem)}
+	items := &edgeItems{record: w, lostAt: w.Now(), open: make(map[itemID]*openItem)}
 	return func(
 		ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
 	) (grpc.ClientStream, error) {
@@ -66,6 +66,7 @@ type edgeItems struct {
 	record *history.Writer
 	mu     sync.Mutex // guards the rest
 	lanes  int
+	lostAt history.Time // lostAt is when an item was last chosen to lose its response.
 	open   map[itemID]*openItem
 }
 
@@ -119,7 +120,9 @@ func (e *edgeItems) recordRequest(req *tkcoordv1.DecideRequest, target string) {
 			call.IdempotencyKey = fmt.Sprintf("%x/%d", id.nonce, id.position)
 			e.lanes++
 			e.open[id] = &openItem{op: e.record.Call(history.Call{Kind: history.KindPublic, Lane: e.lanes, Target: target, Public: call})}
-			e.open[id].loses = c != nil && e.lanes%loseEvery == 0
+			if now := e.record.Now(); c != nil && now.Sub(e.lostAt) >= loseEvery {
+				e.open[id].loses, e.lostAt = true, now
+			}
 		}
 		e.open[id].attempts++
 	}

@@ -41,7 +41,7 @@ limiters:
   adaptive: { concurrency: { minLimit: 5, maxLimit: 10, tolerance: 20, heartbeatMs: 250 } }
   estimated: { distributedConcurrency: { minLimit: 6, maxLimit: 10, tolerance: 20, heartbeatMs: 250 } }
   lock: { concurrency: { minLimit: 1, maxLimit: 1, heartbeatMs: 250 } }
-`), window("aside", 300, 1000)),
+`), window("aside", 600, 1000)),
 		Edge: edges, Resource: true,
 		Public:       &PublicLoad{Holders: 6, Keys: 1, Guards: []string{"pool"}},
 		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.Slots, n.Writes = 50, 300, 5 }),

@@ -58,7 +58,7 @@ func exchangeCall(w *history.Writer, req *tkcoordv1.ExchangeRequest, target stri
 		x.Requests = append(x.Requests, history.LeaseRequest{
 			Key: w.Key(a.Policy, a.Key), Window: escrow.Millis(a.WindowStartMs), Used: escrow.Credits(a.Used),
 			Returned: escrow.Credits(a.Returned), Need: escrow.Credits(a.Need), Want: escrow.Credits(a.Want),
-			Expect: escrow.Credits(a.ExpectedDemand),
+			Expect: escrow.Credits(a.ExpectedDemand), Cost: escrow.Credits(a.TypicalCost), Leave: a.Leave,
 		})
 	}
 	return history.Call{Kind: history.KindExchange, Target: target, Exchange: x}

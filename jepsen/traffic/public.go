@@ -12,9 +12,9 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
-	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 )
@@ -276,10 +276,7 @@ func (d *publicEndpoint) call(ctx context.Context, call *history.Public, opt grp
 
 func withDecisions(r *history.PublicReply, all ...*throttlekitv1.Decision) *history.PublicReply {
 	for _, d := range all {
-		r.Decisions = append(r.Decisions, strategy.Decision{
-			Allowed: d.GetAllowed(), Limit: d.GetLimit(), Remaining: d.GetRemaining(), ResetAt: d.GetResetAt(),
-			RetryAfter: d.GetRetryAfterMs(),
-		})
+		r.Decisions = append(r.Decisions, wire.DecisionFromProto(d))
 	}
 	return r
 }

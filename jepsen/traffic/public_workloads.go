@@ -47,7 +47,7 @@ limiters:
   fixed: { strategy: fixedWindow, limit: 12, period: 500ms }
   sliding: { strategy: slidingWindow, limit: 20, period: 1s, buckets: 10 }
   log: { strategy: slidingWindowLog, limit: 20, period: 1s }
-`), window("aside", 300, 1000)),
+`), window("aside", 600, 1000)),
 		Edge:         aside(),
 		Public:       &PublicLoad{Clients: 8, Rate: 20, Keys: 2, IdempotentPolicies: []string{"even", "fixed", "log"}},
 		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.PublicLinear = 800, 100, 800 }),
@@ -73,7 +73,7 @@ limiters:
 	return Workload{
 		Name: "debits", Description: "clients and edges, which lease blocks, debit tokens from meters that run dry in every window; " +
 			"two policies share one, and an operator deletes one of them and recreates it",
-		Policies: append(policies, window("aside", 300, 1000)),
+		Policies: append(policies, window("aside", 600, 1000)),
 		Edge:     edges,
 		Public: &PublicLoad{Clients: 8, Rate: 20, Keys: 2, IdempotentPolicies: []string{"fleet"}, Calls: []PublicCall{
 			{history.Debit, "fleet", 30}, {history.Debit, "part", 30}, {history.Debit, "tokens", 15},
@@ -94,7 +94,7 @@ limiters:
   both: { strategy: gcra, limit: 10, period: 1s, burst: 2, concurrency: { initialLimit: 4, minLimit: 4, maxLimit: 4 } }
   lock: { concurrency: { minLimit: 1, maxLimit: 1 } }
   few: { concurrency: { minLimit: 2, maxLimit: 2 } }
-`), window("aside", 300, 1000)),
+`), window("aside", 600, 1000)),
 		Edge: aside(),
 		Public: &PublicLoad{
 			Holders:            20,
@@ -117,9 +117,9 @@ limiters:
   tenants: { fairEscrow: { limit: 80, windowMs: 1000 } }
   weighted: { fairEscrow: { limit: 60, windowMs: 700, weights: { ka00: 3, "k*": 0.5 } } }
   contract: { fairEscrow: { limit: 60, windowMs: 500, mode: reference } }
-  leased: { fairEscrow: { limit: 300, windowMs: 1000 } }
+  leased: { fairEscrow: { limit: 600, windowMs: 1000 } }
   late: { fairEscrow: { limit: 300, windowMs: 4000 } }
-`), window("aside", 300, 1000)),
+`), window("aside", 600, 1000)),
 		Edge: EdgeLoad{
 			Policies:  []string{"leased", "aside"},
 			Keys:      3,
@@ -145,10 +145,10 @@ func mixed() Workload {
 			"debits and slots beside them",
 		Policies: parsed(`version: 2
 limiters:
-  shared: { strategy: fixedWindow, limit: 300, period: 1s }
+  shared: { strategy: fixedWindow, limit: 500, period: 1s }
   fleet: { strategy: fixedWindow, limit: 200, period: 800ms, federated: { batch: 10 } }
   leased: { strategy: fixedWindow, limit: 200, period: 1s, twoTier: { batch: 8 } }
-  paced: { strategy: gcra, limit: 40, period: 1s, burst: 20, twoTier: { batch: 5 } }
+  paced: { strategy: gcra, limit: 40, period: 1s, burst: 20 }
   meter: { fleetBudget: { budget: 150, windowMs: 1000 } }
   part: { fleetBudget: { budget: 100, windowMs: 1000, prefix: meter } }
   narrow: { concurrency: { initialLimit: 3, minLimit: 3, maxLimit: 3 } }

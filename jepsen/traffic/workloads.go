@@ -29,6 +29,12 @@ type Workload struct {
 // CellPolicy is that of the direct clients: porcupine checks its budgets.
 const CellPolicy = "cell"
 
+// usersPolicy is the policy of the slow keys that the edges of every workload serve.
+const usersPolicy = "users"
+
+// fixedBatch is the size of the leases of every second edge. The other edges forecast their demand.
+const fixedBatch = 24
+
 // Workloads lists all workloads.
 func Workloads() []Workload {
 	all := []Workload{
@@ -37,7 +43,8 @@ func Workloads() []Workload {
 	}
 	for i := range all {
 		w := &all[i]
-		w.Policies = append(w.Policies, window(CellPolicy, cellLimit, 1000))
+		w.Policies = append(w.Policies, window(CellPolicy, cellLimit, 1000), window(usersPolicy, userLimit, userWindow))
+		w.Edge.Users = usersPolicy
 		w.Direct = DirectLoad{Clients: 4, Policy: CellPolicy, Keys: 3, Limit: cellLimit, Rate: 12, Repeats: 0.25}
 	}
 	return all
@@ -57,8 +64,12 @@ func (w Workload) Specs(edges int, common Spec) []Spec {
 		edit(&s)
 		all = append(all, s)
 	}
-	for range edges {
-		add(func(s *Spec) { s.Edge = &w.Edge })
+	for i := range edges {
+		load := w.Edge
+		if i%2 == 1 {
+			load.Batch = fixedBatch
+		}
+		add(func(s *Spec) { s.Edge = &load })
 	}
 	add(func(s *Spec) { s.Direct = &w.Direct })
 	if w.Public != nil {
@@ -101,7 +112,7 @@ func needs(edit func(*check.Requirements)) check.Requirements {
 func hot() Workload {
 	return Workload{
 		Name: "hot", Description: "every edge spends from the same three budgets as fast as it can, far beyond their limits",
-		Policies: []policy.Policy{window("hot", 1000, 1000)},
+		Policies: []policy.Policy{window("hot", 2000, 1000)},
 		Edge: EdgeLoad{
 			Policies:  []string{"hot"},
 			Keys:      3,
@@ -111,14 +122,16 @@ func hot() Workload {
 			IdleAfter: 500 * time.Millisecond,
 			Horizon:   300 * time.Millisecond,
 		},
-		Requirements: needs(func(n *check.Requirements) { n.Admissions, n.Denials, n.Windows, n.Full = 10_000, 1000, 20, 10 }),
+		Requirements: needs(func(n *check.Requirements) {
+			n.Admissions, n.Denials, n.Windows, n.Full, n.Recalls = 10_000, 1000, 20, 10, 10
+		}),
 	}
 }
 
 func zipf() Workload {
 	return Workload{
 		Name: "zipf", Description: "many budgets, a few of them hot: some run dry, most are touched now and then",
-		Policies: []policy.Policy{window("zipf", 300, 1000)},
+		Policies: []policy.Policy{window("zipf", 600, 1000)},
 		Edge: EdgeLoad{
 			Policies:  []string{"zipf"},
 			Keys:      300,
@@ -136,10 +149,11 @@ func zipf() Workload {
 func boundaries() Workload {
 	return Workload{
 		Name: "boundaries", Description: "windows of 200 ms: most of what can go wrong happens where one ends and the next begins",
-		Policies: []policy.Policy{window("short", 200, 200)},
+		// Only ample has leased credits when a window ends, because those of short are recalled.
+		Policies: []policy.Policy{window("short", 160, 200), window("ample", 2000, 200)},
 		Edge: EdgeLoad{
-			Policies:  []string{"short"},
-			Keys:      4,
+			Policies:  []string{"short", "ample"},
+			Keys:      3,
 			Rate:      2500,
 			Units:     1,
 			Checks:    0.1,
@@ -154,20 +168,22 @@ func returns() Workload {
 	return Workload{
 		Name: "returns", Description: "edges work in turns and give back what they did not spend, " +
 			"within windows long enough for others to spend it",
-		Policies: []policy.Policy{window("bursts", 2000, 3000)},
+		Policies: []policy.Policy{window("bursts", 4000, 3000)},
 		Edge: EdgeLoad{
 			Policies: []string{"bursts"}, Keys: 4, Rate: 2000, Units: 5, Checks: 0.1, On: 250 * time.Millisecond,
 			Off:       350 * time.Millisecond,
 			IdleAfter: 60 * time.Millisecond, Horizon: 400 * time.Millisecond,
 		},
-		Requirements: needs(func(n *check.Requirements) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 8, 4 }),
+		Requirements: needs(func(n *check.Requirements) {
+			n.Admissions, n.Denials, n.Windows, n.Full, n.Recalls = 5000, 100, 8, 4, 4
+		}),
 	}
 }
 
 func long() Workload {
 	return Workload{
 		Name: "long", Description: "windows that last for longer than an outage, beside short ones: what is granted twice within one shows",
-		Policies: []policy.Policy{window("long", 1500, 6000), window("brief", 300, 500)},
+		Policies: []policy.Policy{window("long", 1500, 6000), window("brief", 600, 500)},
 		Edge: EdgeLoad{
 			Policies:  []string{"long", "brief"},
 			Keys:      3,
@@ -203,7 +219,7 @@ func limits() Workload {
 }
 
 func churn() Workload {
-	base := []policy.Policy{window("one", 400, 500), window("two", 800, 1000), window("three", 200, 250)}
+	base := []policy.Policy{window("one", 400, 500), window("two", 800, 1000), window("three", 600, 250)}
 	return Workload{
 		Name: "churn", Description: "policies are deleted, recreated and given other windows while edges spend under them",
 		Policies: base,

@@ -33,6 +33,8 @@ type load struct {
 
 	mu       sync.Mutex // guards the rest
 	admitted map[string]int64
+	// unknown counts the checks that failed. The cluster may have charged each of them.
+	unknown int64
 }
 
 func startLoad(ctx context.Context, c *host.Cluster, edges int) (*load, error) {
@@ -74,13 +76,17 @@ func (l *load) admit(ctx context.Context, limiter *edge.Limiter, begin time.Time
 }
 
 func (l *load) check(ctx context.Context, limiter *edge.Limiter, key string) bool {
-	if d, err := limiter.Check(ctx, key, 1); err != nil || !d.Allowed {
-		return false
-	}
+	// A check that has begun is finished when the load ends, so that its outcome is known.
+	d, err := limiter.Check(context.WithoutCancel(ctx), key, 1)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.admitted[key]++
-	return true
+	switch {
+	case err != nil:
+		l.unknown++
+	case d.Allowed:
+		l.admitted[key]++
+	}
+	return err == nil && d.Allowed
 }
 
 // serves returns when a new key was admitted up to its limit, and then denied. A region needs its root for that.
@@ -126,8 +132,9 @@ func (l *load) judge(used, overshoot int64) error {
 			errs = append(errs, fmt.Errorf("%d of %d were admitted for %s", n, limit, key))
 		}
 	}
-	if used != total || overshoot > 0 {
-		errs = append(errs, fmt.Errorf("%d were admitted, the cluster counts %d and an overshoot of %d", total, used, overshoot))
+	if used < total || used > total+l.unknown || overshoot > 0 {
+		errs = append(errs, fmt.Errorf("%d were admitted and %d have an unknown outcome, the cluster counts %d and an overshoot of %d",
+			total, l.unknown, used, overshoot))
 	}
 	if full == 0 {
 		errs = append(errs, fmt.Errorf("no limit was reached in %d admissions: nothing was shown", total))

@@ -1,0 +1,118 @@
+package check
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// In each case, an edge leases 8 of 10 credits at 100 ms. The oracle then receives results that are
+// made by hand, because the real state machine would not produce the wrong ones.
+func TestRecallOracle(t *testing.T) {
+	const limit, elsewhere = strategy.ReasonLimit, strategy.ReasonLeasedElsewhere
+	p := limitPolicy("p", 10, 10_000)
+	lease := func(b *oracle, now clock.Millis, holder escrow.HolderID, used, returned, granted escrow.Credits) {
+		edge := string(rune('a' - 1 + holder))
+		b.recalls.sessions[edge] = sessionRecord{holder, now}
+		e := &effect{now: now, cmd: &fsm.Exchange{EdgeID: edge}, result: fsm.Result{Session: holder}}
+		request := fsm.LeaseRequest{Policy: "p", Key: "k", Used: used, Returned: returned, Want: granted}
+		b.applyExchange(e, &request, &fsm.LeaseResponse{Window: escrow.Window{End: 10_000}, Granted: granted, Limit: 10}, false)
+	}
+	deny := func(b *oracle, now clock.Millis, cost int64, reason strategy.Reason, wait *fsm.Wait, notices ...fsm.Recall) {
+		res := fsm.Result{Decisions: []strategy.Decision{{Reason: reason}}, Wait: wait}
+		b.applyPublic(&publicEffect{now: now, cmd: &fsm.Check{Policy: "p", Keys: []string{"k"}, Cost: cost}, result: res}, Problem{})
+		b.recordNotices(notices, now, Problem{})
+	}
+	wait := &fsm.Wait{Key: "k", Deadline: 1200}
+	recall := func(b *oracle) {
+		deny(b, 200, 3, elsewhere, wait, fsm.Recall{Policy: "p", Key: "k", EdgeID: "certificate/a", Return: true})
+	}
+	for _, tt := range []struct {
+		name string
+		play func(*oracle)
+		want string // part of the problem, or "" for none
+	}{
+		{"the holder has used its credits", func(b *oracle) { recall(b); lease(b, 300, 1, 8, 0, 8); deny(b, 310, 3, limit, nil) }, ""},
+		{"the holder is silent", func(b *oracle) { recall(b); deny(b, 1200, 3, elsewhere, nil) }, ""},
+		{"the holder's session has ended", func(b *oracle) { clear(b.recalls.sessions); deny(b, 200, 3, elsewhere, nil) }, ""},
+		{"a grant after the answer", func(b *oracle) { recall(b); lease(b, 300, 1, 2, 6, 8); lease(b, 400, 2, 0, 0, 2) }, ""},
+		{"leased credits count as used", func(b *oracle) { deny(b, 200, 3, limit, nil) }, "reason LIMIT"},
+		{"no recall", func(b *oracle) { deny(b, 200, 3, elsewhere, nil) }, "reason LEASED_ELSEWHERE"},
+		{"the holder still has time", func(b *oracle) { recall(b); deny(b, 1199, 3, elsewhere, nil) }, "reason LEASED_ELSEWHERE"},
+		{"used credits count as leased", func(b *oracle) { lease(b, 300, 1, 8, 0, 8); deny(b, 310, 3, elsewhere, nil) }, "reason LEASED"},
+		{"no notice", func(b *oracle) { deny(b, 200, 3, elsewhere, wait) }, "no holder was sent a notice"},
+		{"a needless wait", func(b *oracle) { deny(b, 200, 2, elsewhere, wait) }, "a check of 2 waits"},
+		{"a grant during the recall", func(b *oracle) { recall(b); lease(b, 300, 2, 0, 0, 2) }, "while the credits of a are recalled"},
+		{"a cost above the limit", func(b *oracle) { deny(b, 200, 11, limit, nil) }, "a cost of 11 under the limit 10"},
+	} {
+		b := newOracle()
+		b.maxLeaseTTL, b.recalls.sessionIdle = 10_000, 10_000
+		b.applyPolicyChange(&fsm.Policies{Put: []policy.Policy{p}}, 0)
+		lease(b, 100, 1, 0, 0, 8)
+		tt.play(b)
+		if got := b.refused.list; len(got) != min(1, len(tt.want)) || len(got) > 0 && !strings.Contains(got[0].Text, tt.want) {
+			t.Errorf("%s: got the problems %+v, want %q", tt.name, got, tt.want)
+		}
+	}
+}
+
+// An edge may repeat the log's denial of a cost of 3 for a second.
+func TestRepeatedDenials(t *testing.T) {
+	for _, tt := range []struct {
+		name   string
+		after  time.Duration
+		cost   escrow.Credits
+		reason string
+		ok     bool
+	}{
+		{"the same cost", 900 * time.Millisecond, 3, "LIMIT", true},
+		{"a higher cost", 0, 4, "LIMIT", true},
+		{"nobody decided", time.Minute, 1, "UNAVAILABLE", true},
+		{"a lower cost", 0, 2, "LIMIT", false},
+		{"during an outage", 2 * time.Second, 3, "LIMIT", true},
+		{"too late", 5 * time.Second, 3, "LIMIT", false},
+		{"too early", -time.Second, 3, "LIMIT", false},
+		{"another reason", 0, 3, "LEASED_ELSEWHERE", false},
+		{"no reason", 0, 3, "NONE", false},
+	} {
+		p := newPlay(t)
+		p.entry(fsm.Policies{Put: []policy.Policy{limitPolicy("slow", 4, 60_000)}})
+		p.call("caller", history.Check, "slow", 2, "a")
+		p.call("caller", history.Check, "slow", 3, "a")
+		at, edge := p.at.Add(tt.after), p.clients["e1"]
+		edge.Denied = append(edge.Denied, history.Denial{
+			Budget: history.Budget{Policy: "slow", Key: "a"},
+			Denied: history.Denied{Reason: tt.reason, Cost: tt.cost, Count: 1, First: at, Began: at},
+		})
+		if names, text := failing(t, p.finish()); tt.ok && len(names) > 0 || !tt.ok && !slices.Equal(names, []string{"G8 denials"}) {
+			t.Errorf("%s: fails %q:\n%s", tt.name, names, text)
+		}
+	}
+}
+
+// A holder that does not answer a recall fails a timed run, unless a fault explains it.
+func TestUnansweredRecall(t *testing.T) {
+	for _, faulty := range []bool{false, true} {
+		p := newPlay(t)
+		p.entry(fsm.Policies{Put: []policy.Policy{limitPolicy("slow", 4, 60_000)}})
+		p.exchange("e1", history.RoleEdge, leaseRequest(history.Budget{Policy: "slow", Key: "a"}, 0, 0, 0, 4, 4))
+		p.call("caller", history.Check, "slow", 1, "a")
+		p.pass(2 * time.Second)
+		p.call("caller", history.Check, "slow", 1, "a")
+		if !faulty {
+			p.faults, p.meta.Nemeses = nil, nil
+		}
+		names, text := failing(t, p.finish())
+		if faulty && len(names) > 0 || !faulty && !strings.Contains(text, "e1 did not answer a recall") {
+			t.Errorf("with a fault: %t, fails %q:\n%s", faulty, names, text)
+		}
+	}
+}

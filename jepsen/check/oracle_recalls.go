@@ -1,0 +1,185 @@
+package check
+
+import (
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// This file has the oracle's account of recalls. It is computed from the notices that entries produce
+// and from the holders' lease requests, and not from the state machine's record of a recall.
+
+const recallTimeout = time.Duration(escrow.RecallTimeout) * time.Millisecond
+
+// A notice records that one holder was asked to answer a recall.
+type notice struct {
+	window  *Window
+	edge    string
+	returns bool // The holder was asked to return its credits, and not only to report.
+	// due is when the answer is overdue, on the cluster clock.
+	due clock.Millis
+	// sent and answered are the dates of two entries. answered is history.Never if there is no answer.
+	sent, answered history.Time
+}
+
+// A sessionRecord is the oracle's record of the session that an edge has now.
+type sessionRecord struct {
+	holder escrow.HolderID
+	seenAt clock.Millis
+}
+
+// A recallOracle is the part of the oracle that serves G8.
+type recallOracle struct {
+	sessions    map[string]sessionRecord // by edge
+	sessionIdle clock.Millis
+	notices     []*notice
+	// waiting lists the windows for which a command of the current entry waits.
+	waiting []*Window
+}
+
+// shortEdgeID returns the ID under which the oracle knows the holder of a session.
+func shortEdgeID(id string) string {
+	if name, isRegion := strings.CutPrefix(id, "\x00"); isRegion {
+		return regionEdge + name
+	}
+	// The cluster puts the name in the edge's certificate before its ID. The harness gives each edge a
+	// certificate of its own.
+	return id[strings.LastIndexByte(id, '/')+1:]
+}
+
+// hasSession reports whether h can certainly still answer a recall at now.
+func (r *recallOracle) hasSession(h escrow.HolderID, now clock.Millis) bool {
+	for _, s := range r.sessions {
+		if s.holder == h {
+			return now-s.seenAt <= r.sessionIdle
+		}
+	}
+	return false
+}
+
+// recordNotices enters the notices of an entry whose commands have been applied, and checks that no
+// command of the entry waits for holders that were never told.
+func (b *oracle) recordNotices(recalls []fsm.Recall, now clock.Millis, at Problem) {
+	for _, r := range recalls {
+		w, edge := b.open[history.Budget{Policy: r.Policy, Key: r.Key}], shortEdgeID(r.EdgeID)
+		if w == nil {
+			continue
+		}
+		if w.owed == nil {
+			w.owed = make(map[escrow.HolderID]*notice)
+		}
+		// A later command of the same entry may have answered already.
+		if h := b.recalls.sessions[edge].holder; w.Holders[h].Unspent() > 0 {
+			if earlier := w.owed[h]; earlier != nil {
+				earlier.answered = at.At // The new notice replaces it.
+			}
+			w.owed[h] = &notice{
+				window: w, edge: edge, returns: r.Return, due: now + escrow.RecallTimeout, sent: at.At, answered: history.Never,
+			}
+			b.recalls.notices = append(b.recalls.notices, w.owed[h])
+		}
+	}
+	for _, w := range b.recalls.waiting {
+		if w.owed == nil && !w.Loaded && b.open[w.Budget] == w {
+			at.Budget = w.Budget.String()
+			b.refused.add(at, "a request waits for a recall in window %d, and no holder was sent a notice", w.Start)
+		}
+	}
+	b.recalls.waiting = b.recalls.waiting[:0]
+}
+
+// applyAnswer enters what a lease request does to the recall of a window. reported is the holder's
+// account with the totals of the request, and granted is its total grant after the request.
+func (b *oracle) applyAnswer(w *Window, e *effect, reported escrow.Allotment, granted escrow.Credits, at Problem) {
+	h := e.result.Session
+	for _, n := range w.owed {
+		if n.returns && e.now < n.due && granted > reported.Granted {
+			b.refused.add(at, "holder %d is granted %d more while the credits of %s are recalled", h, granted-reported.Granted, n.edge)
+			break
+		}
+	}
+	if n := w.owed[h]; n != nil && !e.overtaken && (reported.Unspent() <= 0 || !n.returns && e.now < n.due) {
+		n.answered = e.at
+		delete(w.owed, h)
+	}
+}
+
+// unspent divides the credits of a window that may be unspent. stuck counts those that no recall can
+// bring back in time: of Fleet clients, of ended sessions, and of holders that let a deadline pass.
+func (b *oracle) unspent(w *Window, now clock.Millis) (all, stuck escrow.Credits) {
+	all, stuck = w.Given, w.Given
+	for h, a := range w.Holders {
+		if a.Unspent() <= 0 {
+			continue
+		}
+		all += a.Unspent()
+		// The recalls of a window that began in a gap of the log are not known.
+		if n := w.owed[h]; n != nil && now >= n.due || w.Loaded || !b.recalls.hasSession(h, now) {
+			stuck += a.Unspent()
+		}
+	}
+	return all, stuck
+}
+
+// A shortfall describes the budget from which a request was denied.
+type shortfall struct {
+	// missing is how many more credits would have had to be unleased.
+	missing escrow.Credits
+	// unspent and stuck are the results of oracle.unspent. withheld is the most that the root may hold
+	// back for the guaranteed minimums of regions.
+	unspent, stuck, withheld escrow.Credits
+}
+
+// checkReason checks that a shortfall justifies the reason of a denial (G8).
+func (b *oracle) checkReason(s shortfall, reason strategy.Reason, waits bool, at Problem) {
+	var justified bool
+	switch {
+	case reason == strategy.ReasonLimit:
+		justified = !waits && s.missing > s.unspent
+	case reason != strategy.ReasonLeasedElsewhere, s.missing > s.unspent: // The limit itself is used up.
+	case waits:
+		justified = true
+	default:
+		justified = s.missing+s.withheld > s.unspent-s.stuck
+	}
+	if !justified {
+		b.refused.add(at, "a request that lacks %d credits is denied with the reason %v (waiting: %t), while %d may be unspent, "+
+			"of which %d cannot be recalled", s.missing, reason, waits, s.unspent, s.stuck)
+	}
+}
+
+// checkAnswers checks that the holders answered each recall in time while no fault had been injected.
+func (x *Case) checkAnswers(p *problems) {
+	healthyUntil := x.Phases.Quiet
+	if len(x.Faults) > 0 {
+		healthyUntil = min(healthyUntil, x.Faults[0].From)
+	}
+	overdue := 0
+	for _, n := range x.Replayed.oracle.recalls.notices {
+		due := n.sent.Add(recallTimeout)
+		if !n.returns || min(n.answered, n.window.Ended) <= due {
+			continue
+		}
+		overdue++
+		if x.Need.PromptAnswers && due < healthyUntil {
+			p.add(Problem{At: n.sent, Client: n.edge, Budget: n.window.Budget.String()},
+				"%s did not answer a recall within %v, although no fault had been injected", n.edge, recallTimeout)
+		}
+	}
+	p.stat("recall notices", "%d, %d answered in time, %d overdue", len(x.Replayed.oracle.recalls.notices), x.answeredRecalls(), overdue)
+}
+
+// answeredRecalls counts the notices that holders answered in time.
+func (x *Case) answeredRecalls() (answered int) {
+	for _, n := range x.Replayed.oracle.recalls.notices {
+		if n.answered <= n.sent.Add(recallTimeout) {
+			answered++
+		}
+	}
+	return answered
+}
