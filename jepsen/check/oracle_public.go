@@ -155,7 +155,8 @@ func (b *oracle) applyWait(p *policy.Policy, c *fsm.Check, wait *fsm.Wait, e *pu
 	}
 	switch s := b.shortfallOf(budget, p, cost, e.now); {
 	case s.missing+s.withheld <= 0 || s.unspent == 0:
-		b.refused.add(at, "a check of %d waits, while %d of %d are unleased and %d may be unspent", cost, cost-s.missing, p.Limit, s.unspent)
+		b.refused.add(at, "a check of %d waits, while %d of %d are unleased and %d may be unspent",
+			cost, cost-s.missing, p.Limit, s.unspent)
 	case wait.Deadline > e.now+escrow.RecallTimeout:
 		b.refused.add(at, "a check at %d waits until %d", e.now, wait.Deadline)
 	default:

@@ -88,7 +88,8 @@ func (e *edge) receiveDecision(c *strictCheck, o *outcome, hint int) {
 		if d := o.Decisions[0]; !d.Allowed {
 			c.account.rememberDenial(c.cost, d, o.made, e.w.now)
 		}
-		e.completeCheck(c, &tkcoordv1.BatchResult{Decision: wire.DecisionToProto(&o.Decisions[0]), ClockMs: int64(o.now)}, nil)
+		res := &tkcoordv1.BatchResult{Decision: wire.DecisionToProto(&o.Decisions[0]), ClockMs: int64(o.now), NoCache: o.Wait != nil}
+		e.completeCheck(c, res, nil)
 	}
 }
 
