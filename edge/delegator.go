@@ -118,18 +118,19 @@ func (e *Edge) queueGrantRequest(r *edgehook.GrantRequest) (*grantWaiter, error)
 	return w, nil
 }
 
-// maxPendingDelay bounds the delay before a delegator repeats a request that is pending at a region.
-const maxPendingDelay = 500 * clock.NanosPerMilli
+// escrowRetryDelay is the delay before a delegator repeats a request for credits that its region has yet
+// to get from the parent. Envoy cannot make a strict check instead.
+const escrowRetryDelay = 50 * clock.NanosPerMilli
 
 // answerGrantRequests wakes the waiters that the completed lease request of k has covered. p says why the
-// cluster has granted less than they need, and may be nil. If a region is still waiting for credits from
-// its parent, they go on waiting, because Envoy would deny all requests until its next report.
-func (e *Edge) answerGrantRequests(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
+// cluster has refused the request, and may be nil. If awaitsEscrow is true, the waiters go on waiting,
+// because Envoy would deny all requests until its next report.
+func (e *Edge) answerGrantRequests(k *Key, p *tkcoordv1.Problem, awaitsEscrow bool, now clock.Nanos) {
 	x := k.delegation
 	var err error
 	switch {
-	case p.GetReason() == tkcoordv1.Reason_REASON_PENDING && len(x.waiters) > 0:
-		e.due.set(k, now+min(clock.Nanos(max(1, p.RetryAfterMs))*clock.NanosPerMilli, maxPendingDelay))
+	case awaitsEscrow && len(x.waiters) > 0:
+		e.due.set(k, now+escrowRetryDelay)
 		return
 	case p != nil:
 		err = fmt.Errorf("%s: %w", p.Message, errorOf(p.Reason))

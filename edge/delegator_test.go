@@ -18,9 +18,10 @@ func TestDelegatorWaitsForTheRest(t *testing.T) {
 		cfg.exchange = func(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			a := &tkcoordv1.LeaseResponse{
 				WindowStartMs: 10_000, WindowEndMs: 20_000, TtlMs: 9000, Limit: 100, Available: 50, Granted: req.LeaseRequests[0].Need,
+				ClockMs: 10_000,
 			}
 			if req.Seq == 1 {
-				a.Granted, a.Shortfall = 3, &tkcoordv1.Problem{Reason: tkcoordv1.Reason_REASON_PENDING, RetryAfterMs: 80}
+				a.Granted = 3
 			}
 			return &tkcoordv1.ExchangeResponse{
 				Session: 1, ClockMs: 10_000, ClusterId: "c", Incarnation: req.Incarnation, Seq: req.Seq,

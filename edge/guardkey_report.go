@@ -211,7 +211,7 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 		o.reportQueued, o.problem = false, nil
 		reason := wire.Problem.GetReason()
 		o.parentUnreachable = reason == tkcoordv1.Reason_REASON_PARENT_UNREACHABLE
-		if o.parentUnreachable || reason == tkcoordv1.Reason_REASON_PENDING {
+		if o.parentUnreachable || reason == tkcoordv1.Reason_REASON_NO_ESCROW {
 			return // The region has no share to grant yet, so the edge's share is not renewed.
 		}
 		if p := wire.Problem; p != nil {

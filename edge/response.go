@@ -71,7 +71,7 @@ func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, 
 func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) {
 	before := k.lease.Load().Holding()
 	if res.Window.Start < before.Window.Start {
-		e.completeResponse(k, nil, now) // The response is for an earlier window than the key's lease.
+		e.completeResponse(k, nil, false, now) // The response is for an earlier window than the key's lease.
 		return
 	}
 	l := e.updateLease(k, res, wire, sent, now)
@@ -115,7 +115,9 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	floor := escrow.FloorRequests * k.typicalCost()
 	e.setRefillMarks(k, l.Left(), res.Left > 0 && (batch != nil || k.nonBlocking.Load()) || k.ceiling-l.Taken() > floor)
 	e.scheduleReview(k, l, now)
-	e.completeResponse(k, wire.Shortfall, now)
+	// Only a region sets ClockMs. The credits that it reports as left include those of its parent.
+	awaitsEscrow := wire.ClockMs != 0 && res.Left > 0 && res.TTL > 0 && k.delegation != nil && l.Left() < k.delegation.requested
+	e.completeResponse(k, nil, awaitsEscrow, now)
 }
 
 // updateLease applies res to the lease of k and to everything that callers see of it, and returns the
@@ -150,13 +152,13 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 	return l
 }
 
-// completeResponse ends k's part in a successful exchange. p says why the cluster has granted less than k
-// needs, and may be nil.
-func (e *Edge) completeResponse(k *Key, p *tkcoordv1.Problem, now clock.Nanos) {
+// completeResponse ends k's part in a successful exchange. p says why the cluster has refused the lease
+// request, and may be nil. awaitsEscrow is true if k needs credits that its region can get from the parent.
+func (e *Edge) completeResponse(k *Key, p *tkcoordv1.Problem, awaitsEscrow bool, now clock.Nanos) {
 	k.missed.CompareAndSwap(int64(k.missedInFlight), 0)
 	k.parentUnreachable.Store(p.GetReason() == tkcoordv1.Reason_REASON_PARENT_UNREACHABLE)
 	if e.isDelegator {
-		e.answerGrantRequests(k, p, now)
+		e.answerGrantRequests(k, p, awaitsEscrow, now)
 	}
 	e.complete(k, false)
 }
@@ -192,13 +194,13 @@ func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disa
 	case tkcoordv1.Reason_REASON_UNSUPPORTED:
 		k.limiter.strict.Store(true)
 	}
-	if p.Reason != tkcoordv1.Reason_REASON_PENDING {
+	if p.Reason != tkcoordv1.Reason_REASON_NO_ESCROW {
 		k.leaseBackoff = maxLeaseBackoff
 	}
 	k.outcomeUnknown, k.left = false, e.closing
 	e.backOffLeases(k, now)
 	e.setRefillMarks(k, 0, false)
-	e.completeResponse(k, p, now)
+	e.completeResponse(k, p, p.Reason == tkcoordv1.Reason_REASON_NO_ESCROW, now)
 	return nil
 }
 

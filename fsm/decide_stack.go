@@ -134,9 +134,15 @@ type stackPart struct {
 // decideStack first tests all parts and then charges them. Once resolveParts has merged duplicates,
 // no two parts draw on the same credits, so each charge has the outcome that its test predicted.
 func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
-	if res, ok := m.regions.decideStack(parts); ok {
+	if res, ok := m.regions.decideStack(parts, anyOf); ok {
 		return res
 	}
+	return m.decideOwnStack(parts, anyOf, true)
+}
+
+// decideOwnStack decides a stack whose policies belong to this cluster. If charges is false, it spends
+// nothing even if the stack is allowed.
+func (m *Machine) decideOwnStack(parts []stackPart, anyOf, charges bool) Result {
 	if err := m.resolveParts(parts); err != nil {
 		return Result{Err: err}
 	}
@@ -154,7 +160,9 @@ func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 	}
 	var wait *Wait
 	if all || some && anyOf {
-		m.chargeParts(parts, true)
+		if charges {
+			m.chargeParts(parts, true)
+		}
 	} else {
 		wait = m.recallForParts(parts, anyOf)
 	}

@@ -160,10 +160,15 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (Result,
 }
 
 // decideStack executes a Stack whose parts all have inherited policies that are served from escrows,
-// and none of which lowers its limit or names a second tenant. ok is false for any other stack.
-func (e *regionEngine) decideStack(stack []stackPart) (res Result, ok bool) {
+// and none of which lowers its limit or names a second tenant, or a Stack that needs all of its parts
+// and mixes inherited policies with the region's own. ok is false for any other stack.
+func (e *regionEngine) decideStack(stack []stackPart, anyOf bool) (res Result, ok bool) {
 	if e.parent.Owner == "" {
 		return res, false
+	}
+	own := slices.DeleteFunc(slices.Clone(stack), e.isInheritedPart)
+	if len(own) > 0 && len(own) < len(stack) && !anyOf {
+		return e.testOwnParts(stack, own), true
 	}
 	var parts []escrowPart
 	for i := range stack {
@@ -178,6 +183,35 @@ func (e *regionEngine) decideStack(stack []stackPart) (res Result, ok bool) {
 		parts = append(parts, escrowPart{p, x.key, escrow.Credits(x.cost)})
 	}
 	return e.decide(parts), true
+}
+
+func (e *regionEngine) isInheritedPart(x stackPart) bool { return e.m.Inherits(string(x.policyName)) }
+
+// testOwnParts tests the parts of a mixed stack that have policies of the region, and charges nothing. If
+// they deny the stack, the inherited parts count as allowed. Otherwise the result is ForwardToRoot, and
+// the caller must charge both sides.
+func (e *regionEngine) testOwnParts(stack, own []stackPart) Result {
+	wanted := e.m.wantResults
+	e.m.wantResults = true
+	res := e.m.decideOwnStack(own, false, false)
+	e.m.wantResults = wanted
+	if res.Err != nil {
+		return res
+	}
+	tested := res.Decisions
+	if !slices.ContainsFunc(tested, func(d strategy.Decision) bool { return !d.Allowed }) {
+		return Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
+	}
+	res.Decisions = e.m.allocDecisions(len(stack))
+	for i, x := range stack {
+		if e.isInheritedPart(x) {
+			limit := int64(e.m.policies.Get(x.policyName).Limit)
+			res.Decisions[i] = strategy.Decision{Allowed: true, Limit: limit, Remaining: limit}
+		} else {
+			res.Decisions[i], tested = tested[0], tested[1:]
+		}
+	}
+	return res
 }
 
 // debit executes a Debit command in a region, under a policy of the root. A token budget allows one

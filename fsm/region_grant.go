@@ -118,7 +118,11 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	*resp = LeaseResponse{
 		RootClock: o.RootNow, Granted: granted, TTL: o.TTL, Remaining: min(o.Remaining(), p.Limit), Outlook: o.TreeOutlook(),
 	}
-	resp.setBudget(p, w, min(o.Free()+o.ParentLeft, p.Limit))
+	left := o.Free()
+	if !e.parent.Unreachable {
+		left += o.ParentLeft
+	}
+	resp.setBudget(p, w, min(left, p.Limit))
 	if o.MustReturn(a.holder, e.m.now) {
 		resp.TTL = 0
 	}

@@ -40,9 +40,10 @@ const (
 	Reason_REASON_EXHAUSTED Reason = 6
 	// The policy has no credits to lease.
 	Reason_REASON_UNSUPPORTED Reason = 7
-	// The region is waiting for a response from its parent.
-	Reason_REASON_PENDING Reason = 8
-	// The region needs its parent to decide, and cannot reach it.
+	// The region holds no credits of this key, or no share of this limit, that it could pass on. It may
+	// have some after a round trip to its parent. Strict checks are decided meanwhile.
+	Reason_REASON_NO_ESCROW Reason = 8
+	// The region holds nothing that it could pass on, and cannot reach its parent.
 	Reason_REASON_PARENT_UNREACHABLE Reason = 9
 )
 
@@ -57,7 +58,7 @@ var (
 		5: "REASON_FUTURE_WINDOW",
 		6: "REASON_EXHAUSTED",
 		7: "REASON_UNSUPPORTED",
-		8: "REASON_PENDING",
+		8: "REASON_NO_ESCROW",
 		9: "REASON_PARENT_UNREACHABLE",
 	}
 	Reason_value = map[string]int32{
@@ -69,7 +70,7 @@ var (
 		"REASON_FUTURE_WINDOW":      5,
 		"REASON_EXHAUSTED":          6,
 		"REASON_UNSUPPORTED":        7,
-		"REASON_PENDING":            8,
+		"REASON_NO_ESCROW":          8,
 		"REASON_PARENT_UNREACHABLE": 9,
 	}
 )
@@ -1532,9 +1533,6 @@ type LeaseResponse struct {
 	// If a region responds about a budget of the root, this is the root's cluster clock, on which the
 	// window is defined, and it replaces ExchangeResponse.clock_ms. Otherwise it is 0.
 	ClockMs int64 `protobuf:"varint,16,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
-	// Set by a region if the grant does not cover need although the request was not refused. It says
-	// why the remaining credits are missing, usually REASON_PENDING. retry_after_ms is 0 then.
-	Shortfall *Problem `protobuf:"bytes,17,opt,name=shortfall,proto3" json:"shortfall,omitempty"`
 	// The limit minus the credits that are known to be used, including those that this request has
 	// reported. Unlike available, it includes credits that holders have leased and may not have spent.
 	Remaining     int64 `protobuf:"varint,18,opt,name=remaining,proto3" json:"remaining,omitempty"`
@@ -1684,13 +1682,6 @@ func (x *LeaseResponse) GetClockMs() int64 {
 	return 0
 }
 
-func (x *LeaseResponse) GetShortfall() *Problem {
-	if x != nil {
-		return x.Shortfall
-	}
-	return nil
-}
-
 func (x *LeaseResponse) GetRemaining() int64 {
 	if x != nil {
 		return x.Remaining
@@ -1793,13 +1784,10 @@ func (x *Batch) GetPredicted() bool {
 // Problem says why a lease request or a concurrency report was not served, and which field is at
 // fault.
 type Problem struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Reason  Reason                 `protobuf:"varint,1,opt,name=reason,proto3,enum=tkcoord.v1.Reason" json:"reason,omitempty"`
-	Field   string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`
-	Message string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
-	// With REASON_PENDING, how long the edge should wait before it retries. The edge's own requests
-	// should wait meanwhile.
-	RetryAfterMs  int64 `protobuf:"varint,4,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Reason        Reason                 `protobuf:"varint,1,opt,name=reason,proto3,enum=tkcoord.v1.Reason" json:"reason,omitempty"`
+	Field         string                 `protobuf:"bytes,2,opt,name=field,proto3" json:"field,omitempty"`
+	Message       string                 `protobuf:"bytes,3,opt,name=message,proto3" json:"message,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1853,13 +1841,6 @@ func (x *Problem) GetMessage() string {
 		return x.Message
 	}
 	return ""
-}
-
-func (x *Problem) GetRetryAfterMs() int64 {
-	if x != nil {
-		return x.RetryAfterMs
-	}
-	return 0
 }
 
 type WatchRequest struct {
@@ -2284,7 +2265,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
 	"\twaited_ms\x18\f \x01(\rR\bwaitedMs\x12)\n" +
-	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xe3\x04\n" +
+	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xb0\x04\n" +
 	"\rLeaseResponse\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -2302,8 +2283,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x05batch\x18\r \x01(\v2\x11.tkcoord.v1.BatchR\x05batch\x12!\n" +
 	"\ftenant_share\x18\x0e \x01(\x03R\vtenantShare\x12)\n" +
 	"\x10tenant_available\x18\x0f \x01(\x03R\x0ftenantAvailable\x12\x19\n" +
-	"\bclock_ms\x18\x10 \x01(\x03R\aclockMs\x121\n" +
-	"\tshortfall\x18\x11 \x01(\v2\x13.tkcoord.v1.ProblemR\tshortfall\x12\x1c\n" +
+	"\bclock_ms\x18\x10 \x01(\x03R\aclockMs\x12\x1c\n" +
 	"\tremaining\x18\x12 \x01(\x03R\tremaining\"\xc2\x01\n" +
 	"\x05Batch\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\x03R\x04size\x12\x1b\n" +
@@ -2312,12 +2292,11 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\n" +
 	"order_cost\x18\x04 \x01(\x01R\torderCost\x12%\n" +
 	"\x0estrand_penalty\x18\x05 \x01(\x01R\rstrandPenalty\x12\x1c\n" +
-	"\tpredicted\x18\x06 \x01(\bR\tpredicted\"\x8b\x01\n" +
+	"\tpredicted\x18\x06 \x01(\bR\tpredicted\"e\n" +
 	"\aProblem\x12*\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x12.tkcoord.v1.ReasonR\x06reason\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x18\n" +
-	"\amessage\x18\x03 \x01(\tR\amessage\x12$\n" +
-	"\x0eretry_after_ms\x18\x04 \x01(\x03R\fretryAfterMs\"F\n" +
+	"\amessage\x18\x03 \x01(\tR\amessage\"F\n" +
 	"\fWatchRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12\x1d\n" +
 	"\n" +
@@ -2338,7 +2317,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x06Leader\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term*\xf6\x01\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term*\xf8\x01\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15REASON_UNKNOWN_POLICY\x10\x01\x12\x12\n" +
@@ -2347,8 +2326,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x10REASON_BACKWARDS\x10\x04\x12\x18\n" +
 	"\x14REASON_FUTURE_WINDOW\x10\x05\x12\x14\n" +
 	"\x10REASON_EXHAUSTED\x10\x06\x12\x16\n" +
-	"\x12REASON_UNSUPPORTED\x10\a\x12\x12\n" +
-	"\x0eREASON_PENDING\x10\b\x12\x1d\n" +
+	"\x12REASON_UNSUPPORTED\x10\a\x12\x14\n" +
+	"\x10REASON_NO_ESCROW\x10\b\x12\x1d\n" +
 	"\x19REASON_PARENT_UNREACHABLE\x10\t2\xbc\x03\n" +
 	"\x04Edge\x12E\n" +
 	"\bExchange\x12\x1b.tkcoord.v1.ExchangeRequest\x1a\x1c.tkcoord.v1.ExchangeResponse\x12>\n" +
@@ -2409,28 +2388,27 @@ var file_tkcoord_v1_edge_proto_depIdxs = []int32{
 	7,  // 7: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
 	15, // 8: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
 	14, // 9: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
-	15, // 10: tkcoord.v1.LeaseResponse.shortfall:type_name -> tkcoord.v1.Problem
-	0,  // 11: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
-	19, // 12: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
-	7,  // 13: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
-	18, // 14: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
-	5,  // 15: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
-	16, // 16: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
-	1,  // 17: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	3,  // 18: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
-	20, // 19: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
-	21, // 20: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
-	12, // 21: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	17, // 22: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	2,  // 23: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	4,  // 24: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
-	22, // 25: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
-	23, // 26: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
-	21, // [21:27] is the sub-list for method output_type
-	15, // [15:21] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	0,  // 10: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
+	19, // 11: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
+	7,  // 12: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
+	18, // 13: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
+	5,  // 14: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
+	16, // 15: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
+	1,  // 16: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
+	3,  // 17: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
+	20, // 18: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
+	21, // 19: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
+	12, // 20: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	17, // 21: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	2,  // 22: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	4,  // 23: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
+	22, // 24: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
+	23, // 25: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
+	20, // [20:26] is the sub-list for method output_type
+	14, // [14:20] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_edge_proto_init() }

@@ -246,6 +246,9 @@ type Call struct {
 	// For a call that the relaying node makes with its own permissions in order to serve a client,
 	// such as an Envoy, the name under which that client takes turns in admission control.
 	GateName string `protobuf:"bytes,10,opt,name=gate_name,json=gateName,proto3" json:"gate_name,omitempty"`
+	// For a call that a region forwards, how long it may wait for recalls, in nanoseconds. With 0, only
+	// its timeout bounds the wait.
+	MaxWaitNs int64 `protobuf:"varint,11,opt,name=max_wait_ns,json=maxWaitNs,proto3" json:"max_wait_ns,omitempty"`
 	// The caller against whose part of the cluster's bounds the call counts. It is empty if the caller
 	// is not authenticated. A parent counts the call against the forwarding region as well.
 	Owner         string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
@@ -351,6 +354,13 @@ func (x *Call) GetGateName() string {
 		return x.GateName
 	}
 	return ""
+}
+
+func (x *Call) GetMaxWaitNs() int64 {
+	if x != nil {
+		return x.MaxWaitNs
+	}
+	return 0
 }
 
 func (x *Call) GetOwner() string {
@@ -775,7 +785,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xce\x02\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xee\x02\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -788,7 +798,8 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x05batch\x18\b \x01(\v2\x17.tkcoord.v1.BatchHeaderR\x05batch\x12\x1a\n" +
 	"\bposition\x18\t \x01(\rR\bposition\x12\x1b\n" +
 	"\tgate_name\x18\n" +
-	" \x01(\tR\bgateName\x12\x14\n" +
+	" \x01(\tR\bgateName\x12\x1e\n" +
+	"\vmax_wait_ns\x18\v \x01(\x03R\tmaxWaitNs\x12\x14\n" +
 	"\x05owner\x18\x0f \x01(\tR\x05owner\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +

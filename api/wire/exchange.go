@@ -144,7 +144,7 @@ var problemTable = []struct {
 	{fsm.ErrFutureWindow, tkcoordv1.Reason_REASON_FUTURE_WINDOW, "window_start_ms"},
 	{fsm.ErrExhausted, tkcoordv1.Reason_REASON_EXHAUSTED, "key"},
 	{fsm.ErrUnsupported, tkcoordv1.Reason_REASON_UNSUPPORTED, "policy"},
-	{region.ErrNoEscrow, tkcoordv1.Reason_REASON_PENDING, ""},
+	{region.ErrNoEscrow, tkcoordv1.Reason_REASON_NO_ESCROW, ""},
 	{region.ErrParentUnreachable, tkcoordv1.Reason_REASON_PARENT_UNREACHABLE, ""},
 }
 

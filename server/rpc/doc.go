@@ -51,7 +51,8 @@
 //  6. register.go, identify.go, authorize.go and permission.go authenticate and authorize callers.
 //     pools.go divides the node's connections, streams and waiting calls among them, and
 //     incomplete.go counts the bytes of requests that are still arriving.
-//  7. parent.go is a region's side of federation, and region.go is the parent's side.
+//  7. parent.go and parent_stack.go are a region's side of federation, and region.go and
+//     region_forward.go are the parent's side.
 //
 // Most other files implement one service or a few related methods.
 //

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -86,11 +87,13 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
 		return d.forwardToParent(ctx, c)
 	}
-	if d.belongsToParent(c) || errors.Is(c.err, fsm.ErrForward) {
-		return d.forwardToParent(ctx, c)
+	err := fsm.ErrForward
+	if !d.belongsToParent(c) && !errors.Is(c.err, fsm.ErrForward) {
+		err = d.dispatchInCluster(ctx, c)
 	}
-	err := d.dispatchInCluster(ctx, c)
 	switch {
+	case errors.Is(err, fsm.ErrForward) && d.isMixedStack(c):
+		return d.chargeMixedStack(ctx, c)
 	case errors.Is(err, fsm.ErrForward):
 		return d.forwardToParent(ctx, c)
 	case reason.Of(err) == reason.UnknownPolicy && d.parentState().Owner == "":
@@ -103,7 +106,7 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 // belongsToParent reports whether this cluster is a region that forwards c without consulting its own
 // log.
 func (d *dispatcher) belongsToParent(c *call) bool {
-	if d.parent == nil {
+	if d.parent == nil || d.isMixedStack(c) {
 		return false
 	}
 	needsRoot := func(name string) bool {
@@ -122,7 +125,7 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 		return &fsm.FieldError{
 			Field: "also",
 			Value: fmt.Sprintf("%s of the root and %s of this region", quoted(inherited), quoted(own)),
-			Want:  "policies of one cluster, since one log decides all parts",
+			Want:  "policies of one cluster, since any_of is set",
 		}
 	}
 	atParent := *c
@@ -137,6 +140,10 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	w, err := atParent.toWire(d.traces.encodeSpan(ctx))
 	if err != nil {
 		return err
+	}
+	if c.maxPark > 0 { // A denial after the wait must still reach the caller in time.
+		parent := d.parentState()
+		w.MaxWaitNs = int64(max(c.maxPark-time.Duration(parent.RoundTrip())*time.Millisecond, time.Nanosecond))
 	}
 	if len(w.Request) > maxForwardedBytes {
 		return fmt.Errorf("request of %d bytes, at most %d are forwarded to the root: %w",
