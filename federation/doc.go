@@ -6,16 +6,18 @@
 // # The life of a request
 //
 //	edge or client        region's log        region's leader              parent
-//	     | needs credits      |                     |                        |
-//	     |------------------->|---- demand -------->|                        |
-//	     |<-- retry soon -----|                     |--- totals, need ------>|
+//	     |---- check -------->|---- demand -------->|                        |
+//	     |<--- not covered ---|                     |                        |
+//	     |---- the same check, forwarded by the client's node -------------->|
+//	     |<--- decision -----------------------------------------------------|
+//	     |                    |                     |--- totals, want ------>|  once the key is busy
 //	     |                    |<--- commit reply ---|<-- grant, timestamp ---|
-//	     |------ retry ------>|                     |                        |
-//	     |<----- lease -------|                     |                        |
+//	     |---- check -------->|                     |                        |
+//	     |<--- allowed -------|                     |                        |
 //
-// Under steady demand the leader asks ahead of time, so that no request has to wait. It has at most
-// one request in flight, which covers all keys that are due. It also sends a request at least every
-// two seconds, because each reply renews the leases on all the credits that the region holds.
+// No request waits for an escrow. The leader requests credits in the background, with several
+// requests in flight, each of which covers the keys that are due. It also sends a request at least
+// every two seconds, because each reply renews the leases on all the credits that the region holds.
 //
 // # What the limit depends on
 //
@@ -40,18 +42,22 @@
 //
 //	request.go   one request, and the validation of its reply
 //	leader.go    Leader: when to send a request, and what follows a reply or a failure
-//	budget.go    the demand for each key, and the schedule on which keys are reviewed
-//	size.go      how many credits to ask for, and how many to return
-//	retry.go     retrying a refusal when demand has moved between regions
+//	busy.go      which keys are busy enough for an escrow
+//	budget.go    the demand for each of them, and the schedule on which they are reviewed
+//	size.go      how many credits to ask for
+//	recall.go    answering the parent's recalls
+//	queue.go     the queue in which policies take turns
 //	share.go     reports on concurrency limits
 //	mirror.go    copying the root's policies
 //	local.go     reporting the names of the region's own policies
 //
 // An [Agent] runs a Leader inside a node:
 //
-//	agent.go        Agent: its lifetime, statistics, and calls that are forwarded to the root
-//	leader_loop.go  the goroutines and gRPC calls of one term
-//	peers.go        the connections to the parent's nodes
+//	agent.go           Agent: its lifetime and statistics
+//	forward.go         calls that are forwarded to the root, and their retries
+//	forward_stream.go  the stream that carries them
+//	leader_loop.go     the goroutines and gRPC calls of one term
+//	peers.go           the connections to the parent's nodes
 //
 // docs/regions.md is the guide for operators, and docs/decisions/regions.md gives the reasons for
 // the design.

@@ -246,7 +246,7 @@ func (s *extremeGenerator) exchangeWith(parent *extremeGenerator) {
 	want, use := s.credits("want"), s.use("")
 	for _, name := range []string{"p0", "p1", "p2"} {
 		held := s.m.Escrow(name, "k0").Holding
-		s.run(ReturnCredits{[]CreditReturn{{Policy: name, Key: "k0", Window: held.Window.Start, Keep: want}}})
+		s.run(ReturnCredits{[]CreditReturn{{Policy: name, Key: "k0", Recall: escrow.RecallKind(want % 3)}}})
 		x.Leases = append(x.Leases, LeaseRequest{
 			Policy: name, Key: "k0", Window: held.Window.Start, Used: held.Used, Returned: held.Returned, Want: want, Expect: want,
 		})

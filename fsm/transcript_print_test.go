@@ -38,7 +38,7 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 			lines = append(lines, describePermit(r.Permit))
 		}
 		if r.ForwardToRoot {
-			lines = append(lines, "the root must decide this debit")
+			lines = append(lines, "the root must decide this command")
 		}
 	}
 	for _, p := range out.Pushes {

@@ -29,7 +29,7 @@ import (
 //	return POLICY/KEY [recalled | reports]
 //	lost contact     lost clock-sample     lost session INCARNATION
 //
-//	GRANT is grant POLICY/KEY TOTAL in START..END ttl MS left N. No other holder has unspent credits.
+//	GRANT is grant POLICY/KEY TOTAL in START..END ttl MS left N [obtainable N].
 //	MINIMUM is minimum POLICY CREDITS generation G from START.
 //	SHARE is share POLICY/KEY N of LIMIT generation G holders N others N ttl MS.
 
@@ -99,6 +99,9 @@ func (p *words) grant() region.Grant {
 	g.TTL = p.millis("ttl")
 	g.ParentLeft = escrow.Credits(p.labeled("left"))
 	g.Obtainable = g.ParentLeft + g.Granted
+	if p.accept("obtainable") {
+		g.Obtainable = escrow.Credits(p.number())
+	}
 	return g
 }
 

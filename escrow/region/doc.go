@@ -36,16 +36,15 @@
 // received, leased or returned. It does not know the time: its clock may be behind that of the old
 // leader, so the old leader's clock sample would make the root's clock look earlier than it is.
 // A clock sample is therefore valid only in the Raft term that took it, and a reply to an earlier
-// term's request is refused. Until the first reply of its own term, the new leader neither spends
-// granted credits nor denies requests; it returns [ErrPending]. That one reply renews all escrows,
+// term's request is refused. Until the first reply of its own term, the new leader spends no granted
+// credits, and the root decides its requests; see [ErrNoEscrow]. That one reply renews all escrows,
 // because each lease is counted from the root's newest timestamp; see [Escrow.Offer]. If the parent
-// is unreachable, the leader spends only the guaranteed minimum, and returns [ErrParentUnreachable]
-// beyond it.
+// is unreachable, the leader spends only the guaranteed minimum.
 //
 // # Guaranteed minimums
 //
 // A policy may guarantee each region a part of every window, which the root withholds from all
-// other holders. The region may spend that part even while the root is unreachable. It then opens
+// other holders. The region spends that part first, even while the root is unreachable. It opens
 // windows by a low estimate of the root's clock, and spends each window's minimum once. A minimum
 // changes in two steps: the root sends a [MinimumUpdate], and withholds the larger of the old and
 // the new size until a [MinimumAck] says from which window on the old size is no longer in use.
