@@ -75,6 +75,9 @@ func (p *Policy) CachesDenials() bool {
 	return (p.Serves(Check) || p.Serves(Debit)) && !p.NoDenialCache && p.Tier.Mode != Strict
 }
 
+// GrantsLeases reports whether a holder can get new credits under the policy.
+func (p *Policy) GrantsLeases() bool { return p.Serves(Lease) && !p.NeverLeases }
+
 // LeasedByNodes reports whether nodes decide checks from credits that they have leased. A two-tier policy
 // whose strategy has no fixed windows is strict.
 func (p *Policy) LeasedByNodes() bool {
@@ -93,5 +96,5 @@ func (p *Policy) FixedWindowLength() clock.Millis {
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has
 // granted to the region. A region forwards all other operations on the root's policies.
 func (p *Policy) ServedFromEscrow(op Operation) bool {
-	return p.Serves(Lease) && !p.NeverLeases && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))
+	return p.GrantsLeases() && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))
 }

@@ -21,7 +21,7 @@ type Part struct {
 
 // UsesLeasedCredits reports whether a node decides the part from credits that it has leased.
 func (p *Part) UsesLeasedCredits() bool {
-	return p.Limit == 0 && p.Policy.Serves(Lease) && (p.Policy.LeasedByNodes() || p.Local && p.Policy.Kind == Plain)
+	return p.Limit == 0 && p.Policy.GrantsLeases() && (p.Policy.LeasedByNodes() || p.Local && p.Policy.Kind == Plain)
 }
 
 // MaxDelayWithin returns the value of Part.MaxDelay for a call that must be answered within timeLeft

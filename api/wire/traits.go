@@ -9,7 +9,7 @@ import (
 
 // PolicyTraits describes p to an edge.
 func PolicyTraits(p *policy.Policy) *tkcoordv1.PolicyTraits {
-	return &tkcoordv1.PolicyTraits{Leasable: p.Serves(policy.Lease), WindowMs: int64(p.FixedWindowLength())}
+	return &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases(), WindowMs: int64(p.FixedWindowLength())}
 }
 
 // ItemTraits returns BatchResult.Policies for an item. find returns the traits of a policy, or nil if the

@@ -32,9 +32,10 @@ Nodes that keep their old data directories are rejected.
 The last grants of the lost nodes are unknown. A budget that may have
 outstanding credits therefore denies requests until its window ends; the command
 prints these times. With --learn, a budget serves again after one maximum lease
-TTL, by which time the edges have reported their usage. Unreachable edges may
-then exceed the limit by the printed amount. A fleetBudget waits for its next
-window even with --learn.
+TTL, by which time the edges have reported the leased credits that they used.
+Other usage that the state lacks stays unknown, so a key may then exceed its
+limit by the printed amount. A fleetBudget waits for its next window even with
+--learn.
 
 If a log entry halts every node, stop all nodes and pass the entry's index,
 which the halting node logs, to --stop-before. That entry and all later ones are

@@ -28,9 +28,10 @@ new cluster has the ID of the old one.
 Grants that were made after the snapshot are unknown. A budget that may have
 outstanding credits therefore denies requests until its window ends; the command
 prints these times. With --learn, a budget serves again after one maximum lease
-TTL, by which time the edges have reported their usage. Unreachable edges may
-then exceed the limit by the printed amount. A fleetBudget waits for its next
-window even with --learn.
+TTL, by which time the edges have reported the leased credits that they used.
+Other usage that the state lacks stays unknown, so a key may then exceed its
+limit by the printed amount. A fleetBudget waits for its next window even with
+--learn.
 
 If any node survives, use 'tkcoord recover' instead, because the node has newer
 data than the snapshot.`,
