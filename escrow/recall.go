@@ -42,6 +42,9 @@ type Recall struct {
 	End Millis
 	// SilentSince is the end of the first recall in this window that a holder did not answer, or 0.
 	SilentSince Millis
+	// Needed is the smallest number of unleased credits that a request behind a recall of reports needs.
+	// It is 0 for a recall of returns.
+	Needed Credits
 }
 
 // A HolderStatus says whether the owner can expect a holder to answer a recall.
@@ -115,25 +118,38 @@ func (l *Ledger) AwaitsAnswers(now Millis) bool {
 	return l.Recalling(now) != NoRecall && l.recall.awaited > 0
 }
 
-// RecallFor starts or continues the recall for a request that the unleased credits do not cover, but
-// that the recallable credits might. It calls notify for each holder that must be told, and returns the
-// time at which the request should be decided again at the latest.
+// RecallFor starts or continues the recall for a request that needs more unleased credits than there
+// are, but that the recallable credits might cover. It calls notify for each holder that must be told,
+// and returns the time at which the request should be decided again at the latest.
 //
 // While the ledger has more unleased credits than its floor, the request is unusually large. It is
 // not charged if it turns out not to fit, so it must not interrupt the holders for nothing: it first
-// recalls only their reports, and recalls their credits if it still fits afterwards.
-func (l *Ledger) RecallFor(now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) Millis {
-	running, isLarge := l.Recalling(now), l.Left() > floorOf(l.leaseCost)
+// recalls only their reports, and ContinueRecall recalls their credits if it still fits afterwards.
+func (l *Ledger) RecallFor(needed Credits, now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) Millis {
 	switch {
-	case running == RecallReturns, running == RecallReports && isLarge && l.AwaitsAnswers(now):
-	case running == RecallReports || !isLarge:
+	case l.Recalling(now) == RecallReturns:
+	case l.Left() <= floorOf(l.leaseCost):
 		l.StartRecall(RecallReturns, now, hasSession, notify)
+	case l.AwaitsAnswers(now):
+		l.recall.Needed = min(l.recall.Needed, needed)
 	case l.recall != nil && now < l.recall.End+ReportInterval:
 		return l.recall.End + ReportInterval
 	default:
 		l.StartRecall(RecallReports, now, hasSession, notify)
+		l.recall.Needed = needed
 	}
 	return l.recall.End
+}
+
+// ContinueRecall follows RecordAnswer. After the last answer to a recall of reports, it recalls the
+// holders' credits if those could still cover the request, whether or not that request still waits.
+func (l *Ledger) ContinueRecall(now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) {
+	if l.Recalling(now) != RecallReports || l.recall.awaited > 0 {
+		return
+	}
+	if missing := l.recall.Needed - l.Left(); missing > 0 && missing <= l.Leased(now, hasSession).Recallable {
+		l.StartRecall(RecallReturns, now, hasSession, notify)
+	}
 }
 
 // NeedsEarlyRecall reports whether left, the number of unleased credits, has fallen to the floor while
@@ -164,7 +180,7 @@ func (l *Ledger) StartRecall(kind RecallKind, now Millis, hasSession func(Holder
 			notify(h, kind)
 		}
 	})
-	r.Kind, r.End = kind, now+RecallTimeout
+	r.Kind, r.End, r.Needed = kind, now+RecallTimeout, 0
 	if r.awaited == 0 {
 		r.End = now + RecallGrace
 	}

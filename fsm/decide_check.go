@@ -145,18 +145,25 @@ func (m *Machine) recallForKeys(p *policyState, c checkView, r reader, decisions
 	if c.keys > 1 {
 		costs = make(map[string]escrow.Credits, c.keys)
 	}
+	var total escrow.Credits
 	for range c.keys {
 		key, cost := r.key(), escrow.Credits(c.cost)
 		if r.err != nil {
 			return nil
 		}
+		total = min(total+cost, escrow.MaxCredits)
 		if costs != nil {
 			cost = min(costs[string(key)]+cost, escrow.MaxCredits)
 			costs[string(key)] = cost
 		}
 		var d strategy.Decision
-		if w := m.recallCredits(p, key, cost, 0, &d); w != nil && wait == nil {
-			wait, denial = w, d
+		switch {
+		case p.Kind == policy.Fair && wait == nil: // All tenants draw on one budget.
+			wait = m.fair.recallCredits(p, key, cost, total-cost, &denial)
+		case p.Kind != policy.Fair:
+			if w := m.recallCredits(p, key, cost, 0, &d); w != nil && wait == nil {
+				wait, denial = w, d
+			}
 		}
 	}
 	for i := 0; wait != nil && i < len(decisions); i++ {

@@ -143,7 +143,7 @@ func (m *Machine) consume(c *Consume) Result {
 			d = m.rates.consume(p, key, cost)
 		}
 		if !d.Allowed && !d.Overflow {
-			wait = cmp.Or(wait, m.recallForConsume(p, key, balances[i]))
+			wait = cmp.Or(wait, m.recallForConsume(p, key, cost, balances[i]))
 		}
 		if cost > 0 && !d.Allowed {
 			p.Counters.refused++
@@ -158,14 +158,14 @@ func (m *Machine) consume(c *Consume) Result {
 
 // recallForConsume recalls the leased credits of a key for which a part of a Consume was denied.
 // It returns the wait until the key has a credit left, or nil if no credits can be recalled.
-func (m *Machine) recallForConsume(p *policyState, key []byte, balance Balance) *Wait {
+func (m *Machine) recallForConsume(p *policyState, key []byte, cost escrow.Credits, balance Balance) *Wait {
 	switch {
 	case p.Kind == policy.Fair:
 		return m.recallCredits(p, key, 1, 0, new(strategy.Decision))
 	case balance.Leased == 0:
 		return nil
 	case p.Kind == policy.Meter:
-		return m.tokens.recallTokens(p, key, new(strategy.Decision))
+		return m.tokens.recallForConsume(p, key, cost)
 	}
 	return m.ledgers.recallForConsume(p, key, balance)
 }

@@ -183,11 +183,15 @@ func (m *Machine) decideOwnStack(parts []stackPart, anyOf, charges bool) Result 
 
 // recallForParts recalls the leased credits that the denied parts of a denied stack need, and returns
 // the first wait. If the stack would be denied anyway, it starts no recall, and reports a part that
-// lacks only leased credits as allowed, so that the other parts determine the reason and the retry time.
+// lacks only recallable credits as allowed, so that the other parts determine the reason and the retry time.
 func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
 	isDenied := func(x *stackPart, i int) bool { return x.first == i && !x.Allowed }
 	mayNeedRecall := func(x *stackPart) bool {
-		return x.Reason == strategy.ReasonLeasedElsewhere || x.Reason == strategy.ReasonFairShare && m.fair.hasLeases(x.policy, x.key)
+		if x.policy.Kind == policy.Fair {
+			return x.Reason == strategy.ReasonLeasedElsewhere || x.Reason == strategy.ReasonFairShare && m.fair.hasLeases(x.policy, x.key)
+		}
+		return x.Reason == strategy.ReasonLeasedElsewhere &&
+			m.ledgers.recallableNeed(x.policy, x.key, escrow.Credits(x.cost), escrow.Credits(x.limit)) > 0
 	}
 	hopeless := false
 	for i := range parts {

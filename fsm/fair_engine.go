@@ -208,9 +208,12 @@ func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, 
 		if b := e.leasingBudget(p, k.key); b != nil {
 			d.Remaining += int64(b.Unspent())
 		}
+		if d.Allowed && !dryRun {
+			e.recallEarly(p, cost)
+		}
 	}
 	if !d.Allowed {
-		e.explainDenial(p, cost, &d)
+		e.explainDenial(p, k.key, cost, &d)
 	}
 	return d
 }

@@ -47,10 +47,11 @@ func (e *fairEngine) rebuildLeasing() {
 	}
 }
 
-// leasingBudget returns a tenant's ledger if it has unspent credits that the allocator counts.
+// leasingBudget returns a tenant's ledger if it has unspent credits that the allocator counts. A
+// ledger with a debt is from before the policy became Fair.
 func (e *fairEngine) leasingBudget(p *policyState, tenant []byte) *budget {
 	b := e.m.ledgers.liveBudget(p, tenant)
-	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || p.windowIsStale(b, e.m.now) {
+	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || b.debt > 0 || p.windowIsStale(b, e.m.now) {
 		return nil
 	}
 	return b
@@ -68,19 +69,41 @@ func (e *fairEngine) tenantsWithLeases(p *policyState) []string {
 	return slices.Sorted(maps.Keys(names))
 }
 
-// recallCredits implements Machine.recallCredits for a tenant. If the whole budget lacks credits for
-// the request, it recalls the leases of all tenants. If the request is beyond the tenant's share, it
-// recalls only the tenant's own leases, so that a tenant that is being denied does not disturb others.
-func (e *fairEngine) recallCredits(p *policyState, tenant []byte, cost escrow.Credits, d *strategy.Decision) *Wait {
+// scarceBelow returns the number of credits at which the common budget of a Fair policy counts as
+// nearly exhausted. The tenants' costs differ, so it is a fraction of the limit, and not only a floor.
+func (p *policyState) scarceBelow() escrow.Credits { return max(escrow.FloorRequests, p.Limit/64) }
+
+// mayRecallOthers reports whether a request that lacks missing credits of the common budget may take
+// back the leases of other tenants. remaining is the rest of its own tenant's share. A denied request
+// costs nothing, so a large one that exceeds that share must not be able to disturb all others.
+func (p *policyState) mayRecallOthers(cost, missing, remaining escrow.Credits) bool {
+	return missing > 0 && (cost <= remaining || cost-missing <= p.scarceBelow())
+}
+
+// restOfShare returns how much of its share a tenant is not known to have used.
+func (e *fairEngine) restOfShare(p *policyState, tenant []byte) (rest escrow.Credits) {
+	if a := e.accounts.Get(e.m.tableKey(p.statesID, tenant)); a != nil {
+		rest = a.Share - a.Credits
+	}
+	if b := e.leasingBudget(p, tenant); b != nil {
+		rest += b.Unspent()
+	}
+	return rest
+}
+
+// recallCredits implements Machine.recallCredits for a tenant. It recalls the tenant's own leases, and
+// those of all tenants if mayRecallOthers allows that. earlier is the cost of the other tenants that the
+// same command charges first.
+func (e *fairEngine) recallCredits(p *policyState, tenant []byte, cost, earlier escrow.Credits, d *strategy.Decision) *Wait {
 	if p.isOnHold(nil, e.m.now) || cost > p.Limit {
 		return nil
 	}
 	tested := e.charge(p, &locatedKey{key: tenant, at: e.m.locateKey(p, tenant)}, cost, true)
-	if tested.Allowed || tested.Overflow {
+	candidates, missing := []string{string(tenant)}, e.missingCredits(p, cost+earlier)
+	if tested.Allowed && missing <= 0 || tested.Overflow {
 		return nil
 	}
-	candidates, missing := []string{string(tenant)}, e.missingCredits(p, cost)
-	if missing > 0 {
+	if p.mayRecallOthers(cost, missing, e.restOfShare(p, tenant)) {
 		candidates = e.tenantsWithLeases(p)
 	}
 	var recallable escrow.Credits
@@ -103,13 +126,28 @@ func (e *fairEngine) recallCredits(p *policyState, tenant []byte, cost escrow.Cr
 	return p.newWait(tenant, cost, min(deadline, end), true)
 }
 
+// recallEarly follows an admission of the given cost. If that has made the common budget scarce, or taken
+// it to the floor, recallEarly recalls the leases of all tenants before a request has to wait for them.
+func (e *fairEngine) recallEarly(p *policyState, cost escrow.Credits) {
+	left := -e.missingCredits(p, 0)
+	crossed := func(mark escrow.Credits) bool { return left <= mark && left+cost > mark }
+	if !crossed(p.scarceBelow()) && !crossed(escrow.FloorRequests) {
+		return
+	}
+	for _, name := range e.tenantsWithLeases(p) {
+		if e.leasingBudget(p, []byte(name)).NeedsEarlyRecall(0) {
+			e.m.ledgers.recallReturns(p, []byte(name))
+		}
+	}
+}
+
 // missingCredits returns by how much cost exceeds the credits that no tenant has, which may be negative.
 func (e *fairEngine) missingCredits(p *policyState, cost escrow.Credits) escrow.Credits {
 	return cost - p.Limit + e.allocatorOf(p).Granted(p.windowNumber(p.Cadence.At(e.m.now).End))
 }
 
-// explainDenial sets the reason of d, the allocator's denial of a request with the given cost.
-func (e *fairEngine) explainDenial(p *policyState, cost escrow.Credits, d *strategy.Decision) {
+// explainDenial sets the reason of d, the allocator's denial of a tenant's request with the given cost.
+func (e *fairEngine) explainDenial(p *policyState, tenant []byte, cost escrow.Credits, d *strategy.Decision) {
 	missing := e.missingCredits(p, cost)
 	switch {
 	case cost > p.Limit:
@@ -118,6 +156,8 @@ func (e *fairEngine) explainDenial(p *policyState, cost escrow.Credits, d *strat
 		d.Reason = strategy.ReasonFairShare
 	case !p.hasUnspentLeases():
 		d.Reason = strategy.ReasonLimit
+	case !p.mayRecallOthers(cost, missing, e.restOfShare(p, tenant)):
+		d.Reason, d.RetryAfter = strategy.ReasonFairShare, min(d.RetryAfter, int64(minLeasedRetry))
 	default:
 		var all leasedCredits
 		for _, name := range e.tenantsWithLeases(p) {

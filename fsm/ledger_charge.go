@@ -173,9 +173,14 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 	}
 	d := e.decideByBalance(balance.Net, cost, limit, from.End)
 	d.Remaining = int64(max(0, balance.Net+balance.Leased))
-	if !d.Allowed && from.live {
-		var leased leasedCredits
-		leased.add(e.m, &b.Ledger)
+	if d.Allowed && from.live && b.NeedsEarlyRecall(b.Left()) {
+		e.recallReturns(p, key)
+	}
+	if !d.Allowed {
+		leased := unreturnableCredits(p, b, &from)
+		if from.live {
+			leased.add(e.m, &b.Ledger)
+		}
 		leased.explainShortfall(&d, max(1-cost, 0)-balance.Net, e.m.now)
 	}
 	return d, balance

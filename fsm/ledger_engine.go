@@ -266,7 +266,7 @@ func appendBudget(b []byte, x *budget) []byte {
 	recall := x.LatestRecall()
 	b = binary.AppendUvarint(b, uint64(recall.Kind))
 	if recall.Kind != escrow.NoRecall {
-		b = appendNumbers(b, recall.End, recall.SilentSince)
+		b = appendNumbers(appendNumbers(b, recall.End, recall.SilentSince), recall.Needed)
 	}
 	b = binary.AppendUvarint(b, uint64(x.Holders()))
 	x.Each(func(h escrow.HolderID, a escrow.Allotment) {
@@ -312,7 +312,7 @@ func (r *reader) budget(id uint32) *budget {
 	past := escrow.Outlook{Demand: escrow.Credits(r.count(math.MaxInt64)), Holders: int64(r.int()), Refusals: int64(r.int())}
 	leaseCost, recall := r.credits(), escrow.Recall{Kind: escrow.RecallKind(r.count(math.MaxUint8))}
 	if recall.Kind != escrow.NoRecall {
-		recall.End, recall.SilentSince = clock.Millis(r.count(math.MaxInt64)), r.millis()
+		recall.End, recall.SilentSince, recall.Needed = clock.Millis(r.count(math.MaxInt64)), r.millis(), r.credits()
 	}
 	if r.err != nil {
 		return nil

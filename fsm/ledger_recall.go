@@ -105,7 +105,7 @@ func (m *Machine) recallCredits(p *policyState, key []byte, cost, ownLimit escro
 	case !p.hasUnspentLeases(), mutant.Active(mutant.LeasedIsUsed), mutant.Active(mutant.NoRecall):
 		return nil
 	case p.Kind == policy.Fair:
-		return m.fair.recallCredits(p, key, cost, d)
+		return m.fair.recallCredits(p, key, cost, 0, d)
 	case p.hasLedgers:
 		return m.ledgers.recallCredits(p, key, cost, ownLimit, d)
 	}
@@ -114,21 +114,32 @@ func (m *Machine) recallCredits(p *policyState, key []byte, cost, ownLimit escro
 
 // recallCredits implements Machine.recallCredits for a key with a ledger of its own.
 func (e *ledgerEngine) recallCredits(p *policyState, key []byte, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
-	b := e.liveBudget(p, key)
-	if b == nil || b.Unspent() == 0 {
+	needed := e.recallableNeed(p, key, cost, ownLimit)
+	if needed == 0 {
 		return nil
 	}
+	b := e.budgets.Edit(e.m.tableKey(p.id, key))
 	from := e.supplyOf(p, &locatedKey{key: key}, b, e.m.now)
 	limit := from.lowerLimit(p, ownLimit)
+	*d = e.m.denialWhileWaiting(limit, from.remaining(b), from.End)
+	deadline := b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
+	return p.newWait(key, needed, min(deadline, from.End), b.AwaitsAnswers(e.m.now))
+}
+
+// recallableNeed returns how many credits of the key's ledger must be unleased for a request to fit. It
+// returns 0 if the request fits now, or if a recall cannot make it fit. ownLimit is Part.Limit.
+func (e *ledgerEngine) recallableNeed(p *policyState, key []byte, cost, ownLimit escrow.Credits) escrow.Credits {
+	b := e.liveBudget(p, key)
+	if b == nil || b.Unspent() == 0 {
+		return 0
+	}
+	from := e.supplyOf(p, &locatedKey{key: key}, b, e.m.now)
+	from.lowerLimit(p, ownLimit)
 	missing := cost - (from.capacity - b.Outstanding())
 	if from.onHold || missing <= 0 || missing > b.Unspent() || missing > b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable {
-		return nil
+		return 0
 	}
-	*d = e.m.denialWhileWaiting(limit, from.remaining(b), from.End)
-	b = e.budgets.Edit(e.m.tableKey(p.id, key))
-	deadline := b.RecallFor(e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
-	// The wait is for the unleased credits of the ledger, whose capacity does not reflect ownLimit.
-	return p.newWait(key, b.Left()+missing, min(deadline, from.End), b.AwaitsAnswers(e.m.now))
+	return min(b.Left()+missing, escrow.MaxCredits)
 }
 
 // liveBudget returns the budget of a key for reading, or nil if the key has none in the current window.
@@ -167,6 +178,9 @@ func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 	}
 	if a.newest {
 		l.RecordAnswer(a.holder, a.isIrrevocable(), m.now)
+		if l.Recalling(m.now) == escrow.RecallReports {
+			l.ContinueRecall(m.now, m.sessions.isCurrent, m.notifier(a.state, a.key))
+		}
 		if a.leaves() {
 			l.Remove(a.holder)
 		}
@@ -180,6 +194,16 @@ type leasedCredits struct {
 	total escrow.Credits
 	// silentSince is the latest escrow.Ledger.SilentSince of the ledgers.
 	silentSince clock.Millis
+}
+
+// unreturnableCredits returns the credits of a key's supply that may be unspent but never come back:
+// the regions' guaranteed minimums, and Fleet leases. b may be nil unless from.live is true.
+func unreturnableCredits(p *policyState, b *budget, from *supply) leasedCredits {
+	c := leasedCredits{total: p.Limit - p.rootCapacity(from.Window)}
+	if from.live {
+		c.total += b.Untracked()
+	}
+	return c
 }
 
 // add adds the unspent credits of a ledger, and reports whether any of them are recallable.
@@ -215,10 +239,9 @@ func (e *ledgerEngine) decide(p *policyState, b *budget, from supply, cost, ownL
 		return d
 	}
 	d.Reason, d.RetryAfter = strategy.ReasonLimit, int64(from.End-now)
-	// The regions' guaranteed minimums and Fleet leases may be unspent too, but never come back.
-	leased, missing := leasedCredits{total: p.Limit - p.rootCapacity(from.Window)}, cost-from.capacity
+	leased, missing := unreturnableCredits(p, b, &from), cost-from.capacity
 	if from.live {
-		leased.total, missing = leased.total+b.Untracked(), missing+b.Outstanding()
+		missing += b.Outstanding()
 	}
 	switch {
 	case cost > limit:

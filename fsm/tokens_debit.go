@@ -94,7 +94,7 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 	d.Limit, d.ResetAt = int64(p.Limit), int64(x.End)
 	d.Allowed = left > 0 && x.Debit(p.Limit, tokens)
 	if !d.Allowed {
-		res.Wait = e.recallTokens(p, key, d)
+		res.Wait = e.recallTokens(p, key, 0, d)
 		if res.Wait == nil {
 			p.Counters.refused++
 		}
@@ -137,6 +137,9 @@ func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (
 		e.addTokens(p, key, cost)
 	}
 	balance := Balance{Net: p.Limit - before.Served - cost, Leased: leased.total}
+	if d.Allowed && leased.total > 0 {
+		e.completeAdmission(p, key, &d)
+	}
 	d.Remaining = int64(max(0, balance.Net+balance.Leased))
 	return d, balance
 }

@@ -59,9 +59,12 @@ var poolTable = tableSpec[poolMeter]{
 	onClockStep: func(x *poolMeter, before, now clock.Millis) { extendLeasedWindow(&x.Meter, before, now) },
 	image:       images[poolMeter](func(img *Image) []PoolImage { return img.Pools }),
 	hooks: hooks{
-		keyed:   true,
-		rebuild: func(m *Machine) { m.tokens.resetEmptyPools() },
-		check:   func(m *Machine) error { return m.tokens.checkPools() },
+		keyed: true,
+		rebuild: func(m *Machine) {
+			m.tokens.members = nil
+			m.tokens.resetEmptyPools()
+		},
+		check: func(m *Machine) error { return m.tokens.checkPools() },
 	},
 }
 
@@ -169,6 +172,7 @@ func (p *policyState) previousPool(now clock.Millis) (name string, ok bool) {
 // because only that pool has counted all of the policy's tokens. The record of a deleted policy is
 // kept until that window ends, in case the policy is recreated.
 func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
+	e.members = nil
 	if p.deleted && mutant.Active(mutant.PoolDropped) {
 		e.poolMeters.EditAll(func(x *poolMeter) {
 			if x.pool.id == string(poolID(nil, p.Pool, p.Cadence.Period)) {

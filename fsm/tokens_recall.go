@@ -28,16 +28,30 @@ func (e *tokenEngine) eachLedger(p *policyState, key []byte, x *escrow.Meter, f 
 	if unseen <= 0 || p.Pool == "" {
 		return
 	}
-	for _, other := range e.m.policies.Sorted() {
-		if other.id != p.id && other.Kind == policy.Meter && other.Pool == p.Pool && other.Cadence == p.Cadence && !other.deleted {
+	for _, name := range e.membersOf(p.Pool) {
+		if other := e.m.policies.Get([]byte(name)); other != nil && other.id != p.id && other.Cadence == p.Cadence {
 			visit(other)
 		}
 	}
 }
 
+// membersOf returns the sorted names of the token budgets that belong to a pool.
+func (e *tokenEngine) membersOf(pool string) []string {
+	if e.members == nil {
+		e.members = make(map[string][]string)
+		for name, p := range e.m.policies.Sorted() {
+			if p.Kind == policy.Meter && p.Pool != "" && !p.deleted {
+				e.members[p.Pool] = append(e.members[p.Pool], name)
+			}
+		}
+	}
+	return e.members[pool]
+}
+
 // recallTokens completes d, the denial of a debit whose key's meter is exhausted. If returned tokens
-// could reverse the denial, it recalls them and returns what the debit must wait for.
-func (e *tokenEngine) recallTokens(p *policyState, key []byte, d *strategy.Decision) *Wait {
+// could reverse the denial, it recalls them and returns what the debit must wait for. counted is the
+// number of the debit's own tokens that the meter has counted already.
+func (e *tokenEngine) recallTokens(p *policyState, key []byte, counted escrow.Credits, d *strategy.Decision) *Wait {
 	x := e.effectiveMeter(p, key)
 	var leased leasedCredits
 	var recallable []*policyState
@@ -46,7 +60,7 @@ func (e *tokenEngine) recallTokens(p *policyState, key []byte, d *strategy.Decis
 			recallable = append(recallable, owner)
 		}
 	})
-	missing := x.Served + 1 - p.Limit
+	missing := max(1, x.Served-counted+1-p.Limit)
 	d.Remaining = int64(max(0, p.Limit-x.Served+leased.total))
 	leased.explainShortfall(d, missing, e.m.now)
 	if missing > leased.Recallable {
@@ -56,7 +70,20 @@ func (e *tokenEngine) recallTokens(p *policyState, key []byte, d *strategy.Decis
 	for _, owner := range recallable {
 		deadline = max(deadline, e.m.ledgers.recallReturns(owner, key))
 	}
-	return p.newWait(key, 1, min(deadline, x.End), true)
+	_, awaitsAnswers := e.recallProgress(p, key)
+	return p.newWait(key, 1, min(deadline, x.End), awaitsAnswers)
+}
+
+// recallForConsume implements Machine.recallForConsume for a token budget. A part without a cost also
+// waits for a recall that cannot help it, because the caller may be asking about an earlier cost.
+func (e *tokenEngine) recallForConsume(p *policyState, key []byte, cost escrow.Credits) *Wait {
+	if wait := e.recallTokens(p, key, cost, new(strategy.Decision)); wait != nil {
+		return wait
+	}
+	if _, awaitsAnswers := e.recallProgress(p, key); awaitsAnswers {
+		return p.newWait(key, 1, min(e.m.now+escrow.RecallTimeout, e.effectiveMeter(p, key).End), true)
+	}
+	return nil
 }
 
 // completeAdmission adds the leased tokens that may be unspent to the Remaining of d, an allowed debit.

@@ -162,3 +162,21 @@ func TestSilentHolderIsWaitedForOnce(t *testing.T) {
 		}
 	})
 }
+
+// If one key of a CheckMany cannot wait for its recall, the other keys are still decided, and charged once.
+func TestOtherKeysOfARequestThatCannotWait(t *testing.T) {
+	t.Parallel()
+	runDenialTest(t, limitsOfTen["fixedWindow"], spendByCheck, func(t *denialTest) {
+		newManualHolder(t)
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		res, err := t.client.CheckMany(ctx, &throttlekitv1.CheckManyRequest{Policy: "cached", Keys: []string{"a", "k", "b"}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		d := res.Decisions
+		if !d[0].Allowed || d[0].Remaining != 9 || d[1].Reason != throttlekitv1.Reason_REASON_LEASED_ELSEWHERE || !d[2].Allowed {
+			t.Errorf("got %v, want only the second key to be denied", d)
+		}
+	})
+}

@@ -78,8 +78,10 @@ func (p *Allocator) Take(a *Account, q *Request) Result {
 	}
 	var r Result
 	switch {
+	case q.DryRun && may:
+		r.Allowed = true
 	case q.DryRun:
-		r.Allowed = may
+		r = p.Refuse(new(Account), q) // A dry run does not count as a denial.
 	case may:
 		if had := a.Credits + a.Debt + q.Cost; byException && had > a.Share {
 			a.NextDebt = min(had-a.Share, escrow.MaxCredits)

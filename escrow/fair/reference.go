@@ -48,6 +48,8 @@ func (p *Reference) Take(a *Account, q *Request) Result {
 	}
 	r := Result{Allowed: q.Cost <= left && a.Credits+q.Cost <= allowance, Allowance: allowance}
 	switch {
+	case q.DryRun && !r.Allowed:
+		r.refuse(new(Account), q.Cost > left, q.Length-q.Elapsed) // A dry run does not count as a denial.
 	case q.DryRun:
 	case r.Allowed:
 		a.Credits += q.Cost

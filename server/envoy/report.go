@@ -167,7 +167,8 @@ func (s *Server) awaitRecall(ctx context.Context, parts []policy.Part, results [
 		if r.Err != nil || parts[i].Cost > 0 && r.ResetAt != results[i].ResetAt {
 			continue // There is no new result for the window that was charged.
 		}
-		if parts[i].Cost > 0 && r.Balance == 0 { // The cost has taken exactly the last credit.
+		// The cost may have taken exactly the last credit. A token budget allows the cost that crosses it.
+		if cost := parts[i].Cost; cost > 0 && (r.Balance == 0 || parts[i].Policy.Kind == policy.Meter && r.Balance+cost > 0) {
 			r.Allowed, r.Reason, r.RetryAfter = true, strategy.ReasonNone, 0
 		}
 		results[i] = r

@@ -171,7 +171,8 @@ func (d *dispatcher) cachedConsumption(policies *catalogSnapshot, p policy.Part,
 	if !ok {
 		return strategy.Consumption{}, false
 	}
-	return strategy.Consumption{Decision: denial.Parts[0]}, true
+	// The cache does not know the balance, so report one that no earlier cost can have been within.
+	return strategy.Consumption{Decision: denial.Parts[0], Balance: -strategy.MaxCost}, true
 }
 
 // recordConsumption updates the cache with the result of a part of Server.Consume that was sent to
@@ -182,7 +183,9 @@ func (d *dispatcher) recordConsumption(policies *catalogSnapshot, p policy.Part,
 	case !cacheable || result.Err != nil:
 	case p.Cost > 0:
 		d.denials.forget(r.parts)
-	case result.Leased == 0: // Otherwise the denial has started a recall, and may be over in a moment.
+	case result.Leased > 0 || result.Reason == strategy.ReasonLeasedElsewhere:
+		// The denial has started a recall, and may be over in a moment.
+	default:
 		d.denials.record(r, logDecision{StackDecision: onePart(result.Decision), sent: sent, received: time.Now()})
 	}
 }

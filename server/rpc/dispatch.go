@@ -97,6 +97,9 @@ func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
 			return err
 		}
 	}
+	if req, ok := c.req.(*throttlekitv1.CheckManyRequest); ok && c.wait != nil && c.idempotencyKey == "" {
+		return d.decideOtherKeys(ctx, c, req)
+	}
 	sendIndexHeaders(ctx, c)
 	return nil
 }
