@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -266,4 +267,32 @@ func (c *truthClient) checkRetry(cost int64) {
 	if again := c.request(cost); !again.allowed {
 		c.errorf("the retry of the cost %d after %+v got %+v", cost, r, again)
 	}
+}
+
+// A descriptor with a cost of 0 is decided before the others. If it denies the request, the response must
+// still have the longer wait of another descriptor.
+func TestEnvoyGetsTheLongestWait(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		conn := servertest.NewCluster(t, `version: 2
+limiters:
+  short: {strategy: slidingWindowLog, limit: 1, period: 10s}
+  long: {strategy: slidingWindowLog, limit: 1, period: 1h}
+  shop/: {descriptors: {short: {policy: short}, long: {policy: long}}}
+`).EnvoyConn()
+		req, res := &envoyv1.RateLimitRequest{Domain: "shop"}, new(envoyv1.RateLimitResponse)
+		for _, name := range []string{"short", "long"} {
+			req.Descriptors = append(req.Descriptors, &envoyv1.Descriptor{Entries: []*envoyv1.Entry{{Key: name, Value: []byte("k")}}})
+		}
+		for range 2 {
+			if err := conn.Invoke(t.Context(), envoyv1.ShouldRateLimit, req, res); err != nil {
+				t.Fatal(err)
+			}
+			req.Descriptors[0].HitsAddend = wrapperspb.UInt64(0)
+		}
+		policy := res.DynamicMetadata.GetFields()["policy"].GetStringValue()
+		if wait := res.Statuses[0].DurationUntilReset.AsDuration(); wait != time.Hour || policy != "long" {
+			t.Errorf("got %v, want a wait of one hour for the policy long", res)
+		}
+	})
 }

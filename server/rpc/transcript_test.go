@@ -199,5 +199,7 @@ func compact(t *testing.T, m proto.Message) string {
 	if err := json.Compact(&out, b); err != nil { // The whitespace of protojson varies between builds.
 		t.Fatal(err)
 	}
-	return strings.NewReplacer(`,"delay_ms":"0"`, "", `,"parts":[],"binding_part":0,"binding_policy":""`, "").Replace(out.String())
+	return strings.NewReplacer(
+		`,"delay_ms":"0"`, "", `,"reason":"REASON_UNSPECIFIED"`, "", `,"parts":[],"binding_part":0,"binding_policy":""`, "",
+	).Replace(out.String())
 }

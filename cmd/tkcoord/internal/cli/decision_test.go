@@ -65,7 +65,7 @@ func TestTry(t *testing.T) {
 		var got checkReport
 		r.json(t, &got)
 		if got.Allowed != 3 || got.Denied != 2 || len(got.Decisions) != 5 || got.Decisions[4].RetryAfterMs <= 0 ||
-			got.Decisions[0].ResetAtMs < time.Now().UnixMilli() {
+			got.Decisions[0].Reason != "" || got.Decisions[4].Reason != "LIMIT" || got.Decisions[0].ResetAtMs < time.Now().UnixMilli() {
 			t.Errorf("got %+v", got)
 		}
 		if r := c.on("check", "api", "part", "api", "b"); !strings.Contains(r.stdout, "BOUND BY") ||
@@ -76,6 +76,12 @@ func TestTry(t *testing.T) {
 		c.on("check", "api", "a", "bucket").wants(t, exitUsage, `tkcoord: check: want a KEY after the policy "bucket".*\n`)
 		c.on("check", "api", "a", "-n", "1,2").wants(t, exitUsage, `tkcoord: check: -n: got 2 costs.*\n`)
 		c.on("check", "bucket", "a", "-n", "5").wants(t, exitNo, "")
+		for _, args := range [][]string{{"-n", "9007199254740991"}, {"-n", "5", "--local"}} {
+			r := c.on(append([]string{"check", "bucket", "a"}, args...)...)
+			if !strings.Contains(strings.Join(strings.Fields(r.stdout), " "), "never too large") {
+				t.Errorf("%v: the output does not say that waiting is useless:\n%s", args, r.stdout)
+			}
+		}
 		c.on("check", "api", "", "-n", "3").wants(t, exitDone, "") // the empty key is valid
 		c.on("check", "none", "a").wants(t, exitFailed,
 			`tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" `+
@@ -199,7 +205,7 @@ func TestTryLeaderless(t *testing.T) {
 	within(t, "the node has given up its leader", func() bool { _, known := alone.server.Node().Leader(); return !known })
 	at := alone.addresses().GRPC
 	tkcoord(t, "check", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
-		`tkcoord: check: the cluster could not decide; in that case the node denies \(tkcoord status shows whether there is a leader\)\n`)
+		`tkcoord: check: the cluster could not decide because it is unavailable; in that case the node denies \(tkcoord status shows whether there is a leader\)\n`)
 	tkcoord(t, "peek", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: peek: .*(no leader is known|no answer in 1s).*\n`)
 	tkcoord(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
