@@ -28,7 +28,7 @@ func TestCheckLocal(t *testing.T) {
 		}
 		d := got.Decisions[4]
 		if d.Allowed || d.Limit != 3 || d.Remaining != 0 || d.RetryAfterMs <= 0 || d.ResetAtMs != int64(noon)+60_000 ||
-			d.WindowMs != 60_000 {
+			d.WindowMs != 60_000 || d.Reason != "LIMIT" {
 			t.Errorf("the last: %+v", d)
 		}
 	})

@@ -166,6 +166,26 @@ func (n *testNode) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest)
 	return n.cluster.fake.Exchange(ctx, req)
 }
 
+func (n *testNode) Decide(stream tkcoordv1.Edge_DecideServer) error {
+	for {
+		req, err := stream.Recv()
+		if err == nil {
+			err = n.acceptCall("Decide")
+		}
+		if err != nil {
+			return err
+		}
+		var res *tkcoordv1.DecideResponse
+		n.cluster.set(func() { res, err = n.cluster.fake.Decide(stream.Context(), req, nil) })
+		if err == nil {
+			err = stream.Send(res)
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
 // Watch sends the current leader and no further updates.
 func (n *testNode) Watch(_ *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
 	res := &tkcoordv1.WatchResponse{}

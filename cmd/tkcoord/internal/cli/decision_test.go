@@ -205,7 +205,8 @@ func TestTryLeaderless(t *testing.T) {
 	within(t, "the node has given up its leader", func() bool { _, known := alone.server.Node().Leader(); return !known })
 	at := alone.addresses().GRPC
 	tkcoord(t, "check", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
-		`tkcoord: check: the cluster could not decide because it is unavailable; in that case the node denies \(tkcoord status shows whether there is a leader\)\n`)
+		`tkcoord: check: the cluster could not decide because it is unavailable; in that case the node denies `+
+			`\(tkcoord status shows whether there is a leader\)\n`)
 	tkcoord(t, "peek", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: peek: .*(no leader is known|no answer in 1s).*\n`)
 	tkcoord(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
