@@ -32,9 +32,7 @@ func (m *Machine) peek(p *policyState, key []byte, now clock.Millis) (d strategy
 		var s strategy.State
 		s, recorded = m.rates.stateOf(p, &locatedKey{key: key}, now)
 		d = p.rate.Peek(&s, int64(now))
-		if !recorded {
-			p.explainNewKey(&d, now)
-		}
+		p.explainDenial(&d, recorded, now)
 	}
 	if !recorded && !m.hasRoom(p) {
 		p.markOverflow(&d, now)

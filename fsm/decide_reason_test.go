@@ -42,6 +42,13 @@ func TestReasonAfterRecovery(t *testing.T) {
 		if d, err := j.m.Peek("p", "new", 0); err == nil && d.Reason != strategy.ReasonRecovering {
 			t.Errorf("Peek = %+v", d)
 		}
+		if p.Rate.Name != strategy.GCRA {
+			return
+		}
+		j.now += floodedPeriod / floodedLimit // The key regains one unit, and gets a record.
+		if first, second := j.spend(&p, "new", 1), j.spend(&p, "new", 1); !first.Allowed || second.Reason != strategy.ReasonRecovering {
+			t.Errorf("the next checks got %+v and %+v", first, second)
+		}
 	})
 }
 

@@ -81,6 +81,8 @@ func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strate
 	if d.Allowed {
 		e.states.NoteExpiry(k.at, clock.Millis(c.Expires()))
 		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
+	} else {
+		p.explainDenial(d, true, e.m.now)
 	}
 }
 
@@ -95,7 +97,7 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, cost int64, inc
 	if charged && !d.Allowed {
 		d = e.addDebt(p, &e.initial, cost)
 	}
-	p.explainNewKey(&d, e.m.now)
+	p.explainDenial(&d, false, e.m.now)
 	if e.m.checkKeyCapacity(p) != nil {
 		sketched := e.m.overflow(p, &d)
 		if sketched && charged {
@@ -112,15 +114,15 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, cost int64, inc
 	return d
 }
 
-// explainNewKey corrects the reason of a decision for a key that has no record. Nothing is known to
-// be charged to such a key, so the usage that denies it was assumed after a recovery, or was
-// estimated by the sketch.
-func (p *policyState) explainNewKey(d *strategy.Decision, now clock.Millis) {
+// explainDenial corrects the reason of a decision at now whose denial rests on usage that the key may not
+// have. After a recovery every key starts as exhausted, until that assumed usage has expired. Otherwise,
+// the usage of a key that has no record is only the sketch's estimate.
+func (p *policyState) explainDenial(d *strategy.Decision, recorded bool, now clock.Millis) {
 	switch {
 	case d.Reason != strategy.ReasonLimit:
 	case int64(now) < p.usageAfterRecovery.Expires():
 		d.Reason = strategy.ReasonRecovering
-	default:
+	case !recorded:
 		d.Reason = strategy.ReasonTooManyKeys
 	}
 }
@@ -144,6 +146,7 @@ func (e *rateEngine) consume(p *policyState, key []byte, cost escrow.Credits) st
 	d := p.rate.Check(&c.State, int64(e.m.now), strategy.Cost(int64(cost)))
 	if !d.Allowed {
 		d = e.addDebt(p, &c.State, int64(cost))
+		p.explainDenial(&d, true, e.m.now)
 	}
 	e.states.NoteExpiry(k.at, clock.Millis(c.Expires()))
 	p.Counters.addWithoutHolder(cost, 0)
