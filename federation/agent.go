@@ -76,7 +76,7 @@ func (a *Agent) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 	}
 }
 
-// retryPause is the time between two attempts of a forwarded call. Other pauses of the Agent are
+// retryPause is the first pause between two attempts of a forwarded call. Other pauses of the Agent are
 // this time or a multiple of it.
 const retryPause = 20 * time.Millisecond
 

@@ -27,7 +27,8 @@ type budget struct {
 	directCost escrow.Credits
 	// typicalCost is a moving average of the cost of one request.
 	typicalCost float64
-	// claims holds the latest lease request of each holder that got less than it wanted.
+	// claims holds the latest lease request of each holder that got less than it wanted, and under
+	// the holder 0 a check that waits for credits.
 	claims map[escrow.HolderID]claim
 	admitted
 
@@ -88,10 +89,13 @@ func (l *Leader) forgetBudget(b *budget) {
 	}
 }
 
-// Adopt makes the leader track a key of which an earlier leader has left unspent credits.
+// Adopt makes the leader track and report a key of which the region was granted credits in an earlier
+// term. The earlier leader may have committed a return without reporting it.
 func (l *Leader) Adopt(policy, key string) {
 	now := l.log.Now()
-	l.scheduleBy(l.budgetOf(limitID{policy, key}, now), now)
+	b := l.budgetOf(limitID{policy, key}, now)
+	b.reportAt = now
+	l.scheduleBy(b, now)
 }
 
 // recordBudgetDemand records demand for a budget. If the key is busy, it schedules a review.
@@ -109,15 +113,15 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 	} else {
 		b.typicalCost += (cost - b.typicalCost) / 8
 	}
-	switch {
-	case d.Holder == 0:
+	if d.Holder == 0 {
 		b.directCost = min(b.directCost+d.Cost, 1<<62)
-		if d.Forwarded {
-			b.forwarded = min(b.forwarded+d.Cost, escrow.MaxCredits)
-		}
-	case d.Shortfall == 0:
+	}
+	if d.Forwarded {
+		b.forwarded = min(b.forwarded+d.Cost, escrow.MaxCredits)
+	}
+	if d.Shortfall == 0 {
 		delete(b.claims, d.Holder)
-	default:
+	} else {
 		if b.claims == nil {
 			b.claims = make(map[escrow.HolderID]claim)
 		}

@@ -151,6 +151,54 @@ func TestMinimumBetweenWindows(t *testing.T) {
 	}
 }
 
+// The root cannot pay for this request alone, and neither can the minimum.
+func TestMinimumPaysPartOfACost(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0.25))
+	us, _, _ := root.region("us"), root.region("eu"), root.region("ap")
+	root.nextWindow(minute)
+	allowed := func(cost int64) bool { return us.call(check("api", cost, "k")).Decisions[0].Allowed }
+	root.want("costs of 51, 40, 11 and 10", []bool{allowed(51), allowed(40), allowed(11), allowed(10)}, []bool{false, true, false, true})
+}
+
+func TestMinimumAfterAnElection(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 1))
+	us := root.region("us")
+	root.nextWindow(minute)
+	us.elect()
+	us.want("allowed", us.call(check("api", 1, "k")).Decisions[0].Allowed, true)
+}
+
+// The requests in flight are independent calls, so the parent may execute a later one first.
+func TestOvertakenRequestIsRepeated(t *testing.T) {
+	root := newRoot(t, federated(1000, "1h", 0))
+	us := root.region("us")
+	var requests []*Request
+	for _, key := range []string{"first", "second"} {
+		us.now += minRequestInterval
+		us.leader.RecordDemand(us.Now(), []fsm.Demand{{Policy: "api", Key: key, Holder: 1, Shortfall: 5, Need: 5}})
+		q, _, _ := us.leader.Next()
+		requests = append(requests, q)
+	}
+	secondTo, second := root.reply(requests[1])
+	us.now++
+	firstTo, first := root.reply(requests[0])
+	us.must(us.leader.HandleReply(requests[0], firstTo, first))
+	us.must(us.leader.HandleReply(requests[1], secondTo, second))
+	us.runExchanges()
+	us.want("granted", us.Machine().Escrow("api", "first").Granted+us.Machine().Escrow("api", "second").Granted, 10)
+}
+
+func TestNewLeaderReportsAnEarlierReturn(t *testing.T) {
+	root := newRoot(t, federated(1000, "1h", 0))
+	us := root.region("us")
+	us.warm("api")
+	us.must(us.Commit(fsm.ReturnCredits{Returns: []fsm.CreditReturn{{Policy: "api", Key: "k"}}}))
+	us.elect()
+	us.leader.Adopt("api", "k")
+	us.runExchanges()
+	root.want("the rest, without a recall", root.decides(check("api", 1000-busyRequests, "k")), true)
+}
+
 // A retry goes to the root, which recognizes it, even if the region has got credits in the meantime.
 func TestRepeatsOfForwardedChecksAreForwarded(t *testing.T) {
 	root := newRoot(t, federated(1000, "1m", 0))

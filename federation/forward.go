@@ -26,7 +26,7 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 	if !highPriority { // A request for a lock may wait at the root by design.
 		defer a.backlog.remove(a.backlog.add())
 	}
-	for last := region.ErrParentUnreachable; ; {
+	for last, pause := region.ErrParentUnreachable, retryPause; ; pause = min(2*pause, 8*retryPause) {
 		var parent region.ParentState
 		a.node.Replica().Query(func(m *fsm.Machine) { parent = m.Parent() })
 		if parent.Unreachable {
@@ -48,7 +48,7 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 				}
 			}
 		}
-		if ctx.Err() != nil || !sleep(ctx, retryPause) {
+		if ctx.Err() != nil || !sleep(ctx, pause) {
 			return nil, fmt.Errorf("%w: %w", last, ctx.Err())
 		}
 	}
@@ -62,9 +62,12 @@ func (a *Agent) forwardOnce(ctx context.Context, to *peer, c *forwardedCall, hig
 		return nil, errNotExecuted
 	}
 	reply, err := stream.send(ctx, c)
-	switch code := codeOf(reply); {
-	case errors.Is(err, transport.ErrOverloaded), errors.Is(ctx.Err(), context.Canceled):
-	case err != nil, code == codes.Unavailable, code == codes.Unknown, code == codes.DeadlineExceeded:
+	if errors.Is(err, errRefused) {
+		a.peers.markFailed(to)
+		return nil, err
+	}
+	// A caller's short deadline says nothing about the node.
+	if code := codeOf(reply); code == codes.Unavailable || code == codes.Unknown || err != nil && stream.hasFailed(c.roundTrip) {
 		a.peers.markFailed(to) // The node may be partitioned from its leader.
 	}
 	return reply, err

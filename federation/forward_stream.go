@@ -29,11 +29,15 @@ const (
 	maxForwardBytes = 64 << 10
 	// minParentTimeout is the least time that the parent gets for a call, if the caller has that much.
 	minParentTimeout = 20 * time.Millisecond
+	// maxSilence is for how long beyond a round trip a node may owe replies before calls go to another.
+	maxSilence = 500 * time.Millisecond
 )
 
 var (
 	// errNotExecuted means that a call was not sent, or that the parent's node did not execute it.
 	errNotExecuted = errors.New("the parent has not executed the call")
+	// errRefused means that the parent's node does not serve this region.
+	errRefused = fmt.Errorf("%w: its node has refused the region", errNotExecuted)
 	// errBacklog sheds a call for which the queue has no room, or that has waited there for too long.
 	errBacklog = fmt.Errorf("%w: too many calls under this policy wait for the parent", transport.ErrOverloaded)
 )
@@ -75,6 +79,8 @@ type callStream struct {
 	inFlightOf map[string]int
 	// canceled lists the calls in flight whose callers have left, until the parent is told.
 	canceled []uint64
+	// silentSince is when the last response arrived, or the first call after it was sent.
+	silentSince time.Time
 	// ended is true once failPending has run.
 	ended bool
 }
@@ -86,7 +92,7 @@ func newCallStream(identity func() *tkcoordv1.RegionIdentity) *callStream {
 }
 
 // send queues c and waits for the parent's reply. ctx must have a deadline. The error wraps
-// transport.ErrOutcomeUnknown if the parent may have executed the call, and is otherwise
+// transport.ErrOutcomeUnknown if the parent may have executed the call, and otherwise
 // errNotExecuted or errBacklog.
 func (s *callStream) send(ctx context.Context, c *forwardedCall) (*tkcoordv1.Reply, error) {
 	c.deadline, _ = ctx.Deadline()
@@ -126,6 +132,13 @@ func (s *callStream) enqueue(c *forwardedCall) error {
 	c.place = s.queue.push(c.policy, c)
 	s.wakeSender()
 	return nil
+}
+
+// hasFailed reports whether the stream has ended, or the parent's node has been silent for too long.
+func (s *callStream) hasFailed(roundTrip time.Duration) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.ended || len(s.inFlight) > 0 && time.Since(s.silentSince) > roundTrip+maxSilence
 }
 
 func (s *callStream) wakeSender() {
@@ -204,6 +217,9 @@ func (s *callStream) nextRequest() *tkcoordv1.RegionForwardRequest {
 			c.finish(nil, errBacklog)
 			continue
 		}
+		if len(s.inFlight) == 0 {
+			s.silentSince = now
+		}
 		c.id = rand.Uint64()
 		s.inFlight[c.id] = c
 		s.inFlightOf[policy]++
@@ -218,6 +234,7 @@ func (s *callStream) nextRequest() *tkcoordv1.RegionForwardRequest {
 func (s *callStream) deliverReplies(replies []*tkcoordv1.ForwardedReply) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.silentSince = time.Now()
 	for _, r := range replies {
 		c := s.inFlight[r.Id]
 		if c == nil || r.Reply == nil {
@@ -229,7 +246,7 @@ func (s *callStream) deliverReplies(replies []*tkcoordv1.ForwardedReply) {
 			delete(s.inFlightOf, c.policy)
 		}
 		if r.Refused {
-			c.finish(nil, errNotExecuted)
+			c.finish(nil, errRefused)
 		} else {
 			c.finish(r.Reply, nil)
 		}

@@ -75,6 +75,9 @@ func TestCallsLeaveWithTheirCallers(t *testing.T) {
 		if got, want := backlog.describe(), (Backlog{2, 200 * time.Millisecond}); got != want {
 			t.Errorf("the backlog is %+v, want %+v", got, want)
 		}
+		if s.hasFailed(0) {
+			t.Error("the node counts as failed after 100 ms without a reply")
+		}
 		cancelQueued()
 		if err := <-results; !errors.Is(err, errNotExecuted) {
 			t.Errorf("the queued call: %v, want %v", err, errNotExecuted)
@@ -83,7 +86,10 @@ func TestCallsLeaveWithTheirCallers(t *testing.T) {
 		if err := <-results; !errors.Is(err, transport.ErrOutcomeUnknown) {
 			t.Errorf("the call in flight: %v, want %v", err, transport.ErrOutcomeUnknown)
 		}
-		synctest.Wait()
+		time.Sleep(maxSilence)
+		if !s.hasFailed(0) {
+			t.Error("a silent node does not count as failed")
+		}
 		if req := s.nextRequest(); len(req.Calls) > 0 || !slices.Equal(req.Canceled, []uint64{id}) || backlog.describe() != (Backlog{}) {
 			t.Errorf("the next request is %v, want only the cancellation of call %d", req, id)
 		}

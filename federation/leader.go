@@ -242,6 +242,11 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 	if err != nil {
 		return err
 	}
+	if reply.Overtaken && len(l.inFlight) > 1 && l.inFlight[0] == q {
+		// The reply has a later stamp than that of the next request, which the log would then refuse.
+		l.abandonRequests(1, l.log.Now())
+		return nil
+	}
 	if mutant.Active(mutant.SampleLate) {
 		reply.SentAt = l.log.Now()
 	}
@@ -306,7 +311,7 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 		maxPause = maxRefusedPause
 	}
 	l.heartbeatAt, l.notBefore = 0, now+min(10+(now-l.failingSince)/16, maxPause)
-	l.abandonRequests(now)
+	l.abandonRequests(len(l.inFlight), now)
 	if g, ok := errors.AsType[*fsm.GenerationError](cause); ok && g.Current > q.Generation && g.Current <= fsm.MaxGeneration {
 		return l.startNewSession(g.Current)
 	}
@@ -329,9 +334,11 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostContact})
 }
 
-// abandonRequests makes the next requests repeat everything that the requests in flight have reported.
-func (l *Leader) abandonRequests(now clock.Millis) {
-	for _, q := range l.inFlight {
+// abandonRequests makes the next requests repeat everything that the n oldest requests in flight have
+// reported.
+func (l *Leader) abandonRequests(n int, now clock.Millis) {
+	for _, q := range l.inFlight[:n] {
+		l.repliedSeq = q.Seq
 		for _, a := range q.Leases {
 			b := l.budgetOf(limitID{a.Policy, a.Key}, now)
 			b.reportAt = now
@@ -341,7 +348,7 @@ func (l *Leader) abandonRequests(now clock.Millis) {
 			l.HandleSharePush(u.Policy, u.Key)
 		}
 	}
-	l.inFlight, l.repliedSeq = nil, l.seq
+	l.inFlight = slices.Delete(l.inFlight, 0, n)
 }
 
 // raiseDestroyedAlarm commits fsm.AlarmDestroyed to the region's log, unless that alarm is already

@@ -318,12 +318,12 @@ func (l *leaderLoop) forEachEscrow(f func(*fsm.EscrowState)) {
 	})
 }
 
-// adoptEscrows makes the Leader review the unspent credits that earlier leaders have left in escrow,
-// so that it returns those for which there is no demand.
+// adoptEscrows makes the Leader report the escrows that earlier leaders have left, and return the
+// credits for which there is no demand.
 func (l *leaderLoop) adoptEscrows() {
 	var held []limitID
 	l.forEachEscrow(func(e *fsm.EscrowState) {
-		if e.Unspent() > 0 && len(held) < maxBudgets {
+		if e.Granted > 0 && len(held) < maxBudgets {
 			held = append(held, limitID{e.Policy, e.Key})
 		}
 	})

@@ -27,8 +27,8 @@ type escrowPart struct {
 // escrows. Parts may repeat a key. The result is one of these, and only the first charges anything:
 //
 //   - Each part is allowed.
-//   - Wait is set, if the guaranteed minimum will cover the command once the region's holders have
-//     answered a recall or the next window has opened.
+//   - Wait is set, if the command needs credits of the guaranteed minimum, which the root cannot
+//     spend, and the region will soon be able to cover it; see mustWait.
 //   - ForwardToRoot is set.
 //   - Err wraps region.ErrParentUnreachable.
 func (e *regionEngine) decide(parts []escrowPart) Result {
@@ -38,7 +38,7 @@ func (e *regionEngine) decide(parts []escrowPart) Result {
 	for _, x := range sumCosts(parts) {
 		switch o, err := e.offerOf(x.policy, x.key); {
 		case err == nil && x.cost <= o.Available:
-		case err == nil && e.canRecallFor(&o, x.cost), errors.Is(err, region.ErrBetweenWindows) && x.cost <= x.policy.minimum.Credits:
+		case e.mustWait(&x, &o, err):
 			if waiting == nil {
 				waiting = &x
 			}
@@ -88,6 +88,23 @@ func sumCosts(parts []escrowPart) []escrowPart {
 	return sums
 }
 
+// mustWait reports whether a part that the region does not cover should wait instead of being forwarded.
+// o and err are the results of offerOf.
+func (e *regionEngine) mustWait(x *escrowPart, o *offer, err error) bool {
+	switch {
+	case errors.Is(err, region.ErrBetweenWindows):
+		return x.cost <= x.policy.minimum.Credits
+	case errors.Is(err, region.ErrNoEscrow):
+		// After an election or a change of the policies, the minimum needs the parent's next reply.
+		return o.regionEscrow != nil && o.Minimum > 0 && x.cost <= o.Minimum-o.Outstanding() && e.parent.Earliest(e.m.now) < o.Window().End
+	case err != nil:
+		return false
+	}
+	// The rest of the minimum can pay a part of the cost, if the parent grants the other part.
+	needsGrant := o.Outstanding() < o.Minimum && o.TTL > 0 && !e.parent.Unreachable && x.cost-o.Available <= o.ParentLeft
+	return needsGrant || e.canRecallFor(o, x.cost)
+}
+
 // canRecallFor reports whether a request that the available credits do not cover should wait for the
 // region's own holders. The root cannot spend the guaranteed minimum, so the region recalls that
 // itself. Granted credits are left to the root's recall, unless the parent is unreachable.
@@ -100,18 +117,23 @@ func (e *regionEngine) canRecallFor(o *offer, cost escrow.Credits) bool {
 }
 
 // waitFor returns the result of a command with the given parts that must wait for the part x. It
-// starts the recall that x needs.
+// starts the recall, or reports the demand, that x needs.
 func (e *regionEngine) waitFor(x *escrowPart, parts []escrowPart) Result {
 	p, res := x.policy, Result{Decisions: e.m.allocDecisions(len(parts))}
 	reason, retry := strategy.ReasonLeasedElsewhere, minLeasedRetry
 	o, err := e.offerOf(p, x.key)
 	end, remaining := o.Window().End, min(o.Remaining(), p.Limit)
-	if err == nil {
+	switch {
+	case err == nil && e.canRecallFor(&o, x.cost):
 		o.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
 		retry = min(retry, end-o.RootNow)
 		res.Wait = p.newWait(x.key, x.cost, min(o.LatestRecall().End, e.m.now+retry), true)
-	} else {
+	case errors.Is(err, region.ErrBetweenWindows):
 		reason, retry = strategy.ReasonUnavailable, e.parent.Root.Rates.MaxElapsed(end-e.parent.Earliest(e.m.now))+clock.Resolution
+		res.Wait = p.newWait(x.key, x.cost, e.m.now+retry, false)
+	default: // The leader's next request is delayed by a fraction of a round trip at most.
+		e.reportDemand(p, x.key, Demand{Shortfall: x.cost, Need: x.cost})
+		reason, retry = strategy.ReasonUnavailable, e.parent.RoundTrip()*5/4+escrow.RecallGrace/2
 		res.Wait = p.newWait(x.key, x.cost, e.m.now+retry, false)
 	}
 	for i := range res.Decisions {

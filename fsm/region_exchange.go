@@ -52,6 +52,9 @@ type ParentStatus struct {
 	// Unreachable is true if the parent is itself a region and gets no grants from its own parent:
 	// it or one of its ancestors has lost contact with the next cluster up, or was removed there.
 	Unreachable bool
+	// Overtaken is true if a later exchange of the region was executed first. This one has then granted
+	// nothing and answered no recall. A ParentReply does not encode the field.
+	Overtaken bool
 	// MinimumUpdates lists the changes of guaranteed minimums that the region has not acknowledged
 	// yet, at most MaxMinimumUpdates of them.
 	MinimumUpdates []region.MinimumUpdate
@@ -125,6 +128,8 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	if res.Err != nil {
 		return res
 	}
+	session, _ := e.m.sessions.lookUp(x.EdgeID)
+	status.Overtaken = session.seq > x.Seq
 	r.LastSeen, r.RoundTrip = e.m.now, x.RoundTrip
 	r.Exchanges++
 	for i := range res.Leases {

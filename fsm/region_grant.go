@@ -20,7 +20,8 @@ type Demand struct {
 	// Forwarded is true if the escrow did not cover the check or debit.
 	Forwarded bool
 	// Shortfall is the number of credits that a lease request wanted and did not get, and Need is how
-	// many of them it needed. Expect is LeaseRequest.Expect.
+	// many of them it needed. Both are the cost of a check that waits for the parent's reply. Expect is
+	// LeaseRequest.Expect.
 	Shortfall, Need, Expect escrow.Credits
 	// Report is the holder's report if the demand is for a concurrency limit, and nil if it is for
 	// a budget.

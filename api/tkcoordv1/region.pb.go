@@ -297,8 +297,11 @@ type RegionExchangeResponse struct {
 	ParentUnreachable bool `protobuf:"varint,4,opt,name=parent_unreachable,json=parentUnreachable,proto3" json:"parent_unreachable,omitempty"`
 	// The updates that the region has not acknowledged yet, at most 128.
 	MinimumUpdates []*MinimumUpdate `protobuf:"bytes,5,rep,name=minimum_updates,json=minimumUpdates,proto3" json:"minimum_updates,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// True if a later exchange of the region was executed first. This one has then granted nothing and
+	// answered no recall.
+	Overtaken     bool `protobuf:"varint,6,opt,name=overtaken,proto3" json:"overtaken,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RegionExchangeResponse) Reset() {
@@ -364,6 +367,13 @@ func (x *RegionExchangeResponse) GetMinimumUpdates() []*MinimumUpdate {
 		return x.MinimumUpdates
 	}
 	return nil
+}
+
+func (x *RegionExchangeResponse) GetOvertaken() bool {
+	if x != nil {
+		return x.Overtaken
+	}
+	return false
 }
 
 // RootClock is what a parent knows about the root's clock at the log entry of an exchange. Times
@@ -1737,13 +1747,14 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\"9\n" +
 	"\vLocalPolicy\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\x8a\x02\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xa8\x02\n" +
 	"\x16RegionExchangeResponse\x128\n" +
 	"\bexchange\x18\x01 \x01(\v2\x1c.tkcoord.v1.ExchangeResponseR\bexchange\x12)\n" +
 	"\x04root\x18\x02 \x01(\v2\x15.tkcoord.v1.RootClockR\x04root\x12\x18\n" +
 	"\aremoved\x18\x03 \x01(\bR\aremoved\x12-\n" +
 	"\x12parent_unreachable\x18\x04 \x01(\bR\x11parentUnreachable\x12B\n" +
-	"\x0fminimum_updates\x18\x05 \x03(\v2\x19.tkcoord.v1.MinimumUpdateR\x0eminimumUpdates\"\xb6\x01\n" +
+	"\x0fminimum_updates\x18\x05 \x03(\v2\x19.tkcoord.v1.MinimumUpdateR\x0eminimumUpdates\x12\x1c\n" +
+	"\tovertaken\x18\x06 \x01(\bR\tovertaken\"\xb6\x01\n" +
 	"\tRootClock\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\"\n" +

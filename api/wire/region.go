@@ -101,7 +101,7 @@ func localReportFromProto(w *tkcoordv1.LocalPolicies) *fsm.LocalReport {
 func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c Cluster) *tkcoordv1.RegionExchangeResponse {
 	n, root := a.ParentStatus, &a.ParentStatus.Root
 	res := &tkcoordv1.RegionExchangeResponse{
-		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, ParentUnreachable: n.Unreachable,
+		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, ParentUnreachable: n.Unreachable, Overtaken: n.Overtaken,
 		Root: &tkcoordv1.RootClock{
 			ClusterId:     root.ID,
 			RootStampMs:   int64(root.RootStamp),
@@ -129,7 +129,7 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
 	r := &fsm.Result{ResultDetails: fsm.ResultDetails{ParentStatus: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(),
-		Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(),
+		Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(), Overtaken: res.GetOvertaken(),
 		Root: region.RootClock{
 			ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetRootStampMs()), Latest: clock.Millis(root.GetLatestMs()),
 			SteppedAt:     clock.Millis(root.GetSteppedAtMs()),
