@@ -1,10 +1,12 @@
 package edge
 
 import (
+	"context"
 	"errors"
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -14,6 +16,9 @@ func TestAdmitTakesAllOrNothing(t *testing.T) {
 	inGuardWorld(t, semaphore("db", 4), func(t *testing.T, w *guardWorld) {
 		w.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("cost", 100, time.Hour), perWindow("rate", 6, time.Hour)}})
 		g := w.join(GuardOptions{})
+		serveBatches(g.edge, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+			return w.Decide(ctx, req, nil)
+		})
 		x := Axes{Guard: g.Guard, Rate: g.edge.Limiter("rate"), Cost: g.edge.Limiter("cost")}
 		admit := func(cost int64, binding Axis, inUse, requests, spent int64) Admission {
 			t.Helper()

@@ -12,7 +12,8 @@ import (
 // credits or has a cached denial. Otherwise it sends the request to the cluster as a strict check, and
 // waits until ctx ends, but for at most Config.UnavailableAfter plus Config.AttemptTimeout. That wait
 // includes the time in which the cluster recalls credits from other edges. Under a leaky bucket
-// policy, Check also waits for the request's turn, and denies the request if ctx ends first.
+// policy, Check also waits for the request's turn, and denies the request if its turn would come
+// after the deadline of ctx.
 //
 // A denial is not an error. An error means that the cluster made no decision. If the error is
 // [ErrUnavailable], Decision.Allowed follows [Config.Fail]. With every other error, including that

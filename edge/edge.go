@@ -113,8 +113,6 @@ type Edge struct {
 	flush flushPlan
 	// pinnedKeys is the number of keys that cannot be evicted, because they were granted credits.
 	pinnedKeys int
-	// cancelWatch ends the current Watch stream, so that the edge opens another one.
-	cancelWatch context.CancelFunc
 	// postponed has the keys that have credits to return, but keep them until an exchange shows
 	// that the cluster is reachable.
 	postponed []*Key
@@ -208,8 +206,7 @@ func newEdge(cfg Config) *Edge {
 	e := &Edge{
 		origin: cfg.Monotonic() - 1, onAdmit: cfg.OnAdmit, cfg: cfg, log: cfg.Logger.With("edge", cfg.EdgeID),
 		randN: rand.Int64N, seed: maphash.MakeSeed(), queue: queue{wake: make(chan struct{}, 1)},
-		cancel: func() {}, cancelWatch: func() {},
-		halted: make(chan struct{}), unregisterMetrics: func() {},
+		cancel: func() {}, halted: make(chan struct{}), unregisterMetrics: func() {},
 		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), guards: make(map[string]*Guard),
 		rates: cfg.Rates, forceExchange: true,
 		holder: escrow.Holder{Owner: cfg.ClusterID}, randomBits: systemRandomBits,

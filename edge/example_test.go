@@ -245,13 +245,13 @@ limiters:
 		if err != nil {
 			log.Fatal(err)
 		}
-		fmt.Println("credits at this edge:", d.Held)
+		fmt.Println("remaining:", d.Remaining)
 	}
 	// Output:
-	// credits at this edge: 2
-	// credits at this edge: 1
-	// credits at this edge: 0
-	// credits at this edge: 2
+	// remaining: 999
+	// remaining: 998
+	// remaining: 997
+	// remaining: 996
 }
 
 // A request counts against its user and its team, or against neither.

@@ -38,9 +38,13 @@ func TestExchangesAreBounded(t *testing.T) {
 				return res, err
 			}
 			l := b.connect(quietConfig(), measured).Limiter("p")
-			for i := range keys {
+			release := b.block()
+			l.TryAllow("first", 1) // The other keys wait behind this exchange.
+			synctest.Wait()
+			for i := range keys - 1 {
 				l.TryAllow(fmt.Sprintf("%0*d", size, i), 1)
 			}
+			release()
 			b.settle()
 			if held := policyStats(l.edge, "p").Held; held != keys {
 				t.Errorf("%d keys hold %d credits, want one each", keys, held)

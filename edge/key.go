@@ -172,7 +172,7 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 		}
 	}
 	reason, wanted := ReasonUnavailable, n
-	if status := k.status.Load(); status != nil && at < status.windowEndAt && k.localDecision(at).Remaining < n {
+	if l, status := k.lease.Load(), k.status.Load(); l != nil && at < status.windowEndAt && k.localDecision(at).Remaining < n {
 		// The request cannot be served, so it is not demand. The key only finds out from time to time
 		// whether the limit has been raised.
 		reason, wanted = ReasonLimit, min(1, int64((at-status.receivedAt)/maxCacheAge))

@@ -27,6 +27,8 @@ type Limiter struct {
 	policyErr atomic.Pointer[cachedError]
 	// strict is true if the policy's credits are known not to be leasable.
 	strict atomic.Bool
+	// paces is true if the policy is known to be a leaky bucket.
+	paces atomic.Bool
 
 	// failures records since when the strict checks and debits under this policy have all been failing.
 	failures failureStreak

@@ -160,7 +160,6 @@ func (e *Edge) recordFailure(err error, sent, now clock.Nanos) {
 		err = s
 	}
 	e.failures++
-	e.cancelWatch() // The stream may be connected to the node that has failed.
 	if e.consecutiveFailures == 0 {
 		e.failingSince = sent
 	}

@@ -63,8 +63,11 @@ type nodePool struct {
 	avoidUntil time.Time
 	// skipUntil has, for each of addresses, the time until which the other addresses are preferred.
 	skipUntil []time.Time
-	conns     map[connKey]*grpc.ClientConn
-	closed    bool
+	// watched is the address of the node that serves the Watch stream, and cancelWatch ends that stream.
+	watched     string
+	cancelWatch context.CancelFunc
+	conns       map[connKey]*grpc.ClientConn
+	closed      bool
 }
 
 // A connKey identifies a connection of a nodePool.
@@ -310,10 +313,20 @@ func (n *nodePool) recordFailure(address string, err error) {
 	if i := slices.Index(n.addresses, address); i >= 0 && timedOut {
 		n.skipUntil[i] = time.Now().Add(timeoutSkipTime)
 	}
+	if timedOut && address == n.watched && n.cancelWatch != nil {
+		n.cancelWatch() // A silent node delivers no recalls either.
+	}
 	n.mu.Unlock()
 	if leader != "" && leader != address {
 		n.followLeader(leader)
 	}
+}
+
+// setWatch records that the node at address serves the Watch stream, which cancel ends.
+func (n *nodePool) setWatch(address string, cancel context.CancelFunc) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.watched, n.cancelWatch = address, cancel
 }
 
 // followLeader directs future RPCs to the given leader address. It ignores the address of a leader

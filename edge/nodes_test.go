@@ -135,6 +135,9 @@ func (n *node) Decide(stream tkcoordv1.Edge_DecideServer) error {
 		if err != nil {
 			return err
 		}
+		n.f.mu.Lock()
+		n.calls++
+		n.f.mu.Unlock()
 		if n.silent {
 			continue
 		}
@@ -249,8 +252,8 @@ func TestSilentNode(t *testing.T) {
 		if d, err := e.Limiter("p").Check(t.Context(), "k", 1); err != nil || !d.Allowed || time.Since(start) > 2*cfg.AttemptTimeout {
 			t.Errorf("%+v, %v after %v", d, err, time.Since(start))
 		}
-		if s := e.Stats(); s.Failures == 0 || s.Unreachable {
-			t.Errorf("%+v, want a failure", s)
+		if s := e.Stats(); s.Unreachable || e.nodes.address() != "n2" {
+			t.Errorf("%+v, want the edge to use n2", s)
 		}
 	})
 }
@@ -340,7 +343,7 @@ func TestOpenWhileUnreachable(t *testing.T) {
 		if took := time.Since(start); took > cfg.AttemptTimeout {
 			t.Errorf("Open took %v", took)
 		}
-		time.Sleep(3 * time.Second)
+		time.Sleep(cfg.UnavailableAfter + time.Second)
 		if !e.Stats().Unreachable {
 			t.Error("the cluster is not marked unreachable")
 		}

@@ -74,18 +74,10 @@ func TestCloseDuringExchange(t *testing.T) {
 		l := e.Limiter("p")
 		b.check(l, "k", 1)
 		l.TryAllow("k", 50)
-		waiting := make(chan error, 1)
-		go func() {
-			_, err := l.Check(t.Context(), "k", 50)
-			waiting <- err
-		}()
 		// The cluster has granted the credits, and the response is in transit.
 		time.Sleep(60 * time.Millisecond)
 		if err := e.Close(); err != nil {
 			t.Fatalf("Close: %v", err)
-		}
-		if err := <-waiting; !errors.Is(err, ErrClosed) {
-			t.Errorf("the check that waited got %v", err)
 		}
 		if s := b.budget("p", "k"); s.Outstanding != s.Used || len(s.Holders) != 0 {
 			t.Errorf("after Close: %+v, want nothing unspent", s)

@@ -64,6 +64,12 @@ func (k *Key) isIdle(now clock.Nanos) bool {
 	return k.activeAt == 0 || now >= k.activeAt+k.limiter.idleAfter()
 }
 
+// prefetchesWhileIdle reports whether k requests credits of the next window even if it is idle. A key that
+// serves TryAllow does so, as far as it has earned them.
+func (k *Key) prefetchesWhileIdle() bool {
+	return k.nonBlocking.Load() && k.limiter.batch.Load() == nil
+}
+
 // idleSurplus returns how many credits of its lease l the key returns when it becomes idle. A key that
 // serves TryAllow keeps enough for one request.
 func (k *Key) idleSurplus(l *escrow.Lease) escrow.Credits {
@@ -86,7 +92,7 @@ func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	due := never
 	if !k.isIdle(now) {
 		due = min(k.renewAt, k.windowEndAt, k.activeAt+k.limiter.idleAfter())
-	} else if l.Left() > 0 || l.Holding().HasUnreported(k.acked) {
+	} else if l.Left() > 0 || l.Holding().HasUnreported(k.acked) || k.prefetchesWhileIdle() {
 		// Requests do not update the schedule, so look again whether the key has been used.
 		due = min(k.windowEndAt, now+k.limiter.idleAfter())
 	}
@@ -114,7 +120,7 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 	switch idle := k.isIdle(now); {
 	case now >= k.windowEndAt:
 		// The key keeps its totals until the cluster confirms that the window is over.
-		if !idle && k.limiter.batch.Load() == nil {
+		if !idle && k.limiter.batch.Load() == nil || k.prefetchesWhileIdle() {
 			k.enqueue()
 		}
 	case idle && k.idleSurplus(l) > 0:

@@ -54,7 +54,8 @@ func (e *Edge) updateForecast(k *Key, now clock.Nanos) {
 // held. need is the part of want that is exempt from the cluster's caps. Both are 0 if k should request
 // no credits. Call updateForecast first.
 func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, want escrow.Credits) {
-	if e.closing || k.isIdle(now) || int64(now) < k.leaseAfter.Load() || k.limiter.strict.Load() {
+	idle := k.isIdle(now)
+	if e.closing || idle && !k.prefetchesWhileIdle() || int64(now) < k.leaseAfter.Load() || k.limiter.strict.Load() {
 		return 0, 0
 	}
 	cost, missed := k.typicalCost(), escrow.Credits(k.missed.Load())
@@ -68,6 +69,9 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 	if k.nonBlocking.Load() {
 		// Callers that cannot wait need at least the expected demand, and at least one request.
 		stock := min(max(cost, k.forecast.Stock(max(k.safetyFactor, 0), k.windowLeft(now), e.horizon(k))), earned)
+		if idle {
+			stock = min(stock, cost)
+		}
 		need, want = missed+min(stock, nonBlockingRequests*cost), missed+stock
 		if want <= held {
 			return 0, 0

@@ -43,7 +43,7 @@ func TestStackFromCredits(t *testing.T) {
 		if v := b.stacked(false, 1, Part{team, "red", 2}, Part{user, "ann", 2}); !v.Parts[0].Allowed || v.Parts[0].Remaining != 4 {
 			t.Errorf("the team paid for a denial: %+v", v)
 		}
-		b.stacked(false, 1, Part{team, "red", 3}, Part{team, "red", 2})
+		b.stacked(false, 0, Part{team, "red", 3}, Part{team, "red", 2})
 		b.stacked(true, 0, Part{team, "red", 4}, Part{user, "bob", 4})
 		// Both parts deny, and the team's RetryAfter is longer.
 		b.stacked(false, 1, Part{user, "ann", 2}, Part{team, "red", 1})
@@ -204,6 +204,9 @@ func TestLeakyBucketWaits(t *testing.T) {
 		defer cancel()
 		if l.Allow(short, "k", 1) {
 			t.Error("admitted before its turn")
+		}
+		if ok := l.Allow(t.Context(), "k", 1); !ok || int(time.Since(begin).Seconds()) != 3 {
+			t.Errorf("the next request: %v after %v, want the turn that the denied one did not take", ok, time.Since(begin))
 		}
 	}, policy.Policy{Name: "p", Strategy: rate.Name, Rate: rate, MaxKeys: 1})
 }

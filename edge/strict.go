@@ -3,6 +3,7 @@ package edge
 import (
 	"context"
 	"fmt"
+	"math/bits"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -29,9 +30,13 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 	}
 	call, sentAt := new(checkCall), e.now()
 	s.fillRequest(&call.req)
+	call.req.MaxDelayMs = s.maxDelay(ctx)
 	call.check.Check, call.streak = &call.req, &s[0].Limiter.failures
 	e.decider.submit(ctx, &call.item)
 	res, err := e.decider.wait(ctx, &call.item)
+	if err == nil && call.req.MaxDelayMs > 0 {
+		res.NoCache = true // A caller with a later deadline might be admitted.
+	}
 	s.applyResult(res, err, sentAt)
 	delay := time.Duration(min(res.GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
 	if !e.awaitTurn(ctx, delay) {
@@ -40,6 +45,23 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 		c.Reason, c.RetryAfter = ReasonLimit, delay
 		c.Decision = c.Limiter.recordDenial(c.Decision)
 	}
+}
+
+// maxDelay returns the longest delay, in ms, with which a leaky bucket may admit the request, or 0 for any.
+// A request whose turn would come after its deadline is then denied without being charged. The result has
+// only three significant bits, so that the node can repeat a denial for callers with the same timeout.
+func (s stack) maxDelay(ctx context.Context) int64 {
+	deadline, ok := ctx.Deadline()
+	paces := false
+	for i := range s {
+		paces = paces || s[i].Limiter.paces.Load()
+	}
+	if !ok || !paces {
+		return 0
+	}
+	ms := max(1, time.Until(deadline).Milliseconds()*7/8)
+	dropped := max(0, bits.Len64(uint64(ms))-3)
+	return ms >> dropped << dropped
 }
 
 // longestDelay returns the index of the part with the longest delay, or 0 if there are no parts.
@@ -105,9 +127,8 @@ func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.N
 func (l *Limiter) decodeDecision(res *tkcoordv1.BatchResult, i int, d *throttlekitv1.Decision) Decision {
 	if i < len(res.Policies) {
 		storeIfChanged(&l.windowMillis, res.Policies[i].GetWindowMs())
-		if strict := !res.Policies[i].GetLeasable(); strict != l.strict.Load() {
-			l.strict.Store(strict)
-		}
+		setFlag(&l.strict, !res.Policies[i].GetLeasable())
+		setFlag(&l.paces, res.Policies[i].GetPaces())
 	}
 	now := res.ClockMs
 	if now == 0 {

@@ -39,13 +39,13 @@ func (e *Edge) watch(ctx context.Context) {
 func (e *Edge) watchOnce(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx) // Canceling the context closes the stream.
 	defer cancel()
-	_, conn, err := e.nodes.pick()
+	address, conn, err := e.nodes.pick()
 	if err != nil {
 		return err
 	}
+	e.nodes.setWatch(address, cancel)
 	e.mu.Lock()
 	req := &tkcoordv1.WatchRequest{EdgeId: e.cfg.EdgeID, ClusterId: e.holder.Owner}
-	e.cancelWatch = cancel
 	e.mu.Unlock()
 	stream, err := tkcoordv1.NewEdgeClient(conn).Watch(ctx, req)
 	if err != nil {

@@ -42,17 +42,16 @@ func TestAllowKeepsGoing(t *testing.T) {
 // does not renew, and returns its credits once.
 func TestRenewal(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
-		l := b.edge(func(c *Config) { c.IdleAfter = time.Hour }).Limiter("p")
-		b.spendLeased(l, "k", 1)
-		b.spendLeased(l, "k", 1)
-		for range 150 { // an hour: leases last three minutes
+		l := b.batched(b.edge(func(c *Config) { c.IdleAfter = time.Hour }), Batch{Size: 200})
+		b.prime(l, "k")
+		for range 140 { // almost an hour: leases last three minutes
 			time.Sleep(24 * time.Second)
-			if !l.TryAllow("k", 1) {
-				t.Fatalf("denied at %v, with %d credits held", time.Now(), policyStats(l.edge, "p").Held)
+			if d := b.check(l, "k", 1); d.Source != FromCredits {
+				t.Fatalf("%+v at %v, with %d credits held", d, time.Now(), policyStats(l.edge, "p").Held)
 			}
 		}
-		if n := b.count("k"); n < 30 || n > 120 {
-			t.Errorf("%d exchanges in an hour, want about one each 90 s and those for credits", n)
+		if n := b.count("k"); n < 30 || n > 45 {
+			t.Errorf("%d exchanges in an hour, want about one each 90 s", n)
 		}
 	}, perWindow("p", 10_000, time.Hour))
 

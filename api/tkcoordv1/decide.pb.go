@@ -513,7 +513,9 @@ type PolicyTraits struct {
 	// True if an edge can lease the policy's credits.
 	Leasable bool `protobuf:"varint,1,opt,name=leasable,proto3" json:"leasable,omitempty"`
 	// The length of the policy's fixed window. It is 0 for calendar windows and other strategies.
-	WindowMs      int64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
+	WindowMs int64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
+	// True if the policy is a leaky bucket, to which CheckRequest.max_delay_ms applies.
+	Paces         bool `protobuf:"varint,3,opt,name=paces,proto3" json:"paces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -560,6 +562,13 @@ func (x *PolicyTraits) GetWindowMs() int64 {
 		return x.WindowMs
 	}
 	return 0
+}
+
+func (x *PolicyTraits) GetPaces() bool {
+	if x != nil {
+		return x.Paces
+	}
+	return false
 }
 
 type EndSequenceRequest struct {
@@ -704,10 +713,11 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\x05index\x18\x05 \x01(\x04R\x05index\x12\x19\n" +
 	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x12\x19\n" +
 	"\bno_cache\x18\a \x01(\bR\anoCache\x124\n" +
-	"\bpolicies\x18\b \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"G\n" +
+	"\bpolicies\x18\b \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"]\n" +
 	"\fPolicyTraits\x12\x1a\n" +
 	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
-	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\"l\n" +
+	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x14\n" +
+	"\x05paces\x18\x03 \x01(\bR\x05paces\"l\n" +
 	"\x12EndSequenceRequest\x12\x1f\n" +
 	"\vsequence_id\x18\x01 \x01(\fR\n" +
 	"sequenceId\x12\x16\n" +

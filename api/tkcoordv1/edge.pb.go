@@ -1118,8 +1118,6 @@ type Traffic struct {
 	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The credits that admitted requests have spent.
 	Admitted int64 `protobuf:"varint,3,opt,name=admitted,proto3" json:"admitted,omitempty"`
-	// The number of denied requests.
-	Denied int64 `protobuf:"varint,4,opt,name=denied,proto3" json:"denied,omitempty"`
 	// The numbers of requests that the edge refused without a decision of a node: from its cache of
 	// denials, or by its fail policy. The index is a throttlekit.v1.Reason, and trailing zeros may be
 	// omitted. A denial that a node sent is not included, because that node has counted it.
@@ -1175,13 +1173,6 @@ func (x *Traffic) GetKey() string {
 func (x *Traffic) GetAdmitted() int64 {
 	if x != nil {
 		return x.Admitted
-	}
-	return 0
-}
-
-func (x *Traffic) GetDenied() int64 {
-	if x != nil {
-		return x.Denied
 	}
 	return 0
 }
@@ -2228,12 +2219,11 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\taggregate\x18\n" +
 	" \x01(\tR\taggregate\x12\x1d\n" +
 	"\n" +
-	"local_only\x18\v \x01(\bR\tlocalOnly\"\x91\x01\n" +
+	"local_only\x18\v \x01(\bR\tlocalOnly\"y\n" +
 	"\aTraffic\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
-	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12\x16\n" +
-	"\x06denied\x18\x04 \x01(\x03R\x06denied\x12(\n" +
+	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12(\n" +
 	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\"\xbc\x02\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +

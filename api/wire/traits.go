@@ -9,7 +9,9 @@ import (
 
 // PolicyTraits describes p to an edge.
 func PolicyTraits(p *policy.Policy) *tkcoordv1.PolicyTraits {
-	return &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases(), WindowMs: int64(p.FixedWindowLength())}
+	return &tkcoordv1.PolicyTraits{
+		Leasable: p.GrantsLeases(), WindowMs: int64(p.FixedWindowLength()), Paces: p.Rate.Name == policy.LeakyBucket,
+	}
 }
 
 // ItemTraits returns BatchResult.Policies for an item. find returns the traits of a policy, or nil if the

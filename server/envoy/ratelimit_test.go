@@ -52,7 +52,7 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	n, log := &testNode{t: t}, slog.New(slog.DiscardHandler)
 	cfg := tier.DefaultConfig()
 	cfg.Stack, cfg.Clock, cfg.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = c.CheckStack, fakecluster.WallClock, c.Exchange, name, log
-	cfg.Authority = c.CheckStrict
+	cfg.WatchRecalls = c.WatchRecalls
 	credits, err := tier.New(cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -72,7 +72,6 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.OnRecall(credits.Recall)
 	all, _ := c.Policies()
 	n.applyPolicies(all)
 	go n.watchPolicies(t.Context())

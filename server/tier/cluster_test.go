@@ -52,12 +52,6 @@ func count(n *atomic.Int64, err error) {
 	}
 }
 
-func (c *cluster) check(ctx context.Context, name, key string, cost int64) (strategy.Decision, clock.Millis, error) {
-	d, now, err := c.CheckStrict(ctx, name, key, cost)
-	count(&c.strict, err)
-	return d, now, err
-}
-
 func (c *cluster) stack(ctx context.Context, parts []Part) (strategy.StackDecision, error) {
 	v, err := c.CheckStack(ctx, parts)
 	count(&c.strict, err)
@@ -90,7 +84,7 @@ func (c *cluster) out(key string) (n escrow.Credits) {
 func (c *cluster) tier(node string, change ...func(*Config)) *Tier {
 	c.t.Helper()
 	cfg := DefaultConfig()
-	cfg.Authority, cfg.Exchange, cfg.Edge.EdgeID = c.check, c.exchange, node
+	cfg.WatchRecalls, cfg.Exchange, cfg.Edge.EdgeID = c.WatchRecalls, c.exchange, node
 	cfg.Stack = c.stack
 	cfg.Edge.Logger = slog.New(slog.DiscardHandler)
 	cfg.Clock = fakecluster.WallClock
@@ -116,6 +110,7 @@ func (c *cluster) decide(t *Tier, p policy.Policy, key string, cost int64) strat
 	if err != nil {
 		c.t.Fatalf("Check(%q, %d): %v", key, cost, err)
 	}
+	synctest.Wait() // The check may have requested credits.
 	return d
 }
 

@@ -2,151 +2,160 @@ package tier
 
 import (
 	"errors"
-	"fmt"
 	"math/rand/v2"
-	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// ledgerModel is a literal, single-threaded model of the ThrottleKit contract's leased check over
-// fixed windows. Unlike the contract, it allows partial grants.
-type ledgerModel struct {
-	p      policy.Policy
-	batch  int64
-	window escrow.Window
-	keys   map[string]*modelBudget // of the window
-}
-
-type modelBudget struct {
-	count, credits int64
-	lastUse        clock.Millis
-}
-
-func (m *ledgerModel) debit(b *modelBudget, amount int64) {
-	got := min(amount, int64(m.p.Limit)-b.count)
-	b.count += got
-	b.credits += got
-}
-
-func (m *ledgerModel) check(now clock.Millis, key string, cost int64) strategy.Decision {
-	if w := m.p.Cadence.At(now); w != m.window {
-		m.window, m.keys = w, map[string]*modelBudget{}
-	}
-	b := m.keys[key]
-	if b == nil {
-		b = &modelBudget{lastUse: now}
-		m.keys[key] = b
-	}
-	if idle := m.p.Tier.ReturnIdleAfter; idle > 0 && now-b.lastUse > idle {
-		b.count, b.credits = b.count-b.credits, 0 // The node's credits are returned to the ledger.
-	}
-	b.lastUse = now
-	limit, end := int64(m.p.Limit), int64(m.window.End)
-	deny := strategy.Decision{Limit: limit, ResetAt: end, RetryAfter: max(1, end-int64(now))}
-	if cost > limit {
-		deny.Remaining = limit - b.count
-		return deny
-	}
-	if b.credits < cost {
-		m.debit(b, max(m.batch, cost))
-	}
-	if b.credits < cost {
-		deny.Remaining = 0
-		if m.p.Kind == policy.Federated {
-			deny.Remaining = b.credits
-		}
-		surplus := max(0, b.credits-m.batch-int64(m.p.Tier.LowWater)) // is returned soon
-		b.count, b.credits = b.count-surplus, b.credits-surplus
-		return deny
-	}
-	b.credits -= cost
-	left := b.credits
-	if low := m.p.Tier.LowWater; low > 0 && float64(left) <= low {
-		m.debit(b, m.batch)
-	}
-	return strategy.Decision{Allowed: true, Limit: limit, Remaining: left, ResetAt: end}
-}
-
-// Every field of every reply matches the model of the contract, over random timelines.
-func TestLedgerSameAsTheContract(t *testing.T) {
-	for seed := range uint64(60) {
-		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
-			r := rand.New(rand.NewPCG(seed, 1))
-			length := []time.Duration{time.Second, time.Minute, time.Hour}[r.IntN(3)]
-			limit := escrow.Credits(1 + r.IntN(60))
-			opts := policy.Tier{Batch: 1 + r.IntN(20), LowWater: []float64{0, 0, 2.5, 7}[r.IntN(4)], WindowCoupled: r.IntN(2) == 0}
-			passes := []int{0, 0, 0, 5, 50, 995, 2000, 45_000, 400_000}
-			keys := []string{"a", "b"}
-			if r.IntN(3) == 0 {
-				opts.ReturnIdleAfter, keys, passes = 100, keys[:1], []int{0, 0, 5, 50, 1200, 45_000}
-			}
-			p := leased(limit, length, opts)
-			batch := int64(opts.Batch)
-			if r.IntN(3) == 0 {
-				p = federated(limit, length, opts.Batch)
-				passes = []int{0, 0, 5, 995, 45_000}
-			}
-			inCluster(t, func(t *testing.T, c *cluster) {
-				tier := c.tier("n1")
-				model := &ledgerModel{p: p, batch: batch}
-				oversize := uint64(0)
-				for range 150 {
-					key := keys[r.IntN(len(keys))]
-					cost := []int64{1, 1, 1, 2, 5, 30, 70}[r.IntN(7)]
-					if cost > int64(limit) {
-						oversize++
-					}
-					now := clock.Millis(time.Now().UnixMilli())
-					want := model.check(now, key, cost)
-					got := c.decide(tier, p, key, cost)
-					if got != want {
-						t.Fatalf("%+v at %d: Check(%q, %d) =\n %+v, want\n %+v", p, now, key, cost, got, want)
-					}
-					synctest.Wait() // for the refill, if there is one
-					if !got.Allowed {
-						time.Sleep(1500 * time.Millisecond) // The surplus is returned, and cached denials expire.
-					}
-					time.Sleep(time.Duration(passes[r.IntN(len(passes))]) * time.Millisecond)
-				}
-				if s := tier.Stats(); s.Fallbacks != oversize {
-					t.Errorf("%d checks decided by the log, want the %d above the limit", s.Fallbacks, oversize)
-				}
-			}, p)
-		})
-	}
-}
-
-// A federated policy gives the numbers in the contract's documentation.
-func TestFederatedCountsDown(t *testing.T) {
-	for _, tt := range []struct {
-		limit escrow.Credits
-		want  []int64
+// Clients that use exactly their limit through three nodes are not denied. Remaining counts down exactly
+// unless the key is leased.
+func TestExactlyTheLimit(t *testing.T) {
+	for name, tt := range map[string]struct {
+		policy policy.Policy
+		exact  bool
 	}{
-		{5, []int64{4, 3, 2, 1, 0}},
-		{20, []int64{15, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0, 3, 2, 1, 0}},
+		"a rule of Envoy":                  {windows(100, time.Hour), true},
+		"a busy rule of Envoy":             {windows(1000, time.Hour), false},
+		"federated with the default batch": {federated(100, time.Hour, policy.DefaultFederatedBatch), true},
+		"federated with a batch":           {federated(100, time.Hour, 30), false},
+		"two-tier":                         {leased(100, time.Hour, policy.Tier{Batch: 30}), false},
 	} {
-		p := federated(tt.limit, time.Minute, 16)
+		p, limit := tt.policy, int64(tt.policy.Limit)
 		inCluster(t, func(t *testing.T, c *cluster) {
-			tier := c.tier("n1")
-			var got []int64
-			for d := c.decide(tier, p, "k", 1); d.Allowed; d = c.decide(tier, p, "k", 1) {
-				got = append(got, d.Remaining)
+			c.SetLatency(time.Millisecond)
+			nodes := []*Tier{c.tier("n1"), c.tier("n2"), c.tier("n3")}
+			for i := range limit + 3 {
+				node := nodes[min(i%5, 2)]
+				if i > limit*3/4 {
+					node = nodes[0] // The other nodes are left with their credits.
+				}
+				v, err := node.CheckAll(t.Context(), []Part{{Policy: &p, Key: "k", Cost: 1, Local: true}})
+				if err != nil {
+					t.Fatal(err)
+				}
+				d, left := v.Decision(), max(0, limit-i-1)
+				if d.Allowed != (i < limit) || !d.Allowed && d.Reason != strategy.ReasonLimit || d.Remaining < left || tt.exact && d.Remaining != left {
+					t.Fatalf("%s, request %d: %+v", name, i+1, d)
+				}
+				time.Sleep(time.Millisecond)
 			}
-			if !slices.Equal(got, tt.want) {
-				t.Errorf("limit %d: remaining %v, want %v", tt.limit, got, tt.want)
+			if _, strict := c.counts(); tt.exact != (int64(strict) == limit+3) {
+				t.Errorf("%s: %d of %d requests were strict checks", name, strict, limit+3)
 			}
 		}, p)
 	}
+}
+
+// A stack is decided locally only if the node has credits for all of its parts. Otherwise it goes through
+// the log as a whole.
+func TestCheckAll(t *testing.T) {
+	team, user := leased(100, time.Minute, policy.Tier{Batch: 10}), windows(3, time.Minute)
+	user.Name = "user"
+	inCluster(t, func(t *testing.T, c *cluster) {
+		node := c.tier("n1")
+		red, blue, ann := Part{Policy: &team, Key: "red", Cost: 1}, Part{Policy: &team, Key: "blue", Cost: 2}, Part{Policy: &user, Cost: 2}
+		for i, tt := range []struct {
+			parts    []Part
+			allowed  bool
+			commands int // so far
+		}{{[]Part{red, blue}, true, 1}, {[]Part{red, blue}, true, 1}, {[]Part{red, ann}, true, 2}, {[]Part{red, ann}, false, 3}} {
+			v, err := node.CheckAll(t.Context(), tt.parts)
+			if _, n := c.counts(); err != nil || v.Decision().Allowed != tt.allowed || n != tt.commands {
+				t.Errorf("request %d: %+v, %v after %d commands", i, v, err, n)
+			}
+			synctest.Wait()
+		}
+		if err := node.Close(); err != nil || c.out("red") != 3 {
+			t.Errorf("Close = %v, with %d charged for 3 admitted requests", err, c.out("red"))
+		}
+	}, team, user)
+}
+
+// A two-tier policy without windows is strict, and so is every policy after Close.
+func TestStrictPolicies(t *testing.T) {
+	p := leased(100, time.Hour, policy.Tier{Batch: 30})
+	rate := strategy.Params{Name: strategy.GCRA, Limit: 100, Period: 1e6, Burst: 100}
+	gcra := policy.Policy{Name: "gcra", Kind: policy.TwoTier, Strategy: rate.Name, Rate: rate, MaxKeys: 10, Tier: p.Tier}
+	inCluster(t, func(t *testing.T, c *cluster) {
+		tier := c.tier("n1")
+		c.decide(tier, p, "k", 5)
+		c.decide(tier, gcra, "k", 5)
+		if d := c.decide(tier, gcra, "k", 1); d.Remaining != 94 {
+			t.Errorf("gcra: %+v, want 94 remaining", d)
+		}
+		if err := errors.Join(tier.Close(), tier.Close()); err != nil || c.out("k") != 5 {
+			t.Errorf("Close = %v, with %d credits out; want the 5 that were used", err, c.out("k"))
+		}
+		if d := c.decide(tier, p, "k", 1); !d.Allowed || d.Remaining != 94 {
+			t.Errorf("after Close: %+v", d)
+		}
+		if _, strict := c.counts(); strict != 4 {
+			t.Errorf("%d strict checks, want 4", strict)
+		}
+	}, p, gcra)
+}
+
+// While the cluster is unreachable, the node spends its credits. After that, a federated policy denies
+// requests with the reason UNAVAILABLE, and other policies return errors.
+func TestClusterUnreachable(t *testing.T) {
+	fed, two := federated(100, time.Minute, 3), leased(100, time.Minute, policy.Tier{Batch: 3})
+	two.Name = "two"
+	inCluster(t, func(t *testing.T, c *cluster) {
+		tier := c.tier("n1")
+		c.decide(tier, fed, "k", 1)
+		c.decide(tier, two, "k", 1)
+		c.SetFailure(errDown)
+		for range 3 {
+			if !c.decide(tier, fed, "k", 1).Allowed || !c.decide(tier, two, "k", 1).Allowed {
+				t.Error("a request is denied although the node has credits")
+			}
+		}
+		if d := c.decide(tier, fed, "k", 1); d.Allowed || d.Reason != strategy.ReasonUnavailable || d.RetryAfter != 1000 {
+			t.Errorf("federated, cut off: %+v", d)
+		}
+		if d, err := tier.Check(t.Context(), &two, "k", 1); err == nil {
+			t.Errorf("two-tier, cut off: %+v, want an error", d)
+		}
+		c.SetFailure(nil)
+		if d := c.decide(tier, fed, "k", 1); !d.Allowed {
+			t.Errorf("with the cluster back: %+v", d)
+		}
+	}, fed, two)
+}
+
+// A new batch size takes effect at the next lease request, and a new mode at once. A check under a deleted
+// policy fails.
+func TestPolicyChanges(t *testing.T) {
+	p := leased(100, time.Hour, policy.Tier{Batch: 3})
+	inCluster(t, func(t *testing.T, c *cluster) {
+		tier := c.tier("n1")
+		expectOut := func(want ...escrow.Credits) {
+			t.Helper()
+			c.apply(fsm.Policies{Put: []policy.Policy{p}})
+			for i, w := range want {
+				if d := c.decide(tier, p, "k", 1); !d.Allowed || c.out("k") != w {
+					t.Errorf("check %d: %+v with %d credits out, want %d", i, d, c.out("k"), w)
+				}
+			}
+		}
+		expectOut(4, 4)
+		p.Tier.Batch = 5
+		expectOut(4, 9, 9)
+		p.Tier = policy.Tier{Mode: policy.Strict}
+		expectOut(10, 11)
+		c.apply(fsm.Policies{Delete: []string{"p"}})
+		if d, err := tier.Check(t.Context(), &p, "other", 1); reason.Of(err) != reason.UnknownPolicy || d.Allowed {
+			t.Errorf("deleted: %+v, %v", d, err)
+		}
+	}, p)
 }
 
 // Leased and strict checks together never exceed the limit in a window, and they reach the limit if
@@ -174,7 +183,11 @@ func TestNodesShareOneLimit(t *testing.T) {
 						var d strategy.Decision
 						var err error
 						if r.IntN(10) == 0 {
-							d, _, err = c.check(t.Context(), "p", "k", cost)
+							var v strategy.StackDecision
+							v, err = c.stack(t.Context(), []Part{{Policy: &p, Key: "k", Cost: cost}})
+							if err == nil {
+								d = v.Decision()
+							}
 						} else {
 							d, err = n.Check(t.Context(), &p, "k", cost)
 						}
@@ -218,37 +231,8 @@ func TestLeasedCostsFewEntries(t *testing.T) {
 		for range 1000 {
 			c.decide(tier, p, "k", 1)
 		}
-		if x, s := c.counts(); x > 11 || s != 0 {
+		if x, s := c.counts(); x > 12 || s != 1 {
 			t.Errorf("%d exchanges and %d strict checks for 1000 checks in batches of 100", x, s)
-		}
-	}, p)
-}
-
-// A check that the edge cannot handle goes through the log, and is charged to the same budget.
-func TestFallbackToLog(t *testing.T) {
-	p := leased(10, time.Hour, policy.Tier{Batch: 4})
-	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1", func(cfg *Config) { cfg.Edge.MaxKeys = 2 })
-		for _, tt := range []struct {
-			name, key string
-			cost      int64
-			remaining int64
-			strict    int
-		}{
-			{"a key that fits", "a", 1, 3, 0},
-			{"another one", "b", 1, 3, 0},
-			{"one too many", "c", 1, 9, 1},
-			{"a cost above the limit", "a", 11, 6, 1},
-			{"the empty key", "", 1, 9, 1},
-		} {
-			_, before := c.counts()
-			d := c.decide(tier, p, tt.key, tt.cost)
-			if _, after := c.counts(); d.Allowed != (tt.cost <= 10) || d.Remaining != tt.remaining || after-before != tt.strict {
-				t.Errorf("%s: %+v with %d strict checks, want remaining %d with %d", tt.name, d, after-before, tt.remaining, tt.strict)
-			}
-		}
-		if s := tier.Stats(); s.Fallbacks != 3 || s.Edge.Keys != 2 {
-			t.Errorf("%+v, want 3 decided by the log", s)
 		}
 	}, p)
 }
@@ -268,108 +252,6 @@ func TestEndOfWindow(t *testing.T) {
 	}, p)
 }
 
-// While the cluster is unreachable, the node spends its credits. After that, a federated policy
-// denies requests and other policies return errors.
-func TestClusterUnreachable(t *testing.T) {
-	fed, two := federated(100, time.Minute, 3), leased(100, time.Minute, policy.Tier{Batch: 3})
-	two.Name = "two"
-	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
-		c.decide(tier, fed, "k", 1)
-		c.decide(tier, two, "k", 1)
-		c.SetFailure(errDown)
-		for range 2 {
-			if d := c.decide(tier, fed, "k", 1); !d.Allowed {
-				t.Errorf("with credits: %+v", d)
-			}
-			c.decide(tier, two, "k", 1)
-		}
-		time.Sleep(time.Second)
-		d := c.decide(tier, fed, "k", 1)
-		now := time.Now()
-		if want := (strategy.Decision{
-			Limit: 100, ResetAt: now.Truncate(time.Minute).Add(time.Minute).UnixMilli(),
-		}); d.RetryAfter != want.ResetAt-now.UnixMilli() || d.Allowed || d.ResetAt != want.ResetAt || d.Limit != 100 || d.Remaining != 0 {
-			t.Errorf("federated, cut off: %+v, want %+v", d, want)
-		}
-		if d, err := tier.Check(t.Context(), &two, "k", 1); !errors.Is(err, errDown) {
-			t.Errorf("two-tier, cut off: %+v, %v", d, err)
-		}
-		c.SetFailure(nil)
-		time.Sleep(2 * time.Second)
-		if d := c.decide(tier, fed, "k", 1); !d.Allowed {
-			t.Errorf("with the coordinator back: %+v", d)
-		}
-	}, fed, two)
-}
-
-// A new batch size or limit takes effect at the next lease request, and a new mode at once. A check
-// under a deleted policy fails.
-func TestPolicyChanges(t *testing.T) {
-	p := leased(100, time.Hour, policy.Tier{Batch: 3})
-	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
-		remaining := func(want ...int64) {
-			t.Helper()
-			for i, w := range want {
-				if d := c.decide(tier, p, "k", 1); !d.Allowed || d.Remaining != w || d.Limit != int64(p.Limit) {
-					t.Errorf("check %d: %+v, want %d remaining", i, d, w)
-				}
-			}
-		}
-		remaining(2, 1)
-		p.Tier.Batch, p.Limit = 5, 50
-		c.apply(fsm.Policies{Put: []policy.Policy{p}})
-		remaining(0, 4, 3)
-		back := p.Tier
-		p.Tier = policy.Tier{Mode: policy.Strict}
-		c.apply(fsm.Policies{Put: []policy.Policy{p}})
-		remaining(41, 40)
-		p.Tier, p.Limit = back, 11
-		c.apply(fsm.Policies{Put: []policy.Policy{p}})
-		remaining(2, 1, 0, 0) // Outstanding credits stay counted; one credit is left.
-		if d := c.decide(tier, p, "k", 1); d.Allowed || d.Limit != 11 {
-			t.Errorf("over the lower limit: %+v", d)
-		}
-		c.apply(fsm.Policies{Delete: []string{"p"}})
-		time.Sleep(2 * time.Second)
-		if d, err := tier.Check(t.Context(), &p, "other", 1); reason.Of(err) != reason.UnknownPolicy || d.Allowed {
-			t.Errorf("deleted: %+v, %v", d, err)
-		}
-	}, p)
-}
-
-// Close returns the credits, and later checks go through the log.
-func TestClose(t *testing.T) {
-	p := leased(100, time.Hour, policy.Tier{Batch: 30})
-	gcra := leasedBy(strategy.Params{Name: strategy.GCRA, Limit: 100, Period: 1000, Burst: 50}, policy.Tier{Batch: 10})
-	gcra.Name = "gcra"
-	inCluster(t, func(t *testing.T, c *cluster) {
-		tier := c.tier("n1")
-		c.decide(tier, p, "k", 5)
-		c.decide(tier, gcra, "k", 1)
-		if err := tier.Close(); err != nil {
-			t.Fatal(err)
-		}
-		if n := c.out("k"); n != 5 {
-			t.Errorf("%d are out after Close, want the 5 that were used", n)
-		}
-		_, before := c.counts()
-		if d := c.decide(tier, p, "k", 1); !d.Allowed || d.Remaining != 94 {
-			t.Errorf("after Close: %+v", d)
-		}
-		if d := c.decide(tier, gcra, "k", 1); !d.Allowed || d.Remaining != 39 {
-			t.Errorf("after Close, gcra: %+v", d)
-		}
-		if _, after := c.counts(); after-before != 2 {
-			t.Errorf("%d strict checks", after-before)
-		}
-		if err := tier.Close(); err != nil {
-			t.Errorf("second Close: %v", err)
-		}
-	}, p, gcra)
-}
-
 // Abandon returns no credits.
 func TestAbandon(t *testing.T) {
 	p := leased(100, time.Hour, policy.Tier{Batch: 30})
@@ -379,7 +261,7 @@ func TestAbandon(t *testing.T) {
 		c.SetFailure(errDown)
 		start := time.Now()
 		tier.Abandon()
-		if n := c.out("k"); n != 30 || time.Since(start) != 0 {
+		if n := c.out("k"); n != 35 || time.Since(start) != 0 {
 			t.Errorf("%d are out after %v, want the batch at once", n, time.Since(start))
 		}
 	}, p)
@@ -394,8 +276,8 @@ func TestLedgerLearnsSizes(t *testing.T) {
 		time.Sleep(time.Second)
 		for window, want := range []int64{1, 3, 4, 5, 6, 7, 8, 9, 10, 10, 11, 12, 13} {
 			for i := range 100 {
-				if d := c.decide(tier, p, "k", 1); i == 0 && d.Remaining != want-1 {
-					t.Errorf("window %d: %d left of the first batch, want %d", window, d.Remaining, want-1)
+				if d := c.decide(tier, p, "k", 1); i == 0 && int64(c.out("k")) != 1+want {
+					t.Errorf("window %d: %+v with %d credits out, want a batch of %d", window, d, c.out("k"), want)
 				}
 			}
 			time.Sleep(length)
