@@ -155,7 +155,8 @@ func TestCachedDenialsTellTheTruth(t *testing.T) {
 			{"smooth", 3, ReasonLimit, FromExchange, 18 * time.Second},
 		} {
 			d := b.check(e.Limiter(tt.policy), "k", tt.n)
-			if d.Allowed != (tt.reason == ReasonNone) || d.Reason != tt.reason || d.Source != tt.source || d.RetryAfter.Round(time.Second) != tt.retry {
+			if d.Allowed != (tt.reason == ReasonNone) || d.Reason != tt.reason || d.Source != tt.source ||
+				d.RetryAfter.Round(time.Second) != tt.retry {
 				t.Errorf("request %d: %+v, want %+v", i, d, tt)
 			}
 		}

@@ -1,10 +1,12 @@
 // Package edge is the Go SDK of tkcoord. It enforces rate limits, token budgets and concurrency
 // limits that all processes of a service share.
 //
-// A process opens one [Edge]. The edge leases credits from a tkcoord cluster in the background, and
-// admits most requests from those credits in nanoseconds, without a network call. All edges together
-// never admit more than the limit of a policy, unless an option such as [FailOpen] or
-// [Config.Shadow] allows it. A [Meter] can exceed its budget by less than one debit.
+// A process opens one [Edge]. The edge sends the first requests of a key to a tkcoord cluster, which
+// decides them exactly. Once a key is busy, the edge leases its credits in the background, and admits
+// its requests in nanoseconds, without a network call. All edges together never admit more than the
+// limit of a policy, unless an option such as [FailOpen] or [Config.Shadow] allows it. A [Meter] can
+// exceed its budget by less than one debit. Before the cluster denies a request, it recalls the credits
+// that edges hold, so a request within the limit is not denied. [Decision.Reason] explains every refusal.
 //
 //	cfg := edge.DefaultConfig()
 //	cfg.Addresses = []string{"10.0.0.1:7700", "10.0.0.2:7700", "10.0.0.3:7700"}
@@ -19,15 +21,17 @@
 //	}
 //
 // Make sure that [Edge.Close] also runs on SIGTERM. It returns the unspent credits, which no other
-// process could use until the end of their window.
+// process could use until the end of their window. A process that cannot do so, such as a function,
+// should set [Config.NoLeases].
 //
 // # Choosing a feature
 //
 // Policies are defined in the cluster, and the SDK refers to them by name.
 //
 //   - A [Limiter] limits requests per key. [Limiter.Allow] waits for the cluster if the edge has no
-//     credits, [Limiter.Check] also says when to retry, and [Limiter.TryAllow] never waits. Under a
-//     fairEscrow policy, the keys are tenants that share one budget.
+//     credits, [Limiter.Check] also says when to retry, and [Limiter.TryAllow] never waits, so
+//     it can deny requests within the limit. Under a fairEscrow policy, the keys are tenants that
+//     share one budget.
 //   - [CheckAll] charges one request to several limiters, or to none of them.
 //   - A [Meter] limits a cost that becomes known while it is produced, such as the tokens of a
 //     streamed response.
@@ -39,14 +43,15 @@
 // The packages edgehttp and edgegrpc provide middleware. To test a service against its real
 // policies, use [github.com/tkcoord/tkcoord/server/servertest].
 //
-// # Leased and strict policies
+// # Which requests are decided locally
 //
 // An edge can lease the credits of policies that count in fixed windows: fixedWindow, quotas that
-// are not rolling, token budgets, and fairEscrow except in its reference mode. The other policies,
-// such as gcra, token buckets and sliding windows, are strict. For them, Allow and Check send each
-// request to the cluster and cache denials, and TryAllow denies every request. The concurrent strict
-// checks and debits of a process travel in batches on one stream, and each is charged once even if
-// the edge has to repeat it after a failover.
+// are not rolling, token budgets, and fairEscrow except in its reference mode. A key earns a lease by
+// being busy, and only while more than 128 of its typical requests are left in the window. Every other
+// request is a strict check, which takes one round trip. That includes all requests under gcra, token
+// buckets and sliding windows. The concurrent strict checks and debits of a process travel in batches on
+// one stream, and each is charged once even if the edge has to repeat it after a failover. The edge
+// repeats a denial for up to a second. docs/decisions/lease-sizes.md has the details.
 //
 // # When the cluster is unreachable
 //
@@ -64,16 +69,15 @@ package edge
 // leader, one exchange at a time for all keys. Package escrow has the rules that keep the limit;
 // this package decides when to request credits, and how many. Read the files in this order:
 //
-//  1. Admission: edge.go, limiter.go and key.go hold the fast path, and check.go makes a caller wait
-//     for credits.
+//  1. Admission: edge.go, limiter.go and key.go hold the fast path. check.go and stack.go decide a
+//     request that finds no credits, from the cache in denial.go or by a strict check in strict.go.
 //  2. The exchange loop: queue.go passes keys to loop.go, request.go builds a request, validate.go
 //     validates the response, and response.go applies it.
-//  3. Lease management: size.go and batch.go choose how many credits to request. review.go renews
-//     leases and returns unused credits, and evict.go bounds the number of keys.
+//  3. Lease management: earn.go, size.go and batch.go choose how many credits to request. review.go
+//     renews leases and returns idle credits, recall.go answers recalls, and evict.go bounds the keys.
 //  4. Failures: nodes.go finds the leader, session.go and recovery.go start a new session, and
 //     close.go shuts the edge down.
-//  5. Features on top of the loop: stack.go, strict.go for strict checks, meter.go, guard.go with
-//     guardkey.go, and semaphore.go.
+//  5. Features on top of the loop: meter.go, guard.go with guardkey.go, and semaphore.go.
 //  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
 //     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
 //  7. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.

@@ -22,6 +22,9 @@ type earnings struct {
 // advance records that the window that ends at end has begun. length is the length of a window, or 0 if
 // it is unknown.
 func (r *earnings) advance(end clock.Millis, endAt, length clock.Nanos) {
+	if end == r.end {
+		r.endAt = endAt
+	}
 	if end <= r.end {
 		return
 	}

@@ -66,7 +66,8 @@ func TestMeterStopsAtTheBoundary(t *testing.T) {
 			remaining int64
 		}{{6, true, 4}, {0, true, 3}, {9, true, 0}, {1, false, 0}, {1, false, 0}} {
 			d := b.take(m, "k", tt.n)
-			if d.Allowed != tt.allowed || d.Remaining != tt.remaining || d.Limit != 10 || d.Allowed == (d.RetryAfter > 0) || d.ResetAfter <= 0 {
+			if d.Allowed != tt.allowed || d.Remaining != tt.remaining || d.Limit != 10 || d.Allowed == (d.RetryAfter > 0) ||
+				d.ResetAfter <= 0 {
 				t.Errorf("debit %d: %+v, want allowed %v, %d remaining", i, d, tt.allowed, tt.remaining)
 			}
 			if left, known := m.Remaining("k"); left != tt.remaining || !known {

@@ -35,7 +35,7 @@ func (e *Edge) instrument(m metric.Meter) error {
 	exchanges := counter("tkcoord.edge.exchanges", "{exchange}", "Exchanges with the cluster, by whether they succeeded.")
 	keys := gauge("tkcoord.edge.keys", "{key}", "Keys in the table.")
 	unreachable := gauge("tkcoord.edge.cluster_unreachable", "1", "1 while the cluster is unreachable, or rejects the edge.")
-	tooManyKeys := counter("tkcoord.edge.too_many_keys", "{request}", "Requests rejected because the key table was full.")
+	tooManyKeys := counter("tkcoord.edge.too_many_keys", "{request}", "Keys that found no room in the key table.")
 	expiresIn := gauge("tkcoord.edge.certificate.expires_in", "s",
 		"Time until this edge's certificate, or that of its issuing authority, expires. Negative after expiry.")
 	share := gauge("tkcoord.edge.guard.share", "{request}", "Requests that may be in flight at this edge, by policy.")

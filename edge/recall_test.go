@@ -55,7 +55,7 @@ func TestExactlyTheLimitIsAdmitted(t *testing.T) {
 					}
 					exact := int64(max(0, tt.limit-i-1))
 					if before, ok := seen[l]; d.Remaining < exact || tt.limit <= 128 && d.Remaining != exact || ok && d.Remaining > before {
-						t.Fatalf("request %d: %d remaining after %d at this edge, and the true number is %d", i+1, d.Remaining, before, exact)
+						t.Fatalf("request %d: %d remaining after %d at this edge; the truth is %d", i+1, d.Remaining, before, exact)
 					}
 					seen[l] = d.Remaining
 					time.Sleep(time.Millisecond)
@@ -193,8 +193,9 @@ func TestBusyKeyStaysLocal(t *testing.T) {
 		end := time.Now().Add(windows * window)
 		for i, l := range b.limiters(edges) {
 			random := rand.New(rand.NewPCG(1, uint64(i)))
+			meanPause := float64(4*window*edges) / (0.8 * limit) // between two bursts of 4 requests
 			callers.Go(func() {
-				for at := time.Now(); at.Before(end); at = at.Add(time.Duration(random.ExpFloat64() * float64(4*window*edges) / (0.8 * limit))) {
+				for at := time.Now(); at.Before(end); at = at.Add(time.Duration(random.ExpFloat64() * meanPause)) {
 					time.Sleep(time.Until(at))
 					for range 4 {
 						d := b.check(l, "k", 1)

@@ -65,7 +65,7 @@ func (k *Key) isIdle(now clock.Nanos) bool {
 }
 
 // prefetchesWhileIdle reports whether k requests credits of the next window even if it is idle. A key that
-// serves TryAllow does so, as far as it has earned them.
+// serves TryAllow does so if it was used in the window that ends.
 func (k *Key) prefetchesWhileIdle() bool {
 	return k.nonBlocking.Load() && k.limiter.batch.Load() == nil
 }

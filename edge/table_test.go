@@ -122,7 +122,7 @@ func TestEvictionWaitsForTheCluster(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 		}
-		time.Sleep(30 * time.Second)
+		time.Sleep(4 * time.Minute)
 		l.TryAllow("other", 1) // This makes the loop probe for stale keys.
 		time.Sleep(time.Second)
 		if !b.spendLeased(l, "other", 1) {
@@ -172,7 +172,8 @@ func TestOddKeys(t *testing.T) {
 		e := b.edge()
 		for _, key := range []string{"", "\xff", "\xfe", strings.Repeat("\xff", 100)} {
 			for _, want := range []bool{true, false, false} {
-				if check, debit := b.check(e.Limiter("p"), key, 1), b.take(e.Meter("m"), key, 1); check.Allowed != want || debit.Allowed != want {
+				check, debit := b.check(e.Limiter("p"), key, 1), b.take(e.Meter("m"), key, 1)
+				if check.Allowed != want || debit.Allowed != want {
 					t.Errorf("key %q: %+v and %+v, want allowed = %v", key, check, debit, want)
 				}
 			}

@@ -149,14 +149,13 @@ func TestAnyNumbers(t *testing.T) {
 			memory, rest := 1+span.Draw(t, "memory"), span.Draw(t, "rest")
 			d.Observe(now, total, memory)
 			low, high := d.Stock(Scarce, rest, memory), d.Stock(Plenty, rest, memory)
-			keep := min(d.MaxStock(Scarce, rest, memory), d.MaxStock(Plenty, rest, memory))
-			for _, n := range []escrow.Credits{low, high, keep, d.PerWindow(rest), d.ReorderPoint(rest, 2)} {
+			for _, n := range []escrow.Credits{low, high, d.PerWindow(rest), d.ReorderPoint(rest, 2)} {
 				if n < 0 || n > escrow.MaxCredits {
 					t.Fatalf("%+v: %d credits", d, n)
 				}
 			}
-			if low > high || low > keep {
-				t.Fatalf("%+v: holds %d when credits are scarce, %d when there are plenty, and keeps %d", d, low, high, keep)
+			if low > high {
+				t.Fatalf("%+v: holds %d when credits are scarce, and %d when there are plenty", d, low, high)
 			}
 		}
 	})

@@ -19,6 +19,7 @@ const (
 	noteReset         = "every key is reset: earlier usage no longer counts, so up to one additional limit may be admitted"
 	noteCounts        = "the new parameters apply immediately, and usage so far still counts"
 	noteTier          = "nodes use the new tier from their next request on; credits that they hold may be spent until their leases end"
+	noteTierStrict    = "the strategy has no fixed windows, so nodes lease no credits: each check goes through the log"
 	noteBatch         = "nodes request batches of the new size from now on"
 	noteRegionMinimum = "each region uses the new guaranteed minimum from the first window after it receives the update; " +
 		"until then the root withholds the larger of the old and new minimum"
@@ -127,7 +128,8 @@ func effects(o, n Policy) []string {
 		note(n.Strategy != o.Strategy && n.Cadence == o.Cadence && n.Rate == o.Rate, noteStrategy)
 		note(n.Rate != o.Rate, noteCounts)
 	}
-	note(sameKind && n.Tier != o.Tier, noteTier)
+	note(sameKind && n.Tier != o.Tier && (o.LeasedByNodes() || n.Tier.Mode != Leased || n.LeasedByNodes()), noteTier)
+	note(n.Tier.Mode == Leased && !n.UsesLedger() && (n.Tier != o.Tier || o.UsesLedger()), noteTierStrict)
 	note(sameKind && n.Batch != o.Batch, noteBatch)
 	note(n.RegionMinimum != o.RegionMinimum, noteRegionMinimum)
 	note(sameKind && n.Meter != o.Meter, noteMeter)

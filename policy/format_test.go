@@ -43,7 +43,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 		case Federated:
 			drawLedger(t, &p, FixedWindow)
 			p.Strategy = rapid.SampledFrom([]Strategy{FixedWindow, SlidingWindow, Quota}).Draw(t, "strategy")
-			p.Batch = rapid.OneOf(rapid.Just(defaultFederatedBatch), rapid.IntRange(1, int(escrow.MaxCredits))).Draw(t, "batch")
+			p.Batch = rapid.OneOf(rapid.Just(DefaultFederatedBatch), rapid.IntRange(1, int(escrow.MaxCredits))).Draw(t, "batch")
 		case Guarded:
 			p.Guard = drawGuard(t)
 			if rapid.Bool().Draw(t, "unified") {

@@ -101,7 +101,8 @@ const (
 	// CachedDeny is like Strict, except that a node may answer a repeated denial from its cache, as
 	// it does under a Plain policy.
 	CachedDeny Mode = "cached-deny"
-	// Leased lets a node spend leased credits, and request Batch more when they run low.
+	// Leased lets a node spend leased credits, and request Batch more when they run low. Under a
+	// strategy without fixed windows it behaves like CachedDeny.
 	Leased Mode = "leased"
 )
 
@@ -121,15 +122,14 @@ const (
 type Tier struct {
 	Mode Mode
 	// Batch is how many credits a node requests at once, in [1, escrow.MaxCredits]. In other modes
-	// it is 0. Credits that a node still holds when a window ends are lost, so a large batch can
-	// waste much of the limit. With a learned Sizing, Batch is each key's initial size.
+	// it is 0. With a learned Sizing, Batch is each key's initial size.
 	Batch int
 	// LowWater is the number of remaining credits at or below which a node requests more in
-	// advance. It is in [0, escrow.MaxCredits]. With 0, a node requests credits only when it has
-	// too few for a request.
+	// advance. It is in [0, escrow.MaxCredits]. With 0, a node requests credits when it has spent
+	// the last one.
 	LowWater float64
-	// WindowCoupled makes a node discard its credits once the ResetAt of the latest reply has
-	// passed. Credits from a ledger always expire with their window.
+	// WindowCoupled is accepted for the ThrottleKit contract, and has no effect: credits always expire
+	// with their window.
 	WindowCoupled bool
 	// ReturnIdleAfter is how many ms without a request for a key a node waits before it gives up
 	// the key's credits. It is in [0, escrow.MaxPeriod], and 0 means never.

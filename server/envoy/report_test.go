@@ -7,6 +7,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
 )
 
@@ -160,13 +162,17 @@ func TestPrepaidRuleChargesAllOrNone(t *testing.T) {
 func TestLeasedCreditsAreRecalledForACost(t *testing.T) {
 	for _, cost := range []int{969, 970, 971, 5000} {
 		synctest.Test(t, func(t *testing.T) {
-			b, held := startBalancer(t, fakecluster.FromFile(t, tokenRules)), int64(0)
+			c := fakecluster.FromFile(t, tokenRules)
+			b, held := startBalancer(t, c), escrow.Credits(0)
 			for range 30 {
 				b.allows("user=u")
 			}
-			for _, n := range b.nodes {
-				held += n.cfg.Tier.Held("d/user", "u")
-			}
+			time.Sleep(10 * time.Millisecond)
+			c.Query(func(m *fsm.Machine) {
+				for budget := range m.Freeze().Budgets {
+					held += budget.Outstanding - 30
+				}
+			})
 			if held < 2 {
 				t.Fatalf("the nodes hold %d credits, so this test shows nothing", held)
 			}
@@ -191,9 +197,11 @@ func TestCreditsOfADeadNodeAreNotAdmittedAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := fakecluster.FromFile(t, tokenRules)
 		dead, alive := startNode(t, c, "dead"), startNode(t, c, "alive")
-		dead.play("calls=u → OK 99/100\ncalls=u → OK 98/100")
+		for i := range 10 {
+			dead.play(fmt.Sprintf("user=u → OK %d/1000\n10ms", 999-i))
+		}
 		dead.cfg.Tier.Abandon()
-		alive.play("calls=u +99 → OVER_LIMIT 0/100!\ncalls=u +0 → OVER_LIMIT 0/100!")
+		alive.play("user=u +990 → OVER_LIMIT 0/1000!\nuser=u +0 → OVER_LIMIT 0/1000!")
 	})
 }
 

@@ -42,7 +42,8 @@ func TestExactlyTheLimit(t *testing.T) {
 					t.Fatal(err)
 				}
 				d, left := v.Decision(), max(0, limit-i-1)
-				if d.Allowed != (i < limit) || !d.Allowed && d.Reason != strategy.ReasonLimit || d.Remaining < left || tt.exact && d.Remaining != left {
+				if d.Allowed != (i < limit) || !d.Allowed && d.Reason != strategy.ReasonLimit ||
+					d.Remaining < left || tt.exact && d.Remaining != left {
 					t.Fatalf("%s, request %d: %+v", name, i+1, d)
 				}
 				time.Sleep(time.Millisecond)
