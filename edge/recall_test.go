@@ -171,17 +171,20 @@ func TestLeasesAreEarned(t *testing.T) {
 
 // No lease is requested that the cluster would not grant.
 func TestNoFutileLeaseRequests(t *testing.T) {
+	unleased := perWindow("never", 10_000, time.Hour)
+	unleased.NeverLeases = true
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		for range 100 {
 			b.check(e.Limiter("small"), "k", 1)
 			b.check(e.Limiter("large"), "k", 1000)
 			b.check(e.Limiter("smooth"), "k", 1)
+			b.check(e.Limiter("never"), "k", 1)
 		}
 		if s := e.Stats(); s.LeaseRequests != 0 || s.Keys != 0 {
 			t.Errorf("%d lease requests and %d keys, want none", s.LeaseRequests, s.Keys)
 		}
-	}, perWindow("small", 128, time.Hour), perWindow("large", 128_000, time.Hour), smooth("smooth", 10_000, time.Hour))
+	}, perWindow("small", 128, time.Hour), perWindow("large", 128_000, time.Hour), smooth("smooth", 10_000, time.Hour), unleased)
 }
 
 // A busy key is decided locally at least 98% of the time, from the first request on and across windows.

@@ -100,7 +100,7 @@ func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 		e.due.drop(k)
 		return
 	}
-	e.due.set(k, max(due, now+1))
+	e.due.set(k, max(due, min(now+clock.NanosPerMilli, k.windowEndAt))) // The delay keeps renewals from spinning.
 }
 
 // review handles a key whose review is due. Depending on the key's state, it requests credits of
