@@ -232,16 +232,21 @@ func (e *ledgerEngine) testPart(x *stackPart) {
 }
 
 // recallForConsume recalls the leased credits of a key for which a part of a Consume was denied, and
-// returns the wait until one credit is unleased. It returns nil if no credits can be recalled.
+// returns the wait until one credit is unleased. It returns nil if the recall cannot bring that about.
 func (e *ledgerEngine) recallForConsume(p *policyState, key []byte, balance Balance) *Wait {
 	b := e.liveBudget(p, key)
 	if b == nil {
 		return nil
 	}
-	if recallable := b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable; recallable < max(1, -balance.Net) {
+	recallable := b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
+	if recallable == 0 || recallable < -balance.Net && b.debt == 0 {
 		return nil
 	}
+	// A key in debt loses its leases even if they cannot pay the debt, so that holders stop admitting requests.
 	deadline := e.recallReturns(p, key)
+	if recallable < -balance.Net {
+		return nil
+	}
 	b = e.liveBudget(p, key)
 	return p.newWait(key, b.Left()+1-balance.Net, min(deadline, b.Window().End), b.AwaitsAnswers(e.m.now))
 }

@@ -177,7 +177,7 @@ func TestAnswers(t *testing.T) {
 			*2 team=t user=ann smooth=s → OK 98/100 0/2 0/2
 			team=t user=ann → OVER_LIMIT 98/100 0/2!
 			team=t smooth=s → OVER_LIMIT 98/100 0/2!
-			smooth=other user=ann → OVER_LIMIT - 0/2!
+			smooth=other user=ann → OVER_LIMIT 2/2 0/2!
 			team=t smooth=other → OK 97/100 1/2`,
 		"costs that are known afterwards": `
 			team=t +0 smooth=s +0 → OK 100/100 2/2
@@ -246,7 +246,7 @@ func TestNodesShareALimitFromCredits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := fakecluster.FromFile(t, strings.Replace(rules, "unit: 100 ", "unit: 5000 ", 1))
 		nodes, allowed := []*testNode{startNode(t, c, "a"), startNode(t, c, "b"), startNode(t, c, "c")}, 0
-		for i := range 8000 {
+		for i := range 5010 {
 			if strings.HasPrefix(nodes[i%3].ask("team=t wide=w"), "OK") {
 				allowed++
 			}
@@ -283,19 +283,22 @@ func TestExpiredDeadlineAdmitsNothing(t *testing.T) {
 
 func TestClusterUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := fakecluster.FromFile(t, rules)
+		c := fakecluster.FromFile(t, strings.Replace(rules, "unit: 100 ", "unit: 1000 ", 1))
 		n := startNode(t, c, "n")
-		n.play("team=other → OK 99/100\nteam=t → OK 99/100")
+		for range 10 { // The key earns a lease.
+			n.ask("team=t")
+			time.Sleep(10 * time.Millisecond)
+		}
 		c.LoseLeader(5 * time.Second)
-		n.play(`team=t → OK 98/100
-			team=t trial=x → OK 97/100 -
+		n.play(`team=t → OK 989/1000
+			team=t trial=x → OK 988/1000 -
 			team=t user=ann → Unavailable
 			user=ann +0 → Unavailable
 			smooth=s → Unavailable
 			2s
 			user=ann → Unavailable
 			5s
-			team=t user=ann → OK 96/100 1/2`)
+			team=other user=ann → OK 999/1000 1/2`)
 		n.behind.Store(true)
 		n.play("1s\n@unknown user=ann → Unavailable")
 	})

@@ -201,7 +201,8 @@ func TestCreditsOfADeadNodeAreNotAdmittedAgain(t *testing.T) {
 			dead.play(fmt.Sprintf("user=u → OK %d/1000\n10ms", 999-i))
 		}
 		dead.cfg.Tier.Abandon()
-		alive.play("user=u +990 → OVER_LIMIT 0/1000!\nuser=u +0 → OVER_LIMIT 0/1000!")
+		// The dead node has admitted 2 requests from its lease, which it never reports.
+		alive.play("user=u +990 → OVER_LIMIT 2/1000!\nuser=u +0 → OVER_LIMIT 2/1000!")
 	})
 }
 
