@@ -151,9 +151,13 @@ func (d *decider) takeRequests(s *decideStream, clusterID string) (requests []*t
 		return nil
 	}
 	now := d.edge.now()
+	patience := d.patience()
+	if d.pinnedDecisions() >= maxOpenDecisions/2 {
+		patience = 0 // Further items that wait for a recall would soon keep all others from being sent.
+	}
 	for _, b := range s.outbox {
 		req := &tkcoordv1.DecideRequest{
-			Items: b.takeItems(d.patience(), now), TimeoutMs: d.edge.cfg.AttemptTimeout.Milliseconds(),
+			Items: b.takeItems(patience, now), TimeoutMs: d.edge.cfg.AttemptTimeout.Milliseconds(),
 			ClusterId: clusterID, Retry: b.header != nil,
 		}
 		if len(req.Items) == 0 {
@@ -170,6 +174,17 @@ func (d *decider) takeRequests(s *decideStream, clusterID string) (requests []*t
 	s.outbox = s.outbox[:0]
 	d.schedule(now)
 	return requests
+}
+
+// pinnedDecisions returns about how many items have their decisions, but still count against
+// maxOpenDecisions because other items of their batches have none.
+func (d *decider) pinnedDecisions() (n int) {
+	for _, b := range d.open {
+		if b.stream != nil && b.answered {
+			n += len(b.items) - b.inFlight
+		}
+	}
+	return n
 }
 
 // assignNumber gives b, the first unsent batch, its header, and moves it to the open batches. The

@@ -125,7 +125,7 @@ func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error
 	if !s[0].Allowed {
 		s[0].Cost = 1
 	}
-	s.recordDecisions(at, !res.NoCache && s[0].Reason != ReasonTooLarge)
+	s.recordDecisions(earliestDecisionAt(res, at), !res.NoCache && s[0].Reason != ReasonTooLarge)
 	return s[0].Decision, nil
 }
 

@@ -100,6 +100,32 @@ func TestWaitForASilentHolder(t *testing.T) {
 	}, perWindow("p", 10, time.Hour))
 }
 
+// Checks that wait for a recall keep their batches open, which must not stall a busy edge.
+func TestWaitingChecksDoNotFillTheStream(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		silent := b.batched(b.edge(withID("silent")), Batch{Size: 9})
+		b.prime(silent, "k")
+		silent.edge.Abandon()
+		e := b.edge()
+		var waiting sync.WaitGroup
+		for round := range 2 + maxOpenDecisions/250 {
+			var others sync.WaitGroup
+			start := time.Now()
+			for i := range 250 {
+				others.Go(func() { b.check(e.Limiter("smooth"), "k", 1) })
+				if i%50 == 0 {
+					waiting.Go(func() { b.check(e.Limiter("p"), "k", 1) })
+				}
+			}
+			others.Wait()
+			if took := time.Since(start); took > 100*time.Millisecond {
+				t.Errorf("the checks of round %d took %v", round, took)
+			}
+		}
+		waiting.Wait()
+	}, perWindow("p", 10, time.Hour), smooth("smooth", 1e6, time.Hour))
+}
+
 // A notice that arrives before the grant still makes the edge return the granted credits.
 func TestRecallOvertakesGrant(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {

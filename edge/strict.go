@@ -119,7 +119,13 @@ func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.N
 	for i := range s {
 		s[i].Decision = s[i].Limiter.decodeDecision(res, i, parts[i])
 	}
-	s.recordDecisions(sentAt, !res.NoCache)
+	s.recordDecisions(earliestDecisionAt(res, sentAt), !res.NoCache)
+}
+
+// earliestDecisionAt returns the earliest time, on the edge's clock, at which the log can have made the
+// decision in res, given that the request was sent at sentAt. A node may have repeated an older denial.
+func earliestDecisionAt(res *tkcoordv1.BatchResult, sentAt clock.Nanos) clock.Nanos {
+	return sentAt - clock.Nanos(res.CacheAgeMs)*clock.NanosPerMilli
 }
 
 // decodeDecision converts d, the decision on part i of res. It also records what res says about the
@@ -148,7 +154,7 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.BatchResult, i int, d *throttlek
 const maxDuration = 100 * 365 * 24 * time.Hour
 
 // recordDecisions learns from the cluster's decisions, which are in the parts of the stack, and counts
-// them. The request was sent at sentAt on the edge's clock. Denials are cached only if cache is true.
+// them. They were not made before sentAt on the edge's clock. Denials are cached only if cache is true.
 func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
 	e, binding := s[0].Limiter.edge, s.binding()
 	if s[binding].Allowed {
@@ -168,7 +174,8 @@ func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
 			continue
 		}
 		if cache && isCacheable(&c.Decision) {
-			denial := &cachedDenial{Decision: c.Decision, cost: s.costOf(c), coversMore: c.Window > 0, sentAt: sentAt, receivedAt: e.now()}
+			denial := &cachedDenial{Decision: c.Decision, cost: s.costOf(c), sentAt: sentAt, receivedAt: e.now()}
+			denial.coversMore = c.Reason == ReasonLimit && c.Window > 0
 			if i == binding {
 				denial.stack = s.fingerprint()
 			}

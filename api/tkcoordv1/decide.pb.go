@@ -416,7 +416,10 @@ type BatchResult struct {
 	// of the item does not cache denials.
 	NoCache bool `protobuf:"varint,7,opt,name=no_cache,json=noCache,proto3" json:"no_cache,omitempty"`
 	// The policy of each part of a decided item, if the node knows all of them.
-	Policies      []*PolicyTraits `protobuf:"bytes,8,rep,name=policies,proto3" json:"policies,omitempty"`
+	Policies []*PolicyTraits `protobuf:"bytes,8,rep,name=policies,proto3" json:"policies,omitempty"`
+	// If the node has repeated a denial from its cache, how long ago the log made that denial. It counts
+	// towards the second for which the edge may repeat it.
+	CacheAgeMs    uint32 `protobuf:"varint,9,opt,name=cache_age_ms,json=cacheAgeMs,proto3" json:"cache_age_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -505,6 +508,13 @@ func (x *BatchResult) GetPolicies() []*PolicyTraits {
 		return x.Policies
 	}
 	return nil
+}
+
+func (x *BatchResult) GetCacheAgeMs() uint32 {
+	if x != nil {
+		return x.CacheAgeMs
+	}
+	return 0
 }
 
 // PolicyTraits describes a policy to an edge that has no lease under it.
@@ -704,7 +714,7 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x03 \x01(\tR\tclusterId\x121\n" +
 	"\aresults\x18\x04 \x03(\v2\x17.tkcoord.v1.BatchResultR\aresults\x12\x16\n" +
-	"\x06status\x18\x05 \x01(\fR\x06status\"\xa9\x02\n" +
+	"\x06status\x18\x05 \x01(\fR\x06status\"\xcb\x02\n" +
 	"\vBatchResult\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x124\n" +
 	"\bdecision\x18\x02 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
@@ -713,7 +723,9 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\x05index\x18\x05 \x01(\x04R\x05index\x12\x19\n" +
 	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x12\x19\n" +
 	"\bno_cache\x18\a \x01(\bR\anoCache\x124\n" +
-	"\bpolicies\x18\b \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"]\n" +
+	"\bpolicies\x18\b \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\x12 \n" +
+	"\fcache_age_ms\x18\t \x01(\rR\n" +
+	"cacheAgeMs\"]\n" +
 	"\fPolicyTraits\x12\x1a\n" +
 	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x14\n" +

@@ -68,6 +68,8 @@ type call struct {
 	clock clock.Millis
 	// wait is not nil if res is a denial that a recall may reverse; see dispatcher.awaitRecall.
 	wait *fsm.Wait
+	// cacheAge is the age of res if the node has repeated it from its cache of denials.
+	cacheAge time.Duration
 }
 
 // newCall creates the call for a client's request. It takes the idempotency key from the request or

@@ -269,7 +269,7 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 		}
 		if !result.Decision.GetAllowed() {
 			_, cacheable := b.server.catalog.current.Load().cacheableCall(&x.call)
-			result.NoCache = !cacheable || x.wait != nil
+			result.NoCache, result.CacheAgeMs = !cacheable || x.wait != nil, uint32(x.cacheAge.Milliseconds())
 		}
 		b.server.observeCall(x.fullMethod, codes.OK, took)
 		endItem(x.span, nil)

@@ -105,6 +105,7 @@ func (d *cachedDenial) repeatAt(now time.Time) logDecision {
 	}
 	return logDecision{
 		StackDecision: strategy.StackDecision{Parts: parts, Binding: d.Binding},
+		sent:          d.sent,
 		clock:         d.clock + clock.Millis(now.Sub(d.sent).Milliseconds()+1),
 	}
 }

@@ -67,6 +67,7 @@ func (d *dispatcher) answerFromCache(c *call, now time.Time) (r cacheableRequest
 	if !found {
 		return r, false
 	}
+	c.cacheAge = now.Sub(denial.sent)
 	result := &fsm.Result{Decisions: denial.Parts}
 	if req, ok := c.req.(*throttlekitv1.CheckRequest); ok {
 		res, err := wire.CheckResponse(req, result)
