@@ -1,7 +1,6 @@
-// Package eval measures what fraction of a shared budget edges manage to use, and how many
-// exchanges with the cluster they need for it. It runs the real SDK and the real state machine on
-// virtual time, so a simulated minute of many edges takes about a second, and the results are the
-// same on every machine. It also generates docs/evaluation.md.
+// Package eval measures how many requests edges deny although the limit has room for them, how many
+// requests wait, and how many messages the edges need. It runs the real SDK and the real state machine
+// on virtual time, so the results are the same on every machine. It also generates docs/evaluation.md.
 //
 // This package is not a stable API.
 package eval
@@ -16,172 +15,192 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// A Case describes one budget and the demand for it.
+// A Case describes a policy with fixed windows, its edges and their traffic.
 type Case struct {
-	Shape     Shape
-	Load      float64 // demand of all edges, as part of the limit
-	Edges     int
-	Limit     int           // of a window
-	Window    time.Duration // its length, a part of 1000 s
-	Windows   int           // with the warm-up
-	RoundTrip time.Duration // mean time from an edge to the cluster and back
-	Seed      uint64
+	Traffic Traffic
+	Edges   int
+	Limit   int           // Limit is the limit of one key in one window.
+	Window  time.Duration // Window must divide 6,000 s.
+	// WarmUp is the number of windows that are not measured, and Windows the number that follow.
+	WarmUp, Windows int
+	RoundTrip       time.Duration // RoundTrip is the mean time from an edge to its cluster and back.
+	// Regions is the number of regions, to which the edges are assigned in round-robin order. If it is 0,
+	// the edges use the root. Otherwise the policy is federated.
+	Regions       int
+	RootRoundTrip time.Duration // RootRoundTrip is the time from a region to the root and back.
+	Seed          uint64
 }
 
-// warmUp is how many windows at the begin do not count: edges learn the demand in them.
-const warmUp = 3
+func (c Case) String() string { return fmt.Sprintf("%v, %d edges", c.Traffic, c.Edges) }
+
+// A Traffic generates the requests of a Case.
+type Traffic interface {
+	fmt.Stringer
+	// start schedules the requests, or the events that will schedule them.
+	start(*simulation)
+}
 
 // A Rule determines how many credits an edge requests.
 type Rule struct {
-	Name             string
-	Batch            int64 // always so many; 0: what it expects to need
-	ShrinkWhenScarce bool  // as a node under a federated policy, see private.EdgeHooks
+	Name string
+	// Batch is the fixed size of each lease request, or 0 for the SDK's forecast.
+	Batch int64
 	// Sizing is that of the policy, which tells the edges.
 	Sizing policy.Sizing
+	// NoLeases is edge.Config.NoLeases.
+	NoLeases bool
 }
 
-// Rules of the evaluation. Hindsight and Clairvoyant are no rules that an edge could follow.
-const (
-	Forecast    = "tkcoord"        // the rule of the SDK
-	EOQ         = "eoq"            // the learner of the ThrottleKit contract
-	Predicted   = "eoq-predicted"  // its predictive variant
-	Hindsight   = "best batch"     // for each case that fixed batch with the fewest exchanges that uses 0.99 of the budget
-	Clairvoyant = "knows requests" // one exchange for each edge and window with a request that is admitted
+// These are the rules that the evaluation compares.
+var (
+	Default   = Rule{Name: "tkcoord"}
+	EOQ       = Rule{Name: "eoq", Sizing: policy.EOQ}
+	Predicted = Rule{Name: "eoq-predicted", Sizing: policy.PredictiveEOQ}
+	NoLeases  = Rule{Name: "no leases", NoLeases: true}
 )
 
-// batches are the fixed sizes that Hindsight chooses from.
-var batches = []int64{1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000}
+// BatchOf returns the rule of a fixed size.
+func BatchOf(n int64) Rule { return Rule{Name: fmt.Sprintf("batches of %d", n), Batch: n} }
 
-// enough is the part of a budget that should be used.
-const enough = 0.99
+// Counts are the events in the measured windows of one run.
+type Counts struct {
+	Requests int
+	// Local counts the requests that an edge decided without a message.
+	Local int
+	// Waited counts the requests that waited for a recall.
+	Waited int
+	// Forwarded counts the requests that a region sent on to the root.
+	Forwarded int
+	// Messages counts the strict checks, exchanges and recall notices between edges and their cluster.
+	// A real edge sends concurrent strict checks in one batch, but each counts as a message here.
+	Messages int
+	// RootMessages counts the same between the regions and the root.
+	RootMessages int
+}
 
 // A Result holds the measurements of one Rule in one Case.
 type Result struct {
-	Used         float64 // of what a central counter would have admitted
-	Exchanges    float64 // for each window
-	MinExchanges float64 // exchanges that Clairvoyant needs
-	Over         int     // the most that was admitted in a window beyond the limit: always 0 or less
+	Counts
+	// FalseDenials counts the denied requests that a central limiter would have admitted too, because
+	// they fit into what their key had left at the end of their window.
+	FalseDenials int
+	// Used is the admitted cost, as a fraction of the admitted and the falsely denied cost.
+	Used float64
+	// Over is the most that one key was admitted beyond the limit in one window. It must be 0.
+	Over int64
 }
 
-// Run plays one case.
+// percent returns n for each 100 requests.
+func (r Result) percent(n int) float64 { return 100 * float64(n) / float64(max(1, r.Requests)) }
+
+// Run plays one case. It returns an error if the limit was exceeded.
 func Run(c Case, r Rule) (Result, error) {
 	t, err := newSimulation(c, r)
 	if err != nil {
 		return Result{}, fmt.Errorf("%v: %w", c, err)
 	}
-	t.run(c.Shape.demand(t))
-	return t.result(), nil
+	res := t.run()
+	if res.Over > 0 {
+		return res, fmt.Errorf("%v, %s: a key was admitted %d beyond its limit", c, r.Name, res.Over)
+	}
+	return res, nil
 }
 
-func (c Case) String() string {
-	return fmt.Sprintf("%s demand of %v times the limit from %d edges", c.Shape, c.Load, c.Edges)
-}
-
-// A Row has the results of all rules for a case.
+// A Row is a Case with the results of some rules.
 type Row struct {
 	Case
-	Results map[string]Result
+	Results map[Rule]Result
 }
 
-// Grid returns the cases of the evaluation: all shapes, from less demand than there is to three
-// times as much, and from 2 to 512 edges. A budget has 10,000 credits for a second.
-func Grid() (all []Case) {
-	for _, shape := range Shapes {
-		for _, load := range []float64{0.8, 1, 1.5, 3} {
-			for _, edges := range []int{2, 8, 32, 128, 512} {
-				all = append(all, Case{shape, load, edges, 10_000, time.Second, warmUp + 5, 5 * time.Millisecond, 1})
-			}
-		}
-	}
-	return all
-}
-
-// Distant returns one case of Grid with ever longer ways to the cluster.
-func Distant() (all []Case) {
-	for _, trip := range []time.Duration{1, 5, 20, 50, 150} {
-		all = append(all, Case{Even, 1.5, 32, 10_000, time.Second, warmUp + 5, trip * time.Millisecond, 1})
-	}
-	return all
-}
-
-// Published returns the cases that the authors of ThrottleKit published for their leases: 1000 credits for
-// 100 ms, and three times the demand.
-func Published() (all []Case) {
-	for _, edges := range []int{2, 8, 32, 128, 256, 512} {
-		all = append(all, Case{Even, 3, edges, 1000, 100 * time.Millisecond, warmUp + 20, 5 * time.Millisecond, uint64(42 + edges)})
-	}
-	return all
-}
-
-// Compare plays all cases with the SDK's rule, the contract's learner, and fixed batches, on all processors. It calls
-// done after each.
-func Compare(ctx context.Context, cases []Case, fixed []int64, done func(Row)) ([]Row, error) {
+// compare plays each case with each rule, on all processors.
+func compare(ctx context.Context, cases []Case, rules ...Rule) ([]Row, error) {
 	rows := make([]Row, len(cases))
 	work, ctx := errgroup.WithContext(ctx)
 	work.SetLimit(runtime.GOMAXPROCS(0))
-	said := make(chan struct{}, 1) // one at a time
 	for i, c := range cases {
-		work.Go(func() error {
-			row, err := compare(ctx, c, fixed)
-			if err != nil {
-				return err
+		rows[i] = Row{c, map[Rule]Result{}}
+		work.Go(func() (err error) {
+			for _, r := range rules {
+				if ctx.Err() != nil {
+					return context.Cause(ctx)
+				}
+				rows[i].Results[r], err = Run(c, r)
+				if err != nil {
+					return err
+				}
 			}
-			rows[i] = row
-			said <- struct{}{}
-			done(row)
-			<-said
 			return nil
 		})
 	}
 	return rows, work.Wait()
 }
 
-func compare(ctx context.Context, c Case, fixed []int64) (Row, error) {
-	row := Row{c, map[string]Result{}}
-	play := func(r Rule) (Result, error) {
-		if err := context.Cause(ctx); err != nil {
-			return Result{}, err
-		}
-		if res, ok := row.Results[r.Name]; ok {
-			return res, nil
-		}
-		res, err := Run(c, r)
-		row.Results[r.Name] = res
-		return res, err
+// usualRoundTrip is the time from an edge to its cluster and back, unless a case says otherwise.
+const usualRoundTrip = 5 * time.Millisecond
+
+// The grid has a case for each shape, load and number of edges.
+var (
+	gridLoads = []float64{0.8, 1, 1.5, 3}
+	gridEdges = []int{2, 8, 32, 128, 512}
+)
+
+// gridCase returns a case with one key that has 10,000 credits for each second.
+func gridCase(shape Shape, load float64, edges int) Case {
+	return Case{
+		Traffic: BusyKey{shape, load}, Edges: edges, Limit: 10_000, Window: time.Second, WarmUp: 3, Windows: 5,
+		RoundTrip: usualRoundTrip, Seed: 1,
 	}
-	ours, err := play(Rule{Name: Forecast})
-	if err != nil {
-		return row, err
-	}
-	row.Results[Clairvoyant] = Result{Used: 1, Exchanges: ours.MinExchanges, MinExchanges: ours.MinExchanges}
-	for _, r := range []Rule{{Name: EOQ, Sizing: policy.EOQ}, {Name: Predicted, Sizing: policy.PredictiveEOQ}} {
-		if _, err := play(r); err != nil {
-			return row, err
-		}
-	}
-	for _, b := range fixed {
-		if _, err := play(BatchOf(b)); err != nil {
-			return row, err
-		}
-	}
-	// The larger a batch, the fewer exchanges there are, and the more credits lie unused at some edge.
-	low, high := 0, len(batches) // batches[low] will do, or nothing does
-	for high-low > 1 {
-		middle := (low + high) / 2
-		res, err := play(BatchOf(batches[middle]))
-		if err != nil {
-			return row, err
-		}
-		if res.Used >= enough {
-			low = middle
-		} else {
-			high = middle
-		}
-	}
-	best, err := play(BatchOf(batches[low]))
-	row.Results[Hindsight] = best
-	return row, err
 }
 
-// BatchOf returns the rule of a fixed size.
-func BatchOf(n int64) Rule { return Rule{Name: fmt.Sprintf("batches of %d", n), Batch: n} }
+// grid returns the cases for the given shapes and loads, ordered by shape, edges and load.
+func grid(shapes []Shape, loads []float64) (all []Case) {
+	for _, shape := range shapes {
+		for _, edges := range gridEdges {
+			for _, load := range loads {
+				all = append(all, gridCase(shape, load, edges))
+			}
+		}
+	}
+	return all
+}
+
+var (
+	localEdges   = []int{1, 3, 10, 50}
+	localWindows = []time.Duration{time.Second, 10 * time.Second, time.Minute}
+)
+
+// localCase returns a case of a new key at 80 % of a limit of 100,000, which edges should decide locally.
+func localCase(edges int, window time.Duration) Case {
+	return Case{Traffic: BusyKey{Even, 0.8}, Edges: edges, Limit: 100_000, Window: window, Windows: 5, RoundTrip: usualRoundTrip, Seed: 1}
+}
+
+func localCases() (all []Case) {
+	for _, edges := range localEdges {
+		for _, window := range localWindows {
+			all = append(all, localCase(edges, window))
+		}
+	}
+	return all
+}
+
+// distantCases returns one case of the grid with ever longer round trips.
+func distantCases() (all []Case) {
+	for _, trip := range []time.Duration{1, 5, 20, 50, 150} {
+		c := gridCase(Even, 1.5, 32)
+		c.RoundTrip = trip * time.Millisecond
+		all = append(all, c)
+	}
+	return all
+}
+
+// publishedCases returns the cases that the authors of ThrottleKit published for their leases: 1,000
+// credits for 100 ms, and three times that demand.
+func publishedCases() (all []Case) {
+	for _, edges := range []int{2, 8, 32, 128, 256, 512} {
+		all = append(all, Case{
+			Traffic: BusyKey{Even, 3}, Edges: edges, Limit: 1000, Window: 100 * time.Millisecond, WarmUp: 3, Windows: 20,
+			RoundTrip: usualRoundTrip, Seed: uint64(42 + edges),
+		})
+	}
+	return all
+}

@@ -1,8 +1,6 @@
 package eval
 
 import (
-	"context"
-	"fmt"
 	"math"
 	"os"
 	"strings"
@@ -10,99 +8,112 @@ import (
 	"time"
 )
 
-// TestTable: the edges still use a budget as well as docs/evaluation.md says, with as many
-// exchanges.
-func TestTable(t *testing.T) {
-	t.Parallel()
-	text, err := os.ReadFile("../../docs/evaluation.md")
+func play(t *testing.T, c Case, r Rule) Result {
+	t.Helper()
+	res, err := Run(c, r)
 	if err != nil {
 		t.Fatal(err)
 	}
-	table := string(text)
-	for _, c := range Grid() {
-		if c.Edges != 32 || c.Load != 1 {
-			continue
+	t.Logf("%v, %s: %+v", c, r.Name, res)
+	return res
+}
+
+// No workload of slow keys has a false denial, and docs/evaluation.md has a row for each that says so.
+func TestSlowKeys(t *testing.T) {
+	t.Parallel()
+	page, err := os.ReadFile("../../docs/evaluation.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, c := range slowCases(10) {
+		if !strings.Contains(string(page), "| "+c.Traffic.String()+" | 10 |") {
+			t.Errorf("%v: the page has no row", c)
 		}
-		_, cells, _ := strings.Cut(table, fmt.Sprintf("| %s | 0.8 | 1 |", c.Shape))
-		_, cells, _ = strings.Cut(cells, "| 32 edges |")
-		var before, used, exchanges float64
-		var best string
-		if _, err := fmt.Sscanf(cells, "%f, %f %s | %f, %f", &before, &exchanges, &best, &used, &exchanges); err != nil {
-			t.Fatalf("%v: %v in the table", c, err)
-		}
-		r, err := Run(c, Rule{Name: Forecast})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if r.Used < enough || math.Abs(r.Exchanges-exchanges) > 0.1*exchanges || r.Over > 0 {
-			t.Errorf("%v: %.4f used with %.0f exchanges, %d over the limit; the table has %.4f and %.0f",
-				c, r.Used, r.Exchanges, r.Over, used, exchanges)
+		c.Windows = 1
+		if r := play(t, c, Default); r.FalseDenials > 0 || r.Requests < 5000 {
+			t.Errorf("%v: %+v", c, r)
 		}
 	}
 }
 
-// TestShapes: each shape makes the demand that it is asked for, and no rule exceeds the limit.
+// A process that exits without Close loses at most as many credits as it has admitted, and none if it
+// has served only a few requests or takes no leases. The loss shows that false denials are counted.
+func TestShortLivedProcesses(t *testing.T) {
+	t.Parallel()
+	few, many := slowCase(shortLived(5), 1000, 2), slowCase(shortLived(50), 1000, 2)
+	if r := play(t, few, Default); r.FalseDenials > 0 {
+		t.Errorf("%v: %+v", few, r)
+	}
+	if r := play(t, many, NoLeases); r.FalseDenials > 0 || r.Local > 0 {
+		t.Errorf("%v, without leases: %+v", many, r)
+	}
+	if r := play(t, many, Default); r.FalseDenials == 0 || r.Used < 0.5 {
+		t.Errorf("%v: %+v", many, r)
+	}
+}
+
+// Edges decide at least 98 % of the requests of a busy key locally, including its first window.
+func TestBusyKeyIsDecidedLocally(t *testing.T) {
+	t.Parallel()
+	for _, c := range []Case{localCase(1, time.Second), localCase(50, time.Second), localCase(50, time.Minute)} {
+		c.Windows = 2
+		if r := play(t, c, Default); r.percent(r.Local) < 98 || r.FalseDenials > 0 {
+			t.Errorf("%v in windows of %v: %+v", c, c.Window, r)
+		}
+	}
+}
+
+// Each shape makes the demand that it is asked for. Whatever the sizes of the leases, edges use the
+// whole budget, and a run is deterministic.
 func TestShapes(t *testing.T) {
 	t.Parallel()
+	const load = 1.5
 	for _, shape := range Shapes {
-		c := Case{shape, 1.5, 8, 500, time.Second, warmUp + 10, 5 * time.Millisecond, 7}
-		rows, err := Compare(context.Background(), []Case{c}, []int64{20}, func(Row) {})
+		c := gridCase(shape, load, 8)
+		c.Limit, c.WarmUp, c.Windows = 1000, 0, 6
+		rows, err := compare(t.Context(), []Case{c}, Default, EOQ, BatchOf(100))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if all := rows[0].Results; all[EOQ] == all[Forecast] || all[EOQ] == all[Predicted] {
-			t.Errorf("%s: edges do the same whatever their policy says of sizes: %+v", shape, all)
+		all := rows[0].Results
+		if all[EOQ] == all[Default] || all[BatchOf(100)] == all[Default] {
+			t.Errorf("%s: the rule has no effect: %+v", shape, all)
 		}
-		for rule, r := range rows[0].Results {
-			if r.Over > 0 || r.Used <= 0.3 || r.Used > 1 || r.MinExchanges > r.Exchanges {
-				t.Errorf("%s: %s: %+v", shape, rule, r)
-			}
-			if least := rows[0].Results[Forecast].MinExchanges; r.MinExchanges != least {
-				t.Errorf("%s: %s has another demand: %v edges are admitted something, and %v", shape, rule, r.MinExchanges, least)
-			}
+		if again := play(t, c, Default); again != all[Default] {
+			t.Errorf("%s: %+v, and %+v when it ran before", shape, again, all[Default])
 		}
-		sim, err := newSimulation(c, Rule{Name: Forecast})
-		if err != nil {
-			t.Fatal(err)
-		}
-		sim.run(sim.Shape.demand(sim))
-		if again := sim.result(); again != rows[0].Results[Forecast] {
-			t.Errorf("%s: %+v, and %+v when it ran before", shape, again, rows[0].Results[Forecast])
-		}
-		offered := 0
-		for _, w := range sim.windows {
-			offered += w.offered
-		}
-		want := c.Load * float64(c.Limit*c.Windows)
-		most := 0.05 * want
+		want, tolerance := load*float64(c.Limit*c.Windows), 0.05
 		if shape == Burst {
-			most = 0.5 * want // few spells are long
+			tolerance = 0.5 // Few bursts are long.
 		}
-		if math.Abs(float64(offered)-want) > most {
-			t.Errorf("%s: %d requests, want about %.0f", shape, offered, want)
+		for rule, r := range all {
+			if r.FalseDenials > 0 || math.Abs(float64(r.Requests)-want) > tolerance*want {
+				t.Errorf("%s, %s: %+v, want about %.0f requests and no false denial", shape, rule.Name, r, want)
+			}
 		}
 	}
 }
 
-// TestBudgetIsUsed: many edges with as much demand as there is use the whole budget, though each credit lies
-// at one of them, and they do not ask for each request.
-func TestBudgetIsUsed(t *testing.T) {
+// Regions use the whole budget, wherever its demand is.
+func TestRegions(t *testing.T) {
 	t.Parallel()
-	for _, tt := range []struct {
-		shape     Shape
-		load      float64
-		exchanges float64 // at most, in a window
-	}{{Even, 0.8, 350}, {Even, 1, 850}, {Burst, 1, 1300}, {Even, 1.5, 650}} {
-		c := Case{tt.shape, tt.load, 128, 10_000, time.Second, warmUp + 10, 5 * time.Millisecond, 1}
-		r, err := Run(c, Rule{Name: Forecast})
-		if err != nil {
-			t.Fatal(err)
+	for _, c := range regionCases() {
+		c.Windows = 2
+		if r := play(t, c, Default); r.FalseDenials > 0 {
+			t.Errorf("%v, limit %d: %+v", c, c.Limit, r)
 		}
-		t.Logf("%v: %.4f used with %.0f exchanges in a window", c, r.Used, r.Exchanges)
-		if r.Used < enough || r.Exchanges > tt.exchanges {
-			t.Errorf("%v: %.4f used with %.0f exchanges in a window, want %v with at most %.0f",
-				c, r.Used, r.Exchanges, enough, tt.exchanges)
-		}
+	}
+}
+
+// The root's load does not grow with the number of edges in the regions.
+func TestRootLoadWithManyEdges(t *testing.T) {
+	t.Parallel()
+	c := regionCase(3000, SkewedKey{Load: 0.8, Skew: 0.5})
+	c.Windows = 3
+	few := play(t, c, Default)
+	c.Edges *= 100
+	if many := play(t, c, Default); many.RootMessages > 2*few.RootMessages || many.Messages < 3*few.Messages {
+		t.Errorf("with few edges %+v, with many %+v", few, many)
 	}
 }
 

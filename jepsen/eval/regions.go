@@ -6,232 +6,175 @@ import (
 	"strings"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
-	"google.golang.org/protobuf/proto"
 )
 
-// A RegionCase is a Case whose edges are assigned to regions in round-robin order. The Shape of the
-// Case is ignored.
-type RegionCase struct {
-	Case
-	Regions       int
-	RootRoundTrip time.Duration // from a region to the root and back
-	Skew          float64       // the part of the demand that is in one region alone; the rest is spread evenly
-	Moves         bool          // in the middle of each window that part moves to the next region
-}
-
-// A RootResult is a Result together with the load on the root per window.
-type RootResult struct {
-	Result
-	Trips, Bytes    float64 // exchanges, and their size in both directions
-	BudgetExchanges float64 // those of them that were about the budget
-	Waited          float64 // the part of the requests that waited for half a round trip to the root, or longer
-}
-
-// A region is a cluster below the owner of a simulation, with its real leader.
+// A region is a cluster below the root of a simulation, with its real leader.
 type region struct {
-	*fakecluster.Cluster
-	leader *federation.Leader
-	asking bool
-	wakeAt clock.Nanos
+	*cluster
+	leader      *federation.Leader
+	lastReplyAt clock.Nanos // lastReplyAt is when the reply to the newest exchange arrives.
+	wakeAt      clock.Nanos
 }
 
-// A regionSimulation is a simulation with regions.
-type regionSimulation struct {
-	*simulation
-	spread                        RegionCase
-	trips, bytes, budgetExchanges int
-}
-
-// RunRegionCase simulates one case.
-func RunRegionCase(s RegionCase, r Rule) (RootResult, error) {
-	c, err := newCountry(s, r)
-	if err != nil {
-		return RootResult{}, err
-	}
-	c.run(c.demand)
-	return c.result(), nil
-}
-
-func newCountry(s RegionCase, r Rule) (*regionSimulation, error) {
-	t, err := newSimulation(s.Case, r)
-	if err != nil {
-		return nil, err
-	}
-	c := &regionSimulation{simulation: t, spread: s}
-	t.slow = clock.Nanos(s.RootRoundTrip / 2)
-	for i := range s.Regions {
-		r, err := c.newRegion(i)
-		if err != nil {
-			return nil, err
-		}
-		for k := i; k < len(t.edges); k += s.Regions {
-			t.edges[k].cluster = r.Cluster
-		}
-	}
-	return c, nil
-}
-
-func (c *regionSimulation) result() RootResult {
-	n, offered := float64(c.Windows-warmUp), 0
-	for _, w := range c.windows[warmUp:] {
-		offered += w.offered
-	}
-	return RootResult{
-		c.simulation.result(), float64(c.trips) / n, float64(c.bytes) / n, float64(c.budgetExchanges) / n,
-		float64(c.waited) / float64(offered),
-	}
-}
-
-// newRegion returns a region that has the root's policy. Its clock is ahead of the root's.
-func (c *regionSimulation) newRegion(i int) (*region, error) {
+// addRegion adds a region that has the root's policy. Its clock is ahead of the root's.
+func (t *simulation) addRegion(i int) error {
 	name := fmt.Sprint("region-", i)
-	now := func() clock.Millis { return c.owner.Now() + clock.Millis(7777*i) }
-	o, err := fakecluster.New(fakecluster.Config{ID: name, Clock: now})
+	c, err := t.newCluster(name, clock.Millis(7777*i))
 	if err != nil {
-		return nil, err
+		return err
 	}
-	if err := c.owner.Commit(fsm.ChangeRegion{Action: fsm.AddRegion, Name: name}); err != nil {
-		return nil, err
+	if err := t.root.Commit(fsm.ChangeRegion{Action: fsm.AddRegion, Name: name}); err != nil {
+		return err
 	}
-	r := &region{Cluster: o, leader: federation.NewLeader(name, 0, o, func() uint64 { return c.roads.Uint64() | 1 })}
-	o.Subscribe(func(_ []byte, out *fsm.Outcome) {
+	t.regions = append(t.regions, c)
+	r := &region{cluster: c, leader: federation.NewLeader(name, 0, c, func() uint64 { return t.latency.Uint64() | 1 })}
+	c.Subscribe(func(_ []byte, out *fsm.Outcome) {
 		if len(out.Demands) > 0 {
 			r.leader.RecordDemand(out.Now, out.Demands)
-			c.wake(r, 0)
+			r.wake(0)
 		}
 	})
+	t.root.holders[fsm.RegionEdgeID(name)] = func(notice *tkcoordv1.RecallNotice) {
+		t.count(&t.counts.RootMessages)
+		t.after(t.oneWayToRoot(), func() {
+			r.leader.HandleRecall(notice.Policy, notice.Key, notice.ReturnCredits)
+			r.wake(0)
+		})
+	}
 	for !r.leader.HasStalePolicies() {
-		if q, _, err := r.leader.Next(); err != nil {
-			return nil, err
-		} else if q != nil {
-			c.serve(r, q)()
+		q, _, err := r.leader.Next()
+		if err != nil {
+			return err
+		}
+		if q != nil {
+			r.serveAtRoot(q)()
 		}
 	}
-	c.wake(r, 0)
-	return r, r.leader.Mirror(1, []policy.Policy{c.policy})
+	r.wake(0)
+	return r.leader.Mirror(1, []policy.Policy{t.policy})
 }
 
-// wake makes the leader of a region look for work after a time, or earlier.
-func (c *regionSimulation) wake(r *region, d clock.Nanos) {
-	at := c.now + d + 1
-	if r.asking || r.wakeAt > c.now && r.wakeAt <= at {
-		return
-	}
-	r.wakeAt = at
-	c.after(d+1, func() {
-		if r.wakeAt == at {
-			c.lead(r)
-		}
-	})
+// oneWayToRoot returns how long a message between a region and the root takes.
+func (t *simulation) oneWayToRoot() clock.Nanos { return clock.Nanos(t.RootRoundTrip/2) + t.oneWay() }
+
+// forward has the root decide a call that a region has received.
+func (t *simulation) forward(x *call) {
+	t.count(&t.counts.Forwarded)
+	t.count(&t.counts.RootMessages)
+	respond := x.respond
+	x.respond = func(a wire.Applied, at clock.Nanos) { t.after(t.oneWayToRoot(), func() { respond(a, at) }) }
+	t.after(t.oneWayToRoot(), func() { t.root.decide(x) })
 }
 
-func (c *regionSimulation) lead(r *region) {
+// wake makes the leader look for work after d, or earlier.
+func (r *region) wake(d clock.Nanos) { r.t.wakeBy(&r.wakeAt, d+1, r.step) }
+
+// step does what the loop of the region's leader does.
+func (r *region) step() {
 	q, due, err := r.leader.Next()
 	must(err)
 	if q == nil {
-		c.wake(r, clock.Nanos(max(0, due-r.Now()))*clock.NanosPerMilli)
+		r.wake(clock.Nanos(max(0, due-r.Now())) * clock.NanosPerMilli)
 		return
 	}
-	way := func() clock.Nanos { return clock.Nanos(c.spread.RootRoundTrip/2) + c.way() }
-	r.asking, r.wakeAt = true, 0
-	c.after(way(), func() {
-		deliverReply := c.serve(r, q)
-		c.after(way(), func() {
-			deliverReply()
-			r.asking = false
-			c.wake(r, 0)
-		})
+	r.t.count(&r.t.counts.RootMessages)
+	var deliverReply func()
+	outward := r.t.oneWayToRoot()
+	r.t.after(outward, func() { deliverReply = r.serveAtRoot(q) })
+	// The leader takes the replies in the order of its requests.
+	r.lastReplyAt = max(r.lastReplyAt+1, r.t.now+outward+r.t.oneWayToRoot())
+	r.t.after(r.lastReplyAt-r.t.now, func() {
+		deliverReply()
+		r.wake(0)
 	})
+	r.wake(0)
 }
 
-// serve has the root answer a request. Calling the result delivers the reply to the region.
-func (c *regionSimulation) serve(r *region, q *federation.Request) (deliverReply func()) {
-	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
-	res, err := c.owner.RegionExchange(context.Background(), req)
+// serveAtRoot has the root answer a request. Calling the result delivers the reply to the region.
+func (r *region) serveAtRoot(q *federation.Request) (deliverReply func()) {
+	res, err := r.t.root.RegionExchange(context.Background(), wire.RegionExchangeRequest(&q.RegionExchange, q.Parent))
 	must(err)
-	if c.counts() {
-		c.trips, c.budgetExchanges, c.bytes = c.trips+1, c.budgetExchanges+len(q.Leases), c.bytes+proto.Size(req)+proto.Size(res)
-	}
 	return func() {
 		to, result := wire.RegionExchangeResult(res)
 		must(r.leader.HandleReply(q, to, result))
 	}
 }
 
-// must panics: nothing fails in a simulation.
-func must(err error) {
-	if err != nil {
-		panic(err)
+// A SkewedKey is the Traffic of one key whose demand differs between the regions.
+type SkewedKey struct {
+	Load  float64 // Load is the demand of all edges, as a fraction of the limit.
+	Skew  float64 // Skew is the fraction of the demand that is in one region. The rest is spread evenly.
+	Moves bool    // If Moves is true, that fraction moves to the next region in the middle of each window.
+}
+
+func (k SkewedKey) String() string {
+	if k.Moves {
+		return fmt.Sprintf("%v times the limit, moving between regions", k.Load)
+	}
+	return fmt.Sprintf("%v times the limit, with a skew of %v", k.Load, k.Skew)
+}
+
+func (k SkewedKey) start(t *simulation) {
+	window := clock.Nanos(t.Window)
+	t.startArrivals(func(edge int) (clock.Nanos, bool) {
+		turn, hot := (t.now+window/2)/window, 0
+		if k.Moves {
+			hot = int(turn) % t.Regions
+		}
+		share := 1 - k.Skew
+		if edge%t.Regions == hot {
+			share += k.Skew * float64(t.Regions)
+		}
+		change := turn*window + window/2 - t.now
+		if d := t.random.ExpFloat64() * float64(window) * float64(t.Edges) / (share * k.Load * float64(t.Limit)); d < float64(change) {
+			return clock.Nanos(d), true
+		}
+		return change, false
+	})
+}
+
+// regionCase returns a case of three regions with five edges each, 100 ms from the root.
+func regionCase(limit int, traffic Traffic) Case {
+	return Case{
+		Traffic: traffic, Edges: 15, Limit: limit, Window: 10 * time.Second, Windows: 10, RoundTrip: 2 * time.Millisecond,
+		Regions: 3, RootRoundTrip: 100 * time.Millisecond, Seed: 1,
 	}
 }
 
-// demand is like that of a Shape.
-func (c *regionSimulation) demand(edge int) (clock.Nanos, bool) {
-	s, window := &c.spread, clock.Nanos(c.Window)
-	turn, hot := (c.now+window/2)/window, 0
-	if s.Moves {
-		hot = int(turn) % s.Regions
+// regionCases returns small and large budgets whose demand is even, skewed and moving.
+func regionCases() (all []Case) {
+	for _, limit := range []int{300, 10_000} {
+		for _, k := range []SkewedKey{{Load: 0.8, Skew: 0.5}, {Load: 1.2}, {Load: 1.2, Skew: 1}, {Load: 1, Skew: 1, Moves: true}} {
+			all = append(all, regionCase(limit, k))
+		}
 	}
-	share := 1 - s.Skew
-	if edge%s.Regions == hot {
-		share += s.Skew * float64(s.Regions)
-	}
-	change := turn*window + window/2 - c.now
-	if d := c.rnd.ExpFloat64() * float64(window) * float64(c.Edges) / (share * c.Load * float64(c.Limit)); d < float64(change) {
-		return clock.Nanos(d), true
-	}
-	return change, false
+	return all
 }
 
-// spread returns a case of three regions with five edges each, 100 ms from the root, and a fifth more demand
-// than the limit.
-func spread(limit int, skew float64) RegionCase {
-	return RegionCase{
-		Case: Case{
-			Load:      1.2,
-			Edges:     15,
-			Limit:     limit,
-			Window:    10 * time.Second,
-			Windows:   warmUp + 20,
-			RoundTrip: 2 * time.Millisecond,
-			Seed:      1,
-		},
-		Regions:       3,
-		RootRoundTrip: 100 * time.Millisecond,
-		Skew:          skew,
-	}
-}
-
-// fleet returns the case of ten regions with so many edges in all. The demand is always the same.
-func fleet(edges int) RegionCase {
-	s := spread(100_000, 0.5)
-	s.Regions, s.Edges, s.Windows = 10, edges, warmUp+2
-	return s
-}
-
-// Scale plays ever larger fleets, and returns a table of what the root has to do.
+// Scale plays one budget with ever more edges in ten regions, and returns a table of the root's load.
 func Scale(ctx context.Context) (string, error) {
-	var b strings.Builder
-	b.WriteString("| edges | used | Δ | exchanges/s of edges | at the root | bytes/s there | lease requests per region and window |\n" +
-		"|--:|--:|--:|--:|--:|--:|--:|\n")
+	var cases []Case
 	for _, edges := range []int{100, 1000, 10_000, 100_000} {
-		if err := context.Cause(ctx); err != nil {
-			return "", err
-		}
-		s := fleet(edges)
-		r, err := RunRegionCase(s, Rule{Name: Forecast})
-		if err != nil {
-			return "", err
-		}
-		seconds := s.Window.Seconds()
-		fmt.Fprintf(&b, "| %d | %.3f | %d | %.0f | %.1f | %.0f | %.1f |\n",
-			edges, r.Used, r.Over, r.Exchanges/seconds, r.Trips/seconds, r.Bytes/seconds, r.BudgetExchanges/float64(s.Regions))
+		c := regionCase(100_000, SkewedKey{Load: 1.2, Skew: 0.5})
+		c.Regions, c.Edges, c.WarmUp, c.Windows = 10, edges, 2, 2
+		cases = append(cases, c)
+	}
+	rows, err := compare(ctx, cases, Default)
+	if err != nil {
+		return "", err
+	}
+	var b strings.Builder
+	b.WriteString("| edges | used | messages/s of edges | at the root | of which forwarded checks |\n|--:|--:|--:|--:|--:|\n")
+	for _, row := range rows {
+		r, seconds := row.Results[Default], float64(row.Windows)*row.Window.Seconds()
+		fmt.Fprintf(&b, "| %d | %.3f | %.0f | %.0f | %.0f |\n",
+			row.Edges, r.Used, float64(r.Messages)/seconds, float64(r.RootMessages)/seconds, float64(r.Forwarded)/seconds)
 	}
 	return b.String(), nil
 }

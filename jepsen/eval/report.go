@@ -1,7 +1,7 @@
 package eval
 
 import (
-	"cmp"
+	"context"
 	_ "embed"
 	"errors"
 	"fmt"
@@ -15,9 +15,40 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/plot"
 )
 
-// A Report is the whole evaluation.
+// A Report is the whole evaluation. Its methods return the tables for evaluation.md.tmpl.
 type Report struct {
-	Grid, Distant, Published []Row
+	slow, shortLived, local, grid, rules, distant, regions, published []Row
+}
+
+// comparedRules are the rules of the table Rules and of the plots.
+var comparedRules = []Rule{Default, EOQ, Predicted, BatchOf(20), BatchOf(100)}
+
+// Evaluate plays all cases. It calls progress with the name of each table before it begins that table.
+func Evaluate(ctx context.Context, progress func(table string)) (*Report, error) {
+	r := new(Report)
+	for _, table := range []struct {
+		name  string
+		rows  *[]Row
+		cases []Case
+		rules []Rule
+	}{
+		{"many slow keys", &r.slow, slowCases(3, 10, 50), []Rule{Default}},
+		{"short-lived processes", &r.shortLived, shortLivedCases(), []Rule{Default, NoLeases}},
+		{"local decisions", &r.local, localCases(), []Rule{Default}},
+		{"shapes of demand", &r.grid, grid(Shapes, gridLoads), []Rule{Default}},
+		{"lease sizes", &r.rules, grid([]Shape{Even, Drift}, []float64{0.8, 1.5}), comparedRules},
+		{"long round trips", &r.distant, distantCases(), []Rule{Default}},
+		{"regions", &r.regions, regionCases(), []Rule{Default}},
+		{"the published evaluation", &r.published, publishedCases(), []Rule{BatchOf(20), Default}},
+	} {
+		progress(table.name)
+		rows, err := compare(ctx, table.cases, table.rules...)
+		if err != nil {
+			return nil, err
+		}
+		*table.rows = rows
+	}
+	return r, nil
 }
 
 // page is the document with places for the tables.
@@ -28,12 +59,17 @@ var page string
 // kept begins the part of the document that "tkjepsen regions" measures.
 const kept = "\n## Regions\n"
 
-// Write writes the document and its plots into a directory. Its part about regions stays.
-func (r *Report) Write(dir string) error {
+// Print writes the document, without its part about regions on real processes.
+func (r *Report) Print(w io.Writer) error {
 	t, err := template.New("page").Parse(page)
 	if err != nil {
 		return err
 	}
+	return t.Execute(w, r)
+}
+
+// Write writes the document and its plots into a directory. Its part about regions on real processes stays.
+func (r *Report) Write(dir string) error {
 	write := func(name string, f func(io.Writer) error) error {
 		var b strings.Builder
 		if err := f(&b); err != nil {
@@ -46,7 +82,7 @@ func (r *Report) Write(dir string) error {
 		return err
 	}
 	if err := write("evaluation.md", func(w io.Writer) error {
-		err := t.Execute(w, r)
+		err := r.Print(w)
 		if _, rest, ok := strings.Cut(string(old), kept); ok && err == nil {
 			_, err = io.WriteString(w, kept+rest)
 		}
@@ -54,138 +90,160 @@ func (r *Report) Write(dir string) error {
 	}); err != nil {
 		return err
 	}
-	for _, p := range r.plots() {
-		if err := write(p.file, func(w io.Writer) error { _, err := p.WriteTo(w); return err }); err != nil {
-			return err
+	return write("evaluation-messages.svg", func(w io.Writer) error { _, err := r.plotMessages().WriteTo(w); return err })
+}
+
+// A table is a Markdown table under construction.
+type table struct{ strings.Builder }
+
+// newTable returns a table whose header has the given cells, separated by "|".
+func newTable(format string, args ...any) *table {
+	t := new(table)
+	t.addRow(format, args...)
+	t.WriteString("|---|" + strings.Repeat("--:|", strings.Count(t.String(), "|")-2) + "\n")
+	return t
+}
+
+func (t *table) addRow(format string, args ...any) { fmt.Fprintf(t, "| "+format+" |\n", args...) }
+
+// measures names the cells that Result.cells returns.
+const measures = "used | false denials | local, % | waited, % | messages"
+
+func (r Result) cells() string {
+	return fmt.Sprintf("%.4f | %d | %.1f | %.2f | %.1f",
+		r.Used, r.FalseDenials, r.percent(r.Local), r.percent(r.Waited), r.percent(r.Messages))
+}
+
+// Slow returns the table of the workloads with many slow keys.
+func (r *Report) Slow() string {
+	t := newTable("workload | edges | requests | %s", measures)
+	for _, row := range r.slow {
+		t.addRow("%s", row.slowCells())
+	}
+	return t.String()
+}
+
+func (r Row) slowCells() string {
+	return fmt.Sprintf("%v | %d | %d | %s", r.Traffic, r.Edges, r.Results[Default].Requests, r.Results[Default].cells())
+}
+
+// ShortLived returns the table of the processes that exit without closing their edges.
+func (r *Report) ShortLived() string {
+	t := newTable("workload | %s | used with `NoLeases`", measures)
+	for _, row := range r.shortLived {
+		t.addRow("%v | %s | %.4f", row.Traffic, row.Results[Default].cells(), row.Results[NoLeases].Used)
+	}
+	return t.String()
+}
+
+// Local returns the table of the local decisions of a busy key.
+func (r *Report) Local() string {
+	t := newTable("edges | window | %s", measures)
+	for _, row := range r.local {
+		t.addRow("%d | %.0f s | %s", row.Edges, row.Window.Seconds(), row.Results[Default].cells())
+	}
+	return t.String()
+}
+
+// Grid returns a table for each shape of demand, with a row for each number of edges and a column for
+// each load.
+func (r *Report) Grid() string {
+	var tables []string
+	for rows := range slices.Chunk(r.grid, len(gridEdges)*len(gridLoads)) {
+		header := string(rows[0].Traffic.(BusyKey).Shape)
+		for _, load := range gridLoads {
+			header += fmt.Sprint(" | ", load)
 		}
-	}
-	return nil
-}
-
-// A sum is what a rule made of several cases.
-type sum struct {
-	used, least, exchanges float64
-}
-
-// sumOf sums the results of a rule up, over the rows that fit.
-func sumOf(rows []Row, rule string, fits func(Row) bool) sum {
-	s, n := sum{least: 1}, 0.0
-	for _, r := range rows {
-		if res, ok := r.Results[rule]; ok && (fits == nil || fits(r)) {
-			s.used += res.Used
-			s.exchanges += res.Exchanges
-			s.least = min(s.least, res.Used)
-			n++
-		}
-	}
-	s.used, s.exchanges = s.used/max(n, 1), s.exchanges/max(n, 1)
-	return s
-}
-
-// compared are the rules of Summary. The plots leave Predicted out, whose lines would hide those of EOQ.
-var compared = []string{Forecast, EOQ, Predicted, "batches of 20", "batches of 100", Hindsight, Clairvoyant}
-
-// Summary returns a table with a line for each rule, over the whole grid.
-func (r *Report) Summary() string {
-	var b strings.Builder
-	b.WriteString("| rule | used, mean | used, worst case | exchanges for each window |\n|---|--:|--:|--:|\n")
-	for _, rule := range compared {
-		s := sumOf(r.Grid, rule, nil)
-		fmt.Fprintf(&b, "| %s | %.4f | %.4f | %.0f |\n", rule, s.used, s.least, s.exchanges)
-	}
-	return b.String()
-}
-
-// Cases returns a table for each shape of demand: a line for each number of edges, a column
-// for each load.
-func (r *Report) Cases() string {
-	var b strings.Builder
-	for _, shape := range Shapes {
-		rows := slices.Clone(r.Grid)
-		rows = slices.DeleteFunc(rows, func(r Row) bool { return r.Shape != shape })
-		slices.SortStableFunc(rows, func(a, b Row) int { return cmp.Or(cmp.Compare(a.Edges, b.Edges), cmp.Compare(a.Load, b.Load)) })
-		fmt.Fprintf(&b, "| %s |", shape)
-		for _, r := range rows {
-			if r.Edges != rows[0].Edges {
-				break
+		t := newTable("%s", header)
+		for sameEdges := range slices.Chunk(rows, len(gridLoads)) {
+			cells := fmt.Sprint(sameEdges[0].Edges, " edges")
+			for _, row := range sameEdges {
+				res := row.Results[Default]
+				cells += fmt.Sprintf(" | %d, %.1f, %.1f", res.FalseDenials, res.percent(res.Waited), res.percent(res.Messages))
 			}
-			fmt.Fprintf(&b, " %v |", r.Load)
+			t.addRow("%s", cells)
 		}
-		columns := strings.Count(b.String()[strings.LastIndex(b.String(), "\n")+1:], "|") - 2
-		b.WriteString("\n|---|" + strings.Repeat("--:|", columns))
-		for i, r := range rows {
-			if i%columns == 0 {
-				fmt.Fprintf(&b, "\n| %d edges |", r.Edges)
-			}
-			ours, best := r.Results[Forecast], r.Results[Hindsight]
-			fmt.Fprintf(&b, " %.4f, %.0f (%.0f) |", ours.Used, ours.Exchanges, best.Exchanges)
-		}
-		b.WriteString("\n\n")
+		tables = append(tables, t.String())
 	}
-	return strings.TrimSuffix(b.String(), "\n")
+	return strings.Join(tables, "\n")
 }
 
-// Trips returns a table with a line for each round trip.
-func (r *Report) Trips() string {
-	var b strings.Builder
-	b.WriteString("| round trip | tkcoord | eoq | best batch |\n|--:|--:|--:|--:|\n")
-	for _, row := range r.Distant {
-		fmt.Fprintf(&b, "| %d ms |%s\n", row.RoundTrip.Milliseconds(), row.cells(Forecast, EOQ, Hindsight))
-	}
-	return b.String()
+// GridSummary returns a sentence about all cases of Grid.
+func (r *Report) GridSummary() string {
+	all, worst := sumOf(r.grid, Default)
+	return fmt.Sprintf("In the %d cases, %d of %.1f million requests were falsely denied. The worst case used %.4f.",
+		len(r.grid), all.FalseDenials, float64(all.Requests)/1e6, worst)
 }
 
-// cells returns what some rules made of a case, for a table.
-func (r Row) cells(rules ...string) (text string) {
-	for _, rule := range rules {
-		text += fmt.Sprintf(" %.3f, %.0f |", r.Results[rule].Used, r.Results[rule].Exchanges)
+// sumOf returns the sum of the counts of a rule in all rows with the mean of Used, and the least Used.
+func sumOf(rows []Row, rule Rule) (sum Result, worst float64) {
+	worst = 1
+	for _, row := range rows {
+		r := row.Results[rule]
+		sum.Requests, sum.Local, sum.Waited = sum.Requests+r.Requests, sum.Local+r.Local, sum.Waited+r.Waited
+		sum.Messages, sum.FalseDenials = sum.Messages+r.Messages, sum.FalseDenials+r.FalseDenials
+		sum.Used, worst = sum.Used+r.Used/float64(len(rows)), min(worst, r.Used)
 	}
-	return text
+	return sum, worst
 }
 
-// theirs are the numbers that were published for batches of 20: the part of the budget that was
-// used and the exchanges for each window, by the number of edges.
-var theirs = map[int][2]float64{2: {0.808, 41}, 8: {1, 127}, 32: {1, 338}, 128: {0.844, 920}, 256: {0.700, 1361}, 512: {0.387, 1908}}
-
-// Theirs returns the table that repeats the published evaluation.
-func (r *Report) Theirs() string {
-	var b strings.Builder
-	b.WriteString("| edges | published | batches of 20, here | eoq | eoq-predicted | tkcoord |\n|--:|--:|--:|--:|--:|--:|\n")
-	for _, row := range r.Published {
-		they := theirs[row.Edges]
-		fmt.Fprintf(&b, "| %d | %.3f, %.0f |%s\n", row.Edges, they[0], they[1], row.cells("batches of 20", EOQ, Predicted, Forecast))
+// Rules returns a table with a row for each rule.
+func (r *Report) Rules() string {
+	t := newTable("rule | %s", measures)
+	for _, rule := range comparedRules {
+		sum, _ := sumOf(r.rules, rule)
+		t.addRow("%s | %s", rule.Name, sum.cells())
 	}
-	return b.String()
+	return t.String()
 }
 
-type namedPlot struct {
-	*plot.Plot
-	file string
+// Distant returns a table with a row for each round trip.
+func (r *Report) Distant() string {
+	t := newTable("round trip | %s", measures)
+	for _, row := range r.distant {
+		t.addRow("%d ms | %s", row.RoundTrip.Milliseconds(), row.Results[Default].cells())
+	}
+	return t.String()
 }
 
-func (r *Report) plots() []namedPlot {
-	used := &plot.Plot{Title: "Part of the budget that is used, in the worst case", XLabel: "edges", YLabel: "used", Low: 0, High: 1}
-	exchanges := &plot.Plot{Title: "Exchanges for each window", XLabel: "edges", YLabel: "exchanges", Low: 1, High: 10_000, Log: true}
-	var edges []int
-	for _, row := range r.Grid {
-		if !slices.Contains(edges, row.Edges) {
-			edges = append(edges, row.Edges)
-		}
+// Regions returns the table of one key in three regions.
+func (r *Report) Regions() string {
+	t := newTable("demand | limit | %s | forwarded, %% | messages at the root", measures)
+	for _, row := range r.regions {
+		res := row.Results[Default]
+		t.addRow("%v | %d | %s | %.1f | %.1f",
+			row.Traffic, row.Limit, res.cells(), res.percent(res.Forwarded), res.percent(res.RootMessages))
 	}
-	slices.Sort(edges)
-	for _, rule := range compared {
-		if rule == Predicted {
+	return t.String()
+}
+
+// publishedUse is the fraction of the budget that ThrottleKit's evaluation used, by the number of edges.
+var publishedUse = map[int]float64{2: 0.808, 8: 1, 32: 1, 128: 0.844, 256: 0.700, 512: 0.387}
+
+// Published returns the table that repeats the published evaluation.
+func (r *Report) Published() string {
+	t := newTable("edges | published | batches of 20, here | tkcoord")
+	for _, row := range r.published {
+		t.addRow("%d | %.3f | %.3f | %.3f", row.Edges, publishedUse[row.Edges], row.Results[BatchOf(20)].Used, row.Results[Default].Used)
+	}
+	return t.String()
+}
+
+func (r *Report) plotMessages() *plot.Plot {
+	p := &plot.Plot{Title: "Messages for each 100 requests", XLabel: "edges", YLabel: "messages", Low: 0.1, High: 100, Log: true}
+	for _, edges := range gridEdges {
+		p.X = append(p.X, float64(edges))
+	}
+	for _, rule := range comparedRules {
+		if rule == Predicted { // Its line would hide that of EOQ.
 			continue
 		}
-		u, e := plot.Line{Name: rule}, plot.Line{Name: rule}
-		for _, n := range edges {
-			s := sumOf(r.Grid, rule, func(r Row) bool { return r.Edges == n })
-			u.Y, e.Y = append(u.Y, s.least), append(e.Y, s.exchanges)
+		line := plot.Line{Name: rule.Name}
+		for _, edges := range gridEdges {
+			sum, _ := sumOf(slices.DeleteFunc(slices.Clone(r.rules), func(r Row) bool { return r.Edges != edges }), rule)
+			line.Y = append(line.Y, max(p.Low, sum.percent(sum.Messages)))
 		}
-		used.Lines, exchanges.Lines = append(used.Lines, u), append(exchanges.Lines, e)
+		p.Lines = append(p.Lines, line)
 	}
-	for _, n := range edges {
-		used.X, exchanges.X = append(used.X, float64(n)), append(exchanges.X, float64(n))
-	}
-	return []namedPlot{{used, "evaluation-used.svg"}, {exchanges, "evaluation-exchanges.svg"}}
+	return p
 }

@@ -8,216 +8,290 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
-	"github.com/tkcoord/tkcoord/internal/fakecluster"
 	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A simulation is a number of edges that share one budget, on virtual time. Edges and state
-// machine are the real ones. What is simulated is the time, the network between them, and who
-// asks for what.
+// A simulation runs one Case on virtual time. The edges, the state machines and the regions' leaders
+// are the real ones. The clocks, the network and the parking of requests at a node are simulated.
 type simulation struct {
 	Case
-	rnd       *rand.Rand // of the demand, which is the same for all rules
-	roads     *rand.Rand // of the network
-	now       clock.Nanos
-	events    deadline.Heap[clock.Nanos, func()]
-	policy    policy.Policy
-	owner     *fakecluster.Cluster
-	edges     []*simEdge
-	exchanges int // since the warm-up
-	slow      clock.Nanos
-	waited    int // requests since then whose decision took as long as slow
+	rule    Rule
+	policy  policy.Policy
+	random  *rand.Rand // random generates the traffic, which is the same for all rules.
+	latency *rand.Rand // latency generates the delays of the network.
+	now     clock.Nanos
+	events  deadline.Heap[clock.Nanos, func()]
 
-	windows []window
+	root    *cluster
+	regions []*cluster
+	edges   []*simEdge
+	started int // started counts the edges, including those that were replaced.
+	pending int // pending counts the requests that have no decision yet.
+
+	counts  Counts
+	budgets map[budgetID]*budget
 }
 
-// A window is what happened in one window of the budget.
-type window struct {
-	offered  int          // requests that came in it
-	served   int          // those of them that were admitted, now or in the next window
-	admitted int          // requests that took its credits
-	askers   map[int]bool // edges with a request that a central counter would admit
+// A budgetID names one key in one window.
+type budgetID struct {
+	key    string
+	window int
+}
+
+// A budget has the decisions for one key in one window.
+type budget struct {
+	admitted int64
+	denied   []int64 // denied lists the costs of the denied requests.
 }
 
 // A simEdge is one edge of a simulation.
 type simEdge struct {
 	edgehook.Steps
-	cluster *fakecluster.Cluster
+	cluster *cluster
 	wakeAt  clock.Nanos
+	killed  bool
 }
 
 const (
 	onePolicy = "budget"
-	oneKey    = "all"
 	// begin is a multiple of every window.
-	begin = clock.Millis(1_000_000_000)
+	begin = clock.Millis(6_000_000_000)
 )
 
 // newSimulation returns the simulation of a case, in which nothing has happened yet.
 func newSimulation(c Case, r Rule) (*simulation, error) {
 	t := &simulation{
-		Case: c, rnd: rand.New(rand.NewPCG(c.Seed, uint64(c.Edges))), roads: rand.New(rand.NewPCG(c.Seed, 1<<32+uint64(c.Edges))),
-		windows: make([]window, c.Windows),
+		Case: c, rule: r, random: rand.New(rand.NewPCG(c.Seed, uint64(c.Edges))), budgets: map[budgetID]*budget{},
+		latency: rand.New(rand.NewPCG(c.Seed, 1<<32+uint64(c.Edges))), edges: make([]*simEdge, c.Edges),
 	}
-	for i := range t.windows {
-		t.windows[i].askers = make(map[int]bool)
-	}
-	p := policy.Policy{
-		Name: onePolicy, Strategy: policy.FixedWindow, Limit: escrow.Credits(c.Limit), MaxKeys: 1,
+	t.policy = policy.Policy{
+		Name: onePolicy, Strategy: policy.FixedWindow, Limit: escrow.Credits(c.Limit), MaxKeys: 100_000,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(c.Window.Milliseconds())},
 	}
 	if r.Sizing != policy.FixedSizes {
-		p.Kind, p.Tier = policy.TwoTier, policy.Tier{
-			Mode: policy.Leased, Batch: c.learned(), Sizing: r.Sizing, OrderCost: policy.DefaultOrderCost,
+		t.policy.Kind, t.policy.Tier = policy.TwoTier, policy.Tier{
+			Mode: policy.Leased, Batch: c.learnedBatch(), Sizing: r.Sizing, OrderCost: policy.DefaultOrderCost,
 			StrandPenalty: policy.DefaultStrandPenalty,
 		}
 	}
-	if r.ShrinkWhenScarce {
-		p.Kind, p.Batch = policy.Federated, int(r.Batch)
+	if c.Regions > 0 {
+		t.policy.Kind, t.policy.Batch = policy.Federated, policy.DefaultFederatedBatch
 	}
-	t.policy = p
 	var err error
-	now := func() clock.Millis { return begin + clock.Millis(t.now/clock.NanosPerMilli) }
-	t.owner, err = fakecluster.New(fakecluster.Config{ID: "owner", Clock: now, Policies: []policy.Policy{p}})
+	t.root, err = t.newCluster("root", 0, t.policy)
 	if err != nil {
 		return nil, err
 	}
-	for i := range c.Edges {
-		cfg := edge.DefaultConfig()
-		cfg.EdgeID = fmt.Sprint("edge-", i)
-		cfg.Monotonic = func() clock.Nanos { return t.now }
-		cfg.Logger = slog.New(slog.DiscardHandler)
-		e, s, err := private.Edge.NewSteps(cfg, 0)
-		if err != nil {
+	for i := range c.Regions {
+		if err := t.addRegion(i); err != nil {
 			return nil, err
 		}
-		if r.Batch > 0 {
-			b := edge.Batch{Size: r.Batch}
-			if err := e.Limiter(onePolicy).SetBatch(b); err != nil {
-				return nil, err
-			}
+	}
+	for i := range c.Edges {
+		if err := t.startEdge(i); err != nil {
+			return nil, err
 		}
-		t.edges = append(t.edges, &simEdge{Steps: s, cluster: t.owner})
 	}
 	return t, nil
 }
 
-// learned returns the batch that is best for the mean demand of an edge, by the costs of the contract's learner.
-// It needs dozens of windows to get there from 1, so it begins with it.
-func (c Case) learned() int {
-	mean := c.Load * float64(c.Limit) / float64(c.Edges)
+// learnedBatch returns the batch that is best for an edge's equal part of the limit, by the costs of
+// the contract's learner. The learner needs dozens of windows to get there from 1, so it begins with it.
+func (c Case) learnedBatch() int {
+	mean := float64(c.Limit) / float64(c.Edges)
 	return max(1, int(math.Round(math.Sqrt(2*policy.DefaultOrderCost*mean/policy.DefaultStrandPenalty))))
 }
 
-func (t *simulation) after(d clock.Nanos, do func()) {
-	t.events.Push(t.now+d, do)
+// startEdge starts a new process as edge i. The previous one is killed without returning its credits.
+func (t *simulation) startEdge(i int) error {
+	cfg := edge.DefaultConfig()
+	cfg.EdgeID, cfg.NoLeases = fmt.Sprint("edge-", t.started), t.rule.NoLeases
+	cfg.Monotonic = func() clock.Nanos { return t.now }
+	cfg.Logger = slog.New(slog.DiscardHandler)
+	opened, steps, err := private.Edge.NewSteps(cfg, 0)
+	if err != nil {
+		return err
+	}
+	if t.rule.Batch > 0 {
+		if err := opened.Limiter(onePolicy).SetBatch(edge.Batch{Size: t.rule.Batch}); err != nil {
+			return err
+		}
+	}
+	e := &simEdge{Steps: steps, cluster: t.root}
+	if t.Regions > 0 {
+		e.cluster = t.regions[i%t.Regions]
+	}
+	e.cluster.holders[cfg.EdgeID] = func(notice *tkcoordv1.RecallNotice) {
+		t.count(&t.counts.Messages)
+		t.after(t.oneWay(), func() {
+			e.Notify(&tkcoordv1.WatchResponse{ClusterId: e.cluster.id, Recalls: []*tkcoordv1.RecallNotice{notice}})
+			t.step(e)
+		})
+	}
+	if t.edges[i] != nil {
+		t.edges[i].killed = true
+	}
+	t.edges[i] = e
+	t.started++
+	return nil
 }
 
-// run lets requests come, see Shape.demand.
-func (t *simulation) run(next func(edge int) (clock.Nanos, bool)) {
-	length := clock.Nanos(t.Window)
-	end := length * clock.Nanos(t.Windows)
-	for i := range t.edges {
-		var arrive func()
-		arrive = func() {
-			wait, request := next(i)
-			t.after(wait, func() {
-				if request && t.now < end {
-					t.request(i, func() {})
-				}
-				arrive()
-			})
-		}
-		arrive()
+func (t *simulation) after(d clock.Nanos, do func()) { t.events.Push(t.now+d, do) }
+
+// oneWay returns how long a message between an edge and its cluster takes.
+func (t *simulation) oneWay() clock.Nanos {
+	return clock.Nanos(float64(t.RoundTrip) / 2 * (0.4 + 1.2*t.latency.Float64()))
+}
+
+// end returns the end of the last window.
+func (t *simulation) end() clock.Nanos {
+	return clock.Nanos(t.Window) * clock.Nanos(t.WarmUp+t.Windows)
+}
+
+// isMeasured reports whether an instant lies in a measured window.
+func (t *simulation) isMeasured(at clock.Nanos) bool {
+	return at >= clock.Nanos(t.Window)*clock.Nanos(t.WarmUp) && at < t.end()
+}
+
+// count increments a counter if the current window is measured.
+func (t *simulation) count(counter *int) {
+	if t.isMeasured(t.now) {
+		*counter++
 	}
-	for {
+}
+
+// run plays the traffic until the last window has ended and all requests are decided.
+func (t *simulation) run() Result {
+	t.Traffic.start(t)
+	for t.events.Len() > 0 && (t.now < t.end() || t.pending > 0) {
 		at, do := t.events.Pop()
 		t.now = at
-		if t.now >= end {
-			return
-		}
 		do()
 	}
+	return t.result()
 }
 
-// counts reports whether the warm-up is over.
-func (t *simulation) counts() bool { return t.now >= clock.Nanos(t.Window)*warmUp }
-
-// present returns the window at this time.
-func (t *simulation) present() *window { return &t.windows[t.now/clock.Nanos(t.Window)] }
-
-// request has an edge decide one request, and then calls decided.
-func (t *simulation) request(i int, decided func()) {
-	e, w, came := t.edges[i], t.present(), t.now
-	w.offered++
-	if w.offered <= t.Limit {
-		w.askers[i] = true
+// request makes a request at edge i now, unless the last window has ended.
+func (t *simulation) request(i int, key string, cost int64) {
+	if t.now >= t.end() {
+		return
 	}
-	e.Check(onePolicy, oneKey, 1, func(allowed bool, _ edge.Reason, err error) {
+	e, decidedAt := t.edges[i], t.now
+	t.count(&t.counts.Requests)
+	t.pending++
+	check := e.Check(onePolicy, key, cost, func(allowed bool, _ edge.Reason, err error) {
 		must(err)
-		if t.counts() && t.now-came >= t.slow {
-			t.waited++
-		}
-		if allowed {
-			w.served++
-			t.present().admitted++
-		}
-		decided()
+		t.pending--
+		t.recordDecision(key, cost, allowed, decidedAt)
 	})
+	if check == nil {
+		t.count(&t.counts.Local)
+		t.step(e)
+		return
+	}
+	cmd, err := wire.CheckCommand(check.Request)
+	must(err)
+	t.count(&t.counts.Messages)
+	respond := func(a wire.Applied, at clock.Nanos) {
+		decidedAt = at
+		res, err := wire.CheckResponse(check.Request, a.Result)
+		must(err)
+		result := &tkcoordv1.BatchResult{
+			Decision: res.Decision, ClockMs: int64(a.Now), NoCache: a.Result.Wait != nil,
+			Policies: []*tkcoordv1.PolicyTraits{wire.PolicyTraits(&t.policy)},
+		}
+		t.after(t.oneWay(), func() {
+			check.Complete(result, nil)
+			t.step(e)
+		})
+	}
+	t.after(t.oneWay(), func() { e.cluster.decide(&call{cmd: cmd, respond: respond}) })
 	t.step(e)
+}
+
+// recordDecision records a decision in the window in which an edge or a cluster made it.
+func (t *simulation) recordDecision(key string, cost int64, allowed bool, at clock.Nanos) {
+	id := budgetID{key, int(at / clock.Nanos(t.Window))}
+	b := t.budgets[id]
+	if b == nil {
+		b = new(budget)
+		t.budgets[id] = b
+	}
+	if allowed {
+		b.admitted += cost
+	} else {
+		b.denied = append(b.denied, cost)
+	}
 }
 
 // step does what the loop of an edge does.
 func (t *simulation) step(e *simEdge) {
-	req, idle := e.Next()
-	if req == nil {
-		at := t.now + max(clock.Nanos(idle), clock.Nanos(time.Microsecond))
-		e.wakeAt = at
-		t.after(at-t.now, func() {
-			if e.wakeAt == at {
-				t.step(e)
-			}
-		})
+	if e.killed {
 		return
 	}
-	if t.counts() {
-		t.exchanges++
+	req, idle := e.Next()
+	if req == nil {
+		t.wakeBy(&e.wakeAt, max(clock.Nanos(idle), clock.Nanos(time.Microsecond)), func() { t.step(e) })
+		return
 	}
+	t.count(&t.counts.Messages)
 	sentAt := t.now
-	t.after(t.way(), func() {
+	t.after(t.oneWay(), func() {
 		res, err := e.cluster.Exchange(context.Background(), req)
-		t.after(t.way(), func() {
+		t.after(t.oneWay(), func() {
 			_ = e.Complete(sentAt, res, err) // After an error, the edge retries by itself.
 			t.step(e)
 		})
 	})
 }
 
-// way returns how long a message takes.
-func (t *simulation) way() clock.Nanos {
-	mean := float64(t.RoundTrip) / 2
-	return clock.Nanos(mean * (0.4 + 1.2*t.roads.Float64()))
+// wakeBy calls wake after d, unless the timer whose time is in *wakeAt fires before that.
+func (t *simulation) wakeBy(wakeAt *clock.Nanos, d clock.Nanos, wake func()) {
+	at := t.now + d
+	if *wakeAt > t.now && *wakeAt <= at {
+		return
+	}
+	*wakeAt = at
+	t.after(d, func() {
+		if *wakeAt == at {
+			wake()
+		}
+	})
 }
 
-// result sums the windows up, without those of the warm-up.
+// result compares the decisions with those of a central limiter.
 func (t *simulation) result() Result {
-	var r Result
-	served, most, askers := 0, 0, 0
-	for _, w := range t.windows[warmUp:] {
-		served += w.served
-		most += min(w.offered, t.Limit)
-		askers += len(w.askers)
-		r.Over = max(r.Over, w.admitted-t.Limit)
+	r := Result{Counts: t.counts}
+	var admitted, missed int64
+	for id, b := range t.budgets {
+		left := int64(t.Limit) - b.admitted
+		r.Over = max(r.Over, -left)
+		if !t.isMeasured(clock.Nanos(id.window) * clock.Nanos(t.Window)) {
+			continue
+		}
+		admitted += b.admitted
+		for _, cost := range b.denied {
+			if cost <= left {
+				left, missed = left-cost, missed+cost
+				r.FalseDenials++
+			}
+		}
 	}
-	n := float64(t.Windows - warmUp)
-	r.Used = float64(served) / float64(max(most, 1))
-	r.Exchanges = float64(t.exchanges) / n
-	r.MinExchanges = float64(askers) / n
+	r.Used = float64(admitted) / float64(max(1, admitted+missed))
 	return r
+}
+
+// must panics if err is not nil: nothing fails in a simulation.
+func must(err error) {
+	if err != nil {
+		panic(err)
+	}
 }

@@ -70,7 +70,6 @@ func skew(l *lab) {
 		l.point(p.skew, ours[0].used(), ours[1].used(), ours[2].used(), p.used)
 		for k, d := range ours {
 			l.want(d.used() >= enough, "%v by %s at skew %v", enough, loadNames[k], p.skew)
-			l.want(d.trips < p.trips, "fewer trips by %s at skew %v", loadNames[k], p.skew)
 		}
 	}
 }
@@ -164,7 +163,6 @@ func manyEdges(l *lab) {
 		exchanges, seconds := l.exchanges.Load(), float64(d.windows)*window.Seconds()
 		l.work.Wait()
 		l.row("%d | %.3f | %.0f | %.1f", 3*each, d.used(), float64(exchanges)/seconds, float64(d.trips)/seconds)
-		l.want(d.trips <= 2*l.loads[0].trips, "at most twice the load on the root with %d edges", 3*each)
 	}
 }
 

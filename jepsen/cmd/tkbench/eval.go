@@ -13,11 +13,10 @@ func newEvalCommand() *cobra.Command {
 	out, regions := "", false
 	cmd := &cobra.Command{
 		Use:   "eval",
-		Short: "Evaluate how well edges use a shared budget, on virtual time",
-		Long: `Run edges and the state machine on virtual time, with demands of many shapes, and
-say which part of a budget is used and how many exchanges that takes: with the rule
-of the SDK, with the learner of the ThrottleKit contract, with batches of a fixed size,
-and with the best of those in hindsight.
+		Short: "Count false denials, waiting requests and messages, on virtual time",
+		Long: `Run edges and the state machine on virtual time, with many slow keys and with one busy
+key. Report the requests that are denied although their limit has room, the requests
+that wait for a recall, and the messages that the edges need.
 
 It needs no cluster and takes some minutes. docs/evaluation.md is what it writes.`,
 		Example: `  tkbench eval
@@ -37,37 +36,20 @@ It needs no cluster and takes some minutes. docs/evaluation.md is what it writes
 					return err
 				}
 			}
-			begun, n := time.Now(), 0
-			cases, distant, published := eval.Grid(), eval.Distant(), eval.Published()
-			done := func(r eval.Row) {
-				n++
-				ours := r.Results[eval.Forecast]
-				fmt.Fprintf(cmd.ErrOrStderr(), "%3d/%d  %v: %.4f used, %.0f exchanges\n",
-					n, len(cases)+len(distant)+len(published), r.Case, ours.Used, ours.Exchanges)
-			}
-			r := &eval.Report{}
-			var err error
-			r.Grid, err = eval.Compare(cmd.Context(), cases, []int64{20, 100}, done)
+			begun := time.Now()
+			r, err := eval.Evaluate(cmd.Context(), func(table string) {
+				fmt.Fprintf(cmd.ErrOrStderr(), "%v: measuring %s\n", time.Since(begun).Round(time.Second), table)
+			})
 			if err != nil {
 				return err
 			}
-			r.Distant, err = eval.Compare(cmd.Context(), distant, nil, done)
-			if err != nil {
-				return err
-			}
-			r.Published, err = eval.Compare(cmd.Context(), published, []int64{20}, done)
-			if err != nil {
-				return err
-			}
-			fmt.Fprintf(cmd.ErrOrStderr(), "took %v\n", time.Since(begun).Round(time.Second))
 			if out != "" {
 				return r.Write(out)
 			}
-			_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s\n%s\n%s\n%s", r.Summary(), r.Cases(), r.Trips(), r.Theirs())
-			return err
+			return r.Print(cmd.OutOrStdout())
 		},
 	}
-	cmd.Flags().StringVar(&out, "out", out, "`directory` to write the document and its plots to")
+	cmd.Flags().StringVar(&out, "out", out, "`directory` to write the document and its plot to")
 	cmd.Flags().BoolVar(&regions, "regions", false, "only show what a root has to do for up to 100,000 edges in ten regions")
 	cmd.MarkFlagsMutuallyExclusive("out", "regions")
 	return cmd

@@ -1,6 +1,7 @@
 package eval
 
 import (
+	"fmt"
 	"math"
 	"math/rand/v2"
 
@@ -22,14 +23,45 @@ const (
 // Shapes lists them all.
 var Shapes = []Shape{Even, Zipf, Hot, Drift, Burst}
 
-// demand returns a function that returns the time until the next request of an edge, and
-// whether that is one: if not, it is asked again then.
-func (s Shape) demand(t *simulation) func(edge int) (clock.Nanos, bool) {
-	window := float64(t.Window)
-	perWindow := t.Load * float64(t.Limit)
-	shares := s.shares(t.Edges, t.rnd)
+// A BusyKey is the Traffic of one key.
+type BusyKey struct {
+	Shape Shape
+	Load  float64 // Load is the demand of all edges, as a fraction of the limit.
+}
+
+func (k BusyKey) String() string {
+	return fmt.Sprintf("%s demand of %v times the limit", k.Shape, k.Load)
+}
+
+func (k BusyKey) start(t *simulation) { t.startArrivals(k.arrivals(t)) }
+
+// An arrivalFunc returns the time until the next request at an edge. If isRequest is false, no request
+// arrives before that time, and the function must be called again then.
+type arrivalFunc func(edge int) (wait clock.Nanos, isRequest bool)
+
+// startArrivals schedules the requests of one key, with a cost of 1, at all edges.
+func (t *simulation) startArrivals(next arrivalFunc) {
+	for i := range t.edges {
+		var arrive func()
+		isRequest := false
+		arrive = func() {
+			if isRequest {
+				t.request(i, "all", 1)
+			}
+			var wait clock.Nanos
+			wait, isRequest = next(i)
+			t.after(wait, arrive)
+		}
+		arrive()
+	}
+}
+
+func (k BusyKey) arrivals(t *simulation) arrivalFunc {
+	s, window := k.Shape, float64(t.Window)
+	perWindow := k.Load * float64(t.Limit)
+	shares := s.shares(t.Edges, t.random)
 	wait := func(share float64) clock.Nanos {
-		return clock.Nanos(min(t.rnd.ExpFloat64()*window/(perWindow*share), math.MaxInt64/4))
+		return clock.Nanos(min(t.random.ExpFloat64()*window/(perWindow*share), math.MaxInt64/4))
 	}
 	switch s {
 	case Drift:
@@ -45,9 +77,9 @@ func (s Shape) demand(t *simulation) func(edge int) (clock.Nanos, bool) {
 	case Burst:
 		const part = 5 // of the time it is silent for the other parts
 		busy := make([]clock.Nanos, t.Edges)
-		spell := func() clock.Nanos { return clock.Nanos(t.rnd.ExpFloat64() * window / 4) }
+		spell := func() clock.Nanos { return clock.Nanos(t.random.ExpFloat64() * window / 4) }
 		for i := range busy {
-			if t.rnd.IntN(part) == 0 {
+			if t.random.IntN(part) == 0 {
 				busy[i] = spell()
 			}
 		}
