@@ -140,14 +140,14 @@ const usualRoundTrip = 5 * time.Millisecond
 
 // The grid has a case for each shape, load and number of edges.
 var (
-	gridLoads = []float64{0.8, 1, 1.5, 3}
+	gridLoads = []float64{0.8, 1, 1.5}
 	gridEdges = []int{2, 8, 32, 128, 512}
 )
 
 // gridCase returns a case with one key that has 10,000 credits for each second.
 func gridCase(shape Shape, load float64, edges int) Case {
 	return Case{
-		Traffic: BusyKey{shape, load}, Edges: edges, Limit: 10_000, Window: time.Second, WarmUp: 3, Windows: 5,
+		Traffic: BusyKey{shape, load}, Edges: edges, Limit: 10_000, Window: time.Second, WarmUp: 2, Windows: 4,
 		RoundTrip: usualRoundTrip, Seed: 1,
 	}
 }

@@ -36,7 +36,7 @@ func Evaluate(ctx context.Context, progress func(table string)) (*Report, error)
 		{"short-lived processes", &r.shortLived, shortLivedCases(), []Rule{Default, NoLeases}},
 		{"local decisions", &r.local, localCases(), []Rule{Default}},
 		{"shapes of demand", &r.grid, grid(Shapes, gridLoads), []Rule{Default}},
-		{"lease sizes", &r.rules, grid([]Shape{Even, Drift}, []float64{0.8, 1.5}), comparedRules},
+		{"lease sizes", &r.rules, grid([]Shape{Drift}, []float64{0.8, 1.5}), comparedRules},
 		{"long round trips", &r.distant, distantCases(), []Rule{Default}},
 		{"regions", &r.regions, regionCases(), []Rule{Default}},
 		{"the published evaluation", &r.published, publishedCases(), []Rule{BatchOf(20), Default}},

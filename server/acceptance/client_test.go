@@ -32,7 +32,7 @@ func runOnCluster(t *testing.T, policies string, test func(*testing.T, *serverte
 }
 
 // A client makes requests through one edge or at one node. The responses of every API are converted to
-// the fields Allowed, Reason, Remaining and RetryAfter, as far as the API has them.
+// the fields Allowed, Reason, Remaining and RetryAfter.
 type client func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error)
 
 // An api is a way to reach the cluster.
@@ -44,6 +44,10 @@ type api struct {
 	atNodes bool
 	// debits is true if the API needs a token budget.
 	debits bool
+	// inRegions is true if consecutive clients are in different regions, which have one node each.
+	inRegions bool
+	// federated is true if the policies have a federated block, so that regions also decide checks.
+	federated bool
 }
 
 // outerPolicy is the second part of every stack. It has so many credits that it denies nothing.
@@ -95,9 +99,19 @@ func (a api) newClients(c *servertest.Cluster, n int) []client {
 	if a.atNodes {
 		n = len(c.Nodes)
 	}
+	var regions []*servertest.Cluster
+	if a.inRegions {
+		for _, name := range []string{"us", "eu", "ap"} {
+			regions = append(regions, c.NewRegion(name, servertest.WithRoundTrip(150*time.Millisecond)))
+		}
+	}
 	clients := make([]client, n)
 	for i := range clients {
-		clients[i] = a.newClient(c, i)
+		if a.inRegions {
+			clients[i] = a.newClient(regions[i%len(regions)], 0)
+		} else {
+			clients[i] = a.newClient(c, i)
+		}
 	}
 	return clients
 }
@@ -134,7 +148,11 @@ func envoyClient(c *servertest.Cluster, node int) client {
 		if err := conn.Invoke(ctx, envoyv1.ShouldRateLimit, req, &res); err != nil {
 			return edge.Decision{}, err
 		}
-		return edge.Decision{Allowed: res.OverallCode == envoyv1.Code_CODE_OK, Remaining: int64(res.Statuses[0].LimitRemaining)}, nil
+		d := edge.Decision{Allowed: res.OverallCode == envoyv1.Code_CODE_OK, Remaining: int64(res.Statuses[0].LimitRemaining)}
+		metadata := res.DynamicMetadata.GetFields()
+		d.Reason = edge.Reason(throttlekitv1.Reason_value["REASON_"+metadata["reason"].GetStringValue()])
+		d.RetryAfter = time.Duration(metadata["retry_after_ms"].GetNumberValue()) * time.Millisecond
+		return d, nil
 	}
 }
 

@@ -157,18 +157,23 @@ func withRetries(clients []client, end time.Time) (retrying []client) {
 	return retrying
 }
 
-// fairPaths are the ways by which tenants reach the cluster. Each has its own policy, and the first is
-// the reference.
-var fairPaths = []struct {
+// A fairPath is a way by which tenants reach the cluster: count clients of an API, with their own policy.
+type fairPath struct {
 	policy string
 	api    api
 	count  int
-}{{"node", contractCheck, 1}, {"one-edge", sdk, 1}, {"ten-edges", sdk, 10}}
+}
+
+// fairPaths returns the paths that the test compares. The first is the reference.
+func fairPaths() []fairPath {
+	all := []fairPath{{"node", contractCheck, 1}, {"ten-edges", sdk, 10}, {"one-edge", sdk, 1}}
+	return ifLong(all, all[:2])
+}
 
 func (s fairScene) policyFile(weights string) string {
 	spec := fmt.Sprintf("fairEscrow: {limit: %d, windowMs: %d, weights: {%s}}", s.limit, fairWindow.Milliseconds(), weights)
 	specs := map[string]string{}
-	for _, path := range fairPaths {
+	for _, path := range fairPaths() {
 		specs[path.policy] = spec
 	}
 	return policyFile(specs)
@@ -181,8 +186,8 @@ func TestFairSharesThroughEdges(t *testing.T) {
 	for _, s := range fairScenes() {
 		t.Run(s.name, func(t *testing.T) {
 			runOnCluster(t, s.policyFile(s.weights), func(t *testing.T, c *servertest.Cluster) {
-				clients, sums := make([][]client, len(fairPaths)), make([]map[string]int64, len(fairPaths))
-				for i, path := range fairPaths {
+				clients, sums := make([][]client, len(fairPaths())), make([]map[string]int64, len(fairPaths()))
+				for i, path := range fairPaths() {
 					clients[i], sums[i] = path.api.newClients(c, path.count)[:path.count], map[string]int64{}
 				}
 				r := rand.New(rand.NewPCG(1, 2))
@@ -198,7 +203,7 @@ func TestFairSharesThroughEdges(t *testing.T) {
 					sleepUntilMultiple(fairWindow)
 					requests := s.requests(r, window)
 					var playing sync.WaitGroup
-					for i, path := range fairPaths {
+					for i, path := range fairPaths() {
 						playing.Go(func() {
 							for group, n := range s.play(t, clients[i], path.policy, requests) {
 								sums[i][group+half] += n
@@ -219,7 +224,7 @@ func TestFairSharesThroughEdges(t *testing.T) {
 
 // compare checks the sums of each path, which cover the given number of windows, against the first.
 func (s fairScene) compare(t *testing.T, sums []map[string]int64, windows int) {
-	for i, path := range fairPaths {
+	for i, path := range fairPaths() {
 		t.Logf("%s: %v in %d windows", path.policy, sums[i], windows)
 		groups := maps.Clone(sums[0])
 		maps.Copy(groups, sums[i])

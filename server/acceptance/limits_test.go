@@ -144,7 +144,7 @@ func busyScenes() []scene {
 // never denied, and a key with more demand gets its whole limit.
 func TestSmallLimits(t *testing.T) {
 	t.Parallel()
-	for _, a := range allAPIs {
+	for _, a := range ifLong(allAPIs, []api{sdk, contractCheck, contractDebit, envoyRLS}) {
 		playScenes(t, a, smallScenes(), ifLong([]int{1, 3, 10, 50}, []int{10}))
 	}
 }
@@ -160,6 +160,21 @@ func TestBusyKeys(t *testing.T) {
 	t.Parallel()
 	for _, a := range ifLong(allAPIs, []api{sdk, sdkStack, sdkMeter, envoyRLS}) {
 		playScenes(t, a, busyScenes(), ifLong([]int{3, 10, 50}, []int{10}))
+	}
+}
+
+// G8 also holds for clients in three regions that are 150 ms from the root.
+func TestRegions(t *testing.T) {
+	t.Parallel()
+	scenes := append(ifLong(append(busyScenes(), smallScenes()...), busyScenes()[:1]),
+		scene{"100 of 100, moving from region to region", 100, moving(100, 34, 5*time.Second)})
+	for _, a := range ifLong(allAPIs, []api{sdk}) {
+		a.inRegions = true
+		playScenes(t, a, scenes, []int{6})
+		if !a.debits {
+			a.name, a.federated = a.name+", federated", true
+			playScenes(t, a, scenes, []int{6})
+		}
 	}
 }
 
@@ -206,7 +221,11 @@ func (a api) spec(limit int64, window time.Duration) string {
 	if a.debits {
 		return fmt.Sprintf("tokenBudget: {budget: %d, windowMs: %d}", limit, window.Milliseconds())
 	}
-	return fmt.Sprintf("strategy: fixedWindow, limit: %d, period: %dms", limit, window.Milliseconds())
+	spec := fmt.Sprintf("strategy: fixedWindow, limit: %d, period: %dms", limit, window.Milliseconds())
+	if a.federated {
+		spec += ", federated: {}"
+	}
+	return spec
 }
 
 // judge returns an error if the responses of one window admit more than the limit of a key, or deny a
@@ -231,9 +250,7 @@ func (a api) judge(limit int64, responses []response) error {
 		if a.debits {
 			needed = 1
 		}
-		// The client of RLS does not read the reason.
-		isOtherReason := r.Reason != edge.ReasonLimit && a.name != envoyRLS.name
-		if !r.Allowed && (admitted[r.key]+needed <= limit || isOtherReason) {
+		if !r.Allowed && (admitted[r.key]+needed <= limit || r.Reason != edge.ReasonLimit) {
 			wrong = append(wrong, r)
 		}
 	}
@@ -266,7 +283,7 @@ func TestRemainingCountsDown(t *testing.T) {
 					}
 				}
 				left := time.Until(time.Now().UTC().Truncate(24*time.Hour).AddDate(0, 0, days))
-				if got := responses[100].RetryAfter; a.name != envoyRLS.name && (got-left).Abs() > 100*time.Millisecond {
+				if got := responses[100].RetryAfter; (got - left).Abs() > 100*time.Millisecond {
 					t.Errorf("%s, %s: the retry time is %v, want %v", a.name, policy, got, left)
 				}
 			}
