@@ -183,8 +183,8 @@ func (t *tally) ordered(allowed, denied []*call) {
 			least = min(least, left(ended[0]))
 			ended = ended[1:]
 		}
-		if d := c.Reply.Decision; !d.Allowed && d.Remaining >= c.Amount {
-			t.fail("%s was denied %d with %d left", c.client, c.Amount, d.Remaining)
+		if d := c.Reply.Decision; !d.Allowed && d.Left >= c.Amount {
+			t.fail("%s was denied %d with %d left", c.client, c.Amount, d.Left)
 		}
 		if got := left(c); got > least || c.Reply.Decision.Allowed && got == least {
 			t.fail("%s was told that %d are left after somebody had been told %d: consumption was forgotten", c.client, got, least)

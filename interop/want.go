@@ -311,7 +311,7 @@ func (j *judge) decision(c *call, d *decision, w *want) error {
 		return fmt.Errorf("no decision")
 	}
 	return first(
-		same("allowed", d.Allowed, w.Allowed), same("limit", d.Limit, w.Limit), same("remaining", d.Remaining, w.Left),
+		same("allowed", d.Allowed, w.Allowed), same("limit", d.Limit, w.Limit), same("remaining", d.Left, w.Left),
 		j.instant("reset", d.Reset, w.Reset, c), j.span("retry", d.Retry, w.Retry, c),
 	)
 }
