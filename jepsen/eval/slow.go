@@ -99,7 +99,7 @@ var (
 // shortLived returns the workload of one customer who uses exactly the limit, through processes that
 // each serve the given number of requests and then exit without closing their edge.
 func shortLived(requests int) workload {
-	return workload{fmt.Sprintf("processes that exit after %d requests", requests), func(t *simulation) {
+	return workload{fmt.Sprintf("processes that exit after request %d", requests), func(t *simulation) {
 		served := make([]int, t.Edges)
 		t.sendRun(0, t.Limit, t.Window/2, func(i int) int {
 			at := i % t.Edges
