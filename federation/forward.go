@@ -26,6 +26,7 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 	if !highPriority { // A request for a lock may wait at the root by design.
 		defer a.backlog.remove(a.backlog.add())
 	}
+	batch := c.Batch
 	for last, pause := region.ErrParentUnreachable, retryPause; ; pause = min(2*pause, 8*retryPause) {
 		var parent region.ParentState
 		a.node.Replica().Query(func(m *fsm.Machine) { parent = m.Parent() })
@@ -33,7 +34,7 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 			return nil, last
 		}
 		if to, ready := a.peers.pick(); ready {
-			attempt := &forwardedCall{policy: policy, call: c, roundTrip: time.Duration(parent.RoundTrip()) * time.Millisecond}
+			attempt := &forwardedCall{policy: policy, call: c, batch: batch, roundTrip: time.Duration(parent.RoundTrip()) * time.Millisecond}
 			reply, err := a.forwardOnce(ctx, to, attempt, highPriority)
 			mayHaveRun := errors.Is(last, transport.ErrOutcomeUnknown)
 			switch {

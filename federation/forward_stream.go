@@ -8,6 +8,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"runtime"
+	"slices"
 	"sync"
 	"time"
 
@@ -46,6 +47,8 @@ var (
 type forwardedCall struct {
 	policy string
 	call   *tkcoordv1.Call
+	// batch is the original value of call.Batch, which nextRequest may abbreviate.
+	batch *tkcoordv1.BatchHeader
 	// roundTrip is how much earlier than the caller's deadline the parent must reply.
 	roundTrip          time.Duration
 	queuedAt, deadline time.Time
@@ -208,6 +211,7 @@ func (s *callStream) nextRequest() *tkcoordv1.RegionForwardRequest {
 	}
 	req, now := &tkcoordv1.RegionForwardRequest{Policy: policy, Canceled: s.canceled}, time.Now()
 	s.canceled = nil
+	headers := make(batchHeaders)
 	for bytes := 0; s.queue.lenOf(policy) > 0 && s.mayTakePlace(policy) && len(req.Calls) < wire.MaxForwardedCalls && bytes < maxForwardBytes; {
 		c := s.queue.pop(policy)
 		c.place = nil
@@ -223,11 +227,30 @@ func (s *callStream) nextRequest() *tkcoordv1.RegionForwardRequest {
 		c.id = rand.Uint64()
 		s.inFlight[c.id] = c
 		s.inFlightOf[policy]++
-		timeout := max(left-c.roundTrip, min(left, minParentTimeout))
+		c.call.Batch = headers.abbreviate(c.batch)
+		// The margin of half a round trip is for a link or a node that has become slower.
+		timeout := max(left-c.roundTrip*3/2, min(left, minParentTimeout))
 		req.Calls = append(req.Calls, &tkcoordv1.ForwardedCall{Id: c.id, Call: c.call, TimeoutMs: timeout.Milliseconds()})
 		bytes += proto.Size(c.call)
 	}
 	return req
+}
+
+// batchHeaders holds the first header with each nonce in one request.
+type batchHeaders map[uint64]*tkcoordv1.BatchHeader
+
+// abbreviate returns a header with only a nonce if an earlier call of the request has the header h, and
+// otherwise h, which may be nil. A full header can be several times as large as its check.
+func (all batchHeaders) abbreviate(h *tkcoordv1.BatchHeader) *tkcoordv1.BatchHeader {
+	switch first := all[h.GetNonce()]; {
+	case h == nil:
+	case first == nil:
+		all[h.Nonce] = h
+	case first.Number == h.Number && slices.Equal(first.SequenceId, h.SequenceId) && slices.Equal(first.Epochs, h.Epochs) &&
+		slices.Equal(first.Unacknowledged, h.Unacknowledged):
+		return &tkcoordv1.BatchHeader{Nonce: h.Nonce}
+	}
+	return h
 }
 
 // deliverReplies finishes the calls of the replies. It ignores a reply to an unknown call.

@@ -30,8 +30,8 @@ func TestFloodLeavesRoomForOtherPolicies(t *testing.T) {
 			t.Fatalf("the flood queued %d calls, and the victim got %v", queued, err)
 		}
 		first, second := s.nextRequest(), s.nextRequest()
-		if len(first.Calls) != wire.MaxForwardedCalls || second.Policy != "victim" || second.Calls[0].TimeoutMs != 850 {
-			t.Errorf("after %d calls of the flood comes %v, want the victim's call with 850 ms", len(first.Calls), second)
+		if len(first.Calls) != wire.MaxForwardedCalls || second.Policy != "victim" || second.Calls[0].TimeoutMs != 775 {
+			t.Errorf("after %d calls of the flood comes %v, want the victim's call with 775 ms", len(first.Calls), second)
 		}
 		sent := len(first.Calls)
 		for req := s.nextRequest(); req != nil; req = s.nextRequest() {

@@ -30,7 +30,8 @@ type Parent interface {
 	// only if repeatable is true. Errors wrap region.ErrParentUnreachable if nothing was sent, and
 	// otherwise transport.ErrOutcomeUnknown. If ctx ended first, they also wrap its error. If the parent
 	// sheds the call, the reply carries its status, and if this node does, the error wraps
-	// transport.ErrOverloaded. ctx must have a deadline. Calls take turns by their policy, which may
+	// transport.ErrOverloaded. ctx must have a deadline, and c may be modified.
+	// Calls take turns by their policy, which may
 	// be "".
 	Forward(ctx context.Context, policy string, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error)
 	// Describe fills in the parent's addresses, the round-trip time and the current problem of the

@@ -136,6 +136,7 @@ func (s *forwardStream) serveBatch(ctx context.Context, req *tkcoordv1.RegionFor
 		s.failCalls(req.Calls, err, true)
 		return
 	}
+	expandHeaders(req.Calls)
 	priority, weight, timeout := admission.High, admission.CallWeight, time.Duration(0)
 	for i, w := range req.Calls {
 		deadline, _ := contexts[i].Deadline()
@@ -170,6 +171,22 @@ func (s *forwardStream) serveBatch(ctx context.Context, req *tkcoordv1.RegionFor
 		})
 	}
 	serving.Wait()
+}
+
+// expandHeaders replaces each batch header without a sequence ID by a copy of the first header in calls
+// that has the same nonce. A region abbreviates repeated headers in that way.
+func expandHeaders(calls []*tkcoordv1.ForwardedCall) {
+	firsts := make(map[uint64]*tkcoordv1.BatchHeader)
+	for _, w := range calls {
+		h := w.Call.GetBatch()
+		switch first := firsts[h.GetNonce()]; {
+		case h == nil:
+		case first == nil:
+			firsts[h.Nonce] = h
+		case len(h.SequenceId) == 0 && len(first.Unacknowledged) <= fsm.MaxUnacknowledged:
+			h.SequenceId, h.Epochs, h.Number, h.Unacknowledged = first.SequenceId, first.Epochs, first.Number, first.Unacknowledged
+		}
+	}
 }
 
 // gateName returns the name under which a region's calls under a policy take turns in the gate. Each
