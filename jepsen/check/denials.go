@@ -57,7 +57,7 @@ func falseDenials(x *Case, p *problems) {
 		c.eachLoggedDenial(func(b history.Budget, d loggedDenial, index uint64) {
 			logged[b] = append(logged[b], d)
 			reasons[d.Reason.String()]++
-			if of := x.Replayed.Policies[b.Policy]; !mayDeny(&of, d.Reason, recovered) {
+			if of := x.Replayed.Policies[b.Policy]; !mayDeny(&of, d.Reason, recovered, c != clusters[0]) {
 				p.add(Problem{At: d.at, Index: index, Budget: b.String()}, "the reason %v cannot apply to this denial", d.Reason)
 			}
 		})
@@ -96,7 +96,7 @@ func (x *Case) mayBeCutOff(client string, at history.Time) bool {
 }
 
 // mayDeny reports whether a policy can deny a request for a reason. No workload reaches maxKeys.
-func mayDeny(p *policy.Policy, reason strategy.Reason, recovered bool) bool {
+func mayDeny(p *policy.Policy, reason strategy.Reason, recovered, inRegion bool) bool {
 	switch reason {
 	case strategy.ReasonLimit, strategy.ReasonTooLarge:
 		return true
@@ -106,6 +106,8 @@ func mayDeny(p *policy.Policy, reason strategy.Reason, recovered bool) bool {
 		return p.Kind == policy.Fair
 	case strategy.ReasonRecovering:
 		return recovered
+	case strategy.ReasonUnavailable: // A request that cannot wait until the root has begun the next window.
+		return inRegion
 	}
 	return false
 }

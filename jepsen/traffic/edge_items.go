@@ -143,6 +143,8 @@ func (e *edgeItems) recordResponse(res *tkcoordv1.DecideResponse) error {
 		switch {
 		case item == nil:
 			continue
+		case item.attempts > 1 && isProvisional(wire.DecisionFromProto(r.Decision)):
+			e.record.Return(history.Return{Op: item.op, At: e.record.Now(), Outcome: history.Info})
 		case r.Index != 0 && res.ClusterId != "": // The edge refuses a decision from a node that does not know its cluster yet.
 			reply := withDecisions(&history.PublicReply{Index: r.Index, Clock: clock.Millis(r.ClockMs)}, r.Decision)
 			e.record.Return(history.Return{Op: item.op, At: e.record.Now(), Outcome: history.OK, Public: reply})

@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 )
@@ -168,15 +169,22 @@ func (c *caller) callWithRetry(call *history.Public, ret *history.Return) {
 		*ret = c.try(c.endpoints[c.random.IntN(len(c.endpoints))], call)
 		doubt = doubt || ret.Outcome == history.Info
 	}
+	final := ret.Public != nil && !slices.ContainsFunc(ret.Public.Decisions, isProvisional)
 	switch {
-	case ret.Public == nil && doubt:
-		ret.Outcome = history.Info // whatever was said last
-	case ret.Public != nil && c.random.IntN(3) == 0:
+	case !final && doubt:
+		ret.Outcome, ret.Public = history.Info, nil // whatever was said last
+	case final && c.random.IntN(3) == 0:
 		if again := c.try(c.endpoints[c.random.IntN(len(c.endpoints))], call).Public; again != nil && !reflect.DeepEqual(again,
 			ret.Public) {
 			ret.Public.Other = again
 		}
 	}
+}
+
+// isProvisional reports whether d may be the denial of a call that could not wait for a recall. The cluster
+// does not store such a denial, so another attempt of the call may still take effect.
+func isProvisional(d strategy.Decision) bool {
+	return d.Reason == strategy.ReasonLeasedElsewhere || d.Reason.Undecided()
 }
 
 // try sends a call to a node once.
@@ -216,7 +224,7 @@ func publicOutcome(m history.Method, err error) history.Outcome {
 // response from a node's fail mode has no timestamp.
 func decided(header metadata.MD, r *history.PublicReply) bool {
 	index, now := header.Get(reason.IndexHeader), header.Get(reason.ClockHeader)
-	if len(index) == 0 && len(r.Decisions) == 1 && r.Decisions[0].ResetAt != 0 {
+	if len(index) == 0 && len(r.Decisions) == 1 && r.Decisions[0].ResetAt != 0 && !r.Decisions[0].Reason.Undecided() {
 		r.Local = true
 		return true
 	}
