@@ -71,7 +71,7 @@ func (b *oracle) recordDecision(c *strictCheck, res *fsm.Result, now millis, e *
 	w.res.Denials++
 	w.record("deny", id, int64(d.Reason), int64(c.cost), d.ResetAt)
 	var admitted, stuck escrow.Credits
-	if o := b.open[id]; o != nil && o.end == millis(d.ResetAt) {
+	if o := b.open[id]; o != nil && o.end == b.finalEnd(id, millis(d.ResetAt)) {
 		admitted = o.admitted
 		for i := range o.holders {
 			if h := &o.holders[i]; h.couldNotAnswer() {

@@ -26,6 +26,8 @@ type oracle struct {
 	// entries that were never committed.
 	newestClock millis
 	generation  uint64
+	// betweenSteps is true while the results between two clock steps of one entry are recorded.
+	betweenSteps bool
 	recovery
 }
 
@@ -90,6 +92,7 @@ func (b *oracle) recordResults(n *node, e *entry, out fsm.Outcome) {
 		}
 		if c.stepTo > now {
 			now, b.stepped = c.stepTo, b.stepped+c.stepTo-now
+			b.betweenSteps = now < out.Now
 			b.recordHolds(n.machine)
 			b.recordClockStep(n)
 		}
@@ -117,10 +120,19 @@ func (b *oracle) recordResults(n *node, e *entry, out fsm.Outcome) {
 	}
 }
 
+// finalEnd returns the end that the oracle knows for the window of a budget, given the end in a response.
+// They differ only between two steps of one entry, because the oracle reads the ends after the entry.
+func (b *oracle) finalEnd(id int, end millis) millis {
+	if o := b.open[id]; b.betweenSteps && o != nil && !o.closed {
+		return max(end, o.end)
+	}
+	return end
+}
+
 // admitStrictly counts a strict check that the owner allowed at the cluster time now. The check counts
 // whether or not its response arrives.
 func (b *oracle) admitStrictly(id int, cost escrow.Credits, d *strategy.Decision, now millis, e *entry) {
-	in, known := escrow.Window{Start: now, End: millis(d.ResetAt)}, false
+	in, known := escrow.Window{Start: now, End: b.finalEnd(id, millis(d.ResetAt))}, false
 	if o := b.open[id]; o != nil && !o.closed && o.end == in.End {
 		in.Start, known = o.start, true
 	}
@@ -140,6 +152,7 @@ func (b *oracle) observeWindow(id int, in escrow.Window, granted, limit escrow.C
 		b.w.fail("budget %d: a window begins at %d, where one of the lost cluster goes on until %d", id, in.Start, b.barred[id])
 	}
 	o := b.open[id]
+	in.End = b.finalEnd(id, in.End)
 	if o != nil && o.guessed && in.Start < o.start && in.End >= o.end {
 		o.start, o.guessed = in.Start, false
 	}
