@@ -77,6 +77,7 @@ func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*ru
 	for _, r.cluster = range root.WithRegions() {
 		err = errors.Join(err, way(r, ctx), l.serves(ctx, "after "+r.cluster.Name()))
 	}
+	r.cluster = root // Only the root counts all usage: a region forwards checks to it.
 	return errors.Join(err, l.end(), r.compareUsage(ctx, l))
 }
 
@@ -244,10 +245,15 @@ func (r *run) compareUsage(ctx context.Context, l *load) error {
 			return err
 		}
 		k := res.Policies[0].Counters
-		if err := l.judge(k.UsedTotal, k.WorstOvershoot); err != nil {
+		used := k.UsedTotal
+		if len(r.cluster.WithRegions()) > 1 {
+			// A region need not report its usage, but it returns the credits that are idle. The rest was used.
+			used = k.LiveOutstanding
+		}
+		if err := l.judge(used, k.WorstOvershoot); err != nil {
 			return err
 		}
-		fmt.Fprintf(r.Out, "admitted: %d, all of them counted, no limit exceeded\n", k.UsedTotal)
+		fmt.Fprintf(r.Out, "admitted: %d, all of them counted, no limit exceeded\n", used)
 		return nil
 	})
 }
