@@ -237,20 +237,32 @@ func (r *run) refused(ctx context.Context) error {
 	return n.EnsureRunning(ctx)
 }
 
-// compareUsage compares what edges admitted with what the cluster counts.
+// compareUsage compares what edges admitted with what the cluster, which is a root, counts.
 func (r *run) compareUsage(ctx context.Context, l *load) error {
-	return r.admin(ctx, func(ctx context.Context, c tkcoordv1.AdminClient) error {
-		res, err := c.GetPolicies(ctx, &tkcoordv1.GetPoliciesRequest{Names: []string{policyName}})
-		if err != nil {
-			return err
+	return r.admin(ctx, func(ctx context.Context, _ tkcoordv1.AdminClient) error {
+		var used, overshoot int64
+		clusters := r.cluster.WithRegions()
+		for i, c := range clusters {
+			conn, err := c.Nodes()[0].Conn()
+			if err != nil {
+				return err
+			}
+			res, err := tkcoordv1.NewAdminClient(conn).GetPolicies(ctx, &tkcoordv1.GetPoliciesRequest{Names: []string{policyName}})
+			if err != nil {
+				return err
+			}
+			k := res.Policies[0].Counters
+			overshoot = max(overshoot, k.WorstOvershoot)
+			switch {
+			case len(clusters) == 1:
+				used = k.UsedTotal
+			case i == 0: // A region need not report its usage, so count all that the root has given out...
+				used = k.LiveOutstanding
+			default: // ...except for what the region holds and has not used.
+				used -= k.LiveCapacity - k.LiveUsed
+			}
 		}
-		k := res.Policies[0].Counters
-		used := k.UsedTotal
-		if len(r.cluster.WithRegions()) > 1 {
-			// A region need not report its usage, but it returns the credits that are idle. The rest was used.
-			used = k.LiveOutstanding
-		}
-		if err := l.judge(used, k.WorstOvershoot); err != nil {
+		if err := l.judge(used, overshoot); err != nil {
 			return err
 		}
 		fmt.Fprintf(r.Out, "admitted: %d, all of them counted, no limit exceeded\n", used)
