@@ -227,8 +227,8 @@ var errStranger = errors.New("a holder that nobody was given")
 func (r *leases) take(img *fsm.Image) error {
 	b := &img.Budgets[0]
 	r.ledger.take(b)
-	// The recall's SilentSince affects only the retry time of a denial, which the model does not examine.
-	r.lost, r.taken, r.leaseCost, r.recall = r.lost[:0], b.Taken, b.LeaseCost, escrow.Recall{Kind: b.Recall.Kind, End: b.Recall.End}
+	r.lost, r.taken, r.leaseCost, r.recall = r.lost[:0], b.Taken, b.LeaseCost, b.Recall
+	r.recall.SilentSince = 0 // It affects only the retry time of a denial, which the model does not examine.
 	for i := range r.edges {
 		r.takeEdge(i, &img.Edges[i], b)
 	}

@@ -93,7 +93,7 @@ func (r *leases) serialize(f *codec) {
 	num(f, &r.returns)
 	if r.open {
 		list(f, &r.lost, (*lostHolder).serialize)
-		nums(f, &r.taken, &r.leaseCost)
+		nums(f, &r.taken, &r.leaseCost, &r.recall.Needed)
 		num(f, &r.recall.Kind)
 		f.instant(&r.recall.End)
 	} else if f.reading {

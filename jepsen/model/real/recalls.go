@@ -245,7 +245,7 @@ func (r *recalls) checkWait(w *fsm.Wait) error {
 	if w.Deadline <= r.now || w.Deadline > r.now+escrow.RecallTimeout {
 		return fmt.Errorf("G8: a check at %d waits until %d", r.rel(r.now), r.rel(w.Deadline))
 	}
-	if r.now >= r.recall.End && r.recall.Kind != escrow.NoRecall && w.Deadline <= r.recall.End+escrow.ReportInterval {
+	if r.recall.Kind != escrow.NoRecall && w.Deadline == r.recall.End+escrow.ReportInterval {
 		return nil // The check waits for the minimum interval between two recalls.
 	}
 	awaited, untold := 0, 0
