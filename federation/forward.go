@@ -34,7 +34,8 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 			return nil, last
 		}
 		if to, ready := a.peers.pick(); ready {
-			attempt := &forwardedCall{policy: policy, call: c, batch: batch, roundTrip: time.Duration(parent.RoundTrip()) * time.Millisecond}
+			roundTrip := time.Duration(parent.RoundTrip()) * time.Millisecond
+			attempt := &forwardedCall{policy: policy, call: c, batch: batch, roundTrip: roundTrip}
 			reply, err := a.forwardOnce(ctx, to, attempt, highPriority)
 			mayHaveRun := errors.Is(last, transport.ErrOutcomeUnknown)
 			switch {

@@ -212,7 +212,8 @@ func (s *callStream) nextRequest() *tkcoordv1.RegionForwardRequest {
 	req, now := &tkcoordv1.RegionForwardRequest{Policy: policy, Canceled: s.canceled}, time.Now()
 	s.canceled = nil
 	headers := make(batchHeaders)
-	for bytes := 0; s.queue.lenOf(policy) > 0 && s.mayTakePlace(policy) && len(req.Calls) < wire.MaxForwardedCalls && bytes < maxForwardBytes; {
+	for bytes := 0; s.queue.lenOf(policy) > 0 && s.mayTakePlace(policy) &&
+		len(req.Calls) < wire.MaxForwardedCalls && bytes < maxForwardBytes; {
 		c := s.queue.pop(policy)
 		c.place = nil
 		left := c.deadline.Sub(now)

@@ -199,7 +199,8 @@ func (e *regionEngine) decideStack(stack []stackPart, anyOf bool) (res Result, o
 		if err != nil || !p.inherited || !p.ServedFromEscrow(policy.Check) || x.limit > 0 {
 			return res, false
 		}
-		if p.Kind == policy.Fair && slices.ContainsFunc(parts, func(y escrowPart) bool { return y.policy == p && !bytes.Equal(y.key, x.key) }) {
+		isOtherTenant := func(y escrowPart) bool { return y.policy == p && !bytes.Equal(y.key, x.key) }
+		if p.Kind == policy.Fair && slices.ContainsFunc(parts, isOtherTenant) {
 			return res, false
 		}
 		parts = append(parts, escrowPart{p, x.key, escrow.Credits(x.cost)})

@@ -251,7 +251,8 @@ func TestRegionIsCutOff(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), timeout)
 			defer cancel()
 			start := time.Now()
-			res, err := throttlekitv1.NewRateLimiterClient(c.Conn()).Check(ctx, &throttlekitv1.CheckRequest{Policy: "fair", Key: "k", Cost: cost})
+			req := &throttlekitv1.CheckRequest{Policy: "fair", Key: "k", Cost: cost}
+			res, err := throttlekitv1.NewRateLimiterClient(c.Conn()).Check(ctx, req)
 			if err != nil {
 				t.Errorf("a cost of %d: %v", cost, err)
 			}

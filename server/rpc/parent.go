@@ -114,7 +114,8 @@ func (d *dispatcher) belongsToParent(c *call) bool {
 		e := d.catalog.find(name)
 		return e != nil && e.inherited && e.Serves(c.needs) && !e.ServedFromEscrow(c.needs)
 	}
-	return needsRoot(c.policy()) || slices.ContainsFunc(extraParts(c.req), func(p *throttlekitv1.Part) bool { return needsRoot(p.GetPolicy()) })
+	return needsRoot(c.policy()) ||
+		slices.ContainsFunc(extraParts(c.req), func(p *throttlekitv1.Part) bool { return needsRoot(p.GetPolicy()) })
 }
 
 // parentSlotPrefix marks the lease ID of a slot that the parent cluster granted.
@@ -135,7 +136,8 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 		// The parent keeps its own record of the edge's sequence. It therefore recognizes a retry,
 		// whichever node of this region forwards it.
 		atParent.batch = &tkcoordv1.BatchHeader{
-			SequenceId: h.SequenceId, Epochs: wire.ParentEpochs(h.Epochs), Number: h.Number, Nonce: h.Nonce, Unacknowledged: h.Unacknowledged,
+			SequenceId: h.SequenceId, Epochs: wire.ParentEpochs(h.Epochs), Number: h.Number, Nonce: h.Nonce,
+			Unacknowledged: h.Unacknowledged,
 		}
 	}
 	w, err := atParent.toWire(d.traces.encodeSpan(ctx))
