@@ -91,6 +91,10 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 		k.windowLen = clock.Nanos(c.Window)
 	}
 	e.tally(k)
+	if end > k.earnings.end { // The scarcity of an earlier window must not delay a lease of this one.
+		k.leaseBackoff = 0
+		k.leaseAfter.Store(0)
+	}
 	k.earnings.advance(end, now+clock.Nanos(c.ResetAfter), k.windowLen)
 	k.earnings.add(end, escrow.Credits(c.Cost))
 	if !earns {

@@ -28,8 +28,6 @@ type outlook struct {
 	lastExpected Credits
 	// lastHolders is the number of holders in the previous window.
 	lastHolders int32
-	// refusals counts the lease requests in this window that were granted less than their Need.
-	refusals int32
 }
 
 // Next returns an empty ledger for a later window w of the same budget. If w immediately follows
@@ -65,25 +63,20 @@ func (l *Ledger) Expected(h HolderID) Credits {
 // TotalExpected returns the sum of the demand that the holders expect in this window.
 func (l *Ledger) TotalExpected() Credits { return l.outlook.expected }
 
-// RecordRefusal counts a lease request that was granted less than its Need. The count stops at
-// math.MaxInt32.
-func (l *Ledger) RecordRefusal() { l.outlook.refusals = max(l.outlook.refusals, l.outlook.refusals+1) }
-
 // History returns the part of the outlook that cannot be derived from the holders' accounts: the
-// demand and the number of holders of the previous window, and the refusals of this one.
+// demand and the number of holders of the previous window.
 func (l *Ledger) History() Outlook {
 	o := &l.outlook
-	return Outlook{o.lastExpected, int64(o.lastHolders), int64(o.refusals)}
+	return Outlook{o.lastExpected, int64(o.lastHolders)}
 }
 
 // LoadHistory restores a value that History returned. It returns an error if a field is out of
 // range.
 func (l *Ledger) LoadHistory(p Outlook) error {
-	if p.Demand < 0 || p.Demand > maxExpected || p.Holders < 0 || p.Holders > math.MaxInt32 || p.Refusals < 0 ||
-		p.Refusals > math.MaxInt32 {
+	if p.Demand < 0 || p.Demand > maxExpected || p.Holders < 0 || p.Holders > math.MaxInt32 {
 		return fmt.Errorf("outlook %+v is out of range", p)
 	}
-	l.outlook.lastExpected, l.outlook.lastHolders, l.outlook.refusals = p.Demand, int32(p.Holders), int32(p.Refusals)
+	l.outlook.lastExpected, l.outlook.lastHolders = p.Demand, int32(p.Holders)
 	return nil
 }
 
@@ -94,15 +87,13 @@ type Outlook struct {
 	Demand Credits
 	// Holders is the number of holders that share the budget.
 	Holders int64
-	// Refusals counts the lease requests in this window that were granted less than their Need.
-	Refusals int64
 }
 
 // Outlook returns the current outlook. Demand and Holders are at least those of the previous
 // window, because few holders have sent a request early in a window.
 func (l *Ledger) Outlook() Outlook {
 	o := &l.outlook
-	return Outlook{max(o.expected, o.lastExpected), max(int64(l.Holders()), int64(o.lastHolders)), int64(o.refusals)}
+	return Outlook{max(o.expected, o.lastExpected), max(int64(l.Holders()), int64(o.lastHolders))}
 }
 
 // A Claim is a holder's request for a larger grant.

@@ -261,7 +261,6 @@ func appendBudget(b []byte, x *budget) []byte {
 	past := x.History()
 	b = binary.AppendUvarint(b, uint64(past.Demand))
 	b = binary.AppendUvarint(b, uint64(past.Holders))
-	b = binary.AppendUvarint(b, uint64(past.Refusals))
 	b = binary.AppendUvarint(b, uint64(x.LeaseCost()))
 	recall := x.LatestRecall()
 	b = binary.AppendUvarint(b, uint64(recall.Kind))
@@ -309,7 +308,7 @@ func (r *reader) budget(id uint32) *budget {
 	capacity, peak := r.credits(), r.credits()
 	maxTTL := uint32(r.count(math.MaxUint32))
 	taken, given := r.credits(), r.credits()
-	past := escrow.Outlook{Demand: escrow.Credits(r.count(math.MaxInt64)), Holders: int64(r.int()), Refusals: int64(r.int())}
+	past := escrow.Outlook{Demand: escrow.Credits(r.count(math.MaxInt64)), Holders: int64(r.int())}
 	leaseCost, recall := r.credits(), escrow.Recall{Kind: escrow.RecallKind(r.count(math.MaxUint8))}
 	if recall.Kind != escrow.NoRecall {
 		recall.End, recall.SilentSince, recall.Needed = clock.Millis(r.count(math.MaxInt64)), r.millis(), r.credits()

@@ -109,7 +109,6 @@ func (e *ledgerEngine) respondWithGrant(a *locatedRequest, b *budget, granted es
 	}
 	if granted < a.need {
 		a.state.Counters.refused++
-		b.RecordRefusal()
 		if b.Recalling(e.m.now) == escrow.RecallReturns || b.MustReturn(a.holder, e.m.now) {
 			retry = min(retry, escrow.RecallGrace)
 		}

@@ -23,7 +23,7 @@ type BudgetState struct {
 	// is not part of Outstanding.
 	Debt escrow.Credits
 	// History holds the expected demand and the number of holders of the previous window, which
-	// are 0 if unknown, and the number of refused lease requests in this window.
+	// are 0 if unknown.
 	History escrow.Outlook
 	// Recall and LeaseCost are the values of escrow.Ledger.LatestRecall and LeaseCost.
 	Recall    escrow.Recall

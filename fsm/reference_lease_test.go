@@ -123,16 +123,13 @@ func (r *reference) grant(p *refPolicy, l *refLedger, h escrow.HolderID, q Lease
 	if a.Granted > 0 && !overtaken {
 		l.holders[h], l.expect[h] = a, min(q.Expect, l.capacity)
 	}
-	if a.Granted < need {
-		l.past.Refusals++
-	}
 	resp := r.answer(p, l.window, a.Granted, l.left(), need)
 	resp.Remaining = l.capacity
 	for _, other := range l.holders {
 		resp.Remaining = max(0, resp.Remaining-other.Used)
 	}
 	resp.Outlook = escrow.Outlook{
-		Demand: max(l.expected(), l.past.Demand), Holders: max(int64(len(l.holders)), l.past.Holders), Refusals: l.past.Refusals,
+		Demand: max(l.expected(), l.past.Demand), Holders: max(int64(len(l.holders)), l.past.Holders),
 	}
 	if l.out() > l.capacity {
 		resp.TTL = 0

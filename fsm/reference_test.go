@@ -45,7 +45,7 @@ type refLedger struct {
 	capacity, peak escrow.Credits
 	holders        map[escrow.HolderID]*escrow.Allotment
 	expect         map[escrow.HolderID]escrow.Credits
-	past           escrow.Outlook // the previous window's outlook, with this window's refusals
+	past           escrow.Outlook // the previous window's outlook
 }
 
 func newReference(s Settings) *reference {

@@ -96,7 +96,7 @@ func describeAnswer(a LeaseResponse) string {
 		s += fmt.Sprintf(", retry after %d", a.RetryAfter)
 	}
 	if o := a.Outlook; o.Demand > 0 {
-		s += fmt.Sprintf(", %d expect %d, %d refusals", o.Holders, o.Demand, o.Refusals)
+		s += fmt.Sprintf(", %d expect %d", o.Holders, o.Demand)
 	}
 	if a.RootClock != 0 {
 		s += fmt.Sprintf(", root clock %d", a.RootClock)

@@ -1502,7 +1502,7 @@ type LeaseResponse struct {
 	// The credits of the window that can still be granted to any holder.
 	Available int64 `protobuf:"varint,7,opt,name=available,proto3" json:"available,omitempty"`
 	// 0 if the grant covers need. Otherwise it is the time until the next window, before which more
-	// credits become available only if other holders return some.
+	// credits become available only if other holders return some, or a short time during a recall.
 	RetryAfterMs int64 `protobuf:"varint,8,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	// The window length that the policy specifies, or 0 for calendar windows.
 	WindowMs int64 `protobuf:"varint,9,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
@@ -1510,9 +1510,6 @@ type LeaseResponse struct {
 	// those edges. They let an edge leave enough credits for the others.
 	Demand  int64 `protobuf:"varint,10,opt,name=demand,proto3" json:"demand,omitempty"`
 	Holders int64 `protobuf:"varint,11,opt,name=holders,proto3" json:"holders,omitempty"`
-	// The number of lease requests in this window that were granted less than they needed. The larger
-	// it is, the longer an edge should wait before its next request.
-	Refusals int64 `protobuf:"varint,12,opt,name=refusals,proto3" json:"refusals,omitempty"`
 	// Set if the policy prescribes how edges size their batches. Otherwise each edge decides how many
 	// credits to request.
 	Batch *Batch `protobuf:"bytes,13,opt,name=batch,proto3" json:"batch,omitempty"`
@@ -1634,13 +1631,6 @@ func (x *LeaseResponse) GetDemand() int64 {
 func (x *LeaseResponse) GetHolders() int64 {
 	if x != nil {
 		return x.Holders
-	}
-	return 0
-}
-
-func (x *LeaseResponse) GetRefusals() int64 {
-	if x != nil {
-		return x.Refusals
 	}
 	return 0
 }
@@ -2255,7 +2245,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
 	"\twaited_ms\x18\f \x01(\rR\bwaitedMs\x12)\n" +
-	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xb0\x04\n" +
+	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\x94\x04\n" +
 	"\rLeaseResponse\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -2268,8 +2258,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\twindow_ms\x18\t \x01(\x03R\bwindowMs\x12\x16\n" +
 	"\x06demand\x18\n" +
 	" \x01(\x03R\x06demand\x12\x18\n" +
-	"\aholders\x18\v \x01(\x03R\aholders\x12\x1a\n" +
-	"\brefusals\x18\f \x01(\x03R\brefusals\x12'\n" +
+	"\aholders\x18\v \x01(\x03R\aholders\x12'\n" +
 	"\x05batch\x18\r \x01(\v2\x11.tkcoord.v1.BatchR\x05batch\x12!\n" +
 	"\ftenant_share\x18\x0e \x01(\x03R\vtenantShare\x12)\n" +
 	"\x10tenant_available\x18\x0f \x01(\x03R\x0ftenantAvailable\x12\x19\n" +
