@@ -57,10 +57,11 @@
 //
 // An edge keeps spending the credits that it holds until their lease expires. [Config.Fail] decides
 // a request only if the edge has no credits and the cluster has not responded for
-// [Config.UnavailableAfter], or is a region that is cut off from its parent. The default is to deny
-// the request. If the cluster is overloaded, the edge waits for as long as the cluster asks, plus a
-// random time, before it tries again. Requests that get no decision in time fail with
-// [ErrOverloaded], and Config.Fail decides them too.
+// [Config.UnavailableAfter] (3 s by default), or is a region that is cut off from its parent. The
+// default is to deny the request. A key whose limit is known to be used up stays denied until its
+// retry time, even under [FailOpen]. If the cluster is overloaded, the edge waits for as long as
+// the cluster asks, plus a random time, before it tries again. Requests that get no decision in
+// time fail with [ErrOverloaded], and Config.Fail decides them too.
 package edge
 
 // # Reading order for maintainers
