@@ -22,14 +22,16 @@ type cachedDenial struct {
 	// the same denial, with the same time to wait.
 	cost       int64
 	coversMore bool
-	// stack is the fingerprint of the request if this was its binding part, and 0 otherwise.
+	// stack is the fingerprint of the denied request if this key was its binding part, and 0
+	// otherwise.
 	stack uint64
 	// sentAt and receivedAt enclose the time of the decision, on the edge's clock.
 	sentAt, receivedAt clock.Nanos
 }
 
-// isCacheable reports whether the edge may repeat the denial d. A request that could not wait for a
-// recall is told to retry within escrow.RecallTimeout, but the credits are usually back much sooner.
+// isCacheable reports whether the edge may repeat the denial d. It may not if the request could not
+// wait for a recall: such a denial has a retry time of at most escrow.RecallTimeout, but the
+// credits are usually returned much sooner.
 func isCacheable(d *Decision) bool {
 	return d.Reason != ReasonLeasedElsewhere || d.RetryAfter > time.Duration(escrow.RecallTimeout)*time.Millisecond
 }

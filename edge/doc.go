@@ -21,8 +21,8 @@
 //	}
 //
 // Make sure that [Edge.Close] also runs on SIGTERM. It returns the unspent credits, which no other
-// process could use until the end of their window. A process that cannot do so, such as a function,
-// should set [Config.NoLeases].
+// process could use until the end of their window. A process that may end without Close, such as a
+// serverless function, should set [Config.NoLeases].
 //
 // # Choosing a feature
 //

@@ -53,8 +53,9 @@ func (k *Key) earned(now clock.Nanos) escrow.Credits {
 	return 0
 }
 
-// canLease reports whether the cluster might grant a lease for a key whose request for n units got the
-// decision d. It grants none of the last escrow.FloorRequests requests, except to an explicit Batch.
+// canLease reports whether the cluster might grant a lease for a key whose request for n units got
+// the decision d. The cluster does not lease the credits for the last escrow.FloorRequests requests
+// of a budget, except to a limiter with an explicit Batch.
 func (l *Limiter) canLease(d *Decision, n int64) bool {
 	if l.strict.Load() {
 		return false
@@ -65,9 +66,10 @@ func (l *Limiter) canLease(d *Decision, n int64) bool {
 	return d.Remaining/n > int64(escrow.FloorRequests)
 }
 
-// recordAdmission records that the cluster has admitted c. If earns is true, the key requests a lease
-// once it has earned one. For a key with a lease, recordAdmission also corrects c.Remaining by the
-// admissions that the cluster does not know of yet.
+// recordAdmission records that the cluster has admitted c. If earns is true, the admission counts
+// towards the key's first lease, and the key requests credits once it has had enough admissions.
+// For a key with a lease, recordAdmission also corrects c.Remaining by the admissions that the
+// cluster does not know of yet.
 func (l *Limiter) recordAdmission(c *charge, earns bool) {
 	e := l.edge
 	l.admitted.Add(c.Cost)

@@ -6,8 +6,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// Before the cluster denies a request that leased credits could cover, it recalls those credits. The
-// request waits meanwhile, so the edge answers at once. See docs/decisions/recalls.md.
+// Before the cluster denies a request that leased credits could cover, it recalls those credits.
+// That request, usually from another process, waits meanwhile, so the edge answers a recall at
+// once. See docs/decisions/recalls.md.
 
 // applyRecalls answers the recall notices in a message of the Watch stream. e.mu must be held.
 func (e *Edge) applyRecalls(m *tkcoordv1.WatchResponse) {

@@ -13,8 +13,8 @@ import (
 )
 
 // A request that the edge cannot decide from its credits is a strict check: the cluster decides it.
-// The edge learns two things from the decision. An admission earns the key a lease, and a denial is
-// cached.
+// The edge counts an admission towards the key's lease (see earn.go), and caches a denial (see
+// denial.go).
 
 // A checkCall is a strict check that the edge has sent to the cluster.
 type checkCall struct {
@@ -153,8 +153,9 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.BatchResult, i int, d *throttlek
 // maxDuration bounds the durations in a Decision, so that adding one to the edge's clock cannot overflow.
 const maxDuration = 100 * 365 * 24 * time.Hour
 
-// recordDecisions learns from the cluster's decisions, which are in the parts of the stack, and counts
-// them. They were not made before sentAt on the edge's clock. Denials are cached only if cache is true.
+// recordDecisions counts the cluster's decisions, which are in the parts of the stack, and records
+// each as an admission or a denial of its key. The decisions were made at or after sentAt, on the
+// edge's clock. Denials are cached only if cache is true.
 func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
 	e, binding := s[0].Limiter.edge, s.binding()
 	if s[binding].Allowed {

@@ -9,7 +9,8 @@ import (
 
 // This file has the rules of a recall, by which the owner of a budget gets leased credits back
 // before it denies a request; see G8 in docs/guarantees.md. The limit never depends on these rules.
-// A recall only asks for an early report or return, and credits come back only through Report.
+// A recall only asks holders to report their usage or to return credits earlier than they would
+// have, and credits come back only through Report.
 
 const (
 	// RecallTimeout is how long holders have to answer a recall, in ms.
@@ -42,8 +43,8 @@ type Recall struct {
 	End Millis
 	// SilentSince is the end of the first recall in this window that a holder did not answer, or 0.
 	SilentSince Millis
-	// Needed is the smallest number of unleased credits that a request behind a recall of reports needs.
-	// It is 0 for a recall of returns.
+	// Needed is the number of unleased credits that the smallest request waiting for a recall of
+	// reports needs. It is 0 for a recall of returns.
 	Needed Credits
 }
 
@@ -70,8 +71,8 @@ type recallState struct {
 	awaited int
 }
 
-// Leased divides the credits that holders may not have spent by their prospect of coming back.
-// Credits of holders whose sessions have ended are in neither field.
+// Leased classifies the credits that holders may not have spent, by whether a recall can get them
+// back. Credits of holders whose sessions have ended are in neither field.
 type Leased struct {
 	// Recallable credits belong to holders that are expected to answer a recall.
 	Recallable Credits
@@ -79,7 +80,8 @@ type Leased struct {
 	Delayed Credits
 }
 
-// Unspent returns how many credits the holders may not have spent, in constant time.
+// Unspent returns how many leased credits are reported neither as used nor as returned. It takes
+// constant time.
 func (l *Ledger) Unspent() Credits { return max(0, l.outstanding-l.used-l.untracked) }
 
 // Leased classifies the holders' unspent credits at now. hasSession reports whether a holder can still
@@ -122,9 +124,10 @@ func (l *Ledger) AwaitsAnswers(now Millis) bool {
 // are, but that the recallable credits might cover. It calls notify for each holder that must be told,
 // and returns the time at which the request should be decided again at the latest.
 //
-// While the ledger has more unleased credits than its floor, the request is unusually large. It is
-// not charged if it turns out not to fit, so it must not interrupt the holders for nothing: it first
-// recalls only their reports, and ContinueRecall recalls their credits if it still fits afterwards.
+// If a request does not fit although more credits than the floor are unleased, it is unusually
+// large. A denied request is not charged, so a client could send such requests to cancel all leases
+// at no cost. RecallFor therefore first recalls only the holders' reports, and ContinueRecall
+// recalls their credits if the request can still fit afterwards.
 func (l *Ledger) RecallFor(needed Credits, now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) Millis {
 	switch {
 	case l.Recalling(now) == RecallReturns:
@@ -141,8 +144,9 @@ func (l *Ledger) RecallFor(needed Credits, now Millis, hasSession func(HolderID)
 	return l.recall.End
 }
 
-// ContinueRecall follows RecordAnswer. After the last answer to a recall of reports, it recalls the
-// holders' credits if those could still cover the request, whether or not that request still waits.
+// ContinueRecall must be called after RecordAnswer. After the last answer to a recall of reports,
+// it recalls the holders' credits if those could still cover the request, whether or not that
+// request still waits.
 func (l *Ledger) ContinueRecall(now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) {
 	if l.Recalling(now) != RecallReports || l.recall.awaited > 0 {
 		return
@@ -152,9 +156,9 @@ func (l *Ledger) ContinueRecall(now Millis, hasSession func(HolderID) bool, noti
 	}
 }
 
-// NeedsEarlyRecall reports whether left, the number of unleased credits, has fallen to the floor while
-// leases that were sized by Target are out. Recalling them now spares later requests the wait. After a
-// recall of returns, it is false until the next such lease.
+// NeedsEarlyRecall reports whether left, the number of unleased credits, has fallen to the floor
+// while holders have unspent credits from leases that Target has capped. Recalling them now spares
+// later requests the wait. After a recall of returns, it is false until the next such lease.
 func (l *Ledger) NeedsEarlyRecall(left Credits) bool {
 	return l.leaseCost > 0 && left <= floorOf(l.leaseCost) && l.Unspent() > 0
 }

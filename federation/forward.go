@@ -56,8 +56,8 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 	}
 }
 
-// forwardOnce sends a call to one node of the parent, and has the errors of callStream.send. If that
-// node may be at fault, later calls go to another one.
+// forwardOnce sends a call to one node of the parent, and returns the same errors as
+// callStream.send. If that node may be at fault, later calls go to another one.
 func (a *Agent) forwardOnce(ctx context.Context, to *peer, c *forwardedCall, highPriority bool) (*tkcoordv1.Reply, error) {
 	stream := to.streamFor(highPriority, a.identity)
 	if stream == nil {

@@ -20,15 +20,18 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-// These constants bound a callStream. One policy may take only as many places as it leaves free, so
-// at most half of maxCallsInFlight and of maxQueuedCalls.
+// These constants bound a callStream. A policy may add a call only while it has fewer calls than
+// there are free places. One policy can therefore use at most half of maxCallsInFlight and of
+// maxQueuedCalls.
 const (
 	// maxCallsInFlight lets one policy make 54,000 calls a second at a round trip of 150 ms.
 	maxCallsInFlight = 1 << 14
 	maxQueuedCalls   = 1 << 16
-	// A request is complete once it has wire.MaxForwardedCalls calls or maxForwardBytes bytes.
+	// A RegionForwardRequest takes no more calls once it has wire.MaxForwardedCalls calls or
+	// maxForwardBytes bytes.
 	maxForwardBytes = 64 << 10
-	// minParentTimeout is the least time that the parent gets for a call, if the caller has that much.
+	// minParentTimeout is the shortest timeout that the parent is given for a call, unless the
+	// caller's own deadline is earlier.
 	minParentTimeout = 20 * time.Millisecond
 	// maxSilence is for how long beyond a round trip a node may owe replies before calls go to another.
 	maxSilence = 500 * time.Millisecond
@@ -49,7 +52,8 @@ type forwardedCall struct {
 	call   *tkcoordv1.Call
 	// batch is the original value of call.Batch, which nextRequest may abbreviate.
 	batch *tkcoordv1.BatchHeader
-	// roundTrip is how much earlier than the caller's deadline the parent must reply.
+	// roundTrip is the round-trip time to the parent. It is subtracted from the caller's timeout,
+	// so that the reply arrives in time.
 	roundTrip          time.Duration
 	queuedAt, deadline time.Time
 	// done is closed when reply or err is set.
@@ -80,7 +84,8 @@ type callStream struct {
 	inFlight map[uint64]*forwardedCall
 	// inFlightOf counts the calls in flight by policy.
 	inFlightOf map[string]int
-	// canceled lists the calls in flight whose callers have left, until the parent is told.
+	// canceled lists the calls in flight whose callers have canceled, until the next request tells
+	// the parent.
 	canceled []uint64
 	// silentSince is when the last response arrived, or the first call after it was sent.
 	silentSince time.Time
@@ -218,7 +223,8 @@ func (s *callStream) nextRequest() *tkcoordv1.RegionForwardRequest {
 		c.place = nil
 		left := c.deadline.Sub(now)
 		if left < c.roundTrip && now.Sub(c.queuedAt) > c.roundTrip {
-			// The reply would be late. If such calls were sent, a long queue would consist of nothing else.
+			// The reply would arrive after the caller's deadline. If such calls were sent, a long
+			// queue would delay every call until it is too late.
 			c.finish(nil, errBacklog)
 			continue
 		}

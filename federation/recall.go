@@ -8,9 +8,10 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A region answers a recall of its parent in three steps. The leader commits the recall, which gives up
-// the region's free credits and recalls those of its own holders. The state machine gives up each
-// credit that a holder then returns. And the leader reports the growing totals, ahead of all other keys.
+// A region answers a recall of its parent in three steps. The leader commits the recall, which
+// gives up the region's free credits and recalls those of its own holders. The state machine gives
+// up each credit that a holder then returns. The leader reports each new returned total to the
+// parent, ahead of all other keys.
 
 // maxReportWait is how many ms a region waits for the reports of its holders before it answers a recall
 // of reports. A holder that has crashed must not make the region miss the parent's deadline.

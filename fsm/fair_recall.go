@@ -47,8 +47,9 @@ func (e *fairEngine) rebuildLeasing() {
 	}
 }
 
-// leasingBudget returns a tenant's ledger if it has unspent credits that the allocator counts. A
-// ledger with a debt is from before the policy became Fair.
+// leasingBudget returns a tenant's ledger if it has unspent credits that the allocator counts. It
+// returns nil otherwise. A ledger with a debt dates from before the policy became Fair, so the
+// allocator does not count it.
 func (e *fairEngine) leasingBudget(p *policyState, tenant []byte) *budget {
 	b := e.m.ledgers.liveBudget(p, tenant)
 	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || b.debt > 0 || p.windowIsStale(b, e.m.now) {
@@ -70,12 +71,14 @@ func (e *fairEngine) tenantsWithLeases(p *policyState) []string {
 }
 
 // scarceBelow returns the number of credits at which the common budget of a Fair policy counts as
-// nearly exhausted. The tenants' costs differ, so it is a fraction of the limit, and not only a floor.
+// nearly exhausted. The tenants have no common typical cost from which to compute a floor, so the
+// result also grows with the limit.
 func (p *policyState) scarceBelow() escrow.Credits { return max(escrow.FloorRequests, p.Limit/64) }
 
-// mayRecallOthers reports whether a request that lacks missing credits of the common budget may take
-// back the leases of other tenants. remaining is the rest of its own tenant's share. A denied request
-// costs nothing, so a large one that exceeds that share must not be able to disturb all others.
+// mayRecallOthers reports whether a request may recall the leases of other tenants. missing is the
+// request's cost minus the unleased credits of the common budget, and remaining is the rest of its
+// own tenant's share. A denied request is not charged, so a large request that exceeds that share
+// must not be able to cancel the leases of all other tenants.
 func (p *policyState) mayRecallOthers(cost, missing, remaining escrow.Credits) bool {
 	return missing > 0 && (cost <= remaining || cost-missing <= p.scarceBelow())
 }
@@ -91,9 +94,9 @@ func (e *fairEngine) restOfShare(p *policyState, tenant []byte) (rest escrow.Cre
 	return rest
 }
 
-// recallCredits implements Machine.recallCredits for a tenant. It recalls the tenant's own leases, and
-// those of all tenants if mayRecallOthers allows that. earlier is the cost of the other tenants that the
-// same command charges first.
+// recallCredits implements Machine.recallCredits for a tenant. It recalls the tenant's own leases,
+// and those of all tenants if mayRecallOthers allows that. earlier is the total cost that the same
+// command charges to other tenants before this one.
 func (e *fairEngine) recallCredits(p *policyState, tenant []byte, cost, earlier escrow.Credits, d *strategy.Decision) *Wait {
 	if p.isOnHold(nil, e.m.now) || cost > p.Limit {
 		return nil
@@ -126,8 +129,9 @@ func (e *fairEngine) recallCredits(p *policyState, tenant []byte, cost, earlier 
 	return p.newWait(tenant, cost, min(deadline, end), true)
 }
 
-// recallEarly follows an admission of the given cost. If that has made the common budget scarce, or taken
-// it to the floor, recallEarly recalls the leases of all tenants before a request has to wait for them.
+// recallEarly is called after an admission of the given cost. If the admission has made the common
+// budget scarce, or taken it to the floor, recallEarly recalls the leases of all tenants before a
+// request has to wait for them.
 func (e *fairEngine) recallEarly(p *policyState, cost escrow.Credits) {
 	left := -e.missingCredits(p, 0)
 	crossed := func(mark escrow.Credits) bool { return left <= mark && left+cost > mark }
@@ -141,7 +145,8 @@ func (e *fairEngine) recallEarly(p *policyState, cost escrow.Credits) {
 	}
 }
 
-// missingCredits returns by how much cost exceeds the credits that no tenant has, which may be negative.
+// missingCredits returns by how much cost exceeds the credits of the common budget that are neither
+// spent nor leased. The result is negative if credits would be left.
 func (e *fairEngine) missingCredits(p *policyState, cost escrow.Credits) escrow.Credits {
 	return cost - p.Limit + e.allocatorOf(p).Granted(p.windowNumber(p.Cadence.At(e.m.now).End))
 }

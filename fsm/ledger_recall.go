@@ -39,9 +39,9 @@ type Wait struct {
 }
 
 // RecallProgress returns how many credits are available to the requests that wait for w.Budget, and
-// whether holders have yet to answer. If none has, the requests can be decided. The result changes
-// with an entry whose Outcome.Wakeups names the budget, and with time. RecallProgress must not run
-// concurrently with any other method.
+// whether holders have yet to answer. If no answer is pending, the requests can be decided. The
+// result changes with an entry whose Outcome.Wakeups names the budget, and with time.
+// RecallProgress must not run concurrently with any other method.
 func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswers bool) {
 	p, key := m.policies.Get([]byte(w.Policy)), []byte(w.Key)
 	switch {
@@ -171,7 +171,8 @@ func (m *Machine) notifier(p *policyState, key []byte) func(escrow.HolderID, esc
 }
 
 // recordAnswer updates the recall of a ledger after the totals of a lease request were recorded in
-// it, and wakes the requests that wait for the recall. It drops the account of a holder that leaves.
+// it, and wakes the requests that wait for the recall. It drops the account of a holder that is
+// closing.
 func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 	if l.AwaitsAnswers(m.now) {
 		m.outcome.Wakeups = append(m.outcome.Wakeups, a.state.budgetID(a.key))
@@ -187,7 +188,8 @@ func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 	}
 }
 
-// leasedCredits sums the credits of a budget that are not charged, but that no request can have now.
+// leasedCredits sums the credits of a budget that are not known to be used, but are leased or
+// withheld, and so cannot pay for a request now.
 type leasedCredits struct {
 	escrow.Leased
 	// total also includes the credits that cannot come back in this window.
@@ -214,8 +216,8 @@ func (c *leasedCredits) add(m *Machine, l *escrow.Ledger) (recallable bool) {
 	return more.Recallable > 0
 }
 
-// explainShortfall sets the reason and the retry time of d, the denial of a request for which missing
-// more credits would have had to be unleased.
+// explainShortfall sets the reason and the retry time of d, a denial. missing is the request's cost
+// minus the unleased credits.
 func (c *leasedCredits) explainShortfall(d *strategy.Decision, missing escrow.Credits, now clock.Millis) {
 	d.Reason, d.RetryAfter = strategy.ReasonLeasedElsewhere, d.ResetAt-int64(now)
 	switch {

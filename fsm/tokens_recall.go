@@ -74,8 +74,9 @@ func (e *tokenEngine) recallTokens(p *policyState, key []byte, counted escrow.Cr
 	return p.newWait(key, 1, min(deadline, x.End), awaitsAnswers)
 }
 
-// recallForConsume implements Machine.recallForConsume for a token budget. A part without a cost also
-// waits for a recall that cannot help it, because the caller may be asking about an earlier cost.
+// recallForConsume implements Machine.recallForConsume for a token budget. A part with a cost of 0
+// waits for any running recall, even one that cannot get it admitted, because the caller may have
+// sent it to learn whether the returned tokens cover a cost that it has just reported.
 func (e *tokenEngine) recallForConsume(p *policyState, key []byte, cost escrow.Credits) *Wait {
 	if wait := e.recallTokens(p, key, cost, new(strategy.Decision)); wait != nil {
 		return wait
@@ -105,8 +106,8 @@ func (e *tokenEngine) completeAdmission(p *policyState, key []byte, d *strategy.
 	}
 }
 
-// recallProgress implements Machine.RecallProgress for a token budget. Any number of debits may find
-// the budget not exhausted, so each waiting debit counts as one token.
+// recallProgress implements Machine.RecallProgress for a token budget. A debit of any size is
+// allowed while at least one token is left, so each waiting debit needs only one token.
 func (e *tokenEngine) recallProgress(p *policyState, key []byte) (available escrow.Credits, awaitsAnswers bool) {
 	x := e.effectiveMeter(p, key)
 	e.eachLedger(p, key, &x, func(_ *policyState, b *budget) { awaitsAnswers = awaitsAnswers || b.AwaitsAnswers(e.m.now) })
