@@ -8,8 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// maxCacheAge is the longest time for which the edge repeats a denial or an error of the cluster. It
-// bounds both the load that an abusive key causes and the delay after a limit was raised.
+// maxCacheAge is the longest time for which the edge repeats a denial or an error of the cluster.
+// It bounds both the load that an abusive key causes and the delay after a limit was raised.
 const maxCacheAge = clock.Nanos(time.Second)
 
 // errorCacheTTL is the longest time for which a guard repeats an error of the cluster.
@@ -18,8 +18,8 @@ const errorCacheTTL = time.Duration(maxCacheAge)
 // A cachedDenial is the cluster's latest denial of a key. It is immutable.
 type cachedDenial struct {
 	Decision
-	// cost is the cost that was denied. If coversMore is true, every higher cost up to the limit gets
-	// the same denial, with the same time to wait.
+	// cost is the cost that was denied. If coversMore is true, every higher cost up to the limit
+	// gets the same denial, with the same time to wait.
 	cost       int64
 	coversMore bool
 	// stack is the fingerprint of the denied request if this key was its binding part, and 0
@@ -36,8 +36,8 @@ func isCacheable(d *Decision) bool {
 	return d.Reason != ReasonLeasedElsewhere || d.RetryAfter > time.Duration(escrow.RecallTimeout)*time.Millisecond
 }
 
-// findDenial returns the cached denial that applies to a request for n units at time at, or nil. k may
-// be nil.
+// findDenial returns the cached denial that applies to a request for n units at time at, or nil. k
+// may be nil.
 func (k *Key) findDenial(at clock.Nanos, n int64) *cachedDenial {
 	if k == nil {
 		return nil

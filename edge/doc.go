@@ -1,12 +1,13 @@
 // Package edge is the Go SDK of tkcoord. It enforces rate limits, token budgets and concurrency
 // limits that all processes of a service share.
 //
-// A process opens one [Edge]. The edge sends the first requests of a key to a tkcoord cluster, which
-// decides them exactly. Once a key is busy, the edge leases its credits in the background, and admits
-// its requests in nanoseconds, without a network call. All edges together never admit more than the
-// limit of a policy, unless an option such as [FailOpen] or [Config.Shadow] allows it. A [Meter] can
-// exceed its budget by less than one debit. Before the cluster denies a request, it recalls the credits
-// that edges hold, so a request within the limit is not denied. [Decision.Reason] explains every refusal.
+// A process opens one [Edge]. The edge sends the first requests of a key to a tkcoord cluster,
+// which decides them exactly. Once a key is busy, the edge leases its credits in the background,
+// and admits its requests in nanoseconds, without a network call. All edges together never admit
+// more than the limit of a policy, unless an option such as [FailOpen] or [Config.Shadow] allows
+// it. A [Meter] can exceed its budget by less than one debit. Before the cluster denies a request,
+// it recalls the credits that edges hold, so a request within the limit is not denied.
+// [Decision.Reason] explains every refusal.
 //
 //	cfg := edge.DefaultConfig()
 //	cfg.Addresses = []string{"10.0.0.1:7700", "10.0.0.2:7700", "10.0.0.3:7700"}
@@ -46,12 +47,13 @@
 // # Which requests are decided locally
 //
 // An edge can lease the credits of policies that count in fixed windows: fixedWindow, quotas that
-// are not rolling, token budgets, and fairEscrow except in its reference mode. A key earns a lease by
-// being busy, and only while more than 128 of its typical requests are left in the window. Every other
-// request is a strict check, which takes one round trip. That includes all requests under gcra, token
-// buckets and sliding windows. The concurrent strict checks and debits of a process travel in batches on
-// one stream, and each is charged once even if the edge has to repeat it after a failover. The edge
-// repeats a denial for up to a second. docs/decisions/lease-sizes.md has the details.
+// are not rolling, token budgets, and fairEscrow except in its reference mode. A key earns a lease
+// by being busy, and only while more than 128 of its typical requests are left in the window. Every
+// other request is a strict check, which takes one round trip. That includes all requests under
+// gcra, token buckets and sliding windows. The concurrent strict checks and debits of a process
+// travel in batches on one stream, and each is charged once even if the edge has to repeat it after
+// a failover. The edge repeats a denial for up to a second. docs/decisions/lease-sizes.md has the
+// details.
 //
 // # When the cluster is unreachable
 //

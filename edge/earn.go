@@ -5,22 +5,23 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A lease is earned: a key never holds more credits than this edge has admitted for it in the current
-// window and the previous one. The first requests of a key are therefore strict checks, and a crash
-// loses at most as many credits as the process has served.
+// A lease is earned: a key never holds more credits than this edge has admitted for it in the
+// current window and the previous one. The first requests of a key are therefore strict checks, and
+// a crash loses at most as many credits as the process has served.
 
-// earnings counts the units that this edge has admitted for one key, from leases or by strict checks.
+// earnings counts the units that this edge has admitted for one key, from leases or by strict
+// checks.
 type earnings struct {
-	// end is the end of the latest window on the cluster clock, and endAt is about the same instant on
-	// the edge's clock.
+	// end is the end of the latest window on the cluster clock, and endAt is about the same instant
+	// on the edge's clock.
 	end   clock.Millis
 	endAt clock.Nanos
 	// current and previous are the units admitted in that window and in the one before it.
 	current, previous escrow.Credits
 }
 
-// advance records that the window that ends at end has begun. length is the length of a window, or 0 if
-// it is unknown.
+// advance records that the window that ends at end has begun. length is the length of a window, or
+// 0 if it is unknown.
 func (r *earnings) advance(end clock.Millis, endAt, length clock.Nanos) {
 	if end == r.end {
 		r.endAt = endAt
@@ -111,8 +112,8 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 	}
 }
 
-// observeCost updates the key's typical cost with a request for n units. The fast path does not record
-// costs, so the estimate comes from the requests that found no credits.
+// observeCost updates the key's typical cost with a request for n units. The fast path does not
+// record costs, so the estimate comes from the requests that found no credits.
 func (k *Key) observeCost(n int64) {
 	if k.meanCost == 0 {
 		k.meanCost = float64(n)

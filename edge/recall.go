@@ -44,8 +44,8 @@ func (e *Edge) applyRecalls(m *tkcoordv1.WatchResponse) {
 	}
 }
 
-// markRecalled makes k return all of its credits with its next lease request. That includes the credits
-// of a response that is still in flight, because a notice can overtake a grant.
+// markRecalled makes k return all of its credits with its next lease request. That includes the
+// credits of a response that is still in flight, because a notice can overtake a grant.
 func (e *Edge) markRecalled(k *Key, now clock.Nanos) {
 	k.recalled = true
 	if !k.nonBlocking.Load() { // Without credits, TryAllow would deny every request.

@@ -22,7 +22,8 @@ type checkCall struct {
 	req throttlekitv1.CheckRequest
 }
 
-// checkAtCluster sends the whole stack to the cluster as one check, and records each part's decision.
+// checkAtCluster sends the whole stack to the cluster as one check, and records each part's
+// decision.
 func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 	if e.decider == nil {
 		s.applyResult(nil, fmt.Errorf("an edge without connections makes no strict checks: %w", ErrRefused), 0)
@@ -47,9 +48,10 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 	}
 }
 
-// maxDelay returns the longest delay, in ms, with which a leaky bucket may admit the request, or 0 for any.
-// A request whose turn would come after its deadline is then denied without being charged. The result has
-// only three significant bits, so that the node can repeat a denial for callers with the same timeout.
+// maxDelay returns the longest delay, in ms, with which a leaky bucket may admit the request, or 0
+// for any. A request whose turn would come after its deadline is then denied without being charged.
+// The result has only three significant bits, so that the node can repeat a denial for callers with
+// the same timeout.
 func (s stack) maxDelay(ctx context.Context) int64 {
 	deadline, ok := ctx.Deadline()
 	paces := false
@@ -97,8 +99,8 @@ func (s stack) fillRequest(req *throttlekitv1.CheckRequest) {
 	}
 }
 
-// applyResult records the result or the error of the stack's strict check, which was sent at sentAt on
-// the edge's clock.
+// applyResult records the result or the error of the stack's strict check, which was sent at sentAt
+// on the edge's clock.
 func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.Nanos) {
 	e, parts := s[0].Limiter.edge, res.GetParts()
 	if len(s) == 1 {
@@ -122,8 +124,9 @@ func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.N
 	s.recordDecisions(earliestDecisionAt(res, sentAt), !res.NoCache)
 }
 
-// earliestDecisionAt returns the earliest time, on the edge's clock, at which the log can have made the
-// decision in res, given that the request was sent at sentAt. A node may have repeated an older denial.
+// earliestDecisionAt returns the earliest time, on the edge's clock, at which the log can have made
+// the decision in res, given that the request was sent at sentAt. A node may have repeated an older
+// denial.
 func earliestDecisionAt(res *tkcoordv1.BatchResult, sentAt clock.Nanos) clock.Nanos {
 	return sentAt - clock.Nanos(res.CacheAgeMs)*clock.NanosPerMilli
 }
@@ -150,7 +153,8 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.BatchResult, i int, d *throttlek
 	}
 }
 
-// maxDuration bounds the durations in a Decision, so that adding one to the edge's clock cannot overflow.
+// maxDuration bounds the durations in a Decision, so that adding one to the edge's clock cannot
+// overflow.
 const maxDuration = 100 * 365 * 24 * time.Hour
 
 // recordDecisions counts the cluster's decisions, which are in the parts of the stack, and records

@@ -15,11 +15,11 @@ import (
 const (
 	// RecallTimeout is how long holders have to answer a recall, in ms.
 	RecallTimeout Millis = 1000
-	// RecallGrace is how long a recall lasts after its last answer, in ms. The requests that waited for
-	// it are decided in that time, before the returned credits can be leased again.
+	// RecallGrace is how long a recall lasts after its last answer, in ms. The requests that waited
+	// for it are decided in that time, before the returned credits can be leased again.
 	RecallGrace Millis = 50
-	// ReportInterval is the minimum time from the end of one recall of a budget to the next recall of
-	// reports, in ms. It bounds the load that requests can cause without being charged.
+	// ReportInterval is the minimum time from the end of one recall of a budget to the next recall
+	// of reports, in ms. It bounds the load that requests can cause without being charged.
 	ReportInterval Millis = 200
 )
 
@@ -30,16 +30,17 @@ const (
 	NoRecall RecallKind = iota
 	// RecallReports asks the holders for their current totals. They keep their credits.
 	RecallReports
-	// RecallReturns asks the holders to return their unspent credits. No credits are granted while it
-	// lasts.
+	// RecallReturns asks the holders to return their unspent credits. No credits are granted while
+	// it lasts.
 	RecallReturns
 )
 
-// A Recall is the state of the latest recall in a ledger's window. Its times are on the owner's clock.
+// A Recall is the state of the latest recall in a ledger's window. Its times are on the owner's
+// clock.
 type Recall struct {
 	Kind RecallKind
-	// End is when the recall ends: RecallTimeout after its start, or RecallGrace after its last answer
-	// if that is earlier.
+	// End is when the recall ends: RecallTimeout after its start, or RecallGrace after its last
+	// answer if that is earlier.
 	End Millis
 	// SilentSince is the end of the first recall in this window that a holder did not answer, or 0.
 	SilentSince Millis
@@ -54,11 +55,11 @@ type HolderStatus uint8
 const (
 	// Responsive is the status of a holder that owes no answer.
 	Responsive HolderStatus = iota
-	// Awaited is the status of a holder that has not answered the latest recall yet. Once that recall
-	// has ended, Awaited means the same as Silent.
+	// Awaited is the status of a holder that has not answered the latest recall yet. Once that
+	// recall has ended, Awaited means the same as Silent.
 	Awaited
-	// Silent is the status of a holder that did not answer a recall in time. No request waits for it
-	// again, and its lease is not renewed until it has no unspent credits.
+	// Silent is the status of a holder that did not answer a recall in time. No request waits for
+	// it again, and its lease is not renewed until it has no unspent credits.
 	Silent
 	// Irrevocable is the status of a holder that cannot return credits on request.
 	Irrevocable
@@ -84,8 +85,8 @@ type Leased struct {
 // constant time.
 func (l *Ledger) Unspent() Credits { return max(0, l.outstanding-l.used-l.untracked) }
 
-// Leased classifies the holders' unspent credits at now. hasSession reports whether a holder can still
-// send requests. Leased takes time linear in the number of holders.
+// Leased classifies the holders' unspent credits at now. hasSession reports whether a holder can
+// still send requests. Leased takes time linear in the number of holders.
 func (l *Ledger) Leased(now Millis, hasSession func(HolderID) bool) (leased Leased) {
 	l.eachAccount(func(h HolderID, a *account) {
 		switch {
@@ -99,7 +100,8 @@ func (l *Ledger) Leased(now Millis, hasSession func(HolderID) bool) (leased Leas
 	return leased
 }
 
-// LatestRecall returns the state of the latest recall in the window, which is zero if there was none.
+// LatestRecall returns the state of the latest recall in the window, which is zero if there was
+// none.
 func (l *Ledger) LatestRecall() Recall {
 	if l.recall == nil {
 		return Recall{}
@@ -120,9 +122,9 @@ func (l *Ledger) AwaitsAnswers(now Millis) bool {
 	return l.Recalling(now) != NoRecall && l.recall.awaited > 0
 }
 
-// RecallFor starts or continues the recall for a request that needs more unleased credits than there
-// are, but that the recallable credits might cover. It calls notify for each holder that must be told,
-// and returns the time at which the request should be decided again at the latest.
+// RecallFor starts or continues the recall for a request that needs more unleased credits than
+// there are, but that the recallable credits might cover. It calls notify for each holder that must
+// be told, and returns the time at which the request should be decided again at the latest.
 //
 // If a request does not fit although more credits than the floor are unleased, it is unusually
 // large. A denied request is not charged, so a client could send such requests to cancel all leases
@@ -163,8 +165,8 @@ func (l *Ledger) NeedsEarlyRecall(left Credits) bool {
 	return l.leaseCost > 0 && left <= floorOf(l.leaseCost) && l.Unspent() > 0
 }
 
-// StartRecall starts a recall of the given kind at now, unless returns are already being recalled. It
-// calls notify for each holder that has recallable credits.
+// StartRecall starts a recall of the given kind at now, unless returns are already being recalled.
+// It calls notify for each holder that has recallable credits.
 func (l *Ledger) StartRecall(kind RecallKind, now Millis, hasSession func(HolderID) bool, notify func(HolderID, RecallKind)) {
 	running := l.Recalling(now)
 	if running == RecallReturns {
@@ -193,8 +195,8 @@ func (l *Ledger) StartRecall(kind RecallKind, now Millis, hasSession func(Holder
 	}
 }
 
-// SilentSince returns the end of the first recall in the window that a holder did not answer, or 0 if
-// there was none before now.
+// SilentSince returns the end of the first recall in the window that a holder did not answer, or 0
+// if there was none before now.
 func (l *Ledger) SilentSince(now Millis) Millis {
 	switch r := l.recall; {
 	case r == nil:
@@ -205,9 +207,10 @@ func (l *Ledger) SilentSince(now Millis) Millis {
 	return l.recall.SilentSince
 }
 
-// RecordAnswer updates the status of h after Report has recorded the totals of its newest request. A
-// holder has answered a recall of reports with any such request, and a recall of returns once it has
-// no unspent credits. irrevocable is true if the holder has declared that it cannot return credits.
+// RecordAnswer updates the status of h after Report has recorded the totals of its newest request.
+// A holder has answered a recall of reports with any such request, and a recall of returns once it
+// has no unspent credits. irrevocable is true if the holder has declared that it cannot return
+// credits.
 func (l *Ledger) RecordAnswer(h HolderID, irrevocable bool, now Millis) {
 	a := l.find(h)
 	if a == nil {
@@ -226,8 +229,8 @@ func (l *Ledger) RecordAnswer(h HolderID, irrevocable bool, now Millis) {
 	}
 }
 
-// MustReturn reports whether a response to h at now must tell it to return its unspent credits. Every
-// response repeats that, because the notice of a recall can be lost, or overtake a grant.
+// MustReturn reports whether a response to h at now must tell it to return its unspent credits.
+// Every response repeats that, because the notice of a recall can be lost, or overtake a grant.
 func (l *Ledger) MustReturn(h HolderID, now Millis) bool {
 	if l.recall == nil {
 		return false

@@ -15,9 +15,9 @@
 //	     |---- check -------->|                     |                        |
 //	     |<--- allowed -------|                     |                        |
 //
-// The leader requests credits in the background, with several
-// requests in flight, each of which covers the keys that are due. It also sends a request at least
-// every two seconds, because each reply renews the leases on all the credits that the region holds.
+// The leader requests credits in the background, with several requests in flight, each of which
+// covers the keys that are due. It also sends a request at least every two seconds, because each
+// reply renews the leases on all the credits that the region holds.
 //
 // # What the limit depends on
 //

@@ -33,7 +33,8 @@ const (
 	// minParentTimeout is the shortest timeout that the parent is given for a call, unless the
 	// caller's own deadline is earlier.
 	minParentTimeout = 20 * time.Millisecond
-	// maxSilence is for how long beyond a round trip a node may owe replies before calls go to another.
+	// maxSilence is for how long beyond a round trip a node may owe replies before calls go to
+	// another.
 	maxSilence = 500 * time.Millisecond
 )
 
@@ -42,7 +43,8 @@ var (
 	errNotExecuted = errors.New("the parent has not executed the call")
 	// errRefused means that the parent's node does not serve this region.
 	errRefused = fmt.Errorf("%w: its node has refused the region", errNotExecuted)
-	// errBacklog sheds a call for which the queue has no room, or that has waited there for too long.
+	// errBacklog sheds a call for which the queue has no room, or that has waited there for too
+	// long.
 	errBacklog = fmt.Errorf("%w: too many calls under this policy wait for the parent", transport.ErrOverloaded)
 )
 
@@ -61,8 +63,8 @@ type forwardedCall struct {
 	reply *tkcoordv1.Reply
 	err   error
 
-	// The stream's mutex guards the fields below. place is nil unless the call is in the queue, and id
-	// is set when it is sent.
+	// The stream's mutex guards the fields below. place is nil unless the call is in the queue, and
+	// id is set when it is sent.
 	place *list.Element
 	id    uint64
 }
@@ -142,7 +144,8 @@ func (s *callStream) enqueue(c *forwardedCall) error {
 	return nil
 }
 
-// hasFailed reports whether the stream has ended, or the parent's node has been silent for too long.
+// hasFailed reports whether the stream has ended, or the parent's node has been silent for too
+// long.
 func (s *callStream) hasFailed(roundTrip time.Duration) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -205,8 +208,8 @@ func (s *callStream) mayTakePlace(policy string) bool {
 	return s.inFlightOf[policy] < maxCallsInFlight-len(s.inFlight)
 }
 
-// nextRequest returns a request with the oldest calls of the policy whose turn it is, and counts them
-// as in flight. It returns nil if there is nothing to send.
+// nextRequest returns a request with the oldest calls of the policy whose turn it is, and counts
+// them as in flight. It returns nil if there is nothing to send.
 func (s *callStream) nextRequest() *tkcoordv1.RegionForwardRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -246,8 +249,8 @@ func (s *callStream) nextRequest() *tkcoordv1.RegionForwardRequest {
 // batchHeaders holds the first header with each nonce in one request.
 type batchHeaders map[uint64]*tkcoordv1.BatchHeader
 
-// abbreviate returns a header with only a nonce if an earlier call of the request has the header h, and
-// otherwise h, which may be nil. A full header can be several times as large as its check.
+// abbreviate returns a header with only a nonce if an earlier call of the request has the header h,
+// and otherwise h, which may be nil. A full header can be several times as large as its check.
 func (all batchHeaders) abbreviate(h *tkcoordv1.BatchHeader) *tkcoordv1.BatchHeader {
 	switch first := all[h.GetNonce()]; {
 	case h == nil:

@@ -11,12 +11,12 @@ import (
 )
 
 // The allocator counts leased credits like spent ones. A tenant's own leases can therefore make it
-// seem to have had its share, and the leases of all tenants can make the budget seem exhausted. This
-// file recalls such leases before a request is denied.
+// seem to have had its share, and the leases of all tenants can make the budget seem exhausted.
+// This file recalls such leases before a request is denied.
 
 // leasingTenants lists the tenants of one Fair policy that have had unspent leased credits in one
-// window. It is derived from the ledgers. A replica that has restored a snapshot lists fewer tenants
-// than the others, so listing a tenant without unspent credits must have no effect.
+// window. It is derived from the ledgers. A replica that has restored a snapshot lists fewer
+// tenants than the others, so listing a tenant without unspent credits must have no effect.
 type leasingTenants struct {
 	window int64 // see policyState.windowNumber
 	names  map[string]struct{}
@@ -63,7 +63,8 @@ func (e *fairEngine) hasLeases(p *policyState, tenant []byte) bool {
 	return e.leasingBudget(p, tenant) != nil
 }
 
-// tenantsWithLeases returns the sorted names of the tenants for which leasingBudget returns a ledger.
+// tenantsWithLeases returns the sorted names of the tenants for which leasingBudget returns a
+// ledger.
 func (e *fairEngine) tenantsWithLeases(p *policyState) []string {
 	names := e.leasing[p.statesID].names
 	maps.DeleteFunc(names, func(name string, _ struct{}) bool { return e.leasingBudget(p, []byte(name)) == nil })
@@ -151,7 +152,8 @@ func (e *fairEngine) missingCredits(p *policyState, cost escrow.Credits) escrow.
 	return cost - p.Limit + e.allocatorOf(p).Granted(p.windowNumber(p.Cadence.At(e.m.now).End))
 }
 
-// explainDenial sets the reason of d, the allocator's denial of a tenant's request with the given cost.
+// explainDenial sets the reason of d, the allocator's denial of a tenant's request with the given
+// cost.
 func (e *fairEngine) explainDenial(p *policyState, tenant []byte, cost escrow.Credits, d *strategy.Decision) {
 	missing := e.missingCredits(p, cost)
 	switch {

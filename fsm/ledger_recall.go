@@ -8,10 +8,11 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Leased credits may be unspent, so they are no reason to deny a request. If the unleased credits do
-// not cover a request and the leased ones might, the machine recalls them, charges nothing, and sets
-// Result.Wait. The waiting request is not part of the replicated state: the node that serves it
-// proposes it again when the recall has made progress. escrow/recall.go has the rules for one ledger.
+// Leased credits may be unspent, so they are no reason to deny a request. If the unleased credits
+// do not cover a request and the leased ones might, the machine recalls them, charges nothing, and
+// sets Result.Wait. The waiting request is not part of the replicated state: the node that serves
+// it proposes it again when the recall has made progress. escrow/recall.go has the rules for one
+// ledger.
 
 // A Recall is the notice that asks one holder for a lease request. Every replica produces the same
 // notices, so each node can pass them on to the holders that watch it.
@@ -19,19 +20,21 @@ type Recall struct {
 	Policy, Key string
 	// EdgeID is the ID under which the holder, an edge or a region, has its session.
 	EdgeID string
-	// Return is true if the holder should return its unspent credits, and not only report its totals.
+	// Return is true if the holder should return its unspent credits, and not only report its
+	// totals.
 	Return bool
 }
 
-// A BudgetID identifies a budget for which requests can wait: one key of a policy, one key of a pool
-// of token budgets, or the common budget of all tenants of a Fair policy.
+// A BudgetID identifies a budget for which requests can wait: one key of a policy, one key of a
+// pool of token budgets, or the common budget of all tenants of a Fair policy.
 type BudgetID string
 
 // A Wait describes the recall that may reverse the denial of a command.
 type Wait struct {
 	// Budget is empty if no answer of a holder can end the wait before Deadline.
 	Budget BudgetID
-	// Policy and Key name the part of the command that lacks credits, and Cost is how many it needs.
+	// Policy and Key name the part of the command that lacks credits, and Cost is how many it
+	// needs.
 	Policy, Key string
 	Cost        escrow.Credits
 	// Deadline is when the command should be proposed again at the latest, on the cluster clock.
@@ -98,8 +101,8 @@ func (m *Machine) denialWhileWaiting(limit, remaining escrow.Credits, end clock.
 }
 
 // recallCredits recalls leased credits if a request for a key of a policy with a strategy can be
-// admitted only with their help. It then returns what the request must wait for, and stores in d the
-// denial for a request that cannot wait. Otherwise it returns nil. ownLimit is Part.Limit.
+// admitted only with their help. It then returns what the request must wait for, and stores in d
+// the denial for a request that cannot wait. Otherwise it returns nil. ownLimit is Part.Limit.
 func (m *Machine) recallCredits(p *policyState, key []byte, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
 	switch {
 	case !p.hasUnspentLeases(), mutant.Active(mutant.LeasedIsUsed), mutant.Active(mutant.NoRecall):
@@ -126,8 +129,9 @@ func (e *ledgerEngine) recallCredits(p *policyState, key []byte, cost, ownLimit 
 	return p.newWait(key, needed, min(deadline, from.End), b.AwaitsAnswers(e.m.now))
 }
 
-// recallableNeed returns how many credits of the key's ledger must be unleased for a request to fit. It
-// returns 0 if the request fits now, or if a recall cannot make it fit. ownLimit is Part.Limit.
+// recallableNeed returns how many credits of the key's ledger must be unleased for a request to
+// fit. It returns 0 if the request fits now, or if a recall cannot make it fit. ownLimit is
+// Part.Limit.
 func (e *ledgerEngine) recallableNeed(p *policyState, key []byte, cost, ownLimit escrow.Credits) escrow.Credits {
 	b := e.liveBudget(p, key)
 	if b == nil || b.Unspent() == 0 {
@@ -142,7 +146,8 @@ func (e *ledgerEngine) recallableNeed(p *policyState, key []byte, cost, ownLimit
 	return min(b.Left()+missing, escrow.MaxCredits)
 }
 
-// liveBudget returns the budget of a key for reading, or nil if the key has none in the current window.
+// liveBudget returns the budget of a key for reading, or nil if the key has none in the current
+// window.
 func (e *ledgerEngine) liveBudget(p *policyState, key []byte) *budget {
 	b := e.budgets.Get(e.m.tableKey(p.id, key))
 	if b == nil || e.m.now >= b.Window().End {
@@ -151,8 +156,8 @@ func (e *ledgerEngine) liveBudget(p *policyState, key []byte) *budget {
 	return b
 }
 
-// recallReturns recalls the unspent credits of a key, whose ledger must exist. It returns the end of
-// the recall.
+// recallReturns recalls the unspent credits of a key, whose ledger must exist. It returns the end
+// of the recall.
 func (e *ledgerEngine) recallReturns(p *policyState, key []byte) (deadline clock.Millis) {
 	b := e.budgets.Edit(e.m.tableKey(p.id, key))
 	b.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
@@ -198,8 +203,8 @@ type leasedCredits struct {
 	silentSince clock.Millis
 }
 
-// unreturnableCredits returns the credits of a key's supply that may be unspent but never come back:
-// the regions' guaranteed minimums, and Fleet leases. b may be nil unless from.live is true.
+// unreturnableCredits returns the credits of a key's supply that may be unspent but never come
+// back: the regions' guaranteed minimums, and Fleet leases. b may be nil unless from.live is true.
 func unreturnableCredits(p *policyState, b *budget, from *supply) leasedCredits {
 	c := leasedCredits{total: p.Limit - p.rootCapacity(from.Window)}
 	if from.live {
@@ -231,9 +236,9 @@ func (c *leasedCredits) explainShortfall(d *strategy.Decision, missing escrow.Cr
 	}
 }
 
-// decide returns the decision for a request of the given cost from a key's supply, with the Remaining
-// from before the charge. b is the key's budget or nil, and ownLimit is Part.Limit. It changes nothing,
-// and starts no recall.
+// decide returns the decision for a request of the given cost from a key's supply, with the
+// Remaining from before the charge. b is the key's budget or nil, and ownLimit is Part.Limit. It
+// changes nothing, and starts no recall.
 func (e *ledgerEngine) decide(p *policyState, b *budget, from supply, cost, ownLimit escrow.Credits, now clock.Millis) strategy.Decision {
 	limit := from.lowerLimit(p, ownLimit)
 	d := strategy.Decision{Allowed: cost <= from.left(b), Limit: int64(limit), Remaining: int64(from.remaining(b)), ResetAt: int64(from.End)}

@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A meter counts leased tokens as served, so it may be exhausted although holders have unspent tokens.
-// This file recalls those tokens, from the ledgers of all policies that share the meter.
+// A meter counts leased tokens as served, so it may be exhausted although holders have unspent
+// tokens. This file recalls those tokens, from the ledgers of all policies that share the meter.
 
 // eachLedger calls f for each live ledger that has leased unspent tokens from the key's meter. x is
 // that meter. f must not modify b.
@@ -48,9 +48,9 @@ func (e *tokenEngine) membersOf(pool string) []string {
 	return e.members[pool]
 }
 
-// recallTokens completes d, the denial of a debit whose key's meter is exhausted. If returned tokens
-// could reverse the denial, it recalls them and returns what the debit must wait for. counted is the
-// number of the debit's own tokens that the meter has counted already.
+// recallTokens completes d, the denial of a debit whose key's meter is exhausted. If returned
+// tokens could reverse the denial, it recalls them and returns what the debit must wait for.
+// counted is the number of the debit's own tokens that the meter has counted already.
 func (e *tokenEngine) recallTokens(p *policyState, key []byte, counted escrow.Credits, d *strategy.Decision) *Wait {
 	x := e.effectiveMeter(p, key)
 	var leased leasedCredits
@@ -87,8 +87,8 @@ func (e *tokenEngine) recallForConsume(p *policyState, key []byte, cost escrow.C
 	return nil
 }
 
-// completeAdmission adds the leased tokens that may be unspent to the Remaining of d, an allowed debit.
-// It recalls them if the unleased tokens have fallen to the floor.
+// completeAdmission adds the leased tokens that may be unspent to the Remaining of d, an allowed
+// debit. It recalls them if the unleased tokens have fallen to the floor.
 func (e *tokenEngine) completeAdmission(p *policyState, key []byte, d *strategy.Decision) {
 	x := e.effectiveMeter(p, key)
 	left := p.Limit - x.Served
