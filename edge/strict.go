@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/bits"
@@ -41,10 +42,8 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 	s.applyResult(res, err, sentAt)
 	delay := time.Duration(min(res.GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
 	if !e.awaitTurn(ctx, delay) {
-		// The request stopped waiting for its turn in a leaky bucket, so it is denied.
-		c := &s[min(longestDelay(res.Parts), len(s)-1)]
-		c.Reason, c.RetryAfter = ReasonLimit, delay
-		c.Decision = c.Limiter.recordDenial(c.Decision)
+		// The request was charged, but has stopped waiting for its turn in a leaky bucket.
+		s[min(longestDelay(res.Parts), len(s)-1)].fail(cmp.Or(ctx.Err(), ErrClosed))
 	}
 }
 

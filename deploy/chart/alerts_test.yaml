@@ -234,4 +234,4 @@ tests:
       - {eval_time: 5m, alertname: TkcoordNearlySpent, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordNearlySpent
-        exp_alerts: [{exp_labels: {severity: info, instance: n1, policy: api}, exp_annotations: {summary: "Edges hold nearly all credits of api: requests may soon be denied", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnearlyspent'}}]
+        exp_alerts: [{exp_labels: {severity: info, instance: n1, policy: api}, exp_annotations: {summary: "Nearly all credits of api are spent or leased: requests may soon be denied", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnearlyspent'}}]

@@ -33,9 +33,9 @@ With several policies, the request is charged to all of them or to none. BOUND
 BY names the policy that denied the request, or else the one with the least
 capacity left.
 
-With --local, the command acts as an edge: it leases credits and decides
-locally. This works for fixedWindow and quota policies. Unspent credits are
-returned when the command exits.
+With --local, the command acts as an edge of the SDK: the cluster decides the
+first requests, and the command then leases credits if the key is busy and its
+policy allows that. Unspent credits are returned when the command exits.
 
 The exit code is 0 if every request was allowed, and 3 if any was denied. If the
 cluster could not decide, the command fails, regardless of the node's --fail
@@ -73,7 +73,7 @@ setting.`,
 	cmd.Flags().Int64SliceVarP(&costs, "cost", "n", costs, "`units` that a request costs, or a list with one cost per policy")
 	cmd.Flags().BoolVar(&anyOf, "any", false, "allow the request if at least one of the policies allows it")
 	cmd.Flags().IntVar(&repeat, "repeat", repeat, "number of requests to send, one after the other")
-	cmd.Flags().BoolVar(&local, "local", false, "decide as an edge, from leased credits")
+	cmd.Flags().BoolVar(&local, "local", false, "decide as an edge does, from leased credits where possible")
 	return cmd
 }
 

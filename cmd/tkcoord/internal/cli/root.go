@@ -86,8 +86,8 @@ func newRootCommand(a *cli) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "tkcoord",
 		Short: "a replicated coordinator for rate budgets",
-		Long: `tkcoord grants leases on rate budgets to edges, from a cluster that replicates
-its state with Raft.
+		Long: `tkcoord enforces rate limits and concurrency limits across many processes, from
+a cluster that replicates its state with Raft.
 
 Commands contact the node at --addr, or the first that responds if there are
 several addresses. Each global flag can also be set in the environment, such as

@@ -148,5 +148,5 @@ groups:
         for: 5m
         labels: {severity: info}
         annotations:
-          summary: "Edges hold nearly all credits of {{ $labels.policy }}: requests may soon be denied"
+          summary: "Nearly all credits of {{ $labels.policy }} are spent or leased: requests may soon be denied"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnearlyspent
