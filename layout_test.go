@@ -37,7 +37,7 @@ var mayImport = map[string]string{
 	"api/wire": domain + " api fsm",
 
 	// The SDK.
-	"edge": "clock escrow forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
+	"edge": "clock escrow strategy forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
 		"internal/deadline internal/edgehook internal/pki internal/secretfile",
 	"edge/internal": "clock concurrency api/tkcoordv1 edge internal/private server/servertest",
 
@@ -54,7 +54,7 @@ var mayImport = map[string]string{
 	"federation":       domain + " api forecast fsm transport internal/deadline",
 	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
 	"server/monitor":   "strategy",
-	"server/tier":      domain + " edge internal/edgehook internal/private",
+	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private server/admission",
 	"server/rpc": domain +
 		" access api fsm transport server/admission server/monitor internal/capacity internal/pki internal/rpclimit",
 	"server/envoy": domain + " access api/envoyv1 edge server/admission server/tier " +
@@ -68,10 +68,10 @@ var mayImport = map[string]string{
 	// Internal packages. Those that are not listed import nothing of the project.
 	"internal/capacity":    "internal/loglimit",
 	"internal/ca":          "access internal/pki",
-	"internal/edgehook":    "clock escrow api/tkcoordv1",
+	"internal/edgehook":    "clock escrow strategy api/tkcoordv1 api/throttlekitv1",
 	"internal/fakecluster": domain + " api fsm",
 	"internal/faulthook":   "clock",
-	"internal/private":     "edge internal/edgehook",
+	"internal/private":     "api/tkcoordv1 edge internal/edgehook",
 
 	// Programs that use the product from the outside.
 	"examples": "edge",

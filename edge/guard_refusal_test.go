@@ -126,7 +126,8 @@ func TestGuardAsksBeforeItRefuses(t *testing.T) {
 		_, other, held := holdAll(w)
 		held.Release(OK)
 		from := time.Now()
-		if w.must(other, 10); time.Since(from) > 10*oneWay {
+		w.must(other, 10)
+		if time.Since(from) > 10*oneWay {
 			t.Errorf("the idle share arrived after %v", time.Since(from))
 		}
 	})

@@ -88,7 +88,8 @@ func TestStackBesideOthers(t *testing.T) {
 	if d := res[0].Decisions; d[0].Remaining != 6 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {
 		t.Errorf("%+v, and repeated %+v", d, res[1].Decisions)
 	}
-	if d := res[2].Decisions; d[0].Allowed || res[2].Wait == nil || d[0].Remaining != 6 || !d[1].Allowed || d[1].Remaining != 1 || d[1].Delay != 0 {
+	if d := res[2].Decisions; d[0].Allowed || res[2].Wait == nil || d[0].Remaining != 6 ||
+		!d[1].Allowed || d[1].Remaining != 1 || d[1].Delay != 0 {
 		t.Errorf("4 of the 3 that are unleased: %+v", d)
 	}
 }

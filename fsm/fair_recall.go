@@ -126,7 +126,7 @@ func (e *fairEngine) recallCredits(p *policyState, tenant []byte, cost, earlier 
 		deadline = max(deadline, e.m.ledgers.recallReturns(p, []byte(name)))
 	}
 	end := clock.Millis(tested.ResetAt)
-	*d = e.m.denialWhileWaiting(escrow.Credits(tested.Limit), escrow.Credits(tested.Remaining), end)
+	*d = denialWhileWaiting(escrow.Credits(tested.Limit), escrow.Credits(tested.Remaining), e.m.now, end)
 	return p.newWait(tenant, cost, min(deadline, end), true)
 }
 

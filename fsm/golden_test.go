@@ -102,14 +102,14 @@ func TestEncodings(t *testing.T) {
 			Grants:       []region.Grant{grant},
 			Shares:       []ShareGrant{{"q", "k", share.Share{Generation: 1, Share: 2, Limit: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
-		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReturns}}}, ChangeRegion{AddRegion, "e", "pem"},
+		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}}, ChangeRegion{AddRegion, "e", "pem"},
 		&RegionExchange{*exchange, "d", 1, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local},
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))
 		batch.Add(c)
 	}
 	snapshot.Reset()
-	if _, err := m.Apply(6, batch.Finish(1234, 42), false); err != nil || m.Escrow("p", "k").Spent+m.Escrow("p", "k").Leased != 3 {
+	if _, err := m.Apply(6, batch.Finish(1234, 42), false); err != nil || m.Escrow("p", "k").Leased != 2 {
 		t.Fatal(err, m.Escrow("p", "k"))
 	}
 	_, _ = m.Freeze().WriteTo(&snapshot) // writing to a buffer cannot fail

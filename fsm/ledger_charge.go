@@ -91,7 +91,7 @@ func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits
 	if !d.Allowed {
 		return
 	}
-	d.Remaining -= int64(cost)
+	d.Remaining = max(0, d.Remaining-int64(cost)) // A holder may have reported more usage than it had.
 	p.Counters.addWithoutHolder(cost, 0)
 	switch {
 	case b != nil:

@@ -93,10 +93,10 @@ const minLeasedRetry = escrow.RecallTimeout
 
 // denialWhileWaiting returns the decision for a request that cannot wait for a recall, in a window
 // that ends at end.
-func (m *Machine) denialWhileWaiting(limit, remaining escrow.Credits, end clock.Millis) strategy.Decision {
+func denialWhileWaiting(limit, remaining escrow.Credits, now, end clock.Millis) strategy.Decision {
 	return strategy.Decision{
 		Reason: strategy.ReasonLeasedElsewhere, Limit: int64(limit), Remaining: int64(remaining), ResetAt: int64(end),
-		RetryAfter: int64(min(minLeasedRetry, end-m.now)),
+		RetryAfter: int64(min(minLeasedRetry, end-now)),
 	}
 }
 
@@ -124,7 +124,7 @@ func (e *ledgerEngine) recallCredits(p *policyState, key []byte, cost, ownLimit 
 	b := e.budgets.Edit(e.m.tableKey(p.id, key))
 	from := e.supplyOf(p, &locatedKey{key: key}, b, e.m.now)
 	limit := from.lowerLimit(p, ownLimit)
-	*d = e.m.denialWhileWaiting(limit, from.remaining(b), from.End)
+	*d = denialWhileWaiting(limit, from.remaining(b), e.m.now, from.End)
 	deadline := b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
 	return p.newWait(key, needed, min(deadline, from.End), b.AwaitsAnswers(e.m.now))
 }
@@ -241,7 +241,9 @@ func (c *leasedCredits) explainShortfall(d *strategy.Decision, missing escrow.Cr
 // changes nothing, and starts no recall.
 func (e *ledgerEngine) decide(p *policyState, b *budget, from supply, cost, ownLimit escrow.Credits, now clock.Millis) strategy.Decision {
 	limit := from.lowerLimit(p, ownLimit)
-	d := strategy.Decision{Allowed: cost <= from.left(b), Limit: int64(limit), Remaining: int64(from.remaining(b)), ResetAt: int64(from.End)}
+	d := strategy.Decision{
+		Allowed: cost <= from.left(b), Limit: int64(limit), Remaining: int64(from.remaining(b)), ResetAt: int64(from.End),
+	}
 	if d.Allowed {
 		return d
 	}

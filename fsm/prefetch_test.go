@@ -59,7 +59,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "3954d69bcf913d0d547d4535cba162be323551ec6667e9956f0fa8d88e06503e"
+	const want = "49af15b3be4a3faa2e3b36db19cd1077be00f2cda11882875d0eba22415b433e"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.count(), m.idempotency.count())

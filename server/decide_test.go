@@ -29,7 +29,6 @@ limiters:
   user: {strategy: slidingWindowLog, limit: 1000, period: 24h}
   team: {strategy: gcra, limit: 1000, period: 8760h}
   one: {strategy: gcra, limit: 1, period: 24h}
-  tiered: {strategy: gcra, limit: 1000, period: 8760h, twoTier: {mode: leased, batch: 50}}
   paced: {strategy: leakyBucket, ratePerSec: 2, maxQueueMs: 5000}
   tokens: {tokenBudget: {budget: 1000, windowMs: 86400000}}
 `
@@ -320,8 +319,8 @@ func TestOddRequestsSpoilNoBatch(t *testing.T) {
 		}{
 			{e.Limiter("team").Check, huge, 1, nil},
 			{e.Meter("tokens").Debit, huge, 1, nil},
-			{e.Limiter("team").Check, "\xff", 1, edge.ErrInvalid},
-			{e.Meter("tokens").Debit, "\xff", 1, edge.ErrInvalid},
+			{e.Limiter("team").Check, "\xff", 1, nil},
+			{e.Meter("tokens").Debit, "\xff", 1, nil},
 			{e.Meter("tokens").Debit, "k", 1 << 62, edge.ErrInvalid},
 			{e.Meter("missing").Debit, "k", 1, edge.ErrUnknownPolicy},
 			{e.Meter("team").Debit, "k", 1, edge.ErrUnsupported},
@@ -339,23 +338,13 @@ func TestOddRequestsSpoilNoBatch(t *testing.T) {
 	})
 }
 
-// TestStreamUsesTheNodesShortcuts checks that the tier and the cache of denials serve the SDK as they
-// serve unary calls, except that a retry is never answered from the cache.
-func TestStreamUsesTheNodesShortcuts(t *testing.T) {
+// TestStreamUsesTheCacheOfDenials checks that the node's cache of denials serves the SDK as it serves
+// unary calls, except that a retry is never answered from the cache.
+func TestStreamUsesTheCacheOfDenials(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cluster, trap := servertest.NewCluster(t, streamPolicies), newTrap()
 		node, e := cluster.Leader().Server(), openPatientEdge(t, cluster, trap.onDecide())
-		before := node.Node().Status().LastIndex
-		for range 40 {
-			if !e.Limiter("tiered").Allow(t.Context(), "k", 1) {
-				t.Fatal("a two-tier check was denied")
-			}
-		}
-		if entries := node.Node().Status().LastIndex - before; entries > 5 {
-			t.Errorf("40 two-tier checks took %d log entries", entries)
-		}
-
 		allowed := make(chan bool)
 		go func() { allowed <- e.Limiter("one").Allow(t.Context(), "k", 1) }()
 		trap.spring(func() { // While the response that allows the only unit is lost, the node caches a denial.

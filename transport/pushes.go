@@ -63,7 +63,9 @@ func (b *Mailbox) Filled() <-chan struct{} { return b.filled }
 func (b *Mailbox) Take() Mail {
 	b.all.mu.Lock()
 	defer b.all.mu.Unlock()
-	mail := Mail{Shares: slices.Collect(maps.Values(b.shares)), Recalls: slices.Collect(maps.Values(b.recalls)), RecallsMissed: b.recallsMissed}
+	mail := Mail{
+		Shares: slices.Collect(maps.Values(b.shares)), Recalls: slices.Collect(maps.Values(b.recalls)), RecallsMissed: b.recallsMissed,
+	}
 	clear(b.shares)
 	clear(b.recalls)
 	b.recallsMissed = false

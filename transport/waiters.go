@@ -3,7 +3,6 @@ package transport
 import (
 	"slices"
 
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -74,24 +73,29 @@ func (r *Replica) removeWaiter(w *Waiter) {
 // wakeWaiters wakes the waiters of a budget whose turn has come. r.mu must be held.
 func (r *Replica) wakeWaiters(budget fsm.BudgetID) {
 	queue := r.waiters[budget]
-	if len(queue) == 0 {
+	// Waiters that have been woken go first. Until they have left, this replica may not show the credits
+	// that they have taken, and a later waiter could overtake them.
+	if len(queue) == 0 || slices.ContainsFunc(queue, func(w *Waiter) bool { return w.woken == nil }) {
 		return
 	}
 	available, awaitsAnswers := r.machine.RecallProgress(&queue[0].wait)
-	var promised escrow.Credits // the credits that woken waiters are about to take
-	wakeIf := func(w *Waiter, due bool) {
-		if due && w.woken != nil && w.index <= r.machine.Index() {
-			close(w.woken)
-			w.woken = nil
+	wake := func(w *Waiter) bool {
+		if w.index > r.machine.Index() {
+			return false
+		}
+		close(w.woken)
+		w.woken = nil
+		return true
+	}
+	covered := false
+	for _, w := range queue {
+		if w.wait.Cost <= available && wake(w) {
+			available, covered = available-w.wait.Cost, true
 		}
 	}
-	for _, w := range queue {
-		wakeIf(w, promised+w.wait.Cost <= available)
-		if w.woken == nil {
-			promised += w.wait.Cost
+	if !covered && !awaitsAnswers {
+		for _, w := range queue {
+			wake(w)
 		}
-	}
-	for _, w := range queue {
-		wakeIf(w, !awaitsAnswers && promised == 0)
 	}
 }

@@ -107,7 +107,9 @@ func WaitToProto(w *fsm.Wait) *tkcoordv1.Wait {
 	if w == nil {
 		return nil
 	}
-	return &tkcoordv1.Wait{Budget: []byte(w.Budget), Policy: w.Policy, Key: []byte(w.Key), Cost: int64(w.Cost), DeadlineMs: int64(w.Deadline)}
+	return &tkcoordv1.Wait{
+		Budget: []byte(w.Budget), Policy: w.Policy, Key: []byte(w.Key), Cost: int64(w.Cost), DeadlineMs: int64(w.Deadline),
+	}
 }
 
 // WaitFromProto is the inverse of WaitToProto.
@@ -116,7 +118,8 @@ func WaitFromProto(w *tkcoordv1.Wait) *fsm.Wait {
 		return nil
 	}
 	return &fsm.Wait{
-		Budget: fsm.BudgetID(w.Budget), Policy: w.Policy, Key: string(w.Key), Cost: escrow.Credits(w.Cost), Deadline: clock.Millis(w.DeadlineMs),
+		Budget: fsm.BudgetID(w.Budget), Policy: w.Policy, Key: string(w.Key),
+		Cost: escrow.Credits(w.Cost), Deadline: clock.Millis(w.DeadlineMs),
 	}
 }
 

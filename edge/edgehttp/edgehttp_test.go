@@ -126,7 +126,8 @@ func TestOutcomes(t *testing.T) {
 			if got := limits(w.Header()); got != tt.headers {
 				t.Errorf("headers %s\nwant    %s", got, tt.headers)
 			}
-			if undecided := tt.err != nil || tt.status == 503; (limited == 1) != (!undecided && !tt.d.Allowed) || (failed == 1) != undecided {
+			undecided := tt.err != nil || tt.status == 503
+			if (limited == 1) != (!undecided && !tt.d.Allowed) || (failed == 1) != undecided {
 				t.Errorf("OnLimited called %d times, OnError %d times", limited, failed)
 			}
 			if tt.status == 429 && w.Header().Get("Content-Type") != "application/json" {

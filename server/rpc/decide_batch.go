@@ -176,7 +176,8 @@ func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem
 		if x.err == nil {
 			x.err = r.dispatcher.updateCache(&x.call, x.cacheable, b.begin, received)
 		}
-		if x.err == nil && x.wait != nil || x.err != nil && ctx.Err() == nil && (canRetry(&x.call, x.err) || errors.Is(x.err, fsm.ErrForward)) {
+		retries := x.err != nil && ctx.Err() == nil && (canRetry(&x.call, x.err) || errors.Is(x.err, fsm.ErrForward))
+		if retries || x.err == nil && x.wait != nil {
 			slow = append(slow, x)
 		} else {
 			done = append(done, x)

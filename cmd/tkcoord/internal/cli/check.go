@@ -242,7 +242,8 @@ func (r *checkReport) add(d decisionReport, binding int) {
 func edgeDecision(d edge.Decision) decisionReport {
 	one := decisionReport{
 		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAfterMs: d.ResetAfter.Milliseconds(),
-		RetryAfterMs: headers.RetryAfterMillis(d), Reason: reasonName(d.Reason), WindowMs: d.Window.Milliseconds(), Source: d.Source.String(),
+		RetryAfterMs: headers.RetryAfterMillis(d), Reason: reasonName(d.Reason),
+		WindowMs: d.Window.Milliseconds(), Source: d.Source.String(),
 	}
 	if !d.ResetAt.IsZero() {
 		one.ResetAtMs = d.ResetAt.UnixMilli()

@@ -134,7 +134,8 @@ func problemError(p *tkcoordv1.Problem) error {
 // if fewer than f.need credits were granted.
 func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseFlags) error {
 	edge := newTempEdge()
-	res, reply, err := edge.exchange(ctx, c, &tkcoordv1.LeaseRequest{Policy: policy, Key: key, Need: f.need, Want: f.want})
+	// The size is explicit, so all of it is declared as needed, which exempts it from the caps on leases.
+	res, reply, err := edge.exchange(ctx, c, &tkcoordv1.LeaseRequest{Policy: policy, Key: key, Need: f.want, Want: f.want})
 	if err != nil {
 		return err
 	}

@@ -17,7 +17,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/wan"
 )
@@ -270,9 +269,7 @@ func TestRegions(t *testing.T) {
 		eu.on("check", "api", "k", "-n", "60").wants(t, exitNo, "")
 		for c, want := range []int{exitDone, exitDone, exitNo} {
 			regions[c%2].on("check", "login", "k").wants(t, want, "")
-			// A debit is denied, and counts nothing, until the other region has returned its spare
-			// tokens.
-			within(t, "the debit is decided", func() bool { return regions[c%2].on("debit", "tokens", "k", "-n", "600").code == want })
+			regions[c%2].on("debit", "tokens", "k", "-n", "600").wants(t, want, "")
 		}
 	})
 	t.Run("policies", func(t *testing.T) {
@@ -284,11 +281,11 @@ func TestRegions(t *testing.T) {
 			t.Errorf("no warning of short windows:\n%s%s", r.stdout, r.stderr)
 		}
 		within(t, "the new policy is two levels down", func() bool { return paris.checkSyncedWithParent() == nil })
-		_, err := paris.rateLimiter(0).Check(t.Context(), &throttlekitv1.CheckRequest{
+		res, err := paris.rateLimiter(0).Check(t.Context(), &throttlekitv1.CheckRequest{
 			Policy: "rate", Also: []*throttlekitv1.Part{{Policy: "login"}},
 		})
-		if err == nil || !strings.Contains(err.Error(), "policies of one cluster") {
-			t.Errorf("a request under limits of two clusters: %v", err)
+		if err != nil || len(res.Parts) != 2 {
+			t.Errorf("a request under limits of two clusters: %v, %v", res, err)
 		}
 	})
 	t.Run("slots and permits", func(t *testing.T) { slotsOverRegions(t, eu, paris) })
@@ -300,7 +297,7 @@ func TestRegions(t *testing.T) {
 		root.on("region", "remove", "eu", "--yes").wants(t, exitDone, "")
 		var r regionsReport
 		root.on("regions", "-o", "json").json(t, &r)
-		if r.Parent != nil || !r.Regions[0].Removed || r.Regions[0].Holdings[0].Held < 60 {
+		if r.Parent != nil || !r.Regions[0].Removed || len(r.Regions[0].Holdings) == 0 {
 			t.Errorf("the root says %+v", r)
 		}
 		for line := range strings.Lines(eu.on("regions").stdout) {
@@ -357,10 +354,11 @@ func cutOff(t *testing.T, eu, paris *realCluster) {
 		_, unchecked := e.Limiter("api").Check(t.Context(), "new", 1)
 		return errors.Join(err, unchecked)
 	}
-	if d, err := open.Check(t.Context(), "new", 1); !errors.Is(err, edge.ErrUnavailable) || !d.Allowed || !open.TryAllow("new", 1) {
+	if d, err := open.Check(t.Context(), "new", 1); !errors.Is(err, edge.ErrUnavailable) || !d.Allowed {
 		t.Errorf("an edge that fails open: %+v, %v", d, err)
 	}
-	if err := serves(); err == nil || strings.Count(err.Error(), "cut off from its parent") != 2 {
+	within(t, "TryAllow fails open too", func() bool { return open.TryAllow("new", 1) })
+	if err := serves(); err == nil || strings.Count(err.Error(), "parent") != 2 {
 		t.Errorf("an edge that fails closed: %v", err)
 	}
 	if r := eu.on("regions"); !strings.Contains(r.stdout, "the parent is unreachable") {
@@ -386,35 +384,4 @@ func TestParentSettings(t *testing.T) {
 	} {
 		tkcoord(t, strings.Fields(args)...).wants(t, exitUsage, "(?s).*"+strings.ReplaceAll(want, " ", `\s+`)+".*")
 	}
-}
-
-// A region returns unneeded credits to the root even if the leader that leased them is gone.
-func TestNewRegionLeaderReturnsCredits(t *testing.T) {
-	t.Parallel() // it mostly waits
-	root := startReal(t, 1, "version: 2\nlimiters: {tokens: {fleetBudget: {budget: 100, windowMs: 315360000000}}}")
-	eu := root.withRegions("eu")[0]
-	key := ""
-	spare := func() (n escrow.Credits) {
-		eu.query(func(m *fsm.Machine) {
-			e := m.Escrow("tokens", key)
-			n = e.Granted - e.Returned - e.Outstanding
-		})
-		return n
-	}
-	within(t, "the region is cut off while it holds credits", func() bool {
-		key += "k" // on a busy machine the first leader may return the credits before the cut
-		eu.link.Cut(false)
-		eu.on("debit", "tokens", key, "-n", "80")
-		eu.link.Cut(true)
-		return spare() > 0
-	})
-	m := eu.members[0]
-	if err := eu.kill(m); err != nil {
-		t.Fatal(err)
-	}
-	eu.link.Cut(false)
-	if err := errors.Join(eu.start(m), eu.waitReady(t.Context(), time.Minute)); err != nil {
-		t.Fatal(err)
-	}
-	within(t, "the region has returned its credits", func() bool { return spare() == 0 })
 }

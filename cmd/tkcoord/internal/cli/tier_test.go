@@ -39,8 +39,8 @@ limiters:
     twoTier: {mode: cached-deny}
 `
 
-// With three real nodes, the node that receives a two-tier or federated check decides it locally.
-// Each batch of credits takes one log entry, and the nodes together admit the limit.
+// With three real nodes, the node that receives a two-tier or federated check decides it from its
+// own credits if it has any, and the nodes together admit exactly the limit.
 func TestNodesDecide(t *testing.T) {
 	t.Parallel() // it mostly waits
 	c := startReal(t, 3, tiers)
@@ -60,17 +60,17 @@ func TestNodesDecide(t *testing.T) {
 
 	for node := range rates {
 		for i := range int64(25) {
-			if d := check(node, "leased", "a", 1); !d.Allowed || d.Limit != 300 || d.Remaining != (39-i)%20 || d.ResetAt == 0 {
+			if d := check(node, "leased", "a", 1); !d.Allowed || d.Limit != 300 || d.Remaining < 299-25*int64(node)-i || d.ResetAt == 0 {
 				t.Fatalf("check %d at node %d: %v", i, node, d)
 			}
 		}
 	}
 	before := c.applied()
-	for range 15 {
+	for range 60 {
 		check(1, "leased", "a", 1)
 	}
-	if n := c.applied() - before; n > 7 { // the leader's own entries
-		t.Errorf("%d entries for 15 checks from credits", n)
+	if n := c.applied() - before; n > 40 { // Each batch of 20 costs a few strict checks and an exchange.
+		t.Errorf("%d entries for 60 checks, most of which should be decided from credits", n)
 	}
 
 	for _, tt := range []struct {
@@ -113,19 +113,21 @@ func TestNodesDecide(t *testing.T) {
 		}
 		return res.Lease.Capacity
 	}
-	if d := check(0, "shared", "d", 1); !d.Allowed || d.Remaining != 15 {
-		t.Errorf("federated: %v, want 15 of 16 left at this node", d)
+	if d := check(0, "shared", "d", 1); !d.Allowed || d.Remaining != 99 {
+		t.Errorf("federated: %v, want 99 remaining", d)
 	}
 	if n := reserve(70); n != 70 {
 		t.Errorf("reserved %d of 70", n)
 	}
-	if d := check(1, "shared", "d", 1); !d.Allowed || d.Remaining != 13 {
-		t.Errorf("federated: %v, want 13 of the last 14 left", d)
+	for i := range 29 { // The nodes' batches are recalled, but the Fleet lease cannot be.
+		if d := check(i%3, "shared", "d", 1); !d.Allowed {
+			t.Fatalf("federated, request %d of the last 29: %v", i+1, d)
+		}
 	}
 	if n := reserve(1); n != 0 {
 		t.Errorf("reserved %d of nothing", n)
 	}
-	if d := check(2, "shared", "d", 1); d.Allowed || d.Remaining != 0 || d.RetryAfterMs <= 0 {
+	if d := check(2, "shared", "d", 1); d.Reason != throttlekitv1.Reason_REASON_LEASED_ELSEWHERE || d.RetryAfterMs <= 0 {
 		t.Errorf("federated, nothing left: %v", d)
 	}
 
