@@ -41,7 +41,7 @@ func TestStackedCheck(t *testing.T) {
 		{"ann", "x", false, "true true 0 user [0 1 2]"},
 	} {
 		res, err := n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{
-			Policy: "user", Key: c.user, Also: also, AnyOf: c.anyOf, IdempotencyKey: c.once,
+			Policy: "user", Key: c.user, Also: also, AnyOf: c.anyOf, IdempotencyKey: c.once, SelfPaced: true,
 		})
 		if err != nil {
 			t.Fatal(err)
