@@ -64,7 +64,9 @@ func TestStackedCheck(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if d := v.Decision(); fmt.Sprintf("%v %d of %d", d.Allowed, d.Remaining, d.Limit) != c.want || d.Allowed != (d.RetryAfter == 0) {
+		d := v.Decision()
+		waitingHelps := !d.Allowed && c.limit >= 2
+		if fmt.Sprintf("%v %d of %d", d.Allowed, d.Remaining, d.Limit) != c.want || waitingHelps != (d.RetryAfter > 0) {
 			t.Errorf("limit %d: %+v, want %s", c.limit, d, c.want)
 		}
 	}
