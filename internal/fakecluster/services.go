@@ -120,8 +120,7 @@ func (c *Cluster) Decide(
 			}
 			go func() {
 				result, _ := c.decideItem(ctx, req.Header, item, time.Duration(item.WaitMs)*time.Millisecond)
-				if ctx.Err() == nil {
-					c.delayMessage()
+				if _, failure := c.delayMessage(); failure == nil && ctx.Err() == nil {
 					later(respond(result))
 				}
 			}()

@@ -13,9 +13,7 @@ import (
 	"time"
 
 	"github.com/spf13/pflag"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -123,7 +121,7 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 // credits edges can lease.
 func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 	for _, p := range policies {
-		requests := p.Serves(policy.Lease) && p.Kind != policy.Meter
+		requests := p.GrantsLeases() && p.Kind != policy.Meter
 		switch {
 		case p.Name == name && !requests:
 			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease: fixedWindow or quota",
@@ -148,9 +146,7 @@ func (d *demo) openEdge(ctx context.Context, i int) (*edge.Edge, error) {
 	cfg.Addresses = d.cluster.addresses()
 	cfg.UnavailableAfter = demoUnavailableAfter
 	cfg.Logger = slog.New(slog.DiscardHandler) // log lines would disturb the live view
-	cfg.OnAdmit = func(_, key string, n int64, w escrow.Window, _ clock.Nanos) {
-		d.tally.admit(key, n, w)
-	}
+	cfg.OnAdmit = d.tally.admitLeased
 	return edge.Open(ctx, cfg)
 }
 
@@ -174,6 +170,7 @@ func (d *demo) sendTraffic(ctx context.Context, e *edge.Edge) {
 		for ; due >= 1; due-- {
 			key := fmt.Sprintf("tenant-%d", zipf.Uint64())
 			dec, _ := l.Check(ctx, key, 1)
+			d.tally.admitStrict(key, &dec)
 			if ctx.Err() != nil {
 				return
 			}

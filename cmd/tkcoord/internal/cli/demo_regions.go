@@ -12,9 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -68,7 +66,7 @@ func (d *demo) runRegionDemo(ctx context.Context, out io.Writer) error {
 	for i := range each * len(t.regions) {
 		cfg := edge.DefaultConfig()
 		cfg.EdgeID, cfg.Addresses, cfg.Logger = fmt.Sprintf("demo-%03d", i), t.regions[i/each].addresses(), slog.New(slog.DiscardHandler)
-		cfg.OnAdmit = func(_, key string, n int64, w escrow.Window, _ clock.Nanos) { d.tally.admit(key, n, w) }
+		cfg.OnAdmit = d.tally.admitLeased
 		e, err := edge.Open(ctx, cfg)
 		if err != nil {
 			return err
@@ -104,6 +102,7 @@ func (t *regionDemo) sendTraffic(ctx context.Context, l *edge.Limiter, region, e
 		switch d, err := l.Check(ctx, regionDemoKey, 1); {
 		case d.Allowed:
 			s.admitted.Add(1)
+			t.tally.admitStrict(regionDemoKey, &d)
 		case ctx.Err() == nil:
 			s.denied.Add(1)
 			t.tally.denied.Add(1)
@@ -168,7 +167,7 @@ func (t *regionDemo) render() (screen, line string) {
 	}
 	worst, _ := t.tally.overshoot()
 	var admitted int64
-	if _, keys := t.tally.topKeys(1); len(keys) > 0 {
+	if keys := t.tally.topKeys(1); len(keys) > 0 {
 		admitted = keys[0].admitted
 	}
 	fmt.Fprintf(&b, "\nall      admitted %d of %d in this window; ever exceeded by Δ = %d\nroot     leader killed %s\n\nCtrl-C stops it\n",

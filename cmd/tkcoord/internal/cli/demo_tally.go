@@ -6,6 +6,8 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
@@ -16,33 +18,48 @@ type tally struct {
 	admitted, denied, deniedUnavailable atomic.Int64
 	limit                               int64
 
-	mu     sync.Mutex // guards the fields below
-	byKey  map[keyWindow]int64
-	newest escrow.Window
+	mu    sync.Mutex // guards the fields below
+	byKey map[keyWindow]int64
+	// newest is the end of the newest window, on the cluster clock.
+	newest escrow.Millis
 	// fullWindows counts the pairs of key and window whose admissions reached the limit.
 	fullWindows  int64
 	maxOvershoot int64 // the largest value of admitted − limit
 }
 
+// A keyWindow identifies a window by its end, because a decision does not say when its window began.
 type keyWindow struct {
-	key   string
-	start escrow.Millis
+	key string
+	end escrow.Millis
 }
 
 func (t *tally) init(limit int64) {
 	t.limit, t.byKey, t.maxOvershoot = limit, make(map[keyWindow]int64), -limit
 }
 
-func (t *tally) admit(key string, n int64, w escrow.Window) {
+// admitLeased is the edge.Config.OnAdmit of the demo's edges.
+func (t *tally) admitLeased(_, key string, n int64, w escrow.Window, _ clock.Nanos) {
+	t.admit(key, n, w.End)
+}
+
+// admitStrict counts the decision on a request of cost 1 if the cluster has admitted that request.
+func (t *tally) admitStrict(key string, d *edge.Decision) {
+	if d.Allowed && d.Source == edge.FromExchange {
+		t.admit(key, 1, escrow.Millis(d.ResetAt.UnixMilli()))
+	}
+}
+
+// admit counts n units in the window that ends at end.
+func (t *tally) admit(key string, n int64, end escrow.Millis) {
 	t.admitted.Add(n)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if w.Start > t.newest.Start {
+	if end > t.newest {
 		// NB: edges may still admit requests in the previous window, so it is kept.
-		t.dropBefore(t.newest.Start)
-		t.newest = w
+		t.dropBefore(t.newest)
+		t.newest = end
 	}
-	at := keyWindow{key, w.Start}
+	at := keyWindow{key, end}
 	before := t.byKey[at]
 	t.byKey[at] = before + n
 	if before < t.limit && before+n >= t.limit {
@@ -51,10 +68,10 @@ func (t *tally) admit(key string, n int64, w escrow.Window) {
 	t.maxOvershoot = max(t.maxOvershoot, before+n-t.limit)
 }
 
-// dropBefore deletes the counts of windows that began before start. t.mu must be held.
-func (t *tally) dropBefore(start escrow.Millis) {
+// dropBefore deletes the counts of windows that ended before end. t.mu must be held.
+func (t *tally) dropBefore(end escrow.Millis) {
 	for at := range t.byKey {
-		if at.start < start {
+		if at.end < end {
 			delete(t.byKey, at)
 		}
 	}
@@ -74,13 +91,12 @@ type keyUsage struct {
 	admitted int64
 }
 
-// topKeys returns the newest window and up to maxKeys keys with the most admissions in it.
-func (t *tally) topKeys(maxKeys int) (escrow.Window, []keyUsage) {
+// topKeys returns up to maxKeys keys with the most admissions in the newest window.
+func (t *tally) topKeys(maxKeys int) []keyUsage {
 	t.mu.Lock()
-	w := t.newest
 	var all []keyUsage
 	for at, n := range t.byKey {
-		if at.start == w.Start {
+		if at.end == t.newest {
 			all = append(all, keyUsage{at.key, n})
 		}
 	}
@@ -88,5 +104,5 @@ func (t *tally) topKeys(maxKeys int) (escrow.Window, []keyUsage) {
 	slices.SortFunc(all, func(a, b keyUsage) int {
 		return cmp.Or(cmp.Compare(b.admitted, a.admitted), cmp.Compare(len(a.key), len(b.key)), cmp.Compare(a.key, b.key))
 	})
-	return w, all[:min(maxKeys, len(all))]
+	return all[:min(maxKeys, len(all))]
 }

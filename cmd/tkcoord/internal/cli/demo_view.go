@@ -115,7 +115,7 @@ func (d *demo) screen(a, b frame) string {
 		d.policy.Name, d.policy.Limit, windowText(&d.policy))
 	row("")
 	row("%-12s admitted in this window, a full bar is the limit", "KEY")
-	_, keys := d.tally.topKeys(demoKeys)
+	keys := d.tally.topKeys(demoKeys)
 	for i := range demoKeys {
 		if i >= len(keys) {
 			row("")

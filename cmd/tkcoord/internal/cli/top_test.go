@@ -7,7 +7,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/server/monitor"
 )
 
@@ -136,7 +135,7 @@ func TestDemoScreenFits(t *testing.T) {
 	}
 	d.tally.init(1000)
 	for i := range 20 {
-		d.tally.admit(fmt.Sprintf("tenant-%d", i), int64(1000-50*i), escrow.Window{Start: 1, End: 2})
+		d.tally.admit(fmt.Sprintf("tenant-%d", i), int64(1000-50*i), 2)
 	}
 	d.tally.deniedUnavailable.Store(1e6)
 	d.kills.Store(1e6)
