@@ -27,7 +27,7 @@ const (
 
 func newBiller(t testing.TB, c *children, count *admissions) *biller {
 	cfg := edge.DefaultConfig()
-	cfg.UnavailableAfter = time.Minute
+	cfg.UnavailableAfter, cfg.NoLeases = time.Minute, true // Every debit goes to the cluster.
 	return &biller{Edge: openEdge(t, c, "biller", count, cfg)}
 }
 

@@ -70,7 +70,7 @@ func killLeaders(t *testing.T) {
 		e := openEdge(t, c, fmt.Sprintf("edge-%d", i), count, edge.DefaultConfig())
 		edges = append(edges, e)
 		for key := range 3 {
-			running.Go(func() { overload(work, e, fmt.Sprintf("tenant-%d", key)) })
+			running.Go(func() { overload(work, e, fmt.Sprintf("tenant-%d", key), count) })
 		}
 	}
 	rich := newStockedEdge(t, c, count)
@@ -139,7 +139,7 @@ type admissions struct {
 
 type admitted struct {
 	policy, key string
-	start       clock.Millis
+	end         clock.Millis
 }
 
 func newAdmissions() *admissions {
@@ -149,7 +149,7 @@ func newAdmissions() *admissions {
 func (a *admissions) admit(policy, key string, n int64, w escrow.Window, _ clock.Nanos) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.by[admitted{policy, key, w.Start}] += n
+	a.by[admitted{policy, key, w.End}] += n
 	a.sums[policy] += n
 }
 
@@ -160,7 +160,7 @@ func (a *admissions) windows() int {
 	seen := map[clock.Millis]bool{}
 	for at := range a.by {
 		if at.policy == "tight" {
-			seen[at.start] = true
+			seen[at.end] = true
 		}
 	}
 	return len(seen)
@@ -175,7 +175,7 @@ func (a *admissions) check(t *testing.T) {
 		}
 		most = max(most, n)
 		if n > tightLimit {
-			t.Errorf("%d admitted for %s in the window from %d, the limit is %d", n, at.key, at.start, tightLimit)
+			t.Errorf("%d admitted for %s in the window until %d, the limit is %d", n, at.key, at.end, tightLimit)
 		}
 	}
 	t.Logf("%d admitted in %d windows, at most %d of %d", a.sums["tight"], a.windows(), most, tightLimit)
@@ -212,7 +212,7 @@ func clientTLS(t testing.TB, f pki.Files) *tls.Config {
 }
 
 // overload requests more than the tight limit allows.
-func overload(ctx context.Context, e *edge.Edge, key string) {
+func overload(ctx context.Context, e *edge.Edge, key string, count *admissions) {
 	l := e.Limiter("tight")
 	t := time.NewTicker(5 * time.Millisecond)
 	defer t.Stop()
@@ -224,8 +224,8 @@ func overload(ctx context.Context, e *edge.Edge, key string) {
 		}
 		if i%2 == 0 {
 			l.TryAllow(key, 1+int64(i%3))
-		} else {
-			l.Check(ctx, key, 1) // the decision does not matter
+		} else if d, _ := l.Check(ctx, key, 1); d.Allowed && d.Source == edge.FromExchange { // OnAdmit counts the others.
+			count.admit("tight", key, 1, escrow.Window{End: clock.Millis(d.ResetAt.UnixMilli())}, 0)
 		}
 	}
 }

@@ -40,7 +40,7 @@ func TestRecoveredUnderLoad(t *testing.T) {
 	var running sync.WaitGroup
 	for i := range 3 {
 		e := openEdge(t, c, fmt.Sprintf("edge-%d", i), count, edge.DefaultConfig())
-		running.Go(func() { overload(work, e, "tenant") })
+		running.Go(func() { overload(work, e, "tenant", count) })
 		running.Go(func() { spendSlowly(work, e) })
 	}
 	for _, learn := range []bool{false, true} {

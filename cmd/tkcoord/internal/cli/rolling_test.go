@@ -38,7 +38,7 @@ func TestRollingChanges(t *testing.T) {
 	e := openEdge(t, c, "edge", count, edge.DefaultConfig())
 	w := newWitness(t, c)
 	gap := newGap(w)
-	running.Go(func() { overload(work, e, "tenant") })
+	running.Go(func() { overload(work, e, "tenant", count) })
 	running.Go(func() { w.ask(work) })
 	running.Go(func() { gap.watch(work) })
 
