@@ -13,15 +13,15 @@ import (
 // maxJoinRetry bounds the delay between attempts to join while no other node responds.
 const maxJoinRetry = 30 * time.Second
 
-// keepJoined contacts absent seeds and lost nodes until ctx ends. While this node is alone, it
-// tries all of them, with exponential backoff. Otherwise it tries a random one about every
-// Config.Rejoin.
+// keepJoined contacts absent seeds and lost nodes until ctx ends. It tries all of them at first, even
+// if another node has already joined this one. While this node is alone, it goes on trying all of them,
+// with exponential backoff. Otherwise it tries a random one about every Config.Rejoin.
 func (g *Gossip) keepJoined(ctx context.Context) {
 	retry := g.cfg.JoinRetry
-	for ctx.Err() == nil {
+	for first := true; ctx.Err() == nil; first = false {
 		absent := g.absentAddresses(g.resolveSeeds(ctx))
 		wait := g.cfg.Rejoin
-		if g.alone() {
+		if first || g.alone() {
 			g.contact(ctx, absent)
 			wait, retry = retry, min(2*retry, maxJoinRetry)
 		} else if len(absent) > 0 {
