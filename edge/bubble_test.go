@@ -50,7 +50,10 @@ func inBubble(t *testing.T, f func(t *testing.T, b *bubble), policies ...policy.
 		b := &bubble{t: t, rtt: 2 * time.Millisecond}
 		now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli() - b.lag.Load()) }
 		b.cluster = newCluster(t, now, fsm.DefaultSettings(), policies...)
-		t.Cleanup(b.calls.Wait)
+		t.Cleanup(func() {
+			synctest.Wait() // A call whose goroutine has just been started is not counted yet.
+			b.calls.Wait()
+		})
 		f(t, b)
 	})
 }
