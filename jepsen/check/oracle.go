@@ -24,7 +24,8 @@ type oracle struct {
 	maxLeaseTTL clock.Millis           // max_lease_ttl
 	regions     int                    // that have asked
 	open        map[history.Budget]*Window
-	soonest     clock.Millis // no open window ends before it
+	latest      map[history.Budget]*Window // the newest window of each budget, even if it has ended
+	soonest     clock.Millis               // no open window ends before it
 	closed      []*Window
 	// After a recovery a policy gives nothing out for a while. Nothing is known of the
 	// windows in which somebody asked meanwhile.
@@ -40,7 +41,8 @@ type oracle struct {
 func newOracle() *oracle {
 	return &oracle{
 		limits: make(map[string]escrow.Credits), policy: make(map[string]policy.Policy), open: make(map[history.Budget]*Window),
-		slots: newSlotOracle(), meters: newMeterOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
+		latest: make(map[history.Budget]*Window),
+		slots:  newSlotOracle(), meters: newMeterOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
 		recalls: recallOracle{sessions: make(map[string]sessionRecord)}, changed: make(map[string]bool),
 	}
 }
@@ -220,7 +222,7 @@ func (b *oracle) addWindow(w *Window) {
 		w.maxLeaseTTL = p.Cadence.MaxLeaseTTL(b.maxLeaseTTL)
 	}
 	b.linkLostWindow(w)
-	b.open[w.Budget] = w
+	b.open[w.Budget], b.latest[w.Budget] = w, w
 	b.soonest = min(b.soonest, w.End)
 }
 

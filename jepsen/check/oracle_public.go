@@ -85,6 +85,11 @@ func (b *oracle) windowTo(budget history.Budget, p *policy.Policy, end clock.Mil
 	if end <= e.now || end > is.End {
 		b.clock.add(at, "a check at %d is about a window to %d, by the policy it ends at %d", e.now, end, is.End)
 	}
+	// A decision does not say when its window began. After a revoked window that is later than the
+	// cadence says, and the two windows must not get the same ID.
+	if last := b.latest[budget]; last != nil && last.Start >= is.Start && last.WindowID == (WindowID{budget, last.Start, b.recoveries}) {
+		is.Start = max(last.Start+1, min(last.End, e.now))
+	}
 	w = &Window{
 		WindowID: WindowID{budget, is.Start, b.recoveries}, End: end, Peak: p.Limit, OpenedAt: e.index, Opened: e.at, Ended: history.Never,
 		Holders: make(map[escrow.HolderID]escrow.Allotment), guessed: true,
