@@ -23,7 +23,7 @@ type Waiter struct {
 }
 
 // maxWaitersPerBudget bounds one queue, whose length determines how long a wakeup delays the log.
-const maxWaitersPerBudget = 1024
+const maxWaitersPerBudget = 8192
 
 // NewWaiter returns a Waiter that is in no queue. The caller must call Leave when it is done.
 func (r *Replica) NewWaiter() *Waiter { return &Waiter{replica: r} }
