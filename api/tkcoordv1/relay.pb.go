@@ -251,7 +251,11 @@ type Call struct {
 	MaxWaitNs int64 `protobuf:"varint,11,opt,name=max_wait_ns,json=maxWaitNs,proto3" json:"max_wait_ns,omitempty"`
 	// The caller against whose part of the cluster's bounds the call counts. It is empty if the caller
 	// is not authenticated. A parent counts the call against the forwarding region as well.
-	Owner         string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
+	Owner string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
+	// For a change to keys that is audited, the note of the node that received the call.
+	Audit *AuditRecord `protobuf:"bytes,16,opt,name=audit,proto3" json:"audit,omitempty"`
+	// For ResetKey and RefundKey, true if the call must take effect without waiting for a recall.
+	NoWait        bool `protobuf:"varint,17,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -368,6 +372,20 @@ func (x *Call) GetOwner() string {
 		return x.Owner
 	}
 	return ""
+}
+
+func (x *Call) GetAudit() *AuditRecord {
+	if x != nil {
+		return x.Audit
+	}
+	return nil
+}
+
+func (x *Call) GetNoWait() bool {
+	if x != nil {
+		return x.NoWait
+	}
+	return false
 }
 
 type RunResponse struct {
@@ -768,7 +786,7 @@ var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/relay.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x17tkcoord/v1/decide.proto\"\xdd\x01\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x16tkcoord/v1/admin.proto\x1a\x17tkcoord/v1/decide.proto\"\xdd\x01\n" +
 	"\n" +
 	"RunRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
@@ -785,7 +803,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xee\x02\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xb6\x03\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -800,7 +818,9 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\tgate_name\x18\n" +
 	" \x01(\tR\bgateName\x12\x1e\n" +
 	"\vmax_wait_ns\x18\v \x01(\x03R\tmaxWaitNs\x12\x14\n" +
-	"\x05owner\x18\x0f \x01(\tR\x05owner\"J\n" +
+	"\x05owner\x18\x0f \x01(\tR\x05owner\x12-\n" +
+	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12\x17\n" +
+	"\ano_wait\x18\x11 \x01(\bR\x06noWait\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"\x92\x01\n" +
@@ -854,25 +874,27 @@ var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*ConsumeResponse)(nil),        // 7: tkcoord.v1.ConsumeResponse
 	(*Consumption)(nil),            // 8: tkcoord.v1.Consumption
 	(*BatchHeader)(nil),            // 9: tkcoord.v1.BatchHeader
-	(*throttlekitv1.Part)(nil),     // 10: throttlekit.v1.Part
-	(*throttlekitv1.Decision)(nil), // 11: throttlekit.v1.Decision
+	(*AuditRecord)(nil),            // 10: tkcoord.v1.AuditRecord
+	(*throttlekitv1.Part)(nil),     // 11: throttlekit.v1.Part
+	(*throttlekitv1.Decision)(nil), // 12: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
 	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
 	9,  // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	4,  // 3: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
-	5,  // 4: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
-	10, // 5: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
-	8,  // 6: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
-	11, // 7: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
-	0,  // 8: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
-	3,  // 9: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
-	9,  // [9:10] is the sub-list for method output_type
-	8,  // [8:9] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	10, // 3: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	4,  // 4: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
+	5,  // 5: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
+	11, // 6: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
+	8,  // 7: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
+	12, // 8: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
+	0,  // 9: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
+	3,  // 10: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
+	10, // [10:11] is the sub-list for method output_type
+	9,  // [9:10] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }
@@ -880,6 +902,7 @@ func file_tkcoord_v1_relay_proto_init() {
 	if File_tkcoord_v1_relay_proto != nil {
 		return
 	}
+	file_tkcoord_v1_admin_proto_init()
 	file_tkcoord_v1_decide_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
