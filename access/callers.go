@@ -118,8 +118,8 @@ func (l *callerTable) add(e callerEntry) error {
 		return errors.New("want a token or a certificate, and not both")
 	case slices.Contains(e.Policies, ""):
 		return errors.New("a policy without a name")
-	case len(e.Policies) > 0 && id.Role != Client && id.Role != Edge:
-		return fmt.Errorf("policies are for clients and edges, not for the role %s", id.Role)
+	case len(e.Policies) > 0 && !id.Role.CanBeConfined():
+		return fmt.Errorf("policies are for the roles client, edge and support, not for the role %s", id.Role)
 	case e.Certificate != "":
 		if _, duplicate := l.certificates[e.Certificate]; duplicate {
 			return errors.New("the certificate is listed twice")

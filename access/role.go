@@ -22,6 +22,8 @@ const (
 	Client Role = "client"
 	// Edge is the role of a process that runs an edge. It may lease credits.
 	Edge Role = "edge"
+	// Support may read and change the keys of policies, and may do nothing else.
+	Support Role = "support"
 	// Operator may change policies and membership, and may do everything that the roles above may.
 	Operator Role = "operator"
 	// Region is a node of a child cluster. Its identity has the name of that cluster.
@@ -32,7 +34,10 @@ const (
 )
 
 // Roles lists all roles but None, in the order in which they are shown to users.
-var Roles = []Role{Reader, Client, Edge, Operator, Region, Node}
+var Roles = []Role{Reader, Client, Edge, Support, Operator, Region, Node}
+
+// CanBeConfined reports whether a caller with the role can be limited to some policies.
+func (r Role) CanBeConfined() bool { return r == Client || r == Edge || r == Support }
 
 // ParseRole parses the name of a role that can be assigned to a user. That excludes Node and
 // Region, which only the certificates and tokens of nodes can have.
@@ -40,7 +45,7 @@ func ParseRole(s string) (Role, error) {
 	if r := Role(s); r != Node && r != Region && slices.Contains(Roles, r) {
 		return r, nil
 	}
-	return None, fmt.Errorf("role %q: want reader, client, edge or operator", s)
+	return None, fmt.Errorf("role %q: want reader, client, edge, support or operator", s)
 }
 
 // An Identity is a caller's name and permissions in a cluster.
@@ -50,7 +55,7 @@ type Identity struct {
 	Role Role
 	// Policies lists the policies that the caller may use. A name that ends in * matches every
 	// policy with that prefix. An empty list allows all policies. The list applies to the roles
-	// Client and Edge.
+	// Client, Edge and Support.
 	Policies []string
 }
 

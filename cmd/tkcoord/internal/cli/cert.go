@@ -31,6 +31,7 @@ func newCertCommand(a *cli) *cobra.Command {
 		newCertRoleCommand(a, f, access.Reader, "Issue a certificate for read-only access"),
 		newCertRoleCommand(a, f, access.Client, "Issue a certificate for a ThrottleKit client"),
 		newCertRoleCommand(a, f, access.Edge, "Issue a certificate for edges"),
+		newCertRoleCommand(a, f, access.Support, "Issue a certificate for managing keys"),
 		newCertRevokeCommand(a, f), newCertConnectedCommand(a))
 	cmd.GroupID = groupNodes
 	cmd.Long = `Create certificates for trying out TLS, or for a cluster that has no other
@@ -41,9 +42,9 @@ the addresses that clients dial. Every other certificate contains a URI with its
 role, such as tkcoord://CLUSTER/operator.
 
 An existing certificate is replaced. Unless flags override them, the new
-certificate keeps the old one's cluster, hosts (for a node) and policies (for a
-client or an edge). The old certificate stays valid until it expires or is
-revoked, so revoke it before you replace its file.`
+certificate keeps the old one's cluster, hosts (for a node) and policies (for the
+roles client, edge and support). The old certificate stays valid until it
+expires or is revoked, so revoke it before you replace its file.`
 	cmd.Example = `  tkcoord cert ca --dir certs
   tkcoord cert node n1 --dir certs --host 10.0.0.1,n1.example.com
   tkcoord cert operator ops --dir certs
@@ -93,7 +94,7 @@ func newCertRoleCommand(a *cli, f *certFlags, r access.Role, short string) *cobr
 		return ca.IssueClient(req)
 	})
 	cmd.Example = fmt.Sprintf("  tkcoord cert %s ann --dir certs --cluster prod", r)
-	if r == access.Client || r == access.Edge {
+	if r.CanBeConfined() {
 		cmd.Example += "\n  tkcoord cert " + string(r) + " shop --dir certs --cluster prod --policy 'orders,login-*'"
 		cmd.Flags().StringSliceVar(&f.policy, "policy", nil,
 			"`names` of the policies that the certificate may use, where a trailing * matches any suffix; the default is all policies")
