@@ -27,6 +27,8 @@ const (
 	TooLarge = "TOO_LARGE"
 	// UnknownPolicy means that the cluster has no policy with the requested name.
 	UnknownPolicy = "UNKNOWN_POLICY"
+	// UnknownPlan means that the policy has no plan with the requested name.
+	UnknownPlan = "UNKNOWN_PLAN"
 	// Unsupported means that the policy does not support the requested operation.
 	Unsupported = "UNSUPPORTED"
 	// Exhausted means that a table of the cluster is full, such as the keys of a policy.

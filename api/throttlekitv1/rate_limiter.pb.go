@@ -44,6 +44,8 @@ const (
 	Reason_REASON_UNAVAILABLE Reason = 7
 	// The cluster was too busy to decide the request, so the fail mode did.
 	Reason_REASON_OVERLOADED Reason = 8
+	// The key is blocked. The time to wait is until the end of the block, or 0 if the block has no end.
+	Reason_REASON_BLOCKED Reason = 9
 )
 
 // Enum value maps for Reason.
@@ -58,6 +60,7 @@ var (
 		6: "REASON_RECOVERING",
 		7: "REASON_UNAVAILABLE",
 		8: "REASON_OVERLOADED",
+		9: "REASON_BLOCKED",
 	}
 	Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":      0,
@@ -69,6 +72,7 @@ var (
 		"REASON_RECOVERING":       6,
 		"REASON_UNAVAILABLE":      7,
 		"REASON_OVERLOADED":       8,
+		"REASON_BLOCKED":          9,
 	}
 )
 
@@ -104,7 +108,7 @@ type Decision struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Allowed bool                   `protobuf:"varint,1,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	// The most units that can be taken at once: the burst or capacity of a bucket, or the limit or
-	// budget of a window.
+	// budget of a window. It is the key's own limit, without top-ups, so remaining can exceed it.
 	Limit int64 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
 	// The whole units that are left after this call, by the formulas of the ThrottleKit contract. It
 	// is never negative. See also exact_remaining.
@@ -122,7 +126,7 @@ type Decision struct {
 	Reason Reason `protobuf:"varint,101,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
 	// The true time to wait, which is present only where retry_after_ms is wrong. After a denial with
 	// REASON_LIMIT, the same request is allowed after exactly this time, unless other requests use the
-	// key. It is 0 with REASON_TOO_LARGE, because waiting does not help.
+	// key. It is 0 with REASON_TOO_LARGE and for a block without an end, because waiting does not help.
 	ExactRetryAfterMs *int64 `protobuf:"varint,102,opt,name=exact_retry_after_ms,json=exactRetryAfterMs,proto3,oneof" json:"exact_retry_after_ms,omitempty"`
 	// The true number of further requests of cost 1 that would be allowed now, which is present only
 	// where remaining is wrong.
@@ -247,7 +251,9 @@ type CheckRequest struct {
 	// If positive, a leaky bucket denies the request, and does not charge it, if it would have to wait
 	// longer than this. A node that holds the response derives such a bound from the call's deadline,
 	// unless the call has an idempotency key.
-	MaxDelayMs    int64 `protobuf:"varint,105,opt,name=max_delay_ms,json=maxDelayMs,proto3" json:"max_delay_ms,omitempty"`
+	MaxDelayMs int64 `protobuf:"varint,105,opt,name=max_delay_ms,json=maxDelayMs,proto3" json:"max_delay_ms,omitempty"`
+	// The plan of part 0; see Part.plan.
+	Plan          string `protobuf:"bytes,106,opt,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -345,6 +351,13 @@ func (x *CheckRequest) GetMaxDelayMs() int64 {
 	return 0
 }
 
+func (x *CheckRequest) GetPlan() string {
+	if x != nil {
+		return x.Plan
+	}
+	return ""
+}
+
 // Part is the cost of a request under one of several policies.
 type Part struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -354,7 +367,11 @@ type Part struct {
 	// Lowers the policy's limit for this request alone. 0 leaves the limit unchanged. It is supported
 	// only for fixedWindow and for a quota that is not rolling, and only if the policy has no block
 	// such as twoTier or federated.
-	Limit         int64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	Limit int64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The name of one of the policy's plans, which sets the key's limit for this request unless the
+	// key's record does. The key has one count, whatever plan a request names. A request with a plan is
+	// always decided by the cluster that owns the policy, and never from leased credits.
+	Plan          string `protobuf:"bytes,5,opt,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -415,6 +432,13 @@ func (x *Part) GetLimit() int64 {
 		return x.Limit
 	}
 	return 0
+}
+
+func (x *Part) GetPlan() string {
+	if x != nil {
+		return x.Plan
+	}
+	return ""
 }
 
 type CheckResponse struct {
@@ -507,7 +531,9 @@ type CheckManyRequest struct {
 	// As CheckRequest.self_paced. By default the node holds the response for the longest delay.
 	SelfPaced bool `protobuf:"varint,104,opt,name=self_paced,json=selfPaced,proto3" json:"self_paced,omitempty"`
 	// As CheckRequest.max_delay_ms, for each key.
-	MaxDelayMs    int64 `protobuf:"varint,105,opt,name=max_delay_ms,json=maxDelayMs,proto3" json:"max_delay_ms,omitempty"`
+	MaxDelayMs int64 `protobuf:"varint,105,opt,name=max_delay_ms,json=maxDelayMs,proto3" json:"max_delay_ms,omitempty"`
+	// The plan of each key; see Part.plan.
+	Plan          string `protobuf:"bytes,106,opt,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -584,6 +610,13 @@ func (x *CheckManyRequest) GetMaxDelayMs() int64 {
 	return 0
 }
 
+func (x *CheckManyRequest) GetPlan() string {
+	if x != nil {
+		return x.Plan
+	}
+	return ""
+}
+
 type CheckManyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One decision for each key, in the same order.
@@ -630,9 +663,11 @@ func (x *CheckManyResponse) GetDecisions() []*Decision {
 }
 
 type PeekRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// See Part.plan.
+	Plan          string `protobuf:"bytes,100,opt,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -677,6 +712,13 @@ func (x *PeekRequest) GetPolicy() string {
 func (x *PeekRequest) GetKey() string {
 	if x != nil {
 		return x.Key
+	}
+	return ""
+}
+
+func (x *PeekRequest) GetPlan() string {
+	if x != nil {
+		return x.Plan
 	}
 	return ""
 }
@@ -726,10 +768,12 @@ func (x *PeekResponse) GetDecision() *Decision {
 }
 
 type ForecastRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key           string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Cost          int64                  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	Cost   int64                  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	// See Part.plan.
+	Plan          string `protobuf:"bytes,100,opt,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -783,6 +827,13 @@ func (x *ForecastRequest) GetCost() int64 {
 		return x.Cost
 	}
 	return 0
+}
+
+func (x *ForecastRequest) GetPlan() string {
+	if x != nil {
+		return x.Plan
+	}
+	return ""
 }
 
 type Forecast struct {
@@ -898,8 +949,10 @@ type DebitRequest struct {
 	Key            string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	Tokens         int64                  `protobuf:"varint,3,opt,name=tokens,proto3" json:"tokens,omitempty"`
 	IdempotencyKey string                 `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// See Part.plan.
+	Plan          string `protobuf:"bytes,101,opt,name=plan,proto3" json:"plan,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DebitRequest) Reset() {
@@ -956,6 +1009,13 @@ func (x *DebitRequest) GetTokens() int64 {
 func (x *DebitRequest) GetIdempotencyKey() string {
 	if x != nil {
 		return x.IdempotencyKey
+	}
+	return ""
+}
+
+func (x *DebitRequest) GetPlan() string {
+	if x != nil {
+		return x.Plan
 	}
 	return ""
 }
@@ -1386,7 +1446,7 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x14exact_retry_after_ms\x18f \x01(\x03H\x00R\x11exactRetryAfterMs\x88\x01\x01\x12,\n" +
 	"\x0fexact_remaining\x18g \x01(\x03H\x01R\x0eexactRemaining\x88\x01\x01B\x17\n" +
 	"\x15_exact_retry_after_msB\x12\n" +
-	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\x8d\x02\n" +
+	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\xa1\x02\n" +
 	"\fCheckRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
@@ -1398,17 +1458,19 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
 	"self_paced\x18h \x01(\bR\tselfPaced\x12 \n" +
 	"\fmax_delay_ms\x18i \x01(\x03R\n" +
-	"maxDelayMs\"Z\n" +
+	"maxDelayMs\x12\x12\n" +
+	"\x04plan\x18j \x01(\tR\x04plan\"n\n" +
 	"\x04Part\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04cost\x18\x03 \x01(\x03R\x04cost\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\x03R\x05limit\"\xbf\x01\n" +
+	"\x05limit\x18\x04 \x01(\x03R\x05limit\x12\x12\n" +
+	"\x04plan\x18\x05 \x01(\tR\x04plan\"\xbf\x01\n" +
 	"\rCheckResponse\x124\n" +
 	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
 	"\x05parts\x18d \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12!\n" +
 	"\fbinding_part\x18e \x01(\rR\vbindingPart\x12%\n" +
-	"\x0ebinding_policy\x18f \x01(\tR\rbindingPolicy\"\xbc\x01\n" +
+	"\x0ebinding_policy\x18f \x01(\tR\rbindingPolicy\"\xd0\x01\n" +
 	"\x10CheckManyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12\x12\n" +
@@ -1417,29 +1479,33 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
 	"self_paced\x18h \x01(\bR\tselfPaced\x12 \n" +
 	"\fmax_delay_ms\x18i \x01(\x03R\n" +
-	"maxDelayMs\"K\n" +
+	"maxDelayMs\x12\x12\n" +
+	"\x04plan\x18j \x01(\tR\x04plan\"K\n" +
 	"\x11CheckManyResponse\x126\n" +
-	"\tdecisions\x18\x01 \x03(\v2\x18.throttlekit.v1.DecisionR\tdecisions\"7\n" +
+	"\tdecisions\x18\x01 \x03(\v2\x18.throttlekit.v1.DecisionR\tdecisions\"K\n" +
 	"\vPeekRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\tR\x03key\"D\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
+	"\x04plan\x18d \x01(\tR\x04plan\"D\n" +
 	"\fPeekResponse\x124\n" +
-	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\"O\n" +
+	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\"c\n" +
 	"\x0fForecastRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
-	"\x04cost\x18\x03 \x01(\x03R\x04cost\"t\n" +
+	"\x04cost\x18\x03 \x01(\x03R\x04cost\x12\x12\n" +
+	"\x04plan\x18d \x01(\tR\x04plan\"t\n" +
 	"\bForecast\x12#\n" +
 	"\rspendable_now\x18\x01 \x01(\x03R\fspendableNow\x12*\n" +
 	"\x11next_replenish_at\x18\x02 \x01(\x03R\x0fnextReplenishAt\x12\x17\n" +
 	"\afull_at\x18\x03 \x01(\x03R\x06fullAt\"H\n" +
 	"\x10ForecastResponse\x124\n" +
-	"\bforecast\x18\x01 \x01(\v2\x18.throttlekit.v1.ForecastR\bforecast\"y\n" +
+	"\bforecast\x18\x01 \x01(\v2\x18.throttlekit.v1.ForecastR\bforecast\"\x8d\x01\n" +
 	"\fDebitRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
 	"\x06tokens\x18\x03 \x01(\x03R\x06tokens\x12'\n" +
-	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\"E\n" +
+	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\x12\x12\n" +
+	"\x04plan\x18e \x01(\tR\x04plan\"E\n" +
 	"\rDebitResponse\x124\n" +
 	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\"\x9f\x01\n" +
 	"\fAdmitRequest\x12\x16\n" +
@@ -1464,7 +1530,7 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x11HeartbeatResponse\x12\x19\n" +
 	"\blive_ids\x18\x01 \x03(\tR\aliveIds\x12#\n" +
 	"\rreclaimed_ids\x18\x02 \x03(\tR\freclaimedIds\x12#\n" +
-	"\rnext_deadline\x18\x03 \x01(\x03R\fnextDeadline*\xdc\x01\n" +
+	"\rnext_deadline\x18\x03 \x01(\x03R\fnextDeadline*\xf0\x01\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fREASON_LIMIT\x10\x01\x12\x14\n" +
@@ -1474,7 +1540,8 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x11REASON_FAIR_SHARE\x10\x05\x12\x15\n" +
 	"\x11REASON_RECOVERING\x10\x06\x12\x16\n" +
 	"\x12REASON_UNAVAILABLE\x10\a\x12\x15\n" +
-	"\x11REASON_OVERLOADED\x10\b2\xe1\x04\n" +
+	"\x11REASON_OVERLOADED\x10\b\x12\x12\n" +
+	"\x0eREASON_BLOCKED\x10\t2\xe1\x04\n" +
 	"\vRateLimiter\x12D\n" +
 	"\x05Check\x12\x1c.throttlekit.v1.CheckRequest\x1a\x1d.throttlekit.v1.CheckResponse\x12P\n" +
 	"\tCheckMany\x12 .throttlekit.v1.CheckManyRequest\x1a!.throttlekit.v1.CheckManyResponse\x12A\n" +

@@ -50,8 +50,8 @@ const (
 //
 //   - NOT_FOUND: there is no such policy.
 //   - UNIMPLEMENTED: the policy's kind does not support the operation.
-//   - INVALID_ARGUMENT: a request has too many keys, or the idempotency key was used for a different
-//     request.
+//   - INVALID_ARGUMENT: a request has too many keys, names a plan that its policy does not have, or
+//     has an idempotency key that was used for a different request.
 //   - RESOURCE_EXHAUSTED: the cluster cannot store more slots, or more responses for idempotency
 //     keys. A policy that has reached its maximum number of keys still decides.
 //   - UNAVAILABLE: no leader responded. Check and CheckMany do not fail in this case, but respond
@@ -188,8 +188,8 @@ func (c *rateLimiterClient) Heartbeat(ctx context.Context, in *HeartbeatRequest,
 //
 //   - NOT_FOUND: there is no such policy.
 //   - UNIMPLEMENTED: the policy's kind does not support the operation.
-//   - INVALID_ARGUMENT: a request has too many keys, or the idempotency key was used for a different
-//     request.
+//   - INVALID_ARGUMENT: a request has too many keys, names a plan that its policy does not have, or
+//     has an idempotency key that was used for a different request.
 //   - RESOURCE_EXHAUSTED: the cluster cannot store more slots, or more responses for idempotency
 //     keys. A policy that has reached its maximum number of keys still decides.
 //   - UNAVAILABLE: no leader responded. Check and CheckMany do not fail in this case, but respond

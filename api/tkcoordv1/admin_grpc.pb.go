@@ -769,6 +769,7 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 const (
 	Node_Stats_FullMethodName            = "/tkcoord.v1.Node/Stats"
 	Node_Tick_FullMethodName             = "/tkcoord.v1.Node/Tick"
+	Node_AwaitApplied_FullMethodName     = "/tkcoord.v1.Node/AwaitApplied"
 	Node_StateDigest_FullMethodName      = "/tkcoord.v1.Node/StateDigest"
 	Node_LeaderGone_FullMethodName       = "/tkcoord.v1.Node/LeaderGone"
 	Node_PrepareBootstrap_FullMethodName = "/tkcoord.v1.Node/PrepareBootstrap"
@@ -788,6 +789,8 @@ type NodeClient interface {
 	// Tick makes the leader write a log entry, even if it has no commands. A follower that has applied
 	// that entry has caught up, and knows the cluster clock.
 	Tick(ctx context.Context, in *TickRequest, opts ...grpc.CallOption) (*TickResponse, error)
+	// AwaitApplied returns once this node has applied the log entry with the given index.
+	AwaitApplied(ctx context.Context, in *AwaitAppliedRequest, opts ...grpc.CallOption) (*AwaitAppliedResponse, error)
 	// StateDigest returns the digest of this node's state at a log index. It fails with NOT_FOUND if
 	// the node has not computed that digest yet.
 	StateDigest(ctx context.Context, in *StateDigestRequest, opts ...grpc.CallOption) (*StateDigestResponse, error)
@@ -827,6 +830,16 @@ func (c *nodeClient) Tick(ctx context.Context, in *TickRequest, opts ...grpc.Cal
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TickResponse)
 	err := c.cc.Invoke(ctx, Node_Tick_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *nodeClient) AwaitApplied(ctx context.Context, in *AwaitAppliedRequest, opts ...grpc.CallOption) (*AwaitAppliedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AwaitAppliedResponse)
+	err := c.cc.Invoke(ctx, Node_AwaitApplied_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -895,6 +908,8 @@ type NodeServer interface {
 	// Tick makes the leader write a log entry, even if it has no commands. A follower that has applied
 	// that entry has caught up, and knows the cluster clock.
 	Tick(context.Context, *TickRequest) (*TickResponse, error)
+	// AwaitApplied returns once this node has applied the log entry with the given index.
+	AwaitApplied(context.Context, *AwaitAppliedRequest) (*AwaitAppliedResponse, error)
 	// StateDigest returns the digest of this node's state at a log index. It fails with NOT_FOUND if
 	// the node has not computed that digest yet.
 	StateDigest(context.Context, *StateDigestRequest) (*StateDigestResponse, error)
@@ -925,6 +940,9 @@ func (UnimplementedNodeServer) Stats(context.Context, *StatsRequest) (*StatsResp
 }
 func (UnimplementedNodeServer) Tick(context.Context, *TickRequest) (*TickResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Tick not implemented")
+}
+func (UnimplementedNodeServer) AwaitApplied(context.Context, *AwaitAppliedRequest) (*AwaitAppliedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AwaitApplied not implemented")
 }
 func (UnimplementedNodeServer) StateDigest(context.Context, *StateDigestRequest) (*StateDigestResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method StateDigest not implemented")
@@ -994,6 +1012,24 @@ func _Node_Tick_Handler(srv interface{}, ctx context.Context, dec func(interface
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(NodeServer).Tick(ctx, req.(*TickRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Node_AwaitApplied_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AwaitAppliedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NodeServer).AwaitApplied(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Node_AwaitApplied_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NodeServer).AwaitApplied(ctx, req.(*AwaitAppliedRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1102,6 +1138,10 @@ var Node_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Tick",
 			Handler:    _Node_Tick_Handler,
+		},
+		{
+			MethodName: "AwaitApplied",
+			Handler:    _Node_AwaitApplied_Handler,
 		},
 		{
 			MethodName: "StateDigest",

@@ -7,6 +7,7 @@
 package tkcoordv1
 
 import (
+	throttlekitv1 "github.com/tkcoord/tkcoord/api/throttlekitv1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -102,6 +103,139 @@ func (Reason) EnumDescriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{0}
 }
 
+type PeekKeyRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// See throttlekit.v1.Part.plan.
+	Plan string `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
+	// The cluster to which the caller belongs; see ExchangeRequest.cluster_id.
+	ClusterId     string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PeekKeyRequest) Reset() {
+	*x = PeekKeyRequest{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PeekKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PeekKeyRequest) ProtoMessage() {}
+
+func (x *PeekKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PeekKeyRequest.ProtoReflect.Descriptor instead.
+func (*PeekKeyRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *PeekKeyRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *PeekKeyRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *PeekKeyRequest) GetPlan() string {
+	if x != nil {
+		return x.Plan
+	}
+	return ""
+}
+
+func (x *PeekKeyRequest) GetClusterId() string {
+	if x != nil {
+		return x.ClusterId
+	}
+	return ""
+}
+
+type PeekKeyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The decision that a request for one unit would get. Its field remaining is the number of units
+	// left now.
+	Decision *throttlekitv1.Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
+	// The time of the decision, in Unix milliseconds on the clock of the cluster that owns the policy.
+	ClockMs       int64         `protobuf:"varint,2,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	Traits        *PolicyTraits `protobuf:"bytes,3,opt,name=traits,proto3" json:"traits,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PeekKeyResponse) Reset() {
+	*x = PeekKeyResponse{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PeekKeyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PeekKeyResponse) ProtoMessage() {}
+
+func (x *PeekKeyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PeekKeyResponse.ProtoReflect.Descriptor instead.
+func (*PeekKeyResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *PeekKeyResponse) GetDecision() *throttlekitv1.Decision {
+	if x != nil {
+		return x.Decision
+	}
+	return nil
+}
+
+func (x *PeekKeyResponse) GetClockMs() int64 {
+	if x != nil {
+		return x.ClockMs
+	}
+	return 0
+}
+
+func (x *PeekKeyResponse) GetTraits() *PolicyTraits {
+	if x != nil {
+		return x.Traits
+	}
+	return nil
+}
+
 type AcquireRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
@@ -136,7 +270,7 @@ type AcquireRequest struct {
 
 func (x *AcquireRequest) Reset() {
 	*x = AcquireRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[0]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -148,7 +282,7 @@ func (x *AcquireRequest) String() string {
 func (*AcquireRequest) ProtoMessage() {}
 
 func (x *AcquireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[0]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -161,7 +295,7 @@ func (x *AcquireRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcquireRequest.ProtoReflect.Descriptor instead.
 func (*AcquireRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{0}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *AcquireRequest) GetPolicy() string {
@@ -270,7 +404,7 @@ type AcquireResponse struct {
 
 func (x *AcquireResponse) Reset() {
 	*x = AcquireResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -282,7 +416,7 @@ func (x *AcquireResponse) String() string {
 func (*AcquireResponse) ProtoMessage() {}
 
 func (x *AcquireResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -295,7 +429,7 @@ func (x *AcquireResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcquireResponse.ProtoReflect.Descriptor instead.
 func (*AcquireResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{1}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *AcquireResponse) GetToken() uint64 {
@@ -371,7 +505,7 @@ type ReleaseTicketRequest struct {
 
 func (x *ReleaseTicketRequest) Reset() {
 	*x = ReleaseTicketRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -383,7 +517,7 @@ func (x *ReleaseTicketRequest) String() string {
 func (*ReleaseTicketRequest) ProtoMessage() {}
 
 func (x *ReleaseTicketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -396,7 +530,7 @@ func (x *ReleaseTicketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseTicketRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseTicketRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ReleaseTicketRequest) GetTicket() []byte {
@@ -421,7 +555,7 @@ type ReleaseTicketResponse struct {
 
 func (x *ReleaseTicketResponse) Reset() {
 	*x = ReleaseTicketResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -433,7 +567,7 @@ func (x *ReleaseTicketResponse) String() string {
 func (*ReleaseTicketResponse) ProtoMessage() {}
 
 func (x *ReleaseTicketResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -446,7 +580,7 @@ func (x *ReleaseTicketResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseTicketResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseTicketResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{5}
 }
 
 type ExchangeRequest struct {
@@ -492,7 +626,7 @@ type ExchangeRequest struct {
 
 func (x *ExchangeRequest) Reset() {
 	*x = ExchangeRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -504,7 +638,7 @@ func (x *ExchangeRequest) String() string {
 func (*ExchangeRequest) ProtoMessage() {}
 
 func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -517,7 +651,7 @@ func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeRequest.ProtoReflect.Descriptor instead.
 func (*ExchangeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ExchangeRequest) GetEdgeId() string {
@@ -628,7 +762,7 @@ type ConcurrencyReport struct {
 
 func (x *ConcurrencyReport) Reset() {
 	*x = ConcurrencyReport{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -640,7 +774,7 @@ func (x *ConcurrencyReport) String() string {
 func (*ConcurrencyReport) ProtoMessage() {}
 
 func (x *ConcurrencyReport) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -653,7 +787,7 @@ func (x *ConcurrencyReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConcurrencyReport.ProtoReflect.Descriptor instead.
 func (*ConcurrencyReport) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ConcurrencyReport) GetPolicy() string {
@@ -785,7 +919,7 @@ type Share struct {
 
 func (x *Share) Reset() {
 	*x = Share{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -797,7 +931,7 @@ func (x *Share) String() string {
 func (*Share) ProtoMessage() {}
 
 func (x *Share) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -810,7 +944,7 @@ func (x *Share) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Share.ProtoReflect.Descriptor instead.
 func (*Share) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Share) GetProblem() *Problem {
@@ -927,7 +1061,7 @@ type ShareTerms struct {
 
 func (x *ShareTerms) Reset() {
 	*x = ShareTerms{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -939,7 +1073,7 @@ func (x *ShareTerms) String() string {
 func (*ShareTerms) ProtoMessage() {}
 
 func (x *ShareTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -952,7 +1086,7 @@ func (x *ShareTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareTerms.ProtoReflect.Descriptor instead.
 func (*ShareTerms) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ShareTerms) GetHeartbeatMs() int64 {
@@ -1005,7 +1139,7 @@ type Estimator struct {
 
 func (x *Estimator) Reset() {
 	*x = Estimator{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +1151,7 @@ func (x *Estimator) String() string {
 func (*Estimator) ProtoMessage() {}
 
 func (x *Estimator) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,7 +1164,7 @@ func (x *Estimator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Estimator.ProtoReflect.Descriptor instead.
 func (*Estimator) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Estimator) GetInitialLimit() int64 {
@@ -1128,7 +1262,7 @@ type Traffic struct {
 
 func (x *Traffic) Reset() {
 	*x = Traffic{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1140,7 +1274,7 @@ func (x *Traffic) String() string {
 func (*Traffic) ProtoMessage() {}
 
 func (x *Traffic) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1153,7 +1287,7 @@ func (x *Traffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic.ProtoReflect.Descriptor instead.
 func (*Traffic) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Traffic) GetPolicy() string {
@@ -1225,7 +1359,7 @@ type LeaseRequest struct {
 
 func (x *LeaseRequest) Reset() {
 	*x = LeaseRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1237,7 +1371,7 @@ func (x *LeaseRequest) String() string {
 func (*LeaseRequest) ProtoMessage() {}
 
 func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1250,7 +1384,7 @@ func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LeaseRequest) GetPolicy() string {
@@ -1364,7 +1498,7 @@ type ExchangeResponse struct {
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1376,7 +1510,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1389,7 +1523,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ExchangeResponse) GetSession() uint64 {
@@ -1497,7 +1631,7 @@ type LeaseResponse struct {
 	// spend the credits while less than ttl_ms * (1-drift) / ((1+slew) * (1+drift)) has elapsed since
 	// that reading. A TTL of 0 before the end of the window recalls the edge's unspent credits.
 	TtlMs int64 `protobuf:"varint,5,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
-	// The policy's limit for one window.
+	// The key's limit for one window, without top-ups.
 	Limit int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
 	// The credits of the window that can still be granted to any holder.
 	Available int64 `protobuf:"varint,7,opt,name=available,proto3" json:"available,omitempty"`
@@ -1530,7 +1664,7 @@ type LeaseResponse struct {
 
 func (x *LeaseResponse) Reset() {
 	*x = LeaseResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1542,7 +1676,7 @@ func (x *LeaseResponse) String() string {
 func (*LeaseResponse) ProtoMessage() {}
 
 func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1555,7 +1689,7 @@ func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseResponse.ProtoReflect.Descriptor instead.
 func (*LeaseResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LeaseResponse) GetProblem() *Problem {
@@ -1692,7 +1826,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1704,7 +1838,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1717,7 +1851,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Batch) GetSize() int64 {
@@ -1775,7 +1909,7 @@ type Problem struct {
 
 func (x *Problem) Reset() {
 	*x = Problem{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1787,7 +1921,7 @@ func (x *Problem) String() string {
 func (*Problem) ProtoMessage() {}
 
 func (x *Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1800,7 +1934,7 @@ func (x *Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problem.ProtoReflect.Descriptor instead.
 func (*Problem) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Problem) GetReason() Reason {
@@ -1835,7 +1969,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1847,7 +1981,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1860,7 +1994,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WatchRequest) GetEdgeId() string {
@@ -1896,13 +2030,20 @@ type WatchResponse struct {
 	// True if recalls may have been lost, which is always so before the first message of a stream.
 	// The edge should report each budget of which it has unspent credits.
 	RecallsMissed bool `protobuf:"varint,7,opt,name=recalls_missed,json=recallsMissed,proto3" json:"recalls_missed,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The keys whose limits or counts have been changed since the previous message. The edge should
+	// forget their denials, including those of requests that are still in flight. The list has only
+	// policies that the caller may use.
+	KeyNotices []*KeyNotice `protobuf:"bytes,8,rep,name=key_notices,json=keyNotices,proto3" json:"key_notices,omitempty"`
+	// True if any key may have changed without a notice, which is always so before the first message of
+	// a stream.
+	KeyNoticesMissed bool `protobuf:"varint,9,opt,name=key_notices_missed,json=keyNoticesMissed,proto3" json:"key_notices_missed,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1914,7 +2055,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1927,7 +2068,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WatchResponse) GetLeader() *Leader {
@@ -1979,6 +2120,83 @@ func (x *WatchResponse) GetRecallsMissed() bool {
 	return false
 }
 
+func (x *WatchResponse) GetKeyNotices() []*KeyNotice {
+	if x != nil {
+		return x.KeyNotices
+	}
+	return nil
+}
+
+func (x *WatchResponse) GetKeyNoticesMissed() bool {
+	if x != nil {
+		return x.KeyNoticesMissed
+	}
+	return false
+}
+
+// KeyNotice says that the record or the count of a key has been changed through the Keys service.
+type KeyNotice struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// If true, key is empty, and any key of the policy may have changed. A node sends one such notice
+	// instead of many notices for single keys.
+	AllKeys       bool `protobuf:"varint,3,opt,name=all_keys,json=allKeys,proto3" json:"all_keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyNotice) Reset() {
+	*x = KeyNotice{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyNotice) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyNotice) ProtoMessage() {}
+
+func (x *KeyNotice) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyNotice.ProtoReflect.Descriptor instead.
+func (*KeyNotice) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *KeyNotice) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *KeyNotice) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *KeyNotice) GetAllKeys() bool {
+	if x != nil {
+		return x.AllKeys
+	}
+	return false
+}
+
 // RecallNotice asks a holder to send a lease request for a budget at once, because another request
 // may need the holder's unspent credits. A notice can overtake the response that grants the credits.
 type RecallNotice struct {
@@ -1994,7 +2212,7 @@ type RecallNotice struct {
 
 func (x *RecallNotice) Reset() {
 	*x = RecallNotice{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2006,7 +2224,7 @@ func (x *RecallNotice) String() string {
 func (*RecallNotice) ProtoMessage() {}
 
 func (x *RecallNotice) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2019,7 +2237,7 @@ func (x *RecallNotice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecallNotice.ProtoReflect.Descriptor instead.
 func (*RecallNotice) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RecallNotice) GetPolicy() string {
@@ -2056,7 +2274,7 @@ type Leader struct {
 
 func (x *Leader) Reset() {
 	*x = Leader{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2068,7 +2286,7 @@ func (x *Leader) String() string {
 func (*Leader) ProtoMessage() {}
 
 func (x *Leader) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2081,7 +2299,7 @@ func (x *Leader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leader.ProtoReflect.Descriptor instead.
 func (*Leader) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Leader) GetNodeId() string {
@@ -2110,7 +2328,17 @@ var File_tkcoord_v1_edge_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\n" +
 	"\x15tkcoord/v1/edge.proto\x12\n" +
-	"tkcoord.v1\x1a\x17tkcoord/v1/decide.proto\"\x84\x02\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x17tkcoord/v1/decide.proto\"m\n" +
+	"\x0ePeekKeyRequest\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
+	"\x04plan\x18\x03 \x01(\tR\x04plan\x12\x1d\n" +
+	"\n" +
+	"cluster_id\x18\x04 \x01(\tR\tclusterId\"\x94\x01\n" +
+	"\x0fPeekKeyResponse\x124\n" +
+	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12\x19\n" +
+	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x120\n" +
+	"\x06traits\x18\x03 \x01(\v2\x18.tkcoord.v1.PolicyTraitsR\x06traits\"\x84\x02\n" +
 	"\x0eAcquireRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
@@ -2279,7 +2507,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\fWatchRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\xb2\x02\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\x98\x03\n" +
 	"\rWatchResponse\x12*\n" +
 	"\x06leader\x18\x01 \x01(\v2\x12.tkcoord.v1.LeaderR\x06leader\x12%\n" +
 	"\x0epolicy_version\x18\x02 \x01(\x04R\rpolicyVersion\x12)\n" +
@@ -2288,7 +2516,14 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"cluster_id\x18\x04 \x01(\tR\tclusterId\x12)\n" +
 	"\x06shares\x18\x05 \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\x122\n" +
 	"\arecalls\x18\x06 \x03(\v2\x18.tkcoord.v1.RecallNoticeR\arecalls\x12%\n" +
-	"\x0erecalls_missed\x18\a \x01(\bR\rrecallsMissed\"_\n" +
+	"\x0erecalls_missed\x18\a \x01(\bR\rrecallsMissed\x126\n" +
+	"\vkey_notices\x18\b \x03(\v2\x15.tkcoord.v1.KeyNoticeR\n" +
+	"keyNotices\x12,\n" +
+	"\x12key_notices_missed\x18\t \x01(\bR\x10keyNoticesMissed\"P\n" +
+	"\tKeyNotice\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x19\n" +
+	"\ball_keys\x18\x03 \x01(\bR\aallKeys\"_\n" +
 	"\fRecallNotice\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12%\n" +
@@ -2307,13 +2542,14 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x10REASON_EXHAUSTED\x10\x06\x12\x16\n" +
 	"\x12REASON_UNSUPPORTED\x10\a\x12\x14\n" +
 	"\x10REASON_NO_ESCROW\x10\b\x12\x1d\n" +
-	"\x19REASON_PARENT_UNREACHABLE\x10\t2\xbc\x03\n" +
+	"\x19REASON_PARENT_UNREACHABLE\x10\t2\x80\x04\n" +
 	"\x04Edge\x12E\n" +
 	"\bExchange\x12\x1b.tkcoord.v1.ExchangeRequest\x1a\x1c.tkcoord.v1.ExchangeResponse\x12>\n" +
 	"\x05Watch\x12\x18.tkcoord.v1.WatchRequest\x1a\x19.tkcoord.v1.WatchResponse0\x01\x12B\n" +
 	"\aAcquire\x12\x1a.tkcoord.v1.AcquireRequest\x1a\x1b.tkcoord.v1.AcquireResponse\x12T\n" +
 	"\rReleaseTicket\x12 .tkcoord.v1.ReleaseTicketRequest\x1a!.tkcoord.v1.ReleaseTicketResponse\x12C\n" +
-	"\x06Decide\x12\x19.tkcoord.v1.DecideRequest\x1a\x1a.tkcoord.v1.DecideResponse(\x010\x01\x12N\n" +
+	"\x06Decide\x12\x19.tkcoord.v1.DecideRequest\x1a\x1a.tkcoord.v1.DecideResponse(\x010\x01\x12B\n" +
+	"\aPeekKey\x12\x1a.tkcoord.v1.PeekKeyRequest\x1a\x1b.tkcoord.v1.PeekKeyResponse\x12N\n" +
 	"\vEndSequence\x12\x1e.tkcoord.v1.EndSequenceRequest\x1a\x1f.tkcoord.v1.EndSequenceResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
@@ -2329,65 +2565,75 @@ func file_tkcoord_v1_edge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_edge_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_tkcoord_v1_edge_proto_goTypes = []any{
-	(Reason)(0),                   // 0: tkcoord.v1.Reason
-	(*AcquireRequest)(nil),        // 1: tkcoord.v1.AcquireRequest
-	(*AcquireResponse)(nil),       // 2: tkcoord.v1.AcquireResponse
-	(*ReleaseTicketRequest)(nil),  // 3: tkcoord.v1.ReleaseTicketRequest
-	(*ReleaseTicketResponse)(nil), // 4: tkcoord.v1.ReleaseTicketResponse
-	(*ExchangeRequest)(nil),       // 5: tkcoord.v1.ExchangeRequest
-	(*ConcurrencyReport)(nil),     // 6: tkcoord.v1.ConcurrencyReport
-	(*Share)(nil),                 // 7: tkcoord.v1.Share
-	(*ShareTerms)(nil),            // 8: tkcoord.v1.ShareTerms
-	(*Estimator)(nil),             // 9: tkcoord.v1.Estimator
-	(*Traffic)(nil),               // 10: tkcoord.v1.Traffic
-	(*LeaseRequest)(nil),          // 11: tkcoord.v1.LeaseRequest
-	(*ExchangeResponse)(nil),      // 12: tkcoord.v1.ExchangeResponse
-	(*LeaseResponse)(nil),         // 13: tkcoord.v1.LeaseResponse
-	(*Batch)(nil),                 // 14: tkcoord.v1.Batch
-	(*Problem)(nil),               // 15: tkcoord.v1.Problem
-	(*WatchRequest)(nil),          // 16: tkcoord.v1.WatchRequest
-	(*WatchResponse)(nil),         // 17: tkcoord.v1.WatchResponse
-	(*RecallNotice)(nil),          // 18: tkcoord.v1.RecallNotice
-	(*Leader)(nil),                // 19: tkcoord.v1.Leader
-	(*DecideRequest)(nil),         // 20: tkcoord.v1.DecideRequest
-	(*EndSequenceRequest)(nil),    // 21: tkcoord.v1.EndSequenceRequest
-	(*DecideResponse)(nil),        // 22: tkcoord.v1.DecideResponse
-	(*EndSequenceResponse)(nil),   // 23: tkcoord.v1.EndSequenceResponse
+	(Reason)(0),                    // 0: tkcoord.v1.Reason
+	(*PeekKeyRequest)(nil),         // 1: tkcoord.v1.PeekKeyRequest
+	(*PeekKeyResponse)(nil),        // 2: tkcoord.v1.PeekKeyResponse
+	(*AcquireRequest)(nil),         // 3: tkcoord.v1.AcquireRequest
+	(*AcquireResponse)(nil),        // 4: tkcoord.v1.AcquireResponse
+	(*ReleaseTicketRequest)(nil),   // 5: tkcoord.v1.ReleaseTicketRequest
+	(*ReleaseTicketResponse)(nil),  // 6: tkcoord.v1.ReleaseTicketResponse
+	(*ExchangeRequest)(nil),        // 7: tkcoord.v1.ExchangeRequest
+	(*ConcurrencyReport)(nil),      // 8: tkcoord.v1.ConcurrencyReport
+	(*Share)(nil),                  // 9: tkcoord.v1.Share
+	(*ShareTerms)(nil),             // 10: tkcoord.v1.ShareTerms
+	(*Estimator)(nil),              // 11: tkcoord.v1.Estimator
+	(*Traffic)(nil),                // 12: tkcoord.v1.Traffic
+	(*LeaseRequest)(nil),           // 13: tkcoord.v1.LeaseRequest
+	(*ExchangeResponse)(nil),       // 14: tkcoord.v1.ExchangeResponse
+	(*LeaseResponse)(nil),          // 15: tkcoord.v1.LeaseResponse
+	(*Batch)(nil),                  // 16: tkcoord.v1.Batch
+	(*Problem)(nil),                // 17: tkcoord.v1.Problem
+	(*WatchRequest)(nil),           // 18: tkcoord.v1.WatchRequest
+	(*WatchResponse)(nil),          // 19: tkcoord.v1.WatchResponse
+	(*KeyNotice)(nil),              // 20: tkcoord.v1.KeyNotice
+	(*RecallNotice)(nil),           // 21: tkcoord.v1.RecallNotice
+	(*Leader)(nil),                 // 22: tkcoord.v1.Leader
+	(*throttlekitv1.Decision)(nil), // 23: throttlekit.v1.Decision
+	(*PolicyTraits)(nil),           // 24: tkcoord.v1.PolicyTraits
+	(*DecideRequest)(nil),          // 25: tkcoord.v1.DecideRequest
+	(*EndSequenceRequest)(nil),     // 26: tkcoord.v1.EndSequenceRequest
+	(*DecideResponse)(nil),         // 27: tkcoord.v1.DecideResponse
+	(*EndSequenceResponse)(nil),    // 28: tkcoord.v1.EndSequenceResponse
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
-	11, // 0: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
-	10, // 1: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
-	6,  // 2: tkcoord.v1.ExchangeRequest.concurrency_reports:type_name -> tkcoord.v1.ConcurrencyReport
-	15, // 3: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
-	8,  // 4: tkcoord.v1.Share.terms:type_name -> tkcoord.v1.ShareTerms
-	9,  // 5: tkcoord.v1.ShareTerms.estimator:type_name -> tkcoord.v1.Estimator
-	13, // 6: tkcoord.v1.ExchangeResponse.lease_responses:type_name -> tkcoord.v1.LeaseResponse
-	7,  // 7: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
-	15, // 8: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
-	14, // 9: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
-	0,  // 10: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
-	19, // 11: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
-	7,  // 12: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
-	18, // 13: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
-	5,  // 14: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
-	16, // 15: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
-	1,  // 16: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	3,  // 17: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
-	20, // 18: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
-	21, // 19: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
-	12, // 20: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	17, // 21: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	2,  // 22: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	4,  // 23: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
-	22, // 24: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
-	23, // 25: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
-	20, // [20:26] is the sub-list for method output_type
-	14, // [14:20] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	23, // 0: tkcoord.v1.PeekKeyResponse.decision:type_name -> throttlekit.v1.Decision
+	24, // 1: tkcoord.v1.PeekKeyResponse.traits:type_name -> tkcoord.v1.PolicyTraits
+	13, // 2: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
+	12, // 3: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
+	8,  // 4: tkcoord.v1.ExchangeRequest.concurrency_reports:type_name -> tkcoord.v1.ConcurrencyReport
+	17, // 5: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
+	10, // 6: tkcoord.v1.Share.terms:type_name -> tkcoord.v1.ShareTerms
+	11, // 7: tkcoord.v1.ShareTerms.estimator:type_name -> tkcoord.v1.Estimator
+	15, // 8: tkcoord.v1.ExchangeResponse.lease_responses:type_name -> tkcoord.v1.LeaseResponse
+	9,  // 9: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
+	17, // 10: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
+	16, // 11: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
+	0,  // 12: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
+	22, // 13: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
+	9,  // 14: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
+	21, // 15: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
+	20, // 16: tkcoord.v1.WatchResponse.key_notices:type_name -> tkcoord.v1.KeyNotice
+	7,  // 17: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
+	18, // 18: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
+	3,  // 19: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
+	5,  // 20: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
+	25, // 21: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
+	1,  // 22: tkcoord.v1.Edge.PeekKey:input_type -> tkcoord.v1.PeekKeyRequest
+	26, // 23: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
+	14, // 24: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	19, // 25: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	4,  // 26: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	6,  // 27: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
+	27, // 28: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
+	2,  // 29: tkcoord.v1.Edge.PeekKey:output_type -> tkcoord.v1.PeekKeyResponse
+	28, // 30: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
+	24, // [24:31] is the sub-list for method output_type
+	17, // [17:24] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_edge_proto_init() }
@@ -2402,7 +2648,7 @@ func file_tkcoord_v1_edge_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_edge_proto_rawDesc), len(file_tkcoord_v1_edge_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   19,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

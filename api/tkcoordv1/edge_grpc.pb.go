@@ -24,6 +24,7 @@ const (
 	Edge_Acquire_FullMethodName       = "/tkcoord.v1.Edge/Acquire"
 	Edge_ReleaseTicket_FullMethodName = "/tkcoord.v1.Edge/ReleaseTicket"
 	Edge_Decide_FullMethodName        = "/tkcoord.v1.Edge/Decide"
+	Edge_PeekKey_FullMethodName       = "/tkcoord.v1.Edge/PeekKey"
 	Edge_EndSequence_FullMethodName   = "/tkcoord.v1.Edge/EndSequence"
 )
 
@@ -56,9 +57,9 @@ type EdgeClient interface {
 	// CLUSTER_RECOVERED with the metadata generation and accepts_reports (see
 	// ExchangeRequest.generation).
 	Exchange(ctx context.Context, in *ExchangeRequest, opts ...grpc.CallOption) (*ExchangeResponse, error)
-	// Watch streams changes of the leader, of the policies and of the edge's shares, and recalls of
-	// the edge's credits. The first message describes the current state. The stream ends with
-	// UNAVAILABLE when the node shuts down.
+	// Watch streams changes of the leader, of the policies, of keys and of the edge's shares, and
+	// recalls of the edge's credits. The first message describes the current state. The stream ends
+	// with UNAVAILABLE when the node shuts down.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 	// Acquire requests permits under a policy with a concurrency limit. Requests from all edges are
 	// served first come, first served. A ticket in the replicated state holds first the caller's
@@ -83,6 +84,9 @@ type EdgeClient interface {
 	// When the node shuts down, or the caller's credentials change or expire, the node finishes the
 	// batches that it has started and ends the stream.
 	Decide(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[DecideRequest, DecideResponse], error)
+	// PeekKey is like throttlekit.v1.RateLimiter.Peek, but serves every policy that serves checks or
+	// debits, including those for which the ThrottleKit contract refuses Peek.
+	PeekKey(ctx context.Context, in *PeekKeyRequest, opts ...grpc.CallOption) (*PeekKeyResponse, error)
 	// EndSequence makes the cluster forget a sequence of batches, which it would otherwise do after
 	// 10 minutes. Ending a sequence that does not exist is not an error.
 	EndSequence(ctx context.Context, in *EndSequenceRequest, opts ...grpc.CallOption) (*EndSequenceResponse, error)
@@ -158,6 +162,16 @@ func (c *edgeClient) Decide(ctx context.Context, opts ...grpc.CallOption) (grpc.
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Edge_DecideClient = grpc.BidiStreamingClient[DecideRequest, DecideResponse]
 
+func (c *edgeClient) PeekKey(ctx context.Context, in *PeekKeyRequest, opts ...grpc.CallOption) (*PeekKeyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PeekKeyResponse)
+	err := c.cc.Invoke(ctx, Edge_PeekKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *edgeClient) EndSequence(ctx context.Context, in *EndSequenceRequest, opts ...grpc.CallOption) (*EndSequenceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(EndSequenceResponse)
@@ -197,9 +211,9 @@ type EdgeServer interface {
 	// CLUSTER_RECOVERED with the metadata generation and accepts_reports (see
 	// ExchangeRequest.generation).
 	Exchange(context.Context, *ExchangeRequest) (*ExchangeResponse, error)
-	// Watch streams changes of the leader, of the policies and of the edge's shares, and recalls of
-	// the edge's credits. The first message describes the current state. The stream ends with
-	// UNAVAILABLE when the node shuts down.
+	// Watch streams changes of the leader, of the policies, of keys and of the edge's shares, and
+	// recalls of the edge's credits. The first message describes the current state. The stream ends
+	// with UNAVAILABLE when the node shuts down.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	// Acquire requests permits under a policy with a concurrency limit. Requests from all edges are
 	// served first come, first served. A ticket in the replicated state holds first the caller's
@@ -224,6 +238,9 @@ type EdgeServer interface {
 	// When the node shuts down, or the caller's credentials change or expire, the node finishes the
 	// batches that it has started and ends the stream.
 	Decide(grpc.BidiStreamingServer[DecideRequest, DecideResponse]) error
+	// PeekKey is like throttlekit.v1.RateLimiter.Peek, but serves every policy that serves checks or
+	// debits, including those for which the ThrottleKit contract refuses Peek.
+	PeekKey(context.Context, *PeekKeyRequest) (*PeekKeyResponse, error)
 	// EndSequence makes the cluster forget a sequence of batches, which it would otherwise do after
 	// 10 minutes. Ending a sequence that does not exist is not an error.
 	EndSequence(context.Context, *EndSequenceRequest) (*EndSequenceResponse, error)
@@ -251,6 +268,9 @@ func (UnimplementedEdgeServer) ReleaseTicket(context.Context, *ReleaseTicketRequ
 }
 func (UnimplementedEdgeServer) Decide(grpc.BidiStreamingServer[DecideRequest, DecideResponse]) error {
 	return status.Error(codes.Unimplemented, "method Decide not implemented")
+}
+func (UnimplementedEdgeServer) PeekKey(context.Context, *PeekKeyRequest) (*PeekKeyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PeekKey not implemented")
 }
 func (UnimplementedEdgeServer) EndSequence(context.Context, *EndSequenceRequest) (*EndSequenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method EndSequence not implemented")
@@ -348,6 +368,24 @@ func _Edge_Decide_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Edge_DecideServer = grpc.BidiStreamingServer[DecideRequest, DecideResponse]
 
+func _Edge_PeekKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PeekKeyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EdgeServer).PeekKey(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Edge_PeekKey_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EdgeServer).PeekKey(ctx, req.(*PeekKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Edge_EndSequence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(EndSequenceRequest)
 	if err := dec(in); err != nil {
@@ -384,6 +422,10 @@ var Edge_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReleaseTicket",
 			Handler:    _Edge_ReleaseTicket_Handler,
+		},
+		{
+			MethodName: "PeekKey",
+			Handler:    _Edge_PeekKey_Handler,
 		},
 		{
 			MethodName: "EndSequence",

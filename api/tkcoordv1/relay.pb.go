@@ -255,9 +255,13 @@ type Call struct {
 	// For a change to keys that is audited, the note of the node that received the call.
 	Audit *AuditRecord `protobuf:"bytes,16,opt,name=audit,proto3" json:"audit,omitempty"`
 	// For ResetKey and RefundKey, true if the call must take effect without waiting for a recall.
-	NoWait        bool `protobuf:"varint,17,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	NoWait bool `protobuf:"varint,17,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
+	// For a check or a ConsumeRequest that a node makes for an Envoy, the limit in the descriptor of
+	// each part, or 0 for a part without one. The list may be empty. These limits can raise a key's
+	// limit, so they are not part of the request, which any client can send.
+	RequestedLimits []int64 `protobuf:"varint,20,rep,packed,name=requested_limits,json=requestedLimits,proto3" json:"requested_limits,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Call) Reset() {
@@ -386,6 +390,13 @@ func (x *Call) GetNoWait() bool {
 		return x.NoWait
 	}
 	return false
+}
+
+func (x *Call) GetRequestedLimits() []int64 {
+	if x != nil {
+		return x.RequestedLimits
+	}
+	return nil
 }
 
 type RunResponse struct {
@@ -803,7 +814,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xb6\x03\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xe1\x03\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -820,7 +831,8 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\vmax_wait_ns\x18\v \x01(\x03R\tmaxWaitNs\x12\x14\n" +
 	"\x05owner\x18\x0f \x01(\tR\x05owner\x12-\n" +
 	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12\x17\n" +
-	"\ano_wait\x18\x11 \x01(\bR\x06noWait\"J\n" +
+	"\ano_wait\x18\x11 \x01(\bR\x06noWait\x12)\n" +
+	"\x10requested_limits\x18\x14 \x03(\x03R\x0frequestedLimits\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"\x92\x01\n" +
