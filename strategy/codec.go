@@ -15,7 +15,7 @@ var (
 	ErrCorrupt   = errors.New("the state is damaged")
 )
 
-// Append appends the encoded state to b. A cold state takes one byte. Other states take 15 to 23
+// Append appends the encoded state to b. A cold state takes one byte. Other states take 19 to 29
 // bytes, plus about 9 for each bucket of a SlidingWindow or 3 for each entry of a SlidingWindowLog.
 // Equal states have equal encodings.
 func (s *State) Append(b []byte) []byte {
@@ -24,15 +24,15 @@ func (s *State) Append(b []byte) []byte {
 		return b
 	}
 	b = binary.AppendUvarint(b, uint64(s.expiresAt))
-	switch s.kind {
-	case kindGCRA, kindLeaky:
-		return appendDouble(b, s.a)
-	case kindLog:
+	if s.kind == kindLog {
 		return appendLog(b, s.history)
 	}
 	b = appendDouble(appendDouble(b, s.a), s.b)
-	if s.kind == kindRing {
+	switch {
+	case s.kind == kindRing:
 		b = appendRing(b, s.history)
+	case s.kind.isPaced():
+		b = binary.AppendUvarint(b, uint64(s.writtenAt()))
 	}
 	return b
 }
@@ -102,10 +102,11 @@ func (d *decoder) state() State {
 	s.expiresAt = int64(d.within("expiry", d.uvarint(), 1, 1<<55))
 	switch s.kind {
 	case kindGCRA, kindLeaky:
-		s.a = d.double("arrival", 0, 1<<55)
+		arrival, interval := d.double("arrival", 0, 1<<55), d.double("interval", minInterval, MaxNumber)
+		s = pacedState(s.kind, arrival, interval, d.writtenAt(), s.expiresAt)
 	case kindBucket:
-		s.a = d.double("tokens", -MaxNumber, MaxNumber)
-		s.b = d.instant()
+		tokens, capacity := d.double("tokens", -MaxNumber, MaxNumber), d.double("capacity", 0, MaxNumber)
+		s = pacedState(s.kind, tokens, capacity, d.writtenAt(), s.expiresAt)
 	case kindWindow:
 		s.a = d.double("start", -1<<55, 1<<55)
 		s.b = d.double("count", 0, MaxNumber)
@@ -119,7 +120,7 @@ func (d *decoder) state() State {
 	return s
 }
 
-// ring reads the buckets of a ring. The tick of the last bucket must equal newestTick.
+// ring reads the buckets of a ring. The tick of the last bucket must not exceed newestTick.
 func (d *decoder) ring(newestTick float64) *history {
 	p := &history{all: make([]item, 0, d.count(9, MaxBuckets+1))}
 	at := uint64(0)
@@ -127,14 +128,14 @@ func (d *decoder) ring(newestTick float64) *history {
 		at += d.delta(i, at)
 		p.put(float64(at), d.double("units", math.SmallestNonzeroFloat64, maxUnits))
 	}
-	if d.err == nil && (float64(at) != newestTick || int64(at)-p.all[0].at > MaxBuckets) {
+	if d.err == nil && (float64(at) > newestTick || int64(at)-p.all[0].at > MaxBuckets) {
 		d.err = fmt.Errorf("ticks %d to %d, the newest one is %v: %w", p.all[0].at, at, newestTick, ErrCorrupt)
 	}
 	return p
 }
 
 func (d *decoder) log() *history {
-	p := &history{all: make([]item, 0, d.count(2, MaxLogEntries+1))}
+	p := &history{all: make([]item, 0, d.count(2, MaxLogEntries+logSlots+logSlots))}
 	at, n := uint64(0), uint64(0)
 	for i := range cap(p.all) {
 		at += d.delta(i, at)
@@ -209,6 +210,11 @@ func (d *decoder) double(what string, lowest, highest float64) float64 {
 		return 0
 	}
 	return x
+}
+
+// writtenAt reads the value of State.writtenAt.
+func (d *decoder) writtenAt() int64 {
+	return int64(d.within("instant", d.uvarint(), 0, uint64(clock.MaxInstant)))
 }
 
 // instant reads a whole number of Unix ms that is stored as a float64.

@@ -85,7 +85,8 @@ func TestDecodeRefuses(t *testing.T) {
 		"infinity":                   "\x01\x01" + double(math.Inf(1)),
 		"negative arrival":           "\x01\x01" + double(-1),
 		"minus zero":                 "\x01\x01" + double(math.Copysign(0, -1)),
-		"instant with a fraction":    "\x02\x01" + double(1) + double(1.5),
+		"no time between units":      "\x01\x01" + double(1) + double(0) + "\x01",
+		"instant with a fraction":    "\x04\x01" + double(1.5) + double(1),
 		"bucket of no length":        "\x04\x01" + double(0) + double(0) + "\x01\x00" + double(1),
 		"ring without buckets":       "\x04\x01" + double(5) + double(1) + "\x00",
 		"ring that ends too late":    "\x04\x01" + double(5) + double(1) + "\x01\x06" + double(1),
@@ -97,7 +98,7 @@ func TestDecodeRefuses(t *testing.T) {
 		"instant without units":      "\x05\x01\x01\x05\x00",
 		"units that overflow":        "\x05\x01\x02\x05\xff\xff\xff\xff\xff\xff\xff\x0f\x01\x01",
 		"instant after all instants": "\x05\x01\x01\xff\xff\xff\xff\xff\xff\xff\x0f\x01",
-		"more items than may be":     "\x05\x01\x82\x80\x40" + string(make([]byte, 3<<20)),
+		"more items than may be":     "\x05\x01\x81\x81\x40" + string(make([]byte, 3<<20)),
 	} {
 		if s, _, err := Decode([]byte(b)); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("%s: Decode = %+v, %v, want %v", name, s, err, ErrCorrupt)

@@ -25,28 +25,41 @@ func maxDebtTime(window float64) float64 {
 	return max(window, hour)
 }
 
+// capDebt makes s, which was just charged, expire no later than the latest arrival time that a debt
+// may cause, or than its expiry before the charge. The arrival time of s is later than both if s was
+// converted from a much larger limit.
+func (s *State) capDebt(latestArrival float64, expiryBefore int64) {
+	s.expiresAt = min(s.expiresAt, max(expiryBefore, ceil(latestArrival)))
+}
+
 func (g *gcra) Consume(s *State, now int64, cost float64) {
 	now = clampInstant(now)
-	t, tat := float64(now), g.arrival(s, now)
-	next := max(tat+float64(g.t*cost), math.Nextafter(tat, math.Inf(1)))
-	next = max(tat, min(next, t+g.tau+maxDebtTime(g.period)))
-	*s = State{kind: kindGCRA, a: next, expiresAt: now + max(1, ceil(next-t))}
+	t, tat, before := float64(now), g.arrival(s, now), s.expiresAt
+	next, deepest := max(tat+float64(g.t*cost), math.Nextafter(tat, math.Inf(1))), t+g.tau+maxDebtTime(g.period)
+	next = max(tat, min(next, deepest))
+	*s = pacedState(kindGCRA, next, g.t, now, now+max(1, ceil(next-t)))
+	s.capDebt(deepest, before)
 }
 
 func (b *tokenBucket) Consume(s *State, now int64, cost float64) {
 	tokens, at := b.tokens(s, clampInstant(now))
-	deepest := min(float64(b.r*maxDebtTime(b.Window())), MaxNumber)
-	tokens = max(tokens-cost, -deepest)
-	*s = State{kind: kindBucket, a: tokens, b: at, expiresAt: int64(at) + max(b.ttl, ceil((b.capacity-tokens)/b.r))}
+	deepest, before := min(float64(b.r*maxDebtTime(b.Window())), MaxNumber), s.expiresAt
+	tokens = max(min(tokens, max(tokens-cost, -deepest)), -MaxNumber)
+	ttl := max(b.ttl, ceil((b.capacity-max(tokens, -deepest))/b.r))
+	*s = pacedState(kindBucket, tokens, b.capacity, int64(at), int64(at)+ttl)
+	if tokens < -deepest {
+		s.expiresAt = max(s.expiresAt, before)
+	}
 }
 
 func (l *shaper) Consume(s *State, now int64, cost float64) {
 	now = clampInstant(now)
-	t := float64(now)
-	empty := t + l.queueDelay(s, now)
+	empty, before := s.arrival(kindLeaky, l.bucket.t, now), s.expiresAt
 	next := max(empty+float64(l.bucket.t*cost), math.Nextafter(empty, math.Inf(1)))
-	next = max(empty, min(next, t+l.bucket.maxQueue+maxDebtTime(l.Window())))
-	*s = State{kind: kindLeaky, a: next, expiresAt: max(now+1, ceil(next))}
+	deepest := float64(now) + l.bucket.maxQueue + maxDebtTime(l.Window())
+	next = max(empty, min(next, deepest))
+	*s = pacedState(kindLeaky, next, l.bucket.t, now, max(now+1, ceil(next)))
+	s.capDebt(deepest, before)
 }
 
 func (w *window) Consume(s *State, now int64, cost float64) {
@@ -66,12 +79,21 @@ func (r *ring) Consume(s *State, now int64, cost float64) {
 func (l *windowLog) Consume(s *State, now int64, cost float64) {
 	now = clampInstant(now)
 	v := l.read(s, now)
-	if float64(len(v.items)) > l.limit {
-		// The newer entries alone fill the limit, so the oldest entry no longer affects any
-		// decision.
-		v.expired++
+	counted := min(math.Ceil(cost), MaxNumber-v.n)
+	if counted <= 0 {
+		return
 	}
-	if counted := min(math.Ceil(cost), MaxNumber-v.n); counted > 0 {
-		l.take(s, &v, s.isLive(kindLog, now), uint64(counted))
+	l.take(s, &v, s.isLive(kindLog, now), uint64(counted))
+	// The newest entries alone fill the limit, so the older ones matter only if the key gets a larger
+	// limit. They are merged into one entry for each of the period's logSlots slots.
+	items, slot := s.history.items(), l.period/logSlots
+	i := len(items) - 1 - int(min(math.Ceil(l.limit), MaxLogEntries))
+	if i > 0 && math.Floor(float64(items[i-1].at)/slot) == math.Floor(float64(items[i].at)/slot) {
+		copy(items[1:i], items[:i-1])
+		s.history.head++
 	}
 }
+
+// logSlots bounds the entries that a windowLog has beyond its limit, apart from one slot that is
+// leaving the window.
+const logSlots = 64

@@ -30,8 +30,11 @@ func TestConsumeBoundsTheLog(t *testing.T) {
 	for now := range int64(100) {
 		by.Consume(&s, now, 1)
 	}
-	if n := len(s.history.items()); n > 4 {
+	if n := len(s.history.items()); n > 3+100*logSlots/1000+1 {
 		t.Errorf("the log has %d items under a limit of 3", n)
+	}
+	if used := Used(&by, &s, 99); used != 100 {
+		t.Errorf("%v units are in use, want all 100", used)
 	}
 	if by.Peek(&s, 1096).Allowed || !by.Peek(&s, 1097).Allowed {
 		t.Error("the key is not allowed again when its third newest unit leaves the window")

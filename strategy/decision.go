@@ -85,8 +85,9 @@ type Forecast struct {
 // decision has, and Forecast reports that nothing can be spent.
 //
 // A key that was never used has a cold state. A state that has expired, or that a different kind of
-// strategy wrote, is treated as cold. A state that the same kind of strategy wrote with different
-// parameters stays valid: none of its usage is forgotten before it would have expired.
+// strategy wrote, is treated as cold. GCRA, TokenBucket and Leaky are one kind in this sense. A state
+// that the same kind of strategy wrote with different parameters has the same units in use; see
+// resize.go.
 //
 // The cluster clock never goes backwards. If now is nevertheless earlier than a state's latest
 // admission, no strategy admits more than it would have at the time of that admission.
@@ -122,26 +123,44 @@ func New(p Params) (Strategy, error) {
 	if err := p.Validate(); err != nil {
 		return nil, err
 	}
-	switch p.Name {
-	case GCRA:
-		if p.Period/p.Limit < resolution {
-			return newFastGCRA(p), nil
-		}
-		return newGCRA(p), nil
-	case TokenBucket:
-		return newTokenBucket(p), nil
-	case Leaky:
-		return newShaper(p), nil
-	case SlidingWindow:
-		return newRing(p), nil
-	case SlidingWindowLog:
-		return newWindowLog(p), nil
-	case Quota:
-		if p.Rolling {
-			return newRing(p), nil
-		}
+	if p.Name == FixedWindow || p.Name == Quota && !p.Rolling {
+		return newWindow(p), nil
 	}
-	return newWindow(p), nil
+	return new(Builder).Build(p), nil
+}
+
+// A Builder builds strategies without allocating. The zero value is ready to use.
+type Builder struct {
+	gcra   gcra
+	fast   fastGCRA
+	bucket tokenBucket
+	shaper shaper
+	ring   ring
+	log    windowLog
+}
+
+// Build returns the strategy that p describes, which is valid until the next call of Build. p must be
+// valid, and must not have fixed windows.
+func (b *Builder) Build(p Params) Strategy {
+	switch {
+	case p.Name == GCRA && p.Period/p.Limit < resolution:
+		b.fast = newFastGCRA(p)
+		return &b.fast
+	case p.Name == GCRA:
+		b.gcra = newGCRA(p)
+		return &b.gcra
+	case p.Name == TokenBucket:
+		b.bucket = newTokenBucket(p)
+		return &b.bucket
+	case p.Name == Leaky:
+		b.shaper = newShaper(p)
+		return &b.shaper
+	case p.Name == SlidingWindowLog:
+		b.log = newWindowLog(p)
+		return &b.log
+	}
+	b.ring = newRing(p)
+	return &b.ring
 }
 
 // CheckCost returns an error if cost is outside (0, MaxCost].

@@ -88,7 +88,7 @@ func (b *exactBucket) check(now int64, cost float64) Decision {
 
 func (b *exactBucket) follow(s *State, now int64) {
 	if s.isLive(kindBucket, now) {
-		b.tokens, b.last = fraction(s.a), int64(s.b)
+		b.tokens, b.last = fraction(s.a), s.writtenAt()
 	} else {
 		b.tokens, b.last = b.capacity, now
 	}

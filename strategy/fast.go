@@ -10,14 +10,14 @@ const resolution = 1.0 / 4096
 // to a multiple of resolution. Below half of resolution the interval becomes zero, and that
 // implementation admits any number of requests.)
 type fastGCRA struct {
-	*tokenBucket
+	tokenBucket
 	period float64
 }
 
 func newFastGCRA(p Params) fastGCRA {
 	r := min(p.Limit/p.Period, MaxNumber)
-	return fastGCRA{&tokenBucket{capacity: p.Burst, r: r, ttl: max(1, ceil(p.Burst/r))}, p.Period}
+	return fastGCRA{tokenBucket{capacity: p.Burst, r: r, ttl: max(1, ceil(p.Burst/r))}, p.Period}
 }
 
-func (fastGCRA) Name() Name        { return GCRA }
-func (g fastGCRA) Window() float64 { return g.period }
+func (*fastGCRA) Name() Name        { return GCRA }
+func (g *fastGCRA) Window() float64 { return g.period }

@@ -15,9 +15,9 @@ type gcra struct {
 	t, tau        float64 // T and τ in ms
 }
 
-func newGCRA(p Params) *gcra {
+func newGCRA(p Params) gcra {
 	t := p.Period / p.Limit
-	return &gcra{burst: p.Burst, period: p.Period, t: t, tau: float64(t * p.Burst)}
+	return gcra{burst: p.Burst, period: p.Period, t: t, tau: float64(t * p.Burst)}
 }
 
 func (g *gcra) Name() Name      { return GCRA }
@@ -25,12 +25,7 @@ func (g *gcra) Limit() float64  { return g.burst }
 func (g *gcra) Window() float64 { return g.period }
 
 // arrival returns the key's theoretical arrival time, which is at least now.
-func (g *gcra) arrival(s *State, now int64) float64 {
-	if s.isLive(kindGCRA, now) {
-		return max(s.a, float64(now))
-	}
-	return float64(now)
-}
+func (g *gcra) arrival(s *State, now int64) float64 { return s.arrival(kindGCRA, g.t, now) }
 
 // remainingUnits returns how many units of the burst remain when the theoretical arrival time
 // exceeds now by ahead, in ms.
@@ -61,13 +56,13 @@ func (g *gcra) decide(d *Decision, s *State, now int64, cost float64, take bool)
 	}
 	at := next - g.tau
 	if t < at {
-		d.Remaining, d.ResetAt, d.RetryAfter = wholeUnits(g.remainingUnits(tat-t)), ceil(tat), ceil(at-t)
+		d.Remaining, d.ResetAt, d.RetryAfter = wholeUnits(g.remainingUnits(tat-t)), s.fullAt(ceil(tat), now), ceil(at-t)
 		g.correctRemaining(d, tat, t, ceil(cost)-1)
 		d.explainDenial(cost > g.burst, s, now)
 		return
 	}
 	if take {
-		*s = State{kind: kindGCRA, a: next, expiresAt: now + max(1, ceil(next-t))}
+		*s = pacedState(kindGCRA, next, g.t, now, now+max(1, ceil(next-t)))
 	}
 	d.Allowed, d.Remaining, d.ResetAt = true, wholeUnits(g.remainingUnits(next-t)), ceil(next)
 	g.correctRemaining(d, next, t, d.Limit)
@@ -84,7 +79,7 @@ func (g *gcra) correctRemaining(d *Decision, tat, t float64, highest int64) {
 func (g *gcra) Peek(s *State, now int64) Decision {
 	now = clampInstant(now)
 	t, tat := float64(now), g.arrival(s, now)
-	d := Decision{Limit: toInt64(g.burst), Remaining: wholeUnits(g.remainingUnits(tat - t)), ResetAt: ceil(tat)}
+	d := Decision{Limit: toInt64(g.burst), Remaining: wholeUnits(g.remainingUnits(tat - t)), ResetAt: s.fullAt(ceil(tat), now)}
 	d.Allowed = d.Remaining >= 1
 	// The contract's Peek rounds differently from its Check, so it may deny what Check would admit.
 	if t >= tat+g.t-g.tau {
@@ -105,7 +100,7 @@ func (g *gcra) Forecast(s *State, now int64, cost float64) Forecast {
 	k := max(0, math.Floor(g.remainingUnits(tat-t)))
 	f := Forecast{NextReplenishAt: now, FullAt: now}
 	if tat > t {
-		f.NextReplenishAt, f.FullAt = ceil(tat-g.tau+float64((k+1)*g.t)), ceil(tat)
+		f.NextReplenishAt, f.FullAt = s.fullAt(ceil(tat-g.tau+float64((k+1)*g.t)), now), s.fullAt(ceil(tat), now)
 	}
 	if validCost(cost) {
 		f.SpendableNow = wholeUnits(k / cost)

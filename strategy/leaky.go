@@ -51,11 +51,8 @@ func (l *LeakyBucket) Check(s *State, now int64, cost float64) LeakyResult {
 		return LeakyResult{}
 	}
 	now = clampInstant(now)
-	t, empty := float64(now), float64(now)
-	if s.isLive(kindLeaky, now) {
-		empty = max(s.a, t)
-	}
-	delay := empty - t
+	empty := s.arrival(kindLeaky, l.t, now)
+	delay := empty - float64(now)
 	if delay > l.maxQueue {
 		return LeakyResult{RetryAfter: ceil(delay - l.maxQueue)}
 	}
@@ -63,6 +60,6 @@ func (l *LeakyBucket) Check(s *State, now int64, cost float64) LeakyResult {
 	if next == empty { // As in gcra, a cost must not be lost to rounding.
 		next = math.Nextafter(empty, math.Inf(1))
 	}
-	*s = State{kind: kindLeaky, a: next, expiresAt: max(now+1, ceil(next))}
+	*s = pacedState(kindLeaky, next, l.t, now, max(now+1, ceil(next)))
 	return LeakyResult{Admitted: true, Delay: ceil(delay)}
 }

@@ -380,7 +380,7 @@ func TestOtherBuckets(t *testing.T) {
 	}
 }
 
-// A state of a different kind is treated as cold.
+// A state of a different kind is treated as cold. GCRA and TokenBucket are of one kind.
 func TestOtherKind(t *testing.T) {
 	const now = 1_700_000_000_000
 	all := []Params{gcraOf(5, 1000, 5), bucketOf(5, 1), fixedOf(5, 1000), slidingOf(5, 1000, 10), logOf(5, 1000)}
@@ -388,7 +388,7 @@ func TestOtherKind(t *testing.T) {
 		for j, q := range all {
 			s, st := State{}, must(t, q)
 			must(t, p).Check(&s, now, 5)
-			if got, want := st.Peek(&s, now).Allowed, i != j; got != want {
+			if got, want := st.Peek(&s, now).Allowed, i != j && max(i, j) > 1; got != want {
 				t.Errorf("%s after all of %s was used: allowed %t, want %t", q.Name, p.Name, got, want)
 			}
 			st.Check(&s, now, 5)

@@ -19,9 +19,9 @@ type ring struct {
 	ttl              int64   // how many ms after its last admission a state expires
 }
 
-func newRing(p Params) *ring {
+func newRing(p Params) ring {
 	w := p.Period / float64(p.Buckets)
-	return &ring{name: p.Name, limit: p.Limit, period: p.Period, w: w, s: float64(p.Buckets), ttl: ceil(p.Period + w)}
+	return ring{name: p.Name, limit: p.Limit, period: p.Period, w: w, s: float64(p.Buckets), ttl: ceil(p.Period + w)}
 }
 
 func (r *ring) Name() Name      { return r.name }
@@ -186,11 +186,8 @@ func (r *ring) estimateWait(s *State, v *ringView, now int64, cost float64) int6
 // take adds cost to the newest bucket, and drops the buckets that have left the window.
 func (r *ring) take(s *State, v *ringView, live bool, cost float64) {
 	p := s.historyForUpdate(live)
-	// If the bucket length has changed, first merge all stored buckets into one.
-	if live && s.b != r.w {
-		tick, n := math.Floor(s.a/r.w), total(p)
-		p.clear()
-		p.put(tick, n)
+	if live {
+		r.adoptBuckets(s)
 	}
 	expired := 0
 	for _, e := range p.items() {
@@ -206,6 +203,16 @@ func (r *ring) take(s *State, v *ringView, live bool, cost float64) {
 	}
 	p.put(v.c, cost)
 	*s = State{kind: kindRing, a: v.at, b: r.w, history: p, expiresAt: int64(v.at) + r.ttl}
+}
+
+// adoptBuckets merges all buckets of the live state s into one if they have another length than r's.
+func (r *ring) adoptBuckets(s *State) {
+	if s.b != r.w {
+		tick, n := math.Floor(s.a/r.w), total(s.history)
+		s.history.clear()
+		s.history.put(tick, n)
+		s.b = r.w
+	}
 }
 
 // put adds n units to the bucket with the given tick, which must not be older than any stored

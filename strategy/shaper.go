@@ -39,8 +39,8 @@ type shaper struct {
 	maxDelay float64
 }
 
-func newShaper(p Params) *shaper {
-	return &shaper{LeakyBucket{t: 1000 / p.RefillPerSec, maxQueue: p.Period}, p.Period}
+func newShaper(p Params) shaper {
+	return shaper{LeakyBucket{t: 1000 / p.RefillPerSec, maxQueue: p.Period}, p.Period}
 }
 
 // WithMaxDelay returns a strategy whose Check and Test are those of s, for a caller that can wait for
@@ -65,10 +65,7 @@ func (l *shaper) fits(drainTime, cost float64) float64 {
 
 // queueDelay returns the number of ms until the queue is empty.
 func (l *shaper) queueDelay(s *State, now int64) float64 {
-	if !s.isLive(kindLeaky, now) {
-		return 0
-	}
-	return max(0, s.a-float64(now))
+	return s.arrival(kindLeaky, l.bucket.t, now) - float64(now)
 }
 
 func (l *shaper) Check(s *State, now int64, cost float64) Decision {
@@ -109,7 +106,7 @@ func (l *shaper) describe(s *State, now int64) Decision {
 	q, limit := l.queueDelay(s, now), l.Limit()
 	d := Decision{
 		Allowed: q <= l.bucket.maxQueue, Limit: toInt64(limit), Remaining: toInt64(l.fits(q, 1)),
-		ResetAt: now + ceil(q), RetryAfter: max(0, ceil(q-l.bucket.maxQueue)),
+		ResetAt: s.fullAt(now+ceil(q), now), RetryAfter: max(0, ceil(q-l.bucket.maxQueue)),
 	}
 	if slack := roundingSlack(float64(now), l.bucket.t, limit); slack > 0 {
 		d.CorrectRemaining(toInt64(l.fits(q-slack, 1)))
@@ -129,7 +126,7 @@ func (l *shaper) Forecast(s *State, now int64, cost float64) Forecast {
 	now = clampInstant(now)
 	q := l.queueDelay(s, now)
 	next := q - l.bucket.maxQueue + float64(l.fits(q, 1)*l.bucket.t)
-	f := Forecast{NextReplenishAt: now + ceil(min(q, next)), FullAt: now + ceil(q)}
+	f := Forecast{NextReplenishAt: s.fullAt(now+ceil(min(q, next)), now), FullAt: s.fullAt(now+ceil(q), now)}
 	if validCost(cost) && cost <= l.Limit() {
 		f.SpendableNow = toInt64(l.fits(q, cost))
 	}

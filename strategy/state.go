@@ -7,12 +7,12 @@ type kind uint8
 // snapshots: never renumber them.
 const (
 	kindCold   kind = 0 // an unused key
-	kindGCRA   kind = 1 // a: theoretical arrival time
-	kindBucket kind = 2 // a: tokens (negative in debt); b: time of the last admission
+	kindGCRA   kind = 1 // a: theoretical arrival time; b: ms per unit; writtenAt
+	kindBucket kind = 2 // a: tokens (negative in debt) at writtenAt; b: capacity
 	kindWindow kind = 3 // a: start of the window; b: units admitted in it
 	kindRing   kind = 4 // a: time of the last admission; b: bucket length; history: buckets
 	kindLog    kind = 5 // history: admissions by instant
-	kindLeaky  kind = 6 // a: instant at which the queue is empty
+	kindLeaky  kind = 6 // a: instant at which the queue is empty; b: ms per unit; writtenAt
 )
 
 // A State is one key's usage under one strategy. The zero State is cold: it belongs to a key that
@@ -26,8 +26,22 @@ type State struct {
 	// a and b have a different meaning for each kind; see the constants of type kind.
 	a, b    float64
 	history *history // nil unless kind is kindRing or kindLog
-	kind    kind
+	// atLow and atHigh are the 48 bits of writtenAt. An int64 would make a State 8 bytes longer.
+	atLow  uint32
+	atHigh uint16
+	kind   kind
 }
+
+// isPaced reports whether states of the kind belong to a pacedStrategy.
+func (k kind) isPaced() bool { return k == kindGCRA || k == kindBucket || k == kindLeaky }
+
+// pacedState returns a state of a paced kind. writtenAt must be in [0, 2^48).
+func pacedState(k kind, a, b float64, writtenAt, expiresAt int64) State {
+	return State{kind: k, a: a, b: b, atLow: uint32(writtenAt), atHigh: uint16(writtenAt >> 32), expiresAt: expiresAt}
+}
+
+// writtenAt returns when a state of a paced kind was last charged or converted, in Unix ms.
+func (s *State) writtenAt() int64 { return int64(s.atHigh)<<32 | int64(s.atLow) }
 
 // Expires returns the first instant, in Unix ms, at which the state has the
 // same effect as a cold one. It is 0 if the state is cold.

@@ -17,12 +17,12 @@ import (
 //
 //	by                           a                  b                    at
 //	nil                          units              -                    -
-//	GCRA, Leaky                  arrival time       -                    -
-//	TokenBucket                  -                  tokens               last admission
+//	GCRA, Leaky                  units in use       -                    last admission
+//	TokenBucket                  units in use       tokens               last admission
 //	sliding windows and logs     newer units        older units          expiry of the older units
 //
-// The tokens and the last admission of a bucket are equivalent to an arrival time, but are not
-// rounded to the resolution of an instant. Under a sliding window, the newer units count until the
+// The units in use keep their meaning when the strategy's parameters change. The tokens of a bucket
+// repeat them without a rounding error. Under a sliding window, the newer units count until the
 // Summary expires, and no unit counts for more than twice its real lifetime.
 type Summary struct {
 	// expiresAt is the instant from which the Summary is equivalent to the zero Summary.
@@ -63,41 +63,44 @@ func (c Summary) State(by Strategy, now int64) (s State) {
 	if now >= c.expiresAt {
 		return s
 	}
-	switch sliding := by.(type) {
+	switch family := by.(type) {
 	case slidingStrategy:
 		// A unit that expires later than a new one was admitted under a longer period.
-		admittedAt := func(expiry int64) int64 { return min(now, expiry-sliding.lifetime()) }
+		admittedAt := func(expiry int64) int64 { return min(now, expiry-family.lifetime()) }
 		if c.b > 0 && now < c.at {
 			by.Consume(&s, admittedAt(c.at), c.b)
 		}
 		if c.a > 0 {
 			by.Consume(&s, admittedAt(c.expiresAt), c.a)
 		}
-		return s
-	case bucketStrategy:
-		return c.bucketState()
-	case *shaper:
-		return State{kind: kindLeaky, a: c.a, expiresAt: c.expiresAt}
+	case pacedStrategy:
+		s = family.stateWith(c.a, clampInstant(c.at))
+		s.expiresAt = c.expiresAt
+		if s.kind == kindBucket && s.b-c.b == c.a {
+			s.a = c.b
+		}
 	}
-	return State{kind: kindGCRA, a: c.a, expiresAt: c.expiresAt}
+	return s
 }
 
-func (c Summary) bucketState() State {
-	return State{kind: kindBucket, a: c.b, b: float64(c.at), expiresAt: c.expiresAt}
+// summaryOf returns the Summary of a key that has the state s, which is of a paced kind.
+func summaryOf(s *State) Summary {
+	c := Summary{expiresAt: s.expiresAt, at: s.writtenAt(), a: s.unitsWhenWritten()}
+	if s.kind == kindBucket {
+		c.b = s.a
+	}
+	return c
 }
 
 // Add returns the Summary of a key that c covered, and that was then charged cost at now. charged is
 // the result of applying that charge to c.State(by, now). by must not be nil.
 func (c Summary) Add(by Strategy, charged *State, now int64, cost float64) Summary {
-	switch by := by.(type) {
-	case slidingStrategy:
+	if by, ok := by.(slidingStrategy); ok {
 		sum := c.joinSliding(Summary{expiresAt: now + by.lifetime()}, by, now)
 		sum.a = min(sum.a+cost, MaxNumber)
 		return sum
-	case bucketStrategy:
-		return Summary{expiresAt: charged.expiresAt, at: int64(charged.b), b: charged.a}
 	}
-	return Summary{expiresAt: charged.expiresAt, a: charged.a}
+	return summaryOf(charged)
 }
 
 // Less reports whether c stands for less usage than other at now.
@@ -110,13 +113,15 @@ func (c Summary) load(by Strategy, now int64) float64 {
 	if now >= c.expiresAt {
 		return math.Inf(-1)
 	}
-	switch by := by.(type) {
+	switch family := by.(type) {
 	case slidingStrategy:
 		return c.unitsAt(now)
 	case bucketStrategy:
-		s := c.bucketState()
-		tokens, _ := by.tokens(&s, now)
+		s := c.State(by, now)
+		tokens, _ := family.tokens(&s, now)
 		return -tokens
+	case pacedStrategy:
+		return family.stateWith(c.a, clampInstant(c.at)).a
 	}
 	return c.a
 }

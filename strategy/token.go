@@ -1,6 +1,10 @@
 package strategy
 
-import "math"
+import (
+	"math"
+
+	"github.com/tkcoord/tkcoord/internal/mutant"
+)
 
 // tokenBucket holds up to capacity tokens and refills at r tokens per ms. Once a key has been idle
 // for as long as an empty bucket takes to fill, its bucket counts as exactly full, regardless of
@@ -15,9 +19,9 @@ type tokenBucket struct {
 	ttl int64
 }
 
-func newTokenBucket(p Params) *tokenBucket {
+func newTokenBucket(p Params) tokenBucket {
 	r := p.RefillPerSec / 1000
-	return &tokenBucket{capacity: p.Capacity, r: r, ttl: max(1, ceil(p.Capacity/r))}
+	return tokenBucket{capacity: p.Capacity, r: r, ttl: max(1, ceil(p.Capacity/r))}
 }
 
 func (b *tokenBucket) Name() Name      { return TokenBucket }
@@ -28,17 +32,29 @@ func (b *tokenBucket) Window() float64 { return float64(b.ttl) }
 // measured: now, or the last admission if the clock went backwards.
 func (b *tokenBucket) tokens(s *State, now int64) (tok, at float64) {
 	t := float64(now)
-	if !s.isLive(kindBucket, now) {
+	if !s.kind.isPaced() || now >= s.expiresAt {
 		return b.capacity, t
 	}
-	elapsed := max(0, t-s.b)
-	return min(b.capacity, s.a+float64(elapsed*b.r)), max(t, s.b)
+	tok, at = s.a, float64(s.writtenAt())
+	if s.kind != kindBucket || s.b != b.capacity && !mutant.Active(mutant.BucketNotConverted) {
+		tok = b.capacity - s.unitsWhenWritten()
+	}
+	return min(b.capacity, tok+float64(max(0, t-at)*b.r)), max(t, at)
 }
 
 // after returns the instant at which the given number of tokens will have been refilled, starting
 // at now.
 func (b *tokenBucket) after(now int64, tokens float64) int64 {
 	return toInt64(float64(now) + math.Ceil(tokens/b.r))
+}
+
+// refilledAt returns the instant at which the bucket of s, which has tok tokens at now, has the wanted
+// number of tokens.
+func (b *tokenBucket) refilledAt(s *State, now int64, tok, wanted float64) int64 {
+	if tok < 0 {
+		return s.fullAt(b.after(now, wanted-tok), now)
+	}
+	return b.after(now, wanted-tok)
 }
 
 func (b *tokenBucket) Check(s *State, now int64, cost float64) (d Decision) {
@@ -59,13 +75,13 @@ func (b *tokenBucket) decide(d *Decision, s *State, now int64, cost float64, tak
 	now = clampInstant(now)
 	tok, at := b.tokens(s, now)
 	if tok < cost {
-		d.Remaining, d.ResetAt, d.RetryAfter = wholeUnits(tok), b.after(now, b.capacity-tok), ceil((cost-tok)/b.r)
+		d.Remaining, d.ResetAt, d.RetryAfter = wholeUnits(tok), b.refilledAt(s, now, tok, b.capacity), ceil((cost-tok)/b.r)
 		b.explainDenial(d, s, now, cost)
 		return
 	}
 	n := tok - cost
 	if take {
-		*s = State{kind: kindBucket, a: n, b: at, expiresAt: int64(at) + b.ttl}
+		*s = pacedState(kindBucket, n, b.capacity, int64(at), int64(at)+b.ttl)
 	}
 	d.Allowed, d.Remaining, d.ResetAt = true, wholeUnits(n), b.after(now, b.capacity-n)
 }
@@ -73,7 +89,7 @@ func (b *tokenBucket) decide(d *Decision, s *State, now int64, cost float64, tak
 func (b *tokenBucket) Peek(s *State, now int64) Decision {
 	now = clampInstant(now)
 	tok, _ := b.tokens(s, now)
-	d := Decision{Allowed: tok >= 1, Limit: toInt64(b.capacity), Remaining: wholeUnits(tok), ResetAt: b.after(now, b.capacity-tok)}
+	d := Decision{Allowed: tok >= 1, Limit: toInt64(b.capacity), Remaining: wholeUnits(tok), ResetAt: b.refilledAt(s, now, tok, b.capacity)}
 	if !d.Allowed {
 		d.RetryAfter = ceil((1 - tok) / b.r)
 		b.explainDenial(&d, s, now, 1)
@@ -98,7 +114,7 @@ func (b *tokenBucket) Forecast(s *State, now int64, cost float64) Forecast {
 	tok, _ := b.tokens(s, now)
 	f := Forecast{NextReplenishAt: now, FullAt: now}
 	if tok < b.capacity {
-		f.NextReplenishAt, f.FullAt = b.after(now, max(0, math.Floor(tok))+1-tok), b.after(now, b.capacity-tok)
+		f.NextReplenishAt, f.FullAt = b.refilledAt(s, now, tok, max(0, math.Floor(tok))+1), b.refilledAt(s, now, tok, b.capacity)
 	}
 	if validCost(cost) {
 		f.SpendableNow = wholeUnits(tok / cost)

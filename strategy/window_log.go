@@ -13,7 +13,7 @@ type windowLog struct {
 	limit, period float64
 }
 
-func newWindowLog(p Params) *windowLog { return &windowLog{limit: p.Limit, period: p.Period} }
+func newWindowLog(p Params) windowLog { return windowLog{limit: p.Limit, period: p.Period} }
 
 func (l *windowLog) Name() Name      { return SlidingWindowLog }
 func (l *windowLog) Limit() float64  { return l.limit }

@@ -63,6 +63,10 @@ const (
 	// LeasedUncounted does not count tokens that are leased to edges against the budget.
 	LeasedUncounted Name = "leased-uncounted"
 
+	// BucketNotConverted reads the state of a bucket as if the key's present limit had written it, so
+	// that a change of the limit changes the units in use.
+	BucketNotConverted Name = "bucket-not-converted"
+
 	// LeasedIsUsed denies a request with the reason LIMIT if only leased credits are left.
 	LeasedIsUsed Name = "leased-is-used"
 	// NoRecall denies a request with the reason LEASED_ELSEWHERE without recalling the leased credits.

@@ -1,0 +1,245 @@
+package strategy
+
+import (
+	"math"
+
+	"github.com/tkcoord/tkcoord/internal/mutant"
+)
+
+// A key keeps one count when its limit changes. Sliding windows store units, so their states mean the
+// same under every limit. For the other strategies, see pacedStrategy. The functions in this file take
+// strategies without fixed windows.
+
+// Resized returns the parameters of a key that has another limit than p, which must be valid and must
+// not have fixed windows. A limit or burst of 0 keeps the value of p. The period never changes.
+//
+//	Strategy        limit replaces                         and scales
+//	GCRA            Limit                                  Burst
+//	TokenBucket     Capacity                               RefillPerSec
+//	Leaky           the units that an empty queue accepts  RefillPerSec
+//	the others      Limit
+//
+// burst then replaces the number of units that are admitted at once. Only the first three strategies
+// use it. The result may be invalid; see Params.Validate and Params.Clamped.
+func (p Params) Resized(limit, burst int64) Params {
+	n, atOnce := float64(limit), float64(burst)
+	switch p.Name {
+	case GCRA:
+		if limit > 0 && n != p.Limit {
+			p.Limit, p.Burst = n, min(max(1, math.Floor(scale(p.Burst, n, p.Limit))), MaxNumber)
+		}
+		if burst > 0 {
+			p.Burst = atOnce
+		}
+	case TokenBucket:
+		if limit > 0 {
+			p.Capacity, p.RefillPerSec = n, scale(p.RefillPerSec, n, p.Capacity)
+		}
+		if burst > 0 {
+			p.Capacity = atOnce
+		}
+	case Leaky:
+		own := newShaper(p)
+		if limit > 0 && n != own.Limit() {
+			p.RefillPerSec = scale(p.RefillPerSec, n, own.Limit())
+			p.Period = queueFor(n, p.RefillPerSec)
+		}
+		if burst > 0 {
+			p.Period = queueFor(atOnce, p.RefillPerSec)
+		}
+	default:
+		if limit > 0 {
+			p.Limit = n
+		}
+	}
+	return p
+}
+
+// scale returns x·to/from. The result is exact if x or to equals from.
+func scale(x, to, from float64) float64 {
+	switch from {
+	case x:
+		return to
+	case to:
+		return x
+	}
+	return float64(x*to) / from
+}
+
+// queueFor returns the maxQueueMs with which an empty queue accepts the given number of units at once.
+// Half an interval is added, so that rounding errors neither add nor remove a unit.
+func queueFor(units, ratePerSec float64) float64 { return float64((units-0.5)*1000) / ratePerSec }
+
+// Clamped returns valid parameters that admit no more than p, which must be a result of Resized, except
+// where p is slower than any valid rate. A key's size may be out of range because its policy has changed
+// since the size was checked, or because a request has named it.
+func (p Params) Clamped() Params {
+	switch p.Name {
+	case GCRA:
+		p.Burst = max(1, min(p.Burst, math.Floor(MaxNumber/(p.Period/p.Limit))))
+	case TokenBucket:
+		p.RefillPerSec = min(max(p.RefillPerSec, float64(p.Capacity*2000)/MaxNumber), MaxNumber)
+	case Leaky:
+		rate := min(max(p.RefillPerSec, MinLeakRate), MaxLeakRate)
+		p.RefillPerSec, p.Period = rate, min(p.Period, scale(p.Period, p.RefillPerSec, rate), MaxQueue)
+	case SlidingWindowLog:
+		if p.Period > MaxLogEntries {
+			p.Limit = min(p.Limit, MaxLogEntries)
+		}
+	}
+	return p
+}
+
+// Rate returns how many units per ms the strategy gives back, or 0 if it is a sliding window.
+func Rate(by Strategy) float64 {
+	if by, ok := by.(pacedStrategy); ok {
+		return by.rate()
+	}
+	return 0
+}
+
+// Used returns how many units of s count against the key's limit at now. It exceeds the limit if the key
+// is in debt, or if its limit was lowered.
+func Used(by Strategy, s *State, now int64) float64 {
+	now = clampInstant(now)
+	switch by := by.(type) {
+	case pacedStrategy:
+		return by.unitsInUse(s, now)
+	case *ring:
+		return by.read(s, now).est
+	case *windowLog:
+		return by.read(s, now).n
+	}
+	return 0
+}
+
+// Convert records that the key's strategy changes at now, so that the units in use were given back at
+// the rate of from until then, and are given back at the rate of to afterwards.
+func Convert(from, to Strategy, s *State, now int64) {
+	if to, ok := to.(pacedStrategy); ok && !mutant.Active(mutant.BucketNotConverted) {
+		s.setUnits(to, Used(from, s, now), clampInstant(now))
+	}
+}
+
+// setUnits gives s the units in use at now. Units beyond the limit do not block the key for longer than
+// the strategy takes to give back a whole limit, as under a sliding window, unless s already expired
+// later.
+func (s *State) setUnits(by pacedStrategy, units float64, now int64) {
+	latest := max(s.expiresAt, now+max(1, ceil(refillTime(by))))
+	*s = State{}
+	if units > 0 {
+		*s = by.stateWith(units, now)
+		s.expiresAt = min(s.expiresAt, latest)
+	}
+}
+
+// refillTime returns the number of ms in which the strategy gives back a whole limit.
+func refillTime(by pacedStrategy) float64 { return by.Limit() / by.rate() }
+
+// CountUnlimited counts a cost that was admitted because the key has no limit, so that the cost counts
+// if the key gets a limit. by is the policy's strategy. Under a rate, the key is treated as if its limit
+// were as large as its usage, so that the count reflects only recent requests.
+func CountUnlimited(by Strategy, s *State, now int64, cost float64) {
+	paced, ok := by.(pacedStrategy)
+	if !ok {
+		by.Consume(s, now, cost)
+		return
+	}
+	now = clampInstant(now)
+	units := paced.unitsInUse(s, now)
+	if units > 0 {
+		elapsed := float64(max(0, now-s.writtenAt()))
+		units = min(units, float64(s.unitsWhenWritten()*max(0, 1-elapsed/refillTime(paced))))
+	}
+	s.setUnits(paced, min(units+cost, maxUnitsInUse), now)
+}
+
+// Refund removes the newest charges from s, up to the given number of units, and returns by how many
+// units Used has fallen. s is cold afterwards if no units are left in use.
+func Refund(by Strategy, s *State, now int64, units float64) float64 {
+	now = clampInstant(now)
+	used := Used(by, s, now)
+	if units >= used {
+		*s = State{}
+		return used
+	}
+	switch by := by.(type) {
+	case pacedStrategy:
+		s.setUnits(by, used-units, now)
+	case *ring:
+		by.refund(s, now, units)
+	case *windowLog:
+		s.history.refund(uint64(units))
+	}
+	return units
+}
+
+// refund removes fewer units than are in use from the newest buckets of s.
+func (r *ring) refund(s *State, now int64, units float64) {
+	r.adoptBuckets(s)
+	v, buckets := r.read(s, now), s.history.items()
+	for units > 0 && len(buckets) > 0 {
+		newest := &buckets[len(buckets)-1]
+		n, weight := math.Float64frombits(newest.n), 1.0
+		if float64(newest.at) <= v.c-r.s {
+			weight = v.weight // The bucket is leaving the window.
+		}
+		if left := n - units/weight; left > 0 {
+			newest.n = math.Float64bits(left)
+			break
+		}
+		units, buckets = units-float64(n*weight), buckets[:len(buckets)-1]
+	}
+	if len(buckets) == 0 {
+		*s = State{}
+		return
+	}
+	s.history = &history{}
+	for _, b := range buckets {
+		s.history.put(float64(b.at), math.Float64frombits(b.n))
+	}
+}
+
+// refund removes units from the newest entries of a log, which must have more units than that.
+func (p *history) refund(units uint64) {
+	items := p.items()
+	keep := items[len(items)-1].n - p.droppedTotal - units
+	last := search(items, func(e item) bool { return e.n-p.droppedTotal >= keep })
+	items[last].n = p.droppedTotal + keep
+	p.all = p.all[:p.head+last+1]
+}
+
+// A Scale lets one key share the cells of a sketch with keys of other limits. All cells of a sketch give
+// units back at the rate of the policy's strategy, so each unit of a slower key is stored as several
+// units. Sliding windows need no Scale.
+type Scale struct {
+	// Policy is the strategy that interprets the cells.
+	Policy Strategy
+	// Rate is the lowest Rate that any request of the key may have.
+	Rate float64
+}
+
+// weight returns the number of units that a cell stores for one unit of the key.
+func (x Scale) weight() float64 { return Rate(x.Policy) / x.Rate }
+
+// State is like Summary.State, for a key whose strategy is by.
+func (x Scale) State(c Summary, by Strategy, now int64) State {
+	paced, ok := by.(pacedStrategy)
+	s := c.State(x.Policy, now)
+	if !ok || by == x.Policy && x.weight() == 1 {
+		return s
+	}
+	s.setUnits(paced, min(Used(x.Policy, &s, now)/x.weight(), maxUnitsInUse), clampInstant(now))
+	return s
+}
+
+// Add is like Summary.Add, for a key whose strategy is by.
+func (x Scale) Add(c Summary, by Strategy, charged *State, now int64, cost float64) Summary {
+	paced, ok := x.Policy.(pacedStrategy)
+	if !ok || by == x.Policy && x.weight() == 1 {
+		return c.Add(x.Policy, charged, now, cost)
+	}
+	s := *charged
+	s.setUnits(paced, min(float64(Used(by, charged, now)*x.weight()), maxUnitsInUse), clampInstant(now))
+	return summaryOf(&s)
+}
