@@ -29,12 +29,12 @@ var mayImport = map[string]string{
 	"forecast":    "clock escrow",
 	"strategy":    "clock escrow",
 	"concurrency": "clock escrow",
-	"policy":      domain + " internal/spelling",
+	"policy":      domain + " internal/spelling internal/timezone",
 	"fsm":         domain + " internal/deadline",
 
 	// The contract.
 	"api":      "",
-	"api/wire": domain + " api fsm",
+	"api/wire": domain + " api fsm internal/timezone",
 
 	// The SDK.
 	"edge": "clock escrow strategy forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
@@ -71,6 +71,7 @@ var mayImport = map[string]string{
 	"internal/edgehook":    "clock escrow strategy api/tkcoordv1 api/throttlekitv1",
 	"internal/fakecluster": domain + " api fsm",
 	"internal/faulthook":   "clock",
+	"internal/timezone":    "escrow",
 	"internal/private":     "api/tkcoordv1 edge internal/edgehook",
 
 	// Programs that use the product from the outside.

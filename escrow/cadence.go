@@ -3,8 +3,6 @@ package escrow
 import (
 	"errors"
 	"fmt"
-
-	"github.com/tkcoord/tkcoord/clock"
 )
 
 // Kind selects how a cadence divides time into windows.
@@ -37,11 +35,29 @@ type Cadence struct {
 	// Anchor aligns a Fixed cadence: one of its windows starts at this instant. It lies within
 	// ±MaxPeriod.
 	Anchor Millis
-	// OffsetMinutes shifts the calendar kinds east of UTC, in [−840, 840]. It is
-	// a fixed offset: there is no daylight saving.
+	// OffsetMinutes shifts the calendar kinds east of UTC, in [−840, 840]. It is a fixed offset,
+	// without daylight saving, and is 0 if there is a Zone.
 	OffsetMinutes int32
 	// WeekStart is the first day of a CalendarWeek, 0 (Sunday) to 6 (Saturday).
 	WeekStart int32
+	// Zone is the time zone of a calendar kind, or "" for the fixed offset. A day starts when the
+	// zone's clocks first show its date or a later one. That defines its start even if midnight is
+	// skipped or occurs twice.
+	Zone Zone
+	// BillingDays is true if each key of a CalendarMonth may have its own first day of the month; see
+	// Handover.At.
+	BillingDays bool
+}
+
+// MaxBillingDay is the highest billing day. In a month that lacks a key's billing day, the key's window
+// starts on the last day.
+const MaxBillingDay = 31
+
+// Unit returns c without the fields that only move the boundaries of calendar windows: the offset, the zone
+// and the billing days. Counts stay valid across a change of a cadence that keeps its unit.
+func (c Cadence) Unit() Cadence {
+	c.OffsetMinutes, c.Zone, c.BillingDays = 0, "", false
+	return c
 }
 
 // MaxPeriod is the longest window of a Fixed cadence: ten years of 366 days.
@@ -63,28 +79,42 @@ func (c Cadence) Validate() error {
 		if c.Anchor < -MaxPeriod || c.Anchor > MaxPeriod {
 			errs = append(errs, fmt.Errorf("anchor %d ms is outside [%d, %d]", c.Anchor, -MaxPeriod, MaxPeriod))
 		}
+		if c.Zone != "" {
+			errs = append(errs, fmt.Errorf("a %v cadence has no time zone (%.80q)", c.Kind, c.Zone.Name()))
+		}
 	case CalendarDay, CalendarWeek, CalendarMonth:
-		if c.OffsetMinutes < -840 || c.OffsetMinutes > 840 {
+		if c.OffsetMinutes < -maxOffset || c.OffsetMinutes > maxOffset {
 			errs = append(errs, fmt.Errorf("offset %d minutes is outside [-840, 840]", c.OffsetMinutes))
 		}
 		if c.WeekStart < 0 || c.WeekStart > 6 {
 			errs = append(errs, fmt.Errorf("first day of the week %d is outside [0, 6]", c.WeekStart))
 		}
+		if c.Zone != "" {
+			errs = append(errs, c.Zone.Validate())
+		}
+		if c.Zone != "" && c.OffsetMinutes != 0 {
+			errs = append(errs, fmt.Errorf("a cadence with a time zone has no offset (%d minutes)", c.OffsetMinutes))
+		}
 	default:
 		errs = append(errs, fmt.Errorf("unknown cadence kind %d", c.Kind))
+	}
+	if c.BillingDays && c.Kind != CalendarMonth {
+		errs = append(errs, fmt.Errorf("a %v cadence has no billing days", c.Kind))
 	}
 	return errors.Join(errs...)
 }
 
 // At returns the window that contains t. c must be valid and t must be in [0, clock.MaxInstant].
 // All divisions round down, as in the ThrottleKit contract.
-func (c Cadence) At(t Millis) Window {
+func (c Cadence) At(t Millis) Window { return c.windowOf(1, t) }
+
+// windowOf is like At, but the windows of a CalendarMonth start on billingDay, from 1 to MaxBillingDay.
+func (c Cadence) windowOf(billingDay int, t Millis) Window {
 	if c.Kind == Fixed {
 		start := c.Anchor + floorDiv(t-c.Anchor, c.Period)*c.Period
 		return Window{start, start + c.Period}
 	}
-	off := Millis(c.OffsetMinutes) * minute
-	d := floorDiv(t+off, day)
+	d := c.dayAt(t)
 	first, next := d, d+1
 	switch c.Kind {
 	case CalendarWeek:
@@ -93,10 +123,47 @@ func (c Cadence) At(t Millis) Window {
 		next = first + 7
 	case CalendarMonth:
 		y, m := yearAndMonth(d)
-		first = firstOfMonth(y, m)
-		next = firstOfMonth(y+m/12, m%12+1)
+		month := 12*y + m - 1
+		if d < billingDate(month, billingDay) {
+			month--
+		}
+		first, next = billingDate(month, billingDay), billingDate(month+1, billingDay)
 	}
-	return Window{first*day - off, next*day - off}
+	return Window{c.midnight(first), c.midnight(next)}
+}
+
+// dayAt returns the number of the calendar day that contains t, counted from 1970-01-01.
+func (c Cadence) dayAt(t Millis) Millis {
+	if c.Zone == "" {
+		return floorDiv(t+Millis(c.OffsetMinutes)*minute, day)
+	}
+	offset, _ := c.Zone.offsetAt(t)
+	d := floorDiv(t+offset, day)
+	for c.midnight(d+1) <= t { // The clocks were set back across midnight, and the later day continues.
+		d++
+	}
+	return d
+}
+
+// midnight returns the start of the calendar day d. A day that the zone skips starts together with the next.
+func (c Cadence) midnight(d Millis) Millis {
+	if c.Zone == "" {
+		return d*day - Millis(c.OffsetMinutes)*minute
+	}
+	for t := d*day - maxOffset*minute; ; {
+		offset, until := c.Zone.offsetAt(t)
+		if start := max(t, d*day-offset); start < until {
+			return start
+		}
+		t = until
+	}
+}
+
+// billingDate returns the number of the day on which a billing day falls in a month, which is counted from
+// January of the year 0.
+func billingDate(month Millis, billingDay int) Millis {
+	first, next := firstOfMonth(month/12, month%12+1), firstOfMonth((month+1)/12, (month+1)%12+1)
+	return min(first+Millis(billingDay)-1, next-1)
 }
 
 // floorDiv is ⌊a/b⌋ for b > 0.
@@ -141,16 +208,6 @@ func firstOfMonth(year, month Millis) Millis {
 	return era*146_097 + doe - 719_468
 }
 
-// WindowAfter returns the window that contains t, for a budget whose previous window ended at
-// prevEnd. It is At(t), except that it starts no earlier than prevEnd. The windows of one budget
-// therefore never overlap, even if the cadence changed or a clock step extended the previous
-// window.
-func (c Cadence) WindowAfter(prevEnd, t Millis) Window {
-	w := c.At(min(t, clock.MaxInstant))
-	w.Start = max(w.Start, prevEnd)
-	return w
-}
-
 // These constants determine the maximum lease TTL of a window; see Cadence.MaxLeaseTTL.
 const (
 	leaseTTLDivisor    = 20     // the TTL is the window length divided by this
@@ -170,7 +227,7 @@ const MaxLease Millis = 600_000
 func (c Cadence) MaxLeaseTTL(maxTTL Millis) Millis {
 	length := c.Period
 	if c.Kind != Fixed {
-		length = day // Every calendar window lasts at least a day, which already reaches MaxLease.
+		length = day // Every calendar window is long enough to reach MaxLease.
 	}
 	return min(maxTTL, max(leaseTTLLowerBound, min(MaxLease, length/leaseTTLDivisor)))
 }

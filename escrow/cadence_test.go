@@ -142,7 +142,7 @@ func TestCadenceTiles(t *testing.T) {
 func TestWindowAfter(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c, now := anyCadence.Draw(t, "cadence"), instant.Draw(t, "instant")
-		w := c.WindowAfter(0, now)
+		w := Handover{}.WindowAfter(c, 0, 0, now)
 		if aligned := c.At(now); w != (Window{max(aligned.Start, 0), aligned.End}) {
 			t.Fatalf("%+v.Following(0, %d) = %v, want the aligned %v", c, now, w, aligned)
 		}
@@ -156,7 +156,7 @@ func TestWindowAfter(t *testing.T) {
 				if now > clock.MaxInstant {
 					t.Skip("the end of time")
 				}
-				next := c.WindowAfter(w.End, now)
+				next := Handover{}.WindowAfter(c, 0, w.End, now)
 				if next.Start < w.End || next.Start <= w.Start || !next.Contains(now) {
 					t.Fatalf("%+v.Following(%d, %d) = %v after %v", c, w.End, now, next, w)
 				}

@@ -85,9 +85,10 @@ func drawCommand() *rapid.Generator[Command] {
 	})
 	cadence := rapid.Custom(func(t *rapid.T) escrow.Cadence {
 		return escrow.Cadence{
-			Kind: escrow.Kind(rapid.Byte().Draw(t, "kind")), Period: clock.Millis(rapid.Int64().Draw(t, "period")),
+			Kind: escrow.Kind(rapid.ByteMax(63).Draw(t, "kind")), Period: clock.Millis(rapid.Int64().Draw(t, "period")),
 			Anchor:        clock.Millis(rapid.Int64().Draw(t, "anchor")),
 			OffsetMinutes: rapid.Int32().Draw(t, "offset"), WeekStart: rapid.Int32().Draw(t, "weekStart"),
+			Zone: rapid.SampledFrom([]escrow.Zone{"", "A", "B"}).Draw(t, "zone"), BillingDays: rapid.Bool().Draw(t, "billingDays"),
 		}
 	})
 	double := rapid.Float64()

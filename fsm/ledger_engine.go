@@ -149,9 +149,9 @@ func (s *supply) set(p *policyState, b *budget, now clock.Millis) {
 		s.Start, s.End, s.capacity, s.onHold = p.heldAt, p.notBefore, p.Limit, true
 		return
 	case b == nil:
-		s.Window = p.Cadence.WindowAfter(p.notBefore, now)
+		s.Window = p.nextWindow(0, 0, now)
 	case now >= b.Window().End:
-		s.Window = p.Cadence.WindowAfter(max(p.notBefore, b.Window().End), now)
+		s.Window = p.nextWindow(0, b.Window().End, now)
 	default:
 		s.Window, s.live, s.draining = b.Window(), true, b.maxLeaseTTL == 0
 	}

@@ -71,7 +71,7 @@ func (p *policyState) budgetID(key []byte) BudgetID {
 	case p.Kind == policy.Fair:
 		return BudgetID(p.Name)
 	case p.Pool != "":
-		return BudgetID("\x00" + string(poolID(nil, p.Pool, p.Cadence.Period)) + string(key))
+		return BudgetID("\x00" + string(poolID(nil, p.Pool, p.poolPeriod())) + string(key))
 	}
 	return BudgetID(p.Name + "\x00" + string(key))
 }

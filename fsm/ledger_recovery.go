@@ -13,7 +13,7 @@ import (
 func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 	p, r := a.state, &e.m.recovery
 	w, open := e.m.learningWindow(p)
-	if !open || !p.hasLedgers || a.used == 0 || p.Cadence.At(a.window).End <= r.At ||
+	if !open || !p.hasLedgers || a.used == 0 || p.windowAt(0, a.window).End <= r.At ||
 		x.generation > r.Generation || x.session == 0 || x.session >= r.FirstHolder {
 		return
 	}

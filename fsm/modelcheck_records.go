@@ -20,6 +20,8 @@ type PolicyImage struct {
 	NotBefore clock.Millis
 	// HeldAt is when the policy's most recent recovery hold began, on the cluster clock.
 	HeldAt clock.Millis
+	// Handover continues the policy's windows across changes of its time zone.
+	Handover escrow.Handover
 	// Deleted is true if the policy was deleted, but the sweep has not removed its record yet, for
 	// example because one of its windows has not ended.
 	Deleted bool
@@ -56,6 +58,7 @@ func (img *PolicyImage) load(m *Machine, p *policyState) error {
 		id:        img.ID,
 		notBefore: img.NotBefore,
 		heldAt:    img.HeldAt,
+		handover:  img.Handover,
 		deleted:   img.Deleted,
 		statesID:  img.StatesID,
 		past:      pastPool{img.PastPool, img.PastPeriod, img.PastEnd},
@@ -90,6 +93,7 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 		ID:         p.id,
 		NotBefore:  p.notBefore,
 		HeldAt:     p.heldAt,
+		Handover:   p.handover,
 		Deleted:    p.deleted,
 		StatesID:   p.statesID,
 		PastPool:   p.past.name,

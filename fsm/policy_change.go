@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -122,7 +123,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 // validatePolicyChange returns an error if the policies that c puts or deletes must be refused. It
 // does not change the state.
 func (m *Machine) validatePolicyChange(c Policies) error {
-	return cmp.Or(m.checkPolicies(c), m.regions.checkPolicyChange(c), m.checkRules(c))
+	return cmp.Or(m.checkPolicies(c), m.regions.checkPolicyChange(c), m.checkRules(c), m.tokens.checkPoolZones(c))
 }
 
 // checkPolicies returns an error if any part of the change is invalid or would exceed the maximum
@@ -161,9 +162,9 @@ func (m *Machine) checkPolicies(c Policies) error {
 }
 
 // restartsWindows reports whether a policy change starts a new sequence of windows from the time of
-// the change.
+// the change. A new time zone does not; see escrow.Handover.
 func restartsWindows(before, after *policy.Policy) bool {
-	return before.Cadence != after.Cadence || (before.Kind == policy.Fair) != (after.Kind == policy.Fair) ||
+	return before.Cadence.Unit() != after.Cadence.Unit() || (before.Kind == policy.Fair) != (after.Kind == policy.Fair) ||
 		before.Sharing.Reference != after.Sharing.Reference
 }
 
@@ -188,7 +189,9 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 	case p.Policy == q && !p.deleted && (p.inherited || !inherited):
 		return false
 	case restarts:
-		p.notBefore = m.now
+		p.notBefore, p.handover = m.now, escrow.Handover{}
+	default:
+		p.continueWindows(&q, m.now)
 	}
 	before := p.Policy
 	if p.deleted {

@@ -67,20 +67,39 @@ const (
 	hasNeverLeases   = 1 << 4
 )
 
+// appendPolicies appends a list of policies. A time zone is written once: later policies with that zone
+// have a zoneReference in its place.
 func appendPolicies(b []byte, all []policy.Policy) []byte {
 	b = binary.AppendUvarint(b, uint64(len(all)))
-	for i := range all {
-		b = appendPolicy(b, &all[i])
+	references := make(map[escrow.Zone]escrow.Zone)
+	for _, p := range all {
+		if ref, repeated := references[p.Cadence.Zone]; repeated {
+			p.Cadence.Zone = ref
+		} else if p.Cadence.Zone != "" {
+			references[p.Cadence.Zone] = zoneReference(len(references))
+		}
+		b = appendPolicy(b, &p)
 	}
 	return b
 }
 
 func (r *reader) policyList() (all []policy.Policy) {
+	zones := make(map[escrow.Zone]escrow.Zone) // by reference
 	for n := int(r.count(maxPolicyBatch)); n > 0 && r.err == nil; n-- {
-		all = append(all, r.policy())
+		p := r.policy()
+		if zone, isReference := zones[p.Cadence.Zone]; isReference {
+			p.Cadence.Zone = zone
+		} else if p.Cadence.Zone != "" {
+			zones[zoneReference(len(zones))] = p.Cadence.Zone
+		}
+		all = append(all, p)
 	}
 	return all
 }
+
+// zoneReference stands for the distinct zone with the index i in a list of policies. It has no name, so it
+// differs from every valid zone.
+func zoneReference(i int) escrow.Zone { return escrow.Zone(binary.AppendUvarint([]byte{0}, uint64(i))) }
 
 func (r *reader) policy() policy.Policy {
 	p := policy.Policy{
@@ -110,22 +129,44 @@ func (r *reader) policy() policy.Policy {
 	return p
 }
 
+// Flags in the first byte of an encoded cadence, whose other bits are its kind.
+const (
+	hasZone        = 1 << 7
+	hasBillingDays = 1 << 6
+)
+
 func appendCadence(b []byte, c escrow.Cadence) []byte {
-	b = append(b, byte(c.Kind))
-	b = binary.AppendVarint(b, int64(c.Period))
+	head := byte(c.Kind)
+	if c.Zone != "" {
+		head |= hasZone
+	}
+	if c.BillingDays {
+		head |= hasBillingDays
+	}
+	b = binary.AppendVarint(append(b, head), int64(c.Period))
 	b = binary.AppendVarint(b, int64(c.Anchor))
 	b = binary.AppendVarint(b, int64(c.OffsetMinutes))
-	return binary.AppendVarint(b, int64(c.WeekStart))
+	b = binary.AppendVarint(b, int64(c.WeekStart))
+	if c.Zone != "" {
+		b = appendString(b, string(c.Zone))
+	}
+	return b
 }
 
 func (r *reader) cadence() escrow.Cadence {
-	return escrow.Cadence{
-		Kind:          escrow.Kind(r.u8()),
+	head := r.u8()
+	c := escrow.Cadence{
+		Kind:          escrow.Kind(head &^ (hasZone | hasBillingDays)),
 		Period:        clock.Millis(r.varint()),
 		Anchor:        clock.Millis(r.varint()),
 		OffsetMinutes: int32(r.varint()),
 		WeekStart:     int32(r.varint()),
+		BillingDays:   head&hasBillingDays != 0,
 	}
+	if head&hasZone != 0 {
+		c.Zone = escrow.Zone(r.string(escrow.MaxZoneLen))
+	}
+	return c
 }
 
 func appendParams(b []byte, p *strategy.Params) []byte {

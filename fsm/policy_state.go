@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -33,6 +34,8 @@ type policyState struct {
 	// sets it even if the policy needs no hold. While the cluster clock is earlier than notBefore,
 	// only windows that began before heldAt may grant credits; see isOnHold.
 	heldAt clock.Millis
+	// handover continues the windows across changes of the time zone; see policy_calendar.go.
+	handover escrow.Handover
 	// past is the token pool that the policy has left, if any; its tokens still count there until
 	// past.end.
 	past pastPool
@@ -197,6 +200,9 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = binary.AppendUvarint(b, uint64(p.past.end))
 	b = appendBool(b, p.deleted)
 	b = appendCounters(b, &p.Counters)
+	if p.Cadence.Kind > escrow.Fixed {
+		b = appendHandover(b, &p.handover)
+	}
 	return appendPolicyTopology(appendGuardState(b, p.guard), &p.policyTopology)
 }
 
@@ -210,6 +216,9 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		past:      pastPool{r.string(policy.MaxNameLen), r.millis(), r.millis()},
 		deleted:   r.bool(),
 		Counters:  r.counters(),
+	}
+	if p.Cadence.Kind > escrow.Fixed {
+		p.handover = r.handover()
 	}
 	if err := l.m.preparePolicy(p); r.err == nil && err != nil {
 		r.fail(fmt.Sprintf("policy %q: %v", p.Name, err))

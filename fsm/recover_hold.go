@@ -79,7 +79,7 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 		if !r.Learn || p.sharesBudget() {
 			// A shared budget waits for its next window even with Learn, because its usage cannot
 			// be rebuilt from the edges' reports.
-			until = p.Cadence.At(r.At).End
+			until = p.latestWindowEnd(r.At)
 		}
 		if p.servesLeases {
 			until = max(until, r.Began+maxTTL+clock.Resolution)
@@ -127,7 +127,7 @@ func (m *Machine) learningWindow(p *policyState) (w escrow.Window, open bool) {
 	if r.At == 0 || p == nil || p.deleted || p.inherited || !p.hasLedgers && p.Kind != policy.Meter || p.sharesBudget() {
 		return w, false
 	}
-	w = escrow.Window{Start: r.At, End: p.Cadence.At(r.At).End}
+	w = escrow.Window{Start: r.At, End: p.latestWindowEnd(r.At)}
 	// leases is the time by which the lost cluster's leases have expired.
 	leases := r.Began
 	if p.servesLeases {

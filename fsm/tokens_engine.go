@@ -66,7 +66,7 @@ var meterTable = keyStateTable(tableSpec[meter]{
 	hooks:       hooks{check: func(m *Machine) error { return m.tokens.checkLeased() }},
 }, stateRule{
 	has:        func(p *policy.Policy) bool { return p.Kind == policy.Meter && p.Pool == "" },
-	compatible: func(before, after *policy.Policy) bool { return before.Cadence == after.Cadence },
+	compatible: func(before, after *policy.Policy) bool { return before.Cadence.Unit() == after.Cadence.Unit() },
 }, func(x *meter) clock.Millis { return x.End })
 
 // preparePolicy returns an error if a Meter policy has a rate strategy, or if its windows are not
@@ -111,7 +111,7 @@ func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escro
 		x = e.meters.PutAt(at, k, &meter{initial, p.statesID}, initial.End)
 		p.Counters.states++
 	case e.m.now >= x.End:
-		x.Meter = escrow.Meter{End: p.Cadence.At(e.m.now).End}
+		x.Meter = escrow.Meter{End: p.windowAt(0, e.m.now).End}
 	}
 	return &x.Meter, nil
 }
@@ -119,7 +119,7 @@ func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escro
 // meterOfNewKey returns the meter of a key that has no record in the named pool, or in the policy
 // itself if pool is "". The meter has served the sketch's estimate of the key.
 func (e *tokenEngine) meterOfNewKey(p *policyState, pool string, key []byte) escrow.Meter {
-	x := escrow.Meter{End: p.Cadence.At(e.m.now).End}
+	x := escrow.Meter{End: p.windowAt(0, e.m.now).End}
 	if !e.m.sketches.isEmpty() {
 		x.Served = escrow.Credits(e.m.sketches.estimate(p.meterSketchID(pool), key, nil, e.m.now).Units())
 	}
@@ -130,7 +130,7 @@ func (e *tokenEngine) meterOfNewKey(p *policyState, pool string, key []byte) esc
 // is "".
 func (p *policyState) meterSketchID(pool string) []byte {
 	if pool != "" {
-		return poolID(nil, pool, p.Cadence.Period)
+		return poolID(nil, pool, p.poolPeriod())
 	}
 	return sketchID(p.statesID)
 }

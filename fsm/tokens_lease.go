@@ -67,7 +67,7 @@ func (e *tokenEngine) effectiveMeter(p *policyState, key []byte) escrow.Meter {
 func (e *tokenEngine) currentMeter(p *policyState, pool string, key []byte) escrow.Meter {
 	var x *escrow.Meter
 	if pool != "" {
-		e.key = append(poolID(e.key[:0], pool, p.Cadence.Period), key...)
+		e.key = append(poolID(e.key[:0], pool, p.poolPeriod()), key...)
 		if y := e.poolMeters.Get(e.key); y != nil {
 			x = &y.Meter
 		}
@@ -78,7 +78,7 @@ func (e *tokenEngine) currentMeter(p *policyState, pool string, key []byte) escr
 	case x == nil:
 		return e.meterOfNewKey(p, pool, key)
 	case e.m.now >= x.End:
-		return escrow.Meter{End: p.Cadence.At(e.m.now).End}
+		return escrow.Meter{End: p.windowAt(0, e.m.now).End}
 	}
 	return *x
 }
@@ -159,7 +159,7 @@ func (e *tokenEngine) checkLeased() error {
 			pools = append(pools, past)
 		}
 		for _, pool := range pools {
-			x, at := e.currentMeter(p, pool, key), place{string(poolID(nil, pool, p.Cadence.Period)), id[4:]}
+			x, at := e.currentMeter(p, pool, key), place{string(poolID(nil, pool, p.poolPeriod())), id[4:]}
 			if pool == "" {
 				at.key = string(e.m.tableKey(p.statesID, key))
 			}

@@ -81,6 +81,65 @@ func poolID(b []byte, name string, period clock.Millis) []byte {
 	return append(b, name...)
 }
 
+// poolPeriod returns the number that stands for the length of the policy's windows in the id of a pool: the
+// length in ms, or a number above escrow.MaxPeriod for a calendar unit. It does not depend on the time zone,
+// so a pool keeps its counts when its policies move to another zone.
+func (p *policyState) poolPeriod() clock.Millis {
+	if c := &p.Cadence; c.Kind != escrow.Fixed {
+		return escrow.MaxPeriod + 7*clock.Millis(c.Kind) + clock.Millis(c.WeekStart)
+	}
+	return p.Cadence.Period
+}
+
+// checkPoolZones returns an error if, after the change, two policies would share meters although they have
+// different time zones. Each of them would open windows that end at its own midnight.
+func (e *tokenEngine) checkPoolZones(c Policies) error {
+	type poolKey struct {
+		name string
+		unit escrow.Cadence
+	}
+	first, changed := make(map[poolKey]*policy.Policy), make(map[string]bool)
+	var members []*policy.Policy
+	for i := range c.Put {
+		p := &c.Put[i]
+		changed[p.Name] = true
+		if p.Pool != "" && p.Cadence.Kind != escrow.Fixed {
+			members = append(members, p)
+		}
+	}
+	if len(members) == 0 {
+		return nil
+	}
+	for _, name := range c.Delete {
+		changed[name] = true
+	}
+	for name, p := range e.m.policies.Sorted() {
+		if p.Pool != "" && !p.deleted && !changed[name] {
+			first[poolKey{p.Pool, p.Cadence.Unit()}] = &p.Policy
+		}
+	}
+	for _, p := range members {
+		k := poolKey{p.Pool, p.Cadence.Unit()}
+		if other := first[k]; other != nil && other.Cadence != p.Cadence {
+			const want = "the time zone and zone rules of policy %q, with which it shares the budget %q: change both together"
+			return fieldError("put", p.Name, want, other.Name, p.Pool)
+		}
+		first[k] = p
+	}
+	return nil
+}
+
+// joinPool gives a policy that has joined a pool with calendar windows the same windows as the pool's other
+// policies, which may be moving to a new time zone.
+func (e *tokenEngine) joinPool(p *policyState) {
+	for _, name := range e.membersOf(p.Pool) {
+		if other := e.m.policies.Get([]byte(name)); name != p.Name && other.Cadence.Unit() == p.Cadence.Unit() {
+			p.handover = other.handover.Change(other.Cadence, p.Cadence, e.m.now)
+			return
+		}
+	}
+}
+
 // poolIDOf returns the pool id with which a table key begins. ok is false if the key is too short.
 func poolIDOf(key []byte) (id []byte, ok bool) {
 	if len(key) < poolHeaderLen {
@@ -121,7 +180,7 @@ func (e *tokenEngine) resetEmptyPools() {
 
 // poolKeys returns the number of keys that have a meter in the policy's pool.
 func (e *tokenEngine) poolKeys(p *policyState) int64 {
-	if x := e.pools[string(poolID(nil, p.Pool, p.Cadence.Period))]; x != nil {
+	if x := e.pools[string(poolID(nil, p.Pool, p.poolPeriod()))]; x != nil {
 		return int64(x.keys)
 	}
 	return 0
@@ -131,7 +190,7 @@ func (e *tokenEngine) poolKeys(p *policyState) int64 {
 // necessary, and resets it if its window has ended. It fails only if there is no capacity for
 // another key.
 func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*escrow.Meter, error) {
-	e.key = poolID(e.key[:0], name, p.Cadence.Period)
+	e.key = poolID(e.key[:0], name, p.poolPeriod())
 	id := len(e.key)
 	e.key = append(e.key, key...)
 	at := e.poolMeters.Locate(e.key)
@@ -145,7 +204,7 @@ func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*e
 		in.keys++
 		x = e.poolMeters.PutAt(at, e.key, &poolMeter{initial, in}, initial.End)
 	case e.m.now >= x.End:
-		x.Meter = escrow.Meter{End: p.Cadence.At(e.m.now).End}
+		x.Meter = escrow.Meter{End: p.windowAt(0, e.m.now).End}
 	}
 	return &x.Meter, nil
 }
@@ -155,7 +214,7 @@ func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*e
 // a fresh budget.
 type pastPool struct {
 	name string
-	// period is the length of the pool's windows, in ms.
+	// period is the policyState.poolPeriod of the pool.
 	period clock.Millis
 	// end is when the window ends in which the policy left the pool, on the cluster clock.
 	end clock.Millis
@@ -164,7 +223,7 @@ type pastPool struct {
 // previousPool returns the name of the pool to which the policy used to belong. ok is true if the
 // policy's tokens must still be counted in that pool as well as in its present meter.
 func (p *policyState) previousPool(now clock.Millis) (name string, ok bool) {
-	return p.past.name, now < p.past.end && p.past.name != p.Pool && p.past.period == p.Cadence.Period
+	return p.past.name, now < p.past.end && p.past.name != p.Pool && p.past.period == p.poolPeriod()
 }
 
 // applyPolicy records the previous pool of a policy that was moved to another pool or deleted.
@@ -175,14 +234,17 @@ func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
 	e.members = nil
 	if p.deleted && mutant.Active(mutant.PoolDropped) {
 		e.poolMeters.EditAll(func(x *poolMeter) {
-			if x.pool.id == string(poolID(nil, p.Pool, p.Cadence.Period)) {
+			if x.pool.id == string(poolID(nil, p.Pool, p.poolPeriod())) {
 				x.Served = x.Leased
 			}
 		})
 	}
-	left := p.deleted || before.Pool != p.Pool && before.Cadence == p.Cadence
-	if left && before.Pool != "" && (e.m.now >= p.past.end || p.past.period != p.Cadence.Period) {
-		p.past = pastPool{before.Pool, p.Cadence.Period, p.Cadence.At(e.m.now).End}
+	if p.Pool != "" && !p.deleted && p.Cadence.Kind != escrow.Fixed && revokesWindows(before, &p.Policy) {
+		e.joinPool(p)
+	}
+	left := p.deleted || before.Pool != p.Pool && before.Cadence.Unit() == p.Cadence.Unit()
+	if left && before.Pool != "" && (e.m.now >= p.past.end || p.past.period != p.poolPeriod()) {
+		p.past = pastPool{before.Pool, p.poolPeriod(), p.windowAt(0, e.m.now).End}
 	}
 }
 

@@ -121,10 +121,13 @@ func effects(o, n Policy) []string {
 		leased := isLeasable(&n)
 		note(n.Limit < o.Limit && leased, noteRecall+maxLeaseTTLText(&o))
 		note(n.Limit < o.Limit && !leased, noteLower)
-		restarts := n.Cadence != o.Cadence || n.Sharing.Reference != o.Sharing.Reference
+		restarts := n.Cadence.Unit() != o.Cadence.Unit() || n.Sharing.Reference != o.Sharing.Reference
 		note(restarts && after == inWindows, noteRevoke+maxLeaseTTLText(&o))
 		note(restarts && leased, noteLease+maxLeaseTTLText(&n))
 		note(restarts && after != inWindows, noteReset)
+		if !restarts {
+			notes = append(notes, calendarEffects(o.Cadence, n.Cadence)...)
+		}
 		note(n.Strategy != o.Strategy && n.Cadence == o.Cadence && n.Rate == o.Rate, noteStrategy)
 		note(n.Rate != o.Rate, noteCounts)
 	}

@@ -1,7 +1,8 @@
 // Package policy defines the limits that a cluster enforces. It parses, validates and formats
 // policy files, and computes the effects of changing them.
 //
-// The package is pure: it reads no clock, starts no goroutine and does no I/O.
+// The package reads no clock and starts no goroutine. Its only I/O is that the functions which parse
+// files look up the rules of the time zones that a file names.
 //
 // This package is not a stable API.
 package policy

@@ -92,7 +92,7 @@ func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, 
 		firstOfPool[prefix] = p
 		return
 	}
-	if o.Cadence != p.Cadence && o.Cadence.Period > 0 && p.Cadence.Period > 0 {
+	if o.Cadence.Unit() != p.Cadence.Unit() && o.Cadence.Validate() == nil && p.Cadence.Validate() == nil {
 		if written == nil {
 			// This policy's prefix is its name, so the file has no prefix here for a warning to
 			// point at.

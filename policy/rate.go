@@ -21,9 +21,6 @@ var (
 // rolling is the resetCadence of a quota that uses a sliding window instead of resetting.
 const rolling = "rolling"
 
-// monday is the first day of the week unless a policy says otherwise.
-const monday = 1
-
 // strategy returns the value of the strategy key, or "" if it is missing or unknown.
 func (m section) strategy() Strategy {
 	name, _ := m.choice("strategy", "", "unknown strategy", strategies)
@@ -101,16 +98,8 @@ func (m section) readQuota(p *Policy) string {
 	case escrow.Fixed.String():
 		p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: m.wholePeriod("periodMs")}
 		p.Cadence.Anchor = m.anchor(p.Cadence.Period)
-	case escrow.CalendarDay.String():
-		p.Cadence = escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: m.offset()}
-	case escrow.CalendarWeek.String():
-		p.Cadence = escrow.Cadence{
-			Kind:          escrow.CalendarWeek,
-			OffsetMinutes: m.offset(),
-			WeekStart:     int32(m.whole("weekStartsOn", 0, 6, monday)),
-		}
-	case escrow.CalendarMonth.String():
-		p.Cadence = escrow.Cadence{Kind: escrow.CalendarMonth, OffsetMinutes: m.offset()}
+	default:
+		p.Cadence = m.readCalendar(calendarKinds[name])
 	}
 	p.Limit = m.credits("limit")
 	return what
@@ -125,8 +114,6 @@ func (m section) cadence() string {
 	name, _ := m.choice("resetCadence", "", "got", cadences)
 	return name
 }
-
-func (m section) offset() int32 { return int32(m.whole("offsetMinutes", -840, 840, 0)) }
 
 // anchor reads the instant to which fixed windows are aligned. Any window start is an equivalent
 // anchor, so anchor returns the one in [0, period), as Policy requires.

@@ -114,9 +114,6 @@ func (w *writer) ledger(p *Policy) {
 	case c.Kind == escrow.Fixed:
 		w.intOr("anchor", int64(c.Anchor), 0)
 	default:
-		w.intOr("offsetMinutes", int64(c.OffsetMinutes), 0)
-	}
-	if c.Kind == escrow.CalendarWeek {
-		w.intOr("weekStartsOn", int64(c.WeekStart), monday)
+		w.calendar(c)
 	}
 }

@@ -14,7 +14,8 @@ var blocks = []string{
 // policyKeys lists the keys of a policy other than blocks.
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
-	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix",
+	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "timezone", "billingDays",
+	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix",
 }
 
 const defaultBuckets = 10 // the ThrottleKit contract's default

@@ -107,7 +107,7 @@ func (p *Policy) checkCadence() error {
 		if c.Kind == escrow.Fixed && c.Period > 0 && (c.Anchor < 0 || c.Anchor >= c.Period) {
 			errs = append(errs, fmt.Errorf("anchor %d ms is outside [0, %d): add or subtract whole periods", c.Anchor, c.Period))
 		}
-	} else if c.Kind != escrow.Fixed || c.Anchor != 0 {
+	} else if c.Kind != escrow.Fixed && p.Kind != Meter || c.Anchor != 0 {
 		what := "strategy " + string(p.Strategy)
 		if p.Kind == Meter || p.Kind == Federated {
 			what = "a " + p.Kind.String() + " policy"

@@ -97,7 +97,6 @@ a federated policy has windows of one length without an anchor, not fixed with a
 batch 0 is outside [1, 9007199254740991]`},
 		{"meter", func(p *Policy) { p.Kind, p.Cadence = Meter, escrow.Cadence{Kind: escrow.CalendarDay} },
 			`a meter has no strategy, this one has "quota"
-a meter policy has windows of one length without an anchor, not calendar-day with anchor 0
 meter "" is neither tokenBudget nor fleetBudget`},
 		{"guard", func(p *Policy) {
 			*p = Policy{Name: "a", Kind: Guarded, MaxKeys: 1, Guard: concurrency.DefaultConfig(), Limit: 1}

@@ -2373,7 +2373,15 @@ type Cadence struct {
 	// For the calendar kinds, the time zone's fixed offset east of UTC.
 	OffsetMinutes int32 `protobuf:"varint,4,opt,name=offset_minutes,json=offsetMinutes,proto3" json:"offset_minutes,omitempty"`
 	// For the kind calendar-week, the first day of the week, from 0 (Sunday) to 6 (Saturday).
-	WeekStart     int32 `protobuf:"varint,5,opt,name=week_start,json=weekStart,proto3" json:"week_start,omitempty"`
+	WeekStart int32 `protobuf:"varint,5,opt,name=week_start,json=weekStart,proto3" json:"week_start,omitempty"`
+	// For the calendar kinds, the IANA name of the time zone, such as Europe/Paris, in place of
+	// offset_minutes.
+	Timezone string `protobuf:"bytes,6,opt,name=timezone,proto3" json:"timezone,omitempty"`
+	// The rules of timezone, in the opaque form in which the cluster stores and returns them. If they
+	// are absent from a request, or belong to another zone, the node uses its own time zone database.
+	CompiledTimezone []byte `protobuf:"bytes,7,opt,name=compiled_timezone,json=compiledTimezone,proto3" json:"compiled_timezone,omitempty"`
+	// For the kind calendar-month, whether each key may have a billing day of its own.
+	BillingDays   bool `protobuf:"varint,8,opt,name=billing_days,json=billingDays,proto3" json:"billing_days,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2441,6 +2449,27 @@ func (x *Cadence) GetWeekStart() int32 {
 		return x.WeekStart
 	}
 	return 0
+}
+
+func (x *Cadence) GetTimezone() string {
+	if x != nil {
+		return x.Timezone
+	}
+	return ""
+}
+
+func (x *Cadence) GetCompiledTimezone() []byte {
+	if x != nil {
+		return x.CompiledTimezone
+	}
+	return nil
+}
+
+func (x *Cadence) GetBillingDays() bool {
+	if x != nil {
+		return x.BillingDays
+	}
+	return false
 }
 
 type PolicyStatus struct {
@@ -5614,14 +5643,17 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\rprobe_samples\x18\r \x01(\x03R\fprobeSamples\x12\x1c\n" +
 	"\taggregate\x18\x0e \x01(\tR\taggregate\x12\x1d\n" +
 	"\n" +
-	"local_only\x18\x0f \x01(\bR\tlocalOnly\"\x9d\x01\n" +
+	"local_only\x18\x0f \x01(\bR\tlocalOnly\"\x89\x02\n" +
 	"\aCadence\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1b\n" +
 	"\tperiod_ms\x18\x02 \x01(\x03R\bperiodMs\x12\x1b\n" +
 	"\tanchor_ms\x18\x03 \x01(\x03R\banchorMs\x12%\n" +
 	"\x0eoffset_minutes\x18\x04 \x01(\x05R\roffsetMinutes\x12\x1d\n" +
 	"\n" +
-	"week_start\x18\x05 \x01(\x05R\tweekStart\"\xa6\x01\n" +
+	"week_start\x18\x05 \x01(\x05R\tweekStart\x12\x1a\n" +
+	"\btimezone\x18\x06 \x01(\tR\btimezone\x12+\n" +
+	"\x11compiled_timezone\x18\a \x01(\fR\x10compiledTimezone\x12!\n" +
+	"\fbilling_days\x18\b \x01(\bR\vbillingDays\"\xa6\x01\n" +
 	"\fPolicyStatus\x12*\n" +
 	"\x06policy\x18\x01 \x01(\v2\x12.tkcoord.v1.PolicyR\x06policy\x126\n" +
 	"\bcounters\x18\x02 \x01(\v2\x1a.tkcoord.v1.PolicyCountersR\bcounters\x12\x1c\n" +

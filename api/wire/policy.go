@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/timezone"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -27,7 +28,7 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 	if c := p.Cadence; c != (escrow.Cadence{}) {
 		w.Cadence = &tkcoordv1.Cadence{
 			Kind: c.Kind.String(), PeriodMs: int64(c.Period), AnchorMs: int64(c.Anchor), OffsetMinutes: c.OffsetMinutes,
-			WeekStart: c.WeekStart,
+			WeekStart: c.WeekStart, Timezone: c.Zone.Name(), CompiledTimezone: []byte(c.Zone), BillingDays: c.BillingDays,
 		}
 	}
 	if r := p.Rate; r != (strategy.Params{}) {
@@ -152,14 +153,30 @@ func cadenceFromProto(c *tkcoordv1.Cadence) (escrow.Cadence, error) {
 	}
 	for k := escrow.Fixed; k <= escrow.CalendarMonth; k++ {
 		if k.String() == c.GetKind() {
+			zone, err := zoneFromProto(c)
 			return escrow.Cadence{
 				Kind: k, Period: escrow.Millis(c.GetPeriodMs()), Anchor: escrow.Millis(c.GetAnchorMs()),
-				OffsetMinutes: c.GetOffsetMinutes(), WeekStart: c.GetWeekStart(),
-			}, nil
+				OffsetMinutes: c.GetOffsetMinutes(), WeekStart: c.GetWeekStart(), Zone: zone, BillingDays: c.GetBillingDays(),
+			}, err
 		}
 	}
 	return escrow.Cadence{},
 		fmt.Errorf("cadence.kind: got %.40q, want one of fixed, calendar-day, calendar-week, calendar-month", c.GetKind())
+}
+
+// zoneFromProto returns the time zone of a cadence, and compiles it if the message has only its name.
+func zoneFromProto(c *tkcoordv1.Cadence) (escrow.Zone, error) {
+	if c.GetTimezone() == "" {
+		return "", nil
+	}
+	if z := escrow.Zone(c.GetCompiledTimezone()); z.Name() == c.GetTimezone() {
+		return z, nil
+	}
+	z, err := timezone.Compile(c.GetTimezone())
+	if err != nil {
+		return "", fmt.Errorf("cadence.timezone: %w", err)
+	}
+	return z, nil
 }
 
 func policyStatusToProto(p *fsm.PolicyStatus) *tkcoordv1.PolicyStatus {

@@ -141,6 +141,8 @@ type cadenceReport struct {
 	AnchorMs      int64  `json:"anchor_ms"`
 	OffsetMinutes int32  `json:"offset_minutes"`
 	WeekStart     int32  `json:"week_start"`
+	Timezone      string `json:"timezone,omitempty"`
+	BillingDays   bool   `json:"billing_days,omitempty"`
 }
 
 type rateReport struct {
@@ -213,7 +215,9 @@ func newPolicyReport(p *tkcoordv1.Policy) policyReport {
 		NeverLeases: p.GetNeverLeases(),
 	}
 	if c := p.GetCadence(); c != nil {
-		r.Cadence = &cadenceReport{c.GetKind(), c.GetPeriodMs(), c.GetAnchorMs(), c.GetOffsetMinutes(), c.GetWeekStart()}
+		r.Cadence = &cadenceReport{
+			c.GetKind(), c.GetPeriodMs(), c.GetAnchorMs(), c.GetOffsetMinutes(), c.GetWeekStart(), c.GetTimezone(), c.GetBillingDays(),
+		}
 	}
 	if x := p.GetRate(); x != nil {
 		r.Rate = &rateReport{x.GetLimit(), x.GetPeriodMs(), x.GetBurst(), x.GetCapacity(), x.GetRefillPerSec(), x.GetBuckets()}

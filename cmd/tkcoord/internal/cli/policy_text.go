@@ -35,6 +35,8 @@ func windowText(p *policy.Policy) string {
 	switch {
 	case p.Cadence.Period > 0:
 		return formatDuration(int64(p.Cadence.Period))
+	case p.Cadence.Zone != "":
+		return p.Cadence.Kind.String() + " (" + p.Cadence.Zone.Name() + ")"
 	case p.Limit > 0:
 		return p.Cadence.Kind.String()
 	case r.Name == policy.TokenBucket:
