@@ -11,6 +11,9 @@ type Part struct {
 	// Limit, if nonzero, lowers the limit of a Plain policy that uses a ledger, for this request
 	// only. Such a part is always decided through the Raft log.
 	Limit int64
+	// Requested is the plan or the limit that the request names. Such a part is always decided through the
+	// Raft log.
+	Requested Requested
 	// MaxDelay, if nonzero, is how many ms the request can wait under a leaky bucket. It is the same
 	// in all parts of a request that have one.
 	MaxDelay int64
@@ -21,7 +24,8 @@ type Part struct {
 
 // UsesLeasedCredits reports whether a node decides the part from credits that it has leased.
 func (p *Part) UsesLeasedCredits() bool {
-	return p.Limit == 0 && p.Policy.GrantsLeases() && (p.Policy.LeasedByNodes() || p.Local && p.Policy.Kind == Plain)
+	return p.Limit == 0 && p.Requested == Requested{} && p.Policy.GrantsLeases() &&
+		(p.Policy.LeasedByNodes() || p.Local && p.Policy.Kind == Plain)
 }
 
 // MaxDelayWithin returns the value of Part.MaxDelay for a call that must be answered within timeLeft

@@ -202,6 +202,9 @@ type Policy struct {
 	Guard   concurrency.Config // set for a Guarded policy
 	Sharing Sharing            // set for a Fair policy
 	Rules   Rules              // set for a Domain policy
+	// Plans and Patterns give some keys another size of limit, on the same count. A key gets a plan from
+	// its record or from the request, and otherwise the longest pattern that matches it.
+	Plans, Patterns Sizes
 }
 
 // UsesLedger reports whether the policy counts in windows on an escrow.Ledger, with Limit credits

@@ -6,7 +6,8 @@ import "strconv"
 // those of the enum throttlekit.v1.Reason, and are stored in snapshots: never renumber them.
 type Reason uint8
 
-// The reasons for a refusal. All but the last two are denials, which no fail policy overrides.
+// The reasons for a refusal. All but the two for which Undecided is true are denials, which no fail
+// policy overrides.
 const (
 	// ReasonNone belongs to a request that was admitted by its policy.
 	ReasonNone Reason = iota
@@ -29,6 +30,8 @@ const (
 	ReasonUnavailable
 	// ReasonOverloaded means that the cluster shed the request, so the fail policy decided it.
 	ReasonOverloaded
+	// ReasonBlocked means that the key is blocked, by its record or because it has exceeded its limit.
+	ReasonBlocked
 
 	// NumReasons is the number of reasons, including ReasonNone.
 	NumReasons = iota
@@ -36,6 +39,7 @@ const (
 
 var reasonNames = [NumReasons]string{
 	"NONE", "LIMIT", "TOO_LARGE", "TOO_MANY_KEYS", "LEASED_ELSEWHERE", "FAIR_SHARE", "RECOVERING", "UNAVAILABLE", "OVERLOADED",
+	"BLOCKED",
 }
 
 // String returns the name under which the APIs, the CLI and the metrics show the reason, such as

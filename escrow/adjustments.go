@@ -1,0 +1,40 @@
+package escrow
+
+// Adjustments are the corrections that operators and applications have made to one key's count in one
+// window. They add to the key's limit, and never reduce its count, because holders keep absolute totals
+// of that count. Both totals only grow.
+//
+// Invariant: 0 <= ToppedUp <= MaxCredits, and 0 <= Forgiven <= the credits that the key has spent.
+type Adjustments struct {
+	// ToppedUp is the sum of all top-ups.
+	ToppedUp Credits
+	// Forgiven is the part of the spent credits that resets and refunds have given back.
+	Forgiven Credits
+}
+
+// Capacity returns how many credits a key with the given limit may spend in the window, at most
+// MaxCredits.
+func (a Adjustments) Capacity(limit Credits) Credits {
+	return min(limit+a.ToppedUp+a.Forgiven, MaxCredits)
+}
+
+// Counted returns how many of the spent credits still count against the limit.
+func (a Adjustments) Counted(spent Credits) Credits { return max(0, spent-a.Forgiven) }
+
+// TopUp adds n credits, in [1, MaxCredits], for a key with the given limit. It changes nothing and
+// returns false if the capacity would exceed MaxCredits.
+func (a *Adjustments) TopUp(n, limit Credits) bool {
+	if a.Capacity(limit)+n > MaxCredits {
+		return false
+	}
+	a.ToppedUp += n
+	return true
+}
+
+// Forgive gives back up to n of the credits that the key has spent in the window, and returns how many it
+// gave back. A reset forgives MaxCredits. No credit is forgiven twice, so repeating the call creates none.
+func (a *Adjustments) Forgive(n, spent Credits) Credits {
+	n = min(n, a.Counted(min(spent, MaxCredits)))
+	a.Forgiven += n
+	return n
+}

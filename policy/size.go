@@ -1,0 +1,202 @@
+package policy
+
+import (
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/fair"
+)
+
+// These constants bound the plans and patterns of one policy.
+const (
+	MaxPlanNameLen = 64        // bytes
+	MaxSizesBytes  = 256 << 10 // the length of a Sizes value
+)
+
+// A Size replaces the size of a policy's limit for some of its keys. It never changes the strategy or
+// the period. A field that is zero keeps the policy's value, so the zero Size changes nothing.
+type Size struct {
+	// Limit is in [0, escrow.MaxCredits].
+	Limit int64
+	// Burst is in [0, escrow.MaxCredits], and applies to strategies that have a burst.
+	Burst int64
+	// Weight is in [0, fair.MaxWeight], and applies to the tenants of a Fair policy.
+	Weight fair.Weight
+	// Unlimited is true if the key is never denied for its usage. It excludes the other fields.
+	Unlimited bool
+}
+
+// Validate returns an error if a field is out of range, whatever the policy is.
+func (s Size) Validate() error {
+	switch {
+	case s.Limit < 0 || s.Limit > int64(escrow.MaxCredits):
+		return fmt.Errorf("limit %d is outside [1, %d]", s.Limit, escrow.MaxCredits)
+	case s.Burst < 0 || s.Burst > int64(escrow.MaxCredits):
+		return fmt.Errorf("burst %d is outside [1, %d]", s.Burst, escrow.MaxCredits)
+	case s.Weight > fair.MaxWeight:
+		return fmt.Errorf("the weight is outside [0.001, %d]", fair.MaxWeight/fair.One)
+	case s.Unlimited && s != Size{Unlimited: true}:
+		return errors.New("unlimited excludes a limit, a burst and a weight")
+	}
+	return nil
+}
+
+// CreditsOr returns the number of credits in each window under s. That is limit, the policy's own, if s
+// sets none, and escrow.MaxCredits if s is unlimited.
+func (s Size) CreditsOr(limit escrow.Credits) escrow.Credits {
+	switch {
+	case s.Unlimited:
+		return escrow.MaxCredits
+	case s.Limit > 0:
+		return escrow.Credits(s.Limit)
+	}
+	return limit
+}
+
+// CountsKeys reports whether the policy keeps a separate count for each key, so that plans, patterns and
+// key records apply to it.
+func (p *Policy) CountsKeys() bool { return p.Strategy != "" || p.Kind == Meter || p.Guard.PerKey }
+
+// CheckSize returns an error if s is out of range, or sets something that the policy does not have.
+func (p *Policy) CheckSize(s Size) error {
+	switch {
+	case s.Weight != 0 && p.Kind != Fair:
+		return errors.New("only the tenants of a fairEscrow policy have a weight")
+	case s.Burst != 0 && p.Rate.Name != GCRA && p.Rate.Name != TokenBucket:
+		return errors.New("only the strategies gcra and tokenBucket have a burst")
+	}
+	return s.Validate()
+}
+
+// SmallestLimit returns the lowest number of credits in each window that the policy, its plans and its
+// patterns give any key.
+func (p *Policy) SmallestLimit() escrow.Credits {
+	smallest := p.Limit
+	for _, sizes := range [...]Sizes{p.Plans, p.Patterns} {
+		for _, s := range sizes.All() {
+			smallest = min(smallest, s.CreditsOr(p.Limit))
+		}
+	}
+	return smallest
+}
+
+// MinimumCredits returns the credits of each key and window that are guaranteed to each region. A region
+// does not know the limit of a key, so RegionMinimum is a fraction of the smallest limit.
+func (p *Policy) MinimumCredits() escrow.Credits { return p.RegionMinimum.Of(p.SmallestLimit()) }
+
+// Requested is the size that a request asks for. It replaces the size of a pattern or of the policy,
+// but not that of a key record. At most one field is set.
+type Requested struct {
+	// Plan is the name of one of the policy's plans.
+	Plan string
+	// Limit is the limit in an Envoy descriptor, in [0, escrow.MaxCredits]. It can exceed the policy's
+	// limit, so it must not come from any other client.
+	Limit int64
+}
+
+// Sizes maps the names of plans, or patterns, to their sizes. It is encoded as a string so that policies
+// are comparable. Each line has the limit (or "*" for unlimited), the burst, the weight in thousandths
+// and the name, separated by spaces. The lines are sorted by name, without duplicates. A name must not
+// contain a newline.
+type Sizes string
+
+// SizesOf encodes a map from names to sizes.
+func SizesOf(byName map[string]Size) Sizes {
+	var b strings.Builder
+	for _, name := range slices.Sorted(maps.Keys(byName)) {
+		s := byName[name]
+		limit := strconv.FormatInt(s.Limit, 10)
+		if s.Unlimited {
+			limit = "*"
+		}
+		fmt.Fprintf(&b, "%s %d %d %s\n", limit, s.Burst, s.Weight, name)
+	}
+	return Sizes(b.String())
+}
+
+// All yields each name with its size, in order. A malformed number yields 0.
+func (s Sizes) All() iter.Seq2[string, Size] {
+	return func(yield func(string, Size) bool) {
+		for line := range strings.Lines(string(s)) {
+			limit, rest, _ := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
+			burst, rest, _ := strings.Cut(rest, " ")
+			weight, name, _ := strings.Cut(rest, " ")
+			size := Size{Limit: integerOrZero(limit), Burst: integerOrZero(burst), Weight: fair.Weight(integerOrZero(weight))}
+			size.Unlimited = limit == "*"
+			if !yield(name, size) {
+				return
+			}
+		}
+	}
+}
+
+func integerOrZero(text string) int64 {
+	n, err := strconv.ParseInt(text, 10, 64)
+	if err != nil {
+		return 0
+	}
+	return n
+}
+
+// A NamedSize is a plan or a pattern.
+type NamedSize struct {
+	Name string
+	Size
+}
+
+// A SizeTable looks up the plans or the patterns of a policy. It is immutable. A nil SizeTable is empty.
+type SizeTable struct {
+	exact    map[string]*NamedSize // keyed by escrow.KeyOf of the name
+	prefixes map[string]*NamedSize // keyed by the pattern without its *
+	lengths  []int                 // the distinct lengths of the prefixes, in ascending order
+}
+
+// Table builds the SizeTable for s, which must be valid.
+func (s Sizes) Table() *SizeTable {
+	if s == "" {
+		return nil
+	}
+	t := &SizeTable{exact: map[string]*NamedSize{}, prefixes: map[string]*NamedSize{}}
+	for name, size := range s.All() {
+		if prefix, isPattern := strings.CutSuffix(name, "*"); isPattern {
+			t.prefixes[prefix], t.lengths = &NamedSize{name, size}, append(t.lengths, len(prefix))
+		} else {
+			t.exact[escrow.KeyOf(name)] = &NamedSize{name, size}
+		}
+	}
+	slices.Sort(t.lengths)
+	t.lengths = slices.Compact(t.lengths)
+	return t
+}
+
+// Named returns the plan with the given name, or nil. The caller must not modify it.
+func (t *SizeTable) Named(name string) *NamedSize {
+	if t == nil {
+		return nil
+	}
+	return t.exact[name]
+}
+
+// Match returns the pattern that equals key, or else the longest pattern that ends in * and whose
+// prefix begins key, or else nil. key must be in the form that escrow.KeyOf returns. The caller must not
+// modify the result.
+func (t *SizeTable) Match(key []byte) *NamedSize {
+	if t == nil {
+		return nil
+	}
+	if s := t.exact[string(key)]; s != nil {
+		return s
+	}
+	for _, n := range slices.Backward(t.lengths) {
+		if n <= len(key) && t.prefixes[string(key[:n])] != nil {
+			return t.prefixes[string(key[:n])]
+		}
+	}
+	return nil
+}
