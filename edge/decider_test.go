@@ -21,6 +21,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A decideFunc serves one request of a Decide stream and returns the first response. An error ends the stream.
@@ -127,8 +128,8 @@ func (b *bubble) charged(name, key string) int64 {
 	b.t.Helper()
 	var limit, left int64
 	b.Query(func(m *fsm.Machine) {
-		f, err := m.Forecast(name, key, 1, m.Now())
-		d, _ := m.Peek(name, key, m.Now())
+		f, err := m.Forecast(name, key, 1, policy.Requested{}, m.Now())
+		d, _ := m.Peek(name, key, policy.Requested{}, m.Now())
 		if err != nil {
 			b.t.Fatal(err)
 		}

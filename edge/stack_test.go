@@ -93,7 +93,7 @@ func TestStacksRace(t *testing.T) {
 		all := int64(0)
 		for u := range admitted {
 			n := admitted[u].Load()
-			if d, _ := b.Machine().Peek("user", fmt.Sprint(u), 0); d.Remaining != 40-n {
+			if d, _ := b.Machine().Peek("user", fmt.Sprint(u), policy.Requested{}, 0); d.Remaining != 40-n {
 				t.Errorf("user %d: %d of 40 admitted, and %d left", u, n, d.Remaining)
 			}
 			all += n

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 const minute, hour clock.Millis = 60_000, 3_600_000
@@ -51,7 +52,7 @@ func TestWhatIsForwarded(t *testing.T) {
 	} {
 		root.want(fmt.Sprintf("%T %[1]v", cmd), us.Commit(cmd), fsm.ErrForward)
 	}
-	_, err := us.Machine().Peek("plain", "k", 0)
+	_, err := us.Machine().Peek("plain", "k", policy.Requested{}, 0)
 	root.want("peek", err, fsm.ErrForward)
 }
 

@@ -103,7 +103,8 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 		reply.Grants = append(reply.Grants, region.Grant{
 			Policy: req.Policy, Key: req.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
 			Upstream: region.Upstream{
-				ParentLeft: a.Left, Obtainable: obtainable, TenantShare: a.TenantShare, Headroom: a.Headroom, AllHolders: a.Outlook,
+				Limit: a.Limit, ParentLeft: a.Left, Obtainable: obtainable,
+				TenantShare: a.TenantShare, Headroom: a.Headroom, AllHolders: a.Outlook,
 			},
 		})
 	}

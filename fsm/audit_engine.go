@@ -83,9 +83,10 @@ var auditTable = tableSpec[AuditRecord]{
 	},
 	validate: func(m *Machine, key string, a *AuditRecord) error { return m.audit.checkRecord(key, a) },
 	hooks: hooks{
-		ignoredByIdle: true,
-		rebuild:       func(m *Machine) { m.audit.rebuildRings() },
-		check:         func(m *Machine) error { return m.audit.checkRings() },
+		ignoredByIdle:    true,
+		survivesRecovery: true,
+		rebuild:          func(m *Machine) { m.audit.rebuildRings() },
+		check:            func(m *Machine) error { return m.audit.checkRings() },
 	},
 }
 

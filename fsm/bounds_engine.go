@@ -10,8 +10,8 @@ import (
 
 // boundEngine divides the bounds of the replicated state by the rule of package bound. Sessions,
 // stored responses, sequences, tickets, tombstones and slots are charged to the caller whose
-// command created them (see OnBehalf), and each such record names its caller. Per-key records and
-// leases are charged to their policy, because all callers of the policy share them.
+// command created them (see OnBehalf), and each such record names its caller. Per-key records, key
+// records and leases are charged to their policy, because all callers of the policy share them.
 //
 // A bound is checked only when a record is created, so a caller that has reached its part can still
 // renew and release what it holds.
@@ -40,6 +40,7 @@ const (
 	boundSlots
 	boundBudgets
 	boundLeases
+	boundKeyRecords
 	// Tombstones come last because operators do not see them: they have no setting of their own,
 	// and no request is refused for lack of one.
 	boundTombstones
@@ -58,6 +59,7 @@ var boundSpecs = [numBounds]struct {
 	boundSlots:          {"slots", func(s *Settings) *int { return &s.MaxSlots }},
 	boundBudgets:        {"budgets", func(s *Settings) *int { return &s.MaxBudgets }},
 	boundLeases:         {"leases", func(s *Settings) *int { return &s.MaxLeases }},
+	boundKeyRecords:     {"key_records", func(s *Settings) *int { return &s.MaxKeyRecords }},
 	boundTombstones:     {"tombstones", func(s *Settings) *int { return &s.MaxTickets }},
 }
 
@@ -183,6 +185,16 @@ func (e *boundEngine) checkLeases(p *policyState) error {
 	return e.refuse(boundLeases, policyOwner(p.Name), u.Held(owner), u.Used())
 }
 
+// checkKeyRecords returns an error that wraps ErrExhausted unless a policy may have n more key records
+// under Settings.MaxKeyRecords. n may be 0 or negative.
+func (e *boundEngine) checkKeyRecords(p *policyState, n int) error {
+	u, owner := &e.usage[boundKeyRecords], bound.Owner(p.Name)
+	if n <= 0 || n <= u.Room(e.limit(boundKeyRecords), owner) {
+		return nil
+	}
+	return e.refuse(boundKeyRecords, policyOwner(p.Name), u.Held(owner), u.Used())
+}
+
 // addLeases charges n leases to the named policy. n is negative if leases were removed.
 func (e *boundEngine) addLeases(policy string, n int) {
 	if n != 0 {
@@ -202,7 +214,9 @@ func (e *boundEngine) describe() []bound.Status {
 	for id := range boundTombstones {
 		all[id] = e.usage[id].Status(boundSpecs[id].name, e.limit(id))
 	}
-	all[boundLeases].Largest = policyOwner(string(all[boundLeases].Largest))
+	for _, id := range [...]boundID{boundLeases, boundKeyRecords} {
+		all[id].Largest = policyOwner(string(all[id].Largest))
+	}
 	budgets := &all[boundBudgets]
 	budgets.Used = e.m.countKeyRecords()
 	for name, p := range e.m.policies.Sorted() {

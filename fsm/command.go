@@ -50,6 +50,9 @@ const (
 
 	KindSweep Kind = 60
 
+	KindSetKeys   Kind = 70
+	KindAdjustKey Kind = 71
+
 	KindUpgradeProbe Kind = 255 // only for upgrade tests
 )
 

@@ -192,7 +192,7 @@ func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *s
 		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w",
 			p.guard.sharedLimits, p.Name, ErrExhausted)
 	}
-	if err := e.m.checkRecordCapacity(p); err != nil {
+	if err := e.m.bounds.checkBudgets(p, 0, 0); err != nil {
 		return nil, err
 	}
 	e.sharedLimits.Put(e.sharedLimitKey(p.guard.id, key), &sharedLimit{guard: p.guard.id, key: key})

@@ -88,8 +88,9 @@ type locatedKey struct {
 	key []byte // points into the entry
 	at  cow.Location
 	// estimate, if not nil, replaces the sketch's estimate of the key; see Machine.testPart.
-	estimate *strategy.Summary
-	maxDelay int64 // see Check.MaxDelay
+	estimate  *strategy.Summary
+	maxDelay  int64            // see Check.MaxDelay
+	requested policy.Requested // see Part.Requested
 }
 
 // runCheck executes a Check. It reads all keys even if the command is refused, so that r ends up at
@@ -158,10 +159,11 @@ func (m *Machine) recallForKeys(p *policyState, c checkView, r reader, decisions
 		}
 		var d strategy.Decision
 		switch {
+		case m.keys.blockedUntil(p, key, m.now) != 0:
 		case p.Kind == policy.Fair && wait == nil: // All tenants draw on one budget.
 			wait = m.fair.recallCredits(p, key, cost, total-cost, &denial)
 		case p.Kind != policy.Fair:
-			if w := m.recallCredits(p, key, cost, 0, &d); w != nil && wait == nil {
+			if w := m.recallCredits(p, &locatedKey{key: key}, cost, 0, &d); w != nil && wait == nil {
 				wait, denial = w, d
 			}
 		}
@@ -228,6 +230,10 @@ func (m *Machine) expectCheck(r *reader) bool {
 // stores the decision in d.
 func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) {
 	switch {
+	case m.keys.blockedUntil(p, k.key, m.now) != 0:
+		x := stackPart{locatedKey: *k, cost: cost, policy: p}
+		m.testPart(&x)
+		*d = x.Decision
 	case p.hasLedgers:
 		m.ledgers.charge(p, k, escrow.Credits(cost), d)
 	case p.Kind == policy.Fair:

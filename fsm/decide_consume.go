@@ -18,6 +18,7 @@ import (
 // token budget also allows the one cost that crosses its limit. A part with a cost of 0 charges
 // nothing, and is allowed if at least one unit is left. A part is not charged if a recovery hold
 // blocks its key, or if its key overflows under a policy without a sketch (see decide_overflow.go).
+// The part of a blocked key is charged, and denied.
 //
 // A part that is denied recalls the key's leased credits. A Consume has a Result.Wait only if all of its
 // costs are 0, so the caller of one that has charged something waits with a second one that has no costs.
@@ -37,8 +38,8 @@ type Consumed struct {
 	Balances []Balance // one for each part
 }
 
-// A Balance describes the ledger of a part after it was charged. Net is the policy's limit, or
-// Part.Limit if that is lower, minus the regions' guaranteed minimums and everything that was
+// A Balance describes the ledger of a part after it was charged. Net is the key's limit, or
+// Part.Limit if that is lower, plus its adjustments, minus the regions' guaranteed minimums and everything that was
 // charged or leased, and is negative if the key is in debt. Leased is the number of credits that
 // holders have leased and not yet reported as used or returned; it excludes Fleet leases. Both are
 // 0 for a Fair policy and a strategy without a ledger, during a recovery hold, and for a key that
@@ -71,7 +72,7 @@ func (c *Consume) Validate() error {
 
 func (c *Consume) append(b []byte) []byte {
 	return appendList(b, c.Parts, func(b []byte, p *Part) []byte {
-		return appendNumbers(appendString(appendString(b, p.Policy), p.Key), p.Cost, p.Limit)
+		return appendRequested(appendNumbers(appendAmount(b, p.Policy, p.Key, p.Cost), p.Limit), p.Requested)
 	})
 }
 
@@ -81,7 +82,7 @@ func (r *reader) consume() *Consume {
 	parts := readList(r, MaxParts, func(r *reader) Part {
 		return Part{
 			Policy: r.string(policy.MaxNameLen), Key: string(r.key()),
-			Cost: int64(r.count(strategy.MaxCost)), Limit: int64(r.count(strategy.MaxCost)),
+			Cost: int64(r.count(strategy.MaxCost)), Limit: int64(r.count(strategy.MaxCost)), Requested: r.requested(),
 		}
 	})
 	if len(parts) == 0 {
@@ -117,7 +118,7 @@ func (m *Machine) consume(c *Consume) Result {
 		if err != nil {
 			return Result{Err: err}
 		}
-		if err := p.checkPartLimit(part.Limit); err != nil {
+		if err := cmp.Or(p.checkPartLimit(part.Limit), p.checkRequested(part.Requested)); err != nil {
 			return Result{Err: err}
 		}
 		policies[i] = p
@@ -127,8 +128,9 @@ func (m *Machine) consume(c *Consume) Result {
 	var wait *Wait
 	for i, part := range c.Parts {
 		p, key, cost := policies[i], []byte(part.Key), escrow.Credits(part.Cost)
+		k := &locatedKey{key: key, requested: part.Requested}
 		if p.inherited {
-			res.Decisions[i], balances[i] = m.regions.consume(p, key, cost)
+			res.Decisions[i], balances[i] = m.regions.consume(p, k, cost)
 			continue
 		}
 		var d strategy.Decision
@@ -138,12 +140,14 @@ func (m *Machine) consume(c *Consume) Result {
 		case p.Kind == policy.Fair:
 			d = m.fair.consume(p, key, cost)
 		case p.hasLedgers:
-			d, balances[i] = m.ledgers.consume(p, key, cost, escrow.Credits(part.Limit))
+			d, balances[i] = m.ledgers.consume(p, k, cost, escrow.Credits(part.Limit))
 		default:
-			d = m.rates.consume(p, key, cost)
+			d = m.rates.consume(p, k, cost)
 		}
-		if !d.Allowed && !d.Overflow {
-			wait = cmp.Or(wait, m.recallForConsume(p, key, cost, balances[i]))
+		if until := m.keys.blockedUntil(p, key, m.now); until != 0 {
+			markBlocked(&d, until, m.now)
+		} else if !d.Allowed && !d.Overflow {
+			wait = cmp.Or(wait, m.recallForConsume(p, k, cost, balances[i]))
 		}
 		if cost > 0 && !d.Allowed {
 			p.Counters.refused++
@@ -158,16 +162,16 @@ func (m *Machine) consume(c *Consume) Result {
 
 // recallForConsume recalls the leased credits of a key for which a part of a Consume was denied.
 // It returns the wait until the key has a credit left, or nil if no credits can be recalled.
-func (m *Machine) recallForConsume(p *policyState, key []byte, cost escrow.Credits, balance Balance) *Wait {
+func (m *Machine) recallForConsume(p *policyState, k *locatedKey, cost escrow.Credits, balance Balance) *Wait {
 	switch {
 	case p.Kind == policy.Fair:
-		return m.recallCredits(p, key, 1, 0, new(strategy.Decision))
+		return m.recallCredits(p, k, 1, 0, new(strategy.Decision))
 	case balance.Leased == 0:
 		return nil
 	case p.Kind == policy.Meter:
-		return m.tokens.recallForConsume(p, key, cost)
+		return m.tokens.recallForConsume(p, k.key, cost)
 	}
-	return m.ledgers.recallForConsume(p, key, balance)
+	return m.ledgers.recallForConsume(p, k.key, balance)
 }
 
 // denial returns the decision for a budget that grants nothing until end, on the cluster clock.

@@ -59,7 +59,7 @@ func (m *Machine) estimateOf(p *policyState, k *locatedKey, now clock.Millis) st
 	if k.estimate != nil {
 		return *k.estimate
 	}
-	if m.sketches.isEmpty() {
+	if m.sketches.isEmpty() || m.keys.bypassesSketch(p, k.key, now) {
 		return strategy.Summary{}
 	}
 	return m.sketches.estimate(p.sketchID(), k.key, p.rate, now)

@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"cmp"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -11,31 +13,37 @@ import (
 // before that request. Peek evaluates the key at now, in Unix ms, or at the time of the cluster
 // clock if that is later. It returns ErrUnknownPolicy if the policy does not exist, ErrUnsupported
 // if the policy does not serve policy.Peek, and ErrForward if this region inherited the policy from
-// the root.
+// the root. requested is the plan that the key's requests name; see Part.Requested.
 //
 // Peek and Forecast may be called concurrently with each other, but not with Apply.
-func (m *Machine) Peek(name, key string, now clock.Millis) (strategy.Decision, error) {
+func (m *Machine) Peek(name, key string, requested policy.Requested, now clock.Millis) (strategy.Decision, error) {
 	now = max(now, m.now)
 	p, err := m.localPolicyForRead(name, policy.Peek)
+	if err == nil {
+		err = p.checkRequested(requested)
+	}
 	if err != nil {
 		return strategy.Decision{}, err
 	}
-	return m.peek(p, []byte(key), now), nil
+	return m.peek(p, &locatedKey{key: []byte(key), requested: requested}, now), nil
 }
 
 // peek implements Peek for a policy of this cluster that has a strategy and is not Fair.
-func (m *Machine) peek(p *policyState, key []byte, now clock.Millis) (d strategy.Decision) {
+func (m *Machine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strategy.Decision) {
 	var recorded bool
 	if p.hasLedgers {
-		d, recorded = m.ledgers.peek(p, key, now)
+		d, recorded = m.ledgers.peek(p, k, now)
 	} else {
 		var s strategy.State
-		s, recorded = m.rates.stateOf(p, &locatedKey{key: key}, now)
+		s, recorded = m.rates.stateOf(p, k, now)
 		d = p.rate.Peek(&s, int64(now))
 		p.explainDenial(&d, recorded, now)
 	}
-	if !recorded && !m.hasRoom(p) {
+	if !recorded && !m.hasRoom(p, k.key) {
 		p.markOverflow(&d, now)
+	}
+	if until := m.keys.blockedUntil(p, k.key, now); until != 0 {
+		markBlocked(&d, until, now)
 	}
 	return d
 }
@@ -44,19 +52,20 @@ func (m *Machine) peek(p *policyState, key []byte, now clock.Millis) (d strategy
 // replenished. cost must be in [1, strategy.MaxCost]. Like Peek, it evaluates the key at now or at
 // the time of the cluster clock, whichever is later, and may fail with ErrUnknownPolicy,
 // ErrUnsupported or ErrForward. It returns a FieldError if cost is out of range.
-func (m *Machine) Forecast(name, key string, cost int64, now clock.Millis) (strategy.Forecast, error) {
+func (m *Machine) Forecast(name, key string, cost int64, requested policy.Requested, now clock.Millis) (strategy.Forecast, error) {
 	now = max(now, m.now)
 	p, err := m.localPolicyForRead(name, policy.Forecast)
 	if err != nil {
 		return strategy.Forecast{}, err
 	}
-	if err := checkAmount("cost", cost); err != nil {
+	if err := cmp.Or(checkAmount("cost", cost), p.checkRequested(requested)); err != nil {
 		return strategy.Forecast{}, err
 	}
-	d := m.peek(p, []byte(key), now)
-	if p.hasLedgers || d.Overflow && p.Overflow() == policy.Deny {
+	k := &locatedKey{key: []byte(key), requested: requested}
+	d := m.peek(p, k, now)
+	if p.hasLedgers || d.Reason == strategy.ReasonBlocked || d.Overflow && p.Overflow() == policy.Deny {
 		return strategy.Forecast{SpendableNow: d.Remaining / cost, NextReplenishAt: d.ResetAt, FullAt: d.ResetAt}, nil
 	}
-	s, _ := m.rates.stateOf(p, &locatedKey{key: []byte(key)}, now)
+	s, _ := m.rates.stateOf(p, k, now)
 	return p.rate.Forecast(&s, int64(now), strategy.Cost(cost)), nil
 }

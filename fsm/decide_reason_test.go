@@ -39,7 +39,7 @@ func TestReasonAfterRecovery(t *testing.T) {
 		if d := j.spend(&p, "new", 1); d.Allowed || d.Reason != strategy.ReasonRecovering || d.RetryAfter <= 0 {
 			t.Errorf("Check = %+v", d)
 		}
-		if d, err := j.m.Peek("p", "new", 0); err == nil && d.Reason != strategy.ReasonRecovering {
+		if d, err := j.m.Peek("p", "new", policy.Requested{}, 0); err == nil && d.Reason != strategy.ReasonRecovering {
 			t.Errorf("Peek = %+v", d)
 		}
 		if p.Rate.Name != strategy.GCRA {

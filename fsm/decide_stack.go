@@ -37,6 +37,10 @@ type Part struct {
 	// fixedWindow or a non-rolling quota accepts a Limit. Any other policy refuses the whole
 	// command with a FieldError.
 	Limit int64
+	// Requested is the plan or the limit that the request names. Unlike Limit, it replaces the limit of the
+	// policy, and sets the capacity of the key's ledger. A plan that the policy does not have refuses the
+	// whole command with ErrUnknownPlan.
+	Requested policy.Requested
 }
 
 // MaxParts is the maximum number of parts in a Stack or a Consume.
@@ -56,6 +60,9 @@ func (c *Stack) Validate() error {
 		if p.Limit < 0 || p.Limit > strategy.MaxCost {
 			return fieldError("limit", p.Limit, "0 to %d", int64(strategy.MaxCost))
 		}
+		if err := validateRequested(p.Requested); err != nil {
+			return err
+		}
 	}
 	return checkMaxDelay(c.MaxDelay)
 }
@@ -63,7 +70,7 @@ func (c *Stack) Validate() error {
 func (c *Stack) append(b []byte) []byte {
 	b = binary.AppendUvarint(appendMaxDelay(appendBool(b, c.Any), c.MaxDelay), uint64(len(c.Parts)))
 	for _, p := range c.Parts {
-		b = binary.AppendUvarint(appendAmount(b, p.Policy, p.Key, p.Cost), uint64(p.Limit))
+		b = appendRequested(appendNumbers(appendAmount(b, p.Policy, p.Key, p.Cost), p.Limit), p.Requested)
 	}
 	return b
 }
@@ -72,18 +79,18 @@ var stackCommand = allowIdempotent(commandSpec{
 	kind: KindStack,
 	read: func(r *reader) Command {
 		c := new(Stack)
-		c.Any, c.MaxDelay = r.stack(func(v amountView, limit int64) {
-			c.Parts = append(c.Parts, Part{string(v.policy), string(v.key), v.n, limit})
+		c.Any, c.MaxDelay = r.stack(func(v amountView, limit int64, requested policy.Requested) {
+			c.Parts = append(c.Parts, Part{string(v.policy), string(v.key), v.n, limit, requested})
 		})
 		return c
 	},
-	skip: func(r *reader) { r.stack(func(amountView, int64) {}) },
+	skip: func(r *reader) { r.stack(func(amountView, int64, policy.Requested) {}) },
 	run: func(m *Machine, r *reader, res *Result) error {
 		m.scratch.parts = m.scratch.parts[:0]
-		anyOf, maxDelay := r.stack(func(v amountView, limit int64) {
+		anyOf, maxDelay := r.stack(func(v amountView, limit int64, requested policy.Requested) {
 			m.scratch.parts = append(m.scratch.parts, stackPart{
 				policyName: v.policy,
-				locatedKey: locatedKey{key: v.key},
+				locatedKey: locatedKey{key: v.key, requested: requested},
 				cost:       v.n,
 				limit:      limit,
 			})
@@ -100,14 +107,14 @@ var stackCommand = allowIdempotent(commandSpec{
 })
 
 // stack decodes a Stack. It calls each for every part, and returns Stack.Any and Stack.MaxDelay.
-func (r *reader) stack(each func(v amountView, limit int64)) (anyOf bool, maxDelay int64) {
+func (r *reader) stack(each func(v amountView, limit int64, requested policy.Requested)) (anyOf bool, maxDelay int64) {
 	anyOf, maxDelay = r.bool(), r.maxDelay()
 	n := r.count(MaxParts)
 	if n == 0 {
 		r.fail("a stack has no parts")
 	}
 	for ; n > 0 && r.err == nil; n-- {
-		each(r.amountView(), int64(r.count(strategy.MaxCost)))
+		each(r.amountView(), int64(r.count(strategy.MaxCost)), r.requested())
 	}
 	return anyOf, maxDelay
 }
@@ -191,7 +198,7 @@ func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
 			return x.Reason == strategy.ReasonLeasedElsewhere || x.Reason == strategy.ReasonFairShare && m.fair.hasLeases(x.policy, x.key)
 		}
 		return x.Reason == strategy.ReasonLeasedElsewhere &&
-			m.ledgers.recallableNeed(x.policy, x.key, escrow.Credits(x.cost), escrow.Credits(x.limit)) > 0
+			m.ledgers.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit)) > 0
 	}
 	hopeless := false
 	for i := range parts {
@@ -201,7 +208,7 @@ func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
 		switch x := &parts[i]; {
 		case !isDenied(x, i) || !mayNeedRecall(x):
 		case !hopeless:
-			wait = cmp.Or(wait, m.recallCredits(x.policy, x.key, escrow.Credits(x.cost), escrow.Credits(x.limit), &x.Decision))
+			wait = cmp.Or(wait, m.recallCredits(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit), &x.Decision))
 		case x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.cost:
 			x.Allowed, x.Reason, x.RetryAfter = true, strategy.ReasonNone, 0
 		}
@@ -218,7 +225,7 @@ func (m *Machine) resolveParts(parts []stackPart) (err error) {
 		if err != nil {
 			return err
 		}
-		if err := x.policy.checkPartLimit(x.limit); err != nil {
+		if err := cmp.Or(x.policy.checkPartLimit(x.limit), x.policy.checkRequested(x.requested)); err != nil {
 			return err
 		}
 		x.at = m.locateKey(x.policy, x.key)
@@ -236,6 +243,10 @@ func (m *Machine) resolveParts(parts []stackPart) (err error) {
 			// tenant may use depends on what the other was charged.
 			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", x.policyName), "one for a request")
 		}
+		if first.requested.Plan != x.requested.Plan || (first.requested.Limit == 0) != (x.requested.Limit == 0) {
+			return fieldError("parts", fmt.Sprintf("two plans for one key of policy %q", x.policyName), "the same plan in both parts")
+		}
+		first.requested.Limit = min(first.requested.Limit, x.requested.Limit)
 		// Keep the lower limit, where 0 means none.
 		first.limit = min(cmp.Or(first.limit, x.limit), cmp.Or(x.limit, first.limit))
 		first.cost += x.cost
@@ -256,21 +267,30 @@ func (p *policyState) checkPartLimit(limit int64) error {
 }
 
 // testPart sets the decision that a part would get, without charging it. For a Fair policy, the
-// test still creates the tenant's account and makes the tenant active in the window.
+// test still creates the tenant's account and makes the tenant active in the window, unless the tenant
+// is blocked.
 func (m *Machine) testPart(x *stackPart) {
 	p := x.policy
-	if p.Kind == policy.Fair {
-		x.Decision = m.fair.charge(p, &x.locatedKey, escrow.Credits(x.cost), true)
-		return
+	blockedUntil := m.keys.blockedUntil(p, x.key, m.now)
+	if p.Kind != policy.Fair {
+		// NB: The charge must start from the same estimate as the test. Charging an earlier part may raise
+		// cells that this key shares, which adds nothing to this key's own usage.
+		x.tested = m.estimateOf(p, &x.locatedKey, m.now)
+		x.estimate = &x.tested
 	}
-	// NB: The charge must start from the same estimate as the test. Charging an earlier part may raise
-	// cells that this key shares, which adds nothing to this key's own usage.
-	x.tested = m.estimateOf(p, &x.locatedKey, m.now)
-	x.estimate = &x.tested
-	if p.hasLedgers {
+	switch {
+	case p.hasLedgers:
 		m.ledgers.testPart(x)
-	} else {
+	case p.Kind != policy.Fair:
 		m.rates.testPart(x)
+	case blockedUntil == 0:
+		x.Decision = m.fair.charge(p, &x.locatedKey, escrow.Credits(x.cost), true)
+	default:
+		x.Decision = strategy.Decision{Limit: int64(p.Limit)}
+	}
+	if blockedUntil != 0 {
+		markBlocked(&x.Decision, blockedUntil, m.now)
+		x.needsRecord = false
 	}
 }
 
@@ -289,7 +309,7 @@ func (m *Machine) markOverflowingParts(parts []stackPart) {
 				addedToPolicy++
 			}
 		}
-		if m.checkKeyCapacityAfter(x.policy, addedToPolicy, addedInTotal) != nil {
+		if m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) != nil {
 			m.newKeys++ // makes the sweep free more records
 			x.policy.markOverflow(&x.Decision, m.now)
 		}

@@ -29,7 +29,7 @@ func TestStackIsItsChecks(outer *testing.T) {
 			var checks, denied []Command
 			for _, p := range rapid.Permutation(all).Draw(t, "policies")[:rapid.IntRange(1, 4).Draw(t, "parts")] {
 				key, cost := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key"), rapid.Int64Range(1, 5).Draw(t, "cost")
-				c.Parts = append(c.Parts, Part{p.Name, key, cost, 0})
+				c.Parts = append(c.Parts, Part{Policy: p.Name, Key: key, Cost: cost})
 				checks = append(checks, &Check{Policy: p.Name, Keys: []string{key}, Cost: cost})
 				denied = append(denied, &Check{Policy: p.Name, Keys: []string{key}, Cost: 1000})
 			}
@@ -60,17 +60,17 @@ func TestStackThatFailsChargesNothing(t *testing.T) {
 		also []Part
 		want error // nil: a field is out of range
 	}{
-		"a typo":                {[]Part{{"typo", "k", 1, 0}}, ErrUnknownPolicy},
-		"a lock":                {[]Part{{"lock", "k", 1, 0}}, ErrUnsupported},
-		"two tenants":           {[]Part{{"fair", "k", 3, 0}, {"fair", "l", 3, 0}}, nil},
-		"a sum that is too big": {[]Part{{"p", "k", strategy.MaxCost, 0}}, nil},
+		"a typo":                {[]Part{{Policy: "typo", Key: "k", Cost: 1}}, ErrUnknownPolicy},
+		"a lock":                {[]Part{{Policy: "lock", Key: "k", Cost: 1}}, ErrUnsupported},
+		"two tenants":           {[]Part{{Policy: "fair", Key: "k", Cost: 3}, {Policy: "fair", Key: "l", Cost: 3}}, nil},
+		"a sum that is too big": {[]Part{{Policy: "p", Key: "k", Cost: strategy.MaxCost}}, nil},
 	} {
 		j := newJournal(t, DefaultSettings(), fixed("p", 5, 1000), shared, lockPolicy("lock", 1, false))
-		err := j.apply(&Stack{Parts: append([]Part{{"p", "k", 1, 0}}, c.also...)}).Results[0].Err
+		err := j.apply(&Stack{Parts: append([]Part{{Policy: "p", Key: "k", Cost: 1}}, c.also...)}).Results[0].Err
 		if _, field := errors.AsType[*FieldError](err); field != (c.want == nil) || !field && !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}
-		if d, _ := j.m.Peek("p", "k", 0); d.Remaining != 5 {
+		if d, _ := j.m.Peek("p", "k", policy.Requested{}, 0); d.Remaining != 5 {
 			t.Errorf("%s: %d of 5 are left", name, d.Remaining)
 		}
 	}
@@ -83,7 +83,7 @@ func TestStackBesideOthers(t *testing.T) {
 	j.apply(&Exchange{
 		EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 3, Want: 3}},
 	}, &Check{Policy: "leaky", Keys: []string{"k"}, Cost: 1})
-	c := &Stack{Parts: []Part{{"p", "k", 2, 0}, {"leaky", "k", 1, 0}, {"p", "k", 2, 0}}}
+	c := &Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 2}, {Policy: "leaky", Key: "k", Cost: 1}, {Policy: "p", Key: "k", Cost: 2}}}
 	res := j.apply(&Idempotent{IdempotencyKey{1}, c}, &Idempotent{IdempotencyKey{1}, c}, c).Results
 	if d := res[0].Decisions; d[0].Remaining != 6 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {
 		t.Errorf("%+v, and repeated %+v", d, res[1].Decisions)
@@ -102,7 +102,7 @@ func TestStackDuringRecoveryHold(t *testing.T) {
 	j.apply(Recover{Generation: 1 << 40, To: 1000})
 	j.now = 1100
 	for _, onHold := range []string{"long", "fair", "leaky"} {
-		d := j.apply(&Stack{Parts: []Part{{"short", "k", 1, 0}, {onHold, "k", 1, 0}}}).Results[0].Decisions
+		d := j.apply(&Stack{Parts: []Part{{Policy: "short", Key: "k", Cost: 1}, {Policy: onHold, Key: "k", Cost: 1}}}).Results[0].Decisions
 		if !d[0].Allowed || d[0].Remaining != 5 || d[1].Allowed || d[1].RetryAfter == 0 {
 			t.Errorf("with %s: %+v", onHold, d)
 		}
@@ -113,7 +113,9 @@ func TestStackDuringRecoveryHold(t *testing.T) {
 func BenchmarkStack(b *testing.B) {
 	j := newJournal(b, DefaultSettings(), fixed("user", 1<<50, 1000), fixed("team", 1<<50, 1000), fixed("org", 1<<50, 1000))
 	var batch Batch
-	batch.Add(&Stack{Parts: []Part{{"user", "ann", 1, 0}, {"team", "red", 1, 0}, {"org", "acme", 1, 0}}})
+	batch.Add(&Stack{Parts: []Part{
+		{Policy: "user", Key: "ann", Cost: 1}, {Policy: "team", Key: "red", Cost: 1}, {Policy: "org", Key: "acme", Cost: 1},
+	}})
 	entry := batch.Finish(1, 1)
 	b.ReportAllocs()
 	for b.Loop() {

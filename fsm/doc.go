@@ -29,6 +29,7 @@
 //
 //	Files           What the engine keeps                                 Its rules
 //	session_*       the session of each edge and region
+//	keys_*          the records that give single keys another limit       policy
 //	ledger_*        the credits that are leased or spent in each window   escrow
 //	rate_*          the state of keys under GCRA, token buckets, etc.     strategy
 //	tokens_*        token budgets, and the pools that share them          escrow
@@ -60,6 +61,7 @@
 //     ledger_revoke.go.
 //  5. decide_*.go has the commands that decide a request directly, without a lease. The policy
 //     selects the engine. decide_overflow.go explains what happens to keys beyond maxKeys.
+//     keys_limit.go says which limit a key has, and keys_counter.go how its count is corrected.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine last, because it builds on ledgers and concurrency shares.
 //  7. sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the

@@ -18,6 +18,7 @@ import (
 // The engines of a View have frozen tables and no machine, derived state or scratch memory.
 type engines struct {
 	sessions    sessionEngine
+	keys        keyEngine
 	ledgers     ledgerEngine
 	rates       rateEngine
 	tokens      tokenEngine
@@ -35,6 +36,7 @@ type engines struct {
 func newEngines(m *Machine) engines {
 	return engines{
 		sessions:    newSessionEngine(m),
+		keys:        newKeyEngine(m),
 		ledgers:     newLedgerEngine(m),
 		rates:       newRateEngine(m),
 		tokens:      newTokenEngine(m),
@@ -53,7 +55,7 @@ func newEngines(m *Machine) engines {
 var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
-	&sketchTable,
+	&sketchTable, &keyRecordTable,
 }
 
 // commandList lists all commands.
@@ -66,6 +68,7 @@ var commandList = slices.Concat(
 	[]commandSpec{idempotentCommand},
 	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},
+	[]commandSpec{setKeysCommand, adjustKeyCommand},
 	regionCommands,
 	[]commandSpec{onBehalfCommand, setBoundsCommand},
 )
@@ -98,6 +101,7 @@ func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 	if p.deleted || revokesWindows(before, &p.Policy) {
 		m.sketches.drop(p.id)
 	}
+	m.keys.applyPolicy(p)
 	m.concurrency.applyPolicy(p)
 	m.tokens.applyPolicy(p, before)
 	m.fair.applyPolicy(p)

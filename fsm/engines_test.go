@@ -15,6 +15,7 @@ import (
 // enginePrefixes maps each engine type to the prefix of the files that may use its fields.
 var enginePrefixes = map[string]string{
 	"sessionEngine":     "session_",
+	"keyEngine":         "keys_",
 	"ledgerEngine":      "ledger_",
 	"rateEngine":        "rate_",
 	"tokenEngine":       "tokens_",

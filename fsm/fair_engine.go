@@ -265,7 +265,7 @@ func (e *fairEngine) editAccount(p *policyState, k *locatedKey) (*account, error
 	if a := e.accounts.EditAt(k.at, key); a != nil {
 		return a, nil
 	}
-	if err := e.m.checkKeyCapacity(p); err != nil {
+	if err := e.m.checkKeyCapacity(p, k.key); err != nil {
 		return nil, err
 	}
 	p.Counters.states++

@@ -201,12 +201,12 @@ func exerciseMachine(t *testing.T, m *Machine) {
 	for _, p := range policies[:min(len(policies), 100)] {
 		x.Leases = append(x.Leases, LeaseRequest{Policy: p.Name, Key: "k", Need: 1, Want: 1})
 		for _, key := range []string{"k", "new"} {
-			requests = append(requests, &Stack{Parts: []Part{{p.Name, key, 1, 0}, {"rate", key, 1, 0}}})
+			requests = append(requests, &Stack{Parts: []Part{{Policy: p.Name, Key: key, Cost: 1}, {Policy: "rate", Key: key, Cost: 1}}})
 			requests = append(requests, &Check{Policy: p.Name, Keys: []string{key, key}, Cost: 2},
 				&Reserve{Policy: p.Name, Key: key, Wants: 2},
 				&Debit{Policy: p.Name, Key: key, Tokens: 2}, &Admit{Policy: p.Name, Key: key})
-			_, _ = m.Peek(p.Name, key, m.now) // it must not panic
-			_, _ = m.Forecast(p.Name, key, 2, m.now)
+			_, _ = m.Peek(p.Name, key, policy.Requested{}, m.now) // it must not panic
+			_, _ = m.Forecast(p.Name, key, 2, policy.Requested{}, m.now)
 		}
 	}
 	for s := range m.Freeze().Slots {

@@ -101,9 +101,9 @@ func (s *generator) request() Command {
 	switch kind {
 	default:
 		if s.one("stacked", 4) == 3 {
-			c := &Stack{Any: s.one("any", 3) == 2, Parts: []Part{{name, key(), amount(), 0}}}
+			c := &Stack{Any: s.one("any", 3) == 2, Parts: []Part{{Policy: name, Key: key(), Cost: amount()}}}
 			for range s.one("parts", 3) {
-				c.Parts = append(c.Parts, Part{pick(s, "also", name, "p0", "p1", "p2"), key(), amount(), 0})
+				c.Parts = append(c.Parts, Part{Policy: pick(s, "also", name, "p0", "p1", "p2"), Key: key(), Cost: amount()})
 			}
 			return c
 		}

@@ -57,7 +57,7 @@ func TestEncodings(t *testing.T) {
 			{Descriptor: policy.ParseDescriptor("a"), Deny: 1000, Shadow: true}, {Descriptor: policy.ParseDescriptor("b"), Unlimited: true},
 		})}}},
 		Policies{Put: []policy.Policy{lockPolicy("p", 3, true)}},
-		&Stack{Parts: []Part{{"p", "k", 1, 0}, {"q", "", 300, 0}}, Any: true},
+		&Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}, {Policy: "q", Key: "", Cost: 300}}, Any: true},
 		&Audited{
 			Command: Policies{Delete: []string{"p"}}, Note: AuditNote{
 				Who: "ann", Role: "operator", From: "10.0.0.1:5", Node: "n1", Wall: 7, What: "policies",

@@ -34,7 +34,7 @@ var reserveCommand = allowIdempotent(newCommandSpec(KindReserve, (*reader).amoun
 type Reserved struct {
 	Granted escrow.Credits // in [0, Reserve.Wants]
 	Left    escrow.Credits // credits of the window that can still be granted after this grant
-	Limit   escrow.Credits // the policy's limit
+	Limit   escrow.Credits // the key's limit
 	Window  escrow.Window  // on the cluster clock: the credits' window, or the period of a recovery hold
 }
 
@@ -62,11 +62,17 @@ func (e *ledgerEngine) reserve(c amountView) Result {
 		return Result{Err: err}
 	}
 	var d strategy.Decision
-	b, from := e.findCredits(p, &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}, 1, &d)
-	res := &Reserved{Limit: p.Limit, Window: from.Window}
+	k := &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}
+	if e.m.keys.blockedUntil(p, c.key, e.m.now) != 0 {
+		from := e.supplyOf(p, k, e.budgets.Get(e.m.tableKey(p.id, c.key)), e.m.now)
+		p.Counters.refused++
+		return Result{ResultDetails: ResultDetails{Reserved: &Reserved{Limit: from.limit, Window: from.Window}}}
+	}
+	b, from := e.findCredits(p, k, 1, &d)
+	res := &Reserved{Limit: from.limit, Window: from.Window}
 	if !d.Allowed {
 		// A Fleet client does not wait, but its next request may find the recalled credits.
-		e.m.recallCredits(p, c.key, 1, 0, &d)
+		e.m.recallCredits(p, k, 1, 0, &d)
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{Reserved: res}}
 	}
@@ -114,9 +120,9 @@ func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Cr
 	key := e.m.tableKey(p.id, k.key)
 	b := e.budgets.EditAt(k.at, key)
 	from := e.supplyOf(p, k, b, e.m.now)
-	*d = e.decide(p, b, from, need, 0, e.m.now)
+	*d = e.decide(b, from, need, 0, e.m.now)
 	switch {
-	case b == nil && e.m.checkKeyCapacity(p) != nil:
+	case b == nil && e.m.checkKeyCapacity(p, k.key) != nil:
 		e.m.overflow(p, d)
 		return nil, from
 	case !d.Allowed:
@@ -141,14 +147,16 @@ func (e *ledgerEngine) addToSketch(p *policyState, key []byte, from *supply, n e
 // for as much of the cost as possible, and the rest becomes debt. During a recovery hold, the part
 // is denied and nothing is charged. ownLimit is Part.Limit: a lower limit by which only this part
 // is decided, or 0 for none.
-func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow.Credits) (strategy.Decision, Balance) {
+func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit escrow.Credits) (strategy.Decision, Balance) {
+	key := k.key
 	at, tableKey := e.m.locateKey(p, key), e.m.tableKey(p.id, key)
 	b := e.budgets.EditAt(at, tableKey)
-	from, limit := e.supplyOf(p, &locatedKey{key: key}, b, e.m.now), min(p.Limit, cmp.Or(ownLimit, p.Limit))
+	from := e.supplyOf(p, k, b, e.m.now)
+	limit := min(from.limit, cmp.Or(ownLimit, from.limit))
 	if from.onHold {
 		return e.m.denial(strategy.ReasonRecovering, limit, from.End), Balance{}
 	}
-	if b == nil && e.m.checkKeyCapacity(p) != nil {
+	if b == nil && e.m.checkKeyCapacity(p, key) != nil {
 		return e.consumeOverflow(p, key, &from, cost, limit)
 	}
 	if cost > 0 {
@@ -164,9 +172,9 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 		p.Counters.add(&b.Ledger)
 		p.Counters.addWithoutHolder(cost, 0)
 	}
-	balance := Balance{Net: p.rootCapacity(from.Window) - (p.Limit - limit)}
+	balance := Balance{Net: limit - from.withheld}
 	if from.live {
-		balance.Net -= b.Outstanding() + b.debt
+		balance.Net = b.adjustments.Capacity(limit) - from.withheld - b.Outstanding() - b.debt
 		balance.Leased = b.Unspent()
 	} else {
 		balance.Net -= from.sketched
@@ -177,7 +185,7 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 		e.recallReturns(p, key)
 	}
 	if !d.Allowed {
-		leased := unreturnableCredits(p, b, &from)
+		leased := unreturnableCredits(b, &from)
 		if from.live {
 			leased.add(e.m, &b.Ledger)
 		}
@@ -188,7 +196,7 @@ func (e *ledgerEngine) consume(p *policyState, key []byte, cost, ownLimit escrow
 
 // consumeOverflow is like consume for a key that overflows. limit is the limit of this part.
 func (e *ledgerEngine) consumeOverflow(p *policyState, key []byte, from *supply, cost, limit escrow.Credits) (strategy.Decision, Balance) {
-	net := p.rootCapacity(from.Window) - (p.Limit - limit) - from.sketched - cost
+	net := limit - from.withheld - from.sketched - cost
 	d := e.decideByBalance(net, cost, limit, from.End)
 	if sketched := e.m.overflow(p, &d); sketched && cost > 0 {
 		e.addToSketch(p, key, from, cost)
@@ -211,10 +219,10 @@ func (e *ledgerEngine) decideByBalance(net, cost, limit escrow.Credits, end cloc
 
 // peek returns the decision for a cost of 1 at now, on the cluster clock, and whether the key has a
 // record. The decision allows a request that a recall would probably make room for.
-func (e *ledgerEngine) peek(p *policyState, key []byte, now clock.Millis) (d strategy.Decision, recorded bool) {
-	b := e.budgets.Get(newTableKey(p.id, key))
-	from := e.supplyOf(p, &locatedKey{key: key}, b, now)
-	d = e.decide(p, b, from, 1, 0, now)
+func (e *ledgerEngine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strategy.Decision, recorded bool) {
+	b := e.budgets.Get(newTableKey(p.id, k.key))
+	from := e.supplyOf(p, k, b, now)
+	d = e.decide(b, from, 1, 0, now)
 	if d.Reason == strategy.ReasonLeasedElsewhere && from.live &&
 		from.capacity-b.Outstanding()+b.Leased(now, e.m.sessions.isCurrent).Recallable > 0 {
 		d.Allowed, d.Reason, d.RetryAfter = true, strategy.ReasonNone, 0
@@ -227,7 +235,7 @@ func (e *ledgerEngine) peek(p *policyState, key []byte, now clock.Millis) (d str
 func (e *ledgerEngine) testPart(x *stackPart) {
 	b := e.budgets.Get(e.m.tableKey(x.policy.id, x.key))
 	from := e.supplyOf(x.policy, &x.locatedKey, b, e.m.now)
-	x.Decision = e.decide(x.policy, b, from, escrow.Credits(x.cost), escrow.Credits(x.limit), e.m.now)
+	x.Decision = e.decide(b, from, escrow.Credits(x.cost), escrow.Credits(x.limit), e.m.now)
 	x.needsRecord = b == nil
 }
 

@@ -46,6 +46,9 @@ type budget struct {
 	// most escrow.MaxCredits. It also includes the sketch's estimate of the key when the record was
 	// created. It lowers the capacity, so returned credits pay it off first.
 	debt escrow.Credits
+	// adjustments are the top-ups, resets and refunds in this window. They are zero under a token budget or
+	// a Fair policy, whose engines keep the key's count.
+	adjustments escrow.Adjustments
 }
 
 // budgetTable describes the table of budgets. A budget counts the credits that holders, strict
@@ -54,7 +57,7 @@ var budgetTable = tableSpec[budget]{
 	name: "budget", record: recordBudget, shards: budgetShards, clone: func(b *budget) { b.Ledger = b.Clone() },
 	table: func(s *state) **cow.Table[budget] { return &s.ledgers.budgets },
 	append: func(b []byte, key string, x *budget) []byte {
-		return appendDebt(appendBudget(appendString(b, key), x), x.debt)
+		return appendCorrections(appendBudget(appendString(b, key), x), x)
 	},
 	touch:    func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
 	read:     (*loader).budget,
@@ -108,6 +111,13 @@ func (p *policyState) checkWindows() error {
 type supply struct {
 	escrow.Window
 	capacity escrow.Credits
+	// limit is the key's limit, without its adjustments.
+	limit escrow.Credits
+	// withheld is the part of the key's limit that the regions' guaranteed minimums take. It is already
+	// subtracted from capacity.
+	withheld escrow.Credits
+	// limitEnd is when the limit in the key's record expires, or 0.
+	limitEnd clock.Millis
 	// sketched is the sketch's estimate of the credits that a key without a budget has used in the
 	// window. It is already subtracted from capacity.
 	sketched escrow.Credits
@@ -121,12 +131,12 @@ type supply struct {
 	onHold bool
 }
 
-// supplyOf returns a key's supply at now. Its capacity is the policy's limit, minus the regions'
-// guaranteed minimums and the key's debt or estimate. b is the key's budget, or nil if the key has
+// supplyOf returns a key's supply at now. Its capacity is the key's limit plus its adjustments, minus
+// the regions' guaranteed minimums and the key's debt or estimate. b is the key's budget, or nil if the key has
 // none yet. During a recovery hold, the supply's window is the period of the hold, and its capacity
 // is the whole limit, none of which can be granted. now is on the cluster clock.
 func (e *ledgerEngine) supplyOf(p *policyState, k *locatedKey, b *budget, now clock.Millis) (s supply) {
-	s.set(p, b, now)
+	s.set(p, new(e.m.keys.limitOf(p, k.key, k.requested, now)), b, now)
 	if b == nil && !s.onHold {
 		s.subtractEstimate(e.m.estimateOf(p, k, now))
 	}
@@ -142,23 +152,25 @@ func (s *supply) subtractEstimate(usage strategy.Summary) {
 
 // set overwrites s with the window and the capacity of a key at now, like ledgerEngine.supplyOf but
 // without regard to the sketch. b is the key's budget, or nil.
-func (s *supply) set(p *policyState, b *budget, now clock.Millis) {
-	*s = supply{}
+func (s *supply) set(p *policyState, l *keyLimit, b *budget, now clock.Millis) {
+	*s = supply{limit: l.credits(p), limitEnd: l.expiresAt}
 	switch {
 	case p.isOnHold(b, now):
-		s.Start, s.End, s.capacity, s.onHold = p.heldAt, p.notBefore, p.Limit, true
+		s.Start, s.End, s.capacity, s.onHold = p.heldAt, p.notBefore, s.limit, true
 		return
 	case b == nil:
-		s.Window = p.nextWindow(0, 0, now)
+		s.Window = p.nextWindow(l.billingDay, 0, now)
 	case now >= b.Window().End:
-		s.Window = p.nextWindow(0, b.Window().End, now)
+		s.Window = p.nextWindow(l.billingDay, b.Window().End, now)
 	default:
 		s.Window, s.live, s.draining = b.Window(), true, b.maxLeaseTTL == 0
 	}
-	s.capacity = p.rootCapacity(s.Window)
+	adjusted, debt := s.limit, escrow.Credits(0)
 	if s.live {
-		s.capacity = max(0, s.capacity-b.debt)
+		adjusted, debt = b.adjustments.Capacity(s.limit), b.debt
 	}
+	s.withheld = adjusted - p.rootCapacity(adjusted, s.Window)
+	s.capacity = max(0, adjusted-s.withheld-debt)
 }
 
 // left returns how many credits of the supply can still be granted. b is the key's budget, and may
@@ -185,12 +197,20 @@ func (s *supply) remaining(b *budget) escrow.Credits {
 	return max(0, s.capacity-b.Used()-b.Untracked())
 }
 
+// unspent returns how many credits of the supply holders have leased and not reported as used.
+func (s *supply) unspent(b *budget) escrow.Credits {
+	if !s.live {
+		return 0
+	}
+	return b.Unspent()
+}
+
 // lowerLimit applies ownLimit, a Part.Limit or 0, to the supply, and returns the limit that then
 // applies. It subtracts the difference, so that the regions' guaranteed minimums also count against
 // the lower limit.
-func (s *supply) lowerLimit(p *policyState, ownLimit escrow.Credits) escrow.Credits {
-	limit := min(p.Limit, cmp.Or(ownLimit, p.Limit))
-	s.capacity = max(0, s.capacity-(p.Limit-limit))
+func (s *supply) lowerLimit(ownLimit escrow.Credits) escrow.Credits {
+	limit := min(s.limit, cmp.Or(ownLimit, s.limit))
+	s.capacity = max(0, s.capacity-(s.limit-limit))
 	return limit
 }
 
@@ -202,7 +222,7 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	} else {
 		p.Counters.remove(&b.Ledger)
 		e.m.bounds.addLeases(p.Name, -b.Holders())
-		b.Ledger, b.debt = b.Next(s.Window, s.capacity), 0
+		b.Ledger, b.debt, b.adjustments = b.Next(s.Window, s.capacity), 0, escrow.Adjustments{}
 	}
 	b.maxLeaseTTL = uint32(p.maxLeaseTTL(e.m.settings))
 	p.Counters.add(&b.Ledger)
@@ -212,14 +232,16 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 // checkHolderCapacity returns an error if adding a holder to a budget would exceed the maximum
 // number of holders or leases, or of keys if the budget is new. b is nil if the budget has no record yet, and
 // live is true if b's ledger is open for the current window.
-func (e *ledgerEngine) checkHolderCapacity(p *policyState, b *budget, live bool) error {
+func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget, live bool) error {
 	switch {
+	case b == nil && e.m.keys.hasRecord(p, key, e.m.now):
+		return e.m.bounds.checkLeases(p)
 	case b == nil && (p.Kind == policy.Fair || p.Kind == policy.Meter):
 		// The key already counts against the policy's maxKeys through the tenant's account or the
 		// meter, so check only the cluster-wide bound.
-		return cmp.Or(e.m.checkRecordCapacity(p), e.m.bounds.checkLeases(p))
+		return cmp.Or(e.m.bounds.checkBudgets(p, 0, 0), e.m.bounds.checkLeases(p))
 	case b == nil:
-		return cmp.Or(e.m.checkKeyCapacity(p), e.m.bounds.checkLeases(p))
+		return cmp.Or(e.m.checkKeyCapacity(p, key), e.m.bounds.checkLeases(p))
 	case live:
 		return e.checkHolderLimit(p, &b.Ledger)
 	case b.Holders() == 0:
@@ -279,13 +301,13 @@ func appendBudget(b []byte, x *budget) []byte {
 	return b
 }
 
-// appendDebt appends the optional last field of a budget's record. It appends nothing for a debt of
-// 0, which most budgets have.
-func appendDebt(b []byte, debt escrow.Credits) []byte {
-	if debt == 0 {
+// appendCorrections appends the optional last fields of a budget's record: its debt and its adjustments.
+// It appends nothing if they are 0, as they are in most budgets.
+func appendCorrections(b []byte, x *budget) []byte {
+	if x.debt == 0 && x.adjustments == (escrow.Adjustments{}) {
 		return b
 	}
-	return binary.AppendUvarint(b, uint64(debt))
+	return appendAdjustments(appendNumbers(b, x.debt), x.adjustments)
 }
 
 // budget decodes a budget's record in a snapshot, and returns its table key and its value.
@@ -295,8 +317,8 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 	if r.err != nil || len(r.buf) == 0 {
 		return key, b
 	}
-	b.debt = r.credits()
-	if b.debt == 0 {
+	b.debt, b.adjustments = r.credits(), r.adjustments()
+	if b.debt == 0 && b.adjustments == (escrow.Adjustments{}) {
 		r.fail("a budget ends with a debt of 0")
 	}
 	return key, b
@@ -345,6 +367,8 @@ func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 		return fmt.Errorf("budget %q belongs to policy %d, which is unknown", key[4:], b.policy)
 	case string(e.m.tableKey(b.policy, []byte(key[4:]))) != key:
 		return fmt.Errorf("budget %q of policy %d is stored under another key", key[4:], b.policy)
+	case b.adjustments.Forgiven > b.spent():
+		return fmt.Errorf("budget %q has forgiven %d of %d spent credits", key[4:], b.adjustments.Forgiven, b.spent())
 	case w.Start >= w.End || w.Start > e.m.now:
 		return fmt.Errorf("budget %q: window %v at %d is empty or has not begun", key[4:], w, e.m.now)
 	}

@@ -103,42 +103,42 @@ func denialWhileWaiting(limit, remaining escrow.Credits, now, end clock.Millis) 
 // recallCredits recalls leased credits if a request for a key of a policy with a strategy can be
 // admitted only with their help. It then returns what the request must wait for, and stores in d
 // the denial for a request that cannot wait. Otherwise it returns nil. ownLimit is Part.Limit.
-func (m *Machine) recallCredits(p *policyState, key []byte, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
+func (m *Machine) recallCredits(p *policyState, k *locatedKey, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
 	switch {
 	case !p.hasUnspentLeases(), mutant.Active(mutant.LeasedIsUsed), mutant.Active(mutant.NoRecall):
 		return nil
 	case p.Kind == policy.Fair:
-		return m.fair.recallCredits(p, key, cost, 0, d)
+		return m.fair.recallCredits(p, k.key, cost, 0, d)
 	case p.hasLedgers:
-		return m.ledgers.recallCredits(p, key, cost, ownLimit, d)
+		return m.ledgers.recallCredits(p, k, cost, ownLimit, d)
 	}
 	return nil
 }
 
 // recallCredits implements Machine.recallCredits for a key with a ledger of its own.
-func (e *ledgerEngine) recallCredits(p *policyState, key []byte, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
-	needed := e.recallableNeed(p, key, cost, ownLimit)
+func (e *ledgerEngine) recallCredits(p *policyState, k *locatedKey, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
+	needed := e.recallableNeed(p, k, cost, ownLimit)
 	if needed == 0 {
 		return nil
 	}
-	b := e.budgets.Edit(e.m.tableKey(p.id, key))
-	from := e.supplyOf(p, &locatedKey{key: key}, b, e.m.now)
-	limit := from.lowerLimit(p, ownLimit)
+	b := e.budgets.Edit(e.m.tableKey(p.id, k.key))
+	from := e.supplyOf(p, k, b, e.m.now)
+	limit := from.lowerLimit(ownLimit)
 	*d = denialWhileWaiting(limit, from.remaining(b), e.m.now, from.End)
-	deadline := b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
-	return p.newWait(key, needed, min(deadline, from.End), b.AwaitsAnswers(e.m.now))
+	deadline := b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, k.key))
+	return p.newWait(k.key, needed, min(deadline, from.End), b.AwaitsAnswers(e.m.now))
 }
 
 // recallableNeed returns how many credits of the key's ledger must be unleased for a request to
 // fit. It returns 0 if the request fits now, or if a recall cannot make it fit. ownLimit is
 // Part.Limit.
-func (e *ledgerEngine) recallableNeed(p *policyState, key []byte, cost, ownLimit escrow.Credits) escrow.Credits {
-	b := e.liveBudget(p, key)
+func (e *ledgerEngine) recallableNeed(p *policyState, k *locatedKey, cost, ownLimit escrow.Credits) escrow.Credits {
+	b := e.liveBudget(p, k.key)
 	if b == nil || b.Unspent() == 0 {
 		return 0
 	}
-	from := e.supplyOf(p, &locatedKey{key: key}, b, e.m.now)
-	from.lowerLimit(p, ownLimit)
+	from := e.supplyOf(p, k, b, e.m.now)
+	from.lowerLimit(ownLimit)
 	missing := cost - (from.capacity - b.Outstanding())
 	if from.onHold || missing <= 0 || missing > b.Unspent() || missing > b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable {
 		return 0
@@ -205,8 +205,8 @@ type leasedCredits struct {
 
 // unreturnableCredits returns the credits of a key's supply that may be unspent but never come
 // back: the regions' guaranteed minimums, and Fleet leases. b may be nil unless from.live is true.
-func unreturnableCredits(p *policyState, b *budget, from *supply) leasedCredits {
-	c := leasedCredits{total: p.Limit - p.rootCapacity(from.Window)}
+func unreturnableCredits(b *budget, from *supply) leasedCredits {
+	c := leasedCredits{total: from.withheld}
 	if from.live {
 		c.total += b.Untracked()
 	}
@@ -239,8 +239,8 @@ func (c *leasedCredits) explainShortfall(d *strategy.Decision, missing escrow.Cr
 // decide returns the decision for a request of the given cost from a key's supply, with the
 // Remaining from before the charge. b is the key's budget or nil, and ownLimit is Part.Limit. It
 // changes nothing, and starts no recall.
-func (e *ledgerEngine) decide(p *policyState, b *budget, from supply, cost, ownLimit escrow.Credits, now clock.Millis) strategy.Decision {
-	limit := from.lowerLimit(p, ownLimit)
+func (e *ledgerEngine) decide(b *budget, from supply, cost, ownLimit escrow.Credits, now clock.Millis) strategy.Decision {
+	limit := from.lowerLimit(ownLimit)
 	d := strategy.Decision{
 		Allowed: cost <= from.left(b), Limit: int64(limit), Remaining: int64(from.remaining(b)), ResetAt: int64(from.End),
 	}
@@ -248,12 +248,13 @@ func (e *ledgerEngine) decide(p *policyState, b *budget, from supply, cost, ownL
 		return d
 	}
 	d.Reason, d.RetryAfter = strategy.ReasonLimit, int64(from.End-now)
-	leased, missing := unreturnableCredits(p, b, &from), cost-from.capacity
+	leased, missing := unreturnableCredits(b, &from), cost-from.capacity
 	if from.live {
 		missing += b.Outstanding()
 	}
 	switch {
-	case cost > limit:
+	case cost > limit && missing > leased.total+from.unspent(b):
+		// A top-up can make room for a cost above the limit, but a later window cannot.
 		d.MarkTooLarge()
 	case from.onHold:
 		d.Reason = strategy.ReasonRecovering

@@ -158,6 +158,11 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 		a.need, a.want = 0, 0
 		defer refuseLease(a, resp)
 	}
+	if e.m.keys.blockedUntil(p, a.key, e.m.now) != 0 {
+		// The holder may report and return credits, but gets no more, and must stop spending.
+		a.need, a.want = 0, 0
+		defer func() { resp.TTL, resp.Left, resp.Remaining = 0, 0, 0 }()
+	}
 	b, err := src.findSupply(a)
 	if err != nil {
 		resp.Err = err
@@ -307,15 +312,15 @@ func (a *locatedRequest) claim() escrow.Claim {
 // respondWithoutGrant fills in the response to a lease request that is granted nothing. left is the
 // value for resp.Left, the number of credits that the window can still grant.
 func (e *ledgerEngine) respondWithoutGrant(resp *LeaseResponse, p *policyState, from *supply, left escrow.Credits) {
-	resp.setBudget(p, from.Window, left)
+	resp.setBudget(p, from, left)
 	resp.Remaining = left
 	resp.TTL = from.TTL(e.m.now, p.maxLeaseTTL(e.m.settings))
 }
 
 // setBudget fills in the fields of the response that describe the budget, and so are the same for
 // all holders.
-func (resp *LeaseResponse) setBudget(p *policyState, w escrow.Window, left escrow.Credits) {
-	resp.Window, resp.Limit, resp.Left = w, p.Limit, left
+func (resp *LeaseResponse) setBudget(p *policyState, from *supply, left escrow.Credits) {
+	resp.Window, resp.Limit, resp.Left = from.Window, from.limit, left
 	// Write the pointer only if it is not nil, because the write barrier is slow while the garbage
 	// collector runs.
 	if p.adaptiveTier != nil {

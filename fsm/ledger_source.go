@@ -3,6 +3,7 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A source is the engine from which the ledgers of a policy get their credits. The ledger engine
@@ -24,11 +25,10 @@ type source interface {
 	countOverspent(a *locatedRequest, b *budget)
 }
 
-// findSupply implements source. The supply's capacity is the policy's limit, minus the regions'
-// guaranteed minimums and the key's debt or estimate. It never fails.
+// findSupply implements source. It finds the same supply as supplyOf, and never fails.
 func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b := e.budgets.EditAt(a.at, a.tableKey)
-	a.supply.set(a.state, b, e.m.now)
+	a.supply.set(a.state, new(e.m.keys.limitOf(a.state, a.key, policy.Requested{}, e.m.now)), b, e.m.now)
 	if b == nil && a.state.hasLedgers && !a.supply.onHold {
 		a.supply.subtractEstimate(e.m.estimateOf(a.state, &locatedKey{key: a.key}, e.m.now))
 	}
@@ -48,7 +48,7 @@ func (e *ledgerEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) 
 // already processed the request and filled in resp.
 func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseResponse) bool {
 	if !a.known && a.want > 0 {
-		resp.Err = e.checkHolderCapacity(a.state, b, a.supply.live)
+		resp.Err = e.checkHolderCapacity(a.state, a.key, b, a.supply.live)
 		if resp.Err != nil {
 			return false
 		}
@@ -101,8 +101,11 @@ func (e *ledgerEngine) currentBudget(a *locatedRequest, b *budget) *budget {
 // If that is less than the holder needs, the request counts as refused, and the holder is told to
 // try again after retry ms, but at least 1 ms.
 func (e *ledgerEngine) respondWithGrant(a *locatedRequest, b *budget, granted escrow.Credits, retry clock.Millis, resp *LeaseResponse) {
-	resp.setBudget(a.state, a.supply.Window, b.Left())
+	resp.setBudget(a.state, &a.supply, b.Left())
 	resp.Granted, resp.TTL = granted, b.ttl(e.m.now)
+	if end := a.supply.limitEnd; end != 0 { // The key may have a lower limit from then on.
+		resp.TTL = min(resp.TTL, end-e.m.now)
+	}
 	resp.Remaining = max(0, b.Capacity()-b.Used()-b.Untracked())
 	if b.MustReturn(a.holder, e.m.now) {
 		resp.TTL = 0

@@ -123,7 +123,9 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 // validatePolicyChange returns an error if the policies that c puts or deletes must be refused. It
 // does not change the state.
 func (m *Machine) validatePolicyChange(c Policies) error {
-	return cmp.Or(m.checkPolicies(c), m.regions.checkPolicyChange(c), m.checkRules(c), m.tokens.checkPoolZones(c))
+	return cmp.Or(
+		m.checkPolicies(c), m.regions.checkPolicyChange(c), m.keys.checkPolicyChange(c), m.checkRules(c), m.tokens.checkPoolZones(c),
+	)
 }
 
 // checkPolicies returns an error if any part of the change is invalid or would exceed the maximum

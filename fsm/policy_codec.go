@@ -46,12 +46,18 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	if p.Rules != "" {
 		flags |= hasRules
 	}
+	if p.Plans != "" || p.Patterns != "" {
+		flags |= hasSizes
+	}
 	b = appendString(append(b, flags), string(p.Sharing.Weights))
 	if flags&hasRegionMinimum != 0 {
 		b = appendNumbers(b, p.RegionMinimum)
 	}
 	if flags&hasRules != 0 {
 		b = appendString(b, string(p.Rules))
+	}
+	if flags&hasSizes != 0 {
+		b = appendString(appendString(b, string(p.Plans)), string(p.Patterns))
 	}
 	return b
 }
@@ -65,6 +71,7 @@ const (
 	hasNoDenialCache = 1 << 2
 	hasRules         = 1 << 3
 	hasNeverLeases   = 1 << 4
+	hasSizes         = 1 << 5
 )
 
 // appendPolicies appends a list of policies. A time zone is written once: later policies with that zone
@@ -125,6 +132,9 @@ func (r *reader) policy() policy.Policy {
 	}
 	if flags&hasRules != 0 {
 		p.Rules = policy.Rules(r.string(policy.MaxRuleBytes))
+	}
+	if flags&hasSizes != 0 {
+		p.Plans, p.Patterns = policy.Sizes(r.string(policy.MaxSizesBytes)), policy.Sizes(r.string(policy.MaxSizesBytes))
 	}
 	return p
 }

@@ -189,16 +189,20 @@ func (m *Machine) countKeyRecords() (n int) {
 }
 
 // checkKeyCapacity returns an error that wraps ErrExhausted if one more key would exceed the
-// policy's maxKeys or its part of Settings.MaxBudgets. It also counts the attempt in m.newKeys.
-func (m *Machine) checkKeyCapacity(p *policyState) error {
+// policy's maxKeys or its part of Settings.MaxBudgets. A key that has a key record always has room.
+// checkKeyCapacity also counts the attempt in m.newKeys.
+func (m *Machine) checkKeyCapacity(p *policyState, key []byte) error {
 	m.newKeys++
-	return m.checkKeyCapacityAfter(p, 0, 0)
+	return m.checkKeyCapacityAfter(p, key, 0, 0)
 }
 
 // checkKeyCapacityAfter is like checkKeyCapacity, but assumes that other keys are added first.
 // addedToPolicy of them belong to p, and addedInTotal counts those of all policies. It does not
 // change m.newKeys.
-func (m *Machine) checkKeyCapacityAfter(p *policyState, addedToPolicy, addedInTotal int) error {
+func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, addedToPolicy, addedInTotal int) error {
+	if m.keys.hasRecord(p, key, m.now) {
+		return nil
+	}
 	keys := m.countKeys(p) + int64(addedToPolicy)
 	if keys >= int64(p.MaxKeys) {
 		return fmt.Errorf("key: policy %q has %d keys in use, the maximum (maxKeys): %w", p.Name, keys, ErrExhausted)
@@ -207,8 +211,8 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, addedToPolicy, addedInTo
 }
 
 // hasRoom reports whether checkKeyCapacity would succeed. It may run concurrently with itself.
-func (m *Machine) hasRoom(p *policyState) bool {
-	return m.countKeys(p) < int64(p.MaxKeys) && m.bounds.hasBudgetRoom(p)
+func (m *Machine) hasRoom(p *policyState, key []byte) bool {
+	return m.countKeys(p) < int64(p.MaxKeys) && m.bounds.hasBudgetRoom(p) || m.keys.hasRecord(p, key, m.now)
 }
 
 // countKeys returns the number of keys that count against the policy's maxKeys.
@@ -223,7 +227,3 @@ func (m *Machine) countKeys(p *policyState) int64 {
 	}
 	return p.Counters.keys + p.Counters.states
 }
-
-// checkRecordCapacity returns an error if one more record would exceed the policy's part of
-// Settings.MaxBudgets.
-func (m *Machine) checkRecordCapacity(p *policyState) error { return m.bounds.checkBudgets(p, 0, 0) }

@@ -69,6 +69,13 @@ type policyState struct {
 	usageAfterRecovery strategy.Summary
 	// weights holds the tenant weights of a Fair policy.
 	weights *policy.WeightTable
+	// plans and patterns are the tables of Policy.Plans and Policy.Patterns.
+	plans, patterns *policy.SizeTable
+	// smallestLimit caches Policy.SmallestLimit.
+	smallestLimit escrow.Credits
+
+	// keyRecords is the number of stored key records. The key engine derives it from its table.
+	keyRecords int
 }
 
 // policyTable describes the table of policies, which is keyed by name.
@@ -79,13 +86,14 @@ var policyTable = tableSpec[policyState]{
 	read:     (*loader).policy,
 	validate: (*Machine).checkPolicy,
 	image:    images[policyState](func(img *Image) []PolicyImage { return img.Policies }),
-	hooks:    hooks{ignoredByIdle: true},
+	hooks:    hooks{ignoredByIdle: true, survivesRecovery: true},
 }
 
 // preparePolicy computes the fields of p that are derived from p.Policy. It fails only if the
 // policy is invalid.
 func (m *Machine) preparePolicy(p *policyState) error {
 	p.hasLedgers, p.servesLeases, p.adaptiveTier = p.UsesLedger() && p.Kind != policy.Fair, p.Serves(policy.Lease), nil
+	p.plans, p.patterns, p.smallestLimit = p.Plans.Table(), p.Patterns.Table(), p.SmallestLimit()
 	if p.Tier.Sizing != policy.FixedSizes {
 		p.adaptiveTier = new(p.Tier)
 	}

@@ -98,7 +98,7 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, cost int64, inc
 		d = e.addDebt(p, &e.initial, cost)
 	}
 	p.explainDenial(&d, false, e.m.now)
-	if e.m.checkKeyCapacity(p) != nil {
+	if e.m.checkKeyCapacity(p, k.key) != nil {
 		sketched := e.m.overflow(p, &d)
 		if sketched && charged {
 			e.m.sketches.record(p, p.sketchID(), k.key, usage.Add(p.rate, &e.initial, now, strategy.Cost(cost)))
@@ -134,14 +134,14 @@ func (e *rateEngine) usageOfNewKey(p *policyState, k *locatedKey, now clock.Mill
 
 // consume executes one part of a Consume for a strategy that does not use a ledger. It charges the
 // cost even if the decision is a denial.
-func (e *rateEngine) consume(p *policyState, key []byte, cost escrow.Credits) strategy.Decision {
+func (e *rateEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits) strategy.Decision {
 	if cost == 0 {
-		return e.m.peek(p, key, e.m.now)
+		return e.m.peek(p, k, e.m.now)
 	}
-	k := locatedKey{key: key, at: e.m.locateKey(p, key)}
-	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, key))
+	k.at = e.m.locateKey(p, k.key)
+	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
 	if c == nil {
-		return e.chargeNewKey(p, &k, int64(cost), true)
+		return e.chargeNewKey(p, k, int64(cost), true)
 	}
 	d := p.rate.Check(&c.State, int64(e.m.now), strategy.Cost(int64(cost)))
 	if !d.Allowed {

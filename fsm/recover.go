@@ -120,7 +120,8 @@ type Reopening struct {
 	// requests.
 	At clock.Millis
 	// MaxUnreported is the most credits per key that edges may have used without being counted, if
-	// they do not report their usage before At. It is the policy's limit if Recover.Learn reopens
+	// they do not report their usage before At. It is the policy's limit, which a plan or a
+	// key record replaces for its keys, if Recover.Learn reopens
 	// the policy before its next window, and 0 otherwise.
 	MaxUnreported escrow.Credits
 }
@@ -164,8 +165,8 @@ func (r *reader) recovery() Recovery {
 	}
 }
 
-// applyRecover starts a new generation. It keeps the secret, the policies and the audit log, and drops the
-// alarms, sessions, slots, stored responses and other per-key records. The recovery hold makes the
+// applyRecover starts a new generation. It keeps the secret, the policies, the key records and the audit
+// log, and drops the alarms, sessions, slots, stored responses and other per-key records. The recovery hold makes the
 // dropped records unnecessary, and their times refer to the old cluster clock. The ledger, token and
 // sketch engines then carry over the usage that Recover.Learn needs.
 func (m *Machine) applyRecover(c Recover) Result {
@@ -187,10 +188,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	clear(m.orphans)
 	m.bounds.resetAll()
 	for _, t := range tables {
-		if t == anyTable(&policyTable) || t == anyTable(&auditTable) {
-			continue
-		}
-		if t.len(&m.state) > 0 {
+		if t.len(&m.state) > 0 && !t.tableHooks().survivesRecovery {
 			t.open(&m.state)
 			m.listKeyedTables()
 		}

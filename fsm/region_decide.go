@@ -45,7 +45,7 @@ func (e *regionEngine) decide(parts []escrowPart) Result {
 		default:
 			forward = true
 			// A request that the root will deny is no reason to hold credits.
-			if x.cost <= x.policy.Limit && (err != nil || x.cost <= o.Remaining()) {
+			if err == nil && x.cost <= o.Remaining() || err != nil && x.cost <= e.limitOf(x.policy, x.key, o.regionEscrow) {
 				e.reportDemand(x.policy, x.key, Demand{Cost: x.cost, Forwarded: true})
 			}
 		}
@@ -122,7 +122,7 @@ func (e *regionEngine) waitFor(x *escrowPart, parts []escrowPart) Result {
 	p, res := x.policy, Result{Decisions: e.m.allocDecisions(len(parts))}
 	reason, retry := strategy.ReasonLeasedElsewhere, minLeasedRetry
 	o, err := e.offerOf(p, x.key)
-	end, remaining := o.Window().End, min(o.Remaining(), p.Limit)
+	end, limit, remaining := o.Window().End, e.limitOf(p, x.key, o.regionEscrow), o.Remaining()
 	switch {
 	case err == nil && e.canRecallFor(&o, x.cost):
 		o.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
@@ -138,7 +138,7 @@ func (e *regionEngine) waitFor(x *escrowPart, parts []escrowPart) Result {
 	}
 	for i := range res.Decisions {
 		res.Decisions[i] = strategy.Decision{
-			Reason: reason, Limit: int64(p.Limit), Remaining: int64(remaining), ResetAt: int64(end), RetryAfter: int64(retry),
+			Reason: reason, Limit: int64(limit), Remaining: int64(remaining), ResetAt: int64(end), RetryAfter: int64(retry),
 		}
 	}
 	return res
@@ -155,13 +155,13 @@ func (e *regionEngine) recallProgress(p *policyState, key []byte) (available esc
 
 // charge spends cost credits that the offer covers, and returns the decision.
 func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.Credits) strategy.Decision {
-	d := strategy.Decision{Limit: int64(p.Limit), ResetAt: int64(o.Window().End)}
+	d := strategy.Decision{Limit: int64(e.limitOf(p, key, o.regionEscrow)), ResetAt: int64(o.Window().End)}
 	o.removeFromSums()
 	d.Allowed = o.Spend(cost)
 	o.addToSums()
 	p.Counters.addWithoutHolder(cost, 0)
 	e.reportDemand(p, key, Demand{Cost: cost})
-	d.Remaining = int64(min(o.Remaining(), p.Limit))
+	d.Remaining = int64(o.Remaining())
 	if o.TenantShare > 0 {
 		d.Limit, d.Remaining = int64(o.TenantShare), min(d.Remaining, int64(o.TenantShare))
 	}
@@ -182,7 +182,7 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (Result,
 }
 
 // decideStack executes a Stack whose parts all have inherited policies that are served from escrows,
-// and none of which lowers its limit or names a second tenant, or a Stack that needs all of its parts
+// and none of which lowers its limit, names a plan or names a second tenant, or a Stack that needs all of its parts
 // and mixes inherited policies with the region's own. ok is false for any other stack.
 func (e *regionEngine) decideStack(stack []stackPart, anyOf bool) (res Result, ok bool) {
 	if e.parent.Owner == "" {
@@ -196,7 +196,7 @@ func (e *regionEngine) decideStack(stack []stackPart, anyOf bool) (res Result, o
 	for i := range stack {
 		x := &stack[i]
 		p, err := e.m.policyFor(x.policyName, policy.Check)
-		if err != nil || !p.inherited || !p.ServedFromEscrow(policy.Check) || x.limit > 0 {
+		if err != nil || !p.inherited || !p.ServedFromEscrow(policy.Check) || x.limit > 0 || x.requested != (policy.Requested{}) {
 			return res, false
 		}
 		isOtherTenant := func(y escrowPart) bool { return y.policy == p && !bytes.Equal(y.key, x.key) }
@@ -228,7 +228,7 @@ func (e *regionEngine) testOwnParts(stack, own []stackPart) Result {
 	res.Decisions = e.m.allocDecisions(len(stack))
 	for i, x := range stack {
 		if e.isInheritedPart(x) {
-			limit := int64(e.m.policies.Get(x.policyName).Limit)
+			limit := int64(e.limitOf(e.m.policies.Get(x.policyName), x.key, nil))
 			res.Decisions[i] = strategy.Decision{Allowed: true, Limit: limit, Remaining: limit}
 		} else {
 			res.Decisions[i], tested = tested[0], tested[1:]
@@ -255,10 +255,10 @@ var forwardToRootReply = replyCodec{
 //
 // The root cannot spend the region's guaranteed minimum, so a region that has one pays from its
 // escrow first, and allows the part if the escrow covers the cost. If it does not, or if the region
-// has no minimum, the decision is zero, and the negated Net of the returned Balance is the cost
+// has no minimum or the part names a plan or a limit, the decision is zero, and the negated Net of the returned Balance is the cost
 // that the root must still count.
-func (e *regionEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
-	if p.minimum.Credits > 0 {
+func (e *regionEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits) (strategy.Decision, Balance) {
+	if key := k.key; p.minimum.Credits > 0 && k.requested == (policy.Requested{}) {
 		o, err := e.offerOf(p, key)
 		if err == nil && o.Available >= max(cost, 1) {
 			return e.charge(p, key, &o, cost), Balance{}

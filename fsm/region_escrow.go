@@ -103,8 +103,20 @@ func (e *regionEngine) newEscrow(p *policyState) *regionEscrow {
 // regionPolicy returns the part of a policy that package region depends on.
 func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 	return region.Policy{
-		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.RegionMinimum.Of(p.Limit), MaxLeaseTTL: p.maxLeaseTTL(e.m.settings),
+		Name: p.Name, Limit: p.Limit, Cadence: p.Cadence, Minimum: p.RegionMinimum.Of(p.smallestLimit),
+		MaxLeaseTTL: p.maxLeaseTTL(e.m.settings),
 	}
+}
+
+// limitOf returns the limit of a key of an inherited policy, as far as the region knows it. Only the root
+// has key records, so that is the limit in the parent's latest reply, or else the one in the policy. s is the
+// key's escrow, or nil.
+func (e *regionEngine) limitOf(p *policyState, key []byte, s *regionEscrow) escrow.Credits {
+	if s != nil && s.Limit > 0 {
+		return s.Limit
+	}
+	l := e.m.keys.limitOf(p, key, policy.Requested{}, e.m.now)
+	return l.credits(p)
 }
 
 // regionInputs collects the state that the methods of region.Escrow need for an inherited policy
@@ -231,12 +243,13 @@ func (e *regionEngine) resetEmptySums() {
 }
 
 func appendUpstream(b []byte, s *region.Upstream) []byte {
-	return appendNumbers(appendNumbers(b, s.ParentLeft, s.Obtainable, s.TenantShare, s.Headroom, s.AllHolders.Demand), s.AllHolders.Holders)
+	b = appendNumbers(b, s.Limit, s.ParentLeft, s.Obtainable, s.TenantShare, s.Headroom, s.AllHolders.Demand)
+	return appendNumbers(b, s.AllHolders.Holders)
 }
 
 func (r *reader) upstream() region.Upstream {
 	return region.Upstream{
-		ParentLeft: r.credits(), Obtainable: r.credits(), TenantShare: r.credits(), Headroom: r.credits(),
+		Limit: r.credits(), ParentLeft: r.credits(), Obtainable: r.credits(), TenantShare: r.credits(), Headroom: r.credits(),
 		AllHolders: escrow.Outlook{Demand: escrow.Credits(r.int()), Holders: int64(r.count(math.MaxInt32))},
 	}
 }

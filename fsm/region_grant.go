@@ -56,6 +56,7 @@ type offer struct {
 // does. Its errors match region.ErrNoEscrow, region.ErrParentUnreachable or ErrExhausted.
 func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 	in, s := e.regionInputs(p), e.editEscrow(p.Name, key)
+	in.Policy.Limit = e.limitOf(p, key, s)
 	if s == nil {
 		if _, ok := in.MinimumWindow(); !ok {
 			return offer{}, e.parent.NoEscrowError()
@@ -80,7 +81,7 @@ func (e *regionEngine) checkEscrowCapacity(p *policyState) error {
 	if n := e.countEscrows(p.Name); n >= 2*int64(p.MaxKeys) {
 		return fmt.Errorf("key: this region has escrows of %d keys of policy %q, twice its maxKeys: %w", n, p.Name, ErrExhausted)
 	}
-	return e.m.checkRecordCapacity(p)
+	return e.m.bounds.checkBudgets(p, 0, 0)
 }
 
 // findSupply implements source. The supply consists of the credits that the region holds in escrow
@@ -93,7 +94,10 @@ func (e *regionEngine) findSupply(a *locatedRequest) (*budget, error) {
 		return nil, err
 	}
 	e.offer = o
-	a.supply = supply{Window: o.Window(), capacity: o.Outstanding() + o.Free(), live: true, draining: o.TTL == 0}
+	a.supply = supply{
+		Window: o.Window(), capacity: o.Outstanding() + o.Free(), limit: e.limitOf(a.state, a.key, o.regionEscrow),
+		live: true, draining: o.TTL == 0,
+	}
 	a.have, a.known = o.AllotmentOf(a.holder)
 	return nil, nil
 }
@@ -117,13 +121,13 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	}
 	w := o.Window()
 	*resp = LeaseResponse{
-		RootClock: o.RootNow, Granted: granted, TTL: o.TTL, Remaining: min(o.Remaining(), p.Limit), Outlook: o.TreeOutlook(),
+		RootClock: o.RootNow, Granted: granted, TTL: o.TTL, Remaining: o.Remaining(), Outlook: o.TreeOutlook(),
 	}
 	left := o.Free()
 	if !e.parent.Unreachable {
 		left += o.ParentLeft
 	}
-	resp.setBudget(p, w, min(left, p.Limit))
+	resp.setBudget(p, &a.supply, min(left, escrow.MaxCredits))
 	if o.MustReturn(a.holder, e.m.now) {
 		resp.TTL = 0
 	}
@@ -164,7 +168,7 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 	}
 	if a.newest && !a.leaves() {
 		claim := a.claim()
-		claim.Expected = min(claim.Expected, p.Limit)
+		claim.Expected = min(claim.Expected, a.supply.limit)
 		after.Granted = o.Offer.Lease(h, claim, e.m.now)
 		if !a.known && a.isIrrevocable() { // recordAnswer has found no account.
 			o.RecordAnswer(h, true, e.m.now)

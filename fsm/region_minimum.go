@@ -14,16 +14,22 @@ import (
 // updates follow in later replies.
 const MaxMinimumUpdates = 128
 
-// rootCapacity returns how many credits the root may spend or grant in the window w: the policy's
-// limit minus the guaranteed minimums that it withholds for regions.
-func (p *policyState) rootCapacity(w escrow.Window) escrow.Credits {
-	return p.minimums.Capacity(p.Limit, w.Start)
+// rootCapacity returns how many credits of a key with the given limit the root may spend or grant in the
+// window w: the limit minus the guaranteed minimums that the root withholds for regions.
+func (p *policyState) rootCapacity(limit escrow.Credits, w escrow.Window) escrow.Credits {
+	return p.minimums.Capacity(limit, w.Start)
+}
+
+// sumMinimums returns the most credits of one key and window that regions may spend from their guaranteed
+// minimums, in any window that has not ended.
+func (e *regionEngine) sumMinimums(p *policyState) escrow.Credits {
+	return p.minimums.Sum(e.rootInputs(p))
 }
 
 // rootInputs collects the state that the methods of region.WithheldMinimums need for a policy
 // during the current command.
 func (e *regionEngine) rootInputs(p *policyState) *region.RootInputs {
-	return &region.RootInputs{Policy: e.regionPolicy(p), Now: e.m.now, SteppedAt: e.steppedAt}
+	return &region.RootInputs{Policy: e.regionPolicy(p), SmallestLimit: e.m.keys.smallestLimit(p), Now: e.m.now, SteppedAt: e.steppedAt}
 }
 
 // checkNoActiveMinimum returns an error that wraps ErrRegion if some region may still open windows

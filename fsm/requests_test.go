@@ -100,11 +100,11 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 				k, cost := draw.Draw(t, "key"), rapid.Int64Range(1, 5).Draw(t, "cost")
 				at := now + clock.Millis(rapid.SampledFrom([]int64{-5, 0, 7, 1500}).Draw(t, "later"))
 				seen := int64(max(now, at))
-				if got, err := m.Peek("p", k, at); err != nil || got != reference.Peek(states[k], seen) {
+				if got, err := m.Peek("p", k, policy.Requested{}, at); err != nil || got != reference.Peek(states[k], seen) {
 					t.Fatalf("Peek of %q at %d: %+v, %v; want %+v", k, at, got, err, reference.Peek(states[k], seen))
 				}
 				want := reference.Forecast(states[k], seen, float64(cost))
-				if got, err := m.Forecast("p", k, cost, at); err != nil || got != want {
+				if got, err := m.Forecast("p", k, cost, policy.Requested{}, at); err != nil || got != want {
 					t.Fatalf("Forecast of %q for %d at %d: %+v, %v; want %+v", k, cost, at, got, err, want)
 				}
 				if err := m.CheckConsistency(); err != nil {

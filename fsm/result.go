@@ -17,6 +17,10 @@ var (
 	ErrAlreadyInitialized = errors.New("the cluster is already initialized")
 	// ErrUnknownPolicy means that the named policy does not exist or was deleted.
 	ErrUnknownPolicy = errors.New("unknown policy")
+	// ErrUnknownPlan means that a request or a key record names a plan that its policy does not have.
+	ErrUnknownPlan = errors.New("unknown plan")
+	// ErrOnHold means that a key's count cannot be adjusted, because its policy is on a recovery hold.
+	ErrOnHold = errors.New("the policy is on hold after a recovery, so the counts of its keys cannot be adjusted yet")
 	// ErrVersion means that Policies.ExpectVersion is not the current policy version.
 	ErrVersion = errors.New("the policies changed since the plan was made")
 	// ErrExhausted means that the state has reached a bound on its size, such as one of the
@@ -64,7 +68,8 @@ type Result struct {
 	// Decisions has one element for each key of a Check, one for each part of a Stack or a Consume,
 	// and one for a Debit. It is empty if Err or ForwardToRoot is set.
 	Decisions []strategy.Decision
-	// Wait is not nil if the Decisions are denials that a recall may reverse. The command has then
+	// Wait is not nil if the Decisions are denials that a recall may reverse, or if an AdjustKey needs
+	// the answers to a recall. The command has then
 	// charged nothing, and an Idempotent or a Sequenced has not stored its result. The caller can
 	// propose the command again after the recall, or use the denials if it cannot wait.
 	Wait *Wait
@@ -88,7 +93,7 @@ type LeaseResponse struct {
 	// TTL is how long the edge may spend its credits, in ms on the cluster clock, or on the root's
 	// clock if RootClock is set. If it is 0, the edge should return its unspent credits.
 	TTL clock.Millis
-	// Limit is the policy's limit.
+	// Limit is the key's limit, without its adjustments.
 	Limit escrow.Credits
 	// Left is how many credits of the window can still be granted, to all holders together. For a
 	// Fair policy it covers all tenants, but is 0 if this tenant may get no more now. For a budget
@@ -133,6 +138,8 @@ type Outcome struct {
 	// ChangedPolicies lists the names of the policies that were added, changed, declared local or
 	// deleted.
 	ChangedPolicies []string
+	// ChangedKeys lists the keys whose record or count was changed by a SetKeys or an AdjustKey.
+	ChangedKeys []ChangedKey
 	// Stepped is true after a clock step or a recovery.
 	Stepped bool
 	// DigestDue is true after a Digest command.
@@ -165,6 +172,8 @@ type ResultDetails struct {
 	Beat         *HeartbeatResult // for Heartbeat
 	Permit       *Permit          // for Acquire
 	Consumed     *Consumed        // for Consume
+	KeysChanged  *KeysChanged     // for SetKeys
+	Adjusted     *Adjusted        // for AdjustKey
 	Audit        uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none
 	ParentStatus *ParentStatus    // for RegionExchange
 	// ForwardToRoot is true if a region did not charge a Check, a Stack or a Debit, because its

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A sender sends the batches of one sequence. Each item is a check of one unit under the policy "p".
@@ -51,7 +52,7 @@ func (s *sender) expectNewEpoch(c Command) uint64 {
 }
 
 func (s *sender) charged() int64 {
-	d, _ := s.m.Peek("p", "k", s.m.now)
+	d, _ := s.m.Peek("p", "k", policy.Requested{}, s.m.now)
 	return sequenceLimit - d.Remaining
 }
 

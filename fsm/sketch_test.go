@@ -152,8 +152,8 @@ func (o *sketchOracle) lease(t *rapid.T) {
 
 func (o *sketchOracle) checkPeeks(t *rapid.T) {
 	for _, key := range collidingKeys {
-		got, _ := o.full.Peek("p", key, o.now)
-		if want, _ := o.exact.Peek("p", key, o.now); got.Remaining > want.Remaining {
+		got, _ := o.full.Peek("p", key, policy.Requested{}, o.now)
+		if want, _ := o.exact.Peek("p", key, policy.Requested{}, o.now); got.Remaining > want.Remaining {
 			t.Fatalf("at %d, %q has %+v, but the exact decision is %+v", o.now, key, got, want)
 		}
 	}
@@ -284,7 +284,7 @@ func TestOnMaxKeys(t *testing.T) {
 					t.Errorf("%v: a new key got %+v", p.OnMaxKeys, d)
 				}
 			}
-			if d, err := j.m.Peek("p", "second", 0); err == nil && d.Allowed != allow {
+			if d, err := j.m.Peek("p", "second", policy.Requested{}, 0); err == nil && d.Allowed != allow {
 				t.Errorf("%v: Peek = %+v", p.OnMaxKeys, d)
 			}
 			if d := j.spend(&p, "first", 1); !d.Allowed || d.Overflow {
@@ -311,7 +311,9 @@ func TestStackWithAnOverflowingPartChargesNothing(t *testing.T) {
 		}
 		p.OnMaxKeys = policy.Deny
 		j := newJournal(t, DefaultSettings(), p, fixed("other", 5, 1000))
-		got := j.apply(&Stack{Parts: []Part{{"other", "k", 1, 0}, {"p", "a", 1, 0}, {"p", "b", 1, 0}}}).Results[0].Decisions
+		got := j.apply(&Stack{Parts: []Part{
+			{Policy: "other", Key: "k", Cost: 1}, {Policy: "p", Key: "a", Cost: 1}, {Policy: "p", Key: "b", Cost: 1},
+		}}).Results[0].Decisions
 		if !got[0].Allowed || !got[1].Allowed || got[2].Allowed || !got[2].Overflow || !j.m.Idle() {
 			t.Errorf("got %+v and %d records, want a denial by the last part and no record", got, j.m.countKeyRecords())
 		}

@@ -30,6 +30,7 @@ const (
 	recordTombstone  = 15
 	recordSketchPage = 24
 	recordSequence   = 16
+	recordKeyRecord  = 25
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the
@@ -39,6 +40,8 @@ type anyTable interface {
 	open(*state)
 	// freeze stores a frozen copy of live's table in view.
 	freeze(view, live *state)
+	// share makes to use the table of from.
+	share(to, from *state)
 	// release releases the frozen table of a view.
 	release(*state)
 	// len returns the number of records.
@@ -90,6 +93,11 @@ type hooks struct {
 	// ignoredByIdle is true if Machine.Idle ignores the table, because its records stand for no
 	// credits or slots.
 	ignoredByIdle bool
+	// rarelyExpires is true if the records do not count towards the sweep's bound on visited records. The
+	// sweep skips their shards until one is due, so they must not slow down the sweep of other tables.
+	rarelyExpires bool
+	// survivesRecovery is true if a recovery keeps the records.
+	survivesRecovery bool
 
 	// rebuild recomputes the state that the engine derives from the records, after they were
 	// loaded, dropped by a recovery, or changed by onClockStep. It may be nil.
@@ -163,6 +171,8 @@ func (e *tableSpec[V]) open(s *state) { *e.table(s) = cow.New(e.shards, e.clone,
 
 func (e *tableSpec[V]) freeze(view, live *state) { *e.table(view) = e.of(live).Freeze() }
 
+func (e *tableSpec[V]) share(to, from *state) { *e.table(to) = e.of(from) }
+
 func (e *tableSpec[V]) release(s *state) { e.of(s).Release() }
 
 func (e *tableSpec[V]) len(s *state) int       { return e.of(s).Len() }
@@ -219,6 +229,9 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 		visited = t.DeleteIf(shard, func(v *V) bool { return e.isExpired(m, v) }, func(v *V) { e.onRemove(m, v) })
 	default:
 		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, func(v *V) { e.onRemove(m, v) })
+	}
+	if e.rarelyExpires {
+		visited = 0
 	}
 	return visited, t.NextShard(shard+1, end)
 }

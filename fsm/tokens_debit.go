@@ -60,7 +60,11 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 		return res.Err
 	}
 	list := e.m.allocDecisions(1)
-	if p.isOnHold(nil, e.m.now) {
+	if until := e.m.keys.blockedUntil(p, c.key, e.m.now); until != 0 {
+		p.Counters.refused++
+		list[0] = e.testTokens(p, c.key, escrow.Credits(c.n))
+		markBlocked(&list[0], until, e.m.now)
+	} else if p.isOnHold(nil, e.m.now) {
 		p.Counters.refused++
 		list[0] = e.m.denial(strategy.ReasonRecovering, p.Limit, p.notBefore)
 	} else if err := e.countTokens(p, c.key, escrow.Credits(c.n), res, &list[0]); err != nil {

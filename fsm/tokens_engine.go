@@ -104,7 +104,7 @@ func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escro
 	x := e.meters.EditAt(at, k)
 	switch {
 	case x == nil:
-		if err := e.m.checkKeyCapacity(p); err != nil {
+		if err := e.m.checkKeyCapacity(p, key); err != nil {
 			return nil, err
 		}
 		initial := e.meterOfNewKey(p, "", key)

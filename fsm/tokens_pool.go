@@ -197,7 +197,7 @@ func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*e
 	x := e.poolMeters.EditAt(at, e.key)
 	switch {
 	case x == nil:
-		if err := e.m.checkKeyCapacity(p); err != nil {
+		if err := e.m.checkKeyCapacity(p, key); err != nil {
 			return nil, err
 		}
 		in, initial := e.poolOf(e.key[:id]), e.meterOfNewKey(p, name, key)

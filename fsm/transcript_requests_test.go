@@ -186,12 +186,12 @@ func readOnlyQuery(t testing.TB, m *Machine, line string) string {
 	before := m.Freeze().Digest()
 	var got string
 	if word == "peek" {
-		d, err := m.Peek(name, key, at)
+		d, err := m.Peek(name, key, policy.Requested{}, at)
 		got = describeDecision(d)
 		if err != nil {
 			got = "refused: " + err.Error()
 		}
-	} else if f, err := m.Forecast(name, key, cost, at); err != nil {
+	} else if f, err := m.Forecast(name, key, cost, policy.Requested{}, at); err != nil {
 		got = "refused: " + err.Error()
 	} else {
 		got = fmt.Sprintf("%d now, more at %d, full at %d", f.SpendableNow, f.NextReplenishAt, f.FullAt)

@@ -43,6 +43,17 @@ func (v *View) Release() {
 	v.policies, v.engines = nil, engines{} // Make later reads panic, instead of seeing an empty state.
 }
 
+// readOnlyMachine returns a machine on the tables of the view. It has no derived state, so only methods
+// that read nothing but tables may be called.
+func (v *View) readOnlyMachine() *Machine {
+	m := &Machine{state: v.state}
+	m.engines = newEngines(m)
+	for _, t := range tables {
+		t.share(&m.state, &v.state)
+	}
+	return m
+}
+
 // AdvanceClock makes the view describe its records as of now, on the cluster clock, if that is later
 // than the last entry. The view then differs from every replica's state, so it must not be written
 // or hashed.
@@ -62,6 +73,8 @@ type PolicyStatus struct {
 	// SketchBytes is the memory that the policy's sketch takes. Policies with the same pool share one
 	// sketch.
 	SketchBytes int64
+	// KeyRecords is the number of the policy's key records.
+	KeyRecords int
 	// Inherited is true if this cluster is a region and the policy belongs to the root. Counters
 	// then describe the region's escrows.
 	Inherited bool
@@ -78,6 +91,7 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 	for _, p := range m.policies.Sorted() {
 		if !p.deleted {
 			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.export(), Local: p.local, SketchBytes: m.sketches.bytes(p.sketchID())}
+			s.KeyRecords = p.keyRecords
 			switch {
 			case p.Pool != "":
 				s.Counters.LiveKeys = m.tokens.poolKeys(p)
@@ -109,7 +123,7 @@ func (m *Machine) PolicyVersion() uint64 { return m.policyVersion }
 func (m *Machine) Sizes() (budgets, edges int) { return m.countKeyRecords(), m.sessions.count() }
 
 // Idle reports whether the machine has no records other than policies, sessions, stored responses,
-// tombstones and audit records. Expired records count until they are removed.
+// tombstones, key records and audit records. Expired records count until they are removed.
 func (m *Machine) Idle() bool {
 	for _, t := range m.tables {
 		if !t.tableHooks().ignoredByIdle && t.len(&m.state) > 0 {

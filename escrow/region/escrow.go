@@ -1,6 +1,7 @@
 package region
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -11,7 +12,7 @@ import (
 // A Policy is the part of one of the root's policies that the rules depend on.
 type Policy struct {
 	Name    string
-	Limit   escrow.Credits // for each key and window
+	Limit   escrow.Credits // for each window of a key that has no other limit
 	Cadence escrow.Cadence
 	// Minimum is the guaranteed minimum that the operator has configured for each region.
 	Minimum escrow.Credits
@@ -45,6 +46,8 @@ type Grant struct {
 // Upstream is what the parent reports about the rest of a budget. The region uses it to size leases and
 // to estimate what remains. The limit does not depend on it.
 type Upstream struct {
+	// Limit is the key's limit, or 0 if the parent has not reported it.
+	Limit escrow.Credits
 	// ParentLeft is the number of credits that the parent has not leased.
 	ParentLeft escrow.Credits
 	// Obtainable is how many of the parent's credits the region could use in the whole window, if the
@@ -162,10 +165,10 @@ func (e *Escrow) open(in *Inputs, w escrow.Window) {
 	*e = Escrow{
 		Ledger:    e.Next(w, escrow.MaxCredits),
 		Minimum:   in.Minimum.In(in.Policy.Cadence, w.Start, in.Parent.Earliest(in.Now)),
-		Upstream:  Upstream{AllHolders: e.AllHolders},
+		Upstream:  Upstream{Limit: e.Limit, AllHolders: e.AllHolders},
 		Retention: e.Retention,
 	}
-	rest := max(0, in.Policy.Limit-e.Minimum)
+	rest := max(0, cmp.Or(e.Limit, in.Policy.Limit)-e.Minimum)
 	e.ParentLeft, e.Obtainable = rest, rest
 	if e.Minimum > 0 {
 		e.Retention.MinimumEnd = max(e.Retention.MinimumEnd, in.Policy.windowEnd(w.Start))

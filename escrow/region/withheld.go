@@ -12,6 +12,8 @@ import (
 // command.
 type RootInputs struct {
 	Policy Policy
+	// SmallestLimit is the lowest limit that any key of the policy has.
+	SmallestLimit escrow.Credits
 	// Now is the root's clock, and SteppedAt is its value just after the last step, or 0.
 	Now, SteppedAt clock.Millis
 }
@@ -79,6 +81,19 @@ func (ms WithheldMinimums) Capacity(limit escrow.Credits, start clock.Millis) es
 	return max(0, limit)
 }
 
+// Sum returns the most credits of one key that regions may spend from their minimums in any window that has
+// not ended.
+func (ms WithheldMinimums) Sum(in *RootInputs) (sum escrow.Credits) {
+	for i := range ms {
+		size := ms[i].largest()
+		if ms[i].previousEnded(in) {
+			size = ms[i].Credits
+		}
+		sum = min(sum+size, escrow.MaxCredits)
+	}
+	return sum
+}
+
 // Of returns the minimum of a region, and whether it has one.
 func (ms WithheldMinimums) Of(region string) (WithheldMinimum, bool) {
 	for _, m := range ms {
@@ -127,7 +142,7 @@ func (ms WithheldMinimums) Reconcile(in *RootInputs, req *Request, nextGeneratio
 	if !sameSession {
 		from = in.firstUnopenedWindow()
 	}
-	credits := ms.sizeFor(&in.Policy, req, from)
+	credits := ms.sizeFor(in, req, from)
 	if credits == m.Credits && sameSession {
 		return m, m != before
 	}
@@ -139,19 +154,19 @@ func (ms WithheldMinimums) Reconcile(in *RootInputs, req *Request, nextGeneratio
 }
 
 // sizeFor returns the minimum that a region should have in windows that start at from or later. The
-// minimums of all regions together stay within the limit, so a region that joins late may get less
-// than the policy says.
-func (ms WithheldMinimums) sizeFor(p *Policy, req *Request, from clock.Millis) escrow.Credits {
+// minimums of all regions together stay within the limit of every key, so a region that joins late may
+// get less than the policy says.
+func (ms WithheldMinimums) sizeFor(in *RootInputs, req *Request, from clock.Millis) escrow.Credits {
 	if req.Removed {
 		return 0
 	}
-	room := p.Limit
+	room := in.SmallestLimit
 	for _, other := range ms {
 		if other.Region != req.Region {
 			room -= max(other.Credits, other.In(from))
 		}
 	}
-	return min(p.Minimum, max(room, 0))
+	return min(in.Policy.Minimum, max(room, 0))
 }
 
 // Put returns ms with m as the minimum of its region, and without the minimums of other regions

@@ -27,9 +27,9 @@ func (c *Cluster) CheckStack(ctx context.Context, parts []policy.Part) (strategy
 }
 
 // Peek returns the decision that a check with a cost of 1 would get.
-func (c *Cluster) Peek(ctx context.Context, policy, key string) (strategy.Decision, error) {
+func (c *Cluster) Peek(ctx context.Context, name, key string) (strategy.Decision, error) {
 	return roundTrip(ctx, c, func() (d strategy.Decision, err error) {
-		c.Query(func(m *fsm.Machine) { d, err = m.Peek(policy, key, c.Now()) })
+		c.Query(func(m *fsm.Machine) { d, err = m.Peek(name, key, policy.Requested{}, c.Now()) })
 		return d, err
 	})
 }

@@ -51,7 +51,7 @@ func peeksOf(ops []*history.Op) map[uint64][]*history.Op {
 // replayPeeks recomputes the peeks that were served from the state after an entry.
 func (n *replayer) replayPeeks(index uint64) {
 	for _, o := range n.pendingPeeks[index] {
-		d, err := n.machine.Peek(o.Public.Policy, o.Public.Keys[0], o.PublicReply.Clock)
+		d, err := n.machine.Peek(o.Public.Policy, o.Public.Keys[0], policy.Requested{}, o.PublicReply.Clock)
 		n.peeks[o] = &peekResult{d, err}
 	}
 }

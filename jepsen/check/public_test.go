@@ -46,16 +46,16 @@ func commandOf(c *history.Public) fsm.Command {
 }
 
 // call makes a call that is answered within 3 ms.
-func (s *fixture) call(name string, m history.Method, policy string, amount int64, keys ...string) *history.Op {
+func (s *fixture) call(name string, m history.Method, policyName string, amount int64, keys ...string) *history.Op {
 	s.Helper()
 	c := s.client(name, history.RolePublic)
-	call := &history.Public{Method: m, Policy: policy, Keys: keys, Amount: amount}
+	call := &history.Public{Method: m, Policy: policyName, Keys: keys, Amount: amount}
 	o := history.Op{
 		Client: name, Call: history.Call{Op: int64(len(c.Ops) + 1), At: s.at, Kind: history.KindPublic, Public: call}, Outcome: history.OK,
 	}
 	s.at += ms
 	if m == history.Peek {
-		d, err := s.machine.Peek(policy, keys[0], s.clock())
+		d, err := s.machine.Peek(policyName, keys[0], policy.Requested{}, s.clock())
 		if err != nil {
 			s.Fatal(err)
 		}

@@ -79,10 +79,10 @@ func (m *Monitor) view() monitor.View {
 
 // forecast returns the forecast for a key from this node's replica, which may lag behind the
 // leader's.
-func (m *Monitor) forecast(policy, key string, now clock.Millis) (f strategy.Forecast, ok bool) {
+func (m *Monitor) forecast(name, key string, now clock.Millis) (f strategy.Forecast, ok bool) {
 	m.node.Replica().Query(func(machine *fsm.Machine) {
 		var err error
-		f, err = machine.Forecast(policy, key, 1, now)
+		f, err = machine.Forecast(name, key, 1, policy.Requested{}, now)
 		ok = err == nil
 	})
 	return f, ok

@@ -18,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -85,7 +86,7 @@ func (r *RateLimiter) Peek(ctx context.Context, req *throttlekitv1.PeekRequest) 
 }
 
 func readPeek(m *fsm.Machine, req *throttlekitv1.PeekRequest, now clock.Millis) (*throttlekitv1.PeekResponse, error) {
-	d, err := m.Peek(req.GetPolicy(), req.GetKey(), now)
+	d, err := m.Peek(req.GetPolicy(), req.GetKey(), policy.Requested{}, now)
 	return &throttlekitv1.PeekResponse{Decision: wire.DecisionToProto(&d)}, err
 }
 
@@ -100,7 +101,7 @@ func readForecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.
 	if cost > strategy.MaxCost {
 		return nil, &fsm.FieldError{Field: "cost", Value: fmt.Sprint(cost), Want: fmt.Sprintf("1 to %d", int64(strategy.MaxCost))}
 	}
-	f, err := m.Forecast(req.GetPolicy(), req.GetKey(), cost, now)
+	f, err := m.Forecast(req.GetPolicy(), req.GetKey(), cost, policy.Requested{}, now)
 	return &throttlekitv1.ForecastResponse{Forecast: wire.ForecastToProto(f)}, err
 }
 

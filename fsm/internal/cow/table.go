@@ -306,6 +306,21 @@ func (t *Table[V]) Release() {
 	t.origin, t.shards = nil, nil
 }
 
+// All yields all keys and values, in an order that may differ between replicas. It is faster than Sorted.
+// The caller must not change the values.
+func (t *Table[V]) All() iter.Seq2[string, *V] {
+	return func(yield func(string, *V) bool) {
+		for i := range t.shards {
+			s := &t.shards[i]
+			for n := range int(s.len) {
+				if !yield(s.key(n), &s.slot(n).value) {
+					return
+				}
+			}
+		}
+	}
+}
+
 // Sorted yields all keys and values in an order that depends on the keys alone: by shard, and by
 // key within a shard. The caller must not change the values.
 func (t *Table[V]) Sorted() iter.Seq2[string, *V] {

@@ -1,0 +1,155 @@
+package fsm
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// AdjustKey is the command that corrects the count of one key. Under a policy with windows it applies to
+// the current window only; see escrow.Adjustments.
+//
+// A reset or a refund must know what the key has used. If holders have credits that they may have spent
+// without reporting it yet, the command recalls them, changes no count, and sets Result.Wait.
+//
+// It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy has no such count,
+// ErrOnHold, ErrExhausted if there is no room for the key's count, ErrForward in a region that has
+// inherited the policy, or a FieldError.
+type AdjustKey struct {
+	Policy, Key string
+	Kind        AdjustKind
+	// Amount is in [1, strategy.MaxCost] for TopUp and Refund, and 0 for Reset.
+	Amount int64
+	// Requested is what the key's requests ask for, so that the command knows their limit.
+	Requested policy.Requested
+	// NoWait makes the command use what holders have reported so far. An Idempotent ignores it when it
+	// compares requests.
+	NoWait bool
+}
+
+// An AdjustKind selects what an AdjustKey does.
+type AdjustKind uint8
+
+const (
+	// TopUp gives the key Amount more units in the current window.
+	TopUp AdjustKind = iota + 1
+	// Reset gives back all units that the key has used.
+	Reset
+	// Refund gives back Amount of the units that the key has used, or all of them if they are fewer.
+	Refund
+)
+
+// Adjusted is the response to an AdjustKey.
+type Adjusted struct {
+	// Amount is the number of units that the key got.
+	Amount escrow.Credits
+}
+
+func (*AdjustKey) kind() Kind { return KindAdjustKey }
+
+// Validate reports the first field that is out of range.
+func (c *AdjustKey) Validate() error {
+	var err error
+	switch {
+	case c.Kind < TopUp || c.Kind > Refund:
+		err = fieldError("kind", c.Kind, "a top-up, a reset or a refund")
+	case c.Kind != Reset:
+		err = checkAmount("amount", c.Amount)
+	case c.Amount != 0:
+		err = fieldError("amount", c.Amount, "none for a reset")
+	}
+	return cmp.Or(checkPolicyName(c.Policy), checkKey("key", c.Key), validateRequested(c.Requested), err)
+}
+
+func (c *AdjustKey) append(b []byte) []byte {
+	b = append(appendAmount(b, c.Policy, c.Key, c.Amount), byte(c.Kind))
+	return appendBool(appendRequested(b, c.Requested), c.NoWait)
+}
+
+func (r *reader) adjustKey() *AdjustKey {
+	return &AdjustKey{
+		Policy: r.policyName(), Key: string(r.key()), Amount: int64(r.credits()), Kind: AdjustKind(r.u8()),
+		Requested: r.requested(), NoWait: r.bool(),
+	}
+}
+
+var adjustKeyCommand = func() commandSpec {
+	c := newCommandSpec(KindAdjustKey, (*reader).adjustKey, asCommand, func(m *Machine, c *AdjustKey) Result { return m.keys.adjustKey(c) })
+	c.nonceLen = 1 // NoWait
+	return allowAudited(allowIdempotent(c))
+}()
+
+var adjustedReply = replyCodec{
+	matches: func(r *Result) bool { return r.Adjusted != nil },
+	append:  func(b []byte, r *Result) []byte { return appendNumbers(b, r.Adjusted.Amount) },
+	read:    func(r *reader, res *Result) { res.Adjusted = &Adjusted{Amount: r.credits()} },
+}
+
+// adjustKey executes an AdjustKey.
+func (e *keyEngine) adjustKey(c *AdjustKey) Result {
+	p := e.m.policies.Edit([]byte(c.Policy))
+	if err := cmp.Or(checkCountsKeys(p, c.Policy), c.Validate()); err != nil {
+		return Result{Err: err}
+	}
+	if err := p.checkRequested(c.Requested); err != nil {
+		return Result{Err: err}
+	}
+	amount, wait, err := e.counterOf(p).adjust(p, &locatedKey{key: []byte(c.Key), requested: c.Requested}, c)
+	if wait != nil || err != nil {
+		return Result{Wait: wait, Err: err}
+	}
+	if amount > 0 {
+		e.m.outcome.ChangedKeys = append(e.m.outcome.ChangedKeys, ChangedKey{p.Name, c.Key})
+	}
+	return Result{ResultDetails: ResultDetails{Adjusted: &Adjusted{Amount: amount}}}
+}
+
+// needsReports reports whether the result of c depends on usage that holders have not reported, if they
+// have any. counted is the known usage that counts against the limit.
+func (c *AdjustKey) needsReports(counted escrow.Credits) bool {
+	return !c.NoWait && (c.Kind == Reset || c.Kind == Refund && escrow.Credits(c.Amount) > counted)
+}
+
+// applyTo changes the adjustments of a window in which a key with the given limit has spent credits, and
+// returns the number of credits that the key got. It fails if a top-up is too large.
+func (c *AdjustKey) applyTo(a *escrow.Adjustments, limit, spent escrow.Credits) (escrow.Credits, error) {
+	n := escrow.Credits(c.Amount)
+	switch {
+	case c.Kind == Reset:
+		return a.Forgive(escrow.MaxCredits, spent), nil
+	case c.Kind == Refund:
+		return a.Forgive(n, spent), nil
+	case a.TopUp(n, limit):
+		return n, nil
+	case limit == escrow.MaxCredits:
+		return 0, fieldError("amount", n, "no top-up, because the key is unlimited")
+	}
+	return 0, fieldError("amount", n, "at most %d, because a window holds at most %d units",
+		escrow.MaxCredits-a.Capacity(limit), escrow.MaxCredits)
+}
+
+// holdError returns the error for an AdjustKey during the policy's recovery hold.
+func (p *policyState) holdError() error { return fmt.Errorf("policy: %q: %w", p.Name, ErrOnHold) }
+
+// appendAdjustments appends the optional last fields of a record. It appends nothing if a is zero, as it
+// is for most keys.
+func appendAdjustments(b []byte, a escrow.Adjustments) []byte {
+	if a == (escrow.Adjustments{}) {
+		return b
+	}
+	return appendNumbers(b, a.ToppedUp, a.Forgiven)
+}
+
+// adjustments decodes what appendAdjustments has appended to a record.
+func (r *reader) adjustments() (a escrow.Adjustments) {
+	if r.err != nil || len(r.buf) == 0 {
+		return a
+	}
+	a.ToppedUp, a.Forgiven = r.credits(), r.credits()
+	if a == (escrow.Adjustments{}) {
+		r.fail("a record ends with adjustments of 0")
+	}
+	return a
+}

@@ -1,0 +1,73 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"fmt"
+	"iter"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A keyCounter is an engine that keeps the counts of keys. The key engine uses it to describe and to
+// correct one key. The policy always belongs to this cluster, and all times are on the cluster clock.
+//
+// usageOf and keysInUse may read only tables, and no derived state or scratch memory, because they also
+// run on a View. They and explain may run concurrently with each other.
+type keyCounter interface {
+	// usageOf returns the usage of a key at now, under the limit that k requests. It ignores a block.
+	usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage
+	// keysInUse yields each key that may have usage once, in any order.
+	keysInUse(p *policyState) iter.Seq[string]
+	// explain sets s.Decision as if the key were not blocked, and lists the key's holders in any order.
+	explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus)
+	// adjust executes c, and returns the number of units that it added or gave back. It changes no count if
+	// it returns a Wait or an error.
+	adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow.Credits, *Wait, error)
+	// limitChanged is called after the size in the key's record has changed, or the key was blocked or
+	// unblocked. It recalls whatever holders have of the key. before is the key's limit before the change.
+	limitChanged(p *policyState, key []byte, before *keyLimit)
+}
+
+// counterOf returns the engine that counts the keys of a policy for which CountsKeys is true.
+func (e *keyEngine) counterOf(p *policyState) keyCounter {
+	switch {
+	case p.hasLedgers:
+		return &e.m.ledgers
+	case p.Kind == policy.Meter:
+		return &e.m.tokens
+	case p.Kind == policy.Fair:
+		return &e.m.fair
+	case p.rate != nil:
+		return &e.m.rates
+	}
+	return &e.m.concurrency
+}
+
+// checkCountsKeys returns an error unless the named policy, p, exists, counts keys, and belongs to this
+// cluster. p is nil if no policy has the name.
+func checkCountsKeys(p *policyState, name string) error {
+	switch {
+	case p == nil || p.deleted:
+		return unknownPolicy([]byte(name))
+	case !p.CountsKeys():
+		return fmt.Errorf("policy: %q does not count keys separately, so operations on one key are %w", name, ErrUnsupported)
+	case p.inherited:
+		return p.forwardError()
+	}
+	return nil
+}
+
+// keysWithID yields the keys of a table that begin with a policy-owned ID, without that ID.
+func keysWithID[V any](t *cow.Table[V], id uint32) iter.Seq[string] {
+	prefix := string(binary.BigEndian.AppendUint32(nil, id))
+	return func(yield func(string) bool) {
+		for key := range t.All() {
+			if key[:4] == prefix && !yield(key[4:]) {
+				return
+			}
+		}
+	}
+}

@@ -1,0 +1,151 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"fmt"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A LimitSource says where the limit of a key comes from. Each source overrides those before it.
+type LimitSource uint8
+
+const (
+	// FromPolicy is the policy's own limit.
+	FromPolicy LimitSource = iota
+	// FromPattern is the longest pattern of the policy that matches the key.
+	FromPattern
+	// FromRequest is the plan that the request names, or the limit in its Envoy descriptor.
+	FromRequest
+	// FromRecord is the key's record, or the plan that the record names.
+	FromRecord
+)
+
+// A keyLimit holds what applies to one key for one request. The zero keyLimit is the policy's own limit.
+type keyLimit struct {
+	policy.Size
+	// name is the name of the plan or the pattern that has the Size, or "".
+	name string
+	// blockedUntil is the end of the key's block, or 0 if the key is not blocked.
+	blockedUntil clock.Millis
+	// expiresAt is when the Size of the key's record ends, or 0.
+	expiresAt clock.Millis
+	// billingDay is KeyRecord.BillingDay.
+	billingDay int
+	source     LimitSource
+}
+
+// limitOf returns the limit of a key at now, on the cluster clock. It ignores a plan that the policy
+// does not have. It may run concurrently with itself.
+func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) (l keyLimit) {
+	if p.keyRecords > 0 {
+		r := e.recordOf(p, key, now)
+		l.blockedUntil, l.billingDay = r.BlockedUntil, r.BillingDay
+		if plan := p.plans.Named(r.Plan); plan != nil {
+			r.Size, l.name = plan.Size, plan.Name
+		}
+		if l.name != "" || r.Size != (policy.Size{}) {
+			l.Size, l.source, l.expiresAt = r.Size, FromRecord, r.ExpiresAt
+			return l
+		}
+	}
+	if requested.Limit > 0 {
+		l.Limit, l.source = requested.Limit, FromRequest
+	} else if plan := p.plans.Named(requested.Plan); plan != nil {
+		l.Size, l.name, l.source = plan.Size, plan.Name, FromRequest
+	} else if pattern := p.patterns.Match(key); pattern != nil {
+		l.Size, l.name, l.source = pattern.Size, pattern.Name, FromPattern
+	}
+	return l
+}
+
+// credits returns the key's number of credits in each window of a policy that has a Limit. For a Fair
+// policy, that is the budget of all tenants together.
+func (l *keyLimit) credits(p *policyState) escrow.Credits {
+	if p.Kind == policy.Fair {
+		return p.Limit
+	}
+	return l.CreditsOr(p.Limit)
+}
+
+// blockedUntil returns the end of a key's block, or 0 if the key is not blocked at now. It may run
+// concurrently with itself.
+func (e *keyEngine) blockedUntil(p *policyState, key []byte, now clock.Millis) clock.Millis {
+	if p.keyRecords == 0 {
+		return 0
+	}
+	return e.recordOf(p, key, now).BlockedUntil
+}
+
+// blockedRetry is the retry time that the ThrottleKit contract reports for a block without an end, in ms.
+// The contract has no way to say that waiting does not help.
+const blockedRetry = 60_000
+
+// markBlocked turns d, the decision that a key would get at now if it were not blocked, into the denial
+// for a block that ends at until. A retry must also wait for the key's limit.
+func markBlocked(d *strategy.Decision, until, now clock.Millis) {
+	if until == Forever {
+		*d = strategy.Decision{Reason: strategy.ReasonBlocked, Limit: d.Limit, ResetAt: int64(now) + blockedRetry, RetryAfter: blockedRetry}
+		d.CorrectRetryAfter(0)
+		return
+	}
+	retry := max(d.RetryAfter, int64(until-now))
+	*d = strategy.Decision{Reason: strategy.ReasonBlocked, Limit: d.Limit, ResetAt: int64(now) + retry, RetryAfter: retry}
+}
+
+// checkRequested returns an error if a request names a plan that the policy does not have, or a limit
+// that the policy cannot take.
+func (p *policyState) checkRequested(requested policy.Requested) error {
+	if requested.Limit > 0 {
+		if err := p.CheckSize(policy.Size{Limit: requested.Limit}); err != nil {
+			return fieldError("limit", requested.Limit, "a limit that suits policy %q: %v", p.Name, err)
+		}
+	}
+	return p.checkPlan(requested.Plan)
+}
+
+// checkPlan returns an error that wraps ErrUnknownPlan if name is neither "" nor a plan of the policy.
+func (p *policyState) checkPlan(name string) error {
+	if name == "" || p.plans.Named(name) != nil {
+		return nil
+	}
+	const maxListed = 20
+	var known []string
+	for plan := range p.Plans.All() {
+		if len(known) == maxListed {
+			known = append(known, "and more")
+			break
+		}
+		known = append(known, plan)
+	}
+	if len(known) == 0 {
+		return fmt.Errorf("plan: %q: %w: policy %q has no plans", name, ErrUnknownPlan, p.Name)
+	}
+	return fmt.Errorf("plan: %q: %w: the plans of policy %q are %s", name, ErrUnknownPlan, p.Name, strings.Join(known, ", "))
+}
+
+// validateRequested returns an error if a field of requested is out of range.
+func validateRequested(requested policy.Requested) error {
+	switch {
+	case len(requested.Plan) > policy.MaxPlanNameLen || !utf8.ValidString(requested.Plan):
+		return fieldError("plan", abbreviate(requested.Plan), "the name of a plan, at most %d bytes", policy.MaxPlanNameLen)
+	case requested.Limit < 0 || requested.Limit > strategy.MaxCost:
+		return fieldError("limit", requested.Limit, "0 to %d", int64(strategy.MaxCost))
+	case requested.Plan != "" && requested.Limit != 0:
+		return fieldError("plan", requested.Plan, "either a plan or a limit, not both")
+	}
+	return nil
+}
+
+func appendRequested(b []byte, requested policy.Requested) []byte {
+	return binary.AppendUvarint(appendString(b, requested.Plan), uint64(requested.Limit))
+}
+
+func (r *reader) requested() policy.Requested {
+	return policy.Requested{Plan: r.string(policy.MaxPlanNameLen), Limit: int64(r.count(strategy.MaxCost))}
+}

@@ -1,0 +1,98 @@
+package fsm
+
+import (
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A region spends its guaranteed minimum of every key without asking the root, and knows no key records.
+// Under a policy with minimums, the root therefore keeps this invariant: no key is blocked, and no key's
+// record has a limit below the sum of the minimums. It refuses a record that would break the invariant,
+// and gives a region no minimum that would.
+
+// limitCounts is the multiset of the limits in the key records of one policy.
+type limitCounts struct {
+	records map[escrow.Credits]int // the number of records with each limit, never 0
+	// cachedSmallest is the smallest limit, or 0 if it must be searched for.
+	cachedSmallest escrow.Credits
+}
+
+// add changes the number of records with the given limit by n.
+func (c *limitCounts) add(limit escrow.Credits, n int) {
+	c.records[limit] += n
+	if c.records[limit] == 0 {
+		delete(c.records, limit)
+	}
+	if limit <= c.cachedSmallest {
+		c.cachedSmallest = 0
+	}
+}
+
+// smallest returns the smallest limit in the multiset, which must not be empty.
+func (c *limitCounts) smallest() escrow.Credits {
+	if c.cachedSmallest == 0 {
+		c.cachedSmallest = escrow.MaxCredits
+		for limit := range c.records { // any order: it does not affect the minimum
+			c.cachedSmallest = min(c.cachedSmallest, limit)
+		}
+	}
+	return c.cachedSmallest
+}
+
+// smallestLimit returns the lowest limit that any key of a policy has, by its record, a plan or a pattern.
+func (e *keyEngine) smallestLimit(p *policyState) escrow.Credits {
+	if counts := e.limits[p.id]; counts != nil {
+		return min(p.smallestLimit, counts.smallest())
+	}
+	return p.smallestLimit
+}
+
+// checkAgainstMinimums returns an error that wraps ErrRegion if regions could admit requests from their
+// guaranteed minimums that the record r of a key forbids.
+func (e *keyEngine) checkAgainstMinimums(p *policyState, key string, r *KeyRecord) error {
+	return checkRecordAbove(p.Name, max(e.m.regions.sumMinimums(p), p.RegionMinimum.Of(p.smallestLimit)), key, r)
+}
+
+// checkRecordAbove implements checkAgainstMinimums for minimums that add up to guaranteed credits.
+func checkRecordAbove(policyName string, guaranteed escrow.Credits, key string, r *KeyRecord) error {
+	const cause = "%w: regions may spend %d credits of every key and window of policy %q without asking the root (regionMinimum), so key %q "
+	switch {
+	case guaranteed == 0:
+	case r.BlockedUntil != 0:
+		return fmt.Errorf(cause+"cannot be blocked: give it the limit %[2]d, or remove regionMinimum",
+			ErrRegion, guaranteed, policyName, key)
+	case r.Size.Limit != 0 && escrow.Credits(r.Size.Limit) < guaranteed:
+		return fmt.Errorf(cause+"cannot have the limit %d: give it at least %[2]d, or lower regionMinimum",
+			ErrRegion, guaranteed, policyName, key, r.Size.Limit)
+	}
+	return nil
+}
+
+// checkPolicyChange returns an error if c gives a policy a guaranteed minimum that one of its key records
+// contradicts. It visits all records if c raises a minimum.
+func (e *keyEngine) checkPolicyChange(c Policies) error {
+	raised := make(map[uint32]*policy.Policy)
+	for i := range c.Put {
+		q := &c.Put[i]
+		if p := e.m.policies.Get([]byte(q.Name)); p != nil && p.keyRecords > 0 && q.MinimumCredits() > p.MinimumCredits() {
+			raised[p.id] = q
+		}
+	}
+	if len(raised) == 0 {
+		return nil
+	}
+	guaranteed := make(map[uint32]escrow.Credits, len(raised))
+	for id, q := range raised { // any order: the result is a map
+		guaranteed[id] = q.MinimumCredits()
+	}
+	for key, r := range e.records.Sorted() {
+		if q := raised[r.policy]; q != nil {
+			if err := checkRecordAbove(q.Name, guaranteed[r.policy], key[4:], new(r.At(e.m.now))); err != nil {
+				return fmt.Errorf("put: a key record contradicts the policy: %w", err)
+			}
+		}
+	}
+	return nil
+}

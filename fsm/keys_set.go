@@ -1,0 +1,224 @@
+package fsm
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// MaxKeyChanges bounds the changes in one SetKeys, so that the command fits into a log entry.
+const MaxKeyChanges = 1000
+
+// SetKeys is the command that changes the records of keys under one policy, all of them or none. The keys
+// keep their counts. The leases of a key whose limit or block changes are recalled.
+//
+// It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy does not count keys,
+// ErrExhausted at Settings.MaxKeyRecords, ErrRegion if a record contradicts the regions' guaranteed
+// minimums, ErrForward in a region that has inherited the policy, or a FieldError.
+type SetKeys struct {
+	Policy string
+	// Changes has 1 to MaxKeyChanges elements, which apply from the first to the last.
+	Changes []KeyChange
+}
+
+// A KeyChange replaces some fields of one key's record. A record in which no field is set is removed.
+type KeyChange struct {
+	Key string
+	// Fields selects the fields to copy from Record. It must not be 0.
+	Fields KeyFields
+	Record KeyRecord
+	// BlockFor and ExpiresIn, if they are not 0, set Record.BlockedUntil and Record.ExpiresAt to this many
+	// ms after the command is applied. Unlike an instant that a node computes, they are the same in a retry.
+	BlockFor, ExpiresIn clock.Millis
+}
+
+// KeyFields is a set of fields of a KeyRecord.
+type KeyFields uint8
+
+const (
+	// FieldLimit stands for Size and Plan together, so that a new plan replaces an earlier limit.
+	FieldLimit KeyFields = 1 << iota
+	FieldExpiry
+	FieldBlock
+	FieldNote
+	FieldBillingDay
+
+	// AllKeyFields replaces the whole record.
+	AllKeyFields KeyFields = 1<<iota - 1
+)
+
+// KeysChanged is the response to a SetKeys.
+type KeysChanged struct {
+	// Count is the number of keys whose record is different than before.
+	Count int
+}
+
+// A ChangedKey names a key whose record or count was changed by a SetKeys or an AdjustKey. Cached
+// denials and limits of that key are out of date.
+type ChangedKey struct{ Policy, Key string }
+
+func (*SetKeys) kind() Kind { return KindSetKeys }
+
+// Validate reports the first field that is out of range.
+func (c *SetKeys) Validate() error {
+	if n := len(c.Changes); n < 1 || n > MaxKeyChanges {
+		return fieldError("changes", fmt.Sprintf("%d of them", n), "1 to %d", MaxKeyChanges)
+	}
+	for i := range c.Changes {
+		if err := c.Changes[i].validate(); err != nil {
+			return c.errorAt(i, err)
+		}
+	}
+	return checkPolicyName(c.Policy)
+}
+
+// errorAt adds the position and the key of a change to its error, unless it is the only change.
+func (c *SetKeys) errorAt(i int, err error) error {
+	if len(c.Changes) == 1 {
+		return err
+	}
+	return fmt.Errorf("changes[%d], key %q: %w", i, abbreviate(c.Changes[i].Key), err)
+}
+
+func (c *KeyChange) validate() error {
+	switch {
+	case c.Fields == 0 || c.Fields > AllKeyFields:
+		return fieldError("update_mask", c.Fields, "at least one field of the record to change")
+	case c.BlockFor < 0 || c.BlockFor > clock.MaxInstant:
+		return fieldError("block_for_ms", c.BlockFor, "1 to %d", clock.MaxInstant)
+	case c.ExpiresIn < 0 || c.ExpiresIn > clock.MaxInstant:
+		return fieldError("expires_in_ms", c.ExpiresIn, "1 to %d", clock.MaxInstant)
+	}
+	return cmp.Or(checkKey("key", c.Key), c.Record.validate())
+}
+
+func (c *SetKeys) append(b []byte) []byte {
+	return appendList(appendString(b, c.Policy), c.Changes, func(b []byte, x *KeyChange) []byte {
+		b = append(appendString(b, x.Key), byte(x.Fields))
+		return appendNumbers(appendKeyRecord(b, &x.Record), x.BlockFor, x.ExpiresIn)
+	})
+}
+
+func (r *reader) setKeys() *SetKeys {
+	return &SetKeys{Policy: r.policyName(), Changes: readList(r, MaxKeyChanges, func(r *reader) KeyChange {
+		return KeyChange{Key: string(r.key()), Fields: KeyFields(r.u8()), Record: r.keyRecord(), BlockFor: r.millis(), ExpiresIn: r.millis()}
+	})}
+}
+
+var setKeysCommand = allowAudited(allowIdempotent(newCommandSpec(KindSetKeys, (*reader).setKeys, asCommand,
+	func(m *Machine, c *SetKeys) Result { return m.keys.setKeys(c) })))
+
+var keysChangedReply = replyCodec{
+	matches: func(r *Result) bool { return r.KeysChanged != nil },
+	append:  func(b []byte, r *Result) []byte { return binary.AppendUvarint(b, uint64(r.KeysChanged.Count)) },
+	read:    func(r *reader, res *Result) { res.KeysChanged = &KeysChanged{Count: int(r.count(MaxKeyChanges))} },
+}
+
+// applyTo returns the record r after the change, which is applied at now.
+func (c *KeyChange) applyTo(r KeyRecord, now clock.Millis) KeyRecord {
+	if c.Fields&FieldLimit != 0 {
+		// A new limit is permanent unless the change says otherwise, even if the earlier one was not.
+		r.Size, r.Plan, r.ExpiresAt = c.Record.Size, c.Record.Plan, 0
+	}
+	if c.Fields&FieldExpiry != 0 {
+		r.ExpiresAt = c.Record.ExpiresAt
+		if c.ExpiresIn > 0 {
+			r.ExpiresAt = min(now+c.ExpiresIn, Forever)
+		}
+	}
+	if c.Fields&FieldBlock != 0 {
+		r.BlockedUntil = c.Record.BlockedUntil
+		if c.BlockFor > 0 {
+			r.BlockedUntil = min(now+c.BlockFor, Forever)
+		}
+	}
+	if c.Fields&FieldNote != 0 {
+		r.Note = c.Record.Note
+	}
+	if c.Fields&FieldBillingDay != 0 {
+		r.BillingDay = c.Record.BillingDay
+	}
+	return r.At(now)
+}
+
+// A recordUpdate is the effect of all changes of a SetKeys on one key.
+type recordUpdate struct {
+	key           string
+	before, after KeyRecord
+}
+
+// setKeys executes a SetKeys.
+func (e *keyEngine) setKeys(c *SetKeys) Result {
+	p := e.m.policies.Edit([]byte(c.Policy))
+	if err := cmp.Or(checkCountsKeys(p, c.Policy), c.Validate()); err != nil {
+		return Result{Err: err}
+	}
+	updates, err := e.planUpdates(p, c)
+	if err != nil {
+		return Result{Err: err}
+	}
+	changed := new(KeysChanged)
+	for _, u := range updates {
+		if u.after == u.before {
+			continue
+		}
+		key := []byte(u.key)
+		before := e.limitOf(p, key, policy.Requested{}, e.m.now)
+		e.store(p, key, u.after)
+		if u.after.Size != u.before.Size || u.after.Plan != u.before.Plan || u.after.ExpiresAt != u.before.ExpiresAt ||
+			u.after.BlockedUntil != u.before.BlockedUntil {
+			e.counterOf(p).limitChanged(p, key, &before)
+		}
+		e.m.outcome.ChangedKeys = append(e.m.outcome.ChangedKeys, ChangedKey{p.Name, u.key})
+		changed.Count++
+	}
+	return Result{ResultDetails: ResultDetails{KeysChanged: changed}}
+}
+
+// planUpdates returns one update for each key that c names, or the reason why c must be refused. It
+// changes nothing.
+func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, error) {
+	updates, places := make([]recordUpdate, 0, len(c.Changes)), make(map[string]int, len(c.Changes))
+	for i := range c.Changes {
+		change := &c.Changes[i]
+		if _, known := places[change.Key]; !known {
+			r := e.recordOf(p, []byte(change.Key), e.m.now)
+			places[change.Key], updates = len(updates), append(updates, recordUpdate{change.Key, r, r})
+		}
+		u := &updates[places[change.Key]]
+		u.after = change.applyTo(u.after, e.m.now)
+		if err := e.checkChange(p, change, &u.after); err != nil {
+			return nil, c.errorAt(i, err)
+		}
+	}
+	added := 0
+	for _, u := range updates {
+		if u.after != (KeyRecord{}) {
+			added++
+		}
+		if u.after != u.before && e.stored(p, []byte(u.key)) != nil || u.after == u.before && u.after != (KeyRecord{}) {
+			added--
+		}
+	}
+	return updates, e.m.bounds.checkKeyRecords(p, added)
+}
+
+// checkChange returns an error if a change does not suit the policy. after is the record that results
+// from it. Fields that the change leaves alone are not checked, because the policy may have changed since
+// they were set, and that must not prevent a block.
+func (e *keyEngine) checkChange(p *policyState, c *KeyChange, after *KeyRecord) error {
+	if c.Fields&FieldLimit != 0 {
+		if err := p.checkPlan(c.Record.Plan); err != nil {
+			return err
+		}
+		if size := c.Record.Size; size != (policy.Size{}) {
+			if err := p.CheckSize(size); err != nil {
+				return fieldError("record", "a size that does not suit the policy", "one that suits policy %q: %v", p.Name, err)
+			}
+		}
+	}
+	return e.checkAgainstMinimums(p, c.Key, after)
+}

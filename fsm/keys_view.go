@@ -1,0 +1,276 @@
+package fsm
+
+import (
+	"cmp"
+	"math/bits"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// These constants bound the descriptions of keys.
+const (
+	MaxListedKeys    = 10_000 // in one page
+	MaxListedHolders = 100    // of one key
+)
+
+// KeyUsage is the limit and the count of one key, in the units of its policy.
+type KeyUsage struct {
+	// Limit is the key's limit without its adjustments, or escrow.MaxCredits if the key is unlimited.
+	Limit escrow.Credits
+	// Burst and Weight are 0 if the policy's strategy has none.
+	Burst  escrow.Credits
+	Weight fair.Weight
+	// Used is what counts against the limit. It excludes what was forgiven, and what holders have admitted
+	// but not reported yet.
+	Used escrow.Credits
+	// Leased is what holders have leased and not reported as used.
+	Leased escrow.Credits
+	// Withheld is the sum of the regions' guaranteed minimums. The root does not know how much of it is used.
+	Withheld escrow.Credits
+	escrow.Adjustments
+	// Remaining is what is left. It includes Leased, and excludes Withheld.
+	Remaining escrow.Credits
+	// ResetAt is when the key has its whole limit again, on the cluster clock, or 0 if that does not depend
+	// on time.
+	ResetAt clock.Millis
+}
+
+// A KeyStatus describes one key at one instant.
+type KeyStatus struct {
+	Key string
+	// Record is zero if the key has none.
+	Record KeyRecord
+	// Source says where the limit comes from. Plan or Pattern names its origin, if that is one.
+	Source        LimitSource
+	Plan, Pattern string
+	Unlimited     bool
+	// BlockedUntil is the end of the key's block, Forever, or 0 if the key is not blocked.
+	BlockedUntil clock.Millis
+	KeyUsage
+
+	// Only Keys.Describe sets the remaining fields.
+
+	// Decision is what a request with a cost of 1 would get.
+	Decision strategy.Decision
+	// Holders lists up to MaxListedHolders holders: first the regions, and then those with most credits.
+	Holders        []KeyHolder
+	OmittedHolders int
+}
+
+// A KeyHolder is an edge or a region that holds a part of a key's limit.
+type KeyHolder struct {
+	// Name is the ID of the edge or the name of the region. It is "" if the holder's session has ended.
+	Name     string
+	IsRegion bool
+	// Used is what the holder has reported as used, and Leased is what it may still have.
+	Used, Leased escrow.Credits
+}
+
+// newKeyHolder returns the KeyHolder for the session with the given edge ID.
+func newKeyHolder(edgeID string, used, leased escrow.Credits) KeyHolder {
+	if name, isRegion := RegionOf(edgeID); isRegion {
+		return KeyHolder{Name: name, IsRegion: true, Used: used, Leased: leased}
+	}
+	return KeyHolder{Name: edgeID, Used: used, Leased: leased}
+}
+
+// Keys reads the state of single keys. Its methods may run concurrently with each other and with
+// Machine.Peek, but not with Apply.
+type Keys struct{ engine *keyEngine }
+
+// Keys returns the reader for single keys.
+func (m *Machine) Keys() Keys { return Keys{&m.keys} }
+
+// Describe returns the status of a key at now, in Unix ms, or at the time of the cluster clock if that is
+// later. requested is what the key's requests ask for. Describe fails with ErrUnknownPolicy,
+// ErrUnknownPlan, ErrUnsupported if the policy does not count keys, or ErrForward in a region that has
+// inherited the policy.
+func (k Keys) Describe(policyName, key string, requested policy.Requested, now clock.Millis) (KeyStatus, error) {
+	e := k.engine
+	p := e.m.policies.Get([]byte(policyName))
+	if err := cmp.Or(checkCountsKeys(p, policyName), checkKey("key", key)); err != nil {
+		return KeyStatus{}, err
+	}
+	if err := p.checkRequested(requested); err != nil {
+		return KeyStatus{}, err
+	}
+	now = max(now, e.m.now)
+	located := &locatedKey{key: []byte(key), requested: requested}
+	s := e.statusOf(p, located, now)
+	e.counterOf(p).explain(p, located, now, &s)
+	if s.BlockedUntil != 0 {
+		markBlocked(&s.Decision, s.BlockedUntil, now)
+	}
+	slices.SortFunc(s.Holders, compareHolders)
+	if len(s.Holders) > MaxListedHolders {
+		s.Holders, s.OmittedHolders = s.Holders[:MaxListedHolders], len(s.Holders)-MaxListedHolders
+	}
+	return s, nil
+}
+
+// compareHolders defines the order of KeyStatus.Holders.
+func compareHolders(a, b KeyHolder) int {
+	switch {
+	case a.IsRegion && !b.IsRegion:
+		return -1
+	case b.IsRegion && !a.IsRegion:
+		return 1
+	}
+	return cmp.Or(cmp.Compare(b.Leased, a.Leased), cmp.Compare(b.Used, a.Used), cmp.Compare(a.Name, b.Name))
+}
+
+// statusOf returns the fields of a key's status that need only the tables.
+func (e *keyEngine) statusOf(p *policyState, k *locatedKey, now clock.Millis) KeyStatus {
+	l := e.limitOf(p, k.key, k.requested, now)
+	s := KeyStatus{
+		Key: string(k.key), Record: e.recordOf(p, k.key, now), Source: l.source, Unlimited: l.Unlimited, BlockedUntil: l.blockedUntil,
+		KeyUsage: e.counterOf(p).usageOf(p, k, now),
+	}
+	if l.source == FromPattern {
+		s.Pattern = l.name
+	} else {
+		s.Plan = l.name
+	}
+	if s.BlockedUntil != 0 {
+		s.Remaining = 0
+	}
+	return s
+}
+
+// A KeySelection says which keys View.ListKeys returns, and in which order.
+type KeySelection uint8
+
+const (
+	// KeysWithRecords selects the keys that have a record, sorted by key.
+	KeysWithRecords KeySelection = iota
+	// AllKeys selects the keys that have a record or are in use, sorted by key.
+	AllKeys
+	// KeysNearestLimit selects the keys in use, sorted by the fraction of their limit that they have used,
+	// highest first.
+	KeysNearestLimit
+)
+
+// A KeyQuery selects one page of the keys of a policy.
+type KeyQuery struct {
+	Policy    string
+	Selection KeySelection
+	// Prefix selects the keys that begin with it. Only the first escrow.KeyPrefixLen bytes of a long key
+	// are stored.
+	Prefix string
+	// From selects the keys that are not less than it. To get the next page, append a zero byte to the last
+	// key of a page.
+	From string
+	// MaxKeys is in [1, MaxListedKeys].
+	MaxKeys int
+}
+
+// ListKeys returns the first q.MaxKeys keys that q selects, as of View.Now, and whether there are more.
+// It visits all keys of the view, and needs memory only for the page. It fails as Keys.Describe does.
+func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
+	m := v.readOnlyMachine()
+	p := m.policies.Get([]byte(q.Policy))
+	if err := checkCountsKeys(p, q.Policy); err != nil {
+		return nil, false, err
+	}
+	if q.MaxKeys < 1 || q.MaxKeys > MaxListedKeys {
+		return nil, false, fieldError("page_size", q.MaxKeys, "1 to %d", MaxListedKeys)
+	}
+	keys := m.keys.selectKeys(p, &q, v.Pause)
+	if len(keys) > q.MaxKeys {
+		keys, more = keys[:q.MaxKeys], true
+	}
+	page = make([]KeyStatus, len(keys))
+	for i, k := range keys {
+		page[i] = m.keys.statusOf(p, &locatedKey{key: []byte(k.key)}, m.now)
+	}
+	return page, more, nil
+}
+
+// keysPerPause is the number of keys that ListKeys visits between two calls of View.Pause.
+const keysPerPause = 4096
+
+// selectKeys returns the first q.MaxKeys + 1 keys that q selects, in order. pause may be nil.
+func (e *keyEngine) selectKeys(p *policyState, q *KeyQuery, pause func()) []rankedKey {
+	first, counter, now := firstKeys{size: q.MaxKeys + 1}, e.counterOf(p), e.m.now
+	visited := 0
+	matches := func(key string) bool {
+		visited++
+		if visited%keysPerPause == 0 && pause != nil {
+			pause()
+		}
+		return key >= q.From && strings.HasPrefix(key, q.Prefix) && (q.Selection == KeysNearestLimit || first.accepts(rankedKey{key: key}))
+	}
+	if q.Selection != KeysNearestLimit {
+		for key := range keysWithID(e.records, p.id) {
+			if matches(key) && e.hasRecord(p, []byte(key), now) {
+				first.add(rankedKey{key: key})
+			}
+		}
+	}
+	if q.Selection == KeysWithRecords {
+		return first.sorted()
+	}
+	for key := range counter.keysInUse(p) {
+		if !matches(key) || q.Selection == AllKeys && e.hasRecord(p, []byte(key), now) {
+			continue
+		}
+		switch u := counter.usageOf(p, &locatedKey{key: []byte(key)}, now); {
+		case u.Used == 0 && u.Leased == 0 && u.Adjustments == escrow.Adjustments{}:
+		case q.Selection == AllKeys:
+			first.add(rankedKey{key: key})
+		default:
+			first.add(rankedKey{key: key, used: uint64(u.Used), of: uint64(max(1, cmp.Or(u.Burst, u.Limit)+u.ToppedUp))})
+		}
+	}
+	return first.sorted()
+}
+
+// A rankedKey is a key that has used the fraction used/of of its limit. Both numbers are 0 if keys are
+// sorted by name alone.
+type rankedKey struct {
+	key      string
+	used, of uint64
+}
+
+// compareRanks sorts keys by their fraction, highest first, and then by name.
+func compareRanks(a, b rankedKey) int {
+	highA, lowA := bits.Mul64(a.used, b.of)
+	highB, lowB := bits.Mul64(b.used, a.of)
+	return cmp.Or(cmp.Compare(highB, highA), cmp.Compare(lowB, lowA), strings.Compare(a.key, b.key))
+}
+
+// firstKeys collects the first keys, by compareRanks, of a stream of any length.
+type firstKeys struct {
+	size int
+	// keys holds fewer than 2·size keys, among which are the first size keys so far.
+	keys []rankedKey
+	// full is true if keys begins with size sorted keys.
+	full bool
+}
+
+// accepts reports whether k may be among the first keys.
+func (f *firstKeys) accepts(k rankedKey) bool {
+	return !f.full || compareRanks(k, f.keys[f.size-1]) < 0
+}
+
+func (f *firstKeys) add(k rankedKey) {
+	if !f.accepts(k) {
+		return
+	}
+	f.keys = append(f.keys, k)
+	if len(f.keys) == 2*f.size {
+		f.keys, f.full = f.sorted(), true
+	}
+}
+
+// sorted returns the first keys so far, in order.
+func (f *firstKeys) sorted() []rankedKey {
+	slices.SortFunc(f.keys, compareRanks)
+	return f.keys[:min(len(f.keys), f.size)]
+}

@@ -1,0 +1,121 @@
+package fsm
+
+import (
+	"fmt"
+	"iter"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// This file implements keyCounter for policies whose keys have ledgers of their own. It also has the
+// operations on leases that the engines of token budgets and fair shares need for the same purpose.
+
+// spent returns the credits that the key has spent in the budget's window. Fleet leases count as spent,
+// because they never come back. Usage that a holder reported beyond its grant does not, because it took
+// no credits.
+func (b *budget) spent() escrow.Credits { return min(b.Used()+b.Untracked(), b.Outstanding()) + b.debt }
+
+// usageOf implements keyCounter.
+func (e *ledgerEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
+	b := e.budgets.Get(newTableKey(p.id, k.key))
+	from := e.supplyOf(p, k, b, now)
+	u := KeyUsage{Limit: from.limit, Used: from.sketched, Withheld: from.withheld, Remaining: from.remaining(b), ResetAt: from.End}
+	if from.live {
+		u.Used, u.Leased, u.Adjustments = b.adjustments.Counted(b.spent()), b.Unspent(), b.adjustments
+	}
+	return u
+}
+
+// keysInUse implements keyCounter.
+func (e *ledgerEngine) keysInUse(p *policyState) iter.Seq[string] { return keysWithID(e.budgets, p.id) }
+
+// explain implements keyCounter.
+func (e *ledgerEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
+	s.Decision, s.Holders = e.m.peek(p, k, now), e.holdersOf(p, k.key, now)
+}
+
+// holdersOf returns the holders that have used or leased credits of a key in the window that contains now.
+// It may run concurrently with itself.
+func (e *ledgerEngine) holdersOf(p *policyState, key []byte, now clock.Millis) (all []KeyHolder) {
+	if b := e.budgets.Get(newTableKey(p.id, key)); b != nil && now < b.Window().End {
+		b.Each(func(h escrow.HolderID, a escrow.Allotment) {
+			if a.Used > 0 || a.Unspent() > 0 {
+				all = append(all, newKeyHolder(e.m.sessions.edgeIDOf(h), a.Used, max(0, a.Unspent())))
+			}
+		})
+	}
+	return all
+}
+
+// adjust implements keyCounter.
+func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow.Credits, *Wait, error) {
+	at := e.m.locateKey(p, k.key)
+	b := e.budgets.EditAt(at, e.m.tableKey(p.id, k.key))
+	from := e.supplyOf(p, k, b, e.m.now)
+	if from.onHold {
+		return 0, nil, p.holdError()
+	}
+	adjustments, spent := escrow.Adjustments{}, from.sketched
+	if from.live {
+		adjustments, spent = b.adjustments, b.spent()
+	}
+	if c.needsReports(adjustments.Counted(spent)) {
+		if wait := e.recallForAdjustment(p, k.key); wait != nil {
+			return 0, wait, nil
+		}
+	}
+	amount, err := c.applyTo(&adjustments, from.limit, spent)
+	if amount == 0 {
+		return 0, nil, err
+	}
+	if b == nil {
+		if err := e.m.checkKeyCapacity(p, k.key); err != nil {
+			return 0, nil, fmt.Errorf("%w; a key that has a record always has room", err)
+		}
+	}
+	if !from.live {
+		b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
+	}
+	b.adjustments = adjustments
+	e.updateCapacity(p, k, b)
+	if c.Kind == TopUp {
+		e.recallLeases(p, k.key) // Holders learn what remains only from a lease response.
+	}
+	return amount, nil, nil
+}
+
+// limitChanged implements keyCounter.
+func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
+	if e.liveBudget(p, key) != nil {
+		e.updateCapacity(p, &locatedKey{key: key}, e.budgets.Edit(e.m.tableKey(p.id, key)))
+		e.recallLeases(p, key)
+	}
+}
+
+// updateCapacity sets the capacity of b, the budget of a key in the current window, to that of its supply.
+func (e *ledgerEngine) updateCapacity(p *policyState, k *locatedKey, b *budget) {
+	if from := e.supplyOf(p, k, b, e.m.now); from.live {
+		p.Counters.remove(&b.Ledger)
+		b.SetCapacity(from.capacity)
+		p.Counters.add(&b.Ledger)
+	}
+}
+
+// recallLeases recalls the unspent credits of a key, if holders have any.
+func (e *ledgerEngine) recallLeases(p *policyState, key []byte) {
+	if b := e.liveBudget(p, key); b != nil && b.Unspent() > 0 {
+		e.recallReturns(p, key)
+	}
+}
+
+// recallForAdjustment recalls the unspent credits of a key, and returns the wait until all holders have
+// answered or have had the time to. It returns nil if no holder can tell more than the ledger knows.
+func (e *ledgerEngine) recallForAdjustment(p *policyState, key []byte) *Wait {
+	b := e.liveBudget(p, key)
+	if b == nil || b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable == 0 {
+		return nil
+	}
+	end := b.Window().End
+	return p.newWait(key, escrow.MaxCredits, min(e.recallReturns(p, key), end), true)
+}

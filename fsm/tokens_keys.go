@@ -1,0 +1,25 @@
+package fsm
+
+import (
+	"iter"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// usageOf implements keyCounter.
+func (e *tokenEngine) usageOf(*policyState, *locatedKey, clock.Millis) KeyUsage { return KeyUsage{} }
+
+// keysInUse implements keyCounter.
+func (e *tokenEngine) keysInUse(*policyState) iter.Seq[string] { return func(func(string) bool) {} }
+
+// explain implements keyCounter.
+func (e *tokenEngine) explain(*policyState, *locatedKey, clock.Millis, *KeyStatus) {}
+
+// adjust implements keyCounter.
+func (e *tokenEngine) adjust(*policyState, *locatedKey, *AdjustKey) (escrow.Credits, *Wait, error) {
+	return 0, nil, ErrUnsupported
+}
+
+// limitChanged implements keyCounter.
+func (e *tokenEngine) limitChanged(*policyState, []byte, *keyLimit) {}
