@@ -52,7 +52,7 @@ func (e *fairEngine) rebuildLeasing() {
 // allocator does not count it.
 func (e *fairEngine) leasingBudget(p *policyState, tenant []byte) *budget {
 	b := e.m.ledgers.liveBudget(p, tenant)
-	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || b.debt > 0 || p.windowIsStale(b, e.m.now) {
+	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || b.debt() > 0 || p.windowIsStale(b, e.m.now) {
 		return nil
 	}
 	return b

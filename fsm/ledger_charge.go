@@ -167,14 +167,14 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 		p.Counters.remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
 		b.Take(taken)
-		b.debt = min(b.debt+cost-taken, escrow.MaxCredits)
+		b.setCorrections(corrections{min(b.debt()+cost-taken, escrow.MaxCredits), b.adjustments()})
 		b.SetCapacity(max(0, from.capacity-(cost-taken)))
 		p.Counters.add(&b.Ledger)
 		p.Counters.addWithoutHolder(cost, 0)
 	}
 	balance := Balance{Net: limit - from.withheld}
 	if from.live {
-		balance.Net = b.adjustments.Capacity(limit) - from.withheld - b.Outstanding() - b.debt
+		balance.Net = b.adjustments().Capacity(limit) - from.withheld - b.Outstanding() - b.debt()
 		balance.Leased = b.Unspent()
 	} else {
 		balance.Net -= from.sketched
@@ -247,7 +247,7 @@ func (e *ledgerEngine) recallForConsume(p *policyState, key []byte, balance Bala
 		return nil
 	}
 	recallable := b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
-	if recallable == 0 || recallable < -balance.Net && b.debt == 0 {
+	if recallable == 0 || recallable < -balance.Net && b.debt() == 0 {
 		return nil
 	}
 	// A key in debt loses its leases even if they cannot pay the debt, so that holders stop admitting requests.

@@ -37,19 +37,47 @@ func newLedgerEngine(m *Machine) ledgerEngine { return ledgerEngine{m: m} }
 
 // A budget is the ledger of one key of a policy.
 type budget struct {
+	// corrected is nil if the corrections are zero, as they are for most keys. Its target is never modified,
+	// so copies of the budget share it. Use the methods corrections and setCorrections.
+	corrected *corrections
 	escrow.Ledger
 	policy uint32 // policyState.id
 	// maxLeaseTTL is the maximum TTL of a lease in this window, in ms. It is 0 once the window is
 	// revoked: no more leases are granted or renewed; see ledgerEngine.revokeWindows.
 	maxLeaseTTL uint32
+}
+
+// corrections are what changes the capacity of a budget's window, apart from the key's limit.
+type corrections struct {
 	// debt is the cost that Consume commands charged in this window after the credits ran out, at
 	// most escrow.MaxCredits. It also includes the sketch's estimate of the key when the record was
 	// created. It lowers the capacity, so returned credits pay it off first.
 	debt escrow.Credits
-	// adjustments are the top-ups, resets and refunds in this window. They are zero under a token budget or
+	// Adjustments are the top-ups, resets and refunds in this window. They are zero under a token budget or
 	// a Fair policy, whose engines keep the key's count.
-	adjustments escrow.Adjustments
+	escrow.Adjustments
 }
+
+func (b *budget) corrections() corrections {
+	if b.corrected == nil {
+		return corrections{}
+	}
+	return *b.corrected
+}
+
+func (b *budget) setCorrections(c corrections) {
+	switch c {
+	case b.corrections():
+	case corrections{}:
+		b.corrected = nil
+	default:
+		b.corrected = new(c)
+	}
+}
+
+func (b *budget) debt() escrow.Credits { return b.corrections().debt }
+
+func (b *budget) adjustments() escrow.Adjustments { return b.corrections().Adjustments }
 
 // budgetTable describes the table of budgets. A budget counts the credits that holders, strict
 // checks and Fleet leases take from the current window of one key.
@@ -71,7 +99,7 @@ var budgetTable = tableSpec[budget]{
 	onRemove:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
 		// A debt may stand for Fleet leases that a sketch has counted.
-		if (b.HasLeased() || b.debt > 0) && !mutant.Active(mutant.NoStretch) {
+		if (b.HasLeased() || b.debt() > 0) && !mutant.Active(mutant.NoStretch) {
 			b.stretch(before, now)
 		}
 	},
@@ -167,7 +195,7 @@ func (s *supply) set(p *policyState, l *keyLimit, b *budget, now clock.Millis) {
 	}
 	adjusted, debt := s.limit, escrow.Credits(0)
 	if s.live {
-		adjusted, debt = b.adjustments.Capacity(s.limit), b.debt
+		adjusted, debt = b.adjustments().Capacity(s.limit), b.debt()
 	}
 	s.withheld = adjusted - p.rootCapacity(adjusted, s.Window)
 	s.capacity = max(0, adjusted-s.withheld-debt)
@@ -218,12 +246,13 @@ func (s *supply) lowerLimit(ownLimit escrow.Credits) escrow.Credits {
 // key's budget from an earlier window, or nil if the key has none.
 func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b *budget, s *supply) *budget {
 	if b == nil {
-		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id, debt: s.sketched}, s.End)
+		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
 		p.Counters.remove(&b.Ledger)
 		e.m.bounds.addLeases(p.Name, -b.Holders())
-		b.Ledger, b.debt, b.adjustments = b.Next(s.Window, s.capacity), 0, escrow.Adjustments{}
+		b.Ledger = b.Next(s.Window, s.capacity)
 	}
+	b.setCorrections(corrections{debt: s.sketched})
 	b.maxLeaseTTL = uint32(p.maxLeaseTTL(e.m.settings))
 	p.Counters.add(&b.Ledger)
 	return b
@@ -304,10 +333,10 @@ func appendBudget(b []byte, x *budget) []byte {
 // appendCorrections appends the optional last fields of a budget's record: its debt and its adjustments.
 // It appends nothing if they are 0, as they are in most budgets.
 func appendCorrections(b []byte, x *budget) []byte {
-	if x.debt == 0 && x.adjustments == (escrow.Adjustments{}) {
+	if x.corrected == nil {
 		return b
 	}
-	return appendAdjustments(appendNumbers(b, x.debt), x.adjustments)
+	return appendAdjustments(appendNumbers(b, x.debt()), x.adjustments())
 }
 
 // budget decodes a budget's record in a snapshot, and returns its table key and its value.
@@ -317,8 +346,8 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 	if r.err != nil || len(r.buf) == 0 {
 		return key, b
 	}
-	b.debt, b.adjustments = r.credits(), r.adjustments()
-	if b.debt == 0 && b.adjustments == (escrow.Adjustments{}) {
+	b.setCorrections(corrections{r.credits(), r.adjustments()})
+	if b.corrected == nil {
 		r.fail("a budget ends with a debt of 0")
 	}
 	return key, b
@@ -367,8 +396,8 @@ func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 		return fmt.Errorf("budget %q belongs to policy %d, which is unknown", key[4:], b.policy)
 	case string(e.m.tableKey(b.policy, []byte(key[4:]))) != key:
 		return fmt.Errorf("budget %q of policy %d is stored under another key", key[4:], b.policy)
-	case b.adjustments.Forgiven > b.spent():
-		return fmt.Errorf("budget %q has forgiven %d of %d spent credits", key[4:], b.adjustments.Forgiven, b.spent())
+	case b.adjustments().Forgiven > b.spent():
+		return fmt.Errorf("budget %q has forgiven %d of %d spent credits", key[4:], b.adjustments().Forgiven, b.spent())
 	case w.Start >= w.End || w.Start > e.m.now:
 		return fmt.Errorf("budget %q: window %v at %d is empty or has not begun", key[4:], w, e.m.now)
 	}

@@ -14,7 +14,9 @@ import (
 // spent returns the credits that the key has spent in the budget's window. Fleet leases count as spent,
 // because they never come back. Usage that a holder reported beyond its grant does not, because it took
 // no credits.
-func (b *budget) spent() escrow.Credits { return min(b.Used()+b.Untracked(), b.Outstanding()) + b.debt }
+func (b *budget) spent() escrow.Credits {
+	return min(b.Used()+b.Untracked(), b.Outstanding()) + b.debt()
+}
 
 // usageOf implements keyCounter.
 func (e *ledgerEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
@@ -22,7 +24,7 @@ func (e *ledgerEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) 
 	from := e.supplyOf(p, k, b, now)
 	u := KeyUsage{Limit: from.limit, Used: from.sketched, Withheld: from.withheld, Remaining: from.remaining(b), ResetAt: from.End}
 	if from.live {
-		u.Used, u.Leased, u.Adjustments = b.adjustments.Counted(b.spent()), b.Unspent(), b.adjustments
+		u.Used, u.Leased, u.Adjustments = b.adjustments().Counted(b.spent()), b.Unspent(), b.adjustments()
 	}
 	return u
 }
@@ -58,7 +60,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 	}
 	adjustments, spent := escrow.Adjustments{}, from.sketched
 	if from.live {
-		adjustments, spent = b.adjustments, b.spent()
+		adjustments, spent = b.adjustments(), b.spent()
 	}
 	if c.needsReports(adjustments.Counted(spent)) {
 		if wait := e.recallForAdjustment(p, k.key); wait != nil {
@@ -77,7 +79,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 	if !from.live {
 		b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
-	b.adjustments = adjustments
+	b.setCorrections(corrections{b.debt(), adjustments})
 	e.updateCapacity(p, k, b)
 	if c.Kind == TopUp {
 		e.recallLeases(p, k.key) // Holders learn what remains only from a lease response.

@@ -65,7 +65,7 @@ func (e *ledgerEngine) learnedCapacity(p *policyState, key []byte, b *budget) es
 	if b == nil {
 		return l.credits(p)
 	}
-	return b.adjustments.Capacity(l.credits(p))
+	return b.adjustments().Capacity(l.credits(p))
 }
 
 // recoverFrom extends the recovery holds for revoked windows, and carries over the usage of windows
@@ -105,7 +105,7 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 		if w, open := e.m.learningWindow(p); open && p.hasLedgers && b.Window().End > e.m.now {
 			kept := e.budgets.Put([]byte(key), &budget{
 				Ledger: b.CopySpent(w, e.learnedCapacity(p, []byte(key[4:]), b)), policy: p.id,
-				maxLeaseTTL: uint32(p.maxLeaseTTL(e.m.settings)), debt: b.debt, adjustments: b.adjustments,
+				maxLeaseTTL: uint32(p.maxLeaseTTL(e.m.settings)), corrected: b.corrected,
 			})
 			p.Counters.add(&kept.Ledger)
 			e.m.bounds.addLeases(p.Name, kept.Holders())

@@ -36,7 +36,7 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 	isRevocable := func(b *budget) bool { return ids[b.policy] && b.maxLeaseTTL > 0 && e.m.now < b.Window().End }
 	e.budgets.EditIf(isRevocable, func(b *budget) {
 		// A debt may be the estimate from a sketch, of which only the pages with Fleet leases are left.
-		if b.Untracked() == 0 && (b.debt == 0 || e.m.sketches.bytes(sketchID(b.policy)) == 0) {
+		if b.Untracked() == 0 && (b.debt() == 0 || e.m.sketches.bytes(sketchID(b.policy)) == 0) {
 			b.Shorten(e.revokedWindowEnd(b))
 		} else if e.m.owner(b.policy).Kind != policy.Meter {
 			// NB: The window has Fleet leases, whose clients were told its end, so it must run to

@@ -46,7 +46,7 @@ func (s *BudgetState) fill(policy string, b *budget) {
 	s.Policy, s.Window, s.MaxLeaseTTL = policy, b.Window(), clock.Millis(b.maxLeaseTTL)
 	s.Capacity, s.Peak, s.Outstanding, s.Used = b.Capacity(), b.Peak(), b.Outstanding(), b.Used()
 	s.Taken, s.Untracked = b.WithoutHolder()
-	s.History, s.Debt, s.Adjustments = b.History(), b.debt, b.adjustments
+	s.History, s.Debt, s.Adjustments = b.History(), b.debt(), b.adjustments()
 	s.Recall, s.LeaseCost = b.LatestRecall(), b.LeaseCost()
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		s.Holders = append(s.Holders, HolderState{h, a, b.Expected(h), b.StatusOf(h)})

@@ -153,7 +153,8 @@ func (img *BudgetImage) key(m *Machine) []byte { return m.tableKey(img.PolicyID,
 func (img *BudgetImage) exists() bool { return img.Exists }
 
 func (img *BudgetImage) load(m *Machine, b *budget) error {
-	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, maxLeaseTTL: uint32(img.MaxLeaseTTL), debt: img.Debt}
+	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, maxLeaseTTL: uint32(img.MaxLeaseTTL)}
+	b.setCorrections(corrections{debt: img.Debt})
 	if err := b.LoadRecall(img.Recall, img.LeaseCost); err != nil {
 		return err
 	}

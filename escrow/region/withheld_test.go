@@ -17,7 +17,7 @@ type rootFixture struct {
 // newRootFixture returns a root at 105_000 at which the region "eu", with session 1, has long had
 // and acknowledged a minimum of 20.
 func newRootFixture() *rootFixture {
-	f := &rootFixture{RootInputs: RootInputs{Policy: testPolicy, Now: 50_000}}
+	f := &rootFixture{RootInputs: RootInputs{Policy: testPolicy, SmallestLimit: testPolicy.Limit, Now: 50_000}}
 	f.request(Request{Region: "eu", Holder: 1})
 	f.ack(1, 1, 50_001)
 	f.Now = 105_000
