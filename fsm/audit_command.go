@@ -12,9 +12,12 @@ import (
 // Audited is the command that executes an operator's command and writes an audit record for it.
 // Both happen in one command, so that the change is never applied without its record. A refused
 // command gets a record too, but a policy change that succeeds without changing anything gets none.
+// A change to keys gets a record only when it takes effect: not when it is refused, waits for a
+// recall, leaves all key records as they were, or repeats an earlier Idempotent.
 type Audited struct {
 	// Command is the change to execute: a Policies, ChangeRegion, SetBounds or RaiseClusterVersion
-	// command. It is nil for a record of an action that is not a command of the state machine.
+	// command, or a SetKeys or an AdjustKey, which may be wrapped in an Idempotent. It is nil for a
+	// record of an action that is not a command of the state machine.
 	Command Command
 	Note    AuditNote
 }
@@ -94,7 +97,7 @@ func (*Audited) kind() Kind { return KindAudited }
 // Validate returns an error for the first field that is out of range.
 func (c *Audited) Validate() error {
 	if c.Command != nil {
-		if !commands[c.Command.kind()].allowsAudited {
+		if !commands[withoutIdempotent(c.Command).kind()].allowsAudited {
 			return fieldError("do", fmt.Sprintf("%T", c.Command), "a command that can be audited")
 		}
 		if c.Note.Outcome != 0 || c.Note.Reason != "" {
@@ -105,6 +108,23 @@ func (c *Audited) Validate() error {
 		}
 	}
 	return c.Note.Validate()
+}
+
+// withoutIdempotent returns the command that c wraps if c is an Idempotent, and otherwise c.
+func withoutIdempotent(c Command) Command {
+	if idempotent, ok := c.(*Idempotent); ok {
+		return idempotent.Command
+	}
+	return c
+}
+
+// ChangesKeys reports whether the audited command is a SetKeys or an AdjustKey.
+func (c *Audited) ChangesKeys() bool {
+	switch withoutIdempotent(c.Command).(type) {
+	case *SetKeys, *AdjustKey:
+		return true
+	}
+	return false
 }
 
 // texts returns pointers to the string fields of the note, in the order in which they are encoded.
@@ -172,7 +192,7 @@ func (r *reader) auditNote() (n AuditNote) {
 }
 
 var auditedCommand = commandSpec{
-	kind: KindAudited,
+	kind: KindAudited, chargesCaller: true,
 	read: func(r *reader) Command { return r.auditedCommand() },
 	skip: func(r *reader) { r.auditedCommand() },
 	run:  func(m *Machine, r *reader, res *Result) error { return m.audit.runAudited(r, res) },
@@ -183,19 +203,21 @@ func (r *reader) auditedCommand() *Audited {
 	if len(r.buf) > 0 && r.buf[0] == 0 {
 		r.u8()
 	} else if row := r.command(); row != nil {
-		if !row.allowsAudited {
+		if row.allowsAudited || row.kind == KindIdempotent {
+			c.Command = row.read(r)
+		}
+		if r.err != nil || c.Command == nil || !r.commands[withoutIdempotent(c.Command).kind()].allowsAudited {
 			r.fail("a command that cannot be audited")
 			return c
 		}
-		c.Command = row.read(r)
 	}
 	c.Note = r.auditNote()
 	return c
 }
 
 // runAudited executes an Audited command: it runs the inner command, if there is one, and adds an
-// audit record with the outcome. It adds no record for a policy change that succeeds without
-// changing anything, or for an outcome that the audit log already has.
+// audit record with the outcome. It adds no record in the cases that Audited lists, or for an outcome
+// that the audit log already has.
 func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	inner := *r
 	c := r.auditedCommand()
@@ -219,6 +241,10 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	switch {
 	case err != nil:
 		return err
+	case c.ChangesKeys():
+		if res.First != nil || res.Adjusted == nil && (res.KeysChanged == nil || res.KeysChanged.Count == 0) {
+			return nil
+		}
 	case res.Err != nil:
 		a.Outcome, a.refusal = AuditRefused, refusalOf(res.Err)
 	case isPolicies && e.m.policyVersion == version:

@@ -69,14 +69,14 @@ func (c *SetKeys) Validate() error {
 	}
 	for i := range c.Changes {
 		if err := c.Changes[i].validate(); err != nil {
-			return c.errorAt(i, err)
+			return c.ErrorAt(i, err)
 		}
 	}
 	return checkPolicyName(c.Policy)
 }
 
-// errorAt adds the position and the key of a change to its error, unless it is the only change.
-func (c *SetKeys) errorAt(i int, err error) error {
+// ErrorAt adds the position and the key of a change to its error, unless it is the only change.
+func (c *SetKeys) ErrorAt(i int, err error) error {
 	if len(c.Changes) == 1 {
 		return err
 	}
@@ -178,6 +178,28 @@ func (e *keyEngine) setKeys(c *SetKeys) Result {
 	return Result{ResultDetails: ResultDetails{KeysChanged: changed}}
 }
 
+// CheckChanges returns the error with which the machine would refuse c, if each change is taken by itself
+// and there is room for the records. It considers the policy's regionMinimum, but not the minimums that
+// regions still have from an earlier version of the policy. c may have no changes.
+func (k Keys) CheckChanges(c *SetKeys) error {
+	e := k.engine
+	p := e.m.policies.Get([]byte(c.Policy))
+	if err := checkCountsKeys(p, c.Policy); err != nil || len(c.Changes) == 0 {
+		return err
+	}
+	if err := c.Validate(); err != nil {
+		return err
+	}
+	for i := range c.Changes {
+		change := &c.Changes[i]
+		after := change.applyTo(e.recordOf(p, []byte(change.Key), e.m.now), e.m.now)
+		if err := e.checkChange(p, change, &after); err != nil {
+			return c.ErrorAt(i, err)
+		}
+	}
+	return nil
+}
+
 // planUpdates returns one update for each key that c names, or the reason why c must be refused. It
 // changes nothing.
 func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, error) {
@@ -190,8 +212,8 @@ func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, err
 		}
 		u := &updates[places[change.Key]]
 		u.after = change.applyTo(u.after, e.m.now)
-		if err := e.checkChange(p, change, &u.after); err != nil {
-			return nil, c.errorAt(i, err)
+		if err := cmp.Or(e.checkChange(p, change, &u.after), e.checkAgainstMinimums(p, u.key, &u.after)); err != nil {
+			return nil, c.ErrorAt(i, err)
 		}
 	}
 	added := 0
@@ -208,7 +230,7 @@ func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, err
 
 // checkChange returns an error if a change does not suit the policy. after is the record that results
 // from it. Fields that the change leaves alone are not checked, because the policy may have changed since
-// they were set, and that must not prevent a block.
+// they were set, and that must not prevent a block. checkChange may run concurrently with itself.
 func (e *keyEngine) checkChange(p *policyState, c *KeyChange, after *KeyRecord) error {
 	if c.Fields&FieldLimit != 0 {
 		if err := p.checkPlan(c.Record.Plan); err != nil {
@@ -220,5 +242,5 @@ func (e *keyEngine) checkChange(p *policyState, c *KeyChange, after *KeyRecord) 
 			}
 		}
 	}
-	return e.checkAgainstMinimums(p, c.Key, after)
+	return checkRecordAbove(p.Name, p.RegionMinimum.Of(p.smallestLimit), c.Key, after)
 }

@@ -11,7 +11,7 @@ import (
 type necessity uint8
 
 const (
-	// newWork is refused first: checks, debits, reservations, and new slots and permits.
+	// newWork is refused first: checks, debits, reservations, changes to keys, and new slots and permits.
 	newWork necessity = iota
 	// A renewal keeps or returns something that a caller holds.
 	renewal
@@ -25,7 +25,11 @@ func necessityOf(cmd fsm.Command) necessity {
 	switch cmd := cmd.(type) {
 	case *fsm.OnBehalf:
 		return necessityOf(cmd.Command)
-	case fsm.Bootstrap, fsm.Step, fsm.Sweep, fsm.Policies, fsm.Digest, fsm.Alarm, fsm.RaiseClusterVersion, *fsm.Audited,
+	case *fsm.Audited:
+		if !cmd.ChangesKeys() { // An import could fill the rest of the disk.
+			return essential
+		}
+	case fsm.Bootstrap, fsm.Step, fsm.Sweep, fsm.Policies, fsm.Digest, fsm.Alarm, fsm.RaiseClusterVersion,
 		fsm.ChangeRegion, fsm.ParentLost, fsm.Mirror, fsm.UpgradeProbe:
 		return essential
 	case *fsm.Exchange, *fsm.RegionExchange, *fsm.ParentReply, fsm.ReturnCredits, *fsm.Heartbeat, *fsm.Release, fsm.ReleaseTicket:
