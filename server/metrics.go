@@ -39,6 +39,7 @@ type metrics struct {
 	queued    metric.Float64Histogram
 	undecided metric.Int64Counter
 	refused   metric.Int64Counter
+	keys      metric.Int64Counter
 	// labelCache caches the results of the method labels, keyed by its four arguments.
 	labelCache sync.Map
 }
@@ -123,6 +124,15 @@ func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 	if err != nil {
 		return err
 	}
+	m.keys, err = meter.Int64Counter("tkcoord.key.changes",
+		metric.WithDescription("Calls that have changed keys while this node was the leader. The label action is set, topup, reset or "+
+			"refund. The label audited is false for the resets and refunds of applications."))
+	if err != nil {
+		return err
+	}
+	for _, action := range []string{"reset", "refund"} {
+		m.keys.Add(context.Background(), 0, m.labels("action", action, "audited", "false"))
+	}
 	m.refused.Add(context.Background(), 0, m.labels("enforced", "true", "", ""))
 	m.refused.Add(context.Background(), 0, m.labels("enforced", "false", "", ""))
 	m.observeUndecided(0) // Create the series before its first event.
@@ -133,6 +143,10 @@ func (m *metrics) observeUndecided(keys int) { m.undecided.Add(context.Backgroun
 
 func (m *metrics) observeRefused(_ string, enforced bool) {
 	m.refused.Add(context.Background(), 1, m.labels("enforced", strconv.FormatBool(enforced), "", ""))
+}
+
+func (m *metrics) observeKeyChange(action string, audited bool) {
+	m.keys.Add(context.Background(), 1, m.labels("action", action, "audited", strconv.FormatBool(audited)))
 }
 
 func (m *metrics) observeStore(op string, took time.Duration) {

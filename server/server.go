@@ -140,6 +140,7 @@ func (s *Server) openRPC() (err error) {
 		Observe:        s.metrics.observeCall,
 		Undecided:      s.metrics.observeUndecided,
 		Refused:        s.metrics.observeRefused,
+		KeyChanged:     s.metrics.observeKeyChange,
 		Traces:         s.telemetry.tracerProvider(),
 		Log:            s.log,
 	}

@@ -31,6 +31,8 @@ const (
 	UnknownPlan = "UNKNOWN_PLAN"
 	// Unsupported means that the policy does not support the requested operation.
 	Unsupported = "UNSUPPORTED"
+	// OnHold means that a key's count cannot be changed while its policy is on hold after a recovery.
+	OnHold = "ON_HOLD"
 	// Exhausted means that a table of the cluster is full, such as the keys of a policy.
 	Exhausted = "EXHAUSTED"
 	// IdempotencyKeyReused means that the idempotency key was already used for a different request.

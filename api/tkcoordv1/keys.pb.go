@@ -154,9 +154,10 @@ type KeyRecord struct {
 	Blocked bool `protobuf:"varint,6,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	// When the block ends, or 0 if it lasts until it is lifted.
 	BlockedUntilMs int64 `protobuf:"varint,7,opt,name=blocked_until_ms,json=blockedUntilMs,proto3" json:"blocked_until_ms,omitempty"`
-	// When the whole record is removed, or 0 for never.
+	// When the plan or the limit ends, or 0 for never. A block and a billing day outlast it.
 	ExpiresAtMs int64 `protobuf:"varint,8,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
-	// Free text, such as the number of a support ticket.
+	// Up to 256 bytes without control characters, such as the number of a support ticket. When a limit
+	// or a block ends and leaves nothing but the note, the record is removed.
 	Note string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
 	// The day of the month, from 1 to 31, on which the key's monthly quota resets. The policy must
 	// allow billing days.
@@ -275,12 +276,13 @@ type KeyChange struct {
 	// a mask, the fields that are present in record are replaced, and "*" replaces the whole record.
 	//
 	// The fields plan, unlimited, limit, burst and weight are replaced together, so that a new plan
-	// replaces an earlier limit. So are blocked and blocked_until_ms.
+	// replaces an earlier limit, and they clear an earlier expiry. The fields blocked and
+	// blocked_until_ms are replaced together too.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// If positive, the key is blocked for this many milliseconds from now. It excludes
 	// record.blocked_until_ms.
 	BlockForMs int64 `protobuf:"varint,4,opt,name=block_for_ms,json=blockForMs,proto3" json:"block_for_ms,omitempty"`
-	// If positive, the record expires this many milliseconds from now. It excludes
+	// If positive, the plan or the limit ends this many milliseconds from now. It excludes
 	// record.expires_at_ms.
 	ExpiresInMs int64 `protobuf:"varint,5,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
 	// True to remove the record. It excludes all other fields but key.
@@ -383,6 +385,9 @@ type KeyStatus struct {
 	Used int64 `protobuf:"varint,11,opt,name=used,proto3" json:"used,omitempty"`
 	// The units that holders have leased and not reported as used.
 	Leased int64 `protobuf:"varint,12,opt,name=leased,proto3" json:"leased,omitempty"`
+	// The units that regions keep as their guaranteed minimums. The root does not know how many of them
+	// are used, and remaining does not include them.
+	Withheld int64 `protobuf:"varint,24,opt,name=withheld,proto3" json:"withheld,omitempty"`
 	// The units that top-ups have added to the current window.
 	ToppedUp int64 `protobuf:"varint,13,opt,name=topped_up,json=toppedUp,proto3" json:"topped_up,omitempty"`
 	// The units that resets and refunds have given back in the current window.
@@ -392,7 +397,8 @@ type KeyStatus struct {
 	// When the key has its whole limit again, or 0 if that does not depend on time.
 	ResetAtMs int64 `protobuf:"varint,16,opt,name=reset_at_ms,json=resetAtMs,proto3" json:"reset_at_ms,omitempty"`
 	// Whether a request with a cost of 1 would be allowed now. If not, reason says why, and
-	// retry_after_ms says how long the request must wait.
+	// retry_after_ms says how long the request must wait, or is 0 if waiting does not help. ListKeys gives
+	// no retry time, and only the reasons BLOCKED and, if nothing remains, LIMIT.
 	Allowed      bool                 `protobuf:"varint,17,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	Reason       throttlekitv1.Reason `protobuf:"varint,18,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
 	RetryAfterMs int64                `protobuf:"varint,19,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
@@ -518,6 +524,13 @@ func (x *KeyStatus) GetUsed() int64 {
 func (x *KeyStatus) GetLeased() int64 {
 	if x != nil {
 		return x.Leased
+	}
+	return 0
+}
+
+func (x *KeyStatus) GetWithheld() int64 {
+	if x != nil {
+		return x.Withheld
 	}
 	return 0
 }
@@ -919,11 +932,13 @@ func (x *ListKeysResponse) GetNextPageToken() string {
 type SetKeysRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// From 1 to 1,000 changes, each for another key.
+	// From 1 to 1,000 changes, which apply in this order.
 	Changes        []*KeyChange `protobuf:"bytes,2,rep,name=changes,proto3" json:"changes,omitempty"`
 	IdempotencyKey string       `protobuf:"bytes,3,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// True to check the changes against the policy without making them. There may then be none.
+	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SetKeysRequest) Reset() {
@@ -975,6 +990,13 @@ func (x *SetKeysRequest) GetIdempotencyKey() string {
 		return x.IdempotencyKey
 	}
 	return ""
+}
+
+func (x *SetKeysRequest) GetValidateOnly() bool {
+	if x != nil {
+		return x.ValidateOnly
+	}
+	return false
 }
 
 type SetKeysResponse struct {
@@ -1468,7 +1490,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\fblock_for_ms\x18\x04 \x01(\x03R\n" +
 	"blockForMs\x12\"\n" +
 	"\rexpires_in_ms\x18\x05 \x01(\x03R\vexpiresInMs\x12\x14\n" +
-	"\x05unset\x18\x06 \x01(\bR\x05unset\"\xcb\x05\n" +
+	"\x05unset\x18\x06 \x01(\bR\x05unset\"\xe7\x05\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -1482,7 +1504,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\apattern\x18\n" +
 	" \x01(\tR\apattern\x12\x12\n" +
 	"\x04used\x18\v \x01(\x03R\x04used\x12\x16\n" +
-	"\x06leased\x18\f \x01(\x03R\x06leased\x12\x1b\n" +
+	"\x06leased\x18\f \x01(\x03R\x06leased\x12\x1a\n" +
+	"\bwithheld\x18\x18 \x01(\x03R\bwithheld\x12\x1b\n" +
 	"\ttopped_up\x18\r \x01(\x03R\btoppedUp\x12\x1a\n" +
 	"\bforgiven\x18\x0e \x01(\x03R\bforgiven\x12\x1c\n" +
 	"\tremaining\x18\x0f \x01(\x03R\tremaining\x12\x1e\n" +
@@ -1516,11 +1539,12 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"omit_usage\x18\x06 \x01(\bR\tomitUsage\"e\n" +
 	"\x10ListKeysResponse\x12)\n" +
 	"\x04keys\x18\x01 \x03(\v2\x15.tkcoord.v1.KeyStatusR\x04keys\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x82\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa7\x01\n" +
 	"\x0eSetKeysRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12/\n" +
 	"\achanges\x18\x02 \x03(\v2\x15.tkcoord.v1.KeyChangeR\achanges\x12'\n" +
-	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\"Z\n" +
+	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\x12#\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"Z\n" +
 	"\x0fSetKeysResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x03R\achanged\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"\x90\x01\n" +

@@ -37,6 +37,8 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrOtherRequest, Code: codes.InvalidArgument, Reason: reason.IdempotencyKeyReused},
 	{Err: fsm.ErrBatchReused, Code: codes.Aborted, Reason: reason.BatchReused},
 	{Err: fsm.ErrUnknownPolicy, Code: codes.NotFound, Reason: reason.UnknownPolicy},
+	{Err: fsm.ErrUnknownPlan, Code: codes.InvalidArgument, Reason: reason.UnknownPlan},
+	{Err: fsm.ErrOnHold, Code: codes.FailedPrecondition, Reason: reason.OnHold},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
 	{Err: region.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},
 	{Err: fsm.ErrForward, Code: codes.Unavailable, Reason: reason.Forward},

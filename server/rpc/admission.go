@@ -13,14 +13,17 @@ import (
 )
 
 // priorityOf returns the priority of a method. Methods that a client calls once for each of its own
-// requests have normal priority. All others keep something alive, give something back, or come from
-// operators and monitoring.
+// requests have normal priority, and so do the methods for keys, which applications and bulk imports
+// call. All others keep something alive, give something back, or come from operators and monitoring.
 func priorityOf(method string) admission.Priority {
 	switch method {
 	case throttlekitv1.RateLimiter_Check_FullMethodName, throttlekitv1.RateLimiter_CheckMany_FullMethodName,
 		throttlekitv1.RateLimiter_Peek_FullMethodName, throttlekitv1.RateLimiter_Forecast_FullMethodName,
 		throttlekitv1.RateLimiter_Debit_FullMethodName, throttlekitv1.RateLimiter_Admit_FullMethodName,
 		tkcoordv1.Edge_Decide_FullMethodName, envoyv1.ShouldRateLimit:
+		return admission.Normal
+	}
+	if isKeysMethod(method) {
 		return admission.Normal
 	}
 	return admission.High

@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"path"
-	"strings"
 	"sync/atomic"
 	"time"
 
@@ -146,19 +144,25 @@ type auditedError struct{ error }
 
 func (e auditedError) Unwrap() error { return e.error }
 
-// auditedMethods maps each Admin method whose denied requests are audited to its Change.Action.
+// auditedMethods maps each method whose denied requests are audited to its Change.Action.
 var auditedMethods = map[string]string{
-	"ApplyPolicies": changePolicies, "RemoveMember": transport.AuditRemove, "TransferLeadership": transport.AuditTransfer,
-	"RaiseClusterVersion": changeClusterVersion, "Bootstrap": changeBootstrap, "SaveSnapshot": changeSnapshot,
-	"SetBounds": changeBounds,
+	tkcoordv1.Admin_ApplyPolicies_FullMethodName:       changePolicies,
+	tkcoordv1.Admin_RemoveMember_FullMethodName:        transport.AuditRemove,
+	tkcoordv1.Admin_TransferLeadership_FullMethodName:  transport.AuditTransfer,
+	tkcoordv1.Admin_RaiseClusterVersion_FullMethodName: changeClusterVersion,
+	tkcoordv1.Admin_Bootstrap_FullMethodName:           changeBootstrap,
+	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        changeSnapshot,
+	tkcoordv1.Admin_SetBounds_FullMethodName:           changeBounds,
+	tkcoordv1.Keys_SetKeys_FullMethodName:              changeKeySet,
+	tkcoordv1.Keys_TopUpKey_FullMethodName:             changeKeyTopUp,
 }
 
 // recordDenied writes an audit record, in the background, for a request that the caller was not
 // authorized to make. It ignores methods that are not in auditedMethods, and only counts the
 // request if deniedLimiter allows no record.
 func (a *Auditor) recordDenied(ctx context.Context, method, why string) {
-	what, changes := auditedMethods[path.Base(method)]
-	if !changes || !strings.HasPrefix(method, "/"+tkcoordv1.Admin_ServiceDesc.ServiceName+"/") {
+	what, changes := auditedMethods[method]
+	if !changes {
 		return
 	}
 	note := a.newNote(ctx, Change{Action: what})

@@ -48,6 +48,10 @@ type call struct {
 	trace []byte
 	// gateName is set only for a call that this node makes on its own behalf; see Call.gate_name.
 	gateName string
+	// audit is the note for the audit record of a change to keys, or nil if the call leaves no record.
+	audit *fsm.AuditNote
+	// noWait is true for a reset or a refund that must take effect without waiting for a recall.
+	noWait bool
 	// wire caches the result of toWire for retries. It is never modified once it is set.
 	wire *tkcoordv1.Call
 
@@ -115,6 +119,8 @@ func (c *call) countKeys() int {
 		return len(req.LeaseIds)
 	case *tkcoordv1.ConsumeRequest:
 		return len(req.Parts)
+	case *tkcoordv1.SetKeysRequest:
+		return len(req.Changes)
 	case *tkcoordv1.ExchangeRequest:
 		return len(req.LeaseRequests) + len(req.ConcurrencyReports)
 	case *tkcoordv1.RegionExchangeRequest:
@@ -144,7 +150,10 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	c.wire = &tkcoordv1.Call{
 		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
 		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position,
-		GateName: c.gateName,
+		GateName: c.gateName, NoWait: c.noWait,
+	}
+	if c.audit != nil {
+		c.wire.Audit = wire.NoteToProto(c.audit)
 	}
 	return c.wire, nil
 }
@@ -154,7 +163,10 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
-	c.batch, c.position = w.GetBatch(), w.GetPosition()
+	c.batch, c.position, c.noWait = w.GetBatch(), w.GetPosition(), w.GetNoWait()
+	if w.GetAudit() != nil {
+		c.audit = new(wire.NoteFromProto(w.Audit))
+	}
 	if int(c.number) >= len(operations) || operations[c.number] == nil {
 		c.err = fmt.Errorf("%w: this node runs another version and does not support operation %d", transport.ErrNotLeader, c.number)
 		return

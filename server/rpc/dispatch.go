@@ -39,6 +39,8 @@ type dispatcher struct {
 	// traces is nil if tracing is off.
 	traces *tracing
 	log    *slog.Logger
+	// countKeyChange is Config.KeyChanged. It is never nil.
+	countKeyChange func(action string, audited bool)
 	// lenient is Config.Lenient.
 	lenient bool
 }
@@ -99,6 +101,11 @@ func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
 	}
 	if req, ok := c.req.(*throttlekitv1.CheckManyRequest); ok && c.wait != nil && c.idempotencyKey == "" {
 		return d.decideOtherKeys(ctx, c, req)
+	}
+	if c.wait != nil && c.isKeyCall() {
+		if err := d.adjustDespiteRecall(ctx, c); err != nil {
+			return err
+		}
 	}
 	sendIndexHeaders(ctx, c)
 	return nil

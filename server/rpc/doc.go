@@ -53,6 +53,7 @@
 //     incomplete.go counts the bytes of requests that are still arriving.
 //  7. parent.go and parent_stack.go are a region's side of federation, and region.go and
 //     region_forward.go are the parent's side.
+//  8. keys.go, keys_commands.go and keys_list.go serve the Keys service.
 //
 // Most other files implement one service or a few related methods.
 //

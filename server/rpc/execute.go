@@ -88,6 +88,9 @@ func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 	if err := d.confineSlots(c, cmd); err != nil {
 		return nil, err
 	}
+	if c.isKeyCall() {
+		return c.wrapKeyCommand(cmd), nil
+	}
 	if c.batch == nil {
 		return fsm.OnBehalfOf(c.owner, c.makeIdempotent(cmd)), nil
 	}

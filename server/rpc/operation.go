@@ -35,6 +35,11 @@ var operations = [...]*operation{
 	// serves.
 	14: writeOperation(envoyv1.ShouldRateLimit, noPolicy, consumeCommand, consumeResponse),
 	15: writeOperation(tkcoordv1.Edge_EndSequence_FullMethodName, noPolicy, endSequenceCommand, endSequenceResponse),
+	16: readOperation(tkcoordv1.Keys_GetKey_FullMethodName, noPolicy, readKey),
+	17: writeOperation(tkcoordv1.Keys_SetKeys_FullMethodName, noPolicy, setKeysCommand, setKeysResponse),
+	18: writeOperation(tkcoordv1.Keys_TopUpKey_FullMethodName, noPolicy, topUpCommand, topUpResponse),
+	19: writeOperation(tkcoordv1.Keys_ResetKey_FullMethodName, noPolicy, resetCommand, resetResponse),
+	20: writeOperation(tkcoordv1.Keys_RefundKey_FullMethodName, noPolicy, refundCommand, refundResponse),
 }
 
 // These are the indexes in operations of the methods that an item of Edge.Decide can call.

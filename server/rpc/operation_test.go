@@ -15,16 +15,17 @@ func TestOperations(t *testing.T) {
 	numbers := map[protoreflect.Name]uint32{
 		"Check": 1, "Peek": 2, "Forecast": 3, "Debit": 4, "Admit": 5, "Release": 6, "Heartbeat": 7, "Reserve": 8,
 		"CheckMany": 9, "Exchange": 10, "Acquire": 11, "ReleaseTicket": 12, "EndSequence": 15,
+		"GetKey": 16, "SetKeys": 17, "TopUpKey": 18, "ResetKey": 19, "RefundKey": 20,
 	}
 	found := 0
 	for _, file := range []protoreflect.FileDescriptor{
 		throttlekitv1.File_throttlekit_v1_rate_limiter_proto, throttlekitv1.File_throttlekit_v1_fleet_proto,
-		tkcoordv1.File_tkcoord_v1_edge_proto,
+		tkcoordv1.File_tkcoord_v1_edge_proto, tkcoordv1.File_tkcoord_v1_keys_proto,
 	} {
 		methods := file.Services().Get(0).Methods()
 		for i := range methods.Len() {
 			m := methods.Get(i)
-			if m.IsStreamingServer() {
+			if m.IsStreamingServer() || m.Name() == "ListKeys" {
 				continue
 			}
 			found++

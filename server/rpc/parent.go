@@ -77,6 +77,9 @@ func (d *dispatcher) policiesByOwner(c *call) (inherited, own string) {
 // can decide to the parent. It dispatches the other calls within this cluster, and forwards those
 // that the region's escrows do not cover. If c.err is fsm.ErrForward, an earlier attempt has found that.
 func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
+	if c.isKeyCall() {
+		return d.dispatchKeyCallInRegion(ctx, c)
+	}
 	switch req := c.req.(type) {
 	case *throttlekitv1.ReleaseRequest:
 		if id, ok := strings.CutPrefix(req.LeaseId, parentSlotPrefix); ok {

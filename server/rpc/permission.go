@@ -19,6 +19,7 @@ var (
 	peekRoles     = []access.Role{access.Reader, access.Client, access.Edge, access.Operator}
 	clientRoles   = []access.Role{access.Client, access.Edge, access.Operator}
 	edgeRoles     = []access.Role{access.Edge, access.Operator}
+	supportRoles  = []access.Role{access.Support, access.Operator}
 	operatorRoles = []access.Role{access.Operator}
 	regionRoles   = []access.Role{access.Region}
 	nodeRoles     = []access.Role{access.Node}
@@ -50,6 +51,13 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Edge_ReleaseTicket_FullMethodName: edgeRoles,
 	tkcoordv1.Edge_Decide_FullMethodName:        clientRoles, // Its items need the same roles as Check and Debit.
 	tkcoordv1.Edge_EndSequence_FullMethodName:   clientRoles,
+
+	tkcoordv1.Keys_GetKey_FullMethodName:    append(slices.Clone(peekRoles), access.Support),
+	tkcoordv1.Keys_ResetKey_FullMethodName:  append(slices.Clone(clientRoles), access.Support),
+	tkcoordv1.Keys_RefundKey_FullMethodName: append(slices.Clone(clientRoles), access.Support),
+	tkcoordv1.Keys_ListKeys_FullMethodName:  supportRoles,
+	tkcoordv1.Keys_SetKeys_FullMethodName:   supportRoles,
+	tkcoordv1.Keys_TopUpKey_FullMethodName:  supportRoles,
 
 	envoyv1.ShouldRateLimit: clientRoles, // These two methods are served by the Envoy listener.
 	envoyv1.StreamQuotas:    edgeRoles,

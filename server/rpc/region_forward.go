@@ -251,6 +251,11 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 	if _, own := d.policiesByOwner(c); own != "" && d.parentState().Owner != "" {
 		return fmt.Errorf("policy: %s: %w", quoted(own), fsm.ErrUnknownPolicy)
 	}
+	if c.isKeyCall() {
+		if err := c.acceptKeyCallFromRegion(region); err != nil {
+			return err
+		}
+	}
 	c.scope, c.owner = regionScope(region, c.scope), regionOwner(region).Member(c.owner.String())
 	ctx = context.WithValue(ctx, ownerKey{}, c.owner)
 	if c.batch != nil {

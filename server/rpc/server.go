@@ -61,6 +61,9 @@ type Config struct {
 	// Undecided is called with the number of keys in each check that the cluster could not decide.
 	// It may be nil.
 	Undecided func(keys int)
+	// KeyChanged is called at the leader, for metrics, with each call that has changed keys. action is set,
+	// topup, reset or refund, and audited is true if the call has left an audit record. It may be nil.
+	KeyChanged func(action string, audited bool)
 	// Fail determines the response to checks that the cluster cannot decide. The zero value means
 	// FailClosed.
 	Fail FailMode
@@ -131,6 +134,9 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	if cfg.Refused == nil {
 		cfg.Refused = func(string, bool) {}
 	}
+	if cfg.KeyChanged == nil {
+		cfg.KeyChanged = func(string, bool) {}
+	}
 	s := &Server{
 		cfg: cfg, node: node, health: health.NewServer(), drain: make(chan struct{}),
 		forwarder: NewForwarder(node, creds, cfg.Dial), catalog: newCatalog(node.Replica()),
@@ -171,6 +177,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		waiters: s.pools.waiters, log: cfg.Log,
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
+	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin, scans: make(chan struct{}, maxScans)})
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
 	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin})
 	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit})
@@ -194,7 +201,7 @@ func (s *Server) registerPublic() {
 		traces:  s.traces,
 		log:     s.cfg.Log,
 	}
-	d.lenient = s.cfg.Lenient
+	d.lenient, d.countKeyChange = s.cfg.Lenient, s.cfg.KeyChanged
 	fail := s.cfg.Fail
 	if fail == "" {
 		fail = FailClosed
@@ -301,7 +308,7 @@ func (s *Server) reportHealth(ctx context.Context) {
 // name stands for the whole node.
 func (s *Server) servedServices() []string {
 	all := []string{
-		"", tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName,
+		"", tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName, tkcoordv1.Keys_ServiceDesc.ServiceName,
 		throttlekitv1.RateLimiter_ServiceDesc.ServiceName,
 	}
 	if s.cfg.Monitor {

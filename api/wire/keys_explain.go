@@ -1,0 +1,100 @@
+package wire
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// explainKey says in sentences whether the key's next request would be allowed, and otherwise why not
+// and what can be done about it. It needs all fields of s but the explanation.
+func explainKey(s *tkcoordv1.KeyStatus) string {
+	sentences := []string{explainDecision(s)}
+	if plan := s.Record.GetPlan(); plan != "" && s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD {
+		sentences = append(sentences, fmt.Sprintf("The key's record names the plan %s, which the policy no longer has.", plan))
+	}
+	if s.Withheld > 0 {
+		sentences = append(sentences, fmt.Sprintf("Regions keep %d units as their guaranteed minimums, which only their own requests can use.",
+			s.Withheld))
+	}
+	return strings.Join(sentences, " ")
+}
+
+func explainDecision(s *tkcoordv1.KeyStatus) string {
+	capacity := cmp.Or(s.Burst, s.Limit) + s.ToppedUp
+	switch {
+	case s.Allowed && s.Unlimited:
+		return "Requests are allowed, because the key is unlimited."
+	case s.Allowed:
+		return fmt.Sprintf("Requests are allowed: %d of %d units remain. A request that costs more than that is denied.", s.Remaining, capacity)
+	}
+	retry := " The next request is allowed in " + formatWait(s.RetryAfterMs) + "."
+	if s.RetryAfterMs == 0 {
+		retry = ""
+	}
+	const denied = "Requests are denied, because "
+	switch reason := strategy.Reason(s.Reason); reason {
+	case strategy.ReasonLimit:
+		return fmt.Sprintf(denied+"the key has used %d of its %d units, and its limit comes from %s.%s "+
+			"To allow requests sooner, raise the key's limit (tkcoord key set), or reset its count (tkcoord key reset).",
+			s.Used, capacity, describeSource(s), retry)
+	case strategy.ReasonBlocked:
+		return denied + explainBlock(s.Record, retry)
+	case strategy.ReasonLeasedElsewhere:
+		return denied + "the rest of the limit is leased to holders that have not returned it. Look for an edge or a region that has " +
+			"crashed or is cut off, or top the key up (tkcoord key topup)."
+	case strategy.ReasonFairShare:
+		return denied + "the rest of the shared budget is kept for other tenants." + retry +
+			" To give the key a larger share, raise its weight (tkcoord key set --weight)."
+	case strategy.ReasonTooManyKeys:
+		return denied + "the policy has reached maxKeys, and has no room to count this key. Raise maxKeys, or give the key a record " +
+			"(tkcoord key set), since a key with a record always has room."
+	case strategy.ReasonRecovering:
+		return denied + "the cluster was recovered, and does not know what the key had used before." + retry
+	default:
+		return denied + "of the reason " + reason.String() + "." + retry
+	}
+}
+
+// explainBlock completes the sentence that explains a denial with the reason BLOCKED. r may be nil.
+func explainBlock(r *tkcoordv1.KeyRecord, retry string) string {
+	if !r.GetBlocked() {
+		return "the policy has blocked the key after it exceeded its limit." + retry + " A reset (tkcoord key reset) ends the block."
+	}
+	text := "the key is blocked without an end"
+	if r.BlockedUntilMs != 0 {
+		text = "the key is blocked until " + time.UnixMilli(r.BlockedUntilMs).UTC().Format(time.RFC3339)
+	}
+	return text + ". To allow requests, lift the block (tkcoord key unblock)."
+}
+
+// describeSource names the origin of the key's limit.
+func describeSource(s *tkcoordv1.KeyStatus) string {
+	switch {
+	case s.Plan != "":
+		return "the plan " + s.Plan
+	case s.Pattern != "":
+		return "the pattern " + s.Pattern
+	case s.Source == tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD:
+		return "its own record"
+	}
+	return "the policy"
+}
+
+// formatWait formats a time in ms, and rounds it up to the unit that it uses.
+func formatWait(ms int64) string {
+	const second, hour, day = 1000, 3600 * 1000, 24 * 3600 * 1000
+	switch {
+	case ms > 2*day:
+		return fmt.Sprintf("%d days", (ms+day-1)/day)
+	case ms > 2*hour:
+		return fmt.Sprintf("%d hours", (ms+hour-1)/hour)
+	case ms > second:
+		ms = (ms + second - 1) / second * second
+	}
+	return (time.Duration(ms) * time.Millisecond).String()
+}

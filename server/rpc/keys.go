@@ -1,0 +1,186 @@
+package rpc
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// Keys serves tkcoord.v1.Keys. All of its calls but ListKeys pass through the dispatcher, like checks.
+type Keys struct {
+	tkcoordv1.UnimplementedKeysServer
+	dispatcher *dispatcher
+	admin      *Admin
+	// scans holds a token for each ListKeys call that is scanning a view.
+	scans chan struct{}
+}
+
+// These are the values of Change.Action for the changes to keys.
+const (
+	changeKeySet     = "key set"
+	changeKeyUnset   = "key unset"
+	changeKeyBlock   = "key block"
+	changeKeyUnblock = "key unblock"
+	changeKeyTopUp   = "key topup"
+	changeKeyReset   = "key reset"
+	changeKeyRefund  = "key refund"
+)
+
+// GetKey describes a key, from the leader's state after a read barrier.
+func (k *Keys) GetKey(ctx context.Context, req *tkcoordv1.GetKeyRequest) (*tkcoordv1.GetKeyResponse, error) {
+	req.Key = escrow.KeyOf(req.Key)
+	return dispatchPublic[*tkcoordv1.GetKeyResponse](ctx, k.dispatcher, req)
+}
+
+// SetKeys changes the records of keys atomically.
+func (k *Keys) SetKeys(ctx context.Context, req *tkcoordv1.SetKeysRequest) (*tkcoordv1.SetKeysResponse, error) {
+	for _, c := range req.Changes {
+		if c != nil {
+			c.Key = escrow.KeyOf(c.Key)
+		}
+	}
+	if req.ValidateOnly {
+		return dispatchPublic[*tkcoordv1.SetKeysResponse](ctx, k.dispatcher, req)
+	}
+	cmd, err := wire.SetKeysCommand(req)
+	if err != nil {
+		return nil, toStatus(err, "", k.dispatcher.log)
+	}
+	return changeKeys[*tkcoordv1.SetKeysResponse](ctx, k, req, true, describeSetKeys(cmd))
+}
+
+// TopUpKey adds units to the current window of a key.
+func (k *Keys) TopUpKey(ctx context.Context, req *tkcoordv1.TopUpKeyRequest) (*tkcoordv1.TopUpKeyResponse, error) {
+	req.Key = escrow.KeyOf(req.Key)
+	change := Change{Action: changeKeyTopUp, Target: keyTarget(req.Policy, req.Key), After: fmt.Sprint("amount=", req.Amount)}
+	return changeKeys[*tkcoordv1.TopUpKeyResponse](ctx, k, req, true, change)
+}
+
+// ResetKey gives a key its whole limit again.
+func (k *Keys) ResetKey(ctx context.Context, req *tkcoordv1.ResetKeyRequest) (*tkcoordv1.ResetKeyResponse, error) {
+	req.Key = escrow.KeyOf(req.Key)
+	return changeKeys[*tkcoordv1.ResetKeyResponse](ctx, k, req, req.Audit || !isApplication(ctx), describeReset(req))
+}
+
+// RefundKey gives used units back to a key.
+func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (*tkcoordv1.RefundKeyResponse, error) {
+	req.Key = escrow.KeyOf(req.Key)
+	return changeKeys[*tkcoordv1.RefundKeyResponse](ctx, k, req, req.Audit || !isApplication(ctx), describeRefund(req))
+}
+
+// isApplication reports whether the caller in ctx may reset and refund keys without an audit record.
+// Applications do that for each good login, which would push all other records out of the audit log.
+func isApplication(ctx context.Context) bool {
+	c := CallerOf(ctx)
+	return c.Via == "" || c.Role == access.Client || c.Role == access.Edge
+}
+
+// changeKeys dispatches a request that changes keys. If audited is true, the log entry that makes the
+// change also writes the audit record that change describes.
+func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.Message, audited bool, change Change) (Response, error) {
+	d, begin := k.dispatcher, time.Now()
+	c, err := newCall(ctx, req)
+	if err == nil {
+		if audited {
+			c.audit = new(k.admin.audit.newNote(ctx, change))
+		}
+		err = d.dispatch(ctx, c)
+	}
+	if err != nil {
+		return *new(Response), d.callerStatus(ctx, begin, err)
+	}
+	return c.res.(Response), nil
+}
+
+// keyTarget returns the Change.Target of a change to one key.
+func keyTarget(policy, key string) string { return policy + " " + key }
+
+// adjustDespiteRecall completes a reset or a refund that has waited in vain for a recall. The key then
+// gets back only the usage that the holders have reported.
+func (d *dispatcher) adjustDespiteRecall(ctx context.Context, c *call) error {
+	c.noWait, c.wire = true, nil
+	return d.dispatchUntilDecided(ctx, c)
+}
+
+// isKeyCall reports whether c belongs to the Keys service.
+func (c *call) isKeyCall() bool { return isKeysMethod(c.fullMethod) }
+
+func isKeysMethod(fullMethod string) bool { return strings.HasPrefix(fullMethod, "/tkcoord.v1.Keys/") }
+
+// mayComeFromRegion reports whether a parent accepts the key call c from a region. A parent cannot
+// verify the roles of a region's callers, so a region may do only what a client may.
+func (c *call) mayComeFromRegion() bool {
+	return slices.Contains(permissions[c.fullMethod], access.Client)
+}
+
+// dispatchKeyCallInRegion implements dispatchInRegion for the calls of the Keys service.
+func (d *dispatcher) dispatchKeyCallInRegion(ctx context.Context, c *call) error {
+	if inherited, _ := d.policiesByOwner(c); inherited == "" {
+		// The catalog may be behind the leader, which then finds that the policy is the root's.
+		if err := d.dispatchInCluster(ctx, c); !errors.Is(err, fsm.ErrForward) {
+			return err
+		}
+	}
+	if !c.mayComeFromRegion() {
+		return d.sendToRootError(c.policy())
+	}
+	return d.forwardToParent(ctx, c)
+}
+
+// sendToRootError returns the error of a region for a key call that only the root serves.
+func (d *dispatcher) sendToRootError(policy string) error {
+	var parent tkcoordv1.ParentStatus
+	if d.parent != nil {
+		d.parent.Describe(&parent)
+	}
+	text := fmt.Sprintf("the keys of the policy %s are kept by the root cluster, so send this request there", quoted(policy))
+	if len(parent.Addresses) > 0 {
+		text += "; the parent of this region is at " + strings.Join(parent.Addresses, ",")
+	}
+	return wire.WithMessage(fsm.ErrRegion, text)
+}
+
+// acceptKeyCallFromRegion checks a key call that a region has forwarded, and attributes its audit note
+// to that region.
+func (c *call) acceptKeyCallFromRegion(region string) error {
+	if !c.mayComeFromRegion() {
+		return fmt.Errorf("%w: a region may not forward %s", fsm.ErrRegion, c.fullMethod)
+	}
+	c.noWait = false
+	if c.audit == nil {
+		return nil
+	}
+	// NB: The region's note is not trusted to say what the call does, or that it was made in this cluster.
+	var change Change
+	switch req := c.req.(type) {
+	case *tkcoordv1.ResetKeyRequest:
+		change = describeReset(req)
+	case *tkcoordv1.RefundKeyRequest:
+		change = describeRefund(req)
+	}
+	clean, note := wire.SanitizeNoteText, c.audit
+	c.audit = &fsm.AuditNote{
+		Who: clean(region + "/" + note.Who), Role: string(access.Region), Auth: note.Auth, From: note.From,
+		Node: clean(region + "/" + note.Node), Wall: note.Wall, What: change.Action, On: clean(change.Target), After: change.After,
+	}
+	return nil
+}
+
+func describeReset(req *tkcoordv1.ResetKeyRequest) Change {
+	return Change{Action: changeKeyReset, Target: keyTarget(req.Policy, req.Key)}
+}
+
+func describeRefund(req *tkcoordv1.RefundKeyRequest) Change {
+	return Change{Action: changeKeyRefund, Target: keyTarget(req.Policy, req.Key), After: fmt.Sprint("amount=", req.Amount)}
+}

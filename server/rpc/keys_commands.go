@@ -1,0 +1,220 @@
+package rpc
+
+import (
+	"cmp"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// This file has the leader's side of the Keys service, and the audit notes for changes to records.
+
+// A keyRequest is a request about one key.
+type keyRequest interface {
+	GetPolicy() string
+	GetKey() string
+	GetPlan() string
+}
+
+func describeKey(m *fsm.Machine, req keyRequest, now clock.Millis) (*tkcoordv1.KeyStatus, error) {
+	s, err := m.Keys().Describe(req.GetPolicy(), req.GetKey(), policy.Requested{Plan: req.GetPlan()}, now)
+	if err != nil {
+		return nil, err
+	}
+	return wire.KeyStatusToProto(req.GetPolicy(), &s, max(now, m.Now())), nil
+}
+
+func readKey(m *fsm.Machine, req *tkcoordv1.GetKeyRequest, now clock.Millis) (*tkcoordv1.GetKeyResponse, error) {
+	status, err := describeKey(m, req, now)
+	return &tkcoordv1.GetKeyResponse{Status: status}, err
+}
+
+// statusAfterChange describes a key that has just been changed. It returns nil if the policy has been
+// deleted since, because the change has succeeded nevertheless.
+func (d *dispatcher) statusAfterChange(req keyRequest) (status *tkcoordv1.KeyStatus) {
+	now := d.node.ClusterTime()
+	d.node.Replica().Query(func(m *fsm.Machine) { status, _ = describeKey(m, req, now) })
+	return status
+}
+
+// wrapKeyCommand returns the command for the log that executes cmd for the key call c.
+func (c *call) wrapKeyCommand(cmd fsm.Command) fsm.Command {
+	if adjust, ok := cmd.(*fsm.AdjustKey); ok {
+		adjust.NoWait = c.noWait
+	}
+	cmd = c.makeIdempotent(cmd)
+	if c.audit != nil {
+		// NB: The note differs between retries, so it must stay outside the Idempotent.
+		cmd = &fsm.Audited{Command: cmd, Note: *c.audit}
+	}
+	return fsm.OnBehalfOf(c.owner, cmd)
+}
+
+func setKeysCommand(d *dispatcher, req *tkcoordv1.SetKeysRequest) (fsm.Command, error) {
+	cmd, err := wire.SetKeysCommand(req)
+	if err != nil {
+		return nil, err
+	}
+	if !req.ValidateOnly {
+		return cmd, nil
+	}
+	d.node.Replica().Query(func(m *fsm.Machine) { err = m.Keys().CheckChanges(cmd) })
+	return nil, err
+}
+
+func setKeysResponse(d *dispatcher, req *tkcoordv1.SetKeysRequest, a *transport.Applied) (*tkcoordv1.SetKeysResponse, error) {
+	if req.ValidateOnly {
+		return &tkcoordv1.SetKeysResponse{}, nil
+	}
+	res := &tkcoordv1.SetKeysResponse{Changed: int64(a.KeysChanged.Count)}
+	if a.First == nil && res.Changed > 0 {
+		d.countKeyChange("set", a.Audit != 0)
+	}
+	if len(req.Changes) == 1 {
+		res.Status = d.statusAfterChange(&tkcoordv1.GetKeyRequest{Policy: req.Policy, Key: req.Changes[0].GetKey()})
+	}
+	return res, nil
+}
+
+func adjustCommand(req keyRequest, kind fsm.AdjustKind, amount int64) (fsm.Command, error) {
+	return &fsm.AdjustKey{
+		Policy: req.GetPolicy(), Key: req.GetKey(), Kind: kind, Amount: amount, Requested: policy.Requested{Plan: req.GetPlan()},
+	}, nil
+}
+
+// finishAdjustment counts an applied AdjustKey, and returns the fields of its response. They are zero if
+// the command must wait for a recall.
+func (d *dispatcher) finishAdjustment(action string, req keyRequest, a *transport.Applied) (amount int64, _ *tkcoordv1.KeyStatus) {
+	if a.Wait != nil {
+		return 0, nil
+	}
+	if a.First == nil {
+		d.countKeyChange(action, a.Audit != 0)
+	}
+	return int64(a.Adjusted.Amount), d.statusAfterChange(req)
+}
+
+func topUpCommand(_ *dispatcher, req *tkcoordv1.TopUpKeyRequest) (fsm.Command, error) {
+	return adjustCommand(req, fsm.TopUp, req.Amount)
+}
+
+func topUpResponse(d *dispatcher, req *tkcoordv1.TopUpKeyRequest, a *transport.Applied) (*tkcoordv1.TopUpKeyResponse, error) {
+	amount, status := d.finishAdjustment("topup", req, a)
+	return &tkcoordv1.TopUpKeyResponse{Amount: amount, Status: status}, nil
+}
+
+func resetCommand(_ *dispatcher, req *tkcoordv1.ResetKeyRequest) (fsm.Command, error) {
+	return adjustCommand(req, fsm.Reset, 0)
+}
+
+func resetResponse(d *dispatcher, req *tkcoordv1.ResetKeyRequest, a *transport.Applied) (*tkcoordv1.ResetKeyResponse, error) {
+	amount, status := d.finishAdjustment("reset", req, a)
+	return &tkcoordv1.ResetKeyResponse{Amount: amount, Status: status}, nil
+}
+
+func refundCommand(_ *dispatcher, req *tkcoordv1.RefundKeyRequest) (fsm.Command, error) {
+	return adjustCommand(req, fsm.Refund, req.Amount)
+}
+
+func refundResponse(d *dispatcher, req *tkcoordv1.RefundKeyRequest, a *transport.Applied) (*tkcoordv1.RefundKeyResponse, error) {
+	amount, status := d.finishAdjustment("refund", req, a)
+	return &tkcoordv1.RefundKeyResponse{Amount: amount, Status: status}, nil
+}
+
+// describeSetKeys returns the Change for a command. For a batch it lists as many changes as an audit
+// note has room for.
+func describeSetKeys(cmd *fsm.SetKeys) Change {
+	change := Change{Action: changeKeySet, Target: cmd.Policy}
+	for i := range cmd.Changes {
+		action := actionOf(&cmd.Changes[i])
+		if i > 0 && action != change.Action {
+			change.Action = changeKeySet
+			break
+		}
+		change.Action = action
+	}
+	if len(cmd.Changes) == 1 {
+		change.Target = keyTarget(cmd.Policy, cmd.Changes[0].Key)
+		if change.Action == changeKeySet || change.Action == changeKeyBlock {
+			change.After = describeKeyChange(&cmd.Changes[0])
+		}
+		return change
+	}
+	change.After = fmt.Sprintf("%d keys:", len(cmd.Changes))
+	for i := 0; i < len(cmd.Changes) && len(change.After) <= fsm.MaxNoteLen; i++ {
+		change.After += " " + cmd.Changes[i].Key + " " + describeKeyChange(&cmd.Changes[i]) + ";"
+	}
+	change.After = strings.TrimSuffix(change.After, ";")
+	return change
+}
+
+// actionOf returns the Change.Action of the CLI command that makes such a change.
+func actionOf(c *fsm.KeyChange) string {
+	blocks := c.Record.BlockedUntil != 0 || c.BlockFor != 0
+	switch {
+	case c.Fields&^fsm.FieldNote == fsm.FieldBlock && blocks:
+		return changeKeyBlock
+	case c.Fields == fsm.FieldBlock:
+		return changeKeyUnblock
+	case *c == fsm.KeyChange{Key: c.Key, Fields: fsm.AllKeyFields}:
+		return changeKeyUnset
+	}
+	return changeKeySet
+}
+
+// describeKeyChange lists the values that a change sets, and the fields that a partial change clears.
+func describeKeyChange(c *fsm.KeyChange) string {
+	r := &c.Record
+	var parts []string
+	add := func(field fsm.KeyFields, name string, values ...string) {
+		values = slices.DeleteFunc(values, func(v string) bool { return v == "" })
+		switch {
+		case c.Fields&field == 0:
+		case len(values) > 0:
+			parts = append(parts, values...)
+		case c.Fields != fsm.AllKeyFields:
+			parts = append(parts, name+"=none")
+		}
+	}
+	add(fsm.FieldLimit, "limit", formatUnlessZero("plan=%s", r.Plan), formatUnlessZero("unlimited=%t", r.Size.Unlimited),
+		formatUnlessZero("limit=%d", r.Size.Limit), formatUnlessZero("burst=%d", r.Size.Burst),
+		formatUnlessZero("weight=%g", float64(r.Size.Weight)/float64(fair.One)))
+	add(fsm.FieldExpiry, "expires", formatUnlessZero("expires=%s", describeEnd(r.ExpiresAt, c.ExpiresIn)))
+	add(fsm.FieldBlock, "blocked", formatUnlessZero("blocked=%s", describeEnd(r.BlockedUntil, c.BlockFor)))
+	add(fsm.FieldBillingDay, "billing_day", formatUnlessZero("billing_day=%d", r.BillingDay))
+	add(fsm.FieldNote, "note", formatUnlessZero("note=%q", r.Note))
+	return cmp.Or(strings.Join(parts, " "), "unset")
+}
+
+// formatUnlessZero formats v, but returns "" if v is zero.
+func formatUnlessZero[T comparable](format string, v T) string {
+	var zero T
+	if v == zero {
+		return ""
+	}
+	return fmt.Sprintf(format, v)
+}
+
+// describeEnd formats the end of a block or a limit, which is after the given duration if that is not 0,
+// and otherwise at the given time. It returns "" if both are 0.
+func describeEnd(at, after clock.Millis) string {
+	switch {
+	case after != 0:
+		return (time.Duration(min(after, math.MaxInt64/clock.Millis(time.Millisecond))) * time.Millisecond).String()
+	case at == fsm.Forever:
+		return "forever"
+	case at != 0:
+		return time.UnixMilli(int64(at)).UTC().Format(time.RFC3339)
+	}
+	return ""
+}

@@ -1,0 +1,78 @@
+package rpc
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/admission"
+)
+
+// The role support is confined to its policies, and its resets are audited. Those of applications are not.
+func TestKeysAndRoles(t *testing.T) {
+	t.Parallel()
+	certs := newCertificates(t)
+	n := startSecure(t, certs, 1, `version: 2
+limiters:
+  api: {strategy: fixedWindow, limit: 10, period: 1h}
+  other: {strategy: fixedWindow, limit: 10, period: 1h}
+`, nil).leader()
+	helpdesk := tkcoordv1.NewKeysClient(n.as(certs.of("helpdesk", access.Support, "api")))
+	shop := tkcoordv1.NewKeysClient(n.as(certs.of("shop", access.Client, "api")))
+	ctx := t.Context()
+	for _, policy := range []string{"api", "other"} {
+		_, getErr := helpdesk.GetKey(ctx, &tkcoordv1.GetKeyRequest{Policy: policy, Key: "ann"})
+		_, listErr := helpdesk.ListKeys(ctx, &tkcoordv1.ListKeysRequest{Policy: policy})
+		_, setErr := helpdesk.SetKeys(ctx, &tkcoordv1.SetKeysRequest{
+			Policy: policy, Changes: []*tkcoordv1.KeyChange{{Key: "ann", Record: &tkcoordv1.KeyRecord{Unlimited: true}}},
+		})
+		_, resetErr := helpdesk.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: policy, Key: "ann"})
+		_, loginErr := shop.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: policy, Key: "bob"})
+		_, refundErr := shop.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: policy, Key: "bob", Amount: 1})
+		for i, err := range []error{getErr, listErr, setErr, resetErr, loginErr, refundErr} {
+			if policy == "api" && err != nil || policy == "other" && reason.Of(err) != reason.Forbidden {
+				t.Errorf("call %d under the policy %s: %v", i, policy, err)
+			}
+		}
+	}
+	var audited []string
+	n.node.Replica().Query(func(m *fsm.Machine) {
+		m.Audits(0, func(r *fsm.AuditRecord) bool {
+			if strings.HasPrefix(r.What, "key ") {
+				audited = append(audited, strings.Join([]string{r.Who, r.Role, r.What, r.On}, " "))
+			}
+			return true
+		})
+	})
+	if want := []string{"helpdesk support key set api ann", "helpdesk support key reset api ann"}; !slices.Equal(audited, want) {
+		t.Errorf("the audit log has %q, want %q", audited, want)
+	}
+}
+
+// A region that forwards a change to a limit in spite of the rules is refused, and cannot forge audit records.
+func TestKeyCallsFromARegion(t *testing.T) {
+	for req, accepted := range map[proto.Message]bool{
+		&tkcoordv1.SetKeysRequest{}: false, &tkcoordv1.TopUpKeyRequest{}: false, &tkcoordv1.ResetKeyRequest{Policy: "p", Key: "k"}: true,
+	} {
+		c, err := newCall(t.Context(), req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if c.priority != admission.Normal {
+			t.Errorf("%s overtakes checks, and competes with renewals", c.fullMethod)
+		}
+		c.audit = &fsm.AuditNote{Who: "ann", Role: "operator", What: "member remove", On: "n1", Ends: 7}
+		err = c.acceptKeyCallFromRegion("eu")
+		want := fsm.AuditNote{Who: "eu/ann", Role: "region", Node: "eu/", What: "key reset", On: "p k"}
+		if accepted && (err != nil || *c.audit != want) || !accepted && !errors.Is(err, fsm.ErrRegion) {
+			t.Errorf("%s: got %v and the note %+v", c.fullMethod, err, c.audit)
+		}
+	}
+}
