@@ -40,6 +40,7 @@
 //   - A [Semaphore] grants permits in order of arrival, with fencing tokens. With a limit of 1 it
 //     is a lock.
 //   - [Axes] combine a guard, a rate limit and a cost limit in one decision.
+//   - [Keys] gives one key a plan or a limit of its own, and resets, tops up or blocks it.
 //
 // The packages edgehttp and edgegrpc provide middleware. To test a service against its real
 // policies, use [github.com/tkcoord/tkcoord/server/servertest].
@@ -80,7 +81,8 @@ package edge
 //     renews leases and returns idle credits, recall.go answers recalls, and evict.go bounds the keys.
 //  4. Failures: nodes.go finds the leader, session.go and recovery.go start a new session, and
 //     close.go shuts the edge down.
-//  5. Features on top of the loop: meter.go, guard.go with guardkey.go, and semaphore.go.
+//  5. Features on top of the loop: meter.go, guard.go with guardkey.go, and semaphore.go. keys.go
+//     needs only the connections.
 //  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
 //     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
 //  7. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.

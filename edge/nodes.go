@@ -156,16 +156,24 @@ func (n *nodePool) releaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTick
 	return err
 }
 
-// callNode sends req to one node, using the RPC method call. If the node is unavailable, the next
-// RPC uses another node.
+// callNode is callService for the Edge service.
 func callNode[Q, R any](
 	ctx context.Context, n *nodePool, req Q, call func(tkcoordv1.EdgeClient, context.Context, Q, ...grpc.CallOption) (R, error),
+) (R, error) {
+	return callService(ctx, n, req, tkcoordv1.NewEdgeClient, call)
+}
+
+// callService sends req to one node, using the RPC method call of the service whose client newClient
+// creates. If the node is unavailable, the next RPC uses another node.
+func callService[C, Q, R any](
+	ctx context.Context, n *nodePool, req Q, newClient func(grpc.ClientConnInterface) C,
+	call func(C, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (R, error) {
 	address, conn, err := n.pick()
 	if err != nil {
 		return *new(R), err
 	}
-	res, err := call(tkcoordv1.NewEdgeClient(conn), ctx, req)
+	res, err := call(newClient(conn), ctx, req)
 	if isNodeFailure(ctx, err) {
 		n.recordFailure(address, err)
 	}

@@ -1,0 +1,232 @@
+package edge
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"iter"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+)
+
+// Keys reads and changes the limits and the counts of single keys. Get one from [Edge.Keys] or
+// [OpenKeys]. It is safe for concurrent use. docs/keys.md describes the operations, and the roles that
+// they need.
+//
+// A key has the same name here as in a [Limiter], so a program that passes a [Pseudonym] to its
+// limiters must pass the same pseudonym here.
+//
+// Each method is one call to the cluster, which it retries for up to Config.UnavailableAfter. A change
+// takes effect once, however often it is retried. If the error matches [ErrUnavailable] or
+// [ErrClosed], or is the error of ctx, the change may or may not have been made. After [ErrInvalid],
+// [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted] or [ErrRefused], nothing has changed.
+type Keys struct {
+	cfg   *Config
+	nodes *nodePool
+	// edge is nil if OpenKeys has returned the value.
+	edge *Edge
+	plan string
+}
+
+// Keys returns the key operations over the edge's connections. A change that is made through them
+// applies to the edge's next request for the key, even if the edge has cached a denial.
+func (e *Edge) Keys() *Keys { return &Keys{cfg: &e.cfg, nodes: e.nodes, edge: e} }
+
+// OpenKeys returns the key operations for a program that needs no edge, such as a billing system with
+// the role support. It uses the addresses, credentials and timeouts of cfg, and connects on first use.
+// It fails if cfg is invalid or a file that cfg names cannot be loaded. The caller must call
+// [Keys.Close].
+func OpenKeys(cfg Config) (*Keys, error) {
+	cfg = cfg.withDefaults()
+	if err := cfg.validate(); err != nil {
+		return nil, fmt.Errorf("open keys: %w", err)
+	}
+	nodes, err := newNodePool(cfg)
+	if err != nil {
+		return nil, fmt.Errorf("open keys: %w", err)
+	}
+	return &Keys{cfg: &cfg, nodes: nodes}, nil
+}
+
+// Close closes the connections that [OpenKeys] has opened. It does nothing for the Keys of an edge.
+func (k *Keys) Close() error {
+	if k.edge != nil {
+		return nil
+	}
+	return k.nodes.close()
+}
+
+// WithPlan returns the operations for keys whose requests name the given plan. The plan determines the
+// limit that a [KeyStatus] reports, unless the key's record sets one.
+func (k *Keys) WithPlan(plan string) *Keys {
+	with := *k
+	with.plan = plan
+	return &with
+}
+
+// Get describes a key, which need not have been used. It charges nothing.
+func (k *Keys) Get(ctx context.Context, policy, key string) (KeyStatus, error) {
+	req := &tkcoordv1.GetKeyRequest{Policy: policy, Key: keyName(key), Plan: k.plan}
+	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.GetKey)
+	return keyStatusFromProto(res.GetStatus()), err
+}
+
+// List iterates over the keys of a policy that q selects, and fetches them in pages. An error ends the
+// iteration. The statuses have no Holders and no Explanation.
+func (k *Keys) List(ctx context.Context, policy string, q KeyQuery) iter.Seq2[KeyStatus, error] {
+	return func(yield func(KeyStatus, error) bool) {
+		req := &tkcoordv1.ListKeysRequest{Policy: policy, Prefix: q.Prefix, Selection: tkcoordv1.KeySelection(q.Select)}
+		for {
+			res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListKeys)
+			if err != nil {
+				yield(KeyStatus{}, err)
+				return
+			}
+			for _, s := range res.Keys {
+				if !yield(keyStatusFromProto(s), nil) {
+					return
+				}
+			}
+			if res.NextPageToken == "" {
+				return
+			}
+			req.PageToken = res.NextPageToken
+		}
+	}
+}
+
+// Set changes the fields of a key's record that are not zero in r; see [KeyChange]. The key keeps its
+// count.
+func (k *Keys) Set(ctx context.Context, policy, key string, r KeyRecord) error {
+	return k.Apply(ctx, policy, KeyChange{Key: key, Record: r})
+}
+
+// Unset removes the record of a key, if it has one. The key keeps its count.
+func (k *Keys) Unset(ctx context.Context, policy, key string) error {
+	return k.Apply(ctx, policy, KeyChange{Key: key, Replace: true})
+}
+
+// Apply makes 1 to 1,000 changes in order, either all of them or none.
+func (k *Keys) Apply(ctx context.Context, policy string, changes ...KeyChange) error {
+	all := make([]*tkcoordv1.KeyChange, len(changes))
+	for i := range changes {
+		all[i] = changes[i].toProto()
+	}
+	return k.setKeys(ctx, policy, all...)
+}
+
+// Block denies all requests of a key with the reason BLOCKED, for the duration d on the cluster's clock
+// or, if d is 0, until [Keys.Unblock]. The rest of the key's record stays.
+func (k *Keys) Block(ctx context.Context, policy, key string, d time.Duration) error {
+	if d < 0 {
+		return fmt.Errorf("a block of %v, want 0 or a positive duration: %w", d, ErrInvalid)
+	}
+	ms := d.Milliseconds()
+	if d%time.Millisecond != 0 {
+		ms++
+	}
+	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: keyName(key), Record: &tkcoordv1.KeyRecord{Blocked: true}, BlockForMs: ms})
+}
+
+// Unblock lifts the block in a key's record, if there is one.
+func (k *Keys) Unblock(ctx context.Context, policy, key string) error {
+	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: keyName(key), UpdateMask: fieldMask("blocked")})
+}
+
+func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1.KeyChange) error {
+	req := &tkcoordv1.SetKeysRequest{Policy: policy, Changes: changes, IdempotencyKey: rand.Text()}
+	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.SetKeys)
+	for _, c := range changes {
+		k.dropDenial(policy, c.Key)
+	}
+	return err
+}
+
+// TopUp gives a key n more units in its current window. n must be at least 1. A strategy without fixed
+// windows fails with [ErrUnsupported].
+func (k *Keys) TopUp(ctx context.Context, policy, key string, n int64) error {
+	req := &tkcoordv1.TopUpKeyRequest{Policy: policy, Key: keyName(key), Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
+	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.TopUpKey)
+	k.dropDenial(policy, req.Key)
+	return err
+}
+
+// Reset gives a key its whole limit again, for example after a successful login.
+func (k *Keys) Reset(ctx context.Context, policy, key string) error {
+	req := &tkcoordv1.ResetKeyRequest{Policy: policy, Key: keyName(key), Plan: k.plan, IdempotencyKey: rand.Text()}
+	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ResetKey)
+	k.dropDenial(policy, req.Key)
+	return err
+}
+
+// Refund gives n units back to a key, but no more than the key has used. It returns the number of units
+// that it has given back. n must be at least 1.
+func (k *Keys) Refund(ctx context.Context, policy, key string, n int64) (int64, error) {
+	req := &tkcoordv1.RefundKeyRequest{Policy: policy, Key: keyName(key), Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
+	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.RefundKey)
+	k.dropDenial(policy, req.Key)
+	return res.GetAmount(), err
+}
+
+// dropDenial makes the edge, if there is one, forget its cached denial of a key that may have changed.
+func (k *Keys) dropDenial(policy, name string) {
+	if k.edge == nil {
+		return
+	}
+	k.edge.tablesMu.Lock()
+	l := k.edge.limiters[policy]
+	k.edge.tablesMu.Unlock()
+	if l == nil {
+		return
+	}
+	if key := l.keys.find(name); key != nil {
+		key.denial.Store(nil)
+	}
+}
+
+const (
+	// maxKeyRetryTime bounds the retries of a key operation, so that they end while the cluster still
+	// remembers the operation's idempotency key.
+	maxKeyRetryTime = 30 * time.Second
+	// keyTimeout is the minimum timeout of one attempt, in which a reset may have to wait for a recall.
+	keyTimeout = 2 * time.Second
+	// listTimeout is the minimum timeout of one attempt to list a page, which scans all keys.
+	listTimeout = 15 * time.Second
+)
+
+// callKeys sends req with the RPC method call, and retries it at other nodes.
+func callKeys[Q, R any](
+	ctx context.Context, k *Keys, policy string, req Q, call func(tkcoordv1.KeysClient, context.Context, Q, ...grpc.CallOption) (R, error),
+) (none R, _ error) {
+	if err := checkPolicyName(policy); err != nil {
+		return none, err
+	}
+	timeout := max(k.cfg.AttemptTimeout, keyTimeout)
+	if _, ok := any(req).(*tkcoordv1.ListKeysRequest); ok {
+		timeout = max(timeout, listTimeout)
+	}
+	retryUntil := time.Now().Add(min(k.cfg.UnavailableAfter, maxKeyRetryTime))
+	for {
+		attempt, cancel := attemptContext(ctx, timeout)
+		res, err := callService(attempt, k.nodes, req, tkcoordv1.NewKeysClient, call)
+		cancel()
+		if err == nil {
+			return res, nil
+		}
+		if ctx.Err() != nil {
+			return none, context.Cause(ctx)
+		}
+		final, again := classifyError(err)
+		if !again || !time.Now().Before(retryUntil) {
+			return none, final
+		}
+		select {
+		case <-time.After(retryDelay(err, maxRetryJitter)):
+		case <-ctx.Done():
+			return none, context.Cause(ctx)
+		}
+	}
+}

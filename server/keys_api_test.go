@@ -1,0 +1,390 @@
+package server_test
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/fieldmaskpb"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+const keysAPIPolicies = `version: 2
+limiters:
+  api: {strategy: fixedWindow, limit: 10, period: 1h, plans: {pro: {limit: 100}, team: {limit: 50}}, patterns: {"trial:*": {limit: 2}}}
+  login: {strategy: gcra, limit: 3, period: 1h}
+`
+
+// A keysAPITest calls the Keys service of one node.
+type keysAPITest struct {
+	*testing.T
+	cluster *servertest.Cluster
+	keys    tkcoordv1.KeysClient
+	limiter throttlekitv1.RateLimiterClient
+}
+
+// newKeysAPITest connects to a follower of the cluster, or to its only node.
+func newKeysAPITest(t *testing.T, cluster *servertest.Cluster) *keysAPITest {
+	leader := cluster.Leader()
+	i := slices.IndexFunc(cluster.Nodes, func(n *servertest.Node) bool { return n != leader })
+	conn := cluster.Nodes[max(i, 0)].Conn()
+	return &keysAPITest{T: t, cluster: cluster, keys: tkcoordv1.NewKeysClient(conn), limiter: throttlekitv1.NewRateLimiterClient(conn)}
+}
+
+func (t *keysAPITest) must(_ any, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// wantAdmitted sends requests until one is denied, and expects that want are admitted.
+func (t *keysAPITest) wantAdmitted(policy, key string, want int) {
+	t.Helper()
+	for got := 0; ; got++ {
+		res, err := t.limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: policy, Key: key})
+		t.must(res, err)
+		if res.Decision.Allowed != (got < want) {
+			t.Fatalf("request %d of %s: got %v, want %d admissions", got+1, key, res.Decision, want)
+		}
+		if !res.Decision.Allowed {
+			return
+		}
+	}
+}
+
+func (t *keysAPITest) set(changes ...*tkcoordv1.KeyChange) (*tkcoordv1.SetKeysResponse, error) {
+	return t.keys.SetKeys(t.Context(), &tkcoordv1.SetKeysRequest{Policy: "api", Changes: changes})
+}
+
+func (t *keysAPITest) get(policy, key string) *tkcoordv1.KeyStatus {
+	t.Helper()
+	res, err := t.keys.GetKey(t.Context(), &tkcoordv1.GetKeyRequest{Policy: policy, Key: key})
+	t.must(res, err)
+	return res.Status
+}
+
+// wantAudited expects that the leader has exactly these audit records of changes to keys.
+func (t *keysAPITest) wantAudited(want ...string) {
+	t.Helper()
+	var got []string
+	t.cluster.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) {
+		m.Audits(0, func(r *fsm.AuditRecord) bool {
+			if strings.HasPrefix(r.What, "key ") {
+				got = append(got, strings.TrimSpace(fmt.Sprint(r.Who, " ", r.What, " ", r.On, " ", r.After)))
+			}
+			return true
+		})
+	})
+	if !slices.Equal(got, want) {
+		t.Errorf("the audit log has %q, want %q", got, want)
+	}
+}
+
+func limitChange(key string, limit int64) *tkcoordv1.KeyChange {
+	return &tkcoordv1.KeyChange{Key: key, Record: &tkcoordv1.KeyRecord{Limit: &limit}}
+}
+
+// A key keeps its count through changes of its limit, a failover and a restart from snapshots. A retry
+// at the next leader takes effect once, and leaves no second audit record.
+func TestKeysAPIThroughFailures(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		cluster := servertest.NewCluster(outer, keysAPIPolicies, servertest.WithNodes(3), servertest.WithServerConfig(func(c *server.Config) {
+			c.Node.SnapshotThreshold, c.Node.SnapshotInterval = 8, 100*time.Millisecond
+		}))
+		t := newKeysAPITest(outer, cluster)
+		t.wantAdmitted("api", "ann", 10)
+		t.must(t.set(limitChange("ann", 15)))
+		t.wantAdmitted("api", "ann", 5)
+		topUp := &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "ann", Amount: 3, IdempotencyKey: "invoice-1"}
+		t.must(t.keys.TopUpKey(t.Context(), topUp))
+		block := &tkcoordv1.SetKeysRequest{Policy: "api", Changes: []*tkcoordv1.KeyChange{{Key: "eve", BlockForMs: 30_000}}, IdempotencyKey: "b"}
+		t.must(t.keys.SetKeys(t.Context(), block))
+		blockedUntil := t.get("api", "eve").Record.GetBlockedUntilMs()
+
+		first := cluster.Leader()
+		first.Kill()
+		if res, err := t.keys.TopUpKey(t.Context(), topUp); err != nil || res.Amount != 3 || res.Status.GetRemaining() != 3 {
+			t.Fatalf("the retry got %v, %v; want 3 remaining units", res, err)
+		}
+		t.must(t.keys.SetKeys(t.Context(), block))
+		t.wantAdmitted("api", "ann", 3)
+		first.Start()
+		time.Sleep(2 * time.Second) // The nodes take snapshots.
+		for _, n := range cluster.Nodes {
+			n.Kill()
+		}
+		for _, n := range cluster.Nodes {
+			n.Start()
+		}
+		if cluster.Leader().Server().Node().Replica().LastRestoredAudit() == 0 {
+			t.Error("the leader has not started from a snapshot")
+		}
+		t = newKeysAPITest(outer, cluster)
+		s := t.get("api", "ann")
+		if s.Limit != 15 || s.Used != 18 || s.ToppedUp != 3 || s.Reason != throttlekitv1.Reason_REASON_LIMIT ||
+			s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD || !strings.Contains(s.Explanation, "has used 18 of its 18 units") {
+			t.Errorf("after the restart: %v", s)
+		}
+		if s := t.get("api", "eve"); s.Allowed || s.Record.GetBlockedUntilMs() != blockedUntil || !strings.Contains(s.Explanation, "blocked") {
+			t.Errorf("got %v, want a block until %d", s, blockedUntil)
+		}
+		if res, err := t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{Policy: "api", Key: "ann", Amount: 2}); res.GetAmount() != 2 {
+			t.Fatalf("the refund got %v, %v", res, err)
+		}
+		t.wantAdmitted("api", "ann", 2)
+		t.wantAudited("key set api ann limit=15", "key topup api ann amount=3", "key block api eve blocked=30s")
+	})
+}
+
+func TestKeysAPIOnOneCluster(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]func(*keysAPITest){
+		"bad requests": testBadKeyRequests, "partial updates": testPartialKeyUpdates, "lists": testKeyLists, "SDK": testKeysOfTheSDK,
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				test(newKeysAPITest(t, servertest.NewCluster(t, keysAPIPolicies, servertest.WithNodes(3))))
+			})
+		})
+	}
+}
+
+// A bad request gets the right code and names its fault. It changes nothing, and neither does its batch.
+func testBadKeyRequests(t *keysAPITest) {
+	want := func(err error, code codes.Code, text string) {
+		t.Helper()
+		if status.Code(err) != code || !strings.Contains(status.Convert(err).Message(), text) {
+			t.Errorf("got %v, want %v with %q", err, code, text)
+		}
+	}
+	type record = tkcoordv1.KeyRecord
+	for text, bad := range map[string]*tkcoordv1.KeyChange{
+		"limit: got 0":                   limitChange("b", 0),
+		"limit: got -1":                  limitChange("b", -1),
+		"limit: got 9223372036854775807": limitChange("b", math.MaxInt64),
+		"weight: got NaN":                {Key: "b", Record: &record{Weight: new(math.NaN())}},
+		"billing_day: got 32":            {Key: "b", Record: &record{BillingDay: new(int32(32))}},
+		"block_for_ms: got -1":           {Key: "b", BlockForMs: -1},
+		"expires_in_ms":                  {Key: "b", ExpiresInMs: math.MaxInt64},
+		"update_mask":                    {Key: "b", UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"limti"}}},
+		"record: got nothing":            {Key: "b"},
+		"unset":                          {Key: "b", Unset: true, Record: &record{Plan: "pro"}},
+		"team":                           {Key: "b", Record: &record{Plan: "gold"}},
+		`changes[1], key "b"`:            {Key: "b", Record: &record{Burst: new(int64(5))}},
+	} {
+		for _, validateOnly := range []bool{false, true} {
+			_, err := t.keys.SetKeys(t.Context(), &tkcoordv1.SetKeysRequest{
+				Policy: "api", Changes: []*tkcoordv1.KeyChange{limitChange("a", 5), bad}, ValidateOnly: validateOnly,
+			})
+			want(err, codes.InvalidArgument, text)
+		}
+	}
+	for _, amount := range []int64{0, -3, math.MaxInt64} {
+		_, err := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "a", Amount: amount})
+		want(err, codes.InvalidArgument, fmt.Sprint("amount: got ", amount))
+		_, err = t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{Policy: "api", Key: "a", Amount: amount})
+		want(err, codes.InvalidArgument, fmt.Sprint("amount: got ", amount))
+	}
+	_, err := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "login", Key: "a", Amount: 1})
+	want(err, codes.Unimplemented, "login")
+	_, err = t.keys.GetKey(t.Context(), &tkcoordv1.GetKeyRequest{Policy: "api", Key: "a", Plan: "gold"})
+	want(err, codes.InvalidArgument, "pro")
+	_, err = t.keys.GetKey(t.Context(), &tkcoordv1.GetKeyRequest{Policy: "nope", Key: "a"})
+	want(err, codes.NotFound, "nope")
+	_, err = t.keys.ResetKey(t.Context(), &tkcoordv1.ResetKeyRequest{Policy: "nope", Key: "a", Audit: true})
+	want(err, codes.NotFound, "nope")
+	_, err = t.keys.SetKeys(t.Context(), &tkcoordv1.SetKeysRequest{Policy: "nope", Changes: []*tkcoordv1.KeyChange{limitChange("a", 5)}})
+	want(err, codes.NotFound, "nope")
+	_, err = t.keys.ListKeys(t.Context(), &tkcoordv1.ListKeysRequest{Policy: "nope"})
+	want(err, codes.NotFound, "nope")
+	_, err = t.keys.ListKeys(t.Context(), &tkcoordv1.ListKeysRequest{Policy: "api", PageToken: "?"})
+	want(err, codes.InvalidArgument, "page_token")
+	t.wantAdmitted("api", "a", 10)
+	t.wantAudited()
+}
+
+// A change replaces only the parts of a record that it names.
+func testPartialKeyUpdates(t *keysAPITest) {
+	type record = tkcoordv1.KeyRecord
+	mask := func(path string) *fieldmaskpb.FieldMask { return &fieldmaskpb.FieldMask{Paths: []string{path}} }
+	for i, step := range []struct {
+		change *tkcoordv1.KeyChange
+		want   *record
+	}{
+		{&tkcoordv1.KeyChange{Record: &record{Limit: new(int64(15)), Note: "n"}}, &record{Limit: new(int64(15)), Note: "n"}},
+		{&tkcoordv1.KeyChange{Record: &record{Plan: "pro"}}, &record{Plan: "pro", Note: "n"}},
+		{&tkcoordv1.KeyChange{Record: &record{Blocked: true}}, &record{Plan: "pro", Note: "n", Blocked: true}},
+		{&tkcoordv1.KeyChange{UpdateMask: mask("blocked")}, &record{Plan: "pro", Note: "n"}},
+		{&tkcoordv1.KeyChange{Record: &record{Unlimited: true}, UpdateMask: mask("*")}, &record{Unlimited: true}},
+		{&tkcoordv1.KeyChange{Unset: true}, nil},
+	} {
+		step.change.Key = "ann"
+		if res, err := t.set(step.change); err != nil || res.Changed != 1 || !proto.Equal(res.Status.GetRecord(), step.want) {
+			t.Fatalf("step %d: got %v, %v; want the record %v", i, res, err, step.want)
+		}
+	}
+	t.must(t.set(&tkcoordv1.KeyChange{Key: "ann", Unset: true})) // A change without an effect leaves no audit record.
+	t.must(t.set(limitChange("a", 1), limitChange("b", 2)))
+	t.wantAudited(`key set api ann limit=15 note="n"`, "key set api ann plan=pro", "key block api ann blocked=forever", "key unblock api ann",
+		"key set api ann unlimited=true", "key unset api ann", "key set api 2 keys: a limit=1; b limit=2")
+}
+
+func testKeyLists(t *keysAPITest) {
+	longKey := "c:" + strings.Repeat("x", 200)
+	t.must(t.set(limitChange("c:2", 4), limitChange("c:1", 4), limitChange(longKey, 1), limitChange("d", 4)))
+	t.wantAdmitted("api", longKey, 1)
+	t.must(t.limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "c:0", Cost: 5}))
+	t.must(t.limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "c:2", Cost: 3}))
+	hashed := escrow.KeyOf(longKey)
+	for selection, want := range map[tkcoordv1.KeySelection][]string{
+		tkcoordv1.KeySelection_KEY_SELECTION_UNSPECIFIED:   {"c:1", "c:2", hashed},
+		tkcoordv1.KeySelection_KEY_SELECTION_ALL:           {"c:0", "c:1", "c:2", hashed},
+		tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT: {hashed, "c:2"},
+	} {
+		var got []string
+		for req := (&tkcoordv1.ListKeysRequest{Policy: "api", Prefix: "c:", Selection: selection, PageSize: 2}); ; {
+			res, err := t.keys.ListKeys(t.Context(), req)
+			t.must(res, err)
+			for _, s := range res.Keys {
+				got = append(got, s.Key)
+			}
+			req.PageToken = res.NextPageToken
+			if req.PageToken == "" {
+				break
+			}
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("%v: got %q, want %q", selection, got, want)
+		}
+	}
+	t.must(t.set(limitChange(hashed, 3))) // The shortened key is another name of the same key.
+	t.wantAdmitted("api", longKey, 2)
+}
+
+// A change through an edge applies to that edge's next request, although it has cached a denial.
+func testKeysOfTheSDK(t *keysAPITest) {
+	ctx, e := t.Context(), t.cluster.NewEdge()
+	keys, name := e.Keys(), "\xff"+strings.Repeat("ann", 50)
+	then := func(err error, policy string, want int) {
+		t.Helper()
+		t.must(nil, err)
+		got := 0
+		for got <= want && e.Limiter(policy).Allow(ctx, name, 1) {
+			got++
+		}
+		if got != want {
+			t.Fatalf("the edge admitted %d requests, want %d", got, want)
+		}
+	}
+	then(nil, "login", 3)
+	then(keys.Reset(ctx, "login", name), "login", 3)
+	then(nil, "api", 10)
+	then(keys.Set(ctx, "api", name, edge.KeyRecord{Limit: 15}), "api", 5)
+	then(keys.TopUp(ctx, "api", name, 3), "api", 3)
+	t.must(nil, keys.Block(ctx, "api", name, 0))
+	refunded, err := keys.Refund(ctx, "api", name, 99)
+	then(err, "api", 0)
+	then(keys.Unblock(ctx, "api", name), "api", 18)
+
+	billing, err := edge.OpenKeys(t.cluster.EdgeConfig())
+	t.must(billing, err)
+	defer billing.Close()
+	t.cluster.Leader().Kill()
+	t.must(nil, billing.TopUp(ctx, "api", name, 1))
+	if s, err := billing.Get(ctx, "api", name); err != nil || refunded != 18 || s.Remaining != 1 || s.Record.Limit != 15 || s.Source != "record" {
+		t.Errorf("got %+v, %v after a refund of %d", s, err, refunded)
+	}
+	t.must(nil, billing.Apply(ctx, "api", edge.KeyChange{Key: name, Replace: true}, edge.KeyChange{Key: "b", Record: edge.KeyRecord{Plan: "pro"}}))
+	var listed []string
+	for s, err := range billing.List(ctx, "api", edge.KeyQuery{}) {
+		t.must(s, err)
+		listed = append(listed, fmt.Sprint(s.Key, " ", s.Limit))
+	}
+	if !slices.Equal(listed, []string{"b 100"}) {
+		t.Errorf("the list is %q", listed)
+	}
+	if err := billing.TopUp(ctx, "api", name, -1); !errors.Is(err, edge.ErrInvalid) {
+		t.Errorf("a negative top-up: %v", err)
+	}
+	if err := billing.Unset(ctx, "nope", name); !errors.Is(err, edge.ErrUnknownPolicy) {
+		t.Errorf("an unknown policy: %v", err)
+	}
+}
+
+// A reset waits for the usage that a holder has not reported. If the holder stays silent, the reset still
+// takes effect. In both cases it leaves one audit record, and a retry gets the same response.
+func TestResetWaitsForARecall(t *testing.T) {
+	t.Parallel()
+	for name, want := range map[string]int64{"the holder answers": 7, "the holder is silent": 0} {
+		t.Run(name, func(t *testing.T) {
+			runDenialTest(t, limitsOfTen["fixedWindow"], spendByCheck, func(d *denialTest) {
+				t, holder := newKeysAPITest(d.T, d.cluster), newManualHolder(d)
+				if s := t.get("cached", "k"); s.Leased != 10 || len(s.Holders) != 1 || s.Holders[0].Name != "manual" {
+					t.Errorf("got %v, want 10 units leased to the holder", s)
+				}
+				if want > 0 {
+					go func() {
+						<-holder.notices
+						holder.exchange(&tkcoordv1.LeaseRequest{Used: want, Returned: 10 - want})
+					}()
+				}
+				for range 2 {
+					res, err := t.keys.ResetKey(t.Context(), &tkcoordv1.ResetKeyRequest{Policy: "cached", Key: "k", Audit: true, IdempotencyKey: "r"})
+					if err != nil || res.Amount != want {
+						t.Fatalf("got %v, %v; want a reset of %d units", res, err, want)
+					}
+				}
+				if want > 0 {
+					t.wantAdmitted("cached", "k", 10)
+				}
+				t.wantAudited("key reset cached k")
+			})
+		})
+	}
+}
+
+// A region forwards what a client may do, and sends the caller to the root for the rest.
+func TestKeysAPIInARegion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		root := newKeysAPITest(outer, servertest.NewCluster(outer, keysAPIPolicies))
+		t := newKeysAPITest(outer, root.cluster.NewRegion("eu"))
+		t.wantAdmitted("login", "ann", 3)
+		if s := t.get("login", "ann"); s.Allowed || s.Used != 3 {
+			t.Errorf("got %v, want 3 used units", s)
+		}
+		t.must(t.keys.ResetKey(t.Context(), &tkcoordv1.ResetKeyRequest{Policy: "login", Key: "ann", Audit: true}))
+		t.wantAdmitted("login", "ann", 3)
+		_, setErr := t.set(limitChange("ann", 15))
+		_, topUpErr := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "ann", Amount: 1})
+		_, listErr := t.keys.ListKeys(t.Context(), &tkcoordv1.ListKeysRequest{Policy: "api"})
+		for _, err := range []error{setErr, topUpErr, listErr} {
+			if reason.Of(err) != reason.Region || !strings.Contains(err.Error(), "198.18.1.1:7700") {
+				t.Errorf("got %v, want an error with the address of the root", err)
+			}
+		}
+		t.cluster.ApplyPolicies("version: 2\nlimiters:\n  own: {strategy: fixedWindow, limit: 1, period: 1h}\n")
+		t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "own", Key: "ann", Amount: 1}))
+		t.wantAdmitted("own", "ann", 2)
+		root.wantAudited("eu/ key reset login ann")
+		t.wantAudited("key topup own ann amount=1")
+	})
+}
