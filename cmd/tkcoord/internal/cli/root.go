@@ -66,6 +66,7 @@ func commands(a *cli) []*cobra.Command {
 		newRecoverCommand(a),
 		newAuditCommand(a),
 		newPolicyCommand(a),
+		newKeyCommand(a),
 		newFairCommand(a),
 		newConcurrencyCommand(a),
 		newLeaseCommand(a),

@@ -1,0 +1,257 @@
+package cli
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"os"
+	"strconv"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+func newKeyCommand(a *cli) *cobra.Command {
+	cmd := newGroupCommand("key", "Show and change the limit and the count of single keys",
+		newKeyGetCommand(a), newKeyListCommand(a), newKeySetCommand(a), newKeyUnsetCommand(a), newKeyBlockCommand(a),
+		newKeyUnblockCommand(a), newKeyResetCommand(a), newKeyTopUpCommand(a), newKeyRefundCommand(a), newKeyImportCommand(a),
+		newKeyExportCommand(a))
+	cmd.GroupID = groupPolicies
+	cmd.Long = `Show and change single keys, such as the key of one customer. A key has one count
+under a policy. Its record can give it a plan or a limit of its own, or block
+it, and the key keeps its count when its limit changes.
+
+Each change is written to the audit log, together with its key.`
+	cmd.Example = `  tkcoord key get api ann
+  tkcoord key set api ann --limit 15
+  tkcoord key topup api ann 3
+  tkcoord key block api mallory --for 1h --note "scrapes the catalog"`
+	return cmd
+}
+
+// A keySession is one run of a subcommand of tkcoord key.
+type keySession struct {
+	*cli
+	cmd    *cobra.Command
+	policy string
+	client *client
+	// secret is nil unless --pseudonym-secret-file is given.
+	secret []byte
+}
+
+// withKeySession completes a subcommand of tkcoord key whose first argument is a policy. run receives
+// the other arguments. If takesKeys is true, the command gets the flag for pseudonyms.
+func (a *cli) withKeySession(cmd *cobra.Command, takesKeys bool, run func(s *keySession, args []string) error) *cobra.Command {
+	var secretFile string
+	if takesKeys {
+		cmd.Flags().StringVar(&secretFile, "pseudonym-secret-file", "",
+			"`file` with the secret that the application gives to edge.Pseudonym; only the pseudonyms of the keys are sent")
+		_ = cmd.MarkFlagFilename("pseudonym-secret-file")
+	}
+	if cmd.ValidArgsFunction == nil {
+		cmd.ValidArgsFunction = a.completePolicies(1)
+	}
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		s := &keySession{cli: a, cmd: cmd, policy: args[0]}
+		for _, arg := range args {
+			if !utf8.ValidString(arg) {
+				return usagef("got %q, want valid UTF-8", arg)
+			}
+		}
+		var err error
+		if cmd.Flags().Changed("pseudonym-secret-file") {
+			s.secret, err = readPseudonymSecret(secretFile)
+			if err != nil {
+				return err
+			}
+		}
+		s.client, err = a.connect(cmd)
+		if err != nil {
+			return err
+		}
+		defer s.client.Close()
+		return run(s, args[1:])
+	}
+	return cmd
+}
+
+// readPseudonymSecret returns the content of a file without one final line break.
+func readPseudonymSecret(path string) ([]byte, error) {
+	secret, err := os.ReadFile(path)
+	if err != nil {
+		return nil, fmt.Errorf("--pseudonym-secret-file: %w", err)
+	}
+	if line, ok := bytes.CutSuffix(secret, []byte("\n")); ok {
+		secret = bytes.TrimSuffix(line, []byte("\r"))
+	}
+	if len(secret) == 0 {
+		return nil, fmt.Errorf("--pseudonym-secret-file: %s is empty", path)
+	}
+	return secret, nil
+}
+
+// storedKey returns the name under which the cluster stores a key that the user has given.
+func (s *keySession) storedKey(key string) string {
+	if s.secret != nil {
+		return edge.Pseudonym(s.secret, key)
+	}
+	return escrow.KeyOf(key)
+}
+
+// callKeys makes one call of the Keys service with callCluster.
+func callKeys[Q, R any](
+	s *keySession, e retrySafety, req Q, method func(tkcoordv1.KeysClient, context.Context, Q, ...grpc.CallOption) (R, error),
+) (R, error) {
+	return callCluster(s.cmd.Context(), s.client, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
+		return method(tkcoordv1.NewKeysClient(conn), ctx, req)
+	})
+}
+
+// addPlanFlag defines the flag for the plan that a key's requests name.
+func addPlanFlag(cmd *cobra.Command, plan *string) {
+	cmd.Flags().StringVar(plan, "plan", "", "`name` of the plan that the key's requests name, if they name one")
+}
+
+func newKeyGetCommand(a *cli) *cobra.Command {
+	var plan string
+	cmd := &cobra.Command{
+		Use:   "get POLICY KEY",
+		Short: "Show the limit and the usage of a key, and why it is denied",
+		Long: `Show the limit of a key and where the limit comes from, what the key has used,
+which edges and regions have leased a part of it, and whether a request would be
+allowed now. If not, the command says why, and what can be done about it.
+
+The command charges nothing. Its exit code is 0 for a denied key too; use
+'tkcoord peek' for an exit code that tells the two apart.`,
+		Example: `  tkcoord key get api ann
+  tkcoord key get api ann -o json`,
+		Args: wantArgs(2, 2, "POLICY and KEY"),
+	}
+	addPlanFlag(cmd, &plan)
+	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
+		req := &tkcoordv1.GetKeyRequest{Policy: s.policy, Key: s.storedKey(args[0]), Plan: plan}
+		res, err := callKeys(s, retrySafe, req, tkcoordv1.KeysClient.GetKey)
+		if err != nil {
+			return err
+		}
+		report := newKeyReport(res.Status)
+		if a.opts.output == formatJSON {
+			return writeJSON(a.stdout, report)
+		}
+		return report.write(a.stdout)
+	})
+}
+
+func newKeyResetCommand(a *cli) *cobra.Command {
+	var plan string
+	cmd := &cobra.Command{
+		Use:   "reset POLICY KEY",
+		Short: "Give a key its whole limit again",
+		Long: `Give back everything that a key has used, so that it has its whole limit again.
+The key keeps its record, including a block: 'tkcoord key unblock' lifts that.`,
+		Example: `  tkcoord key reset api ann`,
+		Args:    wantArgs(2, 2, "POLICY and KEY"),
+	}
+	addPlanFlag(cmd, &plan)
+	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
+		req := &tkcoordv1.ResetKeyRequest{Policy: s.policy, Key: s.storedKey(args[0]), Plan: plan, IdempotencyKey: rand.Text(), Audit: true}
+		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.ResetKey)
+		if err != nil {
+			return err
+		}
+		return s.showAdjustment("gave back", res.Amount, res.Status)
+	})
+}
+
+func newKeyTopUpCommand(a *cli) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "topup POLICY KEY AMOUNT",
+		Short: "Give a key more units in its current window",
+		Long: `Give a key more units in its current window. What is left of them expires with
+the window. A strategy without fixed windows, such as gcra, has no top-ups.`,
+		Example: `  tkcoord key topup api ann 3`,
+	}
+	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
+		req := &tkcoordv1.TopUpKeyRequest{Policy: s.policy, Key: key, Amount: amount, Plan: plan, IdempotencyKey: rand.Text()}
+		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.TopUpKey)
+		if err != nil {
+			return err
+		}
+		return s.showAdjustment("added", res.Amount, res.Status)
+	})
+}
+
+func newKeyRefundCommand(a *cli) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "refund POLICY KEY AMOUNT",
+		Short: "Give used units back to a key",
+		Long: `Give units back to a key, for example those of requests that have failed. The
+key gets at most as many units as it has used in its current window.`,
+		Example: `  tkcoord key refund api ann 2`,
+	}
+	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
+		req := &tkcoordv1.RefundKeyRequest{Policy: s.policy, Key: key, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(), Audit: true}
+		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.RefundKey)
+		if err != nil {
+			return err
+		}
+		return s.showAdjustment("gave back", res.Amount, res.Status)
+	})
+}
+
+// withAmount completes a command that takes the arguments POLICY, KEY and AMOUNT.
+func (a *cli) withAmount(cmd *cobra.Command, run func(s *keySession, key, plan string, amount int64) error) *cobra.Command {
+	var plan string
+	addPlanFlag(cmd, &plan)
+	badAmount := func(text string) error {
+		return usagef("AMOUNT: got %s, want a whole number from 1 to %d", text, escrow.MaxCredits)
+	}
+	cmd.Args = wantArgs(3, 3, "POLICY, KEY and AMOUNT")
+	cmd.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
+		// The flag parser takes a negative amount for a list of one-letter flags.
+		if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok {
+			if letters := unknown.GetSpecifiedShortnames(); letters != "" && letters[0] >= '0' && letters[0] <= '9' {
+				return badAmount("-" + letters)
+			}
+		}
+		return explainFlagError(cmd, err)
+	})
+	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
+		amount, err := strconv.ParseInt(args[1], 10, 64)
+		if err != nil || amount < 1 || amount > int64(escrow.MaxCredits) {
+			return badAmount(args[1])
+		}
+		return run(s, s.storedKey(args[0]), plan, amount)
+	})
+}
+
+// showAdjustment prints the result of a top-up, a reset or a refund. status may be nil.
+func (s *keySession) showAdjustment(verb string, amount int64, status *tkcoordv1.KeyStatus) error {
+	report := newKeyReport(status)
+	if s.opts.output == formatJSON {
+		return writeJSON(s.stdout, struct {
+			Amount int64 `json:"amount"`
+			*keyReport
+		}{amount, report})
+	}
+	return s.showChange(verb+" "+pluralize(amount, "unit"), report)
+}
+
+// showChange prints the summary of a change, and the state of its key if report is not nil.
+func (s *keySession) showChange(summary string, report *keyReport) error {
+	if report == nil {
+		return s.print("%s\n", summary)
+	}
+	if err := s.print("%s\n\n", summary); err != nil {
+		return err
+	}
+	return report.write(s.stdout)
+}

@@ -1,0 +1,126 @@
+package cli
+
+import (
+	"bufio"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"math"
+
+	"github.com/spf13/cobra"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// defaultNearest is the number of keys that tkcoord key list --nearest shows by default.
+const defaultNearest = 20
+
+func newKeyListCommand(a *cli) *cobra.Command {
+	var prefix string
+	var all, nearest bool
+	var limit int
+	cmd := &cobra.Command{
+		Use:   "list POLICY",
+		Short: "List the keys of a policy, or those nearest to their limit",
+		Long: `List the keys of a policy that have a record, sorted by key. With --all, the list
+also has the keys that are in use and have no record. With --nearest, it has the
+keys that have used the largest fraction of their limit, highest first.
+
+The keys are fetched in pages, which do not delay the cluster's other work.`,
+		Example: `  tkcoord key list api
+  tkcoord key list api --all --prefix trial: --limit 50
+  tkcoord key list api --nearest`,
+		Args: wantArgs(1, 1, "one POLICY"),
+	}
+	cmd.Flags().StringVar(&prefix, "prefix", "", "list only the keys that begin with this `text`")
+	cmd.Flags().BoolVar(&all, "all", false, "also list the keys in use that have no record")
+	cmd.Flags().BoolVar(&nearest, "nearest", false, "list the keys that are nearest to their limit")
+	cmd.Flags().IntVar(&limit, "limit", 0, fmt.Sprintf("list at most this `number` of keys (default all, or %d with --nearest)", defaultNearest))
+	return a.withKeySession(cmd, false, func(s *keySession, _ []string) error {
+		req := &tkcoordv1.ListKeysRequest{Policy: s.policy, Prefix: prefix}
+		switch {
+		case cmd.Flags().Changed("limit") && limit < 1:
+			return usagef("--limit: got %d, want at least 1", limit)
+		case nearest && limit > fsm.MaxListedKeys:
+			return usagef("--limit: got %d, want at most %d with --nearest", limit, fsm.MaxListedKeys)
+		case nearest:
+			req.Selection, limit = tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT, cmp.Or(limit, defaultNearest)
+		case all:
+			req.Selection = tkcoordv1.KeySelection_KEY_SELECTION_ALL
+		}
+		if a.opts.output == formatJSON {
+			return s.listAsJSON(req, limit)
+		}
+		return s.listAsTable(req, limit)
+	})
+}
+
+// eachPage calls f for each page of the keys that req selects, up to limit keys if limit is not 0. The
+// first page may be empty.
+func (s *keySession) eachPage(req *tkcoordv1.ListKeysRequest, limit int, f func([]*tkcoordv1.KeyStatus) error) error {
+	for left := cmp.Or(limit, math.MaxInt); left > 0; {
+		req.PageSize = int32(min(left, fsm.MaxListedKeys))
+		res, err := callKeysPatiently(s, retrySafe, req, tkcoordv1.KeysClient.ListKeys)
+		if err != nil {
+			return err
+		}
+		if err := f(res.Keys); err != nil || res.NextPageToken == "" {
+			return err
+		}
+		req.PageToken, left = res.NextPageToken, left-len(res.Keys)
+	}
+	return nil
+}
+
+// listAsTable prints each page as it arrives, so that a long list needs little memory.
+func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) error {
+	var t table
+	t.row("KEY", "LIMIT", "FROM", "USED", "REMAINING", "NOW", "NOTE")
+	out := bufio.NewWriter(s.stdout)
+	return s.eachPage(req, limit, func(page []*tkcoordv1.KeyStatus) error {
+		for _, status := range page {
+			r := newKeyReport(status)
+			from := r.Source
+			if r.Plan != "" {
+				from = "plan " + r.Plan
+			}
+			t.row(r.Key, r.limitText(), from, r.Used, r.remainingText(), r.verdict(), status.Record.GetNote())
+		}
+		err := t.write(out)
+		t.rows = t.rows[:0]
+		return cmp.Or(err, flushOutput(out))
+	})
+}
+
+// listAsJSON prints one JSON document, page by page, with each key on a line.
+func (s *keySession) listAsJSON(req *tkcoordv1.ListKeysRequest, limit int) error {
+	const opening = "{\n  \"keys\": ["
+	out := bufio.NewWriter(s.stdout) // Flush reports its errors.
+	before := opening
+	err := s.eachPage(req, limit, func(page []*tkcoordv1.KeyStatus) error {
+		for _, status := range page {
+			line, err := json.Marshal(newKeyReport(status))
+			if err != nil {
+				return err
+			}
+			_, _ = fmt.Fprintf(out, "%s\n    %s", before, line)
+			before = ","
+		}
+		return flushOutput(out)
+	})
+	switch {
+	case err != nil:
+		return err
+	case before == opening:
+		return s.print("%s]\n}\n", opening)
+	}
+	return s.print("\n  ]\n}\n")
+}
+
+func flushOutput(w *bufio.Writer) error {
+	if err := w.Flush(); err != nil {
+		return fmt.Errorf("write the output: %w", err)
+	}
+	return nil
+}

@@ -1,0 +1,235 @@
+package cli
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/fieldmaskpb"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+)
+
+// keySetOptions are the flags of tkcoord key set.
+type keySetOptions struct {
+	plan, note, expires string
+	unlimited           bool
+	limit, burst        int64
+	weight              float64
+	billingDay          int32
+}
+
+func newKeySetCommand(a *cli) *cobra.Command {
+	var o keySetOptions
+	cmd := &cobra.Command{
+		Use:   "set POLICY KEY...",
+		Short: "Give keys a plan or a limit of their own",
+		Long: `Create or change the records of keys, either all of them or none. A key keeps its
+count: if it has used 10 of 10 and is raised to 15, it gets 5 more.
+
+--plan, --unlimited, --limit, --burst and --weight together replace the size
+that the record had, and its expiry, so a new plan replaces an earlier limit.
+The other parts of the record change only if their flag is given.`,
+		Example: `  tkcoord key set api ann --limit 15
+  tkcoord key set api ann bob --plan pro
+  tkcoord key set api ann --unlimited --expires 72h --note "migration"`,
+		Args: wantArgs(2, -1, "POLICY and KEY"),
+	}
+	f := cmd.Flags()
+	f.StringVar(&o.plan, "plan", "", "`name` of one of the policy's plans")
+	f.BoolVar(&o.unlimited, "unlimited", false, "never deny the key for its usage")
+	f.Int64Var(&o.limit, "limit", 0, "`units` that the key may use, instead of the policy's limit")
+	f.Int64Var(&o.burst, "burst", 0, "`units` that the key may use at once, under a strategy with a burst")
+	f.Float64Var(&o.weight, "weight", 0, "`weight` of the key under a fairEscrow policy")
+	f.Int32Var(&o.billingDay, "billing-day", 0, "`day` of the month, 1 to 31, on which the key's monthly quota resets")
+	f.StringVar(&o.expires, "expires", "", "`when` the plan or the limit ends: a duration such as 72h, a time in RFC 3339, or never")
+	f.StringVar(&o.note, "note", "", "`text` to keep in the record")
+	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
+		change, err := o.change(f)
+		if err != nil {
+			return usageError{err}
+		}
+		return s.setKeys(keys, change)
+	})
+}
+
+// change returns the change, without a key, that the flags in f ask for.
+func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
+	r := &tkcoordv1.KeyRecord{Plan: o.plan, Unlimited: o.unlimited, Note: o.note}
+	c := &tkcoordv1.KeyChange{Record: r, UpdateMask: &fieldmaskpb.FieldMask{}}
+	given := func(flag string) bool {
+		if f.Changed(flag) {
+			c.UpdateMask.Paths = append(c.UpdateMask.Paths, recordFields[flag])
+		}
+		return f.Changed(flag)
+	}
+	var errs []error
+	if given("plan") && o.plan == "" {
+		errs = append(errs, errors.New("--plan: got an empty name; to remove the plan, use tkcoord key unset --only plan"))
+	}
+	given("unlimited")
+	if given("limit") {
+		r.Limit = &o.limit
+		if err := validateAmount("--limit", o.limit); err != nil && o.limit == 0 {
+			errs = append(errs, fmt.Errorf("%w; to deny all requests, use tkcoord key block", err))
+		} else {
+			errs = append(errs, err)
+		}
+	}
+	if given("burst") {
+		r.Burst = &o.burst
+		errs = append(errs, validateAmount("--burst", o.burst))
+	}
+	if given("weight") {
+		r.Weight = &o.weight
+	}
+	if given("billing-day") {
+		r.BillingDay = &o.billingDay
+		if o.billingDay < 1 || o.billingDay > 31 {
+			errs = append(errs, fmt.Errorf("--billing-day: got %d, want 1 to 31", o.billingDay))
+		}
+	}
+	if given("note") {
+		errs = append(errs, validateNote(o.note))
+	}
+	if given("expires") {
+		errs = append(errs, parseExpiry(o.expires, c))
+	}
+	if len(c.UpdateMask.Paths) == 0 {
+		errs = append(errs, errors.New("nothing to set: use a flag such as --limit or --plan"))
+	}
+	return c, errors.Join(errs...)
+}
+
+// recordFields maps the flags of tkcoord key set to the fields of tkcoordv1.KeyRecord.
+var recordFields = map[string]string{
+	"plan": "plan", "unlimited": "unlimited", "limit": "limit", "burst": "burst", "weight": "weight", "billing-day": "billing_day",
+	"note": "note", "expires": "expires_at_ms",
+}
+
+func validateNote(note string) error {
+	if !utf8.ValidString(note) {
+		return fmt.Errorf("--note: got %q, want valid UTF-8", note)
+	}
+	return nil
+}
+
+// parseExpiry stores the value of --expires in c.
+func parseExpiry(text string, c *tkcoordv1.KeyChange) error {
+	if text == "never" {
+		return nil
+	}
+	if d, err := time.ParseDuration(text); err == nil && d >= time.Millisecond {
+		c.ExpiresInMs = d.Milliseconds()
+		return nil
+	}
+	if at, err := time.Parse(time.RFC3339, text); err == nil && at.After(time.Now()) {
+		c.Record.ExpiresAtMs = at.UnixMilli()
+		return nil
+	}
+	return fmt.Errorf("--expires: got %q, want a positive duration such as 72h, a future time such as 2040-01-31T00:00:00Z, or never", text)
+}
+
+func newKeyUnsetCommand(a *cli) *cobra.Command {
+	var only []string
+	parts := slices.Sorted(maps.Keys(recordFields))
+	cmd := &cobra.Command{
+		Use:   "unset POLICY KEY...",
+		Short: "Remove the records of keys",
+		Long: `Remove the records of keys, including their blocks, so that the keys have the
+limit of their policy or pattern again. The keys keep their counts.
+
+With --only, the command removes just some parts of the records. Each of plan,
+unlimited, limit, burst and weight stands for all five.`,
+		Example: `  tkcoord key unset api ann
+  tkcoord key unset api ann --only limit,note`,
+		Args: wantArgs(2, -1, "POLICY and KEY"),
+	}
+	cmd.Flags().StringSliceVar(&only, "only", nil, "`parts` of the record to remove, named like the flags of tkcoord key set")
+	_ = cmd.RegisterFlagCompletionFunc("only", cobra.FixedCompletions(parts, cobra.ShellCompDirectiveNoFileComp))
+	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
+		if !cmd.Flags().Changed("only") {
+			return s.setKeys(keys, &tkcoordv1.KeyChange{Unset: true})
+		}
+		mask := &fieldmaskpb.FieldMask{}
+		for _, part := range only {
+			mask.Paths = append(mask.Paths, recordFields[part])
+		}
+		if len(only) == 0 || slices.Contains(mask.Paths, "") {
+			return usagef("--only: got %q, want some of %s", strings.Join(only, ","), strings.Join(parts, ", "))
+		}
+		return s.setKeys(keys, &tkcoordv1.KeyChange{UpdateMask: mask})
+	})
+}
+
+func newKeyBlockCommand(a *cli) *cobra.Command {
+	var duration time.Duration
+	var note string
+	cmd := &cobra.Command{
+		Use:   "block POLICY KEY...",
+		Short: "Deny all requests of keys",
+		Long: `Deny all requests of keys with the reason BLOCKED, and recall what edges have
+leased of them. The keys keep their plans and limits, which apply again when the
+block ends.`,
+		Example: `  tkcoord key block api mallory
+  tkcoord key block api mallory --for 1h --note "scrapes the catalog"`,
+		Args: wantArgs(2, -1, "POLICY and KEY"),
+	}
+	cmd.Flags().DurationVar(&duration, "for", 0, "how long the block lasts; without this flag, until tkcoord key unblock")
+	cmd.Flags().StringVar(&note, "note", "", "`text` to keep in the record, in place of its earlier note")
+	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
+		if cmd.Flags().Changed("for") && duration < time.Millisecond {
+			return usagef("--for: got %v, want at least 1ms", duration)
+		}
+		if err := validateNote(note); err != nil {
+			return usageError{err}
+		}
+		return s.setKeys(keys, &tkcoordv1.KeyChange{
+			Record: &tkcoordv1.KeyRecord{Blocked: true, Note: note}, BlockForMs: duration.Milliseconds(),
+		})
+	})
+}
+
+func newKeyUnblockCommand(a *cli) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "unblock POLICY KEY...",
+		Short: "Lift the blocks of keys",
+		Long: `Lift the blocks that 'tkcoord key block' has imposed. A block that a policy has
+imposed because the key exceeded its limit ends with 'tkcoord key reset'.`,
+		Example: `  tkcoord key unblock api mallory`,
+		Args:    wantArgs(2, -1, "POLICY and KEY"),
+	}
+	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
+		return s.setKeys(keys, &tkcoordv1.KeyChange{UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"blocked"}}})
+	})
+}
+
+// setKeys makes the same change to each of the keys, as one batch, and prints the result.
+func (s *keySession) setKeys(keys []string, change *tkcoordv1.KeyChange) error {
+	req := &tkcoordv1.SetKeysRequest{Policy: s.policy, IdempotencyKey: rand.Text()}
+	for _, key := range keys {
+		c := proto.CloneOf(change)
+		c.Key = s.storedKey(key)
+		req.Changes = append(req.Changes, c)
+	}
+	res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.SetKeys)
+	if err != nil {
+		return err
+	}
+	report := newKeyReport(res.Status)
+	if s.opts.output == formatJSON {
+		return writeJSON(s.stdout, struct {
+			Changed int64 `json:"changed"`
+			*keyReport
+		}{res.Changed, report})
+	}
+	return s.showChange("changed "+pluralize(res.Changed, "record"), report)
+}

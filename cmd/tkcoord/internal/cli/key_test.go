@@ -1,0 +1,220 @@
+package cli
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+var manyRecords = flag.Int("records", 0, "run TestManyKeyRecords with this number of key records")
+
+const keyPolicies = `version: 2
+limiters:
+  reports: {strategy: quota, limit: 10, resetCadence: calendar-month, plans: {pro: {limit: 100}}}
+  copy: {strategy: quota, limit: 10, resetCadence: calendar-month, plans: {pro: {limit: 100}}}
+  traffic: {strategy: fixedWindow, limit: 100000000, period: 1m}
+  strict: {strategy: gcra, limit: 100000000, period: 1m}
+`
+
+// A bad command line gets a usage error that names the fault, before any node is asked.
+func TestKeyCommandLines(t *testing.T) {
+	for args, want := range map[string]string{
+		"topup p k -3":                    "AMOUNT: got -3, want a whole number from 1 to",
+		"refund p k -- -3":                "AMOUNT: got -3, want",
+		"topup p k 0":                     "AMOUNT: got 0, want",
+		"topup p k 99999999999999999999":  "AMOUNT: got 99999999999999999999, want",
+		"topup p k":                       "want POLICY, KEY and AMOUNT",
+		"set p k --limit 0":               "to deny all requests, use tkcoord key block",
+		"set p k --limit -5":              "--limit: got -5, want 1 to",
+		"set p k":                         "nothing to set",
+		"set p k --expires -1h":           "--expires: got \"-1h\"",
+		"block p k --for 0s":              "--for: got 0s",
+		"unset p k --only limti":          "--only: got \"limti\", want some of billing-day,",
+		"list p --limit 0":                "--limit: got 0",
+		"import p a.jsonl --file b.jsonl": "want one",
+	} {
+		tkcoord(t, strings.Fields("key "+args)...).wants(t, exitUsage, ".*"+regexp.QuoteMeta(want)+".*\n")
+	}
+}
+
+// keyLines returns n lines in the form and the order in which an export writes them.
+func keyLines(n int) string {
+	var b strings.Builder
+	for i := range n {
+		fmt.Fprintf(&b, `{"key":"customer-%07d",`, i)
+		switch i % 100 {
+		case 0:
+			b.WriteString(`"unlimited":true,"blocked":true,"blocked_until":"2090-01-01T00:00:00.000Z","note":"<ü>"}` + "\n")
+		case 1:
+			b.WriteString(`"limit":7,"blocked":true,"expires_at":"2090-01-01T00:00:00.001Z"}` + "\n")
+		default:
+			b.WriteString(`"plan":"pro"}` + "\n")
+		}
+	}
+	return b.String()
+}
+
+func TestKeyImportAndExport(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, keyPolicies)
+	on := func(stdin string, args ...string) result {
+		t.Helper()
+		return tkcoordStdin(t, strings.NewReader(stdin), append(args, "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")...)
+	}
+	wantOutput := func(r result, want string) {
+		t.Helper()
+		if r.code != exitDone || r.stdout != want {
+			t.Fatalf("got %d, %.300q and %q; want %.300q", r.code, r.stdout, r.stderr, want)
+		}
+	}
+	lines := keyLines(1500)
+	for bad, want := range map[string]string{
+		`{"key":"x","plan":"gold"}`:            `.*gold.*pro.*`,
+		`{"key":"x","limit":0}`:                `limit: got 0.*`,
+		`{"key":"x","limit":1e30}`:             `limit: got the number 1e30.*`,
+		`{"key":"x","limti":1}`:                `unknown field "limti"`,
+		`{"key":"x"}`:                          `want either .*`,
+		`{"limit":1}`:                          `the field key is missing`,
+		`{"key":"x","limit":1} {}`:             `want one JSON object`,
+		`{"key":"customer-0000000","limit":1}`: `the key "customer-0000000" is also in line 1`,
+	} {
+		on(lines+"\n"+bad, "key", "import", "reports").wants(t, exitFailed, "tkcoord: key import: line 1502: "+want+"; nothing was imported\n")
+	}
+	on("", "key", "import", "nope").wants(t, exitFailed, `.*nope.*\n`)
+	wantOutput(on(lines, "key", "import", "reports", "--dry-run"), "checked 1500 records, and imported none\n")
+	wantOutput(on("", "key", "export", "reports"), "")
+
+	on("", "bounds", "set", "--max-key-records", "1500").wants(t, exitDone, "")
+	on(lines, "key", "import", "reports").wants(t, exitFailed, `.*--max-key-records.*; lines 1 to 1000 were imported, and no later line was.*\n`)
+	on("", "bounds", "set", "--max-key-records", "10000").wants(t, exitDone, "")
+	wantOutput(on(lines, "key", "import", "reports"), "imported 1500 records, 500 changed\n")
+	wantOutput(on("", "key", "export", "reports"), lines)
+	if n := c.series(`tkcoord_bound_used{bound="key_records"}`); n != 1500 {
+		t.Errorf("the metric counts %d records, want 1500", n)
+	}
+	var listed struct{ Keys []keyReport }
+	on("", "key", "list", "reports", "--prefix", "customer-00001", "--limit", "30", "-o", "json").json(t, &listed)
+	if len(listed.Keys) != 30 || listed.Keys[0].Reason != "BLOCKED" || listed.Keys[2].Limit != 100 {
+		t.Errorf("the list is %+v", listed.Keys)
+	}
+
+	// A long key is exported under its shortened name, which is imported as the same key.
+	longKey, file := strings.Repeat("z", 200), filepath.Join(t.TempDir(), "z.jsonl")
+	on("", "key", "set", "reports", longKey, "--limit", "3").wants(t, exitDone, "")
+	wantOutput(on("", "key", "export", "reports", file, "--prefix", "z"), "exported 1 record to "+file+"\n")
+	on("", "key", "import", "copy", file).wants(t, exitDone, "")
+	var report keyReport
+	on("", "key", "get", "copy", longKey, "-o", "json").json(t, &report)
+	if report.Key != escrow.KeyOf(longKey) || report.Limit != 3 {
+		t.Errorf("got %+v", report)
+	}
+
+	// With the secret, the audit log gets the pseudonym that the application uses, and never the key.
+	on("", "key", "reset", "reports", "ann@example.com", "--pseudonym-secret-file", fileOf(t, "secret", "s3cret\n")).wants(t, exitDone, "")
+	audit := on("", "audit", "--action", "key reset").stdout
+	if !strings.Contains(audit, edge.Pseudonym([]byte("s3cret"), "ann@example.com")) || strings.Contains(audit, "ann@") {
+		t.Errorf("the audit log has:\n%s", audit)
+	}
+	if n := c.series(`tkcoord_key_changes_total{action="reset",audited="true"}`); n != 1 {
+		t.Errorf("the metric counts %d resets, want 1", n)
+	}
+}
+
+// Three real processes import, list and export many records, while an edge sends requests. The leader
+// is killed during the import, and all nodes restart from their snapshots before the export.
+func TestManyKeyRecords(t *testing.T) {
+	if *manyRecords == 0 {
+		t.Skip("takes minutes: run with -records 1000000")
+	}
+	c := startChildren(t, []string{"a", "b", "c"}, keyPolicies)
+	admin, lines := newAdmins(t, c), keyLines(*manyRecords)
+	timed := func(args ...string) string {
+		t.Helper()
+		begin := time.Now()
+		r := tkcoord(t, append(args, "--addr", strings.Join(c.addresses(), ","), "--timeout", "1m",
+			"--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key)...)
+		r.wants(t, exitDone, "")
+		t.Logf("%s took %v", strings.Join(args[:2], " "), time.Since(begin).Round(time.Millisecond))
+		return r.stdout
+	}
+	// withTraffic runs f while an edge sends strict and leased requests, all of which must be admitted.
+	withTraffic := func(f func()) {
+		cfg := edge.DefaultConfig()
+		cfg.UnavailableAfter = testTimeout
+		e := openEdge(t, c, fmt.Sprint("edge-", time.Now().UnixNano()), newAdmissions(), cfg)
+		ctx, stop := context.WithCancel(t.Context())
+		var running sync.WaitGroup
+		for _, policy := range []string{"traffic", "strict"} {
+			running.Go(func() {
+				var slowest time.Duration
+				for ; ctx.Err() == nil; time.Sleep(2 * time.Millisecond) {
+					begin := time.Now()
+					if d, err := e.Limiter(policy).Check(t.Context(), "k", 1); !d.Allowed {
+						t.Errorf("a request under %s got %+v, %v", policy, d, err)
+						return
+					}
+					slowest = max(slowest, time.Since(begin))
+				}
+				t.Logf("the slowest request under %s took %v", policy, slowest.Round(time.Millisecond))
+			})
+		}
+		defer running.Wait()
+		defer stop()
+		f()
+	}
+
+	leader, file := c.named(t, admin.leader(t)), fileOf(t, "in.jsonl", lines)
+	withTraffic(func() {
+		imported := make(chan struct{})
+		go func() {
+			defer close(imported)
+			timed("key", "import", "reports", file)
+		}()
+		for !t.Failed() && !strings.Contains(leader.out.String(), fmt.Sprintf("customer-%07d ", *manyRecords/2000*1000)) {
+			time.Sleep(100 * time.Millisecond) // The leader logs the audit record of each batch.
+		}
+		leader.kill()
+		<-imported
+	})
+	for _, n := range c.nodes {
+		n.kill()
+		n.args = append(n.args, "--snapshot-threshold", "8", "--snapshot-interval", "5s")
+		n.start()
+	}
+	withTraffic(func() {
+		for _, n := range c.nodes {
+			for deadline := time.Now().Add(5 * time.Minute); !strings.Contains(n.out.String(), "snapshot written"); time.Sleep(time.Second) {
+				if time.Now().After(deadline) {
+					t.Fatalf("node %s has taken no snapshot", n.name)
+				}
+			}
+		}
+	})
+	for _, n := range c.nodes {
+		n.kill()
+		n.args = n.args[:len(n.args)-4]
+		n.start()
+		within(t, "node "+n.name+" restores its snapshot", func() bool { return strings.Contains(n.out.String(), "restored from snapshot") })
+	}
+	c.waitReady(t)
+	withTraffic(func() {
+		timed("key", "export", "reports", file)
+		if got := strings.Count(timed("key", "list", "reports"), "\n"); got != 1+*manyRecords {
+			t.Errorf("the list has %d lines, want a header and %d keys", got, *manyRecords)
+		}
+	})
+	if exported, err := os.ReadFile(file); err != nil || string(exported) != lines {
+		t.Errorf("the export of %d bytes differs from the import of %d bytes: %v", len(exported), len(lines), err)
+	}
+	timed("digest", "-o", "json")
+}
