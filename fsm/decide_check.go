@@ -129,7 +129,11 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 				if m.wantResults {
 					d = &res.Decisions[done+i]
 				}
-				m.charge(p, &keys[i], c.cost, d)
+				if p.needsStack() {
+					*d, _ = decideAsStack(m, p, &keys[i], c.cost) // recallForKeys has ruled out a wait.
+				} else {
+					m.charge(p, &keys[i], c.cost, d)
+				}
 			}
 		}
 		done += len(keys)

@@ -133,22 +133,16 @@ func (m *Machine) consume(c *Consume) Result {
 			res.Decisions[i], balances[i] = m.regions.consume(p, k, cost)
 			continue
 		}
-		var d strategy.Decision
-		switch {
-		case p.Kind == policy.Meter:
-			d, balances[i] = m.tokens.consume(p, key, cost)
-		case p.Kind == policy.Fair:
-			d = m.fair.consume(p, key, cost)
-		case p.hasLedgers:
-			d, balances[i] = m.ledgers.consume(p, k, cost, escrow.Credits(part.Limit))
-		default:
-			d = m.rates.consume(p, k, cost)
+		d, balance := consumeOne(m, p, k, cost, escrow.Credits(part.Limit))
+		if !d.Allowed && !d.Overflow && d.Reason != strategy.ReasonBlocked {
+			wait = cmp.Or(wait, m.recallForConsume(p, k, cost, balance))
 		}
-		if until := m.keys.blockedUntil(p, key, m.now); until != 0 {
-			markBlocked(&d, until, m.now)
-		} else if !d.Allowed && !d.Overflow {
-			wait = cmp.Or(wait, m.recallForConsume(p, k, cost, balances[i]))
+		exceeded := d.Reason == strategy.ReasonLimit && part.Limit == 0
+		exceeded = consumeWindows(m, p, k, cost, &d, &balance) || exceeded
+		if exceeded && cost > 0 {
+			m.penalties.blockKey(p, key, &d)
 		}
+		balances[i] = balance
 		if cost > 0 && !d.Allowed {
 			p.Counters.refused++
 		}
@@ -158,6 +152,25 @@ func (m *Machine) consume(c *Consume) Result {
 		res.Wait = wait
 	}
 	return res
+}
+
+// consumeOne charges a part of a Consume under one policy of this cluster, without its windows. ownLimit is
+// Part.Limit.
+func consumeOne(m *Machine, p *policyState, k *locatedKey, cost, ownLimit escrow.Credits) (d strategy.Decision, balance Balance) {
+	switch {
+	case p.Kind == policy.Meter:
+		d, balance = m.tokens.consume(p, k.key, cost)
+	case p.Kind == policy.Fair:
+		d = m.fair.consume(p, k.key, cost)
+	case p.hasLedgers:
+		d, balance = m.ledgers.consume(p, k, cost, ownLimit)
+	default:
+		d = m.rates.consume(p, k, cost)
+	}
+	if until := m.keys.blockedUntil(p, k.key, m.now); until != 0 {
+		markBlocked(&d, until, m.now)
+	}
+	return d, balance
 }
 
 // recallForConsume recalls the leased credits of a key for which a part of a Consume was denied.

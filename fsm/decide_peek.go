@@ -25,7 +25,7 @@ func (m *Machine) Peek(name, key string, requested policy.Requested, now clock.M
 	if err != nil {
 		return strategy.Decision{}, err
 	}
-	return m.peek(p, &locatedKey{key: []byte(key), requested: requested}, now), nil
+	return peekAllWindows(m, p, &locatedKey{key: []byte(key), requested: requested}, now), nil
 }
 
 // peek implements Peek for a policy of this cluster that has a strategy and is not Fair.
@@ -62,10 +62,19 @@ func (m *Machine) Forecast(name, key string, cost int64, requested policy.Reques
 		return strategy.Forecast{}, err
 	}
 	k := &locatedKey{key: []byte(key), requested: requested}
+	f := forecastOne(m, p, k, cost, now)
+	for _, w := range p.windowsOf(m.policies.Get) {
+		f = joinForecasts(f, forecastOne(m, w, k.forWindow(), cost, now))
+	}
+	return f, nil
+}
+
+// forecastOne implements Forecast for one policy, without its windows.
+func forecastOne(m *Machine, p *policyState, k *locatedKey, cost int64, now clock.Millis) strategy.Forecast {
 	d := m.peek(p, k, now)
 	if p.hasLedgers || d.Reason == strategy.ReasonBlocked || d.Overflow && p.Overflow() == policy.Deny {
-		return strategy.Forecast{SpendableNow: d.Remaining / cost, NextReplenishAt: d.ResetAt, FullAt: d.ResetAt}, nil
+		return strategy.Forecast{SpendableNow: d.Remaining / cost, NextReplenishAt: d.ResetAt, FullAt: d.ResetAt}
 	}
 	s, _ := m.rates.stateOf(p, k, now)
-	return p.rate.Forecast(&s, int64(now), strategy.Cost(cost)), nil
+	return p.rate.Forecast(&s, int64(now), strategy.Cost(cost))
 }

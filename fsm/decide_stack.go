@@ -129,6 +129,12 @@ type stackPart struct {
 	// first is the index of the first part with the same policy and key. That part carries the
 	// summed cost of all of them.
 	first int
+	// owner is the index of the part whose policy has this part as a window, and otherwise the part's own
+	// index. hasDenial is true for an owner if it or one of its windows is denied.
+	owner     int
+	hasDenial bool
+	// exceeded is true if the part is denied because the key has used up its limit.
+	exceeded bool
 	// needsRecord is true if the key has no record yet, so that charging the part creates one.
 	// markOverflowingParts clears it for a part that will get no record. It is never set under a Fair
 	// policy, where testPart itself creates the tenant's account.
@@ -153,20 +159,40 @@ func (m *Machine) decideOwnStack(parts []stackPart, anyOf, charges bool) Result 
 	if err := m.resolveParts(parts); err != nil {
 		return Result{Err: err}
 	}
+	withWindows := appendWindowParts(m, parts)
+	wait := decideParts(m, withWindows, anyOf, charges)
+	if !m.wantResults {
+		return Result{}
+	}
+	res := Result{Decisions: m.allocDecisions(len(parts)), Wait: wait}
+	for i := range parts {
+		res.Decisions[i] = withWindows[parts[i].first].Decision
+	}
+	return res
+}
+
+// decideParts sets the decisions of the results of appendWindowParts. Its arguments are those of
+// decideOwnStack.
+func decideParts(m *Machine, parts []stackPart, anyOf, charges bool) (wait *Wait) {
 	for i := range parts {
 		if x := &parts[i]; x.first == i {
 			m.testPart(x)
 		}
 	}
 	m.markOverflowingParts(parts)
+	for i := range parts {
+		if x := &parts[i]; x.first == i && !x.Allowed {
+			parts[x.owner].hasDenial, x.exceeded = true, hasExceededLimit(m, x)
+		}
+	}
 	some, all := false, true
 	for i := range parts {
 		if x := &parts[i]; x.first == i {
-			some, all = some || x.Allowed, all && x.Allowed
+			some, all = some || !parts[x.owner].hasDenial, all && x.Allowed
 		}
 	}
-	var wait *Wait
-	if all || some && anyOf {
+	admitted := all || some && anyOf
+	if admitted {
 		if charges {
 			m.chargeParts(parts, true)
 		}
@@ -178,14 +204,13 @@ func (m *Machine) decideOwnStack(parts []stackPart, anyOf, charges bool) Result 
 		// refusals and sets their retry times.
 		m.chargeParts(parts, false)
 	}
-	if !m.wantResults {
-		return Result{}
-	}
-	res := Result{Decisions: m.allocDecisions(len(parts)), Wait: wait}
+	joinWindowParts(parts, wait == nil)
 	for i := range parts {
-		res.Decisions[i] = parts[parts[i].first].Decision
+		if x := &parts[i]; x.exceeded && !admitted && wait == nil {
+			m.penalties.blockKey(x.policy, x.key, &x.Decision)
+		}
 	}
-	return res
+	return wait
 }
 
 // recallForParts recalls the leased credits that the denied parts of a denied stack need, and returns
@@ -326,7 +351,7 @@ func (m *Machine) markOverflowingParts(parts []stackPart) {
 func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 	for i := range parts {
 		switch x := &parts[i]; {
-		case x.first != i || x.Allowed != allowed:
+		case x.first != i || x.Allowed != allowed || allowed && parts[x.owner].hasDenial:
 		case !allowed && x.Overflow && x.policy.Overflow() == policy.Deny:
 			// NB: Machine.charge could admit this part, in the room that was meant for an earlier one.
 			x.policy.Counters.refused++

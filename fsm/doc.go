@@ -35,6 +35,7 @@
 //	tokens_*        token budgets, and the pools that share them          escrow
 //	fair_*          each tenant's share of a common budget                escrow/fair
 //	sketch_*        the usage of keys for which a policy has no room      strategy
+//	penalty_*       the blocks of keys that have exceeded their limits
 //	concurrency_*   slots, semaphore permits and the shares of edges      concurrency, concurrency/share
 //	idempotency_*   responses to requests with an idempotency key
 //	sequence_*      responses to the unacknowledged batches of each edge

@@ -24,6 +24,7 @@ type engines struct {
 	tokens      tokenEngine
 	fair        fairEngine
 	sketches    sketchEngine
+	penalties   penaltyEngine
 	concurrency concurrencyEngine
 	idempotency idempotencyEngine
 	sequences   sequenceEngine
@@ -42,6 +43,7 @@ func newEngines(m *Machine) engines {
 		tokens:      newTokenEngine(m),
 		fair:        newFairEngine(m),
 		sketches:    newSketchEngine(m),
+		penalties:   newPenaltyEngine(m),
 		concurrency: newConcurrencyEngine(m),
 		idempotency: newIdempotencyEngine(m),
 		sequences:   newSequenceEngine(m),
@@ -55,7 +57,7 @@ func newEngines(m *Machine) engines {
 var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
-	&sketchTable, &keyRecordTable,
+	&sketchTable, &keyRecordTable, &penaltyTable,
 }
 
 // commandList lists all commands.
@@ -102,6 +104,7 @@ func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 		m.sketches.drop(p.id)
 	}
 	m.keys.applyPolicy(p)
+	m.penalties.applyPolicy(p)
 	m.concurrency.applyPolicy(p)
 	m.tokens.applyPolicy(p, before)
 	m.fair.applyPolicy(p)

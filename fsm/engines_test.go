@@ -21,6 +21,7 @@ var enginePrefixes = map[string]string{
 	"tokenEngine":       "tokens_",
 	"sketchEngine":      "sketch_",
 	"fairEngine":        "fair_",
+	"penaltyEngine":     "penalty_",
 	"concurrencyEngine": "concurrency_",
 	"idempotencyEngine": "idempotency_",
 	"sequenceEngine":    "sequence_",

@@ -11,6 +11,9 @@ import (
 // AdjustKey is the command that corrects the count of one key. Under a policy with windows it applies to
 // the current window only; see escrow.Adjustments.
 //
+// A reset or a refund also applies to each of the policy's further windows (policy.Windows), and a reset lifts
+// the block of policy.Policy.BlockFor.
+//
 // A reset or a refund must know what the key has used. If holders have credits that they may have spent
 // without reporting it yet, the command recalls them, changes no count, and sets Result.Wait.
 //
@@ -96,12 +99,12 @@ func (e *keyEngine) adjustKey(c *AdjustKey) Result {
 	if err := p.checkRequested(c.Requested); err != nil {
 		return Result{Err: err}
 	}
-	amount, wait, err := e.counterOf(p).adjust(p, &locatedKey{key: []byte(c.Key), requested: c.Requested}, c)
+	amount, changed, wait, err := e.adjustAllWindows(p, &locatedKey{key: []byte(c.Key), requested: c.Requested}, c)
 	if wait != nil || err != nil {
 		return Result{Wait: wait, Err: err}
 	}
-	if amount > 0 {
-		e.m.outcome.ChangedKeys = append(e.m.outcome.ChangedKeys, ChangedKey{p.Name, c.Key})
+	if unblocked := c.Kind == Reset && e.m.penalties.liftBlock(p, []byte(c.Key)); changed || unblocked {
+		e.reportChange(p, c.Key)
 	}
 	return Result{ResultDetails: ResultDetails{Adjusted: &Adjusted{Amount: amount}}}
 }

@@ -43,9 +43,9 @@ type keyLimit struct {
 // limitOf returns the limit of a key at now, on the cluster clock. It ignores a plan that the policy
 // does not have. It may run concurrently with itself.
 func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) (l keyLimit) {
-	if p.keyRecords > 0 {
-		r := e.recordOf(p, key, now)
-		l.blockedUntil, l.billingDay = r.BlockedUntil, r.BillingDay
+	if p.keyRecords > 0 || p.WindowOf != "" || p.BlockFor > 0 {
+		r := e.inheritRecord(p, key, e.recordOf(p, key, now), now)
+		l.blockedUntil, l.billingDay = max(r.BlockedUntil, e.m.penalties.blockedUntil(p, key, now)), r.BillingDay
 		if plan := p.plans.Named(r.Plan); plan != nil {
 			r.Size, l.name = plan.Size, plan.Name
 		}
@@ -76,10 +76,10 @@ func (l *keyLimit) credits(p *policyState) escrow.Credits {
 // blockedUntil returns the end of a key's block, or 0 if the key is not blocked at now. It may run
 // concurrently with itself.
 func (e *keyEngine) blockedUntil(p *policyState, key []byte, now clock.Millis) clock.Millis {
-	if p.keyRecords == 0 {
+	if p.keyRecords == 0 && p.BlockFor == 0 {
 		return 0
 	}
-	return e.recordOf(p, key, now).BlockedUntil
+	return max(e.recordOf(p, key, now).BlockedUntil, e.m.penalties.blockedUntil(p, key, now))
 }
 
 // blockedRetry is the retry time that the ThrottleKit contract reports for a block without an end, in ms.

@@ -148,6 +148,8 @@ func (c *KeyChange) applyTo(r KeyRecord, now clock.Millis) KeyRecord {
 type recordUpdate struct {
 	key           string
 	before, after KeyRecord
+	// setsBlock is true if a change has FieldBlock. Clearing that field also lifts a block of policy.Policy.BlockFor.
+	setsBlock bool
 }
 
 // setKeys executes a SetKeys.
@@ -162,17 +164,18 @@ func (e *keyEngine) setKeys(c *SetKeys) Result {
 	}
 	changed := new(KeysChanged)
 	for _, u := range updates {
-		if u.after == u.before {
+		key := []byte(u.key)
+		unblocked := u.setsBlock && u.after.BlockedUntil == 0 && e.m.penalties.liftBlock(p, key)
+		if u.after == u.before && !unblocked {
 			continue
 		}
-		key := []byte(u.key)
 		before := e.limitOf(p, key, policy.Requested{}, e.m.now)
-		e.store(p, key, u.after)
+		e.storeForAllWindows(p, key, u.after)
 		if u.after.Size != u.before.Size || u.after.Plan != u.before.Plan || u.after.ExpiresAt != u.before.ExpiresAt ||
 			u.after.BlockedUntil != u.before.BlockedUntil {
 			e.counterOf(p).limitChanged(p, key, &before)
 		}
-		e.m.outcome.ChangedKeys = append(e.m.outcome.ChangedKeys, ChangedKey{p.Name, u.key})
+		e.reportChange(p, u.key)
 		changed.Count++
 	}
 	return Result{ResultDetails: ResultDetails{KeysChanged: changed}}
@@ -208,10 +211,10 @@ func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, err
 		change := &c.Changes[i]
 		if _, known := places[change.Key]; !known {
 			r := e.recordOf(p, []byte(change.Key), e.m.now)
-			places[change.Key], updates = len(updates), append(updates, recordUpdate{change.Key, r, r})
+			places[change.Key], updates = len(updates), append(updates, recordUpdate{key: change.Key, before: r, after: r})
 		}
 		u := &updates[places[change.Key]]
-		u.after = change.applyTo(u.after, e.m.now)
+		u.after, u.setsBlock = change.applyTo(u.after, e.m.now), u.setsBlock || change.Fields&FieldBlock != 0
 		if err := cmp.Or(e.checkChange(p, change, &u.after), e.checkAgainstMinimums(p, u.key, &u.after)); err != nil {
 			return nil, c.ErrorAt(i, err)
 		}

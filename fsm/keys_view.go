@@ -61,6 +61,10 @@ type KeyStatus struct {
 	// Holders lists up to MaxListedHolders holders: first the regions, and then those with most credits.
 	Holders        []KeyHolder
 	OmittedHolders int
+	// Windows describes the key under each further window of the policy (policy.Windows), and Window is the
+	// name of that window in each element. Decision covers all windows. The other fields do not.
+	Windows []KeyStatus
+	Window  string
 }
 
 // A KeyHolder is an edge or a region that holds a part of a key's limit.
@@ -102,6 +106,13 @@ func (k Keys) Describe(policyName, key string, requested policy.Requested, now c
 	}
 	now = max(now, e.m.now)
 	located := &locatedKey{key: []byte(key), requested: requested}
+	s := e.describe(p, located, now)
+	e.describeWindows(p, located, now, &s)
+	return s, nil
+}
+
+// describe implements Keys.Describe for one policy, without its windows.
+func (e *keyEngine) describe(p *policyState, located *locatedKey, now clock.Millis) KeyStatus {
 	s := e.statusOf(p, located, now)
 	e.counterOf(p).explain(p, located, now, &s)
 	if s.BlockedUntil != 0 {
@@ -111,7 +122,7 @@ func (k Keys) Describe(policyName, key string, requested policy.Requested, now c
 	if len(s.Holders) > MaxListedHolders {
 		s.Holders, s.OmittedHolders = s.Holders[:MaxListedHolders], len(s.Holders)-MaxListedHolders
 	}
-	return s, nil
+	return s
 }
 
 // compareHolders defines the order of KeyStatus.Holders.

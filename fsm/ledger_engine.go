@@ -263,7 +263,7 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 // live is true if b's ledger is open for the current window.
 func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget, live bool) error {
 	switch {
-	case b == nil && e.m.keys.hasRecord(p, key, e.m.now):
+	case b == nil && e.m.keys.guaranteesRoom(p, key, e.m.now):
 		return e.m.bounds.checkLeases(p)
 	case b == nil && (p.Kind == policy.Fair || p.Kind == policy.Meter):
 		// The key already counts against the policy's maxKeys through the tenant's account or the

@@ -154,7 +154,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	}
 	a.have, a.known = escrow.Allotment{}, false
 	src := e.m.sourceOf(p)
-	if p.NeverLeases {
+	if !p.GrantsLeases() {
 		a.need, a.want = 0, 0
 		defer refuseLease(a, resp)
 	}
@@ -202,12 +202,12 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	src.grant(a, b, resp)
 }
 
-// refuseLease changes the response to a lease request under a policy that says leasing: never. A holder
+// refuseLease changes the response to a lease request under a policy that grants no leases. A holder
 // that still has credits from before that setting is told to return them, and any other is refused.
 func refuseLease(a *locatedRequest, resp *LeaseResponse) {
 	resp.TTL = 0
 	if a.have.Unspent() <= 0 {
-		*resp = LeaseResponse{Err: fmt.Errorf("policy: %q says leasing: never: %w", a.state.Name, ErrUnsupported)}
+		*resp = LeaseResponse{Err: fmt.Errorf("policy: %q grants no leases: %w", a.state.Name, ErrUnsupported)}
 	}
 }
 

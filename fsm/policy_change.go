@@ -92,6 +92,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 // changePolicies applies a change that has passed checkPolicies. inherited is true if the change
 // comes from this region's parent.
 func (m *Machine) changePolicies(c Policies, inherited bool) Result {
+	c = withWindows(m, c)
 	changed := len(m.outcome.ChangedPolicies)
 	revoked := make(map[uint32]bool)
 	for i := range c.Put {
@@ -125,6 +126,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 func (m *Machine) validatePolicyChange(c Policies) error {
 	return cmp.Or(
 		m.checkPolicies(c), m.regions.checkPolicyChange(c), m.keys.checkPolicyChange(c), m.checkRules(c), m.tokens.checkPoolZones(c),
+		checkWindowNames(m, c),
 	)
 }
 
@@ -137,16 +139,21 @@ func (m *Machine) checkPolicies(c Policies) error {
 		if err := c.Put[i].Validate(); err != nil {
 			return fmt.Errorf("put: policy %q: %w", c.Put[i].Name, err)
 		}
-		if err := m.preparePolicy(&policyState{Policy: c.Put[i]}); err != nil {
-			return fmt.Errorf("put: policy %q: %w", c.Put[i].Name, err)
+		if c.Put[i].WindowOf != "" {
+			return fieldError("put", c.Put[i].Name, "a policy, not a window of one")
 		}
 		names = append(names, c.Put[i].Name)
-		if m.policies.Get([]byte(c.Put[i].Name)) == nil {
+	}
+	for _, q := range withWindows(m, c).Put {
+		if err := m.preparePolicy(&policyState{Policy: q}); err != nil {
+			return fmt.Errorf("put: policy %q: %w", q.Name, err)
+		}
+		if m.policies.Get([]byte(q.Name)) == nil {
 			added++
 		}
 	}
 	for _, name := range c.Delete {
-		if p := m.policies.Get([]byte(name)); p == nil || p.deleted {
+		if p := m.policies.Get([]byte(name)); p == nil || !p.isListed() {
 			return fmt.Errorf("delete: %q: %w", name, ErrUnknownPolicy)
 		}
 		names = append(names, name)

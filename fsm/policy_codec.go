@@ -49,6 +49,9 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	if p.Plans != "" || p.Patterns != "" {
 		flags |= hasSizes
 	}
+	if p.HasWindows() || p.WindowOf != "" || p.BlockFor != 0 {
+		flags |= hasWindowsOrBlock
+	}
 	b = appendString(append(b, flags), string(p.Sharing.Weights))
 	if flags&hasRegionMinimum != 0 {
 		b = appendNumbers(b, p.RegionMinimum)
@@ -58,6 +61,9 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	}
 	if flags&hasSizes != 0 {
 		b = appendString(appendString(b, string(p.Plans)), string(p.Patterns))
+	}
+	if flags&hasWindowsOrBlock != 0 {
+		b = appendList(appendString(appendNumbers(b, p.BlockFor), p.WindowOf), p.Windows.All(), appendPolicy)
 	}
 	return b
 }
@@ -72,6 +78,8 @@ const (
 	hasRules         = 1 << 3
 	hasNeverLeases   = 1 << 4
 	hasSizes         = 1 << 5
+
+	hasWindowsOrBlock = 1 << 6
 )
 
 // appendPolicies appends a list of policies. A time zone is written once: later policies with that zone
@@ -108,7 +116,10 @@ func (r *reader) policyList() (all []policy.Policy) {
 // differs from every valid zone.
 func zoneReference(i int) escrow.Zone { return escrow.Zone(binary.AppendUvarint([]byte{0}, uint64(i))) }
 
-func (r *reader) policy() policy.Policy {
+func (r *reader) policy() policy.Policy { return r.policyWithWindows(policy.MaxWindows) }
+
+// policyWithWindows decodes a policy that has at most maxWindows windows.
+func (r *reader) policyWithWindows(maxWindows uint64) policy.Policy {
 	p := policy.Policy{
 		Name:      r.string(policy.MaxNameLen),
 		Kind:      policy.Kind(r.u8()),
@@ -135,6 +146,10 @@ func (r *reader) policy() policy.Policy {
 	}
 	if flags&hasSizes != 0 {
 		p.Plans, p.Patterns = policy.Sizes(r.string(policy.MaxSizesBytes)), policy.Sizes(r.string(policy.MaxSizesBytes))
+	}
+	if flags&hasWindowsOrBlock != 0 {
+		p.BlockFor, p.WindowOf = r.millis(), r.string(policy.MaxNameLen)
+		p.Windows = policy.WindowsOf(readList(r, maxWindows, func(r *reader) policy.Policy { return r.policyWithWindows(0) }))
 	}
 	return p
 }

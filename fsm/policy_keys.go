@@ -200,7 +200,7 @@ func (m *Machine) checkKeyCapacity(p *policyState, key []byte) error {
 // addedToPolicy of them belong to p, and addedInTotal counts those of all policies. It does not
 // change m.newKeys.
 func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, addedToPolicy, addedInTotal int) error {
-	if m.keys.hasRecord(p, key, m.now) {
+	if m.keys.guaranteesRoom(p, key, m.now) {
 		return nil
 	}
 	keys := m.countKeys(p) + int64(addedToPolicy)
@@ -212,7 +212,7 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, addedToPolic
 
 // hasRoom reports whether checkKeyCapacity would succeed. It may run concurrently with itself.
 func (m *Machine) hasRoom(p *policyState, key []byte) bool {
-	return m.countKeys(p) < int64(p.MaxKeys) && m.bounds.hasBudgetRoom(p) || m.keys.hasRecord(p, key, m.now)
+	return m.countKeys(p) < int64(p.MaxKeys) && m.bounds.hasBudgetRoom(p) || m.keys.guaranteesRoom(p, key, m.now)
 }
 
 // countKeys returns the number of keys that count against the policy's maxKeys.

@@ -69,6 +69,8 @@ type policyState struct {
 	usageAfterRecovery strategy.Summary
 	// weights holds the tenant weights of a Fair policy.
 	weights *policy.WeightTable
+	// windows lists the names of the policy's derived policies; see policy_derived.go.
+	windows [][]byte
 	// plans and patterns are the tables of Policy.Plans and Policy.Patterns.
 	plans, patterns *policy.SizeTable
 	// smallestLimit caches Policy.SmallestLimit.
@@ -108,6 +110,7 @@ func (m *Machine) preparePolicy(p *policyState) error {
 		return err
 	}
 	m.setUsageAfterRecovery(p)
+	p.prepareWindows()
 	return nil
 }
 
@@ -152,7 +155,7 @@ func (m *Machine) owner(id uint32) *policyState {
 func (m *Machine) localPolicyForRead(name string, op policy.Operation) (*policyState, error) {
 	p := m.policies.Get([]byte(name))
 	switch {
-	case p == nil || p.deleted:
+	case p == nil || !p.isListed():
 		return nil, unknownPolicy([]byte(name))
 	case !p.Serves(op):
 		return nil, p.unsupportedError(op)
@@ -168,7 +171,7 @@ func (m *Machine) localPolicyForRead(name string, op policy.Operation) (*policyS
 func (m *Machine) policyFor(name []byte, op policy.Operation) (*policyState, error) {
 	p := m.policies.Edit(name)
 	switch {
-	case p == nil || p.deleted:
+	case p == nil || !p.isListed():
 		return nil, unknownPolicy(name)
 	case !p.Serves(op):
 		return nil, p.unsupportedError(op)

@@ -58,7 +58,7 @@ func (m *Machine) LocalReport() *LocalReport {
 		report.Policies = append(report.Policies, p)
 	}
 	for _, p := range m.policies.Sorted() {
-		if !p.inherited && !p.deleted {
+		if !p.inherited && p.isListed() {
 			add(LocalPolicy{Name: p.Name})
 		}
 	}
@@ -127,7 +127,7 @@ func (e *regionEngine) updateUndeclaredAlarm() {
 	var names []string
 	if e.parent.Owner != "" {
 		for _, p := range e.m.policies.Sorted() {
-			if !p.inherited && !p.deleted && !p.local {
+			if !p.inherited && p.isListed() && !p.local {
 				names = append(names, p.Name)
 			}
 		}

@@ -49,7 +49,9 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 	if e.parent.Owner == "" {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
 	}
-	c.Change.Delete = slices.DeleteFunc(c.Change.Delete, func(name string) bool { return !e.m.Inherits(name) })
+	c.Change.Delete = slices.DeleteFunc(c.Change.Delete, func(name string) bool {
+		return !e.m.Inherits(name) || !e.m.policies.Get([]byte(name)).isListed()
+	})
 	if err := e.m.checkPolicies(c.Change); err != nil {
 		return Result{Err: err}
 	}
@@ -99,7 +101,7 @@ func (e *regionEngine) leaveParent() Result {
 	}
 	var all Policies
 	for _, p := range e.m.policies.Sorted() {
-		if p.inherited && !p.deleted {
+		if p.inherited && p.isListed() {
 			all.Delete = append(all.Delete, p.Name)
 		}
 	}

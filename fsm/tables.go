@@ -31,6 +31,7 @@ const (
 	recordSketchPage = 24
 	recordSequence   = 16
 	recordKeyRecord  = 25
+	recordPenalty    = 28
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the

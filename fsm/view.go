@@ -89,7 +89,7 @@ type PolicyStatus struct {
 // name.
 func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 	for _, p := range m.policies.Sorted() {
-		if !p.deleted {
+		if p.isListed() {
 			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.export(), Local: p.local, SketchBytes: m.sketches.bytes(p.sketchID())}
 			s.KeyRecords = p.keyRecords
 			switch {

@@ -102,23 +102,30 @@ func (b section) readWeights() Weights {
 			w.reject(f.line, w.at, "%v", err)
 			continue
 		}
-		maxWeight := float64(fair.MaxWeight / fair.One)
-		x, ok := w.numberOf(f)
-		if !ok || x < 1/float64(fair.One) || x > maxWeight {
-			w.reject(f.node.line, w.at.to(f.key), "got %v: weight must be a positive number, from 0.001 to %v", &f.node, maxWeight)
-			continue
+		if n := w.readWeight(f); n > 0 {
+			by[f.key] = n
 		}
-		n := fair.Weight(math.Round(x * float64(fair.One)))
-		if counts := float64(n) / float64(fair.One); counts != x {
-			w.warnOrReject(f.node.line, w.at.to(f.key), "got %v: counts as %v", &f.node, counts)
-		}
-		by[f.key] = n
 	}
 	all := WeightsOf(by)
 	if err := all.validate(); err != nil {
 		w.reject(e.line, w.at, "%v", err)
 	}
 	return all
+}
+
+// readWeight returns the value of a field as a weight, or 0 if it is invalid.
+func (m section) readWeight(f *field) fair.Weight {
+	maxWeight := float64(fair.MaxWeight / fair.One)
+	x, ok := m.numberOf(f)
+	if !ok || x < 1/float64(fair.One) || x > maxWeight {
+		m.reject(f.node.line, m.at.to(f.key), "got %v: weight must be a positive number, from 0.001 to %v", &f.node, maxWeight)
+		return 0
+	}
+	n := fair.Weight(math.Round(x * float64(fair.One)))
+	if counts := float64(n) / float64(fair.One); counts != x {
+		m.warnOrReject(f.node.line, m.at.to(f.key), "got %v: counts as %v", &f.node, counts)
+	}
+	return n
 }
 
 // checkSharedPool rejects a policy that, in the ThrottleKit contract, would share its budget with

@@ -1,6 +1,9 @@
 package policy
 
 import (
+	"fmt"
+	"slices"
+
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -39,6 +42,16 @@ const (
 	noteFewerKeys = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
 	noteDelete    = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
 	noteKept      = "not in the file: kept"
+
+	noteDeleteRecords = "the records of its keys are deleted: their plans, limits and blocks"
+	noteSizes         = "the new plans and patterns apply immediately, including to the current windows: usage so far still counts"
+	noteSizesRecall   = "; where a limit is lower, edges return their excess credits, and unreachable edges stop within "
+	noteNoPlan        = "keys on a removed plan (%s) fall back to their pattern or the policy's limit, and requests that name it are refused"
+	noteNoPattern     = "keys that match a removed pattern (%s) fall back to a shorter pattern or the policy's limit"
+	noteNewWindow     = "applies immediately, and every key starts with no usage in it"
+	noteNoWindow      = "no longer applies: its counts and the records of its keys are deleted"
+	noteBlockFor      = "keys that exceed their limit from now on are blocked for the new time; current blocks keep their end"
+	noteNoBlockFor    = "keys that are blocked for exceeding their limit are unblocked immediately"
 )
 
 // overflowNotes explains the effect of each value of onMaxKeys.
@@ -85,7 +98,7 @@ func maxLeaseTTLText(p *Policy) string {
 
 // effectsOfAdding returns the notes for adding p.
 func effectsOfAdding(p Policy) []string {
-	if !isLeasable(&p) {
+	if !isLeasable(&p) || p.HasWindows() || p.BlockFor > 0 {
 		return nil
 	}
 	return []string{noteLease + maxLeaseTTLText(&p)}
@@ -96,10 +109,14 @@ func effectsOfDeleting(p Policy) []string {
 	if p.Kind == Domain {
 		return []string{noteNoRules}
 	}
-	if !isLeasable(&p) {
-		return []string{noteDelete}
+	notes := []string{noteDelete}
+	if isLeasable(&p) {
+		notes[0] += ", for " + maxLeaseTTLText(&p) + " at most"
 	}
-	return []string{noteDelete + ", for " + maxLeaseTTLText(&p) + " at most"}
+	if p.CountsKeys() {
+		notes = append(notes, noteDeleteRecords)
+	}
+	return notes
 }
 
 // effects returns the notes for updating a policy from o to n.
@@ -113,6 +130,7 @@ func effects(o, n Policy) []string {
 	sameKind := o.Kind == n.Kind
 	before, after := countingMethod(&o), countingMethod(&n)
 	note(!sameKind, noteKind)
+	note(o.CountsKeys() && !n.CountsKeys(), noteDeleteRecords)
 	note(before == "" && after != "", noteRate)
 	note(before != "" && after == "", noteNoRate)
 	note(before != after && before != "" && after != "", noteReset)
@@ -142,10 +160,68 @@ func effects(o, n Policy) []string {
 	note(sameKind && n.Rules != o.Rules, noteRules)
 	note(o.NoDenialCache && n.CachesDenials(), noteCache)
 	note(n.NoDenialCache && !o.NoDenialCache, noteNoCache)
-	note(o.NeverLeases && !n.NeverLeases && n.Serves(Lease), noteLeasing)
-	note(n.NeverLeases && !o.NeverLeases && o.Serves(Lease), noteNoLeasing)
+	note(o.Serves(Lease) && !o.GrantsLeases() && n.GrantsLeases(), noteLeasing)
+	note(o.GrantsLeases() && n.Serves(Lease) && !n.GrantsLeases(), noteNoLeasing)
+	note(n.BlockFor != o.BlockFor && n.BlockFor > 0, noteBlockFor)
+	note(n.BlockFor == 0 && o.BlockFor > 0, noteNoBlockFor)
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])
+	return slices.Concat(notes, effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
+}
+
+// effectsOnSizes returns the notes for the changes of plans and patterns from o to n.
+func effectsOnSizes(o, n *Policy) (notes []string) {
+	changed := false
+	for _, k := range []sizesKey{plansKey, patternsKey} {
+		before, after := k.format(o), k.format(n)
+		changed = changed || !slices.Equal(before, after)
+		var removed []string
+		kept := sizesByName(*k.of(n))
+		for name := range k.of(o).All() {
+			if _, ok := kept[name]; !ok {
+				removed = append(removed, name)
+			}
+		}
+		if len(removed) > 0 {
+			notes = append(notes, fmt.Sprintf(k.removedNote, summarizeNames(removed)))
+		}
+	}
+	switch {
+	case changed && isLeasable(n) && o.GrantsLeases():
+		notes = append(notes, noteSizes+noteSizesRecall+maxLeaseTTLText(o))
+	case changed:
+		notes = append(notes, noteSizes)
+	}
+	return notes
+}
+
+// effectsOnWindows returns the notes for the changes of windows from o to n.
+func effectsOnWindows(o, n *Policy) (notes []string) {
+	before := byName(o.Windows.All())
+	for _, w := range n.Windows.All() {
+		was, existed := before[w.Name]
+		delete(before, w.Name)
+		was.Plans, was.Patterns, was.NeverLeases = w.Plans, w.Patterns, true
+		w.NeverLeases = true
+		prefix := "window " + w.Name + ": "
+		switch {
+		case !existed:
+			notes = append(notes, prefix+noteNewWindow)
+		case countingMethod(&was) == inWindows && countingMethod(&w) == inWindows && was.Cadence.Unit() != w.Cadence.Unit():
+			notes = append(notes, prefix+noteReset)
+		case countingMethod(&was) == countingMethod(&w) && was.Cadence.Unit() == w.Cadence.Unit() && w.Limit < was.Limit:
+			notes = append(notes, prefix+noteLower)
+		default:
+			for _, note := range effects(was, w) {
+				notes = append(notes, prefix+note)
+			}
+		}
+	}
+	for _, w := range o.Windows.All() {
+		if _, removed := before[w.Name]; removed {
+			notes = append(notes, "window "+w.Name+": "+noteNoWindow)
+		}
+	}
 	return notes
 }

@@ -3,8 +3,11 @@ package policy
 import (
 	"bytes"
 	"encoding/json"
+	"maps"
+	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/concurrency"
@@ -57,8 +60,47 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 		}
 		p.NoDenialCache = p.acceptsCacheDenials() && rapid.Bool().Draw(t, "noDenialCache")
 		p.NeverLeases = p.acceptsLeasing() && rapid.Bool().Draw(t, "neverLeases")
+		drawExtensions(t, &p)
 		return p
 	})
+}
+
+// drawExtensions draws the windows, the plans, the patterns and the block time of a policy.
+func drawExtensions(t *rapid.T, p *Policy) {
+	var windows []Policy
+	if p.acceptsWindows() {
+		p.BlockFor = rapid.SampledFrom([]escrow.Millis{0, 0, 1, 900_000, escrow.MaxPeriod}).Draw(t, "blockFor")
+		names := rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"second", "1", "null"}), 0, 2, rapid.ID).Draw(t, "windows")
+		for _, name := range names {
+			w := Policy{Name: name, Kind: p.Kind}
+			if p.Kind == Meter {
+				drawLedger(t, &w, FixedWindow)
+				w.Meter, w.Strategy = TokenBudget, ""
+			} else {
+				drawStrategy(t, &w)
+			}
+			if p.checkWindow(&w) == nil {
+				windows = append(windows, w)
+			}
+		}
+	}
+	size := rapid.SampledFrom([]Size{{Unlimited: true}, {Limit: 7}, {Burst: 3}, {Limit: 70, Burst: 30}, {Weight: 2500}})
+	for _, k := range []sizesKey{plansKey, patternsKey} {
+		draw := func(of *Policy, names *rapid.Generator[string]) map[string]Size {
+			by := rapid.MapOfN(names, size, 0, 2).Draw(t, k.name)
+			maps.DeleteFunc(by, func(name string, s Size) bool {
+				return k.checkName(name) != nil || !of.CountsKeys() || of.CheckSize(s) != nil
+			})
+			return by
+		}
+		own := draw(p, rapid.OneOf(anyName, rapid.SampledFrom([]string{"pro", "trial:*"})))
+		*k.of(p) = SizesOf(own)
+		maps.DeleteFunc(own, func(_ string, s Size) bool { return s.Unlimited })
+		for i := 0; i < len(windows) && len(own) > 0; i++ {
+			*k.of(&windows[i]) = SizesOf(draw(&windows[i], rapid.SampledFrom(slices.Sorted(maps.Keys(own)))))
+		}
+	}
+	p.Windows = WindowsOf(windows)
 }
 
 // drawStrategy draws any strategy with its parameters.
@@ -202,6 +244,20 @@ func TestFormatRoundTrip(t *testing.T) {
 	})
 }
 
+// bareWord matches a key, with its colon, or a scalar of a map in braces that has no quoted strings.
+var bareWord = regexp.MustCompile(`[^\s{},]+`)
+
+// quoteUnlessLiteral converts a match of bareWord to JSON.
+func quoteUnlessLiteral(word string) string {
+	if key, ok := strings.CutSuffix(word, ":"); ok {
+		return strconv.Quote(key) + ":"
+	}
+	if plainKind(word) == text {
+		return strconv.Quote(word)
+	}
+	return word
+}
+
 // TestNotationsAgree: a file means the same in JSON as in YAML.
 func TestNotationsAgree(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
@@ -216,6 +272,14 @@ func TestNotationsAgree(t *testing.T) {
 						m[s.block] = map[string]any{}
 					}
 					m = m[s.block].(map[string]any)
+				}
+				if s.block == "plans" || s.block == "patterns" || s.block == "windows" {
+					key, err := strconv.Unquote(s.key)
+					if err != nil {
+						key = s.key
+					}
+					m[key] = json.RawMessage(bareWord.ReplaceAllStringFunc(s.value, quoteUnlessLiteral))
+					continue
 				}
 				m[s.key] = s.value
 				switch {

@@ -75,8 +75,12 @@ func (p *Policy) CachesDenials() bool {
 	return (p.Serves(Check) || p.Serves(Debit)) && !p.NoDenialCache && p.Tier.Mode != Strict
 }
 
-// GrantsLeases reports whether a holder can get new credits under the policy.
-func (p *Policy) GrantsLeases() bool { return p.Serves(Lease) && !p.NeverLeases }
+// GrantsLeases reports whether a holder can get new credits under the policy. The owner's log decides
+// every request under a policy with Windows or BlockFor, because no holder could charge the other windows
+// or start a block.
+func (p *Policy) GrantsLeases() bool {
+	return p.Serves(Lease) && !p.NeverLeases && !p.HasWindows() && p.BlockFor == 0
+}
 
 // LeasedByNodes reports whether nodes decide checks from credits that they have leased. A two-tier policy
 // whose strategy has no fixed windows is strict.

@@ -140,3 +140,33 @@ func TestPlanReads(t *testing.T) {
 	}
 	golden(t, "testdata/plan.want", b.String()+string(text)+"\n")
 }
+
+// A change of plans, patterns, windows or blockFor lists what differs, and says what happens to the keys.
+func TestPlanOfSizesAndWindows(t *testing.T) {
+	parse := func(text string) []Policy {
+		f, err := Parse("f", []byte("version: 2\nlimiters:\n  api:\n    strategy: fixedWindow\n    limit: 10\n    period: 1h\n"+text))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return f.Policies
+	}
+	var b strings.Builder
+	current := parse("")
+	for _, text := range []string{`
+    plans: {pro: {limit: 100}, gold: {limit: 500}}
+    patterns: {"trial:*": {limit: 2}}`, `
+    plans: {pro: {limit: 50}}`, `
+    plans: {pro: {limit: 50}}
+    blockFor: 15m
+    windows: {second: {strategy: gcra, limit: 2, period: 1s}, minute: {strategy: fixedWindow, limit: 5, period: 1m}}`, `
+    plans: {pro: {limit: 50, windows: {second: {limit: 9}}}}
+    blockFor: 15m
+    windows: {second: {strategy: gcra, limit: 3, period: 1s}, minute: {strategy: fixedWindow, limit: 4, period: 1m}}`, `
+    plans: {pro: {limit: 50}}`,
+	} {
+		wanted := parse(text)
+		b.WriteString(Plan(current, wanted, false)[0].String())
+		current = wanted
+	}
+	golden(t, "testdata/plan_sizes.want", b.String())
+}

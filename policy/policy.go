@@ -205,6 +205,14 @@ type Policy struct {
 	// Plans and Patterns give some keys another size of limit, on the same count. A key gets a plan from
 	// its record or from the request, and otherwise the longest pattern that matches it.
 	Plans, Patterns Sizes
+
+	// Windows lists further limits that each request must also pass. Only a Plain policy or a Meter has any.
+	Windows Windows
+	// WindowOf is set only in the results of WindowPolicies, to the name of the policy that has the window.
+	WindowOf string
+	// BlockFor is how many ms a key is blocked after a request has exceeded its limit, in [0,
+	// escrow.MaxPeriod]. 0 means not at all. Only a Plain policy or a Meter has it.
+	BlockFor escrow.Millis
 }
 
 // UsesLedger reports whether the policy counts in windows on an escrow.Ledger, with Limit credits

@@ -62,6 +62,8 @@ func (p *Problems) add(file string, line int, at *path, format string, args ...a
 	p.List = append(p.List, Problem{File: file, Line: line, Key: at.String(), Message: fmt.Sprintf(format, args...)})
 }
 
+func (p *Problems) count() int { return len(p.List) + p.More }
+
 // merge adds the problems in other to p.
 func (p *Problems) merge(other *Problems) {
 	kept := min(len(other.List), MaxProblems-len(p.List))

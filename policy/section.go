@@ -56,6 +56,17 @@ func (m section) block(key string) section {
 	return b
 }
 
+// optionalMap returns the section for the value of key, and whether that value is a map. If the value is
+// something else, optionalMap records a problem, in which want describes the expected map.
+func (m section) optionalMap(key, want string) (section, bool) {
+	e := m.find(key)
+	if e == nil {
+		return newSection(m.fileParser, &node{}, m.at.to(key), m.line), false
+	}
+	s := newSection(m.fileParser, &e.node, m.at.to(key), e.line)
+	return s, s.isMap("expected an object: " + want)
+}
+
 // reportUnread calls warnOrReject for every key of the section that was not read or has a null
 // value. known lists the keys that are valid in some sections of this type. For an unread key in
 // known, the message says that what, a description such as "strategy gcra", does not use the key.

@@ -57,19 +57,30 @@ func settings(p Policy) []setting {
 	if p.NeverLeases {
 		w.word("leasing", "never", "")
 	}
+	if p.BlockFor > 0 {
+		w.word("blockFor", formatDuration(p.BlockFor), "")
+	}
+	w.limit(&p)
+	w.windows(&p)
+	w.sizes(plansKey, &p)
+	w.sizes(patternsKey, &p)
+	return w.list
+}
+
+// limit writes the strategy, the bound on keys and the block of a policy.
+func (w *writer) limit(p *Policy) {
 	if p.Kind == Meter || p.Kind == Fair { // all other settings of these kinds are inside the block
-		kinds[p.Kind].write(&w, &p)
-		return w.list
+		kinds[p.Kind].write(w, p)
+		return
 	}
 	if p.Strategy != "" {
 		w.word("strategy", string(p.Strategy), "")
-		w.strategy(&p)
+		w.strategy(p)
 	}
-	w.keyBound(&p)
+	w.keyBound(p)
 	if p.Kind != Plain {
-		kinds[p.Kind].write(&w, &p)
+		kinds[p.Kind].write(w, p)
 	}
-	return w.list
 }
 
 // strategy writes the parameters of a strategy.

@@ -15,7 +15,7 @@ var blocks = []string{
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
 	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "timezone", "billingDays",
-	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix",
+	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix", "plans", "patterns", "windows", "blockFor",
 }
 
 const defaultBuckets = 10 // the ThrottleKit contract's default
@@ -29,22 +29,23 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 	if !m.isMap("expected an object: a map with strategy and its parameters") {
 		return Policy{}
 	}
+	problems := m.problems.count()
 	p := Policy{Name: e.key, MaxKeys: int(m.whole("maxKeys", 1, MaxMaxKeys, DefaultMaxKeys))}
 	p.OnMaxKeys = m.readOverflow(Sketch)
 	m.prefix()
-	name, ok := m.onlyBlock()
+	what, ok := m.readLimit(&p)
 	if !ok {
 		return p
 	}
-	var what string
-	if b, ok := blockNamed(name); ok {
-		what = b.read(m, &p, name)
-		if p.Rate.Name == LeakyBucket {
-			m.reject(m.line, m.at.to(name), "%v", errLeakyBlock)
-		}
+	p.BlockFor = m.readBlockFor(&p)
+	windows := m.readWindows(&p)
+	if m.problems.count() == problems { // Sizes cannot be checked against an invalid limit.
+		m.readPlansAndPatterns(&p, windows)
 	} else {
-		what = m.readRate(&p)
+		m.find(plansKey.name)
+		m.find(patternsKey.name)
 	}
+	p.Windows = WindowsOf(windows)
 	if p.acceptsCacheDenials() && m.find("cacheDenials") != nil {
 		p.NoDenialCache = !m.boolean("cacheDenials")
 	}
@@ -54,6 +55,24 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 	}
 	m.reportUnread(what, slices.Concat(policyKeys, blocks))
 	return p
+}
+
+// readLimit reads the strategy and the block of a policy or a window into p. It returns a description
+// of them for use in error messages. ok is false if there are several blocks.
+func (m section) readLimit(p *Policy) (what string, ok bool) {
+	name, ok := m.onlyBlock()
+	if !ok {
+		return "", false
+	}
+	b, ok := blockNamed(name)
+	if !ok {
+		return m.readRate(p), true
+	}
+	what = b.read(m, p, name)
+	if p.Rate.Name == LeakyBucket {
+		m.reject(m.line, m.at.to(name), "%v", errLeakyBlock)
+	}
+	return what, true
 }
 
 // acceptsCacheDenials reports whether the key cacheDenials applies to p. It does not apply to the

@@ -3,6 +3,8 @@ package policy
 import (
 	"encoding/json"
 	"strings"
+
+	"go.yaml.in/yaml/v3"
 )
 
 // parseSubset parses the YAML subset of the ThrottleKit contract, which lacks some features of YAML
@@ -17,7 +19,7 @@ import (
 //     quote stands for one. Any other text is also a string.
 //
 // The subset has no lists, anchors, tags, multi-line strings or multiple documents. Text that looks
-// like one of these is an error or a string.
+// like one of these is an error or a string. The values of plans, patterns and windows are full YAML.
 func (t *fileParser) parseSubset(data []byte) (node, bool) {
 	s := subsetReader{fileParser: t}
 	number := 0
@@ -92,6 +94,8 @@ func (s *subsetReader) block(indent, depth, line int, at *path) node {
 		}
 		value := node{kind: null, line: l.number}
 		switch {
+		case isExtension(at, key):
+			value = s.fullYAML(l, text, depth+1, at.to(key))
 		case text != "":
 			value = s.value(text, depth+1, l.number, at.to(key))
 		case len(s.lines) > 0 && s.lines[0].indent > indent:
@@ -100,6 +104,41 @@ func (s *subsetReader) block(indent, depth, line int, at *path) node {
 		s.put(&n, seen, key, l.number, value, at)
 	}
 	return n
+}
+
+// isExtension reports whether key, in the map at the given path, is a key of a policy that the ThrottleKit
+// contract does not have and whose value needs more than the subset.
+func isExtension(at *path, key string) bool {
+	inPolicy := at.up != nil && at.up.up == config && at.up.key == "limiters"
+	return inPolicy && (key == plansKey.name || key == patternsKey.name || key == "windows")
+}
+
+// fullYAML parses the value of the key on line first as in a file of version 2. The value consists of
+// text, which follows the key's colon, and of the lines that are indented more than the key.
+func (s *subsetReader) fullYAML(first subsetLine, text string, depth int, at *path) node {
+	var b strings.Builder
+	b.WriteString("value: " + text)
+	for last := first.number; len(s.lines) > 0 && s.lines[0].indent > first.indent; s.lines = s.lines[1:] {
+		l := s.lines[0]
+		b.WriteString(strings.Repeat("\n", l.number-last) + strings.Repeat(" ", l.indent) + l.text)
+		last = l.number
+	}
+	var doc yaml.Node
+	if err := yaml.Unmarshal([]byte(b.String()), &doc); err != nil {
+		s.fail(first.number, "the value of %s is not YAML: %s", at.key, yamlError.ReplaceAllString(err.Error(), "$2"))
+		return node{}
+	}
+	value := doc.Content[0].Content[1]
+	shiftLines(value, first.number-1)
+	return s.fromYAML(value, depth, at)
+}
+
+// shiftLines adds n to the line numbers of y and of all nodes in it.
+func shiftLines(y *yaml.Node, n int) {
+	y.Line += n
+	for _, child := range y.Content {
+		shiftLines(child, n)
+	}
 }
 
 // tooDeep reports whether depth exceeds maxDepth, and if so stops the parser with an error.

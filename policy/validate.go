@@ -16,7 +16,7 @@ import (
 // strategy or the cadence does not use must be zero, and an anchor must lie in [0, Period). A valid
 // policy therefore stays equal when it is formatted and parsed again.
 func (p Policy) Validate() error {
-	errs := []error{checkName(p.Name), p.checkStrategyAndLimit(), p.checkBlocks()}
+	errs := []error{checkName(p.Name), p.checkStrategyAndLimit(), p.checkBlocks(), p.checkSizes(), p.checkBlockFor(), p.checkWindowList()}
 	if p.MaxKeys < 1 || p.MaxKeys > MaxMaxKeys {
 		errs = append(errs, fmt.Errorf("maxKeys %d is outside [1, %d]", p.MaxKeys, MaxMaxKeys))
 	}

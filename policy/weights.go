@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"unicode"
-	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
@@ -82,7 +80,7 @@ func (w Weights) validate() error {
 // checkTenant returns an error if name is not a valid tenant name or pattern.
 func checkTenant(name string) error {
 	switch {
-	case name == "" || len(name) > maxTenantLen || !utf8.ValidString(name) || strings.ContainsFunc(name, unicode.IsControl):
+	case !isPrintable(name, maxTenantLen):
 		return fmt.Errorf("weight of %.40q: a tenant or pattern has 1 to %d bytes of UTF-8 without control characters",
 			name, maxTenantLen)
 	case IsPattern(name) && len(name) > escrow.KeyPrefixLen+1:

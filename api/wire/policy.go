@@ -3,6 +3,7 @@ package wire
 import (
 	"cmp"
 	"fmt"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/concurrency"
@@ -21,6 +22,10 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, RegionMinimumPpm: uint32(p.RegionMinimum),
 		NoDenialCache: p.NoDenialCache,
 		NeverLeases:   p.NeverLeases,
+		Plans:         sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns), BlockForMs: int64(p.BlockFor),
+	}
+	for _, window := range p.Windows.All() {
+		w.Windows = append(w.Windows, PolicyToProto(window))
 	}
 	if p.OnMaxKeys != policy.Sketch {
 		w.OnMaxKeys = p.OnMaxKeys.String()
@@ -76,6 +81,7 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
 		NoDenialCache: p.GetNoDenialCache(),
 		NeverLeases:   p.GetNeverLeases(),
+		BlockFor:      escrow.Millis(p.GetBlockForMs()),
 	}
 	var err error
 	if p.GetKind() != "" { // An empty kind means Plain.
@@ -131,7 +137,55 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 		q.Sharing = policy.Sharing{Reference: s.GetReference(), Weights: policy.WeightsOf(weights)}
 	}
 	q.Rules = rulesFromProto(p.GetRules())
-	return q, nil
+	var errs [3]error
+	q.Plans, errs[0] = sizesFromProto("plans", p.GetPlans())
+	q.Patterns, errs[1] = sizesFromProto("patterns", p.GetPatterns())
+	q.Windows, errs[2] = windowsFromProto(p.GetWindows())
+	return q, cmp.Or(errs[:]...)
+}
+
+func sizesToProto(sizes policy.Sizes) map[string]*tkcoordv1.LimitSize {
+	if sizes == "" {
+		return nil
+	}
+	by := map[string]*tkcoordv1.LimitSize{}
+	for name, s := range sizes.All() {
+		by[name] = &tkcoordv1.LimitSize{Unlimited: s.Unlimited, Limit: s.Limit, Burst: s.Burst, Weight: uint32(s.Weight)}
+	}
+	return by
+}
+
+func sizesFromProto(field string, messages map[string]*tkcoordv1.LimitSize) (policy.Sizes, error) {
+	by := make(map[string]policy.Size, len(messages))
+	for name, s := range messages {
+		size := policy.Size{Unlimited: s.GetUnlimited(), Limit: s.GetLimit(), Burst: s.GetBurst(), Weight: fair.Weight(s.GetWeight())}
+		if err := size.Validate(); err != nil {
+			return "", fmt.Errorf("%s[%.40q]: %w", field, name, err)
+		}
+		if strings.Contains(name, "\n") {
+			return "", fmt.Errorf("%s[%.40q]: the name has a control character", field, name)
+		}
+		by[name] = size
+	}
+	return policy.SizesOf(by), nil
+}
+
+func windowsFromProto(messages []*tkcoordv1.Policy) (policy.Windows, error) {
+	if len(messages) > policy.MaxWindows {
+		return policy.Windows{}, fmt.Errorf("windows: got %d, want at most %d", len(messages), policy.MaxWindows)
+	}
+	var all []policy.Policy
+	for i, w := range messages {
+		if len(w.GetWindows()) > 0 {
+			return policy.Windows{}, fmt.Errorf("windows[%d]: a window has no windows of its own", i)
+		}
+		window, err := PolicyFromProto(w)
+		if err != nil {
+			return policy.Windows{}, fmt.Errorf("windows[%d]: %w", i, err)
+		}
+		all = append(all, window)
+	}
+	return policy.WindowsOf(all), nil
 }
 
 func rulesFromProto(messages []*tkcoordv1.Rule) policy.Rules {

@@ -20,6 +20,15 @@ func TestPolicyOnTheWire(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	data, err = os.ReadFile("../../policy/testdata/good/plans.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	plans, err := policy.Parse("plans.yaml", data)
+	if err != nil {
+		t.Fatal(err)
+	}
+	f.Policies = append(f.Policies, plans.Policies...)
 	kinds := map[policy.Kind]bool{}
 	for _, p := range f.Policies {
 		kinds[p.Kind] = true
@@ -35,7 +44,7 @@ func TestPolicyOnTheWire(t *testing.T) {
 			t.Errorf("sent %+v, got %+v, %v", p, got, err)
 		}
 	}
-	if len(kinds) != int(policy.Guarded)+2 || !kinds[policy.Domain] {
+	if len(kinds) != int(policy.Domain)+1 || !kinds[policy.Domain] {
 		t.Errorf("the file has kinds %v, want all", kinds)
 	}
 }

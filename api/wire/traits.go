@@ -9,9 +9,11 @@ import (
 
 // PolicyTraits describes p to an edge.
 func PolicyTraits(p *policy.Policy) *tkcoordv1.PolicyTraits {
-	return &tkcoordv1.PolicyTraits{
-		Leasable: p.GrantsLeases(), WindowMs: int64(p.FixedWindowLength()), Paces: p.Rate.Name == policy.LeakyBucket,
+	t := &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases(), Paces: p.Rate.Name == policy.LeakyBucket}
+	if !p.HasWindows() { // Otherwise a decision may describe any of the windows.
+		t.WindowMs = int64(p.FixedWindowLength())
 	}
+	return t
 }
 
 // ItemTraits returns BatchResult.Policies for an item. find returns the traits of a policy, or nil if the

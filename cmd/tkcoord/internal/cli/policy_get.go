@@ -7,6 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -131,8 +132,29 @@ type policyReport struct {
 	// NoDenialCache is true if the policy says cacheDenials: false.
 	NoDenialCache bool `json:"no_denial_cache,omitempty"`
 	// NeverLeases is true if the policy says leasing: never.
-	NeverLeases bool           `json:"never_leases,omitempty"`
-	Counters    countersReport `json:"counters"`
+	NeverLeases bool                  `json:"never_leases,omitempty"`
+	BlockForMs  int64                 `json:"block_for_ms,omitempty"`
+	Plans       map[string]sizeReport `json:"plans,omitempty"`
+	Patterns    map[string]sizeReport `json:"patterns,omitempty"`
+	// Windows lists the limits in addition to the policy's own. They have no counters.
+	Windows  []policyReport  `json:"windows,omitempty"`
+	Counters *countersReport `json:"counters,omitempty"`
+}
+
+// A sizeReport describes a plan or a pattern. It omits the values that are those of the policy.
+type sizeReport struct {
+	Unlimited bool    `json:"unlimited,omitempty"`
+	Limit     int64   `json:"limit,omitempty"`
+	Burst     int64   `json:"burst,omitempty"`
+	Weight    float64 `json:"weight,omitempty"`
+}
+
+func newSizeReports(sizes map[string]*tkcoordv1.LimitSize) map[string]sizeReport {
+	by := make(map[string]sizeReport, len(sizes))
+	for name, s := range sizes {
+		by[name] = sizeReport{s.GetUnlimited(), s.GetLimit(), s.GetBurst(), float64(s.GetWeight()) / float64(fair.One)}
+	}
+	return by
 }
 
 type cadenceReport struct {
@@ -197,7 +219,7 @@ func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
 	for _, s := range res.Policies {
 		p := newPolicyReport(s.GetPolicy())
 		c := s.GetCounters()
-		p.Counters = countersReport{
+		p.Counters = &countersReport{
 			LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOutstanding: c.GetLiveOutstanding(),
 			LiveUsed:     c.GetLiveUsed(),
 			GrantedTotal: c.GetGrantedTotal(), ReturnedTotal: c.GetReturnedTotal(), UsedTotal: c.GetUsedTotal(),
@@ -212,7 +234,11 @@ func newPolicyReport(p *tkcoordv1.Policy) policyReport {
 	r := policyReport{
 		Name: p.GetName(), Kind: p.GetKind(), Strategy: p.GetStrategy(), Limit: p.GetLimit(), MaxKeys: p.GetMaxKeys(),
 		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(), NoDenialCache: p.GetNoDenialCache(), OnMaxKeys: p.GetOnMaxKeys(),
-		NeverLeases: p.GetNeverLeases(),
+		NeverLeases: p.GetNeverLeases(), BlockForMs: p.GetBlockForMs(),
+		Plans: newSizeReports(p.GetPlans()), Patterns: newSizeReports(p.GetPatterns()),
+	}
+	for _, w := range p.GetWindows() {
+		r.Windows = append(r.Windows, newPolicyReport(w))
 	}
 	if c := p.GetCadence(); c != nil {
 		r.Cadence = &cadenceReport{

@@ -106,6 +106,12 @@ func describePolicy(p *policy.Policy) string {
 		}
 		b.WriteString(slotsText(p))
 	}
+	for _, w := range p.Windows.All() {
+		b.WriteString(", and " + describePolicy(&w))
+	}
+	if p.BlockFor > 0 {
+		b.WriteString(", then blocked for " + formatDuration(int64(p.BlockFor)))
+	}
 	return b.String()
 }
 

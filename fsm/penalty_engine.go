@@ -1,0 +1,155 @@
+package fsm
+
+import (
+	"fmt"
+	"maps"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// penaltyEngine keeps the blocks that policies with policy.Policy.BlockFor impose on keys that exceed
+// their limits. Such a policy grants no leases, so this machine decides each of its requests.
+//
+// Clients can cause penalties, so penalties are not key records, and have a bound of their own.
+type penaltyEngine struct {
+	m *Machine // nil in a View
+
+	table *cow.Table[penalty] // by policyState.id and key
+
+	counts map[uint32]int // the number of penalties by policyState.id; derived from the table
+}
+
+func newPenaltyEngine(m *Machine) penaltyEngine { return penaltyEngine{m: m, counts: map[uint32]int{}} }
+
+// A penalty is the block of one key. Its times are on the cluster clock.
+type penalty struct {
+	policy uint32 // policyState.id
+	// until is the end of the block.
+	until clock.Millis
+	// retryAt is the retry time of the request that began the block. It is later than until if the limit
+	// has no room before then. No new block begins before retryAt, because that time would then be false.
+	retryAt clock.Millis
+}
+
+// penaltyTable describes the table of penalties.
+var penaltyTable = tableSpec[penalty]{
+	name: "penalty", record: recordPenalty, shards: budgetShards,
+	table: func(s *state) **cow.Table[penalty] { return &s.penalties.table },
+	append: func(b []byte, key string, x *penalty) []byte {
+		return appendNumbers(appendString(b, key), x.until, x.retryAt)
+	},
+	read: func(l *loader, r *reader) ([]byte, *penalty) {
+		key, id := l.idKey(r)
+		return key, &penalty{id, r.millis(), r.millis()}
+	},
+	validate: func(m *Machine, key string, x *penalty) error {
+		if p := m.owner(x.policy); p == nil || p.id != x.policy || p.deleted || p.BlockFor == 0 || x.retryAt < x.until {
+			return fmt.Errorf("penalty %q is %+v, and needs a policy that blocks keys and a retry time after the block", key[4:], *x)
+		}
+		return nil
+	},
+	expiresAt: func(_ *Machine, x *penalty) clock.Millis { return x.retryAt },
+	onRemove:  func(m *Machine, x *penalty) { m.penalties.uncount(x) },
+	hooks: hooks{
+		rebuild: func(m *Machine) { m.penalties.counts = m.penalties.countAll() },
+		check: func(m *Machine) error {
+			if want := m.penalties.countAll(); !maps.Equal(m.penalties.counts, want) {
+				return fmt.Errorf("penalties are counted as %v, and the records make %v", m.penalties.counts, want)
+			}
+			return nil
+		},
+	},
+}
+
+func (e *penaltyEngine) countAll() map[uint32]int {
+	counts := map[uint32]int{}
+	for _, x := range e.table.Sorted() {
+		counts[x.policy]++
+	}
+	return counts
+}
+
+func (e *penaltyEngine) uncount(x *penalty) {
+	e.counts[x.policy]--
+	if e.counts[x.policy] == 0 {
+		delete(e.counts, x.policy)
+	}
+}
+
+// blockedUntil returns the end of the key's block, or 0 if the key is not blocked at now. It may run
+// concurrently with itself.
+func (e *penaltyEngine) blockedUntil(p *policyState, key []byte, now clock.Millis) clock.Millis {
+	if p.BlockFor == 0 || e.table.Len() == 0 {
+		return 0
+	}
+	if x := e.table.Get(newTableKey(p.id, key)); x != nil && now < x.until {
+		return x.until
+	}
+	return 0
+}
+
+// hasExceededLimit reports whether a part that was tested is denied because of what its key has used. That
+// is not so if the request has lowered its own limit or delay, or if the usage is a sketch's estimate.
+func hasExceededLimit(m *Machine, x *stackPart) bool {
+	p := x.policy
+	switch {
+	case x.Reason != strategy.ReasonLimit || x.limit > 0 || p.BlockFor == 0 && p.WindowOf == "":
+		return false
+	case p.hasLedgers:
+		return m.ledgers.liveBudget(p, x.key) != nil
+	}
+	return p.Rate.Name != policy.LeakyBucket || x.Remaining == 0
+}
+
+// blockKey begins a block if d, the final decision of a request, says that the key has exceeded its limit.
+// d then becomes the first denial of the block.
+func (e *penaltyEngine) blockKey(p *policyState, key []byte, d *strategy.Decision) {
+	if p.BlockFor == 0 || d.Reason != strategy.ReasonLimit {
+		return
+	}
+	now := e.m.now
+	switch old := e.table.Get(e.m.tableKey(p.id, key)); {
+	case old != nil && now < old.retryAt:
+		return
+	case old != nil:
+	case e.counts[p.id] >= p.MaxKeys || bound.Room(e.counts[p.id], e.m.settings.MaxBudgets-e.table.Len()) <= 0:
+		e.m.newKeys++ // makes the sweep free more records
+		return
+	default:
+		e.m.newKeys++
+		e.counts[p.id]++
+	}
+	x := penalty{policy: p.id, until: min(now+p.BlockFor, clock.MaxInstant)}
+	x.retryAt = max(x.until, now+min(clock.Millis(d.RetryAfter), clock.MaxInstant-now))
+	tableKey := e.m.tableKey(p.id, key)
+	e.table.PutAt(e.table.Locate(tableKey), tableKey, &x, x.retryAt)
+	markBlocked(d, x.until, now)
+	// Holders may have credits from before the policy said blockFor.
+	if p.hasUnspentLeases() {
+		limit := e.m.keys.limitOf(p, key, policy.Requested{}, now)
+		e.m.keys.counterOf(p).limitChanged(p, key, &limit)
+	}
+}
+
+// liftBlock removes the key's penalty, and reports whether the key was blocked.
+func (e *penaltyEngine) liftBlock(p *policyState, key []byte) bool {
+	x := e.table.Get(e.m.tableKey(p.id, key))
+	if x == nil {
+		return false
+	}
+	blocked := e.m.now < x.until
+	e.uncount(x)
+	e.table.Delete(e.m.tableKey(p.id, key))
+	return blocked
+}
+
+// applyPolicy removes the penalties of a policy that was deleted, or that no longer blocks keys.
+func (e *penaltyEngine) applyPolicy(p *policyState) {
+	for shard := 0; (p.deleted || p.BlockFor == 0) && e.counts[p.id] > 0 && shard < budgetShards; shard++ {
+		e.table.DeleteIf(shard, func(x *penalty) bool { return x.policy == p.id }, e.uncount)
+	}
+}

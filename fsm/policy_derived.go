@@ -1,0 +1,81 @@
+package fsm
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// Each window of a policy (policy.Windows) is counted under a derived policy, which has its own
+// policyState, so that the engines need not know about windows. Derived policies are added, changed and
+// deleted only together with their policy, and Machine.Policies does not list them. Operations on keys
+// may name a derived policy, but requests may not. decide_derived.go decides the requests.
+
+// isListed reports whether p is a policy that an operator has applied and not deleted.
+func (p *policyState) isListed() bool { return !p.deleted && p.WindowOf == "" }
+
+// prepareWindows sets p.windows.
+func (p *policyState) prepareWindows() {
+	p.windows = nil
+	for _, w := range p.Windows.All() {
+		p.windows = append(p.windows, []byte(p.Name+policy.WindowSeparator+w.Name))
+	}
+}
+
+// windowsOf returns the derived policies of p. lookUp is the Get or the Edit method of the table of
+// policies.
+func (p *policyState) windowsOf(lookUp func(name []byte) *policyState) (all []*policyState) {
+	for _, name := range p.windows {
+		// In a region, a policy of the root may have replaced the window of a local policy.
+		if w := lookUp(name); w != nil && !w.deleted && w.WindowOf == p.Name {
+			all = append(all, w)
+		}
+	}
+	return all
+}
+
+// withWindows returns c with the changes of derived policies that it implies.
+func withWindows(m *Machine, c Policies) Policies {
+	var derived []policy.Policy
+	changed := slices.Clone(c.Delete)
+	put := make(map[string]bool, len(c.Put))
+	for i := range c.Put {
+		derived = append(derived, c.Put[i].WindowPolicies()...)
+		changed, put[c.Put[i].Name] = append(changed, c.Put[i].Name), true
+	}
+	for i := range derived {
+		put[derived[i].Name] = true
+	}
+	deleted := slices.Clone(c.Delete)
+	for _, name := range changed {
+		if p := m.policies.Get([]byte(name)); p != nil {
+			for _, w := range p.windowsOf(m.policies.Get) {
+				deleted = append(deleted, w.Name)
+			}
+		}
+	}
+	c.Put, c.Delete = slices.Concat(c.Put, derived), slices.DeleteFunc(deleted, func(name string) bool { return put[name] })
+	return c
+}
+
+// checkWindowNames returns an error if, after c, a policy and a window would have the same name.
+func checkWindowNames(m *Machine, c Policies) error {
+	changed := make(map[string]bool, len(c.Put)+len(c.Delete))
+	for _, name := range c.Delete {
+		changed[name] = true
+	}
+	for i := range c.Put {
+		changed[c.Put[i].Name] = true
+	}
+	added := make(map[string]bool, len(c.Put))
+	for _, q := range withWindows(m, c).Put {
+		p := m.policies.Get([]byte(q.Name))
+		taken := p != nil && !p.deleted && p.WindowOf != q.WindowOf && !changed[cmp.Or(p.WindowOf, p.Name)]
+		if taken || added[q.Name] {
+			return fieldError("put", q.Name, "another name: a policy and a window of another policy would both have this one")
+		}
+		added[q.Name] = true
+	}
+	return nil
+}
