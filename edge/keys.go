@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"iter"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -131,7 +132,7 @@ func (k *Keys) Block(ctx context.Context, policy, key string, d time.Duration) e
 	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: keyName(key), Record: &tkcoordv1.KeyRecord{Blocked: true}, BlockForMs: ms})
 }
 
-// Unblock lifts the block in a key's record, if there is one.
+// Unblock lifts the block in a key's record, and a block that the policy has imposed with blockFor.
 func (k *Keys) Unblock(ctx context.Context, policy, key string) error {
 	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: keyName(key), UpdateMask: fieldMask("blocked")})
 }
@@ -175,6 +176,9 @@ func (k *Keys) Refund(ctx context.Context, policy, key string, n int64) (int64, 
 func (k *Keys) dropDenial(policy, name string) {
 	if k.edge == nil {
 		return
+	}
+	if i := strings.LastIndex(policy, "@"); i >= 0 {
+		k.dropDenial(policy[:i], name) // The name may be that of a window of this policy.
 	}
 	k.edge.tablesMu.Lock()
 	l := k.edge.limiters[policy]

@@ -93,6 +93,14 @@ type KeyStatus struct {
 	RetryAfter time.Duration
 	// Explanation says the same in English sentences. Its wording may change.
 	Explanation string
+
+	// BlockedUntil is when the key's block ends, or zero if the key is not blocked or the block has no end.
+	// Unlike Record.BlockedUntil, it includes a block that the policy has imposed with blockFor.
+	BlockedUntil time.Time
+	// Windows has the key's status in each further window of the policy, under the name POLICY@WINDOW, which
+	// the methods of [Keys] accept as a policy. Allowed, Reason, RetryAfter and Explanation cover all
+	// windows, and the other fields only the policy's own limit. [Keys.List] leaves Windows nil.
+	Windows map[string]KeyStatus
 }
 
 // A KeyHolder is an edge or a region that has leased units of a key.
@@ -166,6 +174,13 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		Used:   s.Used, Leased: s.Leased, Remaining: s.Remaining, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven,
 		ResetAt: timeOfMillis(s.ResetAtMs), Allowed: s.Allowed, Reason: Reason(s.Reason), Explanation: s.Explanation,
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
+	}
+	status.BlockedUntil = timeOfMillis(s.BlockedUntilMs)
+	if len(s.Windows) > 0 {
+		status.Windows = make(map[string]KeyStatus, len(s.Windows))
+	}
+	for _, w := range s.Windows {
+		status.Windows[w.Policy] = keyStatusFromProto(w)
 	}
 	for _, h := range s.Holders {
 		status.Holders = append(status.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased})

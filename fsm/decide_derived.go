@@ -84,7 +84,9 @@ func joinDecisions(a, b strategy.Decision) strategy.Decision {
 // consumeWindows charges a part of a Consume to each window of its policy. d and balance hold the result
 // under the policy's own limit, and are replaced by those of a window that binds. consumeWindows reports
 // whether the key has exceeded the limit of a window.
-func consumeWindows(m *Machine, p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision, balance *Balance) (exceeded bool) {
+func consumeWindows(
+	m *Machine, p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision, balance *Balance,
+) (exceeded bool) {
 	for _, w := range p.windowsOf(m.policies.Edit) {
 		x, b := consumeOne(m, w, k.forWindow(), cost, 0)
 		if strategy.Combine(strategy.All, []strategy.Decision{*d, x}).Binding == 1 {

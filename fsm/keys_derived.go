@@ -1,7 +1,10 @@
 package fsm
 
 import (
+	"bytes"
 	"cmp"
+	"errors"
+	"fmt"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -65,6 +68,9 @@ func (e *keyEngine) adjustAllWindows(p *policyState, k *locatedKey, c *AdjustKey
 		}
 	}
 	amount, wait, err := e.counterOf(p).adjust(p, k, c)
+	if errors.Is(err, ErrUnsupported) && len(p.windows) > 0 {
+		err = fmt.Errorf("%w; to top up one of the policy's windows, name it as the policy: %s", err, bytes.Join(p.windows, []byte(", ")))
+	}
 	if wait != nil || err != nil {
 		return 0, false, wait, err
 	}

@@ -409,9 +409,17 @@ type KeyStatus struct {
 	Holders        []*KeyHolder `protobuf:"bytes,21,rep,name=holders,proto3" json:"holders,omitempty"`
 	OmittedHolders int64        `protobuf:"varint,22,opt,name=omitted_holders,json=omittedHolders,proto3" json:"omitted_holders,omitempty"`
 	// The time of the description.
-	NowMs         int64 `protobuf:"varint,23,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	NowMs int64 `protobuf:"varint,23,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
+	// The status of the key in each further window of the policy. The policy of each element has the form
+	// POLICY@WINDOW, with which the other methods can address that window. The fields allowed, reason,
+	// retry_after_ms and explanation above cover all windows, and the other fields only the policy's own
+	// limit. ListKeys leaves out the windows.
+	Windows []*KeyStatus `protobuf:"bytes,25,rep,name=windows,proto3" json:"windows,omitempty"`
+	// When the key's block ends, or 0 if the key is not blocked or its block has no end. Unlike the
+	// field of the record, it includes a block that the policy has imposed with blockFor.
+	BlockedUntilMs int64 `protobuf:"varint,26,opt,name=blocked_until_ms,json=blockedUntilMs,proto3" json:"blocked_until_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *KeyStatus) Reset() {
@@ -608,6 +616,20 @@ func (x *KeyStatus) GetOmittedHolders() int64 {
 func (x *KeyStatus) GetNowMs() int64 {
 	if x != nil {
 		return x.NowMs
+	}
+	return 0
+}
+
+func (x *KeyStatus) GetWindows() []*KeyStatus {
+	if x != nil {
+		return x.Windows
+	}
+	return nil
+}
+
+func (x *KeyStatus) GetBlockedUntilMs() int64 {
+	if x != nil {
+		return x.BlockedUntilMs
 	}
 	return 0
 }
@@ -1490,7 +1512,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\fblock_for_ms\x18\x04 \x01(\x03R\n" +
 	"blockForMs\x12\"\n" +
 	"\rexpires_in_ms\x18\x05 \x01(\x03R\vexpiresInMs\x12\x14\n" +
-	"\x05unset\x18\x06 \x01(\bR\x05unset\"\xe7\x05\n" +
+	"\x05unset\x18\x06 \x01(\bR\x05unset\"\xc2\x06\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -1516,7 +1538,9 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\vexplanation\x18\x14 \x01(\tR\vexplanation\x12/\n" +
 	"\aholders\x18\x15 \x03(\v2\x15.tkcoord.v1.KeyHolderR\aholders\x12'\n" +
 	"\x0fomitted_holders\x18\x16 \x01(\x03R\x0eomittedHolders\x12\x15\n" +
-	"\x06now_ms\x18\x17 \x01(\x03R\x05nowMs\"c\n" +
+	"\x06now_ms\x18\x17 \x01(\x03R\x05nowMs\x12/\n" +
+	"\awindows\x18\x19 \x03(\v2\x15.tkcoord.v1.KeyStatusR\awindows\x12(\n" +
+	"\x10blocked_until_ms\x18\x1a \x01(\x03R\x0eblockedUntilMs\"c\n" +
 	"\tKeyHolder\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\bR\x06region\x12\x12\n" +
@@ -1637,31 +1661,32 @@ var file_tkcoord_v1_keys_proto_depIdxs = []int32{
 	0,  // 3: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
 	19, // 4: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
 	5,  // 5: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
-	4,  // 6: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	1,  // 7: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
-	4,  // 8: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
-	3,  // 9: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
-	4,  // 10: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 11: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 12: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 13: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 14: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	8,  // 15: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	10, // 16: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	12, // 17: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	13, // 18: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	14, // 19: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	7,  // 20: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	9,  // 21: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	11, // 22: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	15, // 23: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	16, // 24: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	17, // 25: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	20, // [20:26] is the sub-list for method output_type
-	14, // [14:20] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	4,  // 6: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
+	4,  // 7: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	1,  // 8: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
+	4,  // 9: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
+	3,  // 10: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
+	4,  // 11: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
+	4,  // 12: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	4,  // 13: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	4,  // 14: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 15: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	8,  // 16: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	10, // 17: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	12, // 18: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	13, // 19: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	14, // 20: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	7,  // 21: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	9,  // 22: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	11, // 23: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	15, // 24: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	16, // 25: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	17, // 26: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	21, // [21:27] is the sub-list for method output_type
+	15, // [15:21] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }

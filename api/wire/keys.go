@@ -168,6 +168,9 @@ func keyUsageToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tkc
 		Used: int64(s.Used), Leased: int64(s.Leased), Withheld: int64(s.Withheld), ToppedUp: int64(s.ToppedUp), Forgiven: int64(s.Forgiven),
 		ResetAtMs: int64(s.ResetAt), NowMs: int64(now),
 	}
+	if s.BlockedUntil != fsm.Forever {
+		w.BlockedUntilMs = int64(s.BlockedUntil)
+	}
 	if !s.Unlimited {
 		w.Limit, w.Burst, w.Remaining = int64(s.Limit), int64(s.Burst), int64(s.Remaining)
 	}
@@ -181,6 +184,9 @@ func KeyStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tk
 	w.Allowed, w.Reason, w.RetryAfterMs = decision.Allowed, decision.Reason, decision.TrueRetryAfterMs()
 	for _, h := range s.Holders {
 		w.Holders = append(w.Holders, &tkcoordv1.KeyHolder{Name: h.Name, Region: h.IsRegion, Used: int64(h.Used), Leased: int64(h.Leased)})
+	}
+	for i := range s.Windows {
+		w.Windows = append(w.Windows, KeyStatusToProto(policyName+policy.WindowSeparator+s.Windows[i].Window, &s.Windows[i], now))
 	}
 	w.OmittedHolders, w.Explanation = int64(s.OmittedHolders), explainKey(w)
 	return w

@@ -14,6 +14,9 @@ import (
 // and what can be done about it. It needs all fields of s but the explanation.
 func explainKey(s *tkcoordv1.KeyStatus) string {
 	sentences := []string{explainDecision(s)}
+	if w := bindingWindow(s); w != nil {
+		sentences = []string{"The window " + w.Policy + " decides.", explainDecision(w)}
+	}
 	if plan := s.Record.GetPlan(); plan != "" && s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD {
 		sentences = append(sentences, fmt.Sprintf("The key's record names the plan %s, which the policy no longer has.", plan))
 	}
@@ -22,6 +25,23 @@ func explainKey(s *tkcoordv1.KeyStatus) string {
 			s.Withheld))
 	}
 	return strings.Join(sentences, " ")
+}
+
+// bindingWindow returns the status of the window that determines the decision in s, or nil if the policy's
+// own limit or a block of the whole key does.
+func bindingWindow(s *tkcoordv1.KeyStatus) (binding *tkcoordv1.KeyStatus) {
+	if s.Record.GetBlocked() || s.BlockedUntilMs != 0 {
+		return nil
+	}
+	for _, w := range s.Windows {
+		least := cmp.Or(binding, s)
+		hasFewer := s.Allowed && !w.Unlimited && (least.Unlimited || w.Remaining < least.Remaining)
+		denies := !s.Allowed && w.Reason == s.Reason && (w.RetryAfterMs == s.RetryAfterMs || w.Record.GetBlocked())
+		if hasFewer || denies {
+			binding = w
+		}
+	}
+	return binding
 }
 
 func explainDecision(s *tkcoordv1.KeyStatus) string {

@@ -49,6 +49,9 @@ func (s *Server) isConfined(c *Caller, method string) bool {
 // permission. why, if not nil, explains why the caller has no role. A lenient node records all
 // violations, but refuses only unknown methods and those that are reserved for nodes and regions.
 func (s *Server) checkPermission(c *Caller, why error, method string, req policyRequest) error {
+	if req != nil && isKeysMethod(method) && !c.MayUse(req.GetPolicy()) {
+		req = namedPolicy(s.catalog.policyOfWindow(req.GetPolicy())) // The permission for a policy covers its windows.
+	}
 	denial := denialReason(c, method, req)
 	if denial == "" {
 		return nil

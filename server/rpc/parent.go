@@ -64,7 +64,7 @@ func (d *dispatcher) policiesByOwner(c *call) (inherited, own string) {
 		names = append(names, p.GetPolicy())
 	}
 	for _, name := range names {
-		if e := d.catalog.find(name); e != nil && e.inherited {
+		if e := d.catalog.find(d.catalog.policyOfWindow(name)); e != nil && e.inherited {
 			inherited = name
 		} else if e != nil {
 			own = name

@@ -35,6 +35,8 @@ type keyReport struct {
 	Explanation    string         `json:"explanation,omitempty"`
 	Holders        []holderReport `json:"holders,omitempty"`
 	OmittedHolders int64          `json:"omitted_holders,omitempty"`
+	BlockedUntilMs int64          `json:"blocked_until_ms,omitempty"`
+	Windows        []*keyReport   `json:"windows,omitempty"`
 }
 
 // A recordReport is the record of a key, in a keyReport and in the lines of an export. Its times are in
@@ -77,7 +79,10 @@ func newKeyReport(s *tkcoordv1.KeyStatus) *keyReport {
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
 		Allowed: s.Allowed, Reason: reasonName(strategy.Reason(s.Reason)), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
-		Withheld: s.Withheld, OmittedHolders: s.OmittedHolders,
+		Withheld: s.Withheld, OmittedHolders: s.OmittedHolders, BlockedUntilMs: s.BlockedUntilMs,
+	}
+	for _, w := range s.Windows {
+		r.Windows = append(r.Windows, newKeyReport(w))
 	}
 	if s.Record != nil {
 		r.Record = new(newRecordReport(s.Record))
@@ -147,6 +152,8 @@ func (r *keyReport) write(w io.Writer) error {
 	optional("withheld", fmt.Sprintf("%d, as the guaranteed minimums of regions", r.Withheld), r.Withheld != 0)
 	t.row("remaining", r.remainingText())
 	optional("resets", formatSeconds(r.ResetAtMs), r.ResetAtMs != 0)
+	optional("blocked", "until "+formatSeconds(r.BlockedUntilMs)+", for exceeding the limit",
+		r.BlockedUntilMs != 0 && (r.Record == nil || !r.Record.Blocked))
 	if c := r.Record; c != nil {
 		optional("blocked", "until "+cmp.Or(c.BlockedUntil, "it is unblocked"), c.Blocked)
 		optional("expires", c.ExpiresAt, c.ExpiresAt != "")
@@ -159,6 +166,9 @@ func (r *keyReport) write(w io.Writer) error {
 	if err := t.write(w); err != nil {
 		return err
 	}
+	if err := r.writeWindows(w); err != nil {
+		return err
+	}
 	if err := r.writeHolders(w); err != nil {
 		return err
 	}
@@ -166,6 +176,18 @@ func (r *keyReport) write(w io.Writer) error {
 		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil
+}
+
+func (r *keyReport) writeWindows(w io.Writer) error {
+	if len(r.Windows) == 0 {
+		return nil
+	}
+	t := table{rows: [][]string{nil}} // The table begins with an empty line.
+	t.row("WINDOW", "LIMIT", "USED", "REMAINING", "RESETS", "NOW")
+	for _, x := range r.Windows {
+		t.row(x.Policy, x.limitText(), x.Used, x.remainingText(), formatSeconds(x.ResetAtMs), x.verdict())
+	}
+	return t.write(w)
 }
 
 func (r *keyReport) writeHolders(w io.Writer) error {
