@@ -106,16 +106,19 @@ func limitChange(key string, limit int64) *tkcoordv1.KeyChange {
 func TestKeysAPIThroughFailures(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
-		cluster := servertest.NewCluster(outer, keysAPIPolicies, servertest.WithNodes(3), servertest.WithServerConfig(func(c *server.Config) {
+		snapshots := servertest.WithServerConfig(func(c *server.Config) {
 			c.Node.SnapshotThreshold, c.Node.SnapshotInterval = 8, 100*time.Millisecond
-		}))
+		})
+		cluster := servertest.NewCluster(outer, keysAPIPolicies, servertest.WithNodes(3), snapshots)
 		t := newKeysAPITest(outer, cluster)
 		t.wantAdmitted("api", "ann", 10)
 		t.must(t.set(limitChange("ann", 15)))
 		t.wantAdmitted("api", "ann", 5)
 		topUp := &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "ann", Amount: 3, IdempotencyKey: "invoice-1"}
 		t.must(t.keys.TopUpKey(t.Context(), topUp))
-		block := &tkcoordv1.SetKeysRequest{Policy: "api", Changes: []*tkcoordv1.KeyChange{{Key: "eve", BlockForMs: 30_000}}, IdempotencyKey: "b"}
+		block := &tkcoordv1.SetKeysRequest{
+			Policy: "api", Changes: []*tkcoordv1.KeyChange{{Key: "eve", BlockForMs: 30_000}}, IdempotencyKey: "b",
+		}
 		t.must(t.keys.SetKeys(t.Context(), block))
 		blockedUntil := t.get("api", "eve").Record.GetBlockedUntilMs()
 
@@ -143,10 +146,12 @@ func TestKeysAPIThroughFailures(t *testing.T) {
 			s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD || !strings.Contains(s.Explanation, "has used 18 of its 18 units") {
 			t.Errorf("after the restart: %v", s)
 		}
-		if s := t.get("api", "eve"); s.Allowed || s.Record.GetBlockedUntilMs() != blockedUntil || !strings.Contains(s.Explanation, "blocked") {
+		s = t.get("api", "eve")
+		if s.Allowed || s.Record.GetBlockedUntilMs() != blockedUntil || !strings.Contains(s.Explanation, "blocked") {
 			t.Errorf("got %v, want a block until %d", s, blockedUntil)
 		}
-		if res, err := t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{Policy: "api", Key: "ann", Amount: 2}); res.GetAmount() != 2 {
+		res, err := t.keys.RefundKey(t.Context(), &tkcoordv1.RefundKeyRequest{Policy: "api", Key: "ann", Amount: 2})
+		if res.GetAmount() != 2 {
 			t.Fatalf("the refund got %v, %v", res, err)
 		}
 		t.wantAdmitted("api", "ann", 2)
@@ -243,8 +248,8 @@ func testPartialKeyUpdates(t *keysAPITest) {
 	}
 	t.must(t.set(&tkcoordv1.KeyChange{Key: "ann", Unset: true})) // A change without an effect leaves no audit record.
 	t.must(t.set(limitChange("a", 1), limitChange("b", 2)))
-	t.wantAudited(`key set api ann limit=15 note="n"`, "key set api ann plan=pro", "key block api ann blocked=forever", "key unblock api ann",
-		"key set api ann unlimited=true", "key unset api ann", "key set api 2 keys: a limit=1; b limit=2")
+	t.wantAudited(`key set api ann limit=15 note="n"`, "key set api ann plan=pro", "key block api ann blocked=forever",
+		"key unblock api ann", "key set api ann unlimited=true", "key unset api ann", "key set api 2 keys: a limit=1; b limit=2")
 }
 
 func testKeyLists(t *keysAPITest) {
@@ -309,10 +314,12 @@ func testKeysOfTheSDK(t *keysAPITest) {
 	defer billing.Close()
 	t.cluster.Leader().Kill()
 	t.must(nil, billing.TopUp(ctx, "api", name, 1))
-	if s, err := billing.Get(ctx, "api", name); err != nil || refunded != 18 || s.Remaining != 1 || s.Record.Limit != 15 || s.Source != "record" {
+	s, err := billing.Get(ctx, "api", name)
+	if err != nil || refunded != 18 || s.Remaining != 1 || s.Record.Limit != 15 || s.Source != "record" {
 		t.Errorf("got %+v, %v after a refund of %d", s, err, refunded)
 	}
-	t.must(nil, billing.Apply(ctx, "api", edge.KeyChange{Key: name, Replace: true}, edge.KeyChange{Key: "b", Record: edge.KeyRecord{Plan: "pro"}}))
+	t.must(nil, billing.Apply(ctx, "api",
+		edge.KeyChange{Key: name, Replace: true}, edge.KeyChange{Key: "b", Record: edge.KeyRecord{Plan: "pro"}}))
 	var listed []string
 	for s, err := range billing.List(ctx, "api", edge.KeyQuery{}) {
 		t.must(s, err)
@@ -347,7 +354,8 @@ func TestResetWaitsForARecall(t *testing.T) {
 					}()
 				}
 				for range 2 {
-					res, err := t.keys.ResetKey(t.Context(), &tkcoordv1.ResetKeyRequest{Policy: "cached", Key: "k", Audit: true, IdempotencyKey: "r"})
+					req := &tkcoordv1.ResetKeyRequest{Policy: "cached", Key: "k", Audit: true, IdempotencyKey: "r"}
+					res, err := t.keys.ResetKey(t.Context(), req)
 					if err != nil || res.Amount != want {
 						t.Fatalf("got %v, %v; want a reset of %d units", res, err, want)
 					}

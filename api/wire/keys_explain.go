@@ -21,8 +21,8 @@ func explainKey(s *tkcoordv1.KeyStatus) string {
 		sentences = append(sentences, fmt.Sprintf("The key's record names the plan %s, which the policy no longer has.", plan))
 	}
 	if s.Withheld > 0 {
-		sentences = append(sentences, fmt.Sprintf("Regions keep %d units as their guaranteed minimums, which only their own requests can use.",
-			s.Withheld))
+		sentences = append(sentences,
+			fmt.Sprintf("Regions keep %d units as their guaranteed minimums, which only their own requests can use.", s.Withheld))
 	}
 	return strings.Join(sentences, " ")
 }
@@ -50,7 +50,8 @@ func explainDecision(s *tkcoordv1.KeyStatus) string {
 	case s.Allowed && s.Unlimited:
 		return "Requests are allowed, because the key is unlimited."
 	case s.Allowed:
-		return fmt.Sprintf("Requests are allowed: %d of %d units remain. A request that costs more than that is denied.", s.Remaining, capacity)
+		return fmt.Sprintf("Requests are allowed: %d of %d units remain. A request that costs more than that is denied.",
+			s.Remaining, capacity)
 	}
 	retry := " The next request is allowed in " + formatWait(s.RetryAfterMs) + "."
 	if s.RetryAfterMs == 0 {

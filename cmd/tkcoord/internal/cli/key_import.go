@@ -315,7 +315,8 @@ func describeProgress(lastLine int, failed *importBatch, unknown bool) string {
 		parts = append(parts, fmt.Sprintf("lines 1 to %d were imported", lastLine))
 	}
 	if unknown {
-		parts = append(parts, fmt.Sprintf("lines %d to %d were imported together or not at all", lastLine+1, failed.lines[len(failed.lines)-1]))
+		end := failed.lines[len(failed.lines)-1]
+		parts = append(parts, fmt.Sprintf("lines %d to %d were imported together or not at all", lastLine+1, end))
 	}
 	if len(parts) == 0 {
 		return "nothing was imported"

@@ -36,7 +36,8 @@ The keys are fetched in pages, which do not delay the cluster's other work.`,
 	cmd.Flags().StringVar(&prefix, "prefix", "", "list only the keys that begin with this `text`")
 	cmd.Flags().BoolVar(&all, "all", false, "also list the keys in use that have no record")
 	cmd.Flags().BoolVar(&nearest, "nearest", false, "list the keys that are nearest to their limit")
-	cmd.Flags().IntVar(&limit, "limit", 0, fmt.Sprintf("list at most this `number` of keys (default all, or %d with --nearest)", defaultNearest))
+	cmd.Flags().IntVar(&limit, "limit", 0,
+		fmt.Sprintf("list at most this `number` of keys (default all, or %d with --nearest)", defaultNearest))
 	return a.withKeySession(cmd, false, func(s *keySession, _ []string) error {
 		req := &tkcoordv1.ListKeysRequest{Policy: s.policy, Prefix: prefix}
 		switch {

@@ -88,14 +88,16 @@ func TestKeyImportAndExport(t *testing.T) {
 		`{"key":"x","limit":1} {}`:             `want one JSON object`,
 		`{"key":"customer-0000000","limit":1}`: `the key "customer-0000000" is also in line 1`,
 	} {
-		on(lines+"\n"+bad, "key", "import", "reports").wants(t, exitFailed, "tkcoord: key import: line 1502: "+want+"; nothing was imported\n")
+		on(lines+"\n"+bad, "key", "import", "reports").wants(t, exitFailed,
+			"tkcoord: key import: line 1502: "+want+"; nothing was imported\n")
 	}
 	on("", "key", "import", "nope").wants(t, exitFailed, `.*nope.*\n`)
 	wantOutput(on(lines, "key", "import", "reports", "--dry-run"), "checked 1500 records, and imported none\n")
 	wantOutput(on("", "key", "export", "reports"), "")
 
 	on("", "bounds", "set", "--max-key-records", "1500").wants(t, exitDone, "")
-	on(lines, "key", "import", "reports").wants(t, exitFailed, `.*--max-key-records.*; lines 1 to 1000 were imported, and no later line was.*\n`)
+	on(lines, "key", "import", "reports").wants(t, exitFailed,
+		`.*--max-key-records.*; lines 1 to 1000 were imported, and no later line was.*\n`)
 	on("", "bounds", "set", "--max-key-records", "10000").wants(t, exitDone, "")
 	wantOutput(on(lines, "key", "import", "reports"), "imported 1500 records, 500 changed\n")
 	wantOutput(on("", "key", "export", "reports"), lines)
@@ -193,7 +195,8 @@ func TestManyKeyRecords(t *testing.T) {
 	}
 	withTraffic(func() {
 		for _, n := range c.nodes {
-			for deadline := time.Now().Add(5 * time.Minute); !strings.Contains(n.out.String(), "snapshot written"); time.Sleep(time.Second) {
+			for deadline := time.Now().Add(5 * time.Minute); !strings.Contains(n.out.String(), "snapshot written"); {
+				time.Sleep(time.Second)
 				if time.Now().After(deadline) {
 					t.Fatalf("node %s has taken no snapshot", n.name)
 				}
@@ -204,7 +207,7 @@ func TestManyKeyRecords(t *testing.T) {
 		n.kill()
 		n.args = n.args[:len(n.args)-4]
 		n.start()
-		within(t, "node "+n.name+" restores its snapshot", func() bool { return strings.Contains(n.out.String(), "restored from snapshot") })
+		within(t, n.name+" restores its snapshot", func() bool { return strings.Contains(n.out.String(), "restored from snapshot") })
 	}
 	c.waitReady(t)
 	withTraffic(func() {
