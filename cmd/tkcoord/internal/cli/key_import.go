@@ -51,21 +51,30 @@ const (
 func callKeysPatiently[Q, R any](
 	s *keySession, e retrySafety, req Q, method func(tkcoordv1.KeysClient, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (R, error) {
+	var delay time.Duration // the delay that the latest response asks for
+	maybeApplied := false
+	attempt := func(c tkcoordv1.KeysClient, ctx context.Context, req Q, _ ...grpc.CallOption) (R, error) {
+		res, err := method(c, ctx, req)
+		delay = reason.RetryDelay(err)
+		if why := reason.Of(err); err != nil && e != retrySafe && (why == "" || why == reason.OutcomeUnknown) {
+			maybeApplied = true
+		}
+		return res, err
+	}
 	for giveUpAt := time.Now().Add(overloadPatience); ; {
-		var delay time.Duration
-		res, err := callKeys(s, e, req, func(c tkcoordv1.KeysClient, ctx context.Context, req Q, _ ...grpc.CallOption) (R, error) {
-			res, err := method(c, ctx, req)
-			delay = reason.RetryDelay(err)
-			return res, err
-		})
-		if err == nil || delay == 0 || time.Now().After(giveUpAt) {
-			return res, err
+		res, err := callKeys(s, e, req, attempt)
+		if err != nil && delay > 0 && time.Now().Before(giveUpAt) {
+			select {
+			case <-time.After(delay):
+				continue
+			case <-s.cmd.Context().Done():
+				err = errInterrupted
+			}
 		}
-		select {
-		case <-time.After(delay):
-		case <-s.cmd.Context().Done():
-			return res, errInterrupted
+		if err != nil && maybeApplied && !errors.Is(err, errUnknownOutcome) {
+			err = fmt.Errorf("%w: %w", errUnknownOutcome, err)
 		}
+		return res, err
 	}
 }
 
