@@ -56,7 +56,8 @@ neither skips nor repeats records when nodes fail. With --follow and
 	}
 	f := cmd.Flags()
 	f.StringVar(&req.Action, "action", "",
-		"only operations whose `name` has this prefix, such as policy or \"member remove\", or that concern the node with this name")
+		"only operations whose `name` has this prefix, such as policy or \"member remove\", "+
+			"or whose target is this, such as a node or \"POLICY KEY\"")
 	f.StringVar(&req.Caller, "caller", "", "only records of the caller with this `name`")
 	f.StringVar(&since, "since", "", "only records since this `time`: 2006-01-02T15:04:05Z, or how long ago, such as 24h")
 	f.BoolVar(&follow, "follow", false, "keep printing new records until interrupted")

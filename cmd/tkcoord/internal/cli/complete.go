@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"time"
 
@@ -27,6 +28,22 @@ func (a *cli) completePolicies(maxArgs int) cobra.CompletionFunc {
 		}
 		return all
 	})
+}
+
+// completePlans completes a flag with the plans of the policy in the first argument.
+func (a *cli) completePlans(cmd *cobra.Command, args []string, prefix string) ([]cobra.Completion, cobra.ShellCompDirective) {
+	return a.completeNames(0, func(ctx context.Context, c *client) (all []string) {
+		res, err := fetchPolicies(ctx, c, &tkcoordv1.GetPoliciesRequest{Stale: true})
+		if err != nil || len(args) == 0 {
+			return nil
+		}
+		for _, p := range res.Policies {
+			if p.Policy.GetName() == args[0] {
+				all = slices.Sorted(maps.Keys(p.Policy.GetPlans()))
+			}
+		}
+		return all
+	})(cmd, nil, prefix)
 }
 
 // completeNode completes the first argument with the names of the cluster's members.

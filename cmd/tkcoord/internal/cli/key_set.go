@@ -52,6 +52,7 @@ The other parts of the record change only if their flag is given.`,
 	f.Int32Var(&o.billingDay, "billing-day", 0, "`day` of the month, 1 to 31, on which the key's monthly quota resets")
 	f.StringVar(&o.expires, "expires", "", "`when` the plan or the limit ends: a duration such as 72h, a time in RFC 3339, or never")
 	f.StringVar(&o.note, "note", "", "`text` to keep in the record")
+	_ = cmd.RegisterFlagCompletionFunc("plan", a.completePlans)
 	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
 		change, err := o.change(f)
 		if err != nil {
