@@ -45,7 +45,7 @@ func (e *regionEngine) decide(parts []escrowPart) Result {
 		default:
 			forward = true
 			// A request that the root will deny is no reason to hold credits.
-			if err == nil && x.cost <= o.Remaining() || err != nil && x.cost <= e.limitOf(x.policy, x.key, o.regionEscrow) {
+			if err == nil && x.cost <= o.Remaining() || err != nil && x.cost <= x.policy.inheritedLimit(x.key, o.regionEscrow) {
 				e.reportDemand(x.policy, x.key, Demand{Cost: x.cost, Forwarded: true})
 			}
 		}
@@ -122,7 +122,7 @@ func (e *regionEngine) waitFor(x *escrowPart, parts []escrowPart) Result {
 	p, res := x.policy, Result{Decisions: e.m.allocDecisions(len(parts))}
 	reason, retry := strategy.ReasonLeasedElsewhere, minLeasedRetry
 	o, err := e.offerOf(p, x.key)
-	end, limit, remaining := o.Window().End, e.limitOf(p, x.key, o.regionEscrow), o.Remaining()
+	end, limit, remaining := o.Window().End, p.inheritedLimit(x.key, o.regionEscrow), o.Remaining()
 	switch {
 	case err == nil && e.canRecallFor(&o, x.cost):
 		o.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
@@ -155,7 +155,7 @@ func (e *regionEngine) recallProgress(p *policyState, key []byte) (available esc
 
 // charge spends cost credits that the offer covers, and returns the decision.
 func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.Credits) strategy.Decision {
-	d := strategy.Decision{Limit: int64(e.limitOf(p, key, o.regionEscrow)), ResetAt: int64(o.Window().End)}
+	d := strategy.Decision{Limit: int64(p.inheritedLimit(key, o.regionEscrow)), ResetAt: int64(o.Window().End)}
 	o.removeFromSums()
 	d.Allowed = o.Spend(cost)
 	o.addToSums()
@@ -228,7 +228,7 @@ func (e *regionEngine) testOwnParts(stack, own []stackPart) Result {
 	res.Decisions = e.m.allocDecisions(len(stack))
 	for i, x := range stack {
 		if e.isInheritedPart(x) {
-			limit := int64(e.limitOf(e.m.policies.Get(x.policyName), x.key, nil))
+			limit := int64(e.m.policies.Get(x.policyName).inheritedLimit(x.key, nil))
 			res.Decisions[i] = strategy.Decision{Allowed: true, Limit: limit, Remaining: limit}
 		} else {
 			res.Decisions[i], tested = tested[0], tested[1:]

@@ -108,15 +108,17 @@ func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 	}
 }
 
-// limitOf returns the limit of a key of an inherited policy, as far as the region knows it. Only the root
-// has key records, so that is the limit in the parent's latest reply, or else the one in the policy. s is the
-// key's escrow, or nil.
-func (e *regionEngine) limitOf(p *policyState, key []byte, s *regionEscrow) escrow.Credits {
+// inheritedLimit returns the limit of a key of an inherited policy, as far as the region knows it. Only the
+// root has key records, so that is the limit in the parent's latest reply, or else the one in the policy. s is
+// the key's escrow, or nil.
+func (p *policyState) inheritedLimit(key []byte, s *regionEscrow) escrow.Credits {
 	if s != nil && s.Limit > 0 {
 		return s.Limit
 	}
-	l := e.m.keys.limitOf(p, key, policy.Requested{}, e.m.now)
-	return l.credits(p)
+	if pattern := p.patterns.Match(key); pattern != nil && p.Kind != policy.Fair {
+		return pattern.CreditsOr(p.Limit)
+	}
+	return p.Limit
 }
 
 // regionInputs collects the state that the methods of region.Escrow need for an inherited policy

@@ -56,7 +56,7 @@ type offer struct {
 // does. Its errors match region.ErrNoEscrow, region.ErrParentUnreachable or ErrExhausted.
 func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 	in, s := e.regionInputs(p), e.editEscrow(p.Name, key)
-	in.Policy.Limit = e.limitOf(p, key, s)
+	in.Policy.Limit = p.inheritedLimit(key, s)
 	if s == nil {
 		if _, ok := in.MinimumWindow(); !ok {
 			return offer{}, e.parent.NoEscrowError()
@@ -95,7 +95,7 @@ func (e *regionEngine) findSupply(a *locatedRequest) (*budget, error) {
 	}
 	e.offer = o
 	a.supply = supply{
-		Window: o.Window(), capacity: o.Outstanding() + o.Free(), limit: e.limitOf(a.state, a.key, o.regionEscrow),
+		Window: o.Window(), capacity: o.Outstanding() + o.Free(), limit: a.state.inheritedLimit(a.key, o.regionEscrow),
 		live: true, draining: o.TTL == 0,
 	}
 	a.have, a.known = o.AllotmentOf(a.holder)
@@ -127,7 +127,7 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	if !e.parent.Unreachable {
 		left += o.ParentLeft
 	}
-	resp.setBudget(p, &a.supply, min(left, escrow.MaxCredits))
+	resp.setBudget(p, &a.supply, min(left, max(a.supply.limit, resp.Remaining)))
 	if o.MustReturn(a.holder, e.m.now) {
 		resp.TTL = 0
 	}

@@ -33,8 +33,8 @@ type EscrowState struct {
 	// if one of the region's own holders has yet to answer a recall.
 	Recalled, AwaitsAnswers bool
 
-	// Limit and Cadence describe the policy. They are zero if the region has not inherited a policy
-	// with this name that serves leases.
+	// Limit is the key's limit, as far as the region knows it, and Cadence describes the policy. They are
+	// zero if the region has not inherited a policy with this name that serves leases.
 	Limit   escrow.Credits
 	Cadence escrow.Cadence
 }
@@ -68,7 +68,7 @@ func (v *View) Escrows(f func(EscrowState) bool) {
 func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
 	if p := st.policies.Get([]byte(name)); p != nil && p.inherited && !p.deleted && p.servesLeases {
-		e.Limit, e.Cadence = p.Limit, p.Cadence
+		e.Limit, e.Cadence = p.inheritedLimit([]byte(key), s), p.Cadence
 	}
 	if s == nil {
 		return e

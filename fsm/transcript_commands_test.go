@@ -12,7 +12,7 @@ import (
 
 // The commands of a transcript:
 //
-//	bootstrap ID [max-lease-ttl MS] [idle MS] [budgets N] [edges N] [holders N] [responses N]
+//	bootstrap ID [max-lease-ttl MS] [idle MS] [budgets N] [edges N] [holders N] [responses N] [key-records N]
 //	step TO
 //	recover GENERATION TO [learn]
 //	policies [put NAME RATE [BLOCK] [keys N] [never-leases] [pool NAME]; ] [delete NAME; ] [expect VERSION]
@@ -36,7 +36,8 @@ import (
 //	LEASE_REQUEST is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N] [expect N] [cost N]
 //	[leave] [irrevocable].
 //
-// transcript_concurrency_test.go and transcript_region_test.go list further commands.
+// transcript_concurrency_test.go, transcript_keys_test.go and transcript_region_test.go list further
+// commands.
 
 // parseEntry builds the entry and returns its commands too.
 func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) ([]byte, []Command) {
@@ -67,7 +68,7 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 			cmds = append(cmds, Alarm{Kind: p.next(), Node: p.next(), Clear: true})
 		case "digest":
 			cmds = append(cmds, Digest{})
-		case "check", "stack", "reserve", "debit", "admit", "release", "heartbeat":
+		case "check", "stack", "reserve", "debit", "admit", "release", "heartbeat", "set", "topup", "refund", "reset":
 			cmds = append(cmds, p.request(word))
 		case "acquire":
 			cmds = append(cmds, p.acquire())
@@ -178,6 +179,8 @@ func (p *words) bootstrap() Bootstrap {
 			g.Settings.MaxBudgets = int(p.number())
 		case "edges":
 			g.Settings.MaxSessions = int(p.number())
+		case "key-records":
+			g.Settings.MaxKeyRecords = int(p.number())
 		case "holders":
 			g.Settings.MaxHolders = int(p.number())
 		case "responses":

@@ -61,6 +61,9 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 	if len(out.ChangedPolicies) > 0 {
 		news = append(news, "policies changed: "+strings.Join(out.ChangedPolicies, " "))
 	}
+	for _, k := range out.ChangedKeys {
+		news = append(news, fmt.Sprintf("key changed: %s/%s", k.Policy, k.Key))
+	}
 	if out.Stepped {
 		news = append(news, "the clock stepped")
 	}

@@ -32,6 +32,10 @@ func (p *words) policy() policy.Policy {
 			q.Kind, q.Batch = policy.Federated, 16
 		case "minimum":
 			q.RegionMinimum = policy.Whole / 100 * policy.Fraction(p.number())
+		case "plan":
+			p.addSize(&q.Plans)
+		case "pattern":
+			p.addSize(&q.Patterns)
 		case "never-leases":
 			q.NeverLeases = true
 		case "pool":
@@ -119,11 +123,13 @@ func (p *words) request(word string) Command {
 			c.Keys = append(c.Keys, strings.TrimPrefix(k, "-"))
 		}
 		return c
+	case "set", "topup", "refund", "reset":
+		return p.keyCommand(word)
 	case "stack":
 		c := &Stack{}
 		for len(p.list) > 0 {
 			name, key, _ := strings.Cut(p.next(), "/")
-			c.Parts = append(c.Parts, Part{Policy: name, Key: key, Cost: p.number()})
+			c.Parts = append(c.Parts, Part{Policy: name, Key: key, Cost: p.number(), Requested: p.requested()})
 		}
 		return c
 	case "release":
@@ -234,6 +240,7 @@ func describeRequest(c Command, r Result) (lines []string) {
 		}
 		add("%s%s", name, describeDecision(d))
 	}
+	lines = append(lines, describeKeyResult(&r)...)
 	if r.Wait != nil {
 		add("waits for %d of %s/%s until %d", r.Wait.Cost, r.Wait.Policy, r.Wait.Key, r.Wait.Deadline)
 	}

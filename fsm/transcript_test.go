@@ -120,6 +120,8 @@ func runTranscript(t testing.TB, text string) string {
 			if p.accept("term") {
 				tr.term = uint64(p.number())
 			}
+		case strings.HasPrefix(line, "key ") || strings.HasPrefix(line, "keys "):
+			tr.print(queryKeys(t, tr.m, line))
 		case line == "restore":
 			tr.restore()
 		case strings.HasPrefix(line, "peek ") || strings.HasPrefix(line, "forecast "):
