@@ -88,7 +88,7 @@ func (r *KeyRecord) end() clock.Millis {
 func (r *KeyRecord) validate() error {
 	switch err := r.Size.Validate(); {
 	case err != nil:
-		return fieldError("record", "a size that is not valid", "a valid one: %v", err)
+		return fieldError("record", r.Size, "a valid size: %v", err)
 	case len(r.Plan) > policy.MaxPlanNameLen || !utf8.ValidString(r.Plan):
 		return fieldError("plan", abbreviate(r.Plan), "the name of a plan, at most %d bytes", policy.MaxPlanNameLen)
 	case r.Plan != "" && r.Size != policy.Size{}:

@@ -57,17 +57,17 @@ func (e *keyEngine) checkAgainstMinimums(p *policyState, key string, r *KeyRecor
 
 // checkRecordAbove implements checkAgainstMinimums for minimums that add up to guaranteed credits.
 func checkRecordAbove(policyName string, guaranteed escrow.Credits, key string, r *KeyRecord) error {
-	const cause = "%w: regions may spend %d credits of every key and window of policy %q without asking the root (regionMinimum), so key %q "
+	var problem string
 	switch {
-	case guaranteed == 0:
-	case r.BlockedUntil != 0:
-		return fmt.Errorf(cause+"cannot be blocked: give it the limit %[2]d, or remove regionMinimum",
-			ErrRegion, guaranteed, policyName, key)
+	case guaranteed > 0 && r.BlockedUntil != 0:
+		problem = fmt.Sprintf("cannot be blocked: give it the limit %d, or remove regionMinimum", guaranteed)
 	case r.Size.Limit != 0 && escrow.Credits(r.Size.Limit) < guaranteed:
-		return fmt.Errorf(cause+"cannot have the limit %d: give it at least %[2]d, or lower regionMinimum",
-			ErrRegion, guaranteed, policyName, key, r.Size.Limit)
+		problem = fmt.Sprintf("cannot have the limit %d: give it at least %d, or lower regionMinimum", r.Size.Limit, guaranteed)
+	default:
+		return nil
 	}
-	return nil
+	return fmt.Errorf("%w: regions may spend %d credits of every key and window of policy %q without asking the root (regionMinimum), "+
+		"so key %q %s", ErrRegion, guaranteed, policyName, key, problem)
 }
 
 // checkPolicyChange returns an error if c gives a policy a guaranteed minimum that one of its key records

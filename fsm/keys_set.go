@@ -219,16 +219,20 @@ func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, err
 			return nil, c.ErrorAt(i, err)
 		}
 	}
-	added := 0
+	added := 0 // NB: The table may still hold a record that has ended, which an update replaces.
 	for _, u := range updates {
-		if u.after != (KeyRecord{}) {
+		switch isStored := e.stored(p, []byte(u.key)) != nil; {
+		case u.after == u.before:
+		case !isStored:
 			added++
-		}
-		if u.after != u.before && e.stored(p, []byte(u.key)) != nil || u.after == u.before && u.after != (KeyRecord{}) {
+		case u.after == KeyRecord{}:
 			added--
 		}
 	}
-	return updates, e.m.bounds.checkKeyRecords(p, added)
+	if err := e.m.bounds.checkKeyRecords(p, added); err != nil {
+		return nil, fmt.Errorf("there is no room for %d more key records: %w", added, err)
+	}
+	return updates, nil
 }
 
 // checkChange returns an error if a change does not suit the policy. after is the record that results
@@ -241,7 +245,7 @@ func (e *keyEngine) checkChange(p *policyState, c *KeyChange, after *KeyRecord) 
 		}
 		if size := c.Record.Size; size != (policy.Size{}) {
 			if err := p.CheckSize(size); err != nil {
-				return fieldError("record", "a size that does not suit the policy", "one that suits policy %q: %v", p.Name, err)
+				return fieldError("record", size, "a size that suits policy %q: %v", p.Name, err)
 			}
 		}
 	}

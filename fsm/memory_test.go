@@ -1,8 +1,12 @@
 package fsm
 
 import (
+	"fmt"
+	"io"
 	"runtime"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // heapOf returns how many bytes of heap f's result holds.
@@ -41,6 +45,38 @@ func TestMemoryPerRateState(t *testing.T) { checkMemory(t, "gcra", bytesPerRateS
 const bytesPerTenant = 256
 
 func TestMemoryPerTenant(t *testing.T) { checkMemory(t, "shares", bytesPerTenant) }
+
+// bytesPerKeyRecord is the maximum memory for a key record with a 15-byte key, a plan and no note.
+const bytesPerKeyRecord = 200
+
+func TestMemoryPerKeyRecord(t *testing.T) {
+	const records = 200_000
+	p := fixed("api", 10, 1000)
+	p.Plans = policy.SizesOf(map[string]policy.Size{"pro": {Limit: 100}})
+	j, heap := heapOf(func() *journal {
+		j := newJournal(t, DefaultSettings(), p)
+		for first := 0; first < records; first += MaxKeyChanges {
+			c := &SetKeys{Policy: "api"}
+			for i := range MaxKeyChanges {
+				key := fmt.Sprintf("user-%010d", first+i)
+				c.Changes = append(c.Changes, KeyChange{Key: key, Fields: FieldLimit, Record: KeyRecord{Plan: "pro"}})
+			}
+			if err := j.apply(c).Results[0].Err; err != nil {
+				t.Fatal(err)
+			}
+		}
+		return j
+	})
+	size, err := j.m.Freeze().WriteTo(io.Discard)
+	if err != nil {
+		t.Fatal(err)
+	}
+	got := heap / records
+	t.Logf("%d key records: %d bytes each in memory, and %d in a snapshot", records, got, size/records)
+	if got > bytesPerKeyRecord {
+		t.Errorf("%d key records take %d bytes each, want at most %d", records, got, bytesPerKeyRecord)
+	}
+}
 
 // checkMemory checks how much each key of a policy takes.
 func checkMemory(t *testing.T, policy string, most uint64) {

@@ -47,6 +47,24 @@ func (s Size) Validate() error {
 	return nil
 }
 
+// String formats the fields that are set, for example "limit 15, burst 30".
+func (s Size) String() string {
+	var fields []string
+	if s.Unlimited {
+		fields = append(fields, "unlimited")
+	}
+	if s.Limit != 0 {
+		fields = append(fields, fmt.Sprintf("limit %d", s.Limit))
+	}
+	if s.Burst != 0 {
+		fields = append(fields, fmt.Sprintf("burst %d", s.Burst))
+	}
+	if s.Weight != 0 {
+		fields = append(fields, "weight "+formatNumber(float64(s.Weight)/float64(fair.One)))
+	}
+	return strings.Join(fields, ", ")
+}
+
 // CreditsOr returns the number of credits in each window under s. That is limit, the policy's own, if s
 // sets none, and escrow.MaxCredits if s is unlimited.
 func (s Size) CreditsOr(limit escrow.Credits) escrow.Credits {
