@@ -215,7 +215,7 @@ func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, err
 		}
 		u := &updates[places[change.Key]]
 		u.after, u.setsBlock = change.applyTo(u.after, e.m.now), u.setsBlock || change.Fields&FieldBlock != 0
-		if err := cmp.Or(e.checkChange(p, change, &u.after), e.checkAgainstMinimums(p, u.key, &u.after)); err != nil {
+		if err := cmp.Or(e.checkAgainstMinimums(p, u.key, &u.after), e.checkChange(p, change, &u.after)); err != nil {
 			return nil, c.ErrorAt(i, err)
 		}
 	}
