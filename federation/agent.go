@@ -41,6 +41,9 @@ type Agent struct {
 	lastError atomic.Pointer[string]
 	closeOnce sync.Once
 	backlog   callBacklog
+	// stopFollowing ends followKeyChanges, and following tracks its goroutine.
+	stopFollowing context.CancelFunc
+	following     sync.WaitGroup
 
 	// These counters count events on this node since it started. The fields of Stats with the same
 	// names say which events.
@@ -57,14 +60,20 @@ func Open(node *transport.Node, cfg Config) (*Agent, error) {
 	if err != nil {
 		return nil, fmt.Errorf("parent: %w", err)
 	}
-	a := &Agent{cfg: cfg, node: node, peers: peers}
+	ctx, cancel := context.WithCancel(context.Background())
+	a := &Agent{cfg: cfg, node: node, peers: peers, stopFollowing: cancel}
+	a.following.Go(func() { a.followKeyChanges(ctx) })
 	node.UseAgent(a)
 	return a, nil
 }
 
 // Close closes the connections to the parent. A second call does nothing.
 func (a *Agent) Close() (err error) {
-	a.closeOnce.Do(func() { err = a.peers.close() })
+	a.closeOnce.Do(func() {
+		a.stopFollowing()
+		a.following.Wait()
+		err = a.peers.close()
+	})
 	return err
 }
 

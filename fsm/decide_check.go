@@ -25,6 +25,8 @@ type Check struct {
 	// MaxDelay is in [0, strategy.MaxQueue]. If it is not 0, a leaky bucket denies a key that would have
 	// to wait for more than this many ms.
 	MaxDelay int64
+	// Requested applies to each key; see Part.Requested.
+	Requested policy.Requested
 }
 
 func (*Check) kind() Kind { return KindCheck }
@@ -42,14 +44,14 @@ func (c *Check) Validate() error {
 			return checkKey(fmt.Sprintf("keys[%d]", i), k)
 		}
 	}
-	return cmp.Or(checkAmount("cost", c.Cost), checkMaxDelay(c.MaxDelay))
+	return cmp.Or(checkAmount("cost", c.Cost), checkMaxDelay(c.MaxDelay), validateRequested(c.Requested))
 }
 
 var checkCommand = allowIdempotent(commandSpec{
 	kind: KindCheck,
 	read: func(r *reader) Command {
 		v := r.checkHead()
-		c := &Check{Policy: string(v.policy), Cost: v.cost, MaxDelay: v.maxDelay}
+		c := &Check{Policy: string(v.policy), Cost: v.cost, MaxDelay: v.maxDelay, Requested: v.requested}
 		for n := v.keys; n > 0 && r.err == nil; n-- {
 			c.Keys = append(c.Keys, string(r.key()))
 		}
@@ -65,7 +67,7 @@ var checkCommand = allowIdempotent(commandSpec{
 })
 
 func (c *Check) append(b []byte) []byte {
-	b = appendMaxDelay(appendString(b, c.Policy), c.MaxDelay)
+	b = appendMaxDelay(appendString(appendOptionalRequested(b, c.Requested), c.Policy), c.MaxDelay)
 	b = binary.AppendUvarint(b, uint64(c.Cost))
 	return appendStrings(b, c.Keys)
 }
@@ -73,14 +75,18 @@ func (c *Check) append(b []byte) []byte {
 // A checkView is the decoded header of a Check. policy points into the entry, and keys is the
 // number of encoded keys that follow the header.
 type checkView struct {
-	policy   []byte
-	maxDelay int64
-	cost     int64
-	keys     int
+	requested policy.Requested
+	policy    []byte
+	maxDelay  int64
+	cost      int64
+	keys      int
 }
 
 func (r *reader) checkHead() checkView {
-	return checkView{policy: r.bytes(policy.MaxNameLen), maxDelay: r.maxDelay(), cost: r.amount(), keys: int(r.count(MaxCheckKeys))}
+	return checkView{
+		requested: r.optionalRequested(), policy: r.bytes(policy.MaxNameLen), maxDelay: r.maxDelay(), cost: r.amount(),
+		keys: int(r.count(MaxCheckKeys)),
+	}
 }
 
 // A locatedKey is a key to charge, together with the location of its record in a table.
@@ -105,6 +111,9 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 		*res, err = m.regions.runCheck(p, c, r)
 		return err
 	}
+	if err == nil {
+		err = p.checkRequested(c.requested)
+	}
 	// discarded receives the decisions when the caller of Apply does not need results.
 	var discarded strategy.Decision
 	res.Err = err
@@ -117,7 +126,7 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 	for done := 0; done < c.keys; {
 		keys := m.scratch.keys[:min(c.keys-done, len(m.scratch.keys))]
 		for i := range keys {
-			keys[i].key, keys[i].maxDelay = r.key(), c.maxDelay
+			keys[i].key, keys[i].maxDelay, keys[i].requested = r.key(), c.maxDelay, c.requested
 		}
 		if r.err != nil {
 			return r.err
@@ -167,7 +176,7 @@ func (m *Machine) recallForKeys(p *policyState, c checkView, r reader, decisions
 		case p.Kind == policy.Fair && wait == nil: // All tenants draw on one budget.
 			wait = m.fair.recallCredits(p, key, cost, total-cost, &denial)
 		case p.Kind != policy.Fair:
-			if w := m.recallCredits(p, &locatedKey{key: key}, cost, 0, &d); w != nil && wait == nil {
+			if w := m.recallCredits(p, &locatedKey{key: key, requested: c.requested}, cost, 0, &d); w != nil && wait == nil {
 				wait, denial = w, d
 			}
 		}

@@ -169,13 +169,13 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 }
 
 // runCheck executes a Check command in a region, under a policy of the root. It fails with ErrForward
-// if only the root serves checks of the policy.
+// if only the root serves checks of the policy, or the command names a plan or a limit.
 func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (Result, error) {
 	parts := make([]escrowPart, 0, min(c.keys, len(r.buf)))
 	for n := c.keys; n > 0 && r.err == nil; n-- {
 		parts = append(parts, escrowPart{p, r.key(), escrow.Credits(c.cost)})
 	}
-	if r.err != nil || !p.ServedFromEscrow(policy.Check) {
+	if r.err != nil || !p.ServedFromEscrow(policy.Check) || c.requested != (policy.Requested{}) {
 		return Result{Err: p.forwardError()}, r.err
 	}
 	return e.decide(parts), nil
@@ -240,6 +240,9 @@ func (e *regionEngine) testOwnParts(stack, own []stackPart) Result {
 // debit executes a Debit command in a region, under a policy of the root. A token budget allows one
 // debit to exceed what remains of it, which only the root can pick among all regions.
 func (e *regionEngine) debit(p *policyState, c amountView) Result {
+	if c.requested != (policy.Requested{}) {
+		return Result{Err: p.forwardError()}
+	}
 	return e.decide([]escrowPart{{p, c.key, escrow.Credits(c.n)}})
 }
 

@@ -111,7 +111,9 @@ func (r *reader) maxDelay() int64 {
 // An amountView is a decoded Reserve, Debit or Part. policy and key point into the entry.
 type amountView struct {
 	policy, key []byte
-	n           int64
+	// requested is Debit.Requested. It is zero in other commands.
+	requested policy.Requested
+	n         int64
 }
 
 func (r *reader) amountView() (v amountView) {
@@ -127,3 +129,25 @@ func (r *reader) nonce() (n [16]byte) {
 func (r *reader) leaseID() []byte { return r.bytes(MaxLeaseIDLen) }
 
 func (r *reader) policyName() string { return r.string(policy.MaxNameLen) }
+
+// appendOptionalRequested encodes the Requested of a command, in front of the name of its policy, which is
+// never empty. Few commands have one, so the zero value takes no space, and any other value follows a zero
+// byte.
+func appendOptionalRequested(b []byte, requested policy.Requested) []byte {
+	if requested == (policy.Requested{}) {
+		return b
+	}
+	return appendRequested(append(b, 0), requested)
+}
+
+func (r *reader) optionalRequested() (requested policy.Requested) {
+	if len(r.buf) == 0 || r.buf[0] != 0 {
+		return requested
+	}
+	r.u8()
+	requested = r.requested()
+	if requested == (policy.Requested{}) {
+		r.fail("the name of a policy is empty")
+	}
+	return requested
+}

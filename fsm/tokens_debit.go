@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"cmp"
+
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -13,24 +15,38 @@ type Debit struct {
 	Policy, Key string
 	// Tokens is the number of tokens, from 1 to strategy.MaxCost.
 	Tokens int64
+	// Requested is as Part.Requested.
+	Requested policy.Requested
 }
 
 func (*Debit) kind() Kind { return KindDebit }
 
 // Validate returns an error for the first field that is out of range.
-func (c *Debit) Validate() error { return validateRequest(c.Policy, c.Key, "tokens", c.Tokens) }
+func (c *Debit) Validate() error {
+	return cmp.Or(validateRequest(c.Policy, c.Key, "tokens", c.Tokens), validateRequested(c.Requested))
+}
 
-func (c *Debit) append(b []byte) []byte { return appendAmount(b, c.Policy, c.Key, c.Tokens) }
+func (c *Debit) append(b []byte) []byte {
+	return appendAmount(appendOptionalRequested(b, c.Requested), c.Policy, c.Key, c.Tokens)
+}
+
+// debit decodes a Debit.
+func (r *reader) debit() amountView {
+	requested := r.optionalRequested()
+	v := r.amountView()
+	v.requested = requested
+	return v
+}
 
 var debitCommand = allowIdempotent(commandSpec{
 	kind: KindDebit,
 	read: func(r *reader) Command {
-		v := r.amountView()
-		return &Debit{Policy: string(v.policy), Key: string(v.key), Tokens: v.n}
+		v := r.debit()
+		return &Debit{Policy: string(v.policy), Key: string(v.key), Tokens: v.n, Requested: v.requested}
 	},
-	skip: func(r *reader) { r.amountView() },
+	skip: func(r *reader) { r.debit() },
 	run: func(m *Machine, r *reader, res *Result) error {
-		if c := r.amountView(); r.err == nil {
+		if c := r.debit(); r.err == nil {
 			res.Err = m.tokens.debit(&c, res)
 		}
 		return r.err
@@ -41,7 +57,7 @@ var debitCommand = allowIdempotent(commandSpec{
 // expectDebit implements commandSpec.expect for a Debit: it tells the meters table which record to
 // prefetch.
 func (e *tokenEngine) expectDebit(r *reader) bool {
-	c := r.amountView()
+	c := r.debit()
 	if p := e.m.policies.Edit(c.policy); p != nil && p.Pool == "" {
 		e.meters.ExpectKey(e.m.tableKey(p.statesID, c.key))
 	}
@@ -58,6 +74,9 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 	if p.inherited {
 		*res = e.m.regions.debit(p, *c)
 		return res.Err
+	}
+	if err := p.checkRequested(c.requested); err != nil {
+		return err
 	}
 	list := e.m.allocDecisions(1)
 	if until := e.m.keys.blockedUntil(p, c.key, e.m.now); until != 0 {

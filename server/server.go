@@ -118,6 +118,7 @@ func (s *Server) openRPC() (err error) {
 	s.hub = monitor.New(monitor.Config{
 		Now:        func() int64 { return int64(s.node.ClusterTime()) },
 		Configured: func() []string { return s.rpc.PolicyNames() },
+		Limit:      func(policy string) int64 { return s.rpc.PolicyLimit(policy) },
 	})
 	s.recorder, err = rpc.NewRecorder(s.hub, s.metrics.contractMeter())
 	if err != nil {

@@ -32,7 +32,7 @@ type Decision struct {
 	ResetAt int64
 	// RetryAfter is how many ms to wait before retrying. With ReasonLimit, it is the shortest wait
 	// after which the same request is admitted, if nothing else uses the key. It is 0 if the request
-	// was allowed, and with ReasonTooLarge, because waiting does not help.
+	// was allowed, and if waiting does not help: with ReasonTooLarge, and for a block without an end.
 	RetryAfter int64
 	// Contract says how the numbers of the ThrottleKit contract differ from the true numbers above.
 	Contract Deviation

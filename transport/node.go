@@ -265,6 +265,7 @@ func (n *Node) openRaft() (err error) {
 	}
 	n.directory.stream = n.stream
 	n.trans = stream.NewTransport(n.stream, n.directory, n.log)
+	n.replica.expediteCommit = n.trans.ExpediteCommit
 	rc := n.raftConfig()
 	n.loop = NewLeadershipLoop(n.log)
 	n.loop.Configure(rc)

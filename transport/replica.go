@@ -52,10 +52,14 @@ type Replica struct {
 	agent             atomic.Pointer[Agent] // nil unless the node has a parent
 
 	// waiters holds the queues of the requests that wait for recalls at this node. mu guards it.
-	waiters   map[fsm.BudgetID][]*Waiter
-	mailboxes mailboxes
-	applied   hraft.AppliedIndex
-	hashing   sync.WaitGroup
+	waiters    map[fsm.BudgetID][]*Waiter
+	mailboxes  mailboxes
+	keyChanges KeyChangeLog
+	// expediteCommit makes the followers learn at once that an entry is committed, if this node is the
+	// leader. It must not block. It may be nil, and is set before the first Apply.
+	expediteCommit func(index uint64)
+	applied        hraft.AppliedIndex
+	hashing        sync.WaitGroup
 	// pausing is a lock that serializes calls of pause. It is a channel because the virtual time of
 	// testing/synctest does not advance while a goroutine waits for a mutex.
 	pausing chan struct{}
@@ -172,6 +176,9 @@ func (r *Replica) announce(out fsm.Outcome) {
 	}
 	if out.DigestDue {
 		r.startDigest()
+	}
+	if len(out.ChangedKeys) > 0 {
+		r.announceKeyChanges(out.ChangedKeys)
 	}
 	if len(out.Pushes)+len(out.Recalls) > 0 {
 		r.mailboxes.deliver(out.Pushes, out.Recalls)
@@ -358,6 +365,7 @@ func (r *Replica) Restore(in io.ReadCloser) (err error) {
 	r.notifyChanged()
 	r.notifyTicketServed()
 	r.mailboxes.noteMissedRecalls()
+	r.keyChanges.AddLoss()
 	r.mu.Unlock()
 	r.clock.RecordApplied(m.Now())
 	r.applied.Advance(m.Index())

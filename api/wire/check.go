@@ -17,11 +17,12 @@ func Cost(field int64) int64 { return max(field, 1) }
 func IsStack(req *throttlekitv1.CheckRequest) bool { return len(req.Also) > 0 || req.Limit != 0 }
 
 // CheckRequest returns the request that charges either all of the parts or none. parts must not be
-// empty.
+// empty. The request lacks the parts' requested limits; see RequestedLimits.
 func CheckRequest(parts []policy.Part) *throttlekitv1.CheckRequest {
 	first := &parts[0]
 	req := &throttlekitv1.CheckRequest{
-		Policy: first.Policy.Name, Key: first.Key, Cost: first.Cost, Limit: first.Limit, Also: partsToProto(parts[1:]),
+		Policy: first.Policy.Name, Key: first.Key, Cost: first.Cost, Limit: first.Limit, Plan: first.Requested.Plan,
+		Also: partsToProto(parts[1:]),
 	}
 	for i := range parts {
 		req.MaxDelayMs = max(req.MaxDelayMs, parts[i].MaxDelay)
@@ -29,19 +30,40 @@ func CheckRequest(parts []policy.Part) *throttlekitv1.CheckRequest {
 	return req
 }
 
+// RequestedLimits returns the value of Call.requested_limits for a request with the given parts.
+func RequestedLimits(parts []policy.Part) (limits []int64) {
+	for i := range parts {
+		if limit := parts[i].Requested.Limit; limit != 0 {
+			if limits == nil {
+				limits = make([]int64, len(parts))
+			}
+			limits[i] = limit
+		}
+	}
+	return limits
+}
+
+// SetRequestedLimits is the reverse of RequestedLimits: it stores limits, which may be empty, in parts.
+func SetRequestedLimits(parts []fsm.Part, limits []int64) {
+	for i := range min(len(parts), len(limits)) {
+		parts[i].Requested.Limit = limits[i]
+	}
+}
+
 // MaxDelay returns the value of a request's field max_delay_ms, in the range that commands accept.
 func MaxDelay(field int64) int64 { return min(max(field, 0), strategy.MaxQueue) }
 
 func partsToProto(parts []policy.Part) (all []*throttlekitv1.Part) {
 	for _, p := range parts {
-		all = append(all, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit})
+		all = append(all, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit, Plan: p.Requested.Plan})
 	}
 	return all
 }
 
-// CheckCommand converts a request to an [fsm.Stack] if IsStack is true, and to an [fsm.Check] otherwise.
+// CheckCommand converts a request to an [fsm.Stack] if IsStack is true or the request names a plan, and to
+// an [fsm.Check] otherwise.
 func CheckCommand(req *throttlekitv1.CheckRequest) (fsm.Command, error) {
-	if IsStack(req) {
+	if IsStack(req) || req.Plan != "" {
 		return StackCommand(req)
 	}
 	return &fsm.Check{Policy: req.Policy, Keys: []string{req.Key}, Cost: Cost(req.Cost), MaxDelay: MaxDelay(req.MaxDelayMs)}, nil
@@ -53,11 +75,28 @@ func StackCommand(req *throttlekitv1.CheckRequest) (*fsm.Stack, error) {
 		return nil, tooMany("also", len(req.Also), fsm.MaxParts-1)
 	}
 	cmd := &fsm.Stack{Any: req.AnyOf, MaxDelay: MaxDelay(req.MaxDelayMs), Parts: make([]fsm.Part, 0, 1+len(req.Also))}
-	cmd.Parts = append(cmd.Parts, fsm.Part{Policy: req.Policy, Key: req.Key, Cost: Cost(req.Cost), Limit: req.Limit})
+	cmd.Parts = append(cmd.Parts, PartFromProto(req))
 	for _, p := range req.Also {
-		cmd.Parts = append(cmd.Parts, fsm.Part{Policy: p.Policy, Key: p.Key, Cost: Cost(p.Cost), Limit: p.Limit})
+		cmd.Parts = append(cmd.Parts, PartFromProto(p))
 	}
 	return cmd, cmd.Validate()
+}
+
+// A PartMessage is a throttlekit.v1.Part, or a CheckRequest, which stands for its first part.
+type PartMessage interface {
+	GetPolicy() string
+	GetKey() string
+	GetCost() int64
+	GetLimit() int64
+	GetPlan() string
+}
+
+// PartFromProto converts a part of a check.
+func PartFromProto(p PartMessage) fsm.Part {
+	return fsm.Part{
+		Policy: p.GetPolicy(), Key: p.GetKey(), Cost: Cost(p.GetCost()), Limit: p.GetLimit(),
+		Requested: policy.Requested{Plan: p.GetPlan()},
+	}
 }
 
 // CheckResponse converts the result of the command that CheckCommand returned for req.
@@ -81,12 +120,16 @@ func CheckManyCommand(req *throttlekitv1.CheckManyRequest) (*fsm.Check, error) {
 	if len(keys) > fsm.MaxCheckKeys {
 		return nil, tooMany("keys", len(keys), fsm.MaxCheckKeys)
 	}
-	return &fsm.Check{Policy: req.GetPolicy(), Keys: keys, Cost: Cost(req.GetCost()), MaxDelay: MaxDelay(req.GetMaxDelayMs())}, nil
+	return &fsm.Check{
+		Policy: req.GetPolicy(), Keys: keys, Cost: Cost(req.GetCost()), MaxDelay: MaxDelay(req.GetMaxDelayMs()),
+		Requested: policy.Requested{Plan: req.GetPlan()},
+	}, nil
 }
 
 // DebitCommand converts a request of RateLimiter.Debit.
 func DebitCommand(req *throttlekitv1.DebitRequest) *fsm.Debit {
-	return &fsm.Debit{Policy: req.GetPolicy(), Key: req.GetKey(), Tokens: Cost(req.GetTokens())}
+	requested := policy.Requested{Plan: req.GetPlan()}
+	return &fsm.Debit{Policy: req.GetPolicy(), Key: req.GetKey(), Tokens: Cost(req.GetTokens()), Requested: requested}
 }
 
 // DebitResponse converts the result of an [fsm.Debit].

@@ -10,7 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// ConsumeRequest returns the request that charges the costs of the parts. It has no idempotency key.
+// ConsumeRequest returns the request that charges the costs of the parts. It has no idempotency key,
+// and lacks the parts' requested limits; see RequestedLimits.
 func ConsumeRequest(parts []policy.Part) *tkcoordv1.ConsumeRequest {
 	return &tkcoordv1.ConsumeRequest{Parts: partsToProto(parts)}
 }
@@ -19,7 +20,8 @@ func ConsumeRequest(parts []policy.Part) *tkcoordv1.ConsumeRequest {
 func ConsumeCommand(req *tkcoordv1.ConsumeRequest) (*fsm.Consume, error) {
 	cmd := &fsm.Consume{Parts: make([]fsm.Part, len(req.GetParts()))}
 	for i, p := range req.GetParts() {
-		cmd.Parts[i] = fsm.Part{Policy: p.GetPolicy(), Key: escrow.KeyOf(p.GetKey()), Cost: p.GetCost(), Limit: p.GetLimit()}
+		cmd.Parts[i] = PartFromProto(p)
+		cmd.Parts[i].Key, cmd.Parts[i].Cost = escrow.KeyOf(p.GetKey()), p.GetCost()
 	}
 	return cmd, cmd.Validate()
 }

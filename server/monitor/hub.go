@@ -1,6 +1,7 @@
 package monitor
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 	"sync"
@@ -19,6 +20,9 @@ type Config struct {
 	// policies and sees another one, it drops the counts of the policies that are no longer
 	// configured, at most once per window. If Configured is nil, counts are never dropped.
 	Configured func() []string
+	// Limit returns the limit of a policy, which its keys have unless they have their own. If Limit is nil
+	// or returns 0, the limit in a policy's latest decision stands for it. Limit is called for each check.
+	Limit func(policy string) int64
 }
 
 // A Hub records the decisions of one node. Recording takes constant time, and does not allocate
@@ -118,7 +122,10 @@ func (h *Hub) record(policy string, e event) {
 	if e.d.Reason >= strategy.NumReasons { // A later version has decided the request.
 		e.d.Reason = strategy.ReasonNone
 	}
-	e.now = h.cfg.Now()
+	e.now, e.limit = h.cfg.Now(), e.d.Limit
+	if h.cfg.Limit != nil && e.kind == Limiter {
+		e.limit = cmp.Or(h.cfg.Limit(policy), e.limit)
+	}
 	e.key = truncateKey(e.key)
 	if e.d.Allowed {
 		e.lane = None

@@ -25,7 +25,7 @@ var AllSeries = []Series{
 		"Requests that this node denied since it started, and those that edges reported as denied."},
 	{"throttlekit_denied_by_axis_total", "counter", []string{"policy", "axis"},
 		"Admissions that this node denied since it started, by the limit that denied them."},
-	{"throttlekit_limit", "gauge", []string{"policy"}, "Limit in the latest decision of this node."},
+	{"throttlekit_limit", "gauge", []string{"policy"}, "Limit of the policy at the latest decision of this node."},
 	{"throttlekit_latency_p50_ms", "gauge", []string{"policy"}, "Median latency of the last 256 decisions of this node, in ms."},
 	{"throttlekit_latency_p99_ms", "gauge", []string{"policy"}, "99th percentile latency of the last 256 decisions of this node, in ms."},
 	{"throttlekit_guard_inflight", "gauge", []string{"guard"}, "Slots held in the cluster."},

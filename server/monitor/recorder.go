@@ -20,7 +20,7 @@ type policyRecorder struct {
 	analytics
 	totals  totals
 	latency latencies
-	// limit is the limit in the latest decision.
+	// limit is the policy's limit at the latest decision.
 	limit int64
 	// limitAt is the time of the latest decision in Unix ms, or 0 if there was none.
 	limitAt int64
@@ -47,6 +47,8 @@ type totals struct {
 
 // An event is one decision to be recorded.
 type event struct {
+	// limit is the limit of the policy. That of the key is d.Limit.
+	limit int64
 	// now is the cluster clock in Unix ms.
 	now      int64
 	kind     Kind
@@ -83,7 +85,7 @@ func (t *policyRecorder) record(e *event) {
 			t.deniedKeysByLane[e.lane-1].add(e.key, 1)
 		}
 	}
-	t.limit, t.limitAt = e.d.Limit, e.now
+	t.limit, t.limitAt = e.limit, e.now
 	t.latency.add(e.ms)
 }
 

@@ -33,7 +33,7 @@ type PolicyReport struct {
 	// last key.
 	TopRequested, TopDenied []Count
 	TopByLane               [lanes][]Count
-	// Limit is the limit in the latest decision.
+	// Limit is the policy's limit at the latest decision.
 	Limit int64
 	// LimitAt is the time of the latest decision in Unix ms, or 0 if there was none.
 	LimitAt int64

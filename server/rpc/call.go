@@ -38,6 +38,9 @@ type call struct {
 	position uint32
 	// firstAttempt is true for an item that its edge sends for the first time.
 	firstAttempt bool
+	// requestedLimits has the limits of Envoy descriptors, for the parts of a check or a consumption. Only
+	// nodes can set it; see Call.requested_limits.
+	requestedLimits []int64
 	// maxPark bounds how long the call may wait for recalls. If it is 0, only its deadline does.
 	maxPark time.Duration
 	// secretDigest is the digest of the secret that a Fleet caller presented. It is nil if the
@@ -137,6 +140,16 @@ func (c *call) policy() string {
 	return ""
 }
 
+// namesLimit reports whether the call names a plan or a limit for any of its keys. Only the log of the
+// cluster that owns the policy can decide such a call.
+func (c *call) namesLimit() bool {
+	if r, ok := c.req.(interface{ GetPlan() string }); ok && r.GetPlan() != "" {
+		return true
+	}
+	hasPlan := func(p *throttlekitv1.Part) bool { return p.GetPlan() != "" }
+	return len(c.requestedLimits) > 0 || slices.ContainsFunc(extraParts(c.req), hasPlan)
+}
+
 // toWire encodes the call for forwarding to another node. trace is the encoded span of the request,
 // or nil.
 func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
@@ -150,7 +163,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	c.wire = &tkcoordv1.Call{
 		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
 		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position,
-		GateName: c.gateName, NoWait: c.noWait,
+		GateName: c.gateName, NoWait: c.noWait, RequestedLimits: c.requestedLimits,
 	}
 	if c.audit != nil {
 		c.wire.Audit = wire.NoteToProto(c.audit)
@@ -163,7 +176,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
-	c.batch, c.position, c.noWait = w.GetBatch(), w.GetPosition(), w.GetNoWait()
+	c.batch, c.position, c.noWait, c.requestedLimits = w.GetBatch(), w.GetPosition(), w.GetNoWait(), w.GetRequestedLimits()
 	if w.GetAudit() != nil {
 		c.audit = new(wire.NoteFromProto(w.Audit))
 	}

@@ -28,7 +28,7 @@ const (
 	// FailClosed denies such checks, so that no limit is ever exceeded.
 	FailClosed FailMode = "closed"
 	// FailOpen allows such checks, so limits are not enforced during an outage. Checks of federated
-	// policies are still denied.
+	// policies, and of keys that this node knows to be blocked, are still denied.
 	FailOpen FailMode = "open"
 )
 
@@ -157,12 +157,12 @@ func (r *RateLimiter) isDecidedLocally(e *catalogEntry) bool {
 // decideLocallyOrDispatch decides a check on this node's tier if the policy allows that, and
 // otherwise dispatches the check to the leader. A check for which needsNoDecision is true is
 // answered at once. e is the policy's catalog entry, or nil. A check with an idempotency key goes
-// to the leader, because only the log recognizes a repeat.
+// to the leader, because only the log recognizes a repeat, and so does one that names a plan.
 func (r *RateLimiter) decideLocallyOrDispatch(
 	ctx context.Context, e *catalogEntry, c *call, keys []string, cost int64,
 ) ([]*throttlekitv1.Decision, error) {
 	known := e != nil && e.Serves(policy.Check)
-	if (!r.isDecidedLocally(e) || c.idempotencyKey != "") && !(known && needsNoDecision(keys, cost)) {
+	if (!r.isDecidedLocally(e) || c.idempotencyKey != "" || c.namesLimit()) && !(known && needsNoDecision(keys, cost)) {
 		if err := r.dispatcher.dispatch(ctx, c); err != nil {
 			return nil, err
 		}
@@ -227,9 +227,52 @@ func (r *RateLimiter) applyFailMode(
 	} else {
 		d.CorrectRetryAfter(retry.Milliseconds())
 	}
-	res := wire.DecisionToProto(&d)
-	r.recorder.recordOutcome(ctx, e, res, keys)
-	return repeatDecision(keys, res), nil
+	all := repeatDecision(keys, wire.DecisionToProto(&d))
+	if err := r.dispatcher.keepBlocks(c, all); err != nil {
+		return nil, publicStatus(err, r.log)
+	}
+	for _, res := range all {
+		r.recorder.recordOutcome(ctx, e, res)
+	}
+	return all, nil
+}
+
+// keepBlocks replaces each of the fail mode's decisions on the check c by a denial if this node's replica
+// says that the key is blocked. It fails if c names a plan that the replica does not know, so that the fail
+// mode does not hide a misspelled name.
+func (d *dispatcher) keepBlocks(c *call, decisions []*throttlekitv1.Decision) (err error) {
+	// requests has the parts of each decision.
+	var requests [][]fsm.Part
+	anyOf := false
+	switch req := c.req.(type) {
+	case *throttlekitv1.CheckManyRequest:
+		for _, key := range req.Keys {
+			requests = append(requests, []fsm.Part{{Policy: req.Policy, Key: key, Requested: policy.Requested{Plan: req.Plan}}})
+		}
+	case *throttlekitv1.CheckRequest:
+		requests, anyOf = [][]fsm.Part{{wire.PartFromProto(req)}}, req.AnyOf
+		for _, p := range req.Also {
+			requests[0] = append(requests[0], wire.PartFromProto(p))
+		}
+	}
+	now := d.node.ClusterTime()
+	d.node.Replica().Query(func(m *fsm.Machine) {
+		for i, parts := range requests {
+			var blocks []strategy.Decision
+			for _, p := range parts {
+				switch s, failure := m.Keys().Describe(p.Policy, p.Key, p.Requested, now); {
+				case errors.Is(failure, fsm.ErrUnknownPlan):
+					err = failure
+				case s.Decision.Reason == strategy.ReasonBlocked:
+					blocks = append(blocks, s.Decision)
+				}
+			}
+			if len(blocks) == len(parts) || len(blocks) > 0 && !anyOf {
+				decisions[i] = wire.DecisionToProto(new(strategy.Combine(strategy.All, blocks).Decision()))
+			}
+		}
+	})
+	return err
 }
 
 // unavailableRetryDelay is the retry time of a check that is refused because the cluster cannot decide.

@@ -28,8 +28,10 @@ func (s *Server) Consume(ctx context.Context, parts []policy.Part) []strategy.Co
 	b := consumeBatch{parts: slices.Clone(parts), results: make([]strategy.Consumption, len(parts))}
 	policies, sent := d.catalog.current.Load(), time.Now()
 	var own, inherited []int
+	cacheable := make([]cacheableRequest, len(parts))
 	for i, p := range parts {
-		if denial, ok := d.cachedConsumption(policies, p, sent); ok {
+		cacheable[i] = d.cacheableConsumption(policies, p)
+		if denial, ok := d.cachedConsumption(cacheable[i], p, sent); ok {
 			b.results[i] = denial
 		} else if e := policies.byName[p.Policy.Name]; e != nil && e.inherited {
 			inherited = append(inherited, i)
@@ -44,7 +46,7 @@ func (s *Server) Consume(ctx context.Context, parts []policy.Part) []strategy.Co
 	b.send(ctx, d.dispatchInCluster, own)
 	atRoot.Wait()
 	for _, i := range slices.Concat(own, inherited) {
-		d.recordConsumption(policies, parts[i], b.results[i], sent)
+		d.recordConsumption(cacheable[i], parts[i], b.results[i], sent)
 	}
 	return b.results
 }
@@ -61,7 +63,7 @@ type consumeBatch struct {
 func (b *consumeBatch) sendToRoot(ctx context.Context, d *dispatcher, indexes []int) {
 	var withMinimum, forwarded []int
 	for _, i := range indexes {
-		if b.parts[i].Policy.RegionMinimum > 0 {
+		if b.parts[i].Policy.RegionMinimum > 0 && b.parts[i].Requested == (policy.Requested{}) {
 			withMinimum = append(withMinimum, i)
 		} else {
 			forwarded = append(forwarded, i)
@@ -115,6 +117,7 @@ func runConsume(ctx context.Context, run func(context.Context, *call) error, par
 		if err != nil {
 			return nil, err
 		}
+		c.requestedLimits = wire.RequestedLimits(parts)
 		return c, run(ctx, c)
 	}
 	c, err := try()

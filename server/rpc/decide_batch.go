@@ -266,11 +266,12 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 			b.server.limiter.recordCheck(x.context(ctx), x.req.(*throttlekitv1.CheckRequest), r, took)
 		case *throttlekitv1.DebitResponse:
 			result.Decision = r.Decision
-			b.server.limiter.recorder.recordOutcome(x.context(ctx), b.server.catalog.find(x.policy()), r.Decision, 1)
+			b.server.limiter.recorder.recordOutcome(x.context(ctx), b.server.catalog.find(x.policy()), r.Decision)
 		}
 		if !result.Decision.GetAllowed() {
 			_, cacheable := b.server.catalog.current.Load().cacheableCall(&x.call)
-			result.NoCache, result.CacheAgeMs = !cacheable || x.wait != nil, uint32(x.cacheAge.Milliseconds())
+			// The age is rounded up, so that the edge cannot take the denial for newer than a change of its key.
+			result.NoCache, result.CacheAgeMs = !cacheable || x.wait != nil, uint32((x.cacheAge+time.Millisecond-1)/time.Millisecond)
 		}
 		b.server.observeCall(x.fullMethod, codes.OK, took)
 		endItem(x.span, nil)

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"hash/maphash"
+	"math"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -9,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 const (
@@ -27,7 +29,8 @@ const (
 // guarantee that a limit is never exceeded.
 //
 // A denial is repeated for at most maxDenialAge and never beyond its RetryAfter. The cache drops it
-// earlier if any policy changes, if this node sees the key being charged, or if its bucket is full.
+// earlier if any policy or one of the request's keys changes, if this node sees the key being charged, or
+// if its bucket is full.
 //
 // A denialCache is safe for concurrent use, and takes no locks: a bucket is an immutable slice that
 // is replaced as a whole. Concurrent updates of one bucket may lose one of the denials, which costs
@@ -47,6 +50,17 @@ type cacheableRequest struct {
 	maxDelay int64
 	// policyVersion is the version of the catalog from which the policies of parts were taken.
 	policyVersion uint64
+	// keyVersion is the sum of the versions of the keys of parts, from before the request was sent. A denial
+	// that is in flight while its key changes is therefore stored under a hash that nobody looks up.
+	keyVersion uint64
+}
+
+// stamp sets r.keyVersion to its current value.
+func (r *cacheableRequest) stamp(changes *transport.KeyChangeLog) {
+	r.keyVersion = 0
+	for i := range r.parts {
+		r.keyVersion += changes.Version(r.parts[i].Policy.Name, r.parts[i].Key)
+	}
 }
 
 // A logDecision is a decision of the Raft log, with the times that a denialCache needs.
@@ -97,7 +111,7 @@ func (d *cachedDenial) repeatAt(now time.Time) logDecision {
 	parts := slices.Clone(d.Parts)
 	for i := range parts {
 		switch p, age := &parts[i], now.Sub(d.received).Milliseconds(); {
-		case p.Reason == strategy.ReasonTooLarge:
+		case p.Wait() == math.MaxInt64: // Only the contract's retry time counts down.
 			p.Contract.RetryAfter -= age
 		case !p.Allowed:
 			p.RetryAfter -= age
@@ -147,7 +161,7 @@ func highestEquivalentCost(d *strategy.Decision, cost int64) int64 {
 	switch d.Reason {
 	case strategy.ReasonLimit:
 		return max(cost, d.Limit)
-	case strategy.ReasonTooLarge:
+	case strategy.ReasonTooLarge, strategy.ReasonBlocked:
 		return strategy.MaxCost
 	}
 	return cost
@@ -188,12 +202,14 @@ func (r cacheableRequest) hash() (hash uint64, cost int64) {
 	var h maphash.Hash
 	h.SetSeed(denialSeed)
 	maphash.WriteComparable(&h, r.policyVersion)
+	maphash.WriteComparable(&h, r.keyVersion)
 	maphash.WriteComparable(&h, r.anyOf)
 	maphash.WriteComparable(&h, r.maxDelay)
 	for i := range r.parts {
 		p := &r.parts[i]
 		maphash.WriteComparable(&h, hashPartKey(p))
 		maphash.WriteComparable(&h, p.Limit)
+		maphash.WriteComparable(&h, p.Requested)
 		if inWindows := p.Policy.Limit > 0 && p.Policy.Kind != policy.Fair; inWindows && len(r.parts) == 1 {
 			cost = p.Cost
 		} else {

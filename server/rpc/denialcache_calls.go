@@ -38,7 +38,7 @@ func (p *catalogSnapshot) cacheableRequest(op policy.Operation, parts ...fsm.Par
 		if e == nil || !e.Serves(op) || !e.CachesDenials() || part.Cost > strategy.MaxCost {
 			return cacheableRequest{}, false
 		}
-		r.parts[i] = policy.Part{Policy: &e.Policy, Key: part.Key, Cost: part.Cost, Limit: part.Limit}
+		r.parts[i] = policy.Part{Policy: &e.Policy, Key: part.Key, Cost: part.Cost, Limit: part.Limit, Requested: part.Requested}
 	}
 	return r, true
 }
@@ -63,6 +63,7 @@ func (d *dispatcher) answerFromCache(c *call, now time.Time) (r cacheableRequest
 	if !cacheable {
 		return cacheableRequest{}, false
 	}
+	r.stamp(d.node.Replica().KeyChanges())
 	denial, found := d.denials.lookup(r, now)
 	if !found {
 		return r, false
@@ -82,13 +83,14 @@ func (d *dispatcher) answerFromCache(c *call, now time.Time) (r cacheableRequest
 func (p *catalogSnapshot) cacheableCall(c *call) (r cacheableRequest, cacheable bool) {
 	if req, ok := c.req.(*throttlekitv1.DebitRequest); ok {
 		// The cost is 0, because an exhausted token budget denies every debit, however small.
-		r, cacheable = p.cacheableRequest(policy.Debit, fsm.Part{Policy: req.Policy, Key: req.Key})
+		part := fsm.Part{Policy: req.Policy, Key: req.Key, Requested: policy.Requested{Plan: req.Plan}}
+		r, cacheable = p.cacheableRequest(policy.Debit, part)
 		return r, cacheable && req.Tokens <= strategy.MaxCost
 	}
 	req := c.req.(*throttlekitv1.CheckRequest)
-	if !wire.IsStack(req) {
-		r, cacheable = p.cacheableRequest(policy.Check, fsm.Part{Policy: req.Policy, Key: req.Key, Cost: wire.Cost(req.Cost)})
-	} else if stack, err := wire.StackCommand(req); err == nil {
+	if !wire.IsStack(req) && len(c.requestedLimits) == 0 {
+		r, cacheable = p.cacheableRequest(policy.Check, wire.PartFromProto(req))
+	} else if stack, err := c.stackCommand(); err == nil {
 		r, cacheable = p.cacheableRequest(policy.Check, stack.Parts...)
 	}
 	r.anyOf, r.maxDelay = req.AnyOf, req.MaxDelayMs
@@ -116,16 +118,20 @@ func (d *dispatcher) updateCache(c *call, r cacheableRequest, sent, received tim
 // dispatchCheckMany implements dispatch for a check of several keys. Only the keys without a cached
 // denial go to the log.
 func (d *dispatcher) dispatchCheckMany(ctx context.Context, c *call, req *throttlekitv1.CheckManyRequest) error {
-	r, cacheable := d.catalog.current.Load().cacheableRequest(policy.Check, fsm.Part{Policy: req.Policy, Cost: wire.Cost(req.Cost)})
+	part := fsm.Part{Policy: req.Policy, Cost: wire.Cost(req.Cost), Requested: policy.Requested{Plan: req.Plan}}
+	r, cacheable := d.catalog.current.Load().cacheableRequest(policy.Check, part)
 	if _, err := wire.CheckManyCommand(req); err != nil || !cacheable {
 		return d.dispatchToLog(ctx, c)
 	}
 	r.maxDelay = req.MaxDelayMs
 	sent := time.Now()
 	decisions := make([]*throttlekitv1.Decision, len(req.Keys))
-	uncached := &throttlekitv1.CheckManyRequest{Policy: req.Policy, Cost: req.Cost, MaxDelayMs: req.MaxDelayMs}
+	keyVersions := make([]uint64, len(req.Keys))
+	uncached := &throttlekitv1.CheckManyRequest{Policy: req.Policy, Cost: req.Cost, MaxDelayMs: req.MaxDelayMs, Plan: req.Plan}
 	for i, key := range req.Keys {
 		r.parts[0].Key = key
+		r.stamp(d.node.Replica().KeyChanges())
+		keyVersions[i] = r.keyVersion
 		if denial, ok := d.denials.lookup(r, sent); ok {
 			decisions[i] = wire.DecisionToProto(&denial.Parts[0])
 		} else {
@@ -151,7 +157,7 @@ func (d *dispatcher) dispatchCheckMany(ctx context.Context, c *call, req *thrott
 			continue
 		}
 		decisions[i], fromLog = fromLog[0], fromLog[1:]
-		r.parts[0].Key = key
+		r.parts[0].Key, r.keyVersion = key, keyVersions[i]
 		decision := wire.DecisionFromProto(decisions[i])
 		if c.wait == nil {
 			d.denials.record(r, logDecision{StackDecision: onePart(decision), clock: c.clock, sent: sent, received: received})
@@ -161,11 +167,18 @@ func (d *dispatcher) dispatchCheckMany(ctx context.Context, c *call, req *thrott
 	return nil
 }
 
+// cacheableConsumption returns the argument for cachedConsumption and recordConsumption. It has no parts if
+// p, a part of Server.Consume, is not cacheable.
+func (d *dispatcher) cacheableConsumption(policies *catalogSnapshot, p policy.Part) cacheableRequest {
+	r, _ := policies.cacheableRequest(policy.Consume, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Limit: p.Limit, Requested: p.Requested})
+	r.stamp(d.node.Replica().KeyChanges())
+	return r
+}
+
 // cachedConsumption returns the cached result of a part of Server.Consume. Only a part without a
 // cost can have one, because a cost is charged even if it is denied.
-func (d *dispatcher) cachedConsumption(policies *catalogSnapshot, p policy.Part, now time.Time) (strategy.Consumption, bool) {
-	r, cacheable := policies.cacheableRequest(policy.Consume, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Limit: p.Limit})
-	if !cacheable || p.Cost > 0 {
+func (d *dispatcher) cachedConsumption(r cacheableRequest, p policy.Part, now time.Time) (strategy.Consumption, bool) {
+	if len(r.parts) == 0 || p.Cost > 0 {
 		return strategy.Consumption{}, false
 	}
 	denial, ok := d.denials.lookup(r, now)
@@ -178,10 +191,9 @@ func (d *dispatcher) cachedConsumption(policies *catalogSnapshot, p policy.Part,
 
 // recordConsumption updates the cache with the result of a part of Server.Consume that was sent to
 // the log at the time sent.
-func (d *dispatcher) recordConsumption(policies *catalogSnapshot, p policy.Part, result strategy.Consumption, sent time.Time) {
-	r, cacheable := policies.cacheableRequest(policy.Consume, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Limit: p.Limit})
+func (d *dispatcher) recordConsumption(r cacheableRequest, p policy.Part, result strategy.Consumption, sent time.Time) {
 	switch {
-	case !cacheable || result.Err != nil:
+	case len(r.parts) == 0 || result.Err != nil:
 	case p.Cost > 0:
 		d.denials.forget(r.parts)
 	case result.Leased > 0 || result.Reason == strategy.ReasonLeasedElsewhere:

@@ -30,6 +30,8 @@ type dispatcher struct {
 	gate    *admission.Gate
 	catalog *catalog
 	denials denialCache
+	// forwarder has the connections to the other nodes.
+	forwarder *Forwarder
 	// waiters bounds the calls that are parked during recalls.
 	waiters *capacity.Pool
 	// parent is nil in a root cluster.

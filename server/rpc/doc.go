@@ -44,7 +44,7 @@
 //  2. operation.go lists the methods that the leader executes, and call.go defines a call.
 //  3. check.go, dispatch.go, park.go and execute.go contain the path above, and decide.go and
 //     decide_batch.go the Decide stream. denialcache.go and denialcache_calls.go answer repeated
-//     denials.
+//     denials, and keychanges.go ends that when a key changes.
 //  4. relay.go, relay_stream.go, relay_server.go and relay_group.go forward calls to the leader.
 //  5. errors.go maps errors to status codes. outage.go decides when the fail mode applies.
 //     admission.go gives each method its priority in the node's admission.Gate.

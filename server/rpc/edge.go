@@ -59,24 +59,26 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 }
 
 // Watch streams updates for an edge. They carry the leader's address, the names of changed
-// policies, recalls of the edge's credits, and its changed shares of concurrency limits.
+// policies and keys, recalls of the edge's credits, and its changed shares of concurrency limits.
 func (e *Edge) Watch(req *tkcoordv1.WatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.WatchResponse]) error {
 	if err := e.dispatcher.checkClusterID(req.ClusterId); err != nil {
 		return err
 	}
 	caller := CallerOf(stream.Context())
-	return e.watch(stream.Context(), edgeID(&caller, req.EdgeId), stream.Send)
+	return e.watch(stream.Context(), edgeID(&caller, req.EdgeId), caller.MayUse, stream.Send)
 }
 
-// watch sends updates for a holder until ctx ends or the node shuts down.
-func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.WatchResponse) error) error {
+// watch sends updates for a holder until ctx ends or the node shuts down. mayUse reports whether the
+// holder may learn the keys of a policy.
+func (e *Edge) watch(ctx context.Context, holder string, mayUse func(policy string) bool, send func(*tkcoordv1.WatchResponse) error) error {
 	mailbox := e.dispatcher.node.Replica().OpenMailbox(holder)
 	defer mailbox.Close()
+	keys := newKeyNotifier(e.dispatcher.node.Replica().KeyChanges(), mayUse)
 	var last *tkcoordv1.WatchResponse
 	for {
 		// NB: Take the channels before reading the state, so that no change is missed.
 		policies, leader := e.dispatcher.node.Replica().Changed(), e.dispatcher.node.LeaderChanged()
-		if next := e.nextUpdate(last, mailbox.Take()); next != nil {
+		if next := e.nextUpdate(last, mailbox.Take(), keys); next != nil {
 			if err := send(next); err != nil {
 				return err
 			}
@@ -86,6 +88,8 @@ func (e *Edge) watch(ctx context.Context, holder string, send func(*tkcoordv1.Wa
 		case <-policies:
 		case <-leader:
 		case <-mailbox.Filled():
+		case <-keys.changed:
+		case <-keys.resume:
 		case <-ctx.Done():
 			return nil
 		case <-e.drain:
@@ -100,13 +104,14 @@ const maxChangedPolicies = 1000
 
 // nextUpdate returns the update that follows last, the previous update of the stream, or nil if
 // nothing has changed. last is nil for the first update of a stream.
-func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, mail transport.Mail) *tkcoordv1.WatchResponse {
+func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, mail transport.Mail, keys *keyNotifier) *tkcoordv1.WatchResponse {
 	next := &tkcoordv1.WatchResponse{
 		Leader:    wireLeader(e.dispatcher.node),
 		ClusterId: e.dispatcher.node.Replica().Notice().ClusterID,
 		Shares:    wire.PushesToProto(mail.Shares),
 		Recalls:   wire.RecallsToProto(mail.Recalls), RecallsMissed: mail.RecallsMissed,
 	}
+	keys.addNotices(next)
 	if last == nil {
 		next.PolicyVersion = e.dispatcher.node.Replica().Notice().PolicyVersion
 		return next
@@ -116,8 +121,8 @@ func (e *Edge) nextUpdate(last *tkcoordv1.WatchResponse, mail transport.Mail) *t
 	if known && len(names) <= maxChangedPolicies {
 		next.ChangedPolicies = names
 	}
-	if mail.IsEmpty() && version == last.PolicyVersion && next.Leader.GetAddress() == last.Leader.GetAddress() &&
-		next.Leader.GetTerm() == last.Leader.GetTerm() {
+	if mail.IsEmpty() && len(next.KeyNotices) == 0 && !next.KeyNoticesMissed && version == last.PolicyVersion &&
+		next.Leader.GetAddress() == last.Leader.GetAddress() && next.Leader.GetTerm() == last.Leader.GetTerm() {
 		return nil
 	}
 	return next

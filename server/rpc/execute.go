@@ -78,6 +78,9 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 // no command, buildCommand stores the response in c and returns nil.
 func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 	cmd, err := c.toCommand(d, c.req)
+	if err == nil && len(c.requestedLimits) > 0 {
+		cmd, err = c.addRequestedLimits(cmd)
+	}
 	if err != nil {
 		return nil, err
 	}

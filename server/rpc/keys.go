@@ -100,6 +100,7 @@ func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.
 	if err != nil {
 		return *new(Response), d.callerStatus(ctx, begin, err)
 	}
+	d.awaitKeyChange(ctx, c)
 	return c.res.(Response), nil
 }
 

@@ -40,6 +40,7 @@ var operations = [...]*operation{
 	18: writeOperation(tkcoordv1.Keys_TopUpKey_FullMethodName, noPolicy, topUpCommand, topUpResponse),
 	19: writeOperation(tkcoordv1.Keys_ResetKey_FullMethodName, noPolicy, resetCommand, resetResponse),
 	20: writeOperation(tkcoordv1.Keys_RefundKey_FullMethodName, noPolicy, refundCommand, refundResponse),
+	21: readOperation(tkcoordv1.Edge_PeekKey_FullMethodName, noPolicy, readPeekKey),
 }
 
 // These are the indexes in operations of the methods that an item of Edge.Decide can call.

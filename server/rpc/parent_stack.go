@@ -30,7 +30,7 @@ func (d *dispatcher) isMixedStack(c *call) bool {
 // in c.
 func (d *dispatcher) chargeMixedStack(ctx context.Context, c *call) error {
 	req := c.req.(*throttlekitv1.CheckRequest)
-	cmd, err := wire.StackCommand(req)
+	cmd, err := c.stackCommand()
 	if err != nil {
 		return err
 	}
@@ -73,6 +73,7 @@ func (d *dispatcher) chargeSide(ctx context.Context, c *call, parts []policy.Par
 	}
 	side := &call{
 		operation: c.operation, number: c.number, req: wire.CheckRequest(parts), maxPark: c.maxPark, scope: c.scope, owner: c.owner,
+		requestedLimits: wire.RequestedLimits(parts),
 	}
 	if h := c.batch; h != nil {
 		side.idempotencyKey = fmt.Sprintf("%x/%d/%x/%d/%t", h.SequenceId, h.Number, h.Nonce, c.position, inherited)

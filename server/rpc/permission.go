@@ -50,6 +50,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Edge_Acquire_FullMethodName:       edgeRoles,
 	tkcoordv1.Edge_ReleaseTicket_FullMethodName: edgeRoles,
 	tkcoordv1.Edge_Decide_FullMethodName:        clientRoles, // Its items need the same roles as Check and Debit.
+	tkcoordv1.Edge_PeekKey_FullMethodName:       peekRoles,
 	tkcoordv1.Edge_EndSequence_FullMethodName:   clientRoles,
 
 	tkcoordv1.Keys_GetKey_FullMethodName:    append(slices.Clone(peekRoles), access.Support),
@@ -91,6 +92,7 @@ var permissions = map[string][]access.Role{
 
 	tkcoordv1.Node_Stats_FullMethodName:            nodeRoles,
 	tkcoordv1.Node_Tick_FullMethodName:             nodeRoles,
+	tkcoordv1.Node_AwaitApplied_FullMethodName:     nodeRoles,
 	tkcoordv1.Node_StateDigest_FullMethodName:      nodeRoles,
 	tkcoordv1.Node_LeaderGone_FullMethodName:       nodeRoles,
 	tkcoordv1.Node_PrepareBootstrap_FullMethodName: nodeRoles,

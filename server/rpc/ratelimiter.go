@@ -86,7 +86,7 @@ func (r *RateLimiter) Peek(ctx context.Context, req *throttlekitv1.PeekRequest) 
 }
 
 func readPeek(m *fsm.Machine, req *throttlekitv1.PeekRequest, now clock.Millis) (*throttlekitv1.PeekResponse, error) {
-	d, err := m.Peek(req.GetPolicy(), req.GetKey(), policy.Requested{}, now)
+	d, err := m.Peek(req.GetPolicy(), req.GetKey(), policy.Requested{Plan: req.GetPlan()}, now)
 	return &throttlekitv1.PeekResponse{Decision: wire.DecisionToProto(&d)}, err
 }
 
@@ -101,7 +101,7 @@ func readForecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.
 	if cost > strategy.MaxCost {
 		return nil, &fsm.FieldError{Field: "cost", Value: fmt.Sprint(cost), Want: fmt.Sprintf("1 to %d", int64(strategy.MaxCost))}
 	}
-	f, err := m.Forecast(req.GetPolicy(), req.GetKey(), cost, policy.Requested{}, now)
+	f, err := m.Forecast(req.GetPolicy(), req.GetKey(), cost, policy.Requested{Plan: req.GetPlan()}, now)
 	return &throttlekitv1.ForecastResponse{Forecast: wire.ForecastToProto(f)}, err
 }
 
@@ -110,7 +110,7 @@ func (r *RateLimiter) Debit(ctx context.Context, req *throttlekitv1.DebitRequest
 	req.Key = escrow.KeyOf(req.Key)
 	res, err := dispatchPublic[*throttlekitv1.DebitResponse](ctx, r.dispatcher, req)
 	if err == nil {
-		r.recorder.recordOutcome(ctx, r.dispatcher.catalog.find(req.Policy), res.Decision, 1)
+		r.recorder.recordOutcome(ctx, r.dispatcher.catalog.find(req.Policy), res.Decision)
 	}
 	return res, err
 }

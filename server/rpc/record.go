@@ -108,14 +108,14 @@ func (r *Recorder) Decision(
 	}
 }
 
-// recordOutcome records n requests that got the decision d, but are not checks that a policy decided: debits,
-// and checks that the fail mode answered. Only refusals are counted, and only by their reason.
-func (r *Recorder) recordOutcome(ctx context.Context, e *catalogEntry, d *throttlekitv1.Decision, n int) {
+// recordOutcome records a request that got the decision d, but is not a check that a policy decided: a debit,
+// or a check that the fail mode answered. Only refusals are counted, and only by their reason.
+func (r *Recorder) recordOutcome(ctx context.Context, e *catalogEntry, d *throttlekitv1.Decision) {
 	if r == nil || e == nil {
 		return
 	}
 	if !d.GetAllowed() {
-		r.hub.RecordRefusals(e.Name, strategy.Reason(d.GetReason()), n)
+		r.hub.RecordRefusals(e.Name, strategy.Reason(d.GetReason()), 1)
 	}
 	if span := trace.SpanFromContext(ctx); span.IsRecording() {
 		describeSpan(span, string(e.Strategy), wire.DecisionFromProto(d), "")

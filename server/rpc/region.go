@@ -110,7 +110,12 @@ func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStre
 	if err := r.authorizeJoined(stream.Context(), req.Identity, true); err != nil {
 		return err
 	}
-	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Identity.GetRegion()), func(update *tkcoordv1.WatchResponse) error {
+	d := r.edges.dispatcher
+	mayUse := func(policy string) bool { // The local policies of a region are not visible to its own regions.
+		e := d.catalog.find(policy)
+		return d.parent == nil || e != nil && e.inherited
+	}
+	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Identity.GetRegion()), mayUse, func(update *tkcoordv1.WatchResponse) error {
 		return stream.Send(&tkcoordv1.RegionWatchResponse{Update: update})
 	})
 }

@@ -280,6 +280,9 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 	default:
 		// The region's node has its own cache of denials, and may have bypassed it on purpose.
 		err = d.dispatchToLog(ctx, c)
+		if err == nil && c.isKeyCall() && c.read == nil {
+			d.awaitKeyChange(ctx, c)
+		}
 	}
 	return err
 }

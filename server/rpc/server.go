@@ -201,7 +201,7 @@ func (s *Server) registerPublic() {
 		traces:  s.traces,
 		log:     s.cfg.Log,
 	}
-	d.lenient, d.countKeyChange = s.cfg.Lenient, s.cfg.KeyChanged
+	d.lenient, d.countKeyChange, d.forwarder = s.cfg.Lenient, s.cfg.KeyChanged, s.forwarder
 	fail := s.cfg.Fail
 	if fail == "" {
 		fail = FailClosed
@@ -230,6 +230,15 @@ func (s *Server) registerPublic() {
 
 // HasPolicy reports whether this node knows a policy with this name.
 func (s *Server) HasPolicy(policy string) bool { return s.catalog.find(policy) != nil }
+
+// PolicyLimit returns the limit that the decisions of a policy report for a key without a limit of its own,
+// or 0 if this node does not know the policy.
+func (s *Server) PolicyLimit(policy string) int64 {
+	if e := s.catalog.find(policy); e != nil {
+		return e.reportedLimit
+	}
+	return 0
+}
 
 // Peers returns the client through which this node calls other nodes. Pass it to
 // transport.Node.Run.

@@ -38,6 +38,30 @@ func (r *RateLimiter) checkStack(
 	return res, nil
 }
 
+// stackCommand converts c, a call of Check with any number of parts, to a valid command.
+func (c *call) stackCommand() (*fsm.Stack, error) {
+	cmd, err := wire.StackCommand(c.req.(*throttlekitv1.CheckRequest))
+	if err != nil || len(c.requestedLimits) == 0 {
+		return cmd, err
+	}
+	wire.SetRequestedLimits(cmd.Parts, c.requestedLimits)
+	return cmd, cmd.Validate()
+}
+
+// addRequestedLimits returns cmd, the command for the request of c, with c.requestedLimits.
+func (c *call) addRequestedLimits(cmd fsm.Command) (fsm.Command, error) {
+	switch cmd := cmd.(type) {
+	case *fsm.Check, *fsm.Stack:
+		if c.number == checkOperation {
+			return c.stackCommand()
+		}
+	case *fsm.Consume:
+		wire.SetRequestedLimits(cmd.Parts, c.requestedLimits)
+		return cmd, cmd.Validate()
+	}
+	return cmd, nil
+}
+
 // mustFailClosed reports whether an undecided stack must be denied even under FailOpen. A federated
 // part is always denied during an outage, so one such part denies the stack. If anyOf is true, the
 // stack is denied only if all parts are federated.
@@ -88,6 +112,7 @@ func (s *Server) CheckStack(ctx context.Context, parts []policy.Part) (strategy.
 	// NB: An idempotency key in ctx belongs to another request.
 	c, err := newCall(context.Background(), wire.CheckRequest(parts))
 	if err == nil {
+		c.requestedLimits = wire.RequestedLimits(parts)
 		err = s.limiter.dispatcher.dispatch(withCaller(ctx, nil), c)
 	}
 	if err != nil {
@@ -141,7 +166,7 @@ func (c *catalog) resolveParts(cmd *fsm.Stack) []policy.Part {
 		if e == nil || !e.Serves(policy.Check) {
 			return nil
 		}
-		parts[i] = policy.Part{Policy: &e.Policy, Key: p.Key, Cost: p.Cost, Limit: p.Limit, MaxDelay: cmd.MaxDelay}
+		parts[i] = policy.Part{Policy: &e.Policy, Key: p.Key, Cost: p.Cost, Limit: p.Limit, Requested: p.Requested, MaxDelay: cmd.MaxDelay}
 	}
 	return parts
 }

@@ -33,6 +33,8 @@ type commitAnnouncer struct {
 	mu      sync.Mutex // guards the fields below
 	raft    RaftState  // nil until announcements are enabled, and after the transport was closed
 	pending map[raft.ServerID]*announcement
+	// urgent is the index of the latest committed entry whose announcement is not delayed.
+	urgent uint64
 }
 
 // An announcement is an empty AppendEntries request that waits to be sent to one follower. Its
@@ -74,7 +76,27 @@ func (c *commitAnnouncer) recordAppended(id raft.ServerID, address raft.ServerAd
 	}
 	a.address, a.request = address, *req
 	a.request.PrevLogEntry, a.request.PrevLogTerm, a.request.Entries = last.Index, last.Term, nil
-	a.timer.Reset(announceDelay)
+	a.timer.Reset(c.delayOf(a))
+}
+
+// expedite sends the announcements of the committed entry with the given index without a delay.
+func (c *commitAnnouncer) expedite(index uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.urgent = index
+	for _, a := range c.pending {
+		if c.delayOf(a) == 0 {
+			a.timer.Reset(0)
+		}
+	}
+}
+
+// delayOf returns how long a may wait. c.mu must be held.
+func (c *commitAnnouncer) delayOf(a *announcement) time.Duration {
+	if a.request.LeaderCommitIndex < c.urgent && c.urgent <= a.request.PrevLogEntry {
+		return 0
+	}
+	return announceDelay
 }
 
 // announce sends a follower its announcement if the commit index has moved. If the request fails,

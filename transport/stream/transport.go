@@ -94,6 +94,10 @@ func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logg
 // main loop.
 func (t *Transport) Attach(r RaftState) { t.commits.setRaft(r) }
 
+// ExpediteCommit tells the followers that the entry with the given index is committed, as soon as they have
+// that entry. It does not block, and has no effect unless this node is the leader.
+func (t *Transport) ExpediteCommit(index uint64) { t.commits.expedite(index) }
+
 // Close implements raft.WithClose.
 func (t *Transport) Close() error {
 	t.commits.setRaft(nil)

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
@@ -70,6 +71,10 @@ type budget struct {
 	demand float64
 	// lastGrant is the latest grant for the budget, or zero before the first grant.
 	lastGrant edgehook.Grant
+	// policyLimit is the limit that the budget's policy had at lastGrant.
+	policyLimit escrow.Credits
+	// changes counts the notices that the budget's key has changed.
+	changes atomic.Uint64
 	// prevOthers and prevHolders are Grant.Others and Grant.Holders of the previous window. The
 	// first holder to request credits in a new window may not learn of the other holders from its
 	// grant.
@@ -118,7 +123,7 @@ func (s *Service) recordGrant(b *bucket, grant *edgehook.Grant) {
 		g.prevOthers, g.prevHolders = g.lastGrant.Others, g.lastGrant.Holders
 	}
 	if grant.Window.Start >= g.lastGrant.Window.Start {
-		g.lastGrant = *grant
+		g.lastGrant, g.policyLimit = *grant, b.resolved.Limit
 	}
 }
 
@@ -130,8 +135,8 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	o := outlook{length: windowLength(b.resolved), limit: float64(b.resolved.Limit), margin: s.cfg.DeliveryDelay + b.margin}
 	o.localDemand = max(g.demand, b.demand) * o.length.Seconds()
 	o.otherDemand, o.buckets = float64(max(grant.Others, g.prevOthers)), float64(g.buckets)*float64(max(1, grant.Holders, g.prevHolders))
-	if b.resolved.Kind == policy.Fair && grant.Limit > 0 {
-		o.limit = float64(grant.Limit) // For a fairEscrow policy, the limit is the tenant's share.
+	if grant.Limit > 0 && (b.resolved.Kind == policy.Fair || b.resolved.Limit == g.policyLimit) {
+		o.limit = float64(grant.Limit) // This is the key's own limit, or the tenant's share.
 	}
 	switch ends := instant(grant.Ends); {
 	case grant.Limit == 0:

@@ -20,6 +20,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
@@ -147,6 +148,28 @@ func New(cfg Config) (*Service, error) {
 // Envoys move to another node.
 func (s *Service) SetPolicies(all map[string]*policy.Policy) {
 	close(s.catalog.Swap(&catalog{policies: all, replaced: make(chan struct{})}).replaced)
+}
+
+// ApplyKeyNotices makes the streams replace the assignments of the keys that m names at once, so that a
+// blocked key loses its tokens and a topped-up key gets new ones. After a notice for all keys of a policy,
+// each bucket waits for its next assignment.
+func (s *Service) ApplyKeyNotices(m *tkcoordv1.WatchResponse) {
+	s.mu.Lock()
+	changed := false
+	for _, notice := range m.GetKeyNotices() {
+		if g := s.budgets[budgetID{notice.Policy, notice.Key}]; g != nil && !notice.AllKeys {
+			g.changes.Add(1)
+			changed = true
+		}
+	}
+	s.mu.Unlock()
+	if !changed {
+		return
+	}
+	// A new catalog makes each stream review its buckets. If SetPolicies is faster, it has the same effect.
+	if old := s.catalog.Load(); s.catalog.CompareAndSwap(old, &catalog{policies: old.policies, replaced: make(chan struct{})}) {
+		close(old.replaced)
+	}
 }
 
 // Drain ends every stream, after assigning its Envoy enough tokens to last until it reconnects.

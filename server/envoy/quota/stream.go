@@ -65,6 +65,8 @@ type bucket struct {
 	resolved *policy.Policy
 	// shared is the budget to which the bucket is charged.
 	shared *budget
+	// seenChanges is the value of shared.changes when the bucket was last marked as outdated.
+	seenChanges uint64
 	// sharedDemand is this bucket's contribution to shared.demand.
 	sharedDemand float64
 
@@ -76,7 +78,7 @@ type bucket struct {
 	// inherited is true while Envoy may still have tokens that another stream assigned.
 	inherited bool
 	// outdated is true if the bucket needs an assignment at once, because the bucket is new or its
-	// policy has changed.
+	// policy or key has changed.
 	outdated bool
 
 	// createdAt, reportedAt and activeAt are the arrival times of the bucket's first usage report,
@@ -292,7 +294,7 @@ func (st *stream) removeBucket(b *bucket) {
 	st.leaveBudget(b)
 }
 
-// resolvePolicy looks up b's policy in the stream's catalog. If the policy has changed, it
+// resolvePolicy looks up b's policy in the stream's catalog. If the policy or the key has changed, it
 // schedules the immediate replacement of b's assignment.
 func (st *stream) resolvePolicy(b *bucket) {
 	p := st.seenCatalog.policies[b.policy]
@@ -302,8 +304,8 @@ func (st *stream) resolvePolicy(b *bucket) {
 	}
 	same := p == b.resolved || p != nil && b.resolved != nil && *p == *b.resolved
 	b.resolved = p
-	if !same {
-		b.outdated, b.pausedUntil = true, distantPast
+	if changes := b.shared.changes.Load(); !same || changes != b.seenChanges {
+		b.outdated, b.pausedUntil, b.seenChanges = true, distantPast, changes
 		st.reschedule(b, st.now())
 	}
 }
