@@ -56,6 +56,9 @@ type Request struct {
 	Key string
 	// Cost is the amount charged to the Cost limiter. A value below 1 counts as 1.
 	Cost int64
+	// Plan, if it is not empty, names a plan that the policies of both Rate and Cost must have; see
+	// [PlanLimiter]. It does not apply to the Guard.
+	Plan string
 	// GuardKey is the key for the Guard. It must be empty unless the guard's policy sets perKey.
 	GuardKey string
 }
@@ -103,10 +106,10 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 	}
 	s := make(stack, 0, 2)
 	if x.Rate != nil {
-		s = append(s, charge{Part: Part{x.Rate, r.Key, 1}})
+		s = append(s, charge{Part: Part{Limiter: x.Rate, Key: r.Key, Cost: 1, Plan: r.Plan}})
 	}
 	if x.Cost != nil {
-		s = append(s, charge{Part: Part{x.Cost, r.Key, r.Cost}})
+		s = append(s, charge{Part: Part{Limiter: x.Cost, Key: r.Key, Cost: r.Cost, Plan: r.Plan}})
 	}
 	if len(s) == 0 {
 		return a, nil

@@ -28,7 +28,7 @@ func (k *Key) Check(ctx context.Context, n int64) (Decision, error) {
 
 // check decides a request for which the fast path has found no credits, as a stack of one part.
 func (l *Limiter) check(ctx context.Context, key string, n int64) (Decision, error) {
-	s := stack{{Part: Part{l, key, n}}}
+	s := stack{{Part: Part{Limiter: l, Key: key, Cost: n}}}
 	s.decide(ctx)
 	return s[0].Decision, s[0].err
 }
@@ -79,11 +79,15 @@ func (l *Limiter) cachePolicyError(err error, now clock.Nanos) {
 }
 
 // errorDecision returns the Decision for a request for key that failed with err, and counts it. The
-// fail policy decides if err wraps ErrUnavailable. Otherwise the request is denied, unless
-// Config.Shadow is set.
+// fail policy decides if err wraps ErrUnavailable and the key is not known to be blocked. Otherwise the
+// request is denied, unless Config.Shadow is set.
 func (l *Limiter) errorDecision(key string, err error) Decision {
 	if !errors.Is(err, ErrUnavailable) {
 		return l.recordDenial(Decision{})
+	}
+	k, now := l.keys.find(key), l.edge.now()
+	if block := k.findBlock(now); block != nil {
+		return k.repeatDenial(block, now)
 	}
 	d := Decision{Source: FromFail, Reason: ReasonUnavailable}
 	if errors.Is(err, ErrOverloaded) {

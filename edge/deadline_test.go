@@ -26,7 +26,8 @@ var deadlineVerbs = []struct {
 	{"Debit from blocks", true, debitVerb(1)},
 	{"CheckAll", true, func(_ *testing.T, e *Edge) verb {
 		return func(ctx context.Context) bool {
-			d, _ := CheckAll(ctx, Part{e.Limiter("window"), "k", 1}, Part{e.Limiter("smooth"), "k", 1})
+			d, _ := CheckAll(ctx,
+				Part{Limiter: e.Limiter("window"), Key: "k", Cost: 1}, Part{Limiter: e.Limiter("smooth"), Key: "k", Cost: 1})
 			return d.Allowed
 		}
 	}},

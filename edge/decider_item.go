@@ -69,12 +69,12 @@ func encodeSpan(ctx context.Context) []byte {
 // size returns the number of decisions that the item asks for, and the length of its names in bytes.
 func (it *item) size() (decisions, bytes int) {
 	if d := it.debit.Debit; d != nil {
-		return 1, len(d.Policy) + len(d.Key)
+		return 1, len(d.Policy) + len(d.Key) + len(d.Plan)
 	}
 	c := it.check.Check
-	bytes = len(c.Policy) + len(c.Key)
+	bytes = len(c.Policy) + len(c.Key) + len(c.Plan)
 	for _, p := range c.Also {
-		bytes += len(p.Policy) + len(p.Key)
+		bytes += len(p.Policy) + len(p.Key) + len(p.Plan)
 	}
 	return 1 + len(c.Also), bytes
 }

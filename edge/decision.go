@@ -18,14 +18,14 @@ type Decision struct {
 	// Reason says why the request was refused. It is also set if only the fail policy or Config.Shadow
 	// allows the request. It is ReasonNone after an error to which the fail policy does not apply.
 	Reason Reason
-	// Limit is the policy's limit for one window or, under a fairEscrow policy, the tenant's share
-	// of it. In the decision of a guard, it is the concurrency limit. It is 0 if the edge does not
+	// Limit is the key's limit for one window, which may be [Unlimited], or, under a fairEscrow policy, the
+	// tenant's share. In the decision of a guard, it is the concurrency limit. It is 0 if the edge does not
 	// know the limit yet, and in a decision that comes with an error from a limiter or meter.
 	Limit int64
 	// Remaining is how many more units can be admitted. It is exact while no edge holds a lease of the
 	// key. For a leased key it is too high by what other edges have admitted and this edge has not
 	// learned of yet; see docs/decisions/lease-sizes.md. In the decision of a guard, it estimates how
-	// many more requests can be in flight.
+	// many more requests can be in flight. After a top-up, Remaining can exceed Limit.
 	Remaining int64
 	// Held is the number of unspent credits that this edge holds.
 	Held int64
@@ -36,7 +36,8 @@ type Decision struct {
 	ResetAfter time.Duration
 	// RetryAfter is how long the client should wait before it retries a denied request. With
 	// ReasonLimit it is the shortest wait after which the request is admitted, unless other requests use
-	// the key. It is 0 if waiting does not help: with ReasonTooLarge, and with ReasonNone.
+	// the key. It is 0 if waiting does not help: with ReasonTooLarge, for a block without an end, and with
+	// ReasonNone.
 	RetryAfter time.Duration
 	// Window is the length of the policy's fixed window. It is 0 for calendar windows, whose length
 	// varies, for strategies without such windows, such as gcra, and for guards.
@@ -45,6 +46,14 @@ type Decision struct {
 	Source Source
 	// Shadow is true if the request is allowed only because Config.Shadow is set.
 	Shadow bool
+}
+
+// Unlimited is the Decision.Limit of a key that has no limit.
+const Unlimited = int64(escrow.MaxCredits)
+
+// waitingNeverHelps reports whether d is a denial that only a change of the key or the policy can lift.
+func (d *Decision) waitingNeverHelps() bool {
+	return d.Reason == ReasonTooLarge || d.Reason == ReasonBlocked && d.RetryAfter == 0
 }
 
 // A Reason says why a request was refused. Its String method returns a name such as "LIMIT".
@@ -66,6 +75,8 @@ const (
 	ReasonFairShare = strategy.ReasonFairShare
 	// ReasonRecovering means that the policy is on hold after a recovery of the cluster.
 	ReasonRecovering = strategy.ReasonRecovering
+	// ReasonBlocked means that the key is blocked, by an operator or because it has exceeded its limit.
+	ReasonBlocked = strategy.ReasonBlocked
 	// ReasonUnavailable means that the cluster did not decide in time, so the fail policy did.
 	ReasonUnavailable = strategy.ReasonUnavailable
 	// ReasonOverloaded means that the cluster shed the request, so the fail policy decided it.
@@ -116,9 +127,9 @@ type keyStatus struct {
 	// end is the end of the window on the cluster clock, or on the root's clock for a budget that
 	// is leased through a region.
 	end clock.Millis
-	// windowEndAt is the approximate end of the window, and receivedAt is when the response arrived,
-	// both on the edge's clock.
-	windowEndAt, receivedAt clock.Nanos
+	// windowEndAt is the approximate end of the window, sentAt is when the request was sent, and
+	// receivedAt is when the response arrived, all on the edge's clock.
+	windowEndAt, sentAt, receivedAt clock.Nanos
 	// windowLen is the length of the policy's window, or 0 for calendar windows.
 	windowLen clock.Millis
 }

@@ -9,7 +9,7 @@ import (
 )
 
 // maxCacheAge is the longest time for which the edge repeats a denial or an error of the cluster.
-// It bounds both the load that an abusive key causes and the delay after a limit was raised.
+// It bounds both the load that an abusive key causes and the delay after credits were returned.
 const maxCacheAge = clock.Nanos(time.Second)
 
 // errorCacheTTL is the longest time for which a guard repeats an error of the cluster.
@@ -22,6 +22,10 @@ type cachedDenial struct {
 	// gets the same denial, with the same time to wait.
 	cost       int64
 	coversMore bool
+	// plan is the plan that the denied request named.
+	plan string
+	// onlyInOutage is true for a block under a policy that does not cache denials.
+	onlyInOutage bool
 	// stack is the fingerprint of the denied request if this key was its binding part, and 0
 	// otherwise.
 	stack uint64
@@ -36,9 +40,9 @@ func isCacheable(d *Decision) bool {
 	return d.Reason != ReasonLeasedElsewhere || d.RetryAfter > time.Duration(escrow.RecallTimeout)*time.Millisecond
 }
 
-// findDenial returns the cached denial that applies to a request for n units at time at, or nil. k
-// may be nil.
-func (k *Key) findDenial(at clock.Nanos, n int64) *cachedDenial {
+// findDenial returns the cached denial that applies to a request for n units with the given plan at time
+// at, or nil. k may be nil.
+func (k *Key) findDenial(at clock.Nanos, n int64, plan string) *cachedDenial {
 	if k == nil {
 		return nil
 	}
@@ -47,16 +51,34 @@ func (k *Key) findDenial(at clock.Nanos, n int64) *cachedDenial {
 		return nil
 	}
 	age := at - c.sentAt
+	isFresh := age < maxCacheAge && !c.onlyInOutage && !k.limiter.changedSince(k.name, c.sentAt)
 	switch {
-	case c.Reason == ReasonTooLarge && age < maxCacheAge:
+	case c.Reason == ReasonBlocked && (isFresh || k.edge.unreachable.Load()):
+		return k.findBlock(at)
+	case c.Reason == ReasonBlocked, c.plan != plan:
+		return nil
+	case c.Reason == ReasonTooLarge && isFresh:
 		return c
 	case age >= clock.Nanos(c.RetryAfter), n > c.cost && (!c.coversMore || n > c.Limit):
 		return nil
-	case age < maxCacheAge, c.Reason == ReasonLimit && k.edge.unreachable.Load(), mutant.Active(mutant.DenialKept):
+	case isFresh, c.Reason == ReasonLimit && k.edge.unreachable.Load(), mutant.Active(mutant.DenialKept):
 		// An outage does not lift a limit that is known to be used up, even under FailOpen.
 		return c
 	}
 	return nil
+}
+
+// findBlock returns the cached denial, however old it is, if it says that the key is still blocked at time
+// at. Otherwise it returns nil. k may be nil.
+func (k *Key) findBlock(at clock.Nanos) *cachedDenial {
+	if k == nil {
+		return nil
+	}
+	c := k.denial.Load()
+	if c == nil || c.Reason != ReasonBlocked || c.RetryAfter > 0 && at-c.sentAt >= clock.Nanos(c.RetryAfter) {
+		return nil
+	}
+	return c
 }
 
 // repeatDenial returns the Decision that repeats c at time at, and counts it.

@@ -33,6 +33,9 @@
 //     credits, [Limiter.Check] also says when to retry, and [Limiter.TryAllow] never waits, so
 //     it can deny requests within the limit. Under a fairEscrow policy, the keys are tenants that
 //     share one budget.
+//   - [Limiter.Wait] blocks until a request may pass, for callers of another party's rate-limited
+//     API. [Limiter.Peek] shows what is left of a key's limit, and charges nothing.
+//   - [Limiter.WithPlan] applies one of the policy's plans, such as a customer's subscription.
 //   - [CheckAll] charges one request to several limiters, or to none of them.
 //   - A [Meter] limits a cost that becomes known while it is produced, such as the tokens of a
 //     streamed response.
@@ -53,16 +56,17 @@
 // other request is a strict check, which takes one round trip. That includes all requests under
 // gcra, token buckets and sliding windows. The concurrent strict checks and debits of a process
 // travel in batches on one stream, and each is charged once even if the edge has to repeat it after
-// a failover. The edge repeats a denial for up to a second. docs/decisions/lease-sizes.md has the
-// details.
+// a failover. The edge repeats a denial for up to a second, or until the key is changed.
+// docs/decisions/lease-sizes.md has the details.
 //
 // # When the cluster is unreachable
 //
 // An edge keeps spending the credits that it holds until their lease expires. [Config.Fail] decides
 // a request only if the edge has no credits and the cluster has not responded for
 // [Config.UnavailableAfter] (3 s by default), or is a region that is cut off from its parent. The
-// default is to deny the request. A key whose limit is known to be used up stays denied until its
-// retry time, even under [FailOpen]. If the cluster is overloaded, the edge waits for as long as
+// default is to deny the request. A key that is known to be blocked, or to have used up its limit,
+// stays denied until its retry time, even under [FailOpen].
+// If the cluster is overloaded, the edge waits for as long as
 // the cluster asks, plus a random time, before it tries again. Requests that get no decision in
 // time fail with [ErrOverloaded], and Config.Fail decides them too.
 package edge
@@ -75,14 +79,15 @@ package edge
 //
 //  1. Admission: edge.go, limiter.go and key.go hold the fast path. check.go and stack.go decide a
 //     request that finds no credits, from the cache in denial.go or by a strict check in strict.go.
+//     keychange.go makes the edge distrust that cache when a key changes.
 //  2. The exchange loop: queue.go passes keys to loop.go, request.go builds a request, validate.go
 //     validates the response, and response.go applies it.
 //  3. Lease management: earn.go, size.go and batch.go choose how many credits to request. review.go
 //     renews leases and returns idle credits, recall.go answers recalls, and evict.go bounds the keys.
 //  4. Failures: nodes.go finds the leader, session.go and recovery.go start a new session, and
 //     close.go shuts the edge down.
-//  5. Features on top of the loop: meter.go, guard.go with guardkey.go, and semaphore.go. keys.go
-//     needs only the connections.
+//  5. Features on top of the loop: meter.go, guard.go with guardkey.go, semaphore.go, and wait.go
+//     with wait_queue.go. keys.go and peek.go need only the connections.
 //  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
 //     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
 //  7. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.

@@ -84,10 +84,16 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 	if denial := k.denial.Load(); denial != nil && denial.cost <= c.Cost {
 		k.denial.CompareAndSwap(denial, nil)
 	}
+	if c.Plan != "" { // The decision is for another limit than that of the key's leases.
+		return
+	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	now, end := e.now(), clock.Millis(c.ResetAt.UnixMilli())
 	if lease := k.lease.Load(); lease != nil && k.status.Load().end == end {
+		if l.changedSince(k.name, k.status.Load().sentAt) { // The estimate may be from before a top-up.
+			k.ceiling = escrow.MaxCredits
+		}
 		c.Remaining, c.Held = k.lowerRemaining(lease, c.Remaining), int64(k.held(now))
 	}
 	if c.Window > 0 {

@@ -34,6 +34,8 @@ type Edge struct {
 	queue   queue
 	reports reportQueue
 	grid    clockGrid
+	// keyChanges says when keys were last changed at the cluster.
+	keyChanges keyChangeTimes
 	// unreachable becomes true when exchanges have been failing for Config.UnavailableAfter, and
 	// false with the next successful exchange.
 	unreachable atomic.Bool

@@ -1,6 +1,10 @@
 package edge
 
-import "errors"
+import (
+	"context"
+	"errors"
+	"fmt"
+)
 
 // These errors report that the edge could not get a decision from the cluster, or the state of
 // slots and permits. A rate limit denial is a [Decision], not an error.
@@ -42,6 +46,8 @@ var (
 	// ErrUnknownPolicy means that the cluster has no policy with this name. Limiters and guards
 	// cache the error briefly, typically for up to a second, or until the policies change.
 	ErrUnknownPolicy = errors.New("unknown policy")
+	// ErrUnknownPlan means that the request names a plan that its policy does not have.
+	ErrUnknownPlan = errors.New("unknown plan")
 	// ErrInvalid means that an argument, such as the policy name, the key or n, is out of range or
 	// malformed. [Edge.Guard] also returns it for a guard that exists with other options.
 	ErrInvalid = errors.New("out of range")
@@ -56,4 +62,14 @@ var (
 	// ErrRefused means that the cluster rejected the request for a reason that no other error of
 	// this package covers, such as a missing permission.
 	ErrRefused = errors.New("refused by the cluster")
+)
+
+// These errors end a call of [Limiter.Wait] whose request was denied. The request was not charged.
+var (
+	// ErrNeverAllowed means that waiting does not help: the cost exceeds the key's limit or burst, or the
+	// key is blocked without an end.
+	ErrNeverAllowed = errors.New("the request can never be admitted")
+	// ErrDeadlineTooSoon means that the request cannot be admitted before the deadline of its context. It
+	// wraps context.DeadlineExceeded, although that deadline has not passed yet.
+	ErrDeadlineTooSoon = fmt.Errorf("%w before the request could be admitted", context.DeadlineExceeded)
 )

@@ -26,6 +26,7 @@ func (hooks) Refresh(e *Edge) { e.probeCluster() }
 func (hooks) ApplyRecalls(e *Edge, m *tkcoordv1.WatchResponse) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
+	e.applyKeyNotices(m)
 	e.applyRecalls(m)
 }
 

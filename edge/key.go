@@ -176,6 +176,12 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 		// The request cannot be served, so it is not demand. The key only finds out from time to time
 		// whether the limit has been raised.
 		reason, wanted = ReasonLimit, min(1, int64((at-status.receivedAt)/maxCacheAge))
+		if k.limiter.changedSince(k.name, status.sentAt) {
+			wanted = 1
+		}
+	}
+	if k.findBlock(at) != nil {
+		reason = ReasonBlocked
 	}
 	if wanted > 0 && int64(at) >= k.leaseAfter.Load() {
 		k.recordMiss(wanted)

@@ -141,7 +141,7 @@ func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1
 	req := &tkcoordv1.SetKeysRequest{Policy: policy, Changes: changes, IdempotencyKey: rand.Text()}
 	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.SetKeys)
 	for _, c := range changes {
-		k.dropDenial(policy, c.Key)
+		k.noteChange(policy, c.Key)
 	}
 	return err
 }
@@ -151,7 +151,7 @@ func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1
 func (k *Keys) TopUp(ctx context.Context, policy, key string, n int64) error {
 	req := &tkcoordv1.TopUpKeyRequest{Policy: policy, Key: keyName(key), Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
 	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.TopUpKey)
-	k.dropDenial(policy, req.Key)
+	k.noteChange(policy, req.Key)
 	return err
 }
 
@@ -159,7 +159,7 @@ func (k *Keys) TopUp(ctx context.Context, policy, key string, n int64) error {
 func (k *Keys) Reset(ctx context.Context, policy, key string) error {
 	req := &tkcoordv1.ResetKeyRequest{Policy: policy, Key: keyName(key), Plan: k.plan, IdempotencyKey: rand.Text()}
 	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ResetKey)
-	k.dropDenial(policy, req.Key)
+	k.noteChange(policy, req.Key)
 	return err
 }
 
@@ -168,26 +168,20 @@ func (k *Keys) Reset(ctx context.Context, policy, key string) error {
 func (k *Keys) Refund(ctx context.Context, policy, key string, n int64) (int64, error) {
 	req := &tkcoordv1.RefundKeyRequest{Policy: policy, Key: keyName(key), Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
 	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.RefundKey)
-	k.dropDenial(policy, req.Key)
+	k.noteChange(policy, req.Key)
 	return res.GetAmount(), err
 }
 
-// dropDenial makes the edge, if there is one, forget its cached denial of a key that may have changed.
-func (k *Keys) dropDenial(policy, name string) {
+// noteChange makes the edge, if there is one, forget its cached denial of a key that may have changed.
+func (k *Keys) noteChange(policy, name string) {
 	if k.edge == nil {
 		return
 	}
+	k.edge.mu.Lock()
+	defer k.edge.mu.Unlock()
+	k.edge.applyKeyChange(policy, name)
 	if i := strings.LastIndex(policy, "@"); i >= 0 {
-		k.dropDenial(policy[:i], name) // The name may be that of a window of this policy.
-	}
-	k.edge.tablesMu.Lock()
-	l := k.edge.limiters[policy]
-	k.edge.tablesMu.Unlock()
-	if l == nil {
-		return
-	}
-	if key := l.keys.find(name); key != nil {
-		key.denial.Store(nil)
+		k.edge.applyKeyChange(policy[:i], name) // The name may be that of a window of this policy.
 	}
 }
 
@@ -212,10 +206,18 @@ func callKeys[Q, R any](
 	if _, ok := any(req).(*tkcoordv1.ListKeysRequest); ok {
 		timeout = max(timeout, listTimeout)
 	}
-	retryUntil := time.Now().Add(min(k.cfg.UnavailableAfter, maxKeyRetryTime))
+	return retryCall(ctx, k.cfg, timeout, func(ctx context.Context) (R, error) {
+		return callService(ctx, k.nodes, req, tkcoordv1.NewKeysClient, call)
+	})
+}
+
+// retryCall calls send, which must be safe to repeat, until it succeeds or fails for good, or has been
+// failing for Config.UnavailableAfter. Each attempt has the given timeout.
+func retryCall[R any](ctx context.Context, cfg *Config, timeout time.Duration, send func(context.Context) (R, error)) (none R, _ error) {
+	retryUntil := time.Now().Add(min(cfg.UnavailableAfter, maxKeyRetryTime))
 	for {
 		attempt, cancel := attemptContext(ctx, timeout)
-		res, err := callService(attempt, k.nodes, req, tkcoordv1.NewKeysClient, call)
+		res, err := send(attempt)
 		cancel()
 		if err == nil {
 			return res, nil
@@ -223,9 +225,8 @@ func callKeys[Q, R any](
 		if ctx.Err() != nil {
 			return none, context.Cause(ctx)
 		}
-		final, again := classifyError(err)
-		if !again || !time.Now().Before(retryUntil) {
-			return none, final
+		if f := newFailure(err); !f.retryable || !time.Now().Before(retryUntil) {
+			return none, f.err
 		}
 		select {
 		case <-time.After(retryDelay(err, maxRetryJitter)):

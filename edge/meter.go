@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,13 +38,15 @@ type Meter struct {
 
 // A meterKey is the state of one key of a meter.
 type meterKey struct {
-	// limit and remaining come from the cluster's latest decision on a debit, and resetAt is the end of
-	// its window on the edge's clock. All are zero before the first decision.
-	limit, remaining int64
-	resetAt          clock.Nanos
+	// limit and remaining come from the cluster's latest decision on a debit. On the edge's clock, that
+	// decision arrived at receivedAt, and its window ends at resetAt. All are zero before the first decision.
+	limit, remaining    int64
+	receivedAt, resetAt clock.Nanos
 	// pending is the number of tokens that the fail policy or shadow mode admitted after an error, and
 	// that the cluster is not known to have counted. It includes those of unconfirmed.
 	pending int64
+	// plan is the plan of the latest debit that added pending tokens.
+	plan string
 	// unconfirmed has the failed calls with pending tokens that the cluster may have executed. The edge
 	// goes on retrying them, so that their tokens are not counted twice.
 	unconfirmed []*debitCall
@@ -95,6 +98,11 @@ func (m *Meter) SetBatch(b Batch) error {
 // Tokens can be counted twice only after 30 s without a response. That may cause an
 // early denial, but never admits too much.
 func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error) {
+	return m.debit(ctx, key, "", n)
+}
+
+// debit implements Debit for a debit that names plan, which may be empty.
+func (m *Meter) debit(ctx context.Context, key, plan string, n int64) (Decision, error) {
 	l, at := m.limiter, m.edge.now()
 	n, key = max(n, 1), escrow.KeyOf(key)
 	k := l.keys.find(key)
@@ -102,26 +110,26 @@ func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error
 		key = keyName(key)
 		k = l.keys.find(key)
 	}
-	if k != nil && k.spend(at, n) {
+	if k != nil && plan == "" && k.spend(at, n) {
 		return k.localDecision(at), nil
 	}
 	// An exhausted budget denies every debit, so its denial is cached for a cost of 1.
-	if denial := k.findDenial(at, 1); denial != nil {
+	if denial := k.findDenial(at, 1, plan); denial != nil {
 		return k.repeatDenial(denial, at), nil
 	}
-	if err := m.validateDebit(n); err != nil {
-		return m.fail(key, n, nil, err)
+	if err := cmp.Or(checkPlanName(plan), m.validateDebit(n)); err != nil {
+		return m.fail(key, plan, n, nil, err)
 	}
 	// The cluster must count the pending tokens first, because they may use the budget up.
 	if err := m.flush(ctx, key); err != nil {
-		return m.fail(key, n, nil, err)
+		return m.fail(key, plan, n, nil, err)
 	}
-	call := m.submitDebit(ctx, key, n)
+	call := m.submitDebit(ctx, key, plan, n)
 	res, err := m.edge.decider.wait(ctx, &call.item)
 	if err != nil {
-		return m.fail(key, n, call, err)
+		return m.fail(key, plan, n, call, err)
 	}
-	s := stack{{Part: Part{l, key, n}, Decision: m.recordResult(key, res)}}
+	s := stack{{Part: Part{Limiter: l, Key: key, Cost: n, Plan: plan}, Decision: m.recordResult(key, res)}}
 	if !s[0].Allowed {
 		s[0].Cost = 1
 	}
@@ -143,9 +151,9 @@ func (m *Meter) validateDebit(n int64) error {
 }
 
 // submitDebit submits a call that debits n tokens.
-func (m *Meter) submitDebit(ctx context.Context, key string, n int64) *debitCall {
+func (m *Meter) submitDebit(ctx context.Context, key, plan string, n int64) *debitCall {
 	call := new(debitCall)
-	call.req.Policy, call.req.Key, call.req.Tokens = m.limiter.policy, key, n
+	call.req.Policy, call.req.Key, call.req.Plan, call.req.Tokens = m.limiter.policy, key, plan, n
 	call.debit.Debit, call.streak, call.outlivesCaller = &call.req, &m.limiter.failures, true
 	m.edge.decider.submit(ctx, &call.item)
 	return call
@@ -157,20 +165,20 @@ func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k, now := m.key(key), m.edge.now()
-	k.limit, k.remaining, k.resetAt = d.Limit, d.Remaining, now+clock.Nanos(d.ResetAfter)
+	k.limit, k.remaining, k.receivedAt, k.resetAt = d.Limit, d.Remaining, now, now+clock.Nanos(d.ResetAfter)
 	return d
 }
 
 // fail returns the Decision and the error for a debit of n tokens that failed with err. call is nil if the
 // debit was not sent. If the fail policy or shadow mode admits the tokens, they become pending.
-func (m *Meter) fail(key string, n int64, call *debitCall, err error) (Decision, error) {
+func (m *Meter) fail(key, plan string, n int64, call *debitCall, err error) (Decision, error) {
 	d := m.limiter.errorDecision(key, err)
 	unconfirmed := call != nil && m.edge.decider.retain(&call.item, d.Allowed)
-	if d.Allowed && !errors.Is(err, ErrInvalid) {
+	if d.Allowed && !errors.Is(err, ErrInvalid) && !errors.Is(err, ErrUnknownPlan) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		k := m.key(key)
-		k.pending = min(k.pending+n, int64(escrow.MaxCredits))
+		k.pending, k.plan = min(k.pending+n, int64(escrow.MaxCredits)), plan
 		if unconfirmed {
 			k.unconfirmed = append(k.unconfirmed, call)
 		}
@@ -207,13 +215,14 @@ func (m *Meter) key(name string) *meterKey {
 // Remaining estimates how many tokens of a key's budget are left, without contacting the cluster. The
 // estimate is Decision.Remaining of the key's latest debit, minus the admitted tokens that the cluster
 // has not counted yet. Other processes may have used tokens since then. Once the window has ended, the
-// estimate starts from the whole budget again. known is false before the first response.
+// estimate starts from the whole budget again. known is false before the first response, and from a
+// change of the key or its policy until the next response. [Meter.Peek] asks the cluster instead.
 func (m *Meter) Remaining(key string) (left int64, known bool) {
 	key = keyName(key)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k, at := m.keys[key], m.edge.now()
-	if k == nil || k.resetAt == 0 {
+	if k == nil || k.resetAt == 0 || m.limiter.changedSince(key, k.receivedAt+1) {
 		return 0, false
 	}
 	left = k.remaining
@@ -261,7 +270,7 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 			return ctx.Err()
 		}
 	}
-	calls, unsent := k.unconfirmed, k.pending
+	calls, unsent, plan := k.unconfirmed, k.pending, k.plan
 	k.unconfirmed, k.flushing = nil, make(chan struct{})
 	m.mu.Unlock()
 
@@ -270,14 +279,18 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 		unsent -= call.req.Tokens
 	}
 	if unsent > 0 {
-		calls = append(calls, m.submitDebit(ctx, name, unsent))
+		calls = append(calls, m.submitDebit(ctx, name, plan, unsent))
 	}
 	var counted int64
 	var failure error
+	lostPlan := false
 	calls = slices.DeleteFunc(calls, func(call *debitCall) bool {
 		res, err := m.edge.decider.wait(ctx, &call.item)
 		if err != nil {
 			failure = err
+			if errors.Is(err, ErrUnknownPlan) { // The tokens must not keep all later debits of the key from being sent.
+				lostPlan, failure = true, nil
+			}
 			return !m.edge.decider.retain(&call.item, true)
 		}
 		if m.recordResult(name, res).Allowed {
@@ -289,6 +302,9 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	close(k.flushing)
+	if lostPlan && k.plan == plan {
+		k.plan = ""
+	}
 	k.pending, k.unconfirmed, k.flushing = max(0, k.pending-counted), append(k.unconfirmed, calls...), nil
 	return failure
 }

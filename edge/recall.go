@@ -28,9 +28,7 @@ func (e *Edge) applyRecalls(m *tkcoordv1.WatchResponse) {
 		})
 	}
 	for _, notice := range m.GetRecalls() {
-		e.tablesMu.Lock()
-		l := e.limiters[notice.GetPolicy()]
-		e.tablesMu.Unlock()
+		l := e.findLimiter(notice.GetPolicy())
 		if l == nil {
 			continue
 		}

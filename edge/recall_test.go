@@ -159,7 +159,7 @@ func TestRecallOfCreditsOnHold(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l := b.batched(b.edge(), Batch{Size: 9})
 		b.prime(l, "k")
-		s := stack{{Part: Part{l, "k", 5}, key: l.keys.find("k")}}
+		s := stack{{Part: Part{Limiter: l, Key: "k", Cost: 5}, key: l.keys.find("k")}}
 		if !s.holdCredits(l.edge.now()) {
 			t.Fatal("the key has no credits")
 		}

@@ -133,7 +133,7 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 	k.windowLen = clock.Nanos(cmp.Or(length, res.Window.End-res.Window.Start)) * clock.NanosPerMilli
 	// Under fairEscrow a tenant sees its own share as the limit, and nothing about other tenants.
 	limit := cmp.Or(escrow.Credits(wire.TenantShare), res.Limit)
-	status := k.limiter.internStatus(keyStatus{limit, res.Window.End, k.windowEndAt, now, length})
+	status := k.limiter.internStatus(keyStatus{limit, res.Window.End, k.windowEndAt, sent, now, length})
 	if old == nil {
 		k.status.Store(status)
 	}
@@ -143,7 +143,11 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 	k.earnings.advance(res.Window.End, k.windowEndAt, k.windowLen)
 
 	k.acked, k.outcomeUnknown = k.reportInFlight, false
-	ceiling := min(escrow.Credits(wire.Remaining), limit) + k.acked.In(res.Window).Used
+	remaining := escrow.Credits(wire.Remaining) // After a top-up it can exceed the limit.
+	if wire.TenantShare > 0 {
+		remaining = min(remaining, limit)
+	}
+	ceiling := remaining + k.acked.In(res.Window).Used
 	if l == old && k.loweredInFlight { // The strict decision may be newer than this response.
 		ceiling = min(ceiling, k.ceiling)
 	}

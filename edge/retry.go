@@ -92,6 +92,8 @@ func classifyError(err error) (final error, again bool) {
 		return err, false
 	case errors.Is(err, escrow.ErrUnexpectedResponse), errors.Is(err, ErrOtherCluster), reason.Of(err) == reason.Overloaded:
 		return unavailableError(err), true
+	case reason.Of(err) == reason.UnknownPlan:
+		return fmt.Errorf("%w: %w", ErrUnknownPlan, err), false
 	}
 	for _, c := range []struct {
 		code codes.Code

@@ -151,4 +151,7 @@ func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 			k.queueReport()
 		}
 	})
+	for _, l := range changed {
+		l.noteAllKeysChanged()
+	}
 }

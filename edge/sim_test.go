@@ -245,7 +245,7 @@ func (w *world) lose(s *simEdge) {
 
 // decide runs the steps of Check. A strict check is decided at once, and does not wait for a recall.
 func (w *world) decide(s *simEdge, key string, n int64) {
-	request := stack{{Part: Part{s.Limiter(simPolicy), key, n}}}
+	request := stack{{Part: Part{Limiter: s.Limiter(simPolicy), Key: key, Cost: n}}}
 	if request.decideLocally(s.Edge) {
 		return
 	}

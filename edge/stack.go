@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,6 +17,9 @@ type Part struct {
 	Key     string
 	// Cost is the number of units to charge. A value below 1 counts as 1.
 	Cost int64
+	// Plan, if it is not empty, names one of the policy's plans; see [PlanLimiter]. The cluster then
+	// decides the whole request.
+	Plan string
 }
 
 // MaxParts is the maximum number of parts in one call of [CheckAll].
@@ -81,6 +85,12 @@ type charge struct {
 	key *Key
 	// lease is the lease in which the part's cost is on hold, or nil.
 	lease *escrow.Lease
+	// decidedAt is the earliest time, on the edge's clock, at which the cluster can have made the decision.
+	decidedAt clock.Nanos
+	// maxDelay, if it is not 0, is the longest delay in ms with which a leaky bucket may admit the request,
+	// and delayed is true if the request had to wait for its turn. Only Wait uses them.
+	maxDelay int64
+	delayed  bool
 }
 
 func (c *charge) isDenied() bool { return !c.Allowed || c.Shadow }
@@ -140,9 +150,9 @@ func (s stack) lookUpKeys(e *Edge) (valid bool) {
 			c.Key = keyName(c.Key)
 			c.key = c.Limiter.keys.find(c.Key)
 		}
-		switch {
-		case c.Limiter.err != nil:
-			c.fail(c.Limiter.err)
+		switch err := cmp.Or(c.Limiter.err, checkPlanName(c.Plan)); {
+		case err != nil:
+			c.fail(err)
 		case c.Limiter.edge != e:
 			c.fail(fmt.Errorf("the limiters of a request belong to different edges: %w", ErrInvalid))
 		case c.Cost > int64(escrow.MaxCredits):
@@ -159,7 +169,7 @@ func (s stack) holdCredits(at clock.Nanos) (all bool) {
 	all = true
 	for i := range s {
 		c := &s[i]
-		if c.key != nil {
+		if c.key != nil && c.Plan == "" {
 			if l := c.key.lease.Load(); l != nil {
 				if _, ok := l.Hold(at, escrow.Credits(c.Cost)); ok {
 					c.lease = l
@@ -202,7 +212,7 @@ func (s stack) repeatDenials(at clock.Nanos) (denied bool) {
 	for i := range s {
 		var denial *cachedDenial
 		if c := &s[i]; c.lease == nil {
-			denial = c.key.findDenial(at, s.costOf(c))
+			denial = c.key.findDenial(at, s.costOf(c), c.Plan)
 			complete = complete && denial != nil
 		}
 		if denial != nil {
@@ -216,7 +226,7 @@ func (s stack) repeatDenials(at clock.Nanos) (denied bool) {
 	}
 	for i, denial := range denials {
 		if denial != nil {
-			s[i].Decision = s[i].key.repeatDenial(denial, at)
+			s[i].Decision, s[i].decidedAt = s[i].key.repeatDenial(denial, at), denial.sentAt
 		}
 	}
 	return true
@@ -259,10 +269,10 @@ func (c *charge) isMoreBinding(earlier *charge) bool {
 		return c.isDenied()
 	case !c.isDenied():
 		return c.Remaining < earlier.Remaining
-	case earlier.Reason == ReasonTooLarge:
+	case earlier.waitingNeverHelps():
 		return false
 	}
-	return c.Reason == ReasonTooLarge || c.RetryAfter > earlier.RetryAfter
+	return c.waitingNeverHelps() || c.RetryAfter > earlier.RetryAfter
 }
 
 // result returns the decision and the error of a stack that has been decided.

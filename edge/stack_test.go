@@ -33,23 +33,24 @@ func TestStackFromCredits(t *testing.T) {
 		if err := errors.Join(user.SetBatch(Batch{Size: 5}), team.SetBatch(Batch{Size: 8})); err != nil {
 			t.Fatal(err)
 		}
-		b.stacked(true, 1, Part{team, "red", 1}, Part{user, "ann", 1})
+		b.stacked(true, 1, Part{Limiter: team, Key: "red", Cost: 1}, Part{Limiter: user, Key: "ann", Cost: 1})
 		b.settle()
 		before := time.Now()
-		b.stacked(true, 1, Part{team, "red", 3}, Part{user, "ann", 3})
+		b.stacked(true, 1, Part{Limiter: team, Key: "red", Cost: 3}, Part{Limiter: user, Key: "ann", Cost: 3})
 		if time.Since(before) > 0 {
 			t.Error("it waited with credits held")
 		}
-		if v := b.stacked(false, 1, Part{team, "red", 2}, Part{user, "ann", 2}); !v.Parts[0].Allowed || v.Parts[0].Remaining != 4 {
+		if v := b.stacked(false, 1,
+			Part{Limiter: team, Key: "red", Cost: 2}, Part{Limiter: user, Key: "ann", Cost: 2}); !v.Parts[0].Allowed || v.Parts[0].Remaining != 4 {
 			t.Errorf("the team paid for a denial: %+v", v)
 		}
-		b.stacked(false, 0, Part{team, "red", 3}, Part{team, "red", 2})
-		b.stacked(true, 0, Part{team, "red", 4}, Part{user, "bob", 4})
+		b.stacked(false, 0, Part{Limiter: team, Key: "red", Cost: 3}, Part{Limiter: team, Key: "red", Cost: 2})
+		b.stacked(true, 0, Part{Limiter: team, Key: "red", Cost: 4}, Part{Limiter: user, Key: "bob", Cost: 4})
 		// Both parts deny, and the team's RetryAfter is longer.
-		b.stacked(false, 1, Part{user, "ann", 2}, Part{team, "red", 1})
+		b.stacked(false, 1, Part{Limiter: user, Key: "ann", Cost: 2}, Part{Limiter: team, Key: "red", Cost: 1})
 		for _, parts := range [][]Part{
 			nil, {{}},
-			{{user, "ann", 1}, {b.edge(func(c *Config) { c.EdgeID = "2" }).Limiter("team"), "k", 1}},
+			{{Limiter: user, Key: "ann"}, {Limiter: b.edge(func(c *Config) { c.EdgeID = "2" }).Limiter("team"), Key: "k"}},
 		} {
 			if v, err := CheckAll(t.Context(), parts...); v.Allowed || !errors.Is(err, ErrInvalid) {
 				t.Errorf("%v: %+v, %v", parts, v, err)
@@ -72,8 +73,9 @@ func TestStacksRace(t *testing.T) {
 					callers.Go(func() {
 						for range 60 {
 							u := max(0, n-4) // user 0 wants much more than its limit
-							v, err := CheckAll(t.Context(), Part{e.Limiter("team"), "k", 1}, Part{e.Limiter("org"), "k", 1},
-								Part{e.Limiter("user"), fmt.Sprint(u), 1})
+							v, err := CheckAll(t.Context(),
+								Part{Limiter: e.Limiter("team"), Key: "k", Cost: 1}, Part{Limiter: e.Limiter("org"), Key: "k", Cost: 1},
+								Part{Limiter: e.Limiter("user"), Key: fmt.Sprint(u), Cost: 1})
 							if err != nil {
 								t.Error(err)
 							} else if v.Allowed {
@@ -108,7 +110,7 @@ func TestStacksRace(t *testing.T) {
 func TestStackAnswersWithTheLongestWait(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
-		user, team := Part{e.Limiter("user"), "ann", 1}, Part{e.Limiter("team"), "red", 1}
+		user, team := Part{Limiter: e.Limiter("user"), Key: "ann", Cost: 1}, Part{Limiter: e.Limiter("team"), Key: "red", Cost: 1}
 		b.stacked(true, 0, user, team)
 		b.stacked(false, 0, user)
 		for range 2 {
@@ -133,7 +135,8 @@ func TestCrossedStacks(t *testing.T) {
 		}
 		for _, l := range all {
 			callers.Go(func() {
-				if v, err := CheckAll(t.Context(), Part{l, "0", 1}, Part{l, "1", 1}); err != nil || !v.Allowed {
+				if v, err := CheckAll(t.Context(),
+					Part{Limiter: l, Key: "0", Cost: 1}, Part{Limiter: l, Key: "1", Cost: 1}); err != nil || !v.Allowed {
 					t.Errorf("%+v, %v", v, err)
 				}
 			})
@@ -146,15 +149,15 @@ func TestStackAtTheCluster(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		user, team := e.Limiter("user"), e.Limiter("team")
-		b.stacked(true, 1, Part{team, "red", 2}, Part{user, "ann", 2})
+		b.stacked(true, 1, Part{Limiter: team, Key: "red", Cost: 2}, Part{Limiter: user, Key: "ann", Cost: 2})
 		calls := b.count("red")
 		for range 3 {
-			b.stacked(false, 1, Part{team, "red", 2}, Part{user, "ann", 2})
+			b.stacked(false, 1, Part{Limiter: team, Key: "red", Cost: 2}, Part{Limiter: user, Key: "ann", Cost: 2})
 		}
 		if n := b.count("red") - calls; n != 1 {
 			t.Errorf("%d calls, want 1 whose denial is remembered", n)
 		}
-		b.stacked(true, 0, Part{team, "red", 3}, Part{user, "bob", 1})
+		b.stacked(true, 0, Part{Limiter: team, Key: "red", Cost: 3}, Part{Limiter: user, Key: "bob", Cost: 1})
 		if s := policyStats(e, "team"); s.Spent != 5 || s.Denied != 0 {
 			t.Errorf("%+v, want 5 spent and no denial", s)
 		}
@@ -183,7 +186,7 @@ func TestStackWithoutAnswer(t *testing.T) {
 			b.SetFailure(errDown)
 			e.probeCluster()
 			time.Sleep(e.cfg.UnavailableAfter + time.Second)
-			v, err := CheckAll(t.Context(), Part{l, "held", 1}, Part{l, "new", 1})
+			v, err := CheckAll(t.Context(), Part{Limiter: l, Key: "held", Cost: 1}, Part{Limiter: l, Key: "new", Cost: 1})
 			if s := policyStats(e, "p"); !errors.Is(err, ErrUnavailable) || v.Allowed != c.allowed || v.Binding != 1 || s.Spent != c.spent {
 				t.Errorf("%s: %+v, %v, %+v", name, v, err, s)
 			}
@@ -223,7 +226,8 @@ func BenchmarkCheckAll(b *testing.B) {
 	l := e.Limiter("p")
 	b.ReportAllocs()
 	for b.Loop() {
-		if v, err := CheckAll(b.Context(), Part{l, "ann", 1}, Part{l, "red", 1}, Part{l, "acme", 1}); !v.Allowed {
+		if v, err := CheckAll(b.Context(),
+			Part{Limiter: l, Key: "ann", Cost: 1}, Part{Limiter: l, Key: "red", Cost: 1}, Part{Limiter: l, Key: "acme", Cost: 1}); !v.Allowed {
 			b.Fatal(v, err)
 		}
 	}

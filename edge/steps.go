@@ -43,7 +43,7 @@ func newSteps(cfg Config, seed uint64) (*Edge, edgehook.Steps, error) {
 }
 
 func (s *steps) Check(policy, key string, n int64, decided func(allowed bool, reason Reason, err error)) *edgehook.StrictCheck {
-	request, sentAt := stack{{Part: Part{s.edge.Limiter(policy), key, n}}}, s.edge.now()
+	request, sentAt := stack{{Part: Part{Limiter: s.edge.Limiter(policy), Key: key, Cost: n}}}, s.edge.now()
 	finish := func() { decided(request[0].Allowed, request[0].Reason, request[0].err) }
 	if request.decideLocally(s.edge) {
 		finish()

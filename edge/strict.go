@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math/bits"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -32,15 +33,16 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 	}
 	call, sentAt := new(checkCall), e.now()
 	s.fillRequest(&call.req)
-	call.req.MaxDelayMs = s.maxDelay(ctx)
+	call.req.MaxDelayMs = cmp.Or(s[0].maxDelay, s.maxDelay(ctx))
 	call.check.Check, call.streak = &call.req, &s[0].Limiter.failures
 	e.decider.submit(ctx, &call.item)
 	res, err := e.decider.wait(ctx, &call.item)
-	if err == nil && call.req.MaxDelayMs > 0 {
+	if err == nil && call.req.MaxDelayMs > 0 && slices.ContainsFunc(res.Policies, (*tkcoordv1.PolicyTraits).GetPaces) {
 		res.NoCache = true // A caller with a later deadline might be admitted.
 	}
 	s.applyResult(res, err, sentAt)
 	delay := time.Duration(min(res.GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
+	s[0].delayed = delay > 0
 	if !e.awaitTurn(ctx, delay) {
 		// The request was charged, but has stopped waiting for its turn in a leaky bucket.
 		s[min(longestDelay(res.Parts), len(s)-1)].fail(cmp.Or(ctx.Err(), ErrClosed))
@@ -92,9 +94,9 @@ func (e *Edge) awaitTurn(ctx context.Context, delay time.Duration) bool {
 
 // fillRequest makes req the strict check for the stack.
 func (s stack) fillRequest(req *throttlekitv1.CheckRequest) {
-	req.Policy, req.Key, req.Cost = s[0].Limiter.policy, s[0].Key, s[0].Cost
+	req.Policy, req.Key, req.Cost, req.Plan = s[0].Limiter.policy, s[0].Key, s[0].Cost, s[0].Plan
 	for i := 1; i < len(s); i++ {
-		req.Also = append(req.Also, &throttlekitv1.Part{Policy: s[i].Limiter.policy, Key: s[i].Key, Cost: s[i].Cost})
+		req.Also = append(req.Also, &throttlekitv1.Part{Policy: s[i].Limiter.policy, Key: s[i].Key, Cost: s[i].Cost, Plan: s[i].Plan})
 	}
 }
 
@@ -165,7 +167,7 @@ func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
 		// A lease for one part is useless if another part needs the cluster anyway.
 		earns := !e.cfg.NoLeases
 		for i := range s {
-			earns = earns && s[i].Limiter.canLease(&s[i].Decision, s[i].Cost)
+			earns = earns && s[i].Plan == "" && s[i].Limiter.canLease(&s[i].Decision, s[i].Cost)
 		}
 		for i := range s {
 			s[i].Limiter.recordAdmission(&s[i], earns)
@@ -177,14 +179,26 @@ func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
 		if c.Allowed {
 			continue
 		}
-		if cache && isCacheable(&c.Decision) {
-			denial := &cachedDenial{Decision: c.Decision, cost: s.costOf(c), sentAt: sentAt, receivedAt: e.now()}
-			denial.coversMore = c.Reason == ReasonLimit && c.Window > 0
-			if i == binding {
-				denial.stack = s.fingerprint()
-			}
-			e.addKey(c.Limiter, c.Key).denial.Store(denial)
+		c.decidedAt = sentAt
+		if cache && isCacheable(&c.Decision) || c.Reason == ReasonBlocked {
+			s.cacheDenial(c, i == binding, !cache)
 		}
 		c.Decision = c.Limiter.recordDenial(c.Decision)
 	}
+}
+
+// cacheDenial caches the cluster's denial of the part c. See cachedDenial for onlyInOutage.
+func (s stack) cacheDenial(c *charge, isBinding, onlyInOutage bool) {
+	e := c.Limiter.edge
+	denial := &cachedDenial{
+		Decision: c.Decision, cost: s.costOf(c), coversMore: c.Reason == ReasonLimit && c.Window > 0, plan: c.Plan,
+		onlyInOutage: onlyInOutage, sentAt: c.decidedAt, receivedAt: e.now(),
+	}
+	if isBinding {
+		denial.stack = s.fingerprint()
+	}
+	if c.Reason == ReasonBlocked {
+		denial.cost = 1
+	}
+	e.addKey(c.Limiter, c.Key).denial.Store(denial)
 }

@@ -19,11 +19,11 @@ const (
 )
 
 // watch keeps a Watch stream open until ctx ends. The stream announces changes of the leader, of
-// policies and of shares, and delivers recalls. Without the stream, the edge learns of all that later,
-// from its exchanges.
+// policies, of keys and of shares, and delivers recalls. Without the stream, the edge learns of all that
+// later, from its exchanges and strict checks.
 func (e *Edge) watch(ctx context.Context) {
-	for ctx.Err() == nil {
-		err := e.watchOnce(ctx)
+	for first := true; ctx.Err() == nil; first = false {
+		err := e.watchOnce(ctx, first)
 		pause := retryDelay(err, maxWatchRetryDelay)
 		if status.Code(err) == codes.Unimplemented {
 			pause = watchUnimplementedDelay
@@ -35,8 +35,9 @@ func (e *Edge) watch(ctx context.Context) {
 	}
 }
 
-// watchOnce opens one Watch stream and applies its messages until the stream ends.
-func (e *Edge) watchOnce(ctx context.Context) error {
+// watchOnce opens one Watch stream and applies its messages until the stream ends. isFirst is true
+// for the stream that Open starts.
+func (e *Edge) watchOnce(ctx context.Context, isFirst bool) error {
 	ctx, cancel := context.WithCancel(ctx) // Canceling the context closes the stream.
 	defer cancel()
 	address, conn, err := e.nodes.pick()
@@ -56,6 +57,9 @@ func (e *Edge) watchOnce(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		if isFirst { // A new edge has cached nothing that an earlier change could make stale.
+			m.KeyNoticesMissed, isFirst = false, false
+		}
 		if err := e.applyWatchEvent(m); err != nil {
 			return err
 		}
@@ -74,6 +78,7 @@ func (e *Edge) applyWatchEvent(m *tkcoordv1.WatchResponse) error {
 		e.nodes.followLeader(at)
 	}
 	e.applyPushedShares(m.GetShares())
+	e.applyKeyNotices(m)
 	e.applyRecalls(m)
 	if version := m.GetPolicyVersion(); version != e.watchedVersion {
 		// The first version on the stream is a change only if an exchange has shown a different

@@ -94,6 +94,9 @@ func (s guardedStream) ended() error { return status.FromContextError(s.ctx.Err(
 
 func (a *Admitter) run(ctx context.Context, method string, setHeader func(metadata.MD) error, handler func(context.Context) error) error {
 	req := edge.Request{Key: a.o.Key(ctx, method), Cost: a.o.Cost(ctx, method)}
+	if a.o.Plan != nil {
+		req.Plan = a.o.Plan(ctx, method)
+	}
 	if a.o.GuardKey != nil {
 		req.GuardKey = a.o.GuardKey(ctx, method)
 	}

@@ -30,6 +30,11 @@ type Limiter interface {
 	Policy() string
 }
 
+// A planLimiter is a Limiter that supports Options.Plan.
+type planLimiter interface {
+	WithPlan(plan string) edge.PlanLimiter
+}
+
 // Options configures how calls are counted and how denials are reported. Start from
 // [DefaultOptions]. The method argument of the callbacks is the full method name,
 // /package.Service/Method.
@@ -39,6 +44,10 @@ type Options struct {
 	Key func(ctx context.Context, method string) string
 	// Cost returns the cost of a call. A value below 1 counts as 1.
 	Cost func(ctx context.Context, method string) int64
+	// Plan returns the name of the policy's plan that applies to a call, or "" for none; see
+	// [edge.PlanLimiter]. It may be nil. Derive the plan from the authenticated user, never from metadata
+	// that the client can choose.
+	Plan func(ctx context.Context, method string) string
 	// Emit enables the rate limit headers that Style selects. They are sent as response metadata,
 	// in lower case.
 	Emit  bool
@@ -110,6 +119,9 @@ func New(l Limiter, o Options) (*Interceptor, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("limit calls: %w", err)
 	}
+	if _, hasPlans := l.(planLimiter); o.Plan != nil && !hasPlans {
+		return nil, fmt.Errorf("limit calls: Plan: a %T has no method WithPlan", l)
+	}
 	if o.PolicyName == "" {
 		o.PolicyName = l.Policy()
 	}
@@ -136,7 +148,11 @@ func (i *Interceptor) Stream(srv any, stream grpc.ServerStream, info *grpc.Strea
 // admit checks a call. It returns nil if the call is admitted, and the status error for the client
 // otherwise.
 func (i *Interceptor) admit(ctx context.Context, method string, setHeader func(metadata.MD) error) error {
-	d, err := i.limiter.Check(ctx, i.o.Key(ctx, method), i.o.Cost(ctx, method))
+	limiter := i.limiter
+	if i.o.Plan != nil {
+		limiter = limiter.(planLimiter).WithPlan(i.o.Plan(ctx, method))
+	}
+	d, err := limiter.Check(ctx, i.o.Key(ctx, method), i.o.Cost(ctx, method))
 	return i.o.applyDecision(ctx, method, setHeader, d, err)
 }
 
@@ -178,8 +194,13 @@ func (o *Options) applyDecision(ctx context.Context, method string, setHeader fu
 // denialStatus returns the status error for a denied call. The message has the retry delay too.
 func denialStatus(d edge.Decision) error {
 	message := fmt.Sprintf("rate limit exceeded; retry after %dms", headers.RetryAfterMillis(d))
-	if d.Reason == edge.ReasonTooLarge {
+	switch {
+	case d.Reason == edge.ReasonTooLarge:
 		message = "the cost of the call exceeds the rate limit; a retry does not help"
+	case d.Reason == edge.ReasonBlocked && d.RetryAfter == 0:
+		message = "the caller is blocked; a retry does not help"
+	case d.Reason == edge.ReasonBlocked:
+		message = fmt.Sprintf("the caller is blocked; retry after %dms", headers.RetryAfterMillis(d))
 	}
 	return refusalStatus(status.New(codes.ResourceExhausted, message), d)
 }

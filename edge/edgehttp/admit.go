@@ -41,6 +41,9 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 	return func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			req := edge.Request{Key: o.Key(r), Cost: o.Cost(r)}
+			if o.Plan != nil {
+				req.Plan = o.Plan(r)
+			}
 			if o.GuardKey != nil {
 				req.GuardKey = o.GuardKey(r)
 			}

@@ -23,6 +23,11 @@ type Limiter interface {
 	Policy() string
 }
 
+// A planLimiter is a Limiter that supports Options.Plan.
+type planLimiter interface {
+	WithPlan(plan string) edge.PlanLimiter
+}
+
 // Options configures how requests are counted and how denials are reported. Start from
 // [DefaultOptions].
 type Options struct {
@@ -31,6 +36,10 @@ type Options struct {
 	Key func(*http.Request) string
 	// Cost returns the cost of a request. A value below 1 counts as 1.
 	Cost func(*http.Request) int64
+	// Plan returns the name of the policy's plan that applies to a request, or "" for none; see
+	// [edge.PlanLimiter]. It may be nil. Derive the plan from the authenticated user, never from a header
+	// that the client can choose.
+	Plan func(*http.Request) string
 	// Emit enables the rate limit headers that Style selects, and Retry-After on refusals.
 	Emit  bool
 	Style headers.Style
@@ -93,12 +102,20 @@ func New(l Limiter, o Options) (func(http.Handler) http.Handler, error) {
 	if err := o.Validate(); err != nil {
 		return nil, fmt.Errorf("limit requests: %w", err)
 	}
+	plans, hasPlans := l.(planLimiter)
+	if o.Plan != nil && !hasPlans {
+		return nil, fmt.Errorf("limit requests: Plan: a %T has no method WithPlan", l)
+	}
 	if o.PolicyName == "" {
 		o.PolicyName = l.Policy()
 	}
 	return func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			d, err := l.Check(r.Context(), o.Key(r), o.Cost(r))
+			limiter := l
+			if o.Plan != nil {
+				limiter = plans.WithPlan(o.Plan(r))
+			}
+			d, err := limiter.Check(r.Context(), o.Key(r), o.Cost(r))
 			if o.applyDecision(w, r, d, err) {
 				next.ServeHTTP(w, r)
 			}

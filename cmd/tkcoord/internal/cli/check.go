@@ -22,6 +22,7 @@ const maxRepeat = 1_000_000
 
 func newCheckCommand(a *cli) *cobra.Command {
 	costs, repeat, local, anyOf := []int64{1}, 1, false, false
+	var plans []string
 	cmd := &cobra.Command{
 		Use:     "check POLICY KEY [POLICY KEY]...",
 		GroupID: groupPolicies,
@@ -42,13 +43,14 @@ cluster could not decide, the command fails, regardless of the node's --fail
 setting.`,
 		Example: `  tkcoord check api user-17
   tkcoord check api user-17 -n 5 --repeat 30
+  tkcoord check api user-17 --plan pro
   tkcoord check user ann team red tokens acme -n 1,1,500
   tkcoord check api user-17 --local --repeat 1000
   tkcoord check api user-17 >/dev/null && echo allowed`,
 		Args:              wantArgs(2, -1, "POLICY and KEY"),
 		ValidArgsFunction: a.completePolicies(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			r, err := newCheckReport(args, costs)
+			r, err := newCheckReport(args, costs, plans)
 			if err != nil {
 				return err
 			}
@@ -71,6 +73,7 @@ setting.`,
 		},
 	}
 	cmd.Flags().Int64SliceVarP(&costs, "cost", "n", costs, "`units` that a request costs, or a list with one cost per policy")
+	cmd.Flags().StringSliceVar(&plans, "plan", nil, "`name` of the plan that sets the key's limit, or a list with one per policy")
 	cmd.Flags().BoolVar(&anyOf, "any", false, "allow the request if at least one of the policies allows it")
 	cmd.Flags().IntVar(&repeat, "repeat", repeat, "number of requests to send, one after the other")
 	cmd.Flags().BoolVar(&local, "local", false, "decide as an edge does, from leased credits where possible")
@@ -82,6 +85,7 @@ type checkReport struct {
 	Policy    string           `json:"policy"`
 	Key       string           `json:"key"`
 	N         int64            `json:"n"`
+	Plan      string           `json:"plan,omitempty"`
 	Also      []partReport     `json:"also,omitempty"`
 	Any       bool             `json:"any,omitempty"`
 	Allowed   int              `json:"allowed"`
@@ -94,25 +98,30 @@ type partReport struct {
 	Policy string `json:"policy"`
 	Key    string `json:"key"`
 	N      int64  `json:"n"`
+	Plan   string `json:"plan,omitempty"`
 }
 
 // newCheckReport returns a report without decisions. args are pairs of policy and key. costs has
-// either one cost for all pairs or one cost for each pair.
-func newCheckReport(args []string, costs []int64) (*checkReport, error) {
+// either one cost for all pairs or one cost for each pair, and so has plans unless it is empty.
+func newCheckReport(args []string, costs []int64, plans []string) (*checkReport, error) {
 	parts := make([]partReport, len(args)/2)
 	switch {
 	case len(args)%2 != 0:
 		return nil, usagef("want a KEY after the policy %q", args[len(args)-1])
 	case len(costs) != 1 && len(costs) != len(parts):
 		return nil, usagef("-n: got %d costs, want one, or one for each policy", len(costs))
+	case len(plans) > 1 && len(plans) != len(parts):
+		return nil, usagef("--plan: got %d plans, want one, or one for each policy", len(plans))
+	case len(plans) == 0:
+		plans = []string{""}
 	}
 	for i := range parts {
-		parts[i] = partReport{args[2*i], args[2*i+1], costs[i%len(costs)]}
+		parts[i] = partReport{args[2*i], args[2*i+1], costs[i%len(costs)], plans[i%len(plans)]}
 		if err := validateAmount("-n", parts[i].N); err != nil {
 			return nil, err
 		}
 	}
-	return &checkReport{Policy: args[0], Key: args[1], N: costs[0], Also: parts[1:], Decisions: []decisionReport{}}, nil
+	return &checkReport{Policy: args[0], Key: args[1], N: costs[0], Plan: plans[0], Also: parts[1:], Decisions: []decisionReport{}}, nil
 }
 
 // checkAtCluster sends repeat checks to the cluster, one after the other, and adds the decisions to
@@ -120,10 +129,10 @@ func newCheckReport(args []string, costs []int64) (*checkReport, error) {
 func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int) error {
 	for range repeat {
 		req := &throttlekitv1.CheckRequest{
-			Policy: r.Policy, Key: r.Key, Cost: r.N, AnyOf: r.Any, IdempotencyKey: rand.Text(), SelfPaced: true,
+			Policy: r.Policy, Key: r.Key, Cost: r.N, Plan: r.Plan, AnyOf: r.Any, IdempotencyKey: rand.Text(), SelfPaced: true,
 		}
 		for _, p := range r.Also {
-			req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy, Key: p.Key, Cost: p.N})
+			req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy, Key: p.Key, Cost: p.N, Plan: p.Plan})
 		}
 		res, err := callLimiter(ctx, c, retryDeduplicated,
 			func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.CheckResponse, error) {
@@ -198,9 +207,9 @@ func (c *client) edgeConfig() edge.Config {
 // checkAtEdge makes repeat checks at the edge e, one after the other, and adds the decisions to r.
 // It stops at the first error.
 func (r *checkReport) checkAtEdge(ctx context.Context, e *edge.Edge, timeout time.Duration, repeat int) error {
-	parts := []edge.Part{{Limiter: e.Limiter(r.Policy), Key: r.Key, Cost: r.N}}
+	parts := []edge.Part{{Limiter: e.Limiter(r.Policy), Key: r.Key, Cost: r.N, Plan: r.Plan}}
 	for _, p := range r.Also {
-		parts = append(parts, edge.Part{Limiter: e.Limiter(p.Policy), Key: p.Key, Cost: p.N})
+		parts = append(parts, edge.Part{Limiter: e.Limiter(p.Policy), Key: p.Key, Cost: p.N, Plan: p.Plan})
 	}
 	for range repeat {
 		limited, cancel := context.WithTimeout(ctx, timeout)
@@ -229,7 +238,7 @@ func (r *checkReport) add(d decisionReport, binding int) {
 	if binding > 0 && binding <= len(r.Also) {
 		d.BoundBy = &r.Also[binding-1]
 	} else if len(r.Also) > 0 {
-		d.BoundBy = &partReport{r.Policy, r.Key, r.N}
+		d.BoundBy = &partReport{r.Policy, r.Key, r.N, r.Plan}
 	}
 	if d.Allowed {
 		r.Allowed++

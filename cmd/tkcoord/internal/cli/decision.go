@@ -79,7 +79,7 @@ func reasonText(name string) string { return strings.ToLower(strings.ReplaceAll(
 
 // retryText formats the retry time of a denial with the named reason.
 func retryText(reason string, ms int64) string {
-	if reason == strategy.ReasonTooLarge.String() {
+	if reason == strategy.ReasonTooLarge.String() || reason == strategy.ReasonBlocked.String() && ms == 0 {
 		return "never"
 	}
 	return formatDuration(ms)
@@ -93,8 +93,12 @@ func (d *decisionReport) row() []any {
 	if !d.Allowed {
 		retry = retryText(d.Reason, d.RetryAfterMs)
 	}
+	var limit, remaining any = d.Limit, d.Remaining
+	if d.Limit == int64(escrow.MaxCredits) && d.Allowed {
+		limit, remaining = "unlimited", "unlimited"
+	}
 	return []any{
-		yesNo(d.Allowed), d.Limit, d.Remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry,
+		yesNo(d.Allowed), limit, remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry,
 		reasonText(d.Reason), d.Source,
 	}
 }
@@ -153,7 +157,8 @@ func validateAmount(flag string, n int64) error {
 }
 
 func newPeekCommand(a *cli) *cobra.Command {
-	return newPolicyKeyCommand(a, "peek POLICY KEY", "Show the remaining limit of a key without consuming any",
+	plan := ""
+	cmd := newPolicyKeyCommand(a, "peek POLICY KEY", "Show the remaining limit of a key without consuming any",
 		`Show whether a request for one unit would be allowed now, and how many units are
 left, without taking any.
 
@@ -163,7 +168,7 @@ The exit code is 0 if it would be allowed and 3 if not.`,
 		func(ctx context.Context, c *client, policy, key string) error {
 			res, err := callLimiter(ctx, c, retrySafe,
 				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.PeekResponse, error) {
-					return l.Peek(ctx, &throttlekitv1.PeekRequest{Policy: policy, Key: key})
+					return l.Peek(ctx, &throttlekitv1.PeekRequest{Policy: policy, Key: key, Plan: plan})
 				})
 			if err != nil {
 				return err
@@ -174,6 +179,8 @@ The exit code is 0 if it would be allowed and 3 if not.`,
 			}
 			return a.showDecision(d)
 		})
+	addPlanFlag(cmd, &plan)
+	return cmd
 }
 
 // A forecastReport is the JSON output of tkcoord forecast.
@@ -187,7 +194,7 @@ type forecastReport struct {
 }
 
 func newForecastCommand(a *cli) *cobra.Command {
-	n := int64(1)
+	n, plan := int64(1), ""
 	cmd := newPolicyKeyCommand(a, "forecast POLICY KEY", "Show when the limit of a key replenishes",
 		`Show how many consecutive requests of a given cost would be allowed now, when at
 least one more unit becomes available, and when the full limit is available.`,
@@ -199,7 +206,7 @@ least one more unit becomes available, and when the full limit is available.`,
 			}
 			res, err := callLimiter(ctx, c, retrySafe,
 				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.ForecastResponse, error) {
-					return l.Forecast(ctx, &throttlekitv1.ForecastRequest{Policy: policy, Key: key, Cost: n})
+					return l.Forecast(ctx, &throttlekitv1.ForecastRequest{Policy: policy, Key: key, Cost: n, Plan: plan})
 				})
 			if err != nil {
 				return err
@@ -222,11 +229,12 @@ least one more unit becomes available, and when the full limit is available.`,
 			return t.write(a.stdout)
 		})
 	cmd.Flags().Int64VarP(&n, "cost", "n", n, "units that a request costs")
+	addPlanFlag(cmd, &plan)
 	return cmd
 }
 
 func newDebitCommand(a *cli) *cobra.Command {
-	n := int64(1)
+	n, plan := int64(1), ""
 	cmd := newPolicyKeyCommand(a, "debit POLICY KEY", "Charge used tokens to a token budget",
 		`Charge tokens that were already used to the budget of a tokenBudget or
 fleetBudget policy. A debit is allowed as long as any budget is left, and the
@@ -240,10 +248,10 @@ exhausted.`,
 			if err := validateAmount("-n", n); err != nil {
 				return err
 			}
-			idempotencyKey := rand.Text()
+			req := &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: n, Plan: plan, IdempotencyKey: rand.Text()}
 			res, err := callLimiter(ctx, c, retryDeduplicated,
 				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.DebitResponse, error) {
-					return l.Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: n, IdempotencyKey: idempotencyKey})
+					return l.Debit(ctx, req)
 				})
 			if err != nil {
 				return err
@@ -255,6 +263,7 @@ exhausted.`,
 			return a.showDecision(d)
 		})
 	cmd.Flags().Int64VarP(&n, "tokens", "n", n, "tokens that were used")
+	addPlanFlag(cmd, &plan)
 	return cmd
 }
 

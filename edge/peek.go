@@ -1,0 +1,69 @@
+package edge
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+)
+
+// Peek returns the decision that a request for one unit of the named key would get now, and charges
+// nothing. Decision.Remaining is the number of units that are left. Peek works for every policy that
+// the limiter can check.
+//
+// Peek always asks the cluster, and waits as [Key.Check] does. After an error it returns the zero
+// Decision. Neither Config.Fail nor Config.Shadow applies, and the statistics do not count the call.
+func (l *Limiter) Peek(ctx context.Context, key string) (Decision, error) {
+	return l.peek(ctx, key, "")
+}
+
+// Peek returns the decision that a debit of the named key would get now, and charges nothing.
+// Decision.Remaining is the number of tokens that are left. See [Limiter.Peek].
+func (m *Meter) Peek(ctx context.Context, key string) (Decision, error) {
+	return m.limiter.peek(ctx, key, "")
+}
+
+// peek implements Peek for a request that names plan, which may be empty.
+func (l *Limiter) peek(ctx context.Context, key, plan string) (Decision, error) {
+	e := l.edge
+	req := &tkcoordv1.PeekKeyRequest{Policy: l.policy, Key: keyName(key), Plan: plan, ClusterId: e.clusterID()}
+	var res *tkcoordv1.PeekKeyResponse
+	err := cmp.Or(l.err, checkPlanName(plan), e.knownError())
+	if err == nil {
+		res, err = retryCall(ctx, &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (*tkcoordv1.PeekKeyResponse, error) {
+			return callNode(ctx, e.nodes, req, tkcoordv1.EdgeClient.PeekKey)
+		})
+	}
+	if err != nil {
+		return Decision{}, fmt.Errorf("peek %q under policy %q: %w", abbreviate(key), abbreviate(l.policy), err)
+	}
+	result := &tkcoordv1.BatchResult{ClockMs: res.ClockMs}
+	if res.Traits != nil {
+		result.Policies = append(result.Policies, res.Traits)
+	}
+	d := l.decodeDecision(result, 0, res.Decision)
+	if k := l.keys.find(req.Key); k != nil {
+		k.includeLease(&d, plan == "")
+	}
+	return d, nil
+}
+
+// includeLease corrects d, the cluster's response to a peek, by what only this edge knows: the
+// admissions that it has not reported yet and, if mayUseCredits is true, the credits that it holds.
+func (k *Key) includeLease(d *Decision, mayUseCredits bool) {
+	k.edge.mu.Lock()
+	defer k.edge.mu.Unlock()
+	lease := k.lease.Load()
+	if lease == nil || int64(k.status.Load().end) != d.ResetAt.UnixMilli() || !d.Allowed && d.Reason != ReasonLeasedElsewhere {
+		return
+	}
+	unreported := lease.Used() - k.reportInFlight.In(lease.Window()).Used
+	d.Remaining, d.Held = max(0, d.Remaining-int64(unreported)), int64(k.held(k.edge.now()))
+	switch {
+	case d.Held > 0 && mayUseCredits:
+		d.Allowed, d.Reason, d.RetryAfter, d.Remaining = true, ReasonNone, 0, max(d.Remaining, d.Held)
+	case d.Remaining == 0 && unreported > 0:
+		d.Allowed, d.Reason, d.RetryAfter = false, ReasonLimit, d.ResetAfter
+	}
+}
