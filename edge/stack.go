@@ -47,6 +47,9 @@ type StackDecision struct {
 // decides all parts together. While the cluster is unreachable, the fail policy decides the parts for
 // which the edge has no credits.
 //
+// The limiter of a part may name a token budget, unless it is the only part. As with [Meter.Debit], that
+// part is allowed if any of the budget is left, and its whole cost is counted.
+//
 // A request that is not admitted may still be charged if the cluster's response is lost, or if ctx
 // ends while the request is queued in a leaky bucket. That never causes too many requests to be
 // admitted.

@@ -89,11 +89,14 @@ func (h Handover) WindowAfter(c Cadence, billingDay int, prevEnd, t Millis) Wind
 	return w
 }
 
+// HasBillingDays reports whether keys may be in windows of their own billing days at t.
+func (h Handover) HasBillingDays(c Cadence, t Millis) bool { return c.BillingDays || t < h.BillingEnd }
+
 // LatestEnd returns the time by which every key's window that contains t has ended, whatever the key's
 // billing day is.
 func (h Handover) LatestEnd(c Cadence, t Millis) Millis {
 	end := h.At(c, 0, t).End
-	c.BillingDays = c.BillingDays || t < h.BillingEnd
+	c.BillingDays = h.HasBillingDays(c, t)
 	if c.BillingDays {
 		for d := 2; d <= MaxBillingDay; d++ {
 			end = max(end, h.At(c, d, t).End)

@@ -9,7 +9,7 @@ package escrow
 // the meter when they are granted. A holder can therefore spend them later regardless of other
 // debits, and the bound on the overshoot still holds.
 //
-// Invariant: 0 <= Leased <= Served.
+// Invariant: 0 <= Leased <= Served <= MaxServed.
 type Meter struct {
 	End Millis // the end of the window
 	// Served is the number of tokens counted in the window. It can exceed the budget.
@@ -17,27 +17,25 @@ type Meter struct {
 	// Leased is the part of Served that was granted to holders and not returned, whether spent or
 	// not.
 	Leased Credits
+	// Adjustments add to the budget in this window.
+	Adjustments
 }
 
-// Debit counts tokens, from 1 to MaxCredits, and returns true if Served was below budget. Otherwise
-// it counts nothing and returns false.
-func (m *Meter) Debit(budget, tokens Credits) bool {
-	if m.Served >= budget {
-		return false
-	}
-	m.Served += tokens // < 2^53 + 2^53
-	return true
-}
+// Left returns how many tokens of the adjusted budget are not counted. The result is negative if a debit
+// has crossed the budget.
+func (m *Meter) Left(budget Credits) Credits { return m.Capacity(budget) - m.Served }
+
+// MaxServed is the value at which Meter.Served stops rising. A meter that has reached it stays exhausted
+// even if holders return all of their tokens.
+const MaxServed = 2 * MaxCredits
+
+// Count counts tokens, from 1 to MaxCredits. A debit may be counted only if Left is positive, and a cost
+// that was incurred anyway at any time.
+func (m *Meter) Count(tokens Credits) { m.Served = min(m.Served+tokens, MaxServed) }
 
 // AddLeased counts n tokens that were granted to holders. A negative n records that holders
 // returned -n tokens, which must have been leased in this window.
 func (m *Meter) AddLeased(n Credits) {
 	m.Served += n
 	m.Leased += n
-}
-
-// Consume counts tokens even if the budget is used up. Served stops rising at MaxCredits,
-// which no budget exceeds.
-func (m *Meter) Consume(tokens Credits) {
-	m.Served += max(0, min(tokens, MaxCredits-m.Served))
 }

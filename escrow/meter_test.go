@@ -15,12 +15,19 @@ func TestMeter(t *testing.T) {
 		{11, MaxCredits, true, 10 + MaxCredits}, // crosses the budget, and counts in full
 		{MaxCredits, MaxCredits, false, 10 + MaxCredits},
 	} {
-		if ok := m.Debit(d.budget, d.tokens); ok != d.ok || m.Served != d.served {
+		ok := m.Left(d.budget) > 0
+		if ok {
+			m.Count(d.tokens)
+		}
+		if ok != d.ok || m.Served != d.served {
 			t.Errorf("debit %d: %v, served %d; want %v, %d", i, ok, m.Served, d.ok, d.served)
 		}
 	}
 	m = Meter{Served: MaxCredits - 1}
-	if !m.Debit(MaxCredits, MaxCredits) || m.Served != 2*MaxCredits-1 {
-		t.Errorf("the largest debit on the largest budget: served %d", m.Served)
+	for _, want := range []Credits{2*MaxCredits - 1, MaxServed} {
+		m.Count(MaxCredits)
+		if m.Served != want {
+			t.Errorf("after the largest debit: served %d, want %d", m.Served, want)
+		}
 	}
 }

@@ -159,7 +159,7 @@ func (m *Machine) consume(c *Consume) Result {
 func consumeOne(m *Machine, p *policyState, k *locatedKey, cost, ownLimit escrow.Credits) (d strategy.Decision, balance Balance) {
 	switch {
 	case p.Kind == policy.Meter:
-		d, balance = m.tokens.consume(p, k.key, cost)
+		d, balance = m.tokens.consume(p, k, cost)
 	case p.Kind == policy.Fair:
 		d = m.fair.consume(p, k.key, cost)
 	case p.hasLedgers:
@@ -182,7 +182,7 @@ func (m *Machine) recallForConsume(p *policyState, k *locatedKey, cost escrow.Cr
 	case balance.Leased == 0:
 		return nil
 	case p.Kind == policy.Meter:
-		return m.tokens.recallForConsume(p, k.key, cost)
+		return m.tokens.recallForConsume(p, k, cost)
 	}
 	return m.ledgers.recallForConsume(p, k.key, balance)
 }

@@ -28,12 +28,15 @@ func (m *Machine) Peek(name, key string, requested policy.Requested, now clock.M
 	return peekAllWindows(m, p, &locatedKey{key: []byte(key), requested: requested}, now), nil
 }
 
-// peek implements Peek for a policy of this cluster that has a strategy and is not Fair.
+// peek implements Peek for a policy of this cluster that is a token budget, or has a strategy and is not Fair.
 func (m *Machine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strategy.Decision) {
 	var recorded bool
-	if p.hasLedgers {
+	switch {
+	case p.hasLedgers:
 		d, recorded = m.ledgers.peek(p, k, now)
-	} else {
+	case p.Kind == policy.Meter:
+		d, recorded = m.tokens.peek(p, k, now)
+	default:
 		var s strategy.State
 		s, recorded = m.rates.stateOf(p, k, now)
 		d = p.rate.Peek(&s, int64(now))
@@ -72,6 +75,9 @@ func (m *Machine) Forecast(name, key string, cost int64, requested policy.Reques
 // forecastOne implements Forecast for one policy, without its windows.
 func forecastOne(m *Machine, p *policyState, k *locatedKey, cost int64, now clock.Millis) strategy.Forecast {
 	d := m.peek(p, k, now)
+	if p.Kind == policy.Meter { // The debit that crosses the budget is allowed.
+		return strategy.Forecast{SpendableNow: (d.Remaining + cost - 1) / cost, NextReplenishAt: d.ResetAt, FullAt: d.ResetAt}
+	}
 	if p.hasLedgers || d.Reason == strategy.ReasonBlocked || d.Overflow && p.Overflow() == policy.Deny {
 		return strategy.Forecast{SpendableNow: d.Remaining / cost, NextReplenishAt: d.ResetAt, FullAt: d.ResetAt}
 	}

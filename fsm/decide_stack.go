@@ -16,7 +16,7 @@ import (
 // Any is set, it charges either all of its parts or none. Its Result has one decision for each
 // part; see strategy.StackDecision. If the Result has an error, nothing was charged.
 //
-// Every policy must serve policy.Check. A region refuses a Stack that names an inherited policy
+// Every policy must serve policy.Stack. A region refuses a Stack that names an inherited policy
 // with ErrForward, unless regionEngine.decideStack serves it. A Stack may name only one tenant of each Fair policy. Parts with the same
 // policy and key are merged into one part, which has the sum of their costs and the lowest of their
 // limits.
@@ -137,15 +137,18 @@ type stackPart struct {
 	exceeded bool
 	// needsRecord is true if the key has no record yet, so that charging the part creates one.
 	// markOverflowingParts clears it for a part that will get no record. It is never set under a Fair
-	// policy, where testPart itself creates the tenant's account.
+	// policy or a token budget, where testPart itself creates the record.
 	needsRecord bool
+	// mayRecallTokens is true if a token budget denies the part, and a recall could reverse that.
+	mayRecallTokens bool
 	// tested is the sketch's estimate of the key when the part was tested.
 	tested strategy.Summary
 	strategy.Decision
 }
 
 // decideStack first tests all parts and then charges them. Once resolveParts has merged duplicates,
-// no two parts draw on the same credits, so each charge has the outcome that its test predicted.
+// no two parts draw on the same credits, so each charge has the outcome that its test predicted. Parts
+// under token budgets may share a pool, and keep the decisions of their tests; see tokens_stack.go.
 func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 	if res, ok := m.regions.decideStack(parts, anyOf); ok {
 		return res
@@ -219,6 +222,9 @@ func decideParts(m *Machine, parts []stackPart, anyOf, charges bool) (wait *Wait
 func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
 	isDenied := func(x *stackPart, i int) bool { return x.first == i && !x.Allowed }
 	mayNeedRecall := func(x *stackPart) bool {
+		if x.policy.Kind == policy.Meter {
+			return x.mayRecallTokens && x.Reason == strategy.ReasonLeasedElsewhere
+		}
 		if x.policy.Kind == policy.Fair {
 			return x.Reason == strategy.ReasonLeasedElsewhere || x.Reason == strategy.ReasonFairShare && m.fair.hasLeases(x.policy, x.key)
 		}
@@ -232,9 +238,11 @@ func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
 	for i := range parts {
 		switch x := &parts[i]; {
 		case !isDenied(x, i) || !mayNeedRecall(x):
+		case x.policy.Kind == policy.Meter && !hopeless:
+			wait = cmp.Or(wait, m.tokens.recallForPart(x))
 		case !hopeless:
 			wait = cmp.Or(wait, m.recallCredits(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit), &x.Decision))
-		case x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.cost:
+		case x.Reason == strategy.ReasonLeasedElsewhere && (x.Remaining >= x.cost || x.policy.Kind == policy.Meter):
 			x.Allowed, x.Reason, x.RetryAfter = true, strategy.ReasonNone, 0
 		}
 	}
@@ -246,7 +254,7 @@ func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
 func (m *Machine) resolveParts(parts []stackPart) (err error) {
 	for i := range parts {
 		x := &parts[i]
-		x.policy, err = m.localPolicy(x.policyName, policy.Check)
+		x.policy, err = m.localPolicy(x.policyName, policy.Stack)
 		if err != nil {
 			return err
 		}
@@ -297,7 +305,7 @@ func (p *policyState) checkPartLimit(limit int64) error {
 func (m *Machine) testPart(x *stackPart) {
 	p := x.policy
 	blockedUntil := m.keys.blockedUntil(p, x.key, m.now)
-	if p.Kind != policy.Fair {
+	if p.Kind != policy.Fair && p.Kind != policy.Meter {
 		// NB: The charge must start from the same estimate as the test. Charging an earlier part may raise
 		// cells that this key shares, which adds nothing to this key's own usage.
 		x.tested = m.estimateOf(p, &x.locatedKey, m.now)
@@ -306,6 +314,8 @@ func (m *Machine) testPart(x *stackPart) {
 	switch {
 	case p.hasLedgers:
 		m.ledgers.testPart(x)
+	case p.Kind == policy.Meter:
+		m.tokens.testPart(x)
 	case p.Kind != policy.Fair:
 		m.rates.testPart(x)
 	case blockedUntil == 0:
@@ -352,6 +362,8 @@ func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 	for i := range parts {
 		switch x := &parts[i]; {
 		case x.first != i || x.Allowed != allowed || allowed && parts[x.owner].hasDenial:
+		case x.policy.Kind == policy.Meter:
+			m.tokens.chargePart(x)
 		case !allowed && x.Overflow && x.policy.Overflow() == policy.Deny:
 			// NB: Machine.charge could admit this part, in the room that was meant for an earlier one.
 			x.policy.Counters.refused++

@@ -37,8 +37,6 @@ const (
 	MaxKeyNoteLen = 256
 	// Forever is the value of KeyRecord.BlockedUntil for a block that lasts until it is lifted.
 	Forever = clock.MaxInstant
-	// lastBillingDay is the highest KeyRecord.BillingDay.
-	lastBillingDay = 31
 )
 
 // A KeyRecord holds the settings of one key under one policy. The zero KeyRecord stands for no record.
@@ -99,8 +97,8 @@ func (r *KeyRecord) validate() error {
 		return fieldError("blocked_until_ms", r.BlockedUntil, "0 to %d", clock.MaxInstant)
 	case len(r.Note) > MaxKeyNoteLen || !isPrintable(r.Note):
 		return fieldError("note", abbreviate(r.Note), "at most %d bytes of UTF-8 without control characters", MaxKeyNoteLen)
-	case r.BillingDay < 0 || r.BillingDay > lastBillingDay:
-		return fieldError("billing_day", r.BillingDay, "1 to %d", lastBillingDay)
+	case r.BillingDay < 0 || r.BillingDay > escrow.MaxBillingDay:
+		return fieldError("billing_day", r.BillingDay, "1 to %d", escrow.MaxBillingDay)
 	}
 	return nil
 }
@@ -117,7 +115,7 @@ func (r *reader) keyRecord() KeyRecord {
 			Limit: int64(r.credits()), Burst: int64(r.credits()), Weight: fair.Weight(r.count(uint64(fair.MaxWeight))), Unlimited: r.bool(),
 		},
 		Plan: r.string(policy.MaxPlanNameLen), ExpiresAt: r.millis(), BlockedUntil: r.millis(),
-		Note: r.string(MaxKeyNoteLen), BillingDay: int(r.count(lastBillingDay)),
+		Note: r.string(MaxKeyNoteLen), BillingDay: int(r.count(escrow.MaxBillingDay)),
 	}
 }
 

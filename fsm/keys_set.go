@@ -249,5 +249,9 @@ func (e *keyEngine) checkChange(p *policyState, c *KeyChange, after *KeyRecord) 
 			}
 		}
 	}
+	if c.Fields&FieldBillingDay != 0 && c.Record.BillingDay != 0 && !p.acceptsBillingDays() {
+		const want = "none, unless policy %q has resetCadence: calendar-month and billingDays: true"
+		return fieldError("billing_day", c.Record.BillingDay, want, p.Name)
+	}
 	return checkRecordAbove(p.Name, p.RegionMinimum.Of(p.smallestLimit), c.Key, after)
 }

@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"encoding/binary"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -149,8 +151,13 @@ func (e *ledgerEngine) recallableNeed(p *policyState, k *locatedKey, cost, ownLi
 // liveBudget returns the budget of a key for reading, or nil if the key has none in the current
 // window.
 func (e *ledgerEngine) liveBudget(p *policyState, key []byte) *budget {
-	b := e.budgets.Get(e.m.tableKey(p.id, key))
-	if b == nil || e.m.now >= b.Window().End {
+	return e.budgetAt(p, key, e.m.now)
+}
+
+// budgetAt is like liveBudget for the window that contains now. It may run concurrently with itself.
+func (e *ledgerEngine) budgetAt(p *policyState, key []byte, now clock.Millis) *budget {
+	b := e.budgets.Get(append(binary.BigEndian.AppendUint32(make([]byte, 0, 128), p.id), key...))
+	if b == nil || now >= b.Window().End {
 		return nil
 	}
 	return b

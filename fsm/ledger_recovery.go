@@ -14,7 +14,7 @@ import (
 func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 	p, r := a.state, &e.m.recovery
 	w, open := e.m.learningWindow(p)
-	if !open || !p.hasLedgers || a.used == 0 || p.windowAt(0, a.window).End <= r.At ||
+	if !open || !p.hasLedgers || a.used == 0 || p.latestWindowEnd(a.window) <= r.At ||
 		x.generation > r.Generation || x.session == 0 || x.session >= r.FirstHolder {
 		return
 	}
@@ -23,6 +23,11 @@ func (e *ledgerEngine) learnUsage(x *exchangeView, a *locatedRequest) {
 	capacity := e.learnedCapacity(p, a.key, b)
 	switch {
 	case b == nil:
+		end := p.windowAt(e.m.keys.limitOf(p, a.key, policy.Requested{}, e.m.now).billingDay, a.window).End
+		w = p.recoveredWindow(w, end)
+		if w.End <= e.m.now {
+			return
+		}
 		from := supply{Window: w, capacity: capacity}
 		from.subtractEstimate(e.m.estimateOf(p, &locatedKey{key: a.key}, e.m.now))
 		if e.m.checkKeyCapacity(p, a.key) != nil {
@@ -103,6 +108,7 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 		// hasLedgers excludes token budgets, whose meters already count this usage.
 		if w, open := e.m.learningWindow(p); open && p.hasLedgers && b.Window().End > e.m.now {
+			w = p.recoveredWindow(w, b.Window().End)
 			kept := e.budgets.Put([]byte(key), &budget{
 				Ledger: b.CopySpent(w, e.learnedCapacity(p, []byte(key[4:]), b)), policy: p.id,
 				maxLeaseTTL: uint32(p.maxLeaseTTL(e.m.settings)), corrected: b.corrected,

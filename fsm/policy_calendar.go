@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"slices"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
@@ -25,6 +27,20 @@ func (p *policyState) nextWindow(billingDay int, prevEnd, now clock.Millis) escr
 // latestWindowEnd returns the time by which the windows of all keys that contain t have ended.
 func (p *policyState) latestWindowEnd(t clock.Millis) clock.Millis {
 	return p.handover.LatestEnd(p.Cadence, t)
+}
+
+// acceptsBillingDays reports whether the policy, or one of its further windows, follows the billing days of keys.
+func (p *policyState) acceptsBillingDays() bool {
+	return p.Cadence.BillingDays || slices.ContainsFunc(p.Windows.All(), func(w policy.Policy) bool { return w.Cadence.BillingDays })
+}
+
+// recoveredWindow returns the window in which a key keeps its usage after a recovery. learning is the
+// policy's learning window, and end is the end of the key's window before the recovery.
+func (p *policyState) recoveredWindow(learning escrow.Window, end clock.Millis) escrow.Window {
+	if p.handover.HasBillingDays(p.Cadence, learning.Start) {
+		learning.End = min(learning.End, end)
+	}
+	return learning
 }
 
 // continueWindows records a change of the policy that does not restart its windows. p is the policy before

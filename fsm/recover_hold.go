@@ -17,7 +17,8 @@ import (
 //   - A budget that counts in windows is held until the window that contains the recovery has
 //     ended, and until all leases have expired, which takes at most the policy's maximum lease TTL.
 //     With Recover.Learn, only the second condition applies, unless tenants or a pool share the
-//     budget. In a region, the budgets of the root get no recovery hold.
+//     budget. If keys have billing days, that is the window of the day that ends last. In a
+//     region, the budgets of the root get no recovery hold.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
 //     maximum TTL.
 //   - A strategy without windows has no holders, so it needs no hold. Every key starts as if it had

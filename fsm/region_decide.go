@@ -195,8 +195,8 @@ func (e *regionEngine) decideStack(stack []stackPart, anyOf bool) (res Result, o
 	var parts []escrowPart
 	for i := range stack {
 		x := &stack[i]
-		p, err := e.m.policyFor(x.policyName, policy.Check)
-		if err != nil || !p.inherited || !p.ServedFromEscrow(policy.Check) || x.limit > 0 || x.requested != (policy.Requested{}) {
+		p, err := e.m.policyFor(x.policyName, policy.Stack)
+		if err != nil || !p.inherited || !p.ServedFromEscrow(policy.Stack) || x.limit > 0 || x.requested != (policy.Requested{}) {
 			return res, false
 		}
 		isOtherTenant := func(y escrowPart) bool { return y.policy == p && !bytes.Equal(y.key, x.key) }

@@ -78,21 +78,24 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 	if err := p.checkRequested(c.requested); err != nil {
 		return err
 	}
-	list := e.m.allocDecisions(1)
-	if until := e.m.keys.blockedUntil(p, c.key, e.m.now); until != 0 {
-		p.Counters.refused++
-		list[0] = e.testTokens(p, c.key, escrow.Credits(c.n))
-		markBlocked(&list[0], until, e.m.now)
-	} else if p.isOnHold(nil, e.m.now) {
-		p.Counters.refused++
-		list[0] = e.m.denial(strategy.ReasonRecovering, p.Limit, p.notBefore)
-	} else if err := e.countTokens(p, c.key, escrow.Credits(c.n), res, &list[0]); err != nil {
-		list[0] = e.countOverflow(p, c.key, escrow.Credits(c.n), false)
-		if !list[0].Allowed {
-			p.Counters.refused++
-		}
+	res.Decisions = e.m.allocDecisions(1)
+	d := &res.Decisions[0]
+	if p.needsStack() {
+		*d, res.Wait = decideAsStack(e.m, p, &locatedKey{key: c.key, requested: c.requested}, c.n)
+		return nil
 	}
-	res.Decisions = list
+	k, tokens := e.resolveKey(p, c.key, c.requested, e.m.now), escrow.Credits(c.n)
+	if until := e.m.keys.blockedUntil(p, c.key, k.now); until != 0 {
+		*d = e.testTokens(&k, tokens)
+		markBlocked(d, until, k.now)
+	} else if p.isOnHold(nil, k.now) {
+		*d = e.m.denial(strategy.ReasonRecovering, k.limit, p.notBefore)
+	} else if err := e.countTokens(&k, tokens, res, d); err != nil {
+		*d = e.countOverflow(&k, tokens, false)
+	}
+	if !d.Allowed && res.Wait == nil {
+		p.Counters.refused++
+	}
 	return nil
 }
 
@@ -100,42 +103,37 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 // allowed, it adds the tokens to the key's meter, and also to the meter in the policy's previous
 // pool if that still applies. If the debit must wait for a recall, it sets res.Wait. It fails, and
 // counts nothing, if the key overflows.
-func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Credits, res *Result, d *strategy.Decision) error {
-	left := p.Limit
-	past, moved := p.previousPool(e.m.now)
+func (e *tokenEngine) countTokens(k *meteredKey, tokens escrow.Credits, res *Result, d *strategy.Decision) error {
+	p, left := k.policy, escrow.MaxCredits
+	past, moved := p.previousPool(k.now)
 	if moved {
-		x, err := e.editPoolMeter(p, past, key)
+		x, err := e.editMeter(k, past)
 		if err != nil {
 			return err
 		}
-		left = p.Limit - x.Served
+		left = k.left(x)
 	}
-	x, err := e.editMeter(p, p.Pool, key)
+	x, err := e.editMeter(k, p.Pool)
 	if err != nil {
 		return err
 	}
-	d.Limit, d.ResetAt = int64(p.Limit), int64(x.End)
-	d.Allowed = left > 0 && x.Debit(p.Limit, tokens)
+	left = min(left, k.left(x))
+	d.Allowed, d.Limit, d.ResetAt = left > 0, int64(k.limit), int64(x.End)
 	if !d.Allowed {
-		res.Wait = e.recallTokens(p, key, 0, d)
-		if res.Wait == nil {
-			p.Counters.refused++
-		}
+		res.Wait = e.recallTokens(k, 0, d)
 		return nil
 	}
+	x.Count(tokens)
 	p.Counters.addWithoutHolder(tokens, 0)
-	d.Remaining = max(0, int64(min(left-tokens, p.Limit-x.Served)))
+	d.Remaining = int64(max(0, left-tokens))
 	hasLeases := x.Leased > 0
 	if moved {
 		// NB: this comes after the last use of x, because editing another meter on the same page of the
 		// table may invalidate x.
-		if x, err := e.editPoolMeter(p, past, key); err == nil {
-			// editPoolMeter cannot fail here, because the meter was created above.
-			x.Debit(p.Limit, tokens)
-		}
+		e.mustEditMeter(k, past).Count(tokens)
 	}
 	if hasLeases {
-		e.completeAdmission(p, key, d)
+		e.completeAdmission(k, d)
 	}
 	return nil
 }
@@ -143,25 +141,22 @@ func (e *tokenEngine) countTokens(p *policyState, key []byte, tokens escrow.Cred
 // consume executes one part of a Consume command under a token budget. The tokens are counted even
 // if the budget was already exhausted, except during a recovery hold. As with Debit, the cost that
 // crosses the budget is allowed.
-func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (strategy.Decision, Balance) {
+func (e *tokenEngine) consume(p *policyState, located *locatedKey, cost escrow.Credits) (strategy.Decision, Balance) {
+	k := e.resolveKey(p, located.key, located.requested, e.m.now)
 	switch {
-	case p.isOnHold(nil, e.m.now):
-		return e.m.denial(strategy.ReasonRecovering, p.Limit, p.notBefore), Balance{}
-	case cost > 0 && e.ensureMeters(p, key) != nil:
-		return e.countOverflow(p, key, cost, true), Balance{}
+	case p.isOnHold(nil, k.now):
+		return e.m.denial(strategy.ReasonRecovering, k.limit, p.notBefore), Balance{}
+	case cost > 0 && e.ensureMeters(&k) != nil:
+		return e.countOverflow(&k, cost, true), Balance{}
 	}
-	d, before := e.testTokens(p, key, cost), e.effectiveMeter(p, key)
-	var leased leasedCredits
-	e.eachLedger(p, key, &before, func(_ *policyState, b *budget) { leased.add(e.m, &b.Ledger) })
-	if !d.Allowed {
-		leased.explainShortfall(&d, before.Served+1-p.Limit, e.m.now)
-	}
+	d, _ := e.testDebit(&k)
+	before := e.effectiveMeter(&k)
+	balance := Balance{Net: k.left(&before) - cost, Leased: e.leasedTokens(&k, &before).total}
 	if cost > 0 {
-		e.addTokens(p, key, cost)
+		e.addTokens(&k, cost)
 	}
-	balance := Balance{Net: p.Limit - before.Served - cost, Leased: leased.total}
-	if d.Allowed && leased.total > 0 {
-		e.completeAdmission(p, key, &d)
+	if d.Allowed && balance.Leased > 0 {
+		e.completeAdmission(&k, &d)
 	}
 	d.Remaining = int64(max(0, balance.Net+balance.Leased))
 	return d, balance
@@ -169,37 +164,52 @@ func (e *tokenEngine) consume(p *policyState, key []byte, cost escrow.Credits) (
 
 // countOverflow decides and counts the tokens of a key that lacks a meter for which there is no room.
 // If incurred is true, the tokens count even if the budget was already exhausted.
-func (e *tokenEngine) countOverflow(p *policyState, key []byte, tokens escrow.Credits, incurred bool) strategy.Decision {
-	d := e.testTokens(p, key, tokens)
-	if sketched := e.m.overflow(p, &d); d.Allowed || sketched && incurred {
-		e.addTokens(p, key, tokens)
+func (e *tokenEngine) countOverflow(k *meteredKey, tokens escrow.Credits, incurred bool) strategy.Decision {
+	d := e.testTokens(k, tokens)
+	if sketched := e.m.overflow(k.policy, &d); d.Allowed || sketched && incurred {
+		e.addTokens(k, tokens)
 	}
 	return d
 }
 
-// testTokens returns the decision for a key that spends the given number of tokens, and counts nothing.
-func (e *tokenEngine) testTokens(p *policyState, key []byte, tokens escrow.Credits) strategy.Decision {
-	x := e.effectiveMeter(p, key)
-	left := p.Limit - x.Served
+// testTokens returns the decision for a key that spends the given number of tokens, as if all of its leased
+// tokens were spent. It counts nothing.
+func (e *tokenEngine) testTokens(k *meteredKey, tokens escrow.Credits) strategy.Decision {
+	x := e.effectiveMeter(k)
+	left := k.left(&x)
 	if left <= 0 {
-		return e.m.denial(strategy.ReasonLimit, p.Limit, x.End)
+		return e.m.denial(strategy.ReasonLimit, k.limit, x.End)
 	}
-	return strategy.Decision{Allowed: true, Limit: int64(p.Limit), Remaining: int64(max(0, left-tokens)), ResetAt: int64(x.End)}
+	return strategy.Decision{Allowed: true, Limit: int64(k.limit), Remaining: int64(max(0, left-tokens)), ResetAt: int64(x.End)}
+}
+
+// testDebit returns the decision for a debit, with the Remaining from before it. recallable is true if the
+// debit is denied, and a recall could reverse that. testDebit may run concurrently with itself.
+func (e *tokenEngine) testDebit(k *meteredKey) (d strategy.Decision, recallable bool) {
+	d.Limit = int64(k.limit)
+	if p := k.policy; p.isOnHold(nil, k.now) {
+		d.Reason, d.ResetAt, d.RetryAfter = strategy.ReasonRecovering, int64(p.notBefore), int64(p.notBefore-k.now)
+		return d, false
+	}
+	x := e.effectiveMeter(k)
+	left, leased := k.left(&x), e.leasedTokens(k, &x)
+	d.Allowed, d.Remaining, d.ResetAt = left > 0, int64(max(0, left+leased.total)), int64(x.End)
+	if !d.Allowed {
+		leased.explainShortfall(&d, 1-left, k.now)
+	}
+	return d, !d.Allowed && 1-left <= leased.Recallable
 }
 
 // addTokens counts tokens in the key's meter, and in that of the policy's previous pool if it still
 // applies. The sketch stands in for a meter for which there is no room.
-func (e *tokenEngine) addTokens(p *policyState, key []byte, tokens escrow.Credits) {
-	pools := []string{p.Pool}
-	if past, moved := p.previousPool(e.m.now); moved {
-		pools = append(pools, past)
-	}
-	for _, pool := range pools {
-		if x, err := e.editMeter(p, pool, key); err == nil {
-			x.Consume(tokens)
+func (e *tokenEngine) addTokens(k *meteredKey, tokens escrow.Credits) {
+	p := k.policy
+	for pool := range k.pools {
+		if x, err := e.editMeter(k, pool); err == nil {
+			x.Count(tokens)
 		} else if p.Overflow() == policy.Sketch {
-			before := e.meterOfNewKey(p, pool, key)
-			e.m.sketches.record(p, p.meterSketchID(pool), key, strategy.WindowSummary(int64(before.Served+tokens), int64(before.End)))
+			before := e.meterOfNewKey(k, pool)
+			e.m.sketches.record(p, p.meterSketchID(pool), k.key, strategy.WindowSummary(int64(before.Served+tokens), int64(before.End)))
 		}
 	}
 	p.Counters.addWithoutHolder(tokens, 0)

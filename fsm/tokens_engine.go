@@ -25,7 +25,8 @@ type tokenEngine struct {
 	// pools holds the pools that have meters, by poolID. It is derived from poolMeters, and is not
 	// in snapshots.
 	pools map[string]*pool
-	// members caches the names of each pool's policies. It is nil after the policies have changed.
+	// members caches the names of each pool's policies. It is nil after the policies have changed,
+	// until editPoolMeter fills it.
 	members map[string][]string
 
 	// key is a scratch buffer for building keys of the poolMeters table.
@@ -81,47 +82,79 @@ func (*tokenEngine) preparePolicy(p *policyState) error {
 	return p.checkWindows()
 }
 
+// appendMeter appends a meter, which must be the last field of its record.
 func appendMeter(b []byte, x *escrow.Meter) []byte {
-	b = binary.AppendVarint(b, int64(x.End))
-	b = binary.AppendUvarint(b, uint64(x.Served))
-	return binary.AppendUvarint(b, uint64(x.Leased))
+	return appendAdjustments(appendNumbers(binary.AppendVarint(b, int64(x.End)), x.Served, x.Leased), x.Adjustments)
 }
 
 func (r *reader) meter() escrow.Meter {
-	limit := 2 * uint64(escrow.MaxCredits)
-	return escrow.Meter{End: clock.Millis(r.varint()), Served: escrow.Credits(r.count(limit)), Leased: escrow.Credits(r.count(limit))}
+	const limit = uint64(escrow.MaxServed)
+	return escrow.Meter{
+		End: clock.Millis(r.varint()), Served: escrow.Credits(r.count(limit)), Leased: escrow.Credits(r.count(limit)),
+		Adjustments: r.adjustments(),
+	}
 }
 
 // editMeter returns the meter of a key for writing. The meter belongs to the named pool, or to the
 // policy itself if pool is "". editMeter creates the meter if necessary, and resets it if its
 // window has ended. It fails only if there is no capacity for another key.
-func (e *tokenEngine) editMeter(p *policyState, pool string, key []byte) (*escrow.Meter, error) {
+func (e *tokenEngine) editMeter(k *meteredKey, pool string) (*escrow.Meter, error) {
 	if pool != "" {
-		return e.editPoolMeter(p, pool, key)
+		return e.editPoolMeter(k, pool)
 	}
-	k := e.m.tableKey(p.statesID, key)
-	at := e.meters.Locate(k)
-	x := e.meters.EditAt(at, k)
+	p := k.policy
+	tableKey := e.m.tableKey(p.statesID, k.key)
+	at := e.meters.Locate(tableKey)
+	x := e.meters.EditAt(at, tableKey)
 	switch {
 	case x == nil:
-		if err := e.m.checkKeyCapacity(p, key); err != nil {
+		if err := e.m.checkKeyCapacity(p, k.key); err != nil {
 			return nil, err
 		}
-		initial := e.meterOfNewKey(p, "", key)
-		x = e.meters.PutAt(at, k, &meter{initial, p.statesID}, initial.End)
+		initial := e.meterOfNewKey(k, "")
+		x = e.meters.PutAt(at, tableKey, &meter{initial, p.statesID}, initial.End)
 		p.Counters.states++
-	case e.m.now >= x.End:
-		x.Meter = escrow.Meter{End: p.windowAt(0, e.m.now).End}
+	case k.now >= x.End:
+		x.Meter = k.emptyMeter()
 	}
 	return &x.Meter, nil
 }
 
+// mustEditMeter is like editMeter, for a meter that exists.
+func (e *tokenEngine) mustEditMeter(k *meteredKey, pool string) *escrow.Meter {
+	x, err := e.editMeter(k, pool)
+	if err != nil {
+		panic(fmt.Sprintf("fsm: a key of policy %q has no meter: %v", k.policy.Name, err))
+	}
+	return x
+}
+
+// storedMeter returns the record of a key in the named pool, or in the policy itself if pool is "", for
+// reading. It returns nil if there is none, and may run concurrently with itself.
+func (e *tokenEngine) storedMeter(p *policyState, pool string, key []byte) *escrow.Meter {
+	buf := make([]byte, 0, 128)
+	if pool != "" {
+		if x := e.poolMeters.Get(append(poolID(buf, pool, p.poolPeriod()), key...)); x != nil {
+			return &x.Meter
+		}
+	} else if x := e.meters.Get(append(binary.BigEndian.AppendUint32(buf, p.statesID), key...)); x != nil {
+		return &x.Meter
+	}
+	return nil
+}
+
 // meterOfNewKey returns the meter of a key that has no record in the named pool, or in the policy
 // itself if pool is "". The meter has served the sketch's estimate of the key.
-func (e *tokenEngine) meterOfNewKey(p *policyState, pool string, key []byte) escrow.Meter {
-	x := escrow.Meter{End: p.windowAt(0, e.m.now).End}
-	if !e.m.sketches.isEmpty() {
-		x.Served = escrow.Credits(e.m.sketches.estimate(p.meterSketchID(pool), key, nil, e.m.now).Units())
+func (e *tokenEngine) meterOfNewKey(k *meteredKey, pool string) escrow.Meter {
+	p, x := k.policy, k.emptyMeter()
+	// The other policies of a pool may count the key in the sketch although it has a key record under this one.
+	if e.m.sketches.isEmpty() || pool == "" && e.m.keys.bypassesSketch(p, k.key, k.now) {
+		return x
+	}
+	usage := e.m.sketches.estimate(p.meterSketchID(pool), k.key, nil, k.now)
+	x.Served = escrow.Credits(usage.Units())
+	if x.Served > 0 && k.billingDay != 0 { // The key is still in the window that it had before its billing day.
+		x.End = clock.Millis(usage.Expires())
 	}
 	return x
 }
@@ -145,7 +178,7 @@ func (e *tokenEngine) recoverFrom(old *tokenEngine) {
 			x := *x
 			// Leased tokens stay counted as served, because their holders can no longer return
 			// them.
-			x.End, x.Leased = w.End, 0
+			x.End, x.Leased = p.recoveredWindow(w, x.End).End, 0
 			e.meters.Put([]byte(key), &x)
 			e.m.policies.Edit([]byte(p.Name)).Counters.states++
 		}
@@ -172,4 +205,6 @@ func (v *View) Meters(f func(MeterState) bool) {
 
 // forgetDebits discards all debited tokens. It injects the deliberate bug mutant.DebitForgotten
 // into a machine that was just restored, for mutation tests.
-func (e *tokenEngine) forgetDebits() { e.meters.EditAll(func(x *meter) { x.Served = x.Leased }) }
+func (e *tokenEngine) forgetDebits() {
+	e.meters.EditAll(func(x *meter) { x.Served, x.Forgiven = x.Leased, 0 })
+}

@@ -21,7 +21,7 @@ import (
 
 // findSupply implements source. The supply consists of the tokens that the key's meter has left.
 func (e *tokenEngine) findSupply(a *locatedRequest) (*budget, error) {
-	x := e.effectiveMeter(a.state, a.key)
+	x := e.effectiveMeter(new(e.resolveKey(a.state, a.key, policy.Requested{}, e.m.now)))
 	b, err := e.m.ledgers.findSupply(a)
 	a.supply.limitTo(b, &x)
 	return b, err
@@ -30,8 +30,9 @@ func (e *tokenEngine) findSupply(a *locatedRequest) (*budget, error) {
 // grant implements source. It grants tokens through the key's ledger, and adds the change in the
 // ledger's outstanding tokens to the key's meters.
 func (e *tokenEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
+	k := e.resolveKey(a.state, a.key, policy.Requested{}, e.m.now)
 	if a.want > 0 {
-		resp.Err = e.ensureMeters(a.state, a.key)
+		resp.Err = e.ensureMeters(&k)
 		if resp.Err != nil {
 			return
 		}
@@ -42,7 +43,7 @@ func (e *tokenEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	b = e.m.ledgers.currentBudget(a, b)
 	before := b.Outstanding()
 	granted := e.m.ledgers.raiseGrant(a, b)
-	e.countLeased(a.state, a.key, b.Outstanding()-before)
+	e.countLeased(&k, b.Outstanding()-before)
 	e.m.ledgers.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)
 }
 
@@ -50,54 +51,47 @@ func (e *tokenEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 // and the policy's counters, but not in the meter.
 func (e *tokenEngine) countOverspent(a *locatedRequest, b *budget) { e.m.ledgers.countOverspent(a, b) }
 
-// effectiveMeter returns a copy of the key's meter for the current window, without changing any
-// state. If the policy's previous pool still applies, the copy has the higher count and the earlier
-// end of the two meters, so that no window of the ledger outlasts either meter.
-func (e *tokenEngine) effectiveMeter(p *policyState, key []byte) escrow.Meter {
-	x := e.currentMeter(p, p.Pool, key)
-	if past, moved := p.previousPool(e.m.now); moved {
-		y := e.currentMeter(p, past, key)
-		x.Served, x.End = max(x.Served, y.Served), min(x.End, y.End)
+// effectiveMeter returns a copy of the key's meter for the current window. If the policy's previous pool
+// still applies, the copy has the count of the meter with fewer tokens left, and the earlier end of the
+// two, so that no window of the ledger outlasts either meter. It may run concurrently with itself.
+func (e *tokenEngine) effectiveMeter(k *meteredKey) escrow.Meter {
+	x := e.currentMeter(k, k.policy.Pool)
+	if past, moved := k.policy.previousPool(k.now); moved {
+		y := e.currentMeter(k, past)
+		x.End = min(x.End, y.End)
+		if y.Left(k.limit) < x.Left(k.limit) {
+			x.Served, x.Adjustments = y.Served, y.Adjustments
+		}
 	}
 	return x
 }
 
-// currentMeter returns a copy of the key's meter for the current window, without changing any
-// state. The meter belongs to the named pool, or to the policy itself if pool is "".
-func (e *tokenEngine) currentMeter(p *policyState, pool string, key []byte) escrow.Meter {
-	var x *escrow.Meter
-	if pool != "" {
-		e.key = append(poolID(e.key[:0], pool, p.poolPeriod()), key...)
-		if y := e.poolMeters.Get(e.key); y != nil {
-			x = &y.Meter
-		}
-	} else if y := e.meters.Get(e.m.tableKey(p.statesID, key)); y != nil {
-		x = &y.Meter
-	}
-	switch {
+// currentMeter returns a copy of the key's meter for the current window. The meter belongs to the named
+// pool, or to the policy itself if pool is "". It may run concurrently with itself.
+func (e *tokenEngine) currentMeter(k *meteredKey, pool string) escrow.Meter {
+	switch x := e.storedMeter(k.policy, pool, k.key); {
 	case x == nil:
-		return e.meterOfNewKey(p, pool, key)
-	case e.m.now >= x.End:
-		return escrow.Meter{End: p.windowAt(0, e.m.now).End}
+		return e.meterOfNewKey(k, pool)
+	case k.now < x.End:
+		return *x
 	}
-	return *x
+	return k.emptyMeter()
 }
 
 // ensureMeters creates the key's meter if it does not exist, and likewise the meter in the policy's
 // previous pool if that still applies.
-func (e *tokenEngine) ensureMeters(p *policyState, key []byte) error {
-	if past, moved := p.previousPool(e.m.now); moved {
-		if _, err := e.editMeter(p, past, key); err != nil {
+func (e *tokenEngine) ensureMeters(k *meteredKey) error {
+	for pool := range k.pools {
+		if _, err := e.editMeter(k, pool); err != nil {
 			return err
 		}
 	}
-	_, err := e.editMeter(p, p.Pool, key)
-	return err
+	return nil
 }
 
-// limitTo lowers the capacity of the supply by the tokens that the meter x has counted apart from
-// the ledger's own leases. If the supply opens a new window, that window ends with the meter's. b
-// is the ledger, or nil if there is none yet.
+// limitTo adds the adjustments of the meter x to the capacity of the supply, and subtracts the tokens
+// that the meter has counted apart from the ledger's own leases. If the supply opens a new window, that
+// window ends with the meter's. b is the ledger, or nil if there is none yet.
 func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 	others := x.Served
 	switch {
@@ -108,29 +102,18 @@ func (s *supply) limitTo(b *budget, x *escrow.Meter) {
 	default:
 		s.End = x.End
 	}
-	s.capacity = max(0, s.capacity-others)
+	s.capacity = max(0, x.Capacity(s.capacity)-others)
 }
 
-// countLeased adds n tokens that the key's ledger has leased to the key's meters. n is negative if
-// holders have returned tokens.
-func (e *tokenEngine) countLeased(p *policyState, key []byte, n escrow.Credits) {
+// countLeased adds n tokens that the key's ledger has leased to the key's meters, which ensureMeters must
+// have created. n is negative if holders have returned tokens.
+func (e *tokenEngine) countLeased(k *meteredKey, n escrow.Credits) {
 	if n == 0 || mutant.Active(mutant.LeasedUncounted) {
 		return
 	}
-	if past, moved := p.previousPool(e.m.now); moved {
-		e.countLeasedIn(p, past, key, n)
+	for pool := range k.pools {
+		e.mustEditMeter(k, pool).AddLeased(n)
 	}
-	e.countLeasedIn(p, p.Pool, key, n)
-}
-
-// countLeasedIn adds n leased tokens, which may be negative, to one meter of the key: that of the
-// named pool, or the policy's own if pool is "". ensureMeters must have created the meter.
-func (e *tokenEngine) countLeasedIn(p *policyState, pool string, key []byte, n escrow.Credits) {
-	x, err := e.editMeter(p, pool, key)
-	if err != nil {
-		panic(fmt.Sprintf("fsm: a ledger of policy %q leases tokens without a meter: %v", p.Name, err))
-	}
-	x.AddLeased(n)
 }
 
 // extendLeasedWindow adjusts a meter when the cluster clock steps from before to now. If the meter
@@ -154,12 +137,9 @@ func (e *tokenEngine) checkLeased() error {
 			continue
 		}
 		key := []byte(id[4:])
-		pools := []string{p.Pool}
-		if past, moved := p.previousPool(e.m.now); moved {
-			pools = append(pools, past)
-		}
-		for _, pool := range pools {
-			x, at := e.currentMeter(p, pool, key), place{string(poolID(nil, pool, p.poolPeriod())), id[4:]}
+		k := e.resolveKey(p, key, policy.Requested{}, e.m.now)
+		for pool := range k.pools {
+			x, at := e.currentMeter(&k, pool), place{string(poolID(nil, pool, p.poolPeriod())), id[4:]}
 			if pool == "" {
 				at.key = string(e.m.tableKey(p.statesID, key))
 			}

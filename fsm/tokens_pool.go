@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"iter"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -132,12 +133,37 @@ func (e *tokenEngine) checkPoolZones(c Policies) error {
 // joinPool gives a policy that has joined a pool with calendar windows the same windows as the pool's other
 // policies, which may be moving to a new time zone.
 func (e *tokenEngine) joinPool(p *policyState) {
-	for _, name := range e.membersOf(p.Pool) {
-		if other := e.m.policies.Get([]byte(name)); name != p.Name && other.Cadence.Unit() == p.Cadence.Unit() {
-			p.handover = other.handover.Change(other.Cadence, p.Cadence, e.m.now)
-			return
+	for other := range e.otherMembers(p, p.Pool) {
+		p.handover = other.handover.Change(other.Cadence, p.Cadence, e.m.now)
+		return
+	}
+}
+
+// otherMembers yields the policies other than p that belong to the named pool and have windows of p's length,
+// sorted by name. It may run concurrently with itself.
+func (e *tokenEngine) otherMembers(p *policyState, pool string) iter.Seq[*policyState] {
+	return func(yield func(*policyState) bool) {
+		members := e.members
+		if members == nil && pool != "" {
+			members = e.listMembers()
+		}
+		for _, name := range members[pool] {
+			if other := e.m.policies.Get([]byte(name)); name != p.Name && other.poolPeriod() == p.poolPeriod() && !yield(other) {
+				return
+			}
 		}
 	}
+}
+
+// listMembers returns the sorted names of the token budgets of each pool.
+func (e *tokenEngine) listMembers() map[string][]string {
+	members := make(map[string][]string)
+	for name, p := range e.m.policies.Sorted() {
+		if p.Pool != "" && !p.deleted {
+			members[p.Pool] = append(members[p.Pool], name)
+		}
+	}
+	return members
 }
 
 // poolIDOf returns the pool id with which a table key begins. ok is false if the key is too short.
@@ -189,7 +215,11 @@ func (e *tokenEngine) poolKeys(p *policyState) int64 {
 // editPoolMeter returns the meter of a key in the named pool for writing. It creates the meter if
 // necessary, and resets it if its window has ended. It fails only if there is no capacity for
 // another key.
-func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*escrow.Meter, error) {
+func (e *tokenEngine) editPoolMeter(k *meteredKey, name string) (*escrow.Meter, error) {
+	if e.members == nil {
+		e.members = e.listMembers()
+	}
+	p, key := k.policy, k.key
 	e.key = poolID(e.key[:0], name, p.poolPeriod())
 	id := len(e.key)
 	e.key = append(e.key, key...)
@@ -200,11 +230,11 @@ func (e *tokenEngine) editPoolMeter(p *policyState, name string, key []byte) (*e
 		if err := e.m.checkKeyCapacity(p, key); err != nil {
 			return nil, err
 		}
-		in, initial := e.poolOf(e.key[:id]), e.meterOfNewKey(p, name, key)
+		in, initial := e.poolOf(e.key[:id]), e.meterOfNewKey(k, name)
 		in.keys++
 		x = e.poolMeters.PutAt(at, e.key, &poolMeter{initial, in}, initial.End)
-	case e.m.now >= x.End:
-		x.Meter = escrow.Meter{End: p.windowAt(0, e.m.now).End}
+	case k.now >= x.End:
+		x.Meter = k.emptyMeter()
 	}
 	return &x.Meter, nil
 }
@@ -235,7 +265,7 @@ func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
 	if p.deleted && mutant.Active(mutant.PoolDropped) {
 		e.poolMeters.EditAll(func(x *poolMeter) {
 			if x.pool.id == string(poolID(nil, p.Pool, p.poolPeriod())) {
-				x.Served = x.Leased
+				x.Served, x.Forgiven = x.Leased, 0
 			}
 		})
 	}

@@ -30,12 +30,15 @@ const (
 	Acquire
 	// Consume counts a cost that may already be spent, even beyond the limit.
 	Consume
+	// Stack spends the cost of one part of a request whose parts are charged all or none. Under a token
+	// budget, the part is decided like a Debit.
+	Stack
 )
 
 var operationNames = [...]string{
 	Check: "check", Peek: "peek", Forecast: "forecast", Lease: "lease", Reserve: "reserve", Debit: "debit", Admit: "admit",
 	Acquire: "acquire",
-	Consume: "consume",
+	Consume: "consume", Stack: "stack",
 }
 
 func (op Operation) String() string {
@@ -52,14 +55,14 @@ func (p *Policy) Serves(op Operation) bool {
 	case Check:
 		return p.Kind == Plain || p.Kind == TwoTier || p.Kind == Federated || p.Kind == Fair
 	case Peek, Forecast:
-		return p.Kind == Plain || p.Kind == TwoTier && p.Tier.Mode == Strict
+		return p.Kind == Plain || p.Kind == Meter || p.Kind == TwoTier && p.Tier.Mode == Strict
 	case Lease:
 		return p.UsesLedger() && p.Kind != Guarded && !p.Sharing.Reference || p.Kind == Meter
 	case Reserve:
 		return p.Kind == Federated
 	case Debit:
 		return p.Kind == Meter
-	case Consume:
+	case Consume, Stack:
 		return p.Serves(Check) || p.Serves(Debit)
 	case Admit:
 		return p.Kind == Guarded && !p.Guard.PerKey
@@ -100,5 +103,8 @@ func (p *Policy) FixedWindowLength() clock.Millis {
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has
 // granted to the region. A region forwards all other operations on the root's policies.
 func (p *Policy) ServedFromEscrow(op Operation) bool {
+	if op == Stack {
+		return p.Kind == Meter && p.ServedFromEscrow(Debit) || p.ServedFromEscrow(Check)
+	}
 	return p.GrantsLeases() && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))
 }

@@ -20,17 +20,17 @@ func TestServes(t *testing.T) {
 		p    Policy
 		want string
 	}{
-		{"plain, in windows", with(window, Plain, ""), "check peek forecast lease consume"},
-		{"plain, a rate", with(rate, Plain, ""), "check peek forecast consume"},
-		{"two tiers, strict", with(window, TwoTier, Strict), "check peek forecast lease consume"},
-		{"two tiers, cached-deny", with(rate, TwoTier, CachedDeny), "check consume"},
-		{"two tiers, leased", with(window, TwoTier, Leased), "check lease consume"},
-		{"federated", with(window, Federated, ""), "check lease reserve consume"},
-		{"meter", Policy{Kind: Meter}, "lease debit consume"},
+		{"plain, in windows", with(window, Plain, ""), "check peek forecast lease consume stack"},
+		{"plain, a rate", with(rate, Plain, ""), "check peek forecast consume stack"},
+		{"two tiers, strict", with(window, TwoTier, Strict), "check peek forecast lease consume stack"},
+		{"two tiers, cached-deny", with(rate, TwoTier, CachedDeny), "check consume stack"},
+		{"two tiers, leased", with(window, TwoTier, Leased), "check lease consume stack"},
+		{"federated", with(window, Federated, ""), "check lease reserve consume stack"},
+		{"meter", Policy{Kind: Meter}, "peek forecast lease debit consume stack"},
 		{"guarded, in windows", with(window, Guarded, ""), "admit"},
 		{"guarded", Policy{Kind: Guarded}, "admit acquire"},
 		{"guarded, per key", Policy{Kind: Guarded, Guard: concurrency.Config{PerKey: true}}, "acquire"},
-		{"fair", with(window, Fair, ""), "check lease consume"},
+		{"fair", with(window, Fair, ""), "check lease consume stack"},
 	} {
 		var got []string
 		for op := range Operation(len(operationNames)) {

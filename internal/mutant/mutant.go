@@ -62,6 +62,8 @@ const (
 	PoolDropped Name = "pool-dropped"
 	// LeasedUncounted does not count tokens that are leased to edges against the budget.
 	LeasedUncounted Name = "leased-uncounted"
+	// LeasedForgiven lets a reset or a refund of a token budget forgive tokens that holders can still return.
+	LeasedForgiven Name = "leased-forgiven"
 
 	// BucketNotConverted reads the state of a bucket as if the key's present limit had written it, so
 	// that a change of the limit changes the units in use.

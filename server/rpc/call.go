@@ -96,6 +96,14 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	return c, err
 }
 
+// neededOperation returns the operation that each policy of the call must support, or noPolicy.
+func (c *call) neededOperation() policy.Operation {
+	if len(extraParts(c.req)) > 0 {
+		return policy.Stack
+	}
+	return c.needs
+}
+
 // isRepeatable reports whether the call can be sent again without being counted twice, because a
 // repetition has no effect or because the cluster recognizes it.
 func (c *call) isRepeatable() bool {

@@ -154,7 +154,7 @@ func (p *catalogSnapshot) require(c *call) error {
 func (p *catalogSnapshot) requireOne(c *call, name string) error {
 	e := p.byName[name]
 	switch {
-	case e != nil && e.Serves(c.needs):
+	case e != nil && e.Serves(c.neededOperation()):
 		return nil
 	case c.needs == policy.Reserve:
 		return wire.Error(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.fleetNames(),

@@ -208,7 +208,7 @@ func (r *RateLimiter) applyFailMode(
 		r.dispatcher.catalog.refresh()
 		e = r.dispatcher.catalog.find(c.policy())
 	}
-	if e == nil || !e.Serves(policy.Check) || errors.Is(ctx.Err(), context.Canceled) {
+	if e == nil || !e.Serves(c.neededOperation()) || errors.Is(ctx.Err(), context.Canceled) {
 		// There is no policy whose limit the response could report, or the client has gone.
 		return nil, public
 	}

@@ -91,7 +91,7 @@ func (p *catalogSnapshot) cacheableCall(c *call) (r cacheableRequest, cacheable 
 	if !wire.IsStack(req) && len(c.requestedLimits) == 0 {
 		r, cacheable = p.cacheableRequest(policy.Check, wire.PartFromProto(req))
 	} else if stack, err := c.stackCommand(); err == nil {
-		r, cacheable = p.cacheableRequest(policy.Check, stack.Parts...)
+		r, cacheable = p.cacheableRequest(c.neededOperation(), stack.Parts...)
 	}
 	r.anyOf, r.maxDelay = req.AnyOf, req.MaxDelayMs
 	return r, cacheable

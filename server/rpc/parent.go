@@ -113,10 +113,10 @@ func (d *dispatcher) belongsToParent(c *call) bool {
 	if d.parent == nil || d.isMixedStack(c) {
 		return false
 	}
-	namesLimit := c.namesLimit()
+	namesLimit, op := c.namesLimit(), c.neededOperation()
 	needsRoot := func(name string) bool {
 		e := d.catalog.find(name)
-		return e != nil && e.inherited && e.Serves(c.needs) && (namesLimit || !e.ServedFromEscrow(c.needs))
+		return e != nil && e.inherited && e.Serves(op) && (namesLimit || !e.ServedFromEscrow(op))
 	}
 	return needsRoot(c.policy()) ||
 		slices.ContainsFunc(extraParts(c.req), func(p *throttlekitv1.Part) bool { return needsRoot(p.GetPolicy()) })

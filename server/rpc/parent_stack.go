@@ -75,6 +75,11 @@ func (d *dispatcher) chargeSide(ctx context.Context, c *call, parts []policy.Par
 		operation: c.operation, number: c.number, req: wire.CheckRequest(parts), maxPark: c.maxPark, scope: c.scope, owner: c.owner,
 		requestedLimits: wire.RequestedLimits(parts),
 	}
+	if p := &parts[0]; len(parts) == 1 && p.Policy.Kind == policy.Meter {
+		// A check of a token budget alone is refused, and a debit has the same effect.
+		side.operation, side.number = operations[debitOperation], debitOperation
+		side.req = &throttlekitv1.DebitRequest{Policy: p.Policy.Name, Key: p.Key, Tokens: p.Cost, Plan: p.Requested.Plan}
+	}
 	if h := c.batch; h != nil {
 		side.idempotencyKey = fmt.Sprintf("%x/%d/%x/%d/%t", h.SequenceId, h.Number, h.Nonce, c.position, inherited)
 	} else if c.idempotencyKey != "" {
@@ -83,10 +88,13 @@ func (d *dispatcher) chargeSide(ctx context.Context, c *call, parts []policy.Par
 	if err := d.dispatchInRegion(ctx, side); err != nil {
 		return strategy.StackDecision{}, err
 	}
+	c.wait = side.wait
+	if res, ok := side.res.(*throttlekitv1.DebitResponse); ok {
+		return onePart(wire.DecisionFromProto(res.Decision)), nil
+	}
 	res, err := stackResponse(side)
 	if err != nil {
 		return strategy.StackDecision{}, err
 	}
-	c.wait = side.wait
 	return wire.StackDecisionFromProto(res), nil
 }

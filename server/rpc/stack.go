@@ -158,12 +158,12 @@ func (c *catalog) resolveCurrentParts(cmd *fsm.Stack) []policy.Part {
 }
 
 // resolveParts returns the parts of cmd with their policies. It returns nil if any of the policies
-// is unknown or does not support checks.
+// is unknown or cannot be a part of a stack.
 func (c *catalog) resolveParts(cmd *fsm.Stack) []policy.Part {
 	parts := make([]policy.Part, len(cmd.Parts))
 	for i, p := range cmd.Parts {
 		e := c.find(p.Policy)
-		if e == nil || !e.Serves(policy.Check) {
+		if e == nil || !e.Serves(policy.Stack) {
 			return nil
 		}
 		parts[i] = policy.Part{Policy: &e.Policy, Key: p.Key, Cost: p.Cost, Limit: p.Limit, Requested: p.Requested, MaxDelay: cmd.MaxDelay}

@@ -1,0 +1,217 @@
+package fsm
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// in2027 returns the start of an hour of the year 2027, in UTC.
+func in2027(month time.Month, day, hour int) clock.Millis {
+	return clock.Millis(time.Date(2027, month, day, hour, 0, 0, 0, time.UTC).UnixMilli())
+}
+
+// These are the policies of 10 a month that have calendar windows, with a verb for further keys.
+var monthlyKinds = map[string]string{
+	"quota":       "  p: {strategy: quota, limit: 10, resetCadence: calendar-month, %s}",
+	"tokenBudget": "  p: {tokenBudget: {budget: 10, resetCadence: calendar-month, %s}}",
+	"fleetBudget": "  p: {fleetBudget: {budget: 10, resetCadence: calendar-month, %s}}",
+}
+
+// A calendarJournal is a journal with one policy of monthlyKinds, which starts on January 10, 2027.
+type calendarJournal struct {
+	*journal
+	format string
+}
+
+func forMonthlyKinds(t *testing.T, keys string, f func(*testing.T, calendarJournal)) {
+	for name, format := range monthlyKinds {
+		if name == "fleetBudget" && strings.Contains(keys, "billingDays") {
+			continue
+		}
+		t.Run(name, func(t *testing.T) {
+			j := calendarJournal{newJournal(t, DefaultSettings()), format}
+			j.now = in2027(1, 10, 0)
+			j.put(keys)
+			f(t, j)
+		})
+	}
+}
+
+// must applies a command that must not fail.
+func (j *journal) must(c Command) Result {
+	j.t.Helper()
+	res := j.apply(c).Results[0]
+	if res.Err != nil {
+		j.t.Fatalf("%+v: %v", c, res.Err)
+	}
+	return res
+}
+
+// reload replaces the machine by one that is restored from its snapshot.
+func (j *journal) reload() {
+	j.t.Helper()
+	restored, err := Restore(bytes.NewReader(bytesOf(j.t, j.m.Freeze())))
+	if err != nil {
+		j.t.Fatal(err)
+	}
+	j.m = restored
+}
+
+func (j calendarJournal) put(keys string) {
+	j.t.Helper()
+	j.must(Policies{Put: policiesOfFile(j.t, fmt.Sprintf(j.format, keys))})
+}
+
+func (j calendarJournal) setBillingDay(key string, day int) {
+	j.t.Helper()
+	j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldBillingDay, Record: KeyRecord{BillingDay: day}}}})
+}
+
+// expect charges 1 to a key at the given time, and checks what remains until when.
+func (j calendarJournal) expect(now clock.Millis, key string, remaining int64, resetAt clock.Millis) {
+	j.t.Helper()
+	j.now = now
+	d := j.must(&Stack{Parts: []Part{{Policy: "p", Key: key, Cost: 1}}}).Decisions[0]
+	if !d.Allowed || d.Remaining != remaining || d.ResetAt != int64(resetAt) {
+		j.t.Errorf("%s at %v: %+v until %v, want %d until %v", key, time.UnixMilli(int64(now)).UTC(), d, time.UnixMilli(d.ResetAt).UTC(),
+			remaining, time.UnixMilli(int64(resetAt)).UTC())
+	}
+}
+
+// leaseFor makes an edge report its totals for the key "k" of a policy, and request want credits in all.
+func (j *journal) leaseFor(edge, policy string, window clock.Millis, used, returned, want escrow.Credits) LeaseResponse {
+	j.t.Helper()
+	resp := j.must(&Exchange{EdgeID: edge, Incarnation: 1, Seq: j.index + 1, Leases: []LeaseRequest{
+		{Policy: policy, Key: "k", Window: window, Used: used, Returned: returned, Need: want, Want: want},
+	}}).Leases[0]
+	if resp.Err != nil {
+		j.t.Fatal(resp.Err)
+	}
+	return resp
+}
+
+func TestNewZoneTakesEffectWhenTheWindowEnds(t *testing.T) {
+	forMonthlyKinds(t, "timezone: Europe/Paris", func(t *testing.T, j calendarJournal) {
+		inParis, inNewYork := in2027(1, 31, 23), in2027(3, 1, 5)
+		j.expect(j.now, "used", 9, inParis)
+		lease := j.leaseFor("e", "p", 0, 0, 0, 2)
+		j.put("timezone: America/New_York")
+		j.reload()
+		if again := j.leaseFor("e", "p", lease.Window.Start, 1, 0, 3); again.Window != lease.Window || again.Granted != 3 || again.TTL == 0 {
+			t.Errorf("the lease %+v became %+v", lease, again)
+		}
+		j.expect(j.now+1, "used", 8, inParis)
+		j.expect(j.now, "new", 9, inParis)
+		// No window of six hours lies between the two midnights.
+		j.expect(inParis, "used", 9, inNewYork)
+		j.expect(in2027(2, 1, 6), "used", 8, inNewYork)
+		j.expect(j.now, "newer", 9, inNewYork)
+		j.expect(inNewYork, "used", 9, in2027(4, 1, 4)) // Daylight saving has begun.
+	})
+}
+
+func TestPoolHasOneZone(t *testing.T) {
+	member := func(name, zone string) policy.Policy {
+		return policiesOfFile(t, "  "+name+": {fleetBudget: {budget: 10, resetCadence: calendar-month, prefix: x, timezone: "+zone+"}}")[0]
+	}
+	j := calendarJournal{journal: newJournal(t, DefaultSettings(), member("a", "Europe/Paris"), member("b", "Europe/Paris"))}
+	j.now = in2027(1, 10, 0)
+	if _, ok := errors.AsType[*FieldError](j.apply(Policies{Put: []policy.Policy{member("a", "Asia/Tokyo")}}).Results[0].Err); !ok {
+		t.Error("one policy of a pool was moved to another zone")
+	}
+	j.must(Policies{Put: []policy.Policy{member("p", "Asia/Tokyo"), member("a", "Asia/Tokyo"), member("b", "Asia/Tokyo")}})
+	j.expect(j.now, "k", 9, in2027(1, 31, 23)) // The new policy joins the window of Paris.
+}
+
+func TestZoneIsEncodedOnce(t *testing.T) {
+	sizeOf := func(keys string) int {
+		p := policiesOfFile(t, fmt.Sprintf(monthlyKinds["quota"], keys))[0]
+		var c Policies
+		for i := range 1000 {
+			p.Name = fmt.Sprint(i)
+			c.Put = append(c.Put, p)
+		}
+		return len(Encode(c))
+	}
+	if more := sizeOf("timezone: Africa/Casablanca") - sizeOf("offsetMinutes: 0"); more > 5000 {
+		t.Errorf("a zone adds %d bytes to 1,000 policies", more)
+	}
+}
+
+func TestBillingDayTakesEffectWhenTheWindowEnds(t *testing.T) {
+	forMonthlyKinds(t, "billingDays: true", func(t *testing.T, j calendarJournal) {
+		j.expect(j.now, "used", 9, in2027(2, 1, 0))
+		j.setBillingDay("used", 15)
+		j.setBillingDay("new", 31)
+		j.expect(j.now, "used", 8, in2027(2, 1, 0))
+		j.expect(j.now, "new", 9, in2027(1, 31, 0))
+		j.expect(in2027(1, 31, 0), "new", 9, in2027(2, 28, 0))
+		j.expect(in2027(2, 1, 0), "used", 9, in2027(2, 15, 0))
+		j.expect(j.now, "other", 9, in2027(3, 1, 0))
+		j.now = in2027(2, 20, 0)
+		j.must(Sweep{}) // The end of one key's window moves no other key's.
+		j.reload()
+		j.expect(j.now, "new", 8, in2027(2, 28, 0))
+		j.expect(j.now, "used", 9, in2027(3, 15, 0))
+
+		j.put("billingDays: true, offsetMinutes: -60")
+		j.expect(in2027(3, 15, 0), "used", 9, in2027(4, 15, 1))
+		j.put("offsetMinutes: -60")
+		j.expect(j.now, "used", 8, in2027(4, 15, 1))
+		j.expect(in2027(4, 15, 1), "used", 9, in2027(5, 1, 1))
+		c := &SetKeys{Policy: "p", Changes: []KeyChange{{Key: "k", Fields: AllKeyFields, Record: KeyRecord{BillingDay: 5}}}}
+		if err := j.apply(c).Results[0].Err; err == nil || !strings.Contains(err.Error(), "billingDays: true") {
+			t.Errorf("a billing day under a policy without billing days: %v", err)
+		}
+	})
+}
+
+// A holder that was told of a window without getting credits would ignore a window that starts earlier.
+func TestBillingDayNeverMovesAStartBack(t *testing.T) {
+	forMonthlyKinds(t, "billingDays: true", func(t *testing.T, j calendarJournal) {
+		first := j.leaseFor("e", "p", 0, 0, 0, 0)
+		j.setBillingDay("k", 20)
+		second := j.leaseFor("e", "p", first.Window.Start, 0, 0, 0)
+		j.put("offsetMinutes: 0")
+		if third := j.leaseFor("e", "p", second.Window.Start, 0, 0, 1); second.Window.End != in2027(1, 20, 0) || third.Granted != 1 {
+			t.Errorf("got %+v, and then %+v", second, third)
+		}
+	})
+}
+
+func TestRecoveryHoldsAllBillingDays(t *testing.T) {
+	for _, later := range []string{"billingDays: true", "billingDays: false"} {
+		forMonthlyKinds(t, "billingDays: true", func(t *testing.T, j calendarJournal) {
+			j.put(later)
+			j.must(Recover{Generation: 1 << 40, To: j.now})
+			j.now = in2027(2, 9, 23) // The lost cluster may have used up a window from January 10.
+			d := j.must(&Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}}}).Decisions[0]
+			if d.Reason != strategy.ReasonRecovering || d.ResetAt != int64(in2027(2, 10, 0)) {
+				t.Errorf("with %s: %+v", later, d)
+			}
+			j.expect(in2027(2, 10, 0), "k", 9, in2027(3, 1, 0))
+		})
+	}
+}
+
+func TestLearningRecoveryKeepsBillingWindows(t *testing.T) {
+	forMonthlyKinds(t, "billingDays: true", func(_ *testing.T, j calendarJournal) {
+		j.setBillingDay("early", 15)
+		j.setBillingDay("late", 5)
+		j.expect(j.now, "early", 9, in2027(1, 15, 0))
+		j.expect(j.now, "late", 9, in2027(2, 5, 0))
+		j.must(Recover{Generation: 1 << 40, To: j.now, Learn: true})
+		j.expect(in2027(1, 11, 0), "early", 8, in2027(1, 15, 0))
+		j.expect(in2027(1, 15, 0), "early", 9, in2027(2, 15, 0))
+		j.expect(in2027(2, 2, 0), "late", 8, in2027(2, 5, 0))
+	})
+}
