@@ -65,4 +65,8 @@ type Share struct {
 	// that are in flight or waiting at all holders exceed the limit. The owner pushes a larger share
 	// when it has one. The Pool sets neither Contended nor Full; see Pool.Needed.
 	Full bool
+	// Blocked is true if the key is blocked. The holder then rejects new requests instead of
+	// letting them wait, and keeps renewing its share for those in flight. The Pool does not set
+	// it; see Pool.Announce.
+	Blocked bool
 }

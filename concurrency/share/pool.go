@@ -133,6 +133,18 @@ func (c *Pool) Resize(t *Env, n int64) {
 	c.balance(t)
 }
 
+// Announce queues a push to every holder under a new generation, even if its share has not changed.
+// The owner calls it when it has something to add to the pushes that must not be overtaken by an
+// older message.
+func (c *Pool) Announce(t *Env) {
+	for i := range c.members {
+		m := &c.members[i]
+		t.Newest++
+		m.Generation = t.Newest
+		t.Pushes = append(t.Pushes, c.ShareOf(m, 0))
+	}
+}
+
 // Expire removes the holders that have not reported in time. ApplyReport and Admit call it; the
 // state machine must call it for pools that have no traffic.
 func (c *Pool) Expire(t *Env) {

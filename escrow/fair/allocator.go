@@ -42,9 +42,9 @@ import (
 // not safe for concurrent use.
 //
 // Invariants: granted is the sum of Account.Credits over the accounts of this window, and levels
-// contains exactly those accounts. pastWeights[i] is the total weight of the accounts whose latest
-// request was i+1 windows ago. demand is the sum of Account.Demand over the accounts of this
-// window, and lastDemand is the sum over those of the previous window.
+// contains those of them that have a weight. pastWeights[i] is the total weight of the accounts
+// whose latest request was i+1 windows ago. demand is the sum of Account.Demand over the accounts
+// of this window, and lastDemand is the sum over those of the previous window.
 type Allocator struct {
 	window             int64
 	granted            escrow.Credits
@@ -131,8 +131,8 @@ func (p *Allocator) Available(a *Account, q *Request) escrow.Credits {
 	p.advanceWindow(q.Window)
 	p.activate(a, q)
 	left := q.Limit - p.granted
-	if left <= 0 {
-		return left
+	if left <= 0 || q.Weight == 0 {
+		return min(left, 0)
 	}
 	return escrow.Credits(sort.Search(int(left), func(n int) bool {
 		may, _ := p.mayRise(a, q, escrow.Credits(n+1), false)
@@ -145,7 +145,9 @@ func (p *Allocator) Available(a *Account, q *Request) escrow.Credits {
 func (p *Allocator) Adjust(a *Account, delta escrow.Credits) {
 	a.Credits += delta
 	p.granted += delta
-	p.levels.move(a.node, a.charged(), uint64(a.Weight))
+	if a.Weight > 0 {
+		p.levels.move(a.node, a.charged(), uint64(a.Weight))
+	}
 }
 
 // charged returns the credits that count towards the tenant's level. The level is this value
@@ -181,20 +183,19 @@ func (p *Allocator) advanceWindow(window int64) {
 // activate adds the tenant to the current window if necessary, and updates its weight and share.
 func (p *Allocator) activate(a *Account, q *Request) {
 	switch {
-	case a.Weight == 0 || a.Window != p.window:
+	case a.Window != p.window:
 		p.Remove(a)
 		a.Debt = 0
 		if n, part := p.window-a.Window-1, max(1, a.Share); a.NextDebt > 0 && n <= int64(a.NextDebt/part) {
 			a.Debt = a.NextDebt - escrow.Credits(n)*part
 		}
 		a.Window, a.Weight, a.Credits, a.Refused, a.Exhausted = p.window, q.Weight, 0, 0, 0
-		a.Demand = Demand{}
-		a.node = p.levels.insert(a.charged(), uint64(a.Weight))
+		a.Forgiven, a.Demand = 0, Demand{}
+		p.Load(a)
 		a.Share = p.shareOf(a, q.Limit)
 		a.NextDebt = max(0, a.Debt-max(1, a.Share))
 	case a.Weight != q.Weight:
-		a.Weight = q.Weight
-		p.levels.move(a.node, a.charged(), uint64(a.Weight))
+		Reweigh(p, a, q.Weight)
 		fallthrough
 	default:
 		a.Share = p.shareOf(a, q.Limit)
@@ -204,7 +205,7 @@ func (p *Allocator) activate(a *Account, q *Request) {
 // shareOf returns the tenant's part of limit, in proportion to its weight among the active and
 // expected tenants.
 func (p *Allocator) shareOf(a *Account, limit escrow.Credits) escrow.Credits {
-	return escrow.Credits(mulDiv(uint64(limit), uint64(a.Weight), p.levels.total().weight+p.expectedWeight()))
+	return escrow.Credits(mulDiv(uint64(limit), uint64(a.Weight), max(1, p.levels.total().weight+p.expectedWeight())))
 }
 
 func (p *Allocator) expectedWeight() uint64 { return expectedWeight(&p.pastWeights) }
@@ -287,9 +288,10 @@ func (p *Allocator) Granted(window int64) escrow.Credits {
 // Remove subtracts an account from the allocator's sums. Call it before deleting the account.
 func (p *Allocator) Remove(a *Account) {
 	switch ago := p.window - a.Window; {
-	case a.Weight == 0:
 	case ago == 0:
-		p.levels.remove(a.node)
+		if a.Weight > 0 {
+			p.levels.remove(a.node)
+		}
 		p.granted -= a.Credits
 		p.demand.add(a.Demand, -1)
 	case ago <= expectedWindows:
@@ -301,12 +303,14 @@ func (p *Allocator) Remove(a *Account) {
 }
 
 // Load adds a stored account, for example from a snapshot. Accounts may be loaded in any order,
-// each once, before the first Take.
+// each once, before the first Take. An account may also be loaded again after Remove.
 func (p *Allocator) Load(a *Account) {
 	p.advanceWindow(a.Window)
 	switch ago := p.window - a.Window; {
 	case ago == 0:
-		a.node = p.levels.insert(a.charged(), uint64(a.Weight))
+		if a.Weight > 0 {
+			a.node = p.levels.insert(a.charged(), uint64(a.Weight))
+		}
 		p.granted += a.Credits
 		p.demand.add(a.Demand, 1)
 	case ago <= expectedWindows:

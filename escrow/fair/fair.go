@@ -27,9 +27,13 @@ const (
 type Account struct {
 	// Window is the number of the window of the tenant's latest request; see Request.Window.
 	Window int64
-	// Weight is the tenant's weight at its latest request, or 0 if it has never made one.
+	// Weight is the tenant's weight at its latest request or Reweigh. It is 0 if the tenant has
+	// never made a request, or is blocked: its Credits then count against the budget, but it has no
+	// share.
 	Weight  Weight
 	Credits escrow.Credits // Credits is the number of credits that the tenant received in Window.
+	// Forgiven is the number of credits that Forgive has taken off Credits in Window.
+	Forgiven escrow.Credits
 	// Share is the tenant's guaranteed part of the limit in Window, by weight; see Allocator.
 	Share escrow.Credits
 	// Debt is carried over from earlier windows, and counts towards the tenant's level like
@@ -67,7 +71,8 @@ type Request struct {
 	Elapsed, Length escrow.Millis
 	// Limit is the budget of all tenants together, in [1, escrow.MaxCredits].
 	Limit escrow.Credits
-	// Weight is the tenant's weight, in [1, MaxWeight].
+	// Weight is the tenant's weight, in [1, MaxWeight]. Available and Overdraw also accept 0, for a
+	// blocked tenant that returns credits or reports a cost.
 	Weight Weight
 	// Cost is the number of credits requested, in [1, escrow.MaxCredits].
 	Cost escrow.Credits

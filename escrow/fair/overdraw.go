@@ -2,10 +2,12 @@ package fair
 
 import "github.com/tkcoord/tkcoord/escrow"
 
-// Overdraw counts a cost that was already spent, although Take has just denied it. The cost
-// reduces the budget of all tenants. The part of the cost above the tenant's share is also a
-// debt of that tenant in the following windows.
+// Overdraw counts a cost that was already spent, although Take has just denied it or the tenant is
+// blocked. The cost reduces the budget of all tenants. The part of the cost above the tenant's
+// share is also a debt of that tenant in the following windows.
 func (p *Allocator) Overdraw(a *Account, q *Request) {
+	p.advanceWindow(q.Window)
+	p.activate(a, q)
 	cost := overdraft(q, p.granted)
 	p.Adjust(a, cost)
 	if excess := a.Credits + a.Debt - a.Share; excess > a.NextDebt {
@@ -13,8 +15,11 @@ func (p *Allocator) Overdraw(a *Account, q *Request) {
 	}
 }
 
-// Overdraw counts a cost that was already spent, although Take has just denied it.
+// Overdraw counts a cost that was already spent, although Take has just denied it or the tenant is
+// blocked.
 func (p *Reference) Overdraw(a *Account, q *Request) {
+	p.advanceWindow(q.Window)
+	p.activate(a, q.Weight)
 	cost := overdraft(q, p.used)
 	a.Credits += cost
 	p.used += cost

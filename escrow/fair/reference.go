@@ -87,7 +87,7 @@ func (p *Reference) advanceWindow(window int64) {
 // activate adds the tenant to the current window if necessary, and sets its weight to w.
 func (p *Reference) activate(a *Account, w Weight) {
 	switch {
-	case a.Weight == 0 || a.Window != p.window:
+	case a.Window != p.window:
 		*a = Account{Window: p.window}
 	case a.Weight == w:
 		return

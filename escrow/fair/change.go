@@ -1,0 +1,57 @@
+package fair
+
+import (
+	"slices"
+
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// Sums are the totals that an Allocator or a Reference derives from the accounts.
+type Sums interface {
+	Load(*Account)
+	Remove(*Account)
+}
+
+// Reweigh changes the weight of a tenant at once, without waiting for the tenant's next request.
+// With a weight of 0, nothing is kept for the tenant.
+func Reweigh(sums Sums, a *Account, weight Weight) {
+	sums.Remove(a)
+	a.Weight = weight
+	sums.Load(a)
+}
+
+// Forgive returns n of the credits that a tenant has in the current window to the budget. n must be
+// in [0, a.Credits]. The debt that the tenant carries into the next window falls by the same
+// amount.
+func Forgive(sums Sums, a *Account, n escrow.Credits) {
+	sums.Remove(a)
+	a.Credits, a.Forgiven, a.NextDebt = a.Credits-n, a.Forgiven+n, max(0, a.NextDebt-n)
+	sums.Load(a)
+}
+
+// ForgiveDebt cancels the debt that a tenant has from earlier windows, and the debt that it would
+// carry into the next one.
+func ForgiveDebt(sums Sums, a *Account) {
+	sums.Remove(a)
+	a.Debt, a.NextDebt = 0, 0
+	sums.Load(a)
+}
+
+// Preview returns the result of a dry run of q without making the tenant active. It copies the
+// allocator, which takes time linear in the number of active tenants, and may run concurrently with
+// itself.
+func (p *Allocator) Preview(a Account, q Request) Result {
+	scratch := *p
+	scratch.levels.nodes, q.DryRun = slices.Clone(p.levels.nodes), true
+	return scratch.Take(&a, &q)
+}
+
+// Preview is like Allocator.Preview.
+func (p *Reference) Preview(a Account, q Request) Result {
+	scratch := *p
+	scratch.classes, q.DryRun = slices.Clone(p.classes), true
+	for i := range scratch.classes {
+		scratch.classes[i].levels.nodes = slices.Clone(p.classes[i].levels.nodes)
+	}
+	return scratch.Take(&a, &q)
+}
