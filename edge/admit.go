@@ -81,8 +81,8 @@ type Admission struct {
 // Admit acquires a slot from Guard, charges 1 to Rate, and charges r.Cost to Cost. If any axis
 // denies the request, nothing is taken, apart from the exceptions that [CheckAll] documents. Admit
 // waits as [Guard.Acquire] and [Limiter.Check] do, and returns their errors, except that it reports
-// [ErrFull] as a denial. Allowed is valid even with an error: the fail policy or Config.Shadow may
-// have admitted the request.
+// [ErrFull] and [ErrBlocked] as denials. Allowed is valid even with an error: the fail policy or
+// Config.Shadow may have admitted the request.
 //
 // Rate and Cost are decided together, as by [CheckAll], and must belong to the same Edge.
 func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
@@ -98,7 +98,7 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 		a.Shadow = err == nil && a.cell == nil
 		if err != nil {
 			a.Binding = ConcurrencyAxis
-			if errors.Is(err, ErrFull) {
+			if errors.Is(err, ErrFull) || errors.Is(err, ErrBlocked) {
 				err = nil
 			}
 			return a, err
@@ -141,16 +141,18 @@ const fullRetryAfter = 100 * time.Millisecond
 // latest share. Remaining estimates the free capacity over all processes, and is 0 for a denial.
 func (g *Guard) decision(key string, s Slot, err error) Decision {
 	d := Decision{Allowed: err == nil, Source: FromCredits, ResetAt: time.Now()}
-	onHold := false
+	onHold, blocked := false, errors.Is(err, ErrBlocked)
 	if o := g.find(keyName(key)); o != nil {
 		f := o.lastShare.Load()
 		d.Limit, d.Remaining = f.Limit, max(0, f.Limit-f.Others-o.count().InUse())
-		onHold = f.Limit == 0 && f.Holders > 0
+		onHold, blocked = f.Limit == 0 && f.Holders > 0, blocked || f.Blocked && err == nil && s.cell == nil
 	}
 	if err != nil {
 		d.Remaining, d.RetryAfter, d.Source = 0, fullRetryAfter, FromRefusal
 	}
 	switch refused := errors.Is(err, ErrFull) || err == nil && s.cell == nil; { // The zero Slot is from Config.Shadow.
+	case blocked:
+		d.Reason, d.RetryAfter = ReasonBlocked, 0
 	case refused && onHold:
 		d.Reason = ReasonRecovering
 	case refused:

@@ -32,6 +32,9 @@ var (
 	// ErrFull means that a Guard has no capacity for the request and the caller may not wait any
 	// longer, or that Semaphore.TryAcquire would have to wait.
 	ErrFull = errors.New("the concurrency limit is reached")
+	// ErrBlocked means that a Guard or a Semaphore has rejected a request because an operator has
+	// blocked its key. Slots and permits that the key already holds stay valid.
+	ErrBlocked = errors.New("the key is blocked")
 	// ErrLost means that permits or a concurrency share were not renewed in time, or that the
 	// cluster has revoked them. Other processes may hold them now.
 	ErrLost = errors.New("the permits are lost")

@@ -140,10 +140,10 @@ func (g *Guard) Policy() string { return g.policy }
 // fails with ErrFull within about 50 ms (longer with more than 50 processes), unless MaxWaiting lets it
 // wait. If the cluster does not answer, the error is ErrUnavailable and never ErrFull.
 //
-// Acquire can fail with [ErrFull], the error of ctx, [ErrUnavailable], [ErrInvalid] (for example if
-// n exceeds the policy's minLimit), [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted],
-// [ErrRefused], [ErrReplaced] or [ErrClosed]. With Config.Shadow it never fails, and never waits
-// for other requests to finish.
+// Acquire can fail with [ErrFull], [ErrBlocked], the error of ctx, [ErrUnavailable], [ErrInvalid]
+// (for example if n exceeds the policy's minLimit or the key's limit), [ErrUnknownPolicy],
+// [ErrUnsupported], [ErrExhausted], [ErrRefused], [ErrReplaced] or [ErrClosed]. With Config.Shadow
+// it never fails, and never waits for other requests to finish.
 func (g *Guard) Acquire(ctx context.Context, n int64) (Slot, error) { return g.AcquireKey(ctx, "", n) }
 
 // TryAcquire is like Acquire but never waits. It therefore rejects the first request, when the

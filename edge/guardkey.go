@@ -39,7 +39,7 @@ type guardKey struct {
 	// math.MaxInt64 if the edge has no estimator.
 	localEstimate atomic.Int64
 	// slowPath is true if a new request must not take a slot directly, because other callers are
-	// waiting or the key uses permits.
+	// waiting, the key uses permits, or it is blocked.
 	slowPath atomic.Bool
 	// wakeOnRelease is true if releasing a slot must call review, because a local caller, the
 	// cluster or Edge.Close is waiting for requests to finish.
@@ -67,6 +67,8 @@ type guardKey struct {
 	// problem is the error with which the cluster rejected the latest report, or nil. It is nil if
 	// a region only waits for its parent or cannot reach it.
 	problem error
+	// blocked is true if the newest share that the cluster sent says that the key is blocked.
+	blocked bool
 	// endErr is errKeyEvicted or ErrClosed once the key has permanently stopped admitting requests.
 	endErr error
 
@@ -251,7 +253,7 @@ func (o *guardKey) review(now clock.Nanos) {
 // lock o.mu.
 func (o *guardKey) updateFlags() {
 	waits := o.waiters.Len() > 0
-	setFlag(&o.slowPath, waits || o.permitModeSince != 0)
+	setFlag(&o.slowPath, waits || o.permitModeSince != 0 || o.blocked)
 	setFlag(&o.wakeOnRelease, waits || o.contendedAt != 0 || o.holding.LastReport.InUse > o.count().Share())
 }
 

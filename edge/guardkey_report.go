@@ -231,6 +231,9 @@ func (o *guardKey) applyResponse(wire *tkcoordv1.Share, holder *escrow.Holder, r
 		})
 		o.publish()
 		o.lastShare.Store(&s)
+		if s.Generation == h.Applied {
+			o.blocked = s.Blocked
+		}
 		o.repliedAt, o.full = now, s.Full && s.Share >= h.Word.Share() // A push may have overtaken the response.
 		if s.Contended {
 			o.contendedAt = now
@@ -247,7 +250,9 @@ func (o *guardKey) applyPush(s share.Share) {
 			o.contendedAt = now
 		}
 		if before := o.count().Share(); s.Holder != 0 && o.loadHolding().ApplyPush(s) {
-			o.full = o.full && s.Share <= before
+			o.full, o.blocked = o.full && s.Share <= before, s.Blocked
+			// A fixed limit is part of the settings, which only a response brings.
+			o.renew = o.renew || !o.config.Adaptive() && s.Limit != o.lastShare.Load().Limit
 			o.publish()
 			o.lastShare.Store(&s)
 		}
@@ -276,7 +281,7 @@ func (o *guardKey) applyUpdate(update func(now clock.Nanos)) {
 func shareOf(s *tkcoordv1.Share) share.Share {
 	return share.Share{
 		Holder: escrow.HolderID(s.GetSession()), Generation: share.Generation(s.GetGeneration()), Share: s.GetShare(),
-		Recalls: s.GetRecalls(), Contended: s.GetContended(), Full: s.GetFull(),
+		Recalls: s.GetRecalls(), Contended: s.GetContended(), Full: s.GetFull(), Blocked: s.GetBlocked(),
 		TTL: clock.Millis(s.GetTtlMs()), Limit: s.GetLimit(), Holders: s.GetHolders(), Others: s.GetOthersInUse(),
 	}
 }

@@ -201,8 +201,11 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 		return o.endErr
 	case o.problem != nil:
 		return o.problem
-	case n > concurrency.MaxMaxLimit || o.config.MinLimit > 0 && n > int64(o.config.MinLimit):
-		return fmt.Errorf("n: got %d, want at most the minLimit of policy %q: %w", n, o.guard.policy, ErrInvalid)
+	case o.blocked:
+		return ErrBlocked
+	case n > o.largestRequest():
+		return fmt.Errorf("n: got %d, want at most %d, the minLimit of policy %q or the limit of the key: %w",
+			n, o.largestRequest(), o.guard.policy, ErrInvalid)
 	case o.isIsolated(now) && o.localLimit() == 0:
 		return o.rejectionError()
 	case now >= o.holding.Deadline:
@@ -212,6 +215,18 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 		return o.edge.stopped()
 	}
 	return nil
+}
+
+// largestRequest returns the highest n that the limit is sure to have room for. A push may have
+// raised a fixed limit since the response that brought o.config.
+func (o *guardKey) largestRequest() int64 {
+	switch {
+	case o.config.MinLimit == 0:
+		return concurrency.MaxMaxLimit
+	case o.config.Adaptive():
+		return int64(o.config.MinLimit)
+	}
+	return max(int64(o.config.MinLimit), o.lastShare.Load().Limit)
 }
 
 // fillsLimit reports whether this edge's own requests leave no room for n more, under the limit or

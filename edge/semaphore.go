@@ -89,9 +89,9 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 //
 // Acquire fails with [ErrUnavailable] if the cluster does not respond for Config.UnavailableAfter
 // or, once the caller is in the queue, for SemaphoreOptions.TTL. It can also fail with
-// context.Cause(ctx), [ErrUnknownPolicy], [ErrUnsupported], [ErrInvalid] (for example if n exceeds
-// the policy's minLimit), [ErrExhausted], [ErrRefused] or [ErrClosed]. Config.Fail and
-// Config.Shadow have no effect: only the cluster grants permits.
+// context.Cause(ctx), [ErrBlocked], [ErrUnknownPolicy], [ErrUnsupported], [ErrInvalid] (for example
+// if n exceeds the policy's minLimit or the key's limit), [ErrExhausted], [ErrRefused] or
+// [ErrClosed]. Config.Fail and Config.Shadow have no effect: only the cluster grants permits.
 func (s *Semaphore) Acquire(ctx context.Context, key string, n int64) (*Permit, error) {
 	return s.acquire(ctx, keyName(key), n, true)
 }
@@ -199,6 +199,9 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 			lastReplyAt, timeout = now, t.s.opts.TTL
 			if p := t.newPermit(res, sent); p != nil {
 				return p, nil
+			}
+			if res.Blocked {
+				return nil, ErrBlocked
 			}
 			if res.Token == 0 && res.TtlMs == 0 && !t.req.Wait {
 				return nil, ErrFull

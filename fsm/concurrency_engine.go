@@ -33,6 +33,8 @@ type concurrencyEngine struct {
 	// The following fields are derived from the tables, and are not in snapshots.
 	// slotExpiries orders the slots by expiry time.
 	slotExpiries slotExpiryQueue
+	// keySlots counts the slots that were taken under perKey, by guard id.
+	keySlots map[uint32]keySlots
 	// queues orders the waiting tickets of each key, and all tickets by expiry time.
 	queues ticketQueues
 	// tombstoneOrder orders the tombstones of each caller by age.
@@ -51,7 +53,7 @@ type concurrencyEngine struct {
 }
 
 func newConcurrencyEngine(m *Machine) concurrencyEngine {
-	return concurrencyEngine{m: m, queues: ticketQueues{byGuard: make(map[uint32]*guardQueues)}}
+	return concurrencyEngine{m: m, keySlots: make(map[uint32]keySlots), queues: ticketQueues{byGuard: make(map[uint32]*guardQueues)}}
 }
 
 // preparePolicy returns an error if the concurrency limit of a policy is not valid.

@@ -27,8 +27,8 @@ type guard struct {
 	// reclaimed is the cumulative number of shares that expired because no report renewed them.
 	reclaimed int64
 	// limiter computes a limit, which may adapt to the latency of requests. That limit is in force
-	// unless policyState.concurrencyLimit overrides it, for example with the edges' estimates or a
-	// region's share.
+	// unless concurrencyEngine.limitInForce overrides it, for example with the edges' estimates, a
+	// key's own limit or a region's share.
 	limiter concurrency.Limiter
 	// retired is true if the policy was deleted or changed to another kind while slots, permits or
 	// shares were still held. They count against the limit again if the policy is recreated before
@@ -108,9 +108,11 @@ func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool)
 		e.dropGuard(p)
 	}
 	e.m.bounds.release(boundSlots, s.caller, 1)
+	key := s.key
+	e.countKeySlot(s, -1)
 	e.slots.Delete(e.slotKey(fence))
 	if g.tickets+g.sharedLimits > 0 {
-		e.serveNext(g.id, "")
+		e.serveNext(g.id, key)
 	}
 }
 

@@ -75,7 +75,7 @@ func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedL
 	if c == nil {
 		return nil
 	}
-	limit, slots := p.concurrencyLimit(c, e.m.now), e.heldPermits(p, key)
+	limit, slots := e.limitInForce(p, key, c, e.m.now), e.heldPermits(p, key)
 	first, all := e.queues.forKey(p.guard.id, key).waiting()
 	if mutant.Active(mutant.SharesApart) {
 		slots = 0
@@ -91,9 +91,9 @@ func (e *concurrencyEngine) editSharedLimit(p *policyState, key string) *sharedL
 	return c
 }
 
-// concurrencyLimit returns the concurrency limit that is in force for a key at now, on the cluster
-// clock. c is the key's sharedLimit, or nil if the key has none.
-func (p *policyState) concurrencyLimit(c *sharedLimit, now clock.Millis) int64 {
+// limitInForce returns the concurrency limit of a key at now, on the cluster clock. c is the key's
+// sharedLimit, or nil if the key has none. limitInForce may run concurrently with itself.
+func (e *concurrencyEngine) limitInForce(p *policyState, key string, c *sharedLimit, now clock.Millis) int64 {
 	g, others := p.guard, p.guard.sharedLimits
 	if c != nil && c.key == "" {
 		others--
@@ -112,6 +112,10 @@ func (p *policyState) concurrencyLimit(c *sharedLimit, now clock.Millis) int64 {
 		return 0
 	case p.inherited:
 		return c.fromParent.size
+	case e.isBlocked(p, key, c, now):
+		return 0
+	case p.Guard.PerKey:
+		return e.perKeyLimit(p, key, now)
 	case c != nil && c.estimate > 0 && p.Guard.Aggregate != "":
 		return min(max(c.estimate, int64(p.Guard.MinLimit)), int64(p.Guard.MaxLimit))
 	}
@@ -130,7 +134,7 @@ func (e *concurrencyEngine) updateSharedLimit(c *sharedLimit, change func(*share
 	}
 	for _, s := range t.Pushes {
 		if to := c.Member(s.Holder); to != nil {
-			s.Contended = c.isContended(e.m.now)
+			s.Contended, s.Blocked = c.isContended(e.m.now), e.isBlocked(e.m.owner(c.guard), c.key, c, e.m.now)
 			c.fromParent.addTreeTotals(&s)
 			e.m.outcome.Pushes = append(e.m.outcome.Pushes, SharePush{Edge: to.Name, Policy: e.m.names[c.guard], Key: c.key, Share: s})
 		}

@@ -63,8 +63,8 @@ func (u *ConcurrencyReport) Validate() error {
 type ShareResponse struct {
 	Err error
 	share.Share
-	// Config is the policy's concurrency configuration, with a longer Heartbeat if many edges share
-	// the limit.
+	// Config is the policy's concurrency configuration, with the key's own limit, and with a longer
+	// Heartbeat if many edges share the limit.
 	Config concurrency.Config
 }
 
@@ -119,7 +119,7 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 			return ShareResponse{Err: err}
 		}
 	}
-	config := p.Guard.ForEdges(len(c.Members()))
+	config := e.configOf(p, u.Key, c, e.m.now)
 	ttl := config.ShareTTL()
 	if mutant.Active(mutant.InflightIgnored) {
 		u.InUse = 0
@@ -137,7 +137,8 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	}
 	c = e.editSharedLimit(p, u.Key)
 	a := ShareResponse{Share: c.ShareOf(c.Member(h), ttl-clock.Resolution), Config: config}
-	a.Full = !u.IsRegion && c.Member(h).Need() > a.Share.Share && e.checkFull(p, c)
+	a.Blocked = e.isBlocked(p, u.Key, c, e.m.now)
+	a.Full = !u.IsRegion && !a.Blocked && c.Member(h).Need() > a.Share.Share && e.checkFull(p, c)
 	a.Contended = c.isContended(e.m.now)
 	// The reporting edge needs no push, because the response carries its share.
 	others := slices.DeleteFunc(e.m.outcome.Pushes[pushes:], func(s SharePush) bool { return s.Holder == h })
@@ -183,16 +184,18 @@ func (e *concurrencyEngine) checkFull(p *policyState, c *sharedLimit) bool {
 // key's sharedLimit. c is the existing record, or nil if one must be created. Errors wrap
 // ErrExhausted.
 func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *sharedLimit) (*sharedLimit, error) {
+	hasRecord := e.m.keys.guaranteesRoom(p, []byte(key), e.m.now) // Such a key always has room.
 	switch {
 	case c != nil && len(c.Members()) >= maxShareHolders:
 		return nil, fmt.Errorf("policy: %d edges have a share of %q, the maximum: %w", maxShareHolders, p.Name, ErrExhausted)
 	case c != nil:
 		return c, nil
+	case hasRecord:
 	case p.guard.sharedLimits >= int64(p.MaxKeys):
 		return nil, fmt.Errorf("key: edges have shares of %d keys of policy %q, the maximum (maxKeys): %w",
 			p.guard.sharedLimits, p.Name, ErrExhausted)
 	}
-	if err := e.m.bounds.checkBudgets(p, 0, 0); err != nil {
+	if err := e.m.bounds.checkBudgets(p, 0, 0); err != nil && !hasRecord {
 		return nil, err
 	}
 	e.sharedLimits.Put(e.sharedLimitKey(p.guard.id, key), &sharedLimit{guard: p.guard.id, key: key})

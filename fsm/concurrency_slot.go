@@ -34,6 +34,46 @@ type heldSlot struct {
 	expiresAt clock.Millis
 	// caller is the caller against whose part of Settings.MaxSlots the slot counts.
 	caller bound.Owner
+	// perKey is true if the slot counts against the limit of key only. Otherwise key is "".
+	perKey bool
+	key    string
+}
+
+// keySlots counts the slots of one guard that have perKey set.
+type keySlots struct {
+	total int64
+	byKey map[string]int64
+}
+
+// countKeySlot updates e.keySlots after a slot was added (delta is 1) or removed (delta is -1).
+func (e *concurrencyEngine) countKeySlot(s *heldSlot, delta int64) {
+	if !s.perKey {
+		return
+	}
+	slots := e.keySlots[s.guard]
+	if slots.byKey == nil {
+		slots.byKey = make(map[string]int64)
+	}
+	slots.total += delta
+	slots.byKey[s.key] += delta
+	if slots.byKey[s.key] == 0 {
+		delete(slots.byKey, s.key)
+	}
+	e.keySlots[s.guard] = slots
+	if slots.total == 0 {
+		delete(e.keySlots, s.guard)
+	}
+}
+
+// recountKeySlots rebuilds e.keySlots from the slots table.
+func (e *concurrencyEngine) recountKeySlots() {
+	clear(e.keySlots)
+	if e.slots.Len() == 0 {
+		return
+	}
+	for _, s := range e.slots.All() {
+		e.countKeySlot(s, 1)
+	}
 }
 
 // slotTable describes the table of held slots.
@@ -42,10 +82,14 @@ var slotTable = tableSpec[heldSlot]{
 	table:  func(s *state) **cow.Table[heldSlot] { return &s.concurrency.slots },
 	append: func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
 	read: func(_ *loader, r *reader) ([]byte, *heldSlot) {
-		return r.fixed(8), &heldSlot{
+		key, s := r.fixed(8), &heldSlot{
 			nonce: r.nonce(), guard: r.id(), inflightAtStart: int64(r.count(maxInflight)), start: r.millis(),
 			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))), caller: r.caller(),
 		}
+		if r.err == nil && len(r.buf) > 0 {
+			s.perKey, s.key = true, r.string(MaxKeyLen)
+		}
+		return key, s
 	},
 	validate: func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
 	owner:    func(s *heldSlot) uint32 { return s.guard },
@@ -56,8 +100,11 @@ var slotTable = tableSpec[heldSlot]{
 	},
 	image: images[heldSlot](func(img *Image) []SlotImage { return img.Slots }),
 	hooks: hooks{
-		rebuild: func(m *Machine) { m.concurrency.rebuildSlotExpiry() },
-		check:   func(m *Machine) error { return m.concurrency.checkSlotExpiry() },
+		rebuild: func(m *Machine) {
+			m.concurrency.rebuildSlotExpiry()
+			m.concurrency.recountKeySlots()
+		},
+		check: func(m *Machine) error { return m.concurrency.checkSlotExpiry() },
 	},
 }
 
@@ -138,6 +185,7 @@ func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 	fence := e.m.index<<positionBits | uint64(e.m.position)
 	s.caller = e.m.bounds.take(boundSlots, 1)
 	e.slots.Put(e.slotKey(fence), s)
+	e.countKeySlot(s, 1)
 	e.slotExpiries.push(slotExpiry{s.expiresAt, fence}, e.slots)
 	return fence
 }
@@ -147,7 +195,11 @@ func appendSlot(b []byte, s *heldSlot) []byte {
 	b = binary.AppendUvarint(b, uint64(s.guard))
 	b = binary.AppendUvarint(b, uint64(s.inflightAtStart))
 	b = binary.AppendUvarint(b, uint64(s.start))
-	return appendCaller(binary.AppendUvarint(b, uint64(s.expiresAt)), s.caller)
+	b = appendCaller(binary.AppendUvarint(b, uint64(s.expiresAt)), s.caller)
+	if s.perKey {
+		b = appendString(b, s.key)
+	}
+	return b
 }
 
 func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {

@@ -10,9 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Admit is the command that takes a slot under a policy's concurrency limit. If the policy also has
-// a rate strategy, Admit charges a cost of 1 to Key as well. If either limit denies the request,
-// nothing is taken from the other.
+// Admit is the command that takes a slot under a policy's concurrency limit, which is that of Key
+// if the policy sets perKey. If the policy also has a rate strategy, Admit charges a cost of 1 to
+// Key as well. If either limit denies the request, nothing is taken from the other.
 type Admit struct {
 	Policy, Key string
 	// Nonce is a random value that becomes part of the lease id.
@@ -179,13 +179,26 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		return Result{Err: err}
 	}
 	g := p.guard
-	limit, inShares := g.limiter.Limit(), int64(0)
-	if shared := e.editSharedLimit(p, ""); shared != nil {
+	key, limit, inShares := "", g.limiter.Limit(), int64(0)
+	if p.Guard.PerKey {
+		key = string(c.key)
+		limit = e.perKeyLimit(p, key, e.m.now)
+	}
+	if shared := e.editSharedLimit(p, key); shared != nil {
 		limit, inShares = shared.Limit, shared.Busy()-shared.Slots
 	}
 	a := &Admission{Decision: strategy.Decision{
-		Allowed: true, Limit: limit, Remaining: max(0, e.freePermits(p, "")-1), ResetAt: int64(e.m.now),
+		Allowed: true, Limit: limit, Remaining: max(0, e.freePermits(p, key)-1), ResetAt: int64(e.m.now),
 	}}
+	if until := e.m.keys.blockedUntil(p, c.key, e.m.now); until != 0 {
+		markBlocked(&a.Decision, until, e.m.now)
+		a.Axis = AxisConcurrency
+		if p.Strategy != "" {
+			a.Axis = AxisRate
+		}
+		p.Counters.refused++
+		return Result{ResultDetails: ResultDetails{Admission: a}}
+	}
 	if p.isOnHold(nil, e.m.now) && !p.hasLedgers {
 		// The policy is on a recovery hold. A policy with ledgers skips this branch, because its
 		// hold is enforced when its rate limit is charged below.
@@ -194,10 +207,10 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{Admission: a}}
 	}
-	if !e.permitsAvailable(p, "", 1) {
+	if !e.permitsAvailable(p, key, 1) {
 		a.Allowed, a.RetryAfter, a.Axis = false, max(1, int64(g.limiter.LastRTT())), AxisConcurrency
 		a.Reason = strategy.ReasonLimit
-		e.recordRefusal(p, "", 1)
+		e.recordRefusal(p, key, 1)
 		return Result{ResultDetails: ResultDetails{Admission: a}}
 	}
 	if err := e.m.bounds.check(boundSlots, 1); err != nil {
@@ -219,6 +232,8 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 		inflightAtStart: min(g.inflight+inShares, maxInflight),
 		start:           e.m.now,
 		expiresAt:       e.m.now + SlotTTL,
+		perKey:          p.Guard.PerKey,
+		key:             key,
 	}
 	a.Fence, a.ExpiresAt = e.addSlot(&s), s.expiresAt
 	a.LeaseID = leaseID(a.Fence, c.nonce)

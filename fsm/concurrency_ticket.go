@@ -119,14 +119,17 @@ func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
 	}
 }
 
-// checkAgainst returns an error if the policy might never be able to grant the command: it asks for
-// more permits than the policy's minimum limit, or has a key although the policy has no limit per
-// key.
-func (c *Acquire) checkAgainst(p *policyState) error {
-	if c.N > int64(p.Guard.MinLimit) {
-		return fieldError("n", c.N, "at most %d, the minLimit of the policy", p.Guard.MinLimit)
+// checkAcquire returns an error if the policy might never be able to grant c: it asks for more
+// permits than the policy's minimum limit or the key's limit, or has a key although the policy has
+// no limit per key. It may run concurrently with itself.
+func (e *concurrencyEngine) checkAcquire(p *policyState, c *Acquire) error {
+	switch most := e.configOf(p, c.Key, nil, e.m.now).MinLimit; {
+	case c.N <= int64(most):
+		return p.checkConcurrencyKey(c.Key)
+	case most != p.Guard.MinLimit:
+		return fieldError("n", c.N, "at most %d, the limit of the key", most)
 	}
-	return p.checkConcurrencyKey(c.Key)
+	return fieldError("n", c.N, "at most %d, the minLimit of the policy", p.Guard.MinLimit)
 }
 
 // checkConcurrencyKey returns an error if key is not empty and the policy has a single concurrency
@@ -141,8 +144,8 @@ func (p *policyState) checkConcurrencyKey(key string) error {
 // acquire executes an Acquire command. A command with a token only renews permits; see
 // renewPermits. Otherwise acquire renews the ticket if it exists, or creates it at the end of the
 // queue. It then serves the queue, so a new ticket gets its permits at once if they are free and no
-// other ticket waits. No ticket is created if the command is refused with an error, if the ticket
-// has a tombstone, or if the client would have to wait and Wait is false.
+// other ticket waits. No ticket is created if the command is refused with an error, if the key
+// is blocked, if the ticket has a tombstone, or if the client would have to wait and Wait is false.
 func (e *concurrencyEngine) acquire(c Acquire) Result {
 	t := e.tickets.Edit(c.Ticket[:])
 	if c.Token != 0 {
@@ -150,7 +153,7 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	}
 	p, err := e.m.localPolicy([]byte(c.Policy), policy.Acquire)
 	if err == nil {
-		err = c.checkAgainst(p)
+		err = e.checkAcquire(p, &c)
 	}
 	switch {
 	case err != nil:
@@ -162,6 +165,10 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 		return Result{Err: err}
 	case t != nil && (t.guard != p.guard.id || t.key != c.Key || t.permits != c.N):
 		return Result{Err: fmt.Errorf("ticket: %w", ErrOtherRequest)}
+	case (t == nil || t.token == 0) && e.isBlocked(p, c.Key, nil, e.m.now):
+		e.endTicket(c.Ticket)
+		p.Counters.refused++
+		return Result{ResultDetails: ResultDetails{Permit: &Permit{Blocked: true}}}
 	case t == nil && e.tombstones.Get(c.Ticket[:]) != nil:
 		return Result{ResultDetails: ResultDetails{Permit: &Permit{}}}
 	case t == nil && !c.Wait && !e.permitsAvailable(p, c.Key, c.N):

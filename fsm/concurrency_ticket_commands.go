@@ -110,6 +110,9 @@ type Permit struct {
 	// permits, and may also be "" although other clients do, such as after the most recently served
 	// one has released its permits.
 	Holder string
+	// Blocked is true if the request was denied because the key is blocked. The other fields are
+	// zero then.
+	Blocked bool
 }
 
 // describePermit returns the result of the Acquire c from the current state of its ticket. The

@@ -126,7 +126,7 @@ func (e *concurrencyEngine) permitsAvailable(p *policyState, key string, n int64
 func (e *concurrencyEngine) freePermits(p *policyState, key string) (n int64) {
 	c := e.editSharedLimit(p, key)
 	if c == nil {
-		return p.concurrencyLimit(nil, e.m.now) - e.heldPermits(p, key)
+		return e.limitInForce(p, key, nil, e.m.now) - e.heldPermits(p, key)
 	}
 	e.updateSharedLimit(c, func(t *share.Env) { n = c.AvailableSlots(t) })
 	return n
@@ -134,13 +134,24 @@ func (e *concurrencyEngine) freePermits(p *policyState, key string) (n int64) {
 
 // heldPermits returns how many slots and permits count against the limit of a key.
 func (e *concurrencyEngine) heldPermits(p *policyState, key string) int64 {
+	held := e.heldSlots(p, key)
 	if !p.Guard.PerKey {
-		return p.guard.inflight + e.queues.held(p.guard.id)
+		return held + e.queues.held(p.guard.id)
 	}
 	if l := e.queues.forKey(p.guard.id, key); l != nil {
-		return p.guard.inflight + l.held
+		held += l.held
 	}
-	return p.guard.inflight
+	return held
+}
+
+// heldSlots returns how many slots count against the limit of a key. Those that were taken before
+// the policy had perKey count against every key.
+func (e *concurrencyEngine) heldSlots(p *policyState, key string) int64 {
+	if !p.Guard.PerKey {
+		return p.guard.inflight
+	}
+	slots := e.keySlots[p.guard.id]
+	return p.guard.inflight - slots.total + slots.byKey[key]
 }
 
 // serveQueue grants permits to the waiting tickets of a key, oldest first. It stops at the first

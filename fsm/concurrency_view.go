@@ -15,8 +15,8 @@ import (
 // An Occupancy describes how the concurrency limit of one key is divided among slots, edges and
 // tickets.
 type Occupancy struct {
-	// Config is the policy's concurrency configuration, with a longer Heartbeat if many edges share
-	// the limit.
+	// Config is the policy's concurrency configuration, with the key's own limit, and with a longer
+	// Heartbeat if many edges share the limit.
 	Config concurrency.Config
 	// Limit is the concurrency limit that is currently in force.
 	Limit int64
@@ -59,9 +59,14 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 		return Occupancy{}, err
 	}
 	c := v.concurrency.findSharedLimit(p.guard, key)
-	o := Occupancy{Config: p.Guard, Limit: p.concurrencyLimit(c, v.now), Slots: p.guard.inflight, Reclaimed: p.guard.reclaimed}
+	e := &v.readOnlyMachine().concurrency
+	e.recountKeySlots()
+	o := Occupancy{
+		Config: e.configOf(p, key, c, v.now), Limit: e.limitInForce(p, key, c, v.now), Slots: e.heldSlots(p, key),
+		Reclaimed: p.guard.reclaimed,
+	}
 	if c != nil {
-		o.Shares, o.Config = slices.Clone(c.Members()), p.Guard.ForEdges(len(c.Members()))
+		o.Shares = slices.Clone(c.Members())
 		slices.SortFunc(o.Shares, func(a, b share.Member) int {
 			return cmp.Or(cmp.Compare(b.Hold(), a.Hold()), cmp.Compare(a.Name, b.Name), cmp.Compare(a.Holder, b.Holder))
 		})
@@ -98,7 +103,7 @@ func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
 	_, s.Waiting = e.queues.forKey(g.id, "").waiting()
 	if c := e.findSharedLimit(g, ""); c != nil {
-		s.Limit = p.concurrencyLimit(c, e.m.now)
+		s.Limit = e.limitInForce(p, "", c, e.m.now)
 		for _, x := range c.Members() {
 			s.InFlight += x.InUse
 			s.Shared += x.Hold()
@@ -173,11 +178,14 @@ func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 	return m.names[s.guard], true
 }
 
-// TicketToken returns the fencing token of a ticket, or 0 while the ticket waits. exists is false
-// if there is no such ticket.
-func (m *Machine) TicketToken(id TicketID) (token uint64, exists bool) {
-	if t := m.concurrency.tickets.Get(id[:]); t != nil {
-		return t.token, true
+// TicketStatus reports whether a ticket exists, and whether the next Acquire would end its wait:
+// the ticket has its permits, or its key is blocked or has a limit that is too low.
+func (m *Machine) TicketStatus(id TicketID) (exists, decided bool) {
+	e := &m.concurrency
+	t := e.tickets.Get(id[:])
+	if t == nil {
+		return false, false
 	}
-	return 0, false
+	p := m.owner(t.guard)
+	return true, t.token != 0 || e.isBlocked(p, t.key, nil, m.now) || e.checkAcquire(p, &Acquire{Key: t.key, N: t.permits}) != nil
 }

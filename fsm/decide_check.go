@@ -174,7 +174,7 @@ func (m *Machine) recallForKeys(p *policyState, c checkView, r reader, decisions
 		switch {
 		case m.keys.blockedUntil(p, key, m.now) != 0:
 		case p.Kind == policy.Fair && wait == nil: // All tenants draw on one budget.
-			wait = m.fair.recallCredits(p, key, cost, total-cost, &denial)
+			wait = m.fair.recallCredits(p, &locatedKey{key: key, requested: c.requested}, cost, total-cost, &denial)
 		case p.Kind != policy.Fair:
 			if w := m.recallCredits(p, &locatedKey{key: key, requested: c.requested}, cost, 0, &d); w != nil && wait == nil {
 				wait, denial = w, d

@@ -161,7 +161,7 @@ func consumeOne(m *Machine, p *policyState, k *locatedKey, cost, ownLimit escrow
 	case p.Kind == policy.Meter:
 		d, balance = m.tokens.consume(p, k, cost)
 	case p.Kind == policy.Fair:
-		d = m.fair.consume(p, k.key, cost)
+		d = m.fair.consume(p, k, cost)
 	case p.hasLedgers:
 		d, balance = m.ledgers.consume(p, k, cost, ownLimit)
 	default:

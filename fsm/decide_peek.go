@@ -37,10 +37,7 @@ func (m *Machine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strat
 	case p.Kind == policy.Meter:
 		d, recorded = m.tokens.peek(p, k, now)
 	default:
-		var s strategy.State
-		s, recorded = m.rates.stateOf(p, k, now)
-		d = p.rate.Peek(&s, int64(now))
-		p.explainDenial(&d, recorded, now)
+		d, recorded = m.rates.peek(p, k, now)
 	}
 	if !recorded && !m.hasRoom(p, k.key) {
 		p.markOverflow(&d, now)
@@ -81,6 +78,5 @@ func forecastOne(m *Machine, p *policyState, k *locatedKey, cost int64, now cloc
 	if p.hasLedgers || d.Reason == strategy.ReasonBlocked || d.Overflow && p.Overflow() == policy.Deny {
 		return strategy.Forecast{SpendableNow: d.Remaining / cost, NextReplenishAt: d.ResetAt, FullAt: d.ResetAt}
 	}
-	s, _ := m.rates.stateOf(p, k, now)
-	return p.rate.Forecast(&s, int64(now), strategy.Cost(cost))
+	return m.rates.forecast(p, k, cost, now)
 }

@@ -141,6 +141,8 @@ type stackPart struct {
 	needsRecord bool
 	// mayRecallTokens is true if a token budget denies the part, and a recall could reverse that.
 	mayRecallTokens bool
+	// neverOverflows is true if the part is admitted even if there is no room for its record.
+	neverOverflows bool
 	// tested is the sketch's estimate of the key when the part was tested.
 	tested strategy.Summary
 	strategy.Decision
@@ -318,10 +320,8 @@ func (m *Machine) testPart(x *stackPart) {
 		m.tokens.testPart(x)
 	case p.Kind != policy.Fair:
 		m.rates.testPart(x)
-	case blockedUntil == 0:
-		x.Decision = m.fair.charge(p, &x.locatedKey, escrow.Credits(x.cost), true)
 	default:
-		x.Decision = strategy.Decision{Limit: int64(p.Limit)}
+		x.Decision = m.fair.charge(p, &x.locatedKey, escrow.Credits(x.cost), true)
 	}
 	if blockedUntil != 0 {
 		markBlocked(&x.Decision, blockedUntil, m.now)
@@ -344,7 +344,7 @@ func (m *Machine) markOverflowingParts(parts []stackPart) {
 				addedToPolicy++
 			}
 		}
-		if m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) != nil {
+		if m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) != nil && !x.neverOverflows {
 			m.newKeys++ // makes the sweep free more records
 			x.policy.markOverflow(&x.Decision, m.now)
 		}

@@ -7,6 +7,7 @@ import (
 	"iter"
 	"math"
 	"slices"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -56,6 +57,7 @@ type account struct {
 // is derived from those accounts. It is implemented by fair.Allocator and fair.Reference.
 type allocator interface {
 	Take(*fair.Account, *fair.Request) fair.Result
+	Preview(fair.Account, fair.Request) fair.Result
 	Overdraw(*fair.Account, *fair.Request)
 	ExpiryWindow(*fair.Account) int64
 	Load(*fair.Account)
@@ -73,7 +75,7 @@ var accountTable = keyStateTable(tableSpec[account]{
 		b = appendString(b, key)
 		for _, n := range [...]int64{
 			a.Window, int64(a.Weight), int64(a.Credits), int64(a.Share), int64(a.Debt),
-			int64(a.NextDebt), int64(a.Refused), int64(a.Exhausted), int64(a.Expect), int64(a.Edges),
+			int64(a.NextDebt), int64(a.Refused), int64(a.Exhausted), int64(a.Expect), int64(a.Edges), int64(a.Forgiven),
 		} {
 			b = binary.AppendUvarint(b, uint64(n))
 		}
@@ -85,7 +87,8 @@ var accountTable = keyStateTable(tableSpec[account]{
 			Window: int64(r.millis()), Weight: fair.Weight(r.count(uint64(fair.MaxWeight))),
 			Credits: r.credits(), Share: r.credits(), Debt: r.credits(), NextDebt: r.credits(),
 			Refused: uint32(r.count(math.MaxUint32)), Exhausted: uint32(r.count(math.MaxUint32)),
-			Demand: fair.Demand{Expect: escrow.Credits(r.count(uint64(fair.MaxExpected))), Edges: int32(r.count(math.MaxInt32))},
+			Demand:   fair.Demand{Expect: escrow.Credits(r.count(uint64(fair.MaxExpected))), Edges: int32(r.count(math.MaxInt32))},
+			Forgiven: r.credits(),
 		}}
 	},
 	validate: func(m *Machine, key string, a *account) error { return m.fair.checkAccount(key, a) },
@@ -108,14 +111,11 @@ var accountTable = keyStateTable(tableSpec[account]{
 	compatible: func(before, after *policy.Policy) bool { return !restartsWindows(before, after) },
 }, func(a *account) clock.Millis { return a.expiresAt })
 
-// preparePolicy builds the weight table of a Fair policy. It returns an error if the policy's
-// windows are not valid.
+// preparePolicy returns an error if the windows of a Fair policy are not valid.
 func (*fairEngine) preparePolicy(p *policyState) error {
-	p.weights = nil
 	if p.Kind != policy.Fair {
 		return nil
 	}
-	p.weights = p.Sharing.Weights.Table()
 	return p.checkWindows()
 }
 
@@ -140,13 +140,17 @@ func (e *fairEngine) finder() finder { return e.accounts }
 func (e *fairEngine) allocatorOf(p *policyState) allocator {
 	x := e.allocators[p.statesID]
 	if x == nil {
-		x = new(fair.Allocator)
-		if p.Sharing.Reference {
-			x = new(fair.Reference)
-		}
+		x = newAllocator(p)
 		e.allocators[p.statesID] = x
 	}
 	return x
+}
+
+func newAllocator(p *policyState) allocator {
+	if p.Sharing.Reference {
+		return new(fair.Reference)
+	}
+	return new(fair.Allocator)
 }
 
 // rebuildAllocators rebuilds all allocators, and the expiry times of the accounts, from the
@@ -177,11 +181,15 @@ func (p *policyState) windowStart(number int64) clock.Millis {
 
 // charge decides a request of a tenant under a Fair policy, and spends its cost if the request is
 // allowed. If dryRun is true, it spends nothing, but still creates the tenant's account and makes
-// the tenant active in the window. During a recovery hold, it denies the request and changes
-// nothing.
+// the tenant active in the window. During a recovery hold or a block, it denies the request and
+// changes nothing.
 func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, dryRun bool) strategy.Decision {
 	if p.isOnHold(nil, e.m.now) {
 		return e.m.denial(strategy.ReasonRecovering, p.Limit, p.notBefore)
+	}
+	weight := e.weightOf(p, k, e.m.now)
+	if weight == 0 { // The caller completes the denial; see markBlocked.
+		return strategy.Decision{Reason: strategy.ReasonBlocked, Limit: int64(p.Limit)}
 	}
 	a, err := e.editAccount(p, k)
 	if err != nil {
@@ -189,7 +197,7 @@ func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, 
 	}
 	x := e.allocatorOf(p)
 	q := &e.request
-	*q = p.fairRequest(k.key, cost, e.m.now)
+	*q = p.fairRequest(weight, cost, e.m.now)
 	q.DryRun = dryRun
 	r := x.Take(&a.Account, q)
 	e.updateExpiry(p, k.at, a, x)
@@ -236,14 +244,14 @@ func (e *fairEngine) decideOverflow(p *policyState, cost escrow.Credits, dryRun 
 
 // fairRequest returns the allocator request for a tenant that wants to spend cost credits at the
 // time now.
-func (p *policyState) fairRequest(tenant []byte, cost escrow.Credits, now clock.Millis) fair.Request {
+func (p *policyState) fairRequest(weight fair.Weight, cost escrow.Credits, now clock.Millis) fair.Request {
 	w := p.Cadence.At(now)
 	return fair.Request{
 		Window:  p.windowNumber(w.End),
 		Elapsed: now - w.Start,
 		Length:  w.End - w.Start,
 		Limit:   p.Limit,
-		Weight:  p.weights.Lookup(tenant),
+		Weight:  weight,
 		Cost:    cost,
 	}
 }
@@ -281,10 +289,10 @@ func (e *fairEngine) expectNamedTenants(p *policyState) {
 	if p.Kind != policy.Fair || p.deleted || p.inherited || p.Sharing.Reference {
 		return
 	}
-	for name, weight := range p.Sharing.Weights.All() {
+	for name := range p.AllPatterns().All() {
 		tenant := []byte(escrow.KeyOf(name))
 		key := e.m.tableKey(p.statesID, tenant)
-		if policy.IsPattern(name) || e.accounts.Get(key) != nil {
+		if strings.Contains(name, "*") || e.accounts.Get(key) != nil {
 			continue
 		}
 		k := locatedKey{key: tenant, at: e.accounts.Locate(key)}
@@ -293,7 +301,7 @@ func (e *fairEngine) expectNamedTenants(p *policyState) {
 			return
 		}
 		x := e.allocatorOf(p).(*fair.Allocator)
-		x.Expect(&a.Account, p.windowNumber(p.Cadence.At(e.m.now).End), weight)
+		x.Expect(&a.Account, p.windowNumber(p.Cadence.At(e.m.now).End), e.weightOf(p, &k, e.m.now))
 		e.updateExpiry(p, k.at, a, x)
 	}
 }
@@ -301,8 +309,8 @@ func (e *fairEngine) expectNamedTenants(p *policyState) {
 func (e *fairEngine) checkAccount(key string, a *account) error {
 	p := e.m.owner(a.policy)
 	switch {
-	case a.Weight < 1 || a.Window < 0:
-		return fmt.Errorf("account %q has weight %d in window %d", key[4:], a.Weight, a.Window)
+	case a.Window < 0:
+		return fmt.Errorf("account %q is in window %d", key[4:], a.Window)
 	case p != nil && p.windowStart(a.Window) > e.m.now:
 		return fmt.Errorf("account %q: window %d has not begun", key[4:], a.Window)
 	}
@@ -334,7 +342,7 @@ func (e *fairEngine) checkAllocators() error {
 			p.windowIsStale(b, e.m.now) {
 			continue
 		}
-		if a := e.accounts.Get(e.m.tableKey(p.statesID, []byte(key[4:]))); a == nil || a.Credits < b.Outstanding() {
+		if a := e.accounts.Get(e.m.tableKey(p.statesID, []byte(key[4:]))); a == nil || a.Credits+a.Forgiven < b.Outstanding() {
 			errs = append(errs, fmt.Errorf("tenant %q has leased %d and its account is %+v", key[4:], b.Outstanding(), a))
 		}
 	}
@@ -350,17 +358,17 @@ func (e *fairEngine) checkAllocators() error {
 // incurred, so it is charged to the tenant even if the decision is a denial, except during a
 // recovery hold or if no account can be created. A window counts at most twice the policy's limit
 // in this way. A cost of 0 only asks whether one more credit would be allowed.
-func (e *fairEngine) consume(p *policyState, tenant []byte, cost escrow.Credits) strategy.Decision {
-	k := locatedKey{key: tenant, at: e.m.locateKey(p, tenant)}
-	d := e.charge(p, &k, max(cost, 1), cost == 0)
+func (e *fairEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits) strategy.Decision {
+	k.at = e.m.locateKey(p, k.key)
+	d := e.charge(p, k, max(cost, 1), cost == 0)
 	if d.Allowed || cost == 0 || p.isOnHold(nil, e.m.now) {
 		return d
 	}
-	a, err := e.editAccount(p, &k)
+	a, err := e.editAccount(p, k)
 	if err != nil {
 		return d
 	}
-	alloc, req := e.allocatorOf(p), p.fairRequest(tenant, cost, e.m.now)
+	alloc, req := e.allocatorOf(p), p.fairRequest(e.weightOf(p, k, e.m.now), cost, e.m.now)
 	alloc.Overdraw(&a.Account, &req)
 	e.updateExpiry(p, k.at, a, alloc)
 	p.Counters.addWithoutHolder(cost, 0)

@@ -37,7 +37,7 @@ func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.C
 		account:   a,
 		at:        k.at,
 		allocator: e.allocatorOf(p).(*fair.Allocator),
-		request:   p.fairRequest(tenant, max(1, need), e.m.now),
+		request:   p.fairRequest(e.weightOf(p, &k, e.m.now), max(1, need), e.m.now),
 	}
 	t.available = t.allocator.Available(&a.Account, &t.request)
 	return t, nil

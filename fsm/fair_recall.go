@@ -98,11 +98,12 @@ func (e *fairEngine) restOfShare(p *policyState, tenant []byte) (rest escrow.Cre
 // recallCredits implements Machine.recallCredits for a tenant. It recalls the tenant's own leases,
 // and those of all tenants if mayRecallOthers allows that. earlier is the total cost that the same
 // command charges to other tenants before this one.
-func (e *fairEngine) recallCredits(p *policyState, tenant []byte, cost, earlier escrow.Credits, d *strategy.Decision) *Wait {
+func (e *fairEngine) recallCredits(p *policyState, k *locatedKey, cost, earlier escrow.Credits, d *strategy.Decision) *Wait {
 	if p.isOnHold(nil, e.m.now) || cost > p.Limit {
 		return nil
 	}
-	tested := e.charge(p, &locatedKey{key: tenant, at: e.m.locateKey(p, tenant)}, cost, true)
+	tenant := k.key
+	tested := e.charge(p, &locatedKey{key: tenant, requested: k.requested, at: e.m.locateKey(p, tenant)}, cost, true)
 	candidates, missing := []string{string(tenant)}, e.missingCredits(p, cost+earlier)
 	if tested.Allowed && missing <= 0 || tested.Overflow {
 		return nil

@@ -151,7 +151,7 @@ func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	unspent := c.LiveOutstanding - c.LiveUsed // leased to edges and not yet reported as used
 	c.LiveKeys, c.LiveCapacity, c.LiveOutstanding = p.Counters.states, 0, 0
 	if x := e.allocators[p.statesID]; x != nil {
-		q := p.fairRequest(nil, 1, e.m.now)
+		q := p.fairRequest(fair.One, 1, e.m.now)
 		c.LiveCapacity, c.LiveOutstanding, s.HeldBack = p.Limit, x.Granted(q.Window), x.HeldBack(&q)
 	}
 	c.LiveUsed = max(0, c.LiveOutstanding-unspent)

@@ -15,7 +15,8 @@ import (
 // correct one key. The policy always belongs to this cluster, and all times are on the cluster clock.
 //
 // usageOf and keysInUse may read only tables, and no derived state or scratch memory, because they also
-// run on a View. They and explain may run concurrently with each other.
+// run on a View, unless they derive that state from the View first. They and explain may run
+// concurrently with each other.
 type keyCounter interface {
 	// usageOf returns the usage of a key at now, under the limit that k requests. It ignores a block.
 	usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage

@@ -36,6 +36,11 @@ type KeyUsage struct {
 	escrow.Adjustments
 	// Remaining is what is left. It includes Leased, and excludes Withheld.
 	Remaining escrow.Credits
+	// InFlight is true under a concurrency limit. Used is then the number of requests in flight,
+	// Leased is the idle part of the shares, and Waiting is the number of permits and requests that
+	// wait.
+	InFlight bool
+	Waiting  int64
 	// ResetAt is when the key has its whole limit again, on the cluster clock, or 0 if that does not depend
 	// on time.
 	ResetAt clock.Millis

@@ -50,6 +50,15 @@ func (e *ledgerEngine) holdersOf(p *policyState, key []byte, now clock.Millis) (
 	return all
 }
 
+// unspentCredits returns the credits of a key that holders have leased and not reported as used, in
+// the window that contains now. It may run concurrently with itself.
+func (e *ledgerEngine) unspentCredits(p *policyState, key []byte, now clock.Millis) escrow.Credits {
+	if b := e.budgets.Get(newTableKey(p.id, key)); b != nil && now < b.Window().End {
+		return b.Unspent()
+	}
+	return 0
+}
+
 // adjust implements keyCounter.
 func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow.Credits, *Wait, error) {
 	at := e.m.locateKey(p, k.key)

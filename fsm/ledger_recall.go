@@ -110,7 +110,7 @@ func (m *Machine) recallCredits(p *policyState, k *locatedKey, cost, ownLimit es
 	case !p.hasUnspentLeases(), mutant.Active(mutant.LeasedIsUsed), mutant.Active(mutant.NoRecall):
 		return nil
 	case p.Kind == policy.Fair:
-		return m.fair.recallCredits(p, k.key, cost, 0, d)
+		return m.fair.recallCredits(p, k, cost, 0, d)
 	case p.hasLedgers:
 		return m.ledgers.recallCredits(p, k, cost, ownLimit, d)
 	}

@@ -8,7 +8,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A PolicyImage represents the state of one policy in an Image. The policy's Name identifies it.
@@ -200,7 +199,7 @@ type RateStateImage struct {
 	StatesID uint32
 	Key      string
 	Exists   bool
-	// State is the encoding from strategy.State.Append.
+	// State begins with the encoding from strategy.State.Append.
 	State []byte
 }
 
@@ -209,15 +208,15 @@ func (img *RateStateImage) key(m *Machine) []byte { return m.tableKey(img.States
 func (img *RateStateImage) exists() bool { return img.Exists }
 
 func (img *RateStateImage) load(m *Machine, c *rateState) error {
-	s, _, err := strategy.Decode(img.State)
-	*c = rateState{s, img.StatesID}
-	return err
+	r := reader{buf: img.State}
+	*c = *r.rateState(img.StatesID)
+	return r.err
 }
 
 func (img *RateStateImage) save(_ *Machine, c *rateState) error {
 	img.Exists, img.State = c != nil, img.State[:0]
 	if c != nil {
-		img.State = c.Append(img.State)
+		img.State = c.append(img.State)
 	}
 	return nil
 }
@@ -325,6 +324,9 @@ type SlotImage struct {
 	// both on the cluster clock.
 	AtAcquire  int64
 	Start, End clock.Millis
+	// PerKey is true if the slot counts against the limit of Key only.
+	PerKey bool
+	Key    string
 }
 
 // LeaseID returns the lease id of the slot.
@@ -335,7 +337,7 @@ func (s *SlotImage) key(m *Machine) []byte { return m.concurrency.slotKey(s.Fenc
 func (s *SlotImage) exists() bool { return s.Exists }
 
 func (s *SlotImage) load(m *Machine, v *heldSlot) error {
-	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End, ""}
+	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End, "", s.PerKey, s.Key}
 	if p := m.owner(s.Guard); p == nil || p.guard == nil || p.guard.id != s.Guard {
 		return fmt.Errorf("id %d is not that of a guard", s.Guard)
 	}
@@ -346,7 +348,7 @@ func (s *SlotImage) load(m *Machine, v *heldSlot) error {
 func (s *SlotImage) save(_ *Machine, v *heldSlot) error {
 	*s = SlotImage{Fence: s.Fence}
 	if v != nil {
-		*s = SlotImage{s.Fence, true, v.nonce, v.guard, v.inflightAtStart, v.start, v.expiresAt}
+		*s = SlotImage{s.Fence, true, v.nonce, v.guard, v.inflightAtStart, v.start, v.expiresAt, v.perKey, v.key}
 	}
 	return nil
 }

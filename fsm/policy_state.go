@@ -63,15 +63,14 @@ type policyState struct {
 	// Lease responses share it, so it must never be modified.
 	adaptiveTier *policy.Tier
 	// rate is the strategy of a policy that the rate engine decides, and nil for other policies.
-	rate strategy.Strategy
-	// usageAfterRecovery is the least usage of a key that has no rate state: exhausted at the time
-	// of the most recent recovery, or zero if there was none.
+	rate      strategy.Strategy
+	planRates planRates
+	// usageAfterRecovery is the usage of a key that had exhausted the policy's own limit at the
+	// time of the most recent recovery, or zero if there was none; see rateEngine.lostUsage.
 	usageAfterRecovery strategy.Summary
-	// weights holds the tenant weights of a Fair policy.
-	weights *policy.WeightTable
 	// windows lists the names of the policy's derived policies; see policy_derived.go.
 	windows [][]byte
-	// plans and patterns are the tables of Policy.Plans and Policy.Patterns.
+	// plans and patterns are the tables of Policy.Plans and Policy.AllPatterns.
 	plans, patterns *policy.SizeTable
 	// smallestLimit caches Policy.SmallestLimit.
 	smallestLimit escrow.Credits
@@ -95,7 +94,7 @@ var policyTable = tableSpec[policyState]{
 // policy is invalid.
 func (m *Machine) preparePolicy(p *policyState) error {
 	p.hasLedgers, p.servesLeases, p.adaptiveTier = p.UsesLedger() && p.Kind != policy.Fair, p.Serves(policy.Lease), nil
-	p.plans, p.patterns, p.smallestLimit = p.Plans.Table(), p.Patterns.Table(), p.SmallestLimit()
+	p.plans, p.patterns, p.smallestLimit = p.Plans.Table(), p.AllPatterns().Table(), p.SmallestLimit()
 	if p.Tier.Sizing != policy.FixedSizes {
 		p.adaptiveTier = new(p.Tier)
 	}

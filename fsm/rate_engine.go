@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"fmt"
+	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -17,7 +18,11 @@ type rateEngine struct {
 
 	states *cow.Table[rateState] // by policyState.statesID and key
 
-	initial strategy.State // scratch memory for a key that has no record yet
+	// The following fields are scratch memory. initial is the state of a key that has no record
+	// yet. builder holds the strategy for a key's limit, and previous that for the limit before a
+	// change.
+	initial           strategy.State
+	builder, previous strategy.Builder
 }
 
 func newRateEngine(m *Machine) rateEngine { return rateEngine{m: m} }
@@ -26,25 +31,61 @@ func newRateEngine(m *Machine) rateEngine { return rateEngine{m: m} }
 type rateState struct {
 	strategy.State
 	policy uint32 // policyState.statesID
+	// keptUntil is 0 unless the state was changed by hand; see rateEngine.editExactState. The
+	// record then stays until this many minutes after the epoch, even if the State has expired.
+	// Minutes fit into the padding of the struct.
+	keptUntil uint32
+}
+
+const millisPerMinute = 60_000
+
+// keepUntil makes the record stay at least until t, on the cluster clock.
+func (c *rateState) keepUntil(t clock.Millis) {
+	c.keptUntil = max(c.keptUntil, uint32((min(t, clock.MaxInstant)+millisPerMinute-1)/millisPerMinute))
+}
+
+// removableAt returns the time on the cluster clock from which the record has no effect.
+func (c *rateState) removableAt() clock.Millis {
+	return max(clock.Millis(c.Expires()), clock.Millis(c.keptUntil)*millisPerMinute)
+}
+
+// append appends the record's value to b. Most records have no keptUntil, and omit it.
+func (c *rateState) append(b []byte) []byte {
+	b = c.Append(b)
+	if c.keptUntil == 0 {
+		return b
+	}
+	return appendNumbers(b, c.keptUntil)
+}
+
+// rateState decodes what rateState.append has written at the end of r.
+func (r *reader) rateState(statesID uint32) *rateState {
+	c, err := &rateState{policy: statesID}, error(nil)
+	c.State, r.buf, err = strategy.Decode(r.buf)
+	r.failOn(err)
+	if r.err == nil && len(r.buf) > 0 {
+		c.keptUntil = uint32(r.count(math.MaxUint32))
+		if c.keptUntil == 0 {
+			r.fail("a rate state is kept until 0")
+		}
+	}
+	return c
 }
 
 // rateTable describes the table of rate states.
 var rateTable = keyStateTable(tableSpec[rateState]{
 	name: "rate state", record: recordRateState, shards: budgetShards, clone: func(c *rateState) { c.State = c.Clone() },
 	table:  func(s *state) **cow.Table[rateState] { return &s.rates.states },
-	append: func(b []byte, key string, c *rateState) []byte { return c.Append(appendString(b, key)) },
+	append: func(b []byte, key string, c *rateState) []byte { return c.append(appendString(b, key)) },
 	read: func(l *loader, r *reader) ([]byte, *rateState) {
 		key, id := l.idKey(r)
 		if r.err != nil {
 			return nil, nil
 		}
-		c, err := &rateState{policy: id}, error(nil)
-		c.State, r.buf, err = strategy.Decode(r.buf)
-		r.failOn(err)
-		return key, c
+		return key, r.rateState(id)
 	},
 	validate: func(_ *Machine, key string, c *rateState) error {
-		if c.Expires() == 0 {
+		if c.removableAt() == 0 {
 			return fmt.Errorf("rate state %q is empty", key[4:])
 		}
 		return nil
@@ -55,13 +96,17 @@ var rateTable = keyStateTable(tableSpec[rateState]{
 	has: func(p *policy.Policy) bool { return p.Rate.Name != "" },
 	// The states stay valid if only the strategy's parameters change.
 	compatible: func(before, after *policy.Policy) bool { return before.Rate.Name == after.Rate.Name },
-}, func(c *rateState) clock.Millis { return clock.Millis(c.Expires()) })
+}, (*rateState).removableAt)
 
 // preparePolicy builds the strategy of a policy from its parameters.
 func (*rateEngine) preparePolicy(p *policyState) (err error) {
-	p.rate = nil
-	if p.Rate.Name != "" {
-		p.rate, err = strategy.New(p.Rate)
+	p.rate, p.planRates = nil, planRates{}
+	if p.Rate.Name == "" {
+		return nil
+	}
+	p.rate, err = strategy.New(p.Rate)
+	if err == nil {
+		p.planRates = p.findPlanRates()
 	}
 	return err
 }
@@ -72,41 +117,46 @@ func (e *rateEngine) finder() finder { return e.states }
 // charge decides whether a key can pay cost now, charges the key if so, and stores the decision in
 // d.
 func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) {
+	r := e.rateFor(p, k)
 	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
 	if c == nil {
-		*d = e.chargeNewKey(p, k, cost, false)
+		*d = e.chargeNewKey(p, k, r, cost, false)
 		return
 	}
-	*d = strategy.WithMaxDelay(p.rate, k.maxDelay).Check(&c.State, int64(e.m.now), strategy.Cost(cost))
+	*d = r.check(&c.State, int64(e.m.now), cost, k.maxDelay)
 	if d.Allowed {
-		e.states.NoteExpiry(k.at, clock.Millis(c.Expires()))
+		e.states.NoteExpiry(k.at, c.removableAt())
 		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
 	} else {
-		p.explainDenial(d, true, e.m.now)
+		p.explainDenial(d, c, e.m.now)
 	}
 }
 
 // chargeNewKey charges a key that has no record. If incurred is true, it charges the cost even if the
 // decision is a denial. It stores a charged key's state in a new record or, if the key overflows, in
-// the sketch.
-func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, cost int64, incurred bool) strategy.Decision {
-	now, usage := int64(e.m.now), e.usageOfNewKey(p, k, e.m.now)
-	e.initial = usage.State(p.rate, now)
-	d := strategy.WithMaxDelay(p.rate, k.maxDelay).Check(&e.initial, now, strategy.Cost(cost))
+// the sketch. An unlimited key that overflows is admitted without being counted.
+func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, r keyRate, cost int64, incurred bool) strategy.Decision {
+	now := int64(e.m.now)
+	var usage strategy.Summary
+	e.initial, usage = e.stateOfNewKey(p, k, r, e.m.now)
+	d := r.check(&e.initial, now, cost, k.maxDelay)
 	charged := d.Allowed || incurred
 	if charged && !d.Allowed {
-		d = e.addDebt(p, &e.initial, cost)
+		d = e.addDebt(r, &e.initial, cost)
 	}
-	p.explainDenial(&d, false, e.m.now)
-	if e.m.checkKeyCapacity(p, k.key) != nil {
+	p.explainDenial(&d, nil, e.m.now)
+	switch hasRoom := e.m.checkKeyCapacity(p, k.key) == nil; {
+	case hasRoom && charged:
+		c := &rateState{State: e.initial, policy: p.statesID}
+		e.states.PutAt(k.at, e.m.tableKey(p.statesID, k.key), c, c.removableAt())
+		p.Counters.states++
+	case !hasRoom && !r.unlimited:
 		sketched := e.m.overflow(p, &d)
 		if sketched && charged {
-			e.m.sketches.record(p, p.sketchID(), k.key, usage.Add(p.rate, &e.initial, now, strategy.Cost(cost)))
+			usage = p.sketchScale(k.key, r).Add(usage, r.counter, &e.initial, now, strategy.Cost(cost))
+			e.m.sketches.record(p, p.sketchID(), k.key, usage)
 		}
 		charged = d.Allowed || sketched && charged
-	} else if charged {
-		e.states.PutAt(k.at, e.m.tableKey(p.statesID, k.key), &rateState{e.initial, p.statesID}, clock.Millis(e.initial.Expires()))
-		p.Counters.states++
 	}
 	if charged {
 		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
@@ -115,21 +165,17 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, cost int64, inc
 }
 
 // explainDenial corrects the reason of a decision at now whose denial rests on usage that the key may not
-// have. After a recovery every key starts as exhausted, until that assumed usage has expired. Otherwise,
-// the usage of a key that has no record is only the sketch's estimate.
-func (p *policyState) explainDenial(d *strategy.Decision, recorded bool, now clock.Millis) {
+// have. c is the key's record, or nil. After a recovery every key starts as exhausted, until that
+// assumed usage has expired or was corrected by hand. Otherwise, the usage of a key that has no
+// record is only the sketch's estimate.
+func (p *policyState) explainDenial(d *strategy.Decision, c *rateState, now clock.Millis) {
 	switch {
-	case d.Reason != strategy.ReasonLimit:
+	case d.Reason != strategy.ReasonLimit, c != nil && c.keptUntil != 0:
 	case int64(now) < p.usageAfterRecovery.Expires():
 		d.Reason = strategy.ReasonRecovering
-	case !recorded:
+	case c == nil:
 		d.Reason = strategy.ReasonTooManyKeys
 	}
-}
-
-// usageOfNewKey returns an upper bound on the usage of a key that has no record.
-func (e *rateEngine) usageOfNewKey(p *policyState, k *locatedKey, now clock.Millis) strategy.Summary {
-	return e.m.estimateOf(p, k, now).Join(p.usageAfterRecovery, p.rate, int64(now))
 }
 
 // consume executes one part of a Consume for a strategy that does not use a ledger. It charges the
@@ -138,51 +184,78 @@ func (e *rateEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits)
 	if cost == 0 {
 		return e.m.peek(p, k, e.m.now)
 	}
+	r := e.rateFor(p, k)
 	k.at = e.m.locateKey(p, k.key)
 	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
 	if c == nil {
-		return e.chargeNewKey(p, k, int64(cost), true)
+		return e.chargeNewKey(p, k, r, int64(cost), true)
 	}
-	d := p.rate.Check(&c.State, int64(e.m.now), strategy.Cost(int64(cost)))
+	d := r.check(&c.State, int64(e.m.now), int64(cost), 0)
 	if !d.Allowed {
-		d = e.addDebt(p, &c.State, int64(cost))
-		p.explainDenial(&d, true, e.m.now)
+		d = e.addDebt(r, &c.State, int64(cost))
+		p.explainDenial(&d, c, e.m.now)
 	}
-	e.states.NoteExpiry(k.at, clock.Millis(c.Expires()))
+	e.states.NoteExpiry(k.at, c.removableAt())
 	p.Counters.addWithoutHolder(cost, 0)
 	return d
 }
 
 // addDebt charges a cost that the strategy has denied to s, and returns the denial that the same cost
 // gets afterwards.
-func (e *rateEngine) addDebt(p *policyState, s *strategy.State, cost int64) strategy.Decision {
-	p.rate.Consume(s, int64(e.m.now), strategy.Cost(cost))
-	return p.rate.Test(s, int64(e.m.now), strategy.Cost(cost))
+func (e *rateEngine) addDebt(r keyRate, s *strategy.State, cost int64) strategy.Decision {
+	r.counter.Consume(s, int64(e.m.now), strategy.Cost(cost))
+	return r.counter.Test(s, int64(e.m.now), strategy.Cost(cost))
 }
 
-// stateOf returns the state of a key at now, for reading only, and whether the key has a record. It
-// may run concurrently with itself.
-func (e *rateEngine) stateOf(p *policyState, k *locatedKey, now clock.Millis) (s strategy.State, recorded bool) {
+// stateOf returns the state of a key at now, and the key's record or nil. Both are for reading
+// only. stateOf may run concurrently with itself.
+func (e *rateEngine) stateOf(p *policyState, k *locatedKey, r keyRate, now clock.Millis) (strategy.State, *rateState) {
 	if c := e.states.Get(newTableKey(p.statesID, k.key)); c != nil {
-		return c.State, true
+		return c.State, c
 	}
-	return e.usageOfNewKey(p, k, now).State(p.rate, int64(now)), false
+	s, _ := e.stateOfNewKey(p, k, r, now)
+	return s, nil
+}
+
+// peek returns the decision for a cost of 1 at now, and whether the key is exempt from onMaxKeys,
+// because it has a record or is unlimited. It may run concurrently with itself.
+func (e *rateEngine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strategy.Decision, exempt bool) {
+	r := e.rateForRead(p, k, now)
+	s, c := e.stateOf(p, k, r, now)
+	d = r.peek(&s, int64(now))
+	p.explainDenial(&d, c, now)
+	return d, c != nil || r.unlimited
+}
+
+// forecast implements Machine.Forecast. It may run concurrently with itself.
+func (e *rateEngine) forecast(p *policyState, k *locatedKey, cost int64, now clock.Millis) strategy.Forecast {
+	r := e.rateForRead(p, k, now)
+	if r.unlimited {
+		return strategy.Forecast{SpendableNow: int64(escrow.MaxCredits) / cost, NextReplenishAt: int64(now), FullAt: int64(now)}
+	}
+	s, _ := e.stateOf(p, k, r, now)
+	return r.counter.Forecast(&s, int64(now), strategy.Cost(cost))
 }
 
 // testPart stores in x the decision that this part of a Stack would get, and whether its key needs
 // a new record. It charges nothing.
 func (e *rateEngine) testPart(x *stackPart) {
 	p, now := x.policy, int64(e.m.now)
-	s := &e.initial
+	r, s := e.rateFor(p, &x.locatedKey), &e.initial
 	if c := e.states.Get(e.m.tableKey(p.statesID, x.key)); c != nil {
 		s = &c.State
 	} else {
-		e.initial, x.needsRecord = e.usageOfNewKey(p, &x.locatedKey, e.m.now).State(p.rate, now), true
+		e.initial, _ = e.stateOfNewKey(p, &x.locatedKey, r, e.m.now)
+		x.needsRecord = true
 	}
-	x.Decision = strategy.WithMaxDelay(p.rate, x.maxDelay).Test(s, now, strategy.Cost(x.cost))
+	if r.unlimited {
+		x.Decision, x.neverOverflows = unlimitedDecision(now), true
+		return
+	}
+	x.Decision = strategy.WithMaxDelay(r.counter, x.maxDelay).Test(s, now, strategy.Cost(x.cost))
 	if x.Allowed {
 		// A part that is never charged must report the state before the charge.
-		before := p.rate.Peek(s, now)
+		before := r.counter.Peek(s, now)
 		x.Remaining, x.Contract.Remaining, x.ResetAt, x.Delay = before.Remaining, before.Contract.Remaining, before.ResetAt, 0
 	}
 }
@@ -200,7 +273,7 @@ type RateKeyState struct {
 func (v *View) RateKeys(f func(RateKeyState) bool) {
 	names := v.policyNames()
 	for k, c := range v.rates.states.Sorted() {
-		if !f(RateKeyState{names[c.policy], k[4:], clock.Millis(c.Expires())}) {
+		if !f(RateKeyState{names[c.policy], k[4:], c.removableAt()}) {
 			return
 		}
 	}

@@ -1,25 +1,120 @@
 package fsm
 
 import (
+	"cmp"
+	"fmt"
 	"iter"
+	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // usageOf implements keyCounter.
-func (e *rateEngine) usageOf(*policyState, *locatedKey, clock.Millis) KeyUsage { return KeyUsage{} }
-
-// keysInUse implements keyCounter.
-func (e *rateEngine) keysInUse(*policyState) iter.Seq[string] { return func(func(string) bool) {} }
-
-// explain implements keyCounter.
-func (e *rateEngine) explain(*policyState, *locatedKey, clock.Millis, *KeyStatus) {}
-
-// adjust implements keyCounter.
-func (e *rateEngine) adjust(*policyState, *locatedKey, *AdjustKey) (escrow.Credits, *Wait, error) {
-	return 0, nil, ErrUnsupported
+func (e *rateEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
+	l := e.m.keys.limitOf(p, k.key, k.requested, now)
+	r := p.rateOf(&l, nil)
+	s, _ := e.stateOf(p, k, r, now)
+	u := KeyUsage{
+		Limit:     l.CreditsOr(escrow.Credits(cmp.Or(p.Rate.Limit, p.rate.Limit()))),
+		Used:      wholeCredits(strategy.Used(r.counter, &s, int64(now))),
+		Remaining: escrow.Credits(r.peek(&s, int64(now)).Remaining),
+	}
+	if r.unlimited {
+		return u
+	}
+	u.ResetAt = clock.Millis(r.counter.Forecast(&s, int64(now), 1).FullAt)
+	if p.Rate.HasBurst() {
+		u.Burst = escrow.Credits(r.counter.Limit())
+	}
+	return u
 }
 
-// limitChanged implements keyCounter.
-func (e *rateEngine) limitChanged(*policyState, []byte, *keyLimit) {}
+// wholeCredits rounds units up, because a unit is in use until all of it has been given back. It
+// ignores the rounding errors of arrival times.
+func wholeCredits(units float64) escrow.Credits {
+	const roundingError = 1e-3
+	return escrow.Credits(min(math.Ceil(units-roundingError), float64(escrow.MaxCredits)))
+}
+
+// keysInUse implements keyCounter.
+func (e *rateEngine) keysInUse(p *policyState) iter.Seq[string] {
+	return keysWithID(e.states, p.statesID)
+}
+
+// explain implements keyCounter.
+func (e *rateEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
+	s.Decision = e.m.peek(p, k, now)
+}
+
+// adjust implements keyCounter.
+func (e *rateEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow.Credits, *Wait, error) {
+	if c.Kind == TopUp {
+		return 0, nil, fmt.Errorf("policy: %q has no fixed windows, so a top-up is %w: "+
+			"reset the key, refund units, or give the key a higher limit with an expiry", p.Name, ErrUnsupported)
+	}
+	r, now := e.rateFor(p, k), int64(e.m.now)
+	if s, _ := e.stateOf(p, k, r, e.m.now); strategy.Used(r.counter, &s, now) == 0 {
+		return 0, nil, nil
+	}
+	s, err := e.editExactState(p, k, r)
+	if err != nil {
+		return 0, nil, fmt.Errorf("%w; a key that has a record always has room", err)
+	}
+	units := math.Inf(1)
+	if c.Kind == Refund {
+		units = strategy.Cost(c.Amount)
+	}
+	given := strategy.Refund(r.counter, &s.State, now, units)
+	e.states.NoteExpiry(k.at, s.removableAt())
+	return max(1, wholeCredits(given)), nil, nil
+}
+
+// limitChanged implements keyCounter. It converts the key's state, so that the new rate applies
+// from now.
+func (e *rateEngine) limitChanged(p *policyState, key []byte, before *keyLimit) {
+	k := &locatedKey{key: key, at: e.m.locateKey(p, key)}
+	after := e.m.keys.limitOf(p, key, policy.Requested{}, e.m.now)
+	if after.Size == before.Size || strategy.Rate(p.rate) == 0 {
+		return
+	}
+	from := p.rateOf(before, &e.previous)
+	s := e.states.EditAt(k.at, e.m.tableKey(p.statesID, key))
+	if s == nil {
+		if e.m.estimateOf(p, k, e.m.now).Expires() <= int64(e.m.now) {
+			return
+		}
+		// The sketch's estimate can be read only under the limit with which it was written.
+		var err error
+		s, err = e.editExactState(p, k, from)
+		if err != nil {
+			return // The key's record was removed, so the key stays in the sketch.
+		}
+	}
+	strategy.Convert(from.counter, p.resizedRate(after.Size, &e.builder), &s.State, int64(e.m.now))
+	if s.Expires() == 0 {
+		s.keepUntil(e.m.now + 1)
+	}
+	e.states.NoteExpiry(k.at, s.removableAt())
+}
+
+// editExactState returns the record of a key for writing, and creates it from the estimates if
+// necessary. The record stays until those estimates have expired, so that they cannot replace a
+// lower usage that the caller writes. It sets k.at, and fails if there is no room for the record.
+func (e *rateEngine) editExactState(p *policyState, k *locatedKey, r keyRate) (*rateState, error) {
+	now := e.m.now
+	k.at = e.m.locateKey(p, k.key)
+	s := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
+	if s == nil {
+		if err := e.m.checkKeyCapacity(p, k.key); err != nil {
+			return nil, err
+		}
+		initial, _ := e.stateOfNewKey(p, k, r, now)
+		s = e.states.PutAt(k.at, e.m.tableKey(p.statesID, k.key), &rateState{State: initial, policy: p.statesID}, now)
+		p.Counters.states++
+	}
+	s.keepUntil(max(now+1, clock.Millis(e.m.estimateOf(p, k, now).Expires()), clock.Millis(e.lostUsage(p, k.key, r, now).Expires())))
+	return s, nil
+}

@@ -35,6 +35,8 @@ type regionShare struct {
 	// expires ttl ms later, less a margin for clock drift. ttl is set to 0 when the region drops
 	// its clock sample.
 	sentAt, ttl clock.Millis
+	// blocked is true if the parent has said that the key is blocked.
+	blocked bool
 }
 
 // applyShare records a share that the parent has granted to this region. It ignores a share that is
@@ -49,11 +51,17 @@ func (e *regionEngine) applyShare(x *ShareGrant) {
 	if c == nil || x.Generation < c.fromParent.applied {
 		return
 	}
-	c.fromParent = regionShare{x.Generation, x.Share.Share, x.Limit, x.Holders, x.Others, e.m.term, e.parent.SentAt, x.TTL}
+	keyChanged := p.Guard.PerKey && c.fromParent.applied != 0 && (x.Blocked != c.fromParent.blocked || x.Limit != c.fromParent.limit)
+	c.fromParent = regionShare{x.Generation, x.Share.Share, x.Limit, x.Holders, x.Others, e.m.term, e.parent.SentAt, x.TTL, x.Blocked}
 	// NB: the shares of the edges are lowered in this same log entry. The parent may have reclaimed
 	// the region's share while the region was silent, and in that case no edge may have its old
 	// share renewed.
-	e.m.concurrency.updateSharedLimit(c, func(t *share.Env) { c.Resize(t, p.concurrencyLimit(c, e.m.now)) })
+	e.m.concurrency.updateSharedLimit(c, func(t *share.Env) {
+		c.Resize(t, e.m.concurrency.limitInForce(p, x.Key, c, e.m.now))
+		if keyChanged {
+			c.Announce(t)
+		}
+	})
 }
 
 // addTreeTotals changes a share for one of the region's edges so that its Limit, Holders and Others
@@ -118,14 +126,14 @@ func (m *Machine) RegionShare(name, key string) (x RegionShareState, ok bool) {
 
 func appendShareGrant(b []byte, x *ShareGrant) []byte {
 	b = appendNumbers(appendString(appendString(b, x.Policy), x.Key), x.Generation)
-	return appendNumbers(b, x.Share.Share, x.Limit, x.Holders, x.Others, int64(x.TTL))
+	return appendBool(appendNumbers(b, x.Share.Share, x.Limit, x.Holders, x.Others, int64(x.TTL)), x.Blocked)
 }
 
 func (r *reader) shareGrant() ShareGrant {
 	return ShareGrant{r.policyName(), r.string(MaxKeyLen), share.Share{
 		Generation: share.Generation(r.uvarint()), Share: r.requestCount(), Limit: r.requestCount(), Holders: r.requestCount(),
 		Others: r.requestCount(),
-		TTL:    clock.Millis(r.count(uint64(concurrency.MaxShareTTL))),
+		TTL:    clock.Millis(r.count(uint64(concurrency.MaxShareTTL))), Blocked: r.bool(),
 	}}
 }
 
@@ -135,7 +143,7 @@ func (x *regionShare) append(b []byte) []byte {
 		return b
 	}
 	b = appendNumbers(appendNumbers(b, x.applied), x.size, x.limit, x.holders, x.others)
-	return appendNumbers(appendNumbers(b, x.term), x.sentAt, x.ttl)
+	return appendBool(appendNumbers(appendNumbers(b, x.term), x.sentAt, x.ttl), x.blocked)
 }
 
 func (r *reader) regionShare() regionShare {
@@ -144,6 +152,6 @@ func (r *reader) regionShare() regionShare {
 	}
 	return regionShare{
 		share.Generation(r.uvarint()), r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount(), r.uvarint(),
-		r.millis(), r.millis(),
+		r.millis(), r.millis(), r.bool(),
 	}
 }

@@ -104,7 +104,7 @@ func TestRestoreChecksContent(t *testing.T) {
 		}, "counts 2 slots, tickets and shared limits, and has 3"},
 		{"a rate state of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")
-			c := &rateState{*cellOf(m), p.statesID}
+			c := &rateState{State: *cellOf(m), policy: p.statesID}
 			m.rates.states.Put(m.tableKey(p.statesID, []byte("c")), c)
 		}, "rate state \"c\" belongs to policy \"tokens\""},
 		{"a meter of a strategy", func(m *Machine) {
@@ -115,10 +115,9 @@ func TestRestoreChecksContent(t *testing.T) {
 			*cellOf(m) = strategy.State{}
 		}, "is empty"},
 		{"a rate state of a policy to come", func(m *Machine) {
-			c := &rateState{*cellOf(m), m.nextPolicy}
+			c := &rateState{State: *cellOf(m), policy: m.nextPolicy}
 			m.rates.states.Put(m.tableKey(m.nextPolicy, []byte("c")), c)
 		}, "was never assigned"},
-		{"an account without a weight", func(m *Machine) { accountOf(m).Weight = 0 }, "has weight 0"},
 		{"an account of a window to come", func(m *Machine) { accountOf(m).Window++ }, "has not begun"},
 		{"an account of a meter", func(m *Machine) {
 			p := policyOf(m, "tokens")

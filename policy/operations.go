@@ -65,7 +65,7 @@ func (p *Policy) Serves(op Operation) bool {
 	case Consume, Stack:
 		return p.Serves(Check) || p.Serves(Debit)
 	case Admit:
-		return p.Kind == Guarded && !p.Guard.PerKey
+		return p.Kind == Guarded
 	case Acquire:
 		return p.Kind == Guarded && p.Strategy == ""
 	}

@@ -29,7 +29,7 @@ func TestServes(t *testing.T) {
 		{"meter", Policy{Kind: Meter}, "peek forecast lease debit consume stack"},
 		{"guarded, in windows", with(window, Guarded, ""), "admit"},
 		{"guarded", Policy{Kind: Guarded}, "admit acquire"},
-		{"guarded, per key", Policy{Kind: Guarded, Guard: concurrency.Config{PerKey: true}}, "acquire"},
+		{"guarded, per key", Policy{Kind: Guarded, Guard: concurrency.Config{PerKey: true}}, "admit acquire"},
 		{"fair", with(window, Fair, ""), "check lease consume stack"},
 	} {
 		var got []string

@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 )
@@ -83,13 +84,38 @@ func (p *Policy) CountsKeys() bool { return p.Strategy != "" || p.Kind == Meter 
 
 // CheckSize returns an error if s is out of range, or sets something that the policy does not have.
 func (p *Policy) CheckSize(s Size) error {
-	switch {
+	switch err := s.Validate(); {
+	case err != nil:
+		return err
 	case s.Weight != 0 && p.Kind != Fair:
 		return errors.New("only the tenants of a fairEscrow policy have a weight")
-	case s.Burst != 0 && p.Rate.Name != GCRA && p.Rate.Name != TokenBucket:
-		return errors.New("only the strategies gcra and tokenBucket have a burst")
+	case p.Kind == Fair && s != Size{Weight: s.Weight}:
+		return errors.New("the tenants of a fairEscrow policy share one limit: give a tenant a weight instead")
+	case s.Burst != 0 && !p.Rate.HasBurst():
+		return errors.New("only the strategies gcra, tokenBucket and leakyBucket have a burst")
+	case p.Kind == Guarded && p.Strategy == "" && s.Limit > concurrency.MaxMaxLimit:
+		return fmt.Errorf("limit %d is outside [1, %d], the range of a concurrency limit", s.Limit, concurrency.MaxMaxLimit)
+	case p.Rate.Name == "" || p.Rate.Validate() != nil:
+		return nil
 	}
-	return s.Validate()
+	if err := p.Rate.Resized(s.Limit, s.Burst).Validate(); err != nil {
+		return fmt.Errorf("%s would have parameters that are out of range: %w", p.Rate.Name, err)
+	}
+	return nil
+}
+
+// AllPatterns returns Patterns together with the weights of a Fair policy, which are patterns that
+// set only a weight. If both have the same name, Patterns takes precedence.
+func (p *Policy) AllPatterns() Sizes {
+	if p.Sharing.Weights == "" {
+		return p.Patterns
+	}
+	all := make(map[string]Size)
+	for name, weight := range p.Sharing.Weights.All() {
+		all[name] = Size{Weight: weight}
+	}
+	maps.Insert(all, p.Patterns.All())
+	return SizesOf(all)
 }
 
 // SmallestLimit returns the lowest number of credits in each window that the policy, its plans and its

@@ -26,8 +26,8 @@ func maxDebtTime(window float64) float64 {
 }
 
 // capDebt makes s, which was just charged, expire no later than the latest arrival time that a debt
-// may cause, or than its expiry before the charge. The arrival time of s is later than both if s was
-// converted from a much larger limit.
+// may cause, or than its expiry before the charge. The arrival time of s is later than both if s
+// was converted from a much larger limit.
 func (s *State) capDebt(latestArrival float64, expiryBefore int64) {
 	s.expiresAt = min(s.expiresAt, max(expiryBefore, ceil(latestArrival)))
 }
@@ -84,8 +84,8 @@ func (l *windowLog) Consume(s *State, now int64, cost float64) {
 		return
 	}
 	l.take(s, &v, s.isLive(kindLog, now), uint64(counted))
-	// The newest entries alone fill the limit, so the older ones matter only if the key gets a larger
-	// limit. They are merged into one entry for each of the period's logSlots slots.
+	// The newest entries alone fill the limit, so the older ones matter only if the key gets a
+	// larger limit. They are merged into one entry for each of the period's logSlots slots.
 	items, slot := s.history.items(), l.period/logSlots
 	i := len(items) - 1 - int(min(math.Ceil(l.limit), MaxLogEntries))
 	if i > 0 && math.Floor(float64(items[i-1].at)/slot) == math.Floor(float64(items[i].at)/slot) {

@@ -85,9 +85,9 @@ type Forecast struct {
 // decision has, and Forecast reports that nothing can be spent.
 //
 // A key that was never used has a cold state. A state that has expired, or that a different kind of
-// strategy wrote, is treated as cold. GCRA, TokenBucket and Leaky are one kind in this sense. A state
-// that the same kind of strategy wrote with different parameters has the same units in use; see
-// resize.go.
+// strategy wrote, is treated as cold. GCRA, TokenBucket and Leaky are one kind in this sense. A
+// state that the same kind of strategy wrote with different parameters has the same units in use;
+// see resize.go.
 //
 // The cluster clock never goes backwards. If now is nevertheless earlier than a state's latest
 // admission, no strategy admits more than it would have at the time of that admission.
@@ -139,8 +139,8 @@ type Builder struct {
 	log    windowLog
 }
 
-// Build returns the strategy that p describes, which is valid until the next call of Build. p must be
-// valid, and must not have fixed windows.
+// Build returns the strategy that p describes, which is valid until the next call of Build. p must
+// be valid, and must not have fixed windows.
 func (b *Builder) Build(p Params) Strategy {
 	switch {
 	case p.Name == GCRA && p.Period/p.Limit < resolution:

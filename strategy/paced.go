@@ -8,17 +8,18 @@ import (
 
 // A pacedStrategy gives units back at a constant rate: GCRA, TokenBucket or Leaky. Its state is an
 // arrival time or a number of tokens, which means nothing without the parameters that wrote it. The
-// state therefore records those parameters and the instant of the write. Any pacedStrategy can derive
-// from them the units that were in use at that instant, and gives the units back at its own rate from
-// then on. Reading converts only a copy, so a denial under one limit changes nothing for another.
+// state therefore records those parameters and the instant of the write. Any pacedStrategy can
+// derive from them the units that were in use at that instant, and gives the units back at its own
+// rate from then on. Reading converts only a copy, so a denial under one limit changes nothing for
+// another.
 type pacedStrategy interface {
 	Strategy
 	// rate returns the number of units that the strategy gives back per ms.
 	rate() float64
 	// unitsInUse returns how many units of s have not been given back at now.
 	unitsInUse(s *State, now int64) float64
-	// stateWith returns the state of a key that has the given units in use at now. The state expires
-	// when all of them have been given back.
+	// stateWith returns the state of a key that has the given units in use at now. The state
+	// expires when all of them have been given back.
 	stateWith(units float64, now int64) State
 }
 
@@ -27,7 +28,8 @@ const (
 	minInterval = 1000.0 / MaxNumber
 	// maxAhead bounds, in ms, how far a converted arrival time is ahead of the clock.
 	maxAhead = 1 << 54
-	// maxUnitsInUse bounds the units in use of a paced state: the largest limit and the largest debt.
+	// maxUnitsInUse bounds the units in use of a paced state: the largest limit and the largest
+	// debt.
 	maxUnitsInUse = 1 << 54
 )
 
@@ -39,8 +41,8 @@ func (s *State) unitsWhenWritten() float64 {
 	return min(max(0, s.a-float64(s.writtenAt()))/s.b, maxUnitsInUse)
 }
 
-// arrival returns the arrival time of s, which is at least now, for a strategy that writes states of
-// kind k and spaces units interval ms apart.
+// arrival returns the arrival time of s, which is at least now, for a strategy that writes states
+// of kind k and spaces units interval ms apart.
 func (s *State) arrival(k kind, interval float64, now int64) float64 {
 	switch {
 	case now >= s.expiresAt:
@@ -52,9 +54,9 @@ func (s *State) arrival(k kind, interval float64, now int64) float64 {
 	return float64(now)
 }
 
-// arrivalAfter returns the instant at which units that are in use at the instant start have been given
-// back, at one unit per interval ms. It rounds up, so that a conversion creates no units, but ignores
-// the error of dividing a time by interval and multiplying it again.
+// arrivalAfter returns the instant at which units that are in use at the instant start have been
+// given back, at one unit per interval ms. It rounds up, so that a conversion creates no units, but
+// ignores the error of dividing a time by interval and multiplying it again.
 func arrivalAfter(start int64, units, interval float64) float64 {
 	ahead := min(float64(units*interval), maxAhead)
 	arrival := float64(start) + ahead
@@ -70,9 +72,9 @@ func arrivalState(k kind, interval, units float64, now int64) State {
 	return pacedState(k, arrival, interval, now, max(now+1, ceil(arrival)))
 }
 
-// fullAt returns the instant t, by which the rate gives units of s back, or the expiry of s if that is
-// earlier. A state that was converted from a larger limit may expire before its units have been given
-// back.
+// fullAt returns the instant t, by which the rate gives units of s back, or the expiry of s if that
+// is earlier. A state that was converted from a larger limit may expire before its units have been
+// given back.
 func (s *State) fullAt(t, now int64) int64 { return min(t, max(now, s.expiresAt)) }
 
 func (g *gcra) rate() float64 { return 1 / g.t }

@@ -6,12 +6,13 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// A key keeps one count when its limit changes. Sliding windows store units, so their states mean the
-// same under every limit. For the other strategies, see pacedStrategy. The functions in this file take
-// strategies without fixed windows.
+// A key keeps one count when its limit changes. Sliding windows store units, so their states mean
+// the same under every limit. For the other strategies, see pacedStrategy. The functions in this
+// file take strategies without fixed windows.
 
-// Resized returns the parameters of a key that has another limit than p, which must be valid and must
-// not have fixed windows. A limit or burst of 0 keeps the value of p. The period never changes.
+// Resized returns the parameters of a key that has another limit than p, which must be valid and
+// must not have fixed windows. A limit or burst of 0 keeps the value of p. The period never
+// changes.
 //
 //	Strategy        limit replaces                         and scales
 //	GCRA            Limit                                  Burst
@@ -19,8 +20,8 @@ import (
 //	Leaky           the units that an empty queue accepts  RefillPerSec
 //	the others      Limit
 //
-// burst then replaces the number of units that are admitted at once. Only the first three strategies
-// use it. The result may be invalid; see Params.Validate and Params.Clamped.
+// burst then replaces the number of units that are admitted at once. Only the first three
+// strategies use it. The result may be invalid; see Params.Validate and Params.Clamped.
 func (p Params) Resized(limit, burst int64) Params {
 	n, atOnce := float64(limit), float64(burst)
 	switch p.Name {
@@ -55,6 +56,9 @@ func (p Params) Resized(limit, burst int64) Params {
 	return p
 }
 
+// HasBurst reports whether Resized uses its argument burst.
+func (p Params) HasBurst() bool { return p.Name == GCRA || p.Name == TokenBucket || p.Name == Leaky }
+
 // scale returns x·to/from. The result is exact if x or to equals from.
 func scale(x, to, from float64) float64 {
 	switch from {
@@ -66,13 +70,13 @@ func scale(x, to, from float64) float64 {
 	return float64(x*to) / from
 }
 
-// queueFor returns the maxQueueMs with which an empty queue accepts the given number of units at once.
-// Half an interval is added, so that rounding errors neither add nor remove a unit.
+// queueFor returns the maxQueueMs with which an empty queue accepts the given number of units at
+// once. Half an interval is added, so that rounding errors neither add nor remove a unit.
 func queueFor(units, ratePerSec float64) float64 { return float64((units-0.5)*1000) / ratePerSec }
 
-// Clamped returns valid parameters that admit no more than p, which must be a result of Resized, except
-// where p is slower than any valid rate. A key's size may be out of range because its policy has changed
-// since the size was checked, or because a request has named it.
+// Clamped returns valid parameters that admit no more than p, which must be a result of Resized,
+// except where p is slower than any valid rate. A key's size may be out of range because its policy
+// has changed since the size was checked, or because a request has named it.
 func (p Params) Clamped() Params {
 	switch p.Name {
 	case GCRA:
@@ -98,8 +102,8 @@ func Rate(by Strategy) float64 {
 	return 0
 }
 
-// Used returns how many units of s count against the key's limit at now. It exceeds the limit if the key
-// is in debt, or if its limit was lowered.
+// Used returns how many units of s count against the key's limit at now. It exceeds the limit if
+// the key is in debt, or if its limit was lowered.
 func Used(by Strategy, s *State, now int64) float64 {
 	now = clampInstant(now)
 	switch by := by.(type) {
@@ -113,17 +117,17 @@ func Used(by Strategy, s *State, now int64) float64 {
 	return 0
 }
 
-// Convert records that the key's strategy changes at now, so that the units in use were given back at
-// the rate of from until then, and are given back at the rate of to afterwards.
+// Convert records that the key's strategy changes at now, so that the units in use were given back
+// at the rate of from until then, and are given back at the rate of to afterwards.
 func Convert(from, to Strategy, s *State, now int64) {
 	if to, ok := to.(pacedStrategy); ok && !mutant.Active(mutant.BucketNotConverted) {
 		s.setUnits(to, Used(from, s, now), clampInstant(now))
 	}
 }
 
-// setUnits gives s the units in use at now. Units beyond the limit do not block the key for longer than
-// the strategy takes to give back a whole limit, as under a sliding window, unless s already expired
-// later.
+// setUnits gives s the units in use at now. Units beyond the limit do not block the key for longer
+// than the strategy takes to give back a whole limit, as under a sliding window, unless s already
+// expired later.
 func (s *State) setUnits(by pacedStrategy, units float64, now int64) {
 	latest := max(s.expiresAt, now+max(1, ceil(refillTime(by))))
 	*s = State{}
@@ -136,9 +140,9 @@ func (s *State) setUnits(by pacedStrategy, units float64, now int64) {
 // refillTime returns the number of ms in which the strategy gives back a whole limit.
 func refillTime(by pacedStrategy) float64 { return by.Limit() / by.rate() }
 
-// CountUnlimited counts a cost that was admitted because the key has no limit, so that the cost counts
-// if the key gets a limit. by is the policy's strategy. Under a rate, the key is treated as if its limit
-// were as large as its usage, so that the count reflects only recent requests.
+// CountUnlimited counts a cost that was admitted because the key has no limit, so that the cost
+// counts if the key gets a limit. by is the policy's strategy. Under a rate, the key is treated as
+// if its limit were as large as its usage, so that the count reflects only recent requests.
 func CountUnlimited(by Strategy, s *State, now int64, cost float64) {
 	paced, ok := by.(pacedStrategy)
 	if !ok {
@@ -154,8 +158,8 @@ func CountUnlimited(by Strategy, s *State, now int64, cost float64) {
 	s.setUnits(paced, min(units+cost, maxUnitsInUse), now)
 }
 
-// Refund removes the newest charges from s, up to the given number of units, and returns by how many
-// units Used has fallen. s is cold afterwards if no units are left in use.
+// Refund removes the newest charges from s, up to the given number of units, and returns by how
+// many units Used has fallen. s is cold afterwards if no units are left in use.
 func Refund(by Strategy, s *State, now int64, units float64) float64 {
 	now = clampInstant(now)
 	used := Used(by, s, now)
@@ -209,9 +213,9 @@ func (p *history) refund(units uint64) {
 	p.all = p.all[:p.head+last+1]
 }
 
-// A Scale lets one key share the cells of a sketch with keys of other limits. All cells of a sketch give
-// units back at the rate of the policy's strategy, so each unit of a slower key is stored as several
-// units. Sliding windows need no Scale.
+// A Scale lets one key share the cells of a sketch with keys of other limits. All cells of a sketch
+// give units back at the rate of the policy's strategy, so each unit of a slower key is stored as
+// several units. Sliding windows need no Scale.
 type Scale struct {
 	// Policy is the strategy that interprets the cells.
 	Policy Strategy

@@ -75,8 +75,8 @@ func TestConvertChangesTheRateAtOnce(t *testing.T) {
 	}
 }
 
-// However requests alternate between limits, they get no more than the largest limit alone allows, a
-// denial changes nothing, its retry time holds, and the state can be restored.
+// However requests alternate between limits, they get no more than the largest limit alone allows,
+// a denial changes nothing, its retry time holds, and the state can be restored.
 func TestAlternatingLimitsCreateNoUnits(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		p := rapid.SampledFrom(tenPerMinute[:6]).Draw(t, "params")

@@ -205,7 +205,8 @@ func (r *ring) take(s *State, v *ringView, live bool, cost float64) {
 	*s = State{kind: kindRing, a: v.at, b: r.w, history: p, expiresAt: int64(v.at) + r.ttl}
 }
 
-// adoptBuckets merges all buckets of the live state s into one if they have another length than r's.
+// adoptBuckets merges all buckets of the live state s into one if they have another length than
+// r's.
 func (r *ring) adoptBuckets(s *State) {
 	if s.b != r.w {
 		tick, n := math.Floor(s.a/r.w), total(s.history)

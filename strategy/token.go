@@ -48,8 +48,8 @@ func (b *tokenBucket) after(now int64, tokens float64) int64 {
 	return toInt64(float64(now) + math.Ceil(tokens/b.r))
 }
 
-// refilledAt returns the instant at which the bucket of s, which has tok tokens at now, has the wanted
-// number of tokens.
+// refilledAt returns the instant at which the bucket of s, which has tok tokens at now, has the
+// wanted number of tokens.
 func (b *tokenBucket) refilledAt(s *State, now int64, tok, wanted float64) int64 {
 	if tok < 0 {
 		return s.fullAt(b.after(now, wanted-tok), now)

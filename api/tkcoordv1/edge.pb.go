@@ -245,7 +245,7 @@ type AcquireRequest struct {
 	// 16 random bytes, chosen again for each acquisition. Tickets are scoped to the authenticated
 	// caller: the same bytes from another caller name another ticket.
 	Ticket []byte `protobuf:"bytes,3,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	// The number of permits, from 1 to the policy's minLimit.
+	// The number of permits, from 1 to the policy's minLimit or, with perKey, to the key's limit.
 	N int64 `protobuf:"varint,4,opt,name=n,proto3" json:"n,omitempty"`
 	// The token from an earlier response, or 0 if the caller has not received one yet.
 	Token uint64 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
@@ -396,8 +396,11 @@ type AcquireResponse struct {
 	// The sequence number of the request.
 	Seq uint64 `protobuf:"varint,7,opt,name=seq,proto3" json:"seq,omitempty"`
 	// The clock error bounds that the cluster assumes; see ExchangeResponse.drift_ppm.
-	DriftPpm      uint32 `protobuf:"varint,8,opt,name=drift_ppm,json=driftPpm,proto3" json:"drift_ppm,omitempty"`
-	SlewPpm       uint32 `protobuf:"varint,9,opt,name=slew_ppm,json=slewPpm,proto3" json:"slew_ppm,omitempty"`
+	DriftPpm uint32 `protobuf:"varint,8,opt,name=drift_ppm,json=driftPpm,proto3" json:"drift_ppm,omitempty"`
+	SlewPpm  uint32 `protobuf:"varint,9,opt,name=slew_ppm,json=slewPpm,proto3" json:"slew_ppm,omitempty"`
+	// True if the request was denied because the key is blocked. The ticket does not exist then.
+	// Permits that were granted before the block stay valid, and can be renewed.
+	Blocked       bool `protobuf:"varint,10,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -493,6 +496,13 @@ func (x *AcquireResponse) GetSlewPpm() uint32 {
 		return x.SlewPpm
 	}
 	return 0
+}
+
+func (x *AcquireResponse) GetBlocked() bool {
+	if x != nil {
+		return x.Blocked
+	}
+	return false
 }
 
 type ReleaseTicketRequest struct {
@@ -912,7 +922,10 @@ type Share struct {
 	// True if the share is below the edge's need because the requests that are in flight or waiting
 	// at all edges exceed the limit. Set only in an ExchangeResponse. If the edge does not lower its
 	// need, it is sent a larger share when one becomes available.
-	Full          bool `protobuf:"varint,14,opt,name=full,proto3" json:"full,omitempty"`
+	Full bool `protobuf:"varint,14,opt,name=full,proto3" json:"full,omitempty"`
+	// True if the key is blocked. The edge rejects new requests, and keeps reporting, so that its
+	// requests in flight can finish. Like share, it is valid for this generation.
+	Blocked       bool `protobuf:"varint,15,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1041,6 +1054,13 @@ func (x *Share) GetContended() bool {
 func (x *Share) GetFull() bool {
 	if x != nil {
 		return x.Full
+	}
+	return false
+}
+
+func (x *Share) GetBlocked() bool {
+	if x != nil {
+		return x.Blocked
 	}
 	return false
 }
@@ -2352,7 +2372,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"cluster_id\x18\t \x01(\tR\tclusterId\x12\x17\n" +
 	"\aedge_id\x18\n" +
 	" \x01(\tR\x06edgeId\x12\x10\n" +
-	"\x03seq\x18\v \x01(\x04R\x03seq\"\xf2\x01\n" +
+	"\x03seq\x18\v \x01(\x04R\x03seq\"\x8c\x02\n" +
 	"\x0fAcquireResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x03R\x05ttlMs\x12\x1b\n" +
@@ -2363,7 +2383,9 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"cluster_id\x18\x06 \x01(\tR\tclusterId\x12\x10\n" +
 	"\x03seq\x18\a \x01(\x04R\x03seq\x12\x1b\n" +
 	"\tdrift_ppm\x18\b \x01(\rR\bdriftPpm\x12\x19\n" +
-	"\bslew_ppm\x18\t \x01(\rR\aslewPpm\"M\n" +
+	"\bslew_ppm\x18\t \x01(\rR\aslewPpm\x12\x18\n" +
+	"\ablocked\x18\n" +
+	" \x01(\bR\ablocked\"M\n" +
 	"\x14ReleaseTicketRequest\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\fR\x06ticket\x12\x1d\n" +
 	"\n" +
@@ -2397,7 +2419,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x06rtt_ms\x18\n" +
 	" \x01(\x03R\x05rttMs\x12\x18\n" +
 	"\adropped\x18\v \x01(\bR\adropped\x12\x14\n" +
-	"\x05spare\x18\f \x01(\x03R\x05spare\"\x95\x03\n" +
+	"\x05spare\x18\f \x01(\x03R\x05spare\"\xaf\x03\n" +
 	"\x05Share\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
@@ -2415,7 +2437,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\rothers_in_use\x18\v \x01(\x03R\vothersInUse\x12,\n" +
 	"\x05terms\x18\f \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\x12\x1c\n" +
 	"\tcontended\x18\r \x01(\bR\tcontended\x12\x12\n" +
-	"\x04full\x18\x0e \x01(\bR\x04full\"\x9e\x01\n" +
+	"\x04full\x18\x0e \x01(\bR\x04full\x12\x18\n" +
+	"\ablocked\x18\x0f \x01(\bR\ablocked\"\x9e\x01\n" +
 	"\n" +
 	"ShareTerms\x12!\n" +
 	"\fheartbeat_ms\x18\x01 \x01(\x03R\vheartbeatMs\x12\x1b\n" +

@@ -418,8 +418,13 @@ type KeyStatus struct {
 	// When the key's block ends, or 0 if the key is not blocked or its block has no end. Unlike the
 	// field of the record, it includes a block that the policy has imposed with blockFor.
 	BlockedUntilMs int64 `protobuf:"varint,26,opt,name=blocked_until_ms,json=blockedUntilMs,proto3" json:"blocked_until_ms,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// True if the policy limits the key's concurrency. used is then the number of requests in flight,
+	// and leased is the idle part of the shares of edges and regions.
+	InFlight bool `protobuf:"varint,30,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
+	// The number of requests and permits that wait under a concurrency limit.
+	Waiting       int64 `protobuf:"varint,31,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyStatus) Reset() {
@@ -630,6 +635,20 @@ func (x *KeyStatus) GetWindows() []*KeyStatus {
 func (x *KeyStatus) GetBlockedUntilMs() int64 {
 	if x != nil {
 		return x.BlockedUntilMs
+	}
+	return 0
+}
+
+func (x *KeyStatus) GetInFlight() bool {
+	if x != nil {
+		return x.InFlight
+	}
+	return false
+}
+
+func (x *KeyStatus) GetWaiting() int64 {
+	if x != nil {
+		return x.Waiting
 	}
 	return 0
 }
@@ -1512,7 +1531,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\fblock_for_ms\x18\x04 \x01(\x03R\n" +
 	"blockForMs\x12\"\n" +
 	"\rexpires_in_ms\x18\x05 \x01(\x03R\vexpiresInMs\x12\x14\n" +
-	"\x05unset\x18\x06 \x01(\bR\x05unset\"\xc2\x06\n" +
+	"\x05unset\x18\x06 \x01(\bR\x05unset\"\xf9\x06\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -1540,7 +1559,9 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x0fomitted_holders\x18\x16 \x01(\x03R\x0eomittedHolders\x12\x15\n" +
 	"\x06now_ms\x18\x17 \x01(\x03R\x05nowMs\x12/\n" +
 	"\awindows\x18\x19 \x03(\v2\x15.tkcoord.v1.KeyStatusR\awindows\x12(\n" +
-	"\x10blocked_until_ms\x18\x1a \x01(\x03R\x0eblockedUntilMs\"c\n" +
+	"\x10blocked_until_ms\x18\x1a \x01(\x03R\x0eblockedUntilMs\x12\x1b\n" +
+	"\tin_flight\x18\x1e \x01(\bR\binFlight\x12\x18\n" +
+	"\awaiting\x18\x1f \x01(\x03R\awaiting\"c\n" +
 	"\tKeyHolder\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\bR\x06region\x12\x12\n" +

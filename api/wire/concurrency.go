@@ -63,7 +63,7 @@ func PushesToProto(pushes []fsm.SharePush) (all []*tkcoordv1.Share) {
 func shareToProto(s *share.Share) *tkcoordv1.Share {
 	return &tkcoordv1.Share{
 		Session: uint64(s.Holder), Generation: uint64(s.Generation), Share: s.Share, Recalls: s.Recalls, TtlMs: int64(s.TTL),
-		Limit: s.Limit, Holders: s.Holders, OthersInUse: s.Others, Contended: s.Contended, Full: s.Full,
+		Limit: s.Limit, Holders: s.Holders, OthersInUse: s.Others, Contended: s.Contended, Full: s.Full, Blocked: s.Blocked,
 	}
 }
 

@@ -166,7 +166,7 @@ func keyUsageToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tkc
 		Policy: policyName, Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record), Unlimited: s.Unlimited,
 		Weight: weightToFloat(s.Weight), Source: limitSources[s.Source], Plan: s.Plan, Pattern: s.Pattern,
 		Used: int64(s.Used), Leased: int64(s.Leased), Withheld: int64(s.Withheld), ToppedUp: int64(s.ToppedUp), Forgiven: int64(s.Forgiven),
-		ResetAtMs: int64(s.ResetAt), NowMs: int64(now),
+		ResetAtMs: int64(s.ResetAt), NowMs: int64(now), InFlight: s.InFlight, Waiting: s.Waiting,
 	}
 	if s.BlockedUntil != fsm.Forever {
 		w.BlockedUntilMs = int64(s.BlockedUntil)

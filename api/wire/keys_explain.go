@@ -58,7 +58,17 @@ func explainDecision(s *tkcoordv1.KeyStatus) string {
 		retry = ""
 	}
 	const denied = "Requests are denied, because "
-	switch reason := strategy.Reason(s.Reason); reason {
+	reason := strategy.Reason(s.Reason)
+	switch {
+	case reason == strategy.ReasonLimit && s.InFlight:
+		return fmt.Sprintf("Requests wait or are denied, because the key has %d in flight and %d waiting, "+
+			"and its limit of %d comes from %s. To allow more at once, raise the key's limit (tkcoord key set).",
+			s.Used, s.Waiting, s.Limit, describeSource(s))
+	case reason == strategy.ReasonLimit && s.Weight != 0:
+		return fmt.Sprintf(denied+"the tenants have used the whole of their shared budget, this one %d units of it.%s "+
+			"To allow requests sooner, raise the policy's limit, or reset the key's count (tkcoord key reset).", s.Used, retry)
+	}
+	switch reason {
 	case strategy.ReasonLimit:
 		return fmt.Sprintf(denied+"the key has used %d of its %d units, and its limit comes from %s.%s "+
 			"To allow requests sooner, raise the key's limit (tkcoord key set), or reset its count (tkcoord key reset).",

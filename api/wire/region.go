@@ -158,7 +158,7 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 	for _, s := range x.GetShares() {
 		r.Shares = append(r.Shares, fsm.ShareResponse{Err: problemFromProto(s.Problem), Share: share.Share{
 			Holder: escrow.HolderID(s.Session), Generation: share.Generation(s.Generation), Share: s.Share, Recalls: s.Recalls,
-			TTL: clock.Millis(s.TtlMs), Limit: s.Limit, Holders: s.Holders, Others: s.OthersInUse,
+			TTL: clock.Millis(s.TtlMs), Limit: s.Limit, Holders: s.Holders, Others: s.OthersInUse, Blocked: s.Blocked,
 		}})
 	}
 	return escrow.Holder{

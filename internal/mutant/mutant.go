@@ -65,8 +65,8 @@ const (
 	// LeasedForgiven lets a reset or a refund of a token budget forgive tokens that holders can still return.
 	LeasedForgiven Name = "leased-forgiven"
 
-	// BucketNotConverted reads the state of a bucket as if the key's present limit had written it, so
-	// that a change of the limit changes the units in use.
+	// BucketNotConverted reads the state of a bucket as if the key's present limit had written it,
+	// so that a change of the limit changes the units in use.
 	BucketNotConverted Name = "bucket-not-converted"
 
 	// LeasedIsUsed denies a request with the reason LIMIT if only leased credits are left.

@@ -1,6 +1,7 @@
 package check
 
 import (
+	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/policy"
@@ -126,11 +127,17 @@ func (w *sharedWindow) deny(tenant string, cost, now int64, of *policy.Policy, a
 	if of.Sharing.Reference || w.leased {
 		return
 	}
-	scale := of.Sharing.Weights.Table()
-	weight := int64(scale.Lookup([]byte(tenant)))
+	patterns := of.AllPatterns().Table()
+	weightOf := func(tenant string) int64 {
+		if pattern := patterns.Match([]byte(tenant)); pattern != nil {
+			return int64(pattern.Weight)
+		}
+		return int64(fair.One)
+	}
+	weight := weightOf(tenant)
 	all, least := int64(0), weight
 	for t := range w.known { // some may be expected that were not there in the window before
-		other := int64(scale.Lookup([]byte(t)))
+		other := weightOf(t)
 		all, least = all+other, min(least, other)
 	}
 	for t, other := range of.Sharing.Weights.All() {

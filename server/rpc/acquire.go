@@ -82,17 +82,18 @@ func (e *Edge) callLeader(ctx context.Context, cluster string, req proto.Message
 	return c.res, nil
 }
 
-// awaitTurn waits up to timeout for a ticket to get its permits, and reports whether it got them.
-// An unknown ticket counts as queued, because this node's replica may be behind.
+// awaitTurn waits up to timeout for a ticket to get its permits or to be denied because of a change
+// to its key, and reports whether that has happened. An unknown ticket counts as queued, because
+// this node's replica may be behind.
 func (e *Edge) awaitTurn(ctx context.Context, id fsm.TicketID, timeout time.Duration) bool {
 	end := time.NewTimer(timeout)
 	defer end.Stop()
 	for {
 		// NB: Take the channel before reading the ticket, so that no change is missed.
 		served := e.dispatcher.node.Replica().TicketServed()
-		var token uint64
-		e.dispatcher.node.Replica().Query(func(m *fsm.Machine) { token, _ = m.TicketToken(id) })
-		if token != 0 {
+		var decided bool
+		e.dispatcher.node.Replica().Query(func(m *fsm.Machine) { _, decided = m.TicketStatus(id) })
+		if decided {
 			return true
 		}
 		select {

@@ -248,6 +248,6 @@ func (e *Edge) mayBeRootTicket(ticket []byte) bool {
 		return false
 	}
 	here := false
-	e.dispatcher.node.Replica().Query(func(m *fsm.Machine) { _, here = m.TicketToken(fsm.TicketID(ticket)) })
+	e.dispatcher.node.Replica().Query(func(m *fsm.Machine) { here, _ = m.TicketStatus(fsm.TicketID(ticket)) })
 	return !here
 }
