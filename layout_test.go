@@ -53,6 +53,7 @@ var mayImport = map[string]string{
 	"access":           "internal/secretfile",
 	"federation":       domain + " api forecast fsm transport internal/deadline",
 	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
+	"server/httpapi":   domain + " api edge server/rpc",
 	"server/monitor":   "strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private server/admission",
 	"server/rpc": domain +
@@ -60,7 +61,8 @@ var mayImport = map[string]string{
 	"server/envoy": domain + " access api/envoyv1 edge server/admission server/tier " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server": domain +
-		" access federation fsm transport server/admission server/envoy server/monitor server/rpc server/tier internal/pki",
+		" access federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
+		"server/tier internal/pki",
 	"server/servertest": domain + " edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm server transport internal/ca internal/faulthook " +
 		"internal/pki internal/ports internal/secretfile internal/spelling internal/wan",

@@ -55,6 +55,7 @@ type Config struct {
 	// Parent makes the cluster a region of another cluster. Parent.Addresses is empty in a root
 	// cluster.
 	Parent federation.Config
+	API    APIConfig
 	Envoy  EnvoyConfig
 	OTLP   OTLPConfig
 }
@@ -64,6 +65,14 @@ type Limits struct {
 	RPC rpc.Limits
 	// Quota applies only if the node serves Envoy.
 	Quota quota.Limits
+}
+
+// APIConfig configures the listener for the HTTP API, which is secured like the gRPC listener.
+type APIConfig struct {
+	// Address is the host:port to listen on. If it is empty, the node does not serve the API.
+	Address string
+	// Hosts lists further DNS names by which clients may address a node that does not authenticate them.
+	Hosts []string
 }
 
 // EnvoyConfig configures the listener for Envoy's rate limit and quota services.

@@ -25,8 +25,8 @@ type Network interface {
 
 // listeners holds the listeners of a node. A listener that is not configured is nil.
 type listeners struct {
-	grpc, http, raft, envoy net.Listener
-	gossip                  memberlist.Transport // gossip is set only with a Config.Network.
+	grpc, http, raft, api, envoy net.Listener
+	gossip                       memberlist.Transport // gossip is set only with a Config.Network.
 }
 
 // open opens the listeners that cfg asks for. The caller must call close even if open fails.
@@ -50,6 +50,12 @@ func (l *listeners) open(cfg *Config) error {
 	if err != nil {
 		return fmt.Errorf("listen for raft: %w", err)
 	}
+	if cfg.API.Address != "" {
+		l.api, err = listen(cfg.API.Address)
+		if err != nil {
+			return fmt.Errorf("listen for the HTTP API: %w", err)
+		}
+	}
 	if cfg.Envoy.Address != "" {
 		l.envoy, err = listen(cfg.Envoy.Address)
 		if err != nil {
@@ -68,7 +74,7 @@ func (l *listeners) open(cfg *Config) error {
 // close closes the listeners that their servers have not closed already.
 func (l *listeners) close() error {
 	var errs []error
-	for _, listener := range []net.Listener{l.grpc, l.http, l.raft, l.envoy} {
+	for _, listener := range []net.Listener{l.grpc, l.http, l.raft, l.api, l.envoy} {
 		if listener == nil {
 			continue
 		}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/server/envoy"
+	"github.com/tkcoord/tkcoord/server/httpapi"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/tier"
@@ -20,7 +21,7 @@ import (
 const (
 	// TransferTimeout is how long a leader tries to transfer its leadership.
 	TransferTimeout = 3 * time.Second
-	// DrainTimeout is how long the gRPC server waits for the requests in flight.
+	// DrainTimeout is how long the HTTP API, and then the gRPC server, wait for the requests in flight.
 	DrainTimeout = 5 * time.Second
 )
 
@@ -39,7 +40,8 @@ type Server struct {
 	recorder  *rpc.Recorder
 	rpc       *rpc.Server
 	tier      *tier.Tier
-	envoy     *envoy.Server // envoy is nil without an Envoy listener.
+	api       *httpapi.Server // api is nil without a listener for the HTTP API.
+	envoy     *envoy.Server   // envoy is nil without an Envoy listener.
 
 	killed context.Context // killed ends when Kill is called.
 	kill   context.CancelFunc
@@ -57,6 +59,7 @@ func Open(cfg Config) (*Server, error) {
 		s.openParent,
 		s.openRPC,
 		s.openTier,
+		s.openAPI,
 		s.openEnvoy,
 		func() error { return s.registerObservers(s.metrics.meter(), s.metrics.contractMeter()) },
 	}
@@ -158,6 +161,15 @@ func (s *Server) openRPC() (err error) {
 	return nil
 }
 
+func (s *Server) openAPI() error {
+	if s.listeners.api != nil {
+		s.api = httpapi.NewServer(httpapi.Config{
+			RPC: s.rpc, Clock: s.node.ClusterTime, Hosts: append([]string{s.cfg.AdvertiseHost}, s.cfg.API.Hosts...), Log: s.log,
+		})
+	}
+	return nil
+}
+
 // Run serves until ctx ends, and then shuts the node down gracefully and returns nil. It returns
 // earlier if Kill is called or a component fails. Run must be called at most once.
 func (s *Server) Run(ctx context.Context) error {
@@ -167,6 +179,9 @@ func (s *Server) Run(ctx context.Context) error {
 	g, running := errgroup.WithContext(running)
 	g.Go(func() error { return s.node.Run(running, s.rpc.Peers()) })
 	g.Go(func() error { return s.rpc.Run(running, DrainTimeout) })
+	if s.api != nil {
+		g.Go(func() error { return s.api.Run(running, s.listeners.api) })
+	}
 	if s.envoy != nil {
 		g.Go(func() error { return s.envoy.Run(running, s.listeners.envoy) })
 	}
@@ -195,6 +210,11 @@ func (s *Server) prepareShutdown() {
 	defer cancel()
 	if err := s.node.StepDown(ctx); err != nil && s.killed.Err() == nil {
 		s.log.Warn("failed to transfer leadership", "err", err)
+	}
+	if s.api != nil {
+		ctx, cancel := context.WithTimeout(s.killed, DrainTimeout)
+		defer cancel()
+		s.api.Drain(ctx)
 	}
 	if err := s.tier.Close(); err != nil {
 		s.log.Warn("failed to return some credits of this node", "err", err)
@@ -262,6 +282,14 @@ func (s *Server) RPC() *rpc.Server { return s.rpc }
 // GRPCAddr returns the local address of the gRPC listener. Node().Addresses() returns the
 // advertised addresses.
 func (s *Server) GRPCAddr() net.Addr { return s.listeners.grpc.Addr() }
+
+// APIAddr returns the local address of the listener for the HTTP API, or nil if the node has none.
+func (s *Server) APIAddr() net.Addr {
+	if s.listeners.api == nil {
+		return nil
+	}
+	return s.listeners.api.Addr()
+}
 
 // EnvoyAddr returns the local address of the Envoy listener, or nil if the node has none.
 func (s *Server) EnvoyAddr() net.Addr {

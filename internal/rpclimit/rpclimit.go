@@ -73,6 +73,11 @@ func ReceiveAdmitted(recv func(any) error, m any, limit Limit, admitter Admitter
 	return r.refusal
 }
 
+// Encoded returns a function for Receive that yields a message which did not arrive through gRPC.
+func Encoded(message []byte) (recv func(any) error) {
+	return func(v any) error { return codec{}.Unmarshal(mem.BufferSlice{mem.SliceBuffer(message)}, v) }
+}
+
 // A request carries a limit into the codec and the verdict out of it. The codec cannot return the
 // verdict as an error, because gRPC would end the call with the status INTERNAL.
 type request struct {

@@ -1,6 +1,24 @@
-// Package httpapi serves the HTTP API of a node.
+// Package httpapi serves the HTTP API of a node, which docs/http.md describes, and the forward
+// authentication of docs/proxies.md.
+//
+// The package only translates. It converts JSON to the messages of the gRPC services, and passes them to
+// the handlers of package rpc through an [rpc.HTTPRequest]. TLS, roles, bounds, admission control, metrics
+// and traces are therefore those of gRPC. The library huma validates each request against the Go type of its
+// body, and generates the OpenAPI document from the same types.
+//
+// A request takes this path:
+//
+//	Server.ServeHTTP     routes the request
+//	Server.guard         refuses browsers, authorizes the caller, and then reads the body
+//	huma                 validates and decodes the body and the parameters
+//	Server.check         or another operation; it calls the gRPC handler with call
+//
+// # Reading order
+//
+//  1. server.go has the listener and the routing, and operation.go declares operations.
+//  2. guard.go and browser.go decide which requests reach an operation, and json.go decodes them.
+//  3. problem.go converts errors.
+//  4. check.go, permits.go, keys.go, policies.go, status.go and auth.go have the operations.
 //
 // This package is not a stable API.
 package httpapi
-
-import _ "github.com/danielgtaylor/huma/v2" // The API is declared with huma.

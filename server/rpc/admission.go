@@ -29,7 +29,7 @@ func priorityOf(method string) admission.Priority {
 	return admission.High
 }
 
-// isGatedOnArrival reports whether guardUnary passes the calls of a unary method through the gate.
+// isGatedOnArrival reports whether admitUnary passes the calls of a unary method through the gate.
 // The Node service belongs to Raft and never waits.
 func isGatedOnArrival(method string) bool {
 	return !strings.HasPrefix(method, "/"+tkcoordv1.Node_ServiceDesc.ServiceName+"/")

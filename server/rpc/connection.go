@@ -38,7 +38,9 @@ const (
 // renewed certificate loses no call. Once the certificate has expired or been revoked, or its
 // authority is no longer trusted, new calls are refused, streams end, and the connection is closed.
 type connection struct {
-	*drainableConn
+	net.Conn
+	// goAway asks the client to reconnect, and may block.
+	goAway func()
 	peer   *pki.Peer
 	caller *Caller
 	set    *connectionSet
@@ -59,9 +61,9 @@ type connectionSet struct {
 }
 
 // add starts to watch a connection whose handshake is complete. raw is the connection below TLS.
-func (s *connectionSet) add(conn *drainableConn, raw net.Conn, p *pki.Peer, caller *Caller, log *slog.Logger) *connection {
+func (s *connectionSet) add(conn, raw net.Conn, goAway func(), p *pki.Peer, caller *Caller, log *slog.Logger) *connection {
 	c := &connection{
-		drainableConn: conn, peer: p, caller: caller, set: s,
+		Conn: conn, goAway: goAway, peer: p, caller: caller, set: s,
 		draining: make(chan struct{}), invalid: make(chan struct{}), closed: make(chan struct{}),
 	}
 	s.mu.Lock()
@@ -82,7 +84,7 @@ func (c *connection) Close() error {
 		defer c.set.mu.Unlock()
 		delete(c.set.all, c)
 	})
-	return c.drainableConn.Close()
+	return c.Conn.Close()
 }
 
 // watch keeps verifying the client's certificate until the connection is closed. It drains the

@@ -5,7 +5,8 @@
 //
 // A strict check, which is a check that the Raft log decides, takes this path:
 //
-//	Server.guardUnary                      authorizes, admits and decodes the request
+//	Server.guardUnary                      authorizes the request; for HTTP, Server.BeginHTTP does
+//	Server.admitUnary                      admits and decodes the request
 //	RateLimiter.Check
 //	RateLimiter.checkKeys                  wraps the request in a call
 //	RateLimiter.decideLocallyOrDispatch    sends two-tier checks to checkOnTier instead
@@ -50,7 +51,8 @@
 //     admission.go gives each method its priority in the node's admission.Gate.
 //  6. register.go, identify.go, authorize.go and permission.go authenticate and authorize callers.
 //     pools.go divides the node's connections, streams and waiting calls among them, and
-//     incomplete.go counts the bytes of requests that are still arriving.
+//     incomplete.go counts the bytes of requests that are still arriving. http.go applies all of
+//     this to the connections and requests of package httpapi.
 //  7. parent.go and parent_stack.go are a region's side of federation, and region.go and
 //     region_forward.go are the parent's side.
 //  8. keys.go, keys_commands.go and keys_list.go serve the Keys service.

@@ -55,9 +55,19 @@ const handshakeMethod = "TLS handshake"
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	s, caller := k.server, &Caller{Address: raw.RemoteAddr().String()}
-	paced := s.gate.NewConn(raw)
-	conn, info, err := k.TransportCredentials.ServerHandshake(paced)
+	return k.server.handshake(k.server.gate.NewConn(raw), k.TransportCredentials.ServerHandshake, k.server.watchFrames)
+}
+
+// handshake secures a new connection, identifies its client and charges the connection to that client.
+// secure performs the TLS handshake, if any. watch wraps the secured connection for its protocol, and must
+// set paced.Drain. The returned AuthInfo is a peerAuthInfo unless there is an error.
+func (s *Server) handshake(
+	paced *admission.Conn,
+	secure func(net.Conn) (net.Conn, credentials.AuthInfo, error),
+	watch func(conn net.Conn, paced *admission.Conn, caller *Caller) net.Conn,
+) (net.Conn, credentials.AuthInfo, error) {
+	caller := &Caller{Address: paced.RemoteAddr().String()}
+	conn, info, err := secure(paced)
 	if revoked, ok := errors.AsType[*pki.RevokedError](err); ok {
 		caller.Via = ByCertificate
 		// A certificate without a role still yields a name.
@@ -71,7 +81,7 @@ func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credent
 	t, ok := info.(credentials.TLSInfo)
 	if !ok {
 		conn, id.refusal = s.pools.admitConnection(conn, paced, caller)
-		return s.watchFrames(conn, paced, caller), id, nil
+		return watch(conn, paced, caller), id, nil
 	}
 	caller.Via = ByCertificate
 	caller.Identity, id.noRoleErr = access.IdentifyCertificate(t.State.PeerCertificates[0], s.node.Cluster())
@@ -85,12 +95,13 @@ func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credent
 		return nil, nil, errors.Join(fmt.Errorf("certificate of %s: %w", caller.Name, err), conn.Close())
 	}
 	conn, id.refusal = s.pools.admitConnection(conn, paced, caller)
-	id.conn = s.connections.add(s.watchFrames(conn, paced, caller), paced, p, caller, s.cfg.Log)
+	conn = watch(conn, paced, caller)
+	id.conn = s.connections.add(conn, paced, paced.Drain, p, caller, s.cfg.Log)
 	return id.conn, id, nil
 }
 
 // watchFrames wraps a connection whose handshake is complete. paced is the same connection below TLS.
-func (s *Server) watchFrames(conn net.Conn, paced *admission.Conn, caller *Caller) *drainableConn {
+func (s *Server) watchFrames(conn net.Conn, paced *admission.Conn, caller *Caller) net.Conn {
 	c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(s.gate.IncompleteAccount(caller.gateName()))}
 	paced.Drain = c.goAway
 	return c

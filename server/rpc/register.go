@@ -55,7 +55,8 @@ func (g guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	guarded.Methods, guarded.Streams = slices.Clone(desc.Methods), slices.Clone(desc.Streams)
 	for i, m := range desc.Methods {
 		method := "/" + desc.ServiceName + "/" + m.MethodName
-		guarded.Methods[i].Handler = g.owner.guardUnary(method, m.Handler)
+		serve := g.owner.admitUnary(method, impl, m.Handler)
+		g.owner.unary[method], guarded.Methods[i].Handler = serve, g.owner.guardUnary(method, serve)
 		if isGatedOnArrival(method) {
 			g.gated[method] = priorityOf(method)
 		}
@@ -72,24 +73,36 @@ func (g guardedServer) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	g.Server.RegisterService(&guarded, impl)
 }
 
-// guardUnary returns a handler that checks the caller's role, waits for admission, decodes the request, checks the
-// policies that the request names, and then calls next. It reports each call to Config.Observe.
-func (s *Server) guardUnary(method string, next grpc.MethodHandler) grpc.MethodHandler {
-	limit, gated, priority := decodeLimit(method, false), isGatedOnArrival(method), priorityOf(method)
-	return func(srv any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (res any, err error) {
+// A unaryHandler serves a call that Server.authorize has accepted, with the context and the value of
+// confined that authorize returned. decode reads the request; see rpclimit.Receive.
+type unaryHandler func(ctx context.Context, confined bool, decode func(any) error) (any, error)
+
+// guardUnary returns a handler that checks the caller's role and then calls serve. It reports each call to
+// Config.Observe.
+func (s *Server) guardUnary(method string, serve unaryHandler) grpc.MethodHandler {
+	return func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (res any, err error) {
 		start := time.Now()
 		defer func() { s.observeCall(method, status.Code(err), time.Since(start)) }()
 		ctx, confined, err := s.authorize(ctx, method)
 		if err != nil {
 			return nil, err
 		}
+		return serve(ctx, confined, decode)
+	}
+}
+
+// admitUnary returns a handler that waits for admission, decodes the request, checks the policies that the
+// request names, and then calls the method next of the service impl.
+func (s *Server) admitUnary(method string, impl any, next grpc.MethodHandler) unaryHandler {
+	limit, gated, priority := decodeLimit(method, false), isGatedOnArrival(method), priorityOf(method)
+	return func(ctx context.Context, confined bool, decode func(any) error) (any, error) {
 		var admitter rpclimit.Admitter
 		if gated {
 			call := s.gate.NewCall(ctx, callerIn(ctx).gateName(), priority)
 			defer call.Finish()
 			ctx, admitter = call, call
 		}
-		return next(srv, ctx, func(req any) error {
+		return next(impl, ctx, func(req any) error {
 			if err := rpclimit.ReceiveAdmitted(decode, req, limit, admitter); err != nil || !confined {
 				return err
 			}

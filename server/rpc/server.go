@@ -27,6 +27,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
+	"google.golang.org/grpc/tap"
 )
 
 // MaxMessage is the maximum size of an encoded request in bytes. It is much larger than a log
@@ -112,6 +113,10 @@ type Server struct {
 	// drain is closed when the server begins to shut down.
 	drain  chan struct{}
 	traces *tracing
+	// unary has the handler of each unary method, which gRPC and the HTTP API share.
+	unary map[string]unaryHandler
+	// tap refuses the calls of a caller that is being shed, as soon as their headers have arrived.
+	tap tap.ServerInHandle
 
 	limiter *RateLimiter
 	audit   *Auditor
@@ -156,10 +161,11 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	}
 	s.relays = newRelays(s.forwarder, cfg.Log)
 	s.gate = s.newGate()
+	s.unary, s.tap = make(map[string]unaryHandler), s.gate.Tap(s.classify, s.GateName)
 	s.grpc.owner, s.grpc.gated = s, make(map[string]admission.Priority)
 	s.grpc.Server = grpc.NewServer(append(slices.Concat(s.traces.serverOptions(), rpclimit.ServerOptions(MaxMessage)),
 		grpc.Creds(s.credentials()),
-		grpc.InTapHandle(s.gate.Tap(s.classify, s.GateName)),
+		grpc.InTapHandle(s.tap),
 		grpc.MaxConcurrentStreams(4096),
 		// With dynamic windows, gRPC would send a ping to estimate the bandwidth after nearly every
 		// request of an edge.

@@ -88,8 +88,20 @@ func (t *tracing) startItem(ctx context.Context, fullMethod string, parent []byt
 	return span
 }
 
-// endItem ends a span from startItem, which may be nil. err is the item's status error, or nil. As in
-// otelgrpc, only the codes that blame the server mark the span as failed.
+// startHTTP starts the span for a call of fullMethod that arrived over HTTP, and returns a context with
+// the span. traceparent is the W3C header of the request, or "". The span is nil if the call is not traced.
+func (t *tracing) startHTTP(ctx context.Context, fullMethod, traceparent string) (context.Context, trace.Span) {
+	if t == nil || !isTracedCall(&stats.RPCTagInfo{FullMethodName: fullMethod}) {
+		return ctx, nil
+	}
+	name := strings.TrimPrefix(fullMethod, "/")
+	ctx = propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{"traceparent": traceparent})
+	return t.tracer.Start(ctx, name, trace.WithSpanKind(trace.SpanKindServer),
+		trace.WithAttributes(semconv.RPCMethod(name), semconv.NetworkProtocolName("http")))
+}
+
+// endItem ends a span from startItem or startHTTP, which may be nil. err is the call's status error, or
+// nil. As in otelgrpc, only the codes that blame the server mark the span as failed.
 func endItem(span trace.Span, err error) {
 	if span == nil || !span.IsRecording() {
 		return

@@ -3,6 +3,8 @@ package servertest
 import (
 	"context"
 	"fmt"
+	"net"
+	"net/http"
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
@@ -51,6 +53,19 @@ func (n *Node) Conn(opts ...grpc.DialOption) *grpc.ClientConn {
 	n.cluster.t.Helper()
 	return n.cluster.dial([]string{n.address(grpcPort)}, opts)
 }
+
+// HTTPClient returns a new client that can reach the HTTP API of the nodes at their [Node.APIURL]. Its
+// connections are closed when the test ends.
+func (c *Cluster) HTTPClient() *http.Client {
+	transport := &http.Transport{DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
+		return c.network.client.Dial(ctx, address)
+	}}
+	c.t.Cleanup(transport.CloseIdleConnections)
+	return &http.Client{Transport: transport}
+}
+
+// APIURL returns the base URL of the node's HTTP API, which only [Cluster.HTTPClient] can reach.
+func (n *Node) APIURL() string { return "http://" + n.address(apiPort) }
 
 // EnvoyConn returns a new connection to the cluster's implementation of Envoy's rate limit and
 // quota services. It waits until a node accepts the connection, which is closed when the test ends.

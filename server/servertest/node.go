@@ -25,6 +25,7 @@ const (
 	raftPort   = "7701"
 	gossipPort = "7702"
 	envoyPort  = "7704"
+	apiPort    = "7705"
 )
 
 // A Node is one member of a Cluster. It keeps its data when it is stopped or killed.
@@ -57,6 +58,7 @@ func (c *Cluster) newNode() *Node {
 	cfg.GRPCAddress = n.address(grpcPort)
 	cfg.RaftAddress = n.address(raftPort)
 	cfg.Envoy.Address = n.address(envoyPort)
+	cfg.API.Address = n.address(apiPort)
 	cfg.Node.ID = n.Name
 	cfg.Node.Cluster = c.name
 	cfg.Node.DataDir = c.t.TempDir()

@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	_ "embed"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -44,8 +45,8 @@ func newDevCommand(a *cli) *cobra.Command {
 		Args:    wantArgs(0, 0, ""),
 		Long: `Run a cluster of one, three or five nodes in this process until Ctrl-C. The
 nodes use real gRPC, gossip and HTTP listeners, logs on disk, and Raft over
-mutual TLS with generated certificates. gRPC is plaintext and listens only on
-127.0.0.1, so that every tkcoord command works without further flags.
+mutual TLS with generated certificates. gRPC and the HTTP API are plaintext and
+listen only on 127.0.0.1, so that tkcoord and curl work without further flags.
 
 With --demo, a fleet of edges sends traffic, and a live view shows what is
 admitted and denied. With --kill-leader, the leader is killed repeatedly, and
@@ -92,7 +93,7 @@ partitioned from its parent and reconnects.`,
 	f := cmd.Flags()
 	f.IntVar(&o.nodes, "nodes", o.nodes, "`number` of nodes: 1, 3 or 5")
 	f.StringVar(&o.data, "data", "", "`directory` for the nodes' data, kept after exit; the default is a temporary directory")
-	f.IntVar(&o.basePort, "base-port", o.basePort, "first `port`: node i uses four ports from base + 10·i; 0 picks free ones")
+	f.IntVar(&o.basePort, "base-port", o.basePort, "first `port`: node i uses up to six ports from base + 10·i; 0 picks free ones")
 	f.StringArrayVar(&o.policies, "policies", nil, "`file` or directory of policies instead of the samples; may be repeated")
 	o.registerContractFlags(f)
 	registerStrict(f, "strict-policies", &o.strict)
@@ -181,7 +182,7 @@ func (o *devOptions) initialPolicies(ctx context.Context, a *cli) ([]policy.Poli
 }
 
 // printOverview prints the nodes' addresses, the policies, and commands to try. With the sample
-// policies the text fits into 24 lines of 80 columns.
+// policies the text fits into 80 columns.
 func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 	nodes := &table{}
 	nodes.row("NODE", "GRPC", "RAFT (MTLS)", "GOSSIP", "HTTP")
@@ -194,6 +195,7 @@ func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 	// Write errors are ignored here and below, because closing the terminal stops the program
 	// anyway.
 	_ = nodes.write(w)
+	fmt.Fprintf(w, "api %s\n", c.apiURL())
 	fmt.Fprint(w, c.envoyLine())
 	list := &table{}
 	list.row("POLICY", "EACH KEY HAS")
@@ -206,6 +208,7 @@ func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 		try = suggestions(policies, programName(), c.regions[0].addresses()[0]) + fmt.Sprintf("  %s regions --addr %s\n",
 			programName(), c.addresses()[0])
 	}
+	try += curlSuggestion(policies, c.apiURL())
 	fmt.Fprintf(w, "try, in another terminal:\n%sready %s; Ctrl-C stops it\n", try, strings.Join(c.addresses(), ","))
 }
 
@@ -244,8 +247,24 @@ func suggestions(policies []policy.Policy, program, addr string) string {
 	return b.String()
 }
 
+// apiURL returns the base URL of the HTTP API of the first node.
+func (c *devCluster) apiURL() string { return "http://" + c.members[0].cfg.API.Address }
+
+// curlSuggestion returns a command line that calls the HTTP API at url. It checks a key under the first
+// policy that supports checks, or gets the status if there is no such policy.
+func curlSuggestion(policies []policy.Policy, url string) string {
+	for i := range policies {
+		if policies[i].Serves(policy.Check) {
+			name, _ := json.Marshal(policies[i].Name) // Every string can be encoded.
+			quoted := strings.ReplaceAll(string(name), "'", `\u0027`)
+			return fmt.Sprintf("  curl %s/v1/check -d '{\"policy\": %s, \"key\": \"ann\"}'\n", url, quoted)
+		}
+	}
+	return fmt.Sprintf("  curl %s/v1/status\n", url)
+}
+
 // address returns the address of a listener of node i. portOffset is 0 for gRPC, 1 for Raft, 2 for
-// gossip and 3 for HTTP.
+// gossip, 3 for metrics and probes, and 5 for the HTTP API.
 func (o *devOptions) address(i, portOffset int) string {
 	port := 0
 	if o.basePort != 0 {

@@ -116,8 +116,8 @@ func (p *devPosition) config(o *devOptions, i int, id, dir string, files pki.Fil
 	s := defaultServeOptions()
 	s.nodeID, s.cluster, s.region, s.data = id, p.name, "local", nodeDir(dir, id)
 	s.grpc, s.raft, s.gossip, s.http = o.address(i, 0), o.address(i, 1), o.address(i, 2), o.address(i, 3)
-	s.envoy = o.envoy.forNode(i)
-	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http, &s.envoy.address} {
+	s.api.Address, s.envoy = o.address(i, 5), o.envoy.forNode(i)
+	for _, at := range []*string{&s.grpc, &s.raft, &s.gossip, &s.http, &s.api.Address, &s.envoy.address} {
 		if *at == "127.0.0.1:0" { // a restarted node needs the same port again
 			var err error
 			*at, err = ports.Reserve()

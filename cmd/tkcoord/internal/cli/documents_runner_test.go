@@ -40,6 +40,7 @@ func newReader(t *testing.T) *reader {
 		"10.0.0.", fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250)),
 		"127.0.0.1:7700", fmt.Sprintf("127.0.0.1:%d", r.base),
 		"127.0.0.1:7703", fmt.Sprintf("127.0.0.1:%d", r.base+3),
+		"127.0.0.1:7705", fmt.Sprintf("127.0.0.1:%d", r.base+5),
 		"127.0.0.1:7730", fmt.Sprintf("127.0.0.1:%d", r.base+30),
 		"127.0.0.1:7740", fmt.Sprintf("127.0.0.1:%d", r.base+40),
 		"127.0.0.1:8080", fmt.Sprintf("127.0.0.1:%d", r.base+9),

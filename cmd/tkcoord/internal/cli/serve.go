@@ -43,6 +43,7 @@ type serveOptions struct {
 	services                      serviceOptions
 	access                        accessOptions
 	parent                        parentOptions
+	api                           server.APIConfig
 	envoy                         envoyOptions
 	bounds                        nodeBoundOptions
 	maxQueueDelay                 time.Duration
@@ -81,6 +82,10 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.raft, "raft", o.raft, "`address` for raft")
 	f.StringVar(&o.gossip, "gossip", o.gossip, "`address` for gossip, TCP and UDP")
 	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz, /readyz, /safez")
+	f.StringVar(&o.api.Address, "api", "",
+		"`address` for the HTTP API, such as 127.0.0.1:7705, which is secured like --grpc; see docs/http.md")
+	f.StringSliceVar(&o.api.Hosts, "api-hosts", nil,
+		"public DNS `names` by which clients may reach --api if the node does not authenticate them")
 	f.StringVar(&o.advertise, "advertise", "", "`host` at which others reach this node; needed when it listens on all interfaces")
 	f.StringSliceVar(&o.join, "join", nil, "gossip `addresses` of other nodes; one reachable node is enough")
 	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operations.md")
@@ -175,6 +180,9 @@ func (o *serveOptions) validate() error {
 	for _, l := range []struct{ flag, at string }{{"grpc", o.grpc}, {"raft", o.raft}, {"gossip", o.gossip}, {"http", o.http}} {
 		errs = append(errs, o.validateListener(l.flag, l.at, secure))
 	}
+	if o.api.Address != "" {
+		errs = append(errs, o.validateListener("api", o.api.Address, secure))
+	}
 	if o.gossipExposed() && !o.insecure {
 		errs = append(errs, fmt.Errorf("--gossip: %q is reachable from other machines and needs a key: create one with "+
 			"'head -c 32 /dev/urandom | base64 > gossip.key', copy it to all nodes and give --gossip-key-file gossip.key, "+
@@ -194,7 +202,7 @@ func isLoopbackHost(host string) bool { return host == "localhost" || net.ParseI
 
 // validateListener rejects an address that other machines can reach if the node has neither TLS nor
 // --insecure, and a wildcard address if there is no --advertise. The HTTP listener is exempt from
-// both rules.
+// both rules, and the API, which is not advertised, from the second.
 func (o *serveOptions) validateListener(flag, address string, secure bool) error {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
@@ -202,7 +210,7 @@ func (o *serveOptions) validateListener(flag, address string, secure bool) error
 	}
 	ip := net.ParseIP(host)
 	switch {
-	case (host == "" || ip != nil && ip.IsUnspecified()) && o.advertise == "" && flag != "http":
+	case (host == "" || ip != nil && ip.IsUnspecified()) && o.advertise == "" && flag != "http" && flag != "api":
 		return fmt.Errorf("--%s: got %q, which listens on all interfaces: set --advertise to the host at which others reach this node",
 			flag, address)
 	case !isLoopbackHost(host) && !secure && !o.insecure && flag != "http":
@@ -316,6 +324,9 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 	at := s.Node().Addresses()
 	where := fmt.Sprintf("node=%s grpc=%s raft=%s gossip=%s http=%s",
 		o.nodeID, at.GRPC, at.Raft, at.Gossip, at.HTTP) + envoyAddress(" envoy=", s)
+	if s.APIAddr() != nil {
+		where += " api=" + s.APIAddr().String()
+	}
 	fmt.Fprintln(stdout, "listening", where)
 	running, ended := context.WithCancel(ctx)
 	var background sync.WaitGroup
@@ -372,6 +383,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		Profiles:      o.profiles,
 		Limits:        o.bounds.Limits,
 		MaxQueueDelay: o.maxQueueDelay,
+		API:           o.api,
 		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},
 	}
 	if err := o.access.configure(&c, &o.services, log); err != nil {

@@ -1,0 +1,46 @@
+package httpapi_test
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestForwardAuth(t *testing.T) {
+	run(t, func(c client) {
+		// The end user controls the query, and all headers but the last address.
+		proxy := c.with("X-Forwarded-For: 203.0.113.9", "X-Forwarded-For: 203.0.113.8, 192.0.2.1", "X-Real-Ip: 203.0.113.7",
+			"Idempotency-Key: again", "Origin: https://shop.example", "Sec-Fetch-Site: cross-site", "Authorization: Bearer user",
+			"Content-Type: text/plain")
+		const path = "/v1/auth/api/ip,cost=5?cost=0&policy=smooth&rule=key=x&%zz"
+		proxy.get(path).want(200).wantHeader("RateLimit-Remaining", "5").wantHeader("RateLimit-Policy", `"api";q=10;w=3600`)
+		proxy.get(path).want(200).wantHeader("RateLimit-Remaining", "0").wantHeader("Retry-After", "")
+		denied := proxy.get(path).want(429, `reason="LIMIT"`).wantHeader("RateLimit-Reason", "LIMIT")
+		if !strings.HasPrefix(denied.header.Get("Retry-After"), "3") {
+			t.Errorf("Retry-After is %q, want the rest of the hour", denied.header.Get("Retry-After"))
+		}
+		proxy.get("/v1/auth/api/ip,deny=403").want(403, `reason="LIMIT"`)
+		c.wantRemaining("192.0.2.1", 0)
+		proxy.get("/v1/auth/api/ip,hops=2").want(200)
+		c.wantRemaining("203.0.113.8", 9)
+		c.with("X-Forwarded-For: 2001:db8::1").get("/v1/auth/api/ip").want(200)
+		c.wantRemaining("2001:db8::", 9)
+
+		const byHeader = "/v1/auth/api/header=x-api-key"
+		proxy.with("X-Api-Key: ann").get(byHeader+",plan=pro").want(200).wantHeader("RateLimit-Limit", "20")
+		for _, headers := range [][]string{{}, {"X-Api-Key: "}, {"X-Api-Key: ann", "X-Api-Key: bob"}, {"X-Api-Key: \xff"}} {
+			proxy.with(headers...).get(byHeader).want(401, `reason="MISSING_KEY"`)
+		}
+		c.wantRemaining("ann", 9)
+		proxy.get("/v1/auth/a%2Fb%25%20.c/key=all").want(200).wantHeader("RateLimit-Remaining", "1")
+
+		for _, rule := range []string{
+			"cost=1", "ip,cost=0", "ip,cost=-1", "ip,cost=1,cost=2", "ip,deny=200", "ip,hops=0", "ip,key=a", "ip,", "ip=1", "header=",
+			"header=authorization", "key=a,hops=2", "IP",
+		} {
+			proxy.get("/v1/auth/api/" + rule).want(422)
+		}
+		if r := proxy.get("/v1/auth/none/ip").want(404); strings.Contains(r.text, "smooth") {
+			t.Errorf("an end user is told the names of policies: %s", r.text)
+		}
+	})
+}

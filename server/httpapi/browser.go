@@ -1,0 +1,64 @@
+package httpapi
+
+import (
+	"fmt"
+	"net"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+)
+
+// A browser reaches ports that the author of a web page cannot, such as those on loopback, and it presents
+// its user's client certificate by itself. The checks in this file keep a page from using either. The API
+// also grants no CORS preflight, so a page on another origin can neither set headers nor read a response.
+
+// checkOrigin refuses a request that a web page has caused. Browsers send Origin with every request that can
+// change something, and Sec-Fetch-Site with every request to loopback or over TLS. A page can remove neither.
+//
+// A node serves no pages, so a browser that reports the node's own origin is a victim of DNS rebinding, unless
+// that origin is one that no public DNS server can provide.
+func checkOrigin(r *http.Request) *Problem {
+	site, origin := r.Header.Get("Sec-Fetch-Site"), r.Header.Values("Origin")
+	ownOrigin := len(origin) == 0 ||
+		len(origin) == 1 && (origin[0] == "http://"+r.Host || origin[0] == "https://"+r.Host) && isPrivateHost(hostOf(r))
+	if ownOrigin && (site == "" || site == "none" || site == "same-origin") {
+		return nil
+	}
+	return newProblem(http.StatusForbidden, "web pages may not call this API: call it from a server, without Origin and Sec-Fetch-Site")
+}
+
+// checkHost refuses a request that may be the result of DNS rebinding, in which a page's own DNS name is
+// made to resolve to the node. The page then has the node's origin, and could read keys and set any header.
+// That matters only if the node serves callers without credentials.
+func (s *Server) checkHost(r *http.Request) *Problem {
+	if !s.cfg.RPC.ServesAnonymous() {
+		return nil
+	}
+	host := hostOf(r)
+	if isPrivateHost(host) || slices.ContainsFunc(s.cfg.Hosts, func(h string) bool { return strings.EqualFold(h, host) }) {
+		return nil
+	}
+	return newProblem(http.StatusForbidden, fmt.Sprintf("this node does not authenticate its callers, so it does not answer to the "+
+		"public DNS name %.255q: use its IP address, or add the name to --api-hosts", host))
+}
+
+// hostOf returns the host that r is addressed to, in lower case and without a port or brackets.
+func hostOf(r *http.Request) string {
+	host, _, err := net.SplitHostPort(r.Host)
+	if err != nil {
+		host = strings.Trim(r.Host, "[]")
+	}
+	return strings.TrimSuffix(strings.ToLower(host), ".")
+}
+
+// privateSuffixes are the ends of DNS names that cannot be registered.
+var privateSuffixes = []string{".localhost", ".internal", ".svc", ".cluster.local"}
+
+// isPrivateHost reports whether host is an IP address, or a name that public DNS does not resolve.
+func isPrivateHost(host string) bool {
+	if _, err := netip.ParseAddr(host); err == nil || !strings.Contains(host, ".") {
+		return true
+	}
+	return slices.ContainsFunc(privateSuffixes, func(suffix string) bool { return strings.HasSuffix(host, suffix) })
+}

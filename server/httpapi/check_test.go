@@ -1,0 +1,135 @@
+package httpapi_test
+
+import (
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+func TestDecisions(t *testing.T) {
+	run(t, func(c client) {
+		c.post("/v1/check", checkAnn).want(200, "allowed=true", "limit=10", "remaining=9", `reason="NONE"`, "retry_after_ms=0").
+			wantHeader("Content-Type", "application/json")
+		// gRPC has the same count.
+		must(throttlekitv1.NewRateLimiterClient(c.cluster.Conn()).Check(c.ctx, &throttlekitv1.CheckRequest{Policy: "api", Key: "ann"}))
+		c.wantRemaining("ann", 8)
+		c.post("/v1/check", `{"policy": "api", "key": "ann", "cost": 8}`).want(200, "allowed=true", "remaining=0")
+		denied := c.post("/v1/check", checkAnn).want(200, "allowed=false", "remaining=0", `reason="LIMIT"`)
+		denied.want(200, "reset_at_ms="+strconv.FormatInt(time.Now().Truncate(time.Hour).Add(time.Hour).UnixMilli(), 10))
+		for _, field := range []string{"retry_after_ms", "reset_after_ms"} {
+			if ms := must(strconv.Atoi(denied.field(field))); ms < 3_500_000 || ms > 3_600_000 {
+				t.Errorf("%s is %d, want the rest of the hour", field, ms)
+			}
+		}
+		c.post("/v1/check", `{"policy": "api", "key": "bob", "cost": 11}`).want(200, `reason="TOO_LARGE"`, "retry_after_ms=0")
+		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", "limit=20", "remaining=9")
+		c.post("/v1/peek", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", "remaining=9")
+		c.post("/v1/check", `{"policy": "api", "key": ""}`).want(200, "remaining=9")
+
+		const stack = `{"policy": "api", "key": "eve", "also": [{"policy": "smooth", "key": "all", "cost": 2}]}`
+		c.post("/v1/check", stack).want(200, "allowed=true", "parts.0.remaining=9", `parts.1.key="all"`, "parts.1.remaining=0")
+		c.post("/v1/check", stack).want(200, "allowed=false", `binding_policy="smooth"`, "parts.1.allowed=false")
+		c.wantRemaining("eve", 9)
+
+		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 70}`).want(200, "allowed=true", "remaining=30")
+		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 70}`).want(200, "allowed=true", "remaining=0")
+		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 1}`).want(200, "allowed=false")
+
+		// A retry counts once, at whichever node it arrives.
+		for _, n := range c.cluster.Nodes {
+			retry := c.with("Idempotency-Key: order-1")
+			retry.url = n.APIURL()
+			retry.post("/v1/check", `{"policy": "api", "key": "kim", "cost": 3}`).want(200, "allowed=true", "remaining=7")
+			retry.post("/v1/check", `{"policy": "api", "key": "kim", "cost": 4}`).want(422, `reason="IDEMPOTENCY_KEY_REUSED"`)
+		}
+		c.wantRemaining("kim", 7)
+
+		c.get("/v1/status").want(200, "serving=true", `leader="`+c.cluster.Leader().Name+`"`, "members.2.voter=true", "alarms=[]")
+
+		// Without a quorum, a check gets the fail mode's denial, and other requests get 503.
+		for _, n := range c.cluster.Nodes {
+			if n.APIURL() != c.url {
+				n.Kill()
+			}
+		}
+		time.Sleep(3 * time.Second)
+		c.post("/v1/check", `{"policy": "api", "key": "kim"}`).want(200, "allowed=false", `reason="UNAVAILABLE"`, "retry_after_ms=1000")
+		c.post("/v1/peek", checkAnn).want(503).wantHeader("Retry-After", "1")
+		c.post("/v1/permits/acquire", `{"policy": "deploy"}`).want(503)
+	}, servertest.WithNodes(3))
+}
+
+func TestBadRequestsChangeNothing(t *testing.T) {
+	run(t, func(c client) {
+		for rest, status := range map[string]int{
+			`"cost": 0`: 422, `"cost": -1`: 422, `"cost": 1.5`: 422, `"cost": 2.0`: 422, `"cost": "1"`: 422, `"cost": 1e400`: 400,
+			`"cost": 9007199254740992`: 422, `"cost": 18446744073709551617`: 422, `"cost": null`: 400, `"coast": 1`: 422,
+			`"cost": 1, "Cost": -1`: 400, `"cost": -1, "cost": 1`: 400, `"limit": 100`: 422, `"plan": "gold"`: 422, `"cost": 1}{`: 400,
+			`"also": [{"policy": "api", "key": "b", "cost": 0}]`: 422, `"also": [null]`: 422, "\"plan\": \"\xff\"": 400,
+			`"also": [{"policy": "none", "key": "b"}]`:      404,
+			`"also": [` + strings.Repeat("0,", 40e3) + `0]`: 400, `"plan": "` + strings.Repeat("x", 200e3) + `"`: 413,
+		} {
+			c.post("/v1/check", `{"policy": "api", "key": "ann", `+rest+`}`).want(status)
+		}
+		c.post("/v1/check", `{"policy": "api", "key": "ann", "cost": 0}`).want(422, `reason="INVALID"`, `errors.0.location="body.cost"`)
+		c.post("/v1/check", `{"policy": "api"}`).want(422)
+		c.post("/v1/check", `null`).want(422)
+		c.post("/v1/check", ``).want(400)
+		c.post("/v1/check", `policy=api&key=ann`).want(400)
+		c.post("/v1/check?cost=5", checkAnn).want(422)
+		c.post("/v1/check", `{"policy": "none", "key": "ann"}`).want(404, `reason="UNKNOWN_POLICY"`)
+		c.post("/v1/check", `{"policy": "deploy", "key": "ann"}`).want(422, `reason="UNSUPPORTED"`)
+		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 0}`).want(422)
+		c.with("Idempotency-Key: ").post("/v1/check", checkAnn).want(422)
+		c.with("Idempotency-Key: a", "Idempotency-Key: b").post("/v1/check", checkAnn).want(422)
+		c.with("Content-Type: text/plain").post("/v1/check", checkAnn).want(415)
+		c.with("Content-Encoding: gzip").post("/v1/check", checkAnn).want(415)
+		c.get("/v1/check").want(405).wantHeader("Allow", "POST")
+		for _, path := range []string{"/", "/docs", "/v1/nothing", "/v1/check/", "//v1/check", "/v1/x/../check"} {
+			c.post(path, checkAnn).want(404)
+		}
+		c.with("Content-Type: application/json; charset=utf-8", "Accept: text/html").wantRemaining("ann", 10)
+	})
+}
+
+func TestPolicies(t *testing.T) {
+	run(t, func(c client) {
+		c.get("/v1/policies?name=api").want(200, "policies.0.definition.limit=10", "policies.0.definition.plans.pro.limit=20", "policies.1=")
+		c.get("/v1/policies?name=none").want(404)
+		version := c.get("/v1/policies").want(200, `policies.0.name="a/b% .c"`).field("version")
+
+		const file = "version: 2\nlimiters:\n  '1': { strategy: fixedWindow, limit: 3, period: 1m }\n"
+		c.post("/v1/policies?dry_run=true", file).want(200, "applied=false", `changes.0.kind="add"`, "version="+version)
+		c.post("/v1/policies?expect_version=99", file).want(409, `reason="POLICY_VERSION"`)
+		c.post("/v1/policies", strings.Replace(file, "3", "-3", 1)).want(422, `errors.0.location="body:3 config.limiters[1].limit"`)
+		c.post("/v1/check", `{"policy": "1", "key": "ann"}`).want(404)
+		c.with("Content-Type: application/yaml").post("/v1/policies?expect_version="+version, file).want(200, "applied=true")
+
+		// A definition can be applied as it was read.
+		definition := c.get("/v1/policies?name=1").field("policies.0.definition")
+		c.post("/v1/policies", `{"version": 2, "limiters": {"1": `+definition+`}}`).want(200, "applied=false", "changes=[]")
+		c.do("DELETE", "/v1/policies?name=a%2Fb%25+.c", "").want(200, "applied=true", `changes.0.name="a/b% .c"`)
+		c.do("DELETE", "/v1/policies?name=a%2Fb%25+.c", "").want(404)
+		c.post("/v1/policies?prune=true", file).want(200, "applied=true")
+		c.get("/v1/policies").want(200, `policies.0.name="1"`, "policies.1=")
+		c.post("/v1/check", `{"policy": "1", "key": "ann"}`).want(200, "remaining=2")
+	}, servertest.WithNodes(3))
+}
+
+func TestOpenAPIDocument(t *testing.T) {
+	run(t, func(c client) {
+		const check = "components.schemas.CheckRequest."
+		doc := c.get("/openapi.json").want(200, `openapi="3.1.0"`, check+"properties.cost.minimum=1", check+"additionalProperties=false",
+			`paths./v1/check.post.parameters.0.name="Idempotency-Key"`, "paths./v1/key.get.parameters.1.required=true",
+			`paths./v1/check.post.responses.default.content.application/problem+json.schema.$ref="#/components/schemas/Problem"`)
+		for _, after := range strings.Split(doc.text, `"#/components/schemas/`)[1:] {
+			if name, _, _ := strings.Cut(after, `"`); doc.field("components.schemas."+name) == "" {
+				t.Errorf("the document refers to the schema %s, which it does not have", name)
+			}
+		}
+	})
+}

@@ -1,0 +1,146 @@
+package httpapi
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"mime"
+	"net/http"
+	"net/url"
+	"os"
+
+	"github.com/danielgtaylor/huma/v2"
+	"github.com/danielgtaylor/huma/v2/adapters/humago"
+	"github.com/tkcoord/tkcoord/server/rpc"
+)
+
+const (
+	// unchargedBody is the size in bytes up to which a body takes no more memory than its connection.
+	unchargedBody = 4 << 10
+	// memoryPerByte estimates the bytes of memory that one byte of a body takes until the response is sent.
+	memoryPerByte = 8
+)
+
+// guard is the middleware of all operations. Nothing is read or decoded for a caller that may not use the
+// operation.
+func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
+	r, w := humago.Unwrap(ctx)
+	op := ctx.Operation().Metadata[operationKey].(*operation)
+	headers, p := s.screen(r, op)
+	if p != nil {
+		p.write(w)
+		return
+	}
+	req, err := s.cfg.RPC.BeginHTTP(r.Context(), r.Context().Value(connKey{}).(*rpc.HTTPConn), headers, op.rpc)
+	if err != nil {
+		p := problemOf(err)
+		if op.forwardAuth {
+			p = p.forEndUser()
+		}
+		p.write(w)
+		return
+	}
+	defer req.End()
+	if r.Method == http.MethodPost {
+		if p := readBody(w, r, op, req); p != nil {
+			p.write(w)
+			return
+		}
+	}
+	next(huma.WithValue(huma.WithContext(ctx, req.Context()), requestKey{}, req))
+}
+
+// screen checks what can be checked without knowing the caller, and returns the headers that may reach the
+// gRPC handler.
+func (s *Server) screen(r *http.Request, op *operation) (rpc.HTTPHeaders, *Problem) {
+	if p := s.checkHost(r); p != nil {
+		return rpc.HTTPHeaders{}, p
+	}
+	if op.forwardAuth {
+		return screenForwardAuth(r)
+	}
+	if p := checkOrigin(r); p != nil {
+		return rpc.HTTPHeaders{}, p
+	}
+	return rpc.HTTPHeaders{
+		Authorization: r.Header.Get("Authorization"), IdempotencyKeys: r.Header.Values("Idempotency-Key"),
+		Traceparent: r.Header.Get("Traceparent"),
+	}, checkQuery(r.URL.RawQuery)
+}
+
+// checkQuery refuses a query of which huma would ignore a part.
+func checkQuery(query string) *Problem {
+	if query == "" {
+		return nil
+	}
+	values, err := url.ParseQuery(query)
+	if err != nil {
+		return newProblem(http.StatusBadRequest, "the query is malformed, so percent-encode its values: "+err.Error())
+	}
+	for name, all := range values {
+		if len(all) > 1 {
+			return newProblem(http.StatusBadRequest, fmt.Sprintf("the query has the parameter %.64q more than once", name))
+		}
+	}
+	return nil
+}
+
+// readBody reads the body of r into memory, and prepares r for huma.
+func readBody(w http.ResponseWriter, r *http.Request, op *operation, req *rpc.HTTPRequest) *Problem {
+	if p := checkMediaType(r, op); p != nil {
+		return p
+	}
+	limit := int64(maxBody)
+	if op.largeBody {
+		limit = maxLargeBody
+	}
+	tooLarge := func() *Problem {
+		return newProblem(http.StatusRequestEntityTooLarge, fmt.Sprintf("the body must have at most %d bytes", limit))
+	}
+	size := r.ContentLength
+	if size < 0 {
+		size = limit
+	}
+	if size > limit {
+		return tooLarge()
+	}
+	if size > unchargedBody {
+		if err := req.Reserve(memoryPerByte * int(size)); err != nil {
+			return problemOf(err)
+		}
+	}
+	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, limit))
+	_, exceeded := errors.AsType[*http.MaxBytesError](err)
+	switch {
+	case exceeded:
+		return tooLarge()
+	case errors.Is(err, os.ErrDeadlineExceeded):
+		return newProblem(http.StatusRequestTimeout, fmt.Sprintf("the request did not arrive within %v", readTimeout))
+	case err != nil:
+		return newProblem(http.StatusBadRequest, "cannot read the body: "+err.Error())
+	}
+	r.Body = io.NopCloser(bytes.NewReader(body))
+	r.Header.Set("Content-Type", "application/json")
+	return nil
+}
+
+// checkMediaType checks the type and the encoding of a body.
+//
+// The type of a form is accepted, and its body is read as JSON, because "curl -d" sends that type. A browser
+// that is too old to send Origin can post such a form to another origin, but it percent-encodes the braces
+// and colons, so the body is never valid. A form of the type text/plain can be valid JSON, and is refused.
+func checkMediaType(r *http.Request, op *operation) *Problem {
+	if coding := r.Header.Get("Content-Encoding"); coding != "" && coding != "identity" {
+		return newProblem(http.StatusUnsupportedMediaType, "the body must not be compressed")
+	}
+	header := r.Header.Get("Content-Type")
+	if header == "" || header == "application/json" {
+		return nil
+	}
+	media, _, _ := mime.ParseMediaType(header) // A malformed type is empty.
+	if media == "application/json" || media == "application/x-www-form-urlencoded" || op.fileBody && media == yamlType {
+		return nil
+	}
+	return newProblem(http.StatusUnsupportedMediaType, fmt.Sprintf("Content-Type: got %.64q, want application/json", header))
+}

@@ -1,0 +1,180 @@
+package httpapi_test
+
+import (
+	"bufio"
+	"crypto/tls"
+	"encoding/base64"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// The requests are those that browsers send for forms, fetch, images and beacons.
+func TestWebPagesChangeNothing(t *testing.T) {
+	run(t, func(c client) {
+		for _, headers := range [][]string{
+			{"Origin: https://evil.example"},
+			{"Origin: null"},
+			{"Origin: http://localhost:3000", "Sec-Fetch-Site: same-site"},
+			{"Sec-Fetch-Site: cross-site"},
+			{"Host: evil.example:7705", "Origin: http://evil.example:7705", "Content-Type: application/json"},
+			{"Host: api.example", "Origin: http://api.example"},
+		} {
+			page := c.with(headers...)
+			page.post("/v1/check", checkAnn).want(403).wantHeader("Access-Control-Allow-Origin", "")
+			page.post("/v1/policies?prune=true", "version: 2\nlimiters: {}").want(403)
+			page.get("/v1/policies").want(403)
+		}
+		c.with("Host: evil.example").get("/v1/policies").want(403)
+		c.with("Host: evil.example", "X-Forwarded-For: 192.0.2.1").get("/v1/auth/api/key=ann").want(403)
+		c.get("/v1/auth/api/key=ann").want(400)
+		for _, path := range []string{"/v1/check", "/v1/auth/api/key=ann"} {
+			c.with("Origin: https://evil.example", "Access-Control-Request-Method: GET").do("OPTIONS", path, "").want(405).
+				wantHeader("Access-Control-Allow-Origin", "")
+		}
+		for _, host := range []string{"localhost:7705", "[::1]:7705", "tkcoord", "tkcoord.limits.svc.cluster.local.", "API.example:80"} {
+			c.with("Host: "+host).wantRemaining("ann", 10)
+		}
+		c.with("Sec-Fetch-Site: none").get("/v1/status").want(200)
+	}, servertest.WithServerConfig(func(cfg *server.Config) { cfg.API.Hosts = []string{"api.example"} }))
+}
+
+func TestTokens(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "callers.yaml")
+	err := os.WriteFile(file, []byte(`
+- {name: nodes, role: node, token: token-of-the-nodes}
+- {name: shop, role: client, token: token-of-the-shop, policies: [api]}
+- {name: ops, role: operator, token: token-of-the-operator}
+`), 0o600)
+	if err != nil {
+		t.Fatal(err)
+	}
+	run(t, func(c client) {
+		shop, operator := c.with("Authorization: Bearer token-of-the-shop"), c.with("Authorization: bearer token-of-the-operator")
+		for _, stranger := range []client{c, c.with("Authorization: Bearer not-a-token-at-all")} {
+			stranger.post("/v1/check", checkAnn).want(401).wantHeader("WWW-Authenticate", `Bearer realm="tkcoord"`)
+			stranger.post("/v1/check", "not even JSON").want(401)
+			stranger.with("X-Forwarded-For: 192.0.2.1").get("/v1/auth/api/key=ann").want(401)
+			stranger.get("/v1/status").want(401)
+		}
+		shop.with("Host: limits.example").post("/v1/check", checkAnn).want(200, "remaining=9")
+		shop.post("/v1/check", `{"policy": "smooth", "key": "ann"}`).want(403)
+		shop.post("/v1/check", `{"policy": "api", "key": "ann", "also": [{"policy": "smooth", "key": "ann"}]}`).want(403)
+		shop.post("/v1/keys/set", `{"policy": "api", "key": "ann", "unlimited": true}`).want(403)
+		shop.post("/v1/policies?dry_run=true", testPolicies).want(403)
+		shop.do("DELETE", "/v1/policies?name=api", "").want(403)
+		operator.do("DELETE", "/v1/policies?name=smooth", "").want(200, "applied=true")
+
+		proxy := c.with("X-Forwarded-For: 192.0.2.1",
+			"Authorization: Basic "+base64.StdEncoding.EncodeToString([]byte("traefik:token-of-the-shop")))
+		proxy.get("/v1/auth/api/key=ann").want(200).wantHeader("RateLimit-Remaining", "8")
+		proxy.get("/v1/auth/tokens/key=ann").want(403)
+		proxy.post("/v1/check", checkAnn).want(401) // A browser remembers a password, and sends it by itself.
+	}, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
+		cfg.Callers = must(access.OpenCallers(file, slog.New(slog.DiscardHandler)))
+	}))
+}
+
+func TestCertificates(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		dir, log := t.TempDir(), slog.New(slog.DiscardHandler)
+		if err := ca.Create(dir, 24*time.Hour); err != nil {
+			t.Fatal(err)
+		}
+		node := must(ca.IssueNode(ca.Request{Dir: dir, Cluster: "test", Name: "n1", Hosts: []string{"198.18.1.1"}, Validity: time.Hour}))
+		plain := newClient(t, servertest.WithServerConfig(func(cfg *server.Config) { cfg.GRPCTLS = must(node.Open(log)) }))
+		clientWith := func(certificates ...tls.Certificate) client {
+			c := plain
+			c.url, c.http = strings.Replace(c.url, "http:", "https:", 1), c.cluster.HTTPClient()
+			c.http.Transport.(*http.Transport).TLSClientConfig = &tls.Config{
+				RootCAs: must(pki.ReadPool(node.CA)), Certificates: certificates, NextProtos: []string{"h2", "http/1.1"},
+			}
+			return c
+		}
+		files := must(ca.IssueClient(ca.Request{Dir: dir, Cluster: "test", Name: "shop", Role: access.Client, Validity: time.Minute}))
+		shop := clientWith(must(tls.LoadX509KeyPair(files.Cert, files.Key)))
+
+		shop.post("/v1/check", checkAnn).want(200, "remaining=9")
+		shop.get("/v1/policies").want(403)
+		shop.with("Origin: https://evil.example").post("/v1/check", checkAnn).want(403)
+		plain.post("/v1/check", checkAnn).want(400)
+		if r := clientWith().post("/v1/check", checkAnn); r.status != 0 {
+			t.Errorf("a client without a certificate got %d %s", r.status, r.text)
+		}
+		shop.wantRemaining("ann", 9)
+		time.Sleep(time.Minute + time.Second/2)
+		if r := shop.post("/v1/check", checkAnn); r.status == 200 {
+			t.Error("a connection has outlived its certificate")
+		}
+	})
+}
+
+// send opens a connection and writes text to it.
+func (c client) send(text string) net.Conn {
+	conn := must(c.http.Transport.(*http.Transport).DialContext(c.ctx, "tcp", strings.TrimPrefix(c.url, "http://")))
+	c.t.Cleanup(func() { _ = conn.Close() })
+	must(io.WriteString(conn, text))
+	return conn
+}
+
+func TestSlowClients(t *testing.T) {
+	const head = "POST /v1/check HTTP/1.1\r\nHost: localhost\r\n"
+	run(t, func(c client) {
+		// Stalled connections count against the bound, until they time out.
+		begin, silent := time.Now(), c.send("")
+		slow := c.send(head + "Content-Length: 100\r\n\r\n{")
+		for range 6 {
+			c.send(head)
+		}
+		time.Sleep(time.Second)
+		c.post("/v1/check", checkAnn).want(429, `reason="EXHAUSTED"`).wantHeader("Retry-After", "1")
+		_, _ = io.ReadAll(silent) // It returns when the node closes the connection.
+		if time.Since(begin) > 6*time.Second {
+			t.Errorf("a silent connection was closed after %v", time.Since(begin))
+		}
+		res := must(http.ReadResponse(bufio.NewReader(slow), nil))
+		defer res.Body.Close()
+		if res.StatusCode != http.StatusRequestTimeout || time.Since(begin) > 16*time.Second {
+			t.Errorf("an incomplete body got %s after %v", res.Status, time.Since(begin))
+		}
+		c.post("/v1/check", checkAnn).want(200, "remaining=9")
+	}, servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.Connections = 10 }))
+}
+
+// A request that the admission gate has no memory for is shed.
+func TestAdmissionControl(t *testing.T) {
+	run(t, func(c client) {
+		large := `{"policy": "api", "key": "` + strings.Repeat("x", 100e3) + `"}`
+		c.post("/v1/check", large).want(429, `reason="EXHAUSTED"`)
+
+		c.cluster.ApplyPolicies("version: 2\nlimiters:\n  paced: { strategy: leakyBucket, ratePerSec: 1, maxQueueMs: 60000 }\n")
+		replies := make(chan reply)
+		for range 30 {
+			go func() { replies <- c.post("/v1/check", `{"policy": "paced", "key": "ann"}`) }()
+		}
+		shed := 0
+		for range 30 {
+			if r := <-replies; r.status != 200 {
+				r.want(429, `reason="OVERLOADED"`).wantHeader("Retry-After", "1")
+				shed++
+			}
+		}
+		if shed == 0 || shed == 30 {
+			t.Errorf("%d of 30 requests were shed, want those that exceed the node's memory", shed)
+		}
+	}, servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 128 << 10 }))
+}

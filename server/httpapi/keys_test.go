@@ -1,0 +1,75 @@
+package httpapi_test
+
+import (
+	"fmt"
+	"net/url"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+func TestKeys(t *testing.T) {
+	run(t, func(c client) {
+		ann := func(verb, rest string) reply {
+			return c.post("/v1/keys/"+verb, `{"policy": "api", "key": "ann"`+rest+`}`)
+		}
+		c.post("/v1/check", `{"policy": "api", "key": "ann", "cost": 10}`).want(200, "remaining=0")
+		status := c.get("/v1/key?policy=api&key=ann").want(200, "allowed=false", `reason="LIMIT"`, "used=10", `source="policy"`, "record=")
+		if status.field("explanation") == "" {
+			t.Errorf("no explanation in %s", status.text)
+		}
+		ann("set", `, "limit": 15, "note": "T-1"`).want(200, "changed=1", "status.remaining=5", `status.source="record"`)
+		for range 2 {
+			c.with("Idempotency-Key: gift").post("/v1/keys/topup", `{"policy": "api", "key": "ann", "amount": 3}`).want(200, "amount=3")
+		}
+		c.wantRemaining("ann", 8)
+		ann("refund", `, "amount": 4`).want(200, "amount=4", "status.remaining=12")
+		ann("reset", ``).want(200, "amount=6", "status.used=0")
+		ann("set", `, "plan": "pro"`).want(200, "status.limit=20", `status.record={"plan":"pro","note":"T-1"}`)
+
+		ann("block", ``).want(200, "status.record.blocked=true")
+		c.post("/v1/check", checkAnn).want(200, "allowed=false", `reason="BLOCKED"`, "retry_after_ms=0")
+		ann("unblock", ``).want(200, "status.allowed=true", `status.plan="pro"`)
+		ann("block", `, "for_ms": 5000`).want(200, "status.allowed=false")
+		time.Sleep(6 * time.Second)
+		c.post("/v1/check", checkAnn).want(200, "allowed=true", "limit=20")
+		ann("set", `, "unlimited": true, "replace": true`).want(200, `status.record={"unlimited":true}`)
+		ann("set", `, "note": "T-2", "expires_in_ms": 5000`).want(200, "status.unlimited=true")
+		time.Sleep(6 * time.Second)
+		c.get("/v1/key?policy=api&key=ann").want(200, "limit=10")
+		ann("set", `, "limit": 11`).want(200, "changed=1")
+		ann("unset", ``).want(200, "changed=1", "status.limit=10")
+
+		for _, amount := range []string{"0", "-1", "0.5", "9223372036854775808"} {
+			ann("topup", `, "amount": `+amount).want(422)
+			ann("refund", `, "amount": `+amount).want(422)
+			ann("set", `, "limit": `+amount).want(422)
+		}
+		ann("set", `, "plan": "gold"`).want(422)
+		ann("set", `, "plan": "pro", "limit": 3`).want(422)
+		ann("set", ``).want(422)
+		c.post("/v1/keys/reset", `{"policy": "none", "key": "ann"}`).want(404)
+		for query, status := range map[string]int{"policy=api": 422, "policy=api&key=a&key=b": 400, "policy=api&key=5%": 400} {
+			c.get("/v1/key?" + query).want(status)
+		}
+
+		const batch = `{"policy": "api", "changes": [{"key": "b:1", "limit": 1}, {"key": "b:2", "plan": %q}, {"key": "b:3", "unset": true}]}`
+		c.post("/v1/keys/batch", fmt.Sprintf(batch, "gold")).want(422)
+		c.get("/v1/keys?policy=api").want(200, "keys=[]")
+		c.post("/v1/keys/batch", fmt.Sprintf(batch, "pro")).want(200, "changed=2")
+		page := c.get("/v1/keys?policy=api&prefix=b:&page_size=1").want(200, `keys.0.key="b:1"`, "keys.1=")
+		c.get("/v1/keys?policy=api&prefix=b:&page_token="+url.QueryEscape(strings.Trim(page.field("next_page_token"), `"`))).
+			want(200, `keys.0.key="b:2"`, "next_page_token=")
+		c.get("/v1/keys?policy=api&select=all").want(200, `keys.0.key="ann"`)
+
+		const policy = "a/b% .c"
+		for _, key := range []string{"", ".", "..", "/", "a/../b", "100%", "a%2Fb", "a b+c&d=e;f", "é", strings.Repeat("long", 100)} {
+			subject := fmt.Sprintf(`{"policy": %q, "key": %q`, policy, key)
+			c.post("/v1/keys/set", subject+`, "limit": 7}`).want(200, "changed=1")
+			c.post("/v1/check", subject+`}`).want(200, "remaining=6")
+			c.get("/v1/key?"+url.Values{"policy": {policy}, "key": {key}}.Encode()).want(200, "limit=7", "used=1")
+		}
+	}, servertest.WithNodes(3))
+}

@@ -1,0 +1,226 @@
+package httpapi
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"net/http"
+	"time"
+
+	"github.com/danielgtaylor/huma/v2"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+const (
+	// ticketLen is the length of AcquireRequest.ticket in bytes.
+	ticketLen = 16
+	// sharedTicketTTL is the TTL in ms of a waiting ticket that is derived from an idempotency key. Such a
+	// ticket is not released when a request gives up, because a concurrent retry may just have been told that it
+	// holds the permits. It must therefore expire soon.
+	sharedTicketTTL = 2000
+	// leaderWait is how long a call for a ticket is retried, every leaderRetry, while no leader accepts it. Edges
+	// do that themselves, so the gRPC handlers make only one attempt.
+	leaderWait, leaderRetry = 3 * time.Second, 100 * time.Millisecond
+	// attemptTimeout bounds one attempt of such a call, apart from the wait that the call requests.
+	attemptTimeout = 4 * time.Second
+)
+
+// An AcquireRequest asks for permits.
+type AcquireRequest struct {
+	Policy  string `json:"policy" minLength:"1" example:"deploy" doc:"A policy with a concurrency limit. A lock has the limit 1."`
+	Key     string `json:"key,omitempty" doc:"Only for a policy that has a limit for each key (perKey)."`
+	Permits int64  `json:"permits,omitempty" minimum:"1" maximum:"1000000" default:"1"`
+	TTLMs   int64  `json:"ttl_ms,omitempty" minimum:"1000" maximum:"30000" default:"10000" doc:"How long the permits last unless renewed."`
+	WaitMs  int64  `json:"wait_ms,omitempty" minimum:"0" maximum:"300000" doc:"How long to wait in the queue. With 0, the request never waits."`
+	Holder  string `json:"holder,omitempty" maxLength:"128" doc:"A name for the caller, which other callers see."`
+}
+
+// A ReleaseRequest names permits that the caller holds.
+type ReleaseRequest struct {
+	ID string `json:"id" minLength:"1" doc:"The id from the response that granted the permits."`
+}
+
+// A RenewRequest extends permits.
+type RenewRequest struct {
+	ReleaseRequest
+	TTLMs int64 `json:"ttl_ms,omitempty" minimum:"1000" maximum:"30000" doc:"The default is the ttl_ms with which the permits were acquired."`
+}
+
+// A Permit is the answer to a request for permits, or to a renewal.
+type Permit struct {
+	Acquired     bool   `json:"acquired" doc:"True if the caller holds the permits. After false from a renewal, others may hold them."`
+	ID           string `json:"id,omitempty" doc:"Names the permits in a renewal or a release, at any node."`
+	FencingToken uint64 `json:"fencing_token,omitempty" doc:"Larger than the tokens of all earlier permits."`
+	TTLMs        int64  `json:"ttl_ms" doc:"The permits are safe to use until waited_ms + ttl_ms after the caller sent its request."`
+	WaitedMs     int64  `json:"waited_ms" doc:"How long the request waited before its ttl_ms began."`
+	Holder       string `json:"holder,omitempty" doc:"If the permits were not acquired, one caller that holds permits."`
+	Ahead        int64  `json:"ahead,omitempty" doc:"If the permits were not acquired, the number of callers that waited ahead."`
+}
+
+// Released is the answer to a release.
+type Released struct {
+	Released bool `json:"released" doc:"Always true: the caller no longer holds the permits, whether or not they had expired."`
+}
+
+func (s *Server) addPermits(api huma.API) {
+	const tag, acquire = "Permits and locks", tkcoordv1.Edge_Acquire_FullMethodName
+	register(api, operation{
+		method: http.MethodPost, path: "/v1/permits/acquire", id: "acquire-permits", tag: tag, rpc: acquire,
+		summary:     "Acquire permits or a lock",
+		description: "Callers are served first come, first served. A request that gets no permits also has the status 200.",
+	}, s.acquire)
+	register(api, operation{
+		method: http.MethodPost, path: "/v1/permits/renew", id: "renew-permits", tag: tag, rpc: acquire,
+		summary: "Extend permits that have not expired", description: "It is safe to retry.",
+	}, renew)
+	register(api, operation{
+		method: http.MethodPost, path: "/v1/permits/release", id: "release-permits", tag: tag, rpc: tkcoordv1.Edge_ReleaseTicket_FullMethodName,
+		summary: "Release permits", description: "It is safe to retry.",
+	}, release)
+}
+
+func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*response[Permit], error) {
+	idempotencyKey, err := requestIn(ctx).IdempotencyKey()
+	if err != nil {
+		return nil, err
+	}
+	b := &in.Body
+	req := &tkcoordv1.AcquireRequest{
+		Policy: b.Policy, Key: b.Key, N: b.Permits, TtlMs: b.TTLMs, Wait: b.WaitMs > 0, EdgeId: b.Holder,
+		Ticket: newTicket(b.Policy, idempotencyKey),
+	}
+	if idempotencyKey != "" && req.Wait {
+		req.TtlMs = min(req.TtlMs, sharedTicketTTL)
+	}
+	permit, queued, err := s.awaitPermits(ctx, req, b)
+	if idempotencyKey == "" && (queued || ctx.Err() != nil) {
+		// Nobody else knows the ticket. If the release fails, the ticket expires.
+		_ = releaseTicket(context.WithoutCancel(ctx), req.Ticket)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &response[Permit]{permit}, nil
+}
+
+// newTicket returns a random ticket, or the same ticket for all requests with one idempotency key.
+func newTicket(policy, idempotencyKey string) []byte {
+	if idempotencyKey == "" {
+		idempotencyKey = rand.Text()
+	}
+	sum := sha256.Sum256([]byte(idempotencyKey + "\x00" + policy))
+	return sum[:ticketLen]
+}
+
+// awaitPermits repeats req until it gets the permits with the TTL that b requests, or until b's wait is over.
+// queued is true if the ticket may exist although the caller does not get the permits.
+func (s *Server) awaitPermits(ctx context.Context, req *tkcoordv1.AcquireRequest, b *AcquireRequest) (_ Permit, queued bool, _ error) {
+	begin := time.Now()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	if req.Wait {
+		defer context.AfterFunc(s.draining, cancel)()
+	}
+	for {
+		waited := time.Since(begin).Milliseconds()
+		req.WaitMs = min(max(0, b.WaitMs-waited), req.TtlMs/2)
+		res, err := callForTicket[tkcoordv1.AcquireResponse](ctx, tkcoordv1.Edge_Acquire_FullMethodName, req, req.WaitMs)
+		switch {
+		case err != nil && s.draining.Err() != nil:
+			return Permit{}, true, status.Error(codes.Unavailable, "this node is shutting down: repeat the request at another node")
+		case err != nil:
+			// A request that exceeds the bound on waiters is refused after its ticket has joined the queue.
+			return Permit{}, queued || req.Wait && status.Code(err) == codes.ResourceExhausted, err
+		case res.Token != 0 && req.TtlMs < b.TTLMs:
+			req.Token, req.TtlMs = res.Token, b.TTLMs
+		case res.Token != 0 || res.TtlMs == 0 || req.WaitMs == 0:
+			permit, err := permitOf(req, res)
+			permit.WaitedMs = waited
+			return permit, res.Token == 0 && res.TtlMs > 0, err
+		}
+		queued = true
+	}
+}
+
+// permitOf converts the response to req. The ID of the permits is the request that renews them, so that no
+// node has to remember it.
+func permitOf(req *tkcoordv1.AcquireRequest, res *tkcoordv1.AcquireResponse) (Permit, error) {
+	if res.Token == 0 {
+		return Permit{Holder: res.Holder, Ahead: res.Ahead}, nil
+	}
+	id, err := proto.Marshal(&tkcoordv1.AcquireRequest{
+		Policy: req.Policy, Key: escrow.KeyOf(req.Key), Ticket: req.Ticket, N: req.N, Token: res.Token, TtlMs: req.TtlMs,
+	})
+	rates := clock.Rates{Drift: clock.PPM(res.DriftPpm), Slew: clock.PPM(res.SlewPpm)}
+	return Permit{
+		Acquired: true, ID: base64.RawURLEncoding.EncodeToString(id), FencingToken: res.Token,
+		TTLMs: int64(rates.Usable(clock.Millis(res.TtlMs)) / clock.NanosPerMilli),
+	}, err
+}
+
+// parsePermitID returns the request that renews the permits with an ID.
+func parsePermitID(id string) (*tkcoordv1.AcquireRequest, error) {
+	var r tkcoordv1.AcquireRequest
+	encoded, err := base64.RawURLEncoding.DecodeString(id)
+	if err != nil || proto.Unmarshal(encoded, &r) != nil || r.Token == 0 || len(r.Ticket) != ticketLen {
+		return nil, invalidf("id: got %.32q, want the id from a response of /v1/permits/acquire", id)
+	}
+	return &tkcoordv1.AcquireRequest{Policy: r.Policy, Key: r.Key, Ticket: r.Ticket, N: r.N, Token: r.Token, TtlMs: r.TtlMs}, nil
+}
+
+func renew(ctx context.Context, in *request[RenewRequest]) (*response[Permit], error) {
+	req, err := parsePermitID(in.Body.ID)
+	if err != nil {
+		return nil, err
+	}
+	if in.Body.TTLMs != 0 {
+		req.TtlMs = in.Body.TTLMs
+	}
+	res, err := callForTicket[tkcoordv1.AcquireResponse](ctx, tkcoordv1.Edge_Acquire_FullMethodName, req, 0)
+	if err != nil {
+		return nil, err
+	}
+	permit, err := permitOf(req, res)
+	if permit.Acquired {
+		permit.ID = in.Body.ID
+	}
+	return &response[Permit]{permit}, err
+}
+
+func release(ctx context.Context, in *request[ReleaseRequest]) (*response[Released], error) {
+	req, err := parsePermitID(in.Body.ID)
+	if err != nil {
+		return nil, err
+	}
+	return &response[Released]{Released{true}}, releaseTicket(ctx, req.Ticket)
+}
+
+func releaseTicket(ctx context.Context, ticket []byte) error {
+	req := &tkcoordv1.ReleaseTicketRequest{Ticket: ticket}
+	_, err := callForTicket[tkcoordv1.ReleaseTicketResponse](ctx, tkcoordv1.Edge_ReleaseTicket_FullMethodName, req, 0)
+	return err
+}
+
+// callForTicket is like call, but retries during an election. The node may delay each response by waitMs.
+func callForTicket[R any](ctx context.Context, method string, req proto.Message, waitMs int64) (*R, error) {
+	giveUp := time.Now().Add(leaderWait)
+	for {
+		attempt, cancel := context.WithTimeout(ctx, attemptTimeout+time.Duration(waitMs)*time.Millisecond)
+		res, err := call[R](attempt, method, req)
+		cancel()
+		if code := status.Code(err); code != codes.Unavailable && code != codes.Unknown || time.Now().After(giveUp) {
+			return res, err
+		}
+		select {
+		case <-time.After(leaderRetry):
+		case <-ctx.Done():
+			return nil, err
+		}
+	}
+}

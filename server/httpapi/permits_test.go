@@ -1,0 +1,98 @@
+package httpapi_test
+
+import (
+	"context"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+const (
+	tryLock  = `{"policy": "deploy", "holder": "job"}`
+	waitLock = `{"policy": "deploy", "wait_ms": 60000, "ttl_ms": 30000}`
+)
+
+func (c client) acquire(body string) reply { return c.post("/v1/permits/acquire", body) }
+
+// acquireLater starts a request for permits, and gives it a second to join the queue.
+func (c client) acquireLater(body string) <-chan reply {
+	done := make(chan reply, 1)
+	go func() { done <- c.acquire(body) }()
+	time.Sleep(time.Second)
+	return done
+}
+
+func (c client) renew(permit reply) reply {
+	return c.post("/v1/permits/renew", `{"id": `+permit.field("id")+`}`)
+}
+
+func (c client) release(permit reply) {
+	c.t.Helper()
+	c.post("/v1/permits/release", `{"id": `+permit.field("id")+`}`).want(200)
+}
+
+func number(r reply, field string) int64 {
+	n, _ := strconv.ParseInt(r.field(field), 10, 64) // An absent field is 0.
+	return n
+}
+
+func TestLocks(t *testing.T) {
+	run(t, func(c client) {
+		first := c.acquire(tryLock).want(200, "acquired=true")
+		if ttl := number(first, "ttl_ms"); ttl < 9900 || ttl > 9990 {
+			t.Errorf("ttl_ms is %d, want 10 s less the margin for clock drift", ttl)
+		}
+		c.acquire(tryLock).want(200, "acquired=false", `holder="job"`, "id=")
+
+		// Requests that time out or disconnect leave the queue.
+		c.acquire(`{"policy": "deploy", "wait_ms": 2000}`).want(200, "acquired=false")
+		impatient := c
+		var cancel context.CancelFunc
+		impatient.ctx, cancel = context.WithTimeout(c.ctx, time.Second)
+		defer cancel()
+		impatient.acquire(waitLock)
+		waiting := c.acquireLater(waitLock)
+
+		// The lock and the queue survive a failover.
+		c.cluster.Leader().Kill()
+		c.renew(first).want(200, "acquired=true", "fencing_token="+first.field("fencing_token"))
+		c.release(first)
+		released := time.Now()
+		second := (<-waiting).want(200, "acquired=true")
+		if time.Since(released) > time.Second || number(second, "fencing_token") <= number(first, "fencing_token") {
+			t.Errorf("%v after the release of %s, the next caller got %s", time.Since(released), first.text, second.text)
+		}
+		c.renew(first).want(200, "acquired=false")
+		time.Sleep(31 * time.Second)
+		c.renew(second).want(200, "acquired=false")
+
+		// A retry gets the same permits, with their whole TTL.
+		retry := c.with("Idempotency-Key: job-7")
+		third := retry.acquire(waitLock).want(200, "acquired=true")
+		time.Sleep(20 * time.Second)
+		retry.acquire(waitLock).want(200, "acquired=true", "id="+third.field("id"))
+
+		c.acquire(`{"policy": "deploy", "permits": 2}`).want(422)
+		c.acquire(`{"policy": "api"}`).want(422, `reason="UNSUPPORTED"`)
+		c.post("/v1/permits/release", `{"id": "AAAA"}`).want(422)
+	}, servertest.WithNodes(3))
+}
+
+// A node that shuts down finishes the requests in flight, and sends away those that wait for permits.
+func TestShutdown(t *testing.T) {
+	run(t, func(c client) {
+		c.cluster.ApplyPolicies("version: 2\nlimiters:\n  paced: { strategy: leakyBucket, ratePerSec: 0.5, maxQueueMs: 5000 }\n")
+		c.acquire(tryLock).want(200, "acquired=true")
+		waiting := c.acquireLater(waitLock)
+		const paced = `{"policy": "paced", "key": "ann"}`
+		c.post("/v1/check", paced).want(200, "allowed=true")
+		held := make(chan reply)
+		go func() { held <- c.post("/v1/check", paced) }()
+		time.Sleep(time.Second)
+		c.cluster.Nodes[0].Stop()
+		(<-held).want(200, "allowed=true")
+		(<-waiting).want(503, `reason="NOT_SERVING"`)
+	})
+}

@@ -1,0 +1,130 @@
+package httpapi
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/danielgtaylor/huma/v2"
+	"github.com/tkcoord/tkcoord/api/reason"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const problemType = "application/problem+json"
+
+// maxViolations bounds Problem.Errors.
+const maxViolations = 20
+
+// A Problem is the body of every error response (RFC 9457). Its type is always about:blank.
+type Problem struct {
+	Type   string      `json:"type" doc:"Always about:blank. Programs should act on status and reason."`
+	Title  string      `json:"title" doc:"The name of the HTTP status."`
+	Status int         `json:"status" doc:"The HTTP status."`
+	Detail string      `json:"detail" doc:"What went wrong, for people. Its wording may change."`
+	Reason string      `json:"reason" example:"UNKNOWN_POLICY" doc:"What went wrong, for programs. The gRPC API has the same reasons."`
+	Errors []Violation `json:"errors,omitempty" doc:"The invalid parts of the request, at most 20."`
+
+	headers http.Header
+}
+
+// A Violation is one invalid part of a request.
+type Violation struct {
+	Location string `json:"location" example:"body.cost"`
+	Message  string `json:"message"`
+}
+
+// defaultReasons has the reason of each status for which it is not reason.Invalid.
+var defaultReasons = map[int]string{
+	http.StatusUnauthorized: reason.Forbidden, http.StatusForbidden: reason.Forbidden,
+	http.StatusRequestEntityTooLarge: reason.TooLarge, http.StatusTooManyRequests: reason.Exhausted,
+	http.StatusServiceUnavailable: reason.NotServing,
+	http.StatusGatewayTimeout:     reason.OutcomeUnknown, http.StatusInternalServerError: reason.OutcomeUnknown,
+}
+
+func newProblem(code int, detail string) *Problem {
+	return &Problem{
+		Type: "about:blank", Title: http.StatusText(code), Status: code, Detail: detail,
+		Reason: cmp.Or(defaultReasons[code], reason.Invalid), headers: http.Header{},
+	}
+}
+
+// invalidf returns the problem with a request that is well formed, but has a wrong value.
+func invalidf(format string, args ...any) *Problem {
+	return newProblem(http.StatusUnprocessableEntity, fmt.Sprintf(format, args...))
+}
+
+// Error implements error.
+func (p *Problem) Error() string { return p.Detail }
+
+// GetStatus implements huma.StatusError.
+func (p *Problem) GetStatus() int { return p.Status }
+
+// GetHeaders implements huma.HeadersError.
+func (p *Problem) GetHeaders() http.Header { return p.headers }
+
+// ContentType implements huma.ContentTypeFilter.
+func (*Problem) ContentType(string) string { return problemType }
+
+// write sends p as the response to a request that has not reached huma's handler.
+func (p *Problem) write(w http.ResponseWriter) {
+	maps.Copy(w.Header(), p.headers)
+	w.Header().Set("Content-Type", problemType)
+	w.WriteHeader(p.Status)
+	_ = huma.DefaultJSONFormat.Marshal(w, p) // The write fails only if the client has disconnected.
+}
+
+// httpStatuses has the HTTP status of each gRPC code for which it is not 500. UNIMPLEMENTED means that the
+// policy does not support the operation, which is the request's fault. A shed call gets 429 and not 503, on
+// which clients retry at once or fail open.
+var httpStatuses = map[codes.Code]int{
+	codes.InvalidArgument: http.StatusUnprocessableEntity, codes.OutOfRange: http.StatusUnprocessableEntity,
+	codes.Unimplemented: http.StatusUnprocessableEntity, codes.NotFound: http.StatusNotFound,
+	codes.Unauthenticated: http.StatusUnauthorized, codes.PermissionDenied: http.StatusForbidden,
+	codes.FailedPrecondition: http.StatusConflict, codes.Aborted: http.StatusConflict, codes.AlreadyExists: http.StatusConflict,
+	codes.ResourceExhausted: http.StatusTooManyRequests, codes.DeadlineExceeded: http.StatusGatewayTimeout,
+	codes.Unavailable: http.StatusServiceUnavailable, codes.Unknown: http.StatusServiceUnavailable,
+	codes.Canceled: http.StatusServiceUnavailable,
+}
+
+// problemOf converts the error of an operation, which is a *Problem or a gRPC status error.
+func problemOf(err error) *Problem {
+	if p, ok := errors.AsType[*Problem](err); ok {
+		return p
+	}
+	s := status.Convert(err)
+	p := newProblem(cmp.Or(httpStatuses[s.Code()], http.StatusInternalServerError), s.Message())
+	if s.Code() == codes.Canceled || s.Code() == codes.Unknown {
+		p.Reason = reason.OutcomeUnknown
+	}
+	p.Reason = cmp.Or(reason.Of(err), p.Reason)
+	switch p.Status {
+	case http.StatusUnauthorized:
+		p.headers.Set("WWW-Authenticate", `Bearer realm="tkcoord"`)
+	case http.StatusTooManyRequests, http.StatusServiceUnavailable:
+		p.headers.Set("Retry-After", strconv.Itoa(1+int(reason.RetryDelay(err)/time.Second)))
+	}
+	return p
+}
+
+// convertValidationError is a huma.Transformer that converts huma's own errors. Unlike those, a Problem has a
+// reason and a bounded size, and does not repeat the request's values.
+func convertValidationError(_ huma.Context, _ string, v any) (any, error) {
+	e, ok := v.(*huma.ErrorModel)
+	if !ok {
+		return v, nil
+	}
+	p := newProblem(e.Status, e.Detail)
+	var texts []string
+	for _, d := range e.Errors[:min(len(e.Errors), maxViolations)] {
+		one := Violation{Location: fmt.Sprintf("%.200s", d.Location), Message: d.Message}
+		p.Errors, texts = append(p.Errors, one), append(texts, one.Location+": "+one.Message)
+	}
+	p.Detail = cmp.Or(strings.Join(texts, "; "), p.Detail)
+	return p, nil
+}

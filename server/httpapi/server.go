@@ -1,0 +1,178 @@
+package httpapi
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"path"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/server/rpc"
+)
+
+// These limits keep slow and idle clients from holding resources.
+const (
+	// headerTimeout covers the TLS handshake and the headers of a request.
+	headerTimeout = 5 * time.Second
+	// readTimeout covers the whole request, including its body.
+	readTimeout = 15 * time.Second
+	// idleTimeout is longer than those of nginx, Caddy and Traefik, so that the client closes an idle
+	// connection, and no request is lost because the node closes the connection at the same moment.
+	idleTimeout    = 150 * time.Second
+	maxHeaderBytes = 64 << 10
+)
+
+// Config configures a Server. All fields but Hosts are required.
+type Config struct {
+	// RPC has the handlers.
+	RPC *rpc.Server
+	// Clock returns the node's estimate of the cluster clock.
+	Clock func() clock.Millis
+	// Hosts lists further DNS names by which clients may address a node that does not authenticate them.
+	Hosts []string
+	Log   *slog.Logger
+}
+
+// A Server serves the HTTP API of one node.
+type Server struct {
+	cfg  Config
+	http *http.Server
+	// routes returns the router. It is built for the first request, which keeps the start of a node cheap.
+	routes func() *http.ServeMux
+	// draining ends when the node begins to shut down.
+	draining   context.Context
+	beginDrain context.CancelFunc
+	// connections counts the goroutines that serve connections.
+	connections sync.WaitGroup
+}
+
+// connKey is the context key of a request's *rpc.HTTPConn.
+type connKey struct{}
+
+// NewServer returns a server. Call Run to start serving.
+func NewServer(cfg Config) *Server {
+	s := &Server{cfg: cfg}
+	s.routes = sync.OnceValue(s.newRouter)
+	s.draining, s.beginDrain = context.WithCancel(context.Background())
+	// The server speaks only HTTP/1.1. A connection then has one request at a time, so the bound on
+	// connections also bounds the requests that are still arriving.
+	s.http = &http.Server{
+		Handler: s, ReadHeaderTimeout: headerTimeout, ReadTimeout: readTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
+		ErrorLog:    slog.NewLogLogger(cfg.Log.Handler(), slog.LevelError),
+		ConnContext: func(ctx context.Context, c net.Conn) context.Context { return context.WithValue(ctx, connKey{}, c) },
+		ConnState: func(_ net.Conn, state http.ConnState) {
+			if state == http.StateNew {
+				s.connections.Add(1)
+			} else if state == http.StateClosed {
+				s.connections.Done()
+			}
+		},
+	}
+	return s
+}
+
+// Run serves on l until ctx ends. It then cancels the requests that Drain has not finished, and waits for
+// their handlers.
+func (s *Server) Run(ctx context.Context, l net.Listener) error {
+	s.http.BaseContext = func(net.Listener) context.Context { return ctx }
+	closeAll := func() { _ = s.http.Close() } // The only error is that of closing the listener twice.
+	defer s.connections.Wait()
+	defer closeAll()
+	defer context.AfterFunc(ctx, closeAll)()
+	if err := s.http.Serve(listener{l, s.cfg.RPC}); !errors.Is(err, http.ErrServerClosed) {
+		return fmt.Errorf("serve the HTTP API on %s: %w", l.Addr(), err)
+	}
+	<-ctx.Done()
+	return nil
+}
+
+// Drain stops accepting connections, ends the waits for permits, and waits until the requests in flight
+// have finished or ctx has ended.
+func (s *Server) Drain(ctx context.Context) {
+	s.beginDrain()
+	_ = s.http.Shutdown(ctx) // Run closes the connections that remain.
+}
+
+// A listener hands its connections to the gRPC server, which secures and counts them.
+type listener struct {
+	net.Listener
+	rpc *rpc.Server
+}
+
+// Accept implements net.Listener.
+func (l listener) Accept() (net.Conn, error) {
+	raw, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return l.rpc.NewHTTPConn(raw), nil
+}
+
+// ServeHTTP implements http.Handler, for the connections of Run.
+func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	h := w.Header()
+	h.Set("Cache-Control", "no-store")
+	h.Set("X-Content-Type-Options", "nosniff")
+	if r.Context().Value(connKey{}).(*rpc.HTTPConn).Draining() {
+		h.Set("Connection", "close")
+	}
+	if p := r.URL.EscapedPath(); p != path.Clean(p) || !strings.HasPrefix(p, "/") { // The router would redirect the request.
+		notFound().write(w)
+		return
+	}
+	s.routes().ServeHTTP(w, r)
+}
+
+func notFound() *Problem {
+	return newProblem(http.StatusNotFound, "there is no such path: /openapi.json lists the operations")
+}
+
+// newRouter declares all operations.
+func (s *Server) newRouter() *http.ServeMux {
+	mux := http.NewServeMux()
+	api := newAPI(mux)
+	api.UseMiddleware(s.guard)
+	s.addChecks(api)
+	s.addPermits(api)
+	addKeys(api)
+	addPolicies(api)
+	addStatus(api)
+	s.addForwardAuth(api)
+	finishDocument(api.OpenAPI())
+
+	document := sync.OnceValues(func() ([]byte, error) { return json.Marshal(api.OpenAPI()) })
+	mux.HandleFunc("GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
+		text, err := document()
+		if err != nil {
+			newProblem(http.StatusInternalServerError, err.Error()).write(w)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		_, _ = w.Write(text) // The write fails only if the client has disconnected.
+	})
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { unrouted(mux, r).write(w) })
+	return mux
+}
+
+// unrouted returns the problem with a request that matches no operation.
+func unrouted(mux *http.ServeMux, r *http.Request) *Problem {
+	var allowed []string
+	for _, method := range []string{http.MethodGet, http.MethodPost, http.MethodDelete} {
+		if _, pattern := mux.Handler(&http.Request{Method: method, Host: r.Host, URL: r.URL}); pattern != "/" {
+			allowed = append(allowed, method)
+		}
+	}
+	if len(allowed) == 0 {
+		return notFound()
+	}
+	p := newProblem(http.StatusMethodNotAllowed, "this path needs the method "+strings.Join(allowed, " or "))
+	p.headers.Set("Allow", strings.Join(allowed, ", "))
+	return p
+}

@@ -1,0 +1,231 @@
+package rpc
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"github.com/tkcoord/tkcoord/server/admission"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
+	"google.golang.org/protobuf/proto"
+)
+
+// This file has the parts of Server that the HTTP API uses; see package httpapi.
+
+// httpWriteTimeout is how long the client of an HTTPConn may take to accept the data of one write.
+const httpWriteTimeout = 30 * time.Second
+
+// plaintextResponse answers a client that uses http:// where the node has TLS.
+const plaintextResponse = "HTTP/1.0 400 Bad Request\r\nContent-Type: application/problem+json\r\n\r\n" +
+	`{"type":"about:blank","title":"Bad Request","status":400,` +
+	`"detail":"this node needs https and a client certificate","reason":"INVALID"}` + "\n"
+
+// An HTTPConn is a client's HTTP/1.1 connection. It is secured, identified, counted and paced like a
+// connection of gRPC. The first Read performs the handshake, so that accepting a connection never blocks.
+type HTTPConn struct {
+	net.Conn // Conn is the connection below TLS.
+	// handshake returns the connection above TLS. It blocks only in the first call.
+	handshake func() (net.Conn, error)
+	// peer is set by the handshake.
+	peer peer.Peer
+	// draining is true once the client should reconnect.
+	draining atomic.Bool
+}
+
+// NewHTTPConn wraps a connection that the listener of the HTTP API has accepted.
+func (s *Server) NewHTTPConn(raw net.Conn) *HTTPConn {
+	paced := s.gate.NewConn(raw)
+	c := &HTTPConn{Conn: paced}
+	paced.Drain = func() { c.draining.Store(true) }
+	c.handshake = sync.OnceValues(func() (net.Conn, error) {
+		conn, info, err := s.handshake(paced, s.secureHTTP, func(conn net.Conn, _ *admission.Conn, _ *Caller) net.Conn { return conn })
+		c.peer = peer.Peer{Addr: paced.RemoteAddr(), LocalAddr: paced.LocalAddr(), AuthInfo: info}
+		return conn, err
+	})
+	return c
+}
+
+// secureHTTP performs the TLS handshake of an HTTPConn, if the node uses TLS. gRPC's credentials cannot do
+// that, because they insist on HTTP/2.
+func (s *Server) secureHTTP(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if s.cfg.TLS == nil {
+		return insecure.NewCredentials().ServerHandshake(raw)
+	}
+	if err := raw.SetWriteDeadline(time.Now().Add(httpWriteTimeout)); err != nil {
+		return nil, nil, err
+	}
+	conn := tls.Server(raw, s.cfg.TLS.ServerConfig())
+	err := conn.Handshake()
+	if plain, ok := errors.AsType[tls.RecordHeaderError](err); ok && plain.Conn != nil {
+		_, _ = io.WriteString(raw, plaintextResponse) // The connection ends anyway.
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	return conn, credentials.TLSInfo{State: conn.ConnectionState()}, nil
+}
+
+// Read implements net.Conn. The read deadline also applies to the handshake.
+func (c *HTTPConn) Read(p []byte) (int, error) {
+	conn, err := c.handshake()
+	if err != nil {
+		return 0, err
+	}
+	return conn.Read(p)
+}
+
+// Write implements net.Conn. Each write has its own deadline, so a response may begin after any wait.
+func (c *HTTPConn) Write(p []byte) (int, error) {
+	conn, err := c.handshake()
+	if err == nil {
+		err = conn.SetWriteDeadline(time.Now().Add(httpWriteTimeout))
+	}
+	if err != nil {
+		return 0, err
+	}
+	return conn.Write(p)
+}
+
+// Close implements net.Conn. It sends no TLS alert, which could block. HTTP/1.1 marks the end of each
+// response by itself.
+func (c *HTTPConn) Close() error {
+	err := c.Conn.Close() // This ends a handshake that is in progress.
+	if conn, failed := c.handshake(); failed == nil {
+		_ = conn.Close() // It only releases the connection's charge.
+	}
+	return err
+}
+
+// Draining reports whether the next response should close the connection, for example because the
+// client's certificate is about to expire. The handshake must be complete.
+func (c *HTTPConn) Draining() bool {
+	info, _ := c.peer.AuthInfo.(peerAuthInfo)
+	return c.draining.Load() || info.refusal != nil
+}
+
+// ServesAnonymous reports whether the server serves clients that have neither a certificate nor a token.
+func (s *Server) ServesAnonymous() bool {
+	return s.cfg.TLS == nil && (s.cfg.Callers == nil || s.cfg.Lenient)
+}
+
+// WindowOf returns the length of the named policy's fixed window, or 0 if there is no such window or policy.
+func (s *Server) WindowOf(policy string) time.Duration {
+	return time.Duration(s.catalog.findTraits(policy).GetWindowMs()) * time.Millisecond
+}
+
+// HTTPHeaders are the only headers of an HTTP request that reach the handlers. Each may be empty.
+type HTTPHeaders struct {
+	Authorization string
+	// IdempotencyKeys has one element for each header Idempotency-Key.
+	IdempotencyKeys []string
+	Traceparent     string
+}
+
+// An HTTPRequest is a request to the HTTP API whose caller has been authorized. It must not be used
+// concurrently.
+type HTTPRequest struct {
+	server *Server
+	// ctx, method and confined are the argument and the results of Server.authorize.
+	ctx      context.Context
+	method   string
+	confined bool
+
+	traceparent string
+	// reserved is the number of bytes that Reserve has charged.
+	reserved int
+}
+
+// BeginHTTP checks that the caller of a request on conn may call a unary gRPC method, and that the caller is
+// not being shed. It needs only the request's headers. The error is a status error. If there is none, the
+// caller must call End.
+func (s *Server) BeginHTTP(ctx context.Context, conn *HTTPConn, h HTTPHeaders, method string) (*HTTPRequest, error) {
+	start := time.Now()
+	md := metadata.MD{}
+	if h.Authorization != "" {
+		md["authorization"] = []string{h.Authorization}
+	}
+	if len(h.IdempotencyKeys) > 0 {
+		md[reason.IdempotencyHeader] = h.IdempotencyKeys
+	}
+	ctx = metadata.NewIncomingContext(peer.NewContext(ctx, &conn.peer), md)
+	if _, err := s.tap(ctx, &tap.Info{FullMethodName: method}); err != nil {
+		return nil, err
+	}
+	ctx, confined, err := s.authorize(ctx, method)
+	if err != nil {
+		s.observeCall(method, status.Code(err), time.Since(start))
+		return nil, err
+	}
+	return &HTTPRequest{server: s, ctx: ctx, method: method, confined: confined, traceparent: h.Traceparent}, nil
+}
+
+// Context returns a child of the context that BeginHTTP was given. Call needs it or a child of it.
+func (r *HTTPRequest) Context() context.Context { return r.ctx }
+
+// Reserve charges memory for the request's body to the caller's part of Limits.RequestBytes, until End is
+// called. The error is a status error.
+func (r *HTTPRequest) Reserve(bytes int) error {
+	if err := r.server.gate.IncompleteAccount(callerIn(r.ctx).gateName())(bytes); err != nil {
+		return exhaustedStatus(err)
+	}
+	r.reserved += bytes
+	return nil
+}
+
+// End releases what Reserve has charged.
+func (r *HTTPRequest) End() {
+	if r.reserved > 0 {
+		_ = r.server.gate.IncompleteAccount(callerIn(r.ctx).gateName())(-r.reserved) // Releasing cannot fail.
+	}
+}
+
+// IdempotencyKey returns the request's idempotency key or "", for a method that does not read the key
+// itself. The error is a status error.
+func (r *HTTPRequest) IdempotencyKey() (string, error) {
+	key, err := idempotencyKeyOf(r.ctx, "")
+	return key, toStatus(err, "", r.server.cfg.Log)
+}
+
+// Call passes req to the handler of a unary gRPC method, with the admission control, the metrics and the
+// span of a gRPC call. Every call but a first one of the method that BeginHTTP was given is authorized
+// anew. The error is a status error.
+func (r *HTTPRequest) Call(ctx context.Context, method string, req proto.Message) (res any, err error) {
+	s, start := r.server, time.Now()
+	ctx, span := s.traces.startHTTP(ctx, method, r.traceparent)
+	defer func() {
+		endItem(span, err)
+		s.observeCall(method, status.Code(err), time.Since(start))
+	}()
+	confined := r.confined
+	if method != r.method {
+		ctx, confined, err = s.authorize(ctx, method)
+	}
+	r.method = ""
+	encoded, encodingErr := proto.Marshal(req) // The gate weighs and bounds encoded requests.
+	if encodingErr != nil {
+		err = cmp.Or(err, status.Error(codes.InvalidArgument, "a string in the request is not valid UTF-8"))
+	}
+	switch {
+	case err != nil:
+		return nil, err
+	case len(encoded) > MaxMessage:
+		return nil, status.Errorf(codes.InvalidArgument, "the request is too large: encoded, it has more than %d bytes", MaxMessage)
+	case s.unary[method] == nil:
+		return nil, status.Errorf(codes.Unimplemented, "this node does not serve %s", method)
+	}
+	return s.unary[method](ctx, confined, rpclimit.Encoded(encoded))
+}
