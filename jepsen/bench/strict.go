@@ -25,6 +25,8 @@ const (
 	loneUnary        = "one caller, unary at all nodes"
 	otherLoneLeader  = "one caller, other build, unary at the leader"
 	otherLoneUnary   = "one caller, other build, unary at all nodes"
+	checksOverHTTP   = "strict checks over HTTP"
+	checksOverGRPC   = "strict checks over gRPC, unary"
 )
 
 // strictRatios lists the comparisons. This SDK may not be able to talk to another build, so it is
@@ -40,6 +42,8 @@ var strictRatios = []struct {
 	{"unary strict checks, against Gubernator", unaryChecks, gubernatorChecks, (*sample).rate},
 	{"median latency of one SDK caller, against the other build", loneSDK, otherLoneLeader, (*sample).medianLatency},
 	{"median latency of one unary caller, against the other build", loneUnary, otherLoneUnary, (*sample).medianLatency},
+	{"checks over HTTP, against unary gRPC", checksOverHTTP, checksOverGRPC, (*sample).rate},
+	{"server CPU of a check over HTTP, against unary gRPC", checksOverHTTP, checksOverGRPC, (*sample).cpuPerOp},
 }
 
 // A checkFunc has one request for a key decided, and fails unless it is allowed. Consecutive
@@ -85,6 +89,11 @@ func (c *Config) strictChecks(ctx context.Context, r *Report) error {
 			return err
 		}
 	}
+	return t.run(ctx, c, r)
+}
+
+// run measures the contenders in turns, and adds their rows and ratios to r.
+func (t *contest) run(ctx context.Context, c *Config, r *Report) error {
 	for round := range c.Rounds + 1 {
 		c.logf("strict checks: round %d of %d", round, c.Rounds)
 		for _, i := range rand.Perm(len(t.contenders)) {

@@ -45,6 +45,7 @@ directory, puts load on them and prints a table. The measurements are:
   etcd       durable puts of etcd, as a comparison for the four above
   checks     strict checks through the SDK and as unary calls, from 64 callers and
              from one, beside Gubernator and beside Redis in memory and durable
+  http       what a check over HTTP costs the nodes, beside a unary gRPC check
   idle       the processor time of an idle cluster, beside etcd
   overload   decisions at three times the capacity of three throttled nodes
   edges      what edges admit for each second that the nodes compute, beside Gubernator
