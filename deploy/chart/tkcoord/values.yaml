@@ -17,6 +17,9 @@ tlsSecret: tkcoord-tls
 # lost would bootstrap a second cluster, which would grant every budget again.
 bootstrap: false
 
+# Whether the nodes serve the HTTP API at the port 7705, with the same TLS and roles as gRPC.
+api: false
+
 # Further environment variables for the nodes, such as TKCOORD_FAIL: open
 settings: {}
 

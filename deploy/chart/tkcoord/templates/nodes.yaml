@@ -46,6 +46,9 @@ spec:
             - {name: TKCOORD_RAFT, value: ":7701"}
             - {name: TKCOORD_GOSSIP, value: ":7702"}
             - {name: TKCOORD_HTTP, value: ":7703"}
+            {{- if .Values.api }}
+            - {name: TKCOORD_API, value: ":7705"}
+            {{- end }}
             - {name: TKCOORD_TLS_CERT, value: /tls/node-$(TKCOORD_NODE_ID).pem}
             - {name: TKCOORD_TLS_KEY, value: /tls/node-$(TKCOORD_NODE_ID)-key.pem}
             - {name: TKCOORD_TLS_CA, value: /tls/ca.pem}
@@ -59,6 +62,9 @@ spec:
             - {name: gossip, containerPort: 7702}
             - {name: gossip-udp, containerPort: 7702, protocol: UDP}
             - {name: http, containerPort: 7703}
+            {{- if .Values.api }}
+            - {name: api, containerPort: 7705}
+            {{- end }}
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2

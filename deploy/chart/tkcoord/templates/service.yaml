@@ -15,3 +15,6 @@ spec:
     - {name: gossip, port: 7702}
     - {name: gossip-udp, port: 7702, protocol: UDP}
     - {name: http, port: 7703}
+    {{- if .Values.api }}
+    - {name: api, port: 7705}
+    {{- end }}
