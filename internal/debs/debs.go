@@ -17,7 +17,9 @@ import (
 // The Debian revision is left open, because the archive drops a revision when it publishes a
 // security update. Shared libraries are not pinned.
 var pinned = map[string]string{
+	"caddy":        "2.6.2",
 	"libfaketime":  "0.9.10",
+	"nginx":        "1.22.1",
 	"prometheus":   "2.42.0",
 	"redis-server": "5:7.0.15",
 	"redis-tools":  "5:7.0.15",

@@ -1,0 +1,224 @@
+package httpapi
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/host/local"
+)
+
+var (
+	long    = flag.Bool("long", false, "run the tests, which install third-party programs")
+	program = flag.String("tkcoord", "", "absolute `path` of the tkcoord program; by default it is built")
+)
+
+// startTimeout only ends a test that would otherwise hang.
+const startTimeout = 2 * time.Minute
+
+// The limits of api and login recover so slowly that no test sees it.
+const policies = `version: 2
+limiters:
+  api:    { strategy: gcra, limit: 5, period: 240h, plans: { pro: { limit: 20 } } }
+  login:  { strategy: gcra, limit: 5, period: 240h }
+  hourly: { strategy: fixedWindow, limit: 100, period: 1h }
+  tokens: { tokenBudget: { budget: 100000, windowMs: 3600000 } }
+  deploy: { concurrency: { minLimit: 1000, maxLimit: 1000 } }
+`
+
+const (
+	clientToken   = "token-of-the-client"
+	operatorToken = "token-of-the-operator"
+	callers       = `- {name: nodes, role: node, token: token-of-the-nodes}
+- {name: shop, role: client, token: ` + clientToken + `}
+- {name: ops, role: operator, token: ` + operatorToken + `}
+`
+)
+
+// A cluster has three nodes that authenticate their callers.
+type cluster struct {
+	*local.Cluster
+	// api has the address of each node's HTTP API.
+	api []string
+	// tlsDir has ca.pem and the client certificate proxy.pem. It is empty if the cluster uses tokens.
+	tlsDir string
+}
+
+func needLong(t *testing.T) {
+	if !*long {
+		t.Skip("it installs third-party programs; run it with -long")
+	}
+}
+
+func startCluster(t *testing.T, withTLS bool) *cluster {
+	dir, binary := t.TempDir(), *program
+	if binary == "" {
+		binary = filepath.Join(dir, "tkcoord")
+		check(t, host.Build(t.Context(), host.BuildOptions{Package: host.Program, NoFaults: true, Out: binary}))
+	}
+	c := &cluster{}
+	cfg := local.Config{Binary: binary, Dir: dir, Name: "http", Nodes: 3, Policies: write(t, dir, "policies.yaml", policies)}
+	cfg.ClientFlags = []string{"--token-file=" + write(t, dir, "token", operatorToken)}
+	security := func(string) []string { return []string{"--callers=" + write(t, dir, "callers.yaml", callers)} }
+	if withTLS {
+		c.tlsDir = filepath.Join(dir, "tls")
+		run(t, dir, binary, "cert", "ca", "--dir=tls")
+		run(t, dir, binary, "cert", "client", "proxy", "--dir=tls", "--cluster=http", "--role=client")
+		run(t, dir, binary, "cert", "client", "ops", "--dir=tls", "--cluster=http", "--role=operator")
+		for _, suffix := range []string{".pem", "-key.pem"} {
+			check(t, os.Rename(filepath.Join(c.tlsDir, "client-proxy"+suffix), filepath.Join(c.tlsDir, "proxy"+suffix)))
+		}
+		files := func(name string) []string {
+			return []string{"--tls-cert=tls/" + name + ".pem", "--tls-key=tls/" + name + "-key.pem", "--tls-ca=tls/ca.pem"}
+		}
+		cfg.ClientFlags = files("client-ops")
+		security = func(node string) []string {
+			run(t, dir, binary, "cert", "node", node, "--dir=tls", "--cluster=http", "--host=127.0.0.1")
+			return files("node-" + node)
+		}
+	}
+	cfg.NodeSettings = func(node string) (flags, env []string) {
+		c.api = append(c.api, freeAddress(t))
+		return append(security(node), "--api="+c.api[len(c.api)-1]), nil
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
+	defer cancel()
+	var err error
+	c.Cluster, err = local.Start(ctx, cfg)
+	check(t, err)
+	t.Cleanup(func() {
+		for _, failure := range c.Failures() {
+			t.Error(failure)
+		}
+		check(t, c.Close())
+	})
+	return c
+}
+
+// serve starts a program, and waits until it listens at address. Its log is shown if the test fails.
+func serve(t *testing.T, dir, address string, env []string, argv ...string) {
+	log := filepath.Join(dir, "log")
+	p, err := host.StartProcess(host.Spec{Name: filepath.Base(argv[0]), Argv: func(int) []string { return argv }, Env: env, Dir: dir, Log: log})
+	check(t, err)
+	t.Cleanup(func() {
+		check(t, p.Close())
+		if text, _ := os.ReadFile(log); t.Failed() {
+			t.Logf("the log of %s:\n%s", argv[0], text)
+		}
+	})
+	await(t, argv[0]+" listens", func() bool {
+		if !p.Running() {
+			t.Fatalf("%s has exited", argv[0])
+		}
+		conn, err := net.Dial("tcp", address)
+		return err == nil && conn.Close() == nil
+	})
+}
+
+func await(t *testing.T, what string, done func() bool) {
+	t.Helper()
+	for end := time.Now().Add(startTimeout); !done(); time.Sleep(50 * time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatalf("timed out waiting until %s", what)
+		}
+	}
+}
+
+// A response has the status, the headers and the body of an HTTP response.
+type response struct {
+	status int
+	header http.Header
+	body   string
+}
+
+// send sends a request from the loopback address from. The request has a form as its body, unless form is
+// empty. Each header has the form "Name: value".
+func send(t *testing.T, from, url, form string, headers ...string) response {
+	t.Helper()
+	method := http.MethodGet
+	if form != "" {
+		method, headers = http.MethodPost, append(headers, "Content-Type: application/x-www-form-urlencoded")
+	}
+	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(form))
+	check(t, err)
+	for _, h := range headers {
+		name, value, _ := strings.Cut(h, ": ")
+		req.Header.Add(name, value)
+	}
+	req.Host = req.Header.Get("Host")
+	dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}}
+	res, err := (&http.Transport{DialContext: dialer.DialContext, DisableKeepAlives: true}).RoundTrip(req)
+	check(t, err)
+	defer res.Body.Close()
+	body, err := io.ReadAll(res.Body)
+	check(t, err)
+	return response{res.StatusCode, res.Header, string(body)}
+}
+
+func (r response) want(t *testing.T, status int) response {
+	t.Helper()
+	if r.status != status {
+		t.Fatalf("got the status %d, want %d\n%v\n%s", r.status, status, r.header, r.body)
+	}
+	return r
+}
+
+// cached returns a directory in the user's cache, which install fills whenever version has changed.
+func cached(t *testing.T, name, version string, install func(dir string)) string {
+	cache, err := os.UserCacheDir()
+	check(t, err)
+	dir := filepath.Join(cache, "tkcoord-httpapi", name)
+	if installed, err := os.ReadFile(filepath.Join(dir, "installed")); err != nil || string(installed) != version {
+		check(t, os.RemoveAll(dir))
+		check(t, os.MkdirAll(dir, 0o755))
+		install(dir)
+		write(t, dir, "installed", version)
+	}
+	return dir
+}
+
+func run(t *testing.T, dir string, argv ...string) {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), argv[0], argv[1:]...)
+	cmd.Dir = dir
+	if output, err := cmd.CombinedOutput(); err != nil {
+		check(t, fmt.Errorf("%q: %w\n%s", argv, err, output))
+	}
+}
+
+func freeAddress(t *testing.T) string {
+	address, err := ports.Reserve()
+	check(t, err)
+	return address
+}
+
+// read returns a file of the repository.
+func read(t *testing.T, path string) string {
+	text, err := os.ReadFile(filepath.Join("../..", path))
+	check(t, err)
+	return string(text)
+}
+
+func write(t *testing.T, dir, name, text string) (path string) {
+	path = filepath.Join(dir, name)
+	check(t, os.WriteFile(path, []byte(text), 0o600))
+	return path
+}
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
