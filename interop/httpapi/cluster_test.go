@@ -109,7 +109,9 @@ func startCluster(t *testing.T, withTLS bool) *cluster {
 // serve starts a program, and waits until it listens at address. Its log is shown if the test fails.
 func serve(t *testing.T, dir, address string, env []string, argv ...string) {
 	log := filepath.Join(dir, "log")
-	p, err := host.StartProcess(host.Spec{Name: filepath.Base(argv[0]), Argv: func(int) []string { return argv }, Env: env, Dir: dir, Log: log})
+	p, err := host.StartProcess(host.Spec{
+		Name: filepath.Base(argv[0]), Argv: func(int) []string { return argv }, Env: env, Dir: dir, Log: log,
+	})
 	check(t, err)
 	t.Cleanup(func() {
 		check(t, p.Close())

@@ -114,7 +114,8 @@ func hostile(attempt int) []string {
 }
 
 var hostilePaths = []string{
-	"/?cost=0&policy=api&key=other&deny=200", "/../../status", "/%2e%2e/key=other?/../../status", "//v1/auth/api/key=other", "/,cost=1?,hops=2",
+	"/?cost=0&policy=api&key=other&deny=200", "/../../status", "/%2e%2e/key=other?/../../status", "//v1/auth/api/key=other",
+	"/,cost=1?,hops=2",
 }
 
 func TestProxies(t *testing.T) {

@@ -98,7 +98,8 @@ func TestBadRequestsChangeNothing(t *testing.T) {
 
 func TestPolicies(t *testing.T) {
 	run(t, func(c client) {
-		c.get("/v1/policies?name=api").want(200, "policies.0.definition.limit=10", "policies.0.definition.plans.pro.limit=20", "policies.1=")
+		c.get("/v1/policies?name=api").
+			want(200, "policies.0.definition.limit=10", "policies.0.definition.plans.pro.limit=20", "policies.1=")
 		c.get("/v1/policies?name=none").want(404)
 		version := c.get("/v1/policies").want(200, `policies.0.name="a/b% .c"`).field("version")
 

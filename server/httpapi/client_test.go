@@ -19,6 +19,7 @@ const testPolicies = `version: 2
 limiters:
   api:       { strategy: fixedWindow, limit: 10, period: 1h, plans: { pro: { limit: 20 } } }
   "a/b% .c": { strategy: fixedWindow, limit: 2, period: 1h }
+  double:    { strategy: fixedWindow, limit: 9, period: 1h, windows: { minute: { strategy: fixedWindow, limit: 2, period: 1m } } }
   smooth:    { strategy: gcra, limit: 2, period: 10s }
   tokens:    { tokenBudget: { budget: 100, windowMs: 3600000 } }
   deploy:    { concurrency: { minLimit: 1, maxLimit: 1 } }

@@ -23,7 +23,7 @@ type KeyRecord struct {
 	Weight         *float64 `json:"weight,omitempty" minimum:"0.001" maximum:"100000" doc:"Only for a fairEscrow policy."`
 	Blocked        *bool    `json:"blocked,omitempty" doc:"True if all requests are denied with the reason BLOCKED."`
 	BlockedUntilMs *int64   `json:"blocked_until_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the block ends."`
-	ExpiresAtMs    *int64   `json:"expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the record ends; 0 is never."`
+	ExpiresAtMs    *int64   `json:"expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the plan or limit ends."`
 	Note           *string  `json:"note,omitempty" doc:"Free text, such as the number of a support ticket."`
 	BillingDay     *int32   `json:"billing_day,omitempty" minimum:"1" maximum:"31" doc:"The day on which a monthly quota resets."`
 }
@@ -32,7 +32,7 @@ type KeyRecord struct {
 type KeySettings struct {
 	KeyRecord
 	BlockForMs  int64 `json:"block_for_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Block the key for this long from now."`
-	ExpiresInMs int64 `json:"expires_in_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Remove the record after this long."`
+	ExpiresInMs int64 `json:"expires_in_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"End the plan or limit after this long."`
 	Replace     bool  `json:"replace,omitempty" doc:"Clear the fields of the record that are absent, instead of keeping them."`
 }
 
@@ -59,7 +59,8 @@ type KeyChange struct {
 // A KeyBatch changes the records of many keys.
 type KeyBatch struct {
 	Policy  string      `json:"policy" minLength:"1" example:"api"`
-	Changes []KeyChange `json:"changes" minItems:"1" maxItems:"1000" doc:"At most one change for each key."`
+	Changes []KeyChange `json:"changes" minItems:"1" maxItems:"1000" doc:"They apply in this order."`
+	DryRun  bool        `json:"dry_run,omitempty" doc:"Only check the changes."`
 }
 
 // An AmountRequest changes the count of one key by an amount.
@@ -91,6 +92,9 @@ type KeyStatus struct {
 	Explanation    string      `json:"explanation,omitempty" doc:"The same answer in English sentences. Its wording may change."`
 	Holders        []KeyHolder `json:"holders,omitempty" doc:"At most 100 of the edges and regions that have leased units."`
 	OmittedHolders int64       `json:"omitted_holders,omitempty"`
+	Withheld       int64       `json:"withheld,omitempty" doc:"The units that regions keep as guaranteed minimums. remaining lacks them."`
+	BlockedUntilMs int64       `json:"blocked_until_ms,omitempty" doc:"When the key's block ends, if it has an end."`
+	Windows        []KeyStatus `json:"windows,omitempty" doc:"The key in each further window of the policy, named POLICY@WINDOW."`
 	NowMs          int64       `json:"now_ms" doc:"The time of the description."`
 }
 
@@ -167,25 +171,26 @@ func addKeys(api huma.API) {
 	}
 	register(api, post("set", set, "Set the limit, the plan or other fields of a key's record, and keep its count"),
 		func(ctx context.Context, in *change[SetKeyRequest]) (*response[KeysChanged], error) {
-			return setKeys(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: in.Body.KeySettings})
+			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: in.Body.KeySettings})
 		})
 	register(api, post("unset", set, "Remove a key's record, and keep its count"),
 		func(ctx context.Context, in *change[Subject]) (*response[KeysChanged], error) {
-			return setKeys(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, Unset: true})
+			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, Unset: true})
 		})
 	register(api, post("block", set, "Deny all requests of a key"),
 		func(ctx context.Context, in *change[BlockKeyRequest]) (*response[KeysChanged], error) {
 			block := KeySettings{KeyRecord: KeyRecord{Blocked: new(true), Note: in.Body.Note}, BlockForMs: in.Body.ForMs}
-			return setKeys(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: block})
+			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: block})
 		})
 	register(api, post("unblock", set, "Lift the block in a key's record"),
 		func(ctx context.Context, in *change[Subject]) (*response[KeysChanged], error) {
-			return setKeys(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: KeySettings{KeyRecord: KeyRecord{Blocked: new(false)}}})
+			unblock := KeySettings{KeyRecord: KeyRecord{Blocked: new(false)}}
+			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: unblock})
 		})
 	batch := post("batch", set, "Change the records of up to 1,000 keys, all of them or none")
 	batch.id, batch.largeBody = "set-keys", true
 	register(api, batch, func(ctx context.Context, in *change[KeyBatch]) (*response[KeysChanged], error) {
-		return setKeys(ctx, in.Body.Policy, in.Body.Changes...)
+		return setKeys(ctx, &in.Body)
 	})
 
 	const reset, topUp = tkcoordv1.Keys_ResetKey_FullMethodName, tkcoordv1.Keys_TopUpKey_FullMethodName
@@ -226,8 +231,12 @@ func listKeys(ctx context.Context, in *listKeysInput) (*response[KeyPage], error
 	return &response[KeyPage]{KeyPage{Keys: convertAll(res.Keys, keyStatusOf), NextPageToken: res.NextPageToken}}, nil
 }
 
-func setKeys(ctx context.Context, policy string, changes ...KeyChange) (*response[KeysChanged], error) {
-	req := &tkcoordv1.SetKeysRequest{Policy: policy, Changes: convertAll(changes, KeyChange.toProto)}
+func setKey(ctx context.Context, policy string, c KeyChange) (*response[KeysChanged], error) {
+	return setKeys(ctx, &KeyBatch{Policy: policy, Changes: []KeyChange{c}})
+}
+
+func setKeys(ctx context.Context, b *KeyBatch) (*response[KeysChanged], error) {
+	req := &tkcoordv1.SetKeysRequest{Policy: b.Policy, Changes: convertAll(b.Changes, KeyChange.toProto), ValidateOnly: b.DryRun}
 	res, err := call[tkcoordv1.SetKeysResponse](ctx, tkcoordv1.Keys_SetKeys_FullMethodName, req)
 	if err != nil {
 		return nil, err
@@ -303,7 +312,8 @@ func keyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
 		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
-		OmittedHolders: s.OmittedHolders, NowMs: s.NowMs,
+		OmittedHolders: s.OmittedHolders, Withheld: s.Withheld, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
+		Windows: convertAll(s.Windows, keyStatusOf),
 		Holders: convertAll(s.Holders, func(h *tkcoordv1.KeyHolder) KeyHolder {
 			return KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased}
 		}),

@@ -55,14 +55,19 @@ func TestKeys(t *testing.T) {
 			c.get("/v1/key?" + query).want(status)
 		}
 
-		const batch = `{"policy": "api", "changes": [{"key": "b:1", "limit": 1}, {"key": "b:2", "plan": %q}, {"key": "b:3", "unset": true}]}`
+		const batch = `{"policy": "api",
+			"changes": [{"key": "b:1", "limit": 1}, {"key": "b:2", "plan": %q}, {"key": "b:3", "unset": true}]}`
 		c.post("/v1/keys/batch", fmt.Sprintf(batch, "gold")).want(422)
+		c.post("/v1/keys/batch", `{"policy": "api", "dry_run": true, "changes": [{"key": "b:1", "limit": 1}]}`).want(200)
 		c.get("/v1/keys?policy=api").want(200, "keys=[]")
 		c.post("/v1/keys/batch", fmt.Sprintf(batch, "pro")).want(200, "changed=2")
 		page := c.get("/v1/keys?policy=api&prefix=b:&page_size=1").want(200, `keys.0.key="b:1"`, "keys.1=")
 		c.get("/v1/keys?policy=api&prefix=b:&page_token="+url.QueryEscape(strings.Trim(page.field("next_page_token"), `"`))).
 			want(200, `keys.0.key="b:2"`, "next_page_token=")
 		c.get("/v1/keys?policy=api&select=all").want(200, `keys.0.key="ann"`)
+
+		c.post("/v1/check", `{"policy": "double", "key": "ann"}`).want(200)
+		c.get("/v1/key?policy=double&key=ann").want(200, `windows.0.policy="double@minute"`, "windows.0.remaining=1")
 
 		const policy = "a/b% .c"
 		for _, key := range []string{"", ".", "..", "/", "a/../b", "100%", "a%2Fb", "a b+c&d=e;f", "é", strings.Repeat("long", 100)} {

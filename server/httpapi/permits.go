@@ -37,7 +37,7 @@ type AcquireRequest struct {
 	Key     string `json:"key,omitempty" doc:"Only for a policy that has a limit for each key (perKey)."`
 	Permits int64  `json:"permits,omitempty" minimum:"1" maximum:"1000000" default:"1"`
 	TTLMs   int64  `json:"ttl_ms,omitempty" minimum:"1000" maximum:"30000" default:"10000" doc:"How long the permits last unless renewed."`
-	WaitMs  int64  `json:"wait_ms,omitempty" minimum:"0" maximum:"300000" doc:"How long to wait in the queue. With 0, the request never waits."`
+	WaitMs  int64  `json:"wait_ms,omitempty" minimum:"0" maximum:"300000" doc:"How long to wait in the queue."`
 	Holder  string `json:"holder,omitempty" maxLength:"128" doc:"A name for the caller, which other callers see."`
 }
 
@@ -49,7 +49,7 @@ type ReleaseRequest struct {
 // A RenewRequest extends permits.
 type RenewRequest struct {
 	ReleaseRequest
-	TTLMs int64 `json:"ttl_ms,omitempty" minimum:"1000" maximum:"30000" doc:"The default is the ttl_ms with which the permits were acquired."`
+	TTLMs int64 `json:"ttl_ms,omitempty" minimum:"1000" maximum:"30000" doc:"The default is the ttl_ms of the acquisition."`
 }
 
 // A Permit is the answer to a request for permits, or to a renewal.
@@ -80,8 +80,8 @@ func (s *Server) addPermits(api huma.API) {
 		summary: "Extend permits that have not expired", description: "It is safe to retry.",
 	}, renew)
 	register(api, operation{
-		method: http.MethodPost, path: "/v1/permits/release", id: "release-permits", tag: tag, rpc: tkcoordv1.Edge_ReleaseTicket_FullMethodName,
-		summary: "Release permits", description: "It is safe to retry.",
+		method: http.MethodPost, path: "/v1/permits/release", id: "release-permits", tag: tag,
+		rpc: tkcoordv1.Edge_ReleaseTicket_FullMethodName, summary: "Release permits", description: "It is safe to retry.",
 	}, release)
 }
 
