@@ -37,12 +37,11 @@ func ForgiveDebt(sums Sums, a *Account) {
 	sums.Load(a)
 }
 
-// Preview returns the result of a dry run of q without making the tenant active. It copies the
-// allocator, which takes time linear in the number of active tenants, and may run concurrently with
-// itself.
+// Preview returns the result of a dry run of q without making the tenant active. It changes
+// nothing, and may run concurrently with itself.
 func (p *Allocator) Preview(a Account, q Request) Result {
 	scratch := *p
-	scratch.levels.nodes, q.DryRun = slices.Clone(p.levels.nodes), true
+	scratch.levels, q.DryRun = p.levels.previewCopy(), true
 	return scratch.Take(&a, &q)
 }
 
@@ -51,7 +50,7 @@ func (p *Reference) Preview(a Account, q Request) Result {
 	scratch := *p
 	scratch.classes, q.DryRun = slices.Clone(p.classes), true
 	for i := range scratch.classes {
-		scratch.classes[i].levels.nodes = slices.Clone(p.classes[i].levels.nodes)
+		scratch.classes[i].levels = p.classes[i].levels.previewCopy()
 	}
 	return scratch.Take(&a, &q)
 }

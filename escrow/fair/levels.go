@@ -14,6 +14,29 @@ type levels struct {
 	root  int32
 	// free is the head of the list of unused node IDs, which is linked through node.left.
 	free int32
+	// preview is not nil in a copy that shares nodes with the real tree; see previewCopy.
+	preview *pendingMove
+}
+
+// A pendingMove holds the tenant that was removed from a preview, and the one that was inserted. A
+// tenant with a weight of 0 stands for none.
+type pendingMove struct{ removed, inserted sums }
+
+// previewCopy returns a copy of the tree in constant time. The copy allows one remove and one
+// insert, which leave the real tree unchanged, and is valid until the real tree changes.
+func (l *levels) previewCopy() levels {
+	return levels{nodes: l.nodes, root: l.root, preview: new(pendingMove)}
+}
+
+// applyTo corrects s, the sums over those tenants of the real tree for which counts is true.
+func (m *pendingMove) applyTo(s sums, counts func(tenant sums) bool) sums {
+	if counts(m.inserted) {
+		s = sums{s.weight + m.inserted.weight, s.credits + m.inserted.credits}
+	}
+	if counts(m.removed) {
+		s = s.minus(m.removed)
+	}
+	return s
 }
 
 // A node is one tenant in a levels tree. left and right are the node IDs of its children.
@@ -31,11 +54,14 @@ type sums struct{ weight, credits uint64 }
 func (s sums) minus(t sums) sums { return sums{s.weight - t.weight, s.credits - t.credits} }
 
 // total returns the sums over all tenants.
-func (l *levels) total() sums {
-	if l.root == 0 {
-		return sums{}
+func (l *levels) total() (s sums) {
+	if l.root != 0 {
+		s = l.nodes[l.root].sum
 	}
-	return l.nodes[l.root].sum
+	if l.preview != nil {
+		return l.preview.applyTo(s, func(sums) bool { return true })
+	}
+	return s
 }
 
 // below returns the sums over the tenants whose level is less than credits/weight.
@@ -51,6 +77,9 @@ func (l *levels) below(credits, weight uint64) (s sums) {
 		s.credits += x.credits + left.credits
 		n = x.right
 	}
+	if l.preview != nil {
+		return l.preview.applyTo(s, func(x sums) bool { return less(x.credits, x.weight, credits, weight) })
+	}
 	return s
 }
 
@@ -63,7 +92,7 @@ func less(a, b, c, d uint64) bool {
 
 // clear removes all tenants. It keeps the allocated memory unless most of it was unused.
 func (l *levels) clear() {
-	if cap(l.nodes) > 4*len(l.nodes) {
+	if cap(l.nodes) > 4*len(l.nodes) || l.preview != nil {
 		l.nodes = nil
 	}
 	*l = levels{nodes: l.nodes[:0]}
@@ -71,6 +100,10 @@ func (l *levels) clear() {
 
 // insert adds a tenant and returns its node ID.
 func (l *levels) insert(credits, weight uint64) int32 {
+	if l.preview != nil {
+		l.preview.inserted = sums{weight, credits}
+		return 0
+	}
 	if len(l.nodes) == 0 {
 		l.nodes = append(l.nodes, node{})
 	}
@@ -87,6 +120,10 @@ func (l *levels) insert(credits, weight uint64) int32 {
 
 // remove removes a tenant. Its node ID may be reused.
 func (l *levels) remove(id int32) {
+	if l.preview != nil {
+		l.preview.removed = sums{l.nodes[id].weight, l.nodes[id].credits}
+		return
+	}
 	l.root = l.removeAt(l.root, id)
 	l.nodes[id] = node{left: l.free}
 	l.free = id
