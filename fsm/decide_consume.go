@@ -179,6 +179,9 @@ func (m *Machine) recallForConsume(p *policyState, k *locatedKey, cost escrow.Cr
 	switch {
 	case p.Kind == policy.Fair:
 		return m.recallCredits(p, k, 1, 0, new(strategy.Decision))
+	case p.rate != nil && cost > 0: // The key is in debt, so its holders must stop admitting requests.
+		m.rates.recallLeases(p, k.key)
+		return nil
 	case balance.Leased == 0:
 		return nil
 	case p.Kind == policy.Meter:

@@ -230,6 +230,9 @@ func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
 		if x.policy.Kind == policy.Fair {
 			return x.Reason == strategy.ReasonLeasedElsewhere || x.Reason == strategy.ReasonFairShare && m.fair.hasLeases(x.policy, x.key)
 		}
+		if x.policy.rate != nil {
+			return x.Reason == strategy.ReasonLeasedElsewhere && m.rates.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.cost)) > 0
+		}
 		return x.Reason == strategy.ReasonLeasedElsewhere &&
 			m.ledgers.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit)) > 0
 	}

@@ -7,10 +7,12 @@ import "github.com/tkcoord/tkcoord/clock"
 // Their results are lower bounds, which may differ between replicas: an entry with that stamp may
 // find nothing to do, and then moves the bound forward.
 
-// NextExpiry returns the earliest time on the cluster clock at which a slot, a ticket or a
-// concurrency share may expire, which frees capacity that a client may be waiting for. It returns
+// NextExpiry returns the earliest time on the cluster clock at which a slot, a ticket, a
+// concurrency share or a lease of pending units may expire, which frees capacity that a client may be waiting for. It returns
 // clock.MaxInstant if there are none.
-func (m *Machine) NextExpiry() clock.Millis { return m.concurrency.nextExpiry() }
+func (m *Machine) NextExpiry() clock.Millis {
+	return min(m.concurrency.nextExpiry(), m.rates.nextLeaseExpiry())
+}
 
 // NextSweep returns the earliest time on the cluster clock at which a Sweep may remove a record
 // that nobody waits for, such as the budget of an ended window. It returns clock.MaxInstant if there

@@ -57,7 +57,7 @@ func newEngines(m *Machine) engines {
 var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
-	&sketchTable, &keyRecordTable, &penaltyTable,
+	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable,
 }
 
 // commandList lists all commands.
@@ -80,6 +80,7 @@ var commandList = slices.Concat(
 // record after its expiry. Machine.sweep removes other records lazily.
 func (m *Machine) expireRecords() {
 	m.concurrency.expireRecords()
+	m.rates.expireLeases()
 	m.idempotency.expireResponses()
 }
 
@@ -115,6 +116,8 @@ func (m *Machine) sourceOf(p *policyState) source {
 	switch {
 	case p.inherited:
 		return &m.regions
+	case p.rate != nil:
+		return &m.rates
 	case p.Kind == policy.Meter:
 		return &m.tokens
 	case p.Kind == policy.Fair:

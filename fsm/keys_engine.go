@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"unicode/utf8"
@@ -164,7 +163,7 @@ func (e *keyEngine) stored(p *policyState, key []byte) *storedKeyRecord {
 		return nil
 	}
 	var buf [4 + MaxKeyLen]byte
-	return e.records.Get(append(binary.BigEndian.AppendUint32(buf[:0], p.id), key...))
+	return e.records.Get(appendTableKey(buf[:0], p.id, key))
 }
 
 // recordOf returns the record of a key at now, which is zero if the key has none. It may run

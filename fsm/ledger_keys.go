@@ -39,14 +39,20 @@ func (e *ledgerEngine) explain(p *policyState, k *locatedKey, now clock.Millis, 
 
 // holdersOf returns the holders that have used or leased credits of a key in the window that contains now.
 // It may run concurrently with itself.
-func (e *ledgerEngine) holdersOf(p *policyState, key []byte, now clock.Millis) (all []KeyHolder) {
+func (e *ledgerEngine) holdersOf(p *policyState, key []byte, now clock.Millis) []KeyHolder {
 	if b := e.budgets.Get(newTableKey(p.id, key)); b != nil && now < b.Window().End {
-		b.Each(func(h escrow.HolderID, a escrow.Allotment) {
-			if a.Used > 0 || a.Unspent() > 0 {
-				all = append(all, newKeyHolder(e.m.sessions.edgeIDOf(h), a.Used, max(0, a.Unspent())))
-			}
-		})
+		return e.describeHolders(&b.Ledger)
 	}
+	return nil
+}
+
+// describeHolders returns the holders that have used or leased credits of a ledger.
+func (e *ledgerEngine) describeHolders(l *escrow.Ledger) (all []KeyHolder) {
+	l.Each(func(h escrow.HolderID, a escrow.Allotment) {
+		if a.Used > 0 || a.Unspent() > 0 {
+			all = append(all, newKeyHolder(e.m.sessions.edgeIDOf(h), a.Used, max(0, a.Unspent())))
+		}
+	})
 	return all
 }
 

@@ -58,6 +58,8 @@ func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswe
 		return m.tokens.recallProgress(p, key)
 	case p.Kind == policy.Fair:
 		return 0, m.fair.awaitsAnswers(p)
+	case p.rate != nil:
+		return m.rates.recallProgress(p, key)
 	}
 	b := m.ledgers.liveBudget(p, key)
 	if b == nil {
@@ -79,7 +81,9 @@ func (p *policyState) budgetID(key []byte) BudgetID {
 }
 
 // hasUnspentLeases reports in constant time whether holders may have unspent credits of any key.
-func (p *policyState) hasUnspentLeases() bool { return p.Counters.outstanding != p.Counters.used }
+func (p *policyState) hasUnspentLeases() bool {
+	return p.Counters.outstanding != p.Counters.used || p.pendingKeys > 0
+}
 
 // newWait returns the Wait for a request of a key. awaitsAnswers is false if only time can end it.
 func (p *policyState) newWait(key []byte, cost escrow.Credits, deadline clock.Millis, awaitsAnswers bool) *Wait {
@@ -113,6 +117,8 @@ func (m *Machine) recallCredits(p *policyState, k *locatedKey, cost, ownLimit es
 		return m.fair.recallCredits(p, k, cost, 0, d)
 	case p.hasLedgers:
 		return m.ledgers.recallCredits(p, k, cost, ownLimit, d)
+	case p.rate != nil:
+		return m.rates.recallCredits(p, k, cost, d)
 	}
 	return nil
 }

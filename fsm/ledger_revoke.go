@@ -9,6 +9,9 @@ import (
 // maxLeaseTTL returns the maximum lease TTL for new windows of the policy, in ms. The result fits
 // in 32 bits.
 func (p *policyState) maxLeaseTTL(s Settings) clock.Millis {
+	if p.rate != nil {
+		return s.pendingLeaseTTL()
+	}
 	return p.Cadence.MaxLeaseTTL(s.MaxLeaseTTL)
 }
 

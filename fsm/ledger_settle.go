@@ -148,7 +148,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	case p == nil || p.deleted:
 		resp.Err = unknownPolicy(a.policy)
 		return
-	case !p.servesLeases:
+	case !p.servesLeases, p.inherited && p.rate != nil:
 		resp.Err = fmt.Errorf("policy: %q (%v %s) has no credits to lease: %w", p.Name, p.Kind, p.Strategy, ErrUnsupported)
 		return
 	}
@@ -284,9 +284,7 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	outstanding, used, holders := b.Outstanding(), b.Used(), b.Holders()
 	after := escrow.Allotment{Granted: have.Granted, Returned: max(have.Returned, a.returned), Used: max(have.Used, a.used)}
 	if after != have {
-		if err := b.Report(h, a.returned, a.used); err != nil {
-			panic(fmt.Sprintf("fsm: validated totals of holder %d were refused: %v", h, err))
-		}
+		mustReport(&b.Ledger, a)
 	}
 	e.m.recordAnswer(a, &b.Ledger)
 	if a.newest && !a.leaves() {
@@ -301,6 +299,13 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	c.addAllotmentChange(have, after)
 	c.overshoot = max(c.overshoot, b.Used()-b.Peak())
 	return after.Granted
+}
+
+// mustReport records the totals of a request that has passed checkTotals in a ledger.
+func mustReport(l *escrow.Ledger, a *locatedRequest) {
+	if err := l.Report(a.holder, a.returned, a.used); err != nil {
+		panic(fmt.Sprintf("fsm: validated totals of holder %d were refused: %v", a.holder, err))
+	}
 }
 
 // claim returns the request's claim to credits. A source that may grant nothing clears only a.want,

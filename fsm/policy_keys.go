@@ -83,6 +83,7 @@ func (m *Machine) dropStates(p *policyState) {
 		return
 	}
 	m.sketches.drop(p.statesID)
+	m.rates.dropPending(p)
 	delete(m.names, p.statesID)
 	if p.Counters.states > 0 {
 		m.orphans[p.statesID] = int(p.Counters.states)
@@ -177,7 +178,12 @@ func setTableKey(b *[]byte, policyID uint32, key []byte) {
 
 // newTableKey is like Machine.tableKey, but allocates the result, so it is safe for concurrent use.
 func newTableKey[K string | []byte](id uint32, key K) []byte {
-	return append(binary.BigEndian.AppendUint32(make([]byte, 0, 4+len(key)), id), key...)
+	return appendTableKey(make([]byte, 0, 4+len(key)), id, key)
+}
+
+// appendTableKey is like Machine.tableKey, but appends the table key to b.
+func appendTableKey[K string | []byte](b []byte, id uint32, key K) []byte {
+	return append(binary.BigEndian.AppendUint32(b, id), key...)
 }
 
 // countKeyRecords returns the number of records that count against Settings.MaxBudgets.

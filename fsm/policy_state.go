@@ -65,9 +65,10 @@ type policyState struct {
 	// rate is the strategy of a policy that the rate engine decides, and nil for other policies.
 	rate      strategy.Strategy
 	planRates planRates
-	// usageAfterRecovery is the usage of a key that had exhausted the policy's own limit at the
-	// time of the most recent recovery, or zero if there was none; see rateEngine.lostUsage.
+	// usageAfterRecovery is the usage of a key that had exhausted the policy's own limit at
+	// exhaustedAt, on the cluster clock, or zero if the cluster was never recovered; see rateEngine.lostUsage.
 	usageAfterRecovery strategy.Summary
+	exhaustedAt        clock.Millis
 	// windows lists the names of the policy's derived policies; see policy_derived.go.
 	windows [][]byte
 	// plans and patterns are the tables of Policy.Plans and Policy.AllPatterns.
@@ -77,6 +78,8 @@ type policyState struct {
 
 	// keyRecords is the number of stored key records. The key engine derives it from its table.
 	keyRecords int
+	// pendingKeys is the number of keys that have pending units. The rate engine derives it from its table.
+	pendingKeys int
 }
 
 // policyTable describes the table of policies, which is keyed by name.

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -16,7 +17,10 @@ import (
 type rateEngine struct {
 	m *Machine // nil in a View
 
-	states *cow.Table[rateState] // by policyState.statesID and key
+	states  *cow.Table[rateState]  // by policyState.statesID and key
+	pending *cow.Table[pendingKey] // likewise
+
+	expiries leaseExpiries
 
 	// The following fields are scratch memory. initial is the state of a key that has no record
 	// yet. builder holds the strategy for a key's limit, and previous that for the limit before a
@@ -25,7 +29,9 @@ type rateEngine struct {
 	builder, previous strategy.Builder
 }
 
-func newRateEngine(m *Machine) rateEngine { return rateEngine{m: m} }
+func newRateEngine(m *Machine) rateEngine {
+	return rateEngine{m: m, expiries: leaseExpiries{handles: make(map[string]*deadline.Handle)}}
+}
 
 // A rateState is the state of one key under a strategy that does not use a ledger.
 type rateState struct {
@@ -121,6 +127,7 @@ func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strate
 	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
 	if c == nil {
 		*d = e.chargeNewKey(p, k, r, cost, false)
+		e.recallEarly(p, k.key, d)
 		return
 	}
 	*d = r.check(&c.State, int64(e.m.now), cost, k.maxDelay)
@@ -129,6 +136,9 @@ func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strate
 		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
 	} else {
 		p.explainDenial(d, c, e.m.now)
+	}
+	if r.pending.Leased > 0 {
+		e.recallEarly(p, k.key, d)
 	}
 }
 
@@ -204,7 +214,7 @@ func (e *rateEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits)
 // gets afterwards.
 func (e *rateEngine) addDebt(r keyRate, s *strategy.State, cost int64) strategy.Decision {
 	r.counter.Consume(s, int64(e.m.now), strategy.Cost(cost))
-	return r.counter.Test(s, int64(e.m.now), strategy.Cost(cost))
+	return r.pending.Test(r.counter, s, int64(e.m.now), cost)
 }
 
 // stateOf returns the state of a key at now, and the key's record or nil. Both are for reading
@@ -234,7 +244,11 @@ func (e *rateEngine) forecast(p *policyState, k *locatedKey, cost int64, now clo
 		return strategy.Forecast{SpendableNow: int64(escrow.MaxCredits) / cost, NextReplenishAt: int64(now), FullAt: int64(now)}
 	}
 	s, _ := e.stateOf(p, k, r, now)
-	return r.counter.Forecast(&s, int64(now), strategy.Cost(cost))
+	f := r.counter.Forecast(&s, int64(now), strategy.Cost(cost))
+	if r.pending.Reserved > 0 {
+		f.SpendableNow = r.peek(&s, int64(now)).Remaining / cost
+	}
+	return f
 }
 
 // testPart stores in x the decision that this part of a Stack would get, and whether its key needs
@@ -252,10 +266,10 @@ func (e *rateEngine) testPart(x *stackPart) {
 		x.Decision, x.neverOverflows = unlimitedDecision(now), true
 		return
 	}
-	x.Decision = strategy.WithMaxDelay(r.counter, x.maxDelay).Test(s, now, strategy.Cost(x.cost))
+	x.Decision = r.pending.Test(strategy.WithMaxDelay(r.counter, x.maxDelay), s, now, x.cost)
 	if x.Allowed {
 		// A part that is never charged must report the state before the charge.
-		before := r.counter.Peek(s, now)
+		before := r.peek(s, now)
 		x.Remaining, x.Contract.Remaining, x.ResetAt, x.Delay = before.Remaining, before.Contract.Remaining, before.ResetAt, 0
 	}
 }

@@ -15,9 +15,10 @@ import (
 // usageOf implements keyCounter.
 func (e *rateEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
 	l := e.m.keys.limitOf(p, k.key, k.requested, now)
-	r := p.rateOf(&l, nil)
+	r := e.rateForRead(p, k, now)
 	s, _ := e.stateOf(p, k, r, now)
 	u := KeyUsage{
+		Leased:    escrow.Credits(r.pending.Leased),
 		Limit:     l.CreditsOr(escrow.Credits(cmp.Or(p.Rate.Limit, p.rate.Limit()))),
 		Used:      wholeCredits(strategy.Used(r.counter, &s, int64(now))),
 		Remaining: escrow.Credits(r.peek(&s, int64(now)).Remaining),
@@ -41,12 +42,26 @@ func wholeCredits(units float64) escrow.Credits {
 
 // keysInUse implements keyCounter.
 func (e *rateEngine) keysInUse(p *policyState) iter.Seq[string] {
-	return keysWithID(e.states, p.statesID)
+	return func(yield func(string) bool) {
+		for key := range keysWithID(e.states, p.statesID) {
+			if !yield(key) {
+				return
+			}
+		}
+		for key := range keysWithID(e.pending, p.statesID) {
+			if e.states.Get(newTableKey(p.statesID, key)) == nil && !yield(key) {
+				return
+			}
+		}
+	}
 }
 
 // explain implements keyCounter.
 func (e *rateEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
 	s.Decision = e.m.peek(p, k, now)
+	if x := e.pendingOf(p, k.key); x != nil {
+		s.Holders = e.m.ledgers.describeHolders(&x.Ledger)
+	}
 }
 
 // adjust implements keyCounter.
@@ -56,7 +71,14 @@ func (e *rateEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 			"reset the key, refund units, or give the key a higher limit with an expiry", p.Name, ErrUnsupported)
 	}
 	r, now := e.rateFor(p, k), int64(e.m.now)
-	if s, _ := e.stateOf(p, k, r, e.m.now); strategy.Used(r.counter, &s, now) == 0 {
+	before, _ := e.stateOf(p, k, r, e.m.now)
+	used := strategy.Used(r.counter, &before, now)
+	if c.needsReports(wholeCredits(used)) {
+		if wait := e.recallLeases(p, k.key); wait != nil {
+			return 0, wait, nil
+		}
+	}
+	if used == 0 {
 		return 0, nil, nil
 	}
 	s, err := e.editExactState(p, k, r)
@@ -75,6 +97,7 @@ func (e *rateEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 // limitChanged implements keyCounter. It converts the key's state, so that the new rate applies
 // from now.
 func (e *rateEngine) limitChanged(p *policyState, key []byte, before *keyLimit) {
+	e.recallLeases(p, key)
 	k := &locatedKey{key: key, at: e.m.locateKey(p, key)}
 	after := e.m.keys.limitOf(p, key, policy.Requested{}, e.m.now)
 	if after.Size == before.Size || strategy.Rate(p.rate) == 0 {

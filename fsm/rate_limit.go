@@ -16,12 +16,14 @@ type keyRate struct {
 	// ignoresPlans is true if the key's record sets the limit, so that no request can choose
 	// another one.
 	ignoresPlans bool
+	// pending holds the key's pending units. rateOf leaves it zero.
+	pending strategy.Pending
 }
 
 // rateOf returns the keyRate for a limit. It is valid until b is used again. If b is nil, rateOf
 // allocates when the limit is not the policy's, and may run concurrently with itself.
 func (p *policyState) rateOf(l *keyLimit, b *strategy.Builder) keyRate {
-	return keyRate{p.resizedRate(l.Size, b), l.Unlimited, l.source == FromRecord}
+	return keyRate{counter: p.resizedRate(l.Size, b), unlimited: l.Unlimited, ignoresPlans: l.source == FromRecord}
 }
 
 // resizedRate returns the policy's strategy with another size. b may be nil; see rateOf.
@@ -37,17 +39,21 @@ func (p *policyState) resizedRate(size policy.Size, b *strategy.Builder) strateg
 
 // rateFor returns the keyRate of a request that Apply executes. It is valid until the next call.
 func (e *rateEngine) rateFor(p *policyState, k *locatedKey) keyRate {
-	if p.keyRecords == 0 && p.patterns == nil && k.requested == (policy.Requested{}) {
-		return keyRate{counter: p.rate}
+	r := keyRate{counter: p.rate}
+	if p.keyRecords > 0 || p.patterns != nil || k.requested != (policy.Requested{}) {
+		l := e.m.keys.limitOf(p, k.key, k.requested, e.m.now)
+		r = p.rateOf(&l, &e.builder)
 	}
-	l := e.m.keys.limitOf(p, k.key, k.requested, e.m.now)
-	return p.rateOf(&l, &e.builder)
+	r.pending = e.pendingOf(p, k.key).units()
+	return r
 }
 
 // rateForRead is like rateFor, at now. It may run concurrently with itself.
 func (e *rateEngine) rateForRead(p *policyState, k *locatedKey, now clock.Millis) keyRate {
 	l := e.m.keys.limitOf(p, k.key, k.requested, now)
-	return p.rateOf(&l, nil)
+	r := p.rateOf(&l, nil)
+	r.pending = e.pendingOf(p, k.key).units()
+	return r
 }
 
 // unlimitedDecision is the decision for every request of an unlimited key at now.
@@ -61,7 +67,7 @@ func (r keyRate) check(s *strategy.State, now, cost, maxDelay int64) strategy.De
 		strategy.CountUnlimited(r.counter, s, now, strategy.Cost(cost))
 		return unlimitedDecision(now)
 	}
-	return strategy.WithMaxDelay(r.counter, maxDelay).Check(s, now, strategy.Cost(cost))
+	return r.pending.Check(strategy.WithMaxDelay(r.counter, maxDelay), s, now, cost)
 }
 
 // peek is like Strategy.Peek.
@@ -69,7 +75,7 @@ func (r keyRate) peek(s *strategy.State, now int64) strategy.Decision {
 	if r.unlimited {
 		return unlimitedDecision(now)
 	}
-	return r.counter.Peek(s, now)
+	return r.pending.Peek(r.counter, s, now)
 }
 
 // planRates holds the extremes among the plans of a policy with a rate strategy. Any request may
@@ -131,7 +137,7 @@ func (e *rateEngine) lostUsage(p *policyState, key []byte, r keyRate, now clock.
 		case p.rate:
 			usage = usage.Join(p.usageAfterRecovery, r.counter, int64(now))
 		default:
-			usage = usage.Join(strategy.Exhausted(rate, int64(e.m.recovery.At)), r.counter, int64(now))
+			usage = usage.Join(strategy.Exhausted(rate, int64(p.exhaustedAt)), r.counter, int64(now))
 		}
 	}
 	return usage

@@ -21,8 +21,8 @@ import (
 //     region, the budgets of the root get no recovery hold.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
 //     maximum TTL.
-//   - A strategy without windows has no holders, so it needs no hold. Every key starts as if it had
-//     been exhausted at the time of the recovery; see setUsageAfterRecovery.
+//   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and
+//     refills from then on; see setUsageAfterRecovery.
 //
 // A policy on hold responds as if its window were exhausted.
 
@@ -97,12 +97,17 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 }
 
 // setUsageAfterRecovery sets the least usage of keys that have no rate state. In a recovered
-// cluster, that is the usage of a key that was exhausted at the time of the recovery.
+// cluster, that is the usage of a key that was exhausted at the time of the recovery or, if the lost
+// cluster may have leased its units, when the last of those leases expires.
 func (m *Machine) setUsageAfterRecovery(p *policyState) {
-	p.usageAfterRecovery = strategy.Summary{}
-	if p.rate != nil && m.recovery.At > 0 {
-		p.usageAfterRecovery = strategy.Exhausted(p.rate, int64(m.recovery.At))
+	p.usageAfterRecovery, p.exhaustedAt = strategy.Summary{}, m.recovery.At
+	if p.rate == nil || m.recovery.At == 0 {
+		return
 	}
+	if p.servesLeases {
+		p.exhaustedAt = min(m.recovery.Began+m.settings.pendingLeaseTTL()+clock.Resolution, clock.MaxInstant)
+	}
+	p.usageAfterRecovery = strategy.Exhausted(p.rate, int64(p.exhaustedAt))
 }
 
 // extendHolds extends the recovery holds when the cluster clock steps from before to now, so that
@@ -115,6 +120,7 @@ func (m *Machine) extendHolds(before, now clock.Millis) {
 	m.recovery.Began += now - before
 	m.policies.EditAll(func(p *policyState) {
 		p.notBefore = clock.Stretch(p.notBefore, before, now, max(SlotTTL, MaxTicketTTL, m.settings.MaxLeaseTTL))
+		m.setUsageAfterRecovery(p)
 	})
 }
 

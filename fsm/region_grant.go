@@ -156,9 +156,7 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 	}
 	o.removeFromSums()
 	defer o.addToSums()
-	if err := o.Report(h, a.returned, a.used); err != nil {
-		panic(fmt.Sprintf("fsm: validated totals of holder %d were refused: %v", h, err))
-	}
+	mustReport(&o.Ledger, a)
 	after, _ := o.AllotmentOf(h)
 	e.m.recordAnswer(a, &o.Ledger)
 	if o.IsRecalled() {

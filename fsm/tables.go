@@ -31,6 +31,7 @@ const (
 	recordSketchPage = 24
 	recordSequence   = 16
 	recordKeyRecord  = 25
+	recordPendingKey = 30
 	recordPenalty    = 28
 )
 

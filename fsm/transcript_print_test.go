@@ -101,6 +101,9 @@ func describeAnswer(a LeaseResponse) string {
 	if o := a.Outlook; o.Demand > 0 {
 		s += fmt.Sprintf(", %d expect %d", o.Holders, o.Demand)
 	}
+	if a.ReportWithin != 0 {
+		s += fmt.Sprintf(", report within %d", a.ReportWithin)
+	}
 	if a.RootClock != 0 {
 		s += fmt.Sprintf(", root clock %d", a.RootClock)
 	}

@@ -32,6 +32,8 @@ const (
 	ReasonOverloaded
 	// ReasonBlocked means that the key is blocked, by its record or because it has exceeded its limit.
 	ReasonBlocked
+	// ReasonReserved means that open reservations hold the rest of the limit. They may be settled for less.
+	ReasonReserved
 
 	// NumReasons is the number of reasons, including ReasonNone.
 	NumReasons = iota
@@ -39,7 +41,7 @@ const (
 
 var reasonNames = [NumReasons]string{
 	"NONE", "LIMIT", "TOO_LARGE", "TOO_MANY_KEYS", "LEASED_ELSEWHERE", "FAIR_SHARE", "RECOVERING", "UNAVAILABLE", "OVERLOADED",
-	"BLOCKED",
+	"BLOCKED", "RESERVED",
 }
 
 // String returns the name under which the APIs, the CLI and the metrics show the reason, such as

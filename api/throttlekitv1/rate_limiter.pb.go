@@ -46,21 +46,24 @@ const (
 	Reason_REASON_OVERLOADED Reason = 8
 	// The key is blocked. The time to wait is until the end of the block, or 0 if the block has no end.
 	Reason_REASON_BLOCKED Reason = 9
+	// Open reservations hold the rest of the limit. They may be settled for less, so retry soon.
+	Reason_REASON_RESERVED Reason = 10
 )
 
 // Enum value maps for Reason.
 var (
 	Reason_name = map[int32]string{
-		0: "REASON_UNSPECIFIED",
-		1: "REASON_LIMIT",
-		2: "REASON_TOO_LARGE",
-		3: "REASON_TOO_MANY_KEYS",
-		4: "REASON_LEASED_ELSEWHERE",
-		5: "REASON_FAIR_SHARE",
-		6: "REASON_RECOVERING",
-		7: "REASON_UNAVAILABLE",
-		8: "REASON_OVERLOADED",
-		9: "REASON_BLOCKED",
+		0:  "REASON_UNSPECIFIED",
+		1:  "REASON_LIMIT",
+		2:  "REASON_TOO_LARGE",
+		3:  "REASON_TOO_MANY_KEYS",
+		4:  "REASON_LEASED_ELSEWHERE",
+		5:  "REASON_FAIR_SHARE",
+		6:  "REASON_RECOVERING",
+		7:  "REASON_UNAVAILABLE",
+		8:  "REASON_OVERLOADED",
+		9:  "REASON_BLOCKED",
+		10: "REASON_RESERVED",
 	}
 	Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":      0,
@@ -73,6 +76,7 @@ var (
 		"REASON_UNAVAILABLE":      7,
 		"REASON_OVERLOADED":       8,
 		"REASON_BLOCKED":          9,
+		"REASON_RESERVED":         10,
 	}
 )
 
@@ -1530,7 +1534,7 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x11HeartbeatResponse\x12\x19\n" +
 	"\blive_ids\x18\x01 \x03(\tR\aliveIds\x12#\n" +
 	"\rreclaimed_ids\x18\x02 \x03(\tR\freclaimedIds\x12#\n" +
-	"\rnext_deadline\x18\x03 \x01(\x03R\fnextDeadline*\xf0\x01\n" +
+	"\rnext_deadline\x18\x03 \x01(\x03R\fnextDeadline*\x85\x02\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fREASON_LIMIT\x10\x01\x12\x14\n" +
@@ -1541,7 +1545,9 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x11REASON_RECOVERING\x10\x06\x12\x16\n" +
 	"\x12REASON_UNAVAILABLE\x10\a\x12\x15\n" +
 	"\x11REASON_OVERLOADED\x10\b\x12\x12\n" +
-	"\x0eREASON_BLOCKED\x10\t2\xe1\x04\n" +
+	"\x0eREASON_BLOCKED\x10\t\x12\x13\n" +
+	"\x0fREASON_RESERVED\x10\n" +
+	"2\xe1\x04\n" +
 	"\vRateLimiter\x12D\n" +
 	"\x05Check\x12\x1c.throttlekit.v1.CheckRequest\x1a\x1d.throttlekit.v1.CheckResponse\x12P\n" +
 	"\tCheckMany\x12 .throttlekit.v1.CheckManyRequest\x1a!.throttlekit.v1.CheckManyResponse\x12A\n" +

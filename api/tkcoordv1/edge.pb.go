@@ -1677,7 +1677,15 @@ type LeaseResponse struct {
 	ClockMs int64 `protobuf:"varint,16,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	// The limit minus the credits that are known to be used, including those that this request has
 	// reported. Unlike available, it includes credits that holders have leased and may not have spent.
-	Remaining     int64 `protobuf:"varint,18,opt,name=remaining,proto3" json:"remaining,omitempty"`
+	Remaining int64 `protobuf:"varint,18,opt,name=remaining,proto3" json:"remaining,omitempty"`
+	// It is 0 unless the policy's strategy has no fixed windows, such as gcra. The credits then count
+	// against the limit until they are reported, and the holder should report a spent credit within this
+	// many milliseconds. The window is the holder's own, and its end moves with each response. window_ms
+	// is the time in which the strategy gives back a whole limit. Credits that the holder has not returned
+	// when its lease expires are charged.
+	ReportWithinMs int64 `protobuf:"varint,19,opt,name=report_within_ms,json=reportWithinMs,proto3" json:"report_within_ms,omitempty"`
+	// In how many milliseconds the key would have its whole limit again. It is set with report_within_ms.
+	ResetAfterMs  int64 `protobuf:"varint,20,opt,name=reset_after_ms,json=resetAfterMs,proto3" json:"reset_after_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1820,6 +1828,20 @@ func (x *LeaseResponse) GetClockMs() int64 {
 func (x *LeaseResponse) GetRemaining() int64 {
 	if x != nil {
 		return x.Remaining
+	}
+	return 0
+}
+
+func (x *LeaseResponse) GetReportWithinMs() int64 {
+	if x != nil {
+		return x.ReportWithinMs
+	}
+	return 0
+}
+
+func (x *LeaseResponse) GetResetAfterMs() int64 {
+	if x != nil {
+		return x.ResetAfterMs
 	}
 	return 0
 }
@@ -2496,7 +2518,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
 	"\twaited_ms\x18\f \x01(\rR\bwaitedMs\x12)\n" +
-	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\x94\x04\n" +
+	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xe4\x04\n" +
 	"\rLeaseResponse\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -2514,7 +2536,9 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\ftenant_share\x18\x0e \x01(\x03R\vtenantShare\x12)\n" +
 	"\x10tenant_available\x18\x0f \x01(\x03R\x0ftenantAvailable\x12\x19\n" +
 	"\bclock_ms\x18\x10 \x01(\x03R\aclockMs\x12\x1c\n" +
-	"\tremaining\x18\x12 \x01(\x03R\tremaining\"\xc2\x01\n" +
+	"\tremaining\x18\x12 \x01(\x03R\tremaining\x12(\n" +
+	"\x10report_within_ms\x18\x13 \x01(\x03R\x0ereportWithinMs\x12$\n" +
+	"\x0ereset_after_ms\x18\x14 \x01(\x03R\fresetAfterMs\"\xc2\x01\n" +
 	"\x05Batch\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\x03R\x04size\x12\x1b\n" +
 	"\tlow_water\x18\x02 \x01(\x03R\blowWater\x12$\n" +

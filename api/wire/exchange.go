@@ -90,7 +90,7 @@ func leaseResponseToProto(a *fsm.LeaseResponse) *tkcoordv1.LeaseResponse {
 		TtlMs: int64(a.TTL), Limit: int64(a.Limit), Available: int64(a.Left), RetryAfterMs: int64(a.RetryAfter), WindowMs: int64(a.Length),
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Batch: batchToProto(a.Tier),
 		TenantShare: int64(a.TenantShare), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.RootClock),
-		Remaining: int64(a.Remaining),
+		Remaining: int64(a.Remaining), ReportWithinMs: int64(a.ReportWithin), ResetAfterMs: int64(a.ResetAfter),
 	}
 }
 

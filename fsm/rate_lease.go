@@ -1,0 +1,204 @@
+package fsm
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// This file leases the units of strategies without fixed windows. A holder's unspent credits are pending. A
+// report charges the credits that it calls used, at the time of the report, and gives back those that it
+// returns. The rules for the size of a grant and for recalls are those of a window, with the free units in
+// place of the rest of the window.
+
+// pendingLeaseTTL returns the TTL of a lease of pending units, in ms.
+func (s Settings) pendingLeaseTTL() clock.Millis { return min(escrow.MaxPendingLease, s.MaxLeaseTTL) }
+
+// freeUnits returns how many more units of a key can be handed out now; see strategy.Pending.Free.
+func (e *rateEngine) freeUnits(p *policyState, k *locatedKey) escrow.Credits {
+	r := e.rateFor(p, k)
+	if r.unlimited {
+		return escrow.MaxCredits - escrow.Credits(r.pending.Total())
+	}
+	s, _ := e.stateOf(p, k, r, e.m.now)
+	return escrow.Credits(r.pending.Free(r.counter, &s, int64(e.m.now)))
+}
+
+// findSupply implements source. The supply's window is the holder's term, or a term that would begin now.
+// Its end lies beyond every TTL, because the holder can always renew the lease.
+func (e *rateEngine) findSupply(a *locatedRequest) (*budget, error) {
+	a.supply = supply{Window: escrow.Window{Start: e.m.now, End: min(e.m.now+2*escrow.MaxPendingLease, clock.MaxInstant)}}
+	if x := e.pendingOf(a.state, a.key); x != nil {
+		if i, found := x.findTerm(a.holder); found {
+			a.supply.Start, a.supply.live = x.terms[i].start, true
+			a.have, a.known = x.AllotmentOf(a.holder)
+		}
+	}
+	return nil, nil
+}
+
+// countOverspent implements source. Every unit beyond the holder's grant may have exceeded the limit.
+func (*rateEngine) countOverspent(a *locatedRequest, _ *budget) {
+	c := &a.state.Counters
+	c.overshoot = max(c.overshoot, a.used-(a.have.Granted-a.have.Returned))
+}
+
+// grant implements source.
+func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
+	p, k := a.state, &locatedKey{key: a.key}
+	if !a.known && a.want > 0 {
+		resp.Err = e.checkRoomForHolder(p, k)
+		if resp.Err != nil {
+			return
+		}
+	}
+	x := e.editPending(p, a.key)
+	holders := x.Holders()
+	after := e.recordReport(a, k, x)
+	free := e.freeUnits(p, k)
+	x.setFree(free)
+	e.m.recordAnswer(a, &x.Ledger)
+	if a.newest && !a.leaves() {
+		after.Granted = x.Lease(a.holder, a.claim(), e.m.now)
+		if !a.known && a.isIrrevocable() { // recordAnswer has found no account.
+			x.RecordAnswer(a.holder, true, e.m.now)
+		}
+	}
+	p.Counters.addAllotmentChange(a.have, after)
+	e.m.bounds.addLeases(p.Name, x.Holders()-holders)
+
+	e.describeKey(p, k, x, resp)
+	resp.Window, resp.Granted = a.supply.Window, after.Granted
+	if free < 0 || x.MustReturn(a.holder, e.m.now) || e.m.keys.blockedUntil(p, a.key, e.m.now) != 0 || !p.GrantsLeases() {
+		resp.TTL = 0
+	}
+	e.updateTerm(a, x, resp.TTL)
+	if after.Granted < a.need {
+		p.Counters.refused++
+		resp.RetryAfter = resp.ReportWithin
+	}
+	e.releasePending(p, a.key, x)
+}
+
+// checkRoomForHolder returns an error if a bound prevents a new lease of a key.
+func (e *rateEngine) checkRoomForHolder(p *policyState, k *locatedKey) error {
+	if x := e.pendingOf(p, k.key); x != nil {
+		return e.m.ledgers.checkHolderLimit(p, &x.Ledger)
+	}
+	if e.states.Get(e.m.tableKey(p.statesID, k.key)) != nil {
+		return e.m.bounds.checkLeases(p)
+	}
+	return cmp.Or(e.m.checkKeyCapacity(p, k.key), e.m.bounds.checkLeases(p))
+}
+
+// recordReport records the totals of a request that has passed checkTotals in x, the record of its key, and
+// charges the newly used credits. It returns the holder's totals.
+func (e *rateEngine) recordReport(a *locatedRequest, k *locatedKey, x *pendingKey) escrow.Allotment {
+	mustReport(&x.Ledger, a)
+	after, _ := x.AllotmentOf(a.holder)
+	e.chargeSettled(a.state, k, after.Used-a.have.Used, e.m.now)
+	return after
+}
+
+// describeKey fills in the fields of a lease response that are the same for all holders of a key. x is the
+// key's record, with its free units set.
+func (e *rateEngine) describeKey(p *policyState, k *locatedKey, x *pendingKey, resp *LeaseResponse) {
+	r := e.rateFor(p, k)
+	s, _ := e.stateOf(p, k, r, e.m.now)
+	d := r.peek(&s, int64(e.m.now))
+	resp.Limit, resp.Left, resp.Remaining = escrow.Credits(d.Limit), x.Left(), escrow.Credits(d.Remaining)
+	resp.Outlook, resp.Tier = x.Outlook(), p.adaptiveTier
+	resp.Length = clock.Millis(min(max(1, strategy.RefillTime(r.counter)), float64(escrow.MaxPeriod)))
+	resp.ResetAfter = min(max(0, clock.Millis(d.ResetAt)-e.m.now), escrow.MaxPeriod)
+	resp.TTL = e.m.settings.pendingLeaseTTL()
+	if end := e.m.keys.limitOf(p, k.key, k.requested, e.m.now).expiresAt; end != 0 {
+		resp.TTL = min(resp.TTL, end-e.m.now) // The key may have a lower limit from then on.
+	}
+	resp.ReportWithin = escrow.ReportDelay(resp.Length, resp.Left, resp.Limit)
+}
+
+// updateTerm begins, extends or removes the holder's term in x, so that the term outlasts the given TTL and
+// exists as long as the holder's account does.
+func (e *rateEngine) updateTerm(a *locatedRequest, x *pendingKey, ttl clock.Millis) {
+	i, hasTerm := x.findTerm(a.holder)
+	// NB: Every term gets the full TTL, so that no term expires before those that began or were extended earlier.
+	expiresAt := min(e.m.now+e.m.settings.pendingLeaseTTL()+clock.Resolution, clock.MaxInstant)
+	switch totals, hasAccount := x.AllotmentOf(a.holder); {
+	case hasTerm && !hasAccount:
+		x.terms = slices.Delete(x.terms, i, i+1)
+	case hasAccount && !hasTerm:
+		x.terms = slices.Insert(x.terms, i, leaseTerm{a.holder, e.m.now, expiresAt})
+		if len(x.terms) == 1 {
+			e.expiries.set(string(e.m.tableKey(x.policy, a.key)), expiresAt)
+		}
+	case hasTerm && ttl > 0 && totals.Granted > totals.Returned:
+		// The holder applies the TTL even if it has no unspent credits now; see escrow.Lease.Apply.
+		x.terms[i].expiresAt = expiresAt
+	}
+}
+
+// recallableNeed returns the cost of a request if a recall may make it fit, and 0 if the request fits now
+// or cannot fit.
+func (e *rateEngine) recallableNeed(p *policyState, k *locatedKey, cost escrow.Credits) escrow.Credits {
+	x := e.pendingOf(p, k.key)
+	if x == nil || x.Unspent() == 0 {
+		return 0
+	}
+	if missing := cost - e.freeUnits(p, k); missing <= 0 || missing > x.Leased(e.m.now, e.m.sessions.isCurrent).Recallable {
+		return 0
+	}
+	return cost
+}
+
+// recallCredits implements Machine.recallCredits for a strategy without fixed windows.
+func (e *rateEngine) recallCredits(p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision) *Wait {
+	if e.recallableNeed(p, k, cost) == 0 {
+		return nil
+	}
+	test := stackPart{locatedKey: *k, cost: int64(cost), policy: p}
+	e.testPart(&test)
+	if test.Allowed { // Pending.Free rounds down.
+		return nil
+	}
+	*d = test.Decision
+	x := e.editPending(p, k.key)
+	x.setFree(e.freeUnits(p, k))
+	end := x.RecallFor(cost, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, k.key))
+	// The refill may make room before the holders answer.
+	end = min(end, e.m.now+max(escrow.MinReportDelay, clock.Millis(d.RetryAfter)))
+	return p.newWait(k.key, cost, end, x.AwaitsAnswers(e.m.now))
+}
+
+// recallProgress implements Machine.RecallProgress for a strategy without fixed windows.
+func (e *rateEngine) recallProgress(p *policyState, key []byte) (available escrow.Credits, awaitsAnswers bool) {
+	x := e.pendingOf(p, key)
+	if x == nil {
+		return 0, false
+	}
+	return max(0, e.freeUnits(p, &locatedKey{key: key})), x.AwaitsAnswers(e.m.now)
+}
+
+// recallEarly recalls the leases of a key whose latest decision, d, has left no more free units than the
+// floor, so that later requests need not wait.
+func (e *rateEngine) recallEarly(p *policyState, key []byte, d *strategy.Decision) {
+	if x := e.pendingOf(p, key); x != nil && x.NeedsEarlyRecall(escrow.Credits(d.Remaining)-x.Unspent()) {
+		e.recallLeases(p, key)
+	}
+}
+
+// recallLeases recalls the unspent credits of a key. It returns the wait until all holders have answered or
+// have had the time to, or nil if no holder is expected to answer.
+func (e *rateEngine) recallLeases(p *policyState, key []byte) *Wait {
+	if x := e.pendingOf(p, key); x == nil || x.Unspent() == 0 {
+		return nil
+	}
+	x := e.editPending(p, key)
+	x.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
+	if !x.AwaitsAnswers(e.m.now) {
+		return nil
+	}
+	return p.newWait(key, escrow.MaxCredits, x.LatestRecall().End, true)
+}

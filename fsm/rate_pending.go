@@ -1,0 +1,266 @@
+package fsm
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/deadline"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A strategy without fixed windows has no window in which leased or reserved units could be counted. They
+// are pending instead, until a report, a settlement or an expiry charges them or gives them back; see
+// strategy.Pending. This file stores the pending units of each key, and rate_lease.go leases them.
+
+// A pendingKey holds the pending units of one key. It is stored only while the key has leases or
+// reservations.
+type pendingKey struct {
+	// Ledger has the holders' totals, and the state of recalls. Its window is always ledgerWindow. Its
+	// capacity means nothing between commands, because it depends on the time; see pendingKey.setFree.
+	escrow.Ledger
+	// terms has one element for each holder in Ledger, sorted by holder.
+	terms []leaseTerm
+	// reserved is the sum of the estimated costs of the key's open reservations.
+	reserved escrow.Credits
+	policy   uint32 // policyState.statesID
+}
+
+// ledgerWindow is the window of the ledger of every pendingKey.
+var ledgerWindow = escrow.Window{End: clock.MaxInstant}
+
+// A leaseTerm is the period in which one holder's totals count. To the holder it looks like a window of its
+// own, whose end moves with each renewal. Both times are on the cluster clock.
+type leaseTerm struct {
+	holder escrow.HolderID
+	// start identifies the term. It is later than the start of the holder's previous term.
+	start clock.Millis
+	// expiresAt is when the holder's unspent credits are charged, and the term ends.
+	expiresAt clock.Millis
+}
+
+// units returns the key's pending units. x may be nil.
+func (x *pendingKey) units() strategy.Pending {
+	if x == nil {
+		return strategy.Pending{}
+	}
+	return strategy.Pending{Leased: int64(x.Unspent()), Reserved: int64(x.reserved)}
+}
+
+// setFree makes Ledger.Left return the number of units that can be handed out now.
+func (x *pendingKey) setFree(free escrow.Credits) {
+	x.SetCapacity(min(x.Outstanding()+max(0, free), escrow.MaxCredits))
+}
+
+// findTerm returns the index of the holder's term, or the index at which to insert one.
+func (x *pendingKey) findTerm(h escrow.HolderID) (i int, found bool) {
+	return slices.BinarySearchFunc(x.terms, h, func(t leaseTerm, h escrow.HolderID) int { return cmp.Compare(t.holder, h) })
+}
+
+// firstExpiry returns the earliest end of a term. There must be a term.
+func (x *pendingKey) firstExpiry() clock.Millis {
+	return slices.MinFunc(x.terms, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) }).expiresAt
+}
+
+// pendingTable describes the table of pending units. The sweep never removes its records.
+var pendingTable = tableSpec[pendingKey]{
+	name: "pending key", record: recordPendingKey, shards: edgeShards,
+	clone: func(x *pendingKey) { x.Ledger, x.terms = x.Clone(), slices.Clone(x.terms) },
+	table: func(s *state) **cow.Table[pendingKey] { return &s.rates.pending },
+	append: func(b []byte, key string, x *pendingKey) []byte {
+		b = appendNumbers(appendBudget(appendString(b, key), &budget{Ledger: x.Ledger}), x.reserved)
+		return appendList(b, x.terms, func(b []byte, t *leaseTerm) []byte {
+			return appendNumbers(appendNumbers(b, t.holder), t.start, t.expiresAt)
+		})
+	},
+	read: func(l *loader, r *reader) ([]byte, *pendingKey) {
+		key, id := l.idKey(r)
+		b := r.budget(id)
+		if r.err != nil {
+			return nil, nil
+		}
+		x := &pendingKey{Ledger: b.Ledger, policy: id, reserved: r.credits()}
+		x.terms = readList(r, uint64(x.Holders()), func(r *reader) leaseTerm {
+			return leaseTerm{escrow.HolderID(r.uvarint()), r.millis(), r.millis()}
+		})
+		return key, x
+	},
+	validate: func(m *Machine, key string, x *pendingKey) error {
+		if p := m.owner(x.policy); p == nil || p.statesID != x.policy || p.rate == nil {
+			return fmt.Errorf("pending key %q belongs to no policy with a rate strategy", key[4:])
+		}
+		if err := x.check(m.now); err != nil {
+			return fmt.Errorf("pending key %q: %w", key[4:], err)
+		}
+		return nil
+	},
+	charge: func(m *Machine, x *pendingKey) charge {
+		return charge{boundLeases, bound.Owner(m.names[x.policy]), x.Holders()}
+	},
+	onClockStep: func(x *pendingKey, before, now clock.Millis) {
+		for i := range x.terms {
+			x.terms[i].expiresAt = min(x.terms[i].expiresAt+now-before, clock.MaxInstant)
+		}
+	},
+	hooks: hooks{rebuild: func(m *Machine) { m.rates.rebuildPending() }},
+}
+
+// check returns an error if the record is empty, or if its terms do not match its ledger at now.
+func (x *pendingKey) check(now clock.Millis) error {
+	if len(x.terms) != x.Holders() || len(x.terms) == 0 && x.reserved == 0 || x.Window() != ledgerWindow {
+		return fmt.Errorf("%d terms, %d holders and %d reserved units in window %v", len(x.terms), x.Holders(), x.reserved, x.Window())
+	}
+	errs := []error{x.Check()}
+	for i, t := range x.terms {
+		if !x.HasHolder(t.holder) || i > 0 && t.holder <= x.terms[i-1].holder || t.start > now || t.expiresAt <= t.start {
+			errs = append(errs, fmt.Errorf("term %+v at %d is empty, out of order, or has no account", t, now))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// leaseExpiries orders the keys that have leases by a lower bound on their first expiry. It is derived from
+// the table of pending units.
+type leaseExpiries struct {
+	deadline.Heap[clock.Millis, string]
+	handles map[string]*deadline.Handle // by table key
+}
+
+func (q *leaseExpiries) set(tableKey string, at clock.Millis) {
+	if q.handles[tableKey] == nil {
+		q.handles[tableKey] = new(deadline.Handle)
+	}
+	q.Set(q.handles[tableKey], at, tableKey)
+}
+
+func (q *leaseExpiries) remove(tableKey string) {
+	if h := q.handles[tableKey]; h != nil {
+		q.Remove(h)
+		delete(q.handles, tableKey)
+	}
+}
+
+// rebuildPending recomputes the state that is derived from the table of pending units.
+func (e *rateEngine) rebuildPending() {
+	e.expiries = leaseExpiries{handles: make(map[string]*deadline.Handle)}
+	e.m.policies.EditIf(func(p *policyState) bool { return p.pendingKeys != 0 }, func(p *policyState) { p.pendingKeys = 0 })
+	for key, x := range e.pending.All() {
+		e.m.policies.Edit([]byte(e.m.names[x.policy])).pendingKeys++
+		if len(x.terms) > 0 {
+			e.expiries.set(key, x.firstExpiry())
+		}
+	}
+}
+
+// pendingOf returns the pending units of a key for reading, or nil. It may run concurrently with itself, and
+// on a View.
+func (e *rateEngine) pendingOf(p *policyState, key []byte) *pendingKey {
+	if p.pendingKeys == 0 {
+		return nil
+	}
+	var buf [4 + MaxKeyLen]byte
+	return e.pending.Get(appendTableKey(buf[:0], p.statesID, key))
+}
+
+// editPending returns the pending units of a key for writing, and creates the record if necessary. The
+// caller must call releasePending if the record may be empty afterwards.
+func (e *rateEngine) editPending(p *policyState, key []byte) *pendingKey {
+	tableKey := e.m.tableKey(p.statesID, key)
+	if x := e.pending.Edit(tableKey); x != nil {
+		return x
+	}
+	p.pendingKeys++
+	return e.pending.Put(tableKey, &pendingKey{Ledger: escrow.Open(ledgerWindow, 0), policy: p.statesID})
+}
+
+// releasePending removes x, the record of a key, if the key has neither leases nor reservations.
+func (e *rateEngine) releasePending(p *policyState, key []byte, x *pendingKey) {
+	if len(x.terms) > 0 {
+		return
+	}
+	tableKey := e.m.tableKey(p.statesID, key)
+	e.expiries.remove(string(tableKey))
+	if x.reserved == 0 {
+		e.pending.Delete(tableKey)
+		p.pendingKeys--
+	}
+}
+
+// dropPending forgets the pending units of a policy whose rate states are being dropped. Its holders get new
+// terms with their next requests.
+func (e *rateEngine) dropPending(p *policyState) {
+	if p.pendingKeys == 0 {
+		return
+	}
+	for shard := range edgeShards {
+		e.pending.DeleteIf(shard, func(x *pendingKey) bool { return x.policy == p.statesID }, func(x *pendingKey) {
+			e.m.bounds.addLeases(p.Name, -x.Holders())
+		})
+	}
+	e.rebuildPending()
+}
+
+// chargeSettled charges units that are no longer pending to a key at the instant at, which must not be later
+// than the cluster clock. It cannot refuse: the key may go into debt, and gets a rate state even beyond
+// maxKeys. The bounds on leases and reservations bound the number of such states.
+func (e *rateEngine) chargeSettled(p *policyState, k *locatedKey, units escrow.Credits, at clock.Millis) {
+	if units == 0 {
+		return
+	}
+	r := e.rateFor(p, k)
+	k.at = e.m.locateKey(p, k.key)
+	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
+	if c == nil {
+		initial, _ := e.stateOfNewKey(p, k, r, at)
+		c = e.states.PutAt(k.at, e.m.tableKey(p.statesID, k.key), &rateState{State: initial, policy: p.statesID}, at)
+		p.Counters.states++
+		e.m.newKeys++
+	}
+	if r.unlimited {
+		strategy.CountUnlimited(r.counter, &c.State, int64(at), strategy.Cost(int64(units)))
+	} else {
+		r.counter.Consume(&c.State, int64(at), strategy.Cost(int64(units)))
+	}
+	e.states.NoteExpiry(k.at, c.removableAt())
+}
+
+// nextLeaseExpiry returns a time before which no lease expires, or clock.MaxInstant if there are none.
+func (e *rateEngine) nextLeaseExpiry() clock.Millis {
+	if e.expiries.Len() == 0 {
+		return clock.MaxInstant
+	}
+	at, _ := e.expiries.Peek()
+	return at
+}
+
+// expireLeases ends the terms that have expired, and charges their unspent credits, which the holders may
+// have spent. Each is charged at the instant of its expiry, so that the result does not depend on when the
+// next entry is applied.
+func (e *rateEngine) expireLeases() {
+	for e.expiries.Due(e.m.now) {
+		_, tableKey := e.expiries.Peek()
+		x := e.pending.Edit([]byte(tableKey))
+		p, k := e.m.policies.Edit([]byte(e.m.names[x.policy])), &locatedKey{key: []byte(tableKey[4:])}
+		var expired []leaseTerm
+		x.terms = slices.DeleteFunc(x.terms, func(t leaseTerm) bool {
+			if t.expiresAt <= e.m.now {
+				expired = append(expired, t)
+			}
+			return t.expiresAt <= e.m.now
+		})
+		slices.SortStableFunc(expired, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) })
+		for _, t := range expired {
+			e.chargeSettled(p, k, x.Drop(t.holder).Unspent(), t.expiresAt)
+		}
+		e.m.bounds.addLeases(p.Name, -len(expired))
+		if len(x.terms) > 0 {
+			e.expiries.set(tableKey, x.firstExpiry())
+		}
+		e.releasePending(p, k.key, x)
+	}
+}
