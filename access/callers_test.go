@@ -64,7 +64,7 @@ func TestCallersRefused(t *testing.T) {
 		"- {name: a, role: edge, token: 0123 56789 abcdef01}":            "without spaces",
 		"- {certificate: a, role: node}":                                 `role "node": want reader`,
 		"- {name: a, role: operator, token: " + secret +
-			", policies: [x]}": "policies are for clients and edges",
+			", policies: [x]}": "policies are for the roles",
 		"- {name: a, role: edge, token: " + secret + "}\n- {name: b, role: edge, token: " + secret +
 			"}": "caller 2 (b): the token is listed twice",
 		"- {name: a, role: edge, tokn: " + secret + "}": "want a list of callers",

@@ -14,3 +14,14 @@ func TestNecessityOfCommandsOnBehalfOfACaller(t *testing.T) {
 		}
 	}
 }
+
+// An import could fill the rest of a disk, so it is refused first, although an operator asks for it.
+func TestAuditedKeyChangesAreNewWork(t *testing.T) {
+	set := &fsm.Audited{Command: &fsm.Idempotent{Command: &fsm.SetKeys{}}}
+	if got := necessityOf(fsm.OnBehalfOf("ann", set)); got != newWork {
+		t.Errorf("a change to keys has the necessity %d", got)
+	}
+	if got := necessityOf(&fsm.Audited{Command: fsm.SetBounds{}}); got != essential {
+		t.Errorf("a change to bounds has the necessity %d", got)
+	}
+}

@@ -203,8 +203,9 @@ func newKeyUnblockCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "unblock POLICY KEY...",
 		Short: "Lift the blocks of keys",
-		Long: `Lift the blocks that 'tkcoord key block' has imposed. A block that a policy has
-imposed because the key exceeded its limit ends with 'tkcoord key reset'.`,
+		Long: `Lift the blocks that 'tkcoord key block' has imposed, and those that a policy
+with blockFor has imposed because a key exceeded its limit. The keys keep their
+counts; 'tkcoord key reset' clears a count.`,
 		Example: `  tkcoord key unblock api mallory`,
 		Args:    wantArgs(2, -1, "POLICY and KEY"),
 	}
