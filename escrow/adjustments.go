@@ -1,5 +1,7 @@
 package escrow
 
+import "github.com/tkcoord/tkcoord/internal/mutant"
+
 // Adjustments are the corrections that operators and applications have made to one key's count in one
 // window. They add to the key's limit, and never reduce its count, because holders keep absolute totals
 // of that count. Both totals only grow.
@@ -34,6 +36,12 @@ func (a *Adjustments) TopUp(n, limit Credits) bool {
 // Forgive gives back up to n of the credits that the key has spent in the window, and returns how many it
 // gave back. A reset forgives MaxCredits. No credit is forgiven twice, so repeating the call creates none.
 func (a *Adjustments) Forgive(n, spent Credits) Credits {
+	if mutant.Active(mutant.ForgiveTwice) {
+		spent += a.Forgiven
+	}
+	if mutant.Active(mutant.RefundUncapped) && n < MaxCredits {
+		spent += n
+	}
 	n = min(n, a.Counted(min(spent, MaxCredits)))
 	a.Forgiven += n
 	return n

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -112,7 +113,7 @@ func (e *keyEngine) adjustKey(c *AdjustKey) Result {
 // needsReports reports whether the result of c depends on usage that holders have not reported, if they
 // have any. counted is the known usage that counts against the limit.
 func (c *AdjustKey) needsReports(counted escrow.Credits) bool {
-	return !c.NoWait && (c.Kind == Reset || c.Kind == Refund && escrow.Credits(c.Amount) > counted)
+	return !c.NoWait && !mutant.Active(mutant.ResetNoRecall) && (c.Kind == Reset || c.Kind == Refund && escrow.Credits(c.Amount) > counted)
 }
 
 // applyTo changes the adjustments of a window in which a key with the given limit has spent credits, and

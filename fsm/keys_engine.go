@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -150,8 +151,9 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	},
 	expiresAt: func(_ *Machine, r *storedKeyRecord) clock.Millis { return r.end() },
 	onRemove:  func(m *Machine, r *storedKeyRecord) { m.keys.count(r, -1) },
+	image:     images[storedKeyRecord](func(img *Image) []KeyImage { return img.Keys }),
 	hooks: hooks{
-		ignoredByIdle: true, rarelyExpires: true, survivesRecovery: true,
+		ignoredByIdle: true, rarelyExpires: true, survivesRecovery: !mutant.Active(mutant.KeysUnrecovered),
 		rebuild: func(m *Machine) { m.keys.recount() },
 		check:   func(m *Machine) error { return m.keys.checkCounts() },
 	},

@@ -190,6 +190,9 @@ func (s *supply) set(p *policyState, l *keyLimit, b *budget, now clock.Millis) {
 		s.Window = p.nextWindow(l.billingDay, 0, now)
 	case now >= b.Window().End:
 		s.Window = p.nextWindow(l.billingDay, b.Window().End, now)
+	case mutant.Active(mutant.WindowMoved) && p.Cadence.Kind != escrow.Fixed &&
+		now >= (escrow.Handover{}).At(p.Cadence, l.billingDay, b.Window().Start).End:
+		s.Window = escrow.Handover{}.At(p.Cadence, l.billingDay, now)
 	default:
 		s.Window, s.live, s.draining = b.Window(), true, b.maxLeaseTTL == 0
 	}

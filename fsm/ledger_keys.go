@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // This file implements keyCounter for policies whose keys have ledgers of their own. It also has the
@@ -95,6 +96,9 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 		b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
 	b.setCorrections(corrections{b.debt(), adjustments})
+	if mutant.Active(mutant.ResetClears) && c.Kind == Reset {
+		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
+	}
 	e.updateCapacity(p, k, b)
 	if c.Kind == TopUp {
 		e.recallLeases(p, k.key) // Holders learn what remains only from a lease response.
@@ -106,7 +110,9 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 	if e.liveBudget(p, key) != nil {
 		e.updateCapacity(p, &locatedKey{key: key}, e.budgets.Edit(e.m.tableKey(p.id, key)))
-		e.recallLeases(p, key)
+		if !mutant.Active(mutant.BlockNoRecall) {
+			e.recallLeases(p, key)
+		}
 	}
 }
 

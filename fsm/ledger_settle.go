@@ -158,7 +158,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 		a.need, a.want = 0, 0
 		defer refuseLease(a, resp)
 	}
-	if e.m.keys.blockedUntil(p, a.key, e.m.now) != 0 {
+	if e.m.keys.blockedUntil(p, a.key, e.m.now) != 0 && !mutant.Active(mutant.LeaseIgnoresBlock) {
 		// The holder may report and return credits, but gets no more, and must stop spending.
 		a.need, a.want = 0, 0
 		defer func() { resp.TTL, resp.Left, resp.Remaining = 0, 0, 0 }()

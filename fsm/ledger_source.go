@@ -3,6 +3,7 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -29,6 +30,9 @@ type source interface {
 func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b := e.budgets.EditAt(a.at, a.tableKey)
 	a.supply.set(a.state, new(e.m.keys.limitOf(a.state, a.key, policy.Requested{}, e.m.now)), b, e.m.now)
+	if mutant.Active(mutant.LeaseIgnoresLimit) {
+		a.supply.set(a.state, &keyLimit{}, b, e.m.now)
+	}
 	if b == nil && a.state.hasLedgers && !a.supply.onHold {
 		a.supply.subtractEstimate(e.m.estimateOf(a.state, &locatedKey{key: a.key}, e.m.now))
 	}

@@ -79,6 +79,7 @@ type Images struct {
 	Replies    []ReplyImage
 	Accounts   []AccountImage
 	Pools      []PoolImage
+	Keys       []KeyImage
 }
 
 // An imageOf is the representation in an Image of one table record of type V.

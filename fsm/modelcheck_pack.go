@@ -11,7 +11,7 @@ import (
 
 // A Packed is the state of a small machine as one comparable value, for the model checker of
 // regions. Unlike a snapshot, it is loaded into an existing machine, which takes only microseconds.
-// It contains policies, sessions, budgets and escrows, and no other records.
+// It contains policies, sessions, budgets, key records and escrows, and no other records.
 type Packed struct {
 	Parent region.ParentState
 	// Escrows holds the encoded escrow records. It is "" if there are none.
@@ -35,7 +35,7 @@ func (m *Machine) Pack() Packed {
 	var text strings.Builder
 	w := &recordWriter{w: &text}
 	w.record(recordHead, m.appendHead(nil))
-	for _, t := range [...]anyTable{&policyTable, &sessionTable, &budgetTable} {
+	for _, t := range [...]anyTable{&policyTable, &sessionTable, &budgetTable, &keyRecordTable} {
 		t.writeAll(&m.state, w)
 	}
 	n := text.Len() + len(w.pending)
@@ -51,6 +51,7 @@ func (m *Machine) Unpack(p Packed) error {
 	m.sessions.endAll()
 	m.ledgers.clearForUnpack()
 	m.regions.clearForUnpack()
+	m.keys.clearForUnpack()
 	clear(m.names)
 	m.bounds.resetAll()
 	m.alarms = nil
@@ -61,6 +62,7 @@ func (m *Machine) Unpack(p Packed) error {
 		}
 	}
 	m.sessions.rebuildEdgeIDs()
+	m.keys.recount()
 	m.regions.unpackParent(p.Parent)
 	return nil
 }
@@ -97,6 +99,8 @@ func (e *regionEngine) resetForPack() {
 }
 
 func (e *ledgerEngine) clearForUnpack() { e.budgets.Clear() }
+
+func (e *keyEngine) clearForUnpack() { e.records.Clear() }
 
 func (e *regionEngine) clearForUnpack() {
 	e.escrows.Clear()

@@ -153,7 +153,7 @@ func (img *BudgetImage) exists() bool { return img.Exists }
 
 func (img *BudgetImage) load(m *Machine, b *budget) error {
 	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, maxLeaseTTL: uint32(img.MaxLeaseTTL)}
-	b.setCorrections(corrections{debt: img.Debt})
+	b.setCorrections(corrections{img.Debt, img.Adjustments})
 	if err := b.LoadRecall(img.Recall, img.LeaseCost); err != nil {
 		return err
 	}
@@ -191,6 +191,34 @@ func (img *BudgetImage) save(m *Machine, b *budget) error {
 	img.Exists = true
 	img.fill(m.names[b.policy], b)
 	return b.Check()
+}
+
+// A KeyImage represents the record of one key in an Image. PolicyID and Key identify it.
+type KeyImage struct {
+	PolicyID uint32
+	Key      string
+	Exists   bool
+	KeyRecord
+}
+
+func (img *KeyImage) key(m *Machine) []byte { return m.tableKey(img.PolicyID, []byte(img.Key)) }
+
+func (img *KeyImage) exists() bool { return img.Exists }
+
+func (img *KeyImage) load(m *Machine, r *storedKeyRecord) error {
+	*r = storedKeyRecord{KeyRecord: img.KeyRecord, policy: img.PolicyID}
+	if m.names[img.PolicyID] == "" {
+		return fmt.Errorf("policy %d: %w", img.PolicyID, ErrUnknownPolicy)
+	}
+	return nil
+}
+
+func (img *KeyImage) save(_ *Machine, r *storedKeyRecord) error {
+	img.Exists, img.KeyRecord = r != nil, KeyRecord{}
+	if r != nil {
+		img.KeyRecord = r.KeyRecord
+	}
+	return nil
 }
 
 // A RateStateImage represents the rate limiter state of one key in an Image. StatesID is the

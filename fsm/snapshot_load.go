@@ -45,7 +45,7 @@ func (l *loader) record(kind byte, r *reader) error {
 		}
 		return l.m.checkHead()
 	}
-	if kind == recordSession && mutant.Active(mutant.DropSessions) {
+	if kind == recordSession && mutant.Active(mutant.DropSessions) || kind == recordKeyRecord && mutant.Active(mutant.KeysForgotten) {
 		r.buf = nil
 		return nil
 	}

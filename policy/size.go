@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // These constants bound the plans and patterns of one policy.
@@ -122,6 +123,9 @@ func (p *Policy) AllPatterns() Sizes {
 // patterns give any key.
 func (p *Policy) SmallestLimit() escrow.Credits {
 	smallest := p.Limit
+	if mutant.Active(mutant.MinimumOfPolicy) {
+		return smallest
+	}
 	for _, sizes := range [...]Sizes{p.Plans, p.Patterns} {
 		for _, s := range sizes.All() {
 			smallest = min(smallest, s.CreditsOr(p.Limit))

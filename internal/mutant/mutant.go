@@ -62,12 +62,25 @@ const (
 	PoolDropped Name = "pool-dropped"
 	// LeasedUncounted does not count tokens that are leased to edges against the budget.
 	LeasedUncounted Name = "leased-uncounted"
-	// LeasedForgiven lets a reset or a refund of a token budget forgive tokens that holders can still return.
-	LeasedForgiven Name = "leased-forgiven"
 
-	// BucketNotConverted reads the state of a bucket as if the key's present limit had written it,
-	// so that a change of the limit changes the units in use.
-	BucketNotConverted Name = "bucket-not-converted"
+	// ResetClears makes a reset replace the key's ledger with an empty one.
+	ResetClears Name = "reset-clears"
+	// ForgiveTwice lets a repeated reset or refund give back the same usage again.
+	ForgiveTwice Name = "forgive-twice"
+	// RefundUncapped lets a refund give back more than the key has used.
+	RefundUncapped Name = "refund-uncapped"
+	// ResetNoRecall resets a key without recalling its leases first.
+	ResetNoRecall Name = "reset-no-recall"
+	// BlockNoRecall blocks a key or lowers its limit without recalling its leases.
+	BlockNoRecall Name = "block-no-recall"
+	// LeaseIgnoresLimit leases the policy's limit to a key that has its own.
+	LeaseIgnoresLimit Name = "lease-ignores-limit"
+	// LeaseIgnoresBlock grants and renews the leases of a blocked key.
+	LeaseIgnoresBlock Name = "lease-ignores-block"
+	// KeysForgotten loses the key records when a replica is restored from a snapshot.
+	KeysForgotten Name = "keys-forgotten"
+	// KeysUnrecovered loses the key records in a recovery.
+	KeysUnrecovered Name = "keys-unrecovered"
 
 	// LeasedIsUsed denies a request with the reason LIMIT if only leased credits are left.
 	LeasedIsUsed Name = "leased-is-used"
