@@ -47,6 +47,9 @@ share a budget, and are changed, deleted and made again.`,
 			{"blocks", "start from a world in which edges lease tokens beside debits", real.Blocks},
 			{"recalls", "start from a world in which strict checks recall leases", real.Recalls},
 			{"floor", "start from a world of recalls with a limit above the floor", real.Floor},
+			{"keys", "start from a world of recalls in which an operator changes the key", real.Keys},
+			{"days", "start from a world in which the key's billing day changes", real.BillingDays},
+			{"buckets", "start from a world in which an operator changes a key of a strategy without windows", real.Buckets},
 			{"", "", real.SmallCalls},
 		}.define,
 		flags: worldFlagNames(),
@@ -95,12 +98,16 @@ var worldFlags = []worldFlag{
 	{"returns", "credits given back in one run", func(w *real.World) any { return &w.Returns }},
 	{"leaves", "edges may close and leave the ledger, if the traffic is recalls", func(w *real.World) any { return &w.Leaves }},
 	{"idle", "ms of silence that end a session, 0 for never", func(w *real.World) any { return (*int64)(&w.Idle) }},
+	{"key-changes", "changes of the key in one run", func(w *real.World) any { return &w.KeyChanges }},
+	{"key-actions", "what such a change may be: limit=N, day=N, topup=N, refund=N, reset, reset-now, block, unblock, unset",
+		func(w *real.World) any { return &w.KeyActions }},
+	{"strategy", "strategy of the traffic buckets", func(w *real.World) any { return (*string)(&w.Strategy) }},
 	{"rule", fmt.Sprint("rule to break, one of ", real.Rules()), func(w *real.World) any { return (*string)(&w.Rule) }},
 }
 
 // worldFlagNames lists the flags of a world, its presets first.
 func worldFlagNames() []string {
-	names := []string{"ci", "long", "adversary", "pools", "blocks", "recalls", "floor"}
+	names := []string{"ci", "long", "adversary", "pools", "blocks", "recalls", "floor", "keys", "days", "buckets"}
 	for _, f := range worldFlags {
 		names = append(names, f.name)
 	}

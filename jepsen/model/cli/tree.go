@@ -25,6 +25,7 @@ be refuted.`,
 			f.Int8Var(&w.Window, "window", 1, "ticks of a window")
 			f.Int8Var(&w.MaxLeaseTTL, "max-lease-ttl", 2, "maximum lease TTL in ticks")
 			f.Int8Var(&w.Minimum, "minimum", 0, "guaranteed minimum of each region, in credits")
+			f.Int8Var(&w.Plan, "plan", 0, "limit of the plan that the key has at first, 0 for none")
 			f.Int8Var(&w.Ticks, "ticks", 1, "how long time goes on")
 			f.Int8Var(&w.Requests, "requests", 2, "requests that regions send to their parents")
 			f.Int8Var(&w.Returns, "returns", 0, "returns of edges and regions")
@@ -37,6 +38,7 @@ be refuted.`,
 			f.Int8Var(&w.Outages, "outages", 0, "times that a region considers its parent unreachable")
 			f.Int8Var(&w.Restores, "restores", 0, "regions that are restored from an older state")
 			f.Int8Var(&w.RootRestores, "root-restores", 0, "the same for the root")
+			f.Int8Var(&w.KeyChanges, "key-changes", 0, "times that the key is raised, lowered, blocked, topped up or reset")
 			rule := f.String("rule", "", fmt.Sprint("shortcut to take, one of ", tree.Rules()))
 			return func() (model.Runner, error) {
 				w.Rule = tree.Rule(*rule)
@@ -46,7 +48,7 @@ be refuted.`,
 		flags: []string{
 			"regions", "deep", "slow", "limit", "window", "max-lease-ttl", "minimum", "ticks", "requests", "returns", "elections",
 			"root-elections",
-			"steps", "root-steps", "corrections", "resizes", "outages", "restores", "root-restores", "rule",
+			"steps", "root-steps", "corrections", "resizes", "outages", "restores", "root-restores", "plan", "key-changes", "rule",
 		},
 	}
 }

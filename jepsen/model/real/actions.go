@@ -103,6 +103,9 @@ func (w *World) Label(a model.Action) string {
 	case steer:
 		what = [...]string{"level", "fast", "slow"}[c.place]
 	}
+	if w.kinds()[a.Kind()] == changeKeyKind {
+		what = w.KeyActions[c.place]
+	}
 	return strings.NewReplacer("%", string(first+rune(c.process)), "#", what).Replace(w.kinds()[a.Kind()].text) + c.fate()
 }
 

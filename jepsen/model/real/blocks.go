@@ -1,6 +1,7 @@
 package real
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -9,16 +10,18 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/model"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // Token blocks: edges that lease tokens of a budget, as credits are in leases, and debits that draw
-// on the same budget at any time.
+// on the same budget at any time. With World.KeyChanges, an operator also changes the key.
 var blockLeasing = engine{
 	name: "blocks",
 	kinds: []kind{
 		{"return a token", "% returns 1"},
 		{"lie about tokens", "the adversary answers % with lie #"},
 		{"debit beside blocks", "debit by choice #"},
+		changeKeyKind,
 	},
 	newState: func(s *state) engineState {
 		return &blocks{leases: leases{plain: plain{s}, edges: make([]edge, s.w.Clients)}}
@@ -26,7 +29,10 @@ var blockLeasing = engine{
 	rules: blockRules,
 }
 
-const debitBesideBlocks = lie + 1
+const (
+	debitBesideBlocks = lie + 1 + iota
+	changeMeteredKey
+)
 
 type blocks struct {
 	leases
@@ -35,8 +41,10 @@ type blocks struct {
 
 	// The world's own account of the window until end.
 	used, largest int // by edges and debits, and by one debit
-	most          int // highest limit under which something was asked for
+	most          int // highest allowance under which something was asked for
 	end           clock.Millis
+	// adjusted has the operator's top-ups, and what the responses to resets and refunds have promised.
+	adjusted escrow.Adjustments
 
 	before clock.Millis // the end of the meter's window before the newest entry. No part of the state
 }
@@ -57,6 +65,9 @@ func (r *blocks) serialize(f *codec) {
 	nums(f, &r.meter.Served, &r.meter.Leased)
 	nums(f, &r.used, &r.largest, &r.most)
 	f.instant(&r.end)
+	if f.w.KeyChanges > 0 {
+		nums(f, &r.meter.ToppedUp, &r.meter.Forgiven, &r.adjusted.ToppedUp, &r.adjusted.Forgiven)
+	}
 }
 
 func (r *blocks) actions(dst []model.Action) []model.Action {
@@ -66,13 +77,15 @@ func (r *blocks) actions(dst []model.Action) []model.Action {
 			dst = append(dst, choice{place: k}.of(debitBesideBlocks))
 		}
 	}
-	return dst
+	return r.keyActions(dst, changeMeteredKey)
 }
 
 func (r *blocks) do(kind uint8, c choice) error {
 	switch kind {
 	case debitBesideBlocks:
 		return r.debit(r.w.Debits[c.place])
+	case changeMeteredKey:
+		return r.change(r.keyOptions[c.place])
 	case spend:
 		if err := r.leases.do(kind, c); err != nil {
 			return err
@@ -90,19 +103,52 @@ func (r *blocks) debit(tokens int) error {
 	if err != nil {
 		return fmt.Errorf("Debit: %w", err)
 	}
-	if !res.Decisions[0].Allowed {
+	switch d, blocked := res.Decisions[0], r.operator.asked.blocked; {
+	case blocked != (d.Reason == strategy.ReasonBlocked),
+		d.Reason == strategy.ReasonLimit && r.w.KeyChanges > 0 && r.used < r.adjustedBudget():
+		return fmt.Errorf("Blocks: a debit is decided %+v with %d of %d used, and the key is blocked: %t",
+			d, r.used, r.adjustedBudget(), blocked)
+	case !d.Allowed:
 		return nil
 	}
 	r.largest = max(r.largest, tokens)
 	return r.account(tokens)
 }
 
-// begun begins the account of a window, unless it has begun, and notes the limit in force.
+// change makes a change of the key, and checks that no more tokens are given back than were used.
+func (r *blocks) change(a keyAction) error {
+	res, err := r.changeKey(a)
+	switch err := cmp.Or(err, res.Err); {
+	case err != nil:
+		return fmt.Errorf("%s: %w", a.verb, err)
+	case a.verb == topUp:
+		r.adjusted.ToppedUp += a.amount
+	case res.Adjusted != nil:
+		r.adjusted.Forgiven += res.Adjusted.Amount
+	}
+	if int(r.adjusted.Forgiven) > r.used {
+		return fmt.Errorf("Blocks: %d are forgiven, and %d were used", r.adjusted.Forgiven, r.used)
+	}
+	r.shareAdjustments()
+	return nil
+}
+
+// adjustedBudget returns the key's budget plus its adjustments, by the world's account.
+func (r *blocks) adjustedBudget() int {
+	return int(r.keyLimit() + r.adjusted.ToppedUp + r.adjusted.Forgiven)
+}
+
+// shareAdjustments copies the adjustments to the account of the ledger, which may open later than the meter.
+func (r *blocks) shareAdjustments() {
+	r.toppedUp, r.forgivenAtMost = r.adjusted.ToppedUp, r.adjusted.Forgiven
+}
+
+// begun begins the account of a window, unless it has begun, and notes the allowance in force.
 func (r *blocks) begun() {
 	if r.now >= r.end {
-		r.used, r.largest, r.most, r.end = 0, 1, 0, r.meter.End
+		r.used, r.largest, r.most, r.end, r.adjusted = 0, 1, 0, r.meter.End, escrow.Adjustments{}
 	}
-	r.most = max(r.most, r.state.policy.limit)
+	r.most = max(r.most, r.adjustedBudget())
 }
 
 // account counts tokens that were used. It reports if the window is overshot by as much as its largest
@@ -132,6 +178,7 @@ func (r *blocks) applied(e *entry) error {
 	if r.exists && r.now < r.meter.End {
 		r.begun()
 	}
+	defer r.shareAdjustments()
 	return r.leases.applied(e)
 }
 
@@ -177,7 +224,7 @@ func (r *blocks) take(img *fsm.Image) error {
 func (r *blocks) normalise() {
 	r.leases.normalise()
 	if r.now >= r.end {
-		r.used, r.largest, r.most, r.end = 0, 0, 0, 0
+		r.used, r.largest, r.most, r.end, r.adjusted = 0, 0, 0, 0, escrow.Adjustments{}
 	}
 }
 

@@ -45,7 +45,7 @@ func (s *state) driver() *driver {
 		d.img.Settings = fsm.Settings{
 			Rates: s.w.rates(), MaxLeaseTTL: s.w.MaxLeaseTTL, SessionIdle: s.w.Idle,
 			MaxBudgets: 13, MaxSessions: 13, MaxHolders: 100, MaxResponses: 13, MaxTickets: 100, MaxSlots: 100, MaxLeases: 10_000,
-			MaxBatchResponses: 100,
+			MaxBatchResponses: 100, MaxKeyRecords: 100,
 		}
 		if s.w.Idle == 0 {
 			d.img.Settings.SessionIdle = clock.MaxInstant
@@ -67,6 +67,9 @@ func (s *state) load() (*driver, error) {
 	q.Name = policyName
 	if p.exists {
 		q.Policy, img.NextPolicy = s.room.policy(p.limit, p.length), partID+1
+	}
+	if s.w.KeyChanges > 0 {
+		s.operator.show(img)
 	}
 	s.room.show(img)
 	s.was.now, s.was.limit = s.now, p.limit
@@ -93,6 +96,9 @@ func (s *state) take(m *fsm.Machine) error {
 		if q.Cadence.Period > 0 { // an engine may count without windows
 			p.length = q.Cadence.Period
 		}
+	}
+	if s.w.KeyChanges > 0 {
+		s.operator.take(img)
 	}
 	return s.room.take(img)
 }

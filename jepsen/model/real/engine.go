@@ -17,11 +17,14 @@ type engine struct {
 	name     string
 	kinds    []kind                   // of actions, besides those that all have
 	newState func(*state) engineState // a new one, whose content does not matter
-	rules    func() []Refutation
-	pipeline bool // its calls can wait in entries that are not committed
+	rules    func() []Refutation      // nil if only mutants of the real code test its checks
+	pipeline bool                     // its calls can wait in entries that are not committed
 }
 
-var engines = []engine{leasing, slotting, sharing, metering, pooling, sharesOfOne, blockLeasing, tenantLeasing, stacking, recalling}
+var engines = []engine{
+	leasing, slotting, sharing, metering, pooling, sharesOfOne, blockLeasing, tenantLeasing, stacking, recalling, keyChanging,
+	bucketChanging,
+}
 
 // An engineState is the part of a state that belongs to its engine. Clients are numbered, and the
 // data of each client is serialized separately, so that clients can be permuted.

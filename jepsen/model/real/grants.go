@@ -141,7 +141,8 @@ func (r *leases) applied(e *entry) error {
 		r.due = latest
 	}
 	if r.due != 0 && r.now >= r.due {
-		r.most, r.due = max(escrow.Credits(limit), r.admitted), 0
+		_, most := r.allowance(r.state)
+		r.most, r.due = max(most, r.admitted), 0
 	}
 	if e.what == aStep && r.w.Rule == NoStretch && r.open {
 		r.window.End = was.window.End
@@ -155,7 +156,8 @@ func (r *leases) checkGrant(x *edge, q *request, had record, old escrow.Allotmen
 	if !r.open {
 		return nil // a request only
 	}
-	want, now, limit := q.Want, x.allotment, escrow.Credits(r.state.policy.limit)
+	want, now := q.Want, x.allotment
+	_, limit := r.allowance(r.state)
 	if q.Window != a.Window.Start {
 		want = max(0, want-q.Used-q.Returned)
 	}

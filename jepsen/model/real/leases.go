@@ -80,6 +80,9 @@ func (r *leases) begin() {
 func (r *leases) policy(limit int, length clock.Millis) policy.Policy {
 	p := window(limit, length)
 	p.Strategy = policy.FixedWindow
+	if r.w.BillingDays {
+		p.Strategy, p.Cadence = policy.Quota, escrow.Cadence{Kind: escrow.CalendarMonth, BillingDays: true}
+	}
 	return p
 }
 

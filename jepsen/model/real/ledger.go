@@ -16,10 +16,14 @@ type ledger struct {
 	called         bool          // in: nothing is leased of it any more, and it ends early
 	window         escrow.Window // the newest one of the budget, also when it is forgotten
 	capacity, peak escrow.Credits
+	adjustments    escrow.Adjustments
 
 	// The account, until the window ends.
 	admitted escrow.Credits
-	most     escrow.Credits // highest limit under which something was asked for
+	most     escrow.Credits // highest allowance under which something was asked for
+	// toppedUp sums the operator's top-ups. Resets and refunds have given back between forgivenAtLeast
+	// and forgivenAtMost admissions. The two differ if the owner could not know of all admissions.
+	toppedUp, forgivenAtLeast, forgivenAtMost escrow.Credits
 	// The limit was lowered: when the clock reaches due, all leases of before have
 	// ended, and no more is admitted than by then, or than the limit. 0 for never.
 	due clock.Millis
@@ -41,13 +45,36 @@ func (l *ledger) serialize(f *codec) {
 	if l.open {
 		nums(f, &l.capacity, &l.peak)
 	}
+	if f.w.KeyChanges > 0 {
+		nums(f, &l.adjustments.ToppedUp, &l.adjustments.Forgiven, &l.toppedUp, &l.forgivenAtLeast, &l.forgivenAtMost)
+	}
+}
+
+// isLive reports whether the state machine has a ledger whose window has not ended.
+func (l *ledger) isLive(s *state) bool { return l.open && s.now < l.window.End }
+
+// allowance returns the bounds, by the world's account, of the key's limit plus its adjustments now.
+func (l *ledger) allowance(s *state) (least, most escrow.Credits) {
+	switch limit := s.keyLimit(); {
+	case s.operator.asked.blocked:
+		return 0, 0
+	case s.now >= l.window.End:
+		return limit, limit
+	default:
+		return limit + l.toppedUp + l.forgivenAtLeast, limit + l.toppedUp + l.forgivenAtMost
+	}
+}
+
+// clearAccount begins the account of a new window.
+func (l *ledger) clearAccount() {
+	l.admitted, l.most, l.due, l.toppedUp, l.forgivenAtLeast, l.forgivenAtMost = 0, 0, 0, 0, 0, 0
 }
 
 // normalise: the account of a window that is over cannot be added to, admit
 // objects before it counts.
 func (l *ledger) normalise(s *state) {
 	if s.now >= l.window.End {
-		l.admitted, l.most, l.due = 0, 0, 0
+		l.clearAccount()
 	}
 }
 
@@ -58,6 +85,7 @@ func (l *ledger) show(s *state, img *fsm.Image) *fsm.BudgetImage {
 	*b = fsm.BudgetImage{BudgetState: fsm.BudgetState{Key: budgetKey, Holders: b.Holders[:0]}, PolicyID: policyID}
 	if l.open {
 		b.Exists, b.Policy, b.Window, b.Capacity, b.Peak = true, policyName, l.window, l.capacity, l.peak
+		b.Adjustments = l.adjustments
 		if !l.called {
 			b.MaxLeaseTTL = escrow.Cadence{Kind: escrow.Fixed, Period: s.policy.length}.MaxLeaseTTL(s.w.MaxLeaseTTL)
 		}
@@ -66,7 +94,7 @@ func (l *ledger) show(s *state, img *fsm.Image) *fsm.BudgetImage {
 }
 
 func (l *ledger) take(b *fsm.BudgetImage) {
-	l.called = false
+	l.called, l.adjustments = false, b.Adjustments
 	l.open = b.Exists
 	if b.Exists {
 		l.called = b.MaxLeaseTTL == 0
@@ -89,12 +117,15 @@ func (l *ledger) progress(s *state, was *ledger) error {
 	case l.window.Start < was.window.End:
 		return fmt.Errorf("Monotone: window %s after %s", s.span(l.window), s.span(was.window))
 	}
-	l.admitted, l.most, l.due = 0, 0, 0
+	l.clearAccount()
 	return nil
 }
 
-// recordRequest notes that something was asked for under the limit in force.
-func (l *ledger) recordRequest(s *state) { l.most = max(l.most, escrow.Credits(s.policy.limit)) }
+// recordRequest notes that something was asked for under the allowance in force.
+func (l *ledger) recordRequest(s *state) {
+	_, most := l.allowance(s)
+	l.most = max(l.most, most)
+}
 
 // admit counts a unit that was admitted now in the window that starts at start,
 // and reports if that breaks G1: if the window has ended at its owner, or if more
@@ -143,6 +174,9 @@ func (l *ledger) describe(s *state, b *strings.Builder) {
 	}
 	if l.admitted > 0 {
 		fmt.Fprintf(b, " admitted=%d", l.admitted)
+	}
+	if l.adjustments != (escrow.Adjustments{}) {
+		fmt.Fprintf(b, " topped up=%d forgiven=%d", l.adjustments.ToppedUp, l.adjustments.Forgiven)
 	}
 }
 

@@ -2,17 +2,25 @@
 
 package real
 
-import "testing"
+import (
+	"maps"
+	"slices"
+	"testing"
+)
 
-// TestMutant requires that a small world of recalls refutes the mutant of this build. Without one it fails:
+// TestMutant requires that a small world of recalls or keys refutes the mutant of this build. Without one it fails:
 //
 //	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=no-recall" ./jepsen/model/real -run Mutant -v
 func TestMutant(t *testing.T) {
 	w := Recalls()
 	w.Leaders, w.Any = 1, 0
-	res := explore(t, w, nil)
-	if res.Violation == nil {
-		t.Fatalf("found nothing, or this build has no mutant: %v", res)
+	worlds := keyWorlds()
+	worlds["recalls"] = w
+	for _, name := range slices.Sorted(maps.Keys(worlds)) {
+		if res := explore(t, worlds[name], nil); res.Violation != nil {
+			t.Logf("found in the world %q in %d steps: %s", name, len(res.Violation.Path.Actions), res.Violation.Violation)
+			return
+		}
 	}
-	t.Logf("found in %d steps: %s", len(res.Violation.Path.Actions), res.Violation.Violation)
+	t.Fatal("found nothing, or this build has no mutant")
 }

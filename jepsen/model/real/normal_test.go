@@ -30,6 +30,11 @@ func busy() map[string]World {
 		case "recalls":
 			w = Recalls()
 			w.Clients = 2
+		case "keys":
+			w = Keys()
+			w.Clients, w.Leaders, w.KeyChanges, w.Debits = 2, 2, 9, []int{1, 2}
+		case "buckets":
+			w = Buckets()
 		}
 		w.Traffic, w.Clocks, w.Requests, w.Responses = []string{name}, AllClocks, 4, 4
 		w.Any, w.Duplicates, w.Limit, w.Limits, w.Windows = 9, 0, 2, []int{1, 2, 3}, 2

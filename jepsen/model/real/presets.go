@@ -1,6 +1,9 @@
 package real
 
-import "github.com/tkcoord/tkcoord/escrow"
+import (
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
+)
 
 // Small returns a world of edges with leases: two of each and everything that may
 // go wrong switched off.
@@ -99,6 +102,31 @@ func Floor() World {
 	const limit = escrow.FloorRequests + 4
 	w := Recalls()
 	w.Limit, w.Wants, w.Debits, w.Limits = limit, []int{2}, []int{limit / 2, limit - 1}, []int{escrow.FloorRequests}
+	return w
+}
+
+// Keys returns a world of recalls in which an operator makes any two changes to the key. It has no faults
+// unless Any is raised. Leases last for one tick, so that a run can outlast the leases from before a change.
+func Keys() World {
+	w := Recalls()
+	w.Traffic, w.Leaders, w.MaxLeaseTTL, w.Leaves, w.Debits, w.Any = []string{"keys"}, 1, 900, false, []int{1}, 0
+	w.KeyChanges = 2
+	w.KeyActions = []string{"limit=1", "limit=3", "unset", "block", "unblock", "topup=1", "reset", "reset-now", "refund=1"}
+	return w
+}
+
+// BillingDays returns a world in which the operator gives the key a billing day that begins after one tick.
+func BillingDays() World {
+	w := Keys()
+	w.BillingDays, w.MaxLeaseTTL, w.Limit, w.KeyActions = true, 5000, 1, []string{"day=2", "unset", "topup=1"}
+	return w
+}
+
+// Buckets returns a world in which an operator makes any three changes to a key of a gcra policy.
+func Buckets() World {
+	w := Keys()
+	w.Traffic, w.Strategy, w.KeyChanges, w.Faults = []string{"buckets"}, strategy.GCRA, 3, Faults{Restores: 1, Any: 1}
+	w.Debits = []int{1, 2}
 	return w
 }
 

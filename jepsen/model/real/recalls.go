@@ -19,19 +19,23 @@ import (
 // A check that waits is not part of the state. It has charged nothing, so proposing it again is the
 // same as a new check, and a check is possible at any time.
 var recalling = engine{
-	name: "recalls",
-	kinds: []kind{
-		{"return unasked", "% returns 1"},
-		{"lie about a recall", "the adversary answers % with lie #"},
-		{"check beside leases", "check by choice #"},
-		{"receive a notice", "% receives the notice and reports"},
-		{"leave", "% closes"},
-	},
-	newState: func(s *state) engineState {
-		l := leases{plain: plain{s}, edges: make([]edge, s.w.Clients), hasNotices: true}
-		return &recalls{leases: l, debts: make([]recallDebt, s.w.Clients)}
-	},
-	rules: recallRules,
+	name:     "recalls",
+	kinds:    recallKinds,
+	newState: func(s *state) engineState { return newRecalls(s) },
+	rules:    recallRules,
+}
+
+var recallKinds = []kind{
+	{"return unasked", "% returns 1"},
+	{"lie about a recall", "the adversary answers % with lie #"},
+	{"check beside leases", "check by choice #"},
+	{"receive a notice", "% receives the notice and reports"},
+	{"leave", "% closes"},
+}
+
+func newRecalls(s *state) *recalls {
+	l := leases{plain: plain{s}, edges: make([]edge, s.w.Clients), hasNotices: true}
+	return &recalls{leases: l, debts: make([]recallDebt, s.w.Clients)}
 }
 
 const (
@@ -191,7 +195,15 @@ func (r *recalls) decide(cost escrow.Credits) error {
 	}
 	r.recordNotices()
 	d := res.Decisions[0]
-	if d.Allowed {
+	switch blocked := r.operator.asked.blocked; {
+	case blocked != (d.Reason == strategy.ReasonBlocked), blocked && res.Wait != nil:
+		return fmt.Errorf("Keys: a check is decided %+v, and the key is blocked: %t", d, blocked)
+	case blocked:
+		return nil
+	case d.Allowed:
+		if _, most := r.allowance(r.state); r.admitted+cost > most {
+			return fmt.Errorf("G1: %d admitted in %s with limit %d", r.admitted+cost, r.span(r.window), most)
+		}
 		r.recordRequest(r.state)
 		for range cost {
 			if err := r.admit(r.state, r.window.Start); err != nil {
@@ -211,14 +223,16 @@ func (r *recalls) decide(cost escrow.Credits) error {
 
 // checkDenial checks that the world's account justifies the reason of a final denial.
 func (r *recalls) checkDenial(cost escrow.Credits, reason strategy.Reason) error {
-	limit := escrow.Credits(r.state.policy.limit)
-	if (reason == strategy.ReasonTooLarge) != (cost > limit) {
-		return fmt.Errorf("G8: a cost of %d under the limit %d is denied with the reason %v", cost, limit, reason)
+	// A cost above the key's limit fits into no later window, but a top-up can make room for it in this one.
+	exhausted := strategy.ReasonLimit
+	if cost > r.keyLimit() {
+		exhausted = strategy.ReasonTooLarge
 	}
+	limit, _ := r.allowance(r.state)
 	// ended counts the credits of holders whose sessions have ended, and silent those of holders that have
 	// not answered in time.
 	var admitted, ended, silent escrow.Credits
-	if r.open && r.now < r.window.End {
+	if r.isLive(r.state) {
 		admitted = r.admitted
 		for _, a := range r.lost {
 			ended += a.Unspent()
@@ -230,8 +244,9 @@ func (r *recalls) checkDenial(cost escrow.Credits, reason strategy.Reason) error
 		}
 	}
 	switch {
-	case reason == strategy.ReasonTooLarge:
-	case reason == strategy.ReasonLimit && admitted+cost > limit:
+	case reason == exhausted && admitted+cost > limit:
+	case cost > r.keyLimit()+r.toppedUp:
+		return fmt.Errorf("G8: a cost of %d under the limit %d is denied with the reason %v", cost, r.keyLimit(), reason)
 	case reason == strategy.ReasonLeasedElsewhere && ended+silent > 0 && admitted+ended+silent+cost > limit:
 	default:
 		return fmt.Errorf("G8: %v for a cost of %d, with %d of %d admitted, %d with ended sessions and %d with silent holders",
@@ -269,6 +284,9 @@ func (r *recalls) applied(e *entry) error {
 		if !r.open || r.window.Start != r.previous.window.Start || r.now >= r.window.End || !r.edges[i].record.exists {
 			r.debts[i].owed = escrow.NoRecall
 		}
+	}
+	if e.what == aChange {
+		r.recordNotices()
 	}
 	return r.leases.applied(e)
 }

@@ -49,7 +49,9 @@ func (r Refutation) Broken() World {
 // possible.
 func Refutations() (all []Refutation) {
 	for _, e := range engines {
-		all = append(all, e.rules()...)
+		if e.rules != nil {
+			all = append(all, e.rules()...)
+		}
 	}
 	return all
 }

@@ -18,6 +18,8 @@ type state struct {
 	now    clock.Millis // of the state machine
 	policy policyState
 	left   Faults
+	// operator is zero unless World.KeyChanges is positive.
+	operator operator
 
 	// Entries that the leader stamped and that are not committed, oldest first.
 	pending []entry
@@ -31,13 +33,14 @@ type state struct {
 
 	// The remaining fields are not part of the state. They hold values derived from the world and
 	// the traffic, the states and drivers of all engines, and values from before the newest entry.
-	last    int      // tick
-	options []change // of the policy
-	own     uint8    // see World.own
-	rooms   []engineState
-	drivers []*driver
-	outcome fsm.Outcome // of the newest entry
-	was     struct {
+	last       int      // tick
+	options    []change // of the policy
+	keyOptions []keyAction
+	own        uint8 // see World.own
+	rooms      []engineState
+	drivers    []*driver
+	outcome    fsm.Outcome // of the newest entry
+	was        struct {
 		now   clock.Millis
 		limit int
 	}
@@ -60,6 +63,10 @@ func (w *World) New() *state { return w.with(make([]*driver, len(engines))) }
 func (w *World) with(drivers []*driver) *state {
 	s := &state{w: w, last: w.last(), options: w.changes(), drivers: drivers, rooms: make([]engineState, len(engines))}
 	s.cluster = cluster{time: &w.Time, leader: -1, nodes: make([]node, w.Leaders)}
+	for _, text := range w.KeyActions {
+		a, _ := parseKeyAction(text) // World.Validate reports the error.
+		s.keyOptions = append(s.keyOptions, a)
+	}
 	return s
 }
 
@@ -93,8 +100,11 @@ func (w *World) Init(emit func(*state)) {
 // nodes.
 func (w *World) begin(name string, fast func(process int) bool) *state {
 	s := w.New()
-	s.now, s.left = w.base(), w.Faults
+	s.now, s.left, s.operator.changesLeft = w.base(), w.Faults, w.KeyChanges
 	s.policy = policyState{exists: true, limit: w.Limit, length: w.Length}
+	if w.BillingDays { // Otherwise the first window would begin before the world.
+		s.policy.since = s.now
+	}
 	for i := range w.Clients {
 		s.fast[i] = fast(i)
 	}
@@ -171,6 +181,9 @@ func (s *state) serializeHead(f *codec) {
 	num(f, &p.length)
 	f.instant(&p.since)
 	f.instant(&p.forgotten)
+	if s.w.KeyChanges > 0 {
+		s.operator.serialize(f)
+	}
 }
 
 func (s *state) serializeClient(f *codec, i int) {

@@ -21,6 +21,7 @@ func (s *state) String() string {
 	case s.policy.deleted:
 		b.WriteString(" deleted")
 	}
+	s.operator.describe(&b)
 	s.room.describe(&b)
 	b.WriteString(" |")
 	for i := range s.nodes {

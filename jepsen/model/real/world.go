@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A World configures a small cluster and its clients: their numbers, and which faults may happen
@@ -44,6 +45,16 @@ type World struct {
 	Returns int          // how often edges give a credit back
 	Leaves  bool         // edges of the engine recalls may close, and leave the ledger
 	Idle    clock.Millis // a session ends when it was silent for longer; 0 for never
+
+	// KeyChanges is how many changes the operator of the engines keys, buckets and blocks makes in one
+	// execution. Each is one of KeyActions, such as "limit=3" or "reset".
+	KeyChanges int
+	KeyActions []string
+	// BillingDays gives the engine keys a monthly quota with billing days. The world then begins one second
+	// before the second day of a month.
+	BillingDays bool
+	// Strategy is that of the engine buckets.
+	Strategy strategy.Name
 
 	Rule Rule // that is broken; Intact for none
 
@@ -98,9 +109,10 @@ const (
 
 // Limits of a world. An action's argument has room for so many.
 const (
-	maxProcesses = 6
-	maxInTransit = 7
-	maxOptions   = 7
+	maxProcesses  = 6
+	maxInTransit  = 7
+	maxOptions    = 7
+	maxKeyActions = 15
 )
 
 // Validate reports everything that makes no sense.
@@ -133,6 +145,18 @@ func (w *World) Validate() error {
 		within("faults of one kind", 0, 15, *n)
 	}
 	within("faults", 0, 100, w.Any)
+	within("key changes", 0, 15, w.KeyChanges)
+	within("key actions to choose from", min(1, w.KeyChanges), maxKeyActions, len(w.KeyActions))
+	for _, text := range w.KeyActions {
+		_, err := parseKeyAction(text)
+		errs = append(errs, err)
+	}
+	if (w.KeyChanges > 0 || w.BillingDays) && (w.Delete || len(w.Lengths) > 0) {
+		errs = append(errs, errors.New("key changes are not modelled together with deletions or other lengths"))
+	}
+	if slices.Contains(w.Traffic, bucketChanging.name) && !slices.Contains(bucketStrategies, w.Strategy) {
+		errs = append(errs, fmt.Errorf("strategy %q: want one of %v", w.Strategy, bucketStrategies))
+	}
 	if w.Steps > 0 && len(w.Jumps) == 0 {
 		errs = append(errs, errors.New("steps without a jump"))
 	}
@@ -164,7 +188,13 @@ func (w *World) Validate() error {
 func (w *World) last() int { return w.ticks(clock.Millis(w.Windows) * w.Length) }
 
 // base is the cluster clock at the beginning, when a window starts.
-func (w *World) base() clock.Millis { return 100 * w.Length }
+func (w *World) base() clock.Millis {
+	if w.BillingDays {
+		const secondOfJanuary2000 = 946_771_200_000
+		return secondOfJanuary2000 - 1000
+	}
+	return 100 * w.Length
+}
 
 // A change is one of the policy.
 type change struct {

@@ -36,7 +36,7 @@ func requests(b *Budget, _ int) *int8 { return &b.Requests }
 func returns(b *Budget, _ int) *int8  { return &b.Returns }
 func restores(b *Budget, i int) *int8 { return byPlace(i, &b.RootRestores, &b.Restores) }
 
-var kinds = []kind{
+var kinds = append([]kind{
 	{"tick", "time passes", func(b *Budget, _ int) *int8 { return &b.Ticks }, atRoot, (*State).tick},
 	{"lease", "the edge of X spends what it has, and asks for a credit", nil, anywhere, func(s *State, i int) { s.lease(i, true, 1) }},
 	{"renew", "the edge of X asks for more time", nil, (*State).holds, func(s *State, i int) { s.lease(i, false, 0) }},
@@ -80,7 +80,7 @@ var kinds = []kind{
 		s.Clusters[i].Backup = s.Clusters[i].Machine
 	}},
 	{"restore", "X is restored", restores, func(s *State, i int) bool { return s.Clusters[i].Backup != 0 }, (*State).restore},
-}
+}, keyKinds...)
 
 // mail returns the kind that delivers a request or its response. They stay under way, to come again.
 func mail(name, text string, slot int, responseMessage bool) kind {
@@ -112,10 +112,18 @@ func (s *State) bootstrap() {
 		}
 		s.lease(i, false, 0)
 	}
-	must(s.commit(root, fsm.Policies{Put: []policy.Policy{{
+	p := policy.Policy{
 		Name: thePolicy, Kind: policy.Federated, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 1, Batch: 1,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick}, RegionMinimum: w.fraction(w.Minimum),
-	}}}).Err)
+	}
+	if w.Plan > 0 {
+		p.Plans = policy.SizesOf(map[string]policy.Size{thePlan: {Limit: int64(w.Plan)}})
+	}
+	must(s.commit(root, fsm.Policies{Put: []policy.Policy{p}}).Err)
+	if w.Plan > 0 {
+		change := fsm.KeyChange{Key: theKey, Fields: fsm.FieldLimit, Record: fsm.KeyRecord{Plan: thePlan}}
+		must(s.commit(root, &fsm.SetKeys{Policy: thePolicy, Changes: []fsm.KeyChange{change}}).Err)
+	}
 	for round := range 4 {
 		if round == 3 {
 			s.tick(root)
@@ -295,13 +303,28 @@ func (f *facts) spend(e *edge) escrow.Credits {
 		return 0
 	}
 	e.store(l)
+	f.count(e.Start, int16(n))
+	return n
+}
+
+// count adds n credits to those that were spent in a window.
+func (f *facts) count(window, n int16) {
 	for k := range f.Spent {
-		if x := &f.Spent[k]; x.Credits == 0 || x.Start == e.Start {
-			x.Start, x.Credits = e.Start, x.Credits+int16(n)
-			break
+		if x := &f.Spent[k]; x.Credits == 0 || x.Start == window {
+			x.Start, x.Credits = window, x.Credits+n
+			return
 		}
 	}
-	return n
+}
+
+// spentIn returns the credits that were spent in a window.
+func (f *facts) spentIn(window int16) int16 {
+	for _, x := range f.Spent {
+		if x.Start == window {
+			return x.Credits
+		}
+	}
+	return 0
 }
 
 func (s *State) edgeReturns(i int) {

@@ -30,6 +30,28 @@ func TestRefutations(t *testing.T) {
 	}
 }
 
+// keyWorlds returns small worlds in which the key has a limit of its own.
+func keyWorlds() map[string]*World {
+	return map[string]*World{
+		"recalls":  {Regions: 1, Limit: 1, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Requests: 2, Returns: 1, KeyChanges: 1}},
+		"minimum":  {Regions: 1, Limit: 4, Plan: 2, Minimum: 3, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Requests: 1, KeyChanges: 1}},
+		"recovery": {Regions: 1, Limit: 2, Plan: 1, Window: 1, MaxLeaseTTL: 1, Budget: Budget{Ticks: 2, RootRestores: 1}},
+	}
+}
+
+// A key's own limit and its adjustments hold for the root and a region together.
+func TestKeys(t *testing.T) {
+	for name, w := range keyWorlds() {
+		t.Run(name, func(t *testing.T) {
+			res := explore(t, w)
+			if !res.Complete() || res.Violation != nil {
+				t.Errorf("%v\n%v", res, res.Violation)
+			}
+			t.Log(res)
+		})
+	}
+}
+
 func explore(t *testing.T, w *World) *model.Result {
 	t.Helper()
 	if err := w.Validate(); err != nil {
@@ -58,6 +80,7 @@ func TestWalks(t *testing.T) {
 		if seed%2 == 0 {
 			w.Minimum, w.Resizes = upTo(1), upTo(3)
 		}
+		w.KeyChanges = upTo(maxKeyChanges)
 		w.Init(func(s *State) {
 			var story []string
 			defer func() {

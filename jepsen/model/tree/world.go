@@ -7,6 +7,9 @@
 // can still be spent add up to at most the limit. Window: no credit can be spent after the root has
 // left the credit's window. If regions have a guaranteed minimum, only Limit applies.
 //
+// An operator may change the key at the root. The limit of a window is then the highest that the key had in
+// it, plus the window's top-ups and what resets have given back.
+//
 // An edge receives its response immediately, which gives its lease the latest possible deadline.
 // Package real covers delayed and lost messages between an edge and its cluster.
 //
@@ -32,6 +35,7 @@ type World struct {
 	Window      int8 // its length in ticks
 	MaxLeaseTTL int8 // lease, in ticks
 	Minimum     int8 // credits that each region of the root owns at first
+	Plan        int8 // limit of the plan that the key has at first, or 0 for no plan
 	Slow        bool // requests and responses of regions are late, lost, repeated and overtaken
 	Budget           // of the whole run
 	Rule        Rule // that is broken
@@ -49,6 +53,7 @@ type Budget struct {
 	Resizes                                    int8 // of the minimum
 	Outages                                    int8 // a region considers its parent unreachable
 	Restores, RootRestores                     int8 // from any earlier state
+	KeyChanges                                 int8 // by an operator at the root, at most maxKeyChanges
 }
 
 const (
@@ -56,7 +61,7 @@ const (
 	begin    clock.Millis = 600 // a multiple of all windows
 	root                  = 0
 	clusters              = 3
-	windows               = 12 // with credits spent, at most
+	windows               = 24 // with credits spent, at most
 )
 
 // Validate reports the first thing that makes no sense.
@@ -68,11 +73,15 @@ func (w *World) Validate() error {
 		return fmt.Errorf("limit %d and minimum %d: want 1, 2, 4 or 5, and at most that", w.Limit, w.Minimum)
 	case w.Window < 1 || w.Window > 6 || w.MaxLeaseTTL < 1 || w.Ticks < 0 || w.Ticks > 20:
 		return errors.New("want a window of 1 to 6 ticks, a maximum lease TTL of 1 or more, and at most 20 ticks")
+	case w.Plan < 0 || w.Plan > w.Limit || w.KeyChanges < 0 || w.KeyChanges > maxKeyChanges:
+		return fmt.Errorf("want a plan of at most the limit, and at most %d changes of the key", maxKeyChanges)
 	case w.Rule != Intact && !slices.Contains(Rules(), w.Rule):
 		return fmt.Errorf("rule %q: want one of %v", w.Rule, Rules())
 	}
 	return nil
 }
+
+func (w *World) hasMinimums() bool { return w.Minimum > 0 || w.Resizes > 0 }
 
 func (w *World) parentOf(i int) int {
 	if w.Deep {
@@ -89,10 +98,11 @@ type State struct {
 
 // facts have no pointers and no padding: their memory is their encoding.
 type facts struct {
-	Clusters [clusters]cluster
-	Spent    [windows]struct{ Start, Credits int16 }
-	Left     Budget
-	Now      int32 // real time in ms
+	Clusters   [clusters]cluster
+	Spent      [windows]struct{ Start, Credits int16 }
+	KeyChanges [maxKeyChanges]keyChange
+	Left       Budget
+	Now        int32 // real time in ms
 }
 
 type cluster struct {
@@ -162,7 +172,7 @@ func (w *World) Check(s *State) error {
 	all := s.facts
 	for i := range w.Regions + 1 {
 		e := &all.Clusters[i].Edge
-		if all.spend(e) == 0 || w.Minimum > 0 || w.Resizes > 0 {
+		if all.spend(e) == 0 || w.hasMinimums() {
 			continue
 		}
 		if now := s.rootResponse(); int16(now.Window.Start) > e.Start && now.Left > 0 {
@@ -170,8 +180,8 @@ func (w *World) Check(s *State) error {
 		}
 	}
 	for _, x := range all.Spent {
-		if x.Credits > int16(w.Limit) {
-			return fmt.Errorf("Limit: %d credits in window %d, the limit is %d", x.Credits, x.Start, w.Limit)
+		if highest, toppedUp, forgiven := s.allowance(x.Start); x.Credits > highest+toppedUp+forgiven {
+			return fmt.Errorf("Limit: %d credits in window %d, the limit is %d", x.Credits, x.Start, highest+toppedUp+forgiven)
 		}
 	}
 	return nil

@@ -1,0 +1,45 @@
+package real
+
+import "testing"
+
+// keyWorlds returns small worlds in which an operator changes the key. .ci/nightly explores larger ones.
+func keyWorlds() map[string]World {
+	small := func(limit, changes int, actions ...string) World {
+		w := Keys()
+		w.Limit, w.KeyChanges, w.KeyActions = limit, changes, actions
+		return w
+	}
+	restored, days := small(1, 1, "block"), BillingDays()
+	restored.Faults = Faults{Duplicates: 1, Restores: 1, Any: 1}
+	days.KeyChanges, days.KeyActions = 1, []string{"day=2"}
+	tokens := small(1, 1, "limit=2", "topup=1", "block", "reset-now")
+	tokens.Traffic, tokens.Returns = []string{"blocks"}, 1
+	worlds := map[string]World{
+		"raised":       small(1, 1, "limit=2", "topup=1"),
+		"lowered":      small(2, 1, "limit=1"),
+		"blocked":      restored,
+		"forgiven":     small(1, 2, "reset", "refund=2"),
+		"billing days": days,
+		"tokens":       tokens,
+	}
+	for _, name := range bucketStrategies {
+		w := Buckets()
+		w.Strategy, w.Any, w.KeyChanges = name, 0, 2
+		worlds[string(name)] = w
+	}
+	return worlds
+}
+
+// In every run, the key is admitted at most its adjusted limit, and is denied only when it has had that much.
+func TestKeys(t *testing.T) {
+	for name, w := range keyWorlds() {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			res := explore(t, w, nil)
+			if res.Violation != nil || !res.Complete() {
+				t.Errorf("%v\n%v", res, res.Violation)
+			}
+			t.Log(res)
+		})
+	}
+}
