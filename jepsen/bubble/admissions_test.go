@@ -215,15 +215,20 @@ func (c *cluster) requesters(port string, newRequester func(*grpc.ClientConn) re
 // dialMembers returns one connection to the given port of each member.
 func (c *cluster) dialMembers(port string) (all []*grpc.ClientConn) {
 	for i, address := range c.addresses(port) {
-		conn, err := grpc.NewClient("passthrough:///"+address,
-			grpc.WithContextDialer(c.newClientHost(i).Dial), grpc.WithTransportCredentials(insecure.NewCredentials()))
-		if err != nil {
-			panic(err) // The options are constant.
-		}
-		c.closers = append(c.closers, conn)
-		all = append(all, conn)
+		all = append(all, c.dial(c.newClientHost(i), address))
 	}
 	return all
+}
+
+// dial returns a connection from a host, which shutDown closes.
+func (c *cluster) dial(from *memnet.Host, address string) *grpc.ClientConn {
+	conn, err := grpc.NewClient("passthrough:///"+address,
+		grpc.WithContextDialer(from.Dial), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		panic(err) // The options are constant.
+	}
+	c.closers = append(c.closers, conn)
+	return conn
 }
 
 func checkRequester(conn *grpc.ClientConn) requester {

@@ -207,6 +207,13 @@ func (c *cluster) run() {
 	for _, k := range c.clients {
 		living.Go(func() { k.live(alive) })
 	}
+	if c.swarm.keyPause > 0 {
+		operator, finish := c.newKeyOperator()
+		living.Go(func() {
+			operator.Run(alive, c.swarm.keyPause)
+			finish()
+		})
+	}
 	c.phases.Warm = c.time()
 	c.phases.Faults = c.time()
 	for range c.swarm.rounds {

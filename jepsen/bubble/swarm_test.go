@@ -38,6 +38,7 @@ type swarm struct {
 	think     time.Duration // mean, between two requests of an edge
 	horizon   time.Duration
 	idleAfter time.Duration
+	keyPause  time.Duration // between two changes of keys, or 0 if no keys are changed
 }
 
 func pick[T any](r *rand.Rand, choices ...T) T { return choices[r.IntN(len(choices))] }
@@ -97,5 +98,6 @@ func drawSwarm(r *rand.Rand) swarm {
 			Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: pick(r, clock.Millis(1000), 1000, 3000, 10_000, 60_000)},
 		})
 	}
+	s.keyPause = pick(r, 0, 300*time.Millisecond, 300*time.Millisecond, 2*time.Second)
 	return s
 }

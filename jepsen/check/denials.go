@@ -1,6 +1,7 @@
 package check
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -33,6 +34,8 @@ type loggedDenial struct {
 func (d *loggedDenial) covers(c *history.Denied, skew time.Duration, cutOff bool) bool {
 	lifetime := time.Duration(d.RetryAfter) * time.Millisecond
 	switch {
+	case d.Reason == strategy.ReasonBlocked: // An edge repeats a block until its end whenever it gets no decision.
+		lifetime = cmp.Or(lifetime, 24*time.Hour)
 	case d.Reason == strategy.ReasonTooLarge:
 		lifetime = denialLifetime
 	case d.Reason != strategy.ReasonLimit || !cutOff:
@@ -40,7 +43,7 @@ func (d *loggedDenial) covers(c *history.Denied, skew time.Duration, cutOff bool
 	}
 	// The client measures the lifetime with its own clock, which a run slows by at most 30 %.
 	lifetime += lifetime / 2
-	return d.Reason.String() == c.Reason && (d.anyCost || c.Cost >= d.cost) &&
+	return d.Reason.String() == c.Reason && (d.anyCost || d.Reason == strategy.ReasonBlocked || c.Cost >= d.cost) &&
 		d.at <= c.First.Add(history.BucketWidth+skew) && c.Began <= d.at.Add(lifetime+skew)
 }
 
@@ -98,7 +101,7 @@ func (x *Case) mayBeCutOff(client string, at history.Time) bool {
 // mayDeny reports whether a policy can deny a request for a reason. No workload reaches maxKeys.
 func mayDeny(p *policy.Policy, reason strategy.Reason, recovered, inRegion bool) bool {
 	switch reason {
-	case strategy.ReasonLimit, strategy.ReasonTooLarge:
+	case strategy.ReasonLimit, strategy.ReasonTooLarge, strategy.ReasonBlocked: // The oracle checks these.
 		return true
 	case strategy.ReasonLeasedElsewhere:
 		return p.Serves(policy.Lease)

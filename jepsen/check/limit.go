@@ -70,7 +70,7 @@ func limits(x *Case, p *problems) {
 			continue
 		}
 		at := Problem{At: s.last, Client: s.edge, Budget: id.String()}
-		if s.units > w.Peak {
+		if s.units > w.Peak && x.peakIsKnown(w) {
 			p.add(at, "%d units were admitted in window %d, its limit was never above %d", s.units, id.Start, w.Peak)
 		}
 		if old := w.Continues; old != nil && all[old.WindowID] != nil {

@@ -80,6 +80,8 @@ type Requirements struct {
 	Changes    int            `json:"changes"`           // changes of policies that took effect
 	Linear     int            `json:"linear"`            // operations that porcupine saw
 	Recalls    int            `json:"recalls,omitempty"` // recall notices that were answered in time
+	// KeyChanges is the number of changes of keys that must be acknowledged.
+	KeyChanges int `json:"key_changes,omitempty"`
 	// PromptAnswers requires that holders answer every recall in time until the first fault.
 	PromptAnswers bool `json:"prompt_answers,omitempty"`
 	// Of calls of the public contract:

@@ -1,6 +1,8 @@
 package check
 
 import (
+	"maps"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -14,6 +16,7 @@ import (
 type oracle struct {
 	guards      guardOracle
 	recalls     recallOracle
+	keys        keyOracle
 	limits      map[string]escrow.Credits // of the policies in force
 	policy      map[string]policy.Policy  // all that there were
 	changed     map[string]bool           // policies that were changed or deleted after their creation
@@ -44,6 +47,7 @@ func newOracle() *oracle {
 		latest: make(map[history.Budget]*Window),
 		slots:  newSlotOracle(), meters: newMeterOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
 		recalls: recallOracle{sessions: make(map[string]sessionRecord)}, changed: make(map[string]bool),
+		keys: keyOracle{records: make(map[history.Budget]keyRecord)},
 	}
 }
 
@@ -95,7 +99,11 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 		return
 	}
 	used, returned, need, want := a.Used, a.Returned, a.Need, a.Want
-	if e.overtaken {
+	blocked := b.isBlocked(budget, e.now)
+	if blocked && (ans.TTL > 0 || ans.Left > 0) {
+		b.keys.wrong.add(at, "a blocked key's lease is extended by %d ms, and %d credits are said to be left", ans.TTL, ans.Left)
+	}
+	if e.overtaken || blocked {
 		need, want = 0, 0
 	}
 	if a.Window > start {
@@ -135,7 +143,7 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	case shared:
 		out = b.sharedOutstanding(&p, e.now)
 	}
-	free := max(0, ans.Limit-out+after.Returned-before.Returned)
+	free := max(0, ans.Limit+w.adjustments()-out+after.Returned-before.Returned)
 	if w.draining || b.leftBehind(w, e.now) {
 		free = 0
 	}
@@ -176,7 +184,7 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	default:
 		out = w.Outstanding()
 	}
-	b.checkResponse(w, ans, out, need, at)
+	b.checkResponse(w, ans, out, need, blocked, at)
 }
 
 // regionMinimums returns the most that the root holds back of each key of a policy.
@@ -227,20 +235,21 @@ func (b *oracle) addWindow(w *Window) {
 }
 
 // checkResponse checks a response against the window as it is after it. out is what is gone of the budget.
-func (b *oracle) checkResponse(w *Window, ans *fsm.LeaseResponse, out, need escrow.Credits, at Problem) {
-	if limit, known := b.limits[w.Policy]; known && limit != ans.Limit {
-		b.conserve.add(at, "the answer says that the limit is %d, it is %d", ans.Limit, limit)
+func (b *oracle) checkResponse(w *Window, ans *fsm.LeaseResponse, out, need escrow.Credits, blocked bool, at Problem) {
+	if _, known := b.limits[w.Policy]; known && b.limitOf(w.Budget) != ans.Limit {
+		b.conserve.add(at, "the answer says that the limit is %d, it is %d", ans.Limit, b.limitOf(w.Budget))
 	}
-	w.Peak = max(w.Peak, ans.Limit)
+	capacity := ans.Limit + w.adjustments()
+	w.Peak = max(w.Peak, capacity)
 	if out := w.Outstanding(); out > w.Peak {
 		b.conserve.add(at, "%d credits are out in window %d, its limit was never above %d", out, w.Start, w.Peak)
 	}
 	waits := ans.Left == 0 && b.policy[w.Policy].Kind == policy.Fair // a tenant may have to, for others
-	if left := max(0, ans.Limit-out); (ans.Left > left || ans.Left < left-b.regionMinimums(w.Policy)) && !waits {
-		b.conserve.add(at, "the answer says that %d are left; %d of %d are out", ans.Left, out, ans.Limit)
+	if left := max(0, capacity-out); (ans.Left > left || ans.Left < left-b.regionMinimums(w.Policy)) && !waits && !blocked {
+		b.conserve.add(at, "the answer says that %d are left; %d of %d are out", ans.Left, out, capacity)
 	}
-	if out > ans.Limit && w.Outstanding() > 0 && ans.TTL > 0 {
-		b.clock.add(at, "a lease is extended by %d ms while %d are out of %d", ans.TTL, out, ans.Limit)
+	if out > capacity && w.Outstanding() > 0 && ans.TTL > 0 {
+		b.clock.add(at, "a lease is extended by %d ms while %d are out of %d", ans.TTL, out, capacity)
 	}
 	if refused := ans.Granted < need; refused != (ans.RetryAfter > 0) {
 		b.conserve.add(at, "a grant of %d for a need of %d is answered with retry after %d ms", ans.Granted, need, ans.RetryAfter)
@@ -261,9 +270,12 @@ func (b *oracle) applyPolicyChange(c *fsm.Policies, now clock.Millis) {
 	for _, name := range c.Delete {
 		b.revokeWindows(name, now)
 		delete(b.limits, name)
+		maps.DeleteFunc(b.keys.records, func(budget history.Budget, _ keyRecord) bool { return budget.Policy == name })
 		b.changed[name] = true
 	}
 	for budget, w := range b.open {
-		w.Peak = max(w.Peak, b.limits[budget.Policy])
+		if _, known := b.limits[budget.Policy]; known {
+			w.Peak = max(w.Peak, b.adjustedLimitOf(budget))
+		}
 	}
 }

@@ -91,8 +91,8 @@ func (b *oracle) windowTo(budget history.Budget, p *policy.Policy, end clock.Mil
 		is.Start = max(last.Start+1, min(last.End, e.now))
 	}
 	w = &Window{
-		WindowID: WindowID{budget, is.Start, b.recoveries}, End: end, Peak: p.Limit, OpenedAt: e.index, Opened: e.at, Ended: history.Never,
-		Holders: make(map[escrow.HolderID]escrow.Allotment), guessed: true,
+		WindowID: WindowID{budget, is.Start, b.recoveries}, End: end, Peak: b.limitOf(budget), OpenedAt: e.index, Opened: e.at,
+		Ended: history.Never, Holders: make(map[escrow.HolderID]escrow.Allotment), guessed: true,
 	}
 	b.addWindow(w)
 	return w
@@ -111,9 +111,17 @@ func (b *oracle) applyStrictCheck(
 		}
 		return nil
 	}
-	s := b.shortfallOf(budget, p, cost, e.now)
+	if blocked := b.isBlocked(budget, e.now); blocked || d.Reason == strategy.ReasonBlocked {
+		if !blocked || d.Allowed || d.Reason != strategy.ReasonBlocked {
+			b.keys.wrong.add(at, "a check is answered %+v, and the key is blocked: %t", *d, blocked)
+		}
+		return nil
+	}
+	s, limit := b.shortfallOf(budget, p, cost, e.now), b.limitOf(budget)
+	// A top-up can make room for a cost above the limit.
+	tooLarge := cost > limit && s.missing > s.unspent
 	if d.Allowed && s.missing > 0 || !d.Allowed && s.missing+s.withheld <= 0 {
-		b.conserve.add(at, "a check of %d is answered %+v, while %d of %d are left", cost, *d, cost-s.missing, p.Limit)
+		b.conserve.add(at, "a check of %d is answered %+v, while %d of %d are left", cost, *d, cost-s.missing, limit)
 	}
 	var w *Window
 	remaining := cost - s.missing + s.unspent // Credits of Fleet clients never come back, so they are not included below.
@@ -124,23 +132,23 @@ func (b *oracle) applyStrictCheck(
 	case d.Allowed:
 		w = b.windowTo(budget, p, clock.Millis(d.ResetAt), e, at)
 		w.Taken += cost
-		w.Peak = max(w.Peak, p.Limit)
+		w.Peak = max(w.Peak, b.adjustedLimitOf(budget))
 		remaining -= cost
-	case (d.Reason == strategy.ReasonTooLarge) != (cost > p.Limit):
-		b.refused.add(at, "a cost of %d under the limit %d is denied with the reason %v", cost, p.Limit, d.Reason)
-	case cost <= p.Limit:
+	case (d.Reason == strategy.ReasonTooLarge) != tooLarge:
+		b.refused.add(at, "a cost of %d under the limit %d is denied with the reason %v", cost, limit, d.Reason)
+	case !tooLarge:
 		b.checkReason(s, d.Reason, false, at)
 	}
-	if got := escrow.Credits(d.Remaining); d.Limit != int64(p.Limit) || got > max(0, remaining) || got < remaining-s.withheld ||
-		(d.RetryAfter > 0) != (!d.Allowed && cost <= p.Limit) {
-		b.conserve.add(at, "a check of %d is answered %+v; %d of %d are not known to be used", cost, *d, remaining, p.Limit)
+	if got := escrow.Credits(d.Remaining); d.Limit != int64(limit) || got > max(0, remaining) || got < remaining-s.withheld ||
+		(d.RetryAfter > 0) != (!d.Allowed && !tooLarge) {
+		b.conserve.add(at, "a check of %d is answered %+v; %d of %d are not known to be used", cost, *d, remaining, limit)
 	}
 	return w
 }
 
 // shortfallOf describes the budget of a ledger before a request of the given cost.
 func (b *oracle) shortfallOf(budget history.Budget, p *policy.Policy, cost escrow.Credits, now clock.Millis) shortfall {
-	s := shortfall{missing: cost - p.Limit, withheld: b.regionMinimums(p.Name)}
+	s := shortfall{missing: cost - b.adjustedLimitOf(budget), withheld: b.regionMinimums(p.Name)}
 	if w := b.open[budget]; w != nil {
 		s.missing += w.Outstanding()
 		s.unspent, s.stuck = b.unspent(w, now)
@@ -183,9 +191,9 @@ func (b *oracle) applyFleetLease(p *policy.Policy, c *fsm.Reserve, r *fsm.Reserv
 	if w := b.open[budget]; w != nil {
 		out = w.Outstanding()
 	}
-	left := max(0, p.Limit-out)
-	if want := min(escrow.Credits(c.Wants), left); r.Granted != want || r.Left != left-want || r.Limit != p.Limit {
-		b.conserve.add(at, "a reservation of %d is answered %+v, while %d of %d are left", c.Wants, *r, left, p.Limit)
+	left := max(0, b.capacityOf(budget, e.now)-out)
+	if want := min(escrow.Credits(c.Wants), left); r.Granted != want || r.Left != left-want || r.Limit != b.limitOf(budget) {
+		b.conserve.add(at, "a reservation of %d is answered %+v, while %d of %d are left", c.Wants, *r, left, b.limitOf(budget))
 	}
 	if r.Granted == 0 {
 		return nil
@@ -195,7 +203,7 @@ func (b *oracle) applyFleetLease(p *policy.Policy, c *fsm.Reserve, r *fsm.Reserv
 		w.Start, w.guessed = r.Window.Start, false
 	}
 	w.Given += r.Granted
-	w.Peak = max(w.Peak, p.Limit)
+	w.Peak = max(w.Peak, b.adjustedLimitOf(budget))
 	return w
 }
 

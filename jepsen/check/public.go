@@ -466,7 +466,7 @@ func publicLimits(x *Case, p *problems) {
 					before, old.Start, old.End, units+of, w.Start, max(old.Peak, w.Peak))
 			}
 		}
-		if units+of > w.Peak {
+		if units+of > w.Peak && x.peakIsKnown(w) {
 			p.add(Problem{Budget: w.WindowID.String(), Index: w.OpenedAt},
 				"calls were admitted %d units and edges %d in window [%d, %d), its limit was never above %d",
 				units, of, w.Start, w.End, w.Peak)

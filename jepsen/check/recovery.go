@@ -64,6 +64,7 @@ func (n *replayer) recover(gap raftlog.Gap) bool {
 	if r.Backup {
 		from = n.backup
 	}
+	records := keyRecordsOf(from)
 	if err := recoverMachine(from, m, n.Last); err != nil || from.Index() != s.Index {
 		return false // it is a later state
 	}
@@ -72,6 +73,7 @@ func (n *replayer) recover(gap raftlog.Gap) bool {
 			"the state that it was made of has %.16s once it is recovered", r.Generation, got, want)
 	}
 	n.oracle.recover(m, n.now, &r)
+	n.oracle.keys.recover(records, m, Problem{At: r.At, Index: r.Index})
 	n.SkippedIndexes += s.Index - gap.From + 1
 	n.machine, n.now, n.backup, n.Last = m, m.Now(), nil, s.Index
 	n.Recoveries = append(n.Recoveries, r)

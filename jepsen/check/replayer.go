@@ -133,6 +133,7 @@ func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 		n.applyCommand(c, out.Results[i], at)
 	}
 	n.oracle.recordNotices(out.Recalls, n.now, at)
+	n.oracle.checkRecalls(n.now, at)
 	s.Jump = n.machine.Now() - s.Now
 	if s.Jump != 0 {
 		n.now = n.machine.Now()
@@ -187,6 +188,14 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 			n.oracle.applyPolicyChange(&c, n.now)
 			n.oracle.expireWindows(n.now, at.Index, at.At)
 			n.Changes++
+		}
+	case *fsm.SetKeys:
+		if res.Err == nil {
+			n.oracle.applySetKeys(c, n.now, at)
+		}
+	case *fsm.AdjustKey:
+		if res.Err == nil {
+			n.oracle.applyAdjustKey(c, &res, n.now, at)
 		}
 	case fsm.Digest:
 		n.Digests[at.Index] = n.machine.Freeze().Digest()

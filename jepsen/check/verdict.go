@@ -134,6 +134,8 @@ func Checkers() []Checker {
 			"and refuses nobody who holds the lock", guards, theWhole},
 		{"G8 denials", "LIMIT is said only if the reported usage leaves no room, and LEASED_ELSEWHERE only during a recall or of " +
 			"credits that cannot be recalled; edges and nodes only repeat recent denials", falseDenials, theWhole},
+		{"K1 keys", "every acknowledged change of a key stands in the log once, and none that was not sent; " +
+			"a block, a lower limit and a reset recall the key's leases", keyChanges, theRoot},
 		{"F1 regions", "the root and all regions together admit at most the limit in the window of each number; " +
 			"a meter is overdrawn by less than one debit", withRegions(regionLimits), theWhole},
 		{"F2 escrow", "a region admits at most its minimum and what it was granted and did not return; without a minimum, " +

@@ -19,12 +19,14 @@ type WindowID struct {
 type Window struct {
 	WindowID
 	End     clock.Millis   // on the cluster clock, stretched as the log says
-	Peak    escrow.Credits // the largest limit in force while it ran
+	Peak    escrow.Credits // the largest limit plus adjustments in force while it ran
 	Holders map[escrow.HolderID]escrow.Allotment
 	// What checks took, and what was given away for the rest of the window.
 	Taken, Given escrow.Credits
-	OpenedAt     uint64       // index
-	Opened       history.Time // when that was appended
+	// ToppedUp and Forgiven sum the top-ups, and what resets and refunds have given back.
+	ToppedUp, Forgiven escrow.Credits
+	OpenedAt           uint64       // index
+	Opened             history.Time // when that was appended
 	// EndedAt is the first entry after the end, and Ended when it was appended
 	// at the latest; 0 and Never while there is none.
 	EndedAt uint64
@@ -68,7 +70,19 @@ func (w *Window) needsStretch() bool {
 // Outstanding returns the credits of the window that were granted or taken, and not returned.
 func (w *Window) Outstanding() escrow.Credits { return w.Taken + w.leased() }
 
-// leased returns those that may still be spent.
+// adjustments returns what top-ups, resets and refunds add to the key's limit in the window.
+func (w *Window) adjustments() escrow.Credits { return w.ToppedUp + w.Forgiven }
+
+// spent returns the credits of the window that are known to be used, or that can never come back.
+func (w *Window) spent() escrow.Credits {
+	n := w.Taken + w.Given
+	for _, a := range w.Holders {
+		n += a.Used
+	}
+	return n
+}
+
+// leased returns the outstanding credits that strict checks have not taken.
 func (w *Window) leased() (out escrow.Credits) {
 	out = w.Given
 	for _, a := range w.Holders {
@@ -188,7 +202,7 @@ func (b *oracle) load(m *fsm.Machine) {
 		b.limits[policies[i].Name] = policies[i].Limit
 		b.policy[policies[i].Name] = policies[i].Policy
 	}
-	b.slots, b.meters = newSlotOracle(), newMeterOracle()
+	b.slots, b.meters, b.keys.records = newSlotOracle(), newMeterOracle(), keyRecordsOf(m)
 	b.hasGap, b.recalls.sessionIdle = true, m.Settings().SessionIdle
 	m.Freeze().Budgets(func(s fsm.BudgetState) bool {
 		if s.Window.End <= m.Now() {
@@ -197,7 +211,8 @@ func (b *oracle) load(m *fsm.Machine) {
 		w := &Window{
 			WindowID: WindowID{history.Budget{Policy: s.Policy, Key: s.Key}, s.Window.Start, b.recoveries}, End: s.Window.End,
 			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, maxLeaseTTL: s.MaxLeaseTTL, draining: s.MaxLeaseTTL == 0,
-			Taken: s.Taken, Given: s.Untracked, Holders: make(map[escrow.HolderID]escrow.Allotment),
+			Taken: s.Taken, Given: s.Untracked, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven,
+			Holders: make(map[escrow.HolderID]escrow.Allotment),
 		}
 		for _, h := range s.Holders {
 			w.Holders[h.Holder] = h.Allotment

@@ -10,6 +10,8 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // A Budget identifies a key of a policy.
@@ -43,7 +45,8 @@ type Op struct {
 	Error       string
 	Reply       *Reply
 	Version     uint64
-	PublicReply *PublicReply // of a public call
+	PublicReply *PublicReply   // of a public call
+	Adjusted    escrow.Credits // of a change of a key
 }
 
 // An Admission is an Admitted record whose key number has been resolved to a Budget.
@@ -181,6 +184,7 @@ func (c *Client) end(r *Return, open map[int64]int) error {
 		return fmt.Errorf("operation %d returns twice", r.Op)
 	}
 	o.Ended, o.Outcome, o.Error, o.Reply, o.Version, o.PublicReply = r.At, r.Outcome, r.Error, r.Reply, r.Version, r.Public
+	o.Adjusted = r.Adjusted
 	return nil
 }
 

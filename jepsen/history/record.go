@@ -44,7 +44,7 @@ type Header struct {
 const (
 	RoleEdge     = "edge"     // the SDK: admits, and is checked against what it was granted
 	RoleDirect   = "direct"   // speaks the protocol by hand
-	RoleAdmin    = "admin"    // changes policies
+	RoleAdmin    = "admin"    // changes policies and keys
 	RolePublic   = "public"   // calls the public contract
 	RoleResource = "resource" // checks fencing tokens, and asks no node
 )
@@ -57,6 +57,7 @@ const (
 	KindExchange = "exchange"
 	KindPolicies = "policies"
 	KindPublic   = "public"
+	KindKey      = "key"
 )
 
 // An Outcome classifies how an operation ended.
@@ -80,6 +81,7 @@ type Call struct {
 	Exchange *Exchange      `json:"exchange,omitempty"`
 	Policies *PolicyChanges `json:"policies,omitempty"`
 	Public   *Public        `json:"public,omitempty"`
+	Key      *KeyChange     `json:"key,omitempty"`
 	// Repeat names the operation whose message this one repeats, byte by byte; -1
 	// is one that is sent at the same time.
 	Repeat int64 `json:"repeat,omitempty"`
@@ -94,6 +96,8 @@ type Return struct {
 	Reply   *Reply       `json:"reply,omitempty"` // of an exchange that is OK
 	Version uint64       `json:"version,omitempty"`
 	Public  *PublicReply `json:"public,omitempty"` // of a public call that is OK
+	// Adjusted is the number of units that a top-up has added, or that a reset or a refund has given back.
+	Adjusted escrow.Credits `json:"adjusted,omitempty"`
 }
 
 // An Exchange is a request to the Edge service.
@@ -145,6 +149,29 @@ type PolicyChanges struct {
 	Limits map[string]escrow.Credits `json:"limits,omitempty"`
 	Delete []string                  `json:"delete,omitempty"`
 }
+
+// A KeyChange is a request to the Keys service. It has an idempotency key, and all of its attempts
+// together are one operation.
+type KeyChange struct {
+	Policy string    `json:"policy"`
+	Key    string    `json:"key"`
+	Action KeyAction `json:"action"`
+	Amount int64     `json:"n,omitempty"`
+}
+
+// A KeyAction says what a KeyChange does.
+type KeyAction string
+
+// The actions, with the meaning of KeyChange.Amount.
+const (
+	SetLimit KeyAction = "limit" // Amount is the key's new limit.
+	Unset    KeyAction = "unset" // The key's record is removed.
+	Block    KeyAction = "block" // Amount is the duration in ms, or 0 for a block without an end.
+	Unblock  KeyAction = "unblock"
+	TopUp    KeyAction = "topUp" // Amount is the number of units.
+	Reset    KeyAction = "reset"
+	Refund   KeyAction = "refund" // Amount is the number of units.
+)
 
 // A KeyName assigns a number to a key of a policy, for use in later records of the same file.
 type KeyName struct {

@@ -89,7 +89,8 @@ func (c *Client) fits(o *Op) error {
 	switch {
 	case o.Outcome != OK && o.Outcome != Fail && o.Outcome != Info:
 		return fmt.Errorf("outcome %q", o.Outcome)
-	case o.Kind == KindExchange && o.Exchange == nil, o.Kind == KindPolicies && o.Policies == nil, o.Kind == KindPublic && o.Public == nil:
+	case o.Kind == KindExchange && o.Exchange == nil, o.Kind == KindPolicies && o.Policies == nil, o.Kind == KindPublic && o.Public == nil,
+		o.Kind == KindKey && o.Key == nil:
 		return fmt.Errorf("%s without a request", o.Kind)
 	case o.Kind == KindPublic && o.Outcome == OK:
 		return o.PublicReply.fits(o.Public)

@@ -159,7 +159,7 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 	}
 	counts := []*int{
 		&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied,
-		&n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional, &n.Recalls,
+		&n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional, &n.Recalls, &n.KeyChanges,
 	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
 	for _, count := range counts {
@@ -242,7 +242,7 @@ func CI() []Scenario {
 		make("ahead", "mixed", nil, "recover-clock"),
 		make("far-clocks", "regions", far, "region-recover-backup", "region-clock-step", "wan-links+clock-step"),
 		make("full", "hot", nil, "store-full-leader", "store-full-all"),
-		make("limits", "limits", nil, "kill-minority", "edge-crash"),
+		make("limits", "limits", nil, "kill-leader", "edge-crash"),
 		make("snapshots", "zipf", func(s *Scenario) { s.Compact = true }, "snapshot-storm"),
 		make("strict", "strict", nil, "kill-leader", "partition-leader"),
 		make("slots", "slots", drift, "pause-leader-long", "clock-drift"),

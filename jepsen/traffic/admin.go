@@ -4,6 +4,7 @@ import (
 	"context"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -14,7 +15,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// AdminLoad configures a client that changes policies while they are in use.
+// AdminLoad configures a client that changes policies and keys while they are in use.
 type AdminLoad struct {
 	Every    time.Duration   `json:"every"`
 	Policies []policy.Policy `json:"policies"` // as they were in the beginning
@@ -22,10 +23,17 @@ type AdminLoad struct {
 	// lengths of windows that it gives them, none to leave these.
 	Churn   bool            `json:"churn,omitempty"`
 	Periods []escrow.Millis `json:"periods,omitempty"`
+	// Keys is the number of keys of each policy that are changed through the Keys service, twice as
+	// often as the policies.
+	Keys int `json:"keys,omitempty"`
 }
 
 func runAdmin(ctx context.Context, r *program) error {
 	var endpoints []tkcoordv1.AdminClient
+	keys := &KeyOperator{Record: r.record, Lane: 1, Random: rand.New(rand.NewPCG(r.Seed, 2001)), Policies: r.Admin.Policies}
+	for i := range r.Admin.Keys {
+		keys.Keys = append(keys.Keys, keyName(i))
+	}
 	for _, a := range r.Addresses {
 		conn, err := r.dial(a)
 		if err != nil {
@@ -33,9 +41,15 @@ func runAdmin(ctx context.Context, r *program) error {
 		}
 		defer func(c *grpc.ClientConn) { _ = c.Close() }(conn) // nothing is under way
 		endpoints = append(endpoints, tkcoordv1.NewAdminClient(conn))
+		keys.Nodes = append(keys.Nodes, tkcoordv1.NewKeysClient(conn))
 	}
 	o := &operator{program: r, random: rand.New(rand.NewPCG(r.Seed, 2000)), endpoints: endpoints, policies: slices.Clone(r.Admin.Policies)}
 	r.started()
+	var work sync.WaitGroup
+	defer work.Wait()
+	if len(keys.Keys) > 0 {
+		work.Go(func() { keys.Run(ctx, r.Admin.Every/2) })
+	}
 	t := time.NewTicker(r.Admin.Every)
 	defer t.Stop()
 	for {

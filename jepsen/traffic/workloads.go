@@ -200,7 +200,8 @@ func long() Workload {
 func limits() Workload {
 	base := []policy.Policy{window("moving", 1500, 1500)}
 	return Workload{
-		Name: "limits", Description: "an operator raises and lowers limits in the middle of windows that are being spent",
+		Name: "limits", Description: "an operator raises and lowers limits, and blocks, tops up, resets and refunds keys, " +
+			"in the middle of windows that are being spent",
 		Policies: base,
 		Edge: EdgeLoad{
 			Policies:  []string{"moving"},
@@ -211,9 +212,9 @@ func limits() Workload {
 			IdleAfter: 300 * time.Millisecond,
 			Horizon:   300 * time.Millisecond,
 		},
-		Admin: &AdminLoad{Every: 300 * time.Millisecond, Policies: base},
+		Admin: &AdminLoad{Every: 300 * time.Millisecond, Policies: base, Keys: 2},
 		Requirements: needs(func(n *check.Requirements) {
-			n.Admissions, n.Denials, n.Windows, n.Full, n.Changes = 8000, 500, 10, 5, 15
+			n.Admissions, n.Denials, n.Windows, n.Full, n.Changes, n.KeyChanges = 8000, 500, 10, 5, 15, 20
 		}),
 	}
 }
