@@ -71,7 +71,7 @@ func (k *keyOracle) recover(older map[history.Budget]keyRecord, m *fsm.Machine, 
 
 // limitOf returns the limit of a key, without its adjustments.
 func (b *oracle) limitOf(budget history.Budget) escrow.Credits {
-	return cmp.Or(b.keys.records[budget].limit, b.policy[budget.Policy].Limit)
+	return cmp.Or(b.keys.records[budget].limit, b.limits[budget.Policy])
 }
 
 func (b *oracle) isBlocked(budget history.Budget, now clock.Millis) bool {
@@ -202,7 +202,8 @@ func keyChanges(x *Case, p *problems) {
 		case e == nil:
 			p.add(place(o), "%s was acknowledged, and the log does not have it at that time", describeKeyChange(o.Key))
 		case isUnique && e.adjusted != o.Adjusted:
-			p.add(place(o), "%s was answered with %d units, and entry %d gives %d", describeKeyChange(o.Key), o.Adjusted, e.index, e.adjusted)
+			p.add(place(o), "%s was answered with %d units, and entry %d gives %d",
+				describeKeyChange(o.Key), o.Adjusted, e.index, e.adjusted)
 		}
 	}
 	effective := 0

@@ -99,8 +99,7 @@ var worldFlags = []worldFlag{
 	{"leaves", "edges may close and leave the ledger, if the traffic is recalls", func(w *real.World) any { return &w.Leaves }},
 	{"idle", "ms of silence that end a session, 0 for never", func(w *real.World) any { return (*int64)(&w.Idle) }},
 	{"key-changes", "changes of the key in one run", func(w *real.World) any { return &w.KeyChanges }},
-	{"key-actions", "what such a change may be: limit=N, day=N, topup=N, refund=N, reset, reset-now, block, unblock, unset",
-		func(w *real.World) any { return &w.KeyActions }},
+	{"key-actions", "what such a change may be: " + real.KeyActionSyntax, func(w *real.World) any { return &w.KeyActions }},
 	{"strategy", "strategy of the traffic buckets", func(w *real.World) any { return (*string)(&w.Strategy) }},
 	{"rule", fmt.Sprint("rule to break, one of ", real.Rules()), func(w *real.World) any { return (*string)(&w.Rule) }},
 }

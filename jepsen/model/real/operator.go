@@ -15,6 +15,9 @@ import (
 // changeKeyKind is the action in which the operator makes one of World.KeyActions.
 var changeKeyKind = kind{"change key", "the operator says #"}
 
+// KeyActionSyntax lists the forms of the elements of World.KeyActions.
+const KeyActionSyntax = "limit=N, day=N, topup=N, refund=N, reset, reset-now, block, unblock, unset"
+
 // The verbs of World.KeyActions. The first four are followed by an equals sign and a number.
 const (
 	setLimit      = "limit"
@@ -41,7 +44,7 @@ func parseKeyAction(text string) (keyAction, error) {
 	case !hasNumber && slices.Contains([]string{reset, resetNow, block, unblock, unset}, verb):
 	case err == nil && n >= 1 && n <= 200 && slices.Contains([]string{setLimit, setBillingDay, topUp, refund}, verb):
 	default:
-		return keyAction{}, fmt.Errorf("key action %q: want limit=N, day=N, topup=N, refund=N, reset, reset-now, block, unblock or unset", text)
+		return keyAction{}, fmt.Errorf("key action %q: want one of %s", text, KeyActionSyntax)
 	}
 	return keyAction{verb, escrow.Credits(n)}, nil
 }
