@@ -312,7 +312,10 @@ func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
 }
 
 // clearPools forgets all pools, before Load creates those of an Image.
-func (e *tokenEngine) clearPools() { clear(e.pools) }
+func (e *tokenEngine) clearPools() {
+	clear(e.pools)
+	e.members = nil
+}
 
 // An AccountImage represents the account of one tenant in an Image. Key is the tenant, and StatesID
 // is the PolicyImage.StatesID of its policy.

@@ -215,3 +215,19 @@ func TestLearningRecoveryKeepsBillingWindows(t *testing.T) {
 		j.expect(in2027(2, 2, 0), "late", 8, in2027(2, 5, 0))
 	})
 }
+
+// A billing day that is set under a policy applies to its monthly window, also for a debit.
+func TestBillingDayOfAFurtherWindow(t *testing.T) {
+	j := calendarJournal{journal: newJournal(t, DefaultSettings(), policiesOfFile(t, `
+  p:
+    tokenBudget: {budget: 100, windowMs: 1000}
+    windows:
+      month: {tokenBudget: {budget: 10, resetCadence: calendar-month, timezone: Asia/Tokyo, billingDays: true}}`)...)}
+	j.now = in2027(1, 10, 0)
+	j.setBillingDay("k", 20)
+	j.reload()
+	j.expect(j.now, "k", 9, in2027(1, 19, 15))
+	if got := j.drainTokens("p", "k"); got != 9 {
+		t.Errorf("%d debits, want 9", got)
+	}
+}

@@ -25,8 +25,7 @@ type tokenEngine struct {
 	// pools holds the pools that have meters, by poolID. It is derived from poolMeters, and is not
 	// in snapshots.
 	pools map[string]*pool
-	// members caches the names of each pool's policies. It is nil after the policies have changed,
-	// until editPoolMeter fills it.
+	// members caches the names of each pool's policies. It is nil until cacheMembers fills it.
 	members map[string][]string
 
 	// key is a scratch buffer for building keys of the poolMeters table.

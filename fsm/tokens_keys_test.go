@@ -90,6 +90,9 @@ func TestTokenPlansAndPatterns(t *testing.T) {
 			t.Errorf("%T under the plan: %+v", c, d)
 		}
 	}
+	if d := j.must(&Debit{Policy: "own", Key: "trial:ann", Tokens: 2, Requested: pro[0].Requested}).Decisions[0]; d.Remaining != 80 {
+		t.Errorf("a debit under the plan: %+v", d)
+	}
 	j.setSize("own", "k", policy.Size{Limit: 30})
 	j.must(&AdjustKey{Policy: "own", Key: "k", Kind: TopUp, Amount: 5})
 	lease := j.leaseFor("e", "own", 0, 0, 0, 50)

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"maps"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -133,6 +135,7 @@ func (e *tokenEngine) checkPoolZones(c Policies) error {
 // joinPool gives a policy that has joined a pool with calendar windows the same windows as the pool's other
 // policies, which may be moving to a new time zone.
 func (e *tokenEngine) joinPool(p *policyState) {
+	e.cacheMembers()
 	for other := range e.otherMembers(p, p.Pool) {
 		p.handover = other.handover.Change(other.Cadence, p.Cadence, e.m.now)
 		return
@@ -155,6 +158,29 @@ func (e *tokenEngine) otherMembers(p *policyState, pool string) iter.Seq[*policy
 	}
 }
 
+// cacheMembers makes later calls of otherMembers fast.
+func (e *tokenEngine) cacheMembers() {
+	if e.members == nil {
+		e.members = e.listMembers()
+	}
+}
+
+// updateMembers updates the cached members after p was added, changed or deleted. before is its earlier pool.
+func (e *tokenEngine) updateMembers(p *policyState, before string) {
+	if e.members == nil {
+		return
+	}
+	if i, found := slices.BinarySearch(e.members[before], p.Name); found {
+		e.members[before] = slices.Delete(e.members[before], i, i+1)
+	}
+	if len(e.members[before]) == 0 {
+		delete(e.members, before)
+	}
+	if i, found := slices.BinarySearch(e.members[p.Pool], p.Name); !found && p.Pool != "" && !p.deleted {
+		e.members[p.Pool] = slices.Insert(e.members[p.Pool], i, p.Name)
+	}
+}
+
 // listMembers returns the sorted names of the token budgets of each pool.
 func (e *tokenEngine) listMembers() map[string][]string {
 	members := make(map[string][]string)
@@ -162,6 +188,9 @@ func (e *tokenEngine) listMembers() map[string][]string {
 		if p.Pool != "" && !p.deleted {
 			members[p.Pool] = append(members[p.Pool], name)
 		}
+	}
+	for _, names := range members { // any order: each list is sorted separately
+		slices.Sort(names)
 	}
 	return members
 }
@@ -216,9 +245,7 @@ func (e *tokenEngine) poolKeys(p *policyState) int64 {
 // necessary, and resets it if its window has ended. It fails only if there is no capacity for
 // another key.
 func (e *tokenEngine) editPoolMeter(k *meteredKey, name string) (*escrow.Meter, error) {
-	if e.members == nil {
-		e.members = e.listMembers()
-	}
+	e.cacheMembers()
 	p, key := k.policy, k.key
 	e.key = poolID(e.key[:0], name, p.poolPeriod())
 	id := len(e.key)
@@ -261,7 +288,7 @@ func (p *policyState) previousPool(now clock.Millis) (name string, ok bool) {
 // because only that pool has counted all of the policy's tokens. The record of a deleted policy is
 // kept until that window ends, in case the policy is recreated.
 func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
-	e.members = nil
+	e.updateMembers(p, before.Pool)
 	if p.deleted && mutant.Active(mutant.PoolDropped) {
 		e.poolMeters.EditAll(func(x *poolMeter) {
 			if x.pool.id == string(poolID(nil, p.Pool, p.poolPeriod())) {
@@ -278,7 +305,8 @@ func (e *tokenEngine) applyPolicy(p *policyState, before *policy.Policy) {
 	}
 }
 
-// checkPools checks that the keys field of each pool equals the number of its meters.
+// checkPools checks that the keys field of each pool equals the number of its meters, and that
+// the cached members are current.
 func (e *tokenEngine) checkPools() error {
 	keys := map[*pool]int{}
 	for _, x := range e.poolMeters.Sorted() {
@@ -289,6 +317,9 @@ func (e *tokenEngine) checkPools() error {
 		if p.keys != keys[p] || p.keys == 0 || p.id != id {
 			errs = append(errs, fmt.Errorf("pool %q has %d meters, counted as %d", id, keys[p], p.keys))
 		}
+	}
+	if e.members != nil && !maps.EqualFunc(e.members, e.listMembers(), slices.Equal) {
+		errs = append(errs, fmt.Errorf("the cached members of the pools are %v, want %v", e.members, e.listMembers()))
 	}
 	if len(keys) != len(e.pools) {
 		errs = append(errs, fmt.Errorf("%d pools are counted as %d", len(keys), len(e.pools)))
