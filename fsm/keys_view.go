@@ -63,6 +63,8 @@ type KeyStatus struct {
 
 	// Decision is what a request with a cost of 1 would get.
 	Decision strategy.Decision
+	// IsTokenBudget is true if a request is allowed even if it costs more than remains; see Debit.
+	IsTokenBudget bool
 	// Holders lists up to MaxListedHolders holders: first the regions, and then those with most credits.
 	Holders        []KeyHolder
 	OmittedHolders int

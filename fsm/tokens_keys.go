@@ -84,7 +84,7 @@ func (e *tokenEngine) keysInUse(p *policyState) iter.Seq[string] {
 // explain implements keyCounter. The holders include those of the other policies of a pool.
 func (e *tokenEngine) explain(p *policyState, located *locatedKey, now clock.Millis, s *KeyStatus) {
 	k := e.resolveKey(p, located.key, located.requested, now)
-	s.Decision = e.m.peek(p, located, now)
+	s.Decision, s.IsTokenBudget = e.m.peek(p, located, now), true
 	e.eachLedger(&k, p.Pool, new(e.effectiveMeter(&k)), func(owner *policyState, _ *budget) {
 		s.Holders = append(s.Holders, e.m.ledgers.holdersOf(owner, k.key, now)...)
 	})

@@ -188,7 +188,7 @@ func KeyStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tk
 	for i := range s.Windows {
 		w.Windows = append(w.Windows, KeyStatusToProto(policyName+policy.WindowSeparator+s.Windows[i].Window, &s.Windows[i], now))
 	}
-	w.OmittedHolders, w.Explanation = int64(s.OmittedHolders), explainKey(w)
+	w.OmittedHolders, w.Explanation = int64(s.OmittedHolders), explainKey(w, s.IsTokenBudget)
 	return w
 }
 

@@ -12,10 +12,10 @@ import (
 
 // explainKey says in sentences whether the key's next request would be allowed, and otherwise why not
 // and what can be done about it. It needs all fields of s but the explanation.
-func explainKey(s *tkcoordv1.KeyStatus) string {
-	sentences := []string{explainDecision(s)}
+func explainKey(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
+	sentences := []string{explainDecision(s, isTokenBudget)}
 	if w := bindingWindow(s); w != nil {
-		sentences = []string{"The window " + w.Policy + " decides.", explainDecision(w)}
+		sentences = []string{"The window " + w.Policy + " decides.", explainDecision(w, isTokenBudget)}
 	}
 	if plan := s.Record.GetPlan(); plan != "" && s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD {
 		sentences = append(sentences, fmt.Sprintf("The key's record names the plan %s, which the policy no longer has.", plan))
@@ -44,11 +44,14 @@ func bindingWindow(s *tkcoordv1.KeyStatus) (binding *tkcoordv1.KeyStatus) {
 	return binding
 }
 
-func explainDecision(s *tkcoordv1.KeyStatus) string {
+func explainDecision(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
 	capacity := cmp.Or(s.Burst, s.Limit) + s.ToppedUp
 	switch {
 	case s.Allowed && s.Unlimited:
 		return "Requests are allowed, because the key is unlimited."
+	case s.Allowed && isTokenBudget:
+		return fmt.Sprintf("Debits are allowed: %d of %d tokens remain. The debit that crosses the budget is the last to be allowed.",
+			s.Remaining, capacity)
 	case s.Allowed:
 		return fmt.Sprintf("Requests are allowed: %d of %d units remain. A request that costs more than that is denied.",
 			s.Remaining, capacity)

@@ -112,6 +112,18 @@ func TestTry(t *testing.T) {
 		}
 		c.on("forecast", "global", "b").wants(t, exitFailed, `tkcoord: forecast: policy "global" does not support forecast\n`)
 	})
+	t.Run("token budget in a stack", func(t *testing.T) {
+		var before, after decisionReport
+		c.on("peek", "tokens", "stacked", "-o", "json").json(t, &before)
+		c.on("check", "api", "stacked", "tokens", "stacked", "-n", "1,2").wants(t, exitDone, "")
+		c.on("peek", "tokens", "stacked", "-o", "json").json(t, &after)
+		if after.Remaining != before.Remaining-2 {
+			t.Errorf("%d tokens remain of %d, after a cost of 2", after.Remaining, before.Remaining)
+		}
+		if r := c.on("key", "get", "tokens", "stacked"); !strings.Contains(r.stdout, "Debits are allowed") {
+			t.Errorf("key get prints\n%s", r.stdout)
+		}
+	})
 	t.Run("debit", func(t *testing.T) {
 		var d decisionReport
 		c.on("debit", "tokens", "a", "-n", "150", "-o", "json").json(t, &d)
