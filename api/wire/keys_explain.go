@@ -53,8 +53,7 @@ func explainDecision(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
 		return fmt.Sprintf("Debits are allowed: %d of %d tokens remain. The debit that crosses the budget is the last to be allowed.",
 			s.Remaining, capacity)
 	case s.Allowed:
-		return fmt.Sprintf("Requests are allowed: %d of %d units remain. A request that costs more than that is denied.",
-			s.Remaining, capacity)
+		return fmt.Sprintf("Requests are allowed: %d of %d units remain.", s.Remaining, capacity)
 	}
 	retry := " The next request is allowed in " + formatWait(s.RetryAfterMs) + "."
 	if s.RetryAfterMs == 0 {
@@ -73,6 +72,10 @@ func explainDecision(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
 	}
 	switch reason {
 	case strategy.ReasonLimit:
+		if s.Weight != 0 {
+			return denied + "the tenants together have used up their shared budget." + retry +
+				" To allow requests sooner, raise the limit of the policy, or reset this tenant's count (tkcoord key reset)."
+		}
 		return fmt.Sprintf(denied+"the key has used %d of its %d units, and its limit comes from %s.%s "+
 			"To allow requests sooner, raise the key's limit (tkcoord key set), or reset its count (tkcoord key reset).",
 			s.Used, capacity, describeSource(s), retry)

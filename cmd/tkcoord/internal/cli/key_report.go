@@ -138,14 +138,18 @@ func (r *keyReport) write(w io.Writer) error {
 	t := table{minWidth: labelWidth}
 	t.row("policy", r.Policy)
 	t.row("key", r.Key)
-	t.row("limit", r.limitText()+", from "+r.sourceText())
+	if r.Weight == 0 {
+		t.row("limit", r.limitText()+", from "+r.sourceText())
+	} else { // Plans and records set only the weight of a tenant.
+		t.row("limit", r.limitText())
+		t.row("weight", fmt.Sprint(r.Weight, ", from ", r.sourceText()))
+	}
 	optional := func(label string, value any, present bool) {
 		if present {
 			t.row(label, value)
 		}
 	}
 	optional("burst", r.Burst, r.Burst != 0)
-	optional("weight", r.Weight, r.Weight != 0)
 	optional("topped up", r.ToppedUp, r.ToppedUp != 0)
 	t.row("used", r.Used)
 	optional("forgiven", fmt.Sprintf("%d more, by resets and refunds", r.Forgiven), r.Forgiven != 0)
