@@ -41,7 +41,8 @@ func TestStackFromCredits(t *testing.T) {
 			t.Error("it waited with credits held")
 		}
 		if v := b.stacked(false, 1,
-			Part{Limiter: team, Key: "red", Cost: 2}, Part{Limiter: user, Key: "ann", Cost: 2}); !v.Parts[0].Allowed || v.Parts[0].Remaining != 4 {
+			Part{Limiter: team, Key: "red", Cost: 2},
+			Part{Limiter: user, Key: "ann", Cost: 2}); !v.Parts[0].Allowed || v.Parts[0].Remaining != 4 {
 			t.Errorf("the team paid for a denial: %+v", v)
 		}
 		b.stacked(false, 0, Part{Limiter: team, Key: "red", Cost: 3}, Part{Limiter: team, Key: "red", Cost: 2})
@@ -227,7 +228,8 @@ func BenchmarkCheckAll(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		if v, err := CheckAll(b.Context(),
-			Part{Limiter: l, Key: "ann", Cost: 1}, Part{Limiter: l, Key: "red", Cost: 1}, Part{Limiter: l, Key: "acme", Cost: 1}); !v.Allowed {
+			Part{Limiter: l, Key: "ann", Cost: 1}, Part{Limiter: l, Key: "red", Cost: 1},
+			Part{Limiter: l, Key: "acme", Cost: 1}); !v.Allowed {
 			b.Fatal(v, err)
 		}
 	}

@@ -56,6 +56,7 @@
 //	agent.go           Agent: its lifetime and statistics
 //	forward.go         calls that are forwarded to the root, and their retries
 //	forward_stream.go  the stream that carries them
+//	keychanges.go      the parent's notices of changed keys
 //	leader_loop.go     the goroutines and gRPC calls of one term
 //	peers.go           the connections to the parent's nodes
 //

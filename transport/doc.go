@@ -45,6 +45,7 @@
 //	fast failover             leadergone.go, silence.go
 //	health and status         ready.go, catchup.go, status.go, safetostop.go, digests.go, alarms.go
 //	operations on members     memberview.go, audit.go
+//	notices for edges         pushes.go, keychanges.go
 //	cluster versions          clusterversion.go
 //	backup and recovery       recover.go, offline.go, backup.go, superseded.go
 //	regions                   region.go

@@ -69,8 +69,9 @@ func CheckCommand(req *throttlekitv1.CheckRequest) (fsm.Command, error) {
 	return &fsm.Check{Policy: req.Policy, Keys: []string{req.Key}, Cost: Cost(req.Cost), MaxDelay: MaxDelay(req.MaxDelayMs)}, nil
 }
 
-// StackCommand converts a request to an [fsm.Stack] and validates it.
-func StackCommand(req *throttlekitv1.CheckRequest) (*fsm.Stack, error) {
+// StackCommand converts a request to an [fsm.Stack] and validates it. requestedLimits is as in
+// SetRequestedLimits.
+func StackCommand(req *throttlekitv1.CheckRequest, requestedLimits ...int64) (*fsm.Stack, error) {
 	if len(req.Also) >= fsm.MaxParts {
 		return nil, tooMany("also", len(req.Also), fsm.MaxParts-1)
 	}
@@ -79,6 +80,7 @@ func StackCommand(req *throttlekitv1.CheckRequest) (*fsm.Stack, error) {
 	for _, p := range req.Also {
 		cmd.Parts = append(cmd.Parts, PartFromProto(p))
 	}
+	SetRequestedLimits(cmd.Parts, requestedLimits)
 	return cmd, cmd.Validate()
 }
 

@@ -26,7 +26,7 @@ func TestFields(t *testing.T) {
 	tooLarge := allowed
 	tooLarge.Allowed, tooLarge.Reason = false, edge.ReasonTooLarge
 	extreme := allowed
-	extreme.Limit, extreme.Window = 1<<53-1, 100*time.Millisecond
+	extreme.Limit, extreme.Window = edge.Unlimited-1, 100*time.Millisecond
 	for _, tt := range []struct {
 		name   string
 		style  Style

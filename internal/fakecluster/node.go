@@ -19,7 +19,7 @@ import (
 
 // CheckStack charges all of the parts or none, in one command.
 func (c *Cluster) CheckStack(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error) {
-	res, err := c.Check(ctx, wire.CheckRequest(parts))
+	res, err := c.check(ctx, wire.CheckRequest(parts), wire.RequestedLimits(parts))
 	if err != nil {
 		return strategy.StackDecision{}, err
 	}
@@ -48,6 +48,7 @@ func (c *Cluster) Consume(ctx context.Context, parts []policy.Part) []strategy.C
 		if err != nil {
 			return nil, err
 		}
+		wire.SetRequestedLimits(cmd.Parts, wire.RequestedLimits(parts))
 		a, err := c.applyAndWait(ctx, &fsm.Idempotent{Key: key, Command: cmd}, maxParkTime)
 		if err != nil {
 			return nil, err

@@ -55,8 +55,8 @@ func (c *Cluster) awaitProgress(ctx context.Context, a wire.Applied) bool {
 	}
 }
 
-// WatchRecalls calls deliver with the recall notices for an edge, until ctx ends. Like any message, a notice
-// is subject to the latency, and is lost during an injected failure.
+// WatchRecalls calls deliver with the recall notices for an edge and the notices of changed keys, until ctx
+// ends. Like any message, a notice is subject to the latency, and is lost during an injected failure.
 func (c *Cluster) WatchRecalls(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse)) {
 	notices := make(chan *tkcoordv1.WatchResponse, 1024)
 	notices <- &tkcoordv1.WatchResponse{RecallsMissed: true}
@@ -67,7 +67,10 @@ func (c *Cluster) WatchRecalls(ctx context.Context, edgeID string, deliver func(
 				m.Recalls = append(m.Recalls, &tkcoordv1.RecallNotice{Policy: r.Policy, Key: r.Key, ReturnCredits: r.Return})
 			}
 		}
-		if len(m.Recalls) > 0 {
+		for _, k := range out.ChangedKeys {
+			m.KeyNotices = append(m.KeyNotices, &tkcoordv1.KeyNotice{Policy: k.Policy, Key: k.Key})
+		}
+		if len(m.Recalls)+len(m.KeyNotices) > 0 {
 			select {
 			case notices <- m:
 			default: // The watcher has stopped.

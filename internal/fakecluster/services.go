@@ -82,8 +82,16 @@ func (c *Cluster) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicke
 
 // Check serves RateLimiter.Check. It always decides through the log.
 func (c *Cluster) Check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
+	return c.check(ctx, req, nil)
+}
+
+// check is like Check, with the limits that a node can send beside the request.
+func (c *Cluster) check(ctx context.Context, req *throttlekitv1.CheckRequest, limits []int64) (*throttlekitv1.CheckResponse, error) {
 	return roundTrip(ctx, c, func() (*throttlekitv1.CheckResponse, error) {
 		cmd, err := wire.CheckCommand(req)
+		if err == nil && len(limits) > 0 {
+			cmd, err = wire.StackCommand(req, limits...)
+		}
 		if err != nil {
 			return nil, err
 		}

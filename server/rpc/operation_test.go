@@ -15,7 +15,7 @@ func TestOperations(t *testing.T) {
 	numbers := map[protoreflect.Name]uint32{
 		"Check": 1, "Peek": 2, "Forecast": 3, "Debit": 4, "Admit": 5, "Release": 6, "Heartbeat": 7, "Reserve": 8,
 		"CheckMany": 9, "Exchange": 10, "Acquire": 11, "ReleaseTicket": 12, "EndSequence": 15,
-		"GetKey": 16, "SetKeys": 17, "TopUpKey": 18, "ResetKey": 19, "RefundKey": 20,
+		"GetKey": 16, "SetKeys": 17, "TopUpKey": 18, "ResetKey": 19, "RefundKey": 20, "PeekKey": 21,
 	}
 	found := 0
 	for _, file := range []protoreflect.FileDescriptor{

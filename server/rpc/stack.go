@@ -40,12 +40,7 @@ func (r *RateLimiter) checkStack(
 
 // stackCommand converts c, a call of Check with any number of parts, to a valid command.
 func (c *call) stackCommand() (*fsm.Stack, error) {
-	cmd, err := wire.StackCommand(c.req.(*throttlekitv1.CheckRequest))
-	if err != nil || len(c.requestedLimits) == 0 {
-		return cmd, err
-	}
-	wire.SetRequestedLimits(cmd.Parts, c.requestedLimits)
-	return cmd, cmd.Validate()
+	return wire.StackCommand(c.req.(*throttlekitv1.CheckRequest), c.requestedLimits...)
 }
 
 // addRequestedLimits returns cmd, the command for the request of c, with c.requestedLimits.

@@ -196,6 +196,9 @@ func (st *stream) applyGrant(s *step, now instant) {
 		}
 		return
 	}
+	if grant.Credits == 0 && grant.Left > 0 && b.requestedAt-st.grantLatency <= b.recallEnd {
+		return // Nothing is granted during a recall. The bucket keeps its assignment, and asks again soon.
+	}
 	paid := min(b.debt, grant.Credits)
 	grant.Handle.Use(paid)
 	st.Counts.Uncounted.Add(b.debt - paid)

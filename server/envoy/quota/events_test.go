@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 )
 
 func between[N int | int64](t *testing.T, what string, got, least, most N) {
@@ -79,6 +81,26 @@ func TestPoliciesChange(t *testing.T) {
 		between(t, "without the policy", w.run(50*time.Second), 0, 3)
 		w.change(fileOf(100_000, time.Minute))
 		between(t, "with it again", w.run(3*time.Second), 240, 360)
+	})
+}
+
+func TestKeyChanges(t *testing.T) {
+	inWorld(t, 100_000, time.Minute, func(t *testing.T, w *world) {
+		key := budgetOf(w.envoy(100).id).key
+		setRecord := func(r fsm.KeyRecord) {
+			change := fsm.KeyChange{Key: key, Fields: fsm.AllKeyFields, Record: r}
+			if err := w.cluster.Commit(&fsm.SetKeys{Policy: "p", Changes: []fsm.KeyChange{change}}); err != nil {
+				t.Fatal(err)
+			}
+			for _, n := range w.nodes {
+				n.ApplyKeyNotices(&tkcoordv1.WatchResponse{KeyNotices: []*tkcoordv1.KeyNotice{{Policy: "p", Key: key}}})
+			}
+		}
+		w.run(12 * time.Second)
+		setRecord(fsm.KeyRecord{BlockedUntil: fsm.Forever})
+		between(t, "while the key is blocked", w.run(3*time.Second), 0, 3)
+		setRecord(fsm.KeyRecord{})
+		between(t, "after the block", w.run(3*time.Second), 240, 360)
 	})
 }
 

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
@@ -67,6 +68,8 @@ type bucket struct {
 	shared *budget
 	// seenChanges is the value of shared.changes when the bucket was last marked as outdated.
 	seenChanges uint64
+	// recallEnd is when the recall that the latest change of the key has started is over at the latest.
+	recallEnd instant
 	// sharedDemand is this bucket's contribution to shared.demand.
 	sharedDemand float64
 
@@ -275,12 +278,13 @@ func (st *stream) bucketOf(id *envoyv1.BucketId, elapsed time.Duration, now inst
 	b = &bucket{
 		id: &envoyv1.BucketId{Bucket: id.Bucket}, name: name, budgetID: budgetOf(id), inherited: elapsed > 0,
 		createdAt: now, reportedAt: now, activeAt: now, tokensEnd: never, requestedAt: distantPast, pausedUntil: distantPast,
-		windowEnd: now,
+		windowEnd: now, recallEnd: distantPast,
 	}
 	if b.inherited {
 		b.reportedAt -= reportInterval
 	}
 	b.shared, b.countedAt, b.expires = st.joinBudget(b.budgetID), now, now
+	b.seenChanges = b.shared.changes.Load()
 	st.buckets[name] = b
 	st.wakeAt(b, 0)
 	st.resolvePolicy(b)
@@ -304,8 +308,11 @@ func (st *stream) resolvePolicy(b *bucket) {
 	}
 	same := p == b.resolved || p != nil && b.resolved != nil && *p == *b.resolved
 	b.resolved = p
-	if changes := b.shared.changes.Load(); !same || changes != b.seenChanges {
-		b.outdated, b.pausedUntil, b.seenChanges = true, distantPast, changes
+	if changes := b.shared.changes.Load(); changes != b.seenChanges {
+		same, b.seenChanges, b.recallEnd = false, changes, st.now()+time.Duration(escrow.RecallTimeout)*time.Millisecond
+	}
+	if !same {
+		b.outdated, b.pausedUntil = true, distantPast
 		st.reschedule(b, st.now())
 	}
 }

@@ -1,0 +1,215 @@
+package acceptance
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/edgegrpc"
+	"github.com/tkcoord/tkcoord/edge/edgehttp"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/servertest"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+var planPolicies = policyFile(map[string]string{
+	"plain":  "strategy: fixedWindow, limit: 2, period: 1h, plans: {pro: {limit: 5}}",
+	"tiered": "strategy: fixedWindow, limit: 2, period: 1h, federated: {}, plans: {pro: {limit: 5}}",
+	"log":    "strategy: slidingWindowLog, limit: 2, period: 1h, plans: {pro: {limit: 5}}",
+	"windows": "strategy: fixedWindow, limit: 2, period: 1h, plans: {pro: {limit: 5}}, " +
+		"windows: {day: {strategy: fixedWindow, limit: 9, period: 24h}}",
+	"tokens": "tokenBudget: {budget: 2, windowMs: 3600000}, plans: {pro: {limit: 5}}",
+	"hot":    "strategy: fixedWindow, limit: 1000, period: 1h, federated: {}, plans: {trial: {limit: 5}}",
+})
+
+// planClients returns a client for each way in which a request can name plan, at the edge e or through stub.
+func planClients(e *edge.Edge, stub throttlekitv1.RateLimiterClient, plan string, debits bool) map[string]client {
+	if debits {
+		return map[string]client{
+			"Meter": func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+				return e.Meter(policy).WithPlan(plan).Debit(ctx, key, cost)
+			},
+			"Debit": func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+				res, err := stub.Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: cost, Plan: plan})
+				return convertDecision(res.GetDecision()), err
+			},
+		}
+	}
+	return map[string]client{
+		"Limiter": func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+			return e.Limiter(policy).WithPlan(plan).Check(ctx, key, cost)
+		},
+		"CheckAll": func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+			d, err := edge.CheckAll(ctx,
+				edge.Part{Limiter: e.Limiter(outerPolicy)}, edge.Part{Limiter: e.Limiter(policy), Key: key, Cost: cost, Plan: plan})
+			return d.Decision, err
+		},
+		"Check": func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+			res, err := stub.Check(ctx, &throttlekitv1.CheckRequest{Policy: policy, Key: key, Cost: cost, Plan: plan})
+			return convertDecision(res.GetDecision()), err
+		},
+		"CheckMany": func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+			res, err := stub.CheckMany(ctx, &throttlekitv1.CheckManyRequest{Policy: policy, Keys: []string{key}, Cost: cost, Plan: plan})
+			if err != nil {
+				return edge.Decision{}, err
+			}
+			return convertDecision(res.Decisions[0]), nil
+		},
+	}
+}
+
+func TestRequestsNamePlans(t *testing.T) {
+	runOnCluster(t, planPolicies, func(t *testing.T, root *servertest.Cluster) {
+		region := root.NewRegion("eu")
+		for place, c := range map[string]*servertest.Cluster{"root": root, "region": region} {
+			node := c.Nodes[0]
+			if node == c.Leader() {
+				node = c.Nodes[len(c.Nodes)-1]
+			}
+			e, stub := c.NewEdge(), throttlekitv1.NewRateLimiterClient(node.Conn())
+			for _, policy := range []string{"plain", "tiered", "log", "windows", "tokens"} {
+				clientsOf := func(plan string) map[string]client { return planClients(e, stub, plan, policy == "tokens") }
+				for name := range clientsOf("") {
+					key := place + name
+					// Each step follows the cached denial of the previous one, and the key has one count.
+					for _, step := range []struct {
+						plan     string
+						admitted int
+					}{{"", 2}, {"pro", 3}, {"", 0}} {
+						if admitted, _ := drain(t, []client{clientsOf(step.plan)[name]}, policy, key); admitted != step.admitted {
+							t.Errorf("%s/%s with the plan %q: %d admitted, want %d", policy, key, step.plan, admitted, step.admitted)
+						}
+					}
+					d, err := clientsOf("gold")[name](t.Context(), policy, key, 1)
+					if d.Allowed || !errors.Is(err, edge.ErrUnknownPlan) && reason.Of(err) != reason.UnknownPlan {
+						t.Errorf("%s/%s with an unknown plan: %+v, %v", policy, key, d, err)
+					}
+				}
+				if d, err := e.Limiter(policy).WithPlan("pro").Peek(t.Context(), "new"); err != nil || d.Remaining != 5 {
+					t.Errorf("%s: the SDK's Peek at the %s: %+v, %v", policy, place, d, err)
+				}
+			}
+			peek, err := stub.Peek(t.Context(), &throttlekitv1.PeekRequest{Policy: "log", Plan: "pro"})
+			must(t, err)
+			forecast, err := stub.Forecast(t.Context(), &throttlekitv1.ForecastRequest{Policy: "log", Plan: "pro"})
+			if err != nil || peek.Decision.Remaining != 5 || forecast.Forecast.SpendableNow != 5 {
+				t.Errorf("at the %s: %v, %v, %v", place, peek, forecast, err)
+			}
+			req := &throttlekitv1.CheckRequest{Policy: "plain", Key: "retry", IdempotencyKey: place}
+			_, err = stub.Check(t.Context(), req)
+			must(t, err)
+			req.Plan = "pro"
+			if _, err := stub.Check(t.Context(), req); reason.Of(err) != reason.IdempotencyKeyReused {
+				t.Errorf("at the %s: a retry with another plan: %v", place, err)
+			}
+		}
+	})
+}
+
+func TestPlansDoNotUseLeases(t *testing.T) {
+	runOnNode(t, planPolicies, func(t *testing.T, root *servertest.Cluster) {
+		for key, c := range map[string]*servertest.Cluster{"root": root, "region": root.NewRegion("eu")} {
+			e, stub := c.NewEdge(), throttlekitv1.NewRateLimiterClient(c.Conn())
+			spendUntilLeased(t, []client{limiterClient(e), checkClient(c, 0)}, "hot", key, 200)
+			for name, check := range planClients(e, stub, "trial", false) {
+				if d, err := check(t.Context(), "hot", key, 1); err != nil || d.Allowed {
+					t.Errorf("%s at the %s: %+v, %v", name, key, d, err)
+				}
+			}
+			if _, err := e.Limiter("hot").WithPlan("\xff").Check(t.Context(), key, 1); !errors.Is(err, edge.ErrUnknownPlan) {
+				t.Errorf("a plan that is not UTF-8: %v", err)
+			}
+		}
+	})
+}
+
+func TestMiddlewareNamesPlansAndReportsBlocks(t *testing.T) {
+	runOnNode(t, planPolicies, func(t *testing.T, c *servertest.Cluster) {
+		e := c.NewEdge()
+		httpOptions := edgehttp.DefaultAdmitOptions()
+		httpOptions.Key = func(*http.Request) string { return "ann" }
+		httpOptions.Plan = func(*http.Request) string { return "pro" }
+		limit, err := edgehttp.New(e.Limiter("plain"), httpOptions.Options)
+		must(t, err)
+		admit, err := edgehttp.Admit(edge.Axes{Rate: e.Limiter("plain")}, httpOptions)
+		must(t, err)
+		get := func(middleware func(http.Handler) http.Handler) *httptest.ResponseRecorder {
+			w := httptest.NewRecorder()
+			middleware(http.NotFoundHandler()).ServeHTTP(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/", nil))
+			return w
+		}
+		grpcOptions := edgegrpc.DefaultAdmitOptions()
+		grpcOptions.Key = func(context.Context, string) string { return "ann" }
+		grpcOptions.Plan = func(context.Context, string) string { return "pro" }
+		interceptor, err := edgegrpc.New(e.Limiter("plain"), grpcOptions.Options)
+		must(t, err)
+		admitter, err := edgegrpc.Admit(edge.Axes{Rate: e.Limiter("plain")}, grpcOptions)
+		must(t, err)
+		call := func(intercept grpc.UnaryServerInterceptor) error {
+			echo := func(_ context.Context, req any) (any, error) { return req, nil }
+			_, err := intercept(t.Context(), nil, &grpc.UnaryServerInfo{}, echo)
+			return err
+		}
+		for _, w := range []*httptest.ResponseRecorder{get(limit), get(admit)} {
+			if w.Header().Get("RateLimit-Limit") != "5" {
+				t.Errorf("the headers are %v", w.Header())
+			}
+		}
+		must(t, errors.Join(call(interceptor.Unary), call(admitter.Unary)))
+
+		must(t, e.Keys().Set(t.Context(), "plain", "ann", edge.KeyRecord{Unlimited: true}))
+		if w := get(limit); w.Code != http.StatusNotFound || w.Header().Get("RateLimit") != "" {
+			t.Errorf("an unlimited key gets %d with %v", w.Code, w.Header())
+		}
+		for duration, retryAfter := range map[time.Duration]string{0: "", time.Minute: "60"} {
+			must(t, e.Keys().Block(t.Context(), "plain", "ann", duration))
+			w := get(limit)
+			if w.Code != http.StatusTooManyRequests || w.Header().Get("Retry-After") != retryAfter ||
+				!strings.Contains(w.Body.String(), "BLOCKED") {
+				t.Errorf("a block for %v gets %d with %v and %s", duration, w.Code, w.Header(), w.Body)
+			}
+			err := call(interceptor.Unary)
+			if status.Code(err) != codes.ResourceExhausted || reason.Of(err) != "BLOCKED" ||
+				(reason.RetryDelay(err) == 0) != (duration == 0) {
+				t.Errorf("a block for %v gets %v", duration, err)
+			}
+		}
+	})
+}
+
+// The limit in an Envoy descriptor travels from any node to the owner, and can raise the key's limit.
+func TestNodesCarryRequestedLimits(t *testing.T) {
+	runOnCluster(t, planPolicies, func(t *testing.T, root *servertest.Cluster) {
+		for i, n := range append(root.NewRegion("eu").Nodes, root.Nodes...) {
+			s := n.Server().RPC()
+			all, _ := s.Policies()
+			p := all[slices.IndexFunc(all, func(p *policy.Policy) bool { return p.Name == "tiered" })]
+			for _, step := range []struct {
+				limit, cost int64
+				allowed     bool
+			}{{0, 2, true}, {0, 1, false}, {4, 2, true}, {4, 1, false}, {5, 1, true}} {
+				parts := []policy.Part{{Policy: p, Key: strconv.Itoa(i), Cost: step.cost, Requested: policy.Requested{Limit: step.limit}}}
+				v, err := s.CheckStack(t.Context(), parts)
+				must(t, err)
+				parts[0].Cost = 0
+				left := s.Consume(t.Context(), parts)[0]
+				parts[0].Requested.Limit = 100
+				raised := s.Consume(t.Context(), parts)[0]
+				if v.Decision().Allowed != step.allowed || left.Allowed || left.Err != nil || !raised.Allowed {
+					t.Errorf("node %d, %+v: %+v, and then %+v and %+v", i, step, v, left, raised)
+				}
+			}
+		}
+	})
+}

@@ -1,0 +1,60 @@
+package rpc
+
+import (
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
+	"google.golang.org/grpc/codes"
+)
+
+func TestDenialInFlightDuringAKeyChangeIsNotRepeated(t *testing.T) {
+	cache, changes, now := new(denialCache), new(transport.KeyChangeLog), time.Now()
+	request := func() cacheableRequest {
+		r := cacheableRequest{parts: []policy.Part{{Policy: &policy.Policy{Name: "p"}, Key: "k", Cost: 1}}}
+		r.stamp(changes)
+		return r
+	}
+	d := strategy.Decision{Reason: strategy.ReasonLimit, RetryAfter: 60_000}
+	denial := logDecision{StackDecision: onePart(d), sent: now, received: now}
+	inFlight := request()
+	changes.Add([]transport.KeyChange{{Policy: "p", Key: "k"}})
+	cache.record(inFlight, denial)
+	if _, found := cache.lookup(request(), now); found {
+		t.Error("a denial from before the change is repeated")
+	}
+	cache.record(request(), denial)
+	if _, found := cache.lookup(request(), now); !found {
+		t.Error("a denial from after the change is not repeated")
+	}
+}
+
+func TestKeyNoticesStayWithinTheCallersPolicies(t *testing.T) {
+	t.Parallel()
+	certs := newCertificates(t)
+	n := startSecure(t, certs, 1, `version: 2
+limiters:
+  bank: {strategy: fixedWindow, limit: 1, period: 1h}
+  shop: {strategy: fixedWindow, limit: 1, period: 1h}
+`, nil).leader()
+	shop := tkcoordv1.NewEdgeClient(n.as(certs.of("shop", access.Edge, "shop")))
+	stream, err := shop.Watch(t.Context(), &tkcoordv1.WatchRequest{EdgeId: "e"})
+	expectCode(t, "Watch", err, codes.OK)
+	m, err := stream.Recv()
+	expectCode(t, "the first message", err, codes.OK)
+	keys := tkcoordv1.NewKeysClient(n.as(certs.of("root", access.Operator)))
+	for _, name := range []string{"bank", "shop"} {
+		_, err := keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: name, Key: "ann", Amount: 1})
+		expectCode(t, "TopUpKey", err, codes.OK)
+	}
+	for err == nil && len(m.KeyNotices) == 0 {
+		m, err = stream.Recv()
+	}
+	if notices := m.GetKeyNotices(); len(notices) != 1 || notices[0].Policy != "shop" {
+		t.Errorf("the edge got %v, %v", notices, err)
+	}
+}
