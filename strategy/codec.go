@@ -103,10 +103,10 @@ func (d *decoder) state() State {
 	switch s.kind {
 	case kindGCRA, kindLeaky:
 		arrival, interval := d.double("arrival", 0, 1<<55), d.double("interval", minInterval, MaxNumber)
-		s = pacedState(s.kind, arrival, interval, d.writtenAt(), s.expiresAt)
+		s.setPaced(s.kind, arrival, interval, d.writtenAt(), s.expiresAt)
 	case kindBucket:
 		tokens, capacity := d.double("tokens", -MaxNumber, MaxNumber), d.double("capacity", 0, MaxNumber)
-		s = pacedState(s.kind, tokens, capacity, d.writtenAt(), s.expiresAt)
+		s.setPaced(s.kind, tokens, capacity, d.writtenAt(), s.expiresAt)
 	case kindWindow:
 		s.a = d.double("start", -1<<55, 1<<55)
 		s.b = d.double("count", 0, MaxNumber)

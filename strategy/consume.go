@@ -37,7 +37,7 @@ func (g *gcra) Consume(s *State, now int64, cost float64) {
 	t, tat, before := float64(now), g.arrival(s, now), s.expiresAt
 	next, deepest := max(tat+float64(g.t*cost), math.Nextafter(tat, math.Inf(1))), t+g.tau+maxDebtTime(g.period)
 	next = max(tat, min(next, deepest))
-	*s = pacedState(kindGCRA, next, g.t, now, now+max(1, ceil(next-t)))
+	s.setPaced(kindGCRA, next, g.t, now, now+max(1, ceil(next-t)))
 	s.capDebt(deepest, before)
 }
 
@@ -46,7 +46,7 @@ func (b *tokenBucket) Consume(s *State, now int64, cost float64) {
 	deepest, before := min(float64(b.r*maxDebtTime(b.Window())), MaxNumber), s.expiresAt
 	tokens = max(min(tokens, max(tokens-cost, -deepest)), -MaxNumber)
 	ttl := max(b.ttl, ceil((b.capacity-max(tokens, -deepest))/b.r))
-	*s = pacedState(kindBucket, tokens, b.capacity, int64(at), int64(at)+ttl)
+	s.setPaced(kindBucket, tokens, b.capacity, int64(at), int64(at)+ttl)
 	if tokens < -deepest {
 		s.expiresAt = max(s.expiresAt, before)
 	}
@@ -58,7 +58,7 @@ func (l *shaper) Consume(s *State, now int64, cost float64) {
 	next := max(empty+float64(l.bucket.t*cost), math.Nextafter(empty, math.Inf(1)))
 	deepest := float64(now) + l.bucket.maxQueue + maxDebtTime(l.Window())
 	next = max(empty, min(next, deepest))
-	*s = pacedState(kindLeaky, next, l.bucket.t, now, max(now+1, ceil(next)))
+	s.setPaced(kindLeaky, next, l.bucket.t, now, max(now+1, ceil(next)))
 	s.capDebt(deepest, before)
 }
 

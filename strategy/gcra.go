@@ -62,7 +62,7 @@ func (g *gcra) decide(d *Decision, s *State, now int64, cost float64, take bool)
 		return
 	}
 	if take {
-		*s = pacedState(kindGCRA, next, g.t, now, now+max(1, ceil(next-t)))
+		s.setPaced(kindGCRA, next, g.t, now, now+max(1, ceil(next-t)))
 	}
 	d.Allowed, d.Remaining, d.ResetAt = true, wholeUnits(g.remainingUnits(next-t)), ceil(next)
 	g.correctRemaining(d, next, t, d.Limit)

@@ -60,6 +60,6 @@ func (l *LeakyBucket) Check(s *State, now int64, cost float64) LeakyResult {
 	if next == empty { // As in gcra, a cost must not be lost to rounding.
 		next = math.Nextafter(empty, math.Inf(1))
 	}
-	*s = pacedState(kindLeaky, next, l.t, now, max(now+1, ceil(next)))
+	s.setPaced(kindLeaky, next, l.t, now, max(now+1, ceil(next)))
 	return LeakyResult{Admitted: true, Delay: ceil(delay)}
 }

@@ -67,9 +67,10 @@ func arrivalAfter(start int64, units, interval float64) float64 {
 }
 
 // arrivalState implements stateWith for the kinds that store an arrival time.
-func arrivalState(k kind, interval, units float64, now int64) State {
+func arrivalState(k kind, interval, units float64, now int64) (s State) {
 	arrival := arrivalAfter(now, units, interval)
-	return pacedState(k, arrival, interval, now, max(now+1, ceil(arrival)))
+	s.setPaced(k, arrival, interval, now, max(now+1, ceil(arrival)))
+	return s
 }
 
 // fullAt returns the instant t, by which the rate gives units of s back, or the expiry of s if that
@@ -102,7 +103,8 @@ func (b *tokenBucket) unitsInUse(s *State, now int64) float64 {
 	return b.capacity - tokens
 }
 
-func (b *tokenBucket) stateWith(units float64, now int64) State {
+func (b *tokenBucket) stateWith(units float64, now int64) (s State) {
 	ttl := max(b.ttl, ceil(min(units/b.r, maxAhead)))
-	return pacedState(kindBucket, max(b.capacity-units, -MaxNumber), b.capacity, now, now+ttl)
+	s.setPaced(kindBucket, max(b.capacity-units, -MaxNumber), b.capacity, now, now+ttl)
+	return s
 }

@@ -35,9 +35,12 @@ type State struct {
 // isPaced reports whether states of the kind belong to a pacedStrategy.
 func (k kind) isPaced() bool { return k == kindGCRA || k == kindBucket || k == kindLeaky }
 
-// pacedState returns a state of a paced kind. writtenAt must be in [0, 2^48).
-func pacedState(k kind, a, b float64, writtenAt, expiresAt int64) State {
-	return State{kind: k, a: a, b: b, atLow: uint32(writtenAt), atHigh: uint16(writtenAt >> 32), expiresAt: expiresAt}
+// setPaced makes s a state of a paced kind. writtenAt must be in [0, 2^48). It assigns the fields
+// one by one, because copying a new State with its narrow fields stalls the processor's store
+// buffer.
+func (s *State) setPaced(k kind, a, b float64, writtenAt, expiresAt int64) {
+	s.kind, s.a, s.b, s.expiresAt, s.history = k, a, b, expiresAt, nil
+	s.atLow, s.atHigh = uint32(writtenAt), uint16(writtenAt>>32)
 }
 
 // writtenAt returns when a state of a paced kind was last charged or converted, in Unix ms.

@@ -81,7 +81,7 @@ func (b *tokenBucket) decide(d *Decision, s *State, now int64, cost float64, tak
 	}
 	n := tok - cost
 	if take {
-		*s = pacedState(kindBucket, n, b.capacity, int64(at), int64(at)+b.ttl)
+		s.setPaced(kindBucket, n, b.capacity, int64(at), int64(at)+b.ttl)
 	}
 	d.Allowed, d.Remaining, d.ResetAt = true, wholeUnits(n), b.after(now, b.capacity-n)
 }
