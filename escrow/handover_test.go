@@ -37,7 +37,9 @@ func TestHandoverKeepsWindows(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		c := Cadence{Kind: rapid.SampledFrom([]Kind{CalendarDay, CalendarWeek, CalendarMonth}).Draw(t, "kind")}
 		c.BillingDays = c.Kind == CalendarMonth
-		lengths := map[Kind][2]Millis{CalendarDay: {day / 2, 3 * day / 2}, CalendarWeek: {5 * day, 9 * day}, CalendarMonth: {26 * day, 33 * day}}
+		lengths := map[Kind][2]Millis{
+			CalendarDay: {day / 2, 3 * day / 2}, CalendarWeek: {5 * day, 9 * day}, CalendarMonth: {26 * day, 33 * day},
+		}
 		billingDay, now := rapid.IntRange(0, MaxBillingDay).Draw(t, "billing day"), date(2027, 1, 10)
 		var h Handover
 		w := h.At(c, billingDay, now)

@@ -106,7 +106,8 @@ func TestNewZoneTakesEffectWhenTheWindowEnds(t *testing.T) {
 		lease := j.leaseFor("e", "p", 0, 0, 0, 2)
 		j.put("timezone: America/New_York")
 		j.reload()
-		if again := j.leaseFor("e", "p", lease.Window.Start, 1, 0, 3); again.Window != lease.Window || again.Granted != 3 || again.TTL == 0 {
+		again := j.leaseFor("e", "p", lease.Window.Start, 1, 0, 3)
+		if again.Window != lease.Window || again.Granted != 3 || again.TTL == 0 {
 			t.Errorf("the lease %+v became %+v", lease, again)
 		}
 		j.expect(j.now+1, "used", 8, inParis)

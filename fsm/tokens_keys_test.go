@@ -44,12 +44,13 @@ func (j *journal) setSize(policy, key string, size policy.Size) Outcome {
 func TestTokenBudgetOfOneKey(t *testing.T) {
 	for _, name := range []string{"own", "a"} {
 		j := newTokenJournal(t)
+		raised := KeyRecord{Size: policy.Size{Limit: 15}}
 		for i, step := range []struct {
 			change Command
 			want   int
 		}{
 			{Sweep{}, 10},
-			{&SetKeys{Policy: name, Changes: []KeyChange{{Key: "k", Fields: FieldLimit, Record: KeyRecord{Size: policy.Size{Limit: 15}}}}}, 5},
+			{&SetKeys{Policy: name, Changes: []KeyChange{{Key: "k", Fields: FieldLimit, Record: raised}}}, 5},
 			{&AdjustKey{Policy: name, Key: "k", Kind: TopUp, Amount: 3}, 3},
 			{&AdjustKey{Policy: name, Key: "k", Kind: Refund, Amount: 4}, 4},
 			{&AdjustKey{Policy: name, Key: "k", Kind: Refund, Amount: 1000}, 18},
@@ -58,7 +59,8 @@ func TestTokenBudgetOfOneKey(t *testing.T) {
 			j.must(step.change)
 			j.reload()
 			s, err := j.m.Keys().Describe(name, "k", policy.Requested{}, 0)
-			if got := j.drainTokens(name, "k"); got != step.want || err != nil || s.Remaining != escrow.Credits(got) || !s.Decision.Allowed {
+			got := j.drainTokens(name, "k")
+			if got != step.want || err != nil || s.Remaining != escrow.Credits(got) || !s.Decision.Allowed {
 				t.Errorf("%s, step %d: %d debits after %+v, %v; want %d", name, i, got, s, err, step.want)
 			}
 		}
