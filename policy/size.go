@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"iter"
@@ -17,8 +18,8 @@ import (
 
 // These constants bound the plans and patterns of one policy.
 const (
-	MaxPlanNameLen = 64        // bytes
-	MaxSizesBytes  = 256 << 10 // the length of a Sizes value
+	MaxPlanNameLen = 64          // bytes
+	MaxSizesBytes  = MaxFileSize // the length of a Sizes value
 )
 
 // A Size replaces the size of a policy's limit for some of its keys. It never changes the strategy or
@@ -184,6 +185,16 @@ func (s Sizes) All() iter.Seq2[string, Size] {
 	}
 }
 
+// Has reports whether s has a size with the given name.
+func (s Sizes) Has(name string) bool {
+	for other := range s.All() {
+		if other == name {
+			return true
+		}
+	}
+	return false
+}
+
 func integerOrZero(text string) int64 {
 	n, err := strconv.ParseInt(text, 10, 64)
 	if err != nil {
@@ -200,9 +211,38 @@ type NamedSize struct {
 
 // A SizeTable looks up the plans or the patterns of a policy. It is immutable. A nil SizeTable is empty.
 type SizeTable struct {
-	exact    map[string]*NamedSize // keyed by escrow.KeyOf of the name
-	prefixes map[string]*NamedSize // keyed by the pattern without its *
-	lengths  []int                 // the distinct lengths of the prefixes, in ascending order
+	exact map[string]*NamedSize // keyed by escrow.KeyOf of the name
+	// wildcards holds the patterns with a *, by the text before their first * and then by the text after
+	// their last one. So the cost of a lookup depends on the length of the key, and hardly on the number
+	// of patterns.
+	wildcards affixIndex[affixIndex[[]wildcard]]
+}
+
+// A wildcard is a pattern with at least one *.
+type wildcard struct {
+	NamedSize
+	inner   [][]byte // the texts between the stars
+	literal int      // the number of bytes other than *
+}
+
+// An affixIndex maps the prefixes or the suffixes of keys to values.
+type affixIndex[V any] struct {
+	values  map[string]*V
+	lengths []int // the distinct lengths of the affixes
+}
+
+// add returns the value of affix, which it creates if necessary.
+func (x *affixIndex[V]) add(affix string) *V {
+	if x.values == nil {
+		x.values = map[string]*V{}
+	}
+	if x.values[affix] == nil {
+		x.values[affix] = new(V)
+	}
+	if !slices.Contains(x.lengths, len(affix)) {
+		x.lengths = append(x.lengths, len(affix))
+	}
+	return x.values[affix]
 }
 
 // Table builds the SizeTable for s, which must be valid.
@@ -210,16 +250,17 @@ func (s Sizes) Table() *SizeTable {
 	if s == "" {
 		return nil
 	}
-	t := &SizeTable{exact: map[string]*NamedSize{}, prefixes: map[string]*NamedSize{}}
+	t := &SizeTable{exact: map[string]*NamedSize{}}
 	for name, size := range s.All() {
-		if prefix, isPattern := strings.CutSuffix(name, "*"); isPattern {
-			t.prefixes[prefix], t.lengths = &NamedSize{name, size}, append(t.lengths, len(prefix))
-		} else {
+		pieces := bytes.Split([]byte(name), []byte("*"))
+		last := len(pieces) - 1
+		if last == 0 {
 			t.exact[escrow.KeyOf(name)] = &NamedSize{name, size}
+			continue
 		}
+		list := t.wildcards.add(string(pieces[0])).add(string(pieces[last]))
+		*list = append(*list, wildcard{NamedSize{name, size}, pieces[1:last], len(name) - last})
 	}
-	slices.Sort(t.lengths)
-	t.lengths = slices.Compact(t.lengths)
 	return t
 }
 
@@ -231,9 +272,10 @@ func (t *SizeTable) Named(name string) *NamedSize {
 	return t.exact[name]
 }
 
-// Match returns the pattern that equals key, or else the longest pattern that ends in * and whose
-// prefix begins key, or else nil. key must be in the form that escrow.KeyOf returns. The caller must not
-// modify the result.
+// Match returns the pattern without a * that equals key, or else the longest pattern that matches key, or
+// else nil. A * matches any text, and does not count towards the length. Of patterns that are equally
+// long, the last in byte order wins. key must be in the form that escrow.KeyOf returns. The caller must
+// not modify the result.
 func (t *SizeTable) Match(key []byte) *NamedSize {
 	if t == nil {
 		return nil
@@ -241,10 +283,46 @@ func (t *SizeTable) Match(key []byte) *NamedSize {
 	if s := t.exact[string(key)]; s != nil {
 		return s
 	}
-	for _, n := range slices.Backward(t.lengths) {
-		if n <= len(key) && t.prefixes[string(key[:n])] != nil {
-			return t.prefixes[string(key[:n])]
+	var best *wildcard
+	for _, n := range t.wildcards.lengths {
+		if n > len(key) {
+			continue
+		}
+		if suffixes := t.wildcards.values[string(key[:n])]; suffixes != nil {
+			best = longestMatch(suffixes, key[n:], best)
 		}
 	}
-	return nil
+	if best == nil {
+		return nil
+	}
+	return &best.NamedSize
+}
+
+// longestMatch returns the winner among best, which may be nil, and those patterns in suffixes that match
+// rest, which is a key without their common prefix.
+func longestMatch(suffixes *affixIndex[[]wildcard], rest []byte, best *wildcard) *wildcard {
+	for _, n := range suffixes.lengths {
+		end := len(rest) - n
+		if end < 0 {
+			continue
+		}
+		list := suffixes.values[string(rest[end:])]
+		for i := 0; list != nil && i < len(*list); i++ {
+			w := &(*list)[i]
+			wins := best == nil || w.literal > best.literal || w.literal == best.literal && w.Name > best.Name
+			if wins && containsInOrder(rest[:end], w.inner) {
+				best = w
+			}
+		}
+	}
+	return best
+}
+
+// containsInOrder reports whether text contains all pieces, one after the other.
+func containsInOrder(text []byte, pieces [][]byte) bool {
+	found := true
+	for i := 0; found && i < len(pieces); i++ {
+		_, text, found = bytes.Cut(text, pieces[i])
+	}
+	return found
 }

@@ -52,7 +52,7 @@ func checkPattern(name string) error {
 	switch {
 	case !isPrintable(name, maxTenantLen) || isReservedKey(name):
 		return fmt.Errorf("a pattern has 1 to %d bytes of UTF-8 without control characters", maxTenantLen)
-	case IsPattern(name) && len(name) > escrow.KeyPrefixLen+1:
+	case strings.IndexByte(name, '*') > escrow.KeyPrefixLen:
 		return fmt.Errorf("a pattern has at most %d bytes before its *, because the rest of a long key is hashed", escrow.KeyPrefixLen)
 	}
 	return nil
