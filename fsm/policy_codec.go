@@ -1,7 +1,10 @@
 package fsm
 
 import (
+	"bytes"
+	"compress/flate"
 	"encoding/binary"
+	"io"
 	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -82,9 +85,22 @@ const (
 	hasWindowsOrBlock = 1 << 6
 )
 
-// appendPolicies appends a list of policies. A time zone is written once: later policies with that zone
-// have a zoneReference in its place.
+const (
+	// maxPlainPolicyBytes is the size above which a list of policies is compressed. The rules that are
+	// generated from one envoyproxy/ratelimit file can be several times as large as a log entry, and must
+	// change together.
+	maxPlainPolicyBytes = 64 << 10
+	// maxPolicyListBytes bounds a compressed list of policies after decompression.
+	maxPolicyListBytes = 32 << 20
+	// compressedList takes the place of the number of policies in a compressed list.
+	compressedList = maxPolicyBatch + 1
+)
+
+// appendPolicies appends the list of policies of a command. A time zone is written once: later policies
+// with that zone have a zoneReference in its place. Snapshots must not use this function, because the
+// result of the compression may differ between builds.
 func appendPolicies(b []byte, all []policy.Policy) []byte {
+	start := len(b)
 	b = binary.AppendUvarint(b, uint64(len(all)))
 	references := make(map[escrow.Zone]escrow.Zone)
 	for _, p := range all {
@@ -95,12 +111,34 @@ func appendPolicies(b []byte, all []policy.Policy) []byte {
 		}
 		b = appendPolicy(b, &p)
 	}
-	return b
+	if n := len(b) - start; n <= maxPlainPolicyBytes || n > maxPolicyListBytes {
+		return b
+	}
+	// These calls fail only for an invalid level or a failing writer.
+	var compressed bytes.Buffer
+	w, _ := flate.NewWriter(&compressed, flate.DefaultCompression)
+	_, _ = w.Write(b[start:])
+	_ = w.Close()
+	return appendString(binary.AppendUvarint(b[:start], compressedList), compressed.String())
 }
 
-func (r *reader) policyList() (all []policy.Policy) {
+func (r *reader) policyList() []policy.Policy {
+	n := r.count(compressedList)
+	if n != compressedList {
+		return r.plainPolicyList(int(n))
+	}
+	data, err := io.ReadAll(io.LimitReader(flate.NewReader(bytes.NewReader(r.bytes(maxPolicyListBytes))), maxPolicyListBytes))
+	plain := reader{buf: data, format: r.format, err: err}
+	all := plain.plainPolicyList(int(plain.count(maxPolicyBatch)))
+	if plain.err != nil || len(plain.buf) > 0 {
+		r.fail("compressed policies cannot be read")
+	}
+	return all
+}
+
+func (r *reader) plainPolicyList(n int) (all []policy.Policy) {
 	zones := make(map[escrow.Zone]escrow.Zone) // by reference
-	for n := int(r.count(maxPolicyBatch)); n > 0 && r.err == nil; n-- {
+	for ; n > 0 && r.err == nil; n-- {
 		p := r.policy()
 		if zone, isReference := zones[p.Cadence.Zone]; isReference {
 			p.Cadence.Zone = zone

@@ -2,10 +2,13 @@ package transport
 
 import (
 	"context"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"slices"
+	"sort"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -607,20 +610,18 @@ func TestLinger(t *testing.T) {
 func TestProposeLargest(t *testing.T) {
 	lead := newProposing(t, 1, nil)[0]
 	var c fsm.Policies
-	for n := 1; ; n++ {
+	random := rand.NewChaCha8([32]byte{})
+	for range 3000 {
+		name := make([]byte, 190) // The names are random, because a large list of policies is compressed.
+		_, _ = random.Read(name)
 		c.Put = append(c.Put, policy.Policy{
-			Name: fmt.Sprintf("%0200d", n), Strategy: policy.FixedWindow, Limit: 1, MaxKeys: 1, Cadence: testCadence,
+			Name: base64.RawURLEncoding.EncodeToString(name), Strategy: policy.FixedWindow, Limit: 1, MaxKeys: 1, Cadence: testCadence,
 		})
-		if n%100 == 0 && len(fsm.Encode(c)) > fsm.MaxEntryBytes {
-			break
-		}
 	}
 	if _, err := lead.Propose(t.Context(), c); !errors.Is(err, ErrTooLarge) {
 		t.Errorf("Propose = %v, want ErrTooLarge", err)
 	}
-	for len(fsm.Encode(c)) > fsm.MaxEntryBytes {
-		c.Put = c.Put[1:]
-	}
+	c.Put = c.Put[:sort.Search(len(c.Put), func(n int) bool { return len(fsm.Encode(fsm.Policies{Put: c.Put[:n+1]})) > fsm.MaxEntryBytes })]
 	lead.must(t, c)
 }
 
