@@ -135,7 +135,11 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	o := outlook{length: windowLength(b.resolved), limit: float64(b.resolved.Limit), margin: s.cfg.DeliveryDelay + b.margin}
 	o.localDemand = max(g.demand, b.demand) * o.length.Seconds()
 	o.otherDemand, o.buckets = float64(max(grant.Others, g.prevOthers)), float64(g.buckets)*float64(max(1, grant.Holders, g.prevHolders))
-	if grant.Limit > 0 && (b.resolved.Kind == policy.Fair || b.resolved.Limit == g.policyLimit) {
+	isUnlimited := grant.Limit == int64(escrow.MaxCredits)
+	if isUnlimited {
+		// Assigned tokens count as used if the key gets a limit again, so they must follow the demand.
+		o.limit = max(o.limit, unlimitedHeadroom*(o.localDemand+o.otherDemand))
+	} else if grant.Limit > 0 && (b.resolved.Kind == policy.Fair || b.resolved.Limit == g.policyLimit) {
 		o.limit = float64(grant.Limit) // This is the key's own limit, or the tenant's share.
 	}
 	switch ends := instant(grant.Ends); {
@@ -145,6 +149,8 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	case now >= ends-windowEndTolerance:
 		// The window of the latest grant has ended, so assume that the current one is unused.
 		o.left, o.windowEnd = o.limit, ends+(1+max(0, now-ends)/o.length)*o.length
+	case isUnlimited:
+		o.left, o.windowEnd = o.limit, ends
 	default:
 		// The policy's limit may have changed since the grant.
 		o.left, o.windowEnd = max(0, float64(grant.Left-grant.Limit)+o.limit), ends
@@ -154,6 +160,10 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	}
 	return o
 }
+
+// unlimitedHeadroom is the limit with which the assignments of an unlimited key are planned, as a multiple
+// of the key's demand.
+const unlimitedHeadroom = 4
 
 // windowEndTolerance is how much two grants may disagree about when the same window ends.
 const windowEndTolerance = 100 * time.Millisecond

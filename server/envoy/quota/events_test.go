@@ -271,3 +271,18 @@ func TestReportsNeverWait(t *testing.T) {
 		between(t, "buckets with an assignment", len(c.tokens), 300, 300)
 	})
 }
+
+// Assignments are planned for the limit of their key, not for that of its policy.
+func TestKeysWithTheirOwnLimit(t *testing.T) {
+	for size, want := range map[string]int{"{limit: 5000}": 5000, "{unlimited: true}": 11_000} {
+		inWorld(t, 20, time.Minute, func(t *testing.T, w *world) {
+			w.limit = 100_000
+			w.change("version: 2\nlimiters: {p: {strategy: fixedWindow, limit: 20, period: 1m, patterns: {'*': " + size + "}}}")
+			w.envoy(100)
+			w.envoy(100)
+			w.run(time.Minute)
+			between(t, size, w.run(55*time.Second), want*88/100, want*104/100)
+			between(t, size+", assigned tokens", w.windows[1].assigned, 1, 4*want)
+		})
+	}
+}
