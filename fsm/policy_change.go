@@ -221,8 +221,8 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 }
 
 // checkRules returns an error if, after the change, an Envoy rule would refer to a policy that
-// cannot count requests, such as a concurrency limit. A rule may refer to a policy that does not
-// exist yet.
+// cannot count requests, such as a concurrency limit, or to a plan that its policy lacks. A rule may
+// refer to a policy that does not exist yet.
 func (m *Machine) checkRules(c Policies) error {
 	changed := make(map[string]*policy.Policy, len(c.Put)+len(c.Delete)) // nil for a deleted policy
 	for _, name := range c.Delete {
@@ -235,7 +235,8 @@ func (m *Machine) checkRules(c Policies) error {
 		changed[p.Name] = p
 		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
 		// the rules therefore sets mayBreakRules too.
-		mayBreakRules = mayBreakRules || !p.Serves(policy.Consume)
+		old := m.policies.Get([]byte(p.Name))
+		mayBreakRules = mayBreakRules || !p.Serves(policy.Consume) || old == nil || old.deleted || old.Plans != p.Plans
 		if p.Kind == policy.Domain {
 			domains = append(domains, p)
 		}
@@ -257,6 +258,9 @@ func (m *Machine) checkRules(c Policies) error {
 			if named != nil && !named.Serves(policy.Consume) {
 				const want = "a rate limit, a quota, a fair share or a token budget, because the rule %q of %q names this policy"
 				return fieldError("policy", r.Policy, want, r.Descriptor, d.Name)
+			}
+			if named != nil && r.Plan != "" && !named.Plans.Has(r.Plan) {
+				return fieldError("plan", r.Plan, "a plan of %q, because the rule %q of %q names it", r.Policy, r.Descriptor, d.Name)
 			}
 		}
 	}

@@ -8,7 +8,9 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-var ruleKeys = []string{"policy", "deny", "unlimited", "shadow", "shared", "prepaid", "name", "replaces"}
+var ruleKeys = []string{
+	"policy", "plan", "limit", "deny", "unlimited", "shadow", "shared", "prepaid", "quotaMode", "metadata", "name", "replaces",
+}
 
 // domainBlock describes policies that map Envoy's descriptors to rules.
 var domainBlock = block{
@@ -44,7 +46,7 @@ var domainBlock = block{
 // checkDomain returns an error if the name of a Domain policy is not one that DomainName returns,
 // or if its rules are invalid.
 func (p *Policy) checkDomain() error {
-	if want := DomainName(unescape(strings.TrimSuffix(p.Name, "/"))); p.Name != want {
+	if want := DomainName(p.EnvoyDomain()); p.Name != want {
 		return fmt.Errorf("a policy with descriptors has the name of its domain and a slash: %q", want)
 	}
 	return p.Rules.check()
@@ -81,6 +83,14 @@ func (m section) readRule(descriptor string) Rule {
 	r := Rule{
 		Descriptor: ParseDescriptor(descriptor), Policy: m.text("policy"), Name: m.text("name"),
 		Unlimited: m.boolean("unlimited"), Shadow: m.boolean("shadow"), Shared: m.boolean("shared"), Prepaid: m.boolean("prepaid"),
+		Plan: m.text("plan"), QuotaMode: m.boolean("quotaMode"), Metadata: m.text("metadata"),
+	}
+	if e := m.find("limit"); e != nil {
+		if n, err := strconv.ParseInt(e.node.value, 10, 64); err == nil && n > 0 {
+			r.Limit = n
+		} else {
+			m.reject(e.node.line, m.at.to("limit"), "got %v: must be a whole number from 1 to %d", &e.node, escrow.MaxCredits)
+		}
 	}
 	if e := m.find("deny"); e != nil {
 		decimal, unit, _ := splitDuration(e.node.value)
@@ -124,11 +134,15 @@ func (r *Rule) format() string {
 		replaces = append(replaces, Escape(name, ", "))
 	}
 	add(r.Policy != "", "policy: "+strconv.Quote(r.Policy))
+	add(r.Plan != "", "plan: "+strconv.Quote(r.Plan))
+	add(r.Limit != 0, "limit: "+strconv.FormatInt(r.Limit, 10))
 	add(r.Deny != 0, "deny: "+formatDuration(r.Deny))
 	add(r.Unlimited, "unlimited: true")
 	add(r.Shadow, "shadow: true")
 	add(r.Shared, "shared: true")
 	add(r.Prepaid, "prepaid: true")
+	add(r.QuotaMode, "quotaMode: true")
+	add(r.Metadata != "", "metadata: "+strconv.Quote(r.Metadata))
 	add(r.Name != "", "name: "+strconv.Quote(r.Name))
 	add(replaces != nil, "replaces: "+strconv.Quote(strings.Join(replaces, ",")))
 	return "{" + strings.Join(all, ", ") + "}"

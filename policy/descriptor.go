@@ -2,6 +2,7 @@ package policy
 
 import (
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"unicode"
@@ -45,6 +46,15 @@ func (d Descriptor) String() string {
 		return Escape(s, s[:1])
 	}
 	return s
+}
+
+// WithoutValues returns the keys of d as a descriptor, which matches all values.
+func (d Descriptor) WithoutValues() Descriptor {
+	keys := make(Descriptor, len(d))
+	for i, e := range d {
+		keys[i].Key = e.Key
+	}
+	return keys
 }
 
 // ParseDescriptor reads what Descriptor.String wrote.
@@ -100,10 +110,14 @@ func unescape(s string) string {
 func DomainName(domain string) string { return Escape(domain, "/") + "/" }
 
 // OverrideName returns the name of the policy that counts a domain's requests that carry their own
-// limit override with the given period, for example "edge/~1m".
+// limit with the given period, if no rule counts such descriptors in that period. An example is
+// "edge/~1m".
 func OverrideName(domain string, period escrow.Millis) string {
 	return DomainName(domain) + "~" + formatDuration(period)
 }
+
+// EnvoyDomain is the inverse of DomainName, for a Domain policy.
+func (p *Policy) EnvoyDomain() string { return unescape(strings.TrimSuffix(p.Name, "/")) }
 
 // IsOverride reports whether p is a policy for limit overrides; see OverrideName.
 func (p *Policy) IsOverride() bool {
@@ -123,4 +137,13 @@ const oneDay escrow.Millis = 86_400_000
 var Units = [...]Unit{
 	{"second", 1000}, {"minute", 60_000}, {"hour", 3_600_000}, {"day", oneDay}, {"month", 30 * oneDay}, {"year", 365 * oneDay},
 	{"week", 7 * oneDay},
+}
+
+// UnitNamed returns the unit with the given name, in lower case, and whether there is one.
+func UnitNamed(name string) (Unit, bool) {
+	i := slices.IndexFunc(Units[:], func(u Unit) bool { return u.Name == name })
+	if i < 0 {
+		return Unit{}, false
+	}
+	return Units[i], true
 }

@@ -3,7 +3,6 @@ package policy
 import (
 	"cmp"
 	"slices"
-	"strings"
 )
 
 // A Source is the content of one policy file. Name identifies the file in error messages.
@@ -62,7 +61,7 @@ func (t *fileParser) rejectRedefined(policies []Policy, first map[string]*filePa
 		switch {
 		case p.Kind == Domain:
 			t.reject(t.lines[p.Name], nil, "domain %q is already defined at %s:%d: define each domain in one file",
-				unescape(strings.TrimSuffix(p.Name, "/")), other.file, other.lines[p.Name])
+				p.EnvoyDomain(), other.file, other.lines[p.Name])
 		case !derived || t.lines[domain] == 0 || other.lines[domain] == 0:
 			t.reject(t.lines[p.Name], nil, "policy %q is already defined at %s:%d: define each policy in one file",
 				p.Name, other.file, other.lines[p.Name])

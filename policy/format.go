@@ -26,6 +26,10 @@ func Format(policies []Policy) []byte {
 	return b.Bytes()
 }
 
+// maxImplicitKey is the length in bytes of the longest key that is written without "? " before it.
+// YAML allows 1024 characters.
+const maxImplicitKey = 1000
+
 // formatSettings writes the keys of one policy, with those of its block last. The block is written
 // even if all of its keys have default values, because it determines the policy's kind.
 func formatSettings(b *bytes.Buffer, list []setting) {
@@ -41,7 +45,11 @@ func formatSettings(b *bytes.Buffer, list []setting) {
 				fmt.Fprintf(b, "    %s:\n", block)
 				indent = "      "
 			}
-			fmt.Fprintf(b, "%s%s: %s\n", indent, s.key, s.value)
+			if len(s.key) > maxImplicitKey {
+				fmt.Fprintf(b, "%s? %s\n%[1]s: %[3]s\n", indent, s.key, s.value)
+			} else {
+				fmt.Fprintf(b, "%s%s: %s\n", indent, s.key, s.value)
+			}
 			empty = false
 		}
 		if block != "" && empty {

@@ -41,9 +41,11 @@ type FieldChange struct {
 // Plan returns the changes that turn the current policies into the wanted ones. There is one change
 // for each name in either list, sorted by name. Both lists must hold valid policies with unique
 // names. A current policy that is not in wanted is deleted if prune is set, or if it was generated
-// for a rule that its domain no longer has. Otherwise it is left unchanged.
+// for a rule that its domain no longer has. Otherwise it is left unchanged. A generated policy
+// keeps the name that it has in current, and so its counts; see keepGeneratedNames.
 func Plan(current, wanted []Policy, prune bool) []Change {
 	old, want := byName(current), byName(wanted)
+	keepGeneratedNames(old, want)
 	var changes []Change
 	for name, n := range want {
 		o, exists := old[name]
@@ -90,13 +92,14 @@ func byName(policies []Policy) map[string]Policy {
 func diffFields(o, n Policy) []FieldChange {
 	var fields []FieldChange
 	olds, news := keysOf(o), keysOf(n)
+	oldValues, newValues := valuesByName(olds), valuesByName(news)
 	for _, s := range news {
-		if was := valueOf(olds, s.name()); was != s.value {
+		if was := oldValues[s.name()]; was != s.value {
 			fields = append(fields, FieldChange{s.name(), was, s.value})
 		}
 	}
 	for _, s := range olds {
-		if valueOf(news, s.name()) == "" {
+		if newValues[s.name()] == "" {
 			fields = append(fields, FieldChange{s.name(), s.value, ""})
 		}
 	}
@@ -110,14 +113,13 @@ func keysOf(p Policy) []setting {
 	return settings(p)
 }
 
-// valueOf returns the value of the named key in list, or "" if it is absent.
-func valueOf(list []setting, name string) string {
+// valuesByName maps the qualified name of each key in list to its value.
+func valuesByName(list []setting) map[string]string {
+	values := make(map[string]string, len(list))
 	for _, s := range list {
-		if s.name() == name {
-			return s.value
-		}
+		values[s.name()] = s.value
 	}
-	return ""
+	return values
 }
 
 var marks = map[ChangeKind]string{Add: "+", Update: "~", Delete: "-", Unchanged: "="}

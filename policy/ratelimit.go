@@ -2,9 +2,7 @@ package policy
 
 import (
 	"cmp"
-	"crypto/sha256"
 	"errors"
-	"fmt"
 	"io"
 	"math"
 	"regexp"
@@ -17,18 +15,27 @@ import (
 )
 
 // An envoyproxy/ratelimit configuration is translated into several policies: a Domain policy with
-// the rules, one policy for each limit, and one policy for each unit in which a request can
-// override its limit. See docs/envoy.md.
+// the rules, the policies that count their requests (see ratelimit_counters.go), and one policy for
+// each unit in which a request can bring a limit that no rule counts. See docs/envoy.md.
 
 var (
-	domainLine   = regexp.MustCompile(`(?m)^\x{feff}?["']?(?:domain|descriptors)["']?[ \t]*:`)
-	limitersLine = regexp.MustCompile(`(?m)^[\x{feff} \t{]*["']?limiters["']?[ \t]*:`)
+	domainKey   = regexp.MustCompile(`(?:^|[\x{feff}\s{,])["']?(?:domain|descriptors)["']?\s*:`)
+	limitersKey = regexp.MustCompile(`(?:^|[\x{feff}\s{,])["']?limiters["']?\s*:`)
 )
 
 // isRatelimit reports whether data looks like an envoyproxy/ratelimit configuration: it has a
-// top-level domain or descriptors key, and no limiters key.
+// domain or descriptors key, and no top-level limiters key. The configuration may be indented, and
+// may be JSON, which envoyproxy/ratelimit also reads with its YAML parser.
 func isRatelimit(data []byte) bool {
-	return len(data) <= MaxFileSize && domainLine.Match(data) && !limitersLine.Match(data)
+	if len(data) > MaxFileSize || !domainKey.Match(data) {
+		return false
+	}
+	if !limitersKey.Match(data) {
+		return true
+	}
+	// The word may also be part of a comment, a value or metadata.
+	var top struct{ Domain, Limiters yaml.Node }
+	return yaml.Unmarshal(data, &top) == nil && !top.Domain.IsZero() && top.Limiters.IsZero()
 }
 
 // These are the keys of an envoyproxy/ratelimit configuration. strategy, burst, prepaid and
@@ -54,11 +61,12 @@ const maxDomainBytes = 200
 // A ratelimitDomain accumulates the rules and policies of one domain during parsing. Several YAML
 // documents may contribute to it.
 type ratelimitDomain struct {
-	domain   string
-	line     int
-	rules    []Rule
-	seen     map[string]bool // see Rule.check
-	policies []Policy
+	domain string
+	line   int
+	rules  []Rule
+	seen   map[string]bool // see Rule.check
+	// limits holds the policy that each rule with a limit would have if no other rule shared it.
+	limits []ruleLimit
 }
 
 // parseRatelimit parses an envoyproxy/ratelimit configuration.
@@ -90,6 +98,9 @@ func (t *fileParser) parseRatelimit(data []byte) (f File) {
 		}
 		byName[name].readEntries(top, nil)
 	}
+	if budget < 0 {
+		return f
+	}
 	for _, d := range domains {
 		f.Policies = append(f.Policies, d.finish(t)...)
 	}
@@ -107,9 +118,12 @@ func (d *ratelimitDomain) readEntries(parent yamlMap, prefix Descriptor) {
 			Descriptor: append(slices.Clip(prefix), Entry{m.text("key"), m.text("value")}),
 			Shadow:     m.boolean("shadow_mode"), Shared: m.boolean("share_threshold"),
 		}
-		m.reportUnsupported()
+		m.warnOfMetrics()
+		quotaMode, metadata := m.boolean("quota_mode"), m.object("metadata")
+		var limit Policy
 		if y := m.fields["rate_limit"]; y != nil {
-			d.readLimit(m.enter(y, m.at.to("rate_limit"), ratelimitLimit), &r)
+			limit = m.enter(y, m.at.to("rate_limit"), ratelimitLimit).readLimit(&r)
+			r.QuotaMode, r.Metadata = quotaMode, metadata
 		}
 		if err := r.check(d.seen); err != nil {
 			m.reject(m.line, m.at, "%v", err)
@@ -118,29 +132,31 @@ func (d *ratelimitDomain) readEntries(parent yamlMap, prefix Descriptor) {
 		if !m.spend(len(r.Descriptor.String())) {
 			return
 		}
-		d.rules = append(d.rules, r)
+		if limit.Strategy != "" {
+			d.limits = append(d.limits, ruleLimit{rule: len(d.rules), line: m.line, policy: limit})
+		}
+		// An entry that only leads to longer rules is implied by their descriptors.
+		if children := m.fields["descriptors"]; m.fields["rate_limit"] != nil || r.Shared || children == nil || len(children.Content) == 0 {
+			d.rules = append(d.rules, r)
+		}
 		d.readEntries(m, r.Descriptor)
 	}
 }
 
-// reportUnsupported reports the keys of a descriptor entry that tkcoord does not support.
-func (m yamlMap) reportUnsupported() {
+// warnOfMetrics warns of the keys of a descriptor entry that only affect the metrics of
+// envoyproxy/ratelimit.
+func (m yamlMap) warnOfMetrics() {
 	for _, key := range []string{"detailed_metric", "value_to_metric"} {
 		if m.boolean(key) {
 			m.warnings.add(m.file, m.fields[key].Line, m.at.to(key),
 				"has no effect here: metrics have no series for each value, and tkcoord top shows the busiest keys")
 		}
 	}
-	if m.boolean("quota_mode") {
-		m.rejectValue("quota_mode", "tkcoord does not have this mode")
-	}
-	if m.fields["metadata"] != nil {
-		m.rejectValue("metadata", "tkcoord sends no metadata")
-	}
 }
 
-// readLimit reads a rate_limit map into r, and generates a policy for the limit if it needs one.
-func (d *ratelimitDomain) readLimit(m yamlMap, r *Rule) {
+// readLimit reads a rate_limit map into r. It returns a policy without a name that enforces the
+// limit, or the zero Policy if the limit needs no count.
+func (m yamlMap) readLimit(r *Rule) Policy {
 	r.Name, r.Unlimited, r.Prepaid = m.text("name"), m.boolean("unlimited"), m.boolean("prepaid")
 	for _, o := range m.list("replaces", []string{"name"}) {
 		r.Replaces = append(r.Replaces, o.text("name"))
@@ -166,28 +182,26 @@ func (d *ratelimitDomain) readLimit(m yamlMap, r *Rule) {
 	case n == 0:
 		r.Deny = times * period
 	default:
-		r.Policy = ruleName(DomainName(d.domain), r.Descriptor)
-		d.policies = append(d.policies, m.policy(r.Policy, n, times*period))
-		m.lines[r.Policy] = m.line
+		return m.policy(n, times*period)
 	}
+	return Policy{}
 }
 
 // policy returns a policy that allows n requests per period, with the strategy that the rate_limit
 // map names.
-func (m yamlMap) policy(name string, n uint32, period escrow.Millis) Policy {
+func (m yamlMap) policy(n uint32, period escrow.Millis) Policy {
 	s := cmp.Or(Strategy(m.text("strategy")), FixedWindow)
 	if s != GCRA && m.fields["burst"] != nil {
 		m.rejectValue("burst", "only the strategy gcra has a burst")
 	}
 	p := Policy{
-		Name:     name,
 		Strategy: s,
 		MaxKeys:  DefaultMaxKeys,
 		Rate:     strategy.Params{Name: s, Limit: float64(n), Period: float64(period)},
 	}
 	switch s {
 	case FixedWindow:
-		return fixedWindowPolicy(name, n, period)
+		return fixedWindowPolicy("", n, period)
 	case GCRA:
 		p.Rate.Burst = float64(m.count("burst", n))
 	case SlidingWindow:
@@ -214,33 +228,22 @@ func fixedWindowPolicy(name string, n uint32, period escrow.Millis) Policy {
 	}
 }
 
-// ruleName returns the name of the policy that is generated for the rule with descriptor d. domain
-// is the name of the Domain policy, as DomainName returns it. A name that would be too long is
-// truncated and ends with a hash.
-func ruleName(domain string, d Descriptor) string {
-	name := domain + d.String()
-	if len(name) <= MaxNameLen {
-		return name
-	}
-	sum := sha256.Sum256([]byte(name))
-	return fmt.Sprintf("%s%%~%x", strings.ToValidUTF8(name[:MaxNameLen-34], ""), sum[:16])
-}
-
 // finish returns all policies of the domain.
 func (d *ratelimitDomain) finish(t *fileParser) []Policy {
+	policies := d.generatePolicies(t)
 	p := Policy{Name: DomainName(d.domain), Kind: Domain, MaxKeys: DefaultMaxKeys, Rules: RulesOf(d.rules)}
 	if err := p.Rules.check(); err != nil {
 		t.reject(d.line, config.to("descriptors"), "%v", err)
 	}
 	for _, u := range Units {
 		if u.Name != "week" { // a limit override cannot have the unit week
-			d.policies = append(d.policies, fixedWindowPolicy(OverrideName(d.domain, u.Period), math.MaxUint32, u.Period))
+			policies = append(policies, fixedWindowPolicy(OverrideName(d.domain, u.Period), math.MaxUint32, u.Period))
 		}
 	}
 	t.lines[p.Name] = d.line
-	for _, derived := range d.policies {
+	for _, derived := range policies {
 		t.domainOf[derived.Name] = p.Name
 		t.lines[derived.Name] = cmp.Or(t.lines[derived.Name], d.line)
 	}
-	return append(d.policies, p)
+	return append(policies, p)
 }

@@ -1,7 +1,9 @@
 package policy
 
 import (
+	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 
 	"go.yaml.in/yaml/v3"
@@ -9,7 +11,7 @@ import (
 
 // maxExpanded bounds the approximate size, in bytes, of an envoyproxy/ratelimit configuration after
 // its aliases are expanded.
-const maxExpanded = 2 * MaxFileSize
+const maxExpanded = 4 * MaxFileSize
 
 // A yamlMap is a map in an envoyproxy/ratelimit configuration. Unlike policy files, those
 // configurations can contain lists, aliases and merge keys. Like the methods of a section, the
@@ -48,7 +50,7 @@ func (m yamlMap) spend(bytes int) bool {
 }
 
 // enter returns the yamlMap for y, a node of the same file. keys lists the keys that the map may
-// have.
+// have. If it is nil, the map may have any key.
 func (m yamlMap) enter(y *yaml.Node, at *path, keys []string) yamlMap {
 	m.at, m.line, m.fields = at, y.Line, map[string]*yaml.Node{}
 	m.merge(y, keys, 1)
@@ -73,7 +75,7 @@ func (m yamlMap) merge(y *yaml.Node, keys []string, depth int) {
 			}
 		case key.Tag == "!!merge":
 			m.merge(value, keys, depth+1)
-		case slices.Contains(keys, key.Value):
+		case keys == nil && key.Kind == yaml.ScalarNode || slices.Contains(keys, key.Value):
 			m.fields[key.Value] = resolved(value)
 		case slices.Contains(ratelimitKeys, key.Value):
 			m.warnOrReject(key.Line, m.at.to(key.Value), "has no effect at this position, in tkcoord or in envoyproxy/ratelimit")
@@ -139,4 +141,59 @@ func (m yamlMap) count(key string, def uint32) uint32 {
 		m.scalar(key, &def, want)
 	}
 	return def
+}
+
+// object returns the map that is the value of key as JSON, or "" if the key has no value or an empty
+// map.
+func (m yamlMap) object(key string) string {
+	y := m.fields[key]
+	if y == nil {
+		return ""
+	}
+	fields := m.enter(y, m.at.to(key), nil).plainMap(1)
+	if len(fields) == 0 {
+		return ""
+	}
+	text, err := json.Marshal(fields)
+	if err != nil {
+		m.rejectValue(key, "%v", err)
+	}
+	return string(text)
+}
+
+// plainMap converts m, which is nested depth levels deep, to a value for package json.
+func (m yamlMap) plainMap(depth int) map[string]any {
+	fields := make(map[string]any, len(m.fields))
+	for _, key := range slices.Sorted(maps.Keys(m.fields)) {
+		if m.spend(len(key)) {
+			fields[key] = m.plainValue(m.fields[key], depth)
+		}
+	}
+	return fields
+}
+
+// plainValue converts y, which may be nil, to a value for package json.
+func (m yamlMap) plainValue(y *yaml.Node, depth int) any {
+	if y == nil || !m.spend(len(y.Value)) || m.tooDeep(depth, y.Line, m.at) {
+		return nil
+	}
+	var (
+		truth  bool
+		number float64
+	)
+	switch {
+	case y.Kind == yaml.MappingNode:
+		return m.enter(y, m.at, nil).plainMap(depth + 1)
+	case y.Kind == yaml.SequenceNode:
+		list := []any{}
+		for i := 0; i < len(y.Content) && m.spend(0); i++ {
+			list = append(list, m.plainValue(resolved(y.Content[i]), depth+1))
+		}
+		return list
+	case (y.Style == 0 || y.Tag == "!!bool") && y.Decode(&truth) == nil: // As in YAML 1.1, yes and off are booleans.
+		return truth
+	case y.Decode(&number) == nil:
+		return number
+	}
+	return y.Value
 }

@@ -1,10 +1,10 @@
 package policy
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"unicode/utf8"
 
@@ -13,9 +13,8 @@ import (
 
 // These constants bound the rules of one domain.
 const (
-	MaxRuleBytes = 256 << 10 // the maximum length of a Rules value
-	// maxDescriptorBytes bounds a quoted descriptor, because YAML limits the length of keys.
-	maxDescriptorBytes = 1000
+	MaxRuleBytes       = MaxFileSize // the maximum length of a Rules value
+	maxDescriptorBytes = 4 << 10
 )
 
 // A Rule says how requests that match a descriptor are limited. At most one of Policy, Deny and
@@ -24,8 +23,13 @@ const (
 type Rule struct {
 	Descriptor Descriptor
 	// Policy names the policy that counts matching requests. The key is built from the request's
-	// values for the entries that Descriptor does not fix.
+	// values; see package server/envoy/descriptor.
 	Policy string
+	// Plan names a plan of Policy, and Limit is a limit in [1, escrow.MaxCredits]. Either takes the
+	// place of the policy's limit for matching requests, unless their key has a record. At most one
+	// of the two is set, and only together with Policy.
+	Plan  string
+	Limit int64
 	// Deny, if nonzero, denies all matching requests. Clients see a limit of 0 requests per this
 	// period.
 	Deny      escrow.Millis
@@ -37,6 +41,11 @@ type Rule struct {
 	Shared bool
 	// Prepaid means that costs are requested in advance, so a denied request is not charged.
 	Prepaid bool
+	// QuotaMode makes the rule one of several alternatives: the rules in this mode deny a request
+	// only if all of them that apply to the request are over their limits.
+	QuotaMode bool
+	// Metadata is empty or a JSON object. Envoy receives it while the rule is within its limit.
+	Metadata string
 	// Name is the limit's name in responses to Envoy.
 	Name string
 	// Replaces lists the names of rules that do not apply to a request that matches this rule.
@@ -47,15 +56,27 @@ type Rule struct {
 // the fields. If two patterns match a request, the earlier one wins.
 type Rules string
 
+// ruleFields is the number of fields of an encoded rule, without the names in Replaces.
+const ruleFields = 8
+
+// flags returns the rule's boolean fields. Field i is encoded as the bit 1<<i.
+func (r *Rule) flags() [5]*bool {
+	return [...]*bool{&r.Unlimited, &r.Shadow, &r.Shared, &r.Prepaid, &r.QuotaMode}
+}
+
 // RulesOf encodes a list of rules.
 func RulesOf(all []Rule) Rules {
 	var b []byte
-	flag := map[bool]string{true: "1"}
 	for _, r := range all {
-		b = fmt.Appendf(b, "%v\t%s\t%d\t", r.Descriptor, Escape(r.Policy, ""), r.Deny)
-		b = fmt.Appendf(b, "%s\t%s\t%s\t%s\t%s", flag[r.Unlimited], flag[r.Shadow], flag[r.Shared], flag[r.Prepaid], Escape(r.Name, ""))
-		for _, name := range r.Replaces {
-			b = append(b, "\t"+Escape(name, "")...)
+		flags := 0
+		for i, set := range r.flags() {
+			if *set {
+				flags |= 1 << i
+			}
+		}
+		b = fmt.Appendf(b, "%v\t%d\t%d\t%d", r.Descriptor, r.Limit, r.Deny, flags)
+		for _, text := range append([]string{r.Policy, r.Plan, r.Metadata, r.Name}, r.Replaces...) {
+			b = append(append(b, '\t'), Escape(text, "")...)
 		}
 		b = append(b, '\n')
 	}
@@ -66,15 +87,18 @@ func RulesOf(all []Rule) Rules {
 func (s Rules) All() (all []Rule) {
 	for line := range strings.SplitSeq(string(s), "\n") {
 		f := strings.Split(line, "\t")
-		if len(f) < 8 {
+		if len(f) < ruleFields {
 			continue
 		}
-		deny, _ := strconv.ParseInt(f[2], 10, 64) // Rules.check detects a malformed number
 		r := Rule{
-			Descriptor: ParseDescriptor(f[0]), Policy: unescape(f[1]), Deny: escrow.Millis(deny),
-			Unlimited: f[3] != "", Shadow: f[4] != "", Shared: f[5] != "", Prepaid: f[6] != "", Name: unescape(f[7]),
+			Descriptor: ParseDescriptor(f[0]), Limit: integerOrZero(f[1]), Deny: escrow.Millis(integerOrZero(f[2])),
+			Policy: unescape(f[4]), Plan: unescape(f[5]), Metadata: unescape(f[6]), Name: unescape(f[7]),
 		}
-		for _, name := range f[8:] {
+		flags := integerOrZero(f[3])
+		for i, set := range r.flags() {
+			*set = flags&(1<<i) != 0
+		}
+		for _, name := range f[ruleFields:] {
 			r.Replaces = append(r.Replaces, unescape(name))
 		}
 		all = append(all, r)
@@ -102,7 +126,7 @@ func (s Rules) check() error {
 // check returns an error if the rule is invalid. seen holds the descriptors of the earlier rules,
 // and check adds this rule's descriptor to it.
 func (r *Rule) check(seen map[string]bool) error {
-	if n := len(strconv.Quote(r.Descriptor.String())); n > maxDescriptorBytes {
+	if n := len(r.Descriptor.String()); n > maxDescriptorBytes {
 		return fmt.Errorf("the descriptor has %d bytes: at most %d are allowed", n, maxDescriptorBytes)
 	}
 	id := ""
@@ -121,9 +145,15 @@ func (r *Rule) check(seen map[string]bool) error {
 		return errors.New("a rule has at most one of policy, deny and unlimited")
 	case r.Deny < 0 || r.Deny > escrow.MaxPeriod:
 		return fmt.Errorf("the period of %d ms is outside [1, %d]", r.Deny, escrow.MaxPeriod)
+	case r.Plan != "" && r.Limit != 0, r.Policy == "" && (r.Plan != "" || r.Limit != 0):
+		return errors.New("a rule has at most one of plan and limit, and only if it has a policy")
+	case r.Limit < 0 || r.Limit > int64(escrow.MaxCredits):
+		return fmt.Errorf("the limit %d is outside [1, %d]", r.Limit, escrow.MaxCredits)
+	case r.Metadata != "" && !isJSONObject(r.Metadata):
+		return errors.New("the metadata is not a JSON object")
 	case r.Shared && !r.Descriptor[len(r.Descriptor)-1].IsPattern():
 		return errors.New("only values with a * can share a limit")
-	case !utf8.ValidString(r.Name + " " + strings.Join(r.Replaces, " ")):
+	case !utf8.ValidString(r.Name + " " + r.Plan + " " + strings.Join(r.Replaces, " ")):
 		return errors.New("a name is not valid UTF-8")
 	case slices.Contains(r.Replaces, ""):
 		return errors.New("replaces has an empty name")
@@ -135,13 +165,18 @@ func (r *Rule) check(seen map[string]bool) error {
 	return nil
 }
 
+func isJSONObject(text string) bool {
+	var fields map[string]any
+	return utf8.ValidString(text) && json.Unmarshal([]byte(text), &fields) == nil && fields != nil
+}
+
 // orphans returns the names of the policies that were generated for rules that the wanted domains
 // no longer have, and that no other rule uses.
 func orphans(current, wanted map[string]Policy) map[string]bool {
 	gone := map[string]bool{}
 	for name := range wanted {
 		for _, r := range current[name].Rules.All() {
-			if r.Policy == ruleName(name, r.Descriptor) {
+			if r.HasGeneratedPolicy(name) {
 				gone[r.Policy] = true
 			}
 		}

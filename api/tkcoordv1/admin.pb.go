@@ -1953,7 +1953,17 @@ type Rule struct {
 	// The names of the rules that do not apply to a request that matches this rule.
 	Replaces []string `protobuf:"bytes,8,rep,name=replaces,proto3" json:"replaces,omitempty"`
 	// If true, costs are requested in advance, so a denied request is not charged.
-	Prepaid       bool `protobuf:"varint,9,opt,name=prepaid,proto3" json:"prepaid,omitempty"`
+	Prepaid bool `protobuf:"varint,9,opt,name=prepaid,proto3" json:"prepaid,omitempty"`
+	// A plan of the policy, which takes the place of the policy's limit for the matching requests.
+	Plan string `protobuf:"bytes,10,opt,name=plan,proto3" json:"plan,omitempty"`
+	// If it is not 0, it takes the place of the policy's limit for the matching requests. A rule has at
+	// most one of plan and limit.
+	Limit int64 `protobuf:"varint,11,opt,name=limit,proto3" json:"limit,omitempty"`
+	// If true, the rule denies a request only if all rules in this mode that apply to the request are
+	// over their limits.
+	QuotaMode bool `protobuf:"varint,12,opt,name=quota_mode,json=quotaMode,proto3" json:"quota_mode,omitempty"`
+	// Empty, or a JSON object that Envoy receives while the rule is within its limit.
+	Metadata      string `protobuf:"bytes,13,opt,name=metadata,proto3" json:"metadata,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2049,6 +2059,34 @@ func (x *Rule) GetPrepaid() bool {
 		return x.Prepaid
 	}
 	return false
+}
+
+func (x *Rule) GetPlan() string {
+	if x != nil {
+		return x.Plan
+	}
+	return ""
+}
+
+func (x *Rule) GetLimit() int64 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *Rule) GetQuotaMode() bool {
+	if x != nil {
+		return x.QuotaMode
+	}
+	return false
+}
+
+func (x *Rule) GetMetadata() string {
+	if x != nil {
+		return x.Metadata
+	}
+	return ""
 }
 
 // Sharing says how the tenants of a fair policy share its budget.
@@ -5715,7 +5753,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tunlimited\x18\x01 \x01(\bR\tunlimited\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x14\n" +
 	"\x05burst\x18\x03 \x01(\x03R\x05burst\x12\x16\n" +
-	"\x06weight\x18\x04 \x01(\rR\x06weight\"\xe9\x01\n" +
+	"\x06weight\x18\x04 \x01(\rR\x06weight\"\xce\x02\n" +
 	"\x04Rule\x12\x18\n" +
 	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x17\n" +
@@ -5725,7 +5763,13 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06shared\x18\x06 \x01(\bR\x06shared\x12\x12\n" +
 	"\x04name\x18\a \x01(\tR\x04name\x12\x1a\n" +
 	"\breplaces\x18\b \x03(\tR\breplaces\x12\x18\n" +
-	"\aprepaid\x18\t \x01(\bR\aprepaid\"\x9f\x01\n" +
+	"\aprepaid\x18\t \x01(\bR\aprepaid\x12\x12\n" +
+	"\x04plan\x18\n" +
+	" \x01(\tR\x04plan\x12\x14\n" +
+	"\x05limit\x18\v \x01(\x03R\x05limit\x12\x1d\n" +
+	"\n" +
+	"quota_mode\x18\f \x01(\bR\tquotaMode\x12\x1a\n" +
+	"\bmetadata\x18\r \x01(\tR\bmetadata\"\x9f\x01\n" +
 	"\aSharing\x12\x1c\n" +
 	"\treference\x18\x01 \x01(\bR\treference\x12:\n" +
 	"\aweights\x18\x02 \x03(\v2 .tkcoord.v1.Sharing.WeightsEntryR\aweights\x1a:\n" +

@@ -68,6 +68,7 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 		w.Rules = append(w.Rules, &tkcoordv1.Rule{
 			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow,
 			Shared: r.Shared, Prepaid: r.Prepaid, Name: r.Name, Replaces: r.Replaces,
+			Plan: r.Plan, Limit: r.Limit, QuotaMode: r.QuotaMode, Metadata: r.Metadata,
 		})
 	}
 	return w
@@ -195,6 +196,7 @@ func rulesFromProto(messages []*tkcoordv1.Rule) policy.Rules {
 			Descriptor: policy.ParseDescriptor(r.GetEntries()), Policy: r.GetPolicy(), Deny: escrow.Millis(r.GetDenyMs()),
 			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Prepaid: r.GetPrepaid(),
 			Name: r.GetName(), Replaces: r.GetReplaces(),
+			Plan: r.GetPlan(), Limit: r.GetLimit(), QuotaMode: r.GetQuotaMode(), Metadata: r.GetMetadata(),
 		})
 	}
 	return policy.RulesOf(all)

@@ -1,6 +1,7 @@
 package envoy
 
 import (
+	"cmp"
 	"fmt"
 	"io/fs"
 	"math/rand/v2"
@@ -12,6 +13,7 @@ import (
 	"testing"
 
 	common "github.com/envoyproxy/go-control-plane/envoy/extensions/common/ratelimit/v3"
+	types "github.com/envoyproxy/go-control-plane/envoy/type/v3"
 	"github.com/envoyproxy/ratelimit/src/config"
 	"github.com/envoyproxy/ratelimit/src/limiter"
 	"github.com/envoyproxy/ratelimit/src/settings"
@@ -36,7 +38,7 @@ type pair struct {
 	theirs   config.RateLimitConfig
 	rules    []policy.Rule
 	table    *descriptor.Table
-	policies map[string]policy.Policy
+	policies map[string]*policy.Policy
 	// The counter of the other one, for each counter that was seen.
 	ofTheirs, ofOurs map[string]string
 }
@@ -44,7 +46,7 @@ type pair struct {
 // load returns nil if both refuse the files.
 func load(t *testing.T, files ...string) *pair {
 	p := &pair{
-		t: t, text: strings.Join(files, "\n---\n"), policies: map[string]policy.Policy{}, ofTheirs: map[string]string{},
+		t: t, text: strings.Join(files, "\n---\n"), policies: map[string]*policy.Policy{}, ofTheirs: map[string]string{},
 		ofOurs: map[string]string{},
 	}
 	refused := p.loadTheirs(files)
@@ -56,10 +58,10 @@ func load(t *testing.T, files ...string) *pair {
 		return nil
 	}
 	for _, q := range f.Policies {
-		p.policies[q.Name] = q
+		p.policies[q.Name] = &q
 	}
-	p.rules = p.policies[policy.DomainName(p.domain)].Rules.All()
-	p.table = descriptor.NewTable(p.rules)
+	p.table = descriptor.NewTable(p.domain, p.policies)
+	p.rules = p.table.Rules()
 	return p
 }
 
@@ -85,7 +87,7 @@ func wire(d policy.Descriptor) *common.RateLimitDescriptor {
 
 // compare checks that both find the same limit for a descriptor, and count it together with the same others.
 func (p *pair) compare(d policy.Descriptor) {
-	const form = "%d in %d ms, unlimited %v, shadow %v, name %q, replaces %q"
+	const form = "%d in %d ms, unlimited %v, shadow %v, quota %v, name %q, replaces %q"
 	var got, want string
 	l := p.theirs.GetLimit(p.t.Context(), p.domain, wire(d))
 	if l != nil {
@@ -93,25 +95,39 @@ func (p *pair) compare(d policy.Descriptor) {
 		if !l.Unlimited {
 			n, ms = int64(l.Limit.RequestsPerUnit), 1000*utils.UnitToDivider(l.Limit.Unit)
 		}
-		want = fmt.Sprintf(form, n, ms, l.Unlimited, l.ShadowMode, l.Name, l.Replaces)
+		want = fmt.Sprintf(form, n, ms, l.Unlimited, l.ShadowMode, l.QuotaMode, l.Name, l.Replaces)
 	}
 	var r policy.Rule
 	i, key := p.table.Find(d)
 	if i >= 0 {
 		r = p.rules[i]
 	}
-	if q := p.policies[r.Policy]; r.Policy != "" || r.Deny != 0 || r.Unlimited {
-		got = fmt.Sprintf(form, q.Limit, q.Cadence.Period+r.Deny, r.Unlimited, r.Shadow, r.Name, r.Replaces)
+	if q := p.policies[r.Policy]; q != nil {
+		got = fmt.Sprintf(form, cmp.Or(r.Limit, int64(q.Limit)), q.Cadence.Period, false, r.Shadow, r.QuotaMode, r.Name, r.Replaces)
+	} else if r.Deny != 0 || r.Unlimited {
+		got = fmt.Sprintf(form, 0, r.Deny, r.Unlimited, r.Shadow, r.QuotaMode, r.Name, r.Replaces)
 	}
 	if got != want {
 		p.t.Fatalf("%v: got %q, want %q\n%s", d, got, want, p.text)
 	}
-	if r.Policy == "" {
-		return
+	if r.Policy != "" {
+		p.compareCounters(d, l, r.Policy+" "+key)
 	}
+	// A limit in the request shares the counter of the rules that have its unit.
+	for _, unit := range []types.RateLimitUnit{types.RateLimitUnit_MINUTE, types.RateLimitUnit_DAY} {
+		w := wire(d)
+		w.Limit = &common.RateLimitDescriptor_RateLimitOverride{RequestsPerUnit: 1, Unit: unit}
+		name, key := p.table.FindOverride(d, policy.Units[unit-1].Period)
+		p.compareCounters(d, p.theirs.GetLimit(p.t.Context(), p.domain, w), name+" "+key)
+	}
+}
+
+// compareCounters checks that ratelimit's counter for d under the limit l always goes with our counter ours.
+func (p *pair) compareCounters(d policy.Descriptor, l *config.RateLimit, ours string) {
 	keys := limiter.NewCacheKeyGenerator("")
-	// ratelimit joins all with underscores, so it counts a=b_c together with a_b=c. We do not, so the keys are added.
-	theirs, ours := keys.GenerateCacheKey(p.domain, wire(d), l, 0).Key, r.Policy+" "+key
+	// ratelimit joins all with underscores, so it counts a=b_c together with a_b=c. We do not, so the keys are added. It also names
+	// a window only by its start, so that two units share a counter by accident when their windows start together.
+	theirs := keys.GenerateCacheKey(p.domain, wire(d), l, 0).Key + " " + l.Limit.Unit.String()
 	for _, e := range d {
 		theirs += " " + e.Key
 	}
@@ -166,7 +182,7 @@ func TestTheirFiles(t *testing.T) {
 	sets := map[string][]string{"merged": {one, two}, "merged with itself": {one, one}}
 	check(t, fs.WalkDir(os.DirFS(dir), ".", func(path string, _ fs.DirEntry, err error) error {
 		if filepath.Ext(path) == ".yaml" && filepath.Base(filepath.Dir(path)) == "config" {
-			sets[path] = []string{strings.ReplaceAll(read(t, dir, path), "quota_mode: true", "quota_mode: false")} // which we refuse
+			sets[path] = []string{read(t, dir, path)}
 		}
 		return err
 	}))
@@ -227,8 +243,8 @@ func someEntries(r *rand.Rand, depth int) string {
 		if strings.HasSuffix(e.Key, "*") {
 			e.Value = ""
 		}
-		s := fmt.Sprintf("{key: %q, value: %q, shadow_mode: %v, share_threshold: %v",
-			e.Key, e.Value, r.IntN(4) == 0, e.IsPattern() && r.IntN(2) == 0 || r.IntN(200) == 0)
+		s := fmt.Sprintf("{key: %q, value: %q, shadow_mode: %v, quota_mode: %v, share_threshold: %v",
+			e.Key, e.Value, r.IntN(4) == 0, r.IntN(4) == 0, e.IsPattern() && r.IntN(2) == 0 || r.IntN(200) == 0)
 		switch r.IntN(6) {
 		case 0:
 		case 1:

@@ -1,14 +1,18 @@
 package envoy
 
 import (
+	"cmp"
+	"encoding/json"
 	"math"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
+	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/structpb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
@@ -20,61 +24,139 @@ type domains map[string]*domain
 type domain struct {
 	table *descriptor.Table
 	rules []rule
-	// policies holds all policies of the cluster, by name.
-	policies map[string]*policy.Policy
+	// counters holds the policies of the cluster that can count requests, by name.
+	counters map[string]counter
 }
 
-// A rule is a policy.Rule with the precomputed data that its responses need.
+// A counter is a policy that serves policy.Consume, with the tables of its plans and patterns.
+type counter struct {
+	policy          *policy.Policy
+	plans, patterns *policy.SizeTable
+	// windows holds the policy's additional windows.
+	windows []counter
+}
+
+func newCounter(p *policy.Policy) counter {
+	c := counter{policy: p, plans: p.Plans.Table(), patterns: p.Patterns.Table()}
+	for _, w := range p.WindowPolicies() {
+		c.windows = append(c.windows, newCounter(&w))
+	}
+	return c
+}
+
+// limitsOf returns the limit per period that a key without a record has, and the limit that its decisions
+// report. The two differ under gcra, whose decisions report the burst.
+func (c *counter) limitsOf(key string, requested policy.Requested) (perPeriod, decided int64) {
+	size := policy.Size{Limit: requested.Limit}
+	if named := cmp.Or(c.plans.Named(requested.Plan), c.patterns.Match([]byte(key))); named != nil && size.Limit == 0 {
+		size = named.Size
+	}
+	if size.Unlimited || c.policy.Limit > 0 {
+		n := int64(size.CreditsOr(c.policy.Limit))
+		return n, n
+	}
+	rate := c.policy.Rate.Resized(size.Limit, size.Burst)
+	perPeriod = int64(cmp.Or(rate.Limit, rate.Capacity))
+	return perPeriod, cmp.Or(int64(rate.Burst), perPeriod)
+}
+
+// A rule is a policy.Rule with the precomputed data that its responses need. All responses for the rule
+// share that data, so it must not be modified.
 type rule struct {
 	policy.Rule
-	// policy is the policy that Rule.Policy names. It is nil if that policy does not exist or does
-	// not serve policy.Consume.
-	policy *policy.Policy
-	// limit is the limit as responses report it. All responses for this rule share it, so it must
-	// not be modified.
+	// counter is the policy that Rule.Policy names. It is zero if that policy does not exist or cannot
+	// count requests.
+	counter
+	// limit is the limit that responses report for most keys.
 	limit *envoyv1.Limit
-	// overrideLimit is the limit that the request's descriptor specifies, or 0 if it specifies
-	// none.
-	overrideLimit int64
+	// metadata holds the fields of Rule.Metadata.
+	metadata valueMap
 }
 
 // newDomains builds the domains from all policies of the cluster, which are keyed by name.
 func newDomains(policies map[string]*policy.Policy) *domains {
+	counters := map[string]counter{}
+	for name, p := range policies {
+		if p.Serves(policy.Consume) {
+			counters[name] = newCounter(p)
+		}
+	}
 	all := domains{}
 	for name, p := range policies {
 		if p.Kind != policy.Domain {
 			continue
 		}
-		rules := p.Rules.All()
-		d := &domain{table: descriptor.NewTable(rules), policies: policies}
-		for _, r := range rules {
-			d.rules = append(d.rules, newRule(r, policies[r.Policy]))
+		d := &domain{table: descriptor.NewTable(p.EnvoyDomain(), policies), counters: counters}
+		for _, r := range d.table.Rules() {
+			d.rules = append(d.rules, d.newRule(r))
 		}
 		all[name] = d
 	}
 	return &all
 }
 
-// newRule returns the rule for r. p is the policy that r names, or nil if there is none.
-func newRule(r policy.Rule, p *policy.Policy) rule {
-	if p == nil || !p.Serves(policy.Consume) {
-		return rule{Rule: r, limit: wireLimit(r.Name, 0, r.Deny)}
+// newRule returns the rule for r.
+func (d *domain) newRule(r policy.Rule) rule {
+	built := rule{Rule: r, counter: d.counters[r.Policy]}
+	if p := built.policy; p == nil {
+		built.limit = wireLimit(r.Name, 0, r.Deny)
+	} else {
+		built.limit = wireLimit(r.Name, cmp.Or(r.Limit, int64(p.Limit), int64(p.Rate.Limit), int64(p.Rate.Capacity)), descriptor.Period(p))
 	}
-	n, period := int64(p.Limit), p.Cadence.Period
-	switch {
-	case p.Rate.Period > 0:
-		n, period = int64(min(p.Rate.Limit, math.MaxUint32)), escrow.Millis(p.Rate.Period)
-	case !p.UsesLedger() && p.Kind != policy.Meter:
-		n = int64(min(p.Rate.Capacity, math.MaxUint32))
-	case p.Cadence.Kind != escrow.Fixed:
-		period = policy.Units[calendarUnits[p.Cadence.Kind]-1].Period
+	if r.Metadata != "" {
+		// Neither call can fail, because a valid rule has a JSON object.
+		var fields map[string]any
+		_ = json.Unmarshal([]byte(r.Metadata), &fields)
+		metadata, _ := structpb.NewStruct(fields)
+		built.metadata = metadata.GetFields()
 	}
-	return rule{Rule: r, policy: p, limit: wireLimit(r.Name, n, period)}
+	return built
 }
 
-// calendarUnits maps each calendar cadence to Envoy's unit. The unit u is policy.Units[u-1].
-var calendarUnits = map[escrow.Kind]envoyv1.Unit{
-	escrow.CalendarDay: envoyv1.Unit_UNIT_DAY, escrow.CalendarWeek: envoyv1.Unit_UNIT_WEEK, escrow.CalendarMonth: envoyv1.Unit_UNIT_MONTH,
+// requestFor returns the size that a request must name to get the rule's limit for key. It is zero if the
+// policy gives the key that limit anyway, so that the request can be decided from leased credits.
+func (r *rule) requestFor(key string) policy.Requested {
+	if r.Limit == 0 {
+		return policy.Requested{Plan: r.Plan}
+	}
+	if limit, _ := r.limitsOf(key, policy.Requested{}); limit == r.Limit {
+		return policy.Requested{}
+	}
+	return policy.Requested{Limit: r.Limit}
+}
+
+// reportedLimit returns the limit that a response reports with d, which is a decision for key.
+func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
+	if r.policy == nil || r.policy.Kind == policy.Fair || d.Limit == 0 { // A fair policy's decisions have the tenant's share.
+		return r.limit
+	}
+	n, rate := d.Limit, &r.policy.Rate
+	if rate.Name == policy.GCRA || r.windows != nil {
+		// A decision says neither which window it describes, nor the rate that goes with its burst. So look for the
+		// window that has its limit. If there is none, the key has a record, whose burst is scaled with its limit.
+		if perPeriod, decided := r.limitsOf(key, r.requestFor(key)); decided == d.Limit {
+			n = perPeriod
+		} else if limit := r.windowLimit(key, d); limit != nil {
+			return limit
+		} else if rate.Name == policy.GCRA {
+			n = int64(min(float64(n)*rate.Limit/rate.Burst, math.MaxUint32))
+		}
+	}
+	if clamp32(n) == r.limit.RequestsPerUnit {
+		return r.limit
+	}
+	return wireLimit(r.Name, n, descriptor.Period(r.policy))
+}
+
+// windowLimit returns the limit of the additional window that has the limit of d, or nil if none has.
+func (r *rule) windowLimit(key string, d *strategy.Decision) *envoyv1.Limit {
+	for i := range r.windows {
+		w := &r.windows[i]
+		if perPeriod, decided := w.limitsOf(key, policy.Requested{Plan: r.Plan}); decided == d.Limit {
+			return wireLimit(r.Name, perPeriod, descriptor.Period(w.policy))
+		}
+	}
+	return nil
 }
 
 // wireLimit returns Envoy's representation of n requests per period, in the longest unit that
@@ -97,15 +179,14 @@ func wireLimit(name string, n int64, period escrow.Millis) *envoyv1.Limit {
 func clamp32(n int64) uint32 { return uint32(min(max(n, 0), math.MaxUint32)) }
 
 // find returns the rule that matches the descriptor w and the key under which w is counted. The
-// rule is nil if none matches. name is the name of the domain in the request.
-func (d *domain) find(name string, w *envoyv1.Descriptor) (*rule, string, error) {
+// rule is nil if none matches.
+func (d *domain) find(w *envoyv1.Descriptor) (*rule, string, error) {
 	entries := make(policy.Descriptor, 0, 4)
 	for _, e := range w.Entries {
 		entries = append(entries, policy.Entry{Key: e.Key, Value: string(e.Value)})
 	}
 	if w.Limit != nil {
-		r, err := d.override(name, w.Limit)
-		return r, descriptor.Key(entries), err
+		return d.override(entries, w.Limit)
 	}
 	i, key := d.table.Find(entries)
 	if i < 0 {
@@ -114,24 +195,21 @@ func (d *domain) find(name string, w *envoyv1.Descriptor) (*rule, string, error)
 	return &d.rules[i], key, nil
 }
 
-// override returns the rule for a descriptor that specifies its own limit.
-func (d *domain) override(name string, o *envoyv1.Override) (*rule, error) {
+// override returns the rule and the key for a descriptor that brings its own limit.
+func (d *domain) override(entries policy.Descriptor, o *envoyv1.Override) (*rule, string, error) {
 	if o.Unit < 1 || int(o.Unit) > len(policy.Units) {
-		return nil, status.Errorf(codes.InvalidArgument, "limit.unit: got %d, want a unit from second to year", o.Unit)
+		return nil, "", status.Errorf(codes.InvalidArgument, "limit.unit: got %d, want a unit from second to year", o.Unit)
 	}
 	unit, times := policy.Units[o.Unit-1].Period, escrow.Millis(max(1, o.UnitMultiplier.GetValue()))
-	if times > escrow.MaxPeriod/unit {
-		return nil, status.Errorf(codes.InvalidArgument, "limit.unit_multiplier: got %d, want at most %d", times, escrow.MaxPeriod/unit)
+	if most := escrow.MaxPeriod / unit; times > most {
+		return nil, "", status.Errorf(codes.InvalidArgument, "limit.unit_multiplier: got %d, want at most %d", times, most)
 	}
-	r, period := &rule{overrideLimit: int64(o.RequestsPerUnit)}, times*unit
-	if r.overrideLimit == 0 {
-		r.Deny = period
+	own, key := policy.Rule{Limit: int64(o.RequestsPerUnit)}, ""
+	if own.Limit == 0 {
+		own.Deny = times * unit
 	} else {
-		r.Policy = policy.OverrideName(name, period)
+		own.Policy, key = d.table.FindOverride(entries, times*unit)
 	}
-	if p := d.policies[r.Policy]; p != nil && p.IsOverride() {
-		r.policy, r.overrideLimit = p, min(r.overrideLimit, int64(p.Limit))
-	}
-	r.limit = wireLimit("", r.overrideLimit, period)
-	return r, nil
+	r := d.newRule(own)
+	return &r, key, nil
 }

@@ -11,13 +11,13 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
-	"google.golang.org/protobuf/types/known/structpb"
 )
 
 // maxDescriptors bounds the number of descriptors in a request. At most edge.MaxParts of them may
@@ -50,7 +50,7 @@ func (it *item) isEnforced() bool { return it.rule != nil && !it.rule.Unlimited 
 // part returns the stack part that charges cost to the item's key. The item's rule must have a
 // policy.
 func (it *item) part(cost int64) policy.Part {
-	return policy.Part{Policy: it.rule.policy, Key: it.key, Cost: cost, Local: true, Limit: it.rule.overrideLimit}
+	return policy.Part{Policy: it.rule.policy, Key: it.key, Cost: cost, Local: true, Requested: it.rule.requestFor(it.key)}
 }
 
 // shouldRateLimit decides an RLS request. An error is a gRPC status, and means that no decision was
@@ -82,19 +82,33 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	for i := range items {
 		res.Statuses[i] = items[i].buildStatus(now, binding)
 	}
-	if binding != nil {
-		res.DynamicMetadata = binding.buildMetadata()
-	}
+	res.DynamicMetadata = buildMetadata(req, items, binding)
 	return res, nil
 }
 
-// bindingItem returns the item with the longest wait among those that deny the request, or nil if no
-// item does.
+// bindingItem returns the item that denies the request for the longest time, or nil if the decisions
+// so far do not deny the request. The items in quota mode deny it only if all of them are over their
+// limits, and only until the first of them has room again.
 func bindingItem(items []item) (binding *item) {
+	var quota *item
+	hasQuotaLeft := false
 	for i := range items {
-		if it := &items[i]; it.isOverLimit() && it.isEnforced() && (binding == nil || it.Wait() > binding.Wait()) {
-			binding = it
+		it := &items[i]
+		denies := it.isOverLimit() && it.isEnforced()
+		switch {
+		case it.rule == nil || it.rule.Unlimited:
+		case !it.rule.QuotaMode:
+			if denies && (binding == nil || it.Wait() > binding.Wait()) {
+				binding = it
+			}
+		case !denies:
+			hasQuotaLeft = true
+		case quota == nil || it.Wait() < quota.Wait():
+			quota = it
 		}
+	}
+	if quota != nil && !hasQuotaLeft && (binding == nil || quota.Wait() > binding.Wait()) {
+		return quota
 	}
 	return binding
 }
@@ -122,7 +136,7 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 		return items, nil
 	}
 	for i, w := range req.Descriptors {
-		r, key, err := d.find(req.Domain, w)
+		r, key, err := d.find(w)
 		switch it := &items[i]; {
 		case err != nil:
 			return nil, err
@@ -184,18 +198,17 @@ func checkPolicies(items []item) error {
 	return nil
 }
 
-// decide decides the enforced items. It always charges the reported costs, and then charges either
-// all of the other costs or none.
+// decide decides the enforced items. It always charges the reported costs, and charges the other costs
+// only if the request is allowed. An allowed request is not charged to those of its items in quota mode
+// that are over their limits.
 func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err error) {
 	var consumed, meters []*item
 	charged := make([]*item, 0, 4)
-	allowed = true
 	for i := range items {
 		switch it := &items[i]; {
 		case !it.isEnforced():
 		case it.rule.Deny != 0:
 			it.deny()
-			allowed = false
 		case it.reported || it.hits == 0:
 			consumed = append(consumed, it)
 		case it.rule.policy.Kind == policy.Meter:
@@ -205,26 +218,34 @@ func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err er
 			charged = append(charged, it)
 		}
 	}
+	deniedByRule := bindingItem(items) != nil
 	err = s.consume(ctx, consumed, (*item).reportedCost)
-	if !allowed {
+	if deniedByRule {
 		return false, nil
 	}
-	if slices.ContainsFunc(consumed, (*item).isOverLimit) {
+	if bindingItem(items) != nil {
 		s.findOtherDenials(ctx, charged)
 		return false, nil
 	}
 	if err != nil {
 		return false, err
 	}
-	if len(charged) > 0 {
-		if allowed, err := s.charge(ctx, charged...); !allowed {
+	for len(charged) > 0 {
+		fits, err := s.charge(ctx, charged...)
+		if fits {
+			break
+		}
+		if err != nil || bindingItem(items) != nil {
 			return false, err
 		}
+		// Only items in quota mode were denied, and another one may have room.
+		charged = slices.DeleteFunc(charged, (*item).isOverLimit)
 	}
-	if err := s.consume(ctx, meters, (*item).fullCost); err != nil || slices.ContainsFunc(meters, (*item).isOverLimit) {
+	if err := s.consume(ctx, slices.DeleteFunc(meters, (*item).isOverLimit), (*item).fullCost); err != nil || bindingItem(items) != nil {
 		return false, err
 	}
-	return s.awaitLeakyDelay(ctx, append(charged, consumed...)), nil
+	s.awaitLeakyDelay(ctx, append(charged, consumed...))
+	return bindingItem(items) == nil, nil
 }
 
 // findOtherDenials sets the decisions of those items of a denied request that would deny it too, so that
@@ -286,15 +307,13 @@ func (s *Server) preview(ctx context.Context, it *item) {
 		return
 	}
 	var err error
-	it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key)
-	it.decided = err == nil
-	if p.Limit > 0 {
-		// Peek used the policy's limit, so adjust its decision to the descriptor's own limit.
-		it.Remaining -= it.Limit - p.Limit
-		if it.Allowed && it.Remaining <= 0 {
-			it.Allowed, it.Reason, it.RetryAfter = false, strategy.ReasonLimit, max(1, it.ResetAt-int64(s.cfg.Clock()))
-		}
+	if p.Requested == (policy.Requested{}) {
+		it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key)
+	} else {
+		result := s.cfg.Consume(ctx, []policy.Part{it.part(0)})[0]
+		it.Decision, err = result.Decision, result.Err
 	}
+	it.decided = err == nil
 }
 
 // charge decides items as one stack, and charges all of them or none.
@@ -307,6 +326,7 @@ func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err 
 			parts[i].MaxDelay = it.rule.policy.MaxDelayWithin(end.Sub(begin).Milliseconds())
 		}
 	}
+	requestLowestLimits(items, parts)
 	v, err := s.cfg.Tier.CheckAll(ctx, parts)
 	if err != nil {
 		return false, err
@@ -320,16 +340,32 @@ func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err 
 	return v.Decision().Allowed, nil
 }
 
+// requestLowestLimits makes the parts that have the same policy and key request the lowest of their limits,
+// because a stack allows only one limit for a count. parts[i] belongs to items[i].
+func requestLowestLimits(items []*item, parts []policy.Part) {
+	for i := range parts {
+		for j := range parts {
+			a, b := &parts[i], &parts[j]
+			if a.Requested == b.Requested || a.Policy != b.Policy || a.Key != b.Key {
+				continue
+			}
+			own, _ := items[i].rule.limitsOf(a.Key, a.Requested)
+			if other, _ := items[i].rule.limitsOf(b.Key, b.Requested); other <= own {
+				a.Requested = b.Requested
+			}
+		}
+	}
+}
+
 // awaitLeakyDelay waits for the longest delay that a leaky bucket assigned to any of the items. If
-// the delay would outlast the call, or if ctx ends first, it marks that item as denied and returns
-// false.
-func (s *Server) awaitLeakyDelay(ctx context.Context, items []*item) bool {
+// the delay would outlast the call, or if ctx ends first, it marks that item as denied.
+func (s *Server) awaitLeakyDelay(ctx context.Context, items []*item) {
 	if len(items) == 0 {
-		return true
+		return
 	}
 	last := slices.MaxFunc(items, func(a, b *item) int { return cmp.Compare(a.Delay, b.Delay) })
 	if last.Delay <= 0 {
-		return true
+		return
 	}
 	delay := time.Duration(last.Delay) * time.Millisecond
 	end, _ := ctx.Deadline()
@@ -338,14 +374,13 @@ func (s *Server) awaitLeakyDelay(ctx context.Context, items []*item) bool {
 		admission.Yield(ctx) // A delayed call is no work, and must not keep other calls waiting.
 		select {
 		case <-time.After(delay):
-			return true
+			return
 		case <-ctx.Done():
 		}
 	}
 	// The item has been charged, so a retry must wait until the queue is short enough for its deadline.
 	last.Allowed, last.Reason, last.Remaining = false, strategy.ReasonLimit, 0
 	last.RetryAfter = max(1, last.ResetAt-int64(s.cfg.Clock())-timeLeft.Milliseconds())
-	return false
 }
 
 // buildStatus returns the item's status for the response. now is the cluster clock, and binding is the
@@ -359,13 +394,17 @@ func (it *item) buildStatus(now clock.Millis, binding *item) *envoyv1.Status {
 	if !it.decided {
 		return st
 	}
-	st.CurrentLimit, st.LimitRemaining = it.rule.limit, clamp32(it.Remaining)
+	if it.Allowed && it.Limit == int64(escrow.MaxCredits) { // The key is unlimited.
+		st.LimitRemaining = math.MaxUint32
+		return st
+	}
+	st.CurrentLimit, st.LimitRemaining = it.rule.reportedLimit(it.key, &it.Decision), clamp32(it.Remaining)
 	denial := it
 	if !it.Allowed && it.isEnforced() {
 		// Envoy takes its headers from any one of the statuses, so each needs the wait of the whole request.
-		st.Code, denial = envoyv1.Code_CODE_OVER_LIMIT, binding
+		st.Code, denial = envoyv1.Code_CODE_OVER_LIMIT, cmp.Or(binding, it)
 	}
-	if denial.Reason == strategy.ReasonTooLarge {
+	if denial.isDeniedForever() {
 		return st
 	}
 	ms := it.ResetAt - int64(now)
@@ -377,17 +416,5 @@ func (it *item) buildStatus(now clock.Millis, binding *item) *envoyv1.Status {
 	return st
 }
 
-// reasonKey is the field of the dynamic metadata that holds the name of a denial's reason.
-const reasonKey = "reason"
-
-// buildMetadata returns the dynamic metadata for the item's denial.
-func (it *item) buildMetadata() *structpb.Struct {
-	fields := map[string]*structpb.Value{reasonKey: structpb.NewStringValue(it.Reason.String())}
-	if it.rule.Policy != "" {
-		fields["policy"] = structpb.NewStringValue(it.rule.Policy)
-	}
-	if it.Reason != strategy.ReasonTooLarge {
-		fields["retry_after_ms"] = structpb.NewNumberValue(float64(it.RetryAfter))
-	}
-	return &structpb.Struct{Fields: fields}
-}
+// isDeniedForever reports whether the item is denied in a way that waiting does not change.
+func (it *item) isDeniedForever() bool { return it.Wait() == math.MaxInt64 }

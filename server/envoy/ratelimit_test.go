@@ -2,6 +2,7 @@ package envoy
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"log/slog"
 	"math"
@@ -14,6 +15,7 @@ import (
 
 	"go.opentelemetry.io/otel/metric/noop"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/structpb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
@@ -40,6 +42,11 @@ descriptors:
   - { key: path, value: /a/*/b, share_threshold: true, rate_limit: { unit: second, unit_multiplier: 30, requests_per_unit: 5 } }
   - { key: path, value: /a*, descriptors: [ { key: user, rate_limit: { unit: minute, requests_per_unit: 1 } } ] }
   - { key: wide, rate_limit: { unit: hour, requests_per_unit: 4000000000 } }
+  - { key: model, value: a, quota_mode: true, rate_limit: { unit: minute, requests_per_unit: 1 }, metadata: { a: 1, to: { x: a } } }
+  - { key: model, value: b, quota_mode: true, rate_limit: { unit: hour, requests_per_unit: 3 }, metadata: { to: { x: b, y: b } } }
+  - { key: model, value: none, quota_mode: true, rate_limit: { unit: hour, requests_per_unit: 0 } }
+  - { key: model, value: free, quota_mode: true, rate_limit: { unlimited: true }, metadata: { free: true } }
+  - { key: model, value: trial, quota_mode: true, shadow_mode: true, rate_limit: { unit: hour, requests_per_unit: 0 } }
 `
 
 type testNode struct {
@@ -196,8 +203,28 @@ func TestAnswers(t *testing.T) {
 			user=ann ~1 +0 → OVER_LIMIT 0/1!
 			user=ann ~9 → OK 7/9
 			user=ann ~9 +0 → OK 7/9
+			user=ann → OVER_LIMIT 0/2!
+			user=ann ~9 user=ann → OVER_LIMIT 0/2! 0/2!
+			team=u team=u ~9 team=u ~20 → OK 6/9 6/9 6/9
 			other=ann ~9 → OK 8/9
+			path=/a/1/b → OK 4/5
+			path=/a/1/b ~9 → OK 8/9
 			user=root ~0 → OVER_LIMIT 0/0!`,
+		"quota mode": `
+			model=a model=b team=t → OK 0/1 2/3 99/100
+			model=a model=b team=t → OK 0/1! 1/3 98/100
+			model=a team=t → OVER_LIMIT 0/1! 98/100
+			model=a model=free other=x → OVER_LIMIT 0/1! all -
+			model=a model=trial → OK 0/1! 0/0
+			model=b user=banned → OVER_LIMIT - 0/0!
+			model=none model=b → OK 0/0! 0/3
+			model=a model=b model=none team=t → OVER_LIMIT 0/1! 0/3! 0/0! 98/100
+			team=t → OK 97/100`,
+		"quota mode with costs that are known afterwards": `
+			model=a +2 model=b +2 → OK 0/1! 1/3
+			model=a +0 model=b +0 team=t → OK 0/1! 1/3 99/100
+			model=a +2 model=b +2 → OVER_LIMIT 0/1! 0/3!
+			model=a +0 model=b +0 team=t → OVER_LIMIT 0/1! 0/3! -`,
 		"replaces": `
 			user=ann paid=ann → OK - 4/5
 			user=ann → OK 1/2`,
@@ -239,6 +266,163 @@ func TestStatusFieldsForHeaders(t *testing.T) {
 				t.Errorf("%s: %q, want %q", text, got, want)
 			}
 		}
+	})
+}
+
+func TestDynamicMetadata(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, fakecluster.FromFile(t, rules), "n")
+		const described = `"descriptors":[{"entries":["model=a"]},{"entries":["model=b"]}],"domain":"d"`
+		for _, step := range [][2]string{
+			{"user=ann model=free", `{}`},
+			{"model=a model=b", `{` + described + `,"metadata":{"a":1,"to":{"x":"a","y":"b"}}}`},
+			{"model=a model=b", `{` + described + `,"metadata":{"to":{"x":"b","y":"b"}}}`},
+			{"model=b,x=%FF +0 model=b", `{"descriptors":[{"entries":["model=b","x=` + "\ufffd" + `"],"hitsAddend":0},` +
+				`{"entries":["model=b"]}],"domain":"d","metadata":{"to":{"x":"b","y":"b"}}}`},
+			// The request can pass again as soon as one of the quotas has room.
+			{"model=a model=b", `{` + described + `,"key":"a","policy":"d/model","reason":"LIMIT","retry_after_ms":60000}`},
+		} {
+			res, err := n.shouldRateLimit(t.Context(), request(step[0]))
+			if err != nil {
+				t.Fatal(err)
+			}
+			if retry := res.DynamicMetadata.GetFields()["retry_after_ms"]; retry != nil {
+				res.DynamicMetadata.Fields["retry_after_ms"] = structpb.NewNumberValue(1000 * math.Ceil(retry.GetNumberValue()/1000))
+			}
+			if got, err := json.Marshal(res.DynamicMetadata.AsMap()); string(got) != step[1] {
+				t.Errorf("%s:\ngot  %s, %v\nwant %s", step[0], got, err, step[1])
+			}
+		}
+	})
+}
+
+// domainOf returns an envoyproxy/ratelimit configuration for the domain d. Each word of text is a
+// descriptor of one or two entries, a colon and a limit per minute. A ! after the first entry sets
+// share_threshold.
+func domainOf(text string) string {
+	var order []string
+	nested := map[string]string{}
+	for word := range strings.FieldsSeq(text) {
+		entries, limit, _ := strings.Cut(word, ":")
+		first, second, isNested := strings.Cut(entries, ",")
+		if nested[first] == "" {
+			order = append(order, first)
+		}
+		rule := "rate_limit: {unit: minute, requests_per_unit: " + limit + "}"
+		if isNested {
+			e := policy.ParseDescriptor(second)[0]
+			rule = fmt.Sprintf("{key: %q, value: %q, %s},", e.Key, e.Value, rule)
+		}
+		nested[first] += rule
+	}
+	file := "domain: d\ndescriptors:\n"
+	for _, first := range order {
+		entry, shared := strings.CutSuffix(first, "!")
+		e, rest := policy.ParseDescriptor(entry)[0], nested[first]
+		if rest[0] == '{' {
+			rest = "descriptors: [" + rest + "]"
+		}
+		file += fmt.Sprintf("- {key: %q, value: %q, share_threshold: %v, %s}\n", e.Key, e.Value, shared, rest)
+	}
+	return file
+}
+
+// A descriptor keeps its count when another rule begins to match it, as in envoyproxy/ratelimit.
+func TestRulesShareCounts(t *testing.T) {
+	long := strings.Repeat("x", 100)
+	for _, tt := range []struct {
+		name, before, after, descriptor string
+		// used requests pass under the first rules. Then want more pass under the second ones.
+		used, want int
+	}{
+		{"raised", "user:10", "user:10 user=ann:15", "user=ann", 10, 5},
+		{"cut", "user:10", "user:10 user=bob:5", "user=bob", 8, 0},
+		{"another value", "user:10", "user:10 user=bob:5", "user=ann", 8, 2},
+		{"the request's limit", "user:10", "user:10", "user=cy ~15", 10, 5},
+		{"the request's limit and no rule", "user=cy:10 user=ann:1", "user=ann:1", "user=cy ~15", 10, 5},
+		{"removed", "user:10 user=ann:15", "user:10", "user=ann", 7, 3},
+		{"general rule added", "user=ann:15", "user:10 user=ann:15", "user=ann", 12, 3},
+		{"general rule removed", "user:10 user=ann:15", "user=bob:1 user=ann:15", "user=ann", 12, 3},
+		{"long value", "user:10", "user:10 user=" + long + ":15", "user=" + long, 10, 5},
+		{"wildcard", "user:10", "user:10 user=a*:15", "user=ann", 10, 5},
+		{"inner wildcard", "user:10", "user:10 user=a*n:15", "user=ann", 10, 5},
+		{"inner wildcard and a long value", "user:10", "user:10 user=x*y:15", "user=" + long + "y", 10, 5},
+		{"long prefix", "user:10", "user:10 user=" + long + "a*:12 user=" + long + "b*:15", "user=" + long + "a", 10, 2},
+		{"the first wildcard wins", "user:10", "user:10 user=a*:12 user=an*:15", "user=ann", 10, 2},
+		{"nested", "org,user:10", "org,user:10 org=x,user:15", "org=x,user=ann", 10, 5},
+		{"nested value", "org,user:10", "org,user:10 org,user=ann:15", "org=x,user=ann", 10, 5},
+		{"the outer entry wins", "org,user:10", "org,user=annette:15 org=x,user:12", "org=x,user=annette", 10, 2},
+		{"shared", "path=/a*!:10", "path:3 path=/a*!:15 path=/ab:1", "path=/a1", 10, 5},
+		{"shared and nested", "path=/a*!,user:10", "path=/a*!,user:10 path=/a*!,user=ann:15", "path=/a1,user=ann", 10, 5},
+		{"newly shared", "path=/a*:10", "path=/a*!:15", "path=/a1", 10, 15},
+		{"taken out of a shared rule", "path=/a*!:10", "path=/a*!:10 path=/a1:4", "path=/a1", 10, 4},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := fakecluster.FromFile(t, domainOf(tt.before))
+				n := startNode(t, c, "n")
+				plain, _, _ := strings.Cut(tt.descriptor, " ")
+				if got := n.countAllowed(plain, tt.used); got != tt.used {
+					t.Fatalf("%d of the first %d requests passed", got, tt.used)
+				}
+				c.ApplyFile(t, domainOf(tt.after))
+				time.Sleep(10 * time.Millisecond)
+				if got := n.countAllowed(tt.descriptor, 20); got != tt.want {
+					t.Errorf("%d more requests passed, want %d", got, tt.want)
+				}
+			})
+		})
+	}
+}
+
+// countAllowed sends the same request several times, and returns how often it was allowed.
+func (n *testNode) countAllowed(text string, times int) (allowed int) {
+	for range times {
+		if strings.HasPrefix(n.ask(text), "OK") {
+			allowed++
+		}
+		time.Sleep(time.Millisecond)
+	}
+	return allowed
+}
+
+func TestRulesForValuesAreLeased(t *testing.T) {
+	for _, descriptor := range []string{"user=ann", "user=bob", "org=x,method=GET", "org=x,method=POST"} {
+		synctest.Test(t, func(t *testing.T) {
+			c := fakecluster.FromFile(t, domainOf("user:5 user=ann:1000 user=b*:1000 org,method:5 org,method=GET:1000 org,method=P*:1000"))
+			if got := startNode(t, c, "n").countAllowed(descriptor, 1010); got != 1000 || c.Index() > 250 {
+				t.Errorf("%s: %d allowed with %d entries, want 1000 with few", descriptor, got, c.Index())
+			}
+		})
+	}
+}
+
+func TestRulesWithPlans(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		startNode(t, fakecluster.FromFile(t, `version: 2
+limiters:
+  api: {strategy: fixedWindow, limit: 2, period: 1m, plans: {pro: {limit: 5}, staff: {unlimited: true}}, patterns: {"t:*": {limit: 1}}}
+  smooth: {strategy: gcra, limit: 60, period: 1m, burst: 2, plans: {pro: {limit: 120, burst: 4}}}
+  d/:
+    descriptors:
+      user: {policy: api}
+      user=ann: {policy: api, plan: pro}
+      "tier=pro,user": {policy: api, plan: pro}
+      "tier=staff,user": {policy: api, plan: staff}
+      "tier=ten,user": {policy: api, limit: 10}
+      smooth: {policy: smooth}
+      smooth=ann: {policy: smooth, plan: pro}
+`), "n").play(`
+			user=ann → OK 4/5
+			tier=pro,user=ann → OK 3/5
+			tier=ten,user=ann → OK 7/10
+			user=ann ~20 → OK 16/20
+			user=bob → OK 1/2
+			tier=pro,user=bob → OK 3/5
+			tier=staff,user=bob → OK all
+			user=t:1 → OK 0/1
+			smooth=bob → OK 1/60
+			smooth=ann → OK 3/120`)
 	})
 }
 

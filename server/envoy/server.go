@@ -12,6 +12,7 @@ import (
 	"log/slog"
 	"net"
 	"path"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -297,13 +298,18 @@ func (s *Server) Drain() {
 // ready serves no rules, because it may not know a domain yet and would allow all of that domain's
 // requests.
 func (s *Server) watchPolicies(ctx context.Context) {
+	var applied []*policy.Policy
 	for {
 		var changed <-chan struct{}
 		ready := s.cfg.Ready() == nil
 		if ready {
 			var all []*policy.Policy
 			all, changed = s.cfg.Policies()
-			s.applyPolicies(all)
+			// The channel also signals other events, and a domain with many rules takes long to build.
+			if s.domains.Load() == nil || !slices.Equal(all, applied) {
+				s.applyPolicies(all)
+			}
+			applied = all
 			s.setHealth(grpc_health_v1.HealthCheckResponse_SERVING)
 		} else {
 			s.domains.Store(nil)

@@ -5,6 +5,7 @@
 package descriptor
 
 import (
+	"cmp"
 	"strconv"
 	"strings"
 
@@ -13,7 +14,24 @@ import (
 )
 
 // A Table holds the rules of one domain. It is immutable and safe for concurrent use.
-type Table struct{ root node }
+type Table struct {
+	domain   string
+	root     node
+	rules    []policy.Rule
+	policies map[string]*policy.Policy
+	// inKey says, for each rule and each entry of its descriptor, whether the entry's value is part of
+	// the key.
+	inKey [][]bool
+	// generated holds the names of the policies that were generated from an envoyproxy/ratelimit
+	// configuration.
+	generated map[window]string
+}
+
+// A window identifies the counts that descriptors with the same entry keys have in one period.
+type window struct {
+	keys   string
+	period escrow.Millis
+}
 
 // A node is a node in the trie of rules. The path from the root to a node is a sequence of
 // descriptor entries.
@@ -31,18 +49,45 @@ type node struct {
 	patterns []*node
 }
 
-// NewTable returns a Table for rules, which must be valid.
-func NewTable(rules []policy.Rule) *Table {
-	t := &Table{root: node{rule: -1}}
-	for i, r := range rules {
+// NewTable returns the Table of an Envoy domain. policies holds the cluster's valid policies by name,
+// and must have the Domain policy of the domain. The caller must not modify them afterwards.
+func NewTable(domain string, policies map[string]*policy.Policy) *Table {
+	name := policy.DomainName(domain)
+	t := &Table{domain: domain, root: node{rule: -1}, rules: policies[name].Rules.All(), policies: policies, generated: map[window]string{}}
+	for i, r := range t.rules {
 		s := &t.root
 		for _, e := range r.Descriptor {
 			s = s.add(e)
 		}
 		s.rule, s.shared = i, r.Shared
 	}
+	// Rules with the same policy and the same entry keys build their keys in the same way, so that a
+	// rule for one value shares its count with the general rule.
+	masks := map[[2]string][]bool{}
+	for _, r := range t.rules {
+		keys, generated := r.Descriptor.WithoutValues().String(), r.HasGeneratedPolicy(name)
+		group := [2]string{r.Policy, keys}
+		if masks[group] == nil {
+			masks[group] = make([]bool, len(r.Descriptor))
+		}
+		s := &t.root
+		for i, e := range r.Descriptor {
+			s = s.next[e.Joined()]
+			if generated || !s.shared && (e.Value == "" || s.pieces != nil) {
+				masks[group][i] = true
+			}
+		}
+		t.inKey = append(t.inKey, masks[group])
+		if p := policies[r.Policy]; p != nil && generated {
+			w := window{keys, Period(p)}
+			t.generated[w] = cmp.Or(t.generated[w], p.Name)
+		}
+	}
 	return t
 }
+
+// Rules returns the rules of the domain. The caller must not modify them.
+func (t *Table) Rules() []policy.Rule { return t.rules }
 
 // add returns the child of s for the entry e, which it creates if necessary.
 func (s *node) add(e policy.Entry) *node {
@@ -61,35 +106,85 @@ func (s *node) add(e policy.Entry) *node {
 	return n
 }
 
-// NoKey is the key of a descriptor if its rule fixes all of the descriptor's values, or all but one
-// and that value is empty.
+// NoKey is the key of a descriptor if none of its values is part of the key, or only one that is
+// empty.
 const NoKey = "%"
 
 // Find returns the index of the rule that matches d, or -1 if there is none, and the key under
-// which d is counted. The key is the comma-separated list of the values that the rule does not fix.
+// which d is counted.
 //
 // Each entry of d is matched by its exact value if possible, otherwise by a pattern, and otherwise
 // by its key alone. There is no backtracking.
-func (t *Table) Find(d policy.Descriptor) (rule int, key string) {
-	s, open := &t.root, make([]string, 0, 4)
-	for i, e := range d {
+//
+// The key is a comma-separated list of values. Under a generated policy it has all values of d. Under
+// another policy it lacks the values that are fixed by all rules with that policy and these entry keys.
+// The pattern of a shared rule takes the place of the value that it matches, and counts as fixed.
+func (t *Table) Find(d policy.Descriptor) (rule int, key string) { return t.find(d, true) }
+
+// find implements Find. If share is false, no pattern takes the place of a value.
+func (t *Table) find(d policy.Descriptor, share bool) (rule int, key string) {
+	s, path := &t.root, make([]*node, 0, 4)
+	for _, e := range d {
 		s = s.match(e)
 		if s == nil {
 			return -1, ""
 		}
-		if s.shared {
-			e.Value = ""
+		path = append(path, s)
+	}
+	if s.rule < 0 {
+		return -1, ""
+	}
+	values := make([]string, 0, 4)
+	for i, e := range d {
+		n := path[i]
+		if n.shared && share {
+			e.Value = n.Value
 		}
 		switch {
-		case e.Key != s.Key:
+		case e.Key != n.Key:
 			// The keys differ if a wildcard covers part of the key, or if the joined "key_value"
 			// strings match but split at different underscores.
-			open = append(open, "%="+strconv.Itoa(i)+":"+policy.Descriptor{e}.String())
-		case !s.shared && (s.Value == "" || s.pieces != nil):
-			open = append(open, policy.Escape(e.Value, ","))
+			values = append(values, "%="+strconv.Itoa(i)+":"+policy.Descriptor{e}.String())
+		case t.inKey[s.rule][i] || n.shared && !share:
+			values = append(values, policy.Escape(e.Value, ","))
 		}
 	}
-	return s.rule, keyOf(strings.Join(open, ","))
+	return s.rule, keyOf(strings.Join(values, ","))
+}
+
+// FindOverride returns the name of the policy and the key under which d is counted if the request
+// brings its own limit for the given period. That is the count which d has under the rules, if they
+// have one for that period. Otherwise the policy is that of policy.OverrideName, which may not exist.
+func (t *Table) FindOverride(d policy.Descriptor, period escrow.Millis) (name, key string) {
+	if i, key := t.find(d, false); i >= 0 {
+		if p := t.policies[t.rules[i].Policy]; p != nil && p.Kind != policy.Fair && Period(p) == period {
+			return p.Name, key
+		}
+	}
+	name = t.generated[window{d.WithoutValues().String(), period}]
+	if name == "" {
+		return policy.OverrideName(t.domain, period), Key(d)
+	}
+	values := make([]string, len(d))
+	for i, e := range d {
+		values[i] = policy.Escape(e.Value, ",")
+	}
+	return name, keyOf(strings.Join(values, ","))
+}
+
+// calendarUnits maps each calendar cadence to the name of Envoy's unit.
+var calendarUnits = map[escrow.Kind]string{escrow.CalendarDay: "day", escrow.CalendarWeek: "week", escrow.CalendarMonth: "month"}
+
+// Period returns the period of p's limit as Envoy sees it, or 0 if the limit has none. A calendar
+// month is Envoy's month.
+func Period(p *policy.Policy) escrow.Millis {
+	if p.Rate.Period > 0 {
+		return escrow.Millis(p.Rate.Period)
+	}
+	if u, ok := policy.UnitNamed(calendarUnits[p.Cadence.Kind]); ok {
+		return u.Period
+	}
+	return p.Cadence.Period
 }
 
 // Key returns a key that is made of all entries of d.

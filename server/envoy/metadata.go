@@ -1,0 +1,97 @@
+package envoy
+
+import (
+	"maps"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"google.golang.org/protobuf/types/known/structpb"
+)
+
+// reasonKey is the field of the dynamic metadata that holds the name of a denial's reason.
+const reasonKey = "reason"
+
+// valueMap holds the fields of a structpb.Struct.
+type valueMap = map[string]*structpb.Value
+
+// buildMetadata returns the dynamic metadata of the response to req, or nil if it has none. binding is
+// the result of bindingItem.
+func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *structpb.Struct {
+	var passed valueMap
+	describes := false
+	for i := range items {
+		it := &items[i]
+		if it.rule == nil || it.rule.Unlimited {
+			continue
+		}
+		describes = describes || it.rule.QuotaMode || it.rule.metadata != nil
+		if it.status.Code == envoyv1.Code_CODE_OK {
+			passed = mergeFields(passed, it.rule.metadata)
+		}
+	}
+	if !describes && binding == nil {
+		return nil
+	}
+	fields := valueMap{}
+	if describes {
+		describeRequest(fields, req)
+	}
+	if len(passed) > 0 {
+		fields["metadata"] = structValue(passed)
+	}
+	if binding != nil {
+		describeDenial(fields, binding)
+	}
+	return &structpb.Struct{Fields: fields}
+}
+
+// mergeFields returns the fields of both maps, and modifies neither. If both have a field, the value in
+// first wins, except that two structs are merged in the same way.
+func mergeFields(first, second valueMap) valueMap {
+	if len(second) == 0 {
+		return first
+	}
+	merged := maps.Clone(second)
+	for name, value := range first {
+		if a, b := value.GetStructValue(), second[name].GetStructValue(); a != nil && b != nil {
+			value = structValue(mergeFields(a.Fields, b.Fields))
+		}
+		merged[name] = value
+	}
+	return merged
+}
+
+// describeRequest adds the fields with which envoyproxy/ratelimit describes a request.
+func describeRequest(fields valueMap, req *envoyv1.RateLimitRequest) {
+	descriptors := new(structpb.ListValue)
+	for _, d := range req.Descriptors {
+		entries := new(structpb.ListValue)
+		for _, e := range d.Entries {
+			entries.Values = append(entries.Values, structpb.NewStringValue(e.Key+"="+strings.ToValidUTF8(string(e.Value), "\ufffd")))
+		}
+		described := valueMap{"entries": structpb.NewListValue(entries)}
+		if d.HitsAddend != nil {
+			described["hitsAddend"] = structpb.NewNumberValue(float64(d.HitsAddend.Value))
+		}
+		descriptors.Values = append(descriptors.Values, structValue(described))
+	}
+	fields["domain"], fields["descriptors"] = structpb.NewStringValue(req.Domain), structpb.NewListValue(descriptors)
+	if req.HitsAddend != 0 {
+		fields["hitsAddend"] = structpb.NewNumberValue(float64(req.HitsAddend))
+	}
+}
+
+// describeDenial adds the fields that explain why the item denies its request.
+func describeDenial(fields valueMap, it *item) {
+	fields[reasonKey] = structpb.NewStringValue(it.Reason.String())
+	if it.rule.Policy != "" {
+		fields["policy"], fields["key"] = structpb.NewStringValue(it.rule.Policy), structpb.NewStringValue(it.key)
+	}
+	if !it.isDeniedForever() {
+		fields["retry_after_ms"] = structpb.NewNumberValue(float64(it.RetryAfter))
+	}
+}
+
+func structValue(fields valueMap) *structpb.Value {
+	return structpb.NewStructValue(&structpb.Struct{Fields: fields})
+}
