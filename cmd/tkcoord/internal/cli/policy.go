@@ -17,6 +17,7 @@ func newPolicyCommand(a *cli) *cobra.Command {
 		newPolicyPlanCommand(a),
 		newPolicyApplyCommand(a),
 		newPolicyDeleteCommand(a),
+		newPolicyMatchCommand(a),
 	)
 	cmd.GroupID = groupPolicies
 	cmd.Example = `  tkcoord policy get > limits.yaml
