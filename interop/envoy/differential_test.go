@@ -3,10 +3,16 @@ package envoy
 import (
 	"fmt"
 	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
+	common "github.com/envoyproxy/go-control-plane/envoy/extensions/common/ratelimit/v3"
 	rls "github.com/envoyproxy/go-control-plane/envoy/service/ratelimit/v3"
+	types "github.com/envoyproxy/go-control-plane/envoy/type/v3"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
 // largestExactLimit is the largest limit that nodes never lease, so that its remaining count is exact.
@@ -76,6 +82,86 @@ func TestSameDecisions(t *testing.T) {
 				t.Error("too few requests reached a limit")
 			}
 		})
+	}
+}
+
+// randomRules returns a configuration for the domain d with a random choice of general rules and exceptions.
+// The rule for the key version has the limit version.
+func randomRules(r *rand.Rand, version int) string {
+	// entries returns rules for some values of key. Each has the fields that rest returns.
+	entries := func(key string, rest func() string) (all string) {
+		for _, value := range []string{"", "ann", "bob", "a*", "an*", "b*"} {
+			if value == "" || r.IntN(3) == 0 {
+				shared := strings.HasSuffix(value, "*") && r.IntN(2) == 0
+				all += fmt.Sprintf("{key: %s, value: %q, share_threshold: %v, %s}, ", key, value, shared, rest())
+			}
+		}
+		return all
+	}
+	limit := func() string {
+		return fmt.Sprintf("rate_limit: {unit: day, requests_per_unit: %d}", 1+r.IntN(4*version))
+	}
+	nested := func() string { return "descriptors: [" + entries("user", limit) + "]" }
+	return fmt.Sprintf("{domain: d, descriptors: [%s%s{key: version, rate_limit: {unit: day, requests_per_unit: %d}}]}",
+		entries("user", limit), entries("org", nested), version)
+}
+
+// The rules change between the requests, and some requests bring their own limit. Both sides must keep the
+// count of each descriptor, whichever rule limits it.
+func TestSameCountsAfterReload(t *testing.T) {
+	if !*long {
+		t.Skip("the test builds envoyproxy/ratelimit; run it with -long")
+	}
+	r, dir := rand.New(rand.NewPCG(3, 4)), t.TempDir()
+	rules := randomRules(r, 1)
+	at, _ := startRatelimitIn(t, dir, []string{rules})
+	c := startCluster(t, false, rules)
+	ours, theirs := c.dialAll(), dial(t, at)
+	ask := func(server rls.RateLimitServiceClient, req *rls.RateLimitRequest) *rls.RateLimitResponse {
+		res, err := server.ShouldRateLimit(t.Context(), req)
+		check(t, err)
+		return res
+	}
+	awaitRoomInDay()
+	names, denied := []string{"ann", "anna", "al", "bob", "bea", "cy"}, 0
+	const versions, requests = 12, 200
+	for version := 1; version <= versions; version++ {
+		for _, server := range append([]rls.RateLimitServiceClient{theirs}, ours.servers...) {
+			await(t, "the rules are reloaded", func() bool {
+				return ask(server, request("d", "version=x")).Statuses[0].CurrentLimit.GetRequestsPerUnit() == uint32(version)
+			})
+		}
+		for range requests {
+			req := request("d", pick(r, []string{"", "org=" + pick(r, names) + ","})+"user="+pick(r, names))
+			if r.IntN(5) == 0 {
+				req.Descriptors[0].Limit = &common.RateLimitDescriptor_RateLimitOverride{
+					RequestsPerUnit: 1 + r.Uint32N(4*uint32(version)), Unit: types.RateLimitUnit_DAY,
+				}
+			}
+			// ratelimit counts denied requests too, which shows when a limit is raised. So it gets the cost of a
+			// request only if its own response to a cost of 0 says that the request fits.
+			req.Descriptors[0].HitsAddend = wrapperspb.UInt64(0)
+			want := ask(theirs, req)
+			req.Descriptors[0].HitsAddend = nil
+			status := want.Statuses[0]
+			got := ask(ours, req)
+			if status.LimitRemaining > 0 {
+				want = ask(theirs, req)
+			} else {
+				denied++
+				want.OverallCode, status.Code = rls.RateLimitResponse_OVER_LIMIT, rls.RateLimitResponse_OVER_LIMIT
+			}
+			if got, want := formatResponse(got, nil), formatResponse(want, nil); got != want {
+				t.Fatalf("version %d, %v: tkcoord responded %q, and ratelimit %q\n%s", version, req, got, want, rules)
+			}
+		}
+		rules = randomRules(r, version+1)
+		check(t, os.Rename(write(t, dir, "next.yaml", rules), filepath.Join(dir, "ratelimit/config/0.yaml")))
+		run(t, c.dir, tkcoord(t), "policy", "apply", "--yes", "--addr", c.nodes[0].GRPC, "-f", write(t, c.dir, "next.yaml", rules))
+	}
+	t.Logf("both denied %d of %d requests", denied, versions*requests)
+	if denied < versions*requests/10 || denied > versions*requests*9/10 {
+		t.Error("too few requests were near a limit")
 	}
 }
 

@@ -68,12 +68,17 @@ func awaitListener(t *testing.T, at string) {
 // startRatelimit starts envoyproxy/ratelimit, built with its own dependencies and without
 // statistics, and a Redis that writes nothing to disk.
 func startRatelimit(t *testing.T, files []string, settings ...string) (at string, both []*host.Process) {
+	return startRatelimitIn(t, t.TempDir(), files, settings...)
+}
+
+// startRatelimitIn is like startRatelimit. ratelimit watches the files in dir/ratelimit/config.
+func startRatelimitIn(t *testing.T, dir string, files []string, settings ...string) (at string, both []*host.Process) {
 	version := strings.TrimSpace(run(t, ".", "go", "list", "-m", "-f", "{{.Version}}", ratelimitModule))
 	program := installed(t, "ratelimit-"+version, func(dir string) []string {
 		return []string{"env", "GOBIN=" + dir, "go", "install", ratelimitModule + "/src/service_cmd@" + version}
 	}) + "/service_cmd"
 	server, env := debian(t, "redis-server", "redis-tools", "redis-server", "libatomic1", "libjemalloc2", "liblzf1")
-	dir, store, at := t.TempDir(), address(t), address(t)
+	store, at := address(t), address(t)
 	redis := start(t, dir, env, server, "--bind", "127.0.0.1", "--port", port(store), "--save", "")
 	awaitListener(t, store)
 	for i, text := range files {
