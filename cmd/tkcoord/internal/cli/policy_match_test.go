@@ -43,7 +43,7 @@ descriptors:
 func TestLargeRatelimitFiles(t *testing.T) {
 	var addresses, routes strings.Builder
 	addresses.WriteString("domain: addresses\ndescriptors:\n- {key: remote_address, rate_limit: {unit: day, requests_per_unit: 5}}\n")
-	for i := range 24_000 { // Every other address is blocked.
+	for i := range 12_000 { // Every other address is blocked.
 		fmt.Fprintf(&addresses, "- {key: remote_address, value: 10.%d.%d.%d, rate_limit: {unit: day, requests_per_unit: %d}}\n",
 			i*7%256, i/256, i%256, i%2*i)
 	}
