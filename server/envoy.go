@@ -1,11 +1,9 @@
 package server
 
 import (
-	"context"
 	"errors"
 	"sync/atomic"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/envoy"
@@ -39,6 +37,7 @@ func (s *Server) openEnvoy() (err error) {
 		Gate:        s.rpc.Gate(),
 		GateName:    s.rpc.GateName,
 		Policies:    s.rpc.Policies,
+		WatchKeys:   s.rpc.WatchKeys,
 		Clock:       s.node.ClusterTime,
 		Tier:        s.tier,
 		Peek:        s.rpc.Peek,
@@ -47,9 +46,6 @@ func (s *Server) openEnvoy() (err error) {
 		Quota:       quotas,
 		Meter:       s.metrics.meter(),
 		Log:         s.log,
-	}
-	cfg.WatchKeys = func(ctx context.Context, deliver func(*tkcoordv1.WatchResponse)) {
-		s.rpc.WatchHolder(ctx, quotas.Edge.EdgeID, deliver)
 	}
 	if !s.cfg.Envoy.Insecure {
 		cfg.Credentials, cfg.Authorize, cfg.GuardStream = s.rpc.Credentials(), s.rpc.Authorize, s.rpc.GuardStream

@@ -10,7 +10,7 @@ const nodeEdgePrefix = "node:"
 // The tier calls the node's gRPC handlers directly, and they forward to the leader if necessary.
 func (s *Server) openTier() (err error) {
 	cfg := tier.DefaultConfig()
-	cfg.WatchRecalls = s.rpc.WatchHolder
+	cfg.WatchRecalls = s.rpc.WatchRecalls
 	cfg.Stack = s.rpc.CheckStack
 	cfg.Clock = s.node.ClusterTime
 	cfg.Edge.EdgeID = nodeEdgePrefix + s.node.ID()

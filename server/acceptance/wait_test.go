@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -242,6 +243,36 @@ func TestPeekOfLeasedKeysAndTokens(t *testing.T) {
 		must(t, err)
 		if d, err := e.Meter("tokens").Peek(t.Context(), "k"); err != nil || !d.Allowed || d.Remaining != 7 {
 			t.Errorf("a token budget: %+v, %v", d, err)
+		}
+	})
+}
+
+// Callers of several edges that arrive, give up and cost different amounts together use the whole limit.
+func TestWaitUnderContention(t *testing.T) {
+	policies := policyFile(map[string]string{"api": "strategy: gcra, limit: 20, period: 1s, burst: 4"})
+	runOnNode(t, policies, func(t *testing.T, c *servertest.Cluster) {
+		limiters := []*edge.Limiter{c.NewEdge().Limiter("api"), c.NewEdge().Limiter("api")}
+		var admitted atomic.Int64
+		var callers sync.WaitGroup
+		end := time.Now().Add(5 * time.Second)
+		for i := range 40 {
+			callers.Go(func() {
+				for cost := int64(1 + i%3); time.Now().Before(end); time.Sleep(33 * time.Millisecond) {
+					ctx, cancel := context.WithCancel(t.Context())
+					giveUp := time.AfterFunc(min(time.Until(end), time.Duration(1+i)*77*time.Millisecond), cancel)
+					if err := limiters[i%2].Wait(ctx, "k", cost); err == nil {
+						admitted.Add(cost)
+					} else if !errors.Is(err, context.Canceled) {
+						t.Error(err)
+					}
+					giveUp.Stop()
+					cancel()
+				}
+			})
+		}
+		callers.Wait()
+		if n := admitted.Load(); n < 97 || n > 104 {
+			t.Errorf("%d units were admitted in 5 s, want about 100", n)
 		}
 	})
 }

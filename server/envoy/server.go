@@ -19,7 +19,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
@@ -61,8 +60,8 @@ type Config struct {
 	// Ready returns nil once the node has the cluster's policies, and keeps doing so during later
 	// elections.
 	Ready func() error
-	// WatchKeys calls deliver with the notices of changed keys, until ctx ends. It may be nil.
-	WatchKeys func(ctx context.Context, deliver func(*tkcoordv1.WatchResponse))
+	// WatchKeys calls changed with the keys that are changed by hand, until ctx ends. It may be nil.
+	WatchKeys func(ctx context.Context, changed func(policy, key string))
 	// Policies returns the cluster's policies and a channel that signals their next change.
 	Policies func() (all []*policy.Policy, changed <-chan struct{})
 	// Clock returns this node's estimate of the cluster clock.
@@ -250,7 +249,7 @@ func (s *Server) Run(ctx context.Context, l net.Listener) error {
 		s.finishReports()
 	})
 	if s.cfg.WatchKeys != nil {
-		watcher.Go(func() { s.cfg.WatchKeys(ctx, s.quotas.ApplyKeyNotices) })
+		watcher.Go(func() { s.cfg.WatchKeys(ctx, s.quotas.NoteKeyChange) })
 	}
 	err := s.grpc.Serve(readyListener{l, s})
 	cancel()

@@ -75,6 +75,25 @@ func (n *Node) AwaitApplied(ctx context.Context, req *tkcoordv1.AwaitAppliedRequ
 	return &tkcoordv1.AwaitAppliedResponse{}, nil
 }
 
+// WatchKeys calls changed with each key that is changed by hand, until ctx ends. It leaves out the keys of
+// large batches.
+func (s *Server) WatchKeys(ctx context.Context, changed func(policy, key string)) {
+	reader := s.node.Replica().KeyChanges().NewReader()
+	for {
+		changes, _, more := reader.Read()
+		for _, c := range changes {
+			if !c.AllKeys {
+				changed(c.Policy, c.Key)
+			}
+		}
+		select {
+		case <-more:
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
 // After a burst of keyNoticeBurst messages with notices of keys, a Watch stream gets one such message for
 // each keyNoticeInterval. Otherwise each reset after a login would cost one message for each edge.
 const (

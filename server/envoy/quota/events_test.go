@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -93,7 +92,7 @@ func TestKeyChanges(t *testing.T) {
 				t.Fatal(err)
 			}
 			for _, n := range w.nodes {
-				n.ApplyKeyNotices(&tkcoordv1.WatchResponse{KeyNotices: []*tkcoordv1.KeyNotice{{Policy: "p", Key: key}}})
+				n.NoteKeyChange("p", key)
 			}
 		}
 		w.run(12 * time.Second)

@@ -20,7 +20,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
@@ -150,22 +149,16 @@ func (s *Service) SetPolicies(all map[string]*policy.Policy) {
 	close(s.catalog.Swap(&catalog{policies: all, replaced: make(chan struct{})}).replaced)
 }
 
-// ApplyKeyNotices makes the streams replace the assignments of the keys that m names at once, so that a
-// blocked key loses its tokens and a topped-up key gets new ones. After a notice for all keys of a policy,
-// each bucket waits for its next assignment.
-func (s *Service) ApplyKeyNotices(m *tkcoordv1.WatchResponse) {
+// NoteKeyChange makes the streams replace the assignments of a key at once, so that a blocked key loses its
+// tokens and a topped-up key gets new ones.
+func (s *Service) NoteKeyChange(policy, key string) {
 	s.mu.Lock()
-	changed := false
-	for _, notice := range m.GetKeyNotices() {
-		if g := s.budgets[budgetID{notice.Policy, notice.Key}]; g != nil && !notice.AllKeys {
-			g.changes.Add(1)
-			changed = true
-		}
-	}
+	g := s.budgets[budgetID{policy, key}]
 	s.mu.Unlock()
-	if !changed {
+	if g == nil {
 		return
 	}
+	g.changes.Add(1)
 	// A new catalog makes each stream review its buckets. If SetPolicies is faster, it has the same effect.
 	if old := s.catalog.Load(); s.catalog.CompareAndSwap(old, &catalog{policies: old.policies, replaced: make(chan struct{})}) {
 		close(old.replaced)
