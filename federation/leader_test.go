@@ -47,7 +47,7 @@ func TestWhatIsForwarded(t *testing.T) {
 	us := root.region("us")
 	for _, cmd := range []fsm.Command{
 		check("plain", 1, "k"), check("rate", 1, "k"), check("old", 1, "k"), &fsm.Admit{Policy: "db"},
-		&fsm.Reserve{Policy: "api", Wants: 1},
+		&fsm.FleetLease{Policy: "api", Wants: 1},
 		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Stack{Parts: []fsm.Part{{Policy: "api", Cost: 1}, {Policy: "rate", Cost: 1}}},
 	} {
 		root.want(fmt.Sprintf("%T %[1]v", cmd), us.Commit(cmd), fsm.ErrForward)

@@ -168,8 +168,8 @@ func drawCommand() *rapid.Generator[Command] {
 				Policy: text.Draw(t, "policy"), Keys: some(rapid.SliceOfN(text, 0, 3).Draw(t, "keys")), Cost: cost.Draw(t, "cost"),
 				MaxDelay: rapid.Int64Range(0, strategy.MaxQueue).Draw(t, "max delay"),
 			}
-		case KindReserve:
-			return &Reserve{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Wants: cost.Draw(t, "wants")}
+		case KindFleetLease:
+			return &FleetLease{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Wants: cost.Draw(t, "wants")}
 		case KindDebit:
 			return &Debit{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Tokens: cost.Draw(t, "tokens")}
 		case KindAdmit:
@@ -294,8 +294,8 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 		{"key of a check", &Check{Policy: "p", Keys: []string{"a", long}, Cost: 1}, "keys[1]"},
 		{"cost", &Check{Policy: "p", Cost: strategy.MaxCost + 1}, "cost"},
 		{"no cost", &Check{Policy: "p"}, "cost"},
-		{"wants", &Reserve{Policy: "p", Wants: -1}, "wants"},
-		{"key of a reserve", &Reserve{Policy: "p", Key: long, Wants: 1}, "key"},
+		{"wants", &FleetLease{Policy: "p", Wants: -1}, "wants"},
+		{"key of a reserve", &FleetLease{Policy: "p", Key: long, Wants: 1}, "key"},
 		{"tokens", &Debit{Policy: "p", Tokens: strategy.MaxCost + 1}, "tokens"},
 		{"debit of a policy", &Debit{Policy: long, Tokens: 1}, "policy"},
 		{"key of an admit", &Admit{Policy: "p", Key: long}, "key"},

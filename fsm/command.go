@@ -20,7 +20,7 @@ const (
 	KindAlarm     Kind = 6
 
 	KindCheck               Kind = 7
-	KindReserve             Kind = 8
+	KindFleetLease          Kind = 8
 	KindDebit               Kind = 9
 	KindAdmit               Kind = 10
 	KindRelease             Kind = 11

@@ -28,7 +28,7 @@ func TestDecodeReversesFinish(t *testing.T) {
 		&Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}, {Policy: "q", Key: "", Cost: 300}}, Any: true},
 		&Consume{Parts: []Part{{Policy: "p", Key: "k", Cost: 0, Limit: 7}, {Policy: "q", Key: "", Cost: 300}}},
 		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5},
-		&Reserve{Policy: "p", Key: "k", Wants: 1 << 50},
+		&FleetLease{Policy: "p", Key: "k", Wants: 1 << 50},
 		&Debit{Policy: "p", Key: "", Tokens: 3},
 		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}},
 		&Release{LeaseID: "5-00", Dropped: true},

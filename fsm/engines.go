@@ -64,7 +64,7 @@ var tables = [...]anyTable{
 var commandList = slices.Concat(
 	machineCommands,
 	[]commandSpec{checkCommand, stackCommand, consumeCommand}, // the engine depends on the named policy
-	[]commandSpec{exchangeCommand, reserveCommand},
+	[]commandSpec{exchangeCommand, fleetLeaseCommand},
 	[]commandSpec{debitCommand},
 	[]commandSpec{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, exchangeWithReportsCommand},
 	[]commandSpec{idempotentCommand},

@@ -237,7 +237,7 @@ func TestSharingBeginsAfterFleetLeases(t *testing.T) {
 	p.Kind, p.Batch = policy.Federated, 1
 	m := New()
 	apply(t, m, 1000, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}},
-		&Reserve{Policy: "p", Key: "a", Wants: 1})
+		&FleetLease{Policy: "p", Key: "a", Wants: 1})
 	p = fixed("p", 10, 100)
 	p.Kind = policy.Fair
 	apply(t, m, 1010, Policies{Put: []policy.Policy{p}})

@@ -76,7 +76,7 @@ func populated(t testing.TB) *Machine {
 			{Policy: "gone", Key: "k", Need: 1, Want: 1},
 		}})
 	}
-	j.apply(&Reserve{Policy: "fed", Key: "k", Wants: 2}, &Check{Policy: "fed", Keys: []string{"k"}, Cost: 3},
+	j.apply(&FleetLease{Policy: "fed", Key: "k", Wants: 2}, &Check{Policy: "fed", Keys: []string{"k"}, Cost: 3},
 		&Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}, &Check{Policy: "past", Keys: []string{"k"}, Cost: 2},
 		&Debit{Policy: "tokens", Key: "k", Tokens: 5},
 		&Check{Policy: "orphan", Keys: []string{"k"}, Cost: 1}, Policies{Delete: []string{"orphan"}})
@@ -91,7 +91,7 @@ func populated(t testing.TB) *Machine {
 	}
 	j.apply(&Idempotent{
 		Key: IdempotencyKey{1}, Command: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1},
-	}, &Idempotent{Key: IdempotencyKey{2}, Command: &Reserve{Policy: "fed", Key: "k", Wants: 1}},
+	}, &Idempotent{Key: IdempotencyKey{2}, Command: &FleetLease{Policy: "fed", Key: "k", Wants: 1}},
 		&Idempotent{Key: IdempotencyKey{3}, Command: &Admit{Policy: "guard", Key: "k", Nonce: [16]byte{9}}})
 	j.apply(Policies{Delete: []string{"gone"}}, Alarm{Kind: "clock", Node: "n1", Detail: "d"}, Step{To: 1500})
 	return j.m
@@ -203,7 +203,7 @@ func exerciseMachine(t *testing.T, m *Machine) {
 		for _, key := range []string{"k", "new"} {
 			requests = append(requests, &Stack{Parts: []Part{{Policy: p.Name, Key: key, Cost: 1}, {Policy: "rate", Key: key, Cost: 1}}})
 			requests = append(requests, &Check{Policy: p.Name, Keys: []string{key, key}, Cost: 2},
-				&Reserve{Policy: p.Name, Key: key, Wants: 2},
+				&FleetLease{Policy: p.Name, Key: key, Wants: 2},
 				&Debit{Policy: p.Name, Key: key, Tokens: 2}, &Admit{Policy: p.Name, Key: key})
 			_, _ = m.Peek(p.Name, key, policy.Requested{}, m.now) // it must not panic
 			_, _ = m.Forecast(p.Name, key, 2, policy.Requested{}, m.now)

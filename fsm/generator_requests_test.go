@@ -113,7 +113,7 @@ func (s *generator) request() Command {
 		}
 		return c
 	case 1:
-		return &Reserve{Policy: name, Key: key(), Wants: amount()}
+		return &FleetLease{Policy: name, Key: key(), Wants: amount()}
 	case 2:
 		return &Debit{Policy: name, Key: key(), Tokens: amount()}
 	case 3:

@@ -30,7 +30,7 @@ func TestEncodings(t *testing.T) {
 	for _, c := range []Command{
 		bootstrap, Step{To: 2000}, exchange, Policies{Put: []policy.Policy{pol}, Delete: []string{"q"}, ExpectVersion: 1}, Digest{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
-		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5}, &Reserve{Policy: "p", Key: "k", Wants: 1 << 50},
+		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5}, &FleetLease{Policy: "p", Key: "k", Wants: 1 << 50},
 		&Debit{Policy: "p", Tokens: 3},
 		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}, &Release{LeaseID: "5-00", Dropped: true},
 		&Heartbeat{LeaseIDs: []string{"a", "b"}},

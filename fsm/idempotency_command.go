@@ -23,7 +23,7 @@ import (
 // Consume count as one for that check.
 type Idempotent struct {
 	Key     IdempotencyKey
-	Command Command // a *Check, *Stack, *Consume, *Reserve, *Debit or *Admit
+	Command Command // a *Check, *Stack, *Consume, *FleetLease, *Debit or *Admit
 }
 
 // An IdempotencyKey identifies a request that must take effect at most once. Callers must not use
@@ -37,7 +37,7 @@ const IdempotencyTTL clock.Millis = 60_000
 // Validate reports the first field of the command that is out of range.
 func (c *Idempotent) Validate() error {
 	if !commands[c.Command.kind()].allowsIdempotent {
-		return fieldError("idempotent", fmt.Sprintf("%T", c.Command), "a Check, Stack, Consume, Reserve, Debit or Admit")
+		return fieldError("idempotent", fmt.Sprintf("%T", c.Command), "a Check, Stack, Consume, FleetLease, Debit or Admit")
 	}
 	return c.Command.Validate()
 }

@@ -33,7 +33,7 @@ type replyCodec struct {
 // replyCodecs holds the codec for each kind of reply. The indexes are stored in snapshots, so they
 // are never reused.
 var replyCodecs = [...]replyCodec{
-	1: decisionsReply, 2: reservedReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply, 7: keysChangedReply, 8: adjustedReply,
+	1: decisionsReply, 2: fleetGrantReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply, 7: keysChangedReply, 8: adjustedReply,
 }
 
 // decisionsReply encodes a Result that has only Decisions.

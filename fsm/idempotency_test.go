@@ -62,8 +62,8 @@ func repeat(tb testing.TB, t *rapid.T, m *Machine, o *Idempotent, first Result) 
 // formatResult formats a result for comparison. Of errors, it shows only whether they are nil.
 func formatResult(r Result) string {
 	s := fmt.Sprintf("%v %+v", r.Err != nil, r.Decisions)
-	if r.Reserved != nil {
-		s += fmt.Sprintf(" %+v", *r.Reserved)
+	if r.FleetGrant != nil {
+		s += fmt.Sprintf(" %+v", *r.FleetGrant)
 	}
 	if r.Admission != nil {
 		s += fmt.Sprintf(" %+v", *r.Admission)

@@ -10,54 +10,54 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Reserve is the command that grants a Fleet lease, which is a grant to a client that never reports
+// FleetLease is the command that grants a Fleet lease, which is a grant to a client that never reports
 // its usage. It grants Wants credits of a key, or as many as the window still has, which may be
 // none. The credits are valid for the rest of the window and cannot be returned. The policy must be
 // of the kind policy.Federated. A region refuses an inherited policy with ErrForward.
-type Reserve struct {
+type FleetLease struct {
 	Policy, Key string
 	Wants       int64 // in [1, strategy.MaxCost]
 }
 
-func (*Reserve) kind() Kind { return KindReserve }
+func (*FleetLease) kind() Kind { return KindFleetLease }
 
 // Validate reports the first field that is out of range.
-func (c *Reserve) Validate() error { return validateRequest(c.Policy, c.Key, "wants", c.Wants) }
+func (c *FleetLease) Validate() error { return validateRequest(c.Policy, c.Key, "wants", c.Wants) }
 
-func (c *Reserve) append(b []byte) []byte { return appendAmount(b, c.Policy, c.Key, c.Wants) }
+func (c *FleetLease) append(b []byte) []byte { return appendAmount(b, c.Policy, c.Key, c.Wants) }
 
-var reserveCommand = allowIdempotent(newCommandSpec(KindReserve, (*reader).amountView, func(v amountView) Command {
-	return &Reserve{Policy: string(v.policy), Key: string(v.key), Wants: v.n}
-}, func(m *Machine, c amountView) Result { return m.ledgers.reserve(c) }))
+var fleetLeaseCommand = allowIdempotent(newCommandSpec(KindFleetLease, (*reader).amountView, func(v amountView) Command {
+	return &FleetLease{Policy: string(v.policy), Key: string(v.key), Wants: v.n}
+}, func(m *Machine, c amountView) Result { return m.ledgers.grantFleetLease(c) }))
 
-// Reserved is the response to a Reserve.
-type Reserved struct {
-	Granted escrow.Credits // in [0, Reserve.Wants]
+// FleetGrant is the response to a FleetLease.
+type FleetGrant struct {
+	Granted escrow.Credits // in [0, FleetLease.Wants]
 	Left    escrow.Credits // credits of the window that can still be granted after this grant
 	Limit   escrow.Credits // the key's limit
 	Window  escrow.Window  // on the cluster clock: the credits' window, or the period of a recovery hold
 }
 
-var reservedReply = replyCodec{
-	matches: func(r *Result) bool { return r.Reserved != nil },
+var fleetGrantReply = replyCodec{
+	matches: func(r *Result) bool { return r.FleetGrant != nil },
 	append: func(b []byte, r *Result) []byte {
-		x := r.Reserved
+		x := r.FleetGrant
 		for _, n := range [...]int64{int64(x.Granted), int64(x.Left), int64(x.Limit), int64(x.Window.Start), int64(x.Window.End)} {
 			b = binary.AppendVarint(b, n)
 		}
 		return b
 	},
 	read: func(r *reader, res *Result) {
-		res.Reserved = &Reserved{
+		res.FleetGrant = &FleetGrant{
 			Granted: escrow.Credits(r.varint()), Left: escrow.Credits(r.varint()), Limit: escrow.Credits(r.varint()),
 			Window: escrow.Window{Start: clock.Millis(r.varint()), End: clock.Millis(r.varint())},
 		}
 	},
 }
 
-// reserve executes a Reserve.
-func (e *ledgerEngine) reserve(c amountView) Result {
-	p, err := e.m.localPolicy(c.policy, policy.Reserve)
+// grantFleetLease executes a FleetLease.
+func (e *ledgerEngine) grantFleetLease(c amountView) Result {
+	p, err := e.m.localPolicy(c.policy, policy.FleetLease)
 	if err != nil {
 		return Result{Err: err}
 	}
@@ -66,15 +66,15 @@ func (e *ledgerEngine) reserve(c amountView) Result {
 	if e.m.keys.blockedUntil(p, c.key, e.m.now) != 0 {
 		from := e.supplyOf(p, k, e.budgets.Get(e.m.tableKey(p.id, c.key)), e.m.now)
 		p.Counters.refused++
-		return Result{ResultDetails: ResultDetails{Reserved: &Reserved{Limit: from.limit, Window: from.Window}}}
+		return Result{ResultDetails: ResultDetails{FleetGrant: &FleetGrant{Limit: from.limit, Window: from.Window}}}
 	}
 	b, from := e.findCredits(p, k, 1, &d)
-	res := &Reserved{Limit: from.limit, Window: from.Window}
+	res := &FleetGrant{Limit: from.limit, Window: from.Window}
 	if !d.Allowed {
 		// A Fleet client does not wait, but its next request may find the recalled credits.
 		e.m.recallCredits(p, k, 1, 0, &d)
 		p.Counters.refused++
-		return Result{ResultDetails: ResultDetails{Reserved: res}}
+		return Result{ResultDetails: ResultDetails{FleetGrant: res}}
 	}
 	res.Left = from.left(b)
 	res.Granted = min(escrow.Credits(c.n), res.Left)
@@ -86,7 +86,7 @@ func (e *ledgerEngine) reserve(c amountView) Result {
 	case p.Overflow() == policy.Sketch:
 		e.addToSketch(p, c.key, &from, res.Granted).leased = true
 	}
-	return Result{ResultDetails: ResultDetails{Reserved: res}}
+	return Result{ResultDetails: ResultDetails{FleetGrant: res}}
 }
 
 // charge decides a strict check against the key's ledger, which is the same ledger that grants

@@ -108,7 +108,7 @@ func (r *reader) maxDelay() int64 {
 	return ms
 }
 
-// An amountView is a decoded Reserve, Debit or Part. policy and key point into the entry.
+// An amountView is a decoded FleetLease, Debit or Part. policy and key point into the entry.
 type amountView struct {
 	policy, key []byte
 	// requested is Debit.Requested. It is zero in other commands.

@@ -180,7 +180,7 @@ func TestLimitHoldsForAll(t *testing.T) {
 				}
 			},
 			"reserve": func(t *rapid.T) {
-				r := one(t, m, now, &Reserve{Policy: "p", Key: "k", Wants: rapid.Int64Range(1, 12).Draw(t, "wants")}).Reserved
+				r := one(t, m, now, &FleetLease{Policy: "p", Key: "k", Wants: rapid.Int64Range(1, 12).Draw(t, "wants")}).FleetGrant
 				in(r.Window.End)
 				taken += r.Granted
 			},

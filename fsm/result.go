@@ -175,7 +175,7 @@ type Outcome struct {
 // ResultDetails holds the parts of a Result that are specific to one kind of command. Each field is
 // zero for all other commands.
 type ResultDetails struct {
-	Reserved     *Reserved        // for Reserve
+	FleetGrant   *FleetGrant      // for FleetLease
 	Admission    *Admission       // for Admit
 	Beat         *HeartbeatResult // for Heartbeat
 	Permit       *Permit          // for Acquire

@@ -137,11 +137,11 @@ func (o *sketchOracle) lease(t *rapid.T) {
 		EdgeID: fmt.Sprint(o.seq), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: key, Want: escrow.Credits(want)}},
 	}
 	if o.p.Kind == policy.Federated && rapid.Bool().Draw(t, "fleet") {
-		c = &Reserve{Policy: "p", Key: key, Wants: want}
+		c = &FleetLease{Policy: "p", Key: key, Wants: want}
 	}
 	r, granted := one(t, o.full, o.now, c), escrow.Credits(0)
-	if r.Reserved != nil {
-		granted = r.Reserved.Granted
+	if r.FleetGrant != nil {
+		granted = r.FleetGrant.Granted
 	} else {
 		granted = r.Leases[0].Granted
 	}
@@ -393,8 +393,8 @@ func TestFleetLeaseInTheSketchKeepsItsWindow(t *testing.T) {
 		for _, recorded := range []bool{false, true} {
 			j := newJournal(t, DefaultSettings(), p)
 			j.spend(&p, "first", 1)
-			if r := j.apply(&Reserve{Policy: "p", Key: "k", Wants: 15}).Results[0].Reserved; r.Granted != 15 {
-				t.Fatalf("Reserve = %+v", r)
+			if r := j.apply(&FleetLease{Policy: "p", Key: "k", Wants: 15}).Results[0].FleetGrant; r.Granted != 15 {
+				t.Fatalf("FleetLease = %+v", r)
 			}
 			if recorded {
 				roomy := p

@@ -205,7 +205,7 @@ func TestLeasedTokensOutliveChanges(t *testing.T) {
 				one(t, m, now, Policies{Delete: []string{"p"}})
 			},
 			"debit":   func(t *rapid.T) { one(t, m, now, &Debit{Policy: name.Draw(t, "policy"), Key: "k", Tokens: 3}) },
-			"reserve": func(t *rapid.T) { one(t, m, now, &Reserve{Policy: "p", Key: "k", Wants: 2}) },
+			"reserve": func(t *rapid.T) { one(t, m, now, &FleetLease{Policy: "p", Key: "k", Wants: 2}) },
 			"exchange": func(t *rapid.T) {
 				p := name.Draw(t, "policy")
 				h := held[p]
@@ -247,7 +247,7 @@ func TestFleetLeasesOutliveATokenBudget(t *testing.T) {
 	budget.Cadence = p.Cadence
 	j := newJournal(t, DefaultSettings(), p)
 	reserve := func() escrow.Credits {
-		return j.apply(&Reserve{Policy: "p", Key: "k", Wants: 7}).Results[0].Reserved.Granted
+		return j.apply(&FleetLease{Policy: "p", Key: "k", Wants: 7}).Results[0].FleetGrant.Granted
 	}
 	first := reserve()
 	j.apply(Policies{Put: []policy.Policy{budget}})

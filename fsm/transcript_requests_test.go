@@ -145,7 +145,7 @@ func (p *words) request(word string) Command {
 	n := p.number()
 	switch word {
 	case "reserve":
-		return &Reserve{Policy: name, Key: key, Wants: n}
+		return &FleetLease{Policy: name, Key: key, Wants: n}
 	case "debit":
 		return &Debit{Policy: name, Key: key, Tokens: n}
 	}
@@ -244,7 +244,7 @@ func describeRequest(c Command, r Result) (lines []string) {
 	if r.Wait != nil {
 		add("waits for %d of %s/%s until %d", r.Wait.Cost, r.Wait.Policy, r.Wait.Key, r.Wait.Deadline)
 	}
-	if x := r.Reserved; x != nil {
+	if x := r.FleetGrant; x != nil {
 		add("granted %d in %v, left %d of %d", x.Granted, x.Window, x.Left, x.Limit)
 	}
 	if a := r.Admission; a != nil {

@@ -20,8 +20,8 @@ const (
 	Forecast
 	// Lease grants credits to an edge.
 	Lease
-	// Reserve grants a Fleet lease: credits for the rest of a window, whose use is never reported.
-	Reserve
+	// FleetLease grants a Fleet lease: credits for the rest of a window, whose use is never reported.
+	FleetLease
 	// Debit counts tokens that were already spent.
 	Debit
 	// Admit takes a slot, which the RPC Heartbeat renews and the RPC Release frees.
@@ -36,7 +36,7 @@ const (
 )
 
 var operationNames = [...]string{
-	Check: "check", Peek: "peek", Forecast: "forecast", Lease: "lease", Reserve: "reserve", Debit: "debit", Admit: "admit",
+	Check: "check", Peek: "peek", Forecast: "forecast", Lease: "lease", FleetLease: "reserve", Debit: "debit", Admit: "admit",
 	Acquire: "acquire",
 	Consume: "consume", Stack: "stack",
 }
@@ -58,7 +58,7 @@ func (p *Policy) Serves(op Operation) bool {
 		return p.Kind == Plain || p.Kind == Meter || p.Kind == TwoTier && p.Tier.Mode == Strict
 	case Lease:
 		return p.UsesLedger() && p.Kind != Guarded && !p.Sharing.Reference || p.Kind == Meter
-	case Reserve:
+	case FleetLease:
 		return p.Kind == Federated
 	case Debit:
 		return p.Kind == Meter

@@ -10,7 +10,7 @@ import (
 
 // ReserveCommand converts a request of Fleet.Reserve. The key is the caller's domain or, if the
 // domain is empty, the name of the policy.
-func ReserveCommand(req *throttlekitv1.ReserveRequest) (*fsm.Reserve, error) {
+func ReserveCommand(req *throttlekitv1.ReserveRequest) (*fsm.FleetLease, error) {
 	if req.GetAxis() == throttlekitv1.Axis_AXIS_CONCURRENCY {
 		return nil, Error(codes.Unimplemented, "fleet: the concurrency axis is not leasable; take slots with Admit",
 			reason.Unsupported, nil)
@@ -19,15 +19,15 @@ func ReserveCommand(req *throttlekitv1.ReserveRequest) (*fsm.Reserve, error) {
 	if key == "" {
 		key = req.GetPolicy()
 	}
-	cmd := &fsm.Reserve{Policy: req.GetPolicy(), Key: key, Wants: min(Cost(req.GetWants()), strategy.MaxCost)}
+	cmd := &fsm.FleetLease{Policy: req.GetPolicy(), Key: key, Wants: min(Cost(req.GetWants()), strategy.MaxCost)}
 	return cmd, nil
 }
 
-// ReserveResponse converts the result of an [fsm.Reserve]. The lease's durations are computed from
+// ReserveResponse converts the result of an [fsm.FleetLease]. The lease's durations are computed from
 // the current cluster clock, so they differ when the response is repeated for the same idempotency
 // key.
 func ReserveResponse(a Applied) *throttlekitv1.ReserveResponse {
-	r := a.Reserved
+	r := a.FleetGrant
 	left := int64(r.Window.End - a.Now)
 	l := &throttlekitv1.Lease{
 		Capacity: int64(r.Granted), SafeCapacity: int64(r.Granted), ExpiryMs: int64(r.Window.End),

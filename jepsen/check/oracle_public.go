@@ -35,9 +35,9 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 				e.windows[i] = b.applyStrictCheck(&p, key, escrow.Credits(c.Cost), &e.result.Decisions[i], e, at)
 			}
 		}
-	case *fsm.Reserve:
+	case *fsm.FleetLease:
 		if p, known := b.policy[c.Policy]; known {
-			e.windows = []*Window{b.applyFleetLease(&p, c, e.result.Reserved, e, at)}
+			e.windows = []*Window{b.applyFleetLease(&p, c, e.result.FleetGrant, e, at)}
 		}
 	case *fsm.Debit:
 		switch p, known := b.policy[c.Policy]; {
@@ -178,7 +178,7 @@ func (b *oracle) applyWait(p *policy.Policy, c *fsm.Check, wait *fsm.Wait, e *pu
 }
 
 // applyFleetLease enters a Fleet lease and returns its window.
-func (b *oracle) applyFleetLease(p *policy.Policy, c *fsm.Reserve, r *fsm.Reserved, e *publicEffect, at Problem) *Window {
+func (b *oracle) applyFleetLease(p *policy.Policy, c *fsm.FleetLease, r *fsm.FleetGrant, e *publicEffect, at Problem) *Window {
 	budget := history.Budget{Policy: p.Name, Key: c.Key}
 	at.Budget = budget.String()
 	if b.isOnHold(budget, e.now) {

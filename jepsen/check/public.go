@@ -114,7 +114,7 @@ func commandSignature(c fsm.Command) callSignature {
 	switch c := c.(type) {
 	case *fsm.Check:
 		return callSignature{history.CheckMany, c.Policy, joined(c.Keys), c.Cost, false}
-	case *fsm.Reserve:
+	case *fsm.FleetLease:
 		return callSignature{history.Reserve, c.Policy, c.Key, c.Wants, false}
 	case *fsm.Debit:
 		return callSignature{history.Debit, c.Policy, c.Key, c.Tokens, false}
@@ -145,8 +145,8 @@ func replyOf(e *publicEffect) history.PublicReply {
 		r.Decisions, r.Lease, r.Expires, r.Axis = []strategy.Decision{a.Decision}, a.LeaseID, a.ExpiresAt, a.Axis
 	case e.result.Beat != nil:
 		r.Live, r.Reclaimed, r.Expires = e.result.Beat.Live, e.result.Beat.Reclaimed, e.result.Beat.NextDeadline
-	case e.result.Reserved != nil:
-		r.Granted, r.Limit, r.End = e.result.Reserved.Granted, e.result.Reserved.Limit, e.result.Reserved.Window.End
+	case e.result.FleetGrant != nil:
+		r.Granted, r.Limit, r.End = e.result.FleetGrant.Granted, e.result.FleetGrant.Limit, e.result.FleetGrant.Window.End
 	}
 	return r
 }

@@ -105,7 +105,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 	}
 	for _, e := range x.Replayed.Public {
 		switch c := e.cmd.(type) {
-		case *fsm.Reserve:
+		case *fsm.FleetLease:
 			shared[c.Policy] = true
 		case *fsm.Admit:
 			shared[c.Policy] = true

@@ -34,7 +34,7 @@ func commandOf(c *history.Public) fsm.Command {
 	case history.Debit:
 		return &fsm.Debit{Policy: c.Policy, Key: c.Keys[0], Tokens: c.Amount}
 	case history.Reserve:
-		return &fsm.Reserve{Policy: c.Policy, Key: c.Keys[0], Wants: c.Amount}
+		return &fsm.FleetLease{Policy: c.Policy, Key: c.Keys[0], Wants: c.Amount}
 	case history.Admit:
 		return &fsm.Admit{Policy: c.Policy, Key: c.Keys[0]}
 	case history.Release:
@@ -470,7 +470,7 @@ func TestStrictCheckOracle(t *testing.T) {
 		cost  escrow.Credits
 		d     strategy.Decision
 		wants int64
-		r     fsm.Reserved
+		r     fsm.FleetGrant
 	}
 	check := func(cost escrow.Credits, allowed bool, remaining, end int64) line {
 		d := strategy.Decision{Allowed: allowed, Limit: 10, Remaining: remaining, ResetAt: end}
@@ -480,7 +480,7 @@ func TestStrictCheckOracle(t *testing.T) {
 		return line{cost: cost, d: d}
 	}
 	reserve := func(wants int64, granted, left escrow.Credits) line {
-		return line{wants: wants, r: fsm.Reserved{Granted: granted, Left: left, Limit: 10, Window: escrow.Window{Start: 1000, End: 2000}}}
+		return line{wants: wants, r: fsm.FleetGrant{Granted: granted, Left: left, Limit: 10, Window: escrow.Window{Start: 1000, End: 2000}}}
 	}
 	after := lease // a lease, when 3 were taken
 	after.granted, after.left, after.need = 6, 1, 6
@@ -510,8 +510,8 @@ func TestStrictCheckOracle(t *testing.T) {
 				case l.lease != nil:
 					l.lease.settle(b, e.index)
 				case l.wants > 0:
-					e.cmd, e.result = &fsm.Reserve{Policy: "p", Key: "a", Wants: l.wants},
-						fsm.Result{ResultDetails: fsm.ResultDetails{Reserved: &l.r}}
+					e.cmd, e.result = &fsm.FleetLease{Policy: "p", Key: "a", Wants: l.wants},
+						fsm.Result{ResultDetails: fsm.ResultDetails{FleetGrant: &l.r}}
 					b.applyPublic(e, Problem{})
 				default:
 					if l.cost > 10 {

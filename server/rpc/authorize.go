@@ -110,7 +110,7 @@ func (s *Server) authorizeRelayed(ctx context.Context, who *Caller, c *call) err
 		}
 		req, _ := c.req.(policyRequest)
 		return s.checkPermission(who, nil, c.fullMethod, req)
-	case c.needs != policy.Reserve:
+	case c.needs != policy.FleetLease:
 		return nil
 	case len(s.fleetGate.secrets()) > 0:
 		return s.fleetGate.checkDigest(c.secretDigest)

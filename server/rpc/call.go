@@ -90,7 +90,7 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	if c.idempotencyKey != "" {
 		c.scope = callerScope(callerIn(ctx))
 	}
-	if c.needs == policy.Reserve {
+	if c.needs == policy.FleetLease {
 		c.secretDigest = presentedDigest(ctx, reason.FleetSecretHeader)
 	}
 	return c, err

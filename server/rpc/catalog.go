@@ -104,10 +104,10 @@ func newCatalogSnapshot(version uint64, all []fsm.PolicyStatus) *catalogSnapshot
 		for _, w := range e.Windows.All() {
 			p.byWindow[e.Name+policy.WindowSeparator+w.Name] = e
 		}
-		p.servesFleet = p.servesFleet || e.Serves(policy.Reserve)
+		p.servesFleet = p.servesFleet || e.Serves(policy.FleetLease)
 	}
 	p.checkNames = sync.OnceValue(func() string { return p.listNames(policy.Check, policy.Debit, policy.Admit) })
-	p.fleetNames = sync.OnceValue(func() string { return p.listNames(policy.Reserve) })
+	p.fleetNames = sync.OnceValue(func() string { return p.listNames(policy.FleetLease) })
 	p.permitNames = sync.OnceValue(func() string { return p.listNames(policy.Acquire) })
 	return p
 }
@@ -156,7 +156,7 @@ func (p *catalogSnapshot) requireOne(c *call, name string) error {
 	switch {
 	case e != nil && e.Serves(c.neededOperation()):
 		return nil
-	case c.needs == policy.Reserve:
+	case c.needs == policy.FleetLease:
 		return wire.Error(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.fleetNames(),
 			reason.UnknownPolicy, nil)
 	case c.needs == policy.Acquire && e == nil:

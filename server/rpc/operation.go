@@ -25,7 +25,7 @@ var operations = [...]*operation{
 	5:              writeOperation(throttlekitv1.RateLimiter_Admit_FullMethodName, policy.Admit, admitCommand, admitResponse),
 	6:              writeOperation(throttlekitv1.RateLimiter_Release_FullMethodName, noPolicy, releaseCommand, releaseResponse),
 	7:              writeOperation(throttlekitv1.RateLimiter_Heartbeat_FullMethodName, noPolicy, heartbeatCommand, heartbeatResponse),
-	8:              writeOperation(throttlekitv1.Fleet_Reserve_FullMethodName, policy.Reserve, reserveCommand, reserveResponse),
+	8:              writeOperation(throttlekitv1.Fleet_Reserve_FullMethodName, policy.FleetLease, reserveCommand, reserveResponse),
 	9:              writeOperation(throttlekitv1.RateLimiter_CheckMany_FullMethodName, policy.Check, checkManyCommand, checkManyResponse),
 	10:             writeOperation(tkcoordv1.Edge_Exchange_FullMethodName, noPolicy, exchangeCommand, exchangeResponse),
 	11:             writeOperation(tkcoordv1.Edge_Acquire_FullMethodName, policy.Acquire, acquireCommand, acquireResponse),

@@ -240,7 +240,7 @@ func (s *forwardStream) sendReplies(replies ...*tkcoordv1.ForwardedReply) {
 // serveForwarded executes a call that the named region has forwarded. It first scopes the call's
 // idempotency key, owner, edge ID, ticket and sequence to that region. It refuses exchanges.
 func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (err error) {
-	if c.needs == policy.Reserve && len(r.fleetGate.secrets()) > 0 {
+	if c.needs == policy.FleetLease && len(r.fleetGate.secrets()) > 0 {
 		// Check the Fleet secret here, because the region may have none configured.
 		if err := r.fleetGate.checkDigest(c.secretDigest); err != nil {
 			return err

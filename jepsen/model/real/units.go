@@ -216,7 +216,7 @@ func (r *units) settle(i int, q unitRequest, ch choice) error {
 // reserve serves a Reserve. Whoever reserves may spend what it was given until the
 // window ends, in the sense in which an edge may.
 func (r *units) reserve(i int, q unitRequest, ch choice) error {
-	res, err := r.propose(&fsm.Reserve{Policy: policyName, Key: budgetKey, Wants: 1})
+	res, err := r.propose(&fsm.FleetLease{Policy: policyName, Key: budgetKey, Wants: 1})
 	if err == nil {
 		err = res.Err
 	}
@@ -227,7 +227,7 @@ func (r *units) reserve(i int, q unitRequest, ch choice) error {
 	if r.w.Rule == FleetUncounted {
 		r.given = 0
 	}
-	if g := res.Reserved; g.Granted > 0 && !q.void {
+	if g := res.FleetGrant; g.Granted > 0 && !q.void {
 		r.clients[i].reply(unitResponse{g.Window.Start, g.Granted, r.until(i, q.sent, g.Window.TTL(r.now, r.w.MaxLeaseTTL))}, ch)
 	}
 	return nil
