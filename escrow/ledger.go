@@ -200,6 +200,13 @@ func (l *Ledger) Take(n Credits) bool {
 	return true
 }
 
+// Untake gives back n credits that Take has spent, and that turned out not to be needed. The caller must
+// not give back more than it took.
+func (l *Ledger) Untake(n Credits) {
+	l.outstanding -= n
+	l.used -= n
+}
+
 // GrantUntracked grants up to n > 0 credits for the rest of the window to a client that will never
 // report whether it spent them. It returns how many it granted, which is the smaller of n and Left.
 func (l *Ledger) GrantUntracked(n Credits) Credits {

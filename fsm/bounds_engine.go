@@ -9,7 +9,7 @@ import (
 )
 
 // boundEngine divides the bounds of the replicated state by the rule of package bound. Sessions,
-// stored responses, sequences, tickets, tombstones and slots are charged to the caller whose
+// stored responses, sequences, tickets, tombstones, slots and reservations are charged to the caller whose
 // command created them (see OnBehalf), and each such record names its caller. Per-key records, key
 // records and leases are charged to their policy, because all callers of the policy share them.
 //
@@ -41,9 +41,11 @@ const (
 	boundBudgets
 	boundLeases
 	boundKeyRecords
-	// Tombstones come last because operators do not see them: they have no setting of their own,
-	// and no request is refused for lack of one.
+	boundReservations
+	// Tombstones and ended reservations come last because operators do not see them: they have no setting of
+	// their own, and no request is refused for lack of one.
 	boundTombstones
+	boundEndedReservations
 	numBounds
 )
 
@@ -52,15 +54,17 @@ var boundSpecs = [numBounds]struct {
 	name  bound.Name
 	limit func(*Settings) *int
 }{
-	boundSessions:       {"sessions", func(s *Settings) *int { return &s.MaxSessions }},
-	boundResponses:      {"responses", func(s *Settings) *int { return &s.MaxResponses }},
-	boundBatchResponses: {"batch_responses", func(s *Settings) *int { return &s.MaxBatchResponses }},
-	boundTickets:        {"tickets", func(s *Settings) *int { return &s.MaxTickets }},
-	boundSlots:          {"slots", func(s *Settings) *int { return &s.MaxSlots }},
-	boundBudgets:        {"budgets", func(s *Settings) *int { return &s.MaxBudgets }},
-	boundLeases:         {"leases", func(s *Settings) *int { return &s.MaxLeases }},
-	boundKeyRecords:     {"key_records", func(s *Settings) *int { return &s.MaxKeyRecords }},
-	boundTombstones:     {"tombstones", func(s *Settings) *int { return &s.MaxTickets }},
+	boundSessions:          {"sessions", func(s *Settings) *int { return &s.MaxSessions }},
+	boundResponses:         {"responses", func(s *Settings) *int { return &s.MaxResponses }},
+	boundBatchResponses:    {"batch_responses", func(s *Settings) *int { return &s.MaxBatchResponses }},
+	boundTickets:           {"tickets", func(s *Settings) *int { return &s.MaxTickets }},
+	boundSlots:             {"slots", func(s *Settings) *int { return &s.MaxSlots }},
+	boundBudgets:           {"budgets", func(s *Settings) *int { return &s.MaxBudgets }},
+	boundLeases:            {"leases", func(s *Settings) *int { return &s.MaxLeases }},
+	boundKeyRecords:        {"key_records", func(s *Settings) *int { return &s.MaxKeyRecords }},
+	boundReservations:      {"reservations", func(s *Settings) *int { return &s.MaxReservations }},
+	boundEndedReservations: {"ended_reservations", func(s *Settings) *int { return &s.MaxReservations }},
+	boundTombstones:        {"tombstones", func(s *Settings) *int { return &s.MaxTickets }},
 }
 
 // A charge is the number of units of a bound that one record takes, and their owner.
@@ -81,6 +85,11 @@ func (e *boundEngine) currentCaller() bound.Owner { return e.caller }
 // hasRoom reports whether the current caller may take n more units of a bound.
 func (e *boundEngine) hasRoom(id boundID, n int) bool {
 	return n <= e.usage[id].Room(e.limit(id), e.caller)
+}
+
+// ownerHasRoom reports whether an owner may take one more unit of a bound.
+func (e *boundEngine) ownerHasRoom(id boundID, owner bound.Owner) bool {
+	return e.usage[id].Room(e.limit(id), owner) > 0
 }
 
 // check returns an error that wraps ErrExhausted unless the current caller may take n more units of

@@ -53,6 +53,9 @@ const (
 	KindSetKeys   Kind = 70
 	KindAdjustKey Kind = 71
 
+	KindReserve Kind = 80
+	KindSettle  Kind = 81
+
 	KindUpgradeProbe Kind = 255 // only for upgrade tests
 )
 

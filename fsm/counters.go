@@ -36,6 +36,10 @@ type Counters struct {
 	// the region holds. used includes the usage that holders reported, even if that is more than
 	// they were granted.
 	WorstOvershoot escrow.Credits
+	// Excess is the sum of the amounts by which settled costs have exceeded their estimates.
+	Excess escrow.Credits
+	// ExpiredReservations counts the reservations that were charged in full because nobody settled them.
+	ExpiredReservations int64
 }
 
 // counters holds a policy's statistics as they are kept in the replicated state. The method export
@@ -53,6 +57,9 @@ type counters struct {
 	overflowAllowed, overflowDenied int64
 	overshoot                       escrow.Credits
 	states                          int64
+	// excess and expiredReservations are Counters.Excess and Counters.ExpiredReservations.
+	excess              escrow.Credits
+	expiredReservations int64
 }
 
 // add adds a ledger to the sums.
@@ -87,6 +94,23 @@ func (c *counters) addWithoutHolder(spent, untracked escrow.Credits) {
 	c.usedTotal = saturatingAdd(c.usedTotal, spent)
 }
 
+// countReservation corrects the counters after an estimate was charged like a cost. The estimate counts as
+// granted, but as used only when it is settled.
+func (c *counters) countReservation(estimate escrow.Credits) {
+	c.usedTotal = max(0, c.usedTotal-estimate)
+}
+
+// countSettlement counts the end of one hold of a reservation. The engine that charges an excess adds it to
+// the granted and used credits.
+func (c *counters) countSettlement(estimate, cost escrow.Credits, expired bool) {
+	c.usedTotal = saturatingAdd(c.usedTotal, min(estimate, cost))
+	c.returned = saturatingAdd(c.returned, max(0, estimate-cost))
+	c.excess = saturatingAdd(c.excess, max(0, cost-estimate))
+	if expired {
+		c.expiredReservations++
+	}
+}
+
 // countOverflow counts one decision for a key that overflows.
 func (c *counters) countOverflow(allowed bool) {
 	if allowed {
@@ -106,6 +130,7 @@ func (c *counters) export() Counters {
 		GrantedTotal: c.granted, ReturnedTotal: c.returned, Used: c.usedTotal,
 		Refused: c.refused, RefusedForOthers: c.refusedForOthers, WorstOvershoot: c.overshoot,
 		OverflowAllowed: c.overflowAllowed, OverflowDenied: c.overflowDenied,
+		Excess: c.excess, ExpiredReservations: c.expiredReservations,
 	}
 }
 
@@ -118,7 +143,7 @@ func appendCounters(b []byte, c *counters) []byte {
 	}
 	for _, n := range [...]escrow.Credits{
 		c.granted, c.returned, c.usedTotal, escrow.Credits(c.refused), escrow.Credits(c.refusedForOthers),
-		escrow.Credits(c.overflowAllowed), escrow.Credits(c.overflowDenied),
+		escrow.Credits(c.overflowAllowed), escrow.Credits(c.overflowDenied), c.excess, escrow.Credits(c.expiredReservations),
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
@@ -131,7 +156,8 @@ func (r *reader) counters() counters {
 		keys: int64(r.count(math.MaxInt64)), states: int64(r.count(math.MaxInt64)),
 		capacity: sum128{r.uvarint(), r.uvarint()}, outstanding: sum128{r.uvarint(), r.uvarint()}, used: sum128{r.uvarint(), r.uvarint()},
 		granted: total(), returned: total(), usedTotal: total(), refused: int64(total()), refusedForOthers: int64(total()),
-		overflowAllowed: int64(total()), overflowDenied: int64(total()), overshoot: escrow.Credits(r.varint()),
+		overflowAllowed: int64(total()), overflowDenied: int64(total()), excess: total(), expiredReservations: int64(total()),
+		overshoot: escrow.Credits(r.varint()),
 	}
 }
 

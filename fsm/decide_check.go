@@ -256,6 +256,7 @@ func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.
 	}
 	if !d.Allowed {
 		p.Counters.refused++
+		m.reservations.explainDenial(p, k.key, cost, d, m.now)
 	}
 }
 

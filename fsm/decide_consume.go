@@ -167,6 +167,9 @@ func consumeOne(m *Machine, p *policyState, k *locatedKey, cost, ownLimit escrow
 	default:
 		d = m.rates.consume(p, k, cost)
 	}
+	if cost == 0 {
+		m.reservations.explainDenial(p, k.key, 1, &d, m.now)
+	}
 	if until := m.keys.blockedUntil(p, k.key, m.now); until != 0 {
 		markBlocked(&d, until, m.now)
 	}

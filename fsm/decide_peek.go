@@ -39,6 +39,7 @@ func (m *Machine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strat
 	default:
 		d, recorded = m.rates.peek(p, k, now)
 	}
+	m.reservations.explainDenial(p, k.key, 1, &d, now)
 	if !recorded && !m.hasRoom(p, k.key) {
 		p.markOverflow(&d, now)
 	}

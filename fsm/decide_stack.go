@@ -143,9 +143,21 @@ type stackPart struct {
 	mayRecallTokens bool
 	// neverOverflows is true if the part is admitted even if there is no room for its record.
 	neverOverflows bool
+	// isEstimate is true if the cost is the estimate of a reservation. isPending is then set if the part is
+	// charged as pending units.
+	isEstimate, isPending bool
 	// tested is the sketch's estimate of the key when the part was tested.
 	tested strategy.Summary
 	strategy.Decision
+}
+
+// neededUnits returns how many units must be left for the part to be allowed. A debit may cross a token
+// budget, but an estimate may not.
+func (x *stackPart) neededUnits() int64 {
+	if x.policy.Kind == policy.Meter && !x.isEstimate {
+		return 1
+	}
+	return x.cost
 }
 
 // decideStack first tests all parts and then charges them. Once resolveParts has merged duplicates,
@@ -326,6 +338,7 @@ func (m *Machine) testPart(x *stackPart) {
 	default:
 		x.Decision = m.fair.charge(p, &x.locatedKey, escrow.Credits(x.cost), true)
 	}
+	m.reservations.explainDenial(p, x.key, x.neededUnits(), &x.Decision, m.now)
 	if blockedUntil != 0 {
 		markBlocked(&x.Decision, blockedUntil, m.now)
 		x.needsRecord = false
@@ -367,6 +380,8 @@ func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 		case x.first != i || x.Allowed != allowed || allowed && parts[x.owner].hasDenial:
 		case x.policy.Kind == policy.Meter:
 			m.tokens.chargePart(x)
+		case allowed && x.isEstimate && x.policy.rate != nil && m.rates.canReserve(x):
+			m.rates.reservePart(x)
 		case !allowed && x.Overflow && x.policy.Overflow() == policy.Deny:
 			// NB: Machine.charge could admit this part, in the room that was meant for an earlier one.
 			x.policy.Counters.refused++

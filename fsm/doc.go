@@ -37,6 +37,7 @@
 //	sketch_*        the usage of keys for which a policy has no room      strategy
 //	penalty_*       the blocks of keys that have exceeded their limits
 //	concurrency_*   slots, semaphore permits and the shares of edges      concurrency, concurrency/share
+//	reservation_*   estimated costs that wait for their settlement
 //	idempotency_*   responses to requests with an idempotency key
 //	sequence_*      responses to the unacknowledged batches of each edge
 //	audit_*         the audit log

@@ -17,39 +17,41 @@ import (
 //
 // The engines of a View have frozen tables and no machine, derived state or scratch memory.
 type engines struct {
-	sessions    sessionEngine
-	keys        keyEngine
-	ledgers     ledgerEngine
-	rates       rateEngine
-	tokens      tokenEngine
-	fair        fairEngine
-	sketches    sketchEngine
-	penalties   penaltyEngine
-	concurrency concurrencyEngine
-	idempotency idempotencyEngine
-	sequences   sequenceEngine
-	audit       auditEngine
-	regions     regionEngine
-	bounds      boundEngine
+	sessions     sessionEngine
+	keys         keyEngine
+	ledgers      ledgerEngine
+	rates        rateEngine
+	tokens       tokenEngine
+	fair         fairEngine
+	sketches     sketchEngine
+	penalties    penaltyEngine
+	concurrency  concurrencyEngine
+	reservations reservationEngine
+	idempotency  idempotencyEngine
+	sequences    sequenceEngine
+	audit        auditEngine
+	regions      regionEngine
+	bounds       boundEngine
 }
 
 // newEngines returns the engines of m. Their tables are nil until anyTable.open creates them.
 func newEngines(m *Machine) engines {
 	return engines{
-		sessions:    newSessionEngine(m),
-		keys:        newKeyEngine(m),
-		ledgers:     newLedgerEngine(m),
-		rates:       newRateEngine(m),
-		tokens:      newTokenEngine(m),
-		fair:        newFairEngine(m),
-		sketches:    newSketchEngine(m),
-		penalties:   newPenaltyEngine(m),
-		concurrency: newConcurrencyEngine(m),
-		idempotency: newIdempotencyEngine(m),
-		sequences:   newSequenceEngine(m),
-		audit:       newAuditEngine(m),
-		regions:     newRegionEngine(m),
-		bounds:      newBoundEngine(m),
+		sessions:     newSessionEngine(m),
+		keys:         newKeyEngine(m),
+		ledgers:      newLedgerEngine(m),
+		rates:        newRateEngine(m),
+		tokens:       newTokenEngine(m),
+		fair:         newFairEngine(m),
+		sketches:     newSketchEngine(m),
+		penalties:    newPenaltyEngine(m),
+		concurrency:  newConcurrencyEngine(m),
+		reservations: newReservationEngine(m),
+		idempotency:  newIdempotencyEngine(m),
+		sequences:    newSequenceEngine(m),
+		audit:        newAuditEngine(m),
+		regions:      newRegionEngine(m),
+		bounds:       newBoundEngine(m),
 	}
 }
 
@@ -57,7 +59,7 @@ func newEngines(m *Machine) engines {
 var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
-	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable,
+	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
 }
 
 // commandList lists all commands.
@@ -71,6 +73,7 @@ var commandList = slices.Concat(
 	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},
 	[]commandSpec{setKeysCommand, adjustKeyCommand},
+	[]commandSpec{reserveCommand, settleCommand},
 	regionCommands,
 	[]commandSpec{onBehalfCommand, setBoundsCommand},
 )
@@ -81,6 +84,7 @@ var commandList = slices.Concat(
 func (m *Machine) expireRecords() {
 	m.concurrency.expireRecords()
 	m.rates.expireLeases()
+	m.reservations.expireReservations()
 	m.idempotency.expireResponses()
 }
 

@@ -16,6 +16,7 @@ import (
 var enginePrefixes = map[string]string{
 	"sessionEngine":     "session_",
 	"keyEngine":         "keys_",
+	"reservationEngine": "reservation_",
 	"ledgerEngine":      "ledger_",
 	"rateEngine":        "rate_",
 	"tokenEngine":       "tokens_",

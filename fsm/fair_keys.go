@@ -119,6 +119,7 @@ func (e *fairEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 		return 0, nil, p.holdError()
 	}
 	amount, _, _ := e.creditsOf(p, k.key, e.m.now)
+	amount = max(0, amount-e.m.reservations.reservedUnits(p, k.key, e.m.now)) // Their settlement gives them back.
 	if c.needsReports(amount) && e.hasLeases(p, k.key) {
 		if wait := e.m.ledgers.recallForAdjustment(p, k.key); wait != nil {
 			return 0, wait, nil
@@ -148,4 +149,27 @@ func (e *fairEngine) limitChanged(p *policyState, tenant []byte, _ *keyLimit) {
 		fair.Reweigh(e.allocatorOf(p), &a.Account, e.weightOf(p, &locatedKey{key: tenant}, e.m.now))
 	}
 	e.m.ledgers.recallLeases(p, tenant)
+}
+
+// currentWindow returns the result of windowOf for every tenant that has an account in the window that
+// contains now.
+func (*fairEngine) currentWindow(p *policyState, now clock.Millis) clock.Millis {
+	return p.Cadence.At(now).End
+}
+
+// windowOf implements windowCounter.
+func (e *fairEngine) windowOf(p *policyState, tenant []byte, now clock.Millis) clock.Millis {
+	end := e.currentWindow(p, now)
+	if a := e.accounts.Get(newTableKey(p.statesID, tenant)); a != nil && a.Window == p.windowNumber(end) {
+		return end
+	}
+	return 0
+}
+
+// giveBack implements windowCounter.
+func (e *fairEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
+	at, x := e.m.locateKey(p, k.key), e.allocatorOf(p)
+	a := e.accounts.EditAt(at, e.m.tableKey(p.statesID, k.key))
+	fair.GiveBack(x, &a.Account, min(n, a.Credits))
+	e.updateExpiry(p, at, a, x)
 }

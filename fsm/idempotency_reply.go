@@ -34,6 +34,7 @@ type replyCodec struct {
 // are never reused.
 var replyCodecs = [...]replyCodec{
 	1: decisionsReply, 2: fleetGrantReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply, 7: keysChangedReply, 8: adjustedReply,
+	9: reservationReply,
 }
 
 // decisionsReply encodes a Result that has only Decisions.

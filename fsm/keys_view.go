@@ -61,6 +61,8 @@ type KeyStatus struct {
 
 	// Only Keys.Describe sets the remaining fields.
 
+	// Reserved is what open reservations hold. Describe does not include it in Used.
+	Reserved escrow.Credits
 	// Decision is what a request with a cost of 1 would get.
 	Decision strategy.Decision
 	// IsTokenBudget is true if a request is allowed even if it costs more than remains; see Debit.
@@ -122,6 +124,10 @@ func (k Keys) Describe(policyName, key string, requested policy.Requested, now c
 func (e *keyEngine) describe(p *policyState, located *locatedKey, now clock.Millis) KeyStatus {
 	s := e.statusOf(p, located, now)
 	e.counterOf(p).explain(p, located, now, &s)
+	s.Reserved = e.m.reservations.reservedUnits(p, located.key, now)
+	if p.rate == nil {
+		s.Used = max(0, s.Used-s.Reserved)
+	}
 	if s.BlockedUntil != 0 {
 		markBlocked(&s.Decision, s.BlockedUntil, now)
 	}

@@ -76,7 +76,8 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 	}
 	adjustments, spent := escrow.Adjustments{}, from.sketched
 	if from.live {
-		adjustments, spent = b.adjustments(), b.spent()
+		// Reserved credits are not forgiven, because their settlement may give them back.
+		adjustments, spent = b.adjustments(), b.spent()-e.m.reservations.reservedUnits(p, k.key, e.m.now)
 	}
 	if c.needsReports(adjustments.Counted(spent)) {
 		if wait := e.recallForAdjustment(p, k.key); wait != nil {
@@ -141,4 +142,20 @@ func (e *ledgerEngine) recallForAdjustment(p *policyState, key []byte) *Wait {
 	}
 	end := b.Window().End
 	return p.newWait(key, escrow.MaxCredits, min(e.recallReturns(p, key), end), true)
+}
+
+// windowOf implements windowCounter. A ledger's window is identified by its start, which may be 0.
+func (e *ledgerEngine) windowOf(p *policyState, key []byte, now clock.Millis) clock.Millis {
+	if b := e.budgets.Get(newTableKey(p.id, key)); b != nil && now < b.Window().End {
+		return max(1, b.Window().Start+1)
+	}
+	return 0
+}
+
+// giveBack implements windowCounter.
+func (e *ledgerEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
+	b := e.budgets.Edit(e.m.tableKey(p.id, k.key))
+	p.Counters.remove(&b.Ledger)
+	b.Untake(n)
+	p.Counters.add(&b.Ledger)
 }

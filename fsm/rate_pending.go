@@ -229,6 +229,29 @@ func (e *rateEngine) chargeSettled(p *policyState, k *locatedKey, units escrow.C
 	e.states.NoteExpiry(k.at, c.removableAt())
 }
 
+// canReserve reports whether the estimate of an allowed part can be kept as pending units. Otherwise it is
+// charged at once.
+func (e *rateEngine) canReserve(x *stackPart) bool {
+	return !x.Overflow && x.policy.Strategy != strategy.Leaky &&
+		e.pendingOf(x.policy, x.key).units().Total()+x.cost <= strategy.MaxCost
+}
+
+// reservePart adds the estimate of an allowed part to the pending units of its key.
+func (e *rateEngine) reservePart(x *stackPart) {
+	e.editPending(x.policy, x.key).reserved += escrow.Credits(x.cost)
+	x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)
+	x.isPending, x.Remaining = true, max(0, x.Remaining-x.cost)
+	e.recallEarly(x.policy, x.key, &x.Decision)
+}
+
+// settleReserved removes an estimate from the pending units of a key, and charges cost at the instant at.
+func (e *rateEngine) settleReserved(p *policyState, k *locatedKey, estimate, cost escrow.Credits, at clock.Millis) {
+	x := e.editPending(p, k.key)
+	x.reserved -= estimate
+	e.releasePending(p, k.key, x)
+	e.chargeSettled(p, k, cost, at)
+}
+
 // nextLeaseExpiry returns a time before which no lease expires, or clock.MaxInstant if there are none.
 func (e *rateEngine) nextLeaseExpiry() clock.Millis {
 	if e.expiries.Len() == 0 {

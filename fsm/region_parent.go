@@ -221,3 +221,6 @@ func (e *regionEngine) resetHolder(as escrow.Holder) {
 	e.m.concurrency.dropRegionShares()
 	e.m.policies.EditAll(func(p *policyState) { p.minimum = region.Minimum{} })
 }
+
+// hasParent reports whether this cluster is a region that has heard from its parent.
+func (e *regionEngine) hasParent() bool { return e.parent.Owner != "" }

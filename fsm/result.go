@@ -21,6 +21,10 @@ var (
 	ErrUnknownPlan = errors.New("unknown plan")
 	// ErrOnHold means that a key's count cannot be adjusted, because its policy is on a recovery hold.
 	ErrOnHold = errors.New("the policy is on hold after a recovery, so the counts of its keys cannot be adjusted yet")
+	// ErrUnknownReservation means that a Settle names no reservation that its caller has made.
+	ErrUnknownReservation = errors.New("unknown reservation")
+	// ErrSettled means that a reservation was already settled with other costs.
+	ErrSettled = errors.New("the reservation was already settled with other costs")
 	// ErrVersion means that Policies.ExpectVersion is not the current policy version.
 	ErrVersion = errors.New("the policies changed since the plan was made")
 	// ErrExhausted means that the state has reached a bound on its size, such as one of the
@@ -180,6 +184,8 @@ type ResultDetails struct {
 	Beat         *HeartbeatResult // for Heartbeat
 	Permit       *Permit          // for Acquire
 	Consumed     *Consumed        // for Consume
+	Reservation  *Reservation     // for an allowed Reserve
+	Settlement   *Settlement      // for Settle
 	KeysChanged  *KeysChanged     // for SetKeys
 	Adjusted     *Adjusted        // for AdjustKey
 	Audit        uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none

@@ -24,7 +24,7 @@ type Settings struct {
 	// session. The sessions of regions never expire. A removed session's credits stay outstanding
 	// until their windows end.
 	SessionIdle clock.Millis
-	// The next eight fields bound the size of the state. Each bound is divided among callers or
+	// The next nine fields bound the size of the state. Each bound is divided among callers or
 	// policies (see boundEngine), of which one alone can take 80 %. A command, key or lease request
 	// that needs another record beyond its part is refused with ErrExhausted.
 	MaxSessions int // of edges and regions
@@ -39,6 +39,9 @@ type Settings struct {
 	MaxBudgets        int // per-key records, such as budgets and rate states, over all policies
 	MaxLeases         int // the sum, over all budgets and escrows, of their holders
 	MaxKeyRecords     int // over all policies
+	// MaxReservations bounds the open reservations, each of which takes about 400 bytes for each part. As many
+	// ended ones are remembered.
+	MaxReservations int
 	// MaxHolders bounds the holders of one budget in one window, and so the time that an operation on
 	// one ledger can take. It is not divided, because it affects only the callers of that key, and each
 	// of them can spend the whole budget anyway.
@@ -58,6 +61,7 @@ func DefaultSettings() Settings {
 		MaxBudgets:        10_000_000,
 		MaxLeases:         25_000_000,
 		MaxKeyRecords:     5_000_000,
+		MaxReservations:   1_000_000,
 		MaxTickets:        125_000,
 		MaxSlots:          1_250_000,
 		MaxBatchResponses: 8_000_000,
@@ -93,6 +97,7 @@ func (s Settings) Validate() error {
 		{"max_batch_responses", s.MaxBatchResponses},
 		{"max_leases", s.MaxLeases},
 		{"max_key_records", s.MaxKeyRecords},
+		{"max_reservations", s.MaxReservations},
 		{"max_holders", s.MaxHolders},
 		{"max_responses", s.MaxResponses},
 		{"audit_records", s.MaxAudits},
@@ -110,7 +115,7 @@ func appendSettings(b []byte, s Settings) []byte {
 		int64(s.Rates.Drift), int64(s.Rates.Slew), int64(s.MaxLeaseTTL), int64(s.SessionIdle),
 		int64(s.MaxBudgets), int64(s.MaxSessions), int64(s.MaxHolders), int64(s.MaxResponses),
 		int64(s.MaxTickets), int64(s.MaxSlots), int64(s.MaxLeases), int64(s.MaxBatchResponses),
-		int64(s.MaxAudits), int64(s.MaxAuditBytes), int64(s.MaxKeyRecords),
+		int64(s.MaxAudits), int64(s.MaxAuditBytes), int64(s.MaxKeyRecords), int64(s.MaxReservations),
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
@@ -133,5 +138,6 @@ func (r *reader) settings() Settings {
 		MaxAudits:         r.int(),
 		MaxAuditBytes:     r.int(),
 		MaxKeyRecords:     r.int(),
+		MaxReservations:   r.int(),
 	}
 }

@@ -27,12 +27,13 @@ const (
 	recordSharedLimit = 13
 	recordEscrow      = 14
 
-	recordTombstone  = 15
-	recordSketchPage = 24
-	recordSequence   = 16
-	recordKeyRecord  = 25
-	recordPendingKey = 30
-	recordPenalty    = 28
+	recordTombstone   = 15
+	recordSketchPage  = 24
+	recordSequence    = 16
+	recordKeyRecord   = 25
+	recordPendingKey  = 30
+	recordReservation = 31
+	recordPenalty     = 28
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the

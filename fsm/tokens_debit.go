@@ -95,6 +95,7 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 	}
 	if !d.Allowed && res.Wait == nil {
 		p.Counters.refused++
+		e.m.reservations.explainDenial(p, c.key, 1, d, k.now)
 	}
 	return nil
 }
@@ -149,7 +150,7 @@ func (e *tokenEngine) consume(p *policyState, located *locatedKey, cost escrow.C
 	case cost > 0 && e.ensureMeters(&k) != nil:
 		return e.countOverflow(&k, cost, true), Balance{}
 	}
-	d, _ := e.testDebit(&k)
+	d, _ := e.testDebit(&k, 1)
 	before := e.effectiveMeter(&k)
 	balance := Balance{Net: k.left(&before) - cost, Leased: e.leasedTokens(&k, &before).total}
 	if cost > 0 {
@@ -183,9 +184,10 @@ func (e *tokenEngine) testTokens(k *meteredKey, tokens escrow.Credits) strategy.
 	return strategy.Decision{Allowed: true, Limit: int64(k.limit), Remaining: int64(max(0, left-tokens)), ResetAt: int64(x.End)}
 }
 
-// testDebit returns the decision for a debit, with the Remaining from before it. recallable is true if the
+// testDebit returns the decision for a debit, with the Remaining from before it. The debit is allowed if at
+// least needed tokens are left, which is 1 except for an estimate. recallable is true if the
 // debit is denied, and a recall could reverse that. testDebit may run concurrently with itself.
-func (e *tokenEngine) testDebit(k *meteredKey) (d strategy.Decision, recallable bool) {
+func (e *tokenEngine) testDebit(k *meteredKey, needed escrow.Credits) (d strategy.Decision, recallable bool) {
 	d.Limit = int64(k.limit)
 	if p := k.policy; p.isOnHold(nil, k.now) {
 		d.Reason, d.ResetAt, d.RetryAfter = strategy.ReasonRecovering, int64(p.notBefore), int64(p.notBefore-k.now)
@@ -193,11 +195,15 @@ func (e *tokenEngine) testDebit(k *meteredKey) (d strategy.Decision, recallable 
 	}
 	x := e.effectiveMeter(k)
 	left, leased := k.left(&x), e.leasedTokens(k, &x)
-	d.Allowed, d.Remaining, d.ResetAt = left > 0, int64(max(0, left+leased.total)), int64(x.End)
-	if !d.Allowed {
-		leased.explainShortfall(&d, 1-left, k.now)
+	d.Allowed, d.Remaining, d.ResetAt = left >= needed || k.unlimited, int64(max(0, left+leased.total)), int64(x.End)
+	if d.Allowed {
+		return d, false
 	}
-	return d, !d.Allowed && 1-left <= leased.Recallable
+	leased.explainShortfall(&d, needed-left, k.now)
+	if needed > k.limit && d.Reason == strategy.ReasonLimit {
+		d.MarkTooLarge()
+	}
+	return d, needed-left <= leased.Recallable
 }
 
 // addTokens counts tokens in the key's meter, and in that of the policy's previous pool if it still

@@ -94,7 +94,7 @@ func (e *tokenEngine) explain(p *policyState, located *locatedKey, now clock.Mil
 // a meter. The decision allows a debit that a recall would probably make room for.
 func (e *tokenEngine) peek(p *policyState, located *locatedKey, now clock.Millis) (d strategy.Decision, recorded bool) {
 	k := e.resolveKey(p, located.key, located.requested, now)
-	d, recallable := e.testDebit(&k)
+	d, recallable := e.testDebit(&k, 1)
 	if recallable {
 		d.Allowed, d.Reason, d.RetryAfter = true, strategy.ReasonNone, 0
 	}
@@ -121,6 +121,7 @@ func (e *tokenEngine) adjust(p *policyState, located *locatedKey, c *AdjustKey) 
 		if mutant.Active(mutant.LeasedForgiven) {
 			spent = x.Served
 		}
+		spent -= e.m.reservations.reservedUnits(p, k.key, k.now) // Their settlement gives them back.
 		if c.needsReports(x.Counted(spent)) {
 			if wait := e.recallForAdjustment(&k, owners); wait != nil {
 				return 0, wait, nil
@@ -177,4 +178,19 @@ func (e *tokenEngine) announceAdjustment(k *meteredKey, kind AdjustKind) {
 // limitChanged implements keyCounter. The next lease request sets the capacity of the key's ledger.
 func (e *tokenEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 	e.m.ledgers.recallLeases(p, key)
+}
+
+// windowOf implements windowCounter.
+func (e *tokenEngine) windowOf(p *policyState, key []byte, now clock.Millis) clock.Millis {
+	if x := e.storedMeter(p, p.Pool, key); x != nil && now < x.End {
+		return x.End
+	}
+	return 0
+}
+
+// giveBack implements windowCounter. The tokens stay counted in the policy's previous pool, if that still
+// applies.
+func (e *tokenEngine) giveBack(p *policyState, located *locatedKey, n escrow.Credits) {
+	x := e.mustEditMeter(new(e.resolveKey(p, located.key, located.requested, e.m.now)), p.Pool)
+	x.Served = max(x.Leased, x.Served-n)
 }

@@ -82,7 +82,12 @@ func (e *tokenEngine) newWait(k *meteredKey, deadline clock.Millis) *Wait {
 
 // recallForPart recalls the tokens that a denied part of a Stack needs, and returns what it must wait for.
 func (e *tokenEngine) recallForPart(x *stackPart) *Wait {
-	return e.recallTokens(new(e.resolveKey(x.policy, x.key, x.requested, e.m.now)), 0, &x.Decision)
+	beyondFirst := escrow.Credits(x.neededUnits() - 1)
+	wait := e.recallTokens(new(e.resolveKey(x.policy, x.key, x.requested, e.m.now)), -beyondFirst, &x.Decision)
+	if wait != nil {
+		wait.Cost += beyondFirst
+	}
+	return wait
 }
 
 // recallForConsume implements Machine.recallForConsume for a token budget. A part with a cost of 0

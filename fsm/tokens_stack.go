@@ -15,7 +15,7 @@ import (
 func (e *tokenEngine) testPart(x *stackPart) {
 	p := x.policy
 	k := e.resolveKey(p, x.key, x.requested, e.m.now)
-	x.Decision, x.mayRecallTokens = e.testDebit(&k)
+	x.Decision, x.mayRecallTokens = e.testDebit(&k, escrow.Credits(x.neededUnits()))
 	if !p.isOnHold(nil, k.now) && e.m.keys.blockedUntil(p, x.key, k.now) == 0 && e.ensureMeters(&k) != nil {
 		p.markOverflow(&x.Decision, k.now)
 	}

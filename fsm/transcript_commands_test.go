@@ -21,7 +21,7 @@ import (
 //	broken HOW                 an entry that cannot be applied
 //	check POLICY COST: [KEY ...]           - is the empty key
 //	stack POLICY/KEY COST [POLICY/KEY COST ...]
-//	reserve POLICY/KEY WANTS   debit POLICY/KEY TOKENS
+//	fleet POLICY/KEY WANTS     debit POLICY/KEY TOKENS
 //	admit POLICY/KEY NONCE     release LEASE [dropped]     heartbeat [LEASE ...]
 //	idempotent ID COMMAND      one of check, reserve, debit and admit; ID is 1 to 9
 //
@@ -36,8 +36,7 @@ import (
 //	LEASE_REQUEST is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N] [expect N] [cost N]
 //	[leave] [irrevocable].
 //
-// transcript_concurrency_test.go, transcript_keys_test.go and transcript_region_test.go list further
-// commands.
+// The other files transcript_*_test.go list further commands.
 
 // parseEntry builds the entry and returns its commands too.
 func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) ([]byte, []Command) {
@@ -68,7 +67,7 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 			cmds = append(cmds, Alarm{Kind: p.next(), Node: p.next(), Clear: true})
 		case "digest":
 			cmds = append(cmds, Digest{})
-		case "check", "stack", "reserve", "debit", "admit", "release", "heartbeat", "set", "topup", "refund", "reset":
+		case "check", "stack", "fleet", "reserve", "settle", "debit", "admit", "release", "heartbeat", "set", "topup", "refund", "reset":
 			cmds = append(cmds, p.request(word))
 		case "acquire":
 			cmds = append(cmds, p.acquire())

@@ -158,6 +158,7 @@ func describeKey(s *KeyStatus) string {
 		{"burst", s.Burst},
 		{"weight", escrow.Credits(s.Weight)},
 		{"leased", s.Leased},
+		{"reserved", s.Reserved},
 		{"withheld", s.Withheld},
 		{"topped up", s.ToppedUp},
 		{"forgiven", s.Forgiven},

@@ -125,6 +125,8 @@ func (p *words) request(word string) Command {
 		return c
 	case "set", "topup", "refund", "reset":
 		return p.keyCommand(word)
+	case "reserve", "settle":
+		return p.reservationCommand(word)
 	case "stack":
 		c := &Stack{}
 		for len(p.list) > 0 {
@@ -144,7 +146,7 @@ func (p *words) request(word string) Command {
 	name, key, _ := strings.Cut(p.next(), "/")
 	n := p.number()
 	switch word {
-	case "reserve":
+	case "fleet":
 		return &FleetLease{Policy: name, Key: key, Wants: n}
 	case "debit":
 		return &Debit{Policy: name, Key: key, Tokens: n}
@@ -241,6 +243,7 @@ func describeRequest(c Command, r Result) (lines []string) {
 		add("%s%s", name, describeDecision(d))
 	}
 	lines = append(lines, describeKeyResult(&r)...)
+	lines = append(lines, describeReservation(&r)...)
 	if r.Wait != nil {
 		add("waits for %d of %s/%s until %d", r.Wait.Cost, r.Wait.Policy, r.Wait.Key, r.Wait.Deadline)
 	}

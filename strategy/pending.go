@@ -16,9 +16,9 @@ type Pending struct {
 	Leased, Reserved int64
 }
 
-// maxPendingRetry is the longest retry time of a denial that pending units cause, in ms. They may be given
+// MaxPendingRetry is the longest retry time of a denial that pending units cause, in ms. They may be given
 // back at any time.
-const maxPendingRetry = 1000
+const MaxPendingRetry = 1000
 
 // Total returns the number of pending units.
 func (p Pending) Total() int64 { return p.Leased + p.Reserved }
@@ -53,7 +53,7 @@ func (p Pending) correct(d Decision, by Strategy, s *State, now, cost int64) Dec
 	}
 	if d.Allowed && !fits(by, s, now, cost+p.Total()) {
 		d = by.Peek(s, now)
-		d.Allowed, d.Reason, d.RetryAfter, d.Contract.RetryAfter = false, ReasonLeasedElsewhere, maxPendingRetry, 0
+		d.Allowed, d.Reason, d.RetryAfter, d.Contract.RetryAfter = false, ReasonLeasedElsewhere, MaxPendingRetry, 0
 		if !fits(by, s, now, cost+p.Reserved) {
 			d.Reason = ReasonReserved
 		}

@@ -20,13 +20,19 @@ func Reweigh(sums Sums, a *Account, weight Weight) {
 	sums.Load(a)
 }
 
-// Forgive returns n of the credits that a tenant has in the current window to the budget. n must be
+// GiveBack returns n of the credits that a tenant has in the current window to the budget. n must be
 // in [0, a.Credits]. The debt that the tenant carries into the next window falls by the same
 // amount.
-func Forgive(sums Sums, a *Account, n escrow.Credits) {
+func GiveBack(sums Sums, a *Account, n escrow.Credits) {
 	sums.Remove(a)
-	a.Credits, a.Forgiven, a.NextDebt = a.Credits-n, a.Forgiven+n, max(0, a.NextDebt-n)
+	a.Credits, a.NextDebt = a.Credits-n, max(0, a.NextDebt-n)
 	sums.Load(a)
+}
+
+// Forgive is like GiveBack for credits that the tenant has spent, and records them in a.Forgiven.
+func Forgive(sums Sums, a *Account, n escrow.Credits) {
+	GiveBack(sums, a, n)
+	a.Forgiven += n
 }
 
 // ForgiveDebt cancels the debt that a tenant has from earlier windows, and the debt that it would

@@ -1,0 +1,99 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Under a policy with windows, an estimate is charged like any other cost. A settlement gives back the
+// difference or charges the excess, but only while the same window lasts. Under a strategy without fixed
+// windows, the estimate is pending, and the real cost is charged at the settlement; see rate_pending.go.
+
+// A countID identifies the count of one key in one window.
+type countID struct {
+	// table is policyState.sketchID, which changes whenever a policy begins to count anew, and which the
+	// policies of a pool share.
+	table string
+	key   string
+	// window is the result of windowCounter.windowOf, or 0 under a strategy without fixed windows.
+	window clock.Millis
+	// allKeys is true for the sum over all keys, whose key is "". It is never true in a hold.
+	allKeys bool
+}
+
+func (id countID) ofAllKeys() countID {
+	return countID{table: id.table, window: id.window, allKeys: true}
+}
+
+// A windowCounter is a keyCounter that counts in windows.
+type windowCounter interface {
+	// windowOf returns a positive number that identifies the window in which the key's record counts at now,
+	// or 0 if the key has no record for that time. It may run concurrently with itself.
+	windowOf(p *policyState, key []byte, now clock.Millis) clock.Millis
+	// giveBack removes n units, which a reservation was charged in the current window, from the key's count.
+	giveBack(p *policyState, k *locatedKey, n escrow.Credits)
+}
+
+// countOf returns the count in which a key's units count at now. It may run concurrently with itself.
+func (e *reservationEngine) countOf(p *policyState, key []byte, now clock.Millis) countID {
+	id := countID{table: string(p.sketchID()), key: string(key)}
+	if counter, ok := e.m.keys.counterOf(p).(windowCounter); ok {
+		id.window = counter.windowOf(p, key, now)
+	}
+	return id
+}
+
+// reservedUnits returns how many units of a key's count at now belong to open reservations. It is 0 on a
+// View, and may run concurrently with itself.
+func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.Millis) escrow.Credits {
+	if len(e.reserved) == 0 {
+		return 0
+	}
+	return e.reserved[e.countOf(p, key, now)]
+}
+
+// explainDenial gives the reason RESERVED and a short retry time to a denial under a policy with windows, if
+// the request could fit once the open reservations are settled. needed is the number of units that must be
+// left for it. explainDenial may run concurrently with itself.
+func (e *reservationEngine) explainDenial(p *policyState, key []byte, needed int64, d *strategy.Decision, now clock.Millis) {
+	if len(e.reserved) == 0 || p.rate != nil || d.Reason != strategy.ReasonLimit && d.Reason != strategy.ReasonFairShare {
+		return
+	}
+	id := e.countOf(p, key, now)
+	if p.Kind == policy.Fair && d.Reason == strategy.ReasonLimit { // The budget of all tenants is exhausted.
+		id = countID{table: id.table, window: e.m.fair.currentWindow(p, now), allKeys: true}
+	}
+	if reserved := int64(e.reserved[id]); reserved > 0 && needed <= d.Remaining+reserved {
+		d.Reason = strategy.ReasonReserved
+		d.CorrectRetryAfter(min(d.RetryAfter, strategy.MaxPendingRetry))
+		d.Contract.RetryAfter = 0
+	}
+}
+
+// settleHold replaces the estimate of a hold by the real cost, at the instant at. It does nothing if the count
+// is gone, because its window has ended or its policy has changed.
+func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, at clock.Millis, expired bool) {
+	p := e.m.policies.Edit([]byte(h.policy))
+	if p == nil || p.deleted || p.inherited || !p.Serves(policy.Stack) {
+		return
+	}
+	k := &locatedKey{key: []byte(h.count.key), requested: h.requested}
+	p.Counters.countSettlement(estimate, cost, expired)
+	if now := e.countOf(p, k.key, e.m.now); now.table != h.count.table || now.window != h.count.window {
+		return
+	}
+	switch counter, hasWindows := e.m.keys.counterOf(p).(windowCounter); {
+	case !h.refundable:
+	case !hasWindows:
+		e.m.rates.settleReserved(p, k, estimate, min(cost, estimate), at)
+	case cost < estimate:
+		counter.giveBack(p, k, estimate-cost)
+	}
+	if cost > estimate {
+		if d, balance := consumeOne(e.m, p, k, cost-estimate, 0); !d.Allowed && !d.Overflow {
+			e.m.recallForConsume(p, k, cost-estimate, balance)
+		}
+	}
+}
