@@ -74,8 +74,8 @@ func startCluster(t *testing.T, withTLS bool) *cluster {
 	if withTLS {
 		c.tlsDir = filepath.Join(dir, "tls")
 		run(t, dir, binary, "cert", "ca", "--dir=tls")
-		run(t, dir, binary, "cert", "client", "proxy", "--dir=tls", "--cluster=http", "--role=client")
-		run(t, dir, binary, "cert", "client", "ops", "--dir=tls", "--cluster=http", "--role=operator")
+		run(t, dir, binary, "cert", "client", "proxy", "--dir=tls", "--cluster=http")
+		run(t, dir, binary, "cert", "operator", "ops", "--dir=tls", "--cluster=http")
 		for _, suffix := range []string{".pem", "-key.pem"} {
 			check(t, os.Rename(filepath.Join(c.tlsDir, "client-proxy"+suffix), filepath.Join(c.tlsDir, "proxy"+suffix)))
 		}

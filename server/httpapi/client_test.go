@@ -22,6 +22,7 @@ limiters:
   double:    { strategy: fixedWindow, limit: 9, period: 1h, windows: { minute: { strategy: fixedWindow, limit: 2, period: 1m } } }
   smooth:    { strategy: gcra, limit: 2, period: 10s }
   tokens:    { tokenBudget: { budget: 100, windowMs: 3600000 } }
+  jobs:      { concurrency: { minLimit: 1, maxLimit: 1, perKey: true } }
   deploy:    { concurrency: { minLimit: 1, maxLimit: 1 } }
 `
 

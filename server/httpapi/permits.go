@@ -60,6 +60,7 @@ type Permit struct {
 	TTLMs        int64  `json:"ttl_ms" doc:"The permits are safe to use until waited_ms + ttl_ms after the caller sent its request."`
 	WaitedMs     int64  `json:"waited_ms" doc:"How long the request waited before its ttl_ms began."`
 	Holder       string `json:"holder,omitempty" doc:"If the permits were not acquired, one caller that holds permits."`
+	Blocked      bool   `json:"blocked,omitempty" doc:"True if the permits were not acquired because the key is blocked."`
 	Ahead        int64  `json:"ahead,omitempty" doc:"If the permits were not acquired, the number of callers that waited ahead."`
 }
 
@@ -152,7 +153,7 @@ func (s *Server) awaitPermits(ctx context.Context, req *tkcoordv1.AcquireRequest
 // node has to remember it.
 func permitOf(req *tkcoordv1.AcquireRequest, res *tkcoordv1.AcquireResponse) (Permit, error) {
 	if res.Token == 0 {
-		return Permit{Holder: res.Holder, Ahead: res.Ahead}, nil
+		return Permit{Holder: res.Holder, Ahead: res.Ahead, Blocked: res.Blocked}, nil
 	}
 	id, err := proto.Marshal(&tkcoordv1.AcquireRequest{
 		Policy: req.Policy, Key: escrow.KeyOf(req.Key), Ticket: req.Ticket, N: req.N, Token: res.Token, TtlMs: req.TtlMs,

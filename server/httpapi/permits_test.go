@@ -3,6 +3,7 @@ package httpapi_test
 import (
 	"context"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -73,6 +74,10 @@ func TestLocks(t *testing.T) {
 		third := retry.acquire(waitLock).want(200, "acquired=true")
 		time.Sleep(20 * time.Second)
 		retry.acquire(waitLock).want(200, "acquired=true", "id="+third.field("id"))
+
+		c.post("/v1/keys/block", `{"policy": "jobs", "key": "ann"}`).want(200)
+		c.acquire(`{"policy": "jobs", "key": "ann", "wait_ms": 60000}`).want(200, "acquired=false", "blocked=true")
+		c.renew(c.acquire(`{"policy": "jobs", "key": "`+strings.Repeat("long", 100)+`"}`)).want(200, "acquired=true")
 
 		c.acquire(`{"policy": "deploy", "permits": 2}`).want(422)
 		c.acquire(`{"policy": "api"}`).want(422, `reason="UNSUPPORTED"`)
