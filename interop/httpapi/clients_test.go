@@ -91,6 +91,6 @@ func TestSchemathesis(t *testing.T) {
 	c, dir := startCluster(t, false), t.TempDir()
 	write(t, dir, "schemathesis.toml", read(t, "interop/httpapi/schemathesis.toml"))
 	write(t, dir, "hooks.py", read(t, "interop/httpapi/hooks.py"))
-	run(t, dir, filepath.Join(filepath.Dir(interpreter), "schemathesis"), "run", "http://"+c.api[0]+"/openapi.json", "--checks=all",
-		"--header=Authorization: Bearer "+operatorToken, "--no-color")
+	t.Log(run(t, dir, filepath.Join(filepath.Dir(interpreter), "schemathesis"), "run", "http://"+c.api[0]+"/openapi.json",
+		"--checks=all", "--header=Authorization: Bearer "+operatorToken, "--no-color"))
 }

@@ -3,7 +3,6 @@ package httpapi
 import (
 	"context"
 	"flag"
-	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -190,13 +189,16 @@ func cached(t *testing.T, name, version string, install func(dir string)) string
 	return dir
 }
 
-func run(t *testing.T, dir string, argv ...string) {
+// run runs a program that must succeed, and returns its output.
+func run(t *testing.T, dir string, argv ...string) string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), argv[0], argv[1:]...)
 	cmd.Dir = dir
-	if output, err := cmd.CombinedOutput(); err != nil {
-		check(t, fmt.Errorf("%q: %w\n%s", argv, err, output))
+	output, err := cmd.CombinedOutput()
+	if err != nil {
+		t.Fatalf("%q: %v\n%s", argv, err, output)
 	}
+	return string(output)
 }
 
 func freeAddress(t *testing.T) string {

@@ -121,15 +121,6 @@ func screenForwardAuth(r *http.Request) (rpc.HTTPHeaders, *Problem) {
 	return rpc.HTTPHeaders{Authorization: r.Header.Get("Authorization")}, nil
 }
 
-// forEndUser removes the details of an error that concerns the proxy or the cluster, such as the names of
-// policies and nodes, because Caddy and Traefik send the response to the end user.
-func (p *Problem) forEndUser() *Problem {
-	if p.Reason != missingKey && p.Status != http.StatusUnprocessableEntity {
-		p.Detail = "the rate limit could not be checked"
-	}
-	return p
-}
-
 type authInput struct {
 	Policy string `path:"policy" minLength:"1" example:"api"`
 	Rule   string `path:"rule" example:"ip,cost=2" doc:"ip, header=NAME or key=KEY, then any of cost=N, deny=STATUS, plan=NAME and hops=N."`

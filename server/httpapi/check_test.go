@@ -3,6 +3,7 @@ package httpapi_test
 import (
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -118,6 +119,12 @@ func TestPolicies(t *testing.T) {
 		c.post("/v1/policies?prune=true", file).want(200, "applied=true")
 		c.get("/v1/policies").want(200, `policies.0.name="1"`, "policies.1=")
 		c.post("/v1/check", `{"policy": "1", "key": "ann"}`).want(200, "remaining=2")
+
+		var concurrent sync.WaitGroup
+		for _, name := range []string{"'a'", "'b'", "'c'"} {
+			concurrent.Go(func() { c.post("/v1/policies", strings.Replace(file, "'1'", name, 1)).want(200, "applied=true") })
+		}
+		concurrent.Wait()
 	}, servertest.WithNodes(3))
 }
 

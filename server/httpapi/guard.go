@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -34,11 +35,7 @@ func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 	}
 	req, err := s.cfg.RPC.BeginHTTP(r.Context(), r.Context().Value(connKey{}).(*rpc.HTTPConn), headers, op.rpc)
 	if err != nil {
-		p := problemOf(err)
-		if op.forwardAuth {
-			p = p.forEndUser()
-		}
-		p.write(w)
+		op.problemOf(err).write(w)
 		return
 	}
 	defer req.End()
@@ -98,21 +95,15 @@ func readBody(w http.ResponseWriter, r *http.Request, op *operation, req *rpc.HT
 	tooLarge := func() *Problem {
 		return newProblem(http.StatusRequestEntityTooLarge, fmt.Sprintf("the body must have at most %d bytes", limit))
 	}
-	size := r.ContentLength
-	if size < 0 {
-		size = limit
-	}
-	if size > limit {
+	if r.ContentLength > limit {
 		return tooLarge()
 	}
-	if size > unchargedBody {
-		if err := req.Reserve(memoryPerByte * int(size)); err != nil {
-			return problemOf(err)
-		}
-	}
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, limit))
+	charged := &chargedReader{body: http.MaxBytesReader(w, r.Body, limit), req: req, credit: unchargedBody}
+	body, err := io.ReadAll(charged)
 	_, exceeded := errors.AsType[*http.MaxBytesError](err)
 	switch {
+	case charged.refusal != nil:
+		return op.problemOf(charged.refusal)
 	case exceeded:
 		return tooLarge()
 	case errors.Is(err, os.ErrDeadlineExceeded):
@@ -123,6 +114,28 @@ func readBody(w http.ResponseWriter, r *http.Request, op *operation, req *rpc.HT
 	r.Body = io.NopCloser(bytes.NewReader(body))
 	r.Header.Set("Content-Type", "application/json")
 	return nil
+}
+
+// A chargedReader charges a body to the memory of its caller while the body arrives. The declared length
+// costs nothing, because it may be absent or false.
+type chargedReader struct {
+	body io.Reader
+	req  *rpc.HTTPRequest
+	// credit is the number of bytes that can still be read without a charge.
+	credit int
+	// refusal is the status error of a charge that has failed.
+	refusal error
+}
+
+// Read implements io.Reader.
+func (c *chargedReader) Read(p []byte) (int, error) {
+	n, err := c.body.Read(p)
+	c.credit -= n
+	if c.credit < 0 {
+		c.refusal = c.req.Reserve(memoryPerByte * -c.credit)
+		c.credit = 0
+	}
+	return n, cmp.Or(c.refusal, err)
 }
 
 // checkMediaType checks the type and the encoding of a body.

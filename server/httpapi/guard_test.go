@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"crypto/tls"
 	"encoding/base64"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
@@ -160,6 +161,13 @@ func TestAdmissionControl(t *testing.T) {
 	run(t, func(c client) {
 		large := `{"policy": "api", "key": "` + strings.Repeat("x", 100e3) + `"}`
 		c.post("/v1/check", large).want(429, `reason="EXHAUSTED"`)
+
+		// A body of unknown length is charged only for what it has.
+		chunked := c.send("POST /v1/check HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n" +
+			fmt.Sprintf("%x\r\n%s\r\n0\r\n\r\n", len(checkAnn), checkAnn))
+		if line := must(bufio.NewReader(chunked).ReadString('\n')); !strings.Contains(line, " 200 ") {
+			t.Errorf("a chunked request got %s", line)
+		}
 
 		c.cluster.ApplyPolicies("version: 2\nlimiters:\n  paced: { strategy: leakyBucket, ratePerSec: 1, maxQueueMs: 60000 }\n")
 		replies := make(chan reply)

@@ -86,11 +86,7 @@ func register[I, O any](api huma.API, op operation, handler func(context.Context
 	}, func(ctx context.Context, in *I) (*O, error) {
 		out, err := handler(ctx, in)
 		if err != nil {
-			p := problemOf(err)
-			if op.forwardAuth {
-				p = p.forEndUser()
-			}
-			return nil, p
+			return nil, op.problemOf(err)
 		}
 		return out, nil
 	})

@@ -21,6 +21,9 @@ const yamlType = "application/yaml"
 // adminTimeout bounds an operation on policies. The Admin service relies on the deadline of its caller.
 const adminTimeout = 10 * time.Second
 
+// maxPlans bounds how often one request plans its change to the policies.
+const maxPlans = 16
+
 // A PolicyList has policies of the cluster.
 type PolicyList struct {
 	Version  uint64         `json:"version" doc:"The version of the cluster's set of policies, which grows with each change."`
@@ -170,6 +173,15 @@ func applyPolicies(ctx context.Context, in *applyPoliciesInput) (*response[Polic
 	if err != nil {
 		return nil, fileProblem(err)
 	}
+	out, err := in.replan(func() (*response[PolicyPlan], error) { return in.applyOnce(ctx, file.Policies) })
+	if err == nil {
+		out.Body.Warnings = convertAll(file.Warnings.List, policy.Problem.String)
+	}
+	return out, err
+}
+
+// applyOnce plans the change from the current policies to the wanted ones, and applies it.
+func (in *applyPoliciesInput) applyOnce(ctx context.Context, wanted []policy.Policy) (*response[PolicyPlan], error) {
 	res, current, err := getPolicies(ctx)
 	if err != nil {
 		return nil, err
@@ -178,14 +190,10 @@ func applyPolicies(ctx context.Context, in *applyPoliciesInput) (*response[Polic
 	for _, p := range res.Policies {
 		inherited[p.Policy.GetName()] = p.Inherited
 	}
-	changes := slices.DeleteFunc(policy.Plan(current, file.Policies, in.Prune), func(c policy.Change) bool {
+	changes := slices.DeleteFunc(policy.Plan(current, wanted, in.Prune), func(c policy.Change) bool {
 		return c.Kind == policy.Unchanged || c.Kind == policy.Delete && inherited[c.Name] // A region does not prune the root's policies.
 	})
-	out, err := in.apply(ctx, res.Version, changes, in.Local)
-	if err == nil {
-		out.Body.Warnings = convertAll(file.Warnings.List, policy.Problem.String)
-	}
-	return out, err
+	return in.apply(ctx, res.Version, changes, in.Local)
 }
 
 // fileProblem converts an error of policy.Parse.
@@ -200,11 +208,24 @@ func fileProblem(err error) *Problem {
 }
 
 func deletePolicy(ctx context.Context, in *deletePolicyInput) (*response[PolicyPlan], error) {
-	res, named, err := getPolicies(ctx, in.Name)
-	if err != nil {
-		return nil, err
+	return in.replan(func() (*response[PolicyPlan], error) {
+		res, named, err := getPolicies(ctx, in.Name)
+		if err != nil {
+			return nil, err
+		}
+		return in.apply(ctx, res.Version, policy.Plan(named, nil, true), false)
+	})
+}
+
+// replan calls attempt, and repeats it if another change has overtaken its plan, unless o expects a version.
+func (o *PlanOptions) replan(attempt func() (*response[PolicyPlan], error)) (out *response[PolicyPlan], err error) {
+	for range maxPlans {
+		out, err = attempt()
+		if o.ExpectVersion != 0 || reason.Of(err) != reason.PolicyVersion {
+			break
+		}
 	}
-	return in.apply(ctx, res.Version, policy.Plan(named, nil, true), false)
+	return out, err
 }
 
 // apply makes changes that were planned against a version of the policies, unless o asks for a dry run.

@@ -92,8 +92,9 @@ var httpStatuses = map[codes.Code]int{
 	codes.Canceled: http.StatusServiceUnavailable,
 }
 
-// problemOf converts the error of an operation, which is a *Problem or a gRPC status error.
-func problemOf(err error) *Problem {
+// problemOf converts an error of op, which is a *Problem or a gRPC status error. In forward authentication it
+// drops the status's message, which may name policies and nodes, because proxies show it to the end user.
+func (op *operation) problemOf(err error) *Problem {
 	if p, ok := errors.AsType[*Problem](err); ok {
 		return p
 	}
@@ -103,6 +104,9 @@ func problemOf(err error) *Problem {
 		p.Reason = reason.OutcomeUnknown
 	}
 	p.Reason = cmp.Or(reason.Of(err), p.Reason)
+	if op.forwardAuth {
+		p.Detail = "the rate limit could not be checked"
+	}
 	switch p.Status {
 	case http.StatusUnauthorized:
 		p.headers.Set("WWW-Authenticate", `Bearer realm="tkcoord"`)
