@@ -40,7 +40,7 @@ func (p *policyState) resizedRate(size policy.Size, b *strategy.Builder) strateg
 // rateFor returns the keyRate of a request that Apply executes. It is valid until the next call.
 func (e *rateEngine) rateFor(p *policyState, k *locatedKey) keyRate {
 	r := keyRate{counter: p.rate}
-	if p.keyRecords > 0 || p.patterns != nil || k.requested != (policy.Requested{}) {
+	if p.keyRecords > 0 || p.WindowOf != "" || p.patterns != nil || k.requested != (policy.Requested{}) {
 		l := e.m.keys.limitOf(p, k.key, k.requested, e.m.now)
 		r = p.rateOf(&l, &e.builder)
 	}

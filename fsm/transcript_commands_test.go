@@ -20,7 +20,8 @@ import (
 //	alarm KIND NODE DETAIL     clear KIND NODE     digest
 //	broken HOW                 an entry that cannot be applied
 //	check POLICY COST: [KEY ...]           - is the empty key
-//	stack POLICY/KEY COST [POLICY/KEY COST ...]
+//	stack [any] POLICY/KEY COST [POLICY/KEY COST ...]
+//	consume POLICY/KEY COST [POLICY/KEY COST ...]
 //	fleet POLICY/KEY WANTS     debit POLICY/KEY TOKENS
 //	admit POLICY/KEY NONCE     release LEASE [dropped]     heartbeat [LEASE ...]
 //	idempotent ID COMMAND      one of check, reserve, debit and admit; ID is 1 to 9
@@ -31,6 +32,7 @@ import (
 //	BLOCK is strict, leased, federated [minimum PERCENT], meter, fair or reference, or guard MIN..MAX or
 //	aimd MIN..MAX, which begin at MIN and may be followed by per-key. After fair and reference
 //	come any number of weighs TENANT THOUSANDTHS.
+//	A policy can be followed by block-for MS, and by window NAME RATE [meter] [window-plan NAME SIZE].
 //	LEASE is INDEX.POSITION/NONCE, or any other word as it is.
 //	CADENCE is 1000, 1000@250, day, week, month, month+60 or month-60.
 //	LEASE_REQUEST is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N] [expect N] [cost N]
@@ -67,7 +69,8 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 			cmds = append(cmds, Alarm{Kind: p.next(), Node: p.next(), Clear: true})
 		case "digest":
 			cmds = append(cmds, Digest{})
-		case "check", "stack", "fleet", "reserve", "settle", "debit", "admit", "release", "heartbeat", "set", "topup", "refund", "reset":
+		case "check", "stack", "consume", "fleet", "reserve", "settle", "debit", "admit", "release", "heartbeat",
+			"set", "topup", "refund", "reset":
 			cmds = append(cmds, p.request(word))
 		case "acquire":
 			cmds = append(cmds, p.acquire())

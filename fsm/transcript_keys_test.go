@@ -119,6 +119,9 @@ func queryKeys(t testing.TB, m *Machine, line string) (lines []string) {
 			return []string{"refused: " + err.Error()}
 		}
 		lines = append(lines, describeKey(&s), describeDecision(s.Decision))
+		for i := range s.Windows {
+			lines = append(lines, "window "+s.Windows[i].Window+": "+describeKey(&s.Windows[i]))
+		}
 		for _, h := range s.Holders {
 			lines = append(lines, fmt.Sprintf("holder %+v", h))
 		}

@@ -36,6 +36,10 @@ func (p *words) policy() policy.Policy {
 			p.addSize(&q.Plans)
 		case "pattern":
 			p.addSize(&q.Patterns)
+		case "block-for":
+			q.BlockFor = clock.Millis(p.number())
+		case "window":
+			q.Windows = policy.WindowsOf(append(q.Windows.All(), p.window()))
 		case "never-leases":
 			q.NeverLeases = true
 		case "pool":
@@ -67,6 +71,19 @@ func (p *words) policy() policy.Policy {
 		}
 	}
 	return q
+}
+
+// window parses NAME RATE [meter] [window-plan NAME SIZE].
+func (p *words) window() policy.Policy {
+	w := policy.Policy{Name: p.next()}
+	p.rate(&w)
+	if p.accept("meter") {
+		w.Kind, w.Strategy, w.Meter = policy.Meter, "", policy.TokenBudget
+	}
+	if p.accept("window-plan") {
+		p.addSize(&w.Plans)
+	}
+	return w
 }
 
 func (p *words) rate(q *policy.Policy) {
@@ -127,8 +144,10 @@ func (p *words) request(word string) Command {
 		return p.keyCommand(word)
 	case "reserve", "settle":
 		return p.reservationCommand(word)
+	case "consume":
+		return &Consume{Parts: p.request("stack").(*Stack).Parts}
 	case "stack":
-		c := &Stack{}
+		c := &Stack{Any: p.accept("any")}
 		for len(p.list) > 0 {
 			name, key, _ := strings.Cut(p.next(), "/")
 			c.Parts = append(c.Parts, Part{Policy: name, Key: key, Cost: p.number(), Requested: p.requested()})

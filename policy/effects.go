@@ -46,12 +46,13 @@ const (
 	noteDeleteRecords = "the records of its keys are deleted: their plans, limits and blocks"
 	noteSizes         = "the new plans and patterns apply immediately, including to the current windows: usage so far still counts"
 	noteSizesRecall   = "; where a limit is lower, edges return their excess credits, and unreachable edges stop within "
-	noteNoPlan        = "keys on a removed plan (%s) fall back to their pattern or the policy's limit, and requests that name it are refused"
-	noteNoPattern     = "keys that match a removed pattern (%s) fall back to a shorter pattern or the policy's limit"
-	noteNewWindow     = "applies immediately, and every key starts with no usage in it"
-	noteNoWindow      = "no longer applies: its counts and the records of its keys are deleted"
-	noteBlockFor      = "keys that exceed their limit from now on are blocked for the new time; current blocks keep their end"
-	noteNoBlockFor    = "keys that are blocked for exceeding their limit are unblocked immediately"
+	noteNoPlan        = "keys on a removed plan (%s) fall back to their pattern or the policy's limit, " +
+		"and requests that name it are refused"
+	noteNoPattern  = "keys that match a removed pattern (%s) fall back to a shorter pattern or the policy's limit"
+	noteNewWindow  = "applies immediately, and every key starts with no usage in it"
+	noteNoWindow   = "no longer applies: its counts and the records of its keys are deleted"
+	noteBlockFor   = "keys that exceed their limit from now on are blocked for the new time; current blocks keep their end"
+	noteNoBlockFor = "keys that are blocked for exceeding their limit are unblocked immediately"
 )
 
 // overflowNotes explains the effect of each value of onMaxKeys.

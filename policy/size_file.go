@@ -219,6 +219,10 @@ func sizeHint(p *Policy) string {
 		return "weight"
 	case p.Rate.Name == GCRA:
 		return "limit or burst"
+	case p.Rate.Name == TokenBucket:
+		return "limit, which sets the capacity and scales refillPerSec with it, or capacity, which leaves refillPerSec alone"
+	case p.Rate.Name == LeakyBucket:
+		return "limit, which sets the length of the queue in units and scales ratePerSec with it, or burst, which leaves ratePerSec alone"
 	}
 	return "limit"
 }

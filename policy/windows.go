@@ -125,7 +125,8 @@ func (p *Policy) checkWindow(w *Policy) error {
 		return errors.New("a window of a policy with a strategy has a strategy and no block")
 	case w.Strategy == LeakyBucket:
 		return errors.New("a window cannot delay requests: make leakyBucket the policy's own strategy")
-	case w.MaxKeys != 0 || w.OnMaxKeys != Sketch || w.NoDenialCache || w.NeverLeases || w.BlockFor != 0 || w.HasWindows() || w.WindowOf != "":
+	case w.MaxKeys != 0 || w.OnMaxKeys != Sketch || w.NoDenialCache || w.NeverLeases || w.BlockFor != 0 ||
+		w.HasWindows() || w.WindowOf != "":
 		return errors.New("maxKeys, onMaxKeys, cacheDenials, leasing, blockFor and windows belong to the policy, not to a window")
 	}
 	return nil

@@ -21,7 +21,8 @@ func TestKeysAndRoles(t *testing.T) {
 	certs := newCertificates(t)
 	n := startSecure(t, certs, 1, `version: 2
 limiters:
-  api: {strategy: fixedWindow, limit: 10, period: 1h}
+  api: {strategy: fixedWindow, limit: 10, period: 1h, windows: {second: {strategy: gcra, limit: 5, period: 1s}}}
+  api@other: {strategy: fixedWindow, limit: 10, period: 1h}
   other: {strategy: fixedWindow, limit: 10, period: 1h}
 `, nil).leader()
 	helpdesk := tkcoordv1.NewKeysClient(n.as(certs.of("helpdesk", access.Support, "api")))
@@ -40,6 +41,12 @@ limiters:
 			if policy == "api" && err != nil || policy == "other" && reason.Of(err) != reason.Forbidden {
 				t.Errorf("call %d under the policy %s: %v", i, policy, err)
 			}
+		}
+	}
+	for policy, permitted := range map[string]bool{"api@second": true, "api@other": false} { // Only the first is a window.
+		_, err := helpdesk.GetKey(ctx, &tkcoordv1.GetKeyRequest{Policy: policy, Key: "ann"})
+		if permitted && err != nil || !permitted && reason.Of(err) != reason.Forbidden {
+			t.Errorf("GetKey under %s: %v", policy, err)
 		}
 	}
 	var audited []string

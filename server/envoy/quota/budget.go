@@ -46,8 +46,8 @@ func checkAssignable(p *policy.Policy) error {
 		return errors.New(`the "policy" entry of the bucket ID does not name an existing policy`)
 	case !p.UsesLedger() || !p.Serves(policy.Lease):
 		return errors.New("the policy has no credits to lease: use a fixedWindow or quota policy, or use RLS")
-	case p.NeverLeases:
-		return errors.New("the policy says leasing: never: use RLS")
+	case !p.GrantsLeases():
+		return errors.New("the policy says leasing: never, or has windows or blockFor: use RLS")
 	case windowLength(p) < 2*time.Second:
 		return errors.New("the policy's windows are shorter than 2 s: use RLS")
 	}

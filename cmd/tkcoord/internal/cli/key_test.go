@@ -221,3 +221,23 @@ func TestManyKeyRecords(t *testing.T) {
 	}
 	timed("digest", "-o", "json")
 }
+
+// key get shows every window of a policy, and the block that the policy has imposed.
+func TestKeyGetShowsWindowsAndBlock(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, `version: 2
+limiters:
+  login: {strategy: gcra, limit: 9, period: 24h, blockFor: 15m, windows: {hour: {strategy: slidingWindowLog, limit: 1, period: 1h}}}
+`)
+	on := func(args ...string) result {
+		return tkcoord(t, append(args, "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")...)
+	}
+	on("key", "set", "login@hour", "ann", "--limit", "2").wants(t, exitDone, "")
+	on("check", "login", "ann", "--repeat", "3")
+	got := on("key", "get", "login", "ann").stdout
+	for _, want := range []string{`blocked +until .*, for exceeding the limit`, `now +denied \(BLOCKED\)`, `login@hour +2 +2 +0 `} {
+		if !regexp.MustCompile(want).MatchString(got) {
+			t.Errorf("key get: got\n%s\nwant a match of %s", got, want)
+		}
+	}
+}

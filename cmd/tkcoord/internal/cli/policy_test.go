@@ -175,6 +175,22 @@ func TestPolicyEveryKind(t *testing.T) {
 		"policy-get-kinds.json")
 }
 
+// A policy is applied, planned and printed together with its plans, patterns and windows.
+func TestPolicyWithPlansAndWindows(t *testing.T) {
+	c := startCluster(t, 1)
+	const file = "../../../../policy/testdata/good/plans.yaml"
+	c.on("policy", "apply", "-f", file, "--yes").wants(t, exitDone, "")
+	c.on("policy", "plan", "-f", file, "--prune", "--detailed-exitcode").wants(t, exitDone, "")
+	want, err := os.ReadFile(file + ".want")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if r := c.on("policy", "get"); r.stdout != string(want) {
+		t.Errorf("policy get: got %s", r.stdout)
+	}
+	c.golden(c.on("policy", "get", "search", "tenants", "-o", "json"), "policy-get-plans.json")
+}
+
 // The samples of tkcoord dev have a policy for each command that it suggests, and one for its demo.
 func TestSamplePolicies(t *testing.T) {
 	all, err := (&devOptions{strict: true}).initialPolicies(t.Context(), nil)
