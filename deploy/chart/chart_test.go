@@ -104,6 +104,10 @@ func TestChart(t *testing.T) {
 		t.Errorf("rendered.yaml is out of date (%v): run this test with -update and review the difference", err)
 	}
 	run(t, env+"/bin/kubernetes-validate", "--strict", "rendered.yaml")
+	withAPI := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "api=true")
+	if strings.Contains(installed, "7705") || strings.Count(withAPI, "7705") != 3 {
+		t.Error("api=true, and nothing else, must add the port 7705 to the service, the container and the settings")
+	}
 	upgraded := run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0", "--set", "bootstrap=true", "--is-upgrade")
 	if strings.Contains(run(t, helm, "template", "tkcoord", "tkcoord", "--set-string", "tag=1.0.0"), "\nkind: Job\n") {
 		t.Error("a cluster is bootstrapped although bootstrap is not set")
