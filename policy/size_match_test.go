@@ -9,8 +9,8 @@ func TestLongestPatternWins(t *testing.T) {
 	}
 	table := SizesOf(sizes).Table()
 	for key, want := range map[string]string{
-		"": "*", "a": "a*", "aa": "a*a", "ab": "ab*", "abc": "abc", "abcd": "ab*", "ab,POST": "*,POST", "longer-prefix,POST": "longer-prefix*",
-		"aba": "ab*", "xz": "*", "x-m-z": "x*m*z", "xmnz": "x*n*z", "xzm": "*",
+		"": "*", "a": "a*", "aa": "a*a", "ab": "ab*", "abc": "abc", "abcd": "ab*", "ab,POST": "*,POST",
+		"longer-prefix,POST": "longer-prefix*", "aba": "ab*", "xz": "*", "x-m-z": "x*m*z", "xmnz": "x*n*z", "xzm": "*",
 	} {
 		if got := table.Match([]byte(key)).Name; got != want {
 			t.Errorf("%q matches %q, want %q", key, got, want)

@@ -72,8 +72,8 @@ func (g *gateway) exhaust(entry string, ownLimit uint32, want string) {
 		}
 	}
 	limit := res.Statuses[0].CurrentLimit
-	got := fmt.Sprintf("%d more of %d per %s, %s", allowed, limit.GetRequestsPerUnit(), strings.TrimPrefix(limit.GetUnit().String(), "UNIT_"),
-		res.DynamicMetadata.GetFields()["reason"].GetStringValue())
+	got := fmt.Sprintf("%d more of %d per %s, %s", allowed, limit.GetRequestsPerUnit(),
+		strings.TrimPrefix(limit.GetUnit().String(), "UNIT_"), res.DynamicMetadata.GetFields()["reason"].GetStringValue())
 	if got != want {
 		g.t.Errorf("%s: got %s, want %s", entry, got, want)
 	}
