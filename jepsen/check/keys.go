@@ -232,10 +232,10 @@ func (x *Case) keyOps(outcome history.Outcome) (all []*history.Op) {
 	return all
 }
 
-// peakIsKnown reports whether the log shows the highest capacity of w. It does not if w ended in a gap of
-// the log, and an operator changes limits.
+// peakIsKnown reports whether w.Peak is the highest capacity of its window. It need not be if the replay
+// lost sight of w in a gap of the log, and an operator changes limits.
 func (x *Case) peakIsKnown(w *Window) bool {
-	return !w.Partial || !slices.ContainsFunc(x.ops, func(o *history.Op) bool {
+	return !w.Partial && x.Replayed.Windows[w.WindowID] == w || !slices.ContainsFunc(x.ops, func(o *history.Op) bool {
 		return o.Kind == history.KindKey && o.Key.Policy == w.Policy || o.Kind == history.KindPolicies && o.Policies.Limits[w.Policy] > 0
 	})
 }

@@ -78,8 +78,9 @@ func (o *KeyOperator) drawChange(pause time.Duration) history.KeyChange {
 	return c
 }
 
-// Change makes one change and returns its record. It retries a failed attempt unless ctx has ended, and
-// sends some changes again after their response, as if that had been lost.
+// Change makes one change and returns its record. It retries most failed attempts, unless ctx has ended,
+// and leaves the outcome of the others unknown. It sends some changes again after their response, as if that
+// had been lost.
 func (o *KeyOperator) Change(ctx context.Context, c history.KeyChange) history.Return {
 	op := o.Record.Call(history.Call{Kind: history.KindKey, Lane: o.Lane, Key: &c})
 	ret := history.Return{Op: op, Outcome: history.Info}
@@ -92,7 +93,8 @@ func (o *KeyOperator) Change(ctx context.Context, c history.KeyChange) history.R
 		default: // The outcome stays unknown whatever the error is, because an earlier attempt may still arrive.
 			ret.Error = err.Error()
 		}
-		if ctx.Err() != nil || ret.Outcome == history.OK && o.Random.IntN(4) > 0 {
+		// One in four successes is repeated, and one in four failures is not.
+		if draw := o.Random.IntN(4); ctx.Err() != nil || ret.Outcome == history.OK && draw > 0 || ret.Outcome != history.OK && draw == 0 {
 			break
 		}
 	}
