@@ -7,7 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/traffic"
@@ -36,8 +40,9 @@ func (c *cluster) newKeyOperator() (_ *traffic.KeyOperator, finish func()) {
 	return o, func() { c.keep(w, r) }
 }
 
-// TestKeyChangesAreExact changes keys on a healthy cluster while edges and nodes hold leases, and counts at
-// the clients. Each change must give exactly the units that it promises, whichever process is asked.
+// TestKeyChangesAreExact changes keys at a healthy root while its edges, its nodes and a region hold
+// leases, and counts at the clients. Each change must give exactly the units that it promises, whichever
+// process is asked.
 func TestKeyChangesAreExact(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+uint64(max(*seeds, 1)); seed++ {
 		for _, v := range inBubble(t, seed, (*cluster).runKeyChanges).violations {
@@ -46,12 +51,13 @@ func TestKeyChangesAreExact(t *testing.T) {
 	}
 }
 
-// runKeyChanges runs the same changes for a key under a ledger and for a key under a bucket.
+// runKeyChanges runs the same changes for a key under a ledger, under a bucket and under a token budget.
 func (c *cluster) runKeyChanges() {
 	file, err := policy.Parse("policies", []byte(`version: 2
 limiters:
   leased: {strategy: fixedWindow, limit: 40, period: 365d, twoTier: {batch: 8}}
-  bucket: {strategy: gcra, limit: 40, period: 365d}`))
+  bucket: {strategy: gcra, limit: 40, period: 365d}
+  tokens: {tokenBudget: {budget: 40, windowMs: 31536000000}}`))
 	if err != nil {
 		panic(err) // The text is constant.
 	}
@@ -59,12 +65,19 @@ limiters:
 	c.swarm.idleAfter = time.Minute // Only a recall brings credits back during the test.
 	c.net = memnet.New(memnet.Config{Latency: c.swarm.base, Jitter: c.swarm.jitter})
 	c.boot()
-	var all []decider
-	for _, conn := range c.dialMembers(grpcPort) {
-		all = append(all, nodeDecider(conn))
-	}
-	for i := range 2 {
-		all = append(all, edgeDecider(c.openEdge(members+i)))
+	region := c.startRegion("eu")
+	defer func() {
+		region.shutDown()
+		c.violations = append(c.violations, region.violations...)
+	}()
+	time.Sleep(time.Second) // The region mirrors the policies.
+	var checks, debits []decider
+	for _, at := range []*cluster{c, region} {
+		for _, conn := range at.dialMembers(grpcPort)[:2] {
+			checks, debits = append(checks, nodeDecider(conn)), append(debits, nodeDebiter(conn))
+		}
+		e := at.openEdge(members)
+		checks, debits = append(checks, edgeDecider(e)), append(debits, edgeDebiter(e))
 	}
 	operator, finish := c.newKeyOperator()
 	defer c.shutDown()
@@ -91,7 +104,11 @@ limiters:
 		{history.Unset, 0, 40 - 22, strategy.ReasonLimit},
 		{history.TopUp, 3, 3, strategy.ReasonLimit},
 	}
-	for _, name := range []string{"leased", "bucket"} {
+	for _, name := range []string{"leased", "bucket", "tokens"} {
+		all := checks
+		if name == "tokens" {
+			all = debits
+		}
 		for i, step := range steps {
 			if step.action == history.TopUp && name == "bucket" {
 				continue
@@ -107,6 +124,25 @@ limiters:
 				return
 			}
 		}
+	}
+}
+
+func nodeDebiter(conn *grpc.ClientConn) decider {
+	return func(ctx context.Context, policy, key string) (strategy.Reason, error) {
+		res, err := throttlekitv1.NewRateLimiterClient(conn).Debit(ctx, &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: 1})
+		return checkedReason(res.GetDecision().GetAllowed(), strategy.Reason(res.GetDecision().GetReason()), err)
+	}
+}
+
+// edgeDebiter returns a decider that debits from leased blocks of the policy "tokens".
+func edgeDebiter(e *edge.Edge) decider {
+	m := e.Meter("tokens")
+	if err := m.SetBatch(edge.Batch{Size: 8, ReturnIdle: time.Minute}); err != nil {
+		panic(err) // The batch is constant.
+	}
+	return func(ctx context.Context, _, key string) (strategy.Reason, error) {
+		d, err := m.Debit(ctx, key, 1)
+		return checkedReason(d.Allowed, d.Reason, err)
 	}
 }
 
