@@ -124,7 +124,8 @@ func TestLoweredPatternReachesLeases(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		withLimit := func(n string) string {
-			return `{"limiters": {"api": {"strategy": "fixedWindow", "limit": 10, "period": "1h", "patterns": {"pro:*": {"limit": ` + n + `}}}}}`
+			return `{"limiters": {"api": {"strategy": "fixedWindow", "limit": 10, "period": "1h",
+				"patterns": {"pro:*": {"limit": ` + n + `}}}}}`
 		}
 		c := servertest.NewCluster(t, withLimit("100000"))
 		l := c.NewEdge().Limiter("api")
