@@ -65,6 +65,7 @@ func TestCodecRoundTrip(t *testing.T) {
 
 func drawCommand() *rapid.Generator[Command] {
 	text := rapid.StringN(0, 20, 40)
+	name := rapid.StringN(1, 20, 40) // appendOptionalRequested relies on Validate to refuse an empty name.
 	millis := rapid.Custom(func(t *rapid.T) clock.Millis {
 		return clock.Millis(rapid.Int64Range(0, int64(clock.MaxInstant)).Draw(t, "ms"))
 	})
@@ -165,13 +166,13 @@ func drawCommand() *rapid.Generator[Command] {
 			}
 		case KindCheck:
 			return &Check{
-				Policy: text.Draw(t, "policy"), Keys: some(rapid.SliceOfN(text, 0, 3).Draw(t, "keys")), Cost: cost.Draw(t, "cost"),
+				Policy: name.Draw(t, "policy"), Keys: some(rapid.SliceOfN(text, 0, 3).Draw(t, "keys")), Cost: cost.Draw(t, "cost"),
 				MaxDelay: rapid.Int64Range(0, strategy.MaxQueue).Draw(t, "max delay"),
 			}
 		case KindFleetLease:
 			return &FleetLease{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Wants: cost.Draw(t, "wants")}
 		case KindDebit:
-			return &Debit{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Tokens: cost.Draw(t, "tokens")}
+			return &Debit{Policy: name.Draw(t, "policy"), Key: text.Draw(t, "key"), Tokens: cost.Draw(t, "tokens")}
 		case KindAdmit:
 			c := &Admit{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key")}
 			copy(c.Nonce[:], rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "nonce"))
