@@ -72,10 +72,6 @@ func explainDecision(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
 	}
 	switch reason {
 	case strategy.ReasonLimit:
-		if s.Weight != 0 {
-			return denied + "the tenants together have used up their shared budget." + retry +
-				" To allow requests sooner, raise the limit of the policy, or reset this tenant's count (tkcoord key reset)."
-		}
 		return fmt.Sprintf(denied+"the key has used %d of its %d units, and its limit comes from %s.%s "+
 			"To allow requests sooner, raise the key's limit (tkcoord key set), or reset its count (tkcoord key reset).",
 			s.Used, capacity, describeSource(s), retry)
