@@ -33,7 +33,9 @@ func appendWindowParts(m *Machine, parts []stackPart) []stackPart {
 		for _, w := range parts[i].policy.windowsOf(m.policies.Edit) {
 			k := parts[i].forWindow()
 			k.at = m.locateKey(w, k.key)
-			parts = append(parts, stackPart{locatedKey: *k, cost: parts[i].cost, policy: w, first: len(parts), owner: i})
+			parts = append(parts, stackPart{
+				locatedKey: *k, cost: parts[i].cost, estimated: parts[i].estimated, policy: w, first: len(parts), owner: i,
+			})
 		}
 	}
 	return parts

@@ -143,9 +143,10 @@ type stackPart struct {
 	mayRecallTokens bool
 	// neverOverflows is true if the part is admitted even if there is no room for its record.
 	neverOverflows bool
-	// isEstimate is true if the cost is the estimate of a reservation. isPending is then set if the part is
-	// charged as pending units.
-	isEstimate, isPending bool
+	// estimated is how much of cost is the estimate of a reservation. isPending is set if the estimate is charged
+	// as pending units.
+	estimated int64
+	isPending bool
 	// tested is the sketch's estimate of the key when the part was tested.
 	tested strategy.Summary
 	strategy.Decision
@@ -154,7 +155,7 @@ type stackPart struct {
 // neededUnits returns how many units must be left for the part to be allowed. A debit may cross a token
 // budget, but an estimate may not.
 func (x *stackPart) neededUnits() int64 {
-	if x.policy.Kind == policy.Meter && !x.isEstimate {
+	if x.policy.Kind == policy.Meter && x.estimated == 0 {
 		return 1
 	}
 	return x.cost
@@ -299,7 +300,7 @@ func (m *Machine) resolveParts(parts []stackPart) (err error) {
 		first.requested.Limit = min(first.requested.Limit, x.requested.Limit)
 		// Keep the lower limit, where 0 means none.
 		first.limit = min(cmp.Or(first.limit, x.limit), cmp.Or(x.limit, first.limit))
-		first.cost += x.cost
+		first.cost, first.estimated = first.cost+x.cost, first.estimated+x.estimated
 		if err := checkAmount("sum of the costs of one key", first.cost); err != nil {
 			return err
 		}
@@ -380,7 +381,7 @@ func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 		case x.first != i || x.Allowed != allowed || allowed && parts[x.owner].hasDenial:
 		case x.policy.Kind == policy.Meter:
 			m.tokens.chargePart(x)
-		case allowed && x.isEstimate && x.policy.rate != nil && m.rates.canReserve(x):
+		case allowed && x.estimated > 0 && x.policy.rate != nil && m.rates.canReserve(x):
 			m.rates.reservePart(x)
 		case !allowed && x.Overflow && x.policy.Overflow() == policy.Deny:
 			// NB: Machine.charge could admit this part, in the room that was meant for an earlier one.

@@ -236,9 +236,10 @@ func (e *rateEngine) canReserve(x *stackPart) bool {
 		e.pendingOf(x.policy, x.key).units().Total()+x.cost <= strategy.MaxCost
 }
 
-// reservePart adds the estimate of an allowed part to the pending units of its key.
+// reservePart adds the estimate of an allowed part to the pending units of its key, and charges the rest of its cost.
 func (e *rateEngine) reservePart(x *stackPart) {
-	e.editPending(x.policy, x.key).reserved += escrow.Credits(x.cost)
+	e.editPending(x.policy, x.key).reserved += escrow.Credits(x.estimated)
+	e.chargeSettled(x.policy, &x.locatedKey, escrow.Credits(x.cost-x.estimated), e.m.now)
 	x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)
 	x.isPending, x.Remaining = true, max(0, x.Remaining-x.cost)
 	e.recallEarly(x.policy, x.key, &x.Decision)

@@ -17,9 +17,10 @@ import (
 // Result.Reservation names the reservation for a Settle. A reservation that nobody settles is charged in full
 // when it expires.
 //
-// Unlike a debit, an estimate must fit into what is left of a token budget. Two parts must not share a count,
+// Unlike a debit, an estimate must fit into what is left of a token budget. Two policies must not share a pool,
 // and a part under a leaky bucket must be final. At the caller's part of Settings.MaxReservations the command
-// is refused with ErrExhausted, and in a region that has inherited a part's policy with ErrForward.
+// is refused with ErrExhausted, and in a region that has inherited all of the policies with ErrForward. If a
+// region has inherited some of them, it only tests its own parts, as it does for a Stack.
 type Reserve struct {
 	Parts []ReservedPart // 1 to MaxParts
 	// TTL is in how many ms the reservation expires, from 1 to MaxReservationTTL.
@@ -56,11 +57,16 @@ func (c *Reserve) Validate() error {
 	case len(c.Owner) > bound.MaxOwnerLen:
 		return fieldError("owner", abbreviate(c.Owner), "at most %d bytes", bound.MaxOwnerLen)
 	}
-	asStack := Stack{MaxDelay: c.MaxDelay}
-	for _, p := range c.Parts {
-		asStack.Parts = append(asStack.Parts, p.Part)
+	return c.AsStack().Validate()
+}
+
+// AsStack returns the Stack that has the same parts.
+func (c *Reserve) AsStack() *Stack {
+	stack := &Stack{Parts: make([]Part, len(c.Parts)), MaxDelay: c.MaxDelay}
+	for i, p := range c.Parts {
+		stack.Parts[i] = p.Part
 	}
-	return asStack.Validate()
+	return stack
 }
 
 func (c *Reserve) append(b []byte) []byte {
@@ -102,20 +108,32 @@ var reservationReply = replyCodec{
 
 // reserve executes a Reserve.
 func (e *reservationEngine) reserve(c *Reserve) Result {
-	parts, err := e.resolveParts(c)
-	if err == nil {
-		err = e.m.bounds.check(boundReservations, 1)
+	if err := c.Validate(); err != nil {
+		return Result{Err: err}
 	}
-	if err != nil {
+	parts := make([]stackPart, len(c.Parts))
+	for i, p := range c.Parts {
+		k := locatedKey{key: []byte(p.Key), requested: p.Requested, maxDelay: c.MaxDelay}
+		parts[i] = stackPart{policyName: []byte(p.Policy), locatedKey: k, cost: p.Cost, limit: p.Limit}
+		if !p.Final {
+			parts[i].estimated = p.Cost
+		}
+	}
+	if e.m.regions.hasParent() {
+		if own := slices.DeleteFunc(slices.Clone(parts), e.m.regions.isInheritedPart); len(own) > 0 && len(own) < len(parts) {
+			if err := e.resolveParts(slices.Clone(own)); err != nil {
+				return Result{Err: err}
+			}
+			return e.m.regions.testOwnParts(parts, own)
+		}
+	}
+	if err := e.resolveParts(parts); err != nil {
 		return Result{Err: err}
 	}
 	parts = appendWindowParts(e.m, parts)
-	for i := range parts {
-		parts[i].isEstimate = !c.Parts[parts[i].owner].Final
-	}
 	res := Result{Wait: decideParts(e.m, parts, false, true), Decisions: e.m.allocDecisions(len(c.Parts))}
 	for i := range c.Parts {
-		res.Decisions[i] = parts[i].Decision
+		res.Decisions[i] = parts[parts[i].first].Decision
 	}
 	if !slices.ContainsFunc(res.Decisions, func(d strategy.Decision) bool { return !d.Allowed }) {
 		res.Reservation = e.store(c, parts)
@@ -123,29 +141,23 @@ func (e *reservationEngine) reserve(c *Reserve) Result {
 	return res
 }
 
-// resolveParts returns one resolved stackPart for each part of c, or the reason why c must be refused.
-func (e *reservationEngine) resolveParts(c *Reserve) ([]stackPart, error) {
-	if err := c.Validate(); err != nil {
-		return nil, err
-	}
-	parts := make([]stackPart, len(c.Parts))
-	for i, p := range c.Parts {
-		k := locatedKey{key: []byte(p.Key), requested: p.Requested, maxDelay: c.MaxDelay}
-		parts[i] = stackPart{policyName: []byte(p.Policy), locatedKey: k, cost: p.Cost, limit: p.Limit}
-	}
+// resolveParts is like Machine.resolveParts, but also fails if the parts cannot be reserved.
+func (e *reservationEngine) resolveParts(parts []stackPart) error {
 	if err := e.m.resolveParts(parts); err != nil {
-		return nil, err
+		return err
 	}
 	for i := range parts {
 		p, key := parts[i].policy, parts[i].key
-		if slices.ContainsFunc(parts[:i], func(x stackPart) bool { return x.policy.budgetID(x.key) == p.budgetID(key) }) {
-			return nil, fieldError("parts", fmt.Sprintf("two for one count of policy %q", p.Name), "one, with the sum of their costs")
+		// Such parts would be tested independently, and could exceed the pool together.
+		sharesPool := func(x stackPart) bool { return x.policy != p && x.policy.budgetID(x.key) == p.budgetID(key) }
+		if slices.ContainsFunc(parts[:i], sharesPool) {
+			return fieldError("parts", fmt.Sprintf("two policies with the pool of %q", p.Name), "one policy of each pool for a key")
 		}
-		if p.Strategy == policy.LeakyBucket && !c.Parts[i].Final {
-			return nil, fmt.Errorf("policy: %q is a leaky bucket, under which an estimate is %w: mark the part as final", p.Name, ErrUnsupported)
+		if p.Strategy == policy.LeakyBucket && parts[i].estimated > 0 {
+			return fmt.Errorf("policy: %q is a leaky bucket, under which an estimate is %w: mark the part as final", p.Name, ErrUnsupported)
 		}
 	}
-	return parts, nil
+	return e.m.bounds.check(boundReservations, 1)
 }
 
 // store records the reservation of an allowed Reserve, whose parts have been charged.
@@ -160,11 +172,16 @@ func (e *reservationEngine) store(c *Reserve, parts []stackPart) *Reservation {
 		}
 	}
 	for i := range parts {
-		if x := &parts[i]; x.isEstimate {
-			count := e.countOf(x.policy, x.key, e.m.now)
-			refundable := x.isPending || count.window != 0
-			r.holds = append(r.holds, hold{x.owner, x.policy.Name, x.requested, count, refundable})
-			x.policy.Counters.countReservation(escrow.Credits(x.cost))
+		x := &parts[i]
+		if x.first != i || x.estimated == 0 {
+			continue
+		}
+		count := e.countOf(x.policy, x.key, e.m.now)
+		x.policy.Counters.countReservation(escrow.Credits(x.estimated))
+		for j, p := range c.Parts {
+			if !p.Final && parts[j].first == x.owner {
+				r.holds = append(r.holds, hold{j, x.policy.Name, x.requested, count, x.isPending || count.window != 0})
+			}
 		}
 	}
 	number := e.m.index<<positionBits | uint64(e.m.position)
@@ -184,11 +201,13 @@ func (e *reservationEngine) store(c *Reserve, parts []stackPart) *Reservation {
 // FieldError if the costs do not match the parts.
 type Settle struct {
 	ID string
-	// Costs has one element for each part of the Reserve, in [0, strategy.MaxCost]. That of a final part must be
-	// its original cost. A single element stands for all parts that are not final, if their estimates are equal.
+	// Costs has one element for each part of the Reserve, in [0, strategy.MaxCost]. A single element stands for all
+	// parts that are not final, if their estimates are equal. Otherwise that of a final part must be its original cost.
 	Costs []int64
 	// Owner must equal Reserve.Owner.
 	Owner string
+	// DryRun is true if the command must have its usual result, but change nothing.
+	DryRun bool
 }
 
 // A Settlement is the response to a Settle.
@@ -215,18 +234,21 @@ func (c *Settle) Validate() error {
 			return fieldError("cost", cost, "0 to %d", int64(strategy.MaxCost))
 		}
 	}
-	return checkLeaseID("id", c.ID)
+	if c.ID == "" || len(c.ID) > MaxLeaseIDLen {
+		return unknownReservation(c.ID, malformedID)
+	}
+	return nil
 }
 
 func (c *Settle) append(b []byte) []byte {
 	b = appendList(appendString(b, c.ID), c.Costs, func(b []byte, n *int64) []byte { return appendNumbers(b, *n) })
-	return appendString(b, c.Owner)
+	return appendBool(appendString(b, c.Owner), c.DryRun)
 }
 
 func (r *reader) settle() *Settle {
 	return &Settle{
 		ID: string(r.leaseID()), Costs: readList(r, MaxParts, func(r *reader) int64 { return int64(r.credits()) }),
-		Owner: r.string(bound.MaxOwnerLen),
+		Owner: r.string(bound.MaxOwnerLen), DryRun: r.bool(),
 	}
 }
 
@@ -253,7 +275,9 @@ func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
 	case err != nil:
 		return nil, err
 	}
-	e.end(number, r, reservationSettled, costs, e.m.now)
+	if !c.DryRun {
+		e.end(number, r, reservationSettled, costs, e.m.now)
+	}
 	return &Settlement{Costs: costs}, nil
 }
 
@@ -261,7 +285,7 @@ func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
 func (r *reservation) costsOfParts(given []int64) ([]int64, error) {
 	isFinal := func(i int) bool { return r.final&(1<<i) != 0 }
 	costs := slices.Clone(r.estimates)
-	if len(given) == len(costs) {
+	if len(given) == len(costs) && len(given) > 1 {
 		for i := range costs {
 			if isFinal(i) && given[i] != costs[i] {
 				return nil, fieldError(fmt.Sprintf("costs[%d]", i), given[i], "%d, because the part is final", costs[i])

@@ -172,29 +172,42 @@ func (e *reservationEngine) countHolds(r *reservation, sign escrow.Credits) {
 	}
 }
 
-// clusterTag returns the first part of the IDs of this cluster's reservations. It tells a region that an ID
+// clusterTag returns the first part of the IDs of a cluster's reservations. It tells a region that an ID
 // belongs to another cluster.
-func (e *reservationEngine) clusterTag() string {
-	return hex.EncodeToString(binary.BigEndian.AppendUint32(nil, uint32(xxhash.Sum64String(e.m.clusterID))))
+func clusterTag(clusterID string) string {
+	return hex.EncodeToString(binary.BigEndian.AppendUint32(nil, uint32(xxhash.Sum64String(clusterID))))
+}
+
+// IsForeignReservation reports whether id names a reservation of another cluster than the one with the given
+// ID. It reports false if id is malformed or clusterID is empty.
+func IsForeignReservation(id, clusterID string) bool {
+	tag, rest, _ := strings.Cut(id, "-")
+	_, _, ok := parseLeaseID([]byte(rest))
+	own := clusterTag(clusterID)
+	return ok && clusterID != "" && len(tag) == len(own) && tag != own
+}
+
+const malformedID = "this is not the form of a reservation's id"
+
+func unknownReservation(id, why string) error {
+	return fmt.Errorf("id: %q: %w: %s", abbreviate(id), ErrUnknownReservation, why)
 }
 
 // idOf returns the ID by which clients name a reservation. Its random nonce cannot be guessed.
 func (e *reservationEngine) idOf(number uint64, nonce [16]byte) string {
-	return e.clusterTag() + "-" + leaseID(number, nonce)
+	return clusterTag(e.m.clusterID) + "-" + leaseID(number, nonce)
 }
 
 // find returns the number and the record, for writing, of the reservation with the given ID. It fails with
 // ErrForward if this cluster is a region and the ID belongs to another cluster, and otherwise with
 // ErrUnknownReservation.
 func (e *reservationEngine) find(id, owner string) (uint64, *reservation, error) {
-	unknown := func(why string) (uint64, *reservation, error) {
-		return 0, nil, fmt.Errorf("id: %q: %w: %s", abbreviate(id), ErrUnknownReservation, why)
-	}
+	unknown := func(why string) (uint64, *reservation, error) { return 0, nil, unknownReservation(id, why) }
 	tag, rest, _ := strings.Cut(id, "-")
 	number, nonce, ok := parseLeaseID([]byte(rest))
-	switch own := e.clusterTag(); {
+	switch own := clusterTag(e.m.clusterID); {
 	case !ok || len(tag) != len(own):
-		return unknown("this is not the form of a reservation's id")
+		return unknown(malformedID)
 	case tag != own && e.m.regions.hasParent():
 		return 0, nil, fmt.Errorf("id: %w", ErrForward)
 	case tag != own:

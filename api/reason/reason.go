@@ -37,6 +37,11 @@ const (
 	Exhausted = "EXHAUSTED"
 	// IdempotencyKeyReused means that the idempotency key was already used for a different request.
 	IdempotencyKeyReused = "IDEMPOTENCY_KEY_REUSED"
+	// UnknownReservation means that a settlement names no reservation that its caller has made, or one that
+	// ended too long ago.
+	UnknownReservation = "UNKNOWN_RESERVATION"
+	// AlreadySettled means that the reservation was already settled with other costs.
+	AlreadySettled = "ALREADY_SETTLED"
 	// OtherCluster means that the request is addressed to a different cluster. See ClusterIDKey.
 	OtherCluster = "OTHER_CLUSTER"
 	// Forbidden means that the caller's role does not allow the request.

@@ -260,8 +260,13 @@ type Call struct {
 	// each part, or 0 for a part without one. The list may be empty. These limits can raise a key's
 	// limit, so they are not part of the request, which any client can send.
 	RequestedLimits []int64 `protobuf:"varint,20,rep,packed,name=requested_limits,json=requestedLimits,proto3" json:"requested_limits,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// For Reserve and Settle, a 16-byte hash that identifies the caller. Unlike scope, it is empty in every
+	// cluster of a tree if the caller is not authenticated.
+	ReservationOwner []byte `protobuf:"bytes,21,opt,name=reservation_owner,json=reservationOwner,proto3" json:"reservation_owner,omitempty"`
+	// For Settle, true if the call must be checked but must change nothing.
+	DryRun        bool `protobuf:"varint,22,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Call) Reset() {
@@ -397,6 +402,20 @@ func (x *Call) GetRequestedLimits() []int64 {
 		return x.RequestedLimits
 	}
 	return nil
+}
+
+func (x *Call) GetReservationOwner() []byte {
+	if x != nil {
+		return x.ReservationOwner
+	}
+	return nil
+}
+
+func (x *Call) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
 }
 
 type RunResponse struct {
@@ -814,7 +833,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xe1\x03\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xa7\x04\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -832,7 +851,9 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x05owner\x18\x0f \x01(\tR\x05owner\x12-\n" +
 	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12\x17\n" +
 	"\ano_wait\x18\x11 \x01(\bR\x06noWait\x12)\n" +
-	"\x10requested_limits\x18\x14 \x03(\x03R\x0frequestedLimits\"J\n" +
+	"\x10requested_limits\x18\x14 \x03(\x03R\x0frequestedLimits\x12+\n" +
+	"\x11reservation_owner\x18\x15 \x01(\fR\x10reservationOwner\x12\x17\n" +
+	"\adry_run\x18\x16 \x01(\bR\x06dryRun\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"\x92\x01\n" +

@@ -278,8 +278,8 @@ type SettleRequest struct {
 	// ReserveResponse.id. If the cluster authenticates its callers, only the caller that made the
 	// reservation can settle it.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The real cost of each part, which may be 0. That of a final part must be its original cost. A single
-	// element stands for all parts that are not final, if their estimates are equal.
+	// The real cost of each part, which may be 0. A single element stands for all parts that are not
+	// final, if their estimates are equal. Otherwise the element of a final part must be its original cost.
 	Costs         []int64 `protobuf:"varint,2,rep,packed,name=costs,proto3" json:"costs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -41,7 +41,8 @@ type ReservationsClient interface {
 	// Reserve sets the costs of all parts aside, or of none. A denial is a normal response without an id.
 	// It fails with these codes, and has then changed nothing:
 	//
-	//   - INVALID_ARGUMENT: a value is out of range, two parts share one count, or a plan is unknown.
+	//   - INVALID_ARGUMENT: a value is out of range, a plan is unknown, or two policies of the request
+	//     share a pool.
 	//   - NOT_FOUND: there is no such policy.
 	//   - UNIMPLEMENTED: a policy limits concurrency, or is a leaky bucket in a part that is not final.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations.
@@ -105,7 +106,8 @@ type ReservationsServer interface {
 	// Reserve sets the costs of all parts aside, or of none. A denial is a normal response without an id.
 	// It fails with these codes, and has then changed nothing:
 	//
-	//   - INVALID_ARGUMENT: a value is out of range, two parts share one count, or a plan is unknown.
+	//   - INVALID_ARGUMENT: a value is out of range, a plan is unknown, or two policies of the request
+	//     share a pool.
 	//   - NOT_FOUND: there is no such policy.
 	//   - UNIMPLEMENTED: a policy limits concurrency, or is a leaky bucket in a part that is not final.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations.

@@ -38,6 +38,8 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrBatchReused, Code: codes.Aborted, Reason: reason.BatchReused},
 	{Err: fsm.ErrUnknownPolicy, Code: codes.NotFound, Reason: reason.UnknownPolicy},
 	{Err: fsm.ErrUnknownPlan, Code: codes.InvalidArgument, Reason: reason.UnknownPlan},
+	{Err: fsm.ErrUnknownReservation, Code: codes.NotFound, Reason: reason.UnknownReservation},
+	{Err: fsm.ErrSettled, Code: codes.FailedPrecondition, Reason: reason.AlreadySettled},
 	{Err: fsm.ErrOnHold, Code: codes.FailedPrecondition, Reason: reason.OnHold},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
 	{Err: region.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},

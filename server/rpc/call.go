@@ -60,6 +60,10 @@ type call struct {
 
 	// scope identifies the caller that the idempotency key belongs to; see callerScope.
 	scope []byte
+	// reservationOwner identifies the caller of a Reserve or a Settle, and dryRun is fsm.Settle.DryRun; see the
+	// same fields of tkcoordv1.Call.
+	reservationOwner []byte
+	dryRun           bool
 	// owner is the caller against whose part of the bounds the call counts.
 	owner bound.Owner
 	// policies lists the policies whose slots the call may name; see dispatcher.confine. An empty
@@ -89,6 +93,9 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	}
 	if c.idempotencyKey != "" {
 		c.scope = callerScope(callerIn(ctx))
+	}
+	if n == reserveOperation || n == settleOperation {
+		c.reservationOwner = callerScope(callerIn(ctx))
 	}
 	if c.needs == policy.FleetLease {
 		c.secretDigest = presentedDigest(ctx, reason.FleetSecretHeader)
@@ -130,6 +137,10 @@ func (c *call) countKeys() int {
 		return len(req.LeaseIds)
 	case *tkcoordv1.ConsumeRequest:
 		return len(req.Parts)
+	case *tkcoordv1.ReserveRequest:
+		return len(req.Parts)
+	case *tkcoordv1.SettleRequest:
+		return len(req.Costs)
 	case *tkcoordv1.SetKeysRequest:
 		return len(req.Changes)
 	case *tkcoordv1.ExchangeRequest:
@@ -171,7 +182,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	c.wire = &tkcoordv1.Call{
 		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
 		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position,
-		GateName: c.gateName, NoWait: c.noWait, RequestedLimits: c.requestedLimits,
+		GateName: c.gateName, NoWait: c.noWait, RequestedLimits: c.requestedLimits, ReservationOwner: c.reservationOwner, DryRun: c.dryRun,
 	}
 	if c.audit != nil {
 		c.wire.Audit = wire.NoteToProto(c.audit)
@@ -185,6 +196,7 @@ func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
 	c.batch, c.position, c.noWait, c.requestedLimits = w.GetBatch(), w.GetPosition(), w.GetNoWait(), w.GetRequestedLimits()
+	c.reservationOwner, c.dryRun = w.GetReservationOwner(), w.GetDryRun()
 	if w.GetAudit() != nil {
 		c.audit = new(wire.NoteFromProto(w.Audit))
 	}

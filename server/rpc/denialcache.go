@@ -132,6 +132,9 @@ func (c *denialCache) record(r cacheableRequest, d logDecision) {
 	}
 	lifetime := maxDenialAge.Milliseconds()
 	for _, p := range d.Parts {
+		if p.Reason == strategy.ReasonReserved { // A settlement at any node can end the denial at once.
+			return
+		}
 		if !p.Allowed {
 			// RetryAfter counts from a time that was rounded down to a whole millisecond.
 			lifetime = min(lifetime, p.Wait()-1, p.ContractRetryAfter()-1)

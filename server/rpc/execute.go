@@ -91,6 +91,7 @@ func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 	if err := d.confineSlots(c, cmd); err != nil {
 		return nil, err
 	}
+	c.completeReservationCommand(cmd)
 	if c.isKeyCall() {
 		return c.wrapKeyCommand(cmd), nil
 	}

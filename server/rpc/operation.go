@@ -41,12 +41,21 @@ var operations = [...]*operation{
 	19: writeOperation(tkcoordv1.Keys_ResetKey_FullMethodName, noPolicy, resetCommand, resetResponse),
 	20: writeOperation(tkcoordv1.Keys_RefundKey_FullMethodName, noPolicy, refundCommand, refundResponse),
 	21: readOperation(tkcoordv1.Edge_PeekKey_FullMethodName, noPolicy, readPeekKey),
+
+	reserveOperation: writeOperation(tkcoordv1.Reservations_Reserve_FullMethodName, policy.Stack, reservationCommand, reservationResponse),
+	settleOperation:  writeOperation(tkcoordv1.Reservations_Settle_FullMethodName, noPolicy, settleCommand, settleResponse),
 }
 
 // These are the indexes in operations of the methods that an item of Edge.Decide can call.
 const (
 	checkOperation = 1
 	debitOperation = 4
+)
+
+// These are the indexes in operations of the methods of Reservations.
+const (
+	reserveOperation = 22
+	settleOperation  = 23
 )
 
 // operationNumbers maps the type name of a request to its index in operations.

@@ -88,6 +88,8 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 		}
 	case *throttlekitv1.HeartbeatRequest:
 		return d.heartbeatInRegion(ctx, c, req)
+	case *tkcoordv1.SettleRequest:
+		return d.settleInRegion(ctx, c, req)
 	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
 		return d.forwardToParent(ctx, c)
 	}
@@ -113,10 +115,10 @@ func (d *dispatcher) belongsToParent(c *call) bool {
 	if d.parent == nil || d.isMixedStack(c) {
 		return false
 	}
-	namesLimit, op := c.namesLimit(), c.neededOperation()
+	needsOwnersLog, op := c.namesLimit() || c.number == reserveOperation, c.neededOperation()
 	needsRoot := func(name string) bool {
 		e := d.catalog.find(name)
-		return e != nil && e.inherited && e.Serves(op) && (namesLimit || !e.ServedFromEscrow(op))
+		return e != nil && e.inherited && e.Serves(op) && (needsOwnersLog || !e.ServedFromEscrow(op))
 	}
 	return needsRoot(c.policy()) ||
 		slices.ContainsFunc(extraParts(c.req), func(p *throttlekitv1.Part) bool { return needsRoot(p.GetPolicy()) })

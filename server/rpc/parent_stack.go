@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -16,10 +17,10 @@ import (
 // parts are charged, and then the region's own. If a concurrent request uses up one of the latter in
 // between, the stack is denied although the root's parts stay charged. No limit is exceeded.
 
-// isMixedStack reports whether c is a mixed stack that must charge all of its parts.
+// isMixedStack reports whether c is a mixed stack that must charge all of its parts, or a mixed Reserve.
 func (d *dispatcher) isMixedStack(c *call) bool {
 	req, ok := c.req.(*throttlekitv1.CheckRequest)
-	if !ok || len(req.Also) == 0 || req.AnyOf {
+	if c.number != reserveOperation && (!ok || len(req.Also) == 0 || req.AnyOf) {
 		return false
 	}
 	inherited, own := d.policiesByOwner(c)
@@ -29,6 +30,9 @@ func (d *dispatcher) isMixedStack(c *call) bool {
 // chargeMixedStack charges a mixed stack whose own parts have passed their test, and stores the response
 // in c.
 func (d *dispatcher) chargeMixedStack(ctx context.Context, c *call) error {
+	if req, ok := c.req.(*tkcoordv1.ReserveRequest); ok {
+		return d.reserveMixed(ctx, c, req)
+	}
 	req := c.req.(*throttlekitv1.CheckRequest)
 	cmd, err := c.stackCommand()
 	if err != nil {

@@ -60,6 +60,9 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Keys_SetKeys_FullMethodName:   supportRoles,
 	tkcoordv1.Keys_TopUpKey_FullMethodName:  supportRoles,
 
+	tkcoordv1.Reservations_Reserve_FullMethodName: clientRoles,
+	tkcoordv1.Reservations_Settle_FullMethodName:  clientRoles,
+
 	envoyv1.ShouldRateLimit: clientRoles, // These two methods are served by the Envoy listener.
 	envoyv1.StreamQuotas:    edgeRoles,
 

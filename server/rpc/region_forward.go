@@ -257,6 +257,9 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 		}
 	}
 	c.scope, c.owner = regionScope(region, c.scope), regionOwner(region).Member(c.owner.String())
+	if len(c.reservationOwner) > 0 {
+		c.reservationOwner = regionScope(region, c.reservationOwner)
+	}
 	ctx = context.WithValue(ctx, ownerKey{}, c.owner)
 	if c.batch != nil {
 		c.batch.SequenceId = scopedSequence(regionScope(region, nil), c.batch.SequenceId)

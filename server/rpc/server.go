@@ -184,6 +184,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
 	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin, scans: make(chan struct{}, maxScans)})
+	tkcoordv1.RegisterReservationsServer(s.grpc, &Reservations{dispatcher: s.limiter.dispatcher, recorder: cfg.Record})
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
 	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin})
 	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit})
@@ -324,7 +325,7 @@ func (s *Server) reportHealth(ctx context.Context) {
 func (s *Server) servedServices() []string {
 	all := []string{
 		"", tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName, tkcoordv1.Keys_ServiceDesc.ServiceName,
-		throttlekitv1.RateLimiter_ServiceDesc.ServiceName,
+		tkcoordv1.Reservations_ServiceDesc.ServiceName, throttlekitv1.RateLimiter_ServiceDesc.ServiceName,
 	}
 	if s.cfg.Monitor {
 		all = append(all, throttlekitv1.Monitor_ServiceDesc.ServiceName)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -136,8 +137,14 @@ func (r *Recorder) StackDecision(ctx context.Context, parts []policy.Part, v str
 }
 
 // extraParts returns the parts of a stack after the first one. It returns nil for any request other
-// than a CheckRequest.
-func extraParts(req any) []*throttlekitv1.Part {
+// than a CheckRequest or a ReserveRequest, of whose parts it returns only the policies.
+func extraParts(req any) (parts []*throttlekitv1.Part) {
+	if reserve, ok := req.(*tkcoordv1.ReserveRequest); ok && len(reserve.Parts) > 1 {
+		for _, p := range reserve.Parts[1:] {
+			parts = append(parts, &throttlekitv1.Part{Policy: p.GetPolicy()})
+		}
+		return parts
+	}
 	check, _ := req.(*throttlekitv1.CheckRequest)
 	return check.GetAlso()
 }
