@@ -77,6 +77,8 @@ const (
 	ReasonRecovering = strategy.ReasonRecovering
 	// ReasonBlocked means that the key is blocked, by an operator or because it has exceeded its limit.
 	ReasonBlocked = strategy.ReasonBlocked
+	// ReasonReserved means that open reservations hold the rest of the limit. They may be settled for less.
+	ReasonReserved = strategy.ReasonReserved
 	// ReasonUnavailable means that the cluster did not decide in time, so the fail policy did.
 	ReasonUnavailable = strategy.ReasonUnavailable
 	// ReasonOverloaded means that the cluster shed the request, so the fail policy decided it.
