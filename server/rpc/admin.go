@@ -34,6 +34,10 @@ type Admin struct {
 	log   *slog.Logger
 }
 
+// maxLeaderResponseBytes bounds the leader's response to a forwarded request. The rules of a few Envoy
+// domains can exceed gRPC's default of 4 MiB.
+const maxLeaderResponseBytes = 64 << 20
+
 // serveAtLeader serves an Admin request that only the leader can execute. It calls local first. If
 // local fails with transport.ErrNotLeader, serveAtLeader forwards the request to the leader through
 // the client method remote. The returned error is a status error.
@@ -65,7 +69,7 @@ func serveAtLeaderVia[C, Q, R any](
 	if ferr != nil {
 		return res, toStatus(err, leaderAddress(a.node), a.log)
 	}
-	res, err = remote(client(conn), fctx, req)
+	res, err = remote(client(conn), fctx, req, grpc.MaxCallRecvMsgSize(maxLeaderResponseBytes))
 	return res, toStatus(forwardingError(err), leaderAddress(a.node), a.log)
 }
 
