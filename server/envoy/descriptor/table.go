@@ -138,7 +138,7 @@ func (t *Table) find(d policy.Descriptor, share bool) (rule int, key string) {
 	for i, e := range d {
 		n := path[i]
 		if n.shared && share {
-			e.Value = n.Value
+			e.Value = strings.TrimPrefix(n.Joined(), e.Key+"_")
 		}
 		switch {
 		case e.Key != n.Key:
