@@ -57,7 +57,7 @@ func (p *Policy) Serves(op Operation) bool {
 	case Peek, Forecast:
 		return p.Kind == Plain || p.Kind == Meter || p.Kind == TwoTier && p.Tier.Mode == Strict
 	case Lease:
-		return p.UsesLedger() && p.Kind != Guarded && !p.Sharing.Reference || p.Kind == Meter
+		return p.Serves(Check) && p.Strategy != LeakyBucket && !p.Sharing.Reference || p.Kind == Meter
 	case FleetLease:
 		return p.Kind == Federated
 	case Debit:
@@ -85,8 +85,7 @@ func (p *Policy) GrantsLeases() bool {
 	return p.Serves(Lease) && !p.NeverLeases && !p.HasWindows() && p.BlockFor == 0
 }
 
-// LeasedByNodes reports whether nodes decide checks from credits that they have leased. A two-tier policy
-// whose strategy has no fixed windows is strict.
+// LeasedByNodes reports whether nodes decide checks from credits that they have leased.
 func (p *Policy) LeasedByNodes() bool {
 	return (p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode == Leased) && p.Serves(Lease)
 }
@@ -103,6 +102,9 @@ func (p *Policy) FixedWindowLength() clock.Millis {
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has
 // granted to the region. A region forwards all other operations on the root's policies.
 func (p *Policy) ServedFromEscrow(op Operation) bool {
+	if p.Rate.Name != "" {
+		return false
+	}
 	if op == Stack {
 		return p.Kind == Meter && p.ServedFromEscrow(Debit) || p.ServedFromEscrow(Check)
 	}
