@@ -12,6 +12,10 @@ import (
 // of the ThrottleKit contract do. A key requests its first batch after its first request, however small
 // the budget is. The cluster recalls a batch like any other lease. Without a Batch, a key must earn its
 // leases, and sizes them from a forecast of its demand.
+//
+// Under a strategy without fixed windows, such as gcra, a key gets a batch only while more than 128 of its
+// typical requests are left, and an idle key returns its credits after at most 1.25 s, whatever ReturnIdle
+// says.
 type Batch struct {
 	// Size is the number of credits that a key requests at a time, in [1, escrow.MaxCredits]. The
 	// cluster may grant fewer when little of the budget is left. Requests that cost more than Size are

@@ -31,7 +31,8 @@ type Decision struct {
 	Held int64
 	// ResetAt is the end of the window on the cluster clock (the root's, for a budget that is
 	// leased through a region), and ResetAfter estimates the time until then. Each is zero if it is
-	// unknown. A guard has no window, and sets ResetAt to the current local time.
+	// unknown. Under a strategy without fixed windows, such as gcra, ResetAt is when the key has its whole
+	// limit again, which a local decision estimates. A guard sets ResetAt to the current local time.
 	ResetAt    time.Time
 	ResetAfter time.Duration
 	// RetryAfter is how long the client should wait before it retries a denied request. With
@@ -127,13 +128,14 @@ func (s Source) String() string {
 type keyStatus struct {
 	limit escrow.Credits
 	// end is the end of the window on the cluster clock, or on the root's clock for a budget that
-	// is leased through a region.
+	// is leased through a region. Without fixed windows, it is when the key has its whole limit again.
 	end clock.Millis
 	// windowEndAt is the approximate end of the window, sentAt is when the request was sent, and
 	// receivedAt is when the response arrived, all on the edge's clock.
 	windowEndAt, sentAt, receivedAt clock.Nanos
-	// windowLen is the length of the policy's window, or 0 for calendar windows.
-	windowLen clock.Millis
+	// windowLen is the length of the policy's window, or 0 for calendar windows. A strategy without fixed
+	// windows has a refillTime instead.
+	windowLen, refillTime clock.Millis
 }
 
 // internStatus returns a pointer to a copy of status. It reuses the limiter's previous keyStatus if
@@ -175,7 +177,11 @@ func (k *Key) localDecision(at clock.Nanos) (d Decision) {
 			continue
 		}
 		d.Limit, d.Remaining = int64(status.limit), max(0, offset+d.Held)
-		d.ResetAt, d.ResetAfter = time.UnixMilli(int64(status.end)), time.Duration(max(0, status.windowEndAt-at))
+		end, resetAfter := status.end, status.windowEndAt-at
+		if refill := status.timeToRefill(d.Limit - d.Remaining); refill > max(0, resetAfter) { // Credits were spent since the response.
+			end, resetAfter = end+clock.Millis((refill-resetAfter)/clock.NanosPerMilli), refill
+		}
+		d.ResetAt, d.ResetAfter = time.UnixMilli(int64(end)), time.Duration(max(0, resetAfter))
 		d.Window = time.Duration(status.windowLen) * time.Millisecond
 		return d
 	}

@@ -22,8 +22,8 @@
 //	}
 //
 // Make sure that [Edge.Close] also runs on SIGTERM. It returns the unspent credits, which no other
-// process could use until the end of their window. A process that may end without Close, such as a
-// serverless function, should set [Config.NoLeases].
+// process could use until the end of their window, or which would be charged as if they were spent.
+// A process that may end without Close, such as a serverless function, should set [Config.NoLeases].
 //
 // # Choosing a feature
 //
@@ -50,11 +50,11 @@
 //
 // # Which requests are decided locally
 //
-// An edge can lease the credits of policies that count in fixed windows: fixedWindow, quotas that
-// are not rolling, token budgets, and fairEscrow except in its reference mode. A key earns a lease
-// by being busy, and only while more than 128 of its typical requests are left in the window. Every
-// other request is a strict check, which takes one round trip. That includes all requests under
-// gcra, token buckets and sliding windows. The concurrent strict checks and debits of a process
+// An edge can lease the credits of fixed windows, quotas, gcra, token buckets, sliding windows,
+// token budgets, and fairEscrow except in its reference mode. A key earns a lease by being busy,
+// and only while more than 128 of its typical requests are left of its limit or burst. Every other
+// request is a strict check, which takes one round trip. That includes all requests under a leaky
+// bucket, and under a policy with several windows or blockFor. The concurrent strict checks and debits of a process
 // travel in batches on one stream, and each is charged once even if the edge has to repeat it after
 // a failover. The edge repeats a denial for up to a second, or until the key is changed.
 // docs/decisions/lease-sizes.md has the details.
@@ -84,6 +84,7 @@ package edge
 //     validates the response, and response.go applies it.
 //  3. Lease management: earn.go, size.go and batch.go choose how many credits to request. review.go
 //     renews leases and returns idle credits, recall.go answers recalls, and evict.go bounds the keys.
+//     refill.go has the differences for strategies without fixed windows.
 //  4. Failures: nodes.go finds the leader, session.go and recovery.go start a new session, and
 //     close.go shuts the edge down.
 //  5. Features on top of the loop: meter.go, guard.go with guardkey.go, semaphore.go, and wait.go

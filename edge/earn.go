@@ -7,13 +7,14 @@ import (
 
 // A lease is earned: a key never holds more credits than this edge has admitted for it in the
 // current window and the previous one. The first requests of a key are therefore strict checks, and
-// a crash loses at most as many credits as the process has served.
+// a crash loses at most as many credits as the process has served. A key without fixed windows counts
+// in periods of its refill time instead, on the edge's clock.
 
 // earnings counts the units that this edge has admitted for one key, from leases or by strict
 // checks.
 type earnings struct {
 	// end is the end of the latest window on the cluster clock, and endAt is about the same instant
-	// on the edge's clock.
+	// on the edge's clock. end is 0 for a key without fixed windows.
 	end   clock.Millis
 	endAt clock.Nanos
 	// current and previous are the units admitted in that window and in the one before it.
@@ -36,11 +37,40 @@ func (r *earnings) advance(end clock.Millis, endAt, length clock.Nanos) {
 	*r = next
 }
 
+// roll is like advance for a key without fixed windows, which counts in periods of the given length.
+func (r *earnings) roll(now, length clock.Nanos) {
+	switch {
+	case r.end != 0 || now >= r.endAt+length:
+		*r = earnings{endAt: now + length}
+	case now >= r.endAt:
+		*r = earnings{endAt: r.endAt + length, previous: r.current}
+	}
+}
+
 // add counts n units that were admitted in the window that ends at end.
 func (r *earnings) add(end clock.Millis, n escrow.Credits) {
 	if end >= r.end {
 		r.current = min(r.current+n, escrow.MaxCredits)
 	}
+}
+
+// advanceEarnings moves the earnings of k to the window that ends at end on the cluster clock, and at endAt
+// on the edge's clock. A key without fixed windows moves to the period that contains now.
+func (k *Key) advanceEarnings(end clock.Millis, endAt, now clock.Nanos) {
+	if k.refills {
+		k.earnings.roll(now, k.windowLen)
+	} else {
+		k.earnings.advance(end, endAt, k.windowLen)
+	}
+}
+
+// leaseCountsIn reports whether the credits of the key's lease, which must exist, count against the limit
+// that the cluster's decision d describes.
+func (k *Key) leaseCountsIn(d *Decision, now clock.Nanos) bool {
+	if k.reportWithin > 0 {
+		return now < k.windowEndAt
+	}
+	return int64(k.status.Load().end) == d.ResetAt.UnixMilli()
 }
 
 // earned returns the most credits that k may hold at now.
@@ -56,12 +86,12 @@ func (k *Key) earned(now clock.Nanos) escrow.Credits {
 
 // canLease reports whether the cluster might grant a lease for a key whose request for n units got
 // the decision d. The cluster does not lease the credits for the last escrow.FloorRequests requests
-// of a budget, except to a limiter with an explicit Batch.
+// of a budget, except to a limiter with an explicit Batch under fixed windows.
 func (l *Limiter) canLease(d *Decision, n int64) bool {
 	if l.strict.Load() {
 		return false
 	}
-	if l.batch.Load() != nil {
+	if l.batch.Load() != nil && l.refillMillis.Load() == 0 {
 		return d.Remaining > 0
 	}
 	return d.Remaining/n > int64(escrow.FloorRequests)
@@ -90,21 +120,26 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	now, end := e.now(), clock.Millis(c.ResetAt.UnixMilli())
-	if lease := k.lease.Load(); lease != nil && k.status.Load().end == end {
-		if l.changedSince(k.name, k.status.Load().sentAt) { // The estimate may be from before a top-up.
+	if lease := k.lease.Load(); lease != nil && k.leaseCountsIn(&c.Decision, now) {
+		if k.refills || l.changedSince(k.name, k.status.Load().sentAt) { // The estimate may be from before a refill or a top-up.
 			k.ceiling = escrow.MaxCredits
 		}
 		c.Remaining, c.Held = k.lowerRemaining(lease, c.Remaining), int64(k.held(now))
 	}
+	refillTime := clock.Nanos(l.refillMillis.Load()) * clock.NanosPerMilli
 	if c.Window > 0 {
 		k.windowLen = clock.Nanos(c.Window)
+	} else if refillTime > 0 && k.reportWithin == 0 { // A lease response has the key's own refill time.
+		k.windowLen = refillTime
 	}
+	k.refills = refillTime > 0
 	e.tally(k)
-	if end > k.earnings.end { // The scarcity of an earlier window must not delay a lease of this one.
+	if k.refills && now >= k.earnings.endAt || !k.refills && end > k.earnings.end {
+		// The scarcity of an earlier window must not delay a lease of this one.
 		k.leaseBackoff = 0
 		k.leaseAfter.Store(0)
 	}
-	k.earnings.advance(end, now+clock.Nanos(c.ResetAfter), k.windowLen)
+	k.advanceEarnings(end, now+clock.Nanos(c.ResetAfter), now)
 	k.earnings.add(end, escrow.Credits(c.Cost))
 	if !earns {
 		return

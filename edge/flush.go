@@ -54,5 +54,5 @@ func (e *Edge) flushDelay(k *Key, now clock.Nanos) clock.Nanos {
 		}
 	}
 	// At the end of the window, the key may need to request credits of the next one.
-	return min(maxFlushDelay, k.windowEndAt-now)
+	return min(maxFlushDelay, k.windowEndAt-now, k.reportSlack(now))
 }

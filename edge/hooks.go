@@ -2,6 +2,7 @@ package edge
 
 import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
 
@@ -31,6 +32,8 @@ func (hooks) ApplyRecalls(e *Edge, m *tkcoordv1.WatchResponse) {
 }
 
 func (hooks) ClearBatch(l *Limiter) { l.batch.Store(nil) }
+
+func (hooks) SetRefillTime(l *Limiter, t clock.Millis) { l.refillMillis.Store(int64(t)) }
 
 func (hooks) Preview(p Part) (Decision, bool) {
 	if k, at := p.Limiter.keys.find(p.Key), p.Limiter.edge.now(); k != nil && int64(k.held(at)) >= p.Cost {

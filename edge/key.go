@@ -121,8 +121,8 @@ func (k *Key) Allow(ctx context.Context, n int64) bool {
 // Unlike Allow, TryAllow therefore denies requests that are within the limit, and guarantee G8 does not
 // cover it. It denies the first request for a key, some requests while the key's demand grows, and the
 // requests during one round trip at the start of each window. It denies every request under a policy
-// whose credits cannot be leased, such as gcra, with Config.NoLeases, and for a key that finds no room
-// within Config.MaxKeys.
+// whose credits cannot be leased, such as a leaky bucket, with Config.NoLeases, and for a key that finds
+// no room within Config.MaxKeys.
 func (k *Key) TryAllow(n int64) bool {
 	n = max(n, 1)
 	if !k.nonBlocking.Load() {
@@ -174,8 +174,8 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 	reason, wanted := ReasonUnavailable, n
 	if l, status := k.lease.Load(), k.status.Load(); l != nil && at < status.windowEndAt && k.localDecision(at).Remaining < n {
 		// The request cannot be served, so it is not demand. The key only finds out from time to time
-		// whether the limit has been raised.
-		reason, wanted = ReasonLimit, min(1, int64((at-status.receivedAt)/maxCacheAge))
+		// whether the limit has been raised or has refilled.
+		reason, wanted = ReasonLimit, min(1, int64((at-status.receivedAt)/status.recheckAfter(n)))
 		if k.limiter.changedSince(k.name, status.sentAt) {
 			wanted = 1
 		}

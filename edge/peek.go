@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
@@ -55,7 +56,7 @@ func (k *Key) includeLease(d *Decision, mayUseCredits bool) {
 	k.edge.mu.Lock()
 	defer k.edge.mu.Unlock()
 	lease := k.lease.Load()
-	if lease == nil || int64(k.status.Load().end) != d.ResetAt.UnixMilli() || !d.Allowed && d.Reason != ReasonLeasedElsewhere {
+	if lease == nil || !k.leaseCountsIn(d, k.edge.now()) || !d.Allowed && d.Reason != ReasonLeasedElsewhere {
 		return
 	}
 	unreported := lease.Used() - k.reportInFlight.In(lease.Window()).Used
@@ -64,6 +65,6 @@ func (k *Key) includeLease(d *Decision, mayUseCredits bool) {
 	case d.Held > 0 && mayUseCredits:
 		d.Allowed, d.Reason, d.RetryAfter, d.Remaining = true, ReasonNone, 0, max(d.Remaining, d.Held)
 	case d.Remaining == 0 && unreported > 0:
-		d.Allowed, d.Reason, d.RetryAfter = false, ReasonLimit, d.ResetAfter
+		d.Allowed, d.Reason, d.RetryAfter = false, ReasonLimit, cmp.Or(time.Duration(k.status.Load().timeToRefill(1)), d.ResetAfter)
 	}
 }

@@ -49,8 +49,10 @@ type demandState struct {
 	// forecast. It is positive if the latest response showed that credits are plentiful, and
 	// negative if they are scarce. forecast.Budget computes it.
 	safetyFactor float64
-	// windowLen is the length of the key's window, or 0 if it is unknown.
+	// windowLen is the length of the key's window, or 0 if it is unknown. If refills is true, the key's
+	// strategy has no fixed windows, and windowLen is its refill time; see refill.go.
 	windowLen clock.Nanos
+	refills   bool
 	// leaseBackoff is the length of the latest pause between lease requests, or 0 after a grant.
 	leaseBackoff clock.Nanos
 	// pinned is true while the key is counted in Edge.pinnedKeys.
@@ -250,8 +252,12 @@ func (k *Key) needsRenewal(now clock.Nanos) bool {
 }
 
 // windowLeft returns the estimated time until the key's window ends. If the window has already
-// ended, it returns the length of a whole window, or 0 if that is unknown.
+// ended, it returns the length of a whole window, or 0 if that is unknown. For a key that refills,
+// it returns how far ahead a lease should last.
 func (k *Key) windowLeft(now clock.Nanos) clock.Nanos {
+	if k.refills {
+		return min(k.windowLen, clock.Nanos(escrow.MaxPendingLease)*clock.NanosPerMilli)
+	}
 	if now < k.earnings.endAt {
 		return k.earnings.endAt - now
 	}

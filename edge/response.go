@@ -87,7 +87,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	}.SafetyFactor(k.windowLeft(now), k.windowLen, e.horizon(k))
 	k.limiter.applyPolicyBatch(wire.Batch)
 	batch := e.batchFor(k, now)
-	k.sizer.setWindowEnd(k.windowEndAt)
+	k.sizer.setWindowEnd(k.earnings.endAt)
 	k.renewable = res.Renewable()
 	e.scheduleRenewal(k, l, sent)
 
@@ -113,7 +113,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 		e.backOffLeases(k, now)
 	}
 	floor := escrow.FloorRequests * k.typicalCost()
-	e.setRefillMarks(k, l.Left(), res.Left > 0 && (batch != nil || k.nonBlocking.Load()) || k.ceiling-l.Taken() > floor)
+	e.setRefillMarks(k, l.Left(), res.Left > 0 && (batch != nil && !k.refills || k.nonBlocking.Load()) || k.ceiling-l.Taken() > floor)
 	e.scheduleReview(k, l, now)
 	// Only a region sets ClockMs. The credits that it reports as left include those of its parent.
 	awaitsEscrow := wire.ClockMs != 0 && res.Left > 0 && res.TTL > 0 && k.delegation != nil && l.Left() < k.delegation.requested
@@ -133,14 +133,22 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 	k.windowLen = clock.Nanos(cmp.Or(length, res.Window.End-res.Window.Start)) * clock.NanosPerMilli
 	// Under fairEscrow a tenant sees its own share as the limit, and nothing about other tenants.
 	limit := cmp.Or(escrow.Credits(wire.TenantShare), res.Limit)
-	status := k.limiter.internStatus(keyStatus{limit, res.Window.End, k.windowEndAt, sent, now, length})
+	k.reportWithin = clock.Nanos(min(max(0, clock.Millis(wire.ReportWithinMs)), escrow.MaxPendingLease)) * clock.NanosPerMilli
+	k.reportBy, k.refills = sent+k.reportWithin, k.reportWithin > 0
+	s := keyStatus{limit: limit, end: res.Window.End, windowEndAt: k.windowEndAt, sentAt: sent, receivedAt: now, windowLen: length}
+	if k.refills { // The end of the term means nothing to callers.
+		resetAfter := min(max(0, clock.Millis(wire.ResetAfterMs)), escrow.MaxPeriod)
+		s.end, s.windowEndAt = res.Now+resetAfter, now+clock.Nanos(resetAfter)*clock.NanosPerMilli
+		s.windowLen, s.refillTime = 0, length
+	}
+	status := k.limiter.internStatus(s)
 	if old == nil {
 		k.status.Store(status)
 	}
 	// The lease is published only after Apply, so that no request sees a new lease without its credits.
 	e.replaceLease(k, l)
 	k.status.Store(status)
-	k.earnings.advance(res.Window.End, k.windowEndAt, k.windowLen)
+	k.advanceEarnings(res.Window.End, k.windowEndAt, now)
 
 	k.acked, k.outcomeUnknown = k.reportInFlight, false
 	remaining := escrow.Credits(wire.Remaining) // After a top-up it can exceed the limit.
@@ -148,7 +156,7 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 		remaining = min(remaining, limit)
 	}
 	ceiling := remaining + k.acked.In(res.Window).Used
-	if l == old && k.loweredInFlight { // The strict decision may be newer than this response.
+	if l == old && k.loweredInFlight && !k.refills { // The strict decision may be newer than this response.
 		ceiling = min(ceiling, k.ceiling)
 	}
 	k.ceiling = ceiling

@@ -25,6 +25,9 @@ type schedule struct {
 	renewable bool
 	// renewAt is when to renew the lease, on the edge's clock, or never.
 	renewAt clock.Nanos
+	// reportWithin is how soon the cluster wants to learn of a spent credit, or 0 if the lease belongs to a
+	// fixed window. reportBy is that long after the loop last looked for such credits.
+	reportWithin, reportBy clock.Nanos
 	// usedSeen is the lease's used total at Key.activeAt. A different total means that the key has been
 	// used since.
 	usedSeen escrow.Credits
@@ -61,19 +64,20 @@ func (k *Key) noteActivity(now clock.Nanos) {
 
 // isIdle reports whether k has been unused for so long that it should hold no credits.
 func (k *Key) isIdle(now clock.Nanos) bool {
-	return k.activeAt == 0 || now >= k.activeAt+k.limiter.idleAfter()
+	return k.activeAt == 0 || now >= k.activeAt+k.idleAfter()
 }
 
 // prefetchesWhileIdle reports whether k requests credits of the next window even if it is idle. A key that
 // serves TryAllow does so if it was used in the window that ends.
 func (k *Key) prefetchesWhileIdle() bool {
-	return k.nonBlocking.Load() && k.limiter.batch.Load() == nil
+	return k.nonBlocking.Load() && k.limiter.batch.Load() == nil && !k.refills
 }
 
 // idleSurplus returns how many credits of its lease l the key returns when it becomes idle. A key that
-// serves TryAllow keeps enough for one request.
+// serves TryAllow keeps enough for one request, unless the cluster would charge them.
 func (k *Key) idleSurplus(l *escrow.Lease) escrow.Credits {
 	switch {
+	case k.reportWithin > 0:
 	case k.limiter.batch.Load().keepsIdleCredits():
 		return 0
 	case k.nonBlocking.Load():
@@ -91,10 +95,13 @@ func (e *Edge) scheduleReview(k *Key, l *escrow.Lease, now clock.Nanos) {
 	}
 	due := never
 	if !k.isIdle(now) {
-		due = min(k.renewAt, k.windowEndAt, k.activeAt+k.limiter.idleAfter())
+		due = min(k.renewAt, k.windowEndAt, k.activeAt+k.idleAfter())
 	} else if l.Left() > 0 || l.Holding().HasUnreported(k.acked) || k.prefetchesWhileIdle() {
 		// Requests do not update the schedule, so look again whether the key has been used.
-		due = min(k.windowEndAt, now+k.limiter.idleAfter())
+		due = min(k.windowEndAt, now+k.idleAfter())
+	}
+	if k.isPending(l) {
+		due = min(due, e.nextReportAt(k))
 	}
 	if due == never || now >= k.windowEndAt || l.Totals().CanForget() {
 		e.due.drop(k)
@@ -117,6 +124,7 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 	}
 	e.tally(k)
 	k.noteActivity(now)
+	reportDue := k.reportWithin > 0 && now >= e.nextReportAt(k)
 	switch idle := k.isIdle(now); {
 	case now >= k.windowEndAt:
 		// The key keeps its totals until the cluster confirms that the window is over.
@@ -125,11 +133,14 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 		}
 	case idle && k.idleSurplus(l) > 0:
 		e.returnSurplus(k, l, now)
-	case idle && l.Holding().HasUnreported(k.acked), !idle && now >= k.renewAt && l.Left() > 0:
+	case (idle || reportDue) && l.Holding().HasUnreported(k.acked), !idle && now >= k.renewAt && l.Left() > 0:
 		k.queueReport()
 	default:
 		if now >= k.renewAt {
 			k.renewAt = never
+		}
+		if reportDue {
+			k.reportBy = now + k.reportWithin
 		}
 		e.scheduleReview(k, l, now)
 	}

@@ -60,10 +60,14 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 	}
 	cost, missed := k.typicalCost(), escrow.Credits(k.missed.Load())
 	if b := e.batchFor(k, now); b != nil {
-		if size := max(escrow.Credits(b.Size), missed); size >= cost && int64(held) <= max(b.LowWater, int64(max(cost, missed))-1) {
+		switch size := max(escrow.Credits(b.Size), missed); {
+		case size < cost || int64(held) > max(b.LowWater, int64(max(cost, missed))-1):
+			return 0, 0
+		case k.refills && !k.nonBlocking.Load(): // The caps apply, so that a small burst stays strict.
+			return 0, held + max(size, minLeaseRequests*cost)
+		default:
 			return held + size, held + size
 		}
-		return 0, 0
 	}
 	earned := k.earned(now)
 	if k.nonBlocking.Load() {
@@ -136,5 +140,5 @@ func (e *Edge) lingerFor(k *Key, now clock.Nanos) clock.Nanos {
 	if k.urgent || held == 0 || e.closing {
 		return 0
 	}
-	return min(k.forecast.TimeToSpend(held, 4*maxLinger)/4, k.windowLeft(now)/lingerDivisor)
+	return min(k.forecast.TimeToSpend(held, 4*maxLinger)/4, k.windowLeft(now)/lingerDivisor, k.reportSlack(now))
 }

@@ -137,6 +137,7 @@ func earliestDecisionAt(res *tkcoordv1.BatchResult, sentAt clock.Nanos) clock.Na
 func (l *Limiter) decodeDecision(res *tkcoordv1.BatchResult, i int, d *throttlekitv1.Decision) Decision {
 	if i < len(res.Policies) {
 		storeIfChanged(&l.windowMillis, res.Policies[i].GetWindowMs())
+		storeIfChanged(&l.refillMillis, min(res.Policies[i].GetRefillMs(), int64(escrow.MaxPeriod)))
 		setFlag(&l.strict, !res.Policies[i].GetLeasable())
 		setFlag(&l.paces, res.Policies[i].GetPaces())
 	}

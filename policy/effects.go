@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // These notes explain the effects of a policy change to the operator. The state machine implements
@@ -14,7 +15,7 @@ const (
 	noteKind   = "the policy changes its kind: requests that the new kind does not serve are refused immediately"
 	noteRaise  = "the higher limit applies immediately, including to the current windows"
 	noteLower  = "the lower limit applies immediately, including to the current windows: usage so far still counts"
-	noteLease  = "edges that cannot reach the cluster keep spending their leased credits for up to "
+	noteLease  = "busy keys can be leased: edges that cannot reach the cluster keep spending their leased credits for up to "
 	noteRecall = "the lower limit applies immediately, including to the current windows: edges return their excess credits, " +
 		"and unreachable edges stop within "
 	noteRevoke        = "the current windows end as soon as none of their credits are leased, at the latest after "
@@ -22,7 +23,6 @@ const (
 	noteReset         = "every key is reset: earlier usage no longer counts, so up to one additional limit may be admitted"
 	noteCounts        = "the new parameters apply immediately, and usage so far still counts"
 	noteTier          = "nodes use the new tier from their next request on; credits that they hold may be spent until their leases end"
-	noteTierStrict    = "the strategy has no fixed windows, so nodes lease no credits: each check goes through the log"
 	noteBatch         = "nodes request batches of the new size from now on"
 	noteRegionMinimum = "each region uses the new guaranteed minimum from the first window after it receives the update; " +
 		"until then the root withholds the larger of the old and new minimum"
@@ -36,12 +36,13 @@ const (
 	noteNoRules   = "requests that Envoy sends for this domain are no longer limited"
 	noteCache     = "denials are cached for up to 1s from now on"
 	noteNoCache   = "denials are no longer cached: each repeated denial costs a command in the log"
-	noteLeasing   = "busy keys may be leased from now on"
 	noteNoLeasing = "edges return their credits, and each request costs a command in the log from now on"
 	noteMoreKeys  = "more keys are accepted immediately"
 	noteFewerKeys = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
 	noteDelete    = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
 	noteKept      = "not in the file: kept"
+
+	noteStrict = "cannot be leased, so each request goes through the log: "
 
 	noteDeleteRecords = "the records of its keys are deleted: their plans, limits and blocks"
 	noteSizes         = "the new plans and patterns apply immediately, including to the current windows: usage so far still counts"
@@ -85,24 +86,82 @@ func countingMethod(p *Policy) string {
 }
 
 // isLeasable reports whether the notes about leased credits apply to p: it counts in the windows of
-// a ledger, or in the tenant shares of a fair.Allocator. Unlike Serves(Lease), it is false for a
-// Meter, and true for a Guarded policy that uses a ledger.
+// a ledger, in the tenant shares of a fair.Allocator, or has pending units. Unlike Serves(Lease), it is
+// false for a Meter, and true for a Guarded policy that uses a ledger.
 func isLeasable(p *Policy) bool {
-	return countingMethod(p) == inWindows || countingMethod(p) == inShares && !p.Sharing.Reference
+	return countingMethod(p) == inWindows || p.Kind != Meter && p.Serves(Lease)
 }
 
-// maxLeaseTTLText formats the maximum lease TTL of a policy that counts in windows, for example
-// "30s". The cluster's --max-lease-ttl may be lower.
+// minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see escrow.Ledger.Target.
+const minLeasedLimit = escrow.FloorRequests + 4
+
+// leasingNote returns the note that says whether the keys of p can be leased, and if not, why. It is empty
+// for a policy that serves neither checks nor debits, and for one window of another policy.
+func leasingNote(p *Policy) string {
+	// Under fixed windows, the batches of a node are exempt from the floor.
+	hasBatches := p.LeasedByNodes() && p.UsesLedger() && p.Kind == TwoTier
+	switch size, noun := p.unitsAtOnce(Size{}); {
+	case !p.Serves(Consume) || p.WindowOf != "":
+		return ""
+	case p.Strategy == LeakyBucket:
+		return noteStrict + "a leakyBucket gives each request its own turn"
+	case p.Sharing.Reference:
+		return noteStrict + "fairEscrow is in its reference mode"
+	case p.HasWindows():
+		return noteStrict + "the policy has several windows"
+	case p.BlockFor > 0:
+		return noteStrict + "the policy has blockFor"
+	case p.NeverLeases:
+		return noteStrict + "the policy has leasing: never"
+	case size >= minLeasedLimit || hasBatches:
+		return noteLease + maxLeaseTTLText(p)
+	case p.hasLeasableSize():
+		return fmt.Sprintf("only keys whose plan or pattern has a %s of %d or more can be leased", noun, minLeasedLimit)
+	default:
+		return fmt.Sprintf("%sthe %s is too small, because a lease needs %d or more", noteStrict, noun, minLeasedLimit)
+	}
+}
+
+// unitsAtOnce returns how many units a key of the size s can be admitted at once, and the name of that
+// quantity.
+func (p *Policy) unitsAtOnce(s Size) (units escrow.Credits, noun string) {
+	units, noun = s.CreditsOr(p.Limit), "limit"
+	if p.Rate.HasBurst() {
+		noun = "burst"
+	}
+	if by, err := strategy.New(p.Rate.Resized(s.Limit, s.Burst)); err == nil && !s.Unlimited {
+		units = escrow.Credits(by.Limit())
+	}
+	return units, noun
+}
+
+// hasLeasableSize reports whether a plan or a pattern of p is large enough for a lease.
+func (p *Policy) hasLeasableSize() bool {
+	for _, sizes := range []Sizes{p.Plans, p.Patterns} {
+		for _, s := range sizes.All() {
+			if units, _ := p.unitsAtOnce(s); units >= minLeasedLimit {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// maxLeaseTTLText formats the maximum lease TTL of a policy, for example "30s". The cluster's
+// --max-lease-ttl may be lower.
 func maxLeaseTTLText(p *Policy) string {
+	if p.Rate.Name != "" {
+		return formatDuration(escrow.MaxPendingLease)
+	}
 	return formatDuration(p.Cadence.MaxLeaseTTL(escrow.MaxPeriod))
 }
 
 // effectsOfAdding returns the notes for adding p.
 func effectsOfAdding(p Policy) []string {
-	if !isLeasable(&p) || p.HasWindows() || p.BlockFor > 0 {
-		return nil
+	if note := leasingNote(&p); note != "" {
+		return []string{note}
 	}
-	return []string{noteLease + maxLeaseTTLText(&p)}
+	return nil
 }
 
 // effectsOfDeleting returns the notes for deleting p.
@@ -142,7 +201,6 @@ func effects(o, n Policy) []string {
 		note(n.Limit < o.Limit && !leased, noteLower)
 		restarts := n.Cadence.Unit() != o.Cadence.Unit() || n.Sharing.Reference != o.Sharing.Reference
 		note(restarts && after == inWindows, noteRevoke+maxLeaseTTLText(&o))
-		note(restarts && leased, noteLease+maxLeaseTTLText(&n))
 		note(restarts && after != inWindows, noteReset)
 		if !restarts {
 			notes = append(notes, calendarEffects(o.Cadence, n.Cadence)...)
@@ -151,7 +209,6 @@ func effects(o, n Policy) []string {
 		note(n.Rate != o.Rate, noteCounts)
 	}
 	note(sameKind && n.Tier != o.Tier && (o.LeasedByNodes() || n.Tier.Mode != Leased || n.LeasedByNodes()), noteTier)
-	note(n.Tier.Mode == Leased && !n.UsesLedger() && (n.Tier != o.Tier || o.UsesLedger()), noteTierStrict)
 	note(sameKind && n.Batch != o.Batch, noteBatch)
 	note(n.RegionMinimum != o.RegionMinimum, noteRegionMinimum)
 	note(sameKind && n.Meter != o.Meter, noteMeter)
@@ -161,7 +218,7 @@ func effects(o, n Policy) []string {
 	note(sameKind && n.Rules != o.Rules, noteRules)
 	note(o.NoDenialCache && n.CachesDenials(), noteCache)
 	note(n.NoDenialCache && !o.NoDenialCache, noteNoCache)
-	note(o.Serves(Lease) && !o.GrantsLeases() && n.GrantsLeases(), noteLeasing)
+	note(leasingNote(&n) != leasingNote(&o) && leasingNote(&n) != "", leasingNote(&n))
 	note(o.GrantsLeases() && n.Serves(Lease) && !n.GrantsLeases(), noteNoLeasing)
 	note(n.BlockFor != o.BlockFor && n.BlockFor > 0, noteBlockFor)
 	note(n.BlockFor == 0 && o.BlockFor > 0, noteNoBlockFor)

@@ -91,12 +91,22 @@ func (p *Policy) LeasedByNodes() bool {
 }
 
 // FixedWindowLength returns the length of the windows in which the policy's credits are counted. It is 0
-// for calendar windows, whose length varies, and for a policy whose credits cannot be leased.
+// for calendar windows, whose length varies, and for a strategy without fixed windows.
 func (p *Policy) FixedWindowLength() clock.Millis {
 	if p.Cadence.Kind != escrow.Fixed || p.Rate != (strategy.Params{}) {
 		return 0
 	}
 	return p.Cadence.Period
+}
+
+// RefillTime returns the time in which the policy's strategy gives back a whole limit or burst, in [1,
+// escrow.MaxPeriod] ms. It is 0 unless the policy has a valid strategy without fixed windows.
+func (p *Policy) RefillTime() clock.Millis {
+	by, err := strategy.New(p.Rate)
+	if err != nil {
+		return 0
+	}
+	return clock.Millis(min(max(1, strategy.RefillTime(by)), float64(escrow.MaxPeriod)))
 }
 
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has

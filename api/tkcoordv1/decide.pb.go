@@ -525,7 +525,10 @@ type PolicyTraits struct {
 	// The length of the policy's fixed window. It is 0 for calendar windows and other strategies.
 	WindowMs int64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
 	// True if the policy is a leaky bucket, to which CheckRequest.max_delay_ms applies.
-	Paces         bool `protobuf:"varint,3,opt,name=paces,proto3" json:"paces,omitempty"`
+	Paces bool `protobuf:"varint,3,opt,name=paces,proto3" json:"paces,omitempty"`
+	// The time in which the policy's strategy gives back a whole limit, if it has no fixed windows, and
+	// otherwise 0. A key with a limit of its own may differ; see LeaseResponse.window_ms.
+	RefillMs      int64 `protobuf:"varint,4,opt,name=refill_ms,json=refillMs,proto3" json:"refill_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -579,6 +582,13 @@ func (x *PolicyTraits) GetPaces() bool {
 		return x.Paces
 	}
 	return false
+}
+
+func (x *PolicyTraits) GetRefillMs() int64 {
+	if x != nil {
+		return x.RefillMs
+	}
+	return 0
 }
 
 type EndSequenceRequest struct {
@@ -725,11 +735,12 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\bno_cache\x18\a \x01(\bR\anoCache\x124\n" +
 	"\bpolicies\x18\b \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\x12 \n" +
 	"\fcache_age_ms\x18\t \x01(\rR\n" +
-	"cacheAgeMs\"]\n" +
+	"cacheAgeMs\"z\n" +
 	"\fPolicyTraits\x12\x1a\n" +
 	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x14\n" +
-	"\x05paces\x18\x03 \x01(\bR\x05paces\"l\n" +
+	"\x05paces\x18\x03 \x01(\bR\x05paces\x12\x1b\n" +
+	"\trefill_ms\x18\x04 \x01(\x03R\brefillMs\"l\n" +
 	"\x12EndSequenceRequest\x12\x1f\n" +
 	"\vsequence_id\x18\x01 \x01(\fR\n" +
 	"sequenceId\x12\x16\n" +

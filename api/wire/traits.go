@@ -11,7 +11,7 @@ import (
 func PolicyTraits(p *policy.Policy) *tkcoordv1.PolicyTraits {
 	t := &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases(), Paces: p.Rate.Name == policy.LeakyBucket}
 	if !p.HasWindows() { // Otherwise a decision may describe any of the windows.
-		t.WindowMs = int64(p.FixedWindowLength())
+		t.WindowMs, t.RefillMs = int64(p.FixedWindowLength()), int64(p.RefillTime())
 	}
 	return t
 }

@@ -4,6 +4,7 @@ package private
 
 import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
 )
@@ -36,6 +37,10 @@ type EdgeHooks interface {
 
 	// ClearBatch undoes l.SetBatch.
 	ClearBatch(l *edge.Limiter)
+
+	// SetRefillTime tells l the policy.Policy.RefillTime of its policy, which an edge with connections learns
+	// from its strict checks.
+	SetRefillTime(l *edge.Limiter, t clock.Millis)
 
 	// Spend admits p from the edge's credits. If they do not cover p, it returns false and has no effect.
 	Spend(p edge.Part) (d edge.Decision, ok bool)

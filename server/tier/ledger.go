@@ -57,6 +57,7 @@ func (t *Tier) newLimiter(p *policy.Policy) (*edge.Limiter, error) {
 		return nil, err
 	}
 	l := e.Limiter(p.Name)
+	private.Edge.SetRefillTime(l, p.RefillTime())
 	switch {
 	case p.Kind == policy.Federated && p.Batch != policy.DefaultFederatedBatch:
 		return l, l.SetBatch(edge.Batch{Size: int64(p.Batch)})

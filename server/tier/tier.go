@@ -1,11 +1,11 @@
 // Package tier decides the checks of busy keys at a node, without a Raft log entry for each check. It
 // serves twoTier policies in the mode leased, federated policies, and the rules of Envoy's rate limit
-// service, if they count in fixed windows.
+// service, under every strategy but the leaky bucket.
 //
 // The node acts as an edge of its own cluster, and follows the rules of package edge: a check for which
 // it holds no credits goes through the log, a lease is earned unless the policy prescribes a batch, and
 // the cluster can recall the credits. The credits expire with their window, regardless of windowCoupled,
-// and the limit is never exceeded.
+// or are pending units if the strategy has no fixed windows. The limit is never exceeded.
 //
 // This package is not a stable API.
 package tier

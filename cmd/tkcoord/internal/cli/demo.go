@@ -124,14 +124,14 @@ func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 		requests := p.GrantsLeases() && p.Kind != policy.Meter
 		switch {
 		case p.Name == name && !requests:
-			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease: fixedWindow or quota",
+			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease",
 				name, describePolicy(&p))
 		case p.Name == name || name == "" && requests:
 			return p, nil
 		}
 	}
 	if name == "" {
-		return policy.Policy{}, errors.New("--demo: there is no policy whose credits edges can lease: fixedWindow or quota")
+		return policy.Policy{}, errors.New("--demo: there is no policy whose credits edges can lease")
 	}
 	return policy.Policy{}, fmt.Errorf("--demo-policy: no policy %q", name)
 }
