@@ -48,8 +48,8 @@ limiters:
 	// bob true
 }
 
-// Strategies such as gcra have no credits that an edge could lease, so the cluster decides each
-// request. The code is the same as for a leased policy.
+// A small limit is never leased, so the cluster decides each request. The code is the same as for a
+// leased policy.
 func Example_strictChecks() {
 	cluster := exampletest.NewCluster(`
 version: 2

@@ -21,9 +21,9 @@ func TestServes(t *testing.T) {
 		want string
 	}{
 		{"plain, in windows", with(window, Plain, ""), "check peek forecast lease consume stack"},
-		{"plain, a rate", with(rate, Plain, ""), "check peek forecast consume stack"},
+		{"plain, a rate", with(rate, Plain, ""), "check peek forecast lease consume stack"},
 		{"two tiers, strict", with(window, TwoTier, Strict), "check peek forecast lease consume stack"},
-		{"two tiers, cached-deny", with(rate, TwoTier, CachedDeny), "check consume stack"},
+		{"two tiers, cached-deny", with(rate, TwoTier, CachedDeny), "check lease consume stack"},
 		{"two tiers, leased", with(window, TwoTier, Leased), "check lease consume stack"},
 		{"federated", with(window, Federated, ""), "check lease reserve consume stack"},
 		{"meter", Policy{Kind: Meter}, "peek forecast lease debit consume stack"},

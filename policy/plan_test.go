@@ -170,3 +170,29 @@ func TestPlanOfSizesAndWindows(t *testing.T) {
 	}
 	golden(t, "testdata/plan_sizes.want", b.String())
 }
+
+// A plan that adds a policy says whether the policy can be leased, and if not, why.
+func TestLeasingNote(t *testing.T) {
+	const large = "strategy: gcra, limit: 1000, period: 1s"
+	for settings, want := range map[string]string{
+		large: "can be leased: edges that cannot reach the cluster keep spending their leased credits for up to 5s",
+		"strategy: tokenBucket, capacity: 132, refillPerSec: 1":                        "busy keys can be leased",
+		"strategy: slidingWindow, limit: 1000, period: 1s":                             "busy keys can be leased",
+		"strategy: fixedWindow, limit: 10, period: 1s, twoTier: {batch: 2}":            "busy keys can be leased",
+		"strategy: slidingWindowLog, limit: 131, period: 1s":                           "the limit is too small",
+		"strategy: leakyBucket, ratePerSec: 1000, maxQueueMs: 1000":                    "leakyBucket",
+		large + ", burst: 20, twoTier: {batch: 2}":                                     "the burst is too small",
+		large + ", burst: 20, plans: {pro: {burst: 500}}":                              "only keys whose plan or pattern has a burst",
+		large + ", leasing: never":                                                     "leasing: never",
+		large + ", blockFor: 1m":                                                       "blockFor",
+		large + ", windows: {day: {strategy: fixedWindow, limit: 100000, period: 1d}}": "several windows",
+	} {
+		f, err := Parse("test", []byte("version: 2\nlimiters:\n  p: {"+settings+"}"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		if notes := effectsOfAdding(f.Policies[0]); len(notes) != 1 || !strings.Contains(notes[0], want) {
+			t.Errorf("%s: got %q, want %q", settings, notes, want)
+		}
+	}
+}
