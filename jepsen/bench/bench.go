@@ -84,7 +84,7 @@ type Report struct {
 // Measurements in the order in which they run.
 var Measurements = []string{
 	"grants", "exchanges", "checkmany", "leased", "etcd", "checks", "http", "idle", "overload",
-	"edges", "guards", "holders", "freeze", "failover", "silent", "busy",
+	"edges", "gcra", "guards", "holders", "freeze", "failover", "silent", "busy",
 }
 
 // Run makes the measurements. The report is complete as far as it got when an
@@ -112,6 +112,9 @@ func Run(ctx context.Context, c Config) (*Report, error) {
 	}
 	if err == nil && c.wants("edges") {
 		err = c.edges(ctx, r)
+	}
+	if err == nil && c.wants("gcra") {
+		err = c.hotGCRA(ctx, r)
 	}
 	if err == nil && c.wants("guards") {
 		err = c.guards(ctx, r)

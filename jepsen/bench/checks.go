@@ -26,7 +26,7 @@ const (
 	keysPerBatch = 100
 )
 
-var checkPolicies = fmt.Sprintf(`  %s: { strategy: gcra, limit: %d, period: %d }
+var checkPolicies = fmt.Sprintf(`  %s: { strategy: gcra, limit: %d, period: %d, leasing: never }
   %s:
     strategy: fixedWindow
     limit: 9007199254740991

@@ -20,7 +20,7 @@ const startTimeout = 30 * time.Second
 func startCluster(ctx context.Context, c *Config, name string, flags ...string) (*cluster, error) {
 	policies := filepath.Join(c.Dir, "policies.yaml")
 	text := fmt.Sprintf("version: 1\nlimiters:\n  %s: { strategy: fixedWindow, limit: 9007199254740991, period: %d }\n%s",
-		benchPolicy, measuredWindow.Milliseconds(), checkPolicies+guardPolicies)
+		benchPolicy, measuredWindow.Milliseconds(), checkPolicies+guardPolicies+refillPolicies)
 	if err := os.WriteFile(policies, []byte(text), 0o600); err != nil {
 		return nil, err
 	}

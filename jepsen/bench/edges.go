@@ -1,6 +1,7 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -13,12 +14,13 @@ import (
 
 // A demand is requests that come at a steady rate, however long the responses take.
 type demand struct {
-	name  string
-	edges int
-	keys  int           // each is used at every edge
-	rate  int           // requests a second, of all edges
-	zipf  bool          // some keys are used much more than others
-	after time.Duration // from the first request until it is measured
+	name   string
+	policy string // benchPolicy if it is empty
+	edges  int
+	keys   int           // each is used at every edge
+	rate   int           // requests a second, of all edges
+	zipf   bool          // some keys are used much more than others
+	after  time.Duration // from the first request until it is measured
 }
 
 var demands = []demand{
@@ -130,7 +132,7 @@ func (cl *cluster) serve(ctx context.Context, d demand, duration time.Duration) 
 		defer edges.Go(func() { _ = e.Close() }) // what is not returned ends with the cluster
 		for range askers {
 			all = append(all, &requester{
-				limiter: e.Limiter(benchPolicy), keys: keys, draw: d.draws(uint64(len(all))),
+				limiter: e.Limiter(cmp.Or(d.policy, benchPolicy)), keys: keys, draw: d.draws(uint64(len(all))),
 				rate: float64(d.rate) / float64(d.edges*askers), admitted: &admitted, denied: &denied,
 			})
 		}

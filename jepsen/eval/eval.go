@@ -12,15 +12,19 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 	"golang.org/x/sync/errgroup"
 )
 
-// A Case describes a policy with fixed windows, its edges and their traffic.
+// A Case describes a policy, its edges and their traffic.
 type Case struct {
 	Traffic Traffic
-	Edges   int
-	Limit   int           // Limit is the limit of one key in one window.
-	Window  time.Duration // Window must divide 6,000 s.
+	// Strategy is gcra or slidingWindowLog, with Limit for each Window and a burst of Limit. If it is empty,
+	// the policy has fixed windows.
+	Strategy strategy.Name
+	Edges    int
+	Limit    int           // Limit is the limit of one key in one window.
+	Window   time.Duration // Window must divide 6,000 s.
 	// WarmUp is the number of windows that are not measured, and Windows the number that follow.
 	WarmUp, Windows int
 	RoundTrip       time.Duration // RoundTrip is the mean time from an edge to its cluster and back.
@@ -65,6 +69,8 @@ func BatchOf(n int64) Rule { return Rule{Name: fmt.Sprintf("batches of %d", n), 
 // Counts are the events in the measured windows of one run.
 type Counts struct {
 	Requests int
+	// Admitted counts the requests that were admitted.
+	Admitted int
 	// Local counts the requests that an edge decided without a message.
 	Local int
 	// Waited counts the requests that waited for a recall.
@@ -82,7 +88,8 @@ type Counts struct {
 type Result struct {
 	Counts
 	// FalseDenials counts the denied requests that a central limiter would have admitted too, because
-	// they fit into what their key had left at the end of their window.
+	// they fit into what their key had left at the end of their window. Under a Case.Strategy, it is how
+	// many more requests a central limiter admits.
 	FalseDenials int
 	// Used is the admitted cost, as a fraction of the admitted and the falsely denied cost.
 	Used float64

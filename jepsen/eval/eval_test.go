@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 func play(t *testing.T, c Case, r Rule) Result {
@@ -90,6 +92,26 @@ func TestShapes(t *testing.T) {
 			if r.FalseDenials > 0 || math.Abs(float64(r.Requests)-want) > tolerance*want {
 				t.Errorf("%s, %s: %+v, want about %.0f requests and no false denial", shape, rule.Name, r, want)
 			}
+		}
+	}
+}
+
+// Leases of pending units reach the targets in docs/evaluation.md. Run also checks the limit.
+func TestStrategiesThatRefill(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		Case
+		local, used float64
+	}{
+		{refillCase(strategy.GCRA, Even, 0.95, 4), 90, 1},
+		{refillCase(strategy.GCRA, Even, 0.8, 32), 90, 1},
+		{refillCase(strategy.GCRA, Even, 2, 32), 0, 0.98},
+		{refillCase(strategy.SlidingWindowLog, Even, 0.8, 8), 90, 1},
+		{refillCase(strategy.SlidingWindowLog, Even, 2, 8), 0, 0.93},
+	} {
+		tt.WarmUp, tt.Windows = 1, 3
+		if r := play(t, tt.Case, Default); r.percent(r.Local) < tt.local || r.Used < tt.used {
+			t.Errorf("%s, %v: %+v", tt.Strategy, tt.Case, r)
 		}
 	}
 }

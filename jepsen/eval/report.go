@@ -17,7 +17,7 @@ import (
 
 // A Report is the whole evaluation. Its methods return the tables for evaluation.md.tmpl.
 type Report struct {
-	slow, shortLived, local, grid, rules, distant, regions, published []Row
+	slow, shortLived, local, grid, rules, distant, regions, refill, published []Row
 }
 
 // comparedRules are the rules of the table Rules and of the plots.
@@ -39,6 +39,7 @@ func Evaluate(ctx context.Context, progress func(table string)) (*Report, error)
 		{"lease sizes", &r.rules, grid([]Shape{Drift}, []float64{0.8, 1.5}), comparedRules},
 		{"long round trips", &r.distant, distantCases(), []Rule{Default}},
 		{"regions", &r.regions, regionCases(), []Rule{Default}},
+		{"strategies without fixed windows", &r.refill, refillCases(), []Rule{Default}},
 		{"the published evaluation", &r.published, publishedCases(), []Rule{BatchOf(20), Default}},
 	} {
 		progress(table.name)
@@ -213,6 +214,16 @@ func (r *Report) Regions() string {
 		res := row.Results[Default]
 		t.addRow("%v | %d | %s | %.1f | %.1f",
 			row.Traffic, row.Limit, res.cells(), res.percent(res.Forwarded), res.percent(res.RootMessages))
+	}
+	return t.String()
+}
+
+// Refill returns the table of the strategies without fixed windows.
+func (r *Report) Refill() string {
+	t := newTable("strategy | demand | edges | %s", measures)
+	for _, row := range r.refill {
+		key := row.Traffic.(BusyKey)
+		t.addRow("%s | %s, %v | %d | %s", row.Strategy, key.Shape, key.Load, row.Edges, row.Results[Default].cells())
 	}
 	return t.String()
 }

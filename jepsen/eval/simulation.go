@@ -38,6 +38,8 @@ type simulation struct {
 
 	counts  Counts
 	budgets map[budgetID]*budget
+	// arrivals and admissions have the instants of all requests and admissions under a Case.Strategy.
+	arrivals, admissions timeline
 }
 
 // A budgetID names one key in one window.
@@ -75,6 +77,9 @@ func newSimulation(c Case, r Rule) (*simulation, error) {
 	t.policy = policy.Policy{
 		Name: onePolicy, Strategy: policy.FixedWindow, Limit: escrow.Credits(c.Limit), MaxKeys: 100_000,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(c.Window.Milliseconds())},
+	}
+	if c.Strategy != "" {
+		t.policy = policy.Policy{Name: onePolicy, Strategy: c.Strategy, Rate: c.rate(), MaxKeys: t.policy.MaxKeys}
 	}
 	if r.Sizing != policy.FixedSizes {
 		t.policy.Kind, t.policy.Tier = policy.TwoTier, policy.Tier{
@@ -176,6 +181,9 @@ func (t *simulation) run() Result {
 		t.now = at
 		do()
 	}
+	if t.Strategy != "" {
+		return t.refillResult()
+	}
 	return t.result()
 }
 
@@ -184,12 +192,18 @@ func (t *simulation) request(i int, key string, cost int64) {
 	if t.now >= t.end() {
 		return
 	}
-	e, decidedAt := t.edges[i], t.now
+	e, arrivedAt, decidedAt := t.edges[i], t.now, t.now
+	if t.Strategy != "" {
+		t.arrivals.add(t.now)
+	}
 	t.count(&t.counts.Requests)
 	t.pending++
 	check := e.Check(onePolicy, key, cost, func(allowed bool, _ edge.Reason, err error) {
 		must(err)
 		t.pending--
+		if allowed && t.isMeasured(arrivedAt) {
+			t.counts.Admitted++
+		}
 		t.recordDecision(key, cost, allowed, decidedAt)
 	})
 	if check == nil {
@@ -219,6 +233,12 @@ func (t *simulation) request(i int, key string, cost int64) {
 
 // recordDecision records a decision in the window in which an edge or a cluster made it.
 func (t *simulation) recordDecision(key string, cost int64, allowed bool, at clock.Nanos) {
+	if t.Strategy != "" {
+		if allowed {
+			t.admissions.add(at)
+		}
+		return
+	}
 	id := budgetID{key, int(at / clock.Nanos(t.Window))}
 	b := t.budgets[id]
 	if b == nil {

@@ -49,6 +49,7 @@ directory, puts load on them and prints a table. The measurements are:
   idle       the processor time of an idle cluster, beside etcd
   overload   decisions at three times the capacity of three throttled nodes
   edges      what edges admit for each second that the nodes compute, beside Gubernator
+  gcra       what a hot gcra key costs the nodes with leases, beside strict checks
   guards     what shares of a concurrency limit cost, and how fast they move
   holders    exchanges with few and with many known holders
   freeze     exchanges during snapshots and digests of a million budgets
