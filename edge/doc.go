@@ -66,9 +66,9 @@
 // [Config.UnavailableAfter] (3 s by default), or is a region that is cut off from its parent. The
 // default is to deny the request. A key that is known to be blocked, or to have used up its limit,
 // stays denied until its retry time, even under [FailOpen].
-// If the cluster is overloaded, the edge waits for as long as
-// the cluster asks, plus a random time, before it tries again. Requests that get no decision in
-// time fail with [ErrOverloaded], and Config.Fail decides them too.
+// If the cluster is overloaded, the edge waits for as long as the cluster asks, plus a random time,
+// before it tries again. Requests that get no decision in time fail with [ErrOverloaded], and
+// Config.Fail decides them too.
 package edge
 
 // # Reading order for maintainers

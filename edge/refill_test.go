@@ -63,8 +63,9 @@ func TestStrategiesThatRefillAreLeased(t *testing.T) {
 					t.Errorf("%d local and %d strict admissions", local, strict)
 				}
 				d := b.check(l, "k", 1)
-				if d.Source != FromCredits || d.Limit != 1000 || d.Remaining < 700 || d.Remaining >= 1000 || d.Window != 0 || d.Held > 520 ||
-					d.ResetAfter <= 0 || d.ResetAfter > 1100*time.Millisecond || (time.Until(d.ResetAt)-d.ResetAfter).Abs() > 5*time.Millisecond {
+				if d.Source != FromCredits || d.Limit != 1000 || d.Remaining < 700 || d.Remaining >= 1000 || d.Window != 0 ||
+					d.Held > 520 || d.ResetAfter <= 0 || d.ResetAfter > 1100*time.Millisecond ||
+					(time.Until(d.ResetAt)-d.ResetAfter).Abs() > 5*time.Millisecond {
 					t.Errorf("at %v: %+v", time.Now(), d)
 				}
 			}, refilling(t, settings))

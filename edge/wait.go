@@ -29,9 +29,9 @@ import (
 //     [ErrUnavailable], or nil if [Config.Fail] admits the request.
 //
 // A call that fails charges nothing, unless it ends while its request is at the cluster, or after a
-// leaky bucket has admitted the request and before its turn. Wait takes its place in a leaky bucket only
-// 50 ms before its turn, unless another caller has taken an earlier turn from it. With Config.Shadow,
-// Wait does not wait for the limit.
+// leaky bucket has admitted the request and before its turn. To keep the second case rare, Wait
+// joins the queue of a leaky bucket only 50 ms before its turn. It joins earlier only after it has
+// lost a turn to another caller. With Config.Shadow, Wait does not wait for the limit.
 func (l *Limiter) Wait(ctx context.Context, key string, n int64) error {
 	return wait(ctx, Part{Limiter: l, Key: key, Cost: n})
 }

@@ -205,8 +205,9 @@ func (q *waitQueue) stopTimer() {
 	q.timer, q.estimate = nil, waitEstimate{limit: q.estimate.limit}
 }
 
-// review ends the wait of w early if it is hopeless. w is neither running nor the first waiter, and the
-// waiters ahead of it need ahead units. review reports whether w keeps waiting for its turn.
+// review ends the wait of w early if its request is probably too large, or cannot be admitted
+// before its deadline. w is neither running nor the first waiter, and the waiters ahead of it need
+// ahead units. review reports whether w keeps waiting for its turn.
 func (q *waitQueue) review(w *waiter, ahead float64) bool {
 	if w.cost > q.estimate.limit && q.estimate.limit > 0 && !w.hasRun {
 		q.start(w) // The request is probably too large, but only the cluster knows the key's top-ups.

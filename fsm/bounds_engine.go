@@ -9,9 +9,10 @@ import (
 )
 
 // boundEngine divides the bounds of the replicated state by the rule of package bound. Sessions,
-// stored responses, sequences, tickets, tombstones, slots and reservations are charged to the caller whose
-// command created them (see OnBehalf), and each such record names its caller. Per-key records, key
-// records and leases are charged to their policy, because all callers of the policy share them.
+// stored responses, sequences, tickets, tombstones, slots and reservations are charged to the
+// caller whose command created them (see OnBehalf), and each such record names its caller. The
+// counts of keys, key records and leases are charged to their policy, because all callers of the
+// policy share them.
 //
 // A bound is checked only when a record is created, so a caller that has reached its part can still
 // renew and release what it holds.

@@ -13,8 +13,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Under a policy with perKey and without a strategy, the size of a key is its concurrency limit. A
-// lower limit or a block revokes nothing: it only stops new slots, permits and shares.
+// Under a policy with perKey and without a strategy, the limit in a key's policy.Size is its
+// concurrency limit. A lower limit or a block revokes nothing: it only stops new slots, permits and
+// shares.
 
 // perKeyLimit returns the concurrency limit of a key under a policy with perKey, as if the key were
 // not blocked. It may run concurrently with itself.

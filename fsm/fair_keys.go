@@ -11,9 +11,9 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// The size of a tenant is its weight. The budget belongs to all tenants, so a tenant has neither a
-// limit of its own nor top-ups. A reset or a refund returns the tenant's credits to that budget,
-// which then admits at most its limit plus what was forgiven.
+// The policy.Size of a tenant sets only its weight. The budget belongs to all tenants, so a tenant
+// has neither a limit of its own nor top-ups. A reset or a refund returns the tenant's credits to
+// that budget, which then admits at most its limit plus what was forgiven.
 
 // weightOf returns the weight of a tenant for a request at now, which is 0 while the tenant is
 // blocked. It may run concurrently with itself.

@@ -23,7 +23,7 @@ import (
 // Consume count as one for that check.
 type Idempotent struct {
 	Key     IdempotencyKey
-	Command Command // a *Check, *Stack, *Consume, *FleetLease, *Debit, *Admit or *Reserve
+	Command Command // a *Check, *Stack, *Consume, *FleetLease, *Debit, *Admit, *Reserve, *SetKeys or *AdjustKey
 }
 
 // An IdempotencyKey identifies a request that must take effect at most once. Callers must not use

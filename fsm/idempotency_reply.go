@@ -33,8 +33,8 @@ type replyCodec struct {
 // replyCodecs holds the codec for each kind of reply. The indexes are stored in snapshots, so they
 // are never reused.
 var replyCodecs = [...]replyCodec{
-	1: decisionsReply, 2: fleetGrantReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply, 7: keysChangedReply, 8: adjustedReply,
-	9: reservationReply,
+	1: decisionsReply, 2: fleetGrantReply, 3: admissionReply, 5: forwardToRootReply, 6: consumedReply, 7: keysChangedReply,
+	8: adjustedReply, 9: reservationReply,
 }
 
 // decisionsReply encodes a Result that has only Decisions.

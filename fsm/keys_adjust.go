@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// AdjustKey is the command that corrects the count of one key. Under a policy with windows it applies to
-// the current window only; see escrow.Adjustments.
+// AdjustKey is the command that corrects the count of one key. Under a policy with fixed windows it
+// applies to the current window only; see escrow.Adjustments.
 //
 // A reset or a refund also applies to each of the policy's further windows (policy.Windows), and a reset lifts
 // the block of policy.Policy.BlockFor.

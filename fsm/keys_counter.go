@@ -14,9 +14,9 @@ import (
 // A keyCounter is an engine that keeps the counts of keys. The key engine uses it to describe and to
 // correct one key. The policy always belongs to this cluster, and all times are on the cluster clock.
 //
-// usageOf and keysInUse may read only tables, and no derived state or scratch memory, because they also
-// run on a View, unless they derive that state from the View first. They and explain may run
-// concurrently with each other.
+// usageOf and keysInUse also run on a View, which has only tables. They must therefore use no
+// scratch memory, and must rebuild any derived state that they need. Both methods and explain may
+// run concurrently with each other.
 type keyCounter interface {
 	// usageOf returns the usage of a key at now, under the limit that k requests. It ignores a block.
 	usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage

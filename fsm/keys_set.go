@@ -104,7 +104,9 @@ func (c *SetKeys) append(b []byte) []byte {
 
 func (r *reader) setKeys() *SetKeys {
 	return &SetKeys{Policy: r.policyName(), Changes: readList(r, MaxKeyChanges, func(r *reader) KeyChange {
-		return KeyChange{Key: string(r.key()), Fields: KeyFields(r.u8()), Record: r.keyRecord(), BlockFor: r.millis(), ExpiresIn: r.millis()}
+		return KeyChange{
+			Key: string(r.key()), Fields: KeyFields(r.u8()), Record: r.keyRecord(), BlockFor: r.millis(), ExpiresIn: r.millis(),
+		}
 	})}
 }
 

@@ -96,9 +96,9 @@ const (
 	compressedList = maxPolicyBatch + 1
 )
 
-// appendPolicies appends the list of policies of a command. A time zone is written once: later policies
-// with that zone have a zoneReference in its place. Snapshots must not use this function, because the
-// result of the compression may differ between builds.
+// appendPolicies appends the list of policies of a command. A time zone is written once: later
+// policies with that zone have a zoneReference in its place. Snapshots must not use this function,
+// because the result of the compression may differ between builds.
 func appendPolicies(b []byte, all []policy.Policy) []byte {
 	start := len(b)
 	b = binary.AppendUvarint(b, uint64(len(all)))

@@ -37,9 +37,9 @@ func newRateEngine(m *Machine) rateEngine {
 type rateState struct {
 	strategy.State
 	policy uint32 // policyState.statesID
-	// keptUntil is 0 unless the state was changed by hand; see rateEngine.editExactState. The
-	// record then stays until this many minutes after the epoch, even if the State has expired.
-	// Minutes fit into the padding of the struct.
+	// keptUntil is 0 unless a reset, a refund or a new limit has changed the state; see
+	// rateEngine.editExactState. The record then stays until this many minutes after the epoch,
+	// even if the State has expired. Minutes fit into the padding of the struct.
 	keptUntil uint32
 }
 
@@ -66,7 +66,8 @@ func (c *rateState) append(b []byte) []byte {
 
 // rateState decodes what rateState.append has written at the end of r.
 func (r *reader) rateState(statesID uint32) *rateState {
-	c, err := &rateState{policy: statesID}, error(nil)
+	c := &rateState{policy: statesID}
+	var err error
 	c.State, r.buf, err = strategy.Decode(r.buf)
 	r.failOn(err)
 	if r.err == nil && len(r.buf) > 0 {
@@ -174,10 +175,10 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, r keyRate, cost
 	return d
 }
 
-// explainDenial corrects the reason of a decision at now whose denial rests on usage that the key may not
-// have. c is the key's record, or nil. After a recovery every key starts as exhausted, until that
-// assumed usage has expired or was corrected by hand. Otherwise, the usage of a key that has no
-// record is only the sketch's estimate.
+// explainDenial corrects the reason of a decision at now whose denial rests on usage that the key
+// may not have. c is the key's record, or nil. After a recovery every key starts as exhausted,
+// until that assumed usage has expired or a reset or a refund has corrected it. Otherwise, the
+// usage of a key that has no record is only the sketch's estimate.
 func (p *policyState) explainDenial(d *strategy.Decision, c *rateState, now clock.Millis) {
 	switch {
 	case d.Reason != strategy.ReasonLimit, c != nil && c.keptUntil != 0:

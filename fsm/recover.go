@@ -120,9 +120,9 @@ type Reopening struct {
 	// requests.
 	At clock.Millis
 	// MaxUnreported is the most credits per key that edges may have used without being counted, if
-	// they do not report their usage before At. It is the policy's limit, which a plan or a
-	// key record replaces for its keys, if Recover.Learn reopens
-	// the policy before its next window, and 0 otherwise.
+	// they do not report their usage before At. It is the policy's limit if Recover.Learn reopens
+	// the policy before its next window, and 0 otherwise. For a key with a plan or a record, the
+	// key's own limit applies instead.
 	MaxUnreported escrow.Credits
 }
 
@@ -165,10 +165,10 @@ func (r *reader) recovery() Recovery {
 	}
 }
 
-// applyRecover starts a new generation. It keeps the secret, the policies, the key records and the audit
-// log, and drops the alarms, sessions, slots, stored responses and other per-key records. The recovery hold makes the
-// dropped records unnecessary, and their times refer to the old cluster clock. The ledger, token and
-// sketch engines then carry over the usage that Recover.Learn needs.
+// applyRecover starts a new generation. It keeps the secret, the policies, the key records and the
+// audit log, and drops the alarms, sessions, slots, stored responses and counts of keys. The
+// recovery hold makes the dropped records unnecessary, and their times refer to the old cluster
+// clock. The ledger, token and sketch engines then carry over the usage that Recover.Learn needs.
 func (m *Machine) applyRecover(c Recover) Result {
 	if c.Generation <= m.recovery.Generation {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}

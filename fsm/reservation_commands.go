@@ -79,7 +79,9 @@ func (c *Reserve) append(b []byte) []byte {
 func (r *reader) reserve() *Reserve {
 	parts := readList(r, MaxParts, func(r *reader) ReservedPart {
 		return ReservedPart{
-			Part:  Part{Policy: r.policyName(), Key: string(r.key()), Cost: r.amount(), Limit: int64(r.credits()), Requested: r.requested()},
+			Part: Part{
+				Policy: r.policyName(), Key: string(r.key()), Cost: r.amount(), Limit: int64(r.credits()), Requested: r.requested(),
+			},
 			Final: r.bool(),
 		}
 	})

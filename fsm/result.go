@@ -72,10 +72,10 @@ type Result struct {
 	// Decisions has one element for each key of a Check, one for each part of a Stack or a Consume,
 	// and one for a Debit. It is empty if Err or ForwardToRoot is set.
 	Decisions []strategy.Decision
-	// Wait is not nil if the Decisions are denials that a recall may reverse, or if an AdjustKey needs
-	// the answers to a recall. The command has then
-	// charged nothing, and an Idempotent or a Sequenced has not stored its result. The caller can
-	// propose the command again after the recall, or use the denials if it cannot wait.
+	// Wait is not nil if the Decisions are denials that a recall may reverse, or if an AdjustKey
+	// needs the answers to a recall. The command has then charged nothing, and an Idempotent or a
+	// Sequenced has not stored its result. The caller can propose the command again after the
+	// recall, or use the denials if it cannot wait.
 	Wait *Wait
 	ResultDetails
 

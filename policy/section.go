@@ -56,8 +56,8 @@ func (m section) block(key string) section {
 	return b
 }
 
-// optionalMap returns the section for the value of key, and whether that value is a map. If the value is
-// something else, optionalMap records a problem, in which want describes the expected map.
+// optionalMap returns the section for the value of key, and whether that value is a map. If the
+// value is something else, optionalMap records a problem, in which want describes the expected map.
 func (m section) optionalMap(key, want string) (section, bool) {
 	e := m.find(key)
 	if e == nil {

@@ -9,8 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// A KeyChange says that the limit or the count of a key was changed by hand, so that a cached denial of
-// the key may be wrong.
+// A KeyChange says that the limit or the count of a key was changed by a SetKeys or an AdjustKey,
+// so that a cached denial of the key may be wrong.
 type KeyChange struct {
 	Policy, Key string
 	// AllKeys is true if any key of the policy may have changed. Key is empty then.
@@ -20,8 +20,9 @@ type KeyChange struct {
 const (
 	// keptKeyChanges is how many changes a reader of a KeyChangeLog may fall behind before it misses some.
 	keptKeyChanges = 4096
-	// maxNamedKeys is the largest number of keys that one entry adds to a KeyChangeLog, and that one call of
-	// Since returns. A larger number is summarized by one change for each policy.
+	// maxNamedKeys is the largest number of keys that one entry adds to a KeyChangeLog, and that
+	// one call of KeyChangeReader.Read returns. A larger number is summarized by one change for
+	// each policy.
 	maxNamedKeys = 256
 )
 

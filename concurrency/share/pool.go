@@ -134,8 +134,8 @@ func (c *Pool) Resize(t *Env, n int64) {
 }
 
 // Announce queues a push to every holder under a new generation, even if its share has not changed.
-// The owner calls it when it has something to add to the pushes that must not be overtaken by an
-// older message.
+// The owner calls it after a key was blocked, unblocked or given another limit. The new generation
+// keeps an older message from undoing that change at the holder.
 func (c *Pool) Announce(t *Env) {
 	for i := range c.members {
 		m := &c.members[i]

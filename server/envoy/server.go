@@ -60,7 +60,8 @@ type Config struct {
 	// Ready returns nil once the node has the cluster's policies, and keeps doing so during later
 	// elections.
 	Ready func() error
-	// WatchKeys calls changed with the keys that are changed by hand, until ctx ends. It may be nil.
+	// WatchKeys calls changed with each key whose record is changed or whose count is adjusted,
+	// until ctx ends. It may be nil.
 	WatchKeys func(ctx context.Context, changed func(policy, key string))
 	// Policies returns the cluster's policies and a channel that signals their next change.
 	Policies func() (all []*policy.Policy, changed <-chan struct{})

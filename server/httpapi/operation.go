@@ -92,7 +92,8 @@ func register[I, O any](api huma.API, op operation, handler func(context.Context
 	})
 }
 
-// finishDocument removes from the OpenAPI document what huma adds but the API does not use.
+// finishDocument removes the error schemas and nullable types that huma adds to the OpenAPI
+// document, because the API does not use them.
 func finishDocument(doc *huma.OpenAPI) {
 	schemas := doc.Components.Schemas.Map()
 	delete(schemas, "ErrorModel")

@@ -21,8 +21,8 @@ const yamlType = "application/yaml"
 // adminTimeout bounds an operation on policies. The Admin service relies on the deadline of its caller.
 const adminTimeout = 10 * time.Second
 
-// maxPlans bounds how often one request plans its change to the policies.
-const maxPlans = 16
+// maxPlanAttempts bounds how often one request plans its change to the policies.
+const maxPlanAttempts = 16
 
 // A PolicyList has policies of the cluster.
 type PolicyList struct {
@@ -219,7 +219,7 @@ func deletePolicy(ctx context.Context, in *deletePolicyInput) (*response[PolicyP
 
 // replan calls attempt, and repeats it if another change has overtaken its plan, unless o expects a version.
 func (o *PlanOptions) replan(attempt func() (*response[PolicyPlan], error)) (out *response[PolicyPlan], err error) {
-	for range maxPlans {
+	for range maxPlanAttempts {
 		out, err = attempt()
 		if o.ExpectVersion != 0 || reason.Of(err) != reason.PolicyVersion {
 			break

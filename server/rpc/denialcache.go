@@ -55,8 +55,8 @@ type cacheableRequest struct {
 	keyVersion uint64
 }
 
-// stamp sets r.keyVersion to its current value.
-func (r *cacheableRequest) stamp(changes *transport.KeyChangeLog) {
+// readKeyVersion sets r.keyVersion to its current value.
+func (r *cacheableRequest) readKeyVersion(changes *transport.KeyChangeLog) {
 	r.keyVersion = 0
 	for i := range r.parts {
 		r.keyVersion += changes.Version(r.parts[i].Policy.Name, r.parts[i].Key)

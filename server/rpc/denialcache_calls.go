@@ -63,7 +63,7 @@ func (d *dispatcher) answerFromCache(c *call, now time.Time) (r cacheableRequest
 	if !cacheable {
 		return cacheableRequest{}, false
 	}
-	r.stamp(d.node.Replica().KeyChanges())
+	r.readKeyVersion(d.node.Replica().KeyChanges())
 	denial, found := d.denials.lookup(r, now)
 	if !found {
 		return r, false
@@ -130,7 +130,7 @@ func (d *dispatcher) dispatchCheckMany(ctx context.Context, c *call, req *thrott
 	uncached := &throttlekitv1.CheckManyRequest{Policy: req.Policy, Cost: req.Cost, MaxDelayMs: req.MaxDelayMs, Plan: req.Plan}
 	for i, key := range req.Keys {
 		r.parts[0].Key = key
-		r.stamp(d.node.Replica().KeyChanges())
+		r.readKeyVersion(d.node.Replica().KeyChanges())
 		keyVersions[i] = r.keyVersion
 		if denial, ok := d.denials.lookup(r, sent); ok {
 			decisions[i] = wire.DecisionToProto(&denial.Parts[0])
@@ -171,7 +171,7 @@ func (d *dispatcher) dispatchCheckMany(ctx context.Context, c *call, req *thrott
 // p, a part of Server.Consume, is not cacheable.
 func (d *dispatcher) cacheableConsumption(policies *catalogSnapshot, p policy.Part) cacheableRequest {
 	r, _ := policies.cacheableRequest(policy.Consume, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Limit: p.Limit, Requested: p.Requested})
-	r.stamp(d.node.Replica().KeyChanges())
+	r.readKeyVersion(d.node.Replica().KeyChanges())
 	return r
 }
 

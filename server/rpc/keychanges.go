@@ -75,8 +75,8 @@ func (n *Node) AwaitApplied(ctx context.Context, req *tkcoordv1.AwaitAppliedRequ
 	return &tkcoordv1.AwaitAppliedResponse{}, nil
 }
 
-// WatchKeys calls changed with each key that is changed by hand, until ctx ends. It leaves out the keys of
-// large batches.
+// WatchKeys calls changed with each key whose record or count is changed through the Keys service,
+// until ctx ends. It leaves out the keys of large batches.
 func (s *Server) WatchKeys(ctx context.Context, changed func(policy, key string)) {
 	reader := s.node.Replica().KeyChanges().NewReader()
 	for {

@@ -16,7 +16,7 @@ func TestDenialInFlightDuringAKeyChangeIsNotRepeated(t *testing.T) {
 	cache, changes, now := new(denialCache), new(transport.KeyChangeLog), time.Now()
 	request := func() cacheableRequest {
 		r := cacheableRequest{parts: []policy.Part{{Policy: &policy.Policy{Name: "p"}, Key: "k", Cost: 1}}}
-		r.stamp(changes)
+		r.readKeyVersion(changes)
 		return r
 	}
 	d := strategy.Decision{Reason: strategy.ReasonLimit, RetryAfter: 60_000}

@@ -143,7 +143,8 @@ func (r *blocks) shareAdjustments() {
 	r.toppedUp, r.forgivenAtMost = r.adjusted.ToppedUp, r.adjusted.Forgiven
 }
 
-// begun begins the account of a window, unless it has begun, and notes the allowance in force.
+// begun opens the account of a new window if the previous one has ended, and records the allowance
+// in force.
 func (r *blocks) begun() {
 	if r.now >= r.end {
 		r.used, r.largest, r.most, r.end, r.adjusted = 0, 1, 0, r.meter.End, escrow.Adjustments{}

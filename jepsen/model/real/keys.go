@@ -74,8 +74,8 @@ func (r *keys) unreportable(noWait bool) (n escrow.Credits) {
 	return n
 }
 
-// forgive records that up to n admissions are given back. The owner must give back those that it can
-// know of, which are all but unknown, and may give back all.
+// forgive records that up to n admissions are given back. unknown is the number of admissions that
+// the owner cannot know of. The owner must give back the others, and may give back all.
 func (r *keys) forgive(n, unknown escrow.Credits) {
 	r.forgivenAtLeast = max(r.forgivenAtLeast, min(r.forgivenAtLeast+n, r.admitted-unknown))
 	r.forgivenAtMost = min(r.forgivenAtMost+n, r.admitted)

@@ -121,7 +121,7 @@ func (l *ledger) progress(s *state, was *ledger) error {
 	return nil
 }
 
-// recordRequest notes that something was asked for under the allowance in force.
+// recordRequest records that credits were requested under the allowance in force.
 func (l *ledger) recordRequest(s *state) {
 	_, most := l.allowance(s)
 	l.most = max(l.most, most)

@@ -270,8 +270,8 @@ func (b *importBatch) withLineNumber(err error) error {
 	if match == nil {
 		return err
 	}
-	i, badIndex := strconv.Atoi(match[1])
-	if badIndex != nil || i >= len(b.lines) {
+	i, parseErr := strconv.Atoi(match[1])
+	if parseErr != nil || i >= len(b.lines) {
 		return err
 	}
 	return fmt.Errorf("line %d: %s", b.lines[i], strings.TrimPrefix(err.Error(), match[0]))
