@@ -35,8 +35,12 @@ type cachedDenial struct {
 
 // isCacheable reports whether the edge may repeat the denial d. It may not if the request could not
 // wait for a recall: such a denial has a retry time of at most escrow.RecallTimeout, but the
-// credits are usually returned much sooner.
+// credits are usually returned much sooner. A denial with ReasonReserved can end at any time, by a
+// settlement of which the edge does not learn.
 func isCacheable(d *Decision) bool {
+	if d.Reason == ReasonReserved {
+		return false
+	}
 	return d.Reason != ReasonLeasedElsewhere || d.RetryAfter > time.Duration(escrow.RecallTimeout)*time.Millisecond
 }
 

@@ -78,6 +78,9 @@ type KeyStatus struct {
 	// Used is the number of units that count against the limit, and Leased the number that holders have
 	// leased and not reported as used. Remaining includes Leased.
 	Used, Leased, Remaining int64
+	// Reserved is the number of units that open reservations hold. Neither Used nor Remaining includes it.
+	// Only Keys.Get sets it.
+	Reserved int64
 	// Waiting is the number of requests that wait under a concurrency limit. Used is the number in
 	// flight there.
 	Waiting int64
@@ -175,7 +178,7 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		Limit: s.Limit, Unlimited: s.Unlimited, Plan: s.Plan, Pattern: s.Pattern,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")),
 		Used:   s.Used, Leased: s.Leased, Remaining: s.Remaining, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Waiting: s.Waiting,
-		ResetAt: timeOfMillis(s.ResetAtMs), Allowed: s.Allowed, Reason: Reason(s.Reason), Explanation: s.Explanation,
+		Reserved: s.Reserved, ResetAt: timeOfMillis(s.ResetAtMs), Allowed: s.Allowed, Reason: Reason(s.Reason), Explanation: s.Explanation,
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
 	}
 	status.BlockedUntil = timeOfMillis(s.BlockedUntilMs)

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
@@ -116,7 +117,7 @@ func (e *concurrencyEngine) keysInUse(p *policyState) iter.Seq[string] {
 			keys[s.key] = true
 		}
 	}
-	return maps.Keys(keys)
+	return slices.Values(slices.Sorted(maps.Keys(keys)))
 }
 
 // explain implements keyCounter. It visits the tickets of all policies.

@@ -102,13 +102,10 @@ func (c *counters) countReservation(estimate escrow.Credits) {
 
 // countSettlement counts the end of one hold of a reservation. The engine that charges an excess adds it to
 // the granted and used credits.
-func (c *counters) countSettlement(estimate, cost escrow.Credits, expired bool) {
+func (c *counters) countSettlement(estimate, cost escrow.Credits) {
 	c.usedTotal = saturatingAdd(c.usedTotal, min(estimate, cost))
 	c.returned = saturatingAdd(c.returned, max(0, estimate-cost))
 	c.excess = saturatingAdd(c.excess, max(0, cost-estimate))
-	if expired {
-		c.expiredReservations++
-	}
 }
 
 // countOverflow counts one decision for a key that overflows.

@@ -221,6 +221,12 @@ func decideParts(m *Machine, parts []stackPart, anyOf, charges bool) (wait *Wait
 		// Charging the denied parts spends nothing. It only adds them to their policies' counters of
 		// refusals and sets their retry times.
 		m.chargeParts(parts, false)
+		for i := range parts {
+			if x := &parts[i]; x.first == i && !x.Allowed {
+				m.reservations.explainDenial(x.policy, x.key, x.neededUnits(), &x.Decision, m.now)
+				x.exceeded = x.exceeded && x.Reason != strategy.ReasonReserved
+			}
+		}
 	}
 	joinWindowParts(parts, wait == nil)
 	for i := range parts {
@@ -339,7 +345,6 @@ func (m *Machine) testPart(x *stackPart) {
 	default:
 		x.Decision = m.fair.charge(p, &x.locatedKey, escrow.Credits(x.cost), true)
 	}
-	m.reservations.explainDenial(p, x.key, x.neededUnits(), &x.Decision, m.now)
 	if blockedUntil != 0 {
 		markBlocked(&x.Decision, blockedUntil, m.now)
 		x.needsRecord = false

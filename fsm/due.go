@@ -8,11 +8,10 @@ import "github.com/tkcoord/tkcoord/clock"
 // find nothing to do, and then moves the bound forward.
 
 // NextExpiry returns the earliest time on the cluster clock at which a slot, a ticket, a
-// concurrency share, a reservation or a lease of pending units may expire, which frees capacity that a client may be waiting for. It returns
-// clock.MaxInstant if there are none.
+// concurrency share, a reservation or a lease of pending units may expire, which frees capacity that
+// a client may be waiting for. It returns clock.MaxInstant if there are none.
 func (m *Machine) NextExpiry() clock.Millis {
 	return min(m.concurrency.nextExpiry(), m.rates.nextLeaseExpiry(), m.reservations.nextExpiry())
-
 }
 
 // NextSweep returns the earliest time on the cluster clock at which a Sweep may remove a record

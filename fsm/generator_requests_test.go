@@ -85,6 +85,9 @@ func (s *generator) rate() strategy.Params {
 // request generates a command for one of the ThrottleKit contract's unary calls. Half of the
 // commands name a policy that serves them.
 func (s *generator) request() Command {
+	if s.queues && s.one("reservation", 5) == 4 {
+		return s.reservationCommand()
+	}
 	name := pick(s, "policy", "p0", "p0", "p1", "p2", "nobody")
 	kinds := 6
 	if s.queues {

@@ -20,11 +20,12 @@ type generator struct {
 	now   clock.Millis // stamp of the next entry
 	edges [4]generatorEdge
 
-	wide        bool // also generate all kinds of policies, and commands other than exchanges
-	queues      bool // also generate tickets and sequences, which an Image cannot represent
-	noSketches  bool // generate no policy with a sketch, which an Image cannot represent
-	leases      []string
-	idempotents []*Idempotent
+	wide           bool // also generate all kinds of policies, and commands other than exchanges
+	queues         bool // also generate tickets, sequences and reservations, which an Image cannot represent
+	noSketches     bool // generate no policy with a sketch, which an Image cannot represent
+	leases         []string
+	reservationIDs []string
+	idempotents    []*Idempotent
 	// epochs has the epoch of each of the two sequences.
 	epochs [2]uint64
 }
@@ -48,8 +49,8 @@ func tightSettings() Settings {
 	return Settings{
 		Rates: clock.DefaultRates(), MaxLeaseTTL: 40, SessionIdle: 400,
 		MaxBudgets: 7, MaxSessions: 3, MaxHolders: 3, MaxResponses: 5, MaxTickets: 40, MaxSlots: 40, MaxLeases: 1000,
-		MaxBatchResponses: 30,
-		MaxAudits:         4, MaxAuditBytes: 4000,
+		MaxBatchResponses: 30, MaxReservations: 8,
+		MaxAudits: 4, MaxAuditBytes: 4000,
 	}
 }
 
@@ -194,6 +195,9 @@ func (s *generator) observeResult(c Command, r Result) {
 			c = b.Command
 		}
 		s.epochs[c.(*Sequenced).Batch.Sequence[0]] = e.Current
+	}
+	if r.Reservation != nil {
+		s.reservationIDs = append(s.reservationIDs, r.Reservation.ID)
 	}
 	if r.Admission != nil && r.Admission.LeaseID != "" {
 		s.leases = append(s.leases, r.Admission.LeaseID)

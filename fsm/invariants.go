@@ -49,7 +49,7 @@ func (m *Machine) CheckConsistency() error {
 			errs = append(errs, fmt.Errorf("records of kind %d are counted wrongly against MaxBudgets", t.kind()))
 		}
 	}
-	errs = append(errs, m.checkOrphans(sums), m.bounds.checkUsage())
+	errs = append(errs, m.checkOrphans(sums), m.bounds.checkUsage(), m.reservations.checkDerived())
 	for name, p := range m.policies.Sorted() {
 		c, s := p.Counters, sums[p.id]
 		if c.keys != s.keys || c.capacity != s.capacity || c.outstanding != s.outstanding || c.used != s.used {

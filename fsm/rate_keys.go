@@ -20,7 +20,7 @@ func (e *rateEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) Ke
 	u := KeyUsage{
 		Leased:    escrow.Credits(r.pending.Leased),
 		Limit:     l.CreditsOr(escrow.Credits(cmp.Or(p.Rate.Limit, p.rate.Limit()))),
-		Used:      wholeCredits(strategy.Used(r.counter, &s, int64(now))),
+		Used:      escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, &s, int64(now)))),
 		Remaining: escrow.Credits(r.peek(&s, int64(now)).Remaining),
 	}
 	if r.unlimited {
@@ -31,13 +31,6 @@ func (e *rateEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) Ke
 		u.Burst = escrow.Credits(r.counter.Limit())
 	}
 	return u
-}
-
-// wholeCredits rounds units up, because a unit is in use until all of it has been given back. It
-// ignores the rounding errors of arrival times.
-func wholeCredits(units float64) escrow.Credits {
-	const roundingError = 1e-3
-	return escrow.Credits(min(math.Ceil(units-roundingError), float64(escrow.MaxCredits)))
 }
 
 // keysInUse implements keyCounter.
@@ -73,7 +66,7 @@ func (e *rateEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 	r, now := e.rateFor(p, k), int64(e.m.now)
 	before, _ := e.stateOf(p, k, r, e.m.now)
 	used := strategy.Used(r.counter, &before, now)
-	if c.needsReports(wholeCredits(used)) {
+	if c.needsReports(escrow.Credits(strategy.RoundUp(used))) {
 		if wait := e.recallLeases(p, k.key); wait != nil {
 			return 0, wait, nil
 		}
@@ -91,7 +84,7 @@ func (e *rateEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 	}
 	given := strategy.Refund(r.counter, &s.State, now, units)
 	e.states.NoteExpiry(k.at, s.removableAt())
-	return max(1, wholeCredits(given)), nil, nil
+	return max(1, escrow.Credits(strategy.RoundUp(given))), nil, nil
 }
 
 // limitChanged implements keyCounter. It converts the key's state, so that the new rate applies

@@ -111,7 +111,7 @@ func (e *rateEngine) describeKey(p *policyState, k *locatedKey, x *pendingKey, r
 	d := r.peek(&s, int64(e.m.now))
 	resp.Limit, resp.Left, resp.Remaining = escrow.Credits(d.Limit), x.Left(), escrow.Credits(d.Remaining)
 	resp.Outlook, resp.Tier = x.Outlook(), p.adaptiveTier
-	resp.Length = clock.Millis(min(max(1, strategy.RefillTime(r.counter)), float64(escrow.MaxPeriod)))
+	resp.Length = min(max(1, clock.Millis(strategy.RoundUp(strategy.RefillTime(r.counter)))), escrow.MaxPeriod)
 	resp.ResetAfter = min(max(0, clock.Millis(d.ResetAt)-e.m.now), escrow.MaxPeriod)
 	resp.TTL = e.m.settings.pendingLeaseTTL()
 	if end := e.m.keys.limitOf(p, k.key, k.requested, e.m.now).expiresAt; end != 0 {

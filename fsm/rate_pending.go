@@ -253,6 +253,17 @@ func (e *rateEngine) settleReserved(p *policyState, k *locatedKey, estimate, cos
 	e.chargeSettled(p, k, cost, at)
 }
 
+// reservedByKey returns the reserved units of every key that has any.
+func (e *rateEngine) reservedByKey() map[countID]escrow.Credits {
+	all := make(map[countID]escrow.Credits)
+	for key, x := range e.pending.All() {
+		if x.reserved != 0 {
+			all[countID{table: string(sketchID(x.policy)), key: key[4:]}] = x.reserved
+		}
+	}
+	return all
+}
+
 // nextLeaseExpiry returns a time before which no lease expires, or clock.MaxInstant if there are none.
 func (e *rateEngine) nextLeaseExpiry() clock.Millis {
 	if e.expiries.Len() == 0 {

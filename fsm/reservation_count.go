@@ -54,44 +54,69 @@ func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.
 	return e.reserved[e.countOf(p, key, now)]
 }
 
-// explainDenial gives the reason RESERVED and a short retry time to a denial under a policy with windows, if
-// the request could fit once the open reservations are settled. needed is the number of units that must be
-// left for it. explainDenial may run concurrently with itself.
+// countOpen returns the number of open reservations that have an estimate under a policy.
+func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name] }
+
+// explainDenial gives the reason RESERVED and a short retry time to a denial that a settlement could reverse.
+// needed is the number of units that must be left for the request. Caches repeat denials with other reasons, so
+// every such denial must pass through here, but only after a recall was ruled out. Under a strategy without fixed
+// windows, strategy.Pending has already done most of the work. explainDenial may run concurrently with itself.
 func (e *reservationEngine) explainDenial(p *policyState, key []byte, needed int64, d *strategy.Decision, now clock.Millis) {
-	if len(e.reserved) == 0 || p.rate != nil || d.Reason != strategy.ReasonLimit && d.Reason != strategy.ReasonFairShare {
+	isUsedUp := d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare
+	if len(e.reserved) == 0 || d.Reason != strategy.ReasonLeasedElsewhere && (!isUsedUp || p.rate != nil) {
 		return
 	}
 	id := e.countOf(p, key, now)
-	if p.Kind == policy.Fair && d.Reason == strategy.ReasonLimit { // The budget of all tenants is exhausted.
+	if p.Kind == policy.Fair { // What a tenant may use depends on all other tenants.
 		id = countID{table: id.table, window: e.m.fair.currentWindow(p, now), allKeys: true}
 	}
-	if reserved := int64(e.reserved[id]); reserved > 0 && needed <= d.Remaining+reserved {
-		d.Reason = strategy.ReasonReserved
-		d.CorrectRetryAfter(min(d.RetryAfter, strategy.MaxPendingRetry))
-		d.Contract.RetryAfter = 0
+	reserved := int64(e.reserved[id])
+	if reserved == 0 || needed > d.Remaining+reserved {
+		return
 	}
+	if d.Remaining == 0 && d.Reason == strategy.ReasonLimit && p.Kind != policy.Fair {
+		// The key's debt may be larger than all that its reservations can give back.
+		if s := e.m.keys.statusOf(p, &locatedKey{key: key}, now); int64(s.Used-s.ToppedUp)-reserved+needed > d.Limit {
+			return
+		}
+	}
+	d.Reason = strategy.ReasonReserved
+	d.CorrectRetryAfter(min(d.RetryAfter, strategy.MaxPendingRetry))
+	d.Contract.RetryAfter = 0
+}
+
+// checkExcess returns an error if a cost exceeds its estimate by more than the part's policy allows.
+func (e *reservationEngine) checkExcess(r *reservation, costs []int64) error {
+	for _, h := range r.holds {
+		p, estimate := e.m.policies.Get([]byte(h.policy)), r.estimates[h.part]
+		if p != nil && !p.deleted && p.BoundsExcess && costs[h.part]-estimate > int64(p.MaxExcess) {
+			const want = "at most %d, because the estimate was %d and policy %q has maxExcess %d"
+			return fieldError("cost", costs[h.part], want, estimate+int64(p.MaxExcess), estimate, p.Name, p.MaxExcess)
+		}
+	}
+	return nil
 }
 
 // settleHold replaces the estimate of a hold by the real cost, at the instant at. It does nothing if the count
 // is gone, because its window has ended or its policy has changed.
-func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, at clock.Millis, expired bool) {
+func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, at clock.Millis) {
 	p := e.m.policies.Edit([]byte(h.policy))
-	if p == nil || p.deleted || p.inherited || !p.Serves(policy.Stack) {
+	if p == nil || p.deleted {
 		return
 	}
 	k := &locatedKey{key: []byte(h.count.key), requested: h.requested}
-	p.Counters.countSettlement(estimate, cost, expired)
-	if now := e.countOf(p, k.key, e.m.now); now.table != h.count.table || now.window != h.count.window {
-		return
-	}
-	switch counter, hasWindows := e.m.keys.counterOf(p).(windowCounter); {
+	p.Counters.countSettlement(estimate, cost)
+	switch {
 	case !h.refundable:
-	case !hasWindows:
+	case e.countOf(p, k.key, e.m.now) != h.count:
+		return
+	case h.count.window == 0:
 		e.m.rates.settleReserved(p, k, estimate, min(cost, estimate), at)
 	case cost < estimate:
-		counter.giveBack(p, k, estimate-cost)
+		e.m.keys.counterOf(p).(windowCounter).giveBack(p, k, estimate-cost)
 	}
-	if cost > estimate {
+	if cost > estimate && !p.inherited && p.Serves(policy.Consume) {
+		k.at = e.m.locateKey(p, k.key)
 		if d, balance := consumeOne(e.m, p, k, cost-estimate, 0); !d.Allowed && !d.Overflow {
 			e.m.recallForConsume(p, k, cost-estimate, balance)
 		}

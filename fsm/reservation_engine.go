@@ -4,7 +4,9 @@ import (
 	"cmp"
 	"encoding/binary"
 	"encoding/hex"
+	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -33,10 +35,27 @@ type reservationEngine struct {
 	handles   map[uint64]*deadline.Handle
 	// reserved is the sum of the estimates that open reservations hold in each count.
 	reserved map[countID]escrow.Credits
+	// open counts the open reservations that have an estimate under each policy.
+	open map[string]int
+	// ended lists the ended reservations of each caller, in the order of compareDue.
+	ended map[bound.Owner][]dueReservation
+}
+
+// A dueReservation is the number of a reservation with its deadline.
+type dueReservation struct {
+	at     clock.Millis
+	number uint64
+}
+
+func compareDue(a, b dueReservation) int {
+	return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.number, b.number))
 }
 
 func newReservationEngine(m *Machine) reservationEngine {
-	return reservationEngine{m: m, handles: make(map[uint64]*deadline.Handle), reserved: make(map[countID]escrow.Credits)}
+	return reservationEngine{
+		m: m, handles: make(map[uint64]*deadline.Handle), reserved: make(map[countID]escrow.Credits), open: make(map[string]int),
+		ended: make(map[bound.Owner][]dueReservation),
+	}
 }
 
 // These constants bound the lifetime of a reservation, in ms.
@@ -93,6 +112,11 @@ func (r *reservation) boundOf() boundID {
 	return boundEndedReservations
 }
 
+// isFirstOfPolicy reports whether no earlier hold has the policy of the hold with index i.
+func (r *reservation) isFirstOfPolicy(i int) bool {
+	return !slices.ContainsFunc(r.holds[:i], func(h hold) bool { return h.policy == r.holds[i].policy })
+}
+
 // reservationTable describes the table of reservations. The engine removes the records itself.
 var reservationTable = tableSpec[reservation]{
 	name: "reservation", record: recordReservation, shards: edgeShards,
@@ -143,9 +167,18 @@ func (e *reservationEngine) rebuild() {
 	e.deadlines.Clear()
 	clear(e.handles)
 	clear(e.reserved)
+	clear(e.open)
+	clear(e.ended)
 	for key, r := range e.reservations.All() {
-		e.schedule(binary.BigEndian.Uint64([]byte(key)), r.deadline)
+		number := binary.BigEndian.Uint64([]byte(key))
+		e.schedule(number, r.deadline)
 		e.countHolds(r, 1)
+		if r.state != reservationOpen {
+			e.ended[r.caller] = append(e.ended[r.caller], dueReservation{r.deadline, number})
+		}
+	}
+	for _, list := range e.ended { // any order: each list is sorted on its own
+		slices.SortFunc(list, compareDue)
 	}
 }
 
@@ -156,7 +189,7 @@ func (e *reservationEngine) schedule(number uint64, at clock.Millis) {
 	e.deadlines.Set(e.handles[number], at, number)
 }
 
-// countHolds adds the refundable holds of r to the sums if sign is 1, and subtracts them if it is -1.
+// countHolds adds the holds of r to the sums if sign is 1, and subtracts them if it is -1.
 func (e *reservationEngine) countHolds(r *reservation, sign escrow.Credits) {
 	add := func(id countID, n escrow.Credits) {
 		e.reserved[id] += n
@@ -164,7 +197,13 @@ func (e *reservationEngine) countHolds(r *reservation, sign escrow.Credits) {
 			delete(e.reserved, id)
 		}
 	}
-	for _, h := range r.holds {
+	for i, h := range r.holds {
+		if r.isFirstOfPolicy(i) {
+			e.open[h.policy] += int(sign)
+			if e.open[h.policy] == 0 {
+				delete(e.open, h.policy)
+			}
+		}
 		if h.refundable {
 			add(h.count, sign*escrow.Credits(r.estimates[h.part]))
 			add(h.count.ofAllKeys(), sign*escrow.Credits(r.estimates[h.part]))
@@ -235,10 +274,6 @@ func (e *reservationEngine) nextExpiry() clock.Millis {
 // expireReservations charges the reservations that nobody has settled in time, each at the instant of its
 // expiry, and forgets those that ended long ago.
 func (e *reservationEngine) expireReservations() {
-	type dueReservation struct {
-		at     clock.Millis
-		number uint64
-	}
 	for e.deadlines.Due(e.m.now) {
 		// The heap orders equal deadlines differently after a snapshot, and the order of charges can matter.
 		var due []dueReservation
@@ -246,39 +281,78 @@ func (e *reservationEngine) expireReservations() {
 			at, number := e.deadlines.Pop()
 			due = append(due, dueReservation{at, number})
 		}
-		slices.SortFunc(due, func(a, b dueReservation) int { return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.number, b.number)) })
+		slices.SortFunc(due, compareDue)
 		for _, x := range due {
-			if r := e.reservations.Edit(reservationKey(x.number)); r.state == reservationOpen {
+			switch r := e.reservations.Edit(reservationKey(x.number)); {
+			case r == nil: // It has made room for one that expired before it.
+			case r.state == reservationOpen:
 				e.end(x.number, r, reservationExpired, r.estimates, x.at)
-			} else {
-				e.m.bounds.release(r.boundOf(), r.caller, 1)
-				e.forget(x.number)
+			default:
+				e.forgetOldest(r.caller)
 			}
 		}
 	}
 }
 
 // end ends the open reservation r at the instant at, with one real cost for each part. It keeps the record
-// for ReservationRetention if the caller has room for it.
+// for ReservationRetention. If the caller has no room for it, it replaces the caller's oldest ended reservation.
 func (e *reservationEngine) end(number uint64, r *reservation, state reservationState, costs []int64, at clock.Millis) {
 	e.countHolds(r, -1)
 	for i := range r.holds {
 		h := &r.holds[i]
-		e.settleHold(h, escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part]), at, state == reservationExpired)
+		e.settleHold(h, escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part]), at)
+		if p := e.m.policies.Edit([]byte(h.policy)); p != nil && state == reservationExpired && r.isFirstOfPolicy(i) {
+			p.Counters.expiredReservations++
+		}
 	}
 	e.m.bounds.release(r.boundOf(), r.caller, 1)
 	r.state, r.estimates, r.holds, r.deadline = state, costs, nil, min(at+ReservationRetention, clock.MaxInstant)
-	if !e.m.bounds.ownerHasRoom(r.boundOf(), r.caller) {
-		e.forget(number)
-		return
+	caller, due := r.caller, dueReservation{r.deadline, number}
+	hasRoom := e.m.bounds.ownerHasRoom(boundEndedReservations, caller)
+	e.m.bounds.add(charge{boundEndedReservations, caller, 1})
+	e.schedule(number, due.at)
+	i, _ := slices.BinarySearchFunc(e.ended[caller], due, compareDue)
+	e.ended[caller] = slices.Insert(e.ended[caller], i, due)
+	if !hasRoom {
+		e.forgetOldest(caller)
 	}
-	e.m.bounds.add(charge{r.boundOf(), r.caller, 1})
-	e.schedule(number, r.deadline)
 }
 
-// forget removes the record of a reservation that counts against no bound any more.
-func (e *reservationEngine) forget(number uint64) {
+// forgetOldest removes the record of the caller's ended reservation with the earliest deadline.
+func (e *reservationEngine) forgetOldest(caller bound.Owner) {
+	number := e.ended[caller][0].number
+	e.ended[caller] = e.ended[caller][1:]
+	if len(e.ended[caller]) == 0 {
+		delete(e.ended, caller)
+	}
+	e.m.bounds.release(boundEndedReservations, caller, 1)
 	e.deadlines.Remove(e.handles[number])
 	delete(e.handles, number)
 	e.reservations.Delete(reservationKey(number))
+}
+
+// checkDerived returns an error if the derived state, or the reserved units of a pendingKey, do not match the
+// records.
+func (e *reservationEngine) checkDerived() error {
+	want := newReservationEngine(e.m)
+	want.reservations = e.reservations
+	want.rebuild()
+	var errs []error
+	if !maps.Equal(e.reserved, want.reserved) || !maps.Equal(e.open, want.open) || !maps.EqualFunc(e.ended, want.ended, slices.Equal) ||
+		e.deadlines.Len() != want.deadlines.Len() || e.nextExpiry() != want.nextExpiry() {
+		errs = append(errs, errors.New("the sums or deadlines of reservations do not match their records"))
+	}
+	held := make(map[countID]escrow.Credits)
+	for _, r := range e.reservations.All() {
+		for _, h := range r.holds {
+			p := e.m.policies.Get([]byte(h.policy))
+			if h.refundable && h.count.window == 0 && p != nil && string(sketchID(p.statesID)) == h.count.table {
+				held[h.count] += escrow.Credits(r.estimates[h.part])
+			}
+		}
+	}
+	if pending := e.m.rates.reservedByKey(); !maps.Equal(pending, held) {
+		errs = append(errs, fmt.Errorf("the pending keys have the reserved units %v, and the reservations hold %v", pending, held))
+	}
+	return errors.Join(errs...)
 }

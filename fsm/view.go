@@ -75,6 +75,8 @@ type PolicyStatus struct {
 	SketchBytes int64
 	// KeyRecords is the number of the policy's key records.
 	KeyRecords int
+	// OpenReservations is the number of open reservations that have an estimate under the policy.
+	OpenReservations int
 	// Inherited is true if this cluster is a region and the policy belongs to the root. Counters
 	// then describe the region's escrows.
 	Inherited bool
@@ -91,7 +93,7 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 	for _, p := range m.policies.Sorted() {
 		if p.isListed() {
 			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.export(), Local: p.local, SketchBytes: m.sketches.bytes(p.sketchID())}
-			s.KeyRecords = p.keyRecords
+			s.KeyRecords, s.OpenReservations = p.keyRecords, m.reservations.countOpen(p)
 			switch {
 			case p.Pool != "":
 				s.Counters.LiveKeys = m.tokens.poolKeys(p)

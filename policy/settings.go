@@ -60,6 +60,9 @@ func settings(p Policy) []setting {
 	if p.BlockFor > 0 {
 		w.word("blockFor", formatDuration(p.BlockFor), "")
 	}
+	if p.BoundsExcess {
+		w.word("maxExcess", strconv.FormatInt(int64(p.MaxExcess), 10), "")
+	}
 	w.limit(&p)
 	w.windows(&p)
 	w.sizes(plansKey, &p)

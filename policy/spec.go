@@ -15,7 +15,7 @@ var blocks = []string{
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
 	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "timezone", "billingDays",
-	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix", "plans", "patterns", "windows", "blockFor",
+	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix", "plans", "patterns", "windows", "blockFor", "maxExcess",
 }
 
 const defaultBuckets = 10 // the ThrottleKit contract's default
@@ -49,6 +49,7 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 	if p.acceptsCacheDenials() && m.find("cacheDenials") != nil {
 		p.NoDenialCache = !m.boolean("cacheDenials")
 	}
+	m.readMaxExcess(&p)
 	if p.acceptsLeasing() {
 		leasing, _ := m.choice("leasing", "auto", "got", []string{"auto", "never"})
 		p.NeverLeases = leasing == "never"

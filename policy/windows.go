@@ -126,8 +126,8 @@ func (p *Policy) checkWindow(w *Policy) error {
 	case w.Strategy == LeakyBucket:
 		return errors.New("a window cannot delay requests: make leakyBucket the policy's own strategy")
 	case w.MaxKeys != 0 || w.OnMaxKeys != Sketch || w.NoDenialCache || w.NeverLeases || w.BlockFor != 0 ||
-		w.HasWindows() || w.WindowOf != "":
-		return errors.New("maxKeys, onMaxKeys, cacheDenials, leasing, blockFor and windows belong to the policy, not to a window")
+		w.BoundsExcess || w.HasWindows() || w.WindowOf != "":
+		return errors.New("maxKeys, onMaxKeys, cacheDenials, leasing, blockFor, maxExcess and windows belong to the policy, not a window")
 	}
 	return nil
 }

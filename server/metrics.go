@@ -312,6 +312,11 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	overflowDenied := r.counter("tkcoord.policy.overflow_denied", "",
 		"Requests that were denied for keys beyond maxKeys, by the sketch or by onMaxKeys: deny.")
 	sketchSize := r.gauge("tkcoord.policy.sketch_size", "By", "Memory of the sketch that counts the policy's keys beyond maxKeys.")
+	openReservations := r.gauge("tkcoord.policy.open_reservations", "", "Reservations that are neither settled nor expired.")
+	expiredReservations := r.counter("tkcoord.policy.expired_reservations", "",
+		"Reservations that were charged their estimates because nobody settled them in time.")
+	excess := r.counter("tkcoord.policy.excess", "{credit}",
+		"Credits by which settled costs have exceeded their estimates. They are charged even beyond the limit.")
 	heldBack := r.gauge("tkcoord.policy.held_back", "{credit}",
 		"Credits of a fair policy that are held back for tenants that were active in recent windows and may return.")
 	others := r.counter("tkcoord.policy.refused_for_others", "",
@@ -336,7 +341,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 				continue
 			}
 			observePolicy(o, p, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over,
-				overflowAllowed, overflowDenied, sketchSize)
+				overflowAllowed, overflowDenied, sketchSize, openReservations, expiredReservations, excess)
 			by := metric.WithAttributes(attribute.String("policy", p.Name))
 			if p.Kind == policy.Fair {
 				o.ObserveInt64(heldBack, int64(p.HeldBack), by)
@@ -354,7 +359,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 		if len(all) > maxPolicySeries {
 			rest.Name = "other"
 			observePolicy(o, rest, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over,
-				overflowAllowed, overflowDenied, sketchSize)
+				overflowAllowed, overflowDenied, sketchSize, openReservations, expiredReservations, excess)
 		}
 		return nil
 	}, r.all...)
@@ -438,7 +443,7 @@ func observePolicy(o metric.Observer, p fsm.PolicyStatus, to ...metric.Int64Obse
 	for i, v := range []int64{
 		int64(p.Limit), c.LiveKeys, int64(p.MaxKeys), int64(c.LiveCapacity), int64(c.LiveOutstanding), int64(c.LiveUsed),
 		int64(c.GrantedTotal), int64(c.ReturnedTotal), int64(c.Used), c.Refused, int64(c.WorstOvershoot),
-		c.OverflowAllowed, c.OverflowDenied, p.SketchBytes,
+		c.OverflowAllowed, c.OverflowDenied, p.SketchBytes, int64(p.OpenReservations), c.ExpiredReservations, int64(c.Excess),
 	} {
 		o.ObserveInt64(to[i], v, at)
 	}
@@ -460,6 +465,9 @@ func addPolicyStatus(a, b fsm.PolicyStatus) fsm.PolicyStatus {
 	x.OverflowAllowed += y.OverflowAllowed
 	x.OverflowDenied += y.OverflowDenied
 	a.SketchBytes += b.SketchBytes
+	a.OpenReservations += b.OpenReservations
+	x.ExpiredReservations += y.ExpiredReservations
+	x.Excess += y.Excess
 	x.WorstOvershoot = max(x.WorstOvershoot, y.WorstOvershoot, escrow.Credits(0))
 	return a
 }

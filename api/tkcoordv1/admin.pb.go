@@ -1671,7 +1671,10 @@ type Policy struct {
 	// How long a key is blocked after a request has exceeded its limit. 0 means not at all.
 	BlockForMs int64 `protobuf:"varint,26,opt,name=block_for_ms,json=blockForMs,proto3" json:"block_for_ms,omitempty"`
 	// The rules of a domain, in order.
-	Rules         []*Rule `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`
+	Rules []*Rule `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`
+	// By how many units the real cost in a settlement may exceed its estimate. If it is absent, there is
+	// no bound.
+	MaxExcess     *int64 `protobuf:"varint,50,opt,name=max_excess,json=maxExcess,proto3,oneof" json:"max_excess,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1858,6 +1861,13 @@ func (x *Policy) GetRules() []*Rule {
 		return x.Rules
 	}
 	return nil
+}
+
+func (x *Policy) GetMaxExcess() int64 {
+	if x != nil && x.MaxExcess != nil {
+		return *x.MaxExcess
+	}
+	return 0
 }
 
 // LimitSize is what a plan or a pattern sets. A field that is 0 keeps the policy's value.
@@ -5716,7 +5726,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
 	"\bpolicies\x18\x02 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12+\n" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
-	"\tin_region\x18\x04 \x01(\bR\binRegion\"\xb9\a\n" +
+	"\tin_region\x18\x04 \x01(\bR\binRegion\"\xec\a\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
@@ -5741,14 +5751,17 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\awindows\x18\x19 \x03(\v2\x12.tkcoord.v1.PolicyR\awindows\x12 \n" +
 	"\fblock_for_ms\x18\x1a \x01(\x03R\n" +
 	"blockForMs\x12&\n" +
-	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\x1aO\n" +
+	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\x12\"\n" +
+	"\n" +
+	"max_excess\x182 \x01(\x03H\x00R\tmaxExcess\x88\x01\x01\x1aO\n" +
 	"\n" +
 	"PlansEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
 	"\x05value\x18\x02 \x01(\v2\x15.tkcoord.v1.LimitSizeR\x05value:\x028\x01\x1aR\n" +
 	"\rPatternsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
-	"\x05value\x18\x02 \x01(\v2\x15.tkcoord.v1.LimitSizeR\x05value:\x028\x01\"m\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.tkcoord.v1.LimitSizeR\x05value:\x028\x01B\r\n" +
+	"\v_max_excess\"m\n" +
 	"\tLimitSize\x12\x1c\n" +
 	"\tunlimited\x18\x01 \x01(\bR\tunlimited\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x14\n" +
@@ -6266,6 +6279,7 @@ func file_tkcoord_v1_admin_proto_init() {
 		return
 	}
 	file_tkcoord_v1_edge_proto_init()
+	file_tkcoord_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -388,6 +388,9 @@ type KeyStatus struct {
 	// The units that regions keep as their guaranteed minimums. The root does not know how many of them
 	// are used, and remaining does not include them.
 	Withheld int64 `protobuf:"varint,24,opt,name=withheld,proto3" json:"withheld,omitempty"`
+	// The units that open reservations hold. Neither used nor remaining includes them. ListKeys leaves
+	// them out, and counts them as used under a policy with fixed windows.
+	Reserved int64 `protobuf:"varint,50,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	// The units that top-ups have added to the current window.
 	ToppedUp int64 `protobuf:"varint,13,opt,name=topped_up,json=toppedUp,proto3" json:"topped_up,omitempty"`
 	// The units that resets and refunds have given back in the current window.
@@ -544,6 +547,13 @@ func (x *KeyStatus) GetLeased() int64 {
 func (x *KeyStatus) GetWithheld() int64 {
 	if x != nil {
 		return x.Withheld
+	}
+	return 0
+}
+
+func (x *KeyStatus) GetReserved() int64 {
+	if x != nil {
+		return x.Reserved
 	}
 	return 0
 }
@@ -1531,7 +1541,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\fblock_for_ms\x18\x04 \x01(\x03R\n" +
 	"blockForMs\x12\"\n" +
 	"\rexpires_in_ms\x18\x05 \x01(\x03R\vexpiresInMs\x12\x14\n" +
-	"\x05unset\x18\x06 \x01(\bR\x05unset\"\xf9\x06\n" +
+	"\x05unset\x18\x06 \x01(\bR\x05unset\"\x95\a\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -1546,7 +1556,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	" \x01(\tR\apattern\x12\x12\n" +
 	"\x04used\x18\v \x01(\x03R\x04used\x12\x16\n" +
 	"\x06leased\x18\f \x01(\x03R\x06leased\x12\x1a\n" +
-	"\bwithheld\x18\x18 \x01(\x03R\bwithheld\x12\x1b\n" +
+	"\bwithheld\x18\x18 \x01(\x03R\bwithheld\x12\x1a\n" +
+	"\breserved\x182 \x01(\x03R\breserved\x12\x1b\n" +
 	"\ttopped_up\x18\r \x01(\x03R\btoppedUp\x12\x1a\n" +
 	"\bforgiven\x18\x0e \x01(\x03R\bforgiven\x12\x1c\n" +
 	"\tremaining\x18\x0f \x01(\x03R\tremaining\x12\x1e\n" +

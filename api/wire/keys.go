@@ -165,7 +165,8 @@ func keyUsageToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tkc
 	w := &tkcoordv1.KeyStatus{
 		Policy: policyName, Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record), Unlimited: s.Unlimited,
 		Weight: weightToFloat(s.Weight), Source: limitSources[s.Source], Plan: s.Plan, Pattern: s.Pattern,
-		Used: int64(s.Used), Leased: int64(s.Leased), Withheld: int64(s.Withheld), ToppedUp: int64(s.ToppedUp), Forgiven: int64(s.Forgiven),
+		Used: int64(s.Used), Leased: int64(s.Leased), Withheld: int64(s.Withheld), ToppedUp: int64(s.ToppedUp),
+		Forgiven: int64(s.Forgiven), Reserved: int64(s.Reserved),
 		ResetAtMs: int64(s.ResetAt), NowMs: int64(now), InFlight: s.InFlight, Waiting: s.Waiting,
 	}
 	if s.BlockedUntil != fsm.Forever {

@@ -80,6 +80,9 @@ func explainDecision(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
 	case strategy.ReasonLeasedElsewhere:
 		return denied + "the rest of the limit is leased to holders that have not returned it. Look for an edge or a region that has " +
 			"crashed or is cut off, or top the key up (tkcoord key topup)."
+	case strategy.ReasonReserved:
+		return denied + "open reservations hold the rest of the limit. Units become free as soon as one is settled for less than " +
+			"its estimate. If this persists, lower the estimates or raise the limit."
 	case strategy.ReasonFairShare:
 		return denied + "the rest of the shared budget is kept for other tenants." + retry +
 			" To give the key a larger share, raise its weight (tkcoord key set --weight)."

@@ -24,6 +24,9 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 		NeverLeases:   p.NeverLeases,
 		Plans:         sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns), BlockForMs: int64(p.BlockFor),
 	}
+	if p.BoundsExcess {
+		w.MaxExcess = new(int64(p.MaxExcess))
+	}
 	for _, window := range p.Windows.All() {
 		w.Windows = append(w.Windows, PolicyToProto(window))
 	}
@@ -83,6 +86,7 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 		NoDenialCache: p.GetNoDenialCache(),
 		NeverLeases:   p.GetNeverLeases(),
 		BlockFor:      escrow.Millis(p.GetBlockForMs()),
+		BoundsExcess:  p != nil && p.MaxExcess != nil, MaxExcess: escrow.Credits(p.GetMaxExcess()),
 	}
 	var err error
 	if p.GetKind() != "" { // An empty kind means Plain.

@@ -83,7 +83,7 @@ type Report struct {
 
 // Measurements in the order in which they run.
 var Measurements = []string{
-	"grants", "exchanges", "checkmany", "leased", "etcd", "checks", "http", "idle", "overload",
+	"grants", "exchanges", "checkmany", "leased", "etcd", "checks", "http", "reservations", "idle", "overload",
 	"edges", "gcra", "guards", "holders", "freeze", "failover", "silent", "busy",
 }
 
@@ -103,6 +103,9 @@ func Run(ctx context.Context, c Config) (*Report, error) {
 	}
 	if err == nil && c.wants("http") {
 		err = c.httpChecks(ctx, r)
+	}
+	if err == nil && c.wants("reservations") {
+		err = c.reservations(ctx, r)
 	}
 	if err == nil && c.wants("idle") {
 		err = c.idle(ctx, r)

@@ -27,6 +27,9 @@ const (
 	otherLoneUnary   = "one caller, other build, unary at all nodes"
 	checksOverHTTP   = "strict checks over HTTP"
 	checksOverGRPC   = "strict checks over gRPC, unary"
+
+	settledReservations      = "reservations with their settlements"
+	checksBesideReservations = "strict checks beside reservations"
 )
 
 // strictRatios lists the comparisons. This SDK may not be able to talk to another build, so it is
@@ -44,6 +47,7 @@ var strictRatios = []struct {
 	{"median latency of one unary caller, against the other build", loneUnary, otherLoneUnary, (*sample).medianLatency},
 	{"checks over HTTP, against unary gRPC", checksOverHTTP, checksOverGRPC, (*sample).rate},
 	{"server CPU of a check over HTTP, against unary gRPC", checksOverHTTP, checksOverGRPC, (*sample).cpuPerOp},
+	{"server CPU of a reservation and its settlement, against a check", settledReservations, checksBesideReservations, (*sample).cpuPerOp},
 }
 
 // A checkFunc has one request for a key decided, and fails unless it is allowed. Consecutive

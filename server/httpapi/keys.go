@@ -82,6 +82,7 @@ type KeyStatus struct {
 	Pattern        string      `json:"pattern,omitempty" doc:"The pattern that sets the limit."`
 	Used           int64       `json:"used" doc:"The units that count against the limit, as far as their holders have reported them."`
 	Leased         int64       `json:"leased" doc:"The units that edges and regions have leased and not reported as used."`
+	Reserved       int64       `json:"reserved,omitempty" doc:"The units that open reservations hold. used and remaining lack them."`
 	Waiting        int64       `json:"waiting,omitempty" doc:"The requests that wait under a concurrency limit."`
 	InFlight       bool        `json:"in_flight,omitempty" doc:"True under a concurrency limit: used counts requests in flight."`
 	ToppedUp       int64       `json:"topped_up" doc:"The units that top-ups have added to the current window."`
@@ -314,7 +315,7 @@ func keyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
 		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
-		OmittedHolders: s.OmittedHolders, Withheld: s.Withheld, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
+		OmittedHolders: s.OmittedHolders, Withheld: s.Withheld, Reserved: s.Reserved, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
 		Waiting: s.Waiting, InFlight: s.InFlight,
 		Windows: convertAll(s.Windows, keyStatusOf),
 		Holders: convertAll(s.Holders, func(h *tkcoordv1.KeyHolder) KeyHolder {

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"errors"
 	"slices"
 	"testing"
 
@@ -8,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 )
@@ -21,8 +23,8 @@ limiters:
   lock: { concurrency: { minLimit: 1, maxLimit: 1 } }
 `
 
-// Callers cannot reach each other's cached responses, tickets and slots, whether they call the
-// leader, a follower or a region.
+// Callers cannot reach each other's cached responses, tickets, slots and reservations, whether they
+// call the leader, a follower or a region.
 func TestCallersAreIsolated(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)
@@ -121,6 +123,36 @@ func TestCallersAreIsolated(t *testing.T) {
 		}
 		if admit("bank-db") != "" {
 			t.Error("the foreign slot was released")
+		}
+	})
+
+	t.Run("reservations", func(t *testing.T) {
+		as := func(n *testNode, name string) tkcoordv1.ReservationsClient {
+			return tkcoordv1.NewReservationsClient(n.as(certs.of(name, access.Client, "logins")))
+		}
+		reserve := func(policy string) *tkcoordv1.ReserveRequest {
+			return &tkcoordv1.ReserveRequest{Parts: []*tkcoordv1.ReservationPart{{Policy: policy, Key: "reserved"}}}
+		}
+		_, err := as(c.follower(), "ann").Reserve(ctx, reserve("orders"))
+		expectCode(t, "Reserve under another policy", err, codes.PermissionDenied)
+		res, err := as(c.follower(), "ann").Reserve(ctx, reserve("logins"))
+		expectCode(t, "Reserve", err, codes.OK)
+		settle := &tkcoordv1.SettleRequest{Id: res.GetId(), Costs: []int64{0}}
+		_, err = as(c.follower(), "bob").Settle(ctx, settle)
+		expectCode(t, "Settle by another caller", err, codes.NotFound)
+		_, err = as(c.leader(), "ann").Settle(ctx, settle)
+		expectCode(t, "Settle by the owner", err, codes.OK)
+
+		made, err := forward(t, "eu", access.Identity{Name: "ann"}, reserve("logins"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		settle.Id = made.(*tkcoordv1.ReserveResponse).Id
+		for _, by := range [][2]string{{"eu", "bob"}, {"us", "ann"}, {"eu", "ann"}} {
+			_, err = forward(t, by[0], access.Identity{Name: by[1]}, settle)
+			if isOwner := by == [2]string{"eu", "ann"}; isOwner != (err == nil) || !isOwner && !errors.Is(err, fsm.ErrUnknownReservation) {
+				t.Errorf("Settle of a reservation of ann in eu by %v: %v", by, err)
+			}
 		}
 	})
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -96,6 +97,12 @@ func TestEachPartNeedsPermission(t *testing.T) {
 		req := &throttlekitv1.CheckRequest{Policy: "user", Also: []*throttlekitv1.Part{{Policy: name}}}
 		if why := denialReason(&c, throttlekitv1.RateLimiter_Check_FullMethodName, req); may != (why == "") {
 			t.Errorf("with %s: %q", name, why)
+		}
+		for _, parts := range [][]*tkcoordv1.ReservationPart{{{Policy: name}}, {{Policy: "user"}, {Policy: name}}} {
+			why := denialReason(&c, tkcoordv1.Reservations_Reserve_FullMethodName, &tkcoordv1.ReserveRequest{Parts: parts})
+			if may != (why == "") {
+				t.Errorf("a reservation of %v: %q", parts, why)
+			}
 		}
 	}
 }

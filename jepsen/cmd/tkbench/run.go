@@ -46,6 +46,8 @@ directory, puts load on them and prints a table. The measurements are:
   checks     strict checks through the SDK and as unary calls, from 64 callers and
              from one, beside Gubernator and beside Redis in memory and durable
   http       what a check over HTTP costs the nodes, beside a unary gRPC check
+  reservations
+             what a reservation and its settlement cost the nodes, beside a check
   idle       the processor time of an idle cluster, beside etcd
   overload   decisions at three times the capacity of three throttled nodes
   edges      what edges admit for each second that the nodes compute, beside Gubernator

@@ -24,6 +24,7 @@ type keyReport struct {
 	Pattern        string         `json:"pattern,omitempty"`
 	Used           int64          `json:"used"`
 	Leased         int64          `json:"leased"`
+	Reserved       int64          `json:"reserved,omitempty"`
 	Withheld       int64          `json:"withheld,omitempty"`
 	Waiting        int64          `json:"waiting,omitempty"`
 	ToppedUp       int64          `json:"topped_up"`
@@ -80,7 +81,7 @@ func newKeyReport(s *tkcoordv1.KeyStatus) *keyReport {
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
 		Allowed: s.Allowed, Reason: reasonName(strategy.Reason(s.Reason)), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
-		Withheld: s.Withheld, Waiting: s.Waiting, OmittedHolders: s.OmittedHolders, BlockedUntilMs: s.BlockedUntilMs,
+		Reserved: s.Reserved, Withheld: s.Withheld, Waiting: s.Waiting, OmittedHolders: s.OmittedHolders, BlockedUntilMs: s.BlockedUntilMs,
 	}
 	for _, w := range s.Windows {
 		r.Windows = append(r.Windows, newKeyReport(w))
@@ -154,6 +155,7 @@ func (r *keyReport) write(w io.Writer) error {
 	t.row("used", r.Used)
 	optional("forgiven", fmt.Sprintf("%d more, by resets and refunds", r.Forgiven), r.Forgiven != 0)
 	optional("leased", r.Leased, r.Leased != 0)
+	optional("reserved", r.Reserved, r.Reserved != 0)
 	optional("waiting", r.Waiting, r.Waiting != 0)
 	optional("withheld", fmt.Sprintf("%d, as the guaranteed minimums of regions", r.Withheld), r.Withheld != 0)
 	t.row("remaining", r.remainingText())

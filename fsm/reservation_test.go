@@ -1,0 +1,409 @@
+package fsm
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Every policy of the model has a limit of 100. Only window, tokens and the window of several have windows that
+// end during a test. The others give nothing back in that time, so that one model describes all of them.
+const (
+	modelLimit    = 100
+	modelWindow   = 1000
+	modelPolicies = `version: 2
+limiters:
+  window: {strategy: fixedWindow, limit: 100, period: 1s}
+  tokens: {tokenBudget: {budget: 100, windowMs: 1000}}
+  fair: {fairEscrow: {limit: 100, windowMs: 86400000}}
+  gcra: {strategy: gcra, limit: 100, period: 8760h, burst: 100}
+  bucket: {strategy: tokenBucket, capacity: 100, refillPerSec: 0.000004}
+  sliding: {strategy: slidingWindow, limit: 100, period: 8760h}
+  log: {strategy: slidingWindowLog, limit: 100, period: 8760h}
+  several: {strategy: fixedWindow, limit: 100, period: 1s, windows: {year: {strategy: gcra, limit: 100, period: 8760h, burst: 100}}}
+`
+)
+
+var modelPolicyNames = []string{"window", "tokens", "fair", "gcra", "bucket", "sliding", "log", "several"}
+
+func parsePolicyFile(t testing.TB, text string) []policy.Policy {
+	t.Helper()
+	file, err := policy.Parse("policies.yaml", []byte(text))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return file.Policies
+}
+
+// A modelCount is the count of the key "k" under one policy in one window.
+type modelCount struct{ used, reserved int64 }
+
+type modelReservation struct {
+	id        string
+	parts     []ReservedPart
+	counts    [][]*modelCount // for each part
+	expiresAt clock.Millis
+	state     reservationState
+	costs     []int64
+}
+
+// A reservationModel predicts the responses of a machine.
+type reservationModel struct {
+	*generator
+	counts       map[string]*modelCount
+	reservations []*modelReservation
+}
+
+// namesOfCounts returns the names of the policy and of its windows.
+func namesOfCounts(name string) []string {
+	if name == "several" {
+		return []string{name, "several@year"}
+	}
+	return []string{name}
+}
+
+func (x *reservationModel) countOf(name string) *modelCount {
+	if name == "window" || name == "tokens" || name == "several" {
+		name = fmt.Sprint(name, x.now/modelWindow)
+	}
+	if x.counts[name] == nil {
+		x.counts[name] = new(modelCount)
+	}
+	return x.counts[name]
+}
+
+func (*reservationModel) end(r *modelReservation, state reservationState, costs []int64) {
+	r.state, r.costs = state, costs
+	for i, p := range r.parts {
+		for _, c := range r.counts[i] {
+			if !p.Final {
+				c.reserved, c.used = c.reserved-p.Cost, c.used+costs[i]
+			}
+		}
+	}
+}
+
+func (r *modelReservation) estimates() (costs []int64) {
+	for _, p := range r.parts {
+		costs = append(costs, p.Cost)
+	}
+	return costs
+}
+
+func (x *reservationModel) reserve() {
+	c := &Reserve{TTL: pick[clock.Millis](x.generator, "ttl", 5000, 1, 300)}
+	sums, hasEstimate := map[string]int64{}, map[string]bool{}
+	for range 1 + x.one("parts", 3) {
+		p := Part{Policy: pick(x.generator, "policy", modelPolicyNames...), Key: "k", Cost: pick[int64](x.generator, "cost", 30, 1, 10, 33)}
+		final := x.one("final", 4) == 3
+		c.Parts = append(c.Parts, ReservedPart{p, final})
+		sums[p.Policy], hasEstimate[p.Policy] = sums[p.Policy]+p.Cost, hasEstimate[p.Policy] || !final
+	}
+	res := one(x.t, x.m, x.now, c)
+	if res.Err != nil {
+		x.t.Fatalf("%+v: %v", c, res.Err)
+	}
+	r, allowed := &modelReservation{parts: c.Parts, expiresAt: x.now + c.TTL}, true
+	for i, p := range c.Parts {
+		needed, want := sums[p.Policy], strategy.ReasonNone
+		if p.Policy == "tokens" && !hasEstimate[p.Policy] {
+			needed = 1
+		}
+		var counts []*modelCount
+		for _, name := range namesOfCounts(p.Policy) {
+			count := x.countOf(name)
+			counts = append(counts, count)
+			switch {
+			case count.used+needed > modelLimit:
+				want = strategy.ReasonLimit
+			case count.used+count.reserved+needed > modelLimit && want == strategy.ReasonNone:
+				want = strategy.ReasonReserved
+			}
+		}
+		// A fair share does not know its debt, and the limit with the longest wait binds among windows.
+		got := res.Decisions[i].Reason
+		isApproximate := (p.Policy == "fair" || p.Policy == "several") && want == strategy.ReasonLimit && got == strategy.ReasonReserved
+		if got != want && !isApproximate {
+			x.t.Fatalf("part %d of %+v: %+v, want the reason %v for %+v", i, c.Parts, res.Decisions[i], want, *counts[0])
+		}
+		r.counts, allowed = append(r.counts, counts), allowed && want == strategy.ReasonNone
+	}
+	if allowed != (res.Reservation != nil) {
+		x.t.Fatalf("%+v: reservation %+v, want one: %t", c, res.Reservation, allowed)
+	}
+	if !allowed {
+		return
+	}
+	r.id, x.reservations = res.Reservation.ID, append(x.reservations, r)
+	for i, p := range c.Parts {
+		for _, count := range r.counts[i] {
+			if p.Final {
+				count.used += p.Cost
+			} else {
+				count.reserved += p.Cost
+			}
+		}
+	}
+}
+
+func (x *reservationModel) settle() {
+	if len(x.reservations) == 0 {
+		return
+	}
+	r := x.reservations[len(x.reservations)-1-x.one("ago", min(4, len(x.reservations)))]
+	costs := r.estimates()
+	for i, p := range r.parts {
+		if !p.Final {
+			costs[i] = pick(x.generator, "real", 0, p.Cost/2, p.Cost, p.Cost+1)
+		}
+	}
+	res := one(x.t, x.m, x.now, &Settle{ID: r.id, Costs: costs})
+	want := Settlement{Repeated: r.state == reservationSettled, Late: r.state == reservationExpired}
+	switch {
+	case r.state == reservationOpen:
+		x.end(r, reservationSettled, costs)
+	case r.state == reservationSettled && !slices.Equal(costs, r.costs):
+		if !errors.Is(res.Err, ErrSettled) {
+			x.t.Fatalf("a second settlement with other costs: %+v, %v", res.Settlement, res.Err)
+		}
+		return
+	}
+	want.Costs = r.costs
+	if res.Err != nil || fmt.Sprint(*res.Settlement) != fmt.Sprint(want) {
+		x.t.Fatalf("settle %+v: %+v, %v, want %+v", r, res.Settlement, res.Err, want)
+	}
+}
+
+// advance lets time pass, by itself or by a clock step, which does not bring expiries closer.
+func (x *reservationModel) advance() {
+	by := pick[clock.Millis](x.generator, "pause", 1, 250, 1000)
+	var c Command
+	if x.one("step", 3) == 2 {
+		c = Step{To: x.now + by}
+		for _, r := range x.reservations {
+			r.expiresAt += by
+		}
+		one(x.t, x.m, x.now, c)
+	}
+	x.now += by
+	one(x.t, x.m, x.now, Sweep{})
+	for _, r := range x.reservations {
+		if r.state == reservationOpen && r.expiresAt <= x.now {
+			x.end(r, reservationExpired, r.estimates())
+		}
+	}
+}
+
+func (x *reservationModel) reset() {
+	name := pick(x.generator, "policy", modelPolicyNames...)
+	if res := one(x.t, x.m, x.now, &AdjustKey{Policy: name, Key: "k", Kind: Reset}); res.Err != nil {
+		x.t.Fatal(res.Err)
+	}
+	for _, name := range namesOfCounts(name) {
+		x.countOf(name).used = 0
+	}
+}
+
+func (x *reservationModel) compareCounts() {
+	for _, name := range append(slices.Clone(modelPolicyNames), "several@year") {
+		s, err := x.m.Keys().Describe(name, "k", policy.Requested{}, x.now)
+		want := *x.countOf(name)
+		// A strategy may cap its debt.
+		if err != nil || int64(s.Reserved) != want.reserved || min(int64(s.Used), modelLimit) != min(want.used, modelLimit) {
+			x.t.Fatalf("%s: used %d and reserved %d (%v), want %+v", name, s.Used, s.Reserved, err, want)
+		}
+	}
+	if err := x.m.CheckConsistency(); err != nil {
+		x.t.Fatal(err)
+	}
+}
+
+// restoredCopy returns the machine that a snapshot of m yields.
+func restoredCopy(t *rapid.T, m *Machine) *Machine {
+	var b bytes.Buffer
+	if _, err := m.Freeze().WriteTo(&b); err != nil {
+		t.Fatal(err)
+	}
+	restored, err := Restore(&b)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return restored
+}
+
+// TestReservationsAgreeWithModel checks that exactly the requests that fit are allowed, and that every unit is
+// charged or given back exactly once, in the window of its reservation.
+func TestReservationsAgreeWithModel(t *testing.T) {
+	policies := parsePolicyFile(t, modelPolicies)
+	rapid.Check(t, func(t *rapid.T) {
+		x := &reservationModel{generator: newGenerator(t, New()), counts: map[string]*modelCount{}}
+		one(t, x.m, x.now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
+		one(t, x.m, x.now, Policies{Put: policies})
+		for range 50 {
+			switch x.one("action", 16) {
+			default:
+				x.reserve()
+			case 8, 9, 10, 11:
+				x.settle()
+			case 12, 13:
+				x.advance()
+			case 14:
+				x.reset()
+			case 15:
+				x.m = restoredCopy(t, x.m)
+			}
+			x.compareCounts()
+		}
+	})
+}
+
+// reservationCommand generates a Reserve, or a Settle of a recent reservation.
+func (s *generator) reservationCommand() Command {
+	if len(s.reservationIDs) > 0 && s.one("settles", 2) == 1 {
+		id := s.reservationIDs[len(s.reservationIDs)-1-s.one("ago", min(3, len(s.reservationIDs)))]
+		return &Settle{ID: id, Costs: []int64{pick[int64](s, "real", 0, 1, 3, 60, strategy.MaxCost)}}
+	}
+	c := &Reserve{TTL: pick[clock.Millis](s, "ttl", 5000, 1, 30)}
+	cost := pick[int64](s, "estimate", 1, 2, 40)
+	for range 1 + s.one("parts", 2) {
+		p := Part{Policy: pick(s, "policy", "p0", "p1", "p2"), Key: pick(s, "key", "k0", "k0", "k1", "k2"), Cost: cost}
+		c.Parts = append(c.Parts, ReservedPart{p, s.one("final", 5) == 4})
+	}
+	return c
+}
+
+// TestReservationsSurviveChanges mixes reservations with leases, resets, clock steps, full policies and
+// arbitrary policy changes. A count must always contain the units that reservations can give back to it, and
+// nothing may be left once all reservations have ended.
+func TestReservationsSurviveChanges(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		m := New()
+		s := newGenerator(t, m)
+		s.wide = true
+		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
+		one(t, m, s.now, s.initialPolicies())
+		for range 60 {
+			var c Command
+			switch s.one("action", 8) {
+			default:
+				c = s.reservationCommand()
+			case 4, 5:
+				c = s.command()
+			case 6:
+				c = s.policies()
+			case 7:
+				c = &AdjustKey{Policy: pick(s, "policy", "p0", "p1", "p2"), Key: "k0", Kind: Reset, NoWait: true}
+			}
+			s.observeResult(c, one(t, m, s.stamp(), c))
+			if err := errors.Join(m.CheckConsistency(), checkCountsHaveReservedUnits(m)); err != nil {
+				t.Fatalf("after %+v at %d: %v", c, m.now, err)
+			}
+		}
+		m = restoredCopy(t, m)
+		one(t, m, m.now+MaxReservationTTL+ReservationRetention, nil)
+		if e := &m.reservations; e.reservations.Len()+len(e.reserved)+len(e.open)+len(e.ended)+m.rates.pending.Len() > 0 {
+			t.Fatalf("%d reservations and %d pending keys are left", e.reservations.Len(), m.rates.pending.Len())
+		}
+	})
+}
+
+func checkCountsHaveReservedUnits(m *Machine) error {
+	for _, r := range m.reservations.reservations.All() {
+		for _, h := range r.holds {
+			p, k := m.policies.Get([]byte(h.policy)), &locatedKey{key: []byte(h.count.key)}
+			if p == nil || p.deleted || h.count.window == 0 || m.reservations.countOf(p, k.key, m.now) != h.count {
+				continue
+			}
+			s := m.keys.statusOf(p, k, m.now)
+			if p.Kind == policy.Fair { // A tenant's status takes the leases of an earlier policy for its own.
+				s.Used += s.Leased
+			}
+			if reserved := m.reservations.reserved[h.count]; s.Used < reserved {
+				return fmt.Errorf("%s/%s counts %d units, of which %d are reserved", h.policy, k.key, s.Used, reserved)
+			}
+		}
+	}
+	return nil
+}
+
+func reserveOne(j *journal, name, key string, cost int64) Result {
+	return j.apply(&Reserve{Parts: []ReservedPart{{Part: Part{Policy: name, Key: key, Cost: cost}}}, TTL: 5000}).Results[0]
+}
+
+func settleOne(j *journal, r Result, cost int64) Result {
+	return j.apply(&Settle{ID: r.Reservation.ID, Costs: []int64{cost}}).Results[0]
+}
+
+func TestReservationBounds(t *testing.T) {
+	settings := DefaultSettings()
+	settings.MaxReservations = 5
+	j := newJournal(t, settings, fixed("p", 1000, 100_000))
+	var open []Result
+	for range 4 {
+		open = append(open, reserveOne(j, "p", "k", 10))
+	}
+	if r := reserveOne(j, "p", "k", 10); !errors.Is(r.Err, ErrExhausted) || !strings.Contains(r.Err.Error(), "--max-reservations") {
+		t.Fatalf("a reservation beyond the bound: %v", r.Err)
+	}
+	// The newest settlements can be repeated, however many there have been.
+	for i := range 20 {
+		first, repeat := settleOne(j, open[i], 1), settleOne(j, open[i], 1)
+		if first.Err != nil || repeat.Err != nil || !repeat.Settlement.Repeated {
+			t.Fatalf("settlement %d: %v, and then %v", i, first.Err, repeat.Err)
+		}
+		open = append(open, reserveOne(j, "p", "k", 10))
+	}
+	if r := settleOne(j, open[0], 1); !errors.Is(r.Err, ErrUnknownReservation) {
+		t.Errorf("a repeat of the oldest settlement: %v", r.Err)
+	}
+}
+
+func TestMaxExcess(t *testing.T) {
+	j := newJournal(t, DefaultSettings(),
+		parsePolicyFile(t, "version: 2\nlimiters:\n  p: {tokenBudget: {budget: 100, windowMs: 60000}, maxExcess: 20}")...)
+	r := reserveOne(j, "p", "k", 10)
+	reserveOne(j, "p", "k", 10)
+	if err := settleOne(j, r, 31).Err; err == nil || !strings.Contains(err.Error(), "at most 30") {
+		t.Fatalf("an excess of 21: %v", err)
+	}
+	if err := settleOne(j, r, 30).Err; err != nil {
+		t.Fatalf("an excess of 20: %v", err)
+	}
+	if _, all := j.m.Policies(); all[0].Counters.Excess != 20 || all[0].OpenReservations != 1 {
+		t.Errorf("%d open reservations, and the counters %+v", all[0].OpenReservations, all[0].Counters)
+	}
+	j.now += 5000
+	j.apply()
+	if _, all := j.m.Policies(); all[0].Counters.ExpiredReservations != 1 || all[0].OpenReservations != 0 {
+		t.Errorf("after the expiry: %d open reservations, and the counters %+v", all[0].OpenReservations, all[0].Counters)
+	}
+}
+
+// Nodes and edges repeat denials with other reasons than RESERVED, so a settlement must not be able to end one.
+func TestReservedWithUnreturnableCredits(t *testing.T) {
+	p := fixed("p", 100, 100_000)
+	p.Kind, p.Batch = policy.Federated, 16
+	j := newJournal(t, DefaultSettings(), p)
+	j.apply(&FleetLease{Policy: "p", Key: "k", Wants: 30})
+	r := reserveOne(j, "p", "k", 70)
+	check := func(cost escrow.Credits) strategy.Reason {
+		return j.apply(&Check{Policy: "p", Keys: []string{"k"}, Cost: int64(cost)}).Results[0].Decisions[0].Reason
+	}
+	if got, reserving := check(10), reserveOne(j, "p", "k", 10).Decisions[0].Reason; got != strategy.ReasonReserved || reserving != got {
+		t.Errorf("the reasons are %v and %v, want RESERVED", got, reserving)
+	}
+	settleOne(j, r, 60)
+	if first, second := check(10), check(10); first != strategy.ReasonNone || second != strategy.ReasonLeasedElsewhere {
+		t.Errorf("after the settlement, the reasons are %v and %v", first, second)
+	}
+}

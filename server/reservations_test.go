@@ -1,0 +1,230 @@
+package server_test
+
+import (
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+const reservationPolicies = `
+version: 2
+limiters:
+  tokens: {tokenBudget: {budget: 1000, windowMs: 86400000}, maxExcess: 100}
+  window: {strategy: fixedWindow, limit: 1000, period: 24h}
+  rate: {strategy: gcra, limit: 1000, period: 8760h, burst: 1000}
+  fair: {fairEscrow: {limit: 1000, windowMs: 86400000}}
+  paced: {strategy: leakyBucket, ratePerSec: 10, maxQueueMs: 1000}
+`
+
+// A reserver calls the service Reservations at one node.
+type reserver struct {
+	t *testing.T
+	tkcoordv1.ReservationsClient
+	keys tkcoordv1.KeysClient
+}
+
+func reserverAt(t *testing.T, n *servertest.Node) reserver {
+	conn := n.Conn()
+	return reserver{t, tkcoordv1.NewReservationsClient(conn), tkcoordv1.NewKeysClient(conn)}
+}
+
+func estimate(policy, key string, cost int64) *tkcoordv1.ReservationPart {
+	return &tkcoordv1.ReservationPart{Policy: policy, Key: key, Cost: cost}
+}
+
+func (r reserver) reserve(idempotencyKey string, parts ...*tkcoordv1.ReservationPart) *tkcoordv1.ReserveResponse {
+	r.t.Helper()
+	res, err := r.Reserve(r.t.Context(), &tkcoordv1.ReserveRequest{Parts: parts, IdempotencyKey: idempotencyKey})
+	if err != nil || res.Decision.Allowed != (res.Id != "") {
+		r.t.Errorf("Reserve(%v) = %v, %v", parts, res, err)
+	}
+	return res
+}
+
+func (r reserver) settle(id string, costs ...int64) *tkcoordv1.SettleResponse {
+	r.t.Helper()
+	res, err := r.Settle(r.t.Context(), &tkcoordv1.SettleRequest{Id: id, Costs: costs})
+	if err != nil {
+		r.t.Errorf("Settle(%s, %v): %v", id, costs, err)
+	}
+	return res
+}
+
+func (r reserver) wantRefusal(code codes.Code, why, id string, costs ...int64) {
+	r.t.Helper()
+	_, err := r.Settle(r.t.Context(), &tkcoordv1.SettleRequest{Id: id, Costs: costs})
+	if status.Code(err) != code || reason.Of(err) != why {
+		r.t.Errorf("Settle(%.80s, %v): %v, want %v with the reason %s", id, costs, err, code, why)
+	}
+}
+
+func (r reserver) wantCount(policy, key string, used, reserved int64) {
+	r.t.Helper()
+	res, err := r.keys.GetKey(r.t.Context(), &tkcoordv1.GetKeyRequest{Policy: policy, Key: key})
+	if s := res.GetStatus(); err != nil || s.Used != used || s.Reserved != reserved {
+		r.t.Errorf("%s/%.20s: used %d and reserved %d (%v), want %d and %d", policy, key, s.GetUsed(), s.GetReserved(), err, used, reserved)
+	}
+}
+
+// reserveConcurrently sends 40 requests at once, and returns the IDs of those that were allowed.
+func reserveConcurrently(at []reserver, parts ...*tkcoordv1.ReservationPart) []string {
+	ids := make([]string, 40)
+	var next atomic.Int64
+	var callers sync.WaitGroup
+	for i := range ids {
+		callers.Go(func() {
+			if id := at[i%len(at)].reserve("", parts...).GetId(); id != "" {
+				ids[next.Add(1)-1] = id
+			}
+		})
+	}
+	callers.Wait()
+	return ids[:next.Load()]
+}
+
+func TestReservations(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, reservationPolicies, servertest.WithNodes(3))
+		var at []reserver
+		for _, n := range c.Nodes {
+			at = append(at, reserverAt(t, n))
+		}
+		key := strings.Repeat("long", 50)
+		for _, policy := range []string{"tokens", "window", "rate", "fair"} {
+			ids := reserveConcurrently(at, estimate(policy, key, 500))
+			if len(ids) != 2 {
+				t.Fatalf("%s: %d of 40 calls of 500 were allowed under a limit of 1000", policy, len(ids))
+			}
+			at[0].wantCount(policy, key, 0, 1000)
+			// Neither a node nor an edge may repeat its denial after the settlement.
+			limiter, e := throttlekitv1.NewRateLimiterClient(c.Nodes[1].Conn()), c.NewEdge()
+			checkBoth := func(want edge.Reason) {
+				stack := &throttlekitv1.CheckRequest{Policy: policy, Key: key, Also: []*throttlekitv1.Part{{Policy: "window"}}}
+				if res, err := limiter.Check(t.Context(), stack); err != nil || edge.Reason(res.Decision.Reason) != want {
+					t.Errorf("%s: a node says %v, %v, want the reason %v", policy, res, err, want)
+				}
+				if d, _ := timedCheck(t, e, policy, key, 1); d.Reason != want {
+					t.Errorf("%s: an edge says %+v, want the reason %v", policy, d, want)
+				}
+			}
+			checkBoth(edge.ReasonReserved)
+			at[2].settle(ids[0], 100)
+			checkBoth(edge.ReasonNone)
+			at[1].settle(ids[1], 550)
+			at[0].wantCount(policy, key, 652, 0)
+		}
+
+		id := at[0].reserve("", estimate("tokens", "bad", 10)).GetId()
+		at[1].wantRefusal(codes.InvalidArgument, reason.Invalid, id, -1)
+		at[1].wantRefusal(codes.InvalidArgument, reason.Invalid, id)
+		at[1].wantRefusal(codes.InvalidArgument, reason.Invalid, id, 111)
+		for _, unknown := range []string{"", "nonsense", "a.b.ab", strings.Repeat("x", 500), id[:len(id)-32] + strings.Repeat("0", 32)} {
+			at[1].wantRefusal(codes.NotFound, reason.UnknownReservation, unknown, 1)
+		}
+		at[0].wantCount("tokens", "bad", 0, 10)
+		at[2].settle(id, 5)
+		at[1].wantRefusal(codes.FailedPrecondition, reason.AlreadySettled, id, 6)
+		for _, tt := range []struct {
+			parts []*tkcoordv1.ReservationPart
+			want  codes.Code
+		}{
+			{nil, codes.InvalidArgument},
+			{[]*tkcoordv1.ReservationPart{estimate("tokens", "bad", -1)}, codes.InvalidArgument},
+			{[]*tkcoordv1.ReservationPart{estimate("tokens", "bad", 1), estimate("nope", "bad", 1)}, codes.NotFound},
+			{[]*tkcoordv1.ReservationPart{estimate("tokens", "bad", 1), estimate("paced", "bad", 1)}, codes.Unimplemented},
+		} {
+			if _, err := at[1].Reserve(t.Context(), &tkcoordv1.ReserveRequest{Parts: tt.parts}); status.Code(err) != tt.want {
+				t.Errorf("Reserve(%v): %v, want %v", tt.parts, err, tt.want)
+			}
+		}
+		at[0].wantCount("tokens", "bad", 5, 0)
+
+		// A reservation, its idempotency key and a settlement survive the loss of the leader.
+		parts := []*tkcoordv1.ReservationPart{estimate("tokens", "failover", 400), estimate("rate", "failover", 400)}
+		open, settled := at[0].reserve("once", parts...).GetId(), at[0].reserve("", parts...).GetId()
+		at[0].settle(settled, 30)
+		leader := c.Leader()
+		survivor := at[(slices.Index(c.Nodes, leader)+1)%len(at)]
+		leader.Kill()
+		c.Leader()
+		if again := survivor.reserve("once", parts...).GetId(); again != open {
+			t.Errorf("the retry got the reservation %s, want %s", again, open)
+		}
+		if first, repeat := survivor.settle(open, 7), survivor.settle(settled, 30); first.GetRepeated() || !repeat.GetRepeated() {
+			t.Errorf("after the failover: %v and %v, want only the second one repeated", first, repeat)
+		}
+		survivor.wantCount("tokens", "failover", 37, 0)
+		survivor.wantCount("rate", "failover", 37, 0)
+	})
+}
+
+func TestReservationsInRegions(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, reservationPolicies)
+		eu := newFarRegion(root, "eu")
+		paris := newFarRegion(eu, "paris")
+		paris.ApplyPolicies("version: 2\nlimiters:\n  own: {strategy: fixedWindow, limit: 100, period: 24h, maxExcess: 0}")
+		atRoot, atEU, atParis := reserverAt(t, root.Nodes[0]), reserverAt(t, eu.Nodes[0]), reserverAt(t, paris.Nodes[0])
+
+		ids := reserveConcurrently([]reserver{atRoot, atEU, atParis}, estimate("tokens", "k", 500))
+		if len(ids) != 2 {
+			t.Fatalf("%d of 40 calls of 500 were allowed under a limit of 1000", len(ids))
+		}
+		atParis.settle(ids[0], 1)
+		atEU.settle(ids[1], 2)
+		atParis.wantCount("tokens", "k", 3, 0)
+
+		id := atParis.reserve("", estimate("own", "k", 60)).GetId()
+		atEU.wantRefusal(codes.NotFound, reason.UnknownReservation, id, 1)
+		atParis.settle(id, 10)
+		atParis.wantCount("own", "k", 10, 0)
+
+		// All calls pass the region's test, and the root gets back the estimates of those that the region then denies.
+		ids = reserveConcurrently([]reserver{atParis}, estimate("own", "race", 20), estimate("tokens", "race", 20))
+		if len(ids) != 5 {
+			t.Fatalf("%d of 40 calls of 20 were allowed under a limit of 100", len(ids))
+		}
+		atParis.wantCount("tokens", "race", 0, 100)
+		atParis.settle(ids[0], 3)
+		atParis.wantCount("tokens", "race", 3, 80)
+		atParis.wantCount("own", "race", 3, 80)
+
+		requests := &tkcoordv1.ReservationPart{Policy: "own", Key: "requests", Cost: 1, Final: true}
+		if res := atParis.reserve("", requests, estimate("tokens", "k", 1000)); res.GetId() != "" || res.GetBindingPolicy() != "tokens" {
+			t.Errorf("got %v, want a denial by the root", res)
+		}
+		atParis.wantCount("own", "requests", 0, 0)
+
+		parts := []*tkcoordv1.ReservationPart{estimate("tokens", "mixed", 50), requests, estimate("own", "mixed", 40)}
+		id = atParis.reserve("once", parts...).GetId()
+		if again := atParis.reserve("once", parts...).GetId(); again != id {
+			t.Errorf("the retry got the reservation %s, want %s", again, id)
+		}
+		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5)          // The estimates differ.
+		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5, 1, 41)   // The region refuses.
+		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 151, 1, 10) // The root refuses.
+		atParis.wantCount("tokens", "mixed", 0, 50)
+		atParis.wantCount("own", "mixed", 0, 40)
+		first, repeat := atParis.settle(id, 5, 1, 6), atParis.settle(id, 5, 1, 6)
+		if first.GetRepeated() || !repeat.GetRepeated() || !slices.Equal(repeat.GetCosts(), []int64{5, 1, 6}) {
+			t.Errorf("got %v and %v, want only the second one repeated", first, repeat)
+		}
+		atParis.wantCount("tokens", "mixed", 5, 0)
+		atParis.wantCount("own", "mixed", 6, 0)
+		atParis.wantCount("own", "requests", 1, 0)
+	})
+}
