@@ -76,7 +76,11 @@ func (k *client) once(ctx context.Context, life int) {
 	age := time.Duration(k.rnd.ExpFloat64() * float64(20*time.Second))
 	living, cancel := context.WithTimeout(ctx, age)
 	defer cancel()
-	k.traffic(living, e, w, mono)
+	if k.c.swarm.pending {
+		k.hotTraffic(living, e, w, mono)
+	} else {
+		k.traffic(living, e, w, mono)
+	}
 	crashed := ctx.Err() == nil && k.rnd.IntN(2) == 0
 	if crashed {
 		h.Kill()

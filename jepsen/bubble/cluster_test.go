@@ -73,6 +73,7 @@ type stats struct {
 	Longest   time.Duration // longest recovery from a fault phase
 
 	Entries, Exchanges, Failed, Windows                   int
+	Leased, Reserved                                      int // units that edges admitted from leases, and reservations
 	Faults, Crashes, EdgeCrashes, Fatal                   int
 	Leaders, Restored, Steps, Digests, Reads, QuietPhases int
 	StuckInRaft                                           int // goroutines that wait for raft for ever
@@ -85,7 +86,7 @@ func (s *stats) add(o stats) {
 		to   *int
 		from int
 	}{
-		{&s.Entries, o.Entries}, {&s.Exchanges, o.Exchanges}, {&s.Failed, o.Failed},
+		{&s.Entries, o.Entries}, {&s.Exchanges, o.Exchanges}, {&s.Failed, o.Failed}, {&s.Leased, o.Leased}, {&s.Reserved, o.Reserved},
 		{&s.Faults, o.Faults}, {&s.Crashes, o.Crashes}, {&s.EdgeCrashes, o.EdgeCrashes}, {&s.Fatal, o.Fatal},
 		{&s.Leaders, o.Leaders}, {&s.Restored, o.Restored}, {&s.Steps, o.Steps}, {&s.Digests, o.Digests},
 		{&s.QuietPhases, o.QuietPhases}, {&s.Reads, o.Reads}, {&s.Windows, o.Windows}, {&s.StuckInRaft, o.StuckInRaft},
@@ -96,9 +97,10 @@ func (s *stats) add(o stats) {
 }
 
 func (s stats) String() string {
-	return fmt.Sprintf("%d seeds, %v simulated: %d entries, %d exchanges (%d more failed) in %d windows; %d faults, %d crashes, "+
+	return fmt.Sprintf("%d seeds, %v simulated: %d entries, %d exchanges (%d more failed) in %d windows; %d units from leases, "+
+		"%d reservations; %d faults, %d crashes, "+
 		"%d edge crashes, %d fatal ends, %d leaders, %d restored, %d steps, %d digests compared, %d reads, %d calms, the longest %v",
-		s.Seeds, s.Simulated.Round(time.Second), s.Entries, s.Exchanges, s.Failed, s.Windows,
+		s.Seeds, s.Simulated.Round(time.Second), s.Entries, s.Exchanges, s.Failed, s.Windows, s.Leased, s.Reserved,
 		s.Faults, s.Crashes, s.EdgeCrashes, s.Fatal, s.Leaders, s.Restored, s.Steps, s.Digests, s.Reads, s.QuietPhases,
 		s.Longest.Round(time.Millisecond))
 }
@@ -213,6 +215,9 @@ func (c *cluster) run() {
 			operator.Run(alive, c.swarm.keyPause)
 			finish()
 		})
+	}
+	if c.swarm.pending {
+		living.Go(func() { c.reserve(alive) })
 	}
 	c.phases.Warm = c.time()
 	c.phases.Faults = c.time()

@@ -49,6 +49,10 @@ func (c *cluster) judge() {
 			return
 		}
 		all = append(all, h)
+		c.stats.Reserved += len(h.Reserved)
+		for _, a := range h.Admitted {
+			c.stats.Leased += int(a.Units)
+		}
 	}
 	began := history.WallPair{Mono: 1, Wall: c.began.UnixNano()}
 	ended := history.WallPair{Mono: c.time(), Wall: began.Wall + int64(c.time()) - 1}

@@ -13,7 +13,7 @@ const maxMutantSeeds = 60
 //	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=ack-early" ./jepsen/bubble -run Mutant -v
 func TestMutant(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+maxMutantSeeds; seed++ {
-		for _, run := range []func(*cluster){(*cluster).runHealthy, (*cluster).runKeyChanges, (*cluster).run} {
+		for _, run := range []func(*cluster){(*cluster).runHealthy, (*cluster).runKeyChanges, (*cluster).runPending, (*cluster).run} {
 			if c := inBubble(t, seed, run); len(c.violations) > 0 {
 				t.Logf("found by seed %d: %s", seed, c.violations[0])
 				return

@@ -39,6 +39,8 @@ type swarm struct {
 	horizon   time.Duration
 	idleAfter time.Duration
 	keyPause  time.Duration // between two changes of keys, or 0 if no keys are changed
+	// pending is true if the policies have no fixed windows. The edges then have hot keys, beside reservations.
+	pending bool
 }
 
 func pick[T any](r *rand.Rand, choices ...T) T { return choices[r.IntN(len(choices))] }

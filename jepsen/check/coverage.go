@@ -39,7 +39,7 @@ func traffic(x *Case, p *problems) {
 	}
 	ended, full := 0, 0
 	for _, w := range x.Replayed.Windows {
-		if w.Ended == history.Never {
+		if w.Ended == history.Never || refills(x.Replayed.Policies[w.Policy]) {
 			continue
 		}
 		ended++
@@ -58,6 +58,7 @@ func traffic(x *Case, p *problems) {
 		need("recalls answered in time", float64(x.answeredRecalls()), float64(x.Need.Recalls))
 	}
 	x.publicTraffic(need)
+	x.pendingTraffic(need)
 	need("changes of policies", float64(x.Replayed.Changes), float64(x.Need.Changes))
 	if x.Need.KeyChanges > 0 {
 		need("changes of keys", float64(len(x.keyOps(history.OK))), float64(x.Need.KeyChanges))

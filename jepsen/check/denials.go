@@ -105,6 +105,8 @@ func mayDeny(p *policy.Policy, reason strategy.Reason, recovered, inRegion bool)
 		return true
 	case strategy.ReasonLeasedElsewhere:
 		return p.Serves(policy.Lease)
+	case strategy.ReasonReserved: // Workloads reserve only under these policies.
+		return refills(*p)
 	case strategy.ReasonFairShare:
 		return p.Kind == policy.Fair
 	case strategy.ReasonRecovering:

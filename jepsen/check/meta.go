@@ -82,6 +82,10 @@ type Requirements struct {
 	Recalls    int            `json:"recalls,omitempty"` // recall notices that were answered in time
 	// KeyChanges is the number of changes of keys that must be acknowledged.
 	KeyChanges int `json:"key_changes,omitempty"`
+	// Pending is the number of units that edges must admit under strategies without fixed windows, and
+	// Reservations the number of reservations that must be allowed.
+	Pending      int `json:"pending,omitempty"`
+	Reservations int `json:"reservations,omitempty"`
 	// PromptAnswers requires that holders answer every recall in time until the first fault.
 	PromptAnswers bool `json:"prompt_answers,omitempty"`
 	// Of calls of the public contract:

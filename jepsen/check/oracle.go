@@ -37,6 +37,12 @@ type oracle struct {
 	recoveries int                        // recoveries so far
 	lost       []lostWindow               // of the cluster before, with credits that may still be spent
 	before     map[history.Budget]*Window // its windows that had not ended
+	// terms has all terms of leases of pending units, and openTerms those that have not expired; see
+	// oracle_pending.go. gapUntil is the cluster clock at the end of the latest gap in the log.
+	terms, openTerms map[WindowID]*Window
+	gapUntil         clock.Millis
+	// refillsAt is when the lost cluster's leases of pending units have expired, or 0 without a recovery.
+	refillsAt clock.Millis
 
 	conserve, repeat, clock, debited, held, refused problems // by the checker that reports them
 }
@@ -47,7 +53,8 @@ func newOracle() *oracle {
 		latest: make(map[history.Budget]*Window),
 		slots:  newSlotOracle(), meters: newMeterOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
 		recalls: recallOracle{sessions: make(map[string]sessionRecord)}, changed: make(map[string]bool),
-		keys: keyOracle{records: make(map[history.Budget]keyRecord)},
+		keys:  keyOracle{records: make(map[history.Budget]keyRecord)},
+		terms: make(map[WindowID]*Window), openTerms: make(map[WindowID]*Window),
 	}
 }
 
@@ -85,6 +92,10 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	p := b.policy[a.Policy]
 	if p.Kind == policy.Meter && b.hasGap {
 		return // nobody knows what else was debited
+	}
+	if refills(p) {
+		b.applyPendingLease(e, a, ans, at)
+		return
 	}
 	b.checkDeadline(ans, e, at)
 	start := ans.Window.Start

@@ -23,6 +23,7 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 			b.applyTenantCheck(&p, c, e, at)
 			return
 		case !known || !p.UsesLedger():
+			b.checkRefillHold(&p, e, at)
 			return // porcupine checks it
 		}
 		e.windows = make([]*Window, len(c.Keys))

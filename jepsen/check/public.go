@@ -372,6 +372,9 @@ func (x *Case) nodeAdmissions(p *problems) map[*Window]escrow.Credits {
 		if o.Kind != history.KindPublic || o.Outcome != history.OK || !o.PublicReply.Local || !o.PublicReply.Decisions[0].Allowed {
 			continue
 		}
+		if refills(x.Replayed.Policies[o.Public.Policy]) {
+			continue // See centralLimiter.
+		}
 		b, end := history.Budget{Policy: o.Public.Policy, Key: o.Public.Keys[0]}, clock.Millis(o.PublicReply.Decisions[0].ResetAt)
 		at := place(o)
 		at.Budget = b.String()

@@ -28,6 +28,9 @@ type strictOp struct {
 type strictState struct {
 	strategy.State
 	now clock.Millis // of the newest check
+	// assumed is the usage that the key has after a recovery, and charged is true once State includes it.
+	assumed strategy.Summary
+	charged bool
 }
 
 // A strictKey is one key from one recovery to the next.
@@ -37,18 +40,30 @@ type strictKey struct {
 }
 
 // first returns the state with which a key begins. After a recovery, a strategy without windows
-// begins as if all of it had just been used.
+// begins as if all of it were used when the leases of the lost cluster expire.
 func (x *Case) first(k strictKey, s strategy.Strategy) (from strictState) {
-	if of := x.Replayed.Policies[k.Policy]; k.life > 0 && !of.UsesLedger() {
-		from.now = x.Replayed.Recoveries[k.life-1].Clock
-		s.Check(&from.State, int64(from.now), s.Limit())
+	if k.life > 0 && refills(x.Replayed.Policies[k.Policy]) {
+		from.assumed = strategy.Exhausted(s, int64(x.Replayed.Recoveries[k.life-1].refillsAt))
 	}
 	return from
 }
 
 // onHold reports whether a key was to give nothing out, since the cluster had been recovered.
 func (x *Case) onHold(k strictKey, now clock.Millis) bool {
-	return k.life > 0 && now < x.Replayed.Recoveries[k.life-1].HoldUntil[k.Policy]
+	if k.life == 0 {
+		return false
+	}
+	r := &x.Replayed.Recoveries[k.life-1]
+	return now < r.HoldUntil[k.Policy] || now < r.refillsAt && refills(x.Replayed.Policies[k.Policy])
+}
+
+// stepsWhileRefilling reports whether the clock stepped while the key still had the usage that a recovery
+// assumes. The step then refills a key that has a record, but not one that has none.
+func (x *Case) stepsWhileRefilling(k strictKey, first *strictState) bool {
+	return k.life > 0 && slices.ContainsFunc(x.Replayed.Steps, func(s Step) bool {
+		return s.Jump != 0 && x.Replayed.recoveriesBefore(s.Index) == k.life &&
+			s.Now >= x.Replayed.Recoveries[k.life-1].refillsAt && int64(s.Now) < first.assumed.Expires()
+	})
 }
 
 // strictModel is one key under a strategy, from a state on.
@@ -57,18 +72,25 @@ func strictModel(s strategy.Strategy, first strictState) porcupine.Model {
 		Init: func() any { return first },
 		Step: func(state, in, out any) (bool, any) {
 			from, op, d := state.(strictState), in.(strictOp), out.(strategy.Decision)
+			at := int64(max(op.now, from.now))
+			if !from.charged {
+				from.State = from.assumed.State(s, at)
+			}
+			if d.Reason == strategy.ReasonRecovering && at < from.assumed.Expires() {
+				d.Reason = strategy.ReasonLimit
+			}
 			if op.peek { // its instant may lie behind what the log knows
-				return s.Peek(&from.State, int64(max(op.now, from.now))) == d, from
+				return s.Peek(&from.State, at) == d, state
 			}
 			if op.now < from.now {
 				return false, from
 			}
-			next := strictState{from.Clone(), op.now}
+			next := strictState{from.Clone(), op.now, from.assumed, from.charged || d.Allowed}
 			return s.Check(&next.State, int64(op.now), strategy.Cost(op.cost)) == d, next
 		},
 		Equal: func(a, b any) bool {
 			f, g := a.(strictState), b.(strictState)
-			return f.now == g.now && bytes.Equal(f.State.Append(nil), g.State.Append(nil))
+			return f.now == g.now && f.charged == g.charged && bytes.Equal(f.State.Append(nil), g.State.Append(nil))
 		},
 		DescribeOperation: func(in, out any) string {
 			op := in.(strictOp)
@@ -94,7 +116,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 	}
 	shared := make(map[string]bool) // with others than checks, or with other keys
 	for name, p := range x.Replayed.Policies {
-		shared[name] = p.Kind == policy.Fair || x.Replayed.oracle.changed[name]
+		shared[name] = p.Kind == policy.Fair || x.Replayed.oracle.changed[name] || x.Replayed.reserved[name]
 	}
 	for _, all := range x.Replayed.Effects {
 		for _, e := range all {
@@ -173,7 +195,11 @@ func publicOrder(x *Case, p *problems) {
 			p.add(at, "%d operations on %s are too many to check, at most %d are", len(h), b, linearOps)
 			continue
 		}
-		switch porcupine.CheckOperationsTimeout(strictModel(s, x.first(b, s)), h, linearTime) {
+		first := x.first(b, s)
+		if x.stepsWhileRefilling(b, &first) {
+			continue
+		}
+		switch porcupine.CheckOperationsTimeout(strictModel(s, first), h, linearTime) {
 		case porcupine.Illegal:
 			p.add(at, "the %d operations on %s have no order in which %s gives their answers", len(h), b, of.Strategy)
 		case porcupine.Unknown:

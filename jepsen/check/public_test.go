@@ -326,7 +326,7 @@ func TestBadPublicRuns(t *testing.T) {
 		}, []string{"P2 limits"}, "which the log does not know"},
 		{"a node that decides what it may not", func(p *publicPlay) {
 			p.op("local", 0).Public.Policy = "even"
-		}, []string{"P1 decided", "P2 limits"}, "which may not decide that"},
+		}, []string{"P1 decided", "P8 central limiter"}, "which may not decide that"},
 		{"nodes decided too little", func(p *publicPlay) { p.meta.Need.Local = 4 }, []string{"traffic"}, "decided by nodes"},
 		{"too few calls", func(p *publicPlay) { p.meta.Need.Public = 1000 }, []string{"traffic"}, "calls of the public contract"},
 		{"nothing is shared", func(p *publicPlay) { p.meta.Need.Shared = 2 }, []string{"traffic"}, "windows shared with edges"},

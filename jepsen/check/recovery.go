@@ -25,6 +25,8 @@ type Recovery struct {
 	ClockSetBack bool
 	// HoldUntil is the end of each policy's recovery hold, on the cluster clock.
 	HoldUntil map[string]clock.Millis
+	// refillsAt is when the keys of strategies without fixed windows begin to refill, on the cluster clock.
+	refillsAt clock.Millis
 }
 
 // recoveriesBefore returns how many recoveries were before an entry.
@@ -77,6 +79,7 @@ func (n *replayer) recover(gap raftlog.Gap) bool {
 	n.SkippedIndexes += s.Index - gap.From + 1
 	n.machine, n.now, n.backup, n.Last = m, m.Now(), nil, s.Index
 	n.Recoveries = append(n.Recoveries, r)
+	n.replayPeeks(s.Index)
 	return true
 }
 
@@ -138,6 +141,9 @@ func (b *oracle) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	}
 	b.recordHolds(m)
 	clear(b.recalls.sessions)
+	clear(b.openTerms) // They never end in this log. The central limiter judges what is spent from them.
+	b.gapUntil, b.refillsAt = 0, r.Clock+b.pendingLeaseTTL()+clock.Resolution
+	r.refillsAt = b.refillsAt
 	r.HoldUntil = b.reopens
 	for _, p := range b.policy {
 		if least := b.holdUntil(&p, r.Clock); b.reopens[p.Name] < least && !m.Inherits(p.Name) {
@@ -175,7 +181,7 @@ func (b *oracle) holdUntil(p *policy.Policy, at clock.Millis) clock.Millis {
 	if p.UsesLedger() || p.Kind == policy.Meter {
 		until = p.Cadence.At(at).End
 	}
-	if p.Serves(policy.Lease) {
+	if p.Serves(policy.Lease) && !refills(*p) { // See oracle.refillsAt for the others.
 		longest := p.Cadence.MaxLeaseTTL(b.maxLeaseTTL)
 		if p.Cadence.Kind == escrow.Fixed {
 			longest = min(longest, p.Cadence.Period)

@@ -25,6 +25,9 @@ type admission struct {
 func (x *Case) allAdmissions() (all []admission) {
 	for _, c := range x.History {
 		for _, a := range c.Admitted {
+			if refills(x.Replayed.Policies[a.Policy]) {
+				continue
+			}
 			all = append(all, admission{
 				WindowID: WindowID{Budget: a.Budget, Start: a.Window},
 				units:    a.Units,
@@ -37,7 +40,7 @@ func (x *Case) allAdmissions() (all []admission) {
 		if o.Kind != history.KindPublic || o.Outcome != history.OK || o.Public.Method == history.Peek {
 			continue
 		}
-		if p := x.Replayed.Policies[o.Public.Policy]; !p.Serves(policy.Lease) {
+		if p := x.Replayed.Policies[o.Public.Policy]; !p.Serves(policy.Lease) || refills(p) {
 			continue
 		}
 		add := func(key string, end clock.Millis, units escrow.Credits) {

@@ -65,6 +65,7 @@ type ReplayedLog struct {
 	SkippedIndexes uint64
 
 	starts                 map[windowEnd]clock.Millis // see named
+	reserved               map[string]bool            // the policies that have had reservations
 	peeks                  map[*history.Op]*peekResult
 	oracle                 *oracle
 	replay, replica, skews problems

@@ -36,7 +36,7 @@ func Replay(l *raftlog.Log, wall history.WallClock, ops ...*history.Op) *Replaye
 		ReplayedLog: &ReplayedLog{
 			Effects: make(map[RequestID][]*effect), Windows: make(map[WindowID]*Window), Digests: make(map[uint64]string),
 			EdgeOf: make(map[escrow.HolderID]string), Log: l, oracle: newOracle(), peeks: make(map[*history.Op]*peekResult),
-			starts: make(map[windowEnd]clock.Millis),
+			starts: make(map[windowEnd]clock.Millis), reserved: make(map[string]bool),
 		},
 		wall: wall, machine: fsm.New(), snapshots: l.Snapshots, pendingPeeks: peeksOf(ops), seqs: make(map[escrow.HolderID]uint64),
 	}
@@ -165,6 +165,9 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 	case fsm.Step:
 		if c.To > n.now {
 			n.oracle.applyClockStep(n.now, c.To, n.machine.Freeze(), at)
+			if len(n.Recoveries) > 0 {
+				n.Recoveries[len(n.Recoveries)-1].refillsAt = n.oracle.refillsAt
+			}
 			n.oracle.slots.shift(c.To - n.now)
 			n.oracle.guards.shift(c.To - n.now)
 			n.now = c.To
@@ -221,6 +224,11 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 		if res.First == nil {
 			n.applyCommand(c.Command, res, at)
 		}
+	case *fsm.Reserve: // judged by what clients say, see reservations
+		for _, part := range c.Parts {
+			n.reserved[part.Policy] = true
+		}
+	case *fsm.Settle:
 	case fsm.EndSequence: // changes no budget
 	default:
 		n.applyPublic(&publicEffect{index: at.Index, at: at.At, now: n.now, cmd: c, result: res}, at)

@@ -132,6 +132,10 @@ func Checkers() []Checker {
 			"who was there in the window before is not denied its part of what is left of this one", publicShares, theRoot},
 		{"P7 guards", "the share of a silent edge is back in time; a resource that checks fencing tokens loses no write, " +
 			"and refuses nobody who holds the lock", guards, theWhole},
+		{"P8 central limiter", "under a strategy without fixed windows, one central limiter admits all that leases, checks and " +
+			"reservations have admitted", centralLimiter, theWhole},
+		{"P9 reservations", "a reservation is settled once, and is charged its real cost, or its estimate if it has expired",
+			reservations, theWhole},
 		{"G8 denials", "LIMIT is said only if the reported usage leaves no room, and LEASED_ELSEWHERE only during a recall or of " +
 			"credits that cannot be recalled; edges and nodes only repeat recent denials", falseDenials, theWhole},
 		{"K1 keys", "every acknowledged change of a key stands in the log once, and none that was not sent; " +

@@ -149,6 +149,7 @@ func (b *oracle) expireWindows(now clock.Millis, index uint64, at history.Time) 
 		delete(b.open, budget)
 	}
 	b.expireLostWindows(now, index, at)
+	b.expireTerms(now, index, at)
 }
 
 // applyClockStep checks that a step of the clock to a new time stretched each window with credits out as
@@ -157,6 +158,7 @@ func (b *oracle) applyClockStep(before, to clock.Millis, v *fsm.View, at Problem
 	for i := range b.lost {
 		b.lost[i].until += to - before
 	}
+	b.stepTerms(before, to)
 	b.meters.step(before, to, longestLease)
 	want := make(map[history.Budget]clock.Millis)
 	for budget, w := range b.open {
@@ -195,6 +197,7 @@ func (b *oracle) applyClockStep(before, to clock.Millis, v *fsm.View, at Problem
 func (b *oracle) load(m *fsm.Machine) {
 	before := b.open
 	b.maxLeaseTTL, b.open = m.Settings().MaxLeaseTTL, make(map[history.Budget]*Window)
+	b.loseTerms(m.Now())
 	clear(b.limits)
 	clear(b.policy)
 	_, policies := m.Policies()

@@ -72,3 +72,23 @@ type SlotHold struct {
 	Refused   bool  `json:"refused,omitempty"`
 	StillHeld bool  `json:"still_held,omitempty"`
 }
+
+// A Reservation records an allowed Reserve with one part, and the responses to its settlements.
+type Reservation struct {
+	Policy string `json:"policy"`
+	Key    string `json:"key"`
+	// Cost is the real cost of the request, which is at most Estimate.
+	Estimate int64 `json:"estimate"`
+	Cost     int64 `json:"cost"`
+	// Sent and Received are the times of the Reserve and of its response.
+	Sent        Time         `json:"f"`
+	Received    Time         `json:"l"`
+	Settlements []Settlement `json:"settled,omitempty"`
+}
+
+// A Settlement is the response to a Settle.
+type Settlement struct {
+	Repeated bool  `json:"repeated,omitempty"`
+	Late     bool  `json:"late,omitempty"`
+	Charged  int64 `json:"n"`
+}

@@ -26,6 +26,7 @@ type Client struct {
 	Admitted []Admission
 	Denied   []Denial
 	Held     []SlotHold // by the time of their end
+	Reserved []Reservation
 	// Truncated: the file ends in the middle of a line, as it does when its
 	// client is killed.
 	Truncated bool
@@ -166,6 +167,8 @@ func (c *Client) take(l *line, n int, open map[int64]int) error {
 		c.Denied = append(c.Denied, Denial{b, *l.Denied})
 	case l.Held != nil:
 		c.Held = append(c.Held, *l.Held)
+	case l.Reserved != nil:
+		c.Reserved = append(c.Reserved, *l.Reserved)
 	case l.End != nil:
 		c.Complete = true
 	default:

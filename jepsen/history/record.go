@@ -190,6 +190,9 @@ type Admitted struct {
 	// last admission. Last is 0 if the time of an admission is unknown; see package traffic.
 	First Time `json:"f"`
 	Last  Time `json:"l"`
+	// Recorded is when the last admission was recorded. An edge that is paused after it has read its clock
+	// may spend a credit that arrives in the meantime, so an admission can be later than Last.
+	Recorded Time `json:"r,omitempty"`
 }
 
 // A Denied record counts the requests of one key and cost that an edge refused for one reason in
@@ -214,12 +217,13 @@ const (
 
 // A line of a file holds one of these.
 type line struct {
-	Head     *Header   `json:"head,omitempty"`
-	Name     *KeyName  `json:"key,omitempty"`
-	Call     *Call     `json:"call,omitempty"`
-	Return   *Return   `json:"ret,omitempty"`
-	Admitted *Admitted `json:"adm,omitempty"`
-	Denied   *Denied   `json:"den,omitempty"`
-	Held     *SlotHold `json:"held,omitempty"`
-	End      *Time     `json:"end,omitempty"` // the client closed its record: nothing is missing
+	Head     *Header      `json:"head,omitempty"`
+	Name     *KeyName     `json:"key,omitempty"`
+	Call     *Call        `json:"call,omitempty"`
+	Return   *Return      `json:"ret,omitempty"`
+	Admitted *Admitted    `json:"adm,omitempty"`
+	Denied   *Denied      `json:"den,omitempty"`
+	Held     *SlotHold    `json:"held,omitempty"`
+	Reserved *Reservation `json:"reserved,omitempty"`
+	End      *Time        `json:"end,omitempty"` // the client closed its record: nothing is missing
 }

@@ -25,6 +25,7 @@ type sum struct {
 	times       int64
 	first, last Time
 	began       Time // the latest time at which a denied request began
+	recorded    Time // the latest time at which an admission was added
 	unplaced    bool // the instant of some admission in it is not known
 }
 
@@ -81,5 +82,6 @@ func (s sums) write(w *Writer, k bucketKey, o *sum) {
 	}
 	w.put(line{Admitted: &Admitted{
 		Key: k.key, Window: escrow.Millis(k.window), Units: escrow.Credits(o.units), Count: o.times, First: o.first, Last: last,
+		Recorded: o.recorded,
 	}})
 }

@@ -111,7 +111,8 @@ func (w *Writer) Return(r Return) {
 func (w *Writer) Admit(policy, key string, window, units int64, at Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.sums.add(w, bucketKey{key: w.key(policy, key), window: window}, units, at)
+	s := w.sums.add(w, bucketKey{key: w.key(policy, key), window: window}, units, at)
+	s.recorded = w.now()
 }
 
 // Deny records a refused request that began at began and has just returned.
@@ -127,6 +128,14 @@ func (w *Writer) Hold(h SlotHold) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.put(line{Held: &h})
+	w.flush()
+}
+
+// Reserve records a reservation that its client is done with.
+func (w *Writer) Reserve(r Reservation) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.put(line{Reserved: &r})
 	w.flush()
 }
 

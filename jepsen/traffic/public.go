@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
@@ -35,6 +36,9 @@ type PublicLoad struct {
 	// tenant. Others come in the second half of each window.
 	Hog string `json:"hog,omitempty"`
 
+	// Reserved lists policies without fixed windows, under which one more client makes reservations.
+	Reserved []string `json:"reserved,omitempty"`
+
 	Holders int `json:"holders"` // of slots
 	// Guards are the policies that they take slots of.
 	Guards []string `json:"guards,omitempty"`
@@ -53,6 +57,10 @@ type PublicCall struct {
 
 func runPublic(ctx context.Context, r *program) error {
 	var endpoints []publicEndpoint
+	reserver := &Reserver{Record: r.record, Random: rand.New(rand.NewPCG(r.Seed, 5000)), Policies: r.Public.Reserved}
+	for i := range r.Public.Keys {
+		reserver.Keys = append(reserver.Keys, keyName(i))
+	}
 	for _, a := range r.Addresses {
 		conn, err := r.dial(a)
 		if err != nil {
@@ -60,9 +68,13 @@ func runPublic(ctx context.Context, r *program) error {
 		}
 		defer func(c *grpc.ClientConn) { _ = c.Close() }(conn) // nothing is under way
 		endpoints = append(endpoints, publicEndpoint{a, throttlekitv1.NewRateLimiterClient(conn), throttlekitv1.NewFleetClient(conn)})
+		reserver.Nodes = append(reserver.Nodes, tkcoordv1.NewReservationsClient(conn))
 	}
 	r.started()
 	var work sync.WaitGroup
+	if len(reserver.Policies) > 0 {
+		work.Go(func() { reserver.Run(ctx, 50*time.Millisecond) })
+	}
 	if r.Public.Waiters > 0 {
 		e, err := r.openQueue(ctx)
 		if err != nil {

@@ -141,22 +141,23 @@ limiters:
 
 func mixed() Workload {
 	return Workload{
-		Name: "mixed", Description: "edges, strict checks, nodes with leases of their own and reservations spend from the same budgets; " +
-			"debits and slots beside them",
+		Name: "mixed", Description: "edges, strict checks, nodes with leases of their own and reservations spend from the same budgets, " +
+			"with and without windows; debits and slots beside them",
 		Policies: parsed(`version: 2
 limiters:
   shared: { strategy: fixedWindow, limit: 500, period: 1s }
   fleet: { strategy: fixedWindow, limit: 200, period: 800ms, federated: { batch: 10 } }
   leased: { strategy: fixedWindow, limit: 200, period: 1s, twoTier: { batch: 8 } }
   paced: { strategy: gcra, limit: 40, period: 1s, burst: 20 }
+  refill: { strategy: gcra, limit: 250, period: 1s, burst: 400 }
   meter: { fleetBudget: { budget: 150, windowMs: 1000 } }
   part: { fleetBudget: { budget: 100, windowMs: 1000, prefix: meter } }
   narrow: { concurrency: { initialLimit: 3, minLimit: 3, maxLimit: 3 } }
 `),
 		Edge: EdgeLoad{
-			Policies:  []string{"shared", "fleet", "leased"},
+			Policies:  []string{"shared", "fleet", "leased", "refill"},
 			Keys:      2,
-			Rate:      600,
+			Rate:      800,
 			Units:     3,
 			Checks:    0.05,
 			On:        300 * time.Millisecond,
@@ -166,16 +167,18 @@ limiters:
 		},
 		Public: &PublicLoad{
 			Clients: 8, Rate: 30, Keys: 2, Holders: 6, Guards: []string{"narrow"}, IdempotentPolicies: []string{"shared", "meter"},
+			Reserved: []string{"refill"},
 			Calls: []PublicCall{
 				{history.Check, "shared", 25}, {history.Check, "shared", 25}, {history.CheckMany, "shared", 10},
 				{history.Peek, "shared", 1},
 				{history.Reserve, "fleet", 40}, {history.Check, "fleet", 12}, {history.Check, "fleet", 12}, {history.Check, "leased", 12},
 				{history.Check, "leased", 12},
 				{history.Check, "paced", 4}, {history.Debit, "meter", 40}, {history.Debit, "part", 20},
+				{history.Check, "refill", 12},
 			},
 		},
 		Requirements: publicNeeds(func(n *check.Requirements) {
-			n.Public, n.PublicDenied, n.Slots, n.Shared, n.Local = 800, 50, 10, 10, 100
+			n.Public, n.PublicDenied, n.Slots, n.Shared, n.Local, n.Pending, n.Reservations = 800, 50, 10, 10, 100, 500, 20
 		}),
 	}
 }

@@ -150,17 +150,23 @@ func boundaries() Workload {
 	return Workload{
 		Name: "boundaries", Description: "windows of 200 ms: most of what can go wrong happens where one ends and the next begins",
 		// Only ample has leased credits when a window ends, because those of short are recalled.
-		Policies: []policy.Policy{window("short", 160, 200), window("ample", 2000, 200)},
+		// The leases of sliding expire and are renewed under the same faults of clocks and networks.
+		Policies: append(parsed(`version: 2
+limiters:
+  sliding: { strategy: slidingWindowLog, limit: 1000, period: 1s }
+`), window("short", 160, 200), window("ample", 2000, 200)),
 		Edge: EdgeLoad{
-			Policies:  []string{"short", "ample"},
+			Policies:  []string{"short", "ample", "sliding"},
 			Keys:      3,
-			Rate:      2500,
+			Rate:      3300,
 			Units:     1,
 			Checks:    0.1,
 			IdleAfter: 200 * time.Millisecond,
 			Horizon:   100 * time.Millisecond,
 		},
-		Requirements: needs(func(n *check.Requirements) { n.Admissions, n.Denials, n.Windows, n.Full = 5000, 100, 100, 20 }),
+		Requirements: needs(func(n *check.Requirements) {
+			n.Admissions, n.Denials, n.Windows, n.Full, n.Pending = 5000, 100, 100, 20, 2000
+		}),
 	}
 }
 
