@@ -83,8 +83,8 @@ var commandList = slices.Concat(
 // record after its expiry. Machine.sweep removes other records lazily.
 func (m *Machine) expireRecords() {
 	m.concurrency.expireRecords()
-	m.rates.expireLeases()
-	m.reservations.expireReservations()
+	m.reservations.expireReservations() // It expires the leases that end before each reservation.
+	m.rates.expireLeases(m.now)
 	m.idempotency.expireResponses()
 }
 

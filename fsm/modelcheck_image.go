@@ -59,7 +59,7 @@ func (m *Machine) Load(img *Image) error {
 func (m *Machine) Save(img *Image) error {
 	img.Index, img.Now, img.Settings, img.PolicyRemovedAt = m.index, m.now, m.settings, m.policyRemovedAt
 	img.NextHolder, img.NextPolicy = m.nextHolder, m.nextPolicy
-	img.Recovery = m.recovery
+	img.Recovery, img.Encoded = m.recovery, img.Encoded[:0]
 	for _, t := range tables {
 		if err := t.saveAll(m, img); err != nil {
 			return err
@@ -80,6 +80,8 @@ type Images struct {
 	Accounts   []AccountImage
 	Pools      []PoolImage
 	Keys       []KeyImage
+	// Encoded has all records of pending units and of reservations, as in a snapshot.
+	Encoded []byte
 }
 
 // An imageOf is the representation in an Image of one table record of type V.
@@ -108,6 +110,9 @@ func images[V, I any, P interface {
 }
 
 func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
+	if e.encodedInImage {
+		return e.loadEncoded(m, img.Encoded)
+	}
 	t := e.of(&m.state)
 	for i := 0; e.image != nil; i++ {
 		x := e.image(img, i)
@@ -137,8 +142,37 @@ func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
 	return nil
 }
 
+// loadEncoded replaces the table's records by those of its kind in encoded.
+func (e *tableSpec[V]) loadEncoded(m *Machine, encoded []byte) error {
+	t := e.of(&m.state)
+	if t.Len() == 0 && len(encoded) == 0 {
+		return nil
+	}
+	t.Clear()
+	l := loader{m: m, format: NewestFormat, kind: e.record}
+	for r := (reader{buf: encoded}); len(r.buf) > 0; {
+		if kind, body := r.u8(), r.bytes(maxRecord); kind == e.record {
+			if err := l.load(kind, body); err != nil {
+				return err
+			}
+		}
+		if r.err != nil {
+			return r.err
+		}
+	}
+	e.rebuild(m)
+	return nil
+}
+
 func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 	n, t := 0, e.of(&m.state)
+	if e.encodedInImage && t.Len() > 0 {
+		for key, v := range t.Sorted() {
+			body := e.append(nil, key, v)
+			img.Encoded = append(binary.AppendUvarint(append(img.Encoded, e.record), uint64(len(body))), body...)
+		}
+		return nil
+	}
 	for i := 0; e.image != nil; i++ {
 		x := e.image(img, i)
 		if x == nil {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -59,6 +60,12 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 	holders := x.Holders()
 	after := e.recordReport(a, k, x)
 	free := e.freeUnits(p, k)
+	if mutant.Active(mutant.OwnPendingOnly) {
+		free += x.Unspent() - after.Unspent()
+	}
+	if mutant.Active(mutant.SizeNotClamped) {
+		free = max(free, 1)
+	}
 	x.setFree(free)
 	e.m.recordAnswer(a, &x.Ledger)
 	if a.newest && !a.leaves() {
@@ -66,6 +73,9 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 		if !a.known && a.isIrrevocable() { // recordAnswer has found no account.
 			x.RecordAnswer(a.holder, true, e.m.now)
 		}
+	}
+	if mutant.Active(mutant.ChargedWhenGranted) {
+		e.chargeSettled(p, k, after.Granted-a.have.Granted, e.m.now)
 	}
 	p.Counters.addAllotmentChange(a.have, after)
 	e.m.bounds.addLeases(p.Name, x.Holders()-holders)
@@ -99,7 +109,11 @@ func (e *rateEngine) checkRoomForHolder(p *policyState, k *locatedKey) error {
 func (e *rateEngine) recordReport(a *locatedRequest, k *locatedKey, x *pendingKey) escrow.Allotment {
 	mustReport(&x.Ledger, a)
 	after, _ := x.AllotmentOf(a.holder)
-	e.chargeSettled(a.state, k, after.Used-a.have.Used, e.m.now)
+	at := e.m.now
+	if mutant.Active(mutant.ReportBackdated) {
+		at = a.supply.Start
+	}
+	e.chargeSettled(a.state, k, after.Used-a.have.Used, at)
 	return after
 }
 

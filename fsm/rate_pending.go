@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/deadline"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -48,6 +49,9 @@ type leaseTerm struct {
 func (x *pendingKey) units() strategy.Pending {
 	if x == nil {
 		return strategy.Pending{}
+	}
+	if mutant.Active(mutant.ChargedWhenGranted) {
+		return strategy.Pending{Reserved: int64(x.reserved)}
 	}
 	return strategy.Pending{Leased: int64(x.Unspent()), Reserved: int64(x.reserved)}
 }
@@ -107,7 +111,8 @@ var pendingTable = tableSpec[pendingKey]{
 			x.terms[i].expiresAt = min(x.terms[i].expiresAt+now-before, clock.MaxInstant)
 		}
 	},
-	hooks: hooks{rebuild: func(m *Machine) { m.rates.rebuildPending() }},
+	encodedInImage: true,
+	hooks:          hooks{rebuild: func(m *Machine) { m.rates.rebuildPending() }},
 }
 
 // check returns an error if the record is empty, or if its terms do not match its ledger at now.
@@ -273,24 +278,26 @@ func (e *rateEngine) nextLeaseExpiry() clock.Millis {
 	return at
 }
 
-// expireLeases ends the terms that have expired, and charges their unspent credits, which the holders may
-// have spent. Each is charged at the instant of its expiry, so that the result does not depend on when the
+// expireLeases ends the terms that have expired by until, and charges their unspent credits, which the holders
+// may have spent. Each is charged at the instant of its expiry, so that the result does not depend on when the
 // next entry is applied.
-func (e *rateEngine) expireLeases() {
-	for e.expiries.Due(e.m.now) {
+func (e *rateEngine) expireLeases(until clock.Millis) {
+	for e.expiries.Due(until) {
 		_, tableKey := e.expiries.Peek()
 		x := e.pending.Edit([]byte(tableKey))
 		p, k := e.m.policies.Edit([]byte(e.m.names[x.policy])), &locatedKey{key: []byte(tableKey[4:])}
 		var expired []leaseTerm
 		x.terms = slices.DeleteFunc(x.terms, func(t leaseTerm) bool {
-			if t.expiresAt <= e.m.now {
+			if t.expiresAt <= until {
 				expired = append(expired, t)
 			}
-			return t.expiresAt <= e.m.now
+			return t.expiresAt <= until
 		})
 		slices.SortStableFunc(expired, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) })
 		for _, t := range expired {
-			e.chargeSettled(p, k, x.Drop(t.holder).Unspent(), t.expiresAt)
+			if unspent := x.Drop(t.holder).Unspent(); !mutant.Active(mutant.ExpiredLeaseFree) {
+				e.chargeSettled(p, k, unspent, t.expiresAt)
+			}
 		}
 		e.m.bounds.addLeases(p.Name, -len(expired))
 		if len(x.terms) > 0 {

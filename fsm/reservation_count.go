@@ -3,6 +3,7 @@ package fsm
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -106,9 +107,9 @@ func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, a
 	}
 	k := &locatedKey{key: []byte(h.count.key), requested: h.requested}
 	p.Counters.countSettlement(estimate, cost)
-	switch {
+	switch current := e.countOf(p, k.key, e.m.now); {
 	case !h.refundable:
-	case e.countOf(p, k.key, e.m.now) != h.count:
+	case current != h.count && (current.window == 0 || !mutant.Active(mutant.RefundInNextWindow)):
 		return
 	case h.count.window == 0:
 		e.m.rates.settleReserved(p, k, estimate, min(cost, estimate), at)

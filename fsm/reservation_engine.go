@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/deadline"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -157,7 +158,8 @@ var reservationTable = tableSpec[reservation]{
 	onClockStep: func(r *reservation, before, now clock.Millis) {
 		r.deadline = min(r.deadline+now-before, clock.MaxInstant)
 	},
-	hooks: hooks{rebuild: func(m *Machine) { m.reservations.rebuild() }},
+	encodedInImage: true,
+	hooks:          hooks{rebuild: func(m *Machine) { m.reservations.rebuild() }},
 }
 
 func reservationKey(number uint64) []byte { return binary.BigEndian.AppendUint64(nil, number) }
@@ -286,6 +288,8 @@ func (e *reservationEngine) expireReservations() {
 			switch r := e.reservations.Edit(reservationKey(x.number)); {
 			case r == nil: // It has made room for one that expired before it.
 			case r.state == reservationOpen:
+				// A charge after a later one would count from that later instant.
+				e.m.rates.expireLeases(x.at)
 				e.end(x.number, r, reservationExpired, r.estimates, x.at)
 			default:
 				e.forgetOldest(r.caller)
@@ -297,6 +301,9 @@ func (e *reservationEngine) expireReservations() {
 // end ends the open reservation r at the instant at, with one real cost for each part. It keeps the record
 // for ReservationRetention. If the caller has no room for it, it replaces the caller's oldest ended reservation.
 func (e *reservationEngine) end(number uint64, r *reservation, state reservationState, costs []int64, at clock.Millis) {
+	if state == reservationExpired && mutant.Active(mutant.ExpiredReservationFree) {
+		costs = make([]int64, len(costs))
+	}
 	e.countHolds(r, -1)
 	for i := range r.holds {
 		h := &r.holds[i]
@@ -304,6 +311,10 @@ func (e *reservationEngine) end(number uint64, r *reservation, state reservation
 		if p := e.m.policies.Edit([]byte(h.policy)); p != nil && state == reservationExpired && r.isFirstOfPolicy(i) {
 			p.Counters.expiredReservations++
 		}
+	}
+	if state == reservationSettled && mutant.Active(mutant.RefundedTwice) {
+		e.countHolds(r, 1)
+		return
 	}
 	e.m.bounds.release(r.boundOf(), r.caller, 1)
 	r.state, r.estimates, r.holds, r.deadline = state, costs, nil, min(at+ReservationRetention, clock.MaxInstant)

@@ -166,6 +166,8 @@ type tableSpec[V any] struct {
 	// image returns the i-th record of this table that img lists, or nil after the last one. The
 	// field is nil if an Image cannot describe the table. Only the model checker uses it.
 	image func(img *Image, i int) imageOf[V]
+	// encodedInImage is true if an Image has the records in Images.Encoded instead.
+	encodedInImage bool
 }
 
 func (e *tableSpec[V]) of(s *state) *cow.Table[V] { return *e.table(s) }

@@ -1,5 +1,7 @@
 package strategy
 
+import "github.com/tkcoord/tkcoord/internal/mutant"
+
 // Pending holds the units of one key that were handed out and are not settled yet. A pending unit counts
 // against the limit as if it had been spent at this very instant, until it is settled. It is then charged
 // with Strategy.Consume. In particular, a bucket does not refill beyond its burst minus the pending units.
@@ -25,7 +27,7 @@ func (p Pending) Total() int64 { return p.Leased + p.Reserved }
 
 // Check is like Strategy.Check.
 func (p Pending) Check(by Strategy, s *State, now, cost int64) Decision {
-	if p == (Pending{}) {
+	if p == (Pending{}) || mutant.Active(mutant.StrictIgnoresPending) {
 		return by.Check(s, now, Cost(cost))
 	}
 	d := p.Test(by, s, now, cost)

@@ -50,6 +50,8 @@ share a budget, and are changed, deleted and made again.`,
 			{"keys", "start from a world of recalls in which an operator changes the key", real.Keys},
 			{"days", "start from a world in which the key's billing day changes", real.BillingDays},
 			{"buckets", "start from a world in which an operator changes a key of a strategy without windows", real.Buckets},
+			{"pending", "start from a world in which edges lease a strategy without windows", real.Pending},
+			{"reserved", "start from a world of reservations", real.Reservations},
 			{"", "", real.SmallCalls},
 		}.define,
 		flags: worldFlagNames(),
@@ -100,13 +102,15 @@ var worldFlags = []worldFlag{
 	{"idle", "ms of silence that end a session, 0 for never", func(w *real.World) any { return (*int64)(&w.Idle) }},
 	{"key-changes", "changes of the key in one run", func(w *real.World) any { return &w.KeyChanges }},
 	{"key-actions", "what such a change may be: " + real.KeyActionSyntax, func(w *real.World) any { return &w.KeyActions }},
-	{"strategy", "strategy of the traffic buckets", func(w *real.World) any { return (*string)(&w.Strategy) }},
+	{"exchanges", "lease requests in one run of the traffic pending", func(w *real.World) any { return &w.Exchanges }},
+	{"reservations", "reservations in one run of the traffic pending", func(w *real.World) any { return &w.Reservations }},
+	{"strategy", "strategy of the traffics buckets and pending", func(w *real.World) any { return (*string)(&w.Strategy) }},
 	{"rule", fmt.Sprint("rule to break, one of ", real.Rules()), func(w *real.World) any { return (*string)(&w.Rule) }},
 }
 
 // worldFlagNames lists the flags of a world, its presets first.
 func worldFlagNames() []string {
-	names := []string{"ci", "long", "adversary", "pools", "blocks", "recalls", "floor", "keys", "days", "buckets"}
+	names := []string{"ci", "long", "adversary", "pools", "blocks", "recalls", "floor", "keys", "days", "buckets", "pending", "reserved"}
 	for _, f := range worldFlags {
 		names = append(names, f.name)
 	}

@@ -45,13 +45,18 @@ type buckets struct {
 func (r *buckets) begin() {}
 
 func (r *buckets) policy(limit int, _ clock.Millis) policy.Policy {
+	return ratePolicy(r.w.Strategy, limit, bucketPeriod)
+}
+
+// ratePolicy returns a policy of one of bucketStrategies, whose burst is its limit.
+func ratePolicy(name strategy.Name, limit int, period clock.Millis) policy.Policy {
 	n := float64(limit)
-	rate := strategy.Params{Name: r.w.Strategy, Limit: n, Period: bucketPeriod}
+	rate := strategy.Params{Name: name, Limit: n, Period: float64(period)}
 	switch rate.Name {
 	case strategy.GCRA:
 		rate.Burst = n
 	case strategy.TokenBucket:
-		rate = strategy.Params{Name: rate.Name, Capacity: n, RefillPerSec: n * 1000 / bucketPeriod}
+		rate = strategy.Params{Name: rate.Name, Capacity: n, RefillPerSec: n * 1000 / rate.Period}
 	case strategy.SlidingWindow:
 		rate.Buckets = 2
 	}
@@ -62,7 +67,7 @@ func (r *buckets) policy(limit int, _ clock.Millis) policy.Policy {
 func (r *buckets) changes(change) bool { return false }
 
 func (r *buckets) serialize(f *codec) {
-	list(f, &r.encoded, func(b *byte, f *codec) { num(f, b) })
+	f.bytes(&r.encoded)
 	num(f, &r.inUse)
 }
 
@@ -135,11 +140,14 @@ func (r *buckets) decide(cost escrow.Credits) error {
 	return nil
 }
 
-func (r *buckets) show(img *fsm.Image) {
+func (r *buckets) show(img *fsm.Image) { showRateState(img, r.encoded) }
+
+// showRateState adds the key's encoded rate state, which may be empty, to an image.
+func showRateState(img *fsm.Image, encoded []byte) {
 	img.Policies[0].StatesID = partID
 	img.RateStates = sized(img.RateStates, 1)
 	x := &img.RateStates[0]
-	*x = fsm.RateStateImage{StatesID: partID, Key: budgetKey, Exists: len(r.encoded) > 0, State: append(x.State[:0], r.encoded...)}
+	*x = fsm.RateStateImage{StatesID: partID, Key: budgetKey, Exists: len(encoded) > 0, State: append(x.State[:0], encoded...)}
 }
 
 func (r *buckets) take(img *fsm.Image) error {

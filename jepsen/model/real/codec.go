@@ -113,6 +113,20 @@ func (f *codec) bits(bits ...*bool) {
 	f.put(n)
 }
 
+// bytes is a string of bytes, which are copied when they are read.
+func (f *codec) bytes(p *[]byte) {
+	n := len(*p)
+	num(f, &n)
+	switch {
+	case !f.reading:
+		f.buf = append(f.buf, *p...)
+	case n < 0 || n > len(f.buf):
+		f.bad = true
+	default:
+		*p, f.buf = append((*p)[:0], f.buf[:n]...), f.buf[n:]
+	}
+}
+
 // list is a list, whose parts are zero before they are read.
 func list[T any](f *codec, l *[]T, part func(*T, *codec)) {
 	n := len(*l)

@@ -34,6 +34,9 @@
 // Keys: beside those edges and checks, an operator changes the key's limit, blocks it, tops it up,
 // resets it and refunds units. Buckets: the operator does the same under a strategy without windows.
 //
+// Pending: edges lease the units of such a strategy, beside checks, reservations and resets. Every
+// admission is replayed through a central limiter.
+//
 // Slots: a client requests one slot at a time. It relies on the slot for g·(ttl − 1 ms) on its own
 // clock, counted from just before it sent the Admit or Heartbeat that succeeded. The millisecond is
 // the resolution of timestamps. The client ignores a response that arrives after that time, a

@@ -23,7 +23,7 @@ type engine struct {
 
 var engines = []engine{
 	leasing, slotting, sharing, metering, pooling, sharesOfOne, blockLeasing, tenantLeasing, stacking, recalling, keyChanging,
-	bucketChanging,
+	bucketChanging, pendingUnits,
 }
 
 // An engineState is the part of a state that belongs to its engine. Clients are numbered, and the

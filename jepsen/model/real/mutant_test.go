@@ -8,7 +8,8 @@ import (
 	"testing"
 )
 
-// TestMutant requires that a small world of recalls or keys refutes the mutant of this build. Without one it fails:
+// TestMutant requires that a small world of pending units, recalls or keys refutes the mutant of this build.
+// Without one it fails:
 //
 //	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=no-recall" ./jepsen/model/real -run Mutant -v
 func TestMutant(t *testing.T) {
@@ -16,6 +17,10 @@ func TestMutant(t *testing.T) {
 	w.Leaders, w.Any = 1, 0
 	worlds := keyWorlds()
 	worlds["recalls"] = w
+	for name, w := range pendingWorlds() {
+		w.replayOnly = true // A mutant must exceed the limit, and not only differ from the rule.
+		worlds["about pending units: "+name] = w
+	}
 	for _, name := range slices.Sorted(maps.Keys(worlds)) {
 		if res := explore(t, worlds[name], nil); res.Violation != nil {
 			t.Logf("found in the world %q in %d steps: %s", name, len(res.Violation.Path.Actions), res.Violation.Violation)

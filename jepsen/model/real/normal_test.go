@@ -35,6 +35,9 @@ func busy() map[string]World {
 			w.Clients, w.Leaders, w.KeyChanges, w.Debits = 2, 2, 9, []int{1, 2}
 		case "buckets":
 			w = Buckets()
+		case "pending":
+			w = Pending()
+			w.Leaders, w.Exchanges, w.Reservations, w.KeyChanges, w.KeyActions = 2, 9, 2, 1, []string{"reset"}
 		}
 		w.Traffic, w.Clocks, w.Requests, w.Responses = []string{name}, AllClocks, 4, 4
 		w.Any, w.Duplicates, w.Limit, w.Limits, w.Windows = 9, 0, 2, []int{1, 2, 3}, 2

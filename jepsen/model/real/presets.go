@@ -130,6 +130,25 @@ func Buckets() World {
 	return w
 }
 
+// Pending returns a world in which two edges lease the one unit of a gcra policy beside strict checks, with any one
+// fault. A lease lasts for two ticks, and so does the refill.
+func Pending() World {
+	w := CICalls()
+	w.Traffic, w.Strategy, w.Leaders, w.MaxLeaseTTL = []string{"pending"}, strategy.GCRA, 1, 1900
+	w.Exchanges, w.Returns, w.Debits, w.Jumps = 3, 1, []int{1}, []int{1000}
+	return w
+}
+
+// Reservations returns a world in which two reservations are made under a fixed window, beside strict checks and
+// one reset. A reservation lasts for one tick.
+func Reservations() World {
+	w := Pending()
+	w.Strategy, w.Clients, w.Exchanges, w.Returns, w.Any = strategy.FixedWindow, 1, 0, 0, 0
+	w.Limit, w.Debits, w.MaxLeaseTTL, w.Reservations = 2, []int{1, 2}, 900, 2
+	w.KeyChanges, w.KeyActions = 1, []string{"reset"}
+	return w
+}
+
 // anything lets each kind of fault happen, and so many of all.
 func (w *World) anything(faults int) {
 	w.Any = faults

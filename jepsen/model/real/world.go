@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -53,12 +54,17 @@ type World struct {
 	// BillingDays gives the engine keys a monthly quota with billing days. The world then begins one second
 	// before the second day of a month.
 	BillingDays bool
-	// Strategy is that of the engine buckets.
+	// Strategy is that of the engines buckets and pending.
 	Strategy strategy.Name
+	// Exchanges and Reservations are how many lease requests and reservations one execution of the engine
+	// pending may have.
+	Exchanges, Reservations int
 
 	Rule Rule // that is broken; Intact for none
 
 	raw bool // tests only: leave states as they come
+	// replayOnly makes the engine pending check only that the limit holds. Only tests set it.
+	replayOnly bool
 }
 
 // Faults bounds the number of faults in one execution.
@@ -156,6 +162,15 @@ func (w *World) Validate() error {
 	}
 	if slices.Contains(w.Traffic, bucketChanging.name) && !slices.Contains(bucketStrategies, w.Strategy) {
 		errs = append(errs, fmt.Errorf("strategy %q: want one of %v", w.Strategy, bucketStrategies))
+	}
+	if slices.Contains(w.Traffic, pendingUnits.name) {
+		within("exchanges and reservations", 0, 15, w.Exchanges, w.Reservations)
+		if !slices.Contains(bucketStrategies, w.Strategy) && (w.Strategy != strategy.FixedWindow || w.Exchanges > 0) {
+			errs = append(errs, fmt.Errorf("strategy %q: want one of %v, or fixedWindow without exchanges", w.Strategy, bucketStrategies))
+		}
+		if w.KeyChanges > 0 && slices.ContainsFunc(w.KeyActions, func(a string) bool { return !strings.HasPrefix(a, "reset") }) {
+			errs = append(errs, fmt.Errorf("key actions %v: the traffic pending has only resets", w.KeyActions))
+		}
 	}
 	if w.Steps > 0 && len(w.Jumps) == 0 {
 		errs = append(errs, errors.New("steps without a jump"))
