@@ -107,7 +107,7 @@ func (x *Case) placedAdmissions() map[history.Budget][]placedAdmission {
 		}
 	}
 	for _, o := range x.ops {
-		if o.Kind != history.KindPublic || o.Outcome != history.OK || o.Public.Method != history.Check && o.Public.Method != history.CheckMany {
+		if o.Kind != history.KindPublic || o.Outcome != history.OK || signatureOfCall(o.Public).method != history.CheckMany {
 			continue
 		}
 		for i, d := range o.PublicReply.Decisions {
