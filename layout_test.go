@@ -74,7 +74,7 @@ var mayImport = map[string]string{
 	"internal/fakecluster": domain + " api fsm",
 	"internal/faulthook":   "clock",
 	"internal/timezone":    "escrow",
-	"internal/private":     "api/tkcoordv1 edge internal/edgehook",
+	"internal/private":     "api/tkcoordv1 clock edge internal/edgehook",
 
 	// Programs that use the product from the outside.
 	"examples": "edge",

@@ -145,7 +145,7 @@ func (m *Machine) learningWindow(p *policyState) (w escrow.Window, open bool) {
 
 // Reopens returns when each policy starts to admit requests again after a recovery, sorted by
 // policy name. A policy that has neither windows nor slots reopens immediately, and its keys
-// replenish from empty.
+// replenish from empty; see Reopening.RefillsFrom.
 func (m *Machine) Reopens() []Reopening {
 	var all []Reopening
 	for _, p := range m.policies.Sorted() {
@@ -153,6 +153,9 @@ func (m *Machine) Reopens() []Reopening {
 			continue
 		}
 		r := Reopening{Policy: p.Name, At: p.notBefore}
+		if p.rate != nil && p.servesLeases {
+			r.RefillsFrom = p.exhaustedAt
+		}
 		if _, open := m.learningWindow(p); open && m.recovery.Learn {
 			r.MaxUnreported = p.Limit
 		}

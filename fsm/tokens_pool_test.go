@@ -144,7 +144,7 @@ func TestPoolIsNotRebuiltAfterRecovery(t *testing.T) {
 	alone.Meter = policy.TokenBudget
 	j := newJournal(t, DefaultSettings(), alone, fleet("p", "x", 10))
 	j.apply(Recover{Generation: 2, To: 20, Learn: true})
-	if got, want := j.m.Reopens(), []Reopening{{"alone", 121, 0}, {"p", 121, 0}}; !slices.Equal(got, want) {
+	if got, want := j.m.Reopens(), []Reopening{{Policy: "alone", At: 121}, {Policy: "p", At: 121}}; !slices.Equal(got, want) {
 		t.Errorf("Reopens() = %v, want %v", got, want)
 	}
 	for j.now = 120; j.now <= 121; j.now++ {

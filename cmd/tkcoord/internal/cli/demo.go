@@ -118,20 +118,20 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 }
 
 // demoPolicy returns the policy with the given name or, if name is empty, the first policy whose
-// credits edges can lease.
+// credits edges can lease in fixed windows. The demo compares the admissions of each window with the limit.
 func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 	for _, p := range policies {
-		requests := p.GrantsLeases() && p.Kind != policy.Meter
+		requests := p.GrantsLeases() && p.Rate.Name == "" && p.Kind != policy.Meter
 		switch {
 		case p.Name == name && !requests:
-			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease",
+			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease in fixed windows",
 				name, describePolicy(&p))
 		case p.Name == name || name == "" && requests:
 			return p, nil
 		}
 	}
 	if name == "" {
-		return policy.Policy{}, errors.New("--demo: there is no policy whose credits edges can lease")
+		return policy.Policy{}, errors.New("--demo: there is no policy whose credits edges can lease in fixed windows")
 	}
 	return policy.Policy{}, fmt.Errorf("--demo-policy: no policy %q", name)
 }

@@ -30,6 +30,8 @@ func newLeaseCommand(a *cli) *cobra.Command {
 
 The command acts as a new edge. Its credits count as spent in the current window
 unless it returns them: immediately with --return, or later with --hold.
+Under a strategy without fixed windows, such as gcra, they are charged when the
+lease expires. --hold then renews the lease, and ends early if it is recalled.
 
 When the budget is low, the grant may be smaller than --want, to leave credits
 for other edges. The exit code is 3 if the grant is smaller than --need.`,
@@ -174,12 +176,22 @@ func (a *cli) lease(ctx context.Context, c *client, policy, key string, f leaseF
 // holdAndReturn waits until d has passed or ctx is done, and then returns all granted credits to
 // the cluster.
 func holdAndReturn(ctx context.Context, c *client, edge *tempEdge, r *leaseReport, d time.Duration) (*tkcoordv1.LeaseResponse, error) {
-	if d > 0 {
+	held, cancel := context.WithTimeout(ctx, d)
+	defer cancel()
+	for ttl := r.TTLMs; r.RefillMs > 0 && held.Err() == nil; {
 		select {
-		case <-ctx.Done():
-		case <-time.After(d):
+		case <-held.Done():
+			continue
+		case <-time.After(time.Duration(ttl) * time.Millisecond / 4):
 		}
+		// Pending units that are not renewed are charged, and cannot be returned any more.
+		_, reply, err := edge.exchange(held, c, &tkcoordv1.LeaseRequest{Policy: r.Policy, Key: r.Key, WindowStartMs: r.WindowStartMs})
+		if err != nil || reply.TtlMs == 0 || reply.WindowStartMs != r.WindowStartMs {
+			cancel() // Returning the credits reports a lasting error.
+		}
+		ttl = reply.GetTtlMs()
 	}
+	<-held.Done()
 	_, reply, err := edge.exchange(context.WithoutCancel(ctx), c, &tkcoordv1.LeaseRequest{
 		Policy: r.Policy, Key: r.Key, WindowStartMs: r.WindowStartMs, Returned: r.Granted,
 	})

@@ -22,6 +22,8 @@ type leaseReport struct {
 	RetryAfterMs  int64  `json:"retry_after_ms"` // 0 if Granted >= Need
 	Returned      int64  `json:"returned"`
 	LeftAfter     *int64 `json:"available_after_return"` // null if no credits were returned
+	// RefillMs is the refill time of a strategy without fixed windows. The window is then the lease's own.
+	RefillMs int64 `json:"refill_ms,omitempty"`
 
 	EdgeID string `json:"edge_id"`
 	// Incarnation is in hexadecimal, because a JSON number cannot hold 64 bits exactly.
@@ -33,20 +35,28 @@ type leaseReport struct {
 }
 
 func newLeaseReport(edge *tempEdge, res *tkcoordv1.ExchangeResponse, reply *tkcoordv1.LeaseResponse) *leaseReport {
-	return &leaseReport{
+	r := &leaseReport{
 		Granted: reply.Granted, WindowStartMs: reply.WindowStartMs, WindowEndMs: reply.WindowEndMs, TTLMs: reply.TtlMs,
 		Limit: reply.Limit, Left: reply.Available, RetryAfterMs: reply.RetryAfterMs,
 		EdgeID: edge.id, Incarnation: fmt.Sprintf("%016x", edge.incarnation), Session: res.Session,
 		ClockMs: res.ClockMs, Index: res.Index, PolicyVersion: res.PolicyVersion,
 	}
+	if reply.ReportWithinMs > 0 {
+		r.RefillMs = reply.WindowMs
+	}
+	return r
 }
 
 // write prints the lease as a table.
 func (r *leaseReport) write(w io.Writer) error {
 	t := table{minWidth: labelWidth}
 	t.row("granted", fmt.Sprintf("%d of %d", r.Granted, r.Want))
-	t.row("window", fmt.Sprintf("%s to %s, ends in %s",
-		formatMillis(r.WindowStartMs), formatMillis(r.WindowEndMs), formatDuration(r.WindowEndMs-r.ClockMs)))
+	if r.RefillMs > 0 {
+		t.row("refill", fmt.Sprintf("the whole limit in %s; credits that are not returned are charged", formatDuration(r.RefillMs)))
+	} else {
+		t.row("window", fmt.Sprintf("%s to %s, ends in %s",
+			formatMillis(r.WindowStartMs), formatMillis(r.WindowEndMs), formatDuration(r.WindowEndMs-r.ClockMs)))
+	}
 	t.row("ttl", formatDuration(r.TTLMs))
 	t.row("limit", r.Limit)
 	t.row("left", r.Left)

@@ -64,6 +64,14 @@ func TestLeaseHold(t *testing.T) {
 	})
 }
 
+func TestLeasePendingUnits(t *testing.T) {
+	c := startCluster(t, 1).withPolicies("version: 2\nlimiters:\n  api: {strategy: gcra, limit: 100, period: 1m}\n")
+	wantReturned(t, c.on("lease", "api", "a", "--want", "10", "--hold", "1ms", "-o", "json"), 10)
+	if r := c.on("lease", "api", "a", "--want", "10"); !strings.Contains(r.stdout, "the whole limit in 1m") {
+		t.Errorf("the output has no refill time:\n%s", r.stdout)
+	}
+}
+
 func wantReturned(t testing.TB, r result, want int64) {
 	t.Helper()
 	var got struct{ Granted, Returned int64 }

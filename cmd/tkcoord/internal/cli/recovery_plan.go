@@ -95,9 +95,9 @@ func (r *recoveryPlan) table() *table {
 	}
 	for _, p := range r.reopenings {
 		when := "immediately"
-		if p.At > r.clockAfter {
+		if at := max(p.At, p.RefillsFrom); at > r.clockAfter {
 			when = fmt.Sprintf("%s, in %v",
-				formatSeconds(int64(p.At)+999), (time.Duration(p.At-r.clockAfter) * time.Millisecond).Round(time.Second))
+				formatSeconds(int64(at)+999), (time.Duration(at-r.clockAfter) * time.Millisecond).Round(time.Second))
 		}
 		if r.learn {
 			t.row(p.Policy, when, p.MaxUnreported)
