@@ -8,8 +8,9 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A strategy that refills, such as gcra, has no fixed windows. Its leases use the same exchanges and totals
-// as those of windows, and this file has what differs; see docs/decisions/pending-units.md.
+// A strategy that refills, such as gcra, has no fixed windows. Its leases use the same exchanges
+// and totals as those of windows, and this file has the differences; see
+// docs/decisions/pending-units.md.
 //
 //   - The lease's window is this edge's own term, whose end moves with every response. The refill time takes
 //     the place of the window's length in earnings and forecasts.
@@ -68,8 +69,8 @@ func (s *keyStatus) timeToRefill(n int64) clock.Nanos {
 	return clock.Nanos(part*float64(s.refillTime)+0.999) * clock.NanosPerMilli
 }
 
-// recheckAfter returns how long after the lease response a key asks again for n credits that its limit did
-// not have.
+// recheckAfter returns how long after the lease response a key may ask again for n credits, if the
+// response showed that fewer were left.
 func (s *keyStatus) recheckAfter(n int64) clock.Nanos {
 	if s.refillTime == 0 {
 		return maxCacheAge

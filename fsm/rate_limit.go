@@ -150,8 +150,9 @@ func (e *rateEngine) stateOfNewKey(p *policyState, k *locatedKey, r keyRate, now
 	sketched, lost := e.m.estimateOf(p, k, now), e.lostUsage(p, k.key, r, now)
 	if sketched.Expires() <= at || strategy.Rate(p.rate) == 0 {
 		usage := sketched.Join(lost, r.counter, at)
-		// A sliding window dates its units no later than the given instant. After a recovery they must last from
-		// exhaustedAt on, even if a reported cost stores them in a record before then.
+		// Summary.State treats the units of a sliding window as admitted no later than the given
+		// instant. After a recovery they must count as admitted at exhaustedAt, even if a reported
+		// cost stores them in a record before then.
 		return usage.State(r.counter, max(at, int64(p.exhaustedAt))), usage
 	}
 	// Under a rate, the sketch and the recovery count in different units, so their states are

@@ -59,9 +59,10 @@ func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.
 func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name] }
 
 // explainDenial gives the reason RESERVED and a short retry time to a denial that a settlement could reverse.
-// needed is the number of units that must be left for the request. Caches repeat denials with other reasons, so
-// every such denial must pass through here, but only after a recall was ruled out. Under a strategy without fixed
-// windows, strategy.Pending has already done most of the work. explainDenial may run concurrently with itself.
+// needed is the number of units that must be left for the request. Nodes and edges cache denials
+// with other reasons, so callers must pass every denial to explainDenial, once no recall can
+// reverse it. Under a strategy without fixed windows, strategy.Pending sets the reason, so only
+// LEASED_ELSEWHERE is reconsidered here. explainDenial may run concurrently with itself.
 func (e *reservationEngine) explainDenial(p *policyState, key []byte, needed int64, d *strategy.Decision, now clock.Millis) {
 	isUsedUp := d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare
 	if len(e.reserved) == 0 || d.Reason != strategy.ReasonLeasedElsewhere && (!isUsedUp || p.rate != nil) {

@@ -286,7 +286,7 @@ func (e *reservationEngine) expireReservations() {
 		slices.SortFunc(due, compareDue)
 		for _, x := range due {
 			switch r := e.reservations.Edit(reservationKey(x.number)); {
-			case r == nil: // It has made room for one that expired before it.
+			case r == nil: // The record was forgotten to make room for a reservation that expired before it.
 			case r.state == reservationOpen:
 				// A charge after a later one would count from that later instant.
 				e.m.rates.expireLeases(x.at)

@@ -103,7 +103,7 @@ const (
 	// it does under a Plain policy.
 	CachedDeny Mode = "cached-deny"
 	// Leased lets a node spend leased credits, and request Batch more when they run low. Under a
-	// strategy without fixed windows it behaves like CachedDeny.
+	// strategy without fixed windows, the credits are pending units; see strategy.Pending.
 	Leased Mode = "leased"
 )
 

@@ -187,7 +187,7 @@ func holdAndReturn(ctx context.Context, c *client, edge *tempEdge, r *leaseRepor
 		// Pending units that are not renewed are charged, and cannot be returned any more.
 		_, reply, err := edge.exchange(held, c, &tkcoordv1.LeaseRequest{Policy: r.Policy, Key: r.Key, WindowStartMs: r.WindowStartMs})
 		if err != nil || reply.TtlMs == 0 || reply.WindowStartMs != r.WindowStartMs {
-			cancel() // Returning the credits reports a lasting error.
+			cancel() // If the error persists, the exchange that returns the credits reports it.
 		}
 		ttl = reply.GetTtlMs()
 	}
