@@ -39,6 +39,8 @@
 //   - [CheckAll] charges one request to several limiters, or to none of them.
 //   - A [Meter] limits a cost that becomes known while it is produced, such as the tokens of a
 //     streamed response.
+//   - [Limiter.Reserve], [Meter.Reserve] and [ReserveAll] set an estimate aside for a request whose
+//     cost is known only afterwards, such as a call to a language model. [Reservation.Settle] corrects it.
 //   - A [Guard] limits the number of requests in flight, using this process's share of the limit.
 //   - A [Semaphore] grants permits in order of arrival, with fencing tokens. With a limit of 1 it
 //     is a lock.
@@ -88,7 +90,7 @@ package edge
 //  4. Failures: nodes.go finds the leader, session.go and recovery.go start a new session, and
 //     close.go shuts the edge down.
 //  5. Features on top of the loop: meter.go, guard.go with guardkey.go, semaphore.go, and wait.go
-//     with wait_queue.go. keys.go and peek.go need only the connections.
+//     with wait_queue.go. keys.go, peek.go, reserve.go and settle.go need only the connections.
 //  6. The stream of strict checks and debits: decider.go decides when to send a batch of the items in
 //     decider_item.go, decider_stream.go sends it, and decider_response.go applies the results.
 //  7. Features that only the server and the simulators use: hooks.go, delegator.go and steps.go.

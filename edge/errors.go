@@ -55,8 +55,9 @@ var (
 	// malformed. [Edge.Guard] also returns it for a guard that exists with other options.
 	ErrInvalid = errors.New("out of range")
 	// ErrExhausted means that the cluster has reached a bound on the size of its state, such as the
-	// number of keys of a concurrency limit, of holders of a share, or of semaphore tickets. It does
-	// not mean that a rate limit was reached. A rate limit or a meter that has reached maxKeys still
+	// number of keys of a concurrency limit, of holders of a share, of semaphore tickets, or of open
+	// reservations. It does not mean that a rate limit was reached.
+	// A rate limit or a meter that has reached maxKeys still
 	// decides requests, as its onMaxKeys says.
 	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
 	// ErrUnsupported means that the policy does not support the operation, for example Debit on a
@@ -65,6 +66,17 @@ var (
 	// ErrRefused means that the cluster rejected the request for a reason that no other error of
 	// this package covers, such as a missing permission.
 	ErrRefused = errors.New("refused by the cluster")
+)
+
+// These errors end a call of [Reservation.Settle] or [Edge.Settle] that has changed nothing.
+var (
+	// ErrUnknownReservation means that the ID is unknown, belongs to another caller, or names a reservation
+	// that ended more than 10 minutes ago.
+	ErrUnknownReservation = errors.New("unknown reservation")
+	// ErrSettled means that the reservation has already been settled with other costs.
+	ErrSettled = errors.New("the reservation is already settled")
+	// ErrExpired means that the reservation's TTL had ended, so its estimates have been charged.
+	ErrExpired = errors.New("the reservation has expired, and its estimates were charged")
 )
 
 // These errors end a call of [Limiter.Wait] whose request was denied. The request was not charged.

@@ -94,6 +94,10 @@ func classifyError(err error) (final error, again bool) {
 		return unavailableError(err), true
 	case reason.Of(err) == reason.UnknownPlan:
 		return fmt.Errorf("%w: %w", ErrUnknownPlan, err), false
+	case reason.Of(err) == reason.UnknownReservation:
+		return fmt.Errorf("%w: %w", ErrUnknownReservation, err), false
+	case reason.Of(err) == reason.AlreadySettled:
+		return fmt.Errorf("%w: %w", ErrSettled, err), false
 	}
 	for _, c := range []struct {
 		code codes.Code

@@ -11,7 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Part is the charge of a request to one of several limiters. See [CheckAll].
+// A Part is the charge of a request to one of several limiters. See [CheckAll] and [ReserveAll].
 type Part struct {
 	Limiter *Limiter
 	Key     string
@@ -20,6 +20,9 @@ type Part struct {
 	// Plan, if it is not empty, names one of the policy's plans; see [PlanLimiter]. The cluster then
 	// decides the whole request.
 	Plan string
+	// Final tells [ReserveAll] that Cost is the real cost, such as 1 under a limit on requests, so that it
+	// is charged at once. Other functions ignore it.
+	Final bool
 }
 
 // MaxParts is the maximum number of parts in one call of [CheckAll].

@@ -66,8 +66,8 @@ func (a *Admitter) Stream(srv any, stream grpc.ServerStream, info *grpc.StreamSe
 	})
 }
 
-// A guardedStream is a stream whose context is also canceled with its slot's context. After that,
-// SendMsg and RecvMsg fail.
+// A guardedStream is a stream with another context, such as one that is also canceled with its slot's
+// context. When that context has ended, SendMsg and RecvMsg fail.
 type guardedStream struct {
 	grpc.ServerStream
 	ctx context.Context

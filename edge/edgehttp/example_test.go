@@ -66,3 +66,30 @@ limiters:
 	// in flight in the handler: 1
 	// in flight afterwards: 0
 }
+
+// Reserve sets an estimate aside before the handler runs, and settles with the cost that the handler reports.
+func ExampleReserve() {
+	cluster := exampletest.NewCluster(`
+version: 2
+limiters:
+  tokens: {tokenBudget: {budget: 10000, resetCadence: calendar-month}}
+`)
+	defer cluster.Close()
+
+	o := edgehttp.DefaultReserveOptions()
+	o.Cost = func(*http.Request) int64 { return 4000 }
+	reserve, err := edgehttp.Reserve(cluster.NewEdge().Limiter("tokens"), o)
+	if err != nil {
+		log.Fatal(err)
+	}
+	handler := reserve(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { edge.ReportCost(r.Context(), 1250) }))
+
+	for range 2 {
+		response := httptest.NewRecorder()
+		handler.ServeHTTP(response, httptest.NewRequest(http.MethodPost, "/chat", nil))
+		fmt.Println(response.Code, "remaining:", response.Header().Get("RateLimit-Remaining"))
+	}
+	// Output:
+	// 200 remaining: 6000
+	// 200 remaining: 4750
+}

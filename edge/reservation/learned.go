@@ -9,11 +9,9 @@
 // was needed but not reserved. The best fixed reservation is the p/(h+p) quantile of the costs.
 // This package learns it from observed costs.
 //
-// Use the package with an edge.Meter. Admit a request only if Reserve returns at most the meter's
-// remaining budget. Debit the meter while the request runs, and stop at the first denial. Then call
-// Observe with the actual cost. The meter enforces the budget regardless of the reservation. A poor
-// reservation only causes requests to be cut off before they finish, or to be rejected although the
-// budget would have covered them.
+// To let the SDK choose the estimates of its reservations, put an [Estimator] into
+// edge.ReserveOptions. [Learner] and [Predictive] are the algorithms of the ThrottleKit contract that it
+// uses, for one request at a time.
 package reservation
 
 import (

@@ -1,0 +1,201 @@
+package edge
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge/reservation"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// MaxReservationTTL is the largest value of ReserveOptions.TTL.
+const MaxReservationTTL = time.Hour
+
+// ReserveOptions configures a reservation. The zero value is valid.
+type ReserveOptions struct {
+	// TTL is how long the reservation stays open, at most MaxReservationTTL. If it is not settled by then,
+	// its estimates are charged. 0 selects 10 minutes.
+	TTL time.Duration
+	// Estimator, if it is not nil, chooses the estimate of all parts that are not final, and learns from the
+	// real cost of the first of them. The cost that the caller passes is then a prediction, or 0 for none,
+	// and must be the same in all those parts.
+	//
+	// Some real costs will exceed such an estimate, so the limit can be exceeded by the sum of their excesses.
+	Estimator *reservation.Estimator
+}
+
+// Validate returns an error that wraps [ErrInvalid] if TTL is out of range.
+func (o ReserveOptions) Validate() error {
+	if o.TTL < 0 || o.TTL > MaxReservationTTL {
+		return fmt.Errorf("TTL: got %v, want 0 to %v: %w", o.TTL, MaxReservationTTL, ErrInvalid)
+	}
+	return nil
+}
+
+// Reserve sets n units of the named key aside for a request whose real cost is known only when it has
+// ended. A value below 1 counts as 1. The result is never nil. See [ReserveAll].
+func (l *Limiter) Reserve(ctx context.Context, key string, n int64, o ReserveOptions) (*Reservation, error) {
+	return l.WithPlan("").Reserve(ctx, key, n, o)
+}
+
+// Reserve is like [Limiter.Reserve].
+func (p PlanLimiter) Reserve(ctx context.Context, key string, n int64, o ReserveOptions) (*Reservation, error) {
+	return ReserveAll(ctx, o, Part{Limiter: p.limiter, Key: key, Cost: n, Plan: p.plan})
+}
+
+// Reserve is like [Limiter.Reserve]. Unlike a debit, the estimate must fit into what is left of the budget.
+func (m *Meter) Reserve(ctx context.Context, key string, n int64, o ReserveOptions) (*Reservation, error) {
+	return m.limiter.Reserve(ctx, key, n, o)
+}
+
+// Reserve is like [Meter.Reserve].
+func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOptions) (*Reservation, error) {
+	return p.meter.limiter.WithPlan(p.plan).Reserve(ctx, key, n, o)
+}
+
+// ReserveAll sets the estimated costs of one request aside under 1 to MaxParts limiters of the same Edge,
+// under all of them or none. A part that is [Part.Final] is charged at once. If no real cost exceeds its
+// estimate, no limit is exceeded. The limiter of any part may name a token budget. A part under a leaky
+// bucket must be final, and two parts must not have the same policy and key.
+//
+// The result is never nil, and its Allowed says whether the request may proceed. Call [Reservation.Settle]
+// when the request has ended. ReserveAll is safe for concurrent use.
+//
+// The cluster makes every reservation, which takes one round trip; an edge makes none from its leases.
+// ReserveAll retries for up to Config.UnavailableAfter, and reserves once however often it retries. It
+// returns the errors of [Key.Check], and [ErrExhausted] if the caller has too many open reservations. If ctx
+// ends first, the edge releases the reservation when the cluster's response arrives. If no response arrives,
+// the cluster may have made a reservation, which it charges when the TTL ends.
+//
+// A request that only [FailOpen] or Config.Shadow allows has no reservation. Its ID is empty, and neither
+// its estimate nor its real cost is charged.
+func ReserveAll(ctx context.Context, o ReserveOptions, parts ...Part) (*Reservation, error) {
+	r := &Reservation{estimator: o.Estimator}
+	s, err := newStack(nil, parts)
+	if err = cmp.Or(err, o.Validate()); err == nil {
+		err = r.chooseEstimate(s)
+	}
+	if err != nil {
+		r.StackDecision = StackDecision{Binding: -1, Parts: make([]Decision, len(parts))}
+		return r, fmt.Errorf("reserve: %w", err)
+	}
+	r.edge = s[0].Limiter.edge
+	valid := s.lookUpKeys(r.edge)
+	for i := range s {
+		r.parts, r.Estimates = append(r.parts, s[i].Part), append(r.Estimates, s[i].Cost)
+	}
+	if valid {
+		r.reserveAtCluster(ctx, s, o.TTL)
+	}
+	r.StackDecision, err = s.result()
+	return r, err
+}
+
+// chooseEstimate replaces the predictions in s with the estimate of r.estimator, if there is one.
+func (r *Reservation) chooseEstimate(s stack) error {
+	first := slices.IndexFunc(s, func(c charge) bool { return !c.Final })
+	if r.estimator == nil || first < 0 {
+		r.estimator = nil
+		return nil
+	}
+	prediction := s[first].Cost
+	r.estimate = r.estimator.Estimate(prediction)
+	for i := range s {
+		switch {
+		case s[i].Final:
+		case s[i].Cost != prediction:
+			return fmt.Errorf("parts %d and %d have different predictions for one Estimator: %w", first, i, ErrInvalid)
+		default:
+			s[i].Cost = r.estimate.Cost
+		}
+	}
+	return nil
+}
+
+// reserveAtCluster requests the reservation for s, and records each part's decision in s.
+func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, ttl time.Duration) {
+	e, sentAt := r.edge, r.edge.now()
+	req := &tkcoordv1.ReserveRequest{
+		TtlMs: (ttl + time.Millisecond - 1).Milliseconds(), IdempotencyKey: rand.Text(), MaxDelayMs: s.maxDelay(ctx),
+	}
+	for _, p := range r.parts {
+		req.Parts = append(req.Parts, &tkcoordv1.ReservationPart{
+			Policy: p.Limiter.policy, Key: p.Key, Cost: p.Cost, Plan: p.Plan, Final: p.Final,
+		})
+	}
+	res, err := r.sendReserve(ctx, req)
+	if err == nil && len(res.Parts) != len(s) {
+		err = fmt.Errorf("the node decided %d of %d parts: %w", len(res.Parts), len(s), ErrUnsupported)
+	}
+	delay := time.Duration(min(res.GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
+	if err == nil && !e.awaitTurn(ctx, delay) {
+		go r.release(ctx, res.Id)
+		err = cmp.Or(ctx.Err(), ErrClosed)
+	}
+	if err != nil {
+		for i := range s {
+			s[i].fail(err)
+			s[i].err = nil
+		}
+		// The cluster's error is about the whole request, so it is reported once.
+		s[s.binding()].err = fmt.Errorf("reserve %q under policy %q: %w", abbreviate(s[0].Key), abbreviate(s[0].Limiter.policy), err)
+		return
+	}
+	for i := range s {
+		s[i].Decision = s[i].Limiter.decodeDecision(new(tkcoordv1.BatchResult), i, res.Parts[i])
+	}
+	if res.Id == "" {
+		s.recordDecisions(sentAt, false) // The denial of an estimate says nothing about checks and debits.
+		return
+	}
+	r.ID, r.ExpiresAt = res.Id, time.UnixMilli(res.ExpiresAtMs)
+	for i := range s {
+		s[i].Limiter.admitted.Add(s[i].Cost)
+	}
+}
+
+// sendReserve sends req, and waits for the response until ctx ends. The call outlasts ctx, because the
+// cluster may already have made the reservation, and only the response has the ID that can release it.
+func (r *Reservation) sendReserve(ctx context.Context, req *tkcoordv1.ReserveRequest) (*tkcoordv1.ReserveResponse, error) {
+	if err := cmp.Or(ctx.Err(), r.edge.knownError()); err != nil {
+		return nil, err
+	}
+	type result struct {
+		res *tkcoordv1.ReserveResponse
+		err error
+	}
+	done := make(chan result)
+	go func() {
+		res, err := callReservations(ctx, r.edge, req, tkcoordv1.ReservationsClient.Reserve)
+		select {
+		case done <- result{res, err}:
+		case <-ctx.Done():
+			r.release(ctx, res.GetId())
+		}
+	}()
+	select {
+	case got := <-done:
+		return got.res, got.err
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// release gives back the estimates of a reservation whose request will not run. id may be empty.
+func (r *Reservation) release(ctx context.Context, id string) {
+	if id == "" {
+		return
+	}
+	costs := make([]int64, len(r.parts))
+	for i, p := range r.parts {
+		if p.Final {
+			costs[i] = p.Cost
+		}
+	}
+	_ = r.edge.Settle(ctx, id, costs...) // After a failure, the reservation expires.
+}

@@ -1,0 +1,177 @@
+package edge
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge/reservation"
+)
+
+// A Reservation is the result of [ReserveAll] or [Limiter.Reserve]. Its methods are safe for concurrent
+// use, also if the request was denied. Its fields must not be modified.
+type Reservation struct {
+	StackDecision
+	// ID names the reservation in [Edge.Settle]. It is empty unless the cluster has allowed the request.
+	ID string
+	// ExpiresAt is when the estimates are charged unless the reservation has been settled, on the cluster
+	// clock. It is zero if ID is empty.
+	ExpiresAt time.Time
+	// Estimates has the cost that was requested for each part.
+	Estimates []int64
+
+	edge  *Edge
+	parts []Part
+	// estimator is nil unless it has chosen estimate.
+	estimator *reservation.Estimator
+	estimate  reservation.Estimate
+
+	// mu guards the remaining fields. It is not held during calls to the cluster.
+	mu sync.Mutex
+	// reported has the latest real costs that the caller has named and the cluster has not refused, or is nil.
+	reported []int64
+	// ended is true if the reservation is known to be settled or expired.
+	ended bool
+}
+
+// Report records the real costs for a later call of [Reservation.Settle] without arguments. It replaces the
+// costs of earlier calls, so a stream can report its running total. It does not contact the cluster.
+func (r *Reservation) Report(costs ...int64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.reported = slices.Clone(costs)
+}
+
+// Settle ends the reservation with the real costs of its request, like [Edge.Settle], and returns the same
+// errors. It works even if ctx has ended. It does nothing if ID is empty.
+//
+// Without costs, Settle is meant to be deferred. It does nothing if the reservation has been settled.
+// Otherwise it uses the costs of the latest Report, or of a Settle that got no response. If there are none,
+// or if they are invalid, it charges the estimates, because the request may have used them.
+func (r *Reservation) Settle(ctx context.Context, costs ...int64) error {
+	if len(costs) > 0 {
+		return r.settle(ctx, costs, true)
+	}
+	r.mu.Lock()
+	reported, ended := r.reported, r.ended
+	r.mu.Unlock()
+	if ended {
+		return nil
+	}
+	if len(reported) == 0 {
+		return r.settle(ctx, r.Estimates, false)
+	}
+	err := r.settle(ctx, reported, true)
+	if errors.Is(err, ErrInvalid) {
+		return errors.Join(err, r.settle(ctx, r.Estimates, false))
+	}
+	return err
+}
+
+// settle sends costs to the cluster. isReal is false if they are only the estimates.
+func (r *Reservation) settle(ctx context.Context, costs []int64, isReal bool) (err error) {
+	if !r.Allowed {
+		return nil
+	}
+	if r.ID != "" {
+		err = r.edge.Settle(ctx, r.ID, costs...)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	switch {
+	case errors.Is(err, ErrInvalid):
+		if slices.Equal(r.reported, costs) {
+			r.reported = nil
+		}
+	case errors.Is(err, ErrSettled), errors.Is(err, ErrUnknownReservation):
+		r.ended = true
+	case err == nil, errors.Is(err, ErrExpired):
+		if !r.ended && isReal {
+			r.observe(costs)
+		}
+		r.ended = true
+		r.dropDenials()
+	case isReal:
+		r.reported = slices.Clone(costs)
+	}
+	return err
+}
+
+// observe passes the real cost of the first part that is not final to the estimator, if there is one.
+func (r *Reservation) observe(costs []int64) {
+	if r.estimator != nil {
+		first := slices.IndexFunc(r.parts, func(p Part) bool { return !p.Final })
+		r.estimator.Observe(r.estimate, costs[min(first, len(costs)-1)])
+	}
+}
+
+// dropDenials makes the edge forget the denials of checks that the reservation may have caused.
+func (r *Reservation) dropDenials() {
+	for _, p := range r.parts {
+		if k := p.Limiter.keys.find(p.Key); k != nil && !p.Final {
+			if denial := k.denial.Load(); denial != nil && denial.Reason == ReasonReserved {
+				k.denial.CompareAndSwap(denial, nil)
+			}
+		}
+	}
+}
+
+// Settle ends the reservation with the given ID, which another process with the same credentials may have
+// made. costs has the real cost of each part, which may be 0; that of a final part must be its original
+// cost. A single cost stands for all parts that are not final, if their estimates are equal. A cost below its
+// estimate gives the difference back. A cost above it is charged in full, even beyond the limit.
+//
+// Settle uses only the values of ctx, so it works after a client has disconnected. It retries for up to
+// Config.UnavailableAfter, and may be repeated with the same costs. After [ErrUnavailable] or [ErrClosed] the
+// reservation may or may not be settled. After [ErrInvalid], [ErrUnknownReservation], [ErrSettled] or
+// [ErrExpired], nothing has changed. Neither Config.Fail nor Config.Shadow applies.
+func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) error {
+	if !printable(id) {
+		return fmt.Errorf("settle %q: %w", abbreviate(id), ErrUnknownReservation)
+	}
+	res, err := callReservations(ctx, e, &tkcoordv1.SettleRequest{Id: id, Costs: costs}, tkcoordv1.ReservationsClient.Settle)
+	if err == nil && res.Late {
+		err = ErrExpired
+	}
+	if err != nil {
+		return fmt.Errorf("settle %q: %w", abbreviate(id), err)
+	}
+	return nil
+}
+
+// callReservations sends req with the RPC method call, and retries it at other nodes. It ignores the end of
+// ctx, and fails with ErrClosed once the edge has closed its connections.
+func callReservations[Q, R any](
+	ctx context.Context, e *Edge, req Q, call func(tkcoordv1.ReservationsClient, context.Context, Q, ...grpc.CallOption) (R, error),
+) (none R, _ error) {
+	if e.nodes == nil {
+		return none, fmt.Errorf("an edge without connections has no reservations: %w", ErrRefused)
+	}
+	return retryCall(context.WithoutCancel(ctx), &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (R, error) {
+		return callService(ctx, e.nodes, req, tkcoordv1.NewReservationsClient, call)
+	})
+}
+
+// reservationKey is the context key of a *Reservation.
+type reservationKey struct{}
+
+// WithReservation returns a context that carries r for [ReportCost]. The middleware calls it.
+func WithReservation(ctx context.Context, r *Reservation) context.Context {
+	return context.WithValue(ctx, reservationKey{}, r)
+}
+
+// ReportCost calls [Reservation.Report] on the innermost reservation in ctx, and reports whether there is one.
+// A handler behind edgehttp.Reserve or edgegrpc.Reserve calls it with the request's total cost so far.
+func ReportCost(ctx context.Context, costs ...int64) bool {
+	r, ok := ctx.Value(reservationKey{}).(*Reservation)
+	if ok {
+		r.Report(costs...)
+	}
+	return ok
+}
