@@ -31,10 +31,15 @@ type Part struct {
 // A CheckRequest is the body of a check.
 type CheckRequest struct {
 	Part
-	Also       []Part `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are charged, or none."`
-	AnyOf      bool   `json:"any_of,omitempty" doc:"Allow the request if any part has enough units, and charge each part that has."`
-	SelfPaced  bool   `json:"self_paced,omitempty" doc:"Under a leaky bucket, respond at once; the caller waits for delay_ms."`
-	MaxDelayMs int64  `json:"max_delay_ms,omitempty" minimum:"1" maximum:"3600000" doc:"Under a leaky bucket, the longest acceptable wait."`
+	Also  []Part `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are charged, or none."`
+	AnyOf bool   `json:"any_of,omitempty" doc:"Allow the request if any part has enough units, and charge each part that has."`
+	Pacing
+}
+
+// Pacing says how a request waits for its turn under a leaky bucket.
+type Pacing struct {
+	SelfPaced  bool  `json:"self_paced,omitempty" doc:"Under a leaky bucket, respond at once; the caller waits for delay_ms."`
+	MaxDelayMs int64 `json:"max_delay_ms,omitempty" minimum:"1" maximum:"3600000" doc:"Under a leaky bucket, the longest acceptable wait."`
 }
 
 func (r *CheckRequest) toProto() *throttlekitv1.CheckRequest {

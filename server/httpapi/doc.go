@@ -18,7 +18,8 @@
 //  1. server.go has the listener and the routing, and operation.go declares operations.
 //  2. guard.go and browser.go decide which requests reach an operation, and json.go decodes them.
 //  3. problem.go converts errors.
-//  4. check.go, permits.go, keys.go, policies.go, status.go and auth.go have the operations.
+//  4. check.go, reservations.go, permits.go, keys.go, policies.go, status.go and auth.go have the
+//     operations.
 //
 // This package is not a stable API.
 package httpapi

@@ -140,6 +140,7 @@ func (s *Server) newRouter() *http.ServeMux {
 	api := newAPI(mux)
 	api.UseMiddleware(s.guard)
 	s.addChecks(api)
+	s.addReservations(api)
 	s.addPermits(api)
 	addKeys(api)
 	addPolicies(api)

@@ -1,0 +1,129 @@
+package httpapi
+
+import (
+	"context"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/danielgtaylor/huma/v2"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"google.golang.org/grpc/status"
+)
+
+// A ReservedPart is the estimated cost of a request under one policy.
+type ReservedPart struct {
+	Part
+	Final bool `json:"final,omitempty" doc:"True if cost is the real cost, such as 1 under a limit on requests. It is charged at once."`
+}
+
+// A ReserveRequest is the body of a check, with the fields that only a reservation has.
+type ReserveRequest struct {
+	ReservedPart
+	Also  []ReservedPart `json:"also,omitempty" maxItems:"63" doc:"Further limits on the same request. All parts are reserved, or none."`
+	TTLMs int64          `json:"ttl_ms,omitempty" minimum:"1" maximum:"3600000" default:"600000" doc:"When the estimates are charged."`
+	AnyOf bool           `json:"any_of,omitempty" doc:"It must be false, because a reservation needs all of its parts."`
+	Pacing
+}
+
+// A ReserveResponse is the answer to a reservation.
+type ReserveResponse struct {
+	CheckResponse
+	ID          string `json:"id,omitempty" doc:"Names the reservation in its settlement, at any node. A denial has no id."`
+	ExpiresAtMs int64  `json:"expires_at_ms,omitempty" doc:"When the estimates are charged, unless the reservation has been settled."`
+}
+
+// A SettleRequest has the real costs of a reservation, in exactly one of its fields.
+type SettleRequest struct {
+	Cost  *int64  `json:"cost,omitempty" minimum:"0" maximum:"9007199254740991" doc:"The real cost of all parts that are not final."`
+	Costs []int64 `json:"costs,omitempty" minItems:"1" maxItems:"64" doc:"Instead of cost, the real cost of each part, final or not."`
+}
+
+// A Settlement is the answer to a settlement.
+type Settlement struct {
+	Costs    []int64 `json:"costs" doc:"The cost that was charged for each part."`
+	Repeated bool    `json:"repeated" doc:"True if the reservation had been settled with the same costs. Nothing has changed."`
+	Late     bool    `json:"late" doc:"True if the reservation had expired, and was charged its estimates. Nothing has changed."`
+}
+
+type settleInput struct {
+	ID   string `path:"id" minLength:"1" doc:"The id from the response that made the reservation."`
+	Body SettleRequest
+}
+
+func (s *Server) addReservations(api huma.API) {
+	const tag = "Reservations"
+	register(api, operation{
+		method: http.MethodPost, path: "/v1/reservations", id: "reserve", tag: tag, rpc: tkcoordv1.Reservations_Reserve_FullMethodName,
+		summary:     "Set the estimated cost of a request aside",
+		description: "A denied request reserves nothing, and also has the status 200. An unsettled reservation is charged when it expires.",
+	}, s.reserve)
+	register(api, operation{
+		method: http.MethodPost, path: "/v1/reservations/{id}/settle", id: "settle", tag: tag,
+		rpc: tkcoordv1.Reservations_Settle_FullMethodName, summary: "End a reservation with the real cost",
+		description: "A smaller cost gives the difference back, and a larger one is charged in full. It is safe to retry.",
+	}, settle)
+}
+
+func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*response[ReserveResponse], error) {
+	b := &in.Body
+	if b.AnyOf {
+		return nil, invalidf("any_of: got true, but a reservation needs all of its parts")
+	}
+	parts := append([]ReservedPart{b.ReservedPart}, b.Also...)
+	res, err := call[tkcoordv1.ReserveResponse](ctx, tkcoordv1.Reservations_Reserve_FullMethodName, &tkcoordv1.ReserveRequest{
+		TtlMs: b.TTLMs, MaxDelayMs: b.MaxDelayMs,
+		Parts: convertAll(parts, func(p ReservedPart) *tkcoordv1.ReservationPart {
+			return &tkcoordv1.ReservationPart{Policy: p.Policy, Key: p.Key, Plan: p.Plan, Cost: p.Cost, Final: p.Final}
+		}),
+	})
+	if err != nil {
+		return nil, err
+	}
+	out := ReserveResponse{CheckResponse: CheckResponse{Decision: s.decisionOf(res.Decision)}, ID: res.Id, ExpiresAtMs: res.ExpiresAtMs}
+	if len(parts) > 1 {
+		out.BindingPolicy = res.BindingPolicy
+		for i, d := range res.Parts {
+			out.Parts = append(out.Parts, PartDecision{parts[i].Subject, s.decisionOf(d)})
+		}
+	}
+	if out.DelayMs > 0 && !b.SelfPaced {
+		if err := s.awaitTurn(ctx, &out.CheckResponse); err != nil {
+			return nil, err
+		}
+	}
+	return &response[ReserveResponse]{out}, nil
+}
+
+// awaitTurn holds a response for the delay that a leaky bucket has imposed, as the gRPC handler of a check
+// does. If the node shuts down first, the response keeps the rest of the delay for the caller.
+func (s *Server) awaitTurn(ctx context.Context, out *CheckResponse) error {
+	begin := time.Now()
+	select {
+	case <-time.After(duration(out.DelayMs)):
+	case <-s.draining.Done():
+	case <-ctx.Done():
+		return status.FromContextError(ctx.Err()).Err()
+	}
+	waited := time.Since(begin).Milliseconds()
+	out.DelayMs = max(0, out.DelayMs-waited)
+	for i := range out.Parts {
+		out.Parts[i].DelayMs = max(0, out.Parts[i].DelayMs-waited)
+	}
+	return nil
+}
+
+func settle(ctx context.Context, in *settleInput) (*response[Settlement], error) {
+	req := &tkcoordv1.SettleRequest{Id: strings.ToValidUTF8(in.ID, "?"), Costs: in.Body.Costs}
+	if (in.Body.Cost == nil) == (in.Body.Costs == nil) {
+		return nil, invalidf("the body must have either cost, or costs with one element for each part")
+	}
+	if in.Body.Cost != nil {
+		req.Costs = []int64{*in.Body.Cost}
+	}
+	res, err := call[tkcoordv1.SettleResponse](ctx, tkcoordv1.Reservations_Settle_FullMethodName, req)
+	if err != nil {
+		return nil, err
+	}
+	return &response[Settlement]{Settlement{Costs: res.Costs, Repeated: res.Repeated, Late: res.Late}}, nil
+}

@@ -1,0 +1,68 @@
+package httpapi_test
+
+import (
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// settlePath returns the path that settles the reservation in r.
+func (r reply) settlePath() string {
+	return "/v1/reservations/" + strings.Trim(r.want(200, "allowed=true").field("id"), `"`) + "/settle"
+}
+
+func TestReservations(t *testing.T) {
+	run(t, func(c client) {
+		const reserve, ann = "/v1/reservations", `{"policy": "tokens", "key": "ann", "cost": 60}`
+		retry := c.with("Idempotency-Key: call-1")
+		settle := retry.post(reserve, ann).want(200, "remaining=40").settlePath()
+		if again := retry.post(reserve, ann).settlePath(); again != settle {
+			c.t.Errorf("a retry got %s, want %s", again, settle)
+		}
+		c.post(reserve, ann).want(200, "allowed=false", `reason="RESERVED"`)
+		for _, body := range []string{`{}`, `{"cost": -1}`, `{"costs": [-1]}`, `{"costs": [1, 2]}`, `{"cost": 1, "costs": [1]}`} {
+			c.post(settle, body).want(422)
+		}
+		c.post("/v1/reservations/none/settle", `{"cost": 1}`).want(404, `reason="UNKNOWN_RESERVATION"`)
+		c.post("/v1/reservations/%FF/settle", `{"cost": 1}`).want(404, `reason="UNKNOWN_RESERVATION"`)
+		c.post("/v1/reservations/"+strings.Repeat("x", 999)+"/settle", `{"cost": 1}`).want(404, `reason="UNKNOWN_RESERVATION"`)
+		for i, n := range c.cluster.Nodes {
+			other := c.with()
+			other.url = n.APIURL()
+			other.post(settle, `{"cost": 0}`).want(200, "costs=[0]", "late=false", "repeated="+strconv.FormatBool(i > 0))
+		}
+		c.post(settle, `{"cost": 1}`).want(409, `reason="ALREADY_SETTLED"`)
+		c.post("/v1/peek", `{"policy": "tokens", "key": "ann"}`).want(200, "remaining=100")
+
+		const stack = `{"policy": "api", "key": "bob", "final": true, "ttl_ms": 1000, "also": [{"policy": "tokens", "key": "bob", "cost": 30}]}`
+		c.post(c.post(reserve, stack).want(200, "parts.1.remaining=70").settlePath(), `{"cost": 10}`).want(200, "costs=[1,10]")
+		c.post(c.post(reserve, stack).settlePath(), `{"costs": [1, 40]}`).want(200, "costs=[1,40]")
+		settle = c.post(reserve, stack).settlePath()
+		time.Sleep(2 * time.Second)
+		c.post(settle, `{"cost": 1}`).want(200, "late=true", "costs=[1,30]")
+		c.post(reserve, stack).want(200, "allowed=false", `binding_policy="tokens"`, `reason="LIMIT"`)
+		c.wantRemaining("bob", 7)
+
+		c.post(reserve, `{"policy": "api", "key": "bob", "any_of": true}`).want(422)
+		c.post(reserve, `{"policy": "api", "key": "bob", "cost": -1}`).want(422)
+		c.post(reserve, `{"policy": "deploy", "key": "bob"}`).want(422)
+		c.post(reserve, `{"policy": "none", "key": "bob"}`).want(404)
+	}, servertest.WithNodes(3))
+}
+
+func TestReservationWaitsForItsTurn(t *testing.T) {
+	run(t, func(c client) {
+		c.cluster.ApplyPolicies("version: 2\nlimiters:\n  paced: {strategy: leakyBucket, ratePerSec: 1, maxQueueMs: 5000}\n")
+		const paced = `{"policy": "paced", "key": "k", "final": true`
+		for i, rest := range []string{`}`, `}`, `, "self_paced": true}`} {
+			begin := time.Now()
+			c.post("/v1/reservations", paced+rest).want(200, "allowed=true")
+			if waited := time.Since(begin); (waited > 900*time.Millisecond) != (i == 1) {
+				c.t.Errorf("request %d waited for %v", i, waited)
+			}
+		}
+	})
+}
