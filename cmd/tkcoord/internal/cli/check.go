@@ -102,9 +102,19 @@ type partReport struct {
 	Plan   string `json:"plan,omitempty"`
 }
 
-// newCheckReport returns a report without decisions. args are pairs of policy and key. costs has
-// either one cost for all pairs or one cost for each pair, and so has plans unless it is empty.
+// newCheckReport returns a report without decisions. See parseParts for the arguments.
 func newCheckReport(args []string, costs []int64, plans []string) (*checkReport, error) {
+	parts, err := parseParts(args, costs, plans)
+	if err != nil {
+		return nil, err
+	}
+	p := parts[0]
+	return &checkReport{Policy: p.Policy, Key: p.Key, N: p.N, Plan: p.Plan, Also: parts[1:], Decisions: []decisionReport{}}, nil
+}
+
+// parseParts returns the parts of a request. args are pairs of policy and key. costs has either one cost
+// for all pairs or one cost for each pair, and so has plans unless it is empty.
+func parseParts(args []string, costs []int64, plans []string) ([]partReport, error) {
 	parts := make([]partReport, len(args)/2)
 	switch {
 	case len(args)%2 != 0:
@@ -122,7 +132,7 @@ func newCheckReport(args []string, costs []int64, plans []string) (*checkReport,
 			return nil, err
 		}
 	}
-	return &checkReport{Policy: args[0], Key: args[1], N: costs[0], Plan: plans[0], Also: parts[1:], Decisions: []decisionReport{}}, nil
+	return parts, nil
 }
 
 // checkAtCluster sends repeat checks to the cluster, one after the other, and adds the decisions to

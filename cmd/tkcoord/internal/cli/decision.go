@@ -20,7 +20,7 @@ import (
 )
 
 // This file has peek, forecast and debit, and the code that they share with check, admit and
-// reserve. All of these commands call the public ThrottleKit services, as an application would.
+// reserve. All of these commands call the public services, as an application would.
 
 // A decisionReport is the JSON form of a decision.
 type decisionReport struct {

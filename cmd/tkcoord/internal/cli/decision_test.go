@@ -124,6 +124,24 @@ func TestTry(t *testing.T) {
 			t.Errorf("key get prints\n%s", r.stdout)
 		}
 	})
+	t.Run("reserve and settle", func(t *testing.T) {
+		var r reserveReport
+		c.on("reserve", "api", "r", "tokens", "r", "-n", "1,70", "--final", "api", "-o", "json").json(t, &r)
+		c.on("reserve", "tokens", "r", "-n", "70").wants(t, exitNo, "")
+		c.on("settle", r.ID, "2", "10").wants(t, exitFailed, `tkcoord: settle: .*\n`)
+		for _, want := range []string{"settled: charged 1 10\n", "already settled: charged 1 10\n"} {
+			if got := c.on("settle", r.ID, "10").stdout; got != want {
+				t.Errorf("got %q, want %q", got, want)
+			}
+		}
+		c.on("settle", r.ID, "11").wants(t, exitFailed, `tkcoord: settle: .*other costs.*\n`)
+		id := strings.TrimSpace(c.on("reserve", "tokens", "r", "-n", "90", "--quiet").stdout)
+		c.on("settle", id, "0").wants(t, exitDone, "")
+		c.on("settle", "none", "0").wants(t, exitFailed, `tkcoord: settle: .*\n`)
+		c.on("settle", id, "x").wants(t, exitUsage, `tkcoord: settle: COST: got "x", .*\n`)
+		c.on("reserve", "tokens", "r", "--ttl", "2h").wants(t, exitUsage, `tkcoord: reserve: --ttl: .*\n`)
+		c.on("reserve", "tokens", "r", "--final", "api").wants(t, exitUsage, `tkcoord: reserve: --final: .*\n`)
+	})
 	t.Run("debit", func(t *testing.T) {
 		var d decisionReport
 		c.on("debit", "tokens", "a", "-n", "150", "-o", "json").json(t, &d)
@@ -133,22 +151,22 @@ func TestTry(t *testing.T) {
 		c.on("debit", "tokens", "a").wants(t, exitNo, "")
 		c.on("debit", "api", "a").wants(t, exitFailed, `tkcoord: debit: policy "api" does not support debit\n`)
 	})
-	t.Run("reserve", func(t *testing.T) {
-		var l reserveReport
-		c.on("reserve", "global", "--want", "8", "-o", "json").json(t, &l)
+	t.Run("fleet-lease", func(t *testing.T) {
+		var l fleetLeaseReport
+		c.on("fleet-lease", "global", "--want", "8", "-o", "json").json(t, &l)
 		if l.Capacity != 8 || l.Limit != 10 || l.ExpiryMs < time.Now().UnixMilli() {
 			t.Errorf("got %+v", l)
 		}
-		r := c.on("reserve", "global", "--want", "8")
+		r := c.on("fleet-lease", "global", "--want", "8")
 		r.wants(t, exitDone, "")
 		if l := r.lines(); len(l) != 2 || l[1][0] != "2" {
 			t.Errorf("got %s", r.stdout)
 		}
-		c.on("reserve", "global").wants(t, exitNo, "")
-		c.on("reserve", "global", "--domain", "other").wants(t, exitDone, "")
-		c.on("reserve", "api").wants(t, exitFailed,
-			`tkcoord: reserve: fleet: no leasable policy "api"; leasable policies: "global" \(.*\)\n`)
-		c.on("reserve", "global", "--want", "0").wants(t, exitUsage, `tkcoord: reserve: --want: got 0, .*\n`)
+		c.on("fleet-lease", "global").wants(t, exitNo, "")
+		c.on("fleet-lease", "global", "--domain", "other").wants(t, exitDone, "")
+		c.on("fleet-lease", "api").wants(t, exitFailed,
+			`tkcoord: fleet-lease: fleet: no leasable policy "api"; leasable policies: "global" \(.*\)\n`)
+		c.on("fleet-lease", "global", "--want", "0").wants(t, exitUsage, `tkcoord: fleet-lease: --want: got 0, .*\n`)
 	})
 }
 
@@ -187,10 +205,10 @@ func TestAdmit(t *testing.T) {
 	c.on("admit").wants(t, exitUsage, `tkcoord: admit: want POLICY and an optional KEY, .*\n`)
 }
 
-func TestReserveWithoutFederated(t *testing.T) {
+func TestFleetLeaseWithoutFederated(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, onePolicy)
-	c.on("reserve", "api").wants(t, exitFailed, `tkcoord: reserve: no policy of the cluster is federated \(.*\)\n`)
+	c.on("fleet-lease", "api").wants(t, exitFailed, `tkcoord: fleet-lease: no policy of the cluster is federated \(.*\)\n`)
 }
 
 // A command fails if the cluster could not decide, regardless of the node's fail mode.

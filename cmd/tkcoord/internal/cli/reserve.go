@@ -3,56 +3,56 @@ package cli
 import (
 	"context"
 	"crypto/rand"
-	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 )
-
-// reserveFlags are the flags of tkcoord reserve.
-type reserveFlags struct {
-	want       int64
-	domain     string
-	secretFile string
-}
 
 // A reserveReport is the JSON output of tkcoord reserve.
 type reserveReport struct {
-	Policy         string `json:"policy"`
-	Domain         string `json:"domain"`
-	Wants          int64  `json:"wants"`
-	Capacity       int64  `json:"capacity"`
-	ExpiryMs       int64  `json:"expiry_ms"`
-	RefreshAfterMs int64  `json:"refresh_interval_ms"`
-	RetryAfterMs   int64  `json:"retry_after_ms"`
-	Limit          int64  `json:"limit"`
+	decisionReport
+	// ID and ExpiresAtMs are absent if the request was denied.
+	ID          string `json:"id,omitempty"`
+	ExpiresAtMs int64  `json:"expires_at_ms,omitempty"`
+}
+
+// reserveFlags are the flags of tkcoord reserve.
+type reserveFlags struct {
+	costs        []int64
+	plans, final []string
+	ttl          time.Duration
+	quiet        bool
 }
 
 func newReserveCommand(a *cli) *cobra.Command {
-	f := reserveFlags{want: 1}
+	f := reserveFlags{costs: []int64{1}, ttl: 10 * time.Minute}
 	cmd := &cobra.Command{
-		Use:     "reserve POLICY",
+		Use:     "reserve POLICY KEY [POLICY KEY]...",
 		GroupID: groupPolicies,
-		Short:   "Take a Fleet lease from a federated policy",
-		Long: `Take a Fleet lease of up to --want units from the current window of a federated
-policy, as a ThrottleKit client that decides locally would. A Fleet lease cannot
-be returned: units that are unspent at the end of the window are lost.
+		Short:   "Set the estimated cost of a request aside",
+		Long: `Set the estimated cost of a request aside, and show the decision with the ID of
+the reservation. Pass the ID and the real cost to tkcoord settle. A reservation
+that is not settled within --ttl is charged in full.
 
-A node serves this call to callers on its own machine or, if it has a Fleet
-secret, to callers that present the secret. The exit code is 3 if no units were
-left.`,
-		Example: `  tkcoord reserve global --want 64
-  tkcoord reserve global --domain tenant-3 --want 64 --addr 10.0.0.1 --fleet-secret-file fleet.secret`,
-		Args:              wantArgs(1, 1, "POLICY"),
+With several policies, the cost is reserved under all of them or under none.
+--final names the policies whose cost is already known, such as a limit on
+requests. Their cost is charged at once.
+
+The exit code is 0 if the request was allowed, and 3 if it was denied.`,
+		Example: `  tkcoord reserve tokens ann -n 4000 --ttl 2m
+  tkcoord reserve api ann tokens ann tokens acme -n 1,4000,4000 --final api
+  id=$(tkcoord reserve tokens ann -n 4000 --quiet)`,
+		Args:              wantArgs(2, -1, "POLICY and KEY"),
 		ValidArgsFunction: a.completePolicies(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := validateAmount("--want", f.want); err != nil {
-				return err
-			}
-			secret, err := loadClientSecret(f.secretFile, "fleet-secret")
+			req, err := f.request(args)
 			if err != nil {
 				return err
 			}
@@ -61,55 +61,143 @@ left.`,
 				return err
 			}
 			defer c.Close()
-			ctx := cmd.Context()
-			if secret != "" {
-				ctx = metadata.AppendToOutgoingContext(ctx, reason.FleetSecretHeader, secret)
+			res, err := callCluster(cmd.Context(), c, retryDeduplicated,
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ReserveResponse, error) {
+					return tkcoordv1.NewReservationsClient(conn).Reserve(ctx, req)
+				})
+			if err != nil {
+				return err
 			}
-			return a.reserve(ctx, c, args[0], f)
+			return a.showReservation(req, res, f.quiet)
 		},
 	}
-	cmd.Flags().Int64Var(&f.want, "want", f.want, "units to request")
-	cmd.Flags().StringVar(&f.domain, "domain", "", "`key` of the budget; the default is the policy's name")
-	registerSecret(cmd.Flags(), &f.secretFile, "fleet-secret", "fleet-secret")
+	cmd.Flags().Int64SliceVarP(&f.costs, "cost", "n", f.costs, "estimated `units`, or a list with one estimate per policy")
+	cmd.Flags().StringSliceVar(&f.plans, "plan", nil, "`name` of the plan that sets the key's limit, or a list with one per policy")
+	cmd.Flags().StringSliceVar(&f.final, "final", nil, "`policies` whose cost is known, and is charged at once")
+	cmd.Flags().DurationVar(&f.ttl, "ttl", f.ttl, "time after which an unsettled reservation is charged in full")
+	cmd.Flags().BoolVarP(&f.quiet, "quiet", "q", false, "print only the ID")
 	return cmd
 }
 
-func (a *cli) reserve(ctx context.Context, c *client, policy string, f reserveFlags) error {
-	idempotencyKey := rand.Text()
-	res, err := callCluster(ctx, c, retryDeduplicated,
-		func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.ReserveResponse, error) {
-			res, err := throttlekitv1.NewFleetClient(conn).Reserve(ctx, &throttlekitv1.ReserveRequest{
-				Policy: policy, Wants: f.want, Caller: &throttlekitv1.Caller{Domain: f.domain}, IdempotencyKey: idempotencyKey,
-			})
-			if isServiceMissing(err) {
-				return &throttlekitv1.ReserveResponse{}, nil
-			}
-			return res, err
-		})
-	switch {
-	case err != nil:
-		return err
-	case res.Lease == nil:
-		return hint(errors.New("no policy of the cluster is federated"), "tkcoord policy get shows them")
+// request returns the request for args, which are pairs of policy and key.
+func (f *reserveFlags) request(args []string) (*tkcoordv1.ReserveRequest, error) {
+	parts, err := parseParts(args, f.costs, f.plans)
+	if err != nil {
+		return nil, err
 	}
-	l := res.Lease
-	r := reserveReport{
-		Policy: policy, Domain: f.domain, Wants: f.want, Capacity: l.Capacity, ExpiryMs: l.ExpiryMs,
-		RefreshAfterMs: l.RefreshIntervalMs, RetryAfterMs: l.RetryAfterMs, Limit: l.Limit,
+	if f.ttl < time.Millisecond || f.ttl > edge.MaxReservationTTL {
+		return nil, usagef("--ttl: got %v, want 1ms to %v", f.ttl, edge.MaxReservationTTL)
+	}
+	req := &tkcoordv1.ReserveRequest{TtlMs: f.ttl.Milliseconds(), IdempotencyKey: rand.Text()}
+	for _, p := range parts {
+		req.Parts = append(req.Parts, &tkcoordv1.ReservationPart{Policy: p.Policy, Key: p.Key, Cost: p.N, Plan: p.Plan})
+	}
+	for _, name := range f.final {
+		found := false
+		for _, p := range req.Parts {
+			if p.Policy == name {
+				p.Final, found = true, true
+			}
+		}
+		if !found {
+			return nil, usagef("--final: got %q, want one of the policies of the request", name)
+		}
+	}
+	return req, nil
+}
+
+// showReservation prints the response to req, and returns errNo if it is a denial.
+func (a *cli) showReservation(req *tkcoordv1.ReserveRequest, res *tkcoordv1.ReserveResponse, quiet bool) error {
+	d, err := newDecisionReport(res.Decision)
+	if err != nil {
+		return err
+	}
+	if i := int(res.BindingPart); len(req.Parts) > 1 && i < len(req.Parts) {
+		p := req.Parts[i]
+		d.BoundBy = &partReport{p.Policy, p.Key, p.Cost, p.Plan}
+	}
+	switch {
+	case a.opts.output == formatJSON:
+		err = writeJSON(a.stdout, reserveReport{d, res.Id, res.ExpiresAtMs})
+	case !quiet:
+		err = (&checkReport{Decisions: []decisionReport{d}}).write(a.stdout, a.opts.output)
+		if err == nil && d.Allowed {
+			_, err = fmt.Fprintf(a.stdout, "\nID       %s\nEXPIRES  %s\n", res.Id, formatSeconds(res.ExpiresAtMs))
+		}
+	case d.Allowed:
+		_, err = fmt.Fprintln(a.stdout, res.Id)
+	}
+	if err == nil && !d.Allowed {
+		return errNo
+	}
+	return err
+}
+
+// A settleReport is the JSON output of tkcoord settle.
+type settleReport struct {
+	Costs    []int64 `json:"costs"`
+	Repeated bool    `json:"repeated"`
+	Late     bool    `json:"late"`
+}
+
+func newSettleCommand(a *cli) *cobra.Command {
+	return &cobra.Command{
+		Use:     "settle ID COST...",
+		GroupID: groupPolicies,
+		Short:   "End a reservation with the real cost",
+		Long: `End a reservation with the real cost of its request, which may be 0. A cost below
+the estimate gives the difference back. A cost above it is charged in full.
+
+Give one cost for each policy of the reservation. A single cost stands for all
+policies that were not --final, if their estimates were equal. The command may
+be repeated with the same costs.
+
+The exit code is 3 if the reservation had expired, and was charged its estimate.`,
+		Example: `  tkcoord settle "$id" 1250
+  tkcoord settle "$id" 1 1250 1250`,
+		Args:              wantArgs(2, -1, "ID and COST"),
+		ValidArgsFunction: cobra.NoFileCompletions,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			req := &tkcoordv1.SettleRequest{Id: args[0]}
+			for text := range strings.SplitSeq(strings.Join(args[1:], ","), ",") {
+				cost, err := strconv.ParseInt(text, 10, 64)
+				if err != nil || cost < 0 || cost > int64(escrow.MaxCredits) {
+					return usagef("COST: got %q, want 0 to %d", text, escrow.MaxCredits)
+				}
+				req.Costs = append(req.Costs, cost)
+			}
+			c, err := a.connect(cmd)
+			if err != nil {
+				return err
+			}
+			defer c.Close()
+			res, err := callCluster(cmd.Context(), c, retrySafe,
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.SettleResponse, error) {
+					return tkcoordv1.NewReservationsClient(conn).Settle(ctx, req)
+				})
+			if err != nil {
+				return err
+			}
+			return a.showSettlement(settleReport{res.Costs, res.Repeated, res.Late})
+		},
+	}
+}
+
+// showSettlement prints r, and returns errNo if the settlement came too late.
+func (a *cli) showSettlement(r settleReport) (err error) {
+	outcome := "settled"
+	switch {
+	case r.Late:
+		outcome = "too late, the reservation has expired"
+	case r.Repeated:
+		outcome = "already settled"
 	}
 	if a.opts.output == formatJSON {
 		err = writeJSON(a.stdout, r)
 	} else {
-		var t table
-		t.row("GRANTED", "WANTED", "LIMIT", "EXPIRES", "EXPIRES IN", "RETRY IN")
-		retry := ""
-		if r.Capacity == 0 {
-			retry = formatDuration(r.RetryAfterMs)
-		}
-		t.row(r.Capacity, r.Wants, r.Limit, formatMillis(r.ExpiryMs), formatDuration(r.RefreshAfterMs), retry)
-		err = t.write(a.stdout)
+		_, err = fmt.Fprintf(a.stdout, "%s: charged %s\n", outcome, strings.Trim(fmt.Sprint(r.Costs), "[]"))
 	}
-	if err == nil && r.Capacity == 0 {
+	if err == nil && r.Late {
 		return errNo
 	}
 	return err

@@ -74,9 +74,11 @@ func commands(a *cli) []*cobra.Command {
 		newPeekCommand(a),
 		newForecastCommand(a),
 		newDebitCommand(a),
+		newReserveCommand(a),
+		newSettleCommand(a),
 		newAdmitCommand(a),
 		newLockCommand(a),
-		newReserveCommand(a),
+		newFleetLeaseCommand(a),
 		newCertCommand(a),
 		newVersionCommand(a),
 		newManCommand(),
@@ -95,9 +97,10 @@ several addresses. Each global flag can also be set in the environment, such as
 TKCOORD_TLS_DIR for --tls-dir. A flag takes precedence over the environment.
 
 The exit code is 0 for success, 1 for a failure, 2 for an invalid command line,
-and 3 for a negative result (of check, peek, debit, admit, reserve, lease,
-member safe, refused, cert connected, and policy plan --detailed-exitcode).
-tkcoord lock exits with the code of the command that it runs.`,
+and 3 for a negative result (of check, peek, debit, reserve, settle, admit,
+lease, fleet-lease, member safe, refused, cert connected, and policy plan
+--detailed-exitcode). tkcoord lock exits with the code of the command that it
+runs.`,
 		Example: `  tkcoord status
   tkcoord policy apply -f limits.yaml --addr 10.0.0.1,10.0.0.2,10.0.0.3
   tkcoord check api user-17`,

@@ -44,8 +44,8 @@ func TestCommandLines(t *testing.T) {
 		{"a secret for all to read", "top --secret s3cret", exitUsage,
 			`tkcoord: top: --secret: other users of this machine can read command lines: put the secret into a file and ` +
 				`give --monitor-secret-file, or set TKCOORD_MONITOR_SECRET (see`},
-		{"another one", "reserve p --fleet-secret=s3cret", exitUsage,
-			`tkcoord: reserve: --fleet-secret: other users of this machine can read command lines`},
+		{"another one", "fleet-lease p --fleet-secret=s3cret", exitUsage,
+			`tkcoord: fleet-lease: --fleet-secret: other users of this machine can read command lines`},
 		{"files without their flag", "policy apply -f a b c", exitUsage, `got "b c", want the file as -f b -f c`},
 		{"short and long name", "status -o json --output=table", exitUsage, `tkcoord: status: --output is given more than once`},
 		{"before and after the command", "--timeout 1s status --timeout 2s", exitUsage, `--timeout is given more than once`},
