@@ -34,6 +34,10 @@ limiters:
   hourly: { strategy: fixedWindow, limit: 100, period: 1h }
   tokens: { tokenBudget: { budget: 100000, windowMs: 3600000 } }
   deploy: { concurrency: { minLimit: 1000, maxLimit: 1000 } }
+  llm-requests: { strategy: gcra, limit: 100, period: 2400h }
+  llm-user: { tokenBudget: { budget: 100000, resetCadence: calendar-month } }
+  llm-team: { tokenBudget: { budget: 500000, resetCadence: calendar-month } }
+  llm-org:  { tokenBudget: { budget: 900000, resetCadence: calendar-month } }
 `
 
 const (
