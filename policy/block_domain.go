@@ -9,7 +9,7 @@ import (
 )
 
 var ruleKeys = []string{
-	"policy", "plan", "limit", "deny", "unlimited", "shadow", "shared", "prepaid", "quotaMode", "metadata", "name", "replaces",
+	"policy", "plan", "limit", "deny", "unlimited", "shadow", "shared", "prepaid", "refunds", "quotaMode", "metadata", "name", "replaces",
 }
 
 // domainBlock describes policies that map Envoy's descriptors to rules.
@@ -83,7 +83,7 @@ func (m section) readRule(descriptor string) Rule {
 	r := Rule{
 		Descriptor: ParseDescriptor(descriptor), Policy: m.text("policy"), Name: m.text("name"),
 		Unlimited: m.boolean("unlimited"), Shadow: m.boolean("shadow"), Shared: m.boolean("shared"), Prepaid: m.boolean("prepaid"),
-		Plan: m.text("plan"), QuotaMode: m.boolean("quotaMode"), Metadata: m.text("metadata"),
+		Refunds: m.boolean("refunds"), Plan: m.text("plan"), QuotaMode: m.boolean("quotaMode"), Metadata: m.text("metadata"),
 	}
 	if e := m.find("limit"); e != nil {
 		if n, err := strconv.ParseInt(e.node.value, 10, 64); err == nil && n > 0 {
@@ -141,6 +141,7 @@ func (r *Rule) format() string {
 	add(r.Shadow, "shadow: true")
 	add(r.Shared, "shared: true")
 	add(r.Prepaid, "prepaid: true")
+	add(r.Refunds, "refunds: true")
 	add(r.QuotaMode, "quotaMode: true")
 	add(r.Metadata != "", "metadata: "+strconv.Quote(r.Metadata))
 	add(r.Name != "", "name: "+strconv.Quote(r.Name))

@@ -123,7 +123,7 @@ func (d *ratelimitDomain) readEntries(parent yamlMap, prefix Descriptor) {
 		var limit Policy
 		if y := m.fields["rate_limit"]; y != nil {
 			limit = m.enter(y, m.at.to("rate_limit"), ratelimitLimit).readLimit(&r)
-			r.QuotaMode, r.Metadata = quotaMode, metadata
+			r.QuotaMode, r.Metadata, r.Refunds = quotaMode, metadata, limit.Strategy != ""
 		}
 		if err := r.check(d.seen); err != nil {
 			m.reject(m.line, m.at, "%v", err)

@@ -41,6 +41,8 @@ type Rule struct {
 	Shared bool
 	// Prepaid means that costs are requested in advance, so a denied request is not charged.
 	Prepaid bool
+	// Refunds makes a descriptor with negative hits give units back to its key.
+	Refunds bool
 	// QuotaMode makes the rule one of several alternatives: the rules in this mode deny a request
 	// only if all of them that apply to the request are over their limits.
 	QuotaMode bool
@@ -60,8 +62,8 @@ type Rules string
 const ruleFields = 8
 
 // flags returns the rule's boolean fields. Field i is encoded as the bit 1<<i.
-func (r *Rule) flags() [5]*bool {
-	return [...]*bool{&r.Unlimited, &r.Shadow, &r.Shared, &r.Prepaid, &r.QuotaMode}
+func (r *Rule) flags() [6]*bool {
+	return [...]*bool{&r.Unlimited, &r.Shadow, &r.Shared, &r.Prepaid, &r.QuotaMode, &r.Refunds}
 }
 
 // RulesOf encodes a list of rules.

@@ -42,6 +42,7 @@ func (s *Server) openEnvoy() (err error) {
 		Tier:        s.tier,
 		Peek:        s.rpc.Peek,
 		Consume:     s.rpc.Consume,
+		Refund:      s.rpc.Refund,
 		Record:      s.recorder.StackDecision,
 		Quota:       quotas,
 		Meter:       s.metrics.meter(),

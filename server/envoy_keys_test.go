@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server/servertest"
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 )
 
 // A gateway sends RLS requests for the domain d to the nodes of a cluster in turn.
@@ -117,6 +118,60 @@ func TestEnvoyRulesShareCounts(t *testing.T) {
 		g.exhaust("user=bob", 0, "2 more of 10 per DAY, LIMIT")
 		g.use("org=busy", 100)
 		g.exhaust("org=busy", 310, "10 more of 310 per DAY, LIMIT")
+	})
+}
+
+// refund sends a descriptor with the entry KEY=VALUE and n negative hits, which must get OK.
+func (g *gateway) refund(entry string, n uint64) {
+	g.t.Helper()
+	key, value, _ := strings.Cut(entry, "=")
+	d := &envoyv1.Descriptor{Entries: []*envoyv1.Entry{{Key: key, Value: []byte(value)}}}
+	d.HitsAddend, d.IsNegativeHits = wrapperspb.UInt64(n), true
+	req, res := &envoyv1.RateLimitRequest{Domain: "d", Descriptors: []*envoyv1.Descriptor{d}}, new(envoyv1.RateLimitResponse)
+	ctx, cancel := context.WithTimeout(g.t.Context(), 2*time.Second)
+	defer cancel()
+	g.sent++
+	err := g.conns[g.sent%len(g.conns)].Invoke(ctx, envoyv1.ShouldRateLimit, req, res)
+	if err != nil || res.OverallCode != envoyv1.Code_CODE_OK {
+		g.t.Fatal(res, err)
+	}
+}
+
+func TestEnvoyRefunds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster := servertest.NewCluster(t, dailyRules("user:10", "user=ann:15", "org:1000"), servertest.WithNodes(3))
+		for i, g := range []*gateway{newGateway(t, cluster), newGateway(t, cluster.NewRegion("east"))} {
+			user := fmt.Sprint("user=", i)
+			g.exhaust(user, 0, "10 more of 10 per DAY, LIMIT")
+			g.refund(user, 4)
+			g.exhaust(user, 0, "4 more of 10 per DAY, LIMIT")
+			g.refund(user, 99)
+			g.exhaust(user, 0, "10 more of 10 per DAY, LIMIT")
+			g.refund("user=ann", 99)
+			g.exhaust("user=ann", 0, "15 more of 15 per DAY, LIMIT")
+			org := fmt.Sprint("org=", i)
+			g.use(org, 300) // The nodes lease this key.
+			g.refund(org, 200)
+			g.exhaust(org, 0, "900 more of 1000 per DAY, LIMIT")
+		}
+
+		cluster.ApplyPolicies(`
+version: 2
+limiters:
+  daily: { strategy: fixedWindow, limit: 3, period: 24h }
+  d/:
+    descriptors:
+      "opted": { policy: daily, refunds: true }
+      "plain": { policy: daily }
+`)
+		synctest.Wait()
+		g := newGateway(t, cluster)
+		g.use("plain=k", 3)
+		g.refund("plain=k", 2)
+		g.exhaust("plain=k", 0, "0 more of 3 per DAY, LIMIT")
+		g.refund("opted=k", 2)
+		g.exhaust("opted=k", 0, "2 more of 3 per DAY, LIMIT")
 	})
 }
 

@@ -1973,7 +1973,9 @@ type Rule struct {
 	// over their limits.
 	QuotaMode bool `protobuf:"varint,12,opt,name=quota_mode,json=quotaMode,proto3" json:"quota_mode,omitempty"`
 	// Empty, or a JSON object that Envoy receives while the rule is within its limit.
-	Metadata      string `protobuf:"bytes,13,opt,name=metadata,proto3" json:"metadata,omitempty"`
+	Metadata string `protobuf:"bytes,13,opt,name=metadata,proto3" json:"metadata,omitempty"`
+	// If true, a descriptor with negative hits gives units back to its key.
+	Refunds       bool `protobuf:"varint,14,opt,name=refunds,proto3" json:"refunds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2097,6 +2099,13 @@ func (x *Rule) GetMetadata() string {
 		return x.Metadata
 	}
 	return ""
+}
+
+func (x *Rule) GetRefunds() bool {
+	if x != nil {
+		return x.Refunds
+	}
+	return false
 }
 
 // Sharing says how the tenants of a fair policy share its budget.
@@ -5766,7 +5775,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tunlimited\x18\x01 \x01(\bR\tunlimited\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x14\n" +
 	"\x05burst\x18\x03 \x01(\x03R\x05burst\x12\x16\n" +
-	"\x06weight\x18\x04 \x01(\rR\x06weight\"\xce\x02\n" +
+	"\x06weight\x18\x04 \x01(\rR\x06weight\"\xe8\x02\n" +
 	"\x04Rule\x12\x18\n" +
 	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x17\n" +
@@ -5782,7 +5791,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05limit\x18\v \x01(\x03R\x05limit\x12\x1d\n" +
 	"\n" +
 	"quota_mode\x18\f \x01(\bR\tquotaMode\x12\x1a\n" +
-	"\bmetadata\x18\r \x01(\tR\bmetadata\"\x9f\x01\n" +
+	"\bmetadata\x18\r \x01(\tR\bmetadata\x12\x18\n" +
+	"\arefunds\x18\x0e \x01(\bR\arefunds\"\x9f\x01\n" +
 	"\aSharing\x12\x1c\n" +
 	"\treference\x18\x01 \x01(\bR\treference\x12:\n" +
 	"\aweights\x18\x02 \x03(\v2 .tkcoord.v1.Sharing.WeightsEntryR\aweights\x1a:\n" +

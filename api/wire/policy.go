@@ -71,7 +71,7 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 		w.Rules = append(w.Rules, &tkcoordv1.Rule{
 			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow,
 			Shared: r.Shared, Prepaid: r.Prepaid, Name: r.Name, Replaces: r.Replaces,
-			Plan: r.Plan, Limit: r.Limit, QuotaMode: r.QuotaMode, Metadata: r.Metadata,
+			Plan: r.Plan, Limit: r.Limit, QuotaMode: r.QuotaMode, Metadata: r.Metadata, Refunds: r.Refunds,
 		})
 	}
 	return w
@@ -200,7 +200,7 @@ func rulesFromProto(messages []*tkcoordv1.Rule) policy.Rules {
 			Descriptor: policy.ParseDescriptor(r.GetEntries()), Policy: r.GetPolicy(), Deny: escrow.Millis(r.GetDenyMs()),
 			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Prepaid: r.GetPrepaid(),
 			Name: r.GetName(), Replaces: r.GetReplaces(),
-			Plan: r.GetPlan(), Limit: r.GetLimit(), QuotaMode: r.GetQuotaMode(), Metadata: r.GetMetadata(),
+			Plan: r.GetPlan(), Limit: r.GetLimit(), QuotaMode: r.GetQuotaMode(), Metadata: r.GetMetadata(), Refunds: r.GetRefunds(),
 		})
 	}
 	return policy.RulesOf(all)

@@ -70,6 +70,21 @@ func (c *Cluster) Consume(ctx context.Context, parts []policy.Part) []strategy.C
 	return results
 }
 
+// Refund gives the cost of part back to its key. If a recall has no result, the key gets back only what its
+// holders have reported.
+func (c *Cluster) Refund(ctx context.Context, part policy.Part) error {
+	cmd := &fsm.AdjustKey{Policy: part.Policy.Name, Key: part.Key, Kind: fsm.Refund, Amount: part.Cost, Requested: part.Requested}
+	_, err := roundTrip(ctx, c, func() (wire.Applied, error) {
+		a, err := c.applyAndWait(ctx, cmd, maxParkTime)
+		if err == nil && a.Result.Wait != nil {
+			cmd.NoWait = true
+			return c.Apply(cmd)
+		}
+		return a, err
+	})
+	return err
+}
+
 // Policies returns the current policies, and a channel that is closed when they change.
 func (c *Cluster) Policies() (all []*policy.Policy, changed <-chan struct{}) {
 	c.mu.Lock()

@@ -26,6 +26,8 @@ type domain struct {
 	rules []rule
 	// counters holds the policies of the cluster that can count requests, by name.
 	counters map[string]counter
+	// hasRefunds is true if any rule has Refunds.
+	hasRefunds bool
 }
 
 // A counter is a policy that serves policy.Consume, with the tables of its plans and patterns.
@@ -88,7 +90,7 @@ func newDomains(policies map[string]*policy.Policy) *domains {
 		}
 		d := &domain{table: descriptor.NewTable(p.EnvoyDomain(), policies), counters: counters}
 		for _, r := range d.table.Rules() {
-			d.rules = append(d.rules, d.newRule(r))
+			d.rules, d.hasRefunds = append(d.rules, d.newRule(r)), d.hasRefunds || r.Refunds
 		}
 		all[name] = d
 	}
@@ -195,7 +197,8 @@ func (d *domain) find(w *envoyv1.Descriptor) (*rule, string, error) {
 	return &d.rules[i], key, nil
 }
 
-// override returns the rule and the key for a descriptor that brings its own limit.
+// override returns the rule and the key for a descriptor that brings its own limit. It has
+// refunds if the matching rule has them or, if that rule has no policy, if any rule of the domain has.
 func (d *domain) override(entries policy.Descriptor, o *envoyv1.Override) (*rule, string, error) {
 	if o.Unit < 1 || int(o.Unit) > len(policy.Units) {
 		return nil, "", status.Errorf(codes.InvalidArgument, "limit.unit: got %d, want a unit from second to year", o.Unit)
@@ -204,7 +207,10 @@ func (d *domain) override(entries policy.Descriptor, o *envoyv1.Override) (*rule
 	if most := escrow.MaxPeriod / unit; times > most {
 		return nil, "", status.Errorf(codes.InvalidArgument, "limit.unit_multiplier: got %d, want at most %d", times, most)
 	}
-	own, key := policy.Rule{Limit: int64(o.RequestsPerUnit)}, ""
+	own, key := policy.Rule{Limit: int64(o.RequestsPerUnit), Refunds: d.hasRefunds}, ""
+	if i, _ := d.table.Find(entries); i >= 0 && d.rules[i].Policy != "" {
+		own.Refunds = d.rules[i].Refunds
+	}
 	if own.Limit == 0 {
 		own.Deny = times * unit
 	} else {

@@ -29,7 +29,7 @@ type counts struct {
 	ok, over, unavailable, invalid atomic.Int64
 	// passed counts the descriptors that were allowed without enforcing a limit, by reason.
 	passed [numPassReasons]atomic.Int64
-	// lostReports counts descriptors whose reported cost could not be confirmed as charged.
+	// lostReports counts descriptors whose reported cost or refund could not be confirmed.
 	lostReports atomic.Int64
 }
 

@@ -33,6 +33,11 @@ type item struct {
 	hits int64
 	// reported is true if hits may be a cost that was already spent, see markReported.
 	reported bool
+	// isRefund is true if the descriptor gives refund units back. Its hits are then 0, and applyRefunds moves
+	// its rule to refunded while the request is decided.
+	isRefund bool
+	refund   int64
+	refunded *rule
 	strategy.Decision
 	// decided is true if Decision is set. An item without a decision does not deny the request.
 	decided bool
@@ -66,6 +71,7 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 		s.chargeReported(callCtx, items)
 		return nil, err
 	}
+	s.applyRefunds(callCtx, items)
 	allowed, err := s.decide(callCtx, items)
 	s.decideShadow(callCtx, items, allowed, err == nil)
 	if errors.Is(err, admission.ErrOverloaded) {
@@ -80,6 +86,7 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 	}
 	now, binding := s.cfg.Clock(), bindingItem(items)
 	for i := range items {
+		items[i].rule = cmp.Or(items[i].rule, items[i].refunded)
 		res.Statuses[i] = items[i].buildStatus(now, binding)
 	}
 	res.DynamicMetadata = buildMetadata(req, items, binding)
@@ -136,20 +143,25 @@ func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
 		return items, nil
 	}
 	for i, w := range req.Descriptors {
+		hits := int64(max(1, req.HitsAddend))
+		if w.HitsAddend != nil {
+			hits = int64(min(w.HitsAddend.Value, strategy.MaxCost/edge.MaxParts))
+		}
 		r, key, err := d.find(w)
 		switch it := &items[i]; {
 		case err != nil:
 			return nil, err
 		case r == nil || r.Policy == "" && r.Deny == 0 && !r.Unlimited:
 			s.counts.passed[noRule].Add(1)
-		case w.IsNegativeHits:
+		case w.IsNegativeHits && r.Refunds && r.Policy != "":
+			it.rule, it.key, it.isRefund, it.refund = r, key, true, hits
+		case w.IsNegativeHits && !r.Unlimited:
 			s.counts.passed[negativeHits].Add(1)
-		case w.HitsAddend != nil:
-			it.rule, it.key, it.hits = r, key, int64(min(w.HitsAddend.Value, strategy.MaxCost/edge.MaxParts))
-			it.reported = it.hits > 0
+		case w.IsNegativeHits:
+			it.rule = r
 		default:
-			it.rule, it.key, it.hits = r, key, int64(max(1, req.HitsAddend))
-			it.reported = it.hits > 1
+			it.rule, it.key, it.hits = r, key, hits
+			it.reported = hits > 1 || hits == 1 && w.HitsAddend != nil
 		}
 	}
 	dropReplacedRules(items)

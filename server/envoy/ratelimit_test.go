@@ -74,7 +74,7 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 		Ready:    func() error { return map[bool]error{true: errNotReady}[n.behind.Load()] },
 		Policies: c.Policies, Clock: fakecluster.WallClock, Tier: credits, Peek: c.Peek, Meter: noop.Meter{}, Log: log,
 		Quota:   quota.Config{Exchange: c.Exchange, Edge: cfg.Edge},
-		Consume: c.Consume, Record: func(context.Context, []policy.Part, strategy.StackDecision, time.Duration) {},
+		Consume: c.Consume, Refund: c.Refund, Record: func(context.Context, []policy.Part, strategy.StackDecision, time.Duration) {},
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -189,7 +189,6 @@ func TestAnswers(t *testing.T) {
 		"costs that are known afterwards": `
 			team=t +0 smooth=s +0 → OK 100/100 2/2
 			*9 team=t +70 → OK 30/100
-			team=t -50 → OK -
 			team=t +0 → OK 30/100
 			team=t +70 → OVER_LIMIT 0/100!
 			team=t +0 → OVER_LIMIT 0/100!
@@ -197,6 +196,25 @@ func TestAnswers(t *testing.T) {
 			team=u +0 → OVER_LIMIT 0/100!
 			smooth=s +3 → OVER_LIMIT 0/2!
 			smooth=s +0 → OVER_LIMIT 0/2!`,
+		"negative hits": `
+			team=t +70 → OK 30/100
+			team=t -50 → OK 80/100
+			team=t -0 → OK 80/100
+			team=t -50 → OK 100/100
+			team=t +130 → OVER_LIMIT 0/100!
+			team=t -10 → OK 0/100
+			team=t -25 → OK 5/100
+			team=t -5 user=banned → OVER_LIMIT 10/100 0/0!
+			*2 smooth=s sliding=s → OK 0/2 0/2
+			smooth=s -1 sliding=s -9 smooth=s → OK 1/2 2/2 0/2
+			user=root -1 user=banned -1 user=free -1 → OK all - -
+			other=x ~9 +4 → OK 5/9
+			other=x ~9 -3 → OK 8/9
+			model=a → OK 0/1
+			model=a model=b -1 → OVER_LIMIT 0/1! 3/3
+			1m
+			team=t -50 → OK 100/100
+			team=t +100 → OK 0/100`,
 		"a limit of the request's own": `
 			user=ann ~1 → OK 0/1
 			user=ann ~1 team=t → OVER_LIMIT 0/1! 100/100

@@ -105,21 +105,27 @@ func (s *Server) submit(ctx context.Context, parts []policy.Part) ([]strategy.Co
 	if !slices.ContainsFunc(parts, hasCost) {
 		return s.cfg.Consume(ctx, parts), nil
 	}
-	done := make(chan []strategy.Consumption, 1)
+	return outlastCall(ctx, s, func(ctx context.Context) []strategy.Consumption { return s.report(ctx, parts) })
+}
+
+// outlastCall runs send for up to reportTimeout, but waits for its result only until ctx ends. If
+// maxPendingReports functions are running, send ends with ctx.
+func outlastCall[R any](ctx context.Context, s *Server, send func(context.Context) R) (none R, _ error) {
+	done := make(chan R, 1)
 	started := s.reports.TryGo(func() error {
 		detached, cancel := context.WithTimeout(s.reporting, reportTimeout)
 		defer cancel()
-		done <- s.report(detached, parts)
+		done <- send(detached)
 		return nil
 	})
 	if !started {
-		return s.report(ctx, parts), nil
+		return send(ctx), nil
 	}
 	select {
 	case results := <-done:
 		return results, nil
 	case <-ctx.Done():
-		return nil, ctx.Err()
+		return none, ctx.Err()
 	}
 }
 

@@ -73,6 +73,8 @@ type Config struct {
 	Peek func(ctx context.Context, policy, key string) (strategy.Decision, error)
 	// Consume charges each part through the Raft log, even beyond its limit.
 	Consume func(ctx context.Context, parts []policy.Part) []strategy.Consumption
+	// Refund gives the cost of part back to its key, but no more than the key has used.
+	Refund func(ctx context.Context, part policy.Part) error
 	// Record records a decision in the metrics and the monitor of the node.
 	Record func(ctx context.Context, parts []policy.Part, v strategy.StackDecision, took time.Duration)
 	Quota  quota.Config

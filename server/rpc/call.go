@@ -38,7 +38,7 @@ type call struct {
 	position uint32
 	// firstAttempt is true for an item that its edge sends for the first time.
 	firstAttempt bool
-	// requestedLimits has the limits of Envoy descriptors, for the parts of a check or a consumption. Only
+	// requestedLimits has the limits of Envoy descriptors, for a check, a consumption or a refund. Only
 	// nodes can set it; see Call.requested_limits.
 	requestedLimits []int64
 	// maxPark bounds how long the call may wait for recalls. If it is 0, only its deadline does.

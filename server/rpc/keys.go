@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -15,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // Keys serves tkcoord.v1.Keys. All of its calls but ListKeys pass through the dispatcher, like checks.
@@ -77,6 +79,24 @@ func (k *Keys) ResetKey(ctx context.Context, req *tkcoordv1.ResetKeyRequest) (*t
 func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (*tkcoordv1.RefundKeyResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
 	return changeKeys[*tkcoordv1.RefundKeyResponse](ctx, k, req, req.Audit || !isApplication(ctx), describeRefund(req))
+}
+
+// Refund gives the cost of part back to its key, but no more than the key has used, and writes no audit
+// record. It waits for a leader until ctx ends, and refunds at most once. It is safe for concurrent use.
+func (s *Server) Refund(ctx context.Context, part policy.Part) error {
+	d, ctx := s.limiter.dispatcher, withCaller(ctx, nil)
+	c, err := newCall(context.Background(), &tkcoordv1.RefundKeyRequest{
+		Policy: part.Policy.Name, Key: part.Key, Amount: part.Cost, Plan: part.Requested.Plan, IdempotencyKey: rand.Text(),
+	})
+	if err != nil {
+		return err
+	}
+	c.requestedLimits = wire.RequestedLimits([]policy.Part{part})
+	if err := d.dispatch(ctx, c); err != nil {
+		return err
+	}
+	d.awaitKeyChange(ctx, c)
+	return nil
 }
 
 // isApplication reports whether the caller in ctx may reset and refund keys without an audit record.

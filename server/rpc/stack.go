@@ -54,6 +54,9 @@ func (c *call) addRequestedLimits(cmd fsm.Command) (fsm.Command, error) {
 	case *fsm.Consume:
 		wire.SetRequestedLimits(cmd.Parts, c.requestedLimits)
 		return cmd, cmd.Validate()
+	case *fsm.AdjustKey:
+		cmd.Requested.Limit = c.requestedLimits[0]
+		return cmd, cmd.Validate()
 	}
 	return cmd, nil
 }
