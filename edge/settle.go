@@ -96,7 +96,6 @@ func (r *Reservation) settle(ctx context.Context, costs []int64, isReal bool) (e
 			r.observe(costs)
 		}
 		r.ended = true
-		r.dropDenials()
 	case isReal:
 		r.reported = slices.Clone(costs)
 	}
@@ -108,17 +107,6 @@ func (r *Reservation) observe(costs []int64) {
 	if r.estimator != nil {
 		first := slices.IndexFunc(r.parts, func(p Part) bool { return !p.Final })
 		r.estimator.Observe(r.estimate, costs[min(first, len(costs)-1)])
-	}
-}
-
-// dropDenials makes the edge forget the denials of checks that the reservation may have caused.
-func (r *Reservation) dropDenials() {
-	for _, p := range r.parts {
-		if k := p.Limiter.keys.find(p.Key); k != nil && !p.Final {
-			if denial := k.denial.Load(); denial != nil && denial.Reason == ReasonReserved {
-				k.denial.CompareAndSwap(denial, nil)
-			}
-		}
 	}
 }
 
