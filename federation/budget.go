@@ -44,6 +44,9 @@ type budget struct {
 	// the region wanted. It is 0 if the parent granted everything.
 	capped escrow.Credits
 
+	// hasPendingUnits is true if the key's credits were pending units at the latest review.
+	hasPendingUnits bool
+
 	recallState
 
 	heapHandle deadline.Handle // the position in Leader.schedule
@@ -201,17 +204,17 @@ func (l *Leader) estimateRootClock(m *fsm.Machine, now clock.Millis) clock.Milli
 	return p.Earliest(now)
 }
 
-// idleCredits returns the command that gives up the free credits of the keys without recent demand.
+// idleCredits returns the command that gives up the free credits of the keys that are idle.
 // Nothing is returned while the parent does not reply, because then no cluster could use the credits.
 func (l *Leader) idleCredits(m *fsm.Machine, due []*budget, now clock.Millis) (idle fsm.ReturnCredits) {
 	if l.failingSince != 0 || l.lastReplyAt == 0 {
 		return idle
 	}
 	for _, b := range due {
-		if now-b.lastDemandAt < horizon {
+		if now-b.lastDemandAt < horizon && !b.hasPendingUnits {
 			continue
 		}
-		if v, ok := l.viewOf(m, b, now); ok && !v.ended && min(v.Free, v.Holding.Unspent()) > 0 {
+		if v, ok := l.viewOf(m, b, now); ok && !v.ended && min(v.Free, v.Holding.Unspent()) > 0 && v.isIdle() {
 			idle.Returns = append(idle.Returns, fsm.CreditReturn{Policy: b.policy, Key: b.key})
 		}
 	}
@@ -234,7 +237,7 @@ func (l *Leader) addLeaseRequests(m *fsm.Machine, q *Request, due []*budget) {
 			l.scheduleBy(b, now+early) // An earlier request could be answered for the old window.
 			continue
 		}
-		a, inFlight := v.Report(), b.askedSeq > l.repliedSeq
+		a, inFlight := v.Report(), b.askedSeq > l.repliedSeq && !v.isPendingDue()
 		a.Expect, a.TypicalCost = v.expect, escrow.Credits(b.typicalCost)
 		if !inFlight {
 			a.Need, a.Want = v.totalsToRequest()
@@ -274,7 +277,7 @@ func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.LeaseRequest, a *f
 		}
 		return
 	}
-	if a.TTL > 0 && a.TTL < a.Window.End-m.Parent().Root.Latest-clock.Resolution {
+	if a.ReportWithin == 0 && a.TTL > 0 && a.TTL < a.Window.End-m.Parent().Root.Latest-clock.Resolution {
 		l.heartbeat = max(min(l.heartbeat, a.TTL/3), minHeartbeat)
 	}
 	v, ok := l.viewOf(m, b, now)
@@ -287,6 +290,8 @@ func (l *Leader) recordLeaseResponse(m *fsm.Machine, req *fsm.LeaseRequest, a *f
 		wanted -= req.Used + req.Returned
 	}
 	switch {
+	case v.IsPending() && a.ReportWithin > 0 && v.Window == escrow.Window{}:
+		b.pausedUntil, b.lastReport = now+forgottenTermPause, escrow.Report{}
 	case v.ended:
 		b.pausedUntil = now + clock.Resolution
 	case !v.Current || v.Recalled || a.Granted < wanted && float64(v.Free) < 2*b.typicalCost:

@@ -17,7 +17,8 @@
 //
 // The leader requests credits in the background, with several requests in flight, each of which
 // covers the keys that are due. It also sends a request at least every two seconds, because each
-// reply renews the leases on all the credits that the region holds.
+// reply renews the leases on all the credits of fixed windows that the region holds. A lease of
+// pending units is renewed only by a request for its key.
 //
 // # What the limit depends on
 //
@@ -45,6 +46,7 @@
 //	busy.go      which keys are busy enough for an escrow
 //	budget.go    the demand for each of them, and the schedule on which they are reviewed
 //	size.go      how many credits to ask for
+//	pending.go   what differs for strategies without fixed windows
 //	recall.go    answering the parent's recalls
 //	queue.go     the queue in which policies take turns
 //	share.go     reports on concurrency limits

@@ -21,6 +21,8 @@ type Request struct {
 	Term uint64
 	// SentAt is the region's cluster clock, which the leader read before it sent the request.
 	SentAt clock.Millis
+	// mirroredVersion is the version of the parent's policies that the region had copied by then.
+	mirroredVersion uint64
 }
 
 // termBits is the number of high bits of a sequence number that hold the Raft term. They make the
@@ -31,7 +33,7 @@ const termBits = 24
 // number is larger than after.
 func NewRequest(name string, m *fsm.Machine, term, after uint64, now clock.Millis) *Request {
 	p := m.Parent()
-	return &Request{Parent: p.Owner, Term: term, SentAt: now, RegionExchange: fsm.RegionExchange{
+	return &Request{Parent: p.Owner, Term: term, SentAt: now, mirroredVersion: p.MirroredVersion, RegionExchange: fsm.RegionExchange{
 		ClusterID: m.ClusterID(), OwnGeneration: m.Generation(),
 		Exchange: fsm.Exchange{
 			EdgeID:      name,
@@ -88,7 +90,16 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 			Limit:   a.Limit,
 			Left:    a.Left,
 		}
+		var refill region.Refill
+		if a.ReportWithin > 0 {
+			// The window of pending units is on the parent's own clock, which the region does not
+			// follow.
+			refill = region.Refill{RefillTime: max(1, a.Length), ResetAfter: a.ResetAfter, ReportWithin: a.ReportWithin}
+			response.Now = a.Window.Start
+		}
 		switch {
+		case errors.Is(a.Err, fsm.ErrFutureWindow) && reply.PolicyVersion != q.mirroredVersion:
+			continue // The policy may have changed between a strategy with fixed windows and one without.
 		case errors.Is(a.Err, escrow.ErrOverspent), errors.Is(a.Err, escrow.ErrBackwards), errors.Is(a.Err, fsm.ErrFutureWindow):
 			return fmt.Errorf("%w: policy %q: %w", ErrTotalsMismatch, req.Policy, a.Err)
 		case a.Err != nil:
@@ -104,7 +115,7 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 			Policy: req.Policy, Key: req.Key, Window: a.Window, Granted: a.Granted, TTL: a.TTL,
 			Upstream: region.Upstream{
 				Limit: a.Limit, ParentLeft: a.Left, Obtainable: obtainable,
-				TenantShare: a.TenantShare, Headroom: a.Headroom, AllHolders: a.Outlook,
+				TenantShare: a.TenantShare, Headroom: a.Headroom, AllHolders: a.Outlook, Refill: refill,
 			},
 		})
 	}

@@ -67,9 +67,10 @@ type view struct {
 	now, roundTrip clock.Millis
 	// ended is true if the region has no escrow for the current window, because it never had one or
 	// the escrow's window is over by the estimate of the root's clock. Free and Leased are 0 then.
+	// It is always false for pending units.
 	ended bool
 	// timeLeft is the estimated remaining duration, in ms, of the window that the parent's next reply
-	// will be about.
+	// will be about. For pending units it is pendingHorizon.
 	timeLeft clock.Millis
 	// claimed is the sum of the holders' claims.
 	claimed claim
@@ -85,8 +86,18 @@ func nanos(ms clock.Millis) clock.Nanos { return clock.Nanos(ms) * clock.NanosPe
 // estimate of the root's clock, and trip is the round-trip time. It also brings the budget's forecast,
 // claims and counts up to date.
 func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
-	v := view{budget: b, EscrowState: e, now: now, roundTrip: trip, ended: root >= e.Window.End-clock.Resolution}
+	v := view{budget: b, EscrowState: e, now: now, roundTrip: trip, claimed: b.sumClaims(now, e.Limit)}
+	b.hasPendingUnits = e.IsPending()
+	if e.IsPending() {
+		v.timeLeft = v.pendingHorizon()
+		if now-b.lastDemandAt < refreshInterval {
+			v.expect = min(max(v.claimed.expect, e.Expect), escrow.MaxCredits)
+			v.rate = float64(v.expect) / float64(e.RefillTime)
+		}
+		return v
+	}
 	w := e.Window
+	v.ended = root >= w.End-clock.Resolution
 	if v.ended {
 		w, v.Free, v.Leased = e.Cadence.At(min(max(root, e.Window.End), clock.MaxInstant)), 0, 0
 	}
@@ -96,14 +107,6 @@ func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 		b.spent = e.Spent
 	}
 	b.advance(w, now-b.trackedSince)
-	for h, c := range b.claims {
-		if now-c.at >= refreshInterval {
-			delete(b.claims, h)
-			continue
-		}
-		v.claimed.shortfall, v.claimed.need = min(v.claimed.shortfall+c.shortfall, e.Limit), min(v.claimed.need+c.need, e.Limit)
-		v.claimed.expect = min(v.claimed.expect+c.expect, escrow.MaxCredits)
-	}
 	if b.directCost > 0 {
 		b.direct.Observe(nanos(now-b.trackedSince), int64(b.directCost), nanos(min(length, forecastMemory)))
 	}
@@ -119,6 +122,28 @@ func (b *budget) viewAt(e fsm.EscrowState, now, root, trip clock.Millis) view {
 	return v
 }
 
+// sumClaims drops the claims that are out of date, and returns the sum of the others. limit is the
+// key's limit.
+func (b *budget) sumClaims(now clock.Millis, limit escrow.Credits) (sum claim) {
+	for h, c := range b.claims {
+		if now-c.at >= refreshInterval {
+			delete(b.claims, h)
+			continue
+		}
+		sum.shortfall, sum.need = min(sum.shortfall+c.shortfall, limit), min(sum.need+c.need, limit)
+		sum.expect = min(sum.expect+c.expect, escrow.MaxCredits)
+	}
+	return sum
+}
+
+// isIdle reports whether the region should return its free credits.
+func (v *view) isIdle() bool {
+	if v.IsPending() {
+		return v.creditsToHold() == 0
+	}
+	return v.now-v.lastDemandAt >= horizon
+}
+
 // isBusy reports whether an escrow pays for the key.
 func (v *view) isBusy() bool {
 	requests := busyRequests * max(1, v.typicalCost)
@@ -129,6 +154,9 @@ func (v *view) isBusy() bool {
 func (v *view) creditsToHold() escrow.Credits {
 	if !v.isBusy() {
 		return v.claimed.need
+	}
+	if v.IsPending() {
+		return v.pendingUnitsToHold()
 	}
 	mean := v.rate * float64(min(v.timeLeft, horizon))
 	// The holders are assumed to have spent half of the credits that they have not reported yet.
@@ -145,7 +173,8 @@ func (v *view) creditsToHold() escrow.Credits {
 func (v *view) totalsToRequest() (need, want escrow.Credits) {
 	hold := v.creditsToHold()
 	more, needed := hold-v.Free, v.claimed.need-v.Free
-	if v.now < v.pausedUntil || needed <= 0 && (float64(more) < 2*v.typicalCost || !v.isLow(hold) && !v.needsRefresh()) {
+	isPaused := v.now < v.pausedUntil && !v.isPendingDue()
+	if isPaused || needed <= 0 && (float64(more) < 2*max(1, v.typicalCost) || !v.isLow(hold) && !v.needsRefresh()) {
 		return 0, 0
 	}
 	have := v.Holding.Unspent()
@@ -184,6 +213,8 @@ func (v *view) hasReturnToReport() bool {
 // to renew its lease after a change of the policies, to report its usage, or to learn that of others.
 func (v *view) needsRefresh() bool {
 	switch {
+	case v.IsPending():
+		return v.isPendingDue()
 	case v.ended || v.Granted == 0 || v.now < v.pausedUntil:
 		return false
 	case !v.Current && v.Holding.Unspent() > 0:
@@ -202,6 +233,9 @@ func (v *view) canForget() bool {
 // nextReview returns when the budget should be reviewed again if it has no new demand.
 func (v *view) nextReview() clock.Millis {
 	at := v.now + max(min(refreshInterval, v.timeLeft), 1)
+	if v.IsPending() {
+		at = max(min(v.now+refreshInterval/2, v.nextPendingRequest()), v.now+1)
+	}
 	for _, earlier := range []clock.Millis{v.pausedUntil, v.reportAt} {
 		if earlier > v.now {
 			at = min(at, earlier)

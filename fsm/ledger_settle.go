@@ -148,7 +148,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	case p == nil || p.deleted:
 		resp.Err = unknownPolicy(a.policy)
 		return
-	case !p.servesLeases, p.inherited && p.rate != nil:
+	case !p.servesLeases:
 		resp.Err = fmt.Errorf("policy: %q (%v %s) has no credits to lease: %w", p.Name, p.Kind, p.Strategy, ErrUnsupported)
 		return
 	}

@@ -18,6 +18,11 @@ import (
 // pendingLeaseTTL returns the TTL of a lease of pending units, in ms.
 func (s Settings) pendingLeaseTTL() clock.Millis { return min(escrow.MaxPendingLease, s.MaxLeaseTTL) }
 
+// refillTimeOf returns strategy.RefillTime in whole ms, between 1 and escrow.MaxPeriod.
+func refillTimeOf(by strategy.Strategy) clock.Millis {
+	return min(max(1, clock.Millis(strategy.RoundUp(strategy.RefillTime(by)))), escrow.MaxPeriod)
+}
+
 // freeUnits returns how many more units of a key can be handed out now; see strategy.Pending.Free.
 func (e *rateEngine) freeUnits(p *policyState, k *locatedKey) escrow.Credits {
 	r := e.rateFor(p, k)
@@ -28,16 +33,14 @@ func (e *rateEngine) freeUnits(p *policyState, k *locatedKey) escrow.Credits {
 	return escrow.Credits(r.pending.Free(r.counter, &s, int64(e.m.now)))
 }
 
-// findSupply implements source. The supply's window is the holder's term, or a term that would begin now.
-// Its end lies beyond every TTL, because the holder can always renew the lease.
+// findSupply implements source. The supply's window is the holder's term.
 func (e *rateEngine) findSupply(a *locatedRequest) (*budget, error) {
-	a.supply = supply{Window: escrow.Window{Start: e.m.now, End: min(e.m.now+2*escrow.MaxPendingLease, clock.MaxInstant)}}
+	var terms leaseTerms
 	if x := e.pendingOf(a.state, a.key); x != nil {
-		if i, found := x.findTerm(a.holder); found {
-			a.supply.Start, a.supply.live = x.terms[i].start, true
-			a.have, a.known = x.AllotmentOf(a.holder)
-		}
+		terms = x.terms
+		a.have, a.known = x.AllotmentOf(a.holder)
 	}
+	a.supply = terms.supplyOf(a.holder, e.m.now)
 	return nil, nil
 }
 
@@ -125,7 +128,7 @@ func (e *rateEngine) describeKey(p *policyState, k *locatedKey, x *pendingKey, r
 	d := r.peek(&s, int64(e.m.now))
 	resp.Limit, resp.Left, resp.Remaining = escrow.Credits(d.Limit), x.Left(), escrow.Credits(d.Remaining)
 	resp.Outlook, resp.Tier = x.Outlook(), p.adaptiveTier
-	resp.Length = min(max(1, clock.Millis(strategy.RoundUp(strategy.RefillTime(r.counter)))), escrow.MaxPeriod)
+	resp.Length = refillTimeOf(r.counter)
 	resp.ResetAfter = min(max(0, clock.Millis(d.ResetAt)-e.m.now), escrow.MaxPeriod)
 	resp.TTL = e.m.settings.pendingLeaseTTL()
 	if end := e.m.keys.limitOf(p, k.key, k.requested, e.m.now).expiresAt; end != 0 {
@@ -137,7 +140,7 @@ func (e *rateEngine) describeKey(p *policyState, k *locatedKey, x *pendingKey, r
 // updateTerm begins, extends or removes the holder's term in x, so that the term outlasts the given TTL and
 // exists as long as the holder's account does.
 func (e *rateEngine) updateTerm(a *locatedRequest, x *pendingKey, ttl clock.Millis) {
-	i, hasTerm := x.findTerm(a.holder)
+	i, hasTerm := x.terms.find(a.holder)
 	// NB: Every term gets the full TTL, so that no term expires before those that began or were extended earlier.
 	expiresAt := min(e.m.now+e.m.settings.pendingLeaseTTL()+clock.Resolution, clock.MaxInstant)
 	switch totals, hasAccount := x.AllotmentOf(a.holder); {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -26,7 +27,7 @@ type pendingKey struct {
 	// capacity means nothing between commands, because it depends on the time; see pendingKey.setFree.
 	escrow.Ledger
 	// terms has one element for each holder in Ledger, sorted by holder.
-	terms []leaseTerm
+	terms leaseTerms
 	// reserved is the sum of the estimated costs of the key's open reservations.
 	reserved escrow.Credits
 	policy   uint32 // policyState.statesID
@@ -45,6 +46,57 @@ type leaseTerm struct {
 	expiresAt clock.Millis
 }
 
+// leaseTerms holds one term for each holder of a ledger, sorted by holder.
+type leaseTerms []leaseTerm
+
+// find returns the index of the holder's term, or the index at which to insert one.
+func (terms leaseTerms) find(h escrow.HolderID) (i int, found bool) {
+	return slices.BinarySearchFunc(terms, h, func(t leaseTerm, h escrow.HolderID) int { return cmp.Compare(t.holder, h) })
+}
+
+// supplyOf returns the supply for a holder at now. Its window is the holder's term, or a term that
+// would begin now. Its end lies beyond every TTL, because the holder can always renew the lease.
+func (terms leaseTerms) supplyOf(h escrow.HolderID, now clock.Millis) supply {
+	from := supply{Window: escrow.Window{Start: now, End: min(now+2*escrow.MaxPendingLease, clock.MaxInstant)}}
+	if i, found := terms.find(h); found {
+		from.Start, from.live = terms[i].start, true
+	}
+	return from
+}
+
+// shift moves all expiries later by the size of a clock step.
+func (terms leaseTerms) shift(step clock.Millis) {
+	for i := range terms {
+		terms[i].expiresAt = min(terms[i].expiresAt+step, clock.MaxInstant)
+	}
+}
+
+// check returns an error if the terms do not match the holders of l at now.
+func (terms leaseTerms) check(l *escrow.Ledger, now clock.Millis) error {
+	if len(terms) != l.Holders() {
+		return fmt.Errorf("%d terms for %d holders", len(terms), l.Holders())
+	}
+	for i, t := range terms {
+		if !l.HasHolder(t.holder) || i > 0 && t.holder <= terms[i-1].holder || t.start > now || t.expiresAt <= t.start {
+			return fmt.Errorf("term %+v at %d is empty, out of order, or has no account", t, now)
+		}
+	}
+	return nil
+}
+
+func appendLeaseTerms(b []byte, terms leaseTerms) []byte {
+	return appendList(b, terms, func(b []byte, t *leaseTerm) []byte {
+		return appendNumbers(appendNumbers(b, t.holder), t.start, t.expiresAt)
+	})
+}
+
+// leaseTerms reads the terms of the holders of l.
+func (r *reader) leaseTerms(l *escrow.Ledger) leaseTerms {
+	return readList(r, uint64(l.Holders()), func(r *reader) leaseTerm {
+		return leaseTerm{escrow.HolderID(r.uvarint()), r.millis(), r.millis()}
+	})
+}
+
 // units returns the key's pending units. x may be nil.
 func (x *pendingKey) units() strategy.Pending {
 	if x == nil {
@@ -61,11 +113,6 @@ func (x *pendingKey) setFree(free escrow.Credits) {
 	x.SetCapacity(min(x.Outstanding()+max(0, free), escrow.MaxCredits))
 }
 
-// findTerm returns the index of the holder's term, or the index at which to insert one.
-func (x *pendingKey) findTerm(h escrow.HolderID) (i int, found bool) {
-	return slices.BinarySearchFunc(x.terms, h, func(t leaseTerm, h escrow.HolderID) int { return cmp.Compare(t.holder, h) })
-}
-
 // firstExpiry returns the earliest end of a term. There must be a term.
 func (x *pendingKey) firstExpiry() clock.Millis {
 	return slices.MinFunc(x.terms, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) }).expiresAt
@@ -78,9 +125,7 @@ var pendingTable = tableSpec[pendingKey]{
 	table: func(s *state) **cow.Table[pendingKey] { return &s.rates.pending },
 	append: func(b []byte, key string, x *pendingKey) []byte {
 		b = appendNumbers(appendBudget(appendString(b, key), &budget{Ledger: x.Ledger}), x.reserved)
-		return appendList(b, x.terms, func(b []byte, t *leaseTerm) []byte {
-			return appendNumbers(appendNumbers(b, t.holder), t.start, t.expiresAt)
-		})
+		return appendLeaseTerms(b, x.terms)
 	},
 	read: func(l *loader, r *reader) ([]byte, *pendingKey) {
 		key, id := l.idKey(r)
@@ -89,9 +134,7 @@ var pendingTable = tableSpec[pendingKey]{
 			return nil, nil
 		}
 		x := &pendingKey{Ledger: b.Ledger, policy: id, reserved: r.credits()}
-		x.terms = readList(r, uint64(x.Holders()), func(r *reader) leaseTerm {
-			return leaseTerm{escrow.HolderID(r.uvarint()), r.millis(), r.millis()}
-		})
+		x.terms = r.leaseTerms(&x.Ledger)
 		return key, x
 	},
 	validate: func(m *Machine, key string, x *pendingKey) error {
@@ -106,27 +149,17 @@ var pendingTable = tableSpec[pendingKey]{
 	charge: func(m *Machine, x *pendingKey) charge {
 		return charge{boundLeases, bound.Owner(m.names[x.policy]), x.Holders()}
 	},
-	onClockStep: func(x *pendingKey, before, now clock.Millis) {
-		for i := range x.terms {
-			x.terms[i].expiresAt = min(x.terms[i].expiresAt+now-before, clock.MaxInstant)
-		}
-	},
+	onClockStep:    func(x *pendingKey, before, now clock.Millis) { x.terms.shift(now - before) },
 	encodedInImage: true,
 	hooks:          hooks{rebuild: func(m *Machine) { m.rates.rebuildPending() }},
 }
 
 // check returns an error if the record is empty, or if its terms do not match its ledger at now.
 func (x *pendingKey) check(now clock.Millis) error {
-	if len(x.terms) != x.Holders() || len(x.terms) == 0 && x.reserved == 0 || x.Window() != ledgerWindow {
+	if len(x.terms) == 0 && x.reserved == 0 || x.Window() != ledgerWindow {
 		return fmt.Errorf("%d terms, %d holders and %d reserved units in window %v", len(x.terms), x.Holders(), x.reserved, x.Window())
 	}
-	errs := []error{x.Check()}
-	for i, t := range x.terms {
-		if !x.HasHolder(t.holder) || i > 0 && t.holder <= x.terms[i-1].holder || t.start > now || t.expiresAt <= t.start {
-			errs = append(errs, fmt.Errorf("term %+v at %d is empty, out of order, or has no account", t, now))
-		}
-	}
-	return errors.Join(errs...)
+	return errors.Join(x.Check(), x.terms.check(&x.Ledger, now))
 }
 
 // leaseExpiries orders the keys that have leases by a lower bound on their first expiry. It is derived from
@@ -171,6 +204,9 @@ func (e *rateEngine) pendingOf(p *policyState, key []byte) *pendingKey {
 	var buf [4 + MaxKeyLen]byte
 	return e.pending.Get(appendTableKey(buf[:0], p.statesID, key))
 }
+
+// allPending iterates over the pending units of all keys, for reading. It may run on a View.
+func (e *rateEngine) allPending() iter.Seq2[string, *pendingKey] { return e.pending.Sorted() }
 
 // editPending returns the pending units of a key for writing, and creates the record if necessary. The
 // caller must call releasePending if the record may be empty afterwards.

@@ -146,7 +146,7 @@ func (e *regionEngine) waitFor(x *escrowPart, parts []escrowPart) Result {
 
 // recallProgress implements Machine.RecallProgress for an inherited policy.
 func (e *regionEngine) recallProgress(p *policyState, key []byte) (available escrow.Credits, awaitsAnswers bool) {
-	s := e.escrows.Get(escrowKey(nil, p.Name, key))
+	s := e.escrows.Get(escrowKey(nil, p.Name, p.rate != nil, key))
 	if s == nil {
 		return 0, false
 	}

@@ -28,6 +28,7 @@ import (
 //	region_mirror.go      the copies of the root's policies
 //	region_escrow.go      the credits that the region holds of the root's budgets
 //	region_grant.go       how the region leases them to its own holders
+//	region_pending.go     what differs for strategies without fixed windows
 //	region_decide.go      how it spends them on checks, stacks and debits, or forwards those
 //	region_share.go       the region's share of a concurrency limit
 //
@@ -41,8 +42,8 @@ type regionEngine struct {
 	m *Machine
 
 	topology
-	// escrows holds the credits that this region has of the root's budgets. The table key is the
-	// policy name, a zero byte, and the budget's key.
+	// escrows holds the credits that this region has of the root's budgets. See escrowKey for the
+	// table key.
 	escrows *cow.Table[regionEscrow]
 
 	// The following fields are derived from the escrows and the policies, and are not in snapshots.
@@ -157,7 +158,7 @@ func (f *topology) appendTopology(b []byte) []byte {
 	}
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
 	b = appendNumbers(b, p.Term, p.MirroredVersion, f.minimumGeneration)
-	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, f.steppedAt)
+	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt)
 	b = appendList(appendBool(appendBool(b, p.Unreachable), p.Removed), f.regions, appendRegion)
 	return appendList(appendList(b, f.applicants, appendRegion), f.destroyed, appendRegion)
 }
@@ -172,7 +173,7 @@ func (r *reader) topology() (f topology) {
 	p := &f.parent
 	p.Holder, p.Root = r.holder(), r.rootClock()
 	p.Term, p.MirroredVersion, f.minimumGeneration = r.uvarint(), r.uvarint(), r.uvarint()
-	p.SentAt, p.LastReplyAt, p.EarliestAtReply, f.steppedAt = r.millis(), r.millis(), r.millis(), r.millis()
+	p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt = r.millis(), r.millis(), r.millis(), r.millis(), r.millis()
 	p.Unreachable, p.Removed = r.bool(), r.bool()
 	f.regions = readList(r, MaxRegions, (*reader).region)
 	f.applicants = readList(r, maxApplicants, (*reader).region)

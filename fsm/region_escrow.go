@@ -3,6 +3,7 @@ package fsm
 import (
 	"fmt"
 	"math"
+	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -18,6 +19,9 @@ import (
 // total, and the region would take it for new credits.
 type regionEscrow struct {
 	region.Escrow
+	// terms has the terms of the region's holders if the credits are pending units, and is
+	// otherwise nil.
+	terms leaseTerms
 	// sums points to the totals of the escrow's policy, which include this escrow. Call
 	// removeFromSums before changing the escrow, and addToSums afterwards.
 	sums *escrowSums
@@ -38,12 +42,17 @@ type escrowSums struct {
 }
 
 var escrowTable = tableSpec[regionEscrow]{
-	name: "escrow", record: recordEscrow, shards: budgetShards, clone: func(s *regionEscrow) { s.Ledger = s.Clone() },
+	name: "escrow", record: recordEscrow, shards: budgetShards,
+	clone:  func(s *regionEscrow) { s.Ledger, s.terms = s.Clone(), slices.Clone(s.terms) },
 	table:  func(s *state) **cow.Table[regionEscrow] { return &s.regions.escrows },
 	append: appendEscrow,
 	read:   (*loader).regionEscrow,
-	validate: func(_ *Machine, key string, s *regionEscrow) error {
-		if err := s.Check(); err != nil {
+	validate: func(m *Machine, key string, s *regionEscrow) error {
+		err := s.Check()
+		if err == nil && s.IsPending() {
+			err = s.terms.check(&s.Ledger, m.now)
+		}
+		if err != nil {
 			return fmt.Errorf("escrow %q %w", key, err)
 		}
 		return nil
@@ -53,24 +62,36 @@ var escrowTable = tableSpec[regionEscrow]{
 	},
 	isExpired: func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.regions.parent, m.now) },
 	onRemove: func(m *Machine, s *regionEscrow) {
+		m.regions.parent.Forget(&s.Escrow)
 		s.removeFromSums()
 		if s.sums.keys == 0 {
 			delete(m.regions.sums, s.sums.policy)
 		}
 	},
-	hooks: hooks{keyed: true, rebuild: func(m *Machine) { m.regions.resetEmptySums() }},
+	onClockStep: (*regionEscrow).applyClockStep,
+	hooks:       hooks{keyed: true, rebuild: func(m *Machine) { m.regions.resetEmptySums() }},
 }
 
-// escrowKey appends the table key of an escrow to b: the policy name, a zero byte, and the key.
-// This is unambiguous because policy names contain no control characters.
-func escrowKey[K string | []byte](b []byte, name string, key K) []byte {
-	return append(append(append(b, name...), 0), key...)
+// escrowKey appends the table key of an escrow to b: the policy name, a separator, and the key. The
+// separator is the byte 1 for pending units and 0 for fixed windows, so that neither kind of escrow
+// replaces the other when a policy changes its strategy. Policy names contain no control
+// characters.
+func escrowKey[K string | []byte](b []byte, name string, isPending bool, key K) []byte {
+	return append(appendBool(append(b, name...), isPending), key...)
+}
+
+// splitEscrowKey returns the policy name and the key in a result of escrowKey.
+func splitEscrowKey(tableKey string) (name, key string) {
+	if i := strings.IndexAny(tableKey, "\x00\x01"); i >= 0 {
+		return tableKey[:i], tableKey[i+1:]
+	}
+	return tableKey, ""
 }
 
 // editEscrow returns the escrow of a key for writing, or nil if there is none. It leaves the table
 // key in e.key, where newEscrow expects it.
-func (e *regionEngine) editEscrow(name string, key []byte) *regionEscrow {
-	e.key = escrowKey(e.key[:0], name, key)
+func (e *regionEngine) editEscrow(name string, isPending bool, key []byte) *regionEscrow {
+	e.key = escrowKey(e.key[:0], name, isPending, key)
 	return e.escrows.Edit(e.key)
 }
 
@@ -115,6 +136,9 @@ func (p *policyState) inheritedLimit(key []byte, s *regionEscrow) escrow.Credits
 	if s != nil && s.Limit > 0 {
 		return s.Limit
 	}
+	if p.rate != nil {
+		return escrow.Credits(p.defaultRate(key).Limit())
+	}
 	if pattern := p.patterns.Match(key); pattern != nil && p.Kind != policy.Fair {
 		return pattern.CreditsOr(p.Limit)
 	}
@@ -136,13 +160,20 @@ func (e *regionEngine) applyGrant(g *region.Grant) {
 		return
 	}
 	e.m.newKeys++
-	s := e.editEscrow(g.Policy, []byte(g.Key))
+	s := e.editEscrow(g.Policy, g.IsPending(), []byte(g.Key))
 	if s == nil {
+		if !e.parent.AcceptsAsFirst(g) {
+			return
+		}
 		s = e.newEscrow(p)
 	}
 	s.removeFromSums()
 	in := e.regionInputs(p)
 	s.ApplyGrant(&in, g)
+	if s.Holders() == 0 { // A new term at the parent ends the terms of the region's holders.
+		s.terms = nil
+	}
+	s.expireTerms(e.m.now)
 	s.addToSums()
 	if s.IsRecalled() {
 		e.recallCredits(p, []byte(g.Key), s)
@@ -184,9 +215,12 @@ func (r *reader) returnCredits() ReturnCredits {
 
 func (e *regionEngine) returnCredits(c ReturnCredits) Result {
 	for _, k := range c.Returns {
-		key := []byte(k.Key)
-		switch p, s := e.m.policies.Get([]byte(k.Policy)), e.editEscrow(k.Policy, key); {
-		case p == nil || s == nil:
+		p, key := e.m.policies.Get([]byte(k.Policy)), []byte(k.Key)
+		if p == nil {
+			continue
+		}
+		switch s := e.editEscrow(k.Policy, p.rate != nil, key); {
+		case s == nil:
 		case k.Recall == escrow.RecallReturns:
 			s.LeaseLength = 0
 			e.recallCredits(p, key, s)
@@ -246,13 +280,14 @@ func (e *regionEngine) resetEmptySums() {
 
 func appendUpstream(b []byte, s *region.Upstream) []byte {
 	b = appendNumbers(b, s.Limit, s.ParentLeft, s.Obtainable, s.TenantShare, s.Headroom, s.AllHolders.Demand)
-	return appendNumbers(b, s.AllHolders.Holders)
+	return appendNumbers(appendNumbers(b, s.AllHolders.Holders), s.RefillTime, s.ResetAfter, s.ReportWithin)
 }
 
 func (r *reader) upstream() region.Upstream {
 	return region.Upstream{
 		Limit: r.credits(), ParentLeft: r.credits(), Obtainable: r.credits(), TenantShare: r.credits(), Headroom: r.credits(),
 		AllHolders: escrow.Outlook{Demand: escrow.Credits(r.int()), Holders: int64(r.count(math.MaxInt32))},
+		Refill:     region.Refill{RefillTime: r.millis(), ResetAfter: r.millis(), ReportWithin: r.millis()},
 	}
 }
 
@@ -276,7 +311,11 @@ func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
 	b = appendBudget(appendString(b, key), &budget{Ledger: s.Ledger, maxLeaseTTL: uint32(s.LeaseLength)})
 	b = appendNumbers(appendNumbers(b, s.Granted, s.Returned, s.Minimum), s.PolicyVersion)
 	b = appendNumbers(b, s.LastReplyAt, s.Retention.GrantEnd, s.Retention.StepMargin, s.Retention.MinimumEnd)
-	return appendUpstream(b, &s.Upstream)
+	b = appendUpstream(b, &s.Upstream)
+	if s.IsPending() {
+		b = appendLeaseTerms(appendNumbers(b, s.RaftTerm, uint64(s.SentAt)), s.terms)
+	}
+	return b
 }
 
 func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
@@ -285,13 +324,16 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 	if r.err != nil {
 		return nil, nil
 	}
-	name, _, _ := strings.Cut(string(key), "\x00")
+	name, _ := splitEscrowKey(string(key))
 	s := &regionEscrow{sums: l.m.regions.sumsOf(name), Escrow: region.Escrow{
 		Ledger: b.Ledger, LeaseLength: clock.Millis(b.maxLeaseTTL),
 		Granted: r.credits(), Returned: r.credits(), Minimum: r.credits(), PolicyVersion: r.uvarint(), LastReplyAt: r.millis(),
 		Retention: region.Retention{GrantEnd: r.millis(), StepMargin: r.millis(), MinimumEnd: r.millis()},
 		Upstream:  r.upstream(),
 	}}
+	if s.IsPending() {
+		s.RaftTerm, s.SentAt, s.terms = r.uvarint(), r.millis(), r.leaseTerms(&s.Ledger)
+	}
 	s.addCreditsToSums()
 	return key, s
 }

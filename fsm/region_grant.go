@@ -55,10 +55,10 @@ type offer struct {
 // a guaranteed minimum applies, and may change the escrow even if it fails, as region.Escrow.Offer
 // does. Its errors match region.ErrNoEscrow, region.ErrParentUnreachable or ErrExhausted.
 func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
-	in, s := e.regionInputs(p), e.editEscrow(p.Name, key)
+	in, s := e.regionInputs(p), e.editEscrow(p.Name, p.rate != nil, key)
 	in.Policy.Limit = p.inheritedLimit(key, s)
 	if s == nil {
-		if _, ok := in.MinimumWindow(); !ok {
+		if _, ok := in.MinimumWindow(); !ok || p.rate != nil {
 			return offer{}, e.parent.NoEscrowError()
 		}
 		if err := e.checkEscrowCapacity(p); err != nil {
@@ -67,6 +67,7 @@ func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
 		s = e.newEscrow(p)
 	}
 	s.removeFromSums()
+	s.expireTerms(e.m.now)
 	o, err := s.Offer(&in)
 	s.addToSums()
 	return offer{s, o}, err
@@ -88,7 +89,9 @@ func (e *regionEngine) checkEscrowCapacity(p *policyState) error {
 // for the key.
 func (e *regionEngine) findSupply(a *locatedRequest) (*budget, error) {
 	o, err := e.offerOf(a.state, a.key)
-	if err != nil {
+	// A holder of pending units may always report and return them. Otherwise they would all be
+	// charged.
+	if err != nil && (o.regionEscrow == nil || !o.IsPending() || !o.HasHolder(a.holder)) {
 		a.dropStale(false)
 		e.reportClaim(a, 0)
 		return nil, err
@@ -97,6 +100,9 @@ func (e *regionEngine) findSupply(a *locatedRequest) (*budget, error) {
 	a.supply = supply{
 		Window: o.Window(), capacity: o.Outstanding() + o.Free(), limit: a.state.inheritedLimit(a.key, o.regionEscrow),
 		live: true, draining: o.TTL == 0,
+	}
+	if o.IsPending() {
+		a.supply.Window = o.terms.supplyOf(a.holder, e.m.now).Window
 	}
 	a.have, a.known = o.AllotmentOf(a.holder)
 	return nil, nil
@@ -119,7 +125,6 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	if err != nil {
 		return
 	}
-	w := o.Window()
 	*resp = LeaseResponse{
 		RootClock: o.RootNow, Granted: granted, TTL: o.TTL, Remaining: o.Remaining(), Outlook: o.TreeOutlook(),
 	}
@@ -131,13 +136,17 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	if o.MustReturn(a.holder, e.m.now) {
 		resp.TTL = 0
 	}
+	if o.IsPending() {
+		o.updateTerm(a.holder, e.m.now, resp.TTL)
+		resp.Length, resp.ResetAfter, resp.ReportWithin = o.RefillTime, o.ResetAfter, o.HolderReportDelay()
+	}
 	if o.TenantShare > 0 {
 		resp.TenantShare, resp.Headroom = o.TenantShare, min(o.Headroom+o.Free(), o.TenantShare)
 		resp.Remaining = min(resp.Remaining, o.TenantShare)
 	}
 	if granted < a.need { // More credits may arrive from the parent one round trip from now.
 		p.Counters.refused++
-		resp.RetryAfter = max(1, min(e.parent.RoundTrip(), w.End-o.RootNow))
+		resp.RetryAfter = max(1, min(e.parent.RoundTrip(), a.supply.End-o.RootNow))
 	}
 	e.reportClaim(a, granted)
 }

@@ -197,10 +197,11 @@ func (e *regionEngine) applyParentLost(c ParentLost) Result {
 	return Result{}
 }
 
-// dropClockSample invalidates the clock sample, and with it the region's shares of concurrency
-// limits, until the parent replies again.
+// dropClockSample invalidates the clock sample, and with it the region's leases of pending units
+// and its shares of concurrency limits, until the parent replies again.
 func (e *regionEngine) dropClockSample() {
 	e.parent.DropSample()
+	e.expirePendingLeases()
 	e.m.concurrency.expireRegionShares()
 }
 

@@ -3,7 +3,6 @@ package fsm
 import (
 	"cmp"
 	"slices"
-	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -27,14 +26,19 @@ type EscrowState struct {
 	// PreviousExpect is the same sum for the previous window.
 	Expect, PreviousExpect escrow.Credits
 	// Current is true if the parent's newest grant for this window was made under the newest
-	// version of the root's policies that the region has heard of.
+	// version of the root's policies that the region has heard of. For pending units, the grant
+	// must also be from the Raft term of the region's clock sample.
 	Current bool
+	// LeaseLength is the TTL of the region's lease in ms, or 0 during a recall.
+	LeaseLength clock.Millis
 	// Recalled is true while the parent wants the region's unspent credits back. AwaitsAnswers is true
 	// if one of the region's own holders has yet to answer a recall.
 	Recalled, AwaitsAnswers bool
 
-	// Limit is the key's limit, as far as the region knows it, and Cadence describes the policy. They are
-	// zero if the region has not inherited a policy with this name that serves leases.
+	// Limit is the key's limit, as far as the region knows it, and Cadence describes the policy.
+	// They are zero if the region has not inherited a policy with this name that serves leases. If
+	// the policy's strategy has no fixed windows, Cadence is zero, and Refill is estimated until
+	// the parent has replied.
 	Limit   escrow.Credits
 	Cadence escrow.Cadence
 }
@@ -53,13 +57,14 @@ func (e *EscrowState) Report() LeaseRequest {
 // so it may run concurrently with other queries.
 func (m *Machine) Escrow(name, key string) EscrowState {
 	var buf [128]byte
-	return m.escrowState(name, key, m.regions.escrows.Get(escrowKey(buf[:0], name, key)))
+	p := m.policies.Get([]byte(name))
+	return m.escrowState(name, key, m.regions.escrows.Get(escrowKey(buf[:0], name, p != nil && p.rate != nil, key)))
 }
 
 // Escrows calls f for each escrow, in the order of the snapshot, until f returns false.
 func (v *View) Escrows(f func(EscrowState) bool) {
 	for k, s := range v.regions.escrows.Sorted() {
-		if name, key, _ := strings.Cut(k, "\x00"); !f(v.escrowState(name, key, s)) {
+		if name, key := splitEscrowKey(k); !f(v.escrowState(name, key, s)) {
 			return
 		}
 	}
@@ -69,6 +74,9 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e := EscrowState{Policy: name, Key: key}
 	if p := st.policies.Get([]byte(name)); p != nil && p.inherited && !p.deleted && p.servesLeases {
 		e.Limit, e.Cadence = p.inheritedLimit([]byte(key), s), p.Cadence
+		if p.rate != nil && s == nil {
+			e.Refill = region.Refill{RefillTime: refillTimeOf(p.defaultRate([]byte(key))), ReportWithin: escrow.MinReportDelay}
+		}
 	}
 	if s == nil {
 		return e
@@ -76,7 +84,8 @@ func (st *state) escrowState(name, key string, s *regionEscrow) EscrowState {
 	e.Holding = s.Holding()
 	e.Upstream, e.Minimum, e.Spent, e.Leased, e.Free = s.Upstream, s.Minimum, s.Used(), s.Unspent(), s.Free()
 	e.Expect, e.PreviousExpect = s.TotalExpected(), s.History().Demand
-	e.Current = s.PolicyVersion == st.regions.parent.Root.PolicyVersion
+	parent := &st.regions.parent
+	e.Current, e.LeaseLength = s.PolicyVersion == parent.Root.PolicyVersion && (!s.IsPending() || s.RaftTerm == parent.Term), s.LeaseLength
 	e.Recalled, e.AwaitsAnswers = s.IsRecalled(), s.AwaitsAnswers(st.now)
 	return e
 }
@@ -148,8 +157,15 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 		ledger(names[b.policy], &b.Ledger, v.now)
 	}
 	for key, s := range v.regions.escrows.Sorted() {
-		name, _, _ := strings.Cut(key, "\x00")
-		ledger(name, &s.Ledger, v.regions.parent.Earliest(v.now))
+		name, _ := splitEscrowKey(key)
+		if s.IsPending() {
+			ledger(name, &s.Ledger, 0) // The window is on the parent's clock, and ends only with a later grant.
+		} else {
+			ledger(name, &s.Ledger, v.regions.parent.Earliest(v.now))
+		}
+	}
+	for _, x := range v.rates.allPending() {
+		ledger(names[x.policy], &x.Ledger, v.now)
 	}
 	for _, c := range v.concurrency.allSharedLimits() {
 		for _, x := range c.Members() {

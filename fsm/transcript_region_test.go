@@ -29,7 +29,7 @@ import (
 //	return POLICY/KEY [recalled | reports]
 //	lost contact     lost clock-sample     lost session INCARNATION
 //
-//	GRANT is grant POLICY/KEY TOTAL in START..END ttl MS left N [obtainable N].
+//	GRANT is grant POLICY/KEY TOTAL in START..END ttl MS left N [obtainable N] [report-within MS].
 //	MINIMUM is minimum POLICY CREDITS generation G from START.
 //	SHARE is share POLICY/KEY N of LIMIT generation G holders N others N ttl MS.
 
@@ -101,6 +101,9 @@ func (p *words) grant() region.Grant {
 	g.Obtainable = g.ParentLeft + g.Granted
 	if p.accept("obtainable") {
 		g.Obtainable = escrow.Credits(p.number())
+	}
+	if p.accept("report-within") {
+		g.Refill = region.Refill{RefillTime: 1000, ReportWithin: clock.Millis(p.number())}
 	}
 	return g
 }

@@ -112,9 +112,6 @@ func (p *Policy) RefillTime() clock.Millis {
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has
 // granted to the region. A region forwards all other operations on the root's policies.
 func (p *Policy) ServedFromEscrow(op Operation) bool {
-	if p.Rate.Name != "" {
-		return false
-	}
 	if op == Stack {
 		return p.Kind == Meter && p.ServedFromEscrow(Debit) || p.ServedFromEscrow(Check)
 	}

@@ -153,6 +153,7 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 			RetryAfter:  clock.Millis(a.RetryAfterMs),
 			Outlook:     escrow.Outlook{Demand: escrow.Credits(a.Demand), Holders: a.Holders},
 			TenantShare: escrow.Credits(a.TenantShare), Headroom: escrow.Credits(a.TenantAvailable), RootClock: clock.Millis(a.ClockMs),
+			Length: clock.Millis(a.WindowMs), ReportWithin: clock.Millis(a.ReportWithinMs), ResetAfter: clock.Millis(a.ResetAfterMs),
 		})
 	}
 	for _, s := range x.GetShares() {

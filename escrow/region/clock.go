@@ -43,6 +43,12 @@ type ParentState struct {
 	// EarliestAtReply is the value that Earliest had at LastReplyAt.
 	EarliestAtReply clock.Millis
 
+	// ForgottenStart is the latest start, on the parent's clock, of a term whose pending units the
+	// region has forgotten, or 0. No timestamp proves that a term is over, because a request whose
+	// reply was lost may have extended it. So the region refuses such a term if it reappears; see
+	// AcceptsAsFirst.
+	ForgottenStart clock.Millis
+
 	// MirroredVersion is the version of the parent's policies that the region has copied
 	// completely, or 0.
 	MirroredVersion uint64

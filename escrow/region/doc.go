@@ -49,11 +49,21 @@
 // changes in two steps: the root sends a [MinimumUpdate], and withholds the larger of the old and
 // the new size until a [MinimumAck] says from which window on the old size is no longer in use.
 //
+// # Pending units
+//
+// A strategy without fixed windows, such as GCRA, has no window that all clusters share. Each lease
+// of its units is a term between one owner and one holder, and the owner charges the unspent
+// credits when the term expires. A region is such a holder to its parent, and such an owner to its
+// own holders. It counts its deadline from its own request, grants no TTL beyond that deadline, and
+// reports a credit as used only after a holder has reported it or the holder's term has expired.
+// There are no guaranteed minimums.
+//
 // # Reading order
 //
 //	clock.go     bounds on the root's clock: RootClock, ParentState
 //	escrow.go    what a region holds of one budget: Grant, Escrow
 //	offer.go     what it may spend or lease at one instant: Offer
+//	pending.go   escrows of pending units
 //	minimum.go   guaranteed minimums in a region: Minimum
 //	withheld.go  guaranteed minimums at the root: WithheldMinimums
 //

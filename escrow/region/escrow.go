@@ -37,14 +37,14 @@ type Grant struct {
 	Window      escrow.Window
 	// Granted is the total that the parent has granted to the region in Window.
 	Granted escrow.Credits
-	// TTL is for how many ms after RootClock.Latest the credits may be spent. A TTL of 0 recalls
-	// them.
+	// TTL is for how many ms after RootClock.Latest the credits may be spent. For pending units, it
+	// counts from the parent's reply, on the parent's clock. A TTL of 0 recalls the credits.
 	TTL clock.Millis
 	Upstream
 }
 
 // Upstream is what the parent reports about the rest of a budget. The region uses it to size leases and
-// to estimate what remains. The limit does not depend on it.
+// to estimate what remains. The limit does not depend on any of the amounts.
 type Upstream struct {
 	// Limit is the key's limit, or 0 if the parent has not reported it.
 	Limit escrow.Credits
@@ -58,10 +58,11 @@ type Upstream struct {
 	TenantShare, Headroom escrow.Credits
 	// AllHolders is the demand of all holders of the parent, including this region.
 	AllHolders escrow.Outlook
+	Refill
 }
 
 // An Escrow is what a region holds of one budget of the root, in the newest window that the region
-// knows. The window has the same start in all clusters. The zero Escrow has no window yet.
+// knows. A fixed window has the same start in all clusters. The zero Escrow has no window yet.
 //
 // Invariant: Returned <= Granted, and Outstanding() <= Minimum + Granted − Returned.
 type Escrow struct {
@@ -76,8 +77,14 @@ type Escrow struct {
 	// LeaseLength is the length of the region's lease in ms. Granted credits may be spent until the
 	// root's clock shows RootClock.RootStamp + LeaseLength. It is 0 while the parent recalls them.
 	LeaseLength clock.Millis
+	// RaftTerm and SentAt are set only for pending units, whose lease lasts LeaseLength from SentAt
+	// instead. The leader of RaftTerm read SentAt from the region's clock before it sent the
+	// request. The lease is valid only in that Raft term, because the next leader's clock may be
+	// behind.
+	RaftTerm uint64
+	SentAt   clock.Millis
 	// PolicyVersion is the version of the root's policies in the newest grant for the window, or 0.
-	// The lease is valid only while the root's policies have that version.
+	// The lease of a fixed window is valid only while the root's policies have that version.
 	PolicyVersion uint64
 	// LastReplyAt is when the parent last replied about the budget during this window, on the
 	// region's clock, or 0.
@@ -125,6 +132,10 @@ func (e *Escrow) Check() error {
 // ApplyGrant records a grant. The clock sample of the same reply must have been applied already.
 // Applying a grant twice adds no credits, because it carries a total.
 func (e *Escrow) ApplyGrant(in *Inputs, g *Grant) {
+	if g.IsPending() {
+		e.applyPendingGrant(in, g)
+		return
+	}
 	root := &in.Parent.Root
 	switch {
 	case e.precedes(g.Window):
@@ -194,11 +205,15 @@ func (e *Escrow) IsRecalled() bool { return e.LeaseLength == 0 && e.LastReplyAt 
 
 // Expired reports whether the region may forget the escrow when its clock shows now.
 //
-// A timestamp must prove that the root has left every window in which it granted credits, even if
-// all of them were returned. Otherwise the parent could repeat its total, and the region would take
-// it for new credits. A step of the root's clock may have extended such a window by StepMargin.
-// Likewise, the region must be unable to open a window of its guaranteed minimum a second time.
+// For fixed windows, a timestamp must prove that the root has left every window in which it granted
+// credits, even if all of them were returned. Otherwise the parent could repeat its total, and the
+// region would take it for new credits. A step of the root's clock may have extended such a window
+// by StepMargin. Likewise, the region must be unable to open a window of its guaranteed minimum a
+// second time.
 func (e *Escrow) Expired(parent *ParentState, now clock.Millis) bool {
+	if e.IsPending() {
+		return now >= e.LastReplyAt+pendingRetention
+	}
 	if mutant.Active(mutant.OwnSweep) {
 		return now >= e.Window().End
 	}

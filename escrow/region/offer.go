@@ -24,7 +24,8 @@ var (
 type Offer struct {
 	// RootNow is the instant on the root's clock from which TTL is counted. It is
 	// ParentState.Latest, or ParentState.Earliest if the region relies on its guaranteed minimum
-	// while the parent is unreachable. It is never before the start of the window.
+	// while the parent is unreachable. It is never before the start of the window. For pending
+	// units it is 0, and TTL counts from the region's own clock.
 	RootNow clock.Millis
 	// TTL is for how many ms after RootNow the region's holders may spend credits. It is 0 while
 	// the parent recalls its credits.
@@ -51,9 +52,13 @@ func (in *Inputs) MinimumWindow() (w escrow.Window, ok bool) {
 // the region may use none of it.
 //
 // Offer may change the escrow, even if it fails: it opens the next window of a guaranteed minimum,
-// and it gives up granted credits (see Return) that the parent recalls, or whose lease has ended while
-// the parent is unreachable.
+// and it gives up granted credits (see Return) that the parent recalls, or whose lease has ended
+// while the parent is unreachable. For pending units it returns an empty offer with the error,
+// through which holders can still report and return their credits.
 func (e *Escrow) Offer(in *Inputs) (Offer, error) {
+	if e.IsPending() {
+		return e.offerPending(in)
+	}
 	if w, ok := in.MinimumWindow(); ok && e.precedes(w) {
 		e.open(in, w)
 	}
