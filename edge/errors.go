@@ -55,10 +55,9 @@ var (
 	// malformed. [Edge.Guard] also returns it for a guard that exists with other options.
 	ErrInvalid = errors.New("out of range")
 	// ErrExhausted means that the cluster has reached a bound on the size of its state, such as the
-	// number of keys of a concurrency limit, of holders of a share, of semaphore tickets, or of open
-	// reservations. It does not mean that a rate limit was reached.
-	// A rate limit or a meter that has reached maxKeys still
-	// decides requests, as its onMaxKeys says.
+	// number of keys of a concurrency limit, of holders of a share, of semaphore tickets, or of
+	// open reservations. It does not mean that a rate limit was reached. A rate limit or a meter
+	// that has reached maxKeys still decides requests, as its onMaxKeys says.
 	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
 	// ErrUnsupported means that the policy does not support the operation, for example Debit on a
 	// policy without a token budget, or Check on a concurrency policy.

@@ -77,7 +77,8 @@ func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOp
 func ReserveAll(ctx context.Context, o ReserveOptions, parts ...Part) (*Reservation, error) {
 	r := &Reservation{estimator: o.Estimator}
 	s, err := newStack(nil, parts)
-	if err = cmp.Or(err, o.Validate()); err == nil {
+	err = cmp.Or(err, o.Validate())
+	if err == nil {
 		err = r.chooseEstimate(s)
 	}
 	if err != nil {

@@ -192,11 +192,13 @@ func TestReservationsInOutages(t *testing.T) {
 		t.cluster.Partition()
 		t.wantError(second.Settle(ctx, 20), edge.ErrUnavailable)
 		r, err := t.edge.Meter("tokens").Reserve(ctx, "bob", 1, none)
-		if t.wantError(err, edge.ErrUnavailable); r.Allowed || r.Reason != edge.ReasonUnavailable {
+		t.wantError(err, edge.ErrUnavailable)
+		if r.Allowed || r.Reason != edge.ReasonUnavailable {
 			t.Errorf("failing closed: got %+v", r.Decision)
 		}
 		r, err = failOpen.Reserve(ctx, "bob", 1, none)
-		if t.wantError(err, edge.ErrUnavailable); !r.Allowed || r.ID != "" || r.Settle(ctx, 9) != nil {
+		t.wantError(err, edge.ErrUnavailable)
+		if !r.Allowed || r.ID != "" || r.Settle(ctx, 9) != nil {
 			t.Errorf("failing open: got %+v", r.Decision)
 		}
 		t.cluster.Heal()

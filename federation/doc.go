@@ -46,7 +46,7 @@
 //	busy.go      which keys are busy enough for an escrow
 //	budget.go    the demand for each of them, and the schedule on which they are reviewed
 //	size.go      how many credits to ask for
-//	pending.go   what differs for strategies without fixed windows
+//	pending.go   the rules for strategies without fixed windows
 //	recall.go    answering the parent's recalls
 //	queue.go     the queue in which policies take turns
 //	share.go     reports on concurrency limits

@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// This file has what differs for a strategy without fixed windows, whose credits are pending units;
+// This file has the rules for a strategy without fixed windows, whose credits are pending units;
 // see docs/decisions/pending-units.md.
 //
 //   - Every spent credit delays the refill until it is reported, so reports do not wait for
@@ -36,10 +36,11 @@ func (v *view) pendingHorizon() clock.Millis {
 	return max(pendingRoundTrips*v.roundTrip, min(v.RefillTime, minPendingHorizon))
 }
 
-// hasSpareUnits reports whether the key has enough units left for an escrow to pay: the floor, and
-// the demand of all holders for several round trips. The parent leases at most half of them, so a
-// smaller escrow would be spent before the next grant arrives, and would only cause recalls. A
-// region that has credits already keeps them down to half as many round trips.
+// hasSpareUnits reports whether the key has enough units left to make an escrow worthwhile: the
+// floor, plus the demand of all holders for several round trips. The parent leases at most half of
+// those units, so a smaller escrow would be spent before the next grant arrives, and would only
+// cause recalls. If the region already has credits, the demand of half as many round trips is
+// enough.
 func (v *view) hasSpareUnits() bool {
 	remaining, trips := v.Limit, float64(pendingRoundTrips)
 	if v.Window != (escrow.Window{}) {
@@ -90,7 +91,7 @@ func (v *view) nextPendingRequest() clock.Millis {
 	return at
 }
 
-// isPendingDue reports whether the credits are pending units and nextPendingRequest has come. Such
-// a request is sent even while another one is in flight, and asks for credits too: it carries
-// totals, so no credit is granted twice.
+// isPendingDue reports whether the credits are pending units and the time of nextPendingRequest has
+// come. Such a request is sent even while another one is in flight, and asks for credits too: it
+// carries totals, so no credit is granted twice.
 func (v *view) isPendingDue() bool { return v.IsPending() && v.now >= v.nextPendingRequest() }

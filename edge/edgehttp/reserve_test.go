@@ -58,7 +58,8 @@ limiters:
 				handler.ServeHTTP(response, httptest.NewRequestWithContext(ctx, http.MethodPost, "/", nil))
 			}()
 			if d, err := e.Meter("tokens").Peek(t.Context(), "ann"); response.Code != c.status || d.Remaining != c.remaining {
-				t.Errorf("%s: status %d, and %d remain (%v), want %d and %d", c.name, response.Code, d.Remaining, err, c.status, c.remaining)
+				t.Errorf("%s: status %d, and %d remain (%v), want %d and %d",
+					c.name, response.Code, d.Remaining, err, c.status, c.remaining)
 			}
 		}
 	})

@@ -20,7 +20,7 @@ type Estimator struct {
 type Estimate struct {
 	// Cost is how much to set aside, in [Min, Max].
 	Cost int64
-	// follow and robust are what the two experts proposed for the request.
+	// follow and robust are the estimates that Predictive's two experts proposed for the request.
 	follow, robust float64
 }
 

@@ -18,8 +18,8 @@ const pendingRetention = 2 * escrow.MaxPendingLease
 // Refill is what the parent reports about a key whose strategy has no fixed windows. All fields are
 // in ms, and all are 0 for other strategies.
 type Refill struct {
-	// RefillTime is the time in which the strategy gives back a whole limit, and ResetAfter is how
-	// long that would take for the key when the parent replied.
+	// RefillTime is the time in which the strategy gives back a whole limit, and ResetAfter is the
+	// time from the parent's reply until the key would have its whole limit again.
 	RefillTime, ResetAfter clock.Millis
 	// ReportWithin is how soon the parent wants to learn of a spent credit.
 	ReportWithin clock.Millis

@@ -154,7 +154,8 @@ func TestLiteLLM(t *testing.T) {
 				switch res := l.complete(t.Context(), "gus", "slow", userBudget/5, ""); {
 				case res.status == http.StatusOK:
 					allowed.Add(1)
-				case res.status != http.StatusTooManyRequests || res.header.Get("Retry-After") == "" || !strings.Contains(res.body, "RESERVED"):
+				case res.status != http.StatusTooManyRequests || res.header.Get("Retry-After") == "" ||
+					!strings.Contains(res.body, "RESERVED"):
 					t.Errorf("got %+v", res)
 				}
 			})

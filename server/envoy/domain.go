@@ -197,8 +197,9 @@ func (d *domain) find(w *envoyv1.Descriptor) (*rule, string, error) {
 	return &d.rules[i], key, nil
 }
 
-// override returns the rule and the key for a descriptor that brings its own limit. It has
-// refunds if the matching rule has them or, if that rule has no policy, if any rule of the domain has.
+// override returns the rule and the key for a descriptor that brings its own limit. The result
+// copies Refunds from the matching rule. If no rule with a policy matches, it allows refunds if any
+// rule of the domain does.
 func (d *domain) override(entries policy.Descriptor, o *envoyv1.Override) (*rule, string, error) {
 	if o.Unit < 1 || int(o.Unit) > len(policy.Units) {
 		return nil, "", status.Errorf(codes.InvalidArgument, "limit.unit: got %d, want a unit from second to year", o.Unit)

@@ -33,8 +33,9 @@ type item struct {
 	hits int64
 	// reported is true if hits may be a cost that was already spent, see markReported.
 	reported bool
-	// isRefund is true if the descriptor gives refund units back. Its hits are then 0, and applyRefunds moves
-	// its rule to refunded while the request is decided.
+	// isRefund is true if the descriptor has negative hits, and refund is their number. The field
+	// hits is then 0, and applyRefunds moves the rule to the field refunded while the request is
+	// decided.
 	isRefund bool
 	refund   int64
 	refunded *rule

@@ -37,7 +37,8 @@ func TestReservations(t *testing.T) {
 		c.post(settle, `{"cost": 1}`).want(409, `reason="ALREADY_SETTLED"`)
 		c.post("/v1/peek", `{"policy": "tokens", "key": "ann"}`).want(200, "remaining=100")
 
-		const stack = `{"policy": "api", "key": "bob", "final": true, "ttl_ms": 1000, "also": [{"policy": "tokens", "key": "bob", "cost": 30}]}`
+		const stack = `{"policy": "api", "key": "bob", "final": true, "ttl_ms": 1000, ` +
+			`"also": [{"policy": "tokens", "key": "bob", "cost": 30}]}`
 		c.post(c.post(reserve, stack).want(200, "parts.1.remaining=70").settlePath(), `{"cost": 10}`).want(200, "costs=[1,10]")
 		c.post(c.post(reserve, stack).settlePath(), `{"costs": [1, 40]}`).want(200, "costs=[1,40]")
 		settle = c.post(reserve, stack).settlePath()
