@@ -103,9 +103,10 @@ type KeyStatus struct {
 	// BlockedUntil is when the key's block ends, or zero if the key is not blocked or the block has no end.
 	// Unlike Record.BlockedUntil, it includes a block that the policy has imposed with blockFor.
 	BlockedUntil time.Time
-	// Windows has the key's status in each further window of the policy, under the name POLICY@WINDOW, which
-	// the methods of [Keys] accept as a policy. Allowed, Reason, RetryAfter and Explanation cover all
-	// windows, and the other fields only the policy's own limit. [Keys.List] leaves Windows nil.
+	// Windows has the key's status in each further window of the policy, under the name
+	// POLICY@WINDOW, which the methods of [Keys] accept as a policy. Allowed, Reason, RetryAfter
+	// and Explanation cover all windows, and the other fields only the policy's own limit.
+	// [Keys.List] leaves Windows nil.
 	Windows map[string]KeyStatus
 }
 

@@ -23,7 +23,8 @@ type Limiter struct {
 	batch atomic.Pointer[Batch]
 	// windowMillis is the length of the policy's fixed window, or 0 if it has none or that is unknown.
 	windowMillis atomic.Int64
-	// refillMillis is the refill time of the policy's strategy, or 0 if it has fixed windows or that is unknown.
+	// refillMillis is the refill time of the policy's strategy, or 0 if it has fixed windows or
+	// that is unknown.
 	refillMillis atomic.Int64
 	// policyErr is the latest error that the cluster returned for the policy as a whole, or nil.
 	policyErr atomic.Pointer[cachedError]

@@ -38,8 +38,9 @@ type Meter struct {
 
 // A meterKey is the state of one key of a meter.
 type meterKey struct {
-	// limit and remaining come from the cluster's latest decision on a debit. On the edge's clock, that
-	// decision arrived at receivedAt, and its window ends at resetAt. All are zero before the first decision.
+	// limit and remaining come from the cluster's latest decision on a debit. On the edge's clock,
+	// that decision arrived at receivedAt, and its window ends at resetAt. All are zero before the
+	// first decision.
 	limit, remaining    int64
 	receivedAt, resetAt clock.Nanos
 	// pending is the number of tokens that the fail policy or shadow mode admitted after an error, and

@@ -21,11 +21,12 @@ type ReserveOptions struct {
 	// TTL is how long the reservation stays open, at most MaxReservationTTL. If it is not settled by then,
 	// its estimates are charged. 0 selects 10 minutes.
 	TTL time.Duration
-	// Estimator, if it is not nil, chooses the estimate of all parts that are not final, and learns from the
-	// real cost of the first of them. The cost that the caller passes is then a prediction, or 0 for none,
-	// and must be the same in all those parts.
+	// Estimator, if it is not nil, chooses the estimate of all parts that are not final, and learns
+	// from the real cost of the first of them. The cost that the caller passes is then a
+	// prediction, or 0 for none, and must be the same in all those parts.
 	//
-	// Some real costs will exceed such an estimate, so the limit can be exceeded by the sum of their excesses.
+	// Some real costs will exceed such an estimate, so the limit can be exceeded by the sum of
+	// their excesses.
 	Estimator *reservation.Estimator
 }
 
@@ -67,10 +68,11 @@ func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOp
 // when the request has ended. ReserveAll is safe for concurrent use.
 //
 // The cluster makes every reservation, which takes one round trip; an edge makes none from its leases.
-// ReserveAll retries for up to Config.UnavailableAfter, and reserves once however often it retries. It
-// returns the errors of [Key.Check], and [ErrExhausted] if the caller has too many open reservations. If ctx
-// ends first, the edge releases the reservation when the cluster's response arrives. If no response arrives,
-// the cluster may have made a reservation, which it charges when the TTL ends.
+// ReserveAll retries for up to Config.UnavailableAfter, and reserves once however often it retries.
+// It returns the errors of [Key.Check], and [ErrExhausted] if the caller has too many open
+// reservations. If ctx ends first, the edge releases the reservation when the cluster's response
+// arrives. If no response arrives, the cluster may have made a reservation, which it charges when
+// the TTL ends.
 //
 // A request that only [FailOpen] or Config.Shadow allows has no reservation. Its ID is empty, and neither
 // its estimate nor its real cost is charged.

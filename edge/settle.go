@@ -34,7 +34,8 @@ type Reservation struct {
 
 	// mu guards the remaining fields. It is not held during calls to the cluster.
 	mu sync.Mutex
-	// reported has the latest real costs that the caller has named and the cluster has not refused, or is nil.
+	// reported has the latest real costs that the caller has named and the cluster has not refused,
+	// or is nil.
 	reported []int64
 	// ended is true if the reservation is known to be settled or expired.
 	ended bool
@@ -110,15 +111,17 @@ func (r *Reservation) observe(costs []int64) {
 	}
 }
 
-// Settle ends the reservation with the given ID, which another process with the same credentials may have
-// made. costs has the real cost of each part, which may be 0; that of a final part must be its original
-// cost. A single cost stands for all parts that are not final, if their estimates are equal. A cost below its
-// estimate gives the difference back. A cost above it is charged in full, even beyond the limit.
+// Settle ends the reservation with the given ID, which another process with the same credentials
+// may have made. costs has the real cost of each part, which may be 0; that of a final part must be
+// its original cost. A single cost stands for all parts that are not final, if their estimates are
+// equal. A cost below its estimate gives the difference back. A cost above it is charged in full,
+// even beyond the limit.
 //
-// Settle uses only the values of ctx, so it works after a client has disconnected. It retries for up to
-// Config.UnavailableAfter, and may be repeated with the same costs. After [ErrUnavailable] or [ErrClosed] the
-// reservation may or may not be settled. After [ErrInvalid], [ErrUnknownReservation], [ErrSettled] or
-// [ErrExpired], nothing has changed. Neither Config.Fail nor Config.Shadow applies.
+// Settle uses only the values of ctx, so it works after a client has disconnected. It retries for
+// up to Config.UnavailableAfter, and may be repeated with the same costs. After [ErrUnavailable] or
+// [ErrClosed] the reservation may or may not be settled. After [ErrInvalid],
+// [ErrUnknownReservation], [ErrSettled] or [ErrExpired], nothing has changed. Neither Config.Fail
+// nor Config.Shadow applies.
 func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) error {
 	if !printable(id) {
 		return fmt.Errorf("settle %q: %w", abbreviate(id), ErrUnknownReservation)
@@ -154,8 +157,9 @@ func WithReservation(ctx context.Context, r *Reservation) context.Context {
 	return context.WithValue(ctx, reservationKey{}, r)
 }
 
-// ReportCost calls [Reservation.Report] on the innermost reservation in ctx, and reports whether there is one.
-// A handler behind edgehttp.Reserve or edgegrpc.Reserve calls it with the request's total cost so far.
+// ReportCost calls [Reservation.Report] on the innermost reservation in ctx, and reports whether
+// there is one. A handler behind edgehttp.Reserve or edgegrpc.Reserve calls it with the request's
+// total cost so far.
 func ReportCost(ctx context.Context, costs ...int64) bool {
 	r, ok := ctx.Value(reservationKey{}).(*Reservation)
 	if ok {

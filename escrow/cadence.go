@@ -145,7 +145,8 @@ func (c Cadence) dayAt(t Millis) Millis {
 	return d
 }
 
-// midnight returns the start of the calendar day d. A day that the zone skips starts together with the next.
+// midnight returns the start of the calendar day d. A day that the zone skips starts together with
+// the next.
 func (c Cadence) midnight(d Millis) Millis {
 	if c.Zone == "" {
 		return d*day - Millis(c.OffsetMinutes)*minute

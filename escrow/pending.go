@@ -1,8 +1,9 @@
 package escrow
 
-// This file has the constants and rules for leases of strategies without fixed windows, such as GCRA. The
-// unspent credits of such a lease are pending: they count against the limit until the holder reports them as
-// used or returns them, or until the lease expires. See docs/decisions/pending-units.md.
+// This file has the constants and rules for leases of strategies without fixed windows, such as
+// GCRA. The unspent credits of such a lease are pending: they count against the limit until the
+// holder reports them as used or returns them, or until the lease expires. See
+// docs/decisions/pending-units.md.
 
 const (
 	// MaxPendingLease is the longest TTL of such a lease, in ms. It is short, because a holder that crashes
@@ -15,9 +16,10 @@ const (
 	reportsPerRefill = 8
 )
 
-// ReportDelay returns within how many ms a holder should report the credits that it has spent. A credit is
-// charged only when it is reported, so a late report delays the refill. That matters more as fewer units are
-// free. refillTime is the time in which the strategy gives back a whole limit, in ms.
+// ReportDelay returns within how many ms a holder should report the credits that it has spent. A
+// credit is charged only when it is reported, so a late report delays the refill. That matters more
+// as fewer units are free. refillTime is the time in which the strategy gives back a whole limit,
+// in ms.
 func ReportDelay(refillTime Millis, free, limit Credits) Millis {
 	limit = max(1, limit)
 	delay := Millis(partOf(Credits(refillTime/reportsPerRefill), min(free, limit), limit))

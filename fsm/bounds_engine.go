@@ -43,8 +43,8 @@ const (
 	boundLeases
 	boundKeyRecords
 	boundReservations
-	// Tombstones and ended reservations come last because operators do not see them: they have no setting of
-	// their own, and no request is refused for lack of one.
+	// Tombstones and ended reservations come last because operators do not see them: they have no
+	// setting of their own, and no request is refused for lack of one.
 	boundTombstones
 	boundEndedReservations
 	numBounds

@@ -143,8 +143,8 @@ type stackPart struct {
 	mayRecallTokens bool
 	// neverOverflows is true if the part is admitted even if there is no room for its record.
 	neverOverflows bool
-	// estimated is how much of cost is the estimate of a reservation. isPending is set if the estimate is charged
-	// as pending units.
+	// estimated is how much of cost is the estimate of a reservation. isPending is set if the
+	// estimate is charged as pending units.
 	estimated int64
 	isPending bool
 	// tested is the sketch's estimate of the key when the part was tested.

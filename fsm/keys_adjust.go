@@ -12,8 +12,8 @@ import (
 // AdjustKey is the command that corrects the count of one key. Under a policy with fixed windows it
 // applies to the current window only; see escrow.Adjustments.
 //
-// A reset or a refund also applies to each of the policy's further windows (policy.Windows), and a reset lifts
-// the block of policy.Policy.BlockFor.
+// A reset or a refund also applies to each of the policy's further windows (policy.Windows), and a
+// reset lifts the block of policy.Policy.BlockFor.
 //
 // A reset or a refund must know what the key has used. If holders have credits that they may have spent
 // without reporting it yet, the command recalls them, changes no count, and sets Result.Wait.

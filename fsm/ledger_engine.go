@@ -37,8 +37,8 @@ func newLedgerEngine(m *Machine) ledgerEngine { return ledgerEngine{m: m} }
 
 // A budget is the ledger of one key of a policy.
 type budget struct {
-	// corrected is nil if the corrections are zero, as they are for most keys. Its target is never modified,
-	// so copies of the budget share it. Use the methods corrections and setCorrections.
+	// corrected is nil if the corrections are zero, as they are for most keys. Its target is never
+	// modified, so copies of the budget share it. Use the methods corrections and setCorrections.
 	corrected *corrections
 	escrow.Ledger
 	policy uint32 // policyState.id
@@ -159,10 +159,11 @@ type supply struct {
 	onHold bool
 }
 
-// supplyOf returns a key's supply at now. Its capacity is the key's limit plus its adjustments, minus
-// the regions' guaranteed minimums and the key's debt or estimate. b is the key's budget, or nil if the key has
-// none yet. During a recovery hold, the supply's window is the period of the hold, and its capacity
-// is the whole limit, none of which can be granted. now is on the cluster clock.
+// supplyOf returns a key's supply at now. Its capacity is the key's limit plus its adjustments,
+// minus the regions' guaranteed minimums and the key's debt or estimate. b is the key's budget, or
+// nil if the key has none yet. During a recovery hold, the supply's window is the period of the
+// hold, and its capacity is the whole limit, none of which can be granted. now is on the cluster
+// clock.
 func (e *ledgerEngine) supplyOf(p *policyState, k *locatedKey, b *budget, now clock.Millis) (s supply) {
 	s.set(p, new(e.m.keys.limitOf(p, k.key, k.requested, now)), b, now)
 	if b == nil && !s.onHold {

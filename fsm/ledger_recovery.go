@@ -100,9 +100,9 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 }
 
 // keepBudgets carries over the usage that the state before the recovery had recorded for windows
-// that have not ended, with their Fleet leases, debt and adjustments. It does so only for policies that have
-// hasLedgers set and an open learning window (see Machine.learningWindow). A recovery without
-// Recover.Learn does not need that usage, but a second recovery with Learn would.
+// that have not ended, with their Fleet leases, debt and adjustments. It does so only for policies
+// that have hasLedgers set and an open learning window (see Machine.learningWindow). A recovery
+// without Recover.Learn does not need that usage, but a second recovery with Learn would.
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range before.Sorted() {
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))

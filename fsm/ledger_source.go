@@ -9,8 +9,9 @@ import (
 
 // A source is the engine from which the ledgers of a policy get their credits. The ledger engine
 // supplies the policy's limit, the token engine what is left of a token budget, the fair engine a
-// tenant's share, the rate engine a key's free units, and the region engine the credits that the parent has granted.
-// ledgerEngine.settleRequest treats all sources alike, and Machine.sourceOf selects one.
+// tenant's share, the rate engine a key's free units, and the region engine the credits that the
+// parent has granted. ledgerEngine.settleRequest treats all sources alike, and Machine.sourceOf
+// selects one.
 type source interface {
 	// findSupply sets a.supply, and returns the key's budget for writing, or nil if the key has
 	// none. The region engine always returns nil, because it keeps its ledgers in its escrows. If

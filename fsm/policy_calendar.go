@@ -29,7 +29,8 @@ func (p *policyState) latestWindowEnd(t clock.Millis) clock.Millis {
 	return p.handover.LatestEnd(p.Cadence, t)
 }
 
-// acceptsBillingDays reports whether the policy, or one of its further windows, follows the billing days of keys.
+// acceptsBillingDays reports whether the policy, or one of its further windows, follows the billing
+// days of keys.
 func (p *policyState) acceptsBillingDays() bool {
 	return p.Cadence.BillingDays || slices.ContainsFunc(p.Windows.All(), func(w policy.Policy) bool { return w.Cadence.BillingDays })
 }

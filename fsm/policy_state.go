@@ -66,7 +66,8 @@ type policyState struct {
 	rate      strategy.Strategy
 	planRates planRates
 	// usageAfterRecovery is the usage of a key that had exhausted the policy's own limit at
-	// exhaustedAt, on the cluster clock, or zero if the cluster was never recovered; see rateEngine.lostUsage.
+	// exhaustedAt, on the cluster clock, or zero if the cluster was never recovered; see
+	// rateEngine.lostUsage.
 	usageAfterRecovery strategy.Summary
 	exhaustedAt        clock.Millis
 	// windows lists the names of the policy's derived policies; see policy_derived.go.

@@ -141,7 +141,8 @@ func (e *rateEngine) describeKey(p *policyState, k *locatedKey, x *pendingKey, r
 // exists as long as the holder's account does.
 func (e *rateEngine) updateTerm(a *locatedRequest, x *pendingKey, ttl clock.Millis) {
 	i, hasTerm := x.terms.find(a.holder)
-	// NB: Every term gets the full TTL, so that no term expires before those that began or were extended earlier.
+	// NB: Every term gets the full TTL, so that no term expires before those that began or were
+	// extended earlier.
 	expiresAt := min(e.m.now+e.m.settings.pendingLeaseTTL()+clock.Resolution, clock.MaxInstant)
 	switch totals, hasAccount := x.AllotmentOf(a.holder); {
 	case hasTerm && !hasAccount:

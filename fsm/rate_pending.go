@@ -195,8 +195,8 @@ func (e *rateEngine) rebuildPending() {
 	}
 }
 
-// pendingOf returns the pending units of a key for reading, or nil. It may run concurrently with itself, and
-// on a View.
+// pendingOf returns the pending units of a key for reading, or nil. It may run concurrently with
+// itself, and on a View.
 func (e *rateEngine) pendingOf(p *policyState, key []byte) *pendingKey {
 	if p.pendingKeys == 0 {
 		return nil
@@ -232,8 +232,8 @@ func (e *rateEngine) releasePending(p *policyState, key []byte, x *pendingKey) {
 	}
 }
 
-// dropPending forgets the pending units of a policy whose rate states are being dropped. Its holders get new
-// terms with their next requests.
+// dropPending forgets the pending units of a policy whose rate states are being dropped. Its
+// holders get new terms with their next requests.
 func (e *rateEngine) dropPending(p *policyState) {
 	if p.pendingKeys == 0 {
 		return
@@ -246,9 +246,9 @@ func (e *rateEngine) dropPending(p *policyState) {
 	e.rebuildPending()
 }
 
-// chargeSettled charges units that are no longer pending to a key at the instant at, which must not be later
-// than the cluster clock. It cannot refuse: the key may go into debt, and gets a rate state even beyond
-// maxKeys. The bounds on leases and reservations bound the number of such states.
+// chargeSettled charges units that are no longer pending to a key at the instant at, which must not
+// be later than the cluster clock. It cannot refuse: the key may go into debt, and gets a rate
+// state even beyond maxKeys. The bounds on leases and reservations bound the number of such states.
 func (e *rateEngine) chargeSettled(p *policyState, k *locatedKey, units escrow.Credits, at clock.Millis) {
 	if units == 0 {
 		return
@@ -277,7 +277,8 @@ func (e *rateEngine) canReserve(x *stackPart) bool {
 		e.pendingOf(x.policy, x.key).units().Total()+x.cost <= strategy.MaxCost
 }
 
-// reservePart adds the estimate of an allowed part to the pending units of its key, and charges the rest of its cost.
+// reservePart adds the estimate of an allowed part to the pending units of its key, and charges the
+// rest of its cost.
 func (e *rateEngine) reservePart(x *stackPart) {
 	e.editPending(x.policy, x.key).reserved += escrow.Credits(x.estimated)
 	e.chargeSettled(x.policy, &x.locatedKey, escrow.Credits(x.cost-x.estimated), e.m.now)
@@ -314,9 +315,9 @@ func (e *rateEngine) nextLeaseExpiry() clock.Millis {
 	return at
 }
 
-// expireLeases ends the terms that have expired by until, and charges their unspent credits, which the holders
-// may have spent. Each is charged at the instant of its expiry, so that the result does not depend on when the
-// next entry is applied.
+// expireLeases ends the terms that have expired by until, and charges their unspent credits, which
+// the holders may have spent. Each is charged at the instant of its expiry, so that the result does
+// not depend on when the next entry is applied.
 func (e *rateEngine) expireLeases(until clock.Millis) {
 	for e.expiries.Due(until) {
 		_, tableKey := e.expiries.Peek()

@@ -124,8 +124,9 @@ type Reopening struct {
 	// the policy before its next window, and 0 otherwise. For a key with a plan or a record, the
 	// key's own limit applies instead.
 	MaxUnreported escrow.Credits
-	// RefillsFrom is when the keys of a leasable strategy without fixed windows begin to refill, on the cluster
-	// clock. Before that, only a key that was reset is admitted. It is 0 for other policies.
+	// RefillsFrom is when the keys of a leasable strategy without fixed windows begin to refill, on
+	// the cluster clock. Before that, only a key that was reset is admitted. It is 0 for other
+	// policies.
 	RefillsFrom clock.Millis
 }
 

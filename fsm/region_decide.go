@@ -181,9 +181,10 @@ func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (Result,
 	return e.decide(parts), nil
 }
 
-// decideStack executes a Stack whose parts all have inherited policies that are served from escrows,
-// and none of which lowers its limit, names a plan or names a second tenant, or a Stack that needs all of its parts
-// and mixes inherited policies with the region's own. ok is false for any other stack.
+// decideStack executes a Stack whose parts all have inherited policies that are served from
+// escrows, and none of which lowers its limit, names a plan or names a second tenant, or a Stack
+// that needs all of its parts and mixes inherited policies with the region's own. ok is false for
+// any other stack.
 func (e *regionEngine) decideStack(stack []stackPart, anyOf bool) (res Result, ok bool) {
 	if e.parent.Owner == "" {
 		return res, false
@@ -258,8 +259,8 @@ var forwardToRootReply = replyCodec{
 //
 // The root cannot spend the region's guaranteed minimum, so a region that has one pays from its
 // escrow first, and allows the part if the escrow covers the cost. If it does not, or if the region
-// has no minimum or the part names a plan or a limit, the decision is zero, and the negated Net of the returned Balance is the cost
-// that the root must still count.
+// has no minimum or the part names a plan or a limit, the decision is zero, and the negated Net of
+// the returned Balance is the cost that the root must still count.
 func (e *regionEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits) (strategy.Decision, Balance) {
 	if key := k.key; p.minimum.Credits > 0 && k.requested == (policy.Requested{}) {
 		o, err := e.offerOf(p, key)

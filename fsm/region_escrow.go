@@ -129,9 +129,9 @@ func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 	}
 }
 
-// inheritedLimit returns the limit of a key of an inherited policy, as far as the region knows it. Only the
-// root has key records, so that is the limit in the parent's latest reply, or else the one in the policy. s is
-// the key's escrow, or nil.
+// inheritedLimit returns the limit of a key of an inherited policy, as far as the region knows it.
+// Only the root has key records, so that is the limit in the parent's latest reply, or else the one
+// in the policy. s is the key's escrow, or nil.
 func (p *policyState) inheritedLimit(key []byte, s *regionEscrow) escrow.Credits {
 	if s != nil && s.Limit > 0 {
 		return s.Limit

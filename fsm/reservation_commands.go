@@ -14,21 +14,22 @@ import (
 
 // Reserve is the command that sets the estimated costs of a request aside, under all of its parts or none.
 // It is decided like a Stack, and its Result has the same Decisions and Wait. If it is allowed,
-// Result.Reservation names the reservation for a Settle. A reservation that nobody settles is charged in full
-// when it expires.
+// Result.Reservation names the reservation for a Settle. A reservation that nobody settles is
+// charged in full when it expires.
 //
-// Unlike a debit, an estimate must fit into what is left of a token budget. Two policies must not share a pool,
-// and a part under a leaky bucket must be final. At the caller's part of Settings.MaxReservations the command
-// is refused with ErrExhausted, and in a region that has inherited all of the policies with ErrForward. If a
-// region has inherited some of them, it only tests its own parts, as it does for a Stack.
+// Unlike a debit, an estimate must fit into what is left of a token budget. Two policies must not
+// share a pool, and a part under a leaky bucket must be final. At the caller's part of
+// Settings.MaxReservations the command is refused with ErrExhausted, and in a region that has
+// inherited all of the policies with ErrForward. If a region has inherited some of them, it only
+// tests its own parts, as it does for a Stack.
 type Reserve struct {
 	Parts []ReservedPart // 1 to MaxParts
 	// TTL is in how many ms the reservation expires, from 1 to MaxReservationTTL.
 	TTL clock.Millis
 	// MaxDelay is as in a Stack.
 	MaxDelay int64
-	// Owner names the only caller that may settle the reservation. It has at most bound.MaxOwnerLen bytes, and
-	// may be "".
+	// Owner names the only caller that may settle the reservation. It has at most bound.MaxOwnerLen
+	// bytes, and may be "".
 	Owner string
 	// Nonce must be random. It becomes a part of the reservation's ID.
 	Nonce [16]byte
@@ -193,18 +194,20 @@ func (e *reservationEngine) store(c *Reserve, parts []stackPart) *Reservation {
 	return &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: r.deadline}
 }
 
-// Settle is the command that ends a reservation with the real costs of its request. A cost below its estimate
-// gives the difference back. A cost above it is charged in full, even beyond the limit. Under a policy with
-// windows, both apply only while the window of the reservation lasts.
+// Settle is the command that ends a reservation with the real costs of its request. A cost below
+// its estimate gives the difference back. A cost above it is charged in full, even beyond the
+// limit. Under a policy with windows, both apply only while the window of the reservation lasts.
 //
-// A repeat with the same costs changes nothing, and neither does a Settle after the reservation has expired;
-// see Result.Settlement. The command is refused with ErrUnknownReservation, with ErrSettled if the reservation
-// was settled with other costs, with ErrForward in a region that has not made the reservation, or with a
-// FieldError if the costs do not match the parts or exceed policy.Policy.MaxExcess.
+// A repeat with the same costs changes nothing, and neither does a Settle after the reservation has
+// expired; see Result.Settlement. The command is refused with ErrUnknownReservation, with
+// ErrSettled if the reservation was settled with other costs, with ErrForward in a region that has
+// not made the reservation, or with a FieldError if the costs do not match the parts or exceed
+// policy.Policy.MaxExcess.
 type Settle struct {
 	ID string
-	// Costs has one element for each part of the Reserve, in [0, strategy.MaxCost]. A single element stands for all
-	// parts that are not final, if their estimates are equal. Otherwise that of a final part must be its original cost.
+	// Costs has one element for each part of the Reserve, in [0, strategy.MaxCost]. A single
+	// element stands for all parts that are not final, if their estimates are equal. Otherwise that
+	// of a final part must be its original cost.
 	Costs []int64
 	// Owner must equal Reserve.Owner.
 	Owner string
@@ -214,8 +217,8 @@ type Settle struct {
 
 // A Settlement is the response to a Settle.
 type Settlement struct {
-	// Repeated is true if the reservation had already been settled with the same costs. Late is true if it had
-	// expired, and was therefore charged its estimates.
+	// Repeated is true if the reservation had already been settled with the same costs. Late is
+	// true if it had expired, and was therefore charged its estimates.
 	Repeated, Late bool
 	// Costs has the cost that was charged for each part. It must not be modified.
 	Costs []int64

@@ -30,10 +30,12 @@ func (id countID) ofAllKeys() countID {
 
 // A windowCounter is a keyCounter that counts in windows.
 type windowCounter interface {
-	// windowOf returns a positive number that identifies the window in which the key's record counts at now,
-	// or 0 if the key has no record for that time. It may run concurrently with itself.
+	// windowOf returns a positive number that identifies the window in which the key's record
+	// counts at now, or 0 if the key has no record for that time. It may run concurrently with
+	// itself.
 	windowOf(p *policyState, key []byte, now clock.Millis) clock.Millis
-	// giveBack removes n units, which a reservation was charged in the current window, from the key's count.
+	// giveBack removes n units, which a reservation was charged in the current window, from the
+	// key's count.
 	giveBack(p *policyState, k *locatedKey, n escrow.Credits)
 }
 
@@ -58,11 +60,11 @@ func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.
 // countOpen returns the number of open reservations that have an estimate under a policy.
 func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name] }
 
-// explainDenial gives the reason RESERVED and a short retry time to a denial that a settlement could reverse.
-// needed is the number of units that must be left for the request. Nodes and edges cache denials
-// with other reasons, so callers must pass every denial to explainDenial, once no recall can
-// reverse it. Under a strategy without fixed windows, strategy.Pending sets the reason, so only
-// LEASED_ELSEWHERE is reconsidered here. explainDenial may run concurrently with itself.
+// explainDenial gives the reason RESERVED and a short retry time to a denial that a settlement
+// could reverse. needed is the number of units that must be left for the request. Nodes and edges
+// cache denials with other reasons, so callers must pass every denial to explainDenial, once no
+// recall can reverse it. Under a strategy without fixed windows, strategy.Pending sets the reason,
+// so only LEASED_ELSEWHERE is reconsidered here. explainDenial may run concurrently with itself.
 func (e *reservationEngine) explainDenial(p *policyState, key []byte, needed int64, d *strategy.Decision, now clock.Millis) {
 	isUsedUp := d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare
 	if len(e.reserved) == 0 || d.Reason != strategy.ReasonLeasedElsewhere && (!isUsedUp || p.rate != nil) {
@@ -99,8 +101,8 @@ func (e *reservationEngine) checkExcess(r *reservation, costs []int64) error {
 	return nil
 }
 
-// settleHold replaces the estimate of a hold by the real cost, at the instant at. It does nothing if the count
-// is gone, because its window has ended or its policy has changed.
+// settleHold replaces the estimate of a hold by the real cost, at the instant at. It does nothing
+// if the count is gone, because its window has ended or its policy has changed.
 func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, at clock.Millis) {
 	p := e.m.policies.Edit([]byte(h.policy))
 	if p == nil || p.deleted {

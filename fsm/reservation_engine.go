@@ -62,8 +62,8 @@ func newReservationEngine(m *Machine) reservationEngine {
 // These constants bound the lifetime of a reservation, in ms.
 const (
 	MaxReservationTTL clock.Millis = 3_600_000
-	// ReservationRetention is how long a reservation is remembered after it has ended, so that a repeated or
-	// late Settle is recognized.
+	// ReservationRetention is how long a reservation is remembered after it has ended, so that a
+	// repeated or late Settle is recognized.
 	ReservationRetention clock.Millis = 600_000
 )
 
@@ -82,14 +82,16 @@ type reservation struct {
 	// charged at once. Both stay after a settlement, and estimates then holds the settled costs.
 	estimates []int64
 	final     uint64
-	// holds lists the counts in which the reservation has set units aside. It is nil once the reservation has
-	// ended. Neither slice is ever modified in place, so copies of the record share them.
+	// holds lists the counts in which the reservation has set units aside. It is nil once the
+	// reservation has ended. Neither slice is ever modified in place, so copies of the record share
+	// them.
 	holds []hold
 	// owner is Reserve.Owner, and caller is the caller against whose part of a bound the record counts.
 	owner  string
 	caller bound.Owner
 	nonce  [16]byte
-	// deadline is when an open reservation expires, or when an ended one is forgotten, on the cluster clock.
+	// deadline is when an open reservation expires, or when an ended one is forgotten, on the
+	// cluster clock.
 	deadline clock.Millis
 	state    reservationState
 }
@@ -101,7 +103,8 @@ type hold struct {
 	policy    string
 	requested policy.Requested
 	count     countID
-	// refundable is false if the units could not be told apart from others, as in a sketch. They are charged.
+	// refundable is false if the units could not be told apart from others, as in a sketch. They
+	// are charged.
 	refundable bool
 }
 
@@ -219,8 +222,8 @@ func clusterTag(clusterID string) string {
 	return hex.EncodeToString(binary.BigEndian.AppendUint32(nil, uint32(xxhash.Sum64String(clusterID))))
 }
 
-// IsForeignReservation reports whether id names a reservation of another cluster than the one with the given
-// ID. It reports false if id is malformed or clusterID is empty.
+// IsForeignReservation reports whether id names a reservation of another cluster than the one with
+// the given ID. It reports false if id is malformed or clusterID is empty.
 func IsForeignReservation(id, clusterID string) bool {
 	tag, rest, _ := strings.Cut(id, "-")
 	_, _, ok := parseLeaseID([]byte(rest))
@@ -277,7 +280,8 @@ func (e *reservationEngine) nextExpiry() clock.Millis {
 // expiry, and forgets those that ended long ago.
 func (e *reservationEngine) expireReservations() {
 	for e.deadlines.Due(e.m.now) {
-		// The heap orders equal deadlines differently after a snapshot, and the order of charges can matter.
+		// The heap orders equal deadlines differently after a snapshot, and the order of charges
+		// can matter.
 		var due []dueReservation
 		for e.deadlines.Due(e.m.now) {
 			at, number := e.deadlines.Pop()
@@ -298,8 +302,9 @@ func (e *reservationEngine) expireReservations() {
 	}
 }
 
-// end ends the open reservation r at the instant at, with one real cost for each part. It keeps the record
-// for ReservationRetention. If the caller has no room for it, it replaces the caller's oldest ended reservation.
+// end ends the open reservation r at the instant at, with one real cost for each part. It keeps the
+// record for ReservationRetention. If the caller has no room for it, it replaces the caller's
+// oldest ended reservation.
 func (e *reservationEngine) end(number uint64, r *reservation, state reservationState, costs []int64, at clock.Millis) {
 	if state == reservationExpired && mutant.Active(mutant.ExpiredReservationFree) {
 		costs = make([]int64, len(costs))
@@ -342,8 +347,8 @@ func (e *reservationEngine) forgetOldest(caller bound.Owner) {
 	e.reservations.Delete(reservationKey(number))
 }
 
-// checkDerived returns an error if the derived state, or the reserved units of a pendingKey, do not match the
-// records.
+// checkDerived returns an error if the derived state, or the reserved units of a pendingKey, do not
+// match the records.
 func (e *reservationEngine) checkDerived() error {
 	want := newReservationEngine(e.m)
 	want.reservations = e.reservations

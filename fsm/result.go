@@ -110,9 +110,10 @@ type LeaseResponse struct {
 	// Length is the policy's window length in ms, or 0 for calendar windows. Without fixed windows, it is
 	// the time in which the strategy gives back a whole limit.
 	Length clock.Millis
-	// ReportWithin is 0 unless the strategy has no fixed windows, so that the credits are pending units. It is
-	// then how many ms the holder may wait before it reports a spent credit. Window is the holder's own, its
-	// end moves with each response, and credits that are unspent when the TTL ends are charged.
+	// ReportWithin is 0 unless the strategy has no fixed windows, so that the credits are pending
+	// units. It is then how many ms the holder may wait before it reports a spent credit. Window is
+	// the holder's own, its end moves with each response, and credits that are unspent when the TTL
+	// ends are charged.
 	ReportWithin clock.Millis
 	// ResetAfter is in how many ms the key would have its whole limit again. It is set with ReportWithin.
 	ResetAfter clock.Millis

@@ -146,7 +146,8 @@ func (e *tokenEngine) storedMeter(p *policyState, pool string, key []byte) *escr
 // itself if pool is "". The meter has served the sketch's estimate of the key.
 func (e *tokenEngine) meterOfNewKey(k *meteredKey, pool string) escrow.Meter {
 	p, x := k.policy, k.emptyMeter()
-	// The other policies of a pool may count the key in the sketch although it has a key record under this one.
+	// The other policies of a pool may count the key in the sketch although it has a key record
+	// under this one.
 	if e.m.sketches.isEmpty() || pool == "" && e.m.keys.bypassesSketch(p, k.key, k.now) {
 		return x
 	}

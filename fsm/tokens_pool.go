@@ -84,9 +84,9 @@ func poolID(b []byte, name string, period clock.Millis) []byte {
 	return append(b, name...)
 }
 
-// poolPeriod returns the number that stands for the length of the policy's windows in the id of a pool: the
-// length in ms, or a number above escrow.MaxPeriod for a calendar unit. It does not depend on the time zone,
-// so a pool keeps its counts when its policies move to another zone.
+// poolPeriod returns the number that stands for the length of the policy's windows in the id of a
+// pool: the length in ms, or a number above escrow.MaxPeriod for a calendar unit. It does not
+// depend on the time zone, so a pool keeps its counts when its policies move to another zone.
 func (p *policyState) poolPeriod() clock.Millis {
 	if c := &p.Cadence; c.Kind != escrow.Fixed {
 		return escrow.MaxPeriod + 7*clock.Millis(c.Kind) + clock.Millis(c.WeekStart)
@@ -142,8 +142,8 @@ func (e *tokenEngine) joinPool(p *policyState) {
 	}
 }
 
-// otherMembers yields the policies other than p that belong to the named pool and have windows of p's length,
-// sorted by name. It may run concurrently with itself.
+// otherMembers yields the policies other than p that belong to the named pool and have windows of
+// p's length, sorted by name. It may run concurrently with itself.
 func (e *tokenEngine) otherMembers(p *policyState, pool string) iter.Seq[*policyState] {
 	return func(yield func(*policyState) bool) {
 		members := e.members
@@ -165,7 +165,8 @@ func (e *tokenEngine) cacheMembers() {
 	}
 }
 
-// updateMembers updates the cached members after p was added, changed or deleted. before is its earlier pool.
+// updateMembers updates the cached members after p was added, changed or deleted. before is its
+// earlier pool.
 func (e *tokenEngine) updateMembers(p *policyState, before string) {
 	if e.members == nil {
 		return

@@ -10,8 +10,8 @@ import (
 // A meter counts leased tokens as served, so it may be exhausted although holders have unspent
 // tokens. This file recalls those tokens, from the ledgers of all policies that share the meter.
 
-// eachLedger calls f for the live ledgers that have leased tokens from x, the key's meter in the named pool.
-// f must not modify b. eachLedger may run concurrently with itself.
+// eachLedger calls f for the live ledgers that have leased tokens from x, the key's meter in the
+// named pool. f must not modify b. eachLedger may run concurrently with itself.
 func (e *tokenEngine) eachLedger(k *meteredKey, pool string, x *escrow.Meter, f func(owner *policyState, b *budget)) {
 	unseen := x.Leased
 	visit := func(owner *policyState) {
@@ -30,8 +30,8 @@ func (e *tokenEngine) eachLedger(k *meteredKey, pool string, x *escrow.Meter, f 
 	}
 }
 
-// eachUnspentLedger is like eachLedger for the policy's present pool, but skips the ledgers whose holders have
-// no unspent tokens.
+// eachUnspentLedger is like eachLedger for the policy's present pool, but skips the ledgers whose
+// holders have no unspent tokens.
 func (e *tokenEngine) eachUnspentLedger(k *meteredKey, x *escrow.Meter, f func(owner *policyState, b *budget)) {
 	e.eachLedger(k, k.policy.Pool, x, func(owner *policyState, b *budget) {
 		if b.Unspent() > 0 {
@@ -75,7 +75,8 @@ func (e *tokenEngine) recallTokens(k *meteredKey, counted escrow.Credits, d *str
 // newWait returns the wait until a token of the key's budget is left.
 func (e *tokenEngine) newWait(k *meteredKey, deadline clock.Millis) *Wait {
 	_, awaitsAnswers := e.recallProgress(k.policy, k.key)
-	// recallProgress does not know of a lower limit that the request names, so the cost includes the difference.
+	// recallProgress does not know of a lower limit that the request names, so the cost includes
+	// the difference.
 	own := e.resolveKey(k.policy, k.key, policy.Requested{}, k.now)
 	return k.policy.newWait(k.key, 1+max(0, own.limit-k.limit), deadline, awaitsAnswers)
 }

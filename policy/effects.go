@@ -93,7 +93,8 @@ func isLeasable(p *Policy) bool {
 	return countingMethod(p) == inWindows || p.Kind != Meter && p.Serves(Lease)
 }
 
-// minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see escrow.Ledger.Target.
+// minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see
+// escrow.Ledger.Target.
 const minLeasedLimit = escrow.FloorRequests + 4
 
 // leasingNote returns the note that says whether the keys of p can be leased, and if not, why. It is empty

@@ -206,15 +206,17 @@ type Policy struct {
 	// its record or from the request, and otherwise the longest pattern that matches it.
 	Plans, Patterns Sizes
 
-	// Windows lists further limits that each request must also pass. Only a Plain policy or a Meter has any.
+	// Windows lists further limits that each request must also pass. Only a Plain policy or a Meter
+	// has any.
 	Windows Windows
 	// WindowOf is set only in the results of WindowPolicies, to the name of the policy that has the window.
 	WindowOf string
 	// BlockFor is how many ms a key is blocked after a request has exceeded its limit, in [0,
 	// escrow.MaxPeriod]. 0 means not at all. Only a Plain policy or a Meter has it.
 	BlockFor escrow.Millis
-	// If BoundsExcess is true, the real cost in a settlement may exceed its estimate by at most MaxExcess units,
-	// in [0, strategy.MaxCost]. Otherwise MaxExcess is 0. Only a policy that serves Stack has them.
+	// If BoundsExcess is true, the real cost in a settlement may exceed its estimate by at most
+	// MaxExcess units, in [0, strategy.MaxCost]. Otherwise MaxExcess is 0. Only a policy that
+	// serves Stack has them.
 	BoundsExcess bool
 	MaxExcess    escrow.Credits
 }

@@ -183,7 +183,8 @@ func (m section) readSize(p *Policy) Size {
 		s.Weight = m.readWeight(e)
 	}
 	for i := range m.node.fields {
-		// NB: These are errors in a file of version 1 too, because the key would get another limit than its plan says.
+		// NB: These are errors in a file of version 1 too, because the key would get another limit
+		// than its plan says.
 		switch e := &m.node.fields[i]; {
 		case slices.Contains(*m.readKeys, e.key):
 		case slices.Contains(slices.Concat(policyKeys, blocks, guardKeys, []string{"budget", "weights"}), e.key):

@@ -6,8 +6,8 @@ import "github.com/tkcoord/tkcoord/internal/mutant"
 // against the limit as if it had been spent at this very instant, until it is settled. It is then charged
 // with Strategy.Consume. In particular, a bucket does not refill beyond its burst minus the pending units.
 //
-// If all units are handed out under this rule, a central limiter that is charged at the real instant of each
-// admission admits all of them; see docs/guarantees.md.
+// If all units are handed out under this rule, a central limiter that is charged at the real
+// instant of each admission admits all of them; see docs/guarantees.md.
 //
 // The methods of Pending are those of Strategy, for a strategy without fixed windows other than Leaky. With
 // no pending units they are exactly the same. Decision.Remaining does not include reserved units, but does
@@ -42,8 +42,8 @@ func (p Pending) Test(by Strategy, s *State, now, cost int64) Decision {
 	return p.correct(by.Test(s, now, Cost(cost)), by, s, now, cost)
 }
 
-// Peek is like Strategy.Peek, except that it ignores leased units, because a recall would probably make room
-// for the request.
+// Peek is like Strategy.Peek, except that it ignores leased units, because a recall would probably
+// make room for the request.
 func (p Pending) Peek(by Strategy, s *State, now int64) Decision {
 	return Pending{Reserved: p.Reserved}.correct(by.Peek(s, now), by, s, now, 1)
 }

@@ -248,8 +248,9 @@ func (x Scale) Add(c Summary, by Strategy, charged *State, now int64, cost float
 	return summaryOf(&s)
 }
 
-// RoundUp rounds a result of Used, Refund or RefillTime up to a whole number of at most MaxCost, because a unit
-// is in use until all of it has been given back. It ignores the rounding errors of arrival times.
+// RoundUp rounds a result of Used, Refund or RefillTime up to a whole number of at most MaxCost,
+// because a unit is in use until all of it has been given back. It ignores the rounding errors of
+// arrival times.
 func RoundUp(x float64) int64 {
 	const roundingError = 1e-3
 	return int64(min(math.Ceil(x-roundingError), MaxCost))

@@ -155,7 +155,8 @@ func (r *Replica) announceKeyChanges(keys []fsm.ChangedKey) {
 	}
 }
 
-// AwaitApplied returns once the replica has applied the entry with the given index, or with the error of ctx.
+// AwaitApplied returns once the replica has applied the entry with the given index, or with the
+// error of ctx.
 func (r *Replica) AwaitApplied(ctx context.Context, index uint64) error {
 	return r.applied.Wait(ctx, index)
 }

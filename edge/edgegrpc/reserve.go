@@ -13,12 +13,13 @@ import (
 
 // ReserveOptions configures [Reserve]. Start from [DefaultReserveOptions].
 type ReserveOptions struct {
-	// Options.Cost returns the estimate of a call. With an Estimator it returns a prediction, and may be nil.
+	// Options.Cost returns the estimate of a call. With an Estimator it returns a prediction, and
+	// may be nil.
 	Options
 	// Reservation has the TTL, and the Estimator if the SDK is to choose the estimates.
 	Reservation edge.ReserveOptions
-	// Also returns further parts of a call, such as the budget of its team, or a final part under a limit on
-	// calls. cost is the result of Options.Cost. Also may be nil.
+	// Also returns further parts of a call, such as the budget of its team, or a final part under a
+	// limit on calls. cost is the result of Options.Cost. Also may be nil.
 	Also func(ctx context.Context, method string, cost int64) []edge.Part
 }
 
@@ -40,10 +41,10 @@ type Reserver struct {
 // Reserve returns interceptors that reserve the estimate of each call under l, which may name a token
 // budget. They report denials and errors as those of [New] do.
 //
-// The handler passes its context and the real cost to [edge.ReportCost]. When the handler returns or panics,
-// the interceptor settles with the latest reported cost, even if the call was canceled. A call whose handler
-// reports nothing is charged its estimate. The call ends only after the settlement, whose errors are passed
-// to Options.OnError.
+// The handler passes its context and the real cost to [edge.ReportCost]. When the handler returns
+// or panics, the interceptor settles with the latest reported cost, even if the call was canceled.
+// A call whose handler reports nothing is charged its estimate. The call ends only after the
+// settlement, whose errors are passed to Options.OnError.
 func Reserve(l *edge.Limiter, o ReserveOptions) (*Reserver, error) {
 	if o.Cost == nil && o.Reservation.Estimator != nil {
 		o.Cost = func(context.Context, string) int64 { return 0 }

@@ -11,7 +11,8 @@ import (
 
 // ReserveOptions configures [Reserve]. Start from [DefaultReserveOptions].
 type ReserveOptions struct {
-	// Options.Cost returns the estimate of a request. With an Estimator it returns a prediction, and may be nil.
+	// Options.Cost returns the estimate of a request. With an Estimator it returns a prediction,
+	// and may be nil.
 	Options
 	// Reservation has the TTL, and the Estimator if the SDK is to choose the estimates.
 	Reservation edge.ReserveOptions

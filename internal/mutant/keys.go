@@ -6,7 +6,8 @@ const (
 	// BucketNotConverted reads the state of a bucket as if the key's present limit had written it, so
 	// that a change of the limit changes the units in use.
 	BucketNotConverted Name = "bucket-not-converted"
-	// LeasedForgiven lets a reset or a refund of a token budget forgive tokens that holders can still return.
+	// LeasedForgiven lets a reset or a refund of a token budget forgive tokens that holders can
+	// still return.
 	LeasedForgiven Name = "leased-forgiven"
 	// MinimumOfPolicy computes the regions' guaranteed minimum from the policy's limit, although a plan has
 	// a smaller one.

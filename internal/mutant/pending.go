@@ -1,7 +1,7 @@
 package mutant
 
-// These mutants take shortcuts in the rule for pending units; see docs/decisions/pending-units.md. The model
-// checker must detect them.
+// These mutants take shortcuts in the rule for pending units; see docs/decisions/pending-units.md.
+// The model checker must detect them.
 const (
 	// ChargedWhenGranted charges the credits of a lease when they are granted, so that the bucket refills
 	// while they can still be spent.

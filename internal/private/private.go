@@ -38,8 +38,8 @@ type EdgeHooks interface {
 	// ClearBatch undoes l.SetBatch.
 	ClearBatch(l *edge.Limiter)
 
-	// SetRefillTime tells l the policy.Policy.RefillTime of its policy, which an edge with connections learns
-	// from its strict checks.
+	// SetRefillTime tells l the policy.Policy.RefillTime of its policy, which an edge with
+	// connections learns from its strict checks.
 	SetRefillTime(l *edge.Limiter, t clock.Millis)
 
 	// Spend admits p from the edge's credits. If they do not cover p, it returns false and has no effect.

@@ -9,8 +9,9 @@ import (
 	"strings"
 )
 
-// httpChecks compares the processor time that the nodes spend on a check over HTTP with that of a unary gRPC
-// check. Each caller has its own HTTP connection, while the gRPC callers share a few connections.
+// httpChecks compares the processor time that the nodes spend on a check over HTTP with that of a
+// unary gRPC check. Each caller has its own HTTP connection, while the gRPC callers share a few
+// connections.
 func (c *Config) httpChecks(ctx context.Context, r *Report) error {
 	var t contest
 	defer t.close()

@@ -7,8 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// reservations compares the processor time that the nodes spend on a reservation and its settlement with that of
-// a strict check. All calls are unary gRPC calls on the same number of connections.
+// reservations compares the processor time that the nodes spend on a reservation and its settlement
+// with that of a strict check. All calls are unary gRPC calls on the same number of connections.
 func (c *Config) reservations(ctx context.Context, r *Report) error {
 	var t contest
 	defer t.close()

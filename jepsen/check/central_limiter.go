@@ -13,16 +13,16 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// This file checks the replay theorem of docs/guarantees.md: one central limiter admits everything that
-// clients were admitted under a strategy without fixed windows. It uses only the clients' records, the clock
-// rates and the clock steps, and none of the product's strategies.
+// This file checks the replay theorem of docs/guarantees.md: one central limiter admits everything
+// that clients were admitted under a strategy without fixed windows. It uses only the clients'
+// records, the clock rates and the clock steps, and none of the product's strategies.
 //
-// The records place an admission only between two instants, such as those of a request and its response. A
-// run passes if the admissions that certainly lie within any one span are at most what the strategy admits in
-// a span of that length. The arithmetic is exact.
+// The records place an admission only between two instants, such as those of a request and its
+// response. A run passes if the admissions that certainly lie within any one span are at most what
+// the strategy admits in a span of that length. The arithmetic is exact.
 
-// A placedAdmission is a number of units that were admitted between two instants. The instants are on a time
-// line in ns that advances at least as fast as the cluster clock; see fastestClock.
+// A placedAdmission is a number of units that were admitted between two instants. The instants are
+// on a time line in ns that advances at least as fast as the cluster clock; see fastestClock.
 type placedAdmission struct {
 	earliest, latest int64
 	units            int64
@@ -149,7 +149,8 @@ func firstDenied(rate strategy.Params, list []placedAdmission) *placedAdmission 
 	perUnit := func(ms, units float64) *big.Rat { return new(big.Rat).Quo(exact(ms*clock.NanosPerMilli), exact(units)) }
 	switch rate.Name {
 	case strategy.GCRA:
-		// The contract's arrival time is a float64 of ms, so each charge is rounded by up to 2^-13 ms today.
+		// The contract's arrival time is a float64 of ms, so each charge is rounded by up to 2^-13
+		// ms today.
 		interval, rounding := perUnit(rate.Period, rate.Limit), perUnit(1, 1<<12)
 		return exceedsBucket(list, new(big.Rat).Sub(interval, rounding), new(big.Rat).Mul(interval, exact(rate.Burst)))
 	case strategy.TokenBucket:
@@ -164,9 +165,10 @@ func firstDenied(rate strategy.Params, list []placedAdmission) *placedAdmission 
 	return nil
 }
 
-// exceedsBucket checks a bucket that gives back one unit per interval, and is full after refillTime. It gives
-// units back from their earliest instants on, the most urgent first. No span exceeds the bucket if and only if
-// this order gives back each unit within refillTime of its latest instant.
+// exceedsBucket checks a bucket that gives back one unit per interval, and is full after
+// refillTime. It gives units back from their earliest instants on, the most urgent first. No span
+// exceeds the bucket if and only if this order gives back each unit within refillTime of its latest
+// instant.
 func exceedsBucket(list []placedAdmission, interval, refillTime *big.Rat) *placedAdmission {
 	type inUse struct {
 		*placedAdmission
@@ -213,7 +215,8 @@ func exceedsWindow(list []placedAdmission, limit, length int64) *placedAdmission
 	return nil
 }
 
-// reservations checks that each reservation was settled at most once, and with the cost that its client gave.
+// reservations checks that each reservation was settled at most once, and with the cost that its
+// client gave.
 func reservations(x *Case, p *problems) {
 	settled, abandoned := 0, 0
 	for _, c := range x.History {

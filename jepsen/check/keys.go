@@ -11,10 +11,10 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 
-// G1 for adjusted limits is checked as a chain. The oracle derives the capacity of each window from the
-// commands in the log, and never reads it from the state machine. I1 and P2 compare the clients' admissions
-// with that capacity, and I2 and G8 compare every response with it. This file checks that the commands in the
-// log are those that the operator sent, each at most once.
+// G1 for adjusted limits is checked as a chain. The oracle derives the capacity of each window from
+// the commands in the log, and never reads it from the state machine. I1 and P2 compare the
+// clients' admissions with that capacity, and I2 and G8 compare every response with it. This file
+// checks that the commands in the log are those that the operator sent, each at most once.
 
 // A keyRecord is the oracle's record of one key. No workload uses plans or expiries.
 type keyRecord struct {

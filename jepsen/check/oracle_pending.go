@@ -8,10 +8,11 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Under a strategy without fixed windows, each holder's totals count in a term of its own. The oracle keeps a
-// term as a Window without a limit, so that the checkers of I1 compare each edge's admissions with its grant
-// and with the expiry of its lease. Holders whose terms begin at the same instant share that Window, which
-// ends with the last of them. The limit itself is checked in central_limiter.go.
+// Under a strategy without fixed windows, each holder's totals count in a term of its own. The
+// oracle keeps a term as a Window without a limit, so that the checkers of I1 compare each edge's
+// admissions with its grant and with the expiry of its lease. Holders whose terms begin at the same
+// instant share that Window, which ends with the last of them. The limit itself is checked in
+// central_limiter.go.
 
 // refills reports whether the policy has a strategy without fixed windows.
 func refills(p policy.Policy) bool { return p.Rate.Name != "" }

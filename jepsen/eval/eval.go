@@ -19,8 +19,8 @@ import (
 // A Case describes a policy, its edges and their traffic.
 type Case struct {
 	Traffic Traffic
-	// Strategy is gcra or slidingWindowLog, with Limit for each Window and a burst of Limit. If it is empty,
-	// the policy has fixed windows.
+	// Strategy is gcra or slidingWindowLog, with Limit for each Window and a burst of Limit. If it
+	// is empty, the policy has fixed windows.
 	Strategy strategy.Name
 	Edges    int
 	Limit    int           // Limit is the limit of one key in one window.

@@ -41,7 +41,8 @@ type EdgeLoad struct {
 	Debits int         `json:"debits,omitempty"`
 	Tokens int64       `json:"tokens,omitempty"`
 	Guards []GuardLoad `json:"guards,omitempty"`
-	// Strict lists policies whose bursts are too small for leases, under which the edge makes a few checks a second.
+	// Strict lists policies whose bursts are too small for leases, under which the edge makes a few
+	// checks a second.
 	Strict []string `json:"strict,omitempty"`
 	// IdleAfter and Horizon are those of the SDK.
 	IdleAfter time.Duration `json:"idle_after"`

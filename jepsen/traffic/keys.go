@@ -78,9 +78,9 @@ func (o *KeyOperator) drawChange(pause time.Duration) history.KeyChange {
 	return c
 }
 
-// Change makes one change and returns its record. It retries most failed attempts, unless ctx has ended,
-// and leaves the outcome of the others unknown. It sends some changes again after their response, as if that
-// had been lost.
+// Change makes one change and returns its record. It retries most failed attempts, unless ctx has
+// ended, and leaves the outcome of the others unknown. It sends some changes again after their
+// response, as if that had been lost.
 func (o *KeyOperator) Change(ctx context.Context, c history.KeyChange) history.Return {
 	op := o.Record.Call(history.Call{Kind: history.KindKey, Lane: o.Lane, Key: &c})
 	ret := history.Return{Op: op, Outcome: history.Info}

@@ -21,7 +21,8 @@ type Reserver struct {
 	Record *history.Writer
 	Random *rand.Rand
 	Nodes  []tkcoordv1.ReservationsClient
-	// Policies must have strategies without fixed windows, because the oracle's ledgers know no reservations.
+	// Policies must have strategies without fixed windows, because the oracle's ledgers know no
+	// reservations.
 	Policies, Keys []string
 }
 

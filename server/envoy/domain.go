@@ -134,8 +134,9 @@ func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
 	}
 	n, rate := d.Limit, &r.policy.Rate
 	if rate.Name == policy.GCRA || r.windows != nil {
-		// A decision says neither which window it describes, nor the rate that goes with its burst. So look for the
-		// window that has its limit. If there is none, the key has a record, whose burst is scaled with its limit.
+		// A decision says neither which window it describes, nor the rate that goes with its burst.
+		// So look for the window that has its limit. If there is none, the key has a record, whose
+		// burst is scaled with its limit.
 		if perPeriod, decided := r.limitsOf(key, r.requestFor(key)); decided == d.Limit {
 			n = perPeriod
 		} else if limit := r.windowLimit(key, d); limit != nil {

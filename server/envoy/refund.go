@@ -12,9 +12,9 @@ import (
 // envoyproxy/ratelimit, such a descriptor is never over its limit, and is refunded whatever the other
 // descriptors of its request get.
 
-// applyRefunds refunds the items with negative hits, and sets their decisions. It moves the rule of each such
-// item to item.refunded, so that the item takes no part in the decision on the request. It leaves at least
-// half of the time until the deadline of ctx for that decision.
+// applyRefunds refunds the items with negative hits, and sets their decisions. It moves the rule of
+// each such item to item.refunded, so that the item takes no part in the decision on the request.
+// It leaves at least half of the time until the deadline of ctx for that decision.
 func (s *Server) applyRefunds(ctx context.Context, items []item) {
 	var refunds []*item
 	for i := range items {
@@ -41,8 +41,9 @@ func (s *Server) applyRefunds(ctx context.Context, items []item) {
 	all.Wait()
 }
 
-// refund gives the item's units back, and reports whether that has succeeded before ctx ended. Like a reported
-// cost, a refund is retried in the background after that, because Envoy never repeats it.
+// refund gives the item's units back, and reports whether that has succeeded before ctx ended. Like
+// a reported cost, a refund is retried in the background after that, because Envoy never repeats
+// it.
 func (s *Server) refund(ctx context.Context, it *item) bool {
 	if it.refund == 0 {
 		return true

@@ -20,16 +20,17 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// In forward authentication, a proxy asks whether to pass on a request. The proxy's configuration provides the
-// path. The query and all headers may come from the end user, except the last entry of X-Forwarded-For. So only
-// the path says what is charged.
+// In forward authentication, a proxy asks whether to pass on a request. The proxy's configuration
+// provides the path. The query and all headers may come from the end user, except the last entry of
+// X-Forwarded-For. So only the path says what is charged.
 
 // reasonHeader carries the reason of a denial. It lets nginx tell a denial from another response with 403.
 const reasonHeader = "RateLimit-Reason"
 
 // An authRule says how to charge the requests of one route of a proxy.
 type authRule struct {
-	// The key is the value of header if that is set, or else key if that is set, or else the client's address.
+	// The key is the value of header if that is set, or else key if that is set, or else the
+	// client's address.
 	header, key string
 	// hops is the number of proxies that append to X-Forwarded-For, including the one that asks.
 	hops int64
@@ -78,8 +79,9 @@ func parseAuthRule(text string) (authRule, error) {
 	return rule, nil
 }
 
-// keyOf returns the key of a request. A request without its header is refused. Charging the client's address
-// instead would let a client use up the limit of another address, by sending that address in the header.
+// keyOf returns the key of a request. A request without its header is refused. Charging the
+// client's address instead would let a client use up the limit of another address, by sending that
+// address in the header.
 func (rule *authRule) keyOf(r *http.Request) (string, error) {
 	if rule.key != "" {
 		return rule.key, nil

@@ -13,11 +13,12 @@ import (
 // its user's client certificate by itself. The checks in this file keep a page from using either. The API
 // also grants no CORS preflight, so a page on another origin can neither set headers nor read a response.
 
-// checkOrigin refuses a request that a web page has caused. Browsers send Origin with every request that can
-// change something, and Sec-Fetch-Site with every request to loopback or over TLS. A page can remove neither.
+// checkOrigin refuses a request that a web page has caused. Browsers send Origin with every request
+// that can change something, and Sec-Fetch-Site with every request to loopback or over TLS. A page
+// can remove neither.
 //
-// A node serves no pages, so a browser that reports the node's own origin is a victim of DNS rebinding, unless
-// that origin is one that no public DNS server can provide.
+// A node serves no pages, so a browser that reports the node's own origin is a victim of DNS
+// rebinding, unless that origin is one that no public DNS server can provide.
 func checkOrigin(r *http.Request) *Problem {
 	site, origin := r.Header.Get("Sec-Fetch-Site"), r.Header.Values("Origin")
 	ownOrigin := len(origin) == 0 ||

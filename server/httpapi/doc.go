@@ -1,10 +1,10 @@
 // Package httpapi serves the HTTP API of a node, which docs/http.md describes, and the forward
 // authentication of docs/proxies.md.
 //
-// The package only translates. It converts JSON to the messages of the gRPC services, and passes them to
-// the handlers of package rpc through an [rpc.HTTPRequest]. TLS, roles, bounds, admission control, metrics
-// and traces are therefore those of gRPC. The library huma validates each request against the Go type of its
-// body, and generates the OpenAPI document from the same types.
+// The package only translates. It converts JSON to the messages of the gRPC services, and passes
+// them to the handlers of package rpc through an [rpc.HTTPRequest]. TLS, roles, bounds, admission
+// control, metrics and traces are therefore those of gRPC. The library huma validates each request
+// against the Go type of its body, and generates the OpenAPI document from the same types.
 //
 // A request takes this path:
 //

@@ -140,9 +140,10 @@ func (c *chargedReader) Read(p []byte) (int, error) {
 
 // checkMediaType checks the type and the encoding of a body.
 //
-// The type of a form is accepted, and its body is read as JSON, because "curl -d" sends that type. A browser
-// that is too old to send Origin can post such a form to another origin, but it percent-encodes the braces
-// and colons, so the body is never valid. A form of the type text/plain can be valid JSON, and is refused.
+// The type of a form is accepted, and its body is read as JSON, because "curl -d" sends that type.
+// A browser that is too old to send Origin can post such a form to another origin, but it
+// percent-encodes the braces and colons, so the body is never valid. A form of the type text/plain
+// can be valid JSON, and is refused.
 func checkMediaType(r *http.Request, op *operation) *Problem {
 	if coding := r.Header.Get("Content-Encoding"); coding != "" && coding != "identity" {
 		return newProblem(http.StatusUnsupportedMediaType, "the body must not be compressed")

@@ -12,9 +12,10 @@ import (
 // causes a validation error. The largest batch of keys has less than half as many.
 const maxValues = 30_000
 
-// unmarshalStrictly is json.Unmarshal for request bodies. huma calls it twice: first with a *any, whose value
-// it validates, and then with the body's type. The first call refuses all texts for which the two values
-// could differ, such as {"cost": 1, "Cost": -1}, and those that json.Unmarshal would silently alter.
+// unmarshalStrictly is json.Unmarshal for request bodies. huma calls it twice: first with a *any,
+// whose value it validates, and then with the body's type. The first call refuses all texts for
+// which the two values could differ, such as {"cost": 1, "Cost": -1}, and those that json.Unmarshal
+// would silently alter.
 func unmarshalStrictly(data []byte, v any) error {
 	fields, values := countFields(data)
 	if values > maxValues {
@@ -40,7 +41,8 @@ func unmarshalStrictly(data []byte, v any) error {
 	return nil
 }
 
-// countFields returns the number of fields in all objects of a JSON text, and about the number of its values.
+// countFields returns the number of fields in all objects of a JSON text, and about the number of
+// its values.
 func countFields(data []byte) (fields, values int) {
 	inString := false
 	for i := 0; i < len(data); i++ {

@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
 )
 
-// Policies and keys are in the query or the body, never in the path, because clients and proxies rewrite paths
-// that contain "/", "." or "..", and a key may be any string.
+// Policies and keys are in the query or the body, never in the path, because clients and proxies
+// rewrite paths that contain "/", "." or "..", and a key may be any string.
 
 // A KeyRecord has the settings of one key. In a change, a field that is absent keeps its value.
 type KeyRecord struct {
@@ -260,8 +260,8 @@ func adjusted(res adjustment, err error) (*response[KeyAdjusted], error) {
 	return &response[KeyAdjusted]{KeyAdjusted{Amount: res.GetAmount(), Status: optionalKeyStatus(res.GetStatus())}}, nil
 }
 
-// toProto converts c. The mask lists the fields that are present in the JSON object, so that false, 0 and ""
-// clear a field.
+// toProto converts c. The mask lists the fields that are present in the JSON object, so that false,
+// 0 and "" clear a field.
 func (c KeyChange) toProto() *tkcoordv1.KeyChange {
 	var mask []string
 	record := &tkcoordv1.KeyRecord{

@@ -112,8 +112,8 @@ func requestIn(ctx context.Context) *rpc.HTTPRequest {
 	return ctx.Value(requestKey{}).(*rpc.HTTPRequest)
 }
 
-// call passes req to the handler of a gRPC method, on behalf of the caller of the operation that ctx belongs
-// to. R is the type of the method's response.
+// call passes req to the handler of a gRPC method, on behalf of the caller of the operation that
+// ctx belongs to. R is the type of the method's response.
 func call[R any](ctx context.Context, method string, req proto.Message) (*R, error) {
 	res, err := requestIn(ctx).Call(ctx, method, req)
 	if err != nil {

@@ -20,12 +20,12 @@ import (
 const (
 	// ticketLen is the length of AcquireRequest.ticket in bytes.
 	ticketLen = 16
-	// sharedTicketTTL is the TTL in ms of a waiting ticket that is derived from an idempotency key. Such a
-	// ticket is not released when a request gives up, because a concurrent retry may just have been told that it
-	// holds the permits. It must therefore expire soon.
+	// sharedTicketTTL is the TTL in ms of a waiting ticket that is derived from an idempotency key.
+	// Such a ticket is not released when a request gives up, because a concurrent retry may just
+	// have been told that it holds the permits. It must therefore expire soon.
 	sharedTicketTTL = 2000
-	// leaderWait is how long a call for a ticket is retried, every leaderRetry, while no leader accepts it. Edges
-	// do that themselves, so the gRPC handlers make only one attempt.
+	// leaderWait is how long a call for a ticket is retried, every leaderRetry, while no leader
+	// accepts it. Edges do that themselves, so the gRPC handlers make only one attempt.
 	leaderWait, leaderRetry = 3 * time.Second, 100 * time.Millisecond
 	// attemptTimeout bounds one attempt of such a call, apart from the wait that the call requests.
 	attemptTimeout = 4 * time.Second
@@ -119,8 +119,9 @@ func newTicket(policy, idempotencyKey string) []byte {
 	return sum[:ticketLen]
 }
 
-// awaitPermits repeats req until it gets the permits with the TTL that b requests, or until b's wait is over.
-// queued is true if the ticket may exist although the caller does not get the permits.
+// awaitPermits repeats req until it gets the permits with the TTL that b requests, or until b's
+// wait is over. queued is true if the ticket may exist although the caller does not get the
+// permits.
 func (s *Server) awaitPermits(ctx context.Context, req *tkcoordv1.AcquireRequest, b *AcquireRequest) (_ Permit, queued bool, _ error) {
 	begin := time.Now()
 	ctx, cancel := context.WithCancel(ctx)

@@ -96,7 +96,8 @@ func addPolicies(api huma.API) {
 	}, deletePolicy)
 }
 
-// getPolicies returns the named policies, or all of them, both as the Admin service sends them and converted.
+// getPolicies returns the named policies, or all of them, both as the Admin service sends them and
+// converted.
 func getPolicies(ctx context.Context, names ...string) (*tkcoordv1.GetPoliciesResponse, []policy.Policy, error) {
 	ctx, cancel := context.WithTimeout(ctx, adminTimeout)
 	defer cancel()
@@ -146,8 +147,9 @@ func definitionsOf(all []policy.Policy) (map[string]map[string]any, error) {
 	return definitions, nil
 }
 
-// jsonValue converts YAML to a value that can be encoded as JSON. Unlike yaml.Node.Decode, it keeps a key such
-// as a tenant's name a string even if the key looks like a number, and it takes linear time for large maps.
+// jsonValue converts YAML to a value that can be encoded as JSON. Unlike yaml.Node.Decode, it keeps
+// a key such as a tenant's name a string even if the key looks like a number, and it takes linear
+// time for large maps.
 func jsonValue(n *yaml.Node) (value any, err error) {
 	switch n.Kind {
 	case yaml.MappingNode:
@@ -217,7 +219,8 @@ func deletePolicy(ctx context.Context, in *deletePolicyInput) (*response[PolicyP
 	})
 }
 
-// replan calls attempt, and repeats it if another change has overtaken its plan, unless o expects a version.
+// replan calls attempt, and repeats it if another change has overtaken its plan, unless o expects a
+// version.
 func (o *PlanOptions) replan(attempt func() (*response[PolicyPlan], error)) (out *response[PolicyPlan], err error) {
 	for range maxPlanAttempts {
 		out, err = attempt()

@@ -60,8 +60,8 @@ type call struct {
 
 	// scope identifies the caller that the idempotency key belongs to; see callerScope.
 	scope []byte
-	// reservationOwner identifies the caller of a Reserve or a Settle, and dryRun is fsm.Settle.DryRun; see the
-	// same fields of tkcoordv1.Call.
+	// reservationOwner identifies the caller of a Reserve or a Settle, and dryRun is
+	// fsm.Settle.DryRun; see the same fields of tkcoordv1.Call.
 	reservationOwner []byte
 	dryRun           bool
 	// owner is the caller against whose part of the bounds the call counts.

@@ -270,7 +270,8 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 		}
 		if !result.Decision.GetAllowed() {
 			_, cacheable := b.server.catalog.current.Load().cacheableCall(&x.call)
-			// The age is rounded up, so that the edge cannot take the denial for newer than a change of its key.
+			// The age is rounded up, so that the edge cannot take the denial for newer than a
+			// change of its key.
 			result.NoCache, result.CacheAgeMs = !cacheable || x.wait != nil, uint32((x.cacheAge+time.Millisecond-1)/time.Millisecond)
 		}
 		b.server.observeCall(x.fullMethod, codes.OK, took)

@@ -50,8 +50,9 @@ type cacheableRequest struct {
 	maxDelay int64
 	// policyVersion is the version of the catalog from which the policies of parts were taken.
 	policyVersion uint64
-	// keyVersion is the sum of the versions of the keys of parts, from before the request was sent. A denial
-	// that is in flight while its key changes is therefore stored under a hash that nobody looks up.
+	// keyVersion is the sum of the versions of the keys of parts, from before the request was sent.
+	// A denial that is in flight while its key changes is therefore stored under a hash that nobody
+	// looks up.
 	keyVersion uint64
 }
 

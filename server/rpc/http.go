@@ -122,7 +122,8 @@ func (s *Server) ServesAnonymous() bool {
 	return s.cfg.TLS == nil && (s.cfg.Callers == nil || s.cfg.Lenient)
 }
 
-// WindowOf returns the length of the named policy's fixed window, or 0 if there is no such window or policy.
+// WindowOf returns the length of the named policy's fixed window, or 0 if there is no such window
+// or policy.
 func (s *Server) WindowOf(policy string) time.Duration {
 	return time.Duration(s.catalog.findTraits(policy).GetWindowMs()) * time.Millisecond
 }
@@ -149,9 +150,9 @@ type HTTPRequest struct {
 	reserved int
 }
 
-// BeginHTTP checks that the caller of a request on conn may call a unary gRPC method, and that the caller is
-// not being shed. It needs only the request's headers. The error is a status error. If there is none, the
-// caller must call End.
+// BeginHTTP checks that the caller of a request on conn may call a unary gRPC method, and that the
+// caller is not being shed. It needs only the request's headers. The error is a status error. If
+// there is none, the caller must call End.
 func (s *Server) BeginHTTP(ctx context.Context, conn *HTTPConn, h HTTPHeaders, method string) (*HTTPRequest, error) {
 	start := time.Now()
 	md := metadata.MD{}

@@ -48,9 +48,10 @@ func (d *dispatcher) awaitKeyChange(ctx context.Context, c *call) {
 	all.Wait()
 }
 
-// awaitAppliedAt returns when the member m has applied the entry with the given index, or ctx ends. It gives
-// up early on a member that neither gossip nor gRPC can reach, because such a node gets no denials from the
-// leader. Otherwise every change would take maxDenialAge for as long as a node is down.
+// awaitAppliedAt returns when the member m has applied the entry with the given index, or ctx ends.
+// It gives up early on a member that neither gossip nor gRPC can reach, because such a node gets no
+// denials from the leader. Otherwise every change would take maxDenialAge for as long as a node is
+// down.
 func (d *dispatcher) awaitAppliedAt(ctx context.Context, m *transport.MemberStatus, index uint64) {
 	isDown := m.Gossip != "alive" && m.Gossip != "suspect"
 	if isDown {

@@ -16,10 +16,11 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A Reserve with policies of a region and of the root makes one reservation in each cluster, in the order of a
-// mixed stack (see parent_stack.go): the region's log tests its own parts, the root reserves, and then the
-// region reserves. If the last step is denied, the root's estimates are given back. The client gets a mixedID,
-// from which any node of the region can settle both reservations.
+// A Reserve with policies of a region and of the root makes one reservation in each cluster, in the
+// order of a mixed stack (see parent_stack.go): the region's log tests its own parts, the root
+// reserves, and then the region reserves. If the last step is denied, the root's estimates are
+// given back. The client gets a mixedID, from which any node of the region can settle both
+// reservations.
 
 // These are the indexes of the two sides of a mixed reservation.
 const (
@@ -35,8 +36,8 @@ type mixedID struct {
 	layout string
 }
 
-// These letters, by side, describe a part in mixedID.layout. differingLetters replace estimateLetters for an
-// estimate that differs from the request's first one.
+// These letters, by side, describe a part in mixedID.layout. differingLetters replace
+// estimateLetters for an estimate that differs from the request's first one.
 const (
 	estimateLetters  = "ab"
 	differingLetters = "cd"
@@ -99,7 +100,8 @@ func (c *call) sideCall(req proto.Message) *call {
 	}
 }
 
-// reserveMixed executes a mixed Reserve whose own parts have passed their test, and stores the response in c.
+// reserveMixed executes a mixed Reserve whose own parts have passed their test, and stores the
+// response in c.
 func (d *dispatcher) reserveMixed(ctx context.Context, c *call, req *tkcoordv1.ReserveRequest) error {
 	id := mixedID{layout: d.layoutOf(req)}
 	result := fsm.Result{Decisions: make([]strategy.Decision, len(req.Parts))}
@@ -112,8 +114,9 @@ func (d *dispatcher) reserveMixed(ctx context.Context, c *call, req *tkcoordv1.R
 	expiresAt := clock.MaxInstant
 	for side := range id.ids {
 		res, err := d.reserveSide(ctx, c, id, side, result.Decisions)
-		// NB: A retry with the same idempotency key gets the root's reservation again. That reservation must
-		// therefore stay open, unless the region has stored a denial for the retry.
+		// NB: A retry with the same idempotency key gets the root's reservation again. That
+		// reservation must therefore stay open, unless the region has stored a denial for the
+		// retry.
 		isStoredDenial := err == nil && c.wait == nil
 		if side == regionSide && res.GetId() == "" && (c.idempotencyKey == "" || isStoredDenial) {
 			d.cancelRootSide(ctx, c, id)
@@ -165,8 +168,8 @@ func (d *dispatcher) reserveSide(
 	return res, nil
 }
 
-// cancelRootSide gives back the estimates that the mixed Reserve c has reserved at the root. If that fails, they
-// are charged when they expire.
+// cancelRootSide gives back the estimates that the mixed Reserve c has reserved at the root. If
+// that fails, they are charged when they expire.
 func (d *dispatcher) cancelRootSide(ctx context.Context, c *call, id mixedID) {
 	req := &tkcoordv1.SettleRequest{Id: id.ids[rootSide]}
 	for _, i := range id.partsOf(rootSide) {

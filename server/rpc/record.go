@@ -108,8 +108,9 @@ func (r *Recorder) Decision(
 	}
 }
 
-// recordOutcome records a request that got the decision d, but is not a check that a policy decided: a debit,
-// or a check that the fail mode answered. Only refusals are counted, and only by their reason.
+// recordOutcome records a request that got the decision d, but is not a check that a policy
+// decided: a debit, or a check that the fail mode answered. Only refusals are counted, and only by
+// their reason.
 func (r *Recorder) recordOutcome(ctx context.Context, e *catalogEntry, d *throttlekitv1.Decision) {
 	if r == nil || e == nil {
 		return

@@ -73,8 +73,8 @@ func settleResponse(_ *dispatcher, _ *tkcoordv1.SettleRequest, a *transport.Appl
 	return wire.SettleResponse(&a.Result), nil
 }
 
-// completeReservationCommand sets the fields of a Reserve or a Settle that the request does not have. It does
-// nothing to other commands.
+// completeReservationCommand sets the fields of a Reserve or a Settle that the request does not
+// have. It does nothing to other commands.
 func (c *call) completeReservationCommand(cmd fsm.Command) {
 	switch cmd := cmd.(type) {
 	case *fsm.Reserve:

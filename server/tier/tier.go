@@ -38,7 +38,8 @@ type Config struct {
 	Stack func(ctx context.Context, parts []Part) (strategy.StackDecision, error)
 	// Exchange sends the exchanges of the node's edge to the cluster.
 	Exchange edgehook.ExchangeFunc
-	// WatchRecalls passes the recalls for an edge, and the notices of changed keys, to deliver, until ctx ends.
+	// WatchRecalls passes the recalls for an edge, and the notices of changed keys, to deliver,
+	// until ctx ends.
 	WatchRecalls func(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse))
 	// Edge configures the edge through which the node leases credits from its cluster. Set EdgeID,
 	// Logger and Monotonic.

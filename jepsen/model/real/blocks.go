@@ -138,7 +138,8 @@ func (r *blocks) adjustedBudget() int {
 	return int(r.keyLimit() + r.adjusted.ToppedUp + r.adjusted.Forgiven)
 }
 
-// shareAdjustments copies the adjustments to the account of the ledger, which may open later than the meter.
+// shareAdjustments copies the adjustments to the account of the ledger, which may open later than
+// the meter.
 func (r *blocks) shareAdjustments() {
 	r.toppedUp, r.forgivenAtMost = r.adjusted.ToppedUp, r.adjusted.Forgiven
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A centralLimiter is the world's own limiter, in integers. It admits World.Limit units per World.Length under
-// World.Strategy. Instants are in ms since the world began.
+// A centralLimiter is the world's own limiter, in integers. It admits World.Limit units per
+// World.Length under World.Strategy. Instants are in ms since the world began.
 type centralLimiter struct {
 	// fullAt is when a bucket has its whole burst again, multiplied by the limit.
 	fullAt int64
@@ -22,7 +22,8 @@ func (w *World) hasBucket() bool {
 	return w.Strategy == strategy.GCRA || w.Strategy == strategy.TokenBucket
 }
 
-// countsUntil returns until when a unit that is charged at an instant counts, unless the strategy is a bucket.
+// countsUntil returns until when a unit that is charged at an instant counts, unless the strategy
+// is a bucket.
 func (w *World) countsUntil(at clock.Millis) clock.Millis {
 	switch w.Strategy {
 	case strategy.FixedWindow:

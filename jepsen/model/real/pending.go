@@ -13,11 +13,12 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Pending: edges lease the units of a strategy without fixed windows, beside strict checks, reservations and
-// resets. Under fixedWindow, the engine has everything but the edges.
+// Pending: edges lease the units of a strategy without fixed windows, beside strict checks,
+// reservations and resets. Under fixedWindow, the engine has everything but the edges.
 //
-// The engine has two limiters of its own. One replays each admission at its real instant, and must admit it.
-// The other is charged as the rule for pending units prescribes, and must agree with every decision (G8).
+// The engine has two limiters of its own. One replays each admission at its real instant, and must
+// admit it. The other is charged as the rule for pending units prescribes, and must agree with
+// every decision (G8).
 var pendingUnits = engine{
 	name: "pending",
 	kinds: []kind{
@@ -56,7 +57,8 @@ type pending struct {
 	reservations []reservation
 
 	exchangesLeft, returnsLeft int
-	// replayed has all admissions, on the clock of fastestTime. charged has the settled units, on the cluster clock.
+	// replayed has all admissions, on the clock of fastestTime. charged has the settled units, on
+	// the cluster clock.
 	replayed, charged centralLimiter
 	// stepped is the sum of all clock steps.
 	stepped clock.Millis
@@ -116,7 +118,8 @@ func (r *pending) fastestTime() clock.Millis {
 	return clock.Millis((elapsed+million-1)/million) + r.stepped
 }
 
-// admissionTime returns the instant at which an admission is replayed. Windows are those of the cluster clock.
+// admissionTime returns the instant at which an admission is replayed. Windows are those of the
+// cluster clock.
 func (r *pending) admissionTime() clock.Millis {
 	if r.hasWindows() {
 		return r.rel(r.now)

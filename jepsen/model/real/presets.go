@@ -105,8 +105,9 @@ func Floor() World {
 	return w
 }
 
-// Keys returns a world of recalls in which an operator makes any two changes to the key. It has no faults
-// unless Any is raised. Leases last for one tick, so that a run can outlast the leases from before a change.
+// Keys returns a world of recalls in which an operator makes any two changes to the key. It has no
+// faults unless Any is raised. Leases last for one tick, so that a run can outlast the leases from
+// before a change.
 func Keys() World {
 	w := Recalls()
 	w.Traffic, w.Leaders, w.MaxLeaseTTL, w.Leaves, w.Debits, w.Any = []string{"keys"}, 1, 900, false, []int{1}, 0
@@ -130,8 +131,8 @@ func Buckets() World {
 	return w
 }
 
-// Pending returns a world in which two edges lease the one unit of a gcra policy beside strict checks, with any one
-// fault. A lease lasts for two ticks, and so does the refill.
+// Pending returns a world in which two edges lease the one unit of a gcra policy beside strict
+// checks, with any one fault. A lease lasts for two ticks, and so does the refill.
 func Pending() World {
 	w := CICalls()
 	w.Traffic, w.Strategy, w.Leaders, w.MaxLeaseTTL = []string{"pending"}, strategy.GCRA, 1, 1900
@@ -139,8 +140,8 @@ func Pending() World {
 	return w
 }
 
-// Reservations returns a world in which two reservations are made under a fixed window, beside strict checks and
-// one reset. A reservation lasts for one tick.
+// Reservations returns a world in which two reservations are made under a fixed window, beside
+// strict checks and one reset. A reservation lasts for one tick.
 func Reservations() World {
 	w := Pending()
 	w.Strategy, w.Clients, w.Exchanges, w.Returns, w.Any = strategy.FixedWindow, 1, 0, 0, 0

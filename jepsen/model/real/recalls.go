@@ -223,7 +223,8 @@ func (r *recalls) decide(cost escrow.Credits) error {
 
 // checkDenial checks that the world's account justifies the reason of a final denial.
 func (r *recalls) checkDenial(cost escrow.Credits, reason strategy.Reason) error {
-	// A cost above the key's limit fits into no later window, but a top-up can make room for it in this one.
+	// A cost above the key's limit fits into no later window, but a top-up can make room for it in
+	// this one.
 	exhausted := strategy.ReasonLimit
 	if cost > r.keyLimit() {
 		exhausted = strategy.ReasonTooLarge

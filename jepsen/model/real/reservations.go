@@ -10,9 +10,9 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
-// A reservation is the world's account of one allowed Reserve in the engine pending. Its client uses units until
-// it settles, or until the TTL has passed on a slow clock. It may settle at any time, and any number of times.
-// A client that crashes, or that loses the response, does neither.
+// A reservation is the world's account of one allowed Reserve in the engine pending. Its client
+// uses units until it settles, or until the TTL has passed on a slow clock. It may settle at any
+// time, and any number of times. A client that crashes, or that loses the response, does neither.
 type reservation struct {
 	id             []byte
 	estimate, cost escrow.Credits
@@ -32,7 +32,8 @@ func (x *reservation) serialize(f *codec) {
 	f.bits(&x.settled, &x.expired)
 }
 
-// countsNow reports whether the units of a reservation count at present. They count only in their own window.
+// countsNow reports whether the units of a reservation count at present. They count only in their
+// own window.
 func (r *pending) countsNow(x *reservation) bool {
 	return !r.hasWindows() || r.rel(r.now) < r.w.countsUntil(r.rel(x.madeAt))
 }
@@ -77,8 +78,9 @@ func (r *pending) reserve(estimate escrow.Credits) error {
 	return nil
 }
 
-// settle proposes a settlement with the units that the client has used. If above is true, the cost is one unit
-// more than the estimate. The limit does not cover that unit, so it is charged but not replayed.
+// settle proposes a settlement with the units that the client has used. If above is true, the cost
+// is one unit more than the estimate. The limit does not cover that unit, so it is charged but not
+// replayed.
 func (r *pending) settle(x *reservation, above bool) error {
 	if above {
 		x.cost++
