@@ -37,7 +37,7 @@ const IdempotencyTTL clock.Millis = 60_000
 // Validate reports the first field of the command that is out of range.
 func (c *Idempotent) Validate() error {
 	if !commands[c.Command.kind()].allowsIdempotent {
-		return fieldError("idempotent", fmt.Sprintf("%T", c.Command), "a Check, Stack, Consume, FleetLease, Debit or Admit")
+		return fieldError("idempotent", fmt.Sprintf("%T", c.Command), "a command whose response can be stored")
 	}
 	return c.Command.Validate()
 }

@@ -85,7 +85,7 @@ func (c *Sequenced) Validate() error {
 	case c.Position < 0 || c.Position >= MaxBatchItems:
 		return fieldError("position", c.Position, "0 to %d", MaxBatchItems-1)
 	case !commands[c.Command.kind()].allowsIdempotent:
-		return fieldError("sequenced", fmt.Sprintf("%T", c.Command), "a Check, Stack, Consume, FleetLease, Debit or Admit")
+		return fieldError("sequenced", fmt.Sprintf("%T", c.Command), "a command whose response can be stored")
 	}
 	if err := c.Batch.Validate(); err != nil {
 		return err

@@ -299,7 +299,7 @@ type Lease struct {
 	SafeCapacity int64 `protobuf:"varint,4,opt,name=safe_capacity,json=safeCapacity,proto3" json:"safe_capacity,omitempty"`
 	// If nothing was granted, the time until the next window. Otherwise it is 0.
 	RetryAfterMs int64 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
-	// The policy's limit for one window.
+	// The key's limit for one window.
 	Limit         int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -185,7 +185,7 @@ func addKeys(api huma.API) {
 			block := KeySettings{KeyRecord: KeyRecord{Blocked: new(true), Note: in.Body.Note}, BlockForMs: in.Body.ForMs}
 			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: block})
 		})
-	register(api, post("unblock", set, "Lift the block in a key's record"),
+	register(api, post("unblock", set, "Lift a key's block, also one that its policy has imposed"),
 		func(ctx context.Context, in *change[Subject]) (*response[KeysChanged], error) {
 			unblock := KeySettings{KeyRecord: KeyRecord{Blocked: new(false)}}
 			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: unblock})
