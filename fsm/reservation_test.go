@@ -62,6 +62,8 @@ type reservationModel struct {
 	*generator
 	counts       map[string]*modelCount
 	reservations []*modelReservation
+	// hasExcess is true once a cost may have exceeded its estimate.
+	hasExcess bool
 }
 
 // namesOfCounts returns the names of the policy and of its windows.
@@ -165,6 +167,7 @@ func (x *reservationModel) settle() {
 	for i, p := range r.parts {
 		if !p.Final {
 			costs[i] = pick(x.generator, "real", 0, p.Cost/2, p.Cost, p.Cost+1)
+			x.hasExcess = x.hasExcess || costs[i] > p.Cost
 		}
 	}
 	res := one(x.t, x.m, x.now, &Settle{ID: r.id, Costs: costs})
@@ -187,13 +190,12 @@ func (x *reservationModel) settle() {
 // advance lets time pass, by itself or by a clock step, which does not bring expiries closer.
 func (x *reservationModel) advance() {
 	by := pick[clock.Millis](x.generator, "pause", 1, 250, 1000)
-	var c Command
-	if x.one("step", 3) == 2 {
-		c = Step{To: x.now + by}
+	// A step would prolong a window that is in debt.
+	if x.one("step", 3) == 2 && (!x.hasExcess || x.now%modelWindow+by < modelWindow) {
 		for _, r := range x.reservations {
 			r.expiresAt += by
 		}
-		one(x.t, x.m, x.now, c)
+		one(x.t, x.m, x.now, Step{To: x.now + by})
 	}
 	x.now += by
 	one(x.t, x.m, x.now, Sweep{})
