@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"fmt"
 	"testing"
 
@@ -16,11 +17,12 @@ func TestOperations(t *testing.T) {
 		"Check": 1, "Peek": 2, "Forecast": 3, "Debit": 4, "Admit": 5, "Release": 6, "Heartbeat": 7, "Reserve": 8,
 		"CheckMany": 9, "Exchange": 10, "Acquire": 11, "ReleaseTicket": 12, "EndSequence": 15,
 		"GetKey": 16, "SetKeys": 17, "TopUpKey": 18, "ResetKey": 19, "RefundKey": 20, "PeekKey": 21,
+		"Reservations.Reserve": 22, "Settle": 23,
 	}
 	found := 0
 	for _, file := range []protoreflect.FileDescriptor{
 		throttlekitv1.File_throttlekit_v1_rate_limiter_proto, throttlekitv1.File_throttlekit_v1_fleet_proto,
-		tkcoordv1.File_tkcoord_v1_edge_proto, tkcoordv1.File_tkcoord_v1_keys_proto,
+		tkcoordv1.File_tkcoord_v1_edge_proto, tkcoordv1.File_tkcoord_v1_keys_proto, tkcoordv1.File_tkcoord_v1_reservations_proto,
 	} {
 		methods := file.Services().Get(0).Methods()
 		for i := range methods.Len() {
@@ -30,8 +32,8 @@ func TestOperations(t *testing.T) {
 			}
 			found++
 			n := operationNumbers[m.Input().FullName()]
-			if n == 0 || n != numbers[m.Name()] {
-				t.Errorf("%s has number %d, want %d", m.FullName(), n, numbers[m.Name()])
+			if want := cmp.Or(numbers[m.Parent().Name()+"."+m.Name()], numbers[m.Name()]); n == 0 || n != want {
+				t.Errorf("%s has number %d, want %d", m.FullName(), n, want)
 				continue
 			}
 			o := operations[n]
