@@ -257,6 +257,7 @@ func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.
 	if !d.Allowed {
 		p.Counters.refused++
 		m.reservations.explainDenial(p, k.key, cost, d, m.now)
+		m.keys.shortenRetry(p, k, cost, d, m.now)
 	}
 }
 

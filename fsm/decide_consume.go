@@ -170,6 +170,9 @@ func consumeOne(m *Machine, p *policyState, k *locatedKey, cost, ownLimit escrow
 	if cost == 0 {
 		m.reservations.explainDenial(p, k.key, 1, &d, m.now)
 	}
+	if ownLimit == 0 {
+		m.keys.shortenRetry(p, k, max(1, int64(cost)), &d, m.now)
+	}
 	if until := m.keys.blockedUntil(p, k.key, m.now); until != 0 {
 		markBlocked(&d, until, m.now)
 	}

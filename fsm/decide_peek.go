@@ -40,6 +40,7 @@ func (m *Machine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strat
 		d, recorded = m.rates.peek(p, k, now)
 	}
 	m.reservations.explainDenial(p, k.key, 1, &d, now)
+	m.keys.shortenRetry(p, k, 1, &d, now)
 	if !recorded && !m.hasRoom(p, k.key) {
 		p.markOverflow(&d, now)
 	}

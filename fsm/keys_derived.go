@@ -84,11 +84,12 @@ func (e *keyEngine) adjustAllWindows(p *policyState, k *locatedKey, c *AdjustKey
 	return amount, changed, nil, nil
 }
 
-// describeWindows adds the windows of p to s, the status of a key under p, and joins their decisions with s.Decision.
-func (e *keyEngine) describeWindows(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
+// describeWindows adds the windows of p to s, the status of a key under p. describe returns the key's status
+// under one window.
+func (e *keyEngine) describeWindows(p *policyState, s *KeyStatus, describe func(*policyState) KeyStatus) {
 	for _, w := range p.windowsOf(e.m.policies.Get) {
-		x := e.describe(w, k.forWindow(), now)
+		x := describe(w)
 		x.Window = strings.TrimPrefix(w.Name, p.Name+policy.WindowSeparator)
-		s.Windows, s.Decision = append(s.Windows, x), joinDecisions(s.Decision, x.Decision)
+		s.Windows = append(s.Windows, x)
 	}
 }

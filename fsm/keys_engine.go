@@ -159,9 +159,10 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	},
 }
 
-// stored returns the stored record of a key for reading, or nil. It may run concurrently with itself.
+// stored returns the stored record of a key for reading, or nil. It may run concurrently with itself. p may
+// be nil, because the sweep may remove a deleted policy before its windows.
 func (e *keyEngine) stored(p *policyState, key []byte) *storedKeyRecord {
-	if p.keyRecords == 0 {
+	if p == nil || p.keyRecords == 0 {
 		return nil
 	}
 	var buf [4 + MaxKeyLen]byte

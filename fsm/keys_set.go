@@ -255,5 +255,20 @@ func (e *keyEngine) checkChange(p *policyState, c *KeyChange, after *KeyRecord) 
 		const want = "none, unless policy %q has resetCadence: calendar-month and billingDays: true"
 		return fieldError("billing_day", c.Record.BillingDay, want, p.Name)
 	}
-	return checkRecordAbove(p.Name, p.RegionMinimum.Of(p.smallestLimit), c.Key, after)
+	return cmp.Or(c.checkInstants(e.m.now), checkRecordAbove(p.Name, p.RegionMinimum.Of(p.smallestLimit), c.Key, after))
+}
+
+// checkInstants returns an error if the change sets an end that has passed at now, such as a time in seconds.
+// It would silently remove the key's limit or block. A whole record may have such an end, so that an old
+// export can be imported.
+func (c *KeyChange) checkInstants(now clock.Millis) error {
+	const want = "a Unix time in milliseconds that is later than now, %d"
+	switch r := &c.Record; {
+	case c.Fields == AllKeyFields:
+	case c.Fields&FieldExpiry != 0 && r.ExpiresAt != 0 && r.ExpiresAt <= now:
+		return fieldError("expires_at_ms", r.ExpiresAt, want, now)
+	case c.Fields&FieldBlock != 0 && r.BlockedUntil != 0 && r.BlockedUntil <= now:
+		return fieldError("blocked_until_ms", r.BlockedUntil, want, now)
+	}
+	return nil
 }

@@ -58,6 +58,10 @@ type KeyStatus struct {
 	// BlockedUntil is the end of the key's block, Forever, or 0 if the key is not blocked.
 	BlockedUntil clock.Millis
 	KeyUsage
+	// Windows describes the key under each further window of the policy (policy.Windows), and Window is the
+	// name of that window in each element. Decision covers all windows. The other fields do not.
+	Windows []KeyStatus
+	Window  string
 
 	// Only Keys.Describe sets the remaining fields.
 
@@ -70,10 +74,6 @@ type KeyStatus struct {
 	// Holders lists up to MaxListedHolders holders: first the regions, and then those with most credits.
 	Holders        []KeyHolder
 	OmittedHolders int
-	// Windows describes the key under each further window of the policy (policy.Windows), and Window is the
-	// name of that window in each element. Decision covers all windows. The other fields do not.
-	Windows []KeyStatus
-	Window  string
 }
 
 // A KeyHolder is an edge or a region that holds a part of a key's limit.
@@ -116,7 +116,10 @@ func (k Keys) Describe(policyName, key string, requested policy.Requested, now c
 	now = max(now, e.m.now)
 	located := &locatedKey{key: []byte(key), requested: requested}
 	s := e.describe(p, located, now)
-	e.describeWindows(p, located, now, &s)
+	e.describeWindows(p, &s, func(w *policyState) KeyStatus { return e.describe(w, located.forWindow(), now) })
+	for i := range s.Windows {
+		s.Decision = joinDecisions(s.Decision, s.Windows[i].Decision)
+	}
 	return s, nil
 }
 
@@ -176,7 +179,7 @@ const (
 	// AllKeys selects the keys that have a record or are in use, sorted by key.
 	AllKeys
 	// KeysNearestLimit selects the keys in use, sorted by the fraction of their limit that they have used,
-	// highest first.
+	// highest first. Under a policy with several windows, that is the highest fraction of any window.
 	KeysNearestLimit
 )
 
@@ -211,7 +214,9 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 	}
 	page = make([]KeyStatus, len(keys))
 	for i, k := range keys {
-		page[i] = m.keys.statusOf(p, &locatedKey{key: []byte(k.key)}, m.now)
+		located := &locatedKey{key: []byte(k.key)}
+		page[i] = m.keys.statusOf(p, located, m.now)
+		m.keys.describeWindows(p, &page[i], func(w *policyState) KeyStatus { return m.keys.statusOf(w, located, m.now) })
 	}
 	return page, more, nil
 }
@@ -221,7 +226,7 @@ const keysPerPause = 4096
 
 // selectKeys returns the first q.MaxKeys + 1 keys that q selects, in order. pause may be nil.
 func (e *keyEngine) selectKeys(p *policyState, q *KeyQuery, pause func()) []rankedKey {
-	first, counter, now := firstKeys{size: q.MaxKeys + 1}, e.counterOf(p), e.m.now
+	first, now := firstKeys{size: q.MaxKeys + 1}, e.m.now
 	visited := 0
 	matches := func(key string) bool {
 		visited++
@@ -240,19 +245,40 @@ func (e *keyEngine) selectKeys(p *policyState, q *KeyQuery, pause func()) []rank
 	if q.Selection == KeysWithRecords {
 		return first.sorted()
 	}
-	for key := range counter.keysInUse(p) {
-		if !matches(key) || q.Selection == AllKeys && e.hasRecord(p, []byte(key), now) {
-			continue
-		}
-		switch u := counter.usageOf(p, &locatedKey{key: []byte(key)}, now); {
-		case u.Used == 0 && u.Leased == 0 && u.Adjustments == escrow.Adjustments{}:
-		case q.Selection == AllKeys:
-			first.add(rankedKey{key: key})
-		default:
-			first.add(rankedKey{key: key, used: uint64(u.Used), of: uint64(max(1, cmp.Or(u.Burst, u.Limit)+u.ToppedUp))})
+	limits := append([]*policyState{p}, p.windowsOf(e.m.policies.Get)...)
+	for i, limit := range limits {
+		for key := range e.counterOf(limit).keysInUse(limit) {
+			if !matches(key) || q.Selection == AllKeys && e.hasRecord(p, []byte(key), now) {
+				continue
+			}
+			switch ranked, firstUsed := e.rankKey(limits, key); {
+			case firstUsed != i: // The key is not in use, or is listed for another of the limits.
+			case q.Selection == AllKeys:
+				first.add(rankedKey{key: key})
+			default:
+				first.add(ranked)
+			}
 		}
 	}
 	return first.sorted()
+}
+
+// rankKey ranks a key by the one of the limits, a policy and its windows, of which it has used the largest
+// fraction. firstUsed is the index of the first limit under which the key is in use, or -1.
+func (e *keyEngine) rankKey(limits []*policyState, key string) (highest rankedKey, firstUsed int) {
+	highest, firstUsed = rankedKey{key: key, of: 1}, -1
+	for i, p := range slices.Backward(limits) {
+		u := e.counterOf(p).usageOf(p, &locatedKey{key: []byte(key)}, e.m.now)
+		if u.Used == 0 && u.Leased == 0 && u.Adjustments == (escrow.Adjustments{}) {
+			continue
+		}
+		firstUsed = i
+		ranked := rankedKey{key: key, used: uint64(u.Used), of: uint64(max(1, cmp.Or(u.Burst, u.Limit)+u.ToppedUp))}
+		if compareRanks(ranked, highest) < 0 {
+			highest = ranked
+		}
+	}
+	return highest, firstUsed
 }
 
 // A rankedKey is a key that has used the fraction used/of of its limit. Both numbers are 0 if keys are

@@ -52,6 +52,10 @@ func (e *rateEngine) keysInUse(p *policyState) iter.Seq[string] {
 // explain implements keyCounter.
 func (e *rateEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
 	s.Decision = e.m.peek(p, k, now)
+	if d := &s.Decision; d.Reason == strategy.ReasonLimit && d.Remaining > 0 {
+		// The contract's Peek of gcra may lose the last unit to a rounding error, which a check does not.
+		d.Allowed, d.Reason, d.RetryAfter, d.Contract.RetryAfter = true, strategy.ReasonNone, 0, 0
+	}
 	if x := e.pendingOf(p, k.key); x != nil {
 		s.Holders = e.m.ledgers.describeHolders(&x.Ledger)
 	}

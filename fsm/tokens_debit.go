@@ -96,6 +96,7 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 	if !d.Allowed && res.Wait == nil {
 		p.Counters.refused++
 		e.m.reservations.explainDenial(p, c.key, 1, d, k.now)
+		e.m.keys.shortenRetry(p, &locatedKey{key: c.key, requested: c.requested}, 1, d, k.now)
 	}
 	return nil
 }

@@ -29,6 +29,7 @@ func (e *tokenEngine) chargePart(x *stackPart) {
 	}
 	if !x.Allowed {
 		p.Counters.refused++
+		e.m.keys.shortenRetry(p, &x.locatedKey, x.neededUnits(), &x.Decision, e.m.now)
 		return
 	}
 	k := e.resolveKey(p, x.key, x.requested, e.m.now)

@@ -416,7 +416,7 @@ type KeyStatus struct {
 	// The status of the key in each further window of the policy. The policy of each element has the form
 	// POLICY@WINDOW, with which the other methods can address that window. The fields allowed, reason,
 	// retry_after_ms and explanation above cover all windows, and the other fields only the policy's own
-	// limit. ListKeys leaves out the windows.
+	// limit.
 	Windows []*KeyStatus `protobuf:"bytes,25,rep,name=windows,proto3" json:"windows,omitempty"`
 	// When the key's block ends, or 0 if the key is not blocked or its block has no end. Unlike the
 	// field of the record, it includes a block that the policy has imposed with blockFor.

@@ -239,7 +239,12 @@ func listedKeyToProto(req *tkcoordv1.ListKeysRequest, s *fsm.KeyStatus, now cloc
 	if req.OmitUsage {
 		return &tkcoordv1.KeyStatus{Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record)}
 	}
-	w := keyUsageToProto(req.Policy, s, now)
+	return listedUsageToProto(req.Policy, s, now)
+}
+
+// listedUsageToProto converts a status that has no Decision, and derives the decision from its usage.
+func listedUsageToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tkcoordv1.KeyStatus {
+	w := keyUsageToProto(policyName, s, now)
 	switch {
 	case s.BlockedUntil != 0:
 		w.Reason = throttlekitv1.Reason(strategy.ReasonBlocked)
@@ -247,6 +252,13 @@ func listedKeyToProto(req *tkcoordv1.ListKeysRequest, s *fsm.KeyStatus, now cloc
 		w.Reason = throttlekitv1.Reason_REASON_LIMIT
 	default:
 		w.Allowed = true
+	}
+	for i := range s.Windows {
+		window := listedUsageToProto(policyName+policy.WindowSeparator+s.Windows[i].Window, &s.Windows[i], now)
+		w.Windows = append(w.Windows, window)
+		if !window.Allowed && s.BlockedUntil == 0 {
+			w.Allowed, w.Reason = false, window.Reason
+		}
 	}
 	return w
 }

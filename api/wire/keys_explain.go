@@ -16,6 +16,9 @@ func explainKey(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
 	sentences := []string{explainDecision(s, isTokenBudget)}
 	if w := bindingWindow(s); w != nil {
 		sentences = []string{"The window " + w.Policy + " decides.", explainDecision(w, isTokenBudget)}
+		if !w.Allowed {
+			sentences = append(sentences, "To change that window, use "+w.Policy+" as the name of the policy.")
+		}
 	}
 	if plan := s.Record.GetPlan(); plan != "" && s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD {
 		sentences = append(sentences, fmt.Sprintf("The key's record names the plan %s, which the policy no longer has.", plan))
